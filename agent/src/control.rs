@@ -5,6 +5,7 @@
 //! resulting effects in order. Slow effects (disk writes and kernel operations) run in separate
 //! tasks, and their results return to the core as events.
 
+mod dry_run;
 pub(crate) mod floating;
 mod kernel;
 mod state_file;
@@ -17,7 +18,7 @@ use std::{
 
 use tokio::sync::{mpsc, oneshot};
 use weft_control::{
-    FloatingReading,
+    FloatingReading, Fork,
     cluster::Listing,
     refusal::{Refusal, RefusalKind},
     request::{
@@ -27,6 +28,7 @@ use weft_control::{
 };
 use weft_ipam::Ask;
 use weft_model::{Chain, EndpointId, Label, NetworkId, Policy};
+use weft_vxlan::{HostPorts, Parents};
 
 pub use self::{
     state_file::{StateFile, StateFileError},
@@ -50,14 +52,13 @@ type Reply = oneshot::Sender<Result<Answer, Refusal>>;
 #[derive(Clone)]
 pub struct Control {
     requests: mpsc::Sender<(Request, Reply)>,
+    /// Requests for a copy of the core's state.
+    forks: mpsc::Sender<oneshot::Sender<Fork>>,
+    host_ports: HostPorts,
+    parents: Parents,
 }
 
 impl Control {
-    fn channel() -> (Self, mpsc::Receiver<(Request, Reply)>) {
-        let (requests, inbox) = mpsc::channel(REQUEST_CAPACITY);
-        (Self { requests }, inbox)
-    }
-
     /// Creates a network on all hosts.
     pub async fn create_network(&self, request: CreateNetwork) -> Result<NetworkId, Refusal> {
         match self.send(Request::CreateNetwork(request)).await? {
@@ -260,16 +261,15 @@ impl Control {
     }
 
     async fn send(&self, request: Request) -> Result<Answer, Refusal> {
-        let stopping = || {
-            Refusal::new(
-                RefusalKind::Unavailable,
-                "the agent is shutting down; try again after it has restarted",
-            )
-        };
         let (reply, answer) = oneshot::channel();
         self.requests.send((request, reply)).await.map_err(|_| stopping())?;
         answer.await.unwrap_or_else(|_| Err(stopping()))
     }
+}
+
+fn stopping() -> Refusal {
+    let message = "the agent is shutting down; try again after it has restarted";
+    Refusal::new(RefusalKind::Unavailable, message)
 }
 
 fn unexpected<T>(answer: &Answer) -> Result<T, Refusal> {

@@ -5,6 +5,7 @@
 
 mod diagnosis;
 pub(crate) mod discovery;
+mod dry_run;
 mod extract;
 mod flows;
 mod members;
@@ -72,6 +73,7 @@ pub fn router(api: Api) -> Router {
         .merge(services::routes())
         .merge(diagnosis::routes())
         .merge(policies::routes())
+        .merge(dry_run::routes())
         .merge(flows::routes())
         .route("/v1/openapi.json", get(description))
         .fallback(no_such_path)
@@ -109,6 +111,7 @@ pub(super) fn describe_all(description: &mut openapi::Description) {
         services::describe,
         diagnosis::describe,
         policies::describe,
+        dry_run::describe,
         flows::describe,
         members::describe,
         readiness::describe,

@@ -15,6 +15,7 @@ mod attach;
 mod cluster_cache;
 mod default_route;
 mod drain;
+mod dry_run;
 mod endpoint_lifecycle;
 mod exposure;
 mod floating;
@@ -47,7 +48,6 @@ use weft_desired::Status;
 use weft_ipam::{RestoreError, Timing};
 use weft_model::{DnsName, EndpointId, Key, NetworkId, Node, Record};
 
-pub use self::exposure::HOST_SANDBOX;
 use self::{
     absences::Absences,
     address_space::AddressSpaces,
@@ -56,6 +56,10 @@ use self::{
     outputs::Outputs,
     pending::{PendingRequest, WaitReason},
     requests::Requests,
+};
+pub use self::{
+    dry_run::{DryRun, Fork},
+    exposure::HOST_SANDBOX,
 };
 use crate::{
     event::{Effect, Event, KernelWork, Now, Snapshot, Verdicts},
@@ -135,7 +139,7 @@ pub struct Controller {
 }
 
 /// The latest observed state of this host.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Host {
     node: Node,
     data_plane: Arc<Status>,

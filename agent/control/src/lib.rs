@@ -14,6 +14,8 @@
 //! 4. The controller returns [`Effect`]s. The agent executes them and reports the results and the
 //!    data plane status as new events.
 
+#[doc(hidden)]
+pub mod apply;
 pub mod capabilities;
 pub mod cluster;
 mod compat;
@@ -45,6 +47,8 @@ pub mod validate;
 mod weight;
 
 pub use controller::{Config, Controller, GRANT_DEADLINE, HOST_SANDBOX, Start};
+#[doc(hidden)]
+pub use controller::{DryRun, Fork};
 pub use event::{
     AttachWork, DefaultRoute, Effect, Event, KernelResult, KernelWork, Now, Snapshot, Verdicts,
 };

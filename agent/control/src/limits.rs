@@ -20,6 +20,10 @@ pub(crate) fn json_bytes(value: &impl Serialize) -> usize {
     serde_json::to_vec(value).expect("records have only string map keys").len()
 }
 
+/// The maximum number of policies per network.
+#[doc(hidden)]
+pub const MAX_POLICIES: usize = 128;
+
 /// The maximum size in bytes of one request field.
 pub const MAX_FIELD_BYTES: usize = 4096;
 

@@ -4,6 +4,8 @@
 //! each request as an [`Event`](crate::Event) and receives the response as an
 //! [`Effect`](crate::Effect).
 
+mod policy;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
@@ -19,6 +21,8 @@ use weft_model::{
     Policy, PortRange, Prefer, Protocol, Publication, SandboxId, ServicePort, Spread, Subnet,
 };
 
+#[doc(hidden)]
+pub use self::policy::PolicyFields;
 use crate::{
     floating_claim::FloatingReading,
     limits::{MAX_PORTS, label_bytes, refuse_bulk, too_many_ports},

@@ -1,6 +1,7 @@
 //! The JSON request and response bodies of the agent's API, shared by the server and the CLI.
 
 mod drain;
+mod dry_run;
 mod events;
 mod findings;
 mod flows;
@@ -24,6 +25,7 @@ use weft_model::{
 };
 
 pub use self::drain::{Drain, DrainStatus, WaitedFor};
+pub(crate) use self::dry_run::{DryRun, DryRunOutcome, RefusedChange};
 pub use self::events::Event;
 pub use self::findings::{Finding, FindingId, Severity};
 pub use self::flows::{

@@ -6,35 +6,43 @@ use std::{
 use anyhow::{Context as _, anyhow};
 use clap::Args;
 use serde_json::json;
-use weft_model::Chain;
+use weft_control::apply::{Failure, Next, Options, Plan, Problem, RETRY_DELAY, Run, Step};
 
 use super::{
-    Client,
-    manifest::{self, Current, Problem, Step},
+    Client, manifest,
     output::{self, Output},
     read_input,
+};
+use crate::api::{
+    client::ClientError,
+    types::{DryRun, DryRunOutcome, RefusedChange, ServiceStatus},
 };
 
 /// Create and update networks, services and policies from a file
 ///
 /// The file is TOML, as `weft export` prints it. Its keys are the options of `weft network create`,
-/// `weft service create` and `weft policy deny`. The command validates the whole file first, and
-/// reverses its changes if the agent refuses one of them.
+/// `weft service create` and `weft policy deny`. The agent checks all changes before the command
+/// makes the first. Several hosts can apply the same file at once.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft apply -f shop.toml --dry-run
-  weft apply -f shop.toml --prune")]
+  weft apply -f shop.toml --prune
+  weft apply -f cluster.toml --adopt")]
 pub(super) struct Apply {
     /// File to apply, or - for standard input
     #[arg(long, short, value_name = "FILE")]
     file: PathBuf,
-    /// Print the changes without making them
+    /// Check and print the changes without making them
     #[arg(long)]
     dry_run: bool,
     /// Remove the objects that `weft apply` created for the same owner and that the file no longer
     /// declares
     #[arg(long)]
     prune: bool,
+    /// Take over the services and policies that other commands created on the file's networks, so
+    /// that --prune also removes them
+    #[arg(long)]
+    adopt: bool,
 }
 
 /// Print the networks, services and policies as a file for `weft apply`
@@ -47,18 +55,19 @@ pub(super) struct Export;
 
 impl Apply {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let Self { file, dry_run, prune } = self;
+        let Self { file, dry_run, prune, adopt } = self;
         let text = read_input(&file).with_context(|| format!("cannot read {}", file.display()))?;
-        let rejected = |problems| {
+        let manifest = manifest::read(&text).map_err(|problems| {
             anyhow!("cannot apply the file; nothing was changed\n{}", list(&file, problems))
+        })?;
+        let run = Run::new(manifest, Options { prune, adopt });
+        let mut applier = Applier { run, agent, file: &file, error: None, unanswered: None };
+        let Plan { steps, undeclared } = match applier.finish(dry_run).await {
+            Ok(plan) => plan,
+            Err(error) => return Err(applier.explain(error)),
         };
-        let manifest = manifest::read(&text).map_err(rejected)?;
-        let current = Current::fetch(agent).await?;
-        let steps = manifest::plan(&manifest, &current, prune).map_err(rejected)?;
-        if !dry_run {
-            run_all(&steps, agent, &file).await?;
-        }
-        Ok(out.show(&json!({"dry_run": dry_run, "changes": steps}), |out| {
+        let result = json!({"dry_run": dry_run, "changes": steps, "undeclared": undeclared});
+        Ok(out.show(&result, |out| {
             steps.iter().try_for_each(|step| writeln!(out, "{step}"))?;
             match (steps.len(), dry_run) {
                 (0, _) => writeln!(out, "no changes"),
@@ -69,33 +78,113 @@ impl Apply {
     }
 }
 
-/// Runs `steps` in order. If one fails, reverses the earlier ones.
-async fn run_all(steps: &[Step], agent: &Client, file: &Path) -> anyhow::Result<()> {
-    let mut done = Vec::new();
-    for step in steps {
-        let error = match step.run(agent).await {
-            Ok(reverse) => {
-                done.push((step, reverse));
-                continue;
-            }
-            Err(error) => error,
-        };
-        let mut outcome = "nothing was changed";
-        for (step, reverse) in done.into_iter().rev() {
-            let why = match reverse {
-                Some(reverse) => reverse.run(agent).await.err(),
-                None => Some(anyhow!("removing a network is permanent")),
+/// Executes the decisions of a [`Run`].
+struct Applier<'a> {
+    run: Run,
+    agent: &'a Client,
+    file: &'a Path,
+    /// The error of the step that failed last.
+    error: Option<anyhow::Error>,
+    /// A step that the agent may have accepted, because its response was lost.
+    unanswered: Option<Step>,
+}
+
+/// The reason why a run ended early.
+enum Stop {
+    Failure(Failure),
+    Agent(anyhow::Error),
+}
+
+impl Applier<'_> {
+    /// Returns the steps that were made, or with `dry_run` those that would be.
+    async fn finish(&mut self, dry_run: bool) -> Result<Plan, Stop> {
+        loop {
+            let current = manifest::fetch(self.agent).await.map_err(Stop::Agent)?;
+            let error = match self.run.next(&current).map_err(Stop::Failure)? {
+                Next::Check(plan) => match self.check(&plan).await.map_err(Stop::Agent)? {
+                    None if dry_run => return Ok(plan),
+                    error => error,
+                },
+                Next::Send(steps) => self.send(steps).await,
+                Next::Done(plan) => return Ok(plan),
             };
-            if let Some(why) = why {
-                output::warn(format_args!("cannot reverse `{step}`: {}", Chain(why.as_ref())));
-                outcome = "it was partly applied";
+            self.error = error;
+            if self.error.is_some() {
+                tokio::time::sleep(RETRY_DELAY).await;
             }
         }
-        let problem = Problem { line: step.line, message: format!("cannot {step}") };
-        let problem = list(file, vec![problem]);
-        return Err(error.context(format!("cannot apply the file; {outcome}\n{problem}")));
     }
-    Ok(())
+
+    /// Tries `plan` in the agent's dry run. Returns the refusal, or else prints the warnings.
+    async fn check(&mut self, plan: &Plan) -> anyhow::Result<Option<anyhow::Error>> {
+        let changes = plan.steps.iter().map(|step| step.change.clone()).collect();
+        let outcome = match self.agent.post("/v1/dry-run", &DryRun { changes }).await {
+            Err(error) if error.is_missing() => {
+                output::warn(
+                    "the agent on this host cannot check the changes in advance; restart it with \
+                     `systemctl restart weft` to finish the upgrade",
+                );
+                DryRunOutcome::default()
+            }
+            outcome => outcome?,
+        };
+        if let Some(RefusedChange { index, error }) = outcome.refused {
+            let step = plan.steps.get(index).context("the agent refused an unknown change")?;
+            self.run.failed(step.clone(), true);
+            return Ok(Some(anyhow!(error)));
+        }
+        let services: Vec<ServiceStatus> = self.agent.get("/v1/services").await?;
+        let warnings = manifest::warnings(self.run.manifest(), plan, &outcome, &services);
+        list(self.file, warnings).lines().for_each(output::warn);
+        self.run.checked();
+        Ok(None)
+    }
+
+    /// Sends `steps` in order, and returns the error of the first that fails.
+    async fn send(&mut self, steps: Vec<Step>) -> Option<anyhow::Error> {
+        for step in steps {
+            let Err(error) = manifest::send(&step.change, self.agent).await else {
+                self.run.sent(step);
+                continue;
+            };
+            let cause = error.downcast_ref::<ClientError>();
+            if matches!(cause, Some(ClientError::Broken(_) | ClientError::Answer(_))) {
+                self.unanswered = Some(step.clone());
+            }
+            self.run.failed(step, cause.is_some_and(|it| it.is_conflict() || it.is_missing()));
+            return Some(error);
+        }
+        None
+    }
+
+    /// Returns the error of a run that ended early, and reports the changes that it has made.
+    fn explain(self, stop: Stop) -> anyhow::Error {
+        for step in self.run.done() {
+            output::report(format_args!("applied: {step}"));
+        }
+        if let Some(step) = &self.unanswered {
+            output::report(format_args!("possibly applied: {step}"));
+        }
+        let outcome = if self.run.done().is_empty() && self.unanswered.is_none() {
+            "cannot apply the file; nothing was changed"
+        } else {
+            "cannot apply the file; it was partly applied, so fix the error and apply it again"
+        };
+        let with = |problems| format!("{outcome}\n{}", list(self.file, problems));
+        let cannot = |step: &Step| {
+            with(vec![Problem { line: step.line, message: format!("cannot {step}") }])
+        };
+        match stop {
+            Stop::Agent(error) => error.context(outcome),
+            Stop::Failure(Failure::Problems(problems)) => anyhow!(with(problems)),
+            Stop::Failure(Failure::Refused(step)) => {
+                self.error.expect("a failed step has an error").context(cannot(&step))
+            }
+            Stop::Failure(Failure::Contested(step)) => {
+                anyhow!("another client keeps changing it").context(cannot(&step))
+            }
+        }
+    }
 }
 
 /// Formats problems as compilers do, one `FILE:LINE: MESSAGE` on each line.
@@ -110,7 +199,7 @@ fn list(file: &Path, mut problems: Vec<Problem>) -> String {
 
 impl Export {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let current = Current::fetch(agent).await?;
+        let current = manifest::fetch(agent).await?;
         let text = manifest::write(&current);
         // The API accepts a few values that the command-line syntax cannot express.
         if let Err(problems) = manifest::read(&text) {

@@ -174,7 +174,7 @@ impl Create {
             let context = format!("network {name} was created, but its settings were not applied");
             created = agent.patch(&format!("/v1/networks/{id}"), &update).await.context(context)?;
         }
-        warn_if_top_level_domain(&created.network.name);
+        top_level_domain_warning(&created.network.name).into_iter().for_each(output::warn);
         Ok(out.show_line(&created, created.network.id)?)
     }
 
@@ -287,14 +287,11 @@ fn parse_aux(text: &str) -> Result<(String, IpAddr), String> {
     Ok((name, parse::address(&ip)?))
 }
 
-/// Warns if the network name is a top-level domain, because container names can then shadow public
-/// domains.
-fn warn_if_top_level_domain(name: &Label) {
-    if !weft_dns::is_top_level_domain(name.as_str()) {
-        return;
-    }
-    output::warn(format_args!(
+/// Returns a warning if the network name is a top-level domain, because container names can then
+/// shadow public domains.
+pub(super) fn top_level_domain_warning(name: &Label) -> Option<String> {
+    weft_dns::is_top_level_domain(name.as_str()).then(|| format!(
         "network name {name} is also a top-level domain: on this network, a container named web \
          shadows the public domain web.{name}; other .{name} domains resolve normally"
-    ));
+    ))
 }

@@ -189,7 +189,7 @@ fn warn_of_unmatched(status: &PolicyStatus) {
 
 /// If `policy` denies all egress of one IP family, and no policy in `all` does the same for the
 /// other family, returns that family and its whole range.
-fn open_family(
+pub(super) fn open_family(
     policy: &weft_model::Policy,
     all: &[PolicyStatus],
 ) -> Option<(Family, &'static str)> {

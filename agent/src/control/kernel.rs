@@ -1,6 +1,10 @@
 //! Executes the core's kernel operations and reports their results.
 
-use std::{collections::BTreeMap, panic::resume_unwind, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    panic::resume_unwind,
+    time::Duration,
+};
 
 use tokio::{sync::mpsc, task::spawn_blocking, time};
 use tokio_util::task::TaskTracker;
@@ -10,7 +14,8 @@ use weft_control::{
     request::Sandbox,
     state::LocalEndpoint,
 };
-use weft_model::{Chain, MacAddr};
+use weft_desired::HostPort;
+use weft_model::{Chain, EndpointId, MacAddr};
 use weft_vxlan::{
     AttachError, AttachSpec, Attached, DataPlane, HostPorts, Namespace, Parents, set_default_routes,
 };
@@ -76,19 +81,12 @@ impl Kernel {
             }
             KernelWork::ScanPorts { request, ports } => {
                 let host = self.host_ports.clone();
-                let (scanned, ports) = blocking(move || (host.scan(&ports), ports)).await;
-                // If the scan fails, treat all host ports as free.
-                let taken = scanned.unwrap_or_else(|error| {
-                    tracing::warn!(error = %Chain(&error), "failed to scan for host ports in use");
-                    BTreeMap::new()
-                });
-                KernelResult::PortsScanned { request, ports, taken }
+                blocking(move || scan_ports(&host, request, ports)).await
             }
             KernelWork::CheckParent { request, parent, mode, mtu } => {
                 let parents = self.parents.clone();
                 let outcome = blocking(move || parents.try_out(parent, mode, mtu)).await;
-                let outcome = outcome
-                    .map_err(|error| Refusal::conflict("options", Chain(&error).to_string()));
+                let outcome = outcome.map_err(|error| refusal_of_parent(&error));
                 KernelResult::Parent { request, outcome }
             }
             KernelWork::ReleaseParents(wanted) => {
@@ -203,6 +201,23 @@ async fn set_default_route(route: DefaultRoute) {
     if let Err(error) = set.await {
         tracing::debug!(?sandbox, %error, "failed to update the default route");
     }
+}
+
+/// Finds the ports that other processes have bound. If the scan fails, all count as free.
+pub(super) fn scan_ports(
+    host: &HostPorts,
+    request: EndpointId,
+    ports: BTreeSet<HostPort>,
+) -> KernelResult {
+    let taken = host.scan(&ports).unwrap_or_else(|error| {
+        tracing::warn!(error = %Chain(&error), "failed to scan for host ports in use");
+        BTreeMap::new()
+    });
+    KernelResult::PortsScanned { request, ports, taken }
+}
+
+pub(super) fn refusal_of_parent(error: &dyn std::error::Error) -> Refusal {
+    Refusal::conflict("options", Chain(error).to_string())
 }
 
 pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {

@@ -1,13 +1,13 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::{
-    sync::{broadcast, mpsc, watch},
+    sync::{broadcast, mpsc, oneshot, watch},
     task::spawn_blocking,
     time::Instant,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_control::{
-    Controller, Effect, Event, KernelResult, Now, Snapshot, Verdicts,
+    Controller, Effect, Event, Fork, KernelResult, Now, Snapshot, Verdicts,
     limits::MAX_RECORD_BYTES,
     projection::gateway_ips,
     request::{Answer, Request, RequestId},
@@ -18,7 +18,7 @@ use weft_gossip::{ClusterView, Gossip, PublishError};
 use weft_model::{Chain, Key, NetworkId, Node, SandboxId};
 use weft_vxlan::{DataPlane, HostPorts, Parents, Status};
 
-use super::{Control, Reply, Snapshots, StateFile, kernel::Kernel};
+use super::{Control, REQUEST_CAPACITY, Reply, Snapshots, StateFile, kernel::Kernel};
 use crate::{
     dns::{Listeners, sandboxes::SandboxListeners},
     host::clock,
@@ -67,6 +67,7 @@ pub struct Task {
     view: watch::Receiver<Arc<ClusterView>>,
     data_plane: watch::Receiver<Arc<Status>>,
     requests: mpsc::Receiver<(Request, Reply)>,
+    forks: mpsc::Receiver<oneshot::Sender<Fork>>,
     results: mpsc::Receiver<KernelResult>,
     written: (mpsc::Sender<WriteResult>, mpsc::Receiver<WriteResult>),
     replies: BTreeMap<RequestId, Reply>,
@@ -82,6 +83,7 @@ type WriteResult = Result<(), String>;
 enum Wake {
     Event(Event),
     Request(Request, Reply),
+    Fork(oneshot::Sender<Fork>),
     /// An endpoint's bridge port disappeared. `None` if the channel lagged and the port is unknown.
     Lost(Option<PortLost>),
     /// A sandbox no longer exists.
@@ -99,7 +101,14 @@ impl Task {
         outputs: Outputs,
         tracker: &TaskTracker,
     ) -> (Self, Control, Snapshots) {
-        let (control, requests) = Control::channel();
+        let (request_sender, requests) = mpsc::channel(REQUEST_CAPACITY);
+        let (fork_sender, forks) = mpsc::channel(1);
+        let control = Control {
+            requests: request_sender,
+            forks: fork_sender,
+            host_ports: outputs.host_ports.clone(),
+            parents: outputs.parents.clone(),
+        };
         let (results_sender, results) = mpsc::channel(256);
         let (snapshot, snapshots) = watch::channel(Arc::new(core.snapshot()));
         let kernel = Kernel {
@@ -120,6 +129,7 @@ impl Task {
             outputs,
             kernel,
             requests,
+            forks,
             results,
             written: mpsc::channel(1),
             replies: BTreeMap::new(),
@@ -147,6 +157,7 @@ impl Task {
                     Some((request, reply)) => Wake::Request(request, reply),
                     None => Wake::Stop,
                 },
+                Some(reply) = self.forks.recv() => Wake::Fork(reply),
                 changed = self.view.changed() => match changed {
                     Ok(()) => Wake::Event(Event::View(Arc::clone(&self.view.borrow_and_update()))),
                     Err(_) => Wake::Stop,
@@ -178,6 +189,7 @@ impl Task {
                     self.replies.insert(id, reply);
                     self.step(Event::Request(id, request)).await;
                 }
+                Wake::Fork(reply) => drop(reply.send(self.core.fork())),
                 Wake::Lost(Some(lost)) => self.step(Event::PortGone(lost.endpoint)).await,
                 Wake::Ended(sandbox) => {
                     let state = Arc::clone(&self.snapshot.borrow().state);

@@ -22,6 +22,7 @@ use weft_model::{DnsName, Endpoint, EndpointId, Label, Network, NodeId};
 use weft_seal::Tunnel;
 use weft_vxlan::{DataPlane, Parents};
 
+pub(crate) use self::policies::policy_statuses;
 use crate::{
     api::types::{
         Attached, EncryptionStatus, EndpointStatus, NetworkState, NetworkStatus, NodeLiveness,

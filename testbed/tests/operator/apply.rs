@@ -1,6 +1,6 @@
 //! `weft apply` and `weft export` against real agents.
 
-use std::{fs, net::TcpListener, time::Duration};
+use std::{fs, net::TcpListener, thread, time::Duration};
 
 use anyhow::ensure;
 use weft_testbed::{Host, Lab, Ran, eventually};
@@ -67,14 +67,25 @@ fn export_applies_without_changes_and_prune_spares_other_objects() -> anyhow::Re
     apply(h2, open, "--prune")?.ok()?;
     let output = apply(h2, open, "--prune")?.ok()?;
     ensure!(output.trim() == "no changes", "{output}");
-    apply(h2, "", "--prune")?.ok()?;
+    apply(h2, "", "--prune")?.refused(1, &["the file is empty"])?;
+    apply(h2, "owner = 'default'", "--prune")?.ok()?;
     ensure!(export(h2)? == manual, "pruning left {}", export(h2)?);
+
+    let edited = "[network.manual]\npolicy = [{ action = 'deny', to = 'db' }]";
+    let warnings = |options| anyhow::Ok(apply(h2, edited, options)?.stderr);
+    let warned = warnings("--prune --dry-run")?;
+    ensure!(warned.contains("service db on manual") && warned.contains("matches no"), "{warned}");
+    ensure!(warnings("--prune")? == warned && export(h2)? == manual);
+    apply(h2, edited, "--adopt --prune")?.ok()?;
+    ensure!(!export(h2)?.contains("service.db"), "{}", export(h2)?);
+    apply(h2, "[network.manual]", "--prune")?.ok()?;
+    ensure!(!export(h2)?.contains("policy"), "{}", export(h2)?);
     lab.finish();
     Ok(())
 }
 
 #[test]
-fn change_that_the_agent_refuses_reverses_the_earlier_ones() -> anyhow::Result<()> {
+fn file_that_the_agent_refuses_changes_nothing() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
     apply(host, &format!("{SHOP}[network.shop.service.old]\npublish = '7000'"), "")?.ok()?;
@@ -82,8 +93,35 @@ fn change_that_the_agent_refuses_reverses_the_earlier_ones() -> anyhow::Result<(
     let _listener = host.inside(|| Ok(TcpListener::bind("0.0.0.0:9000")?))?;
     let text = SHOP.replace("8080:80", "8081:80").replace("[8080, 80]", "81")
         + "[network.new.service.api]\npublish = '9000'";
-    apply(host, &text, "--prune")?.refused(1, &["nothing was changed", ".toml:17:", "9000"])?;
+    for options in ["--prune --dry-run", "--prune"] {
+        apply(host, &text, options)?.refused(1, &["nothing was changed", ".toml:17:", "9000"])?;
+    }
     ensure!(export(host)? == before, "{}", export(host)?);
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn two_hosts_apply_one_file_at_once() -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    let hosts = [lab.host(1), lab.host(2)];
+    for port in 8001..=8003 {
+        let text = format!(
+            "[network.n{port}]\nservice.web.publish = '{port}'\npolicy = [{{ action = 'deny' }}]"
+        );
+        thread::scope(|scope| {
+            let runs = hosts.map(|host| scope.spawn(|| apply(host, &text, "")?.ok()));
+            runs.into_iter().try_for_each(|run| run.join().expect("apply panicked").map(drop))
+        })?;
+    }
+    eventually(TIMEOUT, "both hosts have every declaration", || {
+        for host in hosts {
+            let exported = export(host)?;
+            let counts = ["deny", "publish"].map(|word| exported.matches(word).count());
+            ensure!(counts == [3, 3], "{exported}");
+        }
+        Ok(())
+    })?;
     lab.finish();
     Ok(())
 }

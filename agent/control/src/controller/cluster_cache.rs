@@ -32,7 +32,7 @@ const PROBING: Duration = Duration::from_secs(5);
 const RECENT_SECONDS: u64 = 86_400;
 
 /// The records of all nodes and the [`Cluster`] derived from them.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ClusterCache {
     /// The latest view received from gossip.
     view: Arc<ClusterView>,

@@ -5,10 +5,7 @@ use std::sync::Arc;
 use weft_model::{Label, Network, Policy, PolicyRecord, Revision};
 
 use super::{Controller, replication::next_revision};
-use crate::{capabilities, policy_definition, refusal::Refusal};
-
-/// The maximum number of policies per network.
-const MAX_POLICIES: usize = 128;
+use crate::{capabilities, limits::MAX_POLICIES, policy_definition, refusal::Refusal};
 
 impl Controller {
     /// Adds a policy and returns its name. The name is a hash of the content, so adding the same

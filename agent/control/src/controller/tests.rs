@@ -1,6 +1,7 @@
 //! Tests of a single controller: its responses to requests and the order of its effects.
 
 mod declarations;
+mod dry_run;
 mod hosts;
 mod publication;
 mod settings;

@@ -1,6 +1,6 @@
 //! The declarations that the cluster has now, in the form of the requests that create them.
 
-use weft_model::{Label, Network, NetworkSettings, Policy};
+use weft_control::apply::{Current, Existing};
 
 use crate::{
     api::types::{
@@ -9,49 +9,29 @@ use crate::{
     cli::Client,
 };
 
-/// The networks that this host knows.
-#[derive(Debug, Default)]
-pub(in crate::cli) struct Current(pub(super) Vec<Existing>);
-
-#[derive(Debug)]
-pub(super) struct Existing {
-    pub(super) network: Network,
-    pub(super) settings: NetworkSettings,
-    pub(super) endpoints: usize,
-    pub(super) services: Vec<CreateService>,
-    pub(super) policies: Vec<(Label, Policy)>,
-}
-
-impl Current {
-    /// Reads the declarations from the agent. Omits services that only labels define.
-    pub(in crate::cli) async fn fetch(agent: &Client) -> anyhow::Result<Self> {
-        let mut networks: Vec<NetworkStatus> = agent.get("/v1/networks").await?;
-        let services: Vec<ServiceStatus> = agent.get("/v1/services").await?;
-        let policies: Vec<PolicyStatus> = agent.get("/v1/policies").await?;
-        networks.retain(|status| status.state == NetworkState::Ready);
-        networks.sort_by(|one, other| one.network.name.cmp(&other.network.name));
-        let existing = networks.into_iter().map(|status| {
-            let id = status.network.id;
-            let services = services.iter().filter(|service| service.network_id == id);
-            // A network with `icc=false` lists a policy that is part of its definition.
-            let policies = policies.iter().filter(|policy| {
-                policy.network_id == id
-                    && policy.name.as_str() != weft_control::projection::ISOLATION
-            });
-            Existing {
-                network: status.network,
-                settings: status.settings,
-                endpoints: status.endpoints.len(),
-                services: services.filter_map(definition).collect(),
-                policies: policies.map(|it| (it.name.clone(), it.policy.clone())).collect(),
-            }
+/// Reads the declarations from the agent. Omits services that only labels define.
+pub(in crate::cli) async fn fetch(agent: &Client) -> anyhow::Result<Current> {
+    let mut networks: Vec<NetworkStatus> = agent.get("/v1/networks").await?;
+    let services: Vec<ServiceStatus> = agent.get("/v1/services").await?;
+    let policies: Vec<PolicyStatus> = agent.get("/v1/policies").await?;
+    networks.retain(|status| status.state == NetworkState::Ready);
+    networks.sort_by(|one, other| one.network.name.cmp(&other.network.name));
+    let existing = networks.into_iter().map(|status| {
+        let id = status.network.id;
+        let services = services.iter().filter(|service| service.network_id == id);
+        // A network with `icc=false` lists a policy that is part of its definition.
+        let policies = policies.iter().filter(|policy| {
+            policy.network_id == id && policy.name.as_str() != weft_control::projection::ISOLATION
         });
-        Ok(Self(existing.collect()))
-    }
-
-    pub(super) fn network(&self, name: &Label) -> Option<&Existing> {
-        self.0.iter().find(|existing| existing.network.name == *name)
-    }
+        Existing {
+            network: status.network,
+            settings: status.settings,
+            endpoints: status.endpoints.len(),
+            services: services.filter_map(definition).collect(),
+            policies: policies.map(|it| (it.name.clone(), it.policy.clone())).collect(),
+        }
+    });
+    Ok(Current(existing.collect()))
 }
 
 fn definition(status: &ServiceStatus) -> Option<CreateService> {

@@ -7,9 +7,12 @@ use toml::{
     Spanned,
     de::{DeTable, DeValue},
 };
+use weft_control::{
+    apply::{Manifest, NetworkEntry, Place, Problem, of_policy},
+    limits::MAX_POLICIES,
+};
 use weft_model::{Label, Policy, PolicyAction, parse};
 
-use super::{Manifest, NetworkEntry, Place, Problem};
 use crate::{
     api::types::CreateService,
     cli::{network, policy, service},
@@ -93,7 +96,7 @@ impl Reader {
         }
         if let Some(all) = value.get_ref().get("policy") {
             match all.get_ref().as_array() {
-                Some(all) => policies.extend(all.iter().filter_map(|one| self.policy(name, one))),
+                Some(all) => policies = self.policies(name, all),
                 None => self.report(all.span(), format!("expected [[network.{name}.policy]]")),
             }
         }
@@ -112,6 +115,30 @@ impl Reader {
         let (place, create) = self.options::<service::Create>(value, &fixed, &[])?;
         let request = self.built(&place, create.into_request())?;
         Some((place, request))
+    }
+
+    /// Returns the distinct policies of a network. Stops at the limit, because a generated file may
+    /// have many thousands.
+    fn policies(&mut self, network: &Label, tables: &[Value<'_>]) -> Vec<(Place, Policy)> {
+        let (mut seen, mut policies) = (Vec::new(), Vec::new());
+        for table in tables {
+            let Some((place, policy)) = self.policy(network, table) else { continue };
+            let keys = of_policy(&policy);
+            if seen.contains(&keys) {
+                continue;
+            }
+            if seen.len() == MAX_POLICIES {
+                let message = format!(
+                    "network {network} exceeds the limit of {MAX_POLICIES} policies; combine \
+                     several ports or address ranges in one policy"
+                );
+                self.report(table.span(), message);
+                break;
+            }
+            seen.push(keys);
+            policies.push((place, policy));
+        }
+        policies
     }
 
     fn policy(&mut self, network: &Label, value: &Value<'_>) -> Option<(Place, Policy)> {
@@ -214,6 +241,20 @@ impl Reader {
 /// The keys of a network that hold other objects.
 const NESTED: [&str; 2] = ["service", "policy"];
 
+/// The keys for which an empty array means none. For others, such as `from` and `port`, it would
+/// select the default of everything.
+const MAY_BE_EMPTY: [&str; 9] = [
+    "aux-address",
+    "check-header",
+    "docker-api",
+    "gateway",
+    "label",
+    "label-ports",
+    "opt",
+    "publish",
+    "subnet",
+];
+
 /// Converts a key and its value into command-line arguments.
 fn arguments(
     command: &Command,
@@ -241,6 +282,9 @@ fn arguments(
         _ => Err(format!("{key} must be a string or an array of strings, as for --{key}")),
     };
     match value.as_array() {
+        Some(items) if items.is_empty() && !MAY_BE_EMPTY.contains(&key) => Err(format!(
+            "{key} is empty; add a value, or delete the key to get the default of --{key}"
+        )),
         Some(items) => items.iter().map(|item| argument(item.get_ref())).collect(),
         None => Ok(vec![argument(value)?]),
     }

@@ -1,6 +1,6 @@
-use weft_control::validate;
+use weft_control::{apply::*, validate};
 
-use super::{current::Existing, *};
+use super::*;
 
 /// A file with every key, as `weft export` writes it.
 const COMPLETE: &str = r#"[network.appnet]
@@ -81,8 +81,12 @@ fn cluster(text: &str, owner: Option<&str>) -> Current {
 
 /// Returns the steps that apply `text` with pruning, or the problems with their lines.
 fn outcome(text: &str, current: &Current) -> Vec<String> {
-    match read(text).and_then(|manifest| plan(&manifest, current, true)) {
-        Ok(steps) => steps.iter().map(ToString::to_string).collect(),
+    outcome_with(text, current, Options { prune: true, adopt: false })
+}
+
+fn outcome_with(text: &str, current: &Current, options: Options) -> Vec<String> {
+    match read(text).and_then(|manifest| plan(&manifest, current, options)) {
+        Ok(plan) => plan.steps.iter().map(ToString::to_string).collect(),
         Err(mut problems) => {
             problems.sort();
             problems.iter().map(|it| format!("{}: {}", it.line.unwrap_or(0), it.message)).collect()
@@ -238,12 +242,12 @@ publish = "82"
 
 #[test]
 fn prune_removes_only_objects_of_the_same_owner() {
-    assert_starts(&outcome("", &cluster(COMPLETE, None)), &[]);
+    assert_starts(&outcome("owner = 'default'", &cluster(COMPLETE, None)), &[]);
     let mut current = cluster(COMPLETE, Some("shop"));
-    assert_starts(&outcome("", &current), &[]);
+    assert_starts(&outcome("owner = 'default'", &current), &[]);
     assert_starts(&outcome("owner = 'blog'", &current), &[]);
     assert_eq!(outcome("owner = 'shop'", &current).len(), 7);
-    assert!(plan(&read("owner = 'shop'").unwrap(), &current, false).unwrap().is_empty());
+    assert_starts(&outcome_with("owner = 'shop'", &current, Options::default()), &[]);
 
     current.0[0].services[0].labels.clear();
     current.0[1].endpoints = 1;
@@ -261,4 +265,135 @@ fn named_owner_does_not_rely_on_the_policy_of_another() {
     let text = "owner = 'blog'\n[[network.app.policy]]\naction = 'deny'";
     assert_starts(&outcome(text, &cluster(text, Some("shop"))), &["create policy"]);
     assert_starts(&outcome(text, &cluster(text, None)), &[]);
+}
+
+#[test]
+fn empty_array_never_means_all() {
+    let policy = "[[network.app.policy]]\naction = 'allow'";
+    let (service, network) = ("\n[network.app.service.web]", "\n[network.app]");
+    for (table, keys) in [
+        (policy, &["from", "to", "to-cidr", "port"][..]),
+        (service, &["port"]),
+        (network, &["ip-range", "icc"]),
+    ] {
+        for key in keys {
+            let found = outcome(&format!("{table}\n{key} = []"), &Current::default());
+            assert_starts(&found, &[&format!("3: {key} is empty")]);
+            let found = outcome(&format!("{table}\n{key} = ''"), &Current::default());
+            assert_starts(&found, &["3: "]);
+        }
+    }
+    let text = format!("{service}\npublish = 'target=80,allow-from='");
+    assert_starts(&outcome(&text, &Current::default()), &["3: invalid publish"]);
+    let text = "[network.app]\nlabel-ports = []\npolicy = []\nservice.web.publish = []";
+    assert_starts(&outcome(text, &Current::default()), &["create network", "create service"]);
+}
+
+#[test]
+fn file_without_keys_prunes_nothing() {
+    let current = cluster("[[network.app.policy]]\naction = 'deny'", Some("default"));
+    for text in ["", "# comment\n", "[network]"] {
+        assert_starts(&outcome(text, &current), &["0: the file is empty"]);
+        assert_starts(&outcome_with(text, &current, Options::default()), &[]);
+    }
+    assert_starts(&outcome("owner = 'default'", &current), &["remove policy", "remove network"]);
+}
+
+#[test]
+fn policy_limit_counts_distinct_policies() {
+    let policy = |n: usize| format!("[[network.app.policy]]\naction = 'deny'\nto = 'n={n}'\n");
+    let full: String = (1..=128).chain([1]).map(policy).collect();
+    assert_eq!(read(&full).unwrap().networks[0].policies.len(), 128);
+    let found = outcome(&(full + &policy(129) + &policy(130)), &Current::default());
+    assert_starts(&found, &["388: network app exceeds the limit"]);
+}
+
+#[test]
+fn vip_of_two_services_is_refused() {
+    let text = "[network.app]\nsubnet = '10.9.0.0/24'\nservice.a.vip = '10.9.0.9'\n\
+                service.b.vip = '10.9.0.9'";
+    assert_starts(&outcome(text, &Current::default()), &["4: VIP 10.9.0.9 is also"]);
+}
+
+const MANUAL: &str = "[network.app]
+service.kept = {}
+service.old.publish = '80'
+[[network.app.policy]]
+action = 'deny'
+[[network.app.policy]]
+action = 'allow'
+[network.other.service.db]";
+const EDITED: &str = "[network.app]\nservice.kept = {}\npolicy = [{ action = 'deny' }]";
+
+#[test]
+fn undeclared_objects_on_declared_networks_are_listed() {
+    let listed = |owner, prune| {
+        let manifest = read(EDITED).unwrap();
+        let plan = plan(&manifest, &cluster(MANUAL, owner), Options { prune, adopt: false });
+        let found = warnings(&manifest, &plan.unwrap(), &Default::default(), &[]);
+        Vec::from_iter(found.into_iter().map(|it| it.message))
+    };
+    assert_starts(&listed(None, true), &["service old on app", "policy deny-6 (action=allow) on"]);
+    assert_starts(&listed(Some("default"), true), &[]);
+    for (owner, remedy) in [
+        (None, "with --adopt --prune"),
+        (Some("default"), "with --prune"),
+        (Some("shop"), "owner shop"),
+    ] {
+        let found = listed(owner, false);
+        assert!(found.len() == 2 && found.iter().all(|it| it.ends_with(remedy)), "{found:?}");
+    }
+}
+
+#[test]
+fn adoption_covers_only_ownerless_objects_on_declared_networks() {
+    let adopted = |owner, prune| {
+        outcome_with(EDITED, &cluster(MANUAL, owner), Options { prune, adopt: true })
+    };
+    let steps = [
+        "create policy (action=deny)",
+        "remove policy (action=deny)",
+        "update service kept on app: owner",
+        "remove service old",
+        "remove policy (action=allow)",
+    ];
+    assert_starts(&adopted(None, false), &steps[..3]);
+    assert_starts(&adopted(None, true), &steps);
+    assert_starts(&adopted(Some("shop"), true), &[]);
+}
+
+const RACE: &str = "[network.app]\nservice.web = {}\npolicy = [{ action = 'deny' }]";
+
+/// Returns a run of [`RACE`] that has passed its dry run, and its steps for an empty network.
+fn checked_run() -> (Run, Current, Vec<Step>) {
+    let mut run = Run::new(read(RACE).unwrap(), Options::default());
+    let empty = cluster("[network.app]", None);
+    assert!(matches!(run.next(&empty), Ok(Next::Check(_))));
+    run.checked();
+    let Ok(Next::Send(steps)) = run.next(&empty) else { panic!("expected steps") };
+    (run, empty, steps)
+}
+
+#[test]
+fn step_that_another_run_made_first_is_no_failure() {
+    let (mut run, _, steps) = checked_run();
+    run.sent(steps[0].clone());
+    run.failed(steps[1].clone(), true);
+    let Ok(Next::Done(plan)) = run.next(&cluster(RACE, Some("default"))) else { panic!() };
+    assert_starts(&Vec::from_iter(plan.steps.iter().map(Step::to_string)), &["create policy"]);
+}
+
+#[test]
+fn run_without_progress_fails() {
+    for (may_pass, attempts) in [(Some(false), 1), (Some(true), 4), (None, 4)] {
+        let (mut run, empty, steps) = checked_run();
+        let failure = (1..10).find_map(|attempt| {
+            match may_pass {
+                Some(may_pass) => run.failed(steps[0].clone(), may_pass),
+                None => steps.iter().for_each(|step| run.sent(step.clone())),
+            }
+            Some((attempt, matches!(run.next(&empty).err()?, Failure::Refused(_))))
+        });
+        assert_eq!(failure, Some((attempts, may_pass.is_some())));
+    }
 }

@@ -1,23 +1,13 @@
-//! Formats declarations as the keys of a file.
+//! Formats declarations as a file.
 
 use std::fmt::{Display, Write as _};
 
-use serde::Serialize;
-use serde_json::{Value, json};
-use weft_model::{
-    Check, HttpProbe, Labels, Network, NetworkOptions, NetworkSettings, Policy, Probe, Protocol,
-    Publication, RESET_AFTER, Selector, ServicePort,
+use serde_json::Value;
+use weft_control::apply::{
+    Current, Existing, Keys, of_network, of_policy, of_service, of_settings,
 };
 
-use super::{Current, OWNER_LABEL, current::Existing};
-use crate::{
-    api::types::{CreateService, Vip},
-    cli::escape,
-};
-
-/// The keys of a table whose values differ from the defaults, in a canonical form.
-#[derive(Debug, Default, Eq, PartialEq)]
-pub(super) struct Keys(pub(super) Vec<(&'static str, Value)>);
+use crate::cli::escape;
 
 /// Returns a file that declares everything in `current`.
 pub(in crate::cli) fn write(current: &Current) -> String {
@@ -31,209 +21,29 @@ pub(in crate::cli) fn write(current: &Current) -> String {
         if is_predefined && keys.0.is_empty() && services.is_empty() && policies.is_empty() {
             continue;
         }
-        keys.write(format_args!("[network.{name}]"), &mut text);
+        table(format_args!("[network.{name}]"), &keys, &mut text);
         for service in services {
             let heading = format!("[network.{name}.service.{}]", service.name);
-            of_service(service).write(heading, &mut text);
+            table(heading, &of_service(service), &mut text);
         }
         for (_, policy) in policies {
-            of_policy(policy).write(format_args!("[[network.{name}.policy]]"), &mut text);
+            table(format_args!("[[network.{name}.policy]]"), &of_policy(policy), &mut text);
         }
     }
     text
 }
 
-pub(super) fn of_network(network: &Network) -> Keys {
-    let NetworkOptions { mtu, multicast, isolated, transient, macvlan } = &network.options;
-    let pools = || network.pools.iter();
-    let gateways = pools().filter(|pool| pool.gateway != pool.subnet.first_host());
-    let aux = pools().flat_map(|pool| &pool.aux).map(|(name, ip)| format!("{name}={ip}"));
-    let mode = macvlan.map(|it| it.mode).filter(|mode| *mode != Default::default());
-    let options = [
-        mtu.map(|mtu| format!("mtu={mtu}")),
-        multicast.then(|| "multicast".to_owned()),
-        transient.then(|| "transient".to_owned()),
-        macvlan.and_then(|it| it.parent).map(|parent| format!("parent={parent}")),
-        mode.map(|mode| format!("macvlan_mode={mode}")),
-    ];
-    Keys::default()
-        .unless_default("driver", network.driver)
-        .list("subnet", pools().map(|pool| pool.subnet))
-        .list("gateway", gateways.map(|pool| pool.gateway))
-        .list("ip-range", pools().filter_map(|pool| pool.range))
-        .list("aux-address", aux)
-        .unless_default("internal", network.internal)
-        .unless_default("encrypted", network.encrypted)
-        .unless_default("icc", isolated.then_some(false))
-        .list("opt", options.into_iter().flatten())
-        .labels(&network.labels)
-}
-
-pub(super) fn of_settings(settings: &NetworkSettings) -> Keys {
-    let NetworkSettings { label_ports, docker_api } = settings;
-    Keys::default().list("label-ports", label_ports).list("docker-api", docker_api.iter().flatten())
-}
-
-pub(super) fn of_service(service: &CreateService) -> Keys {
-    let CreateService {
-        name: _,
-        network: _,
-        vip,
-        ports,
-        spread,
-        prefer,
-        affinity,
-        check,
-        reset_after,
-        published,
-        labels,
-    } = service;
-    let vip = match vip {
-        Vip::Auto => None,
-        Vip::None => Some("none".to_owned()),
-        Vip::Addresses(ips) => {
-            Some(ips.iter().map(ToString::to_string).collect::<Vec<_>>().join(","))
-        }
-    };
-    let seconds = |seconds: u32| duration(u64::from(seconds) * 1000);
-    let reset_after = reset_after.filter(|seconds| u64::from(*seconds) != RESET_AFTER.as_secs());
-    let keys = Keys::default()
-        .unless_default("vip", vip)
-        .list("port", ports.iter().map(port))
-        .list("publish", published.iter().map(publication))
-        .unless_default("spread", *spread)
-        .unless_default("prefer", *prefer)
-        .unless_default("affinity", affinity.filter(|seconds| *seconds > 0).map(seconds))
-        .unless_default("reset-after", reset_after.map(seconds));
-    check.iter().fold(keys, with_check).labels(labels)
-}
-
-fn with_check(mut keys: Keys, check: &Check) -> Keys {
-    let Check { probe, interval, timeout, rise, fall, slow_start } = check;
-    let default = Check::new(probe.clone());
-    let changed = |value: u32, default: u32| (value != default).then(|| duration(value.into()));
-    keys = match probe {
-        Probe::Tcp { port } => keys.unless_default("check", format!("tcp:{port}")),
-        Probe::Http(HttpProbe { port, path, tls, headers, status, body }) => keys
-            .unless_default("check", format!("http{}:{port}{path}", if *tls { "s" } else { "" }))
-            .list("check-header", headers.iter().map(|(name, value)| format!("{name}:{value}")))
-            .unless_default("check-status", *status)
-            .unless_default("check-body", body.clone()),
-        Probe::Exec { command } => {
-            keys.unless_default("check", format!("exec:{}", command.join(" ")))
-        }
-        Probe::Engine => keys.unless_default("check", "engine"),
-    };
-    keys.unless_default("check-interval", changed(*interval, default.interval))
-        .unless_default("check-timeout", changed(*timeout, default.timeout))
-        .unless_default("check-rise", (*rise != default.rise).then_some(*rise))
-        .unless_default("check-fall", (*fall != default.fall).then_some(*fall))
-        .unless_default("slow-start", changed(*slow_start, default.slow_start))
-}
-
-pub(super) fn of_policy(policy: &Policy) -> Keys {
-    let Policy { action, from, to, ports, to_cidr, audit } = policy;
-    let selector = |selector: &Selector| (!selector.is_any()).then(|| selector.to_string());
-    Keys::default()
-        .unless_default("action", action.as_str())
-        .unless_default("from", selector(from))
-        .unless_default("to", selector(to))
-        .list("to-cidr", to_cidr)
-        .list("port", ports.iter().map(|it| format!("{}{}", it.port, suffix(it.protocol))))
-        .unless_default("audit", *audit)
-}
-
-fn port(&ServicePort { protocol, port, target }: &ServicePort) -> String {
-    let target = if port == target { String::new() } else { format!(":{target}") };
-    format!("{port}{target}{}", suffix(protocol))
-}
-
-fn suffix(protocol: Protocol) -> &'static str {
-    match protocol {
-        Protocol::Tcp => "",
-        Protocol::Udp => "/udp",
-    }
-}
-
-fn publication(published: &Publication) -> String {
-    let Publication { protocol, port, target, mode, host_ip, source, proxy_protocol, allow_from } =
-        *published;
-    let Keys(options) = Keys::default()
-        .unless_default("protocol", protocol)
-        .unless_default("mode", mode)
-        .unless_default("host-ip", host_ip)
-        .unless_default("source", source)
-        .unless_default("proxy-protocol", proxy_protocol.then_some("v2"));
-    if options.iter().all(|(key, _)| *key == "protocol") && allow_from.is_empty() {
-        return self::port(&ServicePort { protocol, port, target });
-    }
-    let mut text = format!("published={port},target={target}");
-    for (key, value) in options {
-        let _ = write!(text, ",{key}={}", value.as_str().unwrap_or_default());
-    }
-    for range in allow_from.ranges() {
-        let _ = write!(text, ",allow-from={range}");
-    }
-    text
-}
-
-fn duration(milliseconds: u64) -> String {
-    match milliseconds % 1000 {
-        0 => format!("{}s", milliseconds / 1000),
-        _ => format!("{milliseconds}ms"),
-    }
-}
-
-impl Keys {
-    pub(super) fn get(&self, key: &str) -> Option<&Value> {
-        self.0.iter().find_map(|(name, value)| (*name == key).then_some(value))
-    }
-
-    /// Returns the keys whose values differ from those in `other`.
-    pub(super) fn differences(&self, other: &Self) -> Vec<&'static str> {
-        let only_other = other.0.iter().filter(|(key, _)| self.get(key).is_none());
-        let keys = self.0.iter().chain(only_other).map(|(key, _)| *key);
-        keys.filter(|key| self.get(key) != other.get(key)).collect()
-    }
-
-    fn unless_default<T: Default + PartialEq + Serialize>(
-        mut self,
-        key: &'static str,
-        value: T,
-    ) -> Self {
-        if value != T::default() {
-            self.0.push((key, json!(value)));
-        }
-        self
-    }
-
-    fn list(self, key: &'static str, items: impl IntoIterator<Item: ToString>) -> Self {
-        let mut items: Vec<String> = items.into_iter().map(|item| item.to_string()).collect();
-        items.sort();
-        items.dedup();
-        self.unless_default(key, items)
-    }
-
-    fn labels(self, labels: &Labels) -> Self {
-        let own = labels.iter().filter(|(key, _)| *key != OWNER_LABEL);
-        self.list("label", own.map(|(key, value)| format!("{key}={value}")))
-    }
-
-    fn write(&self, heading: impl Display, text: &mut String) {
-        let separator = if text.is_empty() { "" } else { "\n" };
-        let _ = writeln!(text, "{separator}{heading}");
-        for (key, value) in &self.0 {
-            // JSON strings, numbers and booleans are valid TOML.
-            let value = match value.as_array() {
-                Some(items) => {
-                    format!(
-                        "[{}]",
-                        items.iter().map(Value::to_string).collect::<Vec<_>>().join(", ")
-                    )
-                }
-                None => value.to_string(),
-            };
-            let _ = writeln!(text, "{key} = {}", escape::json(&value));
-        }
+fn table(heading: impl Display, keys: &Keys, text: &mut String) {
+    let separator = if text.is_empty() { "" } else { "\n" };
+    let _ = writeln!(text, "{separator}{heading}");
+    for (key, value) in &keys.0 {
+        // JSON strings, numbers and booleans are valid TOML.
+        let value = match value.as_array() {
+            Some(items) => {
+                format!("[{}]", items.iter().map(Value::to_string).collect::<Vec<_>>().join(", "))
+            }
+            None => value.to_string(),
+        };
+        let _ = writeln!(text, "{key} = {}", escape::json(&value));
     }
 }

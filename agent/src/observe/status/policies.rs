@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use weft_control::{projection::policies_of, refusal::Refusal};
+use weft_control::{cluster::Cluster, projection::policies_of, refusal::Refusal};
 use weft_model::{Network, Selector};
 
 use super::{Report, find};
@@ -20,28 +20,37 @@ impl Report {
         networks.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
         let mut found = Vec::new();
         for network in networks {
-            let policies = policies_of(&snapshot.cluster, network);
+            let policies = policy_statuses(&snapshot.cluster, network);
             if policies.is_empty() {
                 continue;
             }
             // Ignore a failure to read the counters, because kernel errors are reported as
             // findings.
             let refused = self.plane.denied(network.id).await.unwrap_or_default();
-            let count = |selector: &Selector| {
-                let endpoints = snapshot.cluster.endpoints(network.id);
-                let identities = endpoints.map(|placed| snapshot.cluster.identity(placed.endpoint));
-                identities.filter(|identity| selector.matches(*identity).is_certain()).count()
-            };
-            found.extend(policies.into_iter().map(|(name, policy)| PolicyStatus {
-                refused: refused.get(&name).copied().unwrap_or_default(),
-                sources: Some(count(&policy.from)),
-                destinations: (!policy.is_egress()).then(|| count(&policy.to)),
-                name,
-                network: network.name.clone(),
-                network_id: network.id,
-                policy,
+            found.extend(policies.into_iter().map(|status| PolicyStatus {
+                refused: refused.get(&status.name).copied().unwrap_or_default(),
+                ..status
             }));
         }
         Ok(found)
     }
+}
+
+/// Returns the policies of `network` with the endpoints that they match, but without packet counts.
+pub(crate) fn policy_statuses(cluster: &Cluster, network: &Network) -> Vec<PolicyStatus> {
+    let count = |selector: &Selector| {
+        let endpoints = cluster.endpoints(network.id);
+        let identities = endpoints.map(|placed| cluster.identity(placed.endpoint));
+        identities.filter(|identity| selector.matches(*identity).is_certain()).count()
+    };
+    let statuses = policies_of(cluster, network).into_iter().map(|(name, policy)| PolicyStatus {
+        refused: 0,
+        sources: Some(count(&policy.from)),
+        destinations: (!policy.is_egress()).then(|| count(&policy.to)),
+        name,
+        network: network.name.clone(),
+        network_id: network.id,
+        policy,
+    });
+    statuses.collect()
 }

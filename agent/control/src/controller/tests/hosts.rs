@@ -130,6 +130,10 @@ impl Hosts {
         self.running[&n].core.snapshot()
     }
 
+    pub(super) fn fork(&mut self, n: u8) -> Fork {
+        self.running.get_mut(&n).unwrap().core.fork()
+    }
+
     pub(super) fn cluster(&self, n: u8) -> Arc<Cluster> {
         self.snapshot(n).cluster
     }

@@ -1,24 +1,58 @@
 //! Compares a file with the cluster, and lists the changes in a safe order.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeMap, fmt};
 
+use serde::Serialize;
 use serde_json::Value;
-use weft_control::{
-    projection::{host_ports, overlap},
-    refusal::Refusal,
-    validate,
-};
 use weft_model::{
     Family, Label, Labels, Network, NetworkSettings, Policy, PolicyAction, Publication,
 };
 
 use super::{
-    Current, Manifest, NetworkEntry, OWNER_LABEL, Place, Problem,
-    current::Existing,
-    step::{Change, Step},
-    write::{of_network, of_policy, of_service, of_settings},
+    Change, Current, Existing, Manifest, NetworkEntry, OWNER_LABEL, Options, Place, Problem, Step,
+    of_network, of_policy, of_service, of_settings, step::describe,
 };
-use crate::api::types::{CreateService, Vip};
+use crate::{
+    projection::{host_ports, overlap},
+    refusal::Refusal,
+    request::{CreateService, UpdateNetwork, Vip},
+    validate,
+};
+
+/// The differences between a file and the cluster.
+#[derive(Debug, Default)]
+pub struct Plan {
+    pub steps: Vec<Step>,
+    /// The objects on the file's networks that the file does not declare and the steps keep.
+    pub undeclared: Vec<Undeclared>,
+}
+
+/// A service or policy that a file does not declare.
+#[derive(Debug, Serialize)]
+pub struct Undeclared {
+    /// `service` or `policy`.
+    kind: &'static str,
+    network: Label,
+    name: Label,
+    /// The keys of a policy.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rule: Option<String>,
+    /// The owner of the file that created the object.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub owner: Option<String>,
+    /// Whether `--prune` would remove the object.
+    #[serde(skip)]
+    pub is_owned: bool,
+}
+
+impl fmt::Display for Undeclared {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { kind, network, name, rule, .. } = self;
+        write!(f, "{kind} {name}")?;
+        rule.iter().try_for_each(|rule| write!(f, " {rule}"))?;
+        write!(f, " on {network}")
+    }
+}
 
 /// The order of the changes. Ports are released before they are taken, policies are in place before
 /// a port opens, and removals come last, because a VIP or a network cannot be restored at once.
@@ -36,32 +70,43 @@ enum Phase {
     RemoveNetworks,
 }
 
-/// Returns the steps that make the cluster match `manifest`. With `prune`, they also remove the
-/// objects that have the same owner and are no longer declared.
-pub(in crate::cli) fn plan(
+/// Returns the steps that make the cluster match `manifest`.
+///
+/// # Errors
+///
+/// Fails if the file is inconsistent, or contradicts objects that it cannot change.
+pub fn plan(
     manifest: &Manifest,
     current: &Current,
-    prune: bool,
-) -> Result<Vec<Step>, Vec<Problem>> {
-    let mut planner = Planner { manifest, current, prune, steps: vec![], problems: vec![] };
+    options: Options,
+) -> Result<Plan, Vec<Problem>> {
+    if options.prune && manifest.owner.is_none() && manifest.networks.is_empty() {
+        let message = "the file is empty, so --prune would remove everything that it once \
+                       declared; to do that, apply a file that contains only owner = \"default\"";
+        return Err(vec![Problem { line: None, message: message.to_owned() }]);
+    }
+    let (steps, undeclared, problems) = Default::default();
+    let mut planner = Planner { manifest, current, options, steps, undeclared, problems };
     for entry in &manifest.networks {
         planner.network(entry);
+        planner.check_vips(entry);
     }
     planner.check_ports();
-    for existing in current.0.iter().filter(|_| prune) {
+    for existing in &current.0 {
         planner.prune(existing);
     }
-    let Planner { mut steps, problems, .. } = planner;
+    let Planner { mut steps, undeclared, problems, .. } = planner;
     steps.sort_by_key(|(phase, _)| *phase);
-    let steps = steps.into_iter().map(|(_, step)| step);
-    if problems.is_empty() { Ok(steps.collect()) } else { Err(problems) }
+    let steps = steps.into_iter().map(|(_, step)| step).collect();
+    if problems.is_empty() { Ok(Plan { steps, undeclared }) } else { Err(problems) }
 }
 
 struct Planner<'a> {
     manifest: &'a Manifest,
     current: &'a Current,
-    prune: bool,
+    options: Options,
     steps: Vec<(Phase, Step)>,
+    undeclared: Vec<Undeclared>,
     problems: Vec<Problem>,
 }
 
@@ -93,14 +138,9 @@ impl<'a> Planner<'a> {
                 Err(refusal) => self.problems.push(refused(place, &refusal)),
             }
         }
-        let mut added = Vec::new();
         for (place, policy) in &entry.policies {
             match validate::policy(policy.clone(), &network) {
-                Ok(policy) if added.contains(&of_policy(&policy)) => {}
-                Ok(policy) => {
-                    added.push(of_policy(&policy));
-                    self.policy(name, place, policy);
-                }
+                Ok(policy) => self.policy(name, place, policy),
                 Err(refusal) => self.problems.push(refused(place, &refusal)),
             }
         }
@@ -119,26 +159,31 @@ impl<'a> Planner<'a> {
         };
         let keys = of_settings(&to).differences(&of_settings(&from));
         if !keys.is_empty() {
-            let change = Change::UpdateNetwork { from, to };
+            let (label_ports, docker_api) = (Some(to.label_ports), Some(to.docker_api));
+            let update = UpdateNetwork { label_ports, docker_api };
+            let change = Change::UpdateNetwork { network: entry.request.name.clone(), update };
             let step = Step::new(&entry.request.name, Some(entry.place.line), change);
             self.steps.push((Phase::Settings, step.changing(keys)));
         }
     }
 
     fn service(&mut self, network: &Label, place: &Place, mut to: CreateService) {
-        let step = |change| Step::new(network, Some(place.line), change);
+        let line = Some(place.line);
         let mut existing = self.current.network(network).into_iter().flat_map(|it| &it.services);
         let Some(from) = existing.find(|service| service.name == to.name).cloned() else {
             self.mark(&mut to.labels);
-            return self.steps.push((Phase::Services, step(Change::CreateService(to))));
+            let step = Step::new(network, line, Change::CreateService(to));
+            return self.steps.push((Phase::Services, step));
         };
-        if let Some(owner) = from.labels.get(OWNER_LABEL) {
-            to.labels.insert(OWNER_LABEL.to_owned(), owner.clone());
+        let is_adopted = self.options.adopt && owner_of(&from).is_none();
+        if let Some(owner) = owner_of(&from).or_else(|| is_adopted.then(|| self.manifest.owner())) {
+            to.labels.insert(OWNER_LABEL.to_owned(), owner.to_owned());
         }
         if has_vips(&from.vip, &to.vip) {
             to.vip = from.vip.clone();
         }
-        let keys = of_service(&to).differences(&of_service(&from));
+        let mut keys = of_service(&to).differences(&of_service(&from));
+        keys.extend(is_adopted.then_some("owner"));
         if keys.is_empty() {
             return;
         }
@@ -147,10 +192,10 @@ impl<'a> Planner<'a> {
             port.is_restricted()
                 && to.published.iter().any(|new| new.listens_like(port) && !new.is_restricted())
         };
-        let from = self.release_ports(network, Some(place.line), from, loses_ranges);
-        if of_service(&to) != of_service(&from) {
-            let change = Change::UpdateService { from: Box::new(from), to };
-            self.steps.push((Phase::Services, step(change).changing(keys)));
+        let from = self.release_ports(network, line, from, loses_ranges);
+        if is_adopted || of_service(&to) != of_service(&from) {
+            let step = Step::update_service(network, line, &from, to);
+            self.steps.push((Phase::Services, step.changing(keys)));
         }
     }
 
@@ -170,25 +215,48 @@ impl<'a> Planner<'a> {
                 && !others.any(|(_, other)| other.published.iter().any(|it| clash(it, port)))
         });
         if released.published != service.published {
-            let change = Change::UpdateService { from: Box::new(service), to: released.clone() };
-            let step = Step::new(network, line, change).changing(vec!["publish"]);
-            self.steps.push((Phase::ReleasePorts, step));
+            let step = Step::update_service(network, line, &service, released.clone());
+            self.steps.push((Phase::ReleasePorts, step.changing(vec!["publish"])));
         }
         released
     }
 
     fn policy(&mut self, network: &Label, place: &Place, policy: Policy) {
-        let owner = self.manifest.owner();
+        let (owner, adopt, keys) = (self.manifest.owner(), self.options.adopt, of_policy(&policy));
+        let existing = self.current.network(network).into_iter().flat_map(|it| &it.policies);
+        let copies = existing.filter(|(_, other)| of_policy(other) == keys).map(|(name, _)| name);
+        // The owner is part of the name, so adopting a policy replaces it with a copy.
+        let (adopted, others): (Vec<_>, Vec<_>) =
+            copies.partition(|name| adopt && Policy::owner(name).is_none());
         // A named owner gets its own copy of a policy that another file could prune.
-        let counts = |name: &Label| {
-            self.manifest.owner.is_none() || Policy::owner(name).is_none_or(|other| other == owner)
+        let counts = |name: &&Label| {
+            let is_shared = self.manifest.owner.is_none() && adopted.is_empty();
+            is_shared || Policy::owner(name).is_none_or(|other| other == owner)
         };
-        let mut existing = self.current.network(network).into_iter().flat_map(|it| &it.policies);
-        if !existing.any(|(name, other)| counts(name) && of_policy(other) == of_policy(&policy)) {
-            let phase =
-                if policy.action == PolicyAction::Allow { Phase::Allow } else { Phase::Deny };
-            let change = Change::AddPolicy { policy, owner: Some(owner.to_owned()) };
+        let phase = if policy.action == PolicyAction::Allow { Phase::Allow } else { Phase::Deny };
+        if !others.iter().any(counts) {
+            let owner = Label::standing_for(owner);
+            let change =
+                Change::AddPolicy { network: network.clone(), owner, policy: policy.clone() };
             self.steps.push((phase, Step::new(network, Some(place.line), change)));
+        }
+        for name in adopted {
+            self.steps.push((phase, Step::remove_policy(network, name, &policy)));
+        }
+    }
+
+    /// Reports the VIPs that the file assigns twice. The agent's dry run would miss those that
+    /// another host has to delegate first.
+    fn check_vips(&mut self, entry: &NetworkEntry) {
+        let mut holders = BTreeMap::new();
+        for (place, service) in &entry.services {
+            let Vip::Addresses(fixed) = &service.vip else { continue };
+            for ip in fixed {
+                if let Some(other) = holders.insert(ip, &service.name) {
+                    let message = format!("VIP {ip} is also assigned to service {other}");
+                    self.problems.push(place.problem("vip", message));
+                }
+            }
         }
     }
 
@@ -211,48 +279,88 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Removes or lists the objects on a network that the file does not declare.
     fn prune(&mut self, existing: &Existing) {
-        let Existing { network, endpoints, services, policies, .. } = existing;
-        let name = &network.name;
-        let entry = self.manifest.networks.iter().find(|entry| entry.request.name == *name);
-        let mut kept = BTreeSet::new();
-        for service in
-            services.iter().filter(|service| !self.is_declared(service)).collect::<Vec<_>>()
-        {
-            if self.owns(&service.labels) {
-                let released = self.release_ports(name, None, service.clone(), |_| false);
-                let step = Step::new(name, None, Change::RemoveService(released));
-                self.steps.push((Phase::RemoveServices, step));
-            } else {
-                kept.insert(format!("service {}", service.name));
-            }
+        let (name, entry) = (&existing.network.name, self.manifest.network(&existing.network.name));
+        let mut kept = self.prune_services(existing, entry);
+        kept.extend(self.prune_policies(existing, entry));
+        if entry.is_some() {
+            return self.undeclared.extend(kept);
         }
-        let declared = entry.iter().flat_map(|entry| &entry.policies);
-        let declared: Vec<_> = declared.map(|(_, policy)| of_policy(policy)).collect();
-        for (label, policy) in policies.iter().filter(|it| !declared.contains(&of_policy(&it.1))) {
-            if Policy::owner(label) == Some(self.manifest.owner()) {
-                let is_allow = policy.action == PolicyAction::Allow;
-                let phase = if is_allow { Phase::RemoveAllow } else { Phase::RemoveDeny };
-                let change = Change::RemovePolicy { name: label.clone(), policy: policy.clone() };
-                self.steps.push((phase, Step::new(name, None, change)));
-            } else {
-                kept.insert(format!("policy {label}"));
-            }
-        }
-        if entry.is_some() || !self.owns(&network.labels) {
+        if !(self.options.prune && self.owns(&existing.network.labels)) {
             return;
         }
-        kept.extend((*endpoints > 0).then(|| "attached containers".to_owned()));
+        let mut kept: Vec<_> = kept.iter().map(|it| format!("{} {}", it.kind, it.name)).collect();
+        kept.extend((existing.endpoints > 0).then(|| "attached containers".to_owned()));
         if kept.is_empty() {
-            self.steps.push((Phase::RemoveNetworks, Step::new(name, None, Change::RemoveNetwork)));
+            let change = Change::RemoveNetwork { network: name.clone() };
+            self.steps.push((Phase::RemoveNetworks, Step::new(name, None, change)));
         } else {
             let message = format!(
                 "cannot prune network {name}: it still has {}; remove them, or keep \
                  [network.{name}] in the file",
-                Vec::from_iter(kept).join(", ")
+                kept.join(", ")
             );
             self.problems.push(Problem { line: None, message });
         }
+    }
+
+    /// Returns the undeclared services that stay.
+    fn prune_services(
+        &mut self,
+        existing: &Existing,
+        entry: Option<&NetworkEntry>,
+    ) -> Vec<Undeclared> {
+        let (network, mut kept) = (&existing.network.name, Vec::new());
+        for service in &existing.services {
+            if self.is_declared(service) {
+                continue;
+            }
+            let (name, owner) = (service.name.clone(), owner_of(service));
+            let is_owned = self.may_remove(owner, entry.is_some());
+            if is_owned && self.options.prune {
+                self.release_ports(network, None, service.clone(), |_| false);
+                let change = Change::RemoveService { network: network.clone(), service: name };
+                self.steps.push((Phase::RemoveServices, Step::new(network, None, change)));
+            } else {
+                let (network, owner) = (network.clone(), owner.map(str::to_owned));
+                kept.push(Undeclared {
+                    kind: "service",
+                    network,
+                    name,
+                    rule: None,
+                    owner,
+                    is_owned,
+                });
+            }
+        }
+        kept
+    }
+
+    /// Returns the undeclared policies that stay.
+    fn prune_policies(
+        &mut self,
+        existing: &Existing,
+        entry: Option<&NetworkEntry>,
+    ) -> Vec<Undeclared> {
+        let (network, mut kept) = (&existing.network.name, Vec::new());
+        let declared = entry.iter().flat_map(|entry| &entry.policies);
+        let declared: Vec<_> = declared.map(|(_, policy)| of_policy(policy)).collect();
+        let all = existing.policies.iter();
+        for (name, policy) in all.filter(|(_, policy)| !declared.contains(&of_policy(policy))) {
+            let owner = Policy::owner(name);
+            let is_owned = self.may_remove(owner, entry.is_some());
+            if is_owned && self.options.prune {
+                let is_allow = policy.action == PolicyAction::Allow;
+                let phase = if is_allow { Phase::RemoveAllow } else { Phase::RemoveDeny };
+                self.steps.push((phase, Step::remove_policy(network, name, policy)));
+            } else {
+                let (network, name) = (network.clone(), name.clone());
+                let (rule, owner) = (Some(describe(policy)), owner.map(str::to_owned));
+                kept.push(Undeclared { kind: "policy", network, name, rule, owner, is_owned });
+            }
+        }
+        kept
     }
 
     fn declared(&self) -> impl Iterator<Item = &'a (Place, CreateService)> + use<'a> {
@@ -264,7 +372,16 @@ impl<'a> Planner<'a> {
     }
 
     fn is_left_alone(&self, service: &CreateService) -> bool {
-        !(self.is_declared(service) || self.prune && self.owns(&service.labels))
+        let is_named = |entry: &NetworkEntry| entry.request.name.as_str() == service.network;
+        let is_in_file = self.manifest.networks.iter().any(is_named);
+        let is_pruned = self.options.prune && self.may_remove(owner_of(service), is_in_file);
+        !(self.is_declared(service) || is_pruned)
+    }
+
+    /// Returns whether the file owns a service or policy. `is_in_file` is whether the file declares
+    /// the object's network.
+    fn may_remove(&self, owner: Option<&str>, is_in_file: bool) -> bool {
+        owner.map_or(self.options.adopt && is_in_file, |owner| owner == self.manifest.owner())
     }
 
     fn owns(&self, labels: &Labels) -> bool {
@@ -329,6 +446,10 @@ fn has_vips(existing: &Vip, wanted: &Vip) -> bool {
         (Vip::Addresses(all), Vip::Addresses(fixed)) => fixed.iter().all(|ip| all.contains(ip)),
         _ => false,
     }
+}
+
+fn owner_of(service: &CreateService) -> Option<&str> {
+    service.labels.get(OWNER_LABEL).map(String::as_str)
 }
 
 fn is_same(one: &CreateService, other: &CreateService) -> bool {

@@ -1,0 +1,102 @@
+//! The decisions of `weft apply`: the changes that a file needs, their order, and the response to a
+//! refusal. The CLI and the simulator execute them.
+
+mod keys;
+mod plan;
+mod run;
+mod step;
+
+use std::collections::BTreeMap;
+
+use weft_model::{Label, Network, NetworkSettings, Policy};
+
+pub use self::{
+    keys::{Keys, of_network, of_policy, of_service, of_settings},
+    plan::{Plan, Undeclared, plan},
+    run::{Failure, Next, RETRY_DELAY, Run},
+    step::{Change, Step},
+};
+use crate::request::{CreateNetwork, CreateService};
+
+/// The label that names the owner of a network or service that `weft apply` created.
+pub const OWNER_LABEL: &str = "weft.apply";
+/// The owner of the objects from a file without an `owner` key.
+const DEFAULT_OWNER: &str = "default";
+
+/// The contents of a file.
+#[derive(Clone, Debug)]
+pub struct Manifest {
+    pub owner: Option<Label>,
+    pub networks: Vec<NetworkEntry>,
+}
+
+#[derive(Clone, Debug)]
+pub struct NetworkEntry {
+    pub place: Place,
+    pub request: CreateNetwork,
+    pub settings: NetworkSettings,
+    pub services: Vec<(Place, CreateService)>,
+    /// The policies, without duplicates.
+    pub policies: Vec<(Place, Policy)>,
+}
+
+/// The line numbers of a table and of its keys.
+#[derive(Clone, Debug, Default)]
+pub struct Place {
+    pub line: usize,
+    pub keys: BTreeMap<String, usize>,
+}
+
+/// The treatment of objects that already exist.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Options {
+    /// Whether to remove the objects that the file owns and no longer declares.
+    pub prune: bool,
+    /// Whether the file owns the services and policies on its networks that have no owner.
+    pub adopt: bool,
+}
+
+/// The networks that a host knows.
+#[derive(Debug, Default)]
+pub struct Current(pub Vec<Existing>);
+
+/// A network and its declarations, in the form of the requests that create them.
+#[derive(Debug)]
+pub struct Existing {
+    pub network: Network,
+    pub settings: NetworkSettings,
+    pub endpoints: usize,
+    pub services: Vec<CreateService>,
+    pub policies: Vec<(Label, Policy)>,
+}
+
+/// An error in a file, or a reason why the file cannot be applied.
+#[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub struct Problem {
+    pub line: Option<usize>,
+    pub message: String,
+}
+
+impl Manifest {
+    fn owner(&self) -> &str {
+        self.owner.as_ref().map_or(DEFAULT_OWNER, Label::as_str)
+    }
+
+    fn network(&self, name: &Label) -> Option<&NetworkEntry> {
+        self.networks.iter().find(|entry| entry.request.name == *name)
+    }
+}
+
+impl Place {
+    /// Returns a problem on the line of `key`, or on the table's line if it has no such key.
+    pub fn problem(&self, key: &str, message: impl ToString) -> Problem {
+        let line = self.keys.get(key).copied().unwrap_or(self.line);
+        Problem { line: Some(line), message: message.to_string() }
+    }
+}
+
+impl Current {
+    fn network(&self, name: &Label) -> Option<&Existing> {
+        self.0.iter().find(|existing| existing.network.name == *name)
+    }
+}

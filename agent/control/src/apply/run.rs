@@ -1,0 +1,108 @@
+//! The course of one `weft apply`: a dry run, the changes, and their verification.
+//!
+//! A run never reverses a change. A concurrent run on another host may have found the object in
+//! place and reported success, which leaves no record that this run could check. The dry run
+//! therefore finds refusals before the first change, and a later failure keeps the changes so far.
+
+use std::time::Duration;
+
+use super::{Current, Manifest, Options, Plan, Problem, Step, plan};
+
+/// The delay between a refusal and the next read, in which a concurrent run's change can arrive.
+pub const RETRY_DELAY: Duration = Duration::from_millis(400);
+/// The number of times that a run repeats steps without any progress.
+const MAX_RETRIES: usize = 3;
+
+/// The state of a run. The caller reads the declarations, passes them to [`next`](Self::next),
+/// executes the result and reports its outcome, until the run ends.
+#[derive(Debug)]
+pub struct Run {
+    manifest: Manifest,
+    options: Options,
+    is_checked: bool,
+    /// The step that failed last, and whether a retry may succeed.
+    failed: Option<(Step, bool)>,
+    /// The length of the shortest plan in the current stage.
+    shortest: usize,
+    retries: usize,
+    done: Vec<Step>,
+}
+
+/// The next action of a run.
+#[derive(Debug)]
+pub enum Next {
+    /// Pass the steps to the agent's dry run, then call [`Run::checked`] or [`Run::failed`].
+    Check(Plan),
+    /// Send the steps in order. Call [`Run::sent`] for each, or stop at [`Run::failed`].
+    Send(Vec<Step>),
+    /// The declarations match the file. The plan holds the steps that this run made.
+    Done(Plan),
+}
+
+/// The reason why a run ends before the declarations match the file.
+#[derive(Debug)]
+pub enum Failure {
+    Problems(Vec<Problem>),
+    /// The step that was last passed to [`Run::failed`] is still needed.
+    Refused(Box<Step>),
+    /// The step succeeds, but another client keeps changing its object.
+    Contested(Box<Step>),
+}
+
+impl Run {
+    pub fn new(manifest: Manifest, options: Options) -> Self {
+        let (failed, shortest, done) = (None, usize::MAX, Vec::new());
+        Self { manifest, options, is_checked: false, failed, shortest, retries: 0, done }
+    }
+
+    /// Plans again from `current`, which omits the steps that a concurrent run has made.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the file cannot be applied, or if repeating the steps makes no progress.
+    pub fn next(&mut self, current: &Current) -> Result<Next, Failure> {
+        let plan = plan(&self.manifest, current, self.options).map_err(Failure::Problems)?;
+        if plan.steps.len() < self.shortest {
+            self.shortest = plan.steps.len();
+        } else {
+            self.retries += 1;
+        }
+        let is_stuck = self.retries > MAX_RETRIES;
+        if let Some((step, may_pass)) = self.failed.take()
+            && (is_stuck || !may_pass)
+            && plan.steps.iter().any(|other| other.is_like(&step))
+        {
+            return Err(Failure::Refused(Box::new(step)));
+        }
+        match plan.steps.first() {
+            Some(step) if is_stuck => Err(Failure::Contested(Box::new(step.clone()))),
+            _ if !self.is_checked => Ok(Next::Check(plan)),
+            Some(_) => Ok(Next::Send(plan.steps)),
+            None => Ok(Next::Done(Plan { steps: self.done.clone(), ..plan })),
+        }
+    }
+
+    /// Records that the dry run accepted all steps.
+    pub fn checked(&mut self) {
+        (self.is_checked, self.shortest, self.retries) = (true, usize::MAX, 0);
+    }
+
+    /// Records that the agent accepted `step`.
+    pub fn sent(&mut self, step: Step) {
+        self.done.push(step);
+    }
+
+    /// Records that `step` failed. `may_pass` is whether a concurrent change can cause the error.
+    pub fn failed(&mut self, step: Step, may_pass: bool) {
+        self.failed = Some((step, may_pass));
+    }
+
+    /// Returns the steps that the agent has accepted.
+    pub fn done(&self) -> &[Step] {
+        &self.done
+    }
+
+    pub fn manifest(&self) -> &Manifest {
+        &self.manifest
+    }
+}

@@ -1,0 +1,172 @@
+//! One change of a plan: its description and its request.
+
+use std::fmt;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use weft_model::{Label, Policy, RESET_AFTER};
+
+use super::of_policy;
+use crate::request::{
+    CreateNetwork, CreateService, PolicyFields, Request, ServiceName, ServiceOrder, UpdateNetwork,
+    UpdateService,
+};
+
+/// A change that `weft apply` makes.
+#[derive(Clone, Debug, Serialize)]
+pub struct Step {
+    /// `create`, `update` or `remove`.
+    action: &'static str,
+    /// `network`, `service` or `policy`.
+    kind: &'static str,
+    network: Label,
+    /// The name of a network or service, or the keys of a policy.
+    object: String,
+    /// The keys that an update changes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    keys: Vec<&'static str>,
+    /// The line that declares the object.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub line: Option<usize>,
+    #[serde(skip)]
+    pub change: Change,
+}
+
+/// A request that changes a network, service or policy.
+#[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Change {
+    CreateNetwork(CreateNetwork),
+    UpdateNetwork {
+        network: Label,
+        update: UpdateNetwork,
+    },
+    RemoveNetwork {
+        network: Label,
+    },
+    CreateService(CreateService),
+    UpdateService {
+        network: Label,
+        service: Label,
+        update: UpdateService,
+    },
+    RemoveService {
+        network: Label,
+        service: Label,
+    },
+    AddPolicy {
+        network: Label,
+        owner: Label,
+        #[serde(with = "PolicyFields")]
+        policy: Policy,
+    },
+    RemovePolicy {
+        network: Label,
+        name: Label,
+    },
+}
+
+impl Step {
+    pub(super) fn new(network: &Label, line: Option<usize>, change: Change) -> Self {
+        let (action, kind, object) = match &change {
+            Change::CreateNetwork(_) => ("create", "network", network.to_string()),
+            Change::UpdateNetwork { .. } => ("update", "network", network.to_string()),
+            Change::RemoveNetwork { .. } => ("remove", "network", network.to_string()),
+            Change::CreateService(service) => ("create", "service", service.name.to_string()),
+            Change::UpdateService { service, .. } => ("update", "service", service.to_string()),
+            Change::RemoveService { service, .. } => ("remove", "service", service.to_string()),
+            Change::AddPolicy { policy, .. } => ("create", "policy", describe(policy)),
+            Change::RemovePolicy { name, .. } => ("remove", "policy", name.to_string()),
+        };
+        Self { action, kind, network: network.clone(), object, keys: Vec::new(), line, change }
+    }
+
+    pub(super) fn remove_policy(network: &Label, name: &Label, policy: &Policy) -> Self {
+        let change = Change::RemovePolicy { network: network.clone(), name: name.clone() };
+        Self { object: describe(policy), ..Self::new(network, None, change) }
+    }
+
+    /// Returns the step that replaces the definition `from` with `to`.
+    pub(super) fn update_service(
+        network: &Label,
+        line: Option<usize>,
+        from: &CreateService,
+        to: CreateService,
+    ) -> Self {
+        // The API cannot unset this field, so set it to its default instead.
+        let default = from.reset_after.map(|_| RESET_AFTER.as_secs() as u32);
+        let update = UpdateService {
+            vip: Some(to.vip),
+            ports: Some(to.ports),
+            spread: Some(to.spread),
+            prefer: (from.prefer != to.prefer).then_some(to.prefer),
+            affinity: Some(to.affinity),
+            check: Some(to.check),
+            reset_after: to.reset_after.or(default),
+            published: Some(to.published),
+            labels: Some(to.labels),
+        };
+        let change = Change::UpdateService { network: network.clone(), service: to.name, update };
+        Self::new(network, line, change)
+    }
+
+    pub(super) fn changing(self, keys: Vec<&'static str>) -> Self {
+        Self { keys, ..self }
+    }
+
+    /// Returns whether both steps have the same action and object.
+    pub(super) fn is_like(&self, other: &Self) -> bool {
+        (self.action, self.kind, &self.network, &self.object)
+            == (other.action, other.kind, &other.network, &other.object)
+    }
+}
+
+impl From<Change> for Request {
+    fn from(change: Change) -> Self {
+        let named =
+            |network: Label, service| ServiceName { service, network: Some(network.to_string()) };
+        match change {
+            Change::CreateNetwork(request) => Self::CreateNetwork(request),
+            Change::UpdateNetwork { network, update } => {
+                Self::UpdateNetwork { network: network.to_string(), update }
+            }
+            Change::RemoveNetwork { network } => {
+                Self::RemoveNetwork { network: network.to_string(), force: false }
+            }
+            Change::CreateService(request) => Self::Service(ServiceOrder::Create(request)),
+            Change::UpdateService { network, service, update } => {
+                Self::Service(ServiceOrder::Update { name: named(network, service), update })
+            }
+            Change::RemoveService { network, service } => {
+                Self::Service(ServiceOrder::Remove(named(network, service)))
+            }
+            Change::AddPolicy { network, owner, policy } => {
+                Self::AddOwnedPolicy { network: network.to_string(), policy, owner }
+            }
+            Change::RemovePolicy { network, name } => {
+                Self::RemovePolicy { network: network.to_string(), name }
+            }
+        }
+    }
+}
+
+impl fmt::Display for Step {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { action, kind, network, object, keys, .. } = self;
+        write!(f, "{action} {kind} {object}")?;
+        if *kind != "network" {
+            write!(f, " on {network}")?;
+        }
+        if !keys.is_empty() {
+            write!(f, ": {}", keys.join(", "))?;
+        }
+        Ok(())
+    }
+}
+
+/// Formats the keys of a policy on one line.
+pub(super) fn describe(policy: &Policy) -> String {
+    let keys = of_policy(policy).0.into_iter();
+    let keys = keys.map(|(key, value)| format!("{key}={value}").replace(['"', '[', ']'], ""));
+    format!("({})", keys.collect::<Vec<_>>().join(" "))
+}

@@ -1,0 +1,126 @@
+//! Tries changes on a copy of the controller, so that a dry run makes the same checks as a real
+//! one.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use rand::Rng as _;
+
+use super::{Config, Controller, DELEGATION_DEADLINE, Host, Start, cluster_cache::ClusterCache};
+use crate::{
+    apply::Change,
+    cluster::Cluster,
+    event::{Effect, Event, KernelResult, KernelWork, Now},
+    refusal::Refusal,
+    request::{RequestId, Vip},
+    state::LocalState,
+};
+
+/// The state from which a [`DryRun`] starts.
+#[derive(Debug)]
+#[doc(hidden)]
+pub struct Fork {
+    config: Config,
+    now: Now,
+    state: Arc<LocalState>,
+    cache: ClusterCache,
+    host: Host,
+}
+
+/// A controller whose effects reach no disk, peer or kernel.
+#[derive(Debug)]
+#[doc(hidden)]
+pub struct DryRun {
+    core: Controller,
+    now: Now,
+    requests: u64,
+}
+
+/// Performs the kernel operations that only inspect the host, and returns `None` for all others.
+type Inspect<'a> = &'a dyn Fn(KernelWork) -> Option<KernelResult>;
+
+impl Controller {
+    /// Copies the state for a [`DryRun`].
+    #[doc(hidden)]
+    pub fn fork(&mut self) -> Fork {
+        Fork {
+            config: Config { seed: self.random.random(), ..self.config.clone() },
+            now: self.now,
+            state: self.store.durable().share(),
+            cache: self.cache.clone(),
+            host: self.host.clone(),
+        }
+    }
+}
+
+impl DryRun {
+    pub fn new(fork: Fork) -> Self {
+        let Fork { config, now, state, cache, host } = fork;
+        let endpoints = &state.endpoints;
+        let start = Start {
+            ports: endpoints.by_id.keys().chain(endpoints.orphans.keys()).copied().collect(),
+            boot: state.boot.clone().unwrap_or_default(),
+            state: LocalState::clone(&state),
+            peers: Default::default(),
+            node: host.node.clone(),
+            orphans: Default::default(),
+        };
+        let mut core = Controller::restore(config, start, Now { unix: now.unix, ..Now::default() })
+            .expect("the state comes from a running controller");
+        (core.cache, core.host) = (cache, host);
+        Self { core, now, requests: 0 }
+    }
+
+    /// Makes `change` on the copy. A VIP that depends on another host counts as available.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the real controller would refuse the change.
+    pub fn change(&mut self, mut change: Change, inspect: Inspect<'_>) -> Result<(), Refusal> {
+        if let Some(outcome) = self.request(change.clone(), inspect) {
+            return outcome;
+        }
+        if self.core.is_warming_up() || self.cluster().alive().len() > 1 {
+            self.step(Event::Cancelled(RequestId(self.requests)), inspect);
+            if let Change::CreateService(service) = &mut change {
+                service.vip = Vip::None;
+            } else if let Change::UpdateService { update, .. } = &mut change {
+                update.vip = None;
+            }
+            if let Some(outcome) = self.request(change, inspect) {
+                return outcome;
+            }
+        }
+        self.now.uptime += DELEGATION_DEADLINE;
+        self.step(Event::Tick, inspect).unwrap_or(Ok(()))
+    }
+
+    /// Returns the cluster with the changes so far.
+    pub fn cluster(&self) -> &Arc<Cluster> {
+        &self.core.cache.cluster
+    }
+
+    fn request(&mut self, change: Change, inspect: Inspect<'_>) -> Option<Result<(), Refusal>> {
+        self.requests += 1;
+        self.step(Event::Request(RequestId(self.requests), change.into()), inspect)
+    }
+
+    /// Applies `event` and its consequences. Returns the response to the last request, if any.
+    fn step(&mut self, event: Event, inspect: Inspect<'_>) -> Option<Result<(), Refusal>> {
+        let (mut events, mut outcome) = (VecDeque::from([event]), None);
+        while let Some(event) = events.pop_front() {
+            for effect in self.core.step(self.now, event) {
+                match effect {
+                    Effect::Persist(_) => events.push_back(Event::Disk(Ok(()))),
+                    Effect::Publish(changes) => {
+                        let outcomes = changes.into_iter().map(|(key, _)| (key, Ok(())));
+                        events.push_back(Event::Published(outcomes.collect()));
+                    }
+                    Effect::Kernel(work) => events.extend(inspect(work).map(Event::Kernel)),
+                    Effect::Answer(_, answer) => outcome = Some(answer.map(drop)),
+                    Effect::Program(_) | Effect::Resolve(_) | Effect::Show(_) => {}
+                }
+            }
+        }
+        outcome
+    }
+}

@@ -1,0 +1,85 @@
+//! The form of a policy in the API.
+//!
+//! An omitted field matches everything. An empty one is an error, because it usually comes from a
+//! template or a query that found nothing.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
+use weft_model::{Cidr, Label, Labels, Policy, PolicyAction, PolicyPort, Selector};
+
+/// A rule that allows or denies connections from the endpoints of a network, either to its other
+/// endpoints or to addresses outside it.
+///
+/// Allow policies override deny policies. Connections that match no policy are allowed.
+#[derive(Deserialize, JsonSchema, Serialize)]
+#[serde(remote = "Policy")]
+#[schemars(rename = "Policy")]
+pub struct PolicyFields {
+    action: PolicyAction,
+    /// The source endpoints. Defaults to all endpoints. Must not be empty.
+    #[serde(default, deserialize_with = "selector", skip_serializing_if = "Selector::is_any")]
+    from: Selector,
+    /// The destination endpoints. Defaults to all endpoints. Must not be empty.
+    #[serde(default, deserialize_with = "selector", skip_serializing_if = "Selector::is_any")]
+    to: Selector,
+    /// The destination ports. Defaults to all protocols and ports. Must not be empty.
+    #[serde(default, deserialize_with = "list", skip_serializing_if = "Vec::is_empty")]
+    ports: Vec<PolicyPort>,
+    /// The destinations outside the network, in place of `to`. Only a policy with these ranges
+    /// affects egress. Must not be empty.
+    #[serde(default, deserialize_with = "list", skip_serializing_if = "Vec::is_empty")]
+    to_cidr: Vec<Cidr>,
+    /// Whether a deny policy only records the connections that it would deny.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    audit: bool,
+}
+
+fn selector<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Selector, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(deny_unknown_fields, expecting = "a selector with a name or labels")]
+    struct Conditions {
+        #[serde(default)]
+        name: Option<Label>,
+        #[serde(default)]
+        labels: Labels,
+    }
+
+    let Conditions { name, labels } = Conditions::deserialize(deserializer)?;
+    let error = "the selector is empty; specify a name or labels, or omit the field to match all \
+                 containers";
+    Some(Selector { name, labels }).filter(|it| !it.is_any()).ok_or_else(|| D::Error::custom(error))
+}
+
+fn list<'de, D: Deserializer<'de>, T: Deserialize<'de>>(
+    deserializer: D,
+) -> Result<Vec<T>, D::Error> {
+    let error = "the list is empty; add an item, or leave out a policy that should match nothing";
+    let items = Vec::deserialize(deserializer)?;
+    if items.is_empty() { Err(D::Error::custom(error)) } else { Ok(items) }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn empty_field_is_refused() {
+        let selectors = [json!([]), json!({}), json!({"labels": {}}), json!({"name": null})];
+        let selectors = selectors.iter().flat_map(|it| [("from", it.clone()), ("to", it.clone())]);
+        for (field, value) in selectors.chain([("ports", json!([])), ("to_cidr", json!([]))]) {
+            let error = PolicyFields::deserialize(json!({"action": "allow", field: value}));
+            assert!(error.unwrap_err().to_string().contains("is empty"), "{field}: {value}");
+        }
+    }
+
+    #[test]
+    fn serialised_policy_has_no_empty_field() {
+        let all = Policy::new(PolicyAction::Deny);
+        for policy in [Policy { to: "db".parse().unwrap(), ..all.clone() }, all] {
+            let request = PolicyFields::serialize(&policy, serde_json::value::Serializer).unwrap();
+            assert_eq!(PolicyFields::deserialize(request).unwrap(), policy);
+        }
+    }
+}

@@ -1,0 +1,65 @@
+//! Tries changes on a copy of the core, off the async worker.
+
+use std::sync::Arc;
+
+use tokio::sync::oneshot;
+use tracing::{Dispatch, dispatcher, subscriber::NoSubscriber};
+use weft_control::{
+    DryRun, KernelResult, KernelWork, apply::Change, cluster::Cluster, refusal::Refusal,
+};
+
+use super::{
+    Control,
+    kernel::{blocking, refusal_of_parent, scan_ports},
+    stopping,
+};
+
+impl Control {
+    /// Returns the cluster that `changes` would produce, or the index of the first that the core
+    /// would refuse, with the reason.
+    pub(crate) async fn dry_run(
+        &self,
+        changes: Vec<Change>,
+    ) -> Result<Result<Arc<Cluster>, (usize, Refusal)>, Refusal> {
+        let (reply, fork) = oneshot::channel();
+        self.forks.send(reply).await.map_err(|_| stopping())?;
+        let fork = fork.await.map_err(|_| stopping())?;
+        // The copy would log its changes as if they were real.
+        let no_log = Dispatch::new(NoSubscriber::default());
+        let log = no_log.clone();
+        let mut copy = blocking(move || dispatcher::with_default(&log, || DryRun::new(fork))).await;
+        // One task for each change, so that the work ends when the client disconnects.
+        for (index, change) in changes.into_iter().enumerate() {
+            let (control, log) = (self.clone(), no_log.clone());
+            let outcome = blocking(move || {
+                let inspect = |work| control.inspect(work);
+                dispatcher::with_default(&log, || copy.change(change, &inspect)).map(|()| copy)
+            });
+            copy = match outcome.await {
+                Ok(copy) => copy,
+                Err(refusal) => return Ok(Err((index, refusal))),
+            };
+        }
+        Ok(Ok(Arc::clone(copy.cluster())))
+    }
+
+    /// Performs `work` if it leaves the host unchanged.
+    fn inspect(&self, work: KernelWork) -> Option<KernelResult> {
+        match work {
+            KernelWork::ScanPorts { request, ports } => {
+                Some(scan_ports(&self.host_ports, request, ports))
+            }
+            KernelWork::CheckParent { request, parent, mode, mtu } => {
+                // Trying a missing VLAN would create it.
+                let is_missing = self.parents.mtu(parent).is_none();
+                let outcome = if is_missing && self.parents.fault(parent).is_none() {
+                    Ok(Vec::new())
+                } else {
+                    self.parents.try_out(parent, mode, mtu).map_err(|it| refusal_of_parent(&it))
+                };
+                Some(KernelResult::Parent { request, outcome })
+            }
+            _ => None,
+        }
+    }
+}

@@ -8,6 +8,7 @@
 //! the same run, and [`explain`] returns its event log. A [`Mutant`] is a deliberate bug that the
 //! checks must detect.
 
+mod applies;
 mod audit;
 mod convergence;
 mod declarations;

@@ -61,6 +61,8 @@ pub enum Mutant {
     TakesHostForAgent,
     /// Do not pass the results of path probes to the failure detector.
     IgnoresPathProbes,
+    /// Remove the objects that a failed `weft apply` has created.
+    UndoesApply,
 }
 
 impl Mutant {

@@ -85,7 +85,8 @@ impl Simulation {
             self.restore_copies()?;
             self.run_episode()?;
         }
-        self.run_episode()
+        self.run_episode()?;
+        self.apply_files()
     }
 
     /// Runs the workload with fault injection for `span`.

@@ -44,6 +44,8 @@ enum RequestKind {
 pub(crate) struct Workload {
     asked: BTreeMap<(usize, RequestId), PendingRequest>,
     pub(crate) declarations: Declarations,
+    /// The responses to requests that the workload did not send.
+    pub(crate) other_answers: BTreeMap<(usize, RequestId), Result<Answer, Refusal>>,
     containers: u32,
 }
 
@@ -242,6 +244,8 @@ impl Workload {
             for (host, id, answer) in std::mem::take(&mut world.answers) {
                 if let Some(PendingRequest { since, what }) = self.asked.remove(&(host, id)) {
                     self.take(&mut hosts[host], world, since, what, answer);
+                } else {
+                    self.other_answers.insert((host, id), answer);
                 }
             }
         }

@@ -174,6 +174,34 @@ fn udp_flow_follows_published_port_changes() {
 }
 
 #[test]
+fn restart_flushes_misdirected_udp_flow() {
+    on_site(async |mut site| {
+        site.open(&[PublishedPort::new(PORT, &[1])]).await;
+        let [own, _] = addresses(1);
+        let sender = UdpClient::start(&site.client, (own, PORT));
+        let gate = site.hosts.remove(&1).unwrap();
+        let host = gate.namespace.clone();
+        // Leaves the entry that remains if the agent exits just after it has changed the table.
+        let misdirect = async || {
+            let hook = "type nat hook prerouting priority -190";
+            let rule = format!("udp dport {PORT} dnat to {own}:9");
+            run(&host, &format!("nft 'add table ip early; add chain ip early in {{ {hook}; }}'"));
+            run(&host, &format!("nft add rule ip early in {rule}"));
+            assert!(sender.request(8).is_err());
+            run(&host, "nft delete table ip early");
+            assert!(sender.request(8).is_err());
+        };
+
+        let _gate = gate.restart(misdirect).await;
+
+        eventually("the flow reaches the container", async || {
+            sender.request(8).map(drop).map_err(|error| format!("{error:?}"))
+        })
+        .await;
+    });
+}
+
+#[test]
 fn remote_address_is_not_hijacked() {
     on_site(async |site| {
         let at = |host: u8| {

@@ -99,9 +99,11 @@ impl PublishedPorts {
             self.applied = None;
         }
         let Pass { applied, errors } = self.reconcile_table(nft, &open);
-        let repaired = applied > 0 && self.applied.as_ref() == Some(&open);
+        let is_unchanged = self.applied.as_ref() == Some(&open);
+        let repaired = applied > 0 && is_unchanged;
         self.applied = errors.is_empty().then(|| open.clone());
-        self.flush_pending |= applied > 0;
+        // The previous agent may have exited between its change of the table and the flush.
+        self.flush_pending |= applied > 0 || !is_unchanged;
         if self.flush_pending && errors.is_empty() {
             match self.flush_misdirected(nft, &open) {
                 Ok(()) => (self.flush_pending, self.gone) = (false, Ports::new()),

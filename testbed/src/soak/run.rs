@@ -153,10 +153,12 @@ fn hold(world: &World) -> anyhow::Result<()> {
 /// Prints the state of a host.
 const DUMP: &str = r#"
 exec 2>&1
-weft status --details; weft ps; weft service ls; weft policy ls; ip address; nft list ruleset
+weft status --details; weft ps; weft service ls; weft policy ls
+ip address; nft list ruleset; conntrack -L -p udp
 for name in $(ls /run/netns); do
   echo "== $name"
-  ip netns exec "$name" sh -c 'ip address; ip route show table all; ip neigh; bridge fdb; nft list ruleset'
+  ip netns exec "$name" sh -c 'ip address; ip route show table all; ip neigh; bridge fdb
+    nft list ruleset; conntrack -L -p udp'
 done
 cat /var/lib/weft/state.json
 "#;

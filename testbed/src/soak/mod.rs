@@ -54,7 +54,7 @@ pub(crate) struct Options {
     /// Number of new random seeds
     #[arg(long, default_value_t = 30, conflicts_with = "inputs", value_parser = clap::value_parser!(u32).range(1..))]
     count: u32,
-    /// Number of labs to run at a time [default: two for each CPU]
+    /// Number of labs to run at a time [default: three for each CPU]
     #[arg(long, short, value_parser = clap::value_parser!(u16).range(1..))]
     jobs: Option<u16>,
     /// Number of hosts in each lab
@@ -188,7 +188,7 @@ impl Options {
     }
 
     fn jobs(&self) -> usize {
-        let default = || 2 * thread::available_parallelism().map_or(1, usize::from);
+        let default = || 3 * thread::available_parallelism().map_or(1, usize::from);
         self.jobs.map_or_else(default, usize::from)
     }
 }

@@ -62,21 +62,23 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     logging::start();
     panics::exit_on_panic();
     weft_vxlan::limits::raise();
+    // The lock outlives the runtime, which waits for the writes in progress when it is dropped.
+    let mut lock = None;
     // Traffic is handled on dedicated threads. With a second worker here, each gossip packet would
     // wake both, which raises the idle CPU use by a fifth.
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    match runtime.block_on(serve(config))? {
+    match runtime.block_on(serve(config, &mut lock))? {
         Exit::Stopped => Ok(()),
         Exit::AddressChanged => Err(restart::start_anew()).context("cannot restart the agent"),
     }
 }
 
-async fn serve(config: Config) -> anyhow::Result<Exit> {
+async fn serve(config: Config, lock: &mut Option<StateLock>) -> anyhow::Result<Exit> {
     let signals = Signals::register()?;
     let identity = Identity::load(&config.state_dir)?;
     // Take the lock and the socket first, so that a second agent fails before it changes anything.
-    let _lock = StateLock::wait(&config.state_dir).await?;
+    *lock = Some(StateLock::wait(&config.state_dir).await?);
     let socket = socket::bind(&config.socket, config.socket_group.as_deref()).await?;
     let host = Namespace::current()?;
     let missing: Vec<_> = probe_unless_restarted(&host).iter().map(ToString::to_string).collect();

@@ -27,6 +27,7 @@ use axum::{
 };
 use schemars::JsonSchema;
 use serde::Deserialize;
+use weft_gossip::identity::off_worker;
 use weft_model::EndpointId;
 
 use super::{
@@ -352,11 +353,11 @@ async fn create_token(
     State(api): State<Api>,
     Body(request): Body<CreateToken>,
 ) -> Result<Created<CreatedToken>, Refused> {
-    Ok(Created(api.tokens.create(&request)?))
+    Ok(Created(off_worker(move || api.tokens.create(&request)).await?))
 }
 
 async fn remove_token(State(api): State<Api>, Path(token): Path<String>) -> Answer<()> {
-    Ok(Json(api.tokens.remove(&token)?))
+    Ok(Json(off_worker(move || api.tokens.remove(&token)).await?))
 }
 
 async fn no_such_path(uri: Uri) -> Refused {

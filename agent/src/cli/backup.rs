@@ -30,7 +30,7 @@ impl Backup {
         let identity = Identity::load(&self.state_dir)?;
         let mut seeds = seeds::load(&self.state_dir);
         seeds.extend(identity.seeds());
-        let statements = decisions::load(&self.state_dir);
+        let statements = decisions::try_load(&self.state_dir)?;
         let backup = identity::Backup::of(&identity, seeds, statements)?;
         writeln!(out.verbatim(), "{}", serde_json::to_string(&backup)?)?;
         out.flush()?;

@@ -1,10 +1,7 @@
 use std::path::{Path, PathBuf};
 
-use serde::{Deserialize, Serialize};
 use weft_control::state::LocalState;
-use weft_gossip::identity::{
-    FileError, add_checksum, create_directory, read, verify_checksum, write_atomic,
-};
+use weft_gossip::identity::{self, FileError, LoadError, create_directory, read, write_atomic};
 
 const VERSION: u32 = 1;
 /// A marker file whose presence shows that the node's identity has been used with a state file.
@@ -14,14 +11,7 @@ const MARKER: &str = "identity/has-state";
 /// peers.
 #[derive(Clone, Debug)]
 pub struct StateFile {
-    path: PathBuf,
-}
-
-#[derive(Deserialize, Serialize)]
-struct Versioned<S> {
-    version: u32,
-    #[serde(flatten)]
-    state: S,
+    file: identity::StateFile<LocalState>,
 }
 
 impl StateFile {
@@ -33,17 +23,18 @@ impl StateFile {
     /// used. The file is never replaced with an empty state: a node that lost track of its
     /// allocations and delegations could allocate an address twice.
     pub fn open(state_dir: &Path) -> Result<(Self, LocalState), StateFileError> {
-        let file = Self { path: state_dir.join("state.json") };
-        if let Some(state) = load(&file.path)? {
+        let path = state_dir.join("state.json");
+        let file = Self::at(&path);
+        if let Some(state) = file.load()? {
             return Ok((file, state));
         }
         // Early releases used `book.json`. After migration it holds an unsupported version number,
         // so that an old agent refuses to start instead of starting with an empty state.
         let earlier = state_dir.join("book.json");
         let marker = state_dir.join(MARKER);
-        let Some(state) = load(&earlier)? else {
+        let Some(state) = Self::at(&earlier).load()? else {
             if marker.exists() {
-                return Err(StateFileError::Lost { path: file.path });
+                return Err(StateFileError::Lost { path });
             }
             let state = LocalState::default();
             file.write(&state)?;
@@ -65,10 +56,24 @@ impl StateFile {
     ///
     /// Fails if the write fails. The file then keeps its previous content.
     pub fn write(&self, state: &LocalState) -> Result<(), StateFileError> {
-        let bytes = serde_json::to_vec(&Versioned { version: VERSION, state })
-            .expect("the state serialises to JSON");
-        write_atomic(&self.path, &add_checksum(bytes))
-            .map_err(|source| StateFileError::Unwritable { path: self.path.clone(), source })
+        let path = self.file.path();
+        self.file
+            .write(state)
+            .map_err(|source| StateFileError::Unwritable { path: path.into(), source })
+    }
+
+    fn at(path: &Path) -> Self {
+        Self { file: identity::StateFile::new(path.into()).versioned(VERSION) }
+    }
+
+    fn load(&self) -> Result<Option<LocalState>, StateFileError> {
+        self.file.load().map_err(|error| match error {
+            LoadError::Unreadable(source) => {
+                StateFileError::Unreadable { path: self.file.path().into(), source }
+            }
+            LoadError::Corrupt { path, source } => StateFileError::Invalid { path, source },
+            LoadError::Version { path, version } => StateFileError::Version { path, version },
+        })
     }
 }
 
@@ -96,27 +101,6 @@ fn save_for_rollback(state_dir: &Path) -> Result<(), StateFileError> {
 
 fn mark(path: PathBuf) -> Result<(), StateFileError> {
     write_atomic(&path, b"").map_err(|source| StateFileError::Unwritable { path, source })
-}
-
-fn load(path: &Path) -> Result<Option<LocalState>, StateFileError> {
-    #[derive(Deserialize)]
-    struct Header {
-        version: u32,
-    }
-    let path = path.to_owned();
-    let Some(bytes) =
-        read(&path).map_err(|source| StateFileError::Unreadable { path: path.clone(), source })?
-    else {
-        return Ok(None);
-    };
-    let invalid = |source| StateFileError::Invalid { path: path.clone(), source };
-    verify_checksum(&bytes).map_err(invalid)?;
-    match serde_json::from_slice::<Header>(&bytes).map_err(invalid)?.version {
-        VERSION => {}
-        version => return Err(StateFileError::Version { path, version }),
-    }
-    let stored: Versioned<LocalState> = serde_json::from_slice(&bytes).map_err(invalid)?;
-    Ok(Some(stored.state))
 }
 
 #[derive(Debug, thiserror::Error)]

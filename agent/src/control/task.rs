@@ -2,7 +2,6 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::{
     sync::{broadcast, mpsc, oneshot, watch},
-    task::spawn_blocking,
     time::Instant,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -14,7 +13,7 @@ use weft_control::{
 };
 use weft_desired::{Desired, PortLost};
 use weft_dns::Directory;
-use weft_gossip::{ClusterView, Gossip, PublishError};
+use weft_gossip::{ClusterView, Gossip, PublishError, identity::off_worker};
 use weft_model::{Chain, Key, NetworkId, Node, SandboxId};
 use weft_vxlan::{DataPlane, HostPorts, Parents, Status};
 
@@ -241,12 +240,8 @@ impl Task {
             Effect::Persist(state) => {
                 let (file, written) = (self.outputs.file.clone(), self.written.0.clone());
                 self.tracker.spawn(async move {
-                    let outcome = spawn_blocking(move || file.write(&state)).await;
-                    let outcome = match outcome {
-                        Ok(outcome) => outcome.map_err(|error| Chain(&error).to_string()),
-                        Err(_) => Err("the state file writer panicked".to_owned()),
-                    };
-                    let _ = written.send(outcome).await;
+                    let outcome = off_worker(move || file.write(&state)).await;
+                    let _ = written.send(outcome.map_err(|error| Chain(&error).to_string())).await;
                 });
             }
             Effect::Publish(changes) => {

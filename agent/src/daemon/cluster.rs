@@ -44,7 +44,7 @@ impl StoredCluster {
         let state_dir = &env.config.state_dir;
         former_node::set_aside(state_dir, &env.identity)?;
         let seeds = seeds::seeds(&env.identity, state_dir, env.advertise);
-        let mut statements = decisions::load(state_dir);
+        let mut statements = decisions::try_load(state_dir)?;
         let removed = decisions::removed(&statements);
         let mut peers = peer_cache::load(state_dir);
         peers.forget_removed(&removed);

@@ -38,7 +38,7 @@ impl LocalHost {
             Watcher::new(host.clone(), identity.name().clone(), *advertise, config.resolvers());
         let settings =
             SharedSettings { vxlan_port: config.vxlan_port, domain: config.domain.clone() };
-        let last = LastAddress::load(&config.state_dir).ok().flatten();
+        let last = LastAddress::file(&config.state_dir).load_or_relearn();
         let watcher = watcher.selected(*selection, last).sharing(settings);
         let mtu = watcher.look(&peers)?.node.underlay_mtu;
         let encryption = Encryption::start(config, identity.node(), advertise.ip(), mtu, tracker);

@@ -1,13 +1,7 @@
 //! Persists the container names that were in use during the last day, so that queries for them are
 //! not forwarded upstream, even after a restart.
 
-use std::{
-    fs, io,
-    net::IpAddr,
-    path::{Path, PathBuf},
-    sync::Arc,
-    time::Duration,
-};
+use std::{net::IpAddr, path::Path, sync::Arc, time::Duration};
 
 use tokio::{
     sync::watch,
@@ -15,8 +9,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use weft_dns::{Directory, Ended, NameHistory};
-use weft_gossip::identity::write_atomic;
-use weft_model::Chain;
+use weft_gossip::identity::StateFile;
 
 use crate::host::clock;
 
@@ -27,7 +20,7 @@ const DELAY: Duration = Duration::from_secs(10);
 /// served.
 pub struct NameHistoryTask {
     history: NameHistory,
-    file: PathBuf,
+    file: StateFile<Ended>,
     /// The addresses at which containers reach this host.
     host: Vec<IpAddr>,
 }
@@ -36,11 +29,8 @@ impl NameHistoryTask {
     /// Loads the name history from `state_dir`. An unreadable file is treated as empty, so queries
     /// for the names in it are forwarded upstream.
     pub fn open(state_dir: &Path, host: IpAddr) -> Self {
-        let file = state_dir.join("names.json");
-        let remembered = read(&file).unwrap_or_else(|error| {
-            tracing::warn!(file = %file.display(), %error, "failed to read the DNS name history");
-            Ended::new()
-        });
+        let file = StateFile::new(state_dir.join("names.json"));
+        let remembered = file.load_or_relearn().unwrap_or_default();
         let history = NameHistory::new(remembered, clock::unix_seconds());
         Self { history, file, host: vec![host] }
     }
@@ -72,21 +62,10 @@ impl NameHistoryTask {
             }
         }
         self.save();
+        self.file.flush().await;
     }
 
     fn save(&self) {
-        let remembered = self.history.remembered(clock::unix_seconds());
-        let bytes = serde_json::to_vec(&remembered).expect("the name history serialises to JSON");
-        if let Err(error) = write_atomic(&self.file, &bytes) {
-            tracing::warn!(error = %Chain(&error), "failed to write the DNS name history");
-        }
-    }
-}
-
-fn read(file: &Path) -> io::Result<Ended> {
-    match fs::read(file) {
-        Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Ended::new()),
-        Err(error) => Err(error),
+        self.file.write_later(self.history.remembered(clock::unix_seconds()));
     }
 }

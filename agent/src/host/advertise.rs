@@ -10,7 +10,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use weft_gossip::identity::{FileError, read, write_atomic};
+use weft_gossip::identity::{FileError, StateFile};
 
 pub use self::option::AdvertiseOption;
 use crate::config::AGENT_PORT;
@@ -31,15 +31,12 @@ impl Advertise {
 
     /// Stores the address in `state_dir` for future starts of the agent.
     pub fn save(self, state_dir: &Path) -> Result<(), FileError> {
-        let text = serde_json::to_vec(&self).expect("the address serialises to JSON");
-        write_atomic(&state_dir.join(FILE), &text)
+        StateFile::new(state_dir.join(FILE)).write(&self)
     }
 
     /// Loads the address that `weft init` or `weft join` stored, if any.
     pub fn load(state_dir: &Path) -> Result<Option<Self>, io::Error> {
-        let path = state_dir.join(FILE);
-        let bytes = read(&path).map_err(io::Error::other)?;
-        bytes.map(|bytes| serde_json::from_slice(&bytes).map_err(io::Error::other)).transpose()
+        StateFile::new(state_dir.join(FILE)).load().map_err(io::Error::other)
     }
 }
 

@@ -206,8 +206,8 @@ impl Watcher {
     /// Publishes changes to the host's network configuration until `stop` is cancelled.
     pub async fn run(mut self, mut sources: Sources, updates: Updates, stop: CancellationToken) {
         let Updates { node, resolvers, moved, state_dir } = updates;
-        let mut stored = LastAddress::load(&state_dir).ok().flatten();
-        self.last = self.last.take().or_else(|| stored.clone());
+        let file = LastAddress::file(&state_dir);
+        self.last = self.last.take().or_else(|| file.load_or_relearn());
         let mut successor = None;
         let changes = UnderlayChanges::follow(&self.host);
         if let Err(error) = &changes {
@@ -255,14 +255,10 @@ impl Watcher {
             seen.underlay_mtu = seen.underlay_mtu.min(path_mtu);
             replace(&node, seen);
             replace(&resolvers, found);
-            if stored.as_ref() != Some(&address) {
-                if let Err(error) = address.save(&state_dir) {
-                    tracing::warn!(error = %Chain(&error), "failed to persist the underlay address");
-                }
-                stored = Some(address.clone());
-            }
+            file.write_later(address.clone());
             self.last = Some(address);
         }
+        file.flush().await;
     }
 
     /// Returns the selection for the host's current `addresses`, if it differs from the one in use.

@@ -8,10 +8,11 @@ use std::{
     path::Path,
 };
 
+use anyhow::Context as _;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use weft_gossip::identity::{FileError, read, write_atomic};
-use weft_model::{Chain, VtepAddr};
+use weft_gossip::identity::{FileError, StateFile};
+use weft_model::VtepAddr;
 use weft_vxlan::{
     HostAddress, Namespace, NetlinkError, Underlay, UnderlayError, advertise_address,
     host_addresses, successor,
@@ -70,14 +71,16 @@ impl LastAddress {
 
     /// Loads the address that a previous run of the agent stored, if any.
     pub fn load(state_dir: &Path) -> Result<Option<Self>, io::Error> {
-        let bytes = read(&state_dir.join(FILE)).map_err(io::Error::other)?;
-        bytes.map(|bytes| serde_json::from_slice(&bytes).map_err(io::Error::other)).transpose()
+        Self::file(state_dir).load().map_err(io::Error::other)
     }
 
     /// Stores the address for the next start of the agent.
     pub fn save(&self, state_dir: &Path) -> Result<(), FileError> {
-        let text = serde_json::to_vec(self).expect("the address serialises to JSON");
-        write_atomic(&state_dir.join(FILE), &text)
+        Self::file(state_dir).write(self)
+    }
+
+    pub(crate) fn file(state_dir: &Path) -> StateFile<Self> {
+        StateFile::new(state_dir.join("underlay.json"))
     }
 
     /// Returns the address that replaces a detected address after it has disappeared from the host.
@@ -97,7 +100,10 @@ pub(crate) fn configured(
     config: &Config,
     host: &Namespace,
 ) -> anyhow::Result<(SocketAddr, Selection)> {
-    Ok(resolve(config, AdvertiseOption::load(&config.state_dir)?, host)?)
+    let remedy = "cannot load the value of --advertise; delete the file and set `advertise` in the \
+                  configuration";
+    let stored = AdvertiseOption::load(&config.state_dir).context(remedy)?;
+    Ok(resolve(config, stored, host)?)
 }
 
 /// Returns the local address that the agent would use. Ignores an unreadable state directory.
@@ -136,10 +142,7 @@ fn select(
     state_dir: &Path,
     host: &Namespace,
 ) -> Result<Selection, UnderlayError> {
-    let last = LastAddress::load(state_dir).unwrap_or_else(|error| {
-        tracing::warn!(error = %Chain(&error), "failed to read the stored underlay address");
-        None
-    });
+    let last = LastAddress::file(state_dir).load_or_relearn();
     let detect = || Ok(advertise_address(host)?.ip());
     Selection::new(selector, last.as_ref(), &host_addresses(host)?, detect)
 }
@@ -152,5 +155,3 @@ pub(crate) fn locate(selector: Selector) -> Result<LastAddress, UnderlayError> {
     let found = found.ok_or_else(|| UnderlayError::NoMatch(selector.to_string()))?;
     Ok(LastAddress::of(found, Origin::Chosen(selector), &addresses))
 }
-
-const FILE: &str = "underlay.json";

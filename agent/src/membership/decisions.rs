@@ -18,11 +18,12 @@ use weft_control::{
 };
 use weft_gossip::{
     Appointment, Decision, Gossip, Statement, Statements,
-    identity::{Authority, Certificate, Issuer},
+    identity::{Authority, Certificate, Issuer, off_worker},
     quic::{QuicCarrier, is_by_present_authority},
 };
 use weft_model::{Capability, Chain, Label, NodeId};
 
+pub(crate) use self::follower::try_load;
 pub use self::follower::{Follower, dismissed, load, load_entries, removed};
 pub use self::member_list::first_entries;
 use crate::{
@@ -119,10 +120,12 @@ impl Decisions {
     /// Replaces the cluster CA. Both CAs are trusted until every node has a certificate from the
     /// new one.
     pub async fn replace_authority(&self) -> Result<(), Refusal> {
+        let turn = Arc::clone(&self.local.replacing_ca).lock_owned().await;
         let present =
             self.authority(&IssuerRequest { node: String::new(), authority_key: None })?;
         let identity = self.carrier.identity();
-        if identity.authorities().count() > 1 {
+        let is_announced = self.known().successor_of(present.root().authority()).is_some();
+        if is_announced || identity.authorities().count() > 1 {
             return Err(conflict(
                 "the previous CA replacement is still in progress; run `weft authority ls` \
                  to list the nodes that still use the old CA",
@@ -130,9 +133,8 @@ impl Decisions {
         }
         capabilities::require(&self.snapshots.borrow().cluster, [Capability::Membership])?;
         let next = present.successor(OffsetDateTime::now_utc());
-        identity
-            .keep_successor(&next)
-            .map_err(|error| Refusal::new(RefusalKind::Failed, Chain(&error).to_string()))?;
+        let persist = move || identity.keep_successor(&next).map(|()| (next, turn));
+        let (next, _turn) = off_worker(persist).await.map_err(|error| failed(&error))?;
         let authority = next.root().public_key().node_id();
         let certificate = BASE64.encode(next.root().der());
         self.decide(&present, &Decision::Replace { authority, certificate }).await?;

@@ -3,21 +3,21 @@
 use std::{
     collections::BTreeMap,
     path::{Path, PathBuf},
+    sync::Arc,
     time::{Duration, Instant},
 };
 
 use anyhow::Context as _;
-use tokio::sync::watch;
+use tokio::sync::Mutex;
+use tokio_util::task::TaskTracker;
 use weft_gossip::{
     Roster,
-    identity::{Identity, read, write_atomic},
+    identity::{Identity, Persisted, StateFile},
     membership::Rules,
 };
 use weft_model::{Label, NodeId};
 
 use crate::{config::Config, host::clock};
-
-const FILE: &str = "blocked.json";
 
 /// The downtime in seconds after which a node counts as returning. It exceeds the interval of the
 /// marks that measure it, so that a restart never counts.
@@ -33,7 +33,10 @@ pub struct LocalRules {
     pub state_dir: PathBuf,
     /// The time at which the agent began to look for its peers.
     pub since: Instant,
-    blocked: watch::Sender<BTreeMap<NodeId, Label>>,
+    blocked: Persisted<BTreeMap<NodeId, Label>>,
+    changes: TaskTracker,
+    /// Held while the CA is replaced, because a second replacement would overwrite the new key.
+    pub(super) replacing_ca: Arc<Mutex<()>>,
 }
 
 impl LocalRules {
@@ -50,13 +53,15 @@ impl LocalRules {
             roster: Roster::new(rules, if is_returning { RETURN_HOLD } else { Duration::ZERO }),
             state_dir: config.state_dir.clone(),
             since: Instant::now(),
-            blocked: watch::Sender::new(blocked),
+            blocked: Persisted::new(blocked_file(&config.state_dir), blocked),
+            changes: TaskTracker::new(),
+            replacing_ca: Arc::default(),
         }
     }
 
     /// Returns the blocked nodes, with the names that they had when they were blocked.
     pub fn blocked(&self) -> BTreeMap<NodeId, Label> {
-        self.blocked.borrow().clone()
+        BTreeMap::clone(&self.blocked.current())
     }
 
     /// Blocks `node` under `name`, or unblocks it if `name` is `None`.
@@ -65,16 +70,17 @@ impl LocalRules {
     ///
     /// Fails, and changes nothing, if the change cannot be persisted.
     pub async fn set_blocked(&self, node: NodeId, name: Option<Label>) -> anyhow::Result<()> {
-        let mut written = Ok(());
-        self.blocked.send_modify(|blocked| {
-            let mut next = blocked.clone();
-            next.remove(&node);
-            next.extend(name.map(|name| (node, name)));
-            let bytes = serde_json::to_vec(&next).expect("node names serialise to JSON");
-            written = write_atomic(&self.state_dir.join(FILE), &bytes).map(|()| *blocked = next);
+        let (blocked, roster) = (self.blocked.clone(), self.roster.clone());
+        // A separate task enforces the persisted change even if the client disconnects.
+        let change = self.changes.spawn(async move {
+            let edit = |all: &mut BTreeMap<_, _>| match name {
+                Some(name) => all.insert(node, name),
+                None => all.remove(&node),
+            };
+            blocked.change(edit).await?;
+            anyhow::Ok(roster.block(blocked.current().keys().copied().collect()).await?)
         });
-        written?;
-        Ok(self.roster.block(self.blocked().into_keys().collect()).await?)
+        change.await?
     }
 }
 
@@ -84,9 +90,10 @@ impl LocalRules {
 ///
 /// Fails if the file is unreadable or invalid, because ignoring it would lift the blocks.
 pub fn load_blocked(state_dir: &Path) -> anyhow::Result<BTreeMap<NodeId, Label>> {
-    let path = state_dir.join(FILE);
-    let Some(bytes) = read(&path)? else { return Ok(BTreeMap::new()) };
-    serde_json::from_slice(&bytes).with_context(|| {
-        format!("{} is corrupt; delete it and repeat each `weft node block`", path.display())
-    })
+    let remedy = "cannot load the blocked nodes; delete the file and repeat each `weft node block`";
+    Ok(blocked_file(state_dir).load().context(remedy)?.unwrap_or_default())
+}
+
+fn blocked_file(state_dir: &Path) -> StateFile<BTreeMap<NodeId, Label>> {
+    StateFile::new(state_dir.join("blocked.json"))
 }

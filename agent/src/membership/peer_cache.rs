@@ -13,7 +13,7 @@ use tokio_util::sync::CancellationToken;
 use weft_control::peer_cache::PeerCache;
 use weft_gossip::{
     ClusterView,
-    identity::{FileError, create_directory, read, write_atomic},
+    identity::{FileError, StateFile, create_directory, off_worker},
 };
 use weft_model::{Chain, NodeId};
 
@@ -33,23 +33,9 @@ pub fn load(state_dir: &Path) -> PeerCache {
     let of_nodes = files(state_dir).filter(|path| node_of(path).is_some());
     let mut cache = PeerCache::default();
     for path in of_nodes.chain(FORMER_FILES.map(|name| state_dir.join(name))) {
-        cache.merge(load_file(&path));
+        cache.merge(StateFile::new(path).load_or_relearn().unwrap_or_default());
     }
     cache
-}
-
-fn load_file(path: &Path) -> PeerCache {
-    match read(path) {
-        Ok(Some(bytes)) => serde_json::from_slice(&bytes).unwrap_or_else(|error| {
-            tracing::warn!(path = %path.display(), %error, "failed to parse the peer cache");
-            PeerCache::default()
-        }),
-        Ok(None) => PeerCache::default(),
-        Err(error) => {
-            tracing::warn!(error = %Chain(&error), "failed to read the peer cache");
-            PeerCache::default()
-        }
-    }
 }
 
 /// Writes changes in the cluster view to the peer cache until `stop` is cancelled.
@@ -75,14 +61,11 @@ pub async fn keep(
             let started = time::Instant::now();
             let (before, after) = (saved.take().unwrap_or_default(), cache.clone());
             let state_dir = state_dir.clone();
-            let written =
-                tokio::task::spawn_blocking(move || save(&state_dir, &before, &after)).await;
-            match written {
-                Ok(Ok(())) => saved = Some(cache.clone()),
-                Ok(Err(error)) => {
+            match off_worker(move || save(&state_dir, &before, &after)).await {
+                Ok(()) => saved = Some(cache.clone()),
+                Err(error) => {
                     tracing::warn!(error = %Chain(&error), "failed to write the peer cache");
                 }
-                Err(_) => return,
             }
             // Spend at most 5% of the time on writing.
             pause = MIN_WRITE_INTERVAL.max(started.elapsed() * 20);
@@ -106,8 +89,7 @@ pub fn save(state_dir: &Path, before: &PeerCache, after: &PeerCache) -> Result<(
     let directory = state_dir.join(DIRECTORY);
     create_directory(&directory)?;
     for (node, records) in after.changed_since(before) {
-        let bytes = serde_json::to_vec(&records).expect("records serialise to JSON");
-        write_atomic(&directory.join(format!("{node}.json")), &bytes)?;
+        StateFile::new(directory.join(format!("{node}.json"))).write(&records)?;
     }
     let is_kept = |path: &Path| node_of(path).is_some_and(|node| after.contains(node));
     let stale = files(state_dir).filter(|path| !is_kept(path));

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weft_gossip::{
     Gossip, Member,
-    identity::{Certificate, NODE_VALIDITY, Validity},
+    identity::{Certificate, NODE_VALIDITY, Validity, off_worker},
     membership::is_renewal_due,
     quic::{QuicCarrier, is_by_present_authority},
 };
@@ -47,7 +47,10 @@ pub async fn keep_valid(carrier: Arc<QuicCarrier>, gossip: Gossip, stop: Cancell
         if is_current && !is_due {
             continue;
         }
-        let renewed = obtain(&carrier, &gossip, identity.name()).await.and_then(|certificate| {
+        let obtained = obtain(&carrier, &gossip, identity.name()).await;
+        let carrier = Arc::clone(&carrier);
+        let renewed = off_worker(move || {
+            let certificate = obtained?;
             // A new certificate from the former CA helps only if the current one is about to expire.
             if !is_due && !is_by_present_authority(&carrier.identity(), &certificate) {
                 return Err(RenewalError::NoIssuer);
@@ -56,7 +59,7 @@ pub async fn keep_valid(carrier: Arc<QuicCarrier>, gossip: Gossip, stop: Cancell
             let presented = carrier.present(certificate);
             presented.map(|()| until).map_err(|e| RenewalError::Failed(Chain(&e).to_string()))
         });
-        match renewed {
+        match renewed.await {
             Ok(until) => tracing::info!(%until, "node certificate renewed"),
             // After a CA replacement, issuers need a few seconds to get their own new certificates.
             Err(error) if !is_due => {

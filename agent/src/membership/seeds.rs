@@ -12,26 +12,26 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use weft_gossip::{
     ClusterView, Gossip,
-    identity::{Identity, read, write_atomic},
+    identity::{Identity, StateFile},
 };
-use weft_model::{Chain, Node, NodeId};
+use weft_model::{Node, NodeId};
 
 /// The addresses of the peers that were alive when the agent last ran.
-const FILE: &str = "peers.json";
+fn live_file(state_dir: &Path) -> StateFile<BTreeSet<SocketAddr>> {
+    StateFile::new(state_dir.join("peers.json"))
+}
+
 /// The last known local and public addresses of every peer that has not been removed.
-const LAST_KNOWN: &str = "peer-addresses.json";
+fn last_known_file(state_dir: &Path) -> StateFile<BTreeMap<NodeId, Vec<SocketAddr>>> {
+    StateFile::new(state_dir.join("peer-addresses.json"))
+}
 
 /// Loads the peer addresses that the agent stored during its last run.
 pub fn load(state_dir: &Path) -> Vec<SocketAddr> {
-    let bytes = read(&state_dir.join(FILE)).ok().flatten().unwrap_or_default();
-    let mut all: BTreeSet<SocketAddr> = serde_json::from_slice(&bytes).unwrap_or_default();
-    all.extend(load_last_known(state_dir).into_values().flatten());
+    let mut all = live_file(state_dir).load_or_relearn().unwrap_or_default();
+    let last_known = last_known_file(state_dir).load_or_relearn().unwrap_or_default();
+    all.extend(last_known.into_values().flatten());
     all.into_iter().collect()
-}
-
-fn load_last_known(state_dir: &Path) -> BTreeMap<NodeId, Vec<SocketAddr>> {
-    let bytes = read(&state_dir.join(LAST_KNOWN)).ok().flatten().unwrap_or_default();
-    serde_json::from_slice(&bytes).unwrap_or_default()
 }
 
 /// Returns the file that exists from a restore until the node first reaches a peer.
@@ -43,7 +43,8 @@ pub fn restored_marker(state_dir: &Path) -> PathBuf {
 /// has dropped. The sides of a partition therefore find each other after any time. Runs until `stop`
 /// is cancelled.
 pub async fn remember(me: NodeId, state_dir: PathBuf, gossip: Gossip, stop: CancellationToken) {
-    let (mut views, mut saved) = (gossip.view(), load_last_known(&state_dir));
+    let file = last_known_file(&state_dir);
+    let (mut views, mut known) = (gossip.view(), file.load_or_relearn().unwrap_or_default());
     let mut before: BTreeMap<NodeId, Vec<SocketAddr>> = BTreeMap::new();
     loop {
         let view = Arc::clone(&views.borrow_and_update());
@@ -53,7 +54,7 @@ pub async fn remember(me: NodeId, state_dir: PathBuf, gossip: Gossip, stop: Canc
             .collect();
         if before.is_empty() && !present.is_empty() {
             // The file exists only after a restore.
-            let _ = std::fs::remove_file(restored_marker(&state_dir));
+            let _ = tokio::fs::remove_file(restored_marker(&state_dir)).await;
         }
         for (node, addresses) in &before {
             let is_excluded = view.removed.contains(node) || view.blocked.contains(node);
@@ -64,21 +65,12 @@ pub async fn remember(me: NodeId, state_dir: PathBuf, gossip: Gossip, stop: Canc
                 }
             }
         }
-        let mut known = saved.clone();
         known.extend(present.clone());
         known.retain(|node, _| !view.removed.contains(node));
-        if known != saved {
-            let bytes = serde_json::to_vec(&known).expect("addresses serialise to JSON");
-            match write_atomic(&state_dir.join(LAST_KNOWN), &bytes) {
-                Ok(()) => saved = known,
-                Err(error) => {
-                    tracing::warn!(error = %Chain(&error), "failed to persist peer addresses");
-                }
-            }
-        }
+        file.write_later(known.clone());
         before = present;
         if !matches!(stop.run_until_cancelled(views.changed()).await, Some(Ok(()))) {
-            return;
+            return file.flush().await;
         }
     }
 }
@@ -102,8 +94,7 @@ pub async fn follow(
     addresses: watch::Sender<Vec<SocketAddr>>,
     stop: CancellationToken,
 ) {
-    let path = state_dir.join(FILE);
-    let mut saved = BTreeSet::new();
+    let file = live_file(&state_dir);
     loop {
         let current = Arc::clone(&view.borrow_and_update());
         let found = live(&current, me);
@@ -117,18 +108,12 @@ pub async fn follow(
             }
             changed
         });
-        if !others.is_empty() && others != saved {
-            let bytes = serde_json::to_vec(&others).expect("addresses serialise to JSON");
-            match write_atomic(&path, &bytes) {
-                Ok(()) => saved = others,
-                Err(error) => {
-                    tracing::warn!(error = %Chain(&error), "failed to persist peer addresses")
-                }
-            }
+        if !others.is_empty() {
+            file.write_later(others);
         }
         match stop.run_until_cancelled(view.changed()).await {
             Some(Ok(())) => {}
-            Some(Err(_)) | None => return,
+            Some(Err(_)) | None => return file.flush().await,
         }
     }
 }

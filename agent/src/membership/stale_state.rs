@@ -8,7 +8,7 @@ use tokio::time::{Instant, interval};
 use tokio_util::sync::CancellationToken;
 use weft_gossip::{
     Carrier as _, Gossip,
-    identity::Identity,
+    identity::{Identity, off_worker},
     quic::{FailureReason, QuicCarrier},
 };
 use weft_model::{Chain, Member};
@@ -86,9 +86,12 @@ pub async fn keep_marks(identity: Identity, gossip: Gossip, stop: CancellationTo
         let is_peer = |member: &Member| member.id != identity.node();
         let due = now >= mark.saturating_add(MARK_SECONDS)
             && gossip.view().borrow().running().any(is_peer);
+        let own = identity.clone();
         let written = match (generation > kept, due) {
-            (true, _) => identity.keep_generation(generation).map(|()| kept = generation),
-            (false, true) => identity.keep_mark(now).map(|()| mark = now),
+            (true, _) => off_worker(move || own.keep_generation(generation))
+                .await
+                .map(|()| kept = generation),
+            (false, true) => off_worker(move || own.keep_mark(now)).await.map(|()| mark = now),
             (false, false) => continue,
         };
         match written {

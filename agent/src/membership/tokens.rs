@@ -19,7 +19,8 @@ const MAX_TTL: Duration = Duration::from_secs(30 * 86_400);
 /// The maximum number of seed addresses in a token.
 const SEEDS: usize = 3;
 
-/// The join tokens of this node. All operations fail unless the node is an issuer.
+/// The join tokens of this node. All operations fail unless the node is an issuer. Changes block
+/// until they are on disk.
 pub struct Tokens {
     carrier: Arc<QuicCarrier>,
     /// The addresses of live cluster members, starting with this node.

@@ -1,6 +1,6 @@
 //! Trust store and key handling for cluster CA rotation.
 
-use std::path::Path;
+use std::{path::Path, sync::Arc};
 
 use super::{
     Authority, CA_CERTIFICATE, CA_KEY, Certificate, Identity, IdentityError, Issuer, PrivateKey,
@@ -49,7 +49,11 @@ impl Identity {
         former: Vec<Certificate>,
     ) -> Result<Self, IdentityError> {
         let cluster = self.metadata.cluster;
-        let issuer = Issuer::load(&self.directory, cluster, (&ca, &former), &self.key)?;
+        let mut issuer = Issuer::load(&self.directory, cluster, (&ca, &former), &self.key)?;
+        // A second store for the same file would miss a change that is being written.
+        if let Some((new, old)) = issuer.as_mut().zip(self.issuer.as_ref()) {
+            new.tokens = Arc::clone(&old.tokens);
+        }
         Ok(Self { ca, former, issuer, ..self.clone() })
     }
 }

@@ -27,6 +27,7 @@ mod certificate;
 mod checksum;
 mod file;
 mod key;
+mod state_file;
 mod token;
 mod token_store;
 
@@ -49,6 +50,8 @@ pub use certificate::{BACKDATING, Certificate, InvalidCertificate, Subject, Vali
 pub use checksum::{add_checksum, verify_checksum};
 pub use file::{FileError, create_directory, read, write_atomic};
 pub use key::{InvalidKey, PrivateKey, PublicKey};
+#[doc(hidden)]
+pub use state_file::{LoadError, Persisted, StateFile, Storable, off_worker};
 pub use token::{InvalidToken, InvalidTokenId, Secret, SecretKey, Token, TokenId};
 pub(crate) use token_store::ConsumeError;
 pub use token_store::{Grant, TokenRecord, TokenRefusal, TokenStore, TokenStoreError, Tokens};

@@ -13,34 +13,35 @@ use weft_model::NodeId;
 
 use super::{
     authority::Authority,
-    file::{self, FileError},
+    file::FileError,
     key::PublicKey,
     random,
+    state_file::{LoadError, StateFile},
     token::{Secret, SecretKey, Token, TokenId},
 };
 
 /// Persistent store of the join tokens that this node has created. Stores hashes instead of
 /// secrets.
 ///
-/// Every change is durable before the call returns.
+/// Every change blocks until it is durable.
 #[derive(Debug)]
 pub struct TokenStore {
-    path: PathBuf,
-    /// Serialises changes, so that two joining nodes cannot consume the same use of a token.
-    writing: Mutex<()>,
+    /// Locked during a change, so that two joining nodes cannot consume the same use of a token.
+    file: Mutex<StateFile<Tokens>>,
     published: watch::Sender<Arc<Tokens>>,
 }
 
 impl TokenStore {
     /// Opens the store at `path`. A missing file is treated as an empty store.
     pub(super) fn open(path: PathBuf) -> Result<Self, TokenStoreError> {
-        let tokens = match file::read(&path)? {
-            Some(bytes) => serde_json::from_slice(&bytes)
-                .map_err(|source| TokenStoreError::Content { path: path.clone(), source })?,
-            None => Tokens::default(),
-        };
-        let published = watch::Sender::new(Arc::new(tokens));
-        Ok(Self { path, writing: Mutex::new(()), published })
+        let file = StateFile::new(path).indented();
+        let tokens = file.load().map_err(|error| match error {
+            LoadError::Unreadable(error) => error.into(),
+            LoadError::Corrupt { path, source } => TokenStoreError::Content { path, source },
+            LoadError::Version { .. } => unreachable!("the token store has no format version"),
+        })?;
+        let published = watch::Sender::new(Arc::new(tokens.unwrap_or_default()));
+        Ok(Self { file: Mutex::new(file), published })
     }
 
     /// Creates a token that admits `grant.uses` nodes until `now + grant.ttl`.
@@ -99,13 +100,13 @@ impl TokenStore {
         node: NodeId,
         now: OffsetDateTime,
     ) -> Result<(), ConsumeError> {
-        let writing = self.lock();
+        let file = self.lock();
         let mut tokens = Tokens::clone(&self.tokens());
         tokens.usable(id, Some(node), now)?;
         let record = tokens.0.get_mut(&id).expect("`usable` has checked that the token exists");
         if record.admitted.insert(node) {
             record.uses_left -= 1;
-            self.write(&writing, tokens)?;
+            self.write(&file, tokens)?;
         }
         Ok(())
     }
@@ -115,24 +116,22 @@ impl TokenStore {
         now: OffsetDateTime,
         edit: impl FnOnce(&mut Tokens) -> T,
     ) -> Result<T, TokenStoreError> {
-        let writing = self.lock();
+        let file = self.lock();
         let mut tokens = Tokens::clone(&self.tokens());
         tokens.0.retain(|_, token| now < token.expires + EXPIRED_RETENTION);
         let result = edit(&mut tokens);
-        self.write(&writing, tokens)?;
+        self.write(&file, tokens)?;
         Ok(result)
     }
 
-    fn write(&self, _writing: &MutexGuard<'_, ()>, tokens: Tokens) -> Result<(), FileError> {
-        let json = serde_json::to_vec_pretty(&tokens)
-            .expect("the token map has string keys and serialises to JSON");
-        file::write_atomic(&self.path, &json)?;
+    fn write(&self, file: &StateFile<Tokens>, tokens: Tokens) -> Result<(), FileError> {
+        file.write(&tokens)?;
         self.published.send_replace(Arc::new(tokens));
         Ok(())
     }
 
-    fn lock(&self) -> MutexGuard<'_, ()> {
-        self.writing.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, StateFile<Tokens>> {
+        self.file.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -223,7 +223,11 @@ impl QuicCarrier {
             timing,
             clock: clock.clone(),
             identity: identity.subscribe(),
-            local: Own { identity: identity.clone(), presented: presented.clone() },
+            local: Own {
+                identity: identity.clone(),
+                presented: presented.clone(),
+                changing: Arc::default(),
+            },
             gate: roster
                 .clone()
                 .map(|roster| Gate::new(roster, identity.subscribe(), clock.clone(), instance)),
@@ -382,33 +386,26 @@ impl QuicCarrier {
         self.own.identity.borrow().clone()
     }
 
-    /// Persists a renewed node certificate and uses it for all new connections.
+    /// Persists a renewed node certificate and uses it for all new connections. Blocks.
     pub fn present(&self, certificate: Certificate) -> Result<(), IdentityError> {
-        let identity = self.own.identity.borrow().renewed(certificate)?;
-        self.own.replace(identity);
-        Ok(())
+        self.own.change(|own| own.renewed(certificate))
     }
 
     /// Persists this node's intermediate CA certificate, or deletes it if `certificate` is `None`.
+    /// Blocks.
     pub fn appoint(&self, certificate: Option<&Certificate>) -> Result<(), IdentityError> {
-        let identity = self.own.identity.borrow().appointed(certificate)?;
-        self.own.replace(identity);
-        Ok(())
+        self.own.change(|own| own.appointed(certificate))
     }
 
     /// Makes `authority` the current cluster CA. Previous CAs stay trusted until [`Self::settle`]
-    /// is called.
+    /// is called. Blocks.
     pub fn succeed(&self, authority: Certificate) -> Result<(), IdentityError> {
-        let identity = self.own.identity.borrow().succeeded(authority)?;
-        self.own.replace(identity);
-        Ok(())
+        self.own.change(|own| own.succeeded(authority))
     }
 
-    /// Completes a CA rotation by removing all previous CAs from the trust store.
+    /// Completes a CA rotation by removing all previous CAs from the trust store. Blocks.
     pub fn settle(&self) -> Result<(), IdentityError> {
-        let identity = self.own.identity.borrow().settled()?;
-        self.own.replace(identity);
-        Ok(())
+        self.own.change(Identity::settled)
     }
 
     /// Subscribes to changes of the local identity.

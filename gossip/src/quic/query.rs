@@ -43,7 +43,7 @@ pub(super) async fn serve(
     let response = match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
         Ok(Ok(MemberRequest::Renewal(request))) => enrolment::renew(context, link, &request),
         Ok(Ok(MemberRequest::Read { read })) => serve_read(context, read).await,
-        Ok(Ok(MemberRequest::Rename { rename })) => rename::serve(context, &rename),
+        Ok(Ok(MemberRequest::Rename { rename })) => rename::serve(context, &rename).await,
         Ok(Err(why)) => Response::refused(&Refusal::Request(why)),
         Err(_) => Response::refused(&Refusal::Request("timed out reading the request".to_owned())),
     };

@@ -1,6 +1,9 @@
 //! Renames a node. The proof of a new name is a certificate for it, so only an issuer can grant one.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{
+    net::SocketAddr,
+    sync::{Arc, Mutex, PoisonError},
+};
 
 use rustls::sign::CertifiedKey;
 use time::OffsetDateTime;
@@ -19,7 +22,7 @@ use super::{
 };
 use crate::{
     Statements,
-    identity::{Certificate, Identity, IdentityError},
+    identity::{Certificate, Identity, IdentityError, off_worker},
 };
 
 /// The local identity, and the certificate chain that handshakes present for it.
@@ -27,25 +30,30 @@ use crate::{
 pub(super) struct Own {
     pub(super) identity: watch::Sender<Identity>,
     pub(super) presented: watch::Sender<Arc<CertifiedKey>>,
+    /// Serialises changes. Readers of `identity` do not wait for it.
+    pub(super) changing: Arc<Mutex<()>>,
 }
 
 impl Own {
-    pub(super) fn replace(&self, identity: Identity) {
+    /// Replaces the identity with the one that `persist` writes to disk. Blocks.
+    pub(super) fn change(
+        &self,
+        persist: impl FnOnce(&Identity) -> Result<Identity, IdentityError>,
+    ) -> Result<(), IdentityError> {
+        let _changing = self.changing.lock().unwrap_or_else(PoisonError::into_inner);
+        let current = self.identity.borrow().clone();
+        let identity = persist(&current)?;
         self.presented.send_replace(tls::member_key(&identity));
         self.identity.send_replace(identity);
-    }
-
-    fn rename(&self, name: Label, certificate: Certificate) -> Result<(), IdentityError> {
-        let identity = self.identity.borrow().renamed(name, certificate)?;
-        self.replace(identity);
         Ok(())
     }
 }
 
 impl QuicCarrier {
     /// Persists a new name for this node, with the `certificate` that an issuer signed for it.
+    /// Blocks.
     pub fn rename(&self, name: Label, certificate: Certificate) -> Result<(), IdentityError> {
-        self.own.rename(name, certificate)
+        self.own.change(|own| own.renamed(name, certificate))
     }
 
     /// Sends `node` a certificate with its new name, and waits until the node has persisted it.
@@ -64,13 +72,17 @@ impl QuicCarrier {
 }
 
 /// Serves a request to adopt the name in the certificate `pem`.
-pub(super) fn serve(context: &Context, pem: &str) -> Response {
+pub(super) async fn serve(context: &Context, pem: &str) -> Response {
     let known = context.gate.as_ref().map(|gate| gate.roster.statements()).unwrap_or_default();
     let identity = context.identity.borrow().clone();
-    let renamed = verify(&identity, &known, pem, context.clock.now()).and_then(|(name, proof)| {
-        let stored = context.local.rename(name, proof);
+    let (local, now) = (context.local.clone(), context.clock.now());
+    let verified = verify(&identity, &known, pem, now);
+    let renamed = off_worker(move || {
+        let (name, proof) = verified?;
+        let stored = local.change(|own| own.renamed(name, proof));
         stored.map_err(|error| Refusal::Internal(Chain(&error).to_string()))
-    });
+    })
+    .await;
     renamed.map_or_else(|refusal| Response::refused(&refusal), |()| Response::Told(String::new()))
 }
 

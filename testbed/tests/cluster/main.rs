@@ -2,6 +2,7 @@
 
 mod agent_health;
 mod declarations;
+mod disk;
 mod failures;
 mod harness;
 mod members;

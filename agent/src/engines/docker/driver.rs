@@ -12,6 +12,7 @@ use tokio::{
     sync::watch,
     time::{self, Instant},
 };
+use weft_gossip::identity::FileError;
 use weft_model::{Chain, EndpointId, Label, Network, NetworkId, NodeId};
 use weft_vxlan::DataPlane;
 
@@ -22,7 +23,7 @@ use super::{
     name_conflicts::DockerNetworks,
     pools,
     protocol::EngineId,
-    registry::{DockerNetwork, Registry, RegistryError},
+    registry::{DockerNetwork, Registry},
 };
 use crate::{
     api::{
@@ -416,8 +417,9 @@ impl Driver {
     }
 }
 
-fn unwritable(error: &RegistryError) -> Refusal {
-    Refusal::new(RefusalKind::Failed, Chain(error).to_string())
+fn unwritable(error: &FileError) -> Refusal {
+    let message = format!("{}; check free disk space and directory permissions", Chain(error));
+    Refusal::new(RefusalKind::Failed, message)
 }
 
 /// The timeout for Docker API requests that do not wait on a container, with headroom for a busy

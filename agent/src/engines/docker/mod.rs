@@ -42,9 +42,7 @@ use weft_model::{Chain, NetworkId, NodeId};
 
 pub use self::{identifiers::DOCKER_LABEL, registry::RegistryError};
 
-use self::{
-    client::Client, driver::Driver, identifiers::PLUGIN, plugin::Scope, registry::Registry,
-};
+use self::{client::Client, driver::Driver, identifiers::PLUGIN, plugin::Scope};
 use crate::{
     api::{
         findings::Found,
@@ -177,7 +175,7 @@ impl Docker {
         tracker: &TaskTracker,
         stop: &CancellationToken,
     ) -> Result<Self, StartError> {
-        let registry = Registry::open(&places.state_dir)?;
+        let registry = registry::open(&places.state_dir)?;
         let client = Client::new(&places.socket, tracker.clone());
         let plane = listeners.plane().clone();
         let driver = Arc::new(Driver::new(registry, control, snapshots, client, plane));

@@ -4,14 +4,13 @@
 
 use std::{
     collections::BTreeMap,
-    fs, io,
+    io,
     net::IpAddr,
     path::{Path, PathBuf},
 };
 
 use serde::{Deserialize, Serialize};
-use tokio::sync::Mutex;
-use weft_gossip::identity::{FileError, add_checksum, verify_checksum, write_atomic};
+use weft_gossip::identity::{FileError, LoadError, Persisted, StateFile};
 use weft_model::{EndpointId, Label, MacAddr, NetworkId};
 
 use super::{
@@ -82,72 +81,28 @@ impl RegistryState {
     }
 }
 
-/// The Docker driver's persistent store. A change becomes visible only after it is written to disk.
-pub(super) struct Registry {
-    path: PathBuf,
-    known: Mutex<RegistryState>,
-}
+/// The Docker driver's persistent store.
+pub(super) type Registry = Persisted<RegistryState>;
 
-impl Registry {
-    /// Opens the registry in `state_dir`, or starts empty if the file does not exist.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the file is unreadable, corrupt or in an unsupported format.
-    pub(super) fn open(state_dir: &Path) -> Result<Self, RegistryError> {
-        let path = state_dir.join("docker.json");
-        let known = match fs::read(&path) {
-            Ok(bytes) => {
-                let stored: Versioned = verify_checksum(&bytes)
-                    .and_then(|()| serde_json::from_slice(&bytes))
-                    .map_err(|source| RegistryError::Invalid { path: path.clone(), source })?;
-                match stored.version {
-                    VERSION => stored.known,
-                    version => return Err(RegistryError::Version { path, version }),
-                }
-            }
-            Err(error) if error.kind() == io::ErrorKind::NotFound => RegistryState::default(),
-            Err(source) => return Err(RegistryError::Unreadable { path, source }),
-        };
-        Ok(Self { path, known: Mutex::new(known) })
-    }
-
-    /// Calls `read` with the current state.
-    pub(super) async fn read<T>(&self, read: impl FnOnce(&RegistryState) -> T) -> T {
-        read(&*self.known.lock().await)
-    }
-
-    /// Applies `change` and persists the result. If the write fails, the state is unchanged.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the file cannot be written.
-    pub(super) async fn change<T>(
-        &self,
-        change: impl FnOnce(&mut RegistryState) -> T,
-    ) -> Result<T, RegistryError> {
-        let mut known = self.known.lock().await;
-        let mut changed = known.clone();
-        let result = change(&mut changed);
-        if *known != changed {
-            let stored = Versioned { version: VERSION, known: changed };
-            let bytes = serde_json::to_vec(&stored).expect("the registry is serialisable");
-            write_atomic(&self.path, &add_checksum(bytes))
-                .map_err(|source| RegistryError::Unwritable { path: self.path.clone(), source })?;
-            *known = stored.known;
+/// Opens the registry in `state_dir`, or starts empty if the file does not exist.
+///
+/// # Errors
+///
+/// Fails if the file is unreadable, corrupt or in an unsupported format.
+pub(super) fn open(state_dir: &Path) -> Result<Registry, RegistryError> {
+    let file = StateFile::new(state_dir.join("docker.json")).versioned(VERSION);
+    let known = file.load().map_err(|error| match error {
+        LoadError::Unreadable(error) => {
+            let source = io::Error::new(error.kind(), error);
+            RegistryError::Unreadable { path: file.path().into(), source }
         }
-        Ok(result)
-    }
+        LoadError::Corrupt { path, source } => RegistryError::Invalid { path, source },
+        LoadError::Version { path, version } => RegistryError::Version { path, version },
+    })?;
+    Ok(Persisted::new(file, known.unwrap_or_default()))
 }
 
 const VERSION: u32 = 1;
-
-#[derive(Deserialize, Serialize)]
-struct Versioned {
-    version: u32,
-    #[serde(flatten)]
-    known: RegistryState,
-}
 
 #[derive(Debug, thiserror::Error)]
 pub enum RegistryError {
@@ -167,23 +122,25 @@ pub enum RegistryError {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[tokio::test]
     async fn registry_survives_restart() {
         let dir = tempfile::tempdir().unwrap();
         let id: EngineId = "4d4a39a0dace".to_owned().try_into().unwrap();
-        let registry = Registry::open(dir.path()).unwrap();
+        let registry = open(dir.path()).unwrap();
         let network = DockerNetwork { wanted: DesiredNetwork::default(), network: None, since: 0 };
         registry.change(|known| known.networks.insert(id.clone(), network.clone())).await.unwrap();
 
-        let again = Registry::open(dir.path()).unwrap();
+        let again = open(dir.path()).unwrap();
         assert_eq!(again.read(|known| known.networks.get(&id).cloned()).await, Some(network));
         let path = dir.path().join("docker.json");
         let flipped = fs::read_to_string(&path).unwrap().replace("4d4a", "4d4c");
         for damaged in [&flipped, "{\"version\":1,\"netw"] {
             fs::write(&path, damaged).unwrap();
-            assert!(matches!(Registry::open(dir.path()), Err(RegistryError::Invalid { .. })));
+            assert!(matches!(open(dir.path()), Err(RegistryError::Invalid { .. })));
         }
     }
 }

@@ -46,7 +46,7 @@ pub(super) async fn serve(driver: Arc<Driver>, listeners: Listeners, stop: Cance
     let mut resolvers = Resolvers { driver: &driver, listeners, served, pending };
     let mut resync = clock::every(RESYNC);
     loop {
-        resolvers.serve_all(dns_clients(&driver).await).await;
+        resolvers.serve_all(dns_clients(&driver)).await;
         let needs_fast_poll = resolvers.needs_fast_poll();
         tokio::select! {
             () = stop.cancelled() => break,
@@ -58,21 +58,17 @@ pub(super) async fn serve(driver: Arc<Driver>, listeners: Listeners, stop: Cance
 }
 
 /// Returns the DNS client identities of each joined sandbox.
-async fn dns_clients(driver: &Driver) -> BTreeMap<PathBuf, Vec<DnsClient>> {
-    driver
-        .registry
-        .read(|known| {
-            let mut dns_clients: BTreeMap<PathBuf, Vec<DnsClient>> = BTreeMap::new();
-            for endpoint in known.endpoints.values() {
-                let network = known.network_of(endpoint);
-                let (Some(joined), Some(network)) = (&endpoint.joined, network) else { continue };
-                if let Some(ip) = endpoint.addresses.first() {
-                    dns_clients.entry(joined.sandbox.clone()).or_default().push((network, *ip));
-                }
-            }
-            dns_clients
-        })
-        .await
+fn dns_clients(driver: &Driver) -> BTreeMap<PathBuf, Vec<DnsClient>> {
+    let known = driver.registry.current();
+    let mut dns_clients: BTreeMap<PathBuf, Vec<DnsClient>> = BTreeMap::new();
+    for endpoint in known.endpoints.values() {
+        let network = known.network_of(endpoint);
+        let (Some(joined), Some(network)) = (&endpoint.joined, network) else { continue };
+        if let Some(ip) = endpoint.addresses.first() {
+            dns_clients.entry(joined.sandbox.clone()).or_default().push((network, *ip));
+        }
+    }
+    dns_clients
 }
 
 struct Resolvers<'a> {

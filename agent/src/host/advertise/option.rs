@@ -3,7 +3,7 @@
 use std::{fmt, io, net::SocketAddr, num::NonZeroU16, path::Path, str::FromStr};
 
 use serde::{Deserialize, Serialize};
-use weft_gossip::identity::{FileError, read, write_atomic};
+use weft_gossip::identity::{FileError, StateFile};
 use weft_model::Chain;
 use weft_vxlan::UnderlayError;
 
@@ -51,16 +51,13 @@ impl AdvertiseOption {
     /// Stores the option, which stands for `address`, for future starts of the agent.
     pub(crate) fn save(self, address: Advertise, state_dir: &Path) -> Result<(), FileError> {
         let selector = Some(self.selector).filter(|it| *it != Selector::Address(address.ip));
-        let text = serde_json::to_vec(&Stored { address, selector });
-        write_atomic(&state_dir.join(FILE), &text.expect("the option serialises to JSON"))
+        StateFile::new(state_dir.join(FILE)).write(&Stored { address, selector })
     }
 
     /// Loads the option that `weft init` or `weft join` stored, if any.
     pub(crate) fn load(state_dir: &Path) -> io::Result<Option<Self>> {
-        let Some(bytes) = read(&state_dir.join(FILE)).map_err(io::Error::other)? else {
-            return Ok(None);
-        };
-        let Stored { address, selector } = serde_json::from_slice(&bytes)?;
+        let stored = StateFile::new(state_dir.join(FILE)).load().map_err(io::Error::other)?;
+        let Some(Stored { address, selector }) = stored else { return Ok(None) };
         let selector = selector.unwrap_or(Selector::Address(address.ip));
         Ok(Some(Self { selector, port: address.port }))
     }

@@ -6,11 +6,12 @@ use std::{
     sync::Arc,
 };
 
+use anyhow::Context as _;
 use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
 use weft_gossip::{
     Decision, Statement, Statements,
-    identity::{Certificate, FileError, IdentityError, read, write_atomic},
+    identity::{Certificate, FileError, IdentityError, StateFile, off_worker},
     quic::{Dismissed, QuicCarrier},
 };
 use weft_model::{Chain, NodeId};
@@ -23,26 +24,29 @@ const DECISIONS: &str = "identity/statements.json";
 const ENTRIES: &str = "identity/members.json";
 
 /// Loads the decisions that the agent persisted during its last run.
+///
+/// # Errors
+///
+/// Fails if the file is unreadable or corrupt, because ignoring it would readmit removed nodes.
+pub(crate) fn try_load(state_dir: &Path) -> anyhow::Result<Vec<Statement>> {
+    let remedy = "cannot load the membership decisions; replace the file with a copy from another \
+                  member, or delete it if no node or issuer was ever removed";
+    Ok(file(state_dir, DECISIONS).load().context(remedy)?.unwrap_or_default())
+}
+
+/// Loads the persisted decisions, or none if their file is corrupt. The agent does not use this
+/// function, because the result may lack removals.
 pub fn load(state_dir: &Path) -> Vec<Statement> {
-    load_file(&state_dir.join(DECISIONS))
+    file(state_dir, DECISIONS).load_or_relearn().unwrap_or_default()
 }
 
 /// Loads the member list that the agent persisted during its last run.
 pub fn load_entries(state_dir: &Path) -> Vec<Statement> {
-    load_file(&state_dir.join(ENTRIES))
+    file(state_dir, ENTRIES).load_or_relearn().unwrap_or_default()
 }
 
-fn load_file(path: &Path) -> Vec<Statement> {
-    let read = read(path).map_err(|error| Chain(&error).to_string());
-    let statements = read.and_then(|bytes| match bytes {
-        Some(bytes) => serde_json::from_slice(&bytes).map_err(|error| error.to_string()),
-        None => Ok(Vec::new()),
-    });
-    statements.unwrap_or_else(|error| {
-        let path = path.display();
-        tracing::warn!(%path, error, "failed to read stored membership decisions; peers will resend them");
-        Vec::new()
-    })
+fn file(state_dir: &Path, name: &str) -> StateFile<Vec<Statement>> {
+    StateFile::new(state_dir.join(name))
 }
 
 /// Returns the nodes that `statements` remove from the cluster.
@@ -88,27 +92,56 @@ impl Follower {
     /// updates this node's issuer role, and persists the statements.
     pub async fn run(mut self, stop: CancellationToken) {
         self.statements.mark_changed();
-        while let Some(Ok(())) = stop.run_until_cancelled(self.statements.changed()).await {
-            let known = Arc::clone(&self.statements.borrow_and_update());
+        let this = Arc::new(self);
+        tokio::join!(this.enforce(&stop), Arc::clone(&this).persist(&stop));
+    }
+
+    /// Disconnects removed nodes without waiting for the disk.
+    async fn enforce(&self, stop: &CancellationToken) {
+        let mut statements = self.statements.clone();
+        while let Some(Ok(())) = stop.run_until_cancelled(statements.changed()).await {
+            let known = Arc::clone(&statements.borrow_and_update());
             self.revoked.send_replace(known.removed().keys().copied().collect());
             self.dismissed.send_replace(known.dismissed().clone());
-            if let Err(error) = self.follow_authority(&known) {
-                tracing::warn!(error = %Chain(&error), "failed to persist the cluster CA certificate");
-            }
-            if let Err(error) = self.update_issuer_role(&known) {
-                tracing::warn!(error = %Chain(&error), "failed to persist the issuer certificate");
-            }
-            let (state_dir, all) = (self.state_dir.clone(), Arc::clone(&known));
-            match tokio::task::spawn_blocking(move || save(&state_dir, &all)).await {
-                Ok(Ok(())) => drop(self.kept.send_replace(known)),
-                Ok(Err(error)) => {
+        }
+    }
+
+    async fn persist(self: Arc<Self>, stop: &CancellationToken) {
+        let (mut statements, mut saved) = (self.statements.clone(), None);
+        while let Some(Ok(())) = stop.run_until_cancelled(statements.changed()).await {
+            let known = Arc::clone(&statements.borrow_and_update());
+            let (this, before, after) = (Arc::clone(&self), saved.take(), Arc::clone(&known));
+            match off_worker(move || this.write(before, &after)).await {
+                Ok(()) => {
+                    self.kept.send_replace(Arc::clone(&known));
+                    saved = Some(known);
+                }
+                Err(error) => {
                     tracing::warn!(error = %Chain(&error), "failed to persist membership decisions");
-                    self.statements.mark_changed();
+                    statements.mark_changed();
                     let _ = stop.run_until_cancelled(time::sleep(RETRY)).await;
                 }
-                Err(_) => return,
             }
         }
+    }
+
+    /// Updates this node's certificates, and the files whose statements differ from `saved`. Blocks.
+    fn write(&self, saved: Option<Arc<Statements>>, known: &Statements) -> Result<(), FileError> {
+        if let Err(error) = self.follow_authority(known) {
+            tracing::warn!(error = %Chain(&error), "failed to persist the cluster CA certificate");
+        }
+        if let Err(error) = self.update_issuer_role(known) {
+            tracing::warn!(error = %Chain(&error), "failed to persist the issuer certificate");
+        }
+        // The member list comes first. A decision that drops a signer is then never on disk without
+        // the entries that were signed again for it.
+        if saved.as_ref().is_none_or(|saved| saved.entries().ne(known.entries())) {
+            file(&self.state_dir, ENTRIES).write(&known.entries().cloned().collect())?;
+        }
+        if saved.is_none_or(|saved| saved.iter().ne(known.iter())) {
+            file(&self.state_dir, DECISIONS).write(&known.iter().cloned().collect())?;
+        }
+        Ok(())
     }
 
     /// Adds each successor CA to the trusted set, and drops the former CAs once they are all
@@ -159,15 +192,4 @@ impl Follower {
             (None, _) => Ok(()),
         }
     }
-}
-
-/// Writes the member list before the decisions. A decision that drops a signer is then never on disk
-/// without the entries that were signed again for it.
-fn save(state_dir: &Path, known: &Statements) -> Result<(), FileError> {
-    let write = |name: &str, all: Vec<&Statement>| {
-        let bytes = serde_json::to_vec(&all).expect("statements serialise to JSON");
-        write_atomic(&state_dir.join(name), &bytes)
-    };
-    write(ENTRIES, known.entries().collect())?;
-    write(DECISIONS, known.iter().collect())
 }

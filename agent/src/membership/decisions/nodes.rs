@@ -10,7 +10,7 @@ use weft_control::{
 };
 use weft_gossip::{
     Carrier as _,
-    identity::{Certificate, NODE_VALIDITY, Validity},
+    identity::{Certificate, NODE_VALIDITY, Validity, off_worker},
 };
 use weft_model::{Chain, Label, NodeId};
 
@@ -36,7 +36,9 @@ impl Decisions {
         if node == self.me {
             let obtained = renewal::obtain(&self.carrier, &self.gossip, &name).await;
             let certificate = obtained.map_err(|error| cannot(error.to_string()))?;
-            self.carrier.rename(name.clone(), certificate).map_err(|error| failed(&error))?;
+            let (carrier, name) = (Arc::clone(&self.carrier), name.clone());
+            let renamed = off_worker(move || carrier.rename(name, certificate)).await;
+            renamed.map_err(|error| failed(&error))?;
         } else {
             let (address, certificate) = self.certify(node, &old, &name).await?;
             let sent = self.carrier.rename_peer(node, address, &certificate).await;

@@ -1,0 +1,312 @@
+//! Loads and writes the JSON files of the state directory.
+//!
+//! The agent has one async worker, and an fsync on it would stop the API, DNS and failure detection.
+//! A task therefore writes in one of three ways:
+//!
+//! | The task | Method |
+//! |---|---|
+//! | Continues at once | [`StateFile::write_later`] |
+//! | Changes a value that others may see only once it is on disk | [`Persisted::change`] |
+//! | Waits for any other write | [`off_worker`] |
+
+use std::{
+    mem,
+    panic::resume_unwind,
+    path::{Path, PathBuf},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use tokio::{sync::watch, task::spawn_blocking};
+use weft_model::Chain;
+
+use super::{FileError, add_checksum, read, verify_checksum, write_atomic};
+
+/// A file that holds one `T` as JSON, and is replaced atomically. Clones share one write queue.
+#[derive(Clone, Debug)]
+#[doc(hidden)]
+pub struct StateFile<T> {
+    path: PathBuf,
+    format: Format,
+    queue: Arc<Mutex<Queue<T>>>,
+    /// Held during a queued write, so that an older value never replaces a newer one.
+    writing: Arc<Mutex<()>>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Format {
+    Compact,
+    Indented,
+    /// An object with a `version` field first and a `checksum` field last.
+    Versioned(u32),
+}
+
+#[derive(Debug)]
+struct Queue<T> {
+    /// The last value that was queued, unless its write failed.
+    latest: Option<Arc<T>>,
+    is_due: bool,
+}
+
+impl<T> StateFile<T> {
+    pub fn new(path: PathBuf) -> Self {
+        let queue = Arc::new(Mutex::new(Queue { latest: None, is_due: false }));
+        Self { path, format: Format::Compact, queue, writing: Arc::default() }
+    }
+
+    /// Adds a format version and a checksum to the file. `T` must serialise to an object.
+    pub fn versioned(self, version: u32) -> Self {
+        Self { format: Format::Versioned(version), ..self }
+    }
+
+    pub(super) fn indented(self) -> Self {
+        Self { format: Format::Indented, ..self }
+    }
+
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+}
+
+impl<T: DeserializeOwned + Serialize> StateFile<T> {
+    /// Loads a file whose loss would widen access or break an allocation. Returns `None` if the file
+    /// does not exist.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or corrupt. The agent must not start without it.
+    pub fn load(&self) -> Result<Option<T>, LoadError> {
+        let Some(bytes) = read(&self.path)? else { return Ok(None) };
+        let corrupt = |source| LoadError::Corrupt { path: self.path.clone(), source };
+        let Format::Versioned(supported) = self.format else {
+            return serde_json::from_slice(&bytes).map(Some).map_err(corrupt);
+        };
+        verify_checksum(&bytes).map_err(corrupt)?;
+        let Header { version } = serde_json::from_slice(&bytes).map_err(corrupt)?;
+        if version != supported {
+            return Err(LoadError::Version { path: self.path.clone(), version });
+        }
+        let stored: Versioned<T> = serde_json::from_slice(&bytes).map_err(corrupt)?;
+        Ok(Some(stored.value))
+    }
+
+    /// Loads a file whose content the agent learns again. Logs a warning and returns `None` if the
+    /// file is unreadable or corrupt.
+    pub fn load_or_relearn(&self) -> Option<T> {
+        self.load().unwrap_or_else(|error| {
+            tracing::warn!(error = %Chain(&error), "ignoring a state file; the agent will rebuild it");
+            None
+        })
+    }
+
+    /// Replaces the file's content, as [`write_atomic`] does. Blocks.
+    pub fn write(&self, value: &T) -> Result<(), FileError> {
+        let json = match self.format {
+            Format::Compact => serde_json::to_vec(value),
+            Format::Indented => serde_json::to_vec_pretty(value),
+            Format::Versioned(version) => {
+                serde_json::to_vec(&Versioned { version, value }).map(add_checksum)
+            }
+        };
+        write_atomic(&self.path, &json.expect("stored values serialise to JSON"))
+    }
+}
+
+impl<T: Storable> StateFile<T> {
+    /// Queues a write unless `value` was the last one queued. A newer value replaces one that is
+    /// still waiting. A failed write is logged, and the next call repeats it.
+    pub fn write_later(&self, value: T) {
+        let mut queue = lock(&self.queue);
+        if queue.latest.as_deref() == Some(&value) {
+            return;
+        }
+        queue.latest = Some(Arc::new(value));
+        if !mem::replace(&mut queue.is_due, true) {
+            let file = self.clone();
+            spawn_blocking(move || file.write_queued());
+        }
+    }
+
+    /// Waits for the queued writes.
+    pub async fn flush(self) {
+        off_worker(move || self.write_queued()).await;
+    }
+
+    fn write_queued(&self) {
+        let _writing = lock(&self.writing);
+        let due = {
+            let mut queue = lock(&self.queue);
+            queue.latest.clone().filter(|_| mem::take(&mut queue.is_due))
+        };
+        if let Some(Err(error)) = due.map(|value| self.write(&value)) {
+            tracing::warn!(error = %Chain(&error), "failed to write a state file");
+            let mut queue = lock(&self.queue);
+            if !queue.is_due {
+                queue.latest = None;
+            }
+        }
+    }
+}
+
+/// A value whose changes become visible only after they are on disk. Clones share the value.
+#[derive(Clone, Debug)]
+#[doc(hidden)]
+pub struct Persisted<T> {
+    value: watch::Sender<Arc<T>>,
+    /// Locked from the start of a change until its write has ended.
+    file: Arc<tokio::sync::Mutex<StateFile<T>>>,
+}
+
+impl<T: Storable> Persisted<T> {
+    /// Takes the `value` that was loaded from `file`.
+    pub fn new(file: StateFile<T>, value: T) -> Self {
+        Self { value: watch::Sender::new(Arc::new(value)), file: Arc::new(file.into()) }
+    }
+
+    /// Returns the value that is on disk, without waiting for changes in progress.
+    pub fn current(&self) -> Arc<T> {
+        Arc::clone(&self.value.borrow())
+    }
+
+    /// Calls `read` once the changes in progress have ended.
+    pub async fn read<R>(&self, read: impl FnOnce(&T) -> R) -> R {
+        let _file = self.file.lock().await;
+        read(&self.current())
+    }
+
+    /// Applies `edit` and persists the result. A write that has begun takes effect even if the
+    /// caller is cancelled.
+    ///
+    /// # Errors
+    /// Fails, and keeps the previous value, if the file cannot be written.
+    pub async fn change<R>(&self, edit: impl FnOnce(&mut T) -> R) -> Result<R, FileError> {
+        let file = Arc::clone(&self.file).lock_owned().await;
+        let mut next = T::clone(&self.current());
+        let result = edit(&mut next);
+        if next != *self.current() {
+            let value = self.value.clone();
+            off_worker(move || file.write(&next).map(|()| drop(value.send_replace(next.into()))))
+                .await?;
+        }
+        Ok(result)
+    }
+}
+
+/// The bounds of a value that is written on another thread.
+#[doc(hidden)]
+pub trait Storable:
+    Clone + DeserializeOwned + PartialEq + Send + Serialize + Sync + 'static
+{
+}
+
+impl<T: Clone + DeserializeOwned + PartialEq + Send + Serialize + Sync + 'static> Storable for T {}
+
+/// The reason why a state file that exists cannot be used.
+#[derive(Debug, thiserror::Error)]
+#[doc(hidden)]
+pub enum LoadError {
+    #[error(transparent)]
+    Unreadable(#[from] FileError),
+    #[error("{} is corrupt", path.display())]
+    Corrupt { path: PathBuf, source: serde_json::Error },
+    #[error("{} has the unsupported format version {version}", path.display())]
+    Version { path: PathBuf, version: u32 },
+}
+
+/// Runs `work` on a thread that may block. The work continues if the caller is cancelled.
+#[doc(hidden)]
+pub async fn off_worker<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'static) -> R {
+    match spawn_blocking(work).await.map_err(|error| error.try_into_panic()) {
+        Ok(result) => result,
+        Err(Ok(panic)) => resume_unwind(panic),
+        // The runtime is shutting down, and is about to drop the caller.
+        Err(Err(_)) => std::future::pending().await,
+    }
+}
+
+#[derive(Deserialize)]
+struct Header {
+    version: u32,
+}
+
+#[derive(Deserialize, Serialize)]
+struct Versioned<T> {
+    version: u32,
+    #[serde(flatten)]
+    value: T,
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{collections::BTreeMap, fs, time::Duration};
+
+    use tokio::task::JoinSet;
+
+    use super::*;
+
+    #[test]
+    fn formats_are_stable() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = StateFile::new(dir.path().join("file"));
+        let value = BTreeMap::from([("ip".to_owned(), "10.0.0.2".to_owned())]);
+        let text = |file: StateFile<_>| {
+            file.write(&value).unwrap();
+            fs::read(file.path()).unwrap()
+        };
+        assert_eq!(text(file.clone()), br#"{"ip":"10.0.0.2"}"#);
+        assert_eq!(text(file.clone().indented()), b"{\n  \"ip\": \"10.0.0.2\"\n}");
+        let versioned = add_checksum(br#"{"version":1,"ip":"10.0.0.2"}"#.into());
+        assert_eq!(text(file.versioned(1)), versioned);
+    }
+
+    #[test]
+    fn only_a_missing_file_loads_as_none() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = StateFile::<Vec<u8>>::new(dir.path().join("file"));
+        assert_eq!(file.load().unwrap(), None);
+        for damaged in ["", "[1,", "null", "{}"] {
+            fs::write(file.path(), damaged).unwrap();
+            assert!(matches!(file.load(), Err(LoadError::Corrupt { .. })), "{damaged:?}");
+            assert_eq!(file.load_or_relearn(), None);
+        }
+        let directory = StateFile::<Vec<u8>>::new(dir.path().into());
+        assert!(matches!(directory.load(), Err(LoadError::Unreadable(_))));
+    }
+
+    #[tokio::test]
+    async fn last_queued_value_wins_and_a_failed_one_is_repeated() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = StateFile::new(dir.path().join("later/file"));
+        file.write_later(0);
+        file.clone().flush().await;
+        fs::create_dir(dir.path().join("later")).unwrap();
+        for last in [0, 100] {
+            (0..=last).for_each(|value| file.write_later(value));
+            file.clone().flush().await;
+            assert_eq!(file.load().unwrap(), Some(last));
+        }
+    }
+
+    #[tokio::test]
+    async fn concurrent_and_cancelled_changes_keep_disk_and_memory_equal() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = StateFile::new(dir.path().join("file"));
+        let count = Persisted::new(file.clone(), 0);
+        // The timeout polls the change, which starts its write, before it drops it.
+        let _ = tokio::time::timeout(Duration::ZERO, count.change(|count| *count += 1)).await;
+        let mut changes = JoinSet::new();
+        for _ in 0..10 {
+            let count = count.clone();
+            changes.spawn(async move { count.change(|count| *count += 1).await.unwrap() });
+        }
+        changes.join_all().await;
+        assert_eq!((*count.current(), file.load().unwrap()), (11, Some(11)));
+
+        drop(dir);
+        assert!(count.change(|count| *count += 1).await.is_err());
+        assert_eq!(count.read(|count| *count).await, 11);
+    }
+}

@@ -1,0 +1,148 @@
+//! A disk that stalls, and state files that are corrupt.
+
+use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, process::Command, time::Duration};
+
+use anyhow::{Context as _, ensure};
+use weft_testbed::{Host, Lab, Stop, eventually};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+const GATE: &str = "/run/stalled";
+
+#[test]
+fn stalled_disk_delays_only_changes() -> anyhow::Result<()> {
+    let lab = Lab::cluster(3)?;
+    let [h1, h2, h3] = [1, 2, 3].map(|index| lab.host(index));
+    lab.create_network("app")?;
+    let (client, far, brief) = (h1.container("c1")?, h3.container("far")?, h3.container("brief")?);
+    for container in [&client, &far, &brief] {
+        container.attach("app", "")?;
+    }
+    let library = compile_stall(lab.dir())?;
+    for host in [h1, h2] {
+        restart_stalled(host, &library)?;
+    }
+    lab.wait_all_alive(TIMEOUT)?;
+    eventually(TIMEOUT, "h1 resolves the names on h3", || client.resolve("brief"))?;
+    brief.detach("app")?;
+
+    let (stranger, ca) = ("ab".repeat(16), h1.sh("cat /var/lib/weft/identity/ca.crt")?);
+    for command in [
+        "weft network create other",
+        "weft token create",
+        &format!("weft node block {stranger}"),
+        "weft node rename h1 one",
+        "weft node rename h2 two",
+        "weft authority replace",
+        "weft authority replace",
+        r#"curl --unix-socket /run/docker/plugins/weft.sock http://weft/IpamDriver.RequestPool \
+           -d '{"Pool":"10.77.0.0/24","SubPool":""}'"#,
+    ] {
+        h1.sh(&format!("{command} >>/run/commands.log 2>&1 &"))?;
+    }
+    let files = "state.json docker.json names.json peers.json peer-addresses.json peer-cache/ \
+                 underlay.json blocked.json members.json tokens.json node.crt ca-next.key";
+    wait_stalled(h1, files)?;
+    wait_stalled(h2, "node.crt")?;
+
+    for host in [h1, h2] {
+        // Exit code 5 means that there are findings.
+        host.sh("timeout 30 weft status || [ $? = 5 ]")?;
+    }
+    client.resolve("far")?;
+    lab.cut(3)?;
+    eventually(TIMEOUT, "h1 detects the failure of h3, and of no other node", || {
+        let states = lab.node_states(1)?;
+        ensure!(states["h2"] == "alive" && states["h3"] == "suspect", "{states:?}");
+        ensure!(client.resolve("far").is_err(), "a name on h3 still resolves");
+        Ok(())
+    })?;
+    ensure!(!h1.weft("node members")?.ok()?.contains("blocked"), "a change precedes its write");
+
+    for host in [h1, h2] {
+        host.sh(&format!("rm {GATE}"))?;
+    }
+    eventually(TIMEOUT, "the changes take effect", || {
+        let members = h1.weft("node members")?.ok()?;
+        ensure!(["one", "two", "blocked"].iter().all(|word| members.contains(word)), "{members}");
+        ensure!(h1.sh("cat /var/lib/weft/identity/ca.crt")? != ca, "the CA is unchanged");
+        h2.weft("network inspect other")?.ok()?;
+        h1.sh("grep 10.77.0.0 /var/lib/weft/docker.json && grep brief /var/lib/weft/names.json")?;
+        // A backup needs the key of the new CA, which the second replacement must not overwrite.
+        h1.weft("backup")?.ok()
+    })?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn corrupt_file_stops_the_agent_unless_it_can_be_relearnt() -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    let (h1, h2) = (lab.host(1), lab.host(2));
+    let removed = "ab".repeat(16);
+    h1.weft(&format!("node rm {removed}"))?.ok()?;
+    let has_removal = || h2.sh(&format!("grep {removed} /var/lib/weft/identity/statements.json"));
+    eventually(TIMEOUT, "h2 stores the removal", has_removal)?;
+    h1.stop_agent(Stop::Gracefully)?;
+
+    let essential = "state.json docker.json blocked.json advertise.json identity/tokens.json \
+                     identity/statements.json";
+    for name in essential.split(' ') {
+        let file = format!("/var/lib/weft/{name}");
+        h1.sh(&format!("if [ -e {file} ]; then mv {file} /run/intact; fi; echo '[1,' >{file}"))?;
+        h1.exec(&["timeout", "30", "weft", "agent"])?.refused(1, &[&file])?;
+        h1.sh(&format!("rm {file}; if [ -e /run/intact ]; then mv /run/intact {file}; fi"))?;
+    }
+    h1.sh("echo '[1,' >/var/lib/weft/identity/statements.json")?;
+    h1.weft("backup")?.refused(1, &["statements.json is corrupt", "copy from another member"])?;
+    let statements = "lib/weft/identity/statements.json";
+    fs::copy(h2.dir().join(statements), h1.dir().join(statements))?;
+
+    let cache = h1.sh("cd /var/lib/weft; ls peer-cache/*.json")?;
+    let relearnt = format!(
+        "names.json peers.json peer-addresses.json underlay.json identity/members.json {cache}"
+    );
+    h1.sh(&format!("cd /var/lib/weft; for file in {relearnt}; do echo '[1,' >$file; done"))?;
+    h1.start_agent()?;
+    lab.wait_all_alive(TIMEOUT)?;
+    h1.weft(&format!("node admit {removed}"))?.refused(1, &["was removed"])?;
+    h1.stop_agent(Stop::Gracefully)?;
+    let log = h1.log_tail(200);
+    for name in relearnt.split(' ') {
+        ensure!(log.contains(&format!("{name} is corrupt")), "{name} is not reported:\n{log}");
+        let file = h1.dir().join("lib/weft").join(name);
+        serde_json::from_slice::<serde_json::Value>(&fs::read(file)?).context(name.to_owned())?;
+    }
+    lab.finish();
+    Ok(())
+}
+
+fn compile_stall(dir: &Path) -> anyhow::Result<String> {
+    let library = dir.join("stall.so").display().to_string();
+    let source = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/disk/stall.c");
+    let arguments = ["-shared", "-fPIC", &format!("-DGATE={GATE:?}"), "-o", &library, source];
+    let status = Command::new("cc").args(arguments).status().context("cannot run cc")?;
+    ensure!(status.success(), "cannot compile {source}");
+    Ok(library)
+}
+
+/// Restarts the agent on `host` with a disk that stalls until [`GATE`] is deleted.
+fn restart_stalled(host: &Host, library: &str) -> anyhow::Result<()> {
+    host.stop_agent(Stop::Killed)?;
+    let (wrapper, binary) = (host.dir().join("bin/weft"), host.dir().join("weft"));
+    fs::rename(&wrapper, &binary)?;
+    let script = format!("#!/bin/sh\nLD_PRELOAD={library} exec {} \"$@\"\n", binary.display());
+    fs::write(&wrapper, script)?;
+    fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755))?;
+    host.sh(&format!("touch {GATE}"))?;
+    host.start_agent()
+}
+
+/// Waits until a write of each of `files` has stalled.
+fn wait_stalled(host: &Host, files: &str) -> anyhow::Result<()> {
+    eventually(TIMEOUT, &format!("{} writes its state files", host.name()), || {
+        let stalled = host.sh(&format!("cat {GATE}"))?;
+        let missing: Vec<_> = files.split(' ').filter(|file| !stalled.contains(file)).collect();
+        ensure!(missing.is_empty(), "{missing:?}\n{}", host.sh("cat /run/commands.log || :")?);
+        Ok(())
+    })
+}

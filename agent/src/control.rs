@@ -26,6 +26,7 @@ use weft_control::{
         PublishedPort, Request, Reservation, ServiceKey, ServiceOrder, SpaceStatus, UpdateNetwork,
     },
 };
+use weft_gossip::identity::off_worker;
 use weft_ipam::Ask;
 use weft_model::{Chain, EndpointId, Label, NetworkId, Policy};
 use weft_vxlan::{HostPorts, Parents};
@@ -108,7 +109,7 @@ impl Control {
         }
         // The path may be on a hung file system, which must not block the runtime.
         let reference = attach.sandbox.clone();
-        let sandbox = kernel::blocking(move || reference.identify()).await.map_err(|error| {
+        let sandbox = off_worker(move || reference.identify()).await.map_err(|error| {
             let why = Chain(&error);
             let remedy = "specify a running process or the path of a network namespace";
             Refusal::field("sandbox", format!("{why}; {remedy}"))

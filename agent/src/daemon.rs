@@ -68,9 +68,15 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     // wake both, which raises the idle CPU use by a fifth.
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    match runtime.block_on(serve(config, &mut lock))? {
-        Exit::Stopped => Ok(()),
-        Exit::AddressChanged => Err(restart::start_anew()).context("cannot restart the agent"),
+    match runtime.block_on(serve(config, &mut lock)) {
+        Ok(Exit::Stopped) => Ok(()),
+        Ok(Exit::AddressChanged) => Err(restart::start_anew()).context("cannot restart the agent"),
+        Err(error) => {
+            // After a failed start, tasks are still running. Shutting the runtime down would cancel
+            // their blocking work, which they would report as a panic instead of this error.
+            std::mem::forget((runtime, lock));
+            Err(error)
+        }
     }
 }
 

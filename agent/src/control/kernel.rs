@@ -2,11 +2,10 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    panic::resume_unwind,
     time::Duration,
 };
 
-use tokio::{sync::mpsc, task::spawn_blocking, time};
+use tokio::{sync::mpsc, time};
 use tokio_util::task::TaskTracker;
 use weft_control::{
     AttachWork, DefaultRoute, KernelResult, KernelWork,
@@ -15,6 +14,7 @@ use weft_control::{
     state::LocalEndpoint,
 };
 use weft_desired::HostPort;
+use weft_gossip::identity::off_worker as blocking;
 use weft_model::{Chain, EndpointId, MacAddr};
 use weft_vxlan::{
     AttachError, AttachSpec, Attached, DataPlane, HostPorts, Namespace, Parents, set_default_routes,
@@ -218,10 +218,6 @@ pub(super) fn scan_ports(
 
 pub(super) fn refusal_of_parent(error: &dyn std::error::Error) -> Refusal {
     Refusal::conflict("options", Chain(error).to_string())
-}
-
-pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    spawn_blocking(work).await.unwrap_or_else(|panic| resume_unwind(panic.into_panic()))
 }
 
 fn refusal_of(error: &AttachError) -> Refusal {

@@ -13,7 +13,6 @@ use std::{
     collections::BTreeMap,
     fs, io,
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
-    panic::resume_unwind,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
@@ -30,6 +29,7 @@ use tokio_util::{
 };
 use weft_control::state::{EndpointState, LocalEndpoint, LocalState};
 use weft_dns::Fallback;
+use weft_gossip::identity::off_worker;
 use weft_model::{Chain, Endpoint, Label, NetworkId, Protocol, SandboxId};
 use weft_vxlan::{
     DnsRedirect, KernelError, Namespace, NamespaceError, NetlinkError, Process, rewrite_dns,
@@ -146,12 +146,11 @@ impl DnsSandbox {
     /// that still refers to it. The original process may have exited while the agent was down.
     async fn open(&self) -> Result<Namespace, ServeError> {
         let (reference, sandbox) = (self.reference.clone(), self.sandbox.clone());
-        let opened = spawn_blocking(move || match reference.open_if(&sandbox) {
+        let opened = off_worker(move || match reference.open_if(&sandbox) {
             Ok(Some(namespace)) => Some(namespace),
             _ => Namespace::find(sandbox.parse().ok()?),
         });
-        let opened = opened.await.unwrap_or_else(|panic| resume_unwind(panic.into_panic()));
-        opened.ok_or(ServeError::Ended)
+        opened.await.ok_or(ServeError::Ended)
     }
 
     /// Opens the sockets in the sandbox and redirects its queries to them.

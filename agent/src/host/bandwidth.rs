@@ -3,8 +3,8 @@
 use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 use weft_control::refusal::Refusal;
+use weft_gossip::identity::off_worker;
 use weft_model::{Chain, EndpointId, Labels, NetworkId};
 use weft_vxlan::{DataPlane, Namespace, TokenBucket, limit_port};
 
@@ -70,10 +70,8 @@ impl Bandwidth {
         };
         let inside = plane.namespace(network).map_err(|error| failed(&error))?;
         let (received, sent) = (self.received.map(Rate::bucket), self.sent.map(Rate::bucket));
-        let limited =
-            spawn_blocking(move || limit_port(&inside, endpoint, &sandbox, received, sent));
-        let limited = limited.await.unwrap_or_else(|p| std::panic::resume_unwind(p.into_panic()));
-        limited.map_err(|error| failed(&error))
+        let limited = off_worker(move || limit_port(&inside, endpoint, &sandbox, received, sent));
+        limited.await.map_err(|error| failed(&error))
     }
 }
 

@@ -15,6 +15,7 @@ use std::{
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 use weft_dns::Fallback;
+use weft_gossip::identity::off_worker;
 use weft_model::{Chain, NetworkId, Protocol};
 use weft_vxlan::{DnsRedirect, KernelError, Namespace, NamespaceError, redirect_dns};
 
@@ -143,9 +144,8 @@ impl Resolvers<'_> {
         let docker = docker_resolver(&inside, udp, tcp);
         let networks = self.driver.lookup_order().subscribe(path);
         self.listeners.listen_in_engine(client, docker, networks, sockets).await?;
-        let redirected =
-            tokio::task::spawn_blocking(move || redirect_dns(&inside, RESOLVER, udp, tcp));
-        match redirected.await.unwrap_or_else(|p| std::panic::resume_unwind(p.into_panic())) {
+        let redirected = off_worker(move || redirect_dns(&inside, RESOLVER, udp, tcp));
+        match redirected.await {
             Ok(redirect) => {
                 tracing::debug!(sandbox = %path.display(), address = %ip, "serving DNS in Docker sandbox");
                 Ok(Served { client, socket, _redirect: redirect })
@@ -166,9 +166,7 @@ impl Resolvers<'_> {
         };
         // Remove the redirect before closing the sockets, so that no query is lost. Removal is slow
         // in the kernel, so it runs on a blocking thread.
-        if let Err(panic) = tokio::task::spawn_blocking(move || redirect.end()).await {
-            std::panic::resume_unwind(panic.into_panic());
-        }
+        off_worker(move || redirect.end()).await;
         self.listeners.unlisten_in_sandbox(network, ip).await;
     }
 

@@ -7,10 +7,11 @@ use tracing::{Dispatch, dispatcher, subscriber::NoSubscriber};
 use weft_control::{
     DryRun, KernelResult, KernelWork, apply::Change, cluster::Cluster, refusal::Refusal,
 };
+use weft_gossip::identity::off_worker;
 
 use super::{
     Control,
-    kernel::{blocking, refusal_of_parent, scan_ports},
+    kernel::{refusal_of_parent, scan_ports},
     stopping,
 };
 
@@ -27,11 +28,12 @@ impl Control {
         // The copy would log its changes as if they were real.
         let no_log = Dispatch::new(NoSubscriber::default());
         let log = no_log.clone();
-        let mut copy = blocking(move || dispatcher::with_default(&log, || DryRun::new(fork))).await;
+        let mut copy =
+            off_worker(move || dispatcher::with_default(&log, || DryRun::new(fork))).await;
         // One task for each change, so that the work ends when the client disconnects.
         for (index, change) in changes.into_iter().enumerate() {
             let (control, log) = (self.clone(), no_log.clone());
-            let outcome = blocking(move || {
+            let outcome = off_worker(move || {
                 let inspect = |work| control.inspect(work);
                 dispatcher::with_default(&log, || copy.change(change, &inspect)).map(|()| copy)
             });

@@ -14,7 +14,7 @@ use weft_control::{
     state::LocalEndpoint,
 };
 use weft_desired::HostPort;
-use weft_gossip::identity::off_worker as blocking;
+use weft_gossip::identity::off_worker;
 use weft_model::{Chain, EndpointId, MacAddr};
 use weft_vxlan::{
     AttachError, AttachSpec, Attached, DataPlane, HostPorts, Namespace, Parents, set_default_routes,
@@ -76,22 +76,22 @@ impl Kernel {
                 }
             },
             KernelWork::CheckSandbox { endpoint, sandbox, id } => {
-                let exists = blocking(move || matches!(sandbox.open_if(&id), Ok(Some(_)))).await;
+                let exists = off_worker(move || matches!(sandbox.open_if(&id), Ok(Some(_)))).await;
                 KernelResult::Sandbox { endpoint, exists }
             }
             KernelWork::ScanPorts { request, ports } => {
                 let host = self.host_ports.clone();
-                blocking(move || scan_ports(&host, request, ports)).await
+                off_worker(move || scan_ports(&host, request, ports)).await
             }
             KernelWork::CheckParent { request, parent, mode, mtu } => {
                 let parents = self.parents.clone();
-                let outcome = blocking(move || parents.try_out(parent, mode, mtu)).await;
+                let outcome = off_worker(move || parents.try_out(parent, mode, mtu)).await;
                 let outcome = outcome.map_err(|error| refusal_of_parent(&error));
                 KernelResult::Parent { request, outcome }
             }
             KernelWork::ReleaseParents(wanted) => {
                 let parents = self.parents.clone();
-                if let Err(error) = blocking(move || parents.release(&wanted)).await {
+                if let Err(error) = off_worker(move || parents.release(&wanted)).await {
                     tracing::warn!(error = %Chain(&error), "failed to remove an unused VLAN interface");
                 }
                 return None;
@@ -154,7 +154,7 @@ impl Kernel {
             for pause in MAC_POLL_DELAYS_MS {
                 time::sleep(Duration::from_millis(pause)).await;
                 let (path, ifname) = (path.clone(), ifname.clone());
-                let mac = blocking(move || {
+                let mac = off_worker(move || {
                     let inside = NetnsState::read(&path).ok()?;
                     MacAddr::try_from(inside.interfaces.get(&ifname)?.mac?).ok()
                 });
@@ -189,7 +189,7 @@ async fn connect(plane: &DataPlane, mut spec: AttachSpec) -> Result<Attached, Re
 /// exited.
 async fn set_default_route(route: DefaultRoute) {
     let sandbox = route.sandbox.clone();
-    let set = blocking(move || -> Result<(), String> {
+    let set = off_worker(move || -> Result<(), String> {
         let DefaultRoute { sandbox, id, ifname, gateways, displaced } = route;
         let opened = sandbox.open_if(&id).map_err(|error| Chain(&error).to_string())?;
         let (Some(sandbox), Some(ifname)) = (opened, ifname) else {

@@ -80,6 +80,11 @@ impl Control {
         }
     }
 
+    /// Keeps the outcome of the conflicts in a network, and forgets the changes that lost.
+    pub(crate) async fn dismiss_conflicts(&self, network: String) -> Result<(), Refusal> {
+        self.send(Request::DismissConflicts { network }).await.map(drop)
+    }
+
     /// Removes a network from all hosts. With `force`, also detaches its endpoints.
     pub async fn remove_network(&self, network: String, force: bool) -> Result<(), Refusal> {
         self.send(Request::RemoveNetwork { network, force }).await.map(drop)

@@ -459,6 +459,7 @@ mod tests {
             name: "web".parse().unwrap(),
             revision: 1,
             writer: member.id,
+            history: None,
             state: ServiceState::Defined(serde_json::from_value(definition).unwrap()),
         };
         member.services.entry(network.id).or_default().insert(record.name.clone(), record);

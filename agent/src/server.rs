@@ -92,6 +92,7 @@ routes! { Api;
     "/v1/authorities": get authorities, post replace_authority;
     "/v1/networks": get networks, post create_network;
     "/v1/networks/{network}": get network, patch update_network, delete remove_network;
+    "/v1/networks/{network}/conflicts": delete dismiss_conflicts;
     "/v1/docker/networks": post create_docker_network;
     "/v1/endpoints": get endpoints, post attach;
     "/v1/endpoints/{endpoint}": get endpoint, delete detach;
@@ -182,6 +183,10 @@ async fn update_network(
 ) -> Answer<NetworkStatus> {
     let id = api.control.update_network(network, update).await?;
     Ok(Json(api.report.network(&id.to_string()).await?))
+}
+
+async fn dismiss_conflicts(State(api): State<Api>, Path(network): Path<String>) -> Answer<()> {
+    Ok(Json(api.control.dismiss_conflicts(network).await?))
 }
 
 async fn create_docker_network(

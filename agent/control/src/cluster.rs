@@ -7,6 +7,7 @@
 mod backend_state;
 mod identity;
 mod listings;
+mod lost_changes;
 mod policies;
 mod services;
 mod vips;
@@ -23,6 +24,8 @@ use weft_model::{
     PolicyRecord, Vni,
 };
 
+#[doc(hidden)]
+pub use self::lost_changes::LostChange;
 pub use self::{
     backend_state::BackendState,
     services::{Backend, LabelFault, LabelFaultKind, ServiceView},
@@ -124,7 +127,8 @@ impl Cluster {
             before.map_or_else(|| Arc::new(part(&view, network)), Arc::clone)
         };
         let parts = networks.values().map(|network| (network.id, part(network))).collect();
-        Self { view, networks, removed, unused, names, conflicts, parts }.award_label_ports()
+        let cluster = Self { view, networks, removed, unused, names, conflicts, parts };
+        cluster.award_declared_ports().award_label_ports()
     }
 
     /// Returns the derived state of `network`. The pointer changes whenever the state does.

@@ -13,6 +13,7 @@ mod address_space;
 mod admission;
 mod attach;
 mod cluster_cache;
+mod conflicts;
 mod default_route;
 mod drain;
 mod dry_run;
@@ -275,6 +276,10 @@ impl Controller {
             Request::UpdateNetwork { network, update } => {
                 let updated = self.update_network(&network, update);
                 self.answer(id, updated.map(Answer::Network));
+            }
+            Request::DismissConflicts { network } => {
+                let dismissed = self.dismiss_conflicts(&network);
+                self.answer(id, dismissed.map(|()| Answer::Done));
             }
             Request::EndNetwork(network) => {
                 self.end_network(network);

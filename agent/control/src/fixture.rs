@@ -127,7 +127,13 @@ impl Builder {
         revision: u64,
         state: ServiceState,
     ) -> Self {
-        let record = ServiceRecord { name: name.clone(), revision, writer: node_id(n), state };
+        let record = ServiceRecord {
+            name: name.clone(),
+            revision,
+            writer: node_id(n),
+            state,
+            history: None,
+        };
         self.change(n, |member| {
             member.services.entry(network).or_default().insert(name.clone(), record);
         })

@@ -29,6 +29,7 @@ mod host_port;
 pub mod limits;
 mod listing;
 pub mod lookup;
+mod merge;
 pub mod peer_cache;
 mod policy_definition;
 pub mod port_index;

@@ -48,6 +48,11 @@ pub enum Request {
         network: String,
         update: UpdateNetwork,
     },
+    /// Keeps the outcome of the conflicts in a network, and forgets the changes that lost.
+    #[doc(hidden)]
+    DismissConflicts {
+        network: String,
+    },
     /// Removes a network created by a container engine, if it is unused.
     EndNetwork(NetworkId),
     Attach(AttachRequest),
@@ -160,6 +165,13 @@ pub enum ServiceOrder {
     Update {
         name: ServiceName,
         update: UpdateService,
+    },
+    /// Like `Update`, but fails unless the service is still at `revision`.
+    #[doc(hidden)]
+    UpdateRevision {
+        name: ServiceName,
+        update: UpdateService,
+        revision: u64,
     },
     /// Publishes a port. Creates the service without a VIP if it does not exist.
     Publish {
@@ -521,6 +533,7 @@ impl ServiceOrder {
                 ServiceName { service: create.name.clone(), network: Some(create.network.clone()) }
             }
             Self::Update { name, .. }
+            | Self::UpdateRevision { name, .. }
             | Self::Publish { name, .. }
             | Self::Unpublish { name, .. }
             | Self::Remove(name) => name.clone(),

@@ -13,6 +13,7 @@ use weft_model::{
 use crate::{
     host_port::{host_ports, overlap},
     limits::{label_bytes, refuse_bulk, refuse_reserved},
+    merge::Field,
     refusal::{Refusal, refuse},
     request::ServiceOrder,
     request::{CreateService, UpdateService, Vip},
@@ -44,7 +45,8 @@ pub(crate) fn changed(
                 ),
             )),
         },
-        ServiceOrder::Update { name, update } => {
+        ServiceOrder::Update { name, update }
+        | ServiceOrder::UpdateRevision { name, update, .. } => {
             let current = current.ok_or_else(|| missing(&name.service, network))?;
             Ok(Some(updated(current, update)))
         }
@@ -77,6 +79,30 @@ pub(crate) fn changed(
             Some(_) => Ok(None),
             None => Err(missing(&name.service, network)),
         },
+    }
+}
+
+/// Returns the fields that `order` sets explicitly. A list of labels or published ports does not
+/// count, because clients send back the entries that they leave alone.
+pub(crate) fn confirmed(order: &ServiceOrder) -> Vec<Field> {
+    match order {
+        ServiceOrder::Publish { publication, .. } => {
+            vec![Field::Published(publication.port, publication.protocol)]
+        }
+        ServiceOrder::Update { update, .. } | ServiceOrder::UpdateRevision { update, .. } => {
+            let given = [
+                (Field::Ports, update.ports.is_some()),
+                (Field::Spread, update.spread.is_some()),
+                (Field::Prefer, update.prefer.is_some()),
+                (Field::Affinity, update.affinity.is_some()),
+                (Field::Check, update.check.is_some()),
+                (Field::ResetAfter, update.reset_after.is_some()),
+            ];
+            given.into_iter().filter_map(|(field, is_given)| is_given.then_some(field)).collect()
+        }
+        ServiceOrder::Create(_) | ServiceOrder::Unpublish { .. } | ServiceOrder::Remove(_) => {
+            Vec::new()
+        }
     }
 }
 

@@ -7,7 +7,7 @@ use weft_model::{Check, HttpProbe, Probe};
 use super::{duration, network::unique, parse};
 
 /// Flags that configure a service's health check.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 pub(super) struct CheckOptions {
     /// Health check: tcp:PORT, http:PORT/PATH, https:PORT/PATH, exec:PROGRAM or engine. `exec` runs
     /// a program from the host's health check directory in the container's network namespace.

@@ -1,4 +1,7 @@
-use std::io::{self, Write};
+use std::{
+    io::{self, Write},
+    time::Duration,
+};
 
 use clap::{Args, Subcommand};
 use weft_model::{Label, Prefer, Publication, PublishMode, RESET_AFTER, ServicePort, Spread};
@@ -15,6 +18,10 @@ use super::{
 use crate::api::types::{
     BackendStatus, CreateService, PublicationStatus, ServiceMode, ServiceStatus, UpdateService, Vip,
 };
+
+/// The limit and the interval for repeating an update while other clients change the service.
+const MAX_RETRIES: usize = 100;
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Manage services
 ///
@@ -123,7 +130,7 @@ pub(super) struct Create {
 /// Update a service
 ///
 /// Settings that you do not specify keep their current values.
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 #[command(after_help = "Examples:
   weft service update web --check tcp:8080 --check-interval 2s
   weft service update web --vip none
@@ -279,8 +286,27 @@ impl Update {
         let path = path(&self.name, self.network.as_deref());
         agent_support::require_for_ports(agent, &self.publish_add).await?;
         agent_support::require_for_preference(agent, self.prefer).await?;
-        let update = self.into_request(before)?;
-        let updated: ServiceStatus = agent.patch(&path, &update).await?;
+        // The request repeats the other labels and ports, so it must not undo a change to them.
+        let (mut before, mut retries) = (before.clone(), 0..MAX_RETRIES);
+        let updated: ServiceStatus = loop {
+            let update = self.clone().into_request(&before)?;
+            let separator = if self.network.is_some() { '&' } else { '?' };
+            let conditional = format!("{path}{separator}revision={}", before.revision);
+            let error = match agent.patch(&conditional, &update).await {
+                Ok(updated) => break updated,
+                Err(error) => error,
+            };
+            let field = error.refusal().and_then(|(_, problem)| problem.field.as_deref());
+            if field != Some("revision") || retries.next().is_none() {
+                return Err(error.into());
+            }
+            // An agent before 0.3.0 rejects the parameter.
+            if !error.is_conflict() {
+                break agent.patch(&path, &update).await?;
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            before = agent.get(&path).await?;
+        };
         print_summary(&updated, out)
     }
 

@@ -65,14 +65,26 @@ async fn create_service(
     Ok(Created(api.report.service_of(&key)?))
 }
 
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct UpdateParams {
+    network: Option<String>,
+    /// The revision that the update is based on. The request fails if the service has another.
+    revision: Option<u64>,
+}
+
 async fn update_service(
     State(api): State<Api>,
     Path(service): Path<String>,
-    Params(NetworkParam { network }): Params<NetworkParam>,
+    Params(UpdateParams { network, revision }): Params<UpdateParams>,
     Body(update): Body<UpdateService>,
 ) -> Answer<ServiceStatus> {
     let name = named(&service, network)?;
-    let key = api.control.service(ServiceOrder::Update { name, update }).await?;
+    let order = match revision {
+        Some(revision) => ServiceOrder::UpdateRevision { name, update, revision },
+        None => ServiceOrder::Update { name, update },
+    };
+    let key = api.control.service(order).await?;
     Ok(Json(api.report.service_of(&key)?))
 }
 

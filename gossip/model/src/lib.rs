@@ -57,6 +57,8 @@ pub use policy::{
 };
 pub use record::{ReadRecord, Record};
 pub use recovery::{is_recovering, recover};
+#[doc(hidden)]
+pub use revision::{FieldWrite, History};
 pub use revision::{Revised, Revision};
 pub use service::{
     Check, Condition, HttpProbe, Prefer, Probe, Protocol, Publication, PublishMode, RESET_AFTER,

@@ -1,11 +1,13 @@
-//! Last-writer-wins revisions, which let any node update a service or policy without coordination.
+//! Revisions, which let any node update a service or policy without coordination.
+
+use std::{collections::BTreeMap, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 
 use crate::{Label, NodeId};
 
-/// A last-writer-wins record for a named object that any member may change. The highest revision
-/// wins, and the higher writer id breaks ties.
+/// A record for a named object that any member may change. The controller merges concurrent
+/// revisions into a higher one.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 pub struct Revised<T> {
     pub name: Label,
@@ -14,6 +16,51 @@ pub struct Revised<T> {
     /// The node that wrote this revision. Other nodes replicate the record unchanged.
     pub writer: NodeId,
     pub state: Revision<T>,
+    /// Releases before 0.3.0 write no history, and drop it when they copy a record.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub history: Option<Arc<History>>,
+}
+
+/// The writes that a revision includes, which distinguish a concurrent change from a later one.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct History {
+    /// The latest revision that was written without knowledge of any earlier one.
+    #[serde(skip_serializing_if = "is_default")]
+    pub created: u64,
+    /// The revision up to which the writes of all nodes count as included.
+    #[serde(skip_serializing_if = "is_default")]
+    pub floor: u64,
+    /// The latest included revision of each writer.
+    pub seen: BTreeMap<NodeId, u64>,
+    /// The writes that no later write has replaced in all of their fields.
+    pub writes: Vec<FieldWrite>,
+}
+
+/// The fields that one revision set.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct FieldWrite {
+    pub revision: u64,
+    /// `None` for the fields of a record that had no history.
+    #[serde(skip_serializing_if = "is_default")]
+    pub writer: Option<NodeId>,
+    /// Whether the request let weft choose the VIPs.
+    #[serde(skip_serializing_if = "is_default")]
+    pub auto_vip: bool,
+    /// The fields that were set to the value that the record has.
+    #[serde(skip_serializing_if = "is_default")]
+    pub applied: Vec<String>,
+    /// The other fields, with their JSON values. `None` unsets a field.
+    #[serde(skip_serializing_if = "is_default")]
+    pub lost: BTreeMap<String, Option<String>>,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 /// The content of a revision: a definition or a tombstone.
@@ -33,7 +80,7 @@ impl<T> Revised<T> {
         }
     }
 
-    /// Returns whether this revision wins over `other`.
+    /// Returns whether this revision is higher than `other`. The writer id breaks ties.
     pub fn supersedes(&self, other: &Self) -> bool {
         (self.revision, self.writer) > (other.revision, other.writer)
     }

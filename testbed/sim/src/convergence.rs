@@ -124,7 +124,8 @@ fn check_kernel(hosts: &[Host], host: &Host, world: &World) -> Result<(), String
     }
     let users = host.kernel.networks.iter().filter(|(id, _)| **id != PROBE_NETWORK);
     for (id, network) in users.filter(|(id, _)| !world.audit.removed_networks.contains(id)) {
-        if host.kernel.ports_of(*id).next().is_none() {
+        let has_ingress = host.agent.as_ref().is_some_and(|agent| agent.cluster.has_ingress(*id));
+        if host.kernel.ports_of(*id).next().is_none() && !has_ingress {
             return Err(format!(
                 "n{} still has network {} although it has no local ports",
                 host.index, network.name

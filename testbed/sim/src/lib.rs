@@ -10,6 +10,7 @@
 
 mod applies;
 mod audit;
+mod conflicts;
 mod convergence;
 mod declarations;
 mod disk;

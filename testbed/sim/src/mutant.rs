@@ -63,6 +63,8 @@ pub enum Mutant {
     IgnoresPathProbes,
     /// Remove the objects that a failed `weft apply` has created.
     UndoesApply,
+    /// Publish services and policies without their histories, so that the last writer wins.
+    LastWriterWins,
 }
 
 impl Mutant {
@@ -116,6 +118,19 @@ impl Mutant {
         if world.is(Self::KeepsWithdrawn) {
             let is_empty = |own: &Record| matches!(own, Record::Endpoints(all) if all.is_empty());
             changes.retain(|(_, record)| record.as_ref().is_some_and(|own| !is_empty(own)));
+        }
+        if world.is(Self::LastWriterWins) {
+            for (_, record) in &mut *changes {
+                match record {
+                    Some(Record::Services(all)) => {
+                        all.iter_mut().for_each(|one| one.history = None)
+                    }
+                    Some(Record::Policies(all)) => {
+                        all.iter_mut().for_each(|one| one.history = None)
+                    }
+                    _ => {}
+                }
+            }
         }
         if world.is(Self::PublishesNoCopies) {
             for (_, record) in changes {

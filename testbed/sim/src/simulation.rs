@@ -86,6 +86,7 @@ impl Simulation {
             self.run_episode()?;
         }
         self.run_episode()?;
+        self.run_conflicts()?;
         self.apply_files()
     }
 

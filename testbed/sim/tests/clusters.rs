@@ -33,6 +33,7 @@ fn planted_lifecycle_bugs_are_found() {
         Mutant::TakesHostForAgent,
         Mutant::IgnoresPathProbes,
         Mutant::UndoesApply,
+        Mutant::LastWriterWins,
     ] {
         // These seeds pass without a mutant, so the mutant is the cause of any failure.
         let fails = |seed| run(Options { seed, hosts: 5, mutant: Some(mutant) }).is_err();

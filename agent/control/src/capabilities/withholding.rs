@@ -42,8 +42,13 @@ mod tests {
             let policy = Policy { from: "role=guest".parse().unwrap(), ..Policy::new(action) };
             let name: Label = "guests".parse().unwrap();
             let state = Revision::Defined(policy);
-            let record =
-                PolicyRecord { name: name.clone(), revision: 1, writer: node_id(2), state };
+            let record = PolicyRecord {
+                name: name.clone(),
+                revision: 1,
+                writer: node_id(2),
+                state,
+                history: None,
+            };
             let mut cluster = Builder::default().node(1).node(2).network(1, &app);
             cluster =
                 cluster.change(2, |own| drop(own.policies.insert(app.id, [(name, record)].into())));

@@ -1,10 +1,11 @@
 //! Merges the policy records of all members into the current policies of each network.
 
-use std::collections::{BTreeMap, btree_map::Entry};
+use std::collections::BTreeMap;
 
 use weft_model::{ClusterView, Label, NetworkId, Policy, PolicyRecord};
 
 use super::Cluster;
+use crate::merge::merge;
 
 impl Cluster {
     /// Returns the latest revision of each policy in `network`, including tombstones.
@@ -19,18 +20,13 @@ impl Cluster {
     }
 }
 
-/// Selects the latest revision of each policy from the records of all members.
+/// Merges the members' copies of each policy.
 pub(super) fn policies(view: &ClusterView, network: NetworkId) -> BTreeMap<Label, PolicyRecord> {
-    let mut latest: BTreeMap<Label, PolicyRecord> = BTreeMap::new();
+    let mut copies: BTreeMap<&Label, Vec<&PolicyRecord>> = BTreeMap::new();
     let published = view.members.values().filter_map(|member| member.policies.get(&network));
     for record in published.flat_map(BTreeMap::values) {
-        match latest.entry(record.name.clone()) {
-            Entry::Vacant(entry) => drop(entry.insert(record.clone())),
-            Entry::Occupied(mut entry) if record.supersedes(entry.get()) => {
-                entry.insert(record.clone());
-            }
-            Entry::Occupied(_) => {}
-        }
+        copies.entry(&record.name).or_default().push(record);
     }
-    latest
+    let merged = copies.into_values().filter_map(|all| merge(network, all.iter().copied()));
+    merged.map(|record| (record.name.clone(), record.into_owned())).collect()
 }

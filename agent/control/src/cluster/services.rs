@@ -1,12 +1,16 @@
 //! Derives each network's services, backends and VIPs from the records of all members.
 
+mod declared_ports;
 mod label_faults;
 mod label_ports;
 mod standby;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    borrow::Cow,
+    collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    ptr,
+    sync::Arc,
 };
 
 use weft_model::{
@@ -16,13 +20,13 @@ use weft_model::{
 use weft_model::{ClusterView, Liveness, Pending};
 
 pub use self::label_faults::{LabelFault, LabelFaultKind};
-use self::label_ports::Claim;
+use self::{declared_ports::LostPorts, label_ports::Claim};
 use super::{
     Cluster, EndpointKey, Placed,
     backend_state::{BackendState, condition, state, state_if_reachable},
     vips::confirmed,
 };
-use crate::service_labels::ServiceLabels;
+use crate::{merge::merge, service_labels::ServiceLabels};
 
 /// A service with its validated VIPs and its backends on all nodes.
 #[derive(Clone, Copy, Debug)]
@@ -60,10 +64,11 @@ impl<'a> ServiceView<'a> {
         Backend { node, endpoint, state: &derived.state, derived }
     }
 
-    /// Returns the published ports: those of the definition, or those that labels have obtained.
+    /// Returns the published ports that the definition or the labels have obtained.
     pub fn published(&self) -> impl Iterator<Item = &'a Publication> + use<'a> {
-        let declared = self.definition().into_iter().flat_map(|service| &service.published);
-        declared.chain(self.held_claims().map(|claim| &claim.publication))
+        let held = self.declared_ports().filter(|(_, lost_to)| lost_to.is_none());
+        held.map(|(publication, _)| publication)
+            .chain(self.held_claims().map(|claim| &claim.publication))
     }
 
     fn held_claims(&self) -> impl Iterator<Item = &'a Claim> + use<'a> {
@@ -147,7 +152,10 @@ impl<'a> ServiceView<'a> {
     /// Returns whether the service publishes a port in ingress mode, which requires its network on
     /// every host.
     pub fn is_ingress(&self) -> bool {
-        self.published().any(|port| port.mode == PublishMode::Ingress)
+        // A lost port counts, because hosts of older releases may award it differently.
+        let declared = self.declared_ports().map(|(publication, _)| publication);
+        let claimed = self.held_claims().map(|claim| &claim.publication);
+        declared.chain(claimed).any(|port| port.mode == PublishMode::Ingress)
     }
 }
 
@@ -171,14 +179,36 @@ impl Backend<'_> {
 /// The derived state of one service.
 #[derive(Clone, Debug, Default)]
 pub(super) struct DerivedService {
-    /// A member that publishes the latest revision of the service record. `None` for an implied
-    /// service.
-    publisher: Option<NodeId>,
+    /// `None` for an implied service.
+    record: Option<Latest>,
     vips: Vec<IpAddr>,
     backends: Vec<DerivedBackend>,
     from_labels: bool,
     /// The permitted ports in the backends' labels.
     claims: Vec<Claim>,
+    lost_ports: LostPorts,
+}
+
+/// The place of the latest revision of a service record.
+#[derive(Clone, Debug)]
+enum Latest {
+    PublishedBy(NodeId),
+    /// No member has published the merge of the concurrent revisions yet.
+    Merged(Arc<ServiceRecord>),
+}
+
+impl Latest {
+    fn get<'a>(
+        &'a self,
+        view: &'a ClusterView,
+        network: NetworkId,
+        name: &Label,
+    ) -> Option<&'a ServiceRecord> {
+        match self {
+            Self::PublishedBy(node) => view.members.get(node)?.services.get(&network)?.get(name),
+            Self::Merged(record) => Some(record),
+        }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -196,8 +226,8 @@ struct DerivedBackend {
 #[derive(Clone, Debug, Default)]
 pub(super) struct Services {
     current: BTreeMap<Label, DerivedService>,
-    /// The publishers of the records that define no service: tombstones and the settings.
-    unlisted: BTreeMap<Label, NodeId>,
+    /// The records that define no service: tombstones and the settings.
+    unlisted: BTreeMap<Label, Latest>,
     settings: NetworkSettings,
 }
 
@@ -230,7 +260,7 @@ impl Cluster {
         ServiceView {
             name,
             network,
-            record: derived.publisher.and_then(|node| self.record_from(network, name, node)),
+            record: derived.record.as_ref().and_then(|one| one.get(&self.view, network, name)),
             vips: &derived.vips,
             cluster: self,
             derived,
@@ -243,29 +273,18 @@ impl Cluster {
         let parts = self.parts.get(&network).into_iter();
         parts.map(|part| &part.services).flat_map(move |services| {
             let current = services.current.iter();
-            let current = current.filter_map(|(name, derived)| Some((name, derived.publisher?)));
-            let unlisted = services.unlisted.iter().map(|(name, publisher)| (name, *publisher));
-            current
-                .chain(unlisted)
-                .filter_map(move |(name, publisher)| self.record_from(network, name, publisher))
+            let current =
+                current.filter_map(|(name, derived)| Some((name, derived.record.as_ref()?)));
+            let all = current.chain(&services.unlisted);
+            all.filter_map(move |(name, latest)| latest.get(&self.view, network, name))
         })
     }
 
     /// Returns the latest revision of the service `name`, which may be a tombstone.
     pub fn service_record(&self, network: NetworkId, name: &Label) -> Option<&ServiceRecord> {
         let services = &self.parts.get(&network)?.services;
-        let current = services.current.get(name).and_then(|derived| derived.publisher);
-        let publisher = current.or_else(|| services.unlisted.get(name).copied())?;
-        self.record_from(network, name, publisher)
-    }
-
-    fn record_from(
-        &self,
-        network: NetworkId,
-        name: &Label,
-        node: NodeId,
-    ) -> Option<&ServiceRecord> {
-        self.member(node)?.services.get(&network)?.get(name)
+        let current = services.current.get(name).and_then(|derived| derived.record.as_ref());
+        current.or_else(|| services.unlisted.get(name))?.get(&self.view, network, name)
     }
 
     /// Returns the drain and health state that an endpoint's own node reports for it.
@@ -309,16 +328,15 @@ pub(super) fn services(
 ) -> Services {
     let mut services = Services::default();
     let reserved = NetworkSettings::record_name(network.id);
-    for (name, (record, publisher)) in latest(view, network.id) {
-        match defined(record) {
-            None => drop(services.unlisted.insert(name.clone(), publisher)),
+    for (name, latest) in latest(view, network.id) {
+        match latest.get(view, network.id, name).and_then(defined) {
+            None => drop(services.unlisted.insert(name.clone(), latest)),
             Some(record) if *name == reserved => {
                 services.settings = NetworkSettings::from_record(record);
-                services.unlisted.insert(name.clone(), publisher);
+                services.unlisted.insert(name.clone(), latest);
             }
             Some(_) => {
-                let derived =
-                    DerivedService { publisher: Some(publisher), ..DerivedService::default() };
+                let derived = DerivedService { record: Some(latest), ..DerivedService::default() };
                 services.current.insert(name.clone(), derived);
             }
         }
@@ -336,25 +354,24 @@ pub(super) fn services(
     services
 }
 
-/// Selects the latest revision of each service, with a member that publishes it. The higher writer
-/// id breaks ties.
-fn latest(view: &ClusterView, network: NetworkId) -> BTreeMap<&Label, (&ServiceRecord, NodeId)> {
-    let mut latest: BTreeMap<&Label, (&ServiceRecord, NodeId)> = BTreeMap::new();
+/// Merges the members' copies of each service record.
+fn latest(view: &ClusterView, network: NetworkId) -> impl Iterator<Item = (&Label, Latest)> {
+    let mut copies: BTreeMap<&Label, Vec<(&ServiceRecord, NodeId)>> = BTreeMap::new();
     for member in view.members.values() {
-        for record in member.services.get(&network).into_iter().flat_map(BTreeMap::values) {
-            if !is_of(record, network) {
-                continue;
-            }
-            match latest.entry(&record.name) {
-                Entry::Vacant(entry) => drop(entry.insert((record, member.id))),
-                Entry::Occupied(mut entry) if record.supersedes(entry.get().0) => {
-                    entry.insert((record, member.id));
-                }
-                Entry::Occupied(_) => {}
-            }
+        let records = member.services.get(&network).into_iter().flat_map(BTreeMap::values);
+        for record in records.filter(|record| is_of(record, network)) {
+            copies.entry(&record.name).or_default().push((record, member.id));
         }
     }
-    latest
+    copies.into_iter().filter_map(move |(name, all)| {
+        let latest = match merge(network, all.iter().map(|(record, _)| *record))? {
+            Cow::Borrowed(record) => {
+                Latest::PublishedBy(all.iter().find(|(copy, _)| ptr::eq(*copy, record))?.1)
+            }
+            Cow::Owned(record) => Latest::Merged(Arc::new(record)),
+        };
+        Some((name, latest))
+    })
 }
 
 fn defined(record: &ServiceRecord) -> Option<&Service> {
@@ -370,9 +387,9 @@ fn definition<'a>(
     view: &'a ClusterView,
     network: NetworkId,
     name: &Label,
-    derived: &DerivedService,
+    derived: &'a DerivedService,
 ) -> Option<&'a Service> {
-    defined(view.members.get(&derived.publisher?)?.services.get(&network)?.get(name)?)
+    defined(derived.record.as_ref()?.get(view, network, name)?)
 }
 
 fn endpoint_at(view: &ClusterView, network: NetworkId, key: EndpointKey) -> &Endpoint {
@@ -432,11 +449,12 @@ fn add_backends(
             }
             let service = definition(view, network.id, name, derived);
             let checked = check.is_some() || service.is_some_and(|service| service.check.is_some());
+            let prefer = service.map(|service| service.prefer).or(prefer).unwrap_or_default();
             derived.backends.push(DerivedBackend {
                 key,
                 state: state(&view.members[&key.node], endpoint, name, checked),
                 check: check.map(Box::new),
-                prefer: service.map(|service| service.prefer).or(prefer).unwrap_or_default(),
+                prefer,
                 rank: None,
             });
         }
@@ -457,9 +475,8 @@ fn confirm_vips(
         .flat_map(|place| view.members[&place.node].endpoints[&network.id][&place.endpoint].ips())
         .collect();
     for (name, derived) in current {
-        let Some(record) = derived.publisher.and_then(|publisher| {
-            view.members.get(&publisher)?.services.get(&network.id)?.get(name)
-        }) else {
+        let Some(record) = derived.record.as_ref().and_then(|one| one.get(view, network.id, name))
+        else {
             continue;
         };
         let Some(service) = defined(record) else { continue };

@@ -2,8 +2,11 @@
 
 use weft_desired::Status;
 
-use super::{Controller, replication::next_revision};
-use crate::floating_claim::{ASSIGNED, FloatingReading};
+use super::Controller;
+use crate::{
+    floating_claim::{ASSIGNED, FloatingReading},
+    merge::next_revision,
+};
 
 impl Controller {
     /// Makes the claims of local endpoints match the addresses on their interfaces.

@@ -42,8 +42,8 @@ pub(super) fn without_future(view: &Arc<ClusterView>, now: u64) -> Option<Arc<Cl
 mod tests {
     use super::*;
     use crate::{
-        controller::replication::next_revision,
         fixture::{Builder, network},
+        merge::next_revision,
     };
 
     #[test]

@@ -1,11 +1,17 @@
 //! Adds and removes network policies.
 
-use std::sync::Arc;
+use std::{borrow::Cow, sync::Arc};
 
 use weft_model::{Label, Network, Policy, PolicyRecord, Revision};
 
-use super::{Controller, replication::next_revision};
-use crate::{capabilities, limits::MAX_POLICIES, policy_definition, refusal::Refusal};
+use super::Controller;
+use crate::{
+    capabilities,
+    limits::MAX_POLICIES,
+    merge::{Edit, merge},
+    policy_definition,
+    refusal::Refusal,
+};
 
 impl Controller {
     /// Adds a policy and returns its name. The name is a hash of the content, so adding the same
@@ -34,7 +40,7 @@ impl Controller {
         }
         self.admit_policy(&network, &policy)?;
         tracing::info!(policy = %name, network = %network.name, "policy added");
-        self.write_policy(&network, name.clone(), Revision::Defined(policy));
+        self.write_policy(&network, name.clone(), Edit::new(Revision::Defined(policy)));
         Ok(name)
     }
 
@@ -47,7 +53,7 @@ impl Controller {
             )));
         }
         tracing::info!(policy = %name, network = %network.name, "policy removed");
-        self.write_policy(&network, name.clone(), Revision::Removed);
+        self.write_policy(&network, name.clone(), Edit::new(Revision::Removed));
         Ok(())
     }
 
@@ -60,21 +66,20 @@ impl Controller {
     }
 
     /// Returns the latest revision of a policy, including a local write that is not published yet.
-    fn policy_record(&self, network: &Network, name: &Label) -> Option<&PolicyRecord> {
+    pub(super) fn policy_record(
+        &self,
+        network: &Network,
+        name: &Label,
+    ) -> Option<Cow<'_, PolicyRecord>> {
         let received = self.cache.cluster.policy_records(network.id).find(|one| one.name == *name);
         let written = self.state().policies.get(&network.id).and_then(|all| all.get(name));
-        match (received, written) {
-            (Some(received), Some(written)) if written.supersedes(received) => Some(written),
-            (None, written) => written,
-            (received, _) => received,
-        }
+        merge(network.id, received.into_iter().chain(written))
     }
 
-    fn write_policy(&mut self, network: &Network, name: Label, state: Revision<Policy>) {
-        let before = self.policy_record(network, &name).map(|record| record.revision);
-        let revision = next_revision(before, self.now.unix);
-        let writer = self.config.host.me;
-        let record = PolicyRecord { name: name.clone(), revision, writer, state };
+    pub(super) fn write_policy(&mut self, network: &Network, name: Label, edit: Edit<Policy>) {
+        let before = self.policy_record(network, &name);
+        let record =
+            edit.apply(name.clone(), before.as_deref(), self.config.host.me, self.now.unix);
         let policies = &mut self.store.state_mut().policies;
         policies.entry(network.id).or_default().insert(name, record);
     }

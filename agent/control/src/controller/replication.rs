@@ -3,7 +3,10 @@
 //! A node stores the records that it wrote or uses, and those of the networks for which it is a
 //! [keeper](super::keepers). It drops any other copy only after every keeper publishes the record.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ptr,
+};
 
 use weft_model::{
     Label, Member, Network, NetworkId, NetworkRecord, NodeId, Policy, Revised, Service,
@@ -15,7 +18,11 @@ use super::{
     absences::{Absences, Object},
     keepers::{Candidates, Keepers},
 };
-use crate::{cluster::Cluster, state::LocalState};
+use crate::{
+    cluster::Cluster,
+    merge::{Definition, has_conflict, merge},
+    state::LocalState,
+};
 
 /// The minimum lifetime of a service or policy tombstone in seconds.
 const TOMBSTONE_TTL_SECONDS: u64 = 2 * 86_400;
@@ -33,15 +40,6 @@ const MAX_ADOPTIONS: usize = 16;
 
 type ByName<T> = BTreeMap<Label, Revised<T>>;
 type ByNetwork<T> = BTreeMap<NetworkId, ByName<T>>;
-
-/// Returns the revision that follows `before`: the current Unix time in seconds, or `before + 1` if
-/// that is greater.
-///
-/// Using the time gives each tombstone an age, and lets a recreated object supersede stale records
-/// from a host that was offline for a long time.
-pub(super) fn next_revision(before: Option<u64>, now: u64) -> u64 {
-    before.map_or(now, |before| now.max(before + 1))
-}
 
 /// Selects services or policies in code that handles both.
 struct Kind<T> {
@@ -199,7 +197,7 @@ impl<'a> Selection<'a> {
 
     /// Merges `stored` with the cluster's latest records, which `received` returns for a network
     /// together with whether this node wants each of them.
-    fn select<T: Clone + 'a>(
+    fn select<T: Definition + 'a>(
         &self,
         kind: &Kind<T>,
         stored: &ByNetwork<T>,
@@ -215,18 +213,20 @@ impl<'a> Selection<'a> {
             let mut unwanted = Vec::new();
             for (record, is_wanted) in received(id, &keepers) {
                 let own = stored.and_then(|stored| stored.get(&record.name));
-                if own.is_some_and(|own| own.supersedes(record)) {
-                    continue;
-                }
+                let Some(merged) = merge(id, own.into_iter().chain([record])) else { continue };
+                let is_received = !merged.supersedes(record);
                 let publishes = |member: &Member| {
                     let copy = published(kind, member, id, &record.name);
                     copy.is_some_and(|copy| !record.supersedes(copy))
                 };
-                if !is_wanted && (own.is_none() || keepers.have_taken_over(publishes)) {
+                if is_received
+                    && !is_wanted
+                    && (own.is_none() || keepers.have_taken_over(publishes))
+                {
                     unwanted.push(&record.name);
                 }
-                if own.is_none_or(|own| record.supersedes(own)) {
-                    records.insert(record.name.clone(), record.clone());
+                if own.is_none_or(|own| !ptr::eq(own, &*merged)) {
+                    records.insert(record.name.clone(), merged.into_owned());
                 }
             }
             for name in self.expired(kind, id, &records).iter().chain(unwanted) {
@@ -257,7 +257,9 @@ impl<'a> Selection<'a> {
             !is_owed || owed > MAX_OWED_TOMBSTONES
         });
         let is_expired = |(place, record): &(usize, &Revised<T>)| {
-            let is_old = record.revision.saturating_add(TOMBSTONE_TTL_SECONDS) < self.now;
+            // A tombstone that overrode a change stays until the operator has dismissed the finding.
+            let is_old = record.revision.saturating_add(TOMBSTONE_TTL_SECONDS) < self.now
+                && !has_conflict(record);
             (is_old || *place >= MAX_TOMBSTONES) && !self.is_defined_by_peer(kind, network, record)
         };
         let expired = tombstones.into_iter().rev().enumerate().filter(is_expired);
@@ -325,19 +327,4 @@ fn published<'a, T>(
     name: &Label,
 ) -> Option<&'a Revised<T>> {
     (kind.published)(member).get(&network)?.get(name)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn next_revision_supersedes_earlier_ones() {
-        const NOW: u64 = 1_800_000_000;
-        assert_eq!(next_revision(None, NOW), NOW);
-        assert_eq!(next_revision(Some(NOW - 7), NOW), NOW);
-        // Covers two writes in one second, and a previous writer whose clock is ahead.
-        assert_eq!(next_revision(Some(NOW), NOW), NOW + 1);
-        assert_eq!(next_revision(Some(NOW + 3600), NOW), NOW + 3601);
-    }
 }

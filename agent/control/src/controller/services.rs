@@ -2,7 +2,7 @@
 
 mod settings;
 
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+use std::{borrow::Cow, collections::BTreeSet, net::IpAddr, sync::Arc};
 
 use weft_desired::HostPort;
 use weft_ipam::Ask;
@@ -15,16 +15,16 @@ use super::{
     Controller, NETWORK_TIMEOUT,
     pending::WaitReason,
     port_scan::{PortScan, PortUse},
-    replication::next_revision,
 };
 use crate::{
     capabilities,
     cluster::{Cluster, ServiceView},
+    merge::{Edit, merge},
     port_index::PortIndex,
     projection::{carried, host_ports},
     refusal::{Refusal, RefusalKind},
     request::{ServiceKey, ServiceName, ServiceOrder, Vip},
-    service_definition::{Change, changed, check, ports_of},
+    service_definition::{Change, changed, check, confirmed, ports_of},
     state::VipReservation,
 };
 
@@ -45,7 +45,18 @@ impl Controller {
             let message = format!("service name {} is reserved; choose another name", key.name);
             return Err(Refusal::field("name", message).into());
         }
-        let current = self.current(&key).cloned();
+        let current = self.current(&key);
+        if let ServiceOrder::UpdateRevision { revision, .. } = order
+            && current.is_some()
+            && self.record(&key).is_some_and(|record| record.revision != *revision)
+        {
+            let message = format!(
+                "service {} has changed since revision {revision}; read it again, then repeat the \
+                 update",
+                key.name
+            );
+            return Err(Refusal::conflict("revision", message).into());
+        }
         let is_new = matches!(order, ServiceOrder::Create(_) | ServiceOrder::Publish { .. });
         let view = self.cache.cluster.service(network.id, &key.name);
         if current.is_none() && !is_new && view.is_some_and(|view| view.is_from_labels()) {
@@ -71,7 +82,9 @@ impl Controller {
             self.store.state_mut().services.vips.insert(id, reservation);
         }
         tracing::info!(service = %key.name, network = %network.name, "service created or updated");
-        self.write_service(&key, ServiceState::Defined(Box::new(service)));
+        let state = ServiceState::Defined(Box::new(service));
+        let auto_vip = vip == Vip::Auto;
+        self.write_service(&key, Edit { state, confirmed: confirmed(order), auto_vip });
         Ok(key)
     }
 
@@ -100,29 +113,20 @@ impl Controller {
     }
 
     /// Returns the latest revision of a service, including a local write that is not published yet.
-    fn record(&self, key: &ServiceKey) -> Option<&ServiceRecord> {
+    pub(super) fn record(&self, key: &ServiceKey) -> Option<Cow<'_, ServiceRecord>> {
         let received = self.cache.cluster.service_record(key.network, &key.name);
         let written =
             self.state().services.records.get(&key.network).and_then(|all| all.get(&key.name));
-        match (received, written) {
-            (Some(received), Some(written)) if written.supersedes(received) => Some(written),
-            (None, written) => written,
-            (received, _) => received,
-        }
+        merge(key.network, received.into_iter().chain(written))
     }
 
-    fn current(&self, key: &ServiceKey) -> Option<&Service> {
-        self.record(key)?.defined().map(AsRef::as_ref)
+    fn current(&self, key: &ServiceKey) -> Option<Service> {
+        self.record(key)?.defined().map(|service| Service::clone(service))
     }
 
-    fn write_service(&mut self, key: &ServiceKey, state: ServiceState) {
-        let before = self.record(key).map(|record| record.revision);
-        let record = ServiceRecord {
-            name: key.name.clone(),
-            revision: next_revision(before, self.now.unix),
-            writer: self.config.host.me,
-            state,
-        };
+    pub(super) fn write_service(&mut self, key: &ServiceKey, edit: Edit<Box<Service>>) {
+        let (before, me) = (self.record(key), self.config.host.me);
+        let record = edit.apply(key.name.clone(), before.as_deref(), me, self.now.unix);
         let services = &mut self.store.state_mut().services.records;
         services.entry(key.network).or_default().insert(key.name.clone(), record);
     }
@@ -130,7 +134,7 @@ impl Controller {
     fn remove_service(&mut self, key: &ServiceKey) {
         let network = self.cache.cluster.network(key.network).map(|it| it.name.as_str());
         tracing::info!(service = %key.name, network, "service removed");
-        self.write_service(key, ServiceState::Removed);
+        self.write_service(key, Edit::new(ServiceState::Removed));
     }
 
     /// Allocates, keeps or clears the VIPs of `service` according to `vip`.
@@ -184,7 +188,7 @@ impl Controller {
     }
 
     /// Rejects published ports that another service, endpoint or host process uses. Ports in
-    /// `before` are not scanned, because the agent already binds them for this service.
+    /// `before` are exempt, so that a service that is in a conflict can still be changed.
     fn check_ports_of(
         &self,
         service: &Service,
@@ -192,7 +196,9 @@ impl Controller {
         scan: &PortScan,
     ) -> Result<(), WaitReason> {
         let owner_of = self.port_owners(Some((service.network, &service.name)));
-        for port in ports_of(service) {
+        let is_new = |entry: &&Publication| !before.iter().any(|own| own.listens_like(entry));
+        let added = service.published.iter().filter(is_new);
+        for port in added.flat_map(|it| host_ports(it.host_ip, it.protocol, it.port.get())) {
             if let Some(owner) = owner_of(&port) {
                 return Err(Refusal::conflict("published", taken(&port, &owner)).into());
             }
@@ -225,6 +231,13 @@ impl Controller {
         except: Option<(NetworkId, &Label)>,
     ) -> impl Fn(&HostPort) -> Option<String> + use<'a> {
         let mut services = self.cache.cluster.declared_ports();
+        // The cluster lacks local writes until they are on disk.
+        for (network, records) in &self.state().services.records {
+            for service in records.values().filter_map(|record| record.defined()) {
+                let key = ServiceKey { network: *network, name: service.name.clone() };
+                ports_of(service).for_each(|port| services.insert(port, key.clone()));
+            }
+        }
         services.retain(|owner| except != Some((owner.network, &owner.name)));
         let containers = PortIndex::of_containers(self.state());
         move |port| {
@@ -290,7 +303,7 @@ impl Controller {
     fn is_vip_used(&self, id: EndpointId, reservation: &VipReservation) -> bool {
         let VipReservation { network, service } = reservation;
         let key = ServiceKey { network: *network, name: service.clone() };
-        let lease = self.current(&key).and_then(|service| service.lease);
+        let lease = self.record(&key).and_then(|record| record.defined()?.lease);
         lease == Some(VipLease { node: self.config.host.me, id })
     }
 

@@ -1,5 +1,6 @@
 //! Tests of a single controller: its responses to requests and the order of its effects.
 
+mod conflicts;
 mod declarations;
 mod dry_run;
 mod hosts;

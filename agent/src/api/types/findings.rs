@@ -122,6 +122,8 @@ findings! {
     LabelIgnored = "label-ignored", Warning;
     LabelConflict = "label-conflict", Warning;
     PortTaken = "port-taken", Error;
+    PortConflict = "port-conflict", Error;
+    ChangeLost = "change-lost", Warning;
 }
 
 #[cfg(test)]

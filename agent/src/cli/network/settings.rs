@@ -42,6 +42,10 @@ pub(super) struct Update {
     /// Stop serving the read-only Docker API
     #[arg(long, conflicts_with = "docker_api")]
     no_docker_api: bool,
+    /// Keep the outcome of conflicting changes to the network's services, policies and settings,
+    /// and clear their change-lost findings
+    #[arg(long)]
+    dismiss_conflicts: bool,
 }
 
 impl Settings {
@@ -72,11 +76,11 @@ impl Settings {
 
 impl Update {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let disables = self.no_label_ports || self.no_docker_api;
+        let has_flag = self.no_label_ports || self.no_docker_api || self.dismiss_conflicts;
         let update = self.settings.request(agent).await?;
-        let mut update = update.or_else(|| disables.then(UpdateNetwork::default)).context(
-            "nothing to update: specify --label-ports, --docker-api, --no-label-ports or \
-             --no-docker-api",
+        let mut update = update.or_else(|| has_flag.then(UpdateNetwork::default)).context(
+            "nothing to update: specify --label-ports, --docker-api, --no-label-ports, \
+             --no-docker-api or --dismiss-conflicts",
         )?;
         if self.no_label_ports {
             update.label_ports = Some(Vec::new());
@@ -86,6 +90,9 @@ impl Update {
         }
         let path = format!("/v1/networks/{}", encode(&self.network));
         let status: NetworkStatus = agent.patch(&path, &update).await?;
+        if self.dismiss_conflicts {
+            agent.delete::<()>(&format!("{path}/conflicts")).await?;
+        }
         Ok(out.show_line(&status, &status.network.name)?)
     }
 }

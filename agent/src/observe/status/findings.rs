@@ -55,6 +55,7 @@ impl Report {
         all.extend(records::unpublished(&snapshot));
         all.extend(services(cluster));
         all.extend(super::services::label_findings(&snapshot));
+        all.extend(super::services::conflict_findings(&snapshot));
         all.extend(names(&snapshot));
         all.extend(orphans(&snapshot));
         all.extend(disconnected(&snapshot));

@@ -1,5 +1,6 @@
 //! The status and findings of services and published ports.
 
+mod conflict_findings;
 mod label_findings;
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
@@ -7,7 +8,7 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 use weft_desired::{HostPort, HostPublish, ServicesStatus};
 use weft_model::{Label, Network, Publication};
 
-pub(super) use self::label_findings::label_findings;
+pub(super) use self::{conflict_findings::conflict_findings, label_findings::label_findings};
 use super::{Report, find, label};
 use crate::api::{
     findings::{Found, found},
@@ -200,6 +201,11 @@ impl Reading<'_> {
             Some(definition) => definition.check.as_ref(),
             None => service.backends().find_map(|backend| service.check(&backend)),
         };
+        // A port that another service has taken is listed, because clients send the list back.
+        let published: Vec<_> = match definition {
+            Some(definition) => definition.published.iter().collect(),
+            None => service.published().collect(),
+        };
         ServiceStatus {
             name: service.name.clone(),
             network: network.name.clone(),
@@ -217,7 +223,7 @@ impl Reading<'_> {
             affinity: definition.and_then(|definition| definition.affinity),
             check: check.cloned(),
             reset_after: definition.and_then(|definition| definition.reset_after),
-            published: service.published().map(|its| self.publication(service, its)).collect(),
+            published: published.into_iter().map(|its| self.publication(service, its)).collect(),
             labels: definition.map(|definition| definition.labels.clone()).unwrap_or_default(),
             backends: service.backends().map(|backend| self.backend(service, &backend)).collect(),
             revision: service.record.map_or(0, |record| record.revision),
@@ -258,6 +264,9 @@ impl Reading<'_> {
 
     /// Describes whether a published port is open on this host, and if not, why.
     fn here(&self, service: &ServiceView<'_>, its: &Publication) -> String {
+        if let Some((_, Some(holder))) = service.declared_ports().find(|(port, _)| *port == its) {
+            return format!("closed: service {} has the port", holder.name);
+        }
         let host = &self.balance.host;
         let ports: Vec<HostPort> = host_ports(its.host_ip, its.protocol, its.port.get()).collect();
         if let Some((port, owner)) =

@@ -75,6 +75,15 @@ pub struct PortRange {
     last: NonZeroU16,
 }
 
+impl PortRange {
+    /// Returns the ports that are in both ranges, if any.
+    #[doc(hidden)]
+    pub fn intersection(&self, other: &Self) -> Option<Self> {
+        let (first, last) = (self.first.max(other.first), self.last.min(other.last));
+        (self.protocol == other.protocol && first <= last).then_some(Self { first, last, ..*self })
+    }
+}
+
 impl FromStr for PortRange {
     type Err = String;
 

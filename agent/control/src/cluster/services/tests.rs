@@ -192,7 +192,7 @@ fn vip_survives_holder_removal_without_stealing_addresses() {
         }
         let mut view = ClusterView::clone(&cluster.service(1, 2, &service).view());
         view.members.remove(&node_id(2));
-        view.removed = std::sync::Arc::new([node_id(2)].into());
+        view.removed = Arc::new([node_id(2)].into());
         let cluster = Cluster::resolve(view.into(), &BTreeMap::new(), &BTreeSet::new());
         cluster.service(app.id, &label("web")).unwrap().vips.len()
     };

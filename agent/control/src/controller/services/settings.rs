@@ -8,6 +8,7 @@ use crate::{
     capabilities,
     controller::Controller,
     lookup,
+    merge::{Edit, Field},
     refusal::Refusal,
     request::{ServiceKey, UpdateNetwork},
     settings_definition,
@@ -22,9 +23,13 @@ impl Controller {
         let network = Arc::clone(lookup::network(&self.cache.cluster, network)?);
         let key =
             ServiceKey { network: network.id, name: NetworkSettings::record_name(network.id) };
-        let before = self.current(&key).map(NetworkSettings::from_record).unwrap_or_default();
+        let current = self.current(&key);
+        let before = current.as_ref().map(NetworkSettings::from_record).unwrap_or_default();
+        let label_ports = update.label_ports.is_some().then_some(Field::LabelPorts);
+        let docker_api = update.docker_api.is_some().then_some(Field::DockerApi);
+        let confirmed: Vec<_> = label_ports.into_iter().chain(docker_api).collect();
         let settings = settings_definition::updated(&before, update)?;
-        if settings == before {
+        if settings == before && (confirmed.is_empty() || self.record(&key).is_none()) {
             return Ok(network.id);
         }
         // An older node must not prevent turning a feature off.
@@ -35,11 +40,11 @@ impl Controller {
             ServiceState::Removed
         } else {
             let record = settings.to_record(network.id);
-            self.admit_service(&network, &record, self.current(&key))?;
+            self.admit_service(&network, &record, current.as_ref())?;
             ServiceState::Defined(Box::new(record))
         };
         tracing::info!(network = %network.name, ?settings, "network settings updated");
-        self.write_service(&key, state);
+        self.write_service(&key, Edit { confirmed, ..Edit::new(state) });
         Ok(network.id)
     }
 }

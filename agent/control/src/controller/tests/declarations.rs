@@ -127,7 +127,10 @@ fn tombstone_limit_keeps_newest() {
     let tombstone = |n: u64| {
         let name: weft_model::Label = format!("s{n:04}").parse().unwrap();
         let (revision, state) = (1_799_990_000 + n, weft_model::ServiceState::Removed);
-        (name.clone(), weft_model::ServiceRecord { name, revision, writer: node_id(1), state })
+        (
+            name.clone(),
+            weft_model::ServiceRecord { name, revision, writer: node_id(1), state, history: None },
+        )
     };
     hosts.disk(1).services.records.insert(app, (0..1074).map(tombstone).collect());
     hosts.start(1);

@@ -55,7 +55,7 @@ fn oversized_stored_state_is_split_and_old_peer_reported() {
     let record = |n| {
         let name: weft_model::Label = format!("deny-{n}").parse().unwrap();
         let state = Revision::Defined(serde_json::from_value(large_policy(n)).unwrap());
-        (name.clone(), PolicyRecord { name, revision: 1, writer: node_id(1), state })
+        (name.clone(), PolicyRecord { name, revision: 1, writer: node_id(1), state, history: None })
     };
     hosts.disk(1).policies.insert(app, (0..30).map(record).collect());
     hosts.old.insert(2);
@@ -104,7 +104,16 @@ fn full_group_refuses_new_services_until_one_is_removed() {
         let mut service = weft_model::Service::bare(name.clone(), app);
         service.labels.insert("k".into(), "x".repeat(21_000));
         let state = Revision::Defined(Box::new(service));
-        (name.clone(), weft_model::ServiceRecord { name, revision: 1, writer: node_id(1), state })
+        (
+            name.clone(),
+            weft_model::ServiceRecord {
+                name,
+                revision: 1,
+                writer: node_id(1),
+                state,
+                history: None,
+            },
+        )
     };
     hosts.disk(1).services.records.insert(app, (0..100).map(record).collect());
     hosts.start(1);

@@ -45,6 +45,7 @@ fn declared(builder: Builder, service: Definition) -> Builder {
         name: service.name.clone(),
         revision: 1,
         writer: node_id(1),
+        history: None,
         state: ServiceState::Defined(Box::new(service.clone())),
     };
     builder.change(1, |member| {

@@ -54,7 +54,10 @@ impl Scene {
             let record = |(n, policy): (usize, &Policy)| {
                 let name: Label = format!("p{n}").parse().unwrap();
                 let state = Revision::Defined(policy.clone());
-                (name.clone(), PolicyRecord { name, revision: 1, writer: node_id(2), state })
+                (
+                    name.clone(),
+                    PolicyRecord { name, revision: 1, writer: node_id(2), state, history: None },
+                )
             };
             member.policies.insert(app.id, policies.iter().enumerate().map(record).collect());
         });

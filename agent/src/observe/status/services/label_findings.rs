@@ -113,7 +113,7 @@ fn replaced_ports(Snapshot { cluster, state, .. }: &Snapshot) -> Vec<Found> {
     all
 }
 
-fn service_name(cluster: &Cluster, service: &ServiceKey) -> String {
+pub(super) fn service_name(cluster: &Cluster, service: &ServiceKey) -> String {
     format!("service {} of network {}", service.name, network_name(cluster, service.network))
 }
 

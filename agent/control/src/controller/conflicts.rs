@@ -1,0 +1,27 @@
+//! Dismisses the changes that lost a conflict.
+
+use super::Controller;
+use crate::{merge::Edit, refusal::Refusal, request::ServiceKey};
+
+impl Controller {
+    /// Confirms the current definition of each object of `network` that has a lost change.
+    pub(super) fn dismiss_conflicts(&mut self, network: &str) -> Result<(), Refusal> {
+        let cluster = self.cache.cluster.clone();
+        let network = crate::lookup::network(&cluster, network)?;
+        for record in cluster.service_records(network.id) {
+            let key = ServiceKey { network: network.id, name: record.name.clone() };
+            if let Some(edit) = self.record(&key).as_deref().and_then(Edit::dismissal) {
+                self.write_service(&key, edit);
+            }
+        }
+        for name in cluster.policy_records(network.id).map(|record| &record.name) {
+            if let Some(edit) =
+                self.policy_record(network, name).as_deref().and_then(Edit::dismissal)
+            {
+                self.write_policy(network, name.clone(), edit);
+            }
+        }
+        tracing::info!(network = %network.name, "conflicts dismissed");
+        Ok(())
+    }
+}

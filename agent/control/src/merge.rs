@@ -1,0 +1,321 @@
+//! Writes and merges the revisions of services, policies and network settings.
+//!
+//! A definition is a set of [`fields`]. Each field is a multi-value register: a write replaces the
+//! values that its author had seen, and concurrent values stay side by side in the record's
+//! [`History`]. The definition in the record is their most restrictive combination. A value that
+//! differs from it is a lost change, which remains until a write replaces it.
+//!
+//! A record without a history was written or copied by a release before 0.3.0. Nothing tells which
+//! revisions its author had seen, so the higher revision wins.
+
+mod fields;
+mod restriction;
+
+use std::{
+    borrow::Cow,
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use weft_model::{FieldWrite, History, Label, NetworkId, NodeId, Revised, Revision};
+
+use self::fields::Fields;
+pub(crate) use self::fields::{Definition, Field};
+
+/// The maximum number of writers in a history. Writes older than theirs count as seen.
+const MAX_WRITERS: usize = 128;
+/// The space for fields that were unset, and the JSON size of such a field without its name. A
+/// concurrent write of a field that has been forgotten wins without a conflict.
+const MAX_UNSET_BYTES: usize = 8 << 10;
+const WRITE_BYTES: usize = 80;
+
+/// A request's change to a service, a policy or the settings of a network.
+pub(crate) struct Edit<T> {
+    pub(crate) state: Revision<T>,
+    /// The fields that the request sets, even if they already have that value.
+    pub(crate) confirmed: Vec<Field>,
+    /// Whether weft chose the VIPs, so that any others would do.
+    pub(crate) auto_vip: bool,
+}
+
+/// An accepted value of a field that a concurrent change has overridden.
+#[derive(Debug)]
+pub(crate) struct Lost {
+    pub(crate) field: Field,
+    pub(crate) writer: Option<NodeId>,
+    pub(crate) wanted: Option<String>,
+    pub(crate) actual: Option<String>,
+}
+
+impl<T> Edit<T> {
+    pub(crate) fn new(state: Revision<T>) -> Self {
+        Self { state, confirmed: Vec::new(), auto_vip: false }
+    }
+}
+
+impl<T: Definition> Edit<T> {
+    /// Returns the edit that keeps the outcome of the conflicts in `record`, if it has any.
+    pub(crate) fn dismissal(record: &Revised<T>) -> Option<Self> {
+        let confirmed: Vec<_> = lost(record).into_iter().map(|lost| lost.field).collect();
+        (!confirmed.is_empty()).then(|| Self { confirmed, ..Self::new(record.state.clone()) })
+    }
+
+    /// Returns the record that replaces `before`, written at the Unix time `now`.
+    pub(crate) fn apply(
+        self,
+        name: Label,
+        before: Option<&Revised<T>>,
+        writer: NodeId,
+        now: u64,
+    ) -> Revised<T> {
+        let revision = next_revision(before.map(|before| before.revision), now);
+        let fresh = || Registers::empty(History { created: revision, ..History::default() });
+        let mut registers = before.map_or_else(fresh, Registers::of);
+        let old = before.map(|before| fields_of(&before.state)).unwrap_or_default();
+        let new = fields_of(&self.state);
+        let all = old.keys().chain(new.keys());
+        let changed = all.filter(|field| old.get(field) != new.get(field));
+        let existence = new.keys().filter(|field| field.is_existence());
+        let mut written: BTreeSet<Field> =
+            changed.chain(existence).cloned().chain(self.confirmed).collect();
+        // Removing or creating a service also settles the conflicts in its other fields.
+        if old.get(&Field::Service) != new.get(&Field::Service) {
+            let values = registers.values.iter();
+            let set = values.filter(|(_, all)| all.values().any(Option::is_some));
+            written.extend(set.map(|(field, _)| field.clone()));
+        }
+        let dot = Dot { revision, writer: Some(writer), auto_vip: self.auto_vip };
+        for field in written {
+            let value = new.get(&field).cloned();
+            registers.values.insert(field, [(dot, value)].into());
+        }
+        registers.context.seen.insert(writer, revision);
+        registers.trim();
+        Revised { name, revision, writer, history: registers.store(&new), state: self.state }
+    }
+}
+
+/// Returns the revision that follows `before`: the current Unix time in seconds, or `before + 1` if
+/// that is greater.
+///
+/// Using the time gives each tombstone an age, and lets a recreated object supersede stale records
+/// from a host that was offline for a long time.
+pub(crate) fn next_revision(before: Option<u64>, now: u64) -> u64 {
+    before.map_or(now, |before| now.max(before + 1))
+}
+
+/// Returns the first of `copies` that includes all others, or else a new record that does.
+///
+/// The new record supersedes every copy, so older releases adopt it too.
+pub(crate) fn merge<'a, T: Definition>(
+    network: NetworkId,
+    copies: impl Iterator<Item = &'a Revised<T>> + Clone,
+) -> Option<Cow<'a, Revised<T>>> {
+    let rank = |record: &Revised<T>| (record.revision, record.writer, record.history.is_some());
+    let top = copies.clone().reduce(|top, next| if rank(next) > rank(top) { next } else { top })?;
+    let Some(own) = history(top) else { return Some(Cow::Borrowed(top)) };
+    let is_included = |other: &Revised<T>| {
+        history(other)
+            .is_none_or(|its| includes(own, its) && (top.supersedes(other) || includes(its, own)))
+    };
+    if copies.clone().all(is_included) {
+        return Some(Cow::Borrowed(top));
+    }
+    let mut distinct: Vec<&Revised<T>> = Vec::new();
+    for copy in copies.filter(|copy| history(copy).is_some()) {
+        if !distinct.contains(&copy) {
+            distinct.push(copy);
+        }
+    }
+    let registers = distinct.into_iter().map(Registers::of).reduce(Registers::join)?;
+    let state = T::from_fields(network, &top.name, &registers.resolve());
+    let state = state.map_or(Revision::Removed, Revision::Defined);
+    let history = registers.store(&fields_of(&state));
+    let revision = top.revision.saturating_add(1);
+    Some(Cow::Owned(Revised {
+        name: top.name.clone(),
+        revision,
+        writer: top.writer,
+        state,
+        history,
+    }))
+}
+
+/// Returns the changes in `record` that lost a conflict.
+pub(crate) fn lost<T: Definition>(record: &Revised<T>) -> Vec<Lost> {
+    if !has_conflict(record) {
+        return Vec::new();
+    }
+    let actual = fields_of(&record.state);
+    let mut all = Vec::new();
+    for (field, values) in Registers::of(record).values {
+        let actual = actual.get(&field);
+        for (dot, wanted) in values {
+            let any_will_do = field == Field::Vip && dot.auto_vip && actual.is_some();
+            if wanted.as_ref() != actual && !any_will_do {
+                let (field, actual) = (field.clone(), actual.cloned());
+                all.push(Lost { field, writer: dot.writer, wanted, actual });
+            }
+        }
+    }
+    all
+}
+
+/// Returns whether `record` holds values that differ from its definition.
+pub(crate) fn has_conflict<T>(record: &Revised<T>) -> bool {
+    history(record).is_some_and(|history| history.writes.iter().any(|one| !one.lost.is_empty()))
+}
+
+/// Identifies the write of a value. Later writes sort last.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+struct Dot {
+    revision: u64,
+    writer: Option<NodeId>,
+    auto_vip: bool,
+}
+
+/// A history with the value of each write spelt out. `None` unsets a field.
+struct Registers {
+    /// The history without its writes.
+    context: History,
+    values: BTreeMap<Field, BTreeMap<Dot, Option<String>>>,
+}
+
+impl Registers {
+    fn empty(context: History) -> Self {
+        Self { context, values: BTreeMap::new() }
+    }
+
+    fn of<T: Definition>(record: &Revised<T>) -> Self {
+        let fields = fields_of(&record.state);
+        let Some(History { created, floor, seen, writes }) = history(record) else {
+            let dot = Dot { revision: record.revision, writer: None, auto_vip: false };
+            let values = fields.into_iter().map(|(field, one)| (field, [(dot, Some(one))].into()));
+            let context = History { floor: record.revision, ..History::default() };
+            return Self { context, values: values.collect() };
+        };
+        let (created, floor, seen) = (*created, *floor, seen.clone());
+        let mut registers = Self::empty(History { created, floor, seen, writes: Vec::new() });
+        for write in writes {
+            let FieldWrite { revision, writer, auto_vip, .. } = *write;
+            let applied = write.applied.iter().map(|name| (name, None));
+            let lost = write.lost.iter().map(|(name, value)| (name, Some(value)));
+            for (name, lost) in applied.chain(lost) {
+                let Some(field) = Field::parse(name) else { continue };
+                let value = lost.map_or_else(|| fields.get(&field).cloned(), Clone::clone);
+                let values = registers.values.entry(field).or_default();
+                values.insert(Dot { revision, writer, auto_vip }, value);
+            }
+        }
+        registers
+    }
+
+    /// Returns the history of a record whose definition has the fields `actual`.
+    fn store(self, actual: &Fields) -> Option<Arc<History>> {
+        let mut writes: BTreeMap<Dot, FieldWrite> = BTreeMap::new();
+        for (field, values) in self.values {
+            for (dot @ Dot { revision, writer, auto_vip }, value) in values {
+                let empty = || FieldWrite { revision, writer, auto_vip, ..FieldWrite::default() };
+                let write = writes.entry(dot).or_insert_with(empty);
+                if value.as_ref() == actual.get(&field) {
+                    write.applied.push(field.to_string());
+                } else {
+                    write.lost.insert(field.to_string(), value);
+                }
+            }
+        }
+        Some(Arc::new(History { writes: writes.into_values().collect(), ..self.context }))
+    }
+
+    /// Keeps each value unless one side has seen it and no longer has it.
+    fn join(self, other: Self) -> Self {
+        let (one, two) = (&self.context, &other.context);
+        let (created, floor) = (one.created.max(two.created), one.floor.max(two.floor));
+        let mut joined = Self::empty(History { created, floor, ..History::default() });
+        for (side, opposite) in [(&self, &other), (&other, &self)] {
+            for (writer, revision) in side.context.seen.iter().filter(|(_, at)| **at > floor) {
+                let latest = joined.context.seen.entry(*writer).or_default();
+                *latest = (*latest).max(*revision);
+            }
+            for (field, values) in &side.values {
+                for (dot, value) in values {
+                    if !opposite.has_replaced(field, *dot, value.is_none()) {
+                        let all = joined.values.entry(field.clone()).or_default();
+                        // Two records without a history can share a revision and differ.
+                        let kept = all.entry(*dot).or_insert_with(|| value.clone());
+                        *kept = kept.take().min(value.clone());
+                    }
+                }
+            }
+        }
+        joined
+    }
+
+    fn has_replaced(&self, field: &Field, dot: Dot, is_removal: bool) -> bool {
+        // Tombstones expire, so an object that is created again may not know its earlier removal.
+        let is_obsolete = is_removal && dot.revision < self.context.created;
+        (is_obsolete || has_seen(&self.context, dot.writer, dot.revision))
+            && !self.values.get(field).is_some_and(|values| values.contains_key(&dot))
+    }
+
+    fn resolve(&self) -> Fields {
+        let resolve = |(field, values): (&Field, &BTreeMap<Dot, Option<String>>)| {
+            let combine = |earlier, later| restriction::combine(field, earlier, later);
+            Some((field.clone(), values.values().cloned().reduce(combine)??))
+        };
+        self.values.iter().filter_map(resolve).collect()
+    }
+
+    /// Bounds the number of writers and of unset fields. Labels are forgotten before other fields.
+    fn trim(&mut self) {
+        let mut revisions: Vec<u64> = self.context.seen.values().copied().collect();
+        revisions.sort_unstable();
+        if let Some(&floor) = revisions.iter().rev().nth(MAX_WRITERS) {
+            self.context.floor = self.context.floor.max(floor);
+            self.context.seen.retain(|_, revision| *revision > floor);
+        }
+        let unset = self.values.iter().filter(|(_, all)| all.values().all(Option::is_none));
+        let mut unset: Vec<_> =
+            unset.map(|(field, all)| (field.clone(), all.keys().last().copied())).collect();
+        unset.sort_by_key(|(field, dot)| (matches!(field, Field::Label(_)), Reverse(*dot)));
+        let mut bytes = 0;
+        for (field, _) in unset {
+            bytes += field.to_string().len() + WRITE_BYTES;
+            if bytes > MAX_UNSET_BYTES {
+                self.values.remove(&field);
+            }
+        }
+    }
+}
+
+/// Returns the history of `record`, unless it claims writes that are later than the record. Such a
+/// forgery would hide all future changes.
+fn history<T>(record: &Revised<T>) -> Option<&History> {
+    record.history.as_deref().filter(|history| {
+        let bounds = history.seen.values().chain([&history.created, &history.floor]);
+        bounds.max().is_some_and(|latest| *latest <= record.revision)
+            && history.writes.iter().all(|write| has_seen(history, write.writer, write.revision))
+    })
+}
+
+fn has_seen(history: &History, writer: Option<NodeId>, revision: u64) -> bool {
+    let latest = writer.and_then(|writer| history.seen.get(&writer));
+    revision <= history.floor || latest.is_some_and(|latest| revision <= *latest)
+}
+
+/// Returns whether `own` has seen every write that `other` has seen.
+fn includes(own: &History, other: &History) -> bool {
+    other.floor <= own.floor
+        && other.seen.iter().all(|(writer, revision)| has_seen(own, Some(*writer), *revision))
+}
+
+fn fields_of<T: Definition>(state: &Revision<T>) -> Fields {
+    match state {
+        Revision::Defined(definition) => definition.fields(),
+        Revision::Removed => Fields::new(),
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,233 @@
+//! Splits a definition into the fields that hosts can change independently. The names and the JSON
+//! values of the fields are part of the wire format.
+
+use std::{collections::BTreeMap, fmt, num::NonZeroU16};
+
+use serde::{Serialize, de::DeserializeOwned};
+use weft_model::{
+    Label, NetworkId, NetworkSettings, Policy, PolicyAction, Protocol, Publication, Service,
+};
+
+/// The JSON values of the fields that differ from their defaults.
+pub(crate) type Fields = BTreeMap<Field, String>;
+
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) enum Field {
+    /// The existence of a service.
+    Service,
+    Vip,
+    Ports,
+    Spread,
+    Prefer,
+    Affinity,
+    Check,
+    ResetAfter,
+    /// The publications of one host port, on all host addresses.
+    Published(NonZeroU16, Protocol),
+    Label(String),
+    LabelPorts,
+    DockerApi,
+    /// A whole policy. Its name is a hash of its content, so it can only be added and removed.
+    Allow,
+    Deny,
+}
+
+/// The content of a service or policy record.
+pub(crate) trait Definition: Clone + PartialEq {
+    fn fields(&self) -> Fields;
+
+    /// Returns `None` if the fields describe a removed object.
+    fn from_fields(network: NetworkId, name: &Label, fields: &Fields) -> Option<Self>;
+}
+
+const NAMES: [(Field, &str); 12] = [
+    (Field::Service, "service"),
+    (Field::Vip, "vip"),
+    (Field::Ports, "ports"),
+    (Field::Spread, "spread"),
+    (Field::Prefer, "prefer"),
+    (Field::Affinity, "affinity"),
+    (Field::Check, "check"),
+    (Field::ResetAfter, "reset-after"),
+    (Field::LabelPorts, "label-ports"),
+    (Field::DockerApi, "docker-api"),
+    (Field::Allow, "allow"),
+    (Field::Deny, "deny"),
+];
+
+impl Field {
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        match text.split_once(' ') {
+            Some(("label", key)) => Some(Self::Label(key.to_owned())),
+            Some(("port", port)) => {
+                let (port, protocol) = port.split_once('/')?;
+                Some(Self::Published(port.parse().ok()?, protocol.parse().ok()?))
+            }
+            _ => NAMES.into_iter().find(|(_, name)| *name == text).map(|(field, _)| field),
+        }
+    }
+
+    /// Returns whether the field is set exactly while its object exists. Every write sets it, so
+    /// that it conflicts with a concurrent removal.
+    pub(crate) fn is_existence(&self) -> bool {
+        matches!(self, Self::Service | Self::Allow | Self::Deny)
+    }
+
+    /// Formats a value of this field for a message.
+    pub(crate) fn describe(&self, value: Option<&str>) -> String {
+        let Some(value) = value else {
+            return match self {
+                Self::Service | Self::Allow | Self::Deny => "removed",
+                Self::Published(..) => "not published",
+                Self::Ports => "all",
+                Self::LabelPorts | Self::DockerApi => "off",
+                Self::Spread | Self::ResetAfter => "the default",
+                Self::Vip | Self::Prefer | Self::Affinity | Self::Check | Self::Label(_) => "none",
+            }
+            .to_owned();
+        };
+        let list = |items: Vec<String>| items.join(" and ");
+        let described = match self {
+            Self::Service | Self::Allow | Self::Deny => Some("present".to_owned()),
+            Self::Published(..) => decode::<Vec<Publication>>(value)
+                .map(|all| list(all.iter().map(describe_publication).collect())),
+            Self::Vip => decode::<(Vec<weft_model::AddressGrant>, serde_json::Value)>(value)
+                .map(|(vips, _)| list(vips.iter().map(|vip| vip.ip.to_string()).collect())),
+            _ => None,
+        };
+        described.unwrap_or_else(|| value.to_owned())
+    }
+}
+
+impl fmt::Display for Field {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Published(port, protocol) => write!(f, "port {port}/{protocol}"),
+            Self::Label(key) => write!(f, "label {key}"),
+            _ => {
+                let named = NAMES.into_iter().find(|(field, _)| field == self);
+                f.write_str(named.expect("every other field has a name").1)
+            }
+        }
+    }
+}
+
+impl Definition for Box<Service> {
+    fn fields(&self) -> Fields {
+        let mut fields = Fields::new();
+        if self.name == NetworkSettings::record_name(self.network) {
+            let NetworkSettings { label_ports, docker_api } = NetworkSettings::from_record(self);
+            set(&mut fields, Field::LabelPorts, &label_ports);
+            set(&mut fields, Field::DockerApi, &docker_api);
+            return fields;
+        }
+        let Service {
+            name: _,
+            network: _,
+            vips,
+            lease,
+            ports,
+            spread,
+            prefer,
+            affinity,
+            check,
+            reset_after,
+            published,
+            labels,
+        } = &**self;
+        set(&mut fields, Field::Service, &true);
+        set(&mut fields, Field::Vip, &(vips.clone(), *lease));
+        set(&mut fields, Field::Ports, ports);
+        set(&mut fields, Field::Spread, spread);
+        set(&mut fields, Field::Prefer, prefer);
+        set(&mut fields, Field::Affinity, affinity);
+        set(&mut fields, Field::Check, check);
+        set(&mut fields, Field::ResetAfter, reset_after);
+        let mut by_port: BTreeMap<Field, Vec<&Publication>> = BTreeMap::new();
+        for one in published {
+            by_port.entry(Field::Published(one.port, one.protocol)).or_default().push(one);
+        }
+        for (field, mut all) in by_port {
+            all.sort();
+            fields.insert(field, encode(&all));
+        }
+        fields.extend(labels.iter().map(|(key, value)| (Field::Label(key.clone()), encode(value))));
+        fields
+    }
+
+    fn from_fields(network: NetworkId, name: &Label, fields: &Fields) -> Option<Self> {
+        if *name == NetworkSettings::record_name(network) {
+            let settings = NetworkSettings {
+                label_ports: get(fields, &Field::LabelPorts),
+                docker_api: get(fields, &Field::DockerApi),
+            };
+            return (settings != NetworkSettings::NONE).then(|| settings.to_record(network).into());
+        }
+        fields.get(&Field::Service)?;
+        let (vips, lease) = get(fields, &Field::Vip);
+        let mut service = Service {
+            vips,
+            lease,
+            ports: get(fields, &Field::Ports),
+            spread: get(fields, &Field::Spread),
+            prefer: get(fields, &Field::Prefer),
+            affinity: get(fields, &Field::Affinity),
+            check: get(fields, &Field::Check),
+            reset_after: get(fields, &Field::ResetAfter),
+            ..Service::bare(name.clone(), network)
+        };
+        for field in fields.keys() {
+            if let Field::Published(..) = field {
+                service.published.extend(get::<Vec<Publication>>(fields, field));
+            } else if let Field::Label(key) = field {
+                service.labels.insert(key.clone(), get(fields, field));
+            }
+        }
+        service.published.sort();
+        Some(service.into())
+    }
+}
+
+impl Definition for Policy {
+    fn fields(&self) -> Fields {
+        let field = match self.action {
+            PolicyAction::Allow => Field::Allow,
+            PolicyAction::Deny => Field::Deny,
+        };
+        [(field, encode(self))].into()
+    }
+
+    fn from_fields(_: NetworkId, _: &Label, fields: &Fields) -> Option<Self> {
+        decode(fields.get(&Field::Deny).or_else(|| fields.get(&Field::Allow))?)
+    }
+}
+
+pub(super) fn encode(value: &impl Serialize) -> String {
+    serde_json::to_string(value).expect("definitions have only string map keys")
+}
+
+pub(super) fn decode<T: DeserializeOwned>(text: &str) -> Option<T> {
+    serde_json::from_str(text).ok()
+}
+
+fn set<T: Default + PartialEq + Serialize>(fields: &mut Fields, field: Field, value: &T) {
+    if *value != T::default() {
+        fields.insert(field, encode(value));
+    }
+}
+
+fn get<T: Default + DeserializeOwned>(fields: &Fields, field: &Field) -> T {
+    fields.get(field).and_then(|text| decode(text)).unwrap_or_default()
+}
+
+/// Formats a publication in the syntax of `--publish-add`, without its host port and defaults.
+fn describe_publication(publication: &Publication) -> String {
+    let Publication { target, mode, host_ip, source, proxy_protocol, allow_from, .. } = publication;
+    let mut words = vec![format!("target={target}")];
+    words.extend(host_ip.map(|ip| format!("host-ip={ip}")));
+    words.extend((*mode != <_>::default()).then(|| format!("mode={mode:?}").to_lowercase()));
+    words.extend((*source != <_>::default()).then(|| format!("source={source:?}").to_lowercase()));
+    words.extend(proxy_protocol.then(|| "proxy-protocol=v2".to_owned()));
+    words.extend(allow_from.ranges().iter().map(|range| format!("allow-from={range}")));
+    words.join(",") + if allow_from.is_empty() { " for all clients" } else { "" }
+}

@@ -1,0 +1,109 @@
+//! Combines two concurrent values of a field, so that the result admits only what both admit.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use serde::{Serialize, de::DeserializeOwned};
+use weft_model::{
+    AllowFrom, Cidr, Family, PortRange, Publication, PublishMode, ServicePort, Source,
+};
+
+use super::fields::{Field, decode, encode};
+
+/// Returns the value that results from two concurrent writes. The later one wins in a field that
+/// does not control access.
+pub(super) fn combine(
+    field: &Field,
+    earlier: Option<String>,
+    later: Option<String>,
+) -> Option<String> {
+    if earlier == later {
+        return later;
+    }
+    match field {
+        Field::Service | Field::Allow => earlier.and(later),
+        Field::Deny => later.or(earlier),
+        Field::Published(..) => nonempty(pairs(&earlier?, &later?, publication)),
+        Field::LabelPorts => nonempty(pairs(&earlier?, &later?, PortRange::intersection)),
+        Field::DockerApi => {
+            Some(encode(&pairs(&earlier?, &later?, |a: &String, b| longer_prefix(a, b))))
+        }
+        // An empty list would forward all ports, so the later list stands if they share none.
+        Field::Ports => {
+            let same = |a: &ServicePort, b: &ServicePort| (a == b).then_some(*a);
+            let both = earlier.as_ref().zip(later.as_ref());
+            both.and_then(|(a, b)| nonempty(pairs(a, b, same))).or(later).or(earlier)
+        }
+        Field::Vip
+        | Field::Spread
+        | Field::Prefer
+        | Field::Affinity
+        | Field::Check
+        | Field::ResetAfter
+        | Field::Label(_) => later,
+    }
+}
+
+/// Returns the common part of each pair of items from two JSON lists.
+fn pairs<T: DeserializeOwned + Ord>(
+    earlier: &str,
+    later: &str,
+    common: impl Fn(&T, &T) -> Option<T>,
+) -> BTreeSet<T> {
+    let [earlier, later] = [earlier, later].map(|text| decode::<Vec<T>>(text).unwrap_or_default());
+    let pairs = earlier.iter().flat_map(|a| later.iter().map(move |b| (a, b)));
+    pairs.filter_map(|(a, b)| common(a, b)).collect()
+}
+
+fn nonempty<T: Serialize>(items: BTreeSet<T>) -> Option<String> {
+    (!items.is_empty()).then(|| encode(&items))
+}
+
+fn longer_prefix(a: &str, b: &str) -> Option<String> {
+    let (short, long) = if a.len() < b.len() { (a, b) } else { (b, a) };
+    long.starts_with(short).then(|| long.to_owned())
+}
+
+/// Returns the publication that accepts the connections that both accept, if there are any.
+fn publication(earlier: &Publication, later: &Publication) -> Option<Publication> {
+    if earlier.target != later.target {
+        return None;
+    }
+    let host_ip = match (earlier.host_ip, later.host_ip) {
+        (Some(a), Some(b)) => Some(address(a, b)?),
+        (a, b) => a.or(b),
+    };
+    let allow_from = clients(&earlier.allow_from, &later.allow_from)?;
+    let is_usable = |range: &Cidr| host_ip.is_none_or(|ip| Family::of(ip) == range.family());
+    if !allow_from.is_empty() && !allow_from.ranges().iter().any(is_usable) {
+        return None;
+    }
+    let mode = if earlier.mode == PublishMode::Host { earlier.mode } else { later.mode };
+    // Both `Host` and `Local` limit the port to the hosts with a backend.
+    let is_local = earlier.source == Source::Local && mode != PublishMode::Host;
+    let source = match later.source {
+        _ if is_local => Source::Local,
+        Source::Local if mode == PublishMode::Host && later.proxy_protocol => Source::Preserve,
+        source => source,
+    };
+    Some(Publication { host_ip, allow_from, mode, source, ..*later })
+}
+
+fn address(a: IpAddr, b: IpAddr) -> Option<IpAddr> {
+    let covers = |wide: IpAddr, ip| wide == ip || wide.is_unspecified();
+    let narrower = [(a, b), (b, a)].into_iter().find(|(wide, ip)| covers(*wide, *ip));
+    narrower.filter(|_| Family::of(a) == Family::of(b)).map(|(_, ip)| ip)
+}
+
+/// Returns the clients that both lists admit. An empty list admits all, so `None` stands for none.
+fn clients(a: &AllowFrom, b: &AllowFrom) -> Option<AllowFrom> {
+    if a.is_empty() || b.is_empty() {
+        return Some(if a.is_empty() { *b } else { *a });
+    }
+    let is_within = |range: &&Cidr, list: &AllowFrom| {
+        list.ranges().iter().any(|wide| wide.net().contains(&range.net()))
+    };
+    let of_a = a.ranges().iter().filter(|range| is_within(range, b));
+    let of_b = b.ranges().iter().filter(|range| is_within(range, a));
+    let common: BTreeSet<Cidr> = of_a.chain(of_b).copied().collect();
+    AllowFrom::new(common.into_iter().take(AllowFrom::MAX)).ok().filter(|list| !list.is_empty())
+}

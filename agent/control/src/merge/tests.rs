@@ -1,0 +1,256 @@
+use proptest::prelude::*;
+use serde_json::{Value, from_value, json, to_value};
+use weft_model::{Policy, Protocol, Service, ServiceRecord};
+
+use super::*;
+use crate::fixture::{network_id, node_id};
+
+const NOW: u64 = 1_800_000_000;
+
+#[test]
+fn next_revision_supersedes_earlier_ones() {
+    assert_eq!(next_revision(None, NOW), NOW);
+    assert_eq!(next_revision(Some(NOW - 7), NOW), NOW);
+    // Covers two writes in one second, and a previous writer whose clock is ahead.
+    assert_eq!(next_revision(Some(NOW), NOW), NOW + 1);
+    assert_eq!(next_revision(Some(NOW + 3600), NOW), NOW + 3601);
+}
+
+#[test]
+fn merged_record_matches_golden() {
+    let base = legacy(write(None, 1, NOW, json!({"affinity": 5, "published": [port(&[])]})));
+    let closed = write(Some(&base), 1, NOW + 1, json!({"affinity": 5}));
+    let narrowed = json!({"affinity": 5, "published": [port(&["10.0.0.0/8"])]});
+    let record = merged(&[&closed, &write(Some(&base), 2, NOW + 2, narrowed)]);
+    let (one, two) = (node_id(1).to_string(), node_id(2).to_string());
+    let lost = r#"[{"protocol":"tcp","port":8080,"target":80,"mode":"ingress","source":"preserve","allow_from":["10.0.0.0/8"]}]"#;
+    let golden = json!({
+        "name": "web", "revision": NOW + 3, "writer": two,
+        "state": {"defined": {"name": "web", "network": network_id(1), "spread": "hash", "affinity": 5}},
+        "history": {
+            "floor": NOW,
+            "seen": {one.clone(): NOW + 1, two.clone(): NOW + 2},
+            "writes": [
+                {"revision": NOW, "applied": ["affinity"]},
+                {"revision": NOW + 1, "writer": one, "applied": ["service", "port 8080/tcp"]},
+                {"revision": NOW + 2, "writer": two, "applied": ["service"], "lost": {"port 8080/tcp": lost}},
+            ],
+        },
+    });
+    assert_eq!(to_value(&record).unwrap(), golden);
+    assert_eq!(from_value::<ServiceRecord>(golden).unwrap(), record);
+}
+
+#[test]
+fn every_service_field_survives_a_merge() {
+    let full = json!({
+        "vips": [{"ip": "10.1.0.9", "unit": weft_model::Unit::Address([10, 1, 0, 9].into()), "seq": 1}],
+        "lease": {"node": node_id(1), "id": node_id(7)},
+        "ports": [{"protocol": "udp", "port": 53, "target": 54}], "spread": "random", "affinity": 5,
+        "check": {"probe": "engine", "interval": 100, "timeout": 1, "rise": 1, "fall": 1},
+        "reset_after": 0, "published": [port(&["10.0.0.0/8"])],
+        "labels": {"a b": "", "weft=prefer": "local"},
+    });
+    let (one, two) = (write(None, 1, NOW, full), write(None, 2, NOW + 1, json!({})));
+    let record = merged(&[&one, &two]);
+    assert_eq!((&record.state, lost(&record).len()), (&one.state, 0));
+}
+
+#[test]
+fn port_accepts_only_what_both_changes_accept() {
+    let with = |field: &str, value: Value| {
+        let mut port = port(&[]);
+        port[field] = value;
+        port
+    };
+    let ip = |ip: &str| with("host_ip", json!(ip));
+    for (a, b, expected) in [
+        (port(&[]), port(&["10.0.0.0/8"]), Some(port(&["10.0.0.0/8"]))),
+        (port(&["10.0.0.0/8", "::1"]), port(&["10.1.0.0/16"]), Some(port(&["10.1.0.0/16"]))),
+        (port(&["10.0.0.0/8"]), port(&["192.0.2.0/24"]), None),
+        (port(&[]), with("target", json!(81)), None),
+        (port(&[]), with("mode", json!("host")), Some(with("mode", json!("host")))),
+        (port(&[]), with("source", json!("local")), Some(with("source", json!("local")))),
+        (ip("0.0.0.0"), ip("192.0.2.1"), Some(ip("192.0.2.1"))),
+        (ip("::"), ip("192.0.2.1"), None),
+        (ip("::1"), port(&["10.0.0.0/8"]), None),
+    ] {
+        for (a, b) in [(&a, &b), (&b, &a)] {
+            let one = write(None, 1, NOW, json!({"published": [a]}));
+            let record = merged(&[&one, &write(None, 2, NOW, json!({"published": [b]}))]);
+            assert_eq!(record.state, state(json!({"published": Vec::from_iter(&expected)})));
+            assert!(!lost(&record).is_empty(), "{a} and {b}");
+        }
+    }
+}
+
+#[test]
+fn vip_ports_never_become_all() {
+    let ports = |all: &[u16]| {
+        let all = all.iter().map(|port| json!({"protocol": "tcp", "port": port, "target": 1}));
+        json!({"ports": all.collect::<Vec<_>>()})
+    };
+    let base = write(None, 1, NOW, ports(&[9]));
+    for (a, b, expected) in [(&[1, 2][..], &[2, 3][..], [2]), (&[1], &[2], [2]), (&[1], &[], [1])] {
+        let (a, b) = (write(Some(&base), 1, NOW, ports(a)), write(Some(&base), 2, NOW, ports(b)));
+        assert_eq!(merged(&[&a, &b]).state, state(ports(&expected)));
+    }
+}
+
+#[test]
+fn only_a_chosen_vip_is_reported() {
+    let create = |n: u8, auto_vip| {
+        let ip = std::net::IpAddr::from([10, 1, 0, n]);
+        let vips = json!({"vips": [{"ip": ip, "unit": weft_model::Unit::Address(ip), "seq": 1}]});
+        Edit { auto_vip, ..Edit::new(state(vips)) }.apply(name(), None, node_id(n), NOW)
+    };
+    assert!(lost(&merged(&[&create(1, true), &create(2, true)])).is_empty());
+    assert_eq!(lost(&merged(&[&create(1, false), &create(2, true)])).len(), 1);
+}
+
+#[test]
+fn expired_tombstone_spares_recreated_objects() {
+    let old = write(None, 1, NOW, json!({"published": [port(&[])], "affinity": 5}));
+    let tombstone = write(Some(&old), 1, NOW + 1, Value::Null);
+    let new = write(None, 2, NOW + 999_999, json!({"published": [port(&["::1"])]}));
+    let record = merged(&[&old, &tombstone, &new]);
+    assert_eq!((&record.state, lost(&record).len()), (&new.state, 0));
+
+    let allow = || Edit::new(Revision::Defined(Policy::new(weft_model::PolicyAction::Allow)));
+    let old = allow().apply(name(), None, node_id(1), NOW);
+    let tombstone = Edit::new(Revision::Removed).apply(name(), Some(&old), node_id(1), NOW);
+    let new = allow().apply(name(), None, node_id(2), NOW + 999_999);
+    assert_eq!(merged(&[&tombstone, &new]).state, new.state);
+}
+
+#[test]
+fn older_release_adopts_the_merge_and_can_overwrite_it() {
+    let base = write(None, 1, NOW, json!({"published": [port(&[])]}));
+    let narrow = write(Some(&base), 1, NOW + 1, json!({"published": [port(&["::1"])]}));
+    let other = write(Some(&base), 2, NOW + 2, json!({"published": [port(&[])], "affinity": 5}));
+    let record = merged(&[&legacy(other.clone()), &narrow, &other]);
+    assert_eq!(record.state, state(json!({"published": [port(&["::1"])], "affinity": 5})));
+    assert!(record.supersedes(&other));
+    let copy = legacy(record.clone());
+    assert_eq!(merged(&[&copy, &record, &narrow]), record);
+
+    // A write by that release, or one that is based on its copy, is no conflict.
+    let opened = write(Some(&copy), 3, NOW + 9, json!({"published": [port(&[])], "affinity": 5}));
+    for opened in [legacy(opened.clone()), opened] {
+        assert_eq!(merged(&[&record, &narrow, &opened]), opened);
+    }
+}
+
+#[test]
+fn forged_history_cannot_hide_later_changes() {
+    let base = write(None, 1, NOW, json!({}));
+    let history = History { floor: u64::MAX, ..History::default() };
+    let forged = Revised { history: Some(Arc::new(history)), ..base.clone() };
+    let later = write(Some(&base), 2, NOW + 1, json!({"affinity": 5}));
+    assert_eq!(merged(&[&forged, &later]), later);
+}
+
+#[test]
+fn history_stays_bounded() {
+    let first = write(None, 1, NOW, json!({"affinity": 5}));
+    let mut record = first.clone();
+    for n in 0..600_u128 {
+        let edit = Edit::new(state(json!({"affinity": 5, "labels": {n.to_string(): ""}})));
+        record = edit.apply(name(), Some(&record), n.to_le_bytes().into(), NOW);
+    }
+    assert!(crate::limits::json_bytes(&record) < 16 << 10);
+    assert_eq!(merged(&[&first, &record]), record);
+}
+
+/// The sets of clients that the property test gives the port. `None` unpublishes it.
+const CLIENTS: [Option<&[&str]>; 5] =
+    [None, Some(&[]), Some(&["10.0.0.0/8"]), Some(&["10.1.0.0/16"]), Some(&["192.0.2.0/24"])];
+
+proptest! {
+    #![proptest_config(ProptestConfig {
+        rng_seed: proptest::test_runner::RngSeed::Fixed(1),
+        ..ProptestConfig::default()
+    })]
+
+    /// Three hosts edit a port and a label, and exchange their records at random. A model tracks
+    /// which writes to the port each of them has seen.
+    #[test]
+    fn hosts_converge_on_the_restriction(
+        is_legacy: bool,
+        steps in prop::collection::vec((0..3_usize, 0..9_usize, 0..4_u64), 1..24),
+    ) {
+        let base = write(None, 1, NOW, json!({"published": [port(&[])]}));
+        let mut hosts = vec![if is_legacy { legacy(base) } else { base }; 3];
+        let mut seen = vec![BTreeSet::new(); 3];
+        let (mut writes, mut replaced) = (Vec::new(), BTreeSet::new());
+        for (host, step, clock) in steps {
+            let mut service = hosts[host].defined().unwrap().clone();
+            let mut confirmed = Vec::new();
+            if let Some(clients) = CLIENTS.get(step) {
+                service.published = from_value(json!(Vec::from_iter(clients.map(port)))).unwrap();
+                confirmed.push(Field::Published(8080.try_into().unwrap(), Protocol::Tcp));
+                replaced.extend(seen[host].iter().copied());
+                seen[host].insert(writes.len());
+                writes.push(service.published.clone());
+            } else if step == CLIENTS.len() {
+                service.labels.insert(host.to_string(), clock.to_string());
+            } else {
+                hosts[host] = merged(&[&hosts[host], &hosts[step % 3]]);
+                seen[host] = &seen[host] | &seen[step % 3];
+                continue;
+            }
+            let edit = Edit { confirmed, ..Edit::new(Revision::Defined(service)) };
+            let writer = node_id(u8::try_from(host).unwrap() + 1);
+            hosts[host] = edit.apply(name(), Some(&hosts[host]), writer, NOW + clock * 5);
+        }
+        let [a, b, c] = &hosts[..] else { unreachable!() };
+        let record = merged(&[a, b, c]);
+        for other in [merged(&[&merged(&[c, b]), a]), merged(&[b, &merged(&[a, c])])] {
+            prop_assert_eq!((&other.state, &other.history), (&record.state, &record.history));
+        }
+        prop_assert_eq!(&merged(&[a, b, c, &record]), &record);
+
+        let latest = writes.iter().enumerate().filter(|(at, _)| !replaced.contains(at));
+        let latest: Vec<_> = latest.map(|(_, published)| published).collect();
+        let published = &record.defined().unwrap().published;
+        for client in [[10, 1, 0, 1], [10, 2, 0, 1], [192, 0, 2, 1], [8, 8, 8, 8]] {
+            let admits = |ports: &Vec<weft_model::Publication>| ports.iter().any(|port| {
+                let mut ranges = port.allow_from.ranges().iter();
+                !port.is_restricted() || ranges.any(|range| range.contains(client.into()))
+            });
+            prop_assert_eq!(admits(published), latest.iter().all(|ports| admits(ports)));
+        }
+        let overridden = latest.iter().filter(|ports| **ports != published);
+        prop_assert_eq!(lost(&record).len(), overridden.count());
+    }
+}
+
+fn name() -> Label {
+    "web".parse().unwrap()
+}
+
+fn port(allow_from: &[&str]) -> Value {
+    json!({"protocol": "tcp", "port": 8080, "target": 80, "allow_from": allow_from})
+}
+
+/// Returns a service with these fields, or a tombstone for `null`.
+fn state(mut fields: Value) -> Revision<Box<Service>> {
+    if fields.is_null() {
+        return Revision::Removed;
+    }
+    (fields["name"], fields["network"]) = (json!(name()), json!(network_id(1)));
+    Revision::Defined(from_value(fields).unwrap())
+}
+
+fn write(before: Option<&ServiceRecord>, n: u8, now: u64, fields: Value) -> ServiceRecord {
+    Edit::new(state(fields)).apply(name(), before, node_id(n), now)
+}
+
+/// Returns `record` as release 0.2.0 writes or copies it.
+fn legacy(record: ServiceRecord) -> ServiceRecord {
+    Revised { history: None, ..record }
+}
+
+fn merged<T: Definition>(copies: &[&Revised<T>]) -> Revised<T> {
+    merge(network_id(1), copies.iter().copied()).unwrap().into_owned()
+}

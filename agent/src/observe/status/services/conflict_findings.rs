@@ -1,0 +1,101 @@
+//! Findings about accepted changes that do not apply because they conflict with others.
+
+use std::collections::BTreeSet;
+
+use weft_control::{
+    Snapshot,
+    cluster::{Cluster, LostChange},
+    port_index::PortIndex,
+    projection::{host_ports, is_local_only},
+};
+use weft_model::{Network, Publication};
+
+use super::label_findings::service_name;
+use crate::api::{
+    findings::{Found, found},
+    types::FindingId,
+};
+
+/// The maximum number of lost changes that one finding lists.
+const MAX_LISTED: usize = 8;
+
+pub(in crate::observe::status) fn conflict_findings(snapshot: &Snapshot) -> Vec<Found> {
+    let cluster = &snapshot.cluster;
+    let mut all = ports(snapshot);
+    for network in cluster.networks() {
+        let changes = cluster.lost_changes(network.id);
+        let objects = changes.chunk_by(|a, b| a.object == b.object);
+        all.extend(objects.map(|changes| lost(cluster, network, changes)));
+    }
+    all
+}
+
+/// Reports the lost changes to one object.
+fn lost(cluster: &Cluster, network: &Network, changes: &[LostChange]) -> Found {
+    let subject = format!("{} of network {}", changes[0].object, network.name);
+    let describe = |LostChange { field, writer, wanted, actual, .. }: &LostChange| {
+        let host = writer.map_or_else(|| "an older agent".to_owned(), |id| cluster.node_name(id));
+        match field {
+            Some(field) => format!("{host} set {field} to {wanted}, but it is now {actual}"),
+            None if actual == "removed" => format!("{host} declared it, but it is now removed"),
+            None => format!("{host} removed it, but it still applies"),
+        }
+    };
+    let mut listed: Vec<_> = changes.iter().take(MAX_LISTED).map(describe).collect();
+    if changes.len() > MAX_LISTED {
+        listed.push(format!("and {} more", changes.len() - MAX_LISTED));
+    }
+    found(
+        FindingId::ChangeLost,
+        &subject,
+        format!("{subject} was changed on several hosts at once: {}", listed.join("; ")),
+        format!(
+            "repeat the change if you still want it, or keep the current state with `weft network \
+             update {} --dismiss-conflicts`",
+            reference(cluster, network)
+        ),
+    )
+}
+
+/// Reports the declared ports that lead to another service, or on this host to a container.
+fn ports(Snapshot { me, cluster, state, .. }: &Snapshot) -> Vec<Found> {
+    let containers = PortIndex::of_containers(state);
+    let mut all = Vec::new();
+    for network in cluster.networks() {
+        for service in cluster.services(network.id) {
+            for (publication, holder) in service.declared_ports() {
+                let Publication { host_ip, protocol, port, target, .. } = *publication;
+                let holder = holder.map(|holder| service_name(cluster, holder)).or_else(|| {
+                    let mut places = host_ports(host_ip, protocol, port.get());
+                    let owner = places.find_map(|place| containers.get(&place))?;
+                    let is_served_here = !is_local_only(publication)
+                        || service.backends().any(|backend| backend.node == *me);
+                    is_served_here.then(|| format!("container {} on this host", owner.name))
+                });
+                let Some(holder) = holder else { continue };
+                let (name, within) = (service.name, reference(cluster, network));
+                let subject =
+                    format!("port {port}/{protocol} of service {name} of network {}", network.name);
+                all.push(found(
+                    FindingId::PortConflict,
+                    &subject,
+                    format!(
+                        "{subject}: {holder} also publishes the port, and gets its connections"
+                    ),
+                    format!(
+                        "run `weft unpublish {name} {target} --port {port} --protocol {protocol} \
+                         --network {within}` and publish another port, or remove the other user"
+                    ),
+                ));
+            }
+        }
+    }
+    let mut seen = BTreeSet::new();
+    all.retain(|finding| seen.insert(finding.subject.clone()));
+    all
+}
+
+/// Returns the network's name, or its id if the name may belong to another network.
+fn reference(cluster: &Cluster, network: &Network) -> String {
+    cluster.conflict(network.id).map_or_else(|| network.name.to_string(), |_| network.id.short())
+}

@@ -79,7 +79,7 @@ impl DryRun {
         if let Some(outcome) = self.request(change.clone(), inspect) {
             return outcome;
         }
-        if self.core.is_warming_up() || self.cluster().alive().len() > 1 {
+        if self.core.is_warming_up() || self.cluster().running().count() > 1 {
             self.step(Event::Cancelled(RequestId(self.requests)), inspect);
             if let Change::CreateService(service) = &mut change {
                 service.vip = Vip::None;

@@ -1,7 +1,7 @@
 //! Detects a state directory that was cloned or restored from an old backup. An agent with such a
 //! copy could allocate addresses that are already in use.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
 use tokio::time::{Instant, interval};

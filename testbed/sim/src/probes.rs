@@ -54,7 +54,7 @@ impl Host {
     pub(crate) fn probe_paths(&mut self, world: &mut World) {
         let Some(agent) = &self.agent else { return };
         let probed = agent.desired.iter().flat_map(|desired| desired.probed.keys());
-        let silent = probed.filter(|node| !agent.cluster.agent(**node).is_running());
+        let silent = probed.filter(|node| !agent.replicator.view().agent(**node).is_running());
         for node in silent.filter_map(|node| agent.cluster.node(*node)) {
             world.send(address(self.index), node.address, Packet::Probe(Probe::Path));
         }

@@ -95,10 +95,8 @@ docs: ## Regenerate docs/reference/cli.md after a change to commands or help
 	WEFT_WRITE_DOCS=1 $(CARGO) test -p weft-agent --lib cli_reference
 
 bpf: ## Recompile the flow cache after a change to program.c, and load it under Debian's kernels
-	@deploy/deps.sh bpf cross
-	cd vxlan/src/flow_cache && clang -target bpfel -O2 -g -Wall -Werror -fno-strict-aliasing \
-		-fdebug-compilation-dir=. -I/usr/include/$$(cc -dumpmachine) \
-		-DSOURCE_DIGEST=\"$$(sha256sum program.c | cut -c-64)\" -c program.c && llvm-strip -g program.o
+	.ci/bpf --write
+	@deploy/deps.sh cross
 	for suite in bookworm trixie; do \
 		testbed/platforms/vm $$suite amd64 vxlan/src/flow_cache/program.o testbed/platforms/verify-bpf || exit 1; \
 	done
@@ -107,7 +105,7 @@ check-monitoring: web-deps ## Check and test the Prometheus alerting rules
 	promtool check rules deploy/monitoring/rules.yml
 	promtool test rules deploy/monitoring/rules_test.yml
 
-check: ## Check formatting, lints, dependency rules and licences
+check: ## Check formatting, lints, dependency rules, licences and the eBPF object
 	@deploy/deps.sh lint
 	@.ci/tools
 	$(CARGO) fmt --all --check
@@ -115,6 +113,7 @@ check: ## Check formatting, lints, dependency rules and licences
 	$(CARGO) clippy --workspace --all-targets -- --deny warnings
 	.ci/walls
 	target/tools/bin/cargo-deny --log-level error check bans licenses sources
+	.ci/bpf
 
 bench: deps engine-deps web-deps name-deps bench-deps bench-build ## Run the main benchmarks; the table and chart go to target/bench
 	$(BENCH) bench

@@ -46,8 +46,8 @@ need faketime faketime
 for word in "$@"; do
   case $word in
     bpf)
-      need clang clang
-      need llvm-strip llvm
+      need clang-14 clang-14
+      need llvm-strip-14 llvm-14
       [ -e /usr/include/bpf/bpf_helpers.h ] || missing="$missing libbpf-dev"
       ;;
     browser)

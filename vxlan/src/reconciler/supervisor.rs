@@ -122,6 +122,7 @@ impl DataPlane {
         let (guard, guarded) = watch::channel(Guard::default());
 
         let claims = Claims::new(config.claims_last);
+        let ports = HostPorts::new(host.clone(), status.clone(), &claims);
         let kernel = HostKernel::open(host.clone(), directory.clone(), guard, claims.clone())?;
         let events = Events::open(&host, &kernel.nft.socket)?;
         let host_task = HostTask {
@@ -163,7 +164,6 @@ impl DataPlane {
             scan: Instant::now(),
         };
         tracker.spawn(supervisor.run(lookup_queue, idle_queue));
-        let ports = HostPorts::new(host, status.clone());
         Ok(Self { directory, lookups, lost, status, ports, paths })
     }
 

@@ -17,6 +17,7 @@ mod direct;
 mod east_west;
 mod flow_cache;
 mod ingress;
+mod own_ports;
 mod ports;
 mod publications;
 mod repair;

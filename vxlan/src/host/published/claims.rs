@@ -6,12 +6,14 @@
 use std::{
     collections::BTreeMap,
     io,
+    os::fd::AsFd,
     time::{Duration, Instant},
 };
 
 use weft_desired::{HostPort, HostPublish, Owner, Taken};
 
 use super::{
+    own_sockets::OwnSockets,
     owner::{self, PortUse},
     reservation::{Attempt, attempt},
 };
@@ -24,6 +26,8 @@ pub(crate) struct Claims {
     seen: BTreeMap<HostPort, Claim>,
     /// Whether the previous agent's claims have been imported.
     inherited: bool,
+    /// The sockets that never give rise to a claim.
+    pub(super) own: OwnSockets,
 }
 
 /// The current or most recent owner of a port.
@@ -44,7 +48,7 @@ pub(super) struct BindResults<S> {
 
 impl Claims {
     pub(crate) fn new(timeout: Duration) -> Self {
-        Self { timeout, seen: BTreeMap::new(), inherited: false }
+        Self { timeout, seen: BTreeMap::new(), inherited: false, own: OwnSockets::default() }
     }
 
     /// Drops expired claims, and claims on ports that are no longer published, so that publishing a
@@ -67,7 +71,7 @@ impl Claims {
     ///
     /// Claimed ports are checked through `/proc` instead, because even a brief bind could make the
     /// owner's own bind fail.
-    pub(super) fn attempt<S>(
+    pub(super) fn attempt<S: AsFd>(
         &mut self,
         ports: &[HostPort],
         now: Instant,
@@ -78,7 +82,7 @@ impl Claims {
         let mut uses = if claimed.is_empty() {
             BTreeMap::new()
         } else {
-            owner::find(&claimed.iter().copied().collect())
+            owner::find(&claimed.iter().copied().collect(), &self.own)
         };
         let mut left = BTreeMap::new();
         for port in claimed {
@@ -87,7 +91,7 @@ impl Claims {
             }
             left.insert(port, self.taken(port, now));
         }
-        let attempts = attempt(&free, open);
+        let attempts = attempt(&free, &self.own, open);
         for (port, outcome) in &attempts {
             if let Err((Some(PortUse::Serving(owner)), _)) = outcome {
                 self.note(*port, owner.clone(), now);
@@ -169,7 +173,7 @@ mod tests {
         for second in [0, 59, 61] {
             let now = start + Duration::from_secs(second);
             claims.renew(&wanted, now);
-            let tried = claims.attempt(&[port], now, |_| Ok(()));
+            let tried = claims.attempt(&[port], now, |_| TcpListener::bind("127.0.0.1:0"));
             assert_eq!(tried.left.len(), usize::from(second < 60), "{second}");
         }
     }

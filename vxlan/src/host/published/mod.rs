@@ -3,6 +3,7 @@
 
 mod allow_from;
 mod claims;
+mod own_sockets;
 mod owner;
 mod proxy;
 mod reservation;

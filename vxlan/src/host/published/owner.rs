@@ -10,20 +10,23 @@ use std::{
 use weft_desired::{HostPort, Owner};
 use weft_model::{Family, Protocol};
 
+use super::own_sockets::OwnSockets;
+
 /// The way in which a busy port is being used.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(super) enum PortUse {
     /// A listening TCP socket or an unconnected UDP socket, with its process if known.
     Serving(Option<Owner>),
-    /// Only open or recently closed connections, with no listener.
-    Connections,
+    /// Only open or recently closed connections, or the agent's own sockets. The port will become
+    /// free, and no other process serves it.
+    Transient,
     /// A socket that is bound but not listening, which does not appear in `/proc/net`.
     BoundOnly,
 }
 
 /// Finds the users of `ports` in the calling thread's namespace. Reads each socket table and each
 /// process's descriptors at most once, because this is slow on a large host.
-pub(super) fn find(ports: &BTreeSet<HostPort>) -> BTreeMap<HostPort, PortUse> {
+pub(super) fn find(ports: &BTreeSet<HostPort>, own: &OwnSockets) -> BTreeMap<HostPort, PortUse> {
     let mut tables = BTreeMap::new();
     let mut found = BTreeMap::new();
     for port in ports {
@@ -42,15 +45,21 @@ pub(super) fn find(ports: &BTreeSet<HostPort>) -> BTreeMap<HostPort, PortUse> {
             socket.ip.is_unspecified() || port.ip.is_none_or(|own| own == socket.ip)
         });
         let mut matching = matching.peekable();
-        let any = matching.peek().is_some();
-        found
-            .insert(*port, (any, matching.find(|socket| socket.serves).map(|socket| socket.inode)));
+        let own = own.on(port.port);
+        let overlaps = |own: &HostPort| {
+            (own.family, own.protocol) == (port.family, port.protocol)
+                && own.ip.zip(port.ip).is_none_or(|(own, other)| own == other)
+        };
+        // A TCP socket of the agent that is only bound is in no table.
+        let any = matching.peek().is_some() || own.values().any(overlaps);
+        let serving = matching.find(|socket| socket.serves && !own.contains_key(&socket.inode));
+        found.insert(*port, (any, serving.map(|socket| socket.inode)));
     }
     let inodes: BTreeSet<u64> = found.values().filter_map(|(_, serving)| *serving).collect();
     let owners = owners(&inodes);
     let port_use = |(any, serving): (bool, Option<u64>)| match serving {
         Some(inode) => PortUse::Serving(owners.get(&inode).cloned()),
-        None if any => PortUse::Connections,
+        None if any => PortUse::Transient,
         None => PortUse::BoundOnly,
     };
     found.into_iter().map(|(port, found)| (port, port_use(found))).collect()

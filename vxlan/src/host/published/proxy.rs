@@ -31,6 +31,7 @@ use self::slots::Slots;
 use super::{
     allow_from::admits,
     claims::{BindResults, Claims},
+    own_sockets::InUse,
     reservation::{Reservations, address_of},
 };
 use crate::sys::namespace::{Namespace, NamespaceError};
@@ -58,6 +59,7 @@ struct Threads(Option<Runtime>);
 #[derive(Debug)]
 struct Listening {
     route: watch::Sender<Route>,
+    _socket: InUse,
 }
 
 /// The destination and the permitted clients of a proxied port.
@@ -147,7 +149,7 @@ impl Proxies {
         &mut self,
         port: HostPort,
         route: Route,
-        listener: std::net::TcpListener,
+        (listener, in_use): (std::net::TcpListener, InUse),
     ) -> io::Result<()> {
         let threads = self.threads.handle()?;
         let listener = {
@@ -163,7 +165,7 @@ impl Proxies {
         };
         let accepting = accept(listener, followed, context, tracker.clone(), stop.clone());
         tracker.spawn_on(accepting, &threads);
-        self.listeners.insert(port, Listening { route });
+        self.listeners.insert(port, Listening { route, _socket: in_use });
         Ok(())
     }
 }

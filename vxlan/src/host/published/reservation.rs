@@ -5,6 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     net::SocketAddr,
+    os::fd::AsFd,
     time::Instant,
 };
 
@@ -14,6 +15,7 @@ use weft_model::{Family, Protocol};
 
 use super::{
     claims::{BindResults, Claims},
+    own_sockets::{InUse, OwnSockets},
     owner::{self, PortUse},
 };
 use crate::{
@@ -26,11 +28,12 @@ use crate::{
 pub struct HostPorts {
     namespace: Namespace,
     status: StatusWriter,
+    own: OwnSockets,
 }
 
 impl HostPorts {
-    pub(crate) fn new(namespace: Namespace, status: StatusWriter) -> Self {
-        Self { namespace, status }
+    pub(crate) fn new(namespace: Namespace, status: StatusWriter, claims: &Claims) -> Self {
+        Self { namespace, status, own: claims.own.clone() }
     }
 
     /// Returns the `ports` that other processes are using. Conflicts between weft services are not
@@ -51,11 +54,12 @@ impl HostPorts {
             self.status.subscribe().borrow().services.host.open.iter().map(place).collect();
         let others: Vec<HostPort> =
             ports.iter().filter(|port| !ours.contains(&place(port))).copied().collect();
-        let attempts = self.namespace.run(|| Ok::<_, NamespaceError>(attempt(&others, bind)))?;
+        let attempts =
+            self.namespace.run(|| Ok::<_, NamespaceError>(attempt(&others, &self.own, bind)))?;
         let taken = attempts.into_iter().filter_map(|(port, attempt)| match attempt.err()? {
             (Some(PortUse::Serving(owner)), _) => Some((port, in_use(port, owner))),
             (Some(PortUse::BoundOnly), _) => Some((port, in_use(port, None))),
-            (Some(PortUse::Connections), _) => None,
+            (Some(PortUse::Transient), _) => None,
             // For example, the address does not belong to this host.
             (None, error) => {
                 tracing::debug!(%port, %error, "failed to check whether host port is free");
@@ -73,7 +77,7 @@ fn in_use(port: HostPort, owner: Option<Owner>) -> Taken {
 /// The placeholder sockets that reserve published ports.
 #[derive(Debug)]
 pub(crate) struct Reserver {
-    held: BTreeMap<HostPort, Socket>,
+    held: BTreeMap<HostPort, (Socket, InUse)>,
     claims: Claims,
 }
 
@@ -94,9 +98,9 @@ impl Reservations {
                 self.taken.insert(port, in_use(port, owner.clone()));
             }
             (Some(PortUse::BoundOnly), _) => drop(self.taken.insert(port, in_use(port, None))),
-            // No process listens on the port, so it can be forwarded even though it is not yet
+            // No other process listens on the port, so it can be forwarded even though it is not yet
             // reserved.
-            (Some(PortUse::Connections), _) => self.pending = true,
+            (Some(PortUse::Transient), _) => self.pending = true,
             // No process can use an IPv6 port on a kernel without IPv6.
             (None, error) if error.raw_os_error() == Some(libc::EAFNOSUPPORT) => {}
             (None, error) => {
@@ -152,20 +156,21 @@ impl Reserver {
 }
 
 /// A port with either its new socket, or the bind error and the port's current user.
-pub(super) type Attempt<S> = (HostPort, Result<S, (Option<PortUse>, io::Error)>);
+pub(super) type Attempt<S> = (HostPort, Result<(S, InUse), (Option<PortUse>, io::Error)>);
 
 /// Calls `open` for each port in the calling thread's namespace, then finds the owners of all busy
 /// ports in one scan.
-pub(super) fn attempt<S>(
+pub(super) fn attempt<S: AsFd>(
     ports: &[HostPort],
+    own: &OwnSockets,
     open: impl Fn(&HostPort) -> io::Result<S>,
 ) -> Vec<Attempt<S>> {
-    let opened: Vec<_> = ports.iter().map(|port| (*port, open(port))).collect();
-    let in_use = |(port, opened): &(HostPort, io::Result<S>)| {
+    let opened = own.open(ports, open);
+    let in_use = |(port, opened): &(HostPort, io::Result<_>)| {
         let error = opened.as_ref().err()?;
         (error.kind() == io::ErrorKind::AddrInUse).then_some(*port)
     };
-    let mut uses = owner::find(&opened.iter().filter_map(in_use).collect());
+    let mut uses = owner::find(&opened.iter().filter_map(in_use).collect(), own);
     let attempts = opened.into_iter();
     attempts
         .map(|(port, opened)| (port, opened.map_err(|error| (uses.remove(&port), error))))

@@ -322,6 +322,11 @@ pub enum Sandbox {
     Host,
 }
 
+impl Sandbox {
+    /// The sandbox id in the record of an endpoint with [`Self::Host`].
+    pub(crate) const HOST_ID: &str = "host";
+}
+
 /// Request body of `POST /v1/services`.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 #[serde(deny_unknown_fields)]

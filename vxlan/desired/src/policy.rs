@@ -7,7 +7,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use weft_model::{Label, MacAddr, PolicyPort};
+use weft_model::{EndpointId, Label, MacAddr, PolicyPort};
 
 /// The verdicts for connections to and from local endpoints. Empty if the network has no policies.
 ///
@@ -29,6 +29,9 @@ pub struct NetworkPolicy {
     pub verdicts: BTreeMap<Label, Verdict>,
     /// Whether the kernel records [`Flows`](crate::Flows). Recording never affects a verdict.
     pub record: bool,
+    /// The endpoint that has each address. When it changes, the address's established flows end.
+    #[doc(hidden)]
+    pub owners: BTreeMap<IpAddr, EndpointId>,
 }
 
 /// A match on connections from a policy group to a local endpoint.

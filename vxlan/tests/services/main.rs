@@ -15,6 +15,7 @@ mod traffic;
 mod changes;
 mod direct;
 mod east_west;
+mod exposed;
 mod flow_cache;
 mod ingress;
 mod own_ports;

@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// The sandbox id of the host's network namespace, stable across reboots.
-pub const HOST_SANDBOX: &str = "host";
+pub const HOST_SANDBOX: &str = Sandbox::HOST_ID;
 
 impl Controller {
     /// Attaches the host to `network`. Succeeds without changes if the host is already attached

@@ -2,6 +2,7 @@
 
 mod egress;
 mod groups;
+mod published;
 mod table;
 #[cfg(test)]
 mod tests;
@@ -16,7 +17,8 @@ use weft_model::{
     Endpoint, Label, Match, Network, NodeId, Policy, PolicyAction, PolicyPort, Selector,
 };
 
-use self::{groups::Groups, table::Table};
+use self::{groups::Groups, published::PublishedPorts, table::Table};
+use super::published_paths::published_paths;
 use crate::{
     cluster::Cluster,
     state::{EndpointState, LocalState},
@@ -107,8 +109,15 @@ pub(super) fn network_policy(
     }
     let policies = Policies { cluster, by_name: &policies };
     let Holders { sources, destinations } = Holders::of(cluster, state, network);
+    let restricts_endpoints =
+        policies.by_name.values().any(|it| it.action == PolicyAction::Deny && !it.is_egress());
+    let paths = if restricts_endpoints && !network.internal {
+        published_paths(me, cluster, state, network)
+    } else {
+        Vec::new()
+    };
     let mut result = NetworkPolicy {
-        egress: egress::compile(&policies, me, state, network),
+        egress: egress::compile(&policies, &paths, state, network),
         verdicts: policies
             .by_name
             .iter()
@@ -118,24 +127,35 @@ pub(super) fn network_policy(
         ..NetworkPolicy::default()
     };
 
-    let mut groups = Groups::new(BTreeSet::from([policies.with_source(None)]));
+    // The ports that this host publishes on its own address in the network.
+    let exposed = PublishedPorts::of(&policies, &paths, |ip| destinations.contains_key(ip));
+    let source = |holder: Option<&Endpoint>| {
+        let from = policies.with_source(holder);
+        let restrictions = exposed.restrictions(&policies, &from, holder);
+        (from, restrictions)
+    };
+    let mut groups = Groups::new(BTreeSet::from([source(None)]));
     for (ip, holders) in sources {
-        let matched = holders.into_iter().map(|holder| policies.with_source(holder));
-        result.groups.insert(ip, groups.id(matched.collect()));
+        result.owners.extend(holders.iter().flatten().next().map(|holder| (ip, holder.id)));
+        result.groups.insert(ip, groups.id(holders.into_iter().map(source).collect()));
     }
     let gateways = network.pools.iter().map(|pool| pool.gateway);
     let vips = cluster.services(network.id).flat_map(|service| service.vips).copied();
     result.groups.extend(gateways.chain(vips).map(|ip| (ip, NetworkPolicy::GATEWAY)));
 
-    let mut alike: BTreeMap<BTreeSet<Names<'_>>, Vec<IpAddr>> = BTreeMap::new();
+    let mut alike: BTreeMap<(BTreeSet<Names<'_>>, BTreeSet<usize>), Vec<IpAddr>> = BTreeMap::new();
     for (ip, holders) in destinations {
         let matched = holders.into_iter().map(|holder| policies.with_destination(holder));
-        alike.entry(matched.collect()).or_default().push(ip);
+        let ports = exposed.by_address.get(&ip).cloned().unwrap_or_default();
+        alike.entry((matched.collect(), ports)).or_default().push(ip);
     }
-    for (targets, ips) in &alike {
+    for ((targets, ports), ips) in &alike {
         for (group, senders) in groups.iter() {
-            let pairs = senders.iter().flat_map(|from| targets.iter().map(move |to| from & to));
-            let table = pairs.map(|names| policies.table(&names)).reduce(Table::strictest);
+            let pairs = senders.iter().flat_map(|from| targets.iter().map(move |to| (from, to)));
+            let tables = pairs.map(|((from, restrictions), to)| {
+                exposed.restrict(policies.table(&(from & to)), ports, restrictions)
+            });
+            let table = tables.reduce(Table::strictest);
             for (port, (verdict, name)) in table.iter().flat_map(Table::entries) {
                 for connection in ips.iter().map(|to| Connection { group, to: *to, port }) {
                     let entries = match verdict {

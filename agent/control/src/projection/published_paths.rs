@@ -1,17 +1,21 @@
 //! Lists the published ports that lead back into a network, so that policies also apply to
 //! containers that connect through a host's address.
 
-use std::{collections::BTreeSet, net::IpAddr, num::NonZeroU16};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    num::NonZeroU16,
+};
 
 use weft_model::{Endpoint, Family, Network, Node, NodeId, PolicyPort};
 
 use super::services::is_local_only;
-use crate::{cluster::Cluster, host_port::host_ports, state::LocalState};
+use crate::{cluster::Cluster, host_port::host_ports, request::Sandbox, state::LocalState};
 
 /// A published port, as a container of its network can reach it.
 #[derive(Clone, Debug)]
 pub struct PublishedPath<'a> {
-    /// The host addresses that accept connections.
+    /// The host addresses that accept connections, including those from `weft expose`.
     pub addresses: BTreeSet<IpAddr>,
     /// The host port.
     pub port: PolicyPort,
@@ -29,20 +33,20 @@ pub fn published_paths<'a>(
     state: &'a LocalState,
     network: &Network,
 ) -> Vec<PublishedPath<'a>> {
+    let hosts = Hosts::of(me, cluster, state, network);
     let mut paths = Vec::new();
     for service in cluster.services(network.id) {
         for publication in service.published() {
-            let hosts: BTreeSet<NodeId> = if is_local_only(publication) {
+            let nodes: BTreeSet<NodeId> = if is_local_only(publication) {
                 service.backends_of(publication).map(|backend| backend.node).collect()
             } else if network.driver.is_local() {
                 [me].into()
             } else {
                 cluster.members().map(|member| member.id).collect()
             };
-            let hosts = hosts.into_iter().filter_map(|id| cluster.node(id));
             let port = PolicyPort { protocol: publication.protocol, port: publication.port };
             paths.push(PublishedPath {
-                addresses: listening(network, hosts, publication.host_ip, port),
+                addresses: hosts.listening(&nodes, publication.host_ip, port),
                 port,
                 target: PolicyPort { port: publication.target, ..port },
                 backends: service
@@ -57,7 +61,7 @@ pub fn published_paths<'a>(
             let protocol = published.protocol;
             let port = PolicyPort { protocol, port: NonZeroU16::new(published.host_port)? };
             Some(PublishedPath {
-                addresses: listening(network, cluster.node(me), published.host_ip, port),
+                addresses: hosts.listening(&[me].into(), published.host_ip, port),
                 port,
                 target: PolicyPort { protocol, port: NonZeroU16::new(published.container_port)? },
                 backends: vec![&local.endpoint],
@@ -68,29 +72,56 @@ pub fn published_paths<'a>(
     paths
 }
 
-/// Returns the addresses of `hosts` that a port bound to `host_ip` listens on, and that the
-/// network's containers reach through their gateway.
-fn listening<'a>(
-    network: &Network,
-    hosts: impl IntoIterator<Item = &'a Node>,
-    host_ip: Option<IpAddr>,
-    port: PolicyPort,
-) -> BTreeSet<IpAddr> {
-    let all: BTreeSet<IpAddr> = match host_ip.filter(|ip| !ip.is_unspecified()) {
-        Some(ip) => [ip].into(),
-        None => {
-            let of = |node: &'a Node| node.addresses.iter().copied().chain([node.vtep.ip()]);
-            hosts.into_iter().flat_map(of).collect()
+/// The hosts, as the containers of one network can reach them.
+struct Hosts<'a> {
+    cluster: &'a Cluster,
+    network: &'a Network,
+    /// The addresses from `weft expose` that the containers can reach, with their hosts.
+    exposed: BTreeMap<IpAddr, NodeId>,
+}
+
+impl<'a> Hosts<'a> {
+    fn of(me: NodeId, cluster: &'a Cluster, state: &LocalState, network: &'a Network) -> Self {
+        let mut exposed = BTreeMap::new();
+        let peers = cluster.endpoints(network.id);
+        for placed in peers.filter(|it| it.node != me && it.endpoint.sandbox == Sandbox::HOST_ID) {
+            exposed.extend(placed.endpoint.ips().map(|ip| (ip, placed.node)));
         }
-    };
-    let is_reached = |ip: &IpAddr| {
-        let family = Family::of(*ip);
-        host_ports(host_ip, port.protocol, port.port.get()).any(|at| at.family == family)
-            && !ip.is_loopback()
-            && network.pool(family).is_some()
-            && network.pool_of(*ip).is_none()
-    };
-    all.into_iter().filter(is_reached).collect()
+        // The gateway leads to this host's addresses in other networks too.
+        for local in state.endpoints.by_id.values().filter(|it| it.sandbox == Sandbox::Host) {
+            let is_here = local.endpoint.network == network.id;
+            let ips = local.endpoint.ips().filter(|ip| is_here || network.pool_of(*ip).is_none());
+            exposed.extend(ips.map(|ip| (ip, me)));
+        }
+        Self { cluster, network, exposed }
+    }
+
+    /// Returns the reachable addresses of `nodes` that a port bound to `host_ip` listens on.
+    fn listening(
+        &self,
+        nodes: &BTreeSet<NodeId>,
+        host_ip: Option<IpAddr>,
+        port: PolicyPort,
+    ) -> BTreeSet<IpAddr> {
+        let Self { cluster, network, exposed } = self;
+        let is_exposed = |ip: &IpAddr| exposed.get(ip).is_some_and(|node| nodes.contains(node));
+        let all: BTreeSet<IpAddr> = match host_ip.filter(|ip| !ip.is_unspecified()) {
+            Some(ip) => [ip].into(),
+            None => {
+                let of = |node: &'a Node| node.addresses.iter().copied().chain([node.vtep.ip()]);
+                let own = nodes.iter().filter_map(|id| cluster.node(*id)).flat_map(of);
+                own.chain(exposed.keys().copied().filter(is_exposed)).collect()
+            }
+        };
+        let is_reached = |ip: &IpAddr| {
+            let family = Family::of(*ip);
+            host_ports(host_ip, port.protocol, port.port.get()).any(|at| at.family == family)
+                && !ip.is_loopback()
+                && network.pool(family).is_some()
+                && (network.pool_of(*ip).is_none() || is_exposed(ip))
+        };
+        all.into_iter().filter(is_reached).collect()
+    }
 }
 
 #[cfg(test)]

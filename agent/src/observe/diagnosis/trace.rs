@@ -280,7 +280,10 @@ impl Trace<'_> {
         let Self { diagnosis, snapshot, local, .. } = *self;
         let (id, name) = (target.endpoint.id, &target.endpoint.name);
         let ends = (&local.endpoint, Target::Endpoint(target.endpoint));
-        if !self.policy(network, ends, policy_port(port)) {
+        let ips: Vec<_> = target.endpoint.ips().collect();
+        if !(self.policy(network, ends, policy_port(port))
+            && self.published(network, &local.endpoint, &ips, policy_port(port)))
+        {
             return;
         }
         if target.node != snapshot.me {

@@ -11,6 +11,7 @@ use weft_model::{Family, Protocol};
 
 use super::allow_from::{self, Restrictions};
 use crate::{
+    EXPOSED_PREFIX,
     services::USER,
     sys::nft::{
         ActualRules, Chain, Declaration, Elements, Field, Ruleset, SetId, Table, protocol_of,
@@ -61,8 +62,13 @@ pub(super) fn rules(ranges: &Ranges, restrictions: &Restrictions) -> Ruleset {
     });
     let published = allow_from::rules(restrictions).chain(published).collect();
     let jump = "jump published".to_owned();
-    let prerouting =
-        vec!["ip daddr 127.0.0.0/8 accept".into(), "ip6 daddr ::1 accept".into(), jump.clone()];
+    let prerouting = vec![
+        "ip daddr 127.0.0.0/8 accept".into(),
+        "ip6 daddr ::1 accept".into(),
+        // On an exposed network, policies check only packets for the host's address there.
+        format!("iifname \"{EXPOSED_PREFIX}*\" fib daddr . iif type != local accept"),
+        jump.clone(),
+    ];
     let mut postrouting = vec![
         format!("oifname \"{HOST_PREFIX}*\" ct status dnat fib saddr type local masquerade"),
         format!("iifname \"{HOST_PREFIX}*\" oifname \"{HOST_PREFIX}*\" ct status dnat masquerade"),

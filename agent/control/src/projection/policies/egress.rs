@@ -1,8 +1,7 @@
 //! Compiles the verdicts for connections that leave a network.
 //!
 //! They come from egress policies, and from the policies between endpoints if the destination is a
-//! published port. The backend's host cannot check such a connection, because it sees only the
-//! address of the source's host.
+//! [published port](super::published).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,22 +9,22 @@ use std::{
 };
 
 use ipnet::IpNet;
-use weft_desired::{Decision, EgressConnection, EgressPolicy, Verdict};
-use weft_model::{Endpoint, EndpointId, Network, NodeId, PolicyAction, PolicyPort};
+use weft_desired::{Decision, EgressConnection, EgressPolicy};
+use weft_model::{Endpoint, Network};
 
 use super::{
     Names, Policies,
     groups::Groups,
-    table::{Outcome, Table, strictest},
+    published::{PublishedPorts, Restrictions},
 };
 use crate::{
-    projection::published_paths::{PublishedPath, published_paths},
+    projection::published_paths::PublishedPath,
     state::{EndpointState, LocalState},
 };
 
 pub(super) fn compile(
     policies: &Policies<'_>,
-    me: NodeId,
+    paths: &[PublishedPath<'_>],
     state: &LocalState,
     network: &Network,
 ) -> EgressPolicy {
@@ -33,24 +32,16 @@ pub(super) fn compile(
     if network.internal {
         return result;
     }
-    let restricts_endpoints =
-        policies.by_name.values().any(|it| it.action == PolicyAction::Deny && !it.is_egress());
-    let paths = restricts_endpoints.then(|| published_paths(me, policies.cluster, state, network));
-    let paths = paths.unwrap_or_default();
-    let classes = classes(policies, &paths, &mut result.classes);
+    let published = PublishedPorts::of(policies, paths, |ip| network.pool_of(*ip).is_none());
+    let classes = classes(policies, &published, &mut result.classes);
     if classes.is_empty() {
         return result;
     }
 
-    let backends: Vec<_> = paths.iter().map(|path| Backends::of(policies, path)).collect();
-    let source = |endpoint: Option<&Endpoint>| {
-        let from = policies.with_source(endpoint);
-        let id = endpoint.map(|endpoint| endpoint.id);
-        Source {
-            policies: policies
-                .applying(|it| policies.test(&it.from, endpoint).and(it.is_egress().into())),
-            paths: backends.iter().map(|it| it.restriction(policies, &from, id)).collect(),
-        }
+    let source = |endpoint: Option<&Endpoint>| Source {
+        policies: policies
+            .applying(|it| policies.test(&it.from, endpoint).and(it.is_egress().into())),
+        paths: published.restrictions(policies, &policies.with_source(endpoint), endpoint),
     };
     let mut groups = Groups::new(source(None));
     for local in state.endpoints.of(network.id).filter(|it| it.state != EndpointState::Detaching) {
@@ -58,12 +49,9 @@ pub(super) fn compile(
     }
     for (group, source) in groups.iter() {
         for (destination, class) in &classes {
-            let restricted = destination
-                .paths
-                .iter()
-                .filter_map(|&index| Some(Table::of_port(paths[index].port, source.paths[index]?)));
             let table = policies.table(&(&source.policies & &destination.policies));
-            for (port, (verdict, name)) in restricted.fold(table, Table::strictest).entries() {
+            let table = published.restrict(table, &destination.paths, &source.paths);
+            for (port, (verdict, name)) in table.entries() {
                 let decision = Decision { verdict, policy: Some(name.clone()) };
                 result.decisions.insert(EgressConnection { group, class: *class, port }, decision);
             }
@@ -76,8 +64,7 @@ pub(super) fn compile(
 #[derive(Eq, Hash, PartialEq)]
 struct Source<'a> {
     policies: Names<'a>,
-    /// The restriction on each published port, by index.
-    paths: Vec<Option<Outcome<'a>>>,
+    paths: Restrictions<'a>,
 }
 
 /// Everything that determines the egress verdicts for one prefix.
@@ -94,7 +81,7 @@ struct Destination<'a> {
 /// longest match.
 fn classes<'a>(
     policies: &Policies<'a>,
-    paths: &[PublishedPath<'_>],
+    published: &PublishedPorts<'_>,
     by_prefix: &mut BTreeMap<IpNet, u32>,
 ) -> BTreeMap<Destination<'a>, u32> {
     let mut listed: BTreeMap<IpNet, Destination<'a>> = BTreeMap::new();
@@ -103,10 +90,8 @@ fn classes<'a>(
             listed.entry(cidr.net()).or_default().policies.insert(name);
         }
     }
-    for (index, path) in paths.iter().enumerate() {
-        for ip in &path.addresses {
-            listed.entry(IpNet::from(*ip)).or_default().paths.insert(index);
-        }
+    for (ip, paths) in &published.by_address {
+        listed.entry(IpNet::from(*ip)).or_default().paths.clone_from(paths);
     }
     let mut classes = BTreeMap::new();
     for (prefix, Destination { paths, .. }) in &listed {
@@ -118,34 +103,4 @@ fn classes<'a>(
         by_prefix.insert(*prefix, *class);
     }
     classes
-}
-
-/// The backends of a published port, grouped by the policies that protect them.
-struct Backends<'a> {
-    port: PolicyPort,
-    alike: BTreeMap<Names<'a>, Vec<EndpointId>>,
-}
-
-impl<'a> Backends<'a> {
-    fn of(policies: &Policies<'a>, path: &PublishedPath<'_>) -> Self {
-        let mut alike: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        for backend in &path.backends {
-            alike.entry(policies.with_destination(Some(backend))).or_default().push(backend.id);
-        }
-        Self { port: path.target, alike }
-    }
-
-    /// Returns the strictest outcome for a connection from `source` to a backend other than itself,
-    /// unless all of them are allowed.
-    fn restriction(
-        &self,
-        policies: &Policies<'a>,
-        from: &Names<'a>,
-        source: Option<EndpointId>,
-    ) -> Option<Outcome<'a>> {
-        let others = self.alike.iter().filter(|(_, ids)| ids.iter().any(|id| Some(*id) != source));
-        let outcomes =
-            others.filter_map(|(to, _)| policies.table(&(from & to)).get(Some(self.port)));
-        strictest(outcomes).filter(|(verdict, _)| *verdict != Verdict::Allowed)
-    }
 }

@@ -6,6 +6,7 @@ use weft_model::{Labels, Pending, PolicyRecord, Protocol, Revision, Service};
 use super::*;
 use crate::{
     fixture::{Builder, endpoint, network, node_id, state_with},
+    request::Sandbox,
     state::Orphan,
 };
 
@@ -233,6 +234,36 @@ fn ruling_names_policy_and_reports_incomplete_identity() {
         endpoints.iter().map(ruling).collect::<Vec<_>>(),
         [None, denied(true), denied(false)]
     );
+}
+
+#[test]
+fn published_port_is_denied_on_exposed_addresses() {
+    let deny = Policy { to: selector(Some("db")), ..Policy::new(PolicyAction::Deny) };
+    let allow = Policy { from: selector(Some("api")), ..Policy::new(PolicyAction::Allow) };
+    let containers = ["web", "db", "web", "api"].map(|role| (Some(role), false));
+    let mut scene = Scene::new(&containers, &[deny, allow]);
+    let (here, elsewhere) = ("10.1.0.50", "10.2.0.50");
+    for (network, ip) in [(&scene.app, here), (&network(2, "other"), elsewhere)] {
+        let mut exposed = state_with(network, "h1", ip).endpoints.by_id;
+        exposed.values_mut().for_each(|local| local.sandbox = Sandbox::Host);
+        scene.state.endpoints.by_id.extend(exposed);
+    }
+    let compiled = scene.compile();
+    let to_host = |from, port| inbound(&compiled, ip(from), ip(here), Some(tcp(port)));
+    // A local client, a remote one and an unknown one.
+    for from in ["10.1.0.10", "10.1.0.12", "10.1.0.99"] {
+        assert_eq!([8080, 22].map(|port| to_host(from, port)), [Verdict::Denied, Verdict::Allowed]);
+    }
+    // The only backend and the allowed client.
+    assert_eq!(["10.1.0.11", "10.1.0.13"].map(|from| to_host(from, 8080)), [Verdict::Allowed; 2]);
+    let routed = |port| outbound(&compiled, &scene.endpoints[0], ip(elsewhere), Some(tcp(port)));
+    assert_eq!([8080, 22].map(routed), [Verdict::Denied, Verdict::Allowed]);
+}
+
+#[test]
+fn remote_address_names_its_endpoint() {
+    let scene = Scene::new(&[(Some("db"), false); 3], &[Policy::new(PolicyAction::Deny)]);
+    assert_eq!(scene.compile().owners[&ip("10.1.0.12")], scene.endpoints[2].id);
 }
 
 #[test]

@@ -67,7 +67,9 @@ impl Trace<'_> {
             let Some(network) = snapshot.cluster.network(own.endpoint.network) else { continue };
             let from = &own.endpoint;
             if own.default_route {
-                if !self.egress(network, from, ip, port) {
+                if !(self.published(network, from, &[ip], port)
+                    && self.policy(network, (from, Target::Outside(ip)), port))
+                {
                     return;
                 }
             } else if let Some(Ruling {
@@ -87,17 +89,19 @@ impl Trace<'_> {
         }
     }
 
-    /// Applies the policies for the backends of a published port at `ip`, then the egress policies.
-    fn egress(
+    /// Applies the policies for the backends of a port that is published on one of `ips`. Returns
+    /// whether the connection may proceed.
+    pub(super) fn published(
         &mut self,
         network: &Network,
         from: &Endpoint,
-        ip: IpAddr,
+        ips: &[IpAddr],
         port: Option<PolicyPort>,
     ) -> bool {
         let snapshot = self.snapshot;
         let paths = published_paths(snapshot.me, &snapshot.cluster, &snapshot.state, network);
-        for path in paths.iter().filter(|it| Some(it.port) == port && it.addresses.contains(&ip)) {
+        for path in paths.iter().filter(|it| Some(it.port) == port) {
+            let Some(ip) = ips.iter().find(|ip| path.addresses.contains(ip)) else { continue };
             let target = Some(path.target);
             let verdict = |to: &Endpoint| {
                 let ruling = decide(&snapshot.cluster, network, from, Target::Endpoint(to), target);
@@ -113,7 +117,7 @@ impl Trace<'_> {
                 }
             }
         }
-        self.policy(network, (from, Target::Outside(ip)), port)
+        true
     }
 
     /// Reports whether a restricted port at `ip` admits the container.

@@ -37,10 +37,37 @@ pub(super) struct MapSpec {
 
 type Name = [libc::c_char; 16];
 
+/// A failure to load a program or to create its maps.
+#[derive(Debug)]
+pub(super) struct LoadError {
+    pub(super) source: io::Error,
+    /// The end of the verifier's log, if the verifier rejected the program.
+    pub(super) log: Option<String>,
+}
+
+impl From<io::Error> for LoadError {
+    fn from(source: io::Error) -> Self {
+        Self { source, log: None }
+    }
+}
+
 impl Program {
-    pub(super) fn load(name: &str, instructions: &[bpf_insn]) -> io::Result<Self> {
-        // SAFETY: `insns` points to `insn_cnt` instructions, and `license` is a NUL-terminated
-        // string.
+    pub(super) fn load(name: &str, instructions: &[bpf_insn]) -> Result<Self, LoadError> {
+        // Logging slows the verifier down, so only a second attempt asks for the log.
+        Self::load_logged(name, instructions, &mut []).or_else(|source| {
+            let mut log = vec![0; LOG_BYTES];
+            Self::load_logged(name, instructions, &mut log).map_err(|_| {
+                let end = log.iter().position(|byte| *byte == 0).unwrap_or(log.len());
+                let tail = String::from_utf8_lossy(&log[end.saturating_sub(KEPT_LOG_BYTES)..end]);
+                LoadError { source, log: (end > 0).then(|| tail.into_owned()) }
+            })
+        })
+    }
+
+    /// Loads a program. The verifier writes to `log` unless that is empty.
+    fn load_logged(name: &str, instructions: &[bpf_insn], log: &mut [u8]) -> io::Result<Self> {
+        // SAFETY: `insns` points to `insn_cnt` instructions, `log_buf` to `log_size` bytes, and
+        // `license` to a NUL-terminated string.
         unsafe {
             let fd = open(bpf_cmd::BPF_PROG_LOAD, |attr| {
                 let load = &mut attr.__bindgen_anon_3;
@@ -49,6 +76,10 @@ impl Program {
                 load.insns = instructions.as_ptr() as u64;
                 load.insn_cnt = instructions.len() as u32;
                 load.license = c"Apache-2.0".as_ptr() as u64;
+                if !log.is_empty() {
+                    (load.log_level, load.log_size) = (1, log.len() as u32);
+                    load.log_buf = log.as_mut_ptr() as u64;
+                }
             })?;
             let id = describe(&fd, zeroed::<bpf_prog_info>())?.id;
             Ok(Self { fd, id })
@@ -111,21 +142,25 @@ impl Map {
         self.element(bpf_cmd::BPF_MAP_DELETE_ELEM, Some(key)).map(drop)
     }
 
+    /// Lists the keys. If a program changes the map meanwhile, some may be repeated or missing.
     pub(super) fn keys(&self) -> io::Result<Vec<Vec<u8>>> {
         let mut keys = Vec::new();
-        loop {
+        // The kernel starts again whenever the previous key has been deleted.
+        while keys.len() < 2 * self.spec.entries as usize {
             match self.element(bpf_cmd::BPF_MAP_GET_NEXT_KEY, keys.last().map(Vec::as_slice)) {
                 Ok(key) => keys.push(key),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(keys),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => break,
                 Err(error) => return Err(error),
             }
         }
+        Ok(keys)
     }
 
     /// Runs an element command on a hash map, and returns the value or the next key.
     fn element(&self, command: bpf_cmd, key: Option<&[u8]>) -> io::Result<Vec<u8>> {
         let MapSpec { kind, key_bytes, value_bytes, .. } = self.spec;
-        assert!(kind == BPF_MAP_TYPE_HASH && key.is_none_or(|key| key.len() == key_bytes as usize));
+        assert!(matches!(kind, BPF_MAP_TYPE_HASH | BPF_MAP_TYPE_LRU_HASH));
+        assert!(key.is_none_or(|key| key.len() == key_bytes as usize));
         let mut buffer = match command {
             bpf_cmd::BPF_MAP_DELETE_ELEM => Vec::new(),
             bpf_cmd::BPF_MAP_GET_NEXT_KEY => vec![0; key_bytes as usize],
@@ -220,3 +255,8 @@ unsafe fn call(command: bpf_cmd, fill: impl FnOnce(&mut bpf_attr)) -> io::Result
 }
 
 const BPF_MAP_TYPE_HASH: u32 = 1;
+const BPF_MAP_TYPE_LRU_HASH: u32 = 9;
+/// The size of the verifier's log. Before Linux 6.4, a longer log loses its end.
+const LOG_BYTES: usize = 8 << 20;
+/// The reason for a rejection is at the end of the log, and journald splits lines at 48 KiB.
+const KEPT_LOG_BYTES: usize = 16 << 10;

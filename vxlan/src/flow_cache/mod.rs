@@ -9,8 +9,8 @@
 //!
 //! The cache has no knowledge of endpoints, services or policies. `program.c` observes how the slow
 //! path rewrites and forwards a packet, and repeats that for the flow's packets for 100 ms. The
-//! next packet then takes the slow path again. The cache therefore needs no invalidation, and a
-//! network without it behaves the same but is slower.
+//! next packet then takes the slow path again. Changes to the rules therefore need no invalidation,
+//! and a network without the cache behaves the same but is slower.
 
 mod bpf;
 mod counters;
@@ -19,15 +19,16 @@ mod tc;
 use std::{
     collections::{BTreeMap, BTreeSet, HashSet},
     io,
+    net::IpAddr,
     os::fd::AsRawFd as _,
 };
 
 use aya_obj::Object;
 use weft_desired::{Counters, Frontend, NetworkBalance};
-use weft_model::Chain;
+use weft_model::{Chain, NetworkId};
 
 use self::{
-    bpf::{Map, MapSpec, Program},
+    bpf::{LoadError, Map, MapSpec, Program},
     counters::FrontendCounters,
     tc::Block,
 };
@@ -36,13 +37,16 @@ use crate::{
     services::SERVICES_TABLE,
     sys::{
         netlink::{Netlink, NetlinkError},
-        nft::{NetfilterError, Nft},
+        nft::{NetfilterError, Nft, address_of},
     },
 };
 
 /// The flow cache of one network's namespace.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct FlowCache {
+    network: NetworkId,
+    /// The ELF object that contains the programs.
+    object: &'static [u8],
     loaded: Option<Loaded>,
     /// The indexes of the links that are known to have the cache's filter blocks.
     links: BTreeSet<u32>,
@@ -56,6 +60,7 @@ pub(crate) struct FlowCache {
 struct Loaded {
     forward: Program,
     learn: Program,
+    flows: Map,
     counters: FrontendCounters,
 }
 
@@ -67,7 +72,7 @@ enum DisabledReason {
     #[error(
         "failed to load the eBPF program (requires Linux 5.11, CONFIG_BPF_SYSCALL and root on the host)"
     )]
-    Load(#[source] io::Error),
+    Load { source: io::Error, log: Option<String> },
     #[error(
         "failed to attach the eBPF program (requires cls_bpf, sch_ingress and interfaces \
          without an ingress qdisc)"
@@ -80,6 +85,11 @@ enum DisabledReason {
 }
 
 impl FlowCache {
+    pub(crate) fn new(network: NetworkId) -> Self {
+        let links = BTreeSet::new();
+        Self { network, object: OBJECT, loaded: None, links, foreign: None, off: None }
+    }
+
     /// Enables the cache on `links` (interface indexes), or disables it and records the reason.
     /// With `full_resync`, also rereads the kernel state and retries after an earlier failure.
     pub(crate) fn reconcile(
@@ -96,11 +106,35 @@ impl FlowCache {
         if full_resync {
             self.links.clear();
         }
+        let before = self.off();
         self.off = self.turn_on(netlink, nft, links, services).err();
         if self.off.is_some() {
             self.links.clear();
             if let Err(error) = netlink.remove_filter(Block::Ingress) {
                 self.off = Some(error.into());
+            }
+        }
+        let verifier_log = match &self.off {
+            Some(DisabledReason::Load { log, .. }) => log.as_deref(),
+            _ => None,
+        };
+        let network = self.network;
+        match self.off() {
+            after if after == before => {}
+            Some(reason) => tracing::info!(%network, reason, verifier_log, "flow cache disabled"),
+            None => tracing::info!(%network, "flow cache enabled again"),
+        }
+    }
+
+    /// Deletes the cached flows from or to the addresses that `is_stale` selects. Errors are
+    /// ignored, because the entries also expire.
+    pub(crate) fn evict(&self, is_stale: impl Fn(IpAddr) -> bool) {
+        let Some(Loaded { flows, .. }) = &self.loaded else { return };
+        for key in flows.keys().unwrap_or_default() {
+            // `struct flow` starts with two addresses of 16 bytes, and ends with `is_v6`.
+            let width = if key.ends_with(&[0; 4]) { 4 } else { 16 };
+            if key.chunks(16).take(2).filter_map(|ip| address_of(&ip[..width])).any(&is_stale) {
+                let _ = flows.remove(&key);
             }
         }
     }
@@ -134,7 +168,8 @@ impl FlowCache {
         let loaded = match &mut self.loaded {
             Some(loaded) => loaded,
             none => none.insert(
-                Loaded::new(netlink.filter(Block::Ingress)?).map_err(DisabledReason::Load)?,
+                Loaded::new(self.object, netlink.filter(Block::Ingress)?)
+                    .map_err(|LoadError { source, log }| DisabledReason::Load { source, log })?,
             ),
         };
         let frontends = services.iter().flat_map(|services| services.frontends.keys());
@@ -169,9 +204,9 @@ impl FlowCache {
 impl Loaded {
     /// Loads the programs with new maps. The counter map is adopted from the program with id
     /// `predecessor`, so that counters survive an agent restart.
-    fn new(predecessor: Option<u32>) -> io::Result<Self> {
+    fn new(object: &[u8], predecessor: Option<u32>) -> Result<Self, LoadError> {
         // Copy to the heap, because the ELF parser needs aligned data.
-        let mut object = Object::parse(&Vec::from(OBJECT)).map_err(io::Error::other)?;
+        let mut object = Object::parse(&Vec::from(object)).map_err(io::Error::other)?;
         let definitions: BTreeMap<_, _> = object.maps.drain().collect();
         let mut maps = BTreeMap::new();
         for (name, definition) in &definitions {
@@ -189,6 +224,7 @@ impl Loaded {
         Ok(Self {
             forward: load(Block::Ingress)?,
             learn: load(Block::Egress)?,
+            flows: maps.remove("flows").expect("program.c defines the flows map"),
             counters: FrontendCounters::new(
                 maps.remove(COUNTERS).expect("program.c defines the frontends map"),
             ),
@@ -203,9 +239,34 @@ const COUNTERS: &str = "frontends";
 
 #[cfg(test)]
 mod tests {
+    use std::{fs, sync::Arc};
+
     use sha2::{Digest as _, Sha256};
 
     use super::*;
+    use crate::Namespace;
+
+    #[test]
+    fn verifier_log_is_logged_once() {
+        // The first instruction follows the ELF header. Replace it with `r0 = r9`.
+        let mut object = OBJECT.to_vec();
+        object[64..72].copy_from_slice(&[0xbf, 0x90, 0, 0, 0, 0, 0, 0]);
+        let mut cache = FlowCache { object: object.leak(), ..FlowCache::new([1; 16].into()) };
+        let namespace = Namespace::temporary().unwrap();
+        let mut netlink = Netlink::open(&namespace).unwrap();
+        let mut nft = Nft::open(&namespace).unwrap();
+
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let subscriber = tracing_subscriber::fmt().with_writer(Arc::new(file.reopen().unwrap()));
+        tracing::subscriber::with_default(subscriber.finish(), || {
+            (0..2).for_each(|_| cache.reconcile((&mut netlink, &mut nft), [1].into(), None, true));
+        });
+
+        let log = fs::read_to_string(file.path()).unwrap();
+        assert_eq!(log.matches("R9 !read_ok").count(), 1, "{log}");
+        let reason = cache.off().unwrap();
+        assert!(reason.starts_with("failed to load") && !reason.contains("R9"), "{reason}");
+    }
 
     #[test]
     fn object_matches_source_digest() {

@@ -1,6 +1,8 @@
 //! Reads, marks and deletes a namespace's conntrack entries
 //! (`include/uapi/linux/netfilter/nfnetlink_conntrack.h`).
 
+mod departed;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
@@ -12,6 +14,7 @@ use nix::errno::Errno;
 use weft_desired::{Frontend, HostPort, NetworkBalance, Pool};
 use weft_model::{Family, Protocol};
 
+pub(crate) use self::departed::delete_departed;
 use super::set::{Element, Kind};
 use crate::{
     sys::nft::{
@@ -49,8 +52,7 @@ impl Connection {
     }
 
     fn request(&self, kind: u16) -> Request {
-        let family = if self.client.is_ipv4() { NFPROTO_IPV4 } else { NFPROTO_IPV6 };
-        request(kind, family, Writer(self.identity.clone()))
+        request(kind, family_of(self.client.ip()), Writer(self.identity.clone()))
     }
 }
 
@@ -230,18 +232,11 @@ fn parse(body: &[u8]) -> Option<Connection> {
         }
     };
     let packets = |direction| nested(body, &[direction, CTA_COUNTERS_PACKETS]).and_then(nft::long);
-    let mut identity = Writer::default();
-    identity.bytes(CTA_TUPLE_ORIG | NLA_F_NESTED, original);
-    for kind in [CTA_ZONE, CTA_ID] {
-        if let Some(value) = attribute(body, kind) {
-            identity.bytes(kind, value);
-        }
-    }
     Some(Connection {
         protocol,
-        client: end(original, [CTA_IP_V4_SRC, CTA_IP_V6_SRC], CTA_PROTO_SRC_PORT)?,
-        to: end(original, [CTA_IP_V4_DST, CTA_IP_V6_DST], CTA_PROTO_DST_PORT)?,
-        from: end(reply, [CTA_IP_V4_SRC, CTA_IP_V6_SRC], CTA_PROTO_SRC_PORT)?,
+        client: end(original, SOURCE, CTA_PROTO_SRC_PORT)?,
+        to: end(original, DESTINATION, CTA_PROTO_DST_PORT)?,
+        from: end(reply, SOURCE, CTA_PROTO_SRC_PORT)?,
         established,
         replied,
         mark: attribute(body, CTA_MARK).and_then(nft::number).unwrap_or_default(),
@@ -249,20 +244,38 @@ fn parse(body: &[u8]) -> Option<Connection> {
             packets(CTA_COUNTERS_ORIG).unwrap_or_default(),
             packets(CTA_COUNTERS_REPLY).unwrap_or_default(),
         ),
-        identity: identity.0,
+        identity: identity(body, original).0,
     })
 }
 
-fn end(tuple: &[u8], [v4, v6]: [u16; 2], port: u16) -> Option<SocketAddr> {
-    let addresses = attribute(tuple, CTA_TUPLE_IP)?;
-    let ip: IpAddr = match (attribute(addresses, v4), attribute(addresses, v6)) {
-        (Some(octets), _) => <[u8; 4]>::try_from(octets).ok()?.into(),
-        (None, Some(octets)) => <[u8; 16]>::try_from(octets).ok()?.into(),
-        (None, None) => return None,
-    };
-    let port = nested(tuple, &[CTA_TUPLE_PROTO, port])?;
-    Some(SocketAddr::new(ip, u16::from_be_bytes(port.try_into().ok()?)))
+/// Encodes the [`Identity`] of the entry in `body`, whose original tuple is `original`.
+fn identity(body: &[u8], original: &[u8]) -> Writer {
+    let mut identity = Writer::default();
+    identity.bytes(CTA_TUPLE_ORIG | NLA_F_NESTED, original);
+    for kind in [CTA_ZONE, CTA_ID] {
+        if let Some(value) = attribute(body, kind) {
+            identity.bytes(kind, value);
+        }
+    }
+    identity
 }
+
+fn end(tuple: &[u8], side: [u16; 2], port: u16) -> Option<SocketAddr> {
+    let port = nested(tuple, &[CTA_TUPLE_PROTO, port])?;
+    Some(SocketAddr::new(address(tuple, side)?, u16::from_be_bytes(port.try_into().ok()?)))
+}
+
+fn address(tuple: &[u8], side: [u16; 2]) -> Option<IpAddr> {
+    side.into_iter().find_map(|kind| nested(tuple, &[CTA_TUPLE_IP, kind])).and_then(nft::address_of)
+}
+
+fn family_of(ip: IpAddr) -> u8 {
+    if ip.is_ipv4() { NFPROTO_IPV4 } else { NFPROTO_IPV6 }
+}
+
+/// The attributes of a tuple's addresses, for IPv4 and IPv6.
+const SOURCE: [u16; 2] = [CTA_IP_V4_SRC, CTA_IP_V6_SRC];
+const DESTINATION: [u16; 2] = [CTA_IP_V4_DST, CTA_IP_V6_DST];
 
 #[cfg(test)]
 mod tests {

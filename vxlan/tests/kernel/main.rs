@@ -15,6 +15,7 @@ mod stream;
 mod traffic;
 mod tunnels;
 
+mod departures;
 mod exposed;
 mod hygiene;
 mod ingress_routes;

@@ -17,13 +17,7 @@ impl NetworkKernel {
         });
         let links =
             ports.values().map(|port| port.index).chain(trunk_links.iter().copied()).collect();
-        let before = self.flow_cache.off();
         let kernel = (&mut self.inside, &mut self.nft);
         self.flow_cache.reconcile(kernel, links, goal.services, goal.full_resync);
-        match self.flow_cache.off() {
-            after if after == before => {}
-            Some(reason) => tracing::info!(network = %self.id, reason, "flow cache disabled"),
-            None => tracing::info!(network = %self.id, "flow cache enabled again"),
-        }
     }
 }

@@ -3,6 +3,7 @@
 mod balancing;
 mod caching;
 mod connection_counts;
+mod conntrack_entries;
 mod discovery;
 mod endpoints;
 mod ipv4_only;
@@ -13,6 +14,7 @@ mod udp_flows;
 use std::{
     collections::{BTreeMap, BTreeSet},
     num::NonZeroU32,
+    time::Instant,
 };
 
 use ipnet::IpNet;
@@ -111,9 +113,11 @@ pub(crate) struct NetworkKernel {
     /// The ports that were unwanted at the last check for orphans.
     orphans: BTreeSet<EndpointId>,
     owners: Owners,
-    /// The endpoints' addresses at the last pass.
-    addresses: udp_flows::Addresses,
-    counts: connection_counts::Counts,
+    /// The owners of the local addresses at the last pass. `None` while they are unknown.
+    local_owners: Option<conntrack_entries::LocalOwners>,
+    udp_flows: udp_flows::UdpFlows,
+    /// The time at which all connection counts were last deleted.
+    counted_since: Instant,
     /// The inputs of the last pass. Another pass with the same inputs has nothing to do.
     applied: Option<suspects::PassInputs>,
     seen: Seen,
@@ -143,8 +147,10 @@ impl NetworkKernel {
     ) -> Result<Self, KernelError> {
         let HostResources { directory, host, tunnel, seed, .. } = resources;
         let name = namespace_name(id);
-        let namespace = if wanted { directory.ensure(&name)?.0 } else { directory.open(&name)? };
-        Self::new(id, namespace, host, tunnel.clone(), *seed)
+        let (namespace, is_new) =
+            if wanted { directory.ensure(&name)? } else { (directory.open(&name)?, false) };
+        let kernel = Self::new(id, namespace, host, tunnel.clone(), *seed)?;
+        Ok(Self { local_owners: is_new.then(BTreeMap::new), ..kernel })
     }
 
     /// Prepares to reconcile network `id` in `namespace`. See [`HostResources`] for the other
@@ -170,7 +176,7 @@ impl NetworkKernel {
             rules: nft::RulesCache::default(),
             services: Services::new(seed),
             has_services: true,
-            flow_cache: FlowCache::default(),
+            flow_cache: FlowCache::new(id),
             cache: KernelCache::default(),
             has_ingress: true,
             settled: false,
@@ -178,8 +184,9 @@ impl NetworkKernel {
             present: BTreeMap::new(),
             orphans: BTreeSet::new(),
             owners: Owners::default(),
-            addresses: BTreeSet::new(),
-            counts: connection_counts::Counts::new(),
+            local_owners: None,
+            udp_flows: udp_flows::UdpFlows::default(),
+            counted_since: Instant::now(),
             applied: None,
             seen: Seen::default(),
         })
@@ -231,10 +238,12 @@ impl NetworkKernel {
         }
 
         // Apply the rules before creating the uplink, so that egress is never unfiltered.
-        self.reconcile_rules(network, goal, &ports, &mut passes);
+        let owners = self.reconcile_rules(network, goal, &ports, &mut passes);
         self.reconcile_ingress(network, &mut passes);
         self.reconcile_uplink(network, &mut passes);
         self.reconcile_flow_cache(goal, &ports);
+        // This follows the flow cache step, which discards the previous agent's cached flows.
+        self.delete_stale_flows(network, &ports, owners, &mut passes);
 
         let whole = [Table::Links, Table::Uplink]
             .iter()
@@ -385,16 +394,26 @@ impl NetworkKernel {
         }
     }
 
+    /// Returns the flow owners that the rules record, if the network has policies.
     fn reconcile_rules(
         &mut self,
         network: &OverlayNetwork,
         goal: &Goal<'_>,
         ports: &Ports,
         passes: &mut Passes,
-    ) {
+    ) -> Option<udp_flows::Owners> {
+        let owners = match self.flow_owners(network, ports) {
+            Ok(owners) => owners,
+            Err(source) => {
+                let error = TableError::Read { table: Table::Rules.as_str(), source };
+                passes.insert(Table::Rules, Pass { applied: 0, errors: vec![error] });
+                return None;
+            }
+        };
         let ports = ports.values().map(|port| (port.index, &port.identity));
-        let NetworkRules { ruleset, elements, keep } =
+        let NetworkRules { ruleset, mut elements, keep } =
             NetworkRules::of(network, goal.pools, goal.connection_limit, ports);
+        elements.extend(owners.iter().flat_map(udp_flows::elements));
         if !self.settled
             && let Err(error) = self.convert_released_flows(network)
         {
@@ -407,16 +426,34 @@ impl NetworkKernel {
             tables: network_tables(),
             desired,
         };
-        let mut pass = reconcile(&mut kernel, |held| nft::plan(desired, held, &keep));
-        if let Err(source) = self.delete_stale_flows(network) {
-            let op = "delete the UDP flows of removed endpoints".to_owned();
-            pass.errors.push(TableError::Apply { table: Table::Rules.as_str(), op, source });
+        passes.insert(Table::Rules, reconcile(&mut kernel, |held| nft::plan(desired, held, &keep)));
+        owners
+    }
+
+    /// Deletes the flow state of endpoints that have left. A failure counts against the rules, so
+    /// that no new endpoint is attached and inherits that state.
+    fn delete_stale_flows(
+        &mut self,
+        network: &OverlayNetwork,
+        ports: &Ports,
+        owners: Option<udp_flows::Owners>,
+        passes: &mut Passes,
+    ) {
+        let errors = &mut passes.entry(Table::Rules).or_default().errors;
+        // Outdated policies could admit the deleted flows again.
+        if !errors.is_empty() {
+            return;
         }
-        if let Err(source) = self.forget_dead_connections(network) {
-            let op = "reset the connection counts".to_owned();
-            pass.errors.push(TableError::Apply { table: Table::Rules.as_str(), op, source });
+        let udp = owners.map_or(Ok(()), |owners| self.delete_udp_flows(network, owners));
+        let conntrack = self.delete_conntrack_entries(network, ports);
+        for (op, result) in [
+            ("delete the UDP flows of removed endpoints", udp),
+            ("delete the conntrack entries of removed endpoints", conntrack),
+            ("reset the connection counts", self.expire_counts(network)),
+        ] {
+            let (table, op) = (Table::Rules.as_str(), op.to_owned());
+            errors.extend(result.err().map(|source| TableError::Apply { table, op, source }));
         }
-        passes.insert(Table::Rules, pass);
     }
 
     fn reconcile_ingress(&mut self, network: &OverlayNetwork, passes: &mut Passes) {
@@ -517,6 +554,10 @@ impl NetworkKernel {
     /// The links are deleted first, because a socket or process that still holds the namespace
     /// would keep them and their VNI alive.
     pub(crate) fn destroy(mut self, directory: &Directory) -> Result<(), KernelError> {
+        // The host's entries are found through the network's, which go with the uplink.
+        if let Err(error) = self.delete_connections(|_| true) {
+            tracing::warn!(network = %self.id, error = %Chain(&error), "failed to delete the host's conntrack entries of the network");
+        }
         self.host.delete_link(&uplink::host_name(self.id))?;
         for port in self.ports()?.into_values() {
             self.inside.delete_link(&port.name)?;

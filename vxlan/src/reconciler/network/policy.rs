@@ -1,6 +1,6 @@
 //! Reads the counters and flows that the policy rules record.
 
-use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+use std::{collections::BTreeMap, time::Duration};
 
 use weft_model::Label;
 
@@ -12,7 +12,7 @@ use crate::{
     services::element_counter,
     sys::{
         nft::{
-            SetId, attribute, elements, elements_of, long, nested, protocol_of,
+            SetId, address_of, attribute, elements, elements_of, long, nested, protocol_of,
             uapi::{NFTA_DATA_VALUE, NFTA_SET_ELEM_EXPIRATION, NFTA_SET_ELEM_KEY},
         },
         reconcile::KernelError,
@@ -91,13 +91,9 @@ fn flow(key: &[u8], at: &Counted, egress: bool, names: &BTreeMap<u32, &Label>) -
     let [protocol, _, _, _, high, low, _, _, mark @ ..] = *rest;
     let mark = u32::from_ne_bytes(mark);
     let (from, to) = addresses.split_at(addresses.len() / 2);
-    let ip = |bytes: &[u8]| match <[u8; 4]>::try_from(bytes) {
-        Ok(v4) => Some(IpAddr::from(v4)),
-        Err(_) => <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from),
-    };
     Some(Flow {
-        from: ip(from)?,
-        to: ip(to)?,
+        from: address_of(from)?,
+        to: address_of(to)?,
         protocol,
         port: protocol_of(protocol).map(|_| u16::from_be_bytes([high, low])),
         egress,

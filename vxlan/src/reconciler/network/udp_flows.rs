@@ -1,5 +1,7 @@
 //! Deletes the tracked UDP flows of endpoints that have left the network. The next owner of an
 //! address would otherwise inherit them and bypass the policies.
+//!
+//! Floating addresses keep their flows, so that those survive a failover.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,43 +10,104 @@ use std::{
 
 use weft_model::EndpointId;
 
-use super::NetworkKernel;
+use super::{
+    NetworkKernel,
+    conntrack_entries::{is_endpoint_address, local_owners},
+};
 use crate::{
     OverlayNetwork,
     rules::{has_policies, udp},
     sys::{
-        nft::{Field, SetId, bytes, keys},
+        nft::{Elements, Field, address_of, contents, keys},
         reconcile::KernelError,
     },
+    tables::ports::Ports,
 };
 
-/// The addresses of a network's endpoints, with the endpoint id if it is local.
-pub(super) type Addresses = BTreeSet<(IpAddr, Option<EndpointId>)>;
+/// A hash of the endpoint that has each address, as stored in [`udp::OWNERS`].
+pub(super) type Owners = BTreeMap<IpAddr, u32>;
+
+/// The state of the last deletion. It is empty while the network has no policies.
+#[derive(Debug, Default)]
+pub(super) struct UdpFlows {
+    /// `None` until the previous agent's owners have been read.
+    owners: Option<Owners>,
+    /// Whether the flows of all unused addresses have been deleted. Addresses may have lost their
+    /// owners unnoticed before the first policy, or under release 0.2.0.
+    is_swept: bool,
+}
 
 impl NetworkKernel {
-    pub(super) fn delete_stale_flows(
+    /// Returns the current owners, or `None` if the network has no policies. Must run before the
+    /// rules pass, which replaces the previous agent's owners.
+    pub(super) fn flow_owners(
         &mut self,
         network: &OverlayNetwork,
-    ) -> Result<(), KernelError> {
-        if network.provisional {
-            return Ok(());
+        ports: &Ports,
+    ) -> Result<Option<Owners>, KernelError> {
+        if !has_policies(network) {
+            self.udp_flows = UdpFlows::default();
+            return Ok(None);
         }
-        let current = addresses(network);
-        let mut departed: BTreeMap<SetId, BTreeSet<Vec<u8>>> = BTreeMap::new();
-        if has_policies(network) {
-            for &(ip, _) in self.addresses.difference(&current) {
-                for set in udp::sets_of(ip) {
-                    departed.entry(set).or_default().insert(bytes(&[Field::Ip(ip)]));
-                }
+        if self.udp_flows.owners.is_none() {
+            let mut stored = Owners::new();
+            for set in udp::OWNERS {
+                stored.extend(contents(&mut self.nft, set)?.iter().filter_map(|(ip, owner)| {
+                    Some((address_of(ip)?, u32::from_ne_bytes(*owner.first_chunk()?)))
+                }));
+            }
+            self.udp_flows.owners = Some(stored);
+        }
+        let mut owners = if network.provisional {
+            // The peers' records may be missing or outdated.
+            self.udp_flows.owners.clone().unwrap_or_default()
+        } else {
+            let remote = network.remotes.values().flat_map(|remote| &remote.ips);
+            let fixed = remote.filter(|ip| !network.floating.contains_key(ip));
+            fixed.map(|ip| (*ip, network.policy.owners.get(ip).map_or(0, hash))).collect()
+        };
+        owners.extend(local_owners(network, ports).iter().map(|(ip, id)| (*ip, hash(id))));
+        Ok(Some(owners))
+    }
+
+    /// Deletes the flows of the addresses that have lost their owner since the last call.
+    pub(super) fn delete_udp_flows(
+        &mut self,
+        network: &OverlayNetwork,
+        owners: Owners,
+    ) -> Result<(), KernelError> {
+        let before = self.udp_flows.owners.iter().flatten();
+        let departed = before.filter(|(ip, owner)| owners.get(ip) != Some(owner));
+        let departed: BTreeSet<_> = departed.map(|(ip, _)| *ip).collect();
+        let sweeps = !self.udp_flows.is_swept && !network.provisional;
+        if sweeps || !departed.is_empty() {
+            self.delete_udp_flows_of(|ip| {
+                departed.contains(&ip)
+                    || sweeps && !owners.contains_key(&ip) && is_endpoint_address(network, ip)
+            })?;
+        }
+        self.udp_flows.owners = Some(owners);
+        self.udp_flows.is_swept |= sweeps;
+        Ok(())
+    }
+
+    fn delete_udp_flows_of(
+        &mut self,
+        has_left: impl Fn(IpAddr) -> bool,
+    ) -> Result<(), KernelError> {
+        let mut is_deleted = false;
+        for (sets, width) in udp::SETS.into_iter().zip([4, 16]) {
+            for set in sets {
+                let mut stale = keys(&mut self.nft, set)?;
+                stale.retain(|key| key.chunks(width).take(2).filter_map(address_of).any(&has_left));
+                is_deleted |= !stale.is_empty();
+                self.nft.delete_expiring(set, stale)?;
             }
         }
-        for (set, ips) in departed {
-            let width = ips.first().map_or(1, Vec::len);
-            let is_stale = |key: &Vec<u8>| key.chunks(width).take(2).any(|ip| ips.contains(ip));
-            let stale = keys(&mut self.nft, set)?.into_iter().filter(is_stale);
-            self.nft.delete_expiring(set, stale.collect())?;
+        if is_deleted {
+            // The reply to a cached datagram would establish its flow again.
+            self.flow_cache.evict(has_left);
         }
-        self.addresses = current;
         Ok(())
     }
 
@@ -58,17 +121,25 @@ impl NetworkKernel {
         if released.is_empty() {
             return Ok(());
         }
-        let endpoints = addresses(network).into_iter().map(|(ip, _)| ip);
-        let ips = endpoints.chain(network.floating.keys().chain(&network.vips).copied());
-        self.nft.load(&udp::conversion(&released, ips))
+        let local = network.ports.values().flat_map(|port| &port.ips);
+        let remote = network.remotes.values().flat_map(|remote| &remote.ips);
+        let ips = local.chain(remote).chain(network.floating.keys()).chain(&network.vips);
+        self.nft.load(&udp::conversion(&released, ips.copied()))
     }
 }
 
-/// Returns the endpoints' addresses. Floating addresses are omitted, so that their flows survive a
-/// failover.
-fn addresses(network: &OverlayNetwork) -> Addresses {
-    let local = network.ports.iter().map(|(id, port)| (&port.ips, Some(*id)));
-    let remote = network.remotes.values().map(|remote| (&remote.ips, None));
-    let all = local.chain(remote).flat_map(|(ips, id)| ips.iter().map(move |ip| (*ip, id)));
-    all.filter(|(ip, _)| !network.floating.contains_key(ip)).collect()
+/// Returns the map elements that store `owners`.
+pub(super) fn elements(owners: &Owners) -> Elements {
+    let of = |is_v6| {
+        let owners = owners.iter().filter(move |(ip, _)| ip.is_ipv6() == is_v6);
+        owners.map(|(ip, owner)| (vec![Field::Ip(*ip)], vec![Field::Mark(*owner)])).collect()
+    };
+    udp::OWNERS.into_iter().zip([false, true].map(of)).collect()
+}
+
+/// Endpoint ids are random, so any part of one serves as its hash. The result is stored in the
+/// kernel and must not change between releases.
+fn hash(endpoint: &EndpointId) -> u32 {
+    let [a, b, c, d, ..] = *endpoint.as_bytes();
+    u32::from_be_bytes([a, b, c, d])
 }

@@ -20,6 +20,7 @@ pub(super) fn sets(has_policies: bool) -> Vec<Declaration> {
         sets.push(Declaration::set(FLOWS[family], &definition));
         if has_policies {
             sets.push(answers(family));
+            sets.push(Declaration::map(OWNERS[family], &format!("type {address} : mark")));
         }
     }
     sets
@@ -82,11 +83,6 @@ pub(super) fn established(family: usize) -> [String; 2] {
     [format!("{same} @{flows}"), format!("{answer} @{answers} update @{answers} {{ {answer} }}")]
 }
 
-/// Returns the sets that hold flows of `ip`. Their keys start with two addresses.
-pub(crate) fn sets_of(ip: IpAddr) -> [SetId; 2] {
-    [FLOWS, ANSWERS].map(|sets| sets[usize::from(ip.is_ipv6())])
-}
-
 /// Returns the set key of a datagram and that of its reply.
 fn keys([source, destination]: [&str; 2]) -> [String; 2] {
     [
@@ -101,6 +97,11 @@ const ADDRESSES: [[&str; 2]; 2] = [["ip saddr", "ip daddr"], ["ip6 saddr", "ip6 
 const FLOWS: [SetId; 2] = [(BRIDGE_TABLE, "udp4"), (BRIDGE_TABLE, "udp6")];
 /// The datagrams that protected endpoints have sent.
 const ANSWERS: [SetId; 2] = [(BRIDGE_TABLE, "answers4"), (BRIDGE_TABLE, "full-answers6")];
+/// The sets of each address family that hold flows. Their keys start with two addresses.
+pub(crate) const SETS: [[SetId; 2]; 2] = [[FLOWS[0], ANSWERS[0]], [FLOWS[1], ANSWERS[1]]];
+/// The endpoint that the flows of each address belong to. No rule uses these maps: they tell a
+/// restarted agent which addresses changed owner while it was stopped.
+pub(crate) const OWNERS: [SetId; 2] = [(BRIDGE_TABLE, "owners4"), (BRIDGE_TABLE, "owners6")];
 /// The IPv6 set of release 0ab3e75, whose keys hold only the low 4 bytes of each address.
 pub(crate) const RELEASED_ANSWERS6: SetId = (BRIDGE_TABLE, "answers6");
 /// The size and idle timeout of the sets. The timeout matches conntrack's for UDP streams.

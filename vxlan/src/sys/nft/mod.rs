@@ -19,12 +19,12 @@ pub(crate) use messages::*;
 pub use program::load;
 pub(crate) use program::version;
 pub(crate) use ruleset::{
-    Chain, Declaration, Elements, Field, Ruleset, SetId, bytes, protocol_number, protocol_of,
-    removal,
+    Chain, Declaration, Elements, Field, Ruleset, SetId, address_of, bytes, protocol_number,
+    protocol_of, removal,
 };
 pub use socket::NetfilterError;
 pub(crate) use socket::{Netfilter, Request, Response, transaction};
-pub(crate) use tables::{ActualRules, KernelRules, RulesCache, keys, plan};
+pub(crate) use tables::{ActualRules, KernelRules, RulesCache, contents, keys, plan};
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -278,6 +278,14 @@ pub(crate) fn bytes(fields: &[Field]) -> Vec<u8> {
     all
 }
 
+/// Decodes an IPv4 or IPv6 address.
+pub(crate) fn address_of(bytes: &[u8]) -> Option<IpAddr> {
+    match <[u8; 4]>::try_from(bytes) {
+        Ok(v4) => Some(v4.into()),
+        Err(_) => <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from),
+    }
+}
+
 /// Returns the IP protocol number.
 pub(crate) fn protocol_number(protocol: Protocol) -> u8 {
     match protocol {

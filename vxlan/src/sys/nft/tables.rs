@@ -242,7 +242,8 @@ pub(crate) fn keys(nft: &mut Nft, set: SetId) -> Result<Vec<Vec<u8>>, KernelErro
     Ok(contents(nft, set)?.into_keys().collect())
 }
 
-fn contents(nft: &mut Nft, (table, name): SetId) -> Result<Contents, KernelError> {
+/// Reads the keys and values of a map.
+pub(crate) fn contents(nft: &mut Nft, (table, name): SetId) -> Result<Contents, KernelError> {
     let gather = |found: &mut Contents, body: &[u8]| {
         found.extend(super::elements(body).filter_map(|element| {
             let part = |kind| nested(element, &[kind, NFTA_DATA_VALUE]).map(<[u8]>::to_vec);

@@ -1,0 +1,76 @@
+//! Deletes the conntrack entries of local endpoints that have left the network.
+//!
+//! Egress policies check only a connection's first packet, so the next owner of an address would
+//! inherit its connections. Conntrack also keeps a TCP connection that was never closed for five
+//! days, in the network's namespace and in the host's.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use ipnet::IpNet;
+use weft_model::EndpointId;
+
+use super::NetworkKernel;
+use crate::{
+    OverlayNetwork, services::conntrack, sys::reconcile::KernelError, tables::ports::Ports,
+};
+
+/// The local endpoint that has each address.
+pub(super) type LocalOwners = BTreeMap<IpAddr, EndpointId>;
+
+impl NetworkKernel {
+    /// Deletes the entries of the addresses that have lost their owner since the last call.
+    pub(super) fn delete_conntrack_entries(
+        &mut self,
+        network: &OverlayNetwork,
+        ports: &Ports,
+    ) -> Result<(), KernelError> {
+        let owners = local_owners(network, ports);
+        if let Some(before) = &self.local_owners {
+            let departed = before.iter().filter(|(ip, id)| owners.get(ip) != Some(id));
+            let departed: BTreeSet<_> = departed.map(|(ip, _)| *ip).collect();
+            if !departed.is_empty() {
+                self.delete_connections(|ip| departed.contains(&ip))?;
+            }
+        } else {
+            // Containers may have exited while no agent ran. The first pass precedes any attach,
+            // so a port that exists now also existed then.
+            let attached: BTreeSet<_> = ports.values().flat_map(|it| &it.identity.ips).collect();
+            self.delete_connections(|ip| {
+                is_endpoint_address(network, ip) && !attached.contains(&ip)
+            })?;
+        }
+        self.local_owners = Some(owners);
+        Ok(())
+    }
+
+    pub(super) fn delete_connections(
+        &mut self,
+        has_left: impl Fn(IpAddr) -> bool,
+    ) -> Result<(), KernelError> {
+        conntrack::delete_departed(&mut self.nft.socket, &self.host_namespace, &has_left)?;
+        self.delete_counts(has_left)
+    }
+}
+
+/// Returns the owners of the local addresses, except for floating ones. An endpoint has left once it
+/// is neither desired nor has a port, or another endpoint is to get its address.
+pub(super) fn local_owners(network: &OverlayNetwork, ports: &Ports) -> LocalOwners {
+    let present = ports.iter().map(|(id, port)| (id, &port.identity));
+    let all = present.chain(&network.ports);
+    let all = all.flat_map(|(id, port)| port.ips.iter().map(|ip| (*ip, *id)));
+    let mut owners = LocalOwners::new();
+    owners.extend(all.filter(|(ip, _)| !network.floating.contains_key(ip)));
+    owners
+}
+
+/// Returns whether `ip` is in one of the network's subnets, and is not a gateway, VIP or floating
+/// address.
+pub(super) fn is_endpoint_address(network: &OverlayNetwork, ip: IpAddr) -> bool {
+    let mut subnets = network.gateways.iter().filter_map(|at| IpNet::new(at.ip, at.len).ok());
+    subnets.any(|subnet| subnet.contains(&ip) && subnet.addr() != ip)
+        && !network.vips.contains(&ip)
+        && !network.floating.contains_key(&ip)
+}

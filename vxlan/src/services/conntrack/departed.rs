@@ -1,0 +1,76 @@
+//! Deletes the conntrack entries of local endpoints, whatever their protocol.
+
+use std::net::IpAddr;
+
+use nix::errno::Errno;
+
+use super::{DESTINATION, SOURCE, address, end, family_of, identity, request};
+use crate::{
+    sys::{
+        namespace::Namespace,
+        nft::{
+            self, Field, Netfilter, NetfilterError, Request, Writer, attribute, nested, uapi::*,
+        },
+    },
+    tables::ingress::ROUTER_BIT,
+};
+
+/// Deletes the entries of the addresses that `has_left` selects from a network's namespace. For
+/// egress connections, also deletes the entries that continue them in the namespace `host`.
+///
+/// Connections that this host has translated to a departed backend stay, so that their clients can
+/// be [reset](super::reset).
+pub(crate) fn delete_departed(
+    network: &mut Netfilter,
+    host: &Namespace,
+    has_left: impl Fn(IpAddr) -> bool,
+) -> Result<(), NetfilterError> {
+    let dump = request(IPCTNL_MSG_CT_GET, NFPROTO_UNSPEC, Writer::default());
+    let collect = |found: &mut Vec<_>, body: &[u8]| found.extend(deletions(body, &has_left));
+    let (inside, outside): (Vec<_>, Vec<_>) = network.gather(&dump, collect)?.into_iter().unzip();
+    let outside: Vec<_> = outside.into_iter().flatten().collect();
+    // Start with the host, because a retry finds its entries only through the network's.
+    if !outside.is_empty() {
+        Netfilter::open(host)?.each(&outside, Errno::ENOENT)?;
+    }
+    network.each(&inside, Errno::ENOENT).map(drop)
+}
+
+/// Returns the requests that delete the entry in `body` and its continuation on the host, if the
+/// entry's endpoint has left.
+fn deletions(body: &[u8], has_left: impl Fn(IpAddr) -> bool) -> Option<(Request, Option<Request>)> {
+    let (original, reply) = (attribute(body, CTA_TUPLE_ORIG)?, attribute(body, CTA_TUPLE_REPLY)?);
+    let (client, server) = (address(original, SOURCE)?, address(original, DESTINATION)?);
+    let mark = attribute(body, CTA_MARK).and_then(nft::number).unwrap_or_default();
+    let is_ingress = mark & ROUTER_BIT != 0;
+    if !has_left(if is_ingress { server } else { client }) {
+        return None;
+    }
+    let is_masqueraded =
+        !is_ingress && address(reply, SOURCE)? == server && address(reply, DESTINATION)? != client;
+    let delete = |identity| request(IPCTNL_MSG_CT_DELETE, family_of(client), identity);
+    let outside = is_masqueraded.then(|| inverse(reply)).flatten();
+    Some((delete(identity(body, original)), outside.map(delete)))
+}
+
+/// Encodes the original tuple of the packets that `reply` answers. Returns `None` for a protocol
+/// without ports, whose entries expire within minutes.
+fn inverse(reply: &[u8]) -> Option<Writer> {
+    let from = end(reply, DESTINATION, CTA_PROTO_DST_PORT)?;
+    let to = end(reply, SOURCE, CTA_PROTO_SRC_PORT)?;
+    let protocol = nested(reply, &[CTA_TUPLE_PROTO, CTA_PROTO_NUM])?;
+    let family = usize::from(from.is_ipv6());
+    let mut identity = Writer::default();
+    identity.nest(CTA_TUPLE_ORIG, |tuple| {
+        tuple.nest(CTA_TUPLE_IP, |addresses| {
+            addresses.bytes(SOURCE[family], &nft::bytes(&[Field::Ip(from.ip())]));
+            addresses.bytes(DESTINATION[family], &nft::bytes(&[Field::Ip(to.ip())]));
+        });
+        tuple.nest(CTA_TUPLE_PROTO, |ports| {
+            ports.bytes(CTA_PROTO_NUM, protocol);
+            ports.bytes(CTA_PROTO_SRC_PORT, &from.port().to_be_bytes());
+            ports.bytes(CTA_PROTO_DST_PORT, &to.port().to_be_bytes());
+        });
+    });
+    Some(identity)
+}

@@ -116,7 +116,7 @@ impl Simulation {
         self.require(Request::DismissConflicts { network: NETWORK.into() })?;
         self.expect_everywhere(|cluster| objects.check(cluster, &[]))?;
         self.world.audit.removed_networks.insert(objects.network);
-        self.require(Request::RemoveNetwork { network: NETWORK.into(), force: true })?;
+        self.require(Request::RemoveNetwork { network: objects.network.to_string(), force: true })?;
         self.settle()
     }
 

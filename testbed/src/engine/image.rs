@@ -31,9 +31,7 @@ const SCRIPT: &str = r#"
 root=$1 out=$2
 mkdir -p "$root"/{bin,etc,tmp,proc,sys,dev,root,run}
 cp "$(command -v busybox)" "$root/bin/busybox"
-for name in $("$root/bin/busybox" --list); do
-  [ "$name" = busybox ] || ln -sf busybox "$root/bin/$name"
-done
+"$root/bin/busybox" --install "$root/bin"
 for tool in ping getent iperf3 ss timeout; do
   path=$(command -v "$tool")
   rm -f "$root/bin/$tool"

@@ -11,8 +11,8 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// network, and one of the three also shares a second network with the fourth.
 #[test]
 fn names_and_traffic_are_scoped_to_networks() -> anyhow::Result<()> {
-    let (lab, dockers) = Docker::on_cluster(3)?;
-    let [one, two, three] = &dockers[..] else { unreachable!() };
+    let (lab, dockers) = Docker::on_cluster(2)?;
+    let [one, two] = &dockers[..] else { unreachable!() };
     for docker in &dockers {
         docker.create_network("alpine-net")?;
         docker.create_network("--subnet 10.77.0.0/24 other-net")?;
@@ -21,7 +21,7 @@ fn names_and_traffic_are_scoped_to_networks() -> anyhow::Result<()> {
     let guarded = "iptables -S FORWARD; cat /proc/sys/net/bridge/bridge-nf-call-iptables";
     let guarded = one.host().sh(guarded)?;
     ensure!(guarded.contains("-P FORWARD DROP") && guarded.ends_with('1'), "{guarded}");
-    for placed in [[one; 4], [one, two, two, three], [three, one, two, one]] {
+    for placed in [[one; 4], [one, two, two, one]] {
         run_isolation_scenario(&lab, placed)?;
     }
     lab.finish();

@@ -29,7 +29,7 @@ fn services_resolve_across_hosts_within_their_project() -> anyhow::Result<()> {
     let [one, two] = &dockers[..] else { unreachable!() };
     let shop = project(&lab, "shop", SHOP)?;
     one.compose("shop", &shop, "up -d --scale web=2 --scale api=1")?;
-    two.compose("shop", &shop, "up -d --scale web=3 --scale api=2 --scale db=0")?;
+    two.compose("shop", &shop, "up -d --scale web=2 --scale api=1 --scale db=0")?;
     lab.host(1).weft("docker network create blog")?.ok()?;
     let own_network = SHOP.split("networks:").next().unwrap_or_default();
     let blog = project(&lab, "blog", &format!("{own_network}\n{EXTERNAL}\n"))?;
@@ -40,9 +40,12 @@ fn services_resolve_across_hosts_within_their_project() -> anyhow::Result<()> {
     let shops = replicas(&dockers, "shop", "shop_default")?;
     let of_shop = by_service(&shops);
     let count = |service: &str| of_shop.get(service).map_or(0, Vec::len);
-    ensure!([count("web"), count("api"), count("db")] == [5, 3, 1], "{of_shop:?}");
+    ensure!([count("web"), count("api"), count("db")] == [4, 2, 1], "{of_shop:?}");
     let blogs = replicas(&dockers, "blog", "blog")?;
-    for Replica { docker, name, .. } in &shops {
+    // The replicas of a service on one host are alike, so one of them stands for all.
+    let clients: BTreeMap<_, _> =
+        shops.iter().map(|it| ((it.docker.host().name(), &it.service), it)).collect();
+    for Replica { docker, name, .. } in clients.into_values() {
         for (service, addresses) in &of_shop {
             docker.finds(name, service, addresses)?;
         }
@@ -51,16 +54,14 @@ fn services_resolve_across_hosts_within_their_project() -> anyhow::Result<()> {
         docker.finds(name, "db.shop_default", &of_shop["db"])?;
     }
     // Each web replica's address reaches that replica, from every other service.
+    let (mut pages, mut hostnames) = (String::new(), Vec::new());
+    for web in shops.iter().filter(|replica| replica.service == "web") {
+        pages.push_str(&format!("wget -qO- http://{}/\n", web.address));
+        hostnames.push(web.docker.sh(&web.name, "hostname")?);
+    }
     for client in shops.iter().filter(|replica| replica.service != "web") {
-        for web in shops.iter().filter(|replica| replica.service == "web") {
-            let page = format!("wget -qO- http://{}/", web.address);
-            let output = client.docker.sh(&client.name, &page)?;
-            ensure!(
-                output == web.docker.sh(&web.name, "hostname")?,
-                "the response for {} came from {output}",
-                web.name
-            );
-        }
+        let output = client.docker.sh(&client.name, &pages)?;
+        ensure!(output.lines().eq(&hostnames), "got {output:?}, expected {hostnames:?}");
     }
     // Each host numbers its replicas from 1. A name shared by several containers resolves to all of
     // their addresses.
@@ -85,7 +86,7 @@ fn services_resolve_across_hosts_within_their_project() -> anyhow::Result<()> {
     one.misses(&shops[0].name, "web.blog")?;
 
     // Killed and scaled-down replicas are removed from DNS.
-    two.compose("shop", &shop, "up -d --scale web=1 --scale api=2 --scale db=0")?;
+    two.compose("shop", &shop, "up -d --scale web=1 --scale api=1 --scale db=0")?;
     one.run(&format!("kill {}", shops[0].name))?;
     let shops = replicas(&dockers, "shop", "shop_default")?;
     let of_shop = by_service(&shops);

@@ -49,15 +49,37 @@ fn relative_links_resolve() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Each page needs its own lab, so several tests share the pages and run in parallel.
+const PARTS: usize = 4;
+
 #[test]
-fn documented_commands_succeed() -> anyhow::Result<()> {
+fn documented_commands_succeed_1() -> anyhow::Result<()> {
+    run_part(0)
+}
+
+#[test]
+fn documented_commands_succeed_2() -> anyhow::Result<()> {
+    run_part(1)
+}
+
+#[test]
+fn documented_commands_succeed_3() -> anyhow::Result<()> {
+    run_part(2)
+}
+
+#[test]
+fn documented_commands_succeed_4() -> anyhow::Result<()> {
+    run_part(3)
+}
+
+fn run_part(part: usize) -> anyhow::Result<()> {
     let root = root()?;
     let pages = match env::var("WEFT_PAGES") {
         Ok(list) => list.split_whitespace().map(|page| root.join(page)).collect(),
         Err(_) => pages()?,
     };
     let mut failures = Vec::new();
-    for page in pages {
+    for page in pages.into_iter().skip(part).step_by(PARTS) {
         let mut blocks = Block::read(&page)?;
         blocks.retain(|block| {
             let is_run = !block.notes.iter().any(|note| matches!(note, Note::NotRun(_)));

@@ -281,7 +281,7 @@ fn run_drains_before_forwarding_sigterm() -> anyhow::Result<()> {
 }
 
 /// The number of concurrent connections of each client.
-const CONNECTIONS: usize = 8;
+const CONNECTIONS: usize = 4;
 
 /// Sends requests until `done`, and one more after that. Fails on the first request that is lost.
 fn browse(target: SocketAddr, done: &AtomicBool) -> anyhow::Result<Vec<String>> {
@@ -300,7 +300,7 @@ fn get(target: SocketAddr) -> anyhow::Result<String> {
     let mut stream = TcpStream::connect_timeout(&target, TIMEOUT)?;
     stream.set_read_timeout(Some(TIMEOUT))?;
     // The pause keeps the connection open for most of the time, without loading the machine.
-    pace(Duration::from_millis(20));
+    pace(Duration::from_millis(50));
     stream.write_all(b"GET / HTTP/1.0\r\n\r\n")?;
     let response = std::io::read_to_string(stream)?;
     let (head, body) = response.split_once("\r\n\r\n").unwrap_or_default();

@@ -106,6 +106,8 @@ fn backend_churn_loses_no_connections() {
                             answer.unwrap_or_else(|error| panic!("{vip} {error:?}"));
                             asked += 1;
                         }
+                        // Clients at full speed would starve the data plane whose changes they test.
+                        std::thread::park_timeout(Duration::from_millis(10));
                     }
                 })
             });

@@ -53,6 +53,7 @@ use self::{
     absences::Absences,
     address_space::AddressSpaces,
     cluster_cache::ClusterCache,
+    default_route::Routes,
     endpoint_lifecycle::KernelOps,
     outputs::Outputs,
     pending::{PendingRequest, WaitReason},
@@ -135,6 +136,7 @@ pub struct Controller {
     host: Host,
     requests: Requests,
     kernel_ops: KernelOps,
+    routes: Routes,
     outputs: Outputs,
     effects: Vec<Effect>,
 }
@@ -187,6 +189,7 @@ impl Controller {
             },
             requests: Requests::default(),
             kernel_ops,
+            routes: Routes::default(),
             outputs,
             effects: Vec::new(),
             config,
@@ -372,6 +375,7 @@ impl Controller {
             self.step_spaces();
             self.reserve_for_orphans();
             self.grant_pending();
+            self.elect_default_routes();
             self.release_unused_vips();
             self.acknowledge();
             self.write();
@@ -441,7 +445,7 @@ impl Controller {
             warming_up: self.is_warming_up(),
             disk_failure: self.store.failure().map(str::to_owned),
             unpublished: self.publisher.unpublished(),
-            disconnected: self.kernel_ops.disconnected(),
+            disconnected: self.kernel_ops.disconnected().chain(self.routes.failed()).collect(),
         }
     }
 

@@ -95,7 +95,7 @@ pub struct Snapshot {
     pub disk_failure: Option<String>,
     /// This node's records that some or all peers lack, each with the reason.
     pub unpublished: BTreeMap<Key, String>,
-    /// Local endpoints that lost their port and failed to reconnect, each with the error message.
+    /// Local endpoints whose port or default route cannot be restored, each with the reason.
     pub disconnected: BTreeMap<EndpointId, String>,
 }
 
@@ -108,7 +108,7 @@ pub enum KernelWork {
         network: NetworkId,
         endpoint: EndpointId,
     },
-    /// Set a sandbox's default route. Produces no result.
+    /// Set a sandbox's default route.
     SetDefaultRoute(DefaultRoute),
     /// List the endpoint ports of all networks.
     ListPorts,
@@ -141,6 +141,10 @@ pub struct AttachWork {
     pub spec: AttachSpec,
     /// The default route to set after the interface is created.
     pub default_route: Option<DefaultRoute>,
+    /// The names to avoid if `spec` has no interface name. They belong to the sandbox's other
+    /// endpoints, whose interfaces may be missing for now.
+    #[doc(hidden)]
+    pub reserved_ifnames: BTreeSet<String>,
     /// The gateway addresses on which DNS must be listening before the attach completes. If empty,
     /// DNS listens inside the sandbox.
     pub resolvers: Vec<IpAddr>,
@@ -189,5 +193,11 @@ pub enum KernelResult {
     Parent {
         request: RequestId,
         outcome: Result<Vec<IpAddr>, Refusal>,
+    },
+    /// The outcome of [`KernelWork::SetDefaultRoute`]. Success if the sandbox no longer exists.
+    #[doc(hidden)]
+    Routed {
+        route: DefaultRoute,
+        outcome: Result<(), String>,
     },
 }

@@ -65,8 +65,7 @@ impl Kernel {
                 KernelResult::Detached { endpoint, outcome }
             }
             KernelWork::SetDefaultRoute(route) => {
-                set_default_route(route).await;
-                return None;
+                KernelResult::Routed { outcome: set_default_route(route.clone()).await, route }
             }
             KernelWork::ListPorts => match self.plane.present_ports().await {
                 Ok(ports) => KernelResult::Ports(ports),
@@ -101,7 +100,7 @@ impl Kernel {
 
     /// Connects a sandbox to a network. DNS is serving before this returns success.
     async fn attach(&self, work: AttachWork) -> Result<Attached, Refusal> {
-        let AttachWork { spec, default_route, resolvers, endpoint } = work;
+        let AttachWork { spec, default_route, reserved_ifnames, resolvers, endpoint } = work;
         let network = spec.network;
         // An invalid label was either refused with the request or is reported as a finding.
         let bandwidth = Bandwidth::of(&endpoint.endpoint.labels).ok().flatten();
@@ -113,14 +112,17 @@ impl Kernel {
                 dns_sandbox.log_failure(&error);
             }
         };
-        let (attached, ()) = tokio::join!(connect(&self.plane, spec), names);
+        let (attached, ()) = tokio::join!(connect(&self.plane, spec, reserved_ifnames), names);
         if attached.is_err() {
             self.sandbox_listeners.attach_failed(&endpoint.endpoint.sandbox).await;
         }
         let attached = attached?;
         if let Some(route) = default_route {
             let ifname = Some(attached.ifname.clone());
-            set_default_route(DefaultRoute { ifname, ..route }).await;
+            let set = set_default_route(DefaultRoute { ifname, ..route }).await;
+            set.map_err(|why| {
+                Refusal::new(RefusalKind::Failed, format!("cannot set the default route: {why}"))
+            })?;
         }
         if !resolvers.is_empty() {
             let listening = self.listeners.listen(network, &resolvers).await;
@@ -171,8 +173,17 @@ impl Kernel {
 /// The delays between successive polls of an interface's MAC address, in milliseconds.
 const MAC_POLL_DELAYS_MS: [u64; 4] = [50, 200, 1000, 5000];
 
-/// Connects a sandbox to a network, keeping any default route that the sandbox already has.
-async fn connect(plane: &DataPlane, mut spec: AttachSpec) -> Result<Attached, Refusal> {
+/// Connects a sandbox to a network, keeping any default route that the sandbox already has. If
+/// names are `reserved`, uses the first `ethN` that is neither reserved nor in use.
+async fn connect(
+    plane: &DataPlane,
+    mut spec: AttachSpec,
+    reserved: BTreeSet<String>,
+) -> Result<Attached, Refusal> {
+    let mut names = (0_u32..).map(|n| format!("eth{n}")).filter(|name| !reserved.contains(name));
+    if !reserved.is_empty() {
+        spec.ifname = names.next();
+    }
     loop {
         match plane.attach(spec.clone()).await {
             Err(AttachError::DefaultRouteTaken { gateway, .. })
@@ -180,27 +191,25 @@ async fn connect(plane: &DataPlane, mut spec: AttachSpec) -> Result<Attached, Re
             {
                 spec.gateways.retain(|ip| *ip != gateway);
             }
+            Err(AttachError::IfnameTaken { .. }) if !reserved.is_empty() => {
+                spec.ifname = names.next();
+            }
             outcome => return outcome.map_err(|error| refusal_of(&error)),
         }
     }
 }
 
-/// Updates a sandbox's default routes. Failures are only logged, because the sandbox may have
-/// exited.
-async fn set_default_route(route: DefaultRoute) {
-    let sandbox = route.sandbox.clone();
-    let set = off_worker(move || -> Result<(), String> {
+/// Updates a sandbox's default routes. Succeeds if the sandbox has exited.
+async fn set_default_route(route: DefaultRoute) -> Result<(), String> {
+    off_worker(move || {
         let DefaultRoute { sandbox, id, ifname, gateways, displaced } = route;
-        let opened = sandbox.open_if(&id).map_err(|error| Chain(&error).to_string())?;
-        let (Some(sandbox), Some(ifname)) = (opened, ifname) else {
-            return Err("the container's network namespace no longer exists".into());
+        let (Ok(Some(sandbox)), Some(ifname)) = (sandbox.open_if(&id), ifname) else {
+            return Ok(());
         };
         set_default_routes(&sandbox, &ifname, &gateways, &displaced)
             .map_err(|error| Chain(&error).to_string())
-    });
-    if let Err(error) = set.await {
-        tracing::debug!(?sandbox, %error, "failed to update the default route");
-    }
+    })
+    .await
 }
 
 /// Finds the ports that other processes have bound. If the scan fails, all count as free.

@@ -507,7 +507,8 @@ impl Host {
                 let none = Refusal::new(RefusalKind::Failed, "parent interface does not exist");
                 KernelResult::Parent { request, outcome: Err(none) }
             }
-            KernelWork::SetDefaultRoute(_) | KernelWork::ReleaseParents(_) => return None,
+            KernelWork::SetDefaultRoute(route) => KernelResult::Routed { route, outcome: Ok(()) },
+            KernelWork::ReleaseParents(_) => return None,
         })
     }
 

@@ -25,7 +25,7 @@ use crate::{
     sys::{
         link::{self, Link},
         namespace::Namespace,
-        netlink::{Netlink, Request},
+        netlink::{Netlink, Request, ignore_existing},
         reconcile::KernelError,
     },
     tables::{
@@ -309,7 +309,8 @@ fn add_default_route(
             gateway,
             existing: *existing,
         }),
-        None => netlink.add_default_route(index, gateway, false).map_err(failed),
+        // A route without a gateway is not listed, and another may have been added since.
+        None => ignore_existing(netlink.add_default_route(index, gateway, false)).map_err(failed),
     }
 }
 

@@ -1,6 +1,9 @@
 use std::net::IpAddr;
 
-use crate::{Namespace, NetlinkError, sys::netlink::Netlink};
+use crate::{
+    Namespace, NetlinkError,
+    sys::netlink::{Netlink, ignore_existing},
+};
 
 /// Sets the default routes of `sandbox` via `gateways` on `ifname`, one per address family.
 ///
@@ -23,7 +26,8 @@ pub fn set_default_routes(
     for &gateway in gateways {
         let existing = routes.iter().find(|(ip, _)| ip.is_ipv4() == gateway.is_ipv4());
         match existing {
-            None => netlink.add_default_route(index, gateway, false)?,
+            // A route without a gateway is not listed, and another may have been added since.
+            None => ignore_existing(netlink.add_default_route(index, gateway, false))?,
             Some((ip, by)) if (*ip, *by) != (gateway, index) && displaced.contains(ip) => {
                 netlink.add_default_route(index, gateway, true)?;
             }

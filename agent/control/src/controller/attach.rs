@@ -79,8 +79,11 @@ impl Controller {
 
         let may_have_route = request.default_route && !network.internal;
         let gateway_priority = may_have_route.then_some(request.gateway_priority);
-        let endpoints = &self.state().endpoints;
-        let default_route = endpoints.gets_default_route(sandbox, gateway_priority);
+        // A container engine keeps the first route that it sets. For any other sandbox,
+        // `elect_default_routes` corrects the flag before it is persisted.
+        let is_holder = |it: &LocalEndpoint| it.default_route && it.route_rank().is_some();
+        let default_route =
+            may_have_route && !self.state().endpoints.in_sandbox(sandbox).any(is_holder);
         let endpoint = Endpoint {
             id,
             network: network.id,
@@ -201,6 +204,15 @@ impl Controller {
                 }
                 Err(refusal) => return Err(WaitReason::Refused(refusal)),
             }
+        }
+        // An attach in progress may be taking the requested interface name.
+        let is_unnamed = |it: &LocalEndpoint| {
+            it.ifname.is_none() && self.kernel_ops.is_in_flight(it.endpoint.id)
+        };
+        if request.ifname.is_some() && self.state().endpoints.in_sandbox(sandbox).any(is_unnamed) {
+            let message = "the container is still being attached to another network; try again";
+            let reason = Refusal::new(RefusalKind::Unavailable, message);
+            return Err(WaitReason::Waits { reason, timeout: GRANT_DEADLINE });
         }
         Ok(())
     }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use weft_desired::{AttachSpec, Attached, Prefix};
-use weft_model::{EndpointId, Family, InterfaceName, MacAddr, NetworkId};
+use weft_model::{EndpointId, Family, InterfaceName, MacAddr, Network, NetworkId};
 
 use super::{Controller, requests::Waiter};
 use crate::{
@@ -21,8 +21,8 @@ use crate::{
     state::{EndpointState, LocalEndpoint, LocalState},
 };
 
-/// The delay before retrying to reconnect an endpoint that lost its port.
-const RETRY_DELAY: Duration = Duration::from_secs(10);
+/// The delay before retrying to reconnect an endpoint that lost its port, or to set a route.
+pub(super) const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 /// The queued, running and failed kernel operations of this host.
 #[derive(Debug, Default)]
@@ -33,6 +33,8 @@ pub(crate) struct KernelOps {
     /// Attached endpoints whose port has disappeared, with the uptime of the next reconnect
     /// attempt.
     lost: BTreeMap<EndpointId, Duration>,
+    /// Endpoints whose port disappeared while an operation on it was running.
+    gone_in_flight: BTreeSet<EndpointId>,
     /// The last reconnect error of each endpoint in `lost` that has one.
     reconnect_errors: BTreeMap<EndpointId, String>,
     /// Whether a port resync is needed because removal events may have been missed.
@@ -82,14 +84,21 @@ impl KernelOps {
         self.due.insert(endpoint, QueuedOp::Attach);
     }
 
+    /// Records the end of an attach. If the port disappeared meanwhile, only a resync can show
+    /// whether that was before or after the attach created it.
+    fn end(&mut self, endpoint: EndpointId) {
+        self.in_flight.remove(&endpoint);
+        self.needs_resync |= self.gone_in_flight.remove(&endpoint);
+    }
+
     /// Returns whether the port of an attached endpoint is currently missing from the kernel.
     pub(crate) fn is_lost(&self, endpoint: EndpointId) -> bool {
         self.lost.contains_key(&endpoint)
     }
 
-    pub(super) fn disconnected(&self) -> BTreeMap<EndpointId, String> {
+    pub(super) fn disconnected(&self) -> impl Iterator<Item = (EndpointId, String)> {
         let lost = self.reconnect_errors.iter().filter(|(id, _)| self.is_lost(**id));
-        lost.map(|(id, why)| (*id, why.clone())).collect()
+        lost.map(|(id, why)| (*id, format!("cannot recreate its lost network interface: {why}")))
     }
 
     pub(super) fn is_in_flight(&self, endpoint: EndpointId) -> bool {
@@ -121,7 +130,9 @@ impl Controller {
         self.drop_orphan(id);
         let local = self.state().endpoints.get(id);
         let is_attached = local.is_some_and(|local| local.state == EndpointState::Attached);
-        if is_attached && !self.kernel_ops.in_flight.contains(&id) && !self.kernel_ops.is_lost(id) {
+        if self.kernel_ops.is_in_flight(id) {
+            self.kernel_ops.gone_in_flight.insert(id);
+        } else if is_attached && !self.kernel_ops.is_lost(id) {
             self.mark_lost(id);
         }
     }
@@ -220,24 +231,28 @@ impl Controller {
         }
         let detaching = self.state().endpoints.by_id.values();
         let detaching = detaching.filter(|local| local.state == EndpointState::Detaching);
-        let stuck: Vec<_> = detaching.map(|local| local.endpoint.id).collect();
+        let ids = detaching.map(|local| local.endpoint.id);
+        let stuck: Vec<_> = ids.filter(|id| !self.kernel_ops.is_in_flight(*id)).collect();
         self.kernel_ops.due.extend(stuck.into_iter().map(|id| (id, QueuedOp::Detach)));
         self.start_kernel_work();
     }
 
-    /// Starts each queued kernel operation whose endpoint state is on disk.
+    /// Updates the default routes, then starts each queued kernel operation whose endpoint state is
+    /// on disk.
     pub(super) fn start_kernel_work(&mut self) {
+        self.emit_default_routes();
         for (id, due) in mem::take(&mut self.kernel_ops.due) {
             let state = |state: &LocalState| state.endpoints.get(id).map(|local| local.state);
             if !state(self.state()).is_some_and(|state| due.fits(state)) {
                 continue;
             }
             let is_written = state(self.store.durable()).is_some_and(|state| due.fits(state));
-            if !is_written || self.kernel_ops.in_flight.contains(&id) {
+            if !is_written || self.must_wait(id, due) {
                 self.kernel_ops.due.insert(id, due);
                 continue;
             }
             self.kernel_ops.in_flight.insert(id);
+            self.routes.invalidate(&self.store.state().endpoints.by_id[&id].endpoint.sandbox);
             let local = &self.state().endpoints.by_id[&id];
             let work = match due {
                 QueuedOp::Attach => KernelWork::Attach(Box::new(self.attach_work(local))),
@@ -249,10 +264,25 @@ impl Controller {
         }
     }
 
+    /// Returns whether a running operation delays `op`. An attach waits for its whole sandbox,
+    /// because its interface name and routes depend on the other endpoints there.
+    fn must_wait(&self, id: EndpointId, op: QueuedOp) -> bool {
+        let sandbox = |id| self.state().endpoints.get(id).map(|local| &local.endpoint.sandbox);
+        match op {
+            QueuedOp::Attach => {
+                self.kernel_ops.in_flight.iter().any(|other| sandbox(*other) == sandbox(id))
+            }
+            QueuedOp::Detach => self.kernel_ops.is_in_flight(id),
+        }
+    }
+
     pub(super) fn finish(&mut self, result: KernelResult) {
         match result {
             KernelResult::Attached { endpoint, outcome } => self.finish_attach(endpoint, outcome),
             KernelResult::Detached { endpoint, outcome } => self.finish_detach(endpoint, outcome),
+            KernelResult::Routed { route, outcome } => {
+                self.routes.finish(&route, outcome, self.now.uptime);
+            }
             KernelResult::Ports(present) => self.finish_list(&present),
             KernelResult::Sandbox { endpoint, exists } => self.finish_sandbox(endpoint, exists),
             KernelResult::PortsScanned { request, ports, taken } => {
@@ -291,7 +321,7 @@ impl Controller {
     }
 
     fn finish_attach(&mut self, id: EndpointId, outcome: Result<Attached, Refusal>) {
-        self.kernel_ops.in_flight.remove(&id);
+        self.kernel_ops.end(id);
         // If a detach began while the attach was running, the detach is already queued.
         let state = self.state().endpoints.get(id).map(|local| local.state);
         let Some(state) = state.filter(|state| *state != EndpointState::Detaching) else { return };
@@ -333,6 +363,7 @@ impl Controller {
 
     fn finish_detach(&mut self, id: EndpointId, outcome: Result<(), Refusal>) {
         self.kernel_ops.in_flight.remove(&id);
+        self.kernel_ops.gone_in_flight.remove(&id);
         let (name, network) = self.log_names(id);
         if outcome.is_ok()
             && let Some(local) = self.store.end(id)
@@ -340,7 +371,6 @@ impl Controller {
             let endpoint = &local.endpoint;
             tracing::info!(name, network, endpoint = %id, "endpoint detached");
             self.release(Some(endpoint.network), id);
-            self.reassign_default_route(&endpoint.sandbox);
         }
         if let Err(refusal) = &outcome {
             tracing::warn!(
@@ -356,10 +386,15 @@ impl Controller {
         }
     }
 
+    pub(super) fn endpoint_network(&self, local: &LocalEndpoint) -> Option<&Network> {
+        let network = self.cache.cluster.network(local.endpoint.network).map(AsRef::as_ref);
+        network.or_else(|| self.state().networks.by_id.get(&local.endpoint.network))
+    }
+
     fn attach_work(&self, local: &LocalEndpoint) -> AttachWork {
-        let endpoint = &local.endpoint;
-        let network = self.cache.cluster.network(endpoint.network).map(AsRef::as_ref);
-        let network = network.or_else(|| self.state().networks.by_id.get(&endpoint.network));
+        let (endpoint, network) = (&local.endpoint, self.endpoint_network(local));
+        let all: Vec<_> = self.state().endpoints.in_sandbox(&endpoint.sandbox).collect();
+        let route = self.default_route(local, &all);
         let gateways = network.map_or_else(Vec::new, gateway_ips);
         let prefix = |ip| {
             let whole = if Family::of(ip) == Family::V4 { 32 } else { 128 };
@@ -383,13 +418,16 @@ impl Controller {
             ifname: local.ifname.clone(),
             mac: endpoint.mac,
             addresses: endpoint.ips().map(prefix).collect(),
-            gateways: if local.default_route { gateways.clone() } else { Vec::new() },
+            gateways: route.as_ref().map_or_else(Vec::new, |route| route.gateways.clone()),
             mtu: None,
         };
         let has_gateway = network.is_some_and(|network| network.driver.has_gateway());
+        let is_named_by_weft = matches!(local.sandbox, Sandbox::Pid(_) | Sandbox::Path(_));
+        let reserved = all.iter().filter(|_| is_named_by_weft && local.ifname.is_none());
         AttachWork {
             spec,
-            default_route: self.default_route_of(local),
+            default_route: route.filter(|route| !route.displaced.is_empty()),
+            reserved_ifnames: reserved.filter_map(|it| it.ifname.clone()).collect(),
             resolvers: if has_gateway { gateways } else { Vec::new() },
             endpoint: local.clone(),
         }

@@ -5,6 +5,7 @@ mod declarations;
 mod dry_run;
 mod hosts;
 mod publication;
+mod sandboxes;
 mod settings;
 mod stopped_agents;
 

@@ -1,14 +1,14 @@
 //! Persistent state of local endpoints: life cycle, default routes, draining and orphaned ports.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
 };
 
 use serde::{Deserialize, Serialize};
 use weft_model::{
-    AddressGrant, Endpoint, EndpointId, Label, MacAddr, Network, NetworkId, Pending, SandboxId,
-    Verdict,
+    AddressGrant, Endpoint, EndpointId, Label, MacAddr, NetworkId, Pending, SandboxId, Verdict,
 };
 
 use crate::request::{PublishedPort, Sandbox};
@@ -31,6 +31,11 @@ pub struct Endpoints {
     /// The latest health check results, from which checks resume after an agent restart.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub verdicts: BTreeMap<EndpointId, BTreeMap<Label, Verdict>>,
+    /// The sandboxes whose default routes the controller maintains, because they have had more than
+    /// one endpoint. Any other sandbox gets its routes once, with its interface.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub rerouted: BTreeSet<SandboxId>,
 }
 
 /// A container's port without a stored endpoint, described only by what the kernel reports.
@@ -98,6 +103,22 @@ pub struct LocalEndpoint {
     pub ports: Vec<PublishedPort>,
 }
 
+impl LocalEndpoint {
+    /// Returns whether a container engine sets the routes of the endpoint's sandbox.
+    pub(crate) fn is_routed_by_engine(&self) -> bool {
+        matches!(self.sandbox, Sandbox::Engine(_))
+    }
+
+    /// Returns the endpoint's rank for the default route, or `None` if it is not eligible. The
+    /// highest rank wins: by priority, then the current holder, then the oldest endpoint.
+    pub(crate) fn route_rank(&self) -> Option<(i32, bool, Reverse<u64>)> {
+        // State from before gateway priorities has only the flag.
+        let priority = self.gateway_priority.or_else(|| self.default_route.then_some(0))?;
+        let rank = (priority, self.default_route, Reverse(self.endpoint.seq));
+        (self.state != EndpointState::Detaching).then_some(rank)
+    }
+}
+
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum EndpointState {
@@ -156,118 +177,11 @@ impl Endpoints {
         self.draining.clear();
     }
 
-    /// Returns the endpoint that provides the default route of `sandbox`.
-    pub(crate) fn default_route(&self, sandbox: &SandboxId) -> Option<&LocalEndpoint> {
-        let mut endpoints = self.by_id.values();
-        endpoints.find(|local| local.default_route && local.endpoint.sandbox == *sandbox)
-    }
-
-    /// Returns whether a new endpoint with `priority` would get the default route of `sandbox`.
-    pub(crate) fn gets_default_route(&self, sandbox: &SandboxId, priority: Option<i32>) -> bool {
-        let Some(priority) = priority else { return false };
-        self.default_route(sandbox).is_none_or(|holder| match holder.sandbox {
-            // A container engine sets the default route itself, once, so weft does not move it.
-            Sandbox::Engine(_) => false,
-            Sandbox::Pid(_) | Sandbox::Path(_) | Sandbox::Host => {
-                priority > holder.gateway_priority.unwrap_or(0)
-            }
-        })
-    }
-
-    /// Returns the endpoint that should take over the default route of `sandbox`. Returns `None` if
-    /// the route already has a holder or no endpoint is eligible.
-    pub(crate) fn next_default_route(
-        &self,
-        sandbox: &SandboxId,
-        networks: &BTreeMap<NetworkId, Network>,
-    ) -> Option<EndpointId> {
-        if self.default_route(sandbox).is_some() {
-            return None;
-        }
-        let name = |local: &LocalEndpoint| networks.get(&local.endpoint.network).map(|n| &n.name);
-        let candidates = self.by_id.values().filter(|local| {
-            local.endpoint.sandbox == *sandbox
-                && local.state == EndpointState::Attached
-                && local.gateway_priority.is_some()
-                && !matches!(local.sandbox, Sandbox::Engine(_))
-        });
-        let first = candidates.min_by(|one, other| {
-            let by_priority = other.gateway_priority.cmp(&one.gateway_priority);
-            by_priority.then_with(|| name(one).cmp(&name(other)))
-        });
-        first.map(|local| local.endpoint.id)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::fixture::{network, state_with};
-
-    /// Builds a sandbox with one endpoint per priority, on networks `a`, `b` and `c`. `holder` is
-    /// the index of the endpoint with the default route.
-    fn sandbox(
-        priorities: &[Option<i32>],
-        holder: Option<usize>,
-    ) -> (Endpoints, BTreeMap<NetworkId, Network>) {
-        let (mut endpoints, mut networks) = (Endpoints::default(), BTreeMap::new());
-        for (n, priority) in (1..).zip(priorities) {
-            let name = ["a", "b", "c"][usize::from(n) - 1];
-            let network = network(n, name);
-            let mut own = state_with(&network, "web", &format!("10.{n}.0.8")).endpoints.by_id;
-            let (id, mut local) = own.pop_first().unwrap();
-            local.default_route = holder == Some(usize::from(n) - 1);
-            local.gateway_priority = *priority;
-            endpoints.by_id.insert(id, local);
-            networks.insert(network.id, network);
-        }
-        (endpoints, networks)
-    }
-
-    fn next_of((endpoints, networks): (Endpoints, BTreeMap<NetworkId, Network>)) -> Option<String> {
-        let id = endpoints.next_default_route(&"sandbox-web".to_owned(), &networks)?;
-        Some(networks[&endpoints.by_id[&id].endpoint.network].name.to_string())
-    }
-
-    #[test]
-    fn default_route_moves_only_to_higher_priority() {
-        let id = "sandbox-web".to_owned();
-        let (endpoints, _) = sandbox(&[Some(0), Some(5)], Some(1));
-        for (priority, goes) in [(None, false), (Some(4), false), (Some(5), false), (Some(6), true)]
-        {
-            assert_eq!(endpoints.gets_default_route(&id, priority), goes, "{priority:?}");
-        }
-        assert!(endpoints.gets_default_route(&"another".to_owned(), Some(-1)));
-        assert!(sandbox(&[Some(9)], None).0.gets_default_route(&id, Some(0)));
-    }
-
-    #[test]
-    fn free_default_route_goes_to_next_endpoint() {
-        assert_eq!(next_of(sandbox(&[Some(0), Some(5), None], None)).as_deref(), Some("b"));
-        assert_eq!(next_of(sandbox(&[Some(1), Some(1)], None)).as_deref(), Some("a"));
-        assert_eq!(next_of(sandbox(&[Some(1), Some(5)], Some(0))), None);
-        assert_eq!(next_of(sandbox(&[None], None)), None);
-    }
-
-    #[test]
-    fn engine_default_route_is_never_moved() {
-        let (mut endpoints, _) = sandbox(&[Some(0)], Some(0));
-        let id = *endpoints.by_id.keys().next().unwrap();
-        endpoints.by_id.get_mut(&id).unwrap().sandbox = Sandbox::Engine("/run/x".into());
-        assert!(!endpoints.gets_default_route(&"sandbox-web".to_owned(), Some(9)));
-    }
-
-    #[test]
-    fn endpoint_can_leave_node_wide_drain() {
-        let (mut endpoints, _) = sandbox(&[None, None], None);
-        let ids: Vec<_> = endpoints.by_id.keys().copied().collect();
-        endpoints.drain_all(true);
-        assert!(endpoints.is_draining(ids[0]) && endpoints.is_draining(EndpointId::from([9; 16])));
-        endpoints.drain(&BTreeSet::from([ids[0]]), false);
-        assert_eq!(
-            ids.iter().map(|id| endpoints.is_draining(*id)).collect::<Vec<_>>(),
-            [false, true]
-        );
-        assert!(!endpoints.is_draining(EndpointId::from([9; 16])));
+    /// Returns the endpoints of `sandbox`, in any state.
+    pub(crate) fn in_sandbox<'a>(
+        &'a self,
+        sandbox: &'a SandboxId,
+    ) -> impl Iterator<Item = &'a LocalEndpoint> {
+        self.by_id.values().filter(move |local| local.endpoint.sandbox == *sandbox)
     }
 }

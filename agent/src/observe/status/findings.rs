@@ -462,10 +462,7 @@ fn disconnected(snapshot: &Snapshot) -> Vec<Found> {
         Some(found(
             FindingId::ContainerDisconnected,
             format!("container {name}"),
-            format!(
-                "container {name} has lost its network interface, and weft cannot recreate \
-                 it: {why}"
-            ),
+            format!("container {name} is disconnected: {why}"),
             "the agent retries every 10 s; restart the container if the problem persists",
         ))
     });

@@ -236,6 +236,18 @@ impl Control {
         }
     }
 
+    /// Drains the endpoints of a stopping container for `seconds`, and returns those that exist.
+    pub(crate) async fn drain_stopping(
+        &self,
+        endpoints: BTreeSet<EndpointId>,
+        seconds: u64,
+    ) -> Result<BTreeSet<EndpointId>, Refusal> {
+        match self.send(Request::DrainStopping { endpoints, seconds }).await? {
+            Answer::Endpoints(endpoints) => Ok(endpoints),
+            other => unexpected(&other),
+        }
+    }
+
     /// Connects this host to a network, with static `addresses` if any are given. Succeeds if the
     /// host is already connected with those addresses.
     pub async fn expose(

@@ -58,7 +58,7 @@ impl Drains {
         self.status(|id| endpoints.contains(id)).await
     }
 
-    /// Stops draining the target, so that it receives new connections again.
+    /// Ends the target's own drain. The drains of the host and of its containers are independent.
     ///
     /// # Errors
     ///

@@ -33,8 +33,8 @@ use weft_model::EndpointId;
 use super::{
     api::types::{
         Attach, Attached, AuthorityStatus, CreateNetwork, CreateToken, CreatedToken, Drain,
-        DrainStatus, EndpointStatus, Expose, IssuerRequest, IssuerStatus, NetworkStatus,
-        NodeStatus, Problem, Resolved, Sandbox, Status, TokenStatus, UpdateNetwork,
+        DrainStatus, DrainStopping, EndpointStatus, Expose, IssuerRequest, IssuerStatus,
+        NetworkStatus, NodeStatus, Problem, Resolved, Sandbox, Status, TokenStatus, UpdateNetwork,
     },
     server::{
         extract::{Body, Created, Params, Refused},
@@ -99,6 +99,7 @@ routes! { Api;
     "/v1/drain": get draining, post drain;
     "/v1/drain/undo": post undo_drain;
     "/v1/drain/stop": post stop_drained;
+    "/v1/drain/stopping": post drain_stopping;
     "/v1/exposures": get exposures, post expose;
     "/v1/exposures/{network}": delete hide;
     "/v1/resolve": get resolve;
@@ -314,6 +315,13 @@ async fn undo_drain(
     Body(request): Body<Drain>,
 ) -> Answer<BTreeSet<EndpointId>> {
     Ok(Json(api.drains.undo(&request).await?))
+}
+
+async fn drain_stopping(
+    State(api): State<Api>,
+    Body(request): Body<DrainStopping>,
+) -> Answer<BTreeSet<EndpointId>> {
+    Ok(Json(api.drains.control.drain_stopping(request.endpoints, request.seconds).await?))
 }
 
 async fn stop_drained(State(api): State<Api>, Body(request): Body<Drain>) -> Answer<()> {

@@ -321,6 +321,10 @@ impl Controller {
                 let drained = self.drain(&target, draining);
                 self.answer(id, drained.map(Answer::Endpoints));
             }
+            Request::DrainStopping { endpoints, seconds } => {
+                let drained = self.drain_stopping(endpoints, seconds);
+                self.answer(id, Ok(Answer::Endpoints(drained)));
+            }
             Request::Ports(endpoint, requests) => self.change_ports(id, endpoint, requests),
             Request::Service(order) => self.enqueue(id, PendingRequest::Service(Box::new(order))),
             Request::Expose { network, addresses } => self.expose(id, network, addresses),
@@ -352,6 +356,7 @@ impl Controller {
             || self.store.failure().is_some()
             || self.requests.is_waiting()
             || self.has_unused_vips()
+            || self.state().endpoints.stopping.values().any(|until| *until < self.now.unix)
             || self.spaces.has_released()
             || self.outputs.has_expired_idle_network(self.now.uptime, self.config.keep_unused)
             || self.now.uptime.saturating_sub(at) >= MAX_IDLE_INTERVAL
@@ -370,6 +375,7 @@ impl Controller {
         for _ in 0..MAX_ROUNDS {
             self.refresh_cluster();
             self.record_verdicts();
+            self.expire_drains();
             self.drop_stale_listings();
             self.drop_removed_networks();
             self.step_spaces();

@@ -75,6 +75,12 @@ pub enum Request {
         target: DrainTarget,
         draining: bool,
     },
+    /// Drains the endpoints of a container that is being stopped, for `seconds`.
+    #[doc(hidden)]
+    DrainStopping {
+        endpoints: BTreeSet<EndpointId>,
+        seconds: u64,
+    },
     /// Publishes host ports for a container engine's endpoint and marks the endpoint as its
     /// sandbox's default route. `None` closes the ports and clears the mark.
     Ports(EndpointId, Option<Vec<PortRequest>>),

@@ -24,6 +24,7 @@ use weft_model::{
     SandboxId, Sealing, Suite, VtepAddr,
 };
 
+pub(crate) use self::drain::DrainStopping;
 pub use self::drain::{Drain, DrainStatus, WaitedFor};
 pub(crate) use self::dry_run::{DryRun, DryRunOutcome, RefusedChange};
 pub use self::events::Event;

@@ -15,14 +15,14 @@ use super::{
     duration,
     output::{self, Output},
 };
-use crate::api::types::{self, DrainStatus};
+use crate::api::types::{self, DrainStatus, DrainStopping, NodeStatus};
 
 /// Drain connections from a container or from this node
 ///
 /// Stops new connections and waits for open ones to close. The command returns when every node has
 /// acknowledged the drain and all TCP connections are closed, or when the timeout expires. The
 /// target keeps draining, even across agent restarts, until it exits or you run the command with
-/// --undo.
+/// --undo. The drain of a node and those of its containers are undone separately.
 ///
 /// Exits with status 4 if connections remain open or a node has not acknowledged the drain.
 #[derive(Args, Debug)]
@@ -71,6 +71,7 @@ impl Drain {
         let body = types::Drain { target, network, to_stop: stop };
         if undo {
             let endpoints: BTreeSet<EndpointId> = agent.post("/v1/drain/undo", &body).await?;
+            warn_if_still_draining(agent, &endpoints).await;
             return Ok(out.show_line(&endpoints, &body.target)?);
         }
         let begun: Vec<DrainStatus> = agent.post("/v1/drain", &body).await?;
@@ -93,6 +94,25 @@ impl Drain {
             Ok(())
         } else {
             Err(DrainIncomplete(left.iter().map(describe_pending).collect()).into())
+        }
+    }
+}
+
+/// Warns about those of `endpoints` that another drain keeps out of service.
+async fn warn_if_still_draining(agent: &Client, endpoints: &BTreeSet<EndpointId>) {
+    // The undo has succeeded, so a failed query must not fail the command.
+    let all: Vec<DrainStatus> = agent.get("/v1/drain").await.unwrap_or_default();
+    for DrainStatus { id, name, network, .. } in all {
+        if endpoints.contains(&id) {
+            let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await.unwrap_or_default();
+            let (why, target) = match nodes.iter().find(|node| node.this && node.draining) {
+                Some(node) => ("this host is drained", &node.name),
+                None => ("it was drained separately or is stopping", &name),
+            };
+            output::warn(format_args!(
+                "{name} on {network} is still draining because {why}; run `weft drain {target} \
+                 --undo` to end that drain"
+            ));
         }
     }
 }
@@ -167,22 +187,28 @@ fn describe_pending(status: &DrainStatus) -> String {
     }
 }
 
-/// Starts draining `endpoints`. Returns `true` if all of them were already draining.
+/// Drains the `endpoints` of a stopping command for `period`, in place of an earlier period.
 ///
 /// # Errors
 ///
 /// Fails if the agent is unreachable.
-pub(super) async fn begin(
+pub(super) async fn stopping(
     agent: &Client,
     endpoints: &BTreeSet<EndpointId>,
-) -> Result<bool, ClientError> {
-    let draining: Vec<DrainStatus> = agent.get("/v1/drain").await?;
-    let draining: BTreeSet<EndpointId> = draining.iter().map(|status| status.id).collect();
-    for id in endpoints.difference(&draining) {
-        let body = types::Drain { target: id.to_string(), network: None, to_stop: false };
-        let _: Vec<DrainStatus> = agent.post("/v1/drain", &body).await?;
+    period: Duration,
+) -> Result<(), ClientError> {
+    let body = DrainStopping { endpoints: endpoints.clone(), seconds: period.as_secs() };
+    match agent.post::<BTreeSet<EndpointId>>("/v1/drain/stopping", &body).await {
+        // An agent of release 0.2.0 has only drains that last until they are undone.
+        Err(error) if error.is_missing() => {
+            for id in endpoints {
+                let body = types::Drain { target: id.to_string(), network: None, to_stop: false };
+                let _: Vec<DrainStatus> = agent.post("/v1/drain", &body).await?;
+            }
+            Ok(())
+        }
+        outcome => outcome.map(drop),
     }
-    Ok(endpoints.is_subset(&draining))
 }
 
 /// The interval between polls of the drain status.

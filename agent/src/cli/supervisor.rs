@@ -2,7 +2,6 @@
 //! termination signal.
 
 use std::{
-    cell::Cell,
     collections::BTreeSet,
     ffi::OsString,
     os::unix::process::{CommandExt as _, ExitStatusExt as _, parent_id},
@@ -22,7 +21,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use weft_model::{EndpointId, Label};
 
 use super::{Client, drain};
-use crate::api::types;
+use crate::api::types::DrainStatus;
 
 /// Runs a command to completion. Returns its exit code, or 128 plus the number of the signal that
 /// killed it.
@@ -60,25 +59,23 @@ pub(super) fn supervise(
                 _ = terminate.recv() => Signal::SIGTERM,
                 _ = interrupt.recv() => Signal::SIGINT,
             };
-            let drains = Cell::new(false);
+            let exit_timeout = limit.max(EXIT_TIMEOUT);
             tokio::select! {
                 status = child.wait() => return Ok(code(status?)),
-                () = drained(agent, endpoints, limit, &drains) => forward(pid, ending),
+                () = drained(agent, endpoints, limit, exit_timeout) => forward(pid, ending),
                 _ = terminate.recv() => forward(pid, Signal::SIGTERM),
                 _ = interrupt.recv() => forward(pid, Signal::SIGINT),
             }
             // Forward further signals immediately, because the command may have its own shutdown
-            // sequence. If the command survives the signal, undo the drain so that it receives
-            // connections again.
-            let exit_timeout = tokio::time::sleep(limit.max(EXIT_TIMEOUT));
-            tokio::pin!(exit_timeout);
+            // sequence. The exit timeout counts from now, and the agent then ends the drain.
+            let restarted = drain::stopping(agent, endpoints, exit_timeout);
+            tokio::pin!(restarted);
+            let mut is_restarted = false;
             loop {
                 tokio::select! {
                     status = child.wait() => return Ok(code(status?)),
-                    () = &mut exit_timeout, if drains.get() => {
-                        drains.set(false);
-                        undo_drain(agent, endpoints).await;
-                    }
+                    // If this fails, the drain still ends after its original period.
+                    _ = &mut restarted, if !is_restarted => is_restarted = true,
                     other = others.next() => forward(pid, other),
                     _ = terminate.recv() => forward(pid, Signal::SIGTERM),
                     _ = interrupt.recv() => forward(pid, Signal::SIGINT),
@@ -117,22 +114,21 @@ pub(super) fn exec_supervised(parent: u32, command: &[OsString]) -> anyhow::Resu
     Err(error).with_context(|| format!("cannot run {}", program.display()))
 }
 
-/// Drains the endpoints and waits for at most `limit`. Returns immediately if another client
-/// already started the drain, because that client does the waiting. Sets `begun` if this call
-/// started the drain.
+/// Drains the endpoints and waits for at most `limit`. Does not wait if they were already draining,
+/// because the client that started that drain does the waiting.
 async fn drained(
     agent: &Client,
     endpoints: &BTreeSet<EndpointId>,
     limit: Duration,
-    begun: &Cell<bool>,
+    exit_timeout: Duration,
 ) {
     let waited = async {
-        if drain::begin(agent, endpoints).await? {
-            Ok(())
-        } else {
-            begun.set(true);
-            drain::wait(agent, endpoints, limit, |_| Ok(())).await.map(drop)
+        let before: Vec<DrainStatus> = agent.get("/v1/drain").await?;
+        drain::stopping(agent, endpoints, limit.saturating_add(exit_timeout)).await?;
+        if !endpoints.iter().all(|id| before.iter().any(|status| status.id == *id)) {
+            drain::wait(agent, endpoints, limit, |_| Ok(())).await?;
         }
+        Ok(())
     };
     let outcome: anyhow::Result<()> = match tokio::time::timeout(limit, waited).await {
         Ok(outcome) => outcome,
@@ -146,23 +142,7 @@ async fn drained(
     }
 }
 
-/// Undoes the drain of a command that survived its termination signal.
-async fn undo_drain(agent: &Client, endpoints: &BTreeSet<EndpointId>) {
-    for id in endpoints {
-        let body = types::Drain { target: id.to_string(), network: None, to_stop: false };
-        let undone: Result<BTreeSet<EndpointId>, _> = agent.post("/v1/drain/undo", &body).await;
-        if let Err(error) = undone {
-            #[expect(clippy::print_stderr, reason = "command errors go to standard error")]
-            {
-                eprintln!(
-                    "weft: cannot undo the drain, so the command gets no new connections: {error:#}"
-                );
-            }
-        }
-    }
-}
-
-/// The time that a command gets to exit after a signal before its drain is undone. Matches the
+/// The time that a command gets to exit after a signal before its drain ends. Matches the
 /// default timeout of `docker stop`.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
 

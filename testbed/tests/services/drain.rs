@@ -94,6 +94,8 @@ fn drain_blocks_only_new_connections() -> anyhow::Result<()> {
     lab.host(2).weft("drain one")?.refused(1, &["one", "h1", "weft drain one"])?;
     lab.host(2).weft("drain h1")?.refused(1, &["another node", "weft drain h1"])?;
     host.weft("drain h1 --timeout 1h")?.ok()?;
+    let undone = host.weft("drain one --undo")?;
+    ensure!(undone.code == 0 && undone.stderr.contains("`weft drain h1 --undo`"), "{undone}");
     for _ in 0..20 {
         only_two()?;
     }

@@ -6,7 +6,11 @@ use weft_model::{Condition, EndpointId, Label, Verdict};
 
 use super::{Controller, lookup::unknown};
 use crate::{
-    cluster::Cluster, event::Verdicts, refusal::Refusal, request::DrainTarget, state::LocalState,
+    cluster::Cluster,
+    event::Verdicts,
+    refusal::Refusal,
+    request::DrainTarget,
+    state::{Endpoints, LocalState},
 };
 
 impl Controller {
@@ -25,12 +29,36 @@ impl Controller {
                 self.find_all_local(endpoint, network.as_deref())?
             }
             DrainTarget::Node => {
-                self.store.state_mut().endpoints.drain_all(draining);
+                self.store.state_mut().endpoints.drains_all = draining;
                 return Ok(self.state().endpoints.by_id.keys().copied().collect());
             }
         };
         self.store.state_mut().endpoints.drain(&found, draining);
         Ok(found)
+    }
+
+    /// Drains those of `endpoints` that exist for the next `seconds`, in place of an earlier period.
+    pub(super) fn drain_stopping(
+        &mut self,
+        mut endpoints: BTreeSet<EndpointId>,
+        seconds: u64,
+    ) -> BTreeSet<EndpointId> {
+        endpoints.retain(|id| self.state().endpoints.by_id.contains_key(id));
+        let until = self.now.unix.saturating_add(seconds);
+        self.store.state_mut().endpoints.stopping.extend(endpoints.iter().map(|id| (*id, until)));
+        endpoints
+    }
+
+    /// Deletes the drains of removed endpoints, and of containers that survived their stop signal.
+    pub(super) fn expire_drains(&mut self) {
+        let Endpoints { by_id, draining, stopping, .. } = &self.state().endpoints;
+        let (mut kept, mut pending) = (draining.clone(), stopping.clone());
+        kept.retain(|id| by_id.contains_key(id));
+        pending.retain(|id, until| by_id.contains_key(id) && self.now.unix <= *until);
+        if kept != *draining || pending != *stopping {
+            let endpoints = &mut self.store.state_mut().endpoints;
+            (endpoints.draining, endpoints.stopping) = (kept, pending);
+        }
     }
 
     /// Stores the nodes that active/standby services have failed over from.
@@ -44,18 +72,12 @@ impl Controller {
         }
     }
 
-    /// Stores the latest health check results and deletes the drain and health state of removed
-    /// endpoints.
+    /// Stores the latest health check results, and deletes those of removed endpoints.
     pub(super) fn record_verdicts(&mut self) {
         self.record_failovers();
         let verdicts = merged_verdicts(self.state(), &self.cache.cluster, &self.host.verdicts);
         if self.state().endpoints.verdicts != verdicts {
             self.store.state_mut().endpoints.verdicts = verdicts;
-        }
-        let endpoints = &self.state().endpoints;
-        if !endpoints.draining.iter().all(|id| endpoints.by_id.contains_key(id)) {
-            let endpoints = &mut self.store.state_mut().endpoints;
-            endpoints.draining.retain(|id| endpoints.by_id.contains_key(id));
         }
     }
 }

@@ -2,6 +2,7 @@
 
 mod conflicts;
 mod declarations;
+mod drains;
 mod dry_run;
 mod hosts;
 mod publication;

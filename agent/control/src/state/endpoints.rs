@@ -22,7 +22,7 @@ pub struct Endpoints {
     /// the host created them, and their containers keep running.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub orphans: BTreeMap<EndpointId, Orphan>,
-    /// Endpoints that are draining and receive no new service connections.
+    /// Endpoints that were drained individually, and receive no new service connections.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub draining: BTreeSet<EndpointId>,
     /// Whether the whole node is draining, including endpoints attached later.
@@ -36,6 +36,11 @@ pub struct Endpoints {
     #[doc(hidden)]
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub rerouted: BTreeSet<SandboxId>,
+    /// Endpoints that drain because their container received a stop signal, each with the Unix time
+    /// after which it counts as having survived.
+    #[doc(hidden)]
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub stopping: BTreeMap<EndpointId, u64>,
 }
 
 /// A container's port without a stored endpoint, described only by what the kernel reports.
@@ -152,29 +157,22 @@ impl Endpoints {
         self.by_id.contains_key(&id) || self.orphans.contains_key(&id)
     }
 
-    /// Returns whether `endpoint` is draining, individually or with the whole node.
+    /// Returns whether `endpoint` is draining: individually, with the whole node, or because it is
+    /// stopping.
     pub fn is_draining(&self, endpoint: EndpointId) -> bool {
-        self.drains_all || self.draining.contains(&endpoint)
+        self.drains_all
+            || self.draining.contains(&endpoint)
+            || self.stopping.contains_key(&endpoint)
     }
 
-    /// Starts or cancels draining for `endpoints`.
+    /// Starts or cancels the own drain of `endpoints`. The node's drain is independent of it.
     pub(crate) fn drain(&mut self, endpoints: &BTreeSet<EndpointId>, draining: bool) {
         if draining {
             self.draining.extend(endpoints);
-        } else if self.drains_all {
-            // Convert the node-wide drain into individual drains of the remaining endpoints.
-            self.drains_all = false;
-            self.draining =
-                self.by_id.keys().copied().filter(|id| !endpoints.contains(id)).collect();
         } else {
             self.draining.retain(|id| !endpoints.contains(id));
+            self.stopping.retain(|id, _| !endpoints.contains(id));
         }
-    }
-
-    /// Starts or cancels draining for the whole node, including endpoints attached later.
-    pub(crate) fn drain_all(&mut self, draining: bool) {
-        self.drains_all = draining;
-        self.draining.clear();
     }
 
     /// Returns the endpoints of `sandbox`, in any state.

@@ -1,3 +1,5 @@
+use std::collections::BTreeSet;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_model::{EndpointId, Label, NodeId};
@@ -15,6 +17,16 @@ pub struct Drain {
     /// Rejects the request if weft would be unable to stop the container after draining it.
     #[serde(default)]
     pub to_stop: bool,
+}
+
+/// The body of `POST /v1/drain/stopping`.
+#[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct DrainStopping {
+    /// The IDs of the local endpoints of a container that is being stopped.
+    pub(crate) endpoints: BTreeSet<EndpointId>,
+    /// The time after which the drain ends if the container is still running.
+    pub(crate) seconds: u64,
 }
 
 /// The progress of a draining endpoint. `GET /v1/drain` lists the draining endpoints of this host.

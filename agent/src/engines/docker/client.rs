@@ -105,8 +105,6 @@ pub(super) struct ContainerInspect {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ContainerState {
-    #[serde(default)]
-    pub(super) running: bool,
     /// The health status, or `None` if the container has no health check.
     #[serde(default)]
     pub(super) health: Option<Health>,

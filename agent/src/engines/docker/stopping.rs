@@ -1,10 +1,8 @@
-//! Drains Docker containers that receive a stop signal, and undoes the drain if they keep running.
+//! Drains Docker containers that receive a stop signal, until their stop timeout has passed.
 
-use std::{collections::BTreeSet, str::FromStr as _, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, str::FromStr as _, sync::Arc};
 
 use nix::sys::signal::Signal;
-use tokio::time;
-use weft_control::request::DrainTarget;
 use weft_model::EndpointId;
 
 use super::{
@@ -14,16 +12,14 @@ use super::{
 
 /// Docker's default stop timeout, in seconds.
 const STOP_TIMEOUT: u64 = 10;
-/// The extra time after the stop timeout for Docker to send SIGKILL and for the container to exit.
-const MARGIN: Duration = Duration::from_secs(3);
+/// The seconds after the stop timeout for Docker to send SIGKILL and for the container to exit.
+const MARGIN: u64 = 3;
 /// The first real-time signal that libc leaves to applications (`SIGRTMIN`).
 const RTMIN: i32 = 34;
 
 impl Driver {
-    /// Drains a container if `signal` is SIGTERM, SIGKILL or its stop signal. Undoes the drain if
-    /// the container is still running after its stop timeout.
-    ///
-    /// Cancel-safe. The container stays drained if the agent exits in between.
+    /// Drains a container if `signal` is SIGTERM, SIGKILL or its stop signal. The drain ends if the
+    /// container is still running after its stop timeout. Cancel-safe.
     pub(super) async fn drain_stopping(&self, container: &str, signal: &str) {
         // Skip the inspection for these signals, because a server may exit within milliseconds.
         let usual = [Signal::SIGTERM, Signal::SIGKILL].map(|signal| Some(signal as i32));
@@ -32,35 +28,23 @@ impl Driver {
         if !is_final {
             return;
         }
-        let drained = self.drain_all(container).await;
-        let found = self.inspected(container).await;
-        let stop_timeout =
-            found.and_then(|found| found.config.stop_timeout).unwrap_or(STOP_TIMEOUT);
-        time::sleep(Duration::from_secs(stop_timeout) + MARGIN).await;
-        if !drained.is_empty() && self.inspected(container).await.is_some_and(|c| c.state.running) {
-            tracing::info!(%container, signal, "container survived its stop signal, undoing drain");
-            for endpoint in drained {
-                self.drain_one(endpoint, false).await;
-            }
-        }
-    }
-
-    /// Drains a container's endpoints. Returns the endpoints that were not already draining.
-    async fn drain_all(&self, container: &str) -> BTreeSet<EndpointId> {
-        let (containers, snapshot) = (Arc::clone(&self.containers.borrow()), self.snapshot());
+        let containers = Arc::clone(&self.containers.borrow());
         let own = containers.iter().filter(|(_, known)| known.id == container).map(|(id, _)| *id);
-        let fresh: BTreeSet<EndpointId> =
-            own.filter(|id| !snapshot.state.endpoints.is_draining(*id)).collect();
-        for endpoint in &fresh {
-            self.drain_one(*endpoint, true).await;
+        let endpoints: BTreeSet<_> = own.collect();
+        if endpoints.is_empty() {
+            return;
         }
-        fresh
+        self.drain_for(endpoints.clone(), STOP_TIMEOUT).await;
+        let found = self.inspected(container).await;
+        if let Some(timeout) = found.and_then(|found| found.config.stop_timeout) {
+            self.drain_for(endpoints, timeout).await;
+        }
     }
 
-    async fn drain_one(&self, endpoint: EndpointId, draining: bool) {
-        // The endpoint may already have been removed.
-        if let Err(refusal) = self.control.drain(DrainTarget::Endpoint(endpoint), draining).await {
-            tracing::debug!(%endpoint, %refusal, "failed to change endpoint drain state");
+    async fn drain_for(&self, endpoints: BTreeSet<EndpointId>, stop_timeout: u64) {
+        let seconds = stop_timeout.saturating_add(MARGIN);
+        if let Err(refusal) = self.control.drain_stopping(endpoints, seconds).await {
+            tracing::warn!(%refusal, "failed to drain a stopping container");
         }
     }
 

@@ -1,0 +1,82 @@
+//! The three sources of a drain: the host, the container and a stop signal.
+
+use proptest::prelude::*;
+
+use super::*;
+use crate::request::DrainTarget;
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Host(bool),
+    Container(usize, bool),
+    Signal(usize),
+    /// Lets every stop timeout expire.
+    Wait,
+    Restart,
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn undo_ends_only_its_own_drain(steps in prop::collection::vec(step(), 1..16)) {
+        let mut lab = Lab::new();
+        lab.create("app").unwrap();
+        for name in ["one", "two"] {
+            lab.attach(name).unwrap().unwrap();
+        }
+        let ids: Vec<_> = lab.disk.endpoints.by_id.keys().copied().collect();
+        let (mut host, mut own, mut stopping) = (false, [false; 2], [false; 2]);
+        for step in steps {
+            match step {
+                Step::Host(draining) => {
+                    host = draining;
+                    ask(&mut lab, Request::Drain { target: DrainTarget::Node, draining });
+                }
+                Step::Container(n, draining) => {
+                    (own[n], stopping[n]) = (draining, stopping[n] && draining);
+                    let target = DrainTarget::Endpoint(ids[n]);
+                    ask(&mut lab, Request::Drain { target, draining });
+                }
+                Step::Signal(n) => {
+                    stopping[n] = true;
+                    let endpoints = [ids[n]].into();
+                    ask(&mut lab, Request::DrainStopping { endpoints, seconds: 100 });
+                }
+                Step::Wait => {
+                    stopping = [false; 2];
+                    lab.uptime += Duration::from_secs(102);
+                    lab.step(Event::Tick);
+                }
+                Step::Restart => {
+                    let stored = serde_json::to_value(&lab.disk).unwrap();
+                    let (state, uptime) = (serde_json::from_value(stored).unwrap(), lab.uptime);
+                    lab = Lab::start(state, ids.iter().copied().collect());
+                    // The lab's wall clock follows its uptime, and must not go back.
+                    lab.uptime += uptime;
+                }
+            }
+            let endpoints = &lab.disk.endpoints;
+            prop_assert_eq!(endpoints.drains_all, host);
+            for (n, id) in ids.iter().enumerate() {
+                prop_assert_eq!(endpoints.is_draining(*id), host || own[n] || stopping[n]);
+                // Release 0.2.0 reads only this set, and would never end a stop drain in it.
+                prop_assert_eq!(endpoints.draining.contains(id), own[n]);
+            }
+        }
+    }
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        any::<bool>().prop_map(Step::Host),
+        (0..2_usize, any::<bool>()).prop_map(|(n, draining)| Step::Container(n, draining)),
+        (0..2_usize).prop_map(Step::Signal),
+        Just(Step::Wait),
+        Just(Step::Restart),
+    ]
+}
+
+fn ask(lab: &mut Lab, request: Request) {
+    lab.ask(9, request).unwrap().unwrap();
+}

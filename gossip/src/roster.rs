@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::{sync::watch, time::Instant};
-use weft_model::NodeId;
+use weft_model::{ClusterView, NodeId};
 use weft_replication::membership::Rules;
 
 use crate::{Gossip, Statement, Statements, Stopped};
@@ -60,6 +60,12 @@ impl Roster {
     pub(crate) fn statements(&self) -> Arc<Statements> {
         let statements = self.gossip.borrow().as_ref().map(Gossip::statements);
         statements.map(|statements| Arc::clone(&statements.borrow())).unwrap_or_default()
+    }
+
+    /// Returns the current view, which is empty before [`Self::attach`].
+    pub(crate) fn view(&self) -> Arc<ClusterView> {
+        let view = self.gossip.borrow().as_ref().map(Gossip::view);
+        view.map(|view| Arc::clone(&view.borrow())).unwrap_or_default()
     }
 
     pub(crate) async fn learn(&self, statements: Vec<Statement>) -> Result<(), Stopped> {

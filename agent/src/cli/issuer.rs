@@ -1,10 +1,14 @@
-use std::path::PathBuf;
+use std::{fmt, path::PathBuf};
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use serde_json::json;
 
-use super::{Client, output::Output, read_input};
+use super::{
+    Client,
+    output::{self, Output},
+    read_input,
+};
 use crate::api::types::{IssuerRequest, IssuerStatus};
 
 /// Manage issuers, the nodes that can add and remove nodes
@@ -30,6 +34,9 @@ enum Command {
   weft issuer ls")]
     Ls,
     /// Permanently revoke a node's issuer role, keeping it in the cluster
+    ///
+    /// A removal that the issuer signed is undone if this host has not received it. `weft status`
+    /// then reports removal-undone.
     #[command(after_help = "Examples:
   weft issuer rm h2")]
     Rm(IssuerArgs),
@@ -47,6 +54,7 @@ struct IssuerArgs {
 
 impl Issuer {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let dismisses = matches!(self.command, Command::Rm(_));
         let (path, verb, args) = match self.command {
             Command::Ls => {
                 let issuers: Vec<IssuerStatus> = agent.get("/v1/issuers").await?;
@@ -65,6 +73,17 @@ impl Issuer {
         });
         let request = IssuerRequest { node: args.node, authority_key: authority_key.transpose()? };
         let () = agent.post(path, &request).await?;
+        if dismisses {
+            warn_of_undone_removals(&request.node);
+        }
         Ok(out.show_line(&json!({verb: [&request.node]}), &request.node)?)
     }
+}
+
+/// Warns that the dismissal of `issuer` may have undone removals, which this host cannot know.
+pub(super) fn warn_of_undone_removals(issuer: impl fmt::Display) {
+    output::warn(format_args!(
+        "if {issuer} removed a node and this host has not received that removal, it is now undone; \
+         run `weft node members`, and remove any node that should not be there"
+    ));
 }

@@ -2,10 +2,11 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use weft_model::{Label, NodeId};
 
-use super::{Client, client::encode, node_add, output::Output};
+use super::{Client, client::encode, issuer, node_add, output::Output};
 use crate::{
     api::types::{
-        AdmitNode, BlockNode, ConnectPeer, MemberStatus, NodeLiveness, NodeStatus, RenameNode,
+        AdmitNode, BlockNode, ConnectPeer, IssuerStatus, MemberStatus, NodeLiveness, NodeStatus,
+        RenameNode,
     },
     host::advertise::Advertise,
 };
@@ -96,7 +97,7 @@ enum Command {
     /// Let a node whose certificate expired before it was on the member list return
     ///
     /// Run this command on an issuer. Anyone who has the node's key can then connect, so admit only
-    /// a node whose disk you still control.
+    /// a node whose disk you still control. The command also clears a removal-undone finding.
     #[command(after_help = "Examples:
   weft node admit ac63213f8e605f1d9c0b7a4e2d6f8a13")]
     Admit {
@@ -128,7 +129,15 @@ impl Node {
                 let remove = async |node: &String| {
                     agent.delete(&format!("/v1/nodes/{}", encode(node))).await
                 };
-                out.remove_each(&nodes, remove).await?;
+                let before = issuers(agent).await;
+                let removed = out.remove_each(&nodes, remove).await;
+                if let Some((before, after)) = before.zip(issuers(agent).await) {
+                    let is_dismissed = |one: &&IssuerStatus| after.iter().all(|it| it.id != one.id);
+                    for dismissed in before.iter().filter(is_dismissed) {
+                        issuer::warn_of_undone_removals(&dismissed.name);
+                    }
+                }
+                removed?;
             }
             Command::Members => {
                 let members: Vec<MemberStatus> = agent.get("/v1/members").await?;
@@ -160,6 +169,10 @@ impl Node {
         }
         Ok(())
     }
+}
+
+async fn issuers(agent: &Client) -> Option<Vec<IssuerStatus>> {
+    agent.get("/v1/issuers").await.ok()
 }
 
 const HEADINGS: [&str; 9] =

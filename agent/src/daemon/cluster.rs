@@ -90,7 +90,9 @@ impl Cluster {
             relay: encryption.relay_path(),
         };
         let local = Arc::new(LocalRules::new(config, identity, stored.blocked));
-        let quic = transport::quic_config(config, identity, options, &view);
+        let mut quic = transport::quic_config(config, identity, options, &view);
+        let started = Arc::default();
+        transport::check_all_names(&mut quic, Arc::clone(&started), Arc::clone(&local));
         let carrier = Arc::new(transport::start(quic, local.roster.clone())?);
 
         let previous_generation = identity.last_generation()?;
@@ -106,6 +108,7 @@ impl Cluster {
         let gossip =
             Gossip::start(gossip_config, Arc::clone(&carrier), tracker, stop.child_token());
         let _ = view.set(gossip.view());
+        let _ = started.set(gossip.clone());
         let (roster, attached) = (local.roster.clone(), gossip.clone());
         tracker.spawn(async move { roster.attach(attached).await });
 

@@ -250,8 +250,7 @@ impl Decisions {
         all
     }
 
-    /// Dismisses an issuer. Its earlier decisions and the certificates that it has issued stay
-    /// valid.
+    /// Dismisses an issuer. Those of its decisions and certificates that this host knows stay valid.
     async fn dismiss(&self, node: NodeId, authority: &Authority) -> Result<(), Refusal> {
         let known = self.known();
         for statement in known.iter().filter(|statement| statement.by == Some(node)) {

@@ -7,6 +7,7 @@ pub mod decisions;
 pub mod former_node;
 pub mod join;
 pub mod local_rules;
+pub(crate) mod names;
 pub mod node_record;
 pub mod peer_cache;
 pub mod renewal;

@@ -2,7 +2,7 @@
 //! nodes.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket},
     sync::{Arc, OnceLock},
@@ -13,12 +13,13 @@ use socket2::{Domain, Socket, Type};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use weft_gossip::{
-    ClusterView, Liveness, Roster,
+    ClusterView, Gossip, Liveness, Roster, Statements,
     identity::{Identity, NODE_VALIDITY},
     quic::{self, Admission, QuicCarrier, QuicConfig},
 };
-use weft_model::{Label, NodeId};
+use weft_model::NodeId;
 
+use super::{local_rules::LocalRules, names::Names};
 use crate::{api::peer_reads, config::Config};
 
 /// The cluster view. It is set once gossip has started, which is after the transport is bound.
@@ -97,11 +98,12 @@ pub fn quic_config(
 ) -> QuicConfig {
     let CarrierOptions { advertise, revoked, dismissed, relay } = options;
     let (for_names, for_seeds) = (Arc::clone(view), Arc::clone(view));
-    let own = identity.name().clone();
+    let own = BTreeMap::from([(identity.node(), identity.name().clone())]);
     let admission = Admission {
         admit: Arc::new(move |name, node| {
             let view = for_names.get().map(|view| Arc::clone(&view.borrow()));
-            free_name(&own, view.as_deref(), name, node)
+            let held = if view.is_none() { own.clone() } else { BTreeMap::new() };
+            Names::new(&view.unwrap_or_default(), &Statements::default(), held).check(name, node)
         }),
         seeds: Arc::new(move || {
             let view = for_seeds.get().map(|view| Arc::clone(&view.borrow()));
@@ -140,26 +142,17 @@ fn own_address(advertise: SocketAddr) -> SocketAddr {
     }
 }
 
-/// Rejects a joining node whose name is already used by another member.
-fn free_name(
-    own: &Label,
-    view: Option<&ClusterView>,
-    name: &Label,
-    node: NodeId,
-) -> Result<(), String> {
-    let members = view.into_iter().flat_map(|view| view.members.values());
-    // A returning node may share its name with one that joined meanwhile. Both must renew.
-    let record = view.and_then(|view| view.members.get(&node)?.node.as_ref());
-    if record.is_some_and(|record| record.name == *name) {
-        return Ok(());
-    }
-    let taken = members
-        .filter(|member| member.id != node && member.liveness != Liveness::Left)
-        .any(|member| member.node.as_ref().is_some_and(|record| record.name == *name));
-    if taken || (name == own && view.is_none()) {
-        Err(format!("node name {name} is already in use; choose another with --name"))
-    } else {
-        Ok(())
+/// Makes `quic` check names against every member, including those that are not in the view.
+pub(crate) fn check_all_names(
+    quic: &mut QuicConfig,
+    gossip: Arc<OnceLock<Gossip>>,
+    local: Arc<LocalRules>,
+) {
+    if let Some(admission) = &mut quic.admission {
+        admission.admit = Arc::new(move |name, node| {
+            let gossip = gossip.get().ok_or("the issuer is still starting")?;
+            Names::of(gossip, &local).check(name, node)
+        });
     }
 }
 

@@ -108,6 +108,15 @@ impl MemberList {
         self.by_subject.contains_key(&Subject::Member(node))
     }
 
+    /// Returns the current name and revision of `node`.
+    pub(crate) fn member(&self, node: NodeId) -> Option<(&Label, u64)> {
+        let signers = self.by_subject.get(&Subject::Member(node))?;
+        match &signers.values().max_by(|a, b| a.order().cmp(&b.order()))?.entry {
+            Entry::Member { name, revision, .. } => Some((name, *revision)),
+            Entry::Succession { .. } => None,
+        }
+    }
+
     /// Returns the digest of all entries, or `None` if there are none.
     pub(crate) fn digest(&self) -> Option<u64> {
         (!self.by_subject.is_empty()).then_some(self.sum)

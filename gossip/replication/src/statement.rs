@@ -3,6 +3,8 @@
 //!
 //! Every member stores all statements and exchanges them with its peers until the sets match.
 
+mod removals;
+
 use std::{collections::BTreeMap, collections::BTreeSet, sync::Arc};
 
 use serde::{Deserialize, Serialize};
@@ -69,8 +71,8 @@ impl Statement {
     }
 }
 
-/// The set of statements known to a member. Decisions are never undone, so any two sets can be
-/// merged.
+/// The set of statements known to a member. A decision lasts until its signer is dismissed or
+/// retired, so any two sets can be merged.
 #[derive(Clone, Debug, Default)]
 pub struct Statements {
     by_id: BTreeMap<u64, Statement>,
@@ -83,6 +85,10 @@ pub struct Statements {
     /// Retired CAs. `None` is the cluster's original CA.
     retired: BTreeSet<Option<NodeId>>,
     list: MemberList,
+    /// The certificate of every issuer that was ever appointed.
+    appointed: BTreeMap<NodeId, String>,
+    /// Removals that are void because their signer is, by node. They are not sent to peers.
+    undone: BTreeMap<NodeId, Statement>,
 }
 
 /// The result of [`Statements::learn`].
@@ -119,10 +125,9 @@ impl Statements {
             return Some(false);
         }
         let by = statement.by;
-        if self.retired.contains(&by) || by.is_some_and(|node| self.dismissed.contains_key(&node)) {
-            // The signer is retired or dismissed. The current CA has re-signed the statements that
-            // still apply.
-            return Some(false);
+        if self.is_void(by) {
+            // The current CA has re-signed the statements that it knew of.
+            return self.add_void(statement, signer);
         }
         let signed = statement.entry().map(|entry| Signed::new(entry, statement.clone()));
         if signed.as_ref().is_some_and(|signed| self.is_obsolete(signed)) {
@@ -140,6 +145,7 @@ impl Statements {
         let by_issuer = issuer.is_some();
         if let Some(signed) = signed {
             self.list.insert(signed);
+            self.forget_confirmed();
             return Some(true);
         }
         match statement.decision() {
@@ -149,16 +155,11 @@ impl Statements {
                 return None;
             }
             Some(Decision::Remove { node, name, successor }) => {
-                self.removed.insert(node, name);
-                self.list.drop_member(node);
-                // Two issuers can remove a node concurrently. Choose the lowest node ID so that all
-                // members agree on the successor.
-                let known = self.successors.get(&node).copied();
-                let first = successor.into_iter().chain(known).min();
-                self.successors.extend(first.map(|first| (node, first)));
+                self.apply_removal(node, name, successor);
             }
             _ if by_issuer => return None,
             Some(Decision::Appoint { node, name, certificate }) => {
+                self.appointed.insert(node, certificate.clone());
                 // A new CA re-signs existing appointments, so prefer the certificate from the later
                 // CA.
                 let is_older = |known: &Appointment| self.rank(known.by) > self.rank(by);
@@ -171,8 +172,7 @@ impl Statements {
             Some(Decision::Dismiss { node, certified }) => {
                 self.issuers.remove(&node);
                 self.dismissed.insert(node, certified);
-                self.by_id.retain(|_, statement| statement.by != Some(node));
-                self.list.drop_signer(Some(node));
+                self.drop_signer(Some(node));
             }
             Some(Decision::Replace { authority, certificate }) => {
                 self.authorities.insert(authority, Successor { before: by, certificate });
@@ -180,8 +180,7 @@ impl Statements {
             Some(Decision::Retire { authority }) if authority == by => return None,
             Some(Decision::Retire { authority }) => {
                 self.retired.insert(authority);
-                self.by_id.retain(|_, statement| statement.by != authority);
-                self.list.drop_signer(authority);
+                self.drop_signer(authority);
             }
             None => {}
         }

@@ -10,7 +10,7 @@ use quinn::{Connection, RecvStream, SendStream, VarInt};
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use time::OffsetDateTime;
 use tokio::{sync::watch, time::Instant};
-use weft_model::{ClusterId, ClusterView, Label, NodeId};
+use weft_model::{ClusterId, Label, NodeId};
 
 use super::{
     acceptor::Context,
@@ -19,7 +19,7 @@ use super::{
     router::Event,
 };
 use crate::{
-    Entry,
+    Entry, Roster,
     identity::{Certificate, ConsumeError, Identity, Issuer, PublicKey, TokenId, Validity},
 };
 
@@ -51,17 +51,27 @@ pub(super) struct Enrolment {
     identity: watch::Receiver<Identity>,
     admission: Admission,
     revoked: watch::Receiver<BTreeSet<NodeId>>,
-    /// Names recently granted to nodes that may not be in the cluster view yet.
-    reserved: Mutex<BTreeMap<Label, (NodeId, Instant)>>,
+    roster: Option<Roster>,
+    /// Names recently granted to nodes that have not published them yet.
+    reserved: Mutex<BTreeMap<Label, Reservation>>,
+}
+
+#[derive(Debug)]
+struct Reservation {
+    holder: NodeId,
+    /// The name that the holder was publishing at the time, if any.
+    published: Option<Label>,
+    at: Instant,
 }
 
 impl Enrolment {
     pub(super) fn new(
         identity: watch::Receiver<Identity>,
         revoked: watch::Receiver<BTreeSet<NodeId>>,
+        roster: Option<Roster>,
         admission: Admission,
     ) -> Self {
-        Self { identity, admission, revoked, reserved: Mutex::default() }
+        Self { identity, admission, revoked, roster, reserved: Mutex::default() }
     }
 
     fn issuer(&self) -> Result<Issuer, Refusal> {
@@ -80,7 +90,6 @@ impl Enrolment {
         let (node, issuer) = (key.node_id(), self.issuer()?);
         let validity = self.validity(request, now)?;
         let taken = |why| Refusal::Name { name: request.name.clone(), why };
-        (self.admission.admit)(&request.name, node).map_err(taken)?;
         self.reserve_name(&request.name, node).map_err(taken)?;
         issuer.tokens.consume(token, node, now).map_err(|error| {
             self.release_name(&request.name, node);
@@ -102,9 +111,10 @@ impl Enrolment {
         now: OffsetDateTime,
     ) -> Result<Certificate, Refusal> {
         let validity = self.validity(request, now)?;
-        (self.admission.admit)(&request.name, key.node_id())
+        let issuer = self.issuer()?;
+        self.reserve_name(&request.name, key.node_id())
             .map_err(|why| Refusal::Name { name: request.name.clone(), why })?;
-        Ok(self.issuer()?.authority.issue(key, &request.name, validity))
+        Ok(issuer.authority.issue(key, &request.name, validity))
     }
 
     /// Returns the validity period for a new certificate. Fails if the requester's clock is outside
@@ -120,36 +130,34 @@ impl Enrolment {
         }
     }
 
-    fn reserve_name(&self, name: &Label, node: NodeId) -> Result<(), String> {
-        let now = Instant::now();
+    /// Checks that `node` may use `name`, and refuses the name to others until the node has
+    /// published it. Every join, renewal and rename on this issuer passes through here.
+    pub(super) fn reserve_name(&self, name: &Label, node: NodeId) -> Result<(), String> {
         let mut reserved = self.reserved.lock().unwrap_or_else(PoisonError::into_inner);
-        // Release expired reservations, and the reservations of removed nodes immediately.
-        let revoked = self.revoked.borrow();
-        reserved.retain(|_, (holder, at)| {
-            now.duration_since(*at) < RESERVATION && !revoked.contains(holder)
+        let (at, view) = (Instant::now(), self.roster.as_ref().map(Roster::view));
+        let published =
+            |node: NodeId| Some(view.as_ref()?.members.get(&node)?.node.as_ref()?.name.clone());
+        reserved.retain(|_, one| {
+            at.duration_since(one.at) < RESERVATION
+                && !self.revoked.borrow().contains(&one.holder)
+                && published(one.holder) == one.published
         });
-        match reserved.get(name) {
-            Some((holder, _)) if *holder != node => {
-                Err(format!("node {holder} is already joining with this name"))
-            }
-            Some(_) | None => {
-                reserved.insert(name.clone(), (node, now));
-                Ok(())
-            }
+        (self.admission.admit)(name, node)?;
+        if published(node).as_ref() == Some(name) {
+            return Ok(());
         }
+        if let Some(other) = reserved.get(name).filter(|one| one.holder != node) {
+            return Err(format!("node {} is already taking this name", other.holder));
+        }
+        reserved.insert(name.clone(), Reservation { holder: node, published: published(node), at });
+        Ok(())
     }
 
     fn release_name(&self, name: &Label, node: NodeId) {
         let mut reserved = self.reserved.lock().unwrap_or_else(PoisonError::into_inner);
-        if reserved.get(name).is_some_and(|(holder, _)| *holder == node) {
+        if reserved.get(name).is_some_and(|one| one.holder == node) {
             reserved.remove(name);
         }
-    }
-
-    /// Releases the reservations of nodes that have published a name, which may be a new one.
-    fn release_published(&self, view: &ClusterView) {
-        let mut reserved = self.reserved.lock().unwrap_or_else(PoisonError::into_inner);
-        reserved.retain(|_, (holder, _)| !view.members.contains_key(holder));
     }
 
     fn response(&self, certificate: &Certificate) -> Response {
@@ -238,9 +246,7 @@ async fn decide_join(
     let request: Request = read_json(receive, MAX_REQUEST_BYTES).await.map_err(Refusal::Request)?;
     let enrolment = context.enrolment.clone().ok_or(Refusal::NotIssuer)?;
     if let Some(gate) = &context.gate {
-        let views = gate.roster.attached().await.view();
-        let view = Arc::clone(&views.borrow());
-        enrolment.release_published(&view);
+        gate.roster.attached().await;
     }
     let now = context.clock.now();
     let name = request.name.clone();
@@ -249,10 +255,12 @@ async fn decide_join(
             .await
             .map_err(|_| Refusal::Busy)??;
     // List the key at once, because the node's agent may not start before the certificate expires.
+    // The other issuers receive the entry, so that they refuse the name too.
     let issuer = context.identity.borrow().issuer().cloned();
     if let Some((gate, issuer)) = context.gate.as_ref().zip(issuer) {
         let entry = Entry::Member { node: key.node_id(), name: name.clone(), revision: 0 };
-        gate.roster.learn(vec![issuer.authority.list(&entry)]).await.map_err(|_| Refusal::Busy)?;
+        let gossip = gate.roster.attached().await;
+        gossip.decide(issuer.authority.list(&entry)).await.map_err(|_| Refusal::Busy)?;
     }
     Ok((name, certificate))
 }

@@ -114,6 +114,7 @@ pub struct QuicCarrier {
     public: watch::Sender<PublicAddresses>,
     kept: watch::Sender<BTreeSet<NodeId>>,
     own: Own,
+    enrolment: Option<Arc<Enrolment>>,
     roster: Option<Roster>,
     revoked: watch::Receiver<BTreeSet<NodeId>>,
     clock: Clock,
@@ -233,7 +234,9 @@ impl QuicCarrier {
                 .map(|roster| Gate::new(roster, identity.subscribe(), clock.clone(), instance)),
             read,
             enrolment: admission
-                .map(|how| Enrolment::new(identity.subscribe(), revoked.clone(), how))
+                .map(|how| {
+                    Enrolment::new(identity.subscribe(), revoked.clone(), roster.clone(), how)
+                })
                 .map(Arc::new),
             tracker: TaskTracker::new(),
             stop: CancellationToken::new(),
@@ -249,6 +252,7 @@ impl QuicCarrier {
             public,
             kept,
             own: context.local.clone(),
+            enrolment: context.enrolment.clone(),
             roster,
             revoked: revoked.clone(),
             clock,

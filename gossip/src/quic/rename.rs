@@ -56,6 +56,15 @@ impl QuicCarrier {
         self.own.change(|own| own.renamed(name, certificate))
     }
 
+    /// Reserves `name` for `node`, before this issuer signs a certificate with it.
+    ///
+    /// # Errors
+    /// Fails if another node has the name, or is about to take it.
+    #[doc(hidden)]
+    pub fn reserve_name(&self, name: &Label, node: NodeId) -> Result<(), String> {
+        self.enrolment.as_ref().map_or(Ok(()), |enrolment| enrolment.reserve_name(name, node))
+    }
+
     /// Sends `node` a certificate with its new name, and waits until the node has persisted it.
     ///
     /// # Errors

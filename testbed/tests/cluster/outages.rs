@@ -1,6 +1,6 @@
 //! Long outages, expired certificates, the loss of every issuer, and node renames.
 
-use std::{fs, time::Duration};
+use std::{fs, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
@@ -220,6 +220,93 @@ fn renamed_node_keeps_containers_and_frees_old_name() -> anyhow::Result<()> {
     has_members(h1, "db2=alive h1=alive h3=alive")?;
     lab.finish();
     Ok(())
+}
+
+#[test]
+fn name_stays_with_stopped_blocked_and_unstarted_members() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(4).build()?;
+    lab.form_cluster_of(2)?;
+    let [h1, h2, h3, h4] = [1, 2, 3, 4].map(|index| lab.host(index));
+    let join = |issuer: &Host, host: &Host, name: &str| {
+        let token = eventually(TIMEOUT, "a token is issued", || issuer.weft("token create")?.ok())?;
+        host.weft(&format!("join {token} --name {name}"))
+    };
+    h1.weft("issuer add h2")?.ok()?;
+    eventually(TIMEOUT, "h2 is an issuer", || h2.weft("token create")?.ok())?;
+    h2.stop_agent(Stop::Gracefully)?;
+    join(h1, h3, "h2")?.refused(1, &["already in use", "weft node rm"])?;
+    h1.weft("node block h2")?.ok()?;
+    join(h1, h3, "h2")?.refused(1, &["already in use"])?;
+    h1.weft("node unblock h2")?.ok()?;
+
+    // The restart drops the reservation, and h3 has published no record.
+    join(h1, h3, "twin")?.ok()?;
+    has_members(h1, "h1=alive h2=left twin=absent")?;
+    h1.stop_agent(Stop::Gracefully)?;
+    h1.start_agent()?;
+    join(h1, h4, "twin")?.refused(1, &["already in use"])?;
+
+    // The other issuer has been down, so it cannot know the name.
+    h1.stop_agent(Stop::Gracefully)?;
+    h2.start_agent()?;
+    join(h2, h4, "twin")?.ok()?;
+    [h1, h3, h4].into_iter().try_for_each(|host| host.start_agent())?;
+    let is_reported = || h1.finding("node-name-conflict", &["twin"]);
+    let finding = eventually(TIMEOUT, "the conflict is reported", is_reported)?;
+    has_members(h1, "h1=alive h2=alive twin=alive twin=alive")?;
+    let rename = remedy(&finding, "weft node rename")?.replace("NAME", "other");
+    eventually(TIMEOUT, "the node is renamed", || h1.sh(&rename))?;
+    has_no_finding(&[h1, h2, h3, h4], "node-name-conflict")?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn removals_undone_by_a_dismissal_are_reported() -> anyhow::Result<()> {
+    let lab = Lab::cluster(4)?;
+    let [h1, h2, h3, h4] = [1, 2, 3, 4].map(|index| lab.host(index));
+    h1.weft("issuer add h2")?.ok()?;
+    eventually(TIMEOUT, "h2 is an issuer", || h2.weft("token create")?.ok())?;
+    [h1, h3, h4].into_iter().try_for_each(|host| host.stop_agent(Stop::Killed))?;
+    h2.weft("node rm h3 h4")?.ok()?;
+    h2.stop_agent(Stop::Killed)?;
+    h1.start_agent()?;
+    let dismissed = h1.weft("issuer rm h2")?;
+    ensure!(dismissed.code == 0 && dismissed.stderr.contains("undone"), "{dismissed}");
+
+    h2.start_agent()?;
+    let reported = |host: &Host, node: &str| {
+        let is_reported = || host.finding("removal-undone", &[&format!("node {node} is")]);
+        eventually(TIMEOUT, "the undone removal is reported", is_reported)
+    };
+    reported(h2, "h3")?;
+    let (lost, kept) = (reported(h1, "h3")?, reported(h1, "h4")?);
+    h4.start_agent()?;
+    eventually(TIMEOUT, "h2 accepts h4 again", || {
+        let nodes = h2.weft("nodes")?.ok()?;
+        ensure!(nodes.lines().any(|line| line.contains(" h4 ") && line.contains(" ms")), "{nodes}");
+        Ok(())
+    })?;
+    h2.stop_agent(Stop::Gracefully)?;
+    h2.start_agent()?;
+    reported(h2, "h3")?;
+
+    h1.sh(&remedy(&lost, "weft node rm")?)?;
+    h1.sh(&remedy(&kept, "weft node admit")?)?;
+    has_no_finding(&[h1, h2], "removal-undone")?;
+    has_members(h2, "h1=alive h2=alive h4=alive")?;
+    lab.finish();
+    Ok(())
+}
+
+fn has_no_finding(hosts: &[&Arc<Host>], id: &str) -> anyhow::Result<()> {
+    eventually(TIMEOUT, &format!("{id} is cleared"), || {
+        for host in hosts {
+            let left = host.findings(id)?;
+            ensure!(left.is_empty(), "{}: {left:?}", host.name());
+        }
+        Ok(())
+    })
 }
 
 fn attach(lab: &Lab, index: u8, name: &str) -> anyhow::Result<Container> {

@@ -94,6 +94,8 @@ findings! {
     NodeNewer = "node-newer", Warning;
     NodeOutdated = "node-outdated", Error;
     NodeOverBudget = "node-over-budget", Warning;
+    RemovalUndone = "removal-undone", Error;
+    NodeNameConflict = "node-name-conflict", Warning;
     // Findings about networks.
     NetworkDisabled = "network-disabled", Error;
     AddressesLow = "addresses-low", Warning;

@@ -20,7 +20,7 @@ use super::RETRY;
 
 const DECISIONS: &str = "identity/statements.json";
 /// The member list has its own file, because release 0ab3e75 would send its entries to peers as
-/// decisions.
+/// decisions. The file also holds the undone removals, which older releases ignore there.
 const ENTRIES: &str = "identity/members.json";
 
 /// Loads the decisions that the agent persisted during its last run.
@@ -135,8 +135,8 @@ impl Follower {
         }
         // The member list comes first. A decision that drops a signer is then never on disk without
         // the entries that were signed again for it.
-        if saved.as_ref().is_none_or(|saved| saved.entries().ne(known.entries())) {
-            file(&self.state_dir, ENTRIES).write(&known.entries().cloned().collect())?;
+        if saved.as_ref().is_none_or(|saved| stored_entries(saved).ne(stored_entries(known))) {
+            file(&self.state_dir, ENTRIES).write(&stored_entries(known).cloned().collect())?;
         }
         if saved.is_none_or(|saved| saved.iter().ne(known.iter())) {
             file(&self.state_dir, DECISIONS).write(&known.iter().cloned().collect())?;
@@ -192,4 +192,8 @@ impl Follower {
             (None, _) => Ok(()),
         }
     }
+}
+
+fn stored_entries(known: &Statements) -> impl Iterator<Item = &Statement> {
+    known.entries().chain(known.undone_removals())
 }

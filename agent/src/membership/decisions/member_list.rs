@@ -76,7 +76,8 @@ impl Decisions {
         self.gossip.learn(signed).await.map_err(|error| failed(&error))
     }
 
-    /// Adds a node to the member list, so that it can return with an expired certificate.
+    /// Adds a node to the member list, so that it can return with an expired certificate. Also
+    /// confirms it as a member after an undone removal.
     pub async fn admit(&self, node: NodeId) -> Result<(), Refusal> {
         let issuer = self.issuer("admit")?;
         let known = self.known();
@@ -85,13 +86,12 @@ impl Decisions {
                 "node {node} was removed from the cluster, and can only join as a new node"
             )));
         }
-        if known.is_listed(node) {
-            return Ok(());
-        }
-        let entry = Entry::Member { node, name: short_name(node), revision: 0 };
+        let name = self.members().into_iter().find(|member| member.id == node);
+        let name = name.map_or_else(|| short_name(node), |member| member.name);
+        let Some(entry) = known.confirmation(node, name.clone()) else { return Ok(()) };
         let signed = vec![issuer.authority.list(&entry)];
         self.gossip.learn(signed).await.map_err(|error| failed(&error))?;
-        self.persisted(|kept| kept.is_listed(node)).await
+        self.persisted(|kept| kept.confirmation(node, name.clone()).is_none()).await
     }
 
     /// Returns every node that has records on this host, is listed or is blocked, sorted by name.

@@ -33,6 +33,9 @@ impl Decisions {
             )));
         }
         let cannot = |why: String| conflict(format!("cannot rename {old}: {why}"));
+        if self.carrier.identity().issuer().is_some() {
+            self.carrier.reserve_name(&name, node).map_err(cannot)?;
+        }
         if node == self.me {
             let obtained = renewal::obtain(&self.carrier, &self.gossip, &name).await;
             let certificate = obtained.map_err(|error| cannot(error.to_string()))?;
@@ -48,7 +51,11 @@ impl Decisions {
         let mut snapshots = self.snapshots.clone();
         let shown = snapshots.wait_for(|now| now.cluster.node_name(node) == name.as_str());
         let _ = timeout(WRITE_TIMEOUT, shown).await;
-        Ok(())
+        // List the name now, because the list no longer follows a node that has stopped.
+        match self.carrier.identity().issuer() {
+            Some(issuer) => self.sign_entries(&issuer.authority, |_| false).await,
+            None => Ok(()),
+        }
     }
 
     /// Returns the address of the peer `node`, and a certificate for it with the name `new`.

@@ -1,15 +1,20 @@
-//! Findings about this node's membership: issuers, expired certificates, clocks and blocked nodes.
+//! Findings about this node's membership: issuers, certificates, clocks, removals and names.
 
-use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
 
 use time::OffsetDateTime;
 use weft_control::cluster::Cluster;
 use weft_gossip::{
-    Carrier as _,
+    Carrier as _, Decision, Statement,
     identity::BACKDATING,
     quic::{FailureReason, LastFailure},
 };
-use weft_model::{Member, NodeId};
+use weft_model::{Label, Member, NodeId};
 
 use super::{Report, findings::FAILURE_WINDOW};
 use crate::{
@@ -17,7 +22,7 @@ use crate::{
         findings::{Found, found},
         types::FindingId,
     },
-    membership::{node_record::can_issue, renewal::may_be_issuer, seeds},
+    membership::{names::Names, node_record::can_issue, renewal::may_be_issuer, seeds},
 };
 
 /// The time that a starting agent gets to reach an issuer.
@@ -37,6 +42,9 @@ impl Report {
         all.extend(self.clocks(&skews));
         all.extend(self.isolated(cluster, &recent));
         all.extend(self.blocked());
+        let known = Arc::clone(&self.gossip.statements().borrow());
+        all.extend(known.undone_removals().filter_map(|removal| undone(cluster, removal)));
+        all.extend(Names::of(&self.gossip, &self.local).conflicts().map(name_conflict));
         if !can_issue(&identity, now) && self.local.since.elapsed() >= SEARCH_TIME {
             all.extend(self.no_issuer(cluster, &recent));
         }
@@ -127,6 +135,38 @@ impl Report {
              automatically",
         ))
     }
+}
+
+fn undone(cluster: &Cluster, removal: &Statement) -> Option<Found> {
+    let Decision::Remove { node, name, .. } = removal.decision()? else { return None };
+    let signer =
+        removal.by.map_or_else(|| "a former cluster CA".into(), |by| cluster.node_name(by));
+    Some(found(
+        FindingId::RemovalUndone,
+        format!("node {name}"),
+        format!(
+            "node {name} is still a member: {signer} removed it, but that signer was revoked by a \
+             host that did not know of the removal"
+        ),
+        format!(
+            "on an issuer, run `weft node rm {node}` to remove the node again, or `weft node admit \
+             {node}` to keep it"
+        ),
+    ))
+}
+
+fn name_conflict((name, nodes): (&Label, &BTreeSet<NodeId>)) -> Found {
+    let ids: Vec<_> = nodes.iter().map(|node| node.short()).collect();
+    let last = ids.last().map_or("ID", String::as_str);
+    found(
+        FindingId::NodeNameConflict,
+        format!("node {name}"),
+        format!("nodes {} have the same name, {name}", ids.join(" and ")),
+        format!(
+            "find them with `weft node members`; on an issuer, rename one, as with `weft node rename \
+             {last} NAME`, or remove one that is gone with `weft node rm ID`"
+        ),
+    )
 }
 
 type Rejections<'a> = Vec<(SocketAddr, &'a LastFailure)>;

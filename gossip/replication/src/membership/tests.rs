@@ -63,6 +63,53 @@ fn dismissed_issuer_keeps_only_entries_signed_again() {
 }
 
 #[test]
+fn undone_removal_is_recorded_in_either_order_until_resolved() {
+    let issuer = id(9);
+    let appoint = Decision::Appoint { node: issuer, name: name("h9"), certificate: String::new() };
+    let before = [1, 2].map(|n| sign(&member(n), FIRST_CA));
+    let by_issuer = |n| {
+        let decision = Decision::Remove { node: id(n), name: name("h"), successor: Some(issuer) };
+        sign(&decision, Some(issuer))
+    };
+    let dismiss = sign(&Decision::Dismiss { node: issuer, certified: BTreeSet::new() }, FIRST_CA);
+    let mut changes = [by_issuer(1), by_issuer(2), removal(2), dismiss];
+    for seed in 0..50 {
+        changes.shuffle(&mut StdRng::seed_from_u64(seed));
+        let mut known = set(&[&[sign(&appoint, FIRST_CA)], &before[..], &changes[..]].concat());
+        assert!(known.removed().keys().eq([&id(2)]) && known.successors().is_empty());
+        assert!(known.undone_removals().eq([&by_issuer(1)]));
+        assert!(!known.missing(&BTreeSet::new()).contains(&by_issuer(1)));
+
+        let mut restarted = Statements::default();
+        for stored in known.iter().chain(known.entries()).chain(known.undone_removals()) {
+            assert_eq!(restarted.restore(stored.clone(), &Unsigned), Some(true));
+        }
+        assert!(restarted.undone_removals().eq([&by_issuer(1)]));
+        restarted.learn(&[removal(1)], &Unsigned);
+        assert_eq!(restarted.undone_removals().count(), 0);
+
+        let confirmation = known.confirmation(id(1), name("h1")).unwrap();
+        known.learn(&[sign(&confirmation, FIRST_CA), by_issuer(1), by_issuer(7)], &Unsigned);
+        assert_eq!(known.undone_removals().count(), 0);
+        assert_eq!(known.confirmation(id(1), name("h1")), None);
+    }
+}
+
+#[test]
+fn retirement_undoes_only_removals_that_were_not_signed_again() {
+    let mut current = set(&[removal(1)]);
+    let mut witness = set(&[removal(1), removal(2)]);
+    let (next, certificate) = (id(101), String::new());
+    let replace = sign(&Decision::Replace { authority: next, certificate }, FIRST_CA);
+    current.learn(&[replace.clone(), Statement { by: Some(next), ..removal(1) }], &Unsigned);
+    let retire = sign(&Decision::Retire { authority: FIRST_CA }, Some(next));
+    witness.learn(&[replace], &Unsigned);
+    witness.learn(&current.with_upheld_removals(retire), &Unsigned);
+    assert!(witness.removed().keys().eq([&id(1)]));
+    assert!(witness.undone_removals().eq([&removal(2)]));
+}
+
+#[test]
 fn returning_node_follows_several_missed_rotations() {
     let mut returning = set(&[sign(&member(1), FIRST_CA), sign(&member(2), FIRST_CA)]);
     let mut current = returning.clone();

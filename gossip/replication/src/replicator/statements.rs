@@ -19,8 +19,8 @@ use crate::{
 const QUIET_ROUNDS: u64 = 16;
 
 impl Replicator {
-    /// Applies a decision and sends it to all live members. Returns `false` if the statement is
-    /// not signed by the cluster CA or an authorised issuer.
+    /// Applies a decision and sends it to all live members, or an entry to all live issuers. Returns
+    /// `false` if the statement is not signed by the cluster CA or an authorised issuer.
     pub fn decide(&mut self, now: Instant, statement: Statement) -> bool {
         let mut known = Statements::clone(&self.statements);
         if known.add(statement.clone(), &*self.config.signer).is_none() {
@@ -32,7 +32,11 @@ impl Replicator {
             // it.
             receivers.sort_by_key(|receiver| *receiver != node);
         }
-        let message = Exchange::Statements(vec![statement.clone()]);
+        if statement.entry().is_some() {
+            let record = |node: &NodeId| self.view.current.members.get(node)?.node.as_ref();
+            receivers.retain(|node| record(node).is_some_and(|it| it.issuer == Some(true)));
+        }
+        let message = Exchange::Statements(known.with_upheld_removals(statement.clone()));
         let message = frame::build_frame(Kind::Statements, &message.encode());
         let first = self.outbox.post(message.clone(), receivers, now);
         first.into_iter().for_each(|node| self.post(node, Kind::Statements, message.clone()));
@@ -108,7 +112,10 @@ impl Replicator {
     /// Stores and applies the statements from the previous run.
     pub(super) fn restore_statements(&mut self, statements: Vec<Statement>) {
         for statement in statements {
-            if Arc::make_mut(&mut self.statements).add(statement, &*self.config.signer).is_none() {
+            if Arc::make_mut(&mut self.statements)
+                .restore(statement, &*self.config.signer)
+                .is_none()
+            {
                 tracing::error!("ignoring a stored statement that is not signed by the cluster CA");
             }
         }
@@ -131,7 +138,7 @@ impl Replicator {
         self.statements = Arc::new(known);
         for statement in &new {
             if let Some(Decision::Remove { node, .. }) = statement.decision()
-                && node != self.config.node
+                && self.is_removed(node)
             {
                 self.replica.remove(node);
                 self.detector.forget(node);
@@ -153,6 +160,9 @@ impl Replicator {
 
     fn report(&self, statement: &Statement) {
         match statement.decision() {
+            Some(Decision::Remove { node, name, .. }) if self.statements.is_void(statement.by) => {
+                tracing::warn!(%node, %name, "ignoring a removal by a revoked signer");
+            }
             Some(Decision::Remove { node, name, .. }) if node == self.config.node => {
                 tracing::error!(%name, "this node has been removed from the cluster");
             }

@@ -1,0 +1,71 @@
+//! The names of the cluster's members. A name stays taken until its node is renamed or removed.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weft_gossip::{ClusterView, Gossip, Statements};
+use weft_model::{Label, NodeId};
+
+use super::local_rules::LocalRules;
+
+/// The nodes that hold each name. Two issuers that cannot reach each other can grant one twice.
+pub(crate) struct Names(BTreeMap<Label, BTreeSet<NodeId>>);
+
+impl Names {
+    /// Returns the names that this host knows of now.
+    pub(crate) fn of(gossip: &Gossip, local: &LocalRules) -> Self {
+        let view = gossip.view().borrow().clone();
+        let known = gossip.statements().borrow().clone();
+        Self::new(&view, &known, local.blocked())
+    }
+
+    pub(super) fn new(
+        view: &ClusterView,
+        known: &Statements,
+        blocked: BTreeMap<NodeId, Label>,
+    ) -> Self {
+        // The member list follows a rename only after a delay, so a node's own record wins.
+        let mut current = known.members();
+        let members = view.members.values();
+        current.extend(members.filter_map(|it| Some((it.id, it.node.as_ref()?.name.clone()))));
+        let mut names = BTreeMap::<_, BTreeSet<_>>::new();
+        for (node, name) in current.into_iter().chain(blocked) {
+            if !known.removed().contains_key(&node) {
+                names.entry(name).or_default().insert(node);
+            }
+        }
+        Self(names)
+    }
+
+    /// Checks that `node` may use `name`. A node that shares its name must still be able to renew
+    /// its certificate.
+    pub(super) fn check(&self, name: &Label, node: NodeId) -> Result<(), String> {
+        let holders = self.0.get(name).filter(|holders| !holders.contains(&node));
+        let Some(holder) = holders.and_then(BTreeSet::first) else { return Ok(()) };
+        let holder = holder.short();
+        Err(format!(
+            "node name {name} is already in use by node {holder} (if that host is gone, run `weft \
+             node rm {holder}` on an issuer)"
+        ))
+    }
+
+    pub(crate) fn conflicts(&self) -> impl Iterator<Item = (&Label, &BTreeSet<NodeId>)> {
+        self.0.iter().filter(|(_, holders)| holders.len() > 1)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_control::fixture::{Builder, node_id};
+
+    use super::*;
+
+    #[test]
+    fn shared_name_is_reported_and_only_its_holders_may_use_it() {
+        let name: Label = "h1".parse().unwrap();
+        let view = Builder::default().node(1).node(2).view();
+        let names = Names::new(&view, &Statements::default(), [(node_id(3), name.clone())].into());
+        let allowed = [1, 2, 3, 4].map(|n| names.check(&name, node_id(n)).is_ok());
+        assert_eq!(allowed, [true, false, true, false]);
+        assert!(names.conflicts().eq([(&name, &[node_id(1), node_id(3)].into())]));
+    }
+}

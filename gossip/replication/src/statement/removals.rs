@@ -1,0 +1,128 @@
+//! Node removals, and those that a dismissal or a CA retirement undoes.
+//!
+//! A revoked key may have been stolen, so its removals survive only if the CA signed them again.
+//! A node that sees any other one keeps it as evidence, until an issuer removes or confirms the
+//! member.
+
+use weft_model::{Label, NodeId};
+
+use super::{Decision, MAX_STATEMENTS_PER_MESSAGE, Statement, Statements};
+use crate::{Entry, Signer};
+
+/// The upper half of a member's revision counts the revoked signers that an issuer knew of when the
+/// operator last confirmed the member. Renames count in the lower half.
+const CONFIRMATION_SHIFT: u32 = 32;
+
+impl Statements {
+    /// Returns the signed removals that were undone, which the caller must persist.
+    #[doc(hidden)]
+    pub fn undone_removals(&self) -> impl Iterator<Item = &Statement> {
+        self.undone.values()
+    }
+
+    /// Returns the entry that lists `node` and confirms it against all undone removals, or `None`
+    /// if the list has that entry. `name` is used if the node is not listed.
+    #[doc(hidden)]
+    pub fn confirmation(&self, node: NodeId, name: Label) -> Option<Entry> {
+        let name = self.list.member(node).map_or(name, |(name, _)| name.clone());
+        let entry = Entry::Member { node, name, revision: self.confirmed_revision() };
+        (!self.is_confirmed(node)).then_some(entry)
+    }
+
+    /// Adds a statement from this node's disk. An undone removal was verified when it arrived.
+    pub(crate) fn restore(&mut self, statement: Statement, signer: &dyn Signer) -> Option<bool> {
+        if self.is_void(statement.by) {
+            return Some(self.record_undone(statement));
+        }
+        self.add(statement, signer)
+    }
+
+    /// Returns the statements to push for a new `statement`. A revocation follows the removals that
+    /// its signer upholds, so that a peer that missed them never lifts one.
+    pub(crate) fn with_upheld_removals(&self, statement: Statement) -> Vec<Statement> {
+        let revokes = matches!(
+            statement.decision(),
+            Some(Decision::Dismiss { .. } | Decision::Retire { .. })
+        );
+        let own = self.by_id.values().filter(|one| revokes && one.by == statement.by);
+        let removals = own.filter(|one| removed_node(one).is_some()).cloned();
+        let mut all: Vec<_> = removals.take(MAX_STATEMENTS_PER_MESSAGE - 1).collect();
+        all.push(statement);
+        all
+    }
+
+    /// Returns whether `signer` is a retired CA or a dismissed issuer.
+    pub(crate) fn is_void(&self, signer: Option<NodeId>) -> bool {
+        self.retired.contains(&signer) || signer.is_some_and(|id| self.dismissed.contains_key(&id))
+    }
+
+    pub(super) fn apply_removal(&mut self, node: NodeId, name: Label, successor: Option<NodeId>) {
+        self.removed.insert(node, name);
+        self.undone.remove(&node);
+        self.list.drop_member(node);
+        // Two issuers can remove a node concurrently. Choose the lowest node ID so that all members
+        // agree on the successor.
+        let known = self.successors.get(&node).copied();
+        let first = successor.into_iter().chain(known).min();
+        self.successors.extend(first.map(|first| (node, first)));
+    }
+
+    /// Drops the statements of `signer`, and derives the removals from the others.
+    pub(super) fn drop_signer(&mut self, signer: Option<NodeId>) {
+        let dropped = self.by_id.values().filter(|one| one.by == signer);
+        let dropped: Vec<_> = dropped.cloned().collect();
+        self.by_id.retain(|_, statement| statement.by != signer);
+        self.list.drop_signer(signer);
+        self.removed.clear();
+        self.successors.clear();
+        for decision in self.by_id.values().filter_map(Statement::decision).collect::<Vec<_>>() {
+            if let Decision::Remove { node, name, successor } = decision {
+                self.apply_removal(node, name, successor);
+            }
+        }
+        for statement in dropped {
+            self.record_undone(statement);
+        }
+    }
+
+    /// Records a removal that arrives after its issuer was dismissed, and ignores other statements.
+    /// The key may be stolen, so it can add at most one record for each listed member.
+    pub(super) fn add_void(&mut self, statement: Statement, signer: &dyn Signer) -> Option<bool> {
+        let is_new = |node: &NodeId| {
+            self.is_listed(*node) && !self.undone.contains_key(node) && !self.is_confirmed(*node)
+        };
+        let certificate = statement.by.and_then(|issuer| self.appointed.get(&issuer));
+        let (Some(certificate), Some(_)) = (certificate, removed_node(&statement).filter(is_new))
+        else {
+            return Some(false);
+        };
+        signer.is_decided(&statement, Some(certificate)).then(|| self.record_undone(statement))
+    }
+
+    pub(super) fn forget_confirmed(&mut self) {
+        let mut undone = std::mem::take(&mut self.undone);
+        undone.retain(|node, _| !self.is_confirmed(*node));
+        self.undone = undone;
+    }
+
+    /// Returns whether `statement` removes a node that is still a member, and records it if so.
+    fn record_undone(&mut self, statement: Statement) -> bool {
+        let is_open = |node: &NodeId| !self.removed.contains_key(node) && !self.is_confirmed(*node);
+        let Some(node) = removed_node(&statement).filter(is_open) else { return false };
+        self.undone.insert(node, statement);
+        true
+    }
+
+    fn is_confirmed(&self, node: NodeId) -> bool {
+        self.list.member(node).is_some_and(|(_, revision)| revision >= self.confirmed_revision())
+    }
+
+    fn confirmed_revision(&self) -> u64 {
+        ((self.dismissed.len() + self.retired.len()) as u64) << CONFIRMATION_SHIFT
+    }
+}
+
+fn removed_node(statement: &Statement) -> Option<NodeId> {
+    let Decision::Remove { node, .. } = statement.decision()? else { return None };
+    Some(node)
+}

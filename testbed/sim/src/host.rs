@@ -582,14 +582,14 @@ fn summarise(request: &Request) -> String {
             format!("create network {} {}", create.name, subnets.join(" "))
         }
         Request::RemoveNetwork { network, force } => {
-            format!("remove network {}{}", &network[..12], if *force { " (forced)" } else { "" })
+            format!("remove network {network:.12}{}", if *force { " (forced)" } else { "" })
         }
         Request::Attach(AttachRequest {
             attach: Attach { name, network, addresses, .. }, ..
         }) => {
             format!("attach {name} to {network} {addresses:?}")
         }
-        Request::Detach { endpoint, .. } => format!("detach {}", &endpoint[..12]),
+        Request::Detach { endpoint, .. } => format!("detach {endpoint:.12}"),
         other => format!("{other:?}"),
     }
 }

@@ -19,7 +19,7 @@ use weft_control::{
 use weft_model::NetworkId;
 
 use crate::{
-    host::Host,
+    host::{Host, address},
     log::note,
     mutant::Mutant,
     simulation::{Fault, Simulation},
@@ -65,6 +65,11 @@ impl Simulation {
         }
         let has_faults = self.world.chance(0.7);
         let mut faults = if has_faults { 3 } else { 0 };
+        // A run that sees the work of the others completes despite a refusal, so cut one off.
+        if has_faults && self.world.chance(0.6) {
+            note!(self.world, clients[0].host, "partitioned from the rest");
+            self.world.network.isolate([address(clients[0].host)]);
+        }
         let end = self.world.now + TIMEOUT;
         while clients.iter().any(|client| client.outcome.is_none()) && self.world.now < end {
             if faults > 0 && self.world.chance(0.1) {
@@ -111,7 +116,7 @@ impl Simulation {
         } else if client.due > world.now {
             return;
         } else if let Some(step) = client.queue.pop_front() {
-            if has_faults && world.chance(0.05) {
+            if has_faults && world.chance(0.1) {
                 // For example, another program has bound a port since the dry run.
                 client.fail(step, false, world);
             } else if let Some(id) = host.ask(world, step.change.clone().into()) {

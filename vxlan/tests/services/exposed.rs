@@ -1,5 +1,7 @@
 //! Tests of published ports on a host that has its own interface on the network.
 
+use std::{collections::BTreeSet, net::IpAddr};
+
 use weft_model::{PolicyPort, Protocol};
 use weft_vxlan::{AttachSpec, Connection, NetworkPolicy, Sandbox};
 
@@ -20,7 +22,7 @@ fn exposed_host_forwards_only_what_policies_have_checked() {
         let exposure = AttachSpec { sandbox: Sandbox::Host, gateways: Vec::new(), ..exposure };
         gate.plane.attach(exposure).await.unwrap();
         for ip in ips(HOST) {
-            assert_eq!(request(guest, Protocol::Tcp, (ip, PORT)).unwrap().container, 2);
+            assert_eq!(request(guest, Protocol::Udp, (ip, PORT)).unwrap().container, 2);
         }
 
         // Send datagrams for the host's other addresses straight to its interface.
@@ -30,16 +32,20 @@ fn exposed_host_forwards_only_what_policies_have_checked() {
             assert!(request(guest, Protocol::Udp, (ip, PORT)).is_err());
         }
         let forwarded = run(&gate.namespace, "conntrack -L -p udp --dst-nat");
-        assert!(!forwarded.contains(&format!("dport={PORT}")), "{forwarded}");
+        let targets = forwarded.lines().filter_map(|line| line.split(" dst=").nth(1));
+        let targets: BTreeSet<IpAddr> =
+            targets.filter_map(|rest| rest.split(' ').next()?.parse().ok()).collect();
+        assert!(targets.contains(&ips(HOST)[0]), "{forwarded}");
+        assert!(targets.is_disjoint(&addresses(1).into()), "{forwarded}");
 
         gate.change(|network, _| {
-            let port = Some(PolicyPort { protocol: Protocol::Tcp, port: PORT.try_into().unwrap() });
+            let port = Some(PolicyPort { protocol: Protocol::Udp, port: PORT.try_into().unwrap() });
             let denied = ips(HOST).map(|to| Connection { group: NetworkPolicy::UNKNOWN, to, port });
             network.policy.denied = denied.map(|it| (it, "deny".parse().unwrap())).into();
         });
         for ip in ips(HOST) {
             eventually("the port is denied", async || {
-                let answer = request(guest, Protocol::Tcp, (ip, PORT));
+                let answer = request(guest, Protocol::Udp, (ip, PORT));
                 answer.map_or(Ok(()), |answer| Err(format!("{answer:?}")))
             })
             .await;

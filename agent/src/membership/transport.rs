@@ -13,7 +13,7 @@ use socket2::{Domain, Socket, Type};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use weft_gossip::{
-    ClusterView, Gossip, Liveness, Roster, Statements,
+    ClusterView, Gossip, Roster, Statements,
     identity::{Identity, NODE_VALIDITY},
     quic::{self, Admission, QuicCarrier, QuicConfig},
 };

@@ -52,6 +52,8 @@ test-firewalls: deps engine-deps build ## Test beside ufw, firewalld 1.x and 2.x
 
 record-release: export WEFT_RECORD_RELEASE = $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 record-release: deps build ## Add this version's surface and state to the compatibility snapshots
+	@[ ! -e agent/tests/state-$$WEFT_RECORD_RELEASE ] || \
+		{ echo "$$WEFT_RECORD_RELEASE is already recorded: raise the version in Cargo.toml" >&2; exit 1; }
 	$(CARGO) test --workspace --test compat _kept
 	testbed/rust-api
 

@@ -75,9 +75,6 @@ pub(super) fn port_requests(text: &str) -> Result<Vec<PortRequest>, String> {
 
 /// Parses the text before the container port: a host address, host ports, or both.
 fn host_part(text: &str) -> Result<(Option<IpAddr>, Option<RangeInclusive<u16>>), String> {
-    if text.starts_with(':') && text.matches(':').count() == 1 {
-        return Err("the host address is empty; omit it and its colon to listen on all".into());
-    }
     let (ip, host) = match text.rsplit_once(':') {
         // A colon inside a bracketed IPv6 address is not a separator.
         Some((ip, host)) if !text.ends_with(']') => (ip, host),
@@ -174,7 +171,6 @@ mod tests {
                 "{text}"
             );
         }
-        assert!(requests_of(":8080:80").is_err() && requests_of("::80").is_err());
         for bad in
             ["", ":", "0", "65536", "80/sctp", "81-80", "1-3:1-2", "::1:80:80", "host:80:80", "80:"]
         {

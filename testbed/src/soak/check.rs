@@ -105,7 +105,8 @@ impl<'a> Checker<'a> {
             world.remove_network(&world.nodes[0], &network.name)?;
         }
         self.check()?;
-        self.converge(|| self.baseline.leftovers(world))
+        // The host's rules keep a removed network's VNI until a periodic resync.
+        self.converge_within(self.timeout + RESYNCS, || self.baseline.leftovers(world))
     }
 
     /// Checks backends, DNS and connections, and returns the connections that it has tried.
@@ -168,3 +169,5 @@ fn describe(model: &Model, network: &str) -> String {
 
 /// The duration from which a phase is noted in the journal.
 const SLOW: Duration = Duration::from_secs(5);
+/// Three intervals between an agent's periodic resyncs.
+const RESYNCS: Duration = Duration::from_secs(90);

@@ -209,16 +209,18 @@ impl<'a> Planner<'a> {
         must_close: impl Fn(&Publication) -> bool,
     ) -> CreateService {
         let mut released = service.clone();
-        released.published.retain(|port| {
-            let mut others = self.declared().filter(|(_, other)| !is_same(other, &service));
-            !must_close(port)
-                && !others.any(|(_, other)| other.published.iter().any(|it| clash(it, port)))
-        });
+        released.published.retain(|port| !must_close(port) && !self.moves(&service, port));
         if released.published != service.published {
             let step = Step::update_service(network, line, &service, released.clone());
             self.steps.push((Phase::ReleasePorts, step.changing(vec!["publish"])));
         }
         released
+    }
+
+    /// Returns whether the file gives a port of `service` to another service.
+    fn moves(&self, service: &CreateService, port: &Publication) -> bool {
+        let mut others = self.declared().filter(|(_, other)| !is_same(other, service));
+        others.any(|(_, other)| other.published.iter().any(|it| clash(it, port)))
     }
 
     fn policy(&mut self, network: &Label, place: &Place, policy: Policy) {
@@ -319,9 +321,12 @@ impl<'a> Planner<'a> {
             let (name, owner) = (service.name.clone(), owner_of(service));
             let is_owned = self.may_remove(owner, entry.is_some());
             if is_owned && self.options.prune {
-                self.release_ports(network, None, service.clone(), |_| false);
+                // An update that only released the port would conflict with the removal by a
+                // concurrent run.
+                let is_in_the_way = service.published.iter().any(|port| self.moves(service, port));
+                let phase = if is_in_the_way { Phase::ReleasePorts } else { Phase::RemoveServices };
                 let change = Change::RemoveService { network: network.clone(), service: name };
-                self.steps.push((Phase::RemoveServices, Step::new(network, None, change)));
+                self.steps.push((phase, Step::new(network, None, change)));
             } else {
                 let (network, owner) = (network.clone(), owner.map(str::to_owned));
                 kept.push(Undeclared {

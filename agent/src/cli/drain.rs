@@ -188,6 +188,7 @@ fn describe_pending(status: &DrainStatus) -> String {
 }
 
 /// Drains the `endpoints` of a stopping command for `period`, in place of an earlier period.
+/// Returns whether the agent ends the drain by itself.
 ///
 /// # Errors
 ///
@@ -196,7 +197,7 @@ pub(super) async fn stopping(
     agent: &Client,
     endpoints: &BTreeSet<EndpointId>,
     period: Duration,
-) -> Result<(), ClientError> {
+) -> Result<bool, ClientError> {
     let body = DrainStopping { endpoints: endpoints.clone(), seconds: period.as_secs() };
     match agent.post::<BTreeSet<EndpointId>>("/v1/drain/stopping", &body).await {
         // An agent of release 0.2.0 has only drains that last until they are undone.
@@ -205,9 +206,9 @@ pub(super) async fn stopping(
                 let body = types::Drain { target: id.to_string(), network: None, to_stop: false };
                 let _: Vec<DrainStatus> = agent.post("/v1/drain", &body).await?;
             }
-            Ok(())
+            Ok(false)
         }
-        outcome => outcome.map(drop),
+        outcome => outcome.map(|_| true),
     }
 }
 

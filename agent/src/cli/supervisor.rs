@@ -2,6 +2,7 @@
 //! termination signal.
 
 use std::{
+    cell::Cell,
     collections::BTreeSet,
     ffi::OsString,
     os::unix::process::{CommandExt as _, ExitStatusExt as _, parent_id},
@@ -21,7 +22,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use weft_model::{EndpointId, Label};
 
 use super::{Client, drain};
-use crate::api::types::DrainStatus;
+use crate::api::types::{Drain, DrainStatus};
 
 /// Runs a command to completion. Returns its exit code, or 128 plus the number of the signal that
 /// killed it.
@@ -59,16 +60,16 @@ pub(super) fn supervise(
                 _ = terminate.recv() => Signal::SIGTERM,
                 _ = interrupt.recv() => Signal::SIGINT,
             };
-            let exit_timeout = limit.max(EXIT_TIMEOUT);
+            let (exit_timeout, begun) = (limit.max(EXIT_TIMEOUT), Cell::default());
             tokio::select! {
                 status = child.wait() => return Ok(code(status?)),
-                () = drained(agent, endpoints, limit, exit_timeout) => forward(pid, ending),
+                () = drained(agent, endpoints, limit, exit_timeout, &begun) => forward(pid, ending),
                 _ = terminate.recv() => forward(pid, Signal::SIGTERM),
                 _ = interrupt.recv() => forward(pid, Signal::SIGINT),
             }
             // Forward further signals immediately, because the command may have its own shutdown
             // sequence. The exit timeout counts from now, and the agent then ends the drain.
-            let restarted = drain::stopping(agent, endpoints, exit_timeout);
+            let restarted = end_drain_after(agent, endpoints, exit_timeout, begun.take());
             tokio::pin!(restarted);
             let mut is_restarted = false;
             loop {
@@ -115,17 +116,21 @@ pub(super) fn exec_supervised(parent: u32, command: &[OsString]) -> anyhow::Resu
 }
 
 /// Drains the endpoints and waits for at most `limit`. Does not wait if they were already draining,
-/// because the client that started that drain does the waiting.
+/// because the client that started that drain does the waiting. Sets `begun` to the endpoints that
+/// were not draining before.
 async fn drained(
     agent: &Client,
     endpoints: &BTreeSet<EndpointId>,
     limit: Duration,
     exit_timeout: Duration,
+    begun: &Cell<Vec<EndpointId>>,
 ) {
     let waited = async {
         let before: Vec<DrainStatus> = agent.get("/v1/drain").await?;
+        let is_new = |id: &EndpointId| before.iter().all(|status| status.id != *id);
+        begun.set(endpoints.iter().copied().filter(is_new).collect());
         drain::stopping(agent, endpoints, limit.saturating_add(exit_timeout)).await?;
-        if !endpoints.iter().all(|id| before.iter().any(|status| status.id == *id)) {
+        if endpoints.iter().any(is_new) {
             drain::wait(agent, endpoints, limit, |_| Ok(())).await?;
         }
         Ok(())
@@ -140,6 +145,24 @@ async fn drained(
             eprintln!("weft: cannot drain connections, stopping the command anyway: {error:#}");
         }
     }
+}
+
+/// Makes the drain end after `period`. An agent of release 0.2.0 cannot do that, so this function
+/// then waits and undoes the drain of the endpoints in `begun`.
+async fn end_drain_after(
+    agent: &Client,
+    endpoints: &BTreeSet<EndpointId>,
+    period: Duration,
+    begun: Vec<EndpointId>,
+) -> anyhow::Result<()> {
+    if !drain::stopping(agent, endpoints, period).await? {
+        tokio::time::sleep(period).await;
+        for id in begun {
+            let body = Drain { target: id.to_string(), network: None, to_stop: false };
+            let _: BTreeSet<EndpointId> = agent.post("/v1/drain/undo", &body).await?;
+        }
+    }
+    Ok(())
 }
 
 /// The time that a command gets to exit after a signal before its drain ends. Matches the

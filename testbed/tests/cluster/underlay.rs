@@ -120,7 +120,8 @@ fn agent_starts_and_finds_new_interface_during_churn() -> anyhow::Result<()> {
 
     host.sh("ip link set a1 up; ip addr add 192.0.2.1/24 dev a1")?;
 
-    eventually(TIMEOUT, "VXLAN is accepted on the new interface", || {
+    // With a longer deadline, the periodic resync would hide a lost event.
+    eventually(Duration::from_secs(20), "VXLAN is accepted on the new interface", || {
         host.sh("nft list set inet weft underlay | grep -w a1")
     })?;
     lab.finish();

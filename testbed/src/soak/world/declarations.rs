@@ -211,9 +211,7 @@ impl World {
         need(manifest.is_some() || id.as_ref().is_some_and(|id| model.members(id).is_empty()))?;
         let manifest = manifest.map(|it| with_free_ports_in(&model, id.as_deref(), it));
         if let Some(id) = &id {
-            for (key, value) in
-                changes(&model, id, manifest.as_ref().unwrap_or(&Manifest::default()))
-            {
+            for (key, value) in changes(&model, id, &manifest.clone().unwrap_or_default()) {
                 match (&key, &value) {
                     (Key::Policy(_, policy), _) => self.traffic.excuse_policy(id, policy),
                     (_, Some(Fact::Service(new))) => self.traffic.excuse_service(&key, Some(new)),

@@ -169,12 +169,14 @@ impl Options {
         let (before, file) =
             (report.script.steps.len(), input.directory(&self.out).join("shrunk.jsonl"));
         let runner = Runner { hold: false, ..runner.clone() };
-        let shrunk = shrink::shrink(report.script, self.jobs(), |candidate| {
+        let replay = |candidate: &Script| {
             let report = runner.replay(candidate, &Journal::default()).ok()?;
-            report.violations.iter().any(|it| it.kind == *kind).then(|| {
-                println!("{name}: {} steps also fail with {kind}", report.script.steps.len());
-                report.script
-            })
+            report.violations.iter().any(|it| it.kind == *kind).then_some(report.script)
+        };
+        let shrunk = shrink::shrink(report.script, self.jobs(), replay, |smaller| {
+            println!("{name}: {} steps also fail with {kind}", smaller.steps.len());
+            // This keeps the progress of an interrupted run. The final write reports errors.
+            let _ = fs::write(&file, smaller.text());
         });
         fs::write(&file, shrunk.text())
             .with_context(|| format!("cannot write {}", file.display()))?;

@@ -10,28 +10,42 @@ use super::{
 /// Returns a smaller script that still fails, by trying up to `jobs` candidates at a time.
 ///
 /// If a candidate fails in the same way, `replay` returns the steps of it that applied.
+/// `progress` receives each smaller script.
 pub(super) fn shrink(
     mut script: Script,
     jobs: usize,
     replay: impl Fn(&Script) -> Option<Script> + Sync,
+    mut progress: impl FnMut(&Script),
 ) -> Script {
-    let mut passed = BTreeSet::new();
+    let mut passed: Vec<Script> = Vec::new();
     loop {
-        // Large removals come first, and each success starts again from them.
+        // Large removals come first. A part of a script that passed is unlikely to fail, so it is
+        // tried only if it lacks a single step.
         let mut batch = Vec::new();
         for candidate in candidates(&script) {
-            if batch.len() < jobs && passed.insert(candidate.text()) {
+            let is_large = candidate.steps.len() + 1 < script.steps.len();
+            let covers = |it: &Script| *it == candidate || is_large && contains(it, &candidate);
+            if batch.len() < jobs && !batch.contains(&candidate) && !passed.iter().any(covers) {
                 batch.push(candidate);
             }
         }
         if batch.is_empty() {
             return script;
         }
-        let failed = in_parallel(&batch, jobs, &replay).into_iter().flatten();
-        if let Some(smallest) = failed.min_by_key(size) {
+        let results = in_parallel(&batch, jobs, &replay);
+        let tried = batch.into_iter().zip(&results);
+        passed.extend(tried.filter(|(_, failed)| failed.is_none()).map(|(candidate, _)| candidate));
+        if let Some(smallest) = results.into_iter().flatten().min_by_key(size) {
             script = smallest;
+            progress(&script);
         }
     }
+}
+
+/// Returns whether the steps of `part` are a subsequence of those of `whole`.
+fn contains(whole: &Script, part: &Script) -> bool {
+    let mut steps = whole.steps.iter();
+    whole.setup == part.setup && part.steps.iter().all(|step| steps.any(|it| it == step))
 }
 
 /// Returns the simplifications of `script`. Each keeps the last step, which found the violation.
@@ -107,7 +121,7 @@ mod tests {
             needed.iter().all(|text| script.text().contains(text)).then(|| script.clone())
         };
 
-        let shrunk = shrink(Script { setup, steps }, 3, fails);
+        let shrunk = shrink(Script { setup, steps }, 3, fails, |_| ());
 
         assert_eq!(shrunk.steps, [pause(7), Step::Mend, pause(33), Step::Check]);
         assert_eq!(shrunk.setup, Setup { hosts: 3, docker: vec![], previous: vec![2] });

@@ -84,9 +84,14 @@ impl Simulation {
     /// Creates a network while the agent of `latecomer` is stopped, so that it owns no blocks.
     /// Returns the network of that name, which may be from an earlier episode.
     fn create_network_without(&mut self, latecomer: usize) -> Result<Option<Arc<Network>>, Fault> {
+        let is_new = self.reused_network(latecomer).is_none();
         self.stop_agent(latecomer);
-        self.settle()?;
+        self.replicate()?;
         self.create_reused_network()?;
+        let created = self.reused_network(self.present()[0]).filter(|_| is_new);
+        if created.is_some_and(|network| network.lenders.contains(&self.hosts[latecomer].id)) {
+            return Err(self.fault(format!("n{latecomer} became a block owner without an agent")));
+        }
         self.power_on(vec![latecomer])?;
         self.replicate()?;
         Ok(self.reused_network(latecomer))

@@ -170,7 +170,10 @@ impl Options {
             (report.script.steps.len(), input.directory(&self.out).join("shrunk.jsonl"));
         let runner = Runner { hold: false, ..runner.clone() };
         let replay = |candidate: &Script| {
-            let report = runner.replay(candidate, &Journal::default()).ok()?;
+            let report = runner.replay(candidate, &Journal::default());
+            let report = report
+                .inspect_err(|error| println!("{name}: an attempt did not run: {error:#}"))
+                .ok()?;
             report.violations.iter().any(|it| it.kind == *kind).then_some(report.script)
         };
         let shrunk = shrink::shrink(report.script, self.jobs(), replay, |smaller| {

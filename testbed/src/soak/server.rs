@@ -11,6 +11,7 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     thread::{self, JoinHandle},
+    time::Duration,
 };
 
 use anyhow::Context as _;
@@ -137,6 +138,8 @@ fn listen() -> io::Result<Vec<(Role, Socket)>> {
         socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)).into())?;
         if kind == Type::STREAM {
             socket.set_tcp_user_timeout(Some(TCP_TIMEOUT))?;
+            // A closed connection that lingered for that long would keep the namespace alive.
+            socket.set_linger(Some(Duration::ZERO))?;
             socket.listen(512)?;
         }
         Ok((role, socket))

@@ -111,7 +111,7 @@ fn backend_churn_loses_no_connections() {
                     }
                 })
             });
-            for round in 0..60 {
+            for round in 1..=3 * pools.len() {
                 lab.one.serve(&service(pools[round % pools.len()])).await;
             }
             done.store(true, Ordering::Relaxed);

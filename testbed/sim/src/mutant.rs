@@ -58,12 +58,16 @@ pub enum Mutant {
     /// Do not publish copies of the services and policies that other nodes wrote.
     PublishesNoCopies,
     /// Count an agent as running while its host answers probes.
+    #[doc(hidden)]
     TakesHostForAgent,
     /// Do not pass the results of path probes to the failure detector.
+    #[doc(hidden)]
     IgnoresPathProbes,
     /// Remove the objects that a failed `weft apply` has created.
+    #[doc(hidden)]
     UndoesApply,
     /// Publish services and policies without their histories, so that the last writer wins.
+    #[doc(hidden)]
     LastWriterWins,
 }
 

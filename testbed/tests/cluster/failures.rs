@@ -23,6 +23,8 @@ fn agent_outage_drops_no_packets() -> anyhow::Result<()> {
     let two = attached(lab.host(2), "c2", "")?;
     let far = address(&two)?;
     one.reaches(&far.to_string(), TIMEOUT)?;
+    let idle = [attached(lab.host(1), "idle1", "")?, attached(lab.host(2), "idle2", "")?];
+    idle[0].reaches(&address(&idle[1])?.to_string(), TIMEOUT)?;
 
     let pings = PingStream::start(&one, far, MILLISECOND)?;
     let flow = Flow::start(&one, &two, far, MILLISECOND * 2)?;
@@ -33,8 +35,9 @@ fn agent_outage_drops_no_packets() -> anyhow::Result<()> {
     holds_for(Duration::from_secs(4), "c2 reaches c1 while the agent on h1 is down", || {
         two.pings(&address(&one)?.to_string())
     })?;
-    // In a long outage, the containers' neighbour entries would expire.
-    for (from, to) in [(&one, &two), (&two, &one)] {
+    // In a long outage, the containers' neighbour entries would expire. A flush drops the packets
+    // that wait for an entry, so these containers carry no stream.
+    for (from, to) in [(&idle[0], &idle[1]), (&idle[1], &idle[0])] {
         from.sh("ip neigh flush all")?;
         from.pings(&address(to)?.to_string())?;
     }

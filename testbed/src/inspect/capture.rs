@@ -51,7 +51,9 @@ impl Capture {
         let kibibytes = if matches!(filter, "" | "udp") { "262144" } else { "32768" };
         let mut process = Command::new("nsenter")
             .arg(format!("--net={}", namespace.display()))
-            .args(["--", "tcpdump", "-Z", "root", "-U", "--immediate-mode"])
+            // On a busy machine, tcpdump would fall behind the senders and lose packets.
+            .args(["--", "nice", "-n", "-20"])
+            .args(["tcpdump", "-Z", "root", "-U", "--immediate-mode"])
             // In immediate mode, each packet takes a buffer slot of the snapshot length, which must
             // fit a GSO packet. 32 MiB holds about 500 slots.
             .args(["--snapshot-length", "66000", "--buffer-size", kibibytes])

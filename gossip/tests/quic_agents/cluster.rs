@@ -206,7 +206,7 @@ impl Agent {
     }
 }
 
-/// Pauses a wait that began at `start`, for longer as the wait goes on.
+/// Sleeps between polls, for an interval that grows with the time since `start`.
 pub(crate) async fn back_off(start: Instant) {
     let pause = (start.elapsed() / 4).clamp(Duration::from_millis(2), Duration::from_millis(100));
     tokio::time::sleep(pause).await;

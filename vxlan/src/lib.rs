@@ -37,6 +37,7 @@ pub use host::{
     limits,
     preflight::{Preflight, probe, probe_unless_restarted},
     published::HostPorts,
+    routing::RouteQuery,
     underlay::{
         HostAddress, InterfaceKind, Underlay, UnderlayChanges, UnderlayError, advertise_address,
         host_addresses, successor,

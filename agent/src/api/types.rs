@@ -197,8 +197,8 @@ pub struct NodeStatus {
 #[derive(Clone, Debug, Deserialize, JsonSchema, PartialEq, Serialize)]
 pub struct VxlanPath {
     /// One of `works`, `not received` (no packets from the peer arrive here), `not delivered` (the
-    /// peer's packets arrive here, but this node's do not reach the peer), or `unknown` (for the
-    /// first few seconds).
+    /// peer's packets arrive here, but this node's do not reach the peer), `not carrying TCP` (only
+    /// pings pass), or `unknown` (for the first few seconds).
     pub state: String,
     /// The time at which the path last started or stopped working (RFC 3339).
     pub since: String,

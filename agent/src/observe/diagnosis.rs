@@ -3,12 +3,18 @@
 //! Each command works through the layers or hops of a path and records a [`Step`] for each one,
 //! based on the cluster state and on probe packets. Checks that concern another host are delegated
 //! to that host's agent.
+//!
+//! A step names a cause only if it has evidence for it. Otherwise it reports where the packet was
+//! last seen.
 
 mod check;
 mod container;
 mod echo;
 pub(crate) mod firewall;
+mod forwarded;
 pub mod host;
+mod last_seen;
+mod path;
 mod ping;
 mod remote;
 mod resolvers;
@@ -25,7 +31,7 @@ pub use crate::api::peer_reads::reader;
 use crate::{
     api::types::{Outcome, Step},
     config::Config,
-    observe::status::Report,
+    observe::{causes::Cause, status::Report},
 };
 
 /// A handle for running diagnostics. Cheap to clone.
@@ -66,6 +72,16 @@ impl Steps {
 
     fn failed(&mut self, part: &str, evidence: impl Into<String>, remedy: impl Into<String>) {
         self.note(part, Outcome::Failed, evidence.into(), Some(remedy.into()));
+    }
+
+    fn caused(&mut self, part: &str, Cause { evidence, remedy }: Cause) {
+        self.failed(part, evidence, remedy);
+    }
+
+    /// Records a lost probe. `remedy` applies only if no earlier step explains the loss.
+    fn lost(&mut self, part: &str, evidence: String, remedy: String) {
+        let explained = self.has_failed().then(|| "fix the first failed step above".to_owned());
+        self.failed(part, evidence, explained.unwrap_or(remedy));
     }
 
     fn note(&mut self, part: &str, outcome: Outcome, evidence: String, remedy: Option<String>) {

@@ -117,10 +117,7 @@ impl Sources {
             plane: self.plane.borrow().clone(),
             services,
             limits: limits::Reading::take(&snapshot.cluster, self.report.limits.samples()),
-            paths: paths::Reading::take(
-                &snapshot.cluster,
-                &self.report.data_plane().paths().borrow(),
-            ),
+            paths: paths::Reading::take(&snapshot.cluster, self.report.data_plane()),
             sealed: encryption::Reading {
                 status: encryption,
                 counters: self.encryption.counters(),

@@ -1,8 +1,9 @@
 //! Builds the API's status responses from the core's snapshot and the reconcilers' status.
 
 mod findings;
+mod host_firewall;
 mod membership;
-mod paths;
+pub(super) mod paths;
 mod policies;
 mod records;
 mod services;
@@ -81,7 +82,7 @@ impl Report {
         let snapshot = self.snapshot();
         let connected = self.carrier.peers().into_iter();
         let connected: BTreeMap<NodeId, _> = connected.map(|peer| (peer.node, peer)).collect();
-        let paths = Arc::clone(&self.plane.paths().borrow());
+        let (paths, faults) = (Arc::clone(&self.plane.paths().borrow()), self.plane.path_faults());
         let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
         for network in snapshot.cluster.networks() {
             for placed in snapshot.cluster.endpoints(network.id) {
@@ -97,7 +98,9 @@ impl Report {
                     endpoints: counts.get(&member.id).copied().unwrap_or(0),
                     rtt_ms: peer.map(|peer| peer.rtt.as_secs_f64() * 1e3),
                     relayed: peer.is_some_and(|peer| peer.relayed),
-                    vxlan: paths.get(&member.id).map(paths::status),
+                    vxlan: paths
+                        .get(&member.id)
+                        .map(|it| paths::status(it, faults.get(&member.id))),
                     ..node_status(member, snapshot.me)?
                 })
             })

@@ -104,13 +104,16 @@ async fn look(State(api): State<Api>, Params(params): Params<LookParams>) -> Ans
 #[serde(deny_unknown_fields)]
 struct UnderlayParams {
     node: NodeId,
+    /// A port that this host publishes. The steps then cover the node's connections to it.
+    port: Option<u16>,
+    protocol: Option<Protocol>,
 }
 
 async fn underlay(
     State(api): State<Api>,
-    Params(UnderlayParams { node }): Params<UnderlayParams>,
+    Params(UnderlayParams { node, port, protocol }): Params<UnderlayParams>,
 ) -> Answer<Vec<Step>> {
-    Ok(Json(api.diagnosis.underlay(node).await?))
+    Ok(Json(api.diagnosis.towards(node, with_protocol(port, protocol)?).await))
 }
 
 #[derive(Deserialize, JsonSchema)]

@@ -12,6 +12,7 @@ mod install;
 mod json_output;
 mod limits;
 mod network_move;
+mod silent_faults;
 mod strict_api;
 mod systemd;
 mod troubleshooting;

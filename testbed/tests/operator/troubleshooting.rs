@@ -71,7 +71,7 @@ fn diagnostics_name_the_failing_step() -> anyhow::Result<()> {
         ),
         (&in_web, drop_tcp, undo, "web:80", "probe"),
         (&on_two, deny, "weft policy rm app $(cat /run/policy)", "web:80", "policy"),
-        (&on_two, drop_udp, undo, "web:80", "network"),
+        (&on_two, drop_udp, undo, "web:80", "vxlan"),
         (&narrow, "1400", "", "web:80", "underlay"),
     ];
     for (act, inject, repair, target, expected) in faults {

@@ -4,6 +4,7 @@
 //! into the kernel and reports the result as a [`Status`]. This crate defines both types without
 //! async code or IO, so the core can be tested without a kernel.
 
+mod firewall;
 mod flows;
 mod network;
 mod path;
@@ -13,14 +14,15 @@ mod services;
 mod services_status;
 mod status;
 
+pub use firewall::{FirewallBlocks, FirewallRule};
 pub use flows::{Flow, Flows};
 pub use network::{
     AddressPair, Desired, HostRules, IngressRoutes, OverlayNetwork, Port, RemoteEndpoint,
     Transport, Uplink,
 };
 pub use path::{
-    PROBE_MTU, PROBE_NETWORK, ProbedHost, VxlanPath, VxlanPathState, VxlanPaths, probe_address,
-    probe_mac, probe_vni,
+    Detour, HostRoute, PROBE_MTU, PROBE_NETWORK, PROBE_PORT, PathFault, PathFaults, ProbedHost,
+    VxlanPath, VxlanPathState, VxlanPaths, probe_address, probe_mac, probe_vni,
 };
 pub use policy::{Connection, Decision, EgressConnection, EgressPolicy, NetworkPolicy, Verdict};
 pub use port::{

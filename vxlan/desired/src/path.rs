@@ -19,6 +19,10 @@ const PROBE_VNI: u32 = 4095;
 /// The probe network's MTU in bytes, which bounds the size of a probe.
 pub const PROBE_MTU: u16 = 9166;
 
+/// The closed port to which TCP probes connect: the discard port (RFC 863).
+#[doc(hidden)]
+pub const PROBE_PORT: u16 = 9;
+
 /// Returns the address at which `node` replies to probes, in weft's unique local prefix (RFC 4193).
 pub fn probe_address(node: NodeId) -> Ipv6Addr {
     let mut octets = [0xfd, 0x77, 0x65, 0x66, 0x74, 0x02, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
@@ -68,6 +72,42 @@ pub struct VxlanPath {
     pub path_mtu: u16,
     /// Whether the path drops packets of `link_mtu` bytes.
     pub narrow: bool,
+}
+
+/// The peers whose VXLAN path carries no connections.
+#[doc(hidden)]
+pub type PathFaults = BTreeMap<NodeId, PathFault>;
+
+/// The evidence about a VXLAN path that carries no connections.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct PathFault {
+    /// The time since which the path carries pings but no TCP. Its [`VxlanPathState`] is then
+    /// `Works`. `None` if pings are lost too.
+    pub tcp_lost_since: Option<Instant>,
+    /// The route of VXLAN packets to the peer.
+    pub route: HostRoute,
+}
+
+/// The result of a route lookup in the host's namespace.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+pub struct HostRoute {
+    /// The output interface, or `None` if there is no route.
+    pub interface: Option<String>,
+    pub detour: Option<Detour>,
+}
+
+/// Policy routing that overrides the main routing table's choice of interface.
+#[doc(hidden)]
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub struct Detour {
+    /// The routing table that has the route, or `None` if the packet is rejected.
+    pub table: Option<u32>,
+    /// The interface that the main table selects.
+    pub usual: String,
+    /// The priority of the first added `ip rule`. An exception needs a lower number.
+    pub priority: u32,
 }
 
 /// The reachability of a peer over VXLAN, including the direction of a failure.

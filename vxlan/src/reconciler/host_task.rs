@@ -14,13 +14,13 @@ use tokio::{
     time::{self, Instant},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft_desired::{HostPublish, HostServicesStatus};
+use weft_desired::{FirewallBlocks, HostPublish, HostServicesStatus};
 use weft_model::{Chain, Vni};
 
 use crate::{
     Desired, HostRules, OverlayNetwork, Table, Uplink,
     host::{
-        firewall::{Firewalls, forwarding::Confinement},
+        firewall::{Firewalls, blocks::Traffic, forwarding::Confinement},
         published::{self, Claims, Proxies, PublishedPorts, Ranges},
         underlay::{self, LinkChanges},
     },
@@ -212,6 +212,8 @@ pub(crate) struct HostKernel {
     /// Whether the next pass must list the underlay interfaces again.
     links_changed: bool,
     firewalls: Firewalls,
+    /// The traffic that other firewalls block.
+    pub(crate) blocks: watch::Sender<Arc<FirewallBlocks>>,
     /// Whether any network needs IPv4 forwarding, and IPv6 forwarding.
     families: [bool; 2],
     /// The uplinks at the last successful pass over the forwarding sysctls.
@@ -230,6 +232,7 @@ impl HostKernel {
             nft: Nft::open(&namespace)?,
             published: PublishedPorts::new(namespace.clone(), claims),
             firewalls: Firewalls::new(namespace.clone()),
+            blocks: watch::Sender::default(),
             namespace,
             directory,
             guard,
@@ -259,6 +262,10 @@ impl HostKernel {
                 Pass { applied: 0, errors: vec![error] }
             }
         };
+        let traffic = Traffic::of(desired, &self.state.underlay);
+        if let Some(blocks) = self.firewalls.blocks(traffic, &firewall) {
+            self.blocks.send_replace(Arc::new(blocks));
+        }
         let mut passes = Passes::from([(Table::Rules, rules), (Table::Firewall, firewall)]);
         let mut sysctls = Vec::new();
         if (v4 || v6) && is_protected && (full_resync || self.forwarded != uplinks) {

@@ -12,8 +12,10 @@ use tokio::{
     time::{self, Instant},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft_desired::{Counters, FoundPort, Frontend, PortLost, PortTraffic};
-use weft_model::{Chain, EndpointId, Label, NetworkId};
+use weft_desired::{
+    Counters, FirewallBlocks, FoundPort, Frontend, PathFaults, PortLost, PortTraffic,
+};
+use weft_model::{Chain, EndpointId, Label, NetworkId, NodeId};
 use weft_seal::Tunnel;
 
 use crate::{
@@ -88,6 +90,8 @@ pub struct DataPlane {
     status: StatusWriter,
     ports: HostPorts,
     paths: watch::Receiver<Arc<VxlanPaths>>,
+    faults: watch::Receiver<Arc<PathFaults>>,
+    blocks: watch::Receiver<Arc<FirewallBlocks>>,
 }
 
 impl DataPlane {
@@ -125,6 +129,7 @@ impl DataPlane {
         let ports = HostPorts::new(host.clone(), status.clone(), &claims);
         let kernel = HostKernel::open(host.clone(), directory.clone(), guard, claims.clone())?;
         let events = Events::open(&host, &kernel.nft.socket)?;
+        let blocks = kernel.blocks.subscribe();
         let host_task = HostTask {
             kernel,
             desired: desired.clone(),
@@ -135,11 +140,13 @@ impl DataPlane {
         };
         tracker.spawn(host_task.run(events, stop.child_token()));
         let (found, paths) = watch::channel(Arc::default());
+        let (found_faults, faults) = watch::channel(Arc::default());
         let probes = ProbeTask {
             directory: directory.clone(),
             host: host.clone(),
             desired: desired.clone(),
             paths: found,
+            faults: found_faults,
         };
         tracker.spawn(probes.run(stop.child_token()));
         let supervisor = Supervisor {
@@ -164,7 +171,7 @@ impl DataPlane {
             scan: Instant::now(),
         };
         tracker.spawn(supervisor.run(lookup_queue, idle_queue));
-        Ok(Self { directory, lookups, lost, status, ports, paths })
+        Ok(Self { directory, lookups, lost, status, ports, paths, faults, blocks })
     }
 
     /// Returns a handle for checking whether host ports are free to publish.
@@ -350,6 +357,25 @@ impl DataPlane {
     /// this host.
     pub fn paths(&self) -> watch::Receiver<Arc<VxlanPaths>> {
         self.paths.clone()
+    }
+
+    /// Returns the peers whose VXLAN path carries no connections, with the evidence.
+    #[doc(hidden)]
+    pub fn path_faults(&self) -> Arc<PathFaults> {
+        Arc::clone(&self.faults.borrow())
+    }
+
+    /// Returns whether the VXLAN path to `node` carries connections. A path counts as working until
+    /// probes show that it loses all packets or all TCP.
+    #[doc(hidden)]
+    pub fn carries_connections(&self, node: NodeId) -> bool {
+        !self.faults.borrow().contains_key(&node)
+    }
+
+    /// Returns the egress and published ports that the host's own firewall drops entirely.
+    #[doc(hidden)]
+    pub fn firewall_blocks(&self) -> Arc<FirewallBlocks> {
+        Arc::clone(&self.blocks.borrow())
     }
 
     /// Opens a network's namespace, for example to create sockets in it.

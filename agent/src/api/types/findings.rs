@@ -85,6 +85,7 @@ findings! {
     KernelTable = "kernel-table", Error;
     LimitNear = "limit-near", Warning;
     ConnectionLimit = "connection-limit", Warning;
+    HostFirewall = "host-firewall", Error;
     HostDrained = "host-drained", Warning;
     // Findings about other hosts.
     NodeSilent = "node-silent", Error;
@@ -101,6 +102,7 @@ findings! {
     AddressesLow = "addresses-low", Warning;
     NetworkParent = "network-parent", Error;
     VxlanUnreachable = "vxlan-unreachable", Error;
+    VxlanOffload = "vxlan-offload", Error;
     VxlanNat = "vxlan-nat", Error;
     VxlanNarrow = "vxlan-narrow", Warning;
     EncryptedNetworkClosed = "encrypted-network-closed", Error;

@@ -24,6 +24,7 @@ impl Diagnosis {
             own.into_inner()
         });
         steps.extend(examined.await.unwrap_or_default());
+        self.check_routing(&mut steps).await;
         self.check_peers(&mut steps, &snapshot).await;
         self.check_containers(&mut steps, &snapshot).await;
         self.report.limits.refresh().await;

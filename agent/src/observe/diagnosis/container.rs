@@ -13,7 +13,13 @@ use weft_dns::{ask_server, resolv_conf, why_never_asked};
 use weft_model::{Chain, EndpointId, NodeId};
 use weft_vxlan::{Namespace, NamespaceError};
 
-use super::{Diagnosis, Port, Steps, echo::echo, in_query, milliseconds, sandbox_of};
+use super::{
+    Diagnosis, Port, Steps,
+    echo::{Echo, echo},
+    in_query,
+    last_seen::unexplained,
+    milliseconds, sandbox_of,
+};
 use crate::{
     api::types::{Attached, Step},
     health::connections::listening,
@@ -23,6 +29,9 @@ use crate::{
 
 /// The timeout of a test DNS query.
 const DNS_TIMEOUT: Duration = Duration::from_secs(3);
+/// The remedy for a DNS query that gets no response.
+pub(super) const UNANSWERED_QUERY: &str = "run `weft status` to see whether the container's DNS \
+    listener is down, and `tcpdump -ni any udp` inside the container to follow the query";
 /// The maximum number of symlinks to follow when resolving a path in a container.
 const MAX_SYMLINKS: usize = 8;
 
@@ -50,7 +59,12 @@ impl Diagnosis {
         if let Some(&gateway) =
             attached.gateways.first().filter(|_| attached.gateway_resolver.is_some())
         {
-            check_gateway(&mut steps, &attached, &sandbox, gateway).await;
+            let network = snapshot.cluster.network(attached.endpoint.network_id);
+            let last_seen = async {
+                let Some(network) = network else { return String::new() };
+                self.last_seen(&sandbox, network, (gateway, None)).await
+            };
+            check_gateway(&mut steps, &attached, &sandbox, gateway, last_seen).await;
         }
         if attached.reference != Some(Sandbox::Host) {
             resolver(&mut steps, &attached, &sandbox).await;
@@ -97,8 +111,7 @@ fn interface(steps: &mut Steps, attached: &Attached, inside: &NetnsState) {
             None => steps.failed(
                 "interface",
                 format!("address {address} is missing from the interfaces of {name}"),
-                "the address was removed inside the container; restart the container, or run \
-                 `weft detach` and `weft attach`",
+                "restart the container, or run `weft detach` and `weft attach`",
             ),
         }
     }
@@ -108,8 +121,7 @@ fn interface(steps: &mut Steps, attached: &Attached, inside: &NetnsState) {
             "route",
             format!("{name} has no default route, so it can reach only its own networks"),
             format!(
-                "the route was removed inside the container; run `ip route add default via \
-                 {}` there",
+                "run `ip route add default via {}` inside the container",
                 attached.gateways.first().map_or_else(String::new, ToString::to_string)
             ),
         ),
@@ -125,6 +137,7 @@ async fn check_gateway(
     attached: &Attached,
     sandbox: &Namespace,
     gateway: IpAddr,
+    last_seen: impl Future<Output = String>,
 ) {
     let (name, mtu) = (&attached.endpoint.name, attached.mtu);
     match echo(sandbox, gateway, mtu).await {
@@ -132,14 +145,17 @@ async fn check_gateway(
             let time = echo.round_trip.map(milliseconds).unwrap_or_default();
             steps.passed("gateway", format!("gateway {gateway} replies to {name} in {time}"));
         }
-        Ok(echo) => steps.failed(
+        Ok(Echo { largest: Some(largest), .. }) => steps.failed(
             "gateway",
-            match echo.largest {
-                Some(largest) => format!("gateway {gateway} replies to {name} up to {largest} bytes, but the MTU is {mtu}"),
-                None => format!("gateway {gateway} does not reply to pings from {name}"),
-            },
-            "check the firewall rules inside the container, and whether its IP or MAC \
-             address was changed",
+            format!(
+                "gateway {gateway} replies to {name} up to {largest} bytes, but the MTU is {mtu}"
+            ),
+            "run `ip link` and `ip route` inside the container to compare its MTU",
+        ),
+        Ok(_) => steps.failed(
+            "gateway",
+            format!("gateway {gateway} does not reply to pings from {name}{}", last_seen.await),
+            unexplained(gateway),
         ),
         Err(error) => steps.failed(
             "gateway",
@@ -207,7 +223,7 @@ async fn resolver(steps: &mut Steps, attached: &Attached, sandbox: &Namespace) {
         Ok(Err(error)) => steps.failed(
             "resolver",
             format!("DNS server {} does not respond to {name}: {error}", server.ip()),
-            "check the firewall rules inside the container, then run `weft status`",
+            UNANSWERED_QUERY,
         ),
         Err(error) => steps.unknown("resolver", Chain(&error).to_string()),
     }

@@ -37,6 +37,17 @@ pub(super) async fn echo(
     namespace.run_async(move || Ok(Pinger::open(target)?.ping(largest)?)).await
 }
 
+/// Sends one small ping from the calling thread's namespace, and waits for its reply.
+pub(super) fn ping_once(target: IpAddr, identifier: u16, timeout: Duration) -> io::Result<()> {
+    let (pinger, started) = (Pinger { identifier, ..Pinger::open(target)? }, Instant::now());
+    pinger.send(SMALL)?;
+    while started.elapsed() < timeout && pinger.receive(timeout)?.is_none() {}
+    Ok(())
+}
+
+/// The size in bytes of a ping that fits any MTU.
+pub(super) const SMALL: u16 = 100;
+
 #[derive(Debug, thiserror::Error)]
 pub(super) enum EchoError {
     #[error(transparent)]

@@ -1,7 +1,8 @@
 //! Checks that the host's firewalls admit the cluster's UDP ports.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
+use tokio::task::spawn_blocking;
 use weft_vxlan::{Namespace, PortFilter, Underlay};
 
 use super::Steps;
@@ -9,6 +10,7 @@ use crate::{
     api::types::Outcome,
     config::{AGENT_PORT, Config},
     host::{advertise::AdvertiseOption, underlay_address},
+    observe::causes::Cause,
 };
 
 /// The UDP ports on which this host exchanges packets with other hosts.
@@ -82,6 +84,22 @@ pub(super) fn check(steps: &mut Steps, config: &Config, ports: &ClusterPorts) {
         let commands: Vec<_> = filter.commands.iter().map(|(open, _)| open.as_str()).collect();
         steps.note("firewall", outcome, evidence, Some(commands.join(" && ")));
     }
+}
+
+/// Returns the firewall on this host that certainly blocks the cluster's UDP `port`.
+pub(super) async fn blocking(config: Arc<Config>, port: u16) -> Option<Cause> {
+    let filters = spawn_blocking(move || ClusterPorts::of(&config).filters(&config));
+    let mut filters = filters.await.ok()?.ok()?.into_iter();
+    let PortFilter { firewall, outbound, .. } =
+        filters.find(|it| it.closed.contains(&port) && !it.uncertain.contains(&port))?;
+    let direction = if outbound { "outbound" } else { "inbound" };
+    Some(Cause {
+        evidence: format!("{firewall} blocks {direction} UDP port {port}"),
+        remedy:
+            "remove the rule that denies the port, or run `weft up --open-firewall` if there is \
+                 none"
+                .into(),
+    })
 }
 
 pub(crate) fn list(ports: &BTreeSet<u16>) -> String {

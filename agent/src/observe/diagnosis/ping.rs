@@ -1,6 +1,9 @@
 //! `weft ping`: tests the path to a host or container, one layer at a time (agent, underlay,
 //! network, container).
 
+use std::net::SocketAddr;
+
+use serde::Deserialize;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use weft_control::{
     Snapshot,
@@ -10,13 +13,13 @@ use weft_control::{
     refusal::{Refusal, RefusalKind},
     state::{EndpointState, LocalEndpoint},
 };
-use weft_model::{Chain, Liveness, Network, NodeId};
+use weft_model::{AgentLiveness, Chain, Liveness, Network, NodeId};
 
-use super::{Diagnosis, Steps, echo::echo, find_endpoints, milliseconds, sandbox_of};
-use crate::api::{
-    client::encode,
-    types::{Status, Step, VxlanPath},
+use super::{
+    Diagnosis, Port, Steps, echo::echo, find_endpoints, last_seen::unexplained, milliseconds,
+    sandbox_of,
 };
+use crate::api::{client::encode, types::Step};
 
 /// The maximum number of shared networks, or of containers with the same name, to test.
 const MAX_TARGETS: usize = 4;
@@ -24,6 +27,12 @@ const MAX_TARGETS: usize = 4;
 /// The largest clock difference between hosts that passes the check. Certificates tolerate up to an
 /// hour, because they are backdated by that much.
 const MAX_CLOCK_SKEW: time::Duration = time::Duration::minutes(5);
+
+/// The part of a peer's status that is checked. The rest may have values that this version lacks.
+#[derive(Deserialize)]
+struct Status {
+    clock: String,
+}
 
 impl Diagnosis {
     /// Tests the path to a host or container. If `from` is given, the test starts in that
@@ -67,34 +76,36 @@ impl Diagnosis {
     /// Tests a peer's agent, and the underlay path to the peer in both directions.
     pub(super) async fn ping_node(&self, steps: &mut Steps, snapshot: &Snapshot, node: NodeId) {
         let name = snapshot.cluster.node_name(node);
+        let address = snapshot.cluster.node(node).map(|node| node.address);
         let status = self.read::<Status>(snapshot, node, "/v1/status").await;
         match &status {
             Ok(status) => {
                 let nodes = self.report.nodes();
                 let time = nodes.iter().find(|its| its.id == node).and_then(|node| node.rtt_ms);
                 let time = time.map_or_else(String::new, |ms| format!(" in {ms:.2} ms"));
-                steps.passed(
-                    "agent",
-                    format!("the agent on {name} ({}) responds{time}", status.node.address),
-                );
+                let address = address.map_or_else(String::new, |address| format!(" ({address})"));
+                steps.passed("agent", format!("the agent on {name}{address} responds{time}"));
                 clock(steps, &name, &status.clock, OffsetDateTime::now_utc());
             }
             Err(refusal) => {
                 let left =
                     snapshot.cluster.member(node).is_some_and(|m| m.liveness == Liveness::Left);
-                let port = snapshot.cluster.node(node).map_or(0, |node| node.address.port());
-                steps.failed(
-                    "agent",
-                    if left {
-                        format!("the agent on {name} was stopped: {}", refusal.message)
-                    } else {
-                        refusal.message.clone()
-                    },
-                    format!(
-                        "run `systemctl start weft` on that host, and allow UDP port {port} in \
-                     the firewalls of both hosts"
+                // Only a live host shows that its agent has stopped, by rejecting packets.
+                let is_stopped = snapshot.cluster.is_alive(node)
+                    && snapshot.cluster.agent(node) == AgentLiveness::Stopped;
+                let message = refusal.message.clone();
+                match address {
+                    _ if left || is_stopped => steps.failed(
+                        "agent",
+                        format!("the agent on {name} was stopped: {message}"),
+                        "run `systemctl start weft` on that host",
                     ),
-                );
+                    Some(to) => {
+                        steps
+                            .caused("agent", self.explain_loss(snapshot, message, &name, to).await);
+                    }
+                    None => steps.failed("agent", message, "run `weft status` on that host"),
+                }
             }
         }
         self.ping_underlay(steps, snapshot, node).await;
@@ -105,34 +116,7 @@ impl Diagnosis {
                 Err(refusal) => steps.unknown("underlay", refusal.message),
             }
         }
-        self.vxlan(steps, node);
-    }
-
-    /// Reports the state of the VXLAN path to a peer, as measured by the background probes.
-    fn vxlan(&self, steps: &mut Steps, node: NodeId) {
-        let nodes = self.report.nodes();
-        let known = nodes.into_iter().find(|its| its.id == node);
-        let Some((name, path)) = known.and_then(|node| Some((node.name, node.vxlan?))) else {
-            return;
-        };
-        let VxlanPath { state, since, path_mtu, loss_percent, .. } = path;
-        match state.as_str() {
-            "works" => steps.passed(
-                "vxlan",
-                format!(
-                    "VXLAN to {name} has worked in both directions since {since}, with path MTU \
-                 {path_mtu} and {loss_percent}% loss"
-                ),
-            ),
-            "unknown" => {
-                steps.unknown("vxlan", format!("the VXLAN path to {name} has not been probed yet"))
-            }
-            _ => steps.failed(
-                "vxlan",
-                format!("the VXLAN path to {name} has been down since {since} (packets {state})"),
-                format!("allow UDP port {} in the firewalls of both hosts", self.config.vxlan_port),
-            ),
-        }
+        self.vxlan(steps, snapshot, node).await;
     }
 
     /// Pings a peer's underlay address with packets up to the smaller of the two hosts' MTUs. An
@@ -146,6 +130,29 @@ impl Diagnosis {
         let mut steps = self.steps(&snapshot);
         self.ping_underlay(&mut steps, &snapshot, node).await;
         Ok(steps.into_inner())
+    }
+
+    /// Reports this host's side of a peer's test. With a `port`, these are the rules that affect the
+    /// peer's connections to that published port. Otherwise they are the underlay path, and the
+    /// cause of a failed VXLAN path.
+    pub(crate) async fn towards(&self, node: NodeId, port: Option<Port>) -> Vec<Step> {
+        let snapshot = self.report.snapshot();
+        let mut steps = self.steps(&snapshot);
+        if port.is_none() {
+            self.ping_underlay(&mut steps, &snapshot, node).await;
+        }
+        let Some(peer) = snapshot.cluster.node(node).map(|peer| peer.vtep.ip()) else {
+            return steps.into_inner();
+        };
+        if let Some(port) = port {
+            self.explain_port(&mut steps, port, peer).await;
+        } else if !self.report.data_plane().carries_connections(node) {
+            let to = SocketAddr::new(peer, self.config.vxlan_port);
+            if let Some(cause) = self.local_cause(&snapshot, to).await {
+                steps.caused("vxlan", cause);
+            }
+        }
+        steps.into_inner()
     }
 
     pub(super) async fn ping_underlay(&self, steps: &mut Steps, snapshot: &Snapshot, node: NodeId) {
@@ -183,13 +190,7 @@ impl Diagnosis {
                         ),
                     );
                 }
-                None => steps.unknown(
-                    "underlay",
-                    format!(
-                        "{to} ({name}) does not reply to pings; the host is down, or a \
-                         firewall drops ICMP"
-                    ),
-                ),
+                None => steps.unknown("underlay", format!("{to} ({name}) does not reply to pings")),
             },
             Err(error) => steps.failed(
                 "underlay",
@@ -300,36 +301,23 @@ impl Diagnosis {
                         format!(
                             "{route}: pings of {largest} bytes succeed, but pings of {mtu} bytes are lost"
                         ),
-                        "a link between the hosts has a lower MTU than their interfaces; \
-                         raise its MTU"
+                        "run `ip link` inside both containers to compare their MTUs, and `weft \
+                         status` to see the path MTU between the hosts"
                             .into(),
                     ),
-                    None if target.node == snapshot.me => (
-                        format!("{route}: no reply"),
-                        format!("check the firewall rules inside {to}"),
-                    ),
-                    None => (format!("{route}: no reply"), self.firewall_remedy(network)),
+                    None if steps.has_failed() => (format!("{route}: no reply"), String::new()),
+                    None => {
+                        let seen = self.last_seen(&sandbox, network, (ip, None)).await;
+                        (format!("{route}: no reply{seen}"), unexplained(ip))
+                    }
                 },
                 Err(error) => (
                     format!("{route}: {}", Chain(&error)),
                     format!("run `ip route` inside {from} to check its routes"),
                 ),
             };
-            steps.failed("network", evidence, remedy);
+            steps.lost("network", evidence, remedy);
         }
-    }
-
-    /// Returns a remedy that names the UDP port that `network` needs between hosts.
-    pub(super) fn firewall_remedy(&self, network: &Network) -> String {
-        let port = if network.encrypted {
-            self.report.encryption().sockets.first().map_or(0, |socket| socket.port())
-        } else {
-            self.config.vxlan_port
-        };
-        format!(
-            "allow UDP port {port} in the firewalls of both hosts, and check the firewall rules \
-         inside the container"
-        )
     }
 }
 

@@ -4,6 +4,7 @@
 mod access;
 
 use std::{
+    collections::BTreeSet,
     io,
     net::{IpAddr, SocketAddr, TcpStream},
     time::{Duration, Instant},
@@ -17,11 +18,17 @@ use weft_control::{
     state::LocalEndpoint,
 };
 use weft_dns::ask_server;
-use weft_model::{Chain, Liveness, Network, PolicyPort, Protocol};
+use weft_model::{Chain, Liveness, Network, Node, NodeId, PolicyPort, Protocol};
 use weft_vxlan::{Namespace, NamespaceError};
 
 use super::{
-    Diagnosis, Port, Steps, echo::echo, find_endpoints, in_query, milliseconds, ping::not_found,
+    Diagnosis, Port, Steps,
+    container::UNANSWERED_QUERY,
+    echo::{SMALL, echo},
+    find_endpoints, in_query,
+    last_seen::unexplained,
+    milliseconds,
+    ping::not_found,
     sandbox_of,
 };
 use crate::api::{client::encode, types::Step};
@@ -30,8 +37,6 @@ use crate::api::{client::encode, types::Step};
 const MAX_FOLLOWED: usize = 4;
 /// The timeout of a DNS query or TCP connection attempt.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// The size in bytes of a ping that fits any MTU.
-const SMALL: u16 = 100;
 /// The container checks that matter only for outgoing connections, and are omitted for the
 /// destination.
 const OUTBOUND_ONLY_CHECKS: [&str; 2] = ["route", "resolver"];
@@ -65,6 +70,7 @@ impl Diagnosis {
             local,
             sandbox: sandbox_of(&snapshot, local.endpoint.id)?,
             steps: self.steps(&snapshot),
+            tunnels: BTreeSet::new(),
         };
         let addresses = match to.parse::<IpAddr>() {
             Ok(ip) => vec![ip],
@@ -86,6 +92,8 @@ struct Trace<'a> {
     local: &'a LocalEndpoint,
     sandbox: Namespace,
     steps: Steps,
+    /// The peers whose tunnel has been tested.
+    tunnels: BTreeSet<NodeId>,
 }
 
 impl Trace<'_> {
@@ -132,7 +140,7 @@ impl Trace<'_> {
             Ok(Err(error)) => self.steps.failed(
                 "name",
                 format!("DNS server {server} does not respond to {from}: {error}"),
-                "check the firewall rules inside the container, then run `weft status`",
+                UNANSWERED_QUERY,
             ),
             Err(error) => self.steps.unknown("name", Chain(&error).to_string()),
         }
@@ -291,6 +299,7 @@ impl Trace<'_> {
                 return;
             }
             diagnosis.ping_underlay(&mut self.steps, snapshot, target.node).await;
+            self.tunnel(network, target.node).await;
         }
         match diagnosis.check_endpoint(snapshot, target.node, id, port).await {
             Ok(mut results) => {
@@ -343,36 +352,55 @@ impl Trace<'_> {
                 "run `weft status --details` and check the fdb table; the agent keeps retrying",
             ),
         }
-        let peers = self.diagnosis.report.encryption().peers;
-        let mut peers = peers.into_iter().filter(|peer| peer.node_id == target.node);
-        if let Some(fault) = peers.find_map(|peer| peer.fault).filter(|_| network.encrypted) {
-            let open = self.diagnosis.firewall_remedy(network);
-            self.steps.failed(
-                "encryption",
-                format!("the encrypted tunnel to {node} is down: {fault}"),
-                open,
-            );
-        }
         true
+    }
+
+    /// Tests the tunnel that carries `network` to `node`, once for each node.
+    async fn tunnel(&mut self, network: &Network, node: NodeId) {
+        let Self { diagnosis, snapshot, .. } = *self;
+        if !self.tunnels.insert(node) {
+            return;
+        }
+        if !network.encrypted {
+            return diagnosis.vxlan(&mut self.steps, snapshot, node).await;
+        }
+        let peers = diagnosis.report.encryption().peers.into_iter();
+        let fault = peers.filter(|peer| peer.node_id == node).find_map(|peer| peer.fault);
+        let Some((fault, peer)) = fault.zip(snapshot.cluster.node(node)) else { return };
+        let name = peer.name.as_str();
+        let evidence = format!("the encrypted tunnel to {name} is down: {fault}");
+        match &peer.sealing {
+            Some(sealing) => {
+                let to = SocketAddr::new(peer.vtep.ip(), sealing.port);
+                let cause = diagnosis.explain_loss(snapshot, evidence, name, to).await;
+                self.steps.caused("encryption", cause);
+            }
+            None => {
+                self.steps.failed("encryption", evidence, format!("run `weft status` on {name}"))
+            }
+        }
     }
 
     /// Attempts the traced connection: a TCP handshake if a TCP port is given, otherwise a ping.
     async fn connect(&mut self, ip: IpAddr, port: Option<Port>) {
         let from = &self.local.endpoint.name;
-        let Some((Protocol::Tcp, port)) = port else {
+        let Some((Protocol::Tcp, number)) = port else {
             return match echo(&self.sandbox, ip, SMALL).await {
                 Ok(echo) if echo.largest.is_some() => {
                     let time = echo.round_trip.map(milliseconds).unwrap_or_default();
                     self.steps
                         .passed("probe", format!("{ip} replies to a ping from {from} in {time}"));
                 }
-                Ok(_) => self.steps.unknown(
-                    "probe",
-                    format!(
-                        "{ip} does not reply to pings from {from}; append :PORT to test a TCP \
-                     connection"
-                    ),
-                ),
+                Ok(_) => {
+                    let seen = self.investigate(ip, port, None).await;
+                    self.steps.unknown(
+                        "probe",
+                        format!(
+                            "{ip} does not reply to pings from {from}{seen}; append :PORT to test a \
+                             TCP connection"
+                        ),
+                    );
+                }
                 Err(error) => self.steps.failed(
                     "probe",
                     format!("{from} cannot send to {ip}: {}", Chain(&error)),
@@ -380,7 +408,7 @@ impl Trace<'_> {
                 ),
             };
         };
-        let (target, started) = (SocketAddr::new(ip, port), Instant::now());
+        let (target, started) = (SocketAddr::new(ip, number), Instant::now());
         let connect = move || -> Result<io::Result<()>, NamespaceError> {
             Ok(TcpStream::connect_timeout(&target, TIMEOUT).map(drop))
         };
@@ -390,15 +418,55 @@ impl Trace<'_> {
                 self.steps.passed("probe", format!("{from} connects to {target} in {time}"));
             }
             Ok(Err(error)) => {
-                let remedy = if self.steps.has_failed() {
-                    "fix the first failed step above"
-                } else {
-                    "no other step failed; check the firewall rules inside both containers"
-                };
+                let seen = self.investigate(ip, port, Some(number)).await;
                 let evidence = format!("{from} cannot connect to {target}: {error}");
-                self.steps.failed("probe", evidence, remedy);
+                if error.kind() == io::ErrorKind::ConnectionRefused {
+                    let remedy = format!(
+                        "the destination or a rule on the path rejected the connection; run `ss \
+                         -ltn` at the destination to see whether a process listens on port {number}"
+                    );
+                    self.steps.lost("probe", evidence, remedy);
+                } else {
+                    self.steps.lost("probe", evidence + &seen, unexplained(ip));
+                }
             }
             Err(error) => self.steps.unknown("probe", Chain(&error).to_string()),
+        }
+    }
+
+    /// Adds the evidence about a failed connection to `ip`. Returns a clause about the place where a
+    /// SYN to `tcp_port`, or else a ping, is last seen.
+    async fn investigate(
+        &mut self,
+        ip: IpAddr,
+        port: Option<Port>,
+        tcp_port: Option<u16>,
+    ) -> String {
+        let Self { diagnosis, snapshot, local, .. } = *self;
+        let cluster = &snapshot.cluster;
+        let own = snapshot.state.endpoints.by_id.values();
+        let own = own.filter(|its| its.endpoint.sandbox == local.endpoint.sandbox);
+        let own: Vec<_> =
+            own.filter_map(|its| Some((its, cluster.network(its.endpoint.network)?))).collect();
+        let direct = own.iter().find(|(_, network)| network.pool_of(ip).is_some());
+        let default = own.iter().find(|(its, _)| its.default_route);
+        if direct.is_none() {
+            let has_address = |node: &Node| access::addresses(node).any(|own| own == ip);
+            let host = cluster.members().find(|it| it.node.as_ref().is_some_and(has_address));
+            let host = host.map(|member| member.id);
+            if let Some((_, network)) = default.filter(|_| host != Some(snapshot.me)) {
+                diagnosis.explain_egress(&mut self.steps, network.id, ip).await;
+            }
+            if let Some(host) = host.filter(|host| *host != snapshot.me && port.is_some()) {
+                let path = format!("/v1/underlay?node={}{}", snapshot.me, in_query(port));
+                // An older agent rejects the request, which is no evidence.
+                self.steps.extend(diagnosis.read(snapshot, host, &path).await.unwrap_or_default());
+            }
+        }
+        // A failed step already explains the loss.
+        match direct.or(default).filter(|_| !self.steps.has_failed()) {
+            Some((_, network)) => diagnosis.last_seen(&self.sandbox, network, (ip, tcp_port)).await,
+            None => String::new(),
         }
     }
 }

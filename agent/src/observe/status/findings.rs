@@ -66,6 +66,7 @@ impl Report {
         all.extend(self.dns_failures(cluster));
         all.extend(self.container_dns_failures(&snapshot));
         all.extend(self.published_ports());
+        all.extend(super::host_firewall::findings(&snapshot, &self.plane));
         all.extend(kernel(&self.tables()));
         all.extend(self.parents(cluster));
         all.extend(self.vxlan_paths(&snapshot));
@@ -204,8 +205,8 @@ impl Report {
         let paths = Arc::clone(&self.plane.paths().borrow());
         let peers = self.carrier.peers().into_iter().filter(|peer| !peer.relayed);
         let seen = peers.map(|peer| (peer.node, peer.address.ip())).collect();
-        let readings =
-            paths::Readings { me: snapshot.me, cluster: &snapshot.cluster, paths: &paths, seen };
+        let (cluster, faults) = (&snapshot.cluster, &self.plane.path_faults());
+        let readings = paths::Readings { me: snapshot.me, cluster, paths: &paths, faults, seen };
         readings.findings().collect()
     }
 

@@ -7,6 +7,7 @@ use std::{
 
 use time::OffsetDateTime;
 use weft_control::cluster::Cluster;
+use weft_desired::{HostRoute, PathFault, PathFaults};
 use weft_model::NodeId;
 use weft_vxlan::{VxlanPath, VxlanPathState, VxlanPaths};
 
@@ -16,12 +17,17 @@ use crate::{
         types::{self, FindingId},
     },
     membership::tokens::rfc3339,
+    observe::causes::Cause,
 };
 
-pub(super) fn status(path: &VxlanPath) -> types::VxlanPath {
+pub(crate) fn status(path: &VxlanPath, fault: Option<&PathFault>) -> types::VxlanPath {
+    let (state, since) = match fault.and_then(|fault| fault.tcp_lost_since) {
+        Some(since) => ("not carrying TCP", since),
+        None => (path.state.as_str(), path.since),
+    };
     types::VxlanPath {
-        state: path.state.as_str().into(),
-        since: rfc3339(OffsetDateTime::now_utc() - path.since.elapsed()),
+        state: state.into(),
+        since: rfc3339(OffsetDateTime::now_utc() - since.elapsed()),
         rtt_ms: path.rtt.map(|rtt| rtt.as_secs_f64() * 1e3),
         loss_percent: path.loss_percent,
         path_mtu: path.path_mtu,
@@ -33,6 +39,7 @@ pub(super) struct Readings<'a> {
     pub(super) me: NodeId,
     pub(super) cluster: &'a Cluster,
     pub(super) paths: &'a VxlanPaths,
+    pub(super) faults: &'a PathFaults,
     /// The source address of each peer's QUIC packets. It differs from the peer's advertised
     /// address behind a NAT.
     pub(super) seen: BTreeMap<NodeId, IpAddr>,
@@ -40,16 +47,24 @@ pub(super) struct Readings<'a> {
 
 /// A type of VXLAN path fault. All hosts with the same fault are reported in one finding.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-enum Fault {
+enum Fault<'a> {
+    /// Packets are lost, and policy routing gives them this route.
+    Diverted(&'a HostRoute),
     BehindNat,
     NotReceived,
     NotDelivered,
-    Narrow { link_mtu: u16, path_mtu: u16 },
+    TcpLost {
+        interface: Option<&'a str>,
+    },
+    Narrow {
+        link_mtu: u16,
+        path_mtu: u16,
+    },
 }
 
-impl Readings<'_> {
+impl<'a> Readings<'a> {
     pub(super) fn findings(&self) -> impl Iterator<Item = Found> {
-        let mut faults: BTreeMap<Fault, Vec<(NodeId, VxlanPath)>> = BTreeMap::new();
+        let mut faults: BTreeMap<Fault<'a>, Vec<(NodeId, VxlanPath)>> = BTreeMap::new();
         // Unreachable nodes have their own finding.
         for (&node, path) in self.paths.iter().filter(|(node, _)| self.cluster.is_alive(**node)) {
             if let Some(fault) = self.fault(node, path) {
@@ -59,13 +74,22 @@ impl Readings<'_> {
         faults.into_iter().map(|(fault, hosts)| self.finding(fault, &hosts))
     }
 
-    fn fault(&self, node: NodeId, path: &VxlanPath) -> Option<Fault> {
+    fn fault(&self, node: NodeId, path: &VxlanPath) -> Option<Fault<'a>> {
         let seen = self.seen.get(&node);
         let settings = self.cluster.node(node).and_then(|node| node.settings.as_ref());
+        let fault = self.faults.get(&node);
+        let tcp_lost = fault.filter(|fault| fault.tcp_lost_since.is_some());
+        let tcp_lost =
+            tcp_lost.map(|it| Fault::TcpLost { interface: it.route.interface.as_deref() });
+        let diverted = fault.map(|fault| &fault.route).filter(|route| route.detour.is_some());
         match path.state {
             // Different ports have their own finding.
             _ if settings.is_some_and(|settings| settings.vxlan_port != path.port) => None,
             VxlanPathState::Unknown => None,
+            VxlanPathState::Works if tcp_lost.is_some() => tcp_lost,
+            VxlanPathState::NotReceived | VxlanPathState::NotDelivered if diverted.is_some() => {
+                diverted.map(Fault::Diverted)
+            }
             VxlanPathState::Works => path
                 .narrow
                 .then_some(Fault::Narrow { link_mtu: path.link_mtu, path_mtu: path.path_mtu }),
@@ -79,7 +103,7 @@ impl Readings<'_> {
         }
     }
 
-    fn finding(&self, fault: Fault, hosts: &[(NodeId, VxlanPath)]) -> Found {
+    fn finding(&self, fault: Fault<'_>, hosts: &[(NodeId, VxlanPath)]) -> Found {
         let nodes: BTreeSet<_> = hosts.iter().map(|(node, _)| *node).collect();
         let names = list(nodes.iter().map(|node| self.cluster.node_name(*node)));
         let addresses = list(hosts.iter().map(|(_, path)| path.vtep.to_string()));
@@ -87,7 +111,25 @@ impl Readings<'_> {
         let own = self.cluster.node(self.me).map(|node| node.vtep.to_string());
         let own = own.unwrap_or_else(|| "this host".into());
         let unreached = format!("{} cannot reach {names}", self.networks(&nodes));
+        let caused =
+            |id, Cause { evidence, remedy }| (id, format!("{unreached}: {evidence}"), remedy);
+        let unexplained = |required: String| {
+            let first = nodes.first().map(|node| self.cluster.node_name(*node)).unwrap_or_default();
+            format!(
+                "run `weft ping {first}` to look for a cause on both hosts; UDP port {port} must be \
+                 open {required}, and in any firewall between the hosts{}",
+                self.hints(&nodes)
+            )
+        };
         let (id, problem, remedy) = match fault {
+            Fault::Diverted(route) => {
+                let is_ipv6 = hosts.iter().any(|(_, path)| path.vtep.ip().is_ipv6());
+                let cause = Cause::detour("VXLAN packets", route, &format!("from {own}"), is_ipv6);
+                caused(FindingId::VxlanUnreachable, cause.expect("a diverted route has a detour"))
+            }
+            Fault::TcpLost { interface } => {
+                caused(FindingId::VxlanOffload, Cause::lost_tcp(&names, interface))
+            }
             Fault::BehindNat => {
                 let seen = list(hosts.iter().filter_map(|(node, _)| self.seen.get(node)));
                 (
@@ -104,11 +146,7 @@ impl Readings<'_> {
             Fault::NotReceived => (
                 FindingId::VxlanUnreachable,
                 format!("{unreached}: no VXLAN packets from {addresses} arrive at this host"),
-                format!(
-                    "allow UDP port {port} from {addresses} on this host and on any firewall \
-                     between the hosts; if there is a NAT between them, recreate the network \
-                     with `weft network create --encrypted`"
-                ),
+                unexplained(format!("from {addresses} on this host")),
             ),
             Fault::NotDelivered => (
                 FindingId::VxlanUnreachable,
@@ -116,10 +154,7 @@ impl Readings<'_> {
                     "{unreached}: VXLAN packets from this host do not arrive at {addresses}, \
                      although the reverse direction works"
                 ),
-                format!(
-                    "allow UDP port {port} from {own} on {names} and on any firewall between \
-                     the hosts"
-                ),
+                unexplained(format!("from {own} on {names}")),
             ),
             Fault::Narrow { link_mtu, path_mtu } => (
                 FindingId::VxlanNarrow,
@@ -140,12 +175,10 @@ impl Readings<'_> {
                 ),
             ),
         };
-        let hints =
-            if id == FindingId::VxlanUnreachable { self.hints(&nodes) } else { String::new() };
-        found(id, format!("node {names}"), problem, remedy + &hints)
+        found(id, format!("node {names}"), problem, remedy)
     }
 
-    /// Returns the possible causes of lost packets to `nodes` other than a firewall, as clauses.
+    /// Returns further checks for lost packets to `nodes`, as clauses.
     fn hints(&self, nodes: &BTreeSet<NodeId>) -> String {
         let mut hints = String::new();
         if nodes
@@ -155,7 +188,11 @@ impl Readings<'_> {
         {
             hints += "; check that `vxlan_port` is the same on the hosts";
         }
-        if let Some(interface) = self.cluster.node(self.me).and_then(|own| own.pinned_interface) {
+        let routes = nodes.iter().filter_map(|node| Some(&self.faults.get(node)?.route));
+        let mut used = routes.map(|route| route.interface.clone());
+        if let Some(interface) = self.cluster.node(self.me).and_then(|own| own.pinned_interface)
+            && used.any(|used| used != Some(interface.to_string()))
+        {
             hints += &format!("; check that the routes to the hosts use {interface}");
         }
         hints
@@ -216,6 +253,14 @@ mod tests {
     }
 
     fn findings(paths: &VxlanPaths, seen: &[(u8, [u8; 4])]) -> Vec<(String, String)> {
+        findings_with(paths, &PathFaults::new(), seen)
+    }
+
+    fn findings_with(
+        paths: &VxlanPaths,
+        faults: &PathFaults,
+        seen: &[(u8, [u8; 4])],
+    ) -> Vec<(String, String)> {
         let app = network(1, "app");
         let cluster = (1..=9).fold(Builder::default(), Builder::node).network(1, &app);
         let cluster = (1..=9).fold(cluster, |cluster, n| {
@@ -223,7 +268,7 @@ mod tests {
         });
         let cluster = cluster.build();
         let seen = seen.iter().map(|(n, ip)| (node_id(*n), IpAddr::from(*ip))).collect();
-        let readings = Readings { me: node_id(1), cluster: &cluster, paths, seen };
+        let readings = Readings { me: node_id(1), cluster: &cluster, paths, faults, seen };
         readings.findings().map(|found| (found.problem, found.remedy)).collect()
     }
 
@@ -239,18 +284,34 @@ mod tests {
             (
                 VxlanPathState::NotReceived,
                 "network app cannot reach h2: no VXLAN packets from 192.0.2.2 arrive",
-                "allow UDP port 4789 from 192.0.2.2",
+                "UDP port 4789 must be open from 192.0.2.2 on this host",
             ),
             (
                 VxlanPathState::NotDelivered,
                 "network app cannot reach h2: VXLAN packets from this host do not arrive at \
                  192.0.2.2",
-                "allow UDP port 4789 from 192.0.2.1 on h2",
+                "UDP port 4789 must be open from 192.0.2.1 on h2",
             ),
         ] {
             let found = findings(&[path(2, state)].into(), &[(2, [192, 0, 2, 2])]);
-            assert!(found[0].0.starts_with(problem) && found[0].1.starts_with(remedy), "{found:?}");
+            assert!(found[0].0.starts_with(problem) && found[0].1.contains(remedy), "{found:?}");
         }
+    }
+
+    #[test]
+    fn detour_is_named_only_if_packets_are_lost() {
+        let detour = weft_desired::Detour { table: Some(52), usual: "eth0".into(), priority: 5210 };
+        let route = HostRoute { interface: Some("vpn0".into()), detour: Some(detour) };
+        let faults = [(node_id(2), PathFault { tcp_lost_since: None, route })].into();
+        let found =
+            |state| findings_with(&[path(2, state)].into(), &faults, &[(2, [100, 64, 0, 9])]);
+        assert_eq!(found(VxlanPathState::Works), []);
+        let (problem, remedy) = found(VxlanPathState::NotReceived).remove(0);
+        assert!(problem.ends_with("through vpn0 (table 52) instead of eth0"), "{problem}");
+        assert!(
+            remedy.contains("`ip rule add priority 5209 from 192.0.2.1 lookup main`"),
+            "{remedy}"
+        );
     }
 
     #[test]

@@ -1,9 +1,11 @@
 //! Reads and changes the filter tables of iptables-legacy, through its own programs.
 
-use std::fs;
+use std::{fs, net::IpAddr};
+
+use ipnet::IpNet;
 
 use super::{
-    ruleset::{Chain, Key, MARK, Rule, Table, Test, Verdict},
+    ruleset::{Chain, Key, MARK, Rule, Table, Test, Verdict, XT_STATES},
     run,
 };
 use crate::{KernelError, Namespace, sys::nft::uapi::*};
@@ -55,7 +57,8 @@ pub(super) fn parse(family: u8, saved: &str) -> Table {
                     ":OUTPUT" => Some(NF_INET_LOCAL_OUT),
                     _ => None,
                 };
-                let chain = Chain { hook, drops: *policy == "DROP", rules: Vec::new() };
+                let stage = hook.map(|hook| (hook, 0));
+                let chain = Chain { hook, stage, drops: *policy == "DROP", rules: Vec::new() };
                 table.chains.insert(name[1..].into(), chain);
             }
             _ => {}
@@ -76,7 +79,7 @@ fn words(line: &str) -> Vec<&str> {
 }
 
 fn parse_rule(options: &[&str], table: &Table) -> Rule {
-    let mut rule = Rule::default();
+    let mut rule = Rule { text: options.join(" "), ..Rule::default() };
     let (mut words, mut negated) = (options.iter().copied().peekable(), false);
     while let Some(option) = words.next() {
         if option == "!" {
@@ -98,35 +101,57 @@ fn parse_rule(options: &[&str], table: &Table) -> Rule {
                 // The remaining options belong to the target.
                 break;
             }
-            "-m" if ["comment", "udp", "multiport", "conntrack", "state"].contains(&value) => {}
+            "-m" if ["comment", "tcp", "udp", "multiport", "conntrack", "state"]
+                .contains(&value) => {}
             "--comment" => rule.is_marked = value.trim_matches('"') == MARK,
             "-i" | "-o" => {
                 rule.matches_output = option == "-o";
                 let name = value.strip_suffix('+').map_or_else(|| format!("{value}\0"), Into::into);
-                rule.tests.push(Test::equals(Key::InterfaceName, name.as_bytes(), negated));
+                let test = Test::equals(Key::InterfaceName, name.as_bytes(), negated);
+                rule.tests.push(Test { is_output: rule.matches_output, ..test });
+            }
+            "-s" | "-d" => {
+                let test = value.parse().map(|subnet| address(subnet, option == "-s", negated));
+                rule.tests.push(test.unwrap_or(Test::OTHER));
             }
             "-p" => {
-                let is_udp = value == "udp";
-                // Only UDP matters, so any other number stands for the other protocols.
-                let protocol = if is_udp { libc::IPPROTO_UDP as u8 } else { 0 };
+                let protocol = match value {
+                    "tcp" => libc::IPPROTO_TCP as u8,
+                    "udp" => libc::IPPROTO_UDP as u8,
+                    // Only these two matter, so any other number stands for the other protocols.
+                    _ => 0,
+                };
                 rule.tests.push(Test::equals(Key::Protocol, &[protocol], negated));
             }
-            "--dport" | "--dports" | "--ports" => {
+            "--dport" | "--dports" | "--ports" | "--ctorigdstport" => {
                 let ranges = value.split(',').filter_map(|range| {
                     let (low, high) = range.split_once(':').unwrap_or((range, range));
                     Some((low.parse().ok()?, high.parse().ok()?))
                 });
-                rule.tests.push(Test::ports(ranges, negated));
+                let key = if option == "--ctorigdstport" { Key::OriginalPort } else { Key::Port };
+                rule.tests.push(Test { key, ..Test::ports(ranges, negated) });
             }
+            "--ctdir" => rule.tests.push(Test::equals(Key::Direction, &[0], value == "REPLY")),
             "--ctstate" | "--state" => {
-                let has = |state| value.split(',').any(|listed| listed == state);
-                rule.tests.push(Test::states(has("NEW"), has("UNTRACKED"), negated));
+                let listed = XT_STATES.iter().filter(|it| value.split(',').any(|own| own == it.0));
+                rule.tests.push(Test::states(listed.map(|(_, bit)| bit).sum(), negated));
             }
             _ => rule.tests.push(Test::OTHER),
         }
         negated = false;
     }
     rule
+}
+
+fn address(subnet: IpNet, is_source: bool, negated: bool) -> Test {
+    let octets = |ip| match ip {
+        IpAddr::V4(ip) => ip.octets().to_vec(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
+    };
+    let (source, destination) = if subnet.addr().is_ipv4() { (12, 16) } else { (8, 24) };
+    let key = Key::Address(if is_source { source } else { destination });
+    let mask = Some(octets(subnet.netmask()));
+    Test { mask, ..Test::equals(key, &octets(subnet.network()), negated) }
 }
 
 #[cfg(test)]
@@ -141,7 +166,7 @@ pub(super) mod tests {
     #[test]
     fn quoted_text_is_not_parsed_as_options() {
         let table = table(r#":INPUT DROP; -A INPUT -m comment --comment "a \" -j DROP" -j ACCEPT"#);
-        let accept = Rule { verdict: Verdict::Accept, ..Rule::default() };
-        assert_eq!(table.chains["INPUT"].rules, [accept]);
+        let rule = &table.chains["INPUT"].rules[0];
+        assert_eq!((&rule.verdict, rule.tests.len()), (&Verdict::Accept, 0));
     }
 }

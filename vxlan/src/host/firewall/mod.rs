@@ -9,8 +9,10 @@
 //! | [`exceptions`] | Lets egress and published ports pass a default drop |
 //! | [`firewalld`] | Does the same through a firewalld policy |
 //! | [`ports`] | Evaluates the rules for the cluster ports, and builds commands that open them |
+//! | [`blocks`] | Finds rules that drop all egress, or all traffic to a published port |
 //! | [`forwarding`] | Confines IP forwarding to weft's networks if only weft needs it |
 
+pub(crate) mod blocks;
 mod exceptions;
 mod firewalld;
 pub(crate) mod forwarding;
@@ -26,8 +28,9 @@ use std::{
 };
 
 use ipnet::IpNet;
+use weft_desired::FirewallBlocks;
 
-use self::{exceptions::Update, ruleset::Table};
+use self::{blocks::Traffic, exceptions::Update, ruleset::Table};
 use crate::{
     HostRules, Namespace,
     sys::{
@@ -44,6 +47,8 @@ pub(crate) struct Firewalls {
     /// The count of other programs' nftables transactions at the last read. `None` forces a read.
     transactions: Option<u32>,
     policy: firewalld::Policy,
+    /// The inputs of the last search for blocks, unless the rules have been read since.
+    searched: Option<(Traffic, bool)>,
 }
 
 impl Firewalls {
@@ -54,6 +59,7 @@ impl Firewalls {
             legacy: Vec::new(),
             transactions: None,
             policy: firewalld::Policy::default(),
+            searched: None,
         }
     }
 
@@ -66,6 +72,7 @@ impl Firewalls {
         }
         if known != Some(transactions) {
             self.nftables = nftables::read(&mut nft.socket)?;
+            self.searched = None;
         }
         self.transactions = Some(transactions);
         Ok(())
@@ -75,7 +82,21 @@ impl Firewalls {
     pub(crate) fn poll(&mut self) -> bool {
         // The agent's container image has no iptables. `weft check` reports that.
         let Ok(tables) = legacy::read(&self.namespace) else { return false };
-        mem::replace(&mut self.legacy, tables) != self.legacy
+        let has_changed = mem::replace(&mut self.legacy, tables) != self.legacy;
+        self.searched.take_if(|_| has_changed);
+        has_changed
+    }
+
+    /// Returns the parts of `traffic` that the firewalls block after `pass`, or `None` if nothing has
+    /// changed since the last call.
+    pub(crate) fn blocks(&mut self, traffic: Traffic, pass: &Pass) -> Option<FirewallBlocks> {
+        let is_reloading = firewalld::is_reloading(&self.nftables);
+        let inputs = (traffic, pass.applied == 0 && pass.errors.is_empty() && !is_reloading);
+        if self.searched.as_ref() == Some(&inputs) {
+            return None;
+        }
+        let (traffic, is_settled) = self.searched.insert(inputs);
+        Some(traffic.blocks(self.nftables.iter().chain(&self.legacy), *is_settled))
     }
 
     /// Returns whether a firewall accepts tunnel packets only if conntrack has seen them.

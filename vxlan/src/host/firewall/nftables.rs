@@ -9,7 +9,10 @@ use crate::sys::nft::{
     number, text, uapi::*,
 };
 
-/// Reads every table that filters IP input, output or forwarded packets, except weft's own.
+/// The table that weft creates for the operator's rules.
+const USER_TABLE: &str = "weft-user";
+
+/// Reads every table that filters IP packets, except weft's own.
 pub(super) fn read(socket: &mut Netfilter) -> Result<Vec<Table>, NetfilterError> {
     let mut tables = BTreeMap::new();
     for Response { family, body } in dump(socket, NFT_MSG_GETTABLE, NFPROTO_UNSPEC, &[])? {
@@ -17,7 +20,8 @@ pub(super) fn read(socket: &mut Netfilter) -> Result<Vec<Table>, NetfilterError>
         let flags = integer(&body, NFTA_TABLE_FLAGS).unwrap_or(0);
         let is_owned = flags & NFT_TABLE_F_OWNER != 0;
         let is_ip = [NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6].contains(&family);
-        if is_ip && flags & NFT_TABLE_F_DORMANT == 0 && !name.starts_with(MARK) {
+        let is_foreign = !name.starts_with(MARK) || name == USER_TABLE;
+        if is_ip && flags & NFT_TABLE_F_DORMANT == 0 && is_foreign {
             let table = Table { family, name: name.clone(), is_owned, ..Table::default() };
             tables.insert((family, name), table);
         }
@@ -27,10 +31,13 @@ pub(super) fn read(socket: &mut Netfilter) -> Result<Vec<Table>, NetfilterError>
             continue;
         };
         let hook = nested(&body, &[NFTA_CHAIN_HOOK, NFTA_HOOK_HOOKNUM]).and_then(number);
+        let hook = hook.filter(|_| string(&body, NFTA_CHAIN_TYPE) == "filter");
+        let priority = nested(&body, &[NFTA_CHAIN_HOOK, NFTA_HOOK_PRIORITY]).and_then(number);
         let chain = Chain {
+            stage: hook.zip(priority.map(u32::cast_signed)),
             hook: hook.filter(|hook| {
                 [NF_INET_LOCAL_IN, NF_INET_FORWARD, NF_INET_LOCAL_OUT].contains(hook)
-                    && string(&body, NFTA_CHAIN_TYPE) == "filter"
+                    && table.name != USER_TABLE
             }),
             drops: integer(&body, NFTA_CHAIN_POLICY) == Some(NF_DROP),
             rules: Vec::new(),
@@ -38,7 +45,7 @@ pub(super) fn read(socket: &mut Netfilter) -> Result<Vec<Table>, NetfilterError>
         table.chains.insert(string(&body, NFTA_CHAIN_NAME), chain);
     }
     let mut tables: Vec<_> = tables.into_values().collect();
-    tables.retain(|table| table.chains.values().any(|chain| chain.hook.is_some()));
+    tables.retain(|table| table.chains.values().any(|chain| chain.stage.is_some()));
     for Table { family, name, chains, .. } in &mut tables {
         let selector = [(NFTA_RULE_TABLE, name.as_str())];
         for Response { body, .. } in dump(socket, NFT_MSG_GETRULE, *family, &selector)? {
@@ -151,10 +158,13 @@ fn decode(
             }
             "lookup" => {
                 let is_verdict_map = integer(data, NFTA_LOOKUP_DREG) == Some(NFT_REG_VERDICT);
-                // Address sets can be very large, and their contents do not matter.
+                // Named address sets can be very large, and change without a notification.
+                let name = string(data, NFTA_LOOKUP_SET);
+                if matches!(loaded.key, Key::Address(_)) && !name.starts_with("__") {
+                    loaded = Test::OTHER;
+                }
                 let is_read = is_verdict_map || loaded.key != Key::Other;
-                let set =
-                    if is_read { read_set(&string(data, NFTA_LOOKUP_SET))? } else { Set::new() };
+                let set = if is_read { read_set(&name)? } else { Set::new() };
                 if is_verdict_map {
                     entries.extend(set.into_iter().map(|(range, verdict)| {
                         let mut entry = Rule { verdict, ..rule.clone() };
@@ -174,6 +184,11 @@ fn decode(
                 let key = loaded_key(name, data);
                 // Several loads in a row form a concatenation.
                 loaded = Test { key: if loads == 0 { key } else { Key::Other }, ..Test::OTHER };
+                loaded.is_output = name == "meta"
+                    && matches!(
+                        integer(data, NFTA_META_KEY),
+                        Some(NFT_META_OIF | NFT_META_OIFNAME)
+                    );
                 loads += usize::from(LOADS.contains(&name));
                 if key == Key::Other {
                     rule.tests.push(Test::OTHER);
@@ -201,11 +216,16 @@ fn loaded_key(expression: &str, data: &[u8]) -> Key {
         "ct" => match integer(data, NFTA_CT_KEY) {
             Some(NFT_CT_STATE) => Key::State,
             Some(NFT_CT_STATUS) => Key::Status,
+            Some(NFT_CT_DIRECTION) => Key::Direction,
+            Some(NFT_CT_PROTO_DST) if attribute(data, NFTA_CT_DIRECTION) == Some(&[0]) => {
+                Key::OriginalPort
+            }
             _ => Key::Other,
         },
         "payload" => match payload.map(|kind| integer(data, kind).unwrap_or(0)) {
             // The protocol fields of IPv4 and IPv6.
             [NFT_PAYLOAD_NETWORK_HEADER, 9 | 6, 1] => Key::Protocol,
+            [NFT_PAYLOAD_NETWORK_HEADER, offset @ (8 | 12 | 16 | 24), _] => Key::Address(offset),
             [NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2] => Key::Port,
             [NFT_PAYLOAD_TRANSPORT_HEADER, 0, 4] => Key::Ports,
             _ => Key::Other,
@@ -230,6 +250,12 @@ fn decode_match(rule: &mut Rule, data: &[u8]) {
             rule.tests.extend(((word(0), word(2)) != (0, u16::MAX)).then_some(Test::OTHER));
             Test::ports([(word(4), word(6))], byte(8) & XT_UDP_INV_DSTPT != 0)
         }
+        "tcp" => {
+            // The option and the mask of the flags.
+            let has_more = (word(0), word(2), byte(8), byte(9)) != (0, u16::MAX, 0, 0);
+            rule.tests.extend(has_more.then_some(Test::OTHER));
+            Test::ports([(word(4), word(6))], byte(11) & XT_TCP_INV_DSTPT != 0)
+        }
         "multiport" if revision == 1 && byte(0) != XT_MULTIPORT_SOURCE => {
             let port = |index: usize| word(2 + 2 * index);
             // A flag marks a port as the start of a range.
@@ -237,10 +263,21 @@ fn decode_match(rule: &mut Rule, data: &[u8]) {
             let ranges = (0..usize::from(byte(1))).map(|index| (port(index), last(index)));
             Test::ports(ranges, byte(47) != 0)
         }
-        "conntrack" if revision >= 2 && word(146) & XT_CONNTRACK_STATE != 0 => {
-            let has = |state: u16| word(150) & state != 0;
-            let negated = word(148) & XT_CONNTRACK_STATE != 0;
-            Test::states(has(XT_CONNTRACK_STATE_NEW), has(XT_CONNTRACK_STATE_UNTRACKED), negated)
+        "conntrack" if revision >= 2 => {
+            let flags = (0..u16::BITS).map(|bit| 1 << bit).filter(|flag| word(146) & flag != 0);
+            rule.tests.extend(flags.filter(|flag| *flag != XT_CONNTRACK_STATE_ALIAS).map(|flag| {
+                let negated = word(148) & flag != 0;
+                match flag {
+                    XT_CONNTRACK_STATE => Test::states(word(150), negated),
+                    XT_CONNTRACK_DIRECTION => Test::equals(Key::Direction, &[0], negated),
+                    XT_CONNTRACK_ORIGDST_PORT if revision >= 3 => {
+                        let ports = Test::ports([(word(140), word(156))], negated);
+                        Test { key: Key::OriginalPort, ..ports }
+                    }
+                    _ => Test::OTHER,
+                }
+            }));
+            return;
         }
         _ => Test::OTHER,
     };
@@ -284,7 +321,10 @@ const NFT_CMP_GT: u32 = 4;
 const NFT_CMP_GTE: u32 = 5;
 const NFTA_CT_KEY: u16 = 2;
 const NFT_CT_STATE: u32 = 0;
+const NFT_CT_DIRECTION: u32 = 1;
 const NFT_CT_STATUS: u32 = 2;
+const NFT_CT_PROTO_DST: u32 = 12;
+const NFTA_CT_DIRECTION: u16 = 3;
 const NFTA_LOOKUP_FLAGS: u16 = 5;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFT_META_IIF: u32 = 4;
@@ -301,8 +341,10 @@ const NFTA_MATCH_NAME: u16 = 1;
 const NFTA_MATCH_REV: u16 = 2;
 const NFTA_MATCH_INFO: u16 = 3;
 const NFTA_TARGET_NAME: u16 = 1;
+const XT_TCP_INV_DSTPT: u8 = 2;
 const XT_UDP_INV_DSTPT: u8 = 2;
 const XT_MULTIPORT_SOURCE: u8 = 0;
 const XT_CONNTRACK_STATE: u16 = 1;
-const XT_CONNTRACK_STATE_NEW: u16 = 1 << 3;
-const XT_CONNTRACK_STATE_UNTRACKED: u16 = 1 << 8;
+const XT_CONNTRACK_ORIGDST_PORT: u16 = 1 << 9;
+const XT_CONNTRACK_DIRECTION: u16 = 1 << 12;
+const XT_CONNTRACK_STATE_ALIAS: u16 = 1 << 13;

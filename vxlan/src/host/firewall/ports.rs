@@ -7,7 +7,10 @@ use weft_model::VtepAddr;
 
 use super::{
     firewalld, legacy, nftables,
-    ruleset::{Chain, Key, MAX_DEPTH, Rule, STATE_NEW, STATE_UNTRACKED, Table, Test, Verdict},
+    ruleset::{
+        Chain, Key, MAX_DEPTH, Rule, STATE_NEW, STATE_UNTRACKED, Table, Test, Verdict, XT_NEW,
+        XT_UNTRACKED,
+    },
     run,
 };
 use crate::{
@@ -206,7 +209,11 @@ struct Packet<'a> {
     state: u32,
 }
 
-impl Packet<'_> {
+/// A packet for which rules can be evaluated.
+pub(super) trait Matcher: Copy {
+    /// Returns whether `test` holds, or `None` if that depends on something unknown.
+    fn passes(self, test: &Test) -> Option<bool>;
+
     /// Returns whether `rule` matches, or `None` if that depends on something unknown.
     fn matches(self, rule: &Rule) -> Option<bool> {
         let mut result = Some(true);
@@ -219,7 +226,9 @@ impl Packet<'_> {
         }
         result
     }
+}
 
+impl Matcher for Packet<'_> {
     fn passes(self, test: &Test) -> Option<bool> {
         Some(match test.key {
             Key::Family => test.holds(&[self.family]),
@@ -227,10 +236,14 @@ impl Packet<'_> {
             Key::Port => test.holds(&self.port.to_be_bytes()),
             Key::Ports => test.holds(&[self.port.to_be_bytes(); 2].concat()),
             Key::State => test.holds(&self.state.to_ne_bytes()),
+            Key::IptablesState => {
+                let state = if self.state == STATE_NEW { XT_NEW } else { XT_UNTRACKED };
+                test.holds(&state.to_ne_bytes())
+            }
             Key::Status => test.holds(&[]),
             Key::InterfaceName => test.holds(self.interface?.0.as_bytes()),
             Key::InterfaceIndex => test.holds(&self.interface?.1.to_ne_bytes()),
-            Key::Other => return None,
+            Key::OriginalPort | Key::Address(_) | Key::Direction | Key::Other => return None,
         })
     }
 }
@@ -247,19 +260,28 @@ enum Access {
 
 /// The best case for a packet over all paths through a chain.
 #[derive(Debug, Default)]
-struct Evaluation {
+struct Evaluation<'a> {
     access: Access,
     /// The number of accept rules that the packet may match.
     accept_rules: usize,
+    /// The rule that drops the packet if no uncertain rule matches it.
+    dropped_by: Option<&'a Rule>,
 }
 
-fn evaluate(table: &Table, chain: &Chain, packet: Packet<'_>) -> Evaluation {
-    let mut result = Evaluation::default();
-    let path = Path { is_certain: true, names_port: false, depth: MAX_DEPTH };
-    if result.walk(table, chain, packet, path) && !chain.drops {
-        result.access = Access::Open;
-    }
-    result
+fn evaluate<'a>(table: &'a Table, chain: &'a Chain, packet: Packet<'_>) -> Evaluation<'a> {
+    Evaluation::of(table, &chain.rules, chain.drops, packet)
+}
+
+/// Evaluates a base chain with `rules`, whose policy `drops` or accepts. If every path drops the
+/// packet, returns the rule that does so, or `Some(None)` for the policy.
+pub(super) fn dropping_rule<'a>(
+    table: &'a Table,
+    rules: &[&'a Rule],
+    drops: bool,
+    packet: impl Matcher,
+) -> Option<Option<&'a Rule>> {
+    let result = Evaluation::of(table, rules.iter().copied(), drops, packet);
+    (result.access == Access::Closed).then_some(result.dropped_by)
 }
 
 /// The matches that led to a chain.
@@ -271,11 +293,31 @@ struct Path {
     depth: u8,
 }
 
-impl Evaluation {
-    /// Evaluates `chain`, and returns whether the packet may leave it without a verdict.
-    fn walk(&mut self, table: &Table, chain: &Chain, packet: Packet<'_>, path: Path) -> bool {
+impl<'a> Evaluation<'a> {
+    fn of(
+        table: &'a Table,
+        rules: impl IntoIterator<Item = &'a Rule>,
+        drops: bool,
+        packet: impl Matcher,
+    ) -> Self {
+        let mut result = Self::default();
+        let path = Path { is_certain: true, names_port: false, depth: MAX_DEPTH };
+        if result.walk(table, rules, packet, path) && !drops {
+            result.access = Access::Open;
+        }
+        result
+    }
+
+    /// Evaluates a chain's `rules`, and returns whether the packet may leave it without a verdict.
+    fn walk(
+        &mut self,
+        table: &'a Table,
+        rules: impl IntoIterator<Item = &'a Rule>,
+        packet: impl Matcher,
+        path: Path,
+    ) -> bool {
         let mut returns = false;
-        for rule in &chain.rules {
+        for rule in rules {
             let is_certain = match packet.matches(rule) {
                 Some(false) => continue,
                 matches => matches.is_some(),
@@ -287,12 +329,13 @@ impl Evaluation {
                 depth: path.depth.saturating_sub(1),
             };
             let mut enter = |name: &str| match table.chains.get(name) {
-                Some(chain) if path.depth > 0 => self.walk(table, chain, packet, path),
+                Some(chain) if path.depth > 0 => self.walk(table, &chain.rules, packet, path),
                 _ => true,
             };
             match &rule.verdict {
                 Verdict::Continue => continue,
                 Verdict::Jump(name) if enter(name) => continue,
+                Verdict::Drop if path.is_certain => self.dropped_by = Some(rule),
                 Verdict::Jump(_) | Verdict::Drop => {}
                 Verdict::Goto(name) => returns |= enter(name),
                 Verdict::Return => returns = true,

@@ -21,6 +21,18 @@ pub(super) const MAX_DEPTH: u8 = 16;
 /// The conntrack state bits of nftables.
 pub(super) const STATE_NEW: u32 = 8;
 pub(super) const STATE_UNTRACKED: u32 = 64;
+/// The conntrack state bits of iptables, by name.
+pub(super) const XT_STATES: [(&str, u16); 5] = [
+    ("ESTABLISHED", 2),
+    ("NEW", XT_NEW),
+    ("SNAT", XT_SNAT),
+    ("DNAT", XT_DNAT),
+    ("UNTRACKED", XT_UNTRACKED),
+];
+pub(super) const XT_NEW: u16 = 8;
+pub(super) const XT_SNAT: u16 = 64;
+pub(super) const XT_DNAT: u16 = 128;
+pub(super) const XT_UNTRACKED: u16 = 256;
 
 #[derive(Debug, Default, Eq, PartialEq)]
 pub(super) struct Table {
@@ -35,8 +47,10 @@ pub(super) struct Table {
 
 #[derive(Debug, Default, Eq, PartialEq)]
 pub(super) struct Chain {
-    /// The `NF_INET_*` hook of a base chain of type `filter`.
+    /// The `NF_INET_*` hook of another program's input, forward or output chain of type `filter`.
     pub(super) hook: Option<u32>,
+    /// The hook and priority of any base chain of type `filter`.
+    pub(super) stage: Option<(u32, i32)>,
     /// Whether the chain's policy is `drop`.
     pub(super) drops: bool,
     pub(super) rules: Vec<Rule>,
@@ -46,6 +60,8 @@ pub(super) struct Chain {
 pub(super) struct Rule {
     /// The nftables handle. Each entry of a verdict map is a rule with the same handle.
     pub(super) handle: u64,
+    /// The options of an iptables-legacy rule, as `iptables-save` prints them.
+    pub(super) text: String,
     pub(super) tests: Vec<Test>,
     pub(super) verdict: Verdict,
     pub(super) logs: bool,
@@ -76,8 +92,16 @@ pub(super) enum Key {
     Port,
     /// The source and destination ports.
     Ports,
+    /// The destination port before address translation.
+    OriginalPort,
+    /// The address that starts at this offset in the IP header.
+    Address(u32),
+    /// The conntrack direction.
+    Direction,
     /// The conntrack state.
     State,
+    /// The conntrack state, as [`XT_STATES`].
+    IptablesState,
     /// The conntrack status flags, such as `dnat`.
     Status,
     /// The name of the input or output interface.
@@ -96,28 +120,28 @@ pub(super) struct Test {
     pub(super) mask: Option<Vec<u8>>,
     pub(super) ranges: Vec<Range>,
     pub(super) negated: bool,
+    /// Whether a match on an interface is for the output interface.
+    pub(super) is_output: bool,
 }
 
 impl Test {
     pub(super) const OTHER: Self =
-        Self { key: Key::Other, mask: None, ranges: Vec::new(), negated: false };
+        Self { key: Key::Other, mask: None, ranges: Vec::new(), negated: false, is_output: false };
 
     pub(super) fn equals(key: Key, value: &[u8], negated: bool) -> Self {
-        Self { key, mask: None, ranges: vec![between(value, value)], negated }
+        Self { key, ranges: vec![between(value, value)], negated, ..Self::OTHER }
     }
 
     pub(super) fn ports(ranges: impl IntoIterator<Item = (u16, u16)>, negated: bool) -> Self {
         let ranges = ranges.into_iter();
         let ranges = ranges.map(|(low, high)| between(&low.to_be_bytes(), &high.to_be_bytes()));
-        Self { key: Key::Port, mask: None, ranges: ranges.collect(), negated }
+        Self { key: Key::Port, ranges: ranges.collect(), negated, ..Self::OTHER }
     }
 
-    /// Builds the match for an iptables state list, given the two states that matter.
-    pub(super) fn states(new: bool, untracked: bool, negated: bool) -> Self {
-        let states = [(new, STATE_NEW), (untracked, STATE_UNTRACKED)].into_iter();
-        let states = states.filter(|(listed, _)| *listed).map(|(_, state)| state.to_ne_bytes());
-        let ranges = states.map(|state| between(&state, &state)).collect();
-        Self { key: Key::State, mask: None, ranges, negated }
+    /// Builds the match for an iptables state list, given as a union of [`XT_STATES`].
+    pub(super) fn states(states: u16, negated: bool) -> Self {
+        let mask = Some(states.to_ne_bytes().into());
+        Self { mask, ..Self::equals(Key::IptablesState, &[0; 2], !negated) }
     }
 
     /// Returns whether the match holds for `value`. A shorter constant matches as a prefix.
@@ -146,8 +170,10 @@ pub(super) fn between(low: &[u8], high: &[u8]) -> Range {
 impl Rule {
     /// Returns whether weft added the rule. An operator's rule may have the same comment.
     pub(super) fn is_exception(&self) -> bool {
-        let is_all_uplinks =
-            |test: &Test| *test == Test::equals(Key::InterfaceName, HOST_PREFIX.as_bytes(), false);
+        let is_all_uplinks = |test: &Test| {
+            let uplinks = Test::equals(Key::InterfaceName, HOST_PREFIX.as_bytes(), false);
+            *test == Test { is_output: test.is_output, ..uplinks }
+        };
         self.is_marked
             && self.verdict == Verdict::Accept
             && matches!(self.tests.as_slice(), [test] if is_all_uplinks(test))

@@ -1,13 +1,15 @@
 //! Probes VXLAN reachability and path MTU to the hosts that share unencrypted networks with this
 //! host.
 //!
-//! Probes are ICMPv6 pings on a dedicated network, which uses a kernel VXLAN device and the same
-//! UDP port as other unencrypted networks. The remote kernel replies, so probes work while the
-//! remote agent is busy or stopped. To probe by hand, run `ip netns exec weft-776566742d70 ping
-//! fd77:6566:7402::…`.
+//! Probes are ICMPv6 pings and TCP connection attempts on a dedicated network, which uses a kernel
+//! VXLAN device and the same UDP port as other unencrypted networks. The remote kernel replies, so
+//! probes work while the remote agent is busy or stopped. To probe by hand, run `ip netns exec
+//! weft-776566742d70 ping fd77:6566:7402::…`.
 
+mod connections;
 mod prober;
 mod socket;
+mod tcp;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,15 +24,18 @@ use tokio::{
     time::{self, Instant},
 };
 use tokio_util::sync::CancellationToken;
-use weft_desired::{Desired, PROBE_NETWORK, ProbedHost, VxlanPaths};
+use weft_desired::{
+    Desired, HostRoute, PROBE_NETWORK, PathFault, PathFaults, ProbedHost, VxlanPaths,
+};
 use weft_model::{Chain, NetworkId, NodeId, VtepAddr};
 
 use self::{
+    connections::Connections,
     prober::{Prober, Target},
     socket::{Ping, PingSocket},
 };
 use crate::{
-    NamespaceError,
+    NamespaceError, RouteQuery,
     host::underlay::{UnderlayChanges, link_mtus},
     sys::{
         namespace::{Directory, Namespace, namespace_name},
@@ -45,12 +50,46 @@ pub(crate) struct ProbeTask {
     pub(crate) host: Namespace,
     pub(crate) desired: watch::Receiver<Option<Arc<Desired>>>,
     pub(crate) paths: watch::Sender<Arc<VxlanPaths>>,
+    pub(crate) faults: watch::Sender<Arc<PathFaults>>,
 }
 
-/// The probe network's namespace and the ping socket in it.
+/// The probe network's namespace and the sockets in it.
 struct Opened {
     namespace: Namespace,
     socket: PingSocket,
+    connections: Connections,
+}
+
+impl Opened {
+    /// Passes the responses to `prober`, and sends the probes that are due.
+    async fn exchange(&mut self, prober: &mut Prober) {
+        let now = self.receive(prober);
+        let due = prober.due_connections(now);
+        for peer in self.connections.start(&self.namespace, due).await {
+            prober.connection_ended(peer, false);
+        }
+        self.connections.retain(|peer| prober.is_connecting(peer));
+        // Pings go last, so that their replies wake the task after the TCP responses have arrived.
+        let now = self.receive(prober);
+        prober.due(now).into_iter().for_each(|probe| self.socket.send(probe));
+        self.socket.receive_requests(prober.has_losses());
+    }
+
+    /// Records pending responses and returns the time. Doing this before probes expire keeps an
+    /// overloaded host from reporting its peers as unreachable.
+    fn receive(&mut self, prober: &mut Prober) -> std::time::Instant {
+        let now = Instant::now().into_std();
+        while let Some(ping) = self.socket.receive() {
+            match ping {
+                Ping::Request { from } => prober.request_seen(now, from),
+                Ping::Reply { from, sequence } => prober.replied(now, from, sequence),
+            }
+        }
+        for (peer, answered) in self.connections.ended() {
+            prober.connection_ended(peer, answered);
+        }
+        now
+    }
 }
 
 impl ProbeTask {
@@ -60,10 +99,11 @@ impl ProbeTask {
             return stop.cancelled().await;
         }
         let mut prober = Prober::default();
-        let (mut opened, mut hosts) = (None, BTreeMap::new());
+        let (mut opened, mut hosts) = (None::<Opened>, BTreeMap::new());
         let (mut next_poll, mut published_at) = (Instant::now(), Instant::now());
         let underlay = UnderlayChanges::follow(&self.host).ok();
         let (mut targets, mut stale) = (BTreeMap::new(), Instant::now());
+        let mut routes = BTreeMap::new();
         loop {
             let desired = self.desired.borrow_and_update().clone();
             let changed = desired.filter(|desired| desired.probed != hosts);
@@ -72,6 +112,8 @@ impl ProbeTask {
                     underlay.as_ref().is_none_or(UnderlayChanges::have_come) || changed.is_some();
                 hosts = changed.map_or(hosts, |desired| desired.probed.clone());
                 next_poll = Instant::now() + POLL_INTERVAL;
+                // Changes of routing rules are not followed, so look the routes up again.
+                routes.clear();
                 if underlay_changed || stale <= Instant::now() {
                     (targets, stale) =
                         (self.targets(&hosts).await, Instant::now() + REFRESH_INTERVAL);
@@ -89,22 +131,13 @@ impl ProbeTask {
                     prober.set_active(Instant::now().into_std(), &active);
                 }
             }
-            if let Some(Opened { socket, .. }) = &mut opened {
-                // Read pending replies first, so that an overloaded host does not report its peers
-                // as unreachable.
-                let now = Instant::now().into_std();
-                while let Some(ping) = socket.receive() {
-                    match ping {
-                        Ping::Request { from } => prober.request_seen(now, from),
-                        Ping::Reply { from, sequence } => prober.replied(now, from, sequence),
-                    }
-                }
-                prober.due(now).into_iter().for_each(|probe| socket.send(probe));
-                socket.receive_requests(prober.has_losses());
+            if let Some(opened) = &mut opened {
+                opened.exchange(&mut prober).await;
             }
             if published_at + PUBLISH_INTERVAL <= Instant::now() || !prober.is_waiting() {
                 published_at = Instant::now();
-                self.publish(prober.paths());
+                publish(&self.faults, self.faults(&prober, &hosts, &mut routes).await);
+                publish(&self.paths, prober.paths());
             }
 
             let due = prober.deadline().map_or(next_poll, |due| next_poll.min(due.into()));
@@ -127,14 +160,34 @@ impl ProbeTask {
         }
     }
 
-    fn publish(&self, paths: VxlanPaths) {
-        self.paths.send_if_modified(|known| {
-            let changed = **known != paths;
-            if changed {
-                *known = Arc::new(paths);
-            }
-            changed
+    /// Returns the failed paths, each with its route. `routes` caches the lookups.
+    async fn faults(
+        &self,
+        prober: &Prober,
+        hosts: &BTreeMap<NodeId, ProbedHost>,
+        routes: &mut BTreeMap<NodeId, HostRoute>,
+    ) -> PathFaults {
+        let faults = prober.faults();
+        let own = self.desired.borrow().as_ref().and_then(|it| it.host.local.first().copied());
+        let unknown = faults.keys().filter(|node| !routes.contains_key(node));
+        let queries = unknown.filter_map(|node| {
+            let ProbedHost { vtep, port, .. } = *hosts.get(node)?;
+            Some((*node, RouteQuery::Udp { from: own?.ip(), to: vtep.ip(), port }))
         });
+        let (nodes, queries): (Vec<_>, Vec<_>) = queries.unzip();
+        if !nodes.is_empty() {
+            let host = self.host.clone();
+            // A fault is also reported without its route.
+            if let Ok(Ok(found)) = spawn_blocking(move || RouteQuery::routes(&host, &queries)).await
+            {
+                routes.extend(nodes.into_iter().zip(found));
+            }
+        }
+        let fault = |(node, tcp_lost_since)| {
+            let route = routes.get(&node).cloned().unwrap_or_default();
+            (node, PathFault { tcp_lost_since, route })
+        };
+        faults.into_iter().map(fault).collect()
     }
 
     /// Returns the hosts to probe, each with the smaller of the local and remote interface MTUs.
@@ -181,13 +234,25 @@ impl ProbeTask {
         }
         let made = now.run_async(|| PingSocket::open().map_err(OpenError::from)).await;
         match made.and_then(|socket| Ok(PingSocket::new(socket)?)) {
-            Ok(socket) => Some(Opened { namespace: now, socket }),
+            Ok(socket) => {
+                Some(Opened { namespace: now, socket, connections: Connections::default() })
+            }
             Err(error) => {
                 tracing::warn!(error = %Chain(&error), "cannot probe VXLAN paths to other hosts");
                 None
             }
         }
     }
+}
+
+fn publish<T: PartialEq>(channel: &watch::Sender<Arc<T>>, value: T) {
+    channel.send_if_modified(|known| {
+        let changed = **known != value;
+        if changed {
+            *known = Arc::new(value);
+        }
+        changed
+    });
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -15,6 +15,8 @@ use weft_desired::{PROBE_MTU, VxlanPath, VxlanPathState, VxlanPaths, probe_addre
 use weft_model::{NodeId, VtepAddr};
 use weft_seal::path::Mtu;
 
+use super::tcp::TcpProbes;
+
 /// A host to probe.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub(super) struct Target {
@@ -42,7 +44,8 @@ pub(super) struct Prober {
     epoch: Option<Instant>,
 }
 
-/// The delays until the next small and full-size probes on a healthy path.
+/// The delays until the next small and full-size probes on a healthy path. TCP probes have the
+/// delay of full-size ones.
 #[derive(Clone, Copy, Debug)]
 struct Pace {
     small: Duration,
@@ -78,6 +81,7 @@ struct Peer {
     state: VxlanPathState,
     since: Instant,
     mtu: Mtu,
+    tcp: TcpProbes,
 }
 
 impl Prober {
@@ -102,6 +106,7 @@ impl Prober {
             if peer.is_active && !was_active {
                 peer.next = peer.next.min(now + stagger(peer.node));
                 peer.mtu.limit_interval(now, FULL_SIZE_INTERVAL + stagger(peer.node));
+                peer.tcp.hasten();
             }
         }
     }
@@ -123,20 +128,48 @@ impl Prober {
     /// Expires timed-out probes and returns the probes to send. The caller must first record all
     /// replies that have arrived.
     pub(super) fn due(&mut self, now: Instant) -> Vec<Probe> {
+        let mut probes = Vec::new();
+        for (to, peer, pace) in self.paced(now) {
+            let due = peer.due(now, pace);
+            probes.extend(due.map(|(sequence, size)| Probe { to, sequence, size }));
+        }
+        probes
+    }
+
+    /// Expires timed-out TCP probes and returns the peers to connect to. The caller must first
+    /// record all results, and then call [`due`](Self::due).
+    pub(super) fn due_connections(&mut self, now: Instant) -> Vec<Ipv6Addr> {
+        let peers = self.paced(now);
+        peers
+            .filter_map(|(to, peer, pace)| peer.is_connection_due(now, pace).then_some(to))
+            .collect()
+    }
+
+    /// Records that a TCP probe was `answered`, or else failed on this host.
+    pub(super) fn connection_ended(&mut self, to: Ipv6Addr, answered: bool) {
+        if let Some(peer) = self.peers.get_mut(&to) {
+            peer.tcp.ended(answered);
+        }
+    }
+
+    /// Returns whether a TCP probe to a peer is outstanding.
+    pub(super) fn is_connecting(&self, to: Ipv6Addr) -> bool {
+        self.peers.get(&to).is_some_and(|peer| peer.tcp.deadline().is_some())
+    }
+
+    /// Iterates over the peers, each with its address and pace.
+    fn paced(&mut self, now: Instant) -> impl Iterator<Item = (Ipv6Addr, &mut Peer, Pace)> {
         let age = now - *self.epoch.get_or_insert(now);
         let (active, rotation, rotates) = (self.pace(age), self.rotation(), self.rotates());
-        let mut probes = Vec::new();
-        for (rank, (&to, peer)) in (0..).zip(&mut self.peers) {
+        (0..).zip(&mut self.peers).map(move |(rank, (&to, peer))| {
             let pace = if rotates && !peer.is_active {
                 let turn = until_turn(age, rank, rotation);
                 Pace { small: turn, full_size: turn, ..active }
             } else {
                 active
             };
-            let due = peer.due(now, pace);
-            probes.extend(due.map(|(sequence, size)| Probe { to, sequence, size }));
-        }
-        probes
+            (to, peer, pace)
+        })
     }
 
     /// Shortens probe intervals by up to a second so that probes are sent in batches. A wakeup
@@ -178,6 +211,17 @@ impl Prober {
     pub(super) fn paths(&self) -> VxlanPaths {
         self.peers.values().map(|peer| (peer.node, peer.path())).collect()
     }
+
+    /// Returns the peers whose path carries no connections. A path that still carries pings has the
+    /// time since which it loses TCP.
+    pub(super) fn faults(&self) -> BTreeMap<NodeId, Option<Instant>> {
+        let fault = |peer: &Peer| match peer.state {
+            VxlanPathState::Unknown => None,
+            VxlanPathState::Works => peer.tcp.failed_since().map(Some),
+            VxlanPathState::NotReceived | VxlanPathState::NotDelivered => Some(None),
+        };
+        self.peers.values().filter_map(|peer| Some((peer.node, fault(peer)?))).collect()
+    }
 }
 
 impl Peer {
@@ -203,6 +247,7 @@ impl Peer {
             state: VxlanPathState::Unknown,
             since: now,
             mtu: Mtu::new(now, floor - overhead, ceiling, overhead),
+            tcp: TcpProbes::default(),
         }
     }
 
@@ -260,6 +305,18 @@ impl Peer {
         full.into_iter().chain(small)
     }
 
+    fn is_connection_due(&mut self, now: Instant, pace: Pace) -> bool {
+        self.tcp.expire(now, self.answered);
+        let is_ping_due = now >= self.next.min(self.mtu.deadline());
+        let is_due = self.state == VxlanPathState::Works && self.tcp.is_due(now, is_ping_due);
+        if is_due {
+            self.tcp.sent(now, self.reply_timeout(), pace.full_size);
+            // Send a ping too, to distinguish lost TCP from a dead path.
+            self.next = now;
+        }
+        is_due
+    }
+
     fn reply_timeout(&self) -> Duration {
         (self.rtt.unwrap_or_default() * 3 / 2).clamp(REPLY_TIMEOUT, FAILURE_TIMEOUT)
     }
@@ -304,7 +361,7 @@ impl Peer {
     fn deadline(&self) -> Instant {
         let pending = self.pending.first().map(|(_, sent)| *sent + self.reply_timeout());
         let full = (self.state == VxlanPathState::Works).then(|| self.mtu.deadline());
-        pending.into_iter().chain(full).fold(self.next, Instant::min)
+        pending.into_iter().chain(full).chain(self.tcp.deadline()).fold(self.next, Instant::min)
     }
 
     fn path(&self) -> VxlanPath {
@@ -344,7 +401,7 @@ fn overhead(vtep: VtepAddr) -> u16 {
 
 /// Interval between small probes to one host.
 const INTERVAL: Duration = Duration::from_secs(3);
-/// The number of idle peers that get a small and a full-size probe each second.
+/// The number of idle peers that get a probe of each kind each second.
 const TURNS_PER_SECOND: u64 = 10;
 /// Interval between small probes after a loss.
 const RETRY: Duration = Duration::from_millis(500);
@@ -387,6 +444,8 @@ mod tests {
         /// Whether packets are delivered outbound (`out`) and inbound (`back`).
         out: bool,
         back: bool,
+        /// Whether TCP is delivered in both directions.
+        tcp: bool,
         sent: u64,
     }
 
@@ -395,7 +454,7 @@ mod tests {
             let (mut prober, now) = (Prober::default(), Instant::now());
             let vtep = "192.0.2.2".parse().unwrap();
             prober.set_targets(now, &[(PEER, Target { vtep, port: 4789, link_mtu: 1500 })].into());
-            Self { prober, now, carried: 1500, out: true, back: true, sent: 0 }
+            Self { prober, now, carried: 1500, out: true, back: true, tcp: true, sent: 0 }
         }
 
         /// Advances time until `condition` holds, and returns the elapsed time.
@@ -414,6 +473,11 @@ mod tests {
             // The peer sends its own probes.
             if self.back && self.prober.has_losses() {
                 self.prober.request_seen(self.now, address);
+            }
+            for to in self.prober.due_connections(self.now) {
+                if self.out && self.back && self.tcp {
+                    self.prober.connection_ended(to, true);
+                }
             }
             for probe in self.prober.due(self.now) {
                 self.sent += u64::from(probe.size);
@@ -495,6 +559,54 @@ mod tests {
     }
 
     #[test]
+    fn lost_tcp_is_detected_within_20s_and_recovers() {
+        let mut world = World::new();
+        world.pass(60);
+        world.tcp = false;
+        world.pass(7);
+        assert_eq!(world.prober.faults(), [].into());
+        world.pass(10);
+        assert!(world.prober.faults()[&PEER].is_some());
+        assert_eq!(world.path().state, VxlanPathState::Works);
+        world.tcp = true;
+        world.pass(10);
+        assert_eq!(world.prober.faults(), [].into());
+    }
+
+    #[test]
+    fn outages_and_random_loss_are_not_lost_tcp() {
+        let (mut world, mut random) = (World::new(), 1_u32);
+        let mut delivered = || {
+            random = random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
+            random >> 24 >= 64
+        };
+        for step in 0..20_000 {
+            world.out = step % 500 < 450 && delivered();
+            world.tcp = delivered();
+            world.step();
+            assert!(world.prober.faults().values().all(Option::is_none), "step {step}");
+        }
+    }
+
+    #[test]
+    fn lost_tcp_to_500_hosts_is_detected_at_a_bounded_rate() {
+        for active in [0, 500] {
+            let (mut prober, start) = healthy(500, active);
+            let (mut now, mut connections) = (start, 0);
+            while now < start + Duration::from_secs(170) {
+                now = now.max(prober.deadline().unwrap());
+                let due = prober.due_connections(now).len();
+                prober.due(now).iter().for_each(|it| prober.replied(now, it.to, it.sequence));
+                if now > start + Duration::from_secs(70) {
+                    connections += due;
+                    assert_eq!(prober.faults().len(), 500);
+                }
+            }
+            assert!((500..=100 * 11).contains(&connections), "{connections} in 100 s");
+        }
+    }
+
+    #[test]
     fn unreachable_host_detected_within_10s() {
         let mut world = World::new();
         world.out = false;
@@ -571,18 +683,24 @@ mod tests {
         NodeId::new(bytes)
     }
 
-    /// Returns the probe batches sent to `hosts` healthy peers during 100 seconds, after a warm-up.
-    /// The first `active` peers carry traffic.
-    fn batches(hosts: u32, active: u32) -> Vec<Vec<Probe>> {
+    /// Returns a prober for `hosts` peers, of which the first `active` carry traffic.
+    fn healthy(hosts: u32, active: u32) -> (Prober, Instant) {
         let (mut prober, start) = (Prober::default(), Instant::now());
         let vtep = |n: u32| VtepAddr::from(std::net::IpAddr::V4((0x0a00_0001 + n).into()));
         let target = |n| (node(n), Target { vtep: vtep(n), port: 4789, link_mtu: 1500 });
         prober.set_targets(start, &(0..hosts).map(target).collect());
         prober.due(start).iter().for_each(|probe| prober.replied(start, probe.to, probe.sequence));
         prober.set_active(start, &(0..active).map(vtep).collect());
+        (prober, start)
+    }
+
+    /// Returns the probe batches sent to [`healthy`] peers during 100 seconds, after a warm-up.
+    fn batches(hosts: u32, active: u32) -> Vec<Vec<Probe>> {
+        let (mut prober, start) = healthy(hosts, active);
         let (mut now, mut batches) = (start, Vec::new());
         while now < start + Duration::from_secs(110) {
             now = now.max(prober.deadline().unwrap());
+            prober.due_connections(now).iter().for_each(|to| prober.connection_ended(*to, true));
             let probes = prober.due(now);
             probes.iter().for_each(|probe| prober.replied(now, probe.to, probe.sequence));
             batches.extend((now > start + Duration::from_secs(10)).then_some(probes));

@@ -170,6 +170,6 @@ impl Trace<'_> {
 /// The reason for a ruling that rests on an unknown identity.
 const INCOMPLETE: &str = ", because a container's name or labels are not known yet";
 
-fn addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
+pub(super) fn addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
     node.addresses.iter().copied().chain([node.vtep.ip()])
 }

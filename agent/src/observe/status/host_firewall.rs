@@ -1,0 +1,44 @@
+//! Findings about rules of the host's firewall that drop all egress, or all traffic to a published
+//! port.
+
+use weft_control::Snapshot;
+use weft_desired::HostPort;
+use weft_model::NetworkId;
+use weft_vxlan::DataPlane;
+
+use super::paths::list;
+use crate::{
+    api::{
+        findings::{Found, found},
+        types::FindingId,
+    },
+    observe::causes::Cause,
+};
+
+pub(super) fn findings(snapshot: &Snapshot, plane: &DataPlane) -> Vec<Found> {
+    let (blocks, status) = (plane.firewall_blocks(), plane.status().borrow().clone());
+    let finding = |subject: String, Cause { evidence, remedy }| {
+        found(FindingId::HostFirewall, subject, evidence, remedy)
+    };
+    // A port that another process has taken has its own finding.
+    let is_open = |port: &HostPort| status.services.host.open.contains(port);
+    let ports = blocks.ports.iter().filter(|(port, _)| is_open(port)).map(|(port, rule)| {
+        let subject = format!("port {}/{}", port.port, port.protocol);
+        let cause = Cause::firewall(&format!("connections to published {subject}"), rule);
+        finding(subject, cause)
+    });
+    let mut all: Vec<_> = ports.collect();
+    all.sort_by(|a, b| a.subject.cmp(&b.subject));
+    all.dedup_by(|a, b| a.subject == b.subject);
+
+    // Docker's containers normally leave through `docker_gwbridge` instead.
+    let is_used = |id: NetworkId| snapshot.state.endpoints.of(id).any(|it| it.default_route);
+    let blocked = || blocks.egress.iter().filter(|(id, _)| is_used(**id));
+    if let Some((_, rule)) = blocked().next() {
+        let networks = blocked().filter(|(_, its)| *its == rule);
+        let names = networks.filter_map(|(id, _)| Some(&snapshot.cluster.network(*id)?.name));
+        let traffic = format!("the egress of containers on {}", list(names));
+        all.push(finding("egress".into(), Cause::firewall(&traffic, rule)));
+    }
+    all
+}

@@ -1,0 +1,28 @@
+//! The rules of the host's own firewall that drop all of some traffic that weft forwards.
+
+use std::collections::BTreeMap;
+
+use weft_model::NetworkId;
+
+use crate::HostPort;
+
+/// The traffic that the host's firewall drops for every remote address, each with the rule.
+#[doc(hidden)]
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct FirewallBlocks {
+    pub ports: BTreeMap<HostPort, FirewallRule>,
+    pub egress: BTreeMap<NetworkId, FirewallRule>,
+}
+
+/// A rule or a chain's policy in another program's firewall.
+#[doc(hidden)]
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct FirewallRule {
+    /// A description such as `nftables table inet filter`.
+    pub table: String,
+    pub chain: String,
+    /// A description such as `the rule with handle 7` or `the policy`.
+    pub rule: String,
+    /// The command that deletes the rule, unless it is a chain's default verdict.
+    pub delete: Option<String>,
+}

@@ -1,0 +1,435 @@
+//! Finds the rules of other firewalls that drop all egress of a network, or all connections to a
+//! published port.
+//!
+//! The remote address is unknown in the evaluation, and traffic counts as blocked only if no path
+//! through the rules accepts it. A ban or an allow-list therefore blocks nothing.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+};
+
+use weft_desired::{Desired, FirewallBlocks, FirewallRule, HostPort, Uplink};
+use weft_model::{Family, NetworkId, Protocol};
+
+use super::{
+    firewalld, legacy,
+    ports::{Matcher, dropping_rule},
+    ruleset::{Chain, Key, Rule, STATE_NEW, Table, Test, XT_DNAT, XT_SNAT},
+};
+use crate::{sys::nft::uapi::*, tables::uplink::host_name};
+
+/// The connections that pass the host's firewall.
+#[derive(Debug, Default, Eq, PartialEq)]
+pub(crate) struct Traffic {
+    /// Each published port with its DNAT target and that target's network. `None` for a port that
+    /// the agent proxies.
+    ports: BTreeMap<HostPort, Option<(SocketAddr, Option<NetworkId>)>>,
+    /// The source address of each network's egress.
+    egress: BTreeMap<NetworkId, IpAddr>,
+    /// The interfaces that lead to other hosts.
+    outside: BTreeSet<String>,
+}
+
+impl Traffic {
+    /// IPv6 counts only where there is no IPv4, because many hosts have no IPv6 connectivity and
+    /// drop it on purpose.
+    pub(crate) fn of(desired: &Desired, outside: &BTreeSet<String>) -> Self {
+        let uplinked = desired.networks.values().filter(|network| !network.internal);
+        let egress = uplinked.filter_map(|network| {
+            let Uplink { v4, v6 } = network.uplink.as_ref()?;
+            let v4 = v4.map(|pair| IpAddr::V4(pair.network));
+            Some((network.id, v4.or_else(|| v6.map(|pair| IpAddr::V6(pair.network)))?))
+        });
+        let balancers = desired.services.networks.iter();
+        let networks: BTreeMap<IpAddr, NetworkId> =
+            balancers.flat_map(|(id, its)| its.frontends.keys().map(|at| (at.ip, *id))).collect();
+        let publish = &desired.services.host;
+        let translated = publish.ports.iter();
+        let translated =
+            translated.map(|(at, to)| (*at, Some((*to, networks.get(&to.ip()).copied()))));
+        let mut ports: BTreeMap<_, _> =
+            translated.chain(publish.proxies.keys().map(|at| (*at, None))).collect();
+        let v4 = ports.keys().filter(|at| at.family == Family::V4);
+        let v4: BTreeSet<_> = v4.map(|at| (at.protocol, at.port)).collect();
+        ports.retain(|at, _| {
+            !at.address().is_loopback()
+                && (at.family == Family::V4 || !v4.contains(&(at.protocol, at.port)))
+        });
+        Self { ports, egress: egress.collect(), outside: outside.clone() }
+    }
+
+    /// Evaluates `tables`. `is_settled` is whether the last pass left them without errors or changes.
+    pub(super) fn blocks<'a>(
+        &self,
+        tables: impl Iterator<Item = &'a Table>,
+        is_settled: bool,
+    ) -> FirewallBlocks {
+        let filters: Vec<_> = tables.flat_map(|table| Filter::all(table, is_settled)).collect();
+        let block = |protocols: &[Protocol], family, kind, network: Option<NetworkId>| {
+            let uplink = network.map(host_name);
+            let uplink = uplink.as_deref();
+            let variants = self.outside.iter().flat_map(|outside| {
+                protocols.iter().map(move |&protocol| Flow {
+                    family,
+                    protocol,
+                    kind,
+                    outside,
+                    uplink,
+                })
+            });
+            let rules = variants.map(|flow| filters.iter().find_map(|filter| filter.drops(flow)));
+            rules.collect::<Option<Vec<_>>>()?.into_iter().next()
+        };
+        let ports = self.ports.iter().filter_map(|(&at, target)| {
+            let (kind, network) = match *target {
+                Some((to, network)) => (Kind::Published(at, to), network),
+                None => (Kind::Proxied(at), None),
+            };
+            Some((at, block(&[at.protocol], at.family, kind, network)?))
+        });
+        let egress = self.egress.iter().filter_map(|(&network, &ip)| {
+            let protocols = [Protocol::Tcp, Protocol::Udp];
+            Some((network, block(&protocols, Family::of(ip), Kind::Egress(ip), Some(network))?))
+        });
+        FirewallBlocks { ports: ports.collect(), egress: egress.collect() }
+    }
+}
+
+/// A base chain, as it is once it has weft's exceptions.
+struct Filter<'a> {
+    table: &'a Table,
+    name: &'a str,
+    hook: u32,
+    priority: i32,
+    rules: Vec<&'a Rule>,
+    /// Whether the policy is `drop`.
+    drops: bool,
+}
+
+impl<'a> Filter<'a> {
+    fn all(table: &'a Table, is_settled: bool) -> impl Iterator<Item = Self> {
+        table
+            .chains
+            .iter()
+            .filter_map(move |(name, chain)| Self::of(table, name, chain, is_settled))
+    }
+
+    fn of(table: &'a Table, name: &'a str, chain: &'a Chain, is_settled: bool) -> Option<Self> {
+        let (hook, priority) = chain.stage?;
+        let (mut rules, mut drops): (Vec<_>, _) = (chain.rules.iter().collect(), chain.drops);
+        if table.is_owned || table.name.starts_with(firewalld::TABLE) {
+            // The pass is about to change the table, or reports that it cannot.
+            if !is_settled {
+                return None;
+            }
+        } else if chain.hook == Some(NF_INET_FORWARD) {
+            // The exceptions take the place of the default verdict.
+            rules.retain(|rule| !rule.is_exception());
+            rules.truncate(table.default_verdict(chain, &rules).position);
+            drops = false;
+        }
+        (drops || !rules.is_empty()).then_some(Self { table, name, hook, priority, rules, drops })
+    }
+
+    /// Returns the rule that drops the flow's first packet, or the reply to it.
+    fn drops(&self, flow: Flow<'_>) -> Option<FirewallRule> {
+        let Self { table, hook, priority, .. } = *self;
+        let directions: &[bool] = match (flow.kind, hook) {
+            _ if ![nfproto(flow.family), NFPROTO_INET].contains(&table.family) => &[],
+            (Kind::Proxied(_), PREROUTING | NF_INET_LOCAL_IN) => &[false],
+            (Kind::Proxied(_), _) => &[],
+            (_, PREROUTING | NF_INET_FORWARD | POSTROUTING) => &[false, true],
+            _ => &[],
+        };
+        let rule = directions.iter().find_map(|&is_reply| {
+            dropping_rule(table, &self.rules, self.drops, Packet { flow, is_reply, hook, priority })
+        })?;
+        Some(self.describe(rule))
+    }
+
+    /// Describes `rule`, or else the chain's policy.
+    fn describe(&self, rule: Option<&Rule>) -> FirewallRule {
+        let (table, program) = (self.table, legacy::program(self.table.family));
+        let has_rule = |chain: &Chain| {
+            chain.rules.iter().any(|own| rule.is_some_and(|rule| std::ptr::eq(own, rule)))
+        };
+        let chain = table.chains.iter().find(|(_, chain)| has_rule(chain));
+        let chain = chain.map_or(self.name, |(name, _)| name);
+        let (text, delete) = match rule {
+            None => ("the policy".into(), None),
+            Some(Rule { text, .. }) if table.is_legacy => {
+                (format!("the rule \"{text}\""), Some(format!("{program} -D {chain} {text}")))
+            }
+            Some(Rule { handle, .. }) => (
+                format!("the rule with handle {handle}"),
+                Some(format!("nft delete rule {table} {chain} handle {handle}")),
+            ),
+        };
+        // Deleting the default verdict of an input chain would open every port of the host.
+        let is_default = rule.is_some_and(|rule| rule.tests.iter().all(|it| it.key != Key::Port))
+            && self.hook == NF_INET_LOCAL_IN;
+        let is_managed = table.is_owned || table.name.starts_with(firewalld::TABLE);
+        FirewallRule {
+            table: if table.is_legacy {
+                format!("{program} table {}", table.name)
+            } else {
+                format!("nftables table {table}")
+            },
+            chain: chain.into(),
+            rule: text,
+            delete: delete.filter(|_| !is_default && !is_managed),
+        }
+    }
+}
+
+/// A connection between an unknown remote address and this host or one of its networks.
+#[derive(Clone, Copy, Debug)]
+struct Flow<'a> {
+    family: Family,
+    protocol: Protocol,
+    kind: Kind,
+    outside: &'a str,
+    uplink: Option<&'a str>,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Kind {
+    /// To a host port that DNAT translates to the given address.
+    Published(HostPort, SocketAddr),
+    /// To a host port on which the agent listens.
+    Proxied(HostPort),
+    /// From the given address, which is masqueraded.
+    Egress(IpAddr),
+}
+
+/// The first packet of one direction of a flow, as a base chain sees it.
+#[derive(Clone, Copy, Debug)]
+struct Packet<'a> {
+    flow: Flow<'a>,
+    is_reply: bool,
+    hook: u32,
+    priority: i32,
+}
+
+impl Packet<'_> {
+    /// Returns whether the packet comes from outside the host.
+    fn is_inbound(self) -> bool {
+        matches!(self.flow.kind, Kind::Egress(_)) == self.is_reply
+    }
+
+    /// Returns the address and port of the flow's local end, where they are known.
+    fn local(self) -> (Option<IpAddr>, Option<u16>) {
+        let stage = (self.hook, self.priority);
+        let (is_outside, is_inside) = if self.is_inbound() {
+            (stage < (PREROUTING, DSTNAT), stage > (PREROUTING, DSTNAT))
+        } else {
+            (false, stage < (POSTROUTING, SRCNAT))
+        };
+        match self.flow.kind {
+            Kind::Published(_, to) if is_inside => (Some(to.ip()), Some(to.port())),
+            Kind::Published(at, _) if is_outside => (at.ip, Some(at.port)),
+            Kind::Proxied(at) => (at.ip, Some(at.port)),
+            Kind::Egress(ip) if is_inside => (Some(ip), None),
+            Kind::Published(..) | Kind::Egress(_) => (None, None),
+        }
+    }
+
+    /// Returns the value that a match on a part of the IP header sees, if it is the local address.
+    fn address(self, offset: u32) -> Option<Vec<u8>> {
+        match (self.local().0?, offset, self.is_inbound()) {
+            (IpAddr::V4(ip), 12, false) | (IpAddr::V4(ip), 16, true) => Some(ip.octets().into()),
+            (IpAddr::V6(ip), 8, false) | (IpAddr::V6(ip), 24, true) => Some(ip.octets().into()),
+            _ => None,
+        }
+    }
+
+    /// Returns the conntrack state and NAT flags, in the encoding of iptables.
+    fn state(self) -> Option<u16> {
+        let stage = (self.hook, self.priority);
+        let nat = match self.flow.kind {
+            Kind::Published(..) if self.is_reply || stage > (PREROUTING, DSTNAT) => XT_DNAT,
+            Kind::Egress(_) if self.is_reply || stage > (POSTROUTING, SRCNAT) => XT_SNAT,
+            Kind::Published(..) | Kind::Egress(_) | Kind::Proxied(_) => 0,
+        };
+        let state = if self.is_reply { STATE_ESTABLISHED } else { STATE_NEW };
+        (stage > (PREROUTING, CONNTRACK)).then_some(state as u16 | nat)
+    }
+}
+
+impl Matcher for Packet<'_> {
+    fn passes(self, test: &Test) -> Option<bool> {
+        let Flow { family, protocol, kind, outside, uplink } = self.flow;
+        let has_interface = match self.hook {
+            NF_INET_FORWARD => true,
+            hook => test.is_output == (hook == POSTROUTING),
+        };
+        Some(match test.key {
+            Key::Family => test.holds(&[nfproto(family)]),
+            Key::Protocol => test.holds(&[match protocol {
+                Protocol::Tcp => libc::IPPROTO_TCP as u8,
+                Protocol::Udp => libc::IPPROTO_UDP as u8,
+            }]),
+            Key::Address(offset) => test.holds(&self.address(offset)?),
+            Key::Port if self.is_inbound() => test.holds(&self.local().1?.to_be_bytes()),
+            Key::OriginalPort => match (kind, self.state()?) {
+                (Kind::Published(at, _) | Kind::Proxied(at), _) => {
+                    test.holds(&at.port.to_be_bytes())
+                }
+                (Kind::Egress(_), _) => return None,
+            },
+            Key::Direction => self.state().map(|_| test.holds(&[self.is_reply.into()]))?,
+            Key::State => {
+                test.holds(&u32::from(self.state()? & !(XT_DNAT | XT_SNAT)).to_ne_bytes())
+            }
+            Key::IptablesState => test.holds(&self.state()?.to_ne_bytes()),
+            Key::Status if test.mask.as_deref() == Some(&IPS_DST_NAT.to_ne_bytes()[..]) => {
+                let status = if self.state()? & XT_DNAT == 0 { 0 } else { IPS_DST_NAT };
+                test.holds(&status.to_ne_bytes())
+            }
+            Key::InterfaceName if has_interface => {
+                let name = if test.is_output == self.is_inbound() { uplink? } else { outside };
+                test.holds(name.as_bytes())
+            }
+            // The indexes are unknown, but none is that of `lo`.
+            Key::InterfaceIndex
+                if test.constants().all(|index| index == LOOPBACK.to_ne_bytes()) =>
+            {
+                test.negated
+            }
+            Key::Port
+            | Key::Ports
+            | Key::Status
+            | Key::InterfaceName
+            | Key::InterfaceIndex
+            | Key::Other => return None,
+        })
+    }
+}
+
+fn nfproto(family: Family) -> u8 {
+    match family {
+        Family::V4 => NFPROTO_IPV4,
+        Family::V6 => NFPROTO_IPV6,
+    }
+}
+
+const PREROUTING: u32 = libc::NF_INET_PRE_ROUTING as u32;
+const POSTROUTING: u32 = libc::NF_INET_POST_ROUTING as u32;
+/// The hook priorities of connection tracking and address translation.
+const CONNTRACK: i32 = libc::NF_IP_PRI_CONNTRACK;
+const DSTNAT: i32 = libc::NF_IP_PRI_NAT_DST;
+const SRCNAT: i32 = libc::NF_IP_PRI_NAT_SRC;
+/// Like that for new connections, this bit is the same in nftables and iptables.
+const STATE_ESTABLISHED: u32 = 2;
+const IPS_DST_NAT: u32 = 1 << 5;
+const LOOPBACK: u32 = 1;
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use nix::sched::{CloneFlags, unshare};
+
+    use super::{
+        super::{nftables, run},
+        *,
+    };
+    use crate::{Namespace, sys::nft::Netfilter};
+
+    /// Runs `commands` in a new namespace, and returns the blocked traffic: the published port 8080,
+    /// the proxied port 443 and egress. Also checks that the suggested commands lift the blocks.
+    fn blocked(commands: &str) -> String {
+        let network = NetworkId::new([7; 16]);
+        let at = |port| HostPort { ip: None, family: Family::V4, protocol: Protocol::Tcp, port };
+        let target: SocketAddr = "169.254.192.1:4711".parse().unwrap();
+        let traffic = Traffic {
+            ports: [(at(8080), Some((target, Some(network)))), (at(443), None)].into(),
+            egress: [(network, target.ip())].into(),
+            outside: ["eth0".into(), "eth1".into()].into(),
+        };
+        let assess = || {
+            unshare(CloneFlags::CLONE_NEWNET).unwrap();
+            let host = Namespace::current().unwrap();
+            let after = |commands: &str| {
+                run("sh", &["-ec", commands], "").unwrap();
+                let mut tables = nftables::read(&mut Netfilter::open(&host).unwrap()).unwrap();
+                tables.extend(legacy::read(&host).unwrap());
+                traffic.blocks(tables.iter(), true)
+            };
+            let FirewallBlocks { ports, egress } = after(commands);
+            let rule = ports.values().chain(egress.values()).next();
+            if let Some(delete) = rule.and_then(|rule| rule.delete.as_ref()) {
+                assert_eq!(after(delete), FirewallBlocks::default(), "{delete}");
+            }
+            let ports = ports.keys().map(|at| at.port.to_string());
+            ports.chain(egress.keys().map(|_| "egress".into())).collect::<Vec<_>>().join(" ")
+        };
+        thread::scope(|scope| scope.spawn(assess).join().unwrap())
+    }
+
+    #[test]
+    fn nftables_blocks_are_found() {
+        for (hook, rules, expected) in [
+            ("forward priority 0", "policy drop", ""),
+            ("forward priority 0", "ct state invalid drop; reject", ""),
+            ("forward priority 0", "iifname \"wfu*\" drop", "8080 egress"),
+            ("forward priority 0", "oifname \"wfu*\" drop", "8080 egress"),
+            ("forward priority 0", "ct state established accept; iifname \"wfu*\" drop", "egress"),
+            ("forward priority 0", "ct status dnat drop", "8080"),
+            ("forward priority 0", "meta l4proto tcp ct original proto-dst 8080 reject", "8080"),
+            ("forward priority 0", "tcp dport 8080 drop", ""),
+            ("forward priority 0", "ip saddr 169.254.0.0/16 drop", "8080 egress"),
+            ("forward priority 0", "ip daddr { 10.0.0.0/8, 169.254.0.0/16 } drop", "8080 egress"),
+            ("forward priority 0", "ip saddr 192.0.2.0/24 drop; ip daddr 192.0.2.1 drop", ""),
+            (
+                "forward priority 0",
+                "ip saddr 192.0.2.0/24 accept; ct status dnat ct state new drop",
+                "",
+            ),
+            ("forward priority 0", "iifname eth0 drop", ""),
+            ("forward priority 0", "iifname \"eth*\" ct state new drop", "8080"),
+            ("forward priority 0", "oifname \"wfu*\" limit rate over 9/second drop", ""),
+            ("forward priority 0", "meta nfproto ipv6 drop", ""),
+            ("prerouting priority raw", "tcp dport 8080 drop", "8080"),
+            ("prerouting priority -160", "tcp dport { 443, 8080 } drop", "443 8080"),
+            ("prerouting priority -160", "tcp dport 8080 ip saddr != 192.0.2.0/24 drop", ""),
+            ("prerouting priority 0", "tcp dport 8080 drop", ""),
+            ("postrouting priority 0", "oifname \"wfu*\" ct state new drop", "8080"),
+            ("input priority 0", "policy drop; iif lo accept; ct state established accept", "443"),
+            ("input priority 0", "policy drop; tcp dport 443 accept", ""),
+        ] {
+            let commands = format!(
+                "nft 'table inet fw {{ chain c {{ type filter hook {hook}; {rules}; }}; }}'"
+            );
+            assert_eq!(blocked(&commands), expected, "{hook}: {rules}");
+        }
+        let user = "nft 'table inet weft-user { chain c { type filter hook forward priority 0; drop; }; }'";
+        assert_eq!(blocked(user), "8080 egress");
+    }
+
+    #[test]
+    fn iptables_blocks_are_found() {
+        for (rules, expected) in [
+            ("-j RETURN", ""),
+            ("-j DROP", "8080 egress"),
+            ("-i wfu+ -m conntrack --ctstate NEW -m comment --comment 'a b' -j REJECT", "egress"),
+            ("-m conntrack --ctstate DNAT -j DROP", "8080"),
+            ("-m conntrack --ctstate DNAT,ESTABLISHED -j RETURN; -o wfu+ -j DROP", ""),
+            ("-p tcp -m conntrack --ctorigdstport 8080 --ctdir ORIGINAL -j DROP", "8080"),
+            ("-m conntrack --ctstate NEW --ctorigsrc 192.0.2.1 -j DROP", ""),
+            ("-p tcp --dport 4711 -j DROP", "8080"),
+            ("-p tcp --dport 25 -j DROP; -p udp -j DROP", ""),
+            ("-s 169.254.128.0/17 -j DROP", "8080 egress"),
+            ("-s 192.0.2.1 -j DROP; -i eth+ ! -s 192.0.2.0/24 -j DROP", ""),
+        ] {
+            for program in ["iptables-nft", "iptables-legacy"] {
+                let rules = rules.split("; ").map(|rule| format!("-A DOCKER-USER {rule}"));
+                let docker = ["-N DOCKER-USER", "-A FORWARD -j DOCKER-USER", "-P FORWARD DROP"];
+                let all = docker.into_iter().map(String::from).chain(rules);
+                let commands: Vec<_> = all.map(|command| format!("{program} {command}")).collect();
+                assert_eq!(blocked(&commands.join("; ")), expected, "{commands:?}");
+            }
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! The sockets of the TCP probes.
+//!
+//! A probe connects to a closed port, and the remote kernel responds with a reset. Both kernels
+//! leave the checksum to the network card (`CHECKSUM_PARTIAL`), as they do for containers' TCP and
+//! UDP packets. The checksum of a ping is always computed in software.
+
+use std::{
+    collections::BTreeMap,
+    io,
+    net::{Ipv6Addr, SocketAddr},
+    os::fd::AsFd as _,
+};
+
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use socket2::{Domain, Socket, Type};
+use weft_desired::PROBE_PORT;
+
+use crate::{Namespace, NamespaceError};
+
+/// The outstanding connection attempts, by peer.
+#[derive(Debug, Default)]
+pub(super) struct Connections(BTreeMap<Ipv6Addr, Socket>);
+
+impl Connections {
+    /// Starts a connection to each of `peers`, and returns those for which that failed.
+    pub(super) async fn start(
+        &mut self,
+        namespace: &Namespace,
+        mut peers: Vec<Ipv6Addr>,
+    ) -> Vec<Ipv6Addr> {
+        if peers.is_empty() {
+            return peers;
+        }
+        let all = peers.clone();
+        let started = namespace.run_async(move || {
+            let sockets = all.into_iter().filter_map(|to| {
+                let failed =
+                    |error: &io::Error| tracing::debug!(%to, %error, "failed to send TCP probe");
+                Some((to, connect(to).inspect_err(failed).ok()?))
+            });
+            Ok::<BTreeMap<_, _>, NamespaceError>(sockets.collect())
+        });
+        let started = started.await.unwrap_or_default();
+        peers.retain(|peer| !started.contains_key(peer));
+        self.0.extend(started);
+        peers
+    }
+
+    /// Removes the attempts that have ended, and returns whether each peer responded. Does not
+    /// block.
+    pub(super) fn ended(&mut self) -> Vec<(Ipv6Addr, bool)> {
+        let sockets = self.0.values();
+        let mut polled: Vec<_> =
+            sockets.map(|socket| PollFd::new(socket.as_fd(), PollFlags::POLLOUT)).collect();
+        if polled.is_empty() || poll(&mut polled, PollTimeout::ZERO).is_err() {
+            return Vec::new();
+        }
+        let ready = self.0.iter().zip(polled).filter(|(_, polled)| polled.any() == Some(true));
+        let result = |socket: &Socket| match socket.take_error() {
+            Ok(error) => error.is_none_or(|it| it.kind() == io::ErrorKind::ConnectionRefused),
+            Err(_) => false,
+        };
+        let ended: Vec<_> = ready.map(|((peer, socket), _)| (*peer, result(socket))).collect();
+        for (peer, _) in &ended {
+            self.0.remove(peer);
+        }
+        ended
+    }
+
+    /// Abandons the attempts that are no longer `wanted`.
+    pub(super) fn retain(&mut self, wanted: impl Fn(Ipv6Addr) -> bool) {
+        self.0.retain(|peer, _| wanted(*peer));
+    }
+}
+
+fn connect(to: Ipv6Addr) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::IPV6, Type::STREAM.nonblocking(), None)?;
+    match socket.connect(&SocketAddr::new(to.into(), PROBE_PORT).into()) {
+        Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => Err(error),
+        _ => Ok(socket),
+    }
+}

@@ -1,0 +1,65 @@
+//! The state of the TCP probes to one peer. Does no I/O and reads no clock.
+//!
+//! A ping is sent with each probe. A path drops TCP if several probes in a row get no response
+//! while their pings do, which random loss rarely causes.
+
+use std::time::{Duration, Instant};
+
+#[derive(Debug, Default)]
+pub(super) struct TcpProbes {
+    /// The earliest time of the next regular probe.
+    next: Option<Instant>,
+    /// The send time and the deadline of the outstanding probe.
+    pending: Option<(Instant, Instant)>,
+    /// The number of consecutive probes that were lost although their ping was not.
+    lost: u32,
+    failed_since: Option<Instant>,
+}
+
+impl TcpProbes {
+    /// Expires the outstanding probe. `answered` is the time of the peer's last echo reply.
+    pub(super) fn expire(&mut self, now: Instant, answered: Option<Instant>) {
+        let Some((sent, _)) = self.pending.take_if(|(_, deadline)| now >= *deadline) else {
+            return;
+        };
+        self.lost = if answered >= Some(sent) { self.lost.saturating_add(1) } else { 0 };
+        if self.lost >= MAX_LOSSES {
+            self.failed_since.get_or_insert(now);
+        }
+    }
+
+    /// Returns whether to send a probe. Unless it repeats a lost one, it waits until a ping is due.
+    pub(super) fn is_due(&self, now: Instant, is_ping_due: bool) -> bool {
+        let is_retry = self.lost > 0 && self.failed_since.is_none();
+        self.pending.is_none() && (is_retry || is_ping_due && self.next <= Some(now))
+    }
+
+    pub(super) fn sent(&mut self, now: Instant, timeout: Duration, interval: Duration) {
+        (self.pending, self.next) = (Some((now, now + timeout)), Some(now + interval));
+    }
+
+    /// Makes the next ping carry a probe.
+    pub(super) fn hasten(&mut self) {
+        self.next = None;
+    }
+
+    /// Ends the outstanding probe. A probe that failed locally is not `answered`, and is no
+    /// evidence about the path.
+    pub(super) fn ended(&mut self, answered: bool) {
+        (self.pending, self.lost) = (None, 0);
+        self.failed_since.take_if(|_| answered);
+    }
+
+    /// Returns the deadline of the outstanding probe.
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        self.pending.map(|(_, deadline)| deadline)
+    }
+
+    pub(super) fn failed_since(&self) -> Option<Instant> {
+        self.failed_since
+    }
+}
+
+/// With random loss, at most one round in four loses the TCP probe but not the ping. Eight such
+/// rounds in a row then follow fewer than one in 65,000 probes.
+const MAX_LOSSES: u32 = 8;

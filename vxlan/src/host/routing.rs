@@ -1,0 +1,211 @@
+//! Looks up how the host routes a packet, and recognises policy routing (`ip rule`) that diverts
+//! it, such as that of a VPN exit node.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use netlink_packet_route::{
+    RouteNetlinkMessage,
+    route::{RouteAttribute, RouteFlags, RouteHeader, RouteMessage},
+    rule::{RuleAttribute, RuleMessage},
+};
+use weft_desired::{Detour, HostRoute};
+use weft_model::NetworkId;
+
+use crate::{
+    Namespace, NetlinkError,
+    sys::{link::family, netlink::Netlink, route},
+    tables::uplink::host_name,
+};
+
+/// A packet whose route to look up. No packet is sent.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug)]
+pub enum RouteQuery {
+    /// A UDP packet from one of the host's addresses.
+    Udp { from: IpAddr, to: IpAddr, port: u16 },
+    /// A packet that the host forwards from a network's uplink.
+    FromNetwork { network: NetworkId, from: IpAddr, to: IpAddr },
+    /// A packet for the network's end of an uplink.
+    ToNetwork { to: IpAddr },
+}
+
+impl RouteQuery {
+    /// Returns the route of each of `queries` in `host`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a netlink request fails.
+    pub fn routes(host: &Namespace, queries: &[Self]) -> Result<Vec<HostRoute>, NetlinkError> {
+        let mut netlink = Netlink::open(host)?;
+        let (links, addresses) = (netlink.links()?, netlink.all_addresses()?);
+        let name = |index| links.values().find(|it| it.index == index).map(|it| it.name.clone());
+        let mut main = None;
+        let mut routes = Vec::new();
+        for query in queries {
+            let (mut request, to) = query.request();
+            // The interface that has the source address is the expected one, whatever the table.
+            let mut own = None;
+            match *query {
+                Self::Udp { from, .. } => {
+                    own = addresses.iter().find(|(_, it)| it.ip == from).map(|(index, _)| *index);
+                    if own.is_none() {
+                        routes.push(HostRoute::default());
+                        continue;
+                    }
+                }
+                Self::FromNetwork { network, .. } => {
+                    let index = netlink.index(&host_name(network))?;
+                    request.attributes.push(RouteAttribute::Iif(index));
+                }
+                Self::ToNetwork { .. } => {}
+            }
+            let found = match netlink.get(RouteNetlinkMessage::GetRoute(request)) {
+                Ok(RouteNetlinkMessage::NewRoute(route)) => Some(route),
+                Ok(_) | Err(NetlinkError::Refused { .. }) => None,
+                Err(error) => return Err(error),
+            };
+            let link = found.as_ref().and_then(route::out_interface);
+            let table = found.as_ref().map(table);
+            let mut detour = None;
+            if !table.is_some_and(|it| STANDARD_TABLES.contains(&it))
+                && (link.is_none() || link != own)
+                && let Some(priority) = first_rule(&mut netlink, to)?
+            {
+                if main.is_none() {
+                    main = Some(netlink.routes()?);
+                }
+                let usual = main_link(main.as_deref().unwrap_or_default(), to);
+                let usual = usual.filter(|usual| Some(*usual) != link).and_then(name);
+                detour = usual.map(|usual| Detour { table, usual, priority });
+            }
+            routes.push(HostRoute { interface: link.and_then(name), detour });
+        }
+        Ok(routes)
+    }
+
+    /// Returns the lookup without its input interface, and the destination.
+    fn request(self) -> (RouteMessage, IpAddr) {
+        let (from, to) = match self {
+            Self::Udp { from, to, .. } | Self::FromNetwork { from, to, .. } => (Some(from), to),
+            Self::ToNetwork { to } => (None, to),
+        };
+        let length = if to.is_ipv4() { 32 } else { 128 };
+        let mut message = RouteMessage::default();
+        message.header.address_family = family(to);
+        message.header.destination_prefix_length = length;
+        // Without this flag, IPv4 always reports the main table.
+        message.header.flags = RouteFlags::LookupTable;
+        message.attributes.push(RouteAttribute::Destination(to.into()));
+        if let Some(from) = from {
+            message.header.source_prefix_length = length;
+            message.attributes.push(RouteAttribute::Source(from.into()));
+        }
+        if let Self::Udp { port, .. } = self {
+            let protocol = RouteAttribute::IpProto(libc::IPPROTO_UDP as u8);
+            message.attributes.extend([protocol, RouteAttribute::Dport(port)]);
+        }
+        (message, to)
+    }
+}
+
+fn table(route: &RouteMessage) -> u32 {
+    let wide = route.attributes.iter().find_map(|attribute| match attribute {
+        RouteAttribute::Table(table) => Some(*table),
+        _ => None,
+    });
+    wide.unwrap_or_else(|| route.header.table.into())
+}
+
+/// Returns the interface through which the main table routes `to`.
+fn main_link(routes: &[RouteMessage], to: IpAddr) -> Option<u32> {
+    let covers = |route: &&RouteMessage| {
+        let RouteHeader { address_family, destination_prefix_length, table, .. } = route.header;
+        let network = route::destination(route).unwrap_or(to);
+        (table, address_family) == (RouteHeader::RT_TABLE_MAIN, family(to))
+            && IpNet::new(network, destination_prefix_length).is_ok_and(|it| it.contains(&to))
+    };
+    // The kernel lists the route with the lowest metric first.
+    let routes = routes.iter().filter(covers).rev();
+    route::out_interface(routes.max_by_key(|route| route.header.destination_prefix_length)?)
+}
+
+/// Returns the priority of the first added rule that precedes the main table, in the family of `ip`.
+fn first_rule(netlink: &mut Netlink, ip: IpAddr) -> Result<Option<u32>, NetlinkError> {
+    let mut all = RuleMessage::default();
+    all.header.family = family(ip);
+    let rules: Vec<RouteNetlinkMessage> = netlink.dump(&RouteNetlinkMessage::GetRule(all))?;
+    let attributes = rules.iter().flat_map(|message| match message {
+        RouteNetlinkMessage::NewRule(rule) => rule.attributes.as_slice(),
+        _ => &[],
+    });
+    let priorities = attributes.filter_map(|attribute| match attribute {
+        RuleAttribute::Priority(priority @ 1..MAIN_PRIORITY) => Some(*priority),
+        _ => None,
+    });
+    Ok(priorities.min())
+}
+
+/// The main and the local table.
+const STANDARD_TABLES: [u32; 2] = [254, 255];
+/// The priority of the rule that selects the main table.
+const MAIN_PRIORITY: u32 = 32766;
+
+#[cfg(test)]
+mod tests {
+    use std::{process::Command, thread};
+
+    use nix::sched::{CloneFlags, unshare};
+
+    use super::*;
+
+    const NETWORK: NetworkId = NetworkId::new([7; 16]);
+
+    /// Returns the table of each detour of VXLAN, egress and inbound packets on a host with `rules`.
+    /// Table 52 routes everything through a VPN, and 0 stands for a rejected packet.
+    fn detours(rules: &str) -> [Option<u32>; 3] {
+        let uplink = host_name(NETWORK);
+        let script = format!(
+            "for link in eth0:192.0.2.1/24 vpn0:100.64.0.1/32 {uplink}:169.254.192.0/31; do
+               ip link add ${{link%:*}} up type veth; ip address add ${{link#*:}} dev ${{link%:*}}
+             done
+             for peer in 0 1 2; do ip link set veth$peer up; done
+             ip link set lo up
+             for link in all {uplink}; do echo 0 >/proc/sys/net/ipv4/conf/$link/rp_filter; done
+             echo 1 >/proc/sys/net/ipv4/ip_forward
+             ip route add default via 192.0.2.254; ip route add default dev vpn0 table 52; {rules}"
+        );
+        let ip = |text: &str| text.parse().unwrap();
+        let inside = ip("169.254.192.1");
+        let queries = [
+            RouteQuery::Udp { from: ip("192.0.2.1"), to: ip("192.0.2.2"), port: 4789 },
+            RouteQuery::FromNetwork { network: NETWORK, from: inside, to: ip("203.0.113.1") },
+            RouteQuery::ToNetwork { to: inside },
+        ];
+        let look_up = || {
+            unshare(CloneFlags::CLONE_NEWNET).unwrap();
+            assert!(Command::new("sh").args(["-ec", &script]).status().unwrap().success());
+            RouteQuery::routes(&Namespace::current().unwrap(), &queries).unwrap()
+        };
+        let routes = thread::scope(|scope| scope.spawn(look_up).join().unwrap());
+        [0, 1, 2].map(|at| routes[at].detour.as_ref().map(|it| it.table.unwrap_or(0)))
+    }
+
+    #[test]
+    fn only_diverted_packets_have_a_detour() {
+        let vpn = Some(52);
+        for (rules, expected) in [
+            ("true", [None; 3]),
+            ("ip rule add lookup 52", [vpn; 3]),
+            (
+                "ip rule add lookup 52; ip rule add lookup main suppress_prefixlength 0",
+                [None, vpn, None],
+            ),
+            ("ip rule add ipproto udp dport 4789 lookup 52", [vpn, None, None]),
+            ("ip rule add to 203.0.113.0/24 prohibit", [None, Some(0), None]),
+            ("ip route add default dev eth0 table 9; ip rule add lookup 9", [None, None, Some(9)]),
+        ] {
+            assert_eq!(detours(rules), expected, "{rules}");
+        }
+    }
+}

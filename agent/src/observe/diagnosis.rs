@@ -80,7 +80,7 @@ impl Steps {
 
     /// Records a lost probe. `remedy` applies only if no earlier step explains the loss.
     fn lost(&mut self, part: &str, evidence: String, remedy: String) {
-        let explained = self.has_failed().then(|| "fix the first failed step above".to_owned());
+        let explained = self.explains_loss().then(|| "fix the first failed step above".to_owned());
         self.failed(part, evidence, explained.unwrap_or(remedy));
     }
 
@@ -91,6 +91,12 @@ impl Steps {
 
     fn extend(&mut self, steps: Vec<Step>) {
         self.steps.extend(steps);
+    }
+
+    /// Returns whether a step has failed that could cause the loss of a packet.
+    fn explains_loss(&self) -> bool {
+        let mut failed = self.steps.iter().filter(|step| step.outcome == Outcome::Failed);
+        failed.any(|step| !["agent", "clock", "resolver"].contains(&step.part.as_str()))
     }
 
     fn has_failed(&self) -> bool {

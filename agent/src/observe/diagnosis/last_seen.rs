@@ -26,8 +26,8 @@ use super::{
 /// The remedy for a loss whose cause no check has found.
 pub(super) fn unexplained(to: IpAddr) -> String {
     format!(
-        "no check found a cause; run `tcpdump -ni any host {to}` at the next hop, or inside the \
-         destination, to follow the packets further"
+        "no check found a cause; inspect the firewall rules and routes where the packet was last \
+         seen, and follow it with `tcpdump -ni any host {to}`"
     )
 }
 

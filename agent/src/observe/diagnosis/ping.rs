@@ -305,7 +305,7 @@ impl Diagnosis {
                          status` to see the path MTU between the hosts"
                             .into(),
                     ),
-                    None if steps.has_failed() => (format!("{route}: no reply"), String::new()),
+                    None if steps.explains_loss() => (format!("{route}: no reply"), String::new()),
                     None => {
                         let seen = self.last_seen(&sandbox, network, (ip, None)).await;
                         (format!("{route}: no reply{seen}"), unexplained(ip))

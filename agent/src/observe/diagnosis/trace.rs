@@ -464,7 +464,7 @@ impl Trace<'_> {
             }
         }
         // A failed step already explains the loss.
-        match direct.or(default).filter(|_| !self.steps.has_failed()) {
+        match direct.or(default).filter(|_| !self.steps.explains_loss()) {
             Some((_, network)) => diagnosis.last_seen(&self.sandbox, network, (ip, tcp_port)).await,
             None => String::new(),
         }

@@ -81,7 +81,7 @@ impl Host {
         Ok(format!("/proc/{}/root", self.pid()?).into())
     }
 
-    /// Runs a command on the host with a timeout of one minute.
+    /// Runs a command on the host with a timeout of five minutes.
     ///
     /// # Errors
     ///
@@ -331,10 +331,11 @@ impl Host {
         self.dir.join("agent.log")
     }
 
-    /// Builds a command that runs on the host with a timeout of one minute.
+    /// Builds a command that runs on the host. Its timeout only ends a command that hangs, so it
+    /// allows for one that computes for seconds on a busy machine.
     pub(crate) fn command(&self, argv: &[&str]) -> anyhow::Result<Command> {
         let mut command = self.enter()?;
-        command.args(["timeout", "--kill-after=2", "60"]).args(argv);
+        command.args(["timeout", "--kill-after=2", "300"]).args(argv);
         Ok(command)
     }
 

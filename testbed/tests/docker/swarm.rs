@@ -9,11 +9,19 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for swarm operations, which are asynchronous and slow.
 const SWARM_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// In a swarm, Docker allocates the addresses and serves DNS, and weft carries the traffic.
+/// In a swarm, Docker allocates the addresses and serves DNS, and weft carries the traffic. The
+/// checks share a lab, because Docker takes seconds to compress the plugin on each host.
 #[test]
-fn swarm_network_spans_all_nodes() -> anyhow::Result<()> {
+fn swarm_runs_containers_and_services() -> anyhow::Result<()> {
     let (lab, dockers) = swarm(2)?;
-    let [one, two] = &dockers[..] else { unreachable!() };
+    network_spans_all_nodes(&lab, &dockers)?;
+    services_resolve_to_all_tasks(&lab, &dockers)?;
+    lab.finish();
+    Ok(())
+}
+
+fn network_spans_all_nodes(lab: &Lab, dockers: &[Docker]) -> anyhow::Result<()> {
+    let [one, two] = dockers else { unreachable!() };
     one.run("network create -d weft-swarm:latest --attachable --subnet 10.85.0.0/24 far")?;
     one.container("web", "--network far --network-alias www")?;
     two.container("client", "--network far")?;
@@ -31,11 +39,7 @@ fn swarm_network_spans_all_nodes() -> anyhow::Result<()> {
         ensure!(!networks.contains("swarm-"), "{networks}");
         Ok(())
     })?;
-    for docker in &dockers {
-        docker.leaves_nothing()?;
-    }
-    lab.finish();
-    Ok(())
+    dockers.iter().try_for_each(Docker::leaves_nothing)
 }
 
 /// Builds a swarm with the plugin on every node and host 1 as the manager.
@@ -62,10 +66,8 @@ fn swarm(hosts: u8) -> anyhow::Result<(Lab, Vec<Docker>)> {
 }
 
 /// Covers both endpoint modes, and must also pass on kernels without IPVS.
-#[test]
-fn swarm_services_resolve_to_all_tasks() -> anyhow::Result<()> {
-    let (lab, dockers) = swarm(2)?;
-    let [one, two] = &dockers[..] else { unreachable!() };
+fn services_resolve_to_all_tasks(lab: &Lab, dockers: &[Docker]) -> anyhow::Result<()> {
+    let [one, two] = dockers else { unreachable!() };
     one.run("network create -d weft-swarm:latest --attachable --subnet 10.85.0.0/24 far")?;
     one.container("near-client", "--network far")?;
     two.container("far-client", "--network far")?;
@@ -82,7 +84,7 @@ fn swarm_services_resolve_to_all_tasks() -> anyhow::Result<()> {
     for (service, network, replicas) in
         [("vip", "far", 4), ("dnsrr", "far", 4), ("shop_web", "far", 2), ("shop_db", "far", 1)]
     {
-        let tasks = tasks(&dockers, service, network, replicas)?;
+        let tasks = tasks(dockers, service, network, replicas)?;
         let name = service.trim_start_matches("shop_");
         for (docker, client) in [(one, "near-client"), (two, "far-client")] {
             for name in [name, service, &format!("tasks.{service}")] {
@@ -99,14 +101,14 @@ fn swarm_services_resolve_to_all_tasks() -> anyhow::Result<()> {
     one.run(&format!(
         "service create --detach --init --no-resolve-image --name port --mode global --network far {publish} {IMAGE} httpd -f -p 80 -h /etc"
     ))?;
-    for server in &dockers {
+    for server in dockers {
         let page = format!("wget -qO- http://{}:8093/nsswitch.conf", server.host().address());
         eventually(SWARM_TIMEOUT, "the published port responds", || two.sh("far-client", &page))?;
     }
 
-    let vip = tasks(&dockers, "vip", "far", 4)?;
+    let vip = tasks(dockers, "vip", "far", 4)?;
     one.run("service scale --detach vip=2")?;
-    let fewer = tasks(&dockers, "vip", "far", 2)?;
+    let fewer = tasks(dockers, "vip", "far", 2)?;
     ensure!(
         fewer.iter().all(|task| vip.contains(task)),
         "the remaining tasks {fewer:?} are not a subset of {vip:?}"
@@ -118,10 +120,9 @@ fn swarm_services_resolve_to_all_tasks() -> anyhow::Result<()> {
     one.run("rm -f near-client")?;
     two.run("rm -f far-client")?;
     eventually(SWARM_TIMEOUT, "the network can be removed", || one.run("network rm far"))?;
-    for docker in &dockers {
+    for docker in dockers {
         eventually(SWARM_TIMEOUT, "all tasks are cleaned up", || docker.leaves_nothing())?;
     }
-    lab.finish();
     Ok(())
 }
 

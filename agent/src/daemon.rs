@@ -49,7 +49,7 @@ use crate::{
         underlay,
         underlay_address::{self, Selection},
     },
-    observe::{diagnosis::Diagnosis, events, limits, peer_findings, status::Report},
+    observe::{diagnosis::Diagnosis, events, limits, status::Report},
     server::Api,
 };
 
@@ -196,7 +196,7 @@ impl Agent {
 
         let decisions =
             cluster::start_decisions(env, &carrier, &gossip, &snapshots, decisions_kept, &local);
-        let Workloads { docker, drains, audit, docker_api } =
+        let Workloads { docker, drains } =
             Workloads::start(env, &control, &snapshots, &listeners, verdicts).await?;
 
         let limits = limits::Limits::new(snapshots.clone(), &env.config);
@@ -212,21 +212,18 @@ impl Agent {
             encryption,
             parents,
             listeners,
-            docker: docker.as_ref().map(Docker::handle),
-            audit,
-            docker_api,
             names,
             domain: env.config.domain.clone(),
         };
         let (events, diagnosis) = start_observers(env, &report);
-        let handle = report.docker.clone();
+        let handle = docker.as_ref().map(Docker::handle);
         let api =
             Api { control, tokens, decisions, report, docker: handle, drains, diagnosis, events };
         Ok(Self { api, gossip, carrier, docker, address_changed, reconnected })
     }
 }
 
-/// Starts the event log, and the check of the peers' Docker findings.
+/// Starts the event log.
 fn start_observers(env: &Environment, report: &Report) -> (events::Events, Diagnosis) {
     let (events, recorder) = events::record(report.clone(), env.stop.child_token());
     env.tracker.spawn(recorder);
@@ -236,8 +233,5 @@ fn start_observers(env: &Environment, report: &Report) -> (events::Events, Diagn
         host: env.host.clone(),
         config: Arc::new(env.config.clone()),
     };
-    if let Some(docker) = report.docker.clone() {
-        env.spawn(|stop| peer_findings::follow(docker, diagnosis.clone(), stop));
-    }
     (events, diagnosis)
 }

@@ -4,7 +4,6 @@
 //! for that server: [`Listeners`] on the gateway addresses in each network's namespace, and
 //! [`sandboxes`] at 127.0.0.11 inside each container.
 
-pub(crate) mod failures;
 pub mod history;
 mod hold;
 mod netns_paths;
@@ -19,9 +18,14 @@ use std::{
 
 use tokio::sync::{Mutex, watch};
 use tokio_util::task::TaskTracker;
-use weft_dns::{EngineNetwork, Fallback, Server};
+use weft_dns::{Counters, EngineNetwork, Fallback, QueryFailure, Server};
 use weft_model::{Chain, NetworkId};
 use weft_vxlan::{DataPlane, Namespace};
+
+use crate::api::{
+    findings::{Found, Reporter, found},
+    types::FindingId,
+};
 
 const DNS_PORT: u16 = 53;
 
@@ -33,8 +37,8 @@ pub struct Listeners {
     /// The networks that have listeners. Readable without waiting for the `server` lock.
     served: Arc<std::sync::Mutex<BTreeMap<NetworkId, Served>>>,
     /// The last error of each network whose listener failed to start.
-    faults: Arc<std::sync::Mutex<BTreeMap<NetworkId, String>>>,
-    pub(crate) container_failures: failures::Failures,
+    faults: Arc<std::sync::Mutex<BTreeMap<NetworkId, (String, Reporter)>>>,
+    counters: Counters,
     tracker: TaskTracker,
 }
 
@@ -46,9 +50,9 @@ struct Served {
 
 impl Listeners {
     pub fn new(plane: DataPlane, server: Server, tracker: TaskTracker) -> Self {
-        let server = Arc::new(Mutex::new(server));
-        let (served, faults, container_failures) = Default::default();
-        Self { plane, server, served, faults, container_failures, tracker }
+        let (counters, server) = (server.counters().clone(), Arc::new(Mutex::new(server)));
+        let (served, faults) = Default::default();
+        Self { plane, server, served, faults, counters, tracker }
     }
 
     /// Returns the data plane, which owns the namespaces that the sockets are bound in.
@@ -100,6 +104,7 @@ impl Listeners {
                 .or_insert_with(|| Served { namespace: namespace.clone(), gateways: Vec::new() });
             entry.gateways.push(gateway);
         }
+        self.faults.lock().unwrap_or_else(PoisonError::into_inner).remove(&network);
         let gateways = gateways.to_vec();
         self.tracker.spawn_blocking(move || hold::prepare_gateways(&namespace, &gateways));
         Ok(())
@@ -121,9 +126,13 @@ impl Listeners {
         let failed = failed.map(|error| Chain(&error).to_string());
         let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
         let before = match &failed {
-            Some(error) => faults.insert(network, error.clone()),
+            Some(error) => {
+                let reporter = Reporter::of(network_failure(network, name, error));
+                faults.insert(network, (error.clone(), reporter))
+            }
             None => faults.remove(&network),
         };
+        let before = before.map(|(error, _)| error);
         if let Some(error) = failed.filter(|error| before.as_ref() != Some(error)) {
             tracing::warn!(network = %name, %error, "failed to start the network's DNS listener");
         }
@@ -131,7 +140,12 @@ impl Listeners {
 
     /// Returns the networks whose DNS listener failed to start, each with the error.
     pub fn faults(&self) -> BTreeMap<NetworkId, String> {
-        self.faults.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        let faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
+        faults.iter().map(|(network, (error, _))| (*network, error.clone())).collect()
+    }
+
+    pub(crate) fn query_failures(&self) -> Vec<QueryFailure> {
+        self.counters.failures()
     }
 
     /// Serves DNS for one sandbox on sockets inside its namespace.
@@ -216,6 +230,32 @@ impl Listeners {
     fn served_mut(&self) -> std::sync::MutexGuard<'_, BTreeMap<NetworkId, Served>> {
         self.served.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn network_failure(network: NetworkId, name: &str, error: &str) -> Found {
+    found(
+        FindingId::NamesUnanswered,
+        format!("network {name}"),
+        format!("DNS for network {name} is down on this host: {error}"),
+        format!(
+            "the agent keeps retrying; if the problem persists, run `ip netns exec {} ss -lunp` \
+             to see which process uses port 53",
+            weft_vxlan::namespace_name(network)
+        ),
+    )
+}
+
+/// Reports that the DNS listener in container `name` cannot start, until the result is dropped.
+pub(crate) fn report_container(
+    name: impl std::fmt::Display,
+    error: &(dyn std::error::Error + 'static),
+) -> Reporter {
+    Reporter::of(found(
+        FindingId::NamesUnanswered,
+        format!("container {name}"),
+        format!("cluster DNS is down in container {name}: {}", Chain(error)),
+        "the agent keeps retrying; restart the container if the problem persists",
+    ))
 }
 
 #[derive(Debug, thiserror::Error)]

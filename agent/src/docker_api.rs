@@ -34,7 +34,7 @@ use weft_model::{Label, Network, NetworkId};
 use self::catalogue::Feed;
 use crate::{
     api::{
-        findings::{Found, found},
+        findings::{Found, Reporter, found},
         types::FindingId,
     },
     config::Config,
@@ -52,16 +52,6 @@ const CATCH_UP_POLL: Duration = Duration::from_millis(100);
 /// The delay before a failed operation is tried again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The current findings about sockets and about containers that cannot be listed.
-#[derive(Clone)]
-pub(crate) struct Findings([watch::Receiver<Vec<Found>>; 2]);
-
-impl Findings {
-    pub(crate) fn current(&self) -> Vec<Found> {
-        self.0.iter().flat_map(|source| source.borrow().clone()).collect()
-    }
-}
-
 /// Publishes the listings of local containers and serves the API of each enabled network, until
 /// `stop`.
 pub(crate) fn start(
@@ -71,20 +61,17 @@ pub(crate) fn start(
     docker: Option<docker::Handle>,
     tracker: &TaskTracker,
     stop: &CancellationToken,
-) -> Findings {
-    let (unlisted, of_containers) = watch::channel(Vec::new());
-    let publish = listings::follow(control, snapshots.clone(), docker, unlisted);
+) {
+    let publish = listings::follow(control, snapshots.clone(), docker);
     tracker.spawn(stop.child_token().run_until_cancelled_owned(publish));
-    let (unbound, of_sockets) = watch::channel(Vec::new());
     let sockets = Sockets {
         root: config.socket.with_file_name(DIRECTORY),
         tracker: tracker.clone(),
         served: BTreeMap::new(),
         previous: None,
     };
-    let serve = sockets.follow(snapshots.clone(), unbound);
+    let serve = sockets.follow(snapshots.clone());
     tracker.spawn(stop.child_token().run_until_cancelled_owned(serve));
-    Findings([of_containers, of_sockets])
 }
 
 /// The sockets of the networks that have the API enabled.
@@ -104,7 +91,8 @@ struct Served {
 }
 
 impl Sockets {
-    async fn follow(mut self, mut snapshots: Snapshots, findings: watch::Sender<Vec<Found>>) {
+    async fn follow(mut self, mut snapshots: Snapshots) {
+        let findings = Reporter::default();
         let mut catch_up = Some(CatchUp::new());
         loop {
             let snapshot = Arc::clone(&snapshots.borrow_and_update());
@@ -116,7 +104,7 @@ impl Sockets {
                 self.update(&snapshot.cluster);
                 if failures.is_empty() { Duration::MAX } else { RETRY_DELAY }
             };
-            findings.send_replace(failures);
+            findings.set(failures);
             if let Ok(Err(_)) = time::timeout(pause, snapshots.changed()).await {
                 return;
             }
@@ -143,8 +131,14 @@ impl Sockets {
                 Ok(listener) => {
                     let ((feed, updates), stop) =
                         (watch::channel(Feed::default()), CancellationToken::new());
-                    let tracker = self.tracker.clone();
-                    self.tracker.spawn(server::serve(listener, updates, tracker, stop.clone()));
+                    let (name, tracker) = (network.name.clone(), self.tracker.clone());
+                    self.tracker.spawn(server::serve(
+                        name,
+                        listener,
+                        updates,
+                        tracker,
+                        stop.clone(),
+                    ));
                     entry.insert(Served {
                         name: network.name.clone(),
                         feed,

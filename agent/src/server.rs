@@ -32,9 +32,10 @@ use weft_model::EndpointId;
 
 use super::{
     api::types::{
-        Attach, Attached, AuthorityStatus, CreateNetwork, CreateToken, CreatedToken, Drain,
-        DrainStatus, DrainStopping, EndpointStatus, Expose, IssuerRequest, IssuerStatus,
-        NetworkStatus, NodeStatus, Problem, Resolved, Sandbox, Status, TokenStatus, UpdateNetwork,
+        Attach, Attached, AuthorityStatus, ClusterFindings, CreateNetwork, CreateToken,
+        CreatedToken, Drain, DrainStatus, DrainStopping, EndpointStatus, Expose, Finding,
+        IssuerRequest, IssuerStatus, NetworkStatus, NodeStatus, Problem, Resolved, Sandbox, Status,
+        TokenStatus, UpdateNetwork,
     },
     server::{
         extract::{Body, Created, Params, Refused},
@@ -85,6 +86,8 @@ pub fn router(api: Api) -> Router {
 
 routes! { Api;
     "/v1/status": get status;
+    "/v1/findings": get findings;
+    "/v1/findings/local": get local_findings;
     "/v1/nodes": get nodes;
     "/v1/nodes/{node}": delete remove_node;
     "/v1/issuers": get issuers, post appoint_issuer;
@@ -131,6 +134,14 @@ async fn description() -> impl IntoResponse {
 async fn status(State(api): State<Api>) -> Json<Status> {
     api.report.limits.refresh().await;
     Json(api.report.status())
+}
+
+async fn findings(State(api): State<Api>) -> Json<ClusterFindings> {
+    Json(api.diagnosis.cluster_findings(api.decisions.members()).await)
+}
+
+async fn local_findings(State(api): State<Api>) -> Json<Vec<Finding>> {
+    Json(api.report.findings_for_peers())
 }
 
 async fn nodes(State(api): State<Api>) -> Json<Vec<NodeStatus>> {

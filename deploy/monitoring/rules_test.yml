@@ -25,6 +25,28 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: weft_finding{id="dns-upstream", severity="error", instance="h1:9480"}
+        values: 1x40
+      - series: weft_finding{id="container-engine", severity="warning", instance="h1:9480"}
+        values: 1x40
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: WeftError
+        exp_alerts:
+          - exp_labels: {severity: critical, id: dns-upstream, instance: "h1:9480"}
+            exp_annotations:
+              summary: weft reports dns-upstream on h1:9480
+              description: "The agent has reported an error for 2 minutes. Run `weft status` on the host for the cause and the fix."
+      - eval_time: 35m
+        alertname: WeftWarning
+        exp_alerts:
+          - exp_labels: {severity: warning, id: container-engine, instance: "h1:9480"}
+            exp_annotations:
+              summary: weft reports container-engine on h1:9480
+              description: "The agent has reported a warning for 30 minutes. Run `weft status` on the host for the cause and the fix."
+
+  - interval: 1m
+    input_series:
       - series: up{job="weft", instance="h3:9480"}
         values: 1 0x10
       - series: weft_certificate_expiry_timestamp_seconds{instance="h1:9480"}

@@ -9,7 +9,10 @@ use std::{
     time::Duration,
 };
 
+use tokio::time::Instant;
 use weft_model::NetworkId;
+
+use crate::failures::{Failures, QueryFailure};
 
 /// A point-in-time copy of a server's counters. All counters are monotonic.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -126,9 +129,16 @@ impl UpstreamCounters {
 pub struct Counters {
     networks: Arc<Mutex<BTreeMap<NetworkId, Arc<QueryCounters>>>>,
     pub(crate) upstream: Arc<UpstreamCounters>,
+    pub(crate) failures: Arc<Failures>,
 }
 
 impl Counters {
+    /// Returns the reasons why queries are failing now.
+    #[doc(hidden)]
+    pub fn failures(&self) -> Vec<QueryFailure> {
+        self.failures.current(Instant::now())
+    }
+
     pub fn snapshot(&self) -> Snapshot {
         let networks = self.networks.lock().unwrap_or_else(PoisonError::into_inner);
         Snapshot {

@@ -10,6 +10,7 @@ mod batch;
 mod config;
 mod counters;
 mod exchange;
+mod failures;
 mod fallback;
 mod inflight;
 mod limiter;
@@ -27,7 +28,11 @@ mod upstream;
 
 pub use config::{Config, TcpLimits};
 pub use counters::{Counters, QueryCounts, Snapshot, UpstreamCounts};
+#[doc(hidden)]
+pub use failures::QueryFailure;
 pub use fallback::{Fallback, Open};
+#[doc(hidden)]
+pub use limiter::ClientKey;
 pub use limiter::Share;
 pub use lookup::{Said, ask_server, would_answer};
 pub use resolvers::Resolvers;

@@ -15,7 +15,8 @@ use weft_model::NetworkId;
 ///
 /// Source addresses can be spoofed, so all addresses that belong to no local sandbox share the key
 /// `None`.
-pub(crate) type ClientKey = (NetworkId, Option<IpAddr>);
+#[doc(hidden)]
+pub type ClientKey = (NetworkId, Option<IpAddr>);
 
 /// Concurrency limits for queries or TCP connections.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

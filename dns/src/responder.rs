@@ -18,6 +18,7 @@ use weft_zone::{
 use crate::{
     config::{Config, TcpLimits},
     counters::{Counters, QueryCounters},
+    failures::Cause,
     fallback::Fallback,
     limiter::{ClientKey, Limiter, Slot},
     message::{is_failure, name_of},
@@ -92,7 +93,7 @@ impl Responder {
     /// Reserves a slot for a TCP connection. Returns `None` if the client's queue is full.
     pub(crate) fn queue_connection(&self, address: IpAddr) -> Option<Slot> {
         let key = self.client_key(&self.shared.directory.borrow(), self.address(address));
-        let slot = self.shared.connections.queue(key);
+        let slot = self.queue(&self.shared.connections, key);
         if slot.is_none() {
             self.counters.connections_refused.increment();
         }
@@ -120,7 +121,7 @@ impl Responder {
             Reply::Forward(forward) => Some(forward),
             Reply::Wait => None,
         };
-        match self.shared.queries.queue(self.client_key(&directory, address)) {
+        match self.queue(&self.shared.queries, self.client_key(&directory, address)) {
             Some(slot) => Step::Wait(Pending { query: packet.to_vec(), asker, forward, slot }),
             None => {
                 self.counters.over_limit.increment();
@@ -218,7 +219,12 @@ impl Responder {
             self.counters.nxdomain.increment();
             denial(&forward.query, directory.domain(), ttl)
         };
-        match upstream.resolve(forward, asker.transport, &self.resolvers).await {
+        let resolved = upstream.resolve(forward, asker.transport, &self.resolvers).await;
+        // Working servers also fail for single labels, and for the reverse names of private ranges.
+        if !is_single && !name.ends_with(".arpa") {
+            self.track_outage(forward, key, &name, &resolved);
+        }
+        match resolved {
             Resolved::Reply(reply) if is_single && is_failure(&reply) => denied(),
             Resolved::TimedOut | Resolved::NoServer if is_single => denied(),
             Resolved::Reply(mut reply) => {
@@ -240,6 +246,31 @@ impl Responder {
                 servfail(&forward.query)
             }
         }
+    }
+
+    fn track_outage(&self, forward: &Forward, client: ClientKey, name: &str, resolved: &Resolved) {
+        let Shared { upstream, counters, .. } = &*self.shared;
+        let cause = if self.resolvers.is_empty() {
+            Cause::HostServers(upstream.servers(forward).0)
+        } else {
+            Cause::OwnServers(client)
+        };
+        match resolved {
+            Resolved::NoServer => {}
+            Resolved::Reply(reply) if !is_failure(reply) => counters.failures.clear(&cause),
+            Resolved::Reply(_) | Resolved::TimedOut => {
+                counters.failures.record(cause, name, Instant::now());
+            }
+        }
+    }
+
+    /// Queues work of `client` in `limiter`, and records an overflow.
+    fn queue(&self, limiter: &Limiter, client: ClientKey) -> Option<Slot> {
+        let slot = limiter.queue(client);
+        if slot.is_none() {
+            self.shared.counters.failures.record(Cause::Limit(client), "", Instant::now());
+        }
+        slot
     }
 
     /// Records that a cluster name had no address, so that search-domain expansions of the name get

@@ -208,7 +208,7 @@ impl Upstream {
 
     /// Returns the upstream servers for a query, and whether they are implied rather than
     /// configured.
-    fn servers(&self, forward: &Forward) -> (Vec<SocketAddr>, bool) {
+    pub(crate) fn servers(&self, forward: &Forward) -> (Vec<SocketAddr>, bool) {
         let resolvers = self.resolvers.borrow();
         let servers = if resolvers.domains.is_empty() {
             &resolvers.servers

@@ -24,12 +24,12 @@ use weft_model::{
     PolicyRecord, Vni,
 };
 
-#[doc(hidden)]
-pub use self::lost_changes::LostChange;
 pub use self::{
     backend_state::BackendState,
     services::{Backend, LabelFault, LabelFaultKind, ServiceView},
 };
+#[doc(hidden)]
+pub use self::{lost_changes::LostChange, services::Readiness};
 pub use crate::listing::Listing;
 use crate::{floating_claim::ASSIGNED, reference::Reference};
 

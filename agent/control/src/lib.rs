@@ -19,6 +19,8 @@ pub mod apply;
 pub mod capabilities;
 pub mod cluster;
 mod compat;
+#[doc(hidden)]
+pub mod container_state;
 mod controller;
 pub mod definition;
 mod event;

@@ -10,8 +10,9 @@ use weft_model::Chain;
 use super::client::Client;
 
 /// The API paths that other members may request. None of them changes state.
-const READABLE: [&str; 12] = [
+const READABLE: [&str; 13] = [
     "/v1/status",
+    "/v1/findings/local",
     "/v1/nodes",
     "/v1/networks",
     "/v1/endpoints",
@@ -25,6 +26,9 @@ const READABLE: [&str; 12] = [
     "/v1/traffic",
 ];
 
+/// The end of the error for any other path. It is the same in every release.
+pub(crate) const NOT_READABLE: &str = "is not available to other nodes";
+
 /// Returns a handler that serves other members' read requests from the local API socket.
 pub fn reader(socket: PathBuf) -> Read {
     Arc::new(move |path: String| -> Reading {
@@ -32,7 +36,7 @@ pub fn reader(socket: PathBuf) -> Read {
         Box::pin(async move {
             let uri: Uri = path.parse().map_err(|_| "invalid request path".to_owned())?;
             if !READABLE.contains(&uri.path()) || uri.authority().is_some() {
-                return Err(format!("{} is not available to other nodes", uri.path()));
+                return Err(format!("{} {NOT_READABLE}", uri.path()));
             }
             let read = client.get::<Value>(&path).await;
             read.map(|value| value.to_string()).map_err(|error| Chain(&error).to_string())

@@ -1,5 +1,6 @@
 //! The JSON request and response bodies of the agent's API, shared by the server and the CLI.
 
+mod cluster_findings;
 mod drain;
 mod dry_run;
 mod events;
@@ -24,6 +25,7 @@ use weft_model::{
     SandboxId, Sealing, Suite, VtepAddr,
 };
 
+pub(crate) use self::cluster_findings::{ClusterFindings, FindingText, SharedFinding, UnknownNode};
 pub(crate) use self::drain::DrainStopping;
 pub use self::drain::{Drain, DrainStatus, WaitedFor};
 pub(crate) use self::dry_run::{DryRun, DryRunOutcome, RefusedChange};

@@ -1,4 +1,5 @@
 use std::{
+    collections::BTreeSet,
     io::Write as _,
     path::{Path, PathBuf},
 };
@@ -7,9 +8,12 @@ use anyhow::{Context as _, anyhow};
 use clap::Args;
 use serde_json::json;
 use weft_control::apply::{Failure, Next, Options, Plan, Problem, RETRY_DELAY, Run, Step};
+use weft_model::Label;
 
 use super::{
-    Client, manifest,
+    Client,
+    findings::Changed,
+    manifest,
     output::{self, Output},
     read_input,
 };
@@ -67,15 +71,30 @@ impl Apply {
             Err(error) => return Err(applier.explain(error)),
         };
         let result = json!({"dry_run": dry_run, "changes": steps, "undeclared": undeclared});
-        Ok(out.show(&result, |out| {
+        out.show(&result, |out| {
             steps.iter().try_for_each(|step| writeln!(out, "{step}"))?;
             match (steps.len(), dry_run) {
                 (0, _) => writeln!(out, "no changes"),
                 (_, true) => writeln!(out, "dry run: nothing was changed"),
                 (_, false) => Ok(()),
             }
-        })?)
+        })?;
+        if !dry_run && !steps.is_empty() {
+            changed(agent, &steps).await.warn_of_findings(agent).await;
+        }
+        Ok(())
     }
+}
+
+/// Returns the networks that `steps` have touched, and the published ports in them.
+async fn changed(agent: &Client, steps: &[Step]) -> Changed {
+    let networks: BTreeSet<&Label> = steps.iter().map(|step| &step.network).collect();
+    let services: Vec<ServiceStatus> = agent.get("/v1/services").await.unwrap_or_default();
+    let services = services.iter().filter(|service| networks.contains(&service.network));
+    networks
+        .iter()
+        .copied()
+        .fold(services.fold(Changed::default(), Changed::ports), Changed::network)
 }
 
 /// Executes the decisions of a [`Run`].

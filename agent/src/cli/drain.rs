@@ -15,7 +15,7 @@ use super::{
     duration,
     output::{self, Output},
 };
-use crate::api::types::{self, DrainStatus, DrainStopping, NodeStatus};
+use crate::api::types::{self, DrainStatus, DrainStopping, FindingId, NodeStatus, ServiceStatus};
 
 /// Drain connections from a container or from this node
 ///
@@ -23,6 +23,8 @@ use crate::api::types::{self, DrainStatus, DrainStopping, NodeStatus};
 /// acknowledged the drain and all TCP connections are closed, or when the timeout expires. The
 /// target keeps draining, even across agent restarts, until it exits or you run the command with
 /// --undo. The drain of a node and those of its containers are undone separately.
+///
+/// Warns of each service that the drain leaves without a ready backend.
 ///
 /// Exits with status 4 if connections remain open or a node has not acknowledged the drain.
 #[derive(Args, Debug)]
@@ -76,6 +78,7 @@ impl Drain {
         }
         let begun: Vec<DrainStatus> = agent.post("/v1/drain", &body).await?;
         let ids: BTreeSet<EndpointId> = begun.iter().map(|endpoint| endpoint.id).collect();
+        warn_of_services_without_backend(agent, &ids).await;
         let mut printed = BTreeMap::new();
         let left =
             wait(agent, &ids, timeout, |progress| print_progress(&progress, &mut printed, out))
@@ -94,6 +97,28 @@ impl Drain {
             Ok(())
         } else {
             Err(DrainIncomplete(left.iter().map(describe_pending).collect()).into())
+        }
+    }
+}
+
+/// Names the services of `endpoints` that have no ready backend left.
+async fn warn_of_services_without_backend(agent: &Client, endpoints: &BTreeSet<EndpointId>) {
+    // The drain has begun, so a failed query must not fail the command.
+    let Ok(status) = agent.get::<types::Status>("/v1/status").await else { return };
+    let services: Vec<ServiceStatus> = agent.get("/v1/services").await.unwrap_or_default();
+    let affected =
+        services.iter().filter(|it| it.backends.iter().any(|it| endpoints.contains(&it.id)));
+    for ServiceStatus { name, network, .. } in affected {
+        // The subject may go on with a project or a port.
+        let start = format!("service {name} of network {network} ");
+        for finding in status.findings.iter().filter(|it| it.id == FindingId::ServiceDown) {
+            if format!("{} ", finding.subject).starts_with(&start) {
+                output::warn(format_args!(
+                    "{} is left without a ready backend; start a replica on another host, or \
+                     repeat this command with --undo",
+                    finding.subject
+                ));
+            }
         }
     }
 }

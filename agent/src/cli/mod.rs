@@ -23,6 +23,7 @@ mod duration;
 mod escape;
 mod events;
 mod expose;
+mod findings;
 mod flows;
 mod health_options;
 mod help;

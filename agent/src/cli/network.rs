@@ -12,10 +12,14 @@ use self::settings::{Settings, Update};
 use super::{
     Client,
     client::encode,
+    findings::Changed,
     inspect, network_rm,
     output::{self, Output},
 };
-use crate::api::types::{CreateNetwork, NetworkState, NetworkStatus, NodeStatus};
+use crate::{
+    api::types::{CreateNetwork, NetworkState, NetworkStatus, NodeStatus},
+    engines::docker::DOCKER_LABEL,
+};
 
 /// Manage networks
 #[derive(Args, Debug)]
@@ -175,7 +179,11 @@ impl Create {
             created = agent.patch(&format!("/v1/networks/{id}"), &update).await.context(context)?;
         }
         top_level_domain_warning(&created.network.name).into_iter().for_each(output::warn);
-        Ok(out.show_line(&created, created.network.id)?)
+        out.show_line(&created, created.network.id)?;
+        if created.network.labels.contains_key(DOCKER_LABEL) {
+            Changed::default().network(&created.network.name).warn_of_findings(agent).await;
+        }
+        Ok(())
     }
 
     /// Returns the request that creates the network, and the settings that follow it.

@@ -5,8 +5,8 @@ use weft_model::{Label, NodeId};
 use super::{Client, client::encode, issuer, node_add, output::Output};
 use crate::{
     api::types::{
-        AdmitNode, BlockNode, ConnectPeer, IssuerStatus, MemberStatus, NodeLiveness, NodeStatus,
-        RenameNode,
+        AdmitNode, BlockNode, ConnectPeer, Finding, FindingId, IssuerStatus, MemberStatus,
+        NodeLiveness, NodeStatus, RenameNode,
     },
     host::advertise::Advertise,
 };
@@ -20,10 +20,14 @@ pub(super) struct Nodes {}
 impl Nodes {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
-        // An agent that has not been restarted since an upgrade lacks this route.
+        // An agent that has not been restarted since an upgrade lacks these routes.
+        let findings: Vec<Finding> = agent.get("/v1/findings/local").await.unwrap_or_default();
         let mut others: Vec<MemberStatus> = agent.get("/v1/members").await.unwrap_or_default();
         others.retain(|member| nodes.iter().all(|node| node.id != member.id));
-        let rows = nodes.iter().map(row).chain(others.iter().map(row_without_records));
+        let rows = nodes
+            .iter()
+            .map(|node| row(node, &findings))
+            .chain(others.iter().map(row_without_records));
         Ok(out.show(&nodes, |out| out.table(HEADINGS, rows))?)
     }
 }
@@ -178,11 +182,11 @@ async fn issuers(agent: &Client) -> Option<Vec<IssuerStatus>> {
 const HEADINGS: [&str; 9] =
     ["NODE", "NAME", "STATE", "ADDRESS", "VTEP", "RTT", "ENCRYPTION", "ENDPOINTS", "VERSION"];
 
-fn row(node: &NodeStatus) -> [String; 9] {
+fn row(node: &NodeStatus, findings: &[Finding]) -> [String; 9] {
     [
         node.id.short(),
         format!("{}{}", node.name, if node.this { " *" } else { "" }),
-        format!("{}{}", state(node.state), if node.draining { ", draining" } else { "" }),
+        state(node, findings).into(),
         node.address.to_string(),
         node.vtep.to_string(),
         node.rtt_ms.map_or_else(
@@ -206,8 +210,12 @@ fn member_row(member: &MemberStatus) -> [String; 4] {
     [member.id.short(), member.name.to_string(), member.state.as_str().into(), listed.into()]
 }
 
-pub(super) fn state(state: NodeLiveness) -> &'static str {
-    match state {
+/// Returns the state that all commands show for a node, given this host's `findings`. The dashboard
+/// has the same rules.
+pub(super) fn state(node: &NodeStatus, findings: &[Finding]) -> &'static str {
+    match node.state {
+        _ if node.this && findings.iter().any(|it| it.id == FindingId::NodeRemoved) => "removed",
+        NodeLiveness::Alive if node.draining => "drained",
         NodeLiveness::Alive => "alive",
         NodeLiveness::Suspect => "suspect",
         NodeLiveness::Left => "left",

@@ -5,6 +5,7 @@ use super::{
     Client,
     agent_support::require_for_policy,
     client::encode,
+    findings::Changed,
     output::{self, Output},
     parse,
 };
@@ -97,7 +98,12 @@ impl Policy {
             Command::Rm { network, policies } => {
                 let path = path(&network);
                 let remove = async |name: &Label| agent.delete(&format!("{path}/{name}")).await;
-                out.remove_each(&policies, remove).await
+                out.remove_each(&policies, remove).await?;
+                let left = list(agent, Some(&network)).await.unwrap_or_default();
+                if let Some(egress) = left.iter().find(|status| status.policy.is_egress()) {
+                    Changed::default().network(&egress.network).warn_of_findings(agent).await;
+                }
+                Ok(())
             }
         }
     }
@@ -139,6 +145,9 @@ impl Rule {
                  --to-cidr {range}",
                 added.network
             ));
+        }
+        if added.policy.is_egress() {
+            Changed::default().network(&added.network).warn_of_findings(agent).await;
         }
         Ok(())
     }

@@ -6,6 +6,7 @@ use weft_model::{AllowFrom, Cidr, Label, Protocol, Publication, PublishMode, Sou
 use super::{
     Client, agent_support,
     client::encode,
+    findings::Changed,
     output::Output,
     parse,
     service::{path, print_summary, warn_if_labels_replaced},
@@ -98,7 +99,9 @@ impl Publish {
             format!("{}/publications{}", path(&self.service, None), network.unwrap_or_default());
         let status: ServiceStatus = agent.post(&path, &publication).await?;
         warn_if_labels_replaced(before.ok());
-        print_summary(&status, out)
+        print_summary(&status, out)?;
+        Changed::default().ports(&status).warn_of_findings(agent).await;
+        Ok(())
     }
 }
 

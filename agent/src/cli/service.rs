@@ -10,6 +10,7 @@ use super::{
     Client, agent_support,
     client::encode,
     duration, escape,
+    findings::Changed,
     health_options::{self, CheckOptions},
     network::{parse_pair, unique},
     output::{self, Output},
@@ -229,7 +230,9 @@ impl Create {
         agent_support::require_for_ports(agent, &self.publish).await?;
         let created: ServiceStatus = agent.post("/v1/services", &self.into_request()?).await?;
         warn_if_labels_replaced(before.ok());
-        print_summary(&created, out)
+        print_summary(&created, out)?;
+        Changed::default().ports(&created).warn_of_findings(agent).await;
+        Ok(())
     }
 
     pub(super) fn into_request(self) -> anyhow::Result<CreateService> {
@@ -307,7 +310,11 @@ impl Update {
             tokio::time::sleep(RETRY_INTERVAL).await;
             before = agent.get(&path).await?;
         };
-        print_summary(&updated, out)
+        print_summary(&updated, out)?;
+        if !self.publish_add.is_empty() {
+            Changed::default().ports(&updated).warn_of_findings(agent).await;
+        }
+        Ok(())
     }
 
     fn into_request(self, before: &ServiceStatus) -> anyhow::Result<UpdateService> {

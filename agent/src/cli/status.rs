@@ -1,36 +1,43 @@
 use std::{
+    collections::{BTreeMap, BTreeSet},
     io::{self, Write},
     time::Duration,
 };
 
 use clap::Args;
+use serde_json::{Value, json};
 use tokio::time::{self, Instant};
+use weft_model::Label;
 
 use super::{
-    Client, duration, escape, nodes,
+    Client, duration, escape, findings, nodes,
     output::{self, Output},
 };
 use crate::api::{
     progress,
-    types::{self, EncryptionStatus, Finding, SealedNetwork, SealedPeer, Severity},
+    types::{self, ClusterFindings, EncryptionStatus, NodeStatus, SealedNetwork, SealedPeer},
 };
 
 /// Show cluster health and how to fix any problems
 ///
-/// Exits with status 0 if there are no findings, and with status 5 if there is any error or
-/// warning.
+/// Lists the findings of all hosts. Exits with status 5 if this host has any error or warning, and
+/// otherwise with status 0.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft status
-  weft status --wait 30s && deploy.sh
+  weft status --all --wait 30s && deploy.sh
   weft status --details")]
 pub(super) struct Status {
     /// Also show the state of kernel tables, encryption and paths to peers
     #[arg(long, short)]
     details: bool,
-    /// Wait up to this long for all findings to clear, such as 30s or 2m
+    /// Wait up to this long for this host's findings to clear, such as 30s or 2m
     #[arg(long, value_name = "TIME", value_parser = duration::parse)]
     wait: Option<Duration>,
+    /// Count all hosts in the exit status, in --wait and in the JSON field `findings`. A host that
+    /// does not report counts as a problem
+    #[arg(long, short)]
+    all: bool,
 }
 
 /// The error for findings or failed checks that the command has already printed. Maps to exit code
@@ -41,63 +48,98 @@ pub(super) struct Unhealthy(pub(super) String);
 
 /// The interval between status polls with `--wait`.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The interval if each poll queries all hosts.
+const CLUSTER_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+struct Reading {
+    status: types::Status,
+    cluster: ClusterFindings,
+    nodes: Vec<NodeStatus>,
+}
 
 impl Status {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let status =
+        let reading =
             progress::show("waiting for the cluster to become healthy", self.read(agent)).await?;
-        out.show(&status, |out| show(&status, self.details, out))?;
-        if status.findings.is_empty() {
+        out.show(&self.json(&reading), |out| show(&reading, self.details, out))?;
+        if self.is_healthy(&reading) {
             Ok(())
         } else {
-            Err(Unhealthy(summary(&status.findings)).into())
+            Err(Unhealthy(findings::headline(&reading.cluster)).into())
         }
     }
 
     /// Fetches the status. With `--wait`, polls until there are no findings or the timeout expires.
-    async fn read(&self, agent: &Client) -> anyhow::Result<types::Status> {
+    async fn read(&self, agent: &Client) -> anyhow::Result<Reading> {
         let deadline = self.wait.map(|limit| Instant::now() + limit);
         loop {
+            let is_last = deadline.is_none_or(|deadline| deadline <= Instant::now());
             let status = agent.get::<types::Status>("/v1/status").await;
-            let is_healthy = status.as_ref().is_ok_and(|status| status.findings.is_empty());
-            if is_healthy || deadline.is_none_or(|deadline| deadline <= Instant::now()) {
-                return Ok(status?);
+            if !is_last && !status.as_ref().is_ok_and(|status| status.findings.is_empty()) {
+                time::sleep(POLL_INTERVAL).await;
+                continue;
             }
-            time::sleep(POLL_INTERVAL).await;
+            let complete = async {
+                let status = status?;
+                let cluster = findings::of_cluster(agent, &status).await?;
+                anyhow::Ok(Reading { status, cluster, nodes: agent.get("/v1/nodes").await? })
+            };
+            let reading = complete.await;
+            if is_last || reading.as_ref().is_ok_and(|reading| self.is_healthy(reading)) {
+                return reading;
+            }
+            time::sleep(CLUSTER_POLL_INTERVAL).await;
         }
+    }
+
+    fn is_healthy(&self, Reading { status, cluster, .. }: &Reading) -> bool {
+        status.findings.is_empty()
+            && (!self.all || cluster.findings.is_empty() && cluster.unknown_nodes.is_empty())
+    }
+
+    fn json(&self, Reading { status, cluster, .. }: &Reading) -> Value {
+        let with_nodes = |is_wanted: &dyn Fn(&Label) -> bool| -> Value {
+            let wanted = cluster.by_node().filter(|(_, node)| is_wanted(node));
+            let each = wanted.map(|(text, node)| {
+                let mut finding = json!(text);
+                finding["node"] = json!(node);
+                finding
+            });
+            each.collect()
+        };
+        let mut all = json!(status);
+        all["other_findings"] = with_nodes(&|node| *node != status.node.name);
+        all["unknown_nodes"] = json!(cluster.unknown_nodes);
+        if self.all {
+            all["findings"] = with_nodes(&|_| true);
+        }
+        all
     }
 }
 
-/// Summarises findings by severity, as in "1 error, 2 warnings".
-fn summary(findings: &[Finding]) -> String {
-    let count = |severity, one: &str| {
-        let count = findings.iter().filter(|finding| finding.severity == severity).count();
-        match count {
-            0 => None,
-            1 => Some(format!("1 {one}")),
-            _ => Some(format!("{count} {one}s")),
-        }
-    };
-    let counts = [count(Severity::Error, "error"), count(Severity::Warning, "warning")];
-    counts.into_iter().flatten().collect::<Vec<_>>().join(", ")
-}
-
-fn show(status: &types::Status, details: bool, out: &mut Output<'_>) -> io::Result<()> {
-    if status.findings.is_empty() {
-        writeln!(out, "No problems found.")?
-    } else {
-        writeln!(out, "Found {}.", summary(&status.findings))?
+fn show(reading: &Reading, details: bool, out: &mut Output<'_>) -> io::Result<()> {
+    let Reading { status, cluster, nodes } = reading;
+    writeln!(out, "{}", findings::headline(cluster))?;
+    for finding in &cluster.findings {
+        writeln!(out, "\n! {}", findings::describe(finding))?;
     }
-    for Finding { severity, node, problem, remedy, .. } in &status.findings {
-        let (problem, remedy) = (escape::line(problem), escape::line(remedy));
-        writeln!(out, "\n! {} on {node}: {problem}\n  → {remedy}", severity.as_str())?;
+    let mut unknown: BTreeMap<&str, BTreeSet<Label>> = BTreeMap::new();
+    for one in &cluster.unknown_nodes {
+        unknown.entry(&one.reason).or_default().insert(one.node.clone());
+    }
+    for (reason, nodes) in unknown {
+        let (nodes, reason) = (findings::names(&nodes), escape::line(reason));
+        writeln!(out, "\n? the findings of {nodes} are unknown: {reason}")?;
     }
     writeln!(out)?;
-    let node = &status.node;
-    let nodes = status.nodes.iter().map(|(state, n)| format!("{n} {}", nodes::state(*state)));
+    let (node, mut counts) = (&status.node, BTreeMap::new());
+    for state in nodes.iter().map(|node| nodes::state(node, &status.findings)) {
+        *counts.entry(state).or_insert(0) += 1;
+    }
+    let counts = counts.iter().map(|(state, n)| format!("{n} {state}"));
     writeln!(out, "node         {} ({})", node.name, node.id)?;
     writeln!(out, "cluster      {}", status.cluster)?;
-    writeln!(out, "nodes        {}", output::list(nodes))?;
+    writeln!(out, "nodes        {}", output::list(counts))?;
     writeln!(out, "networks     {}", status.networks)?;
     writeln!(out, "endpoints    {} ({} local)", status.endpoints, status.local_endpoints)?;
     if !details {

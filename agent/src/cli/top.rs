@@ -24,7 +24,7 @@ use super::{
     duration,
     output::{self, Format, Output},
 };
-use crate::api::types::{ContainerTraffic, NodeLiveness, NodeStatus, Status};
+use crate::api::types::{ClusterFindings, ContainerTraffic, NodeLiveness, NodeStatus, Status};
 
 /// Show live node status and container traffic
 ///
@@ -48,6 +48,7 @@ pub(super) struct Top {
 struct Reading {
     at: Instant,
     status: Status,
+    findings: ClusterFindings,
     nodes: Vec<NodeStatus>,
     /// The traffic counters of each container, by node name.
     traffic: BTreeMap<Label, Vec<ContainerTraffic>>,
@@ -84,7 +85,9 @@ async fn live(
     loop {
         let latest = now.as_ref().unwrap_or(&before);
         let rates = rates::between(&before, latest, screen.order);
-        terminal.draw(|frame| screen.draw(frame, &latest.status, &latest.nodes, &rates))?;
+        terminal.draw(|frame| {
+            screen.draw(frame, (&latest.status, &latest.findings), &latest.nodes, &rates)
+        })?;
         let due = latest.at + interval;
         let pressed = spawn_blocking(move || key_until(due)).await??;
         match pressed {
@@ -137,8 +140,9 @@ async fn read(agent: &Client) -> anyhow::Result<Reading> {
         requests.spawn(async move { Some((name, agent.get(&path).await.ok()?)) });
     }
     let at = Instant::now();
+    let findings = super::findings::of_cluster(agent, &status).await?;
     let traffic = requests.join_all().await.into_iter().flatten().collect();
-    Ok(Reading { at, status, nodes, traffic })
+    Ok(Reading { at, status, findings, nodes, traffic })
 }
 
 const HEADINGS: [&str; 6] = ["CONTAINER", "NETWORK", "HOST", "RX", "TX", "PACKETS/S"];

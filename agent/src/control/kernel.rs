@@ -21,6 +21,10 @@ use weft_vxlan::{
 };
 
 use crate::{
+    api::{
+        findings::{Reporter, found},
+        types::FindingId,
+    },
     dns::{
         Listeners,
         sandboxes::{DnsSandbox, SandboxListeners},
@@ -28,6 +32,8 @@ use crate::{
     host::{bandwidth::Bandwidth, netns_state::NetnsState, sandbox::Locate},
     labels,
 };
+
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The handles needed to execute kernel operations.
 #[derive(Clone)]
@@ -67,13 +73,7 @@ impl Kernel {
             KernelWork::SetDefaultRoute(route) => {
                 KernelResult::Routed { outcome: set_default_route(route.clone()).await, route }
             }
-            KernelWork::ListPorts => match self.plane.present_ports().await {
-                Ok(ports) => KernelResult::Ports(ports),
-                Err(error) => {
-                    tracing::warn!(error = %Chain(&error), "failed to list bridge ports");
-                    return None;
-                }
-            },
+            KernelWork::ListPorts => return self.list_ports().await,
             KernelWork::CheckSandbox { endpoint, sandbox, id } => {
                 let exists = off_worker(move || matches!(sandbox.open_if(&id), Ok(Some(_)))).await;
                 KernelResult::Sandbox { endpoint, exists }
@@ -96,6 +96,23 @@ impl Kernel {
                 return None;
             }
         })
+    }
+
+    /// Lists the ports of all networks. Retries until that succeeds or the control task has ended.
+    async fn list_ports(&self) -> Option<KernelResult> {
+        let findings = Reporter::default();
+        loop {
+            match self.plane.present_ports().await {
+                Ok(ports) => return Some(KernelResult::Ports(ports)),
+                Err(error) => findings.set([found(
+                    FindingId::KernelTable,
+                    "ports of this host",
+                    format!("cannot list the containers' interfaces: {}", Chain(&error)),
+                    "the agent keeps retrying; run `weft check`",
+                )]),
+            }
+            time::timeout(RETRY_DELAY, self.results.closed()).await.err()?;
+        }
     }
 
     /// Connects a sandbox to a network. DNS is serving before this returns success.

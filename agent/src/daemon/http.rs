@@ -1,17 +1,20 @@
 //! Serves the API on the Unix socket, and metrics over TCP.
 
-use std::fmt::Debug;
-
 use anyhow::Context;
-use axum::{Router, serve::Listener};
+use axum::Router;
+use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, UnixListener};
 use weft_model::Chain;
 
 use super::Environment;
 use crate::{
+    host::http,
     observe::{metrics, status::Report},
     server::{self, Api, discovery, readiness},
 };
+
+/// The maximum number of connections to the metrics listener. Further clients wait.
+const MAX_METRICS_CONNECTIONS: usize = 1024;
 
 /// Starts both listeners. The TCP listener serves only metrics, scrape targets and readiness.
 pub(super) async fn start(
@@ -19,30 +22,24 @@ pub(super) async fn start(
     api: &Api,
     socket: UnixListener,
 ) -> anyhow::Result<()> {
-    serve(env, "API", socket, server::router(api.clone()).merge(metrics_router(&api.report)));
+    let router = server::router(api.clone()).merge(metrics_router(&api.report));
+    env.spawn(|stop| async move {
+        let server = axum::serve(socket, router.into_make_service());
+        if let Err(error) = server.with_graceful_shutdown(stop.cancelled_owned()).await {
+            tracing::error!(error = %Chain(&error), "API server failed");
+        }
+    });
     if let Some(address) = env.config.metrics {
         let listener = TcpListener::bind(address).await.with_context(|| {
             format!("cannot serve metrics on {address}: set `metrics` to a free address")
         })?;
         let discovery =
             discovery::routes().merge(readiness::routes()).with_state(api.report.clone());
-        serve(env, "metrics", listener, metrics_router(&api.report).merge(discovery));
+        let service = TowerToHyperService::new(metrics_router(&api.report).merge(discovery));
+        let serve = http::serve("the metrics listener", MAX_METRICS_CONNECTIONS, listener, service);
+        env.spawn(|stop| stop.run_until_cancelled_owned(serve));
     }
     Ok(())
-}
-
-fn serve(
-    env: &Environment,
-    name: &'static str,
-    listener: impl Listener<Addr: Debug>,
-    router: Router,
-) {
-    env.spawn(|stop| async move {
-        let server = axum::serve(listener, router.into_make_service());
-        if let Err(error) = server.with_graceful_shutdown(stop.cancelled_owned()).await {
-            tracing::error!(server = name, error = %Chain(&error), "HTTP server failed");
-        }
-    });
 }
 
 fn metrics_router(report: &Report) -> Router {

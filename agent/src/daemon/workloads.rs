@@ -8,7 +8,6 @@ use weft_control::Verdicts;
 
 use super::Environment;
 use crate::{
-    api::findings::Found,
     control::{Control, Snapshots, floating},
     dns::Listeners,
     docker_api,
@@ -25,9 +24,6 @@ pub(super) struct Workloads {
     /// `None` if the Docker plugin is disabled.
     pub(super) docker: Option<Docker>,
     pub(super) drains: Drains,
-    /// The findings about containers that policies do not cover exactly.
-    pub(super) audit: watch::Receiver<Vec<Found>>,
-    pub(super) docker_api: docker_api::Findings,
 }
 
 impl Workloads {
@@ -54,14 +50,11 @@ impl Workloads {
         let plane = listeners.plane().clone();
         env.spawn(|stop| relabel::follow(control.clone(), snapshots.clone(), plane, stop));
         env.spawn(|stop| floating::follow(control.clone(), snapshots.clone(), stop));
-        let (failures, of_nomad) = watch::channel(Vec::new());
         if let Some(docker) = handle.clone() {
-            env.spawn(|stop| nomad::follow(docker, snapshots.clone(), failures, stop));
+            env.spawn(|stop| nomad::follow(docker, snapshots.clone(), stop));
         }
-        let (findings, audit) = watch::channel(Vec::new());
-        env.spawn(|stop| audit::follow(snapshots.clone(), of_nomad, findings, stop));
-        let docker_api =
-            docker_api::start(config, control.clone(), snapshots, handle.clone(), tracker, stop);
+        env.spawn(|stop| audit::follow(snapshots.clone(), stop));
+        docker_api::start(config, control.clone(), snapshots, handle.clone(), tracker, stop);
 
         let containers = match &handle {
             Some(handle) => handle.containers(),
@@ -75,11 +68,6 @@ impl Workloads {
         };
         health::start(sources, verdicts, tracker, stop);
         let (control, snapshots) = (control.clone(), snapshots.clone());
-        Ok(Self {
-            docker,
-            drains: Drains { control, snapshots, containers, docker: handle },
-            audit,
-            docker_api,
-        })
+        Ok(Self { docker, drains: Drains { control, snapshots, containers, docker: handle } })
     }
 }

@@ -37,11 +37,14 @@ use weft_vxlan::{
 
 use super::{
     ListenError, Listeners,
-    failures::Failure,
     hold::RuleRemoval,
     netns_paths::{Inode, find_reference, inode},
 };
-use crate::{api::types::Sandbox, host::sandbox::Locate as _, snapshots::Snapshots};
+use crate::{
+    api::{findings::Reporter, types::Sandbox},
+    host::sandbox::Locate as _,
+    snapshots::Snapshots,
+};
 
 /// The DNS server address inside every sandbox.
 pub const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
@@ -193,6 +196,13 @@ impl DnsSandbox {
         }
     }
 
+    /// Reports a failure in `weft status` until the result is dropped, unless the sandbox has exited
+    /// or has its own DNS server.
+    fn report(&self, error: &ServeError) -> Option<Reporter> {
+        (!matches!(error, ServeError::Ended | ServeError::Taken))
+            .then(|| super::report_container(&self.name, error))
+    }
+
     fn join(&mut self, other: Self) {
         self.clients.extend(other.clients);
         if self.resolvers.is_empty() {
@@ -263,7 +273,7 @@ impl SandboxListeners {
             let ready = ready.filter(|one| !one.pending && !unserved.contains_key(&one.sandbox));
             for (dns_sandbox, error) in self.serve_all(ready.collect()).await {
                 dns_sandbox.log_failure(&error);
-                unserved.insert(dns_sandbox.sandbox.clone(), self.report(dns_sandbox, &error));
+                unserved.insert(dns_sandbox.sandbox.clone(), dns_sandbox.report(&error));
             }
             let is_watched = |served: &Served| served.watch.is_some();
             let all_watched = self.served.lock().await.values().all(is_watched);
@@ -280,18 +290,11 @@ impl SandboxListeners {
                     let ended = self.close_exited().await;
                     let retried = dns_sandboxes.values().filter(|one| unserved.contains_key(&one.sandbox));
                     let failed = self.serve_all(retried.collect()).await;
-                    let failed = failed.iter().map(|(one, error)| (one.sandbox.clone(), self.report(one, error)));
+                    let failed = failed.iter().map(|(one, error)| (one.sandbox.clone(), one.report(error)));
                     unserved = failed.chain(ended.into_iter().map(|id| (id, None))).collect();
                 }
             }
         }
-    }
-
-    /// Reports a failure in `weft status` until the result is dropped, unless the sandbox has exited
-    /// or has its own DNS server.
-    fn report(&self, dns_sandbox: &DnsSandbox, error: &ServeError) -> Option<Arc<Failure>> {
-        (!matches!(error, ServeError::Ended | ServeError::Taken))
-            .then(|| self.listeners.container_failures.record(dns_sandbox.clients[0], error))
     }
 
     /// Starts the DNS listener in a sandbox. Idempotent.

@@ -22,7 +22,7 @@ use weft_model::{EndpointId, Labels, Pending, Protocol, parse};
 use super::RETRY_DELAY;
 use crate::{
     api::{
-        findings::{Found, found},
+        findings::{Found, Reporter, found},
         types::FindingId,
     },
     control::{Control, Snapshots},
@@ -58,8 +58,8 @@ pub(super) async fn follow(
     control: Control,
     mut snapshots: Snapshots,
     docker: Option<docker::Handle>,
-    findings: watch::Sender<Vec<Found>>,
 ) {
+    let findings = Reporter::default();
     let mut containers = match &docker {
         Some(docker) => docker.containers(),
         None => watch::channel(Arc::default()).1,
@@ -93,7 +93,7 @@ pub(super) async fn follow(
             let outcome = before.map_or(Ok(false), |before| before.outcome.clone());
             updates.insert(id, Update { inputs, is_running: true, outcome });
         }
-        findings.send_replace(updates.values().filter_map(|one| failure(&snapshot, one)).collect());
+        findings.set(updates.values().filter_map(|one| failure(&snapshot, one)));
         tokio::select! {
             changed = snapshots.changed() => if changed.is_err() { return },
             Ok(()) = containers.changed() => {}
@@ -129,7 +129,7 @@ fn failure(snapshot: &Snapshot, update: &Update) -> Option<Found> {
         format!("container {name} in network {network}"),
         format!("cannot update container {name} in the Docker API of network {network}: {why}"),
         format!(
-            "check that the container engine responds; if the labels are too large, remove some or \
+            "check that the container engine responds, and for Podman the system bus; if the labels are too large, remove some or \
              select fewer with `weft network update {network} --docker-api PREFIX`"
         ),
     ))
@@ -143,30 +143,36 @@ async fn publish(
 ) -> (EndpointId, Result<bool, String>) {
     let id = inputs.local.endpoint.id;
     let outcome = async {
-        let listing = read(docker.as_ref(), &inputs).await?;
+        let (listing, omission) = read(docker.as_ref(), &inputs).await?;
         let is_listed = listing.is_some();
         if let Err(refusal) = control.set_listing(id, listing).await {
             // The previous listing lacks labels, which could include a proxy's access rules.
             let _ = control.set_listing(id, None).await;
             return Err(refusal.message);
         }
-        Ok(is_listed)
+        omission.map_or(Ok(is_listed), Err)
     };
     (id, outcome.await)
 }
 
-/// Reads a container's listing. Returns `None` while Docker's health check has not passed.
-async fn read(docker: Option<&docker::Handle>, inputs: &Inputs) -> Result<Option<Listing>, String> {
+/// Reads a container's listing, which is `None` while Docker's health check has not passed. Also
+/// returns the error if the listing lacks the exposed ports.
+async fn read(
+    docker: Option<&docker::Handle>,
+    inputs: &Inputs,
+) -> Result<(Option<Listing>, Option<String>), String> {
     let Inputs { local, prefixes, container } = inputs;
-    let (labels, mut ports) = match container.as_ref().zip(docker) {
+    let (labels, ports) = match container.as_ref().zip(docker) {
         Some((container, docker)) => match container.health {
-            EngineHealth::Starting | EngineHealth::Unhealthy => return Ok(None),
+            EngineHealth::Starting | EngineHealth::Unhealthy => return Ok((None, None)),
             EngineHealth::Unchecked | EngineHealth::Healthy => {
-                docker.details(&container.id).await?
+                docker.details(&container.id).await.map(|(labels, ports)| (labels, Ok(ports)))?
             }
         },
-        None => read_other(local).await?,
+        None => (other_labels(local).await?, podman_ports(local).await),
     };
+    let omission = ports.as_ref().err().map(|why| format!("cannot read its exposed ports: {why}"));
+    let mut ports = ports.unwrap_or_default();
     ports.extend(labels.get("weft.port").cloned());
     ports.extend(
         local.ports.iter().map(|port| format!("{}/{}", port.container_port, port.protocol)),
@@ -178,22 +184,32 @@ async fn read(docker: Option<&docker::Handle>, inputs: &Inputs) -> Result<Option
     };
     let mut listing = Listing { labels, tcp: of(Protocol::Tcp), udp: of(Protocol::Udp) };
     listing.retain_labels(prefixes);
-    Ok(Some(listing))
+    Ok((Some(listing), omission))
 }
 
-/// Returns the labels and exposed ports of a container that Docker does not manage.
-async fn read_other(local: &LocalEndpoint) -> Result<(Labels, Vec<String>), String> {
+/// Returns the labels of a container that Docker does not manage.
+async fn other_labels(local: &LocalEndpoint) -> Result<Labels, String> {
     let mut all = local.endpoint.labels.clone();
-    let Some((_, container)) = engine_of(&local.endpoint.labels) else {
-        return Ok((all, Vec::new()));
-    };
-    if labels::is_oversized(&local.endpoint) {
+    if let Some((_, container)) = engine_of(&local.endpoint.labels)
+        && labels::is_oversized(&local.endpoint)
+    {
         all.extend(podman::labels::inspect(container).await?);
     }
-    // A CNI endpoint does not name its runtime, so this fails for those that Podman does not manage.
+    Ok(all)
+}
+
+/// Returns the ports that a container exposes, if Podman manages it.
+async fn podman_ports(local: &LocalEndpoint) -> Result<Vec<String>, String> {
+    let labels = &local.endpoint.labels;
+    let Some((_, container)) = engine_of(labels) else { return Ok(Vec::new()) };
     let ports: Result<Option<BTreeMap<String, IgnoredAny>>, _> =
         podman::labels::inspect_field(container, ".NetworkSettings.Ports").await;
-    Ok((all, ports.ok().flatten().unwrap_or_default().into_keys().collect()))
+    match ports {
+        Ok(ports) => Ok(ports.unwrap_or_default().into_keys().collect()),
+        // A CNI endpoint does not name its runtime, which may not be Podman.
+        Err(_) if labels::is_chained(labels) => Ok(Vec::new()),
+        Err(why) => Err(why),
+    }
 }
 
 /// Parses a port such as `80` or `53/udp`.

@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use tokio::{sync::watch, task::spawn_blocking, time::Instant};
+use tokio::{
+    task::spawn_blocking,
+    time::{self, Instant},
+};
 use tokio_util::sync::CancellationToken;
 use weft_control::{
     Snapshot,
@@ -15,14 +18,15 @@ use weft_model::{Endpoint, EndpointId, Label, Match, Pending, Selector};
 use super::egress_paths;
 use crate::{
     api::{
-        findings::{Found, found},
+        findings::{Found, Reporter, found},
         types::FindingId,
     },
     control::Snapshots,
-    host::{clock, netns_state::NetnsState, sandbox::Locate as _},
+    host::{netns_state::NetnsState, sandbox::Locate as _},
     labels,
 };
 
+/// The minimum interval between audits.
 const INTERVAL: Duration = Duration::from_millis(500);
 /// The time for which an identity may be unknown, and a new container's interfaces may change.
 const START_GRACE: Duration = Duration::from_secs(5);
@@ -51,31 +55,25 @@ pub(crate) fn invalid_labels(snapshot: &Snapshot) -> impl Iterator<Item = Found>
     })
 }
 
-/// Publishes the findings about containers that policies do not cover exactly, together with
-/// those from `nomad`, until `stop`.
-pub(crate) async fn follow(
-    snapshots: Snapshots,
-    mut nomad: watch::Receiver<Vec<Found>>,
-    findings: watch::Sender<Vec<Found>>,
-    stop: CancellationToken,
-) {
-    let mut tick = clock::every(INTERVAL);
-    let mut audit = Audit::default();
-    let mut last: Option<Arc<Snapshot>> = None;
-    while stop.run_until_cancelled(tick.tick()).await.is_some() {
-        let snapshot = Arc::clone(&snapshots.borrow());
-        let is_same = last.as_ref().is_some_and(|last| Arc::ptr_eq(last, &snapshot))
-            && !nomad.has_changed().unwrap_or(false);
-        if is_same && audit.next.is_none_or(|next| Instant::now() < next) {
-            continue;
+/// Reports the containers that policies do not cover exactly, until `stop`.
+pub(crate) async fn follow(mut snapshots: Snapshots, stop: CancellationToken) {
+    let (mut audit, findings) = (Audit::default(), Reporter::default());
+    let work = async {
+        loop {
+            let snapshot = Arc::clone(&snapshots.borrow_and_update());
+            let mut all = audit.unknown_identities(&snapshot);
+            all.extend(audit.bypasses(&snapshot).await);
+            findings.set(all);
+            drop(snapshot);
+            time::sleep(INTERVAL).await;
+            let next = audit.next.take();
+            let pause = next.map_or(Duration::MAX, |next| next.duration_since(Instant::now()));
+            if let Ok(Err(_)) = time::timeout(pause, snapshots.changed()).await {
+                return;
+            }
         }
-        audit.next = None;
-        let mut all = audit.unknown_identities(&snapshot);
-        all.extend(audit.bypasses(&snapshot).await);
-        all.extend(nomad.borrow_and_update().iter().cloned());
-        findings.send_replace(all);
-        last = Some(snapshot);
-    }
+    };
+    stop.run_until_cancelled(work).await;
 }
 
 #[derive(Default)]
@@ -120,7 +118,7 @@ impl Audit {
         let mut before = std::mem::take(&mut self.sandboxes);
         let mut all = Vec::new();
         for local in containers(snapshot) {
-            if egress_paths::restrictions(&snapshot.cluster, &local.endpoint).next().is_none() {
+            if !egress_paths::is_restricted(&snapshot.cluster, &local.endpoint) {
                 continue;
             }
             let reading = match before.remove(&local.endpoint.id) {

@@ -1,9 +1,12 @@
 //! Finds the interfaces through which a container can bypass an egress policy.
 
-use std::net::IpAddr;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use weft_control::{Snapshot, cluster::Cluster, request::Sandbox, state::LocalEndpoint};
-use weft_model::{Cidr, Endpoint, Label, Policy, PolicyAction};
+use weft_model::{Endpoint, Family, Label, Network, Policy, PolicyAction, PolicyPort};
 
 use crate::api::{
     findings::{Found, found},
@@ -11,17 +14,24 @@ use crate::api::{
 };
 use crate::host::netns_state::{InterfaceState, NetnsState};
 
-/// Returns the policies that deny or audit some egress of `endpoint`.
-pub(super) fn restrictions<'a>(
-    cluster: &'a Cluster,
-    endpoint: &'a Endpoint,
-) -> impl Iterator<Item = (&'a Label, &'a Policy)> {
-    cluster.policies(endpoint.network).filter(move |(_, policy)| {
-        let from = &policy.from;
+/// An egress policy that applies to an endpoint, with its name.
+type Rule<'a> = (&'a Label, &'a Policy);
+
+/// Returns whether a policy denies or audits some egress of `endpoint`.
+pub(super) fn is_restricted(cluster: &Cluster, endpoint: &Endpoint) -> bool {
+    rules(cluster, endpoint).iter().any(|(_, policy)| policy.action == PolicyAction::Deny)
+}
+
+fn rules<'a>(cluster: &'a Cluster, endpoint: &Endpoint) -> Vec<Rule<'a>> {
+    let applying = cluster.policies(endpoint.network).filter(|(_, policy)| {
+        let selected = || policy.from.matches(cluster.identity(endpoint));
         policy.is_egress()
-            && policy.action == PolicyAction::Deny
-            && cluster.identity(endpoint).matches(from.name.as_ref(), &from.labels).is_possible()
-    })
+            && match policy.action {
+                PolicyAction::Deny => selected().is_possible(),
+                PolicyAction::Allow => selected().is_certain(),
+            }
+    });
+    applying.collect()
 }
 
 /// Returns a finding if an egress policy selects `local` and its sandbox has an interface to which
@@ -33,14 +43,13 @@ pub(super) fn bypass(
 ) -> Option<Found> {
     let (cluster, endpoint) = (&snapshot.cluster, &local.endpoint);
     let network = &cluster.network(endpoint.network)?.name;
-    let (policy, paths) = restrictions(cluster, endpoint).find_map(|(name, policy)| {
-        let paths = unfiltered_paths(snapshot, endpoint, policy, inside);
-        (!paths.is_empty()).then_some((name, paths))
-    })?;
+    let (policies, paths): (Vec<_>, Vec<_>) =
+        wider_paths(snapshot, endpoint, inside).into_iter().unzip();
+    let policy = policies.first()?;
     let has_gateway_bridge =
         matches!(local.sandbox, Sandbox::Engine(_)) && local.gateway_priority.is_none();
-    let other_networks = "disconnect the container from its other networks, or add the same \
-                          egress policy to those that are weft networks";
+    let other_networks = "disconnect the container from its other networks, or give those \
+                          that are weft networks the same deny and allow policies";
     let remedy = if has_gateway_bridge {
         format!(
             "Docker routes egress through docker_gwbridge unless the network has the option \
@@ -58,18 +67,19 @@ pub(super) fn bypass(
     Some(found(FindingId::EgressBypass, super::audit::subject(name, network), problem, remedy))
 }
 
-/// Describes each interface of the sandbox on which neither `policy` nor an equivalent applies.
-fn unfiltered_paths(
-    snapshot: &Snapshot,
+/// Describes each interface of the sandbox that admits egress which `endpoint` is denied, with the
+/// policy that denies it.
+fn wider_paths<'a>(
+    snapshot: &'a Snapshot,
     endpoint: &Endpoint,
-    policy: &Policy,
     inside: &NetnsState,
-) -> Vec<String> {
+) -> Vec<(&'a Label, String)> {
     let cluster = &snapshot.cluster;
+    let own = rules(cluster, endpoint);
     let describe = |(name, interface): (&String, &InterfaceState)| {
         // Loopback and tunnel devices have no MAC address. A tunnel's packets leave through another
         // interface.
-        interface.mac.filter(|mac| *mac != [0; 6])?;
+        interface.mac.filter(|mac| *mac != [0; 6] && *mac != endpoint.mac.octets())?;
         let mut ips = interface.addresses.iter().map(|net| net.addr());
         let ip = ips.find(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()))?;
         let mut siblings = snapshot.state.endpoints.by_id.values().map(|local| &local.endpoint);
@@ -78,22 +88,117 @@ fn unfiltered_paths(
         });
         let network = sibling.and_then(|sibling| cluster.network(sibling.network));
         let Some((sibling, network)) = sibling.zip(network) else {
-            return Some(format!("interface {name} ({ip})"));
+            return Some((bypassed(&own, &[], |_| true)?, format!("interface {name} ({ip})")));
         };
-        let is_filtered = network.internal || is_covered(cluster, sibling, policy);
-        (!is_filtered).then(|| format!("interface {name} (network {})", network.name))
+        let policy = bypassed(&own, &rules(cluster, sibling), |it| has_egress(network, it))?;
+        Some((policy, format!("interface {name} (network {})", network.name)))
     };
     inside.interfaces.iter().filter_map(describe).collect()
 }
 
-/// Returns whether the restrictions of `endpoint` cover every range and port of `policy`.
-fn is_covered(cluster: &Cluster, endpoint: &Endpoint, policy: &Policy) -> bool {
-    let covers = |other: &Policy, range: &Cidr| {
-        let has_ports = other.ports.is_empty()
-            || !policy.ports.is_empty() && policy.ports.iter().all(|p| other.ports.contains(p));
-        let has_range = other.to_cidr.iter().any(|own| own.net().contains(&range.net()));
-        has_ports && has_range && (policy.audit || !other.audit)
-    };
-    let mut ranges = policy.to_cidr.iter();
-    ranges.all(|range| restrictions(cluster, endpoint).any(|(_, other)| covers(other, range)))
+fn has_egress(network: &Network, family: Family) -> bool {
+    !network.internal && network.pool(family).is_some()
+}
+
+/// Returns a policy of `own` that restricts a destination more than the policies in `other` do.
+/// Considers only the address families that `is_routed` selects.
+fn bypassed<'a>(
+    own: &[Rule<'a>],
+    other: &[Rule<'a>],
+    is_routed: impl Fn(Family) -> bool,
+) -> Option<&'a Label> {
+    // The policies that apply change only where a range starts, and after its end.
+    let mut edges: BTreeMap<(Family, u128), Vec<(usize, i32)>> = BTreeMap::new();
+    let all: Vec<Rule<'a>> = [own, other].concat();
+    for (index, (_, policy)) in all.iter().enumerate() {
+        for range in policy.to_cidr.iter().filter(|range| is_routed(range.family())) {
+            let (family, net) = (range.family(), range.net());
+            edges.entry((family, number(net.network()))).or_default().push((index, 1));
+            let after = number(net.broadcast()).saturating_add(1);
+            edges.entry((family, after)).or_default().push((index, -1));
+        }
+    }
+    let (mut depths, mut tried) = (vec![0; all.len()], BTreeSet::new());
+    edges.into_values().find_map(|changes| {
+        changes.into_iter().for_each(|(index, change)| depths[index] += change);
+        let open: Vec<usize> = (0..all.len()).filter(|index| depths[*index] > 0).collect();
+        if !tried.insert(open.clone()) {
+            return None;
+        }
+        let applying: Vec<Rule<'a>> = open.iter().map(|index| all[*index]).collect();
+        let (own, other) = applying.split_at(open.partition_point(|index| *index < own.len()));
+        let named = applying.iter().flat_map(|(_, policy)| &policy.ports);
+        let ports: BTreeSet<_> = named.copied().map(Some).chain([None]).collect();
+        ports.into_iter().find_map(|port| {
+            let (is_enforced, name) = restriction(own, port)?;
+            let is_covered = restriction(other, port).is_some_and(|it| it.0 >= is_enforced);
+            (!is_covered).then_some(name)
+        })
+    })
+}
+
+/// Returns the strictest deny policy for `port` and whether it is enforced, unless one of `rules`
+/// allows the port.
+fn restriction<'a>(rules: &[Rule<'a>], port: Option<PolicyPort>) -> Option<(bool, &'a Label)> {
+    let matching = || rules.iter().filter(|(_, policy)| policy.covers_port(port));
+    let is_allowed = matching().any(|(_, policy)| policy.action == PolicyAction::Allow);
+    matching().map(|(name, policy)| (!policy.audit, *name)).max().filter(|_| !is_allowed)
+}
+
+fn number(ip: IpAddr) -> u128 {
+    match ip {
+        IpAddr::V4(ip) => ip.to_bits().into(),
+        IpAddr::V6(ip) => ip.to_bits(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_model::Protocol;
+
+    use super::*;
+
+    #[test]
+    fn other_path_is_judged_by_all_of_its_policies() {
+        let all = "deny 0.0.0.0/0";
+        for (own, other, expected) in [
+            (&[all][..], &[][..], true),
+            (&[all], &[all], false),
+            (&[all], &["deny 0.0.0.0/1", "deny 128.0.0.0/1"], false),
+            (&[all], &["deny 0.0.0.0/1"], true),
+            (&[all], &["audit 0.0.0.0/0"], true),
+            (&["audit 0.0.0.0/0"], &[all], false),
+            (&[all], &["deny 0.0.0.0/0 80"], true),
+            (&["deny 0.0.0.0/0 80"], &[all], false),
+            (&[all], &[all, "allow 192.0.2.0/24 443"], true),
+            (&[all, "allow 192.0.2.0/24"], &[all, "allow 192.0.2.7/32 443"], false),
+            (&[all, "allow 192.0.2.0/24 443"], &[all, "allow 192.0.2.0/24"], true),
+            (&["deny 192.0.2.0/24", "allow 192.0.0.0/16"], &[], false),
+            (&[all, "deny ::/0"], &[all], true),
+            (&["deny ::/0"], &["deny ::/1", "deny 8000::/1"], false),
+        ] {
+            assert_eq!(is_bypassed(own, other, |_| true), expected, "{own:?} {other:?}");
+        }
+        assert!(!is_bypassed(&[all, "deny ::/0"], &[all], |family| family == Family::V4));
+    }
+
+    fn is_bypassed(own: &[&str], other: &[&str], is_routed: impl Fn(Family) -> bool) -> bool {
+        let name: Label = "policy".parse().unwrap();
+        let policies = [own, other].map(|texts| Vec::from_iter(texts.iter().map(|it| policy(it))));
+        let [own, other] =
+            policies.each_ref().map(|all| Vec::from_iter(all.iter().map(|it| (&name, it))));
+        bypassed(&own, &other, is_routed).is_some()
+    }
+
+    fn policy(text: &str) -> Policy {
+        let words: Vec<&str> = text.split(' ').collect();
+        let action = if words[0] == "allow" { PolicyAction::Allow } else { PolicyAction::Deny };
+        let port = |it: &&str| PolicyPort { protocol: Protocol::Tcp, port: it.parse().unwrap() };
+        Policy {
+            to_cidr: vec![words[1].parse().unwrap()],
+            ports: words[2..].iter().map(port).collect(),
+            audit: words[0] == "audit",
+            ..Policy::new(action)
+        }
+    }
 }

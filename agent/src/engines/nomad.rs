@@ -7,7 +7,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use tokio::{sync::watch, time};
+use tokio::time;
 use tokio_util::sync::CancellationToken;
 use weft_control::state::{EndpointState, LocalEndpoint};
 use weft_model::EndpointId;
@@ -15,7 +15,7 @@ use weft_model::EndpointId;
 use super::{cni, docker::Handle};
 use crate::{
     api::{
-        findings::{Found, found},
+        findings::{Found, Reporter, found},
         types::FindingId,
     },
     control::Snapshots,
@@ -27,13 +27,9 @@ use crate::{
 const RETRY_DELAY: Duration = Duration::from_secs(15);
 
 /// Removes the restart policy of each pause container until `stop`, and reports the failures.
-pub(crate) async fn follow(
-    docker: Handle,
-    mut snapshots: Snapshots,
-    findings: watch::Sender<Vec<Found>>,
-    stop: CancellationToken,
-) {
+pub(crate) async fn follow(docker: Handle, mut snapshots: Snapshots, stop: CancellationToken) {
     let mut done: BTreeSet<EndpointId> = BTreeSet::new();
+    let findings = Reporter::default();
     let work = async {
         loop {
             let state = Arc::clone(&snapshots.borrow_and_update().state);
@@ -51,11 +47,7 @@ pub(crate) async fn follow(
                 }
             }
             let has_failed = !failures.is_empty();
-            findings.send_if_modified(|before| {
-                let is_new = *before != failures;
-                *before = failures;
-                is_new
-            });
+            findings.set(failures);
             if has_failed {
                 time::sleep(RETRY_DELAY).await;
             } else if snapshots.changed().await.is_err() {

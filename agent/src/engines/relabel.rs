@@ -16,6 +16,10 @@ use weft_vxlan::{DataPlane, Namespace};
 
 use super::podman;
 use crate::{
+    api::{
+        findings::{Reporter, found},
+        types::FindingId,
+    },
     control::{Control, Snapshots},
     host::{bandwidth::Bandwidth, sandbox::Locate as _},
     labels::{self, Selected, engine_of},
@@ -28,7 +32,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(15);
 enum Outcome {
     /// The labels were fitted for these selectors.
     Done(Selected),
-    Failed(Instant),
+    Failed {
+        at: Instant,
+        _finding: Reporter,
+    },
 }
 
 /// Updates labels until `stop`.
@@ -51,11 +58,11 @@ pub(crate) async fn follow(
                     let selected = labels::selected(&snapshot.cluster, local.endpoint.network);
                     match outcomes.get(id) {
                         Some(Outcome::Done(before)) if *before == selected => continue,
-                        Some(Outcome::Failed(at)) if at.elapsed() < RETRY_DELAY => continue,
+                        Some(Outcome::Failed { at, .. }) if at.elapsed() < RETRY_DELAY => continue,
                         _ => {}
                     }
                     let result = read_again(&control, &plane, local, container, &selected).await;
-                    let failed = |_: &String| Outcome::Failed(Instant::now());
+                    let failed = |why: &String| failure(local, container, why);
                     let outcome = result.as_ref().map_or_else(failed, |()| Outcome::Done(selected));
                     outcomes.insert(*id, outcome);
                     result
@@ -78,6 +85,19 @@ pub(crate) async fn follow(
         }
     };
     stop.run_until_cancelled(work).await;
+}
+
+fn failure(local: &LocalEndpoint, container: &str, why: &str) -> Outcome {
+    let name = &local.endpoint.name;
+    let finding = found(
+        FindingId::ContainerEngine,
+        format!("container {name}"),
+        format!("cannot apply the labels of Podman container {name}: {why}"),
+        format!(
+            "check that `podman inspect {container}` responds as root, or restart the container"
+        ),
+    );
+    Outcome::Failed { at: Instant::now(), _finding: Reporter::of(finding) }
 }
 
 fn is_managed(local: &LocalEndpoint) -> bool {

@@ -8,7 +8,7 @@ use tokio_util::{
     sync::{CancellationToken, DropGuard},
     task::TaskTracker,
 };
-use weft_model::{Check, Condition, EndpointId, Label, Probe, Verdict};
+use weft_model::{Check, Condition, EndpointId, Label, NetworkId, Probe, Verdict};
 
 use super::{
     engine::{EngineContainers, EngineHealth},
@@ -17,7 +17,7 @@ use super::{
     tally::Tally,
     targets::{Engine, ProgramContext, Subject, Target},
 };
-use weft_control::Verdicts;
+use weft_control::{Verdicts, container_state::engine_entry};
 
 /// The health checks that this host must run.
 #[derive(Clone, Debug)]
@@ -25,6 +25,8 @@ pub(super) struct DesiredChecks {
     pub(super) targets: BTreeMap<Subject, Target>,
     /// The last known verdicts, which may come from a previous run of the agent.
     pub(super) verdicts: BTreeMap<EndpointId, BTreeMap<Label, Verdict>>,
+    /// The network of each endpoint that backs a service.
+    pub(super) backends: BTreeMap<EndpointId, NetworkId>,
 }
 
 /// The task that owns this host's health verdicts. It spawns one probe task per check.
@@ -32,6 +34,7 @@ pub(super) struct Checker<P> {
     prober: Arc<P>,
     tracker: TaskTracker,
     running: BTreeMap<Subject, Running>,
+    backends: BTreeMap<EndpointId, NetworkId>,
     containers: watch::Receiver<Arc<EngineContainers>>,
     verdicts: watch::Sender<Arc<Verdicts>>,
     outcomes: mpsc::Sender<Outcome>,
@@ -79,6 +82,7 @@ impl<P: Prober> Checker<P> {
             prober: Arc::new(prober),
             tracker,
             running: BTreeMap::new(),
+            backends: BTreeMap::new(),
             containers,
             verdicts,
             outcomes,
@@ -130,7 +134,8 @@ impl<P: Prober> Checker<P> {
 
     /// Starts, restarts and stops checks to match `wanted`.
     fn follow(&mut self, wanted: &DesiredChecks, stop: &CancellationToken) {
-        let DesiredChecks { targets, verdicts } = wanted;
+        let DesiredChecks { targets, verdicts, backends } = wanted;
+        self.backends.clone_from(backends);
         self.running.retain(|subject, _| targets.contains_key(subject));
         let changed = targets.iter().filter(|(subject, target)| {
             self.running.get(subject).is_none_or(|running| running.target != **target)
@@ -216,9 +221,22 @@ impl<P: Prober> Checker<P> {
         changed
     }
 
+    /// Returns an entry for each backend whose Docker health check has not passed.
+    fn engine_verdicts(&self) -> BTreeMap<(NetworkId, EndpointId), BTreeMap<Label, Verdict>> {
+        let containers = self.containers.borrow();
+        let entries = containers.iter().filter_map(|(endpoint, container)| {
+            let failure = match container.health {
+                EngineHealth::Unchecked | EngineHealth::Healthy => return None,
+                EngineHealth::Starting => None,
+                EngineHealth::Unhealthy => Some(Failure::Engine.to_string()),
+            };
+            Some(((*self.backends.get(endpoint)?, *endpoint), [engine_entry(failure)].into()))
+        });
+        entries.collect()
+    }
+
     fn publish(&mut self) {
-        let mut verdicts = Verdicts::new();
-        let (mut last, now) = (None, Instant::now());
+        let (mut by_endpoint, now) = (self.engine_verdicts(), Instant::now());
         self.next_ramp_step = None;
         for (Subject { endpoint, service }, running) in &self.running {
             let Some(verdict) = running.tally.verdict() else { continue };
@@ -231,16 +249,13 @@ impl<P: Prober> Checker<P> {
                 }
                 None => verdict.clone(),
             };
-            let conditions = verdicts.entry(running.target.network).or_default();
-            // The map is sorted by endpoint, and an endpoint has one network, so its checks are
-            // adjacent.
-            if last.replace(*endpoint) != Some(*endpoint) {
-                let verdicts = BTreeMap::new();
-                conditions.push(Condition { endpoint: *endpoint, draining: false, verdicts });
-            }
-            let condition =
-                conditions.last_mut().expect("a condition was pushed for this endpoint");
-            condition.verdicts.insert(service.clone(), verdict);
+            let own = by_endpoint.entry((running.target.network, *endpoint)).or_default();
+            own.insert(service.clone(), verdict);
+        }
+        let mut verdicts = Verdicts::new();
+        for ((network, endpoint), own) in by_endpoint {
+            let condition = Condition { endpoint, draining: false, verdicts: own };
+            verdicts.entry(network).or_default().push(condition);
         }
         self.verdicts.send_if_modified(|current| {
             let changed = **current != verdicts;

@@ -12,7 +12,6 @@ mod failure;
 mod http;
 mod probe;
 mod probe_transport;
-pub(crate) mod readiness;
 mod tally;
 mod targets;
 mod tls;
@@ -69,7 +68,7 @@ async fn follow(
     while let Some(Ok(())) = stop.run_until_cancelled(snapshots.changed()).await {
         let now = wanted(&snapshots.borrow_and_update());
         checked.send_if_modified(|before| {
-            let changed = before.targets != now.targets;
+            let changed = before.targets != now.targets || before.backends != now.backends;
             if changed {
                 *before = Arc::new(now);
             }
@@ -79,7 +78,12 @@ async fn follow(
 }
 
 fn wanted(snapshot: &Snapshot) -> DesiredChecks {
+    let networks = snapshot.state.endpoints.networks().into_iter();
+    let backends =
+        networks.flat_map(|id| snapshot.cluster.services(id)).flat_map(|it| it.backends());
+    let backends = backends.filter(|backend| backend.node == snapshot.me);
     DesiredChecks {
+        backends: backends.map(|it| (it.endpoint.id, it.endpoint.network)).collect(),
         targets: targets(snapshot),
         verdicts: snapshot.state.endpoints.verdicts.clone(),
     }

@@ -6,6 +6,7 @@
 pub mod advertise;
 pub mod bandwidth;
 pub mod clock;
+pub(crate) mod http;
 mod journal;
 pub mod logging;
 pub(crate) mod netns_state;

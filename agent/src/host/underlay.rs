@@ -18,10 +18,16 @@ use weft_vxlan::{
     HostAddress, Namespace, Underlay, UnderlayChanges, UnderlayError, VxlanPaths, host_addresses,
 };
 
-use crate::host::{
-    advertise::Selector,
-    clock,
-    underlay_address::{LastAddress, Origin, Selection},
+use crate::{
+    api::{
+        findings::{Reporter, found},
+        types::FindingId,
+    },
+    host::{
+        advertise::Selector,
+        clock,
+        underlay_address::{LastAddress, Origin, Selection},
+    },
 };
 
 /// The interval at which the watcher checks for change notifications.
@@ -208,7 +214,7 @@ impl Watcher {
         let Updates { node, resolvers, moved, state_dir } = updates;
         let file = LastAddress::file(&state_dir);
         self.last = self.last.take().or_else(|| file.load_or_relearn());
-        let mut successor = None;
+        let (mut successor, findings) = (None, Reporter::default());
         let changes = UnderlayChanges::follow(&self.host);
         if let Err(error) = &changes {
             tracing::warn!(error = %Chain(error), "failed to subscribe to underlay changes; polling instead");
@@ -230,6 +236,14 @@ impl Watcher {
             let read = host_addresses(&self.host).and_then(|addresses| {
                 Ok((self.successor(&addresses), self.read(&peers, &addresses)?))
             });
+            findings.set(read.as_ref().err().map(|error| {
+                found(
+                    FindingId::KernelTable,
+                    "underlay of this host",
+                    format!("cannot read this host's addresses and routes: {}", Chain(error)),
+                    "the agent keeps retrying; run `weft check`",
+                )
+            }));
             let (next, Host { node: mut seen, resolvers: found, address }) = match read {
                 Ok(read) => read,
                 Err(error) => {

@@ -17,11 +17,16 @@ use weft_gossip::{
 };
 use weft_model::{Chain, NodeId};
 
-use crate::host::clock;
+use crate::{
+    api::findings::{Reporter, unwritable},
+    host::clock,
+};
 
 /// The minimum interval between writes. The interval grows when writes are slow, as in large
 /// clusters.
 const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(200);
+
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 const DIRECTORY: &str = "peer-cache";
 /// The single-file caches of earlier releases, oldest first.
@@ -48,7 +53,7 @@ pub async fn keep(
 ) {
     // The content of the files is unknown at startup, so the first pass writes all of them.
     let mut saved = None;
-    let mut pause = MIN_WRITE_INTERVAL;
+    let (mut pause, findings) = (MIN_WRITE_INTERVAL, Reporter::default());
     loop {
         let stopping = match stop.run_until_cancelled(view.changed()).await {
             None => true,
@@ -61,14 +66,18 @@ pub async fn keep(
             let started = time::Instant::now();
             let (before, after) = (saved.take().unwrap_or_default(), cache.clone());
             let state_dir = state_dir.clone();
-            match off_worker(move || save(&state_dir, &before, &after)).await {
+            let written = off_worker(move || save(&state_dir, &before, &after)).await;
+            findings.set(written.as_ref().err().map(|it| unwritable("the peer cache", Chain(it))));
+            // Spend at most 5% of the time on writing.
+            pause = MIN_WRITE_INTERVAL.max(started.elapsed() * 20);
+            match written {
                 Ok(()) => saved = Some(cache.clone()),
                 Err(error) => {
                     tracing::warn!(error = %Chain(&error), "failed to write the peer cache");
+                    view.mark_changed();
+                    pause = pause.max(RETRY_DELAY);
                 }
             }
-            // Spend at most 5% of the time on writing.
-            pause = MIN_WRITE_INTERVAL.max(started.elapsed() * 20);
         }
         if stopping {
             return;

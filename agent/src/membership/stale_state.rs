@@ -13,7 +13,10 @@ use weft_gossip::{
 };
 use weft_model::{Chain, Member};
 
-use crate::host::clock;
+use crate::{
+    api::findings::{Reporter, unwritable},
+    host::clock,
+};
 
 /// The period after startup in which a cloned identity stops the agent. After that the agent keeps
 /// running, and `weft status` reports the problem.
@@ -78,7 +81,7 @@ pub async fn found(carrier: &QuicCarrier, gossip: &Gossip) -> StaleState {
 pub async fn keep_marks(identity: Identity, gossip: Gossip, stop: CancellationToken) {
     let mut kept = gossip.counters().generation;
     let mut mark = identity.last_mark().unwrap_or(0);
-    let mut ticks = interval(PERSIST_INTERVAL);
+    let (mut ticks, findings) = (interval(PERSIST_INTERVAL), Reporter::default());
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
         let generation = gossip.counters().generation;
         let now = clock::unix_seconds();
@@ -94,6 +97,8 @@ pub async fn keep_marks(identity: Identity, gossip: Gossip, stop: CancellationTo
             (false, true) => off_worker(move || own.keep_mark(now)).await.map(|()| mark = now),
             (false, false) => continue,
         };
+        findings
+            .set(written.as_ref().err().map(|it| unwritable("its gossip generation", Chain(it))));
         match written {
             // Setting the mark fails only when the agent is shutting down.
             Ok(()) if mark == now => drop(gossip.set_mark(mark).await),

@@ -16,7 +16,7 @@ use tokio::{
     time::{Instant, timeout},
 };
 use tokio_util::sync::CancellationToken;
-use weft_control::cluster::Cluster;
+use weft_control::cluster::{Cluster, Readiness};
 use weft_model::{EndpointId, Liveness, NetworkId, NodeId};
 
 use crate::{
@@ -180,7 +180,8 @@ fn facts(cluster: &Cluster, other: &Cluster) -> Facts {
             );
         }
         for service in cluster.services(network.id) {
-            let ready = service.backends().filter(|backend| backend.state.is_ready()).count();
+            let ready =
+                service.backends().filter(|it| service.readiness(it) == Readiness::Ready).count();
             note(
                 Key::Service(network.id, service.name.to_string()),
                 format!("{}.{}", service.name, network.name),

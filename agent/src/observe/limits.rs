@@ -25,7 +25,7 @@ use weft_vxlan::{
 
 use crate::{
     api::{
-        findings::{Found, found},
+        findings::{Found, Reporter, found},
         types::FindingId,
     },
     config::Config,
@@ -158,14 +158,6 @@ fn is_high(Usage { used, limit }: Usage) -> bool {
     used.saturating_mul(100) >= limit.saturating_mul(WARNING_PERCENT)
 }
 
-/// The result of one round of sampling.
-#[derive(Debug, Default)]
-struct Reading {
-    samples: Arc<[Sample]>,
-    /// The networks and addresses that have recently reached the connection limit.
-    limited: Vec<(NetworkId, IpAddr)>,
-}
-
 /// A handle to the samples. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Limits {
@@ -174,7 +166,7 @@ pub(crate) struct Limits {
     runtime_dir: PathBuf,
     sampler: Arc<Mutex<Sampler>>,
     connection_limit: NonZeroU32,
-    latest: watch::Sender<Reading>,
+    latest: watch::Sender<Arc<[Sample]>>,
 }
 
 impl Limits {
@@ -188,18 +180,8 @@ impl Limits {
         }
     }
 
-    /// Reports the resources that are near their limit, and the containers that have reached the
-    /// connection limit.
-    pub(crate) fn findings(&self, cluster: &Cluster) -> Vec<Found> {
-        let latest = self.latest.borrow();
-        let limited = latest.limited.iter().filter_map(|&(network, ip)| {
-            connection_limit_reached(cluster, (network, ip), self.connection_limit)
-        });
-        latest.samples.iter().filter_map(Sample::finding).chain(limited).collect()
-    }
-
     pub(crate) fn samples(&self) -> Arc<[Sample]> {
-        Arc::clone(&self.latest.borrow().samples)
+        Arc::clone(&self.latest.borrow())
     }
 
     /// Renews the samples. If the kernel is slow, the earlier ones stay in use for now.
@@ -208,6 +190,7 @@ impl Limits {
             let mut sampler = Arc::clone(&self.sampler).lock_owned().await;
             let cluster = Arc::clone(&self.snapshots.borrow().cluster);
             let (runtime_dir, latest) = (self.runtime_dir.clone(), self.latest.clone());
+            let limit = self.connection_limit;
             let sample = move || {
                 let (mut samples, mut limited) = (sampler.host(), Vec::new());
                 for network in cluster.networks() {
@@ -219,7 +202,11 @@ impl Limits {
                     let sources = limits::limited_sources(&namespace).unwrap_or_default();
                     limited.extend(sources.into_iter().map(|ip| (network.id, ip)));
                 }
-                latest.send_replace(Reading { samples: samples.into(), limited });
+                let limited = limited.into_iter();
+                let limited =
+                    limited.filter_map(|it| connection_limit_reached(&cluster, it, limit));
+                sampler.findings.set(samples.iter().filter_map(Sample::finding).chain(limited));
+                latest.send_replace(samples.into());
             };
             spawn_blocking(sample).await
         };
@@ -238,6 +225,7 @@ impl Limits {
 #[derive(Debug, Default)]
 struct Sampler {
     neighbours: BTreeMap<Family, NeighbourHistory>,
+    findings: Reporter,
 }
 
 impl Sampler {

@@ -4,12 +4,12 @@
 //! plane's status, and the API [`server`](crate::server) serves the results.
 
 mod causes;
+mod cluster_findings;
 pub mod diagnosis;
 pub mod events;
 pub mod flows;
 pub(crate) mod limits;
 pub mod metrics;
-pub(crate) mod peer_findings;
 pub mod scrape;
 pub mod status;
 mod subnets;

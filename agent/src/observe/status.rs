@@ -1,10 +1,12 @@
 //! Builds the API's status responses from the core's snapshot and the reconcilers' status.
 
+mod dns;
 mod findings;
 mod host_firewall;
 mod membership;
 pub(super) mod paths;
 mod policies;
+mod readiness;
 mod records;
 mod services;
 mod traffic;
@@ -32,7 +34,6 @@ use crate::{
     control::{Control, Snapshots, SpaceUsage},
     dns::{Listeners, sandboxes::RESOLVER},
     encryption::{Encryption, Readings},
-    engines::docker::Handle,
     membership::{local_rules::LocalRules, tokens::rfc3339},
 };
 use weft_control::{
@@ -57,12 +58,7 @@ pub struct Report {
     pub(crate) encryption: Encryption,
     pub(crate) parents: Parents,
     pub(crate) listeners: Listeners,
-    /// `None` if the Docker plugin is disabled.
-    pub(crate) docker: Option<Handle>,
-    /// The findings about containers that policies do not cover exactly.
-    pub(crate) audit: watch::Receiver<Vec<crate::api::findings::Found>>,
     pub(crate) limits: super::limits::Limits,
-    pub(crate) docker_api: crate::docker_api::Findings,
     /// The directory from which the DNS server answers queries.
     pub(crate) names: watch::Receiver<Arc<Directory>>,
     pub(crate) domain: DnsName,

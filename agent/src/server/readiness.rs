@@ -1,6 +1,6 @@
 //! The readiness route for keepalived and external load balancers.
 
-use std::{num::NonZeroU16, sync::Arc};
+use std::num::NonZeroU16;
 
 use axum::{Json, extract::State};
 use schemars::JsonSchema;
@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 use weft_control::refusal::{Refusal, RefusalKind};
 
 use crate::{
-    health::readiness,
     observe::status::Report,
     server::{
         extract::{Params, Refused},
@@ -23,7 +22,7 @@ routes! { Report;
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct ReadyParams {
-    /// Checks only this host port, and requires that it has a backend.
+    /// Checks only this host port, and requires that it reaches a backend.
     port: Option<NonZeroU16>,
 }
 
@@ -37,8 +36,8 @@ async fn ready(
     State(report): State<Report>,
     Params(ReadyParams { port }): Params<ReadyParams>,
 ) -> Result<Json<Readiness>, Refused> {
-    let plane = Arc::clone(&report.data_plane().status().borrow());
-    readiness::check(&report.snapshot(), &plane, port.map(NonZeroU16::get))
+    report
+        .readiness(port.map(NonZeroU16::get))
         .map_err(|why| Refusal::new(RefusalKind::Unavailable, why))?;
     Ok(Json(Readiness { ready: true }))
 }

@@ -67,6 +67,9 @@ fn upgrade_and_rollback_keep_traffic() -> anyhow::Result<()> {
         let context = || format!("after {} went from {before} to {after}", host.name());
         wait_until_reachable(&targets).with_context(context)?;
         attach_new_containers(&lab, host, step).with_context(context)?;
+        if host.status()?.get("other_findings").is_some() {
+            host.weft("status --all --wait 60s")?.ok().with_context(context)?;
+        }
     }
 
     let mut failures = Vec::new();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
-use weft_testbed::{Docker, Engine as _, Host, IMAGE, api_call, eventually};
+use weft_testbed::{Docker, Engine as _, Host, IMAGE, Lab, api_call, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -38,6 +38,35 @@ fn backend_state_follows_docker_events() -> anyhow::Result<()> {
     let id = two.run_args(&["inspect", "-f", "{{.Id}}", "bare"])?;
     lab.host(2).weft(&format!("drain {} --undo", &id[..12]))?.ok()?;
     wait_for_state(lab.host(1), "bare", "unhealthy", "")?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn docker_health_is_shown_without_changing_traffic() -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    let (docker, host, other) = (Docker::start(&lab, 1)?, lab.host(1), lab.host(2));
+    docker.stop_daemon("TERM")?;
+    docker.start_daemon(&["--live-restore"])?;
+    docker.create_network("app")?;
+    start(&docker, "web", &["--health-cmd", "test -e /ok"])?;
+    wait_for_state(other, "web", "unhealthy", "name and ports use it")?;
+    other.finding("service-down", &["web on h1", "Docker reports"])?;
+    other.weft("resolve tasks.web")?.ok()?;
+    let services = api_call(other, "GET", "/v1/services", "")?;
+    ensure!(services.body[0]["backends"][0]["weight"] == 1, "{services:?}");
+    let text = other.sh("curl -fsS --unix-socket /run/weft/weft.sock http://weft/metrics")?;
+    ensure!(text.contains(r#"service="web",reason="engine-failed"} 1"#), "{text}");
+    docker.run_args(&["exec", "web", "touch", "/ok"])?;
+    wait_for_state(other, "web", "ready", "")?;
+    other.weft("status --all --wait 60s")?.ok()?;
+
+    docker.stop_daemon("TERM")?;
+    eventually(TIMEOUT, "the stopped daemon is reported", || {
+        host.finding("container-engine", &["start Docker"])
+    })?;
+    docker.start_daemon(&["--live-restore"])?;
+    host.weft("status --wait 60s")?.ok()?;
     lab.finish();
     Ok(())
 }

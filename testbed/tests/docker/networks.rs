@@ -135,23 +135,14 @@ fn local_network_name_conflict_is_reported() -> anyhow::Result<()> {
     let [one, two] = &dockers[..] else { unreachable!() };
     two.run("network create shop")?;
     one.create_network("shop")?;
-    for host in [lab.host(2), lab.host(1)] {
-        eventually(TIMEOUT, &format!("{} reports the name conflict", host.name()), || {
-            host.finding("docker-network", &["local Docker network", "docker network rm shop"])
-        })?;
-    }
+    eventually(TIMEOUT, "h1 shows the name conflict on h2", || {
+        lab.host(2).finding("docker-network", &["local Docker network"])?;
+        let status = lab.host(1).weft("status")?.stdout;
+        ensure!(status.contains("docker network rm shop"), "{status}");
+        Ok(())
+    })?;
     two.run("network rm shop")?;
-    for host in [lab.host(2), lab.host(1)] {
-        eventually(
-            TIMEOUT,
-            &format!("{} no longer reports the name conflict", host.name()),
-            || {
-                let findings = host.findings("docker-network")?;
-                ensure!(findings.is_empty(), "{findings:?}");
-                Ok(())
-            },
-        )?;
-    }
+    lab.host(1).weft("status --all --wait 60s")?.ok()?;
     lab.finish();
     Ok(())
 }

@@ -16,7 +16,7 @@ fn dashboard_renders_only_with_key() -> anyhow::Result<()> {
     web.attach("shop", "--service storefront --label tier=front")?;
     let host = lab.host(1);
 
-    let (_dashboard, address) = start(host)?;
+    let (dashboard, address) = start(host)?;
     let (page, _) = address.split_once('?').context(address.clone())?;
     let code = |options: &str, url: &str| {
         let get = format!("curl -s -o /dev/null -w '%{{http_code}}' {options} '{url}'");
@@ -46,6 +46,15 @@ fn dashboard_renders_only_with_key() -> anyhow::Result<()> {
     }
 
     ensure!(code("", &address)? == "401", "the one-time key was accepted twice");
+
+    drop(dashboard);
+    lab.host(2).weft("drain h2")?.ok()?;
+    let (_dashboard, address) = start(host)?;
+    let shown = render(host, &address)?;
+    for text in [">drained</small>", "on h2: this host is drained", "on h1, h2: service storefront"]
+    {
+        ensure!(shown.contains(text), "the page does not contain {text:?}: {shown}");
+    }
     lab.finish();
     Ok(())
 }

@@ -2,6 +2,7 @@
 
 mod alerts;
 mod apply;
+mod cluster_status;
 mod commands;
 mod dashboard;
 mod documentation;

@@ -19,7 +19,7 @@ pub struct Step {
     action: &'static str,
     /// `network`, `service` or `policy`.
     kind: &'static str,
-    network: Label,
+    pub network: Label,
     /// The name of a network or service, or the keys of a policy.
     object: String,
     /// The keys that an update changes.

@@ -3,6 +3,7 @@
 mod declared_ports;
 mod label_faults;
 mod label_ports;
+mod readiness;
 mod standby;
 
 use std::{
@@ -20,6 +21,8 @@ use weft_model::{
 use weft_model::{ClusterView, Liveness, Pending};
 
 pub use self::label_faults::{LabelFault, LabelFaultKind};
+#[doc(hidden)]
+pub use self::readiness::Readiness;
 use self::{declared_ports::LostPorts, label_ports::Claim};
 use super::{
     Cluster, EndpointKey, Placed,

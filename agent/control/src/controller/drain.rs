@@ -7,6 +7,7 @@ use weft_model::{Condition, EndpointId, Label, Verdict};
 use super::{Controller, lookup::unknown};
 use crate::{
     cluster::Cluster,
+    container_state::is_engine_key,
     event::Verdicts,
     refusal::Refusal,
     request::DrainTarget,
@@ -99,7 +100,8 @@ fn merged_verdicts(
         };
         let before = state.endpoints.verdicts.get(id).into_iter().flatten();
         let now = found.get(id).into_iter().flat_map(|condition| &condition.verdicts);
-        let both = before.chain(now).filter(|(service, _)| is_checked(service));
+        let now = now.filter(|(service, _)| is_checked(service) || is_engine_key(service));
+        let both = before.filter(|(service, _)| is_checked(service)).chain(now);
         let verdicts: BTreeMap<Label, Verdict> =
             both.map(|(service, verdict)| (service.clone(), verdict.clone())).collect();
         if !verdicts.is_empty() {

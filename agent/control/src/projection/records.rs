@@ -10,7 +10,10 @@ use weft_model::{
     Member, NetworkId, NetworkRecord, Node, NodeId, Record, ServiceRecord, Verdict, WantRecord,
 };
 
-use crate::state::{EndpointState, LocalState};
+use crate::{
+    container_state,
+    state::{EndpointState, LocalState},
+};
 
 /// The maximum total size in bytes of the health check failure reasons of one endpoint.
 const MAX_REASON_BYTES: usize = 6 << 10;
@@ -136,6 +139,8 @@ fn service_records(state: &LocalState) -> BTreeMap<Key, Record> {
             draining: state.endpoints.is_draining(id),
             verdicts: state.endpoints.verdicts.get(&id).cloned().unwrap_or_default(),
         };
+        let is_stopping = state.endpoints.stopping.contains_key(&id);
+        condition.verdicts.extend(is_stopping.then(container_state::stopping_entry));
         shorten_reasons(&mut condition);
         if condition.draining || !condition.verdicts.is_empty() {
             conditions.entry(Key::Conditions(network, Bucket::of(id))).or_default().push(condition);

@@ -84,6 +84,7 @@ findings! {
     NodeBlocked = "node-blocked", Warning;
     KernelTable = "kernel-table", Error;
     LimitNear = "limit-near", Warning;
+    LimitReached = "limit-reached", Error;
     ConnectionLimit = "connection-limit", Warning;
     HostFirewall = "host-firewall", Error;
     HostDrained = "host-drained", Warning;
@@ -111,6 +112,8 @@ findings! {
     DockerNetwork = "docker-network", Error;
     DockerApi = "docker-api", Error;
     // Findings about containers.
+    ContainerEngine = "container-engine", Warning;
+    DnsUpstream = "dns-upstream", Error;
     ContainerUnknown = "container-unknown", Error;
     ContainerDisconnected = "container-disconnected", Error;
     NomadRestartPolicy = "nomad-restart-policy", Warning;

@@ -77,7 +77,9 @@ pub struct BackendStatus {
     pub node_id: NodeId,
     pub addresses: Vec<IpAddr>,
     /// The backend's state: `ready`, `standby`, `starting`, `unhealthy`, `draining` or `unreachable`.
+    /// It includes Docker's health check, even if the service does not use that check.
     pub state: String,
+    /// The reason why the backend is not ready, or has less than its full weight.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reason: Option<String>,
     /// The backend's relative share of new connections. The default is 1, and a backend with weight

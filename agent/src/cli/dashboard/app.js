@@ -4,13 +4,14 @@ import { FlowDetails, ServiceMap, useFlows } from "./flows.js";
 import { html, render, useEffect, useState } from "./preact.js";
 
 const POLL_INTERVAL_MS = 2000;
-const RESOURCES = ["status", "nodes", "networks", "endpoints", "services"];
+const RESOURCES = ["status", "findings", "nodes", "members", "networks", "endpoints", "services"];
 
 /** Fetches the cluster state and each service's traffic rate on this host since the previous poll. */
 async function poll(before) {
   const found = await Promise.all(RESOURCES.map((part) => get(`/v1/${part}`)));
   const state = Object.fromEntries(RESOURCES.map((part, at) => [part, found[at]]));
   const text = await fetch("/metrics").then((response) => response.text());
+  state.nodes.forEach((node) => (node.shown = nodeState(node, state.status.findings)));
   state.at = performance.now();
   state.bytes = new Map();
   for (const line of text.matchAll(/^weft_service_bytes_total\{(.*)\} (\d+)/gm)) {
@@ -24,6 +25,18 @@ async function poll(before) {
   };
   return state;
 }
+
+/** Returns the state of a node as `weft nodes` shows it, given this host's findings. */
+function nodeState(node, findings) {
+  if (node.this && findings.some((finding) => finding.id === "node-removed")) return "removed";
+  return node.state === "alive" && node.draining ? "drained" : node.state;
+}
+
+const nodeClass = (state) => ({ alive: "good", drained: "warn", left: "soft" })[state] ?? "bad";
+const canServe = (backend) => backend.state === "ready" || backend.state === "standby";
+
+/** Lists the first few of `nodes`. */
+const names = (nodes) => nodes.slice(0, 5).join(", ") + (nodes.length > 5 ? ` and ${plural(nodes.length - 5, "other host")}` : "");
 
 /** Parses the URL fragment, which is either empty or `#/kind/id`. */
 function route() {
@@ -42,18 +55,22 @@ function size(bytes) {
 
 /** Renders the number of ready backends out of the total. */
 function health(service) {
-  const ready = service.backends.filter((backend) => backend.state === "ready").length;
+  const ready = service.backends.filter(canServe).length;
   const all = service.backends.length;
   return html`<span class=${ready === all ? "good" : ready ? "warn" : "bad"}>${ready} of ${all} ready</span>`;
 }
 
-function Findings({ findings }) {
-  if (!findings.length) return null;
+function Findings({ findings, unknown_nodes: unknown }) {
+  if (!findings.length && !unknown.length) return null;
+  const reasons = [...new Set(unknown.map((one) => one.reason))];
   return html`<section aria-label="Findings">
     <ul class="findings">
       ${findings.map((finding) => html`<li class=${finding.severity}>
-        <p><strong class=${finding.severity === "error" ? "bad" : "warn"}>${finding.severity}</strong> on ${finding.node}: ${finding.problem}</p>
+        <p><strong class=${finding.severity === "error" ? "bad" : "warn"}>${finding.severity}</strong> on ${names(finding.nodes)}: ${finding.problem}</p>
         <p class="soft">${finding.remedy}</p>
+      </li>`)}
+      ${reasons.map((reason) => html`<li>
+        <p>The findings of ${names(unknown.filter((one) => one.reason === reason).map((one) => one.node))} are unknown: ${reason}</p>
       </li>`)}
     </ul>
   </section>`;
@@ -65,7 +82,7 @@ function Chip({ state, endpoint }) {
   const backend = service?.backends.find((backend) => backend.id === endpoint.id);
   const fault = endpoint.reachable ? (backend?.state ?? "ready") : "hidden";
   return html`<li><a class=${`chip ${fault}`} style=${`--hue:${hue(endpoint.network)}`} href=${link("container", endpoint.id)}
-    title=${`${endpoint.network}, ${endpoint.addresses.join(", ")}`}>${endpoint.name}${fault === "ready" ? "" : html` <small class="bad">${fault}</small>`}</a></li>`;
+    title=${[endpoint.network, ...endpoint.addresses, backend?.reason].filter(Boolean).join(", ")}>${endpoint.name}${fault === "ready" ? "" : html` <small class="bad">${fault}</small>`}</a></li>`;
 }
 
 function Hosts({ state, matches, network }) {
@@ -78,11 +95,14 @@ function Hosts({ state, matches, network }) {
     <h2>Hosts</h2>
     <div class="hosts">
       ${hosts.filter(({ node, own }) => own.length || matches(node)).map(({ node, own }) => html`<article class=${`host ${node.state}`}>
-        <h3><a href=${link("host", node.id)}>${node.name}</a><small class=${node.state === "alive" ? "good" : "bad"}>${node.state}</small></h3>
+        <h3><a href=${link("host", node.id)}>${node.name}</a><small class=${nodeClass(node.shown)}>${node.shown}</small></h3>
         <p class="soft">${node.address.replace(/:\d+$/, "")}${node.this ? ", this host" : node.rtt_ms ? `, RTT ${ms(node.rtt_ms)}` : ""}</p>
         ${node.vxlan?.state.startsWith("not") && html`<p class="bad">VXLAN ${node.vxlan.state}</p>`}
         <ul class="chips">${own.slice(0, 60).map((endpoint) => html`<${Chip} state=${state} endpoint=${endpoint} />`)}
           ${own.length > 60 && html`<li class="soft">and ${own.length - 60} more</li>`}</ul>
+      </article>`)}
+      ${state.members.filter((member) => matches(member) && state.nodes.every((node) => node.id !== member.id)).map((member) => html`<article class="host">
+        <h3>${member.name}<small class="bad">${member.state}</small></h3>
       </article>`)}
     </div>
   </section>`;
@@ -169,7 +189,7 @@ function ServiceDetails({ state, id }) {
     ${service.backends.map((backend) => html`<tr>
       <td><a href=${link("container", backend.id)}>${backend.name}</a></td>
       <td>${backend.node}</td>
-      <td class=${backend.state === "ready" ? "good" : "bad"}>${backend.state}${backend.reason ? `: ${backend.reason}` : ""}</td>
+      <td class=${canServe(backend) ? "good" : "bad"}>${backend.state}${backend.reason ? `: ${backend.reason}` : ""}</td>
     </tr>`)}
   </${Table}>`;
 }
@@ -178,7 +198,7 @@ function HostDetails({ state, id }) {
   const node = state.nodes.find((node) => node.id === id);
   if (!node) return null;
   return html`<${Facts} rows=${[
-    ["State", node.state],
+    ["State", node.shown],
     ["Address", node.address],
     ["VTEP", node.vtep],
     ["Path", path(state, node)],
@@ -219,9 +239,10 @@ function Details({ state, report, at }) {
   </aside>`;
 }
 
-function Summary({ findings }) {
+function Summary({ findings, unknown_nodes: unknown }) {
   const count = (severity) => findings.filter((finding) => finding.severity === severity).length;
   const [errors, warnings] = [count("error"), count("warning")];
+  if (!findings.length && unknown.length) return html`<strong class="warn">No findings, but ${plural(unknown.length, "host")} did not report</strong>`;
   if (!findings.length) return html`<strong class="good">No problems found</strong>`;
   const parts = [errors && plural(errors, "error"), warnings && plural(warnings, "warning")].filter(Boolean);
   return html`<strong class=${errors ? "bad" : "warn"}>${parts.join(", ")}</strong>`;
@@ -263,13 +284,13 @@ function App() {
   return html`
     <header>
       <h1><a href="#/">weft</a></h1>
-      <span role="status">${fault ? html`<strong class="bad">${fault}</strong>` : html`<${Summary} findings=${status.findings} />`}</span>
+      <span role="status">${fault ? html`<strong class="bad">${fault}</strong>` : html`<${Summary} ...${state.findings} />`}</span>
       <span class="soft">${plural(state.nodes.length, "host")}, ${plural(state.endpoints.length, "container")}, as seen by ${status.node.name}</span>
       <input type="search" placeholder="Search by name, address or label" aria-label="Search" value=${search} onInput=${(event) => setSearch(event.target.value)} />
     </header>
     <main class=${open ? "split" : ""}>
       <div>
-        <${Findings} findings=${status.findings} />
+        <${Findings} ...${state.findings} />
         ${state.networks.length > 1 && html`<section aria-label="Filter by network"><div class="chips">
           ${state.networks.filter((each) => each.endpoints.length).map((each) => html`<button class="chip" style=${`--hue:${hue(each.name)}`}
             aria-pressed=${network === each.name} onClick=${() => setNetwork(network === each.name ? undefined : each.name)}>${each.name}</button>`)}

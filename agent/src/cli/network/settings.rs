@@ -7,7 +7,7 @@ use weft_model::{NetworkSettings, PortRange, parse};
 
 use crate::{
     api::types::{NetworkStatus, UpdateNetwork},
-    cli::{Client, agent_support, client::encode, output::Output},
+    cli::{Client, agent_support, client::encode, findings::Changed, output::Output},
 };
 
 /// Flags that enable features on a network.
@@ -93,6 +93,8 @@ impl Update {
         if self.dismiss_conflicts {
             agent.delete::<()>(&format!("{path}/conflicts")).await?;
         }
-        Ok(out.show_line(&status, &status.network.name)?)
+        out.show_line(&status, &status.network.name)?;
+        Changed::default().network(&status.network.name).warn_of_findings(agent).await;
+        Ok(())
     }
 }

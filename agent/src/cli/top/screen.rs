@@ -15,8 +15,8 @@ use super::{
     row,
 };
 use crate::{
-    api::types::{NodeLiveness, NodeStatus, Severity, Status},
-    cli::{escape, nodes},
+    api::types::{ClusterFindings, NodeLiveness, NodeStatus, Severity, Status},
+    cli::{escape, findings, nodes},
 };
 
 /// The sort order and scroll position of the screen.
@@ -44,20 +44,23 @@ impl Screen {
     pub(super) fn draw(
         &mut self,
         frame: &mut Frame<'_>,
-        status: &Status,
+        (status, cluster): (&Status, &ClusterFindings),
         hosts: &[NodeStatus],
         rates: &[Rate],
     ) {
-        let findings = status.findings.iter().map(|finding| {
-            let colour = match finding.severity {
+        let lines = cluster.findings.iter().map(|finding| {
+            let colour = match finding.text.severity {
                 Severity::Error => Color::Red,
                 Severity::Warning => Color::Yellow,
             };
-            Line::styled(format!("! {}", escape::line(&finding.problem)), colour)
+            let problem = escape::line(&finding.text.problem);
+            Line::styled(format!("! {}: {problem}", findings::names(&finding.nodes)), colour)
         });
-        let mut top: Vec<Line<'_>> = findings.take(MAX_FINDINGS).collect();
+        let mut top: Vec<Line<'_>> = lines.take(MAX_FINDINGS).collect();
         if top.is_empty() {
-            top.push(Line::styled("No problems found.", Color::Green));
+            let colour =
+                if cluster.unknown_nodes.is_empty() { Color::Green } else { Color::Yellow };
+            top.push(Line::styled(findings::headline(cluster), colour));
         }
         let shown = hosts.len().min(MAX_HOSTS);
         let areas = [
@@ -70,7 +73,7 @@ impl Screen {
         frame.render_widget(ratatui::text::Text::from(top), first);
 
         let widths = [20, 8, 10, 6, 10, 10].map(Constraint::Length);
-        let table = Table::new(hosts.iter().take(shown).map(host), widths);
+        let table = Table::new(hosts.iter().take(shown).map(|node| host(node, status)), widths);
         let headings = ["HOST", "STATE", "RTT", "LOSS", "PATH MTU", "CONTAINERS"];
         frame.render_widget(table.header(Row::new(headings).style(HEADING)), second);
 
@@ -88,7 +91,7 @@ impl Screen {
     }
 }
 
-fn host(node: &NodeStatus) -> Row<'static> {
+fn host(node: &NodeStatus, status: &Status) -> Row<'static> {
     let path = node.vxlan.as_ref();
     let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());
     let colour = match node.state {
@@ -98,7 +101,7 @@ fn host(node: &NodeStatus) -> Row<'static> {
     };
     Row::new([
         format!("{}{}", node.name, if node.this { " *" } else { "" }),
-        nodes::state(node.state).into(),
+        nodes::state(node, &status.findings).into(),
         or_dash(node.rtt_ms.map(|ms| format!("{ms:.2} ms"))),
         or_dash(path.map(|path| format!("{} %", path.loss_percent))),
         or_dash(path.map(|path| path.path_mtu.to_string())),
@@ -159,7 +162,11 @@ mod tests {
         });
         let mut terminal = Terminal::new(TestBackend::new(92, 12)).unwrap();
         let mut screen = Screen::default();
-        terminal.draw(|frame| screen.draw(frame, &status, &hosts, &rates)).unwrap();
+        terminal
+            .draw(|frame| {
+                screen.draw(frame, (&status, &ClusterFindings::default()), &hosts, &rates)
+            })
+            .unwrap();
         insta::assert_snapshot!(terminal.backend());
     }
 }

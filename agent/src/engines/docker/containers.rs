@@ -44,7 +44,7 @@ impl Driver {
         };
         // The container's DNS queries wait for its description, so the order must be known first.
         self.note_lookup_order(&inspected).await;
-        let mut endpoints = BTreeSet::new();
+        let (mut endpoints, mut limited) = (BTreeSet::new(), Ok(()));
         for settings in inspected.network_settings.networks.values() {
             let Ok(id) = EngineId::try_from(settings.endpoint_id.clone()) else { continue };
             let joined = self
@@ -63,13 +63,13 @@ impl Driver {
             let selected = labels::selected(&snapshot.cluster, network);
             let description =
                 names::description(&inspected, settings, Labels::from_iter(defaults), &selected);
-            self.limit(network, &joined, &description.labels).await;
+            limited = limited.and(self.limit(network, &joined, &description.labels).await);
             self.update_endpoint(joined.endpoint, &local.endpoint, description, &inspected.id)
                 .await?;
         }
         let health = inspected.state.health.as_ref().map(|h| EngineHealth::from_docker(&h.status));
         self.note_container(&inspected.id, &endpoints, health.unwrap_or_default());
-        Ok(())
+        limited
     }
 
     /// Inspects a container, omitting Compose labels that it inherited from its image.
@@ -139,16 +139,17 @@ impl Driver {
 
     /// Applies the bandwidth limit from a container's labels. This must wait until Docker has moved
     /// the interface into the sandbox.
-    async fn limit(&self, network: NetworkId, joined: &SandboxAttachment, labels: &Labels) {
-        let limited = async {
-            let Some(bandwidth) = Bandwidth::of(labels)? else { return Ok(()) };
-            let sandbox = Namespace::open(&joined.sandbox)
-                .map_err(|error| Refusal::field("sandbox", Chain(&error).to_string()))?;
-            bandwidth.apply(&self.plane, network, joined.endpoint, sandbox).await
-        };
-        if let Err(refusal) = limited.await {
-            tracing::warn!(sandbox = %joined.sandbox.display(), %refusal, "failed to apply container bandwidth limit");
-        }
+    async fn limit(
+        &self,
+        network: NetworkId,
+        joined: &SandboxAttachment,
+        labels: &Labels,
+    ) -> Result<(), Refusal> {
+        // An invalid label has its own finding.
+        let Ok(Some(bandwidth)) = Bandwidth::of(labels) else { return Ok(()) };
+        let sandbox = Namespace::open(&joined.sandbox)
+            .map_err(|error| Refusal::field("sandbox", Chain(&error).to_string()))?;
+        bandwidth.apply(&self.plane, network, joined.endpoint, sandbox).await
     }
 
     /// Records a container's endpoints and health status.

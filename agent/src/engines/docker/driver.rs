@@ -13,7 +13,7 @@ use tokio::{
     time::{self, Instant},
 };
 use weft_gossip::identity::FileError;
-use weft_model::{Chain, EndpointId, Label, Network, NetworkId, NodeId};
+use weft_model::{Chain, EndpointId, Label, Network, NetworkId};
 use weft_vxlan::DataPlane;
 
 use super::{
@@ -27,8 +27,8 @@ use super::{
 };
 use crate::{
     api::{
-        findings::{Found, found},
-        types::{Finding, FindingId},
+        findings::{Reporter, found},
+        types::FindingId,
     },
     control::{Control, Snapshots},
     health::EngineContainers,
@@ -51,15 +51,13 @@ pub(super) struct Driver {
     /// The weft networks that Docker has removed, with the time of removal. Each is deleted later
     /// unless it is used again.
     released: Mutex<BTreeMap<NetworkId, Instant>>,
-    /// Docker networks that cannot be bound to a weft network, with the reason.
-    unusable: Mutex<BTreeMap<EngineId, String>>,
+    /// Docker networks that cannot be bound to a weft network.
+    unusable: Mutex<BTreeMap<EngineId, Reporter>>,
     /// Findings for synced networks that the local Docker daemon failed to create or remove.
-    pub(super) unsynced: Mutex<Vec<Found>>,
+    pub(super) unsynced: Reporter,
     /// Docker networks with other drivers, cached to detect name conflicts with weft networks.
     pub(super) listed: Mutex<DockerNetworks>,
     lookup_order: Mutex<LookupOrder>,
-    /// Other nodes' findings about weft networks that the local Docker daemon uses.
-    pub(super) peer_findings: Mutex<BTreeMap<NodeId, Vec<Finding>>>,
     /// Serialises finding or creating a weft network, because Docker's calls run concurrently.
     binding: tokio::sync::Mutex<()>,
     /// Serialises finding or creating `docker_gwbridge`.
@@ -93,10 +91,9 @@ impl Driver {
             reserved: Mutex::default(),
             released: Mutex::default(),
             unusable: Mutex::default(),
-            unsynced: Mutex::default(),
+            unsynced: Reporter::default(),
             listed: Mutex::default(),
             lookup_order: Mutex::default(),
-            peer_findings: Mutex::default(),
             binding: tokio::sync::Mutex::default(),
             bridging: tokio::sync::Mutex::default(),
             changed: watch::channel(()).0,
@@ -136,27 +133,17 @@ impl Driver {
         match &bound {
             Ok(_) => self.forget_finding(id),
             Err(refusal) => {
-                self.unusable_mut().insert(id.clone(), refusal.message.clone());
+                let finding = found(
+                    FindingId::DockerNetwork,
+                    format!("Docker's network {id}"),
+                    format!("Docker network {id} cannot be used: {}", refusal.message),
+                    "remove the network with `docker network rm`, then create it again with \
+                     corrected options",
+                );
+                self.unusable_mut().insert(id.clone(), Reporter::of(finding));
             }
         }
         bound
-    }
-
-    /// Returns the findings about the local Docker daemon's networks.
-    pub(super) fn findings(&self) -> Vec<Found> {
-        let unusable = self.unusable_mut();
-        let unusable = unusable.iter().map(|(id, why)| {
-            found(
-                FindingId::DockerNetwork,
-                format!("Docker's network {id}"),
-                format!("Docker network {id} cannot be used: {why}"),
-                "remove the network with `docker network rm`, then create it again with \
-                 corrected options",
-            )
-        });
-        let unsynced = self.unsynced.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let listed = self.listed.lock().unwrap_or_else(PoisonError::into_inner);
-        unusable.chain(unsynced).chain(listed.conflicts(&self.snapshot().cluster)).collect()
     }
 
     /// Returns the weft networks that are bound to a local Docker network.
@@ -170,7 +157,7 @@ impl Driver {
         self.unusable_mut().remove(network);
     }
 
-    fn unusable_mut(&self) -> MutexGuard<'_, BTreeMap<EngineId, String>> {
+    fn unusable_mut(&self) -> MutexGuard<'_, BTreeMap<EngineId, Reporter>> {
         self.unusable.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -14,6 +14,7 @@ mod driver;
 mod endpoints;
 mod gateway_bridge;
 mod identifiers;
+mod inspections;
 mod lookup_order;
 mod name_conflicts;
 mod names;
@@ -29,25 +30,22 @@ mod stopping;
 mod watcher;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     fs,
     path::{Path, PathBuf},
-    sync::{Arc, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft_model::{Chain, NetworkId, NodeId};
+use weft_model::{Chain, NetworkId};
 
 pub use self::{identifiers::DOCKER_LABEL, registry::RegistryError};
 
 use self::{client::Client, driver::Driver, identifiers::PLUGIN, plugin::Scope};
 use crate::{
-    api::{
-        findings::Found,
-        types::{CreateNetwork, Finding},
-    },
+    api::types::CreateNetwork,
     config::Config,
     control::{Control, Snapshots},
     dns::Listeners,
@@ -89,20 +87,6 @@ pub struct Handle {
 }
 
 impl Handle {
-    /// Returns the findings about the local Docker daemon's networks.
-    pub(crate) fn findings(&self) -> Vec<Found> {
-        self.driver.findings()
-    }
-
-    /// Returns other nodes' findings about networks that the local Docker daemon uses.
-    pub(crate) fn peer_findings(&self) -> Vec<Finding> {
-        self.lock_peer_findings().values().flatten().cloned().collect()
-    }
-
-    pub(crate) fn lock_peer_findings(&self) -> MutexGuard<'_, BTreeMap<NodeId, Vec<Finding>>> {
-        self.driver.peer_findings.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Removes and returns the weft networks that the local Docker daemon released at least `age`
     /// ago.
     pub(crate) fn take_released(&self, age: Duration) -> Vec<NetworkId> {

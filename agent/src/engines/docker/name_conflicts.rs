@@ -11,7 +11,7 @@ use super::{
     identifiers::{is_predefined, is_synced, is_weft_driver},
 };
 use crate::api::{
-    findings::{Found, found},
+    findings::{Found, Reporter, found},
     types::FindingId,
 };
 
@@ -22,6 +22,7 @@ pub(super) struct DockerNetworks {
     foreign: Vec<NetworkInspect>,
     /// The weft networks that are bound to a local Docker network, under any name.
     pub(super) bound: BTreeSet<NetworkId>,
+    pub(super) findings: Reporter,
 }
 
 impl DockerNetworks {
@@ -76,7 +77,7 @@ mod tests {
         let cluster = Builder::default().node(1).network(1, &app).build();
         let foreign = ["app", "blog"]
             .map(|name| serde_json::from_value(json!({"Name": name, "Driver": "bridge"})).unwrap());
-        let mut listed = DockerNetworks { foreign: foreign.into(), bound: BTreeSet::new() };
+        let mut listed = DockerNetworks { foreign: foreign.into(), ..DockerNetworks::default() };
         let found = listed.conflicts(&cluster);
         assert_eq!(found.len(), 1, "{found:?}");
         assert!(found[0].remedy.contains("docker network rm app"), "{found:?}");

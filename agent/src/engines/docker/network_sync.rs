@@ -129,7 +129,13 @@ impl Driver {
         }
         self.listed.lock().unwrap_or_else(PoisonError::into_inner).bound = bound;
         let findings = refused.creations.values().chain(refused.removals.values());
-        *self.unsynced.lock().unwrap_or_else(PoisonError::into_inner) = findings.cloned().collect();
+        self.unsynced.set(findings.cloned());
+        self.report_name_conflicts();
+    }
+
+    pub(super) fn report_name_conflicts(&self) {
+        let listed = self.listed.lock().unwrap_or_else(PoisonError::into_inner);
+        listed.findings.set(listed.conflicts(&self.snapshot().cluster));
     }
 
     /// Refreshes the list of Docker networks with other drivers. Returns whether Docker responded.

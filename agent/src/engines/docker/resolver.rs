@@ -21,7 +21,8 @@ use weft_vxlan::{DnsRedirect, KernelError, Namespace, NamespaceError, redirect_d
 
 use super::driver::Driver;
 use crate::{
-    dns::{ListenError, Listeners, failures::Failure, sandboxes::upstream_at},
+    api::findings::Reporter,
+    dns::{ListenError, Listeners, report_container, sandboxes::upstream_at},
     host::clock,
 };
 
@@ -83,7 +84,7 @@ struct Resolvers<'a> {
 struct PendingSandbox {
     since: Instant,
     /// Keeps the failure in `weft status`.
-    reported: Option<Arc<Failure>>,
+    reported: Option<Reporter>,
 }
 
 struct Served {
@@ -176,7 +177,10 @@ impl Resolvers<'_> {
         let pending = self.pending.entry(path).or_insert_with(new);
         // Failures are expected while Docker is still setting up the sandbox.
         if pending.since.elapsed() > FAST_POLL_WINDOW && pending.reported.is_none() {
-            pending.reported = Some(self.listeners.container_failures.record(client, error));
+            let snapshot = self.driver.snapshot();
+            let mut own = snapshot.state.endpoints.of(client.0).map(|local| &local.endpoint);
+            let Some(endpoint) = own.find(|it| it.ips().any(|ip| ip == client.1)) else { return };
+            pending.reported = Some(report_container(&endpoint.name, error));
             let error = Chain(error);
             tracing::warn!(%sandbox, %error, "failed to serve DNS in Docker sandbox; containers on other hosts will not resolve");
         }

@@ -7,11 +7,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     path::PathBuf,
-    sync::{Arc, Mutex, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
-use tokio::{sync::Semaphore, time};
+use tokio::time;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_model::{Chain, EndpointId};
 use weft_vxlan::Namespace;
@@ -20,15 +20,19 @@ use super::{
     client::{ClientError, Event, Events, NetworkInspect},
     driver::Driver,
     identifiers::{is_predefined, is_weft_driver},
+    inspections::Inspections,
     network_sync::{Refused, synced_networks},
     protocol::EngineId,
 };
 use crate::{
-    api::types::Sandbox,
+    api::{
+        findings::{Found, Reporter, found},
+        types::{FindingId, Sandbox},
+    },
     host::clock,
     labels::{self, Selected},
 };
-use weft_control::{Snapshot, refusal::Refusal};
+use weft_control::{Snapshot, refusal::Refusal, state::EndpointState};
 
 /// The interval between full resyncs with Docker, regardless of events.
 const RESYNC: Duration = Duration::from_secs(30);
@@ -57,12 +61,14 @@ pub(super) async fn follow(driver: Arc<Driver>, tracker: TaskTracker, stop: Canc
     let stop = watcher.stop.clone();
     let mut changed = watcher.driver.changed.subscribe();
     let (mut reachable, mut pause) = (true, MIN_RETRY_DELAY);
+    let findings = Reporter::default();
     loop {
         let connected = stop.run_until_cancelled(watcher.driver.client.events()).await;
         let Some(connected) = connected else { return };
         let ended = match connected {
             Ok(events) => {
                 (reachable, pause) = (true, MIN_RETRY_DELAY);
+                findings.set(None);
                 tracing::info!("watching Docker events");
                 stop.run_until_cancelled(watcher.run(events)).await
             }
@@ -73,6 +79,10 @@ pub(super) async fn follow(driver: Arc<Driver>, tracker: TaskTracker, stop: Canc
         if std::mem::take(&mut reachable) {
             tracing::debug!(error = %Chain(&error), "failed to watch Docker events, will retry");
         }
+        // A restart of Docker takes a few seconds.
+        if pause == MAX_RETRY_DELAY {
+            findings.set(unreachable_daemon(&watcher.driver.snapshot(), &error));
+        }
         // Reconnect early after a plugin call: the daemon is up, and its new network's name is
         // needed promptly.
         let called = time::timeout(pause, changed.changed());
@@ -81,6 +91,23 @@ pub(super) async fn follow(driver: Arc<Driver>, tracker: TaskTracker, stop: Canc
             return;
         }
     }
+}
+
+/// Returns a finding if containers are running while Docker cannot be watched.
+fn unreachable_daemon(snapshot: &Snapshot, error: &ClientError) -> Option<Found> {
+    let mut all = snapshot.state.endpoints.by_id.values();
+    all.any(|it| matches!(it.sandbox, Sandbox::Engine(_)) && it.state == EndpointState::Attached)
+        .then(|| {
+            found(
+                FindingId::ContainerEngine,
+                "Docker",
+                format!(
+                    "the aliases, labels and health of Docker containers are not updated: {}",
+                    Chain(error)
+                ),
+                "start Docker, and check that docker_socket in weft.toml is correct",
+            )
+        })
 }
 
 struct Watcher {
@@ -96,22 +123,6 @@ struct Watcher {
     /// Failed operations, which are not retried before the next resync.
     failed: Failed,
     inspections: Inspections,
-}
-
-/// The maximum number of concurrent container inspections.
-const MAX_INSPECTIONS: usize = 64;
-
-/// The queue of container inspections. At most one inspection per container is queued at a time.
-#[derive(Clone)]
-struct Inspections {
-    permits: Arc<Semaphore>,
-    waiting: Arc<Mutex<BTreeSet<String>>>,
-}
-
-impl Default for Inspections {
-    fn default() -> Self {
-        Self { permits: Arc::new(Semaphore::new(MAX_INSPECTIONS)), waiting: Arc::default() }
-    }
 }
 
 #[derive(Default)]
@@ -141,6 +152,7 @@ impl Watcher {
                 Ok(()) = snapshots.changed() => {
                     let snapshot = Arc::clone(&snapshots.borrow_and_update());
                     self.refit_labels(&snapshot);
+                    self.driver.report_name_conflicts();
                     // Ignore cluster changes that do not affect the set of synced networks.
                     let now = synced_networks(&snapshot.cluster);
                     if now == synced {
@@ -246,22 +258,12 @@ impl Watcher {
     /// Inspects a container and updates its endpoints. Runs in a separate task, because Docker
     /// responds only once the container has started.
     fn describe(&self, container: String) {
-        let Inspections { permits, waiting } = self.inspections.clone();
-        if !waiting.lock().unwrap_or_else(PoisonError::into_inner).insert(container.clone()) {
+        if !self.inspections.enqueue(&container) {
             return;
         }
-        let (driver, stop) = (Arc::clone(&self.driver), self.stop.clone());
-        self.tracker.spawn(async move {
-            let described = stop.run_until_cancelled(async {
-                let _permit = permits.acquire().await;
-                // From here on, a new event for this container queues another inspection.
-                waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&container);
-                driver.describe(&container).await
-            });
-            if let Some(Err(why)) = described.await {
-                tracing::warn!(%container, %why, "failed to update container names and labels");
-            }
-        });
+        let (inspections, driver) = (self.inspections.clone(), Arc::clone(&self.driver));
+        let run = async move { inspections.run(&driver, &container).await };
+        self.tracker.spawn(self.stop.clone().run_until_cancelled_owned(run));
     }
 
     /// Binds Docker networks that were created without `-o weft.network`, and creates or removes

@@ -329,7 +329,7 @@ fn wanted(targets: impl IntoIterator<Item = Target>) -> DesiredChecks {
         service: target.program.service.clone(),
     };
     let targets = targets.into_iter().map(|target| (subject(&target), target)).collect();
-    DesiredChecks { targets, verdicts: BTreeMap::new() }
+    DesiredChecks { targets, verdicts: BTreeMap::new(), backends: BTreeMap::new() }
 }
 
 fn probe() -> Probe {

@@ -17,6 +17,7 @@ use weft_gossip::{
 use weft_model::{Chain, NodeId};
 
 use super::RETRY;
+use crate::api::findings::{Reporter, unwritable};
 
 const DECISIONS: &str = "identity/statements.json";
 /// The member list has its own file, because release 0ab3e75 would send its entries to peers as
@@ -108,31 +109,35 @@ impl Follower {
 
     async fn persist(self: Arc<Self>, stop: &CancellationToken) {
         let (mut statements, mut saved) = (self.statements.clone(), None);
+        let findings = Reporter::default();
         while let Some(Ok(())) = stop.run_until_cancelled(statements.changed()).await {
             let known = Arc::clone(&statements.borrow_and_update());
             let (this, before, after) = (Arc::clone(&self), saved.take(), Arc::clone(&known));
-            match off_worker(move || this.write(before, &after)).await {
-                Ok(()) => {
-                    self.kept.send_replace(Arc::clone(&known));
-                    saved = Some(known);
-                }
-                Err(error) => {
-                    tracing::warn!(error = %Chain(&error), "failed to persist membership decisions");
-                    statements.mark_changed();
-                    let _ = stop.run_until_cancelled(time::sleep(RETRY)).await;
-                }
+            let written =
+                off_worker(move || (this.update_identity(&after), this.write(before, &after)));
+            let (certificates, files) = written.await;
+            if files.is_ok() {
+                self.kept.send_replace(Arc::clone(&known));
+                saved = Some(known);
+            }
+            let error = files.map_err(|error| Chain(&error).to_string());
+            let error = error.and(certificates.map_err(|error| Chain(&error).to_string())).err();
+            findings.set(error.iter().map(|error| unwritable("membership decisions", error)));
+            if let Some(error) = error {
+                tracing::warn!(%error, "failed to persist membership decisions");
+                statements.mark_changed();
+                let _ = stop.run_until_cancelled(time::sleep(RETRY)).await;
             }
         }
     }
 
-    /// Updates this node's certificates, and the files whose statements differ from `saved`. Blocks.
+    /// Updates this node's CA and issuer certificates. Blocks.
+    fn update_identity(&self, known: &Statements) -> Result<(), IdentityError> {
+        self.follow_authority(known).and(self.update_issuer_role(known))
+    }
+
+    /// Writes the files whose statements differ from `saved`. Blocks.
     fn write(&self, saved: Option<Arc<Statements>>, known: &Statements) -> Result<(), FileError> {
-        if let Err(error) = self.follow_authority(known) {
-            tracing::warn!(error = %Chain(&error), "failed to persist the cluster CA certificate");
-        }
-        if let Err(error) = self.update_issuer_role(known) {
-            tracing::warn!(error = %Chain(&error), "failed to persist the issuer certificate");
-        }
         // The member list comes first. A decision that drops a signer is then never on disk without
         // the entries that were signed again for it.
         if saved.as_ref().is_none_or(|saved| stored_entries(saved).ne(stored_entries(known))) {

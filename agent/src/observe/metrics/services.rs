@@ -22,6 +22,8 @@ type Key = (NetworkId, String);
 pub(super) struct Reading {
     /// The number of backends in each state, by service.
     backends: BTreeMap<Key, BTreeMap<&'static str, usize>>,
+    /// The number of backends that cannot serve, by service and reason.
+    unready: BTreeMap<(Key, &'static str), usize>,
     /// The traffic that this host has load-balanced, by service.
     traffic: BTreeMap<Key, Counters>,
     status: ServicesStatus,
@@ -90,7 +92,7 @@ impl Reading {
         let mut traffic = traffic.lock().unwrap_or_else(PoisonError::into_inner);
         traffic.count(counted);
         let traffic = traffic.of(is_known);
-        Self { backends, traffic, status }
+        Self { backends, unready: unready(cluster), traffic, status }
     }
 
     /// Writes all service metrics. `label` returns a network's metric label, or `None` if the
@@ -112,6 +114,12 @@ impl Reading {
             "Service backends in the whole cluster, by state",
             backends,
         )?;
+        let unready = self.unready.iter().filter_map(|((key, reason), n)| {
+            let [network, service] = of(key)?;
+            Some(([network, service, ("reason", (*reason).to_owned())], *n))
+        });
+        let help = "Service backends in the whole cluster that cannot serve, by reason";
+        out.gauges("service_unready_backends", help, unready)?;
         let traffic: Vec<_> =
             self.traffic.iter().filter_map(|(key, n)| Some((of(key)?, n))).collect();
         let connections = traffic.iter().map(|(labels, n)| (labels.clone(), n.connections));
@@ -196,9 +204,19 @@ fn backends(cluster: &Cluster) -> BTreeMap<Key, BTreeMap<&'static str, usize>> {
         for service in cluster.services(network.id) {
             let mut states: BTreeMap<_, _> = STATES.into_iter().map(|state| (state, 0)).collect();
             for backend in service.backends() {
-                *states.entry(backend.state.as_str()).or_default() += 1;
+                *states.entry(service.readiness(&backend).state()).or_default() += 1;
             }
             all.insert((network.id, service.name.to_string()), states);
+        }
+    }
+    all
+}
+
+fn unready(cluster: &Cluster) -> BTreeMap<(Key, &'static str), usize> {
+    let mut all = BTreeMap::new();
+    for service in cluster.networks().flat_map(|network| cluster.services(network.id)) {
+        for reason in service.backends().filter_map(|it| service.readiness(&it).reason()) {
+            *all.entry(((service.network, service.name.to_string()), reason)).or_default() += 1;
         }
     }
     all

@@ -4,10 +4,7 @@ use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
 use time::OffsetDateTime;
 use weft_control::{
-    Snapshot, capabilities,
-    cluster::Cluster,
-    projection::{MIN_UNDERLAY_MTU, gateway_ips},
-    state::Orphan,
+    Snapshot, capabilities, cluster::Cluster, projection::MIN_UNDERLAY_MTU, state::Orphan,
 };
 use weft_gossip::quic::{FailureReason, LastFailure};
 use weft_model::{AgentLiveness, Liveness, Network, NodeId};
@@ -15,11 +12,11 @@ use weft_model::{AgentLiveness, Liveness, Network, NodeId};
 use super::{Report, label, paths, records, services::services};
 use crate::{
     api::{
-        findings::{Found, found},
+        findings::{Found, found, reported},
         types::{EncryptionStatus, Finding, FindingId, TableStatus},
     },
     encryption::findings_of,
-    engines::{audit, docker::Handle},
+    engines::audit,
     membership::tokens::rfc3339,
     observe::subnets,
 };
@@ -36,7 +33,7 @@ impl Report {
         let snapshot = self.snapshot();
         let Snapshot { me, cluster, .. } = snapshot.as_ref();
         let (failures, now) = (self.carrier.last_failures(), OffsetDateTime::now_utc());
-        let mut all = Vec::new();
+        let mut all = reported();
         all.extend(disk(&snapshot));
         all.extend(certificate(self.certificate_expires(), now));
         all.extend(members(cluster, *me));
@@ -51,7 +48,6 @@ impl Report {
         all.extend(networks(cluster));
         all.extend(over_budget_addresses(cluster));
         all.extend(subnets::findings(cluster));
-        all.extend(self.limits.findings(cluster));
         all.extend(records::unpublished(&snapshot));
         all.extend(services(cluster));
         all.extend(super::services::label_findings(&snapshot));
@@ -60,18 +56,14 @@ impl Report {
         all.extend(orphans(&snapshot));
         all.extend(disconnected(&snapshot));
         all.extend(audit::invalid_labels(&snapshot));
-        all.extend(self.audit.borrow().iter().cloned());
-        all.extend(self.docker_api.current());
         all.extend(refused_sources(&snapshot, &self.plane.status().borrow()));
-        all.extend(self.dns_failures(cluster));
-        all.extend(self.container_dns_failures(&snapshot));
+        all.extend(self.failed_queries(cluster));
         all.extend(self.published_ports());
         all.extend(super::host_firewall::findings(&snapshot, &self.plane));
         all.extend(kernel(&self.tables()));
         all.extend(self.parents(cluster));
         all.extend(self.vxlan_paths(&snapshot));
         all.extend(findings_of(encryption));
-        all.extend(self.docker.iter().flat_map(Handle::findings));
         if snapshot.state.endpoints.drains_all {
             all.push(found(
                 FindingId::HostDrained,
@@ -93,13 +85,16 @@ impl Report {
             remedy,
         };
         let mut findings: Vec<Finding> = all.into_iter().map(finding).collect();
-        findings.extend(self.docker.iter().flat_map(Handle::peer_findings));
         findings.sort();
         findings
     }
 
     /// Reports that this node has been removed from the cluster.
-    fn removal(&self, me: NodeId, failures: &BTreeMap<SocketAddr, LastFailure>) -> Option<Found> {
+    pub(super) fn removal(
+        &self,
+        me: NodeId,
+        failures: &BTreeMap<SocketAddr, LastFailure>,
+    ) -> Option<Found> {
         let decided = self.gossip.statements().borrow().removed().contains_key(&me);
         let refused = failures.values().any(|last| {
             last.failure.reason == FailureReason::Revoked
@@ -142,7 +137,7 @@ impl Report {
         twice.into_iter().chain(refused).collect()
     }
 
-    /// Reports published ports that another process on this host is using.
+    /// Reports published ports that another process on this host is using, or whose proxy is full.
     fn published_ports(&self) -> Vec<Found> {
         let status = self.plane.status().borrow().services.clone();
         let taken = status.host.taken.iter().map(|(port, owner)| {
@@ -155,49 +150,18 @@ impl Report {
                 "stop that process (`ss -lntup` lists listeners), or publish a different port",
             )
         });
-        taken.collect()
-    }
-
-    /// Reports networks with local containers whose DNS listener is not running.
-    fn dns_failures(&self, cluster: &Cluster) -> Vec<Found> {
-        let faults = self.listeners.faults().into_iter().filter_map(|(id, fault)| {
-            let network = cluster.network(id)?;
-            // Attaching a container may have started the listener since the failure.
-            let silent = !self.listeners.is_serving(id, &gateway_ips(network));
-            silent.then(|| {
-                found(
-                    FindingId::NamesUnanswered,
-                    format!("network {}", network.name),
-                    format!("DNS for network {} is down on this host: {fault}", network.name),
-                    format!(
-                        "the agent keeps retrying; if the problem persists, run `ip netns \
-                         exec {} ss -lunp` to see which process uses port 53",
-                        weft_vxlan::namespace_name(id)
-                    ),
-                )
-            })
+        let full = weft_vxlan::limits::full_proxies().into_iter().map(|port| {
+            found(
+                FindingId::LimitReached,
+                format!("port {port}"),
+                format!(
+                    "new connections to published port {port} wait, because its PROXY-protocol \
+                     relay has reached its connection limit"
+                ),
+                "make the backends close idle connections, or spread the clients over more hosts",
+            )
         });
-        faults.collect()
-    }
-
-    /// Reports containers whose own DNS listener is not running.
-    fn container_dns_failures(&self, snapshot: &Snapshot) -> Vec<Found> {
-        let failures = self.listeners.container_failures.current();
-        let endpoints = snapshot.state.endpoints.by_id.values().map(|local| &local.endpoint);
-        let affected = endpoints.filter_map(|endpoint| {
-            let failure = failures.iter().find(|failure| {
-                failure.network == endpoint.network
-                    && endpoint.ips().any(|ip| ip == failure.address)
-            })?;
-            let name = &endpoint.name;
-            Some(found(
-                FindingId::NamesUnanswered,
-                format!("container {name}"),
-                format!("cluster DNS is down in container {name}: {}", failure.error),
-                "the agent keeps retrying; restart the container if the problem persists",
-            ))
-        });
-        affected.collect()
+        taken.chain(full).collect()
     }
 
     /// Reports peers that VXLAN packets cannot reach, or can reach only below the interface MTU.

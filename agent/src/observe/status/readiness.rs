@@ -3,21 +3,83 @@
 //! The result depends on what the kernel has, not on whether it matches the latest desired state.
 //! A change of backends therefore never takes the host out of rotation.
 
+use std::sync::Arc;
+
 use weft_control::{
     Snapshot,
     projection::{carried, host_ports, is_local_only},
     state::EndpointState,
 };
-use weft_desired::{Frontend, HostPort, Pool, Status};
-use weft_model::NetworkId;
+use weft_desired::{Frontend, HostPort, Pool, Status, VxlanPathState};
+use weft_model::{NetworkId, NodeId};
 
-/// Checks that the host is not drained and that the kernel forwards its published ports. With
-/// `only`, checks just that port number, which must also have a backend.
-///
-/// # Errors
-///
-/// The reason why the host is not ready.
-pub(crate) fn check(snapshot: &Snapshot, plane: &Status, only: Option<u16>) -> Result<(), String> {
+use super::{Report, label};
+
+impl Report {
+    /// Checks that the host is a member, is not drained, and that the kernel forwards its published
+    /// ports. With `only`, checks just that port number, which must also reach a backend.
+    ///
+    /// # Errors
+    ///
+    /// The reason why the host is not ready.
+    pub(crate) fn readiness(&self, only: Option<u16>) -> Result<(), String> {
+        let (snapshot, plane) = (self.snapshot(), Arc::clone(&self.plane.status().borrow()));
+        if self.removal(snapshot.me, &self.carrier.last_failures()).is_some() {
+            return Err("this node has been removed from the cluster".into());
+        }
+        for (port, network, pool) in forwarded(&snapshot, &plane, only)? {
+            if only.is_some() {
+                self.check_backends(&snapshot, network, pool)
+                    .map_err(|why| format!("port {port} {why}"))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_backends(
+        &self,
+        snapshot: &Snapshot,
+        network: NetworkId,
+        pool: &Pool,
+    ) -> Result<(), &'static str> {
+        let ready = pool.backends.values().filter(|backend| backend.weight > 0);
+        let nodes: Vec<NodeId> = ready.map(|backend| backend.node).collect();
+        if nodes.is_empty() {
+            Err("has no ready backend")
+        } else if nodes.contains(&snapshot.me) || self.reaches_any(snapshot, network, &nodes) {
+            Ok(())
+        } else {
+            Err("has no backend that this host can reach")
+        }
+    }
+
+    /// Returns whether traffic on `network` may reach one of `nodes`.
+    fn reaches_any(&self, snapshot: &Snapshot, network: NetworkId, nodes: &[NodeId]) -> bool {
+        if snapshot.cluster.network(network).is_some_and(|network| network.encrypted) {
+            let status = self.encryption();
+            let Some(own) = status.networks.iter().find(|it| it.network_id == network) else {
+                return true;
+            };
+            let is_reachable =
+                |node: &NodeId| !own.unreachable.contains_key(&label(&snapshot.cluster, *node));
+            return own.carried && nodes.iter().any(is_reachable);
+        }
+        let paths = Arc::clone(&self.plane.paths().borrow());
+        nodes.iter().any(|node| {
+            paths.get(node).is_none_or(|path| {
+                matches!(path.state, VxlanPathState::Works | VxlanPathState::Unknown)
+            })
+        })
+    }
+}
+
+/// Returns the published ports that `only` selects, each with its network and backends. Fails if
+/// the host is drained, or if the kernel does not forward one of them.
+fn forwarded<'a>(
+    snapshot: &Snapshot,
+    plane: &'a Status,
+    only: Option<u16>,
+) -> Result<Vec<(HostPort, NetworkId, &'a Pool)>, String> {
     if snapshot.state.endpoints.drains_all {
         return Err("this host is drained".into());
     }
@@ -32,16 +94,14 @@ pub(crate) fn check(snapshot: &Snapshot, plane: &Status, only: Option<u16>) -> R
         }
         Some(_) | None => {}
     }
-    for port in ports {
+    let follow = |port| {
         if plane.services.host.taken.contains_key(&port) {
             return Err(format!("another process is using port {port}"));
         }
-        let pool = pool(plane, port).ok_or_else(|| format!("port {port} is not programmed"))?;
-        if only.is_some() && pool.backends.values().all(|backend| backend.weight == 0) {
-            return Err(format!("port {port} has no ready backend"));
-        }
-    }
-    Ok(())
+        let found = pool(plane, port).ok_or_else(|| format!("port {port} is not programmed"));
+        found.map(|(network, pool)| (port, network, pool))
+    };
+    ports.into_iter().map(follow).collect()
 }
 
 /// Returns the ports of services and containers that should be open on this host.
@@ -69,7 +129,7 @@ fn published(Snapshot { me, cluster, state, .. }: &Snapshot) -> Vec<HostPort> {
 }
 
 /// Follows `port` through the applied rules of the host and of a network to its backends.
-fn pool(plane: &Status, port: HostPort) -> Option<&Pool> {
+fn pool(plane: &Status, port: HostPort) -> Option<(NetworkId, &Pool)> {
     let host = &plane.services.host;
     let applied = host.applied.as_ref().filter(|_| host.open.contains(&port))?;
     let to = applied.ports.get(&port).or_else(|| applied.proxies.get(&port))?;
@@ -77,5 +137,6 @@ fn pool(plane: &Status, port: HostPort) -> Option<&Pool> {
     let forwards =
         |id: &NetworkId| plane.networks.get(id).is_some_and(|it| it.in_force.forwarding.is_some());
     let mut networks = plane.services.networks.iter().filter(|(id, _)| forwards(id));
-    networks.find_map(|(_, it)| it.applied.as_ref()?.frontends.get(&frontend)).map(AsRef::as_ref)
+    networks
+        .find_map(|(id, it)| Some((*id, it.applied.as_ref()?.frontends.get(&frontend)?.as_ref())))
 }

@@ -1,5 +1,6 @@
 //! The status and findings of services and published ports.
 
+mod availability;
 mod conflict_findings;
 mod label_findings;
 
@@ -8,18 +9,16 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 use weft_desired::{HostPort, HostPublish, ServicesStatus};
 use weft_model::{Label, Network, Publication};
 
-pub(super) use self::{conflict_findings::conflict_findings, label_findings::label_findings};
+pub(super) use self::{
+    availability::services, conflict_findings::conflict_findings, label_findings::label_findings,
+};
 use super::{Report, find, label};
-use crate::api::{
-    findings::{Found, found},
-    types::{
-        BackendStatus, FindingId, PublicationStatus, PublishedPort, ServiceMode, ServiceStatus,
-        TableStatus,
-    },
+use crate::api::types::{
+    BackendStatus, PublicationStatus, PublishedPort, ServiceMode, ServiceStatus, TableStatus,
 };
 use weft_control::{
     Snapshot,
-    cluster::{Backend, BackendState, Cluster, ServiceView},
+    cluster::{Backend, Readiness, ServiceView},
     lookup::Reference,
     projection::{host_ports, is_local_only, source_in_force, weight},
     refusal::Refusal,
@@ -231,26 +230,24 @@ impl Reading<'_> {
         }
     }
 
-    fn backend(&self, service: &ServiceView<'_>, backend: &Backend<'_>) -> BackendStatus {
+    fn backend<'a>(&self, service: &ServiceView<'a>, backend: &Backend<'a>) -> BackendStatus {
         let endpoint = backend.endpoint;
-        let share = service.share(backend);
+        let (readiness, share) = (service.readiness(backend), service.share(backend));
         BackendStatus {
             id: endpoint.id,
             name: endpoint.name.clone(),
             node: label(&self.snapshot.cluster, backend.node),
             node_id: backend.node,
             addresses: endpoint.ips().collect(),
-            state: backend.state.as_str().into(),
-            reason: match backend.state {
-                BackendState::Unhealthy(reason) => Some(reason.clone()),
-                BackendState::Ready if share < 100 => {
+            state: readiness.state().into(),
+            reason: match (readiness, availability::explain(readiness)) {
+                (Readiness::Ready, _) if share < 100 => {
                     Some(format!("slow start, at {share}% of its weight"))
                 }
-                BackendState::Ready
-                | BackendState::Starting
-                | BackendState::Draining
-                | BackendState::Unreachable
-                | BackendState::Standby => None,
+                (_, Some(reason)) if backend.state.is_ready() => Some(format!(
+                    "{reason}; the Docker API omits it, but the service's name and ports use it"
+                )),
+                (_, reason) => reason.map(str::to_owned),
             },
             weight: if backend.state.is_ready() { weight(endpoint) } else { 0 },
             connections: None,
@@ -284,67 +281,4 @@ impl Reading<'_> {
             },
         }
     }
-}
-
-/// Reports services that have no ready backend or an unconfirmed VIP.
-pub(super) fn services(cluster: &Cluster) -> Vec<Found> {
-    let mut all = Vec::new();
-    for network in cluster.networks() {
-        for service in cluster.services(network.id) {
-            let definition = service.definition();
-            if definition.is_none() && !service.is_from_labels() {
-                continue;
-            }
-            let name = format!("service {} of network {}", service.name, network.name);
-            if definition.is_some_and(|definition| service.vips.len() < definition.vips.len()) {
-                all.push(found(
-                    FindingId::ServiceAddress,
-                    &name,
-                    format!(
-                        "{name}: a VIP is not confirmed by the owner of its address block, or is \
-                     in use elsewhere"
-                    ),
-                    format!(
-                        "allocate a new VIP with `weft service update {0} --vip none`, then \
-                         `weft service update {0} --vip auto`",
-                        service.name
-                    ),
-                ));
-            }
-            let states: Vec<&BackendState> =
-                service.backends().map(|backend| backend.state).collect();
-            let may_serve = |state: &&BackendState| {
-                matches!(state, BackendState::Ready | BackendState::Starting)
-            };
-            if !states.is_empty() && !states.iter().any(may_serve) {
-                all.push(found(
-                    FindingId::ServiceDown,
-                    &name,
-                    format!(
-                        "{name}: none of its {} backends is ready{}",
-                        states.len(),
-                        first(&states)
-                    ),
-                    format!(
-                        "run `weft service inspect {}` to see the state of each backend",
-                        service.name
-                    ),
-                ));
-            }
-        }
-    }
-    all
-}
-
-/// Returns the failure reason of the first unhealthy backend, formatted as a message suffix.
-fn first(states: &[&BackendState]) -> String {
-    let reason = states.iter().find_map(|state| match state {
-        BackendState::Unhealthy(reason) => Some(reason),
-        BackendState::Ready
-        | BackendState::Starting
-        | BackendState::Draining
-        | BackendState::Unreachable
-        | BackendState::Standby => None,
-    });
-    reason.map_or_else(String::new, |reason| format!(": {reason}"))
 }

@@ -15,9 +15,9 @@ use nix::ifaddrs::getifaddrs;
 use weft_desired::{HostPort, HostPublish};
 use weft_model::{Chain, Protocol};
 
-pub use self::reservation::HostPorts;
 use self::{allow_from::Restrictions, reservation::Reserver, table::Ports};
 pub(crate) use self::{claims::Claims, proxy::Proxies, reservation::Reservations, table::Ranges};
+pub use self::{proxy::full_proxies, reservation::HostPorts};
 use crate::{
     Namespace,
     services::conntrack::{self, Connection},

@@ -28,6 +28,7 @@ use weft_desired::{HostPort, HostPublish};
 use weft_model::Cidr;
 
 use self::slots::Slots;
+pub use self::slots::full_proxies;
 use super::{
     allow_from::admits,
     claims::{BindResults, Claims},
@@ -161,7 +162,7 @@ impl Proxies {
         let context = Context {
             namespace: namespace.clone(),
             is_own: *is_own,
-            slots: Slots::new(shared_slots),
+            slots: Slots::new(port, shared_slots),
         };
         let accepting = accept(listener, followed, context, tracker.clone(), stop.clone());
         tracker.spawn_on(accepting, &threads);

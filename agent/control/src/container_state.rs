@@ -1,0 +1,37 @@
+//! A container's own state, which peers show in their status but which never affects traffic.
+//!
+//! It travels among an endpoint's health check results, under two reserved service names. Release
+//! 0.2.0 ignores the result for a service that the endpoint does not back.
+
+use weft_model::{Condition, Label, Verdict};
+
+/// The key of Docker's health check, while that has not passed. `Warming` means that it is starting.
+const ENGINE: &str = "weft_engine_";
+/// Present while the endpoint drains because its container has received a stop signal.
+const STOPPING: &str = "weft_stopping_";
+
+/// Returns the entry for a container whose engine reports it as starting, or as unhealthy for the
+/// reason `failure`.
+pub fn engine_entry(failure: Option<String>) -> (Label, Verdict) {
+    (key(ENGINE), failure.map_or(Verdict::Warming(1), Verdict::Unhealthy))
+}
+
+pub(crate) fn is_engine_key(name: &Label) -> bool {
+    name.as_str() == ENGINE
+}
+
+pub(crate) fn engine_verdict(condition: &Condition) -> Option<&Verdict> {
+    condition.verdicts.get(&key(ENGINE))
+}
+
+pub fn stopping_entry() -> (Label, Verdict) {
+    (key(STOPPING), Verdict::Healthy)
+}
+
+pub(crate) fn is_stopping(condition: &Condition) -> bool {
+    condition.verdicts.contains_key(&key(STOPPING))
+}
+
+fn key(name: &str) -> Label {
+    name.parse().expect("the reserved names are valid labels")
+}

@@ -1,0 +1,180 @@
+//! Reports the services that cannot accept connections.
+
+use std::collections::BTreeMap;
+
+use weft_control::cluster::{Backend, Cluster, Readiness, ServiceView};
+use weft_model::Network;
+
+use crate::api::{
+    findings::{Found, found},
+    types::FindingId,
+};
+
+/// Reports services that have no ready backend or an unconfirmed VIP.
+pub(in crate::observe::status) fn services(cluster: &Cluster) -> Vec<Found> {
+    let mut all = Vec::new();
+    for network in cluster.networks() {
+        for service in cluster.services(network.id) {
+            all.extend(unconfirmed_vip(network, &service));
+            all.extend(outages(cluster, network, &service));
+        }
+    }
+    all
+}
+
+/// Returns the reason why a backend cannot serve.
+pub(super) fn explain(readiness: Readiness<'_>) -> Option<&str> {
+    Some(match readiness {
+        Readiness::Ready | Readiness::Standby => return None,
+        Readiness::CheckPending => "its health check has no result yet",
+        Readiness::EnginePending => "its Docker health check has not passed yet",
+        Readiness::CheckFailed(reason) | Readiness::EngineFailed(reason) => reason,
+        Readiness::Stopping => "it is stopping",
+        Readiness::Drained => "it is drained",
+        Readiness::HostDrained => "its host is drained",
+        Readiness::HostUnreachable => "its host is unreachable",
+    })
+}
+
+fn subject(network: &Network, service: &ServiceView<'_>) -> String {
+    format!("service {} of network {}", service.name, network.name)
+}
+
+fn unconfirmed_vip(network: &Network, service: &ServiceView<'_>) -> Option<Found> {
+    (service.vips.len() < service.definition()?.vips.len()).then(|| {
+        let name = subject(network, service);
+        found(
+            FindingId::ServiceAddress,
+            &name,
+            format!(
+                "{name}: a VIP is not confirmed by the owner of its address block, or is in use \
+                 elsewhere"
+            ),
+            format!(
+                "allocate a new VIP with `weft service update {0} --vip none`, then `weft service \
+                 update {0} --vip auto`",
+                service.name
+            ),
+        )
+    })
+}
+
+/// Reports each group of backends that clients depend on and that has no ready member.
+///
+/// A client resolves an undeclared service to the backends of its own project, and a port from a
+/// label leads only to the containers that have the label.
+fn outages(cluster: &Cluster, network: &Network, service: &ServiceView<'_>) -> Vec<Found> {
+    if service.backends().all(|backend| service.readiness(&backend).reason().is_none()) {
+        return Vec::new();
+    }
+    let mut projects: BTreeMap<Option<String>, Vec<Backend<'_>>> = BTreeMap::new();
+    for backend in service.backends() {
+        let project = backend.endpoint.project().filter(|_| service.definition().is_none());
+        projects.entry(project).or_default().push(backend);
+    }
+    let (name, is_shared) = (subject(network, service), projects.len() > 1);
+    let down = |subject: String, backends: &[Backend<'_>]| {
+        let (problem, remedy) = outage(cluster, network, service, backends)?;
+        Some(found(FindingId::ServiceDown, &subject, format!("{subject}: {problem}"), remedy))
+    };
+    let of_projects = projects.iter().filter_map(|(project, backends)| match project {
+        Some(project) if is_shared => down(format!("{name} in project {project}"), backends),
+        _ => down(name.clone(), backends),
+    });
+    let mut all: Vec<Found> = of_projects.collect();
+    if all.is_empty() && service.is_from_labels() {
+        all.extend(service.published().filter_map(|port| {
+            let backends: Vec<_> = service.backends_of(port).collect();
+            down(format!("{name} on port {}/{}", port.port, port.protocol), &backends)
+        }));
+    }
+    all
+}
+
+/// Returns the problem and the remedy if none of `backends` is ready or starting. Containers that
+/// are being stopped do not count.
+fn outage<'a>(
+    cluster: &Cluster,
+    network: &Network,
+    service: &ServiceView<'a>,
+    backends: &[Backend<'a>],
+) -> Option<(String, String)> {
+    let mut failed = Vec::new();
+    for backend in backends {
+        match service.readiness(backend) {
+            Readiness::Ready | Readiness::CheckPending | Readiness::EnginePending => return None,
+            Readiness::Standby | Readiness::Stopping => {}
+            readiness => failed.push((backend, readiness)),
+        }
+    }
+    let (backend, readiness) = *failed.first()?;
+    let (name, node) = (&backend.endpoint.name, cluster.node_name(backend.node));
+    let others =
+        if failed.len() > 1 { format!(", and {} more", failed.len() - 1) } else { String::new() };
+    let problem =
+        format!("no backend is ready ({name} on {node}: {}{others})", explain(readiness)?);
+    let remedy = match readiness {
+        Readiness::HostDrained => {
+            format!("start a replica on another host, or run `weft drain {node} --undo` on {node}")
+        }
+        Readiness::Drained => {
+            format!("start another replica, or run `weft drain {name} --undo` on {node}")
+        }
+        Readiness::HostUnreachable => format!(
+            "restore {node} or start a replica on another host; if {node} is gone, run `weft node \
+             rm {node}`"
+        ),
+        _ => format!(
+            "repair the containers; `weft service inspect {} --network {}` shows the state of each",
+            service.name, network.name
+        ),
+    };
+    Some((problem, remedy))
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_control::{
+        container_state::{engine_entry, stopping_entry},
+        fixture::{Builder, endpoint, network},
+    };
+    use weft_model::{Condition, Liveness};
+
+    use super::*;
+
+    #[test]
+    fn undeclared_service_is_down_unless_stopped_on_purpose() {
+        let app = network(1, "app");
+        let replica = |builder: Builder, node, name: &str, ip: &str, project: &str| {
+            builder.endpoint(node, &app, name, ip).change_endpoint(node, &app, ip, |endpoint| {
+                endpoint.service = "db".parse().ok();
+                endpoint.labels.insert("com.docker.compose.project".into(), project.into());
+            })
+        };
+        let one = || {
+            let hosts = Builder::default().node(1).node(2).network(1, &app);
+            replica(hosts, 2, "db-1", "10.1.0.8", "shop")
+        };
+        let with = |draining, entry: Option<_>| {
+            let id = endpoint(&app, "db-1", "10.1.0.8").id;
+            let verdicts = entry.into_iter().collect();
+            one().condition(2, &app, Condition { endpoint: id, draining, verdicts })
+        };
+        let lost = || one().change(2, |member| member.liveness = Liveness::Suspect);
+        for (cluster, expected) in [
+            (one(), None),
+            (with(true, None), Some("db-1 on h2: it is drained")),
+            (with(true, None).change_node(2, |it| it.draining = true), Some("host is drained")),
+            (with(true, Some(stopping_entry())), None),
+            (with(false, Some(engine_entry(None))), None),
+            (with(false, Some(engine_entry(Some("unhealthy".into())))), Some("h2: unhealthy")),
+            (lost(), Some("its host is unreachable")),
+            (replica(lost(), 1, "db-2", "10.1.0.9", "shop"), None),
+            (replica(lost(), 1, "db-2", "10.1.0.9", "blog"), Some("in project shop")),
+        ] {
+            let found = services(&cluster.build());
+            assert_eq!(found.len(), usize::from(expected.is_some()), "{expected:?}: {found:?}");
+            assert!(expected.is_none_or(|words| found[0].problem.contains(words)), "{found:?}");
+        }
+    }
+}

@@ -1,0 +1,126 @@
+//! Tracks the queries that keep failing, so that the agent can report them.
+//!
+//! The server sends no probes. A local stub resolver would answer them although its own upstream
+//! server is down, and a host whose containers use no external names needs no upstream server.
+
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+
+use crate::limiter::ClientKey;
+
+/// The time for which a failure is reported after its last occurrence.
+const WINDOW: Duration = Duration::from_secs(120);
+/// The time for which upstream servers must fail. It is longer than the retries of one lookup.
+const MIN_OUTAGE: Duration = Duration::from_secs(10);
+
+/// A reason why clients' queries fail. `name` is the first name that failed.
+#[derive(Clone, Debug, Eq, PartialEq)]
+#[doc(hidden)]
+pub enum QueryFailure {
+    /// Every recent query to these servers of the host has failed.
+    HostServers { servers: Vec<SocketAddr>, name: String },
+    /// Every recent query to a sandbox's own servers has failed.
+    OwnServers { client: ClientKey, name: String },
+    /// A client's queue of queries or connections has overflowed.
+    Limit { client: ClientKey },
+}
+
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) enum Cause {
+    HostServers(Vec<SocketAddr>),
+    OwnServers(ClientKey),
+    Limit(ClientKey),
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Failures(Mutex<BTreeMap<Cause, Streak>>);
+
+/// Failures without a success between them.
+#[derive(Debug)]
+struct Streak {
+    first: Instant,
+    last: Instant,
+    name: String,
+}
+
+impl Failures {
+    pub(crate) fn record(&self, cause: Cause, name: &str, now: Instant) {
+        let mut streaks = self.streaks();
+        match streaks.get_mut(&cause) {
+            Some(streak) if now - streak.last < WINDOW => streak.last = now,
+            _ => {
+                streaks.retain(|_, streak| now - streak.last < WINDOW);
+                streaks.insert(cause, Streak { first: now, last: now, name: name.to_owned() });
+            }
+        }
+    }
+
+    pub(crate) fn clear(&self, cause: &Cause) {
+        self.streaks().remove(cause);
+    }
+
+    pub(crate) fn current(&self, now: Instant) -> Vec<QueryFailure> {
+        let failure = |(cause, streak): (&Cause, &Streak)| {
+            let (name, is_outage) = (streak.name.clone(), streak.last - streak.first >= MIN_OUTAGE);
+            match cause.clone() {
+                _ if now - streak.last >= WINDOW => None,
+                Cause::Limit(client) => Some(QueryFailure::Limit { client }),
+                _ if !is_outage => None,
+                Cause::HostServers(servers) => Some(QueryFailure::HostServers { servers, name }),
+                Cause::OwnServers(client) => Some(QueryFailure::OwnServers { client, name }),
+            }
+        };
+        self.streaks().iter().filter_map(failure).collect()
+    }
+
+    fn streaks(&self) -> MutexGuard<'_, BTreeMap<Cause, Streak>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_model::NetworkId;
+
+    use super::*;
+
+    #[test]
+    fn only_lasting_failures_are_reported() {
+        let (failures, start) = (Failures::default(), Instant::now());
+        let cause = Cause::HostServers(vec![([192, 0, 2, 1], 53).into()]);
+        for (why, seconds, is_failure, expected) in [
+            ("first failure", 0, Some(true), 0),
+            ("retry of the lookup", 5, Some(true), 0),
+            ("outage", 10, Some(true), 1),
+            ("success", 11, Some(false), 0),
+            ("new streak", 12, Some(true), 0),
+            ("second outage", 30, Some(true), 1),
+            ("no further query", 149, None, 1),
+            ("window has passed", 150, None, 0),
+            ("failure long after", 151, Some(true), 0),
+        ] {
+            let now = start + Duration::from_secs(seconds);
+            match is_failure {
+                Some(true) => failures.record(cause.clone(), "example.com", now),
+                Some(false) => failures.clear(&cause),
+                None => {}
+            }
+            assert_eq!(failures.current(now).len(), expected, "{why}");
+        }
+    }
+
+    #[test]
+    fn one_overflow_is_reported_for_a_while() {
+        let (failures, now) = (Failures::default(), Instant::now());
+        let client = (NetworkId::from([1; 16]), None);
+        failures.record(Cause::Limit(client), "", now);
+        assert_eq!(failures.current(now), [QueryFailure::Limit { client }]);
+        assert_eq!(failures.current(now + WINDOW), []);
+    }
+}

@@ -9,6 +9,7 @@ mod kernel;
 mod leftovers;
 mod names;
 mod probes;
+mod status;
 
 use std::{
     collections::BTreeMap,
@@ -23,6 +24,7 @@ use super::{
     model::{Container, Model, NetworkId},
     node::Power,
     outcome::{Failure, Outcome, Violation, need, repeat},
+    step::Step,
     world::World,
 };
 
@@ -37,6 +39,8 @@ pub(super) struct Checker<'a> {
     journal: &'a Journal,
     timeout: Duration,
     baseline: Baseline,
+    /// The model at the last check, and the connections that the check tried.
+    checked: (Model, Vec<probes::Probe>),
     rng: StdRng,
 }
 
@@ -44,7 +48,14 @@ impl<'a> Checker<'a> {
     /// Records the idle state of a cluster that has just formed.
     pub(super) fn new(world: &'a World, journal: &'a Journal, timeout: Duration) -> Outcome<Self> {
         let baseline = Baseline::read(world)?;
-        Ok(Self { world, journal, timeout, baseline, rng: StdRng::seed_from_u64(0) })
+        Ok(Self {
+            world,
+            journal,
+            timeout,
+            baseline,
+            checked: Default::default(),
+            rng: StdRng::seed_from_u64(0),
+        })
     }
 
     /// Heals the cluster, checks all of its behaviour, and starts the traffic for the next round.
@@ -74,6 +85,41 @@ impl<'a> Checker<'a> {
         self.converge_within(self.timeout * 2, || Ok(world.traffic.stalled()))?;
         connections::start_traffic(world, &model, &probes, &mut self.rng);
         world.clear_faults();
+        self.checked = (model, probes);
+        Ok(())
+    }
+
+    /// Checks that `weft status` on every host explains each connection that the last of the steps
+    /// in `taken` has broken. That step must be a fault that directly follows a check.
+    pub(super) fn check_status(&self, taken: &[Step]) -> Outcome {
+        let [.., Step::Check, fault] = taken else { return Err(Failure::Skipped) };
+        let (world, (model, probes)) = (self.world, &self.checked);
+        match fault {
+            Step::Sicken { .. } => {
+                let sickened = world.model().clone();
+                self.converge(|| declarations::backends(world, &sickened, &mut Active::new()))?;
+            }
+            Step::Kill { .. }
+            | Step::Freeze { .. }
+            | Step::PowerOff { .. }
+            | Step::Cut { .. }
+            | Step::Flush { .. }
+            | Step::Damage { .. }
+            | Step::Unplug { .. }
+            | Step::DropTcp { .. }
+            | Step::TakePort { .. }
+            | Step::Firewall { .. }
+            | Step::KillUpstream => {}
+            _ => return Err(Failure::Skipped),
+        }
+        let mut failing = status::Failing::new(world, model, probes);
+        self.converge(|| failing.unexplained())?;
+        self.journal.count(&format!("failures explained after {}", fault.kind()), failing.count());
+        if *fault == Step::KillUpstream {
+            // Only a successful query ends the finding at once, and the containers may not last.
+            world.outside.set_sick(false);
+            self.converge(|| Ok(failing.unresolved()))?;
+        }
         Ok(())
     }
 

@@ -53,6 +53,10 @@ const FAULTS: Weights = &[
     ("pause", 4),
 ];
 
+/// The faults that leave every agent running, so that only `weft status` can reveal them.
+const SILENT_FAULTS: Weights =
+    &[("drop-tcp", 1), ("take-port", 1), ("firewall", 1), ("sicken", 1), ("kill-upstream", 1)];
+
 /// Most seeds concentrate on a few kinds of fault, so that these meet each other often.
 const MIXES: [Weights; 5] = [
     FAULTS,
@@ -74,8 +78,8 @@ const OPENING: Weights = &[
 
 /// Returns the names that `--without` accepts.
 pub(super) fn optional_features() -> Vec<&'static str> {
-    let steps = OPERATIONS.iter().chain(FAULTS).map(|(kind, _)| *kind);
-    steps.chain(["check-degraded", "docker", "labels", "previous"]).collect()
+    let steps = OPERATIONS.iter().chain(FAULTS).chain(SILENT_FAULTS).map(|(kind, _)| *kind);
+    steps.chain(["check-degraded", "check-status", "docker", "labels", "previous"]).collect()
 }
 
 #[derive(Debug)]
@@ -116,7 +120,11 @@ impl Generator {
         for _ in 0..rounds {
             let is_faulty = rng.random_bool(0.85);
             if is_faulty {
-                plan.push_back(faults.clone());
+                let is_silent = rng.random_bool(0.4);
+                plan.push_back(if is_silent { Slot::Among(SILENT_FAULTS) } else { faults.clone() });
+                if (is_silent || rng.random_bool(0.5)) && has("check-status") {
+                    plan.push_back(Slot::Fixed(Step::CheckStatus));
+                }
                 if rng.random_bool(0.25) && has("check-degraded") {
                     plan.push_back(Slot::Fixed(Step::CheckDegraded));
                 }
@@ -165,7 +173,7 @@ mod tests {
             assert_eq!(Script::parse(&script.text()).unwrap(), script);
             kinds.extend(script.steps.iter().map(Step::kind));
         }
-        for (kind, _) in OPERATIONS.iter().chain(FAULTS) {
+        for (kind, _) in OPERATIONS.iter().chain(FAULTS).chain(SILENT_FAULTS) {
             assert!(kinds.contains(*kind), "{kind}");
         }
     }

@@ -83,6 +83,7 @@ impl Runner {
             let outcome = match step {
                 Step::Check => checker.check(),
                 Step::CheckDegraded => checker.check_degraded(),
+                Step::CheckStatus => checker.check_status(taken),
                 Step::CheckEmpty => checker.check_empty(),
                 _ => world.take(&step),
             };

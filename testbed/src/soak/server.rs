@@ -34,10 +34,19 @@ pub(super) struct Server {
 
 impl Server {
     pub(super) fn start(namespace: &Path, name: &str) -> anyhow::Result<Self> {
+        Self::start_on(namespace, name, &PORTS)
+    }
+
+    /// Starts a server that also answers every DNS query with NXDOMAIN, unless it is sick.
+    pub(super) fn start_with_dns(namespace: &Path, name: &str) -> anyhow::Result<Self> {
+        Self::start_on(namespace, name, &[&PORTS[..], &[(Role::Dns, 53)]].concat())
+    }
+
+    fn start_on(namespace: &Path, name: &str, ports: &[(Role, u16)]) -> anyhow::Result<Self> {
         let context = || format!("cannot start the server of {name}");
         let namespace = Arc::new(File::open(namespace).with_context(context)?);
         let (stop, stopped) = Socket::pair(Domain::UNIX, Type::STREAM, None)?;
-        let mut sockets = Netns::of(&namespace).enter(listen).with_context(context)?;
+        let mut sockets = Netns::of(&namespace).enter(|| listen(ports)).with_context(context)?;
         sockets.push((Role::Stop, stopped));
         let sick = Arc::<AtomicBool>::default();
         let task = Task { name: name.to_owned(), sick: Arc::clone(&sick), sockets };
@@ -65,6 +74,7 @@ impl Drop for Server {
 enum Role {
     Stop,
     Datagrams,
+    Dns,
     EchoListener,
     HealthListener,
     Echo,
@@ -88,7 +98,10 @@ impl Task {
                     (_, Ok(accepted)) => self.sockets.extend(accepted),
                     (_, Err(error)) if error.kind() == ErrorKind::WouldBlock => {}
                     (Role::Echo | Role::Health, Err(_)) => drop(self.sockets.swap_remove(at)),
-                    (Role::Datagrams | Role::EchoListener | Role::HealthListener, Err(_)) => {}
+                    (
+                        Role::Datagrams | Role::Dns | Role::EchoListener | Role::HealthListener,
+                        Err(_),
+                    ) => {}
                 }
             }
         }
@@ -102,6 +115,14 @@ impl Task {
             Role::Datagrams => {
                 let client = UdpSocket::from(socket.try_clone()?).recv_from(&mut buffer)?.1.into();
                 socket.send_to(self.greeting(&client).as_bytes(), &client)?;
+            }
+            Role::Dns => {
+                let (length, client) =
+                    UdpSocket::from(socket.try_clone()?).recv_from(&mut buffer)?;
+                if !self.sick.load(Ordering::Relaxed) {
+                    buffer[2..4].copy_from_slice(&NXDOMAIN_FLAGS);
+                    socket.send_to(&buffer[..length], &client.into())?;
+                }
             }
             Role::EchoListener => {
                 let (connection, client) = socket.accept()?;
@@ -129,11 +150,12 @@ impl Task {
     }
 }
 
-fn listen() -> io::Result<Vec<(Role, Socket)>> {
+fn listen(ports: &[(Role, u16)]) -> io::Result<Vec<(Role, Socket)>> {
     // From Linux 6.15, this shortens the wait for a retransmission after an outage.
     let _ = fs::write("/proc/sys/net/ipv4/tcp_rto_max_ms", "1000");
     let open = |(role, port)| {
-        let kind = if role == Role::Datagrams { Type::DGRAM } else { Type::STREAM };
+        let kind =
+            if matches!(role, Role::Datagrams | Role::Dns) { Type::DGRAM } else { Type::STREAM };
         let socket = Socket::new(Domain::IPV6, kind.nonblocking(), None)?;
         socket.bind(&SocketAddr::from((Ipv6Addr::UNSPECIFIED, port)).into())?;
         if kind == Type::STREAM {
@@ -144,14 +166,16 @@ fn listen() -> io::Result<Vec<(Role, Socket)>> {
         }
         Ok((role, socket))
     };
-    let ports = [
-        (Role::Datagrams, 80),
-        (Role::EchoListener, 80),
-        (Role::EchoListener, 81),
-        (Role::HealthListener, 90),
-    ];
-    ports.into_iter().map(open).collect()
+    ports.iter().copied().map(open).collect()
 }
 
+const PORTS: [(Role, u16); 4] = [
+    (Role::Datagrams, 80),
+    (Role::EchoListener, 80),
+    (Role::EchoListener, 81),
+    (Role::HealthListener, 90),
+];
+/// The header flags of a recursive server's NXDOMAIN response (RFC 1035 §4.1.1).
+const NXDOMAIN_FLAGS: [u8; 2] = [0x81, 0x83];
 const HEALTHY: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
 const SICK: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n";

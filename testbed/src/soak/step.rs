@@ -96,8 +96,19 @@ pub(super) enum Step {
     Mend,
     Pause { seconds: u64 },
 
+    // Drops TCP inside the VXLAN packets from and to a host, as a faulty offload does.
+    DropTcp { host: u8 },
+    // Lets another process take a TCP port while the host's agent restarts.
+    TakePort { host: u8, port: u16 },
+    // Adds a firewall rule that drops all forwarded packets.
+    Firewall { host: u8 },
+    // Makes all replicas of a service fail their health checks.
+    Sicken { service: String },
+    KillUpstream,
+
     Check,
     CheckDegraded,
+    CheckStatus,
     CheckEmpty,
 }
 

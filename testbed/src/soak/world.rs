@@ -4,6 +4,7 @@ mod containers;
 mod declarations;
 mod docker;
 mod faults;
+mod silent_faults;
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +21,7 @@ use std::{
 use anyhow::Context as _;
 use weft_testbed::{Lab, pace};
 
-use self::{containers::Sandbox, faults::Faults};
+use self::{containers::Sandbox, faults::Faults, silent_faults::SilentFaults};
 use super::{
     locked,
     model::{Container, Model, NetworkId, Uid},
@@ -32,7 +33,7 @@ use super::{
     traffic::Traffic,
 };
 
-/// The addresses of two clients outside the cluster. The first also has a server, for egress.
+/// The addresses of two clients outside the cluster. The first also has a server, for egress and DNS.
 pub(super) const OUTSIDE: [IpAddr; 2] =
     [IpAddr::V4(Ipv4Addr::new(10, 99, 0, 1)), IpAddr::V4(Ipv4Addr::new(10, 99, 0, 2))];
 pub(super) const OUTSIDE_SERVER: &str = "outside";
@@ -48,6 +49,7 @@ pub(super) struct World {
     model: Mutex<Model>,
     sandboxes: Mutex<BTreeMap<Uid, Sandbox>>,
     faults: Mutex<Faults>,
+    silent_faults: Mutex<SilentFaults>,
     /// The number of the current step. Concurrent operations share it.
     step: AtomicUsize,
 }
@@ -71,16 +73,19 @@ impl World {
             Node::new(&lab, number, setup.docker.contains(&number), binary.transpose()?)
         };
         let nodes = (1..=setup.hosts).map(node).collect::<anyhow::Result<Vec<_>>>()?;
+        let upstream = format!("dns_upstream = ['{}']", OUTSIDE[0]);
+        lab.hosts().iter().try_for_each(|host| host.configure(&upstream))?;
         lab.form_cluster()?;
         let world = Self {
             traffic: Traffic::start(),
-            outside: Server::start(&lab.underlay_namespace(), OUTSIDE_SERVER)?,
+            outside: Server::start_with_dns(&lab.underlay_namespace(), OUTSIDE_SERVER)?,
             nodes,
             lab,
 
             model: Mutex::default(),
             sandboxes: Mutex::default(),
             faults: Mutex::default(),
+            silent_faults: Mutex::default(),
             step: AtomicUsize::default(),
         };
         world.model().is_mixed = !setup.previous.is_empty();
@@ -93,7 +98,7 @@ impl World {
 
     /// Removes the lab.
     pub(super) fn finish(self) {
-        drop((self.traffic, self.sandboxes, self.outside, self.nodes));
+        drop((self.traffic, self.silent_faults, self.sandboxes, self.outside, self.nodes));
         self.lab.finish();
     }
 
@@ -183,7 +188,17 @@ impl World {
                 pace(Duration::from_secs(*seconds));
                 Ok(())
             }
-            Step::Check | Step::CheckDegraded | Step::CheckEmpty => Err(Failure::Skipped),
+            Step::DropTcp { host } => self.drop_tcp(up(host)?),
+            Step::TakePort { host, port } => self.take_port(up(host)?, *port),
+            Step::Firewall { host } => self.add_firewall(up(host)?),
+            Step::Sicken { service } => self.sicken(service),
+            Step::KillUpstream => {
+                self.outside.set_sick(true);
+                Ok(())
+            }
+            Step::Check | Step::CheckDegraded | Step::CheckStatus | Step::CheckEmpty => {
+                Err(Failure::Skipped)
+            }
         }
     }
 

@@ -61,7 +61,7 @@ impl Draw<'_> {
     pub(super) fn step(&mut self, weights: Weights, host: Option<u8>) -> Option<Step> {
         let enabled: Vec<_> = weights.iter().filter(|(kind, _)| self.has(kind)).collect();
         let (kind, _) = enabled.choose_weighted(self.rng, |(_, weight)| *weight).ok()?;
-        if super::FAULTS.iter().any(|(fault, _)| fault == kind) {
+        if super::FAULTS.iter().chain(super::SILENT_FAULTS).any(|(fault, _)| fault == kind) {
             return self.fault(kind);
         }
         self.operation(if self.networks().is_empty() { "create-network" } else { kind }, host)
@@ -149,6 +149,23 @@ impl Draw<'_> {
             }
             "mend" => Step::Mend,
             "pause" => Step::Pause { seconds: self.pick(&[1, 4, 4, 6]) },
+            "drop-tcp" => Step::DropTcp { host },
+            "take-port" => {
+                let mut ports = Vec::from_iter(SERVICE_PORTS.chain(CONTAINER_PORTS));
+                ports.shuffle(self.rng);
+                let is_used = |port: &u16| !self.model.listeners((Protocol::Tcp, *port)).is_empty();
+                Step::TakePort {
+                    host,
+                    port: ports.iter().copied().find(is_used).unwrap_or(ports[0]),
+                }
+            }
+            "firewall" => Step::Firewall { host },
+            "sicken" => {
+                let checked = self.model.services().filter(|it| it.2.check).map(|it| it.1.clone());
+                let checked = Vec::from_iter(checked).choose(self.rng).cloned();
+                Step::Sicken { service: checked.unwrap_or_else(|| self.service_name()) }
+            }
+            "kill-upstream" => Step::KillUpstream,
             other => unreachable!("{other} is not a fault"),
         })
     }

@@ -24,7 +24,7 @@ impl Findings {
 }
 
 impl Model {
-    pub(in crate::soak) fn findings(&self, host: u8) -> Findings {
+    pub(in crate::soak) fn findings(&self, host: u8, is_previous: bool) -> Findings {
         let mut findings = Findings::default();
         // This one depends on the machine.
         findings.permit("encryption-slow");
@@ -44,7 +44,15 @@ impl Model {
         }
         findings.exactly("host-drained", self.is_host_drained(host).into());
         let services = self.networks().flat_map(|(id, _)| SERVICES.map(|name| (id, name)));
-        findings.exactly("service-down", services.filter(|it| self.is_down(it.0, it.1)).count());
+        let outages = services.map(|(network, name)| {
+            if is_previous {
+                let count = self.is_down_for_previous(network, name).into();
+                (count, count)
+            } else {
+                self.outages(network, name)
+            }
+        });
+        findings.0.insert("service-down", outages.fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1)));
         for container in self.containers.values() {
             self.add_label_findings(container, &mut findings);
             if container.host == host && self.may_bypass_egress_policy(container) {
@@ -54,7 +62,23 @@ impl Model {
         findings
     }
 
-    fn is_down(&self, network: &str, name: &str) -> bool {
+    /// Returns the least and the greatest number of `service-down` findings for a service.
+    fn outages(&self, network: &str, name: &str) -> (usize, usize) {
+        let groups = self.groups(network, name);
+        let down = groups.iter().filter(|group| group.ready.is_empty()).count();
+        if down > 0 || !self.follows_labels(network, name) {
+            return (down, down);
+        }
+        // A port from a label may lead to only some of the backends.
+        let is_ready = |it: &Container| {
+            groups.iter().flat_map(|group| &group.ready).any(|one| one.uid == it.uid)
+        };
+        let backends = self.backends(network, name).into_iter();
+        (0, backends.filter(|it| it.spec.labels.publish.is_some() && !is_ready(it)).count())
+    }
+
+    /// Release 0.2.0 reports only declared services and those from labels, each as a whole.
+    fn is_down_for_previous(&self, network: &str, name: &str) -> bool {
         let backends = self.backends(network, name);
         let is_labelled = backends.iter().any(|backend| !is_default(&backend.spec.labels));
         (self.service(network, name).is_some() || is_labelled && self.allows_labels(network))

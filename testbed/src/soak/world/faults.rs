@@ -55,7 +55,7 @@ impl World {
         self.faults().count = 0;
     }
 
-    fn fault(&self, outage: Outage, node: &Node) {
+    pub(super) fn fault(&self, outage: Outage, node: &Node) {
         self.faults().count += 1;
         // Release 0.2.0 treats a peer as unreachable if it restarts while that peer's agent is down.
         let outage =
@@ -117,6 +117,7 @@ impl World {
         self.fault(Outage::Links, node);
         let containers = self.containers_on(node);
         containers.iter().for_each(|container| self.traffic.excuse_container(&container.uid));
+        self.release_ports(node);
         node.power_off()?;
         containers.iter().for_each(|container| self.forget(container));
         Ok(())
@@ -254,6 +255,7 @@ impl World {
     /// Repairs every fault that needs an operator.
     pub(in crate::soak) fn heal(&self) -> Outcome {
         optional(self.mend())?;
+        self.heal_silent_faults()?;
         for node in self.nodes.iter().filter(|node| STARTABLE.contains(&node.power())) {
             self.start(node)?;
         }

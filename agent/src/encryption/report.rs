@@ -13,6 +13,7 @@ use crate::api::{
 use weft_control::{
     Snapshot,
     cluster::{Cluster, is_mistakable},
+    projection::carried,
 };
 
 /// The inputs from which the encryption status is computed.
@@ -42,10 +43,10 @@ impl Readings<'_> {
         }
     }
 
-    /// Returns the encrypted networks that have endpoints on this host.
+    /// Returns the encrypted networks that have endpoints or published ports on this host.
     fn networks(&self) -> impl Iterator<Item = &Network> {
         let Snapshot { cluster, state, .. } = self.snapshot;
-        let here = state.endpoints.networks();
+        let here = carried(cluster, state);
         let encrypted = cluster.networks().filter(|network| network.encrypted);
         encrypted.filter(move |network| here.contains(&network.id)).map(AsRef::as_ref)
     }

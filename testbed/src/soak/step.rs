@@ -100,7 +100,7 @@ pub(super) enum Step {
     DropTcp { host: u8 },
     // Lets another process take a TCP port while the host's agent restarts.
     TakePort { host: u8, port: u16 },
-    // Adds a firewall rule that drops all forwarded packets.
+    // Adds firewall rules that drop all egress and all published ports.
     Firewall { host: u8 },
     // Makes all replicas of a service fail their health checks.
     Sicken { service: String },

@@ -323,8 +323,8 @@ fn agents(
                     node.name, node.address, why
                 ),
                 format!(
-                    "run `systemctl start weft` on that host, and allow UDP port {} in the \
-                     firewalls of both hosts",
+                    "if the agent there is stopped, run `systemctl start weft`; if it is running, \
+                     check that the firewalls of both hosts allow UDP port {}",
                     node.address.port()
                 ),
             )

@@ -10,7 +10,7 @@ use weft_control::{
     projection::{carried, host_ports, is_local_only},
     state::EndpointState,
 };
-use weft_desired::{Frontend, HostPort, Pool, Status, VxlanPathState};
+use weft_desired::{Frontend, HostPort, Pool, Status};
 use weft_model::{NetworkId, NodeId};
 
 use super::{Report, label};
@@ -29,6 +29,9 @@ impl Report {
         }
         for (port, network, pool) in forwarded(&snapshot, &plane, only)? {
             if only.is_some() {
+                if self.plane.firewall_blocks().ports.contains_key(&port) {
+                    return Err(format!("the host's firewall drops port {port}"));
+                }
                 self.check_backends(&snapshot, network, pool)
                     .map_err(|why| format!("port {port} {why}"))?;
             }
@@ -64,12 +67,7 @@ impl Report {
                 |node: &NodeId| !own.unreachable.contains_key(&label(&snapshot.cluster, *node));
             return own.carried && nodes.iter().any(is_reachable);
         }
-        let paths = Arc::clone(&self.plane.paths().borrow());
-        nodes.iter().any(|node| {
-            paths.get(node).is_none_or(|path| {
-                matches!(path.state, VxlanPathState::Works | VxlanPathState::Unknown)
-            })
-        })
+        nodes.iter().any(|node| self.plane.carries_connections(*node))
     }
 }
 

@@ -59,7 +59,8 @@ impl World {
         locked(&self.silent_faults).firewalls.insert(node.number);
         node.host.sh("nft 'add table inet wall
             add chain inet wall forward { type filter hook forward priority 0; }
-            add rule inet wall forward drop'")?;
+            add rule inet wall forward ct status dnat drop
+            add rule inet wall forward iifname wfu* drop'")?;
         Ok(())
     }
 

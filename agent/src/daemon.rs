@@ -49,7 +49,7 @@ use crate::{
         underlay,
         underlay_address::{self, Selection},
     },
-    observe::{diagnosis::Diagnosis, events, limits, status::Report},
+    observe::{diagnosis::Diagnosis, events, limits, lost_services, status::Report},
     server::Api,
 };
 
@@ -154,7 +154,7 @@ impl Agent {
         let stored = StoredCluster::load(env)?;
         let LocalHost { watcher, observed, encryption, plane, parents, desired } =
             LocalHost::start(env, &stored.seeds)?;
-        let Restored { core, file, reconnected } =
+        let Restored { core, file, reconnected, lost } =
             controller::restore(env, &plane, &encryption, &observed.node, &stored.peers).await?;
         let Cluster { gossip, carrier, revoked, tokens, decisions_kept, local } =
             Cluster::start(env, stored, &core, &encryption)?;
@@ -199,6 +199,7 @@ impl Agent {
         let Workloads { docker, drains } =
             Workloads::start(env, &control, &snapshots, &listeners, verdicts).await?;
 
+        env.spawn(|stop| lost_services::follow(lost, snapshots.clone(), stop));
         let limits = limits::Limits::new(snapshots.clone(), &env.config);
         env.spawn(|stop| limits.clone().run(stop));
         let report = Report {

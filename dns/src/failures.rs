@@ -19,6 +19,10 @@ const WINDOW: Duration = Duration::from_secs(120);
 /// The time for which upstream servers must fail. It is longer than the retries of one lookup.
 const MIN_OUTAGE: Duration = Duration::from_secs(10);
 
+/// The duration from which a failed query counts as a timeout. A forwarder such as Docker's
+/// reports the timeout of its own upstream server as SERVFAIL.
+const SLOW: Duration = Duration::from_secs(2);
+
 /// A reason why clients' queries fail. `name` is the first name that failed.
 #[derive(Clone, Debug, Eq, PartialEq)]
 #[doc(hidden)]
@@ -47,22 +51,38 @@ struct Streak {
     first: Instant,
     last: Instant,
     name: String,
+    /// Whether the servers are to blame. A working server also fails for a broken domain, but
+    /// quickly and only for that one.
+    is_general: bool,
 }
 
 impl Failures {
-    pub(crate) fn record(&self, cause: Cause, name: &str, now: Instant) {
+    /// Records a query for `name` that has failed after the time `took`.
+    pub(crate) fn record(&self, cause: Cause, name: &str, took: Duration, now: Instant) {
+        let is_general = took >= SLOW;
         let mut streaks = self.streaks();
         match streaks.get_mut(&cause) {
-            Some(streak) if now - streak.last < WINDOW => streak.last = now,
+            Some(streak) if now - streak.last < WINDOW => {
+                streak.last = now;
+                streak.is_general |= is_general || domain(name).ne(domain(&streak.name));
+            }
             _ => {
                 streaks.retain(|_, streak| now - streak.last < WINDOW);
-                streaks.insert(cause, Streak { first: now, last: now, name: name.to_owned() });
+                streaks.insert(
+                    cause,
+                    Streak { first: now, last: now, name: name.to_owned(), is_general },
+                );
             }
         }
     }
 
-    pub(crate) fn clear(&self, cause: &Cause) {
-        self.streaks().remove(cause);
+    /// Records an answer, and drops the failures of servers that are no longer configured.
+    pub(crate) fn clear(&self, cause: &Cause, is_configured: impl Fn(&SocketAddr) -> bool) {
+        self.streaks().retain(|known, _| match known {
+            _ if known == cause => false,
+            Cause::HostServers(servers) => servers.iter().all(&is_configured),
+            Cause::OwnServers(_) | Cause::Limit(_) => true,
+        });
     }
 
     pub(crate) fn current(&self, now: Instant) -> Vec<QueryFailure> {
@@ -71,7 +91,7 @@ impl Failures {
             match cause.clone() {
                 _ if now - streak.last >= WINDOW => None,
                 Cause::Limit(client) => Some(QueryFailure::Limit { client }),
-                _ if !is_outage => None,
+                _ if !(is_outage && streak.is_general) => None,
                 Cause::HostServers(servers) => Some(QueryFailure::HostServers { servers, name }),
                 Cause::OwnServers(client) => Some(QueryFailure::OwnServers { client, name }),
             }
@@ -82,6 +102,11 @@ impl Failures {
     fn streaks(&self) -> MutexGuard<'_, BTreeMap<Cause, Streak>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+/// Returns the last two labels of `name`.
+fn domain(name: &str) -> impl Iterator<Item = &str> {
+    name.rsplit('.').take(2)
 }
 
 #[cfg(test)]
@@ -107,8 +132,8 @@ mod tests {
         ] {
             let now = start + Duration::from_secs(seconds);
             match is_failure {
-                Some(true) => failures.record(cause.clone(), "example.com", now),
-                Some(false) => failures.clear(&cause),
+                Some(true) => failures.record(cause.clone(), "example.com", SLOW, now),
+                Some(false) => failures.clear(&cause, |_| true),
                 None => {}
             }
             assert_eq!(failures.current(now).len(), expected, "{why}");
@@ -116,10 +141,25 @@ mod tests {
     }
 
     #[test]
+    fn one_broken_domain_or_a_replaced_server_is_not_reported() {
+        let (failures, start) = (Failures::default(), Instant::now());
+        let [old, new] = [1, 2].map(|last| SocketAddr::from(([192, 0, 2, last], 53)));
+        let fail = |name, now| {
+            failures.record(Cause::HostServers(vec![old]), name, Duration::ZERO, now);
+            failures.current(now).len()
+        };
+        let later = start + MIN_OUTAGE;
+        assert_eq!([fail("a.example.com", start), fail("b.example.com", later)], [0, 0]);
+        assert_eq!(fail("example.org", later), 1);
+        failures.clear(&Cause::HostServers(vec![new]), |server| *server == new);
+        assert_eq!(failures.current(later), []);
+    }
+
+    #[test]
     fn one_overflow_is_reported_for_a_while() {
         let (failures, now) = (Failures::default(), Instant::now());
         let client = (NetworkId::from([1; 16]), None);
-        failures.record(Cause::Limit(client), "", now);
+        failures.record(Cause::Limit(client), "", Duration::ZERO, now);
         assert_eq!(failures.current(now), [QueryFailure::Limit { client }]);
         assert_eq!(failures.current(now + WINDOW), []);
     }

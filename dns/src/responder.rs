@@ -219,10 +219,11 @@ impl Responder {
             self.counters.nxdomain.increment();
             denial(&forward.query, directory.domain(), ttl)
         };
+        let started = Instant::now();
         let resolved = upstream.resolve(forward, asker.transport, &self.resolvers).await;
         // Working servers also fail for single labels, and for the reverse names of private ranges.
         if !is_single && !name.ends_with(".arpa") {
-            self.track_outage(forward, key, &name, &resolved);
+            self.track_outage(forward, (key, &name), &resolved, started.elapsed());
         }
         match resolved {
             Resolved::Reply(reply) if is_single && is_failure(&reply) => denied(),
@@ -248,7 +249,13 @@ impl Responder {
         }
     }
 
-    fn track_outage(&self, forward: &Forward, client: ClientKey, name: &str, resolved: &Resolved) {
+    fn track_outage(
+        &self,
+        forward: &Forward,
+        (client, name): (ClientKey, &str),
+        resolved: &Resolved,
+        took: Duration,
+    ) {
         let Shared { upstream, counters, .. } = &*self.shared;
         let cause = if self.resolvers.is_empty() {
             Cause::HostServers(upstream.servers(forward).0)
@@ -257,9 +264,11 @@ impl Responder {
         };
         match resolved {
             Resolved::NoServer => {}
-            Resolved::Reply(reply) if !is_failure(reply) => counters.failures.clear(&cause),
+            Resolved::Reply(reply) if !is_failure(reply) => {
+                counters.failures.clear(&cause, |server| upstream.is_configured(server));
+            }
             Resolved::Reply(_) | Resolved::TimedOut => {
-                counters.failures.record(cause, name, Instant::now());
+                counters.failures.record(cause, name, took, Instant::now());
             }
         }
     }
@@ -268,7 +277,12 @@ impl Responder {
     fn queue(&self, limiter: &Limiter, client: ClientKey) -> Option<Slot> {
         let slot = limiter.queue(client);
         if slot.is_none() {
-            self.shared.counters.failures.record(Cause::Limit(client), "", Instant::now());
+            self.shared.counters.failures.record(
+                Cause::Limit(client),
+                "",
+                Duration::ZERO,
+                Instant::now(),
+            );
         }
         slot
     }

@@ -220,6 +220,11 @@ impl Upstream {
         (others.copied().collect(), resolvers.is_implied)
     }
 
+    pub(crate) fn is_configured(&self, server: &SocketAddr) -> bool {
+        let resolvers = self.resolvers.borrow();
+        resolvers.domains.values().chain([&resolvers.servers]).any(|list| list.contains(server))
+    }
+
     fn is_unresponsive(&self, target: &Target) -> bool {
         let Target::Host(server) = target else { return false };
         let unresponsive_since =

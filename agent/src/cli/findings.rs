@@ -107,11 +107,14 @@ impl Changed {
         }
     }
 
-    fn is_subject_of(&self, FindingText { id, subject, .. }: &FindingText) -> bool {
+    fn is_subject_of(&self, FindingText { id, subject, problem, .. }: &FindingText) -> bool {
         let port = subject.strip_prefix("port ").and_then(|port| port.split('/').next());
         let port = port.and_then(|port| port.rsplit(':').next()?.parse().ok());
         let network = subject.rsplit_once("network ").map(|(_, name)| name);
+        // An allow policy opens a bypass for the policies of the container's other network.
+        let is_other_path = |name: &Label| problem.contains(&format!("(network {name})"));
         port.is_some_and(|port| self.ports.contains(&port))
+            || id == FindingId::EgressBypass.as_str() && self.networks.iter().any(is_other_path)
             || id != FindingId::ServiceDown.as_str()
                 && self.networks.iter().any(|name| Some(name.as_str()) == network)
     }
@@ -157,6 +160,8 @@ mod tests {
         ] {
             assert_eq!(changed.is_subject_of(&text(subject)), expected, "{subject}");
         }
+        let (id, problem) = ("egress-bypass".into(), "through interface eth1 (network app)".into());
+        assert!(changed.is_subject_of(&FindingText { id, problem, ..text("network other") }));
     }
 
     fn text(subject: &str) -> FindingText {

@@ -98,9 +98,10 @@ impl Policy {
             Command::Rm { network, policies } => {
                 let path = path(&network);
                 let remove = async |name: &Label| agent.delete(&format!("{path}/{name}")).await;
+                let before = list(agent, Some(&network)).await.unwrap_or_default();
                 out.remove_each(&policies, remove).await?;
-                let left = list(agent, Some(&network)).await.unwrap_or_default();
-                if let Some(egress) = left.iter().find(|status| status.policy.is_egress()) {
+                let mut removed = before.iter().filter(|status| policies.contains(&status.name));
+                if let Some(egress) = removed.find(|status| status.policy.is_egress()) {
                     Changed::default().network(&egress.network).warn_of_findings(agent).await;
                 }
                 Ok(())

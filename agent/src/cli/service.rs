@@ -484,7 +484,7 @@ fn describe(status: &ServiceStatus, out: &mut Output<'_>) -> io::Result<()> {
     }
     writeln!(out)?;
     out.table(
-        ["BACKEND", "NODE", "ADDRESS", "STATE", "WEIGHT", "CONNECTIONS"],
+        ["BACKEND", "NODE", "ADDRESS", "STATE", "WEIGHT", "CONNECTIONS", "REASON"],
         status.backends.iter().map(backend_row),
     )?;
     Ok(())
@@ -499,16 +499,14 @@ fn publication_row(item: &PublicationStatus) -> [String; 4] {
     ]
 }
 
-fn backend_row(backend: &BackendStatus) -> [String; 6] {
+fn backend_row(backend: &BackendStatus) -> [String; 7] {
     [
         backend.name.to_string(),
         backend.node.to_string(),
         output::list(&backend.addresses),
-        match &backend.reason {
-            Some(reason) => format!("{}: {reason}", backend.state),
-            None => backend.state.clone(),
-        },
+        backend.state.clone(),
         backend.weight.to_string(),
         backend.connections.map_or_else(|| "-".into(), |count| count.to_string()),
+        backend.reason.clone().unwrap_or_default(),
     ]
 }

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use anyhow::Context;
 use ipnet::Ipv4Net;
 use weft_control::{Controller, Now, Start, peer_cache::PeerCache, projection::HostContext};
-use weft_model::{EndpointId, Node, VtepAddr};
+use weft_model::{Endpoint, EndpointId, Node, VtepAddr};
 use weft_vxlan::DataPlane;
 
 use super::Environment;
@@ -13,6 +13,7 @@ use crate::{
     control::StateFile,
     encryption::Encryption,
     host::{clock, orphans},
+    observe::lost_services,
 };
 
 /// Holds an id that changes at every boot.
@@ -28,6 +29,8 @@ pub(super) struct Restored {
     pub(super) file: StateFile,
     /// The stored endpoints that have no port in the kernel.
     pub(super) reconnected: Vec<EndpointId>,
+    /// The stored endpoints that a reboot has destroyed.
+    pub(super) lost: Vec<Endpoint>,
 }
 
 pub(super) async fn restore(
@@ -39,11 +42,13 @@ pub(super) async fn restore(
 ) -> anyhow::Result<Restored> {
     let (file, state) = StateFile::open(&env.config.state_dir)?;
     let orphans = if state.is_new() { orphans::found(plane).await? } else { BTreeMap::new() };
+    let ports = plane.present_ports().await?;
+    let lost = lost_services::endpoints(&state, &ports.keys().copied().collect());
     let start = Start {
         state,
         peers: peers.clone(),
         node: node.clone(),
-        ports: plane.present_ports().await?.into_values().flatten().collect(),
+        ports: ports.into_values().flatten().collect(),
         orphans,
         boot: std::fs::read_to_string(BOOT_ID)
             .with_context(|| format!("cannot read {BOOT_ID}: check that /proc is mounted"))?
@@ -55,7 +60,7 @@ pub(super) async fn restore(
     let now = Now { uptime: Duration::ZERO, unix: clock::unix_seconds() };
     let core = Controller::restore(core_config(env, encryption), start, now)?;
     tracing::info!(endpoints = core.snapshot().state.endpoints.by_id.len(), "loaded the state");
-    Ok(Restored { core, file, reconnected })
+    Ok(Restored { core, file, reconnected, lost })
 }
 
 fn core_config(env: &Environment, encryption: &Encryption) -> weft_control::Config {

@@ -207,7 +207,9 @@ async fn podman_ports(local: &LocalEndpoint) -> Result<Vec<String>, String> {
     match ports {
         Ok(ports) => Ok(ports.unwrap_or_default().into_keys().collect()),
         // A CNI endpoint does not name its runtime, which may not be Podman.
-        Err(_) if labels::is_chained(labels) => Ok(Vec::new()),
+        Err(why) if labels::is_chained(labels) && podman::labels::is_foreign(&why) => {
+            Ok(Vec::new())
+        }
         Err(why) => Err(why),
     }
 }

@@ -21,7 +21,10 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(3);
 /// The maximum number of a peer's findings with one ID. Without it, the traffic would grow with the
 /// square of the number of hosts that have failed.
 const MAX_PER_ID: usize = 20;
-const MAX_PER_PEER: usize = 500;
+/// The maximum size of a peer's response.
+const MAX_BYTES: usize = 512 << 10;
+/// The maximum number of characters in each text from a peer.
+const MAX_TEXT: usize = 1000;
 
 impl Report {
     /// Returns the findings that this host gives to its peers.
@@ -54,10 +57,8 @@ impl Diagnosis {
         let (mut all, mut unknown) = (Vec::from_iter(own.into_iter().map(Finding::split)), vec![]);
         for (node, read) in reads.join_all().await {
             match read {
-                Ok(found) => {
-                    all.extend(found.into_iter().take(MAX_PER_PEER).map(|it| (it, node.clone())));
-                }
-                Err(reason) => unknown.push(UnknownNode { node, reason }),
+                Ok(found) => all.extend(found.into_iter().map(|it| (shortened(it), node.clone()))),
+                Err(reason) => unknown.push(UnknownNode { node, reason: shorten(&reason) }),
             }
         }
         ClusterFindings::merge(all, unknown)
@@ -90,15 +91,25 @@ impl Diagnosis {
         snapshot: &Snapshot,
         peer: &MemberStatus,
     ) -> Result<Vec<FindingText>, Refusal> {
-        match self.read(snapshot, peer.id, "/v1/findings/local").await {
+        match self.read_at_most(snapshot, peer.id, "/v1/findings/local", MAX_BYTES).await {
             Err(refusal) if refusal.message.contains(NOT_READABLE) => {
-                let status: FormerStatus = self.read(snapshot, peer.id, "/v1/status").await?;
+                let status: FormerStatus =
+                    self.read_at_most(snapshot, peer.id, "/v1/status", MAX_BYTES).await?;
                 let own = status.findings.into_iter().filter(|it| it.node == peer.name);
                 Ok(own.map(|finding| finding.text).collect())
             }
             read => read,
         }
     }
+}
+
+fn shortened(FindingText { severity, id, subject, problem, remedy }: FindingText) -> FindingText {
+    let [id, subject, problem, remedy] = [id, subject, problem, remedy].map(|text| shorten(&text));
+    FindingText { severity, id, subject, problem, remedy }
+}
+
+fn shorten(text: &str) -> String {
+    text.chars().take(MAX_TEXT).collect()
 }
 
 /// The status of release 0.2.0, which includes some findings of other nodes.

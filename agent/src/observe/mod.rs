@@ -9,6 +9,7 @@ pub mod diagnosis;
 pub mod events;
 pub mod flows;
 pub(crate) mod limits;
+pub(crate) mod lost_services;
 pub mod metrics;
 pub mod scrape;
 pub mod status;

@@ -31,6 +31,8 @@ pub(super) struct Model {
     pub(super) vips: Vips,
     /// The networks that have been removed since the last check, with their names.
     pub(super) removed: BTreeMap<NetworkId, String>,
+    /// The host and the service of each container that was lost in a power failure.
+    pub(super) lost: Vec<(u8, String)>,
     /// The writes since the last check.
     pub(super) writes: BTreeMap<Key, Vec<Write>>,
     /// The endpoints that were drained themselves, not through their host.

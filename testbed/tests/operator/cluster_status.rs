@@ -68,6 +68,14 @@ fn undeclared_service_is_down_without_its_only_host() -> anyhow::Result<()> {
     two.weft("drain h2 --undo")?.ok()?;
     one.weft("status --all --wait 60s")?.ok()?;
 
+    two.power_off()?;
+    lab.power_on(2)?;
+    two.start_agent()?;
+    prints(one, &["error on h2: service db of network app", "shop-db-1 did not return"])?;
+    let database = two.container("shop-db-2")?;
+    database.attach("app", "--service db")?;
+    one.weft("status --all --wait 60s")?.ok()?;
+
     lab.cut(2)?;
     finding(one, "service-down", &["its host is unreachable", "weft node rm h2"])?;
     one.weft("node rm h2")?.ok()?;

@@ -264,6 +264,12 @@ pub(crate) fn links(netlink: &mut Netlink) -> Result<BTreeSet<u32>, NetlinkError
     Ok(outer.map(|link| link.index).collect())
 }
 
+/// Returns the indexes of the interfaces that have an address which other hosts can reach.
+pub(crate) fn addressed_links(netlink: &mut Netlink) -> Result<BTreeSet<u32>, NetlinkError> {
+    let addresses = netlink.all_addresses()?.into_iter();
+    Ok(addresses.filter(|(_, prefix)| is_global(prefix.ip)).map(|(index, _)| index).collect())
+}
+
 /// Returns whether an interface connects to local workloads: a veth or TAP, or a bridge with only
 /// such ports.
 ///

@@ -211,6 +211,8 @@ pub(crate) struct HostKernel {
     state: HostState,
     /// Whether the next pass must list the underlay interfaces again.
     links_changed: bool,
+    /// The underlay interfaces that are up and have an address.
+    outside: BTreeSet<String>,
     firewalls: Firewalls,
     /// The traffic that other firewalls block.
     pub(crate) blocks: watch::Sender<Arc<FirewallBlocks>>,
@@ -240,6 +242,7 @@ impl HostKernel {
             vnis: BTreeSet::new(),
             state: HostState::default(),
             links_changed: true,
+            outside: BTreeSet::new(),
             families: [false; 2],
             forwarded: Vec::new(),
         })
@@ -262,7 +265,7 @@ impl HostKernel {
                 Pass { applied: 0, errors: vec![error] }
             }
         };
-        let traffic = Traffic::of(desired, &self.state.underlay);
+        let traffic = Traffic::of(desired, &self.outside);
         if let Some(blocks) = self.firewalls.blocks(traffic, &firewall) {
             self.blocks.send_replace(Arc::new(blocks));
         }
@@ -359,9 +362,9 @@ impl HostKernel {
             return;
         }
         let netlink = &mut self.netlink;
-        let (outer, links) = match underlay::links(netlink)
-            .and_then(|it| Ok((it, netlink.links()?)))
-        {
+        let read = underlay::links(netlink)
+            .and_then(|outer| Ok((outer, underlay::addressed_links(netlink)?, netlink.links()?)));
+        let (outer, addressed, links) = match read {
             Ok(found) => found,
             Err(error) => {
                 tracing::warn!(error = %Chain(&error), "failed to list the underlay interfaces");
@@ -369,6 +372,10 @@ impl HostKernel {
             }
         };
         self.links_changed = false;
+        let used = links
+            .values()
+            .filter(|it| it.up && outer.contains(&it.index) && addressed.contains(&it.index));
+        self.outside = used.map(|link| link.name.clone()).collect();
         let names: BTreeMap<_, _> = links.into_values().map(|it| (it.index, it.name)).collect();
         *underlay = outer.iter().filter_map(|index| names.get(index).cloned()).collect();
         for vtep in unknown {

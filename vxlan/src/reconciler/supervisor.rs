@@ -91,6 +91,7 @@ pub struct DataPlane {
     ports: HostPorts,
     paths: watch::Receiver<Arc<VxlanPaths>>,
     faults: watch::Receiver<Arc<PathFaults>>,
+    probe_error: watch::Receiver<Option<String>>,
     blocks: watch::Receiver<Arc<FirewallBlocks>>,
 }
 
@@ -140,6 +141,7 @@ impl DataPlane {
         };
         tracker.spawn(host_task.run(events, stop.child_token()));
         let (found, paths) = watch::channel(Arc::default());
+        let (error, probe_error) = watch::channel(None);
         let (found_faults, faults) = watch::channel(Arc::default());
         let probes = ProbeTask {
             directory: directory.clone(),
@@ -147,6 +149,7 @@ impl DataPlane {
             desired: desired.clone(),
             paths: found,
             faults: found_faults,
+            error,
         };
         tracker.spawn(probes.run(stop.child_token()));
         let supervisor = Supervisor {
@@ -171,7 +174,7 @@ impl DataPlane {
             scan: Instant::now(),
         };
         tracker.spawn(supervisor.run(lookup_queue, idle_queue));
-        Ok(Self { directory, lookups, lost, status, ports, paths, faults, blocks })
+        Ok(Self { directory, lookups, lost, status, ports, paths, faults, probe_error, blocks })
     }
 
     /// Returns a handle for checking whether host ports are free to publish.
@@ -363,6 +366,12 @@ impl DataPlane {
     #[doc(hidden)]
     pub fn path_faults(&self) -> Arc<PathFaults> {
         Arc::clone(&self.faults.borrow())
+    }
+
+    /// Returns the reason why the VXLAN paths cannot be probed.
+    #[doc(hidden)]
+    pub fn probe_error(&self) -> Option<String> {
+        self.probe_error.borrow().clone()
     }
 
     /// Returns whether the VXLAN path to `node` carries connections. A path counts as working until

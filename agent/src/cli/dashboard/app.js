@@ -4,7 +4,7 @@ import { FlowDetails, ServiceMap, useFlows } from "./flows.js";
 import { html, render, useEffect, useState } from "./preact.js";
 
 const POLL_INTERVAL_MS = 2000;
-const RESOURCES = ["status", "findings", "nodes", "members", "networks", "endpoints", "services"];
+const RESOURCES = ["status", "nodes", "members", "networks", "endpoints", "services"];
 
 /** Fetches the cluster state and each service's traffic rate on this host since the previous poll. */
 async function poll(before) {
@@ -25,6 +25,27 @@ async function poll(before) {
   };
   return state;
 }
+
+/** Polls the findings of all hosts. Each poll queries every host, so large clusters poll less often. */
+function useFindings(hosts) {
+  const [all, setAll] = useState();
+  useEffect(() => {
+    let timer, isStopped;
+    const refresh = async () => {
+      setAll(await get("/v1/findings").catch(() => undefined));
+      if (!isStopped) timer = setTimeout(refresh, Math.max(POLL_INTERVAL_MS, hosts * 50));
+    };
+    if (hosts) refresh();
+    return () => ((isStopped = true), clearTimeout(timer));
+  }, [hosts]);
+  return all;
+}
+
+/** Returns this host's findings, for as long as those of the others are unavailable. */
+const localFindings = ({ status, nodes }) => ({
+  findings: status.findings.map((finding) => ({ ...finding, nodes: [finding.node] })),
+  unknown_nodes: nodes.filter((node) => !node.this).map((node) => ({ node: node.name, reason: "this host has not read them yet" })),
+});
 
 /** Returns the state of a node as `weft nodes` shows it, given this host's findings. */
 function nodeState(node, findings) {
@@ -255,6 +276,7 @@ function App() {
   const [search, setSearch] = useState("");
   const [network, setNetwork] = useState();
   const report = useFlows();
+  const clusterFindings = useFindings(state?.nodes.length);
   useEffect(() => {
     let last, timer;
     const refresh = async () => {
@@ -281,16 +303,17 @@ function App() {
   };
   const open = DETAILS[at.kind] && at.id;
   const { status } = state;
+  const findings = clusterFindings ?? localFindings(state);
   return html`
     <header>
       <h1><a href="#/">weft</a></h1>
-      <span role="status">${fault ? html`<strong class="bad">${fault}</strong>` : html`<${Summary} ...${state.findings} />`}</span>
+      <span role="status">${fault ? html`<strong class="bad">${fault}</strong>` : html`<${Summary} ...${findings} />`}</span>
       <span class="soft">${plural(state.nodes.length, "host")}, ${plural(state.endpoints.length, "container")}, as seen by ${status.node.name}</span>
       <input type="search" placeholder="Search by name, address or label" aria-label="Search" value=${search} onInput=${(event) => setSearch(event.target.value)} />
     </header>
     <main class=${open ? "split" : ""}>
       <div>
-        <${Findings} ...${state.findings} />
+        <${Findings} ...${findings} />
         ${state.networks.length > 1 && html`<section aria-label="Filter by network"><div class="chips">
           ${state.networks.filter((each) => each.endpoints.length).map((each) => html`<button class="chip" style=${`--hue:${hue(each.name)}`}
             aria-pressed=${network === each.name} onClick=${() => setNetwork(network === each.name ? undefined : each.name)}>${each.name}</button>`)}

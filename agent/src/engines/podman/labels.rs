@@ -136,6 +136,13 @@ pub(crate) async fn inspect_field<T: serde::de::DeserializeOwned>(
     output(podman_command(&["container", "inspect", &format, container]), AGENT_TIMEOUT).await
 }
 
+/// Returns whether an error of [`inspect_field`] means that Podman does not manage the container.
+pub(crate) fn is_foreign(error: &str) -> bool {
+    let mut programs = ["/usr/bin/podman", "/usr/local/bin/podman"].into_iter();
+    ["no such container", "not a Podman container ID"].iter().any(|words| error.contains(words))
+        || !programs.any(|path| fs::exists(path).unwrap_or(false))
+}
+
 fn is_container_id(text: &str) -> bool {
     text.len() == 64 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }

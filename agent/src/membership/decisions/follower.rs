@@ -120,8 +120,8 @@ impl Follower {
                 self.kept.send_replace(Arc::clone(&known));
                 saved = Some(known);
             }
-            let error = files.map_err(|error| Chain(&error).to_string());
-            let error = error.and(certificates.map_err(|error| Chain(&error).to_string())).err();
+            let error = files.err().map(|error| Chain(&error).to_string());
+            let error = error.or_else(|| certificates.err().map(|error| Chain(&error).to_string()));
             findings.set(error.iter().map(|error| unwritable("membership decisions", error)));
             if let Some(error) = error {
                 tracing::warn!(%error, "failed to persist membership decisions");
@@ -133,7 +133,8 @@ impl Follower {
 
     /// Updates this node's CA and issuer certificates. Blocks.
     fn update_identity(&self, known: &Statements) -> Result<(), IdentityError> {
-        self.follow_authority(known).and(self.update_issuer_role(known))
+        let (authority, role) = (self.follow_authority(known), self.update_issuer_role(known));
+        authority.and(role)
     }
 
     /// Writes the files whose statements differ from `saved`. Blocks.

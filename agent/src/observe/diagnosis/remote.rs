@@ -19,6 +19,17 @@ impl Diagnosis {
         node: NodeId,
         path: &str,
     ) -> Result<T, Refusal> {
+        self.read_at_most(snapshot, node, path, usize::MAX).await
+    }
+
+    /// Like [`read`](Self::read), but does not parse a response of more than `max_bytes`.
+    pub(crate) async fn read_at_most<T: DeserializeOwned>(
+        &self,
+        snapshot: &Snapshot,
+        node: NodeId,
+        path: &str,
+        max_bytes: usize,
+    ) -> Result<T, Refusal> {
         let name = snapshot.cluster.node_name(node);
         let failed = |why: String| Refusal::new(RefusalKind::Unavailable, why);
         let known = snapshot.cluster.node(node);
@@ -28,6 +39,9 @@ impl Diagnosis {
         let text = read.map_err(|why| {
             failed(format!("request to the agent on {name} ({}) failed: {why}", known.address))
         })?;
+        if text.len() > max_bytes {
+            return Err(failed(format!("the response from {name} exceeds {max_bytes} bytes")));
+        }
         let parsed = serde_json::from_str(&text).map(printable);
         let parsed = parsed.and_then(serde_json::from_value);
         parsed.map_err(|_| {

@@ -171,7 +171,15 @@ impl Report {
         let seen = peers.map(|peer| (peer.node, peer.address.ip())).collect();
         let (cluster, faults) = (&snapshot.cluster, &self.plane.path_faults());
         let readings = paths::Readings { me: snapshot.me, cluster, paths: &paths, faults, seen };
-        readings.findings().collect()
+        let unprobed = self.plane.probe_error().map(|error| {
+            found(
+                FindingId::KernelTable,
+                "path probes of this host",
+                format!("failed VXLAN paths go unnoticed, because they cannot be probed: {error}"),
+                "the agent keeps retrying; run `weft check` to test for missing kernel features",
+            )
+        });
+        readings.findings().chain(unprobed).collect()
     }
 
     /// Reports macvlan networks whose parent interface is missing or down.

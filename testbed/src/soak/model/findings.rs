@@ -49,7 +49,8 @@ impl Model {
                 let count = self.is_down_for_previous(network, name).into();
                 (count, count)
             } else {
-                self.outages(network, name)
+                let (least, most) = self.outages(network, name);
+                (least, most + usize::from(self.may_be_lost(host, network, name)))
             }
         });
         findings.0.insert("service-down", outages.fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1)));
@@ -75,6 +76,13 @@ impl Model {
         };
         let backends = self.backends(network, name).into_iter();
         (0, backends.filter(|it| it.spec.labels.publish.is_some() && !is_ready(it)).count())
+    }
+
+    /// Returns whether `host` may report that the service's containers did not survive its restart.
+    fn may_be_lost(&self, host: u8, network: &str, name: &str) -> bool {
+        // The backends of an undeclared service may belong to another project.
+        self.lost.contains(&(host, name.to_owned()))
+            && (self.service(network, name).is_none() || self.backends(network, name).is_empty())
     }
 
     /// Release 0.2.0 reports only declared services and those from labels, each as a whole.

@@ -119,6 +119,8 @@ impl World {
         containers.iter().for_each(|container| self.traffic.excuse_container(&container.uid));
         self.release_ports(node);
         node.power_off()?;
+        let services = containers.iter().filter_map(|it| Some((it.host, it.spec.service.clone()?)));
+        self.model().lost.extend(services);
         containers.iter().for_each(|container| self.forget(container));
         Ok(())
     }

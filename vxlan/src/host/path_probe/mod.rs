@@ -51,6 +51,8 @@ pub(crate) struct ProbeTask {
     pub(crate) desired: watch::Receiver<Option<Arc<Desired>>>,
     pub(crate) paths: watch::Sender<Arc<VxlanPaths>>,
     pub(crate) faults: watch::Sender<Arc<PathFaults>>,
+    /// The reason why the probes' socket cannot be opened.
+    pub(crate) error: watch::Sender<Option<String>>,
 }
 
 /// The probe network's namespace and the sockets in it.
@@ -233,7 +235,9 @@ impl ProbeTask {
             return Some(opened);
         }
         let made = now.run_async(|| PingSocket::open().map_err(OpenError::from)).await;
-        match made.and_then(|socket| Ok(PingSocket::new(socket)?)) {
+        let made = made.and_then(|socket| Ok(PingSocket::new(socket)?));
+        self.error.send_replace(made.as_ref().err().map(|error| Chain(error).to_string()));
+        match made {
             Ok(socket) => {
                 Some(Opened { namespace: now, socket, connections: Connections::default() })
             }

@@ -147,19 +147,17 @@ fn docker_dns_takes_over_when_agent_stops() -> anyhow::Result<()> {
     for how in [Stop::Killed, Stop::Gracefully] {
         one.finds("web", "far", &[far])?;
         lab.host(1).stop_agent(how)?;
-        // The kernel deletes the DNS redirect rules when the agent exits, so no wait is needed.
+        // The DNS redirect applies only while the agent's sockets exist, so no wait is needed.
         for name in ["near", "neighbour"] {
             let found = one.resolve("web", name)?;
             ensure!(found == [near], "{name} resolves to {found:?}");
         }
         one.misses("web", "far")?;
-        let rules = one.sandbox_sh("web", "nft list tables")?;
-        ensure!(!rules.contains("weft_dns"), "{rules}");
         lab.host(1).start_agent()?;
     }
     one.finds("web", "far", &[far])?;
-    let rules = one.sandbox_sh("web", "nft list tables")?;
-    ensure!(rules.contains("weft_dns"), "{rules}");
+    one.sandbox_sh("web", "nft flush ruleset")?;
+    one.finds("web", "far", &[far])?;
     lab.finish();
     Ok(())
 }

@@ -219,7 +219,7 @@ mod tests {
         let add = |table| nft::load(&namespace, &format!("add table inet {table}\n")).unwrap();
 
         // The greater class would win if the client's own change were reported.
-        own.commit(&[nft::new_table(nft::Table::bridge(SERVICES_TABLE), 0)]).unwrap();
+        own.commit(&[nft::new_table(nft::Table::bridge(SERVICES_TABLE))]).unwrap();
         add("weft-user");
         assert_eq!(next().await, Change::Rules);
 

@@ -5,7 +5,6 @@
 
 pub(crate) mod address;
 pub(crate) mod cookie;
-pub(crate) mod holder;
 pub(crate) mod ipv6;
 pub(crate) mod link;
 pub(crate) mod namespace;

@@ -5,14 +5,16 @@
 
 use std::net::Ipv4Addr;
 
+use netlink_packet_core::NLM_F_CREATE;
 use weft_model::{Family, Protocol};
 
-use crate::sys::nft::{self, Expressions, Register, Request, Table, protocol_number, uapi::*};
+use crate::sys::nft::{
+    self, Expressions, Register, Request, Table, Writer, protocol_number, uapi::*,
+};
 
-/// The table that redirects queries.
-pub(super) const QUERIES: Table = Table::ip("weft_dns");
-/// The table that restores the source port of replies, without NAT.
-pub(super) const REPLIES: Table = Table::netdev("weft_dns");
+/// The tables of an active redirect.
+pub(super) const REDIRECT: Table = Table::ip("weft_dns");
+pub(super) const REDIRECT_ON_LOOPBACK: Table = Table::netdev(REDIRECT.name);
 /// The tables that drop queries while no redirect is active. A sandbox has one of them.
 pub(crate) const HELD: Table = Table::ip("weft_dns_pause");
 pub(super) const HELD_ON_LOOPBACK: Table = Table::netdev(HELD.name);
@@ -27,40 +29,75 @@ pub(super) struct Target {
 }
 
 impl Target {
-    /// Builds the contents of [`QUERIES`] that use DNAT.
+    /// Builds the tables that rewrite port 53 statelessly.
     ///
-    /// The first chain on a hook that translates a connection wins, so this one precedes Docker's.
-    pub(super) fn nat(self) -> Vec<Request> {
+    /// A query is rewritten after the container's output chains, so their NAT rules apply first. A
+    /// reply is rewritten before conntrack sees it, so a stateful firewall recognises it.
+    pub(super) fn rewrite(self) -> Vec<Request> {
+        let mut rules = vec![
+            nft::new_table(REDIRECT_ON_LOOPBACK),
+            nft::new_ingress_chain(REDIRECT_ON_LOOPBACK, "input", LOOPBACK, BEFORE_HOLD),
+            nft::new_table(REDIRECT),
+            nft::new_base_chain(REDIRECT, "output", "filter", NF_INET_LOCAL_OUT, BEFORE_CONTAINER),
+        ];
+        for (protocol, port) in self.ports() {
+            let mut query = query(REDIRECT_ON_LOOPBACK, self.resolver, protocol, DNS_PORT);
+            query.set_port(protocol, DPORT_OFFSET, port);
+            rules.push(nft::new_rule(REDIRECT_ON_LOOPBACK, "input", &query.0));
+            let mut reply = reply(REDIRECT, self.resolver, protocol, port);
+            reply.set_port(protocol, SPORT_OFFSET, DNS_PORT);
+            rules.push(nft::new_rule(REDIRECT, "output", &reply.0));
+        }
+        rules
+    }
+
+    /// Builds the table that takes queries from Docker's DNS server while the agent's sockets exist.
+    ///
+    /// Docker's DNAT rule shares a chain with the container's own rules, so no other NAT rule can
+    /// run between them. This table instead rewrites each query that still goes to the resolver's
+    /// address after NAT. A map remembers the replaced port, which conntrack expects in the reply.
+    pub(super) fn intercept(self) -> Vec<Request> {
+        let mut rules = vec![
+            nft::new_table(REDIRECT),
+            nft::new_base_chain(REDIRECT, "input", "filter", NF_INET_LOCAL_IN, AFTER_CONTAINER),
+            nft::new_base_chain(REDIRECT, "output", "filter", NF_INET_LOCAL_OUT, BEFORE_CONTAINER),
+        ];
+        let (client, server) = (Register::ONE, Register::TWO);
+        for (id, (protocol, port)) in (1..).zip(self.ports()) {
+            let map = format!("{protocol}_ports");
+            let mut take = packet(REDIRECT, DADDR_OFFSET, self.resolver, protocol_number(protocol));
+            // `nft` can load its listing of the original port only after a match on the header.
+            take.not_to_port(port).originally_to_port(DNS_PORT);
+            take.source_port(client).destination_port(server).remember_value(&map, client, server);
+            take.set_port(protocol, DPORT_OFFSET, port).has_socket().verdict(NF_ACCEPT);
+            let mut undo = query(REDIRECT, self.resolver, protocol, port);
+            undo.source_port(client).mapped(&map, client, server);
+            undo.set_port_from(protocol, DPORT_OFFSET, server);
+            let mut reply = reply(REDIRECT, self.resolver, protocol, port);
+            reply.destination_port(client).mapped(&map, client, server);
+            reply.set_port_from(protocol, SPORT_OFFSET, server);
+            rules.extend([
+                port_map(&map, id),
+                nft::new_rule(REDIRECT, "input", &take.0),
+                nft::new_rule(REDIRECT, "input", &undo.0),
+                nft::new_rule(REDIRECT, "output", &reply.0),
+            ]);
+        }
+        rules
+    }
+
+    /// Builds the table that uses DNAT. The chain with the lowest `priority` that translates a
+    /// connection wins.
+    pub(super) fn nat(self, priority: i32) -> Vec<Request> {
         let rule = |(protocol, port): (Protocol, u16)| {
-            let mut rule = query(QUERIES, self.resolver, protocol);
+            let mut rule = query(REDIRECT, self.resolver, protocol, DNS_PORT);
             rule.value(Register::ONE, &self.resolver.octets());
             rule.value(Register::TWO, &port.to_be_bytes());
             rule.destination(Family::V4, Register::ONE, Some(Register::TWO));
-            nft::new_rule(QUERIES, "output", &rule.0)
+            nft::new_rule(REDIRECT, "output", &rule.0)
         };
-        let chain = nft::new_base_chain(QUERIES, "output", "nat", NF_INET_LOCAL_OUT, BEFORE_DOCKER);
-        [chain].into_iter().chain(self.ports().map(rule)).collect()
-    }
-
-    /// Builds the contents of [`QUERIES`] and [`REPLIES`] that rewrite ports statelessly.
-    ///
-    /// A query is rewritten before conntrack sees it, and a reply after. A stateful firewall in the
-    /// container therefore recognises replies, and its filter chains see the same ports as with NAT.
-    pub(super) fn rewrite(self) -> Vec<Request> {
-        let mut rules = vec![
-            nft::new_base_chain(QUERIES, "output", "filter", NF_INET_LOCAL_OUT, BEFORE_CONNTRACK),
-            nft::new_ingress_chain(REPLIES, "input", LOOPBACK),
-        ];
-        for (protocol, port) in self.ports() {
-            let mut query = query(QUERIES, self.resolver, protocol);
-            query.set_port(protocol, DPORT_OFFSET, port);
-            rules.push(nft::new_rule(QUERIES, "output", &query.0));
-            let mut reply = packet(REPLIES, SADDR_OFFSET, self.resolver, protocol_number(protocol));
-            reply.field(NFT_PAYLOAD_TRANSPORT_HEADER, SPORT_OFFSET, &port.to_be_bytes());
-            reply.set_port(protocol, SPORT_OFFSET, DNS_PORT);
-            rules.push(nft::new_rule(REPLIES, "input", &reply.0));
-        }
-        rules
+        let chain = nft::new_base_chain(REDIRECT, "output", "nat", NF_INET_LOCAL_OUT, priority);
+        [nft::new_table(REDIRECT), chain].into_iter().chain(self.ports().map(rule)).collect()
     }
 
     fn ports(self) -> [(Protocol, u16); 2] {
@@ -68,25 +105,51 @@ impl Target {
     }
 }
 
-/// Builds `table` with rules that drop DNS queries and the ICMP errors that they would cause.
+/// Builds `table` with rules that drop DNS queries. They also drop the ICMP errors and TCP resets
+/// that the redirect of a killed agent causes.
 pub(super) fn hold(table: Table, resolver: Ipv4Addr) -> Vec<Request> {
     let chain = match table.family {
-        nft::Family::Netdev => nft::new_ingress_chain(table, "input", LOOPBACK),
-        _ => nft::new_base_chain(table, "input", "filter", NF_INET_LOCAL_IN, 0),
+        nft::Family::Netdev => nft::new_ingress_chain(table, "input", LOOPBACK, 0),
+        _ => nft::new_base_chain(table, "input", "filter", NF_INET_LOCAL_IN, AFTER_REDIRECT),
     };
     let mut unreachable = packet(table, SADDR_OFFSET, resolver, libc::IPPROTO_ICMP as u8);
     unreachable.field(NFT_PAYLOAD_TRANSPORT_HEADER, ICMP_TYPE_OFFSET, &[ICMP_DEST_UNREACH]);
+    // The reset that answers a SYN has the sequence number zero (RFC 9293 §3.10.7.1).
+    let mut reset = reply(table, resolver, Protocol::Tcp, DNS_PORT);
+    reset.field(NFT_PAYLOAD_TRANSPORT_HEADER, SEQUENCE_OFFSET, &[0; 4]);
     let [udp, tcp] =
-        [Protocol::Udp, Protocol::Tcp].map(|protocol| query(table, resolver, protocol));
-    let rules = [udp, tcp, unreachable]
-        .map(|mut rule| nft::new_rule(table, "input", &rule.drop_packet().0));
-    [nft::new_table(table, 0), chain].into_iter().chain(rules).collect()
+        [Protocol::Udp, Protocol::Tcp].map(|protocol| query(table, resolver, protocol, DNS_PORT));
+    let rules = [udp, tcp, unreachable, reset]
+        .map(|mut rule| nft::new_rule(table, "input", &rule.verdict(NF_DROP).0));
+    [nft::new_table(table), chain].into_iter().chain(rules).collect()
 }
 
-/// Matches `ip daddr RESOLVER PROTOCOL dport 53` in `table`.
-fn query(table: Table, resolver: Ipv4Addr, protocol: Protocol) -> Expressions {
+/// Builds a map in [`REDIRECT`] from a client's port to the server's port, which rules fill.
+fn port_map(name: &str, id: u32) -> Request {
+    let mut body = Writer::default();
+    body.text(NFTA_SET_TABLE, REDIRECT.name);
+    body.text(NFTA_SET_NAME, name);
+    body.number(NFTA_SET_ID, id);
+    body.number(NFTA_SET_FLAGS, NFT_SET_MAP | NFT_SET_TIMEOUT | NFT_SET_EVAL);
+    body.number(NFTA_SET_KEY_TYPE, nft::TYPE_INET_SERVICE);
+    body.number(NFTA_SET_KEY_LEN, 2);
+    body.number(NFTA_SET_DATA_TYPE, nft::TYPE_INET_SERVICE);
+    body.number(NFTA_SET_DATA_LEN, 2);
+    body.bytes(NFTA_SET_TIMEOUT, &PORT_TIMEOUT_MS.to_be_bytes());
+    nft::request(NFT_MSG_NEWSET, Some(REDIRECT), body).with(NLM_F_CREATE)
+}
+
+/// Matches `ip daddr RESOLVER PROTOCOL dport PORT` in `table`.
+fn query(table: Table, resolver: Ipv4Addr, protocol: Protocol, port: u16) -> Expressions {
     let mut rule = packet(table, DADDR_OFFSET, resolver, protocol_number(protocol));
-    rule.field(NFT_PAYLOAD_TRANSPORT_HEADER, DPORT_OFFSET, &DNS_PORT.to_be_bytes());
+    rule.field(NFT_PAYLOAD_TRANSPORT_HEADER, DPORT_OFFSET, &port.to_be_bytes());
+    rule
+}
+
+/// Matches `ip saddr RESOLVER PROTOCOL sport PORT` in `table`.
+fn reply(table: Table, resolver: Ipv4Addr, protocol: Protocol, port: u16) -> Expressions {
+    let mut rule = packet(table, SADDR_OFFSET, resolver, protocol_number(protocol));
+    rule.field(NFT_PAYLOAD_TRANSPORT_HEADER, SPORT_OFFSET, &port.to_be_bytes());
     rule
 }
 
@@ -101,12 +164,20 @@ fn packet(table: Table, offset: u32, address: Ipv4Addr, protocol: u8) -> Express
 }
 
 const LOOPBACK: &str = "lo";
-/// Chain priorities. Docker's DNAT chain uses -100 with every firewall backend, and conntrack -200.
-const BEFORE_DOCKER: i32 = -110;
-const BEFORE_CONNTRACK: i32 = -210;
+/// Chain priorities. The standard ones range from -300 to 100. Docker's DNAT chain uses -100 with
+/// every firewall backend.
+const BEFORE_CONTAINER: i32 = -310;
+pub(super) const BEFORE_DOCKER: i32 = -110;
+const BEFORE_HOLD: i32 = -10;
+pub(super) const AFTER_CONTAINER: i32 = 200;
+const AFTER_REDIRECT: i32 = 210;
+/// The lifetime of an idle entry in a port map. It exceeds the DNS server's timeouts. It is below
+/// conntrack's 30 s for UDP, so that an entry never outlives the NAT mapping that it recorded.
+const PORT_TIMEOUT_MS: u64 = 25_000;
 const SADDR_OFFSET: u32 = 12;
 const DADDR_OFFSET: u32 = 16;
 const SPORT_OFFSET: u32 = 0;
 const DPORT_OFFSET: u32 = 2;
+const SEQUENCE_OFFSET: u32 = 4;
 const ICMP_TYPE_OFFSET: u32 = 0;
 const ICMP_DEST_UNREACH: u8 = 3;

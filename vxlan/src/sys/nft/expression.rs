@@ -55,6 +55,38 @@ impl Expressions {
         self.payload(base, offset, value.len() as u32, Register::ONE).equals(Register::ONE, value)
     }
 
+    /// Matches packets whose destination port is not `port`.
+    pub(crate) fn not_to_port(&mut self, port: u16) -> &mut Self {
+        self.destination_port(Register::ONE).compare(
+            NFT_CMP_NEQ,
+            Register::ONE,
+            &port.to_be_bytes(),
+        )
+    }
+
+    /// Matches the client's packets in a connection whose destination port was `port` before NAT.
+    pub(crate) fn originally_to_port(&mut self, port: u16) -> &mut Self {
+        self.push("ct", |data| {
+            data.number(NFTA_CT_DREG, Register::ONE.0);
+            data.number(NFTA_CT_KEY, NFT_CT_DIRECTION);
+        });
+        self.equals(Register::ONE, &[IP_CT_DIR_ORIGINAL]).push("ct", |data| {
+            data.number(NFTA_CT_DREG, Register::ONE.0);
+            data.number(NFTA_CT_KEY, NFT_CT_PROTO_DST);
+            data.bytes(NFTA_CT_DIRECTION, &[IP_CT_DIR_ORIGINAL]);
+        });
+        self.equals(Register::ONE, &port.to_be_bytes())
+    }
+
+    /// Matches packets for which a local socket without `IP_TRANSPARENT` exists.
+    pub(crate) fn has_socket(&mut self) -> &mut Self {
+        self.push("socket", |data| {
+            data.number(NFTA_SOCKET_KEY, NFT_SOCKET_TRANSPARENT);
+            data.number(NFTA_SOCKET_DREG, Register::ONE.0);
+        });
+        self.equals(Register::ONE, &[0])
+    }
+
     pub(crate) fn source_address(&mut self, family: Family, to: Register) -> &mut Self {
         let (offset, length) = match family {
             Family::V4 => (12, 4),
@@ -149,6 +181,21 @@ impl Expressions {
         })
     }
 
+    /// Adds register `key` with register `value` to `map`, or refreshes the timeout of `key`.
+    pub(crate) fn remember_value(
+        &mut self,
+        map: &str,
+        key: Register,
+        value: Register,
+    ) -> &mut Self {
+        self.push("dynset", |data| {
+            data.text(NFTA_DYNSET_SET_NAME, map);
+            data.number(NFTA_DYNSET_OP, NFT_DYNSET_OP_UPDATE);
+            data.number(NFTA_DYNSET_SREG_KEY, key.0);
+            data.number(NFTA_DYNSET_SREG_DATA, value.0);
+        })
+    }
+
     /// Looks up register `key` in the verdict map `map` and applies the verdict, if any.
     pub(crate) fn dispatched(&mut self, map: &str, key: Register) -> &mut Self {
         self.mapped(map, key, Register::VERDICT)
@@ -171,12 +218,12 @@ impl Expressions {
         })
     }
 
-    /// Appends a `drop` verdict.
-    pub(crate) fn drop_packet(&mut self) -> &mut Self {
+    /// Appends the verdict `NF_ACCEPT` or `NF_DROP`.
+    pub(crate) fn verdict(&mut self, code: u32) -> &mut Self {
         self.push("immediate", |data| {
             data.number(NFTA_IMMEDIATE_DREG, Register::VERDICT.0);
             data.nest(NFTA_IMMEDIATE_DATA, |data| {
-                data.nest(NFTA_DATA_VERDICT, |verdict| verdict.number(NFTA_VERDICT_CODE, NF_DROP));
+                data.nest(NFTA_DATA_VERDICT, |verdict| verdict.number(NFTA_VERDICT_CODE, code));
             });
         })
     }
@@ -207,12 +254,26 @@ impl Expressions {
 
     /// Writes `port` at byte `offset` of the transport header, and updates the checksum.
     pub(crate) fn set_port(&mut self, protocol: Protocol, offset: u32, port: u16) -> &mut Self {
+        self.value(Register::ONE, &port.to_be_bytes()).set_port_from(
+            protocol,
+            offset,
+            Register::ONE,
+        )
+    }
+
+    /// Like [`set_port`](Self::set_port), but takes the port from the register `port`.
+    pub(crate) fn set_port_from(
+        &mut self,
+        protocol: Protocol,
+        offset: u32,
+        port: Register,
+    ) -> &mut Self {
         let checksum_offset = match protocol {
             Protocol::Tcp => 16,
             Protocol::Udp => 6,
         };
-        self.value(Register::ONE, &port.to_be_bytes()).push("payload", |data| {
-            data.number(NFTA_PAYLOAD_SREG, Register::ONE.0);
+        self.push("payload", |data| {
+            data.number(NFTA_PAYLOAD_SREG, port.0);
             data.number(NFTA_PAYLOAD_BASE, NFT_PAYLOAD_TRANSPORT_HEADER);
             data.number(NFTA_PAYLOAD_OFFSET, offset);
             data.number(NFTA_PAYLOAD_LEN, 2);
@@ -229,9 +290,13 @@ impl Expressions {
     }
 
     fn equals(&mut self, register: Register, value: &[u8]) -> &mut Self {
+        self.compare(NFT_CMP_EQ, register, value)
+    }
+
+    fn compare(&mut self, operator: u32, register: Register, value: &[u8]) -> &mut Self {
         self.push("cmp", |data| {
             data.number(NFTA_CMP_SREG, register.0);
-            data.number(NFTA_CMP_OP, NFT_CMP_EQ);
+            data.number(NFTA_CMP_OP, operator);
             data.nest(NFTA_CMP_DATA, |data| data.bytes(NFTA_DATA_VALUE, value));
         })
     }

@@ -20,11 +20,10 @@ pub(crate) enum Value<'a> {
 
 pub(crate) type Item<'a> = (Vec<u8>, Value<'a>);
 
-/// Builds a request that creates a table with `NFT_TABLE_F_*` flags. It fails if the table exists.
-pub(crate) fn new_table(table: Table, flags: u32) -> Request {
+/// Builds a request that creates a table. It fails if the table exists.
+pub(crate) fn new_table(table: Table) -> Request {
     let mut body = Writer::default();
     body.text(NFTA_TABLE_NAME, table.name);
-    body.number(NFTA_TABLE_FLAGS, flags);
     request(NFT_MSG_NEWTABLE, Some(table), body).with(NLM_F_CREATE | NLM_F_EXCL)
 }
 
@@ -59,11 +58,11 @@ pub(crate) fn new_base_chain(
 }
 
 /// Builds a request that creates a `netdev` chain for the frames that arrive on `device`.
-pub(crate) fn new_ingress_chain(table: Table, name: &str, device: &str) -> Request {
+pub(crate) fn new_ingress_chain(table: Table, name: &str, device: &str, priority: i32) -> Request {
     let mut request = new_chain(table, name);
     request.body.nest(NFTA_CHAIN_HOOK, |attributes| {
         attributes.number(NFTA_HOOK_HOOKNUM, NF_NETDEV_INGRESS);
-        attributes.number(NFTA_HOOK_PRIORITY, 0);
+        attributes.number(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
         attributes.text(NFTA_HOOK_DEV, device);
     });
     request.body.text(NFTA_CHAIN_TYPE, "filter");

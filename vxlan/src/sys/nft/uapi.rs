@@ -104,11 +104,18 @@ pub(crate) const NFTA_CMP_SREG: u16 = 1;
 pub(crate) const NFTA_CMP_OP: u16 = 2;
 pub(crate) const NFTA_CMP_DATA: u16 = 3;
 pub(crate) const NFT_CMP_EQ: u32 = 0;
+pub(crate) const NFT_CMP_NEQ: u32 = 1;
+pub(crate) const NFTA_CT_DREG: u16 = 1;
+pub(crate) const NFTA_CT_KEY: u16 = 2;
+pub(crate) const NFTA_CT_DIRECTION: u16 = 3;
+pub(crate) const NFT_CT_DIRECTION: u32 = 1;
+pub(crate) const NFT_CT_PROTO_DST: u32 = 12;
 pub(crate) const NFTA_COUNTER_BYTES: u16 = 1;
 pub(crate) const NFTA_COUNTER_PACKETS: u16 = 2;
 pub(crate) const NFTA_DYNSET_SET_NAME: u16 = 1;
 pub(crate) const NFTA_DYNSET_OP: u16 = 3;
 pub(crate) const NFTA_DYNSET_SREG_KEY: u16 = 4;
+pub(crate) const NFTA_DYNSET_SREG_DATA: u16 = 5;
 pub(crate) const NFT_DYNSET_OP_UPDATE: u32 = 1;
 pub(crate) const NFTA_HASH_SREG: u16 = 1;
 pub(crate) const NFTA_HASH_DREG: u16 = 2;
@@ -148,6 +155,9 @@ pub(crate) const NFTA_PAYLOAD_CSUM_OFFSET: u16 = 7;
 pub(crate) const NFT_PAYLOAD_CSUM_INET: u32 = 1;
 pub(crate) const NFT_PAYLOAD_NETWORK_HEADER: u32 = 1;
 pub(crate) const NFT_PAYLOAD_TRANSPORT_HEADER: u32 = 2;
+pub(crate) const NFTA_SOCKET_KEY: u16 = 1;
+pub(crate) const NFTA_SOCKET_DREG: u16 = 2;
+pub(crate) const NFT_SOCKET_TRANSPARENT: u32 = 0;
 
 // netfilter/nfnetlink_conntrack.h
 pub(crate) const IPCTNL_MSG_CT_NEW: u16 = 0;
@@ -179,3 +189,6 @@ pub(crate) const CTA_PROTOINFO_TCP_STATE: u16 = 1;
 // netfilter/nf_conntrack_common.h and netfilter/nf_conntrack_tcp.h
 pub(crate) const IPS_SEEN_REPLY: u32 = 2;
 pub(crate) const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
+
+// netfilter/nf_conntrack_tuple_common.h
+pub(crate) const IP_CT_DIR_ORIGINAL: u8 = 0;

@@ -1,0 +1,226 @@
+use std::{
+    io::{self, ErrorKind, Read as _, Write as _},
+    net::{TcpListener, TcpStream, UdpSocket},
+    process::Command,
+    thread,
+    time::{Duration, Instant},
+};
+
+use super::*;
+
+type Start = fn(&Namespace, Ipv4Addr, u16, u16) -> Result<DnsRedirect, KernelError>;
+
+const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+const TARGET: Target = Target { resolver: RESOLVER, udp: 5311, tcp: 5311 };
+const AGENT: (Ipv4Addr, u16) = (RESOLVER, 5311);
+const DOCKER: (Ipv4Addr, u16) = (RESOLVER, 4000);
+const SIDECAR: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 5353);
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+const DOCKER_RULES: &str = "table ip nat {
+    chain OUTPUT {
+        type nat hook output priority -100
+        ip daddr 127.0.0.11 meta l4proto { tcp, udp } th dport 53 dnat to 127.0.0.11:4000
+    }
+}
+";
+const SIDECAR_RULE: &str = "add table ip nat
+    add chain ip nat OUTPUT { type nat hook output priority -100; }
+    insert rule ip nat OUTPUT meta l4proto { tcp, udp } th dport 53 redirect to 5353
+";
+
+#[test]
+fn redirect_is_exclusive_and_replaces_stale_table() {
+    let namespace = sandbox("table ip weft_dns {\nchain stale {\n}\n}\n");
+    let redirect = start(redirect_dns, &namespace);
+    let table = listed(&namespace, "table ip weft_dns").unwrap();
+    assert!(!table.contains("stale"), "{table}");
+    redirect_dns(&namespace, RESOLVER, 1, 2).unwrap_err();
+    assert_eq!(listed(&namespace, "table ip weft_dns"), Some(table));
+    redirect.end();
+    assert_eq!(listed(&namespace, "tables").unwrap(), "");
+    start(redirect_dns, &namespace);
+}
+
+#[test]
+fn docker_gets_queries_only_while_agent_has_no_socket() {
+    let namespace = sandbox(DOCKER_RULES);
+    let _redirect = start(redirect_dns, &namespace);
+    let docker = Server::bind(&namespace, DOCKER);
+    let agent = Server::bind(&namespace, AGENT);
+    agent.answers(53);
+    // The agent forwards other names to Docker's port.
+    docker.answers(DOCKER.1);
+    drop(agent);
+    docker.answers(53);
+}
+
+#[test]
+fn containers_own_redirect_wins() {
+    for (how, rules) in [(redirect_dns as Start, DOCKER_RULES), (rewrite_dns, "")] {
+        let namespace = sandbox(rules);
+        let _redirect = start(how, &namespace);
+        let _agent = Server::bind(&namespace, AGENT);
+        nft::load(&namespace, SIDECAR_RULE).unwrap();
+        Server::bind(&namespace, SIDECAR).answers(53);
+    }
+}
+
+#[test]
+fn redirect_survives_flush_and_saved_ruleset_loads() {
+    let chain = |hook| {
+        format!(
+            "chain {hook} {{\ntype filter hook {hook} priority 0; policy drop\n\
+             ct state established accept\nct state new ip daddr {RESOLVER} accept\n}}\n"
+        )
+    };
+    let firewall = format!("table ip own {{\n{}{}}}\n", chain("input"), chain("output"));
+    for (how, rules) in [(redirect_dns as Start, DOCKER_RULES), (rewrite_dns, "")] {
+        let namespace = sandbox(rules);
+        let _redirect = start(how, &namespace);
+        let agent = Server::bind(&namespace, AGENT);
+        agent.answers(53);
+        // A ruleset that was saved under an earlier agent has other ports.
+        let saved = listed(&namespace, "ruleset").unwrap().replace("5311", "5312");
+        for ruleset in ["", &saved] {
+            nft::load(&namespace, &format!("flush ruleset\n{ruleset}{firewall}")).unwrap();
+            let deadline = Instant::now() + TIMEOUT;
+            while !listed(&namespace, "ruleset").is_some_and(|rules| rules.contains("set 5311")) {
+                assert!(Instant::now() < deadline, "the redirect was not restored");
+                thread::yield_now();
+            }
+            agent.answers(53);
+        }
+    }
+}
+
+#[test]
+fn nat_replaces_refused_rules_and_redirects_retries() {
+    let namespace = sandbox("");
+    leave(&namespace, &Target { udp: 1, ..TARGET }.nat(BEFORE_DOCKER));
+    let agent = Server::bind(&namespace, AGENT);
+    let client = inside(&namespace, || UdpSocket::bind("127.0.0.1:0"));
+    client.send_to(b"lost", (RESOLVER, 53)).unwrap();
+    let refused = vec![nft::delete_table(HELD)];
+    let tables = Tables::open(&namespace, &[REDIRECT]).unwrap();
+    let (_keeper, uses_nat) =
+        install(&namespace, tables, TARGET, [refused, TARGET.nat(BEFORE_DOCKER)]).unwrap();
+    assert!(uses_nat);
+    client.send_to(b"again", (RESOLVER, 53)).unwrap();
+    assert_eq!(agent.udp.recv(&mut [0; 9]).unwrap(), b"again".len());
+    agent.answers(53);
+}
+
+#[test]
+fn held_query_is_redirected_on_retry() {
+    let namespace = sandbox("");
+    hold_dns(&namespace, RESOLVER).unwrap();
+    let agent = Server::bind(&namespace, AGENT);
+    let client = inside(&namespace, || UdpSocket::bind("127.0.0.1:0"));
+    client.send_to(b"lost", (RESOLVER, 53)).unwrap();
+    let _redirect = start(redirect_dns, &namespace);
+    client.send_to(b"again", (RESOLVER, 53)).unwrap();
+    assert_eq!(agent.udp.recv(&mut [0; 9]).unwrap(), b"again".len());
+}
+
+#[test]
+fn rewrite_needs_no_conntrack_and_leaves_port_53_free() {
+    let namespace = sandbox("");
+    let own = inside(&namespace, || UdpSocket::bind("0.0.0.0:53"));
+    // An earlier release leaves this table behind.
+    hold_dns(&namespace, RESOLVER).unwrap();
+    let _redirect = start(rewrite_dns, &namespace);
+    assert_eq!(listed(&namespace, &format!("table {HELD}")), None);
+    Server::bind(&namespace, AGENT).answers(53);
+    own.send_to(b"local", "127.0.0.1:53").unwrap();
+    assert_eq!(own.recv(&mut [0; 9]).unwrap(), b"local".len());
+    assert_eq!(conntrack::read(&mut Netfilter::open(&namespace).unwrap()).unwrap(), []);
+}
+
+#[test]
+fn queries_are_held_until_refused() {
+    let namespace = sandbox("");
+    let errors = |timeout| {
+        inside(&namespace, || {
+            let client = UdpSocket::bind("0.0.0.0:0")?;
+            client.connect((RESOLVER, 53))?;
+            client.set_read_timeout(Some(timeout))?;
+            client.send(b"query")?;
+            let tcp = TcpStream::connect_timeout(&(RESOLVER, 53).into(), timeout);
+            Ok([client.recv(&mut [0; 9]).unwrap_err().kind(), tcp.unwrap_err().kind()])
+        })
+    };
+    let (held, briefly) =
+        ([ErrorKind::WouldBlock, ErrorKind::TimedOut], Duration::from_millis(200));
+    // A killed agent leaves its rules, but no socket.
+    let redirect = start(rewrite_dns, &namespace);
+    assert_eq!(errors(briefly), held);
+    redirect.end();
+    assert_eq!(errors(briefly), held);
+    hold_dns(&namespace, RESOLVER).unwrap();
+    assert_eq!(errors(briefly), held);
+    for _ in 0..2 {
+        refuse_dns(&namespace).unwrap();
+        assert_eq!(errors(TIMEOUT), [ErrorKind::ConnectionRefused; 2]);
+    }
+}
+
+/// A DNS server's sockets.
+struct Server<'a> {
+    namespace: &'a Namespace,
+    udp: UdpSocket,
+    tcp: TcpListener,
+}
+
+impl<'a> Server<'a> {
+    fn bind(namespace: &'a Namespace, at: (Ipv4Addr, u16)) -> Self {
+        let (udp, tcp) = inside(namespace, || Ok((UdpSocket::bind(at)?, TcpListener::bind(at)?)));
+        udp.set_read_timeout(Some(TIMEOUT)).unwrap();
+        socket2::SockRef::from(&tcp).set_read_timeout(Some(TIMEOUT)).unwrap();
+        Self { namespace, udp, tcp }
+    }
+
+    /// Checks that this server answers a client of the resolver's `port`, over UDP and TCP.
+    fn answers(&self, port: u16) {
+        inside(self.namespace, || {
+            let client = UdpSocket::bind("0.0.0.0:0")?;
+            client.set_read_timeout(Some(TIMEOUT))?;
+            // A connected socket accepts only replies from that port.
+            client.connect((RESOLVER, port))?;
+            client.send(b"query")?;
+            self.udp.send_to(b"reply", self.udp.recv_from(&mut [0; 9])?.1)?;
+            client.recv(&mut [0; 9])?;
+            let mut client = TcpStream::connect_timeout(&(RESOLVER, port).into(), TIMEOUT)?;
+            client.set_read_timeout(Some(TIMEOUT))?;
+            self.tcp.accept()?.0.write_all(b"reply")?;
+            client.read_exact(&mut [0; 5])
+        });
+    }
+}
+
+fn sandbox(rules: &str) -> Namespace {
+    let namespace = Namespace::temporary().unwrap();
+    namespace.take_up_loopback().unwrap();
+    nft::load(&namespace, rules).unwrap();
+    namespace
+}
+
+fn start(how: Start, namespace: &Namespace) -> DnsRedirect {
+    how(namespace, RESOLVER, TARGET.udp, TARGET.tcp).unwrap()
+}
+
+/// Installs `rules` without a keeper, as a killed agent leaves them.
+fn leave(namespace: &Namespace, rules: &[Request]) {
+    Netfilter::open(namespace).unwrap().commit(rules).unwrap();
+}
+
+#[track_caller]
+fn inside<T: Send>(namespace: &Namespace, f: impl FnOnce() -> io::Result<T> + Send) -> T {
+    namespace.run(|| Ok::<_, NetlinkError>(f()?)).unwrap()
+}
+
+/// Returns the output of `nft list WHAT`, if it succeeds.
+fn listed(namespace: &Namespace, what: &str) -> Option<String> {
+    let output = inside(namespace, || Command::new("nft").arg(format!("list {what}")).output());
+    output.status.success().then(|| String::from_utf8(output.stdout).unwrap())
+}

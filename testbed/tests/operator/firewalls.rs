@@ -156,23 +156,30 @@ fn purge_closes_ports_that_up_opened() -> anyhow::Result<()> {
 
 #[test]
 #[ignore = "needs firewalld: run `make test-firewalls`"]
-fn firewalld_is_not_reloaded_over_runtime_settings() -> anyhow::Result<()> {
+fn firewalld_reload_keeps_runtime_settings() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(1).build()?;
     let host = lab.host(1);
     FIREWALLD_2.start(host)?;
     let ban = "--zone=drop --query-source=192.0.2.1";
-    host.sh(&format!("firewall-cmd {}", ban.replace("query", "add")))?;
+    let podman = "--zone=trusted --query-source=10.88.0.0/16";
+    let [add_ban, add_podman] = [ban, podman].map(|query| query.replace("query", "add"));
+    host.sh(&format!("firewall-cmd {add_ban}; firewall-cmd {add_podman}"))?;
     lab.form_cluster()?;
     lab.create_network("app")?;
     let client = host.container("client")?;
     client.attach("app", "")?;
-    let remedy = ["firewall-cmd --runtime-to-permanent", "firewall-cmd --reload"];
+    let remedy = ["drop sources 192.0.2.1", "firewall-cmd --permanent"];
     eventually(TIMEOUT, "status explains the remedy", || host.finding("kernel-table", &remedy))?;
-    for command in remedy {
-        host.sh(&format!("firewall-cmd {ban}; {command}"))?;
-    }
+    host.sh(&format!("firewall-cmd {ban}; firewall-cmd --permanent {add_ban}"))?;
     let outside = Outside::start(&lab)?;
-    eventually(TIMEOUT, "egress works", || connect(&client.namespace()?, None, outside.allowed()))?;
+    // The agent retries after a minute.
+    let egress = || connect(&client.namespace()?, None, outside.allowed());
+    eventually(3 * TIMEOUT, "egress works", egress)?;
+    for binding in [ban, podman] {
+        eventually(TIMEOUT, "the source is bound", || host.sh(&format!("firewall-cmd {binding}")))?;
+    }
+    let saved = host.sh(&format!("firewall-cmd --permanent {podman}"));
+    ensure!(saved.is_err(), "Podman's subnet is trusted permanently");
     host.weft("status --wait 30s")?.ok()?;
     lab.finish();
     Ok(())

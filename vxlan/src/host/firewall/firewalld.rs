@@ -9,9 +9,12 @@
 //!
 //! A new policy needs a reload. firewalld 1.x does without one if its table is writable: its zone
 //! chains end with the default verdict, so they take the ordinary [exceptions](super::exceptions).
+//!
+//! A reload discards runtime settings. The agent restores the zone bindings that programs such as
+//! Podman and libvirt make, and does not reload while any other setting would change.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     fmt::Write as _,
     fs, io, mem,
     net::IpAddr,
@@ -32,6 +35,7 @@ pub(super) const TABLE: &str = "firewalld";
 const DIRECTORY: &str = "/etc/firewalld/policies";
 const FILE: &str = "/etc/firewalld/policies/weft.xml";
 const RETRY: Duration = Duration::from_secs(60);
+const LOADED: &str = "firewalld was reloaded, but its rules lack the policy";
 
 /// Returns whether firewalld is reloading or in panic mode, for which it adds a second table.
 pub(super) fn is_reloading(tables: &[Table]) -> bool {
@@ -54,7 +58,7 @@ pub(super) fn default_zone_chain(table: &Table) -> Option<&str> {
 pub(super) enum Policy {
     #[default]
     Idle,
-    Running(JoinHandle<Result<&'static str, String>>),
+    Running(JoinHandle<Result<(), String>>),
     /// The attempt has ended, and is repeated at `retry` if it failed.
     Ended {
         reason: String,
@@ -78,8 +82,14 @@ impl Policy {
         }
         let start = || {
             let (host, pools) = (host.clone(), pools.to_vec());
-            Self::Running(thread::spawn(move || {
-                host.run(|| install(&pools)).map_err(|error| Chain(&error).to_string())
+            Self::Running(thread::spawn(move || match host.run(|| install(&pools)) {
+                Ok(None) => Ok(()),
+                Ok(Some(setting)) => Err(format!(
+                    "the agent does not reload firewalld while its runtime and permanent \
+                         settings differ in `{setting}`; make them match with \
+                         `firewall-cmd --permanent`"
+                )),
+                Err(error) => Err(Chain(&error).to_string()),
             }))
         };
         *self = match mem::take(self) {
@@ -87,7 +97,7 @@ impl Policy {
             Self::Ended { retry: Some(at), .. } if at <= Instant::now() => start(),
             Self::Running(job) if job.is_finished() => {
                 match job.join().unwrap_or_else(|_| Err("the update panicked".into())) {
-                    Ok(reason) => Self::Ended { reason: reason.into(), retry: None },
+                    Ok(()) => Self::Ended { reason: LOADED.into(), retry: None },
                     Err(reason) => Self::Ended { reason, retry: Some(Instant::now() + RETRY) },
                 }
             }
@@ -120,10 +130,9 @@ fn accepts(table: &Table, pool: IpNet) -> bool {
     })
 }
 
-/// Writes the policy, and reloads firewalld unless that would change anything else. Returns the
-/// explanation to show if the policy is still missing afterwards.
-fn install(pools: &[IpNet]) -> Result<&'static str, KernelError> {
-    const LOADED: &str = "firewalld was reloaded, but its rules lack the policy";
+/// Writes the policy, and reloads firewalld unless that would change another setting. Returns that
+/// setting.
+fn install(pools: &[IpNet]) -> Result<Option<String>, KernelError> {
     write_policy(pools).map_err(|source| KernelError::File { path: FILE, source })?;
     let active = firewall_cmd(&["--get-active-zones"])?;
     let unbound = pools.iter().filter(|pool| !active.contains(&pool.to_string()));
@@ -135,36 +144,36 @@ fn install(pools: &[IpNet]) -> Result<&'static str, KernelError> {
     }
     let policies = firewall_cmd(&[LIST_POLICIES])?;
     if pools.iter().all(|pool| policies.contains(&format!("\"{pool}\" accept"))) {
-        return Ok(LOADED);
+        return Ok(None);
     }
-    let before = firewall_cmd(&[LIST_ZONES])?;
-    let direct = vec!["--direct", "--get-all-rules"];
-    let mut listings = vec![(firewall_cmd(&direct)?, direct)];
-    listings.extend([(policies, vec![LIST_POLICIES]), (before.clone(), vec![LIST_ZONES])]);
     let ipsets = firewall_cmd(&["--get-ipsets"])?;
-    for ipset in ipsets.split_whitespace() {
-        let query = vec!["--info-ipset", ipset];
-        listings.push((firewall_cmd(&query)?, query));
-    }
-    for (runtime, query) in listings {
+    let ipsets = ipsets.split_whitespace().map(|ipset| vec!["--info-ipset", ipset]);
+    // The zones come last, so that their bindings are current at the reload.
+    let others = [vec!["--direct", "--get-all-rules"], vec![LIST_POLICIES], vec![LIST_ZONES]];
+    let mut runtime = String::new();
+    for query in ipsets.chain(others) {
+        // The query fails for an ipset that exists only at run time.
         let permanent = firewall_cmd(&[&["--permanent"], query.as_slice()].concat());
-        if !permanent.is_ok_and(|permanent| settings(&permanent) == settings(&runtime)) {
-            return Ok("the agent did not reload firewalld, because its runtime and permanent \
-                       settings differ; `firewall-cmd --runtime-to-permanent` saves the former");
+        runtime = firewall_cmd(&query)?;
+        if let Some(setting) = difference(&runtime, &permanent.unwrap_or_default()) {
+            return Ok(Some(setting));
         }
     }
     firewall_cmd(&["--reload"])?;
     tracing::info!("added the firewalld policy {FILE} and reloaded firewalld");
-    let after = firewall_cmd(&[LIST_ZONES])?;
-    for (zone, interface) in bindings(&before).difference(&bindings(&after)) {
-        firewall_cmd(&[&format!("--zone={zone}"), &format!("--change-interface={interface}")])?;
+    let reloaded = firewall_cmd(&[LIST_ZONES])?;
+    let mut restored = Ok(None);
+    for &(zone, key, value) in bindings(&runtime).difference(&bindings(&reloaded)) {
+        let option = if key == INTERFACES { "--change-interface" } else { "--change-source" };
+        let changed = firewall_cmd(&[&format!("--zone={zone}"), &format!("{option}={value}")]);
+        restored = restored.and(changed.map(|_| None));
     }
-    Ok(LOADED)
+    restored
 }
 
 const LIST_ZONES: &str = "--list-all-zones";
 const LIST_POLICIES: &str = "--list-all-policies";
-const INTERFACES: &str = "interfaces:";
+const INTERFACES: &str = "interfaces";
 
 fn firewall_cmd(arguments: &[&str]) -> Result<String, KernelError> {
     run("firewall-cmd", arguments, "")
@@ -189,52 +198,76 @@ fn write_policy(pools: &[IpNet]) -> io::Result<()> {
     }
 }
 
-/// Pairs each indented line of a `firewall-cmd` listing with the name of its zone or policy.
-fn entries(listing: &str) -> impl Iterator<Item = (&str, &str)> {
-    let mut name = "";
-    listing.lines().filter_map(move |line| {
-        if line.starts_with(char::is_whitespace) {
-            return Some((name, line.trim()));
-        }
-        name = line.split(" (").next().unwrap_or_default();
-        // A direct rule is a single line.
-        (!name.is_empty()).then_some((name, ""))
-    })
-}
+/// The name of a zone, policy or ipset, a key, and one of the key's values.
+type Setting<'a> = (&'a str, &'a str, &'a str);
 
-/// Returns the settings in a listing, independent of their order. Omits weft's policy, and
-/// interfaces, which programs bind at run time.
-fn settings(listing: &str) -> BTreeMap<&str, BTreeSet<BTreeSet<&str>>> {
-    let mut settings: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-    for (name, line) in entries(listing) {
-        if name != MARK && !line.starts_with(INTERFACES) {
-            settings.entry(name).or_default().insert(line.split_whitespace().collect());
+/// Parses a `firewall-cmd` listing. Omits weft's policy.
+fn settings(listing: &str) -> BTreeSet<Setting<'_>> {
+    let (mut settings, mut name, mut key) = (BTreeSet::new(), "", "");
+    for line in listing.lines().filter(|line| !line.trim().is_empty()) {
+        if let Some(rule) = line.strip_prefix('\t') {
+            settings.insert((name, key, rule.trim()));
+        } else if let Some(line) = line.strip_prefix(' ') {
+            let values;
+            (key, values) = line.trim().split_once(':').unwrap_or(("", line));
+            settings.extend(values.split_whitespace().map(|value| (name, key, value)));
+        } else {
+            // A direct rule is a single line.
+            name = line.split(" (").next().unwrap_or_default();
+            settings.insert((name, "", ""));
         }
     }
+    settings.retain(|(name, ..)| *name != MARK);
     settings
 }
 
-/// Returns each zone with each of its interfaces.
-fn bindings(zones: &str) -> BTreeSet<(&str, &str)> {
-    let lists =
-        entries(zones).filter_map(|(zone, line)| Some((zone, line.strip_prefix(INTERFACES)?)));
-    lists.flat_map(|(zone, list)| list.split_whitespace().map(move |name| (zone, name))).collect()
+/// Returns the zone bindings that the agent restores after a reload: interfaces, and the sources of
+/// zones that accept everything. Another source may be a ban, which must not lapse meanwhile.
+fn bindings(zones: &str) -> BTreeSet<Setting<'_>> {
+    let all = settings(zones);
+    let is_binding = |&(zone, key, _): &Setting<'_>| {
+        key == INTERFACES || key == "sources" && all.contains(&(zone, "target", "ACCEPT"))
+    };
+    all.iter().copied().filter(is_binding).collect()
+}
+
+/// Returns a setting that a reload would change for good, if there is one.
+fn difference(runtime: &str, permanent: &str) -> Option<String> {
+    let restored = bindings(runtime);
+    let (runtime, permanent) = (settings(runtime), settings(permanent));
+    let mut differing = runtime.symmetric_difference(&permanent);
+    let (name, key, value) =
+        differing.find(|setting| setting.1 != INTERFACES && !restored.contains(*setting))?;
+    Some(format!("{name} {key} {value}").trim_end().to_owned())
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
+    const PERMANENT: &str = "public (default)\n  interfaces: \n  ports: 1/udp 2/udp\n  sources: \n\n\
+                             trusted\n  target: ACCEPT\n  sources: 10.1.0.0/16\n  rich rules: \n\n\
+                             weft\n  priority: 32767\n";
+    const RUNTIME: &str = "public (default, active)\n  interfaces: eth0\n  ports: 2/udp 1/udp\n  \
+                           sources: \n\ntrusted (active)\n  target: ACCEPT\n  \
+                           sources: 10.1.0.0/16 fd00::/64\n  rich rules: \n";
+
     #[test]
-    fn only_real_differences_prevent_a_reload() {
-        let permanent = "public (default)\n  interfaces: \n  ports: 1/udp 2/udp\n  rich rules: \n\n\
-                         weft\n  priority: 32767\n";
-        let runtime = "public (default, active)\n  interfaces: eth0 eth1\n  ports: 2/udp 1/udp\n  \
-                       rich rules: \n";
-        assert_eq!(settings(runtime), settings(permanent));
-        assert_eq!(bindings(runtime), [("public", "eth0"), ("public", "eth1")].into());
-        let banned = format!("{runtime}\trule family=\"ipv4\" source address=\"192.0.2.1\" drop\n");
-        assert_ne!(settings(&banned), settings(permanent));
-        assert_ne!(settings("ipv4 filter INPUT 0 -j DROP\n"), settings(""));
+    fn other_programs_bindings_are_restored() {
+        assert_eq!(difference(RUNTIME, PERMANENT), None);
+        let lost: Vec<_> = bindings(RUNTIME).difference(&bindings(PERMANENT)).copied().collect();
+        assert_eq!(lost, [("public", "interfaces", "eth0"), ("trusted", "sources", "fd00::/64")]);
+    }
+
+    #[test]
+    fn other_differences_prevent_a_reload() {
+        for (runtime, expected) in [
+            (format!("{RUNTIME}\trule drop\n"), "trusted rich rules rule drop"),
+            (RUNTIME.replace("sources: \n", "sources: 192.0.2.1\n"), "public sources 192.0.2.1"),
+            (RUNTIME.replace("10.1.0.0/16 ", ""), "trusted sources 10.1.0.0/16"),
+            (format!("{RUNTIME}ipv4 filter INPUT 0 -j DROP\n"), "ipv4 filter INPUT 0 -j DROP"),
+        ] {
+            assert_eq!(difference(&runtime, PERMANENT).as_deref(), Some(expected));
+        }
     }
 }

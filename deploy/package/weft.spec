@@ -33,9 +33,13 @@ if [ -d /run/systemd/system ]; then
   # On upgrade, restart the agent. Containers keep running.
   [ "$1" -eq 0 ] || systemctl try-restart weft.service
 fi
+[ "$1" -eq 0 ] || exit 0
+set -- remove
+%include %{source_}/deploy/package/debian/weft.postrm
 
 %files
-%config(noreplace) /etc/weft/weft.toml
+# `weft purge` deletes the configuration.
+%config(missingok,noreplace) /etc/weft/weft.toml
 /usr/bin/weft
 /usr/lib/cni/weft-cni
 /usr/lib/netavark

@@ -9,7 +9,10 @@ use super::Command;
 
 /// The heading of each group and the names of its commands, in display order.
 pub(super) const GROUPS: [(&str, &[&str]); 7] = [
-    ("Setup", &["up", "init", "join", "agent", "docker", "install", "uninstall", "completion"]),
+    (
+        "Setup",
+        &["up", "init", "join", "agent", "docker", "install", "uninstall", "purge", "completion"],
+    ),
     ("Cluster", &["node", "nodes", "token", "issuer", "authority", "backup"]),
     ("Network", &["network", "policy", "apply", "export", "expose", "hide"]),
     ("Container", &["run", "attach", "detach", "ps", "port", "drain"]),

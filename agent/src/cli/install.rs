@@ -9,7 +9,7 @@ use std::{
     process::Command,
 };
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use clap::{Args, CommandFactory as _};
 use clap_complete::Shell;
 use serde_json::json;
@@ -34,7 +34,8 @@ pub(super) struct Install {
 /// Uninstall weft from this host
 ///
 /// Removes the files that `weft install` created. Networks and state are kept and containers keep
-/// running, unless you pass --purge.
+/// running, unless you pass --purge. If weft turned IP forwarding on, it is turned off, which ends
+/// egress and published ports.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft uninstall --purge")]
@@ -46,6 +47,16 @@ pub(super) struct Uninstall {
     #[command(flatten)]
     layout: Layout,
 }
+
+/// Delete weft's networks and state from this host
+///
+/// Deletes this host's networks, firewall rules, identity, tokens and configuration, and leaves weft
+/// installed. Stop all containers and the agent first. Run this before you remove the RPM package,
+/// which keeps them.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  systemctl stop weft && weft purge && rpm -e weft")]
+pub(super) struct Purge {}
 
 /// The installation directories.
 #[derive(Args, Debug)]
@@ -122,10 +133,19 @@ impl Uninstall {
             // Ignore failure: if the unit does not exist, there is nothing to stop.
             let _ = systemctl(&["disable", "--now", "weft.service"]);
         }
-        // Purge first, so that the command can be repeated if that fails.
+        // Clean up first, so that the command can be repeated if that fails.
         if purge {
-            ensure_agent_stopped()?;
             self::purge()?;
+        } else if layout.root.is_none() {
+            match running_agent() {
+                None => clean_up("remove")?,
+                Some(socket) => writeln!(
+                    out,
+                    "Warning: an agent is still listening at {}. If it enabled IP forwarding, its \
+                     rules will block other programs' forwarding once it stops.",
+                    socket.display()
+                )?,
+            }
         }
         let files = layout.files().into_iter().map(|(path, _)| path);
         for path in files.chain(layout.links()).chain([layout.binary()]) {
@@ -140,6 +160,14 @@ impl Uninstall {
             "Uninstalled weft. Networks and /var/lib/weft were kept."
         };
         Ok(out.show_line(&json!({"purged": purge}), message)?)
+    }
+}
+
+impl Purge {
+    pub(super) fn run(self, out: &mut Output<'_>) -> anyhow::Result<()> {
+        ensure!(nix::unistd::geteuid().is_root(), "this command requires root; use sudo");
+        purge()?;
+        Ok(out.show_line(&json!({"purged": true}), "Deleted weft's networks and state.")?)
     }
 }
 
@@ -296,26 +324,31 @@ fn systemctl(arguments: &[&str]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Fails if an agent is running, because it would restore what a purge deletes.
-fn ensure_agent_stopped() -> anyhow::Result<()> {
+/// Returns the API socket of the agent, if one is running.
+fn running_agent() -> Option<PathBuf> {
     let socket = Config::load(None).unwrap_or_default().socket;
+    UnixStream::connect(&socket).is_ok().then_some(socket)
+}
+
+/// Runs the packages' clean-up script with the `action` `remove` or `purge`.
+fn clean_up(action: &str) -> anyhow::Result<()> {
+    let output = Command::new("sh").args(["-c", POSTRM, "weft", action]).output();
+    let output = output.context("cannot run sh")?;
     ensure!(
-        UnixStream::connect(&socket).is_err(),
-        "cannot purge weft: an agent is listening at {}; stop it first",
-        socket.display()
+        output.status.success(),
+        "cannot clean up weft's kernel state: {}",
+        String::from_utf8_lossy(&output.stderr).trim()
     );
     Ok(())
 }
 
-/// Runs the Debian package's purge script, and deletes the configuration as dpkg would.
+/// Purges the host and deletes the configuration, as dpkg would. Fails if an agent is running,
+/// because it would restore its state.
 fn purge() -> anyhow::Result<()> {
-    let output = Command::new("sh").args(["-c", POSTRM, "weft", "purge"]).output();
-    let output = output.context("cannot run sh")?;
-    ensure!(
-        output.status.success(),
-        "cannot remove weft's networks and rules: {}",
-        String::from_utf8_lossy(&output.stderr).trim()
-    );
+    if let Some(socket) = running_agent() {
+        bail!("cannot purge weft: an agent is listening at {}; stop it first", socket.display());
+    }
+    clean_up("purge")?;
     match fs::remove_dir_all("/etc/weft") {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(error).context("cannot remove /etc/weft")

@@ -193,3 +193,40 @@ fn package_upgrade_and_removal_keep_networks() -> anyhow::Result<()> {
     lab.finish();
     Ok(())
 }
+
+#[test]
+#[ignore = "needs release packages and a systemd image: run `make test-install`"]
+fn rpm_removal_hands_forwarding_back_and_keeps_state() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(1).build()?;
+    let machines = machines(&lab)?;
+    let [machine] = &machines[..] else { unreachable!() };
+    // Debian's packages provide the dependencies, so rpm does not know of them.
+    let install = "rpm --upgrade --replacepkgs --nodeps weft-*.rpm";
+    let forwarding = "sysctl -n net.ipv4.ip_forward
+        nft list table inet weft 2>/dev/null | grep -c 'nfproto ipv4 counter' || true";
+    let is_restricted = || {
+        let state = machine.sh(forwarding)?;
+        ensure!(state == "2\n1", "{state}");
+        Ok(())
+    };
+    machine.sh(&format!("sysctl -qw net.ipv4.ip_forward=0; {install}"))?;
+    machine.sh("weft up; weft network create app; weft expose app")?;
+    eventually(Duration::from_secs(60), "weft enables forwarding", is_restricted)?;
+    // No agent runs during this upgrade, so none can undo a change.
+    machine.sh(&format!("systemctl stop weft; {install}"))?;
+    is_restricted()?;
+
+    machine.sh("systemctl start weft; rpm -e weft")?;
+    let state = machine.sh(forwarding)?;
+    ensure!(state == "0\n0", "{state}");
+    machine.sh("test ! -e /usr/bin/weft; test -d /var/lib/weft/identity; ip netns | grep weft-")?;
+    machine.sh(&format!("{install}; weft up"))?;
+    eventually(Duration::from_secs(60), "weft enables forwarding again", is_restricted)?;
+
+    machine.sh("systemctl stop weft; weft purge; rpm -e weft")?;
+    let left =
+        machine.sh("ip netns; nft list tables; find /etc /var/lib -maxdepth 1 -name weft")?;
+    ensure!(!left.contains("weft"), "{left}");
+    lab.finish();
+    Ok(())
+}

@@ -105,6 +105,8 @@ fn every_command_prints_json() -> anyhow::Result<()> {
         printed["url"].as_str().map(drop).context("no URL")
     })?;
     tested.insert("dashboard");
+    // `firewalls::purge` checks this command's output on a host with private files.
+    tested.insert("purge");
 
     ensure!(wrong.is_empty(), "{wrong:#?}");
     let tested: BTreeSet<String> = tested.iter().map(|name| name.replace(' ', "-")).collect();

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use anyhow::ensure;
 use weft_testbed::{Container, Docker, Host, Lab, Lan, Stop, eventually};
 
-use super::scene::TIMEOUT;
+use super::{products::make_files_private, scene::TIMEOUT};
 
 /// Adds a LAN behind the host, and a machine on a second link that routes to it through the host.
 fn neighbours(host: &Arc<Host>) -> anyhow::Result<()> {
@@ -57,6 +57,32 @@ fn host_routes_for_neighbours_only_once_operator_enables_it() -> anyhow::Result<
     for ip in LAN {
         eventually(TIMEOUT, "the host routes", || routes(host, ip))?;
     }
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn uninstall_hands_forwarding_back() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(1).build()?;
+    let host = lab.host(1);
+    make_files_private(host, "")?;
+    lab.form_cluster()?;
+    neighbours(host)?;
+    let _client = container_with_egress(&lab)?;
+    let forwarding = || host.sh("sysctl -n net.ipv4.ip_forward net.ipv6.conf.all.forwarding");
+    host.stop_agent(Stop::Gracefully)?;
+    let postrm = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/package/debian/weft.postrm");
+    host.sh(&format!("sh {postrm} upgrade"))?;
+    ensure!(forwarding()? == "2\n2", "a stop or an upgrade changed forwarding");
+
+    host.weft("uninstall")?.ok()?;
+    ensure!(forwarding()? == "0\n0", "forwarding is still on");
+    host.sh("sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1")?;
+    for ip in LAN {
+        eventually(TIMEOUT, "the host routes", || routes(host, ip))?;
+    }
+    host.weft("uninstall")?.ok()?;
+    ensure!(forwarding()? == "1\n1", "the operator's setting was changed");
     lab.finish();
     Ok(())
 }

@@ -138,7 +138,7 @@ impl Firewall {
 }
 
 /// Gives the host its own `/etc`, `/usr` and `/opt`, with `layers` over the first two.
-fn make_files_private(host: &Host, layers: &str) -> anyhow::Result<()> {
+pub(super) fn make_files_private(host: &Host, layers: &str) -> anyhow::Result<()> {
     host.sh(&format!(
         "mount -t tmpfs tmpfs /var/log
          [ ! -d /opt ] || mount -t tmpfs tmpfs /opt

@@ -39,6 +39,12 @@ fn uninstall_restores_host() -> anyhow::Result<()> {
 
 #[test]
 #[ignore = "runs the same script as `uninstall_restores_host`: run `make test-firewalls`"]
+fn purge_command_restores_host() -> anyhow::Result<()> {
+    restores_host("weft purge --format json | grep '\"purged\": *true'")
+}
+
+#[test]
+#[ignore = "runs the same script as `uninstall_restores_host`: run `make test-firewalls`"]
 fn package_purge_restores_host() -> anyhow::Result<()> {
     restores_host(POSTRM)
 }

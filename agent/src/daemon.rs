@@ -42,7 +42,7 @@ use self::{
 use crate::{
     config::Config,
     control::{self, Inputs, Outputs},
-    engines::docker::Docker,
+    engines::docker::{Docker, restore_egress_sources},
     host::{
         logging, restart, socket,
         state_dir::StateLock,
@@ -154,6 +154,9 @@ impl Agent {
         let stored = StoredCluster::load(env)?;
         let LocalHost { watcher, observed, encryption, plane, parents, desired } =
             LocalHost::start(env, &stored.seeds)?;
+        if env.config.docker {
+            restore_egress_sources(&env.config.state_dir, &plane);
+        }
         let Restored { core, file, reconnected, lost } =
             controller::restore(env, &plane, &encryption, &observed.node, &stored.peers).await?;
         let Cluster { gossip, carrier, revoked, tokens, decisions_kept, local } =

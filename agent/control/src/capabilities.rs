@@ -19,6 +19,9 @@ use crate::{
 
 /// The label of a network that every agent creates in Docker with the option `weft.gateway`.
 pub const DOCKER_GATEWAY_LABEL: &str = "weft.docker.gateway";
+/// The label with the default host address for the published ports of such a network.
+#[doc(hidden)]
+pub const DOCKER_BINDING_LABEL: &str = "weft.docker.binding";
 
 /// Checks that every node supports all of `needed`.
 ///
@@ -69,6 +72,7 @@ pub(crate) fn of_network(network: &Network) -> Vec<Capability> {
         [
             (Capability::Policies, network.options.isolated),
             (Capability::DockerGateway, network.labels.contains_key(DOCKER_GATEWAY_LABEL)),
+            (Capability::DockerBinding, network.labels.contains_key(DOCKER_BINDING_LABEL)),
             (Capability::RelaxedNames, is_relaxed(network.name.as_str())),
         ],
     )

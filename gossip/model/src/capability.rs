@@ -73,6 +73,8 @@ capabilities! {
     RelaxedNames = "relaxed-names", "names that end in - or _";
     /// Decodes the record that removes an unused transient network.
     TransientNetworks = "transient-networks", "automatic removal of unused networks";
+    /// Sets the default address for published ports on the Docker networks that it creates.
+    DockerBinding = "docker-binding", "a default binding address in `weft docker network create`";
 }
 
 /// The capabilities of release 0ab3e75, which advertises none. Never extend this list.

@@ -1,17 +1,21 @@
 //! `docker run -p` for containers whose default route goes through weft's gateway.
 
 use std::{
-    net::{IpAddr, SocketAddr},
+    collections::BTreeSet,
+    net::{IpAddr, SocketAddr, TcpListener, TcpStream},
     thread,
     time::Duration,
 };
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{By, Daemon, Docker, Echo, Engine as _, Lab, Stop, eventually};
+use weft_testbed::{
+    By, Daemon, Docker, Echo, Engine as _, Lab, Stop, eventually, in_network_namespace,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The port on which the containers listen.
 const TARGET: u16 = 7000;
+const LOCAL_BINDING: &str = "com.docker.network.bridge.host_binding_ipv4=127.0.0.1";
 
 /// Builds a cluster with Docker on each host and the dual-stack network `out`, which uses weft's
 /// gateway.
@@ -315,6 +319,86 @@ fn published_service_works_with_either_gateway() -> anyhow::Result<()> {
         let seen = reached(&lab, By::Tcp, SocketAddr::new(host.address(), port), &name)?;
         ensure!(client.is_none_or(|client| client == seen), "{network}: {seen}");
     }
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn network_options_select_host_addresses() -> anyhow::Result<()> {
+    let (lab, dockers) = Docker::on_cluster(1)?;
+    let (docker, host) = (&dockers[0], lab.host(1));
+    let sources: [IpAddr; 2] = ["10.99.0.25".parse()?, "fd98::25".parse()?];
+    lab.underlay_sh("ip address add fd98::1/64 dev br0 nodad")?;
+    // The kernel does not choose a deprecated address by itself.
+    host.sh("ip address add 10.99.0.25/24 dev eth0; ip address add fd98::11/64 dev eth0 nodad
+             ip address add fd98::25/64 dev eth0 nodad preferred_lft 0")?;
+    docker.create_network(
+        "--ipv6 --subnet 10.81.0.0/24 --subnet fd00:81::/64 -o weft.gateway=true \
+         -o com.docker.network.host_ipv4=10.99.0.25 -o com.docker.network.host_ipv6=fd98::25 mail",
+    )?;
+    host.weft(&format!("docker network create -o weft.gateway=true -o {LOCAL_BINDING} db"))?
+        .ok()?;
+    docker.container("mail", "--network mail")?;
+    docker.container("db", "--network db -p 8080:7000 -p 0.0.0.0:8081:7000")?;
+    let ports = host.weft("port db 7000/tcp")?.ok()?;
+    let ports: BTreeSet<_> = ports.lines().collect();
+    ensure!(ports == ["127.0.0.1:8080", "0.0.0.0:8081"].into(), "{ports:?}");
+
+    let listen = || Ok(TcpListener::bind("[::]:25")?);
+    let server = in_network_namespace(&lab.underlay_namespace(), listen)?;
+    let source = |container: &str, to: IpAddr| {
+        let (namespace, to) = (docker.process(container)?.namespace()?, SocketAddr::new(to, 25));
+        in_network_namespace(&namespace, || Ok(TcpStream::connect_timeout(&to, TIMEOUT)?))?;
+        anyhow::Ok(server.accept()?.1.ip().to_canonical())
+    };
+    for is_restarted in [false, true] {
+        if is_restarted {
+            host.stop_agent(Stop::Killed)?;
+            host.start_agent()?;
+        }
+        host.weft("status --wait 30s")?.ok()?;
+        let seen = [source("mail", lab.router())?, source("mail", "fd98::1".parse()?)?];
+        ensure!(seen == sources, "{seen:?}");
+        ensure!(source("db", lab.router())? == host.address(), "another network's source changed");
+    }
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs Docker 24 or later: run `make test-engines-next`"]
+fn daemons_default_binding_applies() -> anyhow::Result<()> {
+    let (lab, dockers) = hosts(1)?;
+    let (docker, host) = (&dockers[0], lab.host(1));
+    let restart = || {
+        docker.stop_daemon("TERM")?;
+        docker.start_daemon(&["--default-network-opt", &format!("bridge={LOCAL_BINDING}")])
+    };
+    let is_bound = |container: &str, expected: &str| {
+        eventually(TIMEOUT, &format!("{container} has the port {expected}"), || {
+            let ports = host.weft(&format!("port {container} 7000/tcp"))?.ok()?;
+            ensure!(ports.lines().next() == Some(expected), "{ports}");
+            Ok(())
+        })
+    };
+    docker.container("before", "--network out -p 8080:7000")?;
+    is_bound("before", "0.0.0.0:8080")?;
+    restart()?;
+    docker.container("db", "--network out --restart always -p 8081:7000")?;
+    is_bound("db", "127.0.0.1:8081")?;
+    // Docker starts this container before its API responds.
+    restart()?;
+    is_bound("db", "127.0.0.1:8081")?;
+    docker.create_network(
+        "-o weft.gateway=true -o com.docker.network.bridge.host_binding_ipv4=0.0.0.0 public",
+    )?;
+    docker.container("web", "--network public -p 8082:7000")?;
+    is_bound("web", "0.0.0.0:8082")?;
+    eventually(TIMEOUT, "the agent has removed its temporary network", || {
+        let networks = docker.run("network ls")?;
+        ensure!(!networks.contains("weft_default"), "{networks}");
+        Ok(())
+    })?;
     lab.finish();
     Ok(())
 }

@@ -30,7 +30,7 @@ use crate::{
         status::{PassContext, StatusWriter, Wake},
         vni_guard::Guard,
     },
-    rules::{self, HostState},
+    rules::{self, EgressSources, HostState},
     sys::{
         namespace::{Directory, Namespace},
         netlink::Netlink,
@@ -44,6 +44,7 @@ use crate::{
 pub(crate) struct HostTask {
     pub(crate) kernel: HostKernel,
     pub(crate) desired: watch::Receiver<Option<Arc<Desired>>>,
+    pub(crate) egress_sources: watch::Receiver<EgressSources>,
     pub(crate) status: StatusWriter,
     pub(crate) resync: time::Duration,
     /// Tracks the tasks of proxied connections.
@@ -61,7 +62,8 @@ enum Event {
 
 impl HostTask {
     pub(crate) async fn run(self, mut events: Events, stop: CancellationToken) {
-        let Self { mut kernel, mut desired, status, resync, tracker, claims } = self;
+        let Self { mut kernel, mut desired, mut egress_sources, status, resync, tracker, claims } =
+            self;
         let namespace = kernel.namespace.clone();
         let mut proxies = Proxies::new(namespace, claims, tracker, stop.child_token());
         let (mut wake, mut settled) = (Wake::Start, false);
@@ -74,13 +76,16 @@ impl HostTask {
         loop {
             // As in the network task, changes caused by a new desired state do not count as
             // repairs.
-            if desired.has_changed().unwrap_or(false) {
+            if desired.has_changed().unwrap_or(false)
+                || egress_sources.has_changed().unwrap_or(false)
+            {
                 changed = Some(Instant::now());
                 if wake.expects_no_changes() {
                     wake = Wake::DesiredChanged;
                 }
             }
             let wanted = desired.borrow_and_update().clone();
+            kernel.state.egress_sources = egress_sources.borrow_and_update().clone();
             let mut pending = false;
             if let Some(desired) = wanted {
                 let publish = Arc::clone(&desired.services.host);
@@ -139,6 +144,7 @@ impl HostTask {
                         Ok(()) => Event::Pass(Wake::DesiredChanged),
                         Err(_) => Event::Stopped,
                     },
+                    Ok(()) = egress_sources.changed() => Event::Pass(Wake::DesiredChanged),
                     () = link_changes.changed() => {
                         kernel.links_changed = true;
                         // This pass also reverts any pending change of the rules.

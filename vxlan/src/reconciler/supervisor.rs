@@ -1,6 +1,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     num::NonZeroU32,
     path::PathBuf,
     sync::Arc,
@@ -34,6 +34,7 @@ use crate::{
         status::StatusWriter,
         vni_guard::Guard,
     },
+    rules::EgressSources,
     sandbox::attach::AttachError,
     sys::{
         namespace::{Directory, Namespace, NamespaceError, namespace_name, visible},
@@ -93,6 +94,7 @@ pub struct DataPlane {
     faults: watch::Receiver<Arc<PathFaults>>,
     probe_error: watch::Receiver<Option<String>>,
     blocks: watch::Receiver<Arc<FirewallBlocks>>,
+    egress_sources: watch::Sender<EgressSources>,
 }
 
 impl DataPlane {
@@ -131,9 +133,11 @@ impl DataPlane {
         let kernel = HostKernel::open(host.clone(), directory.clone(), guard, claims.clone())?;
         let events = Events::open(&host, &kernel.nft.socket)?;
         let blocks = kernel.blocks.subscribe();
+        let egress_sources = watch::Sender::new(EgressSources::new());
         let host_task = HostTask {
             kernel,
             desired: desired.clone(),
+            egress_sources: egress_sources.subscribe(),
             status: status.clone(),
             resync: config.resync,
             tracker: tracker.clone(),
@@ -174,7 +178,29 @@ impl DataPlane {
             scan: Instant::now(),
         };
         tracker.spawn(supervisor.run(lookup_queue, idle_queue));
-        Ok(Self { directory, lookups, lost, status, ports, paths, faults, probe_error, blocks })
+        Ok(Self {
+            directory,
+            lookups,
+            lost,
+            status,
+            ports,
+            paths,
+            faults,
+            probe_error,
+            blocks,
+            egress_sources,
+        })
+    }
+
+    /// Sets the source addresses of networks' egress traffic, at most one for each network and
+    /// address family. Other egress traffic is masqueraded.
+    #[doc(hidden)]
+    pub fn set_egress_sources(&self, sources: BTreeSet<(NetworkId, IpAddr)>) {
+        self.egress_sources.send_if_modified(|known| {
+            let is_changed = *known != sources;
+            *known = sources;
+            is_changed
+        });
     }
 
     /// Returns a handle for checking whether host ports are free to publish.

@@ -1,15 +1,18 @@
 //! The firewall rules of the host's namespace.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
-use weft_model::{Vni, VtepAddr};
+use weft_model::{NetworkId, Vni, VtepAddr};
 
 use super::{INET, ip, rules};
 use crate::{
     EXPOSED_PREFIX, HostRules,
     host::firewall::forwarding::Confinement,
     sys::nft::{Chain, Declaration, Elements, Field, Ruleset, Table},
-    tables::uplink::HOST_PREFIX,
+    tables::uplink::{HOST_PREFIX, host_name},
 };
 
 /// The properties of the host that its rules depend on.
@@ -25,7 +28,11 @@ pub(crate) struct HostState {
     /// Whether another firewall needs conntrack to see tunnel packets.
     pub(crate) tracks_tunnels: bool,
     pub(crate) forwarding: Confinement,
+    pub(crate) egress_sources: EgressSources,
 }
+
+/// The host addresses that the operator chose as the source of networks' egress traffic.
+pub(crate) type EgressSources = BTreeSet<(NetworkId, IpAddr)>;
 
 /// Returns the host's ruleset and its set elements.
 ///
@@ -70,8 +77,15 @@ pub(crate) fn of_host(
         .iter()
         .map(|pool| format!("{} saddr {pool} oifname != \"{HOST_PREFIX}*\" masquerade", ip(pool)));
     let hook = ["nat", "postrouting", "srcnat"];
-    chains.push(Chain::hooked(INET, "postrouting", hook, masquerade.collect()));
+    let postrouting = state.egress_sources.iter().map(source_rule).chain(masquerade);
+    chains.push(Chain::hooked(INET, "postrouting", hook, postrouting.collect()));
     (Ruleset::new(sets, chains), elements)
+}
+
+fn source_rule((network, source): &(NetworkId, IpAddr)) -> String {
+    let (family, ip) = if source.is_ipv4() { ("ipv4", "ip") } else { ("ipv6", "ip6") };
+    let egress = format!("iifname \"{}\" oifname != \"{HOST_PREFIX}*\"", host_name(*network));
+    format!("meta nfproto {family} {egress} snat {ip} to {source}")
 }
 
 /// Returns every table that weft may have created in the host's namespace.
@@ -296,7 +310,7 @@ mod tests {
         let towards = [("192.0.2.2".parse().unwrap(), "eth0".into())].into();
         let underlay = ["eth0".into(), "eth1".into()].into();
         let forwarding = Confinement { v4: true, v6: false, exempt: ["wg0".into()].into() };
-        let state = HostState { towards, underlay, tracks_tunnels: false, forwarding };
+        let state = HostState { towards, underlay, forwarding, ..HostState::default() };
         let (ruleset, elements) = of_host(&host, &vnis(&[4097, 70_000]), &state);
         insta::assert_snapshot!(ruleset.replacement(&elements));
     }

@@ -41,6 +41,8 @@ pub(super) struct NetworkInspect {
     pub(super) containers: BTreeMap<String, Member>,
     #[serde(default)]
     pub(super) driver: String,
+    #[serde(default, deserialize_with = "nullable")]
+    pub(super) options: BTreeMap<String, String>,
     #[serde(rename = "IPAM", default)]
     ipam: Ipam,
 }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weft_model::{Driver, Family, Label, Network, Subnet, parse};
 
-use super::identifiers::GATEWAY_OPTION;
+use super::identifiers::{BINDING_OPTION, GATEWAY_OPTION};
 use crate::{
     api::types,
     host::bandwidth::{BANDWIDTH_LABEL, Bandwidth},
@@ -20,6 +20,9 @@ use weft_control::refusal::{Refusal, RefusalKind, refuse};
 
 /// The key under which Docker passes a network's `-o` options.
 pub(super) const GENERIC: &str = "com.docker.network.generic";
+/// The options that select the source address of egress traffic.
+const SOURCE_V4_OPTION: &str = "com.docker.network.host_ipv4";
+const SOURCE_V6_OPTION: &str = "com.docker.network.host_ipv6";
 
 /// The network settings requested by `docker network create`.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
@@ -29,6 +32,12 @@ pub(super) struct DesiredNetwork {
     pub(super) name: Option<Label>,
     /// Whether containers' default route uses weft instead of `docker_gwbridge`.
     pub(super) gateway: bool,
+    /// The host address of ports that are published without one. Overrides the daemon's default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) binding: Option<IpAddr>,
+    /// The source addresses of egress traffic, at most one for each address family.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(super) sources: BTreeSet<IpAddr>,
     pub(super) internal: bool,
     pub(super) encrypted: bool,
     pub(super) multicast: bool,
@@ -81,6 +90,9 @@ impl DesiredNetwork {
             match key.as_str() {
                 "weft.network" => wanted.name = Some(network_name(value)?),
                 GATEWAY_OPTION => wanted.gateway = switch(key, value)?,
+                BINDING_OPTION => wanted.binding = Some(address(key, value)?),
+                SOURCE_V4_OPTION => wanted.sources.extend([source(key, value, Family::V4)?]),
+                SOURCE_V6_OPTION => wanted.sources.extend([source(key, value, Family::V6)?]),
                 "weft.multicast" => wanted.multicast = switch(key, value)?,
                 "weft.synced" | "weft.wished" => wanted.synced = switch(key, value)?,
                 "weft.keep" => wanted.keep = switch(key, value)?,
@@ -111,10 +123,18 @@ impl DesiredNetwork {
                         format!(
                             "unknown option {key}={value}: weft supports weft.network, \
                              weft.gateway, weft.multicast, weft.keep, weft.bandwidth, \
-                             encrypted and com.docker.network.driver.mtu"
+                             encrypted, com.docker.network.driver.mtu, {SOURCE_V4_OPTION}, \
+                             {SOURCE_V6_OPTION} and {BINDING_OPTION}"
                         ),
                     );
                 }
+            }
+        }
+        if !wanted.gateway {
+            let options = [BINDING_OPTION, SOURCE_V4_OPTION, SOURCE_V6_OPTION];
+            let is_given = |key: &&str| given.is_some_and(|given| given.contains_key(*key));
+            if let Some(key) = options.into_iter().find(is_given) {
+                return Err(needs_gateway(key));
             }
         }
         if wanted.gateway && wanted.internal {
@@ -279,6 +299,29 @@ pub(super) fn switch(key: &str, value: &str) -> Result<bool, Refusal> {
     })
 }
 
+/// Parses an option whose value is an IP address.
+pub(super) fn address(key: &str, value: &str) -> Result<IpAddr, Refusal> {
+    parse::address(value).map_err(|error| {
+        let expected = error.expected();
+        Refusal::field("options", format!("invalid option {key}={value}: expected {expected}"))
+    })
+}
+
+/// Returns the error for an option that has no effect on traffic through `docker_gwbridge`.
+pub(super) fn needs_gateway(key: &str) -> Refusal {
+    let reason = "Docker otherwise carries egress and published ports over docker_gwbridge";
+    Refusal::field("options", format!("option {key} needs -o {GATEWAY_OPTION}=true: {reason}"))
+}
+
+fn source(key: &str, value: &str, family: Family) -> Result<IpAddr, Refusal> {
+    let ip = address(key, value)?;
+    if Family::of(ip) != family || ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() {
+        let expected = format!("one of the host's external {family} addresses");
+        return refuse("options", format!("invalid option {key}={value}: expected {expected}"));
+    }
+    Ok(ip)
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::json;
@@ -329,6 +372,11 @@ mod tests {
             (json!({"weft.gateway": "perhaps"}), "perhaps"),
             (json!({"weft.bandwidth": "much"}), "much"),
             (json!({"com.docker.network.driver.mtu": "big"}), "big"),
+            (json!({"weft.gateway": "", BINDING_OPTION: "localhost"}), "localhost"),
+            (json!({"weft.gateway": "", SOURCE_V4_OPTION: "fd00::1"}), "fd00::1"),
+            (json!({"weft.gateway": "", SOURCE_V6_OPTION: "::"}), "external"),
+            (json!({BINDING_OPTION: "127.0.0.1"}), "weft.gateway=true"),
+            (json!({SOURCE_V4_OPTION: "192.0.2.1"}), "weft.gateway=true"),
         ] {
             let refusal = read(generic).unwrap_err();
             assert!(refusal.message.contains(word), "{refusal}");

@@ -62,6 +62,8 @@ pub(super) struct Driver {
     binding: tokio::sync::Mutex<()>,
     /// Serialises finding or creating `docker_gwbridge`.
     pub(super) bridging: tokio::sync::Mutex<()>,
+    /// Whether the registry has the default binding address of the daemon that is running now.
+    pub(super) is_default_binding_current: tokio::sync::Mutex<bool>,
     /// Signals every addition or removal of a Docker network, endpoint or sandbox.
     pub(super) changed: watch::Sender<()>,
     /// The Docker container and health status of each local endpoint.
@@ -96,6 +98,7 @@ impl Driver {
             lookup_order: Mutex::default(),
             binding: tokio::sync::Mutex::default(),
             bridging: tokio::sync::Mutex::default(),
+            is_default_binding_current: tokio::sync::Mutex::default(),
             changed: watch::channel(()).0,
             containers: watch::Sender::default(),
         }
@@ -130,6 +133,7 @@ impl Driver {
         // Return early for an unknown Docker network, so that it produces no finding.
         self.docker_network(id).await?;
         let bound = self.look_up(id).await;
+        let bound = bound.and_then(|it| self.registry.current().check_sources(id).map(|()| it));
         match &bound {
             Ok(_) => self.forget_finding(id),
             Err(refusal) => {
@@ -331,6 +335,7 @@ impl Driver {
         change: impl FnOnce(&mut super::registry::RegistryState) -> T,
     ) -> Result<T, Refusal> {
         let changed = self.registry.change(change).await.map_err(|error| unwritable(&error))?;
+        self.plane.set_egress_sources(self.registry.current().egress_sources());
         self.changed.send_replace(());
         Ok(changed)
     }

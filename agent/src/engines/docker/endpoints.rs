@@ -121,6 +121,13 @@ impl Driver {
         }
         let mut requests = ports::requests(&req.options)?;
         let network = self.bind(&req.network_id).await?;
+        if requests.iter().any(|request| request.host_ip.is_none()) {
+            let default = match docker.wanted.binding {
+                Some(address) => Some(address),
+                None => self.default_binding().await,
+            };
+            ports::bind_by_default(&mut requests, default);
+        }
         ports::limit_to_family(&mut requests, &req.options, &network);
         let id = &req.endpoint_id;
         let endpoint = self.joined(id).await.ok_or_else(|| {

@@ -12,6 +12,9 @@ pub(super) const ADDRESS_SPACE: &str = "weft";
 pub const DOCKER_LABEL: &str = "weft.docker";
 /// The Docker network option that routes containers' egress through weft.
 pub(super) const GATEWAY_OPTION: &str = "weft.gateway";
+/// The Docker network option for the host address of ports that are published without one. Despite
+/// its name, it also takes an IPv6 address.
+pub(super) const BINDING_OPTION: &str = "com.docker.network.bridge.host_binding_ipv4";
 
 /// Returns whether `driver` names a weft driver. A managed plugin's name may include a registry
 /// prefix and a tag.

@@ -8,6 +8,7 @@
 mod addresses;
 mod client;
 mod containers;
+mod default_binding;
 mod desired;
 mod details;
 mod driver;
@@ -40,6 +41,7 @@ use std::{
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_model::{Chain, NetworkId};
+use weft_vxlan::DataPlane;
 
 pub use self::{identifiers::DOCKER_LABEL, registry::RegistryError};
 
@@ -200,6 +202,15 @@ impl Docker {
         if tokio::time::timeout(grace, self.calls.wait()).await.is_err() {
             tracing::warn!("timed out waiting for Docker plugin calls to finish");
         }
+    }
+}
+
+/// Passes the stored source addresses of Docker's networks to `plane`. Call this before the first
+/// desired state, which would otherwise remove their rules.
+pub(crate) fn restore_egress_sources(state_dir: &Path, plane: &DataPlane) {
+    // `Docker::start` reports an unreadable registry.
+    if let Ok(registry) = registry::open(state_dir) {
+        plane.set_egress_sources(registry.current().egress_sources());
     }
 }
 

@@ -13,9 +13,9 @@ use weft_model::{Chain, Family, Network, NetworkId};
 
 use super::{
     client::ClientError,
-    desired::switch,
+    desired::{address, needs_gateway, switch},
     driver::Driver,
-    identifiers::{DOCKER_LABEL, GATEWAY_OPTION, PLUGIN, is_synced},
+    identifiers::{BINDING_OPTION, DOCKER_LABEL, GATEWAY_OPTION, PLUGIN, is_synced},
     protocol::EngineId,
 };
 use crate::api::{
@@ -23,7 +23,7 @@ use crate::api::{
     types::{CreateNetwork, FindingId},
 };
 use weft_control::{
-    capabilities::DOCKER_GATEWAY_LABEL,
+    capabilities::{DOCKER_BINDING_LABEL, DOCKER_GATEWAY_LABEL},
     cluster::Cluster,
     refusal::{Refusal, RefusalKind, refuse},
 };
@@ -62,6 +62,13 @@ impl Driver {
                 return refuse("options", "-o weft.gateway cannot be combined with --internal");
             }
             request.labels.insert(DOCKER_GATEWAY_LABEL.into(), "true".into());
+        }
+        if let Some(value) = request.options.remove(BINDING_OPTION) {
+            if !request.labels.contains_key(DOCKER_GATEWAY_LABEL) {
+                return Err(needs_gateway(BINDING_OPTION));
+            }
+            let binding = address(BINDING_OPTION, &value)?;
+            request.labels.insert(DOCKER_BINDING_LABEL.into(), binding.to_string());
         }
         let id = self.control.create_network(request).await?;
         let mut changed = self.changed.subscribe();
@@ -209,6 +216,9 @@ fn creation(network: &Network) -> Value {
     let mut options = json!({"weft.network": network.name, "weft.synced": "true"});
     if network.labels.contains_key(DOCKER_GATEWAY_LABEL) {
         options[GATEWAY_OPTION] = json!("true");
+    }
+    if let Some(binding) = network.labels.get(DOCKER_BINDING_LABEL) {
+        options[BINDING_OPTION] = json!(binding);
     }
     json!({
         "Name": network.name,

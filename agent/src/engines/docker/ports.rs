@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    net::{Ipv4Addr, Ipv6Addr},
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
 use serde::Deserialize as _;
@@ -34,6 +34,15 @@ pub(super) fn requests(options: &BTreeMap<String, Value>) -> Result<Vec<PortRequ
     let mut requests = requests.iter().map(request).collect::<Result<Vec<_>, _>>()?;
     requests.sort_by_key(flexibility);
     Ok(requests)
+}
+
+/// Sets the host address of the requests that have none. As in Docker, a `default` of 0.0.0.0 stands
+/// for all addresses of both IP families.
+pub(super) fn bind_by_default(requests: &mut [PortRequest], default: Option<IpAddr>) {
+    let default = default.filter(|ip| *ip != Ipv4Addr::UNSPECIFIED);
+    for request in requests {
+        request.host_ip = request.host_ip.or(default);
+    }
 }
 
 /// Leaves the other IP family's host ports to the container's other gateway, if it can have one.
@@ -120,6 +129,17 @@ mod tests {
             limit_to_family(&mut requests, &options, &network);
             assert_eq!(requests.len(), expected);
             assert_eq!(requests[0].host_ip, is_split.then_some([0, 0, 0, 0].into()));
+        }
+    }
+
+    #[test]
+    fn default_address_fills_only_gaps() {
+        let map = json!([{"Proto": 6, "Port": 80}, {"Proto": 6, "Port": 81, "HostIP": "0.0.0.0"}]);
+        let [any, local] = [Ipv4Addr::UNSPECIFIED, Ipv4Addr::LOCALHOST].map(|ip| Some(ip.into()));
+        for (default, expected) in [(local, local), (any, None), (None, None)] {
+            let mut requests = read(map.clone()).unwrap();
+            bind_by_default(&mut requests, default);
+            assert_eq!([requests[0].host_ip, requests[1].host_ip], [expected, any]);
         }
     }
 

@@ -3,15 +3,16 @@
 //! Docker sends a network's settings only once, at creation, so they must survive agent restarts.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     net::IpAddr,
     path::{Path, PathBuf},
 };
 
 use serde::{Deserialize, Serialize};
+use weft_control::refusal::{Refusal, refuse};
 use weft_gossip::identity::{FileError, LoadError, Persisted, StateFile};
-use weft_model::{EndpointId, Label, MacAddr, NetworkId};
+use weft_model::{EndpointId, Family, Label, MacAddr, NetworkId};
 
 use super::{
     desired::{DesiredNetwork, Range},
@@ -24,6 +25,9 @@ pub(super) struct RegistryState {
     pub(super) pools: BTreeMap<String, Pool>,
     pub(super) networks: BTreeMap<EngineId, DockerNetwork>,
     pub(super) endpoints: BTreeMap<EngineId, DockerEndpoint>,
+    /// The daemon's last known default address for published ports.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) default_binding: Option<IpAddr>,
 }
 
 /// An IPAM pool that Docker requested.
@@ -79,6 +83,40 @@ impl RegistryState {
     ) -> impl Iterator<Item = (&EngineId, &DockerEndpoint)> {
         self.endpoints.iter().filter(move |(_, endpoint)| endpoint.network == *network)
     }
+
+    /// Returns the source addresses of the weft networks' egress traffic. If several Docker networks
+    /// are bound to one weft network, the oldest one's address applies.
+    pub(super) fn egress_sources(&self) -> BTreeSet<(NetworkId, IpAddr)> {
+        let mut networks: Vec<_> = self.networks.values().collect();
+        networks.sort_by_key(|docker| docker.since);
+        let mut chosen = BTreeMap::new();
+        for docker in networks {
+            let Some(network) = docker.network else { continue };
+            for &source in &docker.wanted.sources {
+                chosen.entry((network, Family::of(source))).or_insert((network, source));
+            }
+        }
+        chosen.into_values().collect()
+    }
+
+    /// Checks that the source addresses of the Docker network `id` apply.
+    pub(super) fn check_sources(&self, id: &EngineId) -> Result<(), Refusal> {
+        let Some(DockerNetwork { wanted, network: Some(network), .. }) = self.networks.get(id)
+        else {
+            return Ok(());
+        };
+        let applied = self.egress_sources();
+        match wanted.sources.iter().find(|source| !applied.contains(&(*network, **source))) {
+            Some(source) => refuse(
+                "options",
+                format!(
+                    "cannot use the source address {source}: another Docker network on this host \
+                     sets a different one for the same weft network"
+                ),
+            ),
+            None => Ok(()),
+        }
+    }
 }
 
 /// The Docker driver's persistent store.
@@ -125,6 +163,22 @@ mod tests {
     use std::fs;
 
     use super::*;
+
+    #[test]
+    fn older_network_keeps_its_source_address() {
+        let (mut known, network) = (RegistryState::default(), NetworkId::from([1; 16]));
+        let id = |text: &str| EngineId::try_from(text.repeat(12)).unwrap();
+        let [old, new] = [1, 2].map(|n| IpAddr::from([192, 0, 2, n]));
+        for (name, source, since) in [("a", new, 2), ("b", old, 1)] {
+            let wanted = DesiredNetwork { sources: [source].into(), ..DesiredNetwork::default() };
+            known
+                .networks
+                .insert(id(name), DockerNetwork { wanted, network: Some(network), since });
+        }
+        assert_eq!(known.egress_sources(), [(network, old)].into());
+        known.check_sources(&id("b")).unwrap();
+        assert!(known.check_sources(&id("a")).unwrap_err().message.contains("192.0.2.2"));
+    }
 
     #[tokio::test]
     async fn registry_survives_restart() {

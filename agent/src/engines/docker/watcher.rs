@@ -75,6 +75,7 @@ pub(super) async fn follow(driver: Arc<Driver>, tracker: TaskTracker, stop: Canc
             Err(error) => Some(error),
         };
         let Some(error) = ended else { return };
+        watcher.driver.expire_default_binding().await;
         // Log once and at debug level, because many hosts do not run Docker.
         if std::mem::take(&mut reachable) {
             tracing::debug!(error = %Chain(&error), "failed to watch Docker events, will retry");
@@ -174,6 +175,7 @@ impl Watcher {
                 Wake::Resync => {
                     self.failed = Failed::default();
                     self.reconcile_networks().await;
+                    self.read_default_binding().await;
                     self.full_resync().await;
                 }
             }
@@ -296,6 +298,15 @@ impl Watcher {
             }
         }
         self.driver.sync_networks(&mut self.failed.refused).await;
+    }
+
+    /// Stores the daemon's default binding address for containers that start at boot, before
+    /// Docker's API responds.
+    async fn read_default_binding(&self) {
+        let known = self.driver.registry.current();
+        if known.networks.values().any(|docker| docker.wanted.gateway) {
+            self.driver.default_binding().await;
+        }
     }
 
     /// Reconciles the registry with Docker's state, because Docker does not report resources that

@@ -83,7 +83,9 @@ impl Preflight {
 
     fn build_host(&mut self, host: &Namespace) -> Result<(), KernelError> {
         let vnis = sample::network().transport.vni().into_iter().collect();
-        let (ruleset, elements) = rules::of_host(&sample::host(), &vnis, &HostState::default());
+        let egress_sources = [(sample::network().id, Ipv4Addr::new(192, 0, 2, 1).into())].into();
+        let state = HostState { egress_sources, ..HostState::default() };
+        let (ruleset, elements) = rules::of_host(&sample::host(), &vnis, &state);
         if let Err(error) = nft::load(host, &ruleset.script_with(&elements)) {
             self.required.push(missing(HOST_RULES, Chain(&error)));
         }

@@ -35,7 +35,8 @@ pub(super) const TABLE: &str = "firewalld";
 const DIRECTORY: &str = "/etc/firewalld/policies";
 const FILE: &str = "/etc/firewalld/policies/weft.xml";
 const RETRY: Duration = Duration::from_secs(60);
-const LOADED: &str = "firewalld was reloaded, but its rules lack the policy";
+const STILL_MISSING: &str = "its rules lack the policy after a reload";
+const RELOAD: &str = "if this persists, run `firewall-cmd --reload`";
 
 /// Returns whether firewalld is reloading or in panic mode, for which it adds a second table.
 pub(super) fn is_reloading(tables: &[Table]) -> bool {
@@ -89,7 +90,7 @@ impl Policy {
                          settings differ in `{setting}`; make them match with \
                          `firewall-cmd --permanent`"
                 )),
-                Err(error) => Err(Chain(&error).to_string()),
+                Err(error) => Err(format!("{}; {RELOAD}", Chain(&error))),
             }))
         };
         *self = match mem::take(self) {
@@ -97,7 +98,9 @@ impl Policy {
             Self::Ended { retry: Some(at), .. } if at <= Instant::now() => start(),
             Self::Running(job) if job.is_finished() => {
                 match job.join().unwrap_or_else(|_| Err("the update panicked".into())) {
-                    Ok(()) => Self::Ended { reason: LOADED.into(), retry: None },
+                    Ok(()) => {
+                        Self::Ended { reason: format!("{STILL_MISSING}; {RELOAD}"), retry: None }
+                    }
                     Err(reason) => Self::Ended { reason, retry: Some(Instant::now() + RETRY) },
                 }
             }
@@ -108,8 +111,8 @@ impl Policy {
             Self::Idle | Self::Running(_) => "the agent is adding it",
         };
         Some(format!(
-            "firewalld rejects egress from containers until it loads the policy {FILE} \
-             ({reason}); if this persists, run `firewall-cmd --reload`"
+            "firewalld rejects egress from containers until it loads the policy {FILE}: \
+             {reason}"
         ))
     }
 }
@@ -162,13 +165,14 @@ fn install(pools: &[IpNet]) -> Result<Option<String>, KernelError> {
     firewall_cmd(&["--reload"])?;
     tracing::info!("added the firewalld policy {FILE} and reloaded firewalld");
     let reloaded = firewall_cmd(&[LIST_ZONES])?;
-    let mut restored = Ok(None);
     for &(zone, key, value) in bindings(&runtime).difference(&bindings(&reloaded)) {
         let option = if key == INTERFACES { "--change-interface" } else { "--change-source" };
-        let changed = firewall_cmd(&[&format!("--zone={zone}"), &format!("{option}={value}")]);
-        restored = restored.and(changed.map(|_| None));
+        let arguments = [format!("--zone={zone}"), format!("{option}={value}")];
+        if let Err(error) = firewall_cmd(&arguments.each_ref().map(String::as_str)) {
+            tracing::warn!(error = %Chain(&error), "failed to restore a firewalld zone binding");
+        }
     }
-    restored
+    Ok(None)
 }
 
 const LIST_ZONES: &str = "--list-all-zones";

@@ -15,6 +15,7 @@ use super::{
     driver::{API_TIMEOUT, Driver},
     identifiers::BINDING_OPTION,
 };
+use crate::api::{findings::found, types::FindingId};
 
 const PROBE: &str = "weft_default_options";
 
@@ -26,9 +27,18 @@ impl Driver {
             Ok(refreshed) => refreshed.err(),
             Err(_) => Some("request timed out".into()),
         };
-        if let Some(error) = failure {
-            tracing::warn!(%error, "failed to read Docker's default binding address, using the last known one");
-        }
+        self.unread_binding.set(failure.map(|error| {
+            found(
+                FindingId::ContainerEngine,
+                "Docker's default binding address",
+                format!(
+                    "cannot read Docker's default address for published ports, so weft uses the \
+                     last known one, or else all addresses: {error}"
+                ),
+                "check that `docker network create --config-only test` succeeds; the agent \
+                 retries every 30 s",
+            )
+        }));
         self.registry.read(|known| known.default_binding).await
     }
 

@@ -64,6 +64,7 @@ pub(super) struct Driver {
     pub(super) bridging: tokio::sync::Mutex<()>,
     /// Whether the registry has the default binding address of the daemon that is running now.
     pub(super) is_default_binding_current: tokio::sync::Mutex<bool>,
+    pub(super) unread_binding: Reporter,
     /// Signals every addition or removal of a Docker network, endpoint or sandbox.
     pub(super) changed: watch::Sender<()>,
     /// The Docker container and health status of each local endpoint.
@@ -99,6 +100,7 @@ impl Driver {
             binding: tokio::sync::Mutex::default(),
             bridging: tokio::sync::Mutex::default(),
             is_default_binding_current: tokio::sync::Mutex::default(),
+            unread_binding: Reporter::default(),
             changed: watch::channel(()).0,
             containers: watch::Sender::default(),
         }

@@ -306,6 +306,8 @@ impl Watcher {
         let known = self.driver.registry.current();
         if known.networks.values().any(|docker| docker.wanted.gateway) {
             self.driver.default_binding().await;
+        } else {
+            self.driver.unread_binding.set(None);
         }
     }
 

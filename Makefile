@@ -44,10 +44,10 @@ test-upgrade: deps build ## Upgrade three hosts from the previous release and ro
 	WEFT_PREVIOUS=$$previous WEFT_0_1_0=$$older \
 	$(CARGO) test --workspace --test compat rolling_upgrade -- --ignored
 
-test-firewalls: deps engine-deps build ## Test beside ufw, firewalld 1.x and 2.x, nftables and iptables-legacy
+test-firewalls: deps engine-deps current-programs build ## Test beside ufw, firewalld 1.x and 2.x, nftables and iptables-legacy
 	testbed/firewalls-tree target/firewalls
 	previous=$$(testbed/build-release $(PREVIOUS_RELEASE)) && WEFT_PREVIOUS=$$previous \
-	WEFT_FIREWALLS=$(CURDIR)/target/firewalls RUST_BACKTRACE=0 \
+	WEFT_FIREWALLS=$(CURDIR)/target/firewalls WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test operator firewalls:: -- --include-ignored --test-threads=1
 
 record-release: export WEFT_RECORD_RELEASE = $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)

@@ -65,8 +65,8 @@ pub struct Config {
     pub dns_upstream: Vec<DnsServer>,
     /// Per-domain upstream DNS servers, which take precedence over `dns_upstream`.
     pub dns_domains: BTreeMap<DnsName, Vec<DnsServer>>,
-    /// The link-local range for the uplinks between the host and its networks. Each network uses a
-    /// /31.
+    /// The range for the uplinks between the host and its networks. Each network uses a /31. If the
+    /// file sets it, its upper half holds the aliases of containers and services.
     pub uplink_pool: Ipv4Net,
     /// Seconds for which a released address is quarantined before it is allocated automatically
     /// again.
@@ -184,12 +184,21 @@ impl Config {
     ///
     /// Fails if the file is unreadable or invalid. A missing default file is not an error.
     pub fn load(path: Option<&Path>) -> Result<Self, ConfigError> {
+        Self::load_with_pool(path).map(|(config, _)| config)
+    }
+
+    /// Like [`load`](Self::load), and also returns whether the file sets `uplink_pool`.
+    pub(crate) fn load_with_pool(path: Option<&Path>) -> Result<(Self, bool), ConfigError> {
+        let sets_pool = |text: &str| {
+            text.parse().is_ok_and(|keys: toml::Table| keys.contains_key("uplink_pool"))
+        };
         let file = path.unwrap_or_else(|| Path::new(DEFAULT_CONFIG));
         match text_file::read(file) {
             Ok(text) => Self::parse(&text)
+                .map(|config| (config, sets_pool(&text)))
                 .map_err(|source| ConfigError::Invalid { path: file.into(), source }),
             Err(error) if error.kind() == io::ErrorKind::NotFound && path.is_none() => {
-                Ok(Self::default())
+                Ok((Self::default(), false))
             }
             Err(source) => Err(ConfigError::Unreadable { path: file.into(), source }),
         }

@@ -59,6 +59,12 @@ use crate::{
 ///
 /// Fails if a subsystem cannot start, or if the state directory turns out to be a stale copy.
 pub fn run(config: Config) -> anyhow::Result<()> {
+    let sets_pool = config.uplink_pool != Config::default().uplink_pool;
+    run_with_pool(config, sets_pool)
+}
+
+/// Like [`run`]. `sets_pool` is whether the operator has set `uplink_pool`.
+pub(crate) fn run_with_pool(config: Config, sets_pool: bool) -> anyhow::Result<()> {
     logging::start();
     panics::exit_on_panic();
     weft_vxlan::limits::raise();
@@ -68,7 +74,7 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     // wake both, which raises the idle CPU use by a fifth.
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    match runtime.block_on(serve(config, &mut lock)) {
+    match runtime.block_on(serve(config, sets_pool, &mut lock)) {
         Ok(Exit::Stopped) => Ok(()),
         Ok(Exit::AddressChanged) => Err(restart::start_anew()).context("cannot restart the agent"),
         Err(error) => {
@@ -80,7 +86,11 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     }
 }
 
-async fn serve(config: Config, lock: &mut Option<StateLock>) -> anyhow::Result<Exit> {
+async fn serve(
+    config: Config,
+    sets_pool: bool,
+    lock: &mut Option<StateLock>,
+) -> anyhow::Result<Exit> {
     let signals = Signals::register()?;
     let identity = Identity::load(&config.state_dir)?;
     // Take the lock and the socket first, so that a second agent fails before it changes anything.
@@ -96,7 +106,8 @@ async fn serve(config: Config, lock: &mut Option<StateLock>) -> anyhow::Result<E
     let (advertise, selection) = underlay_address::configured(&config, &host)?;
     config.refuse_port_clash(advertise.port())?;
     let (tracker, stop) = (TaskTracker::new(), CancellationToken::new());
-    let env = Environment { config, identity, host, advertise, selection, tracker, stop };
+    let env =
+        Environment { config, sets_pool, identity, host, advertise, selection, tracker, stop };
     let agent = Agent::start(&env).await?;
 
     http::start(&env, &agent.api, socket).await?;
@@ -117,6 +128,8 @@ async fn serve(config: Config, lock: &mut Option<StateLock>) -> anyhow::Result<E
 /// The inputs that all subsystems share at startup.
 struct Environment {
     config: Config,
+    /// Whether the operator has set `uplink_pool`.
+    sets_pool: bool,
     identity: Identity,
     /// The host's network namespace.
     host: Namespace,
@@ -152,13 +165,15 @@ struct Agent {
 impl Agent {
     async fn start(env: &Environment) -> anyhow::Result<Self> {
         let stored = StoredCluster::load(env)?;
-        let LocalHost { watcher, observed, encryption, plane, parents, desired } =
+        let LocalHost { watcher, mut observed, encryption, plane, parents, desired } =
             LocalHost::start(env, &stored.seeds)?;
         if env.config.docker {
             restore_egress_sources(&env.config.state_dir, &plane);
         }
-        let Restored { core, file, reconnected, lost } =
-            controller::restore(env, &plane, &encryption, &observed.node, &stored.peers).await?;
+        let Restored { core, file, reconnected, lost, aliases } =
+            controller::restore(env, &plane, &encryption, &mut observed.node, &stored.peers)
+                .await?;
+        let watcher = watcher.reserving(aliases);
         let Cluster { gossip, carrier, revoked, tokens, decisions_kept, local } =
             Cluster::start(env, stored, &core, &encryption)?;
 

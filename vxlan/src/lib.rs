@@ -32,6 +32,8 @@ mod sys;
 mod tables;
 
 pub use compat::*;
+#[doc(hidden)]
+pub use host::published::published_targets;
 pub use host::{
     firewall::ports::PortFilter,
     limits,
@@ -43,6 +45,8 @@ pub use host::{
         host_addresses, successor,
     },
 };
+#[doc(hidden)]
+pub use reconciler::status::AliasStatus;
 pub use reconciler::supervisor::{Config, DataPlane, DetachError, QueryError, StartError};
 pub use sandbox::{
     attach::AttachError,

@@ -66,7 +66,7 @@ pub use self::{
 use crate::{
     event::{Effect, Event, KernelWork, Now, Snapshot, Verdicts},
     peer_cache::PeerCache,
-    projection::HostContext,
+    projection::{Aliases, HostContext},
     publisher::{Publisher, bounded},
     request::{Answer, Request, RequestId},
     state::{LocalState, Orphan},
@@ -126,6 +126,7 @@ pub struct Start {
 #[derive(Debug)]
 pub struct Controller {
     config: Config,
+    aliases: Aliases,
     now: Now,
     random: StdRng,
     store: Store,
@@ -166,6 +167,17 @@ impl Controller {
     ///
     /// Fails if the stored IPAM state belongs to another node or was written by a newer version.
     pub fn restore(config: Config, start: Start, now: Now) -> Result<Self, RestoreError> {
+        Self::restore_with(config, Aliases::default(), start, now)
+    }
+
+    /// Like [`restore`](Self::restore), for a host with `aliases`.
+    #[doc(hidden)]
+    pub fn restore_with(
+        config: Config,
+        aliases: Aliases,
+        start: Start,
+        now: Now,
+    ) -> Result<Self, RestoreError> {
         let Start { mut state, peers, node, ports, orphans, boot } = start;
         state.endpoints.orphans.extend(orphans);
         let me = config.host.me;
@@ -193,6 +205,7 @@ impl Controller {
             outputs,
             effects: Vec::new(),
             config,
+            aliases,
         };
         // Gossip starts with these records (see `records`), so discard the publish effect. The first
         // pass writes them again to learn whether gossip accepted them.

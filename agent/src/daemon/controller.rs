@@ -3,16 +3,20 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::Context;
-use ipnet::Ipv4Net;
-use weft_control::{Controller, Now, Start, peer_cache::PeerCache, projection::HostContext};
+use ipnet::{IpNet, Ipv4Net};
+use weft_control::{
+    Controller, Now, Start,
+    peer_cache::PeerCache,
+    projection::{Aliases, HostContext},
+};
 use weft_model::{Endpoint, EndpointId, Node, VtepAddr};
-use weft_vxlan::DataPlane;
+use weft_vxlan::{DataPlane, published_targets};
 
 use super::Environment;
 use crate::{
     control::StateFile,
     encryption::Encryption,
-    host::{clock, orphans},
+    host::{alias_range::Choice, clock, orphans},
     observe::lost_services,
 };
 
@@ -31,16 +35,24 @@ pub(super) struct Restored {
     pub(super) reconnected: Vec<EndpointId>,
     /// The stored endpoints that a reboot has destroyed.
     pub(super) lost: Vec<Endpoint>,
+    /// The host's alias range.
+    pub(super) aliases: Option<IpNet>,
 }
 
+/// Restores the core, and adds the alias range to the routes of `node`.
 pub(super) async fn restore(
     env: &Environment,
     plane: &DataPlane,
     encryption: &Encryption,
-    node: &Node,
+    node: &mut Node,
     peers: &PeerCache,
 ) -> anyhow::Result<Restored> {
     let (file, state) = StateFile::open(&env.config.state_dir)?;
+    let pool = env.config.uplink_pool.trunc();
+    let choice = Choice::load(&env.config.state_dir, env.sets_pool.then_some(pool), &state, node)?;
+    let range = choice.range.map(IpNet::V4);
+    node.routes.extend(range);
+    let aliases = Aliases { range: choice.range, adopted: published_targets(&env.host) };
     let orphans = if state.is_new() { orphans::found(plane).await? } else { BTreeMap::new() };
     let ports = plane.present_ports().await?;
     let lost = lost_services::endpoints(&state, &ports.keys().copied().collect());
@@ -58,12 +70,17 @@ pub(super) async fn restore(
     let stored = start.state.endpoints.by_id.keys().copied();
     let reconnected = stored.filter(|id| !start.ports.contains(id)).collect();
     let now = Now { uptime: Duration::ZERO, unix: clock::unix_seconds() };
-    let core = Controller::restore(core_config(env, encryption), start, now)?;
+    let config = core_config(env, encryption, choice.link_pool(pool));
+    let core = Controller::restore_with(config, aliases, start, now)?;
     tracing::info!(endpoints = core.snapshot().state.endpoints.by_id.len(), "loaded the state");
-    Ok(Restored { core, file, reconnected, lost })
+    Ok(Restored { core, file, reconnected, lost, aliases: range })
 }
 
-fn core_config(env: &Environment, encryption: &Encryption) -> weft_control::Config {
+fn core_config(
+    env: &Environment,
+    encryption: &Encryption,
+    uplink_pool: Ipv4Net,
+) -> weft_control::Config {
     let config = &env.config;
     weft_control::Config {
         host: HostContext {
@@ -71,7 +88,7 @@ fn core_config(env: &Environment, encryption: &Encryption) -> weft_control::Conf
             local: VtepAddr::from(env.advertise.ip()),
             vxlan_port: config.vxlan_port,
             sealed: encryption.ports(),
-            uplink_pool: Ipv4Net::trunc(&config.uplink_pool),
+            uplink_pool,
         },
         timing: weft_ipam::Timing {
             quarantine: config.quarantine(),

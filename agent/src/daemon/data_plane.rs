@@ -32,7 +32,7 @@ pub(super) struct LocalHost {
 impl LocalHost {
     /// Starts the data plane. The routes to `seeds` determine the initial underlay MTU.
     pub(super) fn start(env: &Environment, seeds: &[SocketAddr]) -> anyhow::Result<Self> {
-        let Environment { config, identity, host, advertise, selection, tracker, stop } = env;
+        let Environment { config, identity, host, advertise, selection, tracker, stop, .. } = env;
         let peers: Vec<_> = seeds.iter().map(|seed| VtepAddr::from(seed.ip())).collect();
         let watcher =
             Watcher::new(host.clone(), identity.name().clone(), *advertise, config.resolvers());

@@ -4,6 +4,7 @@
 //! [`control`](crate::control) task as events.
 
 pub mod advertise;
+pub(crate) mod alias_range;
 pub mod bandwidth;
 pub mod clock;
 pub(crate) mod http;

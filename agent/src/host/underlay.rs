@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use ipnet::IpNet;
 use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
 use weft_dns::Resolvers;
@@ -54,6 +55,8 @@ pub struct Watcher {
     settings: Option<SharedSettings>,
     /// The tunnel's status, which has the address at which peers see this host.
     tunnel: Option<watch::Receiver<Arc<TunnelStatus>>>,
+    /// The host's alias range.
+    aliases: Option<IpNet>,
 }
 
 /// The result of one read of the host's network configuration.
@@ -99,6 +102,7 @@ impl Watcher {
             last: None,
             settings: None,
             tunnel: None,
+            aliases: None,
         }
     }
 
@@ -115,6 +119,11 @@ impl Watcher {
     /// Advertises the public address that peers report to the tunnel.
     pub(crate) fn observing(self, tunnel: Option<watch::Receiver<Arc<TunnelStatus>>>) -> Self {
         Self { tunnel, ..self }
+    }
+
+    /// Advertises the alias range as a route, so that no node creates a network that overlaps it.
+    pub(crate) fn reserving(self, aliases: Option<IpNet>) -> Self {
+        Self { aliases, ..self }
     }
 
     /// Sets the encryption settings that this node advertises.
@@ -186,7 +195,7 @@ impl Watcher {
                 underlay_mtu: mtu,
                 // Peers probe only hosts that publish this, and path probes use IPv6.
                 interface_mtu: weft_vxlan::has_ipv6().then_some(mtu),
-                routes: found.routes,
+                routes: found.routes.into_iter().chain(self.aliases).collect(),
                 addresses: listed,
                 resolvers: resolvers
                     .servers

@@ -11,6 +11,7 @@ mod records;
 mod services;
 mod traffic;
 mod underlay;
+mod uplinks;
 mod why;
 
 use std::{collections::BTreeMap, sync::Arc};

@@ -84,8 +84,8 @@ fn corrupt_file_stops_the_agent_unless_it_can_be_relearnt() -> anyhow::Result<()
     eventually(TIMEOUT, "h2 stores the removal", has_removal)?;
     h1.stop_agent(Stop::Gracefully)?;
 
-    let essential = "state.json docker.json blocked.json advertise.json identity/tokens.json \
-                     identity/statements.json";
+    let essential = "state.json docker.json blocked.json advertise.json aliases.json \
+                     identity/tokens.json identity/statements.json";
     for name in essential.split(' ') {
         let file = format!("/var/lib/weft/{name}");
         h1.sh(&format!("if [ -e {file} ]; then mv {file} /run/intact; fi; echo '[1,' >{file}"))?;

@@ -1,5 +1,7 @@
 //! weft beside the host's own firewall. `make test-firewalls` runs the ignored tests.
 
+mod aliases;
+mod differential;
 mod forwarding;
 mod products;
 mod purge;
@@ -92,7 +94,10 @@ fn works_beside(firewall: &Firewall) -> anyhow::Result<()> {
 
     purge::purge(host, purge::UNINSTALL)?;
     let left = host.sh(&format!("{}; ls -R /etc/firewalld 2>&1 || true", purge::RULES))?;
-    ensure!(!["wfu", "weft.xml", "169.254.192"].iter().any(|it| left.contains(it)), "{left}");
+    ensure!(
+        !["wfu", "weft.xml", "169.254.192", "10.119.0.0"].iter().any(|it| left.contains(it)),
+        "{left}"
+    );
     lab.finish();
     Ok(())
 }

@@ -87,7 +87,7 @@ fn host_rules_are_named_and_remedied() -> anyhow::Result<()> {
 
     let vpn = "ip link add vpn0 up type veth peer name vpn1; ip link set vpn1 up
                ip route add default dev vpn0 table 52";
-    two.sh(&format!("{vpn}; ip rule add priority 5270 from 169.254.0.0/16 lookup 52"))?;
+    two.sh(&format!("{vpn}; ip rule add priority 5270 from 10.119.0.0/16 lookup 52"))?;
     two.sh(command(&step(one, &trace, "routing", "replies of published port 8080/tcp")?)?)?;
     works()?;
 

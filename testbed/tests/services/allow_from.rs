@@ -61,6 +61,21 @@ fn every_entry_host_admits_only_listed_clients() -> anyhow::Result<()> {
     // A family without a range admits no client.
     publish(&lab.router().to_string())?;
     expect(&v4, &v6)?;
+
+    // A container has its host's address, on that host as on the others. Its alias admits nothing.
+    let inside = web.namespace()?;
+    let from_container = |ip, port| By::Tcp.ask(&inside, SocketAddr::new(ip, port));
+    publish(&v4[1].to_string())?;
+    for (ip, port) in v4.iter().flat_map(|ip| [(*ip, PORT), (*ip, PROXIED)]) {
+        eventually(TIMEOUT, &format!("{ip} admits the container"), || from_container(ip, port))?;
+    }
+    publish("10.119.0.0/16")?;
+    eventually(TIMEOUT, "h2 refuses its container", || {
+        let to = SocketAddr::new(v4[1], PORT);
+        ensure!(web.inside(|| Ok(TcpStream::connect_timeout(&to, SILENCE)?)).is_err());
+        Ok(())
+    })?;
+
     publish("198.51.100.0/24 --allow-from 198.51.100.0/25,fd98::/64")?;
     expect(&v6, &v4)?;
 
@@ -86,7 +101,7 @@ fn busy_udp_flow_ends_when_its_client_is_removed() -> anyhow::Result<()> {
     let lab = lab()?;
     let web = lab.host(2).container("web")?;
     web.attach("app", "")?;
-    let _echo = Echo::start(&web, 80)?;
+    let server = web.inside(|| Ok(UdpSocket::bind("0.0.0.0:80")?))?;
     let publish = |range: &str| {
         let line = format!("publish web 80 --network app --protocol udp --allow-from {range}");
         lab.host(1).weft(&line)?.ok()
@@ -95,8 +110,19 @@ fn busy_udp_flow_ends_when_its_client_is_removed() -> anyhow::Result<()> {
         in_network_namespace(&lab.underlay_namespace(), || Ok(UdpSocket::bind("0.0.0.0:0")?))?;
     socket.set_read_timeout(Some(SILENCE))?;
     socket.connect((lab.host(1).address(), 80))?;
-    let ask = || socket.send(b"?").and_then(|_| socket.recv(&mut [0; 64]));
-    let is_silent = || ask().err().map(drop).context("the backend replied");
+    server.set_read_timeout(Some(SILENCE))?;
+    let client = SocketAddr::new(lab.router(), socket.local_addr()?.port());
+    let arrives = || socket.send(b"?").and_then(|_| server.recv(&mut [0; 64]));
+    let ask = || {
+        arrives()?;
+        server.send_to(b"!", client)?;
+        socket.recv(&mut [0; 64])
+    };
+    // The backend's packets must not open the flow again.
+    let is_silent = || {
+        server.send_to(b"!", client)?;
+        arrives().err().map(drop).context("the backend received a packet")
+    };
 
     publish(&lab.router().to_string())?;
     // Enough packets to enter the flow cache.

@@ -169,7 +169,7 @@ pub struct Uplink {
 pub struct AddressPair<A> {
     /// The address in the host's namespace, which is the network's default gateway.
     pub host: A,
-    /// The address in the network's namespace, which is the SNAT source for egress traffic.
+    /// The address in the network's namespace, which is the host's next hop to the network.
     pub network: A,
 }
 
@@ -190,7 +190,9 @@ pub struct HostRules {
     pub sealed_ports: BTreeSet<u16>,
     /// The UDP port for agent-to-agent traffic.
     pub agent_port: Option<u16>,
-    /// The prefixes from which uplink address pairs are allocated.
+    /// The prefixes from which uplink address pairs are allocated. If an address family has two,
+    /// the first is the range in which the host sees containers and services, and the second holds
+    /// the pairs.
     pub uplink_pools: Vec<IpNet>,
 }
 

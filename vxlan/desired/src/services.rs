@@ -38,7 +38,7 @@ pub struct NetworkBalance {
     pub silent: BTreeMap<IpAddr, Duration>,
 }
 
-/// A load-balanced destination: a service VIP, or the network's end of the uplink.
+/// A load-balanced destination: a service VIP, or the target of a published port.
 #[derive(Clone, Copy, Debug, Eq, Hash, Ord, PartialEq, PartialOrd)]
 pub struct Frontend {
     pub ip: IpAddr,
@@ -80,7 +80,7 @@ pub struct Backend {
 /// The published ports of the host.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct HostPublish {
-    /// The target of each published port: the network's end of an uplink, with a frontend's port.
+    /// The target of each published port: a frontend behind an uplink.
     pub ports: BTreeMap<HostPort, SocketAddr>,
     /// TCP ports served by a proxy that passes the client address to the backend with PROXY
     /// protocol version 2. Disjoint from `ports`.

@@ -14,20 +14,25 @@ use tokio::{
     time::{self, Instant},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft_desired::{FirewallBlocks, HostPublish, HostServicesStatus};
+use weft_desired::{FirewallBlocks, HostPublish, HostServicesStatus, UplinkPools};
 use weft_model::{Chain, Vni};
 
 use crate::{
     Desired, HostRules, OverlayNetwork, Table, Uplink,
     host::{
-        firewall::{Firewalls, blocks::Traffic, forwarding::Confinement},
-        published::{self, Claims, Proxies, PublishedPorts, Ranges},
+        firewall::{
+            Firewalls,
+            blocks::{Traffic, egress_sources},
+            forwarding::Confinement,
+            missed::Hidden,
+        },
+        published::{self, Claims, Containers, Proxies, PublishedPorts, Ranges},
         underlay::{self, LinkChanges},
     },
     reconciler::{
         events::{Change, Events},
         network::{self, Passes},
-        status::{PassContext, StatusWriter, Wake},
+        status::{AliasStatus, PassContext, StatusWriter, Wake},
         vni_guard::Guard,
     },
     rules::{self, EgressSources, HostState},
@@ -109,7 +114,7 @@ impl HostTask {
                 status.host(&passes, sysctls, PassContext { wake, settled, since });
                 settled = passes.values().all(|pass| pass.errors.is_empty());
 
-                match proxies.follow(&publish).await {
+                match proxies.follow(&publish, kernel.published.containers()).await {
                     Ok(held) => published.held.join(held),
                     Err(error) => published.error = Some(Chain(&error).to_string()),
                 }
@@ -210,6 +215,7 @@ pub(crate) struct HostKernel {
     netlink: Netlink,
     pub(crate) nft: Nft,
     guard: watch::Sender<Guard>,
+    pub(crate) aliases: watch::Sender<AliasStatus>,
     rules: nft::RulesCache,
     published: PublishedPorts,
     /// The VNIs that the host's firewall rules protect.
@@ -244,6 +250,7 @@ impl HostKernel {
             namespace,
             directory,
             guard,
+            aliases: watch::Sender::default(),
             rules: nft::RulesCache::default(),
             vnis: BTreeSet::new(),
             state: HostState::default(),
@@ -264,8 +271,12 @@ impl HostKernel {
         let rules = self.reconcile_rules(desired, full_resync);
         // Forwarding is safe only once the rules are in place.
         let is_protected = read.is_ok() && rules.errors.is_empty();
+        let (hidden, pools) = (Hidden::of(desired), &desired.host.uplink_pools);
+        let aliases = UplinkPools(pools).aliases();
+        // Name only the ranges that egress uses, because firewalld adds rules for each pair.
+        let sources = if hidden.addresses || aliases.is_empty() { pools } else { &aliases };
         let firewall = match read {
-            Ok(()) => self.firewalls.reconcile(&mut self.nft, v4 || v6, &desired.host.uplink_pools),
+            Ok(()) => self.firewalls.reconcile(&mut self.nft, v4 || v6, sources),
             Err(source) => {
                 let error = TableError::Read { table: Table::Firewall.as_str(), source };
                 Pass { applied: 0, errors: vec![error] }
@@ -275,6 +286,12 @@ impl HostKernel {
         if let Some(blocks) = self.firewalls.blocks(traffic, &firewall) {
             self.blocks.send_replace(Arc::new(blocks));
         }
+        self.aliases.send_replace(AliasStatus {
+            range: aliases.first().copied(),
+            ranges: aliases,
+            sources: egress_sources(desired).collect(),
+            missed_rule: self.firewalls.missed_rule(&hidden),
+        });
         let mut passes = Passes::from([(Table::Rules, rules), (Table::Firewall, firewall)]);
         let mut sysctls = Vec::new();
         if (v4 || v6) && is_protected && (full_resync || self.forwarded != uplinks) {
@@ -325,7 +342,14 @@ impl HostKernel {
 
     fn reconcile_published(&mut self, desired: &Desired) -> published::Outcome {
         let publish = &desired.services.host;
-        self.published.reconcile(&mut self.nft, publish, ranges(desired))
+        let mut containers = Containers::new(&desired.host);
+        let read = (!publish.allow_from.is_empty()).then(|| containers.read(&mut self.netlink));
+        let mut outcome =
+            self.published.reconcile(&mut self.nft, publish, &ranges(desired), containers);
+        if let Some(Err(error)) = read {
+            outcome.error.get_or_insert_with(|| Chain(&error).to_string());
+        }
+        outcome
     }
 
     /// Reconciles the host's firewall rules and publishes the protected VNIs to the network tasks.
@@ -409,7 +433,10 @@ fn ranges(desired: &Desired) -> Ranges {
             let v4 = uplink.v4.map(|pair| IpAddr::V4(pair.network));
             v4.into_iter().chain(uplink.v6.map(|pair| IpAddr::V6(pair.network)))
         };
-        network.uplink.iter().flat_map(own).any(|ip| ends.contains(&ip))
+        let blocks = UplinkPools(&desired.host.uplink_pools).blocks_of(network);
+        let aliases = blocks.into_iter().map(|block| block.net);
+        let mut nets = network.uplink.iter().flat_map(own).map(IpNet::from).chain(aliases);
+        nets.any(|net| ends.range(net.network()..=net.broadcast()).next().is_some())
     };
     let open = desired.networks.values().filter(|network| is_open(network));
     let of_network = |network: &Arc<OverlayNetwork>| {

@@ -2,10 +2,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     sync::Arc,
     time::Duration,
 };
 
+use ipnet::IpNet;
 use tokio::sync::watch;
 use weft_desired::{HostPublish, HostServicesStatus, NetworkBalance, NetworkServicesStatus};
 use weft_model::{Chain, EndpointId, NetworkId};
@@ -18,6 +20,20 @@ use crate::{
 /// A cloneable handle through which each task updates its part of the status.
 #[derive(Clone, Debug)]
 pub(crate) struct StatusWriter(Arc<watch::Sender<Arc<Status>>>);
+
+/// How the host's firewall sees containers and services.
+#[derive(Clone, Debug, Default)]
+#[doc(hidden)]
+pub struct AliasStatus {
+    /// The IPv4 alias range, if the host has one.
+    pub range: Option<IpNet>,
+    /// The alias range of each family.
+    pub ranges: Vec<IpNet>,
+    /// A source address of each network's egress, in each family.
+    pub sources: Vec<(NetworkId, IpAddr)>,
+    /// The chain of a forward rule that misses containers because they have no alias.
+    pub missed_rule: Option<String>,
+}
 
 /// The trigger of a reconcile pass.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

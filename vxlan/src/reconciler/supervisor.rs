@@ -31,7 +31,7 @@ use crate::{
         network::{self, HostResources},
         network_task::{Context, NetworkTask},
         pass::{Command, Reply, Target},
-        status::StatusWriter,
+        status::{AliasStatus, StatusWriter},
         vni_guard::Guard,
     },
     rules::EgressSources,
@@ -95,6 +95,7 @@ pub struct DataPlane {
     probe_error: watch::Receiver<Option<String>>,
     blocks: watch::Receiver<Arc<FirewallBlocks>>,
     egress_sources: watch::Sender<EgressSources>,
+    aliases: watch::Receiver<AliasStatus>,
 }
 
 impl DataPlane {
@@ -131,6 +132,7 @@ impl DataPlane {
         let claims = Claims::new(config.claims_last);
         let ports = HostPorts::new(host.clone(), status.clone(), &claims);
         let kernel = HostKernel::open(host.clone(), directory.clone(), guard, claims.clone())?;
+        let aliases = kernel.aliases.subscribe();
         let events = Events::open(&host, &kernel.nft.socket)?;
         let blocks = kernel.blocks.subscribe();
         let egress_sources = watch::Sender::new(EgressSources::new());
@@ -189,6 +191,7 @@ impl DataPlane {
             probe_error,
             blocks,
             egress_sources,
+            aliases,
         })
     }
 
@@ -201,6 +204,11 @@ impl DataPlane {
             *known = sources;
             is_changed
         });
+    }
+
+    #[doc(hidden)]
+    pub fn aliases(&self) -> AliasStatus {
+        self.aliases.borrow().clone()
     }
 
     /// Returns a handle for checking whether host ports are free to publish.

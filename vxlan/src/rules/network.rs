@@ -7,6 +7,7 @@ use std::{
 };
 
 use ipnet::IpNet;
+use weft_desired::{AliasBlock, UplinkPools};
 use weft_seal::frame::link_local;
 
 use super::{BRIDGE_TABLE, INET, connection_limit, ingress, ip, policy::PolicyRules, rules};
@@ -34,7 +35,10 @@ impl NetworkRules {
         connection_limit: NonZeroU32,
         ports: impl Iterator<Item = (u32, &'a Port)>,
     ) -> Self {
+        let blocks = UplinkPools(pools).blocks_of(network);
+        let pools = &UplinkPools(pools).links();
         let mut chains = gateway_chains(network, pools, connection_limit);
+        chains.extend(has_egress(network).then(|| egress_nat(&blocks)));
         chains.extend(bridge_chains(network));
         let mut sets: Vec<_> = PORT_SETS
             .map(|(name, key)| Declaration::set((BRIDGE_TABLE, name), &format!("typeof {key}")))
@@ -77,7 +81,7 @@ pub(crate) fn network_tables() -> BTreeSet<Table> {
     [INET, BRIDGE_TABLE, Table::inet(former), Table::bridge(former)].into()
 }
 
-/// Builds the gateway's input, forward and NAT chains.
+/// Builds the gateway's input and forward chains.
 fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet], limit: NonZeroU32) -> Vec<Chain> {
     // Containers must not reach uplink addresses, whether the host's end or another network's.
     let kept_from_ports = pools.iter().map(|pool| format!("{} daddr {pool} drop", ip(pool)));
@@ -117,7 +121,7 @@ fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet], limit: NonZeroU32) 
     // Suppress ICMPv6 redirects. Traffic routed back onto the bridge needs NAT or ingress routing,
     // so it must keep using the gateway. IPv4 uses a sysctl instead.
     let redirects = vec![format!("oifname \"{BRIDGE}\" icmpv6 type nd-redirect drop")];
-    let mut chains = vec![
+    vec![
         Chain::new(INET, "clamp", clamp.into()),
         Chain::new(INET, "from-ports", from_ports),
         Chain::new(INET, "from-outside", outside),
@@ -130,13 +134,19 @@ fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet], limit: NonZeroU32) 
             rules(["tcp flags syn goto clamp"]),
         ),
         Chain::hooked(INET, "forward", ["filter", "forward", "filter"], forward),
-    ];
-    if has_egress(network) {
-        let masquerade = vec![format!("oifname \"{UPLINK}\" masquerade")];
-        let hook = ["nat", "postrouting", "srcnat"];
-        chains.push(Chain::hooked(INET, "postrouting", hook, masquerade));
-    }
-    chains
+    ]
+}
+
+/// Builds the chain that translates the source of egress to its alias, which has the same low bits.
+/// A family without a block uses the uplink's address.
+fn egress_nat(blocks: &[AliasBlock]) -> Chain {
+    let aliased = blocks.iter().map(|AliasBlock { net, .. }| {
+        let (ip, low, first) = (ip(net), net.hostmask(), net.network());
+        format!("snat {ip} to {ip} saddr & {low} | {first}")
+    });
+    let rules = aliased.chain(rules(["masquerade"]));
+    let rules = rules.map(|nat| format!("oifname \"{UPLINK}\" {nat}"));
+    Chain::hooked(INET, "postrouting", ["nat", "postrouting", "srcnat"], rules.collect())
 }
 
 /// Returns whether containers on the network can reach external addresses.

@@ -32,6 +32,8 @@ pub(crate) struct Connection {
     pub(crate) to: SocketAddr,
     /// The source of replies, which is the backend if the connection was translated.
     pub(crate) from: SocketAddr,
+    /// The destination of replies, which differs from `client` after SNAT.
+    pub(crate) via: SocketAddr,
     /// Whether the TCP state is `ESTABLISHED`. For UDP, whether a reply was seen.
     pub(crate) established: bool,
     /// Whether conntrack has seen a reply packet.
@@ -173,6 +175,23 @@ pub(crate) fn is_misdirected(
         }
 }
 
+/// Returns whether an outbound UDP flow was masqueraded to one of the published `ports`, and does
+/// not come from that port's target.
+///
+/// The last reply of a previous target can create such an entry. It then receives the client's
+/// packets for as long as the client keeps sending.
+pub(crate) fn captures_port(
+    connection: &Connection,
+    ports: &BTreeMap<HostPort, SocketAddr>,
+) -> bool {
+    let Connection { protocol, client, via, .. } = *connection;
+    let (family, port) = (Family::of(via.ip()), via.port());
+    let keys = [Some(via.ip()), None].map(|ip| HostPort { ip, family, protocol, port });
+    protocol == Protocol::Udp
+        && via != client
+        && keys.iter().find_map(|key| ports.get(key)).is_some_and(|target| *target != client)
+}
+
 /// Returns the frontend that serves connections to `to`.
 pub(crate) fn frontend(
     balance: &NetworkBalance,
@@ -237,6 +256,7 @@ fn parse(body: &[u8]) -> Option<Connection> {
         client: end(original, SOURCE, CTA_PROTO_SRC_PORT)?,
         to: end(original, DESTINATION, CTA_PROTO_DST_PORT)?,
         from: end(reply, SOURCE, CTA_PROTO_SRC_PORT)?,
+        via: end(reply, DESTINATION, CTA_PROTO_DST_PORT)?,
         established,
         replied,
         mark: attribute(body, CTA_MARK).and_then(nft::number).unwrap_or_default(),
@@ -297,6 +317,7 @@ mod tests {
             client: "198.51.100.7:4000".parse().unwrap(),
             to: to.parse().unwrap(),
             from: from.parse().unwrap(),
+            via: "198.51.100.7:4000".parse().unwrap(),
             established: false,
             replied: false,
             mark: 0,
@@ -355,6 +376,20 @@ mod tests {
         );
         let tcp = Connection { protocol: Protocol::Tcp, ..udp("192.0.2.1:53", "192.0.2.1:53") };
         assert!(!is_misdirected(&tcp, &ports, &gone, is_local));
+    }
+
+    #[test]
+    fn reply_of_previous_target_captures_port() {
+        let at = HostPort { ip: None, family: Family::V4, protocol: Protocol::Udp, port: 53 };
+        let ports = BTreeMap::from([(at, "10.119.0.3:53".parse().unwrap())]);
+        let captures = |client: &str, via: &str| {
+            let (client, via) = (client.parse().unwrap(), via.parse().unwrap());
+            let flow = udp("198.51.100.7:4000", "198.51.100.7:4000");
+            captures_port(&Connection { client, via, ..flow }, &ports)
+        };
+        assert!(captures("10.119.0.2:53", "192.0.2.1:53"));
+        assert!(!captures("10.119.0.3:53", "192.0.2.1:53"));
+        assert!(!captures("10.119.0.2:54", "192.0.2.1:54"));
     }
 
     #[test]

@@ -130,6 +130,7 @@ mod tests {
             client: "198.51.100.7:4000".parse().unwrap(),
             to: "10.1.0.200:80".parse().unwrap(),
             from: format!("{ip}:80").parse().unwrap(),
+            via: "198.51.100.7:4000".parse().unwrap(),
             established: true,
             replied: true,
             mark: 0,

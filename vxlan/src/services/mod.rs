@@ -2,7 +2,7 @@
 //!
 //! The reconciler passes in the network's desired frontends and backends. This module computes the
 //! difference from the kernel, applies it, and cleans up conntrack entries. A frontend is a virtual
-//! IP or the network's end of the uplink.
+//! IP or the target of a published port.
 //!
 //! The static rules are text loaded by `nft` ([`base`]). Per-service elements and chains are
 //! written over netlink, so the cost of an update is proportional to its size.

@@ -18,8 +18,8 @@ pub fn has_ipv6() -> bool {
     *SUPPORTED
 }
 
-/// Enables IPv6 on the future interfaces of a network's namespace. New namespaces have it disabled
-/// if the kernel was booted with `ipv6.disable_ipv6=1`.
+/// Enables IPv6 on the future interfaces of a namespace that weft created. New namespaces have it
+/// disabled if the kernel was booted with `ipv6.disable_ipv6=1`.
 pub(crate) fn enable(namespace: &Namespace) -> Result<(), NamespaceError> {
     namespace.run(|| {
         // If this fails, the network either needs no IPv6 address or reports the failure to add one.

@@ -9,7 +9,7 @@ use ipnet::IpNet;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
-    route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteType},
+    route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType},
 };
 use rtnetlink::RouteMessageBuilder;
 
@@ -155,6 +155,50 @@ impl Netlink {
         ignore_existing(self.request(RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE))
     }
 
+    /// Returns the destination and gateway of each route that [`add_own_route`] has added to the
+    /// link with `index`.
+    ///
+    /// [`add_own_route`]: Self::add_own_route
+    pub(crate) fn own_routes(&mut self, index: u32) -> Result<Vec<(IpNet, IpAddr)>, NetlinkError> {
+        let mut found = Vec::new();
+        for (family, _) in EXTERNAL {
+            let mut all = RouteMessage::default();
+            all.header.address_family = family;
+            all.attributes.push(RouteAttribute::Oif(index));
+            for message in self.dump_matching(&RouteNetlinkMessage::GetRoute(all))? {
+                let RouteNetlinkMessage::NewRoute(route) = message else { continue };
+                if route.header.protocol == OWN_PROTOCOL && out_interface(&route) == Some(index) {
+                    let len = route.header.destination_prefix_length;
+                    let net = destination(&route).and_then(|ip| IpNet::new(ip, len).ok());
+                    found.extend(net.zip(gateway(&route)));
+                }
+            }
+        }
+        Ok(found)
+    }
+
+    /// Adds a route that is marked as weft's, or replaces weft's route to the same destination.
+    pub(crate) fn add_own_route(
+        &mut self,
+        index: u32,
+        to: IpNet,
+        gateway: IpAddr,
+    ) -> Result<(), NetlinkError> {
+        let message = RouteNetlinkMessage::NewRoute(own_route(index, to, gateway));
+        self.request(message, NLM_F_CREATE | NLM_F_REPLACE)
+    }
+
+    /// Deletes one of weft's routes. Succeeds if the route does not exist.
+    pub(crate) fn delete_own_route(
+        &mut self,
+        index: u32,
+        to: IpNet,
+        gateway: IpAddr,
+    ) -> Result<(), NetlinkError> {
+        let message = RouteNetlinkMessage::DelRoute(own_route(index, to, gateway));
+        ignore_missing(self.request(message, 0))
+    }
+
     /// Adds a default route via `gateway` on the link with `index`. With `replace`, an existing
     /// default route is replaced.
     pub(crate) fn add_default_route(
@@ -246,6 +290,19 @@ pub(crate) fn default_route(index: u32, gateway: IpAddr) -> RouteMessage {
     message
 }
 
+fn own_route(index: u32, to: IpNet, gateway: IpAddr) -> RouteMessage {
+    let mut message = default_route(index, gateway);
+    message.header.protocol = OWN_PROTOCOL;
+    message.header.destination_prefix_length = to.prefix_len();
+    message.attributes.push(RouteAttribute::Destination(to.network().into()));
+    message.attributes.push(RouteAttribute::Priority(OWN_METRIC));
+    message
+}
+
+/// The protocol number of weft's routes in the host's namespace.
+const OWN_PROTOCOL: RouteProtocol = RouteProtocol::Other(119);
+/// An unusual metric, because a route replaces any other with the same destination and metric.
+const OWN_METRIC: u32 = 1119;
 const LOOPBACK_METRIC: u32 = 4096;
 
 /// A documentation address of each family, for route lookups that only a default route matches.

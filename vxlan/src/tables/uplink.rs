@@ -5,7 +5,9 @@ use std::{
     os::fd::AsRawFd,
 };
 
+use ipnet::IpNet;
 use netlink_packet_route::link::LinkAttribute;
+use weft_desired::{AliasBlock, UplinkPools};
 use weft_model::{Family, NetworkId};
 
 use crate::{
@@ -30,6 +32,8 @@ pub(crate) struct UplinkState {
     pub(crate) host_addresses: BTreeSet<Prefix>,
     pub(crate) network_addresses: BTreeSet<Prefix>,
     pub(crate) gateways: BTreeSet<IpAddr>,
+    /// The host's routes to the network's aliases.
+    pub(crate) blocks: BTreeSet<AliasBlock>,
     /// The address families in which the host's loopback addresses can reach the network.
     pub(crate) loopback: BTreeSet<Family>,
 }
@@ -61,12 +65,14 @@ pub(crate) enum UplinkOp {
     RemoveAddress(Side, Prefix),
     AddGateway(IpAddr),
     RemoveGateway(IpAddr),
+    AddBlock(AliasBlock),
+    RemoveBlock(AliasBlock),
     AdmitLoopback(Family),
 }
 
 impl UplinkState {
     /// Returns the desired uplink of `network`, which is empty for an internal network.
-    pub(crate) fn of(network: &OverlayNetwork) -> Self {
+    pub(crate) fn of(network: &OverlayNetwork, pools: &[IpNet]) -> Self {
         let Some(uplink) = network.uplink.as_ref().filter(|_| !network.internal) else {
             return Self::default();
         };
@@ -82,6 +88,7 @@ impl UplinkState {
             host_addresses: host.chain(link_local(HOST_LINK_LOCAL)).collect(),
             network_addresses: inside.chain(link_local(NETWORK_LINK_LOCAL)).collect(),
             gateways: pairs.iter().map(|&(host, ..)| host).collect(),
+            blocks: UplinkPools(pools).blocks_of(network).into_iter().collect(),
             loopback: pairs.iter().map(|&(host, ..)| Family::of(host)).collect(),
         }
     }
@@ -112,6 +119,8 @@ pub(crate) fn plan(desired: &UplinkState, actual: &UplinkState) -> Vec<UplinkOp>
     for (side, wanted, found) in sides {
         ops.extend(wanted.difference(found).map(|&prefix| UplinkOp::AddAddress(side, prefix)));
     }
+    ops.extend(desired.blocks.difference(&actual.blocks).copied().map(UplinkOp::AddBlock));
+    ops.extend(actual.blocks.difference(&desired.blocks).copied().map(UplinkOp::RemoveBlock));
     // Loopback access is never revoked. It ends with the link, and has no effect without a DNAT
     // rule.
     let admit = desired.loopback.difference(&actual.loopback).copied();
@@ -154,6 +163,7 @@ impl KernelTable for KernelUplink<'_> {
             return Ok(UplinkState::default());
         };
         let gateways = self.inside.default_routes()?.into_iter();
+        let blocks = self.host.own_routes(host.index)?.into_iter();
         let admits4 = self.admits_ipv4_loopback()?;
         let admits6 = self.host.has_loopback_route(host.index)?;
         Ok(UplinkState {
@@ -161,6 +171,7 @@ impl KernelTable for KernelUplink<'_> {
             host_addresses: managed_addresses(self.host.addresses(host.index)?),
             network_addresses: managed_addresses(self.inside.addresses(inside.index)?),
             gateways: gateways.filter(|(_, by)| *by == inside.index).map(|(ip, _)| ip).collect(),
+            blocks: blocks.map(|(net, via)| AliasBlock { net, via }).collect(),
             loopback: [(Family::V4, admits4), (Family::V6, admits6)]
                 .into_iter()
                 .filter_map(|(family, admits)| admits.then_some(family))
@@ -223,6 +234,14 @@ impl KernelUplink<'_> {
                 let (netlink, name) = self.end(side);
                 let index = netlink.index(&name)?;
                 netlink.delete_address(index, prefix)
+            }
+            UplinkOp::AddBlock(AliasBlock { net, via }) => {
+                let index = self.host.index(&host_name(self.network))?;
+                self.host.add_own_route(index, net, via)
+            }
+            UplinkOp::RemoveBlock(AliasBlock { net, via }) => {
+                let index = self.host.index(&host_name(self.network))?;
+                self.host.delete_own_route(index, net, via)
             }
             UplinkOp::AddGateway(ip) => {
                 let index = self.inside.index(UPLINK)?;
@@ -287,6 +306,8 @@ impl fmt::Display for UplinkOp {
             Self::AddAddress(side, prefix) => write!(f, "addr add {prefix} dev {side}"),
             Self::RemoveAddress(side, prefix) => write!(f, "addr del {prefix} dev {side}"),
             Self::AddGateway(ip) => write!(f, "route replace default via {ip} dev {UPLINK}"),
+            Self::AddBlock(AliasBlock { net, via }) => write!(f, "route replace {net} via {via}"),
+            Self::RemoveBlock(AliasBlock { net, via }) => write!(f, "route del {net} via {via}"),
             Self::AdmitLoopback(Family::V4) => {
                 write!(f, "net/ipv4/conf/{HOST_PREFIX}…/route_localnet=1")
             }
@@ -331,6 +352,10 @@ mod tests {
                         host_addresses,
                         network_addresses,
                         gateways: gateway.into_iter().collect(),
+                        blocks: gateway
+                            .into_iter()
+                            .map(|via| AliasBlock { net: via.into(), via })
+                            .collect(),
                         loopback,
                     }
                 } else {
@@ -369,6 +394,8 @@ mod tests {
                 state.gateways.insert(ip);
             }
             UplinkOp::RemoveGateway(ip) => drop(state.gateways.remove(&ip)),
+            UplinkOp::AddBlock(block) => drop(state.blocks.insert(block)),
+            UplinkOp::RemoveBlock(block) => drop(state.blocks.remove(&block)),
             UplinkOp::AdmitLoopback(family) => drop(state.loopback.insert(family)),
         }
     }

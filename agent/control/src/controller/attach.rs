@@ -5,6 +5,7 @@ use std::{
     net::IpAddr,
 };
 
+use weft_desired::UplinkPools;
 use weft_ipam::Ask;
 use weft_model::{
     AddressGrant, Endpoint, EndpointId, Family, MacAddr, Network, NetworkId, SandboxId,
@@ -351,9 +352,12 @@ impl Controller {
         }
         let pool = self.config.host.uplink_pool;
         let capacity = uplink_capacity(pool);
+        let aliased =
+            self.aliases.range.map_or(capacity, |range| UplinkPools::capacity(range.into()));
         // Networks left in the kernel by a previous identity of this host may still use the lowest
         // uplink slots.
-        let first = if self.state().endpoints.orphans.is_empty() { 0 } else { capacity / 2 };
+        let first =
+            if self.state().endpoints.orphans.is_empty() { 0 } else { aliased.min(capacity) / 2 };
         if self.store.state_mut().networks.allocate_uplink(network.id, capacity, first) {
             return Ok(());
         }

@@ -18,7 +18,7 @@ use crate::{
     cluster::Cluster,
     event::Effect,
     projection::{
-        Acknowledged, Kernel, NamesProjection, carried, desired_network, desired_services,
+        Acknowledged, Kernel, NamesProjection, aliased_services, carried, desired_network,
         desired_state_reusing, drained, own_records,
     },
     state::LocalState,
@@ -119,11 +119,12 @@ impl Controller {
         let sources = self.sources();
         let services = match self.outputs.services() {
             Some(before) if self.outputs.sources.as_ref() == Some(&sources) => before.clone(),
-            before => desired_services(host, cluster, durable, before, provisional),
+            before => aliased_services(host, &self.aliases, cluster, durable, before, provisional),
         };
         let kept = |network| self.outputs.unchanged(network, &sources);
         let networks = desired_state_reusing(host, cluster, durable, provisional, kept);
         let mut desired = Desired { services, ..networks };
+        desired.host.uplink_pools = self.aliases.pools(host);
         self.outputs.sources = Some(sources);
         let (now, keep) = (self.now.uptime, self.config.keep_unused);
         for id in self.outputs.unused(&desired, now, keep) {

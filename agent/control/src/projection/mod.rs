@@ -3,14 +3,18 @@
 //! The outputs are the records to publish to peers, the desired kernel state for the data plane,
 //! and the directory for the DNS server. The controller emits them as effects.
 
+mod aliases;
 mod dns;
 mod networks;
 mod policies;
+mod port_targets;
 mod probes;
 mod published_paths;
 mod records;
 mod services;
 
+#[doc(hidden)]
+pub use aliases::Aliases;
 pub use dns::{Kernel, NamesProjection};
 pub use networks::{
     HostContext, MIN_UNDERLAY_MTU, SealedPorts, desired_state, gateway_ips, local_mtu, mtu,
@@ -20,6 +24,7 @@ pub(crate) use networks::{desired_network, desired_state_reusing};
 pub use policies::{ISOLATION, Ruling, Target, decide, policies_of, refusing};
 pub use published_paths::{PublishedPath, published_paths};
 pub use records::{Drained, OwnRecords, own_records, with_own};
+pub(crate) use services::aliased_services;
 pub use services::{
     Acknowledged, carried, desired_services, drained, is_local_only, source_in_force,
 };

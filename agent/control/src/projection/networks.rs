@@ -109,7 +109,7 @@ pub(crate) fn desired_state_reusing(
             vteps: peers.filter_map(|member| Some(member.node.as_ref()?.vtep)).collect(),
             sealed_ports: context.sealed.into_iter().flat_map(SealedPorts::all).collect(),
             agent_port: cluster.node(context.me).map(|node| node.address.port()),
-            uplink_pools: vec![IpNet::V4(context.uplink_pool), IpNet::V6(UPLINK_POOL_V6)],
+            uplink_pools: link_pools(context).into(),
         },
         probed,
         keep_unknown: provisional || !state.endpoints.orphans.is_empty(),
@@ -316,6 +316,11 @@ fn mtu_among(network: &Network, cluster: &Cluster, participates: impl Fn(NodeId)
     let floor = network.pool(Family::V6).map_or(MIN_MTU_V4, |_| MIN_MTU_V6);
     let least = carriers.map(fits).min();
     network.options.mtu.or(least).unwrap_or_else(|| 1500 - around(IP_V4)).max(floor)
+}
+
+/// Returns the prefixes from which the uplinks get their addresses.
+pub(super) fn link_pools(context: HostContext) -> [IpNet; 2] {
+    [context.uplink_pool.into(), UPLINK_POOL_V6.into()]
 }
 
 /// Returns the number of uplinks that `pool` provides. Each uplink uses a pair of addresses.

@@ -9,15 +9,17 @@ use std::{
 
 use weft_desired::{
     Backend, DesiredServices, Frontend, HostPort, HostPublish, NetworkBalance, Pool,
-    ServicesStatus, Uplink,
+    ServicesStatus, UplinkPools,
 };
 use weft_model::{
-    Cidr, Endpoint, EndpointId, Family, Label, MacAddr, Network, NetworkId, NodeId, Prefer,
-    Protocol, Publication, PublishMode, RESET_AFTER, Service, Source, Spread,
+    Endpoint, EndpointId, Family, MacAddr, Network, NetworkId, NodeId, Prefer, Protocol,
+    Publication, PublishMode, RESET_AFTER, Service, Source, Spread,
 };
 
 use super::{
+    aliases::Aliases,
     networks::{HostContext, uplink},
+    port_targets::{Addresses, PublishedTarget},
     records::Drained,
 };
 use crate::{
@@ -41,8 +43,20 @@ pub fn desired_services(
     before: Option<&DesiredServices>,
     warming_up: bool,
 ) -> DesiredServices {
+    aliased_services(context, &Aliases::default(), cluster, state, before, warming_up)
+}
+
+/// Computes the same state as [`desired_services`], for a host with `aliases`.
+pub(crate) fn aliased_services(
+    context: HostContext,
+    aliases: &Aliases,
+    cluster: &Cluster,
+    state: &LocalState,
+    before: Option<&DesiredServices>,
+    warming_up: bool,
+) -> DesiredServices {
     let container_ports = &PortIndex::of_containers(state);
-    let view = View { context, cluster, state, container_ports, warming_up };
+    let view = View { context, aliases, cluster, state, before, container_ports, warming_up };
     let claimed = state.services.claimed.clone();
     let mut host = HostPublish { claimed, ..HostPublish::default() };
     let mut networks = BTreeMap::new();
@@ -51,7 +65,7 @@ pub fn desired_services(
             cluster.network(id).map(AsRef::as_ref).or_else(|| state.networks.by_id.get(&id));
         let Some(network) = network.filter(|n| n.driver.has_gateway()) else { continue };
         let (balance, ports) = view.network(network);
-        for (port, UplinkPort { to, proxied, allow_from }) in ports {
+        for (port, (to, PublishedTarget { proxied, allow_from, .. })) in ports {
             let ports = if proxied { &mut host.proxies } else { &mut host.ports };
             if let Entry::Vacant(entry) = ports.entry(port) {
                 entry.insert(to);
@@ -144,33 +158,19 @@ fn is_backend(balance: &NetworkBalance, endpoint: EndpointId) -> bool {
 #[derive(Clone, Copy)]
 struct View<'a> {
     context: HostContext,
+    aliases: &'a Aliases,
     cluster: &'a Cluster,
     state: &'a LocalState,
+    before: Option<&'a DesiredServices>,
     container_ports: &'a PortIndex<&'a Endpoint>,
     warming_up: bool,
 }
 
-/// The backends and load-balancing settings behind one host port.
-struct PublishedTarget {
-    service: Label,
-    backends: BTreeMap<EndpointId, Backend>,
-    spread: Spread,
-    affinity: Option<Duration>,
-    source: Source,
-    proxied: bool,
-    /// The permitted clients of the port's address family. `None` permits all.
-    allow_from: Option<Vec<Cidr>>,
-}
-
-/// The uplink address that a host port forwards to, and whether it uses the PROXY protocol.
-struct UplinkPort {
-    to: SocketAddr,
-    proxied: bool,
-    allow_from: Option<Vec<Cidr>>,
-}
-
 impl View<'_> {
-    fn network(&self, network: &Network) -> (NetworkBalance, BTreeMap<HostPort, UplinkPort>) {
+    fn network(
+        &self,
+        network: &Network,
+    ) -> (NetworkBalance, BTreeMap<HostPort, (SocketAddr, PublishedTarget)>) {
         let mut frontends = BTreeMap::new();
         let mut targets = BTreeMap::new();
         for service in self.cluster.services(network.id) {
@@ -182,8 +182,18 @@ impl View<'_> {
         if !network.internal {
             self.add_endpoint_ports(network, &mut targets);
         }
-        let uplink = uplink(self.context, self.state, network);
-        let ports = through_uplink(targets, uplink.as_ref(), &mut frontends);
+        let uplink = &uplink(self.context, self.state, network).unwrap_or_default();
+        let subnets: Vec<_> = network.pools.iter().map(|pool| pool.subnet.net()).collect();
+        let addresses = Addresses {
+            uplink,
+            blocks: &UplinkPools(&self.aliases.pools(self.context)).blocks(uplink, &subnets),
+            previous_targets: self.before.map_or(&self.aliases.adopted, |it| &it.host.ports),
+            previous_balance: self
+                .before
+                .and_then(|it| it.networks.get(&network.id))
+                .map(Arc::as_ref),
+        };
+        let ports = addresses.assign(targets, &mut frontends);
         let balance = NetworkBalance {
             gateway_mac: MacAddr::for_gateway(network.id),
             gateways: network.pools.iter().map(|pool| pool.gateway).collect(),
@@ -265,12 +275,17 @@ impl View<'_> {
                 let target = Some(publication.target.get());
                 let ranges = publication.allow_from.ranges().iter().copied();
                 let ranges = ranges.filter(|range| range.family() == at.family);
-                let target = PublishedTarget {
+                let pool = Pool {
                     service: service.name.clone(),
                     backends: self.backends(service, candidates(), at.family, target),
                     spread: definition.map(|definition| definition.spread).unwrap_or_default(),
                     affinity: affinity(definition.and_then(|definition| definition.affinity)),
                     source,
+                };
+                let target = PublishedTarget {
+                    pool: Arc::new(pool),
+                    owner: service.vips.iter().copied().find(|ip| Family::of(*ip) == at.family),
+                    port: publication.target.get(),
                     proxied: publication.proxy_protocol,
                     allow_from: publication.is_restricted().then(|| ranges.collect()),
                 };
@@ -302,8 +317,8 @@ impl View<'_> {
         published: &PublishedPort,
         family: Family,
     ) -> PublishedTarget {
-        let ips = local.endpoint.ips().filter(|ip| Family::of(*ip) == family);
-        let backends = ips.map(|ip| {
+        let owner = local.endpoint.ips().find(|ip| Family::of(*ip) == family);
+        let backends = owner.into_iter().map(|ip| {
             let backend = Backend {
                 ip,
                 port: Some(published.container_port),
@@ -313,12 +328,17 @@ impl View<'_> {
             };
             (EndpointId::from(OWN_PORT), backend)
         });
-        PublishedTarget {
+        let pool = Pool {
             service: local.endpoint.name.clone(),
             backends: backends.collect(),
             spread: Spread::Hash,
             affinity: None,
             source: if local.default_route { Source::Preserve } else { Source::Snat },
+        };
+        PublishedTarget {
+            pool: Arc::new(pool),
+            owner,
+            port: published.container_port,
             proxied: false,
             allow_from: None,
         }
@@ -405,50 +425,6 @@ pub fn is_local_only(publication: &Publication) -> bool {
 
 fn affinity(seconds: Option<u32>) -> Option<Duration> {
     seconds.map(|seconds| Duration::from_secs(seconds.into()))
-}
-
-/// Assigns each published port an internal port on the network's end of the uplink, and adds a
-/// frontend for that internal port.
-fn through_uplink(
-    targets: BTreeMap<HostPort, PublishedTarget>,
-    uplink: Option<&Uplink>,
-    frontends: &mut BTreeMap<Frontend, Arc<Pool>>,
-) -> BTreeMap<HostPort, UplinkPort> {
-    let Some(uplink) = uplink else { return BTreeMap::new() };
-    let mut ports = BTreeMap::new();
-    for (at, target) in targets {
-        let ip = match at.family {
-            Family::V4 => uplink.v4.map(|pair| IpAddr::V4(pair.network)),
-            Family::V6 => uplink.v6.map(|pair| IpAddr::V6(pair.network)),
-        };
-        let Some(ip) = ip else { continue };
-        let is_free = |port: u16| {
-            !frontends.contains_key(&Frontend { ip, protocol: at.protocol, port: Some(port) })
-        };
-        let Some(port) = internal_port(&target.service, &at, is_free) else { continue };
-        let PublishedTarget { service, backends, spread, affinity, source, proxied, allow_from } =
-            target;
-        let pool = Pool { service, backends, spread, affinity, source };
-        let frontend = Frontend { ip, protocol: at.protocol, port: Some(port) };
-        frontends.insert(frontend, Arc::new(pool));
-        ports.insert(at, UplinkPort { to: SocketAddr::new(ip, port), proxied, allow_from });
-    }
-    ports
-}
-
-/// Picks the internal uplink port for a host port by hashing, with linear probing on collisions.
-/// Adding or removing other ports therefore moves only ports that collide.
-fn internal_port(service: &Label, at: &HostPort, is_free: impl Fn(u16) -> bool) -> Option<u16> {
-    // FNV-1a (RFC 9923), because the hash must be identical in every release.
-    let mut digest: u32 = 0x811c_9dc5;
-    for byte in format!("{service} {at}").bytes() {
-        digest = (digest ^ u32::from(byte)).wrapping_mul(0x0100_0193);
-    }
-    let first = digest % u32::from(u16::MAX);
-    (0..u32::from(u16::MAX))
-        .map(|step| (first + step) % u32::from(u16::MAX) + 1)
-        .map(|port| u16::try_from(port).expect("the port is at most 65535"))
-        .find(|port| is_free(*port))
 }
 
 #[cfg(test)]

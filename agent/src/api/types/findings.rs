@@ -87,6 +87,8 @@ findings! {
     LimitReached = "limit-reached", Error;
     ConnectionLimit = "connection-limit", Warning;
     HostFirewall = "host-firewall", Error;
+    UplinkUnfiltered = "uplink-unfiltered", Warning;
+    UplinkOverlap = "uplink-overlap", Warning;
     HostDrained = "host-drained", Warning;
     // Findings about other hosts.
     NodeSilent = "node-silent", Error;
@@ -106,6 +108,7 @@ findings! {
     VxlanOffload = "vxlan-offload", Error;
     VxlanNat = "vxlan-nat", Error;
     VxlanNarrow = "vxlan-narrow", Warning;
+    QuicMtu = "quic-mtu", Warning;
     EncryptedNetworkClosed = "encrypted-network-closed", Error;
     EncryptedNodeUnreachable = "encrypted-node-unreachable", Error;
     EncryptionSlow = "encryption-slow", Warning;

@@ -80,14 +80,19 @@ impl Diagnosis {
         packets: &str,
         outcome: Outcome,
     ) {
-        let inbound = format!("packets for the network's uplink ({from})");
+        // The exception must cover the aliases of all containers.
+        let range =
+            self.report.data_plane().aliases().ranges.into_iter().find(|it| it.contains(&from));
+        let addresses = range.map_or_else(|| from.to_string(), |range| range.to_string());
+        let inbound = format!("packets for the network's uplink ({addresses})");
         let queries = [
             (RouteQuery::ToNetwork { to: from }, inbound.as_str(), "to", Outcome::Failed),
             (RouteQuery::FromNetwork { network, from, to }, packets, "from", outcome),
         ];
         for (query, packets, side, outcome) in queries {
             let Some(route) = self.route(query).await else { continue };
-            let cause = Cause::detour(packets, &route, &format!("{side} {from}"), from.is_ipv6());
+            let cause =
+                Cause::detour(packets, &route, &format!("{side} {addresses}"), from.is_ipv6());
             if let Some(Cause { evidence, remedy }) = cause {
                 steps.note("routing", outcome, evidence, Some(remedy));
             }
@@ -102,14 +107,7 @@ impl Diagnosis {
 
     /// Returns this host's uplinks that have an address in the family of `ip`.
     fn uplinks(&self, ip: IpAddr) -> Vec<Uplink> {
-        let status = self.report.data_plane().status().borrow().clone();
-        let networks = status.networks.values().filter_map(|it| it.in_force.egress.as_ref());
-        let uplinks = networks.filter(|network| !network.internal).filter_map(|network| {
-            let uplink = network.uplink.as_ref()?;
-            let own =
-                if ip.is_ipv4() { uplink.v4?.network.into() } else { uplink.v6?.network.into() };
-            Some((network.id, own))
-        });
-        uplinks.collect()
+        let sources = self.report.data_plane().aliases().sources.into_iter();
+        sources.filter(|(_, own)| own.is_ipv4() == ip.is_ipv4()).collect()
     }
 }

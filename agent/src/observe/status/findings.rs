@@ -60,6 +60,7 @@ impl Report {
         all.extend(self.failed_queries(cluster));
         all.extend(self.published_ports());
         all.extend(super::host_firewall::findings(&snapshot, &self.plane));
+        all.extend(super::uplinks::findings(&snapshot, &self.plane));
         all.extend(kernel(&self.tables()));
         all.extend(self.parents(cluster));
         all.extend(self.vxlan_paths(&snapshot));

@@ -51,7 +51,7 @@ fn upgrade_and_rollback_lose_no_egress() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn install(host: &Host, binary: &Path) -> anyhow::Result<()> {
+pub(super) fn install(host: &Host, binary: &Path) -> anyhow::Result<()> {
     let link = host.dir().join("bin/weft");
     fs::remove_file(&link)?;
     Ok(symlink(binary, link)?)

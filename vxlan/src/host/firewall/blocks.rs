@@ -9,7 +9,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use weft_desired::{Desired, FirewallBlocks, FirewallRule, HostPort, Uplink};
+use weft_desired::{Desired, FirewallBlocks, FirewallRule, HostPort, Uplink, UplinkPools};
 use weft_model::{Family, NetworkId, Protocol};
 
 use super::{
@@ -35,12 +35,10 @@ impl Traffic {
     /// IPv6 counts only where there is no IPv4, because many hosts have no IPv6 connectivity and
     /// drop it on purpose.
     pub(crate) fn of(desired: &Desired, outside: &BTreeSet<String>) -> Self {
-        let uplinked = desired.networks.values().filter(|network| !network.internal);
-        let egress = uplinked.filter_map(|network| {
-            let Uplink { v4, v6 } = network.uplink.as_ref()?;
-            let v4 = v4.map(|pair| IpAddr::V4(pair.network));
-            Some((network.id, v4.or_else(|| v6.map(|pair| IpAddr::V6(pair.network)))?))
-        });
+        let mut egress = BTreeMap::new();
+        for (network, ip) in egress_sources(desired) {
+            egress.entry(network).or_insert(ip);
+        }
         let balancers = desired.services.networks.iter();
         let networks: BTreeMap<IpAddr, NetworkId> =
             balancers.flat_map(|(id, its)| its.frontends.keys().map(|at| (at.ip, *id))).collect();
@@ -56,7 +54,7 @@ impl Traffic {
             !at.address().is_loopback()
                 && (at.family == Family::V4 || !v4.contains(&(at.protocol, at.port)))
         });
-        Self { ports, egress: egress.collect(), outside: outside.clone() }
+        Self { ports, egress, outside: outside.clone() }
     }
 
     /// Evaluates `tables`. `is_settled` is whether the last pass left them without errors or changes.
@@ -94,6 +92,25 @@ impl Traffic {
         });
         FirewallBlocks { ports: ports.collect(), egress: egress.collect() }
     }
+}
+
+/// Returns a source address under which the host sees each network's egress, IPv4 before IPv6. It is
+/// the alias of the gateway, so that a rule for one container does not match it.
+pub(crate) fn egress_sources(desired: &Desired) -> impl Iterator<Item = (NetworkId, IpAddr)> {
+    let pools = UplinkPools(&desired.host.uplink_pools);
+    let networks = desired.networks.values().filter(|network| !network.internal);
+    networks.flat_map(move |network| {
+        let blocks = pools.blocks_of(network);
+        let ends = network.uplink.iter().flat_map(|Uplink { v4, v6 }| {
+            [v4.map(|pair| IpAddr::V4(pair.network)), v6.map(|pair| IpAddr::V6(pair.network))]
+        });
+        ends.flatten().map(move |end| {
+            let block = blocks.iter().find(|block| block.via == end);
+            let gateway = network.gateways.iter().find(|it| it.ip.is_ipv4() == end.is_ipv4());
+            let alias = block.zip(gateway).and_then(|(block, it)| block.starting_at(it.ip).next());
+            (network.id, alias.unwrap_or(end))
+        })
+    })
 }
 
 /// A base chain, as it is once it has weft's exceptions.

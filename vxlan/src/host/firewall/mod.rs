@@ -10,6 +10,7 @@
 //! | [`firewalld`] | Does the same through a firewalld policy |
 //! | [`ports`] | Evaluates the rules for the cluster ports, and builds commands that open them |
 //! | [`blocks`] | Finds rules that drop all egress, or all traffic to a published port |
+//! | [`missed`] | Finds rules that miss containers without an alias |
 //! | [`forwarding`] | Confines IP forwarding to weft's networks if only weft needs it |
 
 pub(crate) mod blocks;
@@ -17,6 +18,7 @@ mod exceptions;
 mod firewalld;
 pub(crate) mod forwarding;
 mod legacy;
+pub(crate) mod missed;
 mod nftables;
 pub(crate) mod ports;
 mod ruleset;
@@ -30,7 +32,7 @@ use std::{
 use ipnet::IpNet;
 use weft_desired::FirewallBlocks;
 
-use self::{blocks::Traffic, exceptions::Update, ruleset::Table};
+use self::{blocks::Traffic, exceptions::Update, missed::Hidden, ruleset::Table};
 use crate::{
     HostRules, Namespace,
     sys::{
@@ -102,6 +104,11 @@ impl Firewalls {
     /// Returns whether a firewall accepts tunnel packets only if conntrack has seen them.
     pub(crate) fn need_tracking(&self, host: &HostRules) -> bool {
         self.nftables.iter().chain(&self.legacy).any(|table| ports::needs_tracking(table, host))
+    }
+
+    /// Names a chain with a forward rule that depends on something `hidden`.
+    pub(crate) fn missed_rule(&self, hidden: &Hidden) -> Option<String> {
+        self.nftables.iter().chain(&self.legacy).find_map(|table| hidden.missed_rule(table))
     }
 
     /// Updates weft's exceptions. `wanted` is whether the host has any uplinks, whose addresses

@@ -12,7 +12,7 @@ use weft_seal::{OffloadSwitches, Tap};
 
 use crate::{
     Sandbox, Table,
-    host::published::{Claims, PublishedPorts, Ranges},
+    host::published::{Claims, Containers, PublishedPorts, Ranges},
     limits::DEFAULT_CONNECTION_LIMIT,
     reconciler::{
         network::{Goal, NetworkKernel},
@@ -21,7 +21,7 @@ use crate::{
     rules::{self, HostState},
     sandbox::dns_redirect::{redirect_dns, rewrite_dns},
     sys::{
-        ipv6::has_ipv6,
+        ipv6::{self, has_ipv6},
         namespace::{Namespace, NamespaceError},
         nft::{self, Nft},
         reconcile::{KernelError, Missing},
@@ -64,6 +64,7 @@ impl Preflight {
     /// Builds the sample and records each part that fails. Returns an error if it cannot continue.
     fn build(&mut self) -> Result<(), KernelError> {
         let host = Namespace::temporary()?;
+        ipv6::enable(&host)?;
         nft::version()?;
         self.build_host(&host)?;
         let sandbox = Namespace::temporary()?;
@@ -90,7 +91,9 @@ impl Preflight {
             self.required.push(missing(HOST_RULES, Chain(&error)));
         }
         let mut ports = PublishedPorts::new(host.clone(), Claims::new(Duration::ZERO));
-        let outcome = ports.reconcile(&mut Nft::open(host)?, &sample::published(), Ranges::new());
+        let (published, containers) = (sample::published(), Containers::new(&sample::host()));
+        let outcome =
+            ports.reconcile(&mut Nft::open(host)?, &published, &Ranges::new(), containers);
         self.required.extend(outcome.error.map(|error| missing(PUBLISHED, error)));
         Ok(())
     }

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use ipnet::{IpNet, Ipv4Net};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use weft_desired::{Backend, Frontend, HostPort, HostPublish, NetworkBalance, Pool, probe_vni};
 use weft_model::{
     EndpointId, Family, Label, MacAddr, NetworkId, NodeId, Protocol, Source, Spread, VtepAddr,
@@ -25,7 +25,12 @@ pub(super) fn host() -> HostRules {
         vteps: [vtep(2)].into(),
         sealed_ports: [6791].into(),
         agent_port: Some(6790),
-        uplink_pools: vec![Ipv4Net::new_assert(UPLINK.host, 31).into()],
+        uplink_pools: vec![
+            Ipv4Net::new_assert(Ipv4Addr::new(10, 119, 0, 0), 16).into(),
+            Ipv6Net::new_assert(Ipv6Addr::new(0xfd77, 1, 0, 0, 0, 0, 0, 0), 64).into(),
+            Ipv4Net::new_assert(UPLINK.host, 31).into(),
+            Ipv6Net::new_assert(UPLINK_V6.host, 127).into(),
+        ],
         ..HostRules::default()
     }
 }
@@ -64,7 +69,7 @@ pub(super) fn network() -> OverlayNetwork {
         floating: Default::default(),
         flood: Default::default(),
         ports: Default::default(),
-        uplink: Some(Uplink { v4: Some(UPLINK), v6: None }),
+        uplink: Some(Uplink { v4: Some(UPLINK), v6: has_ipv6().then_some(UPLINK_V6) }),
         ingress: Some(IngressRoutes {
             own: node(1),
             routers: [(node(2), vtep(2))].into(),
@@ -167,5 +172,9 @@ const VIP: u8 = 4;
 const ROUTER: u8 = 5;
 
 const PORT: u16 = 80;
+const UPLINK_V6: AddressPair<Ipv6Addr> = AddressPair {
+    host: Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, 0),
+    network: Ipv6Addr::new(0xfd77, 0, 0, 0, 0, 0, 0, 1),
+};
 const UPLINK: AddressPair<Ipv4Addr> =
     AddressPair { host: Ipv4Addr::new(169, 254, 192, 0), network: Ipv4Addr::new(169, 254, 192, 1) };

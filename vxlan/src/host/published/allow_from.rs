@@ -2,58 +2,163 @@
 //!
 //! The rules are in the same table as the DNAT maps. One transaction therefore opens a port and
 //! restricts it, and an older agent that replaces the table removes both.
+//!
+//! Other hosts see a container with its host's address. To reach the same verdict, its own host
+//! checks the underlay address that the container connects to.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+    net::IpAddr,
+};
 
 use ipnet::IpNet;
-use weft_desired::HostPort;
+use weft_desired::{HostPort, UplinkPools};
 use weft_model::{Cidr, Family, Protocol};
 
-use crate::services::conntrack::Connection;
+use super::table::{Ports, TABLE};
+use crate::{
+    HostRules, NetlinkError,
+    host::underlay,
+    services::conntrack::Connection,
+    sys::{netlink::Netlink, nft::Chain},
+    tables::uplink::HOST_PREFIX,
+};
 
 /// The permitted client ranges of each restricted port.
 pub(super) type Restrictions = BTreeMap<HostPort, Vec<Cidr>>;
 
-/// Builds rules that drop the first packet from any other client. They must run before DNAT.
-pub(super) fn rules(restrictions: &Restrictions) -> impl Iterator<Item = String> {
-    restrictions.iter().filter_map(|(at, ranges)| {
-        let (ip, nfproto) = match at.family {
-            Family::V4 => ("ip", "ipv4"),
-            Family::V6 => ("ip6", "ipv6"),
-        };
-        // `nft` refuses overlapping intervals.
-        let nets = IpNet::aggregate(&ranges.iter().map(|range| range.net()).collect());
-        let others = match nets.as_slice() {
-            [] => String::new(),
-            [all] if all.prefix_len() == 0 => return None,
-            nets => {
-                let nets: Vec<_> = nets.iter().map(ToString::to_string).collect();
-                format!("{ip} saddr != {{ {} }} ", nets.join(", "))
+/// The addresses with which this host's own containers connect to its published ports.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Containers {
+    /// The alias ranges. An alias never admits a container, because no other host sees it.
+    pub(super) aliases: Vec<IpNet>,
+    /// The ranges of all source addresses.
+    sources: Vec<IpNet>,
+    /// The host's addresses on the underlay.
+    host: BTreeSet<IpAddr>,
+}
+
+impl Containers {
+    /// Returns the addresses that need no kernel read.
+    pub(crate) fn new(host: &HostRules) -> Self {
+        Self {
+            aliases: UplinkPools(&host.uplink_pools).aliases(),
+            sources: host.uplink_pools.clone(),
+            host: host.local.iter().map(|vtep| vtep.ip()).collect(),
+        }
+    }
+
+    /// Adds the addresses of the underlay interfaces, and the subnets of Docker's gateway bridge.
+    pub(crate) fn read(&mut self, netlink: &mut Netlink) -> Result<(), NetlinkError> {
+        let underlay = underlay::links(netlink)?;
+        let bridge = netlink.find_link(DOCKER_GATEWAY)?.map(|link| link.index);
+        for (link, prefix) in netlink.all_addresses()? {
+            if underlay.contains(&link) {
+                self.host.insert(prefix.ip);
+            } else if Some(link) == bridge {
+                self.sources.extend(IpNet::new(prefix.ip, prefix.len).ok());
             }
-        };
+        }
+        Ok(())
+    }
+
+    /// Returns whether a port with these ranges admits `client` on the host address `to`. `None`
+    /// means an unrestricted port.
+    pub(super) fn admits(&self, ranges: Option<&Vec<Cidr>>, client: IpAddr, to: IpAddr) -> bool {
+        let Some(ranges) = ranges else { return true };
+        let is_listed = |ip| ranges.iter().any(|range| range.contains(ip));
+        let is_in = |nets: &[IpNet]| nets.iter().any(|net| net.contains(&client));
+        is_listed(client) && !is_in(&self.aliases)
+            || is_in(&self.sources) && self.host.contains(&to) && is_listed(to)
+    }
+
+    /// Returns whether `connection` is a forwarded UDP flow whose client is no longer admitted.
+    pub(super) fn is_revoked(&self, connection: &Connection, restrictions: &Restrictions) -> bool {
+        let Connection { protocol, client, to, .. } = *connection;
+        let (family, port) = (Family::of(to.ip()), to.port());
+        let keys = [Some(to.ip()), None].map(|ip| HostPort { ip, family, protocol, port });
+        protocol == Protocol::Udp
+            && connection.is_translated()
+            && !keys.iter().all(|key| self.admits(restrictions.get(key), client.ip(), to.ip()))
+    }
+}
+
+/// The chain that drops the first packet of a client that is not admitted. It must run before DNAT.
+pub(super) const CHAIN: &str = "allow-from";
+
+/// Builds [`CHAIN`] and its counterpart for local containers.
+pub(super) fn chains(restrictions: &Restrictions, containers: &Containers) -> [Chain; 2] {
+    let links = [format!("{HOST_PREFIX}*"), DOCKER_GATEWAY.to_owned()];
+    let mut all = Vec::from(links.map(|link| format!("iifname \"{link}\" goto allow-containers")));
+    let mut local = Vec::new();
+    for (at, nets) in restricted(restrictions) {
+        let (ip, nfproto) = names(at.family);
         let host = match at.ip {
             Some(host) => format!("{ip} daddr {host}"),
             None => format!("meta nfproto {nfproto}"),
         };
         let HostPort { protocol, port, .. } = at;
-        Some(format!("{host} {protocol} dport {port} {others}fib daddr type local counter drop"))
-    })
+        let drop = |clients: String| {
+            format!("{host} {protocol} dport {port} {clients}fib daddr type local counter drop")
+        };
+        let others = except(ip, "saddr", &nets);
+        let listed = containers.host.iter().filter(|own| nets.iter().any(|it| it.contains(*own)));
+        let elsewhere = except(ip, "daddr", &listed.collect::<Vec<_>>());
+        let overlaps =
+            |range: &&IpNet| nets.iter().any(|it| it.contains(*range) || range.contains(it));
+        let aliases = containers.aliases.iter().filter(overlaps);
+        local.extend(aliases.map(|range| drop(format!("{elsewhere}{ip} saddr {range} "))));
+        local.push(drop(format!("{elsewhere}{others}")));
+        all.push(drop(others));
+    }
+    [Chain::new(TABLE, "allow-containers", local), Chain::new(TABLE, CHAIN, all)]
 }
 
-/// Returns whether a port with these ranges admits `client`. `None` means an unrestricted port.
-pub(super) fn admits(ranges: Option<&Vec<Cidr>>, client: IpAddr) -> bool {
-    ranges.is_none_or(|ranges| ranges.iter().any(|range| range.contains(client)))
+/// Builds the SNAT rules that keep a backend from reopening a revoked UDP flow.
+///
+/// Its next reply starts a new connection on the host. Masquerading would keep the source port, and
+/// conntrack would then admit the client's packets to the published port as replies.
+pub(super) fn reply_rules(restrictions: &Restrictions, ports: &Ports) -> Vec<String> {
+    let udp = restricted(restrictions).filter(|(at, _)| at.protocol == Protocol::Udp);
+    let rules = udp.filter_map(|(at, nets)| {
+        let backend = ports.get(at).filter(|to| to.port() == at.port)?.ip();
+        let ((ip, _), port) = (names(at.family), at.port);
+        Some(format!(
+            "udp sport {port} {ip} saddr {backend} {}oifname != \"{HOST_PREFIX}*\" masquerade random",
+            except(ip, "daddr", &nets)
+        ))
+    });
+    rules.collect()
 }
 
-/// Returns whether `connection` is a forwarded UDP flow whose client is no longer admitted.
-pub(super) fn is_revoked(connection: &Connection, restrictions: &Restrictions) -> bool {
-    let Connection { protocol, client, to, .. } = *connection;
-    let (family, port) = (Family::of(to.ip()), to.port());
-    let keys = [Some(to.ip()), None].map(|ip| HostPort { ip, family, protocol, port });
-    protocol == Protocol::Udp
-        && connection.is_translated()
-        && !keys.iter().all(|key| admits(restrictions.get(key), client.ip()))
+/// Returns the ports that refuse some clients, with their permitted ranges.
+fn restricted(restrictions: &Restrictions) -> impl Iterator<Item = (&HostPort, Vec<IpNet>)> {
+    // `nft` refuses overlapping intervals.
+    let merged = restrictions.iter().map(|(at, ranges)| {
+        (at, IpNet::aggregate(&ranges.iter().map(|range| range.net()).collect()))
+    });
+    merged.filter(|(_, nets)| nets.iter().all(|net| net.prefix_len() > 0))
 }
+
+/// Returns a match for the addresses outside `values`, with a trailing space.
+fn except(ip: &str, side: &str, values: &[impl Display]) -> String {
+    let values: Vec<_> = values.iter().map(ToString::to_string).collect();
+    if values.is_empty() {
+        return String::new();
+    }
+    format!("{ip} {side} != {{ {} }} ", values.join(", "))
+}
+
+fn names(family: Family) -> (&'static str, &'static str) {
+    match family {
+        Family::V4 => ("ip", "ipv4"),
+        Family::V6 => ("ip6", "ipv6"),
+    }
+}
+
+/// The bridge that carries the egress of Docker containers unless their network has `weft.gateway`.
+const DOCKER_GATEWAY: &str = "docker_gwbridge";
 
 #[cfg(test)]
 mod tests {
@@ -65,7 +170,8 @@ mod tests {
             let ip = ip.map(|ip| ip.parse().unwrap());
             let at = HostPort { ip, family, protocol: Protocol::Tcp, port: 22 };
             let ranges = ranges.iter().map(|range| range.parse().unwrap()).collect();
-            rules(&[(at, ranges)].into()).collect::<String>()
+            let [_, all] = chains(&[(at, ranges)].into(), &Containers::default());
+            all.rules[2..].concat()
         };
         assert_eq!(
             rule(Some("192.0.2.1"), Family::V4, &["10.0.0.0/8", "10.1.0.0/16", "192.0.2.7"]),
@@ -77,5 +183,25 @@ mod tests {
             "meta nfproto ipv6 tcp dport 22 fib daddr type local counter drop"
         );
         assert_eq!(rule(None, Family::V4, &["0.0.0.0/1", "128.0.0.0/1"]), "");
+    }
+
+    #[test]
+    fn local_container_counts_as_its_host() {
+        let containers = Containers::new(&HostRules {
+            local: ["192.0.2.1".parse().unwrap()].into(),
+            uplink_pools: ["10.119.0.0/16", "169.254.192.0/18"]
+                .map(|it| it.parse().unwrap())
+                .into(),
+            ..HostRules::default()
+        });
+        let admits = |range: &str, client: &str, to: &str| {
+            let ranges = vec![range.parse().unwrap()];
+            containers.admits(Some(&ranges), client.parse().unwrap(), to.parse().unwrap())
+        };
+        assert!(admits("192.0.2.0/24", "10.119.0.2", "192.0.2.1"));
+        assert!(admits("169.254.192.0/18", "169.254.192.1", "192.0.2.1"));
+        assert!(!admits("192.0.2.0/24", "203.0.113.7", "192.0.2.1"));
+        assert!(!admits("10.0.0.0/8", "10.119.0.2", "192.0.2.1"));
+        assert!(!admits("172.17.0.0/16", "10.119.0.2", "172.17.0.1"));
     }
 }

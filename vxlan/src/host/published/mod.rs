@@ -9,14 +9,22 @@ mod proxy;
 mod reservation;
 mod table;
 
-use std::{collections::BTreeSet, io, mem, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io, mem,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+};
 
 use nix::ifaddrs::getifaddrs;
 use weft_desired::{HostPort, HostPublish};
 use weft_model::{Chain, Protocol};
 
+pub(crate) use self::{
+    allow_from::Containers, claims::Claims, proxy::Proxies, reservation::Reservations,
+    table::Ranges,
+};
 use self::{allow_from::Restrictions, reservation::Reserver, table::Ports};
-pub(crate) use self::{claims::Claims, proxy::Proxies, reservation::Reservations, table::Ranges};
 pub use self::{proxy::full_proxies, reservation::HostPorts};
 use crate::{
     Namespace,
@@ -32,7 +40,7 @@ use crate::{
 pub(crate) struct PublishedPorts {
     namespace: Namespace,
     holder: Reserver,
-    ranges: Ranges,
+    containers: Arc<Containers>,
     /// The restrictions of the ports that weft serves. Ports of other processes are not filtered.
     restrictions: Restrictions,
     /// The ports on which a proxy listens.
@@ -64,10 +72,10 @@ impl PublishedPorts {
         Self {
             namespace,
             holder: Reserver::new(claims),
-            ranges: Ranges::new(),
+            containers: Arc::default(),
             restrictions: Restrictions::new(),
             proxied: BTreeSet::new(),
-            rules: table::rules(&Ranges::new(), &Restrictions::new()),
+            rules: Ruleset::new(Vec::new(), Vec::new()),
             known: RulesCache::default(),
             applied: None,
             gone: Ports::new(),
@@ -80,8 +88,10 @@ impl PublishedPorts {
         &mut self,
         nft: &mut Nft,
         desired: &HostPublish,
-        ranges: Ranges,
+        ranges: &Ranges,
+        containers: Containers,
     ) -> Outcome {
+        self.containers = Arc::new(containers);
         let held = match self.holder.follow(&self.namespace, desired) {
             Ok(held) => held,
             Err(error) => {
@@ -94,10 +104,10 @@ impl PublishedPorts {
         let open: Ports = free.map(|(port, to)| (*port, *to)).collect();
         let mut restrictions = desired.allow_from.clone();
         restrictions.retain(|port, _| open.contains_key(port) || self.proxied.contains(port));
-        if (&self.ranges, &self.restrictions) != (&ranges, &restrictions) {
-            self.rules = table::rules(&ranges, &restrictions);
-            (self.ranges, self.restrictions) = (ranges, restrictions);
-            self.applied = None;
+        let rules = table::rules(&open, ranges, &restrictions, &self.containers);
+        self.restrictions = restrictions;
+        if self.rules != rules {
+            (self.rules, self.applied) = (rules, None);
         }
         let Pass { applied, errors } = self.reconcile_table(nft, &open);
         let is_unchanged = self.applied.as_ref() == Some(&open);
@@ -116,6 +126,11 @@ impl PublishedPorts {
         let error = errors.first().map(|error| Chain(error).to_string());
         let pending = self.flush_pending || held.is_incomplete() || error.is_some();
         Outcome { held, open: open.into_keys().collect(), repaired, error, pending }
+    }
+
+    /// Returns the addresses of local containers, as of the last pass.
+    pub(crate) fn containers(&self) -> Arc<Containers> {
+        Arc::clone(&self.containers)
     }
 
     /// Records the ports on which a proxy listens. Returns whether their restrictions need another
@@ -160,15 +175,24 @@ impl PublishedPorts {
         }
         let own = self.namespace.run(own_addresses)?;
         let is_local = |ip: IpAddr| ip.is_loopback() || own.contains(&ip);
+        let is_alias = |ip: IpAddr| self.containers.aliases.iter().any(|range| range.contains(&ip));
         let connections = conntrack::read(&mut nft.socket)?;
         let misdirected = |connection: &&Connection| {
             conntrack::is_misdirected(connection, ports, &self.gone, is_local)
+                || is_alias(connection.client.ip()) && conntrack::captures_port(connection, ports)
                 || is_local(connection.to.ip())
-                    && allow_from::is_revoked(connection, &self.restrictions)
+                    && self.containers.is_revoked(connection, &self.restrictions)
         };
         let misdirected: Vec<&Connection> = connections.iter().filter(misdirected).collect();
         conntrack::delete(&mut nft.socket, &misdirected).map(drop)
     }
+}
+
+/// Returns the target of each published port in the rules of `host`. It is empty if there are no
+/// such rules, or they cannot be read.
+#[doc(hidden)]
+pub fn published_targets(host: &Namespace) -> BTreeMap<HostPort, SocketAddr> {
+    Nft::open(host).map(|mut nft| table::read(&mut nft)).unwrap_or_default()
 }
 
 /// Returns the interface addresses in the calling thread's namespace.

@@ -30,7 +30,7 @@ use weft_model::Cidr;
 use self::slots::Slots;
 pub use self::slots::full_proxies;
 use super::{
-    allow_from::admits,
+    allow_from::Containers,
     claims::{BindResults, Claims},
     own_sockets::InUse,
     reservation::{Reservations, address_of},
@@ -69,6 +69,13 @@ struct Route {
     to: SocketAddr,
     /// `None` permits all clients.
     allow_from: Option<Vec<Cidr>>,
+    containers: Arc<Containers>,
+}
+
+impl Route {
+    fn admits(&self, client: IpAddr, local: IpAddr) -> bool {
+        self.containers.admits(self.allow_from.as_ref(), client, local)
+    }
 }
 
 /// The state shared by all connections of a proxied port.
@@ -103,12 +110,14 @@ impl Proxies {
     pub(crate) async fn follow(
         &mut self,
         wanted: &HostPublish,
+        containers: Arc<Containers>,
     ) -> Result<Reservations, NamespaceError> {
         let now = Instant::now();
         self.claims.renew(wanted, now);
         let route = |port: HostPort| Route {
             to: wanted.proxies[&port],
             allow_from: wanted.allow_from.get(&port).cloned(),
+            containers: Arc::clone(&containers),
         };
         let wanted = &wanted.proxies;
         self.listeners.retain(|port, _| wanted.contains_key(port));
@@ -219,7 +228,7 @@ async fn accept(
         // Only a relay that completes closes the connection normally. Any other end resets it.
         let _ = client.set_zero_linger();
         // The kernel drops other clients first, unless its rules are not installed yet.
-        if !admits(route.borrow().allow_from.as_ref(), peer.ip()) {
+        if !client.local_addr().is_ok_and(|local| route.borrow().admits(peer.ip(), local.ip())) {
             continue;
         }
         let (to, context, stop) = (route.borrow().to, context.clone(), stop.clone());

@@ -9,12 +9,13 @@ use ipnet::IpNet;
 use weft_desired::HostPort;
 use weft_model::{Family, Protocol};
 
-use super::allow_from::{self, Restrictions};
+use super::allow_from::{self, Containers, Restrictions};
 use crate::{
     EXPOSED_PREFIX,
     services::USER,
     sys::nft::{
-        ActualRules, Chain, Declaration, Elements, Field, Ruleset, SetId, Table, protocol_of,
+        self, ActualRules, Chain, Declaration, Elements, Field, Nft, Ruleset, SetId, Table,
+        protocol_of,
     },
     tables::uplink::HOST_PREFIX,
 };
@@ -36,7 +37,12 @@ pub(crate) const TABLE: Table = Table::inet("weft-publish");
 /// Three kinds of traffic are masqueraded so that replies return through the host: connections from
 /// the host itself, connections from one uplink to the same or another uplink, and external clients
 /// whose address lies in the target network's subnet.
-pub(super) fn rules(ranges: &Ranges, restrictions: &Restrictions) -> Ruleset {
+pub(super) fn rules(
+    ports: &Ports,
+    ranges: &Ranges,
+    restrictions: &Restrictions,
+    containers: &Containers,
+) -> Ruleset {
     let key = |family: Family| match family {
         Family::V4 => "ipv4_addr",
         Family::V6 => "ipv6_addr",
@@ -60,7 +66,8 @@ pub(super) fn rules(ranges: &Ranges, restrictions: &Restrictions) -> Ruleset {
              dnat {ip} addr . port to {key} map @{map}"
         )
     });
-    let published = allow_from::rules(restrictions).chain(published).collect();
+    let check = (!restrictions.is_empty()).then(|| format!("jump {}", allow_from::CHAIN));
+    let published = check.into_iter().chain(published).collect();
     let jump = "jump published".to_owned();
     let prerouting = vec![
         "ip daddr 127.0.0.0/8 accept".into(),
@@ -79,12 +86,14 @@ pub(super) fn rules(ranges: &Ranges, restrictions: &Restrictions) -> Ruleset {
             format!("oifname \"{uplink}\" ct status dnat {ip} saddr {subnet} masquerade")
         })
     }));
-    let chains = vec![
+    postrouting.extend(allow_from::reply_rules(restrictions, ports));
+    let mut chains = Vec::from(allow_from::chains(restrictions, containers));
+    chains.extend([
         Chain::new(TABLE, "published", published),
         Chain::hooked(TABLE, "prerouting", ["nat", "prerouting", "dstnat - 5"], prerouting),
         Chain::hooked(TABLE, "output", ["nat", "output", "-105"], vec![jump]),
         Chain::hooked(TABLE, "postrouting", ["nat", "postrouting", "srcnat - 5"], postrouting),
-    ];
+    ]);
     Ruleset::new(sets.into(), chains).with_extra_script(USER)
 }
 
@@ -106,6 +115,17 @@ pub(super) fn ports(held: &ActualRules) -> Ports {
     for (set, family, bound) in SETS {
         for (key, value) in held.contents(set) {
             ports.extend(decode(family, bound, key, value));
+        }
+    }
+    ports
+}
+
+/// Reads the port mappings of the maps that exist.
+pub(super) fn read(nft: &mut Nft) -> Ports {
+    let mut ports = Ports::new();
+    for (set, family, bound) in SETS {
+        for (key, value) in nft::contents(nft, set).unwrap_or_default() {
+            ports.extend(decode(family, bound, &key, &value));
         }
     }
     ports

@@ -240,7 +240,7 @@ impl NetworkKernel {
         // Apply the rules before creating the uplink, so that egress is never unfiltered.
         let owners = self.reconcile_rules(network, goal, &ports, &mut passes);
         self.reconcile_ingress(network, &mut passes);
-        self.reconcile_uplink(network, &mut passes);
+        self.reconcile_uplink(network, goal.pools, &mut passes);
         self.reconcile_flow_cache(goal, &ports);
         // This follows the flow cache step, which discards the previous agent's cached flows.
         self.delete_stale_flows(network, &ports, owners, &mut passes);
@@ -472,8 +472,8 @@ impl NetworkKernel {
         passes.insert(Table::Ingress, pass);
     }
 
-    fn reconcile_uplink(&mut self, network: &OverlayNetwork, passes: &mut Passes) {
-        let wanted = UplinkState::of(network);
+    fn reconcile_uplink(&mut self, network: &OverlayNetwork, pools: &[IpNet], passes: &mut Passes) {
+        let wanted = UplinkState::of(network, pools);
         if self.cache.uplink.as_ref() == Some(&wanted) {
             return;
         }
@@ -484,7 +484,15 @@ impl NetworkKernel {
             inside: &mut self.inside,
             host: &mut self.host,
         };
-        let pass = reconcile(&mut kernel, |found| uplink::plan(&wanted, found));
+        let mut renumbered = false;
+        let pass = reconcile(&mut kernel, |found| {
+            renumbered = !found.blocks.is_subset(&wanted.blocks);
+            uplink::plan(&wanted, found)
+        });
+        // A UDP flow would keep its unroutable alias for as long as the container sends.
+        if renumbered && let Err(error) = self.delete_connections(|_| true) {
+            tracing::warn!(network = %self.id, error = %Chain(&error), "failed to delete the conntrack entries of previous aliases");
+        }
         self.cache.uplink = pass.errors.is_empty().then_some(wanted);
         self.cache.trunk_links = None;
         passes.insert(Table::Uplink, pass);

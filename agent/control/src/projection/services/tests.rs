@@ -1,11 +1,11 @@
 use std::num::NonZeroU16;
 
-use weft_model::Liveness;
 use weft_model::{Check, Condition, Probe, Service, ServicePort, Verdict};
+use weft_model::{Label, Liveness};
 
 use super::*;
 use crate::fixture::{Builder, endpoint, host_context, network, state_with};
-use crate::host_port::overlap;
+use crate::{host_port::overlap, projection::port_targets::internal_port};
 
 fn port(number: u16) -> NonZeroU16 {
     NonZeroU16::new(number).unwrap()
@@ -161,6 +161,61 @@ fn ingress_port_reaches_all_backends_via_uplink() {
     let mut bare = LocalState::default();
     bare.networks.uplinks.insert(app.id, 0);
     assert_eq!(carried(&cluster, &bare), BTreeSet::from([app.id]));
+}
+
+/// Projects one service for each name and host port in `names`. All have the target port 80.
+fn aliased(
+    names: &[(&str, u16)],
+    aliases: &Aliases,
+    before: Option<&DesiredServices>,
+) -> DesiredServices {
+    let app = network(1, "app");
+    let mut cluster = two(&app);
+    for &(name, port) in names {
+        let published = vec![publication(port, PublishMode::Ingress)];
+        let service = Service { published, ..Service::bare(name.parse().unwrap(), app.id) };
+        cluster = cluster.service(1, 1, &service);
+    }
+    let state = state_with(&app, "web", "10.1.0.8");
+    aliased_services(host_context(), aliases, &cluster.build(), &state, before, false)
+}
+
+fn targets(desired: &DesiredServices) -> Vec<String> {
+    desired.host.ports.iter().map(|(at, to)| format!("{} {to}", at.port)).collect()
+}
+
+#[test]
+fn alias_never_passes_from_one_port_to_another() {
+    // The network's block is 10.119.0.6/31, and the three names hash to its first address.
+    let aliases = Aliases { range: "10.119.0.0/26".parse().ok(), ..Aliases::default() };
+    let first = aliased(&[("c", 8083)], &aliases, None);
+    assert_eq!(targets(&first), ["8083 10.119.0.6:80"]);
+    let both = aliased(&[("a", 8081), ("c", 8083)], &aliases, Some(&first));
+    assert_eq!(targets(&both), ["8081 10.119.0.7:80", "8083 10.119.0.6:80"]);
+    let replaced = aliased(&[("a", 8081)], &aliases, Some(&first));
+    assert_eq!(targets(&replaced), ["8081 10.119.0.7:80"]);
+
+    let restarted = Aliases { adopted: both.host.ports.clone(), ..aliases };
+    let full = aliased(&[("a", 8081), ("c", 8083), ("e", 8080)], &restarted, None);
+    assert_eq!(targets(&full)[1..], targets(&both));
+    assert!(targets(&full)[0].starts_with("8080 169.254.192.7:"), "{:?}", targets(&full));
+}
+
+#[test]
+fn container_ports_share_its_alias() {
+    let app = network(1, "app");
+    let mut state = state_with(&app, "web", "10.1.0.8");
+    let own = |host_port| PublishedPort {
+        host_ip: None,
+        host_port,
+        container_port: 80,
+        protocol: Protocol::Tcp,
+    };
+    state.endpoints.by_id.values_mut().for_each(|local| local.ports = vec![own(80), own(8080)]);
+    let aliases = Aliases { range: "10.119.0.0/16".parse().ok(), ..Aliases::default() };
+    let desired =
+        aliased_services(host_context(), &aliases, &two(&app).build(), &state, None, false);
+    assert_eq!(targets(&desired), ["80 10.119.3.8:80", "8080 10.119.3.8:80"]);
 }
 
 #[test]

@@ -1,0 +1,130 @@
+//! Chooses the address and port to which the host forwards each published port.
+//!
+//! The host's forward chain sees this target. It is an alias and the container's own port, so rules
+//! that were written for a bridge match. Without an alias, it is the network's end of the uplink
+//! and a hashed port.
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    sync::Arc,
+};
+
+use weft_desired::{AliasBlock, Frontend, HostPort, NetworkBalance, Pool, Uplink};
+use weft_model::{Cidr, Family, Label};
+
+/// The backends and settings behind one host port.
+pub(super) struct PublishedTarget {
+    pub(super) pool: Arc<Pool>,
+    /// The address of the container, or the service's VIP.
+    pub(super) owner: Option<IpAddr>,
+    /// The port on the backends.
+    pub(super) port: u16,
+    pub(super) proxied: bool,
+    /// The permitted clients of the port's address family. `None` permits all.
+    pub(super) allow_from: Option<Vec<Cidr>>,
+}
+
+/// The addresses of one network that its ports can use, and their previous use.
+pub(super) struct Addresses<'a> {
+    pub(super) uplink: &'a Uplink,
+    pub(super) blocks: &'a [AliasBlock],
+    pub(super) previous_targets: &'a BTreeMap<HostPort, SocketAddr>,
+    pub(super) previous_balance: Option<&'a NetworkBalance>,
+}
+
+type Frontends = BTreeMap<Frontend, Arc<Pool>>;
+
+impl Addresses<'_> {
+    /// Assigns a target to each port, and adds the targets to `frontends`.
+    ///
+    /// The host's rules and the network's change in separate transactions, so a target that passed
+    /// from one port to another would briefly send clients to the wrong backend. A port therefore
+    /// keeps its previous alias, and a new port avoids the alias of one that has just closed.
+    pub(super) fn assign(
+        &self,
+        targets: BTreeMap<HostPort, PublishedTarget>,
+        frontends: &mut Frontends,
+    ) -> BTreeMap<HostPort, (SocketAddr, PublishedTarget)> {
+        let (kept, new): (Vec<_>, Vec<_>) =
+            targets.into_iter().partition(|(at, target)| self.previous(at, target).is_some());
+        let mut ports = BTreeMap::new();
+        for (at, target) in kept.into_iter().chain(new) {
+            let to = self.alias(&at, &target, frontends);
+            if let Some(to) = to.or_else(|| self.hashed(&at, &target, frontends)) {
+                frontends.insert(frontend(&at, to), Arc::clone(&target.pool));
+                ports.insert(at, (to, target));
+            }
+        }
+        ports
+    }
+
+    /// Returns the port's previous target, if that is still a valid alias.
+    fn previous(&self, at: &HostPort, target: &PublishedTarget) -> Option<SocketAddr> {
+        let (block, to) = (self.block(at, target)?, *self.previous_targets.get(at)?);
+        (block.net.contains(&to.ip()) && to.port() == target.port).then_some(to)
+    }
+
+    fn alias(
+        &self,
+        at: &HostPort,
+        target: &PublishedTarget,
+        frontends: &Frontends,
+    ) -> Option<SocketAddr> {
+        let PublishedTarget { pool, owner, port, .. } = target;
+        let was_free = |to: &SocketAddr| {
+            let before = self.previous_balance.and_then(|it| it.frontends.get(&frontend(at, *to)));
+            before.is_none_or(|before| before.service == pool.service)
+        };
+        let start = owner.unwrap_or_else(|| Ipv4Addr::from(digest(pool.service.as_str())).into());
+        let unused = self.block(at, target)?.starting_at(start);
+        let unused = unused.map(|ip| SocketAddr::new(ip, *port)).filter(was_free);
+        // Host ports with the same backends and settings share a frontend.
+        let fits = |to: &SocketAddr| frontends.get(&frontend(at, *to)).is_none_or(|it| it == pool);
+        self.previous(at, target).into_iter().chain(unused).find(fits)
+    }
+
+    /// Returns the block for a port. A proxied port needs none, because it is not forwarded.
+    fn block(&self, at: &HostPort, target: &PublishedTarget) -> Option<AliasBlock> {
+        let block = self.blocks.iter().find(|block| Family::of(block.via) == at.family);
+        block.copied().filter(|_| !target.proxied)
+    }
+
+    /// Picks a port on the network's end of the uplink by hashing, with linear probing. Adding or
+    /// removing other ports therefore moves only ports that collide.
+    fn hashed(
+        &self,
+        at: &HostPort,
+        target: &PublishedTarget,
+        frontends: &Frontends,
+    ) -> Option<SocketAddr> {
+        let ip = match at.family {
+            Family::V4 => IpAddr::V4(self.uplink.v4?.network),
+            Family::V6 => IpAddr::V6(self.uplink.v6?.network),
+        };
+        let is_free = |port| !frontends.contains_key(&frontend(at, SocketAddr::new(ip, port)));
+        internal_port(&target.pool.service, at, is_free).map(|port| SocketAddr::new(ip, port))
+    }
+}
+
+fn frontend(at: &HostPort, to: SocketAddr) -> Frontend {
+    Frontend { ip: to.ip(), protocol: at.protocol, port: Some(to.port()) }
+}
+
+pub(super) fn internal_port(
+    service: &Label,
+    at: &HostPort,
+    is_free: impl Fn(u16) -> bool,
+) -> Option<u16> {
+    let first = digest(&format!("{service} {at}")) % u32::from(u16::MAX);
+    (0..u32::from(u16::MAX))
+        .map(|step| (first + step) % u32::from(u16::MAX) + 1)
+        .map(|port| u16::try_from(port).expect("the port is at most 65535"))
+        .find(|port| is_free(*port))
+}
+
+/// FNV-1a (RFC 9923), because the hash must be identical in every release.
+fn digest(text: &str) -> u32 {
+    let step = |digest: u32, byte| (digest ^ u32::from(byte)).wrapping_mul(0x0100_0193);
+    text.bytes().fold(0x811c_9dc5, step)
+}

@@ -1,0 +1,153 @@
+//! Chooses the range in which the host's firewall sees containers and services.
+//!
+//! Operators write rules for that range, so the choice is persisted. It changes only when the
+//! `uplink_pool` setting does.
+
+use std::{net::Ipv4Addr, path::Path};
+
+use anyhow::Context as _;
+use ipnet::{IpNet, Ipv4Net};
+use serde::{Deserialize, Serialize};
+use weft_control::state::LocalState;
+use weft_gossip::identity::StateFile;
+use weft_model::{Network, Node};
+
+/// The contents of `aliases.json`.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) struct Choice {
+    /// The `uplink_pool` setting for which the choice was made.
+    uplink_pool: Option<Ipv4Net>,
+    /// `None` if the firewall sees the uplinks' own addresses, as in release 0.2.0.
+    pub(crate) range: Option<Ipv4Net>,
+}
+
+impl Choice {
+    /// Returns the stored choice, or makes and stores one. `setting` is the explicit `uplink_pool`.
+    pub(crate) fn load(
+        state_dir: &Path,
+        setting: Option<Ipv4Net>,
+        state: &LocalState,
+        node: &Node,
+    ) -> anyhow::Result<Self> {
+        let file = StateFile::<Self>::new(state_dir.join("aliases.json"));
+        let path = file.path().display();
+        let stored = file.load().with_context(|| {
+            format!("cannot read {path}: restore it, or delete it and then check `weft status`")
+        })?;
+        let has_run = state.boot.is_some() || !state.networks.uplinks.is_empty();
+        let free = || free_range(node, state.networks.by_id.values());
+        let choice = Self::new(setting, stored, has_run, free);
+        if stored != Some(choice) {
+            file.write(&choice).with_context(|| format!("cannot write {path}"))?;
+        }
+        Ok(choice)
+    }
+
+    /// `has_run` is whether an agent has used the state directory before.
+    fn new(
+        setting: Option<Ipv4Net>,
+        stored: Option<Self>,
+        has_run: bool,
+        free: impl FnOnce() -> Option<Ipv4Net>,
+    ) -> Self {
+        let range = match (stored, setting) {
+            (Some(stored), _) if stored.uplink_pool == setting => stored.range,
+            // The operator may have rules for the addresses and ports of an earlier release.
+            (None, _) if has_run => None,
+            (_, Some(pool)) => halves(pool).map(|(_, upper)| upper),
+            (_, None) => free(),
+        };
+        Self { uplink_pool: setting, range }
+    }
+
+    /// Returns the part of `pool` that remains for the uplinks' own addresses.
+    pub(crate) fn link_pool(self, pool: Ipv4Net) -> Ipv4Net {
+        let shared = halves(pool).filter(|(_, upper)| self.range == Some(*upper));
+        shared.map_or(pool, |(lower, _)| lower)
+    }
+}
+
+/// Returns a private range that overlaps none of `networks`, and no route or DNS server of `node`.
+pub(crate) fn free_range<'a>(
+    node: &Node,
+    networks: impl Iterator<Item = &'a Network>,
+) -> Option<Ipv4Net> {
+    let subnets = networks.flat_map(|network| &network.pools).map(|pool| pool.subnet.net());
+    let resolvers = node.resolvers.iter().copied().map(IpNet::from);
+    first_free(&node.routes.iter().copied().chain(subnets).chain(resolvers).collect::<Vec<_>>())
+}
+
+fn first_free(taken: &[IpNet]) -> Option<Ipv4Net> {
+    let net = |([a, b, c], len): ([u8; 3], u8)| Ipv4Net::new_assert(Ipv4Addr::new(a, b, c, 0), len);
+    let is_free = |range: &Ipv4Net| !taken.iter().any(|other| collides((*range).into(), *other));
+    CANDIDATES.into_iter().map(net).find(is_free)
+}
+
+/// Returns whether `other` overlaps `range`. A prefix shorter than /8 acts as a default route.
+pub(crate) fn collides(range: IpNet, other: IpNet) -> bool {
+    other.prefix_len() >= 8 && (range.contains(&other) || other.contains(&range))
+}
+
+/// Splits `pool`, unless it is too small to be shared by uplinks and aliases.
+fn halves(pool: Ipv4Net) -> Option<(Ipv4Net, Ipv4Net)> {
+    let mut halves =
+        pool.subnets(pool.prefix_len() + 1).ok().filter(|_| pool.prefix_len() <= 26)?;
+    halves.next().zip(halves.next())
+}
+
+/// The automatic ranges, in order of preference. They avoid the first choices of Docker, Podman,
+/// Kubernetes and weft's own subnets.
+const CANDIDATES: [([u8; 3], u8); 7] = [
+    ([10, 119, 0], 16),
+    ([10, 117, 0], 16),
+    ([10, 87, 0], 16),
+    ([10, 231, 0], 16),
+    ([172, 29, 0], 16),
+    ([172, 27, 0], 16),
+    ([192, 168, 192], 18),
+];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn net(text: &str) -> Option<Ipv4Net> {
+        Some(text.parse().unwrap())
+    }
+
+    #[test]
+    fn range_changes_only_with_the_setting() {
+        let (free, other) = (|| net("10.119.0.0/16"), || net("10.117.0.0/16"));
+        let fresh = Choice::new(None, None, false, free);
+        assert_eq!(fresh.range, free());
+        assert_eq!(Choice::new(None, Some(fresh), true, other), fresh);
+        for setting in [None, net("10.9.0.0/16")] {
+            let upgraded = Choice::new(setting, None, true, free);
+            assert_eq!(upgraded.range, None);
+            assert_eq!(Choice::new(setting, Some(upgraded), true, free), upgraded);
+            let switched = Choice::new(other(), Some(upgraded), true, free);
+            assert_eq!(switched.range, net("10.117.128.0/17"));
+        }
+    }
+
+    #[test]
+    fn explicit_pool_holds_links_and_aliases() {
+        let split = |pool: &str| {
+            let choice = Choice::new(net(pool), None, false, || None);
+            (Some(choice.link_pool(pool.parse().unwrap())), choice.range)
+        };
+        assert_eq!(split("169.254.192.0/18"), (net("169.254.192.0/19"), net("169.254.224.0/19")));
+        assert_eq!(split("10.9.0.0/28"), (net("10.9.0.0/28"), None));
+    }
+
+    #[test]
+    fn automatic_range_avoids_routes() {
+        let free = |taken: &[&str]| {
+            first_free(&taken.iter().map(|it| it.parse().unwrap()).collect::<Vec<_>>())
+        };
+        assert_eq!(free(&["0.0.0.0/1"]), net("10.119.0.0/16"));
+        assert_eq!(free(&["10.119.7.0/24"]), net("10.117.0.0/16"));
+        assert_eq!(free(&["10.0.0.0/8"]), net("172.29.0.0/16"));
+        assert_eq!(free(&["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"]), None);
+    }
+}

@@ -1,0 +1,207 @@
+//! The addresses and ports under which the host's firewall sees containers.
+
+use std::{
+    env, fs,
+    io::{self, Read as _, Write as _},
+    net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream},
+    path::{Path, PathBuf},
+    thread,
+    time::Duration,
+};
+
+use anyhow::{Context as _, ensure};
+use serde_json::Value;
+use weft_testbed::{By, Echo, Host, Lab, Stop, eventually, in_network_namespace};
+
+use super::{
+    scene::{Outside, TIMEOUT, blocked, connect},
+    upgrade::install,
+};
+
+#[test]
+fn forward_chain_sees_alias_and_container_port() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    let (host, outside) = (lab.host(1), Outside::start(&lab)?);
+    let mut servers = Vec::new();
+    // The networks overlap, and so do the containers' addresses and ports.
+    for (name, port) in [("one", 8081), ("two", 8082)] {
+        lab.create_network(&format!("{name} --subnet 10.40.0.0/24"))?;
+        let container = host.container(name)?;
+        container.attach(name, &format!("--ip 10.40.0.7 -p {port}:80"))?;
+        servers.push((Echo::start(&container, 80)?, container, port));
+    }
+    let works = |[one, two]: [&str; 2]| {
+        host.sh(&format!(
+            "nft 'table inet test; delete table inet test
+                  table inet test {{
+                    chain forward {{
+                      type filter hook forward priority 0
+                      ip daddr {{ {one}, {two} }} tcp dport 80 accept
+                      ip saddr {{ {one}, {two} }} accept
+                      ct state new drop
+                    }}
+                  }}'"
+        ))?;
+        for (_, container, port) in &servers {
+            let (name, inside) = (container.name(), container.namespace()?);
+            let answer = eventually(TIMEOUT, &format!("port {port} responds"), || {
+                By::Tcp.ask(&lab.underlay_namespace(), (host.address(), *port).into())
+            })?;
+            ensure!(answer.name == name && answer.client == lab.router(), "{answer:?}");
+            eventually(TIMEOUT, "egress works", || connect(&inside, None, outside.allowed()))?;
+        }
+        anyhow::Ok(())
+    };
+    works(["10.119.0.7", "10.119.1.7"])?;
+    host.weft("network create three --subnet 10.119.9.0/24")?.refused(1, &["10.119.0.0/16"])?;
+
+    host.sh("ip route add 10.119.8.0/24 dev eth0")?;
+    apply_remedy(host, "uplink-overlap", "10.119.8.0/24")?;
+    works(["10.117.128.7", "10.117.129.7"])?;
+    ensure!(host.sh("ip route show root 10.119.0.0/22")?.is_empty(), "the old routes remain");
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs the previous release: run `make test-firewalls`"]
+fn upgraded_host_keeps_its_addresses_until_pool_is_set() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(1).build()?;
+    let host = lab.host(1);
+    let current = fs::read_link(host.dir().join("bin/weft"))?;
+    install(host, &previous()?)?;
+    lab.form_cluster()?;
+    lab.create_network("app")?;
+    let (outside, web) = (Outside::start(&lab)?, host.container("web")?);
+    web.attach("app", "-p 8080:80")?;
+    let _echo = Echo::start(&web, 80)?;
+    host.sh("iptables-nft -A FORWARD -s 169.254.192.0/18 -d 10.99.0.2 -j DROP")?;
+
+    replace_agent(host, &current)?;
+    lab.create_network("later")?;
+    let client = host.container("client")?;
+    client.attach("later", "")?;
+    for inside in [web.namespace()?, client.namespace()?] {
+        eventually(TIMEOUT, "egress works", || connect(&inside, None, outside.allowed()))?;
+        ensure!(connect(&inside, None, outside.banned()).is_err(), "the operator's rule misses");
+    }
+
+    let from = |ip| connect(&lab.underlay_namespace(), Some(ip), (host.address(), 8080));
+    host.sh("iptables-nft -A FORWARD -d 10.0.0.0/8 -s 10.99.0.2 -j DROP")?;
+    eventually(TIMEOUT, "the rule is reported", || host.finding("uplink-unfiltered", &[]))?;
+    host.sh("iptables-nft -F FORWARD")?;
+    host.weft("status --wait 30s")?.ok()?;
+    host.sh("iptables-nft -A FORWARD -s 10.99.0.2 -p tcp --dport 80 -j DROP")?;
+    eventually(TIMEOUT, "the rule misses the port", || from(outside.banned().0))?;
+    apply_remedy(host, "uplink-unfiltered", "FORWARD")?;
+    eventually(TIMEOUT, "the port responds", || from(outside.allowed().0))?;
+    blocked("a banned client", || from(outside.banned().0))?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs the previous release: run `make test-firewalls`"]
+fn connections_through_aliases_survive_a_rollback() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    let host = lab.host(1);
+    let current = fs::read_link(host.dir().join("bin/weft"))?;
+    lab.create_network("app")?;
+    let web = host.container("web")?;
+    web.attach("app", "-p 8080:80")?;
+    let (inside, outside) = (web.namespace()?, lab.underlay_namespace());
+    serve_echo(&inside)?;
+    serve_echo(&outside)?;
+    let paths = [(&outside, (host.address(), 8080)), (&inside, (lab.router(), 80))];
+
+    let mut streams = Vec::new();
+    for binary in [Some(previous()?), Some(current), None] {
+        for (from, to) in paths {
+            streams.push(open(from, to.into())?);
+        }
+        binary.map_or(Ok(()), |binary| replace_agent(host, &binary))?;
+        for stream in &mut streams {
+            stream.write_all(b"x")?;
+            stream.read_exact(&mut [0]).with_context(|| format!("{stream:?}"))?;
+        }
+    }
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "slow: run `make test-firewalls`"]
+fn bridge_network_lets_quic_pass_beside_a_narrow_underlay() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(2).mtu(2, 1280).build()?;
+    lab.form_cluster()?;
+    lab.create_network("app")?;
+    let host = lab.host(1);
+    let (near, far) = (host.container("near")?, lab.host(2).container("far")?);
+    near.attach("app", "")?;
+    far.attach("app", "")?;
+    let quic = format!("ping -n -c 1 -W 1 -M do -s 1280 {}", lab.router());
+    let finding =
+        eventually(TIMEOUT, "the MTU is reported", || host.finding("quic-mtu", &["app"]))?;
+    eventually(TIMEOUT, "the packet is too large", || near.sh(&format!("! {quic}")))?;
+
+    host.sh(&command(&finding)?.replace("NAME", "wide"))?;
+    near.detach("app")?;
+    near.attach("wide", "")?;
+    near.attach("app", "")?;
+    eventually(TIMEOUT, "the packet passes", || near.sh(&quic))?;
+    near.reaches("far", TIMEOUT)?;
+    ensure!(host.findings("quic-mtu")?.is_empty());
+    lab.finish();
+    Ok(())
+}
+
+/// Waits for the finding `id` about `cause`, applies the setting in its remedy, and waits until the
+/// host has no findings.
+fn apply_remedy(host: &Host, id: &str, cause: &str) -> anyhow::Result<()> {
+    let finding = eventually(TIMEOUT, &format!("{id} is reported"), || host.finding(id, &[cause]))?;
+    host.configure(command(&finding)?)?;
+    restart(host)
+}
+
+/// Returns the first quoted command or setting in the remedy of `finding`.
+fn command(finding: &Value) -> anyhow::Result<&str> {
+    let quoted = finding["remedy"].as_str().and_then(|remedy| remedy.split('`').nth(1));
+    quoted.context("the remedy quotes nothing")
+}
+
+fn replace_agent(host: &Host, binary: &Path) -> anyhow::Result<()> {
+    install(host, binary)?;
+    restart(host)
+}
+
+fn restart(host: &Host) -> anyhow::Result<()> {
+    host.stop_agent(Stop::Gracefully)?;
+    host.start_agent()?;
+    host.weft("status --wait 30s")?.ok().map(drop)
+}
+
+fn previous() -> anyhow::Result<PathBuf> {
+    let path = env::var_os("WEFT_PREVIOUS").context("WEFT_PREVIOUS is not set")?;
+    fs::canonicalize(path).context("cannot find WEFT_PREVIOUS")
+}
+
+/// Connects from the namespace `from` as soon as `to` accepts connections.
+fn open(from: &Path, to: SocketAddr) -> anyhow::Result<TcpStream> {
+    let connect = || Ok(TcpStream::connect_timeout(&to, Duration::from_secs(1))?);
+    let stream =
+        eventually(TIMEOUT, &format!("{to} accepts"), || in_network_namespace(from, connect))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    Ok(stream)
+}
+
+/// Echoes each connection to port 80 until the test process exits.
+fn serve_echo(namespace: &Path) -> anyhow::Result<()> {
+    let bind = || Ok(TcpListener::bind((Ipv4Addr::UNSPECIFIED, 80))?);
+    let listener = in_network_namespace(namespace, bind)?;
+    thread::spawn(move || {
+        for stream in listener.incoming().flatten() {
+            thread::spawn(move || io::copy(&mut &stream, &mut &stream));
+        }
+    });
+    Ok(())
+}

@@ -1,0 +1,148 @@
+//! Aliases: the addresses under which a host's namespace sees containers and services.
+//!
+//! Networks may overlap, so their own addresses cannot appear in the host's namespace. Each uplink
+//! gets a block of the host's alias range instead. The core and the data plane both derive the block
+//! from the uplink's position in its pool, so it needs no state of its own.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnet::IpNet;
+
+use crate::{OverlayNetwork, Uplink};
+
+/// The prefixes in [`HostRules::uplink_pools`](crate::HostRules::uplink_pools), by purpose.
+#[derive(Clone, Copy, Debug)]
+#[doc(hidden)]
+pub struct UplinkPools<'a>(pub &'a [IpNet]);
+
+/// The aliases of one network in one address family.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+#[doc(hidden)]
+pub struct AliasBlock {
+    pub net: IpNet,
+    /// The network's end of the uplink, to which the host routes the block.
+    pub via: IpAddr,
+}
+
+impl UplinkPools<'_> {
+    /// Returns the alias range of each family that has one.
+    pub fn aliases(self) -> Vec<IpNet> {
+        [true, false].into_iter().filter_map(|v4| Some(self.of_family(v4)?.0)).collect()
+    }
+
+    /// Returns the prefixes that contain the addresses of the uplinks' ends.
+    pub fn links(self) -> Vec<IpNet> {
+        let aliases = self.aliases();
+        self.0.iter().copied().filter(|pool| !aliases.contains(pool)).collect()
+    }
+
+    /// Returns the blocks of `network`.
+    pub fn blocks_of(self, network: &OverlayNetwork) -> Vec<AliasBlock> {
+        let subnets = network.gateways.iter().filter_map(|at| IpNet::new(at.ip, at.len).ok());
+        let subnets: Vec<_> = subnets.collect();
+        let uplink = network.uplink.as_ref().filter(|_| !network.internal);
+        uplink.map(|uplink| self.blocks(uplink, &subnets)).unwrap_or_default()
+    }
+
+    /// Returns the blocks of the network with `uplink` and `subnets`. A family has none if its
+    /// range is exhausted, or if the block would overlap a subnet.
+    pub fn blocks(self, uplink: &Uplink, subnets: &[IpNet]) -> Vec<AliasBlock> {
+        let block = |via: IpAddr| {
+            let (range, links) = self.of_family(via.is_ipv4())?;
+            let slot = bits(via).checked_sub(bits(links.network()))? / 2;
+            let size = block_bits(range);
+            let offset = (slot < Self::capacity(range).into()).then(|| slot << size)?;
+            let first = with_bits(via, bits(range.network()) + offset);
+            let net = IpNet::new(first, range.max_prefix_len() - size).ok()?;
+            let overlaps = |subnet: &IpNet| subnet.contains(&net) || net.contains(subnet);
+            (!subnets.iter().any(overlaps)).then_some(AliasBlock { net, via })
+        };
+        let v4 = uplink.v4.map(|pair| IpAddr::V4(pair.network));
+        let v6 = uplink.v6.map(|pair| IpAddr::V6(pair.network));
+        v4.into_iter().chain(v6).filter_map(block).collect()
+    }
+
+    /// Returns the number of blocks in the alias range `range`.
+    pub fn capacity(range: IpNet) -> u16 {
+        1 << (range.max_prefix_len() - range.prefix_len() - block_bits(range))
+    }
+
+    /// Returns the alias range and the link pool of a family, if it has both.
+    fn of_family(self, v4: bool) -> Option<(IpNet, IpNet)> {
+        let mut pools = self.0.iter().copied().filter(|pool| pool.addr().is_ipv4() == v4);
+        pools.next().zip(pools.next())
+    }
+}
+
+impl AliasBlock {
+    /// Iterates over the block's addresses, starting with the one that has the low bits of `ip`.
+    /// The first address is therefore the alias of a container with the address `ip`.
+    pub fn starting_at(self, ip: IpAddr) -> impl Iterator<Item = IpAddr> {
+        let (first, mask) = (bits(self.net.network()), bits(self.net.hostmask()));
+        (0..=mask)
+            .map(move |step| with_bits(self.via, first | (bits(ip).wrapping_add(step) & mask)))
+    }
+}
+
+/// Returns the number of host bits of a block. It is eight, unless `range` would then have fewer
+/// than 32 or more than 256 blocks.
+fn block_bits(range: IpNet) -> u8 {
+    let bits = range.max_prefix_len() - range.prefix_len();
+    8.clamp(bits.saturating_sub(8), bits.saturating_sub(5))
+}
+
+fn bits(ip: IpAddr) -> u128 {
+    match ip {
+        IpAddr::V4(ip) => ip.to_bits().into(),
+        IpAddr::V6(ip) => ip.to_bits(),
+    }
+}
+
+/// Returns the address `bits` in the family of `like`.
+fn with_bits(like: IpAddr, bits: u128) -> IpAddr {
+    match like {
+        IpAddr::V4(_) => Ipv4Addr::from_bits(bits as u32).into(),
+        IpAddr::V6(_) => Ipv6Addr::from_bits(bits).into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::AddressPair;
+
+    /// Operators' rules contain these addresses, so a release must not change them.
+    #[test]
+    fn block_follows_uplink_slot() {
+        let of = |range, slot| block(range, slot, "10.32.0.0/24").map(|it| it.net.to_string());
+        assert_eq!(of("10.119.0.0/16", 3).as_deref(), Some("10.119.3.0/24"));
+        assert_eq!(of("10.119.0.0/16", 255).as_deref(), Some("10.119.255.0/24"));
+        assert_eq!(of("10.119.0.0/16", 256), None);
+        assert_eq!(of("10.112.0.0/12", 1).as_deref(), Some("10.112.16.0/20"));
+        assert_eq!(of("10.119.0.128/25", 31).as_deref(), Some("10.119.0.252/30"));
+        assert_eq!(of("10.119.0.128/25", 32), None);
+    }
+
+    #[test]
+    fn network_that_overlaps_its_block_has_none() {
+        for subnet in ["10.0.0.0/8", "10.119.3.64/26"] {
+            assert_eq!(block("10.119.0.0/16", 3, subnet), None);
+        }
+    }
+
+    #[test]
+    fn alias_keeps_low_bits_and_wraps() {
+        let block = block("10.119.0.0/16", 3, "10.32.0.0/20").unwrap();
+        let all: Vec<_> = block.starting_at([10, 32, 9, 255].into()).collect();
+        assert_eq!(all[..2], [IpAddr::from([10, 119, 3, 255]), [10, 119, 3, 0].into()]);
+        assert_eq!(all.len(), 256);
+    }
+
+    fn block(range: &str, slot: u32, subnet: &str) -> Option<AliasBlock> {
+        let pools = [range, "169.254.192.0/18"].map(|pool| pool.parse().unwrap());
+        let host = Ipv4Addr::new(169, 254, 192, 0).to_bits() + 2 * slot;
+        let pair = AddressPair { host: host.into(), network: (host + 1).into() };
+        let uplink = Uplink { v4: Some(pair), v6: None };
+        UplinkPools(&pools).blocks(&uplink, &[subnet.parse().unwrap()]).pop()
+    }
+}

@@ -170,10 +170,9 @@ impl Agent {
         if env.config.docker {
             restore_egress_sources(&env.config.state_dir, &plane);
         }
-        let Restored { core, file, reconnected, lost, aliases } =
-            controller::restore(env, &plane, &encryption, &mut observed.node, &stored.peers)
-                .await?;
-        let watcher = watcher.reserving(aliases);
+        let Restored { core, file, reconnected, lost, reserved } =
+            controller::restore(env, &plane, &encryption, &mut observed.node, &stored).await?;
+        let watcher = watcher.reserving(reserved);
         let Cluster { gossip, carrier, revoked, tokens, decisions_kept, local } =
             Cluster::start(env, stored, &core, &encryption)?;
 

@@ -34,6 +34,8 @@ mod tables;
 pub use compat::*;
 #[doc(hidden)]
 pub use host::published::published_targets;
+#[doc(hidden)]
+pub use host::underlay::routed_ranges;
 pub use host::{
     firewall::ports::PortFilter,
     limits,

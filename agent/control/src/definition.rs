@@ -314,7 +314,8 @@ fn check_host_overlap(
             return refuse(
                 "subnets",
                 format!(
-                    "subnet {subnet} overlaps route {route} on host {}; choose another subnet",
+                    "subnet {subnet} overlaps route {route} on host {}; choose another subnet, or \
+                     change uplink_pool there if it is the range of weft's NAT aliases",
                     node.name
                 ),
             );

@@ -6,13 +6,12 @@ use anyhow::Context;
 use ipnet::{IpNet, Ipv4Net};
 use weft_control::{
     Controller, Now, Start,
-    peer_cache::PeerCache,
     projection::{Aliases, HostContext},
 };
 use weft_model::{Endpoint, EndpointId, Node, VtepAddr};
-use weft_vxlan::{DataPlane, published_targets};
+use weft_vxlan::{DataPlane, published_targets, routed_ranges};
 
-use super::Environment;
+use super::{Environment, cluster::StoredCluster};
 use crate::{
     control::StateFile,
     encryption::Encryption,
@@ -35,30 +34,34 @@ pub(super) struct Restored {
     pub(super) reconnected: Vec<EndpointId>,
     /// The stored endpoints that a reboot has destroyed.
     pub(super) lost: Vec<Endpoint>,
-    /// The host's alias range.
-    pub(super) aliases: Option<IpNet>,
+    /// The host's alias range, and the rest of the pool that contains it.
+    pub(super) reserved: Vec<IpNet>,
 }
 
-/// Restores the core, and adds the alias range to the routes of `node`.
+/// Restores the core, and adds the reserved ranges to the routes of `node`.
 pub(super) async fn restore(
     env: &Environment,
     plane: &DataPlane,
     encryption: &Encryption,
     node: &mut Node,
-    peers: &PeerCache,
+    stored: &StoredCluster,
 ) -> anyhow::Result<Restored> {
     let (file, state) = StateFile::open(&env.config.state_dir)?;
     let pool = env.config.uplink_pool.trunc();
-    let choice = Choice::load(&env.config.state_dir, env.sets_pool.then_some(pool), &state, node)?;
-    let range = choice.range.map(IpNet::V4);
-    node.routes.extend(range);
+    // The default route may lead to the peers, and a VPN may have its own routing table.
+    let seeds = stored.seeds.iter().map(|seed| IpNet::from(seed.ip()));
+    let (setting, used) = (env.sets_pool.then_some(pool), seeds.chain(routed_ranges(&env.host)?));
+    let choice = Choice::load(&env.config.state_dir, setting, &state, node, used)?;
+    let links = Some(choice.link_pool(pool)).filter(|links| *links != pool);
+    let reserved = Vec::from_iter(choice.range.into_iter().chain(links).map(IpNet::V4));
+    node.routes.extend(&reserved);
     let aliases = Aliases { range: choice.range, adopted: published_targets(&env.host) };
     let orphans = if state.is_new() { orphans::found(plane).await? } else { BTreeMap::new() };
     let ports = plane.present_ports().await?;
     let lost = lost_services::endpoints(&state, &ports.keys().copied().collect());
     let start = Start {
         state,
-        peers: peers.clone(),
+        peers: stored.peers.clone(),
         node: node.clone(),
         ports: ports.into_values().flatten().collect(),
         orphans,
@@ -73,7 +76,7 @@ pub(super) async fn restore(
     let config = core_config(env, encryption, choice.link_pool(pool));
     let core = Controller::restore_with(config, aliases, start, now)?;
     tracing::info!(endpoints = core.snapshot().state.endpoints.by_id.len(), "loaded the state");
-    Ok(Restored { core, file, reconnected, lost, aliases: range })
+    Ok(Restored { core, file, reconnected, lost, reserved })
 }
 
 fn core_config(

@@ -22,12 +22,14 @@ pub(crate) struct Choice {
 }
 
 impl Choice {
-    /// Returns the stored choice, or makes and stores one. `setting` is the explicit `uplink_pool`.
+    /// Returns the stored choice, or makes and stores one. `setting` is the explicit `uplink_pool`, and
+    /// `others` has the addresses in use that `node` does not list.
     pub(crate) fn load(
         state_dir: &Path,
         setting: Option<Ipv4Net>,
         state: &LocalState,
         node: &Node,
+        others: impl Iterator<Item = IpNet>,
     ) -> anyhow::Result<Self> {
         let file = StateFile::<Self>::new(state_dir.join("aliases.json"));
         let path = file.path().display();
@@ -35,7 +37,7 @@ impl Choice {
             format!("cannot read {path}: restore it, or delete it and then check `weft status`")
         })?;
         let has_run = state.boot.is_some() || !state.networks.uplinks.is_empty();
-        let free = || free_range(node, state.networks.by_id.values());
+        let free = || free_range(node, state.networks.by_id.values(), others);
         let choice = Self::new(setting, stored, has_run, free);
         if stored != Some(choice) {
             file.write(&choice).with_context(|| format!("cannot write {path}"))?;
@@ -67,14 +69,16 @@ impl Choice {
     }
 }
 
-/// Returns a private range that overlaps none of `networks`, and no route or DNS server of `node`.
+/// Returns a private range that overlaps none of `networks` and `others`, and no route or DNS server
+/// of `node`.
 pub(crate) fn free_range<'a>(
     node: &Node,
     networks: impl Iterator<Item = &'a Network>,
+    others: impl Iterator<Item = IpNet>,
 ) -> Option<Ipv4Net> {
     let subnets = networks.flat_map(|network| &network.pools).map(|pool| pool.subnet.net());
-    let resolvers = node.resolvers.iter().copied().map(IpNet::from);
-    first_free(&node.routes.iter().copied().chain(subnets).chain(resolvers).collect::<Vec<_>>())
+    let hosts = node.resolvers.iter().copied().map(IpNet::from).chain(others);
+    first_free(&node.routes.iter().copied().chain(subnets).chain(hosts).collect::<Vec<_>>())
 }
 
 fn first_free(taken: &[IpNet]) -> Option<Ipv4Net> {
@@ -109,6 +113,8 @@ const CANDIDATES: [([u8; 3], u8); 7] = [
 
 #[cfg(test)]
 mod tests {
+    use weft_control::fixture::{Builder, node_id};
+
     use super::*;
 
     fn net(text: &str) -> Option<Ipv4Net> {
@@ -138,6 +144,13 @@ mod tests {
         };
         assert_eq!(split("169.254.192.0/18"), (net("169.254.192.0/19"), net("169.254.224.0/19")));
         assert_eq!(split("10.9.0.0/28"), (net("10.9.0.0/28"), None));
+    }
+
+    #[test]
+    fn automatic_range_avoids_peers_behind_the_default_route() {
+        let cluster = Builder::default().node(1).build();
+        let (node, peers) = (cluster.node(node_id(1)).unwrap(), ["10.119.0.5/32".parse().unwrap()]);
+        assert_eq!(free_range(node, [].into_iter(), peers.into_iter()), net("10.117.0.0/16"));
     }
 
     #[test]

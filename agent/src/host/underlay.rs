@@ -55,8 +55,8 @@ pub struct Watcher {
     settings: Option<SharedSettings>,
     /// The tunnel's status, which has the address at which peers see this host.
     tunnel: Option<watch::Receiver<Arc<TunnelStatus>>>,
-    /// The host's alias range.
-    aliases: Option<IpNet>,
+    /// The ranges of the host's aliases and uplinks.
+    reserved: Vec<IpNet>,
 }
 
 /// The result of one read of the host's network configuration.
@@ -102,7 +102,7 @@ impl Watcher {
             last: None,
             settings: None,
             tunnel: None,
-            aliases: None,
+            reserved: Vec::new(),
         }
     }
 
@@ -121,9 +121,9 @@ impl Watcher {
         Self { tunnel, ..self }
     }
 
-    /// Advertises the alias range as a route, so that no node creates a network that overlaps it.
-    pub(crate) fn reserving(self, aliases: Option<IpNet>) -> Self {
-        Self { aliases, ..self }
+    /// Advertises ranges as routes, so that no node creates a network that overlaps them.
+    pub(crate) fn reserving(self, reserved: Vec<IpNet>) -> Self {
+        Self { reserved, ..self }
     }
 
     /// Sets the encryption settings that this node advertises.
@@ -195,7 +195,7 @@ impl Watcher {
                 underlay_mtu: mtu,
                 // Peers probe only hosts that publish this, and path probes use IPv6.
                 interface_mtu: weft_vxlan::has_ipv6().then_some(mtu),
-                routes: found.routes.into_iter().chain(self.aliases).collect(),
+                routes: found.routes.into_iter().chain(self.reserved.iter().copied()).collect(),
                 addresses: listed,
                 resolvers: resolvers
                     .servers

@@ -302,6 +302,17 @@ fn destinations(routes: &[RouteMessage], links: &BTreeMap<String, Link>) -> Vec<
     nets
 }
 
+/// Returns the destinations in all of the host's routing tables, such as those of a VPN.
+///
+/// # Errors
+///
+/// Fails if the routes cannot be read.
+#[doc(hidden)]
+pub fn routed_ranges(host: &Namespace) -> Result<Vec<IpNet>, NetlinkError> {
+    let mut netlink = Netlink::open(host)?;
+    Ok(destinations(&netlink.unicast_routes()?, &netlink.links()?))
+}
+
 /// Returns the destination and interface of each host route, excluding default routes and routes to
 /// weft's networks.
 pub(crate) fn foreign_routes<'a>(

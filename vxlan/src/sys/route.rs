@@ -96,7 +96,7 @@ impl Netlink {
     }
 
     /// Returns the unicast routes of all tables, one for each next hop.
-    fn unicast_routes(&mut self) -> Result<Vec<RouteMessage>, NetlinkError> {
+    pub(crate) fn unicast_routes(&mut self) -> Result<Vec<RouteMessage>, NetlinkError> {
         let mut found = Vec::new();
         for (family, external) in EXTERNAL {
             let mut all = RouteMessage::default();

@@ -31,9 +31,8 @@ pub(super) fn findings(snapshot: &Snapshot, plane: &DataPlane) -> Vec<Found> {
     missed.into_iter().chain(overlap).chain(narrow).collect()
 }
 
-/// Reports a route or a local network that overlaps the alias range.
+/// Reports a route, a member or a local network that overlaps the alias range.
 fn overlap(snapshot: &Snapshot, range: IpNet) -> Option<Found> {
-    with_uplink(snapshot).next()?;
     // The node lists the range among its routes. It is missing only from a summary, which also
     // covers addresses that have no route.
     let mut routes = snapshot.cluster.node(snapshot.me)?.routes.clone();
@@ -45,6 +44,9 @@ fn overlap(snapshot: &Snapshot, range: IpNet) -> Option<Found> {
     let network = with_uplink(snapshot)
         .find(|network| network.pools.iter().any(|pool| pool.subnet.overlaps(range)));
     let other = route.map(|route| format!("the route to {route}"));
+    let mut members = snapshot.cluster.members().filter_map(|member| member.node.as_ref());
+    let member = members.find(|node| range.contains(&node.address.ip()));
+    let other = other.or_else(|| Some(format!("the address of node {}", member?.name)));
     let other = other.or_else(|| Some(format!("network {}", network?.name)))?;
     Some(found(
         FindingId::UplinkOverlap,
@@ -59,7 +61,9 @@ fn overlap(snapshot: &Snapshot, range: IpNet) -> Option<Found> {
 
 fn new_pool(Snapshot { me, cluster, .. }: &Snapshot) -> String {
     let networks = cluster.networks().map(AsRef::as_ref);
-    let pool = cluster.node(*me).and_then(|node| free_range(node, networks));
+    let peers =
+        cluster.members().filter_map(|member| Some(member.node.as_ref()?.address.ip().into()));
+    let pool = cluster.node(*me).and_then(|node| free_range(node, networks, peers));
     let pool = pool.map_or_else(|| "AN UNUSED PRIVATE /16".to_owned(), |pool| pool.to_string());
     format!(
         "adapt any firewall rules for the current range, set `uplink_pool = \"{pool}\"` in the \

@@ -136,6 +136,17 @@ fn accepts(table: &Table, pool: IpNet) -> bool {
 /// Writes the policy, and reloads firewalld unless that would change another setting. Returns that
 /// setting.
 fn install(pools: &[IpNet]) -> Result<Option<String>, KernelError> {
+    // A former range may now belong to a LAN or VPN, which a source binding would take out of its
+    // zone. The policy is the only record of the bindings.
+    let former = fs::read_to_string(FILE).unwrap_or_default();
+    for source in sources(&former).filter(|source| !pools.contains(source)) {
+        let option = format!("--remove-source={source}");
+        for arguments in [&["--permanent", &option][..], &[&option]] {
+            if let Err(error) = firewall_cmd(arguments) {
+                tracing::debug!(error = %Chain(&error), "former range is not in the default zone");
+            }
+        }
+    }
     write_policy(pools).map_err(|source| KernelError::File { path: FILE, source })?;
     let active = firewall_cmd(&["--get-active-zones"])?;
     let unbound = pools.iter().filter(|pool| !active.contains(&pool.to_string()));
@@ -200,6 +211,14 @@ fn write_policy(pools: &[IpNet]) -> io::Result<()> {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => fs::write(FILE, policy + "</policy>\n"),
     }
+}
+
+/// Returns the ranges in the text of weft's policy.
+fn sources(policy: &str) -> impl Iterator<Item = IpNet> {
+    policy
+        .split("<source address=\"")
+        .skip(1)
+        .filter_map(|rest| rest.split_once('"')?.0.parse().ok())
 }
 
 /// The name of a zone, policy or ipset, a key, and one of the key's values.

@@ -1,10 +1,13 @@
 //! Finds forward rules that would match a container on a bridge, but miss one without an alias.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use weft_desired::{Desired, Frontend, UplinkPools};
 
-use super::ruleset::{Key, Rule, Table, Test, Verdict};
+use super::{
+    blocks::egress_sources,
+    ruleset::{Key, Rule, Table, Test, Verdict},
+};
 use crate::sys::nft::uapi::NF_INET_FORWARD;
 
 /// The properties of containers that the host's firewall cannot see.
@@ -12,6 +15,8 @@ use crate::sys::nft::uapi::NF_INET_FORWARD;
 pub(crate) struct Hidden {
     /// Whether a network appears under the address of its uplink.
     pub(crate) addresses: bool,
+    /// Whether a network appears under an IPv4 address that is not private.
+    is_not_private: bool,
     /// The container ports that appear as hashed ports.
     ports: BTreeSet<u16>,
 }
@@ -31,6 +36,8 @@ impl Hidden {
         Self {
             addresses: routed
                 .any(|network| pools.blocks_of(network).len() < network.gateways.len()),
+            is_not_private: egress_sources(desired)
+                .any(|(_, ip)| matches!(ip, IpAddr::V4(ip) if !ip.is_private())),
             ports: ports.collect(),
         }
     }
@@ -62,7 +69,7 @@ impl Hidden {
         match test.key {
             // The source and the destination in an IPv4 header.
             Key::Address(12 | 16) => {
-                self.addresses && test.holds(&PRIVATE) != test.holds(&LINK_LOCAL)
+                self.is_not_private && test.holds(&PRIVATE) != test.holds(&LINK_LOCAL)
             }
             Key::Port => {
                 self.ports.iter().any(|port| test.holds(&port.to_be_bytes()) != test.negated)
@@ -87,7 +94,7 @@ mod tests {
             let chains = ":INPUT ACCEPT; :FORWARD DROP; :USER -; :ban -; -A FORWARD -j USER";
             hidden.missed_rule(&table(&format!("{chains}; -A {rule}"))).is_some()
         };
-        let hidden = Hidden { addresses: true, ports: [80].into() };
+        let hidden = Hidden { addresses: true, is_not_private: true, ports: [80].into() };
         for rule in [
             "USER -d 10.0.0.0/8 -j DROP",
             "USER -d 169.254.0.0/16 -j DROP",

@@ -57,9 +57,16 @@ struct Streak {
 }
 
 impl Failures {
-    /// Records a query for `name` that has failed after the time `took`.
-    pub(crate) fn record(&self, cause: Cause, name: &str, took: Duration, now: Instant) {
-        let is_general = took >= SLOW;
+    /// Records a query for `name` that has failed. `error_after` is the delay of an error response,
+    /// or `None` if there was no response.
+    pub(crate) fn record(
+        &self,
+        cause: Cause,
+        name: &str,
+        error_after: Option<Duration>,
+        now: Instant,
+    ) {
+        let is_general = error_after.is_none_or(|delay| delay >= SLOW);
         let mut streaks = self.streaks();
         match streaks.get_mut(&cause) {
             Some(streak) if now - streak.last < WINDOW => {
@@ -132,7 +139,7 @@ mod tests {
         ] {
             let now = start + Duration::from_secs(seconds);
             match is_failure {
-                Some(true) => failures.record(cause.clone(), "example.com", SLOW, now),
+                Some(true) => failures.record(cause.clone(), "example.com", Some(SLOW), now),
                 Some(false) => failures.clear(&cause, |_| true),
                 None => {}
             }
@@ -145,7 +152,7 @@ mod tests {
         let (failures, start) = (Failures::default(), Instant::now());
         let [old, new] = [1, 2].map(|last| SocketAddr::from(([192, 0, 2, last], 53)));
         let fail = |name, now| {
-            failures.record(Cause::HostServers(vec![old]), name, Duration::ZERO, now);
+            failures.record(Cause::HostServers(vec![old]), name, Some(Duration::ZERO), now);
             failures.current(now).len()
         };
         let later = start + MIN_OUTAGE;
@@ -159,7 +166,7 @@ mod tests {
     fn one_overflow_is_reported_for_a_while() {
         let (failures, now) = (Failures::default(), Instant::now());
         let client = (NetworkId::from([1; 16]), None);
-        failures.record(Cause::Limit(client), "", Duration::ZERO, now);
+        failures.record(Cause::Limit(client), "", None, now);
         assert_eq!(failures.current(now), [QueryFailure::Limit { client }]);
         assert_eq!(failures.current(now + WINDOW), []);
     }

@@ -267,9 +267,8 @@ impl Responder {
             Resolved::Reply(reply) if !is_failure(reply) => {
                 counters.failures.clear(&cause, |server| upstream.is_configured(server));
             }
-            Resolved::Reply(_) | Resolved::TimedOut => {
-                counters.failures.record(cause, name, took, Instant::now());
-            }
+            Resolved::Reply(_) => counters.failures.record(cause, name, Some(took), Instant::now()),
+            Resolved::TimedOut => counters.failures.record(cause, name, None, Instant::now()),
         }
     }
 
@@ -277,12 +276,7 @@ impl Responder {
     fn queue(&self, limiter: &Limiter, client: ClientKey) -> Option<Slot> {
         let slot = limiter.queue(client);
         if slot.is_none() {
-            self.shared.counters.failures.record(
-                Cause::Limit(client),
-                "",
-                Duration::ZERO,
-                Instant::now(),
-            );
+            self.shared.counters.failures.record(Cause::Limit(client), "", None, Instant::now());
         }
         slot
     }

@@ -494,6 +494,11 @@ impl Host {
                 {
                     world.audit.port_gone(world.now, endpoint, &port);
                 }
+                // A network that is no longer desired goes with its last port, without a new pass.
+                if let Some(desired) = self.agent.as_ref().and_then(|agent| agent.desired.as_ref())
+                {
+                    self.kernel.delete_unused_networks(desired);
+                }
                 KernelResult::Detached { endpoint, outcome: Ok(()) }
             }
             KernelWork::ListPorts => KernelResult::Ports(self.kernel.present_ports()),

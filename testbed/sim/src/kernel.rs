@@ -51,10 +51,15 @@ impl Kernel {
             }
             self.networks.insert(*id, network);
         }
-        let used: BTreeSet<_> = self.ports.values().map(|port| port.network).collect();
-        self.networks.retain(|id, _| desired.networks.contains_key(id) || used.contains(id));
+        self.delete_unused_networks(desired);
         self.services.clone_from(&desired.services.networks);
         self.host = Arc::clone(&desired.services.host);
+    }
+
+    /// Deletes the networks that are not desired and have no ports.
+    pub(crate) fn delete_unused_networks(&mut self, desired: &Desired) {
+        let used: BTreeSet<_> = self.ports.values().map(|port| port.network).collect();
+        self.networks.retain(|id, _| desired.networks.contains_key(id) || used.contains(id));
     }
 
     /// Returns the reconcilers' status. `desired` is the state that they last applied.

@@ -285,11 +285,15 @@ impl Task {
         let is_programmed = |id: &NetworkId| {
             plane.networks.get(id).is_some_and(|network| network.in_force.forwarding.is_some())
         };
+        let failed = self.outputs.listeners.faults();
         let mut all = true;
         for id in snapshot.state.endpoints.networks().into_iter().filter(is_programmed) {
             let Some(network) = snapshot.cluster.network(id) else { continue };
             let gateways = gateway_ips(network);
-            if !network.driver.has_gateway() || self.outputs.listeners.is_serving(id, &gateways) {
+            // Sockets outlive a namespace that is only remounted. A retry then clears the failure.
+            let is_up =
+                !failed.contains_key(&id) && self.outputs.listeners.is_serving(id, &gateways);
+            if !network.driver.has_gateway() || is_up {
                 continue;
             }
             all = false;

@@ -63,6 +63,37 @@ fn failed_listener_is_reported_until_it_starts() -> anyhow::Result<()> {
 }
 
 #[test]
+fn listener_failure_clears_when_namespace_is_remounted() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    lab.create_network("app")?;
+    lab.create_network("other")?;
+    let host = lab.host(1);
+    let web = host.container("web")?;
+    web.attach("app", "")?;
+    let namespace = host.sh("ls /run/netns | grep ^weft- | while read -r name; do
+        if ip netns exec $name ss -lun | grep -q ':53 '; then echo $name; fi; done")?;
+    let is_mounted = || host.sh(&format!("test -e /run/netns/{}", namespace.trim()));
+    host.sh(&format!("ip netns delete {}", namespace.trim()))?;
+
+    // A change in another network makes the agent look at its listeners, without a remount.
+    let cache = host.container("cache")?;
+    cache.attach("other", "")?;
+    eventually(TIMEOUT, "the failure is reported, unless a resync came first", || {
+        ensure!(!host.findings("names-unanswered")?.is_empty() || is_mounted().is_ok());
+        Ok(())
+    })?;
+
+    eventually(TIMEOUT, "the namespace is remounted", is_mounted)?;
+    eventually(TIMEOUT, "the finding clears", || {
+        ensure!(host.findings("names-unanswered")?.is_empty());
+        Ok(())
+    })?;
+    ensure!(!web.resolve("web")?.is_empty());
+    lab.finish();
+    Ok(())
+}
+
+#[test]
 fn upstream_honours_options_and_sees_no_overlay_names() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
     let [one, two, three] = lab.hosts() else { unreachable!() };

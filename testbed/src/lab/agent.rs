@@ -7,7 +7,10 @@ use std::{
 };
 
 use anyhow::Context as _;
-use nix::sys::signal::{SIGCONT, SIGSTOP, killpg};
+use nix::sys::{
+    signal::{SIGCONT, killpg},
+    wait::{Id, WaitPidFlag, waitid},
+};
 
 use crate::{Host, eventually, lab::holder::pid_of};
 
@@ -87,8 +90,16 @@ impl Agent {
     }
 
     /// Stops or continues the agent together with `nsenter`, which stops whenever its child does.
-    pub(crate) fn freeze(&self, frozen: bool) -> nix::Result<()> {
-        killpg(pid_of(self.entered.id()), if frozen { SIGSTOP } else { SIGCONT })
+    pub(crate) fn freeze(&self, host: &Host, frozen: bool) -> anyhow::Result<()> {
+        let parent = pid_of(self.entered.id());
+        if !frozen {
+            return Ok(killpg(parent, SIGCONT)?);
+        }
+        // If `nsenter` got the signal too, it could stop itself a second time once continued.
+        host.exec(&["kill", "-STOP", &self.pid])?.ok()?;
+        let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
+        waitid(Id::Pid(parent), flags)?;
+        Ok(())
     }
 
     pub(crate) fn keep(&mut self) {

@@ -231,7 +231,7 @@ impl Host {
     #[doc(hidden)]
     pub fn freeze_agent(&self, frozen: bool) -> anyhow::Result<()> {
         let context = || format!("no agent is running on {}", self.name);
-        locked(&self.agent).as_ref().with_context(context)?.freeze(frozen).with_context(context)
+        locked(&self.agent).as_ref().with_context(context)?.freeze(self, frozen)
     }
 
     /// Returns the last `lines` lines of the agent's log.

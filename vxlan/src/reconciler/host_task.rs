@@ -3,6 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    mem,
     net::{IpAddr, SocketAddr},
     sync::Arc,
 };
@@ -32,7 +33,8 @@ use crate::{
     reconciler::{
         events::{Change, Events},
         network::{self, Passes},
-        status::{AliasStatus, PassContext, StatusWriter, Wake},
+        schedule::Schedule,
+        status::{AliasStatus, StatusWriter, Wake},
         vni_guard::Guard,
     },
     rules::{self, EgressSources, HostState},
@@ -60,9 +62,11 @@ pub(crate) struct HostTask {
 /// The event that interrupted the task's wait.
 enum Event {
     Stopped,
+    Desired,
     Pass(Wake),
-    Kernel,
+    Kernel(Change),
     Poll,
+    Due,
 }
 
 impl HostTask {
@@ -71,30 +75,22 @@ impl HostTask {
             self;
         let namespace = kernel.namespace.clone();
         let mut proxies = Proxies::new(namespace, claims, tracker, stop.child_token());
-        let (mut wake, mut settled) = (Wake::Start, false);
-        let mut changed = Some(Instant::now());
-        let mut pending_events = None;
+        let mut schedule = Schedule::new(resync);
+        let (mut wake, mut full_resync) = (Wake::Start, true);
         let mut link_changes = LinkChanges::open(&kernel.namespace);
-        let mut failures = 0u32;
         let mut poll = time::interval_at(Instant::now() + POLL, POLL);
         poll.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
         loop {
-            // As in the network task, changes caused by a new desired state do not count as
-            // repairs.
             if desired.has_changed().unwrap_or(false)
                 || egress_sources.has_changed().unwrap_or(false)
             {
-                changed = Some(Instant::now());
-                if wake.expects_no_changes() {
-                    wake = Wake::DesiredChanged;
-                }
+                schedule.record_desired_change();
             }
-            let wanted = desired.borrow_and_update().clone();
+            let applied = desired.borrow_and_update().clone();
             kernel.state.egress_sources = egress_sources.borrow_and_update().clone();
-            let mut pending = false;
-            if let Some(desired) = wanted {
+            if let Some(desired) = applied.clone() {
                 let publish = Arc::clone(&desired.services.host);
-                let full_resync = matches!(wake, Wake::Start | Wake::Resync);
+                let full_resync = mem::take(&mut full_resync);
                 let HostState { underlay, towards, .. } = kernel.state.clone();
                 let pass = task::spawn_blocking(move || {
                     let made = kernel.reconcile(&desired, full_resync);
@@ -106,13 +102,11 @@ impl HostTask {
                     return;
                 };
                 kernel = returned;
-                let since = changed.map(|changed| changed.elapsed());
-                // Rule changes that follow the underlay interfaces are not repairs either.
                 if (&underlay, &towards) != (&kernel.state.underlay, &kernel.state.towards) {
-                    wake = Wake::DesiredChanged;
+                    schedule.expect_changes();
                 }
-                status.host(&passes, sysctls, PassContext { wake, settled, since });
-                settled = passes.values().all(|pass| pass.errors.is_empty());
+                let settled = passes.values().all(|pass| pass.errors.is_empty());
+                status.host(&passes, sysctls, schedule.finish(wake, settled, true));
 
                 match proxies.follow(&publish, kernel.published.containers()).await {
                     Ok(held) => published.held.join(held),
@@ -122,54 +116,45 @@ impl HostTask {
                     wake = Wake::DesiredChanged;
                     continue;
                 }
-                pending = published.pending
-                    || published.error.is_some()
-                    || published.held.is_incomplete();
+                if published.pending || published.error.is_some() || published.held.is_incomplete()
+                {
+                    schedule.retry_soon();
+                }
                 published.open.extend(proxies.open());
                 write_published(&status, &publish, published);
             }
-            if settled {
-                (changed, failures) = (None, 0)
-            } else {
-                failures += 1
-            }
 
-            let pause = match failures {
-                0 if pending => RETRY,
-                0 => resync,
-                failures => resync.min(RETRY * 2u32.pow(failures.min(8) - 1)),
-            };
-            let resync_at = Instant::now() + pause;
             wake = loop {
-                let due = pending_events.unwrap_or(resync_at).min(resync_at);
                 // Every branch is cancel-safe, and no handler awaits.
                 let event = tokio::select! {
                     () = stop.cancelled() => Event::Stopped,
-                    more = desired.changed() => match more {
-                        Ok(()) => Event::Pass(Wake::DesiredChanged),
-                        Err(_) => Event::Stopped,
-                    },
+                    more = desired.changed() => more.map_or(Event::Stopped, |()| Event::Desired),
                     Ok(()) = egress_sources.changed() => Event::Pass(Wake::DesiredChanged),
                     () = link_changes.changed() => {
                         kernel.links_changed = true;
-                        // This pass also reverts any pending change of the rules.
-                        pending_events = None;
                         Event::Pass(Wake::KernelChanged)
                     }
-                    change = events.changed() => match change {
-                        // This task does not manage the host's links.
-                        Change::Suspects | Change::Links => continue,
-                        Change::Rules | Change::Services => Event::Kernel,
-                    },
+                    change = events.changed() => Event::Kernel(change),
                     _ = poll.tick() => Event::Poll,
-                    () = time::sleep_until(due) => match pending_events.take_if(|at| *at <= due) {
-                        Some(_) => Event::Pass(Wake::KernelChanged),
-                        None => Event::Pass(Wake::Resync),
-                    },
+                    () = time::sleep_until(schedule.next()) => Event::Due,
                 };
                 match event {
                     Event::Stopped => return,
+                    Event::Desired => {
+                        let latest = desired.borrow().clone();
+                        let both = applied.as_ref().zip(latest.as_ref());
+                        if !schedule.is_settled()
+                            || both.is_none_or(|(old, new)| affects_host(old, new))
+                        {
+                            break Wake::DesiredChanged;
+                        }
+                    }
                     Event::Pass(wake) => break wake,
+                    // This task does not manage the host's links.
+                    Event::Kernel(Change::Suspects | Change::Links) => {}
+                    Event::Kernel(change @ (Change::Rules | Change::Services)) => {
+                        schedule.record_event(change);
+                    }
                     Event::Poll => {
                         let polled = task::spawn_blocking(move || (kernel.poll(), kernel));
                         let Ok((has_changed, returned)) = polled.await else {
@@ -181,17 +166,33 @@ impl HostTask {
                             break Wake::KernelChanged;
                         }
                     }
-                    // Debounce, because changes usually come in bursts.
-                    Event::Kernel => {
-                        pending_events.get_or_insert_with(|| Instant::now() + DEBOUNCE);
+                    Event::Due => {
+                        let (wake, scope) = schedule.take_due(resync);
+                        full_resync |= scope.all;
+                        break wake;
                     }
                 }
             };
             if wake == Wake::DesiredChanged {
-                changed.get_or_insert_with(Instant::now);
+                schedule.record_desired_change();
             }
         }
     }
+}
+
+/// Returns whether the host's namespace depends on a difference between two desired states. It does
+/// not depend on endpoints or policies.
+fn affects_host(old: &Desired, new: &Desired) -> bool {
+    let looks_alike = |old: &OverlayNetwork, new: &OverlayNetwork| {
+        (old.transport, old.internal, &old.gateways, &old.uplink)
+            == (new.transport, new.internal, &new.gateways, &new.uplink)
+    };
+    let mut networks = old.networks.values().zip(new.networks.values());
+    old.host != new.host
+        || old.services.host != new.services.host
+        || !old.networks.keys().eq(new.networks.keys())
+        || !networks.all(|(old, new)| looks_alike(old, new))
+        || old.services.networks != new.services.networks && Hidden::of(old) != Hidden::of(new)
 }
 
 fn write_published(status: &StatusWriter, desired: &Arc<HostPublish>, outcome: published::Outcome) {
@@ -446,7 +447,5 @@ fn ranges(desired: &Desired) -> Ranges {
     open.map(of_network).collect()
 }
 
-const RETRY: time::Duration = time::Duration::from_secs(1);
 /// The interval at which iptables-legacy and the forwarding sysctls are read.
 const POLL: time::Duration = time::Duration::from_secs(3);
-const DEBOUNCE: time::Duration = time::Duration::from_millis(20);

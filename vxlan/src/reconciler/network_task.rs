@@ -17,7 +17,8 @@ use crate::{
         events::{Change, Events, Suspects},
         network::{HostResources, NetworkKernel},
         pass::{Command, PassJob, PassOutput, RereadScope, Target, fail, refuse},
-        status::{ObservedState, PassContext, StatusWriter, Wake},
+        schedule::Schedule,
+        status::{ObservedState, StatusWriter, Wake},
         vni_guard::Guard,
     },
     sys::{namespace::NamespaceError, reconcile::KernelError},
@@ -67,29 +68,13 @@ struct PassInput {
     scope: RereadScope,
 }
 
-/// The timers and retry state that a network task keeps between passes.
-struct Schedule {
-    settled: bool,
-    /// The time of the last desired state change, until that state has been applied.
-    changed: Option<Instant>,
-    /// The number of consecutive failed passes.
-    failures: u32,
-    purge: bool,
-    pending_events: Option<PendingEvents>,
-    /// The deadline for the next full resync.
-    resync: Instant,
+/// The deadlines of a network task.
+struct Timers {
+    passes: Schedule,
     /// The deadline for the next check for orphaned ports.
     orphans: Instant,
     /// The deadline for the next conntrack sweep.
     sweep: Instant,
-}
-
-/// Kernel events that are waiting for a debounced pass.
-#[derive(Clone, Copy)]
-struct PendingEvents {
-    scope: RereadScope,
-    since: Instant,
-    due: Instant,
 }
 
 /// The event that interrupted the task's wait.
@@ -100,58 +85,21 @@ enum Event {
     Due,
 }
 
-impl Schedule {
+impl Timers {
     fn new(resync: Duration) -> Self {
-        let now = Instant::now();
-        Self {
-            settled: false,
-            changed: Some(now),
-            failures: 0,
-            purge: false,
-            pending_events: None,
-            resync: now + resync,
-            orphans: now + resync,
-            sweep: now,
-        }
-    }
-
-    /// Records a kernel event. Events come in bursts, so they are debounced into one pass.
-    fn record_event(&mut self, change: Change) {
-        let since = Instant::now();
-        let first = PendingEvents { scope: RereadScope::default(), since, due: since + DEBOUNCE };
-        let scope = &mut self.pending_events.get_or_insert(first).scope;
-        scope.suspects = true;
-        scope.links |= change == Change::Links;
-        scope.services |= change == Change::Services;
-    }
-
-    /// Delays the pending pass during a burst of attaches, which trigger netlink events themselves.
-    fn postpone(&mut self) {
-        if let Some(PendingEvents { since, due, .. }) = &mut self.pending_events {
-            *due = (Instant::now() + DEBOUNCE).min(*since + MAX_DEBOUNCE);
-        }
+        let passes = Schedule::new(resync);
+        Self { orphans: passes.next(), sweep: Instant::now(), passes }
     }
 
     /// Returns the earliest deadline.
     fn next(&self) -> Instant {
-        let pending_events = self.pending_events.map(|pending_events| pending_events.due);
-        let others = [self.resync, self.orphans, self.sweep];
-        pending_events.into_iter().chain(others).min().expect("three deadlines are always set")
+        self.passes.next().min(self.orphans).min(self.sweep)
     }
 
     /// Returns the work whose deadline has passed, and reschedules it.
     fn take_due(&mut self, resync: Duration) -> (Wake, RereadScope) {
         let now = Instant::now();
-        let mut wake = Wake::KernelChanged;
-        let mut scope =
-            match self.pending_events.take_if(|pending_events| pending_events.due <= now) {
-                Some(pending_events) => pending_events.scope,
-                None => RereadScope::default(),
-            };
-        if self.resync <= now {
-            self.resync = now + resync;
-            (wake, scope.all) = (Wake::Resync, true);
-        }
+        let (wake, mut scope) = self.passes.take_due(resync);
         if self.orphans <= now {
             (self.orphans, scope.orphans) = (now + resync, true);
         }
@@ -163,18 +111,14 @@ impl Schedule {
 impl NetworkTask {
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let mut opened = None;
-        let mut schedule = Schedule::new(self.context.resync);
+        let mut timers = Timers::new(self.context.resync);
         let scope = RereadScope { all: true, orphans: true, ..RereadScope::default() };
         let mut input = PassInput { command: None, firewall_error: None, wake: Wake::Start, scope };
         let mut broken = self.context.resources.tunnel.as_ref().ok().map(Tunnel::broken);
         loop {
-            // Every pass applies the newest desired state. If that has changed, the pass's changes
-            // are not drift repairs.
+            // Every pass applies the newest desired state.
             if self.target.has_changed().unwrap_or(false) {
-                schedule.changed = Some(Instant::now());
-                if input.wake.expects_no_changes() {
-                    input.wake = Wake::DesiredChanged;
-                }
+                timers.passes.record_desired_change();
             }
             // Wait until the host's firewall rules protect the network's VNI before bringing it up.
             let target = loop {
@@ -189,22 +133,22 @@ impl NetworkTask {
                     // Stop waiting if the target changes, because the host task may skip the older
                     // state.
                     changed = self.target.changed() => match changed {
-                        Ok(()) => schedule.changed = Some(Instant::now()),
+                        Ok(()) => timers.passes.record_desired_change(),
                         Err(_) => return,
                     },
                 }
             };
-            opened = self.pass(opened, target, input, &mut schedule).await;
-            schedule.postpone();
+            opened = self.pass(opened, target, input, &mut timers).await;
+            timers.passes.postpone();
 
             let (wake, command) = loop {
-                let due = schedule.next();
+                let due = timers.next();
                 // Every branch is cancel-safe, and no handler awaits.
                 let event = tokio::select! {
                     () = stop.cancelled() => Event::Stopped,
                     changed = self.target.changed() => match changed {
                         Ok(()) => {
-                            schedule.changed = Some(Instant::now());
+                            timers.passes.record_desired_change();
                             Event::Pass(Wake::DesiredChanged, None)
                         }
                         Err(_) => Event::Stopped,
@@ -219,9 +163,9 @@ impl NetworkTask {
                 };
                 match event {
                     Event::Stopped => return,
-                    Event::Kernel(change) => schedule.record_event(change),
+                    Event::Kernel(change) => timers.passes.record_event(change),
                     Event::Pass(wake, command) => break ((wake, RereadScope::default()), command),
-                    Event::Due => break (schedule.take_due(self.context.resync_interval()), None),
+                    Event::Due => break (timers.take_due(self.context.resync_interval()), None),
                 }
             };
             let (wake, scope) = wake;
@@ -235,14 +179,14 @@ impl NetworkTask {
         opened: Option<Opened>,
         target: Target,
         input: PassInput,
-        schedule: &mut Schedule,
+        timers: &mut Timers,
     ) -> Option<Opened> {
         let PassInput { command, firewall_error, wake, scope } = input;
         let desired = target.network.is_some();
         let opened = match self.opened(opened, desired) {
             Ok(Some(opened)) => opened,
             Ok(None) => {
-                self.leave(schedule).await;
+                self.leave(timers).await;
                 if let Some(command) = command {
                     refuse(command, self.id);
                 }
@@ -254,7 +198,7 @@ impl NetworkTask {
                 if let Some(command) = command {
                     fail(command, self.id, error);
                 }
-                self.abort(schedule, desired, reason);
+                self.abort(timers, desired, reason);
                 return None;
             }
         };
@@ -271,7 +215,7 @@ impl NetworkTask {
             Ok(done) => done,
             Err(panic) => {
                 tracing::error!(network = %self.id, %panic, "network reconcile pass panicked");
-                self.abort(schedule, desired, format!("internal error: {panic}"));
+                self.abort(timers, desired, format!("internal error: {panic}"));
                 return None;
             }
         };
@@ -296,17 +240,17 @@ impl NetworkTask {
             self.report_lost(endpoint, sandbox);
         }
 
-        let since = schedule.changed.map(|changed| changed.elapsed());
+        let since = timers.passes.lag();
         let now = Instant::now();
         let swept = scope.connections && services.is_some();
         match &made {
-            _ if services.is_none() => schedule.sweep = now + SWEEP_DISABLED,
-            Some(pass) if pass.error.is_some() => schedule.sweep = now + SWEEP_AFTER_FAILURE,
-            _ if swept => schedule.sweep = now + next_sweep.unwrap_or(self.context.resync),
-            Some(_) => schedule.sweep = schedule.sweep.min(now + SWEEP_AFTER_SERVICE_CHANGE),
+            _ if services.is_none() => timers.sweep = now + SWEEP_DISABLED,
+            Some(pass) if pass.error.is_some() => timers.sweep = now + SWEEP_AFTER_FAILURE,
+            _ if swept => timers.sweep = now + next_sweep.unwrap_or(self.context.resync),
+            Some(_) => timers.sweep = timers.sweep.min(now + SWEEP_AFTER_SERVICE_CHANGE),
             // A drained backend may have been removed while it still had open connections.
             None if since.is_some() => {
-                schedule.sweep = schedule.sweep.min(now + SWEEP_AFTER_NETWORK_CHANGE)
+                timers.sweep = timers.sweep.min(now + SWEEP_AFTER_NETWORK_CHANGE)
             }
             None => {}
         }
@@ -323,21 +267,13 @@ impl NetworkTask {
         }
 
         let settled = passes.values().all(|pass| pass.errors.is_empty());
-        let pass_context = PassContext { wake, settled: schedule.settled, since };
-        schedule.settled = settled;
-        if settled && served {
-            (schedule.changed, schedule.failures) = (None, 0)
-        } else {
-            self.fail(schedule)
-        }
-        schedule.purge |= purge;
+        let pass_context = timers.passes.finish(wake, settled, served);
         let empty = ports.is_empty();
         let flow_cache_off = kernel.flow_cache.off();
         let found = ObservedState { carriage, ports: ports.clone(), seen, flow_cache_off };
         self.context.status.network(self.id, network, found, &passes, pass_context);
 
-        if (!desired && empty) || schedule.purge {
-            schedule.purge = false;
+        if (!desired && empty) || purge {
             let directory = self.context.resources.directory.clone();
             drop(events);
             let destroyed = task::spawn_blocking(move || kernel.destroy(&directory)).await;
@@ -353,7 +289,7 @@ impl NetworkTask {
             for endpoint in ports {
                 self.report_lost(endpoint, SandboxState::Ended);
             }
-            self.leave(schedule).await;
+            self.leave(timers).await;
             return None;
         }
         Some(Opened { kernel, events })
@@ -391,26 +327,18 @@ impl NetworkTask {
         Ok(Some(Opened { kernel, events }))
     }
 
-    async fn leave(&self, schedule: &mut Schedule) {
-        *schedule = Schedule { changed: schedule.changed, ..Schedule::new(self.context.resync) };
-        schedule.sweep = schedule.resync;
+    async fn leave(&self, timers: &mut Timers) {
+        timers.passes.reset();
+        (timers.orphans, timers.sweep) = (timers.passes.next(), timers.passes.next());
         self.context.status.remove(self.id);
         // The send fails only during shutdown.
         let _ = self.context.idle.send(self.id).await;
     }
 
     /// Reports a pass that could not run, and postpones all timed work until the retry.
-    fn abort(&self, schedule: &mut Schedule, desired: bool, reason: String) {
+    fn abort(&self, timers: &mut Timers, desired: bool, reason: String) {
         self.context.status.network_failed(self.id, desired, reason);
-        self.fail(schedule);
-        schedule.sweep = schedule.resync;
-    }
-
-    /// Schedules a full resync after a failure, with exponential backoff.
-    fn fail(&self, schedule: &mut Schedule) {
-        schedule.failures += 1;
-        let pause = RETRY * 2u32.pow(schedule.failures.min(8) - 1);
-        schedule.resync = Instant::now() + self.context.resync.min(pause);
+        timers.sweep = timers.passes.fail();
     }
 
     fn report_lost(&self, endpoint: EndpointId, sandbox: SandboxState) {
@@ -452,9 +380,6 @@ const NETWORKS_PER_RESYNC: u32 = 8;
 /// Maximum multiplier of the resync interval. The default interval then becomes two minutes, which
 /// is how long the rules remember foreign source addresses.
 const MAX_RESYNC_FACTOR: u32 = 4;
-const DEBOUNCE: Duration = Duration::from_millis(20);
-const MAX_DEBOUNCE: Duration = Duration::from_millis(200);
-const RETRY: Duration = Duration::from_secs(1);
 /// Delay from a service change to the conntrack sweep, so that a following change is applied first.
 const SWEEP_AFTER_SERVICE_CHANGE: Duration = Duration::from_millis(10);
 /// Delay from a network change to the conntrack sweep. Longer, because network changes can be

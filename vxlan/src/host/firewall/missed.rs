@@ -11,7 +11,7 @@ use super::{
 use crate::sys::nft::uapi::NF_INET_FORWARD;
 
 /// The properties of containers that the host's firewall cannot see.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, PartialEq)]
 pub(crate) struct Hidden {
     /// Whether a network appears under the address of its uplink.
     pub(crate) addresses: bool,

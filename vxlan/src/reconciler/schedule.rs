@@ -1,0 +1,147 @@
+//! Decides when a reconciler task runs its next pass, and whether that pass repairs drift.
+
+use std::{mem, time::Duration};
+
+use tokio::time::Instant;
+
+use crate::reconciler::{
+    events::Change,
+    pass::RereadScope,
+    status::{PassContext, Wake},
+};
+
+/// The timers and retry state that a task keeps between passes.
+#[derive(Debug)]
+pub(crate) struct Schedule {
+    /// The configured interval between full resyncs, which also limits the backoff.
+    interval: Duration,
+    /// The deadline for the next full resync.
+    resync: Instant,
+    pending_events: Option<PendingEvents>,
+    /// Whether the last pass left all tables without errors.
+    settled: bool,
+    /// The time of the last desired state change, until that state has been applied.
+    changed: Option<Instant>,
+    /// Whether the next pass has changes of its own to make, whatever triggers it.
+    expects_changes: bool,
+    /// The number of consecutive failed passes.
+    failures: u32,
+}
+
+/// Kernel events that are waiting for a debounced pass.
+#[derive(Clone, Copy, Debug)]
+struct PendingEvents {
+    scope: RereadScope,
+    since: Instant,
+    due: Instant,
+}
+
+impl Schedule {
+    pub(crate) fn new(interval: Duration) -> Self {
+        let now = Instant::now();
+        Self {
+            interval,
+            resync: now + interval,
+            pending_events: None,
+            settled: false,
+            changed: Some(now),
+            expects_changes: false,
+            failures: 0,
+        }
+    }
+
+    /// Starts again after the task's kernel objects were deleted.
+    pub(crate) fn reset(&mut self) {
+        *self = Self { changed: self.changed, ..Self::new(self.interval) };
+    }
+
+    pub(crate) fn is_settled(&self) -> bool {
+        self.settled
+    }
+
+    pub(crate) fn record_desired_change(&mut self) {
+        (self.changed, self.expects_changes) = (Some(Instant::now()), true);
+    }
+
+    /// Keeps the changes of the current pass from counting as repairs.
+    pub(crate) fn expect_changes(&mut self) {
+        self.expects_changes = true;
+    }
+
+    /// Records a kernel event. Events come in bursts, so they are debounced into one pass.
+    pub(crate) fn record_event(&mut self, change: Change) {
+        let since = Instant::now();
+        let first = PendingEvents { scope: RereadScope::default(), since, due: since + DEBOUNCE };
+        let scope = &mut self.pending_events.get_or_insert(first).scope;
+        scope.suspects = true;
+        scope.links |= change == Change::Links;
+        scope.services |= change == Change::Services;
+    }
+
+    /// Delays the pending pass during a burst of passes, which trigger netlink events themselves.
+    pub(crate) fn postpone(&mut self) {
+        if let Some(PendingEvents { since, due, .. }) = &mut self.pending_events {
+            *due = (Instant::now() + DEBOUNCE).min(*since + MAX_DEBOUNCE);
+        }
+    }
+
+    /// Returns the earliest deadline.
+    pub(crate) fn next(&self) -> Instant {
+        self.pending_events.map_or(self.resync, |events| events.due.min(self.resync))
+    }
+
+    /// Returns the work whose deadline has passed. If that is a resync, the next one follows after
+    /// `interval`.
+    pub(crate) fn take_due(&mut self, interval: Duration) -> (Wake, RereadScope) {
+        let now = Instant::now();
+        let events = self.pending_events.take_if(|events| events.due <= now);
+        let scope = events.map(|events| events.scope).unwrap_or_default();
+        if now < self.resync {
+            return (Wake::KernelChanged, scope);
+        }
+        self.resync = now + interval;
+        (Wake::Resync, RereadScope { all: true, ..scope })
+    }
+
+    /// Returns the time since the desired state changed, unless that state has been applied.
+    pub(crate) fn lag(&self) -> Option<Duration> {
+        self.changed.map(|changed| changed.elapsed())
+    }
+
+    /// Records the end of a pass, and returns its circumstances. The pass is retried unless its
+    /// tables are `settled` and its other work `is_complete`.
+    pub(crate) fn finish(&mut self, wake: Wake, settled: bool, is_complete: bool) -> PassContext {
+        let is_expected = mem::take(&mut self.expects_changes) && wake.expects_no_changes();
+        let context = PassContext {
+            wake: if is_expected { Wake::DesiredChanged } else { wake },
+            settled: mem::replace(&mut self.settled, settled),
+            since: self.lag(),
+        };
+        if settled && is_complete {
+            (self.changed, self.failures) = (None, 0);
+        } else {
+            self.fail();
+        }
+        context
+    }
+
+    /// Schedules a full resync after a failure, with exponential backoff. Returns its deadline.
+    pub(crate) fn fail(&mut self) -> Instant {
+        self.failures = self.failures.saturating_add(1);
+        let pause = RETRY * 2u32.pow(self.failures.min(8) - 1);
+        self.resync = Instant::now() + self.interval.min(pause);
+        self.resync
+    }
+
+    /// Schedules an early resync for work that waits for another program, unless a backoff is
+    /// running.
+    pub(crate) fn retry_soon(&mut self) {
+        if self.failures == 0 {
+            self.resync = self.resync.min(Instant::now() + RETRY);
+        }
+    }
+}
+
+const DEBOUNCE: Duration = Duration::from_millis(20);
+const MAX_DEBOUNCE: Duration = Duration::from_millis(200);
+const RETRY: Duration = Duration::from_secs(1);

@@ -78,7 +78,9 @@ macro_rules! id {
 
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                f.write_str(&hex::encode(self.0))
+                let mut digits = [0; 32];
+                hex::encode_to_slice(self.0, &mut digits).expect("16 bytes have 32 digits");
+                f.write_str(str::from_utf8(&digits).expect("hexadecimal digits are ASCII"))
             }
         }
 

@@ -9,6 +9,7 @@
 
 mod capability;
 mod cidr;
+mod differences;
 mod endpoint;
 mod error_chain;
 mod id;
@@ -35,6 +36,8 @@ mod vtep;
 
 pub use capability::{Capabilities, Capability};
 pub use cidr::{AllowFrom, Cidr, InvalidCidr, TooManyRanges};
+#[doc(hidden)]
+pub use differences::{changed_keys, differences};
 pub use endpoint::{AddressGrant, Endpoint, InvalidEndpoint, SandboxId, floating_addresses};
 pub use error_chain::Chain;
 pub use id::{ClusterId, EndpointId, InvalidId, NetworkId, NodeId};

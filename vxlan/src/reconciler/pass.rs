@@ -115,7 +115,7 @@ impl PassJob {
         let Self { mut kernel, target, command, firewall_error, scope, suspects, connection_limit } =
             self;
         let is_current = kernel.check(&suspects, target.network.as_deref());
-        let goal = target.network.as_deref().map(|network| Goal {
+        let goal = target.network.as_ref().map(|network| Goal {
             network,
             pools: &target.pools,
             services: target.services.as_deref(),

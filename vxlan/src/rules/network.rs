@@ -279,13 +279,30 @@ struct TargetIds(BTreeMap<u32, Ipv6Addr>);
 
 impl TargetIds {
     fn of(&mut self, ip: Ipv6Addr) -> u32 {
-        // Start from the low bits, so that other addresses rarely change this one's number.
-        let mut id = ip.to_bits() as u32;
+        let mut id = preferred_id(ip);
         while *self.0.entry(id).or_insert(ip) != ip {
             id = id.wrapping_add(1);
         }
         id
     }
+}
+
+/// Returns the low bits of `ip`, so that other addresses rarely change its number.
+fn preferred_id(ip: Ipv6Addr) -> u32 {
+    ip.to_bits() as u32
+}
+
+/// Returns whether two IPv6 addresses of `ports` compete for a number. If so, the set elements of
+/// one port depend on other ports.
+pub(crate) fn targets_collide<'a>(ports: impl Iterator<Item = &'a Port>) -> bool {
+    let mut targets = Vec::new();
+    for Port { mac, ips } in ports {
+        let own =
+            ips.iter().filter_map(|ip| if let IpAddr::V6(ip) = ip { Some(*ip) } else { None });
+        targets.extend(own.chain([link_local(*mac)]).map(|ip| (preferred_id(ip), ip)));
+    }
+    targets.sort_unstable();
+    targets.windows(2).any(|pair| pair[0].0 == pair[1].0 && pair[0].1 != pair[1].1)
 }
 
 /// The names and key layouts of the sets of permitted source addresses.

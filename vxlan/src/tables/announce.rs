@@ -23,7 +23,7 @@ use crate::{
         netlink::{Netlink, Request},
         reconcile::KernelError,
     },
-    tables::{bridge::BRIDGE, ports::Ports},
+    tables::{bridge::BRIDGE, ports::Ports, scope::Scope},
 };
 
 /// The current or most recent MAC address of each IP address on a network.
@@ -31,7 +31,7 @@ use crate::{
 pub(crate) struct Owners(Option<BTreeMap<IpAddr, MacAddr>>);
 
 impl Owners {
-    /// Updates the address owners, and returns the addresses whose MAC has changed since they were
+    /// Updates the address owners in `scope`, and returns the addresses whose MAC has changed since they were
     /// last in use.
     ///
     /// The first call has no history. It returns all addresses, unless there are too many to
@@ -40,6 +40,7 @@ impl Owners {
         &mut self,
         network: &OverlayNetwork,
         ports: &Ports,
+        scope: &Scope,
     ) -> BTreeMap<IpAddr, MacAddr> {
         let now = owners(network, ports);
         let Some(known) = &mut self.0 else {
@@ -52,7 +53,7 @@ impl Owners {
         let moved = moved.map(|(ip, mac)| (*ip, *mac)).collect();
         // Remember unused addresses, which may still be in neighbour caches, until there are too
         // many.
-        if known.len() > 2 * now.len() + MAX_STARTUP_ANNOUNCEMENTS {
+        if matches!(scope, Scope::All) && known.len() > 2 * now.len() + MAX_STARTUP_ANNOUNCEMENTS {
             known.retain(|ip, _| now.contains_key(ip));
         }
         known.extend(now);
@@ -160,7 +161,8 @@ mod tests {
         let empty = network(true);
         let service = OverlayNetwork { vips: [ip].into(), ..network(true) };
         let mut owners = Owners::default();
-        let mut renew = |network: &OverlayNetwork| owners.renew(network, &Ports::new());
+        let mut renew =
+            |network: &OverlayNetwork| owners.renew(network, &Ports::new(), &Scope::All);
         assert_eq!(
             renew(&remote(1)),
             [(ip, mac(1))].into(),

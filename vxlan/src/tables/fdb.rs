@@ -23,6 +23,7 @@ use crate::{
     tables::{
         neighbours,
         ports::Ports,
+        scope::Scope,
         vtep::{TAP, VXLAN},
     },
 };
@@ -93,6 +94,12 @@ pub(crate) fn plan(desired: &Fdb, actual: &Fdb) -> Vec<FdbOp> {
 }
 
 impl Fdb {
+    /// Returns the flood list and the entries in `scope`.
+    pub(crate) fn within(&self, scope: &Scope) -> Self {
+        let (unicast, bridged) = (scope.by_mac(&self.unicast), scope.by_mac(&self.bridged));
+        Self { unicast, bridged, flood: self.flood.clone() }
+    }
+
     /// Updates the table with an applied operation.
     fn record(&mut self, op: &FdbOp) {
         match op.clone() {
@@ -109,6 +116,9 @@ impl Fdb {
 /// The [`KernelTable`] for the FDB of a network's bridge and VXLAN device.
 pub(crate) struct KernelFdb<'a> {
     pub(crate) netlink: &'a mut Netlink,
+    /// A partial scope requires a cached FDB.
+    pub(crate) scope: &'a Scope,
+    /// The ports in `scope`.
     pub(crate) ports: &'a Ports,
     /// The cached FDB, or `None` if it must be read from the kernel.
     pub(crate) known: &'a mut Option<Fdb>,
@@ -125,8 +135,8 @@ impl KernelTable for KernelFdb<'_> {
             let there: BTreeSet<&str> =
                 self.ports.values().map(|port| port.name.as_str()).collect();
             let is_there = |port: &str| [VXLAN, TAP].contains(&port) || there.contains(port);
-            known.bridged.retain(|_, port| is_there(port));
-            return Ok(known.clone());
+            known.bridged.retain(|mac, port| !self.scope.has_mac(mac) || is_there(port));
+            return Ok(known.within(self.scope));
         }
         let names: BTreeMap<u32, String> =
             self.indexes()?.into_iter().map(|(name, index)| (index, name)).collect();

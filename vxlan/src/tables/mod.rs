@@ -14,6 +14,7 @@ pub(crate) mod mtu;
 pub(crate) mod neighbours;
 pub(crate) mod observed;
 pub(crate) mod ports;
+pub(crate) mod scope;
 pub(crate) mod tunnel_port;
 pub(crate) mod uplink;
 pub(crate) mod vtep;

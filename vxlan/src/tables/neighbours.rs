@@ -14,7 +14,7 @@ use crate::{
         netlink::{Netlink, Request, ignore_missing},
         reconcile::{KernelError, KernelTable},
     },
-    tables::vtep::VXLAN,
+    tables::{scope::Scope, vtep::VXLAN},
 };
 
 /// The IP-to-MAC entries from which a VXLAN device answers ARP and neighbour solicitations.
@@ -47,6 +47,7 @@ pub(crate) fn plan(desired: &Neighbours, actual: &Neighbours) -> Vec<NeighbourOp
 /// The [`KernelTable`] for the permanent neighbour entries of a network's VXLAN device.
 pub(crate) struct KernelNeighbours<'a> {
     pub(crate) netlink: &'a mut Netlink,
+    pub(crate) scope: &'a Scope,
     /// The cached entries, or `None` if they must be read from the kernel.
     pub(crate) known: &'a mut Option<Neighbours>,
 }
@@ -58,7 +59,7 @@ impl KernelTable for KernelNeighbours<'_> {
 
     fn read(&mut self) -> Result<Neighbours, KernelError> {
         if let Some(known) = &*self.known {
-            return Ok(known.clone());
+            return Ok(self.scope.by_ip(known));
         }
         let device = self.netlink.index(VXLAN)?;
         let all = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
@@ -71,9 +72,7 @@ impl KernelTable for KernelNeighbours<'_> {
             }
             _ => None,
         });
-        let entries: Neighbours = entries.collect();
-        *self.known = Some(entries.clone());
-        Ok(entries)
+        Ok(self.scope.by_ip(self.known.insert(entries.collect())))
     }
 
     fn apply(&mut self, ops: &[NeighbourOp]) -> Vec<Result<(), KernelError>> {

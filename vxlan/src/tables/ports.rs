@@ -1,4 +1,4 @@
-use std::{collections::BTreeMap, fmt, net::IpAddr};
+use std::{collections::BTreeMap, fmt, net::IpAddr, sync::Arc};
 
 use netlink_packet_route::link::{InfoBridgePort, LinkAttribute};
 use weft_model::{EndpointId, MacAddr};
@@ -125,21 +125,19 @@ impl fmt::Display for Label {
 pub(crate) struct KernelPorts<'a> {
     pub(crate) netlink: &'a mut Netlink,
     /// The cached ports, or `None` if they must be read from the kernel.
-    pub(crate) known: &'a mut Option<Ports>,
+    pub(crate) known: &'a mut Option<Arc<Ports>>,
 }
 
 impl KernelTable for KernelPorts<'_> {
     const TABLE: Table = Table::Ports;
-    type State = Ports;
+    type State = Arc<Ports>;
     type Op = PortOp;
 
-    fn read(&mut self) -> Result<Ports, KernelError> {
+    fn read(&mut self) -> Result<Arc<Ports>, KernelError> {
         if let Some(known) = &*self.known {
-            return Ok(known.clone());
+            return Ok(Arc::clone(known));
         }
-        let ports = read(self.netlink)?;
-        *self.known = Some(ports.clone());
-        Ok(ports)
+        Ok(Arc::clone(self.known.insert(Arc::new(read(self.netlink)?))))
     }
 
     fn apply(&mut self, ops: &[PortOp]) -> Vec<Result<(), KernelError>> {
@@ -176,11 +174,11 @@ pub(crate) fn read(netlink: &mut Netlink) -> Result<Ports, NetlinkError> {
 
 /// Rereads the port called `name` into the cache `known`, if the cache is populated.
 pub(crate) fn learn(
-    known: &mut Option<Ports>,
+    known: &mut Option<Arc<Ports>>,
     name: &str,
     netlink: &mut Netlink,
 ) -> Result<(), NetlinkError> {
-    if let Some(ports) = known {
+    if let Some(ports) = known.as_mut().map(Arc::make_mut) {
         let bridge = netlink.index(BRIDGE)?;
         let link = netlink.find_link(name)?;
         ports.retain(|_, port| port.name != name);

@@ -44,6 +44,11 @@ impl TunnelPort {
         self.served.is_some() && !self.is_broken()
     }
 
+    /// Returns whether open queues are waiting for the next call of [`forward`](Self::forward).
+    pub(crate) fn has_new_queues(&self) -> bool {
+        self.opened.is_some()
+    }
+
     /// Opens the queues of the network's TAP, creating the device if needed.
     pub(crate) fn open(
         &mut self,

@@ -106,7 +106,7 @@ impl Preflight {
             keep_unknown: false,
         };
         let goal = Goal {
-            network: &sample::network(),
+            network: &Arc::new(sample::network()),
             pools: &target.pools,
             services: target.services.as_deref(),
             connection_limit: DEFAULT_CONNECTION_LIMIT,

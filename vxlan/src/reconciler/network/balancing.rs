@@ -41,8 +41,8 @@ impl NetworkKernel {
         let mut pass = ServicesPass { repaired, ..ServicesPass::default() };
         let (mut next_sweep, mut idle) = (None, true);
         if repaired || !self.services.has(desired) {
-            let macs: BTreeSet<MacAddr> =
-                self.cache.ports.iter().flatten().map(|(_, port)| port.identity.mac).collect();
+            let ports = self.cache.ports.iter().flat_map(|ports| ports.values());
+            let macs: BTreeSet<MacAddr> = ports.map(|port| port.identity.mac).collect();
             match self.services.reconcile(&mut self.nft, desired, &macs, repaired) {
                 Ok(outcome) => {
                     pass.applied = outcome.applied;

@@ -12,7 +12,7 @@ use std::{
 use ipnet::IpNet;
 use weft_model::EndpointId;
 
-use super::NetworkKernel;
+use super::{NetworkKernel, Part};
 use crate::{
     OverlayNetwork, services::conntrack, sys::reconcile::KernelError, tables::ports::Ports,
 };
@@ -24,15 +24,14 @@ impl NetworkKernel {
     /// Deletes the entries of the addresses that have lost their owner since the last call.
     pub(super) fn delete_conntrack_entries(
         &mut self,
-        network: &OverlayNetwork,
-        ports: &Ports,
+        Part { scope, network, ports }: Part<'_>,
     ) -> Result<(), KernelError> {
         let owners = local_owners(network, ports);
         if let Some(before) = &self.local_owners {
-            let departed = before.iter().filter(|(ip, id)| owners.get(ip) != Some(id));
-            let departed: BTreeSet<_> = departed.map(|(ip, _)| *ip).collect();
+            let mut departed = scope.by_ip(before);
+            departed.retain(|ip, id| owners.get(ip) != Some(id));
             if !departed.is_empty() {
-                self.delete_connections(|ip| departed.contains(&ip))?;
+                self.delete_connections(|ip| departed.contains_key(&ip))?;
             }
         } else {
             // Containers may have exited while no agent ran. The first pass precedes any attach,
@@ -42,7 +41,7 @@ impl NetworkKernel {
                 is_endpoint_address(network, ip) && !attached.contains(&ip)
             })?;
         }
-        self.local_owners = Some(owners);
+        scope.replace(self.local_owners.get_or_insert_default(), owners);
         Ok(())
     }
 

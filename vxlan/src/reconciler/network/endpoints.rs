@@ -1,9 +1,12 @@
 //! Attaches and detaches a network's ports, and detects lost and orphaned ports.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use weft_desired::{PortTraffic, SandboxState};
-use weft_model::{Chain, EndpointId, InterfaceName, MacvlanMode};
+use weft_model::{Chain, EndpointId, InterfaceName, MacvlanMode, differences};
 
 use super::{Goal, NetworkKernel, Passes};
 use crate::{
@@ -31,8 +34,8 @@ impl NetworkKernel {
         match self.read_present() {
             Ok(present) => {
                 let before = std::mem::replace(&mut self.present, present);
-                let gone: Vec<_> =
-                    before.iter().filter(|(id, _)| !self.present.contains_key(id)).collect();
+                let gone = differences(&before, &self.present).filter(|(.., now)| now.is_none());
+                let gone: Vec<_> = gone.filter_map(|(id, nsid, _)| Some((id, nsid?))).collect();
                 if !gone.is_empty() {
                     // The kernel releases a sandbox's nsid before deleting its links, so a missing
                     // nsid means that the sandbox exited.
@@ -69,10 +72,10 @@ impl NetworkKernel {
             return Ok(found.into_iter().map(|(id, nsid)| (id, Some(nsid))).collect());
         }
         let ports = self.ports()?;
-        Ok(ports.into_iter().map(|(id, port)| (id, port.nsid)).collect())
+        Ok(ports.iter().map(|(id, port)| (*id, port.nsid)).collect())
     }
 
-    pub(super) fn ports(&mut self) -> Result<Ports, KernelError> {
+    pub(super) fn ports(&mut self) -> Result<Arc<Ports>, KernelError> {
         KernelPorts { netlink: &mut self.inside, known: &mut self.cache.ports }.read()
     }
 
@@ -212,7 +215,7 @@ impl NetworkKernel {
         }
         self.present.remove(&endpoint);
         if let Some(ports) = &mut self.cache.ports {
-            ports.remove(&endpoint);
+            Arc::make_mut(ports).remove(&endpoint);
         }
         Ok(())
     }

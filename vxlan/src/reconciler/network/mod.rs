@@ -2,6 +2,7 @@
 
 mod balancing;
 mod caching;
+mod changes;
 mod connection_counts;
 mod conntrack_entries;
 mod discovery;
@@ -14,6 +15,7 @@ mod udp_flows;
 use std::{
     collections::{BTreeMap, BTreeSet},
     num::NonZeroU32,
+    sync::Arc,
     time::Instant,
 };
 
@@ -22,13 +24,17 @@ use weft_desired::NetworkBalance;
 use weft_model::{Chain, EndpointId, NetworkId};
 use weft_seal::Tunnel;
 
-use self::discovery::is_macvlan;
 pub(crate) use self::discovery::{
     found_ports, leftovers, present_endpoints, present_networks, present_vnis,
+};
+use self::{
+    changes::{Baseline, Changes, Part},
+    discovery::is_macvlan,
 };
 use crate::{
     Carriage, Missing, OverlayNetwork, Seen, Table, Transport,
     flow_cache::FlowCache,
+    reconciler::pass::Target,
     rules::{NetworkRules, network_tables},
     sandbox::macvlan,
     services::Services,
@@ -51,6 +57,7 @@ use crate::{
         neighbours::{self, KernelNeighbours, Neighbours},
         observed,
         ports::{self, KernelPorts, Ports},
+        scope::Scope,
         tunnel_port::TunnelPort,
         uplink::{self, KernelUplink, UplinkState},
         vtep::{TAP, VXLAN},
@@ -72,7 +79,7 @@ pub(crate) struct HostResources {
 /// The inputs of one reconcile pass.
 #[derive(Clone, Debug)]
 pub(crate) struct Goal<'a> {
-    pub(crate) network: &'a OverlayNetwork,
+    pub(crate) network: &'a Arc<OverlayNetwork>,
     pub(crate) pools: &'a [IpNet],
     pub(crate) services: Option<&'a NetworkBalance>,
     pub(crate) connection_limit: NonZeroU32,
@@ -118,8 +125,8 @@ pub(crate) struct NetworkKernel {
     udp_flows: udp_flows::UdpFlows,
     /// The time at which all connection counts were last deleted.
     counted_since: Instant,
-    /// The inputs of the last pass. Another pass with the same inputs has nothing to do.
-    applied: Option<suspects::PassInputs>,
+    /// The target of the last pass, unless that pass has repaired a port.
+    applied: Option<Target>,
     seen: Seen,
 }
 
@@ -128,7 +135,7 @@ pub(crate) struct NetworkKernel {
 #[derive(Debug, Default)]
 struct KernelCache {
     links: Option<Links>,
-    ports: Option<Ports>,
+    ports: Option<Arc<Ports>>,
     fdb: Option<Fdb>,
     neighbours: Option<Neighbours>,
     sysctls: bool,
@@ -136,6 +143,8 @@ struct KernelCache {
     uplink: Option<UplinkState>,
     /// The interface indexes of the VTEP device and the uplink.
     trunk_links: Option<Vec<u32>>,
+    /// The inputs that the cached tables match. `None` makes the next pass plan all endpoints.
+    baseline: Option<Baseline>,
 }
 
 impl NetworkKernel {
@@ -192,12 +201,12 @@ impl NetworkKernel {
         })
     }
 
-    /// Runs one pass over all tables in dependency order. Unless `goal` requests a reread, the cost
-    /// is proportional to the changes.
+    /// Runs one pass over all tables in dependency order. It plans only the [`changes`] to
+    /// endpoints, unless `goal` requests a reread or the network's settings have changed.
     pub(crate) fn reconcile(&mut self, goal: &Goal<'_>) -> Passes {
         let Goal { reread, full_resync, .. } = *goal;
         self.applied = None;
-        let network = &*ipv4_only::supported(goal.network);
+        let network = &ipv4_only::supported(goal.network);
         let full_resync = full_resync || !self.settled;
         if reread || full_resync {
             let sysctls = self.cache.sysctls && !full_resync;
@@ -226,8 +235,17 @@ impl NetworkKernel {
         self.reconcile_links(network, &mut passes);
 
         let Some(ports) = self.reconcile_ports(network, &mut passes) else { return passes };
-        self.reconcile_forwarding(network, &ports, &mut passes);
-        self.announce(network, &ports);
+        let foreign_transactions = self.nft.foreign_transactions().ok();
+        let baseline = self.cache.baseline.take().filter(|baseline| {
+            Some(baseline.foreign_transactions) == foreign_transactions
+                && baseline.pools == goal.pools
+        });
+        let changes = baseline.as_ref().and_then(|baseline| baseline.changes(network, &ports));
+        let whole = Part { scope: &Scope::All, network, ports: &ports };
+        let part = changes.as_ref().map_or(whole, Changes::after);
+        let before = changes.as_ref().map(Changes::before);
+        self.reconcile_forwarding(whole, part, before, &mut passes);
+        self.announce(part);
 
         if !self.cache.sysctls {
             let mut kernel = KernelSettings::of_network(&self.namespace);
@@ -238,17 +256,17 @@ impl NetworkKernel {
         }
 
         // Apply the rules before creating the uplink, so that egress is never unfiltered.
-        let owners = self.reconcile_rules(network, goal, &ports, &mut passes);
+        let owners = self.reconcile_rules(part, before, goal, &mut passes);
         self.reconcile_ingress(network, &mut passes);
         self.reconcile_uplink(network, goal.pools, &mut passes);
         self.reconcile_flow_cache(goal, &ports);
         // This follows the flow cache step, which discards the previous agent's cached flows.
-        self.delete_stale_flows(network, &ports, owners, &mut passes);
+        self.delete_stale_flows(part, owners, &mut passes);
 
-        let whole = [Table::Links, Table::Uplink]
+        let has_links = [Table::Links, Table::Uplink]
             .iter()
             .all(|table| passes.get(table).is_none_or(|pass: &Pass| pass.errors.is_empty()));
-        if mtus && whole {
+        if mtus && has_links {
             let mut kernel = self.mtus(network);
             let plan = |found: &_| mtu::plan_wider(network.mtu, found);
             let pass = reconcile(&mut kernel, plan);
@@ -258,6 +276,16 @@ impl NetworkKernel {
         self.settled = passes.values().all(|pass| pass.errors.is_empty());
         if self.settled {
             self.mtu = Some(network.mtu);
+            let ports = match baseline.zip(changes) {
+                Some((baseline, changes)) => baseline.into_ports(changes),
+                None => Ports::clone(&ports),
+            };
+            self.cache.baseline = foreign_transactions.map(|foreign_transactions| Baseline {
+                network: Arc::clone(network),
+                ports,
+                pools: goal.pools.to_vec(),
+                foreign_transactions,
+            });
         }
         passes
     }
@@ -326,7 +354,11 @@ impl NetworkKernel {
     }
 
     /// Reconciles the existing ports and returns them, or `None` if they cannot be read.
-    fn reconcile_ports(&mut self, network: &OverlayNetwork, passes: &mut Passes) -> Option<Ports> {
+    fn reconcile_ports(
+        &mut self,
+        network: &OverlayNetwork,
+        passes: &mut Passes,
+    ) -> Option<Arc<Ports>> {
         let mut kernel = KernelPorts { netlink: &mut self.inside, known: &mut self.cache.ports };
         let pass = reconcile(&mut kernel, |found| ports::plan(&network.ports, found));
         let ports = kernel.read();
@@ -345,15 +377,25 @@ impl NetworkKernel {
             .ok()
     }
 
+    /// Reconciles the FDB and neighbour entries of `part`, which was `before` at the last pass.
     fn reconcile_forwarding(
         &mut self,
-        network: &OverlayNetwork,
-        ports: &Ports,
+        whole: Part<'_>,
+        Part { scope, network, ports }: Part<'_>,
+        before: Option<Part<'_>>,
         passes: &mut Passes,
     ) {
         let connected = self.is_connected(network);
-        let Forwarding { fdb: wanted, remote } = Forwarding::of(network, ports, connected);
-        let mut kernel = KernelFdb { netlink: &mut self.inside, ports, known: &mut self.cache.fdb };
+        let Forwarding { fdb, mut remote } = Forwarding::of(network, ports, connected);
+        if let (Remote::Sealed(_), Some(before)) = (&remote, before) {
+            // The tunnel takes its table as a whole.
+            let of = |part: Part<'_>| Forwarding::of(part.network, part.ports, connected).remote;
+            let is_current = of(before) == remote && !self.tunnel.has_new_queues();
+            remote = if is_current { Remote::None } else { of(whole) };
+        }
+        let wanted = fdb.within(scope);
+        let mut kernel =
+            KernelFdb { netlink: &mut self.inside, scope, ports, known: &mut self.cache.fdb };
         passes.insert(
             Table::Fdb,
             reconcile(&mut kernel, |found| {
@@ -366,6 +408,7 @@ impl NetworkKernel {
             Remote::Vxlan(wanted) => {
                 let mut kernel = KernelNeighbours {
                     netlink: &mut self.inside,
+                    scope,
                     known: &mut self.cache.neighbours,
                 };
                 let pass = reconcile(&mut kernel, |found| {
@@ -387,8 +430,8 @@ impl NetworkKernel {
 
     /// Announces addresses that moved to another MAC to the local containers, which would otherwise
     /// use the old MAC until their neighbour entries expire.
-    fn announce(&mut self, network: &OverlayNetwork, ports: &Ports) {
-        let moved = self.owners.renew(network, ports);
+    fn announce(&mut self, Part { scope, network, ports }: Part<'_>) {
+        let moved = self.owners.renew(network, ports, scope);
         if let Err(error) = announce::announce(&moved, &self.namespace, &mut self.inside) {
             tracing::warn!(network = %self.id, error = %Chain(&error), "failed to announce moved addresses to containers");
         }
@@ -397,11 +440,12 @@ impl NetworkKernel {
     /// Returns the flow owners that the rules record, if the network has policies.
     fn reconcile_rules(
         &mut self,
-        network: &OverlayNetwork,
+        part: Part<'_>,
+        before: Option<Part<'_>>,
         goal: &Goal<'_>,
-        ports: &Ports,
         passes: &mut Passes,
     ) -> Option<udp_flows::Owners> {
+        let Part { scope, network, ports } = part;
         let owners = match self.flow_owners(network, ports) {
             Ok(owners) => owners,
             Err(source) => {
@@ -410,10 +454,15 @@ impl NetworkKernel {
                 return None;
             }
         };
-        let ports = ports.values().map(|port| (port.index, &port.identity));
-        let NetworkRules { ruleset, mut elements, keep } =
-            NetworkRules::of(network, goal.pools, goal.connection_limit, ports);
-        elements.extend(owners.iter().flat_map(udp_flows::elements));
+        let rules = |part: Part<'_>, owners: &Option<udp_flows::Owners>| {
+            let ports = part.ports.values().map(|port| (port.index, &port.identity));
+            let mut rules =
+                NetworkRules::of(part.network, goal.pools, goal.connection_limit, ports);
+            rules.elements.extend(owners.iter().flat_map(udp_flows::elements));
+            rules
+        };
+        let NetworkRules { ruleset, elements, keep } = rules(part, &owners);
+        let before = before.map(|before| rules(before, &self.udp_flows.owners_in(scope)).elements);
         if !self.settled
             && let Err(error) = self.convert_released_flows(network)
         {
@@ -426,7 +475,11 @@ impl NetworkKernel {
             tables: network_tables(),
             desired,
         };
-        passes.insert(Table::Rules, reconcile(&mut kernel, |held| nft::plan(desired, held, &keep)));
+        let pass = reconcile(&mut kernel, |held| match &before {
+            Some(before) => nft::plan_elements(before, &elements, held),
+            None => nft::plan(desired, held, &keep),
+        });
+        passes.insert(Table::Rules, pass);
         owners
     }
 
@@ -434,8 +487,7 @@ impl NetworkKernel {
     /// that no new endpoint is attached and inherits that state.
     fn delete_stale_flows(
         &mut self,
-        network: &OverlayNetwork,
-        ports: &Ports,
+        part: Part<'_>,
         owners: Option<udp_flows::Owners>,
         passes: &mut Passes,
     ) {
@@ -444,12 +496,12 @@ impl NetworkKernel {
         if !errors.is_empty() {
             return;
         }
-        let udp = owners.map_or(Ok(()), |owners| self.delete_udp_flows(network, owners));
-        let conntrack = self.delete_conntrack_entries(network, ports);
+        let udp = owners.map_or(Ok(()), |owners| self.delete_udp_flows(part, owners));
+        let conntrack = self.delete_conntrack_entries(part);
         for (op, result) in [
             ("delete the UDP flows of removed endpoints", udp),
             ("delete the conntrack entries of removed endpoints", conntrack),
-            ("reset the connection counts", self.expire_counts(network)),
+            ("reset the connection counts", self.expire_counts(part.network)),
         ] {
             let (table, op) = (Table::Rules.as_str(), op.to_owned());
             errors.extend(result.err().map(|source| TableError::Apply { table, op, source }));
@@ -567,7 +619,7 @@ impl NetworkKernel {
             tracing::warn!(network = %self.id, error = %Chain(&error), "failed to delete the host's conntrack entries of the network");
         }
         self.host.delete_link(&uplink::host_name(self.id))?;
-        for port in self.ports()?.into_values() {
+        for port in self.ports()?.values() {
             self.inside.delete_link(&port.name)?;
         }
         if self.macvlan {

@@ -6,41 +6,31 @@ use ipnet::IpNet;
 
 use super::{Goal, NetworkKernel, Passes};
 use crate::{
-    OverlayNetwork,
+    OverlayNetwork, Table,
     reconciler::{events::Suspects, pass::Target},
-    tables::{
-        ports::{self, Ports},
-        vtep::VXLAN,
-    },
+    tables::{ports, vtep::VXLAN},
 };
-
-/// The inputs of a pass that does not reread the kernel.
-#[derive(Debug, PartialEq)]
-pub(super) struct PassInputs {
-    target: Target,
-    ports: Ports,
-    foreign_transactions: u32,
-}
 
 impl NetworkKernel {
     /// Runs a pass for `goal`, which is derived from `target`, unless the last pass succeeded with
     /// the same inputs.
     pub(crate) fn reconcile_unless_applied(&mut self, goal: &Goal<'_>, target: &Target) -> Passes {
-        let inputs = self.inputs(target).filter(|_| !goal.reread);
-        if inputs.is_some() && inputs == self.applied {
+        if !goal.reread && self.applied.as_ref() == Some(target) && self.is_at_baseline() {
             return Passes::new();
         }
         let passes = self.reconcile(goal);
-        // A pass that repairs a port invalidates the cache, and the same damage may happen again.
-        self.applied = inputs.filter(|inputs| self.cache.ports.as_ref() == Some(&inputs.ports));
+        // A repaired port may have been damaged again before the pass read it back.
+        let is_intact = passes.get(&Table::Ports).is_some_and(|pass| pass.applied == 0);
+        self.applied = is_intact.then(|| target.clone());
         passes
     }
 
-    /// Returns `None` if a pass would have to read the ports or retry a failure.
-    fn inputs(&mut self, target: &Target) -> Option<PassInputs> {
-        let ports = self.cache.ports.clone().filter(|_| self.settled)?;
-        let foreign_transactions = self.nft.foreign_transactions().ok()?;
-        Some(PassInputs { target: target.clone(), ports, foreign_transactions })
+    /// Returns whether the ports and rules are as the last successful pass has left them.
+    fn is_at_baseline(&mut self) -> bool {
+        self.cache.baseline.as_ref().is_some_and(|baseline| {
+            self.cache.ports.as_deref() == Some(&baseline.ports)
+                && self.nft.foreign_transactions().ok() == Some(baseline.foreign_transactions)
+        })
     }
 
     /// Rereads the suspect ports. Returns whether the rest of the cache can still be trusted.
@@ -54,9 +44,16 @@ impl NetworkKernel {
             self.cache.ports = None;
             return false;
         }
+        // The kernel deletes the entry of a port together with the port.
+        let is_deleted = |name: &String| {
+            let ports = self.cache.ports.as_ref().filter(|_| suspects.ports.contains(name));
+            ports.is_some_and(|ports| ports.values().all(|port| port.name != *name))
+        };
         let is_in_fdb = |mac| {
-            let fdb = self.cache.fdb.as_ref();
-            fdb.is_some_and(|fdb| fdb.unicast.contains_key(mac) || fdb.bridged.contains_key(mac))
+            self.cache.fdb.as_ref().is_some_and(|fdb| {
+                fdb.unicast.contains_key(mac)
+                    || fdb.bridged.get(mac).is_some_and(|port| !is_deleted(port))
+            })
         };
         if suspects.fdb.iter().any(is_in_fdb) {
             return false;

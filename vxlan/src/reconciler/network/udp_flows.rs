@@ -11,7 +11,7 @@ use std::{
 use weft_model::EndpointId;
 
 use super::{
-    NetworkKernel,
+    NetworkKernel, Part,
     conntrack_entries::{is_endpoint_address, local_owners},
 };
 use crate::{
@@ -21,7 +21,7 @@ use crate::{
         nft::{Elements, Field, address_of, contents, keys},
         reconcile::KernelError,
     },
-    tables::ports::Ports,
+    tables::{ports::Ports, scope::Scope},
 };
 
 /// A hash of the endpoint that has each address, as stored in [`udp::OWNERS`].
@@ -35,6 +35,13 @@ pub(super) struct UdpFlows {
     /// Whether the flows of all unused addresses have been deleted. Addresses may have lost their
     /// owners unnoticed before the first policy, or under release 0.2.0.
     is_swept: bool,
+}
+
+impl UdpFlows {
+    /// Returns the owners in `scope` as of the last deletion.
+    pub(super) fn owners_in(&self, scope: &Scope) -> Option<Owners> {
+        self.owners.as_ref().map(|owners| scope.by_ip(owners))
+    }
 }
 
 impl NetworkKernel {
@@ -73,11 +80,11 @@ impl NetworkKernel {
     /// Deletes the flows of the addresses that have lost their owner since the last call.
     pub(super) fn delete_udp_flows(
         &mut self,
-        network: &OverlayNetwork,
+        Part { scope, network, .. }: Part<'_>,
         owners: Owners,
     ) -> Result<(), KernelError> {
-        let before = self.udp_flows.owners.iter().flatten();
-        let departed = before.filter(|(ip, owner)| owners.get(ip) != Some(owner));
+        let before = self.udp_flows.owners_in(scope).unwrap_or_default();
+        let departed = before.iter().filter(|(ip, owner)| owners.get(ip) != Some(owner));
         let departed: BTreeSet<_> = departed.map(|(ip, _)| *ip).collect();
         let sweeps = !self.udp_flows.is_swept && !network.provisional;
         if sweeps || !departed.is_empty() {
@@ -86,7 +93,7 @@ impl NetworkKernel {
                     || sweeps && !owners.contains_key(&ip) && is_endpoint_address(network, ip)
             })?;
         }
-        self.udp_flows.owners = Some(owners);
+        scope.replace(self.udp_flows.owners.get_or_insert_default(), owners);
         self.udp_flows.is_swept |= sweeps;
         Ok(())
     }

@@ -24,7 +24,9 @@ pub(crate) use ruleset::{
 };
 pub use socket::NetfilterError;
 pub(crate) use socket::{Netfilter, Request, Response, transaction};
-pub(crate) use tables::{ActualRules, KernelRules, RulesCache, contents, keys, plan};
+pub(crate) use tables::{
+    ActualRules, KernelRules, RulesCache, contents, keys, plan, plan_elements,
+};
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -4,10 +4,11 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::{self, Write as _},
+    sync::Arc,
 };
 
 use weft_desired::Table as Reconciled;
-use weft_model::Chain;
+use weft_model::{Chain, differences};
 
 use super::{
     ChainLabels, Elements, Nft, Ruleset, SetId, Table, Value, change_elements, elements_of, nested,
@@ -19,7 +20,7 @@ use crate::sys::reconcile::{KernelError, KernelTable};
 /// The table contents after the last pass. Valid while the stored count of other programs'
 /// transactions is unchanged.
 #[derive(Debug, Default)]
-pub(crate) struct RulesCache(Option<(u32, ActualRules)>);
+pub(crate) struct RulesCache(Option<(u32, Arc<ActualRules>)>);
 
 /// The contents of weft's nftables tables in the kernel.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -34,6 +35,17 @@ pub(crate) struct ActualRules {
 type Contents = BTreeMap<Vec<u8>, Vec<u8>>;
 
 impl ActualRules {
+    /// Returns the contents of the tables after `ruleset` and `elements` were loaded.
+    pub(crate) fn of(ruleset: &Ruleset, elements: &Elements) -> Self {
+        let sets = ruleset.set_names().into_iter();
+        Self {
+            tables: ruleset.tables(),
+            chains: ruleset.labels(),
+            sets: sets.map(|(table, name)| (table, name.to_owned())).collect(),
+            elements: elements.iter().map(|(set, all)| (*set, encode(all))).collect(),
+        }
+    }
+
     /// Returns whether none of the tables exists.
     pub(crate) fn is_absent(&self) -> bool {
         self.tables.is_empty()
@@ -84,6 +96,21 @@ pub(crate) struct SetChange {
     new: Contents,
 }
 
+impl SetChange {
+    /// Returns the change from `found` to `wanted`, if any. Surplus elements stay if `keep` is set.
+    fn of(set: SetId, wanted: &Contents, found: &Contents, keep: bool) -> Option<Self> {
+        let (mut gone, mut new) = (Contents::new(), Contents::new());
+        for (key, old, value) in differences(found, wanted) {
+            // A map element cannot be updated in place, so a changed value is deleted and added
+            // again.
+            let old = old.filter(|_| value.is_some() || !keep);
+            gone.extend(old.map(|old| (key.clone(), old.clone())));
+            new.extend(value.map(|value| (key.clone(), value.clone())));
+        }
+        (!new.is_empty() || !gone.is_empty()).then_some(Self { set, gone, new })
+    }
+}
+
 /// Returns the operations that turn `actual` into `desired`. `None` deletes the tables. Surplus
 /// elements of the sets in `keep` are left in place.
 pub(crate) fn plan(
@@ -99,26 +126,32 @@ pub(crate) fn plan(
         return vec![RulesOp::Load { digest: ruleset.digest().to_owned(), keep: keep.to_vec() }];
     }
     let none = Contents::new();
-    let differences = elements.iter().filter_map(|(set, wanted)| {
-        let wanted = encode(wanted);
+    transaction(elements.iter().filter_map(|(set, wanted)| {
         let found = actual.elements.get(set).unwrap_or(&none);
-        let missing = |(key, value): &(&Vec<u8>, &Vec<u8>)| found.get(*key) != Some(value);
-        let new: Contents = wanted
-            .iter()
-            .filter(missing)
-            .map(|(key, value)| (key.clone(), value.clone()))
-            .collect();
-        // A map element cannot be updated in place, so a changed value is deleted and added again.
-        let gone: Contents = found
-            .iter()
-            .filter(|(key, _)| {
-                new.contains_key(*key) || (!wanted.contains_key(*key) && !keep.contains(set))
-            })
-            .map(|(key, value)| (key.clone(), value.clone()))
-            .collect();
-        (!new.is_empty() || !gone.is_empty()).then_some(SetChange { set: *set, gone, new })
-    });
-    let changes: Vec<_> = differences.collect();
+        SetChange::of(*set, &encode(wanted), found, keep.contains(set))
+    }))
+}
+
+/// Returns the operations that replace the elements `before` with `after`. The rules and all other
+/// elements of `actual` stay.
+pub(crate) fn plan_elements(
+    before: &Elements,
+    after: &Elements,
+    actual: &ActualRules,
+) -> Vec<RulesOp> {
+    transaction(after.iter().filter_map(|(set, wanted)| {
+        let wanted = encode(wanted);
+        let former = before.get(set).into_iter().flat_map(BTreeMap::keys).map(|key| bytes(key));
+        let found = former.chain(wanted.keys().cloned()).filter_map(|key| {
+            let value = actual.elements.get(set)?.get(&key)?.clone();
+            Some((key, value))
+        });
+        SetChange::of(*set, &wanted, &found.collect(), false)
+    }))
+}
+
+fn transaction(changes: impl Iterator<Item = SetChange>) -> Vec<RulesOp> {
+    let changes: Vec<_> = changes.collect();
     if changes.is_empty() { Vec::new() } else { vec![RulesOp::Change(changes)] }
 }
 
@@ -133,16 +166,16 @@ pub(crate) struct KernelRules<'a> {
 
 impl KernelTable for KernelRules<'_> {
     const TABLE: Reconciled = Reconciled::Rules;
-    type State = ActualRules;
+    type State = Arc<ActualRules>;
     type Op = RulesOp;
 
-    fn read(&mut self) -> Result<ActualRules, KernelError> {
+    fn read(&mut self) -> Result<Arc<ActualRules>, KernelError> {
         // Read the count first, so that the next pass detects changes made during this read.
         let foreign = self.nft.foreign_transactions()?;
         if let Some((since, actual)) = &self.known.0
             && *since == foreign
         {
-            return Ok(actual.clone());
+            return Ok(Arc::clone(actual));
         }
         let mut actual =
             ActualRules { tables: self.nft.present(&self.tables)?, ..ActualRules::default() };
@@ -155,7 +188,8 @@ impl KernelTable for KernelRules<'_> {
         {
             actual.elements.insert(*set, contents(self.nft, *set)?);
         }
-        self.known.0 = Some((foreign, actual.clone()));
+        let actual = Arc::new(actual);
+        self.known.0 = Some((foreign, Arc::clone(&actual)));
         Ok(actual)
     }
 
@@ -175,13 +209,7 @@ impl KernelRules<'_> {
                     // The next pass must read which elements were retained.
                     return Ok(());
                 }
-                let sets = ruleset.set_names().into_iter();
-                actual = ActualRules {
-                    tables: ruleset.tables(),
-                    chains: ruleset.labels(),
-                    sets: sets.map(|(table, name)| (table, name.to_owned())).collect(),
-                    elements: elements.iter().map(|(set, all)| (*set, encode(all))).collect(),
-                };
+                actual = Arc::new(ActualRules::of(ruleset, elements));
             }
             (RulesOp::Change(changes), _) => {
                 let requests = |kind, of: fn(&SetChange) -> &Contents| {
@@ -202,14 +230,16 @@ impl KernelRules<'_> {
                 let new = requests(NFT_MSG_NEWSETELEM, |change| &change.new);
                 self.nft.commit(&gone.chain(new).collect::<Vec<_>>())?;
                 for SetChange { set, gone, new } in changes {
-                    let contents = actual.elements.entry(*set).or_default();
-                    contents.retain(|key, _| !gone.contains_key(key));
+                    let contents = Arc::make_mut(&mut actual).elements.entry(*set).or_default();
+                    for key in gone.keys() {
+                        contents.remove(key);
+                    }
                     contents.extend(new.clone());
                 }
             }
             (RulesOp::Delete | RulesOp::Load { .. }, _) => {
                 self.nft.load(&removal(&actual.tables))?;
-                actual = ActualRules::default();
+                actual = Arc::default();
             }
         }
         self.known.0 = Some((foreign, actual));

@@ -1,0 +1,36 @@
+//! Compares two versions of a table.
+
+use std::{cmp::Ordering, collections::BTreeMap, iter};
+
+/// Returns each key whose value differs, with the old and the new value. Walks both maps once.
+#[doc(hidden)]
+pub fn differences<'a, K: Ord, V: PartialEq>(
+    before: &'a BTreeMap<K, V>,
+    after: &'a BTreeMap<K, V>,
+) -> impl Iterator<Item = (&'a K, Option<&'a V>, Option<&'a V>)> {
+    let (mut before, mut after) = (before.iter().peekable(), after.iter().peekable());
+    iter::from_fn(move || {
+        loop {
+            let order = match (before.peek(), after.peek()) {
+                (Some((old, _)), Some((new, _))) => old.cmp(new),
+                (Some(_), None) => Ordering::Less,
+                (None, _) => Ordering::Greater,
+            };
+            let (old, new) = (before.next_if(|_| order.is_le()), after.next_if(|_| order.is_ge()));
+            let (key, _) = old.or(new)?;
+            let (old, new) = (old.map(|(_, value)| value), new.map(|(_, value)| value));
+            if old != new {
+                return Some((key, old, new));
+            }
+        }
+    })
+}
+
+/// Returns the keys of the [`differences`].
+#[doc(hidden)]
+pub fn changed_keys<'a, K: Copy + Ord, V: PartialEq>(
+    before: &'a BTreeMap<K, V>,
+    after: &'a BTreeMap<K, V>,
+) -> impl Iterator<Item = K> {
+    differences(before, after).map(|(key, ..)| *key)
+}

@@ -1,0 +1,195 @@
+//! Narrows a pass to the endpoints that have changed since the last one.
+//!
+//! The kernel entries for a MAC or IP address depend only on the network's settings and on the
+//! endpoints that have the address. A pass can therefore run the usual planners on a copy of the
+//! network that lacks all other endpoints.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+};
+
+use ipnet::IpNet;
+use weft_desired::EgressPolicy;
+use weft_model::{MacAddr, changed_keys, differences};
+
+use crate::{
+    Connection, NetworkPolicy, OverlayNetwork, Port,
+    rules::{has_policies, targets_collide},
+    tables::{ports::Ports, scope::Scope},
+};
+
+/// The inputs of the last pass, which has succeeded.
+#[derive(Debug)]
+pub(super) struct Baseline {
+    pub(super) network: Arc<OverlayNetwork>,
+    pub(super) ports: Ports,
+    pub(super) pools: Vec<IpNet>,
+    /// The count of other programs' nftables transactions before the pass.
+    pub(super) foreign_transactions: u32,
+}
+
+/// The changed endpoints, and all that share an address with them.
+#[derive(Debug)]
+pub(super) struct Changes {
+    scope: Scope,
+    before: (OverlayNetwork, Ports),
+    after: (OverlayNetwork, Ports),
+}
+
+/// A network and its ports, with only the endpoints in `scope`.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Part<'a> {
+    pub(super) scope: &'a Scope,
+    pub(super) network: &'a OverlayNetwork,
+    pub(super) ports: &'a Ports,
+}
+
+impl Changes {
+    /// Returns the part as the last pass has left it in the kernel.
+    pub(super) fn before(&self) -> Part<'_> {
+        Part { scope: &self.scope, network: &self.before.0, ports: &self.before.1 }
+    }
+
+    pub(super) fn after(&self) -> Part<'_> {
+        Part { scope: &self.scope, network: &self.after.0, ports: &self.after.1 }
+    }
+}
+
+impl Baseline {
+    /// Returns the changes that lead to `network` and `ports`, or `None` if they need a full pass.
+    pub(super) fn changes(&self, network: &OverlayNetwork, ports: &Ports) -> Option<Changes> {
+        // A provisional pass leaves entries in the kernel that no endpoint accounts for.
+        if network.provisional || !has_same_settings(&self.network, network) {
+            return None;
+        }
+        let versions = [(&*self.network, &self.ports), (network, ports)];
+        let mut addresses = Addresses::changed(versions);
+        while addresses.extend_to_sharers(versions) {}
+        let scope = Scope::Only { macs: addresses.macs, ips: addresses.ips };
+        let [before, after] = versions.map(|(network, ports)| {
+            let part = restrict(network, ports, &scope);
+            let is_independent = has_policies(&part.0) == has_policies(network)
+                && (part.1.is_empty() || !targets_collide(ports.values().map(|it| &it.identity)));
+            is_independent.then_some(part)
+        });
+        Some(Changes { scope, before: before?, after: after? })
+    }
+
+    /// Returns the ports after `changes`, without copying the unchanged ones.
+    pub(super) fn into_ports(mut self, changes: Changes) -> Ports {
+        for endpoint in changes.before.1.keys() {
+            self.ports.remove(endpoint);
+        }
+        self.ports.extend(changes.after.1);
+        self.ports
+    }
+}
+
+type Versions<'a> = [(&'a OverlayNetwork, &'a Ports); 2];
+
+#[derive(Default)]
+struct Addresses {
+    macs: BTreeSet<MacAddr>,
+    ips: BTreeSet<IpAddr>,
+}
+
+impl Addresses {
+    /// Collects the addresses in all entries that differ.
+    fn changed([(old, old_ports), (new, new_ports)]: Versions<'_>) -> Self {
+        let mut all = Self::default();
+        for (_, old, new) in differences(old_ports, new_ports) {
+            old.into_iter().chain(new).for_each(|it| all.add(it.identity.mac, &it.identity.ips));
+        }
+        for (_, old, new) in differences(&old.ports, &new.ports) {
+            old.into_iter().chain(new).for_each(|port| all.add(port.mac, &port.ips));
+        }
+        all.macs.extend(changed_keys(&old.remotes, &new.remotes));
+        let (old, new) = (&old.policy, &new.policy);
+        all.macs.extend(changed_keys(&old.egress.groups, &new.egress.groups));
+        all.ips.extend(changed_keys(&old.groups, &new.groups));
+        all.ips.extend(changed_keys(&old.owners, &new.owners));
+        let connections = changed_keys(&old.denied, &new.denied)
+            .chain(changed_keys(&old.audited, &new.audited))
+            .chain(changed_keys(&old.allowed_by, &new.allowed_by))
+            .chain(old.allowed.symmetric_difference(&new.allowed).copied());
+        all.ips.extend(connections.map(|connection| connection.to));
+        all
+    }
+
+    /// Adds the other addresses of each endpoint that has one of these. Returns whether any is new.
+    fn extend_to_sharers(&mut self, versions: Versions<'_>) -> bool {
+        let count = self.macs.len() + self.ips.len();
+        for (network, ports) in versions.into_iter().filter(|_| count > 0) {
+            let local = ports.values().map(|port| &port.identity).chain(network.ports.values());
+            let remote = network.remotes.iter().map(|(mac, remote)| (mac, &remote.ips));
+            for (mac, ips) in local.map(|port| (&port.mac, &port.ips)).chain(remote) {
+                if self.macs.contains(mac) || ips.iter().any(|ip| self.ips.contains(ip)) {
+                    self.add(*mac, ips);
+                }
+            }
+        }
+        self.macs.len() + self.ips.len() > count
+    }
+
+    fn add(&mut self, mac: MacAddr, ips: &BTreeSet<IpAddr>) {
+        self.macs.insert(mac);
+        self.ips.extend(ips);
+    }
+}
+
+/// Compares the fields that [`restrict`] does not filter by address.
+fn has_same_settings(old: &OverlayNetwork, new: &OverlayNetwork) -> bool {
+    let none = Scope::Only { macs: BTreeSet::new(), ips: BTreeSet::new() };
+    let settings = |network| restrict(network, &Ports::new(), &none).0;
+    let EgressPolicy { groups: _, classes, decisions } = &old.policy.egress;
+    (classes, decisions) == (&new.policy.egress.classes, &new.policy.egress.decisions)
+        && has_policies(old) == has_policies(new)
+        && settings(old) == settings(new)
+}
+
+/// Copies the settings of `network` and the entries in `scope`. Omits the egress ranges and their
+/// verdicts, which are large and belong to no endpoint.
+fn restrict(network: &OverlayNetwork, ports: &Ports, scope: &Scope) -> (OverlayNetwork, Ports) {
+    let policy = &network.policy;
+    let is_to = |connection: &Connection| scope.has_ip(&connection.to);
+    let verdicts = |all| filtered(all, |connection, _| is_to(connection));
+    let policy = NetworkPolicy {
+        groups: scope.by_ip(&policy.groups),
+        denied: verdicts(&policy.denied),
+        audited: verdicts(&policy.audited),
+        allowed: policy.allowed.iter().copied().filter(is_to).collect(),
+        allowed_by: verdicts(&policy.allowed_by),
+        egress: EgressPolicy { groups: scope.by_mac(&policy.egress.groups), ..Default::default() },
+        verdicts: policy.verdicts.clone(),
+        record: policy.record,
+        owners: scope.by_ip(&policy.owners),
+    };
+    let network = OverlayNetwork {
+        name: network.name.clone(),
+        gateways: network.gateways.clone(),
+        vips: network.vips.clone(),
+        policy,
+        remotes: scope.by_mac(&network.remotes),
+        forwarders: network.forwarders.clone(),
+        floating: network.floating.clone(),
+        flood: network.flood.clone(),
+        ports: filtered(&network.ports, |_, port: &Port| scope.has_mac(&port.mac)),
+        uplink: network.uplink.clone(),
+        ingress: network.ingress.clone(),
+        ..*network
+    };
+    (network, filtered(ports, |_, port| scope.has_mac(&port.identity.mac)))
+}
+
+fn filtered<K: Copy + Ord, V: Clone>(
+    all: &BTreeMap<K, V>,
+    keep: impl Fn(&K, &V) -> bool,
+) -> BTreeMap<K, V> {
+    let kept = all.iter().filter(|(key, value)| keep(key, value));
+    kept.map(|(key, value)| (*key, value.clone())).collect()
+}
+
+#[cfg(test)]
+mod tests;

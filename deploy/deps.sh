@@ -1,7 +1,7 @@
 #!/bin/sh
 # Installs the Debian packages that building, running and showing weft need, if they are missing, and
 # those for each word that is given:
-#   bpf        to compile the flow cache
+#   bpf        to compile the fast path's programs
 #   browser    to try the dashboard
 #   clients    languages that look names up in their own way
 #   cross      the C toolchain for arm64, and what builds virtual machines

@@ -3,6 +3,7 @@
 //! The flags of `weft agent` override the file. The [`daemon`](crate::daemon) reads the result
 //! once, at startup.
 
+mod extras;
 pub(crate) mod selector;
 
 use std::{
@@ -20,6 +21,7 @@ use weft_dns::{Resolvers, resolv_conf};
 use weft_model::{DnsName, Suite, parse};
 use weft_seal::{Offload, OffloadSwitches};
 
+pub(crate) use self::extras::Extras;
 use self::selector::Selector;
 use crate::text_file;
 
@@ -184,32 +186,34 @@ impl Config {
     ///
     /// Fails if the file is unreadable or invalid. A missing default file is not an error.
     pub fn load(path: Option<&Path>) -> Result<Self, ConfigError> {
-        Self::load_with_pool(path).map(|(config, _)| config)
+        Self::load_with_extras(path).map(|(config, _)| config)
     }
 
-    /// Like [`load`](Self::load), and also returns whether the file sets `uplink_pool`.
-    pub(crate) fn load_with_pool(path: Option<&Path>) -> Result<(Self, bool), ConfigError> {
-        let sets_pool = |text: &str| {
-            text.parse().is_ok_and(|keys: toml::Table| keys.contains_key("uplink_pool"))
-        };
+    /// Like [`load`](Self::load), and also returns the settings that `Config` has no field for.
+    pub(crate) fn load_with_extras(path: Option<&Path>) -> Result<(Self, Extras), ConfigError> {
         let file = path.unwrap_or_else(|| Path::new(DEFAULT_CONFIG));
         match text_file::read(file) {
-            Ok(text) => Self::parse(&text)
-                .map(|config| (config, sets_pool(&text)))
+            Ok(text) => Self::parse_with_extras(&text)
                 .map_err(|source| ConfigError::Invalid { path: file.into(), source }),
             Err(error) if error.kind() == io::ErrorKind::NotFound && path.is_none() => {
-                Ok((Self::default(), false))
+                Ok((Self::default(), Extras::default()))
             }
             Err(source) => Err(ConfigError::Unreadable { path: file.into(), source }),
         }
     }
 
+    #[cfg(test)]
     fn parse(text: &str) -> Result<Self, toml::de::Error> {
-        let mut config: Self = toml::from_str(text)?;
+        Self::parse_with_extras(text).map(|(config, _)| config)
+    }
+
+    fn parse_with_extras(text: &str) -> Result<(Self, Extras), toml::de::Error> {
+        let (extras, rest) = Extras::take_from(text)?;
+        let mut config: Self = toml::from_str(&rest)?;
         if let Some(Selector::Address(ip)) = config.selector {
             (config.advertise, config.selector) = (Some(ip), None);
         }
-        Ok(config)
+        Ok((config, extras))
     }
 
     /// Checks that the VXLAN port, the encryption ports and the agent's port `agent` are all

@@ -40,7 +40,7 @@ use self::{
     workloads::Workloads,
 };
 use crate::{
-    config::Config,
+    config::{Config, Extras},
     control::{self, Inputs, Outputs},
     engines::docker::{Docker, restore_egress_sources},
     host::{
@@ -60,11 +60,11 @@ use crate::{
 /// Fails if a subsystem cannot start, or if the state directory turns out to be a stale copy.
 pub fn run(config: Config) -> anyhow::Result<()> {
     let sets_pool = config.uplink_pool != Config::default().uplink_pool;
-    run_with_pool(config, sets_pool)
+    run_with_extras(config, Extras { sets_pool, ..Extras::default() })
 }
 
-/// Like [`run`]. `sets_pool` is whether the operator has set `uplink_pool`.
-pub(crate) fn run_with_pool(config: Config, sets_pool: bool) -> anyhow::Result<()> {
+/// Like [`run`], with the settings that `config` has no field for.
+pub(crate) fn run_with_extras(config: Config, extras: Extras) -> anyhow::Result<()> {
     logging::start();
     panics::exit_on_panic();
     weft_vxlan::limits::raise();
@@ -74,7 +74,7 @@ pub(crate) fn run_with_pool(config: Config, sets_pool: bool) -> anyhow::Result<(
     // wake both, which raises the idle CPU use by a fifth.
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    match runtime.block_on(serve(config, sets_pool, &mut lock)) {
+    match runtime.block_on(serve(config, extras, &mut lock)) {
         Ok(Exit::Stopped) => Ok(()),
         Ok(Exit::AddressChanged) => Err(restart::start_anew()).context("cannot restart the agent"),
         Err(error) => {
@@ -88,7 +88,7 @@ pub(crate) fn run_with_pool(config: Config, sets_pool: bool) -> anyhow::Result<(
 
 async fn serve(
     config: Config,
-    sets_pool: bool,
+    extras: Extras,
     lock: &mut Option<StateLock>,
 ) -> anyhow::Result<Exit> {
     let signals = Signals::register()?;
@@ -106,8 +106,7 @@ async fn serve(
     let (advertise, selection) = underlay_address::configured(&config, &host)?;
     config.refuse_port_clash(advertise.port())?;
     let (tracker, stop) = (TaskTracker::new(), CancellationToken::new());
-    let env =
-        Environment { config, sets_pool, identity, host, advertise, selection, tracker, stop };
+    let env = Environment { config, extras, identity, host, advertise, selection, tracker, stop };
     let agent = Agent::start(&env).await?;
 
     http::start(&env, &agent.api, socket).await?;
@@ -128,8 +127,7 @@ async fn serve(
 /// The inputs that all subsystems share at startup.
 struct Environment {
     config: Config,
-    /// Whether the operator has set `uplink_pool`.
-    sets_pool: bool,
+    extras: Extras,
     identity: Identity,
     /// The host's network namespace.
     host: Namespace,

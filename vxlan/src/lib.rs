@@ -16,13 +16,13 @@
 //! | `tables` | Plans and applies changes to links, FDB, neighbours and routes |
 //! | `rules` | Generates the nftables firewall rules |
 //! | `services` | The service load balancer |
-//! | `flow_cache` | The eBPF fast path |
+//! | `fast_path` | tc programs that forward packets past the rules |
 //! | `sandbox` | Changes inside container namespaces |
 //! | `host` | Published ports, host firewall, underlay and path probes |
 //! | `sys` | Wrappers for netlink, nftables, namespaces and sysctls |
 
 mod compat;
-mod flow_cache;
+mod fast_path;
 mod host;
 mod reconciler;
 mod rules;

@@ -238,7 +238,7 @@ pub struct Status {
     /// The expiry time of this node's certificate (RFC 3339).
     pub certificate_expires: String,
     pub tables: Vec<TableStatus>,
-    /// The networks whose flow cache is disabled on this host, each with the reason. These networks
+    /// The networks whose fast path is wholly or partly off on this host, with the reason. These networks
     /// work, but forward more slowly.
     #[serde(default)]
     pub flow_cache_off: BTreeMap<String, String>,

@@ -33,7 +33,7 @@ impl Agent {
     /// Runs the agent until it receives a termination signal. Flags override the configuration
     /// file.
     pub(super) fn run(self, socket: PathBuf) -> anyhow::Result<()> {
-        let (mut config, sets_pool) = Config::load_with_pool(self.config.as_deref())?;
+        let (mut config, extras) = Config::load_with_extras(self.config.as_deref())?;
         if socket.as_os_str() != config::DEFAULT_SOCKET {
             config.socket = socket;
         }
@@ -46,7 +46,7 @@ impl Agent {
         if let Some(Metrics(metrics)) = self.metrics {
             config.metrics = metrics;
         }
-        daemon::run_with_pool(config, sets_pool)
+        daemon::run_with_extras(config, extras)
     }
 }
 

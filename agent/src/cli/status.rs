@@ -150,7 +150,7 @@ fn show(reading: &Reading, details: bool, out: &mut Output<'_>) -> io::Result<()
     writeln!(out, "certificate  expires {}", status.certificate_expires)?;
     writeln!(out, "encryption   {}", offer(&status.encryption))?;
     for (network, reason) in &status.flow_cache_off {
-        writeln!(out, "flow cache   disabled on {network}: {reason}")?;
+        writeln!(out, "fast path    disabled on {network}: {reason}")?;
     }
     writeln!(out)?;
     out.table(

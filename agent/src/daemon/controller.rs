@@ -50,7 +50,8 @@ pub(super) async fn restore(
     let pool = env.config.uplink_pool.trunc();
     // The default route may lead to the peers, and a VPN may have its own routing table.
     let seeds = stored.seeds.iter().map(|seed| IpNet::from(seed.ip()));
-    let (setting, used) = (env.sets_pool.then_some(pool), seeds.chain(routed_ranges(&env.host)?));
+    let (setting, used) =
+        (env.extras.sets_pool.then_some(pool), seeds.chain(routed_ranges(&env.host)?));
     let choice = Choice::load(&env.config.state_dir, setting, &state, node, used)?;
     let links = Some(choice.link_pool(pool)).filter(|links| *links != pool);
     let reserved = Vec::from_iter(choice.range.into_iter().chain(links).map(IpNet::V4));

@@ -55,7 +55,13 @@ impl LocalHost {
             connection_limit: config.connection_limit(),
             ..weft_vxlan::Config::default()
         };
-        let plane = DataPlane::start(plane_config, desired_updates, tracker, stop)?;
+        let plane = DataPlane::start_with_fast_path(
+            plane_config,
+            env.extras.fast_path,
+            desired_updates,
+            tracker,
+            stop,
+        )?;
         let parents = Parents::new(host.clone());
         Ok(Self { watcher, observed, encryption, plane, parents, desired })
     }

@@ -319,7 +319,10 @@ impl Report {
     fn flow_cache_off(&self) -> BTreeMap<String, String> {
         let (plane, snapshot) = (self.plane.status().borrow().clone(), self.snapshot());
         let networks = plane.networks.iter().filter_map(|(id, network)| {
-            let reason = network.flow_cache_off.clone()?;
+            let tunnel = self.plane.tunnel_shortcut_off();
+            let tunnel = tunnel.filter(|_| network.carriage == Some(weft_vxlan::Carriage::Vxlan));
+            let tunnel = tunnel.map(|reason| format!("only the tunnel shortcut, because {reason}"));
+            let reason = network.flow_cache_off.clone().or(tunnel)?;
             Some((snapshot.cluster.network(*id)?.name.to_string(), reason))
         });
         networks.collect()

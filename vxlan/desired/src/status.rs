@@ -41,7 +41,7 @@ pub struct NetworkStatus {
     pub tables: BTreeMap<Table, TableStatus>,
     pub ports: BTreeSet<EndpointId>,
     pub seen: Seen,
-    /// The reason why the flow cache is disabled, if it is. All packets then take the slow path.
+    /// The reason why the fast path is disabled, if it is. All packets then take the slow path.
     pub flow_cache_off: Option<String>,
 }
 

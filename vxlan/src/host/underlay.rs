@@ -20,6 +20,7 @@ pub use self::addresses::{HostAddress, InterfaceKind, host_addresses};
 pub(crate) use self::link_changes::LinkChanges;
 use crate::{
     EXPOSED_PREFIX, NetlinkError, Prefix,
+    fast_path::TRANSIT_PREFIX,
     sys::{
         link::Link,
         namespace::Namespace,
@@ -328,7 +329,7 @@ pub(crate) fn foreign_routes<'a>(
 
 /// Returns whether the interface connects the host to a weft network.
 fn is_ours(link: &Link) -> bool {
-    [HOST_PREFIX, EXPOSED_PREFIX].iter().any(|prefix| link.name.starts_with(prefix))
+    [HOST_PREFIX, EXPOSED_PREFIX, TRANSIT_PREFIX].iter().any(|prefix| link.name.starts_with(prefix))
 }
 
 fn destination(route: &RouteMessage) -> Option<IpNet> {

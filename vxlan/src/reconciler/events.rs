@@ -128,6 +128,12 @@ fn route_change(
         libc::RTM_DELNEIGH => suspects.note_entry(message).is_some(),
         libc::RTM_DELNSID => true,
         libc::RTM_DELRULE => false,
+        // The fast path must not bypass a port's bandwidth limit.
+        libc::RTM_NEWQDISC | libc::RTM_DELQDISC
+            if message.payload().get(TCM_PARENT) == Some(&[0xff; 4]) =>
+        {
+            false
+        }
         _ => return None,
     };
     Some(if is_noted { Change::Suspects } else { Change::Links })
@@ -166,7 +172,10 @@ fn rule_change(message: Message<'_>) -> Option<Change> {
 
 /// The number of changed objects from which a pass reads all tables instead.
 const MAX_SUSPECTS: usize = 256;
-const ROUTE_GROUPS: [u32; 5] = [
+/// The position of `tcm_parent` in `struct tcmsg`. A root qdisc has all bits set.
+const TCM_PARENT: std::ops::Range<usize> = 12..16;
+const ROUTE_GROUPS: [u32; 6] = [
+    libc::RTNLGRP_TC,
     libc::RTNLGRP_LINK,
     libc::RTNLGRP_NEIGH,
     libc::RTNLGRP_NSID,

@@ -20,6 +20,7 @@ use weft_model::{Chain, Vni};
 
 use crate::{
     Desired, HostRules, OverlayNetwork, Table, Uplink,
+    fast_path::SharedPrograms,
     host::{
         firewall::{
             Firewalls,
@@ -35,6 +36,7 @@ use crate::{
         network::{self, Passes},
         schedule::Schedule,
         status::{AliasStatus, StatusWriter, Wake},
+        tunnel_shortcut::{PolicyChanges, TunnelShortcut},
         vni_guard::Guard,
     },
     rules::{self, EgressSources, HostState},
@@ -78,6 +80,7 @@ impl HostTask {
         let mut schedule = Schedule::new(resync);
         let (mut wake, mut full_resync) = (Wake::Start, true);
         let mut link_changes = LinkChanges::open(&kernel.namespace);
+        let policy_changes = PolicyChanges::open(&kernel.namespace);
         let mut poll = time::interval_at(Instant::now() + POLL, POLL);
         poll.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
         loop {
@@ -132,6 +135,10 @@ impl HostTask {
                     Ok(()) = egress_sources.changed() => Event::Pass(Wake::DesiredChanged),
                     () = link_changes.changed() => {
                         kernel.links_changed = true;
+                        Event::Pass(Wake::KernelChanged)
+                    }
+                    () = policy_changes.changed() => {
+                        kernel.shortcut.forget();
                         Event::Pass(Wake::KernelChanged)
                     }
                     change = events.changed() => Event::Kernel(change),
@@ -227,6 +234,7 @@ pub(crate) struct HostKernel {
     /// The underlay interfaces that are up and have an address.
     outside: BTreeSet<String>,
     firewalls: Firewalls,
+    pub(crate) shortcut: TunnelShortcut,
     /// The traffic that other firewalls block.
     pub(crate) blocks: watch::Sender<Arc<FirewallBlocks>>,
     /// Whether any network needs IPv4 forwarding, and IPv6 forwarding.
@@ -241,12 +249,14 @@ impl HostKernel {
         directory: Directory,
         guard: watch::Sender<Guard>,
         claims: Claims,
+        programs: SharedPrograms,
     ) -> Result<Self, KernelError> {
         Ok(Self {
             netlink: Netlink::open(&namespace)?,
             nft: Nft::open(&namespace)?,
             published: PublishedPorts::new(namespace.clone(), claims),
             firewalls: Firewalls::new(namespace.clone()),
+            shortcut: TunnelShortcut::new(programs),
             blocks: watch::Sender::default(),
             namespace,
             directory,
@@ -269,7 +279,18 @@ impl HostKernel {
         let v6 = uplinks.iter().any(|uplink| uplink.v6.is_some());
         self.families = [v4, v6];
         let read = self.read_host(&desired.host, full_resync);
+        // A recreated interface has lost its filters.
+        if full_resync || self.links_changed {
+            self.shortcut.forget();
+        }
         let rules = self.reconcile_rules(desired, full_resync);
+        let firewalls = read.is_ok().then_some(&self.firewalls);
+        self.shortcut.reconcile(
+            (&self.namespace, &mut self.netlink),
+            desired,
+            &self.state,
+            firewalls,
+        );
         // Forwarding is safe only once the rules are in place.
         let is_protected = read.is_ok() && rules.errors.is_empty();
         let (hidden, pools) = (Hidden::of(desired), &desired.host.uplink_pools);

@@ -13,4 +13,5 @@ pub(crate) mod pass;
 pub(crate) mod schedule;
 pub(crate) mod status;
 pub(crate) mod supervisor;
-pub(crate) mod vni_guard;
+pub(crate) mod tunnel_shortcut;
+mod vni_guard;

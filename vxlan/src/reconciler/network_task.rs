@@ -111,6 +111,14 @@ impl Timers {
 impl NetworkTask {
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let mut opened = None;
+        self.reconcile_until(stop, &mut opened).await;
+        // An older agent may start next, and knows only the connections in conntrack.
+        if let Some(Opened { mut kernel, .. }) = opened {
+            let _ = task::spawn_blocking(move || kernel.hand_over()).await;
+        }
+    }
+
+    async fn reconcile_until(&mut self, stop: CancellationToken, opened: &mut Option<Opened>) {
         let mut timers = Timers::new(self.context.resync);
         let scope = RereadScope { all: true, orphans: true, ..RereadScope::default() };
         let mut input = PassInput { command: None, firewall_error: None, wake: Wake::Start, scope };
@@ -138,7 +146,7 @@ impl NetworkTask {
                     },
                 }
             };
-            opened = self.pass(opened, target, input, &mut timers).await;
+            *opened = self.pass(opened.take(), target, input, &mut timers).await;
             timers.passes.postpone();
 
             let (wake, command) = loop {
@@ -158,7 +166,7 @@ impl NetworkTask {
                         None => Event::Stopped,
                     },
                     () = tap_lost(&mut broken, self.id) => Event::Kernel(Change::Links),
-                    change = changes(&mut opened) => Event::Kernel(change),
+                    change = changes(opened) => Event::Kernel(change),
                     () = time::sleep_until(due) => Event::Due,
                 };
                 match event {
@@ -269,7 +277,7 @@ impl NetworkTask {
         let settled = passes.values().all(|pass| pass.errors.is_empty());
         let pass_context = timers.passes.finish(wake, settled, served);
         let empty = ports.is_empty();
-        let flow_cache_off = kernel.flow_cache.off();
+        let flow_cache_off = kernel.fast_path.off();
         let found = ObservedState { carriage, ports: ports.clone(), seen, flow_cache_off };
         self.context.status.network(self.id, network, found, &passes, pass_context);
 

@@ -118,7 +118,6 @@ impl PassJob {
         let goal = target.network.as_ref().map(|network| Goal {
             network,
             pools: &target.pools,
-            services: target.services.as_deref(),
             connection_limit,
             reread: !is_current || scope.links || scope.all,
             full_resync: scope.all,

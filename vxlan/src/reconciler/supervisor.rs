@@ -20,6 +20,7 @@ use weft_seal::Tunnel;
 
 use crate::{
     AttachSpec, Attached, Desired, Flows, Missing, Status, VxlanPaths,
+    fast_path::SharedPrograms,
     host::{
         limits,
         path_probe::ProbeTask,
@@ -96,6 +97,7 @@ pub struct DataPlane {
     blocks: watch::Receiver<Arc<FirewallBlocks>>,
     egress_sources: watch::Sender<EgressSources>,
     aliases: watch::Receiver<AliasStatus>,
+    shortcut_off: watch::Receiver<Option<String>>,
 }
 
 impl DataPlane {
@@ -118,6 +120,19 @@ impl DataPlane {
         tracker: &TaskTracker,
         stop: &CancellationToken,
     ) -> Result<Self, StartError> {
+        Self::start_with_fast_path(config, true, desired, tracker, stop)
+    }
+
+    /// Like [`start`](Self::start). Without `fast_path`, all packets pass the nftables rules.
+    #[doc(hidden)]
+    pub fn start_with_fast_path(
+        config: Config,
+        fast_path: bool,
+        desired: watch::Receiver<Option<Arc<Desired>>>,
+        tracker: &TaskTracker,
+        stop: &CancellationToken,
+    ) -> Result<Self, StartError> {
+        let programs = SharedPrograms::new(fast_path);
         let host = match config.host {
             Some(host) => host,
             None => Namespace::current()?,
@@ -131,7 +146,14 @@ impl DataPlane {
 
         let claims = Claims::new(config.claims_last);
         let ports = HostPorts::new(host.clone(), status.clone(), &claims);
-        let kernel = HostKernel::open(host.clone(), directory.clone(), guard, claims.clone())?;
+        let kernel = HostKernel::open(
+            host.clone(),
+            directory.clone(),
+            guard,
+            claims.clone(),
+            programs.clone(),
+        )?;
+        let shortcut_off = kernel.shortcut.off.subscribe();
         let aliases = kernel.aliases.subscribe();
         let events = Events::open(&host, &kernel.nft.socket)?;
         let blocks = kernel.blocks.subscribe();
@@ -166,6 +188,7 @@ impl DataPlane {
                     tunnel: config.tunnel,
                     seed: config.seed,
                     connection_limit: config.connection_limit,
+                    programs,
                 },
                 resync: config.resync,
                 status: status.clone(),
@@ -192,6 +215,7 @@ impl DataPlane {
             blocks,
             egress_sources,
             aliases,
+            shortcut_off,
         })
     }
 
@@ -209,6 +233,12 @@ impl DataPlane {
     #[doc(hidden)]
     pub fn aliases(&self) -> AliasStatus {
         self.aliases.borrow().clone()
+    }
+
+    /// Returns the reason that all VXLAN packets pass the host's IP stack, if they do.
+    #[doc(hidden)]
+    pub fn tunnel_shortcut_off(&self) -> Option<String> {
+        self.shortcut_off.borrow().clone()
     }
 
     /// Returns a handle for checking whether host ports are free to publish.

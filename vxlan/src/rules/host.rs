@@ -128,6 +128,11 @@ fn tunnel_rules(host: &HostRules, tracked: bool, chains: &mut Vec<Chain>) -> Vec
         format!("udp dport {port} ip6 saddr . ip6 daddr . iifname @tunnels6 {accept}"),
         "meta l4proto tcp accept".into(),
     ];
+    // Most other datagrams need none of the remaining rules.
+    let ports = || sealed_ports.iter().chain([port]);
+    if let Some((low, high)) = ports().min().zip(ports().max()).filter(|(low, high)| low < high) {
+        prerouting.push(format!("udp dport != {low}-{high} accept"));
+    }
     let own_ports: Vec<_> = sealed_ports.iter().chain(agent_port).map(u16::to_string).collect();
     if !own_ports.is_empty() {
         chains.extend(path_mtu_chains(&own_ports.join(", "), *port));

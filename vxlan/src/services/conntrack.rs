@@ -2,6 +2,7 @@
 //! (`include/uapi/linux/netfilter/nfnetlink_conntrack.h`).
 
 mod departed;
+mod inserted;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,7 +15,10 @@ use nix::errno::Errno;
 use weft_desired::{Frontend, HostPort, NetworkBalance, Pool};
 use weft_model::{Family, Protocol};
 
-pub(crate) use self::departed::delete_departed;
+pub(crate) use self::{
+    departed::delete_departed,
+    inserted::{Translation, insert, mark_answered, remove},
+};
 use super::set::{Element, Kind};
 use crate::{
     sys::nft::{

@@ -39,6 +39,11 @@ impl Installed {
         Self { seed, ..Self::default() }
     }
 
+    /// Iterates over the set elements that the kernel should have.
+    pub(crate) fn elements(&self) -> impl Iterator<Item = &Element> {
+        self.elements.keys().chain(&self.lingering)
+    }
+
     /// Updates the tracked state to `desired` and returns the kernel changes that this requires.
     pub(crate) fn update(&mut self, desired: &NetworkBalance) -> Change {
         // SNAT elements depend on the gateways, so a gateway change rebuilds every frontend.

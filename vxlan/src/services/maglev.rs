@@ -53,7 +53,7 @@ pub fn maglev(weights: &BTreeMap<EndpointId, u16>, seed: u32) -> Vec<EndpointId>
 /// the size remaps most clients. The kernel uses about 150 bytes per slot. The smallest prime gives
 /// a 10 KiB table, which is affordable for 10,000 services and exact to 3% for two to four
 /// backends.
-fn table_size(weights: impl Iterator<Item = u16> + Clone) -> usize {
+pub(super) fn table_size(weights: impl Iterator<Item = u16> + Clone) -> usize {
     let total: u64 = weights.clone().map(u64::from).sum();
     let (count, least) = (weights.clone().count(), weights.min().unwrap_or(1).max(1));
     // Size by the equivalent number of backends of the lowest weight.

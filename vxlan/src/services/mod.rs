@@ -22,7 +22,7 @@ mod slots;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -31,7 +31,9 @@ pub use maglev::maglev;
 use weft_desired::{Counters, Frontend, NetworkBalance, Traffic};
 use weft_model::{MacAddr, Protocol};
 
-pub(crate) use self::{base::USER, dead_backends::AddressesInUse, kernel::element_counter};
+pub(crate) use self::{
+    base::USER, dead_backends::AddressesInUse, kernel::element_counter, slots::predictable_slots,
+};
 use self::{
     conntrack::{Connection, Identity},
     dead_backends::Suspects,
@@ -99,6 +101,12 @@ impl Services {
     /// Returns whether `balance` is the last applied configuration. Does not read the kernel.
     pub(crate) fn has(&self, balance: &Arc<NetworkBalance>) -> bool {
         self.known.as_ref().is_some_and(|known| Arc::ptr_eq(known, balance) || known == balance)
+    }
+
+    /// Returns the TCP addresses and ports whose replies the rules redirect to the gateway, including
+    /// those of removed backends that still have connections. Port 0 stands for all.
+    pub(crate) fn tcp_backends(&self) -> BTreeSet<(IpAddr, u16)> {
+        self.installed.elements().filter_map(Element::tcp_backend).collect()
     }
 
     /// Returns whether no other program has changed the namespace's nftables since the last read.
@@ -299,6 +307,16 @@ impl Services {
         self.gone.clear();
         Ok(())
     }
+}
+
+/// Returns the TCP addresses and ports of the backends in `balance`. Port 0 stands for all.
+pub(crate) fn tcp_backends(balance: &NetworkBalance) -> impl Iterator<Item = (IpAddr, u16)> {
+    let frontends = balance.frontends.iter().filter(|(it, _)| it.protocol == Protocol::Tcp);
+    let targets = frontends.flat_map(|(frontend, pool)| {
+        slots::family_backends(*frontend, pool)
+            .map(|(_, backend)| slots::target(*frontend, backend))
+    });
+    targets.map(|target| (target.ip, target.port.unwrap_or(0)))
 }
 
 const ATTEMPTS: u32 = 3;

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, net::IpAddr};
 use weft_model::{Family, MacAddr, Protocol};
 
 use super::{BRIDGE, INET};
-use crate::sys::nft::{Table, protocol_number};
+use crate::sys::nft::{Table, address_of, protocol_number};
 
 /// A set or map in one of the service tables.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -236,6 +236,18 @@ impl Element {
             Key::Address | Key::Mac | Key::Request => {}
         }
         Self { set, key }
+    }
+
+    /// Returns the address and port of an element that redirects TCP replies. Port 0 stands for all.
+    pub(crate) fn tcp_backend(&self) -> Option<(IpAddr, u16)> {
+        let (ip, rest) =
+            self.key.split_at_checked(if self.set.family == Family::V4 { 4 } else { 16 })?;
+        let port = match (self.set.kind, rest) {
+            (Kind::Replies, [_, _, _, _, high, low, ..]) => u16::from_be_bytes([*high, *low]),
+            (Kind::AddressReplies, [_, ..]) => 0,
+            _ => return None,
+        };
+        address_of(ip).filter(|_| rest[0] == protocol_number(Protocol::Tcp)).map(|ip| (ip, port))
     }
 
     pub(crate) fn client(mac: MacAddr) -> Self {

@@ -16,3 +16,4 @@ pub(crate) mod receive_buffer;
 pub(crate) mod reconcile;
 pub(crate) mod route;
 pub(crate) mod sysctl;
+pub(crate) mod xfrm;

@@ -40,7 +40,7 @@ pub(crate) fn network() -> Settings {
         ("net/ipv6/conf/br0/accept_untracked_na", "1"),
         // Packet counters reveal connections that get no replies.
         ("net/netfilter/nf_conntrack_acct", "1"),
-        // The flow cache hides most packets of a busy connection from conntrack. Conntrack must
+        // The fast path hides most packets of a busy connection from conntrack. Conntrack must
         // therefore accept out-of-window packets, and must not shorten the timeout of connections
         // that appear unacknowledged or retransmitting.
         ("net/netfilter/nf_conntrack_tcp_be_liberal", "1"),

@@ -7,11 +7,21 @@ use std::{
 
 use weft_model::MacAddr;
 
+use crate::{OverlayNetwork, tables::ports::Ports};
+
 /// The addresses whose kernel entries a pass plans. It leaves all other entries alone.
 #[derive(Debug)]
 pub(crate) enum Scope {
     All,
     Only { macs: BTreeSet<MacAddr>, ips: BTreeSet<IpAddr> },
+}
+
+/// A network and its ports, with only the endpoints in `scope`.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Part<'a> {
+    pub(crate) scope: &'a Scope,
+    pub(crate) network: &'a OverlayNetwork,
+    pub(crate) ports: &'a Ports,
 }
 
 impl Scope {

@@ -26,6 +26,10 @@ pub(crate) fn run_isolated(mut builder: Builder, test: impl AsyncFnOnce(PathBuf)
         let none = None::<&str>;
         mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
         mount(Some("tmpfs"), &path, Some("tmpfs"), MsFlags::empty(), none).unwrap();
+        // `ip` warns about the stale entries of other programs.
+        if Path::new("/run/netns").exists() {
+            mount(Some("tmpfs"), "/run/netns", Some("tmpfs"), MsFlags::empty(), none).unwrap();
+        }
         builder.enable_all().build().unwrap().block_on(test(path));
     })
     .join();

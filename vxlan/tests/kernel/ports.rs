@@ -18,7 +18,7 @@ async fn one_host(lab: &Lab, nets: &[Net]) -> Host {
 
 /// Lists the veths in a network's namespace.
 fn ports(host: &Host, net: &Net) -> String {
-    run(&host.network_namespace(net.id()), "ip -br link show type veth")
+    run(&host.network_namespace(net.id()), "ip -br link show type veth | sed /^tr0@/d")
 }
 
 #[test]

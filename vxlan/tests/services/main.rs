@@ -12,11 +12,12 @@ mod lab;
 mod site;
 mod traffic;
 
+mod cached_flows;
 mod changes;
 mod direct;
 mod east_west;
 mod exposed;
-mod flow_cache;
+mod fast_path;
 mod ingress;
 mod own_ports;
 mod ports;

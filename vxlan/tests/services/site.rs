@@ -1,6 +1,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, SocketAddr},
+    path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
@@ -36,6 +37,13 @@ pub(crate) struct Site {
     _wire: Namespace,
 }
 
+/// The settings of a host's data plane.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Options {
+    pub(crate) is_slow: bool,
+    pub(crate) has_aliases: bool,
+}
+
 /// A published port and its backend containers.
 #[derive(Clone, Debug)]
 pub(crate) struct PublishedPort {
@@ -61,11 +69,12 @@ impl PublishedPort {
 
 /// Runs `test` on a new [`Site`] in private namespaces.
 pub(crate) fn on_site(test: impl AsyncFnOnce(Site) + Send + 'static) {
-    run_isolated(runtime_builder(), async move |dir| test(Site::new(&dir).await).await);
+    let site = async move |dir: PathBuf| test(Site::new(&dir, Options::default()).await).await;
+    run_isolated(runtime_builder(), site);
 }
 
 impl Site {
-    async fn new(dir: &std::path::Path) -> Self {
+    pub(crate) async fn new(dir: &Path, options: Options) -> Self {
         let wire = namespace(dir, "wire");
         run(&wire, "ip link add wire0 type bridge; ip link set wire0 up");
         let join = |name: &str, n: u8| {
@@ -88,7 +97,7 @@ impl Site {
         for n in HOSTS {
             let host = join(&format!("host{n}"), n);
             let gate =
-                SiteHost::start(n, host, dir.join(format!("run{n}")), DesiredServices::default());
+                SiteHost::start(host, dir.join(format!("run{n}")), n, desired(n, options), options);
             let sandbox = namespace(dir, &format!("container{n}"));
             gate.plane.attach(spec(n, &sandbox)).await.unwrap_or_else(|error| panic!("{error:?}"));
             serve(n, &sandbox, TARGET);
@@ -119,7 +128,8 @@ pub(crate) fn addresses(n: u8) -> [IpAddr; 2] {
 pub(crate) struct SiteHost {
     pub(crate) n: u8,
     pub(crate) namespace: Namespace,
-    runtime_dir: std::path::PathBuf,
+    runtime_dir: PathBuf,
+    pub(crate) options: Options,
     desired: watch::Sender<Option<Arc<Desired>>>,
     pub(crate) plane: DataPlane,
     tracker: TaskTracker,
@@ -128,26 +138,12 @@ pub(crate) struct SiteHost {
 
 impl SiteHost {
     fn start(
-        n: u8,
         namespace: Namespace,
-        runtime_dir: std::path::PathBuf,
-        services: DesiredServices,
+        runtime_dir: PathBuf,
+        n: u8,
+        desired: Desired,
+        options: Options,
     ) -> Self {
-        let desired = Desired {
-            networks: [(net(), Arc::new(network(n)))].into(),
-            host: HostRules {
-                local: [vtep(n)].into(),
-                vteps: HOSTS.into_iter().filter(|at| *at != n).map(vtep).collect(),
-                uplink_pools: vec![
-                    "169.254.192.0/18".parse().unwrap(),
-                    "fd77::/64".parse().unwrap(),
-                ],
-                ..HostRules::default()
-            },
-            services,
-            keep_unknown: false,
-            probed: BTreeMap::new(),
-        };
         let (desired, followed) = watch::channel(Some(Arc::new(desired)));
         let (tracker, stop) = (TaskTracker::new(), CancellationToken::new());
         // A long resync interval ensures that repairs are triggered by notifications.
@@ -159,20 +155,26 @@ impl SiteHost {
             claims_last: Duration::ZERO,
             ..weft_vxlan::Config::default()
         };
-        let plane = DataPlane::start(config, followed, &tracker, &stop).unwrap();
+        let plane =
+            DataPlane::start_with_fast_path(config, !options.is_slow, followed, &tracker, &stop)
+                .unwrap();
         let stop = stop.drop_guard();
-        Self { n, namespace, runtime_dir, desired, plane, tracker, stop }
+        Self { n, namespace, runtime_dir, options, desired, plane, tracker, stop }
     }
 
     /// Stops the agent without cleanup, runs `meanwhile`, and starts a new agent.
     pub(crate) async fn restart(self, meanwhile: impl AsyncFnOnce()) -> Self {
-        let Self { n, namespace, runtime_dir, desired, plane, tracker, stop } = self;
+        let Self { n, namespace, runtime_dir, options, desired, plane, tracker, stop } = self;
         drop((plane, stop));
         tracker.close();
         tracker.wait().await;
         meanwhile().await;
         let desired = desired.borrow().clone().map(Arc::unwrap_or_clone).unwrap();
-        Self::start(n, namespace, runtime_dir, desired.services)
+        Self::start(namespace, runtime_dir, n, desired, options)
+    }
+
+    pub(crate) fn network_namespace(&self) -> Namespace {
+        Namespace::open(self.runtime_dir.join(weft_vxlan::namespace_name(net()))).unwrap()
     }
 
     pub(crate) fn open(&self, published: &[PublishedPort]) {
@@ -217,16 +219,32 @@ impl SiteHost {
         .await;
     }
 
-    async fn carries_network(&self) {
+    pub(crate) async fn carries_network(&self) {
         let status = self.plane.status();
+        let wanted = self.desired.borrow().as_ref().unwrap().networks[&net()].clone();
         eventually("the data plane settles", async || {
             let status = status.borrow().clone();
-            match status.networks.get(&net()).and_then(|net| net.in_force.forwarding.as_ref()) {
-                Some(_) => Ok(()),
-                None => Err(format!("{status:#?}")),
+            match status.networks.get(&net()).and_then(|net| net.in_force.protection.as_ref()) {
+                Some(applied) if *applied == wanted => Ok(()),
+                _ => Err(format!("{status:#?}")),
             }
         })
         .await;
+    }
+}
+
+fn desired(n: u8, options: Options) -> Desired {
+    let aliases = ["10.119.0.0/16", "fd78::/112"].into_iter().filter(|_| options.has_aliases);
+    let pools = aliases.chain(["169.254.192.0/18", "fd77::/64"]);
+    Desired {
+        networks: [(net(), Arc::new(network(n)))].into(),
+        host: HostRules {
+            local: [vtep(n)].into(),
+            vteps: HOSTS.into_iter().filter(|at| *at != n).map(vtep).collect(),
+            uplink_pools: pools.map(|pool| pool.parse().unwrap()).collect(),
+            ..HostRules::default()
+        },
+        ..Desired::default()
     }
 }
 
@@ -326,6 +344,6 @@ fn network(host: u8) -> OverlayNetwork {
 }
 
 /// The port that the containers listen on.
-const TARGET: u16 = 80;
+pub(crate) const TARGET: u16 = 80;
 const HOSTS: [u8; 3] = [1, 2, 3];
 pub(crate) const CLIENT: u8 = 9;

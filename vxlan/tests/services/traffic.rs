@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, Protocol as Protocol4, Socket, Type};
 use weft_model::Protocol;
 use weft_vxlan::{Namespace, NamespaceError};
@@ -120,6 +121,31 @@ impl TcpClient {
         Self::over(stream.map_err(|error| classify(&error))?)
     }
 
+    /// Opens `count` connections in quick succession.
+    pub(crate) fn start_many(sandbox: &Namespace, to: (IpAddr, u16), count: usize) -> Vec<Self> {
+        let connect = |_| TcpStream::connect_timeout(&to.into(), TIMEOUT);
+        let streams = sandbox
+            .run(|| Ok::<_, Failed>((0..count).map(connect).collect::<io::Result<Vec<_>>>()?));
+        streams.unwrap().into_iter().map(|stream| Self::over(stream).unwrap()).collect()
+    }
+
+    /// Returns whether a handshake completes. Waits only briefly if it is expected not to.
+    pub(crate) fn is_accepted(sandbox: &Namespace, to: (IpAddr, u16), expects_drop: bool) -> bool {
+        let timeout = if expects_drop { Duration::from_millis(300) } else { TIMEOUT };
+        sandbox
+            .run(|| Ok::<_, Failed>(TcpStream::connect_timeout(&to.into(), timeout).is_ok()))
+            .unwrap()
+    }
+
+    /// Resets the connection, which frees its port at once.
+    pub(crate) fn abort(self) {
+        Socket::from(self.stream).set_linger(Some(Duration::ZERO)).unwrap();
+    }
+
+    pub(crate) fn port(&self) -> u16 {
+        self.stream.local_addr().unwrap().port()
+    }
+
     /// Closes the connection and waits for the server to close its side.
     pub(crate) fn close(mut self) {
         self.stream.shutdown(Shutdown::Write).unwrap();
@@ -143,6 +169,18 @@ impl TcpClient {
     /// Discards `length` echoed bytes that a proxy inserted into the stream.
     pub(crate) fn discard(&mut self, length: usize) {
         self.stream.read_exact(&mut vec![0; length.saturating_sub(self.surplus)]).unwrap();
+    }
+
+    /// Sends `length` bytes, and returns whether they are echoed intact.
+    pub(crate) fn echo(&mut self, length: usize) -> Result<bool, RequestError> {
+        let sent: Vec<_> = (0..length).map(|at| (at % 251) as u8).collect();
+        let (mut received, mut stream) = (vec![0; length], &self.stream);
+        stream.set_write_timeout(Some(TIMEOUT)).unwrap();
+        thread::scope(|scope| {
+            scope.spawn(|| (&self.stream).write_all(&sent));
+            stream.read_exact(&mut received).map_err(|error| classify(&error))
+        })?;
+        Ok(received == sent)
     }
 
     /// Checks that the connection still echoes data.
@@ -183,6 +221,18 @@ impl UdpClient {
     /// Sends `length` bytes and returns whether a reply arrives.
     pub(crate) fn is_answered(&self, length: usize) -> bool {
         self.0.send(&vec![b'?'; length]).and_then(|_| self.0.recv(&mut [0; 1])).is_ok()
+    }
+
+    /// Returns whether a datagram causes an ICMP error.
+    pub(crate) fn is_refused(&self) -> bool {
+        self.request(8) == Err(RequestError::Refused)
+    }
+
+    /// Sends `count` datagrams of `length` bytes with one call, and returns the lengths of the replies.
+    pub(crate) fn send_segments(&self, length: u16, count: usize) -> Vec<usize> {
+        setsockopt(&self.0, sockopt::UdpGsoSegment, &length.into()).unwrap();
+        self.0.send(&vec![b'?'; usize::from(length) * count]).unwrap();
+        (0..count).map_while(|_| self.0.recv(&mut [0; 65_535]).ok()).collect()
     }
 
     /// Sends `length` bytes and waits for the reply.

@@ -72,7 +72,7 @@ impl Sighting {
             (true, _, true) => format!("leaving the host on {interface}"),
             (true, _, false) => format!("entering the host on {interface}"),
             (false, "vx0" | "tap0", true) => "entering the tunnel to another host".into(),
-            (false, "vx0" | "tap0", false) => "arriving from another host".into(),
+            (false, "vx0" | "tap0" | "tr0", false) => "arriving from another host".into(),
             (false, "br0" | "up0", _) => format!("at the gateway of network {network}"),
             (false, _, true) => "entering the container to which it is addressed".into(),
             (false, _, false) => format!("entering network {network} from its container"),
@@ -95,6 +95,8 @@ fn follow(
     let open = || Ok::<_, EchoError>(Socket::new(Domain::for_address(any), Type::STREAM, None)?);
     let socket = sandbox.run(open)?;
     socket.bind(&any.into())?;
+    // The fast path leaves a SYN with this TTL alone.
+    if to.is_ipv4() { socket.set_ttl_v4(255) } else { socket.set_unicast_hops_v6(255) }?;
     let mark = socket.local_addr()?.as_socket().map_or(0, |address| address.port());
     let captures = places.map(|place| place.run(|| Ok::<_, EchoError>(capture(mark)?)));
     match port {

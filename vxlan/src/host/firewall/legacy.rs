@@ -5,12 +5,14 @@ use std::{fs, net::IpAddr};
 use ipnet::IpNet;
 
 use super::{
-    ruleset::{Chain, Key, MARK, Rule, Table, Test, Verdict, XT_STATES},
+    ruleset::{
+        Chain, Key, MARK, Rule, Table, Test, Verdict, XT_ALTERING, XT_INSPECTING, XT_STATES,
+    },
     run,
 };
 use crate::{KernelError, Namespace, sys::nft::uapi::*};
 
-/// Reads the filter tables that exist. Listing another one would create it.
+/// Reads the filter, mangle and raw tables that exist. Listing another one would create it.
 pub(super) fn read(namespace: &Namespace) -> Result<Vec<Table>, KernelError> {
     namespace.run(|| {
         let mut tables = Vec::new();
@@ -18,9 +20,13 @@ pub(super) fn read(namespace: &Namespace) -> Result<Vec<Table>, KernelError> {
             [(NFPROTO_IPV4, "ip_tables_names"), (NFPROTO_IPV6, "ip6_tables_names")]
         {
             let names = fs::read_to_string(format!("/proc/thread-self/net/{file}"));
-            if names.is_ok_and(|names| names.lines().any(|name| name == TABLE)) {
+            let names = names.unwrap_or_default();
+            for name in [TABLE, "mangle", "raw"]
+                .into_iter()
+                .filter(|it| names.lines().any(|name| name == *it))
+            {
                 // Unlike `iptables -S`, this does not take the lock that other programs need.
-                let saved = run(&format!("{}-save", program(family)), &["-t", TABLE], "")?;
+                let saved = run(&format!("{}-save", program(family)), &["-t", name], "")?;
                 tables.push(parse(family, &saved));
             }
         }
@@ -50,6 +56,7 @@ pub(super) fn parse(family: u8, saved: &str) -> Table {
                 let rule = parse_rule(options, &table);
                 table.chains.entry((*name).into()).or_default().rules.push(rule);
             }
+            [name] if name.starts_with('*') => table.name = name[1..].into(),
             [name, policy, ..] if name.starts_with(':') => {
                 let hook = match *name {
                     ":INPUT" => Some(NF_INET_LOCAL_IN),
@@ -57,8 +64,15 @@ pub(super) fn parse(family: u8, saved: &str) -> Table {
                     ":OUTPUT" => Some(NF_INET_LOCAL_OUT),
                     _ => None,
                 };
+                let hook = hook.filter(|_| table.name == TABLE);
                 let stage = hook.map(|hook| (hook, 0));
-                let chain = Chain { hook, stage, drops: *policy == "DROP", rules: Vec::new() };
+                let is_inbound = match *name {
+                    ":PREROUTING" | ":INPUT" => Some(true),
+                    ":OUTPUT" | ":POSTROUTING" => Some(false),
+                    _ => None,
+                };
+                let chain =
+                    Chain { hook, stage, is_inbound, drops: *policy == "DROP", rules: Vec::new() };
                 table.chains.insert(name[1..].into(), chain);
             }
             _ => {}
@@ -87,6 +101,8 @@ fn parse_rule(options: &[&str], table: &Table) -> Rule {
             continue;
         }
         let value = words.next_if(|word| !word.starts_with(['-', '!'])).unwrap_or_default();
+        rule.inspects |= option == "-m" && XT_INSPECTING.contains(&value);
+        rule.alters |= option == "-j" && XT_ALTERING.contains(&value);
         match option {
             "-j" | "-g" => {
                 match value {

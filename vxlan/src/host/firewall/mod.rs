@@ -11,10 +11,12 @@
 //! | [`ports`] | Evaluates the rules for the cluster ports, and builds commands that open them |
 //! | [`blocks`] | Finds rules that drop all egress, or all traffic to a published port |
 //! | [`missed`] | Finds rules that miss containers without an alias |
+//! | [`fine_rules`] | Finds rules that must see every VXLAN packet |
 //! | [`forwarding`] | Confines IP forwarding to weft's networks if only weft needs it |
 
 pub(crate) mod blocks;
 mod exceptions;
+mod fine_rules;
 mod firewalld;
 pub(crate) mod forwarding;
 mod legacy;
@@ -24,6 +26,7 @@ pub(crate) mod ports;
 mod ruleset;
 
 use std::{
+    collections::BTreeMap,
     io::Write as _,
     mem,
     process::{Command, Stdio},
@@ -31,6 +34,7 @@ use std::{
 
 use ipnet::IpNet;
 use weft_desired::FirewallBlocks;
+use weft_model::VtepAddr;
 
 use self::{blocks::Traffic, exceptions::Update, missed::Hidden, ruleset::Table};
 use crate::{
@@ -104,6 +108,19 @@ impl Firewalls {
     /// Returns whether a firewall accepts tunnel packets only if conntrack has seen them.
     pub(crate) fn need_tracking(&self, host: &HostRules) -> bool {
         self.nftables.iter().chain(&self.legacy).any(|table| ports::needs_tracking(table, host))
+    }
+
+    /// Names a chain with a rule that must see every VXLAN packet. `towards` are the interfaces that
+    /// lead to the peers.
+    pub(crate) fn fine_rule(
+        &self,
+        host: &HostRules,
+        towards: &BTreeMap<VtepAddr, String>,
+    ) -> Option<String> {
+        self.nftables
+            .iter()
+            .chain(&self.legacy)
+            .find_map(|table| fine_rules::find(table, host, towards))
     }
 
     /// Names a chain with a forward rule that depends on something `hidden`.

@@ -3,7 +3,9 @@
 
 use std::{collections::BTreeMap, ops::Bound};
 
-use super::ruleset::{Chain, Key, MARK, Range, Rule, Table, Test, Verdict, between};
+use super::ruleset::{
+    Chain, Key, MARK, Range, Rule, Table, Test, Verdict, XT_ALTERING, XT_INSPECTING, between,
+};
 use crate::sys::nft::{
     self, Netfilter, NetfilterError, Request, Response, Writer, attribute, attributes, nested,
     number, text, uapi::*,
@@ -19,7 +21,7 @@ pub(super) fn read(socket: &mut Netfilter) -> Result<Vec<Table>, NetfilterError>
         let name = string(&body, NFTA_TABLE_NAME);
         let flags = integer(&body, NFTA_TABLE_FLAGS).unwrap_or(0);
         let is_owned = flags & NFT_TABLE_F_OWNER != 0;
-        let is_ip = [NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6].contains(&family);
+        let is_ip = [NFPROTO_INET, NFPROTO_IPV4, NFPROTO_IPV6, NFPROTO_NETDEV].contains(&family);
         let is_foreign = !name.starts_with(MARK) || name == USER_TABLE;
         if is_ip && flags & NFT_TABLE_F_DORMANT == 0 && is_foreign {
             let table = Table { family, name: name.clone(), is_owned, ..Table::default() };
@@ -31,7 +33,10 @@ pub(super) fn read(socket: &mut Netfilter) -> Result<Vec<Table>, NetfilterError>
             continue;
         };
         let hook = nested(&body, &[NFTA_CHAIN_HOOK, NFTA_HOOK_HOOKNUM]).and_then(number);
-        let hook = hook.filter(|_| string(&body, NFTA_CHAIN_TYPE) == "filter");
+        let kind = string(&body, NFTA_CHAIN_TYPE);
+        // NAT chains do not see untracked packets.
+        let is_inbound = hook.filter(|_| kind != "nat").and_then(|hook| is_inbound(family, hook));
+        let hook = hook.filter(|_| kind == "filter" && family != NFPROTO_NETDEV);
         let priority = nested(&body, &[NFTA_CHAIN_HOOK, NFTA_HOOK_PRIORITY]).and_then(number);
         let chain = Chain {
             stage: hook.zip(priority.map(u32::cast_signed)),
@@ -39,13 +44,16 @@ pub(super) fn read(socket: &mut Netfilter) -> Result<Vec<Table>, NetfilterError>
                 [NF_INET_LOCAL_IN, NF_INET_FORWARD, NF_INET_LOCAL_OUT].contains(hook)
                     && table.name != USER_TABLE
             }),
+            is_inbound,
             drops: integer(&body, NFTA_CHAIN_POLICY) == Some(NF_DROP),
             rules: Vec::new(),
         };
         table.chains.insert(string(&body, NFTA_CHAIN_NAME), chain);
     }
     let mut tables: Vec<_> = tables.into_values().collect();
-    tables.retain(|table| table.chains.values().any(|chain| chain.stage.is_some()));
+    tables.retain(|table| {
+        table.chains.values().any(|it| it.stage.is_some() || it.is_inbound.is_some())
+    });
     for Table { family, name, chains, .. } in &mut tables {
         let selector = [(NFTA_RULE_TABLE, name.as_str())];
         for Response { body, .. } in dump(socket, NFT_MSG_GETRULE, *family, &selector)? {
@@ -56,6 +64,14 @@ pub(super) fn read(socket: &mut Netfilter) -> Result<Vec<Table>, NetfilterError>
         }
     }
     Ok(tables)
+}
+
+fn is_inbound(family: u8, hook: u32) -> Option<bool> {
+    match (family, hook) {
+        (NFPROTO_NETDEV, _) => Some(hook == libc::NF_NETDEV_INGRESS.cast_unsigned()),
+        (_, NF_INET_FORWARD) => None,
+        _ => Some(![NF_INET_LOCAL_OUT, libc::NF_INET_POST_ROUTING.cast_unsigned()].contains(&hook)),
+    }
 }
 
 fn dump(
@@ -119,7 +135,10 @@ fn decode(
     let (mut loaded, mut loads) = (Test::OTHER, 0);
     for (_, expression) in attributes(attribute(body, NFTA_RULE_EXPRESSIONS).unwrap_or_default()) {
         let data = attribute(expression, NFTA_EXPR_DATA).unwrap_or_default();
-        match string(expression, NFTA_EXPR_NAME).as_str() {
+        let name = string(expression, NFTA_EXPR_NAME);
+        rule.inspects |= inspects(&name, data);
+        rule.alters |= alters(&name, data);
+        match name.as_str() {
             "counter" => {}
             "objref" if integer(data, NFTA_OBJREF_IMM_TYPE) == Some(NFT_OBJECT_COUNTER) => {}
             "log" => rule.logs = true,
@@ -198,6 +217,38 @@ fn decode(
     }
     entries.push(rule);
     Ok(entries)
+}
+
+fn inspects(expression: &str, data: &[u8]) -> bool {
+    match expression {
+        "limit" | "quota" | "numgen" | "hash" | "inner" => true,
+        // A named limit or quota, or a set whose elements have one.
+        "objref" => integer(data, NFTA_OBJREF_IMM_TYPE) != Some(NFT_OBJECT_COUNTER),
+        "dynset" => nested(data, &[NFTA_DYNSET_EXPR, NFTA_EXPR_NAME])
+            .map(text)
+            .is_some_and(|it| it != "counter"),
+        "meta" => integer(data, NFTA_META_KEY) == Some(NFT_META_LEN),
+        "payload" => {
+            let [base, offset, length] = [NFTA_PAYLOAD_BASE, NFTA_PAYLOAD_OFFSET, NFTA_PAYLOAD_LEN]
+                .map(|kind| integer(data, kind).unwrap_or(0));
+            // Anything after the ports, and the length of an IPv4 packet.
+            base > NFT_PAYLOAD_TRANSPORT_HEADER
+                || (base == NFT_PAYLOAD_TRANSPORT_HEADER && offset + length > 4)
+                || [base, offset] == [NFT_PAYLOAD_NETWORK_HEADER, 2]
+        }
+        "match" => XT_INSPECTING.contains(&string(data, NFTA_MATCH_NAME).as_str()),
+        _ => false,
+    }
+}
+
+fn alters(expression: &str, data: &[u8]) -> bool {
+    match expression {
+        "queue" | "dup" | "fwd" | "tproxy" => true,
+        "meta" => attribute(data, NFTA_META_SREG).is_some(),
+        "payload" => attribute(data, NFTA_PAYLOAD_SREG).is_some(),
+        "target" => XT_ALTERING.contains(&string(data, NFTA_TARGET_NAME).as_str()),
+        _ => false,
+    }
 }
 
 /// The expressions that load a packet property into a register.
@@ -327,6 +378,9 @@ const NFT_CT_PROTO_DST: u32 = 12;
 const NFTA_CT_DIRECTION: u16 = 3;
 const NFTA_LOOKUP_FLAGS: u16 = 5;
 const NFT_LOOKUP_F_INV: u32 = 1;
+const NFTA_DYNSET_EXPR: u16 = 7;
+const NFTA_META_SREG: u16 = 3;
+const NFT_META_LEN: u32 = 0;
 const NFT_META_IIF: u32 = 4;
 const NFT_META_OIF: u32 = 5;
 const NFT_META_IIFNAME: u32 = 6;

@@ -10,7 +10,7 @@ use std::{
 };
 
 use crate::{
-    sys::nft::uapi::{NFPROTO_IPV4, NFPROTO_IPV6},
+    sys::nft::uapi::{NFPROTO_IPV4, NFPROTO_IPV6, NFPROTO_NETDEV},
     tables::uplink::HOST_PREFIX,
 };
 
@@ -34,6 +34,13 @@ pub(super) const XT_SNAT: u16 = 64;
 pub(super) const XT_DNAT: u16 = 128;
 pub(super) const XT_UNTRACKED: u16 = 256;
 
+/// The iptables matches that make a rule [inspect](Rule::inspects) packets.
+pub(super) const XT_INSPECTING: [&str; 10] =
+    ["limit", "hashlimit", "statistic", "quota", "length", "u32", "string", "bpf", "dscp", "tos"];
+/// The iptables targets that [alter](Rule::alters) packets.
+pub(super) const XT_ALTERING: [&str; 10] =
+    ["MARK", "HMARK", "DSCP", "TOS", "TTL", "ECN", "CLASSIFY", "NFQUEUE", "TEE", "TPROXY"];
+
 #[derive(Debug, Default, Eq, PartialEq)]
 pub(super) struct Table {
     /// The address family (`NFPROTO_*`).
@@ -51,6 +58,8 @@ pub(super) struct Chain {
     pub(super) hook: Option<u32>,
     /// The hook and priority of any base chain of type `filter`.
     pub(super) stage: Option<(u32, i32)>,
+    /// For a base chain that sees the host's own packets, whether it sees those that it receives.
+    pub(super) is_inbound: Option<bool>,
     /// Whether the chain's policy is `drop`.
     pub(super) drops: bool,
     pub(super) rules: Vec<Rule>,
@@ -65,6 +74,10 @@ pub(super) struct Rule {
     pub(super) tests: Vec<Test>,
     pub(super) verdict: Verdict,
     pub(super) logs: bool,
+    /// Whether the rule matches on a rate, a length or the payload.
+    pub(super) inspects: bool,
+    /// Whether the rule marks, changes, copies or queues packets.
+    pub(super) alters: bool,
     /// Whether an iptables-legacy rule matches on the output interface.
     pub(super) matches_output: bool,
     /// Whether the rule's comment is [`MARK`].
@@ -263,6 +276,7 @@ impl fmt::Display for Table {
         let family = match self.family {
             NFPROTO_IPV4 => "ip",
             NFPROTO_IPV6 => "ip6",
+            NFPROTO_NETDEV => "netdev",
             _ => "inet",
         };
         write!(f, "{family} {}", self.name)

@@ -12,6 +12,7 @@ use weft_seal::{OffloadSwitches, Tap};
 
 use crate::{
     Sandbox, Table,
+    fast_path::SharedPrograms,
     host::published::{Claims, Containers, PublishedPorts, Ranges},
     limits::DEFAULT_CONNECTION_LIMIT,
     reconciler::{
@@ -108,14 +109,14 @@ impl Preflight {
         let goal = Goal {
             network: &Arc::new(sample::network()),
             pools: &target.pools,
-            services: target.services.as_deref(),
             connection_limit: DEFAULT_CONNECTION_LIMIT,
             reread: false,
             full_resync: false,
         };
         let no_tunnel = Err(missing(ENCRYPTION, "the sample network is not encrypted"));
+        let (namespace, programs) = (Namespace::temporary()?, SharedPrograms::new(true));
         let mut kernel =
-            NetworkKernel::new(goal.network.id, Namespace::temporary()?, host, no_tunnel, 0)?;
+            NetworkKernel::new(goal.network.id, namespace, host, no_tunnel, 0, programs)?;
 
         let path = format!("/proc/self/fd/{}", sandbox.file().as_raw_fd());
         let (attached, passes) =
@@ -130,7 +131,7 @@ impl Preflight {
         let scope = RereadScope { connections: true, ..RereadScope::default() };
         let error = kernel.reconcile_services(&target, scope).0.and_then(|pass| pass.error);
         self.required.extend(error.map(|error| missing(SERVICES, error)));
-        self.optional.extend(kernel.flow_cache.off().map(|reason| missing(FLOW_CACHE, reason)));
+        self.optional.extend(kernel.fast_path.off().map(|reason| missing(FAST_PATH, reason)));
         Ok(())
     }
 }
@@ -205,8 +206,8 @@ const DNS: Feature = ("DNS redirection", NFTABLES);
 const NFTABLES: &str = "use nftables 0.9.8 or later and Linux 5.10 or later, with the kernel's \
     nft_* and nf_conntrack_netlink modules installed; reboot if the kernel has been upgraded";
 
-const FLOW_CACHE: Feature =
-    ("flow cache", "networks work without it, but use more CPU for each packet");
+const FAST_PATH: Feature =
+    ("fast path", "networks work without it, but use more CPU for each packet");
 const OFFLOADS: Feature =
     ("offload", "encrypted networks work without it, but are faster with Linux 6.2 or later");
 const ENCRYPTION: Feature = ("encryption", "encrypted networks need access to /dev/net/tun");

@@ -27,6 +27,23 @@ impl NetworkKernel {
         target: &Target,
         scope: RereadScope,
     ) -> (Option<ServicesPass>, Option<Duration>) {
+        let (fast_path, kernel) = self.shortcuts();
+        fast_path.before_services(kernel, target.services.as_ref());
+        let (pass, next_sweep) = self.reconcile_tables(target, scope);
+        let is_applied =
+            target.services.as_ref().map_or(!self.has_services, |it| self.services.has(it));
+        let is_needed = pass.is_some() || self.fast_path.lacks_backends();
+        let backends = (is_applied && is_needed).then(|| self.services.tcp_backends());
+        let (fast_path, kernel) = self.shortcuts();
+        fast_path.after_services(kernel, backends, scope.all);
+        (pass, next_sweep)
+    }
+
+    fn reconcile_tables(
+        &mut self,
+        target: &Target,
+        scope: RereadScope,
+    ) -> (Option<ServicesPass>, Option<Duration>) {
         let Some(desired) = &target.services else {
             if !self.has_services {
                 return (None, None);
@@ -47,7 +64,7 @@ impl NetworkKernel {
                 Ok(outcome) => {
                     pass.applied = outcome.applied;
                     if outcome.counters_reset {
-                        self.flow_cache.reset_counters();
+                        self.fast_path.reset_counters();
                     }
                 }
                 Err(error) => {
@@ -73,10 +90,10 @@ impl NetworkKernel {
         ((!idle).then_some(pass), next_sweep)
     }
 
-    /// Returns the traffic counters of the network's frontends, including flow cache hits.
+    /// Returns the traffic counters of the network's frontends, including those of the fast path.
     pub(crate) fn counters(&mut self) -> Result<BTreeMap<Frontend, Counters>, QueryError> {
         let mut counters = self.services.counters(&mut self.nft)?;
-        self.flow_cache.add_to(&mut counters);
+        self.fast_path.add_to(&mut counters);
         Ok(counters)
     }
 
@@ -84,6 +101,7 @@ impl NetworkKernel {
     pub(crate) fn connections(
         &mut self,
     ) -> Result<BTreeMap<Frontend, BTreeMap<SocketAddr, u64>>, QueryError> {
+        self.hand_over();
         Ok(self.services.connections(&mut self.nft)?)
     }
 }

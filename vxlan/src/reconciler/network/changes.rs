@@ -17,7 +17,10 @@ use weft_model::{MacAddr, changed_keys, differences};
 use crate::{
     Connection, NetworkPolicy, OverlayNetwork, Port,
     rules::{has_policies, targets_collide},
-    tables::{ports::Ports, scope::Scope},
+    tables::{
+        ports::Ports,
+        scope::{Part, Scope},
+    },
 };
 
 /// The inputs of the last pass, which has succeeded.
@@ -36,14 +39,6 @@ pub(super) struct Changes {
     scope: Scope,
     before: (OverlayNetwork, Ports),
     after: (OverlayNetwork, Ports),
-}
-
-/// A network and its ports, with only the endpoints in `scope`.
-#[derive(Clone, Copy, Debug)]
-pub(super) struct Part<'a> {
-    pub(super) scope: &'a Scope,
-    pub(super) network: &'a OverlayNetwork,
-    pub(super) ports: &'a Ports,
 }
 
 impl Changes {

@@ -49,6 +49,7 @@ impl NetworkKernel {
         &mut self,
         has_left: impl Fn(IpAddr) -> bool,
     ) -> Result<(), KernelError> {
+        self.hand_over();
         conntrack::delete_departed(&mut self.nft.socket, &self.host_namespace, &has_left)?;
         self.delete_counts(has_left)
     }

@@ -62,7 +62,13 @@ impl NetworkKernel {
     /// Returns the traffic counters of each local endpoint.
     pub(crate) fn traffic(&mut self) -> Result<BTreeMap<EndpointId, PortTraffic>, QueryError> {
         let links = self.inside.links_with_traffic().map_err(KernelError::from)?;
-        let port = |link: &Link| Some((ports::port(link, None)?.0, link.peer_traffic));
+        let port = |link: &Link| {
+            let endpoint = ports::port(link, None)?.0;
+            // Only the container's end counts the packets that the fast path delivers.
+            let peer = link.peer.and_then(|index| self.inside.link_in(link.peer_nsid, index).ok());
+            let received = peer.map_or(link.peer_traffic.received, |peer| peer.peer_traffic.sent);
+            Some((endpoint, PortTraffic { received, ..link.peer_traffic }))
+        };
         Ok(links.values().filter_map(port).collect())
     }
 

@@ -1,7 +1,6 @@
 //! Reconciles everything inside one network's namespace. All methods block.
 
 mod balancing;
-mod caching;
 mod changes;
 mod connection_counts;
 mod conntrack_entries;
@@ -9,6 +8,7 @@ mod discovery;
 mod endpoints;
 mod ipv4_only;
 mod policy;
+mod shortcuts;
 mod suspects;
 mod udp_flows;
 
@@ -20,7 +20,6 @@ use std::{
 };
 
 use ipnet::IpNet;
-use weft_desired::NetworkBalance;
 use weft_model::{Chain, EndpointId, NetworkId};
 use weft_seal::Tunnel;
 
@@ -28,12 +27,12 @@ pub(crate) use self::discovery::{
     found_ports, leftovers, present_endpoints, present_networks, present_vnis,
 };
 use self::{
-    changes::{Baseline, Changes, Part},
+    changes::{Baseline, Changes},
     discovery::is_macvlan,
 };
 use crate::{
     Carriage, Missing, OverlayNetwork, Seen, Table, Transport,
-    flow_cache::FlowCache,
+    fast_path::{FastPath, SharedPrograms, delete_transit},
     reconciler::pass::Target,
     rules::{NetworkRules, network_tables},
     sandbox::macvlan,
@@ -57,7 +56,7 @@ use crate::{
         neighbours::{self, KernelNeighbours, Neighbours},
         observed,
         ports::{self, KernelPorts, Ports},
-        scope::Scope,
+        scope::{Part, Scope},
         tunnel_port::TunnelPort,
         uplink::{self, KernelUplink, UplinkState},
         vtep::{TAP, VXLAN},
@@ -74,6 +73,7 @@ pub(crate) struct HostResources {
     pub(crate) seed: u32,
     /// The maximum number of egress connections of each container address.
     pub(crate) connection_limit: NonZeroU32,
+    pub(crate) programs: SharedPrograms,
 }
 
 /// The inputs of one reconcile pass.
@@ -81,7 +81,6 @@ pub(crate) struct HostResources {
 pub(crate) struct Goal<'a> {
     pub(crate) network: &'a Arc<OverlayNetwork>,
     pub(crate) pools: &'a [IpNet],
-    pub(crate) services: Option<&'a NetworkBalance>,
     pub(crate) connection_limit: NonZeroU32,
     /// Whether to discard cached kernel state, because another program may have changed it.
     pub(crate) reread: bool,
@@ -106,7 +105,7 @@ pub(crate) struct NetworkKernel {
     services: Services,
     /// Whether service tables may exist. Starts as `true`, so that leftovers are checked once.
     has_services: bool,
-    pub(crate) flow_cache: FlowCache,
+    pub(crate) fast_path: FastPath,
     cache: KernelCache,
     /// Whether ingress routes may exist. Starts as `true`, so that leftovers are checked once.
     has_ingress: bool,
@@ -141,8 +140,8 @@ struct KernelCache {
     sysctls: bool,
     ingress: Option<PolicyRouting>,
     uplink: Option<UplinkState>,
-    /// The interface indexes of the VTEP device and the uplink.
-    trunk_links: Option<Vec<u32>>,
+    /// Whether the fast path knows the current links other than the ports.
+    has_fast_path_links: bool,
     /// The inputs that the cached tables match. `None` makes the next pass plan all endpoints.
     baseline: Option<Baseline>,
 }
@@ -154,11 +153,11 @@ impl NetworkKernel {
         resources: &HostResources,
         wanted: bool,
     ) -> Result<Self, KernelError> {
-        let HostResources { directory, host, tunnel, seed, .. } = resources;
+        let HostResources { directory, host, tunnel, seed, programs, .. } = resources;
         let name = namespace_name(id);
         let (namespace, is_new) =
             if wanted { directory.ensure(&name)? } else { (directory.open(&name)?, false) };
-        let kernel = Self::new(id, namespace, host, tunnel.clone(), *seed)?;
+        let kernel = Self::new(id, namespace, host, tunnel.clone(), *seed, programs.clone())?;
         Ok(Self { local_owners: is_new.then(BTreeMap::new), ..kernel })
     }
 
@@ -170,6 +169,7 @@ impl NetworkKernel {
         host: &Namespace,
         tunnel: Result<Tunnel, Missing>,
         seed: u32,
+        programs: SharedPrograms,
     ) -> Result<Self, KernelError> {
         ipv6::enable(&namespace)?;
         let mut inside = Netlink::open(&namespace)?;
@@ -185,7 +185,7 @@ impl NetworkKernel {
             rules: nft::RulesCache::default(),
             services: Services::new(seed),
             has_services: true,
-            flow_cache: FlowCache::new(id),
+            fast_path: FastPath::new(id, programs, seed),
             cache: KernelCache::default(),
             has_ingress: true,
             settled: false,
@@ -259,8 +259,8 @@ impl NetworkKernel {
         let owners = self.reconcile_rules(part, before, goal, &mut passes);
         self.reconcile_ingress(network, &mut passes);
         self.reconcile_uplink(network, goal.pools, &mut passes);
-        self.reconcile_flow_cache(goal, &ports);
-        // This follows the flow cache step, which discards the previous agent's cached flows.
+        self.reconcile_fast_path(goal, whole, part);
+        // This follows the fast path's step, which discards the previous agent's cached flows.
         self.delete_stale_flows(part, owners, &mut passes);
 
         let has_links = [Table::Links, Table::Uplink]
@@ -546,7 +546,7 @@ impl NetworkKernel {
             tracing::warn!(network = %self.id, error = %Chain(&error), "failed to delete the conntrack entries of previous aliases");
         }
         self.cache.uplink = pass.errors.is_empty().then_some(wanted);
-        self.cache.trunk_links = None;
+        self.cache.has_fast_path_links = false;
         passes.insert(Table::Uplink, pass);
     }
 
@@ -606,6 +606,9 @@ impl NetworkKernel {
         for vtep_device in [VXLAN, TAP] {
             delete(&mut self.inside, vtep_device);
         }
+        if let Err(error) = delete_transit(&mut self.inside) {
+            tracing::warn!(error = %Chain(&error), "failed to delete the transit link of an unmounted namespace");
+        }
         self.present.into_keys().collect()
     }
 
@@ -619,6 +622,7 @@ impl NetworkKernel {
             tracing::warn!(network = %self.id, error = %Chain(&error), "failed to delete the host's conntrack entries of the network");
         }
         self.host.delete_link(&uplink::host_name(self.id))?;
+        delete_transit(&mut self.inside)?;
         for port in self.ports()?.values() {
             self.inside.delete_link(&port.name)?;
         }

@@ -124,7 +124,7 @@ for length in [2000] * 99 + [28, 2000]: link.sendto(bytes.fromhex(frame % length
 }
 
 #[test]
-fn custom_rules_disable_cache() {
+fn custom_rules_disable_fast_path() {
     in_lab(&[1, 11], async |lab| {
         serve(11, lab.sandbox(11), 8080);
         lab.one.serve(&service(None, &[11]).balance(1)).await;

@@ -1,10 +1,11 @@
-//! Minimal bpf(2) wrappers for the flow cache.
+//! Minimal bpf(2) wrappers for the fast path.
 
 #![expect(unsafe_code, reason = "libc has no wrapper for bpf(2)")]
 
 use std::{
     io,
     mem::zeroed,
+    net::{IpAddr, Ipv6Addr},
     os::fd::{AsRawFd, FromRawFd as _, OwnedFd, RawFd},
 };
 
@@ -15,6 +16,7 @@ use aya_obj::generated::{bpf_attr, bpf_cmd, bpf_insn, bpf_map_info, bpf_prog_inf
 pub(super) struct Program {
     fd: OwnedFd,
     pub(super) id: u32,
+    pub(super) name: &'static str,
 }
 
 /// An open BPF map.
@@ -52,7 +54,7 @@ impl From<io::Error> for LoadError {
 }
 
 impl Program {
-    pub(super) fn load(name: &str, instructions: &[bpf_insn]) -> Result<Self, LoadError> {
+    pub(super) fn load(name: &'static str, instructions: &[bpf_insn]) -> Result<Self, LoadError> {
         // Logging slows the verifier down, so only a second attempt asks for the log.
         Self::load_logged(name, instructions, &mut []).or_else(|source| {
             let mut log = vec![0; LOG_BYTES];
@@ -65,7 +67,11 @@ impl Program {
     }
 
     /// Loads a program. The verifier writes to `log` unless that is empty.
-    fn load_logged(name: &str, instructions: &[bpf_insn], log: &mut [u8]) -> io::Result<Self> {
+    fn load_logged(
+        name: &'static str,
+        instructions: &[bpf_insn],
+        log: &mut [u8],
+    ) -> io::Result<Self> {
         // SAFETY: `insns` points to `insn_cnt` instructions, `log_buf` to `log_size` bytes, and
         // `license` to a NUL-terminated string.
         unsafe {
@@ -82,7 +88,7 @@ impl Program {
                 }
             })?;
             let id = describe(&fd, zeroed::<bpf_prog_info>())?.id;
-            Ok(Self { fd, id })
+            Ok(Self { fd, id, name })
         }
     }
 }
@@ -104,7 +110,7 @@ impl Map {
     /// Opens the map with parameters `spec` that the program with id `program` uses, if there is
     /// one.
     pub(super) fn of_program(program: u32, spec: MapSpec) -> Option<Self> {
-        let mut ids = [0u32; 8];
+        let mut ids = [0u32; 32];
         // SAFETY: the only pointer is to `ids`, passed with its length. All zeros is a valid value
         // of both info structs.
         unsafe {
@@ -130,16 +136,34 @@ impl Map {
         }
     }
 
+    pub(super) fn spec(&self) -> MapSpec {
+        self.spec
+    }
+
     pub(super) fn get(&self, key: &[u8]) -> io::Result<Vec<u8>> {
-        self.element(bpf_cmd::BPF_MAP_LOOKUP_ELEM, Some(key))
+        let value = vec![0; self.spec.value_bytes as usize];
+        self.element(bpf_cmd::BPF_MAP_LOOKUP_ELEM, Some(key), value)
     }
 
-    pub(super) fn insert_zeros(&self, key: &[u8]) -> io::Result<()> {
-        self.element(bpf_cmd::BPF_MAP_UPDATE_ELEM, Some(key)).map(drop)
+    pub(super) fn put(&self, key: &[u8], value: &[u8]) -> io::Result<()> {
+        self.element(bpf_cmd::BPF_MAP_UPDATE_ELEM, Some(key), value.into()).map(drop)
     }
 
+    /// Succeeds if the key does not exist.
     pub(super) fn remove(&self, key: &[u8]) -> io::Result<()> {
-        self.element(bpf_cmd::BPF_MAP_DELETE_ELEM, Some(key)).map(drop)
+        match self.element(bpf_cmd::BPF_MAP_DELETE_ELEM, Some(key), Vec::new()) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Reads the value of an array with one element.
+    pub(super) fn value(&self) -> io::Result<Vec<u8>> {
+        self.get(&[0; 4])
+    }
+
+    pub(super) fn set_value(&self, value: &[u8]) -> io::Result<()> {
+        self.put(&[0; 4], value)
     }
 
     /// Lists the keys. If a program changes the map meanwhile, some may be repeated or missing.
@@ -147,7 +171,9 @@ impl Map {
         let mut keys = Vec::new();
         // The kernel starts again whenever the previous key has been deleted.
         while keys.len() < 2 * self.spec.entries as usize {
-            match self.element(bpf_cmd::BPF_MAP_GET_NEXT_KEY, keys.last().map(Vec::as_slice)) {
+            let (last, next) =
+                (keys.last().map(Vec::as_slice), vec![0; self.spec.key_bytes as usize]);
+            match self.element(bpf_cmd::BPF_MAP_GET_NEXT_KEY, last, next) {
                 Ok(key) => keys.push(key),
                 Err(error) if error.kind() == io::ErrorKind::NotFound => break,
                 Err(error) => return Err(error),
@@ -156,17 +182,23 @@ impl Map {
         Ok(keys)
     }
 
-    /// Runs an element command on a hash map, and returns the value or the next key.
-    fn element(&self, command: bpf_cmd, key: Option<&[u8]>) -> io::Result<Vec<u8>> {
+    /// Runs an element command. `buffer` is the value or the next key, and is returned afterwards.
+    fn element(
+        &self,
+        command: bpf_cmd,
+        key: Option<&[u8]>,
+        mut buffer: Vec<u8>,
+    ) -> io::Result<Vec<u8>> {
         let MapSpec { kind, key_bytes, value_bytes, .. } = self.spec;
-        assert!(matches!(kind, BPF_MAP_TYPE_HASH | BPF_MAP_TYPE_LRU_HASH));
+        assert!(matches!(kind, BPF_MAP_TYPE_HASH | BPF_MAP_TYPE_ARRAY | BPF_MAP_TYPE_LRU_HASH));
         assert!(key.is_none_or(|key| key.len() == key_bytes as usize));
-        let mut buffer = match command {
-            bpf_cmd::BPF_MAP_DELETE_ELEM => Vec::new(),
-            bpf_cmd::BPF_MAP_GET_NEXT_KEY => vec![0; key_bytes as usize],
-            _ => vec![0; value_bytes as usize],
+        let buffer_bytes = match command {
+            bpf_cmd::BPF_MAP_DELETE_ELEM => 0,
+            bpf_cmd::BPF_MAP_GET_NEXT_KEY => key_bytes,
+            _ => value_bytes,
         };
-        // SAFETY: the key and the output buffer have the sizes that the map was created with.
+        assert_eq!(buffer.len(), buffer_bytes as usize);
+        // SAFETY: the key and the buffer have the sizes that the map was created with.
         unsafe {
             call(command, |attr| {
                 let element = &mut attr.__bindgen_anon_2;
@@ -204,6 +236,23 @@ impl AsRawFd for Map {
     fn as_raw_fd(&self) -> RawFd {
         self.fd.as_raw_fd()
     }
+}
+
+/// Splits a key or value into fields of equal size.
+pub(super) fn words<const N: usize>(bytes: &[u8]) -> &[[u8; N]] {
+    bytes.as_chunks().0
+}
+
+/// Encodes an address as the programs do: an IPv4 address is followed by zeros.
+pub(super) fn address_bytes(ip: IpAddr) -> [u8; 16] {
+    match ip {
+        IpAddr::V4(ip) => Ipv6Addr::from_bits(u128::from(ip.to_bits()) << 96).octets(),
+        IpAddr::V6(ip) => ip.octets(),
+    }
+}
+
+pub(super) fn address_of(bytes: [u8; 16], is_v6: bool) -> IpAddr {
+    if is_v6 { bytes.into() } else { words::<4>(&bytes)[0].into() }
 }
 
 fn kernel_name(name: &str) -> Name {
@@ -255,6 +304,7 @@ unsafe fn call(command: bpf_cmd, fill: impl FnOnce(&mut bpf_attr)) -> io::Result
 }
 
 const BPF_MAP_TYPE_HASH: u32 = 1;
+const BPF_MAP_TYPE_ARRAY: u32 = 2;
 const BPF_MAP_TYPE_LRU_HASH: u32 = 9;
 /// The size of the verifier's log. Before Linux 6.4, a longer log loses its end.
 const LOG_BYTES: usize = 8 << 20;

@@ -1,0 +1,112 @@
+//! The links of a network that are not ports, including the transit pair.
+//!
+//! A tc program cannot redirect a packet into another namespace, except through a veth. The transit
+//! pair carries tunnel packets between a network's programs and the host's. It has no addresses, and
+//! both ends drop whatever else they receive.
+
+use std::{fs, os::fd::AsRawFd as _, sync::LazyLock};
+
+use netlink_packet_route::link::LinkAttribute;
+use weft_model::NetworkId;
+
+use crate::{
+    OverlayNetwork, Transport,
+    sys::{
+        link,
+        namespace::Namespace,
+        netlink::{Netlink, NetlinkError},
+    },
+    tables::{uplink::UPLINK, vtep::device},
+};
+
+/// The transit link's name in the network's namespace.
+const TRANSIT: &str = "tr0";
+/// The name prefix of transit links in the host's namespace.
+pub(crate) const TRANSIT_PREFIX: &str = "wft";
+
+/// Whether a veth counts the packets of `bpf_redirect_peer`, as it does from Linux 6.7 on.
+static COUNTS_PEER_REDIRECTS: LazyLock<bool> = LazyLock::new(|| {
+    let release = fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
+    let numbers =
+        release.split(|c: char| !c.is_ascii_digit()).map_while(|it| it.parse::<u32>().ok());
+    numbers.take(2).ge([6, 7])
+});
+
+/// The interface indexes of the links that exist.
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(super) struct Links {
+    /// The VTEP device.
+    pub(super) trunk: Option<u32>,
+    pub(super) uplink: Option<u32>,
+    pub(super) transit: Option<Transit>,
+    /// Whether packets may skip the transmit path of ports and the uplink. That path has the qdisc
+    /// of a bandwidth limit, and older kernels count a container's packets only there.
+    pub(super) may_enter: bool,
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) struct Transit {
+    pub(super) inside: u32,
+    pub(super) host: u32,
+}
+
+impl Links {
+    /// Reads the links of `network`. Creates its transit pair if it needs one.
+    pub(super) fn ensure(
+        network: &OverlayNetwork,
+        namespace: &Namespace,
+        inside: &mut Netlink,
+        host: &mut Netlink,
+    ) -> Result<Self, NetlinkError> {
+        let mut index =
+            |name| Ok::<_, NetlinkError>(inside.find_link(name)?.map(|link| link.index));
+        let trunk = device(network.transport).map(&mut index).transpose()?.flatten();
+        let uplink = index(UPLINK)?;
+        let transit = has_tunnel_shortcut(network) && trunk.is_some();
+        let transit = transit.then(|| Transit::ensure(network.id, namespace, inside, host));
+        let may_enter = *COUNTS_PEER_REDIRECTS && !inside.has_added_qdisc()?;
+        Ok(Self { trunk, uplink, transit: transit.transpose()?, may_enter })
+    }
+}
+
+/// Returns whether the programs can build the tunnel packets of `network`. They cannot compute the
+/// UDP checksum that IPv6 requires, and path probes must take the VXLAN device's path.
+pub(crate) fn has_tunnel_shortcut(network: &OverlayNetwork) -> bool {
+    matches!(network.transport, Transport::Vxlan { local, dont_fragment: false, .. } if local.ip().is_ipv4())
+}
+
+impl Transit {
+    fn ensure(
+        network: NetworkId,
+        namespace: &Namespace,
+        inside: &mut Netlink,
+        host: &mut Netlink,
+    ) -> Result<Self, NetlinkError> {
+        let name = host_name(network);
+        if inside.find_link(TRANSIT)?.is_none() {
+            // The kernel may not have destroyed the network's previous namespace yet.
+            host.delete_link(&name)?;
+            let mut peer = link::named(TRANSIT);
+            peer.attributes.push(LinkAttribute::NetNsFd(namespace.file().as_raw_fd()));
+            host.create_link(link::veth(&name, peer))?;
+        }
+        let bring_up = |netlink: &mut Netlink, name: &str| {
+            let link = netlink.link(name)?;
+            if !link.up {
+                netlink.change_link(name, link::no_address_generation().into_iter().collect())?;
+                netlink.set_up(name)?;
+            }
+            Ok::<_, NetlinkError>(link.index)
+        };
+        Ok(Self { inside: bring_up(inside, TRANSIT)?, host: bring_up(host, &name)? })
+    }
+}
+
+/// Deletes the transit pair of the network that `inside` belongs to, if it has one.
+pub(crate) fn delete_transit(inside: &mut Netlink) -> Result<(), NetlinkError> {
+    inside.delete_link(TRANSIT)
+}
+
+fn host_name(network: NetworkId) -> String {
+    format!("{TRANSIT_PREFIX}{}", network.short())
+}

@@ -1,0 +1,204 @@
+//! Attaches programs with tc. The filters keep running when the agent stops.
+//!
+//! Each link of a network has a `clsact` qdisc, and all those qdiscs share two filter blocks (tc(8),
+//! `ingress_block`). A new port therefore costs one request. Release 0.2.0 uses the same blocks and
+//! priority, so a rollback replaces the programs.
+
+use std::{collections::BTreeMap, os::fd::AsRawFd as _};
+
+use netlink_packet_core::{DefaultNla, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_route::{
+    RouteNetlinkMessage,
+    tc::{TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHandle, TcHeader, TcMessage, TcOption},
+};
+use nix::errno::Errno;
+
+use super::bpf::Program;
+use crate::sys::netlink::{Netlink, NetlinkError, ignore_missing};
+
+/// A shared tc filter block. The discriminant is the block index.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Block {
+    Ingress = 6790,
+    Egress = 6791,
+}
+
+/// A place for a filter: a shared block, or one side of the link with an index.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Hook {
+    Block(Block),
+    Ingress(u32),
+    Egress(u32),
+}
+
+/// The qdisc that holds a link's ingress filters.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Qdisc {
+    /// Whether it also has egress filters, unlike the older `ingress` qdisc.
+    pub(super) is_clsact: bool,
+    pub(super) has_blocks: bool,
+}
+
+/// The filter that has weft's priority.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Filter {
+    pub(super) program: Option<u32>,
+    pub(super) is_ours: bool,
+}
+
+impl Block {
+    fn attribute(self) -> TcAttribute {
+        let kind = match self {
+            Self::Ingress => TCA_INGRESS_BLOCK,
+            Self::Egress => TCA_EGRESS_BLOCK,
+        };
+        TcAttribute::Other(DefaultNla::new(kind, (self as u32).to_ne_bytes().into()))
+    }
+}
+
+impl Hook {
+    /// Builds a message that identifies all filters of the hook.
+    fn filters(self) -> TcMessage {
+        let (index, parent) = match self {
+            Self::Block(block) => (TcHeader::TCM_IFINDEX_MAGIC_BLOCK, block as u32),
+            Self::Ingress(index) => (index, CLSACT_INGRESS),
+            Self::Egress(index) => (index, CLSACT_EGRESS),
+        };
+        let mut message = TcMessage::with_index(index.cast_signed());
+        message.header.parent = parent.into();
+        message
+    }
+
+    /// Builds a message that identifies weft's filter.
+    fn filter(self) -> TcMessage {
+        let mut message = self.filters();
+        message.header.handle = 1.into();
+        message.header.info = PRIORITY << 16 | u32::from((libc::ETH_P_ALL as u16).to_be());
+        message.attributes.push(TcAttribute::Kind("bpf".into()));
+        message
+    }
+}
+
+impl Netlink {
+    /// Returns the qdiscs with ingress filters, by the index of their link.
+    pub(super) fn ingress_qdiscs(&mut self) -> Result<BTreeMap<u32, Qdisc>, NetlinkError> {
+        let qdiscs = self.qdiscs()?.into_iter().filter_map(|qdisc| {
+            let is_clsact = qdisc.attributes.contains(&TcAttribute::Kind("clsact".into()));
+            let has_blocks = qdisc.attributes.contains(&Block::Ingress.attribute());
+            let link = qdisc.header.index.cast_unsigned();
+            (qdisc.header.parent == TcHandle::CLSACT)
+                .then_some((link, Qdisc { is_clsact, has_blocks }))
+        });
+        Ok(qdiscs.collect())
+    }
+
+    /// Returns whether any link has a root qdisc other than its default, which has no handle.
+    pub(super) fn has_added_qdisc(&mut self) -> Result<bool, NetlinkError> {
+        let is_added =
+            |it: &TcMessage| it.header.parent == TcHandle::ROOT && it.header.handle.major != 0;
+        Ok(self.qdiscs()?.iter().any(is_added))
+    }
+
+    fn qdiscs(&mut self) -> Result<Vec<TcMessage>, NetlinkError> {
+        let all = self.dump(&RouteNetlinkMessage::GetQueueDiscipline(TcMessage::default()))?;
+        let qdiscs = all.into_iter().filter_map(|message| match message {
+            RouteNetlinkMessage::NewQueueDiscipline(qdisc) => Some(qdisc),
+            _ => None,
+        });
+        Ok(qdiscs.collect())
+    }
+
+    /// Adds a `clsact` qdisc with the shared `blocks` to a link, which briefly pauses its traffic.
+    /// Succeeds if the link no longer exists.
+    pub(super) fn add_qdisc(&mut self, link: u32, blocks: &[Block]) -> Result<(), NetlinkError> {
+        let mut message = clsact(link);
+        message.attributes.extend(blocks.iter().map(|block| block.attribute()));
+        let message = RouteNetlinkMessage::NewQueueDiscipline(message);
+        match self.request(message, NLM_F_CREATE | NLM_F_EXCL) {
+            Err(error) if error.errno() == Some(Errno::ENODEV) => Ok(()),
+            outcome => outcome,
+        }
+    }
+
+    /// Deletes a link's `clsact` qdisc if it has no filters. It would stop the operator from adding
+    /// an `ingress` qdisc.
+    pub(super) fn remove_unused_qdisc(&mut self, link: u32) -> Result<(), NetlinkError> {
+        for hook in [Hook::Ingress(link), Hook::Egress(link)] {
+            if !self.filters(hook.filters())?.is_empty() {
+                return Ok(());
+            }
+        }
+        ignore_missing(self.request(RouteNetlinkMessage::DelQueueDiscipline(clsact(link)), 0))
+    }
+
+    pub(super) fn filter(&mut self, hook: Hook) -> Result<Option<Filter>, NetlinkError> {
+        let mut selector = hook.filters();
+        selector.header.info = PRIORITY << 16;
+        let found = self.filters(selector)?;
+        let mut filter = (!found.is_empty()).then_some(Filter { program: None, is_ours: false });
+        let attributes = found.into_iter().flat_map(|message| message.attributes);
+        let options = attributes.flat_map(|attribute| match attribute {
+            TcAttribute::Options(options) => options,
+            _ => Vec::new(),
+        });
+        for option in options {
+            match (option, &mut filter) {
+                (TcOption::Bpf(TcFilterBpfOption::ProgId(id)), Some(it)) => it.program = Some(id),
+                (TcOption::Bpf(TcFilterBpfOption::ProgName(name)), Some(it)) => {
+                    it.is_ours = name.starts_with("weft_");
+                }
+                _ => {}
+            }
+        }
+        Ok(filter)
+    }
+
+    fn filters(&mut self, selector: TcMessage) -> Result<Vec<TcMessage>, NetlinkError> {
+        let all = self.dump(&RouteNetlinkMessage::GetTrafficFilter(selector))?;
+        let filters = all.into_iter().filter_map(|message| match message {
+            RouteNetlinkMessage::NewTrafficFilter(filter) => Some(filter),
+            _ => None,
+        });
+        Ok(filters.collect())
+    }
+
+    /// Installs `program`, atomically replacing any previous one.
+    pub(super) fn set_filter(&mut self, hook: Hook, program: &Program) -> Result<(), NetlinkError> {
+        if self.filter(hook)?.and_then(|filter| filter.program) == Some(program.id) {
+            return Ok(());
+        }
+        let options = [
+            TcFilterBpfOption::ProgFd(program.as_raw_fd().cast_unsigned()),
+            TcFilterBpfOption::ProgName(program.name.into()),
+            TcFilterBpfOption::Flags(TcBpfFlags::DirectAction),
+        ];
+        let mut message = hook.filter();
+        message.attributes.push(TcAttribute::Options(options.map(TcOption::Bpf).into()));
+        self.request(RouteNetlinkMessage::NewTrafficFilter(message), NLM_F_CREATE | NLM_F_REPLACE)
+    }
+
+    /// Deletes weft's filter. Succeeds if the filter does not exist.
+    pub(super) fn remove_filter(&mut self, hook: Hook) -> Result<(), NetlinkError> {
+        match self.filter(hook)? {
+            Some(Filter { is_ours: true, .. }) => {
+                self.request(RouteNetlinkMessage::DelTrafficFilter(hook.filter()), 0)
+            }
+            _ => Ok(()),
+        }
+    }
+}
+
+fn clsact(link: u32) -> TcMessage {
+    let mut message = TcMessage::with_index(link.cast_signed());
+    message.header.parent = TcHandle::CLSACT;
+    message.attributes.push(TcAttribute::Kind("clsact".into()));
+    message
+}
+
+/// Filter priority. Runs after filters added without an explicit priority, which get less.
+const PRIORITY: u32 = 50_000;
+/// From `include/uapi/linux/pkt_sched.h` and `rtnetlink.h`.
+const CLSACT_INGRESS: u32 = 0xffff_fff2;
+const CLSACT_EGRESS: u32 = 0xffff_fff3;
+const TCA_INGRESS_BLOCK: u16 = 13;
+const TCA_EGRESS_BLOCK: u16 = 14;

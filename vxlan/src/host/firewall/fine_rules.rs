@@ -1,0 +1,209 @@
+//! Finds rules that must see every VXLAN packet, because they treat the packets of one peer
+//! differently or change them.
+//!
+//! The fast path shows the host only one of a peer's packets in 100 ms. That is enough for a rule on
+//! addresses, ports and interfaces.
+
+use std::{collections::BTreeMap, net::Ipv4Addr};
+
+use weft_model::VtepAddr;
+
+use super::{
+    ports::Matcher,
+    ruleset::{Key, MAX_DEPTH, Rule, STATE_UNTRACKED, Table, Test, Verdict, XT_UNTRACKED},
+};
+use crate::{HostRules, sys::nft::uapi::*};
+
+/// The VXLAN packets that this host exchanges with its peers in one direction.
+#[derive(Clone, Copy)]
+struct Packets<'a> {
+    sources: &'a [Ipv4Addr],
+    destinations: &'a [Ipv4Addr],
+    interfaces: &'a [&'a str],
+    port: u16,
+}
+
+/// Names a base chain of `table` that leads VXLAN packets to such a rule. `towards` are the
+/// interfaces that lead to the peers.
+pub(super) fn find(
+    table: &Table,
+    host: &HostRules,
+    towards: &BTreeMap<VtepAddr, String>,
+) -> Option<String> {
+    let [local, peers] = [&host.local, &host.vteps].map(|vteps| {
+        let v4 = vteps.iter().filter_map(|vtep| match vtep.ip() {
+            std::net::IpAddr::V4(ip) => Some(ip),
+            std::net::IpAddr::V6(_) => None,
+        });
+        v4.collect::<Vec<_>>()
+    });
+    let mut interfaces: Vec<_> = towards.values().map(String::as_str).collect();
+    interfaces.dedup();
+    let mut chains = table.chains.iter().filter(|_| table.family != NFPROTO_IPV6);
+    let (name, _) = chains.find(|(_, chain)| {
+        chain.is_inbound.is_some_and(|is_inbound| {
+            let (sources, destinations) =
+                if is_inbound { (&peers, &local) } else { (&local, &peers) };
+            let packets =
+                Packets { sources, destinations, interfaces: &interfaces, port: host.vxlan_port };
+            packets.walk(table, &chain.rules, false, MAX_DEPTH) == Outcome::Found
+        })
+    })?;
+    Some(format!("chain {name} of table {table}"))
+}
+
+#[derive(Clone, Copy, Eq, PartialEq)]
+enum Outcome {
+    Found,
+    /// All packets have been accepted or dropped.
+    Decided,
+    Returned,
+}
+
+impl Packets<'_> {
+    /// Follows the packets through `rules`. `is_fine` is whether a fine match has led there.
+    fn walk(self, table: &Table, rules: &[Rule], is_fine: bool, depth: u8) -> Outcome {
+        for rule in rules {
+            let is_certain = match self.matches(rule) {
+                Some(false) => continue,
+                matches => matches.is_some(),
+            };
+            let is_fine = is_fine || rule.inspects;
+            let outcome = match &rule.verdict {
+                _ if rule.alters => Outcome::Found,
+                // A rate limit on logging changes nothing for the packets.
+                Verdict::Continue => continue,
+                Verdict::Return if depth < MAX_DEPTH && !rule.inspects => Outcome::Returned,
+                Verdict::Accept | Verdict::Drop | Verdict::Return if is_fine => Outcome::Found,
+                Verdict::Accept | Verdict::Drop | Verdict::Return => Outcome::Decided,
+                Verdict::Jump(name) | Verdict::Goto(name) => {
+                    let rules =
+                        table.chains.get(name).filter(|_| depth > 0).map(|it| &it.rules[..]);
+                    match self.walk(
+                        table,
+                        rules.unwrap_or_default(),
+                        is_fine,
+                        depth.saturating_sub(1),
+                    ) {
+                        Outcome::Returned if matches!(rule.verdict, Verdict::Jump(_)) => continue,
+                        outcome => outcome,
+                    }
+                }
+            };
+            if is_certain || outcome == Outcome::Found {
+                return outcome;
+            }
+        }
+        Outcome::Returned
+    }
+}
+
+impl Matcher for Packets<'_> {
+    fn passes(self, test: &Test) -> Option<bool> {
+        let of_addresses = |ips: &[Ipv4Addr]| agreed(ips.iter().map(|ip| test.holds(&ip.octets())));
+        Some(match test.key {
+            Key::Family => test.holds(&[NFPROTO_IPV4]),
+            Key::Protocol => test.holds(&[libc::IPPROTO_UDP as u8]),
+            Key::Port => test.holds(&self.port.to_be_bytes()),
+            Key::State => test.holds(&STATE_UNTRACKED.to_ne_bytes()),
+            Key::IptablesState => test.holds(&XT_UNTRACKED.to_ne_bytes()),
+            // An untracked packet has no connection.
+            Key::Status | Key::Direction | Key::OriginalPort => false,
+            Key::Address(12) => of_addresses(self.sources)?,
+            Key::Address(16) => of_addresses(self.destinations)?,
+            Key::InterfaceName => {
+                agreed(self.interfaces.iter().map(|it| test.holds(it.as_bytes())))?
+            }
+            // The constant's second half is the destination port.
+            Key::Ports
+                if !test.negated
+                    && test.constants().all(|it| !it.ends_with(&self.port.to_be_bytes())) =>
+            {
+                false
+            }
+            Key::Ports | Key::Address(_) | Key::InterfaceIndex | Key::Other => return None,
+        })
+    }
+}
+
+/// Returns the result if it is the same for all packets.
+fn agreed(mut results: impl Iterator<Item = bool>) -> Option<bool> {
+    let first = results.next()?;
+    results.all(|result| result == first).then_some(first)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+    use crate::{
+        Namespace,
+        host::firewall::Firewalls,
+        sys::{netlink::NetlinkError, nft::Nft},
+    };
+
+    fn is_found(script: &str) -> bool {
+        let namespace = Namespace::temporary().unwrap();
+        let run = || Ok::<_, NetlinkError>(Command::new("sh").args(["-ec", script]).status()?);
+        assert!(namespace.run(run).unwrap().success(), "{script}");
+        let mut firewalls = Firewalls::new(namespace.clone());
+        firewalls.refresh(&mut Nft::open(&namespace).unwrap(), true).unwrap();
+        let [local, peer]: [VtepAddr; 2] = ["192.0.2.1", "192.0.2.2"].map(|ip| ip.parse().unwrap());
+        let host =
+            HostRules { local: [local].into(), vteps: [peer].into(), ..HostRules::default() };
+        firewalls.fine_rule(&host, &[(peer, "eth0".into())].into()).is_some()
+    }
+
+    #[test]
+    fn nftables_rules_finer_than_a_peer_are_found() {
+        for (hook, rules, is_fine) in [
+            ("filter hook input", "udp dport 4789 limit rate over 10/second drop", true),
+            ("filter hook prerouting", "udp dport 4789 @th,96,24 4097 drop", true),
+            ("filter hook input", "meta length > 1000 drop", true),
+            ("route hook output", "udp dport 4789 meta mark set 7", true),
+            ("filter hook postrouting", "ip daddr 192.0.2.0/24 ip dscp set af11", true),
+            (
+                "filter hook input",
+                "udp dport 4789 counter accept; limit rate 5/second reject",
+                false,
+            ),
+            (
+                "filter hook input",
+                "ip saddr 192.0.2.0/24 accept; limit rate 5/second reject",
+                false,
+            ),
+            ("filter hook input", "limit rate 5/second log; ip saddr 192.0.2.2 drop", false),
+            ("filter hook input", "tcp dport 22 limit rate 5/second accept", false),
+            ("filter hook input", "iifname docker0 meta mark set 7", false),
+            ("filter hook forward", "meta mark set 7", false),
+        ] {
+            let script = format!(
+                "nft 'table inet own {{ chain c {{ type {hook} priority 0; {rules}; }}; }}'"
+            );
+            assert_eq!(is_found(&script), is_fine, "{rules}");
+        }
+        assert!(is_found(
+            "nft 'table netdev own { chain c { type filter hook ingress device lo priority 0; \
+             limit rate over 1 mbytes/second drop; }; }'"
+        ));
+    }
+
+    #[test]
+    fn iptables_rules_finer_than_a_peer_are_found() {
+        for program in ["iptables-nft", "iptables-legacy"] {
+            for (rules, is_fine) in [
+                ("-A INPUT -p udp -m limit --limit 5/second -j ACCEPT", true),
+                ("-A INPUT -p udp --dport 4789 -m length --length 100: -j DROP", true),
+                ("-t mangle -A OUTPUT -p udp --dport 4789 -j MARK --set-mark 7", true),
+                ("-N d; -A d -j DROP; -A INPUT -m limit --limit 5/second -j d", true),
+                ("-N l; -A l -j LOG; -A INPUT -m limit --limit 5/second -j l", false),
+                ("-t mangle -A OUTPUT -p tcp -j MARK --set-mark 7", false),
+            ] {
+                let commands: Vec<_> =
+                    rules.split(';').map(|it| format!("{program} -w {it}")).collect();
+                assert_eq!(is_found(&commands.join("\n")), is_fine, "{program} {rules}");
+            }
+        }
+    }
+}

@@ -1,0 +1,34 @@
+//! The fast path's steps in a network's reconcile pass. A failure does not fail the pass, because the
+//! network works without the fast path.
+
+use super::{Goal, NetworkKernel};
+use crate::{
+    fast_path::{FastPath, Kernel},
+    tables::scope::Part,
+};
+
+impl NetworkKernel {
+    pub(super) fn reconcile_fast_path(
+        &mut self,
+        goal: &Goal<'_>,
+        whole: Part<'_>,
+        changed: Part<'_>,
+    ) {
+        if !std::mem::replace(&mut self.cache.has_fast_path_links, true) {
+            self.fast_path.forget_links();
+        }
+        let (fast_path, kernel) = self.shortcuts();
+        fast_path.reconcile(kernel, [whole, changed], goal.connection_limit, goal.full_resync);
+    }
+
+    /// Moves the fast path's connections into conntrack, before a step that reads or changes that.
+    pub(crate) fn hand_over(&mut self) {
+        let (fast_path, kernel) = self.shortcuts();
+        fast_path.hand_over(kernel);
+    }
+
+    pub(super) fn shortcuts(&mut self) -> (&mut FastPath, Kernel<'_>) {
+        let Self { namespace, inside, host, nft, fast_path, .. } = self;
+        (fast_path, Kernel { namespace, inside, host, nft })
+    }
+}

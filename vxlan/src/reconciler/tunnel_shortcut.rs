@@ -1,0 +1,106 @@
+//! Decides whether tunnel packets may bypass the host's IP stack, and attaches the programs for that.
+
+use std::{collections::BTreeSet, future::pending};
+
+use tokio::sync::watch;
+use weft_model::Chain;
+
+use crate::{
+    Desired,
+    fast_path::{SharedPrograms, has_tunnel_shortcut},
+    host::firewall::Firewalls,
+    rules::HostState,
+    sys::{
+        namespace::Namespace,
+        netlink::{Netlink, Subscription},
+        xfrm,
+    },
+};
+
+pub(crate) struct TunnelShortcut {
+    programs: SharedPrograms,
+    /// Whether the host has IPsec policies, or why that is unknown. `None` if they must be read.
+    has_ipsec: Option<Result<bool, String>>,
+    /// The interfaces of the last attach, and its error.
+    attached: Option<(BTreeSet<String>, Option<String>)>,
+    /// The reason that the shortcut is off, if any network could use it.
+    pub(crate) off: watch::Sender<Option<String>>,
+}
+
+/// The host's IPsec policy notifications. A kernel without IPsec has none.
+pub(crate) struct PolicyChanges(Option<Subscription>);
+
+impl PolicyChanges {
+    /// Must be called inside a tokio runtime.
+    pub(crate) fn open(host: &Namespace) -> Self {
+        Self(xfrm::subscribe(host).ok())
+    }
+
+    /// Cancel-safe.
+    pub(crate) async fn changed(&self) {
+        match &self.0 {
+            Some(subscription) => subscription.next((), |_| Some(())).await,
+            None => pending().await,
+        }
+    }
+}
+
+impl TunnelShortcut {
+    pub(crate) fn new(programs: SharedPrograms) -> Self {
+        Self { programs, has_ipsec: None, attached: None, off: watch::Sender::default() }
+    }
+
+    /// Makes the next pass read the host's IPsec policies and tc filters.
+    pub(crate) fn forget(&mut self) {
+        (self.has_ipsec, self.attached) = (None, None);
+    }
+
+    /// `firewalls` is `None` if they could not be read.
+    pub(crate) fn reconcile(
+        &mut self,
+        (host, netlink): (&Namespace, &mut Netlink),
+        desired: &Desired,
+        state: &HostState,
+        firewalls: Option<&Firewalls>,
+    ) {
+        let is_used = desired.networks.values().any(|network| has_tunnel_shortcut(network));
+        let is_wanted = is_used && self.programs.is_enabled;
+        let links: BTreeSet<_> = state.towards.values().filter(|_| is_wanted).cloned().collect();
+        let obstacle = is_wanted.then(|| self.obstacle(host, desired, state, firewalls)).flatten();
+        let links = if obstacle.is_none() { links } else { BTreeSet::new() };
+        if self.attached.as_ref().is_none_or(|(attached, _)| *attached != links) {
+            let error = self.programs.attach(netlink, &links).err();
+            self.attached = Some((links, error.map(|error| Chain(&error).to_string())));
+        }
+        let off = obstacle.or_else(|| self.attached.as_ref()?.1.clone());
+        if self.off.send_replace(off.clone()) != off {
+            match off {
+                Some(reason) => tracing::info!(reason, "tunnel shortcut disabled"),
+                None => tracing::info!("tunnel shortcut enabled again"),
+            }
+        }
+    }
+
+    /// Returns the reason that the host must see every tunnel packet.
+    fn obstacle(
+        &mut self,
+        host: &Namespace,
+        desired: &Desired,
+        state: &HostState,
+        firewalls: Option<&Firewalls>,
+    ) -> Option<String> {
+        let read = || xfrm::has_policies(host).map_err(|error| Chain(&error).to_string());
+        match (self.has_ipsec.get_or_insert_with(read), firewalls) {
+            (Ok(true), _) => Some("the host has an IPsec policy".into()),
+            (Err(error), _) => Some(format!("failed to read the host's IPsec policies: {error}")),
+            (_, None) => Some("failed to read the host's firewall".into()),
+            _ if state.tracks_tunnels => {
+                Some("the host's firewall tracks VXLAN connections".into())
+            }
+            (Ok(false), Some(firewalls)) => {
+                let chain = firewalls.fine_rule(&desired.host, &state.towards)?;
+                Some(format!("a rule in {chain} limits, marks or inspects VXLAN packets"))
+            }
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! Detects IPsec policies (`include/uapi/linux/xfrm.h`).
+
+use netlink_packet_core::NetlinkSerializable;
+use netlink_sys::protocols::NETLINK_XFRM;
+use nix::errno::Errno;
+
+use crate::sys::{
+    namespace::Namespace,
+    netlink::{Message, NetlinkError, Socket, Subscription},
+};
+
+/// A request for all policies.
+struct GetPolicies;
+
+impl NetlinkSerializable for GetPolicies {
+    fn message_type(&self) -> u16 {
+        XFRM_MSG_GETPOLICY
+    }
+
+    fn buffer_len(&self) -> usize {
+        0
+    }
+
+    fn serialize(&self, _: &mut [u8]) {}
+}
+
+/// Returns whether `namespace` has a policy that is not limited to one socket.
+pub(crate) fn has_policies(namespace: &Namespace) -> Result<bool, NetlinkError> {
+    let mut socket = match namespace.run(|| Socket::open(NETLINK_XFRM)) {
+        Err(NetlinkError::Socket(error))
+            if error.raw_os_error() == Some(Errno::EPROTONOSUPPORT as i32) =>
+        {
+            return Ok(false);
+        }
+        opened => opened?,
+    };
+    socket.dump(&GetPolicies, |found: &mut bool, policy: Message<'_>| {
+        *found |=
+            policy.payload().get(DIRECTION).is_none_or(|direction| *direction < XFRM_POLICY_MAX);
+    })
+}
+
+/// Subscribes to policy changes. Must be called inside a tokio runtime.
+pub(crate) fn subscribe(namespace: &Namespace) -> Result<Subscription, NetlinkError> {
+    Subscription::open(namespace, NETLINK_XFRM, &[XFRMNLGRP_POLICY])
+}
+
+const XFRM_MSG_GETPOLICY: u16 = 0x15;
+const XFRMNLGRP_POLICY: u32 = 4;
+/// The offset of `dir` in `struct xfrm_userpolicy_info`. A socket's policies have higher directions.
+const DIRECTION: usize = 160;
+const XFRM_POLICY_MAX: u8 = 3;

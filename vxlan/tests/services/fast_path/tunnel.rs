@@ -1,0 +1,155 @@
+//! VXLAN packets that bypass the host's IP stack.
+
+use weft_vxlan::{Namespace, TokenBucket, limit_port};
+
+use super::{Route, on_fast_site, packets};
+use crate::{
+    lab::{endpoint, eventually, net, run},
+    site::Site,
+    traffic::{TcpClient, UdpClient},
+};
+
+const EXCHANGES: u64 = 300;
+
+/// Returns whether host 1's VXLAN device misses most packets of a connection, as it receives and sends.
+fn is_bypassed(site: &Site, is_v6: bool) -> [bool; 2] {
+    let (client, to) = Route::Direct.ends(site, is_v6);
+    let mut connection = TcpClient::start(client, to).unwrap();
+    let inside = site.hosts[&1].network_namespace();
+    let before = packets(&inside, "vx0");
+    (0..EXCHANGES).for_each(|_| connection.check_alive().unwrap());
+    let after = packets(&inside, "vx0");
+    [0, 1].map(|at| after[at] - before[at] < EXCHANGES)
+}
+
+async fn wait_for_reason(site: &Site, words: Option<&str>) {
+    eventually("the status shows the shortcut's state", async || {
+        match (site.hosts[&1].plane.tunnel_shortcut_off(), words) {
+            (None, None) => Ok(()),
+            (Some(reason), Some(words)) if reason.contains(words) => Ok(()),
+            (other, _) => Err(format!("{other:?}")),
+        }
+    })
+    .await;
+}
+
+async fn wait_for_bypass(site: &Site, expected: bool) {
+    eventually("the leases follow", async || match is_bypassed(site, false) {
+        found if found == [expected; 2] => Ok(()),
+        found => Err(format!("{found:?}")),
+    })
+    .await;
+}
+
+#[test]
+fn shortcut_yields_to_whatever_must_see_every_packet() {
+    on_fast_site(async |site| {
+        assert_eq!(is_bypassed(&site, true), [true; 2]);
+        let host = &site.hosts[&1].namespace;
+        let table = |rules| {
+            format!(
+                "nft 'table inet own {{ chain c {{ type filter hook input priority 0; {rules}; }}; }}'"
+            )
+        };
+        let delete = "nft delete table inet own";
+        let policy = "src 192.0.2.1 dst 198.51.100.7 dir out";
+        for (obstacle, words, removal) in [
+            (
+                table("udp dport 4789 limit rate over 1000000/second drop"),
+                "chain c of table inet own",
+                delete,
+            ),
+            (table("policy drop; ct state new,established accept"), "tracks VXLAN", delete),
+            (
+                format!("ip xfrm policy add {policy} tmpl proto esp"),
+                "IPsec",
+                "ip xfrm policy flush",
+            ),
+        ] {
+            wait_for_bypass(&site, true).await;
+            run(host, &obstacle);
+            wait_for_reason(&site, Some(words)).await;
+            assert!(!run(host, "tc qdisc show dev eth0").contains("clsact"));
+            wait_for_bypass(&site, false).await;
+            run(host, removal);
+            wait_for_reason(&site, None).await;
+        }
+    });
+}
+
+#[test]
+fn rule_that_drops_a_peer_wins_without_an_agent() {
+    on_fast_site(async |mut site| {
+        let host = site.hosts.remove(&1).unwrap();
+        let (namespace, inside) = (host.namespace.clone(), host.network_namespace());
+        let (client, to) = Route::Direct.ends(&site, false);
+        let stopped = async || {
+            for hook in ["input", "output"] {
+                let (sender, before) = (UdpClient::start(client, to), packets(&inside, "vx0"));
+                (0..EXCHANGES).for_each(|_| assert!(sender.is_answered(100)));
+                assert!(packets(&inside, "vx0")[1] - before[1] < EXCHANGES);
+                let rule = format!("type filter hook {hook} priority 0; udp dport 4789 drop");
+                run(&namespace, &format!("nft 'table inet own {{ chain c {{ {rule}; }}; }}'"));
+                assert!((0..1_000_000).any(|_| !sender.is_answered(100)), "{hook}");
+                run(&namespace, "nft delete table inet own");
+            }
+        };
+        host.restart(stopped).await;
+    });
+}
+
+#[test]
+fn underlay_is_shared_with_other_filters() {
+    on_fast_site(async |mut site| {
+        wait_for_bypass(&site, true).await;
+        let mut host = site.hosts.remove(&1).unwrap();
+        let filters = |namespace: &Namespace| run(namespace, "tc filter show dev eth0 ingress");
+        // This classic program matches nothing.
+        run(&host.namespace, "tc filter add dev eth0 ingress bpf bytecode '1,6 0 0 0'");
+        let (client, to) = Route::Direct.ends(&site, false);
+        let mut connection = TcpClient::start(client, to).unwrap();
+        for is_slow in [false, true, false] {
+            host.options.is_slow = is_slow;
+            host = host.restart(async || assert_eq!(connection.echo(1 << 20), Ok(true))).await;
+            host.is_open().await;
+            let found = filters(&host.namespace);
+            assert!(
+                found.contains("bytecode") && found.contains("weft_received") != is_slow,
+                "{found}"
+            );
+            let off = host.plane.status().borrow().networks[&net()].flow_cache_off.clone();
+            assert_eq!(off.is_some_and(|reason| reason.contains("fast_path = false")), is_slow);
+        }
+        site.hosts.insert(1, host);
+        wait_for_bypass(&site, true).await;
+    });
+}
+
+#[test]
+fn port_counts_and_limits_what_the_shortcut_delivers() {
+    on_fast_site(async |site| {
+        wait_for_bypass(&site, true).await;
+        let (host, (client, to)) = (&site.hosts[&2], Route::Direct.ends(&site, false));
+        let mut connection = TcpClient::start(client, to).unwrap();
+        assert_eq!(connection.echo(1 << 20), Ok(true));
+        let traffic = host.plane.traffic(net()).await.unwrap()[&endpoint(2)];
+        assert!(traffic.received.bytes.min(traffic.sent.bytes) > 1 << 20, "{traffic:?}");
+
+        let inside = host.network_namespace();
+        let bucket = TokenBucket { bytes_per_second: 100 << 20, burst: 16 << 10 };
+        limit_port(&inside, endpoint(2), &site.sandboxes[&2], Some(bucket), None).unwrap();
+        let shaped = || {
+            run(&inside, "tc -s qdisc | awk '/qdisc tbf/ { getline; print $2 }'")
+                .trim()
+                .parse::<u64>()
+                .unwrap()
+        };
+        eventually("the limit sees all traffic", async || {
+            let before = shaped();
+            assert_eq!(TcpClient::start(client, to).unwrap().echo(1 << 20), Ok(true));
+            let seen = shaped() - before;
+            if seen > 1 << 20 { Ok(()) } else { Err(format!("{seen} bytes")) }
+        })
+        .await;
+    });
+}

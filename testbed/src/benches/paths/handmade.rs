@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use weft_testbed::{Container, Lab, baseline::Baseline};
+use weft_testbed::{Container, Lab, Wire, baseline::Baseline};
 
 use super::{CONTAINER_PORT, EGRESS_PORT, PUBLISHED_PORT};
 use crate::benches::path_cost::Path;
@@ -16,8 +16,8 @@ pub(super) struct Overlay {
 
 impl Overlay {
     /// Builds the hosts. Like any host whose containers have egress, each has a masquerade rule.
-    pub(super) fn build(mtu_bytes: u16) -> anyhow::Result<Self> {
-        let lab = Lab::builder().hosts(2).build()?;
+    pub(super) fn build(mtu_bytes: u16, wire: Wire) -> anyhow::Result<Self> {
+        let lab = Lab::builder().hosts(2).wire(wire).build()?;
         let vxlan = Baseline::build(&lab, mtu_bytes)?;
         let route = |index: u8| -> anyhow::Result<Container> {
             let (host, far) = (lab.host(index), 3 - index);

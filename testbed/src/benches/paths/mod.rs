@@ -10,7 +10,7 @@ use std::{
 use anyhow::Context as _;
 use comfy_table::{Table, presets};
 use weft_testbed::{
-    Container, Engine as _, Lab, eventually,
+    Container, Engine as _, Lab, Wire, eventually,
     report::{Figure, Target},
 };
 
@@ -35,6 +35,15 @@ struct Row {
     floors: Option<(&'static str, [f64; 3])>,
 }
 
+/// A network with a client on host 1 and a server on host 2.
+struct Pair {
+    network: &'static str,
+    client: Container,
+    server: Container,
+    /// The server's address.
+    address: IpAddr,
+}
+
 /// The ratios of all comparisons so far.
 struct Report {
     rounds: usize,
@@ -47,6 +56,8 @@ const OPERATIONS: [(Operation, &str, &str); 3] = [
     (Operation::Bulk, "bulk", "Bulk TCP"),
     (Operation::Connect, "connect", "New connections"),
 ];
+const PLAIN_FLOORS: [f64; 3] = [1.20, 1.15, 1.20];
+const NAT_FLOORS: [f64; 3] = [0.80, 0.83, 0.78];
 const CONTAINER_PORT: u16 = 80;
 const PUBLISHED_PORT: u16 = 8080;
 const EGRESS_PORT: u16 = 81;
@@ -57,6 +68,7 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let mut report = Report::new(options.rounds.into());
     against_handmade(&mut report)?;
+    on_segmenting_underlay(&mut report)?;
     against_swarm(&mut report)?;
     println!("Speed relative to the baseline: medians of {} rounds, 95% intervals", options.rounds);
     println!("{}\n{}", report.table, report.lines.join("\n"));
@@ -67,43 +79,80 @@ fn against_handmade(report: &mut Report) -> anyhow::Result<()> {
     // The third host runs no agent, and is the external client and server.
     let lab = Lab::builder().hosts(3).build()?;
     lab.form_cluster_of(2)?;
-    let (client, server, address) = pair(&lab, "plain", "")?;
-    let (service_client, backend, _) = pair(&lab, "served", "--service web")?;
-    let mtu_bytes = client.on("plain")?.mtu_bytes;
-    let vip = serve(&lab, &service_client)?;
+    let slow = Lab::builder().hosts(2).build()?;
+    slow.hosts().iter().try_for_each(|host| host.configure("fast_path = false"))?;
+    slow.form_cluster()?;
+    let [plain, off] = [&lab, &slow].map(|lab| Pair::on(lab, "plain", ""));
+    let (plain, off, guarded) = (plain?, off?, Pair::on(&lab, "guarded", "")?);
+    guarded.add_policies(&lab)?;
+    let [served, backed] = ["served", "backed"].map(|it| Pair::on(&lab, it, "--service web"));
+    let (served, backed) = (served?, backed?);
+    let port = format!("--publish {PUBLISHED_PORT}:{CONTAINER_PORT}");
+    let vip = served.serve(&lab, &format!("{port} {port}/udp"))?;
+    backed.serve(&lab, "")?;
+    eventually(TIMEOUT, "the port is published", || {
+        lab.host(2).sh(&format!("nft list table inet weft-publish | grep -q {PUBLISHED_PORT}"))
+    })?;
     let (outside, any) = (lab.host(3), SocketAddr::from(([0, 0, 0, 0], CONTAINER_PORT)));
 
-    let (overlay, copy) = (Overlay::build(mtu_bytes)?, Overlay::build(mtu_bytes)?);
-    let plain = Path::between("plain network", &client, &server, (address, CONTAINER_PORT).into())?;
-    let vip = Path::between("VIP", &service_client, &backend, (vip, CONTAINER_PORT).into())?;
+    let mtu_bytes = plain.client.on("plain")?.mtu_bytes;
+    let [overlay, copy] = [(); 2].map(|()| Overlay::build(mtu_bytes, Wire::Plain));
+    let (overlay, copy) = (overlay?, copy?);
+    let vip = Path { target: (vip, CONTAINER_PORT).into(), listen: any, ..served.path("VIP")? };
     let rows = vec![
         Row::reference(copy.vxlan(CONTROL)?),
         Row::reference(overlay.routed()?),
-        Row { path: plain, floors: Some(("plain", [0.93, 0.94, 0.93])) },
-        Row { path: Path { listen: any, ..vip }, floors: Some(("vip", [0.90, 0.89, 0.61])) },
+        Row { path: plain.path("plain network")?, floors: Some(("plain", PLAIN_FLOORS)) },
+        Row {
+            path: guarded.path("with policies")?,
+            floors: Some(("policies", [0.82, 1.15, 1.10])),
+        },
+        Row { path: vip, floors: Some(("vip", [1.12, 1.10, 1.12])) },
+        Row {
+            path: backed.path("directly to a backend")?,
+            floors: Some(("backend", PLAIN_FLOORS)),
+        },
+        Row::reference(off.path("fast path off")?),
     ];
     report.compare(overlay.vxlan("hand-made VXLAN")?, rows)?;
     [overlay, copy].into_iter().for_each(Overlay::finish);
+    slow.finish();
 
     let (bridge, copy) = (Bridge::build()?, Bridge::build()?);
     let path = Path {
         name: "published port",
         client: outside.namespace()?,
-        server: backend.namespace()?,
+        server: served.server.namespace()?,
         target: (lab.host(2).address(), PUBLISHED_PORT).into(),
         listen: any,
     };
-    let published = Row { path, floors: Some(("published", [0.75, 0.79, 0.63])) };
+    let published = Row { path, floors: Some(("published", NAT_FLOORS)) };
     let rows = vec![Row::reference(copy.published(CONTROL)?), published];
     report.compare(bridge.published("bridge with DNAT")?, rows)?;
 
-    let (from, to) = (client.namespace()?, outside.namespace()?);
+    let (from, to) = (plain.client.namespace()?, outside.namespace()?);
     let target = SocketAddr::new(outside.address(), EGRESS_PORT);
     let path = Path { name: "egress", client: from, server: to, target, listen: target };
-    let egress = Row { path, floors: Some(("egress", [0.77, 0.76, 0.72])) };
+    let egress = Row { path, floors: Some(("egress", NAT_FLOORS)) };
     let rows = vec![Row::reference(copy.egress(CONTROL)?), egress];
     report.compare(bridge.egress("bridge with masquerading")?, rows)?;
     [bridge, copy].into_iter().for_each(Bridge::finish);
+    lab.finish();
+    Ok(())
+}
+
+/// Compares on an underlay whose interfaces cannot segment packets, like most virtual ones for
+/// tunnels.
+fn on_segmenting_underlay(report: &mut Report) -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(2).wire(Wire::Segmenting).build()?;
+    lab.form_cluster()?;
+    let plain = Pair::on(&lab, "plain", "")?;
+    let mtu_bytes = plain.client.on("plain")?.mtu_bytes;
+    let [overlay, copy] = [(); 2].map(|()| Overlay::build(mtu_bytes, Wire::Segmenting));
+    let (overlay, copy) = (overlay?, copy?);
+    let rows = [copy.vxlan(CONTROL)?, plain.path("plain network")?].map(Row::reference);
+    report.compare(overlay.vxlan("hand-made, no segmentation")?, rows.into())?;
+    [overlay, copy].into_iter().for_each(Overlay::finish);
     lab.finish();
     Ok(())
 }
@@ -129,29 +178,47 @@ fn against_swarm(report: &mut Report) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Creates a network with a client on host 1 and a server on host 2. Returns both containers, and
-/// the server's address.
-fn pair(lab: &Lab, network: &str, options: &str) -> anyhow::Result<(Container, Container, IpAddr)> {
-    lab.host(1).weft(&format!("network create {network}"))?.ok()?;
-    let client = lab.host(1).container(&format!("{network}-client"))?;
-    let server = lab.host(2).container(&format!("{network}-server"))?;
-    client.attach(network, "")?;
-    let address = server.attach(network, options)?.ips().next().context("no address")?;
-    client.reaches(&address.to_string(), TIMEOUT)?;
-    Ok((client, server, address))
-}
+impl Pair {
+    /// Creates the network and its containers. `options` are for the server's attach.
+    fn on(lab: &Lab, network: &'static str, options: &str) -> anyhow::Result<Self> {
+        lab.host(1).weft(&format!("network create {network}"))?.ok()?;
+        let client = lab.host(1).container(&format!("{network}-client"))?;
+        let server = lab.host(2).container(&format!("{network}-server"))?;
+        client.attach(network, "")?;
+        let address = server.attach(network, options)?.ips().next().context("no address")?;
+        client.reaches(&address.to_string(), TIMEOUT)?;
+        Ok(Self { network, client, server, address })
+    }
 
-/// Creates the service `web` with published ports. Returns its VIP once both hosts serve it.
-fn serve(lab: &Lab, client: &Container) -> anyhow::Result<IpAddr> {
-    let port = format!("--publish {PUBLISHED_PORT}:{CONTAINER_PORT}");
-    lab.host(1).weft(&format!("service create web --network served {port} {port}/udp"))?.ok()?;
-    let service = lab.host(1).weft_json("service inspect web --network served")?;
-    let vip = service[0]["vips"][0].as_str().context("the service has no VIP")?.parse()?;
-    eventually(TIMEOUT, "the service is ready", || {
-        anyhow::ensure!(client.resolve("web")? == [vip], "web does not resolve to {vip}");
-        lab.host(2).sh(&format!("nft list table inet weft-publish | grep -q {PUBLISHED_PORT}"))
-    })?;
-    Ok(vip)
+    fn path(&self, name: &'static str) -> anyhow::Result<Path> {
+        Path::between(name, &self.client, &self.server, (self.address, CONTAINER_PORT).into())
+    }
+
+    /// Admits only the client to the server, and waits until the server's host enforces that.
+    fn add_policies(&self, lab: &Lab) -> anyhow::Result<()> {
+        let (network, from, to) = (self.network, self.client.name(), self.server.name());
+        let stranger = lab.host(1).container("stranger")?;
+        stranger.attach(network, "")?;
+        stranger.reaches(&self.address.to_string(), TIMEOUT)?;
+        lab.host(2).weft(&format!("policy allow {network} --from {from} --to {to}"))?.ok()?;
+        lab.host(2).weft(&format!("policy deny {network} --to {to}"))?.ok()?;
+        eventually(TIMEOUT, "the policies apply", || {
+            let is_denied = stranger.sh(&format!("ping -c 1 -W 1 {}", self.address)).is_err();
+            is_denied.then_some(()).context("the stranger still reaches the server")
+        })
+    }
+
+    /// Creates the service `web`. Returns its VIP once the client's host serves it.
+    fn serve(&self, lab: &Lab, options: &str) -> anyhow::Result<IpAddr> {
+        let network = self.network;
+        lab.host(1).weft(&format!("service create web --network {network} {options}"))?.ok()?;
+        let service = lab.host(1).weft_json(&format!("service inspect web --network {network}"))?;
+        let vip = service[0]["vips"][0].as_str().context("the service has no VIP")?.parse()?;
+        eventually(TIMEOUT, "the service is ready", || {
+            anyhow::ensure!(self.client.resolve("web")? == [vip], "web does not resolve to {vip}");
+            Ok(vip)
+        })
+    }
 }
 
 impl Row {

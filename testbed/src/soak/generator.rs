@@ -99,18 +99,26 @@ enum Slot {
 
 impl Generator {
     /// Plans a run of `rounds` rounds, each of which ends with a check. Even seeds have Docker, and
-    /// multiples of three have the previous release.
+    /// multiples of three have the previous release. Two seeds in seven lack the fast path, on one
+    /// host or on all.
     pub(super) fn new(seed: u64, hosts: u8, rounds: u32, without: Vec<String>) -> Self {
         let mut rng = StdRng::seed_from_u64(seed);
         let has = |feature| !without.iter().any(|it| it == feature);
         let previous = rng.random_range(1..=hosts);
-        let setup = Setup {
+        let mut setup = Setup {
             hosts,
             docker: if seed.is_multiple_of(2) && has("docker") { vec![1, 2] } else { Vec::new() },
             previous: Vec::from_iter(
                 (seed.is_multiple_of(3) && has("previous")).then_some(previous),
             ),
+            slow: match seed % 7 {
+                0 => (1..=hosts).collect(),
+                4 => vec![1],
+                _ => Vec::new(),
+            },
         };
+        // The previous release refuses the setting.
+        setup.slow.retain(|host| !setup.previous.contains(host));
         let faults = Slot::Among(MIXES[(seed % 5) as usize]);
         let mut plan = VecDeque::new();
         for entry in OPENING {

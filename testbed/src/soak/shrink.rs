@@ -115,7 +115,7 @@ mod tests {
         let mut steps: Vec<_> = (0..40).map(pause).collect();
         steps[20] = Step::Together { steps: vec![pause(20), Step::Mend, pause(21)] };
         steps.push(Step::Check);
-        let setup = Setup { hosts: 3, docker: vec![1], previous: vec![2] };
+        let setup = Setup { hosts: 3, docker: vec![1], previous: vec![2], slow: vec![] };
         let fails = |script: &Script| {
             let needed = [r#""seconds":7}"#, "mend", r#""seconds":33}"#, r#""previous":[2]"#];
             needed.iter().all(|text| script.text().contains(text)).then(|| script.clone())
@@ -124,6 +124,9 @@ mod tests {
         let shrunk = shrink(Script { setup, steps }, 3, fails, |_| ());
 
         assert_eq!(shrunk.steps, [pause(7), Step::Mend, pause(33), Step::Check]);
-        assert_eq!(shrunk.setup, Setup { hosts: 3, docker: vec![], previous: vec![2] });
+        assert_eq!(
+            shrunk.setup,
+            Setup { hosts: 3, docker: vec![], previous: vec![2], slow: vec![] }
+        );
     }
 }

@@ -51,6 +51,9 @@ pub(super) struct Setup {
     /// The hosts that start with the previous release.
     #[serde(default)]
     pub(super) previous: Vec<u8>,
+    /// The hosts that have the fast path turned off.
+    #[serde(default)]
+    pub(super) slow: Vec<u8>,
 }
 
 /// An operation, a fault or a check.

@@ -74,7 +74,10 @@ impl World {
         };
         let nodes = (1..=setup.hosts).map(node).collect::<anyhow::Result<Vec<_>>>()?;
         let upstream = format!("dns_upstream = ['{}']", OUTSIDE[0]);
-        lab.hosts().iter().try_for_each(|host| host.configure(&upstream))?;
+        for number in 1..=setup.hosts {
+            let slow = if setup.slow.contains(&number) { "\nfast_path = false" } else { "" };
+            lab.host(number).configure(&format!("{upstream}{slow}"))?;
+        }
         lab.form_cluster()?;
         let world = Self {
             traffic: Traffic::start(),

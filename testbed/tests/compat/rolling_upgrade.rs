@@ -51,11 +51,17 @@ fn upgrade_and_rollback_keep_traffic() -> anyhow::Result<()> {
             pings.push((name, PingStream::start(from, to, Duration::from_millis(50))?));
         }
     }
-    let connections: Vec<_> = targets.iter().map(Connection::open).collect::<Result<_, _>>()?;
+    let mut connections: Vec<_> = targets.iter().map(Connection::open).collect::<Result<_, _>>()?;
 
     let upgrades = lab.hosts().iter().map(|host| (host, &current));
     let rollbacks = lab.hosts().iter().map(|host| (host, &previous));
     for (step, (host, binary)) in upgrades.chain(rollbacks).enumerate() {
+        // After a burst, the fast path opens a connection without conntrack.
+        for target in targets.iter().take(9) {
+            let burst: Vec<_> = (0..64).map(|_| target.connect()).collect::<Result<_, _>>()?;
+            connections.push(Connection::open(target)?);
+            drop(burst);
+        }
         let before = host.status()?["version"].clone();
         install(host, binary)?;
         host.stop_agent(Stop::Gracefully)?;
@@ -73,7 +79,9 @@ fn upgrade_and_rollback_keep_traffic() -> anyhow::Result<()> {
     }
 
     let mut failures = Vec::new();
-    for (target, connection) in targets.iter().zip(connections) {
+    for (target, connection) in
+        targets.iter().chain(targets.iter().take(9).cycle()).zip(connections)
+    {
         failures.extend(connection.close().err().map(|error| format!("{}: {error}", target.name)));
     }
     for (name, ping) in pings {
@@ -86,6 +94,7 @@ fn upgrade_and_rollback_keep_traffic() -> anyhow::Result<()> {
     for host in lab.hosts() {
         host.weft("status --wait 30s")?.ok()?;
     }
+    containers[0].follows_changes(&lab)?;
     lab.finish();
     Ok(())
 }
@@ -123,6 +132,26 @@ impl Network {
         let pairs = self.containers.iter().zip(self.containers.iter().cycle().skip(1));
         let address = |to: &Container| to.on(&self.name)?.ips().next().context("no address");
         pairs.map(|(from, to)| Ok((from, address(to)?))).collect()
+    }
+
+    /// Checks that no program of the newer release still forwards by its last tables.
+    fn follows_changes(&self, lab: &Lab) -> anyhow::Result<()> {
+        let (name, [client, moved, last]) = (&self.name, &self.containers[..]) else {
+            anyhow::bail!("the network does not have three containers");
+        };
+        let [direct, vip] =
+            [0, 1].map(|at| Ok::<_, anyhow::Error>(self.targets(lab)?.swap_remove(at)));
+        let (direct, vip) = (direct?, vip?);
+        let burst = |to: &Target| (0..64).try_for_each(|_| to.connect().map(drop));
+        burst(&direct)?;
+        lab.host(1).weft(&format!("policy deny {name} --to {}", moved.name()))?.ok()?;
+        eventually(TIMEOUT, "the deny policy applies", || {
+            direct.connect().err().context("the client still connects")
+        })?;
+        // Only the backend on the third host is left to answer.
+        lab.host(2).weft(&format!("drain {} --timeout 1s", moved.name()))?;
+        eventually(TIMEOUT, "the VIP leads to the other backend", || burst(&vip))?;
+        client.reaches(last.name(), TIMEOUT)
     }
 
     fn targets(&self, lab: &Lab) -> anyhow::Result<Vec<Target>> {

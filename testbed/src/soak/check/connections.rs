@@ -89,6 +89,9 @@ pub(super) fn start_traffic(world: &World, model: &Model, probes: &[Probe], rng:
         let open = tcp(route).filter(|probe| !probe.allowed.contains(&None));
         let room = STREAMS_PER_ROUTE - traffic.count_streams(route);
         let paths = open.map(|probe| probe.path.clone()).choose_multiple(rng, room);
+        // After a burst, the fast path opens the first stream without conntrack.
+        let burst = paths.iter().take(1).flat_map(|path| std::iter::repeat_n(&path.dial, BURST));
+        drop(exchange(burst, Duration::from_secs(5)));
         let replies = exchange(paths.iter().map(|path| &path.dial), Duration::from_secs(5));
         for (mut path, reply) in paths.into_iter().zip(replies) {
             if let Ok((greeting, socket)) = reply
@@ -104,5 +107,6 @@ pub(super) fn start_traffic(world: &World, model: &Model, probes: &[Probe], rng:
     }
 }
 
+const BURST: usize = 64;
 const SENTINELS: usize = 10;
 const STREAMS_PER_ROUTE: usize = 6;

@@ -65,14 +65,15 @@ pub(super) fn compare(world: &World, model: &Model) -> Differences {
     Ok(differences)
 }
 
-/// Returns the shortened IDs of the networks that have a namespace or an uplink on a host.
+/// Returns the shortened IDs of the networks that have a namespace or a link on a host.
 fn networks_in_kernel(node: &Node) -> anyhow::Result<BTreeSet<String>> {
     let mut names = links(&node.netns())?;
     for entry in fs::read_dir(node.host.root()?.join("run/netns"))? {
         names.push(entry?.file_name().to_string_lossy().into_owned());
     }
-    let ids =
-        names.iter().filter_map(|it| it.strip_prefix("weft-").or_else(|| it.strip_prefix("wfu")));
+    let ids = names
+        .iter()
+        .filter_map(|it| ["weft-", "wfu", "wft"].iter().find_map(|prefix| it.strip_prefix(prefix)));
     Ok(ids.filter(|id| *id != PROBE_NETWORK).map(str::to_owned).collect())
 }
 

@@ -38,6 +38,7 @@ test-oldest-nft: deps ## Load every kind of rule with nft 0.9.8
 test-platforms: test-oldest-nft test-firewalls ## Test under Debian's kernels in QEMU, and beside firewalls; PLATFORMS=... selects
 	@deploy/deps.sh cross
 	testbed/platforms/run $(PLATFORMS)
+	$(if $(PLATFORMS),,testbed/platforms/cards)
 
 test-upgrade: deps build ## Upgrade three hosts from the previous release and roll them back, under traffic
 	previous=$$(testbed/build-release $(PREVIOUS_RELEASE)) && older=$$(testbed/build-release $(RELEASE_0_1_0)) && \
@@ -96,11 +97,11 @@ openapi: ## Regenerate docs/openapi.json after an API change
 docs: ## Regenerate docs/reference/cli.md after a change to commands or help
 	WEFT_WRITE_DOCS=1 $(CARGO) test -p weft-agent --lib cli_reference
 
-bpf: ## Recompile the flow cache after a change to program.c, and load it under Debian's kernels
+bpf: ## Recompile the fast path's programs after a change, and load them under Debian's kernels
 	.ci/bpf --write
 	@deploy/deps.sh cross
 	for suite in bookworm trixie; do \
-		testbed/platforms/vm $$suite amd64 vxlan/src/flow_cache/program.o testbed/platforms/verify-bpf || exit 1; \
+		testbed/platforms/vm $$suite amd64 vxlan/src/fast_path/programs/program.o testbed/platforms/verify-bpf || exit 1; \
 	done
 
 check-monitoring: web-deps ## Check and test the Prometheus alerting rules

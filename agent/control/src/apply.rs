@@ -81,10 +81,6 @@ impl Manifest {
     fn owner(&self) -> &str {
         self.owner.as_ref().map_or(DEFAULT_OWNER, Label::as_str)
     }
-
-    fn network(&self, name: &Label) -> Option<&NetworkEntry> {
-        self.networks.iter().find(|entry| entry.request.name == *name)
-    }
 }
 
 impl Place {
@@ -92,11 +88,5 @@ impl Place {
     pub fn problem(&self, key: &str, message: impl ToString) -> Problem {
         let line = self.keys.get(key).copied().unwrap_or(self.line);
         Problem { line: Some(line), message: message.to_string() }
-    }
-}
-
-impl Current {
-    fn network(&self, name: &Label) -> Option<&Existing> {
-        self.0.iter().find(|existing| existing.network.name == *name)
     }
 }

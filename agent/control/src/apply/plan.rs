@@ -1,6 +1,10 @@
 //! Compares a file with the cluster, and lists the changes in a safe order.
 
-use std::{collections::BTreeMap, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    num::NonZeroU16,
+};
 
 use serde::Serialize;
 use serde_json::Value;
@@ -9,8 +13,8 @@ use weft_model::{
 };
 
 use super::{
-    Change, Current, Existing, Manifest, NetworkEntry, OWNER_LABEL, Options, Place, Problem, Step,
-    of_network, of_policy, of_service, of_settings, step::describe,
+    Change, Current, Existing, Keys, Manifest, NetworkEntry, OWNER_LABEL, Options, Place, Problem,
+    Step, of_network, of_policy, of_service, of_settings, step::describe,
 };
 use crate::{
     projection::{host_ports, overlap},
@@ -86,7 +90,15 @@ pub fn plan(
         return Err(vec![Problem { line: None, message: message.to_owned() }]);
     }
     let (steps, undeclared, problems) = Default::default();
-    let mut planner = Planner { manifest, current, options, steps, undeclared, problems };
+    let mut planner = Planner {
+        manifest,
+        current,
+        index: Index::new(manifest, current),
+        options,
+        steps,
+        undeclared,
+        problems,
+    };
     for entry in &manifest.networks {
         planner.network(entry);
         planner.check_vips(entry);
@@ -104,16 +116,64 @@ pub fn plan(
 struct Planner<'a> {
     manifest: &'a Manifest,
     current: &'a Current,
+    index: Index<'a>,
     options: Options,
     steps: Vec<(Phase, Step)>,
     undeclared: Vec<Undeclared>,
     problems: Vec<Problem>,
 }
 
+/// The objects of the file and the cluster by name, so that planning takes linear time.
+struct Index<'a> {
+    entries: BTreeMap<&'a str, &'a NetworkEntry>,
+    networks: BTreeMap<&'a Label, &'a Existing>,
+    /// The existing services, by network and name.
+    services: BTreeMap<(&'a Label, &'a Label), &'a CreateService>,
+    /// The networks and names of the file's services.
+    declared: BTreeSet<(&'a str, &'a Label)>,
+    declared_ports: Publishers<'a>,
+}
+
+/// Services by the number of each host port that they publish.
+#[derive(Default)]
+struct Publishers<'a>(BTreeMap<NonZeroU16, Vec<&'a CreateService>>);
+
+impl<'a> Index<'a> {
+    fn new(manifest: &'a Manifest, current: &'a Current) -> Self {
+        let declared = || manifest.networks.iter().flat_map(|it| &it.services).map(|(_, it)| it);
+        let services = current.0.iter().flat_map(|existing| {
+            existing.services.iter().map(|it| ((&existing.network.name, &it.name), it))
+        });
+        let mut declared_ports = Publishers::default();
+        declared().for_each(|service| declared_ports.add(service));
+        Self {
+            entries: manifest.networks.iter().map(|it| (it.request.name.as_str(), it)).collect(),
+            networks: current.0.iter().map(|it| (&it.network.name, it)).collect(),
+            services: services.collect(),
+            declared: declared().map(|it| (it.network.as_str(), &it.name)).collect(),
+            declared_ports,
+        }
+    }
+}
+
+impl<'a> Publishers<'a> {
+    fn add(&mut self, service: &'a CreateService) {
+        for port in &service.published {
+            self.0.entry(port.port).or_default().push(service);
+        }
+    }
+
+    /// Returns the services with a port that overlaps `port`, in the order of their addition.
+    fn of(&self, port: &Publication) -> impl Iterator<Item = &'a CreateService> {
+        let same_number = self.0.get(&port.port).into_iter().flatten().copied();
+        same_number.filter(|service| service.published.iter().any(|it| clash(it, port)))
+    }
+}
+
 impl<'a> Planner<'a> {
     fn network(&mut self, entry: &NetworkEntry) {
         let (name, line) = (&entry.request.name, Some(entry.place.line));
-        let existing = self.current.network(name);
+        let existing = self.index.networks.get(name).copied();
         let network = match existing {
             Some(existing) => {
                 self.problems.extend(immutable_differences(entry, &existing.network));
@@ -138,9 +198,11 @@ impl<'a> Planner<'a> {
                 Err(refusal) => self.problems.push(refused(place, &refusal)),
             }
         }
+        let policies = existing.into_iter().flat_map(|it| &it.policies);
+        let policies: Vec<_> = policies.map(|(name, policy)| (name, of_policy(policy))).collect();
         for (place, policy) in &entry.policies {
             match validate::policy(policy.clone(), &network) {
-                Ok(policy) => self.policy(name, place, policy),
+                Ok(policy) => self.policy(name, place, policy, &policies),
                 Err(refusal) => self.problems.push(refused(place, &refusal)),
             }
         }
@@ -169,8 +231,8 @@ impl<'a> Planner<'a> {
 
     fn service(&mut self, network: &Label, place: &Place, mut to: CreateService) {
         let line = Some(place.line);
-        let mut existing = self.current.network(network).into_iter().flat_map(|it| &it.services);
-        let Some(from) = existing.find(|service| service.name == to.name).cloned() else {
+        let Some(from) = self.index.services.get(&(network, &to.name)).map(|it| (*it).clone())
+        else {
             self.mark(&mut to.labels);
             let step = Step::new(network, line, Change::CreateService(to));
             return self.steps.push((Phase::Services, step));
@@ -219,14 +281,18 @@ impl<'a> Planner<'a> {
 
     /// Returns whether the file gives a port of `service` to another service.
     fn moves(&self, service: &CreateService, port: &Publication) -> bool {
-        let mut others = self.declared().filter(|(_, other)| !is_same(other, service));
-        others.any(|(_, other)| other.published.iter().any(|it| clash(it, port)))
+        self.index.declared_ports.of(port).any(|other| !is_same(other, service))
     }
 
-    fn policy(&mut self, network: &Label, place: &Place, policy: Policy) {
+    fn policy(
+        &mut self,
+        network: &Label,
+        place: &Place,
+        policy: Policy,
+        existing: &[(&Label, Keys)],
+    ) {
         let (owner, adopt, keys) = (self.manifest.owner(), self.options.adopt, of_policy(&policy));
-        let existing = self.current.network(network).into_iter().flat_map(|it| &it.policies);
-        let copies = existing.filter(|(_, other)| of_policy(other) == keys).map(|(name, _)| name);
+        let copies = existing.iter().filter(|(_, other)| *other == keys).map(|(name, _)| *name);
         // The owner is part of the name, so adopting a policy replaces it with a copy.
         let (adopted, others): (Vec<_>, Vec<_>) =
             copies.partition(|name| adopt && Policy::owner(name).is_none());
@@ -265,11 +331,11 @@ impl<'a> Planner<'a> {
     /// Reports the host ports that two services would publish.
     fn check_ports(&mut self) {
         let existing = self.current.0.iter().flat_map(|existing| &existing.services);
-        let mut earlier: Vec<_> = existing.filter(|it| self.is_left_alone(it)).collect();
+        let mut earlier = Publishers::default();
+        existing.filter(|it| self.is_left_alone(it)).for_each(|it| earlier.add(it));
         for (place, service) in self.declared() {
             for port in &service.published {
-                let is_taken = |it: &&&CreateService| it.published.iter().any(|it| clash(it, port));
-                if let Some(CreateService { name, network, .. }) = earlier.iter().find(is_taken) {
+                if let Some(CreateService { name, network, .. }) = earlier.of(port).next() {
                     let message = format!(
                         "host port {}/{} is also published by service {name} on network {network}",
                         port.port, port.protocol
@@ -277,13 +343,14 @@ impl<'a> Planner<'a> {
                     self.problems.push(place.problem("publish", message));
                 }
             }
-            earlier.push(service);
+            earlier.add(service);
         }
     }
 
     /// Removes or lists the objects on a network that the file does not declare.
     fn prune(&mut self, existing: &Existing) {
-        let (name, entry) = (&existing.network.name, self.manifest.network(&existing.network.name));
+        let name = &existing.network.name;
+        let entry = self.index.entries.get(name.as_str()).copied();
         let mut kept = self.prune_services(existing, entry);
         kept.extend(self.prune_policies(existing, entry));
         if entry.is_some() {
@@ -373,12 +440,11 @@ impl<'a> Planner<'a> {
     }
 
     fn is_declared(&self, service: &CreateService) -> bool {
-        self.declared().any(|(_, declared)| is_same(declared, service))
+        self.index.declared.contains(&(service.network.as_str(), &service.name))
     }
 
     fn is_left_alone(&self, service: &CreateService) -> bool {
-        let is_named = |entry: &NetworkEntry| entry.request.name.as_str() == service.network;
-        let is_in_file = self.manifest.networks.iter().any(is_named);
+        let is_in_file = self.index.entries.contains_key(service.network.as_str());
         let is_pruned = self.options.prune && self.may_remove(owner_of(service), is_in_file);
         !(self.is_declared(service) || is_pruned)
     }

@@ -118,15 +118,21 @@ fn bypassed<'a>(
             edges.entry((family, after)).or_default().push((index, -1));
         }
     }
-    let (mut depths, mut tried) = (vec![0; all.len()], BTreeSet::new());
+    let (mut depths, mut open, mut tried) = (vec![0; all.len()], BTreeSet::new(), BTreeSet::new());
     edges.into_values().find_map(|changes| {
-        changes.into_iter().for_each(|(index, change)| depths[index] += change);
-        let open: Vec<usize> = (0..all.len()).filter(|index| depths[*index] > 0).collect();
+        for (index, change) in changes {
+            depths[index] += change;
+            if depths[index] > 0 {
+                open.insert(index)
+            } else {
+                open.remove(&index)
+            };
+        }
         if !tried.insert(open.clone()) {
             return None;
         }
         let applying: Vec<Rule<'a>> = open.iter().map(|index| all[*index]).collect();
-        let (own, other) = applying.split_at(open.partition_point(|index| *index < own.len()));
+        let (own, other) = applying.split_at(open.range(..own.len()).count());
         let named = applying.iter().flat_map(|(_, policy)| &policy.ports);
         let ports: BTreeSet<_> = named.copied().map(Some).chain([None]).collect();
         ports.into_iter().find_map(|port| {

@@ -54,7 +54,9 @@ pub struct Cluster {
 /// changes, so pointer equality detects changes.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NetworkState {
-    places: Vec<EndpointKey>,
+    /// The endpoints, sorted by id, each with its node and whether that is alive.
+    endpoints: Vec<(NodeId, bool, Arc<Endpoint>)>,
+    has_floating: bool,
     services: services::Services,
     policies: BTreeMap<Label, PolicyRecord>,
     has_draining: bool,
@@ -257,26 +259,34 @@ impl Cluster {
 
     /// Returns the endpoints of `network` on all nodes, except those with an invalid address grant.
     pub fn endpoints(&self, network: NetworkId) -> impl Iterator<Item = Placed<'_>> {
-        let places = self.parts.get(&network).into_iter().flat_map(|part| &part.places);
-        places.map(move |place| self.placed(network, *place))
+        self.endpoint_records(network).map(|(placed, _)| placed)
+    }
+
+    /// Like [`endpoints`](Self::endpoints), with each record, which stays the same allocation until
+    /// the endpoint's bucket changes.
+    pub(crate) fn endpoint_records(
+        &self,
+        network: NetworkId,
+    ) -> impl Iterator<Item = (Placed<'_>, &Arc<Endpoint>)> {
+        let all = self.parts.get(&network).into_iter().flat_map(|part| &part.endpoints);
+        all.map(|(node, alive, endpoint)| {
+            (Placed { node: *node, endpoint, alive: *alive }, endpoint)
+        })
     }
 
     fn placed(&self, network: NetworkId, place: EndpointKey) -> Placed<'_> {
         let member = &self.view.members[&place.node];
-        Placed {
-            node: place.node,
-            endpoint: &member.endpoints[&network][&place.endpoint],
-            alive: member.liveness == Liveness::Alive,
-        }
+        let endpoint = &member.endpoints[&network][&place.endpoint];
+        Placed { node: place.node, endpoint, alive: member.liveness == Liveness::Alive }
     }
 
     /// Returns the input for the IPAM state machine of `network`.
     pub fn space_view(&self, network: NetworkId) -> weft_ipam::View<'_> {
         let mut view = ipam_records(&self.view, network);
-        for placed in self.endpoints(network) {
-            let owner = (placed.node, placed.endpoint.id);
-            view.endpoints.extend(placed.endpoint.ips().map(|ip| (ip, owner)));
-        }
+        let owners = self.endpoints(network).flat_map(|Placed { node, endpoint, .. }| {
+            endpoint.ips().map(move |ip| (ip, (node, endpoint.id)))
+        });
+        view.endpoints = owners.collect();
         for service in self.services(network) {
             let lease = service.definition().and_then(|definition| definition.lease);
             let owner = lease.map(|lease| (lease.node, lease.id));
@@ -300,6 +310,9 @@ impl Cluster {
     /// Returns the floating addresses of `network`, each with its current holder, if any.
     pub(crate) fn floating(&self, network: &Network) -> BTreeMap<IpAddr, Option<FloatingHolder>> {
         let mut floating: BTreeMap<IpAddr, Option<FloatingHolder>> = BTreeMap::new();
+        if self.part(network.id).is_none_or(|part| !part.has_floating) {
+            return floating;
+        }
         for Placed { node, endpoint, alive } in self.endpoints(network.id) {
             for ip in endpoint.may_take(network) {
                 let holder = floating.entry(ip).or_default();
@@ -317,23 +330,28 @@ impl Cluster {
     }
 
     pub fn endpoint_count(&self) -> usize {
-        self.parts.values().map(|part| part.places.len()).sum()
+        self.parts.values().map(|part| part.endpoints.len()).sum()
     }
 }
 
 fn part(view: &ClusterView, network: &Network) -> NetworkState {
     let ipam_records = ipam_records(view, network.id);
-    let places = places(view, network, &ipam_records);
+    let endpoints = granted_endpoints(view, network, &ipam_records);
+    let places = endpoints.iter().map(|(node, _, it)| EndpointKey { node: *node, endpoint: it.id });
+    let places = Vec::from_iter(places);
+    let has_floating = endpoints.iter().any(|(.., it)| it.may_take(network).next().is_some());
     let services = services::services(view, network, &ipam_records, &places);
     let policies = policies::policies(view, network.id);
     let conditions = view.members.values().filter_map(|member| member.conditions.get(&network.id));
     let has_draining = conditions.flat_map(BTreeMap::values).any(|condition| condition.draining);
-    NetworkState { places, services, policies, has_draining, refused: OnceLock::new() }
+    let refused = OnceLock::new();
+    NetworkState { endpoints, has_floating, services, policies, has_draining, refused }
 }
 
 /// Returns the old and new records of each member that changed.
 ///
-/// Returns `None` if the membership, the stopped or removed nodes, or their successors changed.
+/// Returns `None` if the membership, a member's liveness or node record, the stopped or removed
+/// nodes, or their successors changed.
 fn changes<'a>(
     before: &'a ClusterView,
     after: &'a ClusterView,
@@ -347,15 +365,15 @@ fn changes<'a>(
     }
     let both = before.members.values().zip(after.members.values());
     let changed = both.filter(|(old, new)| !Arc::ptr_eq(old, new));
-    Some(changed.map(|(old, new)| (old.as_ref(), new.as_ref())).collect())
+    let same_node = |(old, new): (&'a Arc<Member>, &'a Arc<Member>)| {
+        (old.liveness == new.liveness && old.node == new.node).then_some((&**old, &**new))
+    };
+    changed.map(same_node).collect()
 }
 
-/// Returns whether a member's liveness, node record and records for `network` are unchanged,
-/// ignoring drain acks.
+/// Returns whether a member's records for `network` are unchanged, ignoring drain acks.
 fn is_member_unchanged(old: &Member, new: &Member, network: NetworkId) -> bool {
-    old.liveness == new.liveness
-        && old.node == new.node
-        && old.endpoints.get(&network) == new.endpoints.get(&network)
+    old.endpoints.get(&network) == new.endpoints.get(&network)
         && old.loans.get(&network) == new.loans.get(&network)
         && old.holds.get(&network) == new.holds.get(&network)
         && old.wants.get(&network) == new.wants.get(&network)
@@ -468,24 +486,23 @@ pub fn is_mistakable(one: &Network, other: &Network) -> bool {
 ///
 /// Endpoint ids are random, so a duplicate on another node is forged. Both endpoints are kept, so
 /// that a forgery cannot hide the original.
-fn places(
+fn granted_endpoints(
     view: &ClusterView,
     network: &Network,
     ipam_records: &weft_ipam::View<'_>,
-) -> Vec<EndpointKey> {
+) -> Vec<(NodeId, bool, Arc<Endpoint>)> {
     let members = view.members.values().filter(|member| member.liveness != Liveness::Left);
     let endpoints = members.flat_map(|member| {
         let endpoints = member.endpoints.get(&network.id).into_iter().flat_map(|all| all.values());
-        endpoints.map(|endpoint| (member.id, endpoint))
+        endpoints.map(|endpoint| (member.id, member.liveness == Liveness::Alive, endpoint))
     });
-    let granted = endpoints.filter(|(node, endpoint)| {
+    let granted = endpoints.filter(|(node, _, endpoint)| {
         let mut grants = endpoint.addresses.iter();
         grants.all(|grant| weft_ipam::accepts(network, *node, grant, ipam_records))
     });
-    let mut places: Vec<_> =
-        granted.map(|(node, endpoint)| EndpointKey { node, endpoint: endpoint.id }).collect();
-    places.sort_unstable_by_key(|place| (place.endpoint, place.node));
-    places
+    let mut all = Vec::from_iter(granted.map(|(node, alive, it)| (node, alive, Arc::clone(it))));
+    all.sort_by_key(|(node, _, endpoint)| (endpoint.id, *node));
+    all
 }
 
 /// Collects the IPAM records that all members have published for `network`.

@@ -183,7 +183,7 @@ impl Controller {
         let me = config.host.me;
         state.resume(&ports, boot, now.unix);
         let spaces = AddressSpaces::restore(&state, me, config.timing, now.unix)?;
-        let outputs = Outputs::new(config.domain.clone());
+        let outputs = Outputs::new(&config, aliases.clone());
         let cache = ClusterCache::new(me, peers, &state, now.unix);
         let kernel_ops = KernelOps::resume(&state, &ports);
         let mut node = Self {
@@ -375,7 +375,7 @@ impl Controller {
             || self.now.uptime.saturating_sub(at) >= MAX_IDLE_INTERVAL
     }
 
-    /// Recomputes all outputs from the local state and the cluster's records.
+    /// Updates all outputs from the local state and the cluster's records.
     fn reconcile(&mut self) {
         let warming_up = self.is_warming_up();
         // The keepers of a network change when the warm-up ends.

@@ -60,12 +60,12 @@ impl Publisher {
         slots(key).iter().filter_map(|slot| self.sizes.get(slot)).sum()
     }
 
-    /// Returns the writes for a change of this node's records from `before` to `after`.
+    /// Returns the writes for this node's records `after` a change to the keys in `changed`.
     ///
     /// `old_peers` describes the peers that read each table from a single record, if there are any.
     pub(crate) fn update(
         &mut self,
-        before: &Records,
+        changed: impl IntoIterator<Item = Key>,
         after: &Records,
         old_peers: Option<String>,
     ) -> Vec<(Key, Option<Record>)> {
@@ -74,9 +74,6 @@ impl Publisher {
             self.outdated.extend(&self.overflowing);
         }
         self.old_peers = old_peers;
-        let set = after.iter().filter(|(key, record)| before.get(key) != Some(record));
-        let withdrawn = before.keys().filter(|key| !after.contains_key(key));
-        let changed: Vec<Key> = set.map(|(key, _)| key).chain(withdrawn).copied().collect();
         for key in changed {
             let (group, record) = (group_of(key), after.get(&key));
             let bytes = record.map_or(0, json_bytes);

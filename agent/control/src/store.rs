@@ -4,10 +4,13 @@
 //! only from the [`Durable`] copy, so a crash cannot lose a change that peers or the kernel have
 //! seen.
 
+mod changes;
+
 use std::{ops::Deref, sync::Arc, time::Duration};
 
 use weft_model::EndpointId;
 
+pub(crate) use self::changes::Changes;
 use crate::state::{LocalEndpoint, LocalState};
 
 /// The delay before retrying a failed write, unless a request is waiting for it.
@@ -47,6 +50,8 @@ pub(crate) struct Store {
     working: Arc<LocalState>,
     durable: Durable,
     writing: Option<Arc<LocalState>>,
+    /// Increases whenever the working copy may have changed.
+    revision: u64,
     /// The epoch assigned to new changes.
     epoch: u64,
     /// The latest epoch whose changes are all on disk.
@@ -55,6 +60,8 @@ pub(crate) struct Store {
     /// write.
     has_detached: bool,
     failure: Option<Failure>,
+    /// The effects of the changes to the durable state.
+    pub(crate) changes: Changes,
 }
 
 /// The action needed to persist the current changes.
@@ -80,10 +87,12 @@ impl Store {
             working: Arc::clone(&durable),
             durable: Durable(durable),
             writing: None,
+            revision: 0,
             epoch: 1,
             done: 0,
             has_detached: false,
             failure: None,
+            changes: Changes::all(),
         }
     }
 
@@ -92,7 +101,13 @@ impl Store {
     }
 
     pub(crate) fn state_mut(&mut self) -> &mut LocalState {
+        self.revision += 1;
         Arc::make_mut(&mut self.working)
+    }
+
+    /// Returns a number that changes whenever the working copy does.
+    pub(crate) fn revision(&self) -> u64 {
+        self.revision
     }
 
     pub(crate) fn durable(&self) -> &Durable {
@@ -120,11 +135,19 @@ impl Store {
     /// it again.
     pub(crate) fn end(&mut self, id: EndpointId) -> Option<LocalEndpoint> {
         self.has_detached = true;
+        if let Some(local) = self.durable.endpoints.get(id) {
+            self.changes.add_endpoint(local);
+        }
+        let is_written = Arc::ptr_eq(&self.working, &self.durable.0);
+        let ended = self.state_mut().endpoints.by_id.remove(&id);
+        if is_written {
+            self.durable.0 = Arc::clone(&self.working);
+        }
         let states = [&mut self.durable.0].into_iter().chain(&mut self.writing);
         for state in states.filter(|state| state.endpoints.by_id.contains_key(&id)) {
             Arc::make_mut(state).endpoints.by_id.remove(&id);
         }
-        self.state_mut().endpoints.by_id.remove(&id)
+        ended
     }
 
     /// Returns whether the changes of `epoch` are on disk.
@@ -165,6 +188,7 @@ impl Store {
     /// Records that the write in flight succeeded.
     pub(crate) fn written(&mut self) {
         if let Some(state) = self.writing.take() {
+            self.changes.add(&self.durable, &state);
             self.durable = Durable(state);
             self.done = self.epoch - 1;
             self.failure = None;
@@ -174,6 +198,7 @@ impl Store {
     /// Records that the write in flight failed, and rolls back to the durable state.
     pub(crate) fn refused(&mut self, now: Duration, reason: String) {
         self.writing = None;
+        self.revision += 1;
         self.working = Arc::clone(&self.durable.0);
         self.failure = Some(Failure { reason, at: now });
     }

@@ -30,7 +30,7 @@ pub struct NetworkNames {
     /// Index of the first span of each key.
     first: HashTable<u32>,
     hasher: DefaultHashBuilder,
-    entries: Vec<Entry>,
+    entries: Vec<Arc<Entry>>,
     /// Reverse lookup table of addresses and entry indices, sorted by address.
     pointers: Vec<(IpAddr, u32)>,
     /// Services, keyed by both `<service>` and `tasks.<service>`.
@@ -48,7 +48,18 @@ impl NetworkNames {
         subnets: Vec<Subnet>,
         entries: impl IntoIterator<Item = Entry>,
     ) -> Self {
-        let entries: Vec<Entry> =
+        Self::sharing(name, internal, subnets, entries.into_iter().map(Arc::new))
+    }
+
+    /// Like [`new`](Self::new), for entries that successive indexes share.
+    #[doc(hidden)]
+    pub fn sharing(
+        name: Label,
+        internal: bool,
+        subnets: Vec<Subnet>,
+        entries: impl IntoIterator<Item = Arc<Entry>>,
+    ) -> Self {
+        let entries: Vec<Arc<Entry>> =
             entries.into_iter().filter(|entry| !entry.names.is_empty()).collect();
 
         let (mut text, mut spans, mut pointers) = (String::new(), Vec::new(), Vec::new());
@@ -139,7 +150,7 @@ impl NetworkNames {
         spans
             .iter()
             .take_while(move |span| span.key(&self.text) == key)
-            .map(|span| &self.entries[span.entry as usize])
+            .map(|span| &*self.entries[span.entry as usize])
     }
 
     /// Returns the services that match `key` as `<name>` or `<name>.<network>`.

@@ -308,8 +308,9 @@ impl Ipam {
         });
 
         let layout = Layout::of(&self.network);
-        let busy: Vec<Unit> =
+        let mut busy: Vec<Unit> =
             self.state.leases.keys().filter_map(|&ip| layout.block_of(ip)).collect();
+        busy.dedup();
         let held = &self.state.holds.held;
         let quiet = |unit: &Unit| held.contains_key(unit) && !busy.contains(unit);
         self.idle_since.retain(|unit, _| quiet(unit));

@@ -170,8 +170,9 @@ impl Host {
             boot: self.kernel.boot.to_string(),
         };
         let now = Now { uptime: Duration::ZERO, unix: self.unix(world) };
-        let core =
+        let mut core =
             Controller::restore(config, start, now).expect("the saved state belongs to this node");
+        core.compare_outputs();
         let mut settings =
             weft_replication::Config::new(self.id, ClusterId::from([9; 16]), found.generation);
         settings.previous_generation = found.previous;

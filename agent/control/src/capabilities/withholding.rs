@@ -1,11 +1,22 @@
 //! Withholds the records that would let an endpoint bypass a deny policy on an older node.
 
-use weft_model::{Capability, Endpoint, Match, Pending, PolicyAction, Selector};
+use weft_model::{Capability, Endpoint, EndpointId, Match, Pending, PolicyAction, Selector};
 
 use super::require;
 use crate::cluster::Cluster;
 
 impl Cluster {
+    /// Returns those of `endpoints` that [must be withheld](Self::must_withhold).
+    pub(crate) fn withheld<'a>(
+        &self,
+        endpoints: impl Iterator<Item = &'a Endpoint>,
+    ) -> Vec<EndpointId> {
+        if require(self, [Capability::PartialIdentity]).is_ok() {
+            return Vec::new();
+        }
+        endpoints.filter(|it| self.must_withhold(it)).map(|it| it.id).collect()
+    }
+
     /// Returns whether publishing `endpoint` now could let it bypass a deny policy on an older
     /// node. Such a node reads a pending identity as one without labels, but applies every deny
     /// policy to an address that it has no record of.

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    mem,
     sync::Arc,
 };
 
@@ -33,6 +34,8 @@ pub(crate) struct AddressSpaces {
     /// The network state and the Unix time of each machine's last step. An entry is removed when
     /// its machine changes outside a step.
     advanced: BTreeMap<NetworkId, (Arc<NetworkState>, u64)>,
+    /// The networks whose [records](Self::ipam_records) may have changed.
+    changed: BTreeSet<NetworkId>,
 }
 
 impl AddressSpaces {
@@ -63,7 +66,7 @@ impl AddressSpaces {
             }
         }
         let (writing, released, advanced) = (Vec::new(), false, BTreeMap::new());
-        Ok(Self { node, timing, machines, writing, released, advanced })
+        Ok(Self { node, timing, machines, writing, released, advanced, changed: BTreeSet::new() })
     }
 
     /// Steps the IPAM machine of every network that changed or is due.
@@ -83,6 +86,7 @@ impl AddressSpaces {
             }
             let (node, timing) = (self.node, self.timing);
             let machine = self.machines.entry(network.id).or_insert_with(|| {
+                self.changed.insert(network.id);
                 machine(Arc::clone(network), state, node, timing, now)
                     .expect("stored IPAM state was validated at start-up")
             });
@@ -117,7 +121,13 @@ impl AddressSpaces {
         self.machines.iter().map(|(id, machine)| (*id, machine.records()))
     }
 
+    /// Returns the networks whose records may have changed since the last call.
+    pub(crate) fn take_changed(&mut self) -> BTreeSet<NetworkId> {
+        mem::take(&mut self.changed)
+    }
+
     pub(crate) fn remove(&mut self, network: NetworkId) {
+        self.changed.insert(network);
         self.machines.remove(&network);
         self.advanced.remove(&network);
     }
@@ -156,6 +166,7 @@ impl AddressSpaces {
         for (id, unsaved) in self.writing.drain(..) {
             if let Some(machine) = self.machines.get_mut(&id) {
                 machine.saved(unsaved);
+                self.changed.insert(id);
             }
         }
     }

@@ -1,7 +1,6 @@
 //! Maintains this node's [`Cluster`] from gossip, the peer cache and the node's own records.
 
 use std::{
-    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     mem,
     sync::Arc,
@@ -16,7 +15,7 @@ use super::{Controller, future_revisions::without_future};
 use crate::{
     cluster::Cluster,
     peer_cache::PeerCache,
-    projection::{OwnRecords, with_own},
+    projection::{OwnRecords, RecordGroup, Stale},
     state::LocalState,
 };
 
@@ -43,6 +42,8 @@ pub(crate) struct ClusterCache {
     /// This node's public and private records. They take effect locally without a round trip
     /// through gossip.
     own: OwnRecords,
+    /// The member that has the records in `own`. `None` after they have changed.
+    member: Option<Arc<Member>>,
     pub(crate) cluster: Arc<Cluster>,
     /// Whether the records or this node's networks have changed since `cluster` was derived.
     stale: bool,
@@ -53,9 +54,10 @@ pub(crate) struct ClusterCache {
 impl ClusterCache {
     pub(crate) fn new(me: NodeId, peers: PeerCache, state: &LocalState, now: u64) -> Self {
         let (view, own) = (Arc::default(), OwnRecords::default());
-        let cluster = derive_cluster(&Cluster::default(), me, &view, &peers, &own, state, now);
+        let cluster =
+            derive_cluster(&Cluster::default(), &view, &peers, own.member(me).into(), state, now);
         let (awaited, cluster) = (peers.last_alive(), Arc::new(cluster));
-        Self { view, peers, awaited, own, cluster, stale: true, has_future: false }
+        Self { view, peers, awaited, own, member: None, cluster, stale: true, has_future: false }
     }
 
     /// Stores a new gossip view. Returns whether any peer's records or the membership changed.
@@ -97,11 +99,15 @@ impl ClusterCache {
         &self.own
     }
 
-    pub(crate) fn set_own(&mut self, own: OwnRecords) {
-        if self.own != own {
-            self.own = own;
-            self.stale = true;
+    /// Replaces the `stale` ones of this node's records with `fresh`. Returns the keys of the public
+    /// records that have changed.
+    pub(crate) fn update_own(&mut self, stale: &Stale<RecordGroup>, fresh: OwnRecords) -> Vec<Key> {
+        let public = replace(&mut self.own.public, stale, fresh.public);
+        let private = replace(&mut self.own.private, stale, fresh.private);
+        if !public.is_empty() || !private.is_empty() {
+            (self.member, self.stale) = (None, true);
         }
+        public
     }
 
     /// Marks the derived cluster as stale, after a change to this node's own networks.
@@ -118,6 +124,31 @@ impl ClusterCache {
     pub(crate) fn is_stale(&self) -> bool {
         self.stale
     }
+}
+
+/// Replaces the `stale` ones of `records` with `fresh`, and returns the keys that have changed.
+fn replace(
+    records: &mut BTreeMap<Key, Record>,
+    stale: &Stale<RecordGroup>,
+    mut fresh: BTreeMap<Key, Record>,
+) -> Vec<Key> {
+    let mut changed = Vec::new();
+    records.retain(|key, record| {
+        if !stale.has_key(*key) {
+            return true;
+        }
+        let new = fresh.remove(key);
+        let is_kept = new.is_some();
+        // An equal record stays, so that its endpoints compare by pointer.
+        if new.as_ref() != Some(record) {
+            changed.push(*key);
+            new.into_iter().for_each(|new| *record = new);
+        }
+        is_kept
+    });
+    changed.extend(fresh.keys());
+    records.extend(fresh);
+    changed
 }
 
 /// Returns `view` without the `Unused` tombstones of networks that came into use concurrently: those
@@ -158,20 +189,21 @@ fn has_recent<T>(records: Option<&BTreeMap<Label, Revised<T>>>, now: u64) -> boo
 
 fn derive_cluster(
     before: &Cluster,
-    me: NodeId,
     view: &Arc<ClusterView>,
     peers: &PeerCache,
-    own: &OwnRecords,
+    mut own: Arc<Member>,
     state: &LocalState,
     now: u64,
 ) -> Cluster {
-    let mut own = Cow::Borrowed(own);
     // Include recent removals that have not been published yet.
     for id in &state.networks.unused {
-        let record = Record::Network(NetworkRecord::Unused);
-        own.to_mut().public.insert(Key::Network(*id), record);
+        if own.networks.get(id) != Some(&NetworkRecord::Unused) {
+            Arc::make_mut(&mut own).networks.insert(*id, NetworkRecord::Unused);
+        }
     }
-    let view = without_unused_tombstones(with_own(&peers.complete(view), me, &own), state, now);
+    let mut view = peers.complete(view);
+    Arc::make_mut(&mut view).members.insert(own.id, own);
+    let view = without_unused_tombstones(view, state, now);
     before.renew(view, &state.networks.by_id, &state.networks.gone())
 }
 
@@ -183,18 +215,12 @@ impl Controller {
             return;
         }
         let me = self.config.host.me;
-        let ClusterCache { view, peers, own, cluster, .. } = &self.cache;
+        let ClusterCache { view, peers, own, member, cluster, .. } = &mut self.cache;
+        let own = Arc::clone(member.get_or_insert_with(|| Arc::new(own.member(me))));
         let accepted = without_future(view, self.now.unix);
         let view = accepted.as_ref().unwrap_or(view);
-        let cluster = Arc::new(derive_cluster(
-            cluster,
-            me,
-            view,
-            peers,
-            own,
-            self.store.state(),
-            self.now.unix,
-        ));
+        let cluster =
+            Arc::new(derive_cluster(cluster, view, peers, own, self.store.state(), self.now.unix));
         self.cache.has_future = accepted.is_some();
         let state = self.store.state();
         if state.networks.by_id.keys().any(|id| cluster.is_removed(*id)) {

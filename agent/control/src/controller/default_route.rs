@@ -20,9 +20,13 @@ use crate::{
     state::{EndpointState, Endpoints, LocalEndpoint},
 };
 
-/// The routes that were sent to the kernel and are assumed to be in place, by endpoint.
 #[derive(Debug, Default)]
-pub(crate) struct Routes(BTreeMap<EndpointId, Sent>);
+pub(crate) struct Routes {
+    /// The routes that were sent to the kernel and are assumed to be in place, by endpoint.
+    sent: BTreeMap<EndpointId, Sent>,
+    /// The revision of the state at the last election.
+    elected: Option<u64>,
+}
 
 #[derive(Debug)]
 struct Sent {
@@ -37,7 +41,7 @@ struct Sent {
 impl Routes {
     /// Makes the next pass send the routes of `sandbox` again.
     pub(super) fn invalidate(&mut self, sandbox: &SandboxId) {
-        self.0.retain(|_, sent| sent.route.id != *sandbox);
+        self.sent.retain(|_, sent| sent.route.id != *sandbox);
     }
 
     /// Records the outcome of setting `route`.
@@ -47,7 +51,7 @@ impl Routes {
         outcome: Result<(), String>,
         now: Duration,
     ) {
-        match (self.0.values_mut().find(|sent| sent.route == *route), outcome) {
+        match (self.sent.values_mut().find(|sent| sent.route == *route), outcome) {
             // The operation was outdated, and may have overwritten a later one.
             (None, _) => self.invalidate(&route.id),
             (Some(sent), Ok(())) => sent.failures = 0,
@@ -62,7 +66,7 @@ impl Routes {
 
     /// Returns the endpoints whose route has failed repeatedly, each with the reason.
     pub(super) fn failed(&self) -> impl Iterator<Item = (EndpointId, String)> {
-        let failed = self.0.iter().filter(|(_, sent)| sent.failures > 1);
+        let failed = self.sent.iter().filter(|(_, sent)| sent.failures > 1);
         failed.map(|(id, sent)| (*id, format!("cannot set its default route: {}", sent.error)))
     }
 }
@@ -71,9 +75,14 @@ impl Controller {
     /// Marks the highest-ranking endpoint of each sandbox as its default route, and records the
     /// sandboxes whose routes can differ from those of their first attach.
     pub(super) fn elect_default_routes(&mut self) {
+        let revision = self.store.revision();
+        if self.routes.elected.replace(revision) == Some(revision) {
+            return;
+        }
         let endpoints = &self.state().endpoints;
         let (mut changed, mut rerouted) = (Vec::new(), BTreeSet::new());
-        for (sandbox, all) in by_sandbox(endpoints) {
+        for all in by_sandbox(endpoints).chunk_by(is_same_sandbox) {
+            let sandbox = &all[0].endpoint.sandbox;
             let holder = best(all.iter().copied()).map(|local| local.endpoint.id);
             let mut is_rerouted = all.len() > 1 || endpoints.rerouted.contains(sandbox);
             for local in all {
@@ -99,17 +108,17 @@ impl Controller {
         let endpoints = &self.state().endpoints;
         let mut wanted = Vec::new();
         if !endpoints.rerouted.is_empty() {
-            for (sandbox, all) in by_sandbox(endpoints) {
+            for all in by_sandbox(endpoints).chunk_by(is_same_sandbox) {
                 let is_busy = all.iter().any(|it| self.kernel_ops.is_in_flight(it.endpoint.id));
-                if endpoints.rerouted.contains(sandbox) && !is_busy {
+                if endpoints.rerouted.contains(&all[0].endpoint.sandbox) && !is_busy {
                     let route = |local: &&LocalEndpoint| {
-                        Some((local.endpoint.id, self.default_route(local, &all)?))
+                        Some((local.endpoint.id, self.default_route(local, all)?))
                     };
                     wanted.extend(all.iter().filter(|it| self.is_connected(it)).filter_map(route));
                 }
             }
         }
-        let mut before = mem::take(&mut self.routes.0);
+        let mut before = mem::take(&mut self.routes.sent);
         for (id, route) in wanted {
             let mut sent = before.remove(&id).filter(|sent| sent.route == route).unwrap_or(Sent {
                 route,
@@ -120,7 +129,7 @@ impl Controller {
             if sent.retry_at.take_if(|at| *at <= self.now.uptime).is_some() {
                 self.kernel(KernelWork::SetDefaultRoute(sent.route.clone()));
             }
-            self.routes.0.insert(id, sent);
+            self.routes.sent.insert(id, sent);
         }
     }
 
@@ -172,13 +181,15 @@ impl Controller {
     }
 }
 
-/// Groups the endpoints by sandbox, without those whose routes a container engine sets.
-fn by_sandbox(endpoints: &Endpoints) -> BTreeMap<&SandboxId, Vec<&LocalEndpoint>> {
-    let mut all = BTreeMap::<_, Vec<_>>::new();
-    for local in endpoints.by_id.values().filter(|local| !local.is_routed_by_engine()) {
-        all.entry(&local.endpoint.sandbox).or_default().push(local);
-    }
+/// Sorts the endpoints by sandbox, without those whose routes a container engine sets.
+fn by_sandbox(endpoints: &Endpoints) -> Vec<&LocalEndpoint> {
+    let mut all = Vec::from_iter(endpoints.by_id.values().filter(|it| !it.is_routed_by_engine()));
+    all.sort_by_key(|local| &local.endpoint.sandbox);
     all
+}
+
+fn is_same_sandbox(one: &&LocalEndpoint, other: &&LocalEndpoint) -> bool {
+    one.endpoint.sandbox == other.endpoint.sandbox
 }
 
 fn best<'a>(endpoints: impl Iterator<Item = &'a LocalEndpoint>) -> Option<&'a LocalEndpoint> {

@@ -5,7 +5,10 @@ use std::{collections::VecDeque, sync::Arc};
 
 use rand::Rng as _;
 
-use super::{Config, Controller, DELEGATION_DEADLINE, Host, Start, cluster_cache::ClusterCache};
+use super::{
+    Config, Controller, DELEGATION_DEADLINE, Host, Start, cluster_cache::ClusterCache,
+    outputs::Mode,
+};
 use crate::{
     apply::Change,
     cluster::Cluster,
@@ -13,6 +16,7 @@ use crate::{
     refusal::Refusal,
     request::{RequestId, Vip},
     state::LocalState,
+    store::Changes,
 };
 
 /// The state from which a [`DryRun`] starts.
@@ -67,6 +71,7 @@ impl DryRun {
         let mut core = Controller::restore(config, start, Now { unix: now.unix, ..Now::default() })
             .expect("the state comes from a running controller");
         (core.cache, core.host) = (cache, host);
+        (core.store.changes, core.outputs.mode) = (Changes::all(), Mode::RecordsOnly);
         Self { core, now, requests: 0 }
     }
 

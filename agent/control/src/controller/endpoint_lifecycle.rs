@@ -96,6 +96,10 @@ impl KernelOps {
         self.lost.contains_key(&endpoint)
     }
 
+    pub(super) fn lost(&self) -> impl Iterator<Item = EndpointId> {
+        self.lost.keys().copied()
+    }
+
     pub(super) fn disconnected(&self) -> impl Iterator<Item = (EndpointId, String)> {
         let lost = self.reconnect_errors.iter().filter(|(id, _)| self.is_lost(**id));
         lost.map(|(id, why)| (*id, format!("cannot recreate its lost network interface: {why}")))

@@ -35,6 +35,9 @@ impl Controller {
         requests: &[PortRequest],
         scan: &PortScan,
     ) -> Result<Vec<PublishedPort>, WaitReason> {
+        if requests.is_empty() {
+            return Ok(Vec::new());
+        }
         for request in requests {
             check(network, request)?;
         }

@@ -1,34 +1,39 @@
 //! Emits the controller's outputs: the desired kernel state, the DNS directory and gossip records.
 //!
-//! The previous outputs are cached, so that unchanged networks are not derived again and unchanged
-//! records are not published again.
+//! Each output is derived again only where its inputs have changed. The [store](crate::store) tracks
+//! the local changes, and [`Cluster::shares`] identifies the networks whose records are the same.
+
+mod comparison;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    mem,
     sync::Arc,
     time::Duration,
 };
 
 use weft_desired::{Desired, DesiredServices, NetworkBalance, OverlayNetwork};
-use weft_model::{Capability, DnsName, Key, NetworkId, Record};
+use weft_model::{Bucket, Capability, EndpointId, Key, NetworkId, Record};
 
-use super::Controller;
+use super::{Config, Controller};
 use crate::{
     capabilities,
     cluster::Cluster,
     event::Effect,
     projection::{
-        Acknowledged, Kernel, NamesProjection, aliased_services, carried, desired_network,
-        desired_state_reusing, drained, own_records,
+        Acknowledged, Aliases, Kernel, NamesProjection, RecordGroup, ServicesProjection, Stale,
+        carried, desired_network, desired_state_reusing, drained, stale_records,
     },
     state::LocalState,
 };
 
 #[derive(Debug)]
 pub(crate) struct Outputs {
+    pub(super) mode: Mode,
     /// The last desired state sent to the data plane.
     desired: Option<Arc<Desired>>,
     sources: Option<Sources>,
+    services: ServicesProjection,
     names: NamesProjection,
     /// The inputs of the last DNS directory.
     resolved: Option<(Sources, Applied)>,
@@ -37,6 +42,19 @@ pub(crate) struct Outputs {
     /// Networks kept in the kernel without local containers, with the uptime at which each became
     /// idle.
     unused: BTreeMap<NetworkId, Duration>,
+    /// The attached endpoints that the last records omit.
+    hidden: BTreeSet<EndpointId>,
+    /// Whether the last records include empty buckets.
+    keeps_empty: bool,
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Mode {
+    Incremental,
+    /// Also derives each output from scratch, and panics if the results differ.
+    Compared,
+    /// Derives neither the desired kernel state nor the DNS directory.
+    RecordsOnly,
 }
 
 /// The inputs from which the desired kernel state was derived.
@@ -60,15 +78,18 @@ impl PartialEq for Sources {
 }
 
 impl Outputs {
-    pub(crate) fn new(domain: DnsName) -> Self {
-        let (names, settled) = (NamesProjection::new(domain), (Duration::ZERO, true));
+    pub(crate) fn new(config: &Config, aliases: Aliases) -> Self {
         Self {
+            mode: Mode::Incremental,
             desired: None,
             sources: None,
-            names,
+            services: ServicesProjection::new(config.host, aliases, None),
+            names: NamesProjection::new(config.domain.clone()),
             resolved: None,
-            settled,
+            settled: (Duration::ZERO, true),
             unused: BTreeMap::new(),
+            hidden: BTreeSet::new(),
+            keeps_empty: true,
         }
     }
 
@@ -91,54 +112,75 @@ impl Outputs {
         self.unused.keys().copied().collect()
     }
 
-    /// Returns the previous desired state of `network` if none of its inputs changed.
-    fn unchanged(&self, network: NetworkId, now: &Sources) -> Option<Arc<OverlayNetwork>> {
-        let before = self.sources.as_ref()?;
-        let is_current = Arc::ptr_eq(&before.state, &now.state)
-            && before.provisional == now.provisional
-            && before.cluster.shares(&now.cluster, network);
-        self.desired.as_ref()?.networks.get(&network).filter(|_| is_current).cloned()
-    }
-
     /// Returns whether any network has been idle for at least `keep`.
     pub(crate) fn has_expired_idle_network(&self, now: Duration, keep: Duration) -> bool {
         self.unused.values().any(|since| *since + keep <= now)
     }
 
     pub(crate) fn services(&self) -> Option<&DesiredServices> {
-        self.desired.as_ref().map(|desired| &desired.services)
+        self.services.desired()
     }
 }
 
 impl Controller {
     /// Sends the desired state to the data plane and this node's records to peers, if they changed.
     pub(super) fn emit_outputs(&mut self) {
-        let provisional = self.is_warming_up();
-        let (host, cluster, durable) =
-            (self.config.host, &self.cache.cluster, self.store.durable());
-        let sources = self.sources();
-        let services = match self.outputs.services() {
-            Some(before) if self.outputs.sources.as_ref() == Some(&sources) => before.clone(),
-            before => aliased_services(host, &self.aliases, cluster, durable, before, provisional),
-        };
-        let kept = |network| self.outputs.unchanged(network, &sources);
-        let networks = desired_state_reusing(host, cluster, durable, provisional, kept);
-        let mut desired = Desired { services, ..networks };
-        desired.host.uplink_pools = self.aliases.pools(host);
-        self.outputs.sources = Some(sources);
-        let (now, keep) = (self.now.uptime, self.config.keep_unused);
-        for id in self.outputs.unused(&desired, now, keep) {
-            if let Some(network) = cluster.network(id) {
-                let unused = desired_network(host, cluster, durable, network, provisional);
-                desired.networks.insert(id, unused);
-            }
+        if self.outputs.mode != Mode::RecordsOnly {
+            self.program();
         }
-        if self.outputs.desired.as_deref() != Some(&desired) {
-            let desired = Arc::new(desired);
-            self.outputs.desired = Some(Arc::clone(&desired));
-            self.effects.push(Effect::Program(desired));
+        if self.outputs.mode == Mode::Compared {
+            self.compare_desired();
         }
         self.publish();
+    }
+
+    /// Sends the desired state to the data plane, if it changed.
+    fn program(&mut self) {
+        let (sources, changes) = (self.sources(), &mut self.store.changes);
+        let (stale, has_new_ports) =
+            (mem::take(&mut changes.networks), mem::take(&mut changes.ports));
+        let (host, now, keep) = (self.config.host, self.now.uptime, self.config.keep_unused);
+        let (outputs, Sources { cluster, state, provisional }) = (&mut self.outputs, &sources);
+        let before = outputs.sources.take().filter(|before| before.provisional == *provisional);
+        let is_same_cluster = before.as_ref().is_some_and(|it| Arc::ptr_eq(&it.cluster, cluster));
+        if is_same_cluster
+            && stale.is_empty()
+            && !has_new_ports
+            && !outputs.has_expired_idle_network(now, keep)
+        {
+            outputs.sources = Some(sources);
+            return;
+        }
+        let is_unchanged = |id| {
+            !stale.contains(&id) && before.as_ref().is_some_and(|it| it.cluster.shares(cluster, id))
+        };
+        if has_new_ports {
+            outputs.services.invalidate_ports();
+        }
+        let services = outputs.services.update(cluster, state, *provisional, is_unchanged).clone();
+        let last = outputs.desired.clone().unwrap_or_default();
+        let kept = |id| last.networks.get(&id).filter(|_| is_unchanged(id)).cloned();
+        let networks = desired_state_reusing(host, cluster, state, *provisional, kept);
+        let mut desired = Desired { services, ..networks };
+        desired.host.uplink_pools = self.aliases.pools(host);
+        for id in outputs.unused(&desired, now, keep) {
+            if let Some(network) = cluster.network(id) {
+                let derive = || desired_network(host, cluster, state, network, *provisional);
+                desired.networks.insert(id, kept(id).unwrap_or_else(derive));
+            }
+        }
+        // The data plane and DNS compare pointers first.
+        for (id, network) in &mut desired.networks {
+            if let Some(same) = last.networks.get(id).filter(|same| *same == network) {
+                *network = Arc::clone(same);
+            }
+        }
+        outputs.sources = Some(sources);
+        if outputs.desired.as_deref() != Some(&desired) {
+            let desired = Arc::new(desired);
+            outputs.desired = Some(Arc::clone(&desired));
+            self.effects.push(Effect::Program(desired));
+        }
     }
 
     /// Emits the DNS directory, based on the state that the data plane has applied rather than the
@@ -151,14 +193,19 @@ impl Controller {
             (network.id, forwarding, services.get(&network.id).and_then(|it| it.applied.clone()))
         });
         let inputs = Some((self.sources(), applied.collect()));
-        if self.outputs.resolved == inputs {
+        if self.outputs.resolved == inputs || self.outputs.mode == Mode::RecordsOnly {
             return;
         }
         self.outputs.resolved = inputs;
         let kernel = Kernel { data_plane: &self.host.data_plane, warming_up: self.is_warming_up() };
+        let stale = mem::take(&mut self.store.changes.sandboxes);
         let (me, durable) = (self.config.host.me, self.store.durable());
-        let directory = self.outputs.names.directory(me, &self.cache.cluster, durable, kernel);
-        self.effects.push(Effect::Resolve(Arc::new(directory)));
+        if self.outputs.names.update(me, &self.cache.cluster, durable, kernel, &stale) {
+            self.effects.push(Effect::Resolve(Arc::new(self.outputs.names.current(durable))));
+        }
+        if self.outputs.mode == Mode::Compared {
+            self.compare_names(kernel);
+        }
     }
 
     fn sources(&self) -> Sources {
@@ -169,26 +216,44 @@ impl Controller {
     /// Publishes this node's changed records to peers. Records of host-local networks are applied
     /// only locally.
     pub(super) fn publish(&mut self) {
-        let durable = self.store.durable();
-        let is_connected = |id| {
-            let local = durable.endpoints.get(id);
-            !self.kernel_ops.is_lost(id)
-                && !local.is_some_and(|local| self.cache.cluster.must_withhold(&local.endpoint))
-        };
-        let me = self.config.host.me;
-        let mut own =
-            own_records(me, &self.host.node, durable, self.spaces.ipam_records(), is_connected);
-        let published = &self.cache.own().public;
-        if self.has_spare_quota() {
-            keep_empty_buckets(&mut own.public, published, durable);
+        let stale = self.take_stale_records();
+        let (durable, hidden) = (self.store.durable(), &self.outputs.hidden);
+        let (node, ipam) = ((self.config.host.me, &self.host.node), self.spaces.ipam_records());
+        let mut fresh = stale_records(&stale, node, durable, ipam, |id| !hidden.contains(&id));
+        if self.outputs.keeps_empty && !stale.is_empty() {
+            let published = self.cache.own().public.keys().filter(|key| stale.has_key(**key));
+            keep_empty_buckets(&mut fresh.public, published, durable);
         }
+        let changed = self.cache.update_own(&stale, fresh);
         let old_peers = capabilities::require(&self.cache.cluster, [Capability::DurableRecords]);
         let old_peers = old_peers.err().map(|refusal| refusal.message);
-        let changes = self.publisher.update(published, &own.public, old_peers);
+        let changes = self.publisher.update(changed, &self.cache.own().public, old_peers);
         if !changes.is_empty() {
             self.effects.push(Effect::Publish(changes));
         }
-        self.cache.set_own(own);
+        if self.outputs.mode == Mode::Compared {
+            self.compare_records();
+        }
+    }
+
+    /// Returns the records whose inputs have changed since the last call.
+    fn take_stale_records(&mut self) -> Stale<RecordGroup> {
+        let mut stale = mem::take(&mut self.store.changes.records);
+        self.spaces.take_changed().into_iter().for_each(|id| stale.insert(RecordGroup::Tables(id)));
+        let endpoints = &self.store.durable().endpoints;
+        let withheld = self.cache.cluster.withheld(endpoints.by_id.values().map(|it| &it.endpoint));
+        let hidden: BTreeSet<_> = self.kernel_ops.lost().chain(withheld).collect();
+        let toggled = hidden.symmetric_difference(&self.outputs.hidden);
+        for endpoint in toggled.filter_map(|id| Some(&endpoints.get(*id)?.endpoint)) {
+            stale.insert(RecordGroup::Bucket(endpoint.network, Bucket::of(endpoint.id)));
+        }
+        self.outputs.hidden = hidden;
+        let keeps_empty = self.has_spare_quota();
+        if mem::replace(&mut self.outputs.keeps_empty, keeps_empty) == keeps_empty {
+            stale
+        } else {
+            Stale::All
+        }
     }
 
     pub(super) fn retry_publication(&mut self) {
@@ -217,12 +282,12 @@ impl Controller {
 
 /// Keeps previously published buckets as empty records while their network exists, so that endpoint
 /// churn creates no gossip tombstones.
-fn keep_empty_buckets(
+fn keep_empty_buckets<'a>(
     records: &mut BTreeMap<Key, Record>,
-    published: &BTreeMap<Key, Record>,
+    published: impl Iterator<Item = &'a Key>,
     state: &LocalState,
 ) {
-    for key in published.keys() {
+    for key in published {
         let empty = match key {
             Key::Endpoints(..) => Record::Endpoints(Vec::new()),
             Key::Services(..) => Record::Services(Vec::new()),

@@ -4,6 +4,7 @@
 //! [keeper](super::keepers). It drops any other copy only after every keeper publishes the record.
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     ptr,
 };
@@ -40,6 +41,8 @@ const MAX_ADOPTIONS: usize = 16;
 
 type ByName<T> = BTreeMap<Label, Revised<T>>;
 type ByNetwork<T> = BTreeMap<NetworkId, ByName<T>>;
+/// The networks whose stored records must be replaced. An empty table removes the network.
+type Updates<T> = Vec<(NetworkId, ByName<T>)>;
 
 /// Selects services or policies in code that handles both.
 struct Kind<T> {
@@ -70,13 +73,11 @@ impl Controller {
         let selection = self.selection();
         let networks = selection.networks(if self.has_spare_quota() { MAX_ADOPTIONS } else { 0 });
         let (services, policies) = (selection.services(&networks), selection.policies(&networks));
-        let state = self.state();
-        if (&state.networks.by_id, &state.services.records, &state.policies)
-            != (&networks, &services, &policies)
-        {
+        if self.state().networks.by_id != networks || !services.is_empty() || !policies.is_empty() {
             let state = self.store.state_mut();
-            (state.networks.by_id, state.services.records) = (networks, services);
-            state.policies = policies;
+            state.networks.by_id = networks;
+            update(&mut state.services.records, services);
+            update(&mut state.policies, policies);
         }
         // A tombstone from the peer cache may have expired, and its ID may be in use again.
         if self.is_warming_up() {
@@ -178,8 +179,8 @@ impl<'a> Selection<'a> {
         selected
     }
 
-    /// Returns the service records to store, given the `networks` that this node stores.
-    fn services(&self, networks: &BTreeMap<NetworkId, Network>) -> ByNetwork<Box<Service>> {
+    /// Returns the changes to the stored services, given the `networks` that this node stores.
+    fn services(&self, networks: &BTreeMap<NetworkId, Network>) -> Updates<Box<Service>> {
         let active = self.state.endpoints.networks();
         self.select(&SERVICES, &self.state.services.records, networks, |network, keepers| {
             let wants_all = active.contains(&network) || keepers.includes_me();
@@ -188,7 +189,7 @@ impl<'a> Selection<'a> {
         })
     }
 
-    fn policies(&self, networks: &BTreeMap<NetworkId, Network>) -> ByNetwork<Policy> {
+    fn policies(&self, networks: &BTreeMap<NetworkId, Network>) -> Updates<Policy> {
         self.select(&POLICIES, &self.state.policies, networks, |network, _| {
             let wants_all = networks.contains_key(&network);
             self.cluster.policy_records(network).map(|record| (record, wants_all)).collect()
@@ -203,13 +204,14 @@ impl<'a> Selection<'a> {
         stored: &ByNetwork<T>,
         networks: &BTreeMap<NetworkId, Network>,
         received: impl Fn(NetworkId, &Keepers<'_>) -> Vec<(&'a Revised<T>, bool)>,
-    ) -> ByNetwork<T> {
+    ) -> Updates<T> {
         let is_relevant = |id: &NetworkId| stored.contains_key(id) || networks.contains_key(id);
-        let mut selected = BTreeMap::new();
+        let gone = stored.keys().filter(|id| self.cluster.network(**id).is_none());
+        let mut updates: Updates<T> = gone.map(|id| (*id, ByName::new())).collect();
         for network in self.cluster.networks().filter(|network| is_relevant(&network.id)) {
             let (id, keepers) = (network.id, self.keepers(network));
             let stored = stored.get(&id);
-            let mut records = stored.cloned().unwrap_or_default();
+            let mut records = stored.map(Cow::Borrowed).unwrap_or_default();
             let mut unwanted = Vec::new();
             for (record, is_wanted) in received(id, &keepers) {
                 let own = stored.and_then(|stored| stored.get(&record.name));
@@ -226,17 +228,23 @@ impl<'a> Selection<'a> {
                     unwanted.push(&record.name);
                 }
                 if own.is_none_or(|own| !ptr::eq(own, &*merged)) {
-                    records.insert(record.name.clone(), merged.into_owned());
+                    records.to_mut().insert(record.name.clone(), merged.into_owned());
                 }
             }
             for name in self.expired(kind, id, &records).iter().chain(unwanted) {
-                records.remove(name);
+                if records.contains_key(name) {
+                    records.to_mut().remove(name);
+                }
             }
-            if !records.is_empty() {
-                selected.insert(id, records);
+            let is_same = match &records {
+                Cow::Borrowed(records) => !records.is_empty(),
+                Cow::Owned(records) => stored == Some(records).filter(|it| !it.is_empty()),
+            };
+            if !is_same {
+                updates.push((id, records.into_owned()));
             }
         }
-        selected
+        updates
     }
 
     /// Returns the names of the tombstones in `records` that can be dropped. The same rule applies
@@ -314,6 +322,11 @@ impl<'a> Selection<'a> {
         };
         tombstones.into_iter().enumerate().filter(is_expired).map(|(_, (_, id))| id).collect()
     }
+}
+
+fn update<T>(stored: &mut ByNetwork<T>, updates: Updates<T>) {
+    stored.extend(updates);
+    stored.retain(|_, records| !records.is_empty());
 }
 
 fn defines(member: &Member, network: NetworkId) -> bool {

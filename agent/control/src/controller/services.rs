@@ -302,9 +302,13 @@ impl Controller {
 
     fn is_vip_used(&self, id: EndpointId, reservation: &VipReservation) -> bool {
         let VipReservation { network, service } = reservation;
-        let key = ServiceKey { network: *network, name: service.clone() };
-        let lease = self.record(&key).and_then(|record| record.defined()?.lease);
-        lease == Some(VipLease { node: self.config.host.me, id })
+        let own = Some(VipLease { node: self.config.host.me, id });
+        let has_lease = |record: &ServiceRecord| record.defined().and_then(|it| it.lease) == own;
+        // Merging is slow, and needless while the copies agree.
+        let received = self.cache.cluster.service_record(*network, service);
+        let written = self.state().services.records.get(network).and_then(|all| all.get(service));
+        received.is_some_and(has_lease) && written.is_some_and(has_lease)
+            || merge(*network, received.into_iter().chain(written)).is_some_and(|it| has_lease(&it))
     }
 
     /// Releases unused VIPs once the local data plane has stopped serving them. Released VIPs are

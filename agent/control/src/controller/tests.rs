@@ -5,6 +5,7 @@ mod declarations;
 mod drains;
 mod dry_run;
 mod hosts;
+mod incremental;
 mod publication;
 mod sandboxes;
 mod settings;
@@ -12,7 +13,7 @@ mod stopped_agents;
 
 use std::collections::BTreeMap;
 
-use weft_desired::{Attached, DesiredServices};
+use weft_desired::{Attached, Desired, DesiredServices};
 use weft_ipam::Timing;
 use weft_model::{ClusterView, Key, Liveness, Member, NetworkRecord, NodeId, Record};
 
@@ -38,6 +39,7 @@ struct Lab {
     log: Vec<&'static str>,
     /// The networks in the latest desired kernel state.
     kernel: BTreeSet<NetworkId>,
+    desired: Arc<Desired>,
     services: DesiredServices,
     /// Whether the latest desired state keeps ports that belong to no known endpoint.
     keeps_unknown: bool,
@@ -77,7 +79,8 @@ impl Lab {
             orphans,
             boot: "first".into(),
         };
-        let node = Controller::restore(config, start, Now::default()).unwrap();
+        let mut node = Controller::restore(config, start, Now::default()).unwrap();
+        node.compare_outputs();
         let records = node.records().clone();
         let mut lab = Self {
             node,
@@ -89,6 +92,7 @@ impl Lab {
             answers: BTreeMap::new(),
             log: Vec::new(),
             kernel: BTreeSet::new(),
+            desired: Arc::default(),
             services: DesiredServices::default(),
             keeps_unknown: false,
             others: ClusterView::default(),
@@ -145,6 +149,7 @@ impl Lab {
                 self.kernel = desired.networks.keys().copied().collect();
                 self.keeps_unknown = desired.keep_unknown;
                 self.services = desired.services.clone();
+                self.desired = desired;
             }
             Effect::Kernel(KernelWork::ScanPorts { request, ports }) => {
                 let taken = BTreeMap::new();

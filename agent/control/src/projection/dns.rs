@@ -3,6 +3,7 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
+    mem,
     net::IpAddr,
     sync::Arc,
 };
@@ -13,6 +14,7 @@ use weft_zone::{
     Attachment, Backend, BackendPort, Client, Directory, Entry, NetworkNames, Service,
 };
 
+use super::stale::Stale;
 use crate::{
     cluster::{self, Cluster, NetworkState, ServiceView},
     request::Sandbox,
@@ -24,11 +26,16 @@ use crate::{
 /// ports.
 const PORT_LABEL: &str = "weft.port";
 
-/// Builds the DNS directory, reusing the names of unchanged networks.
+/// Builds the DNS directory, reusing the names of unchanged networks and endpoints.
 #[derive(Debug)]
 pub struct NamesProjection {
     domain: DnsName,
     built: BTreeMap<NetworkId, CachedNames>,
+    clients: BTreeMap<SandboxId, Arc<Client>>,
+    /// The same clients, by each of their addresses.
+    by_address: BTreeMap<(NetworkId, IpAddr), Arc<Client>>,
+    /// The `incomplete` and `is_alone` flags of the last directory.
+    flags: Option<(bool, bool)>,
 }
 
 /// The cached DNS names of one network, with the inputs they were built from.
@@ -37,9 +44,13 @@ struct CachedNames {
     /// `None` during warm-up, when names also depend on the local state and are always rebuilt.
     part: Option<Arc<NetworkState>>,
     carried: Option<AppliedNetwork>,
+    endpoints: EndpointEntries,
     contents: Contents,
     names: Arc<NetworkNames>,
 }
+
+/// The record of each endpoint, and its entry with all names and addresses.
+type EndpointEntries = BTreeMap<(EndpointId, NodeId), (Arc<Endpoint>, Arc<Entry>)>;
 
 /// The state of the local data plane, as last reported by its reconcilers.
 #[derive(Clone, Copy, Debug)]
@@ -52,13 +63,14 @@ pub struct Kernel<'a> {
 /// The DNS entries and services of one network, before indexing.
 #[derive(Debug, Eq, PartialEq)]
 struct Contents {
-    entries: Vec<Entry>,
+    entries: Vec<Arc<Entry>>,
     services: Vec<Service>,
 }
 
 impl NamesProjection {
     pub fn new(domain: DnsName) -> Self {
-        Self { domain, built: BTreeMap::new() }
+        let (built, clients, by_address) = Default::default();
+        Self { domain, built, clients, by_address, flags: None }
     }
 
     /// Builds the DNS directory: the names in every network, and the networks that each local
@@ -77,35 +89,119 @@ impl NamesProjection {
         state: &LocalState,
         kernel: Kernel<'_>,
     ) -> Directory {
+        self.update(me, cluster, state, kernel, &Stale::All);
+        self.current(state)
+    }
+
+    /// Rebuilds the names of changed networks and the clients of the `stale` sandboxes. Returns
+    /// whether the directory may have changed.
+    pub(crate) fn update(
+        &mut self,
+        me: NodeId,
+        cluster: &Cluster,
+        state: &LocalState,
+        kernel: Kernel<'_>,
+        stale: &Stale<SandboxId>,
+    ) -> bool {
+        let warming_up = kernel.warming_up;
+        let flags = (warming_up, cluster.members().all(|member| member.id == me));
+        let mut has_changed = self.flags.replace(flags) != Some(flags);
+        // A client searches its networks in the order of their names.
+        let known = self.built.iter().map(|(id, built)| (*id, built.names.name()));
+        let has_same_networks = known.eq(cluster.networks().map(|it| (it.id, &it.name)));
+        let stale = if has_same_networks { stale } else { &Stale::All };
+        has_changed |= self.update_clients(cluster, state, stale);
+
         let active = state.endpoints.networks();
-        let mut directory = Directory::new(self.domain.clone());
-        directory.incomplete = kernel.warming_up;
-        directory.is_alone = cluster.members().all(|member| member.id == me);
-        let mut earlier = std::mem::take(&mut self.built);
+        let mut earlier = mem::take(&mut self.built);
         for network in cluster.networks() {
             let carried = active.contains(&network.id).then(|| kernel.carried(network.id));
-            let warming_up = kernel.warming_up;
             let part = cluster.part(network.id).filter(|_| !warming_up).cloned();
             let is_current = |before: &CachedNames| {
                 before.part.as_ref().zip(part.as_ref()).is_some_and(|(a, b)| Arc::ptr_eq(a, b))
                     && before.carried == carried
             };
-            let reach = DnsBuilder { me, cluster, state, carried: carried.as_ref(), warming_up };
-            let (contents, names) = match earlier.remove(&network.id) {
-                Some(before) if is_current(&before) => (before.contents, Some(before.names)),
-                before => {
-                    let contents = reach.contents(network.id);
-                    let same = before.filter(|before| before.contents == contents);
-                    (contents, same.map(|before| before.names))
+            let built = match earlier.remove(&network.id) {
+                Some(before) if is_current(&before) => CachedNames { carried, ..before },
+                mut before => {
+                    let known = before.as_mut().map(|it| mem::take(&mut it.endpoints));
+                    let mut endpoints = known.unwrap_or_default();
+                    let reach =
+                        DnsBuilder { me, cluster, state, carried: carried.as_ref(), warming_up };
+                    let contents = reach.contents(network.id, &mut endpoints);
+                    let same = before.filter(|before| {
+                        before.contents == contents && *before.names.name() == network.name
+                    });
+                    has_changed |= same.is_none();
+                    let names =
+                        same.map_or_else(|| Arc::new(index(network, &contents)), |it| it.names);
+                    CachedNames { part, carried, endpoints, contents, names }
                 }
             };
-            let names = names.unwrap_or_else(|| Arc::new(index(network, &contents)));
-            directory.networks.insert(network.id, Arc::clone(&names));
-            self.built.insert(network.id, CachedNames { part, carried, contents, names });
+            self.built.insert(network.id, built);
         }
-        directory.clients = clients(cluster, state);
+        has_changed
+    }
+
+    /// Rebuilds the clients of the `stale` sandboxes. Returns whether any client may have changed.
+    fn update_clients(
+        &mut self,
+        cluster: &Cluster,
+        state: &LocalState,
+        stale: &Stale<SandboxId>,
+    ) -> bool {
+        if stale.is_empty() {
+            return false;
+        }
+        let fresh = clients(cluster, state, stale);
+        let Stale::Only(sandboxes) = stale else {
+            self.by_address = fresh.values().flat_map(addresses).collect();
+            self.clients = fresh;
+            return true;
+        };
+        let before = sandboxes.iter().filter_map(|id| self.clients.remove_entry(id));
+        let before: BTreeMap<_, _> = before.collect();
+        let has_changed = before != fresh;
+        for (address, client) in before.values().flat_map(addresses) {
+            if self.by_address.get(&address).is_some_and(|known| Arc::ptr_eq(known, &client)) {
+                self.by_address.remove(&address);
+            }
+        }
+        self.by_address.extend(fresh.values().flat_map(addresses));
+        self.clients.extend(fresh);
+        has_changed
+    }
+
+    /// Returns the directory as of the last update.
+    pub(crate) fn current(&self, state: &LocalState) -> Directory {
+        let mut directory = Directory::new(self.domain.clone());
+        (directory.incomplete, directory.is_alone) = self.flags.unwrap_or_default();
+        directory.networks =
+            self.built.iter().map(|(id, it)| (*id, Arc::clone(&it.names))).collect();
+        directory.clients = self.by_address.clone();
+        for Orphan { network, ips, .. } in state.endpoints.orphans.values() {
+            let attachments = vec![Attachment { network: *network, addresses: ips.clone() }];
+            let orphan = Arc::new(Client { attachments, ..Client::default() });
+            let free = addresses(&orphan).filter(|(at, _)| !self.by_address.contains_key(at));
+            directory.clients.extend(free);
+        }
         directory
     }
+
+    /// Returns whether both projections have the same names and clients.
+    pub(crate) fn agrees_with(&self, other: &Self) -> bool {
+        let [own, others] =
+            [self, other].map(|it| it.built.iter().map(|(id, it)| (id, &it.contents)));
+        own.eq(others)
+            && (&self.clients, &self.by_address) == (&other.clients, &other.by_address)
+            && self.flags == other.flags
+    }
+}
+
+fn addresses(client: &Arc<Client>) -> impl Iterator<Item = ((NetworkId, IpAddr), Arc<Client>)> {
+    client.attachments.iter().flat_map(move |Attachment { network, addresses }| {
+        addresses.iter().map(move |ip| ((*network, *ip), Arc::clone(client)))
+    })
 }
 
 impl Kernel<'_> {
@@ -122,10 +218,23 @@ impl Kernel<'_> {
 
 /// The state of a network that the data plane has applied. Each field is `None` until its
 /// reconciler completes a pass.
-#[derive(Debug, Eq, PartialEq)]
+#[derive(Debug)]
 struct AppliedNetwork {
     overlay: Option<Arc<OverlayNetwork>>,
     services: Option<Arc<NetworkBalance>>,
+}
+
+impl PartialEq for AppliedNetwork {
+    /// Compares only what [`DnsBuilder`] reads.
+    fn eq(&self, other: &Self) -> bool {
+        let reaches_same = match (&self.overlay, &other.overlay) {
+            (Some(a), Some(b)) => {
+                Arc::ptr_eq(a, b) || (&a.remotes, &a.vips) == (&b.remotes, &b.vips)
+            }
+            (a, b) => a.is_none() && b.is_none(),
+        };
+        reaches_same && self.services == other.services
+    }
 }
 
 /// Selects the addresses that DNS may return for one network. An endpoint's node must be alive (or
@@ -142,7 +251,9 @@ struct DnsBuilder<'a> {
 impl DnsBuilder<'_> {
     /// Builds the DNS entries of `network`. A declared service's name shadows endpoints with the
     /// same name. Backends that are not ready are left out of their service's answers.
-    fn contents(&self, network: NetworkId) -> Contents {
+    ///
+    /// Reuses the `known` entries of unchanged endpoints, and replaces them with the current ones.
+    fn contents(&self, network: NetworkId, known: &mut EndpointEntries) -> Contents {
         let declared: BTreeSet<&str> = self
             .cluster
             .services(network)
@@ -156,33 +267,40 @@ impl DnsBuilder<'_> {
             .filter(|(service, backend)| !self.is_ready(*service, backend))
             .map(|(service, backend)| (backend.node, backend.endpoint.id, service.name.as_str()))
             .collect();
-        let endpoints = self.cluster.endpoints(network).map(|placed| {
-            let mut entry = Entry::endpoint(placed.endpoint);
-            entry.names.retain(|name| {
+        let (mut entries, mut current) = (Vec::new(), Vec::new());
+        for (placed, record) in self.cluster.endpoint_records(network) {
+            let key = (record.id, placed.node);
+            let same = known.get(&key).filter(|(before, _)| before == record);
+            let mut entry =
+                same.map_or_else(|| Arc::new(Entry::endpoint(record)), |it| Arc::clone(&it.1));
+            current.push((key, (Arc::clone(record), Arc::clone(&entry))));
+            let is_hidden = |name: &DnsName| {
                 let name = name.as_str();
-                !declared.contains(name)
-                    && !unready.contains(&(placed.node, placed.endpoint.id, name))
-            });
-            let is_seen = placed.alive || self.warming_up;
-            if !is_seen || !self.has_endpoint(placed.node, placed.endpoint) {
-                entry.addresses.clear();
-                entry.pending = is_seen;
+                declared.contains(name) || unready.contains(&(placed.node, record.id, name))
+            };
+            if entry.names.iter().any(is_hidden) {
+                Arc::make_mut(&mut entry).names.retain(|name| !is_hidden(name));
             }
-            entry
-        });
-        let mut entries: Vec<Entry> = endpoints.collect();
+            let is_seen = placed.alive || self.warming_up;
+            if !is_seen || !self.has_endpoint(placed.node, record) {
+                let entry = Arc::make_mut(&mut entry);
+                (entry.addresses, entry.pending) = (Vec::new(), is_seen);
+            }
+            entries.push(entry);
+        }
+        *known = current.into_iter().collect();
         let mut services = Vec::new();
         for service in self.cluster.services(network) {
             let backends = self.backends(service);
             let ips: Vec<IpAddr> =
                 backends.iter().flat_map(|backend| backend.addresses.iter().copied()).collect();
             match service.definition() {
-                None => entries.extend(self.implied(service)),
+                None => entries.extend(self.implied(service).into_iter().map(Arc::new)),
                 Some(definition) => {
                     let vips = service.vips.iter().copied().filter(|ip| self.is_vip_applied(*ip));
                     let own = if definition.vips.is_empty() { ips.clone() } else { vips.collect() };
-                    entries.push(Entry::service(service.name.clone(), own));
-                    entries.push(Entry::tasks(service.name, ips));
+                    entries.push(Arc::new(Entry::service(service.name.clone(), own)));
+                    entries.push(Arc::new(Entry::tasks(service.name, ips)));
                 }
             }
             services.push(Service { name: service.name.clone(), backends });
@@ -278,24 +396,23 @@ fn ports(service: ServiceView<'_>, endpoint: &Endpoint) -> Vec<BackendPort> {
 fn index(network: &Network, contents: &Contents) -> NetworkNames {
     let subnets = network.pools.iter().map(|pool| pool.subnet).collect();
     let (name, entries) = (network.name.clone(), contents.entries.iter().cloned());
-    NetworkNames::new(name, network.internal, subnets, entries)
+    NetworkNames::sharing(name, network.internal, subnets, entries)
         .with_services(contents.services.iter().cloned())
 }
 
-/// Maps each local address to its DNS client. As in Docker, a client's networks are searched by
-/// descending gateway priority, then by network name.
-fn clients(cluster: &Cluster, state: &LocalState) -> BTreeMap<(NetworkId, IpAddr), Arc<Client>> {
+/// Builds the DNS clients of the `stale` sandboxes. As in Docker, a client's networks are searched
+/// by descending gateway priority, then by network name.
+fn clients(
+    cluster: &Cluster,
+    state: &LocalState,
+    stale: &Stale<SandboxId>,
+) -> BTreeMap<SandboxId, Arc<Client>> {
     let mut sandboxes: BTreeMap<&SandboxId, Vec<&LocalEndpoint>> = BTreeMap::new();
-    for local in state.endpoints.by_id.values() {
+    for local in state.endpoints.by_id.values().filter(|it| stale.contains(&it.endpoint.sandbox)) {
         sandboxes.entry(&local.endpoint.sandbox).or_default().push(local);
     }
     let mut clients = BTreeMap::new();
-    for Orphan { network, ips, .. } in state.endpoints.orphans.values() {
-        let attachments = vec![Attachment { network: *network, addresses: ips.clone() }];
-        let client = Arc::new(Client { attachments, ..Client::default() });
-        clients.extend(ips.iter().map(|ip| ((*network, *ip), Arc::clone(&client))));
-    }
-    for mut endpoints in sandboxes.into_values() {
+    for (sandbox, mut endpoints) in sandboxes {
         endpoints.sort_by_key(|local| {
             let name: Option<&Label> = cluster.network(local.endpoint.network).map(|n| &n.name);
             (Reverse(local.gateway_priority.unwrap_or_default()), name)
@@ -303,10 +420,7 @@ fn clients(cluster: &Cluster, state: &LocalState) -> BTreeMap<(NetworkId, IpAddr
         let is_host = endpoints.iter().any(|local| local.sandbox == Sandbox::Host);
         let mut client = Client { is_host, ..Client::default() };
         endpoints.iter().for_each(|local| client.add(&local.endpoint));
-        let client = Arc::new(client);
-        for endpoint in endpoints.iter().map(|local| &local.endpoint) {
-            clients.extend(endpoint.ips().map(|ip| ((endpoint.network, ip), Arc::clone(&client))));
-        }
+        clients.insert(sandbox.clone(), Arc::new(client));
     }
     clients
 }

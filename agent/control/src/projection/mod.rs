@@ -12,6 +12,7 @@ mod probes;
 mod published_paths;
 mod records;
 mod services;
+mod stale;
 
 #[doc(hidden)]
 pub use aliases::Aliases;
@@ -24,10 +25,13 @@ pub(crate) use networks::{desired_network, desired_state_reusing};
 pub use policies::{ISOLATION, Ruling, Target, decide, policies_of, refusing};
 pub use published_paths::{PublishedPath, published_paths};
 pub use records::{Drained, OwnRecords, own_records, with_own};
-pub(crate) use services::aliased_services;
+pub(crate) use records::{RecordGroup, stale_records};
+pub(crate) use services::ServicesProjection;
 pub use services::{
     Acknowledged, carried, desired_services, drained, is_local_only, source_in_force,
 };
+
+pub(crate) use stale::Stale;
 
 pub use crate::{
     compat::projection::*,

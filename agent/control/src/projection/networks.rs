@@ -90,10 +90,7 @@ pub(crate) fn desired_state_reusing(
         let network = cluster.network(*id).map(AsRef::as_ref);
         let network = network.or_else(|| state.networks.by_id.get(id))?;
         let derive = || desired_network(context, cluster, state, network, provisional);
-        let kept = kept(*id).inspect(|kept| {
-            debug_assert_eq!(*kept, derive(), "the cached desired state of a network is stale")
-        });
-        Some((*id, kept.unwrap_or_else(derive)))
+        Some((*id, kept(*id).unwrap_or_else(derive)))
     });
     let mut networks: BTreeMap<_, _> = networks.collect();
     let probed = probed_hosts(context, cluster, &networks);

@@ -196,7 +196,12 @@ impl<'a> Holders<'a> {
         }
         all.sources.clone_from(&all.destinations);
         let remote = cluster.endpoints(network.id).map(|placed| placed.endpoint);
-        for endpoint in remote.filter(|endpoint| !state.endpoints.knows(endpoint.id)) {
+        let is_local = |endpoint: &Endpoint| {
+            let local = state.endpoints.get(endpoint.id);
+            local.is_some_and(|local| local.endpoint.network == network.id)
+                || state.endpoints.orphans.contains_key(&endpoint.id)
+        };
+        for endpoint in remote.filter(|endpoint| !is_local(endpoint)) {
             for ip in endpoint.usable_ips(network) {
                 all.sources.entry(ip).or_default().push(Some(endpoint));
             }

@@ -14,6 +14,7 @@ use weft_desired::{AliasBlock, Frontend, HostPort, NetworkBalance, Pool, Uplink}
 use weft_model::{Cidr, Family, Label};
 
 /// The backends and settings behind one host port.
+#[derive(Clone, Debug, PartialEq)]
 pub(super) struct PublishedTarget {
     pub(super) pool: Arc<Pool>,
     /// The address of the container, or the service's VIP.

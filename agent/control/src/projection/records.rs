@@ -10,9 +10,10 @@ use weft_model::{
     Member, NetworkId, NetworkRecord, Node, NodeId, Record, ServiceRecord, Verdict, WantRecord,
 };
 
+use super::stale::Stale;
 use crate::{
     container_state,
-    state::{EndpointState, LocalState},
+    state::{EndpointState, LocalEndpoint, LocalState},
 };
 
 /// The maximum total size in bytes of the health check failure reasons of one endpoint.
@@ -30,6 +31,55 @@ pub struct OwnRecords {
     pub private: BTreeMap<Key, Record>,
 }
 
+/// Some of this node's records, which are derived together.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) enum RecordGroup {
+    /// All records of a network.
+    Network(NetworkId),
+    /// The records of a network that do not describe endpoints.
+    Tables(NetworkId),
+    /// The endpoints, conditions and listings in one bucket.
+    Bucket(NetworkId, Bucket),
+}
+
+impl Stale<RecordGroup> {
+    /// Returns whether the record at `key` is stale. The node record always is.
+    pub(crate) fn has_key(&self, key: Key) -> bool {
+        let Some(network) = key.network() else { return true };
+        let group = match key {
+            Key::Endpoints(_, bucket) | Key::Conditions(_, bucket) | Key::Listings(_, bucket) => {
+                RecordGroup::Bucket(network, bucket)
+            }
+            Key::Node
+            | Key::Network(_)
+            | Key::Loan(_)
+            | Key::Hold(_)
+            | Key::Want(_)
+            | Key::Services(..)
+            | Key::Drained(_)
+            | Key::Policies(_)
+            | Key::Part(..) => RecordGroup::Tables(network),
+        };
+        self.contains(&group) || self.contains(&RecordGroup::Network(network))
+    }
+
+    fn has_tables(&self, network: NetworkId) -> bool {
+        self.has_key(Key::Network(network))
+    }
+
+    fn has_endpoint(&self, endpoint: &Endpoint) -> bool {
+        self.has_key(Key::Endpoints(endpoint.network, Bucket::of(endpoint.id)))
+    }
+}
+
+impl OwnRecords {
+    /// Returns the member that has the public and the private records.
+    pub(crate) fn member(&self, me: NodeId) -> Member {
+        let records = self.public.iter().chain(&self.private).map(|(key, record)| (*key, record));
+        Member::with_records(me, true, records)
+    }
+}
+
 /// Builds all of this node's records from its state.
 pub fn own_records<'a>(
     me: NodeId,
@@ -38,18 +88,30 @@ pub fn own_records<'a>(
     ipam_records: impl Iterator<Item = (NetworkId, weft_ipam::Records<'a>)>,
     is_connected: impl Fn(EndpointId) -> bool,
 ) -> OwnRecords {
+    stale_records(&Stale::All, (me, node), state, ipam_records, is_connected)
+}
+
+/// Builds those of this node's records that are `stale`.
+pub(crate) fn stale_records<'a>(
+    stale: &Stale<RecordGroup>,
+    (me, node): (NodeId, &Node),
+    state: &LocalState,
+    ipam_records: impl Iterator<Item = (NetworkId, weft_ipam::Records<'a>)>,
+    is_connected: impl Fn(EndpointId) -> bool,
+) -> OwnRecords {
     let is_private = |key: &Key| {
         let network = key.network().and_then(|id| state.networks.by_id.get(&id));
         network.is_some_and(|network| network.driver.is_local())
     };
-    let mut all = all_records(me, node, state, ipam_records, is_connected);
-    all.extend(service_records(state));
-    all.extend(listing_records(state));
-    let is_known = |id: &NetworkId| state.networks.by_id.contains_key(id);
-    let drained = state.services.drained.iter().filter(|(id, _)| is_known(id));
-    all.extend(drained.map(|(id, gone)| (Key::Drained(*id), Record::Drained(gone.clone()))));
-    let policies = state.policies.iter().map(|(id, all)| (*id, all.values().cloned().collect()));
-    all.extend(policies.map(|(id, all)| (Key::Policies(id), Record::Policies(all))));
+    let node = Node { draining: state.endpoints.drains_all, ..node.clone() };
+    let mut all = BTreeMap::from([(Key::Node, Record::Node(node))]);
+    if !stale.is_empty() {
+        all.extend(network_records(stale, me, state, ipam_records));
+        all.extend(declaration_records(stale, state));
+        all.extend(endpoint_records(stale, state, is_connected));
+        all.extend(condition_records(stale, state));
+        all.extend(listing_records(stale, state));
+    }
     let all = all.into_iter();
     let (private, public) = all.partition(|(key, _)| is_private(key));
     OwnRecords { public, private }
@@ -58,27 +120,24 @@ pub fn own_records<'a>(
 /// Returns `view` with this node's member entry replaced by `own`, including the private records.
 /// Host-local networks thereby use the same DNS and IPAM code as overlay networks.
 pub fn with_own(view: &ClusterView, me: NodeId, own: &OwnRecords) -> Arc<ClusterView> {
-    let records = own.public.iter().chain(&own.private).map(|(key, record)| (*key, record));
     let mut whole = view.clone();
-    whole.members.insert(me, Arc::new(Member::with_records(me, true, records)));
+    whole.members.insert(me, Arc::new(own.member(me)));
     Arc::new(whole)
 }
 
-fn all_records<'a>(
+/// Builds the definitions, tombstones and allocation tables of networks.
+fn network_records<'a>(
+    stale: &Stale<RecordGroup>,
     me: NodeId,
-    node: &Node,
     state: &LocalState,
     ipam_records: impl Iterator<Item = (NetworkId, weft_ipam::Records<'a>)>,
-    is_connected: impl Fn(EndpointId) -> bool,
 ) -> BTreeMap<Key, Record> {
-    let node = Node { draining: state.endpoints.drains_all, ..node.clone() };
-    let mut records = BTreeMap::from([(Key::Node, Record::Node(node))]);
-
-    for network in state.networks.by_id.values() {
+    let mut records = BTreeMap::new();
+    for network in state.networks.by_id.values().filter(|network| stale.has_tables(network.id)) {
         let record = NetworkRecord::Defined(network.clone());
         records.insert(Key::Network(network.id), Record::Network(record));
     }
-    for network in state.networks.removed.keys() {
+    for network in state.networks.removed.keys().filter(|id| stale.has_tables(**id)) {
         let record = if state.networks.unused.contains(network) {
             NetworkRecord::Unused
         } else {
@@ -86,7 +145,7 @@ fn all_records<'a>(
         };
         records.insert(Key::Network(*network), Record::Network(record));
     }
-    for (network, own) in ipam_records {
+    for (network, own) in ipam_records.filter(|(id, _)| stale.has_tables(*id)) {
         // A block owner publishes even an empty table, to state that nothing is delegated. Other
         // nodes omit an empty table.
         let defined = state.networks.by_id.get(&network);
@@ -101,10 +160,16 @@ fn all_records<'a>(
             records.insert(Key::Want(network), Record::Want(Arc::new(own.wants.clone())));
         }
     }
+    records
+}
+
+fn endpoint_records(
+    stale: &Stale<RecordGroup>,
+    state: &LocalState,
+    is_connected: impl Fn(EndpointId) -> bool,
+) -> impl Iterator<Item = (Key, Record)> {
     let mut buckets: BTreeMap<Key, Vec<Arc<Endpoint>>> = BTreeMap::new();
-    let attached = state.endpoints.by_id.values();
-    let attached = attached.filter(|local| local.state == EndpointState::Attached);
-    for local in attached.filter(|local| is_connected(local.endpoint.id)) {
+    for local in attached(stale, state).filter(|local| is_connected(local.endpoint.id)) {
         let Endpoint { id, network, .. } = local.endpoint;
         let key = Key::Endpoints(network, Bucket::of(id));
         let endpoint = Endpoint { default_route: local.default_route, ..local.endpoint.clone() };
@@ -113,26 +178,54 @@ fn all_records<'a>(
     for (id, orphan) in &state.endpoints.orphans {
         let space = state.spaces.get(&orphan.network);
         let grants = space.into_iter().flat_map(|space| space.grants_of(*id)).collect();
-        if let Some(endpoint) = orphan.endpoint(*id, grants) {
+        if let Some(endpoint) = orphan.endpoint(*id, grants).filter(|it| stale.has_endpoint(it)) {
             let key = Key::Endpoints(orphan.network, Bucket::of(*id));
             buckets.entry(key).or_default().push(Arc::new(endpoint));
         }
     }
-    records.extend(buckets.into_iter().map(|(key, bucket)| (key, Record::Endpoints(bucket))));
-    records
+    buckets.into_iter().map(|(key, bucket)| (key, Record::Endpoints(bucket)))
 }
 
-/// Builds this node's service records and the drain and health records of its endpoints.
-fn service_records(state: &LocalState) -> BTreeMap<Key, Record> {
+fn attached<'a>(
+    stale: &'a Stale<RecordGroup>,
+    state: &'a LocalState,
+) -> impl Iterator<Item = &'a LocalEndpoint> {
+    let all = state.endpoints.by_id.values();
+    all.filter(|local| {
+        local.state == EndpointState::Attached && stale.has_endpoint(&local.endpoint)
+    })
+}
+
+/// Builds the records of services, policies and drain acks.
+fn declaration_records(
+    stale: &Stale<RecordGroup>,
+    state: &LocalState,
+) -> impl Iterator<Item = (Key, Record)> {
     let mut services: BTreeMap<Key, Vec<ServiceRecord>> = BTreeMap::new();
-    for (network, known) in &state.services.records {
+    for (network, known) in state.services.records.iter().filter(|(id, _)| stale.has_tables(**id)) {
         for (name, record) in known {
             let key = Key::Services(*network, Bucket::named(name));
             services.entry(key).or_default().push(record.clone());
         }
     }
+    let services = services.into_iter().map(|(key, bucket)| (key, Record::Services(bucket)));
+    let is_known = |id: &NetworkId| state.networks.by_id.contains_key(id);
+    let drained =
+        state.services.drained.iter().filter(move |(id, _)| stale.has_tables(**id) && is_known(id));
+    let drained = drained.map(|(id, gone)| (Key::Drained(*id), Record::Drained(gone.clone())));
+    let policies = state.policies.iter().filter(|(id, _)| stale.has_tables(**id));
+    let policies = policies
+        .map(|(id, all)| (Key::Policies(*id), Record::Policies(all.values().cloned().collect())));
+    services.chain(drained).chain(policies)
+}
+
+/// Builds the drain and health records of endpoints.
+fn condition_records(
+    stale: &Stale<RecordGroup>,
+    state: &LocalState,
+) -> impl Iterator<Item = (Key, Record)> {
     let mut conditions: BTreeMap<Key, Vec<Condition>> = BTreeMap::new();
-    for local in state.endpoints.by_id.values().filter(|e| e.state == EndpointState::Attached) {
+    for local in attached(stale, state) {
         let Endpoint { id, network, .. } = local.endpoint;
         let mut condition = Condition {
             endpoint: id,
@@ -146,15 +239,17 @@ fn service_records(state: &LocalState) -> BTreeMap<Key, Record> {
             conditions.entry(Key::Conditions(network, Bucket::of(id))).or_default().push(condition);
         }
     }
-    let services = services.into_iter().map(|(key, bucket)| (key, Record::Services(bucket)));
-    let conditions = conditions.into_iter().map(|(key, bucket)| (key, Record::Conditions(bucket)));
-    services.chain(conditions).collect()
+    conditions.into_iter().map(|(key, bucket)| (key, Record::Conditions(bucket)))
 }
 
-fn listing_records(state: &LocalState) -> impl Iterator<Item = (Key, Record)> {
+fn listing_records(
+    stale: &Stale<RecordGroup>,
+    state: &LocalState,
+) -> impl Iterator<Item = (Key, Record)> {
     let mut buckets: BTreeMap<Key, Vec<Arc<ListingPart>>> = BTreeMap::new();
     for (id, parts) in &state.listings {
-        if let Some(local) = state.endpoints.get(*id) {
+        if let Some(local) = state.endpoints.get(*id).filter(|it| stale.has_endpoint(&it.endpoint))
+        {
             let key = Key::Listings(local.endpoint.network, Bucket::of(*id));
             buckets.entry(key).or_default().extend(parts.iter().cloned());
         }

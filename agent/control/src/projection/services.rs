@@ -1,7 +1,9 @@
 //! Computes the load balancer and published port configuration for this host's kernel.
 
 use std::{
+    cell::OnceCell,
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    mem,
     net::{IpAddr, SocketAddr},
     sync::Arc,
     time::Duration,
@@ -9,10 +11,10 @@ use std::{
 
 use weft_desired::{
     Backend, DesiredServices, Frontend, HostPort, HostPublish, NetworkBalance, Pool,
-    ServicesStatus, UplinkPools,
+    ServicesStatus, Uplink, UplinkPools,
 };
 use weft_model::{
-    Endpoint, EndpointId, Family, MacAddr, Network, NetworkId, NodeId, Prefer, Protocol,
+    Cidr, Endpoint, EndpointId, Family, MacAddr, Network, NetworkId, NodeId, Prefer, Protocol,
     Publication, PublishMode, RESET_AFTER, Service, Source, Spread,
 };
 
@@ -43,48 +45,125 @@ pub fn desired_services(
     before: Option<&DesiredServices>,
     warming_up: bool,
 ) -> DesiredServices {
-    aliased_services(context, &Aliases::default(), cluster, state, before, warming_up)
+    let mut projection = ServicesProjection::new(context, Aliases::default(), before.cloned());
+    projection.update(cluster, state, warming_up, |_| false).clone()
 }
 
-/// Computes the same state as [`desired_services`], for a host with `aliases`.
-pub(crate) fn aliased_services(
+/// Derives the [`desired_services`], reusing those of unchanged networks.
+#[derive(Debug)]
+pub(crate) struct ServicesProjection {
     context: HostContext,
-    aliases: &Aliases,
-    cluster: &Cluster,
-    state: &LocalState,
-    before: Option<&DesiredServices>,
-    warming_up: bool,
-) -> DesiredServices {
-    let container_ports = &PortIndex::of_containers(state);
-    let view = View { context, aliases, cluster, state, before, container_ports, warming_up };
-    let claimed = state.services.claimed.clone();
-    let mut host = HostPublish { claimed, ..HostPublish::default() };
-    let mut networks = BTreeMap::new();
-    for id in carried(cluster, state) {
-        let network =
-            cluster.network(id).map(AsRef::as_ref).or_else(|| state.networks.by_id.get(&id));
-        let Some(network) = network.filter(|n| n.driver.has_gateway()) else { continue };
-        let (balance, ports) = view.network(network);
-        for (port, (to, PublishedTarget { proxied, allow_from, .. })) in ports {
-            let ports = if proxied { &mut host.proxies } else { &mut host.ports };
-            if let Entry::Vacant(entry) = ports.entry(port) {
-                entry.insert(to);
-                host.allow_from.extend(allow_from.map(|ranges| (port, ranges)));
+    aliases: Aliases,
+    networks: BTreeMap<NetworkId, DerivedNetwork>,
+    /// The last result.
+    desired: Option<DesiredServices>,
+}
+
+/// The load balancer and published ports of one network.
+#[derive(Debug)]
+struct DerivedNetwork {
+    declared: Declared,
+    balance: Arc<NetworkBalance>,
+    ports: Vec<ForwardedPort>,
+}
+
+/// The inputs of a [`DerivedNetwork`], except for the ports of containers. Those can be thousands,
+/// and most attaches change neither.
+#[derive(Debug, PartialEq)]
+struct Declared {
+    network: Network,
+    uplink: Uplink,
+    vips: BTreeMap<Frontend, Arc<Pool>>,
+    published: BTreeMap<HostPort, PublishedTarget>,
+    silent: BTreeMap<IpAddr, Duration>,
+}
+
+#[derive(Debug, PartialEq)]
+struct ForwardedPort {
+    at: HostPort,
+    to: SocketAddr,
+    proxied: bool,
+    allow_from: Option<Vec<Cidr>>,
+}
+
+impl ServicesProjection {
+    /// Creates a projection whose ports keep the targets that they have in `before`.
+    pub(crate) fn new(
+        context: HostContext,
+        aliases: Aliases,
+        before: Option<DesiredServices>,
+    ) -> Self {
+        Self { context, aliases, networks: BTreeMap::new(), desired: before }
+    }
+
+    pub(crate) fn desired(&self) -> Option<&DesiredServices> {
+        self.desired.as_ref()
+    }
+
+    /// Makes the next update derive everything, because the ports of containers or those that other
+    /// processes claim have changed.
+    pub(crate) fn invalidate_ports(&mut self) {
+        self.networks.clear();
+    }
+
+    /// Derives the networks that are new or not `is_unchanged`, and returns the whole state.
+    pub(crate) fn update(
+        &mut self,
+        cluster: &Cluster,
+        state: &LocalState,
+        warming_up: bool,
+        is_unchanged: impl Fn(NetworkId) -> bool,
+    ) -> &DesiredServices {
+        let mut earlier = mem::take(&mut self.networks);
+        let (context, aliases, before) = (self.context, &self.aliases, self.desired.as_ref());
+        let container_ports = OnceCell::new();
+        let view = View { context, aliases, cluster, state, before, container_ports, warming_up };
+        let mut has_same_ports = !earlier.is_empty();
+        for id in carried(cluster, state) {
+            let network =
+                cluster.network(id).map(AsRef::as_ref).or_else(|| state.networks.by_id.get(&id));
+            let Some(network) = network.filter(|n| n.driver.has_gateway()) else { continue };
+            let derived = match earlier.remove(&id) {
+                Some(known) if is_unchanged(id) => known,
+                known => match (view.declared(network), known) {
+                    (declared, Some(known)) if known.declared == declared => known,
+                    (declared, known) => {
+                        let derived = view.derive(declared);
+                        has_same_ports &=
+                            known.map(|it| it.ports).unwrap_or_default() == derived.ports;
+                        derived
+                    }
+                },
+            };
+            self.networks.insert(id, derived);
+        }
+        has_same_ports &= earlier.values().all(|gone| gone.ports.is_empty());
+        let host = match before {
+            Some(before) if has_same_ports => Arc::clone(&before.host),
+            _ => reusing(before.map(|before| &before.host), self.host(state)),
+        };
+        let served = self.networks.iter().filter(|(_, it)| !it.balance.frontends.is_empty());
+        let networks = served.map(|(id, it)| (*id, Arc::clone(&it.balance))).collect();
+        self.desired.insert(DesiredServices { networks, host })
+    }
+
+    fn host(&self, state: &LocalState) -> HostPublish {
+        let claimed = state.services.claimed.clone();
+        let mut host = HostPublish { claimed, ..HostPublish::default() };
+        for port in self.networks.values().flat_map(|network| &network.ports) {
+            let ports = if port.proxied { &mut host.proxies } else { &mut host.ports };
+            if let Entry::Vacant(entry) = ports.entry(port.at) {
+                entry.insert(port.to);
+                host.allow_from.extend(port.allow_from.clone().map(|ranges| (port.at, ranges)));
             }
         }
-        if balance.frontends.is_empty() {
-            continue;
-        }
-        let same = before.and_then(|before| before.networks.get(&id));
-        let balance = match same.filter(|same| ***same == balance) {
-            Some(same) => Arc::clone(same),
-            None => Arc::new(balance),
-        };
-        networks.insert(id, balance);
+        host
     }
-    let same = before.map(|before| &before.host).filter(|same| ***same == host);
-    let host = same.cloned().unwrap_or_else(|| Arc::new(host));
-    DesiredServices { networks, host }
+}
+
+/// Returns `before` if it equals `value`, so that consumers can compare pointers.
+fn reusing<T: PartialEq>(before: Option<&Arc<T>>, value: T) -> Arc<T> {
+    before.filter(|before| ***before == value).cloned().unwrap_or_else(|| Arc::new(value))
 }
 
 /// Returns the networks that this host must set up in its kernel: those with local endpoints or an
@@ -155,52 +234,55 @@ fn is_backend(balance: &NetworkBalance, endpoint: EndpointId) -> bool {
     balance.frontends.values().any(|pool| pool.backends.contains_key(&endpoint))
 }
 
-#[derive(Clone, Copy)]
 struct View<'a> {
     context: HostContext,
     aliases: &'a Aliases,
     cluster: &'a Cluster,
     state: &'a LocalState,
     before: Option<&'a DesiredServices>,
-    container_ports: &'a PortIndex<&'a Endpoint>,
+    container_ports: OnceCell<PortIndex<&'a Endpoint>>,
     warming_up: bool,
 }
 
 impl View<'_> {
-    fn network(
-        &self,
-        network: &Network,
-    ) -> (NetworkBalance, BTreeMap<HostPort, (SocketAddr, PublishedTarget)>) {
-        let mut frontends = BTreeMap::new();
-        let mut targets = BTreeMap::new();
+    fn declared(&self, network: &Network) -> Declared {
+        let (mut vips, mut published) = (BTreeMap::new(), BTreeMap::new());
         for service in self.cluster.services(network.id) {
-            self.add_vips(&service, &mut frontends);
+            self.add_vips(&service, &mut vips);
             if !network.internal {
-                self.add_published(&service, &mut targets);
+                self.add_published(&service, &mut published);
             }
         }
+        let uplink = uplink(self.context, self.state, network).unwrap_or_default();
+        let silent = self.reset_timeouts(network);
+        Declared { network: network.clone(), uplink, vips, published, silent }
+    }
+
+    fn derive(&self, declared: Declared) -> DerivedNetwork {
+        let Declared { network, uplink, vips, published, silent } = &declared;
+        let (mut frontends, mut targets) = (vips.clone(), published.clone());
         if !network.internal {
             self.add_endpoint_ports(network, &mut targets);
         }
-        let uplink = &uplink(self.context, self.state, network).unwrap_or_default();
+        let before = self.before.and_then(|it| it.networks.get(&network.id));
         let subnets: Vec<_> = network.pools.iter().map(|pool| pool.subnet.net()).collect();
         let addresses = Addresses {
             uplink,
             blocks: &UplinkPools(&self.aliases.pools(self.context)).blocks(uplink, &subnets),
             previous_targets: self.before.map_or(&self.aliases.adopted, |it| &it.host.ports),
-            previous_balance: self
-                .before
-                .and_then(|it| it.networks.get(&network.id))
-                .map(Arc::as_ref),
+            previous_balance: before.map(Arc::as_ref),
         };
-        let ports = addresses.assign(targets, &mut frontends);
+        let ports = addresses.assign(targets, &mut frontends).into_iter();
+        let ports = ports.map(|(at, (to, PublishedTarget { proxied, allow_from, .. }))| {
+            ForwardedPort { at, to, proxied, allow_from }
+        });
         let balance = NetworkBalance {
             gateway_mac: MacAddr::for_gateway(network.id),
             gateways: network.pools.iter().map(|pool| pool.gateway).collect(),
             frontends,
-            silent: self.reset_timeouts(network),
+            silent: silent.clone(),
         };
-        (balance, ports)
+        DerivedNetwork { balance: reusing(before, balance), ports: ports.collect(), declared }
     }
 
     /// Returns the reset timeout for each backend address on an unreachable node. Empty during
@@ -269,7 +351,8 @@ impl View<'_> {
             let Publication { protocol, port, host_ip, .. } = *publication;
             for at in host_ports(host_ip, protocol, port.get()) {
                 // A container's own port replaces an overlapping service port on its host.
-                if self.container_ports.get(&at).is_some() {
+                let own = self.container_ports.get_or_init(|| PortIndex::of_containers(self.state));
+                if own.get(&at).is_some() {
                     continue;
                 }
                 let target = Some(publication.target.get());

@@ -82,7 +82,8 @@ fn cluster(app: &Network) -> Builder {
 
 fn contents(cluster: &Cluster, app: &Network, carried: Option<&AppliedNetwork>) -> Contents {
     let state = &LocalState::default();
-    DnsBuilder { me: node_id(1), cluster, state, carried, warming_up: false }.contents(app.id)
+    DnsBuilder { me: node_id(1), cluster, state, carried, warming_up: false }
+        .contents(app.id, &mut BTreeMap::new())
 }
 
 #[test]

@@ -177,7 +177,8 @@ fn aliased(
         cluster = cluster.service(1, 1, &service);
     }
     let state = state_with(&app, "web", "10.1.0.8");
-    aliased_services(host_context(), aliases, &cluster.build(), &state, before, false)
+    let mut projection = ServicesProjection::new(host_context(), aliases.clone(), before.cloned());
+    projection.update(&cluster.build(), &state, false, |_| false).clone()
 }
 
 fn targets(desired: &DesiredServices) -> Vec<String> {
@@ -213,8 +214,9 @@ fn container_ports_share_its_alias() {
     };
     state.endpoints.by_id.values_mut().for_each(|local| local.ports = vec![own(80), own(8080)]);
     let aliases = Aliases { range: "10.119.0.0/16".parse().ok(), ..Aliases::default() };
-    let desired =
-        aliased_services(host_context(), &aliases, &two(&app).build(), &state, None, false);
+    let desired = ServicesProjection::new(host_context(), aliases, None)
+        .update(&two(&app).build(), &state, false, |_| false)
+        .clone();
     assert_eq!(targets(&desired), ["80 10.119.3.8:80", "8080 10.119.3.8:80"]);
 }
 

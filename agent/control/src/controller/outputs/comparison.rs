@@ -1,0 +1,51 @@
+//! Compares the incrementally derived outputs with a derivation from scratch, for tests and the
+//! simulator.
+
+use super::{Controller, Mode, keep_empty_buckets};
+use crate::projection::{
+    Kernel, NamesProjection, ServicesProjection, desired_network, desired_state, own_records,
+};
+
+impl Controller {
+    /// Makes each later step panic if an output differs from a derivation from scratch.
+    #[doc(hidden)]
+    pub fn compare_outputs(&mut self) {
+        self.outputs.mode = Mode::Compared;
+    }
+
+    pub(super) fn compare_desired(&self) {
+        let (host, cluster, state) = (self.config.host, &self.cache.cluster, self.store.durable());
+        let (provisional, before) = (self.is_warming_up(), self.outputs.services().cloned());
+        let mut full = desired_state(host, cluster, state, provisional);
+        full.host.uplink_pools = self.aliases.pools(host);
+        for network in self.outputs.unused.keys().filter_map(|id| cluster.network(*id)) {
+            let unused = desired_network(host, cluster, state, network, provisional);
+            full.networks.insert(network.id, unused);
+        }
+        let mut services = ServicesProjection::new(host, self.aliases.clone(), before);
+        full.services = services.update(cluster, state, provisional, |_| false).clone();
+        assert_eq!(self.outputs.desired.as_deref(), Some(&full), "the desired state is stale");
+    }
+
+    pub(super) fn compare_names(&self, kernel: Kernel<'_>) {
+        let (names, mut full) =
+            (&self.outputs.names, NamesProjection::new(self.config.domain.clone()));
+        full.directory(self.config.host.me, &self.cache.cluster, self.store.durable(), kernel);
+        assert!(names.agrees_with(&full), "the DNS directory is stale: {names:?} != {full:?}");
+    }
+
+    pub(super) fn compare_records(&self) {
+        let (me, state, own) = (self.config.host.me, self.store.durable(), self.cache.own());
+        let is_connected = |id| {
+            let local = state.endpoints.get(id);
+            !self.kernel_ops.is_lost(id)
+                && !local.is_some_and(|local| self.cache.cluster.must_withhold(&local.endpoint))
+        };
+        let mut full =
+            own_records(me, &self.host.node, state, self.spaces.ipam_records(), is_connected);
+        if self.outputs.keeps_empty {
+            keep_empty_buckets(&mut full.public, own.public.keys(), state);
+        }
+        assert_eq!(*own, full, "the node's records are stale");
+    }
+}

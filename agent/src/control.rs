@@ -40,6 +40,7 @@ pub use crate::snapshots::Snapshots;
 use crate::{
     host::{bandwidth::Bandwidth, sandbox::Locate},
     labels,
+    snapshots::{Input, Subscriptions},
 };
 
 const REQUEST_CAPACITY: usize = 256;
@@ -57,9 +58,15 @@ pub struct Control {
     forks: mpsc::Sender<oneshot::Sender<Fork>>,
     host_ports: HostPorts,
     parents: Parents,
+    subscriptions: Subscriptions,
 }
 
 impl Control {
+    /// Returns the latest snapshots, on a channel that notifies only when `input` has changed.
+    pub(crate) fn follow(&self, input: Input) -> Snapshots {
+        self.subscriptions.of(input)
+    }
+
     /// Creates a network on all hosts.
     pub async fn create_network(&self, request: CreateNetwork) -> Result<NetworkId, Refusal> {
         match self.send(Request::CreateNetwork(request)).await? {

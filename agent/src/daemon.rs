@@ -51,6 +51,7 @@ use crate::{
     },
     observe::{diagnosis::Diagnosis, events, limits, lost_services, status::Report},
     server::Api,
+    snapshots::Input,
 };
 
 /// Runs the agent until it receives SIGTERM or SIGINT.
@@ -202,8 +203,9 @@ impl Agent {
             served: names.clone(),
         };
         let (task, control, snapshots) = control::Task::new(core, inputs, outputs, &env.tracker);
-        env.spawn(|stop| sandbox_listeners.keep(snapshots.clone(), stop));
-        encryption.follow(Arc::clone(&carrier), snapshots.clone(), revoked, env.stop.child_token());
+        env.spawn(|stop| sandbox_listeners.keep(control.follow(Input::Endpoints), stop));
+        let cluster = control.follow(Input::Cluster);
+        encryption.follow(Arc::clone(&carrier), cluster, revoked, env.stop.child_token());
         env.spawn(|stop| task.run(plane.lost(), stop));
         env.spawn(|stop| {
             forwarding::report(plane.paths(), snapshots.clone(), gossip.clone(), stop)
@@ -214,7 +216,7 @@ impl Agent {
         let Workloads { docker, drains } =
             Workloads::start(env, &control, &snapshots, &listeners, verdicts).await?;
 
-        env.spawn(|stop| lost_services::follow(lost, snapshots.clone(), stop));
+        env.spawn(|stop| lost_services::follow(lost, control.follow(Input::Cluster), stop));
         let limits = limits::Limits::new(snapshots.clone(), &env.config);
         env.spawn(|stop| limits.clone().run(stop));
         let report = Report {

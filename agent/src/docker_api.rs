@@ -40,6 +40,7 @@ use crate::{
     config::Config,
     control::{Control, Snapshots},
     engines::docker,
+    snapshots::Input,
 };
 
 /// The directory of the sockets, beside the agent's API socket.
@@ -56,13 +57,12 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 /// `stop`.
 pub(crate) fn start(
     config: &Config,
-    control: Control,
-    snapshots: &Snapshots,
+    control: &Control,
     docker: Option<docker::Handle>,
     tracker: &TaskTracker,
     stop: &CancellationToken,
 ) {
-    let publish = listings::follow(control, snapshots.clone(), docker);
+    let publish = listings::follow(control.clone(), control.follow(Input::Workloads), docker);
     tracker.spawn(stop.child_token().run_until_cancelled_owned(publish));
     let sockets = Sockets {
         root: config.socket.with_file_name(DIRECTORY),
@@ -70,7 +70,7 @@ pub(crate) fn start(
         served: BTreeMap::new(),
         previous: None,
     };
-    let serve = sockets.follow(snapshots.clone());
+    let serve = sockets.follow(control.follow(Input::Cluster));
     tracker.spawn(stop.child_token().run_until_cancelled_owned(serve));
 }
 

@@ -1,4 +1,4 @@
-//! The channel on which the control task publishes the core's state to the rest of the agent.
+//! The channels on which the control task publishes the core's state to the rest of the agent.
 
 use std::sync::Arc;
 
@@ -7,3 +7,122 @@ use weft_control::Snapshot;
 
 /// A watch channel with the latest snapshot of the cluster and local state.
 pub type Snapshots = watch::Receiver<Arc<Snapshot>>;
+
+/// The part of a snapshot that a task follows.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Input {
+    Everything,
+    Cluster,
+    /// The local endpoints, without their drain and health state.
+    Endpoints,
+    /// The local endpoints with all their state, and the networks that they are in.
+    Workloads,
+}
+
+/// One channel for each [`Input`]. All have the latest snapshot, but each wakes its receivers only
+/// when its input has changed.
+#[derive(Debug)]
+pub(crate) struct Feeds([watch::Sender<Arc<Snapshot>>; INPUTS.len()]);
+
+/// The receivers of the [`Feeds`].
+#[derive(Clone, Debug)]
+pub(crate) struct Subscriptions([Snapshots; INPUTS.len()]);
+
+const INPUTS: [Input; 4] = [Input::Everything, Input::Cluster, Input::Endpoints, Input::Workloads];
+
+impl Input {
+    fn differs(self, old: &Snapshot, new: &Snapshot) -> bool {
+        let is_same_cluster =
+            Arc::ptr_eq(&old.cluster, &new.cluster) && old.warming_up == new.warming_up;
+        let is_same_state = Arc::ptr_eq(&old.state, &new.state);
+        let (before, after) = (&old.state, &new.state);
+        match self {
+            Self::Everything => {
+                !(is_same_cluster && is_same_state)
+                    || (&old.disk_failure, &old.unpublished, &old.disconnected)
+                        != (&new.disk_failure, &new.unpublished, &new.disconnected)
+            }
+            Self::Cluster => !is_same_cluster,
+            Self::Endpoints => !is_same_state && before.endpoints.by_id != after.endpoints.by_id,
+            Self::Workloads => {
+                let is_shared = |id| old.cluster.shares(&new.cluster, id);
+                !is_same_state
+                    && (&before.endpoints, &before.listings) != (&after.endpoints, &after.listings)
+                    || !is_same_cluster && !after.endpoints.networks().into_iter().all(is_shared)
+            }
+        }
+    }
+}
+
+impl Feeds {
+    pub(crate) fn new(first: Snapshot) -> (Self, Subscriptions) {
+        let first = Arc::new(first);
+        let senders = INPUTS.map(|_| watch::Sender::new(Arc::clone(&first)));
+        let receivers = senders.each_ref().map(watch::Sender::subscribe);
+        (Self(senders), Subscriptions(receivers))
+    }
+
+    pub(crate) fn latest(&self) -> Arc<Snapshot> {
+        Arc::clone(&self.0[0].borrow())
+    }
+
+    pub(crate) fn publish(&self, snapshot: &Arc<Snapshot>) {
+        let before = self.latest();
+        for input in INPUTS {
+            let differs = input.differs(&before, snapshot);
+            self.0[input as usize].send_if_modified(|latest| {
+                *latest = Arc::clone(snapshot);
+                differs
+            });
+        }
+    }
+}
+
+impl Subscriptions {
+    pub(crate) fn of(&self, input: Input) -> Snapshots {
+        self.0[input as usize].clone()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_control::fixture::{Builder, network, node_id, state_with};
+
+    use super::*;
+
+    #[test]
+    fn only_changed_inputs_wake_tasks() {
+        let (app, other) = (network(1, "app"), network(2, "other"));
+        let view = || Builder::default().node(1).network(1, &app).network(1, &other);
+        let mut snapshot = Snapshot {
+            me: node_id(1),
+            cluster: Arc::new(view().build()),
+            state: Arc::new(state_with(&app, "web", "10.1.0.8")),
+            warming_up: false,
+            disk_failure: None,
+            unpublished: [].into(),
+            disconnected: [].into(),
+        };
+        let (feeds, subscriptions) = Feeds::new(snapshot.clone());
+        let mut receivers = INPUTS.map(|input| subscriptions.of(input));
+        let mut woken = |snapshot: &Snapshot| {
+            let snapshot = Arc::new(snapshot.clone());
+            feeds.publish(&snapshot);
+            receivers.each_mut().map(|receiver| {
+                let latest = receiver.borrow_and_update();
+                assert!(Arc::ptr_eq(&latest, &snapshot));
+                latest.has_changed()
+            })
+        };
+        assert_eq!(woken(&snapshot), [false; 4]);
+        for (network, ip, is_local) in [(&other, "10.2.0.9", false), (&app, "10.1.0.9", true)] {
+            let view = view().endpoint(1, network, "db", ip).view();
+            snapshot.cluster = Arc::new(snapshot.cluster.renew(view, &[].into(), &[].into()));
+            assert_eq!(woken(&snapshot), [true, true, false, is_local]);
+        }
+        Arc::make_mut(&mut snapshot.state).endpoints.drains_all = true;
+        assert_eq!(woken(&snapshot), [true, false, false, true]);
+        snapshot.state = Arc::default();
+        assert_eq!(woken(&snapshot), [true, false, true, true]);
+    }
+}

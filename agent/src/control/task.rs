@@ -6,7 +6,7 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_control::{
-    Controller, Effect, Event, Fork, KernelResult, Now, Snapshot, Verdicts,
+    Controller, Effect, Event, Fork, KernelResult, Now, Verdicts,
     limits::MAX_RECORD_BYTES,
     projection::gateway_ips,
     request::{Answer, Request, RequestId},
@@ -21,6 +21,7 @@ use super::{Control, REQUEST_CAPACITY, Reply, Snapshots, StateFile, kernel::Kern
 use crate::{
     dns::{Listeners, sandboxes::SandboxListeners},
     host::clock,
+    snapshots::{Feeds, Input},
 };
 
 /// The interval of the core's timer event, which expires quarantines and retries failed work.
@@ -71,7 +72,7 @@ pub struct Task {
     written: (mpsc::Sender<WriteResult>, mpsc::Receiver<WriteResult>),
     replies: BTreeMap<RequestId, Reply>,
     next_request: u64,
-    snapshot: watch::Sender<Arc<Snapshot>>,
+    snapshots: Feeds,
     tracker: TaskTracker,
 }
 
@@ -102,14 +103,15 @@ impl Task {
     ) -> (Self, Control, Snapshots) {
         let (request_sender, requests) = mpsc::channel(REQUEST_CAPACITY);
         let (fork_sender, forks) = mpsc::channel(1);
+        let (snapshots, subscriptions) = Feeds::new(core.snapshot());
         let control = Control {
             requests: request_sender,
             forks: fork_sender,
             host_ports: outputs.host_ports.clone(),
             parents: outputs.parents.clone(),
+            subscriptions,
         };
         let (results_sender, results) = mpsc::channel(256);
-        let (snapshot, snapshots) = watch::channel(Arc::new(core.snapshot()));
         let kernel = Kernel {
             plane: outputs.plane.clone(),
             host_ports: outputs.host_ports.clone(),
@@ -133,9 +135,10 @@ impl Task {
             written: mpsc::channel(1),
             replies: BTreeMap::new(),
             next_request: 0,
-            snapshot,
+            snapshots,
             tracker: tracker.clone(),
         };
+        let snapshots = control.follow(Input::Everything);
         (task, control, snapshots)
     }
 
@@ -191,7 +194,7 @@ impl Task {
                 Wake::Fork(reply) => drop(reply.send(self.core.fork())),
                 Wake::Lost(Some(lost)) => self.step(Event::PortGone(lost.endpoint)).await,
                 Wake::Ended(sandbox) => {
-                    let state = Arc::clone(&self.snapshot.borrow().state);
+                    let state = Arc::clone(&self.snapshots.latest().state);
                     let all = state.endpoints.by_id.values().map(|local| &local.endpoint);
                     for endpoint in all.filter(|endpoint| endpoint.sandbox == sandbox) {
                         self.step(Event::PortGone(endpoint.id)).await;
@@ -260,7 +263,7 @@ impl Task {
             }
             Effect::Show(snapshot) => {
                 self.outputs.listeners.retain(&snapshot.state.endpoints.networks());
-                self.snapshot.send_replace(snapshot);
+                self.snapshots.publish(&snapshot);
             }
             Effect::Kernel(work) => self.kernel.begin(work),
             Effect::Answer(id, answer) => {
@@ -280,7 +283,7 @@ impl Task {
     ///
     /// Returns `true` if all listeners were already running.
     fn listen(&self) -> bool {
-        let snapshot = Arc::clone(&self.snapshot.borrow());
+        let snapshot = self.snapshots.latest();
         let plane = Arc::clone(&self.data_plane.borrow());
         let is_programmed = |id: &NetworkId| {
             plane.networks.get(id).is_some_and(|network| network.in_force.forwarding.is_some())

@@ -18,6 +18,7 @@ use crate::{
         network_cleanup, nomad, relabel,
     },
     health,
+    snapshots::Input,
 };
 
 pub(super) struct Workloads {
@@ -47,21 +48,21 @@ impl Workloads {
         env.spawn(|stop| {
             network_cleanup::follow(control.clone(), snapshots.clone(), handle.clone(), stop)
         });
-        let plane = listeners.plane().clone();
-        env.spawn(|stop| relabel::follow(control.clone(), snapshots.clone(), plane, stop));
-        env.spawn(|stop| floating::follow(control.clone(), snapshots.clone(), stop));
+        let (plane, workloads) = (listeners.plane().clone(), control.follow(Input::Workloads));
+        env.spawn(|stop| relabel::follow(control.clone(), workloads.clone(), plane, stop));
+        env.spawn(|stop| floating::follow(control.clone(), workloads.clone(), stop));
         if let Some(docker) = handle.clone() {
-            env.spawn(|stop| nomad::follow(docker, snapshots.clone(), stop));
+            env.spawn(|stop| nomad::follow(docker, control.follow(Input::Endpoints), stop));
         }
-        env.spawn(|stop| audit::follow(snapshots.clone(), stop));
-        docker_api::start(config, control.clone(), snapshots, handle.clone(), tracker, stop);
+        env.spawn(|stop| audit::follow(workloads.clone(), stop));
+        docker_api::start(config, control, handle.clone(), tracker, stop);
 
         let containers = match &handle {
             Some(handle) => handle.containers(),
             None => watch::channel(Arc::default()).1,
         };
         let sources = health::Sources {
-            snapshots: snapshots.clone(),
+            snapshots: workloads,
             containers: containers.clone(),
             plane: listeners.plane().clone(),
             programs: config.check_programs.clone(),

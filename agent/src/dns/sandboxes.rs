@@ -10,8 +10,8 @@
 //! endpoints. The kernel then deletes the namespace.
 
 use std::{
-    collections::BTreeMap,
-    fs, io,
+    collections::{BTreeMap, BTreeSet},
+    fs, io, iter,
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket},
     path::{Path, PathBuf},
     sync::Arc,
@@ -30,7 +30,7 @@ use tokio_util::{
 use weft_control::state::{EndpointState, LocalEndpoint, LocalState};
 use weft_dns::Fallback;
 use weft_gossip::identity::off_worker;
-use weft_model::{Chain, Endpoint, Label, NetworkId, Protocol, SandboxId};
+use weft_model::{Chain, Endpoint, Label, NetworkId, Protocol, SandboxId, differences};
 use weft_vxlan::{
     DnsRedirect, KernelError, Namespace, NamespaceError, NetlinkError, Process, rewrite_dns,
 };
@@ -224,11 +224,15 @@ pub fn server_address(text: &str) -> Option<SocketAddr> {
     ip.ok().or_else(|| text.parse().ok())
 }
 
-/// Returns the sandboxes that need a DNS listener.
-fn dns_sandboxes(state: &LocalState) -> BTreeMap<SandboxId, DnsSandbox> {
+/// Returns the sandboxes that need a DNS listener, among those that `includes` accepts.
+fn dns_sandboxes(
+    state: &LocalState,
+    includes: impl Fn(&SandboxId) -> bool,
+) -> BTreeMap<SandboxId, DnsSandbox> {
     let mut dns_sandboxes: BTreeMap<SandboxId, DnsSandbox> = BTreeMap::new();
-    let here =
-        state.endpoints.by_id.values().filter(|local| local.state != EndpointState::Detaching);
+    let here = state.endpoints.by_id.values().filter(|local| {
+        local.state != EndpointState::Detaching && includes(&local.endpoint.sandbox)
+    });
     for dns_sandbox in here.filter_map(DnsSandbox::of) {
         match dns_sandboxes.get_mut(&dns_sandbox.sandbox) {
             Some(known) => known.join(dns_sandbox),
@@ -236,6 +240,17 @@ fn dns_sandboxes(state: &LocalState) -> BTreeMap<SandboxId, DnsSandbox> {
         }
     }
     dns_sandboxes
+}
+
+/// Updates the `known` sandboxes from the `old` state to the `new` one.
+fn update(known: &mut BTreeMap<SandboxId, DnsSandbox>, old: &LocalState, new: &LocalState) {
+    let changed = differences(&old.endpoints.by_id, &new.endpoints.by_id);
+    let changed = changed.flat_map(|(_, old, new)| old.into_iter().chain(new));
+    let stale: BTreeSet<_> = changed.map(|local| &local.endpoint.sandbox).collect();
+    for sandbox in &stale {
+        known.remove(*sandbox);
+    }
+    known.extend(dns_sandboxes(new, |sandbox| stale.contains(sandbox)));
 }
 
 impl SandboxListeners {
@@ -252,13 +267,14 @@ impl SandboxListeners {
         let mut last_poll = time::Instant::now();
         let mut unserved = BTreeMap::new();
         let mut state = Arc::clone(&snapshots.borrow().state);
-        let mut dns_sandboxes = dns_sandboxes(&state);
+        let mut dns_sandboxes = dns_sandboxes(&state, |_| true);
         loop {
             let latest = Arc::clone(&snapshots.borrow_and_update().state);
             if !Arc::ptr_eq(&latest, &state) {
-                (dns_sandboxes, state) = (self::dns_sandboxes(&latest), latest);
+                update(&mut dns_sandboxes, &state, &latest);
+                state = latest;
             }
-            self.retain(&dns_sandboxes).await;
+            let due = self.retain(&dns_sandboxes).await;
             self.ending.lock().await.retain(|sandbox, ending| {
                 let is_leaving = |local: &LocalEndpoint| {
                     local.endpoint.sandbox == *sandbox && local.state == EndpointState::Detaching
@@ -269,7 +285,7 @@ impl SandboxListeners {
                 !ending.is_finished()
             });
             unserved.retain(|sandbox, _| dns_sandboxes.contains_key(sandbox));
-            let ready = dns_sandboxes.values();
+            let ready = due.into_iter();
             let ready = ready.filter(|one| !one.pending && !unserved.contains_key(&one.sandbox));
             for (dns_sandbox, error) in self.serve_all(ready.collect()).await {
                 dns_sandbox.log_failure(&error);
@@ -398,17 +414,28 @@ impl SandboxListeners {
         Some(stop.drop_guard())
     }
 
-    /// Closes the listeners of sandboxes that are no longer in `dns_sandboxes`.
-    async fn retain(&self, dns_sandboxes: &BTreeMap<SandboxId, DnsSandbox>) {
+    /// Closes the listeners of sandboxes that are no longer in `dns_sandboxes`. Returns the
+    /// sandboxes that have no listener, or one registered under a former address.
+    async fn retain<'a>(
+        &self,
+        dns_sandboxes: &'a BTreeMap<SandboxId, DnsSandbox>,
+    ) -> Vec<&'a DnsSandbox> {
         let mut served = self.served.lock().await;
-        let mut left = Vec::new();
+        let (mut left, mut due) = (Vec::new(), Vec::new());
+        // Both maps have the same order.
+        let mut wanted = dns_sandboxes.values().peekable();
         for (sandbox, served) in served.iter_mut() {
-            match dns_sandboxes.contains_key(sandbox) {
-                true => served.is_known = true,
-                false if served.is_known => left.push(sandbox.clone()),
-                false => {}
+            due.extend(iter::from_fn(|| wanted.next_if(|one| one.sandbox < *sandbox)));
+            match wanted.next_if(|one| one.sandbox == *sandbox) {
+                Some(one) => {
+                    served.is_known = true;
+                    due.extend((!one.clients.contains(&served.client)).then_some(one));
+                }
+                None if served.is_known => left.push(sandbox.clone()),
+                None => {}
             }
         }
+        due.extend(wanted);
         for sandbox in left {
             if let Some(Served { client: (network, ip), path, redirect, .. }) =
                 served.remove(&sandbox)
@@ -417,6 +444,7 @@ impl SandboxListeners {
                 self.listeners.unlisten_in_sandbox(network, ip).await;
             }
         }
+        due
     }
 
     /// Closes the listeners of sandboxes that no process or mount refers to. Returns their IDs, so
@@ -533,7 +561,7 @@ mod tests {
             local.endpoint.sandbox = index.to_string();
             local.sandbox = sandbox;
         }
-        let served: Vec<_> = dns_sandboxes(&state).into_keys().collect();
+        let served: Vec<_> = dns_sandboxes(&state, |_| true).into_keys().collect();
         assert_eq!(served, ["0", "2"]);
     }
 

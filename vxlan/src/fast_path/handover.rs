@@ -8,9 +8,10 @@ use std::{collections::BTreeMap, io, net::SocketAddr};
 use super::{
     Failure,
     bpf::{Map, address_of, words},
+    object::{OBJECT, Object},
 };
 use crate::{
-    services::conntrack::{self, Translation},
+    services::conntrack::{self, Phase, Translation},
     sys::nft::Netfilter,
 };
 
@@ -35,6 +36,14 @@ impl Handover {
         Self { connections, handed_over, opened: None }
     }
 
+    /// Opens the maps of the program with the id `predecessor`, if it has them.
+    pub(super) fn of_predecessor(predecessor: u32) -> Option<Self> {
+        let object = Object::parse(OBJECT).ok()?;
+        let [connections, handed_over] =
+            ["connections", "handed_over"].map(|map| object.open(map, predecessor));
+        Some(Self::new(connections?, handed_over?))
+    }
+
     /// Hands over all connections, and returns how many were open. The programs must have stopped
     /// opening new ones, after `opened` in all.
     pub(super) fn run(&mut self, netfilter: &mut Netfilter, opened: u32) -> Result<usize, Failure> {
@@ -52,16 +61,16 @@ impl Handover {
         self.handed_over.set_value(&ids)?;
 
         // Until now, the programs may have seen replies and closes that conntrack has missed.
-        let (mut answered, mut closed) = (Vec::new(), Vec::new());
+        let (mut changed, mut closed) = (Vec::new(), Vec::new());
         let now = self.read(&before)?;
         for (at, earlier) in slots.iter().filter_map(|(at, slot)| Some((at, slot.open?))) {
             match now.get(at).and_then(|slot| slot.open) {
-                Some(current) if current != earlier => answered.push(current),
+                Some(current) if current != earlier => changed.push(current),
                 Some(_) => {}
                 None => closed.push(earlier),
             }
         }
-        conntrack::mark_answered(netfilter, &answered)?;
+        conntrack::update(netfilter, &changed)?;
         conntrack::remove(netfilter, &closed)?;
         self.opened = Some(opened);
         Ok(open.len())
@@ -88,7 +97,12 @@ impl Slot {
         };
         let ([client, to], [via, from]) = (ends(headers), ends(&headers[HEADERS_BYTES..]));
         let [is_valid, is_answered, _, is_closed] = words(state)[2].map(|flag: u8| flag != 0);
-        let translation = Translation { client, to, via, from, is_answered };
+        let phase = match words(state)[6] {
+            _ if !is_answered => Phase::Unanswered,
+            [1, 1] => Phase::Closing,
+            _ => Phase::Established,
+        };
+        let translation = Translation { client, to, via, from, phase };
         Self {
             id: u32::from_ne_bytes(words(state)[0]),
             open: (is_valid && !is_closed).then_some(translation),
@@ -98,4 +112,4 @@ impl Slot {
 
 /// The size of `struct headers`, and of `struct connection`.
 const HEADERS_BYTES: usize = 64;
-const SLOT_BYTES: usize = 2 * HEADERS_BYTES + 16;
+const SLOT_BYTES: usize = 2 * HEADERS_BYTES + 24;

@@ -46,6 +46,7 @@ use weft_model::{Chain, NetworkId};
 
 use self::{
     bpf::LoadError,
+    handover::Handover,
     links::Links,
     programs::Programs,
     settings::Settings,
@@ -336,7 +337,9 @@ impl FastPath {
         let before = programs.settings;
         programs.settings = Settings { links, seed: self.seed, ..before }.of(network);
         if programs.settings != before {
+            // The retransmitted SYN of a tracked connection would bypass a first policy.
             programs.end_epoch();
+            programs.hand_over(&mut nft.socket)?;
         }
         programs.write_settings()?;
         // The transit link has its own filter. After a rollback, that one still delivers the packets
@@ -360,6 +363,26 @@ impl FastPath {
         Ok(())
     }
 
+    /// Detaches the programs, and moves their connections into conntrack. After a crash, those may be
+    /// the previous agent's.
+    fn turn_off(&mut self, Kernel { inside, nft, .. }: Kernel<'_>) -> Result<(), Failure> {
+        let attached = inside.filter(INGRESS)?.and_then(|filter| filter.program);
+        let inherited =
+            attached.filter(|id| self.programs.as_ref().is_none_or(|own| own.forward.id != *id));
+        let mut inherited = inherited.and_then(Handover::of_predecessor);
+        let own = self.programs.as_mut().map(|programs| {
+            programs.settings.may_bridge = false;
+            programs.forget_survey();
+            programs.hand_over(&mut nft.socket)
+        });
+        let early = inherited.as_mut().map(|handover| handover.run(&mut nft.socket, 0));
+        inside.remove_filter(INGRESS)?;
+        inside.remove_filter(Hook::Block(Block::Egress))?;
+        // The previous agent's programs have opened connections until now.
+        inherited.map(|mut handover| handover.run(&mut nft.socket, 1)).transpose()?;
+        early.transpose().and(own.transpose()).map(drop)
+    }
+
     /// Records the outcome of a step. After a failure, leaves all packets to the slow path.
     fn conclude(&mut self, outcome: Result<(), Failure>, kernel: Kernel<'_>) {
         let before = self.off();
@@ -368,15 +391,8 @@ impl FastPath {
         if self.off.is_some() {
             self.attached.clear();
             (self.services, self.backends) = (None, None);
-            if let Some(programs) = &mut self.programs {
-                programs.settings.may_bridge = false;
-                if let Err(error) = programs.hand_over(&mut kernel.nft.socket) {
-                    tracing::warn!(%network, error = %Chain(&error), "failed to move the fast path's connections into conntrack");
-                }
-                programs.forget_survey();
-            }
-            if let Err(error) = kernel.inside.remove_filter(INGRESS) {
-                self.off = Some(error.into());
+            if let Err(error) = self.turn_off(kernel) {
+                self.off = Some(error);
             }
         }
         let verifier_log = match &self.off {

@@ -32,8 +32,11 @@ impl Object {
     /// Opens a map of the program with the id `predecessor`, or creates it if that has none with the
     /// same name and sizes. A map whose layout changes must therefore get a new name or size.
     pub(super) fn adopt(&self, map: &'static str, predecessor: Option<u32>) -> io::Result<Map> {
-        let adopted = predecessor.and_then(|id| Map::of_program(id, self.spec(map)));
-        adopted.map_or_else(|| self.create(map), Ok)
+        predecessor.and_then(|id| self.open(map, id)).map_or_else(|| self.create(map), Ok)
+    }
+
+    pub(super) fn open(&self, map: &'static str, program: u32) -> Option<Map> {
+        Map::of_program(program, self.spec(map))
     }
 
     /// Loads the programs called `names`. `maps` must include all that they use.

@@ -119,7 +119,8 @@ fn backend_selection(seed: u32) -> impl Iterator<Item = Chain> {
 /// The chain also drops a backend's first RST in response to a SYN. The client retransmits a second
 /// later (RFC 6298 §2.1) and reaches another backend if the first has been removed by then. A
 /// second RST is forwarded. It is recognised by its acknowledgement number, because a retransmitted
-/// SYN has the same sequence number.
+/// SYN has the same sequence number. An entry that the fast path has handed over is assured, although
+/// it has counted no reply.
 ///
 /// [`conntrack::reset`]: super::conntrack::reset
 fn reset_dead_connections() -> Chain {
@@ -128,8 +129,8 @@ fn reset_dead_connections() -> Chain {
     let rules = vec![
         format!("{marked} meta l4proto tcp reject with tcp reset"),
         format!(
-            "tcp flags & rst == rst ct direction reply ct reply packets 1 ct status & dnat == dnat \
-             {request} != @refused add @refused {{ {request} }} drop"
+            "tcp flags & rst == rst ct direction reply ct reply packets 1 \
+             ct status & (dnat | assured) == dnat {request} != @refused add @refused {{ {request} }} drop"
         ),
     ];
     let hook = "type filter hook forward priority -20; policy accept;";

@@ -17,7 +17,7 @@ use weft_model::{Family, Protocol};
 
 pub(crate) use self::{
     departed::delete_departed,
-    inserted::{Translation, insert, mark_answered, remove},
+    inserted::{Phase, Translation, insert, remove, update},
 };
 use super::set::{Element, Kind};
 use crate::{

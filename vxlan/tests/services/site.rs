@@ -173,6 +173,12 @@ impl SiteHost {
         Self::start(namespace, runtime_dir, n, desired, options)
     }
 
+    /// Starts another data plane in place of this one, which does not stop first, as in a crash.
+    pub(crate) fn supersede(&self, options: Options) -> Self {
+        let desired = self.desired.borrow().clone().map(Arc::unwrap_or_clone).unwrap();
+        Self::start(self.namespace.clone(), self.runtime_dir.clone(), self.n, desired, options)
+    }
+
     pub(crate) fn network_namespace(&self) -> Namespace {
         Namespace::open(self.runtime_dir.join(weft_vxlan::namespace_name(net()))).unwrap()
     }

@@ -142,6 +142,17 @@ impl TcpClient {
         Socket::from(self.stream).set_linger(Some(Duration::ZERO)).unwrap();
     }
 
+    /// Sends `length` bytes and a FIN.
+    pub(crate) fn send_last(&mut self, length: usize) {
+        self.stream.write_all(&vec![b'?'; length]).unwrap();
+        self.stream.shutdown(Shutdown::Write).unwrap();
+    }
+
+    /// Returns the number of bytes that arrive until the server's FIN.
+    pub(crate) fn read_rest(&mut self) -> Result<usize, RequestError> {
+        self.stream.read_to_end(&mut Vec::new()).map_err(|error| classify(&error))
+    }
+
     pub(crate) fn port(&self) -> u16 {
         self.stream.local_addr().unwrap().port()
     }

@@ -18,7 +18,8 @@ struct connection {
 	__u32 id;               // changes whenever the slot is reused
 	__u32 writers;
 	// Each flag has its own byte, because two CPUs may set them at once.
-	__u8 is_valid, is_answered, is_refused, is_closed, has_fin[2];
+	__u8 is_valid, is_answered, is_refused, is_closed, has_fin[2], is_fin_acked[2];
+	__u32 fin_end[2]; // the number that acknowledges the client's FIN, and the server's
 };
 struct connections {
 	struct connection slot[CONNECTIONS];
@@ -134,7 +135,8 @@ INLINE bool store(const struct network *network, const struct headers *in, const
 		slot->in = *in;
 		slot->out = *out;
 		slot->id++;
-		slot->is_answered = slot->is_refused = slot->is_closed = slot->has_fin[0] = slot->has_fin[1] = false;
+		slot->is_answered = slot->is_refused = slot->is_closed = false;
+		slot->has_fin[0] = slot->has_fin[1] = slot->is_fin_acked[0] = slot->is_fin_acked[1] = false;
 		BARRIER();
 		slot->is_valid = true;
 		// The agent clears `may_open` and then reads `opened`, so one of the two sees the other's write.
@@ -218,6 +220,18 @@ INLINE bool admit(const struct network *network, const struct flow *out, __u16 o
 	return true;
 }
 
+// Records the FIN of a packet from `side`, and its acknowledgement of the other side's. Until both are
+// acknowledged, either side may retransmit data.
+INLINE void follow_close(struct connection *connection, const struct packet *packet, int side)
+{
+	if (packet->flags & FIN) {
+		connection->fin_end[side] = packet->end + 1;
+		connection->has_fin[side] = true;
+	}
+	if (connection->has_fin[!side] && packet->ack == connection->fin_end[!side] && packet->flags & ACK)
+		connection->is_fin_acked[!side] = true;
+}
+
 enum tracking { UNTRACKED, TRACKED, DROPPED };
 
 // Sets the egress headers of a packet of a known connection, and follows the connection's state.
@@ -235,8 +249,7 @@ INLINE enum tracking track(const struct network *network, const struct packet *p
 			connection->is_valid = false;
 			return UNTRACKED;
 		}
-		if (packet->flags & FIN)
-			connection->has_fin[0] = true;
+		follow_close(connection, packet, 0);
 	} else {
 		connection = connection_in(slot_of(&in->flow, DESTINATION));
 		if (!connection)
@@ -263,14 +276,13 @@ INLINE enum tracking track(const struct network *network, const struct packet *p
 			}
 			connection->is_answered = true;
 		}
-		if (packet->flags & FIN)
-			connection->has_fin[1] = true;
+		follow_close(connection, packet, 1);
 	}
 	BARRIER();
 	if (connection->id != id || !connection->is_valid || in->hop.ttl <= 1)
 		return DROPPED;
 	out->hop.ttl = in->hop.ttl - 1;
-	if (packet->flags & RST || ((packet->flags & (FIN | ACK)) == ACK && connection->has_fin[0] & connection->has_fin[1]))
+	if (packet->flags & RST || connection->is_fin_acked[0] & connection->is_fin_acked[1])
 		connection->is_closed = true;
 	return TRACKED;
 }

@@ -73,6 +73,8 @@ struct headers {
 struct packet {
 	struct headers headers;
 	__u32 size; // IP packet size in bytes; for a GSO packet, the size of each segment
+	__u32 end;  // TCP's sequence number after the payload
+	__u32 ack;
 	__u8 flags; // TCP's flags. Other protocols count as ACK.
 	__u8 ecn;
 };
@@ -217,6 +219,8 @@ INLINE bool parse(struct __sk_buff *skb, __u32 offset, struct packet *packet)
 			return false;
 		headers += tcp->doff * 4;
 		packet->flags = ((__u8 *)tcp)[13];
+		packet->end = bpf_ntohl(tcp->seq) + size - headers;
+		packet->ack = bpf_ntohl(tcp->ack_seq);
 	} else {
 		headers += sizeof(struct udphdr);
 	}

@@ -161,6 +161,12 @@ mod tests {
             ("filter hook input", "udp dport 4789 limit rate over 10/second drop", true),
             ("filter hook prerouting", "udp dport 4789 @th,96,24 4097 drop", true),
             ("filter hook input", "meta length > 1000 drop", true),
+            ("filter hook input", "ip dscp ef drop", true),
+            (
+                "filter hook input",
+                "update @m { ip saddr limit rate over 9/second counter } drop",
+                true,
+            ),
             ("route hook output", "udp dport 4789 meta mark set 7", true),
             ("filter hook postrouting", "ip daddr 192.0.2.0/24 ip dscp set af11", true),
             (
@@ -179,7 +185,7 @@ mod tests {
             ("filter hook forward", "meta mark set 7", false),
         ] {
             let script = format!(
-                "nft 'table inet own {{ chain c {{ type {hook} priority 0; {rules}; }}; }}'"
+                "nft 'table inet own {{ set m {{ type ipv4_addr; flags dynamic; }}; chain c {{ type {hook} priority 0; {rules}; }}; }}'"
             );
             assert_eq!(is_found(&script), is_fine, "{rules}");
         }
@@ -193,6 +199,7 @@ mod tests {
     fn iptables_rules_finer_than_a_peer_are_found() {
         for program in ["iptables-nft", "iptables-legacy"] {
             for (rules, is_fine) in [
+                ("-A INPUT -m recent --update --seconds 1 --hitcount 20 -j DROP", true),
                 ("-A INPUT -p udp -m limit --limit 5/second -j ACCEPT", true),
                 ("-A INPUT -p udp --dport 4789 -m length --length 100: -j DROP", true),
                 ("-t mangle -A OUTPUT -p udp --dport 4789 -j MARK --set-mark 7", true),

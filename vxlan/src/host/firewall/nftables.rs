@@ -224,17 +224,19 @@ fn inspects(expression: &str, data: &[u8]) -> bool {
         "limit" | "quota" | "numgen" | "hash" | "inner" => true,
         // A named limit or quota, or a set whose elements have one.
         "objref" => integer(data, NFTA_OBJREF_IMM_TYPE) != Some(NFT_OBJECT_COUNTER),
-        "dynset" => nested(data, &[NFTA_DYNSET_EXPR, NFTA_EXPR_NAME])
-            .map(text)
-            .is_some_and(|it| it != "counter"),
+        "dynset" => {
+            let only = nested(data, &[NFTA_DYNSET_EXPR, NFTA_EXPR_NAME]).map(text);
+            only.is_some_and(|name| name != "counter")
+                || attribute(data, NFTA_DYNSET_EXPRESSIONS).is_some()
+        }
         "meta" => integer(data, NFTA_META_KEY) == Some(NFT_META_LEN),
         "payload" => {
             let [base, offset, length] = [NFTA_PAYLOAD_BASE, NFTA_PAYLOAD_OFFSET, NFTA_PAYLOAD_LEN]
                 .map(|kind| integer(data, kind).unwrap_or(0));
-            // Anything after the ports, and the length of an IPv4 packet.
+            // Anything after the ports, and the DSCP or length of an IPv4 packet.
             base > NFT_PAYLOAD_TRANSPORT_HEADER
                 || (base == NFT_PAYLOAD_TRANSPORT_HEADER && offset + length > 4)
-                || [base, offset] == [NFT_PAYLOAD_NETWORK_HEADER, 2]
+                || (base == NFT_PAYLOAD_NETWORK_HEADER && offset < 4 && offset + length > 1)
         }
         "match" => XT_INSPECTING.contains(&string(data, NFTA_MATCH_NAME).as_str()),
         _ => false,
@@ -379,6 +381,7 @@ const NFTA_CT_DIRECTION: u16 = 3;
 const NFTA_LOOKUP_FLAGS: u16 = 5;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFTA_DYNSET_EXPR: u16 = 7;
+const NFTA_DYNSET_EXPRESSIONS: u16 = 10;
 const NFTA_META_SREG: u16 = 3;
 const NFT_META_LEN: u32 = 0;
 const NFT_META_IIF: u32 = 4;

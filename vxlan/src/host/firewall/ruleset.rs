@@ -35,8 +35,19 @@ pub(super) const XT_DNAT: u16 = 128;
 pub(super) const XT_UNTRACKED: u16 = 256;
 
 /// The iptables matches that make a rule [inspect](Rule::inspects) packets.
-pub(super) const XT_INSPECTING: [&str; 10] =
-    ["limit", "hashlimit", "statistic", "quota", "length", "u32", "string", "bpf", "dscp", "tos"];
+pub(super) const XT_INSPECTING: [&str; 11] = [
+    "limit",
+    "hashlimit",
+    "recent",
+    "statistic",
+    "quota",
+    "length",
+    "u32",
+    "string",
+    "bpf",
+    "dscp",
+    "tos",
+];
 /// The iptables targets that [alter](Rule::alters) packets.
 pub(super) const XT_ALTERING: [&str; 10] =
     ["MARK", "HMARK", "DSCP", "TOS", "TTL", "ECN", "CLASSIFY", "NFQUEUE", "TEE", "TPROXY"];

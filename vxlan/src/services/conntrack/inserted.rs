@@ -18,7 +18,15 @@ pub(crate) struct Translation {
     pub(crate) to: SocketAddr,
     pub(crate) via: SocketAddr,
     pub(crate) from: SocketAddr,
-    pub(crate) is_answered: bool,
+    pub(crate) phase: Phase,
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Phase {
+    Unanswered,
+    Established,
+    /// Both ends have sent a FIN.
+    Closing,
 }
 
 /// Creates an entry for each connection, in place of those of closed connections with the same ports.
@@ -32,12 +40,8 @@ pub(crate) fn insert(netfilter: &mut Netfilter, all: &[Translation]) -> Result<(
         request.flags = NLM_F_CREATE | NLM_F_EXCL;
         let body = &mut request.body;
         body.nest(CTA_TUPLE_REPLY, |reply| tuple(reply, to, client));
-        body.number(CTA_TIMEOUT, UNANSWERED_SECONDS);
-        body.nest(CTA_PROTOINFO, |info| {
-            info.nest(CTA_PROTOINFO_TCP, |tcp| {
-                tcp.bytes(CTA_PROTOINFO_TCP_STATE, &[TCP_CONNTRACK_ESTABLISHED]);
-            });
-        });
+        body.number(CTA_TIMEOUT, SHORT_SECONDS);
+        tcp_state(body, TCP_CONNTRACK_ESTABLISHED);
         for (kind, before, after) in [(CTA_NAT_DST, to, from), (CTA_NAT_SRC, client, via)] {
             if before != after {
                 body.nest(kind, |nat| range(nat, after));
@@ -47,22 +51,26 @@ pub(crate) fn insert(netfilter: &mut Netfilter, all: &[Translation]) -> Result<(
     };
     // A packet that has just taken the slow path may have created the entry.
     netfilter.each(&all.iter().map(create).collect::<Vec<_>>(), Errno::EEXIST)?;
-    mark_answered(netfilter, all)
+    update(netfilter, all)
 }
 
 /// Updates the entries of the connections that have been answered. Kernels differ in the status that
 /// they accept for a new entry, so this is a separate request.
-pub(crate) fn mark_answered(
-    netfilter: &mut Netfilter,
-    all: &[Translation],
-) -> Result<(), NetfilterError> {
+pub(crate) fn update(netfilter: &mut Netfilter, all: &[Translation]) -> Result<(), NetfilterError> {
     let update = |connection: &Translation| {
         let mut request = of_tuple(IPCTNL_MSG_CT_NEW, connection.client, connection.to);
         request.body.number(CTA_STATUS, IPS_SEEN_REPLY | IPS_ASSURED | IPS_CONFIRMED);
-        request.body.number(CTA_TIMEOUT, ESTABLISHED_SECONDS);
+        let is_closing = connection.phase == Phase::Closing;
+        request
+            .body
+            .number(CTA_TIMEOUT, if is_closing { SHORT_SECONDS } else { ESTABLISHED_SECONDS });
+        if is_closing {
+            tcp_state(&mut request.body, TCP_CONNTRACK_LAST_ACK);
+        }
         request
     };
-    let requests: Vec<_> = all.iter().filter(|it| it.is_answered).map(update).collect();
+    let requests: Vec<_> =
+        all.iter().filter(|it| it.phase != Phase::Unanswered).map(update).collect();
     netfilter.each(&requests, Errno::ENOENT).map(drop)
 }
 
@@ -79,6 +87,12 @@ fn of_tuple(kind: u16, source: SocketAddr, destination: SocketAddr) -> Request {
     let mut body = Writer::default();
     body.nest(CTA_TUPLE_ORIG, |original| tuple(original, source, destination));
     request(kind, family_of(source.ip()), body)
+}
+
+fn tcp_state(body: &mut Writer, state: u8) {
+    body.nest(CTA_PROTOINFO, |info| {
+        info.nest(CTA_PROTOINFO_TCP, |tcp| tcp.bytes(CTA_PROTOINFO_TCP_STATE, &[state]));
+    });
 }
 
 fn tuple(tuple: &mut Writer, source: SocketAddr, destination: SocketAddr) {
@@ -101,7 +115,7 @@ fn range(nat: &mut Writer, only: SocketAddr) {
 }
 
 /// Conntrack's default timeouts.
-const UNANSWERED_SECONDS: u32 = 120;
+const SHORT_SECONDS: u32 = 120;
 const ESTABLISHED_SECONDS: u32 = 432_000;
 
 const CTA_NAT_SRC: u16 = 6;
@@ -111,5 +125,6 @@ const CTA_NAT_V4_MINIP: u16 = 1;
 const CTA_NAT_PROTO: u16 = 3;
 const CTA_NAT_V6_MINIP: u16 = 4;
 const CTA_PROTONAT_PORT_MIN: u16 = 1;
+const TCP_CONNTRACK_LAST_ACK: u8 = 6;
 const IPS_ASSURED: u32 = 4;
 const IPS_CONFIRMED: u32 = 8;

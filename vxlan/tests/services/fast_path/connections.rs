@@ -5,7 +5,7 @@ use weft_model::Protocol;
 use super::{Route, conntrack_entry, on_fast_site, open_untracked, set_backends};
 use crate::{
     lab::{eventually, ips, mac, net, run},
-    site::{CLIENT, addresses},
+    site::{CLIENT, Options, addresses},
     traffic::{RequestError, TcpClient, UdpClient, request_many},
 };
 
@@ -63,6 +63,52 @@ fn removed_backend_keeps_its_connections_until_it_is_gone() {
         })
         .await;
         assert_eq!(connection.into_inner().unwrap().check_alive(), Err(RequestError::Refused));
+    });
+}
+
+#[test]
+fn connections_survive_a_crash_and_a_start_without_the_fast_path() {
+    on_fast_site(async |site| {
+        let mut connection = open_untracked(&site, Route::Vip, false);
+        let host = site.hosts[&1].supersede(Options { is_slow: true, has_aliases: true });
+        host.carries_network().await;
+        assert!(conntrack_entry(&host, &connection).contains("ESTABLISHED"));
+        assert_eq!(connection.echo(100_000), Ok(true));
+    });
+}
+
+#[test]
+fn reset_after_a_handover_reaches_the_client() {
+    on_fast_site(async |site| {
+        let mut connection = open_untracked(&site, Route::Vip, false);
+        site.hosts[&1].plane.connections(net()).await.unwrap();
+        run(&site.sandboxes[&2], &format!("ss --kill dport = {}", connection.port()));
+        assert_eq!(connection.read_rest(), Err(RequestError::Refused));
+    });
+}
+
+#[test]
+fn data_that_is_lost_before_both_fins_is_retransmitted() {
+    on_fast_site(async |site| {
+        let (client, mut connection) =
+            (&site.sandboxes[&1], open_untracked(&site, Route::Vip, false));
+        let own = format!("tcp dport {}", connection.port());
+        let lost = format!("{own} ip length > 1000 drop; {own} tcp flags fin counter");
+        let chain = "type filter hook ingress device eth0 priority 0";
+        run(client, &format!("nft 'table netdev loss {{ chain c {{ {chain}; {lost}; }}; }}'"));
+        connection.send_last(1200);
+        eventually("the server's FIN has arrived", async || {
+            match run(client, "nft list table netdev loss") {
+                rules if rules.contains("packets 0 ") => Err(rules),
+                _ => Ok(()),
+            }
+        })
+        .await;
+        site.hosts[&1].plane.connections(net()).await.unwrap();
+        let entry = conntrack_entry(&site.hosts[&1], &connection);
+        assert!(entry.contains("LAST_ACK") || entry.contains("TIME_WAIT"), "{entry}");
+        run(client, "nft delete table netdev loss");
+        assert_eq!(connection.read_rest(), Ok(1200));
     });
 }
 

@@ -127,6 +127,9 @@ bench-check: deps ## Compare instruction counts with the recorded ones; KEEP=1 r
 bench-agent: deps bench-build ## Measure idle CPU and memory, up to 40 hosts and 1,100 containers
 	$(BENCH) bench-agent $(BENCH_OPTIONS)
 
+bench-changes: deps bench-build ## Compare the CPU time of a change in a small and a large cluster
+	$(BENCH) bench-changes
+
 bench-converge: deps bench-build ## Measure the time from an attach until another host reaches the container
 	$(BENCH) bench-converge
 
@@ -231,4 +234,4 @@ clean: ## Remove leftover labs and all build output
 sweep: ## Remove leftover labs
 	@if [ -x $(TESTBED) ]; then $(TESTBED) sweep; else echo "nothing to remove: the testbed is not built"; fi
 
-.PHONY: soak demo-ingress test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-platforms test-upgrade record-release docker-plugin help build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep
+.PHONY: soak demo-ingress test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-platforms test-upgrade record-release docker-plugin help build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-changes bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep

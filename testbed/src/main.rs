@@ -23,6 +23,8 @@ enum Command {
     DemoIngress,
     Bench(benches::all::Options),
     BenchAgent(benches::agent::Options),
+    /// Compare the CPU time of one change in a small and a large cluster
+    BenchChanges,
     /// Measure the time from an attach until another host resolves and reaches the container
     BenchConverge,
     /// Compare weft with Docker Swarm's overlay network
@@ -51,6 +53,7 @@ fn main() -> ExitCode {
         Command::DemoIngress => demo::ingress::run(),
         Command::Bench(options) => benches::all::run(&options),
         Command::BenchAgent(options) => benches::agent::run(&options),
+        Command::BenchChanges => benches::changes::run(),
         Command::BenchConverge => benches::converge::run(),
         Command::BenchDocker => benches::docker::run(),
         Command::BenchDockerApi(options) => benches::docker_api::run(&options),

@@ -2,6 +2,7 @@
 
 pub(crate) mod agent;
 pub(crate) mod all;
+pub(crate) mod changes;
 mod chart;
 pub(crate) mod converge;
 pub(crate) mod docker;

@@ -7,9 +7,12 @@ use std::{
 };
 
 use anyhow::Context as _;
-use nix::sys::{
-    signal::{SIGCONT, killpg},
-    wait::{Id, WaitPidFlag, waitid},
+use nix::{
+    sys::{
+        signal::{SIGCONT, killpg},
+        wait::{Id, WaitPidFlag, waitid},
+    },
+    time::clock_getcpuclockid,
 };
 
 use crate::{Host, eventually, lab::holder::pid_of};
@@ -100,6 +103,14 @@ impl Agent {
         let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT;
         waitid(Id::Pid(parent), flags)?;
         Ok(())
+    }
+
+    /// Returns the CPU time of all of the agent's threads, including those that have exited.
+    pub(crate) fn cpu_time(&self) -> anyhow::Result<Duration> {
+        let parent = self.entered.id();
+        let children = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children"))?;
+        let pid = children.trim().parse().context("the agent has exited")?;
+        Ok(clock_getcpuclockid(pid_of(pid))?.now()?.into())
     }
 
     pub(crate) fn keep(&mut self) {

@@ -234,6 +234,17 @@ impl Host {
         locked(&self.agent).as_ref().with_context(context)?.freeze(self, frozen)
     }
 
+    /// Returns the CPU time that the agent has used, without that of its child processes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no agent is running.
+    #[doc(hidden)]
+    pub fn agent_cpu_time(&self) -> anyhow::Result<std::time::Duration> {
+        let context = || format!("no agent is running on {}", self.name);
+        locked(&self.agent).as_ref().with_context(context)?.cpu_time()
+    }
+
     /// Returns the last `lines` lines of the agent's log.
     pub fn log_tail(&self, lines: usize) -> String {
         let log = fs::read_to_string(self.log_path()).unwrap_or_default();

@@ -5,6 +5,7 @@
 
 pub(crate) mod address;
 pub(crate) mod cookie;
+mod engine_mounts;
 pub(crate) mod ipv6;
 pub(crate) mod link;
 pub(crate) mod namespace;

@@ -19,7 +19,7 @@ use nix::{
 use tokio::sync::oneshot;
 use weft_model::NetworkId;
 
-use crate::sys::cookie;
+use crate::sys::{cookie, engine_mounts};
 
 /// An open handle to a network namespace, which keeps the namespace alive.
 #[derive(Clone, Debug)]
@@ -47,14 +47,27 @@ impl Namespace {
         Self::open(format!("/proc/{pid}/ns/net"))
     }
 
-    /// Opens the network namespace mounted at `path`.
+    /// Opens the network namespace mounted at `path`, either here or in the mount namespace of a
+    /// container engine.
     ///
     /// # Errors
     ///
     /// Fails if `path` does not exist or is not a namespace, such as the file left behind after an
     /// unmount.
     pub fn open(path: impl Into<PathBuf>) -> Result<Self, NamespaceError> {
-        let path = path.into();
+        match Self::open_here(path.into()) {
+            Err(NamespaceError::NotANamespace { path }) => {
+                let found = engine_mounts::find(&path, |inside| open_nsfs(inside).ok().flatten());
+                match found {
+                    Some(file) => Ok(Self { file: Arc::new(file), path }),
+                    None => Err(NamespaceError::NotANamespace { path }),
+                }
+            }
+            outcome => outcome,
+        }
+    }
+
+    fn open_here(path: PathBuf) -> Result<Self, NamespaceError> {
         match open_nsfs(&path) {
             Ok(Some(file)) => Ok(Self { file: Arc::new(file), path }),
             Ok(None) => Err(NamespaceError::NotANamespace { path }),
@@ -242,7 +255,7 @@ impl Directory {
     }
 
     pub(crate) fn open(&self, name: &str) -> Result<Namespace, NamespaceError> {
-        Namespace::open(self.0.join(name))
+        Namespace::open_here(self.0.join(name))
     }
 
     /// Remounts an open namespace whose mount was removed.

@@ -1,0 +1,58 @@
+//! Finds a mount that only a container engine's mount namespace has.
+//!
+//! An engine such as Ubuntu's Docker snap shares `/run` with the host, but its mounts do not
+//! propagate. The agent then sees only the empty file below a sandbox's mount.
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    os::unix::fs::MetadataExt as _,
+    path::Path,
+    sync::atomic::{AtomicU32, Ordering},
+};
+
+/// The process that had the last mount, which is tried first.
+static LATEST: AtomicU32 = AtomicU32::new(0);
+
+/// The bit of `CAP_SYS_ADMIN` in a capability set (include/uapi/linux/capability.h).
+const CAP_SYS_ADMIN: u64 = 1 << 21;
+
+/// Calls `open` with the location of `path` in each engine's mount namespace, until it succeeds.
+pub(super) fn find<T>(path: &Path, open: impl Fn(&Path) -> Option<T>) -> Option<T> {
+    // An absolute link, such as `/var/run`, would lead back to this process's mounts.
+    let path = fs::canonicalize(path).ok()?;
+    let own = ["net", "user"].map(|kind| namespace("thread-self", kind));
+    let mut seen = BTreeSet::from([namespace("thread-self", "mnt")?]);
+    let try_process = |pid: u32| {
+        let process = pid.to_string();
+        let mounts = namespace(&process, "mnt").filter(|mounts| !seen.contains(mounts))?;
+        // A process with these rights could enter any sandbox itself, so its mounts are trusted.
+        let is_engine = namespace(&process, "net") == own[0]
+            && namespace(&process, "user") == own[1]
+            && may_mount(pid);
+        if !is_engine {
+            return None;
+        }
+        seen.insert(mounts);
+        let root = Path::new("/proc").join(process).join("root");
+        let found = open(&root.join(path.strip_prefix("/").ok()?))?;
+        LATEST.store(pid, Ordering::Relaxed);
+        Some(found)
+    };
+    let entries = fs::read_dir("/proc").ok()?.flatten();
+    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    [LATEST.load(Ordering::Relaxed)].into_iter().chain(pids).find_map(try_process)
+}
+
+fn namespace(process: &str, kind: &str) -> Option<u64> {
+    fs::metadata(format!("/proc/{process}/ns/{kind}")).ok().map(|file| file.ino())
+}
+
+fn may_mount(pid: u32) -> bool {
+    // The process name in this file need not be UTF-8.
+    let status = fs::read(format!("/proc/{pid}/status")).unwrap_or_default();
+    let status = String::from_utf8_lossy(&status);
+    let set = status.lines().find_map(|line| line.strip_prefix("CapEff:"));
+    let set = set.and_then(|set| u64::from_str_radix(set.trim(), 16).ok());
+    set.is_some_and(|set| set & CAP_SYS_ADMIN != 0)
+}

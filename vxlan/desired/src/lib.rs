@@ -32,6 +32,8 @@ pub use port::{
     AttachSpec, Attached, EXPOSED_PREFIX, FoundPort, PortLost, Prefix, Sandbox, SandboxState,
     exposed_name,
 };
+#[doc(hidden)]
+pub use services::port_runs;
 pub use services::{
     Backend, DesiredServices, Frontend, HostPort, HostPublish, NetworkBalance, Owner, Pool, Taken,
 };

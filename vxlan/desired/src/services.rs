@@ -66,7 +66,8 @@ pub struct Pool {
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub struct Backend {
     pub ip: IpAddr,
-    /// The port that the backend listens on. Defaults to the frontend's port.
+    /// The port that the backend listens on. Defaults to the frontend's port, as in a range of
+    /// frontends that share one pool.
     pub port: Option<u16>,
     /// The backend's relative share of new connections. The normal weight is 1, and 0 receives
     /// none.
@@ -128,6 +129,29 @@ impl fmt::Display for HostPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/{}", SocketAddr::new(self.address(), self.port), self.protocol)
     }
+}
+
+/// Joins consecutive ports that have equal values. Returns the first port of each run, its port
+/// numbers as `FIRST[-LAST]`, and the value. `sorted` must be in ascending order.
+#[doc(hidden)]
+pub fn port_runs<'a, T: PartialEq>(
+    sorted: impl IntoIterator<Item = (&'a HostPort, T)>,
+) -> Vec<(HostPort, String, T)> {
+    let mut runs: Vec<(HostPort, u16, T)> = Vec::new();
+    for (&at, value) in sorted {
+        match runs.last_mut() {
+            Some((first, last, same))
+                if last.checked_add(1).map(|port| HostPort { port, ..*first }) == Some(at)
+                    && *same == value =>
+            {
+                *last = at.port;
+            }
+            _ => runs.push((at, at.port, value)),
+        }
+    }
+    let text =
+        |first, last| if first == last { format!("{first}") } else { format!("{first}-{last}") };
+    runs.into_iter().map(|(first, last, value)| (first, text(first.port, last), value)).collect()
 }
 
 /// The error for a host port that another process is using.

@@ -10,6 +10,7 @@ use weft_desired::{Frontend, Pool};
 use weft_model::{Family, Source, Spread};
 
 use super::{
+    ranges::Role,
     set::{Element, Kind, octets},
     slots::{Target, affinity_timeout, family_backends, target, targets},
 };
@@ -30,7 +31,8 @@ pub(crate) struct FrontendObjects {
 /// creates new objects, and the old objects are deleted once they are unreferenced.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) struct Affinity {
-    /// The verdict map key that points to the last element of `chains`.
+    /// The verdict map key that points to the last element of `chains`. A port of a range has no
+    /// chains, and points to the selection of all-ports frontends.
     pub(crate) entry: Element,
     pub(crate) chains: Vec<Chain>,
     pub(crate) collections: Vec<FrontendSet>,
@@ -61,10 +63,11 @@ pub(crate) enum Shape {
 impl Affinity {
     /// Returns the name of the frontend's entry chain.
     pub(crate) fn entry_chain(&self) -> &str {
-        self.chains
-            .last()
-            .map(|chain| chain.name.as_str())
-            .expect("an affinity always has an entry chain")
+        match (self.chains.last(), self.entry.set.family) {
+            (Some(chain), _) => &chain.name,
+            (None, Family::V4) => "addresses4",
+            (None, Family::V6) => "addresses6",
+        }
     }
 }
 
@@ -73,8 +76,26 @@ impl FrontendObjects {
     ///
     /// `gateway` is whether the network has a gateway in the frontend's family, which SNAT
     /// requires.
-    pub(crate) fn of(frontend: Frontend, pool: &Pool, seed: u32, gateway: bool) -> Self {
-        let mut elements: BTreeSet<_> = counters(frontend).into();
+    pub(crate) fn of(
+        frontend: Frontend,
+        pool: &Pool,
+        role: Role,
+        seed: u32,
+        gateway: bool,
+    ) -> Self {
+        let mut elements = BTreeSet::new();
+        if role != Role::Range {
+            elements.extend(counters(frontend));
+        }
+        let of_port = |kind, port| Element::new(kind, frontend.ip, frontend.protocol, port);
+        if let Some(port) = frontend.port.filter(|_| gateway && pool.source == Source::Snat) {
+            elements.insert(of_port(Kind::SnatFrontends, port));
+        }
+        if let Some(port) = frontend.port.filter(|_| role == Role::Port) {
+            let entry = of_port(Kind::PortAffinity, port);
+            let link = Affinity { entry, chains: Vec::new(), collections: Vec::new() };
+            return Self { affinity: Some(link), elements };
+        }
         // Includes backends with weight zero, which may still have open connections.
         for (_, backend) in family_backends(frontend, pool) {
             let Target { ip, port } = target(frontend, backend);
@@ -91,14 +112,6 @@ impl FrontendObjects {
             if gateway && backend.local && pool.source == Source::Snat {
                 elements.insert(element(Kind::LocalSnatBackends));
             }
-        }
-        if let Some(port) = frontend.port.filter(|_| gateway && pool.source == Source::Snat) {
-            elements.insert(Element::new(
-                Kind::SnatFrontends,
-                frontend.ip,
-                frontend.protocol,
-                port,
-            ));
         }
         let affinity = affinity_timeout(pool).and_then(|timeout| {
             let slots = targets(frontend, pool, seed);

@@ -13,10 +13,14 @@ use super::{
     INET,
     frontend::{Chain, FrontendObjects, FrontendSet},
     kernel::{Actual, Change, rule_label},
+    ranges::{Role, with_roles},
     set::{Element, Kind, Set},
     slots::{SlotDiff, Slots, slots},
 };
 use crate::sys::nft::{Ruleset, Table};
+
+/// A desired frontend, with its pool and its role in a range.
+type Wanted<'a> = (Frontend, &'a Arc<Pool>, Role);
 
 /// The objects of each frontend, with reference counts for shared objects.
 ///
@@ -24,7 +28,7 @@ use crate::sys::nft::{Ruleset, Table};
 /// use.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Installed {
-    frontends: BTreeMap<Frontend, (Arc<Pool>, FrontendObjects)>,
+    frontends: BTreeMap<Frontend, Tracked>,
     elements: BTreeMap<Element, u32>,
     collections: BTreeMap<String, u32>,
     chains: BTreeMap<String, u32>,
@@ -32,6 +36,31 @@ pub(crate) struct Installed {
     pub(crate) lingering: BTreeSet<Element>,
     gateways: BTreeSet<IpAddr>,
     seed: u32,
+}
+
+#[derive(Clone, Debug)]
+struct Tracked {
+    pool: Arc<Pool>,
+    role: Role,
+    parts: FrontendObjects,
+}
+
+impl Tracked {
+    fn slots(&self, frontend: Frontend, seed: u32) -> Slots {
+        match self.role {
+            Role::Whole | Role::Range => slots(frontend, &self.pool, seed),
+            Role::Port => Slots::new(),
+        }
+    }
+
+    /// Returns whether `pool` in `role` needs the same objects.
+    fn is_like(&self, pool: &Arc<Pool>, role: Role) -> bool {
+        self.role == role
+            && match role {
+                Role::Whole | Role::Range => self.pool == *pool,
+                Role::Port => self.pool.source == pool.source,
+            }
+    }
 }
 
 impl Installed {
@@ -53,25 +82,26 @@ impl Installed {
         let mut change = Change::default();
         let (gone, changed) = self.differing(desired, rebuild_all);
         for frontend in gone {
-            if let Some((pool, parts)) = self.frontends.remove(&frontend) {
-                counts.sub(&parts);
-                change.gone_elements.extend(parts.affinity.map(|affinity| affinity.entry));
-                let before = slots(frontend, &pool, self.seed);
+            if let Some(tracked) = self.frontends.remove(&frontend) {
+                counts.sub(&tracked.parts);
+                let before = tracked.slots(frontend, self.seed);
+                change.gone_elements.extend(tracked.parts.affinity.map(|affinity| affinity.entry));
                 change.slot_diffs.push(SlotDiff::new(frontend, &before, &Slots::new()));
                 change.gone_frontends.push(frontend);
             }
         }
-        for (frontend, pool) in changed {
+        for (frontend, pool, role) in changed {
             let gateway =
                 desired.gateways.iter().any(|ip| Family::of(*ip) == Family::of(frontend.ip));
-            let parts = FrontendObjects::of(frontend, pool, self.seed, gateway);
+            let parts = FrontendObjects::of(frontend, pool, role, self.seed, gateway);
             counts.add(&parts);
-            let after = slots(frontend, pool, self.seed);
-            let current = self.frontends.insert(frontend, (Arc::clone(pool), parts.clone()));
-            let before = current.as_ref().map(|(pool, _)| slots(frontend, pool, self.seed));
+            let tracked = Tracked { pool: Arc::clone(pool), role, parts: parts.clone() };
+            let after = tracked.slots(frontend, self.seed);
+            let current = self.frontends.insert(frontend, tracked);
+            let before = current.as_ref().map(|tracked| tracked.slots(frontend, self.seed));
             let slot_diff = SlotDiff::new(frontend, &before.unwrap_or_default(), &after);
             change.slot_diffs.push(slot_diff);
-            let before = current.map(|(_, parts)| parts);
+            let before = current.map(|tracked| tracked.parts);
             if let Some(before) = &before {
                 counts.sub(before);
             }
@@ -100,18 +130,18 @@ impl Installed {
         &self,
         desired: &'a NetworkBalance,
         rebuild_all: bool,
-    ) -> (Vec<Frontend>, Vec<(Frontend, &'a Arc<Pool>)>) {
+    ) -> (Vec<Frontend>, Vec<Wanted<'a>>) {
         let (mut gone, mut changed) = (Vec::new(), Vec::new());
         let mut current = self.frontends.iter().peekable();
-        for (&frontend, pool) in &desired.frontends {
+        for (frontend, pool, role) in with_roles(&desired.frontends) {
             while let Some((before, _)) = current.next_if(|(before, _)| **before < frontend) {
                 gone.push(*before);
             }
             let same = current
                 .next_if(|(before, _)| **before == frontend)
-                .is_some_and(|(_, (current, _))| Arc::ptr_eq(current, pool) || **current == **pool);
+                .is_some_and(|(_, current)| current.is_like(pool, role));
             if rebuild_all || !same {
-                changed.push((frontend, pool));
+                changed.push((frontend, pool, role));
             }
         }
         gone.extend(current.map(|(frontend, _)| *frontend));
@@ -162,7 +192,7 @@ impl Installed {
         let mut chains = BTreeMap::new();
         let mut entries = BTreeMap::new();
         let mut shapes = BTreeMap::new();
-        for affinity in self.frontends.values().filter_map(|(_, parts)| parts.affinity.as_ref()) {
+        for affinity in self.frontends.values().filter_map(|it| it.parts.affinity.as_ref()) {
             entries.insert(&affinity.entry, affinity.entry_chain());
             chains.extend(affinity.chains.iter().map(|chain| (chain.name.as_str(), chain)));
             shapes.extend(affinity.collections.iter().map(|c| (c.name.as_str(), c)));
@@ -216,9 +246,9 @@ impl Installed {
         let (none, is_unknown) = (Slots::new(), |frontend| !self.frontends.contains_key(frontend));
         let foreign = actual.slots.iter().filter(|(frontend, _)| is_unknown(frontend));
         let gone = foreign.map(|(frontend, found)| SlotDiff::new(*frontend, found, &none));
-        let repaired = self.frontends.iter().map(|(frontend, (pool, _))| {
+        let repaired = self.frontends.iter().map(|(frontend, tracked)| {
             let found = actual.slots.get(frontend).unwrap_or(&none);
-            SlotDiff::new(*frontend, found, &slots(*frontend, pool, self.seed))
+            SlotDiff::new(*frontend, found, &tracked.slots(*frontend, self.seed))
         });
         change.slot_diffs.extend(gone.chain(repaired).filter(|slot_diff| !slot_diff.is_empty()));
         Some(change)
@@ -330,13 +360,62 @@ mod tests {
             protocol: Protocol::Tcp,
             port: port.then_some(80),
         });
-        let frontends = proptest::collection::btree_map(frontend, pool.prop_map(Arc::new), 0..4);
+        let entry = (pool, proptest::option::of(1..4u16));
+        let frontends =
+            proptest::collection::btree_map(frontend, entry, 0..4).prop_map(|entries| {
+                let mut all = BTreeMap::new();
+                for (frontend, (pool, range)) in entries {
+                    match range {
+                        Some(count) => all.extend(self::range(frontend.ip, count, pool)),
+                        None => drop(all.insert(frontend, Arc::new(pool))),
+                    }
+                }
+                all
+            });
         (frontends, any::<bool>()).prop_map(|(frontends, gateway)| NetworkBalance {
             gateway_mac: MacAddr::for_gateway(NetworkId::from([1; 16])),
             gateways: gateway.then(|| IpAddr::from([10, 1, 0, 254])).into_iter().collect(),
             frontends,
             silent: BTreeMap::new(),
         })
+    }
+
+    /// Returns the frontends of `count` ports from port 80.
+    fn range(ip: IpAddr, count: u16, mut pool: Pool) -> BTreeMap<Frontend, Arc<Pool>> {
+        pool.backends.values_mut().for_each(|backend| backend.port = None);
+        let pool = Arc::new(pool);
+        let frontend = |port| Frontend { ip, protocol: Protocol::Tcp, port: Some(port) };
+        (80..80 + count).map(|port| (frontend(port), Arc::clone(&pool))).collect()
+    }
+
+    #[test]
+    fn rules_and_slots_do_not_grow_with_a_range() {
+        let backend = |n| {
+            let (ip, node) = (IpAddr::from([10, 1, 0, n]), NodeId::from([1; 16]));
+            (EndpointId::from([n; 16]), Backend { ip, port: None, weight: 1, node, local: true })
+        };
+        for affinity in [None, Some(Duration::from_secs(60))] {
+            let size = |count| {
+                let pool = Pool {
+                    service: "turn".parse().unwrap(),
+                    backends: [1, 2, 3].map(backend).into(),
+                    spread: Spread::Hash,
+                    affinity,
+                    source: Source::Preserve,
+                };
+                let change = Installed::new(1).update(&NetworkBalance {
+                    gateway_mac: MacAddr::for_gateway(NetworkId::from([1; 16])),
+                    gateways: BTreeSet::new(),
+                    frontends: range([10, 119, 0, 2].into(), count, pool),
+                    silent: BTreeMap::new(),
+                });
+                // An element for all ports would expose the backends' other ports.
+                let mut kinds = change.new_elements.iter().map(|(element, _)| element.set.kind);
+                assert!(kinds.all(|kind| kind != Kind::AddressConnections));
+                (change.new_chains, change.new_collections, change.slot_diffs)
+            };
+            assert_eq!(size(2), size(1000));
+        }
     }
 
     /// A fake kernel that panics on any change that the real kernel would reject.

@@ -17,6 +17,7 @@ mod kernel;
 mod maglev;
 mod messages;
 mod portable;
+mod ranges;
 mod set;
 mod slots;
 

@@ -13,7 +13,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use weft_desired::{HostPort, UplinkPools};
+use weft_desired::{HostPort, UplinkPools, port_runs};
 use weft_model::{Cidr, Family, Protocol};
 
 use super::table::{Ports, TABLE};
@@ -92,13 +92,14 @@ pub(super) fn chains(restrictions: &Restrictions, containers: &Containers) -> [C
     let links = [format!("{HOST_PREFIX}*"), DOCKER_GATEWAY.to_owned()];
     let mut all = Vec::from(links.map(|link| format!("iifname \"{link}\" goto allow-containers")));
     let mut local = Vec::new();
-    for (at, nets) in restricted(restrictions) {
+    for (at, port, ranges) in port_runs(restrictions) {
+        let Some(nets) = merged(ranges) else { continue };
         let (ip, nfproto) = names(at.family);
         let host = match at.ip {
             Some(host) => format!("{ip} daddr {host}"),
             None => format!("meta nfproto {nfproto}"),
         };
-        let HostPort { protocol, port, .. } = at;
+        let protocol = at.protocol;
         let drop = |clients: String| {
             format!("{host} {protocol} dport {port} {clients}fib daddr type local counter drop")
         };
@@ -120,10 +121,12 @@ pub(super) fn chains(restrictions: &Restrictions, containers: &Containers) -> [C
 /// Its next reply starts a new connection on the host. Masquerading would keep the source port, and
 /// conntrack would then admit the client's packets to the published port as replies.
 pub(super) fn reply_rules(restrictions: &Restrictions, ports: &Ports) -> Vec<String> {
-    let udp = restricted(restrictions).filter(|(at, _)| at.protocol == Protocol::Udp);
-    let rules = udp.filter_map(|(at, nets)| {
-        let backend = ports.get(at).filter(|to| to.port() == at.port)?.ip();
-        let ((ip, _), port) = (names(at.family), at.port);
+    let udp = restrictions.iter().filter(|(at, _)| at.protocol == Protocol::Udp);
+    let unchanged = udp.filter_map(|(at, ranges)| {
+        Some((at, (ranges, ports.get(at).filter(|to| to.port() == at.port)?.ip())))
+    });
+    let rules = port_runs(unchanged).into_iter().filter_map(|(at, port, (ranges, backend))| {
+        let ((ip, _), nets) = (names(at.family), merged(ranges)?);
         Some(format!(
             "udp sport {port} {ip} saddr {backend} {}oifname != \"{HOST_PREFIX}*\" masquerade random",
             except(ip, "daddr", &nets)
@@ -132,13 +135,11 @@ pub(super) fn reply_rules(restrictions: &Restrictions, ports: &Ports) -> Vec<Str
     rules.collect()
 }
 
-/// Returns the ports that refuse some clients, with their permitted ranges.
-fn restricted(restrictions: &Restrictions) -> impl Iterator<Item = (&HostPort, Vec<IpNet>)> {
+/// Returns the permitted ranges of a port, or `None` if they include every client.
+fn merged(ranges: &[Cidr]) -> Option<Vec<IpNet>> {
     // `nft` refuses overlapping intervals.
-    let merged = restrictions.iter().map(|(at, ranges)| {
-        (at, IpNet::aggregate(&ranges.iter().map(|range| range.net()).collect()))
-    });
-    merged.filter(|(_, nets)| nets.iter().all(|net| net.prefix_len() > 0))
+    let nets = IpNet::aggregate(&ranges.iter().map(|range| range.net()).collect());
+    nets.iter().all(|net| net.prefix_len() > 0).then_some(nets)
 }
 
 /// Returns a match for the addresses outside `values`, with a trailing space.

@@ -9,6 +9,7 @@ use std::{
     time::Instant,
 };
 
+use rustix::process::{Resource, getrlimit};
 use socket2::{Domain, Socket, Type};
 use weft_desired::{HostPort, HostPublish, Owner, Taken};
 use weft_model::{Family, Protocol};
@@ -54,9 +55,12 @@ impl HostPorts {
             self.status.subscribe().borrow().services.host.open.iter().map(place).collect();
         let others: Vec<HostPort> =
             ports.iter().filter(|port| !ours.contains(&place(port))).copied().collect();
-        let attempts =
-            self.namespace.run(|| Ok::<_, NamespaceError>(attempt(&others, &self.own, bind)))?;
-        let taken = attempts.into_iter().filter_map(|(port, attempt)| match attempt.err()? {
+        let failures = self.namespace.run(|| {
+            let attempts = others.chunks(batch_size()).flat_map(|it| attempt(it, &self.own, bind));
+            let failures = attempts.filter_map(|(port, attempt)| Some((port, attempt.err()?)));
+            Ok::<_, NamespaceError>(Vec::from_iter(failures))
+        })?;
+        let taken = failures.into_iter().filter_map(|(port, why)| match why {
             (Some(PortUse::Serving(owner)), _) => Some((port, in_use(port, owner))),
             (Some(PortUse::BoundOnly), _) => Some((port, in_use(port, None))),
             (Some(PortUse::Transient), _) => None,
@@ -127,7 +131,8 @@ impl Reserver {
         Self { held: BTreeMap::new(), claims }
     }
 
-    /// Reserves exactly the ports in `wanted`.
+    /// Reserves the ports in `wanted` and no others. A large range must not use up the agent's
+    /// descriptors, so ports beyond half of them are only checked for other owners.
     pub(crate) fn follow(
         &mut self,
         namespace: &Namespace,
@@ -142,17 +147,31 @@ impl Reserver {
         if missing.is_empty() {
             return Ok(Reservations::default());
         }
-        let BindResults { attempts, left } =
-            namespace.run(|| Ok::<_, NamespaceError>(claims.attempt(&missing, now, bind)))?;
-        let mut held = Reservations { taken: left, pending: false };
-        for (port, attempt) in attempts {
-            match attempt {
-                Ok(socket) => drop(sockets.insert(port, socket)),
-                Err(why) => held.refuse(port, &why),
+        let (mut held, budget) = (Reservations::default(), open_file_limit() / 2);
+        for batch in missing.chunks(batch_size()) {
+            let BindResults { attempts, left } =
+                namespace.run(|| Ok::<_, NamespaceError>(claims.attempt(batch, now, bind)))?;
+            held.taken.extend(left);
+            for (port, attempt) in attempts {
+                match attempt {
+                    Ok(socket) if sockets.len() < budget => drop(sockets.insert(port, socket)),
+                    Ok(_) => {}
+                    Err(why) => held.refuse(port, &why),
+                }
             }
         }
         Ok(held)
     }
+}
+
+fn open_file_limit() -> usize {
+    let limit = getrlimit(Resource::Nofile).current;
+    limit.and_then(|limit| limit.try_into().ok()).unwrap_or(usize::MAX)
+}
+
+/// Returns the number of ports to bind at once.
+fn batch_size() -> usize {
+    (open_file_limit() / 8).max(1)
 }
 
 /// A port with either its new socket, or the bind error and the port's current user.

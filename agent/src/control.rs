@@ -87,6 +87,18 @@ impl Control {
         }
     }
 
+    /// Adds to the lists in a network's settings.
+    pub(crate) async fn extend_network(
+        &self,
+        network: String,
+        more: weft_model::NetworkSettings,
+    ) -> Result<NetworkId, Refusal> {
+        match self.send(Request::ExtendNetwork { network, more }).await? {
+            Answer::Network(id) => Ok(id),
+            other => unexpected(&other),
+        }
+    }
+
     /// Keeps the outcome of the conflicts in a network, and forgets the changes that lost.
     pub(crate) async fn dismiss_conflicts(&self, network: String) -> Result<(), Refusal> {
         self.send(Request::DismissConflicts { network }).await.map(drop)
@@ -160,6 +172,15 @@ impl Control {
         listing: Option<Listing>,
     ) -> Result<(), Refusal> {
         self.send(Request::SetListing(endpoint, listing)).await.map(drop)
+    }
+
+    /// Publishes the Docker API listing of a local endpoint, with its state and members.
+    pub(crate) async fn list_container(
+        &self,
+        endpoint: EndpointId,
+        listing: weft_control::cluster::ContainerListing,
+    ) -> Result<(), Refusal> {
+        self.send(Request::ListContainer(endpoint, listing.into())).await.map(drop)
     }
 
     /// Makes the floating address claims of local endpoints match their interfaces.

@@ -5,6 +5,7 @@
 //! the network's socket.
 
 mod catalogue;
+mod disagreements;
 mod events;
 mod filters;
 mod json;
@@ -12,6 +13,7 @@ mod listings;
 mod routes;
 mod server;
 mod socket;
+mod traefik;
 
 use std::{
     collections::{BTreeMap, btree_map::Entry},
@@ -31,7 +33,7 @@ use tokio_util::{
 use weft_control::{Snapshot, cluster::Cluster};
 use weft_model::{Label, Network, NetworkId};
 
-use self::catalogue::Feed;
+use self::{catalogue::Feed, disagreements::Disagreements};
 use crate::{
     api::{
         findings::{Found, Reporter, found},
@@ -39,7 +41,7 @@ use crate::{
     },
     config::Config,
     control::{Control, Snapshots},
-    engines::docker,
+    engines::{docker, podman::members::Members},
     snapshots::Input,
 };
 
@@ -50,7 +52,7 @@ const DIRECTORY: &str = "docker-api";
 const CATCH_UP_QUIET: Duration = Duration::from_millis(1500);
 const MAX_CATCH_UP: Duration = Duration::from_secs(20);
 const CATCH_UP_POLL: Duration = Duration::from_millis(100);
-/// The delay before a failed operation is tried again.
+/// The delay before a failed operation is tried again, or a disagreement is checked again.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// Publishes the listings of local containers and serves the API of each enabled network, until
@@ -59,10 +61,11 @@ pub(crate) fn start(
     config: &Config,
     control: &Control,
     docker: Option<docker::Handle>,
+    pods: Members,
     tracker: &TaskTracker,
     stop: &CancellationToken,
 ) {
-    let publish = listings::follow(control.clone(), control.follow(Input::Workloads), docker);
+    let publish = listings::follow(control.clone(), control.follow(Input::Workloads), docker, pods);
     tracker.spawn(stop.child_token().run_until_cancelled_owned(publish));
     let sockets = Sockets {
         root: config.socket.with_file_name(DIRECTORY),
@@ -87,6 +90,7 @@ struct Sockets {
 struct Served {
     name: Label,
     feed: watch::Sender<Feed>,
+    disagreements: Disagreements,
     _stop: DropGuard,
 }
 
@@ -102,9 +106,11 @@ impl Sockets {
                 CATCH_UP_POLL
             } else {
                 self.update(&snapshot.cluster);
-                if failures.is_empty() { Duration::MAX } else { RETRY_DELAY }
+                let agrees = self.served.values().all(|served| served.disagreements.is_empty());
+                if failures.is_empty() && agrees { Duration::MAX } else { RETRY_DELAY }
             };
-            findings.set(failures);
+            let lasting = self.served.values().flat_map(|served| served.disagreements.findings());
+            findings.set(failures.into_iter().chain(lasting));
             if let Ok(Err(_)) = time::timeout(pause, snapshots.changed()).await {
                 return;
             }
@@ -142,6 +148,7 @@ impl Sockets {
                     entry.insert(Served {
                         name: network.name.clone(),
                         feed,
+                        disagreements: Disagreements::default(),
                         _stop: stop.drop_guard(),
                     });
                     self.previous = None;
@@ -165,9 +172,12 @@ impl Sockets {
 
     fn update(&mut self, cluster: &Arc<Cluster>) {
         let previous = self.previous.replace(Arc::clone(cluster));
-        for (id, served) in &self.served {
+        for (id, served) in &mut self.served {
             if !previous.as_ref().is_some_and(|previous| previous.shares(cluster, *id)) {
                 served.feed.send_if_modified(|feed| feed.update(cluster, *id));
+                if let Some(catalogue) = &served.feed.borrow().catalogue {
+                    served.disagreements.update(cluster, catalogue);
+                }
             }
         }
     }

@@ -324,7 +324,7 @@ async fn open_connections(cluster: &Cluster, local: &LocalEndpoint) -> Result<us
     for service in services {
         let forwarded = service.definition().into_iter().flat_map(|definition| &definition.ports);
         ports.extend(forwarded.map(|port| port.target.get()));
-        ports.extend(service.published().map(|port| port.target.get()));
+        ports.extend(service.published().flat_map(|port| port.targets().numbers()));
     }
     connections::count(&namespace, endpoint.ips().collect(), ports).await.map_err(|error| {
         let why = Chain(&error);

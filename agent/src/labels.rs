@@ -13,8 +13,8 @@ use weft_control::{
 };
 use weft_dns::NAMED_PORT_PREFIX;
 use weft_model::{
-    Endpoint, Label, Labels, Network, NetworkId, OMITTED_LABEL, PENDING_LABEL, fit_labels,
-    floating_addresses, parse,
+    Endpoint, Label, Labels, Network, NetworkId, OMITTED_LABEL, PENDING_LABEL, SharedIdentity,
+    fit_labels, floating_addresses, parse,
 };
 
 use crate::{dns::sandboxes::server_address, host::bandwidth::Bandwidth};
@@ -103,9 +103,9 @@ pub(crate) fn selected(cluster: &Cluster, network: NetworkId) -> Selected {
     selectors.flat_map(|selector| selector.labels.clone()).collect()
 }
 
-/// Returns whether an endpoint's record lacks some of its container's labels because of their size.
+/// Returns whether an endpoint's record lacks some labels because of their size or number.
 pub(crate) fn is_oversized(endpoint: &Endpoint) -> bool {
-    endpoint.labels.contains_key(OMITTED_LABEL)
+    endpoint.labels.contains_key(OMITTED_LABEL) || SharedIdentity::is_partial(&endpoint.labels)
 }
 
 /// Returns the key of each invalid `weft.*` label, with the reason.

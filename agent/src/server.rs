@@ -95,6 +95,7 @@ routes! { Api;
     "/v1/authorities": get authorities, post replace_authority;
     "/v1/networks": get networks, post create_network;
     "/v1/networks/{network}": get network, patch update_network, delete remove_network;
+    "/v1/networks/{network}/settings": post extend_network;
     "/v1/networks/{network}/conflicts": delete dismiss_conflicts;
     "/v1/docker/networks": post create_docker_network;
     "/v1/endpoints": get endpoints, post attach;
@@ -194,6 +195,15 @@ async fn update_network(
     Body(update): Body<UpdateNetwork>,
 ) -> Answer<NetworkStatus> {
     let id = api.control.update_network(network, update).await?;
+    Ok(Json(api.report.network(&id.to_string()).await?))
+}
+
+async fn extend_network(
+    State(api): State<Api>,
+    Path(network): Path<String>,
+    Body(more): Body<weft_model::NetworkSettings>,
+) -> Answer<NetworkStatus> {
+    let id = api.control.extend_network(network, more).await?;
     Ok(Json(api.report.network(&id.to_string()).await?))
 }
 

@@ -15,6 +15,7 @@ use weft_model::{
 use crate::{
     cluster::Cluster,
     refusal::{Refusal, RefusalKind},
+    service_labels::ServiceLabels,
 };
 
 /// The label of a network that every agent creates in Docker with the option `weft.gateway`.
@@ -100,11 +101,13 @@ pub(crate) fn of_endpoint(
     let names = service.into_iter().chain([name]).map(Label::as_str);
     let mut names = names.chain(aliases.iter().flat_map(DnsName::labels));
     let forwards = labels.get("weft.forward").is_some_and(|value| value == "true");
+    let of_service = ServiceLabels::parse(labels).ok().flatten().unwrap_or_default();
     shared(
         network,
         [
             (Capability::Forwarding, forwards || floating_addresses(labels).next().is_some()),
             (Capability::RelaxedNames, names.any(is_relaxed)),
+            (Capability::PortRanges, of_service.published.iter().any(Publication::is_range)),
         ],
     )
 }
@@ -120,6 +123,7 @@ pub(crate) fn of_service(network: &Network, service: &Service) -> Vec<Capability
         [
             (Capability::ServiceOptions, has_check_options || service.reset_after.is_some()),
             (Capability::AllowFrom, service.published.iter().any(Publication::is_restricted)),
+            (Capability::PortRanges, service.published.iter().any(Publication::is_range)),
             (Capability::BackendPreference, !service.prefer.is_none()),
             (Capability::RelaxedNames, is_relaxed(service.name.as_str())),
         ],
@@ -164,6 +168,9 @@ fn in_use(cluster: &Cluster) -> BTreeSet<Capability> {
         for endpoint in cluster.endpoints(network.id).map(|placed| placed.endpoint) {
             let names = (&endpoint.name, endpoint.service.as_ref());
             used.extend(of_endpoint(network, names, &endpoint.aliases, &endpoint.labels));
+            if cluster.is_denied_as_group(endpoint) && !network.driver.is_local() {
+                used.insert(Capability::SharedIdentity);
+            }
         }
     }
     used
@@ -276,6 +283,18 @@ mod tests {
             needs(plain, 0, Some(0)),
         ] {
             assert_eq!(needed, [Capability::ServiceOptions]);
+        }
+    }
+
+    #[test]
+    fn port_range_needs_capability() {
+        let (app, name) = (network(1, "app"), "turn".parse::<Label>().unwrap());
+        for (ports, needed) in [("7000", &[][..]), ("7000-7001", &[Capability::PortRanges])] {
+            let published = vec![crate::syntax::publication(ports).unwrap()];
+            let service = Service { published, ..Service::bare(name.clone(), app.id) };
+            assert_eq!(of_service(&app, &service), needed);
+            let labels = [("weft.publish".to_owned(), ports.to_owned())].into();
+            assert_eq!(of_endpoint(&app, (&name, None), &[], &labels), needed);
         }
     }
 

@@ -31,6 +31,8 @@ pub use self::{
 #[doc(hidden)]
 pub use self::{lost_changes::LostChange, services::Readiness};
 pub use crate::listing::Listing;
+#[doc(hidden)]
+pub use crate::listing::{ContainerListing, RunState};
 use crate::{floating_claim::ASSIGNED, reference::Reference};
 
 /// An immutable snapshot of the cluster, derived from the records that this node has.

@@ -293,6 +293,10 @@ impl Controller {
                 let updated = self.update_network(&network, update);
                 self.answer(id, updated.map(Answer::Network));
             }
+            Request::ExtendNetwork { network, more } => {
+                let updated = self.extend_network(&network, more);
+                self.answer(id, updated.map(Answer::Network));
+            }
             Request::DismissConflicts { network } => {
                 let dismissed = self.dismiss_conflicts(&network);
                 self.answer(id, dismissed.map(|()| Answer::Done));
@@ -317,7 +321,11 @@ impl Controller {
                 self.answer(id, described.map(|()| Answer::Done));
             }
             Request::SetListing(endpoint, listing) => {
-                let stored = self.set_listing(endpoint, listing);
+                let stored = self.set_listing(endpoint, listing.map(|it| it.split(endpoint)));
+                self.answer(id, stored.map(|()| Answer::Done));
+            }
+            Request::ListContainer(endpoint, listing) => {
+                let stored = self.set_listing(endpoint, Some(listing.split(endpoint)));
                 self.answer(id, stored.map(|()| Answer::Done));
             }
             Request::CorrectFloating(readings) => {

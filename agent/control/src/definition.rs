@@ -341,6 +341,17 @@ pub fn free_subnet(
     cluster: &Cluster,
     besides: &[Subnet],
 ) -> Result<Subnet, Refusal> {
+    free_subnet_of_size(carriers, cluster, besides, DEFAULT_PREFIX)
+}
+
+/// Like [`free_subnet`], for the prefix length `len`.
+#[doc(hidden)]
+pub fn free_subnet_of_size(
+    carriers: Carriers,
+    cluster: &Cluster,
+    besides: &[Subnet],
+    len: u8,
+) -> Result<Subnet, Refusal> {
     let pool = match carriers {
         Carriers::All => DEFAULT_POOL,
         Carriers::Only(_) => LOCAL_POOL,
@@ -350,10 +361,13 @@ pub fn free_subnet(
         .flat_map(|network| network.pools.iter().map(|pool| pool.subnet.net()))
         .chain(besides.iter().map(|subnet| subnet.net()))
         .collect();
-    let mut candidates = pool.subnets(DEFAULT_PREFIX).expect("a /12 can be split into /24 subnets");
+    let Some(mut candidates) = pool.subnets(len).ok().filter(|_| len <= 29) else {
+        let lengths = format!("the prefix length must be {} to 29", pool.prefix_len());
+        return refuse("subnets", format!("cannot choose a /{len} subnet in {pool}: {lengths}"));
+    };
     candidates
         .find_map(|net| {
-            let subnet = Subnet::try_from(IpNet::V4(net)).expect("a private /24 is a valid subnet");
+            let subnet = Subnet::try_from(IpNet::V4(net)).expect("the prefix length was checked");
             let free = !taken.iter().any(|other| subnet.overlaps(*other));
             (free && check_host_overlap(subnet, carriers, cluster).is_ok()).then_some(subnet)
         })
@@ -361,7 +375,7 @@ pub fn free_subnet(
             Refusal::conflict(
                 "subnets",
                 format!(
-                    "cannot choose a subnet: every /{DEFAULT_PREFIX} in {pool} overlaps a \
+                    "cannot choose a subnet: every /{len} in {pool} overlaps a \
                  network or a host route; specify one with --subnet"
                 ),
             )

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use weft_desired::HostPort;
-use weft_model::{Family, Protocol};
+use weft_model::{Family, Protocol, Publication};
 
 /// Expands a published port into one [`HostPort`] for each address family that it covers.
 ///
@@ -25,4 +25,19 @@ pub fn host_ports(
 pub fn overlap(one: &HostPort, other: &HostPort) -> bool {
     let same_place = one.ip.is_none() || other.ip.is_none() || one.ip == other.ip;
     same_place && (one.family, one.protocol, one.port) == (other.family, other.protocol, other.port)
+}
+
+/// Returns every host port of `publication`.
+#[doc(hidden)]
+pub fn places(publication: &Publication) -> impl Iterator<Item = HostPort> + use<> {
+    let Publication { host_ip, protocol, .. } = *publication;
+    publication.ports().numbers().flat_map(move |port| host_ports(host_ip, protocol, port))
+}
+
+/// Returns whether two publications could match the same connection.
+pub(crate) fn clash(one: &Publication, other: &Publication) -> bool {
+    let port = one.port.max(other.port);
+    let at = |it: &Publication| host_ports(it.host_ip, it.protocol, port.get());
+    port <= one.ports().last.min(other.ports().last)
+        && at(one).any(|one| at(other).any(|other| overlap(&one, &other)))
 }

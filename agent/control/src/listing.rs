@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use serde::{Deserialize, Serialize};
-use weft_model::{EndpointId, Labels, ListingPart};
+use weft_model::{EndpointId, Label, Labels, ListingPart};
 
 /// The maximum size of one part's text. JSON escaping at most doubles it, so a part fits in a record.
 const PART_BYTES: usize = 16 << 10;
@@ -23,6 +23,74 @@ pub struct Listing {
     pub udp: BTreeSet<u16>,
 }
 
+/// A container's [`Listing`], with its state and the containers that share its network namespace.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+#[doc(hidden)]
+pub struct ContainerListing {
+    #[serde(flatten)]
+    pub listing: Listing,
+    /// The engine's ID for the container.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub id: Option<String>,
+    /// The name of a member. The owner has the name of its endpoint.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<Label>,
+    /// The time of creation, in seconds since the Unix epoch.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub created: Option<u64>,
+    #[serde(skip_serializing_if = "RunState::is_running")]
+    pub state: RunState,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub members: Vec<Self>,
+}
+
+/// The state of a container, from the most to the least usable.
+#[derive(Clone, Copy, Debug, Default, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
+#[serde(rename_all = "lowercase")]
+#[doc(hidden)]
+pub enum RunState {
+    /// The container runs and has no health check.
+    #[default]
+    Running,
+    Healthy,
+    Starting,
+    Unhealthy,
+    /// The container is paused, has exited, or must get no requests for another reason.
+    #[serde(other)]
+    Stopped,
+}
+
+impl RunState {
+    pub fn is_ready(self) -> bool {
+        self <= Self::Healthy
+    }
+
+    fn is_running(&self) -> bool {
+        *self == Self::Running
+    }
+}
+
+impl ContainerListing {
+    /// Splits the listing like [`Listing::split`].
+    ///
+    /// Release 0.2.0 serves every listing that it can decode as a ready container. Any other
+    /// container is therefore encoded as `[null, LISTING]`.
+    pub fn split(&self, endpoint: EndpointId) -> Result<Vec<Arc<ListingPart>>, usize> {
+        if self.state.is_ready() { split(self, endpoint) } else { split(&((), self), endpoint) }
+    }
+
+    /// Joins the parts like [`Listing::join`].
+    pub fn join(parts: &[Arc<ListingPart>]) -> Option<Self> {
+        let json = join(parts)?;
+        if json.starts_with('[') {
+            serde_json::from_str(&json).ok().map(|((), listing)| listing)
+        } else {
+            serde_json::from_str(&json).ok()
+        }
+    }
+}
+
 impl Listing {
     /// The maximum size of a listing as JSON.
     pub const MAX_BYTES: usize = 256 << 10;
@@ -38,37 +106,45 @@ impl Listing {
     ///
     /// Returns the listing's size if it exceeds [`MAX_BYTES`](Self::MAX_BYTES).
     pub fn split(&self, endpoint: EndpointId) -> Result<Vec<Arc<ListingPart>>, usize> {
-        let json = serde_json::to_string(self).expect("a listing has only string map keys");
-        if json.len() > Self::MAX_BYTES {
-            return Err(json.len());
-        }
-        let digest = endpoint.digest(json.as_bytes());
-        let version = u64::from_be_bytes(*digest.first_chunk().expect("a digest has 32 bytes"));
-        let (mut texts, mut rest) = (Vec::new(), json.as_str());
-        while !rest.is_empty() {
-            let end = (1..=PART_BYTES.min(rest.len())).rfind(|end| rest.is_char_boundary(*end));
-            let (text, after) = rest.split_at(end.unwrap_or(rest.len()));
-            texts.push(text.to_owned());
-            rest = after;
-        }
-        let count = u8::try_from(texts.len()).expect("a listing has at most 17 parts");
-        let part = |(index, text)| Arc::new(ListingPart { endpoint, version, index, count, text });
-        Ok((0..count).zip(texts).map(part).collect())
+        split(self, endpoint)
     }
 
     /// Joins the parts of a listing. Returns `None` if one is missing or belongs to another version.
     pub fn join(parts: &[Arc<ListingPart>]) -> Option<Self> {
-        let first = parts.first()?;
-        let mut json = String::new();
-        for index in 0..first.count {
-            let part = parts.get(usize::from(index))?;
-            if (part.index, part.version) != (index, first.version) {
-                return None;
-            }
-            json.push_str(&part.text);
-        }
-        serde_json::from_str(&json).ok()
+        serde_json::from_str(&join(parts)?).ok()
     }
+}
+
+fn split(listing: &impl Serialize, endpoint: EndpointId) -> Result<Vec<Arc<ListingPart>>, usize> {
+    let json = serde_json::to_string(listing).expect("a listing has only string map keys");
+    if json.len() > Listing::MAX_BYTES {
+        return Err(json.len());
+    }
+    let digest = endpoint.digest(json.as_bytes());
+    let version = u64::from_be_bytes(*digest.first_chunk().expect("a digest has 32 bytes"));
+    let (mut texts, mut rest) = (Vec::new(), json.as_str());
+    while !rest.is_empty() {
+        let end = (1..=PART_BYTES.min(rest.len())).rfind(|end| rest.is_char_boundary(*end));
+        let (text, after) = rest.split_at(end.unwrap_or(rest.len()));
+        texts.push(text.to_owned());
+        rest = after;
+    }
+    let count = u8::try_from(texts.len()).expect("a listing has at most 17 parts");
+    let part = |(index, text)| Arc::new(ListingPart { endpoint, version, index, count, text });
+    Ok((0..count).zip(texts).map(part).collect())
+}
+
+fn join(parts: &[Arc<ListingPart>]) -> Option<String> {
+    let first = parts.first()?;
+    let mut json = String::new();
+    for index in 0..first.count {
+        let part = parts.get(usize::from(index))?;
+        if (part.index, part.version) != (index, first.version) {
+            return None;
+        }
+        json.push_str(&part.text);
+    }
+    Some(json)
 }
 
 #[cfg(test)]
@@ -96,6 +172,24 @@ mod tests {
         );
         let key = Key::Listings([0xab; 16].into(), Bucket::of(id));
         assert_eq!(key.to_string(), format!("list/{}/01", "ab".repeat(16)));
+    }
+
+    #[test]
+    fn older_readers_decode_only_ready_containers() {
+        let member = ContainerListing { name: "app".parse().ok(), ..ContainerListing::default() };
+        for (state, start) in [
+            (RunState::Healthy, r#"{"labels":{"traefik.rule":"a"},"state":"healthy","members":"#),
+            (RunState::Starting, r#"[null,{"labels":"#),
+            (RunState::Unhealthy, r#"[null,{"labels":"#),
+            (RunState::Stopped, r#"[null,{"labels":"#),
+        ] {
+            let (listing, members) = (listing("a".into()), vec![member.clone()]);
+            let own = ContainerListing { listing, state, members, ..ContainerListing::default() };
+            let parts = own.split(EndpointId::from([1; 16])).unwrap();
+            assert!(parts[0].text.starts_with(start), "{}", parts[0].text);
+            assert_eq!(Listing::join(&parts), state.is_ready().then(|| own.listing.clone()));
+            assert_eq!(ContainerListing::join(&parts), Some(own));
+        }
     }
 
     proptest! {

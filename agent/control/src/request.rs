@@ -48,6 +48,12 @@ pub enum Request {
         network: String,
         update: UpdateNetwork,
     },
+    /// Adds to the lists in a network's settings.
+    #[doc(hidden)]
+    ExtendNetwork {
+        network: String,
+        more: weft_model::NetworkSettings,
+    },
     /// Keeps the outcome of the conflicts in a network, and forgets the changes that lost.
     #[doc(hidden)]
     DismissConflicts {
@@ -65,6 +71,9 @@ pub enum Request {
     Describe(EndpointId, Description),
     /// Publishes or withdraws the Docker API listing of a local endpoint.
     SetListing(EndpointId, Option<Listing>),
+    /// Publishes a listing that also has the container's state and members.
+    #[doc(hidden)]
+    ListContainer(EndpointId, Box<crate::listing::ContainerListing>),
     /// Makes the floating address claims of local endpoints match their interfaces.
     CorrectFloating(Vec<FloatingReading>),
     Detach {

@@ -4,14 +4,13 @@
 
 use std::collections::BTreeSet;
 
-use weft_desired::HostPort;
 use weft_model::{
     Check, Cidr, HttpProbe, Network, Probe, Protocol, Publication, PublishMode, Service,
     ServicePort, Source,
 };
 
 use crate::{
-    host_port::{host_ports, overlap},
+    host_port::clash,
     limits::{label_bytes, refuse_bulk, refuse_reserved},
     merge::Field,
     refusal::{Refusal, refuse},
@@ -164,7 +163,7 @@ fn updated(current: &Service, update: &UpdateService) -> Change {
     // A client that predates `allow_from` omits it when it sends the list back.
     for port in service.published.iter_mut().filter(|port| !port.is_restricted()) {
         if let Some(before) = current.published.iter().find(|before| before.listens_like(port)) {
-            port.allow_from = before.allow_from;
+            *port = port.with_clients(before.allow_from);
         }
     }
     service.labels = labels.unwrap_or(service.labels);
@@ -192,19 +191,11 @@ fn publish(service: &mut Service, publication: Publication) -> Result<(), Refusa
     }
     if publication.is_restricted() {
         let allow_from = publication.allow_from;
-        service.published.retain(|entry| Publication { allow_from, ..*entry } != publication);
+        service.published.retain(|entry| entry.with_clients(allow_from) != publication);
     }
     service.published.push(publication);
     service.published.sort();
     Ok(())
-}
-
-/// Returns the host ports on which `service` is published.
-pub(crate) fn ports_of(service: &Service) -> impl Iterator<Item = HostPort> {
-    service
-        .published
-        .iter()
-        .flat_map(|entry| host_ports(entry.host_ip, entry.protocol, entry.port.get()))
 }
 
 /// Validates a service definition against its network and the record size limits.
@@ -226,6 +217,10 @@ pub(crate) fn check(service: &Service, vip: &Vip, network: &Network) -> Result<(
             return refuse(field, format!("too many ports in field `{field}`: {count} ({limit})"));
         }
     }
+    let count: usize = service.published.iter().map(|it| usize::from(it.count())).sum();
+    if count > MAX_HOST_PORTS {
+        return refuse("published", too_many_host_ports(count));
+    }
     refuse_reserved("labels", &service.labels)?;
     let mut ports = BTreeSet::new();
     for ServicePort { protocol, port, .. } in &service.ports {
@@ -245,16 +240,26 @@ pub(crate) fn check(service: &Service, vip: &Vip, network: &Network) -> Result<(
     Ok(())
 }
 
-/// The maximum number of VIP ports, and of published ports, of one service.
+/// The maximum number of VIP ports, and of published ports or ranges, of one service.
 pub(crate) const MAX_SERVICE_PORTS: usize = 64;
+/// The maximum number of ports in all ranges of one service. It admits a TURN server's default range
+/// of 16,384 ports.
+pub(crate) const MAX_HOST_PORTS: usize = 20_000;
+
+pub(crate) fn too_many_host_ports(count: usize) -> String {
+    format!(
+        "too many published ports: {count} (the limit is {MAX_HOST_PORTS}, because each host holds \
+         a socket for each port)"
+    )
+}
 
 fn check_publication(
     service: &Service,
     publication: &Publication,
     network: &Network,
 ) -> Result<(), Refusal> {
-    let Publication { protocol, port, mode, source, host_ip, proxy_protocol, .. } = *publication;
-    let at = format!("port {port}/{protocol}");
+    let Publication { protocol, mode, source, host_ip, proxy_protocol, .. } = *publication;
+    let at = format!("port {}/{protocol}", publication.ports());
     if network.internal {
         return refuse(
             "published",
@@ -271,6 +276,15 @@ fn check_publication(
             format!(
                 "cannot publish {at}: the PROXY protocol requires TCP; omit --proxy-protocol, or \
              publish a TCP port"
+            ),
+        );
+    }
+    if proxy_protocol && publication.is_range() {
+        return refuse(
+            "published",
+            format!(
+                "cannot publish {at}: the PROXY protocol does not support port ranges; omit \
+                 --proxy-protocol, or publish single ports"
             ),
         );
     }
@@ -309,24 +323,19 @@ fn check_publication(
             ),
         );
     }
-    let own = host_ports(host_ip, protocol, port.get());
-    let others = service.published.iter().filter(|other| *other != publication);
-    let others: Vec<HostPort> = others
-        .flat_map(|other| host_ports(other.host_ip, other.protocol, other.port.get()))
-        .collect();
-    for one in own {
-        if others.iter().any(|other| overlap(&one, other)) {
-            return Err(Refusal::conflict(
-                "published",
-                format!(
-                    "{at} is already published by service {0}; choose another port, or run `weft \
-                     unpublish {0} TARGET --port {port} --protocol {protocol}` first",
-                    service.name
-                ),
-            ));
-        }
-    }
-    Ok(())
+    let Some(other) =
+        service.published.iter().find(|it| *it != publication && clash(it, publication))
+    else {
+        return Ok(());
+    };
+    Err(Refusal::conflict(
+        "published",
+        format!(
+            "{at} is already published by service {0}; choose another port, or run `weft unpublish \
+             {0} TARGET --port {1} --protocol {protocol}` first",
+            service.name, other.port
+        ),
+    ))
 }
 
 pub(crate) fn check_health_check(check: &Check) -> Result<(), Refusal> {
@@ -509,5 +518,23 @@ mod tests {
             assert!(checked(http(bad), 1000).is_err(), "{bad}");
         }
         assert!(checked(Probe::Exec { command: Vec::new() }, 1000).is_err());
+    }
+
+    #[test]
+    fn ranges_are_checked_as_a_whole() {
+        let app = network(1, "app");
+        let checked = |all: &str| {
+            let published = all.split(' ').map(|it| crate::syntax::publication(it).unwrap());
+            let service = Service { published: published.collect(), ..current(&app) };
+            check(&service, &Vip::None, &app).map_err(|refusal| refusal.message)
+        };
+        assert_eq!(checked("3478 3478/udp 49152-65535/udp"), Ok(()));
+        for (all, words) in [
+            ("8000-8010 8010:80", "already published"),
+            ("1-10000 1-10001/udp", "20000"),
+            ("target=80-81,proxy-protocol=v2", "ranges"),
+        ] {
+            assert!(checked(all).unwrap_err().contains(words), "{all}");
+        }
     }
 }

@@ -3,7 +3,9 @@
 use weft_model::{Check, Labels, Prefer, Probe, Publication, parse};
 
 use crate::{
-    service_definition::{MAX_SERVICE_PORTS, check_health_check},
+    service_definition::{
+        MAX_HOST_PORTS, MAX_SERVICE_PORTS, check_health_check, too_many_host_ports,
+    },
     syntax,
 };
 
@@ -76,7 +78,10 @@ fn publications(text: &str) -> Result<Vec<Publication>, String> {
     }
     published.sort();
     published.dedup();
-    Ok(published)
+    match published.iter().map(|it| usize::from(it.count())).sum() {
+        ..=MAX_HOST_PORTS => Ok(published),
+        count => Err(too_many_host_ports(count)),
+    }
 }
 
 fn probe(text: &str) -> Result<Probe, String> {
@@ -139,6 +144,8 @@ mod tests {
             ("weft.publish", "80 0"),
             ("weft.publish", "published=80"),
             ("weft.publish", &many),
+            ("weft.publish", "1-20001"),
+            ("weft.publish", "8000-8009:80"),
             ("weft.check", "exec:reboot"),
             ("weft.check", "http:80/a b"),
             ("weft.check.interval", "1ms"),

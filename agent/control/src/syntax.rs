@@ -7,25 +7,25 @@
 use std::{collections::BTreeSet, net::IpAddr, num::NonZeroU16, time::Duration};
 
 use weft_model::{
-    HttpProbe, Prefer, Probe, Protocol, Publication, PublishMode, Source,
+    HttpProbe, PortSpan, Prefer, Probe, Protocol, Publication, PublishMode, Source,
     parse::{self, keyword},
 };
 
 /// Parses the syntax of `docker service create --publish`: `[PORT:]TARGET[/PROTOCOL]` or
 /// `target=80,published=8080,protocol=tcp,mode=host`. weft adds the keys `host-ip`, `source`,
-/// `proxy-protocol` and the repeatable `allow-from`.
+/// `proxy-protocol` and the repeatable `allow-from`. Each port may be a range `FIRST-LAST`.
 pub fn publication(text: &str) -> Result<Publication, String> {
     if text.contains('=') {
         return long_publication(text);
     }
     let (ports, protocol) = with_protocol(text)?;
     let (port, target) = ports.split_once(':').unwrap_or((ports, ports));
-    Ok(publication_of(protocol, number(port)?, number(target)?))
+    unset(protocol).with_ports(port.parse()?, target.parse()?)
 }
 
 fn long_publication(text: &str) -> Result<Publication, String> {
-    let (mut port, mut target) = (None, None);
-    let mut publication = publication_of(Protocol::Tcp, NonZeroU16::MIN, NonZeroU16::MIN);
+    let (mut port, mut target) = (None::<PortSpan>, None);
+    let mut publication = unset(Protocol::Tcp);
     let mut seen = BTreeSet::new();
     for pair in text.split(',') {
         let (key, value) =
@@ -35,8 +35,8 @@ fn long_publication(text: &str) -> Result<Publication, String> {
             return Err(format!("key {key:?} is specified more than once"));
         }
         match key.as_str() {
-            "published" => port = Some(number(value)?),
-            "target" => target = Some(number(value)?),
+            "published" => port = Some(value.parse()?),
+            "target" => target = Some(value.parse()?),
             "protocol" => publication.protocol = protocol(value)?,
             "mode" => publication.mode = mode(value)?,
             "source" => publication.source = source(value)?,
@@ -57,14 +57,15 @@ fn long_publication(text: &str) -> Result<Publication, String> {
         }
     }
     let target = target.ok_or("missing target=PORT")?;
-    Ok(Publication { target, port: port.unwrap_or(target), ..publication })
+    publication.with_ports(port.unwrap_or(target), target)
 }
 
-fn publication_of(protocol: Protocol, port: NonZeroU16, target: NonZeroU16) -> Publication {
+/// Returns a publication with the default settings, whose ports the caller sets.
+fn unset(protocol: Protocol) -> Publication {
     Publication {
         protocol,
-        port,
-        target,
+        port: NonZeroU16::MIN,
+        target: NonZeroU16::MIN,
         mode: PublishMode::default(),
         host_ip: None,
         source: Source::default(),

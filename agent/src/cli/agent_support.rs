@@ -14,9 +14,22 @@ pub(super) async fn require_field(
     (schema, field): (&str, &str),
     option: &str,
 ) -> anyhow::Result<()> {
+    require(agent, option, |api| &api["components"]["schemas"][schema]["properties"][field]).await
+}
+
+/// Fails unless the agent's API description has the route `path`.
+pub(super) async fn require_route(agent: &Client, path: &str, option: &str) -> anyhow::Result<()> {
+    require(agent, option, |api| &api["paths"][path]).await
+}
+
+async fn require(
+    agent: &Client,
+    option: &str,
+    part: impl Fn(&Value) -> &Value,
+) -> anyhow::Result<()> {
     let api: Value = agent.get("/v1/openapi.json").await?;
     anyhow::ensure!(
-        api["components"]["schemas"][schema]["properties"].get(field).is_some(),
+        !part(&api).is_null(),
         "the agent on this host does not support {option}; restart it with `systemctl restart \
          weft` to finish the upgrade"
     );
@@ -45,10 +58,13 @@ pub(super) async fn require_for_policy(agent: &Client, policy: &Policy) -> anyho
     Ok(())
 }
 
-/// Fails if one of `ports` is restricted and the agent would ignore that.
+/// Fails if one of `ports` is restricted or a range, and the agent would ignore that.
 pub(super) async fn require_for_ports(agent: &Client, ports: &[Publication]) -> anyhow::Result<()> {
     if ports.iter().any(Publication::is_restricted) {
         require_field(agent, ("Publication", "allow_from"), "--allow-from").await?;
+    }
+    if ports.iter().any(Publication::is_range) {
+        require_field(agent, ("Publication", "count"), "port ranges").await?;
     }
     Ok(())
 }

@@ -90,7 +90,7 @@ impl Changed {
 
     /// Adds the published ports of a service.
     pub(super) fn ports(mut self, service: &ServiceStatus) -> Self {
-        self.ports.extend(service.published.iter().map(|it| it.publication.port.get()));
+        self.ports.extend(service.published.iter().flat_map(|it| it.publication.ports().numbers()));
         self
     }
 
@@ -109,7 +109,7 @@ impl Changed {
 
     fn is_subject_of(&self, FindingText { id, subject, problem, .. }: &FindingText) -> bool {
         let port = subject.strip_prefix("port ").and_then(|port| port.split('/').next());
-        let port = port.and_then(|port| port.rsplit(':').next()?.parse().ok());
+        let port = port.and_then(|port| port.rsplit([':', '-']).next()?.parse().ok());
         let network = subject.rsplit_once("network ").map(|(_, name)| name);
         // An allow policy opens a bypass for the policies of the container's other network.
         let is_other_path = |name: &Label| problem.contains(&format!("(network {name})"));

@@ -1,4 +1,5 @@
 use std::{
+    collections::BTreeSet,
     env, fs,
     io::{self, Write},
     os::unix::{
@@ -14,7 +15,10 @@ use clap::{Args, CommandFactory as _};
 use clap_complete::Shell;
 use serde_json::json;
 
-use super::{completion, output::Output};
+use super::{
+    completion,
+    output::{self, Output},
+};
 use crate::config::Config;
 
 /// Install weft on this host
@@ -108,6 +112,7 @@ impl Install {
             )?;
         }
         if layout.root.is_none() {
+            layout.restore_contexts();
             systemctl(&["daemon-reload"])?;
             systemctl(&["try-restart", "weft.service"])?;
             writeln!(out, "Installed weft {} at {}.", crate::version(), binary.display())?;
@@ -233,6 +238,18 @@ impl Layout {
         let cni = if self.is_package() { "/usr/lib/cni" } else { "/opt/cni/bin" };
         let netavark = self.prefix.join("lib/netavark");
         [Path::new(cni).join("weft-cni"), netavark.join("weft"), netavark.join("weft-netavark")]
+    }
+
+    /// Gives the installed files and their directories the SELinux contexts of the host's policy. A
+    /// new file would otherwise inherit the context of its directory.
+    fn restore_contexts(&self) {
+        let files = self.files().into_iter().map(|(path, _)| path).chain(self.links());
+        let files: Vec<_> = files.chain([self.binary(), CONFIGURATION.into()]).collect();
+        let paths: BTreeSet<_> = files.iter().flat_map(|path| path.ancestors().take(2)).collect();
+        // A host without SELinux usually lacks the program.
+        if Command::new("restorecon").args(paths).status().is_ok_and(|status| !status.success()) {
+            output::warn("cannot set the SELinux contexts of the installed files");
+        }
     }
 
     fn under_root(&self, path: &Path) -> PathBuf {

@@ -46,7 +46,7 @@ async fn declarations(agent: &Client, network: &str) -> anyhow::Result<String> {
     let services = services.iter().filter(|service| service.mode != ServiceMode::Implied);
     let services = services.map(|service| {
         let ports = service.published.iter().map(|published| {
-            format!("{}/{}", published.publication.port, published.publication.protocol)
+            format!("{}/{}", published.publication.ports(), published.publication.protocol)
         });
         if service.published.is_empty() {
             format!("  service {}", service.name)

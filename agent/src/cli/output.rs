@@ -143,6 +143,18 @@ pub(super) fn warn(text: impl fmt::Display) {
     report(format_args!("warning: {text}"));
 }
 
+/// Warns that a command has removed `items` from a list, unless there are none.
+pub(super) fn warn_of_removed(
+    subject: impl fmt::Display,
+    items: impl Iterator<Item = impl ToString>,
+    hint: &str,
+) {
+    let items: Vec<_> = items.map(|item| item.to_string()).collect();
+    if !items.is_empty() {
+        warn(format_args!("{subject} {}{hint}", items.join(", ")));
+    }
+}
+
 /// Prints a message to standard error.
 pub(super) fn report(text: impl fmt::Display) {
     // Ignore write errors: a closed terminal must not change the exit code.

@@ -3,7 +3,7 @@
 use std::{net::IpAddr, num::NonZeroU16, ops::RangeInclusive};
 
 use weft_model::{
-    Protocol, ServicePort, Spread,
+    PortSpan, Protocol, ServicePort, Spread,
     parse::{self, keyword},
 };
 
@@ -95,13 +95,7 @@ fn host_part(text: &str) -> Result<(Option<IpAddr>, Option<RangeInclusive<u16>>)
 }
 
 fn range(text: &str) -> Result<RangeInclusive<u16>, String> {
-    let (first, last) = text.split_once('-').unwrap_or((text, text));
-    let (first, last) = (number(first)?.get(), number(last)?.get());
-    if first <= last {
-        Ok(first..=last)
-    } else {
-        Err(format!("invalid port range {text}: the lower port must come first"))
-    }
+    Ok(text.parse::<PortSpan>()?.numbers())
 }
 
 pub(super) fn spread(name: &str) -> Result<Spread, String> {

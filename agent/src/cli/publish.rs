@@ -1,13 +1,13 @@
-use std::{net::IpAddr, num::NonZeroU16};
+use std::net::IpAddr;
 
 use clap::Args;
-use weft_model::{AllowFrom, Cidr, Label, Protocol, Publication, PublishMode, Source};
+use weft_model::{AllowFrom, Cidr, Label, PortSpan, Protocol, Publication, PublishMode, Source};
 
 use super::{
     Client, agent_support,
     client::encode,
     findings::Changed,
-    output::Output,
+    output::{self, Output},
     parse,
     service::{path, print_summary, warn_if_labels_replaced},
 };
@@ -18,18 +18,19 @@ use crate::api::types::ServiceStatus;
 #[command(after_help = "Examples:
   weft publish web 80 --port 8080
   weft publish dns 53 --protocol udp --mode host
+  weft publish turn 49152-65535 --protocol udp --mode host
   weft publish web 443 --source snat --host-ip 192.0.2.10
   weft publish db 5432 --allow-from 192.0.2.0/24 --allow-from 2001:db8::/32")]
 pub(super) struct Publish {
     /// Service or container name. If the service does not exist, it is created without a VIP
     #[arg(value_name = "SERVICE")]
     service: Label,
-    /// Container port
-    #[arg(value_name = "TARGET", value_parser = parse::number)]
-    target: NonZeroU16,
-    /// Host port (default: the container port)
-    #[arg(long, value_name = "PORT", value_parser = parse::number)]
-    port: Option<NonZeroU16>,
+    /// Container port, or a range FIRST-LAST
+    #[arg(value_name = "TARGET")]
+    target: PortSpan,
+    /// Host port or range (default: the same as in the container)
+    #[arg(long, value_name = "PORT")]
+    port: Option<PortSpan>,
     /// Network name or ID. Required if the service exists on several networks
     #[arg(long, value_name = "NETWORK")]
     network: Option<String>,
@@ -66,12 +67,12 @@ pub(super) struct Unpublish {
     /// Service name
     #[arg(value_name = "SERVICE")]
     service: Label,
-    /// Container port
-    #[arg(value_name = "TARGET", value_parser = parse::number)]
-    target: NonZeroU16,
+    /// Container port, or a range FIRST-LAST
+    #[arg(value_name = "TARGET")]
+    target: PortSpan,
     /// Unpublish only this host port
-    #[arg(long, value_name = "PORT", value_parser = parse::number)]
-    port: Option<NonZeroU16>,
+    #[arg(long, value_name = "PORT")]
+    port: Option<PortSpan>,
     /// Network name or ID. Required if the service exists on several networks
     #[arg(long, value_name = "NETWORK")]
     network: Option<String>,
@@ -82,22 +83,33 @@ pub(super) struct Unpublish {
 
 impl Publish {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let publication = Publication {
+        let ports = self.port.unwrap_or(self.target);
+        let first = Publication {
             protocol: self.protocol,
-            port: self.port.unwrap_or(self.target),
-            target: self.target,
+            port: ports.first,
+            target: self.target.first,
             mode: self.mode,
             host_ip: self.host_ip,
             source: self.source,
             proxy_protocol: self.proxy_protocol.unwrap_or(false),
             allow_from: AllowFrom::new(self.allow_from)?,
         };
+        let publication = first.with_ports(ports, self.target).map_err(anyhow::Error::msg)?;
         agent_support::require_for_ports(agent, &[publication]).await?;
-        let before = agent.get(&path(&self.service, self.network.as_deref())).await;
+        let before =
+            agent.get::<ServiceStatus>(&path(&self.service, self.network.as_deref())).await;
         let network = self.network.map(|network| format!("?network={}", encode(&network)));
         let path =
             format!("{}/publications{}", path(&self.service, None), network.unwrap_or_default());
         let status: ServiceStatus = agent.post(&path, &publication).await?;
+        let replaced = before.iter().flat_map(|it| &it.published).map(|it| &it.publication);
+        let replaced = replaced.filter(|it| it.listens_like(&publication));
+        let removed = replaced.flat_map(|it| it.allow_from.ranges());
+        let removed = removed.filter(|range| {
+            !publication.allow_from.ranges().iter().any(|it| it.net().contains(&range.net()))
+        });
+        let subject = format_args!("port {ports}/{} no longer lists the clients", self.protocol);
+        output::warn_of_removed(subject, removed, "");
         warn_if_labels_replaced(before.ok());
         print_summary(&status, out)?;
         Changed::default().ports(&status).warn_of_findings(agent).await;
@@ -107,14 +119,26 @@ impl Publish {
 
 impl Unpublish {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        // The agent identifies a range by its first port, and would remove all of it.
+        if self.target.count() > 1 {
+            let before: ServiceStatus =
+                agent.get(&path(&self.service, self.network.as_deref())).await?;
+            anyhow::ensure!(
+                before.published.iter().any(|it| it.publication.targets() == self.target),
+                "service {0} does not publish exactly the range {1}; list its published ports with \
+                 `weft service inspect {0}`",
+                self.service,
+                self.target
+            );
+        }
         let mut path = format!(
             "{}/publications?target={}&protocol={}",
             path(&self.service, None),
-            self.target,
+            self.target.first,
             self.protocol
         );
         if let Some(port) = self.port {
-            path.push_str(&format!("&port={port}"));
+            path.push_str(&format!("&port={}", port.first));
         }
         if let Some(network) = &self.network {
             path.push_str(&format!("&network={}", encode(network)));

@@ -120,7 +120,7 @@ pub(super) struct Create {
     /// unreachable, or 0 to never reset (default: 5s)
     #[arg(long, value_name = "TIME", value_parser = duration::seconds)]
     reset_after: Option<u32>,
-    /// Publish a port on the hosts: [PORT:]TARGET[/udp] or published=…,target=…,mode=host,…
+    /// Publish a port or a range FIRST-LAST on the hosts: [PORT:]TARGET[/udp] or published=…,target=…,mode=host,…
     #[arg(long, short, value_name = "PORT", value_parser = parse::publication)]
     publish: Vec<Publication>,
     /// Set a label on the service
@@ -171,12 +171,12 @@ struct Update {
     /// Remove the health check and treat every backend as healthy
     #[arg(long, conflicts_with = "check")]
     no_check: bool,
-    /// Publish a port on the hosts: [PORT:]TARGET[/udp] or published=…,target=…,mode=host,…
+    /// Publish a port or a range FIRST-LAST on the hosts: [PORT:]TARGET[/udp] or published=…,target=…,mode=host,…
     #[arg(long, value_name = "PORT", value_parser = parse::publication)]
     publish_add: Vec<Publication>,
-    /// Stop publishing this container port
-    #[arg(long, value_name = "TARGET[/udp]", value_parser = parse::service_port)]
-    publish_rm: Vec<ServicePort>,
+    /// Stop publishing this container port or range
+    #[arg(long, value_name = "TARGET[/udp]", value_parser = parse::publication)]
+    publish_rm: Vec<Publication>,
     /// Add or update a label
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
     label_add: Vec<(String, String)>,
@@ -311,6 +311,12 @@ impl Update {
             before = agent.get(&path).await?;
         };
         print_summary(&updated, out)?;
+        if !updated.ports.is_empty() {
+            let removed = before.ports.iter().filter(|it| !updated.ports.contains(it));
+            let all = before.ports.is_empty().then(|| "all other ports".to_owned());
+            let subject = format_args!("the VIP of service {} no longer forwards", self.name);
+            output::warn_of_removed(subject, removed.map(port).chain(all), "");
+        }
         if !self.publish_add.is_empty() {
             Changed::default().ports(&updated).warn_of_findings(agent).await;
         }
@@ -326,11 +332,13 @@ impl Update {
             kept.retain(|item| {
                 (item.target, item.protocol) != (gone.target, gone.protocol)
                     || (gone.port != gone.target && item.port != gone.port)
+                    || (gone.is_range() && item.count() != gone.count())
             });
             anyhow::ensure!(
                 kept.len() < count,
-                "port {} of service {} is not published",
-                port(gone),
+                "port {}/{} of service {} is not published",
+                gone.ports(),
+                gone.protocol,
                 self.name
             );
         }
@@ -435,7 +443,13 @@ fn published(item: &Publication) -> String {
     };
     let ranges: Vec<_> = item.allow_from.ranges().iter().map(ToString::to_string).collect();
     let from = if ranges.is_empty() { "" } else { " from " };
-    format!("{ip}:{}->{}/{}{mode}{from}{}", item.port, item.target, item.protocol, ranges.join(","))
+    format!(
+        "{ip}:{}->{}/{}{mode}{from}{}",
+        item.ports(),
+        item.targets(),
+        item.protocol,
+        ranges.join(",")
+    )
 }
 
 fn describe(status: &ServiceStatus, out: &mut Output<'_>) -> io::Result<()> {

@@ -15,7 +15,7 @@ use crate::{
     engines::{
         audit,
         docker::{Docker, Places},
-        network_cleanup, nomad, relabel,
+        network_cleanup, nomad, podman, relabel,
     },
     health,
     snapshots::Input,
@@ -49,13 +49,18 @@ impl Workloads {
             network_cleanup::follow(control.clone(), snapshots.clone(), handle.clone(), stop)
         });
         let (plane, workloads) = (listeners.plane().clone(), control.follow(Input::Workloads));
-        env.spawn(|stop| relabel::follow(control.clone(), workloads.clone(), plane, stop));
+        let (found, pods) = watch::channel(None);
+        let scan = podman::members::follow(workloads.clone(), found);
+        tracker.spawn(stop.child_token().run_until_cancelled_owned(scan));
+        env.spawn(|stop| {
+            relabel::follow(control.clone(), workloads.clone(), plane, pods.clone(), stop)
+        });
         env.spawn(|stop| floating::follow(control.clone(), workloads.clone(), stop));
         if let Some(docker) = handle.clone() {
             env.spawn(|stop| nomad::follow(docker, control.follow(Input::Endpoints), stop));
         }
         env.spawn(|stop| audit::follow(workloads.clone(), stop));
-        docker_api::start(config, control, handle.clone(), tracker, stop);
+        docker_api::start(config, control, handle.clone(), pods, tracker, stop);
 
         let containers = match &handle {
             Some(handle) => handle.containers(),

@@ -7,31 +7,87 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use weft_control::cluster::{Cluster, Listing};
-use weft_model::{EndpointId, Label, ListingPart, MacAddr, Network, NetworkId};
+use weft_control::cluster::{Cluster, ContainerListing, Listing, RunState};
+use weft_model::{Endpoint, EndpointId, Label, ListingPart, MacAddr, Network, NetworkId, NodeId};
+
+use super::traefik::{self, Candidate, Conflict, Definitions};
 
 /// The number and age of past events that are kept for subscribers.
 const MAX_EVENTS: usize = 1024;
 const MAX_EVENT_AGE: Duration = Duration::from_secs(60);
+/// The time for which a container that left the list can still be inspected by its ID.
+const INSPECTION_GRACE: Duration = Duration::from_secs(5);
 
-/// A ready container.
+/// A container with an endpoint, or one that shares the network namespace of such a container.
 #[derive(Debug, Eq, PartialEq)]
 pub(super) struct Container {
+    /// The endpoint's ID, or for a member an ID derived from that.
     pub(super) id: EndpointId,
-    pub(super) name: Label,
+    pub(super) node: NodeId,
     pub(super) mac: MacAddr,
     pub(super) ips: Vec<IpAddr>,
-    pub(super) listing: Arc<Listing>,
-    /// The records that `listing` was decoded from.
-    parts: Vec<Arc<ListingPart>>,
+    /// The worse of the engine's state and the state in weft's services.
+    pub(super) state: RunState,
+    pub(super) details: Arc<Details>,
+    seq: u64,
 }
 
-/// The ready containers of one network.
+/// The part of a container that comes from its endpoint's name and listing.
+#[derive(Debug, Eq, PartialEq)]
+pub(super) struct Details {
+    id: EndpointId,
+    pub(super) name: Label,
+    pub(super) engine_id: Option<String>,
+    /// The time of creation, in seconds since the Unix epoch.
+    pub(super) created: u64,
+    pub(super) listing: Listing,
+    state: RunState,
+    definitions: Definitions,
+}
+
+/// The containers in one endpoint's listing, starting with the owner.
+#[derive(Debug, Eq, PartialEq)]
+struct Decoded {
+    parts: Vec<Arc<ListingPart>>,
+    containers: Vec<Arc<Details>>,
+}
+
+impl Decoded {
+    fn new(
+        endpoint: &Endpoint,
+        parts: Vec<Arc<ListingPart>>,
+        prefixes: &BTreeSet<String>,
+    ) -> Option<Self> {
+        let mut owner = ContainerListing::join(&parts)?;
+        let members = std::mem::take(&mut owner.members).into_iter().filter_map(|member| {
+            let digest = endpoint.id.digest(member.id.as_ref()?.as_bytes());
+            Some((EndpointId::from(*digest.first_chunk::<16>()?), member.name.clone()?, member))
+        });
+        let all = [(endpoint.id, endpoint.name.clone(), owner)].into_iter().chain(members);
+        let containers = all.map(|(id, name, own)| {
+            let ContainerListing { mut listing, id: engine_id, created, state, .. } = own;
+            // The container's host may not have applied a change of the prefixes yet.
+            listing.retain_labels(prefixes);
+            let definitions = Definitions::of(&name, &listing.labels);
+            // An endpoint's `seq` starts from the time of its attach.
+            let created = created.unwrap_or(endpoint.seq);
+            Arc::new(Details { id, name, engine_id, created, listing, state, definitions })
+        });
+        Some(Self { parts, containers: containers.collect() })
+    }
+}
+
+/// The containers of one network.
 #[derive(Debug, Eq, PartialEq)]
 pub(super) struct Catalogue {
     pub(super) network: Arc<Network>,
     prefixes: BTreeSet<String>,
+    /// The listed containers.
     pub(super) containers: BTreeMap<EndpointId, Arc<Container>>,
+    /// The containers that are paused, draining or standing by, and those in `conflicts`.
+    pub(super) unlisted: BTreeMap<EndpointId, Arc<Container>>,
+    pub(super) conflicts: BTreeMap<EndpointId, Conflict>,
+    decoded: BTreeMap<EndpointId, Arc<Decoded>>,
 }
 
 impl Catalogue {
@@ -41,23 +97,39 @@ impl Catalogue {
         let network = Arc::clone(cluster.network(id)?);
         let prefixes = cluster.settings(id).docker_api.clone()?;
         let before = before.filter(|before| before.prefixes == prefixes);
-        let containers = cluster.ready_containers(id).filter_map(|(placed, parts)| {
-            let endpoint = placed.endpoint;
-            let known = before.and_then(|before| before.containers.get(&endpoint.id));
-            let listing = match known.filter(|known| known.parts == parts) {
-                Some(known) => Arc::clone(&known.listing),
-                None => {
-                    // The container's host may not have applied a change of the prefixes yet.
-                    let mut listing = Listing::join(&parts)?;
-                    listing.retain_labels(&prefixes);
-                    Arc::new(listing)
-                }
-            };
-            let (id, name, ips) = (endpoint.id, endpoint.name.clone(), endpoint.ips().collect());
-            Some((id, Arc::new(Container { id, name, mac: endpoint.mac, ips, listing, parts })))
-        });
-        let containers = containers.collect();
-        Some(Self { network, prefixes, containers })
+        let (mut all, mut decoded) = (Vec::new(), BTreeMap::new());
+        for (placed, state, parts) in cluster.listed_containers(id) {
+            let Endpoint { id, name, mac, seq, .. } = placed.endpoint;
+            let known = before.and_then(|before| before.decoded.get(id));
+            let known = known.filter(|it| it.parts == parts && it.containers[0].name == *name);
+            let new = || Decoded::new(placed.endpoint, parts, &prefixes).map(Arc::new);
+            let Some(own) = known.cloned().or_else(new) else { continue };
+            all.extend(own.containers.iter().map(|details| Container {
+                id: details.id,
+                node: placed.node,
+                mac: *mac,
+                ips: placed.endpoint.ips().collect(),
+                state: state.max(details.state),
+                details: Arc::clone(details),
+                seq: *seq,
+            }));
+            decoded.insert(*id, own);
+        }
+        let is_running = |container: &Container| container.state != RunState::Stopped;
+        let conflicts = traefik::conflicts(all.iter().filter(|it| is_running(it)).map(|it| {
+            let (definitions, is_ready) = (&it.details.definitions, it.state.is_ready());
+            Candidate { id: it.id, definitions, is_ready, seq: it.seq }
+        }));
+        let all = all.into_iter().map(|container| (container.id, Arc::new(container)));
+        let (containers, unlisted) =
+            all.partition(|(id, container)| is_running(container) && !conflicts.contains_key(id));
+        Some(Self { network, prefixes, containers, unlisted, conflicts, decoded })
+    }
+
+    /// Finds a container, listed or not, by its engine's full or short ID.
+    pub(super) fn by_engine_id(&self, text: &str) -> Option<&Arc<Container>> {
+        let mut all = self.containers.values().chain(self.unlisted.values());
+        all.find(|it| it.details.engine_id.as_ref().is_some_and(|id| id.starts_with(text)))
     }
 
     /// Returns the containers that `other` lacks or has with different details.
@@ -87,6 +159,17 @@ pub(super) struct Feed {
 }
 
 impl Feed {
+    /// Returns a container as it was listed until a moment ago.
+    ///
+    /// A proxy inspects the containers of its list one by one. If another group replaces them in the
+    /// meantime, it would otherwise find none and drop their site.
+    pub(super) fn departed(&self, id: EndpointId) -> Option<Arc<Container>> {
+        let since = unix_time().saturating_sub(INSPECTION_GRACE);
+        let mut recent = self.events.iter().rev().take_while(|event| event.time >= since);
+        let container = &recent.find(|event| event.container.id == id)?.container;
+        Some(Arc::clone(container))
+    }
+
     /// Derives the catalogue again and records the differences. Returns whether it changed.
     pub(super) fn update(&mut self, cluster: &Cluster, network: NetworkId) -> bool {
         let after = Catalogue::derive(cluster, network, self.catalogue.as_deref());

@@ -5,10 +5,13 @@ use std::collections::BTreeMap;
 use serde::Deserialize;
 use weft_model::Network;
 
-use super::catalogue::{Container, Event};
+use super::{
+    catalogue::{Container, Event},
+    json,
+};
 
 /// The filters that each route supports.
-pub(super) const OF_CONTAINERS: &[&str] = &["id", "label", "name", "network", "status"];
+pub(super) const OF_CONTAINERS: &[&str] = &["health", "id", "label", "name", "network", "status"];
 pub(super) const OF_EVENTS: &[&str] = &["container", "event", "label", "scope", "type"];
 pub(super) const OF_NETWORKS: &[&str] = &["driver", "id", "name", "scope"];
 
@@ -54,8 +57,9 @@ impl Filters {
     }
 
     pub(super) fn match_container(&self, network: &Network, container: &Container) -> bool {
-        let name = container.name.as_str();
+        let name = container.details.name.as_str();
         self.match_labels(container)
+            && self.any("health", |text| text == json::health(container).unwrap_or("none"))
             && self.any("id", |id| container.id.to_string().starts_with(id))
             && self.any("name", |text| has_name(name, text) || has_name(&format!("/{name}"), text))
             && self.any("network", |text| is_network(network, text))
@@ -84,7 +88,7 @@ impl Filters {
 
     /// Returns whether the container has every label, each given as `KEY` or `KEY=VALUE`.
     fn match_labels(&self, container: &Container) -> bool {
-        let labels = &container.listing.labels;
+        let labels = &container.details.listing.labels;
         self.0.get("label").into_iter().flatten().all(|text| match text.split_once('=') {
             Some((key, value)) => labels.get(key).is_some_and(|own| own == value),
             None => labels.contains_key(text),
@@ -94,7 +98,7 @@ impl Filters {
 
 /// Returns whether `text` is the container's name or a prefix of its ID.
 pub(super) fn is_container(container: &Container, text: &str) -> bool {
-    container.name.as_str() == text || container.id.to_string().starts_with(text)
+    container.details.name.as_str() == text || container.id.to_string().starts_with(text)
 }
 
 pub(super) fn is_network(network: &Network, text: &str) -> bool {

@@ -1,8 +1,12 @@
 //! Formats containers, networks and events as the Docker Engine API does.
 
-use std::net::IpAddr;
+use std::{
+    net::IpAddr,
+    time::{Duration, UNIX_EPOCH},
+};
 
 use serde_json::{Map, Value, json};
+use weft_control::cluster::RunState;
 use weft_model::Network;
 
 use super::catalogue::{Catalogue, Container, Event};
@@ -35,16 +39,22 @@ pub(super) fn info(catalogue: &Catalogue) -> Value {
 /// Returns an entry of `GET /containers/json`.
 pub(super) fn summary(network: &Network, container: &Container) -> Value {
     let ports = ports(container).map(|(port, kind)| json!({"PrivatePort": port, "Type": kind}));
+    let status = match health(container) {
+        None => "Up".to_owned(),
+        Some("starting") => "Up (health: starting)".to_owned(),
+        Some(health) => format!("Up ({health})"),
+    };
     json!({
         "Id": container.id,
-        "Names": [format!("/{}", container.name)],
+        "Names": [format!("/{}", container.details.name)],
         "Image": "",
+        "Created": created(container),
         "State": "running",
-        "Status": "Up",
-        "Labels": container.listing.labels,
+        "Status": status,
+        "Labels": container.details.listing.labels,
         "Ports": ports.collect::<Vec<_>>(),
         "HostConfig": {"NetworkMode": network.name},
-        "NetworkSettings": {"Networks": attachments(network, container)},
+        "NetworkSettings": {"Networks": usable_attachments(network, container)},
     })
 }
 
@@ -53,22 +63,60 @@ pub(super) fn inspection(network: &Network, container: &Container) -> Value {
     let by_port = |value: Value| -> Map<String, Value> {
         ports(container).map(|(port, kind)| (format!("{port}/{kind}"), value.clone())).collect()
     };
+    let mut state = json!({"Status": "running", "Running": true});
+    if let Some(health) = health(container) {
+        state["Health"] = json!({"Status": health});
+    }
+    let created = humantime::format_rfc3339(UNIX_EPOCH + Duration::from_secs(created(container)));
+    let labels = &container.details.listing.labels;
     json!({
         "Id": container.id,
-        "Name": format!("/{}", container.name),
-        "State": {"Status": "running", "Running": true},
-        "Config": {"Labels": container.listing.labels, "ExposedPorts": by_port(json!({}))},
+        "Name": format!("/{}", container.details.name),
+        "Created": created.to_string(),
+        "State": state,
+        "Config": {"Labels": labels, "ExposedPorts": by_port(json!({}))},
         "HostConfig": {"NetworkMode": network.name},
         "NetworkSettings": {
             "Ports": by_port(Value::Null),
-            "Networks": attachments(network, container),
+            "Networks": usable_attachments(network, container),
         },
     })
 }
 
+/// Returns the response to a container that inspects itself by its engine's ID. A proxy looks for its
+/// own networks there, before it is ready.
+pub(super) fn own_inspection(network: &Network, container: &Container) -> Value {
+    let mut inspection = inspection(network, container);
+    inspection["Id"] = json!(container.details.engine_id);
+    inspection["NetworkSettings"]["Networks"] = attachments(network, container);
+    inspection
+}
+
+/// Returns Docker's word for the container's health, if it has a check.
+pub(super) fn health(container: &Container) -> Option<&'static str> {
+    match container.state {
+        RunState::Running | RunState::Stopped => None,
+        RunState::Healthy => Some("healthy"),
+        RunState::Starting => Some("starting"),
+        RunState::Unhealthy => Some("unhealthy"),
+    }
+}
+
+/// Returns the time of creation. A peer chooses it, and RFC 3339 ends with the year 9999.
+fn created(container: &Container) -> u64 {
+    container.details.created.min(253_402_300_799)
+}
+
 fn ports(container: &Container) -> impl Iterator<Item = (u16, &'static str)> {
-    let tcp = container.listing.tcp.iter().map(|port| (*port, "tcp"));
-    tcp.chain(container.listing.udp.iter().map(|port| (*port, "udp")))
+    let listing = &container.details.listing;
+    let tcp = listing.tcp.iter().map(|port| (*port, "tcp"));
+    tcp.chain(listing.udp.iter().map(|port| (*port, "udp")))
+}
+
+/// Returns no network for a container that is not ready, because most clients ignore its health.
+/// With an empty address, Prometheus would scrape its own host.
+fn usable_attachments(network: &Network, container: &Container) -> Value {
+    if container.state.is_ready() { attachments(network, container) } else { json!({}) }
 }
 
 fn attachments(network: &Network, container: &Container) -> Value {
@@ -109,8 +157,8 @@ pub(super) fn network(network: &Network) -> Value {
 }
 
 pub(super) fn event(Event { action, time, container }: &Event) -> Value {
-    let mut attributes = container.listing.labels.clone();
-    attributes.insert("name".to_owned(), container.name.to_string());
+    let mut attributes = container.details.listing.labels.clone();
+    attributes.insert("name".to_owned(), container.details.name.to_string());
     json!({
         "Type": "container",
         "Action": action,

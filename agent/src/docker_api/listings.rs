@@ -13,7 +13,7 @@ use tokio::{
 };
 use weft_control::{
     Snapshot,
-    cluster::Listing,
+    cluster::{ContainerListing, Listing, RunState},
     request::Sandbox,
     state::{EndpointState, LocalEndpoint},
 };
@@ -26,8 +26,11 @@ use crate::{
         types::FindingId,
     },
     control::{Control, Snapshots},
-    engines::{docker, podman},
-    health::{EngineContainer, EngineHealth},
+    engines::{
+        docker,
+        inspected::Inspected,
+        podman::{self, members::Members},
+    },
     labels::{self, engine_of},
 };
 
@@ -42,7 +45,9 @@ struct Inputs {
     local: LocalEndpoint,
     prefixes: BTreeSet<String>,
     /// The Docker container behind the endpoint.
-    container: Option<EngineContainer>,
+    container: Option<Arc<Inspected>>,
+    /// The containers that share its network namespace.
+    members: Vec<Arc<Inspected>>,
 }
 
 /// The latest update of a container's listing.
@@ -58,38 +63,51 @@ pub(super) async fn follow(
     control: Control,
     mut snapshots: Snapshots,
     docker: Option<docker::Handle>,
+    mut pods: Members,
 ) {
     let findings = Reporter::default();
-    let mut containers = match &docker {
-        Some(docker) => docker.containers(),
-        None => watch::channel(Arc::default()).1,
+    let (mut containers, mut inventory) = match &docker {
+        Some(docker) => (docker.containers(), docker.inventory()),
+        None => (watch::channel(Arc::default()).1, watch::channel(Arc::default()).1),
     };
     let mut updates: BTreeMap<EndpointId, Update> = BTreeMap::new();
     let mut running = JoinSet::new();
     loop {
         let snapshot = Arc::clone(&snapshots.borrow_and_update());
         let known = Arc::clone(&containers.borrow_and_update());
+        let of_docker = Arc::clone(&inventory.borrow_and_update());
+        let of_podman = pods.borrow_and_update().clone();
         let wanted = wanted(&snapshot);
         updates.retain(|id, update| update.is_running || wanted.contains_key(id));
         for (id, (local, prefixes)) in wanted {
-            let (container, before) = (known.get(&id), updates.get(&id));
-            // After a restart, the stored listing stays until Docker has reported the container.
-            let is_unknown = matches!(local.sandbox, Sandbox::Engine(_)) && container.is_none();
+            let container = known.get(&id).and_then(|container| of_docker.get(&container.id));
+            // After a restart, the stored listing stays until the engine has reported its containers.
+            let members = match (container, engine_of(&local.endpoint.labels), &of_podman) {
+                (Some(container), ..) => of_docker.members_of(&container.id),
+                (None, ..) if matches!(local.sandbox, Sandbox::Engine(_)) => continue,
+                (None, Some((_, owner)), Some(inventory)) => inventory.members_of(owner),
+                (None, Some(_), None) if is_stored_with_members(&snapshot, id) => continue,
+                (None, ..) => Vec::new(),
+            };
+            let before = updates.get(&id);
             let is_current = before.is_some_and(|Update { inputs, is_running, outcome }| {
                 let is_valid = match outcome {
                     Ok(is_stored) => *is_stored == snapshot.state.listings.contains_key(&id),
                     Err((at, _)) => at.elapsed() < RETRY_DELAY,
                 };
                 let given = (&inputs.local, &inputs.prefixes, inputs.container.as_ref());
-                *is_running || is_valid && given == (local, prefixes, container)
+                *is_running
+                    || is_valid
+                        && given == (local, prefixes, container)
+                        && inputs.members == members
             });
-            if is_unknown || is_current || running.len() >= MAX_UPDATES {
+            if is_current || running.len() >= MAX_UPDATES {
                 continue;
             }
             let (local, prefixes, container) =
                 (local.clone(), prefixes.clone(), container.cloned());
-            let inputs = Inputs { local, prefixes, container };
-            running.spawn(publish(control.clone(), docker.clone(), inputs.clone()));
+            let inputs = Inputs { local, prefixes, container, members };
+            running.spawn(publish(control.clone(), inputs.clone()));
             let outcome = before.map_or(Ok(false), |before| before.outcome.clone());
             updates.insert(id, Update { inputs, is_running: true, outcome });
         }
@@ -97,6 +115,8 @@ pub(super) async fn follow(
         tokio::select! {
             changed = snapshots.changed() => if changed.is_err() { return },
             Ok(()) = containers.changed() => {}
+            Ok(()) = inventory.changed() => {}
+            Ok(()) = pods.changed() => {}
             Some(Ok((id, outcome))) = running.join_next() => {
                 if let Some(update) = updates.get_mut(&id) {
                     update.is_running = false;
@@ -121,6 +141,11 @@ fn wanted(snapshot: &Snapshot) -> BTreeMap<EndpointId, (&LocalEndpoint, &BTreeSe
     all.collect()
 }
 
+fn is_stored_with_members(snapshot: &Snapshot, id: EndpointId) -> bool {
+    let stored = snapshot.state.listings.get(&id).and_then(|parts| ContainerListing::join(parts));
+    stored.is_some_and(|listing| !listing.members.is_empty())
+}
+
 fn failure(snapshot: &Snapshot, update: &Update) -> Option<Found> {
     let ((_, why), endpoint) = (update.outcome.as_ref().err()?, &update.inputs.local.endpoint);
     let (name, network) = (&endpoint.name, &snapshot.cluster.network(endpoint.network)?.name);
@@ -129,62 +154,63 @@ fn failure(snapshot: &Snapshot, update: &Update) -> Option<Found> {
         format!("container {name} in network {network}"),
         format!("cannot update container {name} in the Docker API of network {network}: {why}"),
         format!(
-            "check that the container engine responds, and for Podman the system bus; if the labels are too large, remove some or \
-             select fewer with `weft network update {network} --docker-api PREFIX`"
+            "check that the container engine responds, and for Podman the system bus; if the \
+             labels are too large, remove some or select fewer with `weft network update {network} --docker-api PREFIX`"
         ),
     ))
 }
 
 /// Updates one listing. Returns whether the container now has one.
-async fn publish(
-    control: Control,
-    docker: Option<docker::Handle>,
-    inputs: Inputs,
-) -> (EndpointId, Result<bool, String>) {
+async fn publish(control: Control, inputs: Inputs) -> (EndpointId, Result<bool, String>) {
     let id = inputs.local.endpoint.id;
     let outcome = async {
-        let (listing, omission) = read(docker.as_ref(), &inputs).await?;
-        let is_listed = listing.is_some();
-        if let Err(refusal) = control.set_listing(id, listing).await {
+        let (listing, omission) = read(&inputs).await?;
+        if let Err(refusal) = control.list_container(id, listing).await {
             // The previous listing lacks labels, which could include a proxy's access rules.
             let _ = control.set_listing(id, None).await;
             return Err(refusal.message);
         }
-        omission.map_or(Ok(is_listed), Err)
+        omission.map_or(Ok(true), Err)
     };
     (id, outcome.await)
 }
 
-/// Reads a container's listing, which is `None` while Docker's health check has not passed. Also
-/// returns the error if the listing lacks the exposed ports.
-async fn read(
-    docker: Option<&docker::Handle>,
-    inputs: &Inputs,
-) -> Result<(Option<Listing>, Option<String>), String> {
-    let Inputs { local, prefixes, container } = inputs;
-    let (labels, ports) = match container.as_ref().zip(docker) {
-        Some((container, docker)) => match container.health {
-            EngineHealth::Starting | EngineHealth::Unhealthy => return Ok((None, None)),
-            EngineHealth::Unchecked | EngineHealth::Healthy => {
-                docker.details(&container.id).await.map(|(labels, ports)| (labels, Ok(ports)))?
-            }
-        },
-        None => (other_labels(local).await?, podman_ports(local).await),
+/// Reads a container's listing. Also returns the error if the listing lacks the exposed ports.
+async fn read(inputs: &Inputs) -> Result<(ContainerListing, Option<String>), String> {
+    let Inputs { local, prefixes, container, members } = inputs;
+    let (mut own, omission) = match container {
+        Some(container) => (Inspected::clone(container), None),
+        None => {
+            let (labels, ports) = (other_labels(local).await?, podman_ports(local).await);
+            let why =
+                ports.as_ref().err().map(|why| format!("cannot read its exposed ports: {why}"));
+            let id = engine_of(&local.endpoint.labels).map(|(_, id)| id.to_owned());
+            let (id, ports) = (id.unwrap_or_default(), ports.unwrap_or_default());
+            (Inspected { id, labels, ports, ..Inspected::default() }, why)
+        }
     };
-    let omission = ports.as_ref().err().map(|why| format!("cannot read its exposed ports: {why}"));
-    let mut ports = ports.unwrap_or_default();
-    ports.extend(labels.get("weft.port").cloned());
-    ports.extend(
-        local.ports.iter().map(|port| format!("{}/{}", port.container_port, port.protocol)),
-    );
+    own.ports.extend(local.ports.iter().map(|it| format!("{}/{}", it.container_port, it.protocol)));
+    let is_one_off = |it: &Inspected| {
+        it.labels.get("com.docker.compose.oneoff").is_some_and(|it| it.eq_ignore_ascii_case("true"))
+    };
+    let members = members.iter().filter(|it| it.state != RunState::Stopped && !is_one_off(it));
+    let members =
+        members.map(|it| ContainerListing { name: Some(it.label()), ..listing(it, prefixes) });
+    Ok((ContainerListing { members: members.collect(), ..listing(&own, prefixes) }, omission))
+}
+
+fn listing(container: &Inspected, prefixes: &BTreeSet<String>) -> ContainerListing {
+    let Inspected { id, labels, ports, created, state, .. } = container;
     let of = |protocol| {
-        let all = ports.iter().filter_map(|text| port(text)).filter(|(_, own)| *own == protocol);
-        let all: BTreeSet<u16> = all.map(|(number, _)| number).collect();
+        let all = ports.iter().chain(labels.get("weft.port")).filter_map(|text| port(text));
+        let all: BTreeSet<u16> = all.filter(|it| it.1 == protocol).map(|it| it.0).collect();
         all.into_iter().take(MAX_PORTS).collect()
     };
-    let mut listing = Listing { labels, tcp: of(Protocol::Tcp), udp: of(Protocol::Udp) };
+    let (tcp, udp) = (of(Protocol::Tcp), of(Protocol::Udp));
+    let mut listing = Listing { labels: labels.clone(), tcp, udp };
     listing.retain_labels(prefixes);
-    Ok((Some(listing), omission))
+    let id = Some(id.clone()).filter(|id| !id.is_empty());
+    ContainerListing { listing, id, created: *created, state: *state, ..Default::default() }
 }
 
 /// Returns the labels of a container that Docker does not manage.

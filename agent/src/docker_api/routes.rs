@@ -10,11 +10,11 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use serde::Deserialize;
-use serde_json::json;
+use serde_json::{Value, json};
 use tokio::{
     sync::{Mutex, watch},
     task::spawn_blocking,
-    time::Instant,
+    time::{Instant, timeout},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -24,6 +24,9 @@ use super::{
     filters::{self, Filters},
     json,
 };
+
+/// The time for which a request waits for a container that has just started and inspects itself.
+const LISTING_DELAY: Duration = Duration::from_secs(3);
 
 type Failure = (StatusCode, String);
 
@@ -80,11 +83,7 @@ impl Api {
             ["version"] => json::version(),
             ["info"] => json::info(&*self.catalogue().await?),
             ["containers", "json"] => return self.list(filters(filters::OF_CONTAINERS)?).await,
-            ["containers", text, "json"] => {
-                let catalogue = self.catalogue().await?;
-                self.last_read.send_replace(Some(Instant::now()));
-                json::inspection(&catalogue.network, find(&catalogue, text)?)
-            }
+            ["containers", text, "json"] => self.inspect(text).await?,
             ["events"] => {
                 let (filters, since, until) =
                     (filters(filters::OF_EVENTS)?, time(&since)?, time(&until)?);
@@ -108,6 +107,28 @@ impl Api {
             }
         };
         Ok(Json(value).into_response())
+    }
+
+    async fn inspect(&self, text: &str) -> Result<Value, Failure> {
+        let catalogue = self.catalogue().await?;
+        self.last_read.send_replace(Some(Instant::now()));
+        let failure = match find(&catalogue, text) {
+            Ok(container) => return Ok(json::inspection(&catalogue.network, container)),
+            Err(failure) => failure,
+        };
+        if let Some(container) = text.parse().ok().and_then(|id| self.feed.borrow().departed(id)) {
+            return Ok(json::inspection(&catalogue.network, &container));
+        }
+        let is_engine_id =
+            [12, 64].contains(&text.len()) && text.bytes().all(|byte| byte.is_ascii_hexdigit());
+        if !is_engine_id {
+            return Err(failure);
+        }
+        let own = |feed: &Feed| feed.catalogue.as_ref()?.by_engine_id(text).cloned();
+        let mut feed = self.feed.clone();
+        let found = timeout(LISTING_DELAY, feed.wait_for(|feed| own(feed).is_some())).await;
+        let container = found.ok().and_then(|feed| own(&*feed.ok()?)).ok_or(failure)?;
+        Ok(json::own_inspection(&catalogue.network, &container))
     }
 
     async fn list(&self, filters: Filters) -> Result<Response, Failure> {
@@ -143,7 +164,7 @@ fn find<'a>(catalogue: &'a Catalogue, text: &str) -> Result<&'a Container, Failu
         return Ok(container);
     }
     let all = || catalogue.containers.values();
-    let mut found: Vec<_> = all().filter(|one| one.name.as_str() == text).collect();
+    let mut found: Vec<_> = all().filter(|one| one.details.name.as_str() == text).collect();
     if found.is_empty() {
         found.extend(all().filter(|one| filters::is_container(one, text)));
     }

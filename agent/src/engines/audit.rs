@@ -13,7 +13,9 @@ use weft_control::{
     request::Sandbox,
     state::{EndpointState, LocalEndpoint},
 };
-use weft_model::{Endpoint, EndpointId, Label, Match, Pending, Selector};
+use weft_model::{
+    Endpoint, EndpointId, Label, Match, Pending, Policy, PolicyAction, Selector, SharedIdentity,
+};
 
 use super::egress_paths;
 use crate::{
@@ -158,13 +160,16 @@ fn unknown_identity(cluster: &Cluster, local: &LocalEndpoint) -> Option<Found> {
             "check that `podman inspect` finds the container as root without further options, or \
              restart the container",
         ),
+        (None, _) if SharedIdentity::is_marked(&endpoint.labels) => {
+            return unapplied_allow(cluster, endpoint);
+        }
         (None, _) if labels::is_oversized(endpoint) => (
             "it has too many labels to publish",
             "check that the container engine responds, or remove labels from the container",
         ),
         (None, _) => return None,
     };
-    let policy = undecided_policy(cluster, endpoint)?;
+    let policy = undecided_policy(cluster, endpoint, |_| true)?;
     let (name, network) = (&endpoint.name, &cluster.network(endpoint.network)?.name);
     let problem = format!(
         "cannot determine whether policy {policy} selects container {name}, because {cause}; deny \
@@ -173,10 +178,33 @@ fn unknown_identity(cluster: &Cluster, local: &LocalEndpoint) -> Option<Found> {
     Some(found(FindingId::IdentityUnknown, subject(name, network), problem, remedy))
 }
 
-fn undecided_policy<'a>(cluster: &'a Cluster, endpoint: &Endpoint) -> Option<&'a Label> {
+/// Reports an allow policy that selects only a container which shares the endpoint. A deny policy
+/// needs no finding, because it applies.
+fn unapplied_allow(cluster: &Cluster, endpoint: &Endpoint) -> Option<Found> {
+    let policy = undecided_policy(cluster, endpoint, |it| it.action == PolicyAction::Allow)?;
+    let (name, network) = (&endpoint.name, &cluster.network(endpoint.network)?.name);
+    Some(found(
+        FindingId::IdentityUnknown,
+        subject(name, network),
+        format!(
+            "allow policy {policy} does not apply to a container that it selects, because that \
+             container shares the network namespace of {name}"
+        ),
+        format!(
+            "select {name} in the policy, or give {name} the selected labels; the policy then \
+             applies to every container in that namespace"
+        ),
+    ))
+}
+
+fn undecided_policy<'a>(
+    cluster: &'a Cluster,
+    endpoint: &Endpoint,
+    is_counted: fn(&Policy) -> bool,
+) -> Option<&'a Label> {
     let identity = cluster.identity(endpoint);
     let is_unknown =
         |own: &Selector| identity.matches(own.name.as_ref(), &own.labels) == Match::Unknown;
-    let mut policies = cluster.policies(endpoint.network);
+    let mut policies = cluster.policies(endpoint.network).filter(|(_, policy)| is_counted(policy));
     Some(policies.find(|(_, policy)| is_unknown(&policy.from) || is_unknown(&policy.to))?.0)
 }

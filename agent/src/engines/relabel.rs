@@ -1,7 +1,7 @@
 //! Keeps the labels of endpoints up to date, except Docker's, which its watcher updates.
 //!
 //! Labels change when Podman reports them late, when a new policy selects one that did not fit into
-//! the record, or when an earlier release stored a spelling that is not canonical.
+//! the record, when a container joins or leaves a pod, or when an earlier release stored a spelling that is not canonical.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -11,10 +11,15 @@ use weft_control::{
     request::{Description, Sandbox},
     state::{EndpointState, LocalEndpoint},
 };
-use weft_model::{Chain, EndpointId, Labels, OMITTED_LABEL, PENDING_LABEL, Pending};
+use weft_model::{
+    Chain, EndpointId, Labels, OMITTED_LABEL, PENDING_LABEL, Pending, SharedIdentity,
+};
 use weft_vxlan::{DataPlane, Namespace};
 
-use super::podman;
+use super::{
+    inspected::{Inventory, shared_identity},
+    podman::{self, members::Members},
+};
 use crate::{
     api::{
         findings::{Reporter, found},
@@ -43,6 +48,7 @@ pub(crate) async fn follow(
     control: Control,
     mut snapshots: Snapshots,
     plane: DataPlane,
+    mut members: Members,
     stop: CancellationToken,
 ) {
     let mut outcomes: BTreeMap<EndpointId, Outcome> = BTreeMap::new();
@@ -51,17 +57,28 @@ pub(crate) async fn follow(
         let mut is_first = true;
         loop {
             let snapshot = Arc::clone(&snapshots.borrow_and_update());
+            let inventory = members.borrow_and_update().clone();
             let endpoints = &snapshot.state.endpoints.by_id;
             outcomes.retain(|id, _| endpoints.contains_key(id));
             for (id, local) in endpoints.iter().filter(|(_, local)| is_managed(local)) {
-                let result = if let Some(container) = incomplete_container(local) {
-                    let selected = labels::selected(&snapshot.cluster, local.endpoint.network);
+                let selected = || labels::selected(&snapshot.cluster, local.endpoint.network);
+                let regrouped = inventory.as_deref().and_then(|it| regrouped(local, it, selected));
+                let engine = engine_of(&local.endpoint.labels);
+                let outdated = engine.filter(|_| regrouped.is_some() || is_incomplete(local));
+                let result = if let Some((_, container)) = outdated {
+                    let selected = selected();
                     match outcomes.get(id) {
-                        Some(Outcome::Done(before)) if *before == selected => continue,
+                        Some(Outcome::Done(before))
+                            if *before == selected && regrouped.is_none() =>
+                        {
+                            continue;
+                        }
                         Some(Outcome::Failed { at, .. }) if at.elapsed() < RETRY_DELAY => continue,
                         _ => {}
                     }
-                    let result = read_again(&control, &plane, local, container, &selected).await;
+                    let own = regrouped.unwrap_or_else(|| local.endpoint.labels.clone());
+                    let result =
+                        read_again(&control, &plane, local, (container, own), &selected).await;
                     let failed = |why: &String| failure(local, container, why);
                     let outcome = result.as_ref().map_or_else(failed, |()| Outcome::Done(selected));
                     outcomes.insert(*id, outcome);
@@ -79,8 +96,10 @@ pub(crate) async fn follow(
                 }
             }
             is_first = false;
-            if let Ok(Err(_)) = time::timeout(RETRY_DELAY, snapshots.changed()).await {
-                return;
+            tokio::select! {
+                changed = snapshots.changed() => if changed.is_err() { return },
+                Ok(()) = members.changed() => {}
+                () = time::sleep(RETRY_DELAY) => {}
             }
         }
     };
@@ -104,23 +123,37 @@ fn is_managed(local: &LocalEndpoint) -> bool {
     local.state == EndpointState::Attached && !matches!(local.sandbox, Sandbox::Engine(_))
 }
 
-/// Returns the ID of the Podman container if the endpoint lacks some of its labels.
-fn incomplete_container(local: &LocalEndpoint) -> Option<&str> {
-    let endpoint = &local.endpoint;
-    let is_incomplete = Pending::of(&endpoint.labels).is_some() || labels::is_oversized(endpoint);
-    Some(engine_of(&endpoint.labels).filter(|_| is_incomplete)?.1)
+/// Returns whether the endpoint lacks some of its container's labels.
+fn is_incomplete(local: &LocalEndpoint) -> bool {
+    Pending::of(&local.endpoint.labels).is_some() || labels::is_oversized(&local.endpoint)
 }
 
-/// Reads a container's labels from Podman and applies them to its endpoint.
+/// Returns the endpoint's labels for the containers that share it now, if those differ.
+fn regrouped(
+    local: &LocalEndpoint,
+    inventory: &Inventory,
+    selected: impl Fn() -> Selected,
+) -> Option<Labels> {
+    let before = &local.endpoint.labels;
+    let members = inventory.members_of(engine_of(before)?.1);
+    if members.is_empty() && !SharedIdentity::is_marked(before) {
+        return None;
+    }
+    // The owner's labels in the record depend on the size of the marks, so they must not count.
+    let mut after = before.clone();
+    shared_identity(&members, &Labels::new()).mark(&selected(), &mut after);
+    (after != *before).then_some(after)
+}
+
+/// Reads a container's labels from Podman and applies them to its endpoint, on top of `own`.
 async fn read_again(
     control: &Control,
     plane: &DataPlane,
     local: &LocalEndpoint,
-    container: &str,
+    (container, mut own): (&str, Labels),
     selected: &Selected,
 ) -> Result<(), String> {
     let endpoint = &local.endpoint;
-    let mut own = endpoint.labels.clone();
     own.retain(|key, _| key != PENDING_LABEL && key != OMITTED_LABEL);
     let labels = labels::for_record(podman::labels::inspect(container).await?, own, selected);
     let bandwidth = Bandwidth::of(&labels).ok().flatten();

@@ -80,7 +80,7 @@ pub(crate) fn podman_command(arguments: &[&str]) -> Command {
     // The agent's systemd unit may not enter all of a container's namespaces. Run Podman in a
     // transient unit, as its own timers do.
     let unit: &[&str] = match std::env::var_os("INVOCATION_ID") {
-        Some(_) => &["systemd-run", "--quiet", "--collect", "--pipe", "--wait"],
+        Some(_) => &["sh", "-c", IN_TRANSIENT_UNIT, "sh"],
         None => &[],
     };
     let mut words = unit.iter().copied().chain(podman).chain(arguments.iter().copied());
@@ -88,6 +88,13 @@ pub(crate) fn podman_command(arguments: &[&str]) -> Command {
     command.args(words);
     command
 }
+
+/// A script that runs its arguments in a transient unit, with the script's own output.
+///
+/// The unit opens that output through `/proc`. `systemd-run --pipe` would send the descriptors over
+/// the system bus, which SELinux does not permit to use a service's pipes.
+const IN_TRANSIENT_UNIT: &str = r#"exec systemd-run --quiet --collect --wait \
+    sh -c 'exec "$@" >>"$0/1" 2>>"$0/2"' "/proc/$$/fd" "$@""#;
 
 fn plain_command(program: PathBuf) -> Command {
     let mut command = Command::new(program);

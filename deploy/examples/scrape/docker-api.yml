@@ -2,7 +2,7 @@
 # on all hosts. Run it in a container on the network, with /run/weft/docker-api/appnet mounted at
 # /run/docker-api.
 #
-#   weft network update appnet --docker-api prometheus.io/
+#   weft network update appnet --docker-api-add prometheus.io/
 scrape_configs:
   - job_name: containers
     scrape_interval: 15s

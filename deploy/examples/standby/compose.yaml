@@ -22,6 +22,8 @@ services:
       TRAEFIK_SERVERSTRANSPORT_FORWARDINGTIMEOUTS_IDLECONNTIMEOUT: 5s
       # Retry on another replica if a host has failed.
       TRAEFIK_SERVERSTRANSPORT_FORWARDINGTIMEOUTS_DIALTIMEOUT: 2s
+    # With SELinux, a confined container cannot connect to the socket. Otherwise this has no effect.
+    security_opt: [label=disable]
     volumes:
       - /run/weft/docker-api/ingress:/run/docker-api:ro
       - certificates:/data

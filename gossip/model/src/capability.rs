@@ -75,6 +75,10 @@ capabilities! {
     TransientNetworks = "transient-networks", "automatic removal of unused networks";
     /// Sets the default address for published ports on the Docker networks that it creates.
     DockerBinding = "docker-binding", "a default binding address in `weft docker network create`";
+    /// Serves the port ranges of services, from their definitions and from `weft.publish`.
+    PortRanges = "port-ranges", "published port ranges";
+    /// Applies deny policies to the containers that share another container's network namespace.
+    SharedIdentity = "shared-identity", "deny policies for containers that share a network namespace";
 }
 
 /// The capabilities of release 0ab3e75, which advertises none. Never extend this list.

@@ -89,6 +89,9 @@ pub struct InvalidCidr {
 pub struct AllowFrom {
     len: u8,
     ranges: [Cidr; Self::MAX],
+    /// The number of ports that follow the first one in the publication that holds this list. It is
+    /// stored here because a new field would break the struct literals of `Publication`.
+    pub(crate) further_ports: u16,
 }
 
 impl AllowFrom {
@@ -125,13 +128,17 @@ impl AllowFrom {
 impl Default for AllowFrom {
     fn default() -> Self {
         let unused = Cidr(Ipv4Net::from(Ipv4Addr::UNSPECIFIED).into());
-        Self { len: 0, ranges: [unused; Self::MAX] }
+        Self { len: 0, ranges: [unused; Self::MAX], further_ports: 0 }
     }
 }
 
 impl fmt::Debug for AllowFrom {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(self.ranges()).finish()
+        f.debug_list().entries(self.ranges()).finish()?;
+        match self.further_ports {
+            0 => Ok(()),
+            count => write!(f, " on {count} further ports"),
+        }
     }
 }
 

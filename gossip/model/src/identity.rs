@@ -6,10 +6,14 @@
 //! unchanged.
 
 mod omitted;
+mod shared;
 
 use std::{fmt, net::IpAddr};
 
-pub use self::omitted::{OMITTED_LABEL, fit_labels};
+pub use self::{
+    omitted::{OMITTED_LABEL, fit_labels},
+    shared::SharedIdentity,
+};
 use crate::{DnsName, Endpoint, Label, Labels, Network, NetworkId};
 
 /// The reserved label that holds an endpoint's [`Pending`] state.
@@ -121,18 +125,21 @@ impl<'a> Identity<'a> {
         match Pending::of(&endpoint.labels) {
             Some(Pending::All) => Match::Unknown,
             Some(Pending::Aliases) if is_joinable() => Match::Unknown,
-            Some(Pending::Aliases) | None => Match::No,
+            Some(Pending::Aliases) | None => shared::is_named(&endpoint.labels, name),
         }
     }
 
     /// Tests whether the container has a label, even if the record omits it.
     pub fn has_label(self, key: &str, value: &str) -> Match {
         let labels = &self.endpoint.labels;
-        match (labels.get(key), Pending::of(labels)) {
+        let own = match (labels.get(key), Pending::of(labels)) {
             (Some(own), _) => (own == value).into(),
             (None, Some(Pending::All)) => Match::Unknown,
-            (None, Some(Pending::Aliases) | None) => omitted::has_label(labels, key, value),
-        }
+            (None, Some(Pending::Aliases) | None) => {
+                omitted::has_label(labels.get(OMITTED_LABEL), key, value)
+            }
+        };
+        if own.is_possible() { own } else { shared::has_label(labels, key, value) }
     }
 }
 

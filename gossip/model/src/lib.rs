@@ -41,6 +41,8 @@ pub use differences::{changed_keys, differences};
 pub use endpoint::{AddressGrant, Endpoint, InvalidEndpoint, SandboxId, floating_addresses};
 pub use error_chain::Chain;
 pub use id::{ClusterId, EndpointId, InvalidId, NetworkId, NodeId};
+#[doc(hidden)]
+pub use identity::SharedIdentity;
 pub use identity::{
     DeclaredServices, Identity, Match, OMITTED_LABEL, PENDING_LABEL, Pending, fit_labels,
 };
@@ -63,6 +65,8 @@ pub use recovery::{is_recovering, recover};
 #[doc(hidden)]
 pub use revision::{FieldWrite, History};
 pub use revision::{Revised, Revision};
+#[doc(hidden)]
+pub use service::PortSpan;
 pub use service::{
     Check, Condition, HttpProbe, Prefer, Probe, Protocol, Publication, PublishMode, RESET_AFTER,
     Service, ServicePort, ServiceRecord, ServiceState, Source, Spread, UnknownProtocol, Verdict,

@@ -1,16 +1,16 @@
 //! Service definitions, health checks and the conditions of backends. Gossip replicates them, and
 //! each host's controller derives load balancer rules and DNS answers from them.
 
+mod publication;
 mod stored;
 
-use std::{collections::BTreeMap, fmt, net::IpAddr, num::NonZeroU16, str::FromStr, time::Duration};
+use std::{collections::BTreeMap, fmt, num::NonZeroU16, str::FromStr, time::Duration};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{
-    AddressGrant, AllowFrom, EndpointId, Label, Labels, NetworkId, NodeId, Revised, Revision,
-};
+pub use self::publication::{PortSpan, Publication};
+use crate::{AddressGrant, EndpointId, Label, Labels, NetworkId, NodeId, Revised, Revision};
 
 /// The definition of a service: a name and load-balancing settings for a group of endpoints in one
 /// network.
@@ -62,43 +62,6 @@ pub struct ServicePort {
     pub protocol: Protocol,
     pub port: NonZeroU16,
     pub target: NonZeroU16,
-}
-
-/// A host port that forwards to a service.
-#[derive(
-    Clone, Copy, Debug, Deserialize, Eq, Hash, JsonSchema, Ord, PartialEq, PartialOrd, Serialize,
-)]
-pub struct Publication {
-    pub protocol: Protocol,
-    pub port: NonZeroU16,
-    /// The backend port that receives the connections.
-    pub target: NonZeroU16,
-    #[serde(default)]
-    pub mode: PublishMode,
-    /// The host address to listen on. Defaults to all addresses.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub host_ip: Option<IpAddr>,
-    #[serde(default)]
-    pub source: Source,
-    /// Whether connections are proxied, with the client address sent to the backend in a PROXY
-    /// protocol v2 header.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
-    pub proxy_protocol: bool,
-    /// The address ranges of the clients that may connect. If empty, all clients may.
-    #[serde(default, skip_serializing_if = "AllowFrom::is_empty")]
-    pub allow_from: AllowFrom,
-}
-
-impl Publication {
-    /// Returns whether only some clients may connect.
-    pub fn is_restricted(&self) -> bool {
-        !self.allow_from.is_empty()
-    }
-
-    /// Returns whether both have the same host address, protocol and host port.
-    pub fn listens_like(&self, other: &Self) -> bool {
-        (self.host_ip, self.protocol, self.port) == (other.host_ip, other.protocol, other.port)
-    }
 }
 
 /// A transport protocol supported by services, published ports and policies.

@@ -7,8 +7,10 @@ use serde_json::{Value, json};
 
 /// The host ports that services publish.
 pub(super) const SERVICE_PORTS: RangeInclusive<u16> = 8000..=8004;
+/// The TCP ports that services publish as a whole. The model identifies the range by its first port.
+pub(super) const PORT_RANGE: [u16; 2] = [7998, 7999];
 /// The host ports that a network can open to labels.
-pub(super) const LABEL_PORTS: RangeInclusive<u16> = 8000..=8003;
+pub(super) const LABEL_PORTS: RangeInclusive<u16> = 7998..=8003;
 /// The host ports that single containers publish.
 pub(super) const CONTAINER_PORTS: [u16; 2] = [9000, 9001];
 pub(super) const CONTAINERS: [&str; 12] =
@@ -91,6 +93,8 @@ pub(super) struct Publication {
     pub(super) protocol: Protocol,
     pub(super) port: u16,
     pub(super) target: u16,
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) count: Option<u16>,
     #[serde(default)]
     pub(super) mode: Mode,
     #[serde(default)]
@@ -112,8 +116,12 @@ impl Publication {
 
     /// Returns the long syntax of `--publish`.
     fn syntax(&self) -> String {
+        let ports = |first: u16| match self.count {
+            Some(count) => format!("{first}-{}", first + count - 1),
+            None => first.to_string(),
+        };
         let mut options = vec![
-            format!("published={},target={}", self.port, self.target),
+            format!("published={},target={}", ports(self.port), ports(self.target)),
             format!("protocol={},mode={}", keyword(self.protocol), keyword(self.mode)),
             format!("source={}", keyword(self.source)),
         ];

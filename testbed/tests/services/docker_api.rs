@@ -4,7 +4,7 @@ use std::{fs, thread, time::Duration};
 
 use anyhow::ensure;
 use serde_json::{Value, json};
-use weft_testbed::{Daemon, Docker, DockerApi, Engine as _, Lab, Podman, Stop, eventually};
+use weft_testbed::{Clock, Daemon, Docker, DockerApi, Engine as _, Lab, Podman, Stop, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 const DIRECTORY: &str = "/run/weft/docker-api/app";
@@ -126,7 +126,7 @@ fn large_label_sets_arrive_whole_from_docker_and_podman() -> anyhow::Result<()> 
     let podman = Podman::start(&lab, 2, &[("app.conflist", conflist)])?;
     podman.install()?;
     let label_file = |name: &str, count: usize| {
-        let label = |n| (format!("traefik.http.routers.r{n}.rule"), format!("{n:0200}").into());
+        let label = |n| (format!("traefik.notes.number{n}.text"), format!("{n:0200}").into());
         let labels: serde_json::Map<String, Value> = (0..count).map(label).collect();
         let lines =
             labels.iter().map(|(key, value)| format!("{key}={}\n", value.as_str().unwrap_or("")));
@@ -148,8 +148,9 @@ fn large_label_sets_arrive_whole_from_docker_and_podman() -> anyhow::Result<()> 
     eventually(TIMEOUT, "the finding appears", || {
         lab.host(1).finding("docker-api", &["huge", "too large"])
     })?;
-    lists(&apis[0], &["seal"])?;
+    has_health(&apis[0], "whale", "unhealthy")?;
     docker.sh("whale", "echo true >/healthy; chmod +x /healthy")?;
+    has_health(&apis[1], "whale", "healthy")?;
     for (api, name) in apis.iter().zip(["seal", "whale"]) {
         lists(api, &["seal", "whale"])?;
         let found = api.get(&format!("/containers/{name}/json"))?;
@@ -163,7 +164,79 @@ fn large_label_sets_arrive_whole_from_docker_and_podman() -> anyhow::Result<()> 
     let endpoints = lab.host(2).weft_json("ps")?.to_string();
     ensure!(endpoints.len() < 3 * 8192, "the endpoint records have {} bytes", endpoints.len());
     docker.sh("whale", "rm /healthy")?;
-    lists(&apis[1], &["seal"])?;
+    has_health(&apis[1], "whale", "unhealthy")?;
+
+    // A proxy finds its own container by the ID that its engine gave it.
+    let id = docker.run("inspect -f {{.Id}} whale")?;
+    for id in [&id[..], &id[..12]] {
+        let own = apis[0].get(&format!("/containers/{id}/json"))?;
+        ensure!(own["NetworkSettings"]["Networks"]["app"].is_object(), "{}", own["State"]);
+    }
+    let created = docker.run("inspect -f {{.Created}} whale")?;
+    let served = apis[1].get("/containers/whale/json")?["Created"].to_string();
+    ensure!(served.contains(&created[..19]), "created at {created}, served as {served}");
+    lab.finish();
+    Ok(())
+}
+
+/// Waits until a container has `health`, and checks that only a healthy one has an address.
+fn has_health(api: &DockerApi, name: &str, health: &str) -> anyhow::Result<()> {
+    let found = eventually(TIMEOUT, &format!("{name} is {health}"), || {
+        let found = api.get(&format!("/containers/{name}/json"))?;
+        ensure!(found["State"]["Health"]["Status"] == health, "{}", found["State"]);
+        Ok(found)
+    })?;
+    let networks = &found["NetworkSettings"]["Networks"];
+    ensure!(networks["app"].is_object() == (health == "healthy"), "{networks}");
+    Ok(())
+}
+
+#[test]
+fn all_hosts_list_one_side_of_a_disagreement() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(2).build()?;
+    let mut clock = Clock::install(&lab)?;
+    lab.form_cluster()?;
+    lab.create_network("app --docker-api traefik.")?;
+    let start = |host: u8, name: &str, rule: &str| {
+        let labels = format!(
+            "--label traefik.http.routers.shop.rule={rule} \
+             --label traefik.http.services.shop.loadbalancer.server.port=80"
+        );
+        let container = lab.host(host).container(name)?;
+        container.attach("app", &labels).map(|_| container)
+    };
+    let apis = [DockerApi::of(lab.host(1), "app")?, DockerApi::of(lab.host(2), "app")?];
+    let all_list = |expected: &[&str]| apis.iter().try_for_each(|api| lists(api, expected));
+    let old = start(1, "old", "A")?;
+    all_list(&["old"])?;
+    let _new = [start(2, "new1", "B")?, start(2, "new2", "B")?];
+    all_list(&["new1", "new2"])?;
+    ensure!(lab.host(1).findings("label-conflict")?.is_empty(), "a deployment raises a finding");
+
+    clock.advance(Duration::from_secs(125))?;
+    eventually(TIMEOUT, "the lasting disagreement is reported", || {
+        lab.host(2).finding("label-conflict", &["old on h1", "http.routers.shop"])
+    })?;
+    old.detach("app")?;
+    eventually(TIMEOUT, "the finding clears", || {
+        ensure!(lab.host(2).findings("label-conflict")?.is_empty());
+        Ok(())
+    })?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn adding_a_consumer_keeps_the_others() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    let host = lab.host(1);
+    lab.create_network("app --docker-api traefik.")?;
+    host.sh("weft network update app --docker-api-add caddy & first=$!
+         weft network update app --docker-api-add prometheus.io/; wait $first")?;
+    let narrowed = host.weft("network update app --docker-api caddy")?;
+    let warning = &narrowed.stderr;
+    ensure!(warning.contains("traefik.") && warning.contains("prometheus.io/"), "{narrowed}");
+    ensure!(narrowed.code == 0 && !warning.contains("caddy"), "{narrowed}");
     lab.finish();
     Ok(())
 }

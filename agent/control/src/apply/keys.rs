@@ -129,8 +129,9 @@ fn suffix(protocol: Protocol) -> &'static str {
 }
 
 fn publication(published: &Publication) -> String {
-    let Publication { protocol, port, target, mode, host_ip, source, proxy_protocol, allow_from } =
+    let Publication { protocol, mode, host_ip, source, proxy_protocol, allow_from, .. } =
         *published;
+    let (port, target) = (published.ports(), published.targets());
     let Keys(options) = Keys::default()
         .unless_default("protocol", protocol)
         .unless_default("mode", mode)
@@ -138,7 +139,8 @@ fn publication(published: &Publication) -> String {
         .unless_default("source", source)
         .unless_default("proxy-protocol", proxy_protocol.then_some("v2"));
     if options.iter().all(|(key, _)| *key == "protocol") && allow_from.is_empty() {
-        return self::port(&ServicePort { protocol, port, target });
+        let target = if port == target { String::new() } else { format!(":{target}") };
+        return format!("{port}{target}{}", suffix(protocol));
     }
     let mut text = format!("published={port},target={target}");
     for (key, value) in options {

@@ -17,7 +17,7 @@ use super::{
     Step, of_network, of_policy, of_service, of_settings, step::describe,
 };
 use crate::{
-    projection::{host_ports, overlap},
+    host_port::clash,
     refusal::Refusal,
     request::{CreateService, UpdateNetwork, Vip},
     validate,
@@ -525,13 +525,6 @@ fn owner_of(service: &CreateService) -> Option<&str> {
 
 fn is_same(one: &CreateService, other: &CreateService) -> bool {
     (&one.network, &one.name) == (&other.network, &other.name)
-}
-
-fn clash(one: &Publication, other: &Publication) -> bool {
-    let ports =
-        |it: &Publication| Vec::from_iter(host_ports(it.host_ip, it.protocol, it.port.get()));
-    one.port == other.port
-        && ports(one).iter().any(|one| ports(other).iter().any(|other| overlap(one, other)))
 }
 
 /// Converts a refusal into a problem on the line of the request field that caused it.

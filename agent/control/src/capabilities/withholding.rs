@@ -1,6 +1,6 @@
 //! Withholds the records that would let an endpoint bypass a deny policy on an older node.
 
-use weft_model::{Capability, Endpoint, EndpointId, Match, Pending, PolicyAction, Selector};
+use weft_model::{Capability, Endpoint, EndpointId, Match, Pending, PolicyAction, SharedIdentity};
 
 use super::require;
 use crate::cluster::Cluster;
@@ -21,16 +21,24 @@ impl Cluster {
     /// node. Such a node reads a pending identity as one without labels, but applies every deny
     /// policy to an address that it has no record of.
     pub(crate) fn must_withhold(&self, endpoint: &Endpoint) -> bool {
-        let is_unknown = |selector: &Selector| {
-            self.identity(endpoint).matches(selector.name.as_ref(), &selector.labels)
-                == Match::Unknown
-        };
         Pending::of(&endpoint.labels) == Some(Pending::All)
             && self.network(endpoint.network).is_some_and(|network| !network.driver.is_local())
-            && self
-                .policies(endpoint.network)
-                .any(|(_, policy)| policy.action == PolicyAction::Deny && is_unknown(&policy.from))
+            && self.may_be_denied(endpoint)
             && require(self, [Capability::PartialIdentity]).is_err()
+    }
+
+    /// Returns whether a deny policy selects a container that shares `endpoint`, which older nodes
+    /// cannot see.
+    pub(super) fn is_denied_as_group(&self, endpoint: &Endpoint) -> bool {
+        SharedIdentity::is_marked(&endpoint.labels) && self.may_be_denied(endpoint)
+    }
+
+    /// Returns whether a deny policy possibly, but not certainly, has `endpoint` as a source.
+    fn may_be_denied(&self, endpoint: &Endpoint) -> bool {
+        self.policies(endpoint.network).any(|(_, policy)| {
+            policy.action == PolicyAction::Deny
+                && policy.from.matches(self.identity(endpoint)) == Match::Unknown
+        })
     }
 }
 

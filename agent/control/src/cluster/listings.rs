@@ -1,35 +1,55 @@
 //! Selects the containers that the Docker API lists.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::{collections::BTreeMap, sync::Arc};
 
 use weft_model::{ListingPart, NetworkId, Pending};
 
-use super::{Cluster, Placed};
+use super::{BackendState, Cluster, Placed, RunState};
 
 impl Cluster {
     /// Returns the ready containers of `network`, each with the parts of its listing that have
     /// arrived.
     ///
     /// A container is ready if its node is alive, it is not draining, and every service that it
-    /// backs would send it connections. Its node publishes no listing while the container engine's
-    /// health check has not passed.
+    /// backs would send it connections. [`Listing::join`](super::Listing::join) fails while the
+    /// container engine's health check has not passed.
     pub fn ready_containers(
         &self,
         network: NetworkId,
     ) -> impl Iterator<Item = (Placed<'_>, Vec<Arc<ListingPart>>)> {
-        let backends = self.services(network).flat_map(|service| service.backends());
-        let unready = backends.filter(|backend| !backend.state.is_ready());
-        let unready: BTreeSet<_> = unready.map(|one| (one.node, one.endpoint.id)).collect();
-        let ready = self.endpoints(network).filter(move |placed| {
-            placed.alive
-                && Pending::of(&placed.endpoint.labels).is_none()
-                && !self.condition(placed).is_some_and(|condition| condition.draining)
-                && !unready.contains(&(placed.node, placed.endpoint.id))
-        });
-        ready.filter_map(move |placed| {
+        let all = self.listed_containers(network);
+        all.filter_map(|(placed, state, parts)| state.is_ready().then_some((placed, parts)))
+    }
+
+    /// Returns the containers of `network` on live nodes, each with the state that its drain and its
+    /// services give it, and with the parts of its listing that have arrived.
+    #[doc(hidden)]
+    pub fn listed_containers(
+        &self,
+        network: NetworkId,
+    ) -> impl Iterator<Item = (Placed<'_>, RunState, Vec<Arc<ListingPart>>)> {
+        let mut unready = BTreeMap::new();
+        for backend in self.services(network).flat_map(|service| service.backends()) {
+            let state = match backend.state {
+                BackendState::Ready => continue,
+                BackendState::Starting => RunState::Starting,
+                BackendState::Unhealthy(_) => RunState::Unhealthy,
+                BackendState::Draining | BackendState::Unreachable | BackendState::Standby => {
+                    RunState::Stopped
+                }
+            };
+            let worst = unready.entry((backend.node, backend.endpoint.id)).or_insert(state);
+            *worst = state.max(*worst);
+        }
+        let is_known = |it: &Placed<'_>| it.alive && Pending::of(&it.endpoint.labels).is_none();
+        self.endpoints(network).filter(is_known).filter_map(move |placed| {
             let (all, id) = (self.member(placed.node)?.listings.get(&network)?, placed.endpoint.id);
             let parts = all.range((id, 0)..=(id, u8::MAX)).map(|(_, part)| Arc::clone(part));
-            Some((placed, parts.collect()))
+            let state = match self.condition(&placed) {
+                Some(condition) if condition.draining => RunState::Stopped,
+                _ => unready.get(&(placed.node, id)).copied().unwrap_or_default(),
+            };
+            Some((placed, state, parts.collect()))
         })
     }
 }

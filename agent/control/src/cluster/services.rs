@@ -29,7 +29,7 @@ use super::{
     backend_state::{BackendState, condition, state, state_if_reachable},
     vips::confirmed,
 };
-use crate::{merge::merge, service_labels::ServiceLabels};
+use crate::{merge::merge, service_labels::ServiceLabels, weight::weight};
 
 /// A service with its validated VIPs and its backends on all nodes.
 #[derive(Clone, Copy, Debug)]
@@ -143,6 +143,15 @@ impl<'a> ServiceView<'a> {
             .filter(|_| self.check(backend).is_some())
             .and_then(|condition| condition.verdicts.get(self.name));
         verdict.map_or(100, |verdict| verdict.share().max(1))
+    }
+
+    /// Returns whether the ready `backend` replaces the remote backends for clients on `host`. A
+    /// backend in slow start must not get all of a host's connections.
+    pub(crate) fn is_preferred_on(&self, host: NodeId, backend: &Backend<'_>) -> bool {
+        backend.prefer() == Prefer::Local
+            && backend.node == host
+            && self.share(backend) == 100
+            && weight(backend.endpoint) > 0
     }
 
     /// Returns whether `backend` would be ready if its node were reachable.

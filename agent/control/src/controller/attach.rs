@@ -19,7 +19,7 @@ use crate::{
     definition::DEFAULT_BRIDGE,
     projection::uplink_capacity,
     refusal::{Refusal, RefusalKind},
-    request::{Attach, AttachRequest, PortRequest},
+    request::{Attach, AttachRequest, PortRequest, Sandbox},
     state::{EndpointState, LocalEndpoint},
 };
 
@@ -334,10 +334,17 @@ impl Controller {
         let had = orphan.map_or_else(Vec::new, |orphan| orphan.ips.clone());
         let asked = || request.addresses.iter().chain(&had).copied();
         let fixed = |family| asked().find(|ip| Family::of(*ip) == family);
+        // Docker configures only the addresses that it names: none for IPv6 if that is disabled.
+        let is_complete =
+            matches!(request.sandbox, Sandbox::Engine(_)) && !request.addresses.is_empty();
         let mut grants = Vec::new();
         for pool in &network.pools {
             let family = pool.subnet.family();
-            let ask = fixed(family).map_or(Ask::Any(family), Ask::Fixed);
+            let ask = match fixed(family) {
+                Some(ip) => Ask::Fixed(ip),
+                None if is_complete => continue,
+                None => Ask::Any(family),
+            };
             grants.push(self.allocate(network, id, ask)?);
         }
         Ok(grants)

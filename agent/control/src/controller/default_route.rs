@@ -177,7 +177,9 @@ impl Controller {
     }
 
     fn gateways_of(&self, local: &LocalEndpoint) -> Vec<IpAddr> {
-        self.endpoint_network(local).map_or_else(Vec::new, gateway_ips)
+        let mut all = self.endpoint_network(local).map_or_else(Vec::new, gateway_ips);
+        all.retain(|gateway| local.endpoint.ips().any(|ip| ip.is_ipv4() == gateway.is_ipv4()));
+        all
     }
 }
 

@@ -1,6 +1,8 @@
 //! Stores the listings of local containers, so that a restarted agent publishes them at once.
 
-use weft_model::EndpointId;
+use std::sync::Arc;
+
+use weft_model::{EndpointId, ListingPart};
 
 use super::{Controller, lookup::unknown};
 use crate::{
@@ -9,14 +11,14 @@ use crate::{
 };
 
 impl Controller {
-    /// Replaces or withdraws the listing of a local endpoint.
+    /// Replaces or withdraws the listing of a local endpoint. `parts` is the result of splitting it.
     pub(super) fn set_listing(
         &mut self,
         id: EndpointId,
-        listing: Option<Listing>,
+        parts: Option<Result<Vec<Arc<ListingPart>>, usize>>,
     ) -> Result<(), Refusal> {
         let network = self.state().endpoints.get(id).ok_or_else(|| unknown(id))?.endpoint.network;
-        let parts = listing.map(|listing| listing.split(id)).transpose().map_err(|bytes| {
+        let parts = parts.transpose().map_err(|bytes| {
             let message = format!(
                 "its labels and ports are too large: {bytes} bytes as JSON (the limit is {})",
                 Listing::MAX_BYTES

@@ -21,10 +21,10 @@ use crate::{
     cluster::{Cluster, ServiceView},
     merge::{Edit, merge},
     port_index::PortIndex,
-    projection::{carried, host_ports},
+    projection::{carried, places},
     refusal::{Refusal, RefusalKind},
     request::{ServiceKey, ServiceName, ServiceOrder, Vip},
-    service_definition::{Change, changed, check, confirmed, ports_of},
+    service_definition::{Change, changed, check, confirmed},
     state::VipReservation,
 };
 
@@ -196,24 +196,25 @@ impl Controller {
         scan: &PortScan,
     ) -> Result<(), WaitReason> {
         let owner_of = self.port_owners(Some((service.network, &service.name)));
-        let is_new = |entry: &&Publication| !before.iter().any(|own| own.listens_like(entry));
-        let added = service.published.iter().filter(is_new);
-        for port in added.flat_map(|it| host_ports(it.host_ip, it.protocol, it.port.get())) {
-            if let Some(owner) = owner_of(&port) {
-                return Err(Refusal::conflict("published", taken(&port, &owner)).into());
+        let had = |is_counted: fn(&&Publication) -> bool| {
+            let mut index = PortIndex::from_iter([]);
+            before.iter().filter(is_counted).for_each(|own| index.add(own, &own.host_ip));
+            move |entry: &Publication, port: &HostPort| index.get(port) == Some(&entry.host_ip)
+        };
+        let everywhere: fn(&&Publication) -> bool = |it| it.mode == PublishMode::Ingress;
+        let (was_published, was_bound) = (had(|_| true), had(everywhere));
+        let mut unseen = BTreeSet::new();
+        for entry in &service.published {
+            for port in places(entry).filter(|port| !was_published(entry, port)) {
+                if let Some(owner) = owner_of(&port) {
+                    return Err(Refusal::conflict("published", taken(&port, &owner)).into());
+                }
             }
         }
         // Scan only ingress ports. A host-mode port opens only on hosts with a backend, which may
         // exclude this host.
-        let everywhere = |publication: &&Publication| publication.mode == PublishMode::Ingress;
-        let is_bound = |entry: &Publication| {
-            before.iter().any(|own| own.listens_like(entry) && own.mode == entry.mode)
-        };
-        let fresh = service.published.iter().filter(|entry| !is_bound(entry));
-        let mut unseen = BTreeSet::new();
-        for publication in fresh.filter(everywhere) {
-            let Publication { host_ip, protocol, port, .. } = *publication;
-            for port in host_ports(host_ip, protocol, port.get()) {
+        for entry in service.published.iter().filter(everywhere) {
+            for port in places(entry).filter(|port| !was_bound(entry, port)) {
                 match scan.of(&port) {
                     PortUse::Free => {}
                     PortUse::Taken(why) => return Err(Refusal::conflict("published", why).into()),
@@ -235,7 +236,7 @@ impl Controller {
         for (network, records) in &self.state().services.records {
             for service in records.values().filter_map(|record| record.defined()) {
                 let key = ServiceKey { network: *network, name: service.name.clone() };
-                ports_of(service).for_each(|port| services.insert(port, key.clone()));
+                service.published.iter().for_each(|port| services.add(port, &key));
             }
         }
         services.retain(|owner| except != Some((owner.network, &owner.name)));

@@ -22,7 +22,7 @@ pub(crate) enum Field {
     Affinity,
     Check,
     ResetAfter,
-    /// The publications of one host port, on all host addresses.
+    /// The publications that start at one host port, on all host addresses.
     Published(NonZeroU16, Protocol),
     Label(String),
     LabelPorts,
@@ -222,8 +222,8 @@ fn get<T: Default + DeserializeOwned>(fields: &Fields, field: &Field) -> T {
 
 /// Formats a publication in the syntax of `--publish-add`, without its host port and defaults.
 fn describe_publication(publication: &Publication) -> String {
-    let Publication { target, mode, host_ip, source, proxy_protocol, allow_from, .. } = publication;
-    let mut words = vec![format!("target={target}")];
+    let Publication { mode, host_ip, source, proxy_protocol, allow_from, .. } = publication;
+    let mut words = vec![format!("target={}", publication.targets())];
     words.extend(host_ip.map(|ip| format!("host-ip={ip}")));
     words.extend((*mode != <_>::default()).then(|| format!("mode={mode:?}").to_lowercase()));
     words.extend((*source != <_>::default()).then(|| format!("source={source:?}").to_lowercase()));

@@ -85,7 +85,8 @@ fn publication(earlier: &Publication, later: &Publication) -> Option<Publication
         Source::Local if mode == PublishMode::Host && later.proxy_protocol => Source::Preserve,
         source => source,
     };
-    Some(Publication { host_ip, allow_from, mode, source, ..*later })
+    let count = earlier.count().min(later.count());
+    Some(Publication { host_ip, allow_from, mode, source, ..*later }.with_count(count))
 }
 
 fn address(a: IpAddr, b: IpAddr) -> Option<IpAddr> {

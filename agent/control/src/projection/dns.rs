@@ -263,8 +263,10 @@ impl DnsBuilder<'_> {
         let unready: BTreeSet<(NodeId, EndpointId, &str)> = self
             .cluster
             .services(network)
-            .flat_map(|service| service.backends().map(move |backend| (service, backend)))
-            .filter(|(service, backend)| !self.is_ready(*service, backend))
+            .flat_map(|service| {
+                let is_named = self.named_backends(service);
+                service.backends().filter(move |it| !is_named(it)).map(move |it| (service, it))
+            })
             .map(|(service, backend)| (backend.node, backend.endpoint.id, service.name.as_str()))
             .collect();
         let (mut entries, mut current) = (Vec::new(), Vec::new());
@@ -311,20 +313,39 @@ impl DnsBuilder<'_> {
     /// Builds the DNS entries of an implied service. Each project gets its own entries, even if it
     /// has no ready backend.
     fn implied(&self, service: ServiceView<'_>) -> Vec<Entry> {
-        let mut projects: BTreeMap<Option<String>, Vec<IpAddr>> = BTreeMap::new();
+        let mut projects: BTreeMap<Option<String>, [Vec<IpAddr>; 2]> = BTreeMap::new();
+        let is_named = self.named_backends(service);
         for backend in service.backends() {
-            let ips = projects.entry(backend.endpoint.project()).or_default();
+            let [named, ips] = projects.entry(backend.endpoint.project()).or_default();
             if self.is_ready(service, &backend) && self.has_endpoint(backend.node, backend.endpoint)
             {
                 ips.extend(backend.endpoint.ips());
+                named.extend(backend.endpoint.ips().filter(|_| is_named(&backend)));
             }
         }
-        let entries = projects.into_iter().flat_map(|(project, ips)| {
-            let own = Entry::service(service.name.clone(), ips.clone());
+        let entries = projects.into_iter().flat_map(|(project, [named, ips])| {
+            let own = Entry::service(service.name.clone(), named);
             [own, Entry::tasks(service.name, ips)]
                 .map(|entry| Entry { project: project.clone(), ..entry })
         });
         entries.collect()
+    }
+
+    /// Returns a test for the backends that the service's own name may resolve to. A service from
+    /// labels has no VIP, so DNS applies its preference for local backends, in each project.
+    fn named_backends(&self, service: ServiceView<'_>) -> impl Fn(&cluster::Backend<'_>) -> bool {
+        let mut served_here = BTreeSet::new();
+        if service.is_from_labels() {
+            let local = service.backends().filter(|it| service.is_preferred_on(self.me, it));
+            let ready = local.filter(|backend| self.is_ready(service, backend));
+            served_here.extend(ready.map(|backend| backend.endpoint.project()));
+        }
+        move |backend| {
+            self.is_ready(service, backend)
+                && (backend.node == self.me
+                    || served_here.is_empty()
+                    || !served_here.contains(&backend.endpoint.project()))
+        }
     }
 
     fn backends(&self, service: ServiceView<'_>) -> Vec<Backend> {

@@ -24,6 +24,11 @@ pub use networks::{
 pub(crate) use networks::{desired_network, desired_state_reusing};
 pub use policies::{ISOLATION, Ruling, Target, decide, policies_of, refusing};
 pub use published_paths::{PublishedPath, published_paths};
+#[doc(hidden)]
+pub use published_paths::{PublishedRange, published_ranges};
+
+#[doc(hidden)]
+pub use crate::host_port::places;
 pub use records::{Drained, OwnRecords, own_records, with_own};
 pub(crate) use records::{RecordGroup, stale_records};
 pub(crate) use services::ServicesProjection;

@@ -18,7 +18,7 @@ use weft_model::{
 };
 
 use self::{groups::Groups, published::PublishedPorts, table::Table};
-use super::published_paths::published_paths;
+use super::published_paths::published_ranges;
 use crate::{
     cluster::Cluster,
     state::{EndpointState, LocalState},
@@ -112,7 +112,7 @@ pub(super) fn network_policy(
     let restricts_endpoints =
         policies.by_name.values().any(|it| it.action == PolicyAction::Deny && !it.is_egress());
     let paths = if restricts_endpoints && !network.internal {
-        published_paths(me, cluster, state, network)
+        published_ranges(me, cluster, state, network)
     } else {
         Vec::new()
     };

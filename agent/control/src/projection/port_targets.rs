@@ -11,7 +11,7 @@ use std::{
 };
 
 use weft_desired::{AliasBlock, Frontend, HostPort, NetworkBalance, Pool, Uplink};
-use weft_model::{Cidr, Family, Label};
+use weft_model::{Cidr, Family, Label, Protocol};
 
 /// The backends and settings behind one host port.
 #[derive(Clone, Debug, PartialEq)]
@@ -21,6 +21,8 @@ pub(super) struct PublishedTarget {
     pub(super) owner: Option<IpAddr>,
     /// The port on the backends.
     pub(super) port: u16,
+    /// Whether `pool` serves a whole range, and therefore names no port.
+    pub(super) is_in_range: bool,
     pub(super) proxied: bool,
     /// The permitted clients of the port's address family. `None` permits all.
     pub(super) allow_from: Option<Vec<Cidr>>,
@@ -35,6 +37,8 @@ pub(super) struct Addresses<'a> {
 }
 
 type Frontends = BTreeMap<Frontend, Arc<Pool>>;
+/// The range on each alias. The data plane can share one slot table for each address and protocol.
+type RangePools = BTreeMap<(IpAddr, Protocol), Arc<Pool>>;
 
 impl Addresses<'_> {
     /// Assigns a target to each port, and adds the targets to `frontends`.
@@ -49,9 +53,18 @@ impl Addresses<'_> {
     ) -> BTreeMap<HostPort, (SocketAddr, PublishedTarget)> {
         let (kept, new): (Vec<_>, Vec<_>) =
             targets.into_iter().partition(|(at, target)| self.previous(at, target).is_some());
-        let mut ports = BTreeMap::new();
-        for (at, target) in kept.into_iter().chain(new) {
-            let to = self.alias(&at, &target, frontends);
+        let (mut ports, mut ranges) = (BTreeMap::new(), RangePools::new());
+        for (at, mut target) in kept.into_iter().chain(new) {
+            let to = self.alias(&at, &target, frontends, &ranges);
+            match to {
+                _ if !target.is_in_range => {}
+                Some(to) => drop(ranges.insert((to.ip(), at.protocol), Arc::clone(&target.pool))),
+                // A hashed port differs from the backends' port, so it needs a pool of its own.
+                None => {
+                    let backends = Arc::make_mut(&mut target.pool).backends.values_mut();
+                    backends.for_each(|backend| backend.port = Some(target.port));
+                }
+            }
             if let Some(to) = to.or_else(|| self.hashed(&at, &target, frontends)) {
                 frontends.insert(frontend(&at, to), Arc::clone(&target.pool));
                 ports.insert(at, (to, target));
@@ -71,6 +84,7 @@ impl Addresses<'_> {
         at: &HostPort,
         target: &PublishedTarget,
         frontends: &Frontends,
+        ranges: &RangePools,
     ) -> Option<SocketAddr> {
         let PublishedTarget { pool, owner, port, .. } = target;
         let was_free = |to: &SocketAddr| {
@@ -81,7 +95,10 @@ impl Addresses<'_> {
         let unused = self.block(at, target)?.starting_at(start);
         let unused = unused.map(|ip| SocketAddr::new(ip, *port)).filter(was_free);
         // Host ports with the same backends and settings share a frontend.
-        let fits = |to: &SocketAddr| frontends.get(&frontend(at, *to)).is_none_or(|it| it == pool);
+        let fits = |to: &SocketAddr| {
+            let range = ranges.get(&(to.ip(), at.protocol)).filter(|_| target.is_in_range);
+            frontends.get(&frontend(at, *to)).into_iter().chain(range).all(|it| it == pool)
+        };
         self.previous(at, target).into_iter().chain(unused).find(fits)
     }
 

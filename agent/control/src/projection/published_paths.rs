@@ -25,6 +25,31 @@ pub struct PublishedPath<'a> {
     pub backends: Vec<&'a Endpoint>,
 }
 
+/// A path and the ports that follow it.
+#[derive(Clone, Debug)]
+#[doc(hidden)]
+pub struct PublishedRange<'a> {
+    pub(super) first: PublishedPath<'a>,
+    pub(super) count: u16,
+}
+
+impl<'a> PublishedRange<'a> {
+    /// Returns the path of the host port `port`, if that is in the range.
+    pub fn at(&self, port: PolicyPort) -> Option<PublishedPath<'a>> {
+        let offset = port.port.get().checked_sub(self.first.port.port.get())?;
+        (port.protocol == self.first.port.protocol && offset < self.count).then(|| self.nth(offset))
+    }
+
+    fn nth(&self, offset: u16) -> PublishedPath<'a> {
+        let (port, target) = (after(self.first.port, offset), after(self.first.target, offset));
+        PublishedPath { port, target, ..self.first.clone() }
+    }
+}
+
+pub(super) fn after(first: PolicyPort, offset: u16) -> PolicyPort {
+    PolicyPort { port: first.port.saturating_add(offset), ..first }
+}
+
 /// Returns the ports of the network's services on all hosts, and the ports of its containers on the
 /// host `me`. Peers do not share the ports of their containers.
 pub fn published_paths<'a>(
@@ -33,6 +58,18 @@ pub fn published_paths<'a>(
     state: &'a LocalState,
     network: &Network,
 ) -> Vec<PublishedPath<'a>> {
+    let ranges = published_ranges(me, cluster, state, network);
+    ranges.iter().flat_map(|range| (0..range.count).map(|offset| range.nth(offset))).collect()
+}
+
+/// Returns the same ports as [`published_paths`], with one entry for each range.
+#[doc(hidden)]
+pub fn published_ranges<'a>(
+    me: NodeId,
+    cluster: &'a Cluster,
+    state: &'a LocalState,
+    network: &Network,
+) -> Vec<PublishedRange<'a>> {
     let hosts = Hosts::of(me, cluster, state, network);
     let mut paths = Vec::new();
     for service in cluster.services(network.id) {
@@ -45,7 +82,7 @@ pub fn published_paths<'a>(
                 cluster.members().map(|member| member.id).collect()
             };
             let port = PolicyPort { protocol: publication.protocol, port: publication.port };
-            paths.push(PublishedPath {
+            let first = PublishedPath {
                 addresses: hosts.listening(&nodes, publication.host_ip, port),
                 port,
                 target: PolicyPort { port: publication.target, ..port },
@@ -53,22 +90,24 @@ pub fn published_paths<'a>(
                     .backends_of(publication)
                     .map(|backend| backend.endpoint)
                     .collect(),
-            });
+            };
+            paths.push(PublishedRange { first, count: publication.count() });
         }
     }
     for local in state.endpoints.of(network.id) {
         paths.extend(local.ports.iter().filter_map(|published| {
             let protocol = published.protocol;
             let port = PolicyPort { protocol, port: NonZeroU16::new(published.host_port)? };
-            Some(PublishedPath {
+            let first = PublishedPath {
                 addresses: hosts.listening(&[me].into(), published.host_ip, port),
                 port,
                 target: PolicyPort { protocol, port: NonZeroU16::new(published.container_port)? },
                 backends: vec![&local.endpoint],
-            })
+            };
+            Some(PublishedRange { first, count: 1 })
         }));
     }
-    paths.retain(|path| !path.addresses.is_empty() && !path.backends.is_empty());
+    paths.retain(|it| !it.first.addresses.is_empty() && !it.first.backends.is_empty());
     paths
 }
 

@@ -14,8 +14,8 @@ use weft_desired::{
     ServicesStatus, Uplink, UplinkPools,
 };
 use weft_model::{
-    Cidr, Endpoint, EndpointId, Family, MacAddr, Network, NetworkId, NodeId, Prefer, Protocol,
-    Publication, PublishMode, RESET_AFTER, Service, Source, Spread,
+    Cidr, Endpoint, EndpointId, Family, MacAddr, Network, NetworkId, NodeId, Protocol, Publication,
+    PublishMode, RESET_AFTER, Service, Source, Spread,
 };
 
 use super::{
@@ -349,30 +349,36 @@ impl View<'_> {
             }
             let (source, _) = source_in_force(service, publication);
             let Publication { protocol, port, host_ip, .. } = *publication;
-            for at in host_ports(host_ip, protocol, port.get()) {
-                // A container's own port replaces an overlapping service port on its host.
-                let own = self.container_ports.get_or_init(|| PortIndex::of_containers(self.state));
-                if own.get(&at).is_some() {
-                    continue;
-                }
-                let target = Some(publication.target.get());
-                let ranges = publication.allow_from.ranges().iter().copied();
-                let ranges = ranges.filter(|range| range.family() == at.family);
-                let pool = Pool {
+            for first in host_ports(host_ip, protocol, port.get()) {
+                // The ports of a range share one pool, whose backends keep the frontend's port.
+                let target = (!publication.is_range()).then_some(publication.target.get());
+                let pool = Arc::new(Pool {
                     service: service.name.clone(),
-                    backends: self.backends(service, candidates(), at.family, target),
+                    backends: self.backends(service, candidates(), first.family, target),
                     spread: definition.map(|definition| definition.spread).unwrap_or_default(),
                     affinity: affinity(definition.and_then(|definition| definition.affinity)),
                     source,
-                };
-                let target = PublishedTarget {
-                    pool: Arc::new(pool),
-                    owner: service.vips.iter().copied().find(|ip| Family::of(*ip) == at.family),
-                    port: publication.target.get(),
-                    proxied: publication.proxy_protocol,
-                    allow_from: publication.is_restricted().then(|| ranges.collect()),
-                };
-                targets.entry(at).or_insert(target);
+                });
+                let owner = service.vips.iter().copied().find(|ip| Family::of(*ip) == first.family);
+                let ranges = publication.allow_from.ranges().iter().copied();
+                let ranges = ranges.filter(|range| range.family() == first.family);
+                for (port, target) in publication.pairs() {
+                    let at = HostPort { port, ..first };
+                    // A container's own port replaces an overlapping service port on its host.
+                    let own =
+                        self.container_ports.get_or_init(|| PortIndex::of_containers(self.state));
+                    if own.get(&at).is_some() {
+                        continue;
+                    }
+                    targets.entry(at).or_insert_with(|| PublishedTarget {
+                        pool: Arc::clone(&pool),
+                        owner,
+                        port: target,
+                        is_in_range: publication.is_range(),
+                        proxied: publication.proxy_protocol,
+                        allow_from: publication.is_restricted().then(|| ranges.clone().collect()),
+                    });
+                }
             }
         }
     }
@@ -422,6 +428,7 @@ impl View<'_> {
             pool: Arc::new(pool),
             owner,
             port: published.container_port,
+            is_in_range: false,
             proxied: false,
             allow_from: None,
         }
@@ -439,14 +446,7 @@ impl View<'_> {
         let ready =
             candidates.filter(|one| self.state.services.sends_to(service, one, self.warming_up));
         let mut ready: Vec<_> = ready.map(|backend| (backend, service.share(&backend))).collect();
-        // A backend in slow start must not get all of this host's connections.
-        let is_preferred = |(backend, share): &(cluster::Backend<'_>, u8)| {
-            backend.prefer() == Prefer::Local
-                && backend.node == me
-                && *share == 100
-                && weight(backend.endpoint) > 0
-        };
-        if ready.iter().any(is_preferred) {
+        if ready.iter().any(|(backend, _)| service.is_preferred_on(me, backend)) {
             ready.retain(|(backend, _)| backend.node == me);
         }
         let is_full_weight = ready.iter().all(|(_, share)| *share == 100);

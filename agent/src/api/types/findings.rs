@@ -121,6 +121,7 @@ findings! {
     ContainerDisconnected = "container-disconnected", Error;
     NomadRestartPolicy = "nomad-restart-policy", Warning;
     LabelInvalid = "label-invalid", Warning;
+    OptionIgnored = "option-ignored", Warning;
     IdentityUnknown = "identity-unknown", Error;
     EgressBypass = "egress-bypass", Error;
     NamesUnanswered = "names-unanswered", Error;

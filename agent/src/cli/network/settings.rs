@@ -7,7 +7,12 @@ use weft_model::{NetworkSettings, PortRange, parse};
 
 use crate::{
     api::types::{NetworkStatus, UpdateNetwork},
-    cli::{Client, agent_support, client::encode, findings::Changed, output::Output},
+    cli::{
+        Client, agent_support,
+        client::encode,
+        findings::Changed,
+        output::{self, Output},
+    },
 };
 
 /// Flags that enable features on a network.
@@ -25,17 +30,27 @@ pub(super) struct Settings {
 
 /// Update the settings of a network
 ///
-/// Each option replaces its previous list. Settings that you do not specify keep their values.
+/// --label-ports and --docker-api replace the previous list, and print the entries that they remove.
+/// Settings that you do not specify keep their values.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft network update appnet --label-ports 80,443,8000-8099
   weft network update appnet --docker-api traefik.
+  weft network update appnet --docker-api-add prometheus.io/
   weft network update appnet --no-label-ports")]
 pub(super) struct Update {
     /// Network name or ID
     network: String,
     #[command(flatten)]
     settings: Settings,
+    /// Add to the host ports that labels may publish
+    #[arg(long, value_name = "PORT[-PORT][/udp]", value_delimiter = ',')]
+    #[arg(conflicts_with_all = ["label_ports", "no_label_ports"])]
+    label_ports_add: Vec<PortRange>,
+    /// Add to the label prefixes of the Docker API, and enable it if necessary
+    #[arg(long, value_name = "PREFIX", value_delimiter = ',')]
+    #[arg(conflicts_with_all = ["docker_api", "no_docker_api"])]
+    docker_api_add: Vec<String>,
     /// Ignore service labels, and close the ports that they publish
     #[arg(long, conflicts_with = "label_ports")]
     no_label_ports: bool,
@@ -77,11 +92,14 @@ impl Settings {
 impl Update {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let has_flag = self.no_label_ports || self.no_docker_api || self.dismiss_conflicts;
+        let more = Settings { label_ports: self.label_ports_add, docker_api: self.docker_api_add };
+        let more = Some(more.checked()?).filter(|more| *more != NetworkSettings::NONE);
         let update = self.settings.request(agent).await?;
-        let mut update = update.or_else(|| has_flag.then(UpdateNetwork::default)).context(
-            "nothing to update: specify --label-ports, --docker-api, --no-label-ports, \
-             --no-docker-api or --dismiss-conflicts",
-        )?;
+        let mut update =
+            update.or_else(|| (has_flag || more.is_some()).then(UpdateNetwork::default)).context(
+                "nothing to update: specify --label-ports, --label-ports-add, --docker-api, \
+             --docker-api-add, --no-label-ports, --no-docker-api or --dismiss-conflicts",
+            )?;
         if self.no_label_ports {
             update.label_ports = Some(Vec::new());
         }
@@ -89,12 +107,43 @@ impl Update {
             update.docker_api = Some(None);
         }
         let path = format!("/v1/networks/{}", encode(&self.network));
+        if let Some(more) = &more {
+            agent_support::require_route(
+                agent,
+                "/v1/networks/{network}/settings",
+                "adding to a list",
+            )
+            .await?;
+            let _: NetworkStatus = agent.post(&format!("{path}/settings"), more).await?;
+        }
+        let before: NetworkStatus = agent.get(&path).await?;
         let status: NetworkStatus = agent.patch(&path, &update).await?;
+        warn_of_removed(&before.settings, &status, &update);
         if self.dismiss_conflicts {
             agent.delete::<()>(&format!("{path}/conflicts")).await?;
         }
         out.show_line(&status, &status.network.name)?;
         Changed::default().network(&status.network.name).warn_of_findings(agent).await;
         Ok(())
+    }
+}
+
+/// Names the entries that `update` has removed by replacing a list.
+fn warn_of_removed(before: &NetworkSettings, after: &NetworkStatus, update: &UpdateNetwork) {
+    let name = &after.network.name;
+    if let Some(ports) = &update.label_ports {
+        output::warn_of_removed(
+            format_args!("network {name} no longer lets labels publish"),
+            before.label_ports.iter().filter(|range| !range.is_within(ports)),
+            "; --label-ports-add adds to the list instead",
+        );
+    }
+    if let Some(prefixes) = &update.docker_api {
+        let is_kept = |old: &String| prefixes.iter().flatten().any(|new| old.starts_with(new));
+        output::warn_of_removed(
+            format_args!("the Docker API of network {name} no longer serves the label prefixes"),
+            before.docker_api.iter().flatten().filter(|old| !is_kept(old)),
+            "; --docker-api-add adds to the list instead",
+        );
     }
 }

@@ -83,6 +83,8 @@ pub(super) struct ContainerSummary {
     #[serde(default)]
     pub(super) id: String,
     pub(super) network_settings: Option<NetworkSettings>,
+    #[serde(default, deserialize_with = "nullable")]
+    pub(super) host_config: HostConfig,
     /// The container's names, each with a leading slash.
     names: Option<Vec<String>>,
     labels: Option<BTreeMap<String, String>>,
@@ -98,15 +100,44 @@ pub(super) struct ContainerInspect {
     /// The ID of the container's image.
     #[serde(default)]
     pub(super) image: String,
+    /// The time of creation, in the format of RFC 3339.
+    #[serde(default)]
+    pub(super) created: String,
     pub(super) config: ContainerConfig,
+    #[serde(default, deserialize_with = "nullable")]
+    pub(super) host_config: HostConfig,
     pub(super) network_settings: NetworkSettings,
     #[serde(default)]
     pub(super) state: ContainerState,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct HostConfig {
+    pub(super) network_mode: String,
+    /// The published ports, with keys such as `80/tcp`.
+    #[serde(deserialize_with = "nullable")]
+    pub(super) port_bindings: BTreeMap<String, Option<Vec<HostBinding>>>,
+    pub(super) publish_all_ports: bool,
+}
+
+/// The host side of a published port. An empty field selects the default.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct HostBinding {
+    pub(super) host_ip: String,
+    pub(super) host_port: String,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct ContainerState {
+    #[serde(default)]
+    pub(super) status: String,
+    #[serde(default)]
+    pub(super) running: bool,
+    #[serde(default)]
+    pub(super) paused: bool,
     /// The health status, or `None` if the container has no health check.
     #[serde(default)]
     pub(super) health: Option<Health>,
@@ -142,6 +173,15 @@ pub(super) struct NetworkSettings {
     pub(super) sandbox_key: PathBuf,
     #[serde(default, deserialize_with = "nullable")]
     pub(super) networks: BTreeMap<String, EndpointSettings>,
+    /// The ports that Docker's own drivers publish.
+    #[serde(default, deserialize_with = "nullable")]
+    ports: BTreeMap<String, Option<Vec<HostBinding>>>,
+}
+
+impl NetworkSettings {
+    pub(super) fn has_host_ports(&self) -> bool {
+        self.ports.values().flatten().any(|bindings| !bindings.is_empty())
+    }
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -151,6 +191,8 @@ pub(super) struct EndpointSettings {
     pub(super) endpoint_id: String,
     #[serde(default)]
     pub(super) aliases: Option<Vec<String>>,
+    #[serde(default, deserialize_with = "nullable")]
+    pub(super) driver_opts: BTreeMap<String, String>,
     /// Legacy container links, each as `CONTAINER:ALIAS`.
     #[serde(default)]
     pub(super) links: Option<Vec<String>>,
@@ -214,8 +256,9 @@ impl Client {
         self.call(Method::GET, &format!("/containers/{id}/json"), None).await
     }
 
-    pub(super) async fn running_containers(&self) -> Result<Vec<ContainerSummary>, ClientError> {
-        self.call(Method::GET, "/containers/json", None).await
+    /// Lists all containers, including those that are not running.
+    pub(super) async fn containers(&self) -> Result<Vec<ContainerSummary>, ClientError> {
+        self.call(Method::GET, "/containers/json?all=true", None).await
     }
 
     /// Returns the labels of an image, which its containers inherit.

@@ -2,7 +2,8 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
+    sync::{Arc, MutexGuard, PoisonError},
+    time::UNIX_EPOCH,
 };
 
 use weft_model::{Chain, Endpoint, EndpointId, Labels, NetworkId};
@@ -16,32 +17,65 @@ use super::{
     registry::{RegistryState, SandboxAttachment},
 };
 use crate::{
-    engines::naming::use_id,
+    api::findings::Reporter,
+    engines::{
+        inspected::{Inspected, ignored_labels, shared_identity},
+        naming::use_id,
+    },
     health::{EngineContainer, EngineHealth},
     host::bandwidth::{BANDWIDTH_LABEL, Bandwidth},
     labels,
 };
 use weft_control::{
+    cluster::RunState,
     refusal::{Refusal, RefusalKind},
     request::Description,
 };
 
 impl Driver {
-    /// Updates the names, labels, bandwidth limit and health of a container's endpoints from a
-    /// Docker inspection.
+    /// Updates the names, labels, bandwidth limit, health and ports of a container's endpoints from
+    /// a Docker inspection. For a container that shares a network namespace, it updates the owner.
     pub(super) async fn describe(&self, container: &str) -> Result<(), Refusal> {
-        let inspected = match self.inspect(container).await {
-            Ok(inspected) => inspected,
-            // The container has been removed.
-            Err(error) if error.is_missing() => {
-                self.forget_container(container);
-                return Ok(());
+        let root = self.inventory.borrow().root(container).to_owned();
+        let inspected = self.inspect(container).await?;
+        let root = match inspected {
+            Some((details, inspected)) if details.owner.is_none() => {
+                return self.describe_owner(details, inspected).await;
             }
-            Err(error) => {
-                let why = Chain(&error).to_string();
-                return Err(Refusal::new(RefusalKind::Unavailable, why));
+            Some((details, _)) => {
+                self.note_details(container, Some(details));
+                self.inventory.borrow().root(container).to_owned()
             }
+            None => root,
         };
+        // An owner without endpoints is not in the inventory.
+        if self.inventory.borrow().get(&root).is_none() {
+            return Ok(());
+        }
+        match self.inspect(&root).await? {
+            Some((details, inspected)) => self.describe_owner(details, inspected).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Records a container that shares a network namespace, without updating its owner.
+    pub(super) async fn note_member(&self, container: &str) {
+        if let Ok(Some((details, _))) = self.inspect(container).await {
+            self.note_details(container, Some(details));
+        }
+    }
+
+    async fn describe_owner(
+        &self,
+        details: Inspected,
+        inspected: ContainerInspect,
+    ) -> Result<(), Refusal> {
+        // A container that has never started has nothing to apply. This result must not replace
+        // that of a later inspection.
+        if inspected.state.status == "created" {
+            return Ok(());
+        }
+        let mut findings = Vec::new();
         // The container's DNS queries wait for its description, so the order must be known first.
         self.note_lookup_order(&inspected).await;
         let (mut endpoints, mut limited) = (BTreeSet::new(), Ok(()));
@@ -61,20 +95,52 @@ impl Driver {
             };
             let network = local.endpoint.network;
             let selected = labels::selected(&snapshot.cluster, network);
-            let description =
-                names::description(&inspected, settings, Labels::from_iter(defaults), &selected);
+            let (members, mut own) =
+                (self.inventory.borrow().members_of(&inspected.id), Labels::from_iter(defaults));
+            shared_identity(&members, &details.labels).mark(&selected, &mut own);
+            let description = names::description(&inspected, settings, own, &selected);
+            if let Some(network) = snapshot.cluster.network(network).map(|it| &it.name) {
+                let owner = (&description.name, &description.labels);
+                findings.extend(ignored_labels(&members, owner, network));
+                findings.extend(names::ignored_options(
+                    &inspected,
+                    settings,
+                    &description,
+                    network,
+                ));
+            }
             limited = limited.and(self.limit(network, &joined, &description.labels).await);
             self.update_endpoint(joined.endpoint, &local.endpoint, description, &inspected.id)
                 .await?;
         }
         let health = inspected.state.health.as_ref().map(|h| EngineHealth::from_docker(&h.status));
+        self.note_details(&inspected.id, (!endpoints.is_empty()).then_some(details));
         self.note_container(&inspected.id, &endpoints, health.unwrap_or_default());
-        limited
+        self.ignored().entry(inspected.id.clone()).or_default().set(findings);
+        limited.and(self.repair_ports(&inspected).await)
     }
 
-    /// Inspects a container, omitting Compose labels that it inherited from its image.
-    async fn inspect(&self, container: &str) -> Result<ContainerInspect, ClientError> {
-        let mut inspected = self.client.container(container).await?;
+    /// Inspects a container. If it has been removed, forgets it and returns `None`.
+    async fn inspect(&self, id: &str) -> Result<Option<(Inspected, ContainerInspect)>, Refusal> {
+        let outcome = async {
+            let inspected = self.client.container(id).await?;
+            Ok::<_, ClientError>((details(&inspected), self.without_inherited(inspected).await?))
+        };
+        match outcome.await {
+            Ok(found) => Ok(Some(found)),
+            Err(error) if error.is_missing() => {
+                self.forget_container(id);
+                Ok(None)
+            }
+            Err(error) => Err(Refusal::new(RefusalKind::Unavailable, Chain(&error).to_string())),
+        }
+    }
+
+    /// Removes the Compose labels that a container inherited from its image.
+    async fn without_inherited(
+        &self,
+        mut inspected: ContainerInspect,
+    ) -> Result<ContainerInspect, ClientError> {
         if names::lacks_service_alias(&inspected)
             && let Some(labels) = &mut inspected.config.labels
         {
@@ -170,6 +236,48 @@ impl Driver {
 
     pub(super) fn forget_container(&self, id: &str) {
         self.lookup_order().remove(id);
+        self.ignored().remove(id);
         self.note_container(id, &BTreeSet::new(), EngineHealth::Unchecked);
+        self.note_details(id, None);
+    }
+
+    fn note_details(&self, id: &str, details: Option<Inspected>) {
+        self.inventory.send_if_modified(|known| {
+            let is_changed = known.get(id).map(Arc::as_ref) != details.as_ref();
+            match details {
+                _ if !is_changed => {}
+                Some(details) => Arc::make_mut(known).insert(details),
+                None => Arc::make_mut(known).remove(id),
+            }
+            is_changed
+        });
+    }
+
+    fn ignored(&self) -> MutexGuard<'_, BTreeMap<String, Reporter>> {
+        self.ignored.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn details(inspected: &ContainerInspect) -> Inspected {
+    let ContainerInspect { config, state, .. } = inspected;
+    let owner = Inspected::owner_in(&inspected.host_config.network_mode);
+    // Docker reports no ports for a container without its own network namespace.
+    let exposed = config.exposed_ports.iter().filter(|_| owner.is_none());
+    let created = humantime::parse_rfc3339(&inspected.created).ok();
+    let health = state.health.as_ref().map(|health| EngineHealth::from_docker(&health.status));
+    Inspected {
+        id: inspected.id.clone(),
+        name: inspected.name.clone(),
+        labels: config.labels.clone().unwrap_or_default(),
+        ports: exposed.flat_map(BTreeMap::keys).cloned().collect(),
+        created: created.and_then(|at| Some(at.duration_since(UNIX_EPOCH).ok()?.as_secs())),
+        state: match health.unwrap_or_default() {
+            _ if state.paused || !state.running => RunState::Stopped,
+            EngineHealth::Unchecked => RunState::Running,
+            EngineHealth::Healthy => RunState::Healthy,
+            EngineHealth::Starting => RunState::Starting,
+            EngineHealth::Unhealthy => RunState::Unhealthy,
+        },
+        owner,
     }
 }

@@ -60,6 +60,9 @@ pub(super) struct Range {
     pub(super) subnet: Subnet,
     /// Whether weft chose the subnet because the user did not specify one.
     pub(super) picked: bool,
+    /// Whether the user specified the size of such a subnet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) sized: bool,
     /// The range for dynamically allocated addresses (`--ip-range`).
     pub(super) part: Option<IpNet>,
     pub(super) gateway: Option<IpAddr>,
@@ -249,6 +252,10 @@ impl DesiredNetwork {
 
 impl Range {
     fn differences(&self, pool: &weft_model::Pool) -> Vec<String> {
+        let len = self.subnet.prefix_len();
+        if self.sized && len != pool.subnet.prefix_len() {
+            return vec![format!("its subnet {0} is not a /{len} (use --subnet {0})", pool.subnet)];
+        }
         // A subnet that weft chose is only a placeholder for Docker to display, so it may differ.
         if self.picked {
             return Vec::new();
@@ -333,6 +340,7 @@ mod tests {
         Range {
             subnet: subnet.parse().unwrap(),
             picked: false,
+            sized: false,
             part: None,
             gateway: None,
             aux: BTreeMap::new(),
@@ -404,6 +412,8 @@ mod tests {
             ..DesiredNetwork::default()
         };
         assert!(other.check_same(&app).unwrap_err().message.contains("--subnet 10.1.0.0/24"));
+        let sized = Range { picked: true, sized: true, ..range("10.9.0.0/22") };
+        assert!(sized.differences(&app.pools[0])[0].contains("/22"));
         let picked = Range { picked: true, ..range("10.9.0.0/24") };
         assert!(
             DesiredNetwork { ranges: vec![picked], internal: true, ..DesiredNetwork::default() }

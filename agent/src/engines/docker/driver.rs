@@ -31,6 +31,7 @@ use crate::{
         types::FindingId,
     },
     control::{Control, Snapshots},
+    engines::inspected::Inventory,
     health::EngineContainers,
 };
 use weft_control::{
@@ -69,6 +70,12 @@ pub(super) struct Driver {
     pub(super) changed: watch::Sender<()>,
     /// The Docker container and health status of each local endpoint.
     pub(super) containers: watch::Sender<Arc<EngineContainers>>,
+    /// The containers that have an endpoint or share another container's network namespace.
+    pub(super) inventory: watch::Sender<Arc<Inventory>>,
+    /// The findings about each container's options.
+    pub(super) ignored: Mutex<BTreeMap<String, Reporter>>,
+    /// Docker's calls that move published ports share this lock. A repair takes it alone.
+    pub(super) publishing: tokio::sync::RwLock<()>,
 }
 
 #[derive(Clone, Copy)]
@@ -103,6 +110,9 @@ impl Driver {
             unread_binding: Reporter::default(),
             changed: watch::channel(()).0,
             containers: watch::Sender::default(),
+            inventory: watch::Sender::default(),
+            ignored: Mutex::default(),
+            publishing: tokio::sync::RwLock::default(),
         }
     }
 
@@ -268,12 +278,10 @@ impl Driver {
         for range in wanted.ranges.iter_mut().filter(|range| range.picked) {
             let mut others = cluster.networks().flat_map(|network| &network.pools);
             if others.any(|pool| pool.subnet.overlaps(range.subnet.net())) {
-                let family = range.subnet.family();
+                let kind = (range.subnet.family(), range.sized.then(|| range.subnet.prefix_len()));
                 let random = rand::random();
-                range.subnet = self
-                    .registry
-                    .read(|known| pools::fresh(known, cluster, family, random))
-                    .await?;
+                range.subnet =
+                    self.registry.read(|known| pools::fresh(known, cluster, kind, random)).await?;
                 range.gateway = None;
             }
         }

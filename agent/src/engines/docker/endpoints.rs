@@ -8,15 +8,15 @@ use weft_model::{Chain, EndpointId, Family, Label, Labels, MacAddr, Network};
 use super::{
     client::NetworkInspect,
     driver::{API_TIMEOUT, Driver},
-    names, ports,
+    names,
     protocol::{
         CreateEndpoint, EndpointCreated, EndpointRef, EngineId, InterfaceName, InterfaceResponse,
-        Join, Joined, ProgramExternalConnectivity,
+        Join, Joined,
     },
-    registry::{DockerEndpoint, DockerNetwork, RegistryState, SandboxAttachment},
+    registry::{DockerEndpoint, DockerNetwork, SandboxAttachment},
 };
 use crate::{
-    api::types::{Attach, PublishedPort, Sandbox},
+    api::types::{Attach, Sandbox},
     engines::{naming::use_id, retry::with_retry},
     host::clock,
     labels,
@@ -88,7 +88,8 @@ impl Driver {
             ))
         })?;
         let gateway = |family| {
-            let pool = network.pool(family).filter(|_| docker.wanted.gateway);
+            let pool =
+                network.pool(family).filter(|_| docker.wanted.gateway && endpoint.has(family));
             pool.map(|pool| pool.gateway.to_string())
         };
         Ok(Joined {
@@ -106,56 +107,6 @@ impl Driver {
     /// Handles `DeleteEndpoint`. Idempotent.
     pub(super) async fn delete_endpoint(&self, req: EndpointRef) -> Result<(), Refusal> {
         self.forget_endpoint(&req.endpoint_id).await
-    }
-
-    /// Handles `ProgramExternalConnectivity` by publishing the ports of a container whose default
-    /// route uses this endpoint.
-    pub(super) async fn program_ports(
-        &self,
-        req: ProgramExternalConnectivity,
-    ) -> Result<(), Refusal> {
-        let docker = self.docker_network(&req.network_id).await?;
-        if !docker.wanted.gateway {
-            // Docker publishes the ports itself, through `docker_gwbridge`.
-            return Ok(());
-        }
-        let mut requests = ports::requests(&req.options)?;
-        let network = self.bind(&req.network_id).await?;
-        if requests.iter().any(|request| request.host_ip.is_none()) {
-            let default = match docker.wanted.binding {
-                Some(address) => Some(address),
-                None => self.default_binding().await,
-            };
-            ports::bind_by_default(&mut requests, default);
-        }
-        ports::limit_to_family(&mut requests, &req.options, &network);
-        let id = &req.endpoint_id;
-        let endpoint = self.joined(id).await.ok_or_else(|| {
-            Refusal::missing(format!(
-                "endpoint {id} is not attached to a sandbox; restart the container"
-            ))
-        })?;
-        let opened = self.control.open_ports(endpoint, requests).await?;
-        for PublishedPort { host_ip, host_port, container_port, protocol } in opened {
-            tracing::info!(%endpoint, ?host_ip, host_port, container_port, %protocol, "published port for Docker");
-        }
-        Ok(())
-    }
-
-    /// Handles `RevokeExternalConnectivity`, which Docker sends when the container stops or its
-    /// default route moves to another network. Idempotent.
-    pub(super) async fn revoke_ports(&self, req: EndpointRef) -> Result<(), Refusal> {
-        match self.joined(&req.endpoint_id).await {
-            Some(endpoint) => self.control.close_ports(endpoint).await,
-            None => Ok(()),
-        }
-    }
-
-    /// Returns the weft endpoint ID of a Docker endpoint that has joined a sandbox.
-    async fn joined(&self, id: &EngineId) -> Option<EndpointId> {
-        let joined =
-            |known: &RegistryState| known.endpoints.get(id)?.joined.as_ref().map(|j| j.endpoint);
-        self.registry.read(joined).await
     }
 
     pub(super) async fn forget_endpoint(&self, id: &EngineId) -> Result<(), Refusal> {
@@ -342,7 +293,8 @@ impl NetworkInspect {
     }
 }
 
-/// Checks that an endpoint has exactly one address in each of the network's subnets.
+/// Checks that an endpoint has exactly one address in each of the network's subnets. From Docker 28,
+/// a container that has IPv6 disabled gets only its IPv4 address.
 fn check_addresses(network: &Network, addresses: &[IpAddr]) -> Result<(), Refusal> {
     for pool in &network.pools {
         let family = pool.subnet.family();
@@ -354,6 +306,7 @@ fn check_addresses(network: &Network, addresses: &[IpAddr]) -> Result<(), Refusa
                     format!("{ip} is outside subnet {} of network {}", pool.subnet, network.name),
                 );
             }
+            None if family == Family::V6 && !addresses.is_empty() => {}
             None => {
                 return refuse(
                     "addresses",
@@ -365,7 +318,7 @@ fn check_addresses(network: &Network, addresses: &[IpAddr]) -> Result<(), Refusa
             }
         }
     }
-    if addresses.len() > network.pools.len() {
+    if addresses.iter().any(|ip| network.pool_of(*ip).is_none()) {
         refuse(
             "addresses",
             format!("the endpoint has more addresses than network {} has subnets", network.name),

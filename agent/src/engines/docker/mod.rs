@@ -7,10 +7,10 @@
 
 mod addresses;
 mod client;
+mod connectivity;
 mod containers;
 mod default_binding;
 mod desired;
-mod details;
 mod driver;
 mod endpoints;
 mod gateway_bridge;
@@ -51,6 +51,7 @@ use crate::{
     config::Config,
     control::{Control, Snapshots},
     dns::Listeners,
+    engines::inspected::Inventory,
     health::EngineContainers,
     host::socket::{self, SocketError},
 };
@@ -103,6 +104,11 @@ impl Handle {
     /// Subscribes to the Docker container and health status of each local endpoint.
     pub fn containers(&self) -> watch::Receiver<Arc<EngineContainers>> {
         self.driver.containers.subscribe()
+    }
+
+    /// Subscribes to the details of the containers that use a local endpoint.
+    pub(crate) fn inventory(&self) -> watch::Receiver<Arc<Inventory>> {
+        self.driver.inventory.subscribe()
     }
 
     /// Sets a container's restart policy to `no`. Succeeds if the container does not exist.

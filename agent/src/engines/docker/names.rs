@@ -9,7 +9,11 @@ use super::{
     protocol::EngineId,
 };
 use crate::{
-    engines::naming::Names,
+    api::{
+        findings::{Found, found},
+        types::FindingId,
+    },
+    engines::{audit::subject, naming::Names},
     labels::{self, Selected},
 };
 use weft_control::{limits::MAX_FIELD_BYTES, request::Description};
@@ -17,6 +21,7 @@ use weft_control::{limits::MAX_FIELD_BYTES, request::Description};
 pub(super) const PROJECT: &str = "com.docker.compose.project";
 const SERVICE: &str = "com.docker.compose.service";
 const ONE_OFF: &str = "com.docker.compose.oneoff";
+const ENDPOINT_OPTIONS: &str = "com.docker.network.endpoint.";
 const STACK: &str = "com.docker.stack.namespace";
 const SWARM_SERVICE: &str = "com.docker.swarm.service.name";
 
@@ -66,6 +71,34 @@ pub(super) fn description(
         }
     }
     Description { name, aliases, service, labels: labels::for_record(labels, defaults, selected) }
+}
+
+/// Reports the aliases and driver options of an endpoint that `description` does not apply.
+pub(super) fn ignored_options(
+    container: &ContainerInspect,
+    settings: &EndpointSettings,
+    Description { name, aliases, .. }: &Description,
+    network: &Label,
+) -> Option<Found> {
+    let given = settings.aliases.iter().flatten();
+    let given = given.filter(|text| Some(text.as_str()) != container.id.get(..12));
+    let of_aliases = given.filter_map(|text| match DnsName::askable(text) {
+        Ok(alias) if alias.as_str() == name.as_str() || aliases.contains(&alias) => None,
+        Ok(_) => Some(format!("alias {text:?} (all aliases exceed {MAX_FIELD_BYTES} bytes)")),
+        Err(_) if text.contains('*') => Some(format!("alias {text:?} (wildcards are unsupported)")),
+        Err(_) => Some(format!("alias {text:?} (not a valid DNS name)")),
+    });
+    // Docker applies the options with this prefix itself, whatever the driver.
+    let options = settings.driver_opts.keys().filter(|key| !key.starts_with(ENDPOINT_OPTIONS));
+    let all: Vec<_> =
+        of_aliases.chain(options.map(|key| format!("driver option {key:?}"))).collect();
+    let more = if all.len() > 1 { format!(", and {} more", all.len() - 1) } else { String::new() };
+    Some(found(
+        FindingId::OptionIgnored,
+        subject(name, network),
+        format!("weft ignores an option of container {name}: {}{more}", all.first()?),
+        "remove the option, or list each name as an alias; then connect the container again",
+    ))
 }
 
 /// Returns whether the container has a Compose service label without the alias that Compose adds.

@@ -140,6 +140,7 @@ fn swarm_ranges<'a>(data: impl Iterator<Item = &'a IpamData>) -> Result<Vec<Rang
         Ok(Range {
             subnet,
             picked: false,
+            sized: false,
             part: None,
             gateway: data.gateway.map(|net| net.addr()),
             aux: BTreeMap::new(),

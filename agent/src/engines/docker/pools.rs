@@ -7,6 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use ipnet::IpNet;
 use weft_model::{Driver, Family, Label, Network, NetworkId, Subnet};
 
 use super::{
@@ -16,7 +17,7 @@ use super::{
 };
 use weft_control::{
     cluster::Cluster,
-    definition::{Carriers, free_subnet, unique_local},
+    definition::{Carriers, free_subnet, free_subnet_of_size, unique_local},
     refusal::{Refusal, RefusalKind, refuse},
 };
 
@@ -50,7 +51,12 @@ pub(super) fn grant(
         ));
     }
     let name = named_network(&req.options)?;
-    let range = match req.pool {
+    // From Docker 29, a subnet such as `0.0.0.0/22` requests any subnet of that size.
+    let (sized, given) = match req.pool {
+        Some(net) if net.addr().is_unspecified() => (Some(net.prefix_len()), None),
+        given => (None, given),
+    };
+    let range = match given {
         Some(net) => {
             let subnet = Subnet::try_from(net)
                 .map_err(|error| Refusal::field("subnets", error.to_string()))?;
@@ -59,7 +65,11 @@ pub(super) fn grant(
         None if req.sub_pool.is_some() => {
             return refuse("ip_ranges", "--ip-range requires --subnet");
         }
-        None => range(pick(known, cluster, name.as_ref(), req.v6, random)?, true, req),
+        None => {
+            let family = if req.v6 { Family::V6 } else { Family::V4 };
+            let subnet = pick(known, cluster, name.as_ref(), (family, sized), random)?;
+            Range { sized: sized.is_some(), ..range(subnet, true, req) }
+        }
     };
     let id = format!("weft/{}", NetworkId::from(random).short());
     let subnet = range.subnet;
@@ -75,22 +85,30 @@ pub(super) fn by_name<'a>(
     cluster.find_network(name.as_str()).filter(|network| network.name == *name)
 }
 
-/// Returns a subnet that no weft network or Docker pool uses.
+/// Returns a subnet that no weft network or Docker pool uses, with the prefix length `len` if that
+/// is given.
 pub(super) fn fresh(
     known: &RegistryState,
     cluster: &Cluster,
-    family: Family,
+    (family, len): (Family, Option<u8>),
     random: [u8; 16],
 ) -> Result<Subnet, Refusal> {
     let pooled: Vec<Subnet> = known.pools.values().map(|pool| pool.range.subnet).collect();
-    match family {
-        Family::V4 => free_subnet(Carriers::All, cluster, &pooled),
-        Family::V6 => Ok(unique_local(NetworkId::from(random))),
+    let random = unique_local(NetworkId::from(random));
+    match (family, len) {
+        (Family::V4, None) => free_subnet(Carriers::All, cluster, &pooled),
+        (Family::V4, Some(len)) => free_subnet_of_size(Carriers::All, cluster, &pooled, len),
+        (Family::V6, None) => Ok(random),
+        (Family::V6, Some(len)) => {
+            let net =
+                IpNet::new(random.net().addr(), len).map_or_else(|_| random.net(), |it| it.trunc());
+            Subnet::try_from(net).map_err(|error| Refusal::field("subnets", error.to_string()))
+        }
     }
 }
 
 fn range(subnet: Subnet, picked: bool, req: &RequestPool) -> Range {
-    Range { subnet, picked, part: req.sub_pool, gateway: None, aux: BTreeMap::new() }
+    Range { subnet, picked, sized: false, part: req.sub_pool, gateway: None, aux: BTreeMap::new() }
 }
 
 fn named_network(options: &BTreeMap<String, String>) -> Result<Option<Label>, Refusal> {
@@ -113,17 +131,20 @@ fn pick(
     known: &RegistryState,
     cluster: &Cluster,
     name: Option<&Label>,
-    v6: bool,
+    (family, len): (Family, Option<u8>),
     random: [u8; 16],
 ) -> Result<Subnet, Refusal> {
-    let family = if v6 { Family::V6 } else { Family::V4 };
-    let subnet = |network: &Network| network.pool(family).map(|pool| pool.subnet);
+    let subnet = |network: &Network| {
+        let subnet = network.pool(family).map(|pool| pool.subnet);
+        subnet.filter(|subnet| len.is_none_or(|len| len == subnet.prefix_len()))
+    };
     if let Some(network) = name.and_then(|name| by_name(cluster, name)) {
         return subnet(network).ok_or_else(|| {
             let name = &network.name;
+            let size = len.map(|len| format!(" of size /{len}")).unwrap_or_default();
             Refusal::field(
                 "subnets",
-                format!("network {name} has no {family} subnet; do not request one for the Docker network"),
+                format!("network {name} has no {family} subnet{size}; do not request one for the Docker network"),
             )
         });
     }
@@ -139,7 +160,7 @@ fn pick(
         .filter(|subnet| !pooled.contains(subnet));
     match (open.next(), open.next()) {
         (Some(only), None) if name.is_none() => Ok(only),
-        _ => fresh(known, cluster, family, random),
+        _ => fresh(known, cluster, (family, len), random),
     }
 }
 
@@ -192,10 +213,28 @@ mod tests {
     }
 
     #[test]
+    fn subnet_has_the_requested_size() {
+        let app = network(1, "app");
+        let cluster = Builder::default().node(1).network(1, &app).build();
+        for (pool, v6, len) in
+            [("0.0.0.0/22", false, 22), ("0.0.0.0/28", false, 28), ("::/96", true, 96)]
+        {
+            let request = ask(serde_json::json!({"Pool": pool, "V6": v6}));
+            let mut known = RegistryState::default();
+            let [one, other] = [1, 2].map(|n| grant(&mut known, &cluster, &request, [n; 16], 0));
+            let (one, other) = (one.unwrap().1, other.unwrap().1);
+            assert_eq!((one.prefix_len(), one.overlaps(other.net())), (len, false), "{pool}");
+        }
+    }
+
+    #[test]
     fn invalid_pool_requests_are_rejected() {
         let cluster = Builder::default().node(1).build();
         for (json, word) in [
             (serde_json::json!({"Pool": "10.1.0.0/30"}), "10.1.0.0/30"),
+            (serde_json::json!({"Pool": "0.0.0.0/8"}), "/8"),
+            (serde_json::json!({"Pool": "0.0.0.0/30"}), "/30"),
+            (serde_json::json!({"Pool": "::/128", "V6": true}), "prefix length"),
             (serde_json::json!({"Pool": "", "SubPool": "10.1.0.0/25"}), "--subnet"),
             (serde_json::json!({"Pool": "", "Options": {"io": "1"}}), "io=1"),
         ] {

@@ -7,9 +7,12 @@ use std::{
 
 use serde::Deserialize as _;
 use serde_json::Value;
-use weft_model::{Family, Network, Protocol};
+use weft_model::{Family, PortSpan, Protocol, parse};
 
-use super::protocol::PortBinding;
+use super::{
+    client::{ContainerInspect, HostBinding},
+    protocol::PortBinding,
+};
 use crate::api::types::PortRequest;
 use weft_control::refusal::{Refusal, refuse};
 
@@ -36,6 +39,42 @@ pub(super) fn requests(options: &BTreeMap<String, Value>) -> Result<Vec<PortRequ
     Ok(requests)
 }
 
+/// Returns the same requests as [`requests`], from the container's configuration.
+///
+/// # Errors
+///
+/// Fails if a mapping is malformed or uses an unsupported protocol.
+pub(super) fn configured(container: &ContainerInspect) -> Result<Vec<PortRequest>, Refusal> {
+    let (host, any) = (&container.host_config, [HostBinding::default()]);
+    let exposed = container.config.exposed_ports.iter().flat_map(BTreeMap::keys);
+    let exposed =
+        exposed.filter(|it| host.publish_all_ports && !host.port_bindings.contains_key(*it));
+    let bound = host.port_bindings.iter().map(|(port, all)| (port, all.as_deref()));
+    let mut requests = Vec::new();
+    for (port, bindings) in bound.chain(exposed.map(|port| (port, None))) {
+        for binding in bindings.filter(|all| !all.is_empty()).unwrap_or(&any) {
+            let invalid = |why| Refusal::field("ports", format!("cannot publish {port}: {why}"));
+            requests.push(configured_request(port, binding).map_err(invalid)?);
+        }
+    }
+    requests.sort_by_key(flexibility);
+    Ok(requests)
+}
+
+fn configured_request(port: &str, binding: &HostBinding) -> Result<PortRequest, String> {
+    let (port, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
+    let host_ip = Some(binding.host_ip.as_str()).filter(|ip| !ip.is_empty());
+    let host_ports = Some(binding.host_port.as_str()).filter(|it| !["", "0"].contains(it));
+    let host_ports = host_ports.map(str::parse::<PortSpan>).transpose()?;
+    Ok(PortRequest {
+        host_ip: host_ip.map(parse::address).transpose()?,
+        host_port: host_ports.map(|it| it.first.get()),
+        host_port_last: host_ports.map(|it| it.last.get()),
+        container_port: parse::port(port)?.get(),
+        protocol: parse::protocol(protocol)?,
+    })
+}
+
 /// Sets the host address of the requests that have none. As in Docker, a `default` of 0.0.0.0 stands
 /// for all addresses of both IP families.
 pub(super) fn bind_by_default(requests: &mut [PortRequest], default: Option<IpAddr>) {
@@ -45,18 +84,17 @@ pub(super) fn bind_by_default(requests: &mut [PortRequest], default: Option<IpAd
     }
 }
 
-/// Leaves the other IP family's host ports to the container's other gateway, if it can have one.
-/// Docker passes all mappings to both gateways.
-pub(super) fn limit_to_family(
-    requests: &mut Vec<PortRequest>,
-    options: &BTreeMap<String, Value>,
-    network: &Network,
-) {
-    let is_split = options.get(SPLIT_GATEWAYS) == Some(&Value::Bool(true));
-    let any = match (network.pool(Family::V4), network.pool(Family::V6)) {
-        (None, _) => Ipv6Addr::UNSPECIFIED.into(),
-        (_, None) if is_split => Ipv4Addr::UNSPECIFIED.into(),
-        _ => return,
+/// Returns whether another endpoint is the container's IPv6 gateway.
+pub(super) fn is_split(options: &BTreeMap<String, Value>) -> bool {
+    options.get(SPLIT_GATEWAYS) == Some(&Value::Bool(true))
+}
+
+/// Leaves the other IP family's host ports to the container's other gateway, if it has one. Docker
+/// passes all mappings to both gateways.
+pub(super) fn limit_to_family(requests: &mut Vec<PortRequest>, family: Family) {
+    let any = match family {
+        Family::V4 => Ipv4Addr::UNSPECIFIED.into(),
+        Family::V6 => Ipv6Addr::UNSPECIFIED.into(),
     };
     requests
         .retain_mut(|request| Family::of(*request.host_ip.get_or_insert(any)) == Family::of(any));
@@ -121,15 +159,27 @@ mod tests {
 
     #[test]
     fn split_gateways_publish_their_own_family() {
-        let network = weft_control::fixture::network(1, "four");
         let map = json!([{"Proto": 6, "Port": 80}, {"Proto": 6, "Port": 81, "HostIP": "::1"}]);
-        for (is_split, expected) in [(false, 2), (true, 1)] {
-            let mut requests = read(map.clone()).unwrap();
-            let options = BTreeMap::from([(SPLIT_GATEWAYS.to_owned(), json!(is_split))]);
-            limit_to_family(&mut requests, &options, &network);
-            assert_eq!(requests.len(), expected);
-            assert_eq!(requests[0].host_ip, is_split.then_some([0, 0, 0, 0].into()));
-        }
+        let mut requests = read(map).unwrap();
+        limit_to_family(&mut requests, Family::V4);
+        assert_eq!(Vec::from_iter(requests.iter().map(|it| it.host_ip)), [Some([0; 4].into())]);
+    }
+
+    #[test]
+    fn configuration_yields_the_mappings_of_the_plugin_call() {
+        let container = serde_json::from_value(json!({
+            "Id": "a", "Name": "/a", "NetworkSettings": {},
+            "Config": {"ExposedPorts": {"80/tcp": {}, "53/udp": {}}},
+            "HostConfig": {"PublishAllPorts": true, "PortBindings": {"80/tcp": [
+                {"HostIp": "", "HostPort": "9000-9009"}, {"HostIp": "::1", "HostPort": "8090"},
+            ]}},
+        }));
+        let map = json!([
+            {"Proto": 6, "Port": 80, "HostIP": "::1", "HostPort": 8090, "HostPortEnd": 8090},
+            {"Proto": 6, "Port": 80, "HostPort": 9000, "HostPortEnd": 9009},
+            {"Proto": 17, "Port": 53},
+        ]);
+        assert_eq!(configured(&container.unwrap()), read(map));
     }
 
     #[test]

@@ -70,6 +70,13 @@ pub(super) struct SandboxAttachment {
     pub(super) endpoint: EndpointId,
 }
 
+impl DockerEndpoint {
+    /// Returns whether the endpoint has an address of `family`.
+    pub(super) fn has(&self, family: Family) -> bool {
+        self.addresses.iter().any(|ip| Family::of(*ip) == family)
+    }
+}
+
 impl RegistryState {
     /// Returns the weft network of a Docker endpoint.
     pub(super) fn network_of(&self, endpoint: &DockerEndpoint) -> Option<NetworkId> {

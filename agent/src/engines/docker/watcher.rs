@@ -17,7 +17,7 @@ use weft_model::{Chain, EndpointId};
 use weft_vxlan::Namespace;
 
 use super::{
-    client::{ClientError, Event, Events, NetworkInspect},
+    client::{ClientError, ContainerSummary, Event, Events, NetworkInspect},
     driver::Driver,
     identifiers::{is_predefined, is_weft_driver},
     inspections::Inspections,
@@ -29,6 +29,7 @@ use crate::{
         findings::{Found, Reporter, found},
         types::{FindingId, Sandbox},
     },
+    engines::inspected::Inspected,
     host::clock,
     labels::{self, Selected},
 };
@@ -186,6 +187,7 @@ impl Watcher {
     fn on_event(&mut self, event: &Event) -> bool {
         let attribute = |key: &str| event.actor.attributes.get(key).cloned();
         let id = &event.actor.id;
+        let is_member = self.driver.inventory.borrow().root(id) != id;
         match (event.kind.as_str(), event.action.as_str()) {
             ("network", "create" | "destroy") => {
                 let is_plain = attribute("type").is_none_or(|driver| !is_weft_driver(&driver));
@@ -204,6 +206,16 @@ impl Watcher {
                     self.describe(container);
                 }
             }
+            // The container's default route may have moved.
+            ("network", "disconnect")
+                if attribute("type").is_some_and(|driver| is_weft_driver(&driver))
+                    || attribute("name").is_some_and(|name| is_predefined(&name)) =>
+            {
+                if let Some(container) = attribute("container").filter(|id| self.ours.contains(id))
+                {
+                    self.describe(container);
+                }
+            }
             // Names on Docker's own networks can take precedence over names on weft networks.
             ("network", "connect" | "disconnect")
                 if attribute("type").is_some_and(|driver| !is_weft_driver(&driver))
@@ -214,12 +226,21 @@ impl Watcher {
                 }
             }
             ("container", "rename") => self.describe(id.clone()),
-            ("container", "start") if self.ours.contains(id) => self.describe(id.clone()),
+            // Any new container may share the network namespace of one that has an endpoint.
+            ("container", "create" | "start")
+                if !self.driver.registry.current().networks.is_empty() =>
+            {
+                self.describe(id.clone());
+            }
+            ("container", "pause" | "unpause") if self.ours.contains(id) || is_member => {
+                self.describe(id.clone());
+            }
+            ("container", "die" | "destroy") if is_member => self.describe(id.clone()),
             ("container", "kill") if self.ours.contains(id) => {
                 self.drain(id.clone(), attribute("signal").unwrap_or_default());
             }
             ("container", action)
-                if action.starts_with("health_status") && self.ours.contains(id) =>
+                if action.starts_with("health_status") && (self.ours.contains(id) || is_member) =>
             {
                 self.describe(id.clone());
             }
@@ -314,6 +335,17 @@ impl Watcher {
     /// Reconciles the registry with Docker's state, because Docker does not report resources that
     /// it lost in a crash.
     async fn full_resync(&mut self) {
+        // An owner's description includes its members, so they come first.
+        match self.driver.client.containers().await {
+            Ok(all) => {
+                self.resync_members(&all).await;
+                let outdated = self.driver.lookup_order().outdated(&all);
+                outdated.into_iter().for_each(|container| self.describe(container));
+            }
+            Err(error) => {
+                tracing::debug!(error = %Chain(&error), "failed to list Docker containers");
+            }
+        }
         let networks: Vec<(EngineId, u64)> = self
             .driver
             .registry
@@ -341,19 +373,22 @@ impl Watcher {
                 }
             }
         }
-        match self.driver.client.running_containers().await {
-            Ok(running) => {
-                let outdated = self.driver.lookup_order().outdated(&running);
-                outdated.into_iter().for_each(|container| self.describe(container));
-            }
-            Err(error) => {
-                tracing::debug!(error = %Chain(&error), "failed to list Docker containers")
-            }
-        }
         for (network, ip) in self.driver.old_reservations(ABANDONED_AFTER) {
             report(self.driver.release_reservation(network, ip).await);
         }
         self.detach_orphans().await;
+    }
+
+    /// Inspects the containers that share a network namespace, or did so before.
+    async fn resync_members(&self, all: &[ContainerSummary]) {
+        let is_member =
+            |it: &&ContainerSummary| Inspected::owner_in(&it.host_config.network_mode).is_some();
+        let mut members: BTreeSet<String> =
+            self.driver.inventory.borrow().member_ids().cloned().collect();
+        members.extend(all.iter().filter(is_member).map(|container| container.id.clone()));
+        for member in members {
+            self.driver.note_member(&member).await;
+        }
     }
 
     /// Returns whether any sandbox on the network still exists. Such a sandbox may belong to

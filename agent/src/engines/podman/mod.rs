@@ -5,6 +5,7 @@
 //! stateless.
 
 pub(crate) mod labels;
+pub(crate) mod members;
 mod messages;
 
 use std::{io::Write, path::Path, process::ExitCode};

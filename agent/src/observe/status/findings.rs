@@ -141,7 +141,10 @@ impl Report {
     /// Reports published ports that another process on this host is using, or whose proxy is full.
     fn published_ports(&self) -> Vec<Found> {
         let status = self.plane.status().borrow().services.clone();
-        let taken = status.host.taken.iter().map(|(port, owner)| {
+        let runs = weft_desired::port_runs(&status.host.taken).into_iter();
+        let taken = runs.map(|(first, ports, owner)| {
+            let port =
+                first.to_string().replace(&format!(":{}/", first.port), &format!(":{ports}/"));
             found(
                 FindingId::PortTaken,
                 format!("port {port}"),

@@ -2,7 +2,7 @@
 //! port.
 
 use weft_control::Snapshot;
-use weft_desired::HostPort;
+use weft_desired::{HostPort, port_runs};
 use weft_model::NetworkId;
 use weft_vxlan::DataPlane;
 
@@ -22,8 +22,9 @@ pub(super) fn findings(snapshot: &Snapshot, plane: &DataPlane) -> Vec<Found> {
     };
     // A port that another process has taken has its own finding.
     let is_open = |port: &HostPort| status.services.host.open.contains(port);
-    let ports = blocks.ports.iter().filter(|(port, _)| is_open(port)).map(|(port, rule)| {
-        let subject = format!("port {}/{}", port.port, port.protocol);
+    let blocked = blocks.ports.iter().filter(|(port, _)| is_open(port));
+    let ports = port_runs(blocked).into_iter().map(|(port, ports, rule)| {
+        let subject = format!("port {ports}/{}", port.protocol);
         let cause = Cause::firewall(&format!("connections to published {subject}"), rule);
         finding(subject, cause)
     });

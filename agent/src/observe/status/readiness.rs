@@ -113,7 +113,7 @@ fn published(Snapshot { me, cluster, state, .. }: &Snapshot) -> Vec<HostPort> {
         for service in cluster.services(network.id) {
             for it in service.published() {
                 if !is_local_only(it) || service.backends_of(it).any(|one| one.node == *me) {
-                    add(it.host_ip, it.protocol, it.port.get());
+                    it.ports().numbers().for_each(|port| add(it.host_ip, it.protocol, port));
                 }
             }
         }

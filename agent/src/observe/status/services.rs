@@ -20,7 +20,7 @@ use weft_control::{
     Snapshot,
     cluster::{Backend, Readiness, ServiceView},
     lookup::Reference,
-    projection::{host_ports, is_local_only, source_in_force, weight},
+    projection::{host_ports, is_local_only, places, source_in_force, weight},
     refusal::Refusal,
     request::ServiceKey,
 };
@@ -164,14 +164,11 @@ impl Report {
                 let published = service.published().filter(|its| {
                     service.backends_of(its).any(|backend| backend.endpoint.id == local.endpoint.id)
                 });
-                published.for_each(|its| {
-                    add(PublishedPort {
-                        host_ip: its.host_ip,
-                        host_port: its.port.get(),
-                        container_port: its.target.get(),
-                        protocol: its.protocol,
-                    });
-                });
+                for its @ &Publication { host_ip, protocol, .. } in published {
+                    for (host_port, container_port) in its.pairs() {
+                        add(PublishedPort { host_ip, host_port, container_port, protocol });
+                    }
+                }
             }
         }
         ports
@@ -245,7 +242,7 @@ impl Reading<'_> {
                     Some(format!("slow start, at {share}% of its weight"))
                 }
                 (_, Some(reason)) if backend.state.is_ready() => Some(format!(
-                    "{reason}; the Docker API omits it, but the service's name and ports use it"
+                    "{reason}; the Docker API gives it no address, but the service's name and ports use it"
                 )),
                 (_, reason) => reason.map(str::to_owned),
             },
@@ -265,7 +262,7 @@ impl Reading<'_> {
             return format!("closed: service {} has the port", holder.name);
         }
         let host = &self.balance.host;
-        let ports: Vec<HostPort> = host_ports(its.host_ip, its.protocol, its.port.get()).collect();
+        let ports: Vec<HostPort> = places(its).collect();
         if let Some((port, owner)) =
             ports.iter().find_map(|port| Some((port, host.taken.get(port)?)))
         {

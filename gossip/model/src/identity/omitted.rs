@@ -18,7 +18,7 @@ const MAX_DIGESTS: usize = 128;
 const DIGEST_BYTES: usize = 5;
 /// The size of a list entry: `!`, the digest in hexadecimal and a comma.
 const ENTRY_BYTES: usize = 2 * DIGEST_BYTES + 2;
-const OTHERS_UNKNOWN: &str = "*";
+pub(super) const OTHERS_UNKNOWN: &str = "*";
 
 /// Prefixes of the labels that weft interprets itself.
 const INTERPRETED: [&str; 8] = [
@@ -54,23 +54,33 @@ pub fn fit_labels(labels: Labels, selected: &BTreeSet<(String, String)>, limit: 
         room = left.unwrap_or(room);
         left.is_some()
     });
-    let entries: Vec<String> = if omitted.len() <= MAX_DIGESTS {
-        omitted.iter().map(|(key, value)| digest(key, value)).collect()
-    } else {
-        let undecided = selected.iter().filter(|(key, _)| !kept.contains_key(key));
-        let entries = undecided.take(MAX_DIGESTS).map(|(key, value)| {
-            let sign = if omitted.get(key) == Some(value) { "" } else { "!" };
-            format!("{sign}{}", digest(key, value))
-        });
-        entries.chain([OTHERS_UNKNOWN.to_owned()]).collect()
-    };
-    kept.insert(OMITTED_LABEL.to_owned(), entries.join(","));
+    let undecided = selected.iter().filter(|(key, _)| !kept.contains_key(key));
+    let list = list(&omitted.into_iter().collect(), undecided, MAX_DIGESTS);
+    kept.insert(OMITTED_LABEL.to_owned(), list);
     kept
 }
 
-/// Tests for a label whose key is not in `labels`.
-pub(super) fn has_label(labels: &Labels, key: &str, value: &str) -> Match {
-    let Some(list) = labels.get(OMITTED_LABEL) else { return Match::No };
+/// Lists the digests of `labels`, or of the `selected` labels if there are more than `limit`.
+pub(super) fn list<'a>(
+    labels: &BTreeSet<(String, String)>,
+    selected: impl Iterator<Item = &'a (String, String)>,
+    limit: usize,
+) -> String {
+    let entries: Vec<String> = if labels.len() <= limit {
+        labels.iter().map(|(key, value)| digest(key, value)).collect()
+    } else {
+        let entries = selected.take(limit).map(|label| {
+            let sign = if labels.contains(label) { "" } else { "!" };
+            format!("{sign}{}", digest(&label.0, &label.1))
+        });
+        entries.chain([OTHERS_UNKNOWN.to_owned()]).collect()
+    };
+    entries.join(",")
+}
+
+/// Tests whether a [`list`] has a label.
+pub(super) fn has_label(list: Option<&String>, key: &str, value: &str) -> Match {
+    let Some(list) = list else { return Match::No };
     let digest = digest(key, value);
     let decide = |entry: &str| match entry.strip_suffix(digest.as_str()) {
         Some(sign) => Some(Match::from(sign.is_empty())),

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, fmt, num::NonZeroU16, str::FromStr};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Label, Labels, NetworkId, Protocol, Service, parse};
+use crate::{Label, Labels, NetworkId, PortSpan, Protocol, Publication, Service, parse};
 
 /// The reserved service labels that hold the settings, as lists separated by spaces.
 const LABEL_PORTS: &str = "weft=label-ports";
@@ -76,6 +76,26 @@ pub struct PortRange {
 }
 
 impl PortRange {
+    /// Returns whether every port of this range is in one of `ranges`.
+    #[doc(hidden)]
+    pub fn is_within(&self, ranges: &[Self]) -> bool {
+        let mut next = Some(self.first);
+        while let Some(port) = next.filter(|port| *port <= self.last) {
+            let has_port = |it: &&Self| (it.first..=it.last).contains(&port);
+            let mut same = ranges.iter().filter(|it| it.protocol == self.protocol);
+            let Some(range) = same.find(has_port) else { return false };
+            next = range.last.checked_add(1);
+        }
+        true
+    }
+
+    /// Returns the host ports of `publication`.
+    #[doc(hidden)]
+    pub fn of(publication: &Publication) -> Self {
+        let PortSpan { first, last } = publication.ports();
+        Self { protocol: publication.protocol, first, last }
+    }
+
     /// Returns the ports that are in both ranges, if any.
     #[doc(hidden)]
     pub fn intersection(&self, other: &Self) -> Option<Self> {
@@ -89,11 +109,7 @@ impl FromStr for PortRange {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
-        let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
-        let (first, last) = (parse::port(first)?, parse::port(last)?);
-        if first > last {
-            return Err(format!("invalid port range {text:?}: the lower port must come first"));
-        }
+        let PortSpan { first, last } = ports.parse()?;
         Ok(Self { protocol: parse::protocol(protocol)?, first, last })
     }
 }
@@ -114,10 +130,7 @@ impl From<PortRange> for String {
 
 impl fmt::Display for PortRange {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.first)?;
-        if self.last != self.first {
-            write!(f, "-{}", self.last)?;
-        }
+        write!(f, "{}", PortSpan { first: self.first, last: self.last })?;
         match self.protocol {
             Protocol::Tcp => Ok(()),
             Protocol::Udp => f.write_str("/udp"),

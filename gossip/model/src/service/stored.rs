@@ -3,7 +3,8 @@
 //! Release 0ab3e75 ignores `allow_from`, and would open a restricted port to all clients. Such ports
 //! are therefore left out of `published` and stored in reserved labels. That release keeps them
 //! closed, and preserves the labels when it replicates the record. The backend preference is a
-//! reserved label too, because that release would drop a new field.
+//! reserved label too, because that release would drop a new field. Port ranges are
+//! reserved labels for the same reason, so releases before 0.3.0 keep them closed.
 
 use std::collections::BTreeMap;
 
@@ -16,6 +17,8 @@ use crate::{AddressGrant, AllowFrom, Cidr, Label, Labels, NetworkId};
 
 /// The label key of a restricted port, followed by its position in [`Service::published`].
 const PREFIX: &str = "weft=restricted-";
+/// The same for a port range. The value has the number of ports before the other settings.
+const RANGE_PREFIX: &str = "weft=range-";
 const PREFER: &str = "weft=prefer";
 
 #[derive(Deserialize, Serialize)]
@@ -47,16 +50,17 @@ struct Fields {
 
 impl Serialize for Service {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        if self.prefer.is_none() && !self.published.iter().any(Publication::is_restricted) {
+        let is_label = |port: &Publication| port.is_restricted() || port.is_range();
+        if self.prefer.is_none() && !self.published.iter().any(is_label) {
             return Fields::serialize(self, serializer);
         }
         let mut stored = self.clone();
         if !self.prefer.is_none() {
             stored.labels.insert(PREFER.into(), self.prefer.as_str().into());
         }
-        stored.published.retain(|port| !port.is_restricted());
-        let restricted = self.published.iter().enumerate().filter(|(_, port)| port.is_restricted());
-        stored.labels.extend(restricted.map(|(at, port)| (format!("{PREFIX}{at}"), encode(port))));
+        stored.published.retain(|port| !is_label(port));
+        let others = self.published.iter().enumerate().filter(|(_, port)| is_label(port));
+        stored.labels.extend(others.map(|(at, port)| to_label(at, port)));
         Fields::serialize(&stored, serializer)
     }
 }
@@ -70,8 +74,7 @@ impl<'de> Deserialize<'de> for Service {
         service.prefer = prefer.unwrap_or_default();
         let mut restricted = BTreeMap::new();
         service.labels.retain(|key, value| {
-            let at = key.strip_prefix(PREFIX).and_then(|at| at.parse::<usize>().ok());
-            let port = at.and_then(|at| Some((at, decode(value)?)));
+            let port = from_label(key, value);
             restricted.extend(port);
             port.is_none()
         });
@@ -90,6 +93,21 @@ const SOURCES: [(&str, Source); 3] =
     [("preserve", Source::Preserve), ("snat", Source::Snat), ("local", Source::Local)];
 const PROXIED: [(&str, bool); 2] = [("direct", false), ("proxy-v2", true)];
 
+fn to_label(at: usize, port: &Publication) -> (String, String) {
+    match port.count() {
+        1 => (format!("{PREFIX}{at}"), encode(port)),
+        count => (format!("{RANGE_PREFIX}{at}"), format!("{count} {}", encode(port))),
+    }
+}
+
+fn from_label(key: &str, value: &str) -> Option<(usize, Publication)> {
+    if let Some(at) = key.strip_prefix(PREFIX) {
+        return Some((at.parse().ok()?, decode(value).filter(Publication::is_restricted)?));
+    }
+    let (at, (count, rest)) = (key.strip_prefix(RANGE_PREFIX)?, value.split_once(' ')?);
+    Some((at.parse().ok()?, decode(rest)?.with_count(count.parse().ok()?)))
+}
+
 fn encode(publication: &Publication) -> String {
     let Publication { protocol, port, target, mode, host_ip, source, proxy_protocol, allow_from } =
         publication;
@@ -103,7 +121,8 @@ fn encode(publication: &Publication) -> String {
 fn decode(text: &str) -> Option<Publication> {
     let words: [&str; 8] = text.split(' ').collect::<Vec<_>>().try_into().ok()?;
     let [protocol, host_ip, port, target, mode, source, proxied, ranges] = words;
-    let ranges: Vec<Cidr> = ranges.split(',').map(str::parse).collect::<Result<_, _>>().ok()?;
+    let ranges = ranges.split_terminator(',').map(str::parse);
+    let ranges: Vec<Cidr> = ranges.collect::<Result<_, _>>().ok()?;
     Some(Publication {
         protocol: protocol.parse().ok()?,
         port: port.parse().ok()?,
@@ -175,6 +194,17 @@ mod tests {
         let service = service(json!([restricted()]));
         let mut stored = to_value(&service).unwrap();
         stored["published"] = json!([{"protocol": "tcp", "port": 22, "target": 22}]);
+        assert_eq!(from_value::<Service>(stored).unwrap(), service);
+    }
+
+    #[test]
+    fn range_is_stored_outside_published() {
+        let range = json!({"protocol": "udp", "port": 7000, "target": 80, "count": 9});
+        let bare = Service::bare("turn".parse().unwrap(), [1; 16].into());
+        let service = Service { published: vec![from_value(range).unwrap()], ..bare };
+        let stored = to_value(&service).unwrap();
+        assert_eq!(stored.get("published"), None);
+        assert_eq!(stored["labels"]["weft=range-0"], "9 udp * 7000 80 ingress preserve direct ");
         assert_eq!(from_value::<Service>(stored).unwrap(), service);
     }
 }

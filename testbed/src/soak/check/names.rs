@@ -9,7 +9,7 @@ use weft_testbed::{Question, query};
 
 use super::{Active, Differences};
 use crate::soak::{
-    declarations::{CONTAINERS, SERVICES},
+    declarations::{CONTAINERS, Prefer, SERVICES},
     model::{Container, Key, Model},
     outcome::Violation,
     world::World,
@@ -19,7 +19,8 @@ pub(super) fn compare(world: &World, model: &Model, active: &Active) -> Differen
     let mut differences = Vec::new();
     for (id, network) in model.networks() {
         for client in model.clients(id) {
-            let names = answers(model, active, id, client).into_iter();
+            let is_previous = world.host_of(client).is_previous();
+            let names = answers(model, active, id, client, is_previous).into_iter();
             let names =
                 names.map(|(name, it)| (format!("{name}.{}.weft.internal", network.name), it));
             differences.extend(resolve(world, client, names)?);
@@ -43,6 +44,7 @@ fn answers(
     active: &Active,
     network: &str,
     client: &Container,
+    is_previous: bool,
 ) -> Vec<(String, Vec<IpAddr>)> {
     let addresses = |container: &Container| model.addresses(network, container).to_vec();
     let own =
@@ -55,12 +57,22 @@ fn answers(
         let is_scoped = model.service(network, name).is_none()
             && model.backends(network, name).into_iter().any(is_fellow);
         let backends = active[&(network.to_owned(), name.to_owned())].iter();
-        let tasks: Vec<_> =
-            backends.filter(|it| !is_scoped || is_fellow(it)).flat_map(addresses).collect();
+        let backends = backends.filter(|it| !is_scoped || is_fellow(it));
+        let tasks: Vec<_> = backends.clone().flat_map(addresses).collect();
+        // The name of a service from labels omits remote backends if their project prefers local ones.
+        let is_passed_over = |remote: &Container| {
+            let mut local = backends.clone().filter(|it| it.host == client.host);
+            !is_previous
+                && remote.host != client.host
+                && model.service(network, name).is_none()
+                && model.preference(network, name, remote) == Prefer::Local
+                && local.any(|it| it.spec.project == remote.spec.project)
+        };
+        let named = backends.clone().filter(|it| !is_passed_over(it)).flat_map(addresses).collect();
         let vips = model.vips.get(&Key::Service(network.to_owned(), name.to_owned()));
         answers.push((
             name.to_owned(),
-            vips.filter(|vips| !vips.is_empty()).unwrap_or(&tasks).clone(),
+            vips.filter(|vips| !vips.is_empty()).unwrap_or(&named).clone(),
         ));
         answers.push((format!("tasks.{name}"), tasks));
     }

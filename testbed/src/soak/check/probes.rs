@@ -8,7 +8,8 @@ use std::{
 use super::{Active, describe};
 use crate::soak::{
     declarations::{
-        CONTAINER_PORTS, Mode, Port, Prefer, Protocol, SERVICE_PORTS, Service, Source, keyword,
+        CONTAINER_PORTS, Mode, PORT_RANGE, Port, Prefer, Protocol, SERVICE_PORTS, Service, Source,
+        keyword,
     },
     model::{Container, Key, Listener, Model, NetworkId, Packet, Uid},
     node::Node,
@@ -55,6 +56,9 @@ pub(super) fn plan(world: &World, model: &Model, active: &Active) -> Vec<Probe> 
         model.clients(network).into_iter().for_each(|it| plan.add_vips(it, network, name, service));
     }
     for node in world.running() {
+        for port in PORT_RANGE {
+            plan.add_service_port(node, Protocol::Tcp, port);
+        }
         for port in SERVICE_PORTS {
             plan.add_service_port(node, Protocol::Tcp, port);
             plan.add_service_port(node, Protocol::Udp, port);
@@ -143,7 +147,8 @@ impl<'a> Plan<'a> {
     }
 
     fn add_service_port(&mut self, node: &Node, protocol: Protocol, port: u16) {
-        let listeners = self.model.listeners((protocol, port));
+        let first = if PORT_RANGE.contains(&port) { PORT_RANGE[0] } else { port };
+        let listeners = self.model.listeners((protocol, first));
         let loopback = (!listeners.is_empty()).then_some(IpAddr::V4(Ipv4Addr::LOCALHOST));
         for client in OUTSIDE.into_iter().chain(loopback) {
             let path = self.outer_path(Route::Unpublished, client, node, protocol, port);

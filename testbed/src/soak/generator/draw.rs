@@ -10,8 +10,9 @@ use rand::{
 
 use crate::soak::{
     declarations::{
-        APPLIED, Action, CONTAINER_PORTS, CONTAINERS, Mode, Policy, PolicyPort, Port, Prefer,
-        Protocol, Publication, SERVICE_PORTS, SERVICES, Selector, Service, ServiceLabels, Source,
+        APPLIED, Action, CONTAINER_PORTS, CONTAINERS, Mode, PORT_RANGE, Policy, PolicyPort, Port,
+        Prefer, Protocol, Publication, SERVICE_PORTS, SERVICES, Selector, Service, ServiceLabels,
+        Source,
     },
     model::Model,
     step::{Manifest, NewContainer, NewNetwork, Part, Runtime, Setup, Step},
@@ -281,17 +282,24 @@ impl Draw<'_> {
         let is_udp = self.chance(30);
         let proxy_protocol = !is_udp && self.chance(15);
         let sources = [Source::Preserve, Source::Preserve, Source::Snat, Source::Local];
-        Publication {
+        let single = Publication {
             protocol: if is_udp { Protocol::Udp } else { Protocol::Tcp },
             port: self.rng.random_range(SERVICE_PORTS),
             target: if is_udp { 80 } else { self.pick(&[80, 81]) },
+            count: None,
             mode: self.pick(&[Mode::Ingress, Mode::Ingress, Mode::Host]),
             source: if proxy_protocol { Source::Preserve } else { self.pick(&sources) },
             proxy_protocol,
             allow_from: Vec::from_iter(
                 self.chance(33).then(|| format!("{}/32", self.pick(&OUTSIDE))),
             ),
+        };
+        // The previous release has no ranges.
+        let can_be_range = single.target == 81 && !proxy_protocol && self.setup.previous.is_empty();
+        if can_be_range && single.port % 2 == 1 {
+            return Publication { port: PORT_RANGE[0], target: 80, count: Some(2), ..single };
         }
+        single
     }
 
     fn policy(&mut self) -> Policy {

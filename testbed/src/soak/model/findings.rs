@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{Container, Model};
-use crate::soak::declarations::{LABEL_PORTS, SERVICES, ServiceLabels, is_default};
+use crate::soak::declarations::{LABEL_PORTS, Prefer, SERVICES, ServiceLabels, is_default};
 
 /// The least and the greatest number of findings with each ID. Other IDs must not appear.
 #[derive(Debug, Default)]
@@ -42,6 +42,10 @@ impl Model {
                 findings.require("port-conflict")
             }
         }
+        let unbalanced = self.services().filter(|(.., service)| {
+            service.prefer == Prefer::Local && !service.vip && service.published.is_empty()
+        });
+        findings.exactly("option-ignored", if is_previous { 0 } else { unbalanced.count() });
         findings.exactly("host-drained", self.is_host_drained(host).into());
         let services = self.networks().flat_map(|(id, _)| SERVICES.map(|name| (id, name)));
         let outages = services.map(|(network, name)| {

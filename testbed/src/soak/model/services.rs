@@ -76,7 +76,12 @@ impl Model {
     }
 
     /// Returns the preference that applies to `backend`.
-    pub(super) fn preference(&self, network: &str, name: &str, backend: &Container) -> Prefer {
+    pub(in crate::soak) fn preference(
+        &self,
+        network: &str,
+        name: &str,
+        backend: &Container,
+    ) -> Prefer {
         if !self.follows_labels(network, name) {
             return self.service(network, name).map(|service| service.prefer).unwrap_or_default();
         }

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use weft_model::{Family, Label, NetworkId, Publication};
 
 use super::{Cluster, ServiceView};
-use crate::{host_port::host_ports, port_index::PortIndex, request::ServiceKey};
+use crate::{port_index::PortIndex, request::ServiceKey};
 
 /// The positions of a service's publications that are closed, each with the service that has an
 /// overlapping port instead.
@@ -54,26 +54,41 @@ impl Cluster {
         }
         claims.sort_by_key(|(port, ..)| (port.protocol, port.port));
         let mut lost: BTreeMap<NetworkId, BTreeMap<Label, LostPorts>> = BTreeMap::new();
-        let rivals =
-            claims.chunk_by_mut(|a, b| (a.0.protocol, a.0.port) == (b.0.protocol, b.0.port));
-        for rivals in rivals.filter(|rivals| rivals.len() > 1) {
-            // The sort is stable, so the network id and then the name break ties.
-            rivals.sort_by_key(|(port, yields, ..)| (*yields, clients(port)));
+        let mut rest = claims.as_mut_slice();
+        while !rest.is_empty() {
+            let count = touching(rest.iter().map(|(port, ..)| *port));
+            let rivals = rest.split_off_mut(..count).expect("the count is within the slice");
+            if count == 1 {
+                continue;
+            }
+            rivals
+                .sort_by_key(|(port, yields, it, _)| (*yields, clients(port), it.network, it.name));
             let mut owners: PortIndex<ServiceKey> = PortIndex::from_iter([]);
             for (port, _, service, at) in &*rivals {
                 let key = ServiceKey { network: service.network, name: service.name.clone() };
-                let places = || host_ports(port.host_ip, port.protocol, port.port.get());
-                match places().find_map(|place| owners.get(&place)).cloned() {
+                match owners.rival(port).cloned() {
                     Some(owner) => {
                         let services = lost.entry(key.network).or_default();
                         services.entry(key.name).or_default().insert(*at, owner);
                     }
-                    None => places().for_each(|place| owners.insert(place, key.clone())),
+                    None => owners.add(port, &key),
                 }
             }
         }
         lost
     }
+}
+
+/// Counts the leading publications that each share a port number with an earlier one, and the first.
+/// `sorted` is in the order of protocol and first port.
+fn touching<'a>(sorted: impl Iterator<Item = &'a Publication>) -> usize {
+    let mut end = None;
+    let touches = |it: &&Publication| {
+        let touches = end.is_none_or(|end| (it.protocol, it.port) <= end);
+        end = end.max(Some((it.protocol, it.ports().last)));
+        touches
+    };
+    sorted.take_while(touches).count()
 }
 
 /// Orders publications by the number of IPv4 and then IPv6 clients that they admit.

@@ -6,15 +6,15 @@
 use std::sync::Arc;
 
 use weft_model::{
-    Endpoint, EndpointId, Label, Network, NetworkId, NetworkSettings, Publication, Service,
+    Endpoint, EndpointId, Label, Network, NetworkId, NetworkSettings, PortRange, Publication,
+    Service,
 };
 
 use super::{Cluster, DerivedService};
 use crate::{
-    host_port::host_ports,
     port_index::PortIndex,
     request::{ServiceKey, Vip},
-    service_definition::{check, ports_of},
+    service_definition::check,
 };
 
 /// A port in the labels of one project's backends of a service.
@@ -63,7 +63,7 @@ pub(super) fn refusal(
     network: &Network,
     settings: &NetworkSettings,
 ) -> Option<PortRefusal> {
-    if !settings.allows_port(publication.protocol, publication.port) {
+    if !PortRange::of(publication).is_within(&settings.label_ports) {
         return Some(PortRefusal::NotAllowed);
     }
     let bare = Service::bare(network.name.clone(), network.id);
@@ -75,11 +75,12 @@ impl Cluster {
     /// Indexes the published ports of all declared services.
     pub(crate) fn declared_ports(&self) -> PortIndex<ServiceKey> {
         let services = self.networks().flat_map(|network| self.services(network.id));
-        let ports = services.filter_map(|view| view.definition()).flat_map(|service| {
+        let mut index = PortIndex::from_iter([]);
+        for service in services.filter_map(|view| view.definition()) {
             let key = ServiceKey { network: service.network, name: service.name.clone() };
-            ports_of(service).map(move |port| (port, key.clone()))
-        });
-        ports.collect()
+            service.published.iter().for_each(|port| index.add(port, &key));
+        }
+        index
     }
 
     /// Decides which claims obtain their ports. A network whose outcome changes gets a new derived
@@ -112,11 +113,9 @@ impl Cluster {
         let mut changed = Vec::new();
         for (network, name, at, claim) in claims {
             let key = ServiceKey { network, name: name.clone() };
-            let Publication { host_ip, protocol, port, .. } = claim.publication;
-            let ports = || host_ports(host_ip, protocol, port.get());
-            let lost_to = ports().find_map(|port| owners.get(&port)).cloned();
+            let lost_to = owners.rival(&claim.publication).cloned();
             if lost_to.is_none() {
-                ports().for_each(|port| owners.insert(port, key.clone()));
+                owners.add(&claim.publication, &key);
             }
             if lost_to != claim.lost_to {
                 changed.push((key, at, lost_to));

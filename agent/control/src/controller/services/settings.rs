@@ -15,6 +15,26 @@ use crate::{
 };
 
 impl Controller {
+    /// Adds the entries of `more` to the current settings.
+    pub(in crate::controller) fn extend_network(
+        &mut self,
+        network: &str,
+        more: NetworkSettings,
+    ) -> Result<NetworkId, Refusal> {
+        let id = lookup::network(&self.cache.cluster, network)?.id;
+        let current =
+            self.current(&ServiceKey { network: id, name: NetworkSettings::record_name(id) });
+        let before = current.as_ref().map(NetworkSettings::from_record).unwrap_or_default();
+        let label_ports = Some(more.label_ports).filter(|ports| !ports.is_empty());
+        let update = UpdateNetwork {
+            label_ports: label_ports.map(|ports| [before.label_ports, ports].concat()),
+            docker_api: more
+                .docker_api
+                .map(|it| Some(&it | &before.docker_api.unwrap_or_default())),
+        };
+        self.update_network(network, update)
+    }
+
     pub(in crate::controller) fn update_network(
         &mut self,
         network: &str,

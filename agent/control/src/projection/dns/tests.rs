@@ -207,6 +207,32 @@ fn unready_backend_is_omitted_but_name_remains() {
 }
 
 #[test]
+fn label_service_resolves_to_ready_local_backends() {
+    let app = network(1, "app");
+    let labelled = |member: &mut weft_model::Member| {
+        for endpoint in member.endpoints.get_mut(&app.id).unwrap().values_mut().map(Arc::make_mut) {
+            endpoint.labels.insert("weft.prefer".into(), "local".into());
+        }
+    };
+    let label_ports = vec!["80".parse().unwrap()];
+    let settings = weft_model::NetworkSettings { label_ports, docker_api: None }.to_record(app.id);
+    let preferring =
+        || cluster(&app).service(1, 1, &settings).change(1, labelled).change(2, labelled);
+    let found = contents(&preferring().build(), &app, None);
+    assert_eq!(answers(&found)["web"], set(&["10.1.0.8"]));
+    assert_eq!(answers(&found)["tasks.web"].len(), 3);
+    assert_eq!(found.services[0].backends.len(), 3);
+
+    let drained = preferring().change(1, |member| {
+        let id = *member.endpoints[&app.id].keys().next().unwrap();
+        let condition = Condition { endpoint: id, draining: true, verdicts: BTreeMap::new() };
+        member.conditions.entry(app.id).or_default().insert(id, condition);
+    });
+    let found = answers(&contents(&drained.build(), &app, None));
+    assert_eq!(found["web"], set(&["10.1.0.9", "10.1.0.10"]));
+}
+
+#[test]
 fn vip_resolves_once_kernel_translates_it() {
     let app = network(1, "app");
     let built = declared(cluster(&app), definition(&app, "web", Some("10.1.0.200"))).build();

@@ -18,13 +18,13 @@ use super::{
     published::{PublishedPorts, Restrictions},
 };
 use crate::{
-    projection::published_paths::PublishedPath,
+    projection::published_paths::PublishedRange,
     state::{EndpointState, LocalState},
 };
 
 pub(super) fn compile(
     policies: &Policies<'_>,
-    paths: &[PublishedPath<'_>],
+    paths: &[PublishedRange<'_>],
     state: &LocalState,
     network: &Network,
 ) -> EgressPolicy {

@@ -13,7 +13,7 @@ use super::{
     Names, Policies,
     table::{Outcome, Table, strictest},
 };
-use crate::projection::published_paths::PublishedPath;
+use crate::projection::published_paths::{PublishedRange, after};
 
 /// The published ports on some addresses.
 pub(super) struct PublishedPorts<'a> {
@@ -25,8 +25,10 @@ pub(super) struct PublishedPorts<'a> {
 /// One source's restriction on each published port, by index.
 pub(super) type Restrictions<'a> = Vec<Option<Outcome<'a>>>;
 
+/// Consecutive ports that every policy treats alike.
 struct PublishedPort<'a> {
     port: PolicyPort,
+    count: u16,
     target: PolicyPort,
     /// The backends, grouped by the policies that protect them.
     alike: BTreeMap<Names<'a>, Vec<EndpointId>>,
@@ -36,19 +38,24 @@ impl<'a> PublishedPorts<'a> {
     /// Collects the `paths` on the addresses that `is_checked` selects.
     pub(super) fn of(
         policies: &Policies<'a>,
-        paths: &[PublishedPath<'_>],
+        paths: &[PublishedRange<'_>],
         is_checked: impl Fn(&IpAddr) -> bool,
     ) -> Self {
         let mut all = Self { ports: Vec::new(), by_address: BTreeMap::new() };
-        for path in paths.iter().filter(|path| path.addresses.iter().any(&is_checked)) {
-            for ip in path.addresses.iter().copied().filter(&is_checked) {
-                all.by_address.entry(ip).or_default().insert(all.ports.len());
-            }
+        for range in paths.iter().filter(|it| it.first.addresses.iter().any(&is_checked)) {
+            let path = &range.first;
             let mut alike: BTreeMap<_, Vec<_>> = BTreeMap::new();
             for backend in &path.backends {
                 alike.entry(policies.with_destination(Some(backend))).or_default().push(backend.id);
             }
-            all.ports.push(PublishedPort { port: path.port, target: path.target, alike });
+            for part in boundaries(policies, range).windows(2) {
+                for ip in path.addresses.iter().copied().filter(&is_checked) {
+                    all.by_address.entry(ip).or_default().insert(all.ports.len());
+                }
+                let (port, target) = (after(path.port, part[0]), after(path.target, part[0]));
+                let (count, alike) = (part[1] - part[0], alike.clone());
+                all.ports.push(PublishedPort { port, count, target, alike });
+            }
         }
         all
     }
@@ -78,8 +85,23 @@ impl<'a> PublishedPorts<'a> {
         indexes: &BTreeSet<usize>,
         restrictions: &Restrictions<'a>,
     ) -> Table<'a> {
-        let of =
-            |&index: &usize| Some(Table::of_port(self.ports[index].port, restrictions[index]?));
+        let of = |&index: &usize| {
+            let PublishedPort { port, count, .. } = self.ports[index];
+            Some(Table::of_ports((0..count).map(|n| after(port, n)), restrictions[index]?))
+        };
         indexes.iter().filter_map(of).fold(table, Table::strictest)
     }
+}
+
+/// Returns the offsets that divide `range` around each backend port that a policy names, from 0 to
+/// its length.
+fn boundaries(policies: &Policies<'_>, range: &PublishedRange<'_>) -> Vec<u16> {
+    let (first, mut offsets) = (range.first.target, BTreeSet::from([0, range.count]));
+    if range.count > 1 {
+        let named = policies.by_name.values().flat_map(|policy| &policy.ports);
+        let named = named.filter(|it| it.protocol == first.protocol);
+        let named = named.filter_map(|it| it.port.get().checked_sub(first.port.get()));
+        offsets.extend(named.filter(|at| *at < range.count).flat_map(|at| [at, at + 1]));
+    }
+    offsets.into_iter().collect()
 }

@@ -29,9 +29,9 @@ impl<'a> Table<'a> {
         Self(entries)
     }
 
-    /// Returns the table that applies `outcome` to one port.
-    pub(super) fn of_port(port: PolicyPort, outcome: Outcome<'a>) -> Self {
-        Self([(Some(port), outcome)].into())
+    /// Returns the table that applies `outcome` to `ports`.
+    pub(super) fn of_ports(ports: impl Iterator<Item = PolicyPort>, outcome: Outcome<'a>) -> Self {
+        Self(ports.map(|port| (Some(port), outcome)).collect())
     }
 
     /// Returns the outcome for `port`, or `None` if no policy matches it.

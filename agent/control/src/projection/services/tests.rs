@@ -392,3 +392,20 @@ fn wildcard_port_overlaps_same_family() {
     assert!(!overlap(&at(Some("127.0.0.1"), 80), &at(Some("192.0.2.1"), 80)));
     assert!(!overlap(&all, &at(None, 81)));
 }
+
+#[test]
+fn range_without_alias_forwards_each_port() {
+    let app = network(1, "app");
+    let mut service = web(&app);
+    service.published.push(crate::syntax::publication("7000-7002:80-82").unwrap());
+    let cluster = two(&app).service(1, 1, &service).build();
+    let desired = project(&cluster, &state_with(&app, "web", "10.1.0.8"), false);
+    let targets = desired.host.ports.iter().map(|(at, to)| {
+        let frontend = Frontend { ip: to.ip(), protocol: at.protocol, port: Some(to.port()) };
+        format!("{} {}", at.port, backends(&desired.networks[&app.id].frontends[&frontend])[1])
+    });
+    assert_eq!(
+        Vec::from_iter(targets),
+        ["7000 10.1.0.9:80", "7001 10.1.0.9:81", "7002 10.1.0.9:82"]
+    );
+}

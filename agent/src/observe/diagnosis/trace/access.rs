@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use weft_control::projection::{Ruling, Target, decide, host_ports, published_paths};
+use weft_control::projection::{Ruling, Target, decide, host_ports, published_ranges};
 use weft_model::{Endpoint, Family, Network, Node, PolicyPort, Publication};
 use weft_vxlan::Verdict;
 
@@ -99,8 +99,8 @@ impl Trace<'_> {
         port: Option<PolicyPort>,
     ) -> bool {
         let snapshot = self.snapshot;
-        let paths = published_paths(snapshot.me, &snapshot.cluster, &snapshot.state, network);
-        for path in paths.iter().filter(|it| Some(it.port) == port) {
+        let ranges = published_ranges(snapshot.me, &snapshot.cluster, &snapshot.state, network);
+        for path in ranges.iter().filter_map(|range| range.at(port?)) {
             let Some(ip) = ips.iter().find(|ip| path.addresses.contains(ip)) else { continue };
             let target = Some(path.target);
             let verdict = |to: &Endpoint| {
@@ -130,7 +130,8 @@ impl Trace<'_> {
             return;
         }
         let listens = |it: &&Publication| {
-            (it.protocol, it.port) == (port.protocol, port.port)
+            it.protocol == port.protocol
+                && it.ports().numbers().contains(&port.port.get())
                 && host_ports(it.host_ip, it.protocol, it.port.get())
                     .any(|at| at.family == Family::of(ip) && at.ip.is_none_or(|own| own == ip))
         };

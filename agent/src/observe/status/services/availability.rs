@@ -3,19 +3,20 @@
 use std::collections::BTreeMap;
 
 use weft_control::cluster::{Backend, Cluster, Readiness, ServiceView};
-use weft_model::Network;
+use weft_model::{Network, Prefer};
 
 use crate::api::{
     findings::{Found, found},
     types::FindingId,
 };
 
-/// Reports services that have no ready backend or an unconfirmed VIP.
+/// Reports services that have no ready backend, an unconfirmed VIP or an option without effect.
 pub(in crate::observe::status) fn services(cluster: &Cluster) -> Vec<Found> {
     let mut all = Vec::new();
     for network in cluster.networks() {
         for service in cluster.services(network.id) {
             all.extend(unconfirmed_vip(network, &service));
+            all.extend(unused_preference(network, &service));
             all.extend(outages(cluster, network, &service));
         }
     }
@@ -59,6 +60,23 @@ fn unconfirmed_vip(network: &Network, service: &ServiceView<'_>) -> Option<Found
     })
 }
 
+/// Reports a declared service that prefers local backends but balances no connections.
+fn unused_preference(network: &Network, service: &ServiceView<'_>) -> Option<Found> {
+    let definition = service.definition().filter(|it| it.prefer == Prefer::Local)?;
+    (definition.vips.is_empty() && definition.published.is_empty()).then(|| {
+        let name = subject(network, service);
+        found(
+            FindingId::OptionIgnored,
+            &name,
+            format!("{name}: --prefer local has no effect without a VIP or a published port"),
+            format!(
+                "run `weft service update {} --network {} --vip auto`, or use `--prefer none`",
+                service.name, network.name
+            ),
+        )
+    })
+}
+
 /// Reports each group of backends that clients depend on and that has no ready member.
 ///
 /// A client resolves an undeclared service to the backends of its own project, and a port from a
@@ -85,7 +103,7 @@ fn outages(cluster: &Cluster, network: &Network, service: &ServiceView<'_>) -> V
     if all.is_empty() && service.is_from_labels() {
         all.extend(service.published().filter_map(|port| {
             let backends: Vec<_> = service.backends_of(port).collect();
-            down(format!("{name} on port {}/{}", port.port, port.protocol), &backends)
+            down(format!("{name} on port {}/{}", port.ports(), port.protocol), &backends)
         }));
     }
     all

@@ -6,7 +6,7 @@ use weft_control::{
     Snapshot,
     cluster::{Cluster, LostChange},
     port_index::PortIndex,
-    projection::{host_ports, is_local_only},
+    projection::is_local_only,
 };
 use weft_model::{Network, Publication};
 
@@ -64,10 +64,10 @@ fn ports(Snapshot { me, cluster, state, .. }: &Snapshot) -> Vec<Found> {
     for network in cluster.networks() {
         for service in cluster.services(network.id) {
             for (publication, holder) in service.declared_ports() {
-                let Publication { host_ip, protocol, port, target, .. } = *publication;
+                let Publication { protocol, .. } = *publication;
+                let (port, target) = (publication.ports(), publication.targets());
                 let holder = holder.map(|holder| service_name(cluster, holder)).or_else(|| {
-                    let mut places = host_ports(host_ip, protocol, port.get());
-                    let owner = places.find_map(|place| containers.get(&place))?;
+                    let owner = containers.rival(publication)?;
                     let is_served_here = !is_local_only(publication)
                         || service.backends().any(|backend| backend.node == *me);
                     is_served_here.then(|| format!("container {} on this host", owner.name))

@@ -6,10 +6,9 @@ use weft_control::{
     Snapshot,
     cluster::{Cluster, LabelFault, LabelFaultKind},
     port_index::PortIndex,
-    projection::host_ports,
     request::ServiceKey,
 };
-use weft_model::{NetworkId, Protocol, Publication};
+use weft_model::{NetworkId, PortRange, Publication};
 
 use crate::api::{
     findings::{Found, found},
@@ -37,19 +36,15 @@ fn describe(cluster: &Cluster, LabelFault { service, kind }: &LabelFault) -> Fou
             "its containers have service labels, but the network does not allow them".to_owned(),
             format!("allow them with `weft network update {network} --label-ports PORTS`"),
         ),
-        LabelFaultKind::PortNotAllowed(port) => {
-            let allowed = cluster.settings(service.network).label_ports.iter();
-            let ports: Vec<_> = allowed.map(ToString::to_string).chain([port_name(port)]).collect();
-            (
-                FindingId::LabelIgnored,
-                of_port(port),
-                "the network does not allow this port in the label weft.publish".to_owned(),
-                format!(
-                    "allow it with `weft network update {network} --label-ports {}`",
-                    ports.join(",")
-                ),
-            )
-        }
+        LabelFaultKind::PortNotAllowed(port) => (
+            FindingId::LabelIgnored,
+            of_port(port),
+            "the network does not allow this port in the label weft.publish".to_owned(),
+            format!(
+                "allow it with `weft network update {network} --label-ports-add {}`",
+                port_name(port)
+            ),
+        ),
         LabelFaultKind::PortUnusable(why) => (
             FindingId::LabelIgnored,
             subject,
@@ -98,8 +93,7 @@ fn replaced_ports(Snapshot { cluster, state, .. }: &Snapshot) -> Vec<Found> {
     let mut all = Vec::new();
     for service in services {
         for port in service.published() {
-            let mut places = host_ports(port.host_ip, port.protocol, port.port.get());
-            let Some(owner) = places.find_map(|at| containers.get(&at)) else { continue };
+            let Some(owner) = containers.rival(port) else { continue };
             let key = ServiceKey { network: service.network, name: service.name.clone() };
             let subject = format!("port {} of {}", port_name(port), service_name(cluster, &key));
             all.push(found(
@@ -123,8 +117,5 @@ fn network_name(cluster: &Cluster, id: NetworkId) -> String {
 
 /// Formats the host port as `--label-ports` accepts it.
 fn port_name(port: &Publication) -> String {
-    match port.protocol {
-        Protocol::Tcp => port.port.to_string(),
-        Protocol::Udp => format!("{}/udp", port.port),
-    }
+    PortRange::of(port).to_string()
 }

@@ -1,0 +1,261 @@
+//! Finds the containers whose Traefik labels contradict those of others.
+//!
+//! Traefik drops a router, service or middleware that two containers define differently, so a rolling
+//! change of a label would take its site down. The API lists only containers that agree.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use weft_model::{EndpointId, Label, Labels};
+
+/// The settings of each object that one container defines, by a name such as `http.routers.shop`.
+#[derive(Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
+pub(super) struct Definitions {
+    objects: BTreeMap<String, Settings>,
+    /// Whether the container has `traefik.enable=true`. Traefik may ignore any other.
+    is_enabled: bool,
+}
+
+type Settings = BTreeMap<String, String>;
+
+/// A container that the API could list.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Candidate<'a> {
+    pub(super) id: EndpointId,
+    pub(super) definitions: &'a Definitions,
+    pub(super) is_ready: bool,
+    /// The attach order of the container's endpoint.
+    pub(super) seq: u64,
+}
+
+/// The reason why a container is not listed.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(super) struct Conflict {
+    pub(super) object: String,
+    /// A listed container that defines the object differently.
+    pub(super) winner: EndpointId,
+}
+
+impl Definitions {
+    /// Reads the labels of the container `name`, and adds the objects and settings that Traefik
+    /// derives from that name.
+    pub(super) fn of(name: &Label, labels: &Labels) -> Self {
+        let (mut own, mut is_traefik) = (Self::default(), false);
+        for (key, value) in labels {
+            let words: Vec<&str> = key.splitn(5, '.').collect();
+            if words.len() < 2 || !words[0].eq_ignore_ascii_case("traefik") {
+                continue;
+            }
+            is_traefik = true;
+            match words[1..] {
+                [word] if word.eq_ignore_ascii_case("enable") => match boolean(value) {
+                    Some(true) => own.is_enabled = true,
+                    Some(false) | None => return Self::default(),
+                },
+                [protocol, kind, name, key] => {
+                    let kind = format!("{protocol}.{kind}").to_ascii_lowercase();
+                    if PROTOCOLS.iter().any(|known| protocol.eq_ignore_ascii_case(known)) {
+                        let settings = own.objects.entry(format!("{kind}.{name}")).or_default();
+                        settings.extend(setting(key, value));
+                    }
+                }
+                _ => {}
+            }
+        }
+        if is_traefik {
+            own.add_defaults(&default_name(name, labels));
+        }
+        own
+    }
+
+    fn add_defaults(&mut self, name: &str) {
+        let has = |protocol: &str| self.objects.keys().any(|it| it.starts_with(protocol));
+        let is_used =
+            |protocol: &&str| has(protocol) || *protocol == "http" && self.objects.is_empty();
+        for protocol in Vec::from_iter(PROTOCOLS.into_iter().filter(is_used)) {
+            let (routers, services) =
+                (format!("{protocol}.routers."), format!("{protocol}.services."));
+            if self.names(&services).is_empty() {
+                self.objects.insert(format!("{services}{name}"), Settings::new());
+            }
+            // Traefik derives nothing for a container with several services.
+            let [service] = &self.names(&services)[..] else { continue };
+            if protocol == "http" && self.names(&routers).is_empty() {
+                self.objects.insert(format!("{routers}{name}"), Settings::new());
+            }
+            for (_, router) in self.objects.iter_mut().filter(|(it, _)| it.starts_with(&routers)) {
+                router.entry("service".into()).or_insert_with(|| service.clone());
+                if protocol == "http" {
+                    router.entry("rule".into()).or_insert_with(|| format!("Host(`{name}`)"));
+                }
+            }
+        }
+    }
+
+    fn names(&self, kind: &str) -> Vec<String> {
+        self.objects.keys().filter_map(|it| it.strip_prefix(kind)).map(str::to_owned).collect()
+    }
+}
+
+/// Returns the containers to leave out. The result depends only on the set of candidates, so all hosts
+/// agree on it.
+///
+/// Containers with equal definitions form a group. The group with the most ready containers wins, so
+/// that at least half of a site's replicas serve during a deployment. The older group wins a tie.
+pub(super) fn conflicts<'a>(
+    candidates: impl Iterator<Item = Candidate<'a>>,
+) -> BTreeMap<EndpointId, Conflict> {
+    let mut groups: BTreeMap<&Definitions, Vec<Candidate<'_>>> = BTreeMap::new();
+    for candidate in candidates.filter(|it| !it.definitions.objects.is_empty()) {
+        groups.entry(candidate.definitions).or_default().push(candidate);
+    }
+    let mut groups = Vec::from_iter(groups);
+    groups.sort_by_cached_key(|(definitions, all)| {
+        let ready = all.iter().filter(|it| it.is_ready).count();
+        let oldest = all.iter().map(|it| (it.seq, it.id)).min();
+        (ready == 0, !definitions.is_enabled, Reverse(ready), oldest)
+    });
+    let (mut accepted, mut lost) = (BTreeMap::<_, (&Settings, _)>::new(), BTreeMap::new());
+    for (Definitions { objects, .. }, all) in groups {
+        let conflict = objects.iter().find_map(|(object, settings)| {
+            let (_, winner) = accepted.get(object).filter(|(other, _)| *other != settings)?;
+            Some(Conflict { object: object.clone(), winner: *winner })
+        });
+        let ids: BTreeSet<EndpointId> = all.iter().map(|it| it.id).collect();
+        match (conflict, ids.first()) {
+            (None, Some(first)) => {
+                accepted.extend(objects.iter().map(|(it, own)| (it, (own, *first))))
+            }
+            (conflict, _) => {
+                lost.extend(ids.iter().filter_map(|id| Some((*id, conflict.clone()?))))
+            }
+        }
+    }
+    lost
+}
+
+/// Returns a setting in one spelling, or `None` if it cannot cause a conflict.
+fn setting(key: &str, value: &str) -> Option<(String, String)> {
+    let lower = key.to_ascii_lowercase();
+    // Header names and a plugin's options are map keys, whose case matters.
+    let verbatim = VERBATIM_AFTER.iter().find_map(|word| Some(lower.find(word)? + word.len()));
+    let (key, value) = match verbatim {
+        Some(at) => (format!("{}{}", &lower[..at], &key[at..]), value.to_owned()),
+        None if lower == "rule" => (lower, value.to_owned()),
+        None => {
+            let list = || value.split(',').map(str::trim).collect::<Vec<_>>().join(",");
+            (lower, boolean(value).map_or_else(list, |it| it.to_string()))
+        }
+    };
+    // Traefik merges the servers of a service.
+    let is_neutral = key.starts_with("loadbalancer.server.") || DEFAULTS.contains(&(&key, &value));
+    (!is_neutral).then_some((key, value))
+}
+
+/// Parses the values that Go's `strconv.ParseBool` accepts.
+fn boolean(text: &str) -> Option<bool> {
+    match text {
+        "1" | "t" | "T" | "true" | "True" | "TRUE" => Some(true),
+        "0" | "f" | "F" | "false" | "False" | "FALSE" => Some(false),
+        _ => None,
+    }
+}
+
+/// Returns the name of the router and the service that Traefik creates if the labels define none.
+fn default_name(container: &Label, labels: &Labels) -> String {
+    let compose = |key| labels.get(&format!("com.docker.compose.{key}"));
+    let name = match compose("service").zip(compose("project")) {
+        Some((service, project)) => format!("{service}-{project}"),
+        None => container.to_string(),
+    };
+    let words = name.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty());
+    words.collect::<Vec<_>>().join("-")
+}
+
+const PROTOCOLS: [&str; 3] = ["http", "tcp", "udp"];
+const VERBATIM_AFTER: [&str; 4] =
+    ["customrequestheaders.", "customresponseheaders.", "healthcheck.headers.", "plugin."];
+/// The defaults that configurations often spell out.
+const DEFAULTS: [(&str, &str); 3] =
+    [("loadbalancer.passhostheader", "true"), ("loadbalancer.strategy", "wrr"), ("tls", "false")];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Parses `NAME KEY=VALUE…`, where the keys lack the prefix `traefik.`.
+    fn definitions(text: &str) -> Definitions {
+        let mut words = text.split(' ');
+        let name = words.next().unwrap().parse().unwrap();
+        let pairs = words.map(|word| word.split_once('=').unwrap());
+        let key = |key: &str| match key.strip_prefix("compose.") {
+            Some(key) => format!("com.docker.compose.{key}"),
+            None => format!("traefik.{key}"),
+        };
+        Definitions::of(
+            &name,
+            &pairs.map(|(it, value)| (key(it), value.replace('~', " "))).collect(),
+        )
+    }
+
+    /// Returns the positions of the containers that are left out. Earlier ones are older.
+    fn lost(all: &[(&Definitions, bool)]) -> Vec<u8> {
+        let candidates = (0..).zip(all).map(|(n, &(definitions, is_ready))| Candidate {
+            id: [n; 16].into(),
+            definitions,
+            is_ready,
+            seq: n.into(),
+        });
+        let candidates = Vec::from_iter(candidates);
+        let found = conflicts(candidates.iter().copied());
+        assert_eq!(found, conflicts(candidates.iter().copied().rev()));
+        found.keys().map(|id| id.as_bytes()[0]).collect()
+    }
+
+    #[test]
+    fn only_differences_that_traefik_rejects_conflict() {
+        let replica = |name: &str, labels: &str| {
+            definitions(&format!("{name} compose.project=p compose.service=web {labels}"))
+        };
+        for (one, other, conflicts) in [
+            ("http.routers.r.rule=A", "http.routers.r.rule=A", false),
+            ("http.routers.r.rule=A", "http.routers.r.rule=B", true),
+            ("http.routers.r.rule=A", "http.routers.s.rule=B", false),
+            ("http.routers.r.rule=A", "http.routers.r.rule=B enable=false", false),
+            ("http.routers.r.rule=A", "http.routers.r.rule=A http.routers.r.tls=true", true),
+            ("http.routers.r.rule=A", "http.routers.r.rule=A http.routers.r.service=web-p", false),
+            ("http.routers.r.entrypoints=a,b", "HTTP.Routers.r.entryPoints=a,~b", false),
+            ("enable=true", "http.services.web-p.loadbalancer.server.port=81", false),
+            ("enable=true", "http.services.other.loadbalancer.server.port=81", true),
+            ("enable=true", "http.services.web-p.loadbalancer.passhostheader=True", false),
+            ("enable=true", "http.services.web-p.loadbalancer.sticky.cookie=true", true),
+            ("http.middlewares.m.retry.attempts=2", "http.middlewares.m.retry.attempts=3", true),
+            ("tcp.routers.r.rule=A", "tcp.routers.r.rule=B", true),
+            ("tcp.routers.r.rule=A", "http.routers.r.rule=B", false),
+            (
+                "http.middlewares.m.headers.customrequestheaders.X=1",
+                "http.middlewares.m.headers.customrequestheaders.x=1",
+                true,
+            ),
+        ] {
+            let lost = lost(&[(&replica("a", one), true), (&replica("b", other), true)]);
+            assert_eq!(!lost.is_empty(), conflicts, "{one} and {other}");
+        }
+        // Without Compose labels, each container's router leads to a service of its own.
+        let [a, b] = ["a http.routers.r.rule=A", "b http.routers.r.rule=A"].map(definitions);
+        assert_eq!(lost(&[(&a, true), (&b, true)]), [1]);
+    }
+
+    #[test]
+    fn most_ready_containers_win_and_then_the_oldest() {
+        let [old, new, unexposed] = ["A enable=true", "B enable=true", "C"]
+            .map(|rest| definitions(&format!("web http.routers.r.rule={rest}")));
+        assert_eq!(lost(&[(&old, true), (&new, true)]), [1]);
+        assert_eq!(lost(&[(&old, true), (&new, true), (&new, true)]), [0]);
+        assert_eq!(lost(&[(&old, true), (&new, true), (&new, false)]), [1, 2]);
+        assert_eq!(lost(&[(&old, false), (&new, true)]), [0]);
+        assert_eq!(lost(&[(&unexposed, true), (&unexposed, true), (&new, true)]), [0, 1]);
+    }
+}

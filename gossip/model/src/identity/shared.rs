@@ -1,0 +1,60 @@
+//! The names and labels of the containers that share another container's network namespace.
+//!
+//! Their packets cannot be told from those of the namespace's owner. A selector that matches one of
+//! them therefore matches the endpoint possibly, but never certainly: deny policies apply to the whole
+//! group, and allow policies depend on the owner alone.
+
+use std::collections::BTreeSet;
+
+use super::{Match, omitted};
+use crate::{Label, Labels};
+
+/// The reserved labels with the digests of their names and of their labels.
+const NAMES: &str = "weft.engine.shared.names";
+const LABELS: &str = "weft.engine.shared.labels";
+/// Both lists leave room in a record for the owner's labels.
+const MAX_DIGESTS: usize = 64;
+
+/// The names and labels that other containers add to an endpoint.
+#[derive(Debug, Default)]
+#[doc(hidden)]
+pub struct SharedIdentity {
+    pub names: BTreeSet<Label>,
+    pub labels: BTreeSet<(String, String)>,
+}
+
+impl SharedIdentity {
+    /// Records the identity in an endpoint's labels. `selected` holds the labels that policies
+    /// select.
+    pub fn mark(&self, selected: &BTreeSet<(String, String)>, labels: &mut Labels) {
+        let names = self.names.iter().map(|name| (NAMES.to_owned(), name.to_string())).collect();
+        for (key, list) in [
+            (NAMES, omitted::list(&names, [].iter(), MAX_DIGESTS)),
+            (LABELS, omitted::list(&self.labels, selected.iter(), MAX_DIGESTS)),
+        ] {
+            if list.is_empty() {
+                labels.remove(key);
+            } else {
+                labels.insert(key.to_owned(), list);
+            }
+        }
+    }
+
+    /// Returns whether other containers share the endpoint that has these labels.
+    pub fn is_marked(labels: &Labels) -> bool {
+        labels.contains_key(NAMES)
+    }
+
+    /// Returns whether the marks cover only the labels that policies selected at the time.
+    pub fn is_partial(labels: &Labels) -> bool {
+        labels.get(LABELS).is_some_and(|list| list.ends_with(omitted::OTHERS_UNKNOWN))
+    }
+}
+
+pub(super) fn is_named(labels: &Labels, name: &Label) -> Match {
+    omitted::has_label(labels.get(NAMES), NAMES, name.as_str()).and(Match::Unknown)
+}
+
+pub(super) fn has_label(labels: &Labels, key: &str, value: &str) -> Match {
+    omitted::has_label(labels.get(LABELS), key, value).and(Match::Unknown)
+}

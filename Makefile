@@ -58,20 +58,23 @@ record-release: deps build ## Add this version's surface and state to the compat
 	$(CARGO) test --workspace --test compat _kept
 	testbed/rust-api
 
-test-engines-next: deps engine-deps current-programs build ## Test with Docker 28, Nomad, and Debian 13's Docker and Podman (downloads 1 GB once)
+test-engines-next: deps engine-deps current-programs build ## Test with Docker 28, Podman 6, Nomad, and Debian 13's Docker and Podman (downloads 1.3 GB once)
 	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
-	$(CARGO) test --workspace --test docker -- --include-ignored --test-threads=1 differential:: daemons_default_binding
+	$(CARGO) test --workspace --test docker -- --include-ignored --test-threads=1 differential:: daemons_default_binding releases::
 	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test cni nomad_clients -- --ignored --test-threads=1
 	testbed/engines-tree target/engines/trixie
 	WEFT_ENGINES_TREE=$(CURDIR)/target/engines/trixie/tree RUST_BACKTRACE=0 WEFT_PROJECTS=200 \
-	$(CARGO) test --workspace --test docker -- --test-threads=1 --skip plugin:: --skip networks:: --skip differential::
+	$(CARGO) test --workspace --test docker -- --test-threads=1 --skip plugin:: --skip networks:: --skip differential:: --skip releases::
 	WEFT_ENGINES_TREE=$(CURDIR)/target/engines/trixie/tree RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test podman -- --test-threads=1 --ignored
+	testbed/podman-tree target/engines/podman
+	WEFT_ENGINES_TREE=$(CURDIR)/target/engines/podman/tree RUST_BACKTRACE=0 \
+	$(CARGO) test --workspace --test podman -- --test-threads=1 --ignored quadlet::
 
 test-recipes: recipe-deps build ## Test the ingress recipes with Traefik, Caddy, keepalived, WireGuard and Prometheus
 	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
-	$(CARGO) test --workspace --test services -- --ignored --test-threads=1 recipes:: docker_api::
+	$(CARGO) test --workspace --test services -- --ignored --test-threads=1 recipes:: docker_api:: traefik::
 
 test-clients: deps build ## Test DNS with glibc, musl, Go, Java, Node.js, c-ares and systemd-resolved
 	@deploy/deps.sh clients

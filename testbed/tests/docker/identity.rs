@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{Container, Docker, Engine as _, Host, IMAGE, Lab, Stop, eventually};
+use weft_testbed::{Container, Docker, DockerApi, Engine as _, Host, IMAGE, Lab, Stop, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -215,6 +215,55 @@ fn other_egress_paths_are_reported() -> anyhow::Result<()> {
     deny("side")?;
     docker.run("rm -f bridged")?;
     wait_for_no_finding(host, "egress-bypass")?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn labels_of_a_shared_namespace_fail_closed() -> anyhow::Result<()> {
+    let (lab, docker) = cluster("--docker-api traefik.")?;
+    let (host, server) = (lab.host(2), Server::start(&lab, 1)?);
+    let reaches = |is_expected: bool| {
+        eventually(TIMEOUT, &format!("reaching the server is {is_expected}"), || {
+            ensure!(docker.ping("vpn", &server.ip.to_string()).is_ok() == is_expected);
+            Ok(())
+        })
+    };
+    lab.host(1).weft("policy deny app --from role=guest --to role=server")?.ok()?;
+    docker.container("vpn", "--network app --network-alias *.vpn")?;
+    reaches(true)?;
+    docker.container("app", "--network container:vpn --label role=guest --label traefik.a=b")?;
+    reaches(false)?;
+    let member = eventually(TIMEOUT, "the API lists the member", || {
+        DockerApi::of(lab.host(1), "app")?.get("/containers/app/json")
+    })?;
+    let address = &member["NetworkSettings"]["Networks"]["app"]["IPAddress"];
+    ensure!(member["Config"]["Labels"]["traefik.a"] == "b", "{member}");
+    ensure!(*address == docker.address("vpn", "app")?.to_string(), "{member}");
+    host.stop_agent(Stop::Killed)?;
+    host.start_agent()?;
+    eventually(TIMEOUT, "the alias is reported", || host.finding("option-ignored", &["*.vpn"]))?;
+    ensure!(docker.ping("vpn", &server.ip.to_string()).is_err(), "a restart lifts the policy");
+    docker.run("rm -f app")?;
+    reaches(true)?;
+
+    docker.run("network disconnect app vpn")?;
+    docker.run("network connect --alias www.vpn app vpn")?;
+    wait_for_no_finding(host, "option-ignored")?;
+
+    // A member's labels admit nothing, because the whole namespace would benefit.
+    lab.host(1).weft("policy allow app --from role=staff --to role=server")?.ok()?;
+    lab.host(1).weft("policy deny app --to role=server")?.ok()?;
+    docker.container("app", "--network container:vpn --label role=staff")?;
+    eventually(TIMEOUT, "the policy is reported", || {
+        host.finding("identity-unknown", &["allow-", "vpn"])
+    })?;
+    reaches(false)?;
+    docker.run("rm -f app vpn")?;
+    docker.container("vpn", "--network app --label role=staff")?;
+    docker.container("app", "--network container:vpn --label role=staff")?;
+    reaches(true)?;
+    wait_for_no_finding(host, "identity-unknown")?;
     lab.finish();
     Ok(())
 }

@@ -11,4 +11,5 @@ mod networks;
 mod options;
 mod plugin;
 mod ports;
+mod releases;
 mod swarm;

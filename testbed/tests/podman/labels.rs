@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{Engine as _, Lab, Podman, eventually};
+use weft_testbed::{DockerApi, Engine as _, IMAGE, Lab, Podman, eventually};
 
 const PLAIN: &str = include_str!("../../../deploy/cni/weft.conflist");
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -24,6 +24,32 @@ fn labels_apply_from_the_first_packet() -> anyhow::Result<()> {
         ensure!(podman.run(&format!("wait {role}"))? == code, "unexpected verdict for {role}");
     }
     lab.host(1).finding("label-invalid", &["container db", "weft.bandwidth"])?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn labels_of_a_pod_member_are_listed_and_denied() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    let host = lab.host(1);
+    lab.create_network("app --subnet 10.40.0.0/24 --docker-api traefik.")?;
+    let podman = Podman::start(&lab, 1, &[("app.conflist", PLAIN)])?;
+    podman.install()?;
+    host.weft("policy deny app --to role=db")?.ok()?;
+    let client = host.container("client")?;
+    client.attach("app", "")?;
+    podman.container("infra", "--network app")?;
+    client.reaches("infra", TIMEOUT)?;
+    let labels = "--label role=db --label traefik.enable=true";
+    let cgroup = podman.run("inspect -f {{.HostConfig.CgroupParent}} infra")?;
+    let options = format!("--cgroup-parent {cgroup} --network container:infra {labels}");
+    podman.run(&format!("run -d --name db {options} {IMAGE} sleep 1d"))?;
+    eventually(TIMEOUT, "the member is listed and protected", || {
+        ensure!(DockerApi::of(host, "app")?.names()? == ["client", "db", "infra"]);
+        client.ping("infra").err().context("the policy does not apply")
+    })?;
+    podman.run("rm -f -t 0 db")?;
+    client.reaches("infra", TIMEOUT)?;
     lab.finish();
     Ok(())
 }

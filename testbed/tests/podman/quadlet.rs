@@ -51,8 +51,17 @@ fn quadlet_units_connect_across_hosts() -> anyhow::Result<()> {
              systemctl daemon-reload
              systemctl start web || { journalctl --no-pager --lines=40 >&2; exit 1; }")?;
     }
-    let reached = || two.sh("podman exec client wget -qO- http://web/passwd");
+    let reached = || two.sh("podman exec client timeout 3 wget -qO- http://web/passwd");
     eventually(std::time::Duration::from_secs(20), "web is reachable", reached)?;
+
+    // The sandboxed agent runs Podman in a unit of its own, and reads the member's labels from it.
+    one.sh(&format!(
+        "weft policy deny app --to role=db
+         podman run -d --network container:web --label role=db localhost/{IMAGE} sleep 1d"
+    ))?;
+    eventually(std::time::Duration::from_secs(60), "the policy applies", || {
+        reached().err().context("it does not")
+    })?;
     lab.finish();
     Ok(())
 }

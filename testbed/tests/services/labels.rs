@@ -83,12 +83,28 @@ fn labelled_service_lives_as_long_as_its_containers() -> anyhow::Result<()> {
 fn preference_selects_backends_and_fails_over() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("app --label-ports 8080")?;
-    let _one =
+    let (one, _echo) =
         backend(&lab, 1, "one", &format!("{LABELS} --label weft.prefer=local -p 9090:7000"))?;
     leads_to(&lab, 2, &["one"])?;
     let _two = backend(&lab, 2, "two", &format!("{LABELS} --label weft.prefer=local"))?;
     leads_to(&lab, 2, &["two"])?;
     leads_to(&lab, 1, &["one"])?;
+    let resolves = |name: &str, count: usize| {
+        eventually(TIMEOUT, &format!("{name} has {count} addresses"), || {
+            let ips = one.resolve(name)?;
+            ensure!(ips.len() == count && one.on("app")?.ips().all(|ip| ips.contains(&ip)));
+            Ok(())
+        })
+    };
+    resolves("tasks.web", 2)?;
+    resolves("web", 1)?;
+
+    // A declared service applies the preference at its VIP.
+    lab.host(1).weft("service create db --network app --vip none --prefer local")?.ok()?;
+    let remedy = "service update db --network app --vip auto";
+    finding(&lab, 1, "option-ignored", &[remedy])?;
+    lab.host(1).weft(remedy)?.ok()?;
+    ensure!(lab.host(1).findings("option-ignored")?.is_empty());
 
     // The container's own port must not hold up the drain.
     lab.host(1).weft("drain h1")?.ok()?;

@@ -8,6 +8,8 @@ mod examples;
 mod health;
 mod ingress;
 mod labels;
+mod ranges;
 mod recipes;
 mod soak;
+mod traefik;
 mod vips;

@@ -58,6 +58,45 @@ fn traefik_on_each_host_survives_replacements_restarts_and_power_loss() -> anyho
 
 #[test]
 #[ignore = "needs Traefik and pebble; run `make test-recipes`"]
+fn rolling_label_change_and_its_rollback_fail_no_request() -> anyhow::Result<()> {
+    let site = Site::prepare("ingress")?;
+    deploy(&site, "ingress.md")?;
+    site.hosts().iter().try_for_each(|host| site.wait_for_backends(host, 3).map(drop))?;
+    let visitors = site.hosts().iter().map(|host| site.visit(host));
+    let visitors = visitors.collect::<anyhow::Result<Vec<_>>>()?;
+    let path = site.lab.dir().join("work/compose.yaml");
+    let old = fs::read_to_string(&path)?;
+    let new = old.replace(
+        "middlewares: shop-retry",
+        "middlewares: shop-retry,zip\n      traefik.http.middlewares.zip.compress: \"true\"",
+    );
+    ensure!(new != old, "the example has no middleware");
+
+    // The first release is rolled back after two hosts, when it has just taken over.
+    let mut replicas = [1; 3];
+    for (file, hosts) in [(&new, &[1, 2][..]), (&old, &[2, 1]), (&new, &[1, 2, 3])] {
+        fs::write(&path, file)?;
+        for &index in hosts {
+            let replica = &mut replicas[usize::from(index) - 1];
+            for (_, command) in Site::commands("ingress.md", 1)? {
+                site.run(index, &command.replace("web-1", &format!("web-{replica}")))?;
+            }
+            *replica += 1;
+        }
+    }
+    for (host, visitor) in site.hosts().iter().zip(&visitors) {
+        wait_for_requests(visitor, 30)?;
+        let pages = pages(visitor, 0)?;
+        ensure!(backends(&pages[pages.len() - 12..]).len() == 3);
+        ensure!(host.findings("label-conflict")?.is_empty());
+    }
+    drop(visitors);
+    site.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs Traefik and pebble; run `make test-recipes`"]
 fn standby_traefik_obtains_a_certificate_after_failover() -> anyhow::Result<()> {
     fails_over("standby", "ingress.md")
 }

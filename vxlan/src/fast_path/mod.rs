@@ -380,7 +380,8 @@ impl FastPath {
         inside.remove_filter(Hook::Block(Block::Egress))?;
         // The previous agent's programs have opened connections until now.
         inherited.map(|mut handover| handover.run(&mut nft.socket, 1)).transpose()?;
-        early.transpose().and(own.transpose()).map(drop)
+        early.transpose()?;
+        own.unwrap_or(Ok(()))
     }
 
     /// Records the outcome of a step. After a failure, leaves all packets to the slow path.

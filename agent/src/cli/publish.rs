@@ -120,12 +120,17 @@ impl Publish {
 impl Unpublish {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         // The agent identifies a range by its first port, and would remove all of it.
-        if self.target.count() > 1 {
-            let before: ServiceStatus =
-                agent.get(&path(&self.service, self.network.as_deref())).await?;
+        let before: ServiceStatus =
+            agent.get(&path(&self.service, self.network.as_deref())).await?;
+        let published = before.published.iter().map(|it| it.publication);
+        let mut removed = published.filter(|it| {
+            (it.target, it.protocol) == (self.target.first, self.protocol)
+                && self.port.is_none_or(|port| port.first == it.port)
+        });
+        if self.target.count() > 1 || removed.clone().any(|it| it.is_range()) {
             anyhow::ensure!(
-                before.published.iter().any(|it| it.publication.targets() == self.target),
-                "service {0} does not publish exactly the range {1}; list its published ports with \
+                removed.clone().next().is_some() && removed.all(|it| it.targets() == self.target),
+                "service {0} does not publish exactly {1}; list its published ports with \
                  `weft service inspect {0}`",
                 self.service,
                 self.target

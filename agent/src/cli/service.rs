@@ -332,7 +332,7 @@ impl Update {
             kept.retain(|item| {
                 (item.target, item.protocol) != (gone.target, gone.protocol)
                     || (gone.port != gone.target && item.port != gone.port)
-                    || (gone.is_range() && item.count() != gone.count())
+                    || item.count() != gone.count()
             });
             anyhow::ensure!(
                 kept.len() < count,

@@ -134,9 +134,12 @@ struct Index<'a> {
     declared_ports: Publishers<'a>,
 }
 
-/// Services by the number of each host port that they publish.
+/// Services by the host ports that they publish.
 #[derive(Default)]
-struct Publishers<'a>(BTreeMap<NonZeroU16, Vec<&'a CreateService>>);
+struct Publishers<'a> {
+    by_port: BTreeMap<NonZeroU16, Vec<&'a CreateService>>,
+    with_ranges: Vec<&'a CreateService>,
+}
 
 impl<'a> Index<'a> {
     fn new(manifest: &'a Manifest, current: &'a Current) -> Self {
@@ -159,14 +162,20 @@ impl<'a> Index<'a> {
 impl<'a> Publishers<'a> {
     fn add(&mut self, service: &'a CreateService) {
         for port in &service.published {
-            self.0.entry(port.port).or_default().push(service);
+            if port.is_range() {
+                self.with_ranges.push(service);
+            } else {
+                self.by_port.entry(port.port).or_default().push(service);
+            }
         }
     }
 
-    /// Returns the services with a port that overlaps `port`, in the order of their addition.
+    /// Returns the services with a port that overlaps `port`.
     fn of(&self, port: &Publication) -> impl Iterator<Item = &'a CreateService> {
-        let same_number = self.0.get(&port.port).into_iter().flatten().copied();
-        same_number.filter(|service| service.published.iter().any(|it| clash(it, port)))
+        let near = self.by_port.range(port.port..=port.ports().last).flat_map(|(_, all)| all);
+        near.chain(&self.with_ranges)
+            .copied()
+            .filter(|service| service.published.iter().any(|it| clash(it, port)))
     }
 }
 
@@ -338,7 +347,8 @@ impl<'a> Planner<'a> {
                 if let Some(CreateService { name, network, .. }) = earlier.of(port).next() {
                     let message = format!(
                         "host port {}/{} is also published by service {name} on network {network}",
-                        port.port, port.protocol
+                        port.ports(),
+                        port.protocol
                     );
                     self.problems.push(place.problem("publish", message));
                 }

@@ -51,11 +51,14 @@ impl Addresses<'_> {
         targets: BTreeMap<HostPort, PublishedTarget>,
         frontends: &mut Frontends,
     ) -> BTreeMap<HostPort, (SocketAddr, PublishedTarget)> {
-        let (kept, new): (Vec<_>, Vec<_>) =
+        let (kept, mut new): (Vec<_>, Vec<_>) =
             targets.into_iter().partition(|(at, target)| self.previous(at, target).is_some());
+        // Ranges come last, so that they move no hashed port.
+        new.sort_by_key(|(_, target)| target.is_in_range);
         let (mut ports, mut ranges) = (BTreeMap::new(), RangePools::new());
         for (at, mut target) in kept.into_iter().chain(new) {
             let to = self.alias(&at, &target, frontends, &ranges);
+            let to = to.or_else(|| self.same_port(&at, &target, frontends, &ranges));
             match to {
                 _ if !target.is_in_range => {}
                 Some(to) => drop(ranges.insert((to.ip(), at.protocol), Arc::clone(&target.pool))),
@@ -108,6 +111,27 @@ impl Addresses<'_> {
         block.copied().filter(|_| !target.proxied)
     }
 
+    /// Keeps the port of a range on the network's end of the uplink, so that the range still shares
+    /// one pool. That works for one range of each protocol.
+    fn same_port(
+        &self,
+        at: &HostPort,
+        target: &PublishedTarget,
+        frontends: &Frontends,
+        ranges: &RangePools,
+    ) -> Option<SocketAddr> {
+        let to = SocketAddr::new(self.uplink_end(at).filter(|_| target.is_in_range)?, target.port);
+        let others = [frontends.get(&frontend(at, to)), ranges.get(&(to.ip(), at.protocol))];
+        others.into_iter().flatten().all(|it| *it == target.pool).then_some(to)
+    }
+
+    fn uplink_end(&self, at: &HostPort) -> Option<IpAddr> {
+        match at.family {
+            Family::V4 => self.uplink.v4.map(|pair| pair.network.into()),
+            Family::V6 => self.uplink.v6.map(|pair| pair.network.into()),
+        }
+    }
+
     /// Picks a port on the network's end of the uplink by hashing, with linear probing. Adding or
     /// removing other ports therefore moves only ports that collide.
     fn hashed(
@@ -116,10 +140,7 @@ impl Addresses<'_> {
         target: &PublishedTarget,
         frontends: &Frontends,
     ) -> Option<SocketAddr> {
-        let ip = match at.family {
-            Family::V4 => IpAddr::V4(self.uplink.v4?.network),
-            Family::V6 => IpAddr::V6(self.uplink.v6?.network),
-        };
+        let ip = self.uplink_end(at)?;
         let is_free = |port| !frontends.contains_key(&frontend(at, SocketAddr::new(ip, port)));
         internal_port(&target.pool.service, at, is_free).map(|port| SocketAddr::new(ip, port))
     }

@@ -54,6 +54,7 @@ function nodeState(node, findings) {
 }
 
 const nodeClass = (state) => ({ alive: "good", drained: "warn", left: "soft" })[state] ?? "bad";
+const span = (first, { count }) => (count > 1 ? `${first}-${first + count - 1}` : first);
 const canServe = (backend) => backend.state === "ready" || backend.state === "standby";
 
 /** Lists the first few of `nodes`. */
@@ -136,7 +137,7 @@ function Services({ state, matches, network }) {
       <td><a href=${link("service", `${service.network}/${service.name}`)}>${service.name}</a></td>
       <td>${service.network}</td>
       <td>${service.vips.join(", ") || "none"}</td>
-      <td>${service.published.map((port) => `${port.port}/${port.protocol}`).join(", ")}</td>
+      <td>${service.published.map((port) => `${span(port.port, port)}/${port.protocol}`).join(", ")}</td>
       <td>${health(service)}</td>
       <td class="number">${size(state.rate(`${service.network}/${service.name}`))}</td>
     </tr>`)}
@@ -204,7 +205,7 @@ function ServiceDetails({ state, id }) {
     ["Network", html`<a href=${link("network", service.network_id)}>${service.network}</a>`],
     ["DNS answer", html`<${Answers} name=${service.name} network=${service.network} />`],
     ["Ports", service.ports.map((port) => `${port.port} to ${port.target}/${port.protocol}`).join(", ")],
-    ["Published ports", service.published.map((port) => html`<div>${port.port}/${port.protocol} to ${port.target}: ${port.here}</div>`)],
+    ["Published ports", service.published.map((port) => html`<div>${span(port.port, port)}/${port.protocol} to ${span(port.target, port)}: ${port.here}</div>`)],
   ]} />
   <${Table} title="Backends" headings=${["Name", "Host", "State"]}>
     ${service.backends.map((backend) => html`<tr>

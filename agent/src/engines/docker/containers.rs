@@ -97,7 +97,9 @@ impl Driver {
             let selected = labels::selected(&snapshot.cluster, network);
             let (members, mut own) =
                 (self.inventory.borrow().members_of(&inspected.id), Labels::from_iter(defaults));
-            shared_identity(&members, &details.labels).mark(&selected, &mut own);
+            // Unlike `details`, this lacks the labels that the owner only inherits from its image.
+            let kept = inspected.config.labels.clone().unwrap_or_default();
+            shared_identity(&members, &kept).mark(&selected, &mut own);
             let description = names::description(&inspected, settings, own, &selected);
             if let Some(network) = snapshot.cluster.network(network).map(|it| &it.name) {
                 let owner = (&description.name, &description.labels);

@@ -6,8 +6,6 @@
 //! reserved label too, because that release would drop a new field. Port ranges are
 //! reserved labels for the same reason, so releases before 0.3.0 keep them closed.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
@@ -72,14 +70,18 @@ impl<'de> Deserialize<'de> for Service {
         let prefer = service.labels.remove(PREFER);
         let prefer = Prefer::ALL.into_iter().find(|one| Some(one.as_str()) == prefer.as_deref());
         service.prefer = prefer.unwrap_or_default();
-        let mut restricted = BTreeMap::new();
+        let mut restricted = Vec::new();
         service.labels.retain(|key, value| {
             let port = from_label(key, value);
             restricted.extend(port);
             port.is_none()
         });
         // An older agent may have published the same port again. The restriction wins.
-        service.published.retain(|open| !restricted.values().any(|port| open.listens_like(port)));
+        service
+            .published
+            .retain(|open| !restricted.iter().any(|(_, port)| open.listens_like(port)));
+        // 0.2.0 renumbers the restricted ports but not the ranges, so two may share a position.
+        restricted.sort_by_key(|(at, _)| *at);
         for (at, port) in restricted {
             service.published.insert(at.min(service.published.len()), port);
         }
@@ -205,6 +207,12 @@ mod tests {
         let stored = to_value(&service).unwrap();
         assert_eq!(stored.get("published"), None);
         assert_eq!(stored["labels"]["weft=range-0"], "9 udp * 7000 80 ingress preserve direct ");
-        assert_eq!(from_value::<Service>(stored).unwrap(), service);
+        assert_eq!(from_value::<Service>(stored.clone()).unwrap(), service);
+
+        // 0.2.0 may give a restricted port the same position.
+        let mut stored = stored;
+        stored["labels"]["weft=restricted-0"] =
+            "tcp * 5432 5432 ingress preserve direct 10.0.0.0/8".into();
+        assert_eq!(from_value::<Service>(stored).unwrap().published.len(), 2);
     }
 }

@@ -394,18 +394,23 @@ fn wildcard_port_overlaps_same_family() {
 }
 
 #[test]
-fn range_without_alias_forwards_each_port() {
+fn range_without_alias_keeps_its_ports_and_one_pool() {
     let app = network(1, "app");
     let mut service = web(&app);
     service.published.push(crate::syntax::publication("7000-7002:80-82").unwrap());
     let cluster = two(&app).service(1, 1, &service).build();
     let desired = project(&cluster, &state_with(&app, "web", "10.1.0.8"), false);
-    let targets = desired.host.ports.iter().map(|(at, to)| {
-        let frontend = Frontend { ip: to.ip(), protocol: at.protocol, port: Some(to.port()) };
-        format!("{} {}", at.port, backends(&desired.networks[&app.id].frontends[&frontend])[1])
-    });
-    assert_eq!(
-        Vec::from_iter(targets),
-        ["7000 10.1.0.9:80", "7001 10.1.0.9:81", "7002 10.1.0.9:82"]
-    );
+    let targets = desired.host.ports.iter().map(|(at, to)| (at.port, to.port()));
+    assert_eq!(Vec::from_iter(targets), [(7000, 80), (7001, 81), (7002, 82)]);
+    let pools: Vec<_> = desired
+        .host
+        .ports
+        .iter()
+        .map(|(at, to)| {
+            let frontend = Frontend { ip: to.ip(), protocol: at.protocol, port: Some(to.port()) };
+            &desired.networks[&app.id].frontends[&frontend]
+        })
+        .collect();
+    assert!(pools.iter().all(|pool| *pool == pools[0]));
+    assert!(pools[0].backends.values().all(|backend| backend.port.is_none()));
 }

@@ -117,6 +117,15 @@ impl Kernel {
 
     /// Connects a sandbox to a network. DNS is serving before this returns success.
     async fn attach(&self, work: AttachWork) -> Result<Attached, Refusal> {
+        let sandbox = work.endpoint.endpoint.sandbox.clone();
+        let attached = self.try_attach(work).await;
+        if attached.is_err() {
+            self.sandbox_listeners.attach_failed(&sandbox).await;
+        }
+        attached
+    }
+
+    async fn try_attach(&self, work: AttachWork) -> Result<Attached, Refusal> {
         let AttachWork { spec, default_route, reserved_ifnames, resolvers, endpoint } = work;
         let network = spec.network;
         // An invalid label was either refused with the request or is reported as a finding.
@@ -130,9 +139,6 @@ impl Kernel {
             }
         };
         let (attached, ()) = tokio::join!(connect(&self.plane, spec, reserved_ifnames), names);
-        if attached.is_err() {
-            self.sandbox_listeners.attach_failed(&endpoint.endpoint.sandbox).await;
-        }
         let attached = attached?;
         if let Some(route) = default_route {
             let ifname = Some(attached.ifname.clone());

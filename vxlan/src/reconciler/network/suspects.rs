@@ -21,7 +21,7 @@ impl NetworkKernel {
         let passes = self.reconcile(goal);
         // A repaired port may have been damaged again before the pass read it back.
         let is_intact = passes.get(&Table::Ports).is_some_and(|pass| pass.applied == 0);
-        self.applied = is_intact.then(|| target.clone());
+        self.applied = (self.settled && is_intact).then(|| target.clone());
         passes
     }
 

@@ -36,6 +36,8 @@ fn upgrade_and_rollback_keep_traffic() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
     let current = fs::read_link(lab.host(1).dir().join("bin/weft"))?;
     lab.hosts().iter().try_for_each(|host| install(host, &previous))?;
+    // The kernel drops an interface's packets while it adds this qdisc, which the agent does once.
+    lab.hosts().iter().try_for_each(|host| host.sh("tc qdisc add dev eth0 clsact").map(drop))?;
     lab.form_cluster()?;
 
     let (mut containers, mut targets, mut pings) = (Vec::new(), Vec::new(), Vec::new());

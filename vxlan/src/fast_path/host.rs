@@ -77,7 +77,10 @@ impl SharedPrograms {
             let hooks = [Hook::Ingress(*index), Hook::Egress(*index)];
             if netlink.filter(hooks[1])?.is_some_and(|filter| filter.is_ours) {
                 hooks.into_iter().try_for_each(|hook| netlink.remove_filter(hook))?;
-                netlink.remove_unused_qdisc(*index)?;
+                // Adding or deleting the qdisc pauses the interface, so it stays for the next attach.
+                if !self.is_enabled {
+                    netlink.remove_unused_qdisc(*index)?;
+                }
             }
         }
         for link in wanted {

@@ -69,7 +69,7 @@ fn shortcut_yields_to_whatever_must_see_every_packet() {
             wait_for_bypass(&site, true).await;
             run(host, &obstacle);
             wait_for_reason(&site, Some(words)).await;
-            assert!(!run(host, "tc qdisc show dev eth0").contains("clsact"));
+            assert!(!run(host, "tc filter show dev eth0 ingress").contains("weft"));
             wait_for_bypass(&site, false).await;
             run(host, removal);
             wait_for_reason(&site, None).await;

@@ -3,7 +3,7 @@
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError, Weak},
 };
 
 use super::{
@@ -13,11 +13,13 @@ use super::{
 };
 use crate::sys::netlink::{Netlink, NetlinkError};
 
-/// The part of the fast path that all networks of a host share. It is loaded on first use.
+/// The part of the fast path that all networks of a host share. It is loaded while in use.
 #[derive(Clone, Debug)]
 pub(crate) struct SharedPrograms {
     pub(crate) is_enabled: bool,
-    loaded: Arc<Mutex<Option<Arc<Loaded>>>>,
+    loaded: Arc<Mutex<Weak<Loaded>>>,
+    /// The programs that this handle has attached to the underlay.
+    attached: Option<Arc<Loaded>>,
 }
 
 /// A restarted agent creates new maps. The previous agent's leases expire by themselves.
@@ -45,25 +47,27 @@ pub(crate) enum UnderlayError {
 
 impl SharedPrograms {
     pub(crate) fn new(is_enabled: bool) -> Self {
-        Self { is_enabled, loaded: Arc::default() }
+        Self { is_enabled, loaded: Arc::default(), attached: None }
     }
 
     pub(super) fn load(&self) -> Result<Arc<Loaded>, LoadError> {
         let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(loaded) = &*loaded {
-            return Ok(Arc::clone(loaded));
+        if let Some(loaded) = loaded.upgrade() {
+            return Ok(loaded);
         }
         let object = Object::parse(OBJECT)?;
         let (leases, sockets) = (object.create("leases")?, object.create("sockets")?);
         let names = ["weft_transit", "weft_received", "weft_sent"];
         let [transit, received, sent] = object.load(&[&leases, &sockets], names)?;
-        Ok(Arc::clone(loaded.insert(Arc::new(Loaded { leases, sockets, transit, received, sent }))))
+        let new = Arc::new(Loaded { leases, sockets, transit, received, sent });
+        *loaded = Arc::downgrade(&new);
+        Ok(new)
     }
 
     /// Attaches the programs to the Ethernet interfaces among `names`, and detaches them from all
     /// others. Without them, no lease is renewed.
     pub(crate) fn attach(
-        &self,
+        &mut self,
         netlink: &mut Netlink,
         names: &BTreeSet<String>,
     ) -> Result<(), UnderlayError> {
@@ -83,8 +87,10 @@ impl SharedPrograms {
                 }
             }
         }
+        self.attached.take_if(|_| wanted.is_empty());
         for link in wanted {
             let loaded = self.load().map_err(|error| UnderlayError::Load(error.source))?;
+            self.attached = Some(Arc::clone(&loaded));
             match qdiscs.get(&link.index) {
                 Some(qdisc) if qdisc.is_clsact => {}
                 Some(_) => return Err(UnderlayError::IngressQdisc { name: link.name }),

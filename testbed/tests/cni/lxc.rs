@@ -48,9 +48,9 @@ lxc.init.cmd = /bin/sleep 1000000\nEND
         Ok(())
     })?;
     // LXC leaves empty cgroups behind. If the test fails earlier, the next engine test removes
-    // them.
+    // them. `find` complains of the cgroups that other tests remove meanwhile.
     let groups =
-        format!("find /sys/fs/cgroup -depth -type d -path '*/{group}-lxc*' -exec rmdir {{}} +");
+        format!("find /sys/fs/cgroup -depth -type d -path '*/{group}-lxc*' | xargs -r rmdir");
     host.sh(&groups)?;
     lab.finish();
     Ok(())

@@ -401,7 +401,7 @@ impl Reading {
     }
 }
 
-/// Returns the `table` label value of release 403a2cd, which is exported beside the current one.
+/// Returns the `table` label value of the first 0.1.0 build, which is exported beside the current one.
 fn deprecated_name(table: weft_vxlan::Table) -> Option<&'static str> {
     match table {
         weft_vxlan::Table::Ingress => Some("transit"),
@@ -433,7 +433,8 @@ mod tests {
         let mut named = 0;
         for word in [rules, dashboard].into_iter().flat_map(|text| text.split(name)) {
             if word.strip_prefix("weft_").is_some_and(|rest| !rest.is_empty()) {
-                assert!(documented.contains(&format!("`{word}`")), "{word}");
+                let is_listed = |end| documented.contains(&format!("`{word}{end}"));
+                assert!(is_listed('`') || is_listed('{'), "{word}");
                 named += 1;
             }
         }

@@ -52,7 +52,7 @@ impl Description {
         let rows = page.lines().filter_map(|line| line.strip_prefix("| `")?.strip_suffix(" |"));
         let answers = rows.filter_map(|row| {
             let (operation, rest) = row.split_once("` | ")?;
-            let (_, answer) = rest.rsplit_once("| ")?;
+            let answer = rest.rsplit("| ").next()?;
             let is_operation = operation.contains(" /v1/") && operation != "GET /v1/openapi.json";
             is_operation.then(|| (operation.to_owned(), without_links(answer)))
         });

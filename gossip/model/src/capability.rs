@@ -79,6 +79,12 @@ capabilities! {
     PortRanges = "port-ranges", "published port ranges";
     /// Applies deny policies to the containers that share another container's network namespace.
     SharedIdentity = "shared-identity", "deny policies for containers that share a network namespace";
+    /// Chooses a /20 for a new network once every node does.
+    LargeSubnets = "large-subnets", "automatic /20 subnets";
+    /// Applies the setting that adds an existing network to Docker.
+    DockerSetting = "docker-setting", "adding an existing network to Docker";
+    /// Serves its metrics to other agents.
+    PeerMetrics = "peer-metrics", "scraping through another agent";
 }
 
 /// The capabilities of release 0ab3e75, which advertises none. Never extend this list.

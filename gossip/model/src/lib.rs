@@ -60,6 +60,8 @@ pub use node::{Node, NodeState, Sealing, SharedSettings, Suite, UnknownSuite};
 pub use policy::{
     InvalidSelector, Policy, PolicyAction, PolicyPort, PolicyRecord, Selector, is_reserved_label,
 };
+#[doc(hidden)]
+pub use project::project_labels;
 pub use record::{ReadRecord, Record};
 pub use recovery::{is_recovering, recover};
 #[doc(hidden)]

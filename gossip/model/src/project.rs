@@ -1,8 +1,8 @@
 //! The project that a container belongs to: a Compose project, a Swarm stack or a Nomad job.
 
-use crate::Endpoint;
+use crate::{Endpoint, Labels};
 
-const COMPOSE_PROJECT: &str = "com.docker.compose.project";
+pub(crate) const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
 const SWARM_STACK: &str = "com.docker.stack.namespace";
 const NOMAD_NAMESPACE: &str = "com.hashicorp.nomad.namespace";
@@ -24,4 +24,13 @@ impl Endpoint {
     pub fn is_one_off(&self) -> bool {
         self.labels.get(COMPOSE_ONE_OFF).is_some_and(|value| value.eq_ignore_ascii_case("true"))
     }
+}
+
+/// Returns those of a container's `labels` that determine its [project](Endpoint::project).
+#[doc(hidden)]
+pub fn project_labels(labels: &Labels) -> Labels {
+    let kinds = [&[NOMAD_JOB, NOMAD_NAMESPACE][..], &[SWARM_STACK], &[COMPOSE_PROJECT]];
+    let keys = kinds.into_iter().find(|keys| labels.contains_key(keys[0])).unwrap_or_default();
+    let own = labels.iter().filter(|(key, _)| keys.contains(&key.as_str()));
+    own.map(|(key, value)| (key.clone(), value.clone())).collect()
 }

@@ -2,6 +2,8 @@
 //!
 //! Conditions are separated by commas. Other punctuation in a label is percent-encoded, because
 //! that survives a shell and keeps a table cell in one word.
+//!
+//! `app.shop` is short for `app,com.docker.compose.project=shop`, which every release enforces.
 
 use std::{
     fmt::{self, Write as _},
@@ -9,18 +11,24 @@ use std::{
 };
 
 use super::Selector;
-use crate::parse;
+use crate::{Label, parse, project::COMPOSE_PROJECT};
 
 impl fmt::Display for Selector {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.is_any() {
             return f.write_str("*");
         }
-        let labels = self.labels.iter().map(|(key, value)| {
+        let is_label = |text: &&String| text.parse::<Label>().is_ok_and(|it| it.as_str() == *text);
+        let project = self.labels.get(COMPOSE_PROJECT).filter(is_label);
+        let qualified = self.name.as_ref().zip(project).map(|(name, it)| format!("{name}.{it}"));
+        let is_short = qualified.is_some();
+        let labels = self.labels.iter().filter(|(key, _)| !is_short || *key != COMPOSE_PROJECT);
+        let labels = labels.map(|(key, value)| {
             // A value may contain `=`, but a leading one would read as the `==` operator.
             format!("{}={}", encode(key, |_| false), encode(value, |at| at > 0))
         });
-        let all: Vec<_> = self.name.iter().map(ToString::to_string).chain(labels).collect();
+        let name = qualified.or_else(|| self.name.as_ref().map(ToString::to_string));
+        let all: Vec<_> = name.into_iter().chain(labels).collect();
         f.write_str(&all.join(","))
     }
 }
@@ -51,12 +59,7 @@ fn add(selector: &mut Selector, condition: &str) -> Result<(), String> {
         None if condition.is_empty() => {
             Err("a condition is empty; use NAME, KEY=VALUE, or * for all containers".into())
         }
-        None => match selector.name.replace(condition.parse().map_err(|why| format!("{why}"))?) {
-            None => Ok(()),
-            Some(_) => Err("all conditions must match, so there can be only one name; add a \
-                            policy for each name"
-                .into()),
-        },
+        None => add_name(selector, condition),
         Some((key, _)) if key.trim_end().ends_with(['!', '<', '>', '~']) => {
             Err("labels can only be compared with =; to make an exception to a deny policy, add \
                  an allow policy"
@@ -65,12 +68,30 @@ fn add(selector: &mut Selector, condition: &str) -> Result<(), String> {
         Some(("", _)) => Err("a label has no key".into()),
         Some((key, value)) => {
             let value = value.strip_prefix('=').unwrap_or(value);
-            let key = decode(key.trim_end())?;
-            match selector.labels.insert(key.clone(), decode(value.trim_start())?) {
-                None => Ok(()),
-                Some(_) => Err(format!("label {key:?} is specified more than once")),
-            }
+            add_label(selector, &decode(key.trim_end())?, decode(value.trim_start())?)
         }
+    }
+}
+
+/// Adds the condition `NAME` or `SERVICE.PROJECT`.
+fn add_name(selector: &mut Selector, text: &str) -> Result<(), String> {
+    let label = |text: &str| text.parse::<Label>().map_err(|why| why.to_string());
+    let (name, project) = text.split_once('.').map_or((text, None), |(a, b)| (a, Some(b)));
+    if project.is_some_and(|project| project.contains('.')) {
+        return Err("expected NAME, SERVICE.PROJECT or KEY=VALUE".into());
+    }
+    if selector.name.replace(label(name)?).is_some() {
+        return Err("all conditions must match, so there can be only one name; add a policy for \
+                    each name"
+            .into());
+    }
+    project.map_or(Ok(()), |project| add_label(selector, COMPOSE_PROJECT, label(project)?.into()))
+}
+
+fn add_label(selector: &mut Selector, key: &str, value: String) -> Result<(), String> {
+    match selector.labels.insert(key.to_owned(), value) {
+        None => Ok(()),
+        Some(_) => Err(format!("label {key:?} is specified more than once")),
     }
 }
 
@@ -125,6 +146,23 @@ mod tests {
         }
         for bad in ["", "db,", "a,b", "=b", "a=1,a=2", "no name", "role!=web", "a in (b)", "a=%ff"]
         {
+            assert!(bad.parse::<Selector>().is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn qualified_name_is_stored_as_a_project_label() {
+        let selector: Selector = "App.Shop".parse().unwrap();
+        let stored = r#"{"name":"app","labels":{"com.docker.compose.project":"shop"}}"#;
+        assert_eq!(serde_json::to_string(&selector).unwrap(), stored);
+        for (text, shown) in [
+            ("env=prod,com.docker.compose.project=shop,app", "app.shop,env=prod"),
+            ("com.docker.compose.project=shop", "com.docker.compose.project=shop"),
+            ("app,com.docker.compose.project=Shop", "app,com.docker.compose.project=Shop"),
+        ] {
+            assert_eq!(text.parse::<Selector>().unwrap().to_string(), shown);
+        }
+        for bad in ["app.", ".shop", "a.b.c", "app.shop,com.docker.compose.project=blog"] {
             assert!(bad.parse::<Selector>().is_err(), "{bad}");
         }
     }

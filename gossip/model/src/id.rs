@@ -1,6 +1,6 @@
 //! The 128-bit ids of clusters, nodes, networks and endpoints, encoded as lower-case hexadecimal.
 
-use std::{fmt, str::FromStr};
+use std::{cmp::Ordering, fmt, str::FromStr};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -17,7 +17,7 @@ pub struct InvalidId {
 macro_rules! id {
     ($(#[$doc:meta])* $name:ident, $what:literal) => {
         $(#[$doc])*
-        #[derive(Clone, Copy, Deserialize, Eq, Hash, JsonSchema, Ord, PartialEq, PartialOrd, Serialize)]
+        #[derive(Clone, Copy, Deserialize, Eq, Hash, JsonSchema, PartialEq, Serialize)]
         #[serde(try_from = "String", into = "String")]
         pub struct $name([u8; 16]);
 
@@ -39,6 +39,21 @@ macro_rules! id {
             /// values from the id.
             pub fn digest(&self, context: &[u8]) -> [u8; 32] {
                 Sha256::new().chain_update(self.0).chain_update(context).finalize().into()
+            }
+        }
+
+        // The order of the bytes, without a call to `memcmp`. Most maps are keyed by an id.
+        impl Ord for $name {
+            #[inline]
+            fn cmp(&self, other: &Self) -> Ordering {
+                u128::from_be_bytes(self.0).cmp(&u128::from_be_bytes(other.0))
+            }
+        }
+
+        impl PartialOrd for $name {
+            #[inline]
+            fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
+                Some(self.cmp(other))
             }
         }
 

@@ -1,6 +1,6 @@
 //! Validated DNS labels and names, used to name nodes, networks, endpoints and services.
 
-use std::{fmt, str::FromStr};
+use std::{fmt, str::FromStr, sync::Arc};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -15,7 +15,7 @@ use sha2::{Digest, Sha256};
     Clone, Debug, Deserialize, Eq, Hash, JsonSchema, Ord, PartialEq, PartialOrd, Serialize,
 )]
 #[serde(try_from = "String", into = "String")]
-pub struct Label(String);
+pub struct Label(Arc<str>);
 
 impl Label {
     pub const MAX_LEN: usize = 63;
@@ -41,7 +41,7 @@ impl Label {
         let start = text.trim_start_matches(|c: char| !c.is_ascii_alphanumeric());
         let start: String =
             start.chars().map(kept).take(Self::MAX_LEN - 1 - digest.len()).collect();
-        Self(if start.is_empty() { digest } else { format!("{start}-{digest}") })
+        Self(if start.is_empty() { digest } else { format!("{start}-{digest}") }.into())
     }
 }
 
@@ -50,7 +50,7 @@ impl FromStr for Label {
 
     fn from_str(text: &str) -> Result<Self, InvalidName> {
         match label_fault(text) {
-            None => Ok(Self(text.to_ascii_lowercase())),
+            None => Ok(Self(text.to_ascii_lowercase().into())),
             Some(fault) => Err(InvalidName { text: text.to_owned(), fault }),
         }
     }
@@ -117,7 +117,7 @@ impl FromStr for DnsName {
 
 impl From<Label> for DnsName {
     fn from(label: Label) -> Self {
-        Self(label.0)
+        Self(label.into())
     }
 }
 
@@ -133,7 +133,7 @@ macro_rules! text {
 
         impl From<$name> for String {
             fn from(name: $name) -> Self {
-                name.0
+                name.as_str().to_owned()
             }
         }
 

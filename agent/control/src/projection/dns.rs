@@ -162,13 +162,11 @@ impl NamesProjection {
         let before = sandboxes.iter().filter_map(|id| self.clients.remove_entry(id));
         let before: BTreeMap<_, _> = before.collect();
         let has_changed = before != fresh;
-        for (address, client) in before.values().flat_map(addresses) {
-            if self.by_address.get(&address).is_some_and(|known| Arc::ptr_eq(known, &client)) {
-                self.by_address.remove(&address);
-            }
-        }
-        self.by_address.extend(fresh.values().flat_map(addresses));
         self.clients.extend(fresh);
+        if has_changed {
+            // Two sandboxes can briefly have one address, so removing entries could lose a client.
+            self.by_address = self.clients.values().flat_map(addresses).collect();
+        }
         has_changed
     }
 

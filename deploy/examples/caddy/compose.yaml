@@ -1,5 +1,5 @@
 # https://shop.test through one active Caddy, which finds the replicas through DNS.
-# See docs/guides/ingress-recipes.md.
+# See docs/guides/ingress.md.
 name: shop
 
 services:

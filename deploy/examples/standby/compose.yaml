@@ -1,5 +1,5 @@
 # https://shop.test through one active Traefik. Every host forwards ports 80 and 443 to it, so HTTP-01
-# challenges reach the instance that requested them. See docs/guides/ingress-recipes.md.
+# challenges reach the instance that requested them. See docs/guides/ingress.md.
 name: shop
 
 services:

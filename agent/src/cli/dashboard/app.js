@@ -1,10 +1,13 @@
 // The `weft dashboard` page: a read-only view of the agent's API.
-import { Table, get, hue, link, plural } from "./common.js";
-import { FlowDetails, ServiceMap, useFlows } from "./flows.js";
-import { html, render, useEffect, useState } from "./preact.js";
+import { Facts, Table, canServe, get, hue, link, plural, span } from "./common.js";
+import { FlowDetails, ServiceMap, useTraffic } from "./flows.js";
+import { PolicyDetails } from "./policies.js";
+import { html, render, useEffect, useLayoutEffect, useRef, useState } from "./preact.js";
 
 const POLL_INTERVAL_MS = 2000;
 const RESOURCES = ["status", "nodes", "members", "networks", "endpoints", "services"];
+/** The routes that show the service map. All others show the overview. */
+const MAP_ROUTES = ["map", "flows", "policy"];
 
 /** Fetches the cluster state and each service's traffic rate on this host since the previous poll. */
 async function poll(before) {
@@ -54,16 +57,18 @@ function nodeState(node, findings) {
 }
 
 const nodeClass = (state) => ({ alive: "good", drained: "warn", left: "soft" })[state] ?? "bad";
-const span = (first, { count }) => (count > 1 ? `${first}-${first + count - 1}` : first);
-const canServe = (backend) => backend.state === "ready" || backend.state === "standby";
 
 /** Lists the first few of `nodes`. */
 const names = (nodes) => nodes.slice(0, 5).join(", ") + (nodes.length > 5 ? ` and ${plural(nodes.length - 5, "other host")}` : "");
 
-/** Parses the URL fragment, which is either empty or `#/kind/id`. */
+/** Parses the URL fragment, which is empty, `#/map` or `#/kind/id`. */
 function route() {
-  const [kind, ...id] = location.hash.replace(/^#\/?/, "").split("/").map(decodeURIComponent);
-  return { kind, id: id.join("/") };
+  try {
+    const [kind, ...id] = location.hash.replace(/^#\/?/, "").split("/").map(decodeURIComponent);
+    return { kind, id: id.join("/") };
+  } catch {
+    return { kind: "", id: "" };
+  }
 }
 
 const ms = (value) => (value === undefined || value === null ? "" : `${value.toFixed(1)} ms`);
@@ -132,34 +137,27 @@ function Hosts({ state, matches, network }) {
 
 function Services({ state, matches, network }) {
   const services = state.services.filter((service) => (!network || service.network === network) && matches(service));
-  return html`<${Table} title="Services" headings=${["Name", "Network", "VIP", "Published ports", "Backends", ">Local traffic"]}>
-    ${services.map((service) => html`<tr>
+  return html`<${Table} title="Services" headings=${["Name", "Network", "VIP", "Published ports", "Backends", ">Local traffic"]}
+    rows=${services} row=${(service) => html`<tr>
       <td><a href=${link("service", `${service.network}/${service.name}`)}>${service.name}</a></td>
       <td>${service.network}</td>
       <td>${service.vips.join(", ") || "none"}</td>
       <td>${service.published.map((port) => `${span(port.port, port)}/${port.protocol}`).join(", ")}</td>
       <td>${health(service)}</td>
       <td class="number">${size(state.rate(`${service.network}/${service.name}`))}</td>
-    </tr>`)}
-  </${Table}>`;
+    </tr>`} />`;
 }
 
 function Networks({ state, matches }) {
-  return html`<${Table} title="Networks" headings=${["Name", "Subnets", "Transport", ">MTU", ">Containers"]}>
-    ${state.networks.filter(matches).map((network) => html`<tr>
+  return html`<${Table} title="Networks" headings=${["Name", "Subnets", "Transport", ">MTU", ">Containers"]}
+    rows=${state.networks.filter(matches)} row=${(network) => html`<tr>
       <td><a href=${link("network", network.id ?? network.name)}>${network.name}</a></td>
       <td>${(network.pools ?? []).map((pool) => pool.subnet).join(", ")}</td>
       <td>${network.encrypted ? "encrypted" : (network.driver ?? "overlay") === "overlay" ? "VXLAN" : network.driver}</td>
       <td class="number">${network.mtu || ""}</td>
       <td class="number">${network.endpoints.length}</td>
-    </tr>`)}
-  </${Table}>`;
+    </tr>`} />`;
 }
-
-/** A list of name-value rows. Omits rows without a value. */
-const Facts = ({ rows }) => html`<dl>
-  ${rows.filter(([, value]) => value && value.length !== 0).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}
-</dl>`;
 
 /** Describes the gossip, VXLAN and encrypted paths from this host to `node`. */
 function path(state, node) {
@@ -207,13 +205,12 @@ function ServiceDetails({ state, id }) {
     ["Ports", service.ports.map((port) => `${port.port} to ${port.target}/${port.protocol}`).join(", ")],
     ["Published ports", service.published.map((port) => html`<div>${span(port.port, port)}/${port.protocol} to ${span(port.target, port)}: ${port.here}</div>`)],
   ]} />
-  <${Table} title="Backends" headings=${["Name", "Host", "State"]}>
-    ${service.backends.map((backend) => html`<tr>
+  <${Table} title="Backends" headings=${["Name", "Host", "State"]}
+    rows=${service.backends} row=${(backend) => html`<tr>
       <td><a href=${link("container", backend.id)}>${backend.name}</a></td>
       <td>${backend.node}</td>
       <td class=${canServe(backend) ? "good" : "bad"}>${backend.state}${backend.reason ? `: ${backend.reason}` : ""}</td>
-    </tr>`)}
-  </${Table}>`;
+    </tr>`} />`;
 }
 
 function HostDetails({ state, id }) {
@@ -246,18 +243,38 @@ function NetworkDetails({ state, id }) {
   <ul class="chips">${network.endpoints.map((endpoint) => html`<${Chip} state=${state} endpoint=${endpoint} />`)}</ul>`;
 }
 
-const DETAILS = { container: ContainerDetails, service: ServiceDetails, host: HostDetails, network: NetworkDetails, flows: FlowDetails };
+const DETAILS = { container: ContainerDetails, service: ServiceDetails, host: HostDetails, network: NetworkDetails, flows: FlowDetails, policy: PolicyDetails };
 
+/** Returns the name and the kind of the selected object. */
 function title(state, { kind, id }) {
+  if (kind === "flows") {
+    const [, node, ...label] = id.split("/");
+    return [label.join("/"), node];
+  }
   const all = { container: state.endpoints, host: state.nodes, network: state.networks }[kind] ?? [];
-  return all.find((one) => (one.id ?? one.name) === id)?.name ?? id.split("/").pop();
+  return [all.find((one) => (one.id ?? one.name) === id)?.name ?? id.split("/").pop(), kind];
 }
 
-function Details({ state, report, at }) {
+/** The side panel. It takes the keyboard focus, and returns it to `opener` when Escape or the link to `home` closes it. */
+function Details({ state, traffic, at, home, opener }) {
+  const panel = useRef();
+  useLayoutEffect(() => {
+    panel.current.focus({ preventScroll: true });
+    // A selection shortens the map, which can leave it above the visible part of the page.
+    if (MAP_ROUTES.includes(at.kind)) document.querySelector(".map")?.scrollIntoView();
+  }, [at.kind, at.id]);
+  useLayoutEffect(() => {
+    const close = (event) => event.key === "Escape" && event.target.type !== "search" && location.assign(home);
+    addEventListener("keydown", close);
+    return () => removeEventListener("keydown", close);
+  }, [home]);
+  // Wait for the end of the render, which can move the opener and would take the focus from it.
+  useLayoutEffect(() => () => queueMicrotask(() => document.activeElement === document.body && opener.current?.focus()), []);
   const Kind = DETAILS[at.kind];
-  return html`<aside aria-label="Details">
-    <h2><span>${title(state, at)} <small>${at.kind}</small></span><a href="#/" aria-label="Close">Close</a></h2>
-    <${Kind} state=${state} report=${report} id=${at.id} />
+  const [name, kind] = title(state, at);
+  return html`<aside aria-label="Details" tabindex="-1" ref=${panel}>
+    <h2><span>${name} <small>${kind}</small></span><a href=${home}>Close</a></h2>
+    <${Kind} state=${state} traffic=${traffic} id=${at.id} />
   </aside>`;
 }
 
@@ -276,7 +293,9 @@ function App() {
   const [at, setAt] = useState(route());
   const [search, setSearch] = useState("");
   const [network, setNetwork] = useState();
-  const report = useFlows();
+  const opener = useRef();
+  const isMap = MAP_ROUTES.includes(at.kind);
+  const traffic = useTraffic(state, isMap);
   const clusterFindings = useFindings(state?.nodes.length);
   useEffect(() => {
     let last, timer;
@@ -291,7 +310,10 @@ function App() {
       timer = setTimeout(refresh, POLL_INTERVAL_MS);
     };
     refresh();
-    const moved = () => setAt(route());
+    const moved = () => {
+      if (!document.activeElement.closest("aside")) opener.current = document.activeElement;
+      setAt(route());
+    };
     addEventListener("hashchange", moved);
     return () => (clearTimeout(timer), removeEventListener("hashchange", moved));
   }, []);
@@ -302,12 +324,16 @@ function App() {
     const text = words.length && JSON.stringify(object).toLowerCase();
     return words.every((word) => text.includes(word));
   };
-  const open = DETAILS[at.kind] && at.id;
+  const open = Object.hasOwn(DETAILS, at.kind) && at.id;
   const { status } = state;
   const findings = clusterFindings ?? localFindings(state);
   return html`
     <header>
       <h1><a href="#/">weft</a></h1>
+      <nav aria-label="Views">
+        <a href="#/" aria-current=${isMap ? undefined : "page"}>Overview</a>
+        <a href="#/map" aria-current=${isMap ? "page" : undefined}>Service map</a>
+      </nav>
       <span role="status">${fault ? html`<strong class="bad">${fault}</strong>` : html`<${Summary} ...${findings} />`}</span>
       <span class="soft">${plural(state.nodes.length, "host")}, ${plural(state.endpoints.length, "container")}, as seen by ${status.node.name}</span>
       <input type="search" placeholder="Search by name, address or label" aria-label="Search" value=${search} onInput=${(event) => setSearch(event.target.value)} />
@@ -319,12 +345,13 @@ function App() {
           ${state.networks.filter((each) => each.endpoints.length).map((each) => html`<button class="chip" style=${`--hue:${hue(each.name)}`}
             aria-pressed=${network === each.name} onClick=${() => setNetwork(network === each.name ? undefined : each.name)}>${each.name}</button>`)}
         </div></section>`}
-        <${Hosts} state=${state} matches=${matches} network=${network} />
-        <${ServiceMap} report=${report} matches=${matches} network=${network} focus=${at.kind === "flows" && at.id} />
-        <${Services} state=${state} matches=${matches} network=${network} />
-        <${Networks} state=${state} matches=${matches} />
+        ${isMap
+          ? html`<${ServiceMap} state=${state} traffic=${traffic} at=${at} network=${network} search=${words.join(" ")} matches=${matches} />`
+          : html`<${Hosts} state=${state} matches=${matches} network=${network} />
+            <${Services} state=${state} matches=${matches} network=${network} />
+            <${Networks} state=${state} matches=${matches} />`}
       </div>
-      ${open && html`<${Details} state=${state} report=${report} at=${at} />`}
+      ${open && html`<${Details} state=${state} traffic=${traffic} at=${at} home=${isMap ? "#/map" : "#/"} opener=${opener} />`}
     </main>`;
 }
 

@@ -1,5 +1,7 @@
 // Helpers and components that several parts of the page use.
-import { html } from "./preact.js";
+import { html, useState } from "./preact.js";
+
+const PAGE_ROWS = 50;
 
 export async function get(path) {
   const response = await fetch(path);
@@ -10,11 +12,43 @@ export async function get(path) {
 export const link = (kind, id) => `#/${kind}/${id.split("/").map(encodeURIComponent).join("/")}`;
 export const hue = (text) => [...text].reduce((sum, c) => (sum * 31 + c.codePointAt(0)) % 360, 7);
 export const plural = (n, one, many = one + "s") => `${n} ${n === 1 ? one : many}`;
+export const span = (first, { count }) => (count > 1 ? `${first}-${first + count - 1}` : first);
+export const canServe = (backend) => backend.state === "ready" || backend.state === "standby";
+export const unique = (values) => [...new Set(values)];
+export const sum = (values) => values.reduce((total, value) => total + value, 0);
+/** Compares texts, and the numbers in them by value. */
+export const compare = new Intl.Collator("en", { numeric: true }).compare;
 
-export function Table({ title, headings, children }) {
-  if (!children.length) return null;
-  return html`<section aria-label=${title}><h2>${title}</h2><div class="scroll"><table>
-    <thead><tr>${headings.map((text) => html`<th scope="col" class=${text.startsWith(">") ? "number" : ""}>${text.replace(">", "")}</th>`)}</tr></thead>
-    <tbody>${children}</tbody>
-  </table></div></section>`;
+/** Returns the lists of `items` that have the same key, in a map by key. */
+export function groupBy(items, key) {
+  const groups = new Map();
+  for (const item of items) {
+    const id = key(item);
+    if (!groups.get(id)?.push(item)) groups.set(id, [item]);
+  }
+  return groups;
 }
+
+/** Formats a number of seconds in its largest unit. */
+export function duration(seconds) {
+  const [size, unit] = [[86400, "d"], [3600, "h"], [60, "min"]].find(([size]) => seconds >= size) ?? [1, "s"];
+  return `${Math.floor(seconds / size)} ${unit}`;
+}
+
+/** A table that shows its rows a page at a time. A heading that starts with `>` is right-aligned. */
+export function Table({ title, headings, rows, row, kind }) {
+  const [limit, setLimit] = useState(PAGE_ROWS);
+  if (!rows.length) return null;
+  return html`<section aria-label=${title}><h2>${title}</h2><div class="scroll"><table class=${kind}>
+    <thead><tr>${headings.map((text) => html`<th scope="col" class=${text.startsWith(">") ? "number" : ""}>${text.replace(">", "")}</th>`)}</tr></thead>
+    <tbody>${rows.slice(0, limit).map(row)}</tbody>
+  </table></div>
+  ${rows.length > limit && html`<p class="more">
+    <button onClick=${() => setLimit(limit * 4)}>Show more</button> <span class="soft">${limit} of ${rows.length} rows</span>
+  </p>`}</section>`;
+}
+
+/** A list of name-value rows. Omits rows without a value. */
+export const Facts = ({ rows }) => html`<dl>
+  ${rows.filter(([, value]) => value && value.length !== 0).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}
+</dl>`;

@@ -1,148 +1,170 @@
-// The service map: the flows of `weft flows`, grouped by service.
-import { Table, get, hue, link, plural } from "./common.js";
-import { BOX_WIDTH, layout } from "./layout.js";
-import { html, useEffect, useState } from "./preact.js";
+// The service map's view: the verdict filter, a map for each network, the flows and the policies.
+import { Table, compare, duration, get, groupBy, hue, link, plural, sum, unique } from "./common.js";
+import { LOOKUP, VERDICTS, graphOf, severity } from "./dependencies.js";
+import { Drawing, isDrawn } from "./map.js";
+import { Policies, PolicyLink, destinationOf, policyId, sourceOf } from "./policies.js";
+import { html, useEffect, useMemo, useState } from "./preact.js";
 
 /** Longer than the page's interval, because each request reads from every host. */
 const POLL_INTERVAL_MS = 5000;
-const MAX_LINKS = 30;
-const MAX_ROWS = 200;
-/** The CSS class of each verdict, most severe first. */
-const VERDICTS = { denied: "bad", audited: "warn", allowed: "good" };
+const MAX_CHIPS = 30;
 
-const severity = ({ verdict }) => Object.keys(VERDICTS).indexOf(verdict);
-const byImportance = (a, b) => severity(a) - severity(b) || b.count - a.count;
-const port = (flow) => (flow.port === undefined ? flow.protocol : `${flow.port}/${flow.protocol}`);
-const shorten = (text, length) => (text.length > length ? `${text.slice(0, length - 8)}…${text.slice(-7)}` : text);
-
-/** Polls the flow report. Returns `{ error }` after a failure. */
-export function useFlows() {
-  const [report, setReport] = useState();
+/** Polls the flows and policies while `isShown`. After a failure, it returns the last ones with an `error`. */
+export function useTraffic(state, isShown) {
+  const [polled, setPolled] = useState();
   useEffect(() => {
-    let timer;
+    let timer, isStopped;
     const refresh = async () => {
-      setReport(await get("/v1/flows").catch((error) => ({ error: error.message })));
-      timer = setTimeout(refresh, POLL_INTERVAL_MS);
+      try {
+        const [report, policies] = await Promise.all([get("/v1/flows"), get("/v1/policies")]);
+        setPolled({ report, policies });
+      } catch (error) {
+        setPolled((last) => ({ report: {}, policies: [], ...last, error: error.message }));
+      }
+      if (!isStopped) timer = setTimeout(refresh, POLL_INTERVAL_MS);
     };
-    refresh();
-    return () => clearTimeout(timer);
-  }, []);
-  return report;
+    if (isShown) refresh();
+    return () => ((isStopped = true), clearTimeout(timer));
+  }, [isShown]);
+  return useMemo(() => (isShown && polled && state ? { ...polled, ...graphOf(polled.report, state) } : undefined), [isShown, polled, state]);
 }
 
-/** Returns the node that stands for one end of a flow. Replicas share a node, as do addresses without a name. */
-function nodeOf(flow, side) {
-  const { kind, service, name } = flow[side];
-  const outside = side === "source" ? "External clients" : "External servers";
-  const label = service ?? name ?? (kind === "external" ? outside : "Unknown addresses");
-  const group = service ? "service" : name ? "container" : "address";
-  return { id: `${flow.network}/${group}/${label}`, label, group };
+const Verdict = ({ verdict }) => html`<span class=${`badge ${verdict}`}>${verdict}</span>`;
+const NodeLink = ({ node }) => html`<a href=${link("flows", node.id)}>${node.label}</a>`;
+const portText = ({ port }) => (port === LOOKUP ? "DNS query" : port);
+const lastSeen = (seconds) => (seconds < 5 ? "now" : `${duration(seconds)} ago`);
+
+/** Returns the texts by which the search finds a dependency. */
+const searchable = ({ network, from, to, port, verdict, policies, flows }) => [
+  network, from.label, to.label, port, verdict, policies,
+  unique(flows.flatMap(({ source, destination }) => [source.name, source.address, destination?.name, destination?.address]).filter(Boolean)),
+];
+
+/** Buttons that filter by verdict. They are also the map's legend. */
+function VerdictFilter({ dependencies, verdict, setVerdict }) {
+  const button = (value, text, count) => html`<button aria-pressed=${verdict === value} onClick=${() => setVerdict(verdict === value ? undefined : value)}>
+    ${value && html`<i class=${value} />`}${text} <span class="soft">${count}</span>
+  </button>`;
+  return html`<div class="filter" role="group" aria-label="Filter by verdict">
+    ${button(undefined, "All", dependencies.length)}
+    ${[...VERDICTS].reverse().map((one) => button(one, one[0].toUpperCase() + one.slice(1), dependencies.filter(({ verdict }) => verdict === one).length))}
+  </div>`;
 }
 
-/** Merges flows into one link for each pair of nodes and verdict. */
-function linksOf(flows) {
-  const [nodes, links] = [new Map(), new Map()];
-  const intern = (map, id, fresh) => map.get(id) ?? map.set(id, fresh).get(id);
-  for (const flow of flows) {
-    const [from, to] = ["source", "destination"].map((side) => {
-      const found = nodeOf(flow, side);
-      const node = intern(nodes, found.id, { ...found, members: new Set() });
-      node.members.add(flow[side].endpoint ?? flow[side].address);
-      return node;
-    });
-    const { verdict } = flow;
-    const id = `${from.id} ${to.id} ${verdict}`;
-    const merged = intern(links, id, { id, from, to, verdict, count: 0, ports: new Set(), policies: new Set() });
-    merged.count += flow.count;
-    merged.ports.add(port(flow));
-    if (flow.policy) merged.policies.add(flow.policy);
-  }
-  return [...links.values()];
-}
-
-function Link({ link: { from, to, verdict, count, ports, policies }, path, backwards, x, y }) {
-  const [first, ...others] = ports;
-  const back = backwards ? 1 : -1;
-  const by = policies.size ? ` by ${[...policies].join(", ")}` : "";
-  return html`<g class=${`link ${VERDICTS[verdict]}`}>
-    <title>${`${from.label} to ${to.label}, ${[...ports].slice(0, 20).join(", ")}: ${count} ${verdict}${by}`}</title>
-    <path d=${path} />
-    <polygon points=${`${x},${y} ${x + 7 * back},${y - 4} ${x + 7 * back},${y + 4}`} />
-    <text x=${x + 9 * back} y=${y - 4} text-anchor=${backwards ? "start" : "end"}>${others.length ? `${first} +${others.length}` : first}</text>
-  </g>`;
-}
-
-/** A node. `inner` is the most severe link between its own members, which has no arrow. */
-function Box({ node, x, y, height, inner, focused }) {
-  const { size } = node.members;
-  const members = node.group === "address" ? plural(size, "address", "addresses") : plural(size, "container");
-  return html`<a class=${focused ? "box focused" : "box"} href=${focused ? "#/" : link("flows", node.id)}>
-    <title>${node.label}</title>
-    <rect x=${x} y=${y - height / 2} width=${BOX_WIDTH} height=${height} rx="6" class=${node.group} />
-    <text x=${x + 9} y=${y - 3}>${shorten(node.label, 18)}</text>
-    <text x=${x + 9} y=${y + 13} class="note soft">${members}</text>
-    ${inner && html`<text x=${x + BOX_WIDTH - 7} y=${y + 14} text-anchor="end" class=${VERDICTS[inner.verdict]}>
-      <title>${`${inner.count} ${inner.verdict} within ${node.label}`}</title>↻
-    </text>`}
-  </a>`;
-}
-
-function NetworkMap({ network, flows, focus }) {
-  const all = linksOf(flows).sort(byImportance);
-  const near = all.filter(({ from, to }) => from.id === focus || to.id === focus);
-  // Sort by id, so that changing counts do not rearrange the map.
-  const links = (near.length ? near : all).slice(0, MAX_LINKS).sort((a, b) => a.id.localeCompare(b.id));
-  const nodes = [...new Set(links.flatMap(({ from, to }) => [from, to]))];
-  const { width, height, boxes, routes } = layout(nodes, links.filter(({ from, to }) => from !== to));
-  const hint = near.length ? ", for the selected box." : ", denied and busiest first. Search or select a box to see others.";
-  const inner = (node) => all.find(({ from, to }) => from === node && to === node);
+/** `idle` are the services that have no arrow, and `selected` is the ID of the selected box. */
+function NetworkMap({ network, dependencies, idle, isRecorded, selected }) {
+  const drawn = useMemo(() => dependencies.filter(isDrawn), [dependencies]);
+  const undrawn = dependencies.length - drawn.length;
   return html`<figure class="map">
-    <figcaption>
-      <span class="chip" style=${`--hue:${hue(network)}`}>${network}</span>
-      ${links.length < all.length && html`<span class="soft">
-        ${`${links.length} of ${all.length} links${hint}`}
-      </span>`}
-      <span class="legend">${Object.entries(VERDICTS).map(([verdict, style]) => html`<span class=${style}>${verdict}</span>`)}</span>
-    </figcaption>
-    <svg viewBox=${`0 0 ${width} ${height}`} style=${`max-width:${width}px; min-width:${0.75 * width}px`} role="group" aria-label=${`Flows on ${network}`}>
-      ${routes.map((route) => html`<${Link} ...${route} />`)}
-      ${boxes.map((box) => html`<${Box} ...${box} inner=${inner(box.node)} focused=${box.node.id === focus} />`)}
-    </svg>
+    <figcaption><span class="chip" style=${`--hue:${hue(network)}`}>${network}</span></figcaption>
+    ${drawn.length > 0 && html`<${Drawing} network=${network} dependencies=${drawn} selected=${selected} />`}
+    ${!isRecorded && html`<p class="soft">This network has no policy, so it records no flows. To record them without blocking any, run <code>weft policy deny ${network} --audit</code></p>`}
+    ${isRecorded && !dependencies.length && html`<p class="soft">No flows yet. They appear here a few seconds after a container connects.</p>`}
+    ${undrawn > 0 && html`<p class="soft">Not drawn: ${plural(undrawn, "flow")} with an address that no container has. See the table below.</p>`}
+    ${idle.length > 0 && html`<ul class="chips"><li class="soft">${isRecorded ? "Without flows:" : "Running:"}</li>
+      ${idle.slice(0, MAX_CHIPS).map((node) => html`<li><a class="chip" href=${link("flows", node.id)}>${node.label}</a></li>`)}
+      ${idle.length > MAX_CHIPS && html`<li class="soft">and ${idle.length - MAX_CHIPS} more</li>`}
+    </ul>`}
   </figure>`;
 }
 
-export function ServiceMap({ report, matches, network, focus }) {
-  if (!report) return null;
-  const { error, recorded = [], gaps = [], flows = [] } = report;
-  const networks = recorded.filter((name) => !network || name === network);
-  const shown = flows.filter(matches);
-  const maps = networks.map((name) => [name, shown.filter((flow) => flow.network === name)]).filter(([, own]) => own.length);
-  const empty = networks.length
-    ? "No flows to show."
-    : html`Only networks with a policy record flows. To record without blocking, run <code>weft policy deny ${network ?? "NETWORK"} --audit</code>.`;
-  return html`<section aria-label="Service map">
-    <h2>Service map</h2>
-    ${gaps.map((gap) => html`<p class="warn">${gap.message}</p>`)}
-    ${maps.map(([name, own]) => html`<${NetworkMap} key=${name} network=${name} flows=${own} focus=${focus} />`)}
-    ${error ? html`<p class="bad">Cannot read the flows: ${error}</p>` : !maps.length && html`<p class="soft">${empty}</p>`}
-  </section>`;
+/** The counts give way to the side panel, which lists them by container. */
+function FlowTable({ dependencies, hasNetworks, hasCounts }) {
+  const headings = ["Verdict", "Source", "Destination", "Port", hasNetworks && "Network", "Policy", hasCounts && ">Attempts", hasCounts && ">Open", ">Last seen"].filter(Boolean);
+  return html`<${Table} title="Flows" kind="cards" headings=${headings} rows=${dependencies} row=${(one) => html`<tr key=${one.id}>
+    <td class="verdict"><${Verdict} ...${one} /></td>
+    <td class="from"><${NodeLink} node=${one.from} /></td>
+    <td class="to"><${NodeLink} node=${one.to} /></td>
+    <td>${portText(one)}</td>
+    ${hasNetworks && html`<td>${one.network}</td>`}
+    <td class="policy">${one.policies.map((name) => html`<${PolicyLink} network=${one.network} name=${name} />`)}</td>
+    ${hasCounts && html`<td class="number" data-unit=${one.count === 1 ? "attempt" : "attempts"}>${one.count.toLocaleString("en")}</td>
+      <td class="number" data-unit="open">${one.open || null}</td>`}
+    <td class="number">${lastSeen(one.idle)}</td>
+  </tr>`} />`;
 }
 
-/** The flows of one node of the map, by container. */
-export function FlowDetails({ report, id }) {
-  const table = (title, own, other) => {
-    const flows = (report?.flows ?? []).filter((flow) => nodeOf(flow, own).id === id).sort(byImportance);
-    const name = ({ endpoint, name, address }) => (endpoint ? html`<a href=${link("container", endpoint)} title=${address}>${name}</a>` : address);
-    const [from, to] = own === "source" ? ["from", "To"] : ["to", "From"];
-    return html`<${Table} title=${title} headings=${[to, "Port", "Verdict", ">Count"]}>
-      ${flows.slice(0, MAX_ROWS).map((flow) => html`<tr>
-        <td>${name(flow[other])}<br /><small>${from} ${name(flow[own])}</small></td>
-        <td>${port(flow)}</td>
-        <td><span class=${VERDICTS[flow.verdict]}>${flow.verdict}</span><br /><small>${flow.policy}</small></td>
-        <td class="number">${flow.count}</td>
-      </tr>`)}
-    </${Table}>
-    ${flows.length > MAX_ROWS && html`<p class="soft">and ${flows.length - MAX_ROWS} more. Run <code>weft flows</code> to list them.</p>`}`;
+/** `at` is the route, which can select a box or a policy. `search` is the text that `matches` looks for. */
+export function ServiceMap({ state, traffic, at, network, search, matches }) {
+  const [verdict, setVerdict] = useState();
+  const shown = useMemo(() => {
+    if (!traffic) return undefined;
+    const isSelected = (one) => {
+      if (at.kind === "flows") return one.from.id === at.id || one.to.id === at.id;
+      return at.kind !== "policy" || one.policies.some((name) => policyId({ network: one.network, name }) === at.id);
+    };
+    const select = (all) => all.filter((one) => (!network || one.network === network) && isSelected(one) && (!search || matches(searchable(one))));
+    const found = select(traffic.dependencies);
+    const dependencies = found.filter((one) => !verdict || one.verdict === verdict);
+    return { found, dependencies, byNetwork: groupBy([...dependencies, ...(verdict ? [] : select(traffic.published))], (one) => one.network) };
+  }, [traffic, at.kind, at.id, network, search, verdict]);
+  if (!shown) return html`<p class="soft">Loading the flows…</p>`;
+
+  const { error, report: { recorded = [], gaps = [], observed_seconds: observed } } = traffic;
+  const isFiltered = Boolean(verdict || search || at.id);
+  const linked = new Set([...traffic.dependencies.filter(isDrawn), ...traffic.published].flatMap(({ from, to }) => [from, to]));
+  const idle = groupBy([...traffic.nodes.values()].filter((node) => node.endpoints.length && !linked.has(node)).sort((a, b) => compare(a.id, b.id)), (node) => node.network);
+  const networks = unique([...shown.byNetwork.keys(), ...(isFiltered || error ? [] : [...recorded, ...idle.keys()])])
+    .filter((name) => !network || name === network)
+    .sort((a, b) => recorded.includes(b) - recorded.includes(a) || compare(a, b));
+  const used = new Set(shown.dependencies.flatMap(({ network, policies }) => policies.map((name) => policyId({ network, name }))));
+  const isListed = (policy) => {
+    if (at.kind === "policy") return policyId(policy) === at.id;
+    if (verdict || at.id) return used.has(policyId(policy));
+    return (!network || policy.network === network) && (used.has(policyId(policy)) || matches([policy, sourceOf(policy), destinationOf(policy)]));
   };
-  return html`<div class="flows">${table("Incoming", "destination", "source")}${table("Outgoing", "source", "destination")}</div>`;
+  const hasNetworks = !network && recorded.length > 1;
+  const empty = isFiltered
+    ? "No flows match."
+    : state.networks.length ? "No containers are attached yet." : html`There are no networks yet. To create one, run <code>weft network create NAME</code>`;
+  return html`<section aria-label="Service map">
+      <div class="toolbar">
+        <h2>Service map</h2>
+        ${observed !== undefined && html`<span class="soft">Last ${duration(observed)}, under the current policies</span>`}
+        ${recorded.length > 0 && html`<${VerdictFilter} dependencies=${shown.found} verdict=${verdict} setVerdict=${setVerdict} />`}
+      </div>
+      ${error && html`<p class="notice bad" role="alert">Cannot read the flows: ${error}</p>`}
+      ${gaps.map((gap) => html`<p class="notice warn">${gap.message}</p>`)}
+      ${networks.map((name) => html`<${NetworkMap} key=${name} network=${name} dependencies=${shown.byNetwork.get(name) ?? []}
+        idle=${(!isFiltered && idle.get(name)) || []} isRecorded=${recorded.includes(name)} selected=${at.id} />`)}
+      ${!networks.length && !error && html`<p class="map empty soft">${empty}</p>`}
+    </section>
+    <${FlowTable} dependencies=${shown.dependencies} hasNetworks=${hasNetworks} hasCounts=${!at.id} />
+    <${Policies} policies=${traffic.policies.filter(isListed)} hasNetworks=${hasNetworks} />`;
+}
+
+/** The containers, published ports and flows of one box. Its flows are listed by container. */
+export function FlowDetails({ traffic, id }) {
+  const node = traffic?.nodes.get(id);
+  if (!node) return null;
+  const name = (end, { endpoints, label }) => {
+    const isRunning = endpoints.some(({ id }) => id === end?.endpoint);
+    return isRunning ? html`<a href=${link("container", end.endpoint)} title=${end.address}>${end.name}</a>` : (end?.name ?? end?.address ?? label);
+  };
+  const table = (title, side) => {
+    const flows = traffic.dependencies.filter((one) => one[side] === node).flatMap(({ flows }) => flows);
+    const key = ({ source, destination, to, port, verdict }) => [source.name ?? source.address, destination?.name ?? destination?.address, to.id, port, verdict].join(" ");
+    const rows = [...groupBy(flows, key)].sort(([a, [first]], [b, [second]]) => severity(first) - severity(second) || compare(a, b));
+    return html`<${Table} title=${title} headings=${["Flow", "Verdict", ">Attempts"]} rows=${rows} row=${([, own]) => {
+      const [flow] = own;
+      const earlier = unique(own.map(({ recorded }) => recorded)).filter((verdict) => verdict && verdict !== flow.verdict);
+      const notes = [portText(flow), flow.destination && flow.domain, earlier.length && `was ${earlier.join(" and ")}`];
+      return html`<tr>
+        <td class="ends"><span>${name(flow.source, flow.from)}</span> <span>→ ${name(flow.destination, flow.to)}</span><br />
+          <small>${notes.filter(Boolean).join(", ")}</small></td>
+        <td><${Verdict} ...${flow} /></td>
+        <td class="number">${sum(own.map(({ count }) => count)).toLocaleString("en")}</td>
+      </tr>`;
+    }} />`;
+  };
+  const published = traffic.published.filter(({ from, to }) => from === node || to === node);
+  return html`<div class="flows">
+    ${node.endpoints.length > 0 && html`<section aria-label="Containers"><ul class="chips">
+      ${node.endpoints.map((endpoint) => html`<li><a class="chip" href=${link("container", endpoint.id)}>${endpoint.name} <small>${endpoint.node}</small></a></li>`)}
+    </ul></section>`}
+    <${Table} title="Published ports" headings=${["Port", "Target", "Clients"]} rows=${published} row=${({ port, to, target, clients }) => html`<tr>
+      <td>${port}</td><td>${to.label}:${target}</td><td>${clients.join(", ") || "any"}</td>
+    </tr>`} />
+    ${table("Incoming", "to")}${table("Outgoing", "from")}
+  </div>`;
 }

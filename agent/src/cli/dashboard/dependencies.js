@@ -1,0 +1,112 @@
+// Turns the agent's flows, which are between addresses, into dependencies between services.
+import { canServe, compare, groupBy, span, sum, unique } from "./common.js";
+
+export const PROJECT_LABEL = "com.docker.compose.project";
+/** The verdicts of flows, most severe first. */
+export const VERDICTS = ["denied", "audited", "allowed"];
+/** The port of a refused DNS query, which precedes any connection. */
+export const LOOKUP = "DNS";
+
+export const severity = ({ verdict }) => [...VERDICTS, "published"].indexOf(verdict);
+
+/**
+ * Returns the nodes that have containers, the dependencies between nodes and the published ports.
+ *
+ * A node is a service with all its replicas, a domain, an address or a network's ingress. A
+ * dependency is the traffic from one node to one port of another, and has exactly one verdict.
+ */
+export function graphOf({ flows = [], refused_names: refused = [] }, state) {
+  const nodes = new Map();
+  const node = (network, kind, label) => {
+    const id = `${network}/${kind}/${label}`;
+    if (!nodes.has(id)) nodes.set(id, { id, network, kind, label, endpoints: [], unready: 0 });
+    return nodes.get(id);
+  };
+  const running = placeEndpoints([...flows, ...refused], state, node);
+  const endOf = (flow, side) => {
+    const { kind, name, service, endpoint, address } = flow[side];
+    const selector = flow[`${side}_selector`];
+    if (selector) return node(flow.network, "service", selector);
+    if (kind === "container") return running.get(endpoint) ?? node(flow.network, "service", service ?? name ?? address);
+    if (side === "destination" && flow.domain) return node(flow.network, "domain", flow.domain);
+    return node(flow.network, kind === "external" ? "address" : "unknown", address);
+  };
+  const read = (flow, to, port) => ({
+    ...flow,
+    from: endOf(flow, "source"),
+    to,
+    port,
+    // A 0.2.0 agent reports only the verdict at the time of the flow.
+    isCurrent: Boolean(flow.current_verdict),
+    recorded: flow.verdict,
+    verdict: flow.current_verdict ?? flow.verdict ?? "denied",
+    policy: flow.current_verdict ? flow.current_policy : flow.policy,
+    isRunning: [flow.source, flow.destination].every((end) => end?.kind !== "container" || running.has(end.endpoint)),
+  });
+  const pair = ({ from, to }) => `${from.id} ${to.id}`;
+  const connections = flows.map((flow) => read(flow, endOf(flow, "destination"), flow.port === undefined ? flow.protocol : `${flow.port}/${flow.protocol}`));
+  // Once a refused name is allowed, the connections to it replace the query.
+  const connected = new Set(connections.map(pair));
+  const lookups = refused
+    .map((query) => read(query, node(query.network, "domain", query.domain), LOOKUP))
+    .filter((query) => query.verdict === "denied" || !connected.has(pair(query)));
+  const dependencies = [...groupBy([...connections, ...lookups], (flow) => `${pair(flow)} ${flow.port}`)].map(dependency);
+  dependencies.sort((a, b) => severity(a) - severity(b) || compare(a.id, b.id));
+  return { dependencies, published: publishedPorts(state, running, nodes, node), nodes };
+}
+
+/** Adds each endpoint to the node of its service. Returns the nodes by endpoint ID. */
+function placeEndpoints(flows, { endpoints, services }, node) {
+  const selectors = new Map();
+  for (const flow of flows) {
+    for (const side of ["source", "destination"]) if (flow[`${side}_selector`]) selectors.set(flow[side].endpoint, flow[`${side}_selector`]);
+  }
+  const backends = groupBy(services.flatMap((service) => service.backends.map((backend) => ({ service, backend }))), ({ backend }) => backend.id);
+  const nameOf = ({ id, name, service, labels }) => {
+    const backed = service ?? backends.get(id)?.[0].service.name;
+    return backed && labels?.[PROJECT_LABEL] ? `${backed}.${labels[PROJECT_LABEL]}` : (backed ?? name);
+  };
+  const placed = new Map();
+  for (const replicas of groupBy(endpoints, (endpoint) => `${endpoint.network}/${nameOf(endpoint)}`).values()) {
+    // Only flows carry the agent's selector, so a replica without flows takes that of another.
+    const shared = replicas.map(({ id }) => selectors.get(id)).find(Boolean) ?? nameOf(replicas[0]);
+    for (const endpoint of replicas) {
+      const own = node(endpoint.network, "service", selectors.get(endpoint.id) ?? shared);
+      own.endpoints.push(endpoint);
+      if (!endpoint.reachable || backends.get(endpoint.id)?.some(({ backend }) => !canServe(backend))) own.unready++;
+      placed.set(endpoint.id, own);
+    }
+  }
+  return placed;
+}
+
+/** Merges the flows of one dependency. If the verdicts of its replicas differ, the most severe one wins. */
+function dependency([id, flows]) {
+  const deciding = flows.some((flow) => flow.isRunning) ? flows.filter((flow) => flow.isRunning) : flows;
+  const byAge = [...deciding].sort((a, b) => a.idle_seconds - b.idle_seconds);
+  const current = byAge.filter((flow, at) => flow.isCurrent || at === 0);
+  const { from, to, port, network, verdict } = current.reduce((worst, flow) => (severity(flow) < severity(worst) ? flow : worst));
+  return {
+    id, from, to, port, network, verdict, flows,
+    policies: unique(current.filter((flow) => flow.verdict === verdict && flow.policy).map((flow) => flow.policy)),
+    count: sum(flows.map((flow) => flow.count)),
+    open: sum(flows.map((flow) => flow.open ?? 0)),
+    idle: flows.reduce((least, flow) => Math.min(least, flow.idle_seconds), Infinity),
+  };
+}
+
+/** Returns the published ports in the form of dependencies. Hosts record no flows for their clients. */
+function publishedPorts({ services, endpoints }, running, nodes, node) {
+  const published = (to, port, target, clients) => {
+    const from = node(to.network, "ingress", "Outside clients");
+    return { from, to, port, target, clients, network: to.network, verdict: "published", policies: [], flows: [], count: 0 };
+  };
+  const ofServices = services.filter((service) => service.published.length).flatMap(({ network, name, backends, published: ports }) => {
+    const targets = unique(backends.map(({ id }) => running.get(id)).filter(Boolean));
+    const exited = () => [...nodes.values()].find(({ id }) => `${id}.`.startsWith(`${network}/service/${name}.`));
+    if (!targets.length) targets.push(exited() ?? node(network, "service", name));
+    return targets.flatMap((to) => ports.map((port) => published(to, `${span(port.port, port)}/${port.protocol}`, span(port.target, port), port.allow_from ?? [])));
+  });
+  const ofContainers = endpoints.flatMap(({ id, ports = [] }) => ports.map((port) => published(running.get(id), `${port.host_port}/${port.protocol}`, port.container_port, [])));
+  return [...groupBy([...ofServices, ...ofContainers], ({ to, port }) => `${to.id} ${port}`).values()].map(([first]) => first);
+}

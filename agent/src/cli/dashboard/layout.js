@@ -3,6 +3,7 @@
 // Both layouts take nodes `{ id, width, zone }` and links `{ from, to, verdict, label, labelWidth }`.
 // They return the drawing's size, a box for each node, a route for each link and the zones.
 import { groupBy, sum, unique } from "./common.js";
+import { severity } from "./dependencies.js";
 
 const BOX_HEIGHT = 48;
 const SLOT_HEIGHT = 17;
@@ -152,12 +153,14 @@ function sortColumns(columns) {
     const hops = cells.flatMap((cell) => unique(cell.right.map(({ peer }) => peer)).map((peer) => [cell.y, peer.y]));
     return sum(hops.map(([left, right]) => hops.filter(([otherLeft, otherRight]) => otherLeft > left && otherRight < right).length));
   };
+  // The verdict breaks ties, because the links of one verdict leave a box together.
+  const pull = ({ peer, link }) => peer.y - severity(link) / 1000;
   columns.forEach(number);
   let best = { count: Infinity };
   for (let sweep = 0; sweep < 12; sweep++) {
     const side = sweep % 2 ? "right" : "left";
     for (const cells of side === "left" ? columns : [...columns].reverse()) {
-      const pulls = new Map(cells.map((cell) => [cell, cell[side].length ? mean(cell[side].map(({ peer }) => peer.y)) : cell.y]));
+      const pulls = new Map(cells.map((cell) => [cell, cell[side].length ? mean(cell[side].map(pull)) : cell.y]));
       number(cells.sort((a, b) => pulls.get(a) - pulls.get(b)));
     }
     const count = sum(columns.map(crossings));

@@ -107,17 +107,17 @@ for word in "$@"; do
       need haproxy haproxy
       need prometheus prometheus
       ;;
-    *) echo "deps.sh: $word is none of bpf, browser, clients, cross, engines, lint, names, packages, peers, recipes, web" >&2; exit 2 ;;
+    *) echo "deps.sh: unknown group $word; expected bpf, browser, clients, cross, engines, lint, names, packages, peers, recipes or web" >&2; exit 2 ;;
   esac
 done
 
 [ -n "$missing" ] || exit 0
 if [ "$(id -u)" -ne 0 ]; then
-  echo "deps.sh: missing:$missing; run this as root, or install them" >&2
+  echo "deps.sh: missing packages:$missing; run this script as root, or install them yourself" >&2
   exit 1
 fi
 if ! command -v apt-get >/dev/null 2>&1; then
-  echo "deps.sh: missing:$missing; there is no apt-get here, so install them" >&2
+  echo "deps.sh: missing packages:$missing; this host has no apt-get, so install them yourself" >&2
   exit 1
 fi
 echo "deps.sh: installing$missing"

@@ -1,42 +1,42 @@
 #!/bin/sh
-# Brings weft onto this host, without a compiler: as a package where one is given, else as the program, which
-# installs itself.
+# Installs or upgrades weft from a package, a binary or this checkout.
 set -eu
 
 usage() {
   cat <<'END'
-Usage: install.sh [--up] [--sha256 SUM] [--prefix DIR] FROM
+Usage: install.sh [--up] [--sha256 SUM] [--prefix DIR] SOURCE
        install.sh --uninstall [--purge] [--prefix DIR]
 
-FROM is a program `weft`, or a package of it (.deb, .rpm), as
+SOURCE is the weft binary or a .deb or .rpm package:
   FILE              a path on this host
-  https://…         an address that curl or wget can fetch
-  ssh:USER@HOST     another host that has weft: its program is copied
+  https://…         a URL, downloaded with curl or wget
+  ssh:USER@HOST     a host whose installed binary is copied
 
-  --up              then make a cluster here and start the agent, as `weft up` does
-  --sha256 SUM      refuse what has another digest (sha256sum prints it)
-  --binary FILE     the same as giving FILE as FROM
+Options:
+  --up              run `weft up` afterwards, which creates a cluster; use it on the first host only
+  --sha256 SUM      fail unless SOURCE has this SHA-256 checksum
+  --binary FILE     same as passing FILE as SOURCE
   --prefix DIR      install the binary as DIR/bin/weft (default /usr/local; not for packages)
-  --uninstall       remove an installed binary and its files; networks and state stay
+  --uninstall       remove an installed binary and its files; keep the networks and state
   --purge           with --uninstall, also delete this host's networks, identity and configuration
 
-In a source checkout, omit FROM to build the binary with cargo.
+In a source checkout, omit SOURCE to build the binary with cargo.
 
-Again with a newer one upgrades; containers go on meanwhile.
+To upgrade, run the script again with a newer version. Containers keep running.
 END
 }
 
 sum='' up='' from='' prefix=/usr/local uninstall='' purge=''
 while [ $# -gt 0 ]; do
   case $1 in
-    --sha256) sum=${2:?--sha256 needs a digest}; shift ;;
+    --sha256) sum=${2:?--sha256 needs a checksum}; shift ;;
     --up) up=yes ;;
     --binary) from=${2:?--binary needs a file}; shift ;;
     --prefix) prefix=${2:?--prefix needs a directory}; shift ;;
     --uninstall) uninstall=yes ;;
     --purge) purge=yes ;;
     -h | --help) usage; exit 0 ;;
-    -*) echo "install.sh: $1 is no option" >&2; usage >&2; exit 2 ;;
+    -*) echo "install.sh: unknown option $1" >&2; usage >&2; exit 2 ;;
     *) break ;;
   esac
   shift
@@ -49,7 +49,7 @@ elif [ $# -gt 0 ] || { [ -z "$from$uninstall" ] && [ ! -f "$checkout/deploy/weft
   exit 2
 fi
 if [ "$(id -u)" -ne 0 ]; then
-  echo "install.sh: run this as root" >&2
+  echo "install.sh: this script must run as root" >&2
   exit 1
 fi
 
@@ -57,9 +57,9 @@ if [ -n "$uninstall" ]; then
   if "$prefix/bin/weft" uninstall --help >/dev/null 2>&1; then
     exec "$prefix/bin/weft" uninstall --prefix "$prefix" ${purge:+--purge}
   fi
-  # The binary is already gone, or it is release 403a2cd, which has no `weft uninstall`.
+  # The binary is already gone, or it is the first 0.1.0 build, which has no `weft uninstall`.
   if [ -e /usr/bin/weft ] && [ "$prefix" != /usr ]; then
-    echo "install.sh: weft is installed as a package: remove it with the package manager" >&2
+    echo "install.sh: weft is installed as a package; remove it with the package manager" >&2
     exit 1
   fi
   unit=/etc/systemd/system/weft.service
@@ -101,7 +101,7 @@ case $from in
     ;;
 esac
 if [ -n "$sum" ] && ! echo "$sum  $file" | sha256sum --check --status; then
-  echo "install.sh: $from is not what --sha256 says: $(sha256sum "$file" | cut -d ' ' -f 1)" >&2
+  echo "install.sh: checksum mismatch for $from: expected $sum, got $(sha256sum "$file" | cut -d ' ' -f 1)" >&2
   exit 1
 fi
 

@@ -1,6 +1,6 @@
 //! Checks that the running agent knows a request field.
 //!
-//! After a package upgrade, the previous agent runs until it is restarted. Release 0ab3e75 ignores
+//! After a package upgrade, the previous agent runs until it is restarted. Release 0.1.0 ignores
 //! unknown fields, so it would open a restricted port to all clients.
 
 use serde_json::Value;

@@ -9,6 +9,7 @@ mod dry_run;
 mod extract;
 mod flows;
 mod members;
+pub(crate) mod node_metrics;
 #[cfg(test)]
 pub(crate) mod openapi;
 mod policies;

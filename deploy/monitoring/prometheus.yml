@@ -1,18 +1,9 @@
-# Scrape configuration for weft agents. Merge `scrape_configs` into your Prometheus configuration.
+# Scrape configuration for weft agents. Merge `scrape_configs` into the configuration of a Prometheus
+# server on one of the hosts, or in a container with `network_mode: host`.
 #
-# By default the agent serves /metrics on 127.0.0.1:9480. For a remote Prometheus, set `metrics` in
-# /etc/weft/weft.toml to an address on a management network. Do not use a public address, because
-# the endpoint has no authentication.
+# The local agent lists every agent and relays their metrics, so no host needs an open port.
 scrape_configs:
   - job_name: weft
     scrape_interval: 15s
-    static_configs:
-      - targets:
-          - host1.example:9480
-          - host2.example:9480
-          - host3.example:9480
-    relabel_configs:
-      # Add a short `node` label for graphs: `host1` instead of `host1.example:9480`.
-      - source_labels: [__address__]
-        regex: '([^.:]+).*'
-        target_label: node
+    http_sd_configs:
+      - url: http://127.0.0.1:9480/v1/sd/prometheus?role=agent

@@ -26,6 +26,9 @@ const READABLE: [&str; 13] = [
     "/v1/traffic",
 ];
 
+/// The one readable path whose response is not JSON.
+pub(crate) const METRICS: &str = "/metrics";
+
 /// The end of the error for any other path. It is the same in every release.
 pub(crate) const NOT_READABLE: &str = "is not available to other nodes";
 
@@ -34,6 +37,12 @@ pub fn reader(socket: PathBuf) -> Read {
     Arc::new(move |path: String| -> Reading {
         let client = Client::new(&socket);
         Box::pin(async move {
+            if path == METRICS {
+                let read = client.forward(METRICS).await;
+                let (status, _, body) = read.map_err(|error| Chain(&error).to_string())?;
+                let text = String::from_utf8_lossy(&body).into_owned();
+                return if status.is_success() { Ok(text) } else { Err(text) };
+            }
             let uri: Uri = path.parse().map_err(|_| "invalid request path".to_owned())?;
             if !READABLE.contains(&uri.path()) || uri.authority().is_some() {
                 return Err(format!("{} {NOT_READABLE}", uri.path()));

@@ -1,7 +1,7 @@
 //! Serves the API on the Unix socket, and metrics over TCP.
 
 use anyhow::Context;
-use axum::Router;
+use axum::{Extension, Router};
 use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, UnixListener};
 use weft_model::Chain;
@@ -9,8 +9,8 @@ use weft_model::Chain;
 use super::Environment;
 use crate::{
     host::http,
-    observe::{metrics, status::Report},
-    server::{self, Api, discovery, readiness},
+    observe::metrics,
+    server::{self, Api, discovery, node_metrics, readiness},
 };
 
 /// The maximum number of connections to the metrics listener. Further clients wait.
@@ -22,7 +22,7 @@ pub(super) async fn start(
     api: &Api,
     socket: UnixListener,
 ) -> anyhow::Result<()> {
-    let router = server::router(api.clone()).merge(metrics_router(&api.report));
+    let router = server::router(api.clone()).merge(metrics_router(api));
     env.spawn(|stop| async move {
         let server = axum::serve(socket, router.into_make_service());
         if let Err(error) = server.with_graceful_shutdown(stop.cancelled_owned()).await {
@@ -35,14 +35,15 @@ pub(super) async fn start(
         })?;
         let discovery =
             discovery::routes().merge(readiness::routes()).with_state(api.report.clone());
-        let service = TowerToHyperService::new(metrics_router(&api.report).merge(discovery));
+        let router = metrics_router(api).merge(discovery).layer(Extension(discovery::OverTcp));
+        let service = TowerToHyperService::new(router);
         let serve = http::serve("the metrics listener", MAX_METRICS_CONNECTIONS, listener, service);
         env.spawn(|stop| stop.run_until_cancelled_owned(serve));
     }
     Ok(())
 }
 
-fn metrics_router(report: &Report) -> Router {
+fn metrics_router(Api { report, diagnosis, .. }: &Api) -> Router {
     metrics::router(metrics::Sources {
         report: report.clone(),
         control: report.control.clone(),
@@ -51,4 +52,5 @@ fn metrics_router(report: &Report) -> Router {
         plane: report.plane.status(),
         encryption: report.encryption.clone(),
     })
+    .merge(node_metrics::routes(diagnosis.clone()))
 }

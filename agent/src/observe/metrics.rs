@@ -25,7 +25,7 @@ use prometheus_client::{
 use weft_gossip::Gossip;
 use weft_model::{Network, NetworkId};
 
-use self::exposition::Format;
+pub(crate) use self::exposition::Format;
 use crate::{
     api::types::{FindingId, NodeLiveness},
     control::{Control, SpaceUsage},

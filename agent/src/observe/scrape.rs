@@ -9,7 +9,9 @@ use std::{
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_model::{Endpoint, EndpointId, Label, Labels, Liveness, Network, NetworkId};
+use weft_model::{
+    Capability, Endpoint, EndpointId, Label, Labels, Liveness, Member, Network, NetworkId,
+};
 
 use weft_control::cluster::{Cluster, Placed};
 
@@ -43,9 +45,19 @@ pub enum Role {
 /// Targets on unreachable nodes stay in the list until the node leaves, because an alert on `up ==
 /// 0` needs the target to exist.
 pub fn targets(cluster: &Cluster, selection: Selection) -> Vec<TargetGroup> {
+    targets_via(cluster, selection, None)
+}
+
+/// Like [`targets`]. Also lists the agents that have no reachable listener, as targets at `relay`,
+/// the address of this agent's listener.
+pub(crate) fn targets_via(
+    cluster: &Cluster,
+    selection: Selection,
+    relay: Option<&str>,
+) -> Vec<TargetGroup> {
     let mut groups = Vec::new();
     if selection.role != Some(Role::Container) && selection.network.is_none() {
-        groups.extend(agents(cluster));
+        groups.extend(agents(cluster, relay));
     }
     if selection.role != Some(Role::Agent) {
         let wanted = |network: &&Network| selection.network.is_none_or(|id| id == network.id);
@@ -57,27 +69,30 @@ pub fn targets(cluster: &Cluster, selection: Selection) -> Vec<TargetGroup> {
     groups
 }
 
-fn agents(cluster: &Cluster) -> Vec<TargetGroup> {
-    let present = cluster.members().filter(|member| member.liveness != Liveness::Left);
-    let mut agents: Vec<_> = present
-        .filter_map(|member| {
-            let node = member.node.as_ref()?;
-            Some(((node.name.clone(), member.id), node, node.metrics?))
-        })
-        .collect();
-    agents.sort_by(|(one, ..), (other, ..)| one.cmp(other));
-    let group = |id, node: &weft_model::Node, address: SocketAddr| {
-        let labels = BTreeMap::from([
+fn agents(cluster: &Cluster, relay: Option<&str>) -> Vec<TargetGroup> {
+    let mut present: Vec<_> =
+        cluster.members().filter(|it| it.liveness != Liveness::Left).collect();
+    present.sort_by_key(|member| (member.node.as_ref().map(|node| &node.name), member.id));
+    let group = |member: &Member| {
+        let node = member.node.as_ref()?;
+        let mut labels = BTreeMap::from([
             (METRICS_PATH.into(), DEFAULT_PATH.into()),
             (SCHEME.into(), "http".into()),
             meta("role", "agent"),
             meta("host", node.name.as_str()),
-            meta("host_state", host_state(cluster.is_alive(id))),
+            meta("host_state", host_state(cluster.is_alive(member.id))),
             meta("version", &node.version),
         ]);
-        TargetGroup { targets: vec![address.to_string()], labels }
+        if let Some(address) = node.metrics {
+            return Some(TargetGroup { targets: vec![address.to_string()], labels });
+        }
+        let relay = relay.filter(|_| node.supports(Capability::PeerMetrics))?;
+        labels.insert(METRICS_PATH.into(), format!("{DEFAULT_PATH}/{}", member.id.short()));
+        // `instance` defaults to the address, which all of these targets share.
+        labels.insert("instance".into(), node.name.to_string());
+        Some(TargetGroup { targets: vec![relay.to_owned()], labels })
     };
-    agents.into_iter().map(|((_, id), node, address)| group(id, node, address)).collect()
+    present.into_iter().filter_map(group).collect()
 }
 
 fn containers(cluster: &Cluster, network: &Network) -> Vec<TargetGroup> {
@@ -306,6 +321,23 @@ mod tests {
         assert_eq!(chosen(None, Some(Role::Agent)), ["192.0.2.1:9480", "192.0.2.2:9480"]);
         assert_eq!(chosen(None, Some(Role::Container)), ["10.1.0.9:9100", "10.2.0.8:80"]);
         assert!(chosen(Some("app"), Some(Role::Agent)).is_empty());
+    }
+
+    #[test]
+    fn agent_without_a_reachable_listener_is_relayed() {
+        let cluster = (1..=3).fold(Builder::default(), Builder::node);
+        let cluster = cluster.change_node(1, |node| node.metrics = "192.0.2.1:9480".parse().ok());
+        // An older agent cannot serve a relay, so its target would always be down.
+        let cluster = cluster.change_node(3, |node| node.capabilities = <_>::default()).build();
+        let found = targets_via(&cluster, Selection::default(), Some("localhost:9480"));
+        let shown = found.iter().map(|TargetGroup { targets, labels }| {
+            format!("{}{} {:?}", targets[0], labels[METRICS_PATH], labels.get("instance"))
+        });
+        assert_eq!(
+            shown.collect::<Vec<_>>(),
+            ["192.0.2.1:9480/metrics None", "localhost:9480/metrics/020202020202 Some(\"h2\")"]
+        );
+        assert_eq!(targets(&cluster, Selection::default()), found[..1]);
     }
 
     #[test]

@@ -1,9 +1,11 @@
 //! The route for Prometheus HTTP service discovery.
 
+use std::convert::Infallible;
+
 use axum::{
     Json,
-    extract::State,
-    http::{HeaderMap, HeaderName, HeaderValue},
+    extract::{FromRequestParts, State},
+    http::{HeaderMap, HeaderName, HeaderValue, header::HOST, request::Parts, uri::Authority},
 };
 use schemars::JsonSchema;
 use serde::Deserialize;
@@ -11,7 +13,7 @@ use weft_model::Liveness;
 
 use crate::{
     observe::{
-        scrape::{Role, Selection, TargetGroup, targets},
+        scrape::{Role, Selection, TargetGroup, targets_via},
         status::Report,
     },
     server::{
@@ -35,6 +37,23 @@ struct DiscoveryParams {
     role: Option<Role>,
 }
 
+/// The request extension that marks the TCP listener.
+#[derive(Clone, Copy)]
+pub(crate) struct OverTcp;
+
+/// The address at which the client has reached the TCP listener, which NAT or an SSH tunnel can make
+/// differ from the listener's own. `None` on the Unix socket.
+pub(crate) struct ListenerAddress(Option<Authority>);
+
+impl<S: Send + Sync> FromRequestParts<S> for ListenerAddress {
+    type Rejection = Infallible;
+
+    async fn from_request_parts(parts: &mut Parts, _: &S) -> Result<Self, Infallible> {
+        let host = parts.headers.get(HOST).filter(|_| parts.extensions.get::<OverTcp>().is_some());
+        Ok(Self(host.and_then(|host| Authority::try_from(host.as_bytes()).ok())))
+    }
+}
+
 /// Returns the scrape targets.
 ///
 /// Fails during warm-up, because Prometheus keeps its targets after an error but drops any that are
@@ -43,6 +62,7 @@ struct DiscoveryParams {
 /// targets.
 async fn discover(
     State(report): State<Report>,
+    ListenerAddress(relay): ListenerAddress,
     Params(DiscoveryParams { network, role }): Params<DiscoveryParams>,
 ) -> Result<(HeaderMap, Json<Vec<TargetGroup>>), Refused> {
     let snapshot = report.snapshot();
@@ -62,7 +82,8 @@ async fn discover(
         let why = "this agent cannot reach any other node; the list may be out of date";
         headers.insert(UNCERTAIN, HeaderValue::from_static(why));
     }
-    Ok((headers, Json(targets(&snapshot.cluster, Selection { network, role }))))
+    let relay = relay.as_ref().map(Authority::as_str);
+    Ok((headers, Json(targets_via(&snapshot.cluster, Selection { network, role }, relay))))
 }
 
 /// Returns whether this node has peers and none of their agents is reachable.

@@ -8,8 +8,7 @@
 #   weft run --network appnet --name web --label prometheus.io/scrape=true \
 #     --label prometheus.io/port=9100 -d -- my-server
 #
-# To scrape the agent of another host, set `metrics` in its weft.toml to an address that Prometheus
-# can reach. The default is loopback, which only a Prometheus on the same host can scrape.
+# The local agent relays the metrics of the other agents, so they need no configuration.
 global:
   scrape_interval: 15s
 

@@ -95,12 +95,11 @@ fn exposed_host_persists_until_hidden() -> anyhow::Result<()> {
 
 #[test]
 fn prometheus_discovers_targets_on_all_hosts() -> anyhow::Result<()> {
-    let lab = Lab::builder().hosts(3).build()?;
-    for host in lab.hosts() {
-        host.configure("metrics = \"0.0.0.0:9480\"\n")?;
-    }
-    lab.form_cluster()?;
-    lab.create_network("appnet --subnet 10.40.0.0/24")?;
+    let lab = Lab::builder().hosts(4).build()?;
+    // Prometheus scrapes h2 directly, and the other agents through h1.
+    lab.host(2).configure("metrics = \"0.0.0.0:9480\"\n")?;
+    lab.form_cluster_of(3)?;
+    lab.host(1).weft("network create appnet --subnet 10.40.0.0/24")?.ok()?;
     let mut exporters = Vec::new();
     for index in 1..=3 {
         exporters.push(Exporter::start(lab.host(index), &format!("c{index}"))?);
@@ -125,6 +124,13 @@ fn prometheus_discovers_targets_on_all_hosts() -> anyhow::Result<()> {
         );
     }
 
+    // Each target has its own host's values. h1 also has the endpoint from `weft expose`.
+    for (name, expected) in [("h1", "2"), ("h3", "1")] {
+        let found = prometheus
+            .get(&format!("query?query=weft_endpoints_local%7Binstance%3D%22{name}%22%7D"))?;
+        ensure!(found["data"]["result"][0]["value"][1] == expected, "{name}: {found}");
+    }
+
     let gone = exporters.remove(1);
 
     gone.container.kill();
@@ -147,7 +153,9 @@ fn prometheus_discovers_targets_on_all_hosts() -> anyhow::Result<()> {
         prometheus.check_targets(&expected, &down)
     })?;
     scraper.weft("node rm h3")?.ok()?;
-    prometheus.wait_for_targets(&expected.difference(&down).cloned().collect())?;
+    lab.join(4)?;
+    expected.insert("h4".into());
+    prometheus.wait_for_targets(&(&expected - &down))?;
     drop(prometheus);
     lab.finish();
     Ok(())

@@ -7,6 +7,7 @@ use serde_json::Value;
 use weft_testbed::{Daemon, Host, Lab, Stop, eventually, holds_for, pace};
 
 const RULES: &str = include_str!("../../../deploy/monitoring/rules.yml");
+const SCRAPE: &str = include_str!("../../../deploy/monitoring/prometheus.yml");
 const TIMEOUT: Duration = Duration::from_secs(90);
 
 #[test]
@@ -15,7 +16,7 @@ fn every_alert_fires_for_its_fault_and_not_before() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
     let [one, two, three] = [1, 2, 3].map(|index| lab.host(index));
     for host in lab.hosts() {
-        host.configure("metrics = '0.0.0.0:9480'\ndns_upstream = ['127.0.0.9']")?;
+        host.configure("dns_upstream = ['127.0.0.9']")?;
     }
     lab.form_cluster_of(2)?;
     // The lab's own parent of an agent would stay suspended after the agent gets SIGSTOP.
@@ -43,16 +44,14 @@ fn every_alert_fires_for_its_fault_and_not_before() -> anyhow::Result<()> {
     let rules = RULES.lines().filter(|line| !line.trim_start().starts_with("for:"));
     let dir = one.dir().display();
     fs::write(one.dir().join("rules.yml"), rules.collect::<Vec<_>>().join("\n"))?;
-    let configuration = "global: {scrape_interval: 1s, evaluation_interval: 1s}\n\
-         rule_files: [rules.yml]\n\
-         scrape_configs: [{job_name: weft, file_sd_configs: [{files: [targets.json]}]}]\n";
+    // The file adds h3, which will be in another cluster.
+    let configuration = format!(
+        "global: {{evaluation_interval: 1s}}\nrule_files: [rules.yml]\n\
+         {}        refresh_interval: 1s\n    file_sd_configs: [{{files: [targets.json]}}]\n",
+        SCRAPE.replace("15s", "1s")
+    );
     fs::write(one.dir().join("prometheus.yml"), configuration)?;
-    let scrape = |count: usize| {
-        let hosts = lab.hosts()[..count].iter();
-        let targets: Vec<_> = hosts.map(|host| format!("{}:9480", host.address())).collect();
-        fs::write(one.dir().join("targets.json"), format!("[{{\"targets\": {targets:?}}}]"))
-    };
-    scrape(2)?;
+    fs::write(one.dir().join("targets.json"), "[]")?;
     let command = format!(
         "cd {dir}; exec prometheus --config.file=prometheus.yml \
                            --storage.tsdb.path=tsdb --web.listen-address=127.0.0.1:9090"
@@ -78,8 +77,7 @@ fn every_alert_fires_for_its_fault_and_not_before() -> anyhow::Result<()> {
             })
         };
     let wait = || Ok(());
-    let [first, second, third] =
-        [one, two, three].map(|h| format!("instance='{}:9480'", h.address()));
+    let (first, second) = ("instance='h1'", "instance='h2'");
 
     run(one, "small", 5)?;
     expect("WeftAddressesRunOut", "network='small'", &wait)?;
@@ -93,7 +91,7 @@ fn every_alert_fires_for_its_fault_and_not_before() -> anyhow::Result<()> {
     let _upstream = one.inside(|| Ok(UdpSocket::bind("127.0.0.9:53")?))?;
     let socket = client.inside(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
     let question = b"\x00\x01\x01\0\0\x01\0\0\0\0\0\0\x03www\x07example\0\0\x01\0\x01";
-    expect("WeftNamesRefused", &first, &|| {
+    expect("WeftNamesRefused", first, &|| {
         for _ in 0..20 {
             (0..50).try_for_each(|_| socket.send_to(question, "127.0.0.11:53").map(drop))?;
             pace(Duration::from_millis(10));
@@ -102,10 +100,10 @@ fn every_alert_fires_for_its_fault_and_not_before() -> anyhow::Result<()> {
     })?;
 
     let stall = "kill -STOP $(cat /run/pid); sleep 2.5; kill -CONT $(cat /run/pid); sleep 1";
-    expect("WeftAgentStalls", &second, &|| two.sh(stall).map(drop))?;
+    expect("WeftAgentStalls", second, &|| two.sh(stall).map(drop))?;
 
     two.sh("kill -KILL $(cat /run/pid)")?;
-    expect("WeftAgentDown", &second, &wait)?;
+    expect("WeftAgentDown", second, &wait)?;
     expect("WeftError", "id='agent-unreachable'", &wait)?;
 
     // h3 forms its own cluster with a clock that is 25 days behind.
@@ -113,9 +111,10 @@ fn every_alert_fires_for_its_fault_and_not_before() -> anyhow::Result<()> {
         export FAKETIME=-25d FAKETIME_DONT_FAKE_MONOTONIC=1
         weft init; exec weft agent --metrics 0.0.0.0:9480";
     let _agent = Daemon::start(three, "agent", &["sh", "-c", past])?;
-    scrape(3)?;
-    expect("WeftCertificateEnds", "", &wait)?;
-    ensure!(query(one, &format!("ALERTS{{alertname='WeftCertificateEnds',{third}}}"))?.len() == 1);
+    let third = format!("{}:9480", three.address());
+    fs::write(one.dir().join("targets.json"), format!("[{{\"targets\": [\"{third}\"]}}]"))?;
+    expect("WeftCertificateEnds", &format!("instance='{third}'"), &wait)?;
+    ensure!(query(one, "ALERTS{alertname='WeftCertificateEnds'}")?.len() == 1);
 
     let shipped = RULES.lines().filter_map(|line| line.trim().strip_prefix("- alert: "));
     ensure!(tested == shipped.collect(), "rules.yml has other alerts than {tested:?}");

@@ -9,7 +9,7 @@ use prometheus_client::{
 
 /// A metrics exposition format.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Format {
+pub(crate) enum Format {
     OpenMetrics,
     /// Prometheus text format 0.0.4, which all collectors support.
     Classic,
@@ -34,7 +34,7 @@ impl Format {
         if open > 0.0 && open >= classic { Self::OpenMetrics } else { Self::Classic }
     }
 
-    pub(super) fn content_type(self) -> &'static str {
+    pub(crate) fn content_type(self) -> &'static str {
         match self {
             Self::OpenMetrics => "application/openmetrics-text; version=1.0.0; charset=utf-8",
             Self::Classic => "text/plain; version=0.0.4; charset=utf-8",

@@ -11,6 +11,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::{Body, Params, body_text, parse_body};
+use crate::server::discovery::ListenerAddress;
 
 /// A handler that fails if the request has input that the inner handler would not read.
 #[derive(Clone)]
@@ -24,6 +25,7 @@ trait Reads {
 
 impl<T> Reads for State<T> {}
 impl<T> Reads for Path<T> {}
+impl Reads for ListenerAddress {}
 
 impl Reads for RawQuery {
     const QUERY: bool = true;

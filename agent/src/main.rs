@@ -3,7 +3,6 @@
 
 use std::process::ExitCode;
 
-use clap::Parser;
 use weft_agent::{
     cli::Cli,
     engines::{Role, cni, podman},
@@ -19,7 +18,7 @@ fn main() -> ExitCode {
     }
     match Role::of(program.as_deref()) {
         Role::Weft => {
-            let cli = Cli::parse();
+            let cli = Cli::from_command_line();
             if !cli.runs_user_command() {
                 #[expect(unsafe_code, reason = "only `main` knows that no thread has started")]
                 // SAFETY: nothing above starts a thread.

@@ -94,7 +94,7 @@ pub fn endpoint_node(cluster: &Cluster, text: &str, network: Option<NetworkId>) 
 
 /// Returns the error for text that matches no node.
 pub fn unknown_node(text: &str) -> Refusal {
-    Refusal::missing(format!("node {text} not found; run `weft nodes` to list nodes"))
+    Refusal::missing(format!("node {text} not found; run `weft node ls` to list nodes"))
 }
 
 fn ambiguous(kind: &str, text: &str, ids: &[String]) -> Refusal {

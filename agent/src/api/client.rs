@@ -172,8 +172,8 @@ pub(crate) enum ClientError {
     )]
     Unreachable { socket: PathBuf, source: io::Error },
     #[error(
-        "this host is not in a cluster yet; run `weft init` to create one or `weft join` to \
-         join one, then start the agent with `systemctl start weft` or `weft agent`"
+        "this host is not in a cluster yet; run `weft up` to create one, or `weft node add` on a \
+         member to add this host"
     )]
     NotJoined,
     #[error(

@@ -7,18 +7,17 @@ use clap::Subcommand as _;
 
 use super::Command;
 
-/// The heading of each group and the names of its commands, in display order.
-pub(super) const GROUPS: [(&str, &[&str]); 7] = [
-    (
-        "Setup",
-        &["up", "init", "join", "agent", "docker", "install", "uninstall", "purge", "completion"],
-    ),
-    ("Cluster", &["node", "nodes", "token", "issuer", "authority", "backup"]),
+/// The heading of each group and the names of its commands, in display order. Where commands
+/// overlap, the last group has those that a new user does not need.
+pub(super) const GROUPS: [(&str, &[&str]); 8] = [
+    ("Setup", &["up", "install", "uninstall", "purge", "completion", "version"]),
+    ("Cluster", &["node", "token", "issuer", "authority", "backup"]),
     ("Network", &["network", "policy", "apply", "export", "expose", "hide"]),
-    ("Container", &["run", "attach", "detach", "ps", "port", "drain"]),
+    ("Container", &["run", "attach", "detach", "ps", "inspect", "port", "drain"]),
     ("Service", &["service", "publish", "unpublish"]),
     ("Monitoring", &["status", "top", "flows", "dashboard", "events"]),
-    ("Troubleshooting", &["check", "ping", "trace", "resolve", "why", "bundle"]),
+    ("Troubleshooting", &["check", "ping", "trace", "why", "bundle"]),
+    ("Other", &["init", "join", "agent", "docker", "nodes", "resolve"]),
 ];
 
 /// The line between two groups. It contains a space because scripts read the command list from

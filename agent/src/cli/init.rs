@@ -16,7 +16,7 @@ use crate::{
     membership::seeds,
 };
 
-/// Create a cluster with this host as its first node
+/// Create or restore a cluster without starting the agent (see `weft up`)
 ///
 /// Writes the cluster CA and this node's identity to the state directory. The agent does not need
 /// to be running. Start it afterwards, or use `weft up` to do both.

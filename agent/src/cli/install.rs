@@ -119,8 +119,8 @@ impl Install {
             if !state_dir.join("identity").is_dir() {
                 writeln!(
                     out,
-                    "Next, run `weft up` to create a cluster, or `weft up --token-file -` to join \
-                     one."
+                    "Next, run `weft up` if this is the first host. Otherwise run `weft node add` \
+                     on that host."
                 )?;
             }
         }

@@ -25,7 +25,7 @@ use crate::{
     membership::join,
 };
 
-/// Join this host to a cluster
+/// Join a cluster without starting the agent (see `weft up`)
 ///
 /// Requests a certificate from an issuer named in the token, and writes this node's identity to the
 /// state directory. The agent does not need to be running. Start it afterwards, or use `weft up` to

@@ -17,6 +17,7 @@ mod container;
 mod dashboard;
 mod detach;
 mod docker;
+mod docker_format;
 mod docker_setup;
 mod drain;
 mod duration;
@@ -34,6 +35,7 @@ mod issuer;
 mod join;
 mod manifest;
 mod network;
+mod network_flag;
 mod network_mode;
 mod network_rm;
 mod node_add;
@@ -60,6 +62,7 @@ mod top;
 mod trace;
 mod unattached;
 mod up;
+mod version;
 mod why;
 
 use std::{
@@ -81,16 +84,18 @@ use crate::{
 
 /// A container overlay network for hosts that do not run Kubernetes
 ///
-/// weft runs one agent per host and needs no manager node or database. Run `weft up` on each host
-/// to form a cluster, then create networks and attach containers to them.
+/// weft runs one agent per host and needs no manager node or database. Run `weft up` on the first
+/// host only, and add the others with `weft node add`. Then create a network for your containers.
+///
+/// Every command that takes a NETWORK argument also accepts it as `--network NETWORK`.
 #[derive(Debug, Parser)]
 #[command(name = "weft", version = crate::version(), max_term_width = 100, help_template = help::template())]
 #[command(after_help = "Examples:
   h1# weft up
-  h2# ssh h1 weft token create | weft up --token-file -
-  h1# weft network create appnet
-  h1# weft run --network appnet --name web -d -- nginx -g 'daemon off;'
-  h2# weft run --network appnet --name client -- curl http://web/")]
+  h1# weft node add root@h2 root@h3
+  h1# weft network create appnet --docker
+  h1# docker run -d --network appnet --name web nginx
+  h2# docker run --rm --network appnet alpine wget -qO- http://web/")]
 pub struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -135,6 +140,7 @@ enum Command {
     Hide(expose::Hide),
     Run(run::Run),
     Ps(ps::Ps),
+    Inspect(inspect::Inspect),
     Nodes(nodes::Nodes),
     Node(nodes::Node),
     Issuer(issuer::Issuer),
@@ -152,6 +158,7 @@ enum Command {
     Events(events::Events),
     Bundle(bundle::Bundle),
     Completion(completion::Completion),
+    Version(version::Version),
 }
 
 /// Reads a text file, or standard input if `path` is `-`.
@@ -160,6 +167,12 @@ fn read_input(path: &Path) -> io::Result<String> {
 }
 
 impl Cli {
+    /// Parses the arguments of this process, or exits with a usage error.
+    #[doc(hidden)]
+    pub fn from_command_line() -> Self {
+        Self::parse_from(network_flag::as_positional(std::env::args_os().collect()))
+    }
+
     /// Runs the command. An error is printed to standard error on one line, with its causes.
     ///
     /// Exit codes: 0 success, 1 failure, 2 usage error, 3 agent unreachable, 4 drain incomplete, 5
@@ -215,6 +228,8 @@ impl Cli {
             Command::Expose(command) => wait(command.run(&client, out)),
             Command::Hide(command) => wait(command.run(&client, out)),
             Command::Ps(command) => wait(command.run(&client, out)),
+            Command::Inspect(command) => wait(command.run(&client, out)),
+            Command::Version(command) => wait(command.run(&client, out)),
             Command::Docker(command) => wait(command.run(&client, out)),
             Command::Nodes(command) => wait(command.run(&client, out)),
             Command::Node(command) => wait(command.run(&client, out)),

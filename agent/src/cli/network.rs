@@ -13,7 +13,7 @@ use super::{
     Client,
     client::encode,
     findings::Changed,
-    inspect, network_rm,
+    docker_format, network_rm,
     output::{self, Output},
 };
 use crate::{
@@ -133,7 +133,7 @@ impl Network {
                 let predefined = || predefined(&networks);
                 let existing = networks.iter().map(|status| json!(status));
                 let all: Vec<_> =
-                    existing.chain(predefined().map(inspect::predefined_status)).collect();
+                    existing.chain(predefined().map(docker_format::predefined_status)).collect();
                 let rows = networks.iter().map(row).chain(predefined().map(row_of_predefined));
                 out.show(&all, |out| out.table(HEADINGS, rows))?;
             }
@@ -144,8 +144,8 @@ impl Network {
                 for network in &networks {
                     let path = format!("/v1/networks/{}", encode(network));
                     found.push(match agent.get::<NetworkStatus>(&path).await {
-                        Ok(status) => inspect::describe(&status, &nodes, verbose),
-                        Err(error) => match inspect::predefined(network) {
+                        Ok(status) => docker_format::describe(&status, &nodes, verbose),
+                        Err(error) => match docker_format::predefined(network) {
                             Some(shown) if error.is_missing() => shown,
                             _ => return Err(error.into()),
                         },

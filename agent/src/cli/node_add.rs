@@ -7,6 +7,7 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
+use serde::de::IgnoredAny;
 use tokio::time::{self, Instant};
 use weft_model::{ClusterId, Label};
 
@@ -24,7 +25,8 @@ use crate::{
 /// to another cluster is not changed.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
-  weft node add root@192.0.2.12 admin@192.0.2.13")]
+  weft node add root@192.0.2.12 admin@192.0.2.13
+  weft node add --open-firewall root@h2")]
 pub(super) struct Add {
     /// SSH destinations. The user must be root, or able to run sudo without a password
     #[arg(required = true, value_name = "[USER@]HOST")]
@@ -36,6 +38,9 @@ pub(super) struct Add {
     /// applies to a single host
     #[arg(long, value_name = "ADDR|INTERFACE[:PORT]")]
     advertise: Option<AdvertiseOption>,
+    /// Open weft's UDP ports in each new host's firewall, as `weft up --open-firewall` does
+    #[arg(long)]
+    open_firewall: bool,
     /// SSH command, with options separated by spaces
     #[arg(long, value_name = "COMMAND", default_value = "ssh", env = "WEFT_SSH")]
     ssh: String,
@@ -68,6 +73,9 @@ impl Add {
             added.push(self.add(target, agent, out).await?);
         }
         out.show(&added, |_| Ok(()))?;
+        if agent.get::<Vec<IgnoredAny>>("/v1/networks").await.is_ok_and(|all| all.is_empty()) {
+            writeln!(out, "{}", super::up::NEXT_NETWORK)?;
+        }
         let config = Config::load(None).unwrap_or_default();
         super::redundancy::suggest(agent, &config.state_dir, out).await
     }
@@ -112,7 +120,7 @@ impl Add {
                 );
                 anyhow::bail!(
                     "node {name} joined but is unreachable from this host; allow UDP port {port} \
-                     between the hosts"
+                     between the hosts, or run `weft up --open-firewall` on both"
                 );
             }
             time::sleep(POLL_INTERVAL).await;
@@ -171,6 +179,9 @@ impl Add {
         }
         if let Some(advertise) = self.advertise {
             command.push_str(&format!(" --advertise '{advertise}'"));
+        }
+        if self.open_firewall {
+            command.push_str(" --open-firewall");
         }
         command
     }

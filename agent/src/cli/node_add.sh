@@ -24,5 +24,7 @@ else
   chmod 755 "$dir/weft"
   "$dir/weft" install >/dev/null
 fi
-printf '%s\n' "$token" | weft up --token-file - "$@" >/dev/null
+output=$(printf '%s\n' "$token" | weft up --token-file - "$@")
+# The operator must see the changes to the firewall, and whether they survive a reboot.
+printf '%s\n' "$output" | sed -n -e '/^Running: /p' -e '/^Save the rules /p' >&2
 weft nodes --format json

@@ -11,7 +11,7 @@ use crate::{
     host::advertise::Advertise,
 };
 
-/// List nodes (same as `weft node ls`)
+/// Same as `weft node ls`
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft nodes --format json")]
@@ -41,14 +41,14 @@ pub(super) struct Node {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// List nodes
+    /// List nodes, including absent and blocked ones
     #[command(after_help = "Examples:
   weft node ls")]
     Ls,
-    /// List every node that may connect, including absent and blocked nodes
+    /// Audit the member list (see `weft node ls`)
     ///
-    /// A listed node can return after any downtime, even if its certificate has expired. Remove the
-    /// nodes that you have discarded with `weft node rm`.
+    /// Lists every node that may connect. A listed node can return after any downtime, even if its
+    /// certificate has expired. Remove the nodes that you have discarded with `weft node rm`.
     #[command(after_help = "Examples:
   weft node members --format json")]
     Members,

@@ -1,3 +1,5 @@
+use std::io::Write as _;
+
 use clap::Args;
 use serde_json::{Value, json};
 use weft_control::lookup::{self, Reference};
@@ -6,7 +8,7 @@ use weft_model::NetworkId;
 use super::{
     Client,
     client::encode,
-    container, inspect,
+    container, docker_format,
     output::{self, Output},
     run::UNATTACHED,
     unattached::Unattached,
@@ -19,7 +21,8 @@ use crate::api::types::{EndpointStatus, NetworkStatus, NodeStatus};
 /// none or container:NAME.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
-  weft ps --network appnet")]
+  weft ps --network appnet
+  weft inspect $(weft ps -q)")]
 pub(super) struct Ps {
     /// Filter by network name or ID
     #[arg(long, value_name = "NETWORK")]
@@ -27,6 +30,9 @@ pub(super) struct Ps {
     /// Filter by node name or ID
     #[arg(long, value_name = "NODE")]
     node: Option<String>,
+    /// Print only endpoint IDs
+    #[arg(long, short)]
+    quiet: bool,
 }
 
 impl Ps {
@@ -47,6 +53,10 @@ impl Ps {
         if let Some(network) = network {
             endpoints.retain(|endpoint| network == NetworkFilter::Id(endpoint.network_id));
             others.retain(|other| network == NetworkFilter::Mode(other.network.clone()));
+        }
+        if self.quiet {
+            let ids: Vec<_> = endpoints.iter().map(|endpoint| endpoint.id.short()).collect();
+            return Ok(out.show(&ids, |out| ids.iter().try_for_each(|id| writeln!(out, "{id}")))?);
         }
         let this = nodes.iter().find(|node| node.this);
         let others: Vec<(Unattached, NodeStatus)> =
@@ -82,7 +92,7 @@ impl NetworkFilter {
         }
         match agent.get::<NetworkStatus>(&format!("/v1/networks/{}", encode(text))).await {
             Ok(status) => Ok(Self::Id(status.network.id)),
-            Err(error) if error.is_missing() && inspect::predefined(text).is_some() => {
+            Err(error) if error.is_missing() && docker_format::predefined(text).is_some() => {
                 Ok(Self::Mode(wanted.as_str().into()))
             }
             Err(error) => Err(error.into()),

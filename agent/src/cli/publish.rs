@@ -1,6 +1,7 @@
-use std::net::IpAddr;
+use std::{net::IpAddr, str::FromStr};
 
 use clap::Args;
+use weft_control::syntax::with_protocol;
 use weft_model::{AllowFrom, Cidr, Label, PortSpan, Protocol, Publication, PublishMode, Source};
 
 use super::{
@@ -16,25 +17,25 @@ use crate::api::types::ServiceStatus;
 /// Publish a service's port on the hosts
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
-  weft publish web 80 --port 8080
-  weft publish dns 53 --protocol udp --mode host
-  weft publish turn 49152-65535 --protocol udp --mode host
+  weft publish web 8080:80
+  weft publish dns 53/udp --mode host
+  weft publish turn 49152-65535/udp --mode host
   weft publish web 443 --source snat --host-ip 192.0.2.10
   weft publish db 5432 --allow-from 192.0.2.0/24 --allow-from 2001:db8::/32")]
 pub(super) struct Publish {
     /// Service or container name. If the service does not exist, it is created without a VIP
     #[arg(value_name = "SERVICE")]
     service: Label,
-    /// Container port, or a range FIRST-LAST
-    #[arg(value_name = "TARGET")]
-    target: PortSpan,
+    /// Container port, with an optional host port and protocol. Each port can be a range FIRST-LAST
+    #[arg(value_name = "[PORT:]TARGET[/udp]")]
+    mapping: Mapping,
     /// Host port or range (default: the same as in the container)
     #[arg(long, value_name = "PORT")]
     port: Option<PortSpan>,
     /// Network name or ID. Required if the service exists on several networks
     #[arg(long, value_name = "NETWORK")]
     network: Option<String>,
-    /// Transport protocol
+    /// Transport protocol, if the container port has none
     #[arg(long, value_name = "tcp|udp", default_value = "tcp", value_parser = parse::protocol)]
     protocol: Protocol,
     /// Publish mode. `ingress` listens on every host and routes to all backends. `host` listens
@@ -62,39 +63,82 @@ pub(super) struct Publish {
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft unpublish web 80
-  weft unpublish web 80 --port 8080")]
+  weft unpublish web 8080:80")]
 pub(super) struct Unpublish {
     /// Service name
     #[arg(value_name = "SERVICE")]
     service: Label,
-    /// Container port, or a range FIRST-LAST
-    #[arg(value_name = "TARGET")]
-    target: PortSpan,
+    /// Container port, with an optional host port and protocol. Each port can be a range FIRST-LAST
+    #[arg(value_name = "[PORT:]TARGET[/udp]")]
+    mapping: Mapping,
     /// Unpublish only this host port
     #[arg(long, value_name = "PORT")]
     port: Option<PortSpan>,
     /// Network name or ID. Required if the service exists on several networks
     #[arg(long, value_name = "NETWORK")]
     network: Option<String>,
-    /// Transport protocol
+    /// Transport protocol, if the container port has none
     #[arg(long, value_name = "tcp|udp", default_value = "tcp", value_parser = parse::protocol)]
     protocol: Protocol,
 }
 
+/// The ports of `weft.publish` and `docker run -p`: `[PORT:]TARGET[/PROTOCOL]`.
+#[derive(Clone, Copy, Debug)]
+struct Mapping {
+    port: Option<PortSpan>,
+    target: PortSpan,
+    protocol: Option<Protocol>,
+}
+
+impl FromStr for Mapping {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (ports, protocol) = with_protocol(text)?;
+        let (port, target) = match ports.rsplit_once(':') {
+            Some((port, _)) if port.contains([':', '.']) => {
+                return Err("expected [PORT:]TARGET[/udp]; set an address with --host-ip".into());
+            }
+            Some((port, target)) => (Some(port.parse()?), target),
+            None => (None, ports),
+        };
+        Ok(Self { port, target: target.parse()?, protocol: text.contains('/').then_some(protocol) })
+    }
+}
+
+impl Mapping {
+    /// Returns the host port, container port and protocol, given `--port` and `--protocol`.
+    fn with_options(
+        self,
+        port: Option<PortSpan>,
+        protocol: Protocol,
+    ) -> anyhow::Result<(Option<PortSpan>, PortSpan, Protocol)> {
+        if let Some((own, other)) = self.port.zip(port).filter(|(own, other)| own != other) {
+            anyhow::bail!("host port {own} contradicts --port {other}; omit --port");
+        }
+        anyhow::ensure!(
+            (self.protocol, protocol) != (Some(Protocol::Tcp), Protocol::Udp),
+            "/tcp contradicts --protocol udp; omit one of them"
+        );
+        Ok((self.port.or(port), self.target, self.protocol.unwrap_or(protocol)))
+    }
+}
+
 impl Publish {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let ports = self.port.unwrap_or(self.target);
+        let (port, target, protocol) = self.mapping.with_options(self.port, self.protocol)?;
+        let ports = port.unwrap_or(target);
         let first = Publication {
-            protocol: self.protocol,
+            protocol,
             port: ports.first,
-            target: self.target.first,
+            target: target.first,
             mode: self.mode,
             host_ip: self.host_ip,
             source: self.source,
             proxy_protocol: self.proxy_protocol.unwrap_or(false),
             allow_from: AllowFrom::new(self.allow_from)?,
         };
-        let publication = first.with_ports(ports, self.target).map_err(anyhow::Error::msg)?;
+        let publication = first.with_ports(ports, target).map_err(anyhow::Error::msg)?;
         agent_support::require_for_ports(agent, &[publication]).await?;
         let before =
             agent.get::<ServiceStatus>(&path(&self.service, self.network.as_deref())).await;
@@ -108,7 +152,7 @@ impl Publish {
         let removed = removed.filter(|range| {
             !publication.allow_from.ranges().iter().any(|it| it.net().contains(&range.net()))
         });
-        let subject = format_args!("port {ports}/{} no longer lists the clients", self.protocol);
+        let subject = format_args!("port {ports}/{protocol} no longer lists the clients");
         output::warn_of_removed(subject, removed, "");
         warn_if_labels_replaced(before.ok());
         print_summary(&status, out)?;
@@ -119,30 +163,29 @@ impl Publish {
 
 impl Unpublish {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let (port, target, protocol) = self.mapping.with_options(self.port, self.protocol)?;
         // The agent identifies a range by its first port, and would remove all of it.
         let before: ServiceStatus =
             agent.get(&path(&self.service, self.network.as_deref())).await?;
         let published = before.published.iter().map(|it| it.publication);
         let mut removed = published.filter(|it| {
-            (it.target, it.protocol) == (self.target.first, self.protocol)
-                && self.port.is_none_or(|port| port.first == it.port)
+            (it.target, it.protocol) == (target.first, protocol)
+                && port.is_none_or(|port| port.first == it.port)
         });
-        if self.target.count() > 1 || removed.clone().any(|it| it.is_range()) {
+        if target.count() > 1 || removed.clone().any(|it| it.is_range()) {
             anyhow::ensure!(
-                removed.clone().next().is_some() && removed.all(|it| it.targets() == self.target),
-                "service {0} does not publish exactly {1}; list its published ports with \
+                removed.clone().next().is_some() && removed.all(|it| it.targets() == target),
+                "service {0} does not publish exactly {target}; list its published ports with \
                  `weft service inspect {0}`",
-                self.service,
-                self.target
+                self.service
             );
         }
         let mut path = format!(
-            "{}/publications?target={}&protocol={}",
+            "{}/publications?target={}&protocol={protocol}",
             path(&self.service, None),
-            self.target.first,
-            self.protocol
+            target.first
         );
-        if let Some(port) = self.port {
+        if let Some(port) = port {
             path.push_str(&format!("&port={}", port.first));
         }
         if let Some(network) = &self.network {
@@ -150,5 +193,33 @@ impl Unpublish {
         }
         let status: ServiceStatus = agent.delete(&path).await?;
         print_summary(&status, out)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mapping_combines_with_the_options() {
+        let read = |text: &str, port: Option<&str>, protocol| {
+            let port = port.map(|port| port.parse().unwrap());
+            let (port, target, protocol) =
+                text.parse::<Mapping>().ok()?.with_options(port, protocol).ok()?;
+            Some(format!("{}:{target}/{protocol}", output::list(port)))
+        };
+        for (text, port, protocol, expected) in [
+            ("80", None, Protocol::Tcp, Some("-:80/tcp")),
+            ("80", Some("8080"), Protocol::Udp, Some("8080:80/udp")),
+            ("8080:80", None, Protocol::Tcp, Some("8080:80/tcp")),
+            ("8080:80", Some("8080"), Protocol::Udp, Some("8080:80/udp")),
+            ("60-61:50-51/udp", None, Protocol::Tcp, Some("60-61:50-51/udp")),
+            ("8080:80", Some("81"), Protocol::Tcp, None),
+            ("80/tcp", None, Protocol::Udp, None),
+            ("127.0.0.1:8080:80", None, Protocol::Tcp, None),
+            (":80", None, Protocol::Tcp, None),
+        ] {
+            assert_eq!(read(text, port, protocol).as_deref(), expected, "{text}");
+        }
     }
 }

@@ -15,6 +15,8 @@ This page lists every `weft` command. `weft help COMMAND` prints the same inform
 ";
 
 const CONVENTIONS: &str = "
+Every command that takes a `NETWORK` argument also accepts it as `--network NETWORK`.
+
 ## JSON output
 
 With `--format json`, a command prints one JSON value to standard output, and any other text to

@@ -7,7 +7,7 @@ use super::{
 };
 use crate::api::types::{Resolved, ResolvedAddress};
 
-/// Resolve a name as a container would
+/// Print only the addresses of a name (see `weft why`)
 ///
 /// Exits with status 1 if the name has no address.
 #[derive(Args, Debug)]

@@ -24,13 +24,14 @@ use crate::{api::types::Status, config::Config};
 
 /// Create or join a cluster and start the agent
 ///
-/// With --token-file, joins the cluster that issued the token. Otherwise creates a new cluster. If
-/// this host is already in a cluster, only starts the agent, so it is safe to run this command
-/// again.
+/// Without --token-file, creates a new cluster, so run it that way on the first host only. Add the
+/// other hosts with `weft node add`, or join each with a token if there is no SSH access. If this
+/// host is already in a cluster, the command only starts the agent.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   h1# weft up --open-firewall
-  h2# ssh h1 weft token create | weft up --open-firewall --token-file -")]
+  h1# weft node add --open-firewall root@h2
+  h3# weft up --open-firewall --token-file token.txt")]
 pub(super) struct Up {
     /// Join using the token from `weft token create` in this file, or - for standard input
     #[arg(long, value_name = "PATH")]
@@ -41,6 +42,10 @@ pub(super) struct Up {
     #[command(flatten)]
     node: NodeOptions,
 }
+
+/// The hint for a cluster that has its hosts.
+pub(super) const NEXT_NETWORK: &str =
+    "Next, create a network with `weft network create appnet --docker`.";
 
 /// The maximum time to wait for the agent to start.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
@@ -92,21 +97,20 @@ impl Up {
         out.show(&json!({"cluster": cluster, "node": node.id, "name": node.name}), |_| Ok(()))?;
         if joins {
             // The agent may not have contacted its peers yet, so a node count would mislead.
-            writeln!(out, "The agent is running. Run `weft nodes` to list the cluster's nodes.")?;
+            writeln!(out, "The agent is running. Run `weft node ls` to list the cluster's nodes.")?;
             return Ok(());
         }
         let nodes: usize = status.nodes.values().sum();
         writeln!(out, "The agent is running. Nodes in the cluster: {nodes}.")?;
         match nodes {
-            1 => writeln!(
-                out,
-                "Next, run `weft token create` here and `weft up --token-file -` on another host."
-            )?,
-            _ => writeln!(
-                out,
-                "Next, run `weft network create appnet`, then `weft run --network appnet \
-                 --name web -d -- COMMAND`."
-            )?,
+            1 => {
+                let flag = if self.open_firewall { " --open-firewall" } else { "" };
+                writeln!(
+                    out,
+                    "Next, add the other hosts with `weft node add{flag} root@HOST...`."
+                )?;
+            }
+            _ => writeln!(out, "{NEXT_NETWORK}")?,
         }
         redundancy::suggest(agent, &state_dir, out).await
     }

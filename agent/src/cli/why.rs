@@ -7,9 +7,9 @@ use super::{
     client::encode,
     output::{self, Output},
 };
-use crate::api::types::{self, NameRecord, NetworkAnswer};
+use crate::api::types::{self, NameRecord, NetworkAnswer, NetworkStatus};
 
-/// Explain how a name resolves
+/// Resolve a name as a container would, and explain the answer
 ///
 /// Lists every record with the name, the reason why any record is excluded from DNS answers, and
 /// the answer that containers on each network receive.
@@ -21,11 +21,21 @@ pub(super) struct Why {
     /// DNS name, as a container would query it
     #[arg(value_name = "NAME")]
     name: String,
+    /// Show only this network (default: all networks)
+    #[arg(long, value_name = "NETWORK")]
+    network: Option<String>,
 }
 
 impl Why {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let why: types::Why = agent.get(&format!("/v1/why?name={}", encode(&self.name))).await?;
+        let mut why: types::Why =
+            agent.get(&format!("/v1/why?name={}", encode(&self.name))).await?;
+        if let Some(network) = &self.network {
+            let only: NetworkStatus =
+                agent.get(&format!("/v1/networks/{}", encode(network))).await?;
+            why.records.retain(|record| record.network == only.network.name);
+            why.answers.retain(|answer| answer.network == only.network.name);
+        }
         Ok(out.show(&why, |out| {
             if why.records.is_empty() {
                 writeln!(out, "No container, alias or service is named {}.", why.name)?

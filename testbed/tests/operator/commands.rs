@@ -242,6 +242,41 @@ fn invalid_api_fields_are_named_and_change_nothing() -> anyhow::Result<()> {
 }
 
 #[test]
+fn docker_habits_work() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    let host = lab.host(1);
+    lab.create_network("app")?;
+    lab.create_network("db")?;
+    let web = host.container("web")?;
+    web.attach("app", "--service shop")?;
+    web.attach("db", "")?;
+
+    let id = host.weft("ps -q --network app")?.ok()?;
+    let found = host.weft_json(&format!("inspect {id} app shop h1"))?;
+    let names = [&found[0]["name"], &found[1]["Name"], &found[2]["name"], &found[3]["name"]];
+    ensure!(names == ["web", "app", "shop", "h1"] && found[4].is_null(), "{found}");
+    ensure!(host.weft_json("inspect web --network db")?[0]["network"] == "db");
+    host.weft("inspect --type node web")?.refused(1, &["web", "weft ps"])?;
+    let why = host.weft_json("why web --network db")?;
+    ensure!(why["answers"][0]["network"] == "db" && why["answers"][1].is_null(), "{why}");
+
+    let policy = host.weft("policy deny --to web --network app")?.ok()?;
+    ensure!(host.weft_json("policy ls --network=app")?[0]["name"] == policy);
+    host.weft(&format!("policy rm {policy} --network app"))?.ok()?;
+
+    let port = &host.weft_json("publish shop 8080:80/udp")?["published"][0];
+    ensure!(port["port"] == 8080 && port["target"] == 80 && port["protocol"] == "udp", "{port}");
+    ensure!(host.weft_json("unpublish shop 8080:80/udp")?["published"][0].is_null());
+
+    let version = host.weft_json("version")?;
+    ensure!(version["agent"] == version["client"] && version["client"].is_string(), "{version}");
+    host.stop_agent(Stop::Gracefully)?;
+    ensure!(host.weft_json("version")?["agent"].is_null());
+    lab.finish();
+    Ok(())
+}
+
+#[test]
 fn invalid_tokens_cannot_join() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
     let (first, second, third) = (lab.host(1), lab.host(2), lab.host(3));

@@ -30,6 +30,8 @@ const COMMANDS: &[(&str, &str)] = &[
     ("run", "--network app --name job -d -- sleep 600"),
     ("expose", "app"),
     ("ps", ""),
+    ("inspect", "box"),
+    ("version", ""),
     ("port", "box"),
     ("resolve", "box"),
     ("why", "box"),

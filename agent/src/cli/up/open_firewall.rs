@@ -13,7 +13,8 @@ use crate::{
 /// The commands that close the ports again, one per line. A purge runs them.
 const UNDO: &str = "/etc/weft/firewall-undo";
 
-/// Runs the commands that `weft check` prints, for the filters that `select` accepts.
+/// Runs the commands that `weft check` prints, for the filters that `select` accepts. `node_add.sh`
+/// selects the messages by their first words.
 pub(super) fn open(
     config: &Config,
     select: impl Fn(&PortFilter) -> bool,

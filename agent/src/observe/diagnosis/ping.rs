@@ -339,7 +339,7 @@ fn clock(steps: &mut Steps, name: &str, theirs: &str, now: OffsetDateTime) {
 
 pub(super) fn not_found(name: &str) -> Refusal {
     Refusal::missing(format!(
-        "no host or container named {name}; run `weft nodes` or `weft ps` to list them"
+        "no host or container named {name}; run `weft node ls` or `weft ps` to list them"
     ))
 }
 

@@ -225,7 +225,7 @@ fn certificate(expires: OffsetDateTime, now: OffsetDateTime) -> Option<Found> {
                 "this node's certificate is valid until {} and has not been renewed",
                 rfc3339(expires)
             ),
-            "run `weft nodes` and check that the host that ran `weft init`, or a node listed \
+            "run `weft node ls` and check that the host that ran `weft init`, or a node listed \
              by `weft issuer ls`, is alive",
         )
     })
@@ -292,7 +292,7 @@ fn members(cluster: &Cluster, me: NodeId) -> Vec<Found> {
                     "node {} publishes {unknown} records that this version of weft cannot decode",
                     node.name
                 ),
-                "upgrade weft on this host; `weft nodes` shows each node's version",
+                "upgrade weft on this host; `weft node ls` shows each node's version",
             ));
         }
     }

@@ -99,6 +99,18 @@ impl Control {
         }
     }
 
+    /// Adds an existing network to Docker on all hosts, or with `None` undoes that.
+    pub(crate) async fn set_docker_mode(
+        &self,
+        network: String,
+        mode: Option<weft_control::docker_mode::DockerMode>,
+    ) -> Result<NetworkId, Refusal> {
+        match self.send(Request::SetDockerMode { network, mode }).await? {
+            Answer::Network(id) => Ok(id),
+            other => unexpected(&other),
+        }
+    }
+
     /// Keeps the outcome of the conflicts in a network, and forgets the changes that lost.
     pub(crate) async fn dismiss_conflicts(&self, network: String) -> Result<(), Refusal> {
         self.send(Request::DismissConflicts { network }).await.map(drop)

@@ -29,14 +29,14 @@ use axum::{
 use schemars::JsonSchema;
 use serde::Deserialize;
 use weft_gossip::identity::off_worker;
-use weft_model::EndpointId;
+use weft_model::{EndpointId, NetworkId};
 
 use super::{
     api::types::{
-        Attach, Attached, AuthorityStatus, ClusterFindings, CreateNetwork, CreateToken,
-        CreatedToken, Drain, DrainStatus, DrainStopping, EndpointStatus, Expose, Finding,
-        IssuerRequest, IssuerStatus, NetworkStatus, NodeStatus, Problem, Resolved, Sandbox, Status,
-        TokenStatus, UpdateNetwork,
+        AddToDocker, Attach, Attached, AuthorityStatus, ClusterFindings, CreateNetwork,
+        CreateToken, CreatedToken, Drain, DrainStatus, DrainStopping, EndpointStatus, Expose,
+        Finding, IssuerRequest, IssuerStatus, NetworkStatus, NodeStatus, Problem, Resolved,
+        Sandbox, Status, TokenStatus, UpdateNetwork,
     },
     server::{
         extract::{Body, Created, Params, Refused},
@@ -68,7 +68,7 @@ pub struct Api {
 
 type Answer<T> = Result<Json<T>, Refused>;
 
-/// Returns the router for all routes on the agent's socket except `/metrics`.
+/// Returns the router for all routes on the agent's socket except the metrics.
 pub fn router(api: Api) -> Router {
     let discovery = discovery::routes().merge(readiness::routes()).with_state(api.report.clone());
     routes()
@@ -97,6 +97,7 @@ routes! { Api;
     "/v1/networks": get networks, post create_network;
     "/v1/networks/{network}": get network, patch update_network, delete remove_network;
     "/v1/networks/{network}/settings": post extend_network;
+    "/v1/networks/{network}/docker": post add_to_docker, delete undo_add_to_docker;
     "/v1/networks/{network}/conflicts": delete dismiss_conflicts;
     "/v1/docker/networks": post create_docker_network;
     "/v1/endpoints": get endpoints, post attach;
@@ -187,7 +188,33 @@ async fn create_network(
     Body(request): Body<CreateNetwork>,
 ) -> Result<Created<NetworkStatus>, Refused> {
     let id = api.control.create_network(request).await?;
-    Ok(Created(api.report.network(&id.to_string()).await?))
+    Ok(Created(once_in_docker(&api, id).await?))
+}
+
+async fn add_to_docker(
+    State(api): State<Api>,
+    Path(network): Path<String>,
+    Body(AddToDocker { mode }): Body<AddToDocker>,
+) -> Answer<NetworkStatus> {
+    let id = api.control.set_docker_mode(network, Some(mode)).await?;
+    Ok(Json(once_in_docker(&api, id).await?))
+}
+
+async fn undo_add_to_docker(
+    State(api): State<Api>,
+    Path(network): Path<String>,
+) -> Answer<NetworkStatus> {
+    let id = api.control.set_docker_mode(network, None).await?;
+    Ok(Json(api.report.network(&id.to_string()).await?))
+}
+
+/// Returns the status of a network, after a running local Docker daemon has had time to add it.
+async fn once_in_docker(api: &Api, id: NetworkId) -> Result<NetworkStatus, Refusal> {
+    let status = api.report.network(&id.to_string()).await?;
+    if let Some(docker) = &api.docker {
+        docker.wait_if_synced(&status.network).await;
+    }
+    Ok(status)
 }
 
 async fn update_network(

@@ -12,7 +12,7 @@ use weft_model::{Label, Network, NetworkSettings, Policy};
 
 pub use self::{
     keys::{Keys, of_network, of_policy, of_service, of_settings},
-    plan::{Plan, Undeclared, plan},
+    plan::{Plan, Undeclared, describes, plan},
     run::{Failure, Next, RETRY_DELAY, Run},
     step::{Change, Step},
 };

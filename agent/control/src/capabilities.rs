@@ -14,12 +14,13 @@ use weft_model::{
 
 use crate::{
     cluster::Cluster,
+    docker_mode::{DockerMode, GATEWAY_LABEL},
     refusal::{Refusal, RefusalKind},
     service_labels::ServiceLabels,
 };
 
 /// The label of a network that every agent creates in Docker with the option `weft.gateway`.
-pub const DOCKER_GATEWAY_LABEL: &str = "weft.docker.gateway";
+pub const DOCKER_GATEWAY_LABEL: &str = GATEWAY_LABEL;
 /// The label with the default host address for the published ports of such a network.
 #[doc(hidden)]
 pub const DOCKER_BINDING_LABEL: &str = "weft.docker.binding";
@@ -131,12 +132,17 @@ pub(crate) fn of_service(network: &Network, service: &Service) -> Vec<Capability
 }
 
 /// Returns the capabilities that other nodes need for a network's settings.
-pub(crate) fn of_settings(network: &Network, settings: &NetworkSettings) -> Vec<Capability> {
+pub(crate) fn of_settings(
+    network: &Network,
+    settings: &NetworkSettings,
+    docker: Option<DockerMode>,
+) -> Vec<Capability> {
     shared(
         network,
         [
             (Capability::LabelServices, !settings.label_ports.is_empty()),
             (Capability::DockerApi, settings.docker_api.is_some()),
+            (Capability::DockerSetting, docker.is_some()),
         ],
     )
 }
@@ -158,7 +164,8 @@ fn in_use(cluster: &Cluster) -> BTreeSet<Capability> {
     }
     for network in cluster.networks() {
         used.extend(of_network(network));
-        used.extend(of_settings(network, cluster.settings(network.id)));
+        let docker = cluster.docker_setting(network.id);
+        used.extend(of_settings(network, cluster.settings(network.id), docker));
         for (_, policy) in cluster.policies(network.id) {
             used.extend(of_policy(network, policy));
         }

@@ -5,6 +5,7 @@
 //! all nodes with the same records resolve conflicts in the same way without negotiating.
 
 mod backend_state;
+mod docker;
 mod identity;
 mod listings;
 mod lost_changes;

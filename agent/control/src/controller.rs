@@ -297,6 +297,10 @@ impl Controller {
                 let updated = self.extend_network(&network, more);
                 self.answer(id, updated.map(Answer::Network));
             }
+            Request::SetDockerMode { network, mode } => {
+                let updated = self.set_docker_mode(&network, mode);
+                self.answer(id, updated.map(Answer::Network));
+            }
             Request::DismissConflicts { network } => {
                 let dismissed = self.dismiss_conflicts(&network);
                 self.answer(id, dismissed.map(|()| Answer::Done));

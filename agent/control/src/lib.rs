@@ -23,6 +23,8 @@ mod compat;
 pub mod container_state;
 mod controller;
 pub mod definition;
+#[doc(hidden)]
+pub mod docker_mode;
 mod event;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;

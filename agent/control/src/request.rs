@@ -54,6 +54,12 @@ pub enum Request {
         network: String,
         more: weft_model::NetworkSettings,
     },
+    /// Adds an existing network to Docker, or with `None` undoes that.
+    #[doc(hidden)]
+    SetDockerMode {
+        network: String,
+        mode: Option<crate::docker_mode::DockerMode>,
+    },
     /// Keeps the outcome of the conflicts in a network, and forgets the changes that lost.
     #[doc(hidden)]
     DismissConflicts {

@@ -44,6 +44,13 @@ pub use weft_control::request::{
     UpdateNetwork, UpdateService, Vip,
 };
 
+/// The body of `POST /v1/networks/NETWORK/docker`.
+#[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct AddToDocker {
+    pub(crate) mode: weft_control::docker_mode::DockerMode,
+}
+
 /// A network and its endpoints, as shown by `weft network ls` and `weft network inspect`.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 pub struct NetworkStatus {

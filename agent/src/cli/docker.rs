@@ -7,7 +7,7 @@ use tokio_util::task::TaskTracker;
 use super::{Client, docker_setup::Setup, network::Create, output::Output};
 use crate::host::socket;
 
-/// Manage the Docker integration
+/// Check the Docker driver, or set it up for Swarm
 #[derive(Args, Debug)]
 pub(super) struct Docker {
     #[command(subcommand)]
@@ -30,13 +30,12 @@ struct Network {
 
 #[derive(Debug, Subcommand)]
 enum NetworkCommand {
-    /// Create a network and add it to Docker on every host
+    /// Add a network to Docker on every host, without weft's gateway (see `weft network create
+    /// --docker`)
     ///
-    /// Prints the network ID. Hosts that join later also get the network. `weft network rm` removes
-    /// it from Docker on every host.
-    ///
-    /// With `-o weft.gateway=true`, containers use weft instead of docker_gwbridge for egress and
-    /// published ports. Egress policies need this option.
+    /// Creates the network unless it exists, and prints its ID. Containers use docker_gwbridge for
+    /// egress and published ports, which bypasses egress policies. `-o weft.gateway=true` has the
+    /// effect of --docker.
     #[command(after_help = "Examples:
   weft docker network create appnet --subnet 10.40.0.0/24
   weft docker network create edgenet -o weft.gateway=true

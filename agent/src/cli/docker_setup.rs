@@ -43,7 +43,7 @@ const IPAM_HINT: &str = "Docker cannot set a default IPAM driver, so select it f
 In a Compose file:
   networks: {default: {driver: weft, ipam: {driver: weft}}}
 Or create the network in Docker on all hosts at once:
-  weft docker network create appnet";
+  weft network create appnet --docker";
 
 /// The result of `weft docker setup`.
 #[derive(Serialize)]

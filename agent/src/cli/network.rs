@@ -6,19 +6,22 @@ use anyhow::Context;
 use clap::{Args, Subcommand, builder::BoolishValueParser};
 use ipnet::IpNet;
 use serde_json::json;
+use weft_control::{capabilities::DOCKER_BINDING_LABEL, docker_mode::DockerMode};
 use weft_model::{Driver, Label, NetworkSettings, Subnet, parse};
 
+pub(super) use self::settings::set_docker_mode;
 use self::settings::{Settings, Update};
 use super::{
     Client,
     client::encode,
+    docker_format,
     findings::Changed,
-    docker_format, network_rm,
+    network_rm,
     output::{self, Output},
 };
 use crate::{
     api::types::{CreateNetwork, NetworkState, NetworkStatus, NodeStatus},
-    engines::docker::DOCKER_LABEL,
+    engines::docker::{BINDING_OPTION, DOCKER_LABEL},
 };
 
 /// Manage networks
@@ -71,7 +74,7 @@ enum Command {
 /// Create a network and print its ID
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
-  weft network create appnet
+  weft network create appnet --docker
   weft network create dbnet --subnet 10.40.0.0/24 --gateway 10.40.0.254 --internal
   weft network create dual --subnet 10.41.0.0/24 --subnet fd00:41::/64
   weft network create secret --encrypted
@@ -85,7 +88,8 @@ pub(super) struct Create {
     /// interface of this host)
     #[arg(long, short, value_name = "DRIVER", value_parser = parse_driver, default_value = "overlay")]
     driver: Driver,
-    /// Subnet in CIDR notation, at most one per address family (default: a free IPv4 subnet)
+    /// Subnet in CIDR notation, at most one per address family (default: a free IPv4 /20, or a
+    /// /24 for a host-local network or once half of the pool is used)
     #[arg(long, value_name = "CIDR")]
     subnet: Vec<Subnet>,
     /// Gateway address of a subnet (default: its first address)
@@ -97,6 +101,10 @@ pub(super) struct Create {
     /// Reserve an address for a device outside weft
     #[arg(long, value_name = "NAME=IP", value_parser = parse_aux)]
     aux_address: Vec<(String, IpAddr)>,
+    /// Add the network to Docker on every current and future host, with weft as the gateway for
+    /// egress and published ports
+    #[arg(long)]
+    docker: bool,
     /// Block egress and external DNS resolution
     #[arg(long)]
     internal: bool,
@@ -115,7 +123,8 @@ pub(super) struct Create {
     icc: Option<bool>,
     /// Set a driver option: mtu=BYTES, multicast, encrypted, icc=BOOL or transient=BOOL. A
     /// transient network is deleted once it is unused and every container engine has removed it.
-    /// macvlan also accepts parent=INTERFACE and macvlan_mode=bridge|private|vepa|passthru
+    /// macvlan also accepts parent=INTERFACE and macvlan_mode=bridge|private|vepa|passthru. --docker
+    /// also accepts com.docker.network.bridge.host_binding_ipv4=IP
     #[arg(long, short, value_name = "KEY[=VALUE]", value_parser = parse_option)]
     opt: Vec<(String, String)>,
     #[command(flatten)]
@@ -194,7 +203,7 @@ impl Create {
 
     fn into_request(self) -> anyhow::Result<CreateNetwork> {
         let icc = self.icc.map(|icc| ("icc".to_owned(), icc.to_string()));
-        Ok(CreateNetwork {
+        let mut request = CreateNetwork {
             name: self.name,
             driver: self.driver,
             subnets: self.subnet,
@@ -206,8 +215,30 @@ impl Create {
             ipv6: self.ipv6,
             labels: unique("--label", self.label)?,
             options: unique("--opt", self.opt.into_iter().chain(icc).collect())?,
-        })
+        };
+        if self.docker {
+            mark_for_docker(&mut request)?;
+        }
+        Ok(request)
     }
+}
+
+/// Adds the labels that make every agent create the network in Docker.
+fn mark_for_docker(request: &mut CreateNetwork) -> anyhow::Result<()> {
+    let driver = request.driver;
+    anyhow::ensure!(
+        !driver.is_local(),
+        "--docker needs the overlay driver, because a {driver} network is local to one host; run \
+         `docker network create -d {driver}` instead"
+    );
+    DockerMode::full(request.internal).mark(&mut request.labels);
+    if let Some(text) = request.options.remove(BINDING_OPTION) {
+        anyhow::ensure!(!request.internal, "--opt {BINDING_OPTION} cannot be used with --internal");
+        let address = parse::address(&text);
+        let address = address.map_err(|why| anyhow::anyhow!("--opt {BINDING_OPTION}: {why}"))?;
+        request.labels.insert(DOCKER_BINDING_LABEL.into(), address.to_string());
+    }
+    Ok(())
 }
 
 const HEADINGS: [&str; 9] =

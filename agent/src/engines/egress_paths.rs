@@ -52,9 +52,8 @@ pub(super) fn bypass(
                           that are weft networks the same deny and allow policies";
     let remedy = if has_gateway_bridge {
         format!(
-            "Docker routes egress through docker_gwbridge unless the network has the option \
-             weft.gateway; create the network with `weft docker network create -o \
-             weft.gateway=true`, and {other_networks}"
+            "the container's egress uses docker_gwbridge; run `weft network update {network} \
+             --docker` to make weft the gateway, then restart the container; also {other_networks}"
         )
     } else {
         other_networks.to_owned()

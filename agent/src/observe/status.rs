@@ -196,7 +196,7 @@ impl Report {
             Some(_) => NetworkState::Conflict,
         };
         NetworkStatus {
-            network: network.as_ref().clone(),
+            network: cluster.with_docker_labels(network),
             state,
             settings: cluster.settings(network.id).clone(),
             mtu: self.mtu(network, cluster),

@@ -13,6 +13,7 @@ use weft_control::{
         Step,
     },
     cluster::{Cluster, ServiceView},
+    docker_mode::DockerMode,
     refusal::{Refusal, RefusalKind},
     request::{Answer, CreateService, RequestId, Vip},
 };
@@ -48,10 +49,13 @@ enum Outcome {
 }
 
 impl Simulation {
-    /// Applies a file, and then a second version that prunes some of its objects.
+    /// Applies a file, and then a second version that prunes some of its objects and adds the
+    /// network to Docker.
     pub(crate) fn apply_files(&mut self) -> Result<(), Fault> {
         self.apply_concurrently(&manifest(["web", "db"]))?;
-        self.apply_concurrently(&manifest(["web", "cache"]))
+        let mut second = manifest(["web", "cache"]);
+        DockerMode::Gateway.mark(&mut second.networks[0].request.labels);
+        self.apply_concurrently(&second)
     }
 
     fn apply_concurrently(&mut self, manifest: &Manifest) -> Result<(), Fault> {
@@ -135,8 +139,10 @@ impl Simulation {
         for host in self.hosts.iter().filter(|host| host.is_present()) {
             let cluster = &host.agent.as_ref().expect("the cluster has converged").cluster;
             let lost = |what| Err(format!("it succeeded, but n{} lacks its {what}", host.index));
-            if cluster.network(id).is_none() {
-                return lost("network".to_owned());
+            let Some(network) = cluster.network(id) else { return lost("network".to_owned()) };
+            let mode = DockerMode::of(&cluster.with_docker_labels(network).labels);
+            if mode < DockerMode::of(&entry.request.labels) {
+                return lost("Docker setting".to_owned());
             }
             for (_, service) in &entry.services {
                 if cluster.service(id, &service.name).and_then(|it| it.definition()).is_none() {
@@ -254,7 +260,7 @@ fn current(cluster: &Cluster) -> Current {
         Some(from_value::<CreateService>(request).expect("the service is valid"))
     };
     let existing = cluster.find_network(NETWORK).map(|network| Existing {
-        network: network.as_ref().clone(),
+        network: cluster.with_docker_labels(network),
         settings: Default::default(),
         endpoints: 0,
         services: cluster.services(network.id).filter_map(service).collect(),

@@ -206,14 +206,18 @@ fn other_egress_paths_are_reported() -> anyhow::Result<()> {
     deny("app")?;
     deny("plain")?;
     eventually(TIMEOUT, "both bypasses are reported", || {
-        host.finding("egress-bypass", &["container bridged", "eth1", "weft.gateway=true"])?;
+        host.finding(
+            "egress-bypass",
+            &["container bridged", "eth1", "network update plain --docker"],
+        )?;
         host.finding("egress-bypass", &["container both", "(network side)"])
     })?;
     let findings = host.findings("egress-bypass")?;
     ensure!(findings.len() == 2, "{findings:?}");
 
     deny("side")?;
-    docker.run("rm -f bridged")?;
+    host.weft("network update plain --docker")?.ok()?;
+    docker.run("restart -t 0 bridged")?;
     wait_for_no_finding(host, "egress-bypass")?;
     lab.finish();
     Ok(())

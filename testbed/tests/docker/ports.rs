@@ -56,6 +56,56 @@ fn check_docker_does_not_publish(docker: &Docker, port: u16) -> anyhow::Result<(
 }
 
 #[test]
+fn existing_network_moves_to_the_gateway_one_container_at_a_time() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(2).build()?;
+    lab.form_cluster_of(1)?;
+    let (one, two) = (lab.host(1), lab.host(2));
+    let apply = |keys: &str| {
+        let file = format!("[network.old]\n{keys}\nservice.web.port = 7000");
+        one.sh(&format!("echo '{file}' | weft apply -f -"))
+    };
+    // h1 has no Docker, and h2 joins later.
+    one.weft("network create fresh --docker")?.ok()?;
+    apply(r#"subnet = "10.32.16.0/24""#)?;
+    one.weft("network create old --docker")?.refused(1, &["weft network update old --docker"])?;
+    lab.join(2)?;
+    let docker = Docker::start(&lab, 2)?;
+    let option = r#"{{index .Options "weft.gateway"}}"#;
+    eventually(TIMEOUT, "Docker on h2 has the network, with the gateway", || {
+        ensure!(docker.run_args(&["network", "inspect", "fresh", "--format", option])? == "true");
+        two.weft("service inspect web")?.ok()
+    })?;
+    two.weft("docker network create old --encrypted")?.refused(1, &["already exists"])?;
+    two.weft("docker network create old")?.ok()?;
+
+    docker.container("web", "--network old -p 8080:7000")?;
+    let check = |is_gateway: bool| {
+        let _served = echo(&docker, "web")?;
+        reached(&lab, By::Tcp, (two.address(), 8080).into(), "web")?;
+        docker.reaches("web", &lab.router().to_string())?;
+        let (routes, ports) = (docker.sh("web", "ip route")?, two.weft("port web")?.ok()?);
+        let found = [routes.contains("default via 10.32.16.1"), ports.contains("8080")];
+        ensure!(found == [is_gateway; 2], "{routes}\n{ports}");
+        Ok(())
+    };
+    ensure!(apply("docker = true")? == "update network old: docker");
+    eventually(TIMEOUT, "h2 has the setting", || {
+        ensure!(two.sh("weft export")?.matches("docker = true").count() == 2);
+        Ok(())
+    })?;
+    check(false)?;
+    docker.run("restart -t 0 web")?;
+    check(true)?;
+    ensure!(one.sh("weft export | weft apply -f -")? == "no changes");
+    two.weft("network update old --no-docker")?.ok()?;
+    docker.run("restart -t 0 web")?;
+    check(false)?;
+    one.weft("status --all --wait 60s")?.ok()?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
 fn published_port_preserves_client_address_until_stop() -> anyhow::Result<()> {
     let (lab, dockers) = hosts(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };

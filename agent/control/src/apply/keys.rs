@@ -10,13 +10,27 @@ use weft_model::{
 };
 
 use super::OWNER_LABEL;
-use crate::request::{CreateService, Vip};
+use crate::{
+    docker_mode::{DockerMode, GATEWAY_LABEL, SYNCED_LABEL},
+    request::{CreateService, Vip},
+};
 
 /// The keys of a table whose values differ from the defaults, in a canonical form.
 #[derive(Debug, Default, Eq, PartialEq)]
 pub struct Keys(pub Vec<(&'static str, Value)>);
 
+/// Returns the keys of a network, with `docker` in place of the labels that it stands for.
 pub fn of_network(network: &Network) -> Keys {
+    let mut network = network.clone();
+    let docker = DockerMode::is_full(&network) && !network.driver.is_local();
+    if docker {
+        network.labels.retain(|key, _| ![SYNCED_LABEL, GATEWAY_LABEL].contains(&key.as_str()));
+    }
+    // A restored transient network must not be created in Docker before Compose creates it.
+    of_definition(&network).unless_default("docker", docker && !network.options.transient)
+}
+
+pub(super) fn of_definition(network: &Network) -> Keys {
     let NetworkOptions { mtu, multicast, isolated, transient, macvlan } = &network.options;
     let pools = || network.pools.iter();
     let gateways = pools().filter(|pool| pool.gateway != pool.subnet.first_host());

@@ -14,12 +14,13 @@ use weft_model::{
 
 use super::{
     Change, Current, Existing, Keys, Manifest, NetworkEntry, OWNER_LABEL, Options, Place, Problem,
-    Step, of_network, of_policy, of_service, of_settings, step::describe,
+    Step, keys::of_definition, of_policy, of_service, of_settings, step::describe,
 };
 use crate::{
+    docker_mode::DockerMode,
     host_port::clash,
     refusal::Refusal,
-    request::{CreateService, UpdateNetwork, Vip},
+    request::{CreateNetwork, CreateService, UpdateNetwork, Vip},
     validate,
 };
 
@@ -185,7 +186,9 @@ impl<'a> Planner<'a> {
         let existing = self.index.networks.get(name).copied();
         let network = match existing {
             Some(existing) => {
-                self.problems.extend(immutable_differences(entry, &existing.network));
+                let NetworkEntry { request, place, .. } = entry;
+                self.problems.extend(immutable_differences(request, place, &existing.network));
+                self.docker(entry, &existing.network);
                 existing.network.clone()
             }
             None => {
@@ -214,6 +217,22 @@ impl<'a> Planner<'a> {
                 Ok(policy) => self.policy(name, place, policy, &policies),
                 Err(refusal) => self.problems.push(refused(place, &refusal)),
             }
+        }
+    }
+
+    /// Adds an existing network to Docker. Only `docker = false` undoes that, because a file
+    /// without the key may rely on `weft docker network create`.
+    fn docker(&mut self, entry: &NetworkEntry, network: &Network) {
+        let mode = DockerMode::of(&entry.request.labels);
+        let mode = mode.map(|mode| mode.min(DockerMode::full(network.internal)));
+        let is_due = match mode {
+            Some(_) => mode > DockerMode::of(&network.labels),
+            None => entry.place.keys.contains_key("docker") && DockerMode::is_full(network),
+        };
+        if is_due {
+            let change = Change::SetDockerMode { network: network.name.clone(), mode };
+            let step = Step::new(&network.name, Some(entry.place.line), change);
+            self.steps.push((Phase::Networks, step.changing(vec!["docker"])));
         }
     }
 
@@ -474,19 +493,30 @@ impl<'a> Planner<'a> {
     }
 }
 
-/// Reports the keys of `entry` that contradict the existing `network`. Omitted keys match anything.
-fn immutable_differences(entry: &NetworkEntry, network: &Network) -> Vec<Problem> {
-    let (place, name, found) = (&entry.place, &network.name, of_network(network));
-    let mut request = entry.request.clone();
+/// Returns whether the existing `network` has everything that `request` specifies, apart from its
+/// Docker mode.
+pub fn describes(request: &CreateNetwork, network: &Network) -> bool {
+    request.driver == network.driver
+        && immutable_differences(request, &Place::default(), network).is_empty()
+}
+
+/// Reports the keys of `given` that contradict the existing `network`. Omitted keys match anything.
+fn immutable_differences(given: &CreateNetwork, place: &Place, network: &Network) -> Vec<Problem> {
+    let mut network = network.clone();
+    // The Docker mode can change.
+    if let Some(mode) = DockerMode::of(&given.labels) {
+        mode.mark(&mut network.labels);
+    }
+    let (name, found, mut request) = (&network.name, of_definition(&network), given.clone());
     // The name of a predefined network cannot be requested.
     request.name = Label::unique(name.as_str());
     if !place.keys.contains_key("driver") {
         request.driver = network.driver;
     }
     let is_automatic = |family| match family {
-        Family::V4 => entry.request.subnets.is_empty(),
+        Family::V4 => given.subnets.is_empty(),
         Family::V6 => {
-            let given = &entry.request.subnets;
+            let given = &given.subnets;
             (given.is_empty() || request.ipv6) && given.iter().all(|it| it.family() != Family::V6)
         }
     };
@@ -494,7 +524,7 @@ fn immutable_differences(entry: &NetworkEntry, network: &Network) -> Vec<Problem
     let automatic: Vec<_> = subnets.filter(|subnet| is_automatic(subnet.family())).collect();
     request.subnets.extend(automatic);
     let wanted = match validate::network(&request) {
-        Ok(wanted) => of_network(&wanted),
+        Ok(wanted) => of_definition(&wanted),
         Err(refusal) => return vec![refused(place, &refusal)],
     };
     let conflicts = |key: &&str| match (wanted.get(key), found.get(key)) {
@@ -505,7 +535,7 @@ fn immutable_differences(entry: &NetworkEntry, network: &Network) -> Vec<Problem
             !wanted.iter().all(|item| found.contains(item))
         }
         // A macvlan network is internal unless the file repeats its parent.
-        (Some(_), _) if *key == "internal" => entry.request.internal,
+        (Some(_), _) if *key == "internal" => given.internal,
         (Some(_), _) => true,
         (None, _) => place.keys.contains_key(*key),
     };

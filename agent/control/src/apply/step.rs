@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use weft_model::{Label, Policy, RESET_AFTER};
 
 use super::of_policy;
+use crate::docker_mode::DockerMode;
 use crate::request::{
     CreateNetwork, CreateService, PolicyFields, Request, ServiceName, ServiceOrder, UpdateNetwork,
     UpdateService,
@@ -41,6 +42,10 @@ pub enum Change {
         network: Label,
         update: UpdateNetwork,
     },
+    SetDockerMode {
+        network: Label,
+        mode: Option<DockerMode>,
+    },
     RemoveNetwork {
         network: Label,
     },
@@ -70,7 +75,9 @@ impl Step {
     pub(super) fn new(network: &Label, line: Option<usize>, change: Change) -> Self {
         let (action, kind, object) = match &change {
             Change::CreateNetwork(_) => ("create", "network", network.to_string()),
-            Change::UpdateNetwork { .. } => ("update", "network", network.to_string()),
+            Change::UpdateNetwork { .. } | Change::SetDockerMode { .. } => {
+                ("update", "network", network.to_string())
+            }
             Change::RemoveNetwork { .. } => ("remove", "network", network.to_string()),
             Change::CreateService(service) => ("create", "service", service.name.to_string()),
             Change::UpdateService { service, .. } => ("update", "service", service.to_string()),
@@ -129,6 +136,9 @@ impl From<Change> for Request {
             Change::CreateNetwork(request) => Self::CreateNetwork(request),
             Change::UpdateNetwork { network, update } => {
                 Self::UpdateNetwork { network: network.to_string(), update }
+            }
+            Change::SetDockerMode { network, mode } => {
+                Self::SetDockerMode { network: network.to_string(), mode }
             }
             Change::RemoveNetwork { network } => {
                 Self::RemoveNetwork { network: network.to_string(), force: false }

@@ -29,7 +29,12 @@ use super::{
     backend_state::{BackendState, condition, state, state_if_reachable},
     vips::confirmed,
 };
-use crate::{merge::merge, service_labels::ServiceLabels, weight::weight};
+use crate::{
+    docker_mode::{DockerMode, StoredSettings},
+    merge::merge,
+    service_labels::ServiceLabels,
+    weight::weight,
+};
 
 /// A service with its validated VIPs and its backends on all nodes.
 #[derive(Clone, Copy, Debug)]
@@ -240,14 +245,20 @@ pub(super) struct Services {
     current: BTreeMap<Label, DerivedService>,
     /// The records that define no service: tombstones and the settings.
     unlisted: BTreeMap<Label, Latest>,
-    settings: NetworkSettings,
+    settings: StoredSettings,
 }
 
 impl Cluster {
     /// Returns the features that the operator has enabled on `network`.
     pub fn settings(&self, network: NetworkId) -> &NetworkSettings {
         static NONE: NetworkSettings = NetworkSettings::NONE;
-        self.parts.get(&network).map_or(&NONE, |part| &part.services.settings)
+        self.parts.get(&network).map_or(&NONE, |part| &part.services.settings.lists)
+    }
+
+    /// Returns the Docker mode that was set after `network` was created.
+    #[doc(hidden)]
+    pub fn docker_setting(&self, network: NetworkId) -> Option<DockerMode> {
+        self.parts.get(&network)?.services.settings.docker
     }
 
     /// Returns the declared and implied services of `network`, sorted by name.
@@ -344,7 +355,7 @@ pub(super) fn services(
         match latest.get(view, network.id, name).and_then(defined) {
             None => drop(services.unlisted.insert(name.clone(), latest)),
             Some(record) if *name == reserved => {
-                services.settings = NetworkSettings::from_record(record);
+                services.settings = StoredSettings::from_record(record);
                 services.unlisted.insert(name.clone(), latest);
             }
             Some(_) => {
@@ -427,7 +438,7 @@ fn add_backends(
     view: &ClusterView,
     network: &Network,
     places: &[EndpointKey],
-    Services { current, settings, .. }: &mut Services,
+    Services { current, settings: StoredSettings { lists: settings, .. }, .. }: &mut Services,
 ) {
     let declared: BTreeMap<String, Label> =
         current.keys().map(|name| (name.to_string(), name.clone())).collect();

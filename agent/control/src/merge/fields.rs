@@ -8,6 +8,8 @@ use weft_model::{
     Label, NetworkId, NetworkSettings, Policy, PolicyAction, Protocol, Publication, Service,
 };
 
+use crate::docker_mode::StoredSettings;
+
 /// The JSON values of the fields that differ from their defaults.
 pub(crate) type Fields = BTreeMap<Field, String>;
 
@@ -27,6 +29,7 @@ pub(crate) enum Field {
     Label(String),
     LabelPorts,
     DockerApi,
+    Docker,
     /// A whole policy. Its name is a hash of its content, so it can only be added and removed.
     Allow,
     Deny,
@@ -40,7 +43,7 @@ pub(crate) trait Definition: Clone + PartialEq {
     fn from_fields(network: NetworkId, name: &Label, fields: &Fields) -> Option<Self>;
 }
 
-const NAMES: [(Field, &str); 12] = [
+const NAMES: [(Field, &str); 13] = [
     (Field::Service, "service"),
     (Field::Vip, "vip"),
     (Field::Ports, "ports"),
@@ -51,6 +54,7 @@ const NAMES: [(Field, &str); 12] = [
     (Field::ResetAfter, "reset-after"),
     (Field::LabelPorts, "label-ports"),
     (Field::DockerApi, "docker-api"),
+    (Field::Docker, "docker"),
     (Field::Allow, "allow"),
     (Field::Deny, "deny"),
 ];
@@ -80,7 +84,7 @@ impl Field {
                 Self::Service | Self::Allow | Self::Deny => "removed",
                 Self::Published(..) => "not published",
                 Self::Ports => "all",
-                Self::LabelPorts | Self::DockerApi => "off",
+                Self::LabelPorts | Self::DockerApi | Self::Docker => "off",
                 Self::Spread | Self::ResetAfter => "the default",
                 Self::Vip | Self::Prefer | Self::Affinity | Self::Check | Self::Label(_) => "none",
             }
@@ -116,9 +120,11 @@ impl Definition for Box<Service> {
     fn fields(&self) -> Fields {
         let mut fields = Fields::new();
         if self.name == NetworkSettings::record_name(self.network) {
-            let NetworkSettings { label_ports, docker_api } = NetworkSettings::from_record(self);
+            let StoredSettings { lists, docker } = StoredSettings::from_record(self);
+            let NetworkSettings { label_ports, docker_api } = lists;
             set(&mut fields, Field::LabelPorts, &label_ports);
             set(&mut fields, Field::DockerApi, &docker_api);
+            set(&mut fields, Field::Docker, &docker);
             return fields;
         }
         let Service {
@@ -157,11 +163,12 @@ impl Definition for Box<Service> {
 
     fn from_fields(network: NetworkId, name: &Label, fields: &Fields) -> Option<Self> {
         if *name == NetworkSettings::record_name(network) {
-            let settings = NetworkSettings {
+            let lists = NetworkSettings {
                 label_ports: get(fields, &Field::LabelPorts),
                 docker_api: get(fields, &Field::DockerApi),
             };
-            return (settings != NetworkSettings::NONE).then(|| settings.to_record(network).into());
+            let settings = StoredSettings { lists, docker: get(fields, &Field::Docker) };
+            return settings.to_record(network).map(Self::new);
         }
         fields.get(&Field::Service)?;
         let (vips, lease) = get(fields, &Field::Vip);

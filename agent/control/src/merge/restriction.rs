@@ -8,6 +8,7 @@ use weft_model::{
 };
 
 use super::fields::{Field, decode, encode};
+use crate::docker_mode::DockerMode;
 
 /// Returns the value that results from two concurrent writes. The later one wins in a field that
 /// does not control access.
@@ -26,6 +27,10 @@ pub(super) fn combine(
         Field::LabelPorts => nonempty(pairs(&earlier?, &later?, PortRange::intersection)),
         Field::DockerApi => {
             Some(encode(&pairs(&earlier?, &later?, |a: &String, b| longer_prefix(a, b))))
+        }
+        // Egress policies apply only with weft's gateway.
+        Field::Docker => {
+            [earlier, later].into_iter().flatten().max_by_key(|it| decode::<DockerMode>(it))
         }
         // An empty list would forward all ports, so the later list stands if they share none.
         Field::Ports => {

@@ -4,7 +4,7 @@ use weft_control::apply::Change;
 
 use crate::{
     api::types::CreatePolicy,
-    cli::{Client, agent_support, service::path},
+    cli::{Client, agent_support, network::set_docker_mode, service::path},
 };
 
 pub(in crate::cli) async fn send(change: &Change, agent: &Client) -> anyhow::Result<()> {
@@ -12,6 +12,9 @@ pub(in crate::cli) async fn send(change: &Change, agent: &Client) -> anyhow::Res
         Change::CreateNetwork(request) => agent.post("/v1/networks", request).await,
         Change::UpdateNetwork { network, update } => {
             agent.patch(&format!("/v1/networks/{network}"), update).await
+        }
+        Change::SetDockerMode { network, mode } => {
+            return set_docker_mode(agent, network.as_str(), *mode).await;
         }
         Change::RemoveNetwork { network } => agent.delete(&format!("/v1/networks/{network}")).await,
         Change::CreateService(request) => {

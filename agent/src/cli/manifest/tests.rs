@@ -12,6 +12,7 @@ encrypted = true
 icc = false
 opt = ["mtu=1400", "multicast"]
 label = ["note=a \"b\"\\ \u001b[2J \u202e ä"]
+docker = true
 label-ports = ["443", "8000-8099/udp"]
 docker-api = ["traefik."]
 
@@ -196,6 +197,28 @@ fn omitted_network_keys_match_an_existing_network() {
     assert_starts(&outcome(text, &current), &["create service new on quiet"]);
     let text = "[network.appnet]\nencrypted = false\n[network.quiet]\nipv6 = true";
     assert_starts(&outcome(text, &current), &["2: cannot change encrypted", "3: cannot change"]);
+}
+
+#[test]
+fn docker_key_switches_an_existing_network() {
+    let file = |keys: &str| format!("[network.app]\n{keys}");
+    let (plain, switch) = ("label = 'weft.docker=true'", &["update network app: docker"][..]);
+    let both = "label = ['weft.docker=true', 'weft.docker.gateway=true']";
+    for (before, after, expected) in [
+        ("subnet = '10.32.0.0/24'", "", &[][..]),
+        ("subnet = '10.32.0.0/24'", "docker = true", switch),
+        ("label = 'a=b'", "label = 'a=b'\ndocker = true", switch),
+        (plain, "docker = true", switch),
+        ("docker = true", "docker = false", switch),
+        ("docker = true", "", &[]),
+        ("docker = true", plain, &[]),
+        (both, both, &[]),
+        (both, "docker = true", &[]),
+        ("internal = true\ndocker = true", "docker = true", &[]),
+        ("", "driver = 'bridge'\ndocker = true", &["3: --docker needs the overlay driver"]),
+    ] {
+        assert_starts(&outcome(&file(after), &cluster(&file(before), Some("default"))), expected);
+    }
 }
 
 #[test]

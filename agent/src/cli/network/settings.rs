@@ -2,11 +2,11 @@
 
 use anyhow::Context;
 use clap::Args;
-use weft_control::settings_definition;
+use weft_control::{docker_mode::DockerMode, settings_definition};
 use weft_model::{NetworkSettings, PortRange, parse};
 
 use crate::{
-    api::types::{NetworkStatus, UpdateNetwork},
+    api::types::{AddToDocker, NetworkStatus, UpdateNetwork},
     cli::{
         Client, agent_support,
         client::encode,
@@ -32,8 +32,13 @@ pub(super) struct Settings {
 ///
 /// --label-ports and --docker-api replace the previous list, and print the entries that they remove.
 /// Settings that you do not specify keep their values.
+///
+/// --docker recreates nothing. A running container keeps docker_gwbridge until it restarts, so you
+/// can switch one host at a time. A transient network, such as one that Compose created, gets only
+/// the gateway.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
+  weft network update appnet --docker
   weft network update appnet --label-ports 80,443,8000-8099
   weft network update appnet --docker-api traefik.
   weft network update appnet --docker-api-add prometheus.io/
@@ -43,6 +48,12 @@ pub(super) struct Update {
     network: String,
     #[command(flatten)]
     settings: Settings,
+    /// Add the network to Docker on every host, with weft as the gateway
+    #[arg(long)]
+    docker: bool,
+    /// Undo --docker for containers that start from now on. Existing Docker networks stay
+    #[arg(long, conflicts_with = "docker")]
+    no_docker: bool,
     /// Add to the host ports that labels may publish
     #[arg(long, value_name = "PORT[-PORT][/udp]", value_delimiter = ',')]
     #[arg(conflicts_with_all = ["label_ports", "no_label_ports"])]
@@ -91,14 +102,17 @@ impl Settings {
 
 impl Update {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let has_flag = self.no_label_ports || self.no_docker_api || self.dismiss_conflicts;
+        let switches = self.docker || self.no_docker;
+        let has_flag =
+            switches || self.no_label_ports || self.no_docker_api || self.dismiss_conflicts;
         let more = Settings { label_ports: self.label_ports_add, docker_api: self.docker_api_add };
         let more = Some(more.checked()?).filter(|more| *more != NetworkSettings::NONE);
         let update = self.settings.request(agent).await?;
         let mut update =
             update.or_else(|| (has_flag || more.is_some()).then(UpdateNetwork::default)).context(
-                "nothing to update: specify --label-ports, --label-ports-add, --docker-api, \
-             --docker-api-add, --no-label-ports, --no-docker-api or --dismiss-conflicts",
+                "nothing to update: specify --docker, --label-ports, --label-ports-add, \
+                 --docker-api, --docker-api-add, --no-docker, --no-label-ports, \
+                 --no-docker-api or --dismiss-conflicts",
             )?;
         if self.no_label_ports {
             update.label_ports = Some(Vec::new());
@@ -107,6 +121,10 @@ impl Update {
             update.docker_api = Some(None);
         }
         let path = format!("/v1/networks/{}", encode(&self.network));
+        if switches {
+            set_docker_mode(agent, &self.network, self.docker.then_some(DockerMode::Gateway))
+                .await?;
+        }
         if let Some(more) = &more {
             agent_support::require_route(
                 agent,
@@ -126,6 +144,22 @@ impl Update {
         Changed::default().network(&status.network.name).warn_of_findings(agent).await;
         Ok(())
     }
+}
+
+/// Adds an existing network to Docker, or with `None` undoes that.
+pub(in crate::cli) async fn set_docker_mode(
+    agent: &Client,
+    network: &str,
+    mode: Option<DockerMode>,
+) -> anyhow::Result<()> {
+    let route = "/v1/networks/{network}/docker";
+    agent_support::require_route(agent, route, "adding an existing network to Docker").await?;
+    let path = route.replace("{network}", &encode(network));
+    let _: NetworkStatus = match mode {
+        Some(mode) => agent.post(&path, &AddToDocker { mode }).await?,
+        None => agent.delete(&path).await?,
+    };
+    Ok(())
 }
 
 /// Names the entries that `update` has removed by replacing a list.

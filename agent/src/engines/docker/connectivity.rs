@@ -34,7 +34,8 @@ impl Driver {
         &self,
         req: ProgramExternalConnectivity,
     ) -> Result<(), Refusal> {
-        if !self.docker_network(&req.network_id).await?.wanted.gateway {
+        let docker = self.docker_network(&req.network_id).await?;
+        if !docker.wanted.gateway && !self.is_gateway_of(&req.endpoint_id) {
             // Docker publishes the ports itself, through `docker_gwbridge`.
             return Ok(());
         }
@@ -103,10 +104,7 @@ impl Driver {
         let ids = networks.values().filter_map(|it| it.endpoint_id.clone().try_into().ok());
         let mut own: Vec<_> = ids.filter_map(|id| Some((self.joined(&id)?, id))).collect();
         let has_other_driver = own.len() < networks.len();
-        let registry = self.registry.current();
-        own.retain(|((_, it), _)| {
-            registry.networks.get(&it.network).is_some_and(|n| n.wanted.gateway)
-        });
+        own.retain(|(_, id)| self.is_gateway_of(id));
         let has_ports = ports::configured(container).is_ok_and(|all| !all.is_empty());
         if own.len() < 2 - usize::from(has_ports)
             || !container.state.running

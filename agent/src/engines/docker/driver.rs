@@ -37,6 +37,7 @@ use crate::{
 use weft_control::{
     Snapshot,
     cluster::Cluster,
+    docker_mode::DockerMode,
     refusal::{Refusal, RefusalKind},
 };
 
@@ -167,6 +168,24 @@ impl Driver {
         self.registry
             .read(|known| known.networks.values().filter_map(|n| n.network).collect())
             .await
+    }
+
+    /// Returns whether weft is the gateway of the containers that join `docker` from now on.
+    pub(super) fn offers_gateway(&self, docker: &DockerNetwork) -> bool {
+        let setting = docker.network.and_then(|id| self.snapshot().cluster.docker_setting(id));
+        docker.wanted.gateway || setting == Some(DockerMode::Gateway) && !docker.wanted.internal
+    }
+
+    /// Returns whether weft is the gateway of a joined endpoint. Docker asks only at `Join`, so a
+    /// running container keeps its gateway when the network's setting changes.
+    pub(super) fn is_gateway_of(&self, id: &EngineId) -> bool {
+        let known = self.registry.current();
+        let Some(endpoint) = known.endpoints.get(id) else { return false };
+        let snapshot = self.snapshot();
+        let local =
+            endpoint.joined.as_ref().and_then(|it| snapshot.state.endpoints.get(it.endpoint));
+        local.is_some_and(|local| local.gateway_priority.is_some())
+            || known.networks.get(&endpoint.network).is_some_and(|docker| docker.wanted.gateway)
     }
 
     pub(super) fn forget_finding(&self, network: &EngineId) {

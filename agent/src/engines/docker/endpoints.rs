@@ -13,7 +13,7 @@ use super::{
         CreateEndpoint, EndpointCreated, EndpointRef, EngineId, InterfaceName, InterfaceResponse,
         Join, Joined,
     },
-    registry::{DockerEndpoint, DockerNetwork, SandboxAttachment},
+    registry::{DockerEndpoint, SandboxAttachment},
 };
 use crate::{
     api::types::{Attach, Sandbox},
@@ -54,7 +54,6 @@ impl Driver {
     /// publishing the container's name and labels.
     pub(super) async fn join(&self, req: Join) -> Result<Joined, Refusal> {
         let id = &req.endpoint_id;
-        let docker = self.docker_network(&req.network_id).await?;
         let mut network = self.bind(&req.network_id).await?;
         let endpoint = self.registry.read(|known| known.endpoints.get(id).cloned()).await;
         let endpoint = endpoint.ok_or_else(|| {
@@ -72,11 +71,11 @@ impl Driver {
             Some(before) if self.ifname(before.endpoint).is_some() => before.endpoint,
             _ => {
                 self.leave_sandbox(id).await?;
-                match self.attach(&req, &docker, &network, &endpoint).await {
+                match self.attach(&req, &network, &endpoint).await {
                     // The weft network was deleted as unused during the attach, so recreate it.
                     Err(_) if self.snapshot().cluster.network(network.id).is_none() => {
                         network = self.bind(&req.network_id).await?;
-                        self.attach(&req, &docker, &network, &endpoint).await?
+                        self.attach(&req, &network, &endpoint).await?
                     }
                     outcome => outcome?,
                 }
@@ -87,9 +86,9 @@ impl Driver {
                 "endpoint {id} was removed while joining the network; restart the container"
             ))
         })?;
+        let is_gateway = self.is_gateway_of(id);
         let gateway = |family| {
-            let pool =
-                network.pool(family).filter(|_| docker.wanted.gateway && endpoint.has(family));
+            let pool = network.pool(family).filter(|_| is_gateway && endpoint.has(family));
             pool.map(|pool| pool.gateway.to_string())
         };
         Ok(Joined {
@@ -153,12 +152,12 @@ impl Driver {
     async fn attach(
         &self,
         req: &Join,
-        docker: &DockerNetwork,
         network: &Network,
         endpoint: &DockerEndpoint,
     ) -> Result<EndpointId, Refusal> {
         let id = &req.endpoint_id;
-        let uses_gateway_bridge = !docker.wanted.gateway && !network.internal;
+        let is_gateway = self.offers_gateway(&self.docker_network(&req.network_id).await?);
+        let uses_gateway_bridge = !is_gateway && !network.internal;
         let (listed, ()) =
             tokio::join!(time::timeout(API_TIMEOUT, self.client.network(&req.network_id)), async {
                 if uses_gateway_bridge {
@@ -190,7 +189,7 @@ impl Driver {
             addresses: endpoint.addresses.clone(),
             mac: Some(endpoint.mac),
             ifname: None,
-            default_route: docker.wanted.gateway,
+            default_route: is_gateway,
             gateway_priority: 0,
             service: description.service,
             labels: description.labels,

@@ -1,7 +1,5 @@
 //! The names and labels that identify weft's drivers and networks in Docker.
 
-use weft_model::Network;
-
 /// The name of both the network driver and the IPAM driver.
 pub(super) const PLUGIN: &str = "weft";
 /// The name of the managed plugin for Swarm.
@@ -9,12 +7,12 @@ const SWARM_PLUGIN: &str = "weft-swarm";
 /// The IPAM address space of all pools.
 pub(super) const ADDRESS_SPACE: &str = "weft";
 /// The label that marks a network to be created in Docker on every host.
-pub const DOCKER_LABEL: &str = "weft.docker";
+pub const DOCKER_LABEL: &str = weft_control::docker_mode::SYNCED_LABEL;
 /// The Docker network option that routes containers' egress through weft.
 pub(super) const GATEWAY_OPTION: &str = "weft.gateway";
 /// The Docker network option for the host address of ports that are published without one. Despite
 /// its name, it also takes an IPv6 address.
-pub(super) const BINDING_OPTION: &str = "com.docker.network.bridge.host_binding_ipv4";
+pub(crate) const BINDING_OPTION: &str = "com.docker.network.bridge.host_binding_ipv4";
 
 /// Returns whether `driver` names a weft driver. A managed plugin's name may include a registry
 /// prefix and a tag.
@@ -22,11 +20,6 @@ pub(super) fn is_weft_driver(driver: &str) -> bool {
     let image = driver.rsplit('/').next().unwrap_or(driver);
     let name = image.split(':').next().unwrap_or(image);
     [PLUGIN, SWARM_PLUGIN].contains(&name)
-}
-
-/// Returns whether `network` must exist in Docker on every host.
-pub(super) fn is_synced(network: &Network) -> bool {
-    network.labels.get(DOCKER_LABEL).is_some_and(|value| value == "true")
 }
 
 /// Returns whether `network` is one of Docker's built-in networks. These cannot be removed and have

@@ -40,9 +40,10 @@ use std::{
 
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft_model::{Chain, NetworkId};
+use weft_model::{Chain, Network, NetworkId};
 use weft_vxlan::DataPlane;
 
+pub(crate) use self::identifiers::BINDING_OPTION;
 pub use self::{identifiers::DOCKER_LABEL, registry::RegistryError};
 
 use self::{client::Client, driver::Driver, identifiers::PLUGIN, plugin::Scope};
@@ -133,8 +134,17 @@ impl Handle {
         })
     }
 
-    /// Creates a network that is added to Docker on every current and future host. Returns once the
-    /// local Docker daemon has the network.
+    /// Waits until the local Docker daemon has `network`, if it is running and should have it. A
+    /// failure to add the network is a finding.
+    pub(crate) async fn wait_if_synced(&self, network: &Network) {
+        let is_synced = self.driver.snapshot().cluster.is_synced_to_docker(network);
+        if is_synced && self.driver.client.ping().await.is_ok() {
+            self.driver.wait_until_bound(network.id).await;
+        }
+    }
+
+    /// Creates a network that is added to Docker on every current and future host, or adds an
+    /// existing one that matches `request`. Returns once the local Docker daemon has the network.
     ///
     /// # Errors
     ///

@@ -8,7 +8,7 @@ use weft_model::{Driver, Label, NetworkId};
 
 use super::{
     client::NetworkInspect,
-    identifiers::{is_predefined, is_synced, is_weft_driver},
+    identifiers::{is_predefined, is_weft_driver},
 };
 use crate::api::{
     findings::{Found, Reporter, found},
@@ -39,7 +39,8 @@ impl DockerNetworks {
             let name = Label::standing_for(&foreign.name);
             cluster.find_network(name.as_str()).is_some_and(|network| {
                 // A synced network gets its own finding when Docker refuses to create it.
-                let is_missing = !self.bound.contains(&network.id) && !is_synced(network);
+                let is_missing =
+                    !self.bound.contains(&network.id) && !cluster.is_synced_to_docker(network);
                 is_missing && network.name == name && network.driver == Driver::Overlay
             })
         });

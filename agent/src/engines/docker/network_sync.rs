@@ -1,5 +1,5 @@
-//! Syncs networks to Docker on every host. A label marks a network as synced, so the setting is
-//! replicated with the network definition and also reaches hosts that join later.
+//! Syncs networks to Docker on every host. A label or setting marks a network as synced, and is
+//! replicated with the network, so it also reaches hosts that join later.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,7 +15,8 @@ use super::{
     client::ClientError,
     desired::{address, needs_gateway, switch},
     driver::Driver,
-    identifiers::{BINDING_OPTION, DOCKER_LABEL, GATEWAY_OPTION, PLUGIN, is_synced},
+    identifiers::{BINDING_OPTION, DOCKER_LABEL, GATEWAY_OPTION, PLUGIN},
+    pools,
     protocol::EngineId,
 };
 use crate::api::{
@@ -23,8 +24,10 @@ use crate::api::{
     types::{CreateNetwork, FindingId},
 };
 use weft_control::{
+    apply,
     capabilities::{DOCKER_BINDING_LABEL, DOCKER_GATEWAY_LABEL},
     cluster::Cluster,
+    docker_mode::DockerMode,
     refusal::{Refusal, RefusalKind, refuse},
 };
 
@@ -33,7 +36,7 @@ const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the conflict-free networks that must exist in Docker on every host.
 pub(super) fn synced_networks(cluster: &Cluster) -> BTreeSet<NetworkId> {
-    let wanted = cluster.networks().filter(|network| is_synced(network));
+    let wanted = cluster.networks().filter(|network| cluster.is_synced_to_docker(network));
     wanted.filter(|n| cluster.conflict(n.id).is_none()).map(|network| network.id).collect()
 }
 
@@ -47,7 +50,8 @@ pub(super) struct Refused {
 }
 
 impl Driver {
-    /// Creates a synced network and waits until the local Docker daemon has it.
+    /// Creates a synced network, or syncs an existing one, and waits until the local Docker daemon
+    /// has it.
     pub(super) async fn create_everywhere(
         &self,
         mut request: CreateNetwork,
@@ -70,7 +74,33 @@ impl Driver {
             let binding = address(BINDING_OPTION, &value)?;
             request.labels.insert(DOCKER_BINDING_LABEL.into(), binding.to_string());
         }
-        let id = self.control.create_network(request).await?;
+        let id = match self.unsynced_match(&request) {
+            Some(id) => {
+                self.control
+                    .set_docker_mode(id.to_string(), DockerMode::of(&request.labels))
+                    .await?
+            }
+            None => self.control.create_network(request).await?,
+        };
+        if !self.wait_until_bound(id).await {
+            return Err(unavailable(format!(
+                "the weft network exists, but the local Docker daemon did not add it within \
+                 {CREATE_TIMEOUT:?}; run `weft status` for details"
+            )));
+        }
+        Ok(id)
+    }
+
+    /// Returns the existing network that `request` describes, if it can be synced and is not yet.
+    fn unsynced_match(&self, request: &CreateNetwork) -> Option<NetworkId> {
+        let snapshot = self.snapshot();
+        let network = pools::by_name(&snapshot.cluster, &request.name)?;
+        let is_open = !network.options.transient && !snapshot.cluster.is_synced_to_docker(network);
+        (is_open && apply::describes(request, network)).then_some(network.id)
+    }
+
+    /// Returns whether a local Docker network is bound to `id` before the timeout.
+    pub(super) async fn wait_until_bound(&self, id: NetworkId) -> bool {
         let mut changed = self.changed.subscribe();
         let made = time::timeout(CREATE_TIMEOUT, async {
             // The watcher task creates the Docker network, here as on every other host.
@@ -78,13 +108,7 @@ impl Driver {
                 changed.changed().await.expect("the driver owns the sender");
             }
         });
-        made.await.map_err(|_| {
-            unavailable(format!(
-                "the weft network was created, but the local Docker daemon did not add it \
-                 within {CREATE_TIMEOUT:?}; run `weft status` for details"
-            ))
-        })?;
-        Ok(id)
+        made.await.is_ok()
     }
 
     /// Creates missing synced networks in the local Docker daemon, and removes those whose weft

@@ -325,7 +325,7 @@ impl Watcher {
     /// Docker's API responds.
     async fn read_default_binding(&self) {
         let known = self.driver.registry.current();
-        if known.networks.values().any(|docker| docker.wanted.gateway) {
+        if known.networks.values().any(|docker| self.driver.offers_gateway(docker)) {
             self.driver.default_binding().await;
         } else {
             self.driver.unread_binding.set(None);

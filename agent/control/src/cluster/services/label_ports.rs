@@ -99,7 +99,9 @@ impl Cluster {
     fn changed_awards(&self) -> Vec<(ServiceKey, usize, Option<ServiceKey>)> {
         let mut claims: Vec<(NetworkId, &Label, usize, &Claim)> = Vec::new();
         let parts = self.parts.iter();
-        for (id, part) in parts.filter(|(_, part)| !part.services.settings.label_ports.is_empty()) {
+        for (id, part) in
+            parts.filter(|(_, part)| !part.services.settings.lists.label_ports.is_empty())
+        {
             for (name, service) in &part.services.current {
                 let own = service.claims.iter().enumerate();
                 claims.extend(own.map(|(at, claim)| (*id, name, at, claim)));

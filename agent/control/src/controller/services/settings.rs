@@ -2,14 +2,15 @@
 
 use std::sync::Arc;
 
-use weft_model::{NetworkId, NetworkSettings, ServiceState};
+use weft_model::{Network, NetworkId, NetworkSettings, ServiceState};
 
 use crate::{
     capabilities,
     controller::Controller,
+    docker_mode::{DockerMode, StoredSettings},
     lookup,
     merge::{Edit, Field},
-    refusal::Refusal,
+    refusal::{Refusal, refuse},
     request::{ServiceKey, UpdateNetwork},
     settings_definition,
 };
@@ -21,10 +22,7 @@ impl Controller {
         network: &str,
         more: NetworkSettings,
     ) -> Result<NetworkId, Refusal> {
-        let id = lookup::network(&self.cache.cluster, network)?.id;
-        let current =
-            self.current(&ServiceKey { network: id, name: NetworkSettings::record_name(id) });
-        let before = current.as_ref().map(NetworkSettings::from_record).unwrap_or_default();
+        let before = self.settings(lookup::network(&self.cache.cluster, network)?.id).lists;
         let label_ports = Some(more.label_ports).filter(|ports| !ports.is_empty());
         let update = UpdateNetwork {
             label_ports: label_ports.map(|ports| [before.label_ports, ports].concat()),
@@ -41,30 +39,80 @@ impl Controller {
         update: UpdateNetwork,
     ) -> Result<NetworkId, Refusal> {
         let network = Arc::clone(lookup::network(&self.cache.cluster, network)?);
-        let key =
-            ServiceKey { network: network.id, name: NetworkSettings::record_name(network.id) };
-        let current = self.current(&key);
-        let before = current.as_ref().map(NetworkSettings::from_record).unwrap_or_default();
         let label_ports = update.label_ports.is_some().then_some(Field::LabelPorts);
         let docker_api = update.docker_api.is_some().then_some(Field::DockerApi);
-        let confirmed: Vec<_> = label_ports.into_iter().chain(docker_api).collect();
-        let settings = settings_definition::updated(&before, update)?;
-        if settings == before && (confirmed.is_empty() || self.record(&key).is_none()) {
+        let confirmed = label_ports.into_iter().chain(docker_api).collect();
+        let mut settings = self.settings(network.id);
+        settings.lists = settings_definition::updated(&settings.lists, update)?;
+        self.write_settings(&network, &settings, confirmed)
+    }
+
+    /// Adds an existing network to Docker, or with `None` returns to the mode of its definition.
+    pub(in crate::controller) fn set_docker_mode(
+        &mut self,
+        network: &str,
+        mode: Option<DockerMode>,
+    ) -> Result<NetworkId, Refusal> {
+        let network = Arc::clone(lookup::network(&self.cache.cluster, network)?);
+        let Network { name, driver, .. } = &*network;
+        if mode.is_some() && driver.is_local() {
+            return refuse(
+                "driver",
+                format!(
+                    "cannot add network {name} to Docker: a {driver} network is local to one host; \
+                     run `docker network create -d {driver}` instead"
+                ),
+            );
+        }
+        if mode.is_none() && DockerMode::is_full(&network) {
+            return Err(Refusal::conflict(
+                "network",
+                format!(
+                    "cannot undo --docker for network {name}: it is part of the network's \
+                     definition; create another network without it"
+                ),
+            ));
+        }
+        let docker = mode.map(|mode| mode.min(DockerMode::full(network.internal)));
+        let docker = docker.filter(|mode| Some(*mode) > DockerMode::of(&network.labels));
+        let settings = StoredSettings { docker, ..self.settings(network.id) };
+        self.write_settings(&network, &settings, vec![Field::Docker])
+    }
+
+    fn settings(&self, network: NetworkId) -> StoredSettings {
+        self.current(&key(network)).as_ref().map(StoredSettings::from_record).unwrap_or_default()
+    }
+
+    /// Stores `settings`. `confirmed` are the fields that the request names, even if unchanged.
+    fn write_settings(
+        &mut self,
+        network: &Network,
+        settings: &StoredSettings,
+        confirmed: Vec<Field>,
+    ) -> Result<NetworkId, Refusal> {
+        let (key, before) = (key(network.id), self.settings(network.id));
+        if *settings == before && (confirmed.is_empty() || self.record(&key).is_none()) {
             return Ok(network.id);
         }
         // An older node must not prevent turning a feature off.
-        let in_use = capabilities::of_settings(&network, &before);
-        let needed = capabilities::of_settings(&network, &settings).into_iter();
-        capabilities::require(&self.cache.cluster, needed.filter(|one| !in_use.contains(one)))?;
-        let state = if settings == NetworkSettings::NONE {
-            ServiceState::Removed
-        } else {
-            let record = settings.to_record(network.id);
-            self.admit_service(&network, &record, current.as_ref())?;
-            ServiceState::Defined(Box::new(record))
+        let in_use = capabilities::of_settings(network, &before.lists, before.docker);
+        let needed = capabilities::of_settings(network, &settings.lists, settings.docker);
+        let needed = needed.into_iter().filter(|one| !in_use.contains(one));
+        capabilities::require(&self.cache.cluster, needed)?;
+        let state = match settings.to_record(network.id) {
+            None => ServiceState::Removed,
+            Some(record) => {
+                let current = self.current(&key);
+                self.admit_service(network, &record, current.as_ref())?;
+                ServiceState::Defined(Box::new(record))
+            }
         };
         tracing::info!(network = %network.name, ?settings, "network settings updated");
         self.write_service(&key, Edit { confirmed, ..Edit::new(state) });
         Ok(network.id)
     }
+}
+
+fn key(network: NetworkId) -> ServiceKey {
+    ServiceKey { network, name: NetworkSettings::record_name(network) }
 }

@@ -74,6 +74,20 @@ fn deny_stays_and_allow_goes_in_either_order() {
 }
 
 #[test]
+fn docker_gateway_wins_in_either_order() {
+    use crate::docker_mode::DockerMode::{Gateway, Plain};
+
+    for modes in [[Some(Gateway), None], [None, Some(Gateway)]] {
+        let (mut hosts, app) = cluster();
+        hosts.ask(1, settings::set_docker("app", Some(Plain))).unwrap();
+        let [first, second] = modes.map(|mode| settings::set_docker("app", mode));
+        race(&mut hosts, first, second);
+        assert_eq!(hosts.cluster(3).docker_setting(app), Some(Gateway));
+        assert_eq!(lost(&hosts, app), ["settings: docker: off"]);
+    }
+}
+
+#[test]
 fn settings_allow_only_what_both_changes_allow() {
     let (mut hosts, app) = cluster();
     let set = |update| Request::UpdateNetwork {

@@ -4,6 +4,7 @@ use serde_json::{Value, from_value, json};
 use weft_model::NetworkSettings;
 
 use super::{hosts::*, *};
+use crate::docker_mode::DockerMode::{self, Gateway, Plain};
 
 fn update(update: Value) -> Request {
     Request::UpdateNetwork { network: "app".into(), update: from_value(update).unwrap() }
@@ -47,4 +48,59 @@ fn old_node_blocks_only_new_features() {
     for request in [update(json!({"label_ports": ["80"]})), Request::Service(service)] {
         assert!(hosts.ask(1, request).unwrap_err().message.contains("h2"));
     }
+}
+
+#[test]
+fn docker_mode_is_a_setting_beside_the_others() {
+    let mut hosts = Hosts::new(2);
+    let app = hosts.create_network(1, json!({"name": "app"}));
+    hosts.ask(1, update(json!({"label_ports": ["80"]}))).unwrap();
+    hosts.ask(2, set_docker("app", Some(Gateway))).unwrap();
+    assert_eq!(json!(hosts.cluster(1).settings(app)), json!({"label_ports": ["80"]}));
+    hosts.ask(1, update(json!({"label_ports": []}))).unwrap();
+    hosts.start(3);
+    assert_eq!(docker(&hosts, 3, app), (true, Some(Gateway)));
+    hosts.ask(3, set_docker("app", None)).unwrap();
+    assert_eq!(docker(&hosts, 1, app), (false, None));
+}
+
+#[test]
+fn docker_mode_suits_the_network() {
+    let mut hosts = Hosts::new(1);
+    for (definition, expected) in [
+        (json!({"name": "closed", "internal": true}), (true, Some(Plain))),
+        (json!({"name": "compose", "options": {"transient": "true"}}), (false, Some(Gateway))),
+        (json!({"name": "plain", "labels": {"weft.docker": "true"}}), (true, Some(Gateway))),
+    ] {
+        let id = hosts.create_network(1, definition.clone());
+        hosts.ask(1, set_docker(&id.to_string(), Some(Gateway))).unwrap();
+        assert_eq!(docker(&hosts, 1, id), expected, "{definition}");
+    }
+    hosts.create_network(1, json!({"name": "local", "driver": "bridge"}));
+    hosts.ask(1, set_docker("local", Some(Gateway))).unwrap_err();
+}
+
+#[test]
+fn old_node_blocks_the_docker_setting_but_not_the_labels() {
+    let mut hosts = Hosts::new(1);
+    let labels = json!({"weft.docker": "true", "weft.docker.gateway": "true"});
+    hosts.create_network(1, json!({"name": "fixed", "labels": labels}));
+    hosts.create_network(1, json!({"name": "app"}));
+    hosts.old.insert(2);
+    hosts.start(2);
+    assert!(hosts.ask(1, set_docker("app", Some(Gateway))).unwrap_err().message.contains("h2"));
+    hosts.ask(1, set_docker("fixed", Some(Gateway))).unwrap();
+    assert!(hosts.ask(1, set_docker("fixed", None)).unwrap_err().message.contains("definition"));
+}
+
+pub(super) fn set_docker(network: &str, mode: Option<DockerMode>) -> Request {
+    Request::SetDockerMode { network: network.into(), mode }
+}
+
+/// Returns whether host `n` creates `network` in Docker, and the mode that it reports.
+fn docker(hosts: &Hosts, n: u8, network: NetworkId) -> (bool, Option<DockerMode>) {
+    let cluster = hosts.cluster(n);
+    let network = cluster.network(network).unwrap();
+    let mode = DockerMode::of(&cluster.with_docker_labels(network).labels);
+    (cluster.is_synced_to_docker(network), mode)
 }

@@ -1,0 +1,28 @@
+//! Combines a network's labels and its Docker setting.
+
+use weft_model::Network;
+
+use super::Cluster;
+use crate::docker_mode::DockerMode;
+
+impl Cluster {
+    /// Returns `network` with the labels that have the effect of its Docker setting.
+    #[doc(hidden)]
+    pub fn with_docker_labels(&self, network: &Network) -> Network {
+        let mut network = network.clone();
+        if let Some(mode) = self.docker_setting(network.id) {
+            mode.mark(&mut network.labels);
+        }
+        network
+    }
+
+    /// Returns whether every agent creates `network` in Docker.
+    ///
+    /// The setting gives a transient network only the gateway. Compose would refuse a Docker
+    /// network that lacks its labels.
+    #[doc(hidden)]
+    pub fn is_synced_to_docker(&self, network: &Network) -> bool {
+        DockerMode::of(&network.labels).is_some()
+            || self.docker_setting(network.id).is_some() && !network.options.transient
+    }
+}

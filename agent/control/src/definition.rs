@@ -13,21 +13,24 @@ use std::{
 };
 
 use ipnet::{IpNet, Ipv4Net};
-use weft_model::{Driver, Family, Network, NetworkId, NodeId, Pool, Subnet, Vni};
+use weft_model::{Capability, Driver, Family, Network, NetworkId, NodeId, Pool, Subnet, Vni};
 
 use crate::{
     cluster::Cluster,
+    docker_mode::DockerMode,
     limits::{label_bytes, refuse_bulk},
     refusal::{Refusal, refuse},
     request::CreateNetwork,
 };
 use options::{check_ipv6_mtu, options};
 
-/// The range from which overlay networks get an automatic IPv4 /24. Host-local networks use the
-/// separate `LOCAL_POOL`, because other hosts cannot see which subnets they occupy.
+/// The range from which overlay networks get an automatic IPv4 subnet. Host-local networks use
+/// the separate `LOCAL_POOL`, because other hosts cannot see which subnets they occupy.
 const DEFAULT_POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 32, 0, 0), 12);
 const LOCAL_POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 48, 0, 0), 12);
-const DEFAULT_PREFIX: u8 = 24;
+/// The prefix lengths of automatic subnets.
+const LARGE_PREFIX: u8 = 20;
+const SMALL_PREFIX: u8 = 24;
 /// The maximum number of block owners among which a network's address space is divided.
 const MAX_BLOCK_OWNERS: usize = 5;
 
@@ -132,15 +135,19 @@ fn define_as(
             (Driver::Overlay, true) => "encrypted",
             (Driver::Overlay, false) => "not encrypted",
         };
-        return Err(Refusal::conflict(
-            "name",
-            format!(
-                "network {0} already exists ({kind}, id {1}); choose another name, or remove it \
-                 with `weft network rm {0}`",
-                request.name,
-                network.id.short()
-            ),
-        ));
+        let Network { name, id, .. } = &**network;
+        let has_docker = DockerMode::of(&cluster.with_docker_labels(network).labels);
+        let wanted = DockerMode::of(&request.labels).min(Some(DockerMode::full(network.internal)));
+        let remedy = if wanted > has_docker && !network.driver.is_local() {
+            format!("add it to Docker with `weft network update {name} --docker`")
+        } else {
+            format!("remove it with `weft network rm {name}`")
+        };
+        let id = id.short();
+        let message = format!(
+            "network {name} already exists ({kind}, id {id}); choose another name, or {remedy}"
+        );
+        return Err(Refusal::conflict("name", message));
     }
     let chosen = options(request)?;
     refuse_bulk("labels", label_bytes(&request.labels))?;
@@ -291,6 +298,16 @@ pub enum Carriers {
     Only(NodeId),
 }
 
+impl Carriers {
+    /// Returns the range of automatic subnets.
+    fn pool(self) -> Ipv4Net {
+        match self {
+            Self::All => DEFAULT_POOL,
+            Self::Only(_) => LOCAL_POOL,
+        }
+    }
+}
+
 /// The shortest prefix length at which a host route blocks overlapping subnets.
 pub(crate) const MIN_ROUTE_PREFIX_LEN: u8 = 8;
 
@@ -334,14 +351,24 @@ fn check_host_overlap(
     Ok(())
 }
 
-/// Returns the first /24 in the automatic range that does not overlap `besides`, an existing
+/// Returns the first subnet in the automatic range that does not overlap `besides`, an existing
 /// network, or a route or DNS resolver of a participating host.
+///
+/// An overlay network gets a /20 while more than half of the range's /20s are free, and any other
+/// network a /24. The subnet is part of the network's ID, so a /20 also needs every node to choose
+/// one, including those that have stopped.
 pub fn free_subnet(
     carriers: Carriers,
     cluster: &Cluster,
     besides: &[Subnet],
 ) -> Result<Subnet, Refusal> {
-    free_subnet_of_size(carriers, cluster, besides, DEFAULT_PREFIX)
+    let mut nodes = cluster.members().filter_map(|member| member.node.as_ref());
+    let half = 1 << (LARGE_PREFIX - DEFAULT_POOL.prefix_len() - 1);
+    let is_large = matches!(carriers, Carriers::All)
+        && nodes.all(|node| node.supports(Capability::LargeSubnets))
+        && free_subnets(carriers, cluster, besides, LARGE_PREFIX).nth(half).is_some();
+    let len = if is_large { LARGE_PREFIX } else { SMALL_PREFIX };
+    free_subnet_of_size(carriers, cluster, besides, len)
 }
 
 /// Like [`free_subnet`], for the prefix length `len`.
@@ -352,34 +379,38 @@ pub fn free_subnet_of_size(
     besides: &[Subnet],
     len: u8,
 ) -> Result<Subnet, Refusal> {
-    let pool = match carriers {
-        Carriers::All => DEFAULT_POOL,
-        Carriers::Only(_) => LOCAL_POOL,
-    };
+    let pool = carriers.pool();
+    if !(pool.prefix_len()..=29).contains(&len) {
+        let lengths = format!("the prefix length must be {} to 29", pool.prefix_len());
+        return refuse("subnets", format!("cannot choose a /{len} subnet in {pool}: {lengths}"));
+    }
+    free_subnets(carriers, cluster, besides, len).next().ok_or_else(|| {
+        Refusal::conflict(
+            "subnets",
+            format!(
+                "cannot choose a subnet: every /{len} in {pool} overlaps a network or a host \
+                 route; specify one with --subnet"
+            ),
+        )
+    })
+}
+
+fn free_subnets(
+    carriers: Carriers,
+    cluster: &Cluster,
+    besides: &[Subnet],
+    len: u8,
+) -> impl Iterator<Item = Subnet> {
     let taken: Vec<IpNet> = cluster
         .networks()
         .flat_map(|network| network.pools.iter().map(|pool| pool.subnet.net()))
         .chain(besides.iter().map(|subnet| subnet.net()))
         .collect();
-    let Some(mut candidates) = pool.subnets(len).ok().filter(|_| len <= 29) else {
-        let lengths = format!("the prefix length must be {} to 29", pool.prefix_len());
-        return refuse("subnets", format!("cannot choose a /{len} subnet in {pool}: {lengths}"));
-    };
-    candidates
-        .find_map(|net| {
-            let subnet = Subnet::try_from(IpNet::V4(net)).expect("the prefix length was checked");
-            let free = !taken.iter().any(|other| subnet.overlaps(*other));
-            (free && check_host_overlap(subnet, carriers, cluster).is_ok()).then_some(subnet)
-        })
-        .ok_or_else(|| {
-            Refusal::conflict(
-                "subnets",
-                format!(
-                    "cannot choose a subnet: every /{len} in {pool} overlaps a \
-                 network or a host route; specify one with --subnet"
-                ),
-            )
-        })
+    let candidates = carriers.pool().subnets(len).into_iter().flatten();
+    candidates.filter_map(|net| Subnet::try_from(IpNet::V4(net)).ok()).filter(move |subnet| {
+        !taken.iter().any(|other| subnet.overlaps(*other))
+            && check_host_overlap(*subnet, carriers, cluster).is_ok()
+    })
 }
 
 /// Derives a unique local IPv6 /64 (RFC 4193 §3.2.2) from the network id.

@@ -71,7 +71,12 @@ impl Golden {
 
     /// Covers network ids, default subnets, the choice of block owners and the block layout.
     fn networks(&mut self) -> anyhow::Result<()> {
-        let cluster = (1..=9).fold(Builder::default(), Builder::node).build();
+        let nodes = || (1..=9).fold(Builder::default(), Builder::node);
+        let request = from_value(json!({"name": "app"}))?;
+        let large = define(&request, network_id(0), node_id(1), &nodes().build(), 0)?;
+        self.add("upgraded network app", format!("{} {}", large.id, large.pools[0].subnet));
+        // While one node is older, all nodes must derive what that release derives.
+        let cluster = nodes().change_node(9, |node| node.capabilities = <_>::default()).build();
         for request in [
             json!({"name": "app"}),
             json!({"name": "secret", "encrypted": true, "ipv6": true, "labels": {"a": "b"}}),

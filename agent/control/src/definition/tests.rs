@@ -25,10 +25,40 @@ fn automatic_subnet_avoids_routes_and_networks() {
     taken.pools[0].gateway = taken.pools[0].subnet.first_host();
     let cluster = three_nodes().network(1, &taken).build();
     let network = define_in(&cluster, serde_json::json!({"name": "app"})).unwrap();
-    assert_eq!(network.pools[0].subnet.to_string(), "10.33.1.0/24");
-    assert_eq!(network.pools[0].gateway.to_string(), "10.33.1.1");
+    assert_eq!(network.pools[0].subnet.to_string(), "10.33.16.0/20");
+    assert_eq!(network.pools[0].gateway.to_string(), "10.33.16.1");
     let lenders = BTreeSet::from_iter(network.lenders);
     assert_eq!(lenders, BTreeSet::from([node_id(1), node_id(2), node_id(3)]));
+}
+
+#[test]
+fn automatic_subnet_shrinks_once_half_of_the_pool_is_used() {
+    let with_used = |count: u8| {
+        let used = (1..=count).zip(DEFAULT_POOL.subnets(LARGE_PREFIX).unwrap());
+        let cluster = used.fold(Builder::default().node(1), |cluster, (n, net)| {
+            let mut taken = network(n, &format!("n{n}"));
+            taken.pools[0].subnet = IpNet::V4(net).try_into().unwrap();
+            taken.pools[0].gateway = taken.pools[0].subnet.first_host();
+            cluster.network(1, &taken)
+        });
+        free_subnet(Carriers::All, &cluster.build(), &[]).unwrap().to_string()
+    };
+    assert_eq!([0, 127, 128].map(with_used), ["10.32.0.0/20", "10.39.240.0/20", "10.40.0.0/24"]);
+}
+
+#[test]
+fn mixed_cluster_chooses_a_small_subnet_beside_the_large_ones() {
+    use weft_model::Liveness::{Alive, Left, Suspect};
+
+    let upgraded = Builder::default().node(1).node(2);
+    let large = define_in(&upgraded.build(), serde_json::json!({"name": "large"})).unwrap();
+    for liveness in [Alive, Suspect, Left] {
+        let cluster = Builder::default().node(1).node(2).network(1, &large);
+        let cluster = cluster.change_node(2, |node| node.capabilities = <_>::default());
+        let cluster = cluster.change(2, |member| member.liveness = liveness).build();
+        let network = define_in(&cluster, serde_json::json!({"name": "app"})).unwrap();
+        assert_eq!(network.pools[0].subnet.to_string(), "10.32.16.0/24", "{liveness:?}");
+    }
 }
 
 #[test]

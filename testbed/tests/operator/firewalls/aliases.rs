@@ -11,6 +11,7 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
+use socket2::{Domain, Socket, Type};
 use weft_testbed::{By, Echo, Host, Lab, Stop, eventually, in_network_namespace};
 
 use super::{
@@ -59,6 +60,46 @@ fn forward_chain_sees_alias_and_container_port() -> anyhow::Result<()> {
     apply_remedy(host, "uplink-overlap", "10.119.8.0/24")?;
     works(["10.117.128.7", "10.117.129.7"])?;
     ensure!(host.sh("ip route show root 10.119.0.0/22")?.is_empty(), "the old routes remain");
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn containers_that_share_an_alias_stay_apart() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    let (host, outside) = (lab.host(1), lab.underlay_namespace());
+    ensure!(lab.create_network("app")?.subnets == ["10.32.0.0/20"]);
+    serve_echo(&outside)?;
+    let server = SocketAddr::from((lab.router(), 80));
+    let mut all = Vec::new();
+    // The last byte selects the alias. The last three get a block's ends and the gateway's alias.
+    for (port, ip) in (8081..).zip(["0.7", "1.7", "2.0", "2.255", "3.1"]) {
+        let container = host.container(&format!("c{port}"))?;
+        container.attach("app", &format!("--ip 10.32.{ip} -p {port}:80"))?;
+        let stream = eventually(TIMEOUT, &format!("10.32.{ip} connects from port 40000"), || {
+            container.inside(|| {
+                let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+                socket.bind(&SocketAddr::from((Ipv4Addr::UNSPECIFIED, 40000)).into())?;
+                socket.connect_timeout(&server.into(), Duration::from_secs(1))?;
+                socket.set_read_timeout(Some(TIMEOUT))?;
+                Ok(TcpStream::from(socket))
+            })
+        })?;
+        all.push((Echo::start(&container, 80)?, container, port, stream));
+    }
+    for (_, container, port, stream) in &mut all {
+        let answer = eventually(TIMEOUT, &format!("port {port} responds"), || {
+            By::Tcp.ask(&outside, (host.address(), *port).into())
+        })?;
+        ensure!(answer.name == container.name() && answer.client == lab.router(), "{answer:?}");
+        // Enough round trips for the fast path to take over.
+        for _ in 0..40 {
+            let mut echoed = [0; 2];
+            stream.write_all(&port.to_be_bytes())?;
+            stream.read_exact(&mut echoed)?;
+            ensure!(echoed == port.to_be_bytes());
+        }
+    }
     lab.finish();
     Ok(())
 }

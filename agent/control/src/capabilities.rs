@@ -88,6 +88,7 @@ pub(crate) fn of_policy(network: &Network, policy: &Policy) -> Vec<Capability> {
             (Capability::Policies, true),
             (Capability::EgressPolicies, policy.is_egress()),
             (Capability::AuditPolicies, policy.audit),
+            (Capability::DomainPolicies, policy.has_domains()),
         ],
     )
 }
@@ -291,6 +292,13 @@ mod tests {
         ] {
             assert_eq!(needed, [Capability::ServiceOptions]);
         }
+    }
+
+    #[test]
+    fn domain_policy_needs_capability() {
+        let allow = Policy::new(weft_model::PolicyAction::Allow);
+        let needed = of_policy(&network(1, "app"), &allow.with_domains("example.com".parse()));
+        assert!(needed.contains(&Capability::DomainPolicies), "{needed:?}");
     }
 
     #[test]

@@ -11,6 +11,8 @@ use crate::{
 const MAX_PORTS: usize = 64;
 /// The maximum number of address ranges per policy.
 const MAX_RANGES: usize = 64;
+/// The maximum number of domains per policy.
+const MAX_DOMAINS: usize = 64;
 
 /// Fails if the driver of `network` does not support policies.
 pub(crate) fn check_driver(network: &Network) -> Result<(), Refusal> {
@@ -31,6 +33,12 @@ pub(crate) fn check_driver(network: &Network) -> Result<(), Refusal> {
 pub(crate) fn checked(mut policy: Policy, network: &Network) -> Result<Policy, Refusal> {
     policy.to_cidr.sort();
     policy.to_cidr.dedup();
+    let domains = policy.domains();
+    // A label from which no domain can be read stays, and is refused as reserved.
+    if !domains.is_empty() {
+        refuse_bulk("to_domain", domains.iter().map(|it| it.to_string().len()).sum())?;
+        policy = policy.with_domains([]);
+    }
     for (field, selector) in [("from", &policy.from), ("to", &policy.to)] {
         refuse_bulk(field, label_bytes(&selector.labels))?;
         refuse_reserved(field, &selector.labels)?;
@@ -41,6 +49,7 @@ pub(crate) fn checked(mut policy: Policy, network: &Network) -> Result<Policy, R
     for (field, items, count, limit) in [
         ("ports", "ports", policy.ports.len(), MAX_PORTS),
         ("to_cidr", "address ranges", policy.to_cidr.len(), MAX_RANGES),
+        ("to_domain", "domains", domains.len(), MAX_DOMAINS),
     ] {
         if count > limit {
             return refuse(
@@ -58,7 +67,27 @@ pub(crate) fn checked(mut policy: Policy, network: &Network) -> Result<Policy, R
     if policy.is_egress() {
         check_egress(&policy, network)?;
     }
-    Ok(policy)
+    if !domains.is_empty() {
+        check_domains(&policy, network)?;
+    }
+    Ok(policy.with_domains(domains))
+}
+
+/// Checks the other fields of a policy with domains.
+fn check_domains(policy: &Policy, network: &Network) -> Result<(), Refusal> {
+    let why = if policy.action == PolicyAction::Deny {
+        "a deny policy cannot have --to-domain, because a container could connect to the address \
+         without a DNS query; deny --to-cidr 0.0.0.0/0,::/0 and allow the domains that are needed"
+            .to_owned()
+    } else if !policy.to.is_any() || !policy.to_cidr.is_empty() {
+        "a policy with --to-domain cannot have --to or --to-cidr; add one policy for each"
+            .to_owned()
+    } else if network.internal {
+        format!("network {} is internal, so no policy can allow egress from it", network.name)
+    } else {
+        return Ok(());
+    };
+    refuse("to_domain", why)
 }
 
 fn check_egress(policy: &Policy, network: &Network) -> Result<(), Refusal> {
@@ -95,6 +124,10 @@ mod tests {
         Policy { to_cidr, ..Policy::new(PolicyAction::Allow) }
     }
 
+    fn named(policy: Policy, count: usize) -> Policy {
+        policy.with_domains((0..count).map(|n| format!("api{n}.example.com").parse().unwrap()))
+    }
+
     #[test]
     fn order_of_ranges_does_not_matter() {
         let policy = checked(egress(&["::/0", "10.0.0.0/8", "::/0"]), &network(1, "app"));
@@ -116,6 +149,11 @@ mod tests {
             (Policy { audit: true, ..egress(&[]) }, &app, "audit"),
             (labelled("weft=audit"), &app, "to"),
             (labelled(""), &app, "to"),
+            (named(Policy::new(PolicyAction::Deny), 1), &app, "to_domain"),
+            (named(egress(&["::/0"]), 1), &app, "to_domain"),
+            (named(labelled("role"), 1), &app, "to_domain"),
+            (named(egress(&[]), 1), &internal, "to_domain"),
+            (named(egress(&[]), MAX_DOMAINS + 1), &app, "to_domain"),
         ] {
             assert_eq!(checked(policy, network).unwrap_err().field, Some(field));
         }

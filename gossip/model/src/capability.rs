@@ -85,6 +85,8 @@ capabilities! {
     DockerSetting = "docker-setting", "adding an existing network to Docker";
     /// Serves its metrics to other agents.
     PeerMetrics = "peer-metrics", "scraping through another agent";
+    /// Admits the addresses of the domains that policies name.
+    DomainPolicies = "domain-policies", "policies with --to-domain";
 }
 
 /// The capabilities of release 0ab3e75, which advertises none. Never extend this list.

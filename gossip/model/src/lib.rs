@@ -57,6 +57,8 @@ pub use network::{
     Pool, PortRange,
 };
 pub use node::{Node, NodeState, Sealing, SharedSettings, Suite, UnknownSuite};
+#[doc(hidden)]
+pub use policy::{Domain, InvalidDomain, is_admissible};
 pub use policy::{
     InvalidSelector, Policy, PolicyAction, PolicyPort, PolicyRecord, Selector, is_reserved_label,
 };

@@ -1,6 +1,7 @@
 //! Network policy definitions. Gossip replicates them, and each host's controller compiles them
 //! into filter rules.
 
+mod domain;
 mod selector_text;
 mod stored;
 
@@ -9,6 +10,8 @@ use std::{net::IpAddr, num::NonZeroU16};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+#[doc(hidden)]
+pub use self::domain::{Domain, InvalidDomain, is_admissible};
 pub use self::selector_text::InvalidSelector;
 use crate::{Cidr, Endpoint, Identity, Label, Labels, Match, Protocol, Revised};
 
@@ -23,7 +26,7 @@ pub struct Policy {
     pub action: PolicyAction,
     /// The source endpoints.
     pub from: Selector,
-    /// The destination endpoints. Ignored by an egress policy.
+    /// The destination endpoints. An egress policy ignores them, and keeps its domains here.
     pub to: Selector,
     /// The destination ports. If empty, the policy matches all protocols and ports.
     pub ports: Vec<PolicyPort>,
@@ -50,7 +53,7 @@ impl Policy {
     }
 
     pub fn is_egress(&self) -> bool {
-        !self.to_cidr.is_empty()
+        !self.to_cidr.is_empty() || self.has_domains()
     }
 
     /// Returns whether this is an egress policy for the destination `ip`.

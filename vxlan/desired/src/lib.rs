@@ -4,6 +4,7 @@
 //! into the kernel and reports the result as a [`Status`]. This crate defines both types without
 //! async code or IO, so the core can be tested without a kernel.
 
+mod admission;
 mod aliases;
 mod firewall;
 mod flows;
@@ -15,6 +16,8 @@ mod services;
 mod services_status;
 mod status;
 
+#[doc(hidden)]
+pub use admission::{Admission, MAX_ADMITTED, surplus};
 #[doc(hidden)]
 pub use aliases::{AliasBlock, UplinkPools};
 pub use firewall::{FirewallBlocks, FirewallRule};

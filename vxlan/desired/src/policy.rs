@@ -103,6 +103,40 @@ impl NetworkPolicy {
     }
 }
 
+impl EgressPolicy {
+    /// The first class of the hosts' addresses, which no domain policy admits. A network has such
+    /// classes if and only if it has domain policies.
+    #[doc(hidden)]
+    pub const HOST_CLASS: u32 = 1 << 30;
+    /// The first class that stands for a domain policy. It has no prefixes: its members are the
+    /// [`Admission`](crate::Admission)s of each source.
+    #[doc(hidden)]
+    pub const DOMAIN_CLASS: u32 = 1 << 31;
+
+    #[doc(hidden)]
+    pub fn has_domains(&self) -> bool {
+        self.hosts().next().is_some()
+    }
+
+    /// Iterates over the addresses in a [host class](Self::HOST_CLASS).
+    #[doc(hidden)]
+    pub fn hosts(&self) -> impl Iterator<Item = IpAddr> {
+        let hosts = self.classes.iter().filter(|(_, class)| **class >= Self::HOST_CLASS);
+        hosts.map(|(prefix, _)| prefix.addr())
+    }
+
+    /// Iterates over the ports that domain policies open for `group`, in the order of their names.
+    #[doc(hidden)]
+    pub fn domain_decisions(
+        &self,
+        group: u32,
+    ) -> impl Iterator<Item = (Option<PolicyPort>, &Decision)> {
+        let first = EgressConnection { group, class: Self::DOMAIN_CLASS, port: None };
+        let all = self.decisions.range(first..).take_while(move |(at, _)| at.group == group);
+        all.map(|(at, decision)| (at.port, decision))
+    }
+}
+
 impl Verdict {
     /// Returns the name of the verdict in output and metrics.
     pub fn as_str(self) -> &'static str {

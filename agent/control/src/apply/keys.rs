@@ -120,12 +120,14 @@ fn with_check(mut keys: Keys, check: &Check) -> Keys {
 
 pub fn of_policy(policy: &Policy) -> Keys {
     let Policy { action, from, to, ports, to_cidr, audit } = policy;
+    let domains = policy.domains();
     let selector = |selector: &Selector| (!selector.is_any()).then(|| selector.to_string());
     Keys::default()
         .unless_default("action", action.as_str())
         .unless_default("from", selector(from))
-        .unless_default("to", selector(to))
+        .unless_default("to", selector(to).filter(|_| domains.is_empty()))
         .list("to-cidr", to_cidr)
+        .list("to-domain", domains)
         .list("port", ports.iter().map(|it| format!("{}{}", it.port, suffix(it.protocol))))
         .unless_default("audit", *audit)
 }

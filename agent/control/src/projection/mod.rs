@@ -23,6 +23,8 @@ pub use networks::{
 };
 pub(crate) use networks::{desired_network, desired_state_reusing};
 pub use policies::{ISOLATION, Ruling, Target, decide, policies_of, refusing};
+#[doc(hidden)]
+pub use policies::{NameRules, decide_named, host_addresses, refusing_name};
 pub use published_paths::{PublishedPath, published_paths};
 #[doc(hidden)]
 pub use published_paths::{PublishedRange, published_ranges};

@@ -1,5 +1,6 @@
 //! Compiles network policies into the verdicts that the kernel looks up for each connection.
 
+mod domains;
 mod egress;
 mod groups;
 mod published;
@@ -17,6 +18,7 @@ use weft_model::{
     Endpoint, Label, Match, Network, NodeId, Policy, PolicyAction, PolicyPort, Selector,
 };
 
+pub use self::domains::{NameRules, decide_named, host_addresses, refusing_name};
 use self::{groups::Groups, published::PublishedPorts, table::Table};
 use super::published_paths::published_ranges;
 use crate::{
@@ -68,17 +70,11 @@ pub fn decide(
 ) -> Option<Ruling> {
     let policies = policies_of(cluster, network);
     let policies = Policies { cluster, by_name: &policies };
-    let matches = |policy: &Policy| {
-        let destination = match to {
-            Target::Endpoint(_) if policy.is_egress() => Match::No,
-            Target::Endpoint(to) => policies.test(&policy.to, Some(to)),
-            Target::Outside(ip) => policy.covers_address(ip).into(),
-        };
-        policies.test(&policy.from, Some(from)).and(destination)
-    };
-    let (verdict, name) = policies.table(&policies.applying(matches)).get(port)?;
-    let is_certain = matches(&policies.by_name[name]).is_certain();
-    Some(Ruling { verdict, policy: name.clone(), is_certain })
+    policies.ruling(from, port, |policy| match to {
+        Target::Endpoint(_) if policy.is_egress() => Match::No,
+        Target::Endpoint(to) => policies.test(&policy.to, Some(to)),
+        Target::Outside(ip) => policy.covers_address(ip).into(),
+    })
 }
 
 /// Returns the name of a policy that denies a connection between two endpoints, or `None` if the
@@ -230,6 +226,19 @@ struct Policies<'a> {
 }
 
 impl<'a> Policies<'a> {
+    /// Returns the verdict for a connection from `from` to the destination that `reaches` tests.
+    fn ruling(
+        &self,
+        from: &Endpoint,
+        port: Option<PolicyPort>,
+        reaches: impl Fn(&Policy) -> Match,
+    ) -> Option<Ruling> {
+        let matches = |policy: &Policy| self.test(&policy.from, Some(from)).and(reaches(policy));
+        let (verdict, name) = self.table(&self.applying(matches)).get(port)?;
+        let is_certain = matches(&self.by_name[name]).is_certain();
+        Some(Ruling { verdict, policy: name.clone(), is_certain })
+    }
+
     /// Returns the policies for connections from `endpoint` to other endpoints.
     fn with_source(&self, endpoint: Option<&Endpoint>) -> Names<'a> {
         self.applying(|it| self.test(&it.from, endpoint).and((!it.is_egress()).into()))

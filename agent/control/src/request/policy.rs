@@ -4,15 +4,14 @@
 //! template or a query that found nothing.
 
 use schemars::JsonSchema;
-use serde::{Deserialize, Deserializer, Serialize, de::Error as _};
-use weft_model::{Cidr, Label, Labels, Policy, PolicyAction, PolicyPort, Selector};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
+use weft_model::{Cidr, Domain, Label, Labels, Policy, PolicyAction, PolicyPort, Selector};
 
 /// A rule that allows or denies connections from the endpoints of a network, either to its other
 /// endpoints or to addresses outside it.
 ///
 /// Allow policies override deny policies. Connections that match no policy are allowed.
 #[derive(Deserialize, JsonSchema, Serialize)]
-#[serde(remote = "Policy")]
 #[schemars(rename = "Policy")]
 pub struct PolicyFields {
     action: PolicyAction,
@@ -25,13 +24,37 @@ pub struct PolicyFields {
     /// The destination ports. Defaults to all protocols and ports. Must not be empty.
     #[serde(default, deserialize_with = "list", skip_serializing_if = "Vec::is_empty")]
     ports: Vec<PolicyPort>,
-    /// The destinations outside the network, in place of `to`. Only a policy with these ranges
-    /// affects egress. Must not be empty.
+    /// The destinations outside the network, in place of `to`. Only a policy with these ranges or
+    /// with `to_domain` affects egress. Must not be empty.
     #[serde(default, deserialize_with = "list", skip_serializing_if = "Vec::is_empty")]
     to_cidr: Vec<Cidr>,
+    /// The domains to which an allow policy permits egress, in place of `to` and `to_cidr`. Must not
+    /// be empty.
+    #[serde(default, deserialize_with = "list", skip_serializing_if = "Vec::is_empty")]
+    to_domain: Vec<Domain>,
     /// Whether a deny policy only records the connections that it would deny.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     audit: bool,
+}
+
+/// The functions for `#[serde(with = "PolicyFields")]`.
+impl PolicyFields {
+    pub fn serialize<S: Serializer>(policy: &Policy, serializer: S) -> Result<S::Ok, S::Error> {
+        let to_domain = policy.domains();
+        // Without any destination, the policy would read as one for all containers.
+        let policy =
+            if to_domain.is_empty() { policy.clone() } else { policy.clone().with_domains([]) };
+        let Policy { action, from, to, ports, to_cidr, audit } = policy;
+        let fields = Self { action, from, to, ports, to_cidr, to_domain, audit };
+        Serialize::serialize(&fields, serializer)
+    }
+
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Policy, D::Error> {
+        let Self { action, from, to, ports, to_cidr, to_domain, audit } =
+            Deserialize::deserialize(deserializer)?;
+        let policy = Policy { action, from, to, ports, to_cidr, audit };
+        Ok(if to_domain.is_empty() { policy } else { policy.with_domains(to_domain) })
+    }
 }
 
 fn selector<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Selector, D::Error> {
@@ -68,10 +91,22 @@ mod tests {
     fn empty_field_is_refused() {
         let selectors = [json!([]), json!({}), json!({"labels": {}}), json!({"name": null})];
         let selectors = selectors.iter().flat_map(|it| [("from", it.clone()), ("to", it.clone())]);
-        for (field, value) in selectors.chain([("ports", json!([])), ("to_cidr", json!([]))]) {
+        let lists = ["ports", "to_cidr", "to_domain"].map(|field| (field, json!([])));
+        for (field, value) in selectors.chain(lists) {
             let error = PolicyFields::deserialize(json!({"action": "allow", field: value}));
             assert!(error.unwrap_err().to_string().contains("is empty"), "{field}: {value}");
         }
+    }
+
+    #[test]
+    fn domains_have_their_own_field() {
+        let request = json!({"action": "allow", "to_domain": ["*.example.com", "example.org"]});
+        let policy = PolicyFields::deserialize(request.clone()).unwrap();
+        assert!(policy.is_egress() && policy.covers_name("api.example.com"));
+        assert_eq!(
+            PolicyFields::serialize(&policy, serde_json::value::Serializer).unwrap(),
+            request
+        );
     }
 
     #[test]

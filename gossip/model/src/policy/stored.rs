@@ -3,14 +3,20 @@
 //! Release 0ab3e75 drops unknown fields when it replicates a record, and would enforce what is left
 //! of an egress or audit policy between containers. These settings are therefore stored as reserved
 //! labels of the `to` selector. That release preserves them, and finds no matching destination.
+//!
+//! Release 0.2.0 preserves the label with a policy's domains in the same way. Such a policy also gets
+//! an unroutable range, so that release reads it as an egress policy that allows nothing. Otherwise
+//! a container could carry the label and become its destination.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Policy, PolicyAction, PolicyPort, Selector};
+use super::{Policy, PolicyAction, PolicyPort, Selector, domain::DOMAINS};
 
 const EGRESS: &str = "weft=egress";
 const AUDIT: &str = "weft=audit";
+/// The range of a policy with domains.
+const NOWHERE: &str = "0.0.0.0/32";
 
 #[derive(Deserialize, JsonSchema, Serialize)]
 pub(super) struct StoredPolicy {
@@ -28,6 +34,8 @@ impl From<Policy> for StoredPolicy {
         if !to_cidr.is_empty() {
             let ranges: Vec<_> = to_cidr.iter().map(ToString::to_string).collect();
             to.labels.insert(EGRESS.into(), ranges.join(","));
+        } else if to.labels.contains_key(DOMAINS) {
+            to.labels.entry(EGRESS.into()).or_insert_with(|| NOWHERE.into());
         }
         if audit {
             to.labels.insert(AUDIT.into(), "true".into());
@@ -39,6 +47,10 @@ impl From<Policy> for StoredPolicy {
 impl From<StoredPolicy> for Policy {
     /// A reserved label that cannot be decoded stays in the selector, which then matches nothing.
     fn from(StoredPolicy { action, from, mut to, ports }: StoredPolicy) -> Self {
+        if to.labels.contains_key(DOMAINS) && to.labels.get(EGRESS).is_some_and(|it| it == NOWHERE)
+        {
+            to.labels.remove(EGRESS);
+        }
         let ranges = to.labels.get(EGRESS).map(|text| text.split(',').map(str::parse).collect());
         let to_cidr: Vec<_> = ranges.and_then(Result::ok).unwrap_or_default();
         let audit = to.labels.get(AUDIT).is_some_and(|value| value == "true");
@@ -60,11 +72,16 @@ mod tests {
         let deny = Policy::new(PolicyAction::Deny);
         let to_cidr = ["192.0.2.0/24", "::/0"].map(|range| range.parse().unwrap()).into();
         let egress = Policy { from: "web".parse().unwrap(), to_cidr, ..deny.clone() };
+        let domains = ["example.com", "*.example.org"].map(|text| text.parse().unwrap());
         for (policy, golden) in [
             (deny.clone(), r#"{"action":"deny"}"#),
             (
                 egress,
                 r#"{"action":"deny","from":{"name":"web"},"to":{"labels":{"weft=egress":"192.0.2.0/24,::/0"}}}"#,
+            ),
+            (
+                Policy::new(PolicyAction::Allow).with_domains(domains),
+                r#"{"action":"allow","to":{"labels":{"weft=domains":"*.example.org,example.com","weft=egress":"0.0.0.0/32"}}}"#,
             ),
             (
                 Policy { to: "role=db".parse().unwrap(), audit: true, ..deny },
@@ -74,6 +91,12 @@ mod tests {
             assert_eq!(serde_json::to_string(&policy).unwrap(), golden);
             assert_eq!(serde_json::from_str::<Policy>(golden).unwrap(), policy);
         }
+    }
+
+    /// Release 0.2.0 parses and prints the range when it stores or republishes a policy.
+    #[test]
+    fn range_of_domain_policy_is_canonical() {
+        assert_eq!(NOWHERE.parse::<crate::Cidr>().unwrap().to_string(), NOWHERE);
     }
 
     #[test]

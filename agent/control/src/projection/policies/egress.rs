@@ -6,14 +6,16 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     iter,
+    net::Ipv4Addr,
 };
 
 use ipnet::IpNet;
 use weft_desired::{Decision, EgressConnection, EgressPolicy};
-use weft_model::{Endpoint, Network};
+use weft_model::{Endpoint, Network, PolicyAction};
 
 use super::{
     Names, Policies,
+    domains::host_addresses,
     groups::Groups,
     published::{PublishedPorts, Restrictions},
 };
@@ -33,7 +35,12 @@ pub(super) fn compile(
         return result;
     }
     let published = PublishedPorts::of(policies, paths, |ip| network.pool_of(*ip).is_none());
-    let classes = classes(policies, &published, &mut result.classes);
+    let with_domains = policies
+        .by_name
+        .iter()
+        .filter(|(_, policy)| policy.has_domains() && policy.action == PolicyAction::Allow);
+    let with_domains: Vec<_> = with_domains.map(|(name, _)| name).collect();
+    let classes = classes(policies, &published, !with_domains.is_empty(), &mut result.classes);
     if classes.is_empty() {
         return result;
     }
@@ -48,12 +55,18 @@ pub(super) fn compile(
         result.groups.insert(local.endpoint.mac, groups.id(source(Some(&local.endpoint))));
     }
     for (group, source) in groups.iter() {
-        for (destination, class) in &classes {
+        let by_address = classes.iter().map(|(destination, class)| {
             let table = policies.table(&(&source.policies & &destination.policies));
-            let table = published.restrict(table, &destination.paths, &source.paths);
+            (*class, published.restrict(table, &destination.paths, &source.paths))
+        });
+        let by_domain = (EgressPolicy::DOMAIN_CLASS..).zip(&with_domains);
+        let by_domain = by_domain
+            .filter(|(_, name)| source.policies.contains(*name))
+            .map(|(class, name)| (class, policies.table(&[*name].into())));
+        for (class, table) in by_address.chain(by_domain) {
             for (port, (verdict, name)) in table.entries() {
                 let decision = Decision { verdict, policy: Some(name.clone()) };
-                result.decisions.insert(EgressConnection { group, class: *class, port }, decision);
+                result.decisions.insert(EgressConnection { group, class, port }, decision);
             }
         }
     }
@@ -73,6 +86,8 @@ struct Destination<'a> {
     policies: Names<'a>,
     /// The indexes of the published ports on this address.
     paths: BTreeSet<usize>,
+    /// Whether this is a host's address on a network with domain policies.
+    is_host: bool,
 }
 
 /// Assigns a class to each prefix in `by_prefix`, and returns the classes.
@@ -82,6 +97,7 @@ struct Destination<'a> {
 fn classes<'a>(
     policies: &Policies<'a>,
     published: &PublishedPorts<'_>,
+    has_domains: bool,
     by_prefix: &mut BTreeMap<IpNet, u32>,
 ) -> BTreeMap<Destination<'a>, u32> {
     let mut listed: BTreeMap<IpNet, Destination<'a>> = BTreeMap::new();
@@ -93,13 +109,21 @@ fn classes<'a>(
     for (ip, paths) in &published.by_address {
         listed.entry(IpNet::from(*ip)).or_default().paths.clone_from(paths);
     }
+    if has_domains {
+        // The loopback address keeps the list from being empty before any node's record is known.
+        let others = published.by_address.keys().copied().chain([Ipv4Addr::LOCALHOST.into()]);
+        for ip in host_addresses(policies.cluster).into_iter().chain(others) {
+            listed.entry(IpNet::from(ip)).or_default().is_host = true;
+        }
+    }
     let mut classes = BTreeMap::new();
-    for (prefix, Destination { paths, .. }) in &listed {
+    for (prefix, Destination { paths, is_host, .. }) in &listed {
         let outer =
             iter::successors(Some(*prefix), IpNet::supernet).filter_map(|it| listed.get(&it));
         let policies = outer.flat_map(|outer| &outer.policies).copied().collect();
-        let next = classes.len() as u32 + 1;
-        let class = classes.entry(Destination { policies, paths: paths.clone() }).or_insert(next);
+        let next = classes.len() as u32 + if *is_host { EgressPolicy::HOST_CLASS } else { 1 };
+        let destination = Destination { policies, paths: paths.clone(), is_host: *is_host };
+        let class = classes.entry(destination).or_insert(next);
         by_prefix.insert(*prefix, *class);
     }
     classes

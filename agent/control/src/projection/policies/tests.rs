@@ -260,6 +260,68 @@ fn published_port_is_denied_on_exposed_addresses() {
     assert_eq!([8080, 22].map(routed), [Verdict::Denied, Verdict::Allowed]);
 }
 
+fn allow_domain(role: &str) -> Policy {
+    let allow = Policy::new(PolicyAction::Allow);
+    Policy { from: selector(Some(role)), ports: vec![tcp(443)], ..allow }
+        .with_domains("*.example.com".parse())
+}
+
+fn to_ranges(action: PolicyAction, ranges: &str) -> Policy {
+    let to_cidr = ranges.split(' ').map(|range| range.parse().unwrap()).collect();
+    Policy { to_cidr, ..Policy::new(action) }
+}
+
+#[test]
+fn domain_policy_is_granted_to_its_sources_and_never_reaches_a_host() {
+    let containers = [(Some("api"), false), (None, false)];
+    let scene =
+        Scene::new(&containers, &[allow_domain("api"), to_ranges(PolicyAction::Deny, "0.0.0.0/0")]);
+    let (egress, api) = (scene.compile().egress, &scene.endpoints[0]);
+    let granted = |endpoint: &Endpoint| {
+        let all = egress.domain_decisions(egress.groups[&endpoint.mac]);
+        Vec::from_iter(all.map(|(port, decision)| (port, decision.policy.clone())))
+    };
+    assert_eq!(granted(api), [(Some(tcp(443)), "p0".parse().ok())]);
+    assert_eq!(granted(&scene.endpoints[1]), []);
+    assert!(egress.hosts().any(|host| host == ip("192.0.2.2")));
+
+    for (to, name, port, expected) in [
+        ("198.51.100.7", "api.example.com", 443, Verdict::Allowed),
+        ("198.51.100.7", "api.example.com", 80, Verdict::Denied),
+        ("198.51.100.7", "api.example.org", 443, Verdict::Denied),
+        ("192.0.2.2", "api.example.com", 443, Verdict::Denied),
+        ("169.254.169.254", "api.example.com", 443, Verdict::Denied),
+    ] {
+        let to = (ip(to), &[name.to_owned()][..]);
+        let ruling = decide_named(&scene.cluster, &scene.app, api, to, Some(tcp(port)));
+        assert_eq!(ruling.unwrap().verdict, expected, "{to:?} {port}");
+    }
+}
+
+#[test]
+fn names_are_refused_only_with_domains_and_a_complete_deny() {
+    let deny = |ranges| to_ranges(PolicyAction::Deny, ranges);
+    let allow = |ranges| to_ranges(PolicyAction::Allow, ranges);
+    let all = || deny("0.0.0.0/0");
+    for (role, others, is_refused) in [
+        (Some("api"), vec![all()], true),
+        (Some("api"), vec![deny("0.0.0.0/1"), deny("128.0.0.0/1"), allow("10.0.0.0/8")], true),
+        (None, vec![all()], true),
+        (Some("web"), vec![all()], false),
+        (Some("api"), vec![], false),
+        (Some("api"), vec![Policy { audit: true, ..all() }], false),
+        (Some("api"), vec![Policy { ports: vec![tcp(25)], ..all() }], false),
+        (Some("api"), vec![deny("0.0.0.0/1 ::/0")], false),
+        (Some("api"), vec![all(), allow("0.0.0.0/0")], false),
+    ] {
+        let policies = [vec![allow_domain("api")], others].concat();
+        let Scene { app, cluster, endpoints, .. } = Scene::new(&[(role, false)], &policies);
+        let refuses = |name| refusing_name(&cluster, &app, &endpoints[0], name).is_some();
+        assert_eq!(refuses("example.org"), is_refused, "{role:?} {policies:?}");
+        assert_eq!(refuses("api.example.com"), role.is_none(), "{role:?} {policies:?}");
+    }
+}
+
 #[test]
 fn remote_address_names_its_endpoint() {
     let scene = Scene::new(&[(Some("db"), false); 3], &[Policy::new(PolicyAction::Deny)]);

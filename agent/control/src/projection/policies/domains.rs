@@ -1,0 +1,123 @@
+//! Decides which external names a container may resolve, and which of them admit their addresses.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use ipnet::IpNet;
+use weft_model::{
+    Endpoint, Family, Label, Match, Network, Policy, PolicyAction, PolicyPort, is_admissible,
+};
+
+use super::{Policies, Ruling, policies_of};
+use crate::cluster::Cluster;
+
+/// The effect of one network's policies on an endpoint's queries for external names.
+#[derive(Clone, Debug, Default)]
+#[doc(hidden)]
+pub struct NameRules<'a> {
+    /// The domain policies that certainly select the endpoint.
+    pub admitting: Vec<(&'a Label, &'a Policy)>,
+    /// Whether a domain policy may select the endpoint.
+    pub has_domains: bool,
+    /// Whether a policy denies or audits some of the endpoint's egress.
+    pub is_restricted: bool,
+    /// Whether a policy denies some of the endpoint's egress.
+    pub is_enforced: bool,
+    /// A responsible policy, if all egress is denied except to listed destinations.
+    pub closed_by: Option<&'a Label>,
+}
+
+impl<'a> NameRules<'a> {
+    /// Derives the rules for `endpoint`. `None` is a source of unknown identity.
+    pub fn of(cluster: &'a Cluster, network: &Network, endpoint: Option<&Endpoint>) -> Self {
+        let mut rules = Self::default();
+        let (mut denied, mut allowed, mut responsible) = (Vec::new(), Vec::new(), None);
+        let policies = cluster.policies(network.id);
+        for (name, policy) in policies.filter(|(_, it)| it.is_egress() && !network.internal) {
+            let selected = match endpoint {
+                Some(endpoint) => policy.from.matches(cluster.identity(endpoint)),
+                None if policy.from.is_any() => Match::Yes,
+                None => Match::Unknown,
+            };
+            let ranges = policy.to_cidr.iter().map(|range| range.net());
+            match (policy.action, selected) {
+                (_, Match::No) => {}
+                (PolicyAction::Allow, Match::Unknown) => rules.has_domains |= policy.has_domains(),
+                (PolicyAction::Allow, Match::Yes) => {
+                    rules.has_domains |= policy.has_domains();
+                    rules.admitting.extend(policy.has_domains().then_some((name, policy)));
+                    allowed.extend(ranges);
+                }
+                (PolicyAction::Deny, Match::Unknown | Match::Yes) => {
+                    rules.is_restricted = true;
+                    rules.is_enforced |= !policy.audit;
+                    if !policy.audit && policy.ports.is_empty() {
+                        // The policy with the widest range explains a refusal best.
+                        let widest = ranges.clone().map(|net| (net.prefix_len(), name)).min();
+                        responsible = responsible.into_iter().chain(widest).min();
+                        denied.extend(ranges);
+                    }
+                }
+            }
+        }
+        let mut families = network.pools.iter().map(|pool| pool.subnet.family());
+        if families.all(|family| covers(&denied, family) && !covers(&allowed, family)) {
+            rules.closed_by = responsible.map(|(_, name)| name);
+        }
+        rules
+    }
+}
+
+/// Returns whether `ranges` together contain every address of `family`.
+fn covers(ranges: &Vec<IpNet>, family: Family) -> bool {
+    let is_whole = |net: &IpNet| net.prefix_len() == 0 && Family::of(net.addr()) == family;
+    IpNet::aggregate(ranges).iter().any(is_whole)
+}
+
+/// Returns the deny policy for which DNS refuses the external `name` to `from`, if its container has
+/// no other network with egress.
+#[doc(hidden)]
+pub fn refusing_name(
+    cluster: &Cluster,
+    network: &Network,
+    from: &Endpoint,
+    name: &str,
+) -> Option<Label> {
+    let rules = NameRules::of(cluster, network, Some(from));
+    let is_covered = rules.admitting.iter().any(|(_, policy)| policy.covers_name(name));
+    rules.closed_by.filter(|_| rules.has_domains && !is_covered).cloned()
+}
+
+/// Like [`decide`](super::decide), for egress to an address that `from` has received as the answer
+/// for `names`.
+#[doc(hidden)]
+pub fn decide_named(
+    cluster: &Cluster,
+    network: &Network,
+    from: &Endpoint,
+    (ip, names): (IpAddr, &[String]),
+    port: Option<PolicyPort>,
+) -> Option<Ruling> {
+    let policies = policies_of(cluster, network);
+    let is_named = |policy: &Policy| names.iter().any(|name| policy.covers_name(name));
+    let admits = policies.values().any(is_named)
+        && is_admissible(ip)
+        && !addresses(cluster).any(|host| host == ip);
+    let reaches =
+        |policy: &Policy| (policy.covers_address(ip) || admits && is_named(policy)).into();
+    Policies { cluster, by_name: &policies }.ruling(from, port, reaches)
+}
+
+/// Returns the addresses of the cluster's hosts. No name admits them, because they lead to the hosts'
+/// own services and to published ports.
+#[doc(hidden)]
+pub fn host_addresses(cluster: &Cluster) -> BTreeSet<IpAddr> {
+    addresses(cluster).collect()
+}
+
+fn addresses(cluster: &Cluster) -> impl Iterator<Item = IpAddr> {
+    let nodes = cluster.members().filter_map(|member| member.node.as_ref());
+    nodes.flat_map(|node| {
+        let listed = node.addresses.iter().copied().chain(node.public_ips());
+        listed.chain([node.vtep.ip(), node.address.ip()])
+    })
+}

@@ -1,0 +1,215 @@
+//! The domain names to which a policy allows egress.
+//!
+//! Other programs build [`Policy`] with a literal, so it cannot gain a field. The domains are a
+//! reserved label of its `to` selector instead, in memory as in records.
+
+use std::{
+    collections::BTreeSet,
+    fmt,
+    net::{IpAddr, Ipv4Addr},
+    str::FromStr,
+};
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{Policy, PolicyAction};
+use crate::DnsName;
+
+pub(super) const DOMAINS: &str = "weft=domains";
+
+/// A domain name such as `api.example.com`, or all names below one, such as `*.example.com`.
+#[derive(Clone, Debug, Deserialize, Eq, JsonSchema, Ord, PartialEq, PartialOrd, Serialize)]
+#[serde(try_from = "String", into = "String")]
+#[doc(hidden)]
+pub struct Domain(String);
+
+impl Domain {
+    /// Tests a name in lower case without a trailing dot.
+    pub fn matches(&self, name: &str) -> bool {
+        matches(&self.0, name)
+    }
+}
+
+impl FromStr for Domain {
+    type Err = InvalidDomain;
+
+    fn from_str(text: &str) -> Result<Self, InvalidDomain> {
+        let (wildcard, rest) = text.strip_prefix("*.").map_or(("", text), |rest| ("*.", rest));
+        let is_number = |label: &str| label.bytes().all(|byte| byte.is_ascii_digit());
+        let why = match rest.parse::<DnsName>() {
+            Ok(name) if name.labels().next_back().is_some_and(is_number) => {
+                "it is an address; use --to-cidr".to_owned()
+            }
+            Ok(name) => return Ok(Self(format!("{wildcard}{name}"))),
+            Err(_) if rest.contains('*') => {
+                "a wildcard must be the first of several labels, as in *.example.com".to_owned()
+            }
+            Err(_) if rest.contains([':', '/']) => {
+                "specify only the name; use --port for ports and --to-cidr for addresses".to_owned()
+            }
+            Err(_) if !rest.is_ascii() => "write an international name in its xn-- form".to_owned(),
+            Err(error) => error.to_string(),
+        };
+        Err(InvalidDomain { text: text.to_owned(), why })
+    }
+}
+
+impl TryFrom<String> for Domain {
+    type Error = InvalidDomain;
+
+    fn try_from(text: String) -> Result<Self, InvalidDomain> {
+        text.parse()
+    }
+}
+
+impl From<Domain> for String {
+    fn from(domain: Domain) -> Self {
+        domain.0
+    }
+}
+
+impl fmt::Display for Domain {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0)
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+#[error("invalid domain {text:?}: {why}")]
+#[doc(hidden)]
+pub struct InvalidDomain {
+    text: String,
+    why: String,
+}
+
+impl Policy {
+    /// Returns the domains to which the policy allows egress, in order.
+    #[doc(hidden)]
+    pub fn domains(&self) -> Vec<Domain> {
+        self.patterns().filter_map(|text| text.parse().ok()).collect()
+    }
+
+    #[doc(hidden)]
+    pub fn has_domains(&self) -> bool {
+        self.to.labels.contains_key(DOMAINS)
+    }
+
+    /// Replaces the policy's domains.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_domains(mut self, domains: impl IntoIterator<Item = Domain>) -> Self {
+        let domains: BTreeSet<String> = domains.into_iter().map(String::from).collect();
+        self.to.labels.remove(DOMAINS);
+        if !domains.is_empty() {
+            self.to.labels.insert(DOMAINS.into(), Vec::from_iter(domains).join(","));
+        }
+        self
+    }
+
+    /// Returns whether the policy allows egress to the addresses of `name`, which is in lower case
+    /// and has no trailing dot.
+    #[doc(hidden)]
+    pub fn covers_name(&self, name: &str) -> bool {
+        self.action == PolicyAction::Allow && self.patterns().any(|it| matches(it, name))
+    }
+
+    fn patterns(&self) -> impl Iterator<Item = &str> {
+        self.to.labels.get(DOMAINS).into_iter().flat_map(|text| text.split(','))
+    }
+}
+
+fn matches(pattern: &str, name: &str) -> bool {
+    match pattern.strip_prefix("*.") {
+        // In the text form of a name, `\.` is a dot inside a label.
+        Some(parent) => name
+            .strip_suffix(parent)
+            .is_some_and(|rest| rest.ends_with('.') && !rest.contains('\\')),
+        None => pattern == name,
+    }
+}
+
+/// Returns whether a domain policy may admit `ip`, judging by the address alone.
+///
+/// The owner of a domain chooses its addresses, and must not be able to direct a container to the
+/// host, its link or a cloud's metadata service.
+#[doc(hidden)]
+pub fn is_admissible(ip: IpAddr) -> bool {
+    match ip.to_canonical() {
+        IpAddr::V4(ip) => {
+            !matches!(ip.octets(), [0 | 127 | 224..=255, ..] | [169, 254, ..] | ALIBABA_METADATA)
+        }
+        IpAddr::V6(ip) => match ip.segments() {
+            // NAT64 translates the low bits to an IPv4 address (RFC 6052 §2.1).
+            [0x64, 0xff9b, 0, 0, 0, 0, ..] => {
+                is_admissible(Ipv4Addr::from_bits(ip.to_bits() as u32).into())
+            }
+            // Loopback and other reserved forms, and the metadata services of AWS and Google Cloud.
+            [0, ..] | [0xfd00, 0xec2, ..] | [0xfd20, 0xce, 0, 0, 0, 0, 0, 0x254] => false,
+            _ => !ip.is_multicast() && !ip.is_unicast_link_local(),
+        },
+    }
+}
+
+const ALIBABA_METADATA: [u8; 4] = [100, 100, 100, 200];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn domain_is_normalised_and_validated() {
+        assert_eq!(
+            "*.API.Example.com.".parse::<Domain>().unwrap().to_string(),
+            "*.api.example.com"
+        );
+        for (text, hint) in [
+            ("*", "wildcard"),
+            ("*.", "empty"),
+            ("api.*.com", "wildcard"),
+            ("*example.com", "wildcard"),
+            ("192.0.2.7", "--to-cidr"),
+            ("2001:db8::7", "--to-cidr"),
+            ("https://example.com", "only the name"),
+            ("example.com:443", "--port"),
+            ("bücher.example", "xn--"),
+            ("a.example,b.example", "','"),
+            ("", "empty"),
+        ] {
+            let error = text.parse::<Domain>().unwrap_err().to_string();
+            assert!(error.contains(hint), "{error}");
+        }
+    }
+
+    #[test]
+    fn wildcard_covers_only_names_below_its_parent() {
+        let domains = ["*.example.com", "example.org"].map(|text| text.parse().unwrap());
+        let allow = Policy::new(PolicyAction::Allow).with_domains(domains);
+        for (name, expected) in [
+            ("api.example.com", true),
+            ("_sip._tcp.eu.example.com", true),
+            ("example.org", true),
+            ("example.com", false),
+            ("badexample.com", false),
+            ("api.example.com.example.net", false),
+            ("bad\\.example.com", false),
+            ("www.example.org", false),
+        ] {
+            assert_eq!(allow.covers_name(name), expected, "{name}");
+        }
+        assert!(!Policy { action: PolicyAction::Deny, ..allow }.covers_name("example.org"));
+    }
+
+    #[test]
+    fn special_addresses_are_inadmissible() {
+        let special = "0.0.0.0 127.0.0.53 169.254.169.254 224.0.0.1 255.255.255.255 \
+                       100.100.100.200 :: ::1 ::127.0.0.1 ::ffff:169.254.169.254 \
+                       64:ff9b::169.254.169.254 fe80::1 ff02::1 fd00:ec2::254";
+        let usual = "10.0.0.7 192.0.2.7 ::ffff:192.0.2.7 64:ff9b::192.0.2.7 2001:db8::7 fd00::7";
+        for (texts, expected) in [(special, false), (usual, true)] {
+            for text in texts.split(' ') {
+                assert_eq!(is_admissible(text.parse().unwrap()), expected, "{text}");
+            }
+        }
+    }
+}

@@ -1,0 +1,56 @@
+//! The addresses that DNS answers open under domain policies.
+
+use std::{collections::BTreeMap, net::IpAddr};
+
+use weft_model::Label;
+
+/// An address that an endpoint may connect to, because it is an answer for a name that a policy
+/// covers.
+#[derive(Clone, Debug, Eq, PartialEq)]
+#[doc(hidden)]
+pub struct Admission {
+    pub address: IpAddr,
+    pub name: String,
+    pub policy: Label,
+}
+
+/// The maximum number of admitted addresses of one endpoint.
+#[doc(hidden)]
+pub const MAX_ADMITTED: usize = 4096;
+
+/// Selects the entries to evict from a table of answers, so that `keep` remain. Each entry has a key,
+/// a name and the time of its last use.
+///
+/// The most recent entries stay, because their clients may be about to connect. The others are shared
+/// evenly between the names, so a name with rotating addresses cannot displace a stable one.
+#[doc(hidden)]
+pub fn surplus<K, N: Ord, T: Ord>(mut entries: Vec<(K, N, T)>, keep: usize) -> Vec<K> {
+    entries.sort_by(|a, b| b.2.cmp(&a.2));
+    let mut counts = BTreeMap::new();
+    let rank = |(position, (key, name, _)): (usize, (K, N, T))| {
+        let count: &mut usize = counts.entry(name).or_default();
+        *count += 1;
+        (if position < keep / 2 { 0 } else { *count }, key)
+    };
+    let mut ranked: Vec<_> = entries.into_iter().enumerate().map(rank).collect();
+    ranked.sort_by_key(|(rank, _)| *rank);
+    ranked.into_iter().skip(keep).map(|(_, key)| key).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rotating_name_loses_its_oldest_addresses() {
+        let name = |time| if time < 2 { "stable" } else { "rotating" };
+        let entries = (0..10).map(|time| (time, name(time), time));
+        assert_eq!(surplus(entries.collect(), 7), [4, 3, 2]);
+    }
+
+    #[test]
+    fn latest_answer_stays_whole_among_many_names() {
+        let entries = (0..10).map(|time| (time, time.min(7), time));
+        assert_eq!(surplus(entries.collect(), 6), [3, 2, 1, 0]);
+    }
+}

@@ -15,12 +15,14 @@
 //! | `reconciler` | Tasks that apply the desired state and report status |
 //! | `tables` | Plans and applies changes to links, FDB, neighbours and routes |
 //! | `rules` | Generates the nftables firewall rules |
+//! | `admissions` | The addresses that DNS answers open under domain policies |
 //! | `services` | The service load balancer |
 //! | `fast_path` | tc programs that forward packets past the rules |
 //! | `sandbox` | Changes inside container namespaces |
 //! | `host` | Published ports, host firewall, underlay and path probes |
 //! | `sys` | Wrappers for netlink, nftables, namespaces and sysctls |
 
+mod admissions;
 mod compat;
 mod fast_path;
 mod host;
@@ -31,6 +33,8 @@ mod services;
 mod sys;
 mod tables;
 
+#[doc(hidden)]
+pub use admissions::AdmitError;
 pub use compat::*;
 #[doc(hidden)]
 pub use host::published::published_targets;
@@ -50,6 +54,8 @@ pub use host::{
 #[doc(hidden)]
 pub use reconciler::status::AliasStatus;
 pub use reconciler::supervisor::{Config, DataPlane, DetachError, QueryError, StartError};
+#[doc(hidden)]
+pub use sandbox::dns_redirect::redirect_all_dns;
 pub use sandbox::{
     attach::AttachError,
     default_route::set_default_routes,
@@ -76,3 +82,5 @@ pub use weft_desired::{
     Seen, Status, Table, TableStatus, Transport, Uplink, Verdict, VxlanPath, VxlanPathState,
     VxlanPaths, exposed_name,
 };
+#[doc(hidden)]
+pub use weft_desired::{Admission, MAX_ADMITTED};

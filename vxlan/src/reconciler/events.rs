@@ -22,6 +22,8 @@ use crate::{
 pub(crate) struct Events {
     route: Subscription,
     rules: Subscription,
+    /// The port ids of the sockets whose rule changes are ignored.
+    ignored: [u32; 2],
     /// Link notifications of the host namespace, for macvlan networks, whose parent links are there.
     parents: Option<Subscription>,
     /// Floating addresses, for which a new neighbour entry means a new owner.
@@ -62,14 +64,26 @@ impl Events {
     pub(crate) fn open(namespace: &Namespace, own: &Netfilter) -> Result<Self, KernelError> {
         let route = Subscription::open(namespace, NETLINK_ROUTE, &ROUTE_GROUPS)?;
         let rules = Subscription::open(namespace, NETLINK_NETFILTER, &[NFNLGRP_NFTABLES])?;
-        rules.ignore_port(own.port())?;
+        let ignored = [own.port(); 2];
+        rules.ignore_ports(ignored)?;
         Ok(Self {
             route,
             rules,
+            ignored,
             parents: None,
             floating: BTreeSet::new(),
             suspects: Suspects::default(),
         })
+    }
+
+    /// Also ignores the rule changes made through the socket with this port id.
+    pub(crate) fn ignore_sibling(&mut self, port: u32) -> Result<(), NetlinkError> {
+        let ignored = [self.ignored[0], port];
+        if ignored != self.ignored {
+            self.rules.ignore_ports(ignored)?;
+            self.ignored = ignored;
+        }
+        Ok(())
     }
 
     /// Also subscribes to link deletions in the host's namespace.

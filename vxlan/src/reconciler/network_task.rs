@@ -1,4 +1,5 @@
-//! The reconciler task of one network. No other task modifies the network's namespace.
+//! The reconciler task of one network. No other task modifies the network's namespace, except to
+//! add [`admissions`](crate::admissions).
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -13,6 +14,7 @@ use weft_model::{Chain, EndpointId, NetworkId, recover};
 use weft_seal::Tunnel;
 
 use crate::{
+    admissions::Registry,
     reconciler::{
         events::{Change, Events, Suspects},
         network::{HostResources, NetworkKernel},
@@ -31,6 +33,7 @@ pub(crate) struct Context {
     pub(crate) resync: Duration,
     pub(crate) status: StatusWriter,
     pub(crate) lost: broadcast::Sender<PortLost>,
+    pub(crate) admissions: Registry,
     pub(crate) guard: watch::Receiver<Guard>,
     /// Notifies the supervisor that a network has been removed and its task can stop.
     pub(crate) idle: mpsc::Sender<NetworkId>,
@@ -243,6 +246,12 @@ impl NetworkTask {
             && let Err(error) = events.follow_parents(&self.context.resources.host)
         {
             tracing::warn!(network = %self.id, error = %Chain(&error), "failed to watch for deleted macvlan parent interfaces");
+        }
+        if let Some(admissions) = &kernel.admissions {
+            self.context.admissions.set(self.id, admissions);
+            if let Err(error) = events.ignore_sibling(admissions.port) {
+                tracing::warn!(network = %self.id, error = %Chain(&error), "failed to filter the notifications of admitted addresses");
+            }
         }
         for (endpoint, sandbox) in lost {
             self.report_lost(endpoint, sandbox);

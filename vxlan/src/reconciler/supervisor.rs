@@ -13,13 +13,14 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_desired::{
-    Counters, FirewallBlocks, FoundPort, Frontend, PathFaults, PortLost, PortTraffic,
+    Admission, Counters, FirewallBlocks, FoundPort, Frontend, PathFaults, PortLost, PortTraffic,
 };
 use weft_model::{Chain, EndpointId, Label, NetworkId, NodeId};
 use weft_seal::Tunnel;
 
 use crate::{
     AttachSpec, Attached, Desired, Flows, Missing, Status, VxlanPaths,
+    admissions::{AdmitError, Registry},
     fast_path::SharedPrograms,
     host::{
         limits,
@@ -98,6 +99,7 @@ pub struct DataPlane {
     egress_sources: watch::Sender<EgressSources>,
     aliases: watch::Receiver<AliasStatus>,
     shortcut_off: watch::Receiver<Option<String>>,
+    admissions: Registry,
 }
 
 impl DataPlane {
@@ -180,6 +182,7 @@ impl DataPlane {
             error,
         };
         tracker.spawn(probes.run(stop.child_token()));
+        let admissions = Registry::default();
         let supervisor = Supervisor {
             context: Context {
                 resources: HostResources {
@@ -193,6 +196,7 @@ impl DataPlane {
                 resync: config.resync,
                 status: status.clone(),
                 lost: lost.clone(),
+                admissions: admissions.clone(),
                 guard: guarded,
                 idle,
             },
@@ -216,7 +220,32 @@ impl DataPlane {
             egress_sources,
             aliases,
             shortcut_off,
+            admissions,
         })
+    }
+
+    /// Lets `endpoint` connect to the addresses of `admissions`, and returns once the kernel has
+    /// them. Skips special addresses and those of hosts and uplinks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the applied state lacks one of the policies for the endpoint, or the write fails.
+    #[doc(hidden)]
+    pub async fn admit(
+        &self,
+        network: NetworkId,
+        endpoint: EndpointId,
+        admissions: Vec<Admission>,
+    ) -> Result<(), AdmitError> {
+        let table = self.admissions.get(network).ok_or(AdmitError::NotApplied)?;
+        table.admit(endpoint, admissions).await
+    }
+
+    /// Subscribes to the events after which earlier admissions may be missing, such as the
+    /// replacement of a network's namespace.
+    #[doc(hidden)]
+    pub fn admission_resets(&self) -> watch::Receiver<()> {
+        self.admissions.renewed.subscribe()
     }
 
     /// Sets the source addresses of networks' egress traffic, at most one for each network and

@@ -13,7 +13,7 @@ use ipnet::IpNet;
 
 pub(crate) use host::{EgressSources, HostState, host_tables, of_host};
 pub(crate) use network::{FOREIGN, NetworkRules, has_egress, network_tables, targets_collide};
-pub(crate) use policy::{has_policies, udp, verdict};
+pub(crate) use policy::{admitted, has_policies, udp, verdict};
 
 use crate::sys::nft::Table;
 

@@ -76,10 +76,31 @@ pub fn redirect_dns(
     udp: u16,
     tcp: u16,
 ) -> Result<DnsRedirect, KernelError> {
+    intercept(sandbox, Target { resolver, udp, tcp }, &[])
+}
+
+/// Like [`redirect_dns`], but only sockets with `mark` can reach Docker's DNS server on its own
+/// ports. The container could otherwise send it the names that the agent refuses.
+#[doc(hidden)]
+pub fn redirect_all_dns(
+    sandbox: &Namespace,
+    resolver: Ipv4Addr,
+    (udp, tcp): (u16, u16),
+    mark: u32,
+) -> Result<DnsRedirect, KernelError> {
     let target = Target { resolver, udp, tcp };
+    intercept(sandbox, target, &target.guard(mark))
+}
+
+fn intercept(
+    sandbox: &Namespace,
+    target: Target,
+    guard: &[Request],
+) -> Result<DnsRedirect, KernelError> {
     let tables = Tables::open(sandbox, &[REDIRECT])?;
-    let (keeper, uses_nat) =
-        install(sandbox, tables, target, [target.intercept(), target.nat(BEFORE_DOCKER)])?;
+    let choices = [target.intercept(), target.nat(BEFORE_DOCKER)];
+    let choices = choices.map(|rules| [&rules[..], guard].concat());
+    let (keeper, uses_nat) = install(sandbox, tables, target, choices)?;
     Ok(DnsRedirect { keeper: Some(keeper), blocks_docker: uses_nat })
 }
 

@@ -28,6 +28,7 @@ mod mtu;
 mod overlay;
 mod paths;
 mod policy;
+mod policy_domains;
 mod policy_egress;
 mod policy_flows;
 mod policy_survival;

@@ -14,9 +14,9 @@ use weft_model::{
 };
 
 use crate::{
-    AddressPair, AttachSpec, Connection, Decision, EgressConnection, HostRules, IngressRoutes,
-    NetworkPolicy, OverlayNetwork, Prefix, RemoteEndpoint, Sandbox, Transport, Uplink, Verdict,
-    sys::ipv6::has_ipv6,
+    AddressPair, AttachSpec, Connection, Decision, EgressConnection, EgressPolicy, HostRules,
+    IngressRoutes, NetworkPolicy, OverlayNetwork, Prefix, RemoteEndpoint, Sandbox, Transport,
+    Uplink, Verdict, sys::ipv6::has_ipv6,
 };
 
 pub(super) fn host() -> HostRules {
@@ -117,9 +117,9 @@ pub(super) fn services() -> NetworkBalance {
     }
 }
 
-/// Returns an inbound and an egress deny policy, with flow recording.
+/// Returns an inbound and an egress deny policy, with flow recording and the rules for domains.
 fn policy() -> NetworkPolicy {
-    let (group, class) = (2, 1);
+    let (group, class) = (2, EgressPolicy::HOST_CLASS);
     let mut policy = NetworkPolicy { record: true, ..NetworkPolicy::default() };
     policy.groups.extend(ips(REMOTE).map(|ip| (ip, group)));
     policy.denied.extend(ips(LOCAL).map(|to| (Connection { group, to, port: None }, name())));

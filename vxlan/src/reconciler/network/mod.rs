@@ -1,5 +1,6 @@
 //! Reconciles everything inside one network's namespace. All methods block.
 
+mod admissions;
 mod balancing;
 mod changes;
 mod connection_counts;
@@ -32,16 +33,17 @@ use self::{
 };
 use crate::{
     Carriage, Missing, OverlayNetwork, Seen, Table, Transport,
+    admissions::Admissions,
     fast_path::{FastPath, SharedPrograms, delete_transit},
     reconciler::pass::Target,
-    rules::{NetworkRules, network_tables},
+    rules::{NetworkRules, admitted, network_tables},
     sandbox::macvlan,
     services::Services,
     sys::{
         ipv6,
         namespace::{Directory, Namespace, namespace_name},
         netlink::Netlink,
-        nft::{self, KernelRules, Nft},
+        nft::{self, KernelRules, Nft, RulesOp},
         reconcile::{KernelError, KernelTable, Pass, TableError, reconcile},
         sysctl::{self, KernelSettings},
     },
@@ -102,6 +104,8 @@ pub(crate) struct NetworkKernel {
     pub(crate) nft: Nft,
     tunnel: TunnelPort,
     rules: nft::RulesCache,
+    /// `None` while the network has no domain policies.
+    pub(crate) admissions: Option<Arc<Admissions>>,
     services: Services,
     /// Whether service tables may exist. Starts as `true`, so that leftovers are checked once.
     has_services: bool,
@@ -183,6 +187,7 @@ impl NetworkKernel {
             host_namespace: host.clone(),
             tunnel: TunnelPort::new(id, tunnel),
             rules: nft::RulesCache::default(),
+            admissions: None,
             services: Services::new(seed),
             has_services: true,
             fast_path: FastPath::new(id, programs, seed),
@@ -454,11 +459,16 @@ impl NetworkKernel {
                 return None;
             }
         };
+        let has_admissions = admissions::has_admissions(goal.network);
         let rules = |part: Part<'_>, owners: &Option<udp_flows::Owners>| {
             let ports = part.ports.values().map(|port| (port.index, &port.identity));
             let mut rules =
                 NetworkRules::of(part.network, goal.pools, goal.connection_limit, ports);
             rules.elements.extend(owners.iter().flat_map(udp_flows::elements));
+            // A part lacks the egress classes, which show whether the map exists.
+            if has_admissions {
+                rules.elements.extend(admitted::senders(part.network));
+            }
             rules
         };
         let NetworkRules { ruleset, elements, keep } = rules(part, &owners);
@@ -475,11 +485,17 @@ impl NetworkKernel {
             tables: network_tables(),
             desired,
         };
-        let pass = reconcile(&mut kernel, |held| match &before {
-            Some(before) => nft::plan_elements(before, &elements, held),
-            None => nft::plan(desired, held, &keep),
+        let mut is_reloaded = false;
+        let pass = reconcile(&mut kernel, |held| {
+            let ops = match &before {
+                Some(before) => nft::plan_elements(before, &elements, held),
+                None => nft::plan(desired, held, &keep),
+            };
+            is_reloaded = matches!(ops[..], [RulesOp::Load { .. }]);
+            ops
         });
         passes.insert(Table::Rules, pass);
+        self.reconcile_admissions(goal, is_reloaded, passes);
         owners
     }
 

@@ -10,9 +10,9 @@ use std::{
 
 use ipnet::IpNet;
 
-use super::{FAMILIES, PolicyRules, look_up, verdict};
+use super::{FAMILIES, PolicyRules, admitted, look_up, verdict};
 use crate::{
-    EgressConnection, NetworkPolicy,
+    EgressConnection, EgressPolicy, NetworkPolicy,
     rules::INET,
     sys::nft::{Chain, Declaration, Field, SetId},
     tables::uplink::UPLINK,
@@ -28,14 +28,19 @@ pub(super) fn add(all: &mut PolicyRules, policy: &NetworkPolicy) {
         all.declare(Declaration::map, map, &format!("classid . mark{port} : mark"));
     }
     for (EgressConnection { group, class, port }, decision) in &egress.decisions {
+        if *class >= EgressPolicy::DOMAIN_CLASS {
+            continue;
+        }
         let key = (Field::Priority(*group), Field::Mark(*class), *port);
         all.insert_verdict(VERDICTS, key, verdict::mark(decision));
     }
 
-    let mut rules = vec![
+    // An allow policy overrides all others, so admitted addresses can come first.
+    let mut rules = if egress.has_domains() { admitted::add(all) } else { Vec::new() };
+    rules.extend([
         format!("meta priority set {}", Field::Priority(NetworkPolicy::UNKNOWN)),
         format!("meta priority set ether saddr map @{}", GROUPS.1),
-    ];
+    ]);
     // The ranges are part of the rules, because kernels differ in how they update interval sets.
     for ((ip, _), is_v6) in FAMILIES.into_iter().zip([false, true]) {
         let ranges = ranges(&egress.classes, is_v6).into_iter().map(|(first, last, class)| {

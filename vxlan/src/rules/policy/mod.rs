@@ -2,8 +2,10 @@
 //!
 //! Policies are map elements, so a connection traverses the same rules regardless of their number.
 //! [`inbound`] and [`egress`] look up a connection's verdict and store it in the packet mark.
+//! [`admitted`] does so for domain policies.
 //! [`verdict`] then counts, records and applies it.
 
+pub(crate) mod admitted;
 mod egress;
 mod inbound;
 pub(crate) mod udp;

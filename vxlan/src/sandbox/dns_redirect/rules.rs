@@ -100,6 +100,19 @@ impl Target {
         [nft::new_table(REDIRECT), chain].into_iter().chain(self.ports().map(rule)).collect()
     }
 
+    /// Builds the rules that let only packets with `mark` use the resolver's other ports. They extend
+    /// the output chain of [`intercept`](Self::intercept) or [`nat`](Self::nat).
+    pub(super) fn guard(self, mark: u32) -> Vec<Request> {
+        let rules = self.ports().into_iter().flat_map(|(protocol, _)| {
+            let [mut own, mut other] = [(); 2]
+                .map(|()| packet(REDIRECT, DADDR_OFFSET, self.resolver, protocol_number(protocol)));
+            own.take_mark(mark).verdict(NF_ACCEPT);
+            other.not_to_port(DNS_PORT).verdict(NF_DROP);
+            [own, other]
+        });
+        rules.map(|rule| nft::new_rule(REDIRECT, "output", &rule.0)).collect()
+    }
+
     fn ports(self) -> [(Protocol, u16); 2] {
         [(Protocol::Udp, self.udp), (Protocol::Tcp, self.tcp)]
     }

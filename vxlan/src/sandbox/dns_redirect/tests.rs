@@ -56,6 +56,22 @@ fn docker_gets_queries_only_while_agent_has_no_socket() {
 }
 
 #[test]
+fn only_marked_socket_reaches_dockers_own_port() {
+    let namespace = sandbox(DOCKER_RULES);
+    let _redirect = redirect_all_dns(&namespace, RESOLVER, (AGENT.1, AGENT.1), 7).unwrap();
+    let docker = Server::bind(&namespace, DOCKER);
+    let agent = Server::bind(&namespace, AGENT);
+    agent.answers(53);
+    let client = inside(&namespace, || UdpSocket::bind("127.0.0.1:0"));
+    assert_eq!(client.send_to(b"no", DOCKER).unwrap_err().kind(), ErrorKind::PermissionDenied);
+    socket2::SockRef::from(&client).set_mark(7).unwrap();
+    client.send_to(b"marked", DOCKER).unwrap();
+    assert_eq!(docker.udp.recv(&mut [0; 9]).unwrap(), b"marked".len());
+    drop(agent);
+    docker.answers(53);
+}
+
+#[test]
 fn containers_own_redirect_wins() {
     for (how, rules) in [(redirect_dns as Start, DOCKER_RULES), (rewrite_dns, "")] {
         let namespace = sandbox(rules);

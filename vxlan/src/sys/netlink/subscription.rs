@@ -36,16 +36,17 @@ impl Subscription {
         })
     }
 
-    /// Drops, in the kernel, the notifications caused by the socket with this port id. Those of a
+    /// Drops, in the kernel, the notifications caused by the sockets with these port ids. Those of a
     /// large nftables transaction would otherwise overflow the queue.
     ///
     /// The filter checks only the first message, because a datagram belongs to one transaction.
-    pub(crate) fn ignore_port(&self, port: u32) -> Result<(), NetlinkError> {
+    pub(crate) fn ignore_ports(&self, [one, other]: [u32; 2]) -> Result<(), NetlinkError> {
         let instruction = |code: u32, jt, jf, k| SockFilter::new(code as u16, jt, jf, k);
         let program = [
             // Classic BPF loads `nlmsg_pid` as a big-endian word.
             instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0, NLMSG_PID_OFFSET),
-            instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0, 1, port.to_be()),
+            instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 1, 0, one.to_be()),
+            instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0, 1, other.to_be()),
             instruction(libc::BPF_RET | libc::BPF_K, 0, 0, 0),
             instruction(libc::BPF_RET | libc::BPF_K, 0, 0, u32::MAX),
         ];

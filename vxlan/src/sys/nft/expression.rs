@@ -64,6 +64,15 @@ impl Expressions {
         )
     }
 
+    /// Matches packets that have `mark`, and clears it.
+    pub(crate) fn take_mark(&mut self, mark: u32) -> &mut Self {
+        self.meta(NFT_META_MARK, Register::ONE).equals(Register::ONE, &mark.to_ne_bytes());
+        self.value(Register::ONE, &[0; 4]).push("meta", |data| {
+            data.number(NFTA_META_KEY, NFT_META_MARK);
+            data.number(NFTA_META_SREG, Register::ONE.0);
+        })
+    }
+
     /// Matches the client's packets in a connection whose destination port was `port` before NAT.
     pub(crate) fn originally_to_port(&mut self, port: u16) -> &mut Self {
         self.push("ct", |data| {

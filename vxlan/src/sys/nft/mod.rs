@@ -25,10 +25,13 @@ pub(crate) use ruleset::{
 pub use socket::NetfilterError;
 pub(crate) use socket::{Netfilter, Request, Response, transaction};
 pub(crate) use tables::{
-    ActualRules, KernelRules, RulesCache, contents, keys, plan, plan_elements,
+    ActualRules, KernelRules, RulesCache, RulesOp, contents, keys, plan, plan_elements,
 };
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, PoisonError},
+};
 
 use self::uapi::*;
 use crate::sys::{namespace::Namespace, netlink::Message, reconcile::KernelError};
@@ -102,30 +105,39 @@ pub(crate) type ChainLabels = BTreeMap<(Table, String), Vec<Option<String>>>;
 pub(crate) struct Nft {
     namespace: Namespace,
     pub(crate) socket: Netfilter,
-    commits: u32,
+    /// Shared with the [siblings](Self::sibling). Locked during a transaction, so that the count
+    /// always agrees with the ruleset generation.
+    commits: Arc<Mutex<u32>>,
 }
 
 impl Nft {
     pub(crate) fn open(namespace: &Namespace) -> Result<Self, NetfilterError> {
         let socket = Netfilter::open(namespace)?;
-        Ok(Self { namespace: namespace.clone(), socket, commits: 0 })
+        Ok(Self { namespace: namespace.clone(), socket, commits: Arc::default() })
+    }
+
+    /// Opens a second connection. The transactions of either do not count as foreign for the other.
+    pub(crate) fn sibling(&self) -> Result<Self, NetfilterError> {
+        Ok(Self { commits: Arc::clone(&self.commits), ..Self::open(&self.namespace)? })
     }
 
     /// Loads `script` with the `nft` binary as one atomic transaction.
     pub(crate) fn load(&mut self, script: &str) -> Result<(), KernelError> {
-        let before = self.generation()?;
+        let mut commits = self.commits.lock().unwrap_or_else(PoisonError::into_inner);
+        let before = generation(&mut self.socket)?;
         load(&self.namespace, script)?;
         // A script that changes nothing does not advance the generation.
-        let changed = self.generation()? != before;
-        self.commits = self.commits.wrapping_add(u32::from(changed));
+        let changed = generation(&mut self.socket)? != before;
+        *commits = commits.wrapping_add(u32::from(changed));
         Ok(())
     }
 
     /// Applies `requests` as one atomic transaction.
     pub(crate) fn commit(&mut self, requests: &[Request]) -> Result<(), NetfilterError> {
         if !requests.is_empty() {
+            let mut commits = self.commits.lock().unwrap_or_else(PoisonError::into_inner);
             self.socket.commit(requests)?;
-            self.commits = self.commits.wrapping_add(1);
+            *commits = commits.wrapping_add(1);
         }
         Ok(())
     }
@@ -148,14 +160,8 @@ impl Nft {
     /// Returns a wrapping count of other programs' transactions in the namespace. While the count
     /// is unchanged, no other program has modified any rule.
     pub(crate) fn foreign_transactions(&mut self) -> Result<u32, NetfilterError> {
-        Ok(self.generation()?.wrapping_sub(self.commits))
-    }
-
-    /// Returns the namespace's ruleset generation, which every transaction advances.
-    fn generation(&mut self) -> Result<u32, NetfilterError> {
-        let response = self.socket.get(&request(NFT_MSG_GETGEN, None, Writer::default()))?;
-        // The kernel never uses generation zero.
-        Ok(attribute(&response.body, NFTA_GEN_ID).and_then(number).unwrap_or_default())
+        let commits = self.commits.lock().unwrap_or_else(PoisonError::into_inner);
+        Ok(generation(&mut self.socket)?.wrapping_sub(*commits))
     }
 
     /// Returns the subset of `tables` that exists in the kernel.
@@ -238,6 +244,13 @@ impl Nft {
         });
         Ok(sets.collect())
     }
+}
+
+/// Returns the namespace's ruleset generation, which every transaction advances.
+fn generation(socket: &mut Netfilter) -> Result<u32, NetfilterError> {
+    let response = socket.get(&request(NFT_MSG_GETGEN, None, Writer::default()))?;
+    // The kernel never uses generation zero.
+    Ok(attribute(&response.body, NFTA_GEN_ID).and_then(number).unwrap_or_default())
 }
 
 /// Returns the name of the table that an nftables notification concerns, or `None` for the message

@@ -1,0 +1,247 @@
+//! Tracks a network's admitted addresses, and plans the changes to their map elements. Performs no
+//! I/O.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher},
+    net::IpAddr,
+    time::Instant,
+};
+
+use ipnet::IpNet;
+use weft_desired::{Admission, MAX_ADMITTED, surplus};
+use weft_model::{Label, PolicyPort, is_admissible};
+
+use crate::{
+    OverlayNetwork,
+    rules::{admitted, verdict},
+};
+
+/// Map elements, from a sender, an address and a port to the mark of the responsible policy.
+pub(super) type Elements = BTreeMap<(u32, IpAddr, Option<PolicyPort>), u32>;
+
+/// The admissions that are in the kernel.
+#[derive(Debug, Default)]
+pub(super) struct Ledger {
+    senders: BTreeMap<u32, Sender>,
+    reserved: Reserved,
+}
+
+/// What the desired state lets DNS answers admit.
+#[derive(Debug)]
+pub(super) struct Permissions {
+    grants: BTreeMap<u32, Vec<Grant>>,
+    reserved: Reserved,
+}
+
+/// A change to the kernel's maps. Elements that are equal on both sides stay.
+#[derive(Debug, Default)]
+pub(super) struct Change {
+    pub(super) before: Elements,
+    pub(super) after: Elements,
+}
+
+/// The entries that a [`Change`] adds or extends.
+#[derive(Debug)]
+pub(super) struct Additions(BTreeMap<IpAddr, Entry>);
+
+#[derive(Debug, Default)]
+struct Sender {
+    /// In the order of the policies' names.
+    grants: Vec<Grant>,
+    entries: BTreeMap<IpAddr, Entry>,
+}
+
+/// A port that a domain policy opens for a sender.
+#[derive(Debug, Eq, PartialEq)]
+struct Grant {
+    policy: Label,
+    mark: u32,
+    port: Option<PolicyPort>,
+}
+
+#[derive(Clone, Debug)]
+struct Entry {
+    /// The marks of the policies that admit the address.
+    marks: Vec<u32>,
+    /// A hash of the name that was last answered with the address.
+    name: u64,
+    /// The time of the last known answer or connection.
+    used: Instant,
+}
+
+/// The addresses that no name admits.
+#[derive(Debug, Default, Eq, PartialEq)]
+struct Reserved {
+    hosts: BTreeSet<IpAddr>,
+    pools: Vec<IpNet>,
+}
+
+impl Permissions {
+    pub(super) fn of(network: &OverlayNetwork, pools: &[IpNet]) -> Self {
+        let egress = &network.policy.egress;
+        let mut marks = BTreeMap::new();
+        let grants = network.ports.iter().filter_map(|(endpoint, port)| {
+            let decisions = egress.domain_decisions(*egress.groups.get(&port.mac)?);
+            let grants = decisions.filter_map(|(port, decision)| {
+                let mark = *marks.entry(decision).or_insert_with(|| verdict::mark(decision));
+                Some(Grant { policy: decision.policy.clone()?, mark, port })
+            });
+            Some((admitted::sender(*endpoint), grants.collect()))
+        });
+        let reserved = Reserved { hosts: egress.hosts().collect(), pools: pools.to_vec() };
+        Self { grants: grants.collect(), reserved }
+    }
+}
+
+impl Ledger {
+    /// Marks the admissions that are in the kernel as used, and returns the others. Omits those of
+    /// reserved addresses. Returns `None` if `sender` lacks one of the policies.
+    pub(super) fn refresh(
+        &mut self,
+        sender: u32,
+        admissions: Vec<Admission>,
+        now: Instant,
+    ) -> Option<Vec<Admission>> {
+        let Sender { grants, entries } = self.senders.get_mut(&sender)?;
+        let mut missing = Vec::new();
+        for admission in admissions {
+            let mark = mark_of(grants, &admission.policy)?;
+            match entries.get_mut(&admission.address) {
+                Some(entry) if entry.marks.contains(&mark) => {
+                    (entry.name, entry.used) = (hash(&admission.name), now);
+                }
+                _ if self.reserved.contains(admission.address) => {}
+                _ => missing.push(admission),
+            }
+        }
+        Some(missing)
+    }
+
+    /// Returns whether `count` more addresses could exceed the sender's limit.
+    pub(super) fn lacks_room(&self, sender: u32, count: usize) -> bool {
+        self.senders.get(&sender).is_some_and(|own| own.entries.len() + count > MAX_ADMITTED)
+    }
+
+    /// Records the time of the sender's last connection to `address`.
+    pub(super) fn note_use(&mut self, sender: u32, address: IpAddr, time: Instant) {
+        if let Some(entry) =
+            self.senders.get_mut(&sender).and_then(|it| it.entries.get_mut(&address))
+        {
+            entry.used = entry.used.max(time);
+        }
+    }
+
+    /// Plans the `missing` admissions. They count once they are [confirmed](Self::confirm), but the
+    /// addresses that make room for them are evicted at once.
+    pub(super) fn plan(
+        &mut self,
+        sender: u32,
+        missing: &[Admission],
+        now: Instant,
+    ) -> (Change, Additions) {
+        let (mut change, mut added) = (Change::default(), BTreeMap::new());
+        let Some(Sender { grants, entries }) = self.senders.get_mut(&sender) else {
+            return (change, Additions(added));
+        };
+        for Admission { address, name, policy } in missing {
+            if added.len() < MAX_ADMITTED || added.contains_key(address) {
+                let entry = added.entry(*address).or_insert_with(|| {
+                    let marks = entries.get(address).map(|it| it.marks.clone()).unwrap_or_default();
+                    Entry { marks, name: hash(name), used: now }
+                });
+                entry.marks.extend(mark_of(grants, policy).filter(|it| !entry.marks.contains(it)));
+            }
+        }
+        if entries.len() + added.len() > MAX_ADMITTED {
+            let others = entries.iter().filter(|(address, _)| !added.contains_key(address));
+            let others = others.map(|(address, entry)| (*address, entry.name, entry.used));
+            let evicted = surplus(others.collect(), KEPT.min(MAX_ADMITTED - added.len()));
+            for (address, entry) in evicted.iter().filter_map(|it| entries.remove_entry(it)) {
+                entry.expand((sender, address), grants, &mut change.before);
+            }
+        }
+        for (address, entry) in &added {
+            if let Some(known) = entries.get(address) {
+                known.expand((sender, *address), grants, &mut change.before);
+            }
+            entry.expand((sender, *address), grants, &mut change.after);
+        }
+        (change, Additions(added))
+    }
+
+    pub(super) fn confirm(&mut self, sender: u32, Additions(added): Additions) {
+        if let Some(own) = self.senders.get_mut(&sender) {
+            own.entries.extend(added);
+        }
+    }
+
+    /// Takes over the elements that a previous agent has left.
+    pub(super) fn adopt(&mut self, found: &Elements, now: Instant) {
+        for ((sender, address, _), mark) in found {
+            let entries = &mut self.senders.entry(*sender).or_default().entries;
+            let new = || Entry { marks: Vec::new(), name: 0, used: now };
+            let marks = &mut entries.entry(*address).or_insert_with(new).marks;
+            if !marks.contains(mark) {
+                marks.push(*mark);
+            }
+        }
+    }
+
+    /// Drops the admissions that `permissions` no longer covers. If the kernel's elements were read,
+    /// `found` has them, and the change also repairs them.
+    pub(super) fn restrict(&mut self, permissions: Permissions, found: Option<Elements>) -> Change {
+        let Permissions { mut grants, reserved } = permissions;
+        let (is_read, mut change) = (found.is_some(), Change::default());
+        let checks_all = is_read || reserved != self.reserved;
+        for sender in grants.keys() {
+            self.senders.entry(*sender).or_default();
+        }
+        self.senders.retain(|sender, own| {
+            let granted = grants.remove(sender).unwrap_or_default();
+            if checks_all || granted != own.grants {
+                own.entries.retain(|address, entry| {
+                    if !is_read {
+                        entry.expand((*sender, *address), &own.grants, &mut change.before);
+                    }
+                    let is_granted = |mark: &u32| granted.iter().any(|grant| grant.mark == *mark);
+                    entry.marks.retain(|mark| is_granted(mark) && !reserved.contains(*address));
+                    entry.expand((*sender, *address), &granted, &mut change.after);
+                    !entry.marks.is_empty()
+                });
+                own.grants = granted;
+            }
+            !own.grants.is_empty()
+        });
+        self.reserved = reserved;
+        Change { before: found.unwrap_or(change.before), after: change.after }
+    }
+}
+
+impl Entry {
+    /// Adds the entry's elements to `all`. The first policy that opens a port is responsible for it.
+    fn expand(&self, (sender, address): (u32, IpAddr), grants: &[Grant], all: &mut Elements) {
+        for grant in grants.iter().filter(|grant| self.marks.contains(&grant.mark)) {
+            all.entry((sender, address, grant.port)).or_insert(grant.mark);
+        }
+    }
+}
+
+impl Reserved {
+    fn contains(&self, address: IpAddr) -> bool {
+        !is_admissible(address)
+            || self.hosts.contains(&address)
+            || self.pools.iter().any(|pool| pool.contains(&address))
+    }
+}
+
+fn mark_of(grants: &[Grant], policy: &Label) -> Option<u32> {
+    grants.iter().find(|grant| grant.policy == *policy).map(|grant| grant.mark)
+}
+
+fn hash(name: &str) -> u64 {
+    BuildHasherDefault::<DefaultHasher>::default().hash_one(name)
+}
+
+/// The number of addresses that an eviction leaves, so that few answers need one.
+const KEPT: usize = MAX_ADMITTED / 8 * 7;

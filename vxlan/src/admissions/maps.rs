@@ -1,0 +1,107 @@
+//! Reads and changes the elements of the [admission maps](crate::rules::admitted).
+
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    time::{Duration, Instant},
+};
+
+use weft_model::{PolicyPort, differences};
+
+use super::ledger::{Change, Elements};
+use crate::{
+    rules::admitted::{MAPS, USE_TIMEOUT, USED},
+    sys::{
+        nft::{
+            Field, Nft, Value, address_of, attribute, bytes, change_elements, contents, elements,
+            elements_of, long, nested, protocol_of,
+            uapi::{
+                NFT_MSG_DELSETELEM, NFT_MSG_NEWSETELEM, NFTA_DATA_VALUE, NFTA_SET_ELEM_EXPIRATION,
+                NFTA_SET_ELEM_KEY,
+            },
+        },
+        reconcile::KernelError,
+    },
+};
+
+pub(super) fn read(nft: &mut Nft) -> Result<Elements, KernelError> {
+    let mut all = Elements::new();
+    for (maps, width) in MAPS.into_iter().zip([4, 16]) {
+        for map in maps {
+            all.extend(contents(nft, map)?.iter().filter_map(|(key, mark)| {
+                Some((decode(key, width)?, u32::from_ne_bytes(*mark.first_chunk()?)))
+            }));
+        }
+    }
+    Ok(all)
+}
+
+/// Applies `change` in one transaction.
+pub(super) fn apply(nft: &mut Nft, Change { before, after }: &Change) -> Result<(), KernelError> {
+    let mut items: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (&(sender, address, port), old, new) in differences(before, after) {
+        let map = MAPS[usize::from(address.is_ipv6())][usize::from(port.is_none())];
+        let key = encode(sender, address, port);
+        if old.is_some() {
+            items.entry((0, NFT_MSG_DELSETELEM, map)).or_default().push((key.clone(), Value::None));
+        }
+        if let Some(mark) = new {
+            let mark = Value::Data(bytes(&[Field::Mark(*mark)]));
+            items.entry((1, NFT_MSG_NEWSETELEM, map)).or_default().push((key, mark));
+        }
+    }
+    let requests = items
+        .iter()
+        .flat_map(|((_, kind, (table, name)), items)| change_elements(*kind, *table, name, items));
+    Ok(nft.commit(&requests.collect::<Vec<_>>())?)
+}
+
+/// Returns the time of the sender's last connection to each address that it has used recently.
+pub(super) fn uses(nft: &mut Nft, sender: u32) -> Result<BTreeMap<IpAddr, Instant>, KernelError> {
+    let (now, mut all) = (Instant::now(), BTreeMap::new());
+    let gather = |found: &mut Vec<_>, body: &[u8]| {
+        found.extend(elements(body).filter_map(|element| {
+            let key = nested(element, &[NFTA_SET_ELEM_KEY, NFTA_DATA_VALUE])?;
+            let address = address_of(key.strip_prefix(&sender.to_ne_bytes())?)?;
+            let left = Duration::from_millis(long(attribute(element, NFTA_SET_ELEM_EXPIRATION)?)?);
+            Some((address, now.checked_sub(USE_TIMEOUT.saturating_sub(left))?))
+        }));
+    };
+    for (table, name) in USED {
+        all.extend(nft.socket.gather(&elements_of(table, name), gather)?);
+    }
+    Ok(all)
+}
+
+pub(super) fn clear_uses(
+    nft: &mut Nft,
+    sender: u32,
+    addresses: impl Iterator<Item = IpAddr>,
+) -> Result<(), KernelError> {
+    let mut keys = [Vec::new(), Vec::new()];
+    addresses.for_each(|it| keys[usize::from(it.is_ipv6())].push(encode(sender, it, None)));
+    Ok(USED.into_iter().zip(keys).try_for_each(|(set, keys)| nft.delete_expiring(set, keys))?)
+}
+
+fn encode(sender: u32, address: IpAddr, port: Option<PolicyPort>) -> Vec<u8> {
+    let mut fields = vec![Field::Priority(sender), Field::Ip(address)];
+    if let Some(PolicyPort { protocol, port }) = port {
+        fields.extend([Field::Protocol(protocol), Field::Port(port.get())]);
+    }
+    bytes(&fields)
+}
+
+/// Reverses [`encode`] for an address of `width` bytes.
+fn decode(key: &[u8], width: usize) -> Option<(u32, IpAddr, Option<PolicyPort>)> {
+    let (sender, rest) = key.split_first_chunk()?;
+    let (address, rest) = rest.split_at_checked(width)?;
+    let port = match *rest {
+        [] => None,
+        [protocol, _, _, _, high, low, _, _] => Some(PolicyPort {
+            protocol: protocol_of(protocol)?,
+            port: u16::from_be_bytes([high, low]).try_into().ok()?,
+        }),
+        _ => return None,
+    };
+    Some((u32::from_ne_bytes(*sender), address_of(address)?, port))
+}

@@ -1,0 +1,166 @@
+//! Writes the addresses that DNS answers admit into a network's nftables maps.
+//!
+//! An answer waits for its addresses, so they bypass the network's task, whose passes can wait for
+//! other kernel locks. That task only adopts, repairs and revokes admissions. An address that is
+//! already admitted needs no system call, and does not wait for other writes.
+
+mod ledger;
+mod maps;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    time::Instant,
+};
+
+use ipnet::IpNet;
+use tokio::{sync::watch, task};
+use weft_desired::Admission;
+use weft_model::{EndpointId, NetworkId};
+
+use self::ledger::{Ledger, Permissions};
+use crate::{
+    OverlayNetwork,
+    rules::admitted,
+    sys::{namespace::Namespace, netlink::Netlink, nft::Nft, reconcile::KernelError},
+};
+
+/// The admissions of every network that has domain policies. Clones share the same entries.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Registry {
+    networks: Arc<Mutex<BTreeMap<NetworkId, Weak<Admissions>>>>,
+    /// Changes when a network's entry is new, and so may lack earlier admissions.
+    pub(crate) renewed: watch::Sender<()>,
+}
+
+impl Registry {
+    pub(crate) fn set(&self, network: NetworkId, admissions: &Arc<Admissions>) {
+        let mut all = lock(&self.networks);
+        all.retain(|_, other| other.strong_count() > 0);
+        let before = all.insert(network, Arc::downgrade(admissions));
+        if before.is_none_or(|before| before.as_ptr() != Arc::as_ptr(admissions)) {
+            self.renewed.send_replace(());
+        }
+    }
+
+    pub(crate) fn get(&self, network: NetworkId) -> Option<Arc<Admissions>> {
+        lock(&self.networks).get(&network)?.upgrade()
+    }
+}
+
+/// The admissions of one network.
+#[derive(Debug)]
+pub(crate) struct Admissions {
+    /// Never locked during a system call. Only the holder of `writer` adds or removes entries.
+    ledger: Mutex<Ledger>,
+    writer: Arc<tokio::sync::Mutex<Writer>>,
+    /// The port id of the writer's nftables socket.
+    pub(crate) port: u32,
+}
+
+#[derive(Debug)]
+struct Writer {
+    nft: Nft,
+    host: Netlink,
+    is_adopted: bool,
+    /// The count of other programs' transactions when the maps last matched the ledger.
+    matched: Option<u32>,
+}
+
+impl Admissions {
+    /// Opens the sockets. `nft` is the connection of the network's task.
+    pub(crate) fn open(nft: &Nft, host: &Namespace) -> Result<Self, KernelError> {
+        let (nft, host) = (nft.sibling()?, Netlink::open(host)?);
+        let port = nft.socket.port();
+        let writer = Writer { nft, host, is_adopted: false, matched: None };
+        Ok(Self { ledger: Mutex::default(), writer: Arc::new(writer.into()), port })
+    }
+
+    /// Revokes the admissions that `network` no longer permits, and restores missing ones. Blocks.
+    pub(crate) fn reconcile(
+        &self,
+        network: &OverlayNetwork,
+        pools: &[IpNet],
+        is_reloaded: bool,
+    ) -> Result<(), KernelError> {
+        let permissions = Permissions::of(network, pools);
+        // The preflight check runs on an async thread, where only an attempt to lock is allowed.
+        let mut writer = self.writer.try_lock().unwrap_or_else(|_| self.writer.blocking_lock());
+        let matched = writer.matched.take();
+        let foreign = writer.nft.foreign_transactions()?;
+        let is_current = matched == Some(foreign) && !is_reloaded;
+        let found = (!is_current).then(|| maps::read(&mut writer.nft)).transpose()?;
+        if let Some(found) = found.as_ref().filter(|_| !writer.is_adopted) {
+            lock(&self.ledger).adopt(found, Instant::now());
+            writer.is_adopted = true;
+        }
+        let change = lock(&self.ledger).restrict(permissions, found);
+        maps::apply(&mut writer.nft, &change)?;
+        writer.matched = Some(foreign);
+        Ok(())
+    }
+
+    /// Returns once the kernel has `admissions`, except those of reserved addresses. Cancel-safe.
+    pub(crate) async fn admit(
+        self: Arc<Self>,
+        endpoint: EndpointId,
+        admissions: Vec<Admission>,
+    ) -> Result<(), AdmitError> {
+        let sender = admitted::sender(endpoint);
+        let missing = self.missing(sender, admissions)?;
+        if missing.is_empty() {
+            return Ok(());
+        }
+        // Waiting here keeps a slow kernel from occupying a thread for each query.
+        let mut writer = Arc::clone(&self.writer).lock_owned().await;
+        let written = task::spawn_blocking(move || self.write(&mut writer, sender, missing));
+        written.await.unwrap_or(Err(AdmitError::NotApplied))
+    }
+
+    fn missing(&self, sender: u32, all: Vec<Admission>) -> Result<Vec<Admission>, AdmitError> {
+        lock(&self.ledger).refresh(sender, all, Instant::now()).ok_or(AdmitError::NotApplied)
+    }
+
+    fn write(
+        &self,
+        writer: &mut Writer,
+        sender: u32,
+        admissions: Vec<Admission>,
+    ) -> Result<(), AdmitError> {
+        // An earlier writer may have admitted the addresses, or revoked the policy.
+        let mut missing = self.missing(sender, admissions)?;
+        // The desired state lists only some of this host's addresses.
+        let own = writer.host.all_addresses().map_err(KernelError::from)?;
+        missing.retain(|it| own.iter().all(|(_, prefix)| prefix.ip != it.address));
+
+        let lacks_room = lock(&self.ledger).lacks_room(sender, missing.len());
+        let uses = if lacks_room { maps::uses(&mut writer.nft, sender)? } else { BTreeMap::new() };
+        let (change, additions) = {
+            let mut ledger = lock(&self.ledger);
+            uses.iter().for_each(|(address, time)| ledger.note_use(sender, *address, *time));
+            ledger.plan(sender, &missing, Instant::now())
+        };
+        // After a failure, the maps may still have the evicted addresses.
+        let matched = writer.matched.take();
+        maps::apply(&mut writer.nft, &change)?;
+        writer.matched = matched;
+        lock(&self.ledger).confirm(sender, additions);
+        // The ledger has the times now. This bounds the sender's share of the set.
+        Ok(maps::clear_uses(&mut writer.nft, sender, uses.into_keys())?)
+    }
+}
+
+/// An error admitting the addresses of a DNS answer.
+#[derive(Debug, thiserror::Error)]
+#[doc(hidden)]
+pub enum AdmitError {
+    /// The caller can retry after the data plane's next status.
+    #[error("the network's rules do not have the policy yet")]
+    NotApplied,
+    #[error(transparent)]
+    Kernel(#[from] KernelError),
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -203,6 +203,7 @@ impl Agent {
             served: names.clone(),
         };
         let (task, control, snapshots) = control::Task::new(core, inputs, outputs, &env.tracker);
+        resolver::apply_policies(env, &listeners, control.follow(Input::Workloads)).await;
         env.spawn(|stop| sandbox_listeners.keep(control.follow(Input::Endpoints), stop));
         let cluster = control.follow(Input::Cluster);
         encryption.follow(Arc::clone(&carrier), cluster, revoked, env.stop.child_token());

@@ -2,10 +2,14 @@
 //!
 //! The core publishes a directory of names, which `weft-dns` serves. This module opens the sockets
 //! for that server: [`Listeners`] on the gateway addresses in each network's namespace, and
-//! [`sandboxes`] at 127.0.0.11 inside each container.
+//! [`sandboxes`] at 127.0.0.11 inside each container. `egress` applies egress policies to the queries
+//! for external names, and `lookups` records their answers.
 
+pub(crate) mod egress;
 pub mod history;
 mod hold;
+#[allow(dead_code, reason = "`weft flows` does not read the lookups yet")]
+pub(crate) mod lookups;
 mod netns_paths;
 pub mod sandboxes;
 
@@ -18,10 +22,11 @@ use std::{
 
 use tokio::sync::{Mutex, watch};
 use tokio_util::task::TaskTracker;
-use weft_dns::{Counters, EngineNetwork, Fallback, QueryFailure, Server};
+use weft_dns::{Counters, EngineNetwork, Fallback, Gate, QueryFailure, Server};
 use weft_model::{Chain, NetworkId};
 use weft_vxlan::{DataPlane, Namespace};
 
+use self::lookups::Lookups;
 use crate::api::{
     findings::{Found, Reporter, found},
     types::FindingId,
@@ -39,6 +44,7 @@ pub struct Listeners {
     /// The last error of each network whose listener failed to start.
     faults: Arc<std::sync::Mutex<BTreeMap<NetworkId, (String, Reporter)>>>,
     counters: Counters,
+    lookups: Lookups,
     tracker: TaskTracker,
 }
 
@@ -51,8 +57,17 @@ struct Served {
 impl Listeners {
     pub fn new(plane: DataPlane, server: Server, tracker: TaskTracker) -> Self {
         let (counters, server) = (server.counters().clone(), Arc::new(Mutex::new(server)));
-        let (served, faults) = Default::default();
-        Self { plane, server, served, faults, counters, tracker }
+        let (served, faults, lookups) = Default::default();
+        Self { plane, server, served, faults, counters, lookups, tracker }
+    }
+
+    /// Returns the external names that this host's containers have queried.
+    pub(crate) fn lookups(&self) -> &Lookups {
+        &self.lookups
+    }
+
+    pub(crate) async fn set_gate(&self, gate: Arc<dyn Gate>) {
+        self.server.lock().await.set_gate(gate);
     }
 
     /// Returns the data plane, which owns the namespaces that the sockets are bound in.

@@ -99,7 +99,9 @@ pub(crate) fn is_chained(labels: &Labels) -> bool {
 
 /// Returns the labels that the policies of `network` select.
 pub(crate) fn selected(cluster: &Cluster, network: NetworkId) -> Selected {
-    let selectors = cluster.policies(network).flat_map(|(_, policy)| [&policy.from, &policy.to]);
+    let selectors = cluster.policies(network).flat_map(|(_, policy)| {
+        [&policy.from].into_iter().chain((!policy.is_egress()).then_some(&policy.to))
+    });
     selectors.flat_map(|selector| selector.labels.clone()).collect()
 }
 

@@ -6,12 +6,14 @@
 //! without I/O. Queries for external names go to the host's [`Resolvers`]. [`Counters`] records the
 //! outcomes for the agent's metrics.
 
+mod addresses;
 mod batch;
 mod config;
 mod counters;
 mod exchange;
 mod failures;
 mod fallback;
+mod gate;
 mod inflight;
 mod limiter;
 mod lookup;
@@ -31,6 +33,8 @@ pub use counters::{Counters, QueryCounts, Snapshot, UpstreamCounts};
 #[doc(hidden)]
 pub use failures::QueryFailure;
 pub use fallback::{Fallback, Open};
+#[doc(hidden)]
+pub use gate::{Gate, GateFuture, Route};
 #[doc(hidden)]
 pub use limiter::ClientKey;
 pub use limiter::Share;

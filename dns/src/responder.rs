@@ -1,7 +1,11 @@
 //! Transport-independent query processing for one listener: local answers, queueing, forwarding and
 //! counting.
 
-use std::{net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    net::IpAddr,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use tokio::{
     sync::watch,
@@ -16,14 +20,16 @@ use weft_zone::{
 };
 
 use crate::{
+    addresses::addresses,
     config::{Config, TcpLimits},
     counters::{Counters, QueryCounters},
     failures::Cause,
     fallback::Fallback,
+    gate::{Gate, Route},
     limiter::{ClientKey, Limiter, Slot},
     message::{is_failure, name_of},
     search_guard::SearchGuard,
-    upstream::{Resolved, Upstream},
+    upstream::{Resolved, Servers, Upstream},
 };
 
 /// State shared by all listeners.
@@ -36,6 +42,7 @@ pub(crate) struct Shared {
     pub(crate) queries: Limiter,
     pub(crate) connections: Limiter,
     pub(crate) search_guard: SearchGuard,
+    pub(crate) gate: OnceLock<Arc<dyn Gate>>,
     pub(crate) counters: Counters,
 }
 
@@ -213,6 +220,19 @@ impl Responder {
             self.counters.nxdomain.increment();
             return nxdomain(&forward.query);
         }
+        let gate = self.shared.gate.get().filter(|_| !self.is_engine_name(&name));
+        let route = match gate {
+            Some(gate) => gate.route((asker.network, asker.address), &name).await,
+            None => Some(Route::default()),
+        };
+        let Some(route) = route else {
+            self.counters.nxdomain.increment();
+            return nxdomain(&forward.query);
+        };
+        let servers = self.servers(&route, forward.scope, &name);
+        // A restricted container could forge an answer from inside its sandbox.
+        let gate =
+            gate.filter(|_| route.servers.is_none() || !matches!(servers, Servers::Sandbox(_)));
         let ttl = self.shared.config.ttl.min(MAX_NEGATIVE_TTL);
         let is_single = forward.scope == Scope::Single;
         let denied = || {
@@ -220,15 +240,22 @@ impl Responder {
             denial(&forward.query, directory.domain(), ttl)
         };
         let started = Instant::now();
-        let resolved = upstream.resolve(forward, asker.transport, &self.resolvers).await;
+        let resolved = upstream.resolve(forward, asker.transport, servers).await;
         // Working servers also fail for single labels, and for the reverse names of private ranges.
         if !is_single && !name.ends_with(".arpa") {
-            self.track_outage(forward, (key, &name), &resolved, started.elapsed());
+            self.track_outage((forward, servers), (key, &name), &resolved, started.elapsed());
         }
         match resolved {
             Resolved::Reply(reply) if is_single && is_failure(&reply) => denied(),
             Resolved::TimedOut | Resolved::NoServer if is_single => denied(),
             Resolved::Reply(mut reply) => {
+                if let Some((gate, endpoint)) = gate.zip(route.endpoint) {
+                    let (client, found) = ((asker.network, asker.address), addresses(&reply));
+                    if !found.is_empty() && !gate.admit(client, endpoint, &name, &found).await {
+                        self.counters.failed.increment();
+                        return servfail(&forward.query);
+                    }
+                }
                 if forward.scope != Scope::Public && is_denial(&reply) {
                     shorten_denial(&mut reply, ttl);
                 }
@@ -249,18 +276,39 @@ impl Responder {
         }
     }
 
+    /// Returns whether `name` belongs to a container on one of the engine's own networks.
+    fn is_engine_name(&self, name: &str) -> bool {
+        self.has_engine_network(|network| network.has_own_name(name))
+    }
+
+    fn has_engine_network(&self, test: impl Fn(&EngineNetwork) -> bool) -> bool {
+        self.engine.as_ref().is_some_and(|engine| engine.networks.borrow().iter().any(test))
+    }
+
+    fn servers<'a>(&'a self, route: &'a Route, scope: Scope, name: &str) -> Servers<'a> {
+        // The engine also knows reverse names and Swarm's services on its own networks.
+        let may_be_local = !route.admits
+            && (scope == Scope::Single || name.ends_with(".arpa"))
+            && self.has_engine_network(|network| matches!(network, EngineNetwork::Own(_)));
+        match route.servers.as_deref().filter(|_| !may_be_local) {
+            Some([]) => Servers::Host,
+            Some(chosen) => Servers::Chosen(chosen),
+            None if self.resolvers.is_empty() => Servers::Host,
+            None => Servers::Sandbox(&self.resolvers),
+        }
+    }
+
     fn track_outage(
         &self,
-        forward: &Forward,
+        (forward, servers): (&Forward, Servers<'_>),
         (client, name): (ClientKey, &str),
         resolved: &Resolved,
         took: Duration,
     ) {
         let Shared { upstream, counters, .. } = &*self.shared;
-        let cause = if self.resolvers.is_empty() {
-            Cause::HostServers(upstream.servers(forward).0)
-        } else {
-            Cause::OwnServers(client)
+        let cause = match servers {
+            Servers::Host => Cause::HostServers(upstream.servers(forward).0),
+            Servers::Chosen(_) | Servers::Sandbox(_) => Cause::OwnServers(client),
         };
         match resolved {
             Resolved::NoServer => {}

@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     io,
     net::{IpAddr, SocketAddr},
-    sync::Arc,
+    sync::{Arc, OnceLock},
 };
 
 use tokio::{net::TcpListener, sync::watch, time::Instant};
@@ -16,6 +16,7 @@ use crate::{
     config::Config,
     counters::Counters,
     fallback::Fallback,
+    gate::Gate,
     limiter::Limiter,
     resolvers::Resolvers,
     responder::{Engine, Responder, Shared},
@@ -58,12 +59,19 @@ impl Server {
             queries: Limiter::new(config.upstream.queries),
             connections: Limiter::new(config.tcp.connections),
             search_guard: SearchGuard::new(Instant::now()),
+            gate: OnceLock::new(),
             config,
             directory,
             counters,
         };
         let (shared, udp) = (Arc::new(shared), UdpThread::start()?);
         Ok(Self { shared, udp, tracker, cancel, listeners: BTreeMap::new() })
+    }
+
+    /// Passes all queries for external names through `gate`. Only the first call has an effect.
+    #[doc(hidden)]
+    pub fn set_gate(&self, gate: Arc<dyn Gate>) {
+        self.shared.gate.get_or_init(|| gate);
     }
 
     /// Serves `network` on a UDP and a TCP socket. Must be called within a Tokio runtime.

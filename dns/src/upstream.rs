@@ -58,6 +58,17 @@ pub(crate) enum Resolved {
     NoServer,
 }
 
+/// The servers that a query is forwarded to.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Servers<'a> {
+    /// The host's resolvers.
+    Host,
+    /// A sandbox's own resolvers, queried from the host's namespace.
+    Chosen(&'a [SocketAddr]),
+    /// A sandbox's own resolvers, queried from its namespace.
+    Sandbox(&'a [Fallback]),
+}
+
 /// A client for the upstream DNS servers.
 #[derive(Debug)]
 pub(crate) struct Upstream {
@@ -94,16 +105,20 @@ impl Upstream {
         self.servers(forward).0.iter().any(|s| std::net::UdpSocket::bind((s.ip(), 0)).is_ok())
     }
 
-    /// Forwards a query to the sandbox's resolvers in `inside`, or to the host's resolvers if
-    /// `inside` is empty.
+    /// Forwards a query to `servers`.
     pub(crate) async fn resolve(
         &self,
         forward: &Forward,
         transport: Transport,
-        inside: &[Fallback],
+        servers: Servers<'_>,
     ) -> Resolved {
         self.counters.queries.increment();
-        let resolved = if inside.is_empty() {
+        let own: Vec<_> = match servers {
+            Servers::Host => Vec::new(),
+            Servers::Chosen(all) => all.iter().copied().map(Target::Host).collect(),
+            Servers::Sandbox(all) => all.iter().cloned().map(Target::Sandbox).collect(),
+        };
+        let resolved = if own.is_empty() {
             let (servers, is_implied) = self.servers(forward);
             if servers.is_empty() {
                 self.counters.without_server.increment();
@@ -121,8 +136,7 @@ impl Upstream {
                 other => other,
             }
         } else {
-            let targets = inside.iter().cloned().map(Target::Sandbox).collect();
-            self.ask(forward, transport, targets).await
+            self.ask(forward, transport, own).await
         };
         match resolved {
             // The reply exceeds the client's limit, so set the TC bit to make the client retry over

@@ -49,7 +49,9 @@ pub(super) async fn require_for_preference(
 
 /// Fails if the agent would ignore a field of `policy`.
 pub(super) async fn require_for_policy(agent: &Client, policy: &Policy) -> anyhow::Result<()> {
-    if policy.is_egress() {
+    if policy.has_domains() {
+        require_field(agent, ("Policy", "to_domain"), "--to-domain").await?;
+    } else if policy.is_egress() {
         require_field(agent, ("Policy", "to_cidr"), "--to-cidr").await?;
     }
     if policy.audit {

@@ -1,5 +1,5 @@
 use clap::{Args, Subcommand};
-use weft_model::{Cidr, Family, Label, PolicyAction, PolicyPort, Selector};
+use weft_model::{Cidr, Domain, Family, Label, PolicyAction, PolicyPort, Selector};
 
 use super::{
     Client,
@@ -13,10 +13,10 @@ use crate::api::types::{CreatePolicy, NetworkStatus, PolicyStatus};
 
 /// Manage network policies
 ///
-/// Policies allow or deny connections between the containers of a network. With --to-cidr, they
-/// apply to connections from containers to outside addresses instead. An allow policy overrides a
-/// deny policy. Connections that match no policy are allowed, as are clients outside the network.
-/// Established connections are not affected.
+/// Policies allow or deny connections between the containers of a network. With --to-cidr or
+/// --to-domain, they apply to connections from containers to outside addresses instead. An allow
+/// policy overrides a deny policy. Connections that match no policy are allowed, as are clients
+/// outside the network. Established connections are not affected.
 #[derive(Args, Debug)]
 pub(super) struct Policy {
     #[command(subcommand)]
@@ -29,7 +29,8 @@ enum Command {
     #[command(after_help = "Examples:
   weft policy deny appnet --to role=db
   weft policy allow appnet --from role=api --to role=db --port 5432
-  weft policy allow appnet --from role=api --to-cidr 192.0.2.0/24 --port 443")]
+  weft policy allow appnet --from role=api --to-cidr 192.0.2.0/24 --port 443
+  weft policy allow appnet --from role=api --to-domain api.example.com --port 443")]
     Allow(Rule),
     /// Deny connections, unless an allow policy matches them
     #[command(after_help = "Examples:
@@ -79,6 +80,10 @@ pub(super) struct Rule {
     /// Match egress to this IPv4 or IPv6 range instead of connections to containers. Repeatable
     #[arg(long, value_name = "CIDR", value_delimiter = ',', conflicts_with = "to")]
     to_cidr: Vec<Cidr>,
+    /// Allow egress to the addresses that DNS returns for this name. `*.example.com` matches all
+    /// names below example.com. Not valid in a deny policy. Repeatable
+    #[arg(long, value_name = "DOMAIN", value_delimiter = ',', conflicts_with_all = ["to", "to_cidr"])]
+    to_domain: Vec<Domain>,
     /// Destination port (default: all ports and protocols). Repeatable
     #[arg(long, value_name = "PORT[/udp]", value_delimiter = ',', value_parser = port)]
     port: Vec<PolicyPort>,
@@ -118,7 +123,9 @@ impl Rule {
     ) -> anyhow::Result<weft_model::Policy> {
         let (from, to) = (selector("--from", &self.from)?, selector("--to", &self.to)?);
         let (ports, to_cidr) = (self.port.clone(), self.to_cidr.clone());
-        Ok(weft_model::Policy { action, from, to, ports, to_cidr, audit })
+        let policy = weft_model::Policy { action, from, to, ports, to_cidr, audit };
+        let domains = self.to_domain.clone();
+        Ok(if domains.is_empty() { policy } else { policy.with_domains(domains) })
     }
 
     async fn add(
@@ -230,10 +237,11 @@ const HEADINGS: [&str; 10] = [
     "DESTINATIONS",
 ];
 
-/// Formats selectors, ranges and ports as the options accept them.
+/// Formats selectors, ranges, domains and ports as the options accept them.
 fn row(status: &PolicyStatus) -> [String; 10] {
     let weft_model::Policy { action, from, to, ports, to_cidr, audit } = &status.policy;
-    let ranges: Vec<_> = to_cidr.iter().map(ToString::to_string).collect();
+    let mut ranges: Vec<_> = to_cidr.iter().map(ToString::to_string).collect();
+    ranges.extend(status.policy.domains().into_iter().map(String::from));
     let ports: Vec<_> = ports.iter().map(|it| format!("{}/{}", it.port, it.protocol)).collect();
     [
         status.name.to_string(),

@@ -9,7 +9,10 @@ use weft_model::SandboxId;
 use weft_vxlan::DataPlane;
 
 use super::Environment;
-use crate::dns::{Listeners, history::NameHistoryTask, sandboxes::SandboxListeners};
+use crate::{
+    dns::{Listeners, egress::EgressGate, history::NameHistoryTask, sandboxes::SandboxListeners},
+    snapshots::Snapshots,
+};
 
 /// Handles to the running DNS server.
 pub(super) struct Resolver {
@@ -52,4 +55,15 @@ impl Resolver {
         let (sandbox_listeners, ended) = SandboxListeners::new(listeners.clone(), tracker.clone());
         Ok(Self { directory, names, listeners, sandbox_listeners, ended })
     }
+}
+
+/// Applies the egress policies in `snapshots` to external names. Must precede the first listener.
+pub(super) async fn apply_policies(env: &Environment, listeners: &Listeners, snapshots: Snapshots) {
+    let lookups = listeners.lookups().clone();
+    let file = lookups.restore(&env.config.state_dir);
+    let gate =
+        Arc::new(EgressGate::new(listeners.plane().clone(), lookups.clone(), snapshots.clone()));
+    listeners.set_gate(gate.clone()).await;
+    env.spawn(|stop| gate.readmit(stop));
+    env.spawn(|stop| lookups.persist(file, snapshots, stop));
 }

@@ -18,6 +18,7 @@ use std::{
     time::Duration,
 };
 
+use socket2::{Domain, Socket, Type};
 use tokio::{
     sync::{Mutex, Notify, mpsc},
     task::{JoinSet, spawn_blocking},
@@ -54,6 +55,8 @@ const PORT: u16 = 5311;
 /// The label that sets a container's upstream DNS servers, as a comma-separated list of `IP` or
 /// `IP:PORT`.
 pub const DNS_LABEL: &str = "weft.dns";
+/// The reserved label with the upstream servers of Docker's DNS server, in the form of [`DNS_LABEL`].
+pub(crate) const ENGINE_DNS_LABEL: &str = "weft.engine.dns";
 /// The poll interval while any sandbox has no process whose exit can be awaited, or has no DNS
 /// listener.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
@@ -140,7 +143,7 @@ impl DnsSandbox {
             name: endpoint.name.clone(),
             reference: local.sandbox.clone(),
             clients: vec![(endpoint.network, ip)],
-            resolvers: resolvers(endpoint),
+            resolvers: resolvers(endpoint, DNS_LABEL),
             pending: local.state != EndpointState::Attached,
         })
     }
@@ -181,7 +184,7 @@ impl DnsSandbox {
     /// Returns the sandbox's upstream DNS servers. They are queried from inside the sandbox,
     /// because they may be on one of its networks.
     fn resolvers_from(&self, sandbox: &Namespace) -> Vec<Fallback> {
-        self.resolvers.iter().map(|&server| upstream_at(sandbox, move |_| Ok(server))).collect()
+        self.resolvers.iter().map(|&server| upstream_at(sandbox, 0, move |_| Ok(server))).collect()
     }
 
     /// Logs a failure to start the sandbox's DNS listener. An exited sandbox is logged only at debug
@@ -212,9 +215,9 @@ impl DnsSandbox {
     }
 }
 
-/// Returns the DNS servers in an endpoint's `weft.dns` label, skipping invalid entries.
-fn resolvers(endpoint: &Endpoint) -> Vec<SocketAddr> {
-    let texts = endpoint.labels.get(DNS_LABEL).into_iter().flat_map(|label| label.split(','));
+/// Returns the DNS servers in an endpoint's label `key`, skipping invalid entries.
+pub(super) fn resolvers(endpoint: &Endpoint, key: &str) -> Vec<SocketAddr> {
+    let texts = endpoint.labels.get(key).into_iter().flat_map(|label| label.split(','));
     texts.filter_map(|text| server_address(text.trim())).collect()
 }
 
@@ -480,22 +483,25 @@ impl SandboxListeners {
     }
 }
 
-/// Returns an upstream DNS server whose sockets are opened inside `sandbox`. `address` runs in the
-/// sandbox before each query.
+/// Returns an upstream DNS server whose sockets are opened inside `sandbox` and have `mark`.
+/// `address` runs in the sandbox before each query.
 pub(crate) fn upstream_at(
     sandbox: &Namespace,
+    mark: u32,
     address: impl Fn(Protocol) -> io::Result<SocketAddr> + Copy + Send + Sync + 'static,
 ) -> Fallback {
     let (for_udp, for_tcp) = (sandbox.clone(), sandbox.clone());
-    let to_udp = move || -> Result<_, ServeError> {
-        let udp = address(Protocol::Udp)?;
-        let any = if udp.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-        let socket = UdpSocket::bind(any)?;
-        socket.connect(udp)?;
+    let connect = move |protocol, kind| -> Result<_, ServeError> {
+        let server = address(protocol)?;
+        let socket = Socket::new(Domain::for_address(server), kind, None)?;
+        if mark != 0 {
+            socket.set_mark(mark)?;
+        }
+        socket.connect(&server.into())?;
         Ok(socket)
     };
-    let to_tcp =
-        move || -> Result<_, ServeError> { Ok(TcpStream::connect(address(Protocol::Tcp)?)?) };
+    let to_udp = move || connect(Protocol::Udp, Type::DGRAM).map(UdpSocket::from);
+    let to_tcp = move || connect(Protocol::Tcp, Type::STREAM).map(TcpStream::from);
     Fallback {
         udp: Arc::new(move || {
             let namespace = for_udp.clone();
@@ -569,11 +575,11 @@ mod tests {
     fn dns_label_sets_upstream_servers() {
         let state = state_with(&network(1, "app"), "web", "10.1.0.8");
         let mut endpoint = state.endpoints.by_id.values().next().unwrap().endpoint.clone();
-        assert_eq!(resolvers(&endpoint), []);
+        assert_eq!(resolvers(&endpoint, DNS_LABEL), []);
         let text = "10.0.0.53, [fd00::53]:5353,nonsense,fd00::1";
         endpoint.labels.insert(DNS_LABEL.into(), text.into());
         let expected = ["10.0.0.53:53", "[fd00::53]:5353", "[fd00::1]:53"];
-        assert_eq!(resolvers(&endpoint), expected.map(|text| text.parse().unwrap()));
+        assert_eq!(resolvers(&endpoint, DNS_LABEL), expected.map(|text| text.parse().unwrap()));
     }
 
     #[test]

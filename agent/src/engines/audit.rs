@@ -206,5 +206,11 @@ fn undecided_policy<'a>(
     let is_unknown =
         |own: &Selector| identity.matches(own.name.as_ref(), &own.labels) == Match::Unknown;
     let mut policies = cluster.policies(endpoint.network).filter(|(_, policy)| is_counted(policy));
-    Some(policies.find(|(_, policy)| is_unknown(&policy.from) || is_unknown(&policy.to))?.0)
+    Some(
+        policies
+            .find(|(_, policy)| {
+                is_unknown(&policy.from) || !policy.is_egress() && is_unknown(&policy.to)
+            })?
+            .0,
+    )
 }

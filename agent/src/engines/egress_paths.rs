@@ -6,7 +6,7 @@ use std::{
 };
 
 use weft_control::{Snapshot, cluster::Cluster, request::Sandbox, state::LocalEndpoint};
-use weft_model::{Endpoint, Family, Label, Network, Policy, PolicyAction, PolicyPort};
+use weft_model::{Cidr, Endpoint, Family, Label, Network, Policy, PolicyAction, PolicyPort};
 
 use crate::api::{
     findings::{Found, found},
@@ -118,7 +118,7 @@ fn bypassed<'a>(
         }
     }
     let (mut depths, mut open, mut tried) = (vec![0; all.len()], BTreeSet::new(), BTreeSet::new());
-    edges.into_values().find_map(|changes| {
+    let by_address = edges.into_values().find_map(|changes| {
         for (index, change) in changes {
             depths[index] += change;
             if depths[index] > 0 {
@@ -138,6 +138,27 @@ fn bypassed<'a>(
             let (is_enforced, name) = restriction(own, port)?;
             let is_covered = restriction(other, port).is_some_and(|it| it.0 >= is_enforced);
             (!is_covered).then_some(name)
+        })
+    });
+    by_address.or_else(|| bypassed_by_name(own, other, is_routed))
+}
+
+/// Returns a policy of `own` that restricts all addresses on a port for which `other` allows a
+/// domain and `own` does not.
+fn bypassed_by_name<'a>(
+    own: &[Rule<'a>],
+    other: &[Rule<'a>],
+    is_routed: impl Fn(Family) -> bool,
+) -> Option<&'a Label> {
+    let is_whole = |range: &Cidr| range.net().prefix_len() == 0 && is_routed(range.family());
+    other.iter().find_map(|(_, allow)| {
+        allow.domains().into_iter().map(String::from).find_map(|domain| {
+            let applies =
+                |(_, it): &Rule<'a>| it.covers_name(&domain) || it.to_cidr.iter().any(is_whole);
+            let applying: Vec<_> = own.iter().copied().filter(applies).collect();
+            let mut ports =
+                allow.ports.iter().copied().map(Some).chain(allow.ports.is_empty().then_some(None));
+            ports.find_map(|port| Some(restriction(&applying, port)?.1))
         })
     })
 }
@@ -180,6 +201,9 @@ mod tests {
             (&[all, "allow 192.0.2.0/24 443"], &[all, "allow 192.0.2.0/24"], true),
             (&["deny 192.0.2.0/24", "allow 192.0.0.0/16"], &[], false),
             (&[all, "deny ::/0"], &[all], true),
+            (&[all], &[all, "allow example.com"], true),
+            (&[all, "allow *.example.com"], &[all, "allow *.eu.example.com 443"], false),
+            (&[all, "allow example.com 443"], &[all, "allow example.com"], true),
             (&["deny ::/0"], &["deny ::/1", "deny 8000::/1"], false),
         ] {
             assert_eq!(is_bypassed(own, other, |_| true), expected, "{own:?} {other:?}");
@@ -200,10 +224,11 @@ mod tests {
         let action = if words[0] == "allow" { PolicyAction::Allow } else { PolicyAction::Deny };
         let port = |it: &&str| PolicyPort { protocol: Protocol::Tcp, port: it.parse().unwrap() };
         Policy {
-            to_cidr: vec![words[1].parse().unwrap()],
+            to_cidr: Vec::from_iter(words[1].parse()),
             ports: words[2..].iter().map(port).collect(),
             audit: words[0] == "audit",
             ..Policy::new(action)
         }
+        .with_domains(words[1].parse())
     }
 }

@@ -4,6 +4,7 @@
 mod answers;
 mod fixture;
 mod forwarding;
+mod gate;
 mod harness;
 mod listeners;
 mod ownership;

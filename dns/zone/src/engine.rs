@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use weft_model::NetworkId;
 
-use crate::network::NetworkNames;
+use crate::{key::Key, network::NetworkNames};
 
 /// The container engine's view of one sandbox.
 #[derive(Clone, Copy, Debug, Default)]
@@ -22,4 +22,15 @@ pub enum EngineNetwork {
     /// A network of the engine's own, such as a Docker bridge. Queries for its names are forwarded
     /// to the engine, so its entries need no addresses.
     Own(Arc<NetworkNames>),
+}
+
+impl EngineNetwork {
+    /// Returns whether this is a network of the engine's own that has `name`, which is in lower case.
+    #[doc(hidden)]
+    pub fn has_own_name(&self, name: &str) -> bool {
+        match self {
+            Self::Cluster(_) => false,
+            Self::Own(names) => names.entries(Key::of(name.split('.')).as_str()).next().is_some(),
+        }
+    }
 }

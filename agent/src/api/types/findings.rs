@@ -124,6 +124,7 @@ findings! {
     OptionIgnored = "option-ignored", Warning;
     IdentityUnknown = "identity-unknown", Error;
     EgressBypass = "egress-bypass", Error;
+    DomainUnadmitted = "domain-unadmitted", Error;
     NamesUnanswered = "names-unanswered", Error;
     NameNeverAsked = "name-never-asked", Warning;
     SourceRefused = "source-refused", Warning;

@@ -119,6 +119,9 @@ pub(super) struct HostConfig {
     #[serde(deserialize_with = "nullable")]
     pub(super) port_bindings: BTreeMap<String, Option<Vec<HostBinding>>>,
     pub(super) publish_all_ports: bool,
+    /// The servers from `--dns`.
+    #[serde(deserialize_with = "nullable")]
+    pub(super) dns: Vec<String>,
 }
 
 /// The host side of a published port. An empty field selects the default.

@@ -78,6 +78,7 @@ impl Driver {
         let mut findings = Vec::new();
         // The container's DNS queries wait for its description, so the order must be known first.
         self.note_lookup_order(&inspected).await;
+        let servers = super::resolver::servers_label(&inspected.host_config.dns).await;
         let (mut endpoints, mut limited) = (BTreeSet::new(), Ok(()));
         for settings in inspected.network_settings.networks.values() {
             let Ok(id) = EngineId::try_from(settings.endpoint_id.clone()) else { continue };
@@ -97,6 +98,7 @@ impl Driver {
             let selected = labels::selected(&snapshot.cluster, network);
             let (members, mut own) =
                 (self.inventory.borrow().members_of(&inspected.id), Labels::from_iter(defaults));
+            own.extend(servers.clone());
             // Unlike `details`, this lacks the labels that the owner only inherits from its image.
             let kept = inspected.config.labels.clone().unwrap_or_default();
             shared_identity(&members, &kept).mark(&selected, &mut own);

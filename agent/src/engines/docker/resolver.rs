@@ -4,7 +4,7 @@
 
 use std::{
     collections::BTreeMap,
-    fs::File,
+    fs::{self, File},
     io::{self, BufRead, BufReader},
     net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, UdpSocket},
     path::{Path, PathBuf},
@@ -12,17 +12,21 @@ use std::{
     time::Duration,
 };
 
+use serde::Deserialize;
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 use weft_dns::Fallback;
 use weft_gossip::identity::off_worker;
 use weft_model::{Chain, NetworkId, Protocol};
-use weft_vxlan::{DnsRedirect, KernelError, Namespace, NamespaceError, redirect_dns};
+use weft_vxlan::{DnsRedirect, KernelError, Namespace, NamespaceError, redirect_all_dns};
 
 use super::driver::Driver;
 use crate::{
     api::findings::Reporter,
-    dns::{ListenError, Listeners, report_container, sandboxes::upstream_at},
+    dns::{
+        ListenError, Listeners, report_container,
+        sandboxes::{ENGINE_DNS_LABEL, upstream_at},
+    },
     host::clock,
 };
 
@@ -142,10 +146,12 @@ impl Resolvers<'_> {
         let socket = sockets.0.local_addr()?;
         let (udp, tcp) = (socket.port(), sockets.1.local_addr()?.port());
         let (network, ip) = client;
-        let docker = docker_resolver(&inside, udp, tcp);
+        // The mark is random, because a container with `CAP_NET_RAW` can set marks too.
+        let mark = rand::random_range(1..=u32::MAX);
+        let docker = docker_resolver(&inside, (udp, tcp), mark);
         let networks = self.driver.lookup_order().subscribe(path);
         self.listeners.listen_in_engine(client, docker, networks, sockets).await?;
-        let redirected = off_worker(move || redirect_dns(&inside, RESOLVER, udp, tcp));
+        let redirected = off_worker(move || redirect_all_dns(&inside, RESOLVER, (udp, tcp), mark));
         match redirected.await {
             Ok(redirect) => {
                 tracing::debug!(sandbox = %path.display(), address = %ip, "serving DNS in Docker sandbox");
@@ -195,8 +201,8 @@ impl Resolvers<'_> {
 /// Returns Docker's embedded DNS server in `sandbox`, where weft listens on the ports `udp` and
 /// `tcp`. Docker's ports are looked up for each query, because they change when the daemon restarts
 /// with live restore.
-fn docker_resolver(sandbox: &Namespace, udp: u16, tcp: u16) -> Fallback {
-    upstream_at(sandbox, move |protocol| {
+fn docker_resolver(sandbox: &Namespace, (udp, tcp): (u16, u16), mark: u32) -> Fallback {
+    upstream_at(sandbox, mark, move |protocol| {
         let (table, state, own) = match protocol {
             Protocol::Udp => ("/proc/thread-self/net/udp", UNCONNECTED, udp),
             Protocol::Tcp => ("/proc/thread-self/net/tcp", LISTEN, tcp),
@@ -206,6 +212,26 @@ fn docker_resolver(sandbox: &Namespace, udp: u16, tcp: u16) -> Fallback {
         Ok((RESOLVER, port).into())
     })
 }
+
+/// Returns the label with the servers to which Docker forwards a container's queries, unless they
+/// are the host's. The agent queries them in Docker's place under an egress policy.
+pub(super) async fn servers_label(of_container: &[String]) -> Option<(String, String)> {
+    #[derive(Deserialize)]
+    struct DaemonConfig {
+        dns: Vec<String>,
+    }
+
+    let servers = if of_container.is_empty() {
+        // Docker's API does not report the daemon's default.
+        let text = off_worker(|| fs::read(DAEMON_CONFIG)).await.ok()?;
+        serde_json::from_slice::<DaemonConfig>(&text).ok()?.dns.join(",")
+    } else {
+        of_container.join(",")
+    };
+    (!servers.is_empty()).then(|| (ENGINE_DNS_LABEL.to_owned(), servers))
+}
+
+const DAEMON_CONFIG: &str = "/etc/docker/daemon.json";
 
 /// A socket state in `/proc/net` (include/net/tcp_states.h).
 const UNCONNECTED: &str = "07";

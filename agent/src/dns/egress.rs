@@ -1,0 +1,183 @@
+//! Applies egress policies to the queries for external names.
+//!
+//! The DNS server consults [`EgressGate`] before it forwards a query, and again before it sends the
+//! answer. The gate refuses names, records answers and has the data plane admit their addresses.
+
+mod client;
+mod readmit;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
+    time::Duration,
+};
+
+use tokio::{
+    sync::Notify,
+    time::{self, Instant},
+};
+use weft_control::Snapshot;
+use weft_desired::MAX_ADMITTED;
+use weft_dns::{Gate, GateFuture, Route};
+use weft_model::{EndpointId, NetworkId};
+use weft_vxlan::{AdmitError, DataPlane};
+
+use self::client::{Attachment, Client, Upstream};
+use super::lookups::Lookups;
+use crate::snapshots::Snapshots;
+
+/// The time for which a query waits for a container's description, or for the kernel.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// The number of answers that are recorded for a container that no egress policy selects.
+const MAX_UNRESTRICTED_ANSWERS: usize = 512;
+/// The number of cached clients. A router can send queries from any number of addresses.
+const MAX_CLIENTS: usize = 4096;
+
+type Address = (NetworkId, IpAddr);
+
+#[derive(Debug)]
+pub(crate) struct EgressGate {
+    plane: DataPlane,
+    lookups: Lookups,
+    snapshots: Snapshots,
+    clients: Mutex<Clients>,
+    /// The endpoints with an answer that could not be admitted.
+    failed: Mutex<BTreeSet<EndpointId>>,
+    /// Notified when `failed` gains an endpoint.
+    has_failed: Notify,
+}
+
+/// The clients that were derived from one snapshot.
+#[derive(Debug, Default)]
+struct Clients {
+    snapshot: Weak<Snapshot>,
+    by_address: BTreeMap<Address, Arc<Client>>,
+}
+
+impl EgressGate {
+    pub(crate) fn new(plane: DataPlane, lookups: Lookups, snapshots: Snapshots) -> Self {
+        let (clients, failed, has_failed) = Default::default();
+        Self { plane, lookups, snapshots, clients, failed, has_failed }
+    }
+
+    /// Returns the sender of a query under the latest snapshot.
+    fn client(&self, address: Address) -> Arc<Client> {
+        let snapshot = Arc::clone(&self.snapshots.borrow());
+        let mut clients = lock(&self.clients);
+        let is_current = clients.snapshot.as_ptr() == Arc::as_ptr(&snapshot);
+        if !is_current || clients.by_address.len() >= MAX_CLIENTS {
+            *clients = Clients { snapshot: Arc::downgrade(&snapshot), ..Clients::default() };
+        }
+        let derive = || Arc::new(Client::at(&snapshot, address));
+        Arc::clone(clients.by_address.entry(address).or_insert_with(derive))
+    }
+
+    async fn decide(&self, address: Address, name: &str) -> Option<Route> {
+        let mut client = self.client(address);
+        if client.is_undecided(name) {
+            let mut snapshots = self.snapshots.clone();
+            let described = async {
+                snapshots.mark_changed();
+                while snapshots.changed().await.is_ok() && self.client(address).is_undecided(name) {
+                }
+            };
+            // After the timeout, the rules for an incomplete identity apply.
+            let _ = time::timeout(TIMEOUT, described).await;
+            client = self.client(address);
+        }
+        if client.refuses(name) {
+            let mut all = client.attachments.iter();
+            if let Some((source, policy)) =
+                all.find_map(|it| Some((it.source, it.refusing.as_ref()?)))
+            {
+                self.lookups.add_refusal(source, name, policy);
+            }
+            return None;
+        }
+        let (endpoint, admits) = (client.endpoint, client.covers(name));
+        Some(match &client.upstream {
+            Upstream::Unrestricted => Route { endpoint, servers: None, admits },
+            Upstream::Host(servers) => Route { endpoint, servers: Some(servers.clone()), admits },
+            Upstream::Sandbox(_) => Route::default(),
+        })
+    }
+
+    async fn admit_answer(
+        &self,
+        (address, endpoint): (Address, EndpointId),
+        name: &str,
+        addresses: &[IpAddr],
+    ) -> bool {
+        // The source address may have changed its owner while the query was upstream.
+        let client = self.client(address);
+        if client.endpoint != Some(endpoint) {
+            return false;
+        }
+        let is_unrestricted = client.upstream == Upstream::Unrestricted;
+        let limit = if is_unrestricted { MAX_UNRESTRICTED_ANSWERS } else { MAX_ADMITTED };
+        let deadline = Instant::now() + TIMEOUT;
+        let mut is_usable = true;
+        for own in &client.attachments {
+            // Record first, so that a policy that arrives from now on finds the answer.
+            self.lookups.add_answer(own.source, name, addresses, limit);
+        }
+        for own in client.attachments.iter().filter(|own| !own.admitting.is_empty()) {
+            let admitted = time::timeout_at(deadline, self.admit_to(own, name, addresses)).await;
+            if !matches!(admitted, Ok(Ok(()))) {
+                if lock(&self.failed).insert(own.source.endpoint) {
+                    self.has_failed.notify_one();
+                }
+                is_usable &= !own.is_enforced;
+            }
+        }
+        is_usable
+    }
+
+    /// Admits an answer on one network. Waits if the data plane is behind the snapshot.
+    async fn admit_to(
+        &self,
+        own: &Attachment,
+        name: &str,
+        addresses: &[IpAddr],
+    ) -> Result<(), AdmitError> {
+        let (source, mut status) = (own.source, self.plane.status());
+        loop {
+            // A policy may have been removed since the last attempt.
+            let client = self.client((source.network, source.address));
+            let current =
+                client.attachments.iter().filter(|it| it.source.endpoint == source.endpoint);
+            let mut admissions = Vec::new();
+            for own in current {
+                admissions.extend(addresses.iter().flat_map(|it| own.admissions(name, *it)));
+            }
+            if admissions.is_empty() {
+                return Ok(());
+            }
+            match self.plane.admit(source.network, source.endpoint, admissions).await {
+                Err(AdmitError::NotApplied) if status.changed().await.is_ok() => {}
+                outcome => return outcome,
+            }
+        }
+    }
+}
+
+impl Gate for EgressGate {
+    fn route<'a>(&'a self, client: Address, name: &'a str) -> GateFuture<'a, Option<Route>> {
+        Box::pin(self.decide(client, name))
+    }
+
+    fn admit<'a>(
+        &'a self,
+        client: Address,
+        endpoint: EndpointId,
+        name: &'a str,
+        addresses: &'a [IpAddr],
+    ) -> GateFuture<'a, bool> {
+        Box::pin(self.admit_answer((client, endpoint), name, addresses))
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

@@ -1,0 +1,268 @@
+//! Combines the rules of all of a container's networks into the treatment of its queries for external
+//! names. Performs no I/O.
+
+use std::net::{IpAddr, SocketAddr};
+
+use weft_control::{
+    Snapshot,
+    projection::NameRules,
+    request::Sandbox,
+    state::{EndpointState, LocalEndpoint},
+};
+use weft_desired::Admission;
+use weft_model::{EndpointId, Label, Network, NetworkId, Pending, Policy};
+
+use crate::dns::{
+    lookups::Source,
+    sandboxes::{DNS_LABEL, ENGINE_DNS_LABEL, resolvers},
+};
+
+/// The sender of a query.
+#[derive(Debug, Default)]
+pub(super) struct Client {
+    /// The endpoint that has the query's source address, if it is known.
+    pub(super) endpoint: Option<EndpointId>,
+    /// The container's endpoints on networks with egress.
+    pub(super) attachments: Vec<Attachment>,
+    pub(super) upstream: Upstream,
+    /// Whether the container may resolve only the names of its domain policies.
+    is_closed: bool,
+    /// Whether the container's identity, and with it the rules, may be about to change.
+    is_pending: bool,
+    /// Whether Docker has yet to report the servers in `upstream`.
+    lacks_servers: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Attachment {
+    pub(super) source: Source,
+    pub(super) admitting: Vec<(Label, Policy)>,
+    /// Whether a connection to an address that is not admitted may be denied.
+    pub(super) is_enforced: bool,
+    /// The deny policy to name for a refused query, if this network has the domain policies.
+    pub(super) refusing: Option<Label>,
+}
+
+/// Where a container's queries for external names are sent from.
+#[derive(Debug, Default, Eq, PartialEq)]
+pub(super) enum Upstream {
+    /// No egress policy selects the container, so its listener decides.
+    #[default]
+    Unrestricted,
+    /// From the host's namespace to these servers, or else to the host's. The container's policies
+    /// cannot drop such a query, and the container cannot forge its answer.
+    Host(Vec<SocketAddr>),
+    /// From the sandbox, because only it can reach this server. The answers admit nothing.
+    Sandbox(SocketAddr),
+}
+
+impl Client {
+    /// Identifies the sender of a query that came from `address` in `network`.
+    pub(super) fn at(snapshot: &Snapshot, (network, address): (NetworkId, IpAddr)) -> Self {
+        let Some(network) = snapshot.cluster.network(network) else { return Self::default() };
+        match sender(snapshot, network, address) {
+            Some(local) => Self::of(snapshot, local),
+            None => {
+                let rules = NameRules::of(&snapshot.cluster, network, None);
+                let is_closed = rules.has_domains && rules.closed_by.is_some();
+                Self { is_closed, is_pending: true, ..Self::default() }
+            }
+        }
+    }
+
+    pub(super) fn of(snapshot: &Snapshot, local: &LocalEndpoint) -> Self {
+        // The host's own connections use no uplink.
+        if local.sandbox == Sandbox::Host {
+            return Self::default();
+        }
+        let is_engine = matches!(local.sandbox, Sandbox::Engine(_));
+        let key = if is_engine { ENGINE_DNS_LABEL } else { DNS_LABEL };
+        let mut client = Self { endpoint: Some(local.endpoint.id), ..Self::default() };
+        let (mut servers, mut networks) = (Vec::new(), Vec::new());
+        let (mut has_domains, mut is_restricted, mut is_open) = (false, false, false);
+        let siblings = snapshot.state.endpoints.by_id.values().filter(|other| {
+            other.endpoint.sandbox == local.endpoint.sandbox
+                && other.state != EndpointState::Detaching
+        });
+        for endpoint in siblings.map(|sibling| &sibling.endpoint) {
+            let Some(network) = snapshot.cluster.network(endpoint.network) else { continue };
+            networks.push(network);
+            client.is_pending |= Pending::of(&endpoint.labels).is_some();
+            if servers.is_empty() {
+                servers = resolvers(endpoint, key);
+            }
+            let Some(address) = endpoint.ips().next().filter(|_| !network.internal) else {
+                continue;
+            };
+            let rules = NameRules::of(&snapshot.cluster, network, Some(endpoint));
+            has_domains |= rules.has_domains;
+            is_restricted |= rules.is_restricted;
+            is_open |= rules.closed_by.is_none();
+            let admitting = rules.admitting.iter();
+            client.attachments.push(Attachment {
+                source: Source { endpoint: endpoint.id, network: network.id, address },
+                admitting: admitting
+                    .map(|&(name, policy)| (name.clone(), policy.clone()))
+                    .collect(),
+                is_enforced: rules.is_enforced,
+                refusing: rules.closed_by.filter(|_| rules.has_domains).cloned(),
+            });
+        }
+        client.is_closed = has_domains && !is_open;
+        if has_domains || is_restricted {
+            let is_inside = |server: &&SocketAddr| {
+                let ip = server.ip().to_canonical();
+                ip.is_loopback()
+                    || ip.is_unspecified()
+                    || networks.iter().any(|network| network.pool_of(ip).is_some())
+            };
+            let inside = servers.iter().find(is_inside).copied();
+            client.upstream = inside.map_or(Upstream::Host(servers), Upstream::Sandbox);
+            client.lacks_servers = is_engine && client.is_pending;
+        }
+        client
+    }
+
+    /// Returns whether a policy admits the addresses of `name`.
+    pub(super) fn covers(&self, name: &str) -> bool {
+        let mut policies = self.attachments.iter().flat_map(|own| &own.admitting);
+        policies.any(|(_, policy)| policy.covers_name(name))
+    }
+
+    pub(super) fn refuses(&self, name: &str) -> bool {
+        self.is_closed && !self.covers(name)
+    }
+
+    /// Returns whether a query for `name` should wait for the container's description.
+    pub(super) fn is_undecided(&self, name: &str) -> bool {
+        self.lacks_servers || self.is_pending && self.refuses(name)
+    }
+}
+
+impl Attachment {
+    /// Returns the admissions that follow from the answer `address` for `name`.
+    pub(super) fn admissions(
+        &self,
+        name: &str,
+        address: IpAddr,
+    ) -> impl Iterator<Item = Admission> {
+        let covering = self.admitting.iter().filter(move |(_, policy)| policy.covers_name(name));
+        covering.map(move |(policy, _)| Admission {
+            address,
+            name: name.to_owned(),
+            policy: policy.clone(),
+        })
+    }
+}
+
+/// Returns the only local endpoint that the anti-spoofing rules let send from `address`.
+fn sender<'a>(
+    snapshot: &'a Snapshot,
+    network: &Network,
+    address: IpAddr,
+) -> Option<&'a LocalEndpoint> {
+    let is_link_local = matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    let is_routed = network.pool_of(address).is_none() && !is_link_local;
+    let all = snapshot.state.endpoints.of(network.id).filter(|local| {
+        local.endpoint.usable_ips(network).any(|own| own == address)
+            || is_routed && local.endpoint.forwards()
+    });
+    let (leaving, staying): (Vec<_>, Vec<_>) =
+        all.partition(|local| local.state == EndpointState::Detaching);
+    match (&staying[..], &leaving[..]) {
+        ([only], _) | ([], [only]) => Some(only),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use weft_control::{
+        fixture::{Builder, network, node_id, state_with},
+        state::LocalState,
+    };
+    use weft_model::{Labels, PolicyAction, PolicyRecord, Revision};
+
+    use super::*;
+
+    /// Returns a snapshot in which `web` has an endpoint on each network, with `labels`. Only the
+    /// first network has policies: a deny of all egress, and one domain for `web`.
+    fn snapshot(networks: &[Network], labels: &[(&str, &str)]) -> Snapshot {
+        let to_cidr = vec!["0.0.0.0/0".parse().unwrap()];
+        let deny = Policy { to_cidr, ..Policy::new(PolicyAction::Deny) };
+        let allow = Policy { from: "web".parse().unwrap(), ..Policy::new(PolicyAction::Allow) };
+        let records = [allow.with_domains("example.com".parse()), deny].map(|policy| {
+            let name: Label = policy.action.as_str().parse().unwrap();
+            let (state, writer) = (Revision::Defined(policy), node_id(1));
+            (name.clone(), PolicyRecord { name, revision: 1, writer, state, history: None })
+        });
+        let (mut cluster, mut state) = (Builder::default().node(1), LocalState::default());
+        for (n, network) in (1..).zip(networks) {
+            cluster = cluster.network(1, network);
+            let own = state_with(network, "web", &format!("10.{n}.0.8"));
+            state.endpoints.by_id.extend(own.endpoints.by_id);
+        }
+        let labels: Labels =
+            labels.iter().map(|&(key, value)| (key.into(), value.into())).collect();
+        for local in state.endpoints.by_id.values_mut() {
+            (local.endpoint.sandbox, local.endpoint.labels) = ("7".into(), labels.clone());
+        }
+        let cluster =
+            cluster.change(1, |own| drop(own.policies.insert(networks[0].id, records.into())));
+        Snapshot {
+            me: node_id(1),
+            cluster: Arc::new(cluster.build()),
+            state: Arc::new(state),
+            warming_up: false,
+            disk_failure: None,
+            unpublished: [].into(),
+            disconnected: [].into(),
+        }
+    }
+
+    fn client(networks: &[Network], labels: &[(&str, &str)], from: &str) -> Client {
+        Client::at(&snapshot(networks, labels), (networks[0].id, from.parse().unwrap()))
+    }
+
+    #[test]
+    fn names_are_refused_only_if_every_network_denies_egress() {
+        let (app, other) = (network(1, "app"), network(2, "other"));
+        let internal = Network { internal: true, ..other.clone() };
+        for (networks, is_closed) in [
+            (vec![app.clone()], true),
+            (vec![app.clone(), internal], true),
+            (vec![app, other], false),
+        ] {
+            let client = client(&networks, &[], "10.1.0.8");
+            assert_eq!(client.refuses("example.org"), is_closed);
+            assert!(client.covers("example.com") && !client.refuses("example.com"));
+        }
+    }
+
+    #[test]
+    fn other_source_address_does_not_escape() {
+        let networks = [network(1, "app")];
+        for from in ["10.1.0.9", "fe80::7", "192.168.0.7"] {
+            let client = client(&networks, &[], from);
+            assert!(client.endpoint.is_none() && client.refuses("example.com"), "{from}");
+        }
+        let routed = client(&networks, &[("weft.forward", "true")], "192.168.0.7");
+        assert!(routed.covers("example.com") && routed.refuses("example.org"));
+    }
+
+    #[test]
+    fn only_outside_servers_are_queried_from_the_host() {
+        let at = |text: &str| SocketAddr::new(text.parse().unwrap(), 53);
+        for (servers, expected) in [
+            ("", Upstream::Host(Vec::new())),
+            ("192.0.2.53", Upstream::Host(vec![at("192.0.2.53")])),
+            ("192.0.2.53,10.1.0.53", Upstream::Sandbox(at("10.1.0.53"))),
+            ("::ffff:127.0.0.1", Upstream::Sandbox(at("::ffff:127.0.0.1"))),
+        ] {
+            let client = client(&[network(1, "app")], &[(DNS_LABEL, servers)], "10.1.0.8");
+            assert_eq!(client.upstream, expected);
+        }
+    }
+}

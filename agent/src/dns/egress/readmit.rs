@@ -1,0 +1,136 @@
+//! Admits a container's earlier answers when it gains a domain policy or a write has failed, and
+//! reports the containers whose answers cannot be admitted.
+
+use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
+
+use tokio::time;
+use tokio_util::sync::CancellationToken;
+use weft_control::{
+    Snapshot,
+    projection::NameRules,
+    state::{EndpointState, LocalEndpoint},
+};
+use weft_model::{Chain, EndpointId, Label, Network};
+use weft_vxlan::AdmitError;
+
+use super::{
+    EgressGate,
+    client::{Client, Upstream},
+    lock,
+};
+use crate::api::{
+    findings::{Found, Reporter, found},
+    types::FindingId,
+};
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// An endpoint whose earlier answers are admitted.
+struct Settled {
+    policies: Vec<Label>,
+    finding: Option<Found>,
+}
+
+impl EgressGate {
+    /// Runs until `stop` is cancelled.
+    pub(crate) async fn readmit(self: Arc<Self>, stop: CancellationToken) {
+        let (mut snapshots, mut status) = (self.snapshots.clone(), self.plane.status());
+        let (mut settled, reporter) = (BTreeMap::<EndpointId, Settled>::new(), Reporter::default());
+        let mut resets = self.plane.admission_resets();
+        loop {
+            let snapshot = Arc::clone(&snapshots.borrow_and_update());
+            status.mark_unchanged();
+            let mut before = mem::take(&mut settled);
+            for endpoint in mem::take(&mut *lock(&self.failed)) {
+                before.remove(&endpoint);
+            }
+            let (mut failures, mut is_behind) = (Vec::new(), false);
+            for (network, local, policies) in selected(&snapshot) {
+                let id = local.endpoint.id;
+                let outcome = match before.remove(&id).filter(|known| known.policies == policies) {
+                    Some(known) => Ok(known.finding),
+                    None => self.admit_history(&snapshot, network, local).await,
+                };
+                match outcome {
+                    Ok(finding) => drop(settled.insert(id, Settled { policies, finding })),
+                    // If the rules cannot be applied, the data plane reports that.
+                    Err(AdmitError::NotApplied) => is_behind = true,
+                    Err(AdmitError::Kernel(error)) => failures.push(unadmitted(
+                        network,
+                        local,
+                        &Chain(&error).to_string(),
+                        "free memory on this host, or restart the container to release its \
+                         addresses; the agent keeps retrying",
+                    )),
+                }
+            }
+            let has_failures = !failures.is_empty();
+            let lasting = settled.values().filter_map(|it| it.finding.clone());
+            reporter.set(failures.into_iter().chain(lasting));
+            drop(snapshot);
+            tokio::select! {
+                () = stop.cancelled() => return,
+                changed = snapshots.changed() => if changed.is_err() { return },
+                Ok(()) = resets.changed() => settled.clear(),
+                () = self.has_failed.notified(), if !has_failures => {}
+                Ok(()) = status.changed(), if is_behind => {}
+                () = time::sleep(RETRY_INTERVAL), if has_failures || is_behind => {}
+            }
+        }
+    }
+
+    /// Admits the recorded answers of `local`. Returns a finding if its future answers admit nothing.
+    async fn admit_history(
+        &self,
+        snapshot: &Snapshot,
+        network: &Network,
+        local: &LocalEndpoint,
+    ) -> Result<Option<Found>, AdmitError> {
+        let (client, id) = (Client::of(snapshot, local), local.endpoint.id);
+        let mut admissions = Vec::new();
+        for own in client.attachments.iter().filter(|own| own.source.endpoint == id) {
+            for (name, address) in self.lookups.answers(id) {
+                admissions.extend(own.admissions(&name, address));
+            }
+        }
+        if !admissions.is_empty() {
+            self.plane.admit(network.id, id, admissions).await?;
+        }
+        let Upstream::Sandbox(server) = client.upstream else { return Ok(None) };
+        Ok(Some(unadmitted(
+            network,
+            local,
+            &format!(
+                "it could forge the answers of its DNS server {}, which is in the container or on \
+                 one of its networks",
+                server.ip()
+            ),
+            "create the container again without --dns and the label weft.dns, or with a DNS \
+             server outside its networks",
+        )))
+    }
+}
+
+/// Returns the local endpoints that domain policies select, with the names of those policies.
+fn selected(snapshot: &Snapshot) -> Vec<(&Network, &LocalEndpoint, Vec<Label>)> {
+    let (cluster, mut all) = (&snapshot.cluster, Vec::new());
+    for network in cluster.networks() {
+        if !cluster.policies(network.id).any(|(_, policy)| policy.has_domains()) {
+            continue;
+        }
+        for local in snapshot.state.endpoints.of(network.id) {
+            let admitting = NameRules::of(cluster, network, Some(&local.endpoint)).admitting;
+            if !admitting.is_empty() && local.state != EndpointState::Detaching {
+                let policies = admitting.into_iter().map(|(name, _)| name.clone());
+                all.push((&**network, local, policies.collect()));
+            }
+        }
+    }
+    all
+}
+
+fn unadmitted(network: &Network, local: &LocalEndpoint, why: &str, remedy: &str) -> Found {
+    let subject = format!("container {} in network {}", local.endpoint.name, network.name);
+    let problem = format!("domain policies cannot admit new addresses for {subject}: {why}");
+    found(FindingId::DomainUnadmitted, subject, problem, remedy)
+}

@@ -1,0 +1,288 @@
+//! Records the external names that each local container has resolved or was refused.
+//!
+//! The answers name the destinations of flows. They also let a new domain policy admit the addresses
+//! that a container has cached.
+
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    path::Path,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+use tokio_util::sync::CancellationToken;
+use weft_desired::surplus;
+use weft_gossip::identity::{StateFile, off_worker};
+use weft_model::{Chain, EndpointId, Label, NetworkId};
+
+use crate::{host::clock, snapshots::Snapshots};
+
+/// The time in seconds for which a refusal, or the answers of an exited container, are kept.
+const RETENTION: u64 = 3600;
+/// The maximum number of refused names of one endpoint.
+const MAX_REFUSED: usize = 256;
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
+
+/// The lookups of this host's containers. Clones share the same records.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Lookups(Arc<Mutex<State>>);
+
+/// An external name that a container may not resolve.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) struct RefusedName {
+    pub(crate) source: EndpointId,
+    /// The source's address.
+    pub(crate) address: IpAddr,
+    pub(crate) name: String,
+    /// The policy that denies the source's other egress.
+    pub(crate) policy: Label,
+    pub(crate) count: u64,
+    /// The time since the last query.
+    pub(crate) idle: Duration,
+}
+
+/// The endpoint that sent a query.
+#[derive(Clone, Copy, Debug, Deserialize, Serialize)]
+pub(super) struct Source {
+    pub(super) endpoint: EndpointId,
+    pub(super) network: NetworkId,
+    pub(super) address: IpAddr,
+}
+
+#[derive(Debug, Default)]
+struct State {
+    by_endpoint: BTreeMap<EndpointId, History>,
+    is_unsaved: bool,
+}
+
+/// The lookups of one endpoint.
+#[derive(Clone, Debug, Deserialize, Serialize)]
+pub(crate) struct History {
+    source: Source,
+    /// The names of each address, with the numbers of their latest answers.
+    answers: BTreeMap<IpAddr, Vec<(String, u64)>>,
+    /// The number of names in `answers`.
+    size: usize,
+    /// The number of the latest answer.
+    latest: u64,
+    refused: BTreeMap<String, Refusals>,
+    /// The Unix time at which the endpoint was found to be gone.
+    left: Option<u64>,
+}
+
+#[derive(Clone, Debug, Deserialize, Serialize)]
+struct Refusals {
+    policy: Label,
+    count: u64,
+    /// The Unix time of the last query.
+    last: u64,
+}
+
+impl Lookups {
+    /// Returns the names for which `source` has received `address`, the latest first.
+    pub(crate) fn names(&self, source: EndpointId, address: IpAddr) -> Vec<String> {
+        let state = self.state();
+        let found = state.by_endpoint.get(&source).and_then(|own| own.answers.get(&address));
+        found.into_iter().flatten().rev().map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Returns the names that were refused to containers on `network` in the last hour.
+    pub(crate) fn refused(&self, network: NetworkId) -> Vec<RefusedName> {
+        let (state, now) = (self.state(), clock::unix_seconds());
+        let all = state.by_endpoint.values().filter(|own| own.source.network == network);
+        let all = all.flat_map(|History { source, refused, .. }| {
+            refused.iter().map(move |(name, Refusals { policy, count, last })| RefusedName {
+                source: source.endpoint,
+                address: source.address,
+                name: name.clone(),
+                policy: policy.clone(),
+                count: *count,
+                idle: Duration::from_secs(now.saturating_sub(*last)),
+            })
+        });
+        all.collect()
+    }
+
+    /// Returns each name and address that `endpoint` has received.
+    pub(super) fn answers(&self, endpoint: EndpointId) -> Vec<(String, IpAddr)> {
+        let state = self.state();
+        let all = state.by_endpoint.get(&endpoint).into_iter().flat_map(History::entries);
+        all.map(|(address, name, _)| (name.clone(), address)).collect()
+    }
+
+    /// Records an answer. The endpoint keeps at most `limit` pairs of a name and an address.
+    pub(super) fn add_answer(
+        &self,
+        source: Source,
+        name: &str,
+        addresses: &[IpAddr],
+        limit: usize,
+    ) {
+        let mut state = self.state();
+        let own = state.history(source);
+        own.latest += 1;
+        let before = own.size;
+        for address in addresses {
+            let names = own.answers.entry(*address).or_default();
+            let known = names.iter().position(|(other, _)| other == name);
+            own.size += usize::from(known.is_none());
+            let name = known.map_or_else(|| name.to_owned(), |at| names.remove(at).0);
+            names.push((name, own.latest));
+        }
+        let is_new = own.size > before;
+        if own.size > limit {
+            own.evict(limit / 8 * 7);
+        }
+        state.is_unsaved |= is_new;
+    }
+
+    pub(super) fn add_refusal(&self, source: Source, name: &str, policy: &Label) {
+        let mut state = self.state();
+        state.is_unsaved = true;
+        let refused = &mut state.history(source).refused;
+        let count = refused.remove(name).map_or(0, |known| known.count) + 1;
+        let oldest = || refused.iter().min_by_key(|(_, it)| it.last).map(|(name, _)| name.clone());
+        if let Some(oldest) = (refused.len() >= MAX_REFUSED).then(oldest).flatten() {
+            refused.remove(&oldest);
+        }
+        let (policy, last) = (policy.clone(), clock::unix_seconds());
+        refused.insert(name.to_owned(), Refusals { policy, count, last });
+    }
+
+    /// Loads the lookups from `state_dir`, and returns their file. An unreadable one counts as empty.
+    pub(crate) fn restore(&self, state_dir: &Path) -> StateFile<Vec<History>> {
+        let file = StateFile::<Vec<History>>::new(state_dir.join("lookups.json"));
+        let stored = file.load_or_relearn().unwrap_or_default().into_iter();
+        self.state().by_endpoint = stored.map(|own| (own.source.endpoint, own)).collect();
+        file
+    }
+
+    /// Expires old lookups and writes the others to `file`, periodically and when `stop` is cancelled.
+    pub(crate) async fn persist(
+        self,
+        file: StateFile<Vec<History>>,
+        snapshots: Snapshots,
+        stop: CancellationToken,
+    ) {
+        let mut ticks = clock::every(SAVE_INTERVAL);
+        loop {
+            let is_last = stop.run_until_cancelled(ticks.tick()).await.is_none();
+            let local = Arc::clone(&snapshots.borrow().state);
+            self.expire(|id| local.endpoints.get(id).is_some(), clock::unix_seconds());
+            if let Some(unsaved) = self.take_unsaved() {
+                let file = file.clone();
+                if let Err(error) = off_worker(move || file.write(&unsaved)).await {
+                    tracing::warn!(error = %Chain(&error), "failed to store the containers' DNS lookups");
+                    self.state().is_unsaved = true;
+                }
+            }
+            if is_last {
+                return;
+            }
+        }
+    }
+
+    fn expire(&self, exists: impl Fn(EndpointId) -> bool, now: u64) {
+        let (mut state, mut is_changed) = (self.state(), false);
+        let mut is_recent = |time: u64| {
+            let is_recent = time.abs_diff(now) < RETENTION;
+            is_changed |= !is_recent;
+            is_recent
+        };
+        state.by_endpoint.retain(|endpoint, own| {
+            own.refused.retain(|_, refusals| is_recent(refusals.last));
+            exists(*endpoint) || is_recent(*own.left.get_or_insert(now))
+        });
+        state.is_unsaved |= is_changed;
+    }
+
+    fn take_unsaved(&self) -> Option<Vec<History>> {
+        let mut state = self.state();
+        std::mem::take(&mut state.is_unsaved).then(|| state.by_endpoint.values().cloned().collect())
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn history(&mut self, source: Source) -> &mut History {
+        self.by_endpoint.entry(source.endpoint).or_insert_with(|| {
+            let (answers, refused) = Default::default();
+            History { source, answers, size: 0, latest: 0, refused, left: None }
+        })
+    }
+}
+
+impl History {
+    fn entries(&self) -> impl Iterator<Item = (IpAddr, &String, u64)> {
+        self.answers.iter().flat_map(|(address, names)| {
+            names.iter().map(move |(name, number)| (*address, name, *number))
+        })
+    }
+
+    fn evict(&mut self, keep: usize) {
+        // An answer has one name, so its number identifies a name of the address.
+        let entries =
+            self.entries().map(|(address, name, number)| ((address, number), name, number));
+        for (address, number) in surplus(entries.collect(), keep) {
+            self.answers.entry(address).or_default().retain(|(_, other)| *other != number);
+        }
+        self.answers.retain(|_, names| !names.is_empty());
+        self.size = self.entries().count();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn source(n: u8) -> Source {
+        Source { endpoint: [n; 16].into(), network: [1; 16].into(), address: [10, 1, 0, 8].into() }
+    }
+
+    fn address(n: u8) -> IpAddr {
+        [192, 0, 2, n].into()
+    }
+
+    #[test]
+    fn answers_belong_to_one_endpoint_and_outlive_it() {
+        let (lookups, own) = (Lookups::default(), source(1));
+        for name in ["a.example", "b.example", "a.example"] {
+            lookups.add_answer(own, name, &[address(1)], 16);
+        }
+        assert_eq!(lookups.names(source(2).endpoint, address(1)), [""; 0]);
+        for (exists, now, expected) in [
+            (true, 0, &["a.example", "b.example"][..]),
+            (false, 9 * RETENTION, &["a.example", "b.example"]),
+            (false, 10 * RETENTION, &[]),
+        ] {
+            lookups.expire(|_| exists, now);
+            assert_eq!(lookups.names(own.endpoint, address(1)), expected);
+        }
+    }
+
+    #[test]
+    fn history_is_bounded_and_survives_restart() {
+        let (lookups, own) = (Lookups::default(), source(1));
+        let policy: Label = "deny".parse().unwrap();
+        lookups.add_answer(own, "stable.example", &[address(0)], 16);
+        (1..=200).for_each(|n| lookups.add_answer(own, "rotating.example", &[address(n)], 16));
+        (0..2 * MAX_REFUSED)
+            .for_each(|n| lookups.add_refusal(own, &format!("{n}.example"), &policy));
+        (0..3).for_each(|_| lookups.add_refusal(own, "again.example", &policy));
+
+        let (dir, restarted) = (tempfile::tempdir().unwrap(), Lookups::default());
+        restarted.restore(dir.path()).write(&lookups.take_unsaved().unwrap()).unwrap();
+        restarted.restore(dir.path());
+        assert!(restarted.answers(own.endpoint).len() <= 16);
+        assert_eq!(restarted.names(own.endpoint, address(0)), ["stable.example"]);
+        assert_eq!(restarted.names(own.endpoint, address(200)), ["rotating.example"]);
+        let refused = restarted.refused(own.network);
+        assert_eq!(refused.len(), MAX_REFUSED);
+        assert!(refused.iter().any(|it| it.name == "again.example" && it.count == 3));
+    }
+}

@@ -1,0 +1,70 @@
+//! Extracts the addresses that an upstream reply gives for the queried name.
+
+use std::net::IpAddr;
+
+use domain::{
+    base::{Message, iana::Rcode},
+    rdata::{A, Aaaa, Cname},
+};
+
+/// The maximum number of CNAME records that are followed. It also ends a loop.
+const MAX_ALIASES: usize = 16;
+
+/// Returns the addresses in the answer section that belong to the queried name or its CNAME chain.
+///
+/// A client connects to an IPv4-mapped address over IPv4, so those are converted.
+pub(crate) fn addresses(reply: &[u8]) -> Vec<IpAddr> {
+    let message = Message::from_slice(reply).ok();
+    let message = message.filter(|message| message.header().rcode() == Rcode::NOERROR);
+    let parts = message.and_then(|it| Some((it.sole_question().ok()?, it.answer().ok()?)));
+    let Some((question, answer)) = parts else { return Vec::new() };
+
+    let mut chain = vec![*question.qname()];
+    while chain.len() <= MAX_ALIASES {
+        let mut aliases = answer.limit_to_in::<Cname<_>>().flatten();
+        let Some(alias) = aliases.find(|it| chain.last() == Some(it.owner())) else { break };
+        chain.push(*alias.data().cname());
+    }
+    let v4 = answer.limit_to_in::<A>().flatten().filter(|it| chain.contains(it.owner()));
+    let v6 = answer.limit_to_in::<Aaaa>().flatten().filter(|it| chain.contains(it.owner()));
+    let v4 = v4.map(|record| IpAddr::V4(record.data().addr()));
+    v4.chain(v6.map(|record| record.data().addr().to_canonical())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use domain::base::{MessageBuilder, Name, Rtype, iana::Class};
+
+    use super::*;
+
+    #[test]
+    fn only_records_on_the_chain_count() {
+        let name = |text: &str| Name::<Vec<u8>>::vec_from_str(text).unwrap();
+        let v4 = |owner, last| (name(owner), Class::IN, 60, A::from_octets(192, 0, 2, last));
+        let mut query = MessageBuilder::new_vec().question();
+        query.push((name("api.example.com"), Rtype::A)).unwrap();
+        let mut answer = query.answer();
+        answer.push(v4("edge.example.net", 1)).unwrap();
+        for (owner, target) in [
+            ("cdn.example.net", "EDGE.example.net"),
+            ("API.example.com", "cdn.example.net"),
+            ("edge.example.net", "api.example.com"),
+            ("other.example.com", "bank.example.org"),
+        ] {
+            answer.push((name(owner), Class::IN, 60, Cname::new(name(target)))).unwrap();
+        }
+        answer.push(v4("bank.example.org", 2)).unwrap();
+        answer
+            .push((name("api.example.com"), Class::CH, 60, A::from_octets(192, 0, 2, 3)))
+            .unwrap();
+        let mapped = Aaaa::new("::ffff:192.0.2.4".parse().unwrap());
+        answer.push((name("edge.example.net"), Class::IN, 60, mapped)).unwrap();
+        let mut additional = answer.additional();
+        additional.push(v4("api.example.com", 5)).unwrap();
+        let reply = additional.finish();
+        assert_eq!(addresses(&reply), [1, 4].map(|last| IpAddr::from([192, 0, 2, last])));
+        for length in 0..reply.len() {
+            assert!(addresses(&reply[..length]).len() <= 2);
+        }
+    }
+}

@@ -1,0 +1,49 @@
+//! The interface through which the agent applies egress policies to queries for external names.
+
+use std::{
+    fmt,
+    net::{IpAddr, SocketAddr},
+    pin::Pin,
+};
+
+use weft_model::{EndpointId, NetworkId};
+
+#[doc(hidden)]
+pub type GateFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
+
+/// Decides each forwarded query, and sees its answer before the client does.
+///
+/// The server calls both methods for every query, also if several share one upstream reply. A client
+/// is a network and an address in it. Names are in lower case and have no trailing dot.
+#[doc(hidden)]
+pub trait Gate: fmt::Debug + Send + Sync {
+    /// Returns the route of a query, or `None` if the client must not resolve `name`.
+    fn route<'a>(
+        &'a self,
+        client: (NetworkId, IpAddr),
+        name: &'a str,
+    ) -> GateFuture<'a, Option<Route>>;
+
+    /// Prepares the client's connections to `addresses`. Returns whether to send the answer.
+    fn admit<'a>(
+        &'a self,
+        client: (NetworkId, IpAddr),
+        endpoint: EndpointId,
+        name: &'a str,
+        addresses: &'a [IpAddr],
+    ) -> GateFuture<'a, bool>;
+}
+
+/// How to forward a query.
+#[derive(Clone, Debug, Default)]
+#[doc(hidden)]
+pub struct Route {
+    /// The endpoint that has the client's address now. If `None`, the answer needs no
+    /// [admission](Gate::admit).
+    pub endpoint: Option<EndpointId>,
+    /// The servers to query from the host's namespace, in place of the sandbox's resolvers. An empty
+    /// list selects the host's resolvers.
+    pub servers: Option<Vec<SocketAddr>>,
+    /// Whether the answer opens egress, and so must not come from inside the sandbox.
+    pub admits: bool,
+}

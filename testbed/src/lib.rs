@@ -83,5 +83,7 @@ pub use traffic::{
     web::{Pressure, Requests, Served, WebServer},
 };
 #[doc(hidden)]
+pub use traffic::{dns::response as dns_response, upstream::Upstream};
+#[doc(hidden)]
 pub use wait::poll_every;
 pub use wait::{eventually, holds_for, pace};

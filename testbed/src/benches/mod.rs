@@ -7,6 +7,7 @@ mod chart;
 pub(crate) mod converge;
 pub(crate) mod docker;
 pub(crate) mod docker_api;
+mod domains;
 pub(crate) mod ingress;
 mod path_cost;
 pub(crate) mod paths;

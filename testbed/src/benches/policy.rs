@@ -13,7 +13,8 @@ use weft_testbed::{
 
 use super::path_cost::{Operation, Path, measure};
 
-/// Measure the connection rate with 1 and 100 policies, with and without flow recording
+/// Measure the connection rate with 1 and 100 policies, with and without flow recording, and the
+/// cost of domain policies
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
     /// Number of rounds; each round measures every path for a millisecond
@@ -70,9 +71,10 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     for (network, (name, _, records)) in networks.iter().zip(CASES) {
         ensure!(network.has_recorded()? == records, "recording should be {records} for {name:?}");
     }
+    lab.finish();
+    figures.extend(super::domains::run()?);
     println!();
     figures.iter().for_each(|figure| println!("{figure}"));
-    lab.finish();
     Ok(())
 }
 

@@ -202,12 +202,27 @@ pub(super) struct Policy {
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) to_cidr: Vec<String>,
     #[serde(default, skip_serializing_if = "is_default")]
+    pub(super) to_domain: Vec<String>,
+    #[serde(default, skip_serializing_if = "is_default")]
     pub(super) ports: Vec<PolicyPort>,
     #[serde(default, skip_serializing_if = "is_default")]
     pub(super) audit: bool,
 }
 
+/// The only external name that has an address.
+pub(super) const DOMAIN: &str = "api.outside.test";
+/// The domains of policies. Only the last one does not cover [`DOMAIN`].
+pub(super) const DOMAINS: [&str; 3] = [DOMAIN, "*.outside.test", "outside.test"];
+
 impl Policy {
+    pub(super) fn is_egress(&self) -> bool {
+        !self.to_cidr.is_empty() || !self.to_domain.is_empty()
+    }
+
+    pub(super) fn covers_domain(&self) -> bool {
+        self.to_domain.iter().any(|domain| domain != DOMAINS[2])
+    }
+
     pub(super) fn toml(&self) -> String {
         let port = |it: &PolicyPort| format!("{}/{}", it.port, keyword(it.protocol));
         let mut lines = vec![format!("action = {}", json!(self.action))];
@@ -216,6 +231,7 @@ impl Policy {
             lines.extend(toml_list(side, labels.chain(selector.name.clone())));
         }
         lines.extend(toml_list("to-cidr", self.to_cidr.iter().cloned()));
+        lines.extend(toml_list("to-domain", self.to_domain.iter().cloned()));
         lines.extend(toml_list("port", self.ports.iter().map(port)));
         lines.extend(self.audit.then(|| "audit = true".to_owned()));
         lines.join("\n")

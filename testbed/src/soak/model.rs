@@ -1,6 +1,7 @@
 //! The reference model: the changes that the cluster has acknowledged, and the behaviour that
 //! follows from them.
 
+mod domains;
 mod doubt;
 mod findings;
 mod services;
@@ -149,7 +150,9 @@ pub(super) struct Packet<'a> {
 impl Packet<'_> {
     pub(super) fn matches(self, policy: &Policy) -> bool {
         let port = PolicyPort { protocol: self.protocol, port: self.port };
-        policy.to_cidr.is_empty() == self.target.is_some()
+        // Each check resolves the name before it connects.
+        policy.is_egress() == self.target.is_none()
+            && (policy.to_domain.is_empty() || policy.covers_domain())
             && (policy.ports.is_empty() || policy.ports.contains(&port))
             && self.source.is_selected(&policy.from)
             && self.target.is_none_or(|target| target.is_selected(&policy.to))

@@ -17,8 +17,13 @@ use std::{
 use anyhow::Context as _;
 use nix::poll::PollTimeout;
 use socket2::{Domain, SockAddr, Socket, Type};
+use weft_testbed::dns_response;
 
-use super::sockets::{Netns, TCP_TIMEOUT, readable};
+use super::{
+    declarations::DOMAIN,
+    sockets::{Netns, TCP_TIMEOUT, readable},
+    world::OUTSIDE,
+};
 
 /// Serves a namespace, and keeps it alive until the value is dropped.
 ///
@@ -37,7 +42,7 @@ impl Server {
         Self::start_on(namespace, name, &PORTS)
     }
 
-    /// Starts a server that also answers every DNS query with NXDOMAIN, unless it is sick.
+    /// Starts a server that also answers DNS queries, unless it is sick. Only [`DOMAIN`] exists.
     pub(super) fn start_with_dns(namespace: &Path, name: &str) -> anyhow::Result<Self> {
         Self::start_on(namespace, name, &[&PORTS[..], &[(Role::Dns, 53)]].concat())
     }
@@ -119,9 +124,11 @@ impl Task {
             Role::Dns => {
                 let (length, client) =
                     UdpSocket::from(socket.try_clone()?).recv_from(&mut buffer)?;
-                if !self.sick.load(Ordering::Relaxed) {
-                    buffer[2..4].copy_from_slice(&NXDOMAIN_FLAGS);
-                    socket.send_to(&buffer[..length], &client.into())?;
+                let zone = |name: &str| Vec::from_iter((name == DOMAIN).then_some(OUTSIDE[0]));
+                if !self.sick.load(Ordering::Relaxed)
+                    && let Some(response) = dns_response(&buffer[..length], zone)
+                {
+                    socket.send_to(&response, &client.into())?;
                 }
             }
             Role::EchoListener => {
@@ -175,7 +182,5 @@ const PORTS: [(Role, u16); 4] = [
     (Role::EchoListener, 81),
     (Role::HealthListener, 90),
 ];
-/// The header flags of a recursive server's NXDOMAIN response (RFC 1035 §4.1.1).
-const NXDOMAIN_FLAGS: [u8; 2] = [0x81, 0x83];
 const HEALTHY: &[u8] = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n";
 const SICK: &[u8] = b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n";

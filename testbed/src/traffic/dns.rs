@@ -51,6 +51,38 @@ pub fn query(
     }
 }
 
+/// Builds a recursive server's response to `query`. `zone` returns the addresses of a name in both
+/// families, which the response puts behind a CNAME. A name without any gets NXDOMAIN.
+#[doc(hidden)]
+pub fn response(query: &[u8], zone: impl FnOnce(&str) -> Vec<IpAddr>) -> Option<Vec<u8>> {
+    let mut bytes = query.get(..after_name(query, HEADER)? + 4)?.to_vec();
+    let kind = u16::from_be_bytes(*bytes[bytes.len() - 4..].first_chunk()?);
+    let (mut labels, mut rest) = (Vec::new(), &bytes[HEADER..]);
+    while let [length @ 1..=255, after @ ..] = rest {
+        let (label, after) = after.split_at_checked((*length).into())?;
+        labels.push(String::from_utf8_lossy(label).to_lowercase());
+        rest = after;
+    }
+    let addresses = zone(&labels.join("."));
+    let (name, alias) = (vec![0xc0, HEADER as u8], encoded("edge.cdn.test"));
+    let mut records = Vec::from_iter(addresses.first().map(|_| (&name, TYPE_CNAME, alias.clone())));
+    records.extend(addresses.iter().filter_map(|address| match (address, kind) {
+        (IpAddr::V4(ip), TYPE_A) => Some((&alias, kind, ip.octets().to_vec())),
+        (IpAddr::V6(ip), TYPE_AAAA) => Some((&alias, kind, ip.octets().to_vec())),
+        _ => None,
+    }));
+    let flags = if addresses.is_empty() { 0x8183 } else { 0x8180 };
+    let header = [flags, 1, records.len() as u16, 0, 0];
+    bytes.splice(2..HEADER, header.into_iter().flat_map(u16::to_be_bytes));
+    for (owner, kind, data) in records {
+        // The class is IN, and the TTL one second.
+        bytes.extend(owner);
+        bytes.extend([kind, 1, 0, 1, data.len() as u16].into_iter().flat_map(u16::to_be_bytes));
+        bytes.extend(data);
+    }
+    Some(bytes)
+}
+
 fn message(id: u16, name: &str, question: Question) -> Vec<u8> {
     let mut bytes = id.to_be_bytes().to_vec();
     // Header: recursion desired, one question.
@@ -117,6 +149,7 @@ fn after_name(bytes: &[u8], mut at: usize) -> Option<usize> {
 
 const HEADER: usize = 12;
 const TYPE_A: u16 = 1;
+const TYPE_CNAME: u16 = 5;
 const TYPE_AAAA: u16 = 28;
 
 #[cfg(test)]

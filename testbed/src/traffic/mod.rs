@@ -10,4 +10,5 @@ pub(crate) mod forger;
 pub(crate) mod load;
 pub(crate) mod ping;
 pub(crate) mod sequence;
+pub(crate) mod upstream;
 pub(crate) mod web;

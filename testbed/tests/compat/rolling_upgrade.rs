@@ -1,6 +1,7 @@
 //! Upgrades three hosts one at a time and rolls them back, under traffic.
 
 mod access_control;
+mod domains;
 mod kernel_state;
 
 use std::{

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod connectivity;
+mod domains;
 mod floating;
 mod flows;
 mod local_networks;

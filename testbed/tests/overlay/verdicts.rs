@@ -17,19 +17,20 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
-use weft_testbed::{Host, api_call, eventually};
+use weft_testbed::{Host, Question, api_call, eventually};
 
 use self::{
-    model::{Destination, Policy, Random, Verdict, decide},
+    model::{Destination, Policy, Random, Verdict, decide, resolves},
     probe::{Attempt, Outcome, Protocol},
-    site::{Member, NETWORK, OUTSIDE, Path, Route, Site, host_of},
+    site::{Member, NETWORK, OUTSIDE, Path, Route, Site, UNUSED_NAME, host_of},
 };
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The wait for responses while a change may still be on its way to the kernel.
 const SHORT_TIMEOUT: Duration = Duration::from_millis(300);
 const MIN_ROUNDS: usize = 8;
-/// The test continues past `MIN_ROUNDS` until every kind of route has had every verdict.
+/// The test continues past `MIN_ROUNDS` until every kind of route has had every verdict, a name
+/// has been refused, and a domain policy has allowed a route in each family.
 const MAX_ROUNDS: usize = 60;
 
 #[test]
@@ -57,13 +58,25 @@ fn run(mut random: Random) -> anyhow::Result<(usize, usize)> {
     let all = test.routes().map(|(id, _, route)| RouteKind::of(id, route));
     let mut missing: BTreeSet<_> = all.flat_map(|kind| verdicts.map(|v| (kind, v))).collect();
     let mut rounds = 0;
-    while rounds < MIN_ROUNDS || !missing.is_empty() {
+    let mut by_domain = BTreeSet::from(["refused", "IPv4", "IPv6"]);
+    while rounds < MIN_ROUNDS || !missing.is_empty() || !by_domain.is_empty() {
         rounds += 1;
-        ensure!(rounds <= MAX_ROUNDS, "these cases never occurred: {missing:?}");
+        ensure!(rounds <= MAX_ROUNDS, "these cases never occurred: {missing:?} {by_domain:?}");
         test.change_policies(&mut random)?;
         test.check().with_context(|| format!("round {rounds}, with\n{}", test.describe()))?;
         for (id, member, route) in test.routes() {
-            missing.remove(&(RouteKind::of(id, route), test.expected(member, route).0));
+            let (verdict, to) = (test.expected(member, route).0, route.to);
+            missing.remove(&(RouteKind::of(id, route), verdict));
+            let (unnamed, port) = (Destination::Outside(to.ip(), &[]), (route.protocol, to.port()));
+            if route.path == Path::Egress
+                && verdict == Verdict::Allowed
+                && decide(&test.policies, &member.terms, unnamed, port).0 == Verdict::Denied
+            {
+                by_domain.remove(if to.is_ipv6() { "IPv6" } else { "IPv4" });
+            }
+            if !resolves(&test.policies, &member.terms, UNUSED_NAME) {
+                by_domain.remove("refused");
+            }
         }
     }
     let routes = test.routes().count();
@@ -100,8 +113,9 @@ impl Test {
 
     /// Returns the model's verdict for a route, and the policies that may be named as its cause.
     fn expected(&self, client: &Member, route: &Route) -> (Verdict, Vec<&str>) {
+        let names = client.names_of(route.to.ip());
         let decide = |to, port| decide(&self.policies, &client.terms, to, (route.protocol, port));
-        let egress = decide(Destination::Outside(route.to.ip()), route.to.port());
+        let egress = decide(Destination::Outside(route.to.ip(), &names), route.to.port());
         let Some(server) = self.site.members.get(usize::from(route.server)) else { return egress };
         // A connection to a published port leaves the network first, so both kinds of policy apply.
         if is_published(route) && egress.0 == Verdict::Denied {
@@ -118,8 +132,13 @@ impl Test {
             host.weft(&format!("policy rm {NETWORK} {}", old.join(" ")))?.ok()?;
             self.policies.retain(|name, _| !old.contains(name));
         }
-        for _ in 0..random.pick(&[2, 3, 4, 5]) {
-            let policy = Policy::random(random, &self.site.names);
+        let names = &self.site.names;
+        let count = random.pick(&[2, 3, 4, 5]);
+        let mut new: Vec<_> = (0..count).map(|_| Policy::random(random, names)).collect();
+        if random.one_in(3) {
+            new.extend(Policy::random_lockdown(random, names));
+        }
+        for policy in new {
             self.policies.insert(host.weft(&policy.command(NETWORK))?.ok()?, policy);
         }
         for host in self.site.lab.hosts() {
@@ -148,6 +167,10 @@ impl Test {
         self.sweeps += 1;
         let mut wrong = Vec::new();
         for member in &self.site.members {
+            let expected = resolves(&self.policies, &member.terms, UNUSED_NAME);
+            if member.resolves(UNUSED_NAME, Question::A)? != expected {
+                wrong.push(format!("{}: expected an answer: {expected}", member.container.name()));
+            }
             // An earlier flow with the same ports would count as established.
             let first = self.sweeps * member.routes.len();
             let ports = (first..).map(|count| 10_000 + (count % 55_000) as u16);

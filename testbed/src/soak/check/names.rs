@@ -9,10 +9,10 @@ use weft_testbed::{Question, query};
 
 use super::{Active, Differences};
 use crate::soak::{
-    declarations::{CONTAINERS, Prefer, SERVICES},
+    declarations::{CONTAINERS, DOMAIN, Prefer, SERVICES},
     model::{Container, Key, Model},
     outcome::Violation,
-    world::World,
+    world::{OUTSIDE, World},
 };
 
 pub(super) fn compare(world: &World, model: &Model, active: &Active) -> Differences {
@@ -33,6 +33,12 @@ pub(super) fn compare(world: &World, model: &Model, active: &Active) -> Differen
                 client,
                 [(name, model.addresses(id, client).to_vec())],
             )?);
+        }
+    }
+    for client in model.containers.values().filter(|it| !world.host_of(it).is_previous()) {
+        if let Some(resolves) = model.resolves_domain(client) {
+            let addresses = Vec::from_iter(resolves.then_some(OUTSIDE[0]));
+            differences.extend(resolve(world, client, [(DOMAIN.to_owned(), addresses)])?);
         }
     }
     Ok(differences)

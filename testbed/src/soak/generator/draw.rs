@@ -10,9 +10,9 @@ use rand::{
 
 use crate::soak::{
     declarations::{
-        APPLIED, Action, CONTAINER_PORTS, CONTAINERS, Mode, PORT_RANGE, Policy, PolicyPort, Port,
-        Prefer, Protocol, Publication, SERVICE_PORTS, SERVICES, Selector, Service, ServiceLabels,
-        Source,
+        APPLIED, Action, CONTAINER_PORTS, CONTAINERS, DOMAINS, Mode, PORT_RANGE, Policy,
+        PolicyPort, Port, Prefer, Protocol, Publication, SERVICE_PORTS, SERVICES, Selector,
+        Service, ServiceLabels, Source,
     },
     model::Model,
     step::{Manifest, NewContainer, NewNetwork, Part, Runtime, Setup, Step},
@@ -304,14 +304,22 @@ impl Draw<'_> {
 
     fn policy(&mut self) -> Policy {
         let action = self.pick(&[Action::Deny, Action::Deny, Action::Allow]);
-        let ranges = [format!("{}/32", OUTSIDE[0]), "0.0.0.0/0".to_owned()];
-        let to_cidr = Vec::from_iter(self.chance(20).then(|| self.pick(&ranges)));
+        let all = vec!["0.0.0.0/0".to_owned(), "::/0".to_owned()];
+        let ranges = [vec![format!("{}/32", OUTSIDE[0])], all.clone(), all];
+        let is_egress = self.chance(if action == Action::Allow { 50 } else { 30 });
+        // The previous release has no domain policies.
+        let can_have_domain =
+            is_egress && action == Action::Allow && self.setup.previous.is_empty();
+        let has_domain = can_have_domain && self.chance(80);
+        let to_domain = Vec::from_iter(has_domain.then(|| self.pick(&DOMAINS).to_owned()));
+        let to_cidr = if is_egress && !has_domain { self.pick(&ranges) } else { Vec::new() };
         let protocol = self.pick(&[Protocol::Tcp, Protocol::Tcp, Protocol::Udp]);
         Policy {
             action,
             from: self.selector(),
-            to: if to_cidr.is_empty() { self.selector() } else { Selector::default() },
+            to: if is_egress { Selector::default() } else { self.selector() },
             to_cidr,
+            to_domain,
             ports: Vec::from_iter(self.chance(33).then_some(PolicyPort { protocol, port: 80 })),
             audit: action == Action::Deny && self.chance(10),
         }

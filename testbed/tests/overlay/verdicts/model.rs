@@ -21,6 +21,8 @@ const RANGES: [(&str, u32); 12] = [
     ("fd98::12", 128),
     ("fd98::200", 128),
 ];
+const DOMAINS: [&str; 5] =
+    ["a.example.test", "*.example.test", "*.cdn.example.test", "example.test", "*.test"];
 
 /// The verdict of a policy or a connection. If several policies match, the first variant wins.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -36,7 +38,8 @@ pub(super) type Terms = Vec<String>;
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Destination<'a> {
     Container(&'a Terms),
-    Outside(IpAddr),
+    /// An address, and the names for which the client has received it. None count for a host's.
+    Outside(IpAddr, &'a [&'a str]),
 }
 
 #[derive(Debug)]
@@ -46,6 +49,7 @@ pub(super) struct Policy {
     to: Terms,
     /// The destinations of an egress policy. Empty for a policy between containers.
     ranges: Vec<(IpAddr, u32)>,
+    domains: Vec<&'static str>,
     ports: Vec<(Protocol, u16)>,
 }
 
@@ -62,17 +66,61 @@ pub(super) fn decide<'a>(
     (verdict.unwrap_or(Verdict::Allowed), responsible.map(|(name, _)| name.as_str()).collect())
 }
 
+/// Returns whether a container may resolve the external `name`.
+pub(super) fn resolves(policies: &BTreeMap<String, Policy>, from: &Terms, name: &str) -> bool {
+    let own = || policies.values().filter(|policy| selects(&policy.from, from));
+    let is_closed = |is_v6: bool| {
+        let is_whole = |range: &(IpAddr, u32)| range.0.is_ipv6() == is_v6 && range.1 == 0;
+        let whole = || own().filter(|policy| policy.ranges.iter().any(is_whole));
+        whole().any(|policy| policy.verdict == Verdict::Denied && policy.ports.is_empty())
+            && whole().all(|policy| policy.verdict != Verdict::Allowed)
+    };
+    own().all(|policy| policy.domains.is_empty())
+        || own().any(|policy| policy.covers(name))
+        || !(is_closed(false) && is_closed(true))
+}
+
+fn selects(selector: &Terms, own: &Terms) -> bool {
+    selector.iter().all(|term| own.contains(term))
+}
+
 impl Policy {
+    fn covers(&self, name: &str) -> bool {
+        let covers =
+            |it: &&str| it.strip_prefix('*').map_or(*it == name, |end| name.ends_with(end));
+        self.domains.iter().any(covers)
+    }
+
     fn matches(&self, from: &Terms, to: Destination<'_>, port: (Protocol, u16)) -> bool {
-        let selects =
-            |selector: &Terms, own: &Terms| selector.iter().all(|term| own.contains(term));
         let reaches = match to {
-            Destination::Container(own) => self.ranges.is_empty() && selects(&self.to, own),
-            Destination::Outside(ip) => self.ranges.iter().any(|range| contains(*range, ip)),
+            Destination::Container(own) => {
+                self.ranges.is_empty() && self.domains.is_empty() && selects(&self.to, own)
+            }
+            Destination::Outside(ip, names) => {
+                self.ranges.iter().any(|range| contains(*range, ip))
+                    || names.iter().any(|name| self.covers(name))
+            }
         };
         reaches
             && selects(&self.from, from)
             && (self.ports.is_empty() || self.ports.contains(&port))
+    }
+
+    /// Generates a domain policy, and a policy that denies its sources all other egress.
+    pub(super) fn random_lockdown(random: &mut Random, names: &[String]) -> [Self; 2] {
+        let Self { from, ports, .. } = Self::random(random, names);
+        let ranges = vec![([0_u8; 4].into(), 0), ([0_u8; 16].into(), 0)];
+        let domains = vec![random.pick(&DOMAINS), random.pick(&DOMAINS)];
+        [(Verdict::Allowed, vec![], domains, ports), (Verdict::Denied, ranges, vec![], vec![])].map(
+            |(verdict, ranges, domains, ports)| Self {
+                verdict,
+                from: from.clone(),
+                to: Terms::new(),
+                ranges,
+                domains,
+                ports,
+            },
+        )
     }
 
     /// Generates a policy whose selectors can use any of `names`.
@@ -102,7 +150,7 @@ impl Policy {
         ranges.sort_unstable();
         ranges.dedup();
         ports.dedup();
-        Self { verdict, from, to, ranges, ports }
+        Self { verdict, from, to, ranges, domains: Vec::new(), ports }
     }
 
     /// Returns the arguments of the `weft` command that creates the policy.
@@ -115,6 +163,7 @@ impl Policy {
         words.extend(self.from.iter().map(|term| format!("--from {term}")));
         words.extend(self.to.iter().map(|term| format!("--to {term}")));
         words.extend(self.ranges.iter().map(|(ip, length)| format!("--to-cidr {ip}/{length}")));
+        words.extend(self.domains.iter().map(|domain| format!("--to-domain {domain}")));
         let port =
             |(protocol, port): &(Protocol, u16)| format!("--port {port}/{}", protocol.name());
         words.extend(self.ports.iter().map(port));

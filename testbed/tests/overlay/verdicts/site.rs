@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{Container, Lab, Question, eventually, query};
+use weft_testbed::{Container, Lab, Question, Upstream, eventually, query};
 
 use super::{
     TIMEOUT,
@@ -25,6 +25,14 @@ const BACKENDS: u8 = 4;
 const VIP_PORT_OFFSET: u16 = 100;
 const GATEWAYS: [&str; 2] = ["10.40.0.1", "fd00:40::1"];
 const OUTSIDE_IPS: [&str; 4] = ["10.99.0.1", "10.99.0.200", "fd98::1", "fd98::200"];
+/// The external names, with their addresses. The last one leads to the hosts' published ports.
+const ZONE: [(&str, &[&str]); 3] = [
+    ("a.example.test", &["10.99.0.1", "fd98::1"]),
+    ("b.cdn.example.test", &["10.99.0.1", "10.99.0.200", "fd98::200"]),
+    ("hosts.example.test", &["10.99.0.11", "10.99.0.12", "fd98::11", "fd98::12"]),
+];
+/// An external name whose address no route uses.
+pub(super) const UNUSED_NAME: &str = "unused.cdn.example.test";
 
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) enum Path {
@@ -56,6 +64,25 @@ pub(super) struct Member {
     pub(super) terms: Terms,
     pub(super) routes: Vec<Route>,
     ips: Vec<IpAddr>,
+    /// The external names that the container has resolved. It does so once, before any policy.
+    resolved: Vec<&'static str>,
+}
+
+impl Member {
+    /// Returns the names for which the container has received `to`, unless that is a host's address.
+    pub(super) fn names_of(&self, to: IpAddr) -> Vec<&'static str> {
+        let is_outside = OUTSIDE_IPS.map(ip).contains(&to);
+        self.resolved
+            .iter()
+            .copied()
+            .filter(|name| is_outside && zone(name).contains(&to))
+            .collect()
+    }
+
+    /// Returns whether the container gets an IPv4 or IPv6 address for `name`.
+    pub(super) fn resolves(&self, name: &str, question: Question) -> anyhow::Result<bool> {
+        Ok(!query(&dns_socket(&self.container)?, name, question, TIMEOUT)?.addresses.is_empty())
+    }
 }
 
 #[derive(Debug)]
@@ -64,12 +91,15 @@ pub(super) struct Site {
     /// The names of the containers and services.
     pub(super) names: Vec<String>,
     pub(super) servers: Servers,
+    _upstream: Upstream,
     pub(super) lab: Lab,
 }
 
 impl Site {
     pub(super) fn build(random: &mut Random) -> anyhow::Result<Self> {
-        let lab = Lab::cluster(2)?;
+        let lab = Lab::builder().hosts(2).build()?;
+        let _upstream = Upstream::start(&lab, zone)?;
+        lab.form_cluster()?;
         let reserved = (0..CONTAINERS).flat_map(floating).enumerate();
         let reserved: Vec<_> = reserved.map(|(n, ip)| format!("--aux-address f{n}={ip}")).collect();
         let subnets = "--subnet 10.40.0.0/24 --subnet fd00:40::/64";
@@ -81,8 +111,8 @@ impl Site {
         for index in [1, 2] {
             lab.host(index).sh(&format!("ip address add fd98::1{index}/64 dev eth0 nodad"))?;
         }
-        let mut site =
-            Self { members: Vec::new(), names: Vec::new(), servers: Servers::default(), lab };
+        let (members, names, servers) = Default::default();
+        let mut site = Self { members, names, servers, _upstream, lab };
         site.servers.add(OUTSIDE, &site.lab.underlay_namespace(), &OUTSIDE_IPS.map(ip), &PORTS)?;
         (0..CONTAINERS).try_for_each(|id| site.add_member(id, random))?;
         for id in 0..CONTAINERS {
@@ -124,7 +154,12 @@ impl Site {
         self.servers.add(id, &container.namespace()?, &[&ips[..], &[v4, v6]].concat(), &PORTS)?;
         terms.extend(names.clone());
         self.names.extend(names);
-        self.members.push(Member { container, terms, routes: Vec::new(), ips });
+        let resolved = ZONE.iter().map(|(name, _)| *name).filter(|_| !random.one_in(3)).collect();
+        let member = Member { container, terms, routes: Vec::new(), ips, resolved };
+        for name in &member.resolved {
+            ensure!(member.resolves(name, Question::A)? && member.resolves(name, Question::Aaaa)?);
+        }
+        self.members.push(member);
         Ok(())
     }
 
@@ -190,11 +225,21 @@ fn ip(text: &str) -> IpAddr {
     text.parse().expect("the test's addresses are valid")
 }
 
-/// Waits until `name` resolves to one address of each family, neither of them in `except`.
-fn resolve(client: &Container, name: &str, except: &[IpAddr]) -> anyhow::Result<Vec<IpAddr>> {
+fn zone(name: &str) -> Vec<IpAddr> {
+    let listed = ZONE.iter().find(|(own, _)| *own == name);
+    listed.map_or(&["10.99.0.201"][..], |(_, ips)| ips).iter().copied().map(ip).collect()
+}
+
+fn dns_socket(client: &Container) -> anyhow::Result<UdpSocket> {
     let resolver = *client.on(NETWORK)?.resolvers.first().context("no DNS server")?;
     let socket = client.inside(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
     socket.connect((resolver, 53))?;
+    Ok(socket)
+}
+
+/// Waits until `name` resolves to one address of each family, neither of them in `except`.
+fn resolve(client: &Container, name: &str, except: &[IpAddr]) -> anyhow::Result<Vec<IpAddr>> {
+    let socket = dns_socket(client)?;
     eventually(TIMEOUT, &format!("{} resolves {name}", client.name()), || {
         let mut found = Vec::new();
         for question in [Question::A, Question::Aaaa] {

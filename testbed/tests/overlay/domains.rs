@@ -1,0 +1,175 @@
+//! Policies that allow egress by domain name.
+
+use std::{
+    fs,
+    net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket},
+    time::Duration,
+};
+
+use anyhow::{Context as _, ensure};
+use weft_testbed::{
+    Container, DnsReply, Lab, Question, Stop, Upstream, eventually, in_network_namespace, query,
+};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+const SERVFAIL: u8 = 2;
+const NXDOMAIN: u8 = 3;
+const STABLE: [u8; 4] = [198, 51, 100, 250];
+
+/// One host with the network `app`, and servers on ports 80 and 81 of every address in the answers.
+/// Each answer for `rotating.example.com` has a new address.
+struct World {
+    _servers: (Upstream, [TcpListener; 2]),
+    lab: Lab,
+}
+
+impl World {
+    fn start() -> anyhow::Result<Self> {
+        let lab = Lab::builder().hosts(1).build()?;
+        let mut rotating = (1..=200).cycle().map(|last| IpAddr::from([198, 51, 100, last]));
+        let upstream = Upstream::start(&lab, move |name| match name {
+            "rotating.example.com" => Vec::from_iter(rotating.next()),
+            _ => vec![STABLE.into()],
+        })?;
+        lab.underlay_sh("ip route add local 198.51.100.0/24 dev lo")?;
+        lab.host(1).sh(&format!("ip route add 198.51.100.0/24 via {}", lab.router()))?;
+        let listen = || Ok([TcpListener::bind("0.0.0.0:80")?, TcpListener::bind("0.0.0.0:81")?]);
+        let listeners = in_network_namespace(&lab.underlay_namespace(), listen)?;
+        lab.form_cluster()?;
+        lab.create_network("app --subnet 10.40.0.0/24")?;
+        Ok(Self { _servers: (upstream, listeners), lab })
+    }
+
+    fn attach(&self, name: &str, options: &str) -> anyhow::Result<Container> {
+        let container = self.lab.host(1).container(name)?;
+        container.attach("app", options)?;
+        Ok(container)
+    }
+
+    fn run(&self, command: &str) -> anyhow::Result<String> {
+        self.lab.host(1).weft(command)?.ok()
+    }
+}
+
+fn ask(client: &Container, name: &str) -> anyhow::Result<DnsReply> {
+    let socket = client.inside(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+    socket.connect("127.0.0.11:53")?;
+    query(&socket, name, Question::A, TIMEOUT)
+}
+
+fn resolve(client: &Container, name: &str) -> anyhow::Result<IpAddr> {
+    let reply = ask(client, name)?;
+    reply.addresses.first().copied().with_context(|| format!("{name}: {reply:?}"))
+}
+
+fn connect(from: &Container, to: impl Into<SocketAddr>, timeout: Duration) -> anyhow::Result<()> {
+    let to = to.into();
+    from.inside(|| TcpStream::connect_timeout(&to, timeout).map(drop).context(to))
+}
+
+fn is_denied(from: &Container, to: impl Into<SocketAddr>) -> bool {
+    connect(from, to, Duration::from_millis(200)).is_err()
+}
+
+fn await_denial(from: &Container, to: (IpAddr, u16)) -> anyhow::Result<()> {
+    eventually(TIMEOUT, &format!("{to:?} is denied"), || {
+        ensure!(is_denied(from, to));
+        Ok(())
+    })
+}
+
+#[test]
+fn answers_admit_their_addresses_for_one_container() -> anyhow::Result<()> {
+    let world = World::start()?;
+    let host = world.lab.host(1);
+    let api = world.attach("api", "--label role=api --ip 10.40.0.8")?;
+    let other = world.attach("other", "--label role=api")?;
+    let cached = resolve(&api, "stable.example.com")?;
+
+    world.run("policy allow app --from role=api --to-domain rotating.example.com --port 80")?;
+    world.run("policy deny app --to-cidr 0.0.0.0/0 --audit")?;
+    resolve(&api, "example.org").context("an audit refuses no name")?;
+    let wildcard = world.run("policy allow app --from api --to-domain *.example.com --port 81")?;
+    let deny = world.run("policy deny app --to-cidr 0.0.0.0/0")?;
+    await_denial(&api, (cached, 80))?;
+    connect(&api, (cached, 81), TIMEOUT).context("an earlier answer is admitted")?;
+    ensure!(ask(&api, "example.org")?.rcode == NXDOMAIN);
+
+    // A dropped SYN would be retransmitted, so only the counter shows a late admission.
+    let drops = || {
+        let all = host.weft_json("policy ls")?;
+        let mut all = all.as_array().into_iter().flatten();
+        all.find(|it| it["name"] == *deny).and_then(|it| it["refused"].as_u64()).context("no deny")
+    };
+    let (before, mut latest) = (drops()?, cached);
+    for _ in 0..20 {
+        latest = resolve(&api, "rotating.example.com")?;
+        connect(&api, (latest, 80), TIMEOUT)?;
+    }
+    ensure!(drops()? == before, "a connection preceded its admission");
+    ensure!(is_denied(&other, (latest, 80)), "another container's answer was admitted");
+
+    // The killed agent has not stored its last answers, so the next one adopts them from the kernel.
+    host.stop_agent(Stop::Killed)?;
+    connect(&api, (latest, 80), TIMEOUT)?;
+    host.start_agent()?;
+    connect(&api, (resolve(&api, "rotating.example.com")?, 80), TIMEOUT)?;
+    connect(&api, (latest, 81), TIMEOUT)?;
+
+    let file = host.dir().join("exported.toml");
+    let exported = world.run("export")?;
+    ensure!(exported.contains("to-domain = [\"*.example.com\"]\nport"), "{exported}");
+    ensure!(world.run("policy ls")?.contains(" *.example.com "));
+    fs::write(&file, &exported)?;
+    world.run(&format!("policy rm app {wildcard}"))?;
+    await_denial(&api, (latest, 81))?;
+    connect(&api, (latest, 80), TIMEOUT)?;
+    world.run(&format!("apply -f {}", file.display()))?;
+    connect(&api, (resolve(&api, "stable.example.com")?, 81), TIMEOUT)?;
+
+    api.detach("app")?;
+    let next = world.attach("next", "--label role=api --ip 10.40.0.8")?;
+    ensure!(is_denied(&next, (latest, 80)), "the next owner of the address inherited admissions");
+    connect(&next, (resolve(&next, "rotating.example.com")?, 80), TIMEOUT)?;
+    world.lab.finish();
+    Ok(())
+}
+
+#[test]
+fn answers_that_cannot_be_admitted_are_findings() -> anyhow::Result<()> {
+    let world = World::start()?;
+    let host = world.lab.host(1);
+    world.run("policy allow app --to-domain rotating.example.com")?;
+    world.run("policy deny app --to-cidr 0.0.0.0/0")?;
+    let expect = |words: &[&str]| {
+        eventually(TIMEOUT, "the finding appears", || host.finding("domain-unadmitted", words))
+    };
+    let restart = |container: &Container, options: &str| {
+        container.detach("app")?;
+        container.attach("app", options)?;
+        eventually(TIMEOUT, "the finding clears", || {
+            ensure!(host.findings("domain-unadmitted")?.is_empty());
+            Ok(())
+        })?;
+        connect(container, (resolve(container, "rotating.example.com")?, 80), TIMEOUT)
+    };
+
+    let api = world.attach("api", "--label weft.dns=10.40.0.53")?;
+    expect(&["api", "10.40.0.53"])?;
+    restart(&api, &format!("--label weft.dns={}", world.lab.router()))?;
+
+    // A map with room for one address makes the kernel refuse the second.
+    let network = weft_testbed::NetworkView::read(host, "app")?;
+    host.stop_agent(Stop::Gracefully)?;
+    network.sh(
+        host,
+        "nft 'flush chain inet weft check; delete map inet weft admitted4
+              add map inet weft admitted4 { type classid . ipv4_addr : mark; flags dynamic; size 1; }'",
+    )?;
+    host.start_agent()?;
+    ensure!(ask(&api, "rotating.example.com")?.rcode == SERVFAIL);
+    expect(&["api", "restart the container"])?;
+    restart(&api, "")?;
+    world.lab.finish();
+    Ok(())
+}

@@ -72,9 +72,9 @@ test-engines-next: deps engine-deps current-programs build ## Test with Docker 2
 	WEFT_ENGINES_TREE=$(CURDIR)/target/engines/podman/tree RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test podman -- --test-threads=1 --ignored quadlet::
 
-test-recipes: recipe-deps build ## Test the ingress recipes with Traefik, Caddy, keepalived, WireGuard and Prometheus
+test-recipes: recipe-deps build ## Test the tutorial and the ingress recipes with Traefik, Caddy, keepalived, WireGuard and Prometheus
 	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
-	$(CARGO) test --workspace --test services -- --ignored --test-threads=1 recipes:: docker_api:: traefik::
+	$(CARGO) test --workspace --test services -- --ignored --test-threads=1 tutorial:: recipes:: docker_api:: traefik::
 
 test-clients: deps build ## Test DNS with glibc, musl, Go, Java, Node.js, c-ares and systemd-resolved
 	@deploy/deps.sh clients

@@ -10,7 +10,7 @@
 #   names      another resolver, and what measures them
 #   packages   what makes and tries packages
 #   peers      what benchmarks compare with
-#   recipes    the ACME test server, keepalived and WireGuard
+#   recipes    the ACME test server, PostgreSQL, keepalived and WireGuard
 #   web        what serves, spreads, scrapes and loads in tests and benchmarks
 # Nothing is started.
 set -eu
@@ -97,6 +97,7 @@ for word in "$@"; do
       ;;
     recipes)
       need pebble pebble
+      need pg_ctlcluster postgresql
       need keepalived keepalived
       need wg-quick wireguard-tools
       need wireguard-go wireguard-go

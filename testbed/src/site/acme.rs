@@ -58,6 +58,11 @@ impl Acme {
         self.host.dir().join("root.pem")
     }
 
+    /// Returns the URL of the ACME directory.
+    pub(super) fn directory(&self) -> String {
+        format!("https://{}:14000/dir", self.host.address())
+    }
+
     /// Returns the URL that configures the DNS server.
     pub(super) fn dns_api(&self) -> String {
         format!("http://{}:8055", self.host.address())
@@ -70,13 +75,12 @@ impl Acme {
         self.host.sh(&command).map(drop)
     }
 
-    /// Returns an `acme.env` that makes Traefik and Caddy use this CA and no other.
+    /// Returns an `acme.env` for this CA. Traefik's image already selects its directory.
     pub(super) fn environment(&self, with_dns_challenge: bool) -> String {
         let (ip, traefik) = (self.host.address(), "TRAEFIK_CERTIFICATESRESOLVERS_CA_ACME");
         let account = format!(
-            "ACME_EMAIL=admin@shop.test\nACME_SERVER=https://{ip}:14000/dir\n\
-             {traefik}_EMAIL=admin@shop.test\n{traefik}_CASERVER=https://{ip}:14000/dir\n\
-             {traefik}_KEYTYPE=EC256\n"
+            "ACME_EMAIL=admin@shop.test\nACME_SERVER={}\n{traefik}_EMAIL=admin@shop.test\n",
+            self.directory()
         );
         // The DNS server has no NS records, so Traefik cannot check the propagation itself.
         let challenge = format!(

@@ -9,14 +9,20 @@ use crate::{Docker, Engine as _, Lab, Ran, current_program, make_image};
 pub(super) struct Image {
     tag: &'static str,
     program: &'static str,
-    /// The Dockerfile instructions of the image.
+    /// The Dockerfile instructions of the image. `ACME_DIRECTORY` stands for the lab's CA.
     instructions: &'static [&'static str],
 }
 
 pub(super) const TRAEFIK: Image = Image {
     tag: "traefik:v3.7",
     program: "traefik",
-    instructions: &[r#"CMD ["traefik"]"#, "EXPOSE 80"],
+    instructions: &[
+        r#"CMD ["traefik"]"#,
+        "EXPOSE 80",
+        "ENV TRAEFIK_GLOBAL_CHECKNEWVERSION=false",
+        "ENV TRAEFIK_CERTIFICATESRESOLVERS_CA_ACME_CASERVER=ACME_DIRECTORY",
+        "ENV TRAEFIK_CERTIFICATESRESOLVERS_CA_ACME_KEYTYPE=EC256",
+    ],
 };
 pub(super) const CADDY: Image = Image {
     tag: "caddy:2.11",
@@ -35,6 +41,21 @@ pub(super) const NGINX: Image = Image {
         "STOPSIGNAL SIGQUIT",
     ],
 };
+pub(super) const MINIFLUX: Image = Image {
+    tag: "miniflux/miniflux:2.3.4",
+    program: "miniflux",
+    instructions: &[r#"CMD ["miniflux"]"#, "EXPOSE 8080", "ENV LISTEN_ADDR=0.0.0.0:8080"],
+};
+pub(super) const POSTGRES: Image = Image {
+    tag: "postgres:15",
+    program: "postgres",
+    instructions: &[r#"CMD ["start-postgres"]"#, "EXPOSE 5432", "USER postgres"],
+};
+pub(super) const PROMETHEUS: Image = Image {
+    tag: "prom/prometheus",
+    program: "prometheus",
+    instructions: &[r#"ENTRYPOINT ["prometheus"]"#],
+};
 
 impl Image {
     pub(super) fn import(&self, lab: &Lab, acme: &Acme, dockers: &[Docker]) -> anyhow::Result<()> {
@@ -43,7 +64,9 @@ impl Image {
         build.args(["-ec", SCRIPT, "image", self.program, &tar, &current_program("bin")?]);
         build.arg(make_image(lab.dir())?).arg(acme.certificate()).arg(acme.dns_api());
         Ran::run(build, format!("build the image {}", self.tag))?.ok()?;
-        let changes = self.instructions.iter().flat_map(|instruction| ["-c", instruction]);
+        let with_ca = |line: &&str| line.replace("ACME_DIRECTORY", &acme.directory());
+        let instructions: Vec<String> = self.instructions.iter().map(with_ca).collect();
+        let changes = instructions.iter().flat_map(|instruction| ["-c", instruction.as_str()]);
         let import: Vec<&str> =
             ["import"].into_iter().chain(changes).chain([&tar, self.tag]).collect();
         dockers.iter().try_for_each(|docker| docker.run_args(&import).map(drop))?;
@@ -53,8 +76,10 @@ impl Image {
 
 /// Adds the program, the CA's certificate and the files that the programs need to the test image.
 /// nginx reports its host name and the `X-Forwarded-For` header in the response's headers.
+/// PostgreSQL creates its database at the first start, as the official image does.
 const SCRIPT: &str = r#"
 name=$1 out=$2 PATH=$3:$PATH base=$4 ca=$5 dns=$6 root=$2.root
+for bin in /usr/lib/postgresql/*/bin; do PATH=$bin:$PATH; done
 program=$(command -v "$name") || { echo "$name is not installed" >&2; exit 1; }
 mkdir -p "$root"/{etc/ssl/certs,var/lib/nginx}
 tar -C "$root" -xf "$base"
@@ -65,6 +90,25 @@ for library in $(ldd "$program" | grep -oE '(=> |^\s)/[^ ]+' | grep -oE '/.+'); 
 done
 cp "$ca" "$root/etc/ssl/certs/ca-certificates.crt"
 echo root:x:0: >"$root/etc/group"
+if [ "$name" = postgres ]; then
+  home=${program%/bin/*}
+  cp -R --parents "$home"/bin/{initdb,postgres} "$home"/lib/*.so "${home/lib/share}" /usr/share/zoneinfo "$root"
+  cp -L --parents $(ldd "$home/bin/initdb" | grep -oE '=> /[^ ]+' | grep -oE '/.+') "$root"
+  echo postgres:x:999:0::/:/bin/sh >>"$root/etc/passwd"
+  install -d -o 999 -m 700 "$root/var/lib/postgresql/data"
+  chmod 1777 "$root/tmp"
+  cat >"$root/bin/start-postgres" <<END
+#!/bin/sh -e
+export PGDATA=/var/lib/postgresql/data
+if [ ! -e \$PGDATA/PG_VERSION ]; then
+  echo "\$POSTGRES_PASSWORD" >/tmp/password
+  $home/bin/initdb --no-sync --encoding UTF8 --pwfile /tmp/password
+  echo host all all all scram-sha-256 >>\$PGDATA/pg_hba.conf
+fi
+exec $program -h '*' -k /tmp -c jit=off -c fsync=off
+END
+  chmod +x "$root/bin/start-postgres"
+fi
 cat >"$root/bin/set-txt" <<END
 #!/bin/sh
 [ "\$1" != present ] || wget -qO- --post-data "{\"host\": \"\$2\", \"value\": \"\$3\"}" $dns/set-txt

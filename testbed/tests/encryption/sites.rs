@@ -95,13 +95,16 @@ fn follow_guide(lab: &Lab) -> anyhow::Result<()> {
     let blocks = blocks.iter().filter(|block| block.language == "sh");
     for (index, mut command) in blocks.flat_map(Block::commands) {
         let host = lab.host(index);
-        if command == "systemctl enable --now weft" {
-            host.start_agent()?;
-            continue;
-        }
         if command.contains(TOKEN) {
             let token = lab.host(1).weft("token create")?.ok()?;
             command = command.replace(TOKEN, &format!("echo {token}"));
+        }
+        if command.contains("weft up") {
+            let command = command.replace("weft up --token-file", "weft join --token-file");
+            let command = command.replace("weft up", "weft init");
+            eventually(TIMEOUT, &command, || host.sh(&command))?;
+            host.start_agent()?;
+            continue;
         }
         // A change may not have reached the host yet.
         eventually(TIMEOUT, &command, || host.sh(&command))?;

@@ -1,4 +1,4 @@
-//! Runs the `sh` blocks of README.md and docs/ as written, and checks the links between pages.
+//! Runs the `sh` blocks of README.md and docs/ as written, and checks their links and length.
 //!
 //! Set `WEFT_PAGES` to a list of paths, such as `docs/guides/dns.md`, to run only those pages.
 
@@ -46,6 +46,31 @@ fn relative_links_resolve() -> anyhow::Result<()> {
     }
     ensure!(checked > 0, "found no links");
     ensure!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));
+    Ok(())
+}
+
+#[test]
+fn tutorial_needs_twelve_commands_and_one_file() -> anyhow::Result<()> {
+    let blocks = Block::read(&root()?.join("docs/getting-started.md"))?;
+    let (scripts, files): (Vec<_>, Vec<_>) = blocks.iter().partition(|it| it.language == "sh");
+    let commands: Vec<_> = scripts.into_iter().flat_map(Block::commands).collect();
+    ensure!(commands.len() <= 12, "{commands:#?}");
+    let files: Vec<_> = files.into_iter().map(file_name).collect();
+    ensure!(files == [Some("compose.yaml")], "{files:?}");
+    Ok(())
+}
+
+#[test]
+fn user_pages_have_at_most_30_000_words() -> anyhow::Result<()> {
+    let root = root()?;
+    let others = ["docs/internals", "docs/reference/cli.md", "CONTRIBUTING.md", "CHANGELOG.md"];
+    let mut words = 0;
+    for page in pages()? {
+        if !others.iter().any(|other| page.starts_with(root.join(other))) {
+            words += fs::read_to_string(page)?.split_whitespace().count();
+        }
+    }
+    ensure!(words <= 30_000, "the user pages have {words} words");
     Ok(())
 }
 

@@ -50,23 +50,33 @@ fn open_ssh(lab: &Lab, machines: &[Machine]) -> anyhow::Result<()> {
 
 #[test]
 #[ignore = "needs release packages and a systemd image: run `make test-install`"]
-fn readme_quick_start_completes_within_a_minute() -> anyhow::Result<()> {
+fn package_runs_the_tutorials_first_steps_within_a_minute() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
     let machines = machines(&lab)?;
     open_ssh(&lab, &machines)?;
-    let blocks = Block::read(&root().join("README.md"))?;
-    let block = blocks.iter().find(|block| block.text.contains("install.sh"));
-    let commands = block.context("README.md has no code block with install.sh")?.commands();
-    ensure!(commands.len() == 5, "{commands:?}");
+    let readme = Block::read(&root().join("README.md"))?;
+    let install = readme.iter().flat_map(Block::commands).find(|(_, it)| it.contains("install.sh"));
+    // These machines have no Docker, so stop at the Compose file.
+    let tutorial = Block::read(&root().join("docs/getting-started.md"))?;
+    let steps =
+        tutorial.iter().take_while(|block| block.language == "sh").flat_map(Block::commands);
+    let commands: Vec<_> = install.into_iter().chain(steps).collect();
+    ensure!(commands.len() == 8, "{commands:?}");
 
     let start = Instant::now();
     for (host, command) in &commands {
-        let machine = &machines[usize::from(*host) - 1];
-        // Retry, because the last command connects to a server that has only just started.
-        eventually(Duration::from_secs(10), command, || machine.sh(command))?;
+        machines[usize::from(*host) - 1].sh(command)?;
     }
+    machines[0].sh("weft run --network news --name app -d -- python3 -m http.server 8080")?;
+    let request = |name| format!("weft run --network news --name {name} -- curl -fsSm 2 app:8080");
+    eventually(Duration::from_secs(60), "a policy admits traefik", || {
+        machines[2].sh(&request("traefik"))
+    })?;
     let took = start.elapsed();
-    ensure!(took < Duration::from_secs(60), "the quick start took {took:?}");
+    ensure!(took < Duration::from_secs(60), "the first steps took {took:?}");
+    // curl's status 28 is a timeout.
+    let denied = machines[2].exec(&["sh", "-c", &request("other")])?;
+    ensure!(denied.code == 28, "{denied}");
 
     ensure!(machines[0].sh("weft nodes | grep -c alive")? == "3", "expected three alive nodes");
     machines[0].sh("man -w weft-network-create")?;

@@ -70,7 +70,7 @@ fn guide_loses_no_request() -> anyhow::Result<()> {
 /// Starts the application that the guide describes, and waits until every host serves it.
 fn start_application(lab: &Lab) -> anyhow::Result<()> {
     let (h1, h2) = (lab.host(1), lab.host(2));
-    h1.weft("docker network create appnet --subnet 10.40.0.0/24")?.ok()?;
+    h1.weft("network create appnet --docker --subnet 10.40.0.0/24")?.ok()?;
     eventually(SOON, "Docker on h2 has the network", || h2.sh("docker network inspect appnet"))?;
     h2.sh("docker run -d --network appnet --name db shop-db")?;
     h1.sh("docker run -d --network appnet --name web1 --label weft.service=web shop-web")?;

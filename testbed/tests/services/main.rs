@@ -12,4 +12,5 @@ mod ranges;
 mod recipes;
 mod soak;
 mod traefik;
+mod tutorial;
 mod vips;

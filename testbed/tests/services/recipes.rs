@@ -15,7 +15,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 #[ignore = "needs Traefik and pebble; run `make test-recipes`"]
 fn traefik_on_each_host_survives_replacements_restarts_and_power_loss() -> anyhow::Result<()> {
     let site = Site::prepare("ingress")?;
-    deploy(&site, "ingress.md")?;
+    deploy(&site)?;
     let mut original = BTreeSet::new();
     for host in site.hosts() {
         original.extend(site.wait_for_backends(host, 3)?.into_iter().map(|page| page.backend));
@@ -60,7 +60,7 @@ fn traefik_on_each_host_survives_replacements_restarts_and_power_loss() -> anyho
 #[ignore = "needs Traefik and pebble; run `make test-recipes`"]
 fn rolling_label_change_and_its_rollback_fail_no_request() -> anyhow::Result<()> {
     let site = Site::prepare("ingress")?;
-    deploy(&site, "ingress.md")?;
+    deploy(&site)?;
     site.hosts().iter().try_for_each(|host| site.wait_for_backends(host, 3).map(drop))?;
     let visitors = site.hosts().iter().map(|host| site.visit(host));
     let visitors = visitors.collect::<anyhow::Result<Vec<_>>>()?;
@@ -98,20 +98,20 @@ fn rolling_label_change_and_its_rollback_fail_no_request() -> anyhow::Result<()>
 #[test]
 #[ignore = "needs Traefik and pebble; run `make test-recipes`"]
 fn standby_traefik_obtains_a_certificate_after_failover() -> anyhow::Result<()> {
-    fails_over("standby", "ingress.md")
+    fails_over("standby")
 }
 
 #[test]
 #[ignore = "needs Caddy and pebble; run `make test-recipes`"]
 fn standby_caddy_obtains_a_certificate_after_failover() -> anyhow::Result<()> {
-    fails_over("caddy", "ingress-recipes.md")
+    fails_over("caddy")
 }
 
 /// The CA connects to host 3, while the active proxy is the oldest one, on host 1.
-fn fails_over(example: &str, guide: &str) -> anyhow::Result<()> {
+fn fails_over(example: &str) -> anyhow::Result<()> {
     let site = Site::prepare(example)?;
     site.point_name_at(site.lab.host(3))?;
-    deploy(&site, guide)?;
+    deploy(&site)?;
     let client = site.outside().address().to_string();
     for host in site.hosts() {
         let pages = site.wait_for_backends(host, 3)?;
@@ -222,7 +222,7 @@ fn laptop_reaches_containers_through_wireguard() -> anyhow::Result<()> {
         let text = values.iter().fold(template, |text, (word, value)| text.replace(word, value));
         fs::write(lab.dir().join(name), text)?;
     }
-    for (index, command) in Site::commands("ingress-recipes.md", 1)? {
+    for (index, command) in Site::commands("ingress.md", 2)? {
         lab.host(index).sh(&format!("cd {dir}; {command}"))?;
     }
     laptop.sh(&format!(
@@ -239,9 +239,9 @@ fn laptop_reaches_containers_through_wireguard() -> anyhow::Result<()> {
     Ok(())
 }
 
-fn deploy(site: &Site, guide: &str) -> anyhow::Result<()> {
-    let commands = Site::commands(guide, 0)?;
-    ensure!(commands.len() < 5, "{guide} needs more than five commands, with the first request");
+fn deploy(site: &Site) -> anyhow::Result<()> {
+    let commands = Site::commands("ingress.md", 0)?;
+    ensure!(commands.len() < 5, "the guide needs more than five commands, with the first request");
     commands.iter().try_for_each(|(index, command)| site.run(*index, command).map(drop))
 }
 

@@ -51,9 +51,12 @@ pub use host::{
         host_addresses, successor,
     },
 };
-#[doc(hidden)]
-pub use reconciler::status::AliasStatus;
 pub use reconciler::supervisor::{Config, DataPlane, DetachError, QueryError, StartError};
+#[doc(hidden)]
+pub use reconciler::{
+    flow_reading::{FlowReading, OpenFlow},
+    status::AliasStatus,
+};
 #[doc(hidden)]
 pub use sandbox::dns_redirect::redirect_all_dns;
 pub use sandbox::{

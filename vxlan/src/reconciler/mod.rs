@@ -6,6 +6,7 @@
 //! through [`status`].
 
 pub(crate) mod events;
+pub(crate) mod flow_reading;
 pub(crate) mod host_task;
 pub(crate) mod network;
 pub(crate) mod network_task;

@@ -17,6 +17,7 @@ use crate::{
     admissions::Registry,
     reconciler::{
         events::{Change, Events, Suspects},
+        flow_reading::FlowReading,
         network::{HostResources, NetworkKernel},
         pass::{Command, PassJob, PassOutput, RereadScope, Target, fail, refuse},
         schedule::Schedule,
@@ -34,6 +35,8 @@ pub(crate) struct Context {
     pub(crate) status: StatusWriter,
     pub(crate) lost: broadcast::Sender<PortLost>,
     pub(crate) admissions: Registry,
+    /// The last readings of deleted namespaces, until the agent takes them.
+    pub(crate) last_flows: watch::Sender<Vec<FlowReading>>,
     pub(crate) guard: watch::Receiver<Guard>,
     /// Notifies the supervisor that a network has been removed and its task can stop.
     pub(crate) idle: mpsc::Sender<NetworkId>,
@@ -231,7 +234,7 @@ impl NetworkTask {
             }
         };
         let PassOutput {
-            kernel,
+            mut kernel,
             ports,
             lost,
             passes,
@@ -293,7 +296,12 @@ impl NetworkTask {
         if (!desired && empty) || purge {
             let directory = self.context.resources.directory.clone();
             drop(events);
-            let destroyed = task::spawn_blocking(move || kernel.destroy(&directory)).await;
+            let last_flows = self.context.last_flows.clone();
+            let destroyed = task::spawn_blocking(move || {
+                keep_flows(&mut kernel, &last_flows);
+                kernel.destroy(&directory)
+            })
+            .await;
             match destroyed {
                 Ok(Ok(())) => {
                     tracing::info!(network = %self.id, "removed the network from this host")
@@ -372,6 +380,21 @@ impl NetworkTask {
     }
 }
 
+/// Queues the flows of a namespace that is about to be deleted.
+fn keep_flows(kernel: &mut NetworkKernel, queue: &watch::Sender<Vec<FlowReading>>) {
+    match kernel.flows(false) {
+        Ok(reading) if reading.recorded.flows.is_empty() => {}
+        Ok(reading) => queue.send_modify(|queue| {
+            if queue.len() < MAX_LAST_READINGS {
+                queue.push(FlowReading { is_last: true, ..reading });
+            }
+        }),
+        Err(error) => {
+            tracing::warn!(network = %kernel.id, error = %Chain(&error), "failed to read the flows of a network before removing it");
+        }
+    }
+}
+
 /// Waits until the tunnel reports that the TAP device of `network` has disappeared.
 ///
 /// Cancel-safe. Each report triggers one pass, and any further attempts use the retry backoff.
@@ -393,6 +416,8 @@ async fn changes(opened: &mut Option<Opened>) -> Change {
     }
 }
 
+/// Bounds the queue of last readings if no task takes them.
+const MAX_LAST_READINGS: usize = 256;
 const NETWORKS_PER_RESYNC: u32 = 8;
 /// Maximum multiplier of the resync interval. The default interval then becomes two minutes, which
 /// is how long the rules remember foreign source addresses.

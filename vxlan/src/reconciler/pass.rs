@@ -14,9 +14,10 @@ use weft_desired::{Counters, Frontend, NetworkBalance, PortTraffic, SandboxState
 use weft_model::{Chain, EndpointId, Label, NetworkId};
 
 use crate::{
-    AttachSpec, Attached, Carriage, Flows, OverlayNetwork, Seen,
+    AttachSpec, Attached, Carriage, OverlayNetwork, Seen,
     reconciler::{
         events::Suspects,
+        flow_reading::FlowReading,
         network::{Goal, NetworkKernel, Passes},
         status::{ServicesPass, Wake},
         supervisor::{DetachError, QueryError},
@@ -48,7 +49,8 @@ pub(crate) enum Command {
     Counters(Reply<BTreeMap<Frontend, Counters>, QueryError>),
     Connections(Reply<BTreeMap<Frontend, BTreeMap<SocketAddr, u64>>, QueryError>),
     Denied(Reply<BTreeMap<Label, u64>, QueryError>),
-    Flows(Reply<Flows, QueryError>),
+    /// Reads the recorded flows, and the established ones if the flag is set.
+    Flows(bool, Reply<FlowReading, QueryError>),
     Traffic(Reply<BTreeMap<EndpointId, PortTraffic>, QueryError>),
 }
 
@@ -59,7 +61,7 @@ impl Command {
             Self::Counters(_)
             | Self::Connections(_)
             | Self::Denied(_)
-            | Self::Flows(_)
+            | Self::Flows(..)
             | Self::Traffic(_) => Wake::Query,
         }
     }
@@ -162,10 +164,7 @@ impl PassJob {
                     reply.send(policy.map_or(Ok(BTreeMap::new()), |policy| kernel.denied(policy))),
                 );
             }
-            Some(Command::Flows(reply)) => {
-                let flows = goal.as_ref().map(|goal| kernel.flows(&goal.network.policy));
-                drop(reply.send(flows.unwrap_or_else(|| Ok(Flows::default()))));
-            }
+            Some(Command::Flows(lists_open, reply)) => drop(reply.send(kernel.flows(lists_open))),
             Some(Command::Traffic(reply)) => drop(reply.send(kernel.traffic())),
             None => {}
         }
@@ -197,7 +196,7 @@ pub(crate) fn refuse(command: Command, network: NetworkId) {
         Command::Counters(reply) => drop(reply.send(Err(QueryError::NotServed { network }))),
         Command::Connections(reply) => drop(reply.send(Err(QueryError::NotServed { network }))),
         Command::Denied(reply) => drop(reply.send(Ok(BTreeMap::new()))),
-        Command::Flows(reply) => drop(reply.send(Ok(Flows::default()))),
+        Command::Flows(_, reply) => drop(reply.send(Err(QueryError::NotServed { network }))),
         Command::Traffic(reply) => drop(reply.send(Ok(BTreeMap::new()))),
     }
 }
@@ -215,7 +214,7 @@ pub(crate) fn fail(command: Command, network: NetworkId, source: KernelError) {
         Command::Counters(reply) => drop(reply.send(Err(source.into()))),
         Command::Connections(reply) => drop(reply.send(Err(source.into()))),
         Command::Denied(reply) => drop(reply.send(Err(source.into()))),
-        Command::Flows(reply) => drop(reply.send(Err(source.into()))),
+        Command::Flows(_, reply) => drop(reply.send(Err(source.into()))),
         Command::Traffic(reply) => drop(reply.send(Err(source.into()))),
     }
 }

@@ -29,6 +29,7 @@ use crate::{
     },
     reconciler::{
         events::Events,
+        flow_reading::FlowReading,
         host_task::{HostKernel, HostTask},
         network::{self, HostResources},
         network_task::{Context, NetworkTask},
@@ -90,6 +91,7 @@ pub struct DataPlane {
     directory: Directory,
     lookups: mpsc::Sender<Lookup>,
     lost: broadcast::Sender<PortLost>,
+    last_flows: watch::Sender<Vec<FlowReading>>,
     status: StatusWriter,
     ports: HostPorts,
     paths: watch::Receiver<Arc<VxlanPaths>>,
@@ -142,6 +144,7 @@ impl DataPlane {
         let directory = Directory::new(config.runtime_dir);
         let status = StatusWriter::new();
         let (lost, _) = broadcast::channel(LOST_CAPACITY);
+        let last_flows = watch::Sender::new(Vec::new());
         let (lookups, lookup_queue) = mpsc::channel(QUEUE);
         let (idle, idle_queue) = mpsc::channel(QUEUE);
         let (guard, guarded) = watch::channel(Guard::default());
@@ -197,6 +200,7 @@ impl DataPlane {
                 status: status.clone(),
                 lost: lost.clone(),
                 admissions: admissions.clone(),
+                last_flows: last_flows.clone(),
                 guard: guarded,
                 idle,
             },
@@ -211,6 +215,7 @@ impl DataPlane {
             directory,
             lookups,
             lost,
+            last_flows,
             status,
             ports,
             paths,
@@ -321,10 +326,38 @@ impl DataPlane {
     ///
     /// Fails if the kernel cannot be read.
     pub async fn flows(&self, network: NetworkId) -> Result<Flows, QueryError> {
-        match self.query(network, Command::Flows).await {
+        match self.read_flows(network, false).await {
             Err(QueryError::NotServed { .. }) => Ok(Flows::default()),
-            response => response,
+            response => response.map(|reading| reading.recorded),
         }
+    }
+
+    /// Like [`flows`](Self::flows). With `lists_open`, also dumps the network's conntrack table and
+    /// UDP flows. Fails if the network does not exist on this host.
+    #[doc(hidden)]
+    pub async fn read_flows(
+        &self,
+        network: NetworkId,
+        lists_open: bool,
+    ) -> Result<FlowReading, QueryError> {
+        self.query(network, |reply| Command::Flows(lists_open, reply)).await
+    }
+
+    /// Takes the last readings of the networks that have been removed from this host.
+    #[doc(hidden)]
+    pub fn take_last_flows(&self) -> Vec<FlowReading> {
+        let mut taken = Vec::new();
+        self.last_flows.send_if_modified(|queue| {
+            taken = std::mem::take(queue);
+            false
+        });
+        taken
+    }
+
+    /// Returns a channel that wakes when [`take_last_flows`](Self::take_last_flows) has a reading.
+    #[doc(hidden)]
+    pub fn last_flows(&self) -> watch::Receiver<Vec<FlowReading>> {
+        self.last_flows.subscribe()
     }
 
     /// Returns the traffic counters of each local endpoint on a network. Macvlan networks have

@@ -8,6 +8,7 @@ mod conntrack_entries;
 mod discovery;
 mod endpoints;
 mod ipv4_only;
+mod open_flows;
 mod policy;
 mod shortcuts;
 mod suspects;
@@ -130,6 +131,8 @@ pub(crate) struct NetworkKernel {
     counted_since: Instant,
     /// The target of the last pass, unless that pass has repaired a port.
     applied: Option<Target>,
+    /// The last desired state, which names the policies of the flows until the namespace is deleted.
+    last_desired: Option<Arc<OverlayNetwork>>,
     seen: Seen,
 }
 
@@ -202,6 +205,7 @@ impl NetworkKernel {
             udp_flows: udp_flows::UdpFlows::default(),
             counted_since: Instant::now(),
             applied: None,
+            last_desired: None,
             seen: Seen::default(),
         })
     }
@@ -211,6 +215,7 @@ impl NetworkKernel {
     pub(crate) fn reconcile(&mut self, goal: &Goal<'_>) -> Passes {
         let Goal { reread, full_resync, .. } = *goal;
         self.applied = None;
+        self.last_desired = Some(Arc::clone(goal.network));
         let network = &ipv4_only::supported(goal.network);
         let full_resync = full_resync || !self.settled;
         if reread || full_resync {

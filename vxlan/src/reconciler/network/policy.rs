@@ -1,13 +1,16 @@
 //! Reads the counters and flows that the policy rules record.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, SystemTime},
+};
 
 use weft_model::Label;
 
 use super::NetworkKernel;
 use crate::{
     Decision, Flow, Flows, NetworkPolicy, Verdict,
-    reconciler::supervisor::QueryError,
+    reconciler::{flow_reading::FlowReading, supervisor::QueryError},
     rules::verdict::{self, HITS, RECORDED, TABLES, UNRECORDED},
     services::element_counter,
     sys::{
@@ -44,9 +47,15 @@ impl NetworkKernel {
         Ok(denied)
     }
 
-    /// Returns the recorded flows.
-    pub(crate) fn flows(&mut self, policy: &NetworkPolicy) -> Result<Flows, QueryError> {
-        let names = names(policy);
+    /// Reads the recorded flows, and with `lists_open` the established ones.
+    pub(crate) fn flows(&mut self, lists_open: bool) -> Result<FlowReading, QueryError> {
+        let desired = self.last_desired.clone();
+        let open = match &desired {
+            Some(network) if lists_open => self.open_flows(network)?,
+            _ => Vec::new(),
+        };
+        let names = desired.as_ref().map(|network| names(&network.policy)).unwrap_or_default();
+        let at = SystemTime::now();
         let mut found = Flows::default();
         for (table, egress) in TABLES {
             for set in RECORDED.into_iter().flatten() {
@@ -57,7 +66,7 @@ impl NetworkKernel {
             let lost = self.counted((table, UNRECORDED))?;
             found.unrecorded += lost.values().map(|counted| counted.packets).sum::<u64>();
         }
-        Ok(found)
+        Ok(FlowReading { network: self.id, at, recorded: found, open, is_last: false })
     }
 
     /// Reads a set by key, because a dump can repeat elements while packets add others.

@@ -49,7 +49,9 @@ use crate::{
         underlay,
         underlay_address::{self, Selection},
     },
-    observe::{diagnosis::Diagnosis, events, limits, lost_services, status::Report},
+    observe::{
+        diagnosis::Diagnosis, events, flows::Recorder, limits, lost_services, status::Report,
+    },
     server::Api,
     snapshots::Input,
 };
@@ -220,6 +222,10 @@ impl Agent {
         env.spawn(|stop| lost_services::follow(lost, control.follow(Input::Cluster), stop));
         let limits = limits::Limits::new(snapshots.clone(), &env.config);
         env.spawn(|stop| limits.clone().run(stop));
+        let state_dir = &env.config.state_dir;
+        let recorder =
+            Recorder::open(state_dir, snapshots.clone(), plane.clone(), listeners.clone());
+        env.spawn(|stop| recorder.clone().run(stop));
         let report = Report {
             control: control.clone(),
             snapshots,
@@ -228,6 +234,7 @@ impl Agent {
             carrier: Arc::clone(&carrier),
             local,
             limits,
+            recorder,
             encryption,
             parents,
             listeners,

@@ -8,7 +8,6 @@
 pub(crate) mod egress;
 pub mod history;
 mod hold;
-#[allow(dead_code, reason = "`weft flows` does not read the lookups yet")]
 pub(crate) mod lookups;
 mod netns_paths;
 pub mod sandboxes;

@@ -13,8 +13,8 @@ use weft_control::{
 };
 use weft_dns::NAMED_PORT_PREFIX;
 use weft_model::{
-    Endpoint, Label, Labels, Network, NetworkId, OMITTED_LABEL, PENDING_LABEL, SharedIdentity,
-    fit_labels, floating_addresses, parse,
+    Endpoint, Label, Labels, Network, NetworkId, OMITTED_LABEL, PENDING_LABEL, Pending, Selector,
+    SharedIdentity, fit_labels, floating_addresses, parse, project_labels,
 };
 
 use crate::{dns::sandboxes::server_address, host::bandwidth::Bandwidth};
@@ -85,6 +85,23 @@ pub(crate) fn for_record(mut container: Labels, own: Labels, selected: &Selected
 /// Returns the service in the `weft.service` label, if it is valid.
 pub(crate) fn service(labels: &Labels) -> Option<Label> {
     parse::name(labels.get(SERVICE_LABEL)?).ok()
+}
+
+/// Returns the selector that matches a container, its service's other replicas and their
+/// replacements, within their project. `None` if the container's identity is not known yet.
+pub(crate) fn stable_selector(
+    name: &Label,
+    service: Option<&Label>,
+    labels: &Labels,
+) -> Option<Selector> {
+    if Pending::of(labels) == Some(Pending::All) {
+        return None;
+    }
+    let mut own = project_labels(labels);
+    // Compose allows service names that are not DNS labels.
+    let unnamed = labels.get_key_value("com.docker.compose.service").filter(|_| service.is_none());
+    own.extend(unnamed.map(|(key, value)| (key.clone(), value.clone())));
+    Some(Selector { name: unnamed.is_none().then(|| service.unwrap_or(name).clone()), labels: own })
 }
 
 /// Returns the engine name and container ID recorded in an endpoint's labels.
@@ -231,6 +248,38 @@ mod tests {
                 normalise(&mut found);
                 assert_eq!(found[key], canonical);
             }
+        }
+    }
+
+    #[test]
+    fn stable_selector_names_service_and_project() {
+        let compose = ("com.docker.compose.project", "shop");
+        let nomad =
+            [("com.hashicorp.nomad.job_id", "shop"), ("com.hashicorp.nomad.namespace", "qa")];
+        for (service, given, expected) in [
+            (None, &[("role", "db")][..], "c1"),
+            (Some("app"), &[], "app"),
+            (Some("app"), &[compose, ("weft.pending", "aliases")], "app.shop"),
+            (
+                Some("app"),
+                &[("com.docker.stack.namespace", "shop")],
+                "app,com.docker.stack.namespace=shop",
+            ),
+            (
+                Some("app"),
+                &nomad,
+                "app,com.hashicorp.nomad.job_id=shop,com.hashicorp.nomad.namespace=qa",
+            ),
+            (
+                None,
+                &[compose, ("com.docker.compose.service", "a.b")],
+                "com.docker.compose.project=shop,com.docker.compose.service=a.b",
+            ),
+            (Some("app"), &[("weft.pending", "all")], ""),
+        ] {
+            let (name, service) = ("c1".parse().unwrap(), service.map(|it| it.parse().unwrap()));
+            let found = stable_selector(&name, service.as_ref(), &labels(given));
+            assert_eq!(found.map(|it| it.to_string()).unwrap_or_default(), expected);
         }
     }
 

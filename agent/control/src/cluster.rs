@@ -267,7 +267,8 @@ impl Cluster {
 
     /// Like [`endpoints`](Self::endpoints), with each record, which stays the same allocation until
     /// the endpoint's bucket changes.
-    pub(crate) fn endpoint_records(
+    #[doc(hidden)]
+    pub fn endpoint_records(
         &self,
         network: NetworkId,
     ) -> impl Iterator<Item = (Placed<'_>, &Arc<Endpoint>)> {

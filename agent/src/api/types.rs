@@ -10,6 +10,7 @@ mod members;
 mod policies;
 mod services;
 mod steps;
+mod suggestion;
 mod why;
 
 use std::{
@@ -31,6 +32,7 @@ pub use self::drain::{Drain, DrainStatus, WaitedFor};
 pub(crate) use self::dry_run::{DryRun, DryRunOutcome, RefusedChange};
 pub use self::events::Event;
 pub use self::findings::{Finding, FindingId, Severity};
+pub(crate) use self::flows::{FLOW_HISTORY, Observations, ObservedFlow, RefusedQueries};
 pub use self::flows::{
     Flow, FlowEnd, FlowEndKind, FlowGap, FlowGapReason, FlowReport, FlowVerdict,
 };
@@ -38,6 +40,7 @@ pub use self::members::{AdmitNode, BlockNode, ConnectPeer, MemberState, MemberSt
 pub use self::policies::{CreatePolicy, PolicyStatus};
 pub use self::services::{BackendStatus, PublicationStatus, ServiceMode, ServiceStatus};
 pub use self::steps::{Outcome, Step};
+pub(crate) use self::suggestion::{Evidence, OmittedFlows, SuggestedPolicy, Suggestion};
 pub use self::why::{NameRecord, NetworkAnswer, Why};
 pub use weft_control::request::{
     Attach, CreateNetwork, CreateService, PortRequest, PublishedPort, Sandbox, SpaceStatus,

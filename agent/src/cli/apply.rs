@@ -11,15 +11,15 @@ use weft_control::apply::{Failure, Next, Options, Plan, Problem, RETRY_DELAY, Ru
 use weft_model::Label;
 
 use super::{
-    Client,
+    Client, broken_flows,
     findings::Changed,
     manifest,
     output::{self, Output},
-    read_input,
+    read_input, selectors,
 };
 use crate::api::{
     client::ClientError,
-    types::{DryRun, DryRunOutcome, RefusedChange, ServiceStatus},
+    types::{DryRun, DryRunOutcome, Observations, RefusedChange, ServiceStatus},
 };
 
 /// Create and update networks, services and policies from a file
@@ -36,7 +36,7 @@ pub(super) struct Apply {
     /// File to apply, or - for standard input
     #[arg(long, short, value_name = "FILE")]
     file: PathBuf,
-    /// Check and print the changes without making them
+    /// Print the changes and the observed flows that they would break, without making them
     #[arg(long)]
     dry_run: bool,
     /// Remove the objects that `weft apply` created for the same owner and that the file no longer
@@ -65,14 +65,19 @@ impl Apply {
             anyhow!("cannot apply the file; nothing was changed\n{}", list(&file, problems))
         })?;
         let run = Run::new(manifest, Options { prune, adopt });
-        let mut applier = Applier { run, agent, file: &file, error: None, unanswered: None };
+        let mut applier =
+            Applier { run, agent, file: &file, error: None, unanswered: None, broken: None };
         let Plan { steps, undeclared } = match applier.finish(dry_run).await {
             Ok(plan) => plan,
             Err(error) => return Err(applier.explain(error)),
         };
-        let result = json!({"dry_run": dry_run, "changes": steps, "undeclared": undeclared});
+        let mut result = json!({"dry_run": dry_run, "changes": steps, "undeclared": undeclared});
+        if let Some(broken) = &applier.broken {
+            result["broken"] = json!(broken);
+        }
         out.show(&result, |out| {
             steps.iter().try_for_each(|step| writeln!(out, "{step}"))?;
+            applier.broken.iter().try_for_each(|broken| broken_flows::show(broken, out))?;
             match (steps.len(), dry_run) {
                 (0, _) => writeln!(out, "no changes"),
                 (_, true) => writeln!(out, "dry run: nothing was changed"),
@@ -106,6 +111,8 @@ struct Applier<'a> {
     error: Option<anyhow::Error>,
     /// A step that the agent may have accepted, because its response was lost.
     unanswered: Option<Step>,
+    /// The observed flows that the changes of a dry run would break.
+    broken: Option<Observations>,
 }
 
 /// The reason why a run ended early.
@@ -120,7 +127,7 @@ impl Applier<'_> {
         loop {
             let current = manifest::fetch(self.agent).await.map_err(Stop::Agent)?;
             let error = match self.run.next(&current).map_err(Stop::Failure)? {
-                Next::Check(plan) => match self.check(&plan).await.map_err(Stop::Agent)? {
+                Next::Check(plan) => match self.check(&plan, dry_run).await.map_err(Stop::Agent)? {
                     None if dry_run => return Ok(plan),
                     error => error,
                 },
@@ -135,9 +142,10 @@ impl Applier<'_> {
     }
 
     /// Tries `plan` in the agent's dry run. Returns the refusal, or else prints the warnings.
-    async fn check(&mut self, plan: &Plan) -> anyhow::Result<Option<anyhow::Error>> {
+    async fn check(&mut self, plan: &Plan, flows: bool) -> anyhow::Result<Option<anyhow::Error>> {
         let changes = plan.steps.iter().map(|step| step.change.clone()).collect();
-        let outcome = match self.agent.post("/v1/dry-run", &DryRun { changes }).await {
+        let request = DryRun { changes, flows };
+        let outcome = match self.agent.post("/v1/dry-run", &request).await {
             Err(error) if error.is_missing() => {
                 output::warn(
                     "the agent on this host cannot check the changes in advance; restart it with \
@@ -153,10 +161,28 @@ impl Applier<'_> {
             return Ok(Some(anyhow!(error)));
         }
         let services: Vec<ServiceStatus> = self.agent.get("/v1/services").await?;
-        let warnings = manifest::warnings(self.run.manifest(), plan, &outcome, &services);
+        let mut warnings = manifest::warnings(self.run.manifest(), plan, &outcome, &services);
+        warnings.extend(self.selector_warnings().await);
         list(self.file, warnings).lines().for_each(output::warn);
+        outcome.broken.iter().for_each(|broken| broken_flows::warn(broken, &request.changes));
+        self.broken = outcome.broken;
         self.run.checked();
         Ok(None)
+    }
+
+    async fn selector_warnings(&self) -> Vec<Problem> {
+        let (networks, mut found) = (&self.run.manifest().networks, Vec::new());
+        if networks.iter().all(|entry| entry.policies.is_empty()) {
+            return found;
+        }
+        let endpoints = selectors::endpoints(self.agent).await;
+        for entry in networks {
+            for (place, policy) in &entry.policies {
+                let warnings = selectors::warnings(policy, &entry.request.name, &endpoints);
+                found.extend(warnings.into_iter().map(|(key, text)| place.problem(key, text)));
+            }
+        }
+        found
     }
 
     /// Sends `steps` in order, and returns the error of the first that fails.

@@ -5,6 +5,8 @@ use std::time::Duration;
 use weft_control::syntax::duration_up_to as up_to;
 pub(super) use weft_control::syntax::milliseconds;
 
+use crate::api::types::FLOW_HISTORY;
+
 const HOUR: Duration = Duration::from_secs(3_600);
 const MAX_TOKEN_TTL: Duration = Duration::from_secs(30 * 86_400);
 
@@ -20,6 +22,18 @@ pub(super) fn token_ttl(text: &str) -> Result<Duration, String> {
         return Err("expected a whole number of seconds, at least 1s".into());
     }
     Ok(ttl)
+}
+
+/// Parses a period of observed flows into seconds.
+pub(super) fn flow_period(text: &str) -> Result<u64, String> {
+    up_to(FLOW_HISTORY, text).map(|period| period.as_secs())
+}
+
+/// Formats seconds in the largest unit of which there are at least two.
+pub(super) fn rounded(seconds: u64) -> String {
+    let units = [(86_400, 'd'), (3_600, 'h'), (60, 'm')];
+    let (size, unit) = units.into_iter().find(|(size, _)| seconds >= 2 * size).unwrap_or((1, 's'));
+    format!("{}{unit}", seconds / size)
 }
 
 /// Parses a duration into seconds, rounded up.

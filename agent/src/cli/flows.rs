@@ -4,59 +4,78 @@ use clap::Args;
 
 use super::{
     Client,
+    agent_support::require_field,
     client::encode,
+    duration::{self, rounded},
     output::{self, Format, Output},
 };
-use crate::api::types::{Flow, FlowEnd, FlowGapReason, FlowReport};
+use crate::api::types::{
+    Flow, FlowEnd, FlowGapReason, FlowVerdict, Observations, ObservedFlow, RefusedQueries,
+};
 
-/// Show allowed and denied connections on all hosts
+/// Show the connections between services on all hosts
 ///
-/// Every network that has a policy records its flows, and keeps each for an hour after the last
-/// attempt. To record without blocking anything, run `weft policy deny NETWORK --audit`.
+/// Sources and destinations are selectors and domains for `weft policy`, and the verdict is that of
+/// the current policies. Every network that has a policy records its flows. To record without
+/// blocking anything, run `weft policy deny NETWORK --audit`.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft flows
+  weft flows appnet --since 1d --containers
   weft flows appnet --denied --watch")]
 pub(super) struct Flows {
     /// Network name or ID (default: all networks)
     network: Option<String>,
-    /// Show only flows that a policy denied, or that an audit policy would deny
+    /// Show only flows that a policy denies, or that an audit policy would deny. JSON output selects
+    /// by the verdict at the time
     #[arg(long)]
     denied: bool,
     /// Keep running and print each flow again when its count changes
     #[arg(long, short)]
     watch: bool,
+    /// Show the flows that were seen within this time, up to 7d (default: 1h)
+    #[arg(long, value_name = "DURATION", value_parser = duration::flow_period)]
+    since: Option<u64>,
+    /// Show containers and addresses instead of services and domains
+    #[arg(long)]
+    containers: bool,
 }
 
-const HEADINGS: [&str; 7] =
-    ["NETWORK", "SOURCE", "DESTINATION", "PORT", "VERDICT", "POLICY", "COUNT"];
+pub(super) const HEADINGS: [&str; 9] =
+    ["NETWORK", "SOURCE", "DESTINATION", "PORT", "VERDICT", "POLICY", "COUNT", "OPEN", "LAST SEEN"];
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The cells that identify a row, up to the policy.
+type Subject = [String; 6];
+type Row = [String; HEADINGS.len()];
 
 impl Flows {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let mut path = format!("/v1/flows?denied={}", self.denied);
+        let mut path = format!("/v1/flows?denied={}", self.denied && out.format == Format::Json);
         if let Some(network) = &self.network {
             path.push_str(&format!("&network={}", encode(network)));
         }
-        let mut report: FlowReport = agent.get(&path).await?;
+        if let Some(since) = self.since {
+            require_field(agent, ("FlowReport", "observed_seconds"), "--since").await?;
+            path.push_str(&format!("&since={since}"));
+        }
+        let mut report: Observations = agent.get(&path).await?;
         if !self.watch {
-            out.show(&report, |out| out.table(HEADINGS, rows(&report.flows)))?;
+            out.show(&report, |out| out.table(HEADINGS, self.rows(&report).into_values()))?;
             self.warnings(&report).into_values().for_each(output::warn);
             return Ok(());
         }
         let agent = agent.without_progress();
         let (mut counts, mut warned) = (Counts::default(), BTreeMap::new());
-        let mut widths = None;
+        let (mut widths, mut printed) = (None, BTreeMap::new());
         loop {
-            let changed = counts.update(&report);
             match out.format {
-                Format::Json => changed.iter().try_for_each(|flow| out.json_line(flow))?,
+                Format::Json => {
+                    counts.update(&report).iter().try_for_each(|it| out.json_line(it))?
+                }
                 Format::Table => {
-                    // Print the total of each changed row, which can include unchanged flows.
-                    let changed = totals(&changed);
-                    let mut rows = rows(&report.flows);
-                    rows.retain(|[cells @ .., _]| changed.contains_key(cells));
-                    write!(out, "{}", append_rows(&mut widths, rows))?;
+                    let changed = changed_rows(&mut printed, self.rows(&report));
+                    write!(out, "{}", append_rows(&mut widths, changed))?;
                 }
             }
             out.flush()?;
@@ -69,8 +88,14 @@ impl Flows {
         }
     }
 
+    fn rows(&self, report: &Observations) -> BTreeMap<Subject, Row> {
+        let mut rows = rows(report, self.containers);
+        rows.retain(|[.., verdict, _], _| !self.denied || verdict != FlowVerdict::Allowed.as_str());
+        rows
+    }
+
     /// Returns the warnings about `report`. The keys leave out numbers, which change between polls.
-    fn warnings(&self, report: &FlowReport) -> BTreeMap<(String, String), String> {
+    fn warnings(&self, report: &Observations) -> BTreeMap<(String, String), String> {
         let unrecorded = report.recorded.is_empty().then(|| {
             let (subject, network) = match &self.network {
                 Some(network) => (format!("network {network} has no policy"), network.as_str()),
@@ -90,64 +115,107 @@ impl Flows {
     }
 }
 
-/// The latest count of each flow. The keys have their count and idle time set to zero.
+/// The latest count of each flow and domain. The keys have their count and idle time set to zero.
 #[derive(Default)]
-struct Counts(BTreeMap<Flow, u64>);
+struct Counts(BTreeMap<(Flow, Option<String>), u64>);
 
 impl Counts {
     /// Stores the counts of `report`, and returns the flows that are new or have changed.
-    fn update(&mut self, report: &FlowReport) -> Vec<Flow> {
-        let key = |flow: &Flow| Flow { count: 0, idle_seconds: 0, ..flow.clone() };
-        let changed =
-            report.flows.iter().filter(|flow| self.0.get(&key(flow)) != Some(&flow.count));
-        let changed = changed.cloned().collect();
+    fn update<'a>(&mut self, report: &'a Observations) -> Vec<&'a ObservedFlow> {
+        let key = |it: &ObservedFlow| {
+            (Flow { count: 0, idle_seconds: 0, ..it.flow.clone() }, it.domain.clone())
+        };
+        let changed = report.flows.iter().filter(|it| self.0.get(&key(it)) != Some(&it.flow.count));
+        let changed = changed.collect();
         // Keep the counts of a node that did not respond, so that its flows are not repeated.
         let missing = report.gaps.iter().filter(|gap| gap.reason != FlowGapReason::Full);
-        self.0.retain(|flow, _| missing.clone().any(|gap| gap.node == flow.node));
-        self.0.extend(report.flows.iter().map(|flow| (key(flow), flow.count)));
+        self.0.retain(|(flow, _), _| missing.clone().any(|gap| gap.node == flow.node));
+        self.0.extend(report.flows.iter().map(|it| (key(it), it.flow.count)));
         changed
     }
 }
 
-/// Adds up the flows that differ only in details that the table omits, such as the address family.
-fn totals(flows: &[Flow]) -> BTreeMap<[String; 6], u64> {
-    let name = |end: &FlowEnd| {
-        end.name.as_ref().map_or_else(|| end.address.to_string(), ToString::to_string)
-    };
-    let mut totals = BTreeMap::new();
-    for flow in flows {
-        let protocol = &flow.protocol;
-        let cells = [
-            flow.network.to_string(),
-            name(&flow.source),
-            name(&flow.destination),
-            flow.port.map_or_else(|| protocol.clone(), |port| format!("{port}/{protocol}")),
-            flow.verdict.as_str().to_owned(),
-            output::list(&flow.policy),
-        ];
-        let total: &mut u64 = totals.entry(cells).or_default();
-        *total = total.saturating_add(flow.count);
-    }
-    totals
+/// The sum of the flows in one row.
+struct Total {
+    count: u64,
+    open: u64,
+    /// The idle time and the verdict of the latest flow.
+    latest: (u64, FlowVerdict),
 }
 
-fn rows(flows: &[Flow]) -> Vec<[String; 7]> {
-    let row = |([network, from, to, port, verdict, policy], count): ([String; 6], u64)| {
-        [network, from, to, port, verdict, policy, count.to_string()]
+/// Returns one row for each source, destination, port and current verdict.
+pub(super) fn rows(report: &Observations, by_container: bool) -> BTreeMap<Subject, Row> {
+    let name = |end: &FlowEnd, group: Option<&String>| {
+        let own = || end.name.as_ref().map_or_else(|| end.address.to_string(), ToString::to_string);
+        group.filter(|_| !by_container).cloned().unwrap_or_else(own)
     };
-    totals(flows).into_iter().map(row).collect()
+    let of_flow = |observed: &ObservedFlow| {
+        let ObservedFlow { flow, source_selector, destination_selector, domain, .. } = observed;
+        let policy = observed.current_verdict.map_or(&flow.policy, |_| &observed.current_policy);
+        let subject = [
+            flow.network.to_string(),
+            name(&flow.source, source_selector.as_ref()),
+            name(&flow.destination, destination_selector.as_ref().or(domain.as_ref())),
+            observed.port(),
+            observed.verdict_now().as_str().to_owned(),
+            output::list(policy),
+        ];
+        let latest = (flow.idle_seconds, flow.verdict);
+        (subject, Total { count: flow.count, open: observed.open, latest })
+    };
+    let of_queries = |refused: &RefusedQueries| {
+        let subject = [
+            refused.network.to_string(),
+            name(&refused.source, refused.source_selector.as_ref()),
+            refused.domain.clone(),
+            "dns".to_owned(),
+            refused.current_verdict.unwrap_or(FlowVerdict::Denied).as_str().to_owned(),
+            output::list(&refused.current_policy),
+        ];
+        let latest = (refused.idle_seconds, FlowVerdict::Denied);
+        (subject, Total { count: refused.count, open: 0, latest })
+    };
+    let mut totals: BTreeMap<Subject, Total> = BTreeMap::new();
+    let all = report.flows.iter().map(of_flow).chain(report.refused_names.iter().map(of_queries));
+    for (subject, more) in all {
+        let total = totals.entry(subject).or_insert(Total { count: 0, open: 0, ..more });
+        total.count = total.count.saturating_add(more.count);
+        total.open = total.open.saturating_add(more.open);
+        total.latest = total.latest.min(more.latest);
+    }
+    totals.into_iter().map(|(subject, total)| (subject.clone(), row(subject, &total))).collect()
+}
+
+/// Completes a row. Its last cell has the verdict at the time, if that was another.
+fn row([network, from, to, port, verdict, policy]: Subject, total: &Total) -> Row {
+    let Total { count, open, latest: (idle, then) } = *total;
+    let mut seen = if open > 0 { "now".to_owned() } else { format!("{} ago", rounded(idle)) };
+    if then.as_str() != verdict {
+        seen = format!("{seen} (was {})", then.as_str());
+    }
+    [network, from, to, port, verdict, policy, count.to_string(), open.to_string(), seen]
+}
+
+/// Returns the rows whose count differs from the one that was `printed` last, and updates that.
+fn changed_rows(printed: &mut BTreeMap<Subject, String>, rows: BTreeMap<Subject, Row>) -> Vec<Row> {
+    let changed = rows.into_iter().filter_map(|(subject, row)| {
+        let [.., count, _, _] = &row;
+        let is_same = printed.insert(subject, count.clone()).as_ref() == Some(count);
+        (!is_same).then_some(row)
+    });
+    changed.collect()
 }
 
 /// Formats further rows of a table whose columns only grow. The first rows get the headings.
-fn append_rows(widths: &mut Option<[usize; 7]>, mut rows: Vec<[String; 7]>) -> String {
+fn append_rows(widths: &mut Option<[usize; 9]>, mut rows: Vec<Row>) -> String {
     let widths = widths.get_or_insert_with(|| {
         rows.insert(0, HEADINGS.map(str::to_owned));
-        [0; 7]
+        [0; 9]
     });
     for row in &rows {
         *widths = std::array::from_fn(|column| widths[column].max(row[column].len()));
     }
-    let line = |row: &[String; 7]| {
+    let line = |row: &Row| {
         let cells = row.iter().zip(*widths).map(|(cell, width)| format!("{cell:width$}   "));
         format!("{}\n", cells.collect::<String>().trim_end())
     };
@@ -162,7 +230,7 @@ mod tests {
     use super::*;
 
     /// Builds a report of flows from `web` to `db`, given as source address and count.
-    fn report(flows: &[(&str, u64)], gaps: &[&str]) -> FlowReport {
+    fn report(flows: &[(&str, u64)], gaps: &[&str]) -> Observations {
         let flow = |(address, count): &(&str, u64)| {
             json!({
                 "network": "app", "network_id": NetworkId::from([1; 16]), "node": "h2",
@@ -179,16 +247,29 @@ mod tests {
     }
 
     #[test]
-    fn table_adds_up_address_families() {
-        let flows = report(&[("10.0.0.2", 2), ("fd00::2", 3)], &[]).flows;
-        assert_eq!(rows(&flows), [["app", "web", "db", "80/tcp", "allowed", "-", "5"]]);
+    fn table_groups_by_service_and_current_verdict() {
+        let mut report = report(&[("10.0.0.2", 2), ("fd00::2", 3)], &[]);
+        let lines = |report: &Observations, by_container| -> Vec<String> {
+            rows(report, by_container).into_values().map(|row| row.join(" ")).collect()
+        };
+        assert_eq!(lines(&report, false), ["app web db 80/tcp allowed - 5 0 0s ago"]);
+        for (observed, name) in report.flows.iter_mut().zip(["shop-web-1", "shop-web-2"]) {
+            observed.flow.source.name = name.parse().ok();
+            (observed.flow.verdict, observed.flow.idle_seconds) = (FlowVerdict::Denied, 300);
+            observed.source_selector = Some("web.shop".to_owned());
+            observed.current_verdict = Some(FlowVerdict::Allowed);
+            observed.current_policy = "allow-1".parse().ok();
+        }
+        let expected = "app web.shop db 80/tcp allowed allow-1 5 0 5m ago (was denied)";
+        assert_eq!(lines(&report, false), [expected]);
+        assert_eq!(lines(&report, true).len(), 2);
     }
 
     #[test]
     fn watch_repeats_only_changed_flows() {
         let mut counts = Counts::default();
         let mut changed = |flows: &[(&str, u64)], gaps: &[&str]| -> Vec<u64> {
-            counts.update(&report(flows, gaps)).iter().map(|flow| flow.count).collect()
+            counts.update(&report(flows, gaps)).iter().map(|it| it.flow.count).collect()
         };
         assert_eq!(changed(&[("10.0.0.2", 1), ("fd00::2", 5)], &[]), [1, 5]);
         assert_eq!(changed(&[("10.0.0.2", 2), ("fd00::2", 5)], &["full"]), [2]);

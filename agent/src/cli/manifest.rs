@@ -11,4 +11,10 @@ mod tests;
 mod warnings;
 mod write;
 
-pub(super) use self::{current::fetch, read::read, send::send, warnings::warnings, write::write};
+pub(super) use self::{
+    current::fetch,
+    read::read,
+    send::send,
+    warnings::warnings,
+    write::{table, write},
+};

@@ -4,10 +4,12 @@ use weft_model::{Cidr, Domain, Family, Label, PolicyAction, PolicyPort, Selector
 use super::{
     Client,
     agent_support::require_for_policy,
+    broken_flows,
     client::encode,
     findings::Changed,
     output::{self, Output},
-    parse,
+    parse, selectors,
+    suggest::Suggest,
 };
 use crate::api::types::{CreatePolicy, NetworkStatus, PolicyStatus};
 
@@ -34,7 +36,7 @@ enum Command {
     Allow(Rule),
     /// Deny connections, unless an allow policy matches them
     #[command(after_help = "Examples:
-  weft policy deny appnet --from web --to db
+  weft policy deny appnet --from web.shop --to db.shop --dry-run
   weft policy deny appnet --to env=prod,role=db --audit
   weft policy deny appnet --from role=api --to-cidr 0.0.0.0/0 --to-cidr ::/0
   weft policy deny appnet    # deny all connections, like --icc=false")]
@@ -45,7 +47,11 @@ enum Command {
         /// `weft flows --denied`
         #[arg(long)]
         audit: bool,
+        /// List the observed flows that the policy would break, without adding it
+        #[arg(long, conflicts_with = "audit")]
+        dry_run: bool,
     },
+    Suggest(Suggest),
     /// List policies, the containers that they match and the packets denied on this host
     #[command(after_help = "Examples:
   weft policy ls
@@ -70,7 +76,7 @@ enum Command {
 pub(super) struct Rule {
     /// Network name or ID
     network: String,
-    /// Select source containers by label, container name or service name. Repeat the option or
+    /// Select source containers by name, service, SERVICE.PROJECT or label. Repeat the option or
     /// separate conditions with commas; all must match (default: all containers)
     #[arg(long, value_name = "KEY=VALUE|NAME")]
     from: Vec<String>,
@@ -93,11 +99,18 @@ impl Policy {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         match self.command {
             Command::Allow(rule) => rule.add(PolicyAction::Allow, false, agent, out).await,
-            Command::Deny { rule, audit } => rule.add(PolicyAction::Deny, audit, agent, out).await,
+            Command::Deny { mut rule, dry_run: true, .. } => {
+                let policy = rule.resolve(PolicyAction::Deny, false, agent).await?;
+                broken_flows::of_policy(agent, &rule.network, policy, out).await
+            }
+            Command::Deny { rule, audit, .. } => {
+                rule.add(PolicyAction::Deny, audit, agent, out).await
+            }
+            Command::Suggest(suggest) => suggest.run(agent, out).await,
             Command::Ls { network } => {
                 let policies = list(agent, network.as_deref()).await?;
                 out.show_all(&policies, HEADINGS, row)?;
-                policies.iter().for_each(warn_of_unmatched);
+                warn_of_selectors(agent, &policies).await;
                 Ok(())
             }
             Command::Rm { network, policies } => {
@@ -128,21 +141,35 @@ impl Rule {
         Ok(if domains.is_empty() { policy } else { policy.with_domains(domains) })
     }
 
+    /// Like [`to_policy`](Self::to_policy), but also accepts the names that only DNS knows.
+    async fn resolve(
+        &mut self,
+        action: PolicyAction,
+        audit: bool,
+        agent: &Client,
+    ) -> anyhow::Result<weft_model::Policy> {
+        for text in self.from.iter_mut().chain(&mut self.to) {
+            selectors::resolve(agent, &self.network, text).await?;
+        }
+        let policy = self.to_policy(action, audit)?;
+        require_for_policy(agent, &policy).await?;
+        Ok(policy)
+    }
+
     async fn add(
-        self,
+        mut self,
         action: PolicyAction,
         audit: bool,
         agent: &Client,
         out: &mut Output<'_>,
     ) -> anyhow::Result<()> {
-        let (policy, network) = (self.to_policy(action, audit)?, self.network);
-        require_for_policy(agent, &policy).await?;
+        let (policy, network) = (self.resolve(action, audit, agent).await?, self.network);
         let name: Label = agent.post(&path(&network), &CreatePolicy(policy)).await?;
         out.show_line(&name, &name)?;
         // The policy exists now, so a failure to look for warnings must not fail the command.
         let all = list(agent, Some(&network)).await.unwrap_or_default();
         let Some(added) = all.iter().find(|status| status.name == name) else { return Ok(()) };
-        warn_of_unmatched(added);
+        warn_of_selectors(agent, std::slice::from_ref(added)).await;
         if let Some((family, range)) = open_family(&added.policy, &all)
             && let Ok(status) =
                 agent.get::<NetworkStatus>(&format!("/v1/networks/{}", added.network_id)).await
@@ -188,6 +215,16 @@ fn port(text: &str) -> Result<PolicyPort, String> {
         Ok(PolicyPort { protocol: port.protocol, port: port.port })
     } else {
         Err("expected a single port, such as 80 or 53/udp".into())
+    }
+}
+
+async fn warn_of_selectors(agent: &Client, policies: &[PolicyStatus]) {
+    let endpoints = selectors::endpoints(agent).await;
+    for status @ PolicyStatus { name, network, policy, .. } in policies {
+        warn_of_unmatched(status);
+        for (key, text) in selectors::warnings(policy, network, &endpoints) {
+            output::warn(format_args!("policy {name}: --{key} {text}"));
+        }
     }
 }
 

@@ -20,14 +20,27 @@ pub(crate) async fn count(
     ips: BTreeSet<IpAddr>,
     ports: BTreeSet<u16>,
 ) -> Result<usize, NamespaceError> {
-    let read = || -> Result<String, NamespaceError> {
-        // `/proc/net` shows the namespace of the main thread, so use `thread-self`. The `tcp6`
-        // table is absent if IPv6 is disabled.
-        let tables = ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"];
-        Ok(tables.iter().filter_map(|table| fs::read_to_string(table).ok()).collect())
-    };
-    let tables = namespace.run_async(read).await?;
-    Ok(count_in(&tables, &ips, &ports))
+    Ok(count_in(&namespace.run_async(tcp_tables).await?, &ips, &ports))
+}
+
+/// Returns the client's address and the local address of each established TCP connection that a
+/// listener in `namespace` has accepted on one of `ips`.
+///
+/// # Errors
+///
+/// Fails if the namespace cannot be entered.
+pub(crate) async fn accepted(
+    namespace: &Namespace,
+    ips: BTreeSet<IpAddr>,
+) -> Result<Vec<(IpAddr, SocketAddr)>, NamespaceError> {
+    namespace.run_async(move || Ok(accepted_in(&tcp_tables()?, &ips))).await
+}
+
+fn tcp_tables() -> Result<String, NamespaceError> {
+    // `/proc/net` shows the namespace of the main thread, so use `thread-self`. The `tcp6` table is
+    // absent if IPv6 is disabled.
+    let tables = ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"];
+    Ok(tables.iter().filter_map(|table| fs::read_to_string(table).ok()).collect())
 }
 
 /// Returns the addresses of the listening TCP or unconnected UDP sockets in the calling thread's
@@ -46,20 +59,33 @@ pub(crate) fn listening(protocol: Protocol) -> Vec<SocketAddr> {
 /// Counts inbound connections in the text of `/proc/net/tcp` (see Linux
 /// `Documentation/networking/proc_net_tcp.rst`).
 fn count_in(tables: &str, ips: &BTreeSet<IpAddr>, ports: &BTreeSet<u16>) -> usize {
-    let sockets: Vec<Socket> = tables.lines().filter_map(Socket::parse).collect();
+    inbound(tables, ips, ports).iter().filter(|socket| OPEN.contains(&socket.state)).count()
+}
+
+fn accepted_in(tables: &str, ips: &BTreeSet<IpAddr>) -> Vec<(IpAddr, SocketAddr)> {
+    let sockets = inbound(tables, ips, &BTreeSet::new()).into_iter();
+    let ends = |Socket { local, remote, .. }| {
+        (remote.to_canonical(), SocketAddr::new(local.ip().to_canonical(), local.port()))
+    };
+    sockets.filter(|socket| socket.state == ESTABLISHED).map(ends).collect()
+}
+
+/// Returns the sockets on `ips` whose port has a listener or is in `ports`.
+fn inbound(tables: &str, ips: &BTreeSet<IpAddr>, ports: &BTreeSet<u16>) -> Vec<Socket> {
+    let mut sockets: Vec<Socket> = tables.lines().filter_map(Socket::parse).collect();
     let mut served = ports.clone();
     let listening = sockets.iter().filter(|socket| socket.state == LISTEN);
     served.extend(listening.map(|socket| socket.local.port()));
-    let open = sockets.iter().filter(|socket| OPEN.contains(&socket.state));
-    open.filter(|socket| {
+    sockets.retain(|socket| {
         ips.contains(&socket.local.ip().to_canonical()) && served.contains(&socket.local.port())
-    })
-    .count()
+    });
+    sockets
 }
 
 /// One row of a `/proc/net` socket table.
 struct Socket {
     local: SocketAddr,
+    remote: IpAddr,
     /// The TCP state, numbered as in the kernel's `include/net/tcp_states.h`.
     state: u8,
 }
@@ -68,10 +94,11 @@ impl Socket {
     /// Parses a table row. Returns `None` for the header line.
     fn parse(line: &str) -> Option<Self> {
         let mut fields = line.split_whitespace();
-        let (local, state) = (fields.nth(1)?, fields.nth(1)?);
+        let (local, remote, state) = (fields.nth(1)?, fields.next()?, fields.next()?);
         let (ip, port) = local.split_once(':')?;
         let local = SocketAddr::new(address(ip)?, u16::from_str_radix(port, 16).ok()?);
-        Some(Self { local, state: u8::from_str_radix(state, 16).ok()? })
+        let remote = address(remote.split_once(':')?.0)?;
+        Some(Self { local, remote, state: u8::from_str_radix(state, 16).ok()? })
     }
 }
 
@@ -94,6 +121,7 @@ fn address(text: &str) -> Option<IpAddr> {
     }
 }
 
+const ESTABLISHED: u8 = 1;
 const LISTEN: u8 = 10;
 /// `TCP_CLOSE`, the state that the kernel reports for an unconnected UDP socket.
 const UNCONNECTED: u8 = 7;
@@ -130,6 +158,14 @@ mod tests {
         assert_eq!(count_in(TABLES, &BTreeSet::from([ip]), &BTreeSet::from([0x51])), 3);
         assert_eq!(count_in(TABLES, &BTreeSet::from([v6]), &none), 1);
         assert_eq!(count_in(TABLES, &BTreeSet::new(), &none), 0);
+    }
+
+    #[test]
+    fn accepted_connections_have_their_client() {
+        let ips = ["10.1.0.8", "fd00::8"].map(|ip| ip.parse().unwrap()).into();
+        let found = accepted_in(TABLES, &ips);
+        let found: Vec<_> = found.iter().map(|(from, to)| format!("{from} {to}")).collect();
+        assert_eq!(found, ["10.1.0.9 10.1.0.8:80", "fd00::9 [fd00::8]:8080"]);
     }
 
     #[test]

@@ -1,26 +1,53 @@
-//! Collects the flows that the hosts' kernels have recorded, for `weft flows` and the service map.
+//! Collects the flows that the hosts have observed, for `weft flows`, `weft policy suggest` and the
+//! service map.
 //!
-//! Each flow is recorded on one host, so the cluster's report is the union of the hosts' reports.
+//! Each flow is observed on one host, so the cluster's report is the union of the hosts' reports.
 
-mod names;
+#[cfg(test)]
+mod fixture;
+mod holders;
+mod journal;
+mod recorder;
+mod suggest;
+mod verdicts;
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
-use nix::libc;
 use schemars::JsonSchema;
 use serde::Deserialize;
 use tokio::task::JoinSet;
-use weft_control::{Snapshot, cluster::Cluster, lookup, projection::policies_of, refusal::Refusal};
-use weft_desired::{Flows, Verdict};
+use weft_control::{
+    Snapshot,
+    cluster::Cluster,
+    lookup,
+    projection::ISOLATION,
+    refusal::{Refusal, RefusalKind},
+};
+use weft_desired::Flows;
+use weft_gossip::identity::off_worker;
 use weft_model::{Capability, Chain, Label, Network, NodeId};
-use weft_vxlan::QueryError;
 
-use self::names::Names;
+use self::{
+    holders::{Millis, attached_by},
+    journal::{End, Journal, Key, duration, millis},
+    verdicts::{Containers, end, judge},
+};
+pub(crate) use self::{
+    recorder::Recorder,
+    verdicts::{broken, selector},
+};
 use super::{
     diagnosis::Diagnosis,
     status::{Report, label},
 };
-use crate::api::types::{Flow, FlowGap, FlowGapReason, FlowReport, FlowVerdict};
+use crate::api::types::{
+    FLOW_HISTORY, Flow, FlowGap, FlowGapReason, FlowReport, FlowVerdict, Observations,
+    ObservedFlow, RefusedQueries, Suggestion,
+};
 
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -35,6 +62,37 @@ pub struct FlowFilter {
     pub denied: bool,
 }
 
+/// Selects the flows of a report.
+#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct FlowQuery {
+    /// A network name or ID. Defaults to all networks.
+    pub(crate) network: Option<String>,
+    /// Returns only the flows that were denied or audited at the time.
+    #[serde(default)]
+    pub(crate) denied: bool,
+    /// Returns the flows that were seen in this many seconds. Defaults to an hour. Hosts keep
+    /// flows for a week.
+    pub(crate) since: Option<u64>,
+}
+
+impl FlowQuery {
+    /// Selects all that the hosts have kept of one network.
+    pub(crate) fn all_of(network: String) -> Self {
+        Self { network: Some(network), denied: false, since: Some(FLOW_HISTORY.as_secs()) }
+    }
+
+    fn period(&self) -> Duration {
+        self.since.map_or(Flows::RETENTION, Duration::from_secs).min(FLOW_HISTORY)
+    }
+}
+
+impl From<&FlowFilter> for FlowQuery {
+    fn from(FlowFilter { network, denied }: &FlowFilter) -> Self {
+        Self { network: network.clone(), denied: *denied, since: None }
+    }
+}
+
 impl Report {
     /// Returns the flows that this host has recorded.
     ///
@@ -42,123 +100,257 @@ impl Report {
     ///
     /// Fails if the filter names an unknown network.
     pub async fn flows(&self, filter: &FlowFilter) -> Result<FlowReport, Refusal> {
+        self.observations(&filter.into()).await.map(FlowReport::from)
+    }
+
+    /// Like [`flows`](Self::flows), with the fields that [`FlowReport`] lacks.
+    pub(crate) async fn observations(&self, query: &FlowQuery) -> Result<Observations, Refusal> {
+        let report = self.unjudged(query).await?;
+        Ok(judged(self.snapshot(), report).await)
+    }
+
+    async fn unjudged(&self, query: &FlowQuery) -> Result<Observations, Refusal> {
         let snapshot = self.snapshot();
-        let node = label(&snapshot.cluster, snapshot.me);
-        let mut report = FlowReport::default();
-        for network in recorded(&snapshot.cluster, filter)? {
-            let name = &network.name;
-            report.recorded.push(name.clone());
-            let Flows { mut flows, unrecorded } = match self.plane.flows(network.id).await {
-                Ok(flows) => flows,
-                Err(QueryError::NotServed { .. }) => continue,
-                Err(error) => {
-                    let why = format!("network {name}: {}", Chain(&error));
-                    report.gaps.push(gap(&node, FlowGapReason::Failed, &why));
-                    continue;
-                }
-            };
-            if unrecorded > 0 {
-                let why = format!(
-                    "{unrecorded} attempts on network {name} were not recorded, because a table \
-                     of {} flows was full",
-                    Flows::CAPACITY
-                );
-                report.gaps.push(gap(&node, FlowGapReason::Full, &why));
+        let mut report = Observations::default();
+        for network in recorded(&snapshot.cluster, query)? {
+            report.recorded.push(network.name.clone());
+            if let Err(error) = self.recorder.read(network.id, true).await {
+                let why = format!("network {}: {}", network.name, Chain(&error));
+                let node = label(&snapshot.cluster, snapshot.me);
+                report.gaps.push(gap(&node, FlowGapReason::Failed, &why));
             }
-            flows.retain(|flow| !filter.denied || flow.verdict != Verdict::Allowed);
-            let names = Names::of(&snapshot.cluster, network);
-            report.flows.extend(flows.into_iter().map(|flow| Flow {
-                network: name.clone(),
-                network_id: network.id,
-                source: names.end(flow.from),
-                destination: names.end(flow.to),
-                protocol: protocol_name(flow.protocol),
-                port: flow.port,
-                verdict: match flow.verdict {
-                    Verdict::Allowed => FlowVerdict::Allowed,
-                    Verdict::Denied => FlowVerdict::Denied,
-                    Verdict::Audited => FlowVerdict::Audited,
-                },
-                policy: flow.policy,
-                node: node.clone(),
-                count: flow.count,
-                idle_seconds: flow.idle.as_secs(),
-            }));
+            let read = |journal: &Journal| self.excerpt(journal, network, query);
+            report.merge(self.recorder.with(network.id, read).unwrap_or_default());
         }
-        report.flows.sort();
         Ok(report)
+    }
+
+    /// Returns the part of a journal and of the DNS history that `query` selects.
+    fn excerpt(&self, journal: &Journal, network: &Network, query: &FlowQuery) -> Observations {
+        let (snapshot, now) = (self.snapshot(), millis(SystemTime::now()));
+        let (cluster, start) = (&snapshot.cluster, now.saturating_sub(duration(query.period())));
+        let node = label(cluster, snapshot.me);
+        let observed_seconds = Some(now.saturating_sub(journal.since.max(start)) / 1000);
+        let mut report = Observations { observed_seconds, ..Observations::default() };
+        let mut records = BTreeMap::new();
+        let mut describe = |End { address, endpoint }: End| {
+            let record = endpoint.and_then(|id| journal.holders.record(id));
+            records.extend(record.map(|record| (record.id, record)));
+            end(cluster, network, address, record)
+        };
+        for (Key { route, domain, verdict, policy }, tally) in &journal.entries {
+            if tally.last < start && tally.open == 0
+                || query.denied && *verdict == FlowVerdict::Allowed
+            {
+                continue;
+            }
+            let flow = Flow {
+                network: network.name.clone(),
+                network_id: network.id,
+                source: describe(route.from),
+                destination: describe(route.to),
+                protocol: route.protocol.clone(),
+                port: route.port,
+                verdict: *verdict,
+                policy: policy.clone().filter(|name| has_policy(cluster, network, name)),
+                node: node.clone(),
+                count: tally.count,
+                idle_seconds: if tally.open > 0 {
+                    0
+                } else {
+                    now.saturating_sub(tally.last) / 1000
+                },
+            };
+            report.flows.push(ObservedFlow {
+                domain: domain.clone(),
+                open: tally.open,
+                ..flow.into()
+            });
+        }
+        let refused = self.listeners.lookups().refused(network.id).into_iter();
+        for refused in refused.filter(|it| it.idle <= query.period()) {
+            report.refused_names.push(RefusedQueries {
+                network: network.name.clone(),
+                network_id: network.id,
+                source: describe(End { address: refused.address, endpoint: Some(refused.source) }),
+                source_selector: None,
+                domain: refused.name,
+                node: node.clone(),
+                count: refused.count,
+                idle_seconds: refused.idle.as_secs(),
+                current_verdict: None,
+                current_policy: Some(refused.policy),
+            });
+        }
+        for running in cluster.endpoints(network.id) {
+            records.remove(&running.endpoint.id);
+        }
+        report.exited = records.into_values().cloned().collect();
+        if journal.overflowed.is_some_and(|at| at >= start) {
+            let why = format!("a table of network {} was full, as after a port scan", network.name);
+            report.gaps.push(gap(&node, FlowGapReason::Full, &why));
+        }
+        report
     }
 }
 
 impl Diagnosis {
-    /// Returns the flows of this host and of every host with a container on a selected network.
+    /// Returns the flows of all hosts.
     ///
     /// # Errors
     ///
     /// Fails if the filter names an unknown network. A host that does not respond is a gap in the
     /// report.
     pub async fn flows(&self, filter: &FlowFilter) -> Result<FlowReport, Refusal> {
+        self.observations(&filter.into()).await.map(FlowReport::from)
+    }
+
+    /// Like [`flows`](Self::flows), with the fields that [`FlowReport`] lacks.
+    pub(crate) async fn observations(&self, query: &FlowQuery) -> Result<Observations, Refusal> {
         let snapshot = self.report.snapshot();
-        let networks = recorded(&snapshot.cluster, filter)?;
-        let endpoints = networks.iter().flat_map(|network| snapshot.cluster.endpoints(network.id));
-        let mut peers: BTreeSet<NodeId> = endpoints.map(|placed| placed.node).collect();
-        peers.remove(&snapshot.me);
-        let mut path = format!("/v1/flows/local?denied={}", filter.denied);
-        if let [network] = networks[..] {
-            path.push_str(&format!("&network={}", network.id));
-        }
+        let networks = recorded(&snapshot.cluster, query)?;
+        let network = (networks.len() == 1).then(|| networks[0].id.to_string());
         let mut reads = JoinSet::new();
-        for peer in peers {
-            let (this, snapshot, path) = (self.clone(), Arc::clone(&snapshot), path.clone());
-            reads.spawn(async move { this.flows_of(&snapshot, peer, &path).await });
+        for peer in peers(&snapshot, &networks) {
+            let (this, snapshot) = (self.clone(), Arc::clone(&snapshot));
+            let query = FlowQuery { network: network.clone(), ..query.clone() };
+            reads.spawn(async move { this.observations_of(&snapshot, peer, &query).await });
         }
-        let mut report = self.report.flows(filter).await?;
+        let mut report = self.report.unjudged(query).await?;
         for read in reads.join_all().await {
             match read {
-                Ok(FlowReport { mut flows, gaps, .. }) => {
+                Ok(mut other) => {
                     // Leave out the peer's bridge networks, whose names are not unique.
-                    flows.retain(|flow| networks.iter().any(|own| own.id == flow.network_id));
-                    report.flows.extend(flows);
-                    report.gaps.extend(gaps);
+                    let is_selected = |id| networks.iter().any(|own| own.id == id);
+                    other.flows.retain(|it| is_selected(it.flow.network_id));
+                    other.refused_names.retain(|it| is_selected(it.network_id));
+                    report.merge(Observations { recorded: Vec::new(), ..other });
                 }
                 Err(gap) => report.gaps.push(gap),
             }
         }
-        report.flows.sort();
         report.gaps.sort_by(|a, b| a.node.cmp(&b.node));
-        Ok(report)
+        Ok(judged(self.report.snapshot(), report).await)
     }
 
-    async fn flows_of(
+    /// Returns the policies that admit the observed flows of a network and deny all else.
+    pub(crate) async fn suggestion(&self, query: &FlowQuery) -> Result<Suggestion, Refusal> {
+        let snapshot = self.report.snapshot();
+        let network = query.network.as_deref().unwrap_or_default();
+        let network = Arc::clone(lookup::network(&snapshot.cluster, network)?);
+        if !is_recorded(&snapshot.cluster, &network) {
+            let message = format!(
+                "network {0} has no policy, so no flows are recorded; run `weft policy deny {0} \
+                 --audit`, use the application, and try again",
+                network.name
+            );
+            return Err(Refusal::new(RefusalKind::Conflict, message));
+        }
+        let report = self.observations(query).await?;
+        Ok(off_worker(move || suggest::suggest(&snapshot.cluster, &network, &report)).await)
+    }
+
+    async fn observations_of(
         &self,
         snapshot: &Snapshot,
         peer: NodeId,
-        path: &str,
-    ) -> Result<FlowReport, FlowGap> {
-        if let Some(gap) = known_gap(&snapshot.cluster, peer) {
+        query: &FlowQuery,
+    ) -> Result<Observations, FlowGap> {
+        let (cluster, node) = (&snapshot.cluster, label(&snapshot.cluster, peer));
+        if let Some(gap) = known_gap(cluster, peer) {
             return Err(gap);
         }
-        let why = match tokio::time::timeout(PEER_TIMEOUT, self.read(snapshot, peer, path)).await {
-            Ok(Ok(report)) => return Ok(report),
+        let mut path = format!("/v1/flows/local?denied={}", query.denied);
+        path.extend(query.network.iter().map(|network| format!("&network={network}")));
+        let since = query.since.filter(|_| has_journal(cluster, peer));
+        path.extend(since.map(|since| format!("&since={since}")));
+        let read = tokio::time::timeout(PEER_TIMEOUT, self.read(snapshot, peer, &path)).await;
+        let why = match read {
+            Ok(Ok(report)) if has_journal(cluster, peer) => return Ok(report),
+            Ok(Ok(report)) => {
+                let now = millis(SystemTime::now());
+                return Ok(without_journal(report, cluster, &node, query, now));
+            }
             Ok(Err(refusal)) => refusal.message,
             Err(_) => format!("its agent did not respond within {} s", PEER_TIMEOUT.as_secs()),
         };
-        Err(gap(&label(&snapshot.cluster, peer), FlowGapReason::Unreachable, &why))
+        Err(gap(&node, FlowGapReason::Unreachable, &why))
     }
 }
 
+async fn judged(snapshot: Arc<Snapshot>, mut report: Observations) -> Observations {
+    off_worker(move || {
+        judge(&snapshot.cluster, &mut report);
+        report.flows.sort();
+        report.refused_names.sort();
+        report
+    })
+    .await
+}
+
+/// Corrects the report of a 0.2.0 agent, which names each address after its current holder.
+fn without_journal(
+    mut report: Observations,
+    cluster: &Cluster,
+    node: &Label,
+    query: &FlowQuery,
+    now: Millis,
+) -> Observations {
+    let containers = Containers::of(cluster, &[]);
+    report.flows.retain(|it| it.flow.idle_seconds <= query.period().as_secs());
+    for ObservedFlow { flow, .. } in &mut report.flows {
+        let Some(network) = cluster.network(flow.network_id) else { continue };
+        let last = now.saturating_sub(flow.idle_seconds.saturating_mul(1000));
+        for side in [&mut flow.source, &mut flow.destination] {
+            if containers.at(side).and_then(attached_by).is_some_and(|attached| attached > last) {
+                *side = end(cluster, network, side.address, None);
+            }
+        }
+    }
+    if query.since.is_some() {
+        let why = "its release keeps flows for one hour, and lists no open connections or domains; \
+                   upgrade weft there";
+        report.gaps.push(gap(node, FlowGapReason::Outdated, why));
+    }
+    report
+}
+
+/// Returns the peers that may have flows of `networks`. A journal outlives the containers.
+fn peers(snapshot: &Snapshot, networks: &[&Arc<Network>]) -> BTreeSet<NodeId> {
+    let cluster = &snapshot.cluster;
+    let endpoints = networks.iter().flat_map(|network| cluster.endpoints(network.id));
+    let mut peers: BTreeSet<NodeId> = endpoints.map(|placed| placed.node).collect();
+    if networks.iter().any(|network| !network.driver.is_local()) {
+        peers.extend(
+            cluster.members().map(|member| member.id).filter(|id| has_journal(cluster, *id)),
+        );
+    }
+    peers.remove(&snapshot.me);
+    peers
+}
+
+fn has_journal(cluster: &Cluster, peer: NodeId) -> bool {
+    // The journal and domain policies were released together.
+    cluster.node(peer).is_some_and(|node| node.supports(Capability::DomainPolicies))
+}
+
 /// Returns the selected networks that record flows, sorted by name.
-fn recorded<'a>(
-    cluster: &'a Cluster,
-    filter: &FlowFilter,
-) -> Result<Vec<&'a Arc<Network>>, Refusal> {
-    let mut networks = match &filter.network {
+fn recorded<'a>(cluster: &'a Cluster, query: &FlowQuery) -> Result<Vec<&'a Arc<Network>>, Refusal> {
+    let mut networks = match &query.network {
         Some(text) => vec![lookup::network(cluster, text)?],
         None => cluster.networks().collect(),
     };
-    networks.retain(|network| !policies_of(cluster, network).is_empty());
+    networks.retain(|network| is_recorded(cluster, network));
     networks.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(networks)
+}
+
+fn is_recorded(cluster: &Cluster, network: &Network) -> bool {
+    network.options.isolated || cluster.policies(network.id).next().is_some()
+}
+
+fn has_policy(cluster: &Cluster, network: &Network, name: &Label) -> bool {
+    name.as_str() == ISOLATION || cluster.policies(network.id).any(|(own, _)| own == name)
 }
 
 /// Returns a gap if the cluster state shows that a request to `peer` would fail.
@@ -180,19 +372,9 @@ fn gap(node: &Label, reason: FlowGapReason, why: &str) -> FlowGap {
     FlowGap { node: node.clone(), reason, message: format!("flows from {node} are missing: {why}") }
 }
 
-fn protocol_name(number: u8) -> String {
-    match i32::from(number) {
-        libc::IPPROTO_TCP => "tcp".to_owned(),
-        libc::IPPROTO_UDP => "udp".to_owned(),
-        libc::IPPROTO_SCTP => "sctp".to_owned(),
-        libc::IPPROTO_ICMP | libc::IPPROTO_ICMPV6 => "icmp".to_owned(),
-        _ => number.to_string(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use weft_control::fixture::{Builder, node_id};
+    use weft_control::fixture::{Builder, network, node_id};
     use weft_model::{Capabilities, Liveness};
 
     use super::*;
@@ -209,5 +391,36 @@ mod tests {
         let reasons = [1, 2, 3].map(|n| known_gap(&cluster, node_id(n)).map(|gap| gap.reason));
         let expected = [None, Some(FlowGapReason::Outdated), Some(FlowGapReason::Unreachable)];
         assert_eq!(reasons, expected);
+    }
+
+    #[test]
+    fn older_agent_cannot_name_a_flow_after_the_next_holder() {
+        let app = network(1, "app");
+        let cluster =
+            Builder::default().node(1).network(1, &app).endpoint(1, &app, "web", "10.1.0.8");
+        let cluster = cluster.change_endpoint(1, &app, "10.1.0.8", |web| web.seq = 900).build();
+        let web = cluster.endpoints(app.id).next().unwrap().endpoint;
+        let flow = |idle_seconds| Flow {
+            network: app.name.clone(),
+            network_id: app.id,
+            source: end(&cluster, &app, "10.1.0.8".parse().unwrap(), Some(web)),
+            destination: end(&cluster, &app, "203.0.113.7".parse().unwrap(), None),
+            protocol: "tcp".into(),
+            port: Some(443),
+            verdict: FlowVerdict::Allowed,
+            policy: None,
+            node: label(&cluster, node_id(1)),
+            count: 1,
+            idle_seconds,
+        };
+        let released = FlowReport { flows: vec![flow(50), flow(150)], ..FlowReport::default() };
+        let report = serde_json::from_value(serde_json::to_value(released).unwrap()).unwrap();
+        let (node, query) = (label(&cluster, node_id(1)), FlowQuery::all_of("app".into()));
+        let mut report = without_journal(report, &cluster, &node, &query, 1_000_000);
+        judge(&cluster, &mut report);
+        let sources: Vec<_> = report.flows.iter().map(|it| it.source_selector.as_deref()).collect();
+        assert_eq!(sources, [Some("web"), None]);
+        let released: FlowReport = serde_json::from_value(serde_json::json!(report)).unwrap();
+        assert_eq!(released.gaps[0].reason, FlowGapReason::Outdated);
     }
 }

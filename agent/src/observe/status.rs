@@ -60,6 +60,7 @@ pub struct Report {
     pub(crate) parents: Parents,
     pub(crate) listeners: Listeners,
     pub(crate) limits: super::limits::Limits,
+    pub(crate) recorder: super::flows::Recorder,
     /// The directory from which the DNS server answers queries.
     pub(crate) names: watch::Receiver<Arc<Directory>>,
     pub(crate) domain: DnsName,

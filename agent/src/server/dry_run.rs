@@ -1,12 +1,19 @@
 //! The API route behind the checks of `weft apply`.
 
+use std::{collections::BTreeSet, sync::Arc};
+
 use axum::{Json, extract::State};
+use weft_control::{apply::Change, cluster::Cluster, lookup, refusal::Refusal};
+use weft_gossip::identity::off_worker;
 use weft_model::Network;
 
 use super::{Answer, Api, Body, routes::routes};
 use crate::{
-    api::types::{DryRun, DryRunOutcome, RefusedChange},
-    observe::status::policy_statuses,
+    api::types::{DryRun, DryRunOutcome, Observations, RefusedChange},
+    observe::{
+        flows::{FlowQuery, broken},
+        status::policy_statuses,
+    },
 };
 
 routes! { Api;
@@ -15,11 +22,21 @@ routes! { Api;
 
 async fn dry_run(State(api): State<Api>, Body(request): Body<DryRun>) -> Answer<DryRunOutcome> {
     let mut outcome = DryRunOutcome::default();
+    let networks = request.changes.iter().filter_map(|change| match change {
+        Change::AddPolicy { network, .. } | Change::RemovePolicy { network, .. } => {
+            Some(network.to_string())
+        }
+        _ => None,
+    });
+    let networks: BTreeSet<String> = networks.collect();
     match api.control.dry_run(request.changes).await? {
         Ok(cluster) => {
             for network in cluster.networks() {
                 outcome.policies.extend(policy_statuses(&cluster, network));
                 outcome.networks.push(Network::clone(network));
+            }
+            if request.flows {
+                outcome.broken = Some(broken_flows(&api, networks, cluster).await?);
             }
         }
         Err((index, refusal)) => {
@@ -27,4 +44,19 @@ async fn dry_run(State(api): State<Api>, Body(request): Body<DryRun>) -> Answer<
         }
     }
     Ok(Json(outcome))
+}
+
+/// Returns the observed flows of `networks` that the policies of `after` would break.
+async fn broken_flows(
+    api: &Api,
+    networks: BTreeSet<String>,
+    after: Arc<Cluster>,
+) -> Result<Observations, Refusal> {
+    let (snapshot, mut report) = (api.report.snapshot(), Observations::default());
+    // The changes may also create networks.
+    for network in networks.into_iter().filter(|it| lookup::network(&snapshot.cluster, it).is_ok())
+    {
+        report.merge(api.diagnosis.observations(&FlowQuery::all_of(network)).await?);
+    }
+    Ok(off_worker(move || broken(report, &after)).await)
 }

@@ -7,6 +7,7 @@ mod crashes;
 mod differential;
 mod health;
 mod identity;
+mod lock_down;
 mod networks;
 mod options;
 mod plugin;

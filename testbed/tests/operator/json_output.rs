@@ -54,6 +54,7 @@ const COMMANDS: &[(&str, &str)] = &[
     ("policy deny", "app"),
     ("policy allow", "app --to box"),
     ("policy ls", ""),
+    ("policy suggest", "app"),
     ("export", ""),
     ("apply", "-f $(weft export >$DIR/all.toml; echo $DIR/all.toml)"),
     ("policy rm", "app $(weft policy ls | awk 'NR > 1 { print $1 }')"),

@@ -64,15 +64,60 @@ fn flows_are_reported_across_hosts_with_their_gaps() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The rules record only a flow's first packet.
+#[test]
+fn flows_that_predate_the_audit_are_listed() -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    lab.create_network("app --subnet 10.40.0.0/24")?;
+    let host = lab.host(1);
+    let (web, db) = (host.container("web")?, lab.host(2).container("db-1")?);
+    web.attach("app", "")?;
+    let ip = db.attach("app", "--service db")?.ips().next().context("db has no address")?;
+    let vip = "10.40.0.200";
+    host.weft(&format!("service create db --network app --vip {vip} --port 80:5432"))?.ok()?;
+    let _servers =
+        db.inside(|| Ok((TcpListener::bind((ip, 5432))?, UdpSocket::bind((ip, 8125))?)))?;
+    let outside = lab.host(2).address();
+    let _api = lab.host(2).inside(|| Ok(TcpListener::bind((outside, 443))?))?;
+    let connect = |ip: IpAddr, port| {
+        eventually(TIMEOUT, &format!("web connects to {ip}"), || {
+            web.inside(|| Ok(TcpStream::connect_timeout(&(ip, port).into(), TIMEOUT / 20)?))
+        })
+    };
+    let _open = [connect(ip, 5432)?, connect(vip.parse()?, 80)?, connect(outside, 443)?];
+    send(&web, ip, 8125..8126)?;
+
+    let audit = host.weft("policy deny app --audit")?.ok()?;
+    eventually(TIMEOUT, "the open flows are listed", || {
+        let table = host.weft("flows")?.ok()?;
+        let rows =
+            table.lines().skip(1).map(|line| Vec::from_iter(line.split_whitespace()).join(" "));
+        let expected = [
+            format!("app web {outside} 443/tcp allowed - 0 1 now"),
+            format!("app web db 5432/tcp audited {audit} 0 2 now"),
+            format!("app web db 8125/udp audited {audit} 0 1 now"),
+        ];
+        ensure!(rows.eq(expected), "{table}");
+        Ok(())
+    })?;
+    let broken = host.weft("policy deny app --to db.app --port 5432 --dry-run")?.ok()?;
+    ensure!(broken.contains("5432/tcp") && !broken.contains("8125"), "{broken}");
+    ensure!(host.weft("policy ls")?.ok()?.lines().count() == 2, "the dry run added a policy");
+    lab.finish();
+    Ok(())
+}
+
 fn send(from: &Container, to: IpAddr, mut ports: std::ops::Range<u16>) -> anyhow::Result<()> {
     let socket = from.inside(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
     Ok(ports.try_for_each(|port| socket.send_to(b"x", (to, port)).map(drop))?)
 }
 
-/// Returns the count in the last line of `table` whose other cells are `row`.
+/// Returns the count in the last line of `table` that starts with the cells in `row`.
 fn count(table: &str, row: &str) -> anyhow::Result<u64> {
     let lines = table.lines().map(|line| line.split_whitespace().collect::<Vec<_>>().join(" "));
-    let found = lines.rev().find_map(|line| line.strip_prefix(row)?.trim().parse().ok());
+    let found = lines
+        .rev()
+        .find_map(|line| line.strip_prefix(row)?.split_whitespace().next()?.parse().ok());
     found.with_context(|| format!("no row {row:?} in:\n{table}"))
 }
 

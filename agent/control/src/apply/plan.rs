@@ -37,8 +37,8 @@ pub struct Plan {
 pub struct Undeclared {
     /// `service` or `policy`.
     kind: &'static str,
-    network: Label,
-    name: Label,
+    pub network: Label,
+    pub name: Label,
     /// The keys of a policy.
     #[serde(skip_serializing_if = "Option::is_none")]
     rule: Option<String>,
@@ -48,6 +48,8 @@ pub struct Undeclared {
     /// Whether `--prune` would remove the object.
     #[serde(skip)]
     pub is_owned: bool,
+    #[serde(skip)]
+    pub is_audit: bool,
 }
 
 impl fmt::Display for Undeclared {
@@ -432,6 +434,7 @@ impl<'a> Planner<'a> {
                     rule: None,
                     owner,
                     is_owned,
+                    is_audit: false,
                 });
             }
         }
@@ -458,7 +461,8 @@ impl<'a> Planner<'a> {
             } else {
                 let (network, name) = (network.clone(), name.clone());
                 let (rule, owner) = (Some(describe(policy)), owner.map(str::to_owned));
-                kept.push(Undeclared { kind: "policy", network, name, rule, owner, is_owned });
+                let (kind, is_audit) = ("policy", policy.audit);
+                kept.push(Undeclared { kind, network, name, rule, owner, is_owned, is_audit });
             }
         }
         kept

@@ -3,7 +3,7 @@ use serde::{Deserialize, Serialize};
 use weft_control::apply::Change;
 use weft_model::Network;
 
-use super::PolicyStatus;
+use super::{Observations, PolicyStatus};
 
 /// The body of `POST /v1/dry-run`.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
@@ -11,6 +11,9 @@ use super::PolicyStatus;
 pub(crate) struct DryRun {
     /// The changes to try, in order. Each sees the result of the earlier ones.
     pub(crate) changes: Vec<Change>,
+    /// Whether to collect the observed flows that the changes would break, from all hosts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) flows: bool,
 }
 
 /// The result that the changes of a dry run would have.
@@ -23,6 +26,10 @@ pub(crate) struct DryRunOutcome {
     pub(crate) networks: Vec<Network>,
     /// All policies after the changes, without packet counts.
     pub(crate) policies: Vec<PolicyStatus>,
+    /// The observed flows that pass now and that the changed policies would deny, if requested.
+    /// Those with an unknown end are included, and have no `current_verdict`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) broken: Option<Observations>,
 }
 
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]

@@ -1,10 +1,13 @@
 //! The response types of `weft flows`.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, time::Duration};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_model::{EndpointId, Label, NetworkId};
+use weft_model::{Endpoint, EndpointId, Label, NetworkId};
+
+/// The time for which a host keeps a flow after it was last seen.
+pub(crate) const FLOW_HISTORY: Duration = Duration::from_secs(7 * 86_400);
 
 /// The connection attempts that hosts have recorded: the response to `GET /v1/flows`.
 #[derive(Clone, Debug, Default, Deserialize, JsonSchema, Serialize)]
@@ -45,7 +48,7 @@ pub struct Flow {
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, Ord, PartialEq, PartialOrd, Serialize)]
 pub struct FlowEnd {
     pub kind: FlowEndKind,
-    /// The name of the container that has the address now.
+    /// The name of the container that had the address at the time. It may have exited since.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub name: Option<Label>,
     pub address: IpAddr,
@@ -62,7 +65,7 @@ pub struct FlowEnd {
 #[serde(rename_all = "lowercase")]
 pub enum FlowEndKind {
     Container,
-    /// An address of the network that no container has, usually because the container has exited.
+    /// An address of the network whose container at the time is not known.
     Unknown,
     /// An address outside the network's subnets.
     External,
@@ -92,12 +95,127 @@ pub struct FlowGap {
 pub enum FlowGapReason {
     /// The node's agent did not return its flows.
     Unreachable,
-    /// The node runs a release that does not record flows.
+    /// The node runs a release that records no flows, or only some.
     Outdated,
     /// The node's flow table for a network was full.
     Full,
     /// The node could not read a network's flows from its kernel.
     Failed,
+}
+
+/// The flows that hosts have observed: the response to `GET /v1/flows`.
+#[derive(Clone, Debug, Default, Deserialize, JsonSchema, Serialize)]
+#[schemars(rename = "FlowReport")]
+pub(crate) struct Observations {
+    pub(crate) flows: Vec<ObservedFlow>,
+    /// The external names that DNS has refused within the last hour.
+    #[serde(default)]
+    pub(crate) refused_names: Vec<RefusedQueries>,
+    /// The reasons why `flows` is incomplete. Empty if it is complete.
+    pub(crate) gaps: Vec<FlowGap>,
+    /// The requested networks that record flows, which are those with a policy.
+    pub(crate) recorded: Vec<Label>,
+    /// The part of the requested period in which all responding hosts were recording.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) observed_seconds: Option<u64>,
+    /// The last records of the containers in this report that have exited. Only for other agents.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[schemars(skip)]
+    pub(crate) exited: Vec<Endpoint>,
+}
+
+/// The connections from one container to one address and port that had the same verdict.
+#[derive(Clone, Debug, Deserialize, Eq, JsonSchema, Ord, PartialEq, PartialOrd, Serialize)]
+#[schemars(rename = "Flow")]
+pub(crate) struct ObservedFlow {
+    #[serde(flatten)]
+    pub(crate) flow: Flow,
+    /// A selector for the source that also matches its other replicas and its replacements.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) source_selector: Option<String>,
+    /// The same for the destination, if that is a container.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) destination_selector: Option<String>,
+    /// The name that the source resolved to the destination's address. If several names had that
+    /// address, each has a copy of the flow.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) domain: Option<String>,
+    /// The number of established connections, including those that predate the recording.
+    #[serde(default)]
+    pub(crate) open: u64,
+    /// The verdict for a new connection under the current policies. Absent if an end is unknown.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) current_verdict: Option<FlowVerdict>,
+    /// The policy that is responsible for `current_verdict`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) current_policy: Option<Label>,
+}
+
+/// One container's DNS queries for an external name that its policies do not allow.
+#[derive(Clone, Debug, Deserialize, Eq, JsonSchema, Ord, PartialEq, PartialOrd, Serialize)]
+pub(crate) struct RefusedQueries {
+    pub(crate) network: Label,
+    pub(crate) network_id: NetworkId,
+    pub(crate) source: FlowEnd,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) source_selector: Option<String>,
+    pub(crate) domain: String,
+    pub(crate) node: Label,
+    pub(crate) count: u64,
+    /// The time since the last query.
+    pub(crate) idle_seconds: u64,
+    /// `allowed` if the name resolves under the current policies, and otherwise `denied`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) current_verdict: Option<FlowVerdict>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) current_policy: Option<Label>,
+}
+
+impl Observations {
+    pub(crate) fn merge(&mut self, other: Self) {
+        self.flows.extend(other.flows);
+        self.refused_names.extend(other.refused_names);
+        self.gaps.extend(other.gaps);
+        self.recorded.extend(other.recorded);
+        self.exited.extend(other.exited);
+        let periods = self.observed_seconds.into_iter().chain(other.observed_seconds);
+        self.observed_seconds = periods.min();
+    }
+}
+
+impl From<Observations> for FlowReport {
+    fn from(Observations { flows, gaps, recorded, .. }: Observations) -> Self {
+        Self { flows: flows.into_iter().map(|it| it.flow).collect(), gaps, recorded }
+    }
+}
+
+impl ObservedFlow {
+    /// Returns the current verdict, or the recorded one if that is unknown.
+    pub(crate) fn verdict_now(&self) -> FlowVerdict {
+        self.current_verdict.unwrap_or(self.flow.verdict)
+    }
+
+    /// Returns the port with its protocol, or only the protocol if that has no ports.
+    pub(crate) fn port(&self) -> String {
+        let Flow { protocol, port, .. } = &self.flow;
+        port.map_or_else(|| protocol.clone(), |port| format!("{port}/{protocol}"))
+    }
+}
+
+impl From<Flow> for ObservedFlow {
+    fn from(flow: Flow) -> Self {
+        let (source_selector, destination_selector, domain) = Default::default();
+        let (open, current_verdict, current_policy) = Default::default();
+        Self {
+            flow,
+            source_selector,
+            destination_selector,
+            domain,
+            open,
+            current_verdict,
+            current_policy,
+        }
+    }
 }
 
 impl FlowVerdict {

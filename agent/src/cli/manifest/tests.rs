@@ -117,7 +117,9 @@ fn complete_file_has_every_option_of_the_create_commands() {
         let command = path.iter().fold(&root, |at, name| at.find_subcommand(name).unwrap());
         for option in command.get_arguments().filter_map(clap::Arg::get_long) {
             let is_exported = COMPLETE.contains(&format!("\n{option} = "));
-            assert!(is_exported || ["network", "ipv6"].contains(&option), "{path:?} --{option}");
+            // Only an allow policy can have domains.
+            let is_exempt = ["network", "ipv6", "dry-run", "to-domain"].contains(&option);
+            assert!(is_exported || is_exempt, "{path:?} --{option}");
         }
     }
 }

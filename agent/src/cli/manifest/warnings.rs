@@ -26,6 +26,9 @@ fn of_undeclared(object: &Undeclared) -> Problem {
     let remedy = match &object.owner {
         _ if object.is_owned => "declare it, or remove it with --prune".to_owned(),
         Some(owner) => format!("it belongs to the file with owner {owner}"),
+        None if object.is_audit => {
+            format!("remove it with `weft policy rm {} {}`", object.network, object.name)
+        }
         None => "declare it, or remove it with --adopt --prune".to_owned(),
     };
     Problem { line: None, message: format!("{object} is not in the file and stays; {remedy}") }

@@ -33,7 +33,8 @@ pub(in crate::cli) fn write(current: &Current) -> String {
     text
 }
 
-fn table(heading: impl Display, keys: &Keys, text: &mut String) {
+/// Appends a table to `text`.
+pub(in crate::cli) fn table(heading: impl Display, keys: &Keys, text: &mut String) {
     let separator = if text.is_empty() { "" } else { "\n" };
     let _ = writeln!(text, "{separator}{heading}");
     for (key, value) in &keys.0 {

@@ -18,7 +18,7 @@ use weft_control::{
     state::LocalEndpoint,
 };
 use weft_dns::ask_server;
-use weft_model::{Chain, Liveness, Network, Node, NodeId, PolicyPort, Protocol};
+use weft_model::{Chain, Domain, Liveness, Network, Node, NodeId, PolicyPort, Protocol};
 use weft_vxlan::{Namespace, NamespaceError};
 
 use super::{
@@ -71,10 +71,11 @@ impl Diagnosis {
             sandbox: sandbox_of(&snapshot, local.endpoint.id)?,
             steps: self.steps(&snapshot),
             tunnels: BTreeSet::new(),
+            domain: to.parse().ok(),
         };
         let addresses = match to.parse::<IpAddr>() {
             Ok(ip) => vec![ip],
-            Err(_) => trace.resolve(to).await,
+            Err(_) => trace.resolve(to, port).await,
         };
         for ip in addresses.into_iter().take(MAX_FOLLOWED) {
             trace.follow(ip, port).await;
@@ -94,11 +95,13 @@ struct Trace<'a> {
     steps: Steps,
     /// The peers whose tunnel has been tested.
     tunnels: BTreeSet<NodeId>,
+    /// The traced name, as a domain policy would have it.
+    domain: Option<Domain>,
 }
 
 impl Trace<'_> {
     /// Resolves `name` from inside the container, using its weft DNS server.
-    async fn resolve(&mut self, name: &str) -> Vec<IpAddr> {
+    async fn resolve(&mut self, name: &str, port: Option<Port>) -> Vec<IpAddr> {
         let (report, from) = (&self.diagnosis.report, &self.local.endpoint.name);
         let attached = report.attached(self.local.endpoint.id);
         let Some(server) = attached.ok().and_then(|attached| attached.resolvers.first().copied())
@@ -117,6 +120,7 @@ impl Trace<'_> {
                 );
                 return response.addresses;
             }
+            Ok(Ok(_)) if self.refused_name(policy_port(port)) => {}
             Ok(Ok(response)) => {
                 let records = report.why(name).map(|why| why.records).unwrap_or_default();
                 let hidden = records.into_iter().find_map(|record| {

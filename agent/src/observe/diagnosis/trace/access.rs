@@ -2,11 +2,15 @@
 
 use std::net::IpAddr;
 
-use weft_control::projection::{Ruling, Target, decide, host_ports, published_ranges};
-use weft_model::{Endpoint, Family, Network, Node, PolicyPort, Publication};
+use weft_control::projection::{
+    Ruling, Target, decide, decide_named, host_addresses, host_ports, published_ranges,
+    refusing_name,
+};
+use weft_model::{Domain, Endpoint, Family, Network, Node, PolicyPort, Publication, is_admissible};
 use weft_vxlan::Verdict;
 
 use super::Trace;
+use crate::observe::flows::selector;
 
 impl Trace<'_> {
     /// Reports the policy that decides a connection. Returns whether the connection may proceed.
@@ -16,14 +20,33 @@ impl Trace<'_> {
         (from, to): (&Endpoint, Target<'_>),
         port: Option<PolicyPort>,
     ) -> bool {
-        let (name, exception) = match to {
-            Target::Endpoint(to) => (to.name.to_string(), format!("--to {}", to.name)),
-            Target::Outside(ip) => (ip.to_string(), format!("--to-cidr {ip}")),
+        let cluster = &self.snapshot.cluster;
+        let (name, exception, ruling) = match to {
+            Target::Endpoint(target) => {
+                let name = self.selector(target);
+                let exception = format!("--to {name}");
+                (name, exception, decide(cluster, network, from, to, port))
+            }
+            Target::Outside(ip) => {
+                let names = self.diagnosis.report.listeners.lookups().names(from.id, ip);
+                let ruling = decide_named(cluster, network, from, (ip, &names), port);
+                let by_range = format!("--to-cidr {ip}");
+                match self.domain.as_ref().filter(|name| names.contains(&name.to_string())) {
+                    Some(name) if is_admissible(ip) && !host_addresses(cluster).contains(&ip) => {
+                        (format!("{name} ({ip})"), format!("--to-domain {name}"), ruling)
+                    }
+                    Some(name) => {
+                        let name = format!("{name} ({ip}, which no domain policy can admit)");
+                        (name, by_range, ruling)
+                    }
+                    None => (ip.to_string(), by_range, ruling),
+                }
+            }
         };
-        let ruling = decide(&self.snapshot.cluster, network, from, to, port);
+        let source = self.selector(from);
         let Some(Ruling { verdict, policy, is_certain }) = ruling else { return true };
         let policy = format!("policy {policy} on network {}", network.name);
-        let connections = format!("connections from {} to {name}", from.name);
+        let connections = format!("connections from {source} to {name}");
         let reason = if is_certain { "" } else { INCOMPLETE };
         match verdict {
             Verdict::Allowed => {
@@ -34,14 +57,12 @@ impl Trace<'_> {
                 format!("audit {policy} records {connections} and would deny them{reason}"),
             ),
             Verdict::Denied => {
-                let port = port.map(|it| format!(" --port {}/{}", it.port, it.protocol));
                 let remedy = if is_certain {
                     format!(
                         "run `weft policy ls` to review the policy, or add an exception with `weft \
-                         policy allow {} --from {} {exception}{}`",
+                         policy allow {} --from {source} {exception}{}`",
                         network.name,
-                        from.name,
-                        port.unwrap_or_default()
+                        port_option(port)
                     )
                 } else {
                     "try again shortly; if the denial stays, run `weft status` on the containers' \
@@ -57,6 +78,38 @@ impl Trace<'_> {
             }
         }
         true
+    }
+
+    /// Reports the policy for which DNS refuses the traced name. Returns whether there is one.
+    pub(super) fn refused_name(&mut self, port: Option<PolicyPort>) -> bool {
+        let (cluster, sandbox) = (&self.snapshot.cluster, &self.local.endpoint.sandbox);
+        // A single label is more likely a container's name than a domain.
+        let name = self.domain.as_ref().map(Domain::to_string).filter(|name| name.contains('.'));
+        let Some(name) = name else { return false };
+        let lookups = self.diagnosis.report.listeners.lookups();
+        let own = self.snapshot.state.endpoints.by_id.values().map(|local| &local.endpoint);
+        let found = own.filter(|own| own.sandbox == *sandbox).find_map(|own| {
+            let network = cluster.network(own.network)?;
+            lookups.refused(network.id).iter().find(|it| it.source == own.id && it.name == name)?;
+            Some((refusing_name(cluster, network, own, &name)?, &network.name, own))
+        });
+        let Some((policy, network, from)) = found else { return false };
+        let (source, port) = (self.selector(from), port_option(port));
+        self.steps.failed(
+            "policy",
+            format!(
+                "DNS refuses {name} to {source}, because policy {policy} on network {network} denies \
+                 its egress and none of its domain policies has this name"
+            ),
+            format!("run `weft policy allow {network} --from {source} --to-domain {name}{port}`"),
+        );
+        true
+    }
+
+    /// Returns a selector for `endpoint` that survives a deployment, or else its name.
+    fn selector(&self, endpoint: &Endpoint) -> String {
+        let selector = selector(&self.snapshot.cluster, endpoint);
+        selector.map_or_else(|| endpoint.name.to_string(), |selector| selector.to_string())
     }
 
     /// Checks a connection that leaves the container by its default route.
@@ -166,6 +219,10 @@ impl Trace<'_> {
             );
         }
     }
+}
+
+fn port_option(port: Option<PolicyPort>) -> String {
+    port.map(|it| format!(" --port {}/{}", it.port, it.protocol)).unwrap_or_default()
 }
 
 /// The reason for a ruling that rests on an unknown identity.

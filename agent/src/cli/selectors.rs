@@ -1,0 +1,138 @@
+//! Compares the names in selectors with the containers that have them.
+
+use std::collections::BTreeSet;
+
+use anyhow::bail;
+use weft_model::{DnsName, Label, Policy, Selector, project_labels};
+
+use super::{Client, client::encode, output};
+use crate::{
+    api::types::{EndpointStatus, NetworkStatus, Resolved},
+    labels::stable_selector,
+};
+
+/// Replaces a dotted name that only DNS knows, such as `db.appnet` or a Swarm stack's `db.shop`,
+/// with the selector of the containers that it resolves to.
+pub(super) async fn resolve(
+    agent: &Client,
+    network: &str,
+    text: &mut String,
+) -> anyhow::Result<()> {
+    if !text.contains('.') || text.parse::<DnsName>().is_err() {
+        return Ok(());
+    }
+    let status: NetworkStatus = agent.get(&format!("/v1/networks/{}", encode(network))).await?;
+    let is_used = |own: Selector| status.endpoints.iter().any(|it| selects(&own, it));
+    if text.parse().is_ok_and(is_used) {
+        return Ok(());
+    }
+    let path = format!("/v1/resolve?name={}&network={}", encode(text), status.network.id);
+    let answers = match agent.get::<Resolved>(&path).await {
+        Err(error) if error.is_missing() => return Ok(()),
+        resolved => resolved?.answers,
+    };
+    let selectors = answers.iter().filter_map(|answer| {
+        let mut endpoints = status.endpoints.iter();
+        match endpoints.find(|it| it.addresses.iter().any(|own| own.addr() == answer.address)) {
+            Some(endpoint) => selector(endpoint),
+            // A VIP carries the name of its service.
+            None => Some(answer.endpoint.to_string()),
+        }
+    });
+    match Vec::from_iter(selectors.collect::<BTreeSet<_>>()).as_slice() {
+        [] => {}
+        [one] => {
+            output::report(format_args!("{text} stands for the selector {one}"));
+            one.clone_into(text);
+        }
+        several => bail!("{text} names several services; use one of {}", several.join(" and ")),
+    }
+    Ok(())
+}
+
+/// Returns a warning for each selector of `policy` whose name several projects on `network` use,
+/// or that is only a DNS name. Each starts with the selector, and comes with its key.
+pub(super) fn warnings(
+    policy: &Policy,
+    network: &Label,
+    endpoints: &[EndpointStatus],
+) -> Vec<(&'static str, String)> {
+    let endpoints = || endpoints.iter().filter(|endpoint| endpoint.network == *network);
+    let warning = |(key, own): (&'static str, &Selector)| {
+        own.name.as_ref()?;
+        let (text, selected) = (own.to_string(), || endpoints().filter(|it| selects(own, it)));
+        let projects: BTreeSet<_> = selected().map(|it| project_labels(&it.labels)).collect();
+        let has_alias = |it: &&EndpointStatus| it.aliases.iter().any(|name| name.as_str() == text);
+        let (problem, meant): (_, BTreeSet<_>) = match projects.len() {
+            0 => (
+                "is a DNS name but not a selector",
+                endpoints().filter(has_alias).filter_map(selector).collect(),
+            ),
+            1 => return None,
+            _ => (
+                "matches containers of several projects",
+                selected().filter_map(selector).collect(),
+            ),
+        };
+        let meant: Vec<_> = meant.into_iter().filter(|other| *other != text).collect();
+        let hint = meant.join(" or ");
+        (!meant.is_empty())
+            .then(|| (key, format!("{text} {problem} on network {network}; use {hint}")))
+    };
+    [("from", &policy.from), ("to", &policy.to)].into_iter().filter_map(warning).collect()
+}
+
+/// Returns the endpoints for [`warnings`], or none if the agent fails to list them.
+pub(super) async fn endpoints(agent: &Client) -> Vec<EndpointStatus> {
+    agent.get("/v1/endpoints").await.unwrap_or_default()
+}
+
+fn selects(selector: &Selector, endpoint: &EndpointStatus) -> bool {
+    let is_named = |name: &Label| endpoint.name == *name || endpoint.service.as_ref() == Some(name);
+    selector.name.as_ref().is_none_or(is_named)
+        && selector.labels.iter().all(|(key, value)| endpoint.labels.get(key) == Some(value))
+}
+
+fn selector(endpoint: &EndpointStatus) -> Option<String> {
+    let EndpointStatus { name, service, labels, .. } = endpoint;
+    stable_selector(name, service.as_ref(), labels).map(|selector| selector.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use weft_control::fixture::{endpoint, network, node_id};
+    use weft_model::PolicyAction;
+
+    use super::*;
+
+    #[test]
+    fn ambiguous_name_gets_the_selectors_that_were_meant() {
+        let app = network(1, "app");
+        let endpoints = [
+            ("web", "com.docker.compose.project", "shop"),
+            ("web", "com.docker.compose.project", "blog"),
+            ("db", "com.docker.stack.namespace", "shop"),
+        ];
+        let endpoints = endpoints.map(|(service, key, project)| {
+            let own = endpoint(&app, "c1", "10.1.0.8");
+            serde_json::from_value::<EndpointStatus>(json!({
+                "id": own.id, "name": own.name, "aliases": [format!("{service}.{project}")],
+                "network": app.name, "network_id": app.id, "node": "h1", "node_id": node_id(1),
+                "mac": own.mac, "addresses": [], "reachable": true, "service": service,
+                "labels": {key: project},
+            }))
+            .unwrap()
+        });
+        let hint = |from: &str| {
+            let policy = Policy { from: from.parse().unwrap(), ..Policy::new(PolicyAction::Allow) };
+            let found = warnings(&policy, &app.name, &endpoints).pop();
+            found.map(|(_, text)| text.split("; use ").last().unwrap().to_owned())
+        };
+        assert_eq!(hint("web").unwrap(), "web.blog or web.shop");
+        assert_eq!(hint("db.shop").unwrap(), "db,com.docker.stack.namespace=shop");
+        for fine in ["web.shop", "db", "cache", "*"] {
+            assert_eq!(hint(fine), None, "{fine}");
+        }
+    }
+}

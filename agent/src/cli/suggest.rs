@@ -1,0 +1,192 @@
+//! `weft policy suggest`.
+
+use std::fmt::Write as _;
+
+use clap::Args;
+use weft_control::{apply::of_policy, limits::MAX_POLICIES};
+use weft_model::PolicyAction;
+
+use super::{
+    Client,
+    agent_support::require_route,
+    client::encode,
+    duration::{self, rounded},
+    escape, manifest,
+    output::{self, Output},
+};
+use crate::api::types::{Evidence, OmittedFlows, SuggestedPolicy, Suggestion};
+
+/// Print policies that allow the observed flows and deny all others
+///
+/// The output is a file for `weft apply`. To observe a network without blocking anything, first run
+/// `weft policy deny NETWORK --audit`, and use every feature of the application.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft policy suggest appnet > policies.toml
+  weft policy suggest appnet --since 1d | weft apply -f - --dry-run")]
+pub(super) struct Suggest {
+    /// Network name or ID
+    network: String,
+    /// Use only the flows that were seen within this time
+    #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = duration::flow_period)]
+    since: u64,
+}
+
+impl Suggest {
+    pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        require_route(agent, "/v1/networks/{network}/suggestion", "suggestions").await?;
+        let path =
+            format!("/v1/networks/{}/suggestion?since={}", encode(&self.network), self.since);
+        let suggestion: Suggestion = agent.get(&path).await?;
+        out.show(&suggestion, |out| out.verbatim().write_all(file(&suggestion).as_bytes()))?;
+        // The file may go straight into a pipe.
+        let broken = suggestion.omitted.iter().filter(|omitted| omitted.breaks);
+        let broken = broken.map(|omitted| format!("the file denies {}", describe(omitted)));
+        warnings(&suggestion).into_iter().chain(broken).for_each(output::warn);
+        Ok(())
+    }
+}
+
+fn file(suggestion: &Suggestion) -> String {
+    let Suggestion { network, owner, observed_seconds, gaps, policies, omitted, audits, .. } =
+        suggestion;
+    let period = rounded(*observed_seconds);
+    let mut header =
+        vec![format!("Policies for network {network}, from {period} of observed flows.")];
+    header.extend(gaps.is_empty().then(|| "No host's flows are missing.".to_owned()));
+    header.extend(warnings(suggestion).iter().map(|text| format!("Warning: {text}")));
+    header.extend(audits.iter().map(|name| {
+        format!("After applying the file, remove the audit policy: weft policy rm {network} {name}")
+    }));
+    let mut text = comments(&header);
+    let _ = writeln!(text, "owner = \"{owner}\"\n\n[network.{network}]");
+    for suggested in policies {
+        let heading = format!("{}[[network.{network}.policy]]", comments(&reasons(suggested)));
+        manifest::table(heading, &of_policy(&suggested.policy), &mut text);
+    }
+    for omitted in omitted {
+        let lines = [format!("Not allowed: {}", describe(omitted)), evidence(omitted.evidence)];
+        let _ = write!(text, "\n{}", comments(&lines));
+    }
+    text
+}
+
+fn warnings(Suggestion { network, gaps, policies, other_gateway, .. }: &Suggestion) -> Vec<String> {
+    let mut all: Vec<_> = gaps.iter().map(|gap| gap.message.clone()).collect();
+    if policies.iter().all(|it| it.policy.action == PolicyAction::Deny) {
+        all.push(format!("the file allows nothing; run `weft flows {network}` to see the flows"));
+    }
+    if policies.len() > MAX_POLICIES {
+        all.push(format!(
+            "a network can have only {MAX_POLICIES} policies; combine addresses or domains, as in \
+             to-domain = [\"*.example.com\"]"
+        ));
+    }
+    if !other_gateway.is_empty() {
+        all.push(format!(
+            "the egress of {} is neither observed nor filtered, because the default route does not \
+             use network {network}",
+            other_gateway.join(" and ")
+        ));
+    }
+    all
+}
+
+/// Returns the comment lines of a policy.
+fn reasons(SuggestedPolicy { policy, existing, evidence: seen }: &SuggestedPolicy) -> Vec<String> {
+    let mut lines = Vec::from_iter(existing.iter().map(|name| format!("Exists as {name}.")));
+    let is_new = existing.is_none();
+    lines.extend(match policy.action {
+        PolicyAction::Allow => Some(seen.map_or_else(|| "No flow was seen.".to_owned(), evidence)),
+        PolicyAction::Deny if is_new && policy.is_egress() => Some("Deny all other egress.".into()),
+        PolicyAction::Deny if is_new => {
+            Some("Deny all other connections between containers.".into())
+        }
+        PolicyAction::Deny => None,
+    });
+    if is_new && policy.action == PolicyAction::Allow && !policy.to_cidr.is_empty() {
+        lines.push("No domain stands for this address. Check that it does not change.".to_owned());
+    }
+    lines
+}
+
+fn evidence(Evidence { count, open, idle_seconds }: Evidence) -> String {
+    let plural = if count == 1 { "" } else { "s" };
+    match open {
+        0 => format!("{count} connection{plural}, the last {} ago.", rounded(idle_seconds)),
+        _ => format!("{count} new connection{plural}, {open} open now."),
+    }
+}
+
+fn describe(OmittedFlows { source, destination, ports, reason, .. }: &OmittedFlows) -> String {
+    const SHOWN: usize = 8;
+    let mut list = ports[..ports.len().min(SHOWN)].join(", ");
+    if ports.len() > SHOWN {
+        let _ = write!(list, " and {} more", ports.len() - SHOWN);
+    }
+    format!("{source} to {destination} on {list}: {reason}")
+}
+
+/// Formats comment lines. Their text comes partly from peers, and must not end the comment.
+fn comments(lines: &[String]) -> String {
+    lines.iter().flat_map(|line| ["# ".to_owned(), escape::line(line), "\n".to_owned()]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn file_has_evidence_and_can_be_applied() {
+        let seen = |open| json!({"count": 3, "open": open, "idle_seconds": 240});
+        let (from, port) = (json!({"name": "app"}), json!([{"protocol": "tcp", "port": 443}]));
+        let suggestion = serde_json::from_value(json!({
+            "network": "shop", "owner": "suggested-shop", "observed_seconds": 93_600,
+            "gaps": [{"node": "h3", "reason": "failed", "message": "flows from h3 are missing\nx = 1"}],
+            "policies": [
+                {"action": "allow", "from": from, "to": {"name": "db"}, "ports": port, "evidence": seen(10)},
+                {"action": "allow", "from": from, "to_cidr": ["192.0.2.7/32"], "ports": port, "evidence": seen(0)},
+                {"action": "deny", "existing": "deny-1b9d2c07"},
+            ],
+            "omitted": [{
+                "source": "app", "destination": "db", "ports": ["icmp"], "reason": "no port",
+                "breaks": true, "evidence": seen(0),
+            }],
+            "other_gateway": [], "audits": ["deny-24a9016d"],
+        }));
+        let text = file(&suggestion.unwrap());
+        insta::assert_snapshot!(text, @r#"
+        # Policies for network shop, from 26h of observed flows.
+        # Warning: flows from h3 are missing\nx = 1
+        # After applying the file, remove the audit policy: weft policy rm shop deny-24a9016d
+        owner = "suggested-shop"
+
+        [network.shop]
+
+        # 3 new connections, 10 open now.
+        [[network.shop.policy]]
+        action = "allow"
+        from = "app"
+        to = "db"
+        port = ["443"]
+
+        # 3 connections, the last 4m ago.
+        # No domain stands for this address. Check that it does not change.
+        [[network.shop.policy]]
+        action = "allow"
+        from = "app"
+        to-cidr = ["192.0.2.7/32"]
+        port = ["443"]
+
+        # Exists as deny-1b9d2c07.
+        [[network.shop.policy]]
+        action = "deny"
+
+        # Not allowed: app to db on icmp: no port
+        # 3 connections, the last 4m ago.
+        "#);
+        assert_eq!(manifest::read(&text).unwrap().networks[0].policies.len(), 3);
+    }
+}

@@ -1,0 +1,203 @@
+//! Tracks which container held each address of a network at which time.
+//!
+//! The kernel records only addresses. A flow belongs to the container that held the address at the
+//! time of its last attempt, and to no container if that is unknown.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+};
+
+use serde::{Deserialize, Serialize};
+use weft_control::{Snapshot, state::EndpointState};
+use weft_model::{Endpoint, EndpointId, Network};
+
+/// A Unix time in milliseconds, by this host's clock.
+pub(super) type Millis = u64;
+
+/// The time by which a container's first packet may precede its record.
+pub(super) const RECORD_DELAY: Millis = 2000;
+
+/// The current and recent holders of a network's addresses.
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+pub(super) struct Holders {
+    /// The tenures of each address, oldest first. They do not overlap.
+    tenures: BTreeMap<IpAddr, Vec<Tenure>>,
+    /// The latest record of each holder, and of each former one that a flow refers to.
+    records: BTreeMap<EndpointId, Arc<Endpoint>>,
+}
+
+/// The period in which one endpoint held an address.
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Serialize)]
+pub(super) struct Tenure {
+    pub(super) endpoint: EndpointId,
+    pub(super) from: Millis,
+    until: Option<Millis>,
+}
+
+impl Holders {
+    /// Updates the tenures to the `current` holders. Returns whether any tenure has ended.
+    pub(super) fn follow(&mut self, current: BTreeMap<IpAddr, Arc<Endpoint>>, now: Millis) -> bool {
+        let mut has_ended = false;
+        for (ip, tenures) in &mut self.tenures {
+            let Some(last) = tenures.last_mut() else { continue };
+            if current.get(ip).is_some_and(|holder| holder.id == last.endpoint) {
+                last.until = None;
+            } else if last.until.is_none() {
+                (last.until, has_ended) = (Some(now), true);
+            }
+        }
+        for (ip, holder) in current {
+            let tenures = self.tenures.entry(ip).or_default();
+            let vacant_from = tenures.last().map_or(Some(0), |last| last.until);
+            if let Some(vacant_from) = vacant_from {
+                let seen = now.saturating_sub(RECORD_DELAY);
+                let from = attached_by(&holder).map_or(seen, |attached| attached.min(seen));
+                tenures.push(Tenure {
+                    endpoint: holder.id,
+                    from: from.max(vacant_from),
+                    until: None,
+                });
+            }
+            self.records.insert(holder.id, holder);
+        }
+        has_ended
+    }
+
+    /// Ends all tenures at `time`, because later changes were not observed. The next call of
+    /// [`follow`](Self::follow) resumes those whose holder is unchanged.
+    pub(super) fn interrupt(&mut self, time: Millis) {
+        for tenure in self.tenures.values_mut().flatten() {
+            tenure.until.get_or_insert(time);
+        }
+    }
+
+    pub(super) fn at(&self, ip: IpAddr, time: Millis) -> Option<Tenure> {
+        let covers = |it: &&Tenure| it.from <= time && it.until.is_none_or(|until| time < until);
+        self.tenures.get(&ip)?.iter().find(covers).copied()
+    }
+
+    pub(super) fn record(&self, endpoint: EndpointId) -> Option<&Endpoint> {
+        self.records.get(&endpoint).map(Arc::as_ref)
+    }
+
+    /// Deletes the tenures that ended before `time`, and the records that are then neither in a
+    /// tenure nor `needed`.
+    pub(super) fn prune(&mut self, time: Millis, mut needed: BTreeSet<EndpointId>) {
+        self.tenures.retain(|_, tenures| {
+            tenures.retain(|tenure| tenure.until.is_none_or(|until| until >= time));
+            needed.extend(tenures.iter().map(|tenure| tenure.endpoint));
+            !tenures.is_empty()
+        });
+        self.records.retain(|id, _| needed.contains(id));
+    }
+}
+
+/// Returns the holder of each address. Empty if this host has no endpoint on `network`, because it
+/// then records no flows.
+pub(super) fn current(snapshot: &Snapshot, network: &Network) -> BTreeMap<IpAddr, Arc<Endpoint>> {
+    let mut holders: BTreeMap<IpAddr, Arc<Endpoint>> = BTreeMap::new();
+    let local = snapshot.state.endpoints.by_id.values();
+    let local: Vec<_> = local.filter(|it| it.endpoint.network == network.id).collect();
+    if local.is_empty() {
+        return holders;
+    }
+    for (_, endpoint) in snapshot.cluster.endpoint_records(network.id) {
+        for ip in endpoint.usable_ips(network) {
+            // The latest claim owns a floating address.
+            let holder = holders.entry(ip).or_insert_with(|| Arc::clone(endpoint));
+            if endpoint.floating.get(&ip) > holder.floating.get(&ip) {
+                *holder = Arc::clone(endpoint);
+            }
+        }
+    }
+    // A local endpoint can send before its record is published, and after it is withdrawn.
+    for own in local {
+        let is_leaving = own.state == EndpointState::Detaching;
+        for ip in own.endpoint.ips() {
+            if holders.get(&ip).is_none_or(|it| it.id != own.endpoint.id && !is_leaving) {
+                holders.insert(ip, Arc::new(own.endpoint.clone()));
+            }
+        }
+    }
+    holders
+}
+
+/// Returns a time by which `endpoint` was attached, if its host reports one.
+pub(super) fn attached_by(endpoint: &Endpoint) -> Option<Millis> {
+    (endpoint.seq > 0).then(|| endpoint.seq.saturating_add(1).saturating_mul(1000))
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_control::fixture::{Builder, endpoint, network, node_id, state_with};
+
+    use super::*;
+
+    const IP: &str = "10.1.0.8";
+
+    #[test]
+    fn attempt_belongs_to_the_holder_at_its_time() {
+        let mut holders = Holders::default();
+        assert!(!holders.follow(held_by("job", 0), 10_000));
+        assert!(holders.follow(BTreeMap::new(), 11_000));
+        holders.follow(held_by("web", 0), 20_000);
+        assert!(holders.follow(held_by("db", 0), 30_000));
+        let names =
+            [7000, 9000, 10_999, 12_000, 19_000, 29_999, 30_000].map(|at| name(&holders, at));
+        assert_eq!(names, ["", "job", "job", "", "web", "web", "db"]);
+    }
+
+    #[test]
+    fn attempt_during_a_restart_needs_a_certain_holder() {
+        for (next, attached, expected) in [
+            ("job", 0, ["job", "job", "job"]),
+            ("web", 50, ["job", "", "web"]),
+            ("web", 0, ["job", "", ""]),
+        ] {
+            let mut holders = Holders::default();
+            holders.follow(held_by("job", 0), 10_000);
+            holders.interrupt(20_000);
+            holders.follow(held_by(next, attached), 90_000);
+            assert_eq!([15_000, 50_500, 60_000].map(|at| name(&holders, at)), expected);
+        }
+    }
+
+    #[test]
+    fn latest_claim_holds_a_floating_address() {
+        let mut app = network(1, "app");
+        let floating: IpAddr = "10.1.0.200".parse().unwrap();
+        app.pools[0].aux.insert("vip".into(), floating);
+        let mut cluster = Builder::default().node(1).network(1, &app);
+        for (name, ip, time) in [("a", "10.1.0.2", 5), ("b", "10.1.0.3", 9), ("c", "10.1.0.4", 7)] {
+            cluster =
+                cluster.endpoint(1, &app, name, ip).change_endpoint(1, &app, ip, |endpoint| {
+                    endpoint.labels.insert("weft.floating".into(), floating.to_string());
+                    endpoint.floating.insert(floating, time);
+                });
+        }
+        let snapshot = Snapshot {
+            me: node_id(1),
+            cluster: Arc::new(cluster.build()),
+            state: Arc::new(state_with(&app, "unpublished", IP)),
+            warming_up: false,
+            disk_failure: None,
+            unpublished: [].into(),
+            disconnected: [].into(),
+        };
+        let holders = current(&snapshot, &app);
+        let names = [floating, IP.parse().unwrap()].map(|ip| holders[&ip].name.as_str());
+        assert_eq!(names, ["b", "unpublished"]);
+    }
+
+    fn held_by(name: &str, seq: u64) -> BTreeMap<IpAddr, Arc<Endpoint>> {
+        let holder = Endpoint { seq, ..endpoint(&network(1, "app"), name, IP) };
+        [(IP.parse().unwrap(), Arc::new(holder))].into()
+    }
+
+    fn name(holders: &Holders, time: Millis) -> &str {
+        let tenure = holders.at(IP.parse().unwrap(), time);
+        tenure.and_then(|it| holders.record(it.endpoint)).map_or("", |it| it.name.as_str())
+    }
+}

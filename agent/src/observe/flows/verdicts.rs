@@ -1,0 +1,157 @@
+//! Names the ends of observed flows, and judges the flows by a cluster's policies. Performs no I/O.
+
+use std::{collections::BTreeMap, net::IpAddr, num::NonZeroU16};
+
+use nix::libc;
+use weft_control::{
+    cluster::Cluster,
+    projection::{Target, decide, decide_named, refusing_name},
+};
+use weft_model::{
+    DeclaredServices as _, Endpoint, EndpointId, Label, Network, PolicyPort, Selector,
+};
+use weft_vxlan::Verdict;
+
+use crate::{
+    api::types::{FlowEnd, FlowEndKind, FlowVerdict, Observations, ObservedFlow},
+    labels::stable_selector,
+};
+
+/// The records of the running containers, and of the exited ones that a report refers to.
+pub(super) struct Containers<'a>(pub(super) BTreeMap<EndpointId, &'a Endpoint>);
+
+impl<'a> Containers<'a> {
+    pub(super) fn of(cluster: &'a Cluster, exited: &'a [Endpoint]) -> Self {
+        let running = cluster.networks().flat_map(|network| cluster.endpoints(network.id));
+        let all = exited.iter().chain(running.map(|placed| placed.endpoint));
+        Self(all.map(|endpoint| (endpoint.id, endpoint)).collect())
+    }
+
+    pub(super) fn at(&self, end: &FlowEnd) -> Option<&'a Endpoint> {
+        self.0.get(&end.endpoint?).copied()
+    }
+}
+
+/// Sets the selectors and the current verdicts in `report`. A flow whose containers are unknown
+/// keeps those that its host has reported.
+pub(super) fn judge(cluster: &Cluster, report: &mut Observations) {
+    let containers = Containers::of(cluster, &report.exited);
+    let name = |endpoint| selector(cluster, endpoint).map(|it| it.to_string());
+    for ObservedFlow {
+        flow,
+        source_selector,
+        destination_selector,
+        domain,
+        current_verdict,
+        current_policy,
+        ..
+    } in &mut report.flows
+    {
+        let Some(network) = cluster.network(flow.network_id) else { continue };
+        let (from, to) = (containers.at(&flow.source), containers.at(&flow.destination));
+        *source_selector = from.map_or_else(|| source_selector.take(), name);
+        *destination_selector = to.map_or_else(|| destination_selector.take(), name);
+        let is_external = flow.destination.kind == FlowEndKind::External;
+        let outside = is_external.then_some(Target::Outside(flow.destination.address));
+        let Some((from, to)) = from.zip(to.map(Target::Endpoint).or(outside)) else { continue };
+        let port = policy_port(&flow.protocol, flow.port);
+        let (verdict, policy) = ruling(cluster, network, from, (to, domain.as_deref()), port);
+        (*current_verdict, *current_policy) = (Some(verdict), policy);
+    }
+    for refused in &mut report.refused_names {
+        let known = cluster.network(refused.network_id).zip(containers.at(&refused.source));
+        let Some((network, from)) = known else { continue };
+        refused.source_selector = name(from);
+        refused.current_policy = refusing_name(cluster, network, from, &refused.domain);
+        refused.current_verdict = Some(match refused.current_policy {
+            Some(_) => FlowVerdict::Denied,
+            None => FlowVerdict::Allowed,
+        });
+    }
+}
+
+/// Reduces a judged `report` to the flows that pass now, and that the policies of `after` deny.
+pub(crate) fn broken(mut report: Observations, after: &Cluster) -> Observations {
+    report.refused_names.clear();
+    report.flows.retain(|it| it.verdict_now() != FlowVerdict::Denied);
+    judge(after, &mut report);
+    // A flow with an unknown end stays, because it may break.
+    report.flows.retain(|it| it.current_verdict.is_none_or(|now| now == FlowVerdict::Denied));
+    report.exited.clear();
+    report
+}
+
+/// Returns the verdict and the responsible policy for a new connection. `domain` is the name that
+/// the source resolves first.
+pub(super) fn ruling(
+    cluster: &Cluster,
+    network: &Network,
+    from: &Endpoint,
+    (to, domain): (Target<'_>, Option<&str>),
+    port: Option<PolicyPort>,
+) -> (FlowVerdict, Option<Label>) {
+    let ruling = match (to, domain) {
+        (Target::Outside(ip), Some(name)) => {
+            if let Some(policy) = refusing_name(cluster, network, from, name) {
+                return (FlowVerdict::Denied, Some(policy));
+            }
+            decide_named(cluster, network, from, (ip, &[name.to_owned()]), port)
+        }
+        _ => decide(cluster, network, from, to, port),
+    };
+    ruling.map_or((FlowVerdict::Allowed, None), |it| (flow_verdict(it.verdict), Some(it.policy)))
+}
+
+/// Returns the selector that also matches the container's other replicas and its replacements.
+pub(crate) fn selector(cluster: &Cluster, endpoint: &Endpoint) -> Option<Selector> {
+    stable_selector(&endpoint.name, service(cluster, endpoint).as_ref(), &endpoint.labels)
+}
+
+/// Describes the end of a flow at `address`, whose holder was `endpoint`.
+pub(super) fn end(
+    cluster: &Cluster,
+    network: &Network,
+    address: IpAddr,
+    endpoint: Option<&Endpoint>,
+) -> FlowEnd {
+    FlowEnd {
+        kind: match endpoint {
+            Some(_) => FlowEndKind::Container,
+            None if network.pool_of(address).is_some() => FlowEndKind::Unknown,
+            None => FlowEndKind::External,
+        },
+        name: endpoint.map(|endpoint| endpoint.name.clone()),
+        address,
+        endpoint: endpoint.map(|endpoint| endpoint.id),
+        service: endpoint.and_then(|endpoint| service(cluster, endpoint)),
+    }
+}
+
+/// Returns the service that `endpoint` names, or else a declared service that it backs.
+pub(super) fn service(cluster: &Cluster, endpoint: &Endpoint) -> Option<Label> {
+    let mut names = endpoint.service_names().filter_map(|name| name.parse().ok());
+    let is_declared = |name: &Label| cluster.is_declared(endpoint.network, name);
+    endpoint.service.clone().or_else(|| names.find(is_declared))
+}
+
+pub(super) fn policy_port(protocol: &str, port: Option<u16>) -> Option<PolicyPort> {
+    Some(PolicyPort { protocol: protocol.parse().ok()?, port: NonZeroU16::new(port?)? })
+}
+
+pub(super) fn flow_verdict(verdict: Verdict) -> FlowVerdict {
+    match verdict {
+        Verdict::Allowed => FlowVerdict::Allowed,
+        Verdict::Denied => FlowVerdict::Denied,
+        Verdict::Audited => FlowVerdict::Audited,
+    }
+}
+
+pub(super) fn protocol_name(number: u8) -> String {
+    match i32::from(number) {
+        libc::IPPROTO_TCP => "tcp".to_owned(),
+        libc::IPPROTO_UDP => "udp".to_owned(),
+        libc::IPPROTO_SCTP => "sctp".to_owned(),
+        libc::IPPROTO_ICMP | libc::IPPROTO_ICMPV6 => "icmp".to_owned(),
+        _ => number.to_string(),
+    }
+}

@@ -1,0 +1,223 @@
+//! Locks a Compose application down from its own traffic: audit, `suggest` and `apply`.
+//!
+//! ```text
+//! client ── proxy (h1) ── app (h1, h2) ══ db (h2) ── job (h3)
+//!                          └──── api.example.com ────┘
+//! ```
+
+use std::{
+    fs,
+    io::{BufRead as _, BufReader, Write as _},
+    net::{TcpListener, UdpSocket},
+    thread,
+    time::Duration,
+};
+
+use anyhow::{Context as _, ensure};
+use weft_testbed::{Docker, Engine as _, Host, Lab, Stop, eventually, in_network_namespace};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Each `app` keeps one connection to `db`, which it opens before the audit starts.
+const COMPOSE: &str = r#"
+x-common: &common {image: weft-test, init: true, stop_signal: SIGKILL, working_dir: /tmp}
+services:
+  proxy:
+    <<: *common
+    ports: ["8080:80"]
+    command:
+      - sh
+      - -c
+      - |
+        mkdir cgi-bin
+        printf '#!/bin/sh\necho; wget -qO- http://app/cgi-bin/page' >cgi-bin/page
+        chmod +x cgi-bin/page; exec httpd -f
+  app:
+    <<: *common
+    command:
+      - sh
+      - -c
+      - |
+        mkdir cgi-bin; mkfifo queries rows
+        printf '#!/bin/sh\necho; echo row >/tmp/queries; timeout 50 head -n1 /tmp/rows\n' >cgi-bin/page
+        echo 'wget -qO- http://api.example.com/' >>cgi-bin/page
+        chmod +x cgi-bin/page; httpd; exec 3<>queries 4<>rows
+        while sleep 0.1; do nc db 5432 <&3 >&4; done
+  db:
+    <<: *common
+    command: [sh, -c, "echo dump >index.html; httpd; exec nc -ll -p 5432 -e cat"]
+  job:
+    <<: *common
+    command: [wget, -qO-, "http://db/", "http://api.example.com/"]
+networks:
+  default: {name: appnet, external: true}
+"#;
+
+#[test]
+fn compose_application_is_locked_down_from_its_flows() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(3).build()?;
+    serve_api(&lab)?;
+    lab.form_cluster()?;
+    let dockers = (1..=3).map(|index| Docker::start(&lab, index));
+    let dockers: Vec<_> = dockers.collect::<Result<_, _>>()?;
+    let (host, shop) = (lab.host(1), Shop::new(&lab, &dockers)?);
+    host.weft("docker network create appnet -o weft.gateway=true")?.ok()?;
+    shop.deploy()?;
+
+    host.weft("policy deny appnet --audit")?.ok()?;
+    for host in lab.hosts() {
+        eventually(TIMEOUT, "the audit starts", || lists(host, "policy ls", "audit"))?;
+    }
+    shop.serves()?;
+    let expected = [
+        "app.shop api.example.com 80",
+        "app.shop db.shop 5432",
+        "job.shop api.example.com 80",
+        "job.shop db.shop 80",
+        "proxy.shop app.shop 80",
+    ];
+    let file = lab.dir().join("policies.toml").display().to_string();
+    let apply = |options: &str| host.weft(&format!("apply -f {file} {options}"))?.ok();
+    let suggest = || host.sh(&format!("weft policy suggest appnet | tee {file}"));
+    let text = suggest()?;
+    ensure!(allowed(&text) == expected && text.contains("No host's flows are missing"), "{text}");
+    lists(host, "policy deny appnet --dry-run", "app.shop db.shop 5432/tcp denied")?;
+    ensure!(apply("--dry-run")?.contains("no flow that was observed"));
+    apply("")?;
+    for host in lab.hosts() {
+        eventually(TIMEOUT, "the policies arrive", || lists(host, "policy ls", "0.0.0.0/0,::/0"))?;
+    }
+    shop.serves().context("after the lock-down")?;
+
+    shop.deploy()?;
+    shop.serves().context("after replacing every container")?;
+    for host in lab.hosts() {
+        host.stop_agent(Stop::Gracefully)?;
+        host.start_agent()?;
+    }
+    lab.wait_all_alive(TIMEOUT)?;
+    shop.serves().context("after restarting the agents")?;
+
+    dockers[2].compose("blog", &shop.dir, "up -d app")?;
+    ensure!(dockers[0].sh("shop-app-1", "getent hosts other.example.com").is_err());
+    eventually(TIMEOUT, "the other project and the other domain are denied", || {
+        lists(host, "flows --denied", "app.blog db.shop 5432/tcp denied")?;
+        lists(host, "flows --denied", "app.shop other.example.com dns denied")
+    })?;
+    let text = suggest()?;
+    ensure!(allowed(&text) == expected && !text.contains("No flow was seen"), "{text}");
+    ensure!(apply("--prune")? == "no changes");
+
+    let trace = host.weft("trace shop-app-1 other.example.com:80")?.stdout;
+    let remedy = trace.split('`').find_map(|text| text.strip_prefix("weft policy "));
+    host.weft(&format!("policy {}", remedy.context(trace.clone())?))?.ok()?;
+    eventually(TIMEOUT, "the remedy admits the domain", || {
+        dockers[0].sh("shop-app-1", "timeout 2 wget -qO- http://other.example.com/")
+    })?;
+    lab.finish();
+    Ok(())
+}
+
+struct Shop<'a> {
+    lab: &'a Lab,
+    dockers: &'a [Docker],
+    dir: std::path::PathBuf,
+}
+
+impl<'a> Shop<'a> {
+    fn new(lab: &'a Lab, dockers: &'a [Docker]) -> anyhow::Result<Self> {
+        let dir = lab.dir().join("shop");
+        fs::create_dir(&dir)?;
+        fs::write(dir.join("compose.yaml"), COMPOSE)?;
+        Ok(Self { lab, dockers, dir })
+    }
+
+    /// Creates or replaces every container, and waits until the services resolve.
+    fn deploy(&self) -> anyhow::Result<()> {
+        let [one, two, _] = self.dockers else { unreachable!() };
+        for (docker, services) in [(two, "db"), (two, "app"), (one, "app proxy")] {
+            docker.compose("shop", &self.dir, &format!("up -d --force-recreate {services}"))?;
+        }
+        let apps = [one.address("shop-app-1", "appnet")?, two.address("shop-app-1", "appnet")?];
+        one.finds("shop-proxy-1", "app", &apps)?;
+        eventually(TIMEOUT, "both replicas have connected to the database", || {
+            let sockets = two.sh("shop-db-1", "ss -Htn state established sport = :5432")?;
+            ensure!(apps.iter().all(|ip| sockets.contains(&format!("{ip}"))), "{sockets}");
+            Ok(())
+        })
+    }
+
+    /// Uses every dependency of every container once. No request is retried.
+    fn serves(&self) -> anyhow::Result<()> {
+        let url = format!("http://{}:8080/cgi-bin/page", self.lab.host(1).address());
+        let mut pages = vec![self.lab.underlay_sh(&format!("timeout 60 busybox wget -qO- {url}"))?];
+        for docker in &self.dockers[..2] {
+            pages.push(docker.sh("shop-app-1", "timeout 60 /tmp/cgi-bin/page")?);
+        }
+        ensure!(pages.iter().all(|page| page.split_whitespace().eq(["row", "api"])), "{pages:?}");
+        let job = self.dockers[2].compose("shop", &self.dir, "run --rm -T job")?;
+        ensure!(job.split_whitespace().eq(["dump", "api"]), "{job}");
+        Ok(())
+    }
+}
+
+/// Runs the hosts' DNS server, which returns another address for every query, and a web server on
+/// all of those addresses.
+fn serve_api(lab: &Lab) -> anyhow::Result<()> {
+    lab.underlay_sh("ip route add local 203.0.113.0/24 dev lo")?;
+    let router = lab.router();
+    for host in lab.hosts() {
+        fs::write(host.dir().join("resolv.conf"), format!("nameserver {router}\n"))?;
+    }
+    let (dns, web) = in_network_namespace(&lab.underlay_namespace(), || {
+        Ok((UdpSocket::bind((router, 53))?, TcpListener::bind("0.0.0.0:80")?))
+    })?;
+    thread::spawn(move || {
+        let mut query = [0; 512];
+        for last in (1..255).cycle() {
+            let Ok((length, client)) = dns.recv_from(&mut query) else { return };
+            if let Some(reply) = answer(&query[..length], last) {
+                let _ = dns.send_to(&reply, client);
+            }
+        }
+    });
+    thread::spawn(move || {
+        for mut stream in web.incoming().flatten() {
+            // Closing a socket with unread data would reset the connection.
+            let _ = BufReader::new(&stream).lines().map_while(Result::ok).find(String::is_empty);
+            let _ = stream.write_all(b"HTTP/1.0 200 OK\r\n\r\napi\n");
+        }
+    });
+    Ok(())
+}
+
+/// Answers a query for an IPv4 address below `example.com` with `203.0.113.LAST`, and any other
+/// query with no record.
+fn answer(query: &[u8], last: u8) -> Option<Vec<u8>> {
+    let name_end = 12 + query.get(12..)?.iter().position(|byte| *byte == 0)?;
+    let mut reply = query.get(..name_end + 5)?.to_vec();
+    let is_known = reply.ends_with(b"\x07example\x03com\0\0\x01\0\x01");
+    reply[2..12].copy_from_slice(&[0x81, 0x80, 0, 1, 0, is_known.into(), 0, 0, 0, 0]);
+    if is_known {
+        reply.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 0, 0, 4, 203, 0, 113, last]);
+    }
+    Some(reply)
+}
+
+/// Returns the source, destination and ports of each allow policy in a file, sorted.
+fn allowed(file: &str) -> Vec<String> {
+    let policies = file.split("action = \"allow\"\n").skip(1).map(|rest| {
+        let values = rest.lines().map_while(|line| Some(line.split_once(" = ")?.1));
+        Vec::from_iter(values).join(" ").replace(['"', '[', ']'], "")
+    });
+    let mut policies: Vec<_> = policies.collect();
+    policies.sort();
+    policies
+}
+
+/// Checks that `weft COMMAND` prints a row with `cells`.
+fn lists(host: &Host, command: &str, cells: &str) -> anyhow::Result<()> {
+    let table = host.weft(command)?.ok()?;
+    ensure!(Vec::from_iter(table.split_whitespace()).join(" ").contains(cells), "{table}");
+    Ok(())
+}

@@ -1,11 +1,18 @@
 //! Loads `weft dashboard` in Chromium. Run with `make test-dashboard`.
 
-use std::{sync::Arc, time::Duration};
+mod browser;
+
+use std::{fs, sync::Arc, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Daemon, Host, Lab, eventually};
 
+use self::browser::Browser;
+
 const TIMEOUT: Duration = Duration::from_secs(60);
+/// The tooltips of the map's arrows and boxes, which are also their accessible names.
+const ARROWS: &str = ".link > title";
+const BOXES: &str = ".box > title";
 
 #[test]
 #[ignore = "needs Chromium: run `make test-dashboard`"]
@@ -13,7 +20,7 @@ fn dashboard_renders_only_with_key() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     lab.create_network("shop --subnet 10.40.0.0/24")?;
     let web = lab.host(2).container("web-on-h2")?;
-    web.attach("shop", "--service storefront --label tier=front")?;
+    web.attach("shop", "--service storefront --label tier=<b>front</b>")?;
     let host = lab.host(1);
 
     let (dashboard, address) = start(host)?;
@@ -31,38 +38,37 @@ fn dashboard_renders_only_with_key() -> anyhow::Result<()> {
 
     let endpoints = host.weft_json("ps")?;
     let id = endpoints[0]["id"].as_str().context("the endpoint has no id")?;
-    let shown = render(host, &format!("{address}#/container/{id}"))?;
-    for text in [
-        "No problems",
-        "h2",
-        "web-on-h2",
-        "storefront",
-        "10.40.0.0/24",
-        "tier=front",
-        "<dt>Path</dt>",
-        "weft policy deny NETWORK --audit",
-    ] {
-        ensure!(shown.contains(text), "the page does not contain {text:?}: {shown}");
-    }
-
+    let mut browser = Browser::start(host)?;
+    browser.open(&format!("{address}#/container/{id}"))?;
+    browser.shows("body", &["No problems", "h2", "web-on-h2", "storefront", "10.40.0.0/24"])?;
+    // The label's markup is shown as text.
+    browser.shows("aside", &["tier=<b>front</b>", "Path"])?;
     ensure!(code("", &address)? == "401", "the one-time key was accepted twice");
 
-    drop(dashboard);
+    browser.activate("nav a", "Service map")?;
+    browser.shows(".map", &["weft policy deny shop --audit", "storefront"])?;
+
     lab.host(2).weft("drain h2")?.ok()?;
-    let (_dashboard, address) = start(host)?;
-    let shown = render(host, &address)?;
-    for text in [">drained</small>", "on h2: this host is drained", "on h1, h2: service storefront"]
-    {
-        ensure!(shown.contains(text), "the page does not contain {text:?}: {shown}");
-    }
+    browser.activate("nav a", "Overview")?;
+    browser.lists(".host small.warn", &["drained"])?;
+    browser
+        .shows(".findings", &["on h2: this host is drained", "on h1, h2: service storefront"])?;
+    drop((browser, dashboard));
     lab.finish();
     Ok(())
 }
 
 #[test]
 #[ignore = "needs Chromium: run `make test-dashboard`"]
-fn service_map_shows_flows_by_service() -> anyhow::Result<()> {
-    let lab = Lab::cluster(3)?;
+fn service_map_draws_each_dependency_once() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(3).build()?;
+    let host = lab.host(1);
+    // The upstream DNS server resolves every name to the lab's router.
+    fs::write(host.dir().join("resolv.conf"), format!("nameserver {}\n", lab.host(2).address()))?;
+    let answer = format!("--address=/#/{}", lab.router());
+    let dnsmasq = ["dnsmasq", "-k", "--conf-file=", "--no-resolv", "--user=root", "--pid-file="];
+    let _upstream = Daemon::start(lab.host(2), "dnsmasq", &[&dnsmasq[..], &[&answer]].concat())?;
+    lab.form_cluster()?;
     lab.create_network("shop --subnet 10.40.0.0/24")?;
     let attach = |host: u8, name: &str, options: &str| {
         let container = lab.host(host).container(name)?;
@@ -71,49 +77,95 @@ fn service_map_shows_flows_by_service() -> anyhow::Result<()> {
     };
     let web = [attach(1, "web-1", "--service web")?, attach(2, "web-2", "--service web")?];
     let (api, db, _idle) = (attach(1, "api", "")?, attach(2, "db", "")?, attach(3, "idle", "")?);
-    let host = lab.host(1);
-    let deny = host.weft("policy deny shop --from web --to db")?.ok()?;
-    host.weft("policy deny shop --from db --audit")?.ok()?;
-    // The links include a cycle and one within a service.
+    host.weft("service create web --network shop")?.ok()?;
+    host.weft("publish web 80 --port 8080")?.ok()?;
+    let policy = |args: &str| host.weft(&format!("policy {args}"))?.ok();
+    let deny = policy("deny shop --from web --to db")?;
+    let audit = policy("deny shop --from db --audit")?;
+    let allow = policy("allow shop --from api --to-domain pay.example.com")?;
+    let egress = policy("deny shop --from api --to-cidr 0.0.0.0/0 --to-cidr ::/0")?;
+
+    let (_dashboard, address) = start(host)?;
+    let mut browser = Browser::start(host)?;
+    browser.open(&format!("{address}#/map"))?;
+    // The dependencies include a cycle and one within a service.
     let pairs =
         [(&web[0], "api"), (&web[1], "api"), (&web[0], "web-2"), (&api, "db"), (&db, "api")];
     eventually(TIMEOUT, "every flow is recorded", || {
         pairs.iter().try_for_each(|(from, to)| from.ping(to).map(drop))?;
+        api.ping("pay.example.com")?;
+        ensure!(api.resolve("ads.example.net.").is_err(), "api resolves another name");
         ensure!(web[0].ping("db").is_err(), "web-1 reaches db");
-        let flows = host.weft("flows")?.ok()?;
-        ensure!(flows.contains("audited") && flows.lines().count() > pairs.len() + 1, "{flows}");
+        let flows = host.weft("flows --containers")?.ok()?;
+        // The heading, the pairs, the two names and the denial.
+        ensure!(flows.contains("audited") && flows.lines().count() >= pairs.len() + 4, "{flows}");
         Ok(())
     })?;
+    let denied = format!("web to db, icmp: denied by {deny}");
+    let audited = format!("db to api, icmp: audited by {audit}");
+    let admitted = format!("api to pay.example.com, icmp: allowed by {allow}");
+    let refused = format!("api to ads.example.net, DNS: denied by {egress}");
+    let mut arrows = vec![
+        "Outside clients to web, 8080/tcp: published",
+        "web to web, icmp: allowed",
+        "web to api, icmp: allowed",
+        "api to db, icmp: allowed",
+        &audited,
+        &admitted,
+        &refused,
+        &denied,
+    ];
+    browser.lists(ARROWS, &arrows)?;
+    let boxes = [
+        "Outside clients, 1 published port",
+        "web, 2 containers",
+        "api, 1 container",
+        "db, 1 container",
+        "pay.example.com, 1 address",
+        "ads.example.net, name refused",
+    ];
+    browser.lists(BOXES, &boxes)?;
+    browser.lists(".map a.chip", &["idle"])?;
+    browser.lists("[aria-label=Policies] td.policy", &[&deny, &audit, &allow, &egress])?;
+    browser.shows("[aria-label=Policies]", &["pay.example.com", "0.0.0.0/0, ::/0"])?;
+
+    // The filter applies to the map and the table.
+    browser.activate(".filter button", "Denied")?;
+    browser.lists(ARROWS, &[&denied, &refused])?;
+    browser.lists("[aria-label=Flows] td.to", &["db", "ads.example.net"])?;
+    browser.activate(".filter button", "All")?;
+
+    // Selecting a box hides the other arrows, and lists its flows by container.
+    browser.activate(".box", "db")?;
+    browser.lists(ARROWS, &[&denied, &audited, "api to db, icmp: allowed"])?;
+    browser.shows("aside", &["Incoming", "web-1 → db", "Outgoing", "audited"])?;
+    browser.press("Escape", 27)?;
+    browser.wait_until("document.activeElement.matches('.box[href$=db]')")?;
+    browser.activate("[aria-label=Policies] a", &deny)?;
+    browser.lists(ARROWS, &[&denied])?;
+    browser.activate("aside a", "Close")?;
+
+    // A new policy changes the arrow without new traffic, and an exited container keeps its name.
+    let fixed = format!("web to db, icmp: allowed by {}", policy("allow shop --from web --to db")?);
+    arrows.pop();
+    arrows.push(&fixed);
+    api.kill();
+    browser.wait_until("document.querySelector('svg').textContent.includes('api, not running')")?;
+    browser.lists(ARROWS, &arrows)?;
+
+    // On a phone, the same arrows fit without scrolling sideways or shrinking.
+    browser.resize(390, 844)?;
+    browser.wait_until(
+        "document.querySelector('svg').viewBox.baseVal.width <= 390
+        && [...document.querySelectorAll('html, .drawing, .scroll')]
+            .every((it) => it.scrollWidth <= it.clientWidth)",
+    )?;
+    browser.lists(ARROWS, &arrows)?;
+    browser.wait_until("!document.querySelector('svg').outerHTML.includes('NaN')")?;
+
     lab.cut(3)?;
-    eventually(TIMEOUT, "h3 is unreachable", || {
-        ensure!(lab.node_states(1)?["h3"] != "alive");
-        Ok(())
-    })?;
-
-    let (dashboard, address) = start(host)?;
-    let shown = render(host, &address)?;
-    for text in [
-        r#"<g class="link good"><title>web to api, icmp: "#,
-        r#"<g class="link good"><title>api to db, icmp: "#,
-        r#"<g class="link warn"><title>db to api, icmp: "#,
-        r#"<g class="link bad"><title>web to db, icmp: "#,
-        &format!("denied by {deny}"),
-        "allowed within web",
-        "flows from h3 are missing",
-    ] {
-        ensure!(shown.contains(text), "the page does not contain {text:?}: {shown}");
-    }
-    ensure!(shown.matches("<rect ").count() == 3 && !shown.contains("NaN"), "{shown}");
-    drop(dashboard);
-
-    // Selecting a box hides the other links, and lists its flows by container.
-    let (_dashboard, address) = start(host)?;
-    let shown = render(host, &format!("{address}#/flows/shop/container/db"))?;
-    let (map, details) = shown.split_once("<aside").context("the page has no details")?;
-    ensure!(map.contains("api to db") && !map.contains("web to api"), "{map}");
-    for text in ["Incoming", ">web-1</a>", &deny, "Outgoing", "audited"] {
-        ensure!(details.contains(text), "the details do not contain {text:?}: {details}");
-    }
+    browser.shows(".notice", &["flows from h3 are missing"])?;
+    drop(browser);
     lab.finish();
     Ok(())
 }
@@ -125,13 +177,4 @@ fn start(host: &Arc<Host>) -> anyhow::Result<(Daemon, String)> {
         dashboard.log().lines().next().map(str::to_owned).context("no output yet")
     })?;
     Ok((dashboard, address))
-}
-
-/// Returns the DOM of `url` after five seconds of the browser's virtual time.
-fn render(host: &Host, url: &str) -> anyhow::Result<String> {
-    let profile = host.dir().join("browser").display().to_string();
-    let options = "--headless --no-sandbox --disable-gpu --disable-quic --no-first-run \
-        --disable-background-networking --disable-component-update --disable-sync \
-        --virtual-time-budget=5000 --dump-dom";
-    host.sh(&format!("chromium {options} --user-data-dir={profile} '{url}' 2>/dev/null"))
 }

@@ -1,13 +1,22 @@
 // Turns the agent's flows, which are between addresses, into dependencies between services.
 import { canServe, compare, groupBy, span, sum, unique } from "./common.js";
 
-export const PROJECT_LABEL = "com.docker.compose.project";
+const COMPOSE_PROJECT = "com.docker.compose.project";
+/** The labels that tell services of the same name apart. */
+const PROJECT_LABELS = [COMPOSE_PROJECT, "com.docker.stack.namespace", "com.hashicorp.nomad.job_id", "com.hashicorp.nomad.namespace"];
 /** The verdicts of flows, most severe first. */
 export const VERDICTS = ["denied", "audited", "allowed"];
 /** The port of a refused DNS query, which precedes any connection. */
 export const LOOKUP = "DNS";
 
 export const severity = ({ verdict }) => [...VERDICTS, "published"].indexOf(verdict);
+
+/** Formats a selector as `weft policy ls` does, without its percent-encoding. */
+export function selectorText({ name, labels = {} } = {}) {
+  const project = name && labels[COMPOSE_PROJECT];
+  const others = Object.entries(labels).filter(([key]) => !project || key !== COMPOSE_PROJECT);
+  return [project ? `${name}.${project}` : name, ...others.map(([key, value]) => `${key}=${value}`)].filter(Boolean).join(",");
+}
 
 /**
  * Returns the nodes that have containers, the dependencies between nodes and the published ports.
@@ -62,9 +71,9 @@ function placeEndpoints(flows, { endpoints, services }, node) {
     for (const side of ["source", "destination"]) if (flow[`${side}_selector`]) selectors.set(flow[side].endpoint, flow[`${side}_selector`]);
   }
   const backends = groupBy(services.flatMap((service) => service.backends.map((backend) => ({ service, backend }))), ({ backend }) => backend.id);
-  const nameOf = ({ id, name, service, labels }) => {
-    const backed = service ?? backends.get(id)?.[0].service.name;
-    return backed && labels?.[PROJECT_LABEL] ? `${backed}.${labels[PROJECT_LABEL]}` : (backed ?? name);
+  const nameOf = ({ id, name, service, labels = {} }) => {
+    const project = Object.fromEntries(Object.entries(labels).filter(([key]) => PROJECT_LABELS.includes(key)));
+    return selectorText({ name: service ?? backends.get(id)?.[0].service.name ?? name, labels: project });
   };
   const placed = new Map();
   for (const replicas of groupBy(endpoints, (endpoint) => `${endpoint.network}/${nameOf(endpoint)}`).values()) {

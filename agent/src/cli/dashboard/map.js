@@ -56,8 +56,10 @@ function boxesOf(dependencies) {
   const [incoming, outgoing] = [groupBy(dependencies, ({ to }) => to), groupBy(dependencies, ({ from }) => from)];
   const boxes = new Map();
   const box = ({ id, kind, label }, [note, style = "soft"], href) => {
-    const text = Math.max(measure(label, FONTS.name), measure(note, FONTS.note));
-    return { id, kind, label, note, style, href, zone: ZONES[kind], width: Math.min(230, Math.max(120, text + TEXT_INSET)) };
+    // The keys of a selector's labels would fill the box.
+    const name = label.replace(/(^|,)[^,=]+=/g, "$1").replaceAll(",", ", ");
+    const text = Math.max(measure(name, FONTS.name), measure(note, FONTS.note));
+    return { id, kind, label, name, note, style, href, zone: ZONES[kind], width: Math.min(230, Math.max(120, text + TEXT_INSET)) };
   };
   const classOf = (node) => {
     const name = { domain: "domains", address: "addresses" }[node.kind];
@@ -132,7 +134,7 @@ function Box({ node, x, y, width, height, isDim, isSelected, point }) {
     <title>${`${node.label}, ${node.note}`}</title>
     <rect x=${x} y=${y - height / 2} width=${width} height=${height} rx="8" />
     <path d=${ICONS[node.kind]} transform=${`translate(${x + 11} ${y - 8})`} />
-    <text x=${x + 36} y=${y - 3} class="name">${fit(node.label, FONTS.name, width - TEXT_INSET + 4)}</text>
+    <text x=${x + 36} y=${y - 3} class="name">${fit(node.name, FONTS.name, width - TEXT_INSET + 4)}</text>
     <text x=${x + 36} y=${y + 13} class=${node.style}>${node.note}</text>
   </a>`;
 }

@@ -1,6 +1,6 @@
 // The list of policies, and the details of one.
 import { Facts, Table, compare, link, plural } from "./common.js";
-import { PROJECT_LABEL } from "./dependencies.js";
+import { selectorText } from "./dependencies.js";
 import { html } from "./preact.js";
 
 /** The verdict of each action, in the order in which policies apply. */
@@ -12,13 +12,6 @@ const portsOf = ({ ports }) => ports?.map(({ port, protocol }) => `${port}/${pro
 
 export const policyId = ({ network, name }) => `${network}/${name}`;
 export const PolicyLink = ({ network, name }) => html`<a href=${link("policy", policyId({ network, name }))} title=${name}>${name}</a>`;
-
-/** Formats a selector as the map names its boxes. */
-function selectorText({ name, labels = {} } = {}) {
-  const project = name && labels[PROJECT_LABEL];
-  const others = Object.entries(labels).filter(([key]) => !project || key !== PROJECT_LABEL);
-  return [project ? `${name}.${project}` : name, ...others.map(([key, value]) => `${key}=${value}`)].filter(Boolean).join(",");
-}
 
 export const sourceOf = (policy) => selectorText(policy.from);
 export const destinationOf = (policy) => (policy.to_domain ?? policy.to_cidr)?.join(", ") || selectorText(policy.to);

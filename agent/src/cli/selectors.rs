@@ -41,6 +41,10 @@ pub(super) async fn resolve(
     });
     match Vec::from_iter(selectors.collect::<BTreeSet<_>>()).as_slice() {
         [] => {}
+        [one] if names_other_project(text, one) => bail!(
+            "{text} matches no container of that project, and DNS resolves it to {one}; use {one}, \
+             or name the project with the label com.docker.compose.project"
+        ),
         [one] => {
             output::report(format_args!("{text} stands for the selector {one}"));
             one.clone_into(text);
@@ -87,6 +91,15 @@ pub(super) async fn endpoints(agent: &Client) -> Vec<EndpointStatus> {
     agent.get("/v1/endpoints").await.unwrap_or_default()
 }
 
+/// Returns whether `text` could be `SERVICE.PROJECT`, and the `resolved` selector has another project.
+fn names_other_project(text: &str, resolved: &str) -> bool {
+    let (Ok(given), Ok(resolved)) = (text.parse::<Selector>(), resolved.parse::<Selector>()) else {
+        return false;
+    };
+    let is_given = |project| given.labels.values().any(|own| own == project);
+    !resolved.labels.is_empty() && !resolved.labels.values().any(is_given)
+}
+
 fn selects(selector: &Selector, endpoint: &EndpointStatus) -> bool {
     let is_named = |name: &Label| endpoint.name == *name || endpoint.service.as_ref() == Some(name);
     selector.name.as_ref().is_none_or(is_named)
@@ -105,6 +118,18 @@ mod tests {
     use weft_model::PolicyAction;
 
     use super::*;
+
+    #[test]
+    fn qualified_name_never_becomes_another_project() {
+        for (text, resolved, expected) in [
+            ("app.shop", "app.blog", true),
+            ("app.shop", "app,com.docker.stack.namespace=shop", false),
+            ("db.appnet", "db", false),
+            ("app.shop.appnet", "app.shop", false),
+        ] {
+            assert_eq!(names_other_project(text, resolved), expected, "{text} as {resolved}");
+        }
+    }
 
     #[test]
     fn ambiguous_name_gets_the_selectors_that_were_meant() {

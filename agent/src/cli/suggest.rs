@@ -55,6 +55,9 @@ fn file(suggestion: &Suggestion) -> String {
         vec![format!("Policies for network {network}, from {period} of observed flows.")];
     header.extend(gaps.is_empty().then(|| "No host's flows are missing.".to_owned()));
     header.extend(warnings(suggestion).iter().map(|text| format!("Warning: {text}")));
+    if policies.iter().any(|it| it.existing.is_none() && it.policy.has_domains()) {
+        header.push("Add the domains that are only looked up, as for SRV, TXT or MX records. DNS refuses them.".to_owned());
+    }
     header.extend(audits.iter().map(|name| {
         format!("After applying the file, remove the audit policy: weft policy rm {network} {name}")
     }));
@@ -71,7 +74,8 @@ fn file(suggestion: &Suggestion) -> String {
     text
 }
 
-fn warnings(Suggestion { network, gaps, policies, other_gateway, .. }: &Suggestion) -> Vec<String> {
+fn warnings(suggestion: &Suggestion) -> Vec<String> {
+    let Suggestion { network, gaps, policies, other_gateway, generated_names, .. } = suggestion;
     let mut all: Vec<_> = gaps.iter().map(|gap| gap.message.clone()).collect();
     if policies.iter().all(|it| it.policy.action == PolicyAction::Deny) {
         all.push(format!("the file allows nothing; run `weft flows {network}` to see the flows"));
@@ -82,6 +86,9 @@ fn warnings(Suggestion { network, gaps, policies, other_gateway, .. }: &Suggesti
              to-domain = [\"*.example.com\"]"
         ));
     }
+    all.extend(generated_names.iter().map(|name| {
+        format!("the name {name} looks generated; give the container a service with the label weft.service")
+    }));
     if !other_gateway.is_empty() {
         all.push(format!(
             "the egress of {} is neither observed nor filtered, because the default route does not \

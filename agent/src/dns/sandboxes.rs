@@ -216,7 +216,7 @@ impl DnsSandbox {
 }
 
 /// Returns the DNS servers in an endpoint's label `key`, skipping invalid entries.
-pub(super) fn resolvers(endpoint: &Endpoint, key: &str) -> Vec<SocketAddr> {
+pub(crate) fn resolvers(endpoint: &Endpoint, key: &str) -> Vec<SocketAddr> {
     let texts = endpoint.labels.get(key).into_iter().flat_map(|label| label.split(','));
     texts.filter_map(|text| server_address(text.trim())).collect()
 }

@@ -211,7 +211,7 @@ impl Diagnosis {
         let networks = recorded(&snapshot.cluster, query)?;
         let network = (networks.len() == 1).then(|| networks[0].id.to_string());
         let mut reads = JoinSet::new();
-        for peer in peers(&snapshot, &networks) {
+        for peer in peers(&snapshot, &networks, query) {
             let (this, snapshot) = (self.clone(), Arc::clone(&snapshot));
             let query = FlowQuery { network: network.clone(), ..query.clone() };
             reads.spawn(async move { this.observations_of(&snapshot, peer, &query).await });
@@ -316,14 +316,14 @@ fn without_journal(
 }
 
 /// Returns the peers that may have flows of `networks`. A journal outlives the containers.
-fn peers(snapshot: &Snapshot, networks: &[&Arc<Network>]) -> BTreeSet<NodeId> {
+fn peers(snapshot: &Snapshot, networks: &[&Arc<Network>], query: &FlowQuery) -> BTreeSet<NodeId> {
     let cluster = &snapshot.cluster;
     let endpoints = networks.iter().flat_map(|network| cluster.endpoints(network.id));
     let mut peers: BTreeSet<NodeId> = endpoints.map(|placed| placed.node).collect();
     if networks.iter().any(|network| !network.driver.is_local()) {
-        peers.extend(
-            cluster.members().map(|member| member.id).filter(|id| has_journal(cluster, *id)),
-        );
+        // An older agent has lost the flows of its exited containers, which is a gap in a history.
+        let is_asked = |id: &NodeId| has_journal(cluster, *id) || query.since.is_some();
+        peers.extend(cluster.members().map(|member| member.id).filter(is_asked));
     }
     peers.remove(&snapshot.me);
     peers

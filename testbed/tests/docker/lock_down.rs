@@ -18,7 +18,8 @@ use weft_testbed::{Docker, Engine as _, Host, Lab, Stop, eventually, in_network_
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Each `app` keeps one connection to `db`, which it opens before the audit starts.
+/// Each `app` keeps one connection to `db`, which it opens before the audit starts. With `dns`,
+/// Docker's resolver sends its queries from inside the container.
 const COMPOSE: &str = r#"
 x-common: &common {image: weft-test, init: true, stop_signal: SIGKILL, working_dir: /tmp}
 services:
@@ -34,6 +35,7 @@ services:
         chmod +x cgi-bin/page; exec httpd -f
   app:
     <<: *common
+    dns: [ROUTER]
     command:
       - sh
       - -c
@@ -62,6 +64,9 @@ fn compose_application_is_locked_down_from_its_flows() -> anyhow::Result<()> {
     let dockers: Vec<_> = dockers.collect::<Result<_, _>>()?;
     let (host, shop) = (lab.host(1), Shop::new(&lab, &dockers)?);
     host.weft("docker network create appnet -o weft.gateway=true")?.ok()?;
+    for docker in &dockers {
+        eventually(TIMEOUT, "Docker has the network", || docker.run("network inspect appnet"))?;
+    }
     shop.deploy()?;
 
     host.weft("policy deny appnet --audit")?.ok()?;
@@ -128,7 +133,7 @@ impl<'a> Shop<'a> {
     fn new(lab: &'a Lab, dockers: &'a [Docker]) -> anyhow::Result<Self> {
         let dir = lab.dir().join("shop");
         fs::create_dir(&dir)?;
-        fs::write(dir.join("compose.yaml"), COMPOSE)?;
+        fs::write(dir.join("compose.yaml"), COMPOSE.replace("ROUTER", &lab.router().to_string()))?;
         Ok(Self { lab, dockers, dir })
     }
 

@@ -23,6 +23,9 @@ pub(crate) struct Suggestion {
     pub(crate) omitted: Vec<OmittedFlows>,
     /// The containers whose egress is neither observed nor filtered, as selectors.
     pub(crate) other_gateway: Vec<String>,
+    /// The containers in the policies that have no service, and whose names look generated.
+    #[serde(default)]
+    pub(crate) generated_names: Vec<Label>,
     /// The audit policies, which have no effect beside the suggested ones.
     pub(crate) audits: Vec<Label>,
 }

@@ -17,9 +17,9 @@ use serde::{Deserialize, Serialize};
 use weft_control::{
     Snapshot,
     cluster::Cluster,
-    projection::{PublishedRange, Target, published_ranges},
+    projection::{PublishedRange, Target, host_addresses, published_ranges},
 };
-use weft_model::{EndpointId, Label, Network};
+use weft_model::{EndpointId, Label, Network, is_admissible};
 use weft_vxlan::{FlowReading, Flows, OpenFlow};
 
 use super::{
@@ -105,6 +105,15 @@ impl<'a> Context<'a> {
 impl Journal {
     pub(super) fn new(since: Millis) -> Self {
         Self { since, ..Self::default() }
+    }
+
+    /// Continues a journal that was `saved` by an earlier agent.
+    pub(super) fn resume(&mut self, saved: Millis, now: Millis) {
+        self.holders.interrupt(saved);
+        // The kernel no longer has all flows of a longer downtime.
+        if now.saturating_sub(saved) > duration(Flows::RETENTION) {
+            self.since = now;
+        }
     }
 
     /// Adds the attempts that the kernel has counted since the last reading.
@@ -212,10 +221,11 @@ impl Journal {
         let Some(source) = route.from.endpoint else { return vec![(route, None)] };
         let mut domains = BTreeSet::new();
         if !context.is_inside(route.to.address) {
-            domains.extend((context.names)(source, route.to.address));
+            domains.extend((context.names)(source, route.to.address).into_iter().take(MAX_NAMES));
             // A connection can outlive the DNS history.
             if domains.is_empty() {
-                domains.extend(self.on(&route).filter_map(|key| key.domain.clone()));
+                domains
+                    .extend(self.on(&route).filter_map(|key| key.domain.clone()).take(MAX_NAMES));
             }
         }
         let mut found = backends(&route, context);
@@ -249,6 +259,7 @@ impl Journal {
         let old = self.entries.iter().filter(|(_, tally)| is_older(tally, Flows::RETENTION));
         let mut old: Vec<_> = old.map(|(key, tally)| (key.clone(), *tally)).collect();
         old.sort_by_key(|(_, tally)| tally.last);
+        let hosts = host_addresses(cluster);
         let mut merged: BTreeMap<_, (Key, Tally)> = BTreeMap::new();
         for (key, mut tally) in old {
             self.entries.remove(&key);
@@ -257,7 +268,10 @@ impl Journal {
             }
             let Key { route: Route { from, to, protocol, port }, domain, verdict, policy } =
                 key.clone();
-            let to = domain.ok_or_else(|| name(to));
+            // Only a policy for the address itself can admit a host or a link-local address.
+            let is_named =
+                domain.is_some() && is_admissible(to.address) && !hosts.contains(&to.address);
+            let to = (domain, (!is_named).then(|| name(to)));
             let alike = (name(from), to, protocol, port, verdict, policy);
             tally.add(merged.get(&alike).map(|(_, earlier)| *earlier).unwrap_or_default());
             merged.insert(alike, (key, tally));
@@ -296,9 +310,15 @@ impl Tally {
     /// Returns the number of attempts since the kernel's count was `previous`.
     fn increase(self, previous: Option<Self>) -> u64 {
         let Some(previous) = previous else { return self.count };
-        // A lower count has started again, as after a reboot, or has partly expired.
-        let has_restarted = self.last > previous.last + RECORD_DELAY;
-        self.count.checked_sub(previous.count).unwrap_or(if has_restarted { self.count } else { 0 })
+        let advance = self.last.saturating_sub(previous.last);
+        match self.count.checked_sub(previous.count) {
+            // The element has expired and started again. A shorter advance is a step of the clock.
+            Some(_) if advance > duration(Flows::RETENTION) => self.count,
+            Some(increase) => increase,
+            // A lower count has started again, as after a reboot, or has partly expired.
+            None if advance > RECORD_DELAY => self.count,
+            None => 0,
+        }
     }
 }
 
@@ -348,6 +368,8 @@ pub(super) fn duration(duration: Duration) -> Millis {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
 
+/// The number of names that get a copy of a flow. Thousands can share the address of a CDN.
+const MAX_NAMES: usize = 8;
 /// The time for which a tenure is kept after its end. Its flows are read within a second.
 const TENURE_RETENTION: Millis = 60_000;
 

@@ -82,7 +82,8 @@ impl Recorder {
     ) -> Self {
         let file = StateFile::new(state_dir.join("flows.json"));
         let Stored { saved, mut journals } = file.load_or_relearn().unwrap_or_default();
-        journals.values_mut().for_each(|journal| journal.holders.interrupt(saved));
+        let now = millis(SystemTime::now());
+        journals.values_mut().for_each(|journal| journal.resume(saved, now));
         let due = journals.keys().copied().collect();
         let state = Mutex::new(State { journals, followed: None, due });
         let (listed, wake) = Default::default();

@@ -30,6 +30,7 @@ use crate::api::types::{
 
 /// The number of ports above which the flows of one pair count as a scan. A policy has no more.
 const MAX_PORTS: usize = 64;
+const DNS_PORT: u16 = 53;
 
 /// Returns the policies that admit the flows in the judged `report`, and deny all others.
 pub(super) fn suggest(cluster: &Cluster, network: &Network, report: &Observations) -> Suggestion {
@@ -56,6 +57,7 @@ pub(super) fn suggest(cluster: &Cluster, network: &Network, report: &Observation
         observed_seconds: report.observed_seconds.unwrap_or_default(),
         gaps: report.gaps.clone(),
         policies: draft.policies(&site, &owner),
+        generated_names: site.generated_names(&draft),
         omitted: draft.omitted,
         other_gateway: site.with_other_gateway(),
         audits: audits.map(|(name, _)| name.clone()).collect(),
@@ -125,9 +127,11 @@ impl<'a> Draft<'a> {
                 destination: pair.1.to_string(),
                 ports: ports.into_iter().map(|(_, text)| text).collect(),
                 reason: reason?,
-                breaks: flows
-                    .iter()
-                    .any(|flow| has_passed(flow) && flow.verdict_now() != FlowVerdict::Denied),
+                breaks: flows.iter().any(|flow| {
+                    has_passed(flow)
+                        && flow.verdict_now() != FlowVerdict::Denied
+                        && allowing(flow).is_none()
+                }),
                 evidence: evidence(&flows)?,
             })
         }));
@@ -263,6 +267,13 @@ impl Site<'_> {
             Side::Domain(_) | Side::Address(_) | Side::Unknown(_) => None,
         };
         let selector = selector.ok_or_else(|| format!("the container at {side} is not known"))?;
+        let job = selector.labels.get("com.hashicorp.nomad.job_id");
+        if job.is_some_and(|job| job.contains("/periodic-") || job.contains("/dispatch-")) {
+            return Err(
+                "each run of this Nomad job has another ID; add a policy that selects by label"
+                    .to_owned(),
+            );
+        }
         // A selector without labels has no project, and cannot exclude one.
         let mut selected = self.selected(&selector).filter(|_| selector.labels.is_empty());
         match selected.find_map(Endpoint::project) {
@@ -301,10 +312,19 @@ impl Site<'_> {
                 && shares(&policy.from, &deny.from)
         });
         match overridden {
-            Some((name, _)) => Some(format!("allowing it would override policy {name}")),
+            Some((name, _)) => Some(match flows.iter().find_map(|flow| allowing(flow)) {
+                Some(own) => {
+                    format!("policy {own} names one replica; replace it with one for the service")
+                }
+                None => format!("allowing it would override policy {name}"),
+            }),
             None if !flows.iter().any(|flow| has_passed(flow)) => {
                 Some("every attempt was denied".to_owned())
             }
+            None if policy.is_egress() && port.is_some_and(|it| it.port.get() == DNS_PORT) => Some(
+                "an outside DNS server would bypass domain policies, and weft's needs no policy"
+                    .to_owned(),
+            ),
             None if port.is_none() => {
                 Some("only a policy for all ports and protocols can allow it".to_owned())
             }
@@ -320,6 +340,19 @@ impl Site<'_> {
 
     fn running(&self) -> impl Iterator<Item = &Endpoint> {
         self.cluster.endpoints(self.network.id).map(|placed| placed.endpoint)
+    }
+
+    /// Returns the names in the new policies that a container's replacement may not have.
+    fn generated_names(&self, draft: &Draft<'_>) -> Vec<Label> {
+        let selectors = draft.allowed.values().flat_map(|(policy, _)| [&policy.from, &policy.to]);
+        let of_containers = selectors
+            .filter(|it| self.selected(it).all(|own| service(self.cluster, own).is_none()));
+        let names = of_containers.filter_map(|selector| selector.name.clone());
+        names
+            .filter(|name| looks_generated(name.as_str()))
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .collect()
     }
 
     fn with_other_gateway(&self) -> Vec<String> {
@@ -351,6 +384,18 @@ fn owner(network: &Network) -> Label {
 /// Returns the flow's domain. A query can contain `*`, which must not become a wildcard.
 fn domain(flow: &ObservedFlow) -> Option<Domain> {
     flow.domain.as_ref()?.parse::<DnsName>().ok()?.as_str().parse().ok()
+}
+
+/// Returns the name of the allow policy that currently matches `flow`.
+fn allowing(flow: &ObservedFlow) -> Option<&Label> {
+    flow.current_policy.as_ref().filter(|_| flow.verdict_now() == FlowVerdict::Allowed)
+}
+
+/// Returns whether `name` has the form of a short ID, or of a name that Docker or Podman invents.
+fn looks_generated(name: &str) -> bool {
+    let is_word = |text: &str| text.len() > 2 && text.bytes().all(|byte| byte.is_ascii_lowercase());
+    name.len() == 12 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+        || name.split_once('_').is_some_and(|(first, second)| is_word(first) && is_word(second))
 }
 
 fn has_passed(flow: &ObservedFlow) -> bool {

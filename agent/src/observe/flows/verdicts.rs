@@ -13,7 +13,8 @@ use weft_model::{
 use weft_vxlan::Verdict;
 
 use crate::{
-    api::types::{FlowEnd, FlowEndKind, FlowVerdict, Observations, ObservedFlow},
+    api::types::{Flow, FlowEnd, FlowEndKind, FlowVerdict, Observations, ObservedFlow},
+    dns::sandboxes::{DNS_LABEL, ENGINE_DNS_LABEL, resolvers},
     labels::stable_selector,
 };
 
@@ -33,9 +34,12 @@ impl<'a> Containers<'a> {
 }
 
 /// Sets the selectors and the current verdicts in `report`. A flow whose containers are unknown
-/// keeps those that its host has reported.
+/// keeps those that its host has reported. Removes the flows that are weft's own DNS queries.
 pub(super) fn judge(cluster: &Cluster, report: &mut Observations) {
     let containers = Containers::of(cluster, &report.exited);
+    report.flows.retain(|it| {
+        !containers.at(&it.flow.source).is_some_and(|from| is_forwarded(from, &it.flow))
+    });
     let name = |endpoint| selector(cluster, endpoint).map(|it| it.to_string());
     for ObservedFlow {
         flow,
@@ -68,6 +72,16 @@ pub(super) fn judge(cluster: &Cluster, report: &mut Observations) {
             None => FlowVerdict::Allowed,
         });
     }
+}
+
+/// Returns whether `flow` carried the queries that weft's DNS server forwards for `from`. They need no
+/// policy, because the agent sends them from the host once an egress policy exists.
+fn is_forwarded(from: &Endpoint, flow: &Flow) -> bool {
+    let mut servers =
+        [DNS_LABEL, ENGINE_DNS_LABEL].into_iter().flat_map(|key| resolvers(from, key));
+    flow.destination.kind == FlowEndKind::External
+        && flow.verdict == FlowVerdict::Allowed
+        && servers.any(|it| (it.ip(), Some(it.port())) == (flow.destination.address, flow.port))
 }
 
 /// Reduces a judged `report` to the flows that pass now, and that the policies of `after` deny.

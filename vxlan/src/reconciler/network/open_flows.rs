@@ -64,14 +64,14 @@ impl NetworkKernel {
 /// Returns the flows whose server has one of the `local` addresses.
 ///
 /// The set holds both directions of a delivered flow, and does not record which came first. The
-/// server is therefore taken to have the lower port, and never an ephemeral one.
+/// client is therefore the side with an ephemeral port. Peers with the same port are both servers.
 fn served<'a>(
     datagrams: &'a BTreeSet<Datagram>,
     local: &'a BTreeSet<IpAddr>,
 ) -> impl Iterator<Item = OpenFlow> + 'a {
     let requests = datagrams.iter().filter(|(from, to)| {
         local.contains(&to.ip())
-            && to.port() <= from.port()
+            && (from.port() >= FIRST_EPHEMERAL_PORT || from.port() == to.port())
             && to.port() < FIRST_EPHEMERAL_PORT
             && datagrams.contains(&(*to, *from))
     });
@@ -91,7 +91,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn server_has_the_lower_port() {
+    fn client_has_the_ephemeral_port() {
         let local = BTreeSet::from([IpAddr::from([10, 0, 0, 2])]);
         let servers = |own: u16, other: u16, is_delivered: bool| -> Vec<u16> {
             let (own, other) = (([10, 0, 0, 2], own).into(), ([10, 0, 0, 3], other).into());
@@ -102,7 +102,7 @@ mod tests {
         assert_eq!(servers(8125, 40_000, true), [8125]);
         assert_eq!(servers(7946, 7946, true), [7946]);
         for (own, other, is_delivered) in
-            [(40_000, 8125, true), (40_000, 51_820, true), (53, 8125, false)]
+            [(40_000, 8125, true), (40_000, 51_820, true), (5000, 8125, true), (53, 40_000, false)]
         {
             assert!(servers(own, other, is_delivered).is_empty(), "{own} from {other}");
         }

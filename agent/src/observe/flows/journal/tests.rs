@@ -91,6 +91,29 @@ fn old_entries_merge_by_service_and_then_expire() {
 }
 
 #[test]
+fn names_are_bounded_and_host_addresses_stay_apart() {
+    let mut scene = Scene::new(&["shop-db-1", "shop-app-1"]);
+    scene.names = (0..100).map(|n| format!("n{n}.example.com")).collect();
+    scene.read(110, &[HOST, "203.0.113.7", "203.0.113.8"].map(|to| attempts("3", to, 1, 1)));
+    assert_eq!(scene.entries().len(), 3 * MAX_NAMES);
+    scene.journal.prune(4_000_000, &scene.snapshot.cluster, BTreeSet::new());
+    assert_eq!(scene.entries().len(), 2 * MAX_NAMES);
+}
+
+#[test]
+fn long_downtime_is_not_observed_time() {
+    let mut scene = Scene::new(&["shop-db-1", "shop-app-1"]);
+    scene.read(110, &[attempts("3", "2", 1, 1)]);
+    scene.journal.resume(120_000, 130_000);
+    assert_eq!(scene.journal.since, 100_000);
+    scene.journal.resume(120_000, 9_000_000);
+    scene.follow(&["shop-db-1", "shop-app-1"], 9000);
+    scene.read(9000, &[attempts("3", "2", 1, 5)]);
+    assert_eq!(scene.journal.since, 9_000_000);
+    assert_eq!(scene.entries(), ["shop-app-1 shop-db-1 80 2/0"]);
+}
+
+#[test]
 fn denied_scan_displaces_no_other_flow() {
     let mut scene = Scene::new(&["shop-db-1", "shop-app-1"]);
     let scan = (0..=MAX_ENTRIES as u16).map(|port| Flow {

@@ -75,6 +75,16 @@ fn unsafe_flows_are_omitted() {
         (vec![], vec!["9 2 80"], "10.1.0.9 is not known", true),
         (vec![], vec!["3 9 80"], "10.1.0.9 is not known", true),
         (vec![], vec!["3 2 icmp"], "all ports", true),
+        (vec![], vec!["3 203.0.113.53 53"], "outside DNS server", true),
+        (
+            vec![
+                ("allow-1", json!({"action": "allow", "from": {"name": "shop-app-1"}})),
+                ("deny-1", json!({"action": "deny"})),
+            ],
+            vec!["3 2 80"],
+            "allow-1 names one replica",
+            false,
+        ),
         (vec![], vec!["6 2 80"], "app also matches", true),
         (vec![], scan.iter().map(String::as_str).collect(), "port scan", true),
         (vec![], vec!["5 2 80 denied"], "every attempt was denied", false),
@@ -93,10 +103,22 @@ fn unsafe_flows_are_omitted() {
         ),
     ] {
         let suggestion = suggested(&policies, &flows);
-        assert!(lines(&suggestion).iter().all(|line| line.starts_with("deny")), "{flows:?}");
+        let mut new = suggestion.policies.iter().filter(|it| it.existing.is_none());
+        assert!(new.all(|it| it.policy.action == PolicyAction::Deny), "{flows:?}");
         let [omitted] = &suggestion.omitted[..] else { panic!("{:?}", suggestion.omitted) };
         assert!(omitted.reason.contains(reason) && omitted.breaks == breaks, "{omitted:?}");
     }
+}
+
+#[test]
+fn names_that_change_with_each_run_are_reported() {
+    let snapshot = snapshot(&["shop-db-1", "quirky_turing", "backup"], &[]);
+    let mut report = observed(&snapshot, &["3 2 80", "4 2 80", "4 2 81"]);
+    report.flows[2].source_selector =
+        Some("run,com.hashicorp.nomad.job_id=shop/periodic-17".into());
+    let suggestion = suggest(&snapshot.cluster, &network(1, "app"), &report);
+    assert_eq!(suggestion.generated_names, ["quirky_turing".parse::<Label>().unwrap()]);
+    assert!(matches!(&suggestion.omitted[..], [one] if one.reason.contains("Nomad")));
 }
 
 #[test]

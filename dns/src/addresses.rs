@@ -3,21 +3,23 @@
 use std::net::IpAddr;
 
 use domain::{
-    base::{Message, iana::Rcode},
+    base::{Message, ParsedName, iana::Rcode},
     rdata::{A, Aaaa, Cname},
 };
+
+use crate::gate::Answer;
 
 /// The maximum number of CNAME records that are followed. It also ends a loop.
 const MAX_ALIASES: usize = 16;
 
-/// Returns the addresses in the answer section that belong to the queried name or its CNAME chain.
+/// Returns the records in the answer section that belong to the queried name or its CNAME chain.
 ///
 /// A client connects to an IPv4-mapped address over IPv4, so those are converted.
-pub(crate) fn addresses(reply: &[u8]) -> Vec<IpAddr> {
+pub(crate) fn answer_of(reply: &[u8]) -> Answer {
     let message = Message::from_slice(reply).ok();
     let message = message.filter(|message| message.header().rcode() == Rcode::NOERROR);
     let parts = message.and_then(|it| Some((it.sole_question().ok()?, it.answer().ok()?)));
-    let Some((question, answer)) = parts else { return Vec::new() };
+    let Some((question, answer)) = parts else { return Answer::default() };
 
     let mut chain = vec![*question.qname()];
     while chain.len() <= MAX_ALIASES {
@@ -28,7 +30,11 @@ pub(crate) fn addresses(reply: &[u8]) -> Vec<IpAddr> {
     let v4 = answer.limit_to_in::<A>().flatten().filter(|it| chain.contains(it.owner()));
     let v6 = answer.limit_to_in::<Aaaa>().flatten().filter(|it| chain.contains(it.owner()));
     let v4 = v4.map(|record| IpAddr::V4(record.data().addr()));
-    v4.chain(v6.map(|record| record.data().addr().to_canonical())).collect()
+    let addresses = v4.chain(v6.map(|record| record.data().addr().to_canonical())).collect();
+    let text = |name: &ParsedName<_>| {
+        name.to_string().to_ascii_lowercase().trim_end_matches('.').to_owned()
+    };
+    Answer { addresses, aliases: chain[1..].iter().map(text).collect() }
 }
 
 #[cfg(test)]
@@ -62,9 +68,11 @@ mod tests {
         let mut additional = answer.additional();
         additional.push(v4("api.example.com", 5)).unwrap();
         let reply = additional.finish();
-        assert_eq!(addresses(&reply), [1, 4].map(|last| IpAddr::from([192, 0, 2, last])));
+        let Answer { addresses, aliases } = answer_of(&reply);
+        assert_eq!(aliases[..2], ["cdn.example.net", "edge.example.net"]);
+        assert_eq!(addresses, [1, 4].map(|last| IpAddr::from([192, 0, 2, last])));
         for length in 0..reply.len() {
-            assert!(addresses(&reply[..length]).len() <= 2);
+            assert!(answer_of(&reply[..length]).addresses.len() <= 2);
         }
     }
 }

@@ -24,14 +24,23 @@ pub trait Gate: fmt::Debug + Send + Sync {
         name: &'a str,
     ) -> GateFuture<'a, Option<Route>>;
 
-    /// Prepares the client's connections to `addresses`. Returns whether to send the answer.
+    /// Prepares the client's connections to the addresses in `answer`. Returns whether to send the answer.
     fn admit<'a>(
         &'a self,
         client: (NetworkId, IpAddr),
         endpoint: EndpointId,
         name: &'a str,
-        addresses: &'a [IpAddr],
+        answer: &'a Answer,
     ) -> GateFuture<'a, bool>;
+}
+
+/// The records of a reply that belong to the queried name.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[doc(hidden)]
+pub struct Answer {
+    pub addresses: Vec<IpAddr>,
+    /// The targets of the name's CNAME chain.
+    pub aliases: Vec<String>,
 }
 
 /// How to forward a query.

@@ -34,7 +34,7 @@ pub use counters::{Counters, QueryCounts, Snapshot, UpstreamCounts};
 pub use failures::QueryFailure;
 pub use fallback::{Fallback, Open};
 #[doc(hidden)]
-pub use gate::{Gate, GateFuture, Route};
+pub use gate::{Answer, Gate, GateFuture, Route};
 #[doc(hidden)]
 pub use limiter::ClientKey;
 pub use limiter::Share;

@@ -20,12 +20,12 @@ use weft_zone::{
 };
 
 use crate::{
-    addresses::addresses,
+    addresses::answer_of,
     config::{Config, TcpLimits},
     counters::{Counters, QueryCounters},
     failures::Cause,
     fallback::Fallback,
-    gate::{Gate, Route},
+    gate::{Answer, Gate, Route},
     limiter::{ClientKey, Limiter, Slot},
     message::{is_failure, name_of},
     search_guard::SearchGuard,
@@ -220,6 +220,9 @@ impl Responder {
             self.counters.nxdomain.increment();
             return nxdomain(&forward.query);
         }
+        if forward.scope == Scope::Single && self.shared.gate.get().is_some() {
+            self.await_engine_networks().await;
+        }
         let gate = self.shared.gate.get().filter(|_| !self.is_engine_name(&name));
         let route = match gate {
             Some(gate) => gate.route((asker.network, asker.address), &name).await,
@@ -250,8 +253,10 @@ impl Responder {
             Resolved::TimedOut | Resolved::NoServer if is_single => denied(),
             Resolved::Reply(mut reply) => {
                 if let Some((gate, endpoint)) = gate.zip(route.endpoint) {
-                    let (client, found) = ((asker.network, asker.address), addresses(&reply));
-                    if !found.is_empty() && !gate.admit(client, endpoint, &name, &found).await {
+                    let (client, found) = ((asker.network, asker.address), answer_of(&reply));
+                    if found != Answer::default()
+                        && !gate.admit(client, endpoint, &name, &found).await
+                    {
                         self.counters.failed.increment();
                         return servfail(&forward.query);
                     }
@@ -276,6 +281,15 @@ impl Responder {
         }
     }
 
+    /// Waits until the engine has reported the sandbox's networks, if the listener has just started.
+    /// The gate would otherwise treat the names on those networks as external.
+    async fn await_engine_networks(&self) {
+        if let Some(Engine { mut networks, since }) = self.engine.clone() {
+            let reported = networks.wait_for(|all| !all.is_empty());
+            let _ = time::timeout_at(since + NETWORKS_TIMEOUT, reported).await;
+        }
+    }
+
     /// Returns whether `name` belongs to a container on one of the engine's own networks.
     fn is_engine_name(&self, name: &str) -> bool {
         self.has_engine_network(|network| network.has_own_name(name))
@@ -287,9 +301,10 @@ impl Responder {
 
     fn servers<'a>(&'a self, route: &'a Route, scope: Scope, name: &str) -> Servers<'a> {
         // The engine also knows reverse names and Swarm's services on its own networks.
-        let may_be_local = !route.admits
-            && (scope == Scope::Single || name.ends_with(".arpa"))
-            && self.has_engine_network(|network| matches!(network, EngineNetwork::Own(_)));
+        let may_have_own = self.has_engine_network(|it| matches!(it, EngineNetwork::Own(_)))
+            || self.engine.as_ref().is_some_and(|engine| engine.networks.borrow().is_empty());
+        let may_be_local =
+            may_have_own && !route.admits && (scope == Scope::Single || name.ends_with(".arpa"));
         match route.servers.as_deref().filter(|_| !may_be_local) {
             Some([]) => Servers::Host,
             Some(chosen) => Servers::Chosen(chosen),
@@ -368,5 +383,7 @@ impl Responder {
 
 /// Time after a container's start for which its queries wait for its aliases.
 const ALIASES_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time after a listener's start for which single-label queries wait for the engine's networks.
+const NETWORKS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum TTL of a negative answer for a name that a container could take.
 const MAX_NEGATIVE_TTL: Duration = Duration::from_secs(5);

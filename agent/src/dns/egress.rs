@@ -7,6 +7,7 @@ mod client;
 mod readmit;
 
 use std::{
+    borrow::Cow,
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
@@ -19,7 +20,7 @@ use tokio::{
 };
 use weft_control::Snapshot;
 use weft_desired::MAX_ADMITTED;
-use weft_dns::{Gate, GateFuture, Route};
+use weft_dns::{Answer, Gate, GateFuture, Route};
 use weft_model::{EndpointId, NetworkId};
 use weft_vxlan::{AdmitError, DataPlane};
 
@@ -27,7 +28,7 @@ use self::client::{Attachment, Client, Upstream};
 use super::lookups::Lookups;
 use crate::snapshots::Snapshots;
 
-/// The time for which a query waits for a container's description, or for the kernel.
+/// The time for which queries wait for a new container's description, or one waits for the kernel.
 const TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of answers that are recorded for a container that no egress policy selects.
 const MAX_UNRESTRICTED_ANSWERS: usize = 512;
@@ -53,6 +54,8 @@ pub(crate) struct EgressGate {
 struct Clients {
     snapshot: Weak<Snapshot>,
     by_address: BTreeMap<Address, Arc<Client>>,
+    /// The time until which each endpoint's queries wait for its description.
+    deadlines: BTreeMap<EndpointId, Instant>,
 }
 
 impl EgressGate {
@@ -67,15 +70,33 @@ impl EgressGate {
         let mut clients = lock(&self.clients);
         let is_current = clients.snapshot.as_ptr() == Arc::as_ptr(&snapshot);
         if !is_current || clients.by_address.len() >= MAX_CLIENTS {
-            *clients = Clients { snapshot: Arc::downgrade(&snapshot), ..Clients::default() };
+            clients.snapshot = Arc::downgrade(&snapshot);
+            clients.by_address.clear();
+            clients.deadlines.retain(|id, _| snapshot.state.endpoints.get(*id).is_some());
         }
         let derive = || Arc::new(Client::at(&snapshot, address));
         Arc::clone(clients.by_address.entry(address).or_insert_with(derive))
     }
 
+    /// Returns the name under which the policies judge `name`. A client that caches a CNAME record
+    /// queries its target directly, which then stands for the name that led to it.
+    fn judged_name<'a>(&self, client: &Client, name: &'a str) -> Cow<'a, str> {
+        let mut origins = client.attachments.iter().filter(|own| !own.admitting.is_empty());
+        let origin = |own: &Attachment| {
+            self.lookups.origin(own.source.endpoint, name).filter(|it| client.covers(it))
+        };
+        let origin = if client.covers(name) { None } else { origins.find_map(origin) };
+        origin.map_or(Cow::Borrowed(name), Cow::Owned)
+    }
+
     async fn decide(&self, address: Address, name: &str) -> Option<Route> {
         let mut client = self.client(address);
+        let name = &*self.judged_name(&client, name);
         if client.is_undecided(name) {
+            let mut deadline = Instant::now() + TIMEOUT;
+            if let Some(endpoint) = client.endpoint {
+                deadline = *lock(&self.clients).deadlines.entry(endpoint).or_insert(deadline);
+            }
             let mut snapshots = self.snapshots.clone();
             let described = async {
                 snapshots.mark_changed();
@@ -83,7 +104,7 @@ impl EgressGate {
                 }
             };
             // After the timeout, the rules for an incomplete identity apply.
-            let _ = time::timeout(TIMEOUT, described).await;
+            let _ = time::timeout_at(deadline, described).await;
             client = self.client(address);
         }
         if client.refuses(name) {
@@ -107,13 +128,14 @@ impl EgressGate {
         &self,
         (address, endpoint): (Address, EndpointId),
         name: &str,
-        addresses: &[IpAddr],
+        Answer { addresses, aliases }: &Answer,
     ) -> bool {
         // The source address may have changed its owner while the query was upstream.
         let client = self.client(address);
         if client.endpoint != Some(endpoint) {
             return false;
         }
+        let name = &*self.judged_name(&client, name);
         let is_unrestricted = client.upstream == Upstream::Unrestricted;
         let limit = if is_unrestricted { MAX_UNRESTRICTED_ANSWERS } else { MAX_ADMITTED };
         let deadline = Instant::now() + TIMEOUT;
@@ -121,6 +143,7 @@ impl EgressGate {
         for own in &client.attachments {
             // Record first, so that a policy that arrives from now on finds the answer.
             self.lookups.add_answer(own.source, name, addresses, limit);
+            self.lookups.add_aliases(own.source, name, aliases);
         }
         for own in client.attachments.iter().filter(|own| !own.admitting.is_empty()) {
             let admitted = time::timeout_at(deadline, self.admit_to(own, name, addresses)).await;
@@ -172,9 +195,9 @@ impl Gate for EgressGate {
         client: Address,
         endpoint: EndpointId,
         name: &'a str,
-        addresses: &'a [IpAddr],
+        answer: &'a Answer,
     ) -> GateFuture<'a, bool> {
-        Box::pin(self.admit_answer((client, endpoint), name, addresses))
+        Box::pin(self.admit_answer((client, endpoint), name, answer))
     }
 }
 

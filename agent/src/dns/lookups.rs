@@ -23,6 +23,10 @@ use crate::{host::clock, snapshots::Snapshots};
 const RETENTION: u64 = 3600;
 /// The maximum number of refused names of one endpoint.
 const MAX_REFUSED: usize = 256;
+/// The maximum number of CNAME targets of one endpoint.
+const MAX_ALIASES: usize = 128;
+/// The maximum number of records of all exited containers together.
+const MAX_EXITED_RECORDS: usize = 16_384;
 const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The lookups of this host's containers. Clones share the same records.
@@ -53,9 +57,12 @@ pub(super) struct Source {
 
 #[derive(Debug, Default)]
 struct State {
-    by_endpoint: BTreeMap<EndpointId, History>,
+    /// A history is shared with the write in progress, and copied only if it changes meanwhile.
+    by_endpoint: BTreeMap<EndpointId, Arc<History>>,
     is_unsaved: bool,
 }
+
+type Histories = Vec<Arc<History>>;
 
 /// The lookups of one endpoint.
 #[derive(Clone, Debug, Deserialize, Serialize)]
@@ -67,6 +74,8 @@ pub(crate) struct History {
     size: usize,
     /// The number of the latest answer.
     latest: u64,
+    /// The queried name of each CNAME target, with the number of its latest answer.
+    aliases: BTreeMap<String, (String, u64)>,
     refused: BTreeMap<String, Refusals>,
     /// The Unix time at which the endpoint was found to be gone.
     left: Option<u64>,
@@ -92,7 +101,7 @@ impl Lookups {
     pub(crate) fn refused(&self, network: NetworkId) -> Vec<RefusedName> {
         let (state, now) = (self.state(), clock::unix_seconds());
         let all = state.by_endpoint.values().filter(|own| own.source.network == network);
-        let all = all.flat_map(|History { source, refused, .. }| {
+        let all = all.map(Arc::as_ref).flat_map(|History { source, refused, .. }| {
             refused.iter().map(move |(name, Refusals { policy, count, last })| RefusedName {
                 source: source.endpoint,
                 address: source.address,
@@ -108,7 +117,7 @@ impl Lookups {
     /// Returns each name and address that `endpoint` has received.
     pub(super) fn answers(&self, endpoint: EndpointId) -> Vec<(String, IpAddr)> {
         let state = self.state();
-        let all = state.by_endpoint.get(&endpoint).into_iter().flat_map(History::entries);
+        let all = state.by_endpoint.get(&endpoint).into_iter().flat_map(|own| own.entries());
         all.map(|(address, name, _)| (name.clone(), address)).collect()
     }
 
@@ -138,6 +147,25 @@ impl Lookups {
         state.is_unsaved |= is_new;
     }
 
+    /// Records the CNAME targets in the latest answer, which was for `name`.
+    pub(super) fn add_aliases(&self, source: Source, name: &str, targets: &[String]) {
+        let mut state = self.state();
+        let History { aliases, latest, .. } = state.history(source);
+        aliases.extend(targets.iter().map(|target| (target.clone(), (name.to_owned(), *latest))));
+        if aliases.len() > MAX_ALIASES {
+            let all =
+                aliases.iter().map(|(target, (name, number))| (target.clone(), name, *number));
+            for target in surplus(all.collect(), MAX_ALIASES / 8 * 7) {
+                aliases.remove(&target);
+            }
+        }
+    }
+
+    /// Returns the queried name that has led `endpoint` to the CNAME target `name`.
+    pub(super) fn origin(&self, endpoint: EndpointId, name: &str) -> Option<String> {
+        Some(self.state().by_endpoint.get(&endpoint)?.aliases.get(name)?.0.clone())
+    }
+
     pub(super) fn add_refusal(&self, source: Source, name: &str, policy: &Label) {
         let mut state = self.state();
         state.is_unsaved = true;
@@ -152,8 +180,8 @@ impl Lookups {
     }
 
     /// Loads the lookups from `state_dir`, and returns their file. An unreadable one counts as empty.
-    pub(crate) fn restore(&self, state_dir: &Path) -> StateFile<Vec<History>> {
-        let file = StateFile::<Vec<History>>::new(state_dir.join("lookups.json"));
+    pub(crate) fn restore(&self, state_dir: &Path) -> StateFile<Histories> {
+        let file = StateFile::<Histories>::new(state_dir.join("lookups.json"));
         let stored = file.load_or_relearn().unwrap_or_default().into_iter();
         self.state().by_endpoint = stored.map(|own| (own.source.endpoint, own)).collect();
         file
@@ -162,7 +190,7 @@ impl Lookups {
     /// Expires old lookups and writes the others to `file`, periodically and when `stop` is cancelled.
     pub(crate) async fn persist(
         self,
-        file: StateFile<Vec<History>>,
+        file: StateFile<Histories>,
         snapshots: Snapshots,
         stop: CancellationToken,
     ) {
@@ -185,20 +213,31 @@ impl Lookups {
     }
 
     fn expire(&self, exists: impl Fn(EndpointId) -> bool, now: u64) {
-        let (mut state, mut is_changed) = (self.state(), false);
-        let mut is_recent = |time: u64| {
-            let is_recent = time.abs_diff(now) < RETENTION;
-            is_changed |= !is_recent;
-            is_recent
-        };
-        state.by_endpoint.retain(|endpoint, own| {
-            own.refused.retain(|_, refusals| is_recent(refusals.last));
-            exists(*endpoint) || is_recent(*own.left.get_or_insert(now))
-        });
-        state.is_unsaved |= is_changed;
+        let State { by_endpoint, is_unsaved } = &mut *self.state();
+        let is_recent = |time: u64| time.abs_diff(now) < RETENTION;
+        let mut exited = Vec::new();
+        for (endpoint, own) in by_endpoint.iter_mut() {
+            let History { refused, left, size, aliases, .. } = Arc::make_mut(own);
+            let before = refused.len();
+            refused.retain(|_, refusals| is_recent(refusals.last));
+            *is_unsaved |= refused.len() < before;
+            if !exists(*endpoint) {
+                let records = 1 + *size + aliases.len() + refused.len();
+                exited.push((*left.get_or_insert(now), *endpoint, records));
+            }
+        }
+        exited.sort_unstable();
+        let mut total = 0;
+        for (left, endpoint, records) in exited.into_iter().rev() {
+            total += records;
+            if total > MAX_EXITED_RECORDS || !is_recent(left) {
+                by_endpoint.remove(&endpoint);
+                *is_unsaved = true;
+            }
+        }
     }
 
-    fn take_unsaved(&self) -> Option<Vec<History>> {
+    fn take_unsaved(&self) -> Option<Histories> {
         let mut state = self.state();
         std::mem::take(&mut state.is_unsaved).then(|| state.by_endpoint.values().cloned().collect())
     }
@@ -210,10 +249,10 @@ impl Lookups {
 
 impl State {
     fn history(&mut self, source: Source) -> &mut History {
-        self.by_endpoint.entry(source.endpoint).or_insert_with(|| {
-            let (answers, refused) = Default::default();
-            History { source, answers, size: 0, latest: 0, refused, left: None }
-        })
+        Arc::make_mut(self.by_endpoint.entry(source.endpoint).or_insert_with(|| {
+            let (answers, aliases, refused) = Default::default();
+            Arc::new(History { source, answers, size: 0, latest: 0, aliases, refused, left: None })
+        }))
     }
 }
 
@@ -263,6 +302,17 @@ mod tests {
             lookups.expire(|_| exists, now);
             assert_eq!(lookups.names(own.endpoint, address(1)), expected);
         }
+    }
+
+    #[test]
+    fn exited_containers_share_one_limit() {
+        let (lookups, addresses) = (Lookups::default(), Vec::from_iter((0..=255).map(address)));
+        for n in 0..100 {
+            lookups.add_answer(source(n), "a.example", &addresses, 512);
+            lookups.expire(|id| id == source(0).endpoint, n.into());
+        }
+        let is_kept = |n| !lookups.answers(source(n).endpoint).is_empty();
+        assert_eq!([0, 1, 99].map(is_kept), [true, false, true]);
     }
 
     #[test]

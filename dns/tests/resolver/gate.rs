@@ -7,7 +7,7 @@ use std::{
 
 use domain::base::{Rtype, iana::Rcode};
 use tokio::sync::{mpsc, oneshot};
-use weft_dns::{Gate, GateFuture, Route};
+use weft_dns::{Answer, Gate, GateFuture, Route};
 use weft_model::{EndpointId, NetworkId};
 
 use crate::{fixture::*, harness::*};
@@ -31,10 +31,10 @@ impl Gate for Scripted {
         _: (NetworkId, IpAddr),
         _: EndpointId,
         _: &'a str,
-        addresses: &'a [IpAddr],
+        answer: &'a Answer,
     ) -> GateFuture<'a, bool> {
         let (decision, decided) = oneshot::channel();
-        self.admissions.send((addresses.to_vec(), decision)).unwrap();
+        self.admissions.send((answer.addresses.clone(), decision)).unwrap();
         Box::pin(async { decided.await.unwrap() })
     }
 }

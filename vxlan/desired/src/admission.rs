@@ -12,6 +12,8 @@ pub struct Admission {
     pub address: IpAddr,
     pub name: String,
     pub policy: Label,
+    /// Whether the answer is an earlier one. It then does not count as a use of the address.
+    pub is_replay: bool,
 }
 
 /// The maximum number of admitted addresses of one endpoint.

@@ -109,7 +109,7 @@ impl Ledger {
             let mark = mark_of(grants, &admission.policy)?;
             match entries.get_mut(&admission.address) {
                 Some(entry) if entry.marks.contains(&mark) => {
-                    (entry.name, entry.used) = (hash(&admission.name), now);
+                    entry.note(&admission, now);
                 }
                 _ if self.reserved.contains(admission.address) => {}
                 _ => missing.push(admission),
@@ -144,12 +144,11 @@ impl Ledger {
         let Some(Sender { grants, entries }) = self.senders.get_mut(&sender) else {
             return (change, Additions(added));
         };
-        for Admission { address, name, policy } in missing {
+        for admission @ Admission { address, policy, .. } in missing {
             if added.len() < MAX_ADMITTED || added.contains_key(address) {
-                let entry = added.entry(*address).or_insert_with(|| {
-                    let marks = entries.get(address).map(|it| it.marks.clone()).unwrap_or_default();
-                    Entry { marks, name: hash(name), used: now }
-                });
+                let known = || entries.get(address).cloned().unwrap_or_else(|| Entry::new(now));
+                let entry = added.entry(*address).or_insert_with(known);
+                entry.note(admission, now);
                 entry.marks.extend(mark_of(grants, policy).filter(|it| !entry.marks.contains(it)));
             }
         }
@@ -180,8 +179,7 @@ impl Ledger {
     pub(super) fn adopt(&mut self, found: &Elements, now: Instant) {
         for ((sender, address, _), mark) in found {
             let entries = &mut self.senders.entry(*sender).or_default().entries;
-            let new = || Entry { marks: Vec::new(), name: 0, used: now };
-            let marks = &mut entries.entry(*address).or_insert_with(new).marks;
+            let marks = &mut entries.entry(*address).or_insert_with(|| Entry::new(now)).marks;
             if !marks.contains(mark) {
                 marks.push(*mark);
             }
@@ -219,6 +217,17 @@ impl Ledger {
 }
 
 impl Entry {
+    fn new(now: Instant) -> Self {
+        Self { marks: Vec::new(), name: 0, used: now }
+    }
+
+    fn note(&mut self, admission: &Admission, now: Instant) {
+        self.name = hash(&admission.name);
+        if !admission.is_replay {
+            self.used = now;
+        }
+    }
+
     /// Adds the entry's elements to `all`. The first policy that opens a port is responsible for it.
     fn expand(&self, (sender, address): (u32, IpAddr), grants: &[Grant], all: &mut Elements) {
         for grant in grants.iter().filter(|grant| self.marks.contains(&grant.mark)) {

@@ -36,8 +36,12 @@ async fn admit(
     (container, policy, name): (u8, &str, &str),
     addresses: impl IntoIterator<Item = IpAddr>,
 ) -> Result<(), AdmitError> {
-    let admission =
-        |address| Admission { address, name: name.to_owned(), policy: policy.parse().unwrap() };
+    let admission = |address| Admission {
+        address,
+        name: name.to_owned(),
+        policy: policy.parse().unwrap(),
+        is_replay: false,
+    };
     let admissions = addresses.into_iter().map(admission).collect();
     host.plane.admit(net.id(), net.endpoint(container), admissions).await
 }

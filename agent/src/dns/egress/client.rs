@@ -5,14 +5,15 @@ use std::net::{IpAddr, SocketAddr};
 
 use weft_control::{
     Snapshot,
-    projection::NameRules,
+    projection::{NameRules, host_addresses},
     request::Sandbox,
     state::{EndpointState, LocalEndpoint},
 };
 use weft_desired::Admission;
-use weft_model::{EndpointId, Label, Network, NetworkId, Pending, Policy};
+use weft_model::{EndpointId, Label, Network, NetworkId, Pending, Policy, is_admissible};
 
 use crate::dns::{
+    DNS_PORT,
     lookups::Source,
     sandboxes::{DNS_LABEL, ENGINE_DNS_LABEL, resolvers},
 };
@@ -52,7 +53,7 @@ pub(super) enum Upstream {
     /// From the host's namespace to these servers, or else to the host's. The container's policies
     /// cannot drop such a query, and the container cannot forge its answer.
     Host(Vec<SocketAddr>),
-    /// From the sandbox, because only it can reach this server. The answers admit nothing.
+    /// From the sandbox, because the host cannot or must not query this server. The answers admit nothing.
     Sandbox(SocketAddr),
 }
 
@@ -112,7 +113,11 @@ impl Client {
         if has_domains || is_restricted {
             let is_inside = |server: &&SocketAddr| {
                 let ip = server.ip().to_canonical();
+                // A label must not direct the agent to another service of a host or its link.
+                let is_local =
+                    || !is_admissible(ip) || host_addresses(&snapshot.cluster).contains(&ip);
                 ip.is_loopback()
+                    || server.port() != DNS_PORT && is_local()
                     || ip.is_unspecified()
                     || networks.iter().any(|network| network.pool_of(ip).is_some())
             };
@@ -151,6 +156,7 @@ impl Attachment {
             address,
             name: name.to_owned(),
             policy: policy.clone(),
+            is_replay: false,
         })
     }
 }
@@ -259,6 +265,8 @@ mod tests {
             ("", Upstream::Host(Vec::new())),
             ("192.0.2.53", Upstream::Host(vec![at("192.0.2.53")])),
             ("192.0.2.53,10.1.0.53", Upstream::Sandbox(at("10.1.0.53"))),
+            ("169.254.169.254", Upstream::Host(vec![at("169.254.169.254")])),
+            ("192.0.2.1:22", Upstream::Sandbox("192.0.2.1:22".parse().unwrap())),
             ("::ffff:127.0.0.1", Upstream::Sandbox(at("::ffff:127.0.0.1"))),
         ] {
             let client = client(&[network(1, "app")], &[(DNS_LABEL, servers)], "10.1.0.8");

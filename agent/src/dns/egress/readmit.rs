@@ -11,7 +11,7 @@ use weft_control::{
     state::{EndpointState, LocalEndpoint},
 };
 use weft_model::{Chain, EndpointId, Label, Network};
-use weft_vxlan::AdmitError;
+use weft_vxlan::{Admission, AdmitError};
 
 use super::{
     EgressGate,
@@ -79,7 +79,7 @@ impl EgressGate {
         }
     }
 
-    /// Admits the recorded answers of `local`. Returns a finding if its future answers admit nothing.
+    /// Admits the recorded answers of `local`. Returns a finding if they cannot be trusted.
     async fn admit_history(
         &self,
         snapshot: &Snapshot,
@@ -87,27 +87,26 @@ impl EgressGate {
         local: &LocalEndpoint,
     ) -> Result<Option<Found>, AdmitError> {
         let (client, id) = (Client::of(snapshot, local), local.endpoint.id);
+        if let Upstream::Sandbox(server) = client.upstream {
+            let why = format!(
+                "it could forge the answers of its DNS server {server}, which the agent can query \
+                 only from inside the container"
+            );
+            let remedy = "create the container again without --dns and the label weft.dns, or with \
+                          a DNS server outside its networks";
+            return Ok(Some(unadmitted(network, local, &why, remedy)));
+        }
         let mut admissions = Vec::new();
         for own in client.attachments.iter().filter(|own| own.source.endpoint == id) {
             for (name, address) in self.lookups.answers(id) {
-                admissions.extend(own.admissions(&name, address));
+                let all = own.admissions(&name, address);
+                admissions.extend(all.map(|it| Admission { is_replay: true, ..it }));
             }
         }
         if !admissions.is_empty() {
             self.plane.admit(network.id, id, admissions).await?;
         }
-        let Upstream::Sandbox(server) = client.upstream else { return Ok(None) };
-        Ok(Some(unadmitted(
-            network,
-            local,
-            &format!(
-                "it could forge the answers of its DNS server {}, which is in the container or on \
-                 one of its networks",
-                server.ip()
-            ),
-            "create the container again without --dns and the label weft.dns, or with a DNS \
-             server outside its networks",
-        )))
+        Ok(None)
     }
 }
 

@@ -14,6 +14,8 @@ use weft_testbed::{
 const TIMEOUT: Duration = Duration::from_secs(60);
 const SERVFAIL: u8 = 2;
 const NXDOMAIN: u8 = 3;
+/// The name that [`Upstream`] puts between every name and its addresses.
+const CNAME_TARGET: &str = "edge.cdn.test";
 const STABLE: [u8; 4] = [198, 51, 100, 250];
 
 /// One host with the network `app`, and servers on ports 80 and 81 of every address in the answers.
@@ -54,7 +56,10 @@ impl World {
 fn ask(client: &Container, name: &str) -> anyhow::Result<DnsReply> {
     let socket = client.inside(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
     socket.connect("127.0.0.11:53")?;
-    query(&socket, name, Question::A, TIMEOUT)
+    // An agent that has just started may not be listening yet.
+    eventually(TIMEOUT, "DNS responds", || {
+        query(&socket, name, Question::A, Duration::from_secs(5))
+    })
 }
 
 fn resolve(client: &Container, name: &str) -> anyhow::Result<IpAddr> {
@@ -94,6 +99,9 @@ fn answers_admit_their_addresses_for_one_container() -> anyhow::Result<()> {
     await_denial(&api, (cached, 80))?;
     connect(&api, (cached, 81), TIMEOUT).context("an earlier answer is admitted")?;
     ensure!(ask(&api, "example.org")?.rcode == NXDOMAIN);
+    ensure!(ask(&other, CNAME_TARGET)?.rcode == NXDOMAIN);
+    resolve(&other, "rotating.example.com")?;
+    connect(&other, (resolve(&other, CNAME_TARGET)?, 80), TIMEOUT)?;
 
     // A dropped SYN would be retransmitted, so only the counter shows a late admission.
     let drops = || {

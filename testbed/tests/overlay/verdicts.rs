@@ -62,7 +62,8 @@ fn run(mut random: Random) -> anyhow::Result<(usize, usize)> {
     while rounds < MIN_ROUNDS || !missing.is_empty() || !by_domain.is_empty() {
         rounds += 1;
         ensure!(rounds <= MAX_ROUNDS, "these cases never occurred: {missing:?} {by_domain:?}");
-        test.change_policies(&mut random)?;
+        // A lockdown hides other verdicts, so it starts once those have occurred.
+        test.change_policies(&mut random, missing.is_empty())?;
         test.check().with_context(|| format!("round {rounds}, with\n{}", test.describe()))?;
         for (id, member, route) in test.routes() {
             let (verdict, to) = (test.expected(member, route).0, route.to);
@@ -125,7 +126,7 @@ impl Test {
     }
 
     /// Replaces about half of the policies, and waits until both hosts list the result.
-    fn change_policies(&mut self, random: &mut Random) -> anyhow::Result<()> {
+    fn change_policies(&mut self, random: &mut Random, locks_down: bool) -> anyhow::Result<()> {
         let host = self.site.lab.host(random.pick(&[1, 2]));
         let old: Vec<_> = self.policies.keys().filter(|_| random.one_in(2)).cloned().collect();
         if !old.is_empty() {
@@ -135,7 +136,7 @@ impl Test {
         let names = &self.site.names;
         let count = random.pick(&[2, 3, 4, 5]);
         let mut new: Vec<_> = (0..count).map(|_| Policy::random(random, names)).collect();
-        if random.one_in(3) {
+        if locks_down {
             new.extend(Policy::random_lockdown(random, names));
         }
         for policy in new {

@@ -154,7 +154,9 @@ impl Site {
         self.servers.add(id, &container.namespace()?, &[&ips[..], &[v4, v6]].concat(), &PORTS)?;
         terms.extend(names.clone());
         self.names.extend(names);
-        let resolved = ZONE.iter().map(|(name, _)| *name).filter(|_| !random.one_in(3)).collect();
+        // The bits of a number from 2 to 7 select the names.
+        let is_resolved = |bit: &usize| (id + 2) & (1 << bit) != 0;
+        let resolved = (0..ZONE.len()).filter(is_resolved).map(|bit| ZONE[bit].0).collect();
         let member = Member { container, terms, routes: Vec::new(), ips, resolved };
         for name in &member.resolved {
             ensure!(member.resolves(name, Question::A)? && member.resolves(name, Question::Aaaa)?);

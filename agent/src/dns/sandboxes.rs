@@ -126,6 +126,8 @@ pub(crate) struct DnsSandbox {
     resolvers: Vec<SocketAddr>,
     /// Whether the sandbox is still being attached. The attach operation then starts the listener.
     pending: bool,
+    /// Whether this value comes from a snapshot. See [`Served::is_known`].
+    is_known: bool,
 }
 
 impl DnsSandbox {
@@ -145,6 +147,7 @@ impl DnsSandbox {
             clients: vec![(endpoint.network, ip)],
             resolvers: resolvers(endpoint, DNS_LABEL),
             pending: local.state != EndpointState::Attached,
+            is_known: false,
         })
     }
 
@@ -237,6 +240,7 @@ fn dns_sandboxes(
         local.state != EndpointState::Detaching && includes(&local.endpoint.sandbox)
     });
     for dns_sandbox in here.filter_map(DnsSandbox::of) {
+        let dns_sandbox = DnsSandbox { is_known: true, ..dns_sandbox };
         match dns_sandboxes.get_mut(&dns_sandbox.sandbox) {
             Some(known) => known.join(dns_sandbox),
             None => drop(dns_sandboxes.insert(dns_sandbox.sandbox.clone(), dns_sandbox)),
@@ -388,7 +392,7 @@ impl SandboxListeners {
         let resolvers = dns_sandbox.resolvers_from(&namespace);
         self.listeners.listen_in_sandbox(client, resolvers, copies).await?;
         let watch = self.watch(&path);
-        Ok(Served { client, is_known: false, inode, path, sockets, watch, redirect })
+        Ok(Served { client, is_known: dns_sandbox.is_known, inode, path, sockets, watch, redirect })
     }
 
     /// Records that attaching a sandbox failed, so that its listener is closed once the sandbox is

@@ -114,15 +114,21 @@ impl Test {
 
     /// Returns the model's verdict for a route, and the policies that may be named as its cause.
     fn expected(&self, client: &Member, route: &Route) -> (Verdict, Vec<&str>) {
-        let names = client.names_of(route.to.ip());
-        let decide = |to, port| decide(&self.policies, &client.terms, to, (route.protocol, port));
-        let egress = decide(Destination::Outside(route.to.ip(), &names), route.to.port());
+        let egress = self.egress(client, route);
         let Some(server) = self.site.members.get(usize::from(route.server)) else { return egress };
         // A connection to a published port leaves the network first, so both kinds of policy apply.
         if is_published(route) && egress.0 == Verdict::Denied {
             return egress;
         }
-        decide(Destination::Container(&server.terms), route.port)
+        let to = Destination::Container(&server.terms);
+        decide(&self.policies, &client.terms, to, (route.protocol, route.port))
+    }
+
+    /// Like [`expected`](Self::expected), under the egress policies alone.
+    fn egress(&self, client: &Member, route: &Route) -> (Verdict, Vec<&str>) {
+        let names = client.names_of(route.to.ip());
+        let to = Destination::Outside(route.to.ip(), &names);
+        decide(&self.policies, &client.terms, to, (route.protocol, route.to.port()))
     }
 
     /// Replaces about half of the policies, and waits until both hosts list the result.
@@ -214,13 +220,22 @@ impl Test {
             let (from, protocol) = (member.container.name(), route.protocol.name());
             let flow = format!("{from} ({}) to {to}, {}/{protocol}", route.from, route.port);
             let (verdict, policies) = self.expected(member, route);
-            let is_expected = |(own, policy): &(String, String)| {
-                own.eq_ignore_ascii_case(&format!("{verdict:?}"))
-                    && (policies.contains(&policy.as_str())
-                        || policies.is_empty() && policy.is_empty())
+            let is_expected = |found: &(String, String)| is_outcome(found, verdict, &policies);
+            // A connection to a published port is also a flow to its backend, with the egress verdict.
+            let is_of_published = |found: &(String, String)| {
+                let key = |it: &Route| (it.from, it.server, it.protocol, it.port);
+                let mut alike =
+                    member.routes.iter().filter(|it| is_published(it) && key(it) == key(route));
+                alike.any(|published| {
+                    let (verdict, policies) = self.egress(member, published);
+                    is_outcome(found, verdict, &policies)
+                })
             };
             let found = counted.get(&flow);
-            if !found.is_some_and(|found| found.iter().all(is_expected)) {
+            if !found.is_some_and(|found| {
+                found.iter().any(is_expected)
+                    && found.iter().all(|it| is_expected(it) || is_of_published(it))
+            }) {
                 wrong.push(format!("{flow}: expected {verdict:?} by {policies:?}, got {found:?}"));
             }
         }
@@ -234,6 +249,12 @@ impl Test {
             policies.map(|(name, policy)| format!("  {name}: {}", policy.command(NETWORK)));
         members.chain(policies).collect::<Vec<_>>().join("\n")
     }
+}
+
+/// Returns whether a flow has `verdict`, and names one of `policies` if there are any.
+fn is_outcome((own, policy): &(String, String), verdict: Verdict, policies: &[&str]) -> bool {
+    own.eq_ignore_ascii_case(&format!("{verdict:?}"))
+        && (policies.contains(&policy.as_str()) || policies.is_empty() && policy.is_empty())
 }
 
 fn is_published(route: &Route) -> bool {

@@ -17,6 +17,13 @@ fn tutorial_deploys_the_application_and_survives_a_lost_host() -> anyhow::Result
     // The CA connects to a host whose own Traefik is a standby.
     site.point_name_at(site.lab.host(2))?;
     let query = follow_tutorial(&site)?;
+    eventually(TIMEOUT, "all replicas are ready", || {
+        pace(Duration::from_secs(1));
+        let services = site.run(1, "weft service ls")?;
+        let is_ready = |line: &str| line.starts_with("app ") && line.contains(" 3/3 ");
+        ensure!(services.lines().any(is_ready), "{}", site.run(2, "docker compose logs -n 5 app")?);
+        Ok(())
+    })?;
     site.hosts().iter().try_for_each(|host| sign_in(&site, host))?;
     scrapes(&site, &query, &["h1", "h2", "h3"])?;
 
@@ -37,11 +44,14 @@ fn tutorial_deploys_the_application_and_survives_a_lost_host() -> anyhow::Result
     sign_in(&site, site.lab.host(5))?;
     scrapes(&site, &query, &["h1", "h2", "h5"])?;
 
-    // Only the new host is left to serve the site, with a certificate of its own.
-    for index in [1, 2] {
-        site.run(index, "docker compose stop traefik app")?;
+    // The new host takes over. The standby stops first, because a Traefik can miss its certificate
+    // after two failovers in quick succession.
+    for service in ["traefik", "app"] {
+        for index in [2, 1] {
+            site.run(index, &format!("docker compose stop {service}"))?;
+        }
+        sign_in(&site, site.lab.host(1))?;
     }
-    sign_in(&site, site.lab.host(1))?;
     site.finish();
     Ok(())
 }

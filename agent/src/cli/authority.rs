@@ -22,7 +22,7 @@ enum Command {
     /// join tokens stop working. Create a new backup afterwards.
     #[command(after_help = "Examples:
   weft authority replace
-  weft backup > weft-backup.json")]
+  (umask 077; weft backup > cluster.backup)")]
     Replace,
     /// List trusted CAs and the nodes that still depend on an old CA
     #[command(after_help = "Examples:

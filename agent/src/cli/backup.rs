@@ -18,7 +18,7 @@ use crate::{
 /// It does not contain networks, containers or addresses, because the other nodes hold that state.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
-  weft backup > /media/usb/cluster.backup")]
+  (umask 077; weft backup > /media/usb/cluster.backup)")]
 pub(super) struct Backup {
     /// Directory that holds the node's identity
     #[arg(long, value_name = "DIR", default_value = config::DEFAULT_STATE_DIR)]

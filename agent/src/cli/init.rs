@@ -31,7 +31,7 @@ pub(super) struct Init {
     /// new node of that cluster
     #[arg(long, value_name = "PATH")]
     restore: Option<PathBuf>,
-    /// Address of a surviving host, if the backup does not have it. Can be repeated
+    /// Address of a surviving host, if the backup does not have it. Repeatable
     #[arg(long, value_name = "ADDR[:PORT]", requires = "restore")]
     peer: Vec<Advertise>,
     #[command(flatten)]

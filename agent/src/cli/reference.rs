@@ -122,7 +122,8 @@ fn row(arg: &Arg) -> String {
     }
     let variable = arg.get_env().map(|name| format!("`{}`", name.display()));
     sentences.extend(list("Environment variable", variable));
-    if !arg.is_positional() && matches!(arg.get_action(), ArgAction::Append) {
+    let is_repeatable = !arg.is_positional() && matches!(arg.get_action(), ArgAction::Append);
+    if is_repeatable && !help.contains("Repeatable") {
         sentences.push("Can be repeated.".to_owned());
     }
     let cells = [format!("`{short}{arg}`"), sentences.join(" ")];

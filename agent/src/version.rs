@@ -6,7 +6,7 @@ use crate::VERSION;
 
 static WITH_COMMIT: OnceLock<String> = OnceLock::new();
 
-/// Returns the version with the commit of the running binary, such as `0.2.0 (1a2b3c4d5)`.
+/// Returns the version with the commit of the running binary, such as `0.3.0 (1a2b3c4d5)`.
 ///
 /// Returns [`VERSION`] alone until [`set_commit`] is called.
 pub fn version() -> &'static str {

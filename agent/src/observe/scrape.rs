@@ -70,8 +70,7 @@ pub(crate) fn targets_via(
 }
 
 fn agents(cluster: &Cluster, relay: Option<&str>) -> Vec<TargetGroup> {
-    let mut present: Vec<_> =
-        cluster.members().filter(|it| it.liveness != Liveness::Left).collect();
+    let mut present: Vec<_> = cluster.members().collect();
     present.sort_by_key(|member| (member.node.as_ref().map(|node| &node.name), member.id));
     let group = |member: &Member| {
         let node = member.node.as_ref()?;
@@ -83,7 +82,8 @@ fn agents(cluster: &Cluster, relay: Option<&str>) -> Vec<TargetGroup> {
             meta("host_state", host_state(cluster.is_alive(member.id))),
             meta("version", &node.version),
         ]);
-        if let Some(address) = node.metrics {
+        // A stopped agent keeps a relayed target, which is down until the node is removed.
+        if let Some(address) = node.metrics.filter(|_| member.liveness != Liveness::Left) {
             return Some(TargetGroup { targets: vec![address.to_string()], labels });
         }
         let relay = relay.filter(|_| node.supports(Capability::PeerMetrics))?;
@@ -338,6 +338,13 @@ mod tests {
             ["192.0.2.1:9480/metrics None", "localhost:9480/metrics/020202020202 Some(\"h2\")"]
         );
         assert_eq!(targets(&cluster, Selection::default()), found[..1]);
+    }
+
+    #[test]
+    fn stopped_agent_stays_a_target() {
+        let agents = Selection { network: None, role: Some(Role::Agent) };
+        let found = targets_via(&built(Liveness::Left), agents, Some("localhost:9480"));
+        assert_eq!(found[1].labels["instance"], "h2");
     }
 
     #[test]

@@ -18,6 +18,7 @@ use super::{
     identifiers::{BINDING_OPTION, DOCKER_LABEL, GATEWAY_OPTION, PLUGIN},
     pools,
     protocol::EngineId,
+    registry::DockerNetwork,
 };
 use crate::api::{
     findings::{Found, found},
@@ -132,6 +133,7 @@ impl Driver {
                 }
             }
         }
+        self.adopt_switched(cluster).await;
         let ended: Vec<EngineId> = self
             .registry
             .read(|known| {
@@ -162,6 +164,28 @@ impl Driver {
         let findings = refused.creations.values().chain(refused.removals.values());
         self.unsynced.set(findings.cloned());
         self.report_name_conflicts();
+    }
+
+    /// Marks the Docker networks that users created for a network that has since been added to
+    /// Docker. Otherwise they would outlive it, and recreate it without its policies.
+    async fn adopt_switched(&self, cluster: &Cluster) {
+        let is_due = |docker: &DockerNetwork| {
+            let network = docker.network.and_then(|id| cluster.network(id));
+            !docker.wanted.synced
+                && network.is_some_and(|network| {
+                    cluster.docker_setting(network.id).is_some() && !network.options.transient
+                })
+        };
+        if !self.registry.read(|known| known.networks.values().any(is_due)).await {
+            return;
+        }
+        let marked = self.change(|known| {
+            let due = known.networks.values_mut().filter(|docker| is_due(docker));
+            due.for_each(|docker| docker.wanted.synced = true);
+        });
+        if let Err(error) = marked.await {
+            tracing::warn!(%error, "failed to mark a Docker network as synced");
+        }
     }
 
     pub(super) fn report_name_conflicts(&self) {

@@ -138,7 +138,8 @@ fn define_as(
         let Network { name, id, .. } = &**network;
         let has_docker = DockerMode::of(&cluster.with_docker_labels(network).labels);
         let wanted = DockerMode::of(&request.labels).min(Some(DockerMode::full(network.internal)));
-        let remedy = if wanted > has_docker && !network.driver.is_local() {
+        let is_same = !network.driver.is_local() && crate::apply::describes(request, network);
+        let remedy = if wanted > has_docker && is_same {
             format!("add it to Docker with `weft network update {name} --docker`")
         } else {
             format!("remove it with `weft network rm {name}`")

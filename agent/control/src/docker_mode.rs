@@ -46,6 +46,11 @@ impl DockerMode {
         }
     }
 
+    /// Removes the labels that state a mode.
+    pub(crate) fn unmark(labels: &mut Labels) {
+        labels.retain(|key, _| ![SYNCED_LABEL, GATEWAY_LABEL].contains(&key.as_str()));
+    }
+
     /// Returns whether the labels of `network` have the effect of `--docker`.
     pub fn is_full(network: &Network) -> bool {
         Self::of(&network.labels) >= Some(Self::full(network.internal))

@@ -11,7 +11,7 @@ use weft_model::{
 
 use super::OWNER_LABEL;
 use crate::{
-    docker_mode::{DockerMode, GATEWAY_LABEL, SYNCED_LABEL},
+    docker_mode::DockerMode,
     request::{CreateService, Vip},
 };
 
@@ -24,10 +24,9 @@ pub fn of_network(network: &Network) -> Keys {
     let mut network = network.clone();
     let docker = DockerMode::is_full(&network) && !network.driver.is_local();
     if docker {
-        network.labels.retain(|key, _| ![SYNCED_LABEL, GATEWAY_LABEL].contains(&key.as_str()));
+        DockerMode::unmark(&mut network.labels);
     }
-    // A restored transient network must not be created in Docker before Compose creates it.
-    of_definition(&network).unless_default("docker", docker && !network.options.transient)
+    of_definition(&network).unless_default("docker", docker)
 }
 
 pub(super) fn of_definition(network: &Network) -> Keys {

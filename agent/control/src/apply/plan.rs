@@ -200,9 +200,20 @@ impl<'a> Planner<'a> {
                     Ok(network) => network,
                     Err(refusal) => return self.problems.push(refused(&entry.place, &refusal)),
                 };
+                // Compose creates a transient network in Docker itself, so `docker` must become
+                // the setting, which gives it only the gateway.
+                let is_setting =
+                    network.options.transient && entry.place.keys.contains_key("docker");
+                if is_setting {
+                    DockerMode::unmark(&mut request.labels);
+                }
+                let created = Network { labels: request.labels.clone(), ..network };
                 let step = Step::new(name, line, Change::CreateNetwork(request));
                 self.steps.push((Phase::Networks, step));
-                network
+                if is_setting {
+                    self.docker(entry, &created);
+                }
+                created
             }
         };
         self.settings(entry, existing);

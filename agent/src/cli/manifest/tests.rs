@@ -224,6 +224,13 @@ fn docker_key_switches_an_existing_network() {
 }
 
 #[test]
+fn restored_transient_network_gets_the_gateway_as_a_setting() {
+    let file = "[network.app]\nopt = 'transient'\ndocker = true";
+    let steps = outcome(file, &cluster("[network.other]", None));
+    assert_starts(&steps, &["create network app", "update network app: docker"]);
+}
+
+#[test]
 fn ports_are_released_first_and_access_never_widens_on_the_way() {
     let before = r#"[network.app]
 label-ports = "90"

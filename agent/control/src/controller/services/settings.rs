@@ -74,7 +74,11 @@ impl Controller {
             ));
         }
         let docker = mode.map(|mode| mode.min(DockerMode::full(network.internal)));
-        let docker = docker.filter(|mode| Some(*mode) > DockerMode::of(&network.labels));
+        // Unlike the labels, the gateway setting also applies to Docker networks that users created.
+        let is_new = |mode: &DockerMode| {
+            *mode == DockerMode::Gateway || DockerMode::of(&network.labels).is_none()
+        };
+        let docker = docker.filter(is_new);
         let settings = StoredSettings { docker, ..self.settings(network.id) };
         self.write_settings(&network, &settings, vec![Field::Docker])
     }

@@ -84,13 +84,28 @@ fn docker_mode_suits_the_network() {
 fn old_node_blocks_the_docker_setting_but_not_the_labels() {
     let mut hosts = Hosts::new(1);
     let labels = json!({"weft.docker": "true", "weft.docker.gateway": "true"});
-    hosts.create_network(1, json!({"name": "fixed", "labels": labels}));
+    let fixed = hosts.create_network(1, json!({"name": "fixed", "labels": labels}));
+    hosts.ask(1, set_docker("fixed", Some(Gateway))).unwrap();
+    assert_eq!(hosts.cluster(1).docker_setting(fixed), Some(Gateway));
     hosts.create_network(1, json!({"name": "app"}));
     hosts.old.insert(2);
     hosts.start(2);
+    hosts.create_network(1, json!({"name": "later", "labels": labels}));
     assert!(hosts.ask(1, set_docker("app", Some(Gateway))).unwrap_err().message.contains("h2"));
-    hosts.ask(1, set_docker("fixed", Some(Gateway))).unwrap();
     assert!(hosts.ask(1, set_docker("fixed", None)).unwrap_err().message.contains("definition"));
+}
+
+#[test]
+fn taken_name_suggests_docker_only_for_the_same_network() {
+    let mut hosts = Hosts::new(1);
+    hosts.create_network(1, json!({"name": "app"}));
+    for encrypted in [false, true] {
+        let request =
+            json!({"name": "app", "labels": {"weft.docker": "true"}, "encrypted": encrypted});
+        let request = Request::CreateNetwork(serde_json::from_value(request).unwrap());
+        let message = hosts.ask(1, request).unwrap_err().message;
+        assert_eq!(message.contains("update app --docker"), !encrypted, "{message}");
+    }
 }
 
 pub(super) fn set_docker(network: &str, mode: Option<DockerMode>) -> Request {

@@ -102,7 +102,7 @@ fn taken_name_suggests_docker_only_for_the_same_network() {
     for encrypted in [false, true] {
         let request =
             json!({"name": "app", "labels": {"weft.docker": "true"}, "encrypted": encrypted});
-        let request = Request::CreateNetwork(serde_json::from_value(request).unwrap());
+        let request = Request::CreateNetwork(from_value(request).unwrap());
         let message = hosts.ask(1, request).unwrap_err().message;
         assert_eq!(message.contains("update app --docker"), !encrypted, "{message}");
     }

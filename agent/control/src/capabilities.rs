@@ -226,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn release_0ab3e75_allows_policies() {
+    fn release_0_1_0_allows_policies() {
         let cluster = with_old_node(2).change_node(2, |node| node.interface_mtu = Some(1500));
         assert_eq!(require(&cluster.build(), [Capability::Policies]), Ok(()));
     }
@@ -313,7 +313,7 @@ mod tests {
         }
     }
 
-    /// Returns a cluster of node 1 and a node `n` that runs 403a2cd.
+    /// Returns a cluster of node 1 and a node `n` that runs the first 0.1.0 build.
     fn with_old_node(n: u8) -> Builder {
         let cluster = Builder::default().node(1).node(n);
         cluster.change_node(n, |node| node.capabilities = Capabilities::default())

@@ -77,7 +77,7 @@ impl StateFile {
     }
 }
 
-/// Copies the files that release 403a2cd cannot read after the migration to `rollback/`.
+/// Copies the files that the first 0.1.0 build cannot read after the migration to `rollback/`.
 fn save_for_rollback(state_dir: &Path) -> Result<(), StateFileError> {
     let copies = state_dir.join("rollback");
     create_directory(&copies)

@@ -63,7 +63,7 @@ fn losses(directory: &Path) -> anyhow::Result<Vec<String>> {
                 for envelope in ["version", "checksum"] {
                     state[envelope] = stored[envelope].clone();
                 }
-                // Release 403a2cd stored removed networks as a list, without timestamps.
+                // The first 0.1.0 build stored removed networks as a list, without timestamps.
                 if let (Some(_), Some(ids)) =
                     (stored["removed"].as_array(), state["removed"].as_object())
                 {

@@ -89,7 +89,7 @@ capabilities! {
     DomainPolicies = "domain-policies", "policies with --to-domain";
 }
 
-/// The capabilities of release 0ab3e75, which advertises none. Never extend this list.
+/// The capabilities of the second 0.1.0 build, which advertises none. Never extend this list.
 const IMPLIED: [Capability; 6] = [
     Capability::Policies,
     Capability::Membership,
@@ -142,7 +142,7 @@ impl<'de> Deserialize<'de> for Capabilities {
 impl Node {
     /// Returns whether the node's agent implements `capability`.
     ///
-    /// Releases 403a2cd and 0ab3e75 both report version 0.1.0 and advertise nothing. Only 0ab3e75
+    /// The two builds of 0.1.0 report the same version and advertise nothing. Only the second
     /// publishes `interface_mtu`, so that field distinguishes them.
     pub fn supports(&self, capability: Capability) -> bool {
         if self.capabilities.is_empty() {
@@ -158,12 +158,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn release_403a2cd_supports_nothing() {
+    fn first_build_supports_nothing() {
         assert_eq!(supported(""), []);
     }
 
     #[test]
-    fn release_0ab3e75_has_implied_capabilities() {
+    fn release_0_1_0_has_implied_capabilities() {
         assert_eq!(supported(r#","interface_mtu":1500"#), IMPLIED);
     }
 

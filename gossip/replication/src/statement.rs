@@ -393,7 +393,7 @@ pub(crate) enum Exchange {
     Digest {
         count: usize,
         sum: u64,
-        /// The same sum for the member list. Release 0ab3e75 neither sends nor reads this field.
+        /// The same sum for the member list. Release 0.1.0 neither sends nor reads this field.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         list: Option<u64>,
     },

@@ -20,7 +20,7 @@ use super::RETRY;
 use crate::api::findings::{Reporter, unwritable};
 
 const DECISIONS: &str = "identity/statements.json";
-/// The member list has its own file, because release 0ab3e75 would send its entries to peers as
+/// The member list has its own file, because release 0.1.0 would send its entries to peers as
 /// decisions. The file also holds the undone removals, which older releases ignore there.
 const ENTRIES: &str = "identity/members.json";
 

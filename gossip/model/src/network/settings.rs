@@ -1,7 +1,7 @@
 //! The settings of a network that can change after it is created.
 //!
 //! They are replicated as a service record with a reserved name, so revisions, keepers and
-//! tombstones apply to them unchanged. Release 0ab3e75 preserves that record as a service without
+//! tombstones apply to them unchanged. Release 0.1.0 preserves that record as a service without
 //! addresses, ports or backends.
 
 use std::{collections::BTreeSet, fmt, num::NonZeroU16, str::FromStr};

@@ -1,6 +1,6 @@
 //! The encoding of a policy in gossip records and on disk.
 //!
-//! Release 0ab3e75 drops unknown fields when it replicates a record, and would enforce what is left
+//! Release 0.1.0 drops unknown fields when it replicates a record, and would enforce what is left
 //! of an egress or audit policy between containers. These settings are therefore stored as reserved
 //! labels of the `to` selector. That release preserves them, and finds no matching destination.
 //!

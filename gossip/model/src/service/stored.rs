@@ -1,6 +1,6 @@
 //! The encoding of a service in gossip records and on disk.
 //!
-//! Release 0ab3e75 ignores `allow_from`, and would open a restricted port to all clients. Such ports
+//! Release 0.1.0 ignores `allow_from`, and would open a restricted port to all clients. Such ports
 //! are therefore left out of `published` and stored in reserved labels. That release keeps them
 //! closed, and preserves the labels when it replicates the record. The backend preference is a
 //! reserved label too, because that release would drop a new field. Port ranges are

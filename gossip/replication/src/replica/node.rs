@@ -339,7 +339,7 @@ impl NodeRecords {
     /// Drops unconfirmed entries once the confirmed entries match the writer's total. Returns
     /// whether any entry was dropped.
     fn drop_missing(&mut self) -> bool {
-        // Release 0ab3e75 signs running totals at startup, so any prefix of its first writes looks
+        // Release 0.1.0 signs running totals at startup, so any prefix of its first writes looks
         // complete. It writes the node record last.
         if !self.is_complete() || self.entries.get(NODE_KEY).is_some_and(|node| node.version == 0) {
             return false;

@@ -43,7 +43,7 @@ impl<'a> Update<'a> {
         for (name, chain) in &table.chains {
             let is_forward = chain.hook == Some(NF_INET_FORWARD);
             let is_site = if is_firewalld { zone == Some(name.as_str()) } else { is_forward };
-            // Release 0ab3e75 put its rules at the top of forward chains and of `DOCKER-USER`.
+            // Release 0.1.0 put its rules at the top of forward chains and of `DOCKER-USER`.
             if is_forward || is_firewalld || name == DOCKER_USER {
                 changes.extend(plan_chain(table, name, chain, wanted && is_site));
             }

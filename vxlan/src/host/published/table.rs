@@ -141,7 +141,7 @@ fn decode(
         Some(protocol) => address(family, key).map(|(ip, rest)| (Some(ip), protocol, rest))?,
         None => (None, protocol_of(*key.first()?)?, key.get(4..)?),
     };
-    // Keys of release 0ab3e75 can be longer.
+    // Keys of release 0.1.0 can be longer.
     let &[high, low, _, _] = rest else { return None };
     let port = HostPort { ip, family, protocol, port: u16::from_be_bytes([high, low]) };
     let (to, rest) = address(family, value)?;

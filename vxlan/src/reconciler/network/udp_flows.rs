@@ -118,7 +118,7 @@ impl NetworkKernel {
         Ok(())
     }
 
-    /// Copies the IPv6 flows that release 0ab3e75 tracked into their current set. Must run before
+    /// Copies the IPv6 flows that release 0.1.0 tracked into their current set. Must run before
     /// the reload that deletes the old set.
     pub(super) fn convert_released_flows(
         &mut self,

@@ -102,7 +102,7 @@ pub(crate) const SETS: [[SetId; 2]; 2] = [[FLOWS[0], ANSWERS[0]], [FLOWS[1], ANS
 /// The endpoint that the flows of each address belong to. No rule uses these maps: they tell a
 /// restarted agent which addresses changed owner while it was stopped.
 pub(crate) const OWNERS: [SetId; 2] = [(BRIDGE_TABLE, "owners4"), (BRIDGE_TABLE, "owners6")];
-/// The IPv6 set of release 0ab3e75, whose keys hold only the low 4 bytes of each address.
+/// The IPv6 set of release 0.1.0, whose keys hold only the low 4 bytes of each address.
 pub(crate) const RELEASED_ANSWERS6: SetId = (BRIDGE_TABLE, "answers6");
 /// The size and idle timeout of the sets. The timeout matches conntrack's for UDP streams.
 const LIMITS: &str = "flags dynamic,timeout\n\t\ttimeout 2m\n\t\tsize 65536";

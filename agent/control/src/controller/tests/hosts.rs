@@ -21,7 +21,7 @@ pub(super) struct Hosts {
     removed: BTreeSet<NodeId>,
     /// The last records of the hosts that are up without an agent.
     stopped: BTreeMap<NodeId, Arc<Member>>,
-    /// The hosts that advertise the capabilities of release 0ab3e75.
+    /// The hosts that advertise the capabilities of release 0.1.0.
     pub(super) old: BTreeSet<u8>,
     /// Selects writes to refuse, in addition to those that exceed the size limit.
     pub(super) refuses: fn(Key) -> bool,

@@ -25,8 +25,8 @@ use crate::{
 /// signed by its writer, has a version that increases within the incarnation, and carries a
 /// [`Total`] of all live records that reveals omissions.
 ///
-/// Agents up to version 0.1 do not sign. Their records are accepted only over a direct connection
-/// from the writer, and only while [`ACCEPT_UNSIGNED`] is set.
+/// The first 0.1.0 build does not sign. Its records are accepted only over a direct connection from
+/// the writer.
 #[derive(Debug)]
 pub(super) struct NodeRecords {
     node: NodeId,
@@ -120,9 +120,6 @@ impl NodeRecords {
         now: Instant,
     ) -> ApplyResult {
         if Signed::read(&value.key, &value.text).is_none() {
-            if !ACCEPT_UNSIGNED {
-                return ApplyResult { changed: false, forged: 1 };
-            }
             let header = peek(&value.text);
             return ApplyResult { changed: self.set(value, header, now), forged: 0 };
         }
@@ -146,8 +143,7 @@ impl NodeRecords {
         now: Instant,
     ) -> ApplyResult {
         if !is_signed(delta.incarnation.number) {
-            let accepted = own && ACCEPT_UNSIGNED;
-            return ApplyResult { changed: accepted && self.apply_unsigned(delta, now), forged: 0 };
+            return ApplyResult { changed: own && self.apply_unsigned(delta, now), forged: 0 };
         }
         let mut applied = ApplyResult::default();
         if delta.from > self.version {
@@ -558,12 +554,6 @@ impl Entry {
         Usage::of(key, &self.text, record)
     }
 }
-
-/// Whether this build accepts unsigned records. True for versions before 0.3.
-const ACCEPT_UNSIGNED: bool = {
-    let (major, minor) = (env!("CARGO_PKG_VERSION_MAJOR"), env!("CARGO_PKG_VERSION_MINOR"));
-    matches!((major.as_bytes(), minor.as_bytes()), (b"0", b"1" | b"2"))
-};
 
 const NODE_KEY: &str = "node";
 const MAX_REFETCHES: u8 = 3;

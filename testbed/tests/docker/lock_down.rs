@@ -103,8 +103,9 @@ fn compose_application_is_locked_down_from_its_flows() -> anyhow::Result<()> {
     lab.wait_all_alive(TIMEOUT)?;
     shop.serves().context("after restarting the agents")?;
 
+    let app = replica(&dockers[0], "app")?;
     dockers[2].compose("blog", &shop.dir, "up -d app")?;
-    ensure!(dockers[0].sh("shop-app-1", "getent hosts other.example.com").is_err());
+    ensure!(dockers[0].sh(&app, "getent hosts other.example.com").is_err());
     eventually(TIMEOUT, "the other project and the other domain are denied", || {
         lists(host, "flows --denied", "app.blog db.shop 5432/tcp denied")?;
         lists(host, "flows --denied", "app.shop other.example.com dns denied")
@@ -113,11 +114,11 @@ fn compose_application_is_locked_down_from_its_flows() -> anyhow::Result<()> {
     ensure!(allowed(&text) == expected && !text.contains("No flow was seen"), "{text}");
     ensure!(apply("--prune")? == "no changes");
 
-    let trace = host.weft("trace shop-app-1 other.example.com:80")?.stdout;
+    let trace = host.weft(&format!("trace {app} other.example.com:80"))?.stdout;
     let remedy = trace.split('`').find_map(|text| text.strip_prefix("weft policy "));
     host.weft(&format!("policy {}", remedy.context(trace.clone())?))?.ok()?;
     eventually(TIMEOUT, "the remedy admits the domain", || {
-        dockers[0].sh("shop-app-1", "timeout 2 wget -qO- http://other.example.com/")
+        dockers[0].sh(&app, "timeout 2 wget -qO- http://other.example.com/")
     })?;
     lab.finish();
     Ok(())
@@ -143,10 +144,11 @@ impl<'a> Shop<'a> {
         for (docker, services) in [(two, "db"), (two, "app"), (one, "app proxy")] {
             docker.compose("shop", &self.dir, &format!("up -d --force-recreate {services}"))?;
         }
-        let apps = [one.address("shop-app-1", "appnet")?, two.address("shop-app-1", "appnet")?];
-        one.finds("shop-proxy-1", "app", &apps)?;
+        let address = |docker: &Docker| docker.address(&replica(docker, "app")?, "appnet");
+        let (apps, db) = ([address(one)?, address(two)?], replica(two, "db")?);
+        one.finds(&replica(one, "proxy")?, "app", &apps)?;
         eventually(TIMEOUT, "both replicas have connected to the database", || {
-            let sockets = two.sh("shop-db-1", "ss -Htn state established sport = :5432")?;
+            let sockets = two.sh(&db, "ss -Htn state established sport = :5432")?;
             ensure!(apps.iter().all(|ip| sockets.contains(&format!("{ip}"))), "{sockets}");
             Ok(())
         })
@@ -157,13 +159,18 @@ impl<'a> Shop<'a> {
         let url = format!("http://{}:8080/cgi-bin/page", self.lab.host(1).address());
         let mut pages = vec![self.lab.underlay_sh(&format!("timeout 60 busybox wget -qO- {url}"))?];
         for docker in &self.dockers[..2] {
-            pages.push(docker.sh("shop-app-1", "timeout 60 /tmp/cgi-bin/page")?);
+            pages.push(docker.sh(&replica(docker, "app")?, "timeout 60 /tmp/cgi-bin/page")?);
         }
         ensure!(pages.iter().all(|page| page.split_whitespace().eq(["row", "api"])), "{pages:?}");
         let job = self.dockers[2].compose("shop", &self.dir, "run --rm -T job")?;
         ensure!(job.split_whitespace().eq(["dump", "api"]), "{job}");
         Ok(())
     }
+}
+
+/// Returns the name of a host's container for `service`. Compose 1 and 2 name it differently.
+fn replica(docker: &Docker, service: &str) -> anyhow::Result<String> {
+    docker.run(&format!("ps --filter name=shop.{service}.1 --format {{{{.Names}}}}"))
 }
 
 /// Runs the hosts' DNS server, which returns another address for every query, and a web server on

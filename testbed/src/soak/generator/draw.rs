@@ -305,23 +305,28 @@ impl Draw<'_> {
     fn policy(&mut self) -> Policy {
         let action = self.pick(&[Action::Deny, Action::Deny, Action::Allow]);
         let all = vec!["0.0.0.0/0".to_owned(), "::/0".to_owned()];
-        let ranges = [vec![format!("{}/32", OUTSIDE[0])], all.clone(), all];
-        let is_egress = self.chance(if action == Action::Allow { 50 } else { 30 });
-        // The previous release has no domain policies.
-        let can_have_domain =
-            is_egress && action == Action::Allow && self.setup.previous.is_empty();
-        let has_domain = can_have_domain && self.chance(80);
-        let to_domain = Vec::from_iter(has_domain.then(|| self.pick(&DOMAINS).to_owned()));
-        let to_cidr = if is_egress && !has_domain { self.pick(&ranges) } else { Vec::new() };
+        let ranges = [vec![format!("{}/32", OUTSIDE[0])], all.clone()];
+        let to_cidr = if self.chance(20) { self.pick(&ranges) } else { Vec::new() };
         let protocol = self.pick(&[Protocol::Tcp, Protocol::Tcp, Protocol::Udp]);
-        Policy {
+        let policy = Policy {
             action,
             from: self.selector(),
-            to: if is_egress { Selector::default() } else { self.selector() },
+            to: if to_cidr.is_empty() { self.selector() } else { Selector::default() },
             to_cidr,
-            to_domain,
+            to_domain: Vec::new(),
             ports: Vec::from_iter(self.chance(33).then_some(PolicyPort { protocol, port: 80 })),
             audit: action == Action::Deny && self.chance(10),
+        };
+        // Some policies become halves of a lockdown by domain, which the previous release lacks. A
+        // copy of the generator decides, so that a seed's other steps do not depend on the choice.
+        let (choice, to) = (self.rng.clone().random_range(0..8), Selector::default());
+        match (action, DOMAINS.get(choice)) {
+            _ if !self.setup.previous.is_empty() => policy,
+            (Action::Allow, Some(domain)) => {
+                Policy { to, to_cidr: Vec::new(), to_domain: vec![(*domain).to_owned()], ..policy }
+            }
+            (Action::Deny, _) if choice < 2 => Policy { to, to_cidr: all, ..policy },
+            _ => policy,
         }
     }
 

@@ -196,8 +196,10 @@ fn restarting_agent_never_denies_existing_names() -> anyhow::Result<()> {
 
     // Resolver libraries retry after a timeout, so a missing response is acceptable during a
     // restart.
-    let (host, second) = (lab.host(1), resolver_of(&one)?);
+    let host = lab.host(1);
     for _ in 0..2 {
+        // A used socket could still hold a late denial from the previous agent.
+        let second = resolver_of(&one)?;
         std::thread::scope(|scope| {
             let restart = scope.spawn(|| {
                 host.stop_agent(Stop::Killed)?;
@@ -244,7 +246,7 @@ fn restarting_agent_never_denies_existing_names() -> anyhow::Result<()> {
     }
     // A slow machine can only lengthen this span.
     ensure!(started.elapsed() > Duration::from_secs(5), "the saved records expired early");
-    is_denied(&second, "new.weft.internal")?;
+    is_denied(&resolver_of(&one)?, "new.weft.internal")?;
     report("isolated start until remote names expire", started.elapsed());
     lab.mend(1)?;
     for (name, ip) in known {

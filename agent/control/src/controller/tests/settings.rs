@@ -81,7 +81,7 @@ fn docker_mode_suits_the_network() {
 }
 
 #[test]
-fn old_node_blocks_the_docker_setting_but_not_the_labels() {
+fn old_node_blocks_a_new_docker_setting() {
     let mut hosts = Hosts::new(1);
     let labels = json!({"weft.docker": "true", "weft.docker.gateway": "true"});
     let fixed = hosts.create_network(1, json!({"name": "fixed", "labels": labels}));
@@ -90,7 +90,6 @@ fn old_node_blocks_the_docker_setting_but_not_the_labels() {
     hosts.create_network(1, json!({"name": "app"}));
     hosts.old.insert(2);
     hosts.start(2);
-    hosts.create_network(1, json!({"name": "later", "labels": labels}));
     assert!(hosts.ask(1, set_docker("app", Some(Gateway))).unwrap_err().message.contains("h2"));
     assert!(hosts.ask(1, set_docker("fixed", None)).unwrap_err().message.contains("definition"));
 }

@@ -138,7 +138,13 @@ fn define_as(
         let Network { name, id, .. } = &**network;
         let has_docker = DockerMode::of(&cluster.with_docker_labels(network).labels);
         let wanted = DockerMode::of(&request.labels).min(Some(DockerMode::full(network.internal)));
-        let is_same = !network.driver.is_local() && crate::apply::describes(request, network);
+        // The update would drop any other option of the request.
+        let mut labels = request.labels.clone();
+        DockerMode::unmark(&mut labels);
+        let is_same = !network.driver.is_local()
+            && (labels.is_empty() && request.options.is_empty() && request.subnets.is_empty())
+            && (network.encrypted || !request.encrypted)
+            && (network.internal || !request.internal);
         let remedy = if wanted > has_docker && is_same {
             format!("add it to Docker with `weft network update {name} --docker`")
         } else {

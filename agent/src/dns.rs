@@ -31,7 +31,7 @@ use crate::api::{
     types::FindingId,
 };
 
-const DNS_PORT: u16 = 53;
+pub(crate) const DNS_PORT: u16 = 53;
 
 /// The DNS listeners of all networks. Clones share the same listeners.
 #[derive(Clone)]

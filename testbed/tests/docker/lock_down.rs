@@ -87,7 +87,8 @@ fn compose_application_is_locked_down_from_its_flows() -> anyhow::Result<()> {
     let text = suggest()?;
     ensure!(allowed(&text) == expected && text.contains("No host's flows are missing"), "{text}");
     lists(host, "policy deny appnet --dry-run", "app.shop db.shop 5432/tcp denied")?;
-    ensure!(apply("--dry-run")?.contains("no flow that was observed"));
+    let preview = apply("--dry-run")?;
+    ensure!(preview.contains("no flow that was observed"), "{preview}\n{text}");
     apply("")?;
     for host in lab.hosts() {
         eventually(TIMEOUT, "the policies arrive", || lists(host, "policy ls", "0.0.0.0/0,::/0"))?;

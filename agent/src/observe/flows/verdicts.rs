@@ -14,7 +14,10 @@ use weft_vxlan::Verdict;
 
 use crate::{
     api::types::{Flow, FlowEnd, FlowEndKind, FlowVerdict, Observations, ObservedFlow},
-    dns::sandboxes::{DNS_LABEL, ENGINE_DNS_LABEL, resolvers},
+    dns::{
+        DNS_PORT,
+        sandboxes::{DNS_LABEL, ENGINE_DNS_LABEL, resolvers},
+    },
     labels::stable_selector,
 };
 
@@ -38,7 +41,7 @@ impl<'a> Containers<'a> {
 pub(super) fn judge(cluster: &Cluster, report: &mut Observations) {
     let containers = Containers::of(cluster, &report.exited);
     report.flows.retain(|it| {
-        !containers.at(&it.flow.source).is_some_and(|from| is_forwarded(from, &it.flow))
+        !containers.at(&it.flow.source).is_some_and(|from| is_forwarded(cluster, from, &it.flow))
     });
     let name = |endpoint| selector(cluster, endpoint).map(|it| it.to_string());
     for ObservedFlow {
@@ -76,12 +79,15 @@ pub(super) fn judge(cluster: &Cluster, report: &mut Observations) {
 
 /// Returns whether `flow` carried the queries that weft's DNS server forwards for `from`. They need no
 /// policy, because the agent sends them from the host once an egress policy exists.
-fn is_forwarded(from: &Endpoint, flow: &Flow) -> bool {
-    let mut servers =
-        [DNS_LABEL, ENGINE_DNS_LABEL].into_iter().flat_map(|key| resolvers(from, key));
+fn is_forwarded(cluster: &Cluster, from: &Endpoint, flow: &Flow) -> bool {
+    let own = [DNS_LABEL, ENGINE_DNS_LABEL].into_iter().flat_map(|key| resolvers(from, key));
+    // Older Docker releases also query the host's servers from inside the container.
+    let nodes = cluster.members().filter_map(|member| member.node.as_ref());
+    let of_host = nodes.filter(|node| node.name == flow.node).flat_map(|node| &node.resolvers);
+    let mut servers = own.map(|it| (it.ip(), it.port())).chain(of_host.map(|ip| (*ip, DNS_PORT)));
     flow.destination.kind == FlowEndKind::External
         && flow.verdict == FlowVerdict::Allowed
-        && servers.any(|it| (it.ip(), Some(it.port())) == (flow.destination.address, flow.port))
+        && servers.any(|(ip, port)| ip == flow.destination.address && Some(port) == flow.port)
 }
 
 /// Reduces a judged `report` to the flows that pass now, and that the policies of `after` deny.

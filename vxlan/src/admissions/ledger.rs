@@ -27,7 +27,7 @@ pub(super) struct Ledger {
     reserved: Reserved,
 }
 
-/// What the desired state lets DNS answers admit.
+/// The admissions that the desired state permits.
 #[derive(Debug)]
 pub(super) struct Permissions {
     grants: BTreeMap<u32, Vec<Grant>>,

@@ -44,7 +44,7 @@ pub(super) struct Attachment {
     pub(super) refusing: Option<Label>,
 }
 
-/// Where a container's queries for external names are sent from.
+/// The source and the servers of a container's queries for external names.
 #[derive(Debug, Default, Eq, PartialEq)]
 pub(super) enum Upstream {
     /// No egress policy selects the container, so its listener decides.

@@ -4,6 +4,7 @@
 //! unknown fields, so it would open a restricted port to all clients.
 
 use serde_json::Value;
+use weft_control::{capabilities::DOCKER_BINDING_LABEL, request::CreateNetwork};
 use weft_model::{Policy, Prefer, Publication};
 
 use super::Client;
@@ -33,6 +34,18 @@ async fn require(
         "the agent on this host does not support {option}; restart it with `systemctl restart \
          weft` to finish the upgrade"
     );
+    Ok(())
+}
+
+/// Fails if the agent would ignore the network's default address, and open its ports on all.
+pub(super) async fn require_for_network(
+    agent: &Client,
+    request: &CreateNetwork,
+) -> anyhow::Result<()> {
+    if request.labels.contains_key(DOCKER_BINDING_LABEL) {
+        // The release that added this route also added the label.
+        require_route(agent, "/v1/networks/{network}/docker", "host_binding_ipv4").await?;
+    }
     Ok(())
 }
 

@@ -181,7 +181,9 @@ impl Create {
         out: &mut Output<'_>,
     ) -> anyhow::Result<()> {
         let update = self.settings.request(agent).await?;
-        let mut created: NetworkStatus = agent.post(path, &self.into_request()?).await?;
+        let request = self.into_request()?;
+        super::agent_support::require_for_network(agent, &request).await?;
+        let mut created: NetworkStatus = agent.post(path, &request).await?;
         if let Some(update) = update {
             let (id, name) = (created.network.id, &created.network.name);
             let context = format!("network {name} was created, but its settings were not applied");

@@ -9,7 +9,10 @@ use crate::{
 
 pub(in crate::cli) async fn send(change: &Change, agent: &Client) -> anyhow::Result<()> {
     let response: Result<serde::de::IgnoredAny, _> = match change {
-        Change::CreateNetwork(request) => agent.post("/v1/networks", request).await,
+        Change::CreateNetwork(request) => {
+            agent_support::require_for_network(agent, request).await?;
+            agent.post("/v1/networks", request).await
+        }
         Change::UpdateNetwork { network, update } => {
             agent.patch(&format!("/v1/networks/{network}"), update).await
         }

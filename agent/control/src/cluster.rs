@@ -217,6 +217,13 @@ impl Cluster {
         self.removed.contains(&id)
     }
 
+    /// Returns whether no member defines the network. That is certain only with every member's
+    /// records.
+    #[doc(hidden)]
+    pub fn is_undefined(&self, id: NetworkId) -> bool {
+        self.network(id).is_none() && self.listed_nodes().all(|node| self.node(node).is_some())
+    }
+
     pub(crate) fn removed_networks(&self) -> impl Iterator<Item = NetworkId> {
         self.removed.iter().copied()
     }

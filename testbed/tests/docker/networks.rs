@@ -112,6 +112,54 @@ fn network_lifetime_follows_docker_daemons() -> anyhow::Result<()> {
 }
 
 #[test]
+fn docker_follows_the_removal_of_a_synced_network() -> anyhow::Result<()> {
+    let (lab, [one, two], mut clock) = with_clock()?;
+    let lists = |docker: &Docker, names: &str| {
+        eventually(TIMEOUT, &format!("Docker lists {names:?}"), || {
+            let listed = docker.run("network ls --filter driver=weft --format {{.Name}}")?;
+            ensure!(listed.replace('\n', " ") == names, "{listed}");
+            Ok(())
+        })
+    };
+    let weft = |args: &str| lab.host(1).weft(args)?.ok();
+    // A user's Docker network under another name does not stand in for the synced one.
+    weft("network create app")?;
+    one.create_network("-o weft.network=app project")?;
+    weft("network update app --docker")?;
+    weft("network create old --docker")?;
+    lists(&one, "app old project")?;
+    lists(&two, "app old")?;
+    one.container("web", "--network project")?;
+    one.container("client", "--network app")?;
+    one.reaches("client", "web")?;
+    one.run("rm -f web client")?;
+
+    // The tombstones expire before Docker on h2 returns.
+    two.stop_daemon("TERM")?;
+    weft("network rm app old --force")?;
+    lists(&one, "")?;
+    clock.advance(Duration::from_secs(90))?;
+    let new = weft("network create app --docker --encrypted")?;
+    eventually(TIMEOUT, "h2 has the new network, and the tombstones have expired", || {
+        lab.host(2).weft(&format!("network inspect {new}"))?.ok()?;
+        for host in lab.hosts() {
+            let state = std::fs::read(host.dir().join("lib/weft/state.json"))?;
+            let removed = &serde_json::from_slice::<serde_json::Value>(&state)?["removed"];
+            ensure!(removed.as_object().is_some_and(|it| it.is_empty()), "{removed}");
+        }
+        Ok(())
+    })?;
+    two.start_daemon(&[])?;
+    lists(&two, "app")?;
+    two.container("web", "--network app")?;
+    one.container("client", "--network app")?;
+    one.reaches("client", "web")?;
+    weft("status --all --wait 60s")?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
 fn docker_gwbridge_avoids_cluster_subnets() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };

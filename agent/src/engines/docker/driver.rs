@@ -57,7 +57,7 @@ pub(super) struct Driver {
     unusable: Mutex<BTreeMap<EngineId, Reporter>>,
     /// Findings for synced networks that the local Docker daemon failed to create or remove.
     pub(super) unsynced: Reporter,
-    /// Docker networks with other drivers, cached to detect name conflicts with weft networks.
+    /// Docker's networks, cached to detect name conflicts with weft networks.
     pub(super) listed: Mutex<DockerNetworks>,
     lookup_order: Mutex<LookupOrder>,
     /// Serialises finding or creating a weft network, because Docker's calls run concurrently.

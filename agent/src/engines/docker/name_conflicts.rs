@@ -22,15 +22,22 @@ pub(super) struct DockerNetworks {
     foreign: Vec<NetworkInspect>,
     /// The weft networks that are bound to a local Docker network, under any name.
     pub(super) bound: BTreeSet<NetworkId>,
+    /// The weft networks that Docker has only under other names.
+    pub(super) renamed: BTreeSet<Label>,
     pub(super) findings: Reporter,
 }
 
 impl DockerNetworks {
-    /// Replaces the cached Docker networks, ignoring built-in networks and weft's own.
-    pub(super) fn update(&mut self, mut networks: Vec<NetworkInspect>) {
-        networks
-            .retain(|network| !is_weft_driver(&network.driver) && !is_predefined(&network.name));
-        self.foreign = networks;
+    /// Replaces the cached Docker networks, ignoring built-in networks.
+    pub(super) fn update(&mut self, networks: Vec<NetworkInspect>) {
+        let networks = networks.into_iter().filter(|network| !is_predefined(&network.name));
+        let (own, foreign): (Vec<_>, _) = networks.partition(|it| is_weft_driver(&it.driver));
+        let joined = own.iter().filter_map(|network| network.options.get("weft.network"));
+        self.renamed = joined.map(|name| Label::standing_for(name)).collect();
+        for network in &own {
+            self.renamed.remove(&Label::standing_for(&network.name));
+        }
+        self.foreign = foreign;
     }
 
     /// Returns a finding for each Docker network that has the name of an unbound weft network.

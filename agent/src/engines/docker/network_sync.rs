@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::PoisonError,
+    sync::{Arc, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -16,6 +16,7 @@ use super::{
     desired::{address, needs_gateway, switch},
     driver::Driver,
     identifiers::{BINDING_OPTION, DOCKER_LABEL, GATEWAY_OPTION, PLUGIN},
+    name_conflicts::DockerNetworks,
     pools,
     protocol::EngineId,
     registry::DockerNetwork,
@@ -25,7 +26,7 @@ use crate::api::{
     types::{CreateNetwork, FindingId},
 };
 use weft_control::{
-    apply,
+    Snapshot, apply,
     capabilities::{DOCKER_BINDING_LABEL, DOCKER_GATEWAY_LABEL},
     cluster::Cluster,
     docker_mode::DockerMode,
@@ -46,8 +47,8 @@ pub(super) fn synced_networks(cluster: &Cluster) -> BTreeSet<NetworkId> {
 pub(super) struct Refused {
     creations: BTreeMap<NetworkId, Found>,
     removals: BTreeMap<EngineId, Found>,
-    /// Whether the cached list of Docker networks with other drivers is current.
-    foreign_listed: bool,
+    /// Whether the cached list of Docker networks is current.
+    is_listed: bool,
 }
 
 impl Driver {
@@ -117,53 +118,63 @@ impl Driver {
     pub(super) async fn sync_networks(&self, refused: &mut Refused) {
         let snapshot = self.snapshot();
         let cluster = &snapshot.cluster;
+        if !refused.is_listed {
+            refused.is_listed = self.list_networks().await;
+        }
+        self.adopt_switched(cluster).await;
+        // A removal may free the name of a new network.
+        self.remove_ended(&snapshot, refused).await;
+
         let bound = self.bound().await;
-        let due: BTreeSet<NetworkId> =
-            synced_networks(cluster).difference(&bound).copied().collect();
-        for id in &due {
-            if refused.creations.contains_key(id) {
+        let mut due = synced_networks(cluster);
+        due.retain(|id| {
+            let is_renamed = |network: &Arc<Network>| self.listed().renamed.contains(&network.name);
+            !bound.contains(id) || cluster.network(*id).is_some_and(is_renamed)
+        });
+        refused.creations.retain(|id, _| due.contains(id));
+        for network in due.iter().filter_map(|id| cluster.network(*id)) {
+            if refused.creations.contains_key(&network.id) {
                 continue;
             }
-            let Some(network) = cluster.network(*id) else { continue };
             match self.client.create_network(&creation(network)).await {
-                Ok(()) => tracing::info!(network = %network.name, "created Docker network"),
+                Ok(()) => {
+                    self.listed().renamed.remove(&network.name);
+                    tracing::info!(network = %network.name, "created Docker network");
+                }
                 Err(error) => {
-                    refused.creations.insert(*id, creation_finding(network, &error));
+                    refused.creations.insert(network.id, creation_finding(network, &error));
                     tracing::warn!(network = %network.name, error = %Chain(&error), "failed to create Docker network");
                 }
             }
         }
-        self.adopt_switched(cluster).await;
-        let ended: Vec<EngineId> = self
-            .registry
-            .read(|known| {
-                let made = known.networks.iter().filter(|(_, docker)| docker.wanted.synced);
-                made.filter(|(_, docker)| docker.network.is_some_and(|id| cluster.is_removed(id)))
-                    .map(|(id, _)| id.clone())
-                    .collect()
-            })
-            .await;
-        for id in &ended {
-            if refused.removals.contains_key(id) {
+        self.listed().bound = bound;
+        let findings = refused.creations.values().chain(refused.removals.values());
+        self.unsynced.set(findings.cloned());
+        self.report_name_conflicts();
+    }
+
+    /// Removes the synced Docker networks whose weft network was removed.
+    async fn remove_ended(&self, snapshot: &Snapshot, refused: &mut Refused) {
+        let Snapshot { cluster, warming_up, .. } = snapshot;
+        // The tombstone may have expired while Docker or the agent was stopped.
+        let has_ended = |id| cluster.is_removed(id) || !warming_up && cluster.is_undefined(id);
+        let known = self.registry.current();
+        let synced = known.networks.iter().filter(|(_, docker)| docker.wanted.synced);
+        let ended = synced.filter(|(_, docker)| docker.network.is_some_and(has_ended));
+        let ended: Vec<EngineId> = ended.map(|(id, _)| id.clone()).collect();
+        refused.removals.retain(|id, _| ended.contains(id));
+        for id in ended {
+            if refused.removals.contains_key(&id) {
                 continue;
             }
             match self.client.remove_network(id.as_str()).await {
                 Ok(()) => tracing::info!(network = %id, "removed Docker network"),
                 Err(error) => {
-                    refused.removals.insert(id.clone(), removal_finding(id, &error));
                     tracing::warn!(network = %id, error = %Chain(&error), "failed to remove Docker network");
+                    refused.removals.insert(id.clone(), removal_finding(&id, &error));
                 }
             }
         }
-        refused.creations.retain(|id, _| due.contains(id));
-        refused.removals.retain(|id, _| ended.contains(id));
-        if !refused.foreign_listed {
-            refused.foreign_listed = self.list_foreign_networks().await;
-        }
-        self.listed.lock().unwrap_or_else(PoisonError::into_inner).bound = bound;
-        let findings = refused.creations.values().chain(refused.removals.values());
-        self.unsynced.set(findings.cloned());
-        self.report_name_conflicts();
     }
 
     /// Marks the Docker networks that users created for a network that has since been added to
@@ -189,15 +200,19 @@ impl Driver {
     }
 
     pub(super) fn report_name_conflicts(&self) {
-        let listed = self.listed.lock().unwrap_or_else(PoisonError::into_inner);
+        let listed = self.listed();
         listed.findings.set(listed.conflicts(&self.snapshot().cluster));
     }
 
-    /// Refreshes the list of Docker networks with other drivers. Returns whether Docker responded.
-    async fn list_foreign_networks(&self) -> bool {
+    fn listed(&self) -> MutexGuard<'_, DockerNetworks> {
+        self.listed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Refreshes the list of Docker networks. Returns whether Docker responded.
+    async fn list_networks(&self) -> bool {
         match self.client.networks().await {
             Ok(networks) => {
-                self.listed.lock().unwrap_or_else(PoisonError::into_inner).update(networks);
+                self.listed().update(networks);
                 true
             }
             Err(error) => {

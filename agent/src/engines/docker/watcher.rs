@@ -190,13 +190,10 @@ impl Watcher {
         let is_member = self.driver.inventory.borrow().root(id) != id;
         match (event.kind.as_str(), event.action.as_str()) {
             ("network", "create" | "destroy") => {
-                let is_plain = attribute("type").is_none_or(|driver| !is_weft_driver(&driver));
-                if is_plain {
-                    // The change may have taken or freed the name of a weft network, so retry
-                    // rejected operations.
-                    self.failed.refused = Refused::default();
-                }
-                return is_plain || event.action == "create";
+                // The change may have taken or freed the name of a weft network, so retry rejected
+                // operations.
+                self.failed.refused = Refused::default();
+                return true;
             }
             ("network", "connect")
                 if attribute("type").is_some_and(|driver| is_weft_driver(&driver)) =>

@@ -51,10 +51,15 @@ pub(super) fn bypass(
     let other_networks = "disconnect the container from its other networks, or give those \
                           that are weft networks the same deny and allow policies";
     let remedy = if has_gateway_bridge {
-        format!(
-            "the container's egress uses docker_gwbridge; run `weft network update {network} \
-             --docker` to make weft the gateway, then restart the container; also {other_networks}"
-        )
+        let switch = if cluster.has_swarm_tasks(endpoint.network) {
+            "create the Swarm network again with `-o weft.gateway=true`".to_owned()
+        } else {
+            format!(
+                "run `weft network update {network} --docker` to make weft the gateway, then \
+                 restart the container"
+            )
+        };
+        format!("the container's egress uses docker_gwbridge; {switch}; also {other_networks}")
     } else {
         other_networks.to_owned()
     };

@@ -22,7 +22,8 @@ fn swarm_runs_containers_and_services() -> anyhow::Result<()> {
 
 fn network_spans_all_nodes(lab: &Lab, dockers: &[Docker]) -> anyhow::Result<()> {
     let [one, two] = dockers else { unreachable!() };
-    one.run("network create -d weft-swarm:latest --attachable --subnet 10.85.0.0/24 far")?;
+    let options = "--attachable --subnet 10.85.0.0/24 -o weft.gateway=true";
+    one.run(&format!("network create -d weft-swarm:latest {options} far"))?;
     one.container("web", "--network far --network-alias www")?;
     two.container("client", "--network far")?;
     two.finds("client", "www", &[one.address("web", "far")?])?;
@@ -30,6 +31,9 @@ fn network_spans_all_nodes(lab: &Lab, dockers: &[Docker]) -> anyhow::Result<()> 
     one.reaches("web", "client")?;
     let shown = lab.host(2).weft("ps")?.ok()?;
     ensure!(shown.contains("web") && shown.contains("swarm-"), "{shown}");
+    let routes = two.sh("client", "ip route")?;
+    ensure!(routes.contains("default via 10.85.0.1"), "weft is not the gateway: {routes}");
+    two.reaches("client", &lab.router().to_string())?;
 
     one.run("rm -f web")?;
     two.run("rm -f client")?;
@@ -105,6 +109,16 @@ fn services_resolve_to_all_tasks(lab: &Lab, dockers: &[Docker]) -> anyhow::Resul
         let page = format!("wget -qO- http://{}:8093/nsswitch.conf", server.host().address());
         eventually(SWARM_TIMEOUT, "the published port responds", || two.sh("far-client", &page))?;
     }
+
+    // Agents would take the Swarm network's name if they added the network to Docker.
+    let host = one.host();
+    let listed = host.sh("weft network ls | grep -o 'swarm-[a-z0-9]*'")?;
+    host.weft(&format!("network update {listed} --docker"))?.refused(1, &["weft.gateway=true"])?;
+    let policy = host.weft(&format!("policy deny {listed} --to-cidr 0.0.0.0/0"))?.ok()?;
+    eventually(TIMEOUT, "the remedy suits Swarm", || {
+        host.finding("egress-bypass", &["weft.gateway=true"])
+    })?;
+    host.weft(&format!("policy rm {listed} {policy}"))?.ok()?;
 
     let vip = tasks(dockers, "vip", "far", 4)?;
     one.run("service scale --detach vip=2")?;

@@ -1,6 +1,6 @@
 //! Combines a network's labels and its Docker setting.
 
-use weft_model::Network;
+use weft_model::{Network, NetworkId};
 
 use super::Cluster;
 use crate::docker_mode::DockerMode;
@@ -14,6 +14,14 @@ impl Cluster {
             mode.mark(&mut network.labels);
         }
         network
+    }
+
+    /// Returns whether Swarm runs tasks on `network`. Its name may then be that of a Swarm network,
+    /// which no agent must create in Docker.
+    #[doc(hidden)]
+    pub fn has_swarm_tasks(&self, network: NetworkId) -> bool {
+        let mut endpoints = self.endpoints(network);
+        endpoints.any(|it| it.endpoint.labels.contains_key("com.docker.swarm.service.name"))
     }
 
     /// Returns whether every agent creates `network` in Docker.

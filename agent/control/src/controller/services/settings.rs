@@ -64,6 +64,19 @@ impl Controller {
                 ),
             );
         }
+        let cluster = &self.cache.cluster;
+        if mode.is_some()
+            && cluster.has_swarm_tasks(network.id)
+            && !cluster.is_synced_to_docker(&network)
+        {
+            return Err(Refusal::conflict(
+                "network",
+                format!(
+                    "cannot add network {name} to Docker: Swarm manages it; to make weft its \
+                     gateway, create the Swarm network again with `-o weft.gateway=true`"
+                ),
+            ));
+        }
         if mode.is_none() && DockerMode::is_full(&network) {
             return Err(Refusal::conflict(
                 "network",

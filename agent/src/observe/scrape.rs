@@ -72,6 +72,10 @@ pub(crate) fn targets_via(
 fn agents(cluster: &Cluster, relay: Option<&str>) -> Vec<TargetGroup> {
     let mut present: Vec<_> = cluster.members().collect();
     present.sort_by_key(|member| (member.node.as_ref().map(|node| &node.name), member.id));
+    let mut names: BTreeMap<&Label, usize> = BTreeMap::new();
+    for node in cluster.members().filter_map(|member| member.node.as_ref()) {
+        *names.entry(&node.name).or_default() += 1;
+    }
     let group = |member: &Member| {
         let node = member.node.as_ref()?;
         let mut labels = BTreeMap::from([
@@ -89,7 +93,11 @@ fn agents(cluster: &Cluster, relay: Option<&str>) -> Vec<TargetGroup> {
         let relay = relay.filter(|_| node.supports(Capability::PeerMetrics))?;
         labels.insert(METRICS_PATH.into(), format!("{DEFAULT_PATH}/{}", member.id.short()));
         // `instance` defaults to the address, which all of these targets share.
-        labels.insert("instance".into(), node.name.to_string());
+        let mut instance = node.name.to_string();
+        if names.get(&node.name).is_some_and(|count| *count > 1) {
+            instance = format!("{instance}-{}", member.id.short());
+        }
+        labels.insert("instance".into(), instance);
         Some(TargetGroup { targets: vec![relay.to_owned()], labels })
     };
     present.into_iter().filter_map(group).collect()
@@ -338,6 +346,15 @@ mod tests {
             ["192.0.2.1:9480/metrics None", "localhost:9480/metrics/020202020202 Some(\"h2\")"]
         );
         assert_eq!(targets(&cluster, Selection::default()), found[..1]);
+    }
+
+    #[test]
+    fn nodes_with_one_name_are_separate_instances() {
+        let cluster = (1..=2).fold(Builder::default(), Builder::node);
+        let cluster = cluster.change_node(2, |node| node.name = "h1".parse().unwrap()).build();
+        let found = targets_via(&cluster, Selection::default(), Some("localhost:9480"));
+        let instances: Vec<_> = found.iter().map(|group| &group.labels["instance"]).collect();
+        assert_eq!(instances, ["h1-010101010101", "h1-020202020202"]);
     }
 
     #[test]

@@ -367,7 +367,7 @@ fn undeclared_objects_on_declared_networks_are_listed() {
     assert_starts(&listed(None, true), &["service old on app", "policy deny-6 (action=allow) on"]);
     assert_starts(&listed(Some("default"), true), &[]);
     for (owner, remedy) in [
-        (None, "with --adopt --prune"),
+        (None, "apply with --adopt"),
         (Some("default"), "with --prune"),
         (Some("shop"), "owner shop"),
     ] {

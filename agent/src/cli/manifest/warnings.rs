@@ -29,7 +29,7 @@ fn of_undeclared(object: &Undeclared) -> Problem {
         None if object.is_audit => {
             format!("remove it with `weft policy rm {} {}`", object.network, object.name)
         }
-        None => "declare it, or remove it with --adopt --prune".to_owned(),
+        None => "if the file should manage it, declare it and apply with --adopt".to_owned(),
     };
     Problem { line: None, message: format!("{object} is not in the file and stays; {remedy}") }
 }

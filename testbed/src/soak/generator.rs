@@ -18,6 +18,7 @@ use super::{
 const OPERATIONS: Weights = &[
     ("create-network", 8),
     ("remove-network", 3),
+    ("add-to-docker", 6),
     ("allow-labels", 3),
     ("run", 16),
     ("stop", 8),
@@ -70,7 +71,9 @@ const MIXES: [Weights; 5] = [
 const OPENING: Weights = &[
     ("create-network", 2),
     ("allow-labels", 1),
-    ("run", 8),
+    ("run", 3),
+    ("add-to-docker", 1),
+    ("run", 5),
     ("put-service", 3),
     ("add-policy", 2),
     ("attach", 2),
@@ -206,7 +209,7 @@ mod tests {
     fn script(seed: u64, without: &[&str]) -> Script {
         let mut model = Model::default();
         let network =
-            Network { name: "n0".into(), encrypted: false, docker: false, subnets: vec![] };
+            Network { name: "d0".into(), encrypted: false, docker: false, subnets: vec![] };
         model.set(Key::Network("1".into()), Some(Fact::Network(network)));
         let without = without.iter().map(ToString::to_string).collect();
         let mut generator = Generator::new(seed, 4, 10, without);

@@ -65,6 +65,7 @@ pub(super) struct Setup {
 pub(super) enum Step {
     CreateNetwork { host: u8, network: NewNetwork },
     RemoveNetwork { host: u8, network: String },
+    AddToDocker { host: u8, network: String },
     AllowLabels { host: u8, network: String, allowed: bool },
     Run { host: u8, network: String, container: NewContainer },
     Stop { container: String, graceful: bool },

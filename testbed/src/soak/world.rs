@@ -134,6 +134,7 @@ impl World {
         match step {
             Step::CreateNetwork { host, network } => self.create_network(up(host)?, network),
             Step::RemoveNetwork { host, network } => self.remove_network(up(host)?, network),
+            Step::AddToDocker { host, network } => self.add_to_docker(up(host)?, network),
             Step::AllowLabels { host, network, allowed } => {
                 self.allow_labels(up(host)?, network, *allowed)
             }

@@ -78,6 +78,7 @@ impl Draw<'_> {
         Some(match kind {
             "create-network" => return self.create_network(host, on.is_some()),
             "remove-network" => Step::RemoveNetwork { host, network },
+            "add-to-docker" => Step::AddToDocker { host, network: self.outside_docker()? },
             "allow-labels" => {
                 Step::AllowLabels { host, network, allowed: !self.model.allows_labels(&id) }
             }
@@ -202,7 +203,7 @@ impl Draw<'_> {
     }
 
     fn create_network(&mut self, host: u8, is_host_fixed: bool) -> Option<Step> {
-        let has_docker_network = self.model.networks().any(|(_, network)| network.docker);
+        let has_docker_network = self.model.networks().any(|(_, it)| it.name.starts_with('d'));
         let mut engines = self.setup.docker.clone();
         engines.retain(|it| self.running.contains(it) && (!is_host_fixed || *it == host));
         let docker = !engines.is_empty() && (!has_docker_network || self.chance(25));
@@ -220,9 +221,16 @@ impl Draw<'_> {
             subnet: subnet.or_else(|| self.pick(&[None, Some(80), Some(80), Some(81)])),
             encrypted: self.chance(35),
             ipv6: self.chance(40),
-            docker,
+            docker: docker
+                && !(self.has("add-to-docker") && !self.model.is_mixed && self.chance(50)),
         };
         Some(Step::CreateNetwork { host: if docker { self.pick(&engines) } else { host }, network })
+    }
+
+    /// Returns a network that was created for Docker, but is not added to it yet.
+    fn outside_docker(&self) -> Option<String> {
+        let mut networks = self.model.networks().map(|(_, network)| network);
+        networks.find(|it| it.name.starts_with('d') && !it.docker).map(|it| it.name.clone())
     }
 
     fn run(&mut self, host: u8) -> Option<Step> {

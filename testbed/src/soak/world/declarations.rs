@@ -89,6 +89,21 @@ impl World {
         Ok(())
     }
 
+    /// Switches an existing network. Only a healthy cluster is sure to accept that, and to have no
+    /// concurrent change of the network's settings.
+    pub(super) fn add_to_docker(&self, node: &Node, name: &str) -> Outcome {
+        let id = self.network(name)?;
+        let is_mixed = self.model().is_mixed;
+        need(!is_mixed && !self.has_faults())?;
+        let command = format!("network update {id} --docker");
+        self.request(node, || node.cli(&command))?;
+        self.record_network(node, &node.get(&format!("networks/{id}"))?);
+        wait_until("every host has the setting", || {
+            let has_it = |status: Value| listing::network(&status).docker;
+            self.running().all(|node| node.get(&format!("networks/{id}")).is_ok_and(has_it))
+        })
+    }
+
     pub(super) fn allow_labels(&self, node: &Node, network: &str, allowed: bool) -> Outcome {
         let id = self.network(network)?;
         let range = format!("{}-{}", LABEL_PORTS.start(), LABEL_PORTS.end());

@@ -4,7 +4,7 @@ use std::{fs, path::PathBuf, time::Duration};
 
 use anyhow::ensure;
 use serde_json::Value;
-use weft_testbed::{Host, Lab, eventually};
+use weft_testbed::{Host, Lab, Stop, eventually};
 
 use crate::snapshot::workspace;
 
@@ -12,8 +12,14 @@ use crate::snapshot::workspace;
 pub(crate) fn record(host: &Host, release: &str) -> anyhow::Result<()> {
     let target = workspace().join(format!("agent/tests/state-{release}"));
     if !target.exists() {
-        let script = r#"cp -r /var/lib/weft "$0"; rm "$0/lock"; weft backup >"$0/backup.json""#;
+        let backup = host.weft("backup")?.ok()?;
+        // An agent saves its flows and lookups when it stops.
+        host.stop_agent(Stop::Gracefully)?;
+        let script = r#"cd /var/lib/weft; ls flows.json lookups.json; cp -r . "$0"; rm "$0/lock""#;
         host.exec(&["sh", "-ec", script, &target.to_string_lossy()])?.ok()?;
+        fs::write(target.join("backup.json"), backup + "\n")?;
+        host.start_agent()?;
+        host.weft("status --all --wait 60s")?.ok()?;
     }
     Ok(())
 }
@@ -37,6 +43,8 @@ fn agent_starts_on_recorded_state() -> anyhow::Result<()> {
             anyhow::Ok(())
         })?;
         host.weft("token create")?.ok()?;
+        let log = host.log_tail(usize::MAX);
+        ensure!(!log.contains("ignoring a state file"), "{}: {log}", recorded.display());
         lab.finish();
     }
     Ok(())

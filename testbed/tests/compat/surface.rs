@@ -5,7 +5,7 @@ use std::{fs, time::Duration};
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use weft_testbed::{
-    DockerApi, Echo, Flow, Host, Lab, Stop, api_call, eventually, pace, plugin_call,
+    DockerApi, Echo, Flow, Host, Lab, Stop, Upstream, api_call, eventually, pace, plugin_call,
 };
 
 use crate::{
@@ -28,6 +28,9 @@ const SETUP: &[&str] = &[
     "network update app --label-ports 9000-9009 --docker-api traefik.",
     "service create pair --network app --port 80 --prefer standby \
      -p published=8082,target=80,allow-from=192.0.2.0/24",
+    "policy allow app --from db --to-domain *.example.com --port 443",
+    "service create media --network app --port 80 -p 7000-7009:7000-7009/udp",
+    "network update secret --docker",
     "expose app",
     "token create --uses 2",
     "issuer add h2",
@@ -38,12 +41,14 @@ const QUERIES: &[&str] = &[
     "authority ls",
     "events",
     "flows",
+    "inspect web1",
     "issuer ls",
     "network inspect app --verbose",
     "network ls",
     "node members",
     "nodes",
     "policy ls",
+    "policy suggest app",
     "port web1",
     "ps",
     "resolve web2",
@@ -51,6 +56,7 @@ const QUERIES: &[&str] = &[
     "service ls",
     "status",
     "token ls",
+    "version",
     "why web2",
 ];
 
@@ -58,6 +64,7 @@ const QUERIES: &[&str] = &[
 const CHANGES: &[&str] = &[
     "ping h2",
     "trace web1 web2:80",
+    "policy deny app --to web --dry-run",
     "network create tmp --opt mtu=1400 --opt multicast=true --opt transient=false",
     "attach /run/netns/box --network tmp --name box -p 9200:80",
     "service create box --network tmp --port 80",
@@ -112,7 +119,9 @@ for name in $(ls /run/netns | grep ^weft-); do list "ip netns exec $name" "$name
 
 #[test]
 fn released_surface_is_kept() -> anyhow::Result<()> {
-    let lab = Lab::cluster(2)?;
+    let lab = Lab::builder().hosts(2).build()?;
+    let _upstream = Upstream::start(&lab, |_| vec![[198, 51, 100, 7].into()])?;
+    lab.form_cluster()?;
     let host = lab.host(1);
     lab.create_network("app --ipv6 --label a=b --subnet 10.40.0.0/24 --aux-address nas=10.40.0.9")?;
     lab.create_network("secret --encrypted --subnet 10.42.0.0/24")?;
@@ -140,6 +149,9 @@ fn released_surface_is_kept() -> anyhow::Result<()> {
     })?;
     let labelled = host.container("labelled")?;
     labelled.attach("app", "--service blog --label weft.publish=9000:80")?;
+    let drained = host.container("drained")?;
+    drained.attach("app", "--service blog --label weft.publish=9000:80")?;
+    host.weft("drain drained")?.ok()?;
     // An unknown destination creates the drop counter, and a detached name creates `names.json`.
     ensure!(local.ping("10.42.0.200").is_err(), "an unused address answers");
     let former = host.container("former")?;
@@ -147,10 +159,9 @@ fn released_surface_is_kept() -> anyhow::Result<()> {
     former.detach("app")?;
     host.weft("status --wait 50s")?.ok()?;
 
-    if let Some(release) = snapshot::recording() {
+    if snapshot::recording().is_some() {
         // Lets health checks, path probes and the peer cache settle.
         pace(Duration::from_secs(15));
-        stored_state::record(host, &release)?;
     }
     eventually(TIMEOUT, "the queries show the released surface", || {
         seen.query(host)?;
@@ -162,6 +173,10 @@ fn released_surface_is_kept() -> anyhow::Result<()> {
     })?;
     let document = api_call(host, "GET", "/v1/openapi.json", "")?.body;
     snapshot::check("http-api", &shapes::openapi(&document))?;
+    if let Some(release) = snapshot::recording() {
+        ensure!(!local.resolve("www.example.com")?.is_empty(), "no lookup is stored");
+        stored_state::record(host, &release)?;
+    }
 
     host.sh(PREPARE_CHANGES)?;
     for command in CHANGES {
@@ -177,8 +192,11 @@ fn released_surface_is_kept() -> anyhow::Result<()> {
     })?;
     let status = host.weft("status --format json")?;
     seen.commands.insert(format!("weft status (node down) exits {}", status.code));
-    let findings = &serde_json::from_str::<Value>(&status.stdout)?["findings"];
-    shapes::json("weft status (node down) .findings", findings, &mut seen.commands);
+    let status: Value = serde_json::from_str(&status.stdout)?;
+    for field in ["findings", "unknown_nodes"] {
+        let name = format!("weft status (node down) .{field}");
+        shapes::json(&name, &status[field], &mut seen.commands);
+    }
     for command in ["node block h2", "node unblock h2", "node rm h2"] {
         seen.run(host, command, "")?;
     }
@@ -220,7 +238,9 @@ impl Observed {
         shapes::metrics(host.metrics()?.text(), &mut self.metrics);
         let objects = host.sh(LIST_KERNEL_OBJECTS)?;
         self.kernel.extend(objects.lines().map(|line| shapes::mask(line.trim_end())));
-        for file in host.sh("cd /var/lib/weft; find * -type f ! -name '.*'")?.lines() {
+        // Timers write the two histories, so only the recorded state has them reliably.
+        let list = "find * -type f ! -name '.*' ! -name flows.json ! -name lookups.json";
+        for file in host.sh(&format!("cd /var/lib/weft; {list}"))?.lines() {
             let name = shapes::mask(file.trim_end_matches(".json"));
             if file.ends_with(".json") {
                 let bytes = fs::read(host.dir().join("lib/weft").join(file))?;
@@ -252,7 +272,9 @@ fn run(host: &Host, command: &str, note: &str, lines: &mut Lines) -> anyhow::Res
 fn create_docker_network(host: &Host) -> anyhow::Result<()> {
     let (network, endpoint) = ("a".repeat(64), "b".repeat(64));
     let options = json!({"weft.network": "shop", "weft.keep": "true", "weft.bandwidth": "10mbit",
-        "com.docker.network.driver.mtu": "1400"});
+        "com.docker.network.driver.mtu": "1400", "weft.gateway": "true",
+        "com.docker.network.host_ipv4": host.address(),
+        "com.docker.network.bridge.host_binding_ipv4": "127.0.0.1"});
     let create_network = json!({
         "NetworkID": network,
         "Options": {"com.docker.network.generic": options},

@@ -3,7 +3,7 @@
 use std::{net::IpAddr, thread, time::Duration};
 
 use anyhow::ensure;
-use weft_testbed::{Docker, Engine as _, PingStream, Stop, eventually};
+use weft_testbed::{Docker, Engine as _, Lab, PingStream, Stop, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -45,6 +45,30 @@ fn daemon_crash_recovers_and_removes_stale_endpoints() -> anyhow::Result<()> {
     ensure!(one.resolve("web", "late")?.len() == 1, "Docker's DNS server did not take over");
     lab.host(1).start_agent()?;
     one.finds("web", "client", &[two.address("client", "app")?])?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn host_that_lost_its_state_recovers_its_docker_network() -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    let (host, docker) = (lab.host(2), Docker::start(&lab, 2)?);
+    host.weft("network create app --docker")?.ok()?;
+    let peer = lab.host(1).container("peer")?;
+    eventually(TIMEOUT, "h1 has the network", || peer.attach("app", ""))?;
+    docker.container("web", "--network app")?;
+
+    host.stop_agent(Stop::Gracefully)?;
+    host.sh("rm -r /var/lib/weft")?;
+    lab.host(1).weft("node rm h2")?.ok()?;
+    lab.join(2)?;
+    host.finding("container-unknown", &["docker network rm"])?;
+    docker.run("rm -f web")?;
+    docker.run("network rm app")?;
+    eventually(TIMEOUT, "the agent recreates the network", || docker.run("network inspect app"))?;
+    docker.container("web", "--network app")?;
+    peer.reaches("web", TIMEOUT)?;
+    host.weft("status --all --wait 60s")?.ok()?;
     lab.finish();
     Ok(())
 }

@@ -175,6 +175,9 @@ impl PassJob {
         if scope.orphans && !target.keep_unknown {
             kernel.remove_orphans(target.network.as_deref());
         }
+        if let Some(network) = target.network.as_deref().filter(|_| target.keep_unknown) {
+            kernel.remove_returned(network);
+        }
         let (services, next_sweep) = kernel.reconcile_services(&target, scope);
         let (ports, lost) = kernel.compare_ports();
         let carriage = kernel.carriage(target.network.as_deref());

@@ -450,7 +450,7 @@ pub(crate) fn choose_name(
 }
 
 /// Returns the temporary name of the veth peer, used until the engine renames it.
-fn temporary_name(endpoint: EndpointId) -> String {
+pub(crate) fn temporary_name(endpoint: EndpointId) -> String {
     format!("wfp{}", endpoint.short())
 }
 

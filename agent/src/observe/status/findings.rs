@@ -409,8 +409,8 @@ fn orphans(snapshot: &Snapshot) -> Vec<Found> {
                 orphan.container
             ),
             "remove this host's old node with `weft node rm`, then reattach the container \
-             with `weft attach` or restart it; until then, it keeps running and its address \
-             stays reserved",
+             with `weft attach` or restart it; under Docker, remove the container and run `docker \
+             network rm` instead; until then, it keeps running and its address stays reserved",
         )
     };
     orphans.map(finding).collect()

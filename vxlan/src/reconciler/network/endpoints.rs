@@ -19,6 +19,7 @@ use crate::{
     sys::{
         ipv6::has_ipv6,
         link::Link,
+        netlink::Netlink,
         reconcile::{KernelError, KernelTable},
     },
     tables::ports::{self, KernelPorts, Ports},
@@ -104,6 +105,22 @@ impl NetworkKernel {
                     tracing::warn!(network = %self.id, %endpoint, error = %Chain(&error), "failed to delete orphaned port");
                 }
             }
+        }
+    }
+
+    /// Deletes the unknown ports that an engine has handed back. Docker returns a stopped
+    /// container's interface to the host, and expects the driver to delete it.
+    pub(crate) fn remove_returned(&mut self, network: &OverlayNetwork) {
+        let unknown = self.present.keys().filter(|id| !network.ports.contains_key(id));
+        let names: Vec<_> = unknown.map(|id| attach::temporary_name(*id)).collect();
+        if network.provisional || names.is_empty() {
+            return;
+        }
+        // The link event reports the port as lost.
+        let deleted = Netlink::open(&self.host_namespace)
+            .and_then(|mut host| names.iter().try_for_each(|name| host.delete_link(name)));
+        if let Err(error) = deleted {
+            tracing::warn!(network = %self.id, error = %Chain(&error), "failed to delete a returned interface");
         }
     }
 

@@ -17,8 +17,8 @@ const ALLOW: &str = "policy allow app --from api --to-domain api.example.com";
 #[test]
 #[ignore = "needs release 0.2.0: run `make test-upgrade`"]
 fn previous_release_admits_nothing_and_keeps_the_policy() -> anyhow::Result<()> {
-    let previous = env::var_os("WEFT_PREVIOUS").context("WEFT_PREVIOUS is not set")?;
-    let previous = fs::canonicalize(previous).context("cannot find WEFT_PREVIOUS")?;
+    let previous = env::var_os("WEFT_0_2_0").context("WEFT_0_2_0 is not set")?;
+    let previous = fs::canonicalize(previous).context("cannot find WEFT_0_2_0")?;
     let lab = Lab::builder().hosts(2).build()?;
     let (host, other, outside) = (lab.host(1), lab.host(2), SocketAddr::new(lab.router(), 80));
     let current = fs::read_link(host.dir().join("bin/weft"))?;
@@ -47,6 +47,11 @@ fn previous_release_admits_nothing_and_keeps_the_policy() -> anyhow::Result<()> 
     expect(true)?;
 
     restart(host, &previous)?;
+    // A new CLI does not hand the old agent a restriction that it would ignore.
+    let local =
+        "network create db --docker -o com.docker.network.bridge.host_binding_ipv4=127.0.0.1";
+    let script = format!("{} {local}", current.display());
+    host.exec(&["sh", "-c", &script])?.refused(1, &["finish the upgrade"])?;
     expect(false)?;
     api.resolve("api.example.com")?;
     expect(false)?;

@@ -222,8 +222,8 @@ fn restart(host: &Host) -> anyhow::Result<()> {
 }
 
 fn previous() -> anyhow::Result<PathBuf> {
-    let path = env::var_os("WEFT_PREVIOUS").context("WEFT_PREVIOUS is not set")?;
-    fs::canonicalize(path).context("cannot find WEFT_PREVIOUS")
+    let path = env::var_os("WEFT_0_2_0").context("WEFT_0_2_0 is not set")?;
+    fs::canonicalize(path).context("cannot find WEFT_0_2_0")
 }
 
 /// Connects from the namespace `from` as soon as `to` accepts connections.

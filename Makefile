@@ -1,9 +1,9 @@
 # Builds, tests and benchmarks weft. Targets that run labs or install Debian packages need root.
 
 CARGO ?= cargo
-# The commits of 0.2.0 and 0.1.0.
-PREVIOUS_RELEASE ?= 0fa0e6cc
 RELEASE_0_1_0 = 0ab3e75
+RELEASE_0_2_0 = 0fa0e6cc
+PREVIOUS_RELEASE ?= $(RELEASE_0_2_0)
 TESTBED = target/debug/weft-testbed
 BENCH = target/release/weft-testbed
 SIM = target/release/weft-sim
@@ -41,13 +41,14 @@ test-platforms: test-oldest-nft test-firewalls ## Test under Debian's kernels in
 	$(if $(PLATFORMS),,testbed/platforms/cards)
 
 test-upgrade: deps build ## Upgrade three hosts from the previous release and roll them back, under traffic
-	previous=$$(testbed/build-release $(PREVIOUS_RELEASE)) && older=$$(testbed/build-release $(RELEASE_0_1_0)) && \
-	WEFT_PREVIOUS=$$previous WEFT_0_1_0=$$older \
+	previous=$$(testbed/build-release $(PREVIOUS_RELEASE)) && first=$$(testbed/build-release $(RELEASE_0_1_0)) && \
+	second=$$(testbed/build-release $(RELEASE_0_2_0)) && WEFT_PREVIOUS=$$previous WEFT_0_1_0=$$first WEFT_0_2_0=$$second \
 	$(CARGO) test --workspace --test compat rolling_upgrade -- --ignored
 
 test-firewalls: deps engine-deps current-programs build ## Test beside ufw, firewalld 1.x and 2.x, nftables and iptables-legacy
 	testbed/firewalls-tree target/firewalls
-	previous=$$(testbed/build-release $(PREVIOUS_RELEASE)) && WEFT_PREVIOUS=$$previous \
+	previous=$$(testbed/build-release $(PREVIOUS_RELEASE)) && second=$$(testbed/build-release $(RELEASE_0_2_0)) && \
+	WEFT_PREVIOUS=$$previous WEFT_0_2_0=$$second \
 	WEFT_FIREWALLS=$(CURDIR)/target/firewalls WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test operator firewalls:: -- --include-ignored --test-threads=1
 
@@ -72,9 +73,15 @@ test-engines-next: deps engine-deps current-programs build ## Test with Docker 2
 	WEFT_ENGINES_TREE=$(CURDIR)/target/engines/podman/tree RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test podman -- --test-threads=1 --ignored quadlet::
 
-test-recipes: recipe-deps build ## Test the tutorial and the ingress recipes with Traefik, Caddy, keepalived, WireGuard and Prometheus
+test-tutorial: recipe-deps build ## Run the tutorial and the recovery guide as printed, on hosts with systemd, SSH and Docker
+	@deploy/deps.sh packages
+	testbed/systemd-tree target/systemd
+	WEFT_PROGRAMS=$(PROGRAMS) WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd RUST_BACKTRACE=0 \
+	$(CARGO) test --workspace --test services -- --ignored tutorial::
+
+test-recipes: recipe-deps build ## Test the ingress recipes with Traefik, Caddy, keepalived, WireGuard and Prometheus
 	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
-	$(CARGO) test --workspace --test services -- --ignored --test-threads=1 tutorial:: recipes:: docker_api:: traefik::
+	$(CARGO) test --workspace --test services -- --ignored --test-threads=1 recipes:: docker_api:: traefik::
 
 test-clients: deps build ## Test DNS with glibc, musl, Go, Java, Node.js, c-ares and systemd-resolved
 	@deploy/deps.sh clients
@@ -203,9 +210,11 @@ test-systemd: deps engine-deps build ## Test the main features under the systemd
 	$(CARGO) test --workspace --test operator systemd:: -- --ignored --test-threads=1
 
 test-install: export WEFT_ALSO_FOR =
-test-install: dist engine-deps build ## Test the release packages on fresh systemd hosts
+test-install: dist engine-deps build ## Test the release packages and cargo install of the last commit on fresh systemd hosts
+	$(CARGO) install --locked --force --git file://$(CURDIR) weft-agent --root target/installed --target-dir target
 	testbed/systemd-tree target/systemd
-	WEFT_PACKAGES=$(CURDIR)/target/packages WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd RUST_BACKTRACE=0 \
+	WEFT_PACKAGES=$(CURDIR)/target/packages WEFT_INSTALLED=$(CURDIR)/target/installed \
+	WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test operator install:: -- --ignored --test-threads=1
 
 dist: deps ## Build the release files: static binary, packages, image and checksums
@@ -237,4 +246,4 @@ clean: ## Remove leftover labs and all build output
 sweep: ## Remove leftover labs
 	@if [ -x $(TESTBED) ]; then $(TESTBED) sweep; else echo "nothing to remove: the testbed is not built"; fi
 
-.PHONY: soak demo-ingress test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-platforms test-upgrade record-release docker-plugin help build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-changes bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep
+.PHONY: soak demo-ingress test-tutorial test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-platforms test-upgrade record-release docker-plugin help build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-changes bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep

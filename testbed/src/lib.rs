@@ -70,6 +70,8 @@ pub use lab::{
     underlay::{Family, Wire},
 };
 pub use markdown::{Block, Note};
+#[doc(hidden)]
+pub use site::tutorial::Tutorial;
 pub use site::{Page, Site, Visitor};
 pub use traffic::{
     bulk::{Bulk, bulk},

@@ -1,10 +1,11 @@
-//! Deploys the tutorial and the HTTPS examples of `deploy/examples` on three Docker hosts.
+//! Deploys the HTTPS examples of `deploy/examples` on three Docker hosts.
 //!
 //! A fourth machine outside the cluster stands for the Internet. It runs the clients, the ACME test
 //! server pebble, and pebble's DNS server.
 
 mod acme;
 mod images;
+pub(crate) mod tutorial;
 
 use std::{
     fs,
@@ -16,8 +17,8 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 
-use self::{acme::Acme, images::Image};
-use crate::{Block, Daemon, Docker, Host, Lab, current_program, eventually};
+use self::acme::Acme;
+use crate::{Block, Daemon, Docker, Engine as _, Host, Lab, current_program, eventually};
 
 /// The time for a proxy to start and to obtain a certificate.
 const TIMEOUT: Duration = Duration::from_secs(120);
@@ -30,8 +31,6 @@ const WRITE_OUT: &str =
 pub struct Site {
     acme: Acme,
     dockers: Vec<Docker>,
-    /// The external network of the Compose file.
-    network: &'static str,
     pub lab: Lab,
 }
 
@@ -60,45 +59,26 @@ impl Site {
         let lab = Lab::builder().hosts(4).build()?;
         lab.form_cluster_of(3)?;
         let proxy = if example == "caddy" { images::CADDY } else { images::TRAEFIK };
-        let site = Self::start(lab, "ingress", &[1, 2, 3])?;
-        site.import(&[proxy, images::NGINX], &site.dockers)?;
-        let work = site.lab.dir().join("work");
+        let acme = Acme::start(lab.host(4))?;
+        let dockers = (1..=3).map(|index| Docker::start(&lab, index));
+        let dockers = dockers.collect::<anyhow::Result<Vec<_>>>()?;
+        for image in [proxy, images::NGINX] {
+            let archive = lab.dir().join("import.tar");
+            image.build(&lab, &acme, &archive)?;
+            let arguments = image.import_arguments(&acme, &archive.display().to_string());
+            let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
+            dockers.iter().try_for_each(|docker| docker.run_args(&arguments).map(drop))?;
+        }
+        let (work, plugins) = (lab.dir().join("work"), lab.dir().join("docker/cli-plugins"));
+        fs::create_dir(&work)?;
+        fs::create_dir_all(&plugins)?;
+        symlink(current_program("bin/docker-compose")?, plugins.join("docker-compose"))?;
         for file in fs::read_dir(repository().join("deploy/examples").join(example))? {
             let file = file?;
             fs::copy(file.path(), work.join(file.file_name()))?;
         }
-        fs::write(work.join("acme.env"), site.acme.environment(example == "ingress"))?;
-        Ok(site)
-    }
-
-    /// Prepares the tutorial's hosts and a spare one, host 5. They have Docker and the images, but
-    /// no cluster.
-    ///
-    /// # Errors
-    ///
-    /// Fails if a program is missing or does not start.
-    #[doc(hidden)]
-    pub fn prepare_tutorial() -> anyhow::Result<Self> {
-        let site = Self::start(Lab::builder().hosts(5).build()?, "news", &[1, 2, 3, 5])?;
-        site.import(&[images::TRAEFIK, images::MINIFLUX], &site.dockers)?;
-        site.import(&[images::POSTGRES, images::PROMETHEUS], &site.dockers[..1])?;
-        Ok(site)
-    }
-
-    /// Starts the CA on host 4, and Docker with Compose on `hosts`.
-    fn start(lab: Lab, network: &'static str, hosts: &[u8]) -> anyhow::Result<Self> {
-        let acme = Acme::start(lab.host(4))?;
-        let dockers = hosts.iter().map(|&index| Docker::start(&lab, index));
-        let dockers = dockers.collect::<anyhow::Result<Vec<_>>>()?;
-        let plugins = lab.dir().join("docker/cli-plugins");
-        fs::create_dir(lab.dir().join("work"))?;
-        fs::create_dir_all(&plugins)?;
-        symlink(current_program("bin/docker-compose")?, plugins.join("docker-compose"))?;
-        Ok(Self { acme, dockers, network, lab })
-    }
-
-    fn import(&self, images: &[Image], dockers: &[Docker]) -> anyhow::Result<()> {
-        images.iter().try_for_each(|image| image.import(&self.lab, &self.acme, dockers))
+        fs::write(work.join("acme.env"), acme.environment(example == "ingress"))?;
+        Ok(Self { acme, dockers, lab })
     }
 
     /// Returns the commands of the `sh` block number `index` in a guide, each with its host.
@@ -126,7 +106,7 @@ impl Site {
         };
         if command.starts_with("docker compose") {
             eventually(TIMEOUT, "Docker has the network", || {
-                run(&format!("docker network inspect {}", self.network))
+                run("docker network inspect ingress")
             })?;
         }
         run(command)
@@ -159,22 +139,6 @@ impl Site {
     pub fn fetch(&self, host: &Host) -> anyhow::Result<Page> {
         let command = self.curl(host, "https://shop.test/");
         Page::parse(&self.outside().exec(&["sh", "-c", &command])?.stderr)
-    }
-
-    /// Waits until an HTTPS request through `host` succeeds, and returns the body. `arguments` are
-    /// curl's, with the URL.
-    ///
-    /// # Errors
-    ///
-    /// Times out after two minutes.
-    #[doc(hidden)]
-    pub fn wait_for_body(&self, host: &Host, arguments: &str) -> anyhow::Result<String> {
-        let command = format!("{} -f {arguments}", self.client(host));
-        let body = eventually(TIMEOUT, &command, || {
-            crate::pace(Duration::from_millis(500));
-            self.outside().sh(&command)
-        });
-        body.with_context(|| self.logs())
     }
 
     /// Waits until requests through `host` reach `count` different backends, and returns one page
@@ -210,16 +174,7 @@ impl Site {
     }
 
     fn curl(&self, host: &Host, arguments: &str) -> String {
-        format!("{} -o /dev/null -w '{WRITE_OUT}' {arguments}", self.client(host))
-    }
-
-    /// Returns a curl command that trusts pebble's root, and connects to `host` for every name.
-    fn client(&self, host: &Host) -> String {
-        format!(
-            "curl -sS --noproxy '*' --http1.1 -m 20 --cacert {} --connect-to ::{}:",
-            self.acme.root().display(),
-            host.address()
-        )
+        format!("{} -o /dev/null -w '{WRITE_OUT}' {arguments}", self.acme.client(host))
     }
 
     fn logs(&self) -> String {

@@ -1,6 +1,11 @@
 //! Boots a complete Debian system on a lab host, with systemd as PID 1.
 
-use std::{path::Path, sync::Arc, time::Duration};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use anyhow::{Context as _, ensure};
 
@@ -27,6 +32,15 @@ impl Machine {
     ///
     /// Fails if the system does not boot.
     pub fn boot(host: &Arc<Host>, tree: &Path, given: &Path) -> anyhow::Result<Self> {
+        Self::boot_layers(host, &[tree.to_owned()], given)
+    }
+
+    /// Boots an overlay of `layers`, from the top down. The system keeps its files between boots.
+    pub(crate) fn boot_layers(
+        host: &Arc<Host>,
+        layers: &[PathBuf],
+        given: &Path,
+    ) -> anyhow::Result<Self> {
         let lab = host
             .dir()
             .parent()
@@ -34,11 +48,13 @@ impl Machine {
             .context("the host directory has no parent")?;
         let group = format!("{}-{}", lab.to_string_lossy(), host.name());
         let dir = host.dir().join("machine");
-        let paths = [tree, &dir, given].map(|path| path.display().to_string());
+        let _ = fs::remove_file(dir.join("pid"));
+        let tree = PathBuf::from(std::env::join_paths(layers)?);
+        let paths = [&tree, &dir, given].map(|path| path.display().to_string());
         let [tree, dir_text, given] = paths.each_ref().map(String::as_str);
         let argv = ["bash", "-ec", SCRIPT, "boot", tree, dir_text, given, &group, host.name()];
         let init = Daemon::start(host, "systemd", &argv)?;
-        let pid = eventually(BOOT, "systemd starts", || std::fs::read_to_string(dir.join("pid")))?;
+        let pid = eventually(BOOT, "systemd starts", || fs::read_to_string(dir.join("pid")))?;
         let machine =
             Self { host: Arc::clone(host), group, pid: pid.trim().to_owned(), _init: init };
         eventually(BOOT, &format!("the system on {} has booted", host.name()), || {
@@ -49,7 +65,7 @@ impl Machine {
         Ok(machine)
     }
 
-    /// Runs a command in the system as root, in /root, with a timeout of one minute.
+    /// Runs a command in the system as root, in /root, with a timeout of five minutes.
     ///
     /// # Errors
     ///
@@ -68,6 +84,26 @@ impl Machine {
     pub fn sh(&self, script: &str) -> anyhow::Result<String> {
         self.exec(&["sh", "-ec", script])?.ok()
     }
+
+    /// Lets root on `client` log in to this system by its hostname.
+    ///
+    /// # Errors
+    ///
+    /// Fails if either system is off.
+    #[doc(hidden)]
+    pub fn accept_ssh_from(&self, client: &Self) -> anyhow::Result<()> {
+        let key = client.sh(&format!(
+            "echo {} {} >>/etc/hosts
+             mkdir -p -m 700 .ssh; cd .ssh
+             [ -e id_ed25519 ] || ssh-keygen -q -t ed25519 -N '' -f id_ed25519
+             echo StrictHostKeyChecking accept-new >config
+             cat id_ed25519.pub",
+            self.host.address(),
+            self.host.name()
+        ))?;
+        let script = format!("mkdir -p -m 700 .ssh; echo '{key}' >>.ssh/authorized_keys");
+        self.sh(&format!("{script}; systemctl start ssh")).map(drop)
+    }
 }
 
 impl Drop for Machine {
@@ -82,8 +118,8 @@ const SCRIPT: &str = r#"
 tree=$1 dir=$2 given=$3 group=$4
 cgroup=/sys/fs/cgroup/unified
 [ -d $cgroup ] || cgroup=/sys/fs/cgroup
-mkdir -p "$dir"/{up/root,work,root} "$cgroup/$group"
-cp -r "$given/." "$dir/up/root/"
+mkdir -p "$dir"/{up/root,work,root,docker,containerd} "$cgroup/$group"
+[ -e "$dir/up/etc/hostname" ] || cp -r "$given/." "$dir/up/root/"
 echo $$ >"$cgroup/$group/cgroup.procs"
 exec unshare --mount --uts --pid --ipc --cgroup --fork --kill-child=KILL --propagation private bash -ec '
   tree=$1 dir=$2 name=$3
@@ -104,13 +140,18 @@ exec unshare --mount --uts --pid --ipc --cgroup --fork --kill-child=KILL --propa
   mount -t tmpfs tmpfs dev/shm
   mount -t tmpfs -o mode=755 tmpfs run
   mount -t tmpfs tmpfs tmp
-  tr -d - </proc/sys/kernel/random/uuid >etc/machine-id
-  rm -f var/lib/dbus/machine-id etc/resolv.conf
-  # These units would change the kernel that all labs share.
-  for unit in sysctl binfmt modules-load; do ln -sf /dev/null etc/systemd/system/systemd-$unit.service; done
-  echo "$name" >etc/hostname
-  echo "127.0.0.1 localhost $name" >etc/hosts
-  : >etc/resolv.conf
+  # Image layers are overlays, which cannot be stored in another overlay.
+  for engine in docker containerd; do mount --bind --mkdir "$dir/$engine" var/lib/$engine; done
+  if [ ! -e "$dir/up/etc/hostname" ]; then
+    tr -d - </proc/sys/kernel/random/uuid >etc/machine-id
+    rm -f var/lib/dbus/machine-id etc/resolv.conf etc/ssh/ssh_host_*
+    chroot . ssh-keygen -q -t ed25519 -N "" -f etc/ssh/ssh_host_ed25519_key
+    # These units would change the kernel that all labs share.
+    for unit in sysctl binfmt modules-load; do ln -sf /dev/null etc/systemd/system/systemd-$unit.service; done
+    echo "$name" >etc/hostname
+    echo "127.0.0.1 localhost $name" >etc/hosts
+    : >etc/resolv.conf
+  fi
   echo "$outer" >"$dir/pid.new"
   mv "$dir/pid.new" "$dir/pid"
   pivot_root . mnt

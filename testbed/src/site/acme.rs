@@ -53,9 +53,13 @@ impl Acme {
         self.host.dir().join("acme.pem")
     }
 
-    /// Returns the root of the certificates that pebble issues.
-    pub(super) fn root(&self) -> PathBuf {
-        self.host.dir().join("root.pem")
+    /// Returns a curl command that trusts this CA, and connects to `host` for every name.
+    pub(super) fn client(&self, host: &Host) -> String {
+        format!(
+            "curl -sS --noproxy '*' --http1.1 -m 20 --cacert {} --connect-to ::{}:",
+            self.host.dir().join("root.pem").display(),
+            host.address()
+        )
     }
 
     /// Returns the URL of the ACME directory.

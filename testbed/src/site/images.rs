@@ -1,9 +1,9 @@
 //! Builds stand-ins for the examples' images from the real programs, because a lab has no registry.
 
-use std::process::Command;
+use std::{path::Path, process::Command};
 
 use super::acme::Acme;
-use crate::{Docker, Engine as _, Lab, Ran, current_program, make_image};
+use crate::{Lab, Ran, current_program, make_image};
 
 /// An image with one program on top of the test image.
 pub(super) struct Image {
@@ -58,19 +58,22 @@ pub(super) const PROMETHEUS: Image = Image {
 };
 
 impl Image {
-    pub(super) fn import(&self, lab: &Lab, acme: &Acme, dockers: &[Docker]) -> anyhow::Result<()> {
-        let tar = lab.dir().join(format!("{}.tar", self.program)).display().to_string();
+    /// Writes the image's file system to `archive`.
+    pub(super) fn build(&self, lab: &Lab, acme: &Acme, archive: &Path) -> anyhow::Result<()> {
         let mut build = Command::new("bash");
-        build.args(["-ec", SCRIPT, "image", self.program, &tar, &current_program("bin")?]);
+        build
+            .args(["-ec", SCRIPT, "image", self.program])
+            .arg(archive)
+            .arg(current_program("bin")?);
         build.arg(make_image(lab.dir())?).arg(acme.certificate()).arg(acme.dns_api());
-        Ran::run(build, format!("build the image {}", self.tag))?.ok()?;
-        let with_ca = |line: &&str| line.replace("ACME_DIRECTORY", &acme.directory());
-        let instructions: Vec<String> = self.instructions.iter().map(with_ca).collect();
-        let changes = instructions.iter().flat_map(|instruction| ["-c", instruction.as_str()]);
-        let import: Vec<&str> =
-            ["import"].into_iter().chain(changes).chain([&tar, self.tag]).collect();
-        dockers.iter().try_for_each(|docker| docker.run_args(&import).map(drop))?;
-        Ok(std::fs::remove_file(&tar)?)
+        Ran::run(build, format!("build the image {}", self.tag))?.ok().map(drop)
+    }
+
+    /// Returns the arguments with which Docker imports the image from `archive`.
+    pub(super) fn import_arguments(&self, acme: &Acme, archive: &str) -> Vec<String> {
+        let changes = self.instructions.iter().flat_map(|instruction| ["-c", instruction]);
+        let arguments = ["import"].into_iter().chain(changes).chain([archive, self.tag]);
+        arguments.map(|argument| argument.replace("ACME_DIRECTORY", &acme.directory())).collect()
     }
 }
 
@@ -93,9 +96,10 @@ echo root:x:0: >"$root/etc/group"
 if [ "$name" = postgres ]; then
   home=${program%/bin/*}
   cp -R --parents "$home"/bin/{initdb,postgres} "$home"/lib/*.so "${home/lib/share}" /usr/share/zoneinfo "$root"
-  cp -L --parents $(ldd "$home/bin/initdb" | grep -oE '=> /[^ ]+' | grep -oE '/.+') "$root"
+  cp "$home"/bin/{pg_dump,pg_isready,psql} "$root/bin"
+  cp -Lu --parents $(ldd "$home"/bin/{initdb,pg_dump,psql} | grep -oE '=> /[^ ]+' | grep -oE '/.+' | sort -u) "$root"
   echo postgres:x:999:0::/:/bin/sh >>"$root/etc/passwd"
-  install -d -o 999 -m 700 "$root/var/lib/postgresql/data"
+  install -d -o 999 -m 700 "$root"/var/{lib/postgresql/data,run/postgresql}
   chmod 1777 "$root/tmp"
   cat >"$root/bin/start-postgres" <<END
 #!/bin/sh -e
@@ -105,7 +109,7 @@ if [ ! -e \$PGDATA/PG_VERSION ]; then
   $home/bin/initdb --no-sync --encoding UTF8 --pwfile /tmp/password
   echo host all all all scram-sha-256 >>\$PGDATA/pg_hba.conf
 fi
-exec $program -h '*' -k /tmp -c jit=off -c fsync=off
+exec $program -h '*' -c jit=off -c fsync=off
 END
   chmod +x "$root/bin/start-postgres"
 fi

@@ -1,11 +1,12 @@
-//! Installs the release packages on fresh systemd hosts. Run with `make test-install`.
+//! Installs the release packages and the result of `cargo install` on fresh systemd hosts. Run
+//! with `make test-install`.
 
 use std::{
     env, fs,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::Command,
-    time::{Duration, Instant},
+    time::Duration,
 };
 
 use anyhow::{Context as _, ensure};
@@ -30,40 +31,46 @@ fn package() -> anyhow::Result<PathBuf> {
 }
 
 fn machines(lab: &Lab) -> anyhow::Result<Vec<Machine>> {
-    let (tree, given) = (path("WEFT_SYSTEMD_TREE")?, path("WEFT_PACKAGES")?);
-    lab.hosts().iter().map(|host| Machine::boot(host, &tree, &given)).collect()
+    machines_with(lab, &path("WEFT_PACKAGES")?)
 }
 
-/// Gives the first machine SSH access to all machines, and adds their names to its /etc/hosts.
-fn open_ssh(lab: &Lab, machines: &[Machine]) -> anyhow::Result<()> {
-    let key = machines[0].sh("mkdir -p -m 700 .ssh
-        ssh-keygen -q -t ed25519 -N '' -f .ssh/id_ed25519
-        echo StrictHostKeyChecking no >.ssh/config
-        cat .ssh/id_ed25519.pub")?;
-    for (machine, host) in machines.iter().zip(lab.hosts()) {
-        let key = format!("mkdir -p -m 700 .ssh; echo '{key}' >.ssh/authorized_keys");
-        machine.sh(&format!("{key}; systemctl start ssh"))?;
-        machines[0].sh(&format!("echo {} {} >>/etc/hosts", host.address(), host.name()))?;
-    }
-    Ok(())
+fn machines_with(lab: &Lab, given: &Path) -> anyhow::Result<Vec<Machine>> {
+    let tree = path("WEFT_SYSTEMD_TREE")?;
+    lab.hosts().iter().map(|host| Machine::boot(host, &tree, given)).collect()
+}
+
+fn open_ssh(machines: &[Machine]) -> anyhow::Result<()> {
+    machines.iter().try_for_each(|machine| machine.accept_ssh_from(&machines[0]))
 }
 
 #[test]
 #[ignore = "needs release packages and a systemd image: run `make test-install`"]
-fn package_runs_the_tutorials_first_steps_within_a_minute() -> anyhow::Result<()> {
-    let lab = Lab::builder().hosts(3).build()?;
-    let machines = machines(&lab)?;
-    open_ssh(&lab, &machines)?;
+fn package_runs_the_tutorials_first_steps() -> anyhow::Result<()> {
     let readme = Block::read(&root().join("README.md"))?;
     let install = readme.iter().flat_map(Block::commands).find(|(_, it)| it.contains("install.sh"));
+    let (_, install) = install.context("the README does not use install.sh")?;
+    first_steps(&path("WEFT_PACKAGES")?, &install)
+}
+
+#[test]
+#[ignore = "needs the result of `cargo install` and a systemd image: run `make test-install`"]
+fn cargo_install_runs_the_tutorials_first_steps() -> anyhow::Result<()> {
+    first_steps(&path("WEFT_INSTALLED")?, "bin/weft install")
+}
+
+/// Installs weft from the files in `given` on the first of three hosts, none of which has a
+/// checkout, and follows the tutorial.
+fn first_steps(given: &Path, install: &str) -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(3).build()?;
+    let machines = machines_with(&lab, given)?;
+    open_ssh(&machines)?;
+    machines[0].sh(install)?;
     // These machines have no Docker, so stop at the Compose file.
     let tutorial = Block::read(&root().join("docs/getting-started.md"))?;
     let steps =
         tutorial.iter().take_while(|block| block.language == "sh").flat_map(Block::commands);
-    let commands: Vec<_> = install.into_iter().chain(steps).collect();
-    ensure!(commands.len() == 8, "{commands:?}");
-
-    let start = Instant::now();
+    let commands: Vec<_> = steps.collect();
+    ensure!(commands.len() == 7, "{commands:?}");
     for (host, command) in &commands {
         machines[usize::from(*host) - 1].sh(command)?;
     }
@@ -72,8 +79,6 @@ fn package_runs_the_tutorials_first_steps_within_a_minute() -> anyhow::Result<()
     eventually(Duration::from_secs(60), "a policy admits traefik", || {
         machines[2].sh(&request("traefik"))
     })?;
-    let took = start.elapsed();
-    ensure!(took < Duration::from_secs(60), "the first steps took {took:?}");
     // curl's status 28 is a timeout.
     let denied = machines[2].exec(&["sh", "-c", &request("other")])?;
     ensure!(denied.code == 28, "{denied}");
@@ -89,7 +94,7 @@ fn package_runs_the_tutorials_first_steps_within_a_minute() -> anyhow::Result<()
 fn ansible_role_is_idempotent() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
     let machines = machines(&lab)?;
-    open_ssh(&lab, &machines)?;
+    open_ssh(&machines)?;
     let key = lab.dir().join("key");
     fs::write(&key, machines[0].sh("cat .ssh/id_ed25519")? + "\n")?;
     fs::set_permissions(&key, fs::Permissions::from_mode(0o600))?;

@@ -1,109 +1,149 @@
-//! Follows docs/getting-started.md with real Docker, Compose, Traefik, Miniflux, PostgreSQL and
-//! Prometheus, then replaces a lost host.
+//! Runs the tutorial and the recovery guide as printed, on hosts with systemd, SSH and Docker, and
+//! with real Traefik, Miniflux, PostgreSQL and Prometheus.
 
 use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
-use weft_testbed::{Block, Host, Site, eventually, pace};
+use weft_testbed::{Block, Tutorial, eventually, pace};
 
 /// Prometheus rereads its targets once a minute.
 const TIMEOUT: Duration = Duration::from_secs(150);
+const CATEGORIES: &str = "-u admin:admin-secret https://news.example.com/v1/categories";
 
 #[test]
-#[ignore = "needs Traefik, Miniflux and pebble; run `make test-recipes`"]
-fn tutorial_deploys_the_application_and_survives_a_lost_host() -> anyhow::Result<()> {
-    let site = Site::prepare_tutorial()?;
+#[ignore = "needs Traefik, Miniflux, pebble and a systemd image: run `make test-tutorial`"]
+fn application_deploys_and_survives_the_loss_of_each_host() -> anyhow::Result<()> {
+    let tutorial = page("getting-started.md")?;
+    let mut site = Tutorial::prepare()?;
+    let compose = tutorial.iter().find(|block| block.language == "yaml");
+    fs::write(site.given.join("compose.yaml"), &compose.context("no Compose file")?.text)?;
+    site.lab.host(1).sh(&format!("strip -o {}/weft $(command -v weft)", site.given.display()))?;
+    (1..=3).try_for_each(|index| site.provision(index))?;
     // The CA connects to a host whose own Traefik is a standby.
     site.point_name_at(site.lab.host(2))?;
-    let query = follow_tutorial(&site)?;
+
+    site.sh(1, "./weft install")?;
+    let scripts: Vec<_> = tutorial.iter().filter(|block| block.language == "sh").collect();
+    scripts.iter().try_for_each(|block| follow(&site, block))?;
+    let query = &scripts.last().context("the tutorial has no commands")?.commands()[0].1;
+    let is_working = |site: &Tutorial, hosts: [u8; 3]| {
+        site.sh(hosts[0], "weft status --all --wait 2m")?;
+        has_three_replicas(site, hosts[0])?;
+        hosts.iter().try_for_each(|&index| has_the_data(site, index))?;
+        scrapes(site, query, hosts)
+    };
+    site.wait_for_body(2, &format!(r#"-d '{{"title": "Networking"}}' {CATEGORIES}"#))?;
+    is_working(&site, [1, 2, 3])?;
+    denies_other_connections(&site)?;
+
+    // The host with the database and the active Traefik reboots, and needs no command.
+    site.power_off(1)?;
+    site.power_on(1)?;
+    is_working(&site, [1, 2, 3])?;
+
+    let guide = page("guides/backup-and-recovery.md")?;
+    let [backup, dump, remove, add, check, restore, remove_first, start, rejoin] = &guide[..]
+    else {
+        anyhow::bail!("the recovery guide has other blocks: {guide:#?}")
+    };
+    follow(&site, backup)?;
+    follow(&site, dump)?;
+
+    site.power_off(3)?;
+    (1..=2).try_for_each(|index| has_the_data(&site, index))?;
+    follow(&site, remove)?;
+    site.provision(3)?;
+    site.sh(1, "ssh-keygen -R h3")?;
+    follow(&site, add)?;
+    site.sh(3, "docker compose up -d")?;
+    follow(&site, check)?;
+    is_working(&site, [1, 2, 3])?;
+
+    follow(&site, rejoin)?;
+    site.sh(2, "docker compose down; docker network rm news; weft status --wait 30s")?;
+    site.sh(2, "docker compose up -d")?;
+    is_working(&site, [1, 2, 3])?;
+
+    for file in ["cluster.backup", "news.sql"] {
+        fs::write(site.given.join(file), site.sh(1, &format!("cat {file}"))? + "\n")?;
+    }
+    site.power_off(1)?;
+    site.provision(4)?;
+    site.sh(4, "./weft install")?;
+    follow(&site, restore)?;
+    eventually(TIMEOUT, "the survivors are alive", || {
+        site.sh(4, "[ $(weft node ls | grep -c alive) = 3 ]")
+    })?;
+    follow(&site, remove_first)?;
+    follow(&site, start)?;
+    is_working(&site, [4, 2, 3])?;
+    denies_other_connections(&site)?;
+    site.finish();
+    Ok(())
+}
+
+fn page(name: &str) -> anyhow::Result<Vec<Block>> {
+    Block::read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(name))
+}
+
+/// Runs each command of `block` once, except for the one that the guide says to repeat.
+fn follow(site: &Tutorial, block: &Block) -> anyhow::Result<()> {
+    for (index, command) in block.commands() {
+        let command = command.replace("192.0.2.12", &site.lab.host(2).address().to_string());
+        let run = || site.sh(index, &format!("exec 2>&1; {command}"));
+        let output = if command.contains("pg_isready") {
+            eventually(TIMEOUT, &command, run)
+        } else {
+            run()
+        }?;
+        #[expect(clippy::print_stdout, reason = "a transcript for authors, with --nocapture")]
+        {
+            println!("h{index}# {command}\n{output}");
+        }
+    }
+    Ok(())
+}
+
+fn has_three_replicas(site: &Tutorial, index: u8) -> anyhow::Result<()> {
     eventually(TIMEOUT, "all replicas are ready", || {
         pace(Duration::from_secs(1));
-        let services = site.run(1, "weft service ls")?;
+        let services = site.sh(index, "weft service ls")?;
         let is_ready = |line: &str| line.starts_with("app ") && line.contains(" 3/3 ");
-        ensure!(services.lines().any(is_ready), "{}", site.run(2, "docker compose logs -n 5 app")?);
+        ensure!(services.lines().any(is_ready), "{services}");
         Ok(())
-    })?;
-    site.hosts().iter().try_for_each(|host| sign_in(&site, host))?;
-    scrapes(&site, &query, &["h1", "h2", "h3"])?;
+    })
+}
 
+/// Reads over HTTPS through host `index`, which needs the proxy, the application and its database.
+fn has_the_data(site: &Tutorial, index: u8) -> anyhow::Result<()> {
+    let categories = site.wait_for_body(index, CATEGORIES)?;
+    ensure!(categories.contains("Networking"), "{categories}");
+    Ok(())
+}
+
+fn denies_other_connections(site: &Tutorial) -> anyhow::Result<()> {
     let connect =
-        |from, to| site.run(2, &format!("docker exec news-{from}-1 nc -w 2 {to} </dev/null"));
+        |from, to| site.sh(2, &format!("docker exec news-{from}-1 nc -w 2 {to} </dev/null"));
     connect("app", "db 5432")?;
     for (from, to) in [("traefik", "db 5432"), ("app", "traefik 8080")] {
         let error = connect(from, to).err().with_context(|| format!("{from} reaches {to}"))?;
         ensure!(format!("{error:#}").contains("timed out"), "{error:#}");
     }
-
-    site.lab.host(3).power_off()?;
-    site.hosts()[..2].iter().try_for_each(|host| sign_in(&site, host))?;
-    site.run(1, "weft node rm h3")?;
-    site.lab.join(5)?;
-    site.run(5, "docker compose up -d")?;
-    site.run(1, "weft status --all --wait 50s")?;
-    sign_in(&site, site.lab.host(5))?;
-    scrapes(&site, &query, &["h1", "h2", "h5"])?;
-
-    // The new host takes over. The standby stops first, because a Traefik can miss its certificate
-    // after two failovers in quick succession.
-    for service in ["traefik", "app"] {
-        for index in [2, 1] {
-            site.run(index, &format!("docker compose stop {service}"))?;
-        }
-        sign_in(&site, site.lab.host(1))?;
-    }
-    site.finish();
     Ok(())
 }
 
-/// Runs each printed command once, and returns the last, which queries Prometheus.
-///
-/// Lab hosts have neither systemd nor SSH, so the lab starts and joins the agents. `make
-/// test-install` runs those two steps with both.
-fn follow_tutorial(site: &Site) -> anyhow::Result<String> {
-    let page = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/getting-started.md");
-    let (scripts, files): (Vec<_>, Vec<_>) =
-        Block::read(&page)?.into_iter().partition(|block| block.language == "sh");
-    let file = files.first().context("the tutorial has no Compose file")?;
-    fs::write(site.lab.dir().join("work/compose.yaml"), &file.text)?;
-    let mut last = String::new();
-    for (index, command) in scripts.iter().flat_map(Block::commands) {
-        if command.starts_with("weft node add ") {
-            (2..=3).try_for_each(|index| site.lab.join(index))?;
-            site.run(1, "weft status --all --wait 50s")?;
-            continue;
-        }
-        if command.starts_with("weft up") {
-            site.lab.form_cluster_of(1)?;
-        }
-        let output = site.run(index, &command)?;
-        #[expect(clippy::print_stdout, reason = "a transcript for authors, with --nocapture")]
-        {
-            println!("h{index}# {command}\n{output}");
-        }
-        last = command;
-    }
-    Ok(last)
-}
-
-/// Authenticates over HTTPS through `host`, which needs the proxy, the application and its database.
-fn sign_in(site: &Site, host: &Host) -> anyhow::Result<()> {
-    let user = site.wait_for_body(host, "-u admin:admin-secret https://news.example.com/v1/me")?;
-    ensure!(serde_json::from_str::<Value>(&user)?["username"] == "admin", "{user}");
-    Ok(())
-}
-
-/// Waits until the agents that Prometheus scrapes successfully are exactly those of `nodes`.
-fn scrapes(site: &Site, query: &str, nodes: &[&str]) -> anyhow::Result<()> {
-    eventually(TIMEOUT, &format!("Prometheus scrapes {nodes:?}"), || {
+/// Waits until Prometheus on the first of `hosts` scrapes exactly their agents.
+fn scrapes(site: &Tutorial, query: &str, hosts: [u8; 3]) -> anyhow::Result<()> {
+    let expected = BTreeMap::from(hosts.map(|index| (format!("h{index}"), "1".to_owned())));
+    eventually(TIMEOUT, &format!("Prometheus scrapes {expected:?}"), || {
         pace(Duration::from_secs(1));
-        let response: Value = serde_json::from_str(&site.run(1, query)?)?;
+        let response: Value = serde_json::from_str(&site.sh(hosts[0], query)?)?;
         let series = response["data"]["result"].as_array().context("no result")?;
-        let up: BTreeMap<_, _> = series
-            .iter()
-            .map(|it| (it["metric"]["instance"].as_str(), it["value"][1].as_str()))
-            .collect();
-        ensure!(up == nodes.iter().map(|&node| (Some(node), Some("1"))).collect(), "{up:?}");
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        let up = series.iter().map(|it| (text(&it["metric"]["instance"]), text(&it["value"][1])));
+        let up: BTreeMap<_, _> = up.collect();
+        ensure!(up == expected, "{up:?}");
         Ok(())
     })
 }

@@ -1,0 +1,155 @@
+//! Prepares the tutorial's hosts: complete systems with systemd, SSH, Docker and Compose.
+
+use std::{collections::BTreeMap, env, fs, path::PathBuf, process::Command, time::Duration};
+
+use anyhow::Context as _;
+
+use super::{TIMEOUT, acme::Acme, images};
+use crate::{Host, Lab, Machine, Ran, current_program, eventually, pace};
+
+/// The machine outside the cluster, which runs the CA and the clients.
+const OUTSIDE: u8 = 5;
+
+/// A lab with room for the hosts h1 to h4. None has weft installed.
+#[derive(Debug)]
+pub struct Tutorial {
+    machines: BTreeMap<u8, Machine>,
+    acme: Acme,
+    /// The root file system, as overlay layers from the top down.
+    layers: [PathBuf; 2],
+    /// The files that each new system has in /root.
+    pub given: PathBuf,
+    /// The shell commands that import each image.
+    imports: Vec<String>,
+    pub lab: Lab,
+}
+
+impl Tutorial {
+    /// Starts the CA and builds the images. [`provision`](Self::provision) adds the hosts.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a program or `WEFT_SYSTEMD_TREE` is missing.
+    pub fn prepare() -> anyhow::Result<Self> {
+        let tree = env::var_os("WEFT_SYSTEMD_TREE")
+            .context("WEFT_SYSTEMD_TREE is not set: run `make test-tutorial`")?;
+        let lab = Lab::builder().hosts(OUTSIDE).build()?;
+        let acme = Acme::start(lab.host(OUTSIDE))?;
+        let layer = lab.dir().join("layer");
+        let mut copy = Command::new("bash");
+        copy.args(["-ec", DOCKER_LAYER, "layer", &current_program("")?]).arg(&layer);
+        Ran::run(copy, "copy Docker".into())?.ok()?;
+        let mut imports = Vec::new();
+        for image in [images::TRAEFIK, images::MINIFLUX, images::POSTGRES, images::PROMETHEUS] {
+            let archive = format!("opt/{}.tar", imports.len());
+            image.build(&lab, &acme, &layer.join(&archive))?;
+            let arguments = image.import_arguments(&acme, &format!("/{archive}"));
+            imports.push(format!("docker '{}'", arguments.join("' '")));
+        }
+        let (layers, given) = ([layer, tree.into()], lab.dir().join("given"));
+        fs::create_dir(&given)?;
+        Ok(Self { machines: BTreeMap::new(), acme, layers, given, imports, lab })
+    }
+
+    /// Boots a new system on host `index`, which trusts the others' SSH keys and they its own.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the system or Docker does not start.
+    pub fn provision(&mut self, index: u8) -> anyhow::Result<()> {
+        let host = self.lab.host(index);
+        if host.namespace().is_err() {
+            fs::remove_dir_all(host.dir().join("machine"))?;
+            self.lab.power_on(index)?;
+        }
+        let machine = Machine::boot_layers(host, &self.layers, &self.given)?;
+        machine.sh("groupadd --system docker; systemctl enable --now docker")?;
+        // Only the first host and its replacement run the database and Prometheus.
+        let count = if matches!(index, 1 | 4) { self.imports.len() } else { 2 };
+        self.imports[..count].iter().try_for_each(|import| machine.sh(import).map(drop))?;
+        for other in self.machines.values() {
+            machine.accept_ssh_from(other)?;
+            other.accept_ssh_from(&machine)?;
+        }
+        self.machines.insert(index, machine);
+        Ok(())
+    }
+
+    /// Cuts the power of host `index`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the host is already off.
+    pub fn power_off(&mut self, index: u8) -> anyhow::Result<()> {
+        self.lab.host(index).power_off()?;
+        self.machines.remove(&index);
+        Ok(())
+    }
+
+    /// Boots host `index` from its disk.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the system does not start.
+    pub fn power_on(&mut self, index: u8) -> anyhow::Result<()> {
+        self.lab.power_on(index)?;
+        let machine = Machine::boot_layers(self.lab.host(index), &self.layers, &self.given)?;
+        self.machines.insert(index, machine);
+        Ok(())
+    }
+
+    /// Runs a shell script on host `index`, in /root.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the host is off or the script fails.
+    pub fn sh(&self, index: u8, script: &str) -> anyhow::Result<String> {
+        self.machines.get(&index).with_context(|| format!("h{index} is off"))?.sh(script)
+    }
+
+    /// Makes the CA resolve every name to `host`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the DNS server does not respond.
+    pub fn point_name_at(&self, host: &Host) -> anyhow::Result<()> {
+        self.acme.resolve_to(host.address())
+    }
+
+    /// Waits until an HTTPS request from outside through host `index` succeeds, and returns the
+    /// body. `arguments` are curl's, with the URL.
+    ///
+    /// # Errors
+    ///
+    /// Times out after two minutes.
+    pub fn wait_for_body(&self, index: u8, arguments: &str) -> anyhow::Result<String> {
+        let command = format!("{} -f {arguments}", self.acme.client(self.lab.host(index)));
+        let body = eventually(TIMEOUT, &command, || {
+            pace(Duration::from_millis(500));
+            self.lab.host(OUTSIDE).sh(&command)
+        });
+        let logs = "hostname; docker compose logs --tail 10 2>&1; weft status || true";
+        body.with_context(|| {
+            let logs = self.machines.values().filter_map(|machine| machine.sh(logs).ok());
+            logs.collect::<Vec<_>>().join("\n")
+        })
+    }
+
+    /// Marks the test as passed and removes the lab.
+    pub fn finish(self) {
+        let Self { machines, acme, lab, .. } = self;
+        drop((machines, acme));
+        lab.finish();
+    }
+}
+
+/// Copies Docker and its units into an overlay layer.
+const DOCKER_LAYER: &str = r#"
+programs=$1
+mkdir -p "$2"/{opt,usr/{bin,sbin,lib/systemd/system,libexec/docker/cli-plugins}}
+cd "$2/usr"
+cp -L "$programs"/bin/{docker,containerd,containerd-shim-runc-v2} bin
+cp -L "$programs"/bin/{dockerd,docker-proxy} "$(command -v runc)" sbin
+cp -L "$programs"/bin/docker-compose libexec/docker/cli-plugins
+cp "$programs"/debian/usr/lib/systemd/system/{containerd,docker}.* lib/systemd/system
+"#;

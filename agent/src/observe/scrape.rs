@@ -13,7 +13,10 @@ use weft_model::{
     Capability, Endpoint, EndpointId, Label, Labels, Liveness, Member, Network, NetworkId,
 };
 
-use weft_control::cluster::{Cluster, Placed};
+use weft_control::{
+    cluster::{Cluster, Placed},
+    lookup,
+};
 
 /// A target group in the Prometheus HTTP service discovery format.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
@@ -72,10 +75,6 @@ pub(crate) fn targets_via(
 fn agents(cluster: &Cluster, relay: Option<&str>) -> Vec<TargetGroup> {
     let mut present: Vec<_> = cluster.members().collect();
     present.sort_by_key(|member| (member.node.as_ref().map(|node| &node.name), member.id));
-    let mut names: BTreeMap<&Label, usize> = BTreeMap::new();
-    for node in cluster.members().filter_map(|member| member.node.as_ref()) {
-        *names.entry(&node.name).or_default() += 1;
-    }
     let group = |member: &Member| {
         let node = member.node.as_ref()?;
         let mut labels = BTreeMap::from([
@@ -91,12 +90,13 @@ fn agents(cluster: &Cluster, relay: Option<&str>) -> Vec<TargetGroup> {
             return Some(TargetGroup { targets: vec![address.to_string()], labels });
         }
         let relay = relay.filter(|_| node.supports(Capability::PeerMetrics))?;
-        labels.insert(METRICS_PATH.into(), format!("{DEFAULT_PATH}/{}", member.id.short()));
+        // A path with the name stays valid when the host is replaced.
+        let (reference, instance) = match lookup::node(cluster, node.name.as_str()) {
+            Ok(_) => (node.name.to_string(), node.name.to_string()),
+            Err(_) => (member.id.short(), format!("{}-{}", node.name, member.id.short())),
+        };
+        labels.insert(METRICS_PATH.into(), format!("{DEFAULT_PATH}/{reference}"));
         // `instance` defaults to the address, which all of these targets share.
-        let mut instance = node.name.to_string();
-        if names.get(&node.name).is_some_and(|count| *count > 1) {
-            instance = format!("{instance}-{}", member.id.short());
-        }
         labels.insert("instance".into(), instance);
         Some(TargetGroup { targets: vec![relay.to_owned()], labels })
     };
@@ -343,7 +343,7 @@ mod tests {
         });
         assert_eq!(
             shown.collect::<Vec<_>>(),
-            ["192.0.2.1:9480/metrics None", "localhost:9480/metrics/020202020202 Some(\"h2\")"]
+            ["192.0.2.1:9480/metrics None", "localhost:9480/metrics/h2 Some(\"h2\")"]
         );
         assert_eq!(targets(&cluster, Selection::default()), found[..1]);
     }
@@ -355,6 +355,7 @@ mod tests {
         let found = targets_via(&cluster, Selection::default(), Some("localhost:9480"));
         let instances: Vec<_> = found.iter().map(|group| &group.labels["instance"]).collect();
         assert_eq!(instances, ["h1-010101010101", "h1-020202020202"]);
+        assert_eq!(found[1].labels[METRICS_PATH], "/metrics/020202020202");
     }
 
     #[test]

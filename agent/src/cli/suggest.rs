@@ -16,6 +16,8 @@ use super::{
 };
 use crate::api::types::{Evidence, OmittedFlows, SuggestedPolicy, Suggestion};
 
+const MIN_OBSERVED_SECONDS: u64 = 3600;
+
 /// Print policies that allow the observed flows and deny all others
 ///
 /// The output is a file for `weft apply`. To observe a network without blocking anything, first run
@@ -79,6 +81,9 @@ fn warnings(suggestion: &Suggestion) -> Vec<String> {
     let mut all: Vec<_> = gaps.iter().map(|gap| gap.message.clone()).collect();
     if policies.iter().all(|it| it.policy.action == PolicyAction::Deny) {
         all.push(format!("the file allows nothing; run `weft flows {network}` to see the flows"));
+    }
+    if suggestion.observed_seconds < MIN_OBSERVED_SECONDS {
+        all.push("the flows cover less than an hour, so they may lack periodic jobs".to_owned());
     }
     if policies.len() > MAX_POLICIES {
         all.push(format!(

@@ -45,9 +45,13 @@ impl Init {
 
     pub(super) fn run(self, out: &mut Output<'_>) -> anyhow::Result<()> {
         let state_dir = self.node.state_dir.clone();
+        let next = match self.restore {
+            Some(_) => "Restored the cluster CA. Next, start the agent with `weft up`.",
+            None => "Next, start the agent and run `weft token create` to add more hosts.",
+        };
         self.create(out)?;
         show_identity(&state_dir, out)?;
-        writeln!(out, "Next, start the agent and run `weft token create` to add more hosts.")?;
+        writeln!(out, "{next}")?;
         Ok(())
     }
 

@@ -83,7 +83,7 @@ impl Issuer {
 /// Warns that the dismissal of `issuer` may have undone removals, which this host cannot know.
 pub(super) fn warn_of_undone_removals(issuer: impl fmt::Display) {
     output::warn(format_args!(
-        "if {issuer} removed a node and this host has not received that removal, it is now undone; \
-         run `weft node members`, and remove any node that should not be there"
+        "{issuer} was an issuer, and a node that it removed recently may be a member again; check \
+         `weft node members`"
     ));
 }

@@ -20,7 +20,7 @@ use super::{
     output::Output,
     redundancy,
 };
-use crate::{api::types::Status, config::Config};
+use crate::{api::types::Status, config::Config, membership::seeds};
 
 /// Create or join a cluster and start the agent
 ///
@@ -95,7 +95,7 @@ impl Up {
         };
         let (cluster, node) = (status.cluster, &status.node);
         out.show(&json!({"cluster": cluster, "node": node.id, "name": node.name}), |_| Ok(()))?;
-        if joins {
+        if joins || !is_running && seeds::restored_marker(&state_dir).exists() {
             // The agent may not have contacted its peers yet, so a node count would mislead.
             writeln!(out, "The agent is running. Run `weft node ls` to list the cluster's nodes.")?;
             return Ok(());

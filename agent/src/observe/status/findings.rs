@@ -264,8 +264,9 @@ fn members(cluster: &Cluster, me: NodeId) -> Vec<Found> {
                 &subject,
                 format!("node {} ({}) is unreachable", node.name, node.address),
                 format!(
-                    "check that its agent is running, and run `weft ping {}` to find where \
-                     packets are lost",
+                    "check that its agent is running, and run `weft ping {0}` to find where \
+                     packets are lost; if the host is gone for good, run `weft node rm {0}`, after \
+                     restoring the CA if it held the key",
                     node.name
                 ),
             ));

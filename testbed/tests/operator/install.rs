@@ -74,8 +74,9 @@ fn first_steps(given: &Path, install: &str) -> anyhow::Result<()> {
     for (host, command) in &commands {
         machines[usize::from(*host) - 1].sh(command)?;
     }
-    machines[0].sh("weft run --network news --name app -d -- python3 -m http.server 8080")?;
-    let request = |name| format!("weft run --network news --name {name} -- curl -fsSm 2 app:8080");
+    machines[0].sh("weft run --network newsnet --name app -d -- python3 -m http.server 8080")?;
+    let request =
+        |name| format!("weft run --network newsnet --name {name} -- curl -fsSm 2 app:8080");
     eventually(Duration::from_secs(60), "a policy admits traefik", || {
         machines[2].sh(&request("traefik"))
     })?;

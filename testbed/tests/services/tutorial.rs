@@ -10,6 +10,8 @@ use weft_testbed::{Block, Tutorial, eventually, pace};
 /// Prometheus rereads its targets once a minute.
 const TIMEOUT: Duration = Duration::from_secs(150);
 const CATEGORIES: &str = "-u admin:admin-secret https://news.example.com/v1/categories";
+const FIREWALLD: &str = "systemctl enable --now firewalld
+    firewall-cmd --permanent --add-interface=eth0; firewall-cmd --reload; systemctl restart docker";
 
 #[test]
 #[ignore = "needs Traefik, Miniflux, pebble and a systemd image: run `make test-tutorial`"]
@@ -22,6 +24,7 @@ fn application_deploys_and_survives_the_loss_of_each_host() -> anyhow::Result<()
     (1..=3).try_for_each(|index| site.provision(index))?;
     // The CA connects to a host whose own Traefik is a standby.
     site.point_name_at(site.lab.host(2))?;
+    site.sh(2, FIREWALLD)?;
 
     site.sh(1, "./weft install")?;
     let scripts: Vec<_> = tutorial.iter().filter(|block| block.language == "sh").collect();
@@ -36,6 +39,8 @@ fn application_deploys_and_survives_the_loss_of_each_host() -> anyhow::Result<()
     site.wait_for_body(2, &format!(r#"-d '{{"title": "Networking"}}' {CATEGORIES}"#))?;
     is_working(&site, [1, 2, 3])?;
     denies_other_connections(&site)?;
+
+    site.sh(1, "weft policy deny newsnet --from db --to-cidr 0.0.0.0/0,::/0")?;
 
     // The host with the database and the active Traefik reboots, and needs no command.
     site.power_off(1)?;
@@ -61,7 +66,7 @@ fn application_deploys_and_survives_the_loss_of_each_host() -> anyhow::Result<()
     is_working(&site, [1, 2, 3])?;
 
     follow(&site, rejoin)?;
-    site.sh(2, "docker compose down; docker network rm news; weft status --wait 30s")?;
+    site.sh(2, "docker compose down; docker network rm newsnet; weft status --wait 30s")?;
     site.sh(2, "docker compose up -d")?;
     is_working(&site, [1, 2, 3])?;
 
@@ -79,6 +84,11 @@ fn application_deploys_and_survives_the_loss_of_each_host() -> anyhow::Result<()
     follow(&site, start)?;
     is_working(&site, [4, 2, 3])?;
     denies_other_connections(&site)?;
+    for index in [4, 2, 3] {
+        site.sh(index, "docker compose --profile single down -v")?;
+    }
+    eventually(TIMEOUT, "the network is removed", || site.sh(4, "weft network rm newsnet"))?;
+    site.sh(4, "weft status --all --wait 2m")?;
     site.finish();
     Ok(())
 }

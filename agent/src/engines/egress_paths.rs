@@ -52,7 +52,10 @@ pub(super) fn bypass(
                           that are weft networks the same deny and allow policies";
     let remedy = if has_gateway_bridge {
         let switch = if cluster.has_swarm_tasks(endpoint.network) {
-            "create the Swarm network again with `-o weft.gateway=true`".to_owned()
+            format!(
+                "create the Swarm network again with the same subnet and `-o weft.gateway=true -o \
+                 weft.network={network}`"
+            )
         } else {
             format!(
                 "run `weft network update {network} --docker` to make weft the gateway, then \

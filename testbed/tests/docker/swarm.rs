@@ -22,8 +22,7 @@ fn swarm_runs_containers_and_services() -> anyhow::Result<()> {
 
 fn network_spans_all_nodes(lab: &Lab, dockers: &[Docker]) -> anyhow::Result<()> {
     let [one, two] = dockers else { unreachable!() };
-    let options = "--attachable --subnet 10.85.0.0/24 -o weft.gateway=true";
-    one.run(&format!("network create -d weft-swarm:latest {options} far"))?;
+    one.run("network create -d weft-swarm:latest --attachable --subnet 10.85.0.0/24 far")?;
     one.container("web", "--network far --network-alias www")?;
     two.container("client", "--network far")?;
     two.finds("client", "www", &[one.address("web", "far")?])?;
@@ -31,9 +30,6 @@ fn network_spans_all_nodes(lab: &Lab, dockers: &[Docker]) -> anyhow::Result<()> 
     one.reaches("web", "client")?;
     let shown = lab.host(2).weft("ps")?.ok()?;
     ensure!(shown.contains("web") && shown.contains("swarm-"), "{shown}");
-    let routes = two.sh("client", "ip route")?;
-    ensure!(routes.contains("default via 10.85.0.1"), "weft is not the gateway: {routes}");
-    two.reaches("client", &lab.router().to_string())?;
 
     one.run("rm -f web")?;
     two.run("rm -f client")?;
@@ -114,11 +110,11 @@ fn services_resolve_to_all_tasks(lab: &Lab, dockers: &[Docker]) -> anyhow::Resul
     let host = one.host();
     let listed = host.sh("weft network ls | grep -o 'swarm-[a-z0-9]*'")?;
     host.weft(&format!("network update {listed} --docker"))?.refused(1, &["weft.gateway=true"])?;
-    let policy = host.weft(&format!("policy deny {listed} --to-cidr 0.0.0.0/0"))?.ok()?;
-    eventually(TIMEOUT, "the remedy suits Swarm", || {
-        host.finding("egress-bypass", &["weft.gateway=true"])
-    })?;
-    host.weft(&format!("policy rm {listed} {policy}"))?.ok()?;
+    host.weft(&format!("policy deny {listed} --to-cidr 0.0.0.0/0"))?.ok()?;
+    let remedy = format!("-o weft.gateway=true -o weft.network={listed}");
+    eventually(TIMEOUT, "the remedy suits Swarm", || host.finding("egress-bypass", &[&remedy]))?;
+    let outside = lab.router().to_string();
+    one.ping("near-client", &outside)?;
 
     let vip = tasks(dockers, "vip", "far", 4)?;
     one.run("service scale --detach vip=2")?;
@@ -137,6 +133,15 @@ fn services_resolve_to_all_tasks(lab: &Lab, dockers: &[Docker]) -> anyhow::Resul
     for docker in dockers {
         eventually(SWARM_TIMEOUT, "all tasks are cleaned up", || docker.leaves_nothing())?;
     }
+
+    let options = format!("--attachable --subnet 10.85.0.0/24 {remedy}");
+    let create = format!("network create -d weft-swarm:latest {options} far");
+    eventually(SWARM_TIMEOUT, "the name is free", || one.run(&create))?;
+    one.container("near-client", "--network far")?;
+    ensure!(one.ping("near-client", &outside).is_err(), "the egress policy does not apply");
+    host.weft(&format!("policy allow {listed} --to-cidr {outside}/32"))?.ok()?;
+    one.reaches("near-client", &outside)?;
+    ensure!(host.findings("egress-bypass")?.is_empty(), "the finding remains");
     Ok(())
 }
 

@@ -172,11 +172,10 @@ impl PassJob {
         if let Some(goal) = goal.as_ref().filter(|_| passes.is_empty()) {
             passes = kernel.reconcile_unless_applied(goal, &target);
         }
-        if scope.orphans && !target.keep_unknown {
+        if target.keep_unknown {
+            kernel.remove_returned(target.network.as_deref());
+        } else if scope.orphans {
             kernel.remove_orphans(target.network.as_deref());
-        }
-        if let Some(network) = target.network.as_deref().filter(|_| target.keep_unknown) {
-            kernel.remove_returned(network);
         }
         let (services, next_sweep) = kernel.reconcile_services(&target, scope);
         let (ports, lost) = kernel.compare_ports();

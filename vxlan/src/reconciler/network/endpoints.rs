@@ -89,12 +89,9 @@ impl NetworkKernel {
     /// Deletes ports that are unwanted in two consecutive calls. A killed agent may have left them
     /// behind.
     pub(crate) fn remove_orphans(&mut self, network: Option<&OverlayNetwork>) {
-        let wanted = |id: &EndpointId| {
-            network.is_some_and(|network| network.provisional || network.ports.contains_key(id))
-        };
         // The next pass reports the read error.
         let Ok(present) = self.read_present() else { return };
-        let orphans = present.into_keys().filter(|id| !wanted(id)).collect();
+        let orphans = present.into_keys().filter(|id| !is_wanted(network, id)).collect();
         let before = std::mem::replace(&mut self.orphans, orphans);
         for endpoint in before.intersection(&self.orphans.clone()).copied() {
             match self.detach(endpoint) {
@@ -110,10 +107,10 @@ impl NetworkKernel {
 
     /// Deletes the unknown ports that an engine has handed back. Docker returns a stopped
     /// container's interface to the host, and expects the driver to delete it.
-    pub(crate) fn remove_returned(&mut self, network: &OverlayNetwork) {
-        let unknown = self.present.keys().filter(|id| !network.ports.contains_key(id));
+    pub(crate) fn remove_returned(&mut self, network: Option<&OverlayNetwork>) {
+        let unknown = self.present.keys().filter(|id| !is_wanted(network, id));
         let names: Vec<_> = unknown.map(|id| attach::temporary_name(*id)).collect();
-        if network.provisional || names.is_empty() {
+        if names.is_empty() {
             return;
         }
         // The link event reports the port as lost.
@@ -242,6 +239,10 @@ impl NetworkKernel {
         }
         Ok(())
     }
+}
+
+fn is_wanted(network: Option<&OverlayNetwork>, port: &EndpointId) -> bool {
+    network.is_some_and(|network| network.provisional || network.ports.contains_key(port))
 }
 
 /// Returns the first error in the tables that must be applied before a new port may send.

@@ -221,7 +221,9 @@ impl Cluster {
     /// records.
     #[doc(hidden)]
     pub fn is_undefined(&self, id: NetworkId) -> bool {
-        self.network(id).is_none() && self.listed_nodes().all(|node| self.node(node).is_some())
+        self.network(id).is_none()
+            && !self.view.listed.is_empty()
+            && self.listed_nodes().all(|node| self.node(node).is_some())
     }
 
     pub(crate) fn removed_networks(&self) -> impl Iterator<Item = NetworkId> {

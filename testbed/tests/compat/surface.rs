@@ -147,6 +147,10 @@ fn released_surface_is_kept() -> anyhow::Result<()> {
     eventually(TIMEOUT, "the service answers", || {
         local.exec(&["bash", "-c", "cat </dev/tcp/web.app/80"])?.ok()
     })?;
+    // The service may have chosen the client itself, and such a connection leaves no flow.
+    eventually(TIMEOUT, "the other backend answers", || {
+        local.exec(&["bash", "-c", "cat </dev/tcp/web2.app/80"])?.ok()
+    })?;
     let labelled = host.container("labelled")?;
     labelled.attach("app", "--service blog --label weft.publish=9000:80")?;
     let drained = host.container("drained")?;

@@ -6,7 +6,10 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use tokio_util::sync::CancellationToken;
-use weft_control::{cluster::Cluster, state::LocalState};
+use weft_control::{
+    cluster::Cluster,
+    state::{EndpointState, LocalState},
+};
 use weft_model::{Endpoint, Label, NetworkId};
 
 use crate::{
@@ -17,10 +20,11 @@ use crate::{
     control::Snapshots,
 };
 
-/// Returns the stored endpoints that were not being stopped, and whose network has lost its
+/// Returns the attached endpoints that were not being stopped, and whose network has lost its
 /// namespace. `present` lists the networks that have one.
 pub(crate) fn endpoints(state: &LocalState, present: &BTreeSet<NetworkId>) -> Vec<Endpoint> {
-    let all = state.endpoints.by_id.values().map(|local| &local.endpoint);
+    let all = state.endpoints.by_id.values().filter(|it| it.state == EndpointState::Attached);
+    let all = all.map(|local| &local.endpoint);
     let lost = all.filter(|it| !present.contains(&it.network) && !it.is_one_off());
     lost.filter(|it| !state.endpoints.stopping.contains_key(&it.id)).cloned().collect()
 }
@@ -89,4 +93,21 @@ fn finding(cluster: &Cluster, lost: &Endpoint) -> Option<Found> {
     let remedy = "start the container again; if you no longer need it, run `systemctl restart \
                   weft` on that host to dismiss this finding";
     Some(found(FindingId::ServiceDown, subject, problem, remedy))
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_control::fixture::{network, state_with};
+
+    use super::*;
+
+    #[test]
+    fn interrupted_operation_is_no_loss() {
+        use EndpointState::{Attached, Attaching, Detaching};
+        let mut state = state_with(&network(1, "app"), "web", "10.1.0.8");
+        for (phase, count) in [(Attached, 1), (Attaching, 0), (Detaching, 0)] {
+            state.endpoints.by_id.values_mut().for_each(|local| local.state = phase);
+            assert_eq!(endpoints(&state, &BTreeSet::new()).len(), count, "{phase:?}");
+        }
+    }
 }

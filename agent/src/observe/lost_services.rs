@@ -20,12 +20,12 @@ use crate::{
     control::Snapshots,
 };
 
-/// Returns the attached endpoints that were not being stopped, and whose network has lost its
-/// namespace. `present` lists the networks that have one.
+/// Returns the attached endpoints that were not being stopped, if the host has restarted. `present`
+/// lists the networks that have a namespace, of which a restart leaves none.
 pub(crate) fn endpoints(state: &LocalState, present: &BTreeSet<NetworkId>) -> Vec<Endpoint> {
     let all = state.endpoints.by_id.values().filter(|it| it.state == EndpointState::Attached);
     let all = all.map(|local| &local.endpoint);
-    let lost = all.filter(|it| !present.contains(&it.network) && !it.is_one_off());
+    let lost = all.filter(|it| present.is_empty() && !it.is_one_off());
     lost.filter(|it| !state.endpoints.stopping.contains_key(&it.id)).cloned().collect()
 }
 
@@ -109,5 +109,11 @@ mod tests {
             state.endpoints.by_id.values_mut().for_each(|local| local.state = phase);
             assert_eq!(endpoints(&state, &BTreeSet::new()).len(), count, "{phase:?}");
         }
+    }
+
+    #[test]
+    fn deleted_namespace_is_no_restart() {
+        let state = state_with(&network(1, "app"), "web", "10.1.0.8");
+        assert_eq!(endpoints(&state, &[network(2, "other").id].into()), []);
     }
 }

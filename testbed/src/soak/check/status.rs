@@ -112,7 +112,7 @@ impl<'a> Failing<'a> {
                 is_at_entry && subject.contains("egress")
             }
             "port-taken" | "host-firewall" => {
-                is_at_entry && subject.contains(&format!("{}/", path.dial.to.port()))
+                is_at_entry && names_port(&subject, path.dial.to.port())
             }
             _ => hosts.any(|host| self.is_outage_of(finding, host)),
         }
@@ -145,6 +145,16 @@ impl<'a> Failing<'a> {
     fn name(&self, host: u8) -> String {
         self.world.nodes[usize::from(host) - 1].state().name
     }
+}
+
+/// Returns whether `subject` has a word such as `80/tcp` or `80-89/tcp` that includes `port`.
+fn names_port(subject: &str, port: u16) -> bool {
+    let range = |word: &str| {
+        let ports = word.split_once('/')?.0.rsplit(':').next()?;
+        let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
+        Some(first.parse().ok()?..=last.parse().ok()?)
+    };
+    subject.split(' ').filter_map(range).any(|range| range.contains(&port))
 }
 
 const TIMEOUT: Duration = Duration::from_secs(1);

@@ -83,7 +83,7 @@ impl Issuer {
 /// Warns that the dismissal of `issuer` may have undone removals, which this host cannot know.
 pub(super) fn warn_of_undone_removals(issuer: impl fmt::Display) {
     output::warn(format_args!(
-        "{issuer} was an issuer, and a node that it removed recently may be a member again; check \
-         `weft node members`"
+        "{issuer} was an issuer, so its recent removals of nodes may be undone; check `weft node \
+         members`"
     ));
 }

@@ -166,6 +166,13 @@ fn run_block(lab: &Lab, dir: &Path, block: &Block) -> anyhow::Result<()> {
                 command = command.replace(word, &sh(1, script)?);
             }
         }
+        // A run that fails for want of the network leaves its container, and cannot be repeated.
+        if command.starts_with("docker run") {
+            let mut words = command.split(' ').skip_while(|word| *word != "--network");
+            if let Some(network) = words.nth(1) {
+                sh(host, &format!("docker network inspect {network}"))?;
+            }
+        }
         let output = sh(host, &command)?;
         #[expect(clippy::print_stdout, reason = "a transcript for authors, with --nocapture")]
         {

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    fs,
+    fs, io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
@@ -14,13 +14,14 @@ use weft_vxlan::{Namespace, NamespaceError};
 ///
 /// # Errors
 ///
-/// Fails if the namespace cannot be entered.
+/// Fails if the namespace cannot be entered or its tables cannot be read.
 pub(crate) async fn count(
     namespace: &Namespace,
     ips: BTreeSet<IpAddr>,
     ports: BTreeSet<u16>,
-) -> Result<usize, NamespaceError> {
-    Ok(count_in(&namespace.run_async(tcp_tables).await?, &ips, &ports))
+) -> io::Result<usize> {
+    let count = move || Ok(read_tables(TCP).map(|tables| count_in(&tables, &ips, &ports)));
+    namespace.run_async(count).await.map_err(io::Error::other::<NamespaceError>)?
 }
 
 /// Returns the client's address and the local address of each established TCP connection that a
@@ -28,32 +29,38 @@ pub(crate) async fn count(
 ///
 /// # Errors
 ///
-/// Fails if the namespace cannot be entered.
+/// Fails if the namespace cannot be entered or its tables cannot be read.
 pub(crate) async fn accepted(
     namespace: &Namespace,
     ips: BTreeSet<IpAddr>,
-) -> Result<Vec<(IpAddr, SocketAddr)>, NamespaceError> {
-    namespace.run_async(move || Ok(accepted_in(&tcp_tables()?, &ips))).await
+) -> io::Result<Vec<(IpAddr, SocketAddr)>> {
+    let list = move || Ok(read_tables(TCP).map(|tables| accepted_in(&tables, &ips)));
+    namespace.run_async(list).await.map_err(io::Error::other::<NamespaceError>)?
 }
 
-fn tcp_tables() -> Result<String, NamespaceError> {
-    // `/proc/net` shows the namespace of the main thread, so use `thread-self`. The `tcp6` table is
-    // absent if IPv6 is disabled.
-    let tables = ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"];
-    Ok(tables.iter().filter_map(|table| fs::read_to_string(table).ok()).collect())
+// `/proc/net` shows the namespace of the main thread.
+const TCP: &str = "/proc/thread-self/net/tcp";
+const UDP: &str = "/proc/thread-self/net/udp";
+
+/// Reads the IPv4 table at `path`, and its IPv6 counterpart.
+fn read_tables(path: &str) -> io::Result<String> {
+    let v4 = fs::read_to_string(path)?;
+    match fs::read_to_string(format!("{path}6")) {
+        // The table is absent if IPv6 is disabled.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(v4),
+        v6 => Ok(v4 + &v6?),
+    }
 }
 
 /// Returns the addresses of the listening TCP or unconnected UDP sockets in the calling thread's
 /// namespace.
-pub(crate) fn listening(protocol: Protocol) -> Vec<SocketAddr> {
-    let (tables, state) = match protocol {
-        Protocol::Tcp => (["tcp", "tcp6"], LISTEN),
-        Protocol::Udp => (["udp", "udp6"], UNCONNECTED),
+pub(crate) fn listening(protocol: Protocol) -> io::Result<Vec<SocketAddr>> {
+    let (text, state) = match protocol {
+        Protocol::Tcp => (read_tables(TCP)?, LISTEN),
+        Protocol::Udp => (read_tables(UDP)?, UNCONNECTED),
     };
-    let read = |table| fs::read_to_string(format!("/proc/thread-self/net/{table}")).ok();
-    let text: String = tables.into_iter().filter_map(read).collect();
     let sockets = text.lines().filter_map(Socket::parse);
-    sockets.filter(|socket| socket.state == state).map(|socket| socket.local).collect()
+    Ok(sockets.filter(|socket| socket.state == state).map(|socket| socket.local).collect())
 }
 
 /// Counts inbound connections in the text of `/proc/net/tcp` (see Linux
@@ -146,6 +153,17 @@ mod tests {
    1: 0000000000000000FFFF00000800010A:1F90 0000000000000000FFFF00000900010A:C005 04 00000000:00000000
    2: 000000FD000000000000000008000000:1F90 000000FD000000000000000009000000:C006 01 00000000:00000000
 ";
+
+    #[test]
+    fn only_the_ipv6_table_may_be_missing() {
+        let dir = tempfile::tempdir().unwrap();
+        let read = || read_tables(dir.path().join("tcp").to_str().unwrap());
+        read().unwrap_err();
+        fs::write(dir.path().join("tcp"), "row").unwrap();
+        assert_eq!(read().unwrap(), "row");
+        fs::create_dir(dir.path().join("tcp6")).unwrap();
+        read().unwrap_err();
+    }
 
     #[test]
     fn open_inbound_connections_are_counted() {

@@ -72,7 +72,8 @@ impl Diagnosis {
         if let Some((protocol, port)) = port {
             let sockets = sandbox.run_async(move || Ok::<_, NamespaceError>(listening(protocol)));
             match sockets.await {
-                Ok(sockets) => socket(&mut steps, &attached, (protocol, port), &sockets),
+                Ok(Ok(sockets)) => socket(&mut steps, &attached, (protocol, port), &sockets),
+                Ok(Err(error)) => steps.unknown("socket", format!("cannot list sockets: {error}")),
                 Err(error) => steps.unknown("socket", Chain(&error).to_string()),
             }
         }

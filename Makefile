@@ -3,7 +3,8 @@
 CARGO ?= cargo
 RELEASE_0_1_0 = 0ab3e75
 RELEASE_0_2_0 = 0fa0e6cc
-PREVIOUS_RELEASE ?= $(RELEASE_0_2_0)
+RELEASE_0_3_0 = f68ab5d1
+PREVIOUS_RELEASE ?= $(RELEASE_0_3_0)
 TESTBED = target/debug/weft-testbed
 BENCH = target/release/weft-testbed
 SIM = target/release/weft-sim

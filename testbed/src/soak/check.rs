@@ -68,9 +68,6 @@ impl<'a> Checker<'a> {
         }
         world.heal()?;
         self.converge(|| declarations::settle(world))?;
-        if self.stop_unrouted_previous()? {
-            self.converge(|| declarations::settle(world))?;
-        }
         let model = world.model().clone();
         self.converge(|| kernel::default_routes(world, &model))?;
         let probes = self.check_traffic(&model)?;
@@ -173,16 +170,6 @@ impl<'a> Checker<'a> {
             self.converge(|| Ok(attempts.attempt()))?;
         }
         Ok(probes)
-    }
-
-    /// Stops the containers that release 0.2.0 has left without a default route, which happens if
-    /// it attaches them during a detach. Returns whether there were any.
-    fn stop_unrouted_previous(&self) -> Outcome<bool> {
-        let model = self.world.model().clone();
-        let mut unrouted = kernel::unrouted(self.world, &model);
-        unrouted.retain(|container| self.world.host_of(container).was_previous);
-        unrouted.iter().try_for_each(|container| self.world.stop(container, false))?;
-        Ok(!unrouted.is_empty())
     }
 
     fn converge(&self, phase: impl FnMut() -> Differences) -> Outcome {

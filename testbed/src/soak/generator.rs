@@ -108,7 +108,7 @@ impl Generator {
         let mut rng = StdRng::seed_from_u64(seed);
         let has = |feature| !without.iter().any(|it| it == feature);
         let previous = rng.random_range(1..=hosts);
-        let mut setup = Setup {
+        let setup = Setup {
             hosts,
             docker: if seed.is_multiple_of(2) && has("docker") { vec![1, 2] } else { Vec::new() },
             previous: Vec::from_iter(
@@ -120,8 +120,6 @@ impl Generator {
                 _ => Vec::new(),
             },
         };
-        // The previous release refuses the setting.
-        setup.slow.retain(|host| !setup.previous.contains(host));
         let faults = Slot::Among(MIXES[(seed % 5) as usize]);
         let mut plan = VecDeque::new();
         for entry in OPENING {

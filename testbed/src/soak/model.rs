@@ -21,8 +21,6 @@ use super::{
 #[derive(Clone, Debug, Default)]
 pub(super) struct Model {
     pub(super) facts: Facts,
-    /// Whether any host has run the previous release, which does not merge concurrent changes.
-    pub(super) is_mixed: bool,
     pub(super) doubts: BTreeMap<Key, Doubt>,
     /// The networks with conflicts that have not been dismissed, and whether a change is certainly
     /// lost.
@@ -213,8 +211,8 @@ impl Model {
         options.push(value.clone());
         self.doubts.remove(&key);
         if is_concurrent || !is_acknowledged {
-            let is_last_binding = is_acknowledged && !self.is_mixed;
-            let doubt = Doubt { options, is_conflict: is_concurrent, is_last_binding };
+            let doubt =
+                Doubt { options, is_conflict: is_concurrent, is_last_binding: is_acknowledged };
             self.doubts.insert(key.clone(), doubt);
         }
         self.vips.remove(&key);
@@ -353,11 +351,6 @@ impl Model {
 
     pub(super) fn is_host_drained(&self, host: u8) -> bool {
         matches!(self.facts.get(&Key::Node(host)), Some(Fact::Node { draining: true, .. }))
-    }
-
-    pub(super) fn has_drained_container(&self, host: u8) -> bool {
-        let is_on_host = |uid: &Uid| self.containers.get(uid).is_some_and(|it| it.host == host);
-        self.drained.iter().any(|key| matches!(key, Key::Endpoint(_, uid) if is_on_host(uid)))
     }
 
     /// Returns the hosts that have acknowledged a change since the last check.

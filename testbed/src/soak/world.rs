@@ -91,7 +91,6 @@ impl World {
             silent_faults: Mutex::default(),
             step: AtomicUsize::default(),
         };
-        world.model().is_mixed = !setup.previous.is_empty();
         for node in &world.nodes {
             node.update(|state| state.power = Power::Up);
             world.record_node(node, false);

@@ -145,13 +145,10 @@ fn choose_active(
 pub(super) fn findings(world: &World, model: &Model) -> Differences {
     let mut differences = Vec::new();
     for node in world.running() {
-        let (status, expected) =
-            (node.get("status")?, model.findings(node.number, node.is_previous()).0);
-        if !node.is_previous() {
-            let unknown = &node.get("findings")?["unknown_nodes"];
-            let gap = |it| Violation::new("status-unknown-node", format!("h{}: {it}", node.number));
-            differences.extend(items(unknown).iter().map(gap));
-        }
+        let (status, expected) = (node.get("status")?, model.findings(node.number).0);
+        let unknown = &node.get("findings")?["unknown_nodes"];
+        let gap = |it| Violation::new("status-unknown-node", format!("h{}: {it}", node.number));
+        differences.extend(items(unknown).iter().map(gap));
         let mut found: BTreeMap<_, _> =
             expected.keys().map(|id| ((*id).to_owned(), Vec::new())).collect();
         for finding in items(&status["findings"]) {

@@ -16,7 +16,7 @@ use crate::soak::{
 };
 
 /// Returns the attached containers that have no default route.
-pub(super) fn unrouted<'a>(world: &World, model: &'a Model) -> Vec<&'a Container> {
+fn unrouted<'a>(world: &World, model: &'a Model) -> Vec<&'a Container> {
     let has_route = |container: &Container| {
         let routes = read_proc(&world.netns(container), "route").unwrap_or_default();
         routes.lines().any(|line| line.split('\t').nth(1) == Some("00000000"))

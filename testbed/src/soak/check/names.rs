@@ -19,8 +19,7 @@ pub(super) fn compare(world: &World, model: &Model, active: &Active) -> Differen
     let mut differences = Vec::new();
     for (id, network) in model.networks() {
         for client in model.clients(id) {
-            let is_previous = world.host_of(client).is_previous();
-            let names = answers(model, active, id, client, is_previous).into_iter();
+            let names = answers(model, active, id, client).into_iter();
             let names =
                 names.map(|(name, it)| (format!("{name}.{}.weft.internal", network.name), it));
             differences.extend(resolve(world, client, names)?);
@@ -35,7 +34,7 @@ pub(super) fn compare(world: &World, model: &Model, active: &Active) -> Differen
             )?);
         }
     }
-    for client in model.containers.values().filter(|it| !world.host_of(it).is_previous()) {
+    for client in model.containers.values() {
         if let Some(resolves) = model.resolves_domain(client) {
             let addresses = Vec::from_iter(resolves.then_some(OUTSIDE[0]));
             differences.extend(resolve(world, client, [(DOMAIN.to_owned(), addresses)])?);
@@ -50,7 +49,6 @@ fn answers(
     active: &Active,
     network: &str,
     client: &Container,
-    is_previous: bool,
 ) -> Vec<(String, Vec<IpAddr>)> {
     let addresses = |container: &Container| model.addresses(network, container).to_vec();
     let own =
@@ -68,8 +66,7 @@ fn answers(
         // The name of a service from labels omits remote backends if their project prefers local ones.
         let is_passed_over = |remote: &Container| {
             let mut local = backends.clone().filter(|it| it.host == client.host);
-            !is_previous
-                && remote.host != client.host
+            remote.host != client.host
                 && model.service(network, name).is_none()
                 && model.preference(network, name, remote) == Prefer::Local
                 && local.any(|it| it.spec.project == remote.spec.project)

@@ -29,10 +29,8 @@ impl<'a> Failing<'a> {
     pub(super) fn new(world: &'a World, model: &'a Model, probes: &'a [Probe]) -> Self {
         let is_permitted =
             |it: &&Probe| !it.allowed.contains(&None) && it.path.route != Route::Flow;
-        // Docker has its own upstream servers, and release 0.2.0 does not report failed queries.
-        let is_client = |it: &&Container| {
-            !(it.is_docker() || model.networks_of(it).is_empty() || world.host_of(it).is_previous())
-        };
+        // Docker has its own upstream servers.
+        let is_client = |it: &&Container| !(it.is_docker() || model.networks_of(it).is_empty());
         let clients = model.containers.values().filter(is_client).collect();
         Self { world, model, probes: probes.iter().filter(is_permitted).collect(), clients }
     }
@@ -46,7 +44,7 @@ impl<'a> Failing<'a> {
         self.connect();
         self.resolve();
         let mut differences = Vec::new();
-        for node in self.world.running().filter(|node| !node.is_previous()) {
+        for node in self.world.running() {
             let status = node.host.status()?;
             let findings = [items(&status["findings"]), items(&status["other_findings"])].concat();
             let ids = BTreeSet::from_iter(findings.iter().map(|finding| text(&finding["id"])));

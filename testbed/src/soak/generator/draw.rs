@@ -221,8 +221,7 @@ impl Draw<'_> {
             subnet: subnet.or_else(|| self.pick(&[None, Some(80), Some(80), Some(81)])),
             encrypted: self.chance(35),
             ipv6: self.chance(40),
-            docker: docker
-                && !(self.has("add-to-docker") && !self.model.is_mixed && self.chance(50)),
+            docker: docker && !(self.has("add-to-docker") && self.chance(50)),
         };
         Some(Step::CreateNetwork { host: if docker { self.pick(&engines) } else { host }, network })
     }

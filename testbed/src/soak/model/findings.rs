@@ -24,7 +24,7 @@ impl Findings {
 }
 
 impl Model {
-    pub(in crate::soak) fn findings(&self, host: u8, is_previous: bool) -> Findings {
+    pub(in crate::soak) fn findings(&self, host: u8) -> Findings {
         let mut findings = Findings::default();
         // This one depends on the machine.
         findings.permit("encryption-slow");
@@ -36,26 +36,17 @@ impl Model {
         }
         let mut ports = self.services().flat_map(|(.., service)| &service.published);
         if ports.any(|port| self.declared_claims(port.host_port()).len() > 1) {
-            if self.is_mixed {
-                findings.permit("port-conflict")
-            } else {
-                findings.require("port-conflict")
-            }
+            findings.require("port-conflict");
         }
         let unbalanced = self.services().filter(|(.., service)| {
             service.prefer == Prefer::Local && !service.vip && service.published.is_empty()
         });
-        findings.exactly("option-ignored", if is_previous { 0 } else { unbalanced.count() });
+        findings.exactly("option-ignored", unbalanced.count());
         findings.exactly("host-drained", self.is_host_drained(host).into());
         let services = self.networks().flat_map(|(id, _)| SERVICES.map(|name| (id, name)));
         let outages = services.map(|(network, name)| {
-            if is_previous {
-                let count = self.is_down_for_previous(network, name).into();
-                (count, count)
-            } else {
-                let (least, most) = self.outages(network, name);
-                (least, most + usize::from(self.may_be_lost(host, network, name)))
-            }
+            let (least, most) = self.outages(network, name);
+            (least, most + usize::from(self.may_be_lost(host, network, name)))
         });
         findings.0.insert("service-down", outages.fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1)));
         for container in self.containers.values() {
@@ -87,15 +78,6 @@ impl Model {
         // The backends of an undeclared service may belong to another project.
         self.lost.contains(&(host, name.to_owned()))
             && (self.service(network, name).is_none() || self.backends(network, name).is_empty())
-    }
-
-    /// Release 0.2.0 reports only declared services and those from labels, each as a whole.
-    fn is_down_for_previous(&self, network: &str, name: &str) -> bool {
-        let backends = self.backends(network, name);
-        let is_labelled = backends.iter().any(|backend| !is_default(&backend.spec.labels));
-        (self.service(network, name).is_some() || is_labelled && self.allows_labels(network))
-            && !backends.is_empty()
-            && self.groups(network, name).iter().all(|group| group.ready.is_empty())
     }
 
     fn may_bypass_egress_policy(&self, container: &Container) -> bool {

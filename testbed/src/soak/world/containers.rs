@@ -244,15 +244,12 @@ impl World {
     pub(super) fn drain(&self, container: &Container, draining: bool) -> Outcome {
         let node = self.node(container.host, &[Power::Up])?;
         need(!self.model().networks_of(container).is_empty())?;
-        // In release 0.2.0, undoing one kind of drain also undoes the other.
-        need(!(node.is_previous() && self.model().is_host_drained(node.number)))?;
         self.send_drain(node, &container.spec.name, draining)?;
         self.model().drain(container, draining);
         Ok(())
     }
 
     pub(super) fn drain_host(&self, node: &Node, draining: bool) -> Outcome {
-        need(!(node.is_previous() && self.model().has_drained_container(node.number)))?;
         self.send_drain(node, &node.state().name, draining)?;
         self.model().update_drains(node.number, draining);
         Ok(())

@@ -51,9 +51,6 @@ impl World {
         if !self.model().removed.values().any(|removed| removed == name) {
             return Ok(());
         }
-        // In release 0.2.0, an old tombstone can remove a network that was created again.
-        let is_mixed = self.model().is_mixed;
-        need(!(is_mixed && self.has_faults()))?;
         need(!items(&node.get("networks")?).iter().any(|network| network["name"] == name))
     }
 
@@ -93,8 +90,7 @@ impl World {
     /// concurrent change of the network's settings.
     pub(super) fn add_to_docker(&self, node: &Node, name: &str) -> Outcome {
         let id = self.network(name)?;
-        let is_mixed = self.model().is_mixed;
-        need(!is_mixed && !self.has_faults())?;
+        need(!self.has_faults())?;
         let command = format!("network update {id} --docker");
         self.request(node, || node.cli(&command))?;
         self.record_network(node, &node.get(&format!("networks/{id}"))?);
@@ -128,7 +124,7 @@ impl World {
     ) -> Outcome {
         let key = Key::Service(network.to_owned(), name.to_owned());
         // During a partition, a host may accept a port that the other side has just published.
-        let may_conflict = self.faults().is_cut && !self.model().is_mixed;
+        let may_conflict = self.faults().is_cut;
         let service = if may_conflict {
             service.clone()
         } else {
@@ -202,7 +198,7 @@ impl World {
     /// Follows the remedy of the finding `change-lost`. Returns whether any was expected.
     pub(in crate::soak) fn dismiss_conflicts(&self) -> Outcome<bool> {
         let conflicts = std::mem::take(&mut self.model().conflicts);
-        for node in self.running().filter(|node| !node.is_previous()) {
+        for node in self.running() {
             if !items(&node.get("status")?["findings"]).iter().any(|it| it["id"] == "change-lost") {
                 continue;
             }

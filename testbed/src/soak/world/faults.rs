@@ -57,9 +57,6 @@ impl World {
 
     pub(super) fn fault(&self, outage: Outage, node: &Node) {
         self.faults().count += 1;
-        // Release 0.2.0 treats a peer as unreachable if it restarts while that peer's agent is down.
-        let outage =
-            if outage == Outage::Agent && node.is_previous() { Outage::Underlay } else { outage };
         self.traffic.excuse_outage(outage, node.number);
     }
 
@@ -74,7 +71,7 @@ impl World {
     }
 
     pub(super) fn upgrade(&self, node: &Node) -> Outcome {
-        need(node.is_previous() && !self.model().is_host_drained(node.number))?;
+        need(node.is_previous())?;
         self.kill(node, true)?;
         node.upgrade()?;
         Ok(node.start_agent()?)

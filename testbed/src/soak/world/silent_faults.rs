@@ -23,7 +23,6 @@ pub(super) struct SilentFaults {
 
 impl World {
     pub(super) fn drop_tcp(&self, node: &Node) -> Outcome {
-        need(!node.is_previous())?;
         self.fault(Outage::Underlay, node);
         self.faults().is_cut = true;
         // The offsets count from the outer UDP header: the inner EtherType, then the protocol.
@@ -54,7 +53,6 @@ impl World {
     }
 
     pub(super) fn add_firewall(&self, node: &Node) -> Outcome {
-        need(!node.is_previous())?;
         self.fault(Outage::HostRules, node);
         locked(&self.silent_faults).firewalls.insert(node.number);
         node.host.sh("nft 'add table inet wall

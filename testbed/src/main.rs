@@ -3,6 +3,7 @@
 
 mod benches;
 mod demo;
+mod randomised;
 mod soak;
 
 use std::process::ExitCode;

@@ -27,6 +27,7 @@ use super::{
     step::Step,
     world::World,
 };
+use crate::randomised::Replayable as _;
 
 /// The backends that receive new connections, by network and service name.
 type Active = BTreeMap<(NetworkId, String), Vec<Container>>;

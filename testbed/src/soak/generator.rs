@@ -170,9 +170,12 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::soak::{
-        model::{Fact, Key, Network},
-        step::Script,
+    use crate::{
+        randomised::Replayable as _,
+        soak::{
+            model::{Fact, Key, Network},
+            step::Script,
+        },
     };
 
     #[test]

@@ -20,8 +20,9 @@ use socket2::{Domain, SockAddr, Socket, Type};
 use weft_testbed::dns_response;
 
 use super::{
+    Netns,
     declarations::DOMAIN,
-    sockets::{Netns, TCP_TIMEOUT, readable},
+    sockets::{TCP_TIMEOUT, readable},
     world::OUTSIDE,
 };
 

@@ -1,46 +1,19 @@
-//! Opens many connections at once from the lab's network namespaces, without starting a process.
+//! Opens many connections at once from the lab's network namespaces.
 
 use std::{
-    fs::File,
     io::{self, ErrorKind, Read as _},
     net::{IpAddr, SocketAddr},
     os::fd::AsFd as _,
-    sync::{Arc, Weak},
     time::{Duration, Instant},
 };
 
 use nix::{
     errno::Errno,
     poll::{PollFd, PollFlags, PollTimeout, poll},
-    sched::{CloneFlags, setns},
 };
 use socket2::{Domain, Socket, Type};
 
-use super::declarations::Protocol;
-
-/// A reference to a network namespace that does not keep it alive.
-#[derive(Clone, Debug, Default)]
-pub(super) struct Netns(Weak<File>);
-
-impl Netns {
-    pub(super) fn of(file: &Arc<File>) -> Self {
-        Self(Arc::downgrade(file))
-    }
-
-    /// Runs `work` with the calling thread in the namespace.
-    pub(super) fn enter<T>(&self, work: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
-        thread_local! {
-            static HOME: File = File::open("/proc/thread-self/ns/net").expect("/proc is mounted");
-        }
-        let namespace = self.0.upgrade().ok_or(ErrorKind::NotFound)?;
-        HOME.with(|home| {
-            setns(&namespace, CloneFlags::CLONE_NEWNET)?;
-            let result = work();
-            setns(home, CloneFlags::CLONE_NEWNET).expect("the thread came from this namespace");
-            result
-        })
-    }
-}
+use super::{Netns, declarations::Protocol};
 
 /// A connection to try.
 #[derive(Clone, Debug)]

@@ -1,44 +1,13 @@
-//! Steps, and the file that records them for a replay.
+//! The steps of a run.
 
-use std::{collections::BTreeMap, fs, path::Path};
+use std::collections::BTreeMap;
 
-use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
-use serde_json::json;
 
 use super::declarations::{Policy, Service, ServiceLabels, is_default};
+use crate::randomised::{self, Replayable};
 
-/// A lab and the steps to take in it. In a file, each is one line of JSON.
-#[derive(Clone, Debug, PartialEq)]
-pub(super) struct Script {
-    pub(super) setup: Setup,
-    pub(super) steps: Vec<Step>,
-}
-
-impl Script {
-    pub(super) fn load(path: &Path) -> anyhow::Result<Self> {
-        let text = fs::read_to_string(path).map_err(anyhow::Error::from);
-        text.and_then(|text| Self::parse(&text))
-            .with_context(|| format!("cannot read the steps in {}", path.display()))
-    }
-
-    pub(super) fn parse(text: &str) -> anyhow::Result<Self> {
-        let mut lines = text.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty());
-        let (first, _) = lines.next().context("the file is empty")?;
-        let setup: Setup = serde_json::from_str(first).context("invalid setup in line 1")?;
-        anyhow::ensure!((2..=9).contains(&setup.hosts), "a lab needs 2 to 9 hosts");
-        let step = |(line, number): (&str, u32)| {
-            serde_json::from_str(line).with_context(|| format!("invalid step in line {number}"))
-        };
-        Ok(Self { setup, steps: lines.map(step).collect::<anyhow::Result<_>>()? })
-    }
-
-    pub(super) fn text(&self) -> String {
-        let steps = self.steps.iter().map(Step::line);
-        let lines = [json!(self.setup).to_string()].into_iter().chain(steps);
-        lines.map(|line| line + "\n").collect()
-    }
-}
+pub(super) type Script = randomised::Script<Step>;
 
 /// The hosts of a lab, which are numbered from 1.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
@@ -57,9 +26,6 @@ pub(super) struct Setup {
 }
 
 /// An operation, a fault or a check.
-///
-/// A step refers to objects by name and is skipped if it does not apply, so any subsequence of a
-/// run can be replayed.
 #[derive(Clone, Debug, Deserialize, PartialEq, Serialize)]
 #[serde(tag = "step", rename_all = "kebab-case", deny_unknown_fields)]
 pub(super) enum Step {
@@ -116,14 +82,31 @@ pub(super) enum Step {
     CheckEmpty,
 }
 
-impl Step {
-    /// Returns the name that the steps file and `--without` use.
-    pub(super) fn kind(&self) -> String {
-        json!(self)["step"].as_str().expect("steps are tagged").to_owned()
+impl Replayable for Step {
+    type Setup = Setup;
+
+    fn simpler_setups(setup: &Setup) -> Vec<Setup> {
+        vec![
+            Setup { docker: Vec::new(), ..setup.clone() },
+            Setup { previous: Vec::new(), ..setup.clone() },
+        ]
     }
 
-    pub(super) fn line(&self) -> String {
-        serde_json::to_string(self).expect("steps have only string keys")
+    fn is_basic(&self) -> bool {
+        matches!(self, Self::CreateNetwork { .. } | Self::Run { .. })
+    }
+
+    fn parts(&self) -> Vec<Self> {
+        match self {
+            Self::CrashDuring { operation, .. } => vec![(**operation).clone()],
+            Self::Together { steps } if steps.len() == 1 => steps.clone(),
+            Self::Together { steps } => {
+                let without =
+                    |at| Self::Together { steps: [&steps[..at], &steps[at + 1..]].concat() };
+                (0..steps.len()).map(without).collect()
+            }
+            _ => Vec::new(),
+        }
     }
 }
 
@@ -194,4 +177,31 @@ pub(super) enum Part {
     Rules,
     Neighbours,
     Namespace,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::randomised::shrink::shrink;
+
+    #[test]
+    fn shrinking_keeps_only_the_necessary_steps() {
+        let pause = |seconds| Step::Pause { seconds };
+        let mut steps: Vec<_> = (0..40).map(pause).collect();
+        steps[20] = Step::Together { steps: vec![pause(20), Step::Mend, pause(21)] };
+        steps.push(Step::Check);
+        let setup = Setup { hosts: 3, docker: vec![1], previous: vec![2], slow: vec![] };
+        let fails = |script: &Script| {
+            let needed = [r#""seconds":7}"#, "mend", r#""seconds":33}"#, r#""previous":[2]"#];
+            needed.iter().all(|text| script.text().contains(text)).then(|| script.clone())
+        };
+
+        let shrunk = shrink(Script { setup, steps }, 3, fails, |_| ());
+
+        assert_eq!(shrunk.steps, [pause(7), Step::Mend, pause(33), Step::Check]);
+        assert_eq!(
+            shrunk.setup,
+            Setup { hosts: 3, docker: vec![], previous: vec![2], slow: vec![] }
+        );
+    }
 }

@@ -23,12 +23,11 @@ use weft_testbed::{Lab, pace};
 
 use self::{containers::Sandbox, faults::Faults, silent_faults::SilentFaults};
 use super::{
-    locked,
+    Netns, locked,
     model::{Container, Model, NetworkId, Uid},
     node::{Node, Power},
     outcome::{Failure, Outcome, need, optional, repeat},
     server::Server,
-    sockets::Netns,
     step::{Setup, Step},
     traffic::Traffic,
 };
@@ -57,6 +56,7 @@ pub(super) struct World {
 impl World {
     /// Builds a lab and forms its cluster. `previous` is the binary of the previous release.
     pub(super) fn build(setup: &Setup, previous: Option<&Path>) -> anyhow::Result<Self> {
+        anyhow::ensure!((2..=9).contains(&setup.hosts), "a lab needs 2 to 9 hosts");
         let lab = Lab::builder().hosts(setup.hosts).build()?;
         // Without a fixed MAC, the bridge's changes when a host reboots.
         lab.underlay_sh(&format!(

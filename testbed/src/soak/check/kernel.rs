@@ -7,11 +7,11 @@ use serde_json::Value;
 
 use super::{Differences, describe};
 use crate::soak::{
+    Netns,
     declarations::Mode,
     model::{Container, Model, Network},
     node::{Node, items, text},
     outcome::Violation,
-    sockets::Netns,
     world::World,
 };
 

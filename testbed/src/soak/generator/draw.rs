@@ -8,6 +8,7 @@ use rand::{
     seq::{IndexedRandom as _, SliceRandom as _},
 };
 
+use crate::randomised::Replayable as _;
 use crate::soak::{
     declarations::{
         APPLIED, Action, CONTAINER_PORTS, CONTAINERS, DOMAINS, Mode, PORT_RANGE, Policy,

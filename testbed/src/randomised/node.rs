@@ -14,32 +14,32 @@ use weft_testbed::{ApiAnswer, Docker, Host, Lab, Stop, api_call, docker_call};
 
 use super::{
     locked,
+    netns::Netns,
     outcome::{Failure, Outcome, wait_until},
-    sockets::Netns,
 };
 
 #[derive(Debug)]
-pub(super) struct Node {
-    pub(super) number: u8,
-    pub(super) host: Arc<Host>,
-    pub(super) docker: Option<Docker>,
+pub(crate) struct Node {
+    pub(crate) number: u8,
+    pub(crate) host: Arc<Host>,
+    pub(crate) docker: Option<Docker>,
     /// Whether the host started with the previous release.
-    pub(super) was_previous: bool,
+    pub(crate) was_previous: bool,
     state: Mutex<State>,
 }
 
 #[derive(Clone, Debug)]
-pub(super) struct State {
-    pub(super) name: String,
-    pub(super) address: IpAddr,
-    pub(super) power: Power,
+pub(crate) struct State {
+    pub(crate) name: String,
+    pub(crate) address: IpAddr,
+    pub(crate) power: Power,
     /// The binary under test, while the host runs the previous release instead.
     upgrade: Option<PathBuf>,
     namespace: Option<Arc<File>>,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(super) enum Power {
+pub(crate) enum Power {
     Up,
     AgentStopped,
     AgentFrozen,
@@ -50,7 +50,7 @@ pub(super) enum Power {
 
 impl Node {
     /// Prepares a booted host, with the binary `previous` in place of the one under test.
-    pub(super) fn new(
+    pub(crate) fn new(
         lab: &Lab,
         number: u8,
         has_docker: bool,
@@ -74,41 +74,41 @@ impl Node {
         })
     }
 
-    pub(super) fn state(&self) -> State {
+    pub(crate) fn state(&self) -> State {
         locked(&self.state).clone()
     }
 
-    pub(super) fn update(&self, change: impl FnOnce(&mut State)) {
+    pub(crate) fn update(&self, change: impl FnOnce(&mut State)) {
         change(&mut locked(&self.state));
     }
 
-    pub(super) fn power(&self) -> Power {
+    pub(crate) fn power(&self) -> Power {
         locked(&self.state).power
     }
 
-    pub(super) fn is_previous(&self) -> bool {
+    pub(crate) fn is_previous(&self) -> bool {
         locked(&self.state).upgrade.is_some()
     }
 
-    pub(super) fn netns(&self) -> Netns {
+    pub(crate) fn netns(&self) -> Netns {
         locked(&self.state).namespace.as_ref().map(Netns::of).unwrap_or_default()
     }
 
-    pub(super) fn get(&self, path: &str) -> Outcome<Value> {
+    pub(crate) fn get(&self, path: &str) -> Outcome<Value> {
         self.call("GET", path, &Value::Null)
     }
 
-    pub(super) fn delete(&self, path: &str) -> Outcome<Value> {
+    pub(crate) fn delete(&self, path: &str) -> Outcome<Value> {
         self.call("DELETE", path, &Value::Null)
     }
 
     /// Sends a request to the agent. `path` follows `/v1/`.
-    pub(super) fn call(&self, method: &str, path: &str, body: &Value) -> Outcome<Value> {
+    pub(crate) fn call(&self, method: &str, path: &str, body: &Value) -> Outcome<Value> {
         let answer = api_call(&self.host, method, &format!("/v1/{path}"), &body_text(body));
         self.response(&format!("{method} /v1/{path}"), answer)
     }
 
-    pub(super) fn call_docker(&self, method: &str, path: &str, body: &Value) -> Outcome<Value> {
+    pub(crate) fn call_docker(&self, method: &str, path: &str, body: &Value) -> Outcome<Value> {
         let answer = docker_call(&self.host, method, path, &body_text(body));
         self.response(&format!("Docker's {method} {path}"), answer)
     }
@@ -125,7 +125,7 @@ impl Node {
     }
 
     /// Runs `weft` and returns its output.
-    pub(super) fn cli(&self, args: &str) -> Outcome<String> {
+    pub(crate) fn cli(&self, args: &str) -> Outcome<String> {
         let ran = self.host.weft(args)?;
         match ran.code {
             0 => Ok(ran.stdout.trim().to_owned()),
@@ -135,38 +135,38 @@ impl Node {
     }
 
     /// Returns the directory below the host's `/proc` of a process on the host.
-    pub(super) fn process(&self, pid: u32) -> anyhow::Result<PathBuf> {
+    pub(crate) fn process(&self, pid: u32) -> anyhow::Result<PathBuf> {
         Ok(self.host.root()?.join(format!("proc/{pid}")))
     }
 
-    pub(super) fn agent_pid(&self) -> anyhow::Result<u32> {
+    pub(crate) fn agent_pid(&self) -> anyhow::Result<u32> {
         Ok(fs::read_to_string(self.host.dir().join("agent.pid"))?.trim().parse()?)
     }
 
-    pub(super) fn is_running(&self, pid: u32) -> bool {
+    pub(crate) fn is_running(&self, pid: u32) -> bool {
         let stat = self.process(pid).ok().and_then(|it| fs::read_to_string(it.join("stat")).ok());
         stat.is_some_and(|stat| !stat.contains(") Z "))
     }
 
-    pub(super) fn signal(&self, pid: u32, signal: Signal) -> anyhow::Result<()> {
+    pub(crate) fn signal(&self, pid: u32, signal: Signal) -> anyhow::Result<()> {
         let context = || format!("process {pid} on h{} has exited", self.number);
         let process = File::open(self.process(pid)?).with_context(context)?;
         pidfd_send_signal(process, signal).with_context(context)
     }
 
-    pub(super) fn start_agent(&self) -> anyhow::Result<()> {
+    pub(crate) fn start_agent(&self) -> anyhow::Result<()> {
         self.host.start_agent()?;
         self.update(|state| state.power = Power::Up);
         Ok(())
     }
 
-    pub(super) fn stop_agent(&self, how: Stop) -> anyhow::Result<()> {
+    pub(crate) fn stop_agent(&self, how: Stop) -> anyhow::Result<()> {
         self.update(|state| state.power = Power::AgentStopped);
         self.host.stop_agent(how)
     }
 
     /// Kills and restarts the agent, while the host counts as up.
-    pub(super) fn crash_agent(&self) -> Outcome {
+    pub(crate) fn crash_agent(&self) -> Outcome {
         // The signal is immediate, whereas `stop_agent` starts a process.
         let pid = self.agent_pid()?;
         self.signal(pid, Signal::KILL)?;
@@ -176,19 +176,19 @@ impl Node {
         Ok(self.host.start_agent()?)
     }
 
-    pub(super) fn freeze_agent(&self, frozen: bool) -> anyhow::Result<()> {
+    pub(crate) fn freeze_agent(&self, frozen: bool) -> anyhow::Result<()> {
         self.update(|state| state.power = if frozen { Power::AgentFrozen } else { Power::Up });
         self.host.freeze_agent(frozen)
     }
 
     /// Installs the binary under test, which the agent runs from its next start.
-    pub(super) fn upgrade(&self) -> anyhow::Result<()> {
+    pub(crate) fn upgrade(&self) -> anyhow::Result<()> {
         let binary = locked(&self.state).upgrade.take();
         binary.map_or(Ok(()), |binary| install(&self.host, &binary).map(drop))
     }
 
     /// Joins the cluster of `issuer` with an empty state directory, and starts the agent.
-    pub(super) fn join(&self, issuer: &Self) -> anyhow::Result<()> {
+    pub(crate) fn join(&self, issuer: &Self) -> anyhow::Result<()> {
         let State { name, address, .. } = self.state();
         let token = issuer.host.weft("token create")?.ok()?;
         fs::remove_dir_all(self.host.dir().join("lib/weft"))?;
@@ -196,13 +196,13 @@ impl Node {
         self.start_agent()
     }
 
-    pub(super) fn power_off(&self) -> anyhow::Result<()> {
+    pub(crate) fn power_off(&self) -> anyhow::Result<()> {
         self.update(|state| (state.power, state.namespace) = (Power::Off, None));
         self.host.power_off()
     }
 
     /// Boots the host with its original address, and without its agent and Docker.
-    pub(super) fn power_on(&self, lab: &Lab) -> anyhow::Result<()> {
+    pub(crate) fn power_on(&self, lab: &Lab) -> anyhow::Result<()> {
         lab.power_on(self.number)?;
         let namespace = Arc::new(File::open(self.host.namespace()?)?);
         self.update(|state| {
@@ -215,11 +215,11 @@ impl Node {
 }
 
 /// Returns the elements of a JSON array.
-pub(super) fn items(list: &Value) -> &[Value] {
+pub(crate) fn items(list: &Value) -> &[Value] {
     list.as_array().map(Vec::as_slice).unwrap_or_default()
 }
 
-pub(super) fn text(value: &Value) -> String {
+pub(crate) fn text(value: &Value) -> String {
     value.as_str().unwrap_or_default().to_owned()
 }
 

@@ -4,23 +4,23 @@ use std::time::{Duration, Instant};
 
 use weft_testbed::pace;
 
-/// A difference between the cluster and the model.
+/// A difference between the cluster and its reference.
 #[derive(Clone, Debug)]
-pub(super) struct Violation {
+pub(crate) struct Violation {
     /// The class of the difference, which shrinking preserves.
-    pub(super) kind: String,
-    pub(super) detail: String,
+    pub(crate) kind: String,
+    pub(crate) detail: String,
 }
 
 impl Violation {
-    pub(super) fn new(kind: impl Into<String>, detail: impl Into<String>) -> Self {
+    pub(crate) fn new(kind: impl Into<String>, detail: impl Into<String>) -> Self {
         Self { kind: kind.into(), detail: detail.into() }
     }
 }
 
 /// The reason why a step did not complete.
 #[derive(Debug)]
-pub(super) enum Failure {
+pub(crate) enum Failure {
     /// The step does not apply to the present state, and changed nothing.
     Skipped,
     /// The agent rejected a request, which must have had no effect.
@@ -33,11 +33,11 @@ pub(super) enum Failure {
 }
 
 impl Failure {
-    pub(super) fn violation(kind: &str, detail: String) -> Self {
+    pub(crate) fn violation(kind: &str, detail: String) -> Self {
         Self::Violated(vec![Violation::new(kind, detail)])
     }
 
-    pub(super) fn into_violations(self) -> Vec<Violation> {
+    pub(crate) fn into_violations(self) -> Vec<Violation> {
         match self {
             Self::Skipped => Vec::new(),
             Self::Refused(why) => vec![Violation::new("request-refused", why)],
@@ -54,15 +54,15 @@ impl<E: Into<anyhow::Error>> From<E> for Failure {
     }
 }
 
-pub(super) type Outcome<T = ()> = Result<T, Failure>;
+pub(crate) type Outcome<T = ()> = Result<T, Failure>;
 
 /// Skips the step unless `condition` holds.
-pub(super) fn need(condition: bool) -> Outcome {
+pub(crate) fn need(condition: bool) -> Outcome {
     if condition { Ok(()) } else { Err(Failure::Skipped) }
 }
 
 /// Treats a skipped or refused step as done.
-pub(super) fn optional(outcome: Outcome) -> Outcome {
+pub(crate) fn optional(outcome: Outcome) -> Outcome {
     match outcome {
         Err(Failure::Skipped | Failure::Refused(_)) => Ok(()),
         other => other,
@@ -71,7 +71,7 @@ pub(super) fn optional(outcome: Outcome) -> Outcome {
 
 /// Repeats `attempt` until `is_final` accepts its result or `timeout` expires, and returns the last
 /// result. The pauses grow, because attempts compete with the agents for the CPU.
-pub(super) fn repeat<T>(
+pub(crate) fn repeat<T>(
     timeout: Duration,
     mut attempt: impl FnMut() -> T,
     is_final: impl Fn(&T) -> bool,
@@ -89,7 +89,7 @@ pub(super) fn repeat<T>(
 }
 
 /// Waits until `condition` holds.
-pub(super) fn wait_until(what: &str, condition: impl FnMut() -> bool) -> Outcome {
+pub(crate) fn wait_until(what: &str, condition: impl FnMut() -> bool) -> Outcome {
     if repeat(Duration::from_secs(90), condition, |holds| *holds) {
         return Ok(());
     }

@@ -26,7 +26,7 @@ demo: deps build ## Run a three-host demo in network namespaces; KEEP=1 leaves i
 demo-ingress: recipe-deps build ## Serve https://shop.test from three lab hosts with Docker, Traefik and an ACME test server
 	WEFT_PROGRAMS=$(PROGRAMS) $(TESTBED) demo-ingress
 
-test: deps engine-deps web-deps check-monitoring ## Run the unit, simulation, kernel and end-to-end tests
+test: deps application-deps check-monitoring ## Run the unit, simulation, kernel and end-to-end tests
 	testbed/run-tests
 	$(CARGO) test --workspace --doc
 	testbed/rust-api
@@ -101,6 +101,10 @@ sim: ## Run the property tests and 1,020 simulated clusters from a new seed, the
 soak: deps engine-deps build ## Run random operations and faults on real clusters; SEEDS=... selects seeds or step files
 	previous=$$(testbed/build-release $(PREVIOUS_RELEASE)) && WEFT_PREVIOUS=$$previous \
 	RUST_BACKTRACE=0 $(TESTBED) soak --out target/soak $(SOAK_OPTIONS) $(SEEDS)
+
+test-applications: deps application-deps current-programs build ## Compare real applications on weft and on a Docker bridge; SEEDS=... selects seeds or step files
+	previous=$$(testbed/build-release $(PREVIOUS_RELEASE)) && WEFT_PREVIOUS=$$previous WEFT_PROGRAMS=$(PROGRAMS) \
+	RUST_BACKTRACE=0 $(TESTBED) applications $(SOAK_OPTIONS) $(SEEDS)
 
 openapi: ## Regenerate docs/openapi.json after an API change
 	WEFT_WRITE_OPENAPI=1 $(CARGO) test -p weft-agent --lib openapi
@@ -237,6 +241,9 @@ web-deps:
 recipe-deps: deps engine-deps web-deps current-programs
 	@deploy/deps.sh recipes
 
+application-deps:
+	@deploy/deps.sh engines web applications
+
 name-deps:
 	@deploy/deps.sh names
 
@@ -247,4 +254,4 @@ clean: ## Remove leftover labs and all build output
 sweep: ## Remove leftover labs
 	@if [ -x $(TESTBED) ]; then $(TESTBED) sweep; else echo "nothing to remove: the testbed is not built"; fi
 
-.PHONY: soak demo-ingress test-tutorial test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-platforms test-upgrade record-release docker-plugin help build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-changes bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep
+.PHONY: test-applications application-deps soak demo-ingress test-tutorial test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-platforms test-upgrade record-release docker-plugin help build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-changes bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep

@@ -1,17 +1,18 @@
 #!/bin/sh
 # Installs the Debian packages that building, running and showing weft need, if they are missing, and
 # those for each word that is given:
-#   bpf        to compile the fast path's programs
-#   browser    to try the dashboard
-#   clients    languages that look names up in their own way
-#   cross      the C toolchain for arm64, and what builds virtual machines
-#   engines    container engines that tests run
-#   lint       the linters of make check
-#   names      another resolver, and what measures them
-#   packages   what makes and tries packages
-#   peers      what benchmarks compare with
-#   recipes    the ACME test server, PostgreSQL, keepalived and WireGuard
-#   web        what serves, spreads, scrapes and loads in tests and benchmarks
+#   applications  PostgreSQL, Redis and their Python clients
+#   bpf           to compile the fast path's programs
+#   browser       to try the dashboard
+#   clients       languages that look names up in their own way
+#   cross         the C toolchain for arm64, and what builds virtual machines
+#   engines       container engines that tests run
+#   lint          the linters of make check
+#   names         another resolver, and what measures them
+#   packages      what makes and tries packages
+#   peers         what benchmarks compare with
+#   recipes       the ACME test server, PostgreSQL, keepalived and WireGuard
+#   web           what serves, spreads, scrapes and loads in tests and benchmarks
 # Nothing is started.
 set -eu
 
@@ -45,6 +46,12 @@ need openssl openssl
 need faketime faketime
 for word in "$@"; do
   case $word in
+    applications)
+      need pg_ctlcluster postgresql
+      need redis-server redis-server
+      [ -e /usr/lib/python3/dist-packages/psycopg2 ] || missing="$missing python3-psycopg2"
+      [ -e /usr/lib/python3/dist-packages/redis ] || missing="$missing python3-redis"
+      ;;
     bpf)
       need clang-14 clang-14
       need llvm-strip-14 llvm-14
@@ -108,7 +115,7 @@ for word in "$@"; do
       need haproxy haproxy
       need prometheus prometheus
       ;;
-    *) echo "deps.sh: unknown group $word; expected bpf, browser, clients, cross, engines, lint, names, packages, peers, recipes or web" >&2; exit 2 ;;
+    *) echo "deps.sh: unknown group $word; expected applications, bpf, browser, clients, cross, engines, lint, names, packages, peers, recipes or web" >&2; exit 2 ;;
   esac
 done
 

@@ -1,6 +1,7 @@
-//! The `weft-testbed` binary, which runs the demo, the benchmarks and the soak test, and removes
-//! leftover labs.
+//! The `weft-testbed` binary, which runs the demo, the benchmarks and the randomised tests, and
+//! removes leftover labs.
 
+mod applications;
 mod benches;
 mod demo;
 mod randomised;
@@ -39,6 +40,7 @@ enum Command {
     BenchPolicy(benches::policy::Options),
     BenchSealed(benches::sealed::Options),
     Soak(soak::Options),
+    Applications(applications::Options),
     /// Remove labs whose process has exited
     Sweep,
 }
@@ -65,6 +67,7 @@ fn main() -> ExitCode {
         Command::BenchPolicy(options) => benches::policy::run(&options),
         Command::BenchSealed(options) => benches::sealed::run(&options),
         Command::Soak(options) => soak::run(&options),
+        Command::Applications(options) => applications::run(&options),
         Command::Sweep => sweep(&std::env::temp_dir()).map(|swept| {
             for dir in swept {
                 println!("removed {}", dir.display());

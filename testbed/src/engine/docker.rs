@@ -41,6 +41,16 @@ impl Docker {
     ///
     /// Fails if Docker is not installed or does not start within 60 s.
     pub fn start(lab: &Lab, index: u8) -> anyhow::Result<Self> {
+        Self::start_with(lab, index, &[])
+    }
+
+    /// Like [`start`](Self::start), with `options` for the daemon.
+    ///
+    /// # Errors
+    ///
+    /// See [`start`](Self::start).
+    #[doc(hidden)]
+    pub fn start_with(lab: &Lab, index: u8, options: &[&str]) -> anyhow::Result<Self> {
         cgroups::sweep();
         let host = Arc::clone(lab.host(index));
         let name = lab
@@ -53,7 +63,7 @@ impl Docker {
         let programs = programs::directory().filter(|_| tree.is_none());
         let programs = programs.map(|_| current_program("bin")).transpose()?;
         let docker = Self { host, cgroup, tree, programs, entered: Mutex::default() };
-        docker.start_daemon(&[])?;
+        docker.start_daemon(options)?;
         let tar = image::make(lab.dir())?.display().to_string();
         docker.run_args(&["import", "-c", "CMD [\"/bin/sh\"]", &tar, IMAGE])?;
         Ok(docker)

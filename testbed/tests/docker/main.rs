@@ -1,5 +1,6 @@
 //! Docker and Compose, with real daemons and with recorded plugin calls.
 
+mod applications;
 mod basics;
 mod compose;
 mod compose_churn;

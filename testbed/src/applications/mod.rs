@@ -1,0 +1,70 @@
+//! A randomised test of unmodified applications. See `docs/internals/applications.md`.
+//!
+//! ```text
+//!                       ┌─► one host with a Docker bridge ◄─┐
+//!   generator ── Step ──┤                                   ├── clients ─► observation ─► judge
+//!                       └─► three hosts with weft ◄─────────┘                  ▲
+//!                                   └──────────────── weft status ─────────────┘
+//! ```
+
+mod accepted;
+mod clients;
+mod expected;
+mod generator;
+mod judge;
+mod model;
+mod observation;
+mod project;
+mod run;
+mod site;
+mod step;
+mod world;
+
+use self::step::{Script, Step};
+use crate::randomised::{self, Report, Run, Suite};
+
+/// Run ordinary events on Compose projects under steady requests, on weft and on a Docker bridge
+///
+/// If WEFT_PREVIOUS names the binary of the previous release, every fourth seed starts with it.
+/// Without seeds or files, also checks that each expected failure still occurs.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// Number of events in each seed, without the first deployment and the repairs
+    #[arg(long, default_value_t = 6)]
+    events: usize,
+    /// Kinds of event and features to leave out of seeds
+    #[arg(long, value_delimiter = ',', value_parser = parse_feature)]
+    without: Vec<String>,
+    #[command(flatten)]
+    runs: randomised::Options,
+}
+
+pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
+    let reproducers = expected::ALL.iter().map(|failure| (failure.name, failure.reproducer()));
+    randomised::run(&Applications(options), &options.runs, reproducers.collect())
+}
+
+struct Applications<'a>(&'a Options);
+
+impl Suite for Applications<'_> {
+    type Step = Step;
+    const NAME: &'static str = "applications";
+    const SEEDS: u32 = 20;
+    const LABS_PER_CPU: usize = 2;
+
+    fn generate(&self, seed: u64, run: &Run) -> anyhow::Result<Report<Step>> {
+        let mut without = self.0.without.clone();
+        without.extend(run.previous.is_none().then(|| "previous".to_owned()));
+        self.replay(&generator::script(seed, self.0.events, &without), run)
+    }
+
+    fn replay(&self, script: &Script, run: &Run) -> anyhow::Result<Report<Step>> {
+        run::run(run, script)
+    }
+}
+
+fn parse_feature(name: &str) -> Result<String, String> {
+    let features = generator::optional_features();
+    let found = features.iter().find(|feature| *feature == name);
+    found.cloned().ok_or_else(|| format!("expected one of {}", features.join(", ")))
+}

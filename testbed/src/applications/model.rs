@@ -1,0 +1,188 @@
+//! The state in which the events leave the projects.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{
+    project::{HOSTS, Part, Project, Route, Series, Service},
+    step::{Setup, Step},
+};
+
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct Model {
+    services: BTreeMap<Part, Condition>,
+    /// The number of replicas of `api` in each deployed project.
+    replicas: BTreeMap<Project, u8>,
+    live_restore: bool,
+    pub(super) drained: Option<u8>,
+    /// During a lock-down, the projects whose traffic it was made from.
+    pub(super) observed: Option<BTreeSet<Project>>,
+    /// The hosts that run the previous release.
+    pub(super) previous: BTreeSet<u8>,
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Condition {
+    Running,
+    Stopped,
+    Dead,
+    CrashLooping,
+}
+
+impl Model {
+    pub(super) fn new(setup: &Setup) -> Self {
+        Self {
+            services: setup
+                .traefik
+                .then_some((Part::TRAEFIK, Condition::Running))
+                .into_iter()
+                .collect(),
+            replicas: BTreeMap::new(),
+            live_restore: setup.live_restore,
+            drained: None,
+            observed: None,
+            previous: (1..=HOSTS).filter(|_| setup.previous).collect(),
+        }
+    }
+
+    /// Returns the state after `step`, or `None` if the step does not apply.
+    pub(super) fn after(&self, step: Step) -> Option<Self> {
+        let mut next = self.clone();
+        let is_running = |part| self.condition(part) == Some(Condition::Running);
+        let mut set = |part, condition| next.services.insert(part, condition).is_some();
+        let applies = match step {
+            Step::Deploy { project } => {
+                let parts = project.services().iter().map(|service| service.of(project));
+                next.services.extend(parts.map(|part| (part, Condition::Running)));
+                // A project that starts during another fault may never reach a steady state.
+                next.replicas.insert(project, 2).is_none()
+                    && project != Project::Edge
+                    && self.repair().is_none()
+            }
+            Step::Down { project } => {
+                next.services.retain(|part, _| part.project != project);
+                next.replicas.remove(&project).is_some()
+            }
+            Step::Restart { service } | Step::Recreate { service } | Step::Crash { service } => {
+                is_running(service)
+            }
+            Step::Stop { service } => is_running(service) && set(service, Condition::Stopped),
+            Step::Die { service } => is_running(service) && set(service, Condition::Dead),
+            Step::CrashLoop { service } => {
+                is_running(service) && set(service, Condition::CrashLooping)
+            }
+            Step::Start { service } => !is_running(service) && set(service, Condition::Running),
+            Step::Scale { project, replicas } => {
+                is_running(Service::Api.of(project))
+                    && (1..=MAX_REPLICAS).contains(&replicas)
+                    && next.replicas.insert(project, replicas) != Some(replicas)
+            }
+            Step::Drain { project } => {
+                let left = self.replicas.get(&project)? - 1;
+                next.replicas.insert(project, left);
+                is_running(Service::Api.of(project)) && left > 0
+            }
+            Step::RunJob { project } => {
+                self.has(project) && self.repair().is_none() && self.observed.is_none()
+            }
+            Step::DrainHost { host } => is_host(host) && next.drained.replace(host).is_none(),
+            Step::UndoDrain { host } => next.drained.take() == Some(host),
+            Step::LockDown => {
+                let observed = self.replicas.keys().copied().collect();
+                next.observed.replace(observed).is_none()
+                    && !self.replicas.is_empty()
+                    && self.repair().is_none()
+            }
+            Step::Unlock => next.observed.take().is_some(),
+            Step::UpgradeAgent { host } => next.previous.remove(&host),
+            Step::RestartAgent { host }
+            | Step::CrashAgent { host }
+            | Step::RestartDocker { host }
+            | Step::Reboot { host } => is_host(host),
+        };
+        applies.then_some(next)
+    }
+
+    /// Returns the step that ends a lasting fault, if there is one.
+    pub(super) fn repair(&self) -> Option<Step> {
+        let broken = self.services.iter().find(|(_, condition)| **condition != Condition::Running);
+        let start = broken.map(|(&service, _)| Step::Start { service });
+        start.or_else(|| self.drained.map(|host| Step::UndoDrain { host }))
+    }
+
+    pub(super) fn has(&self, project: Project) -> bool {
+        self.replicas.contains_key(&project)
+    }
+
+    pub(super) fn parts(&self) -> impl Iterator<Item = Part> {
+        self.services.keys().copied()
+    }
+
+    pub(super) fn series(&self) -> Vec<Series> {
+        let all = self
+            .replicas
+            .keys()
+            .flat_map(|&project| Route::ALL.map(|route| Series { project, route }));
+        all.filter(|series| self.services.contains_key(&series.path()[0])).collect()
+    }
+
+    /// Returns `None` for a service that is not deployed.
+    pub(super) fn condition(&self, part: Part) -> Option<Condition> {
+        self.services.get(&part).copied()
+    }
+
+    /// Returns whether every service that `series` needs is running.
+    pub(super) fn serves(&self, series: Series) -> bool {
+        series.path().into_iter().all(|part| self.condition(part) == Some(Condition::Running))
+    }
+
+    /// Returns the number of replicas on each weft host that has had one.
+    pub(super) fn placement(&self, part: Part) -> Vec<(u8, u8)> {
+        match self.replicas.get(&part.project).filter(|_| part.service == Service::Api) {
+            Some(replicas) => vec![(part.host(), 1), (part.second_host(), replicas - 1)],
+            None => vec![(part.host(), 1)],
+        }
+    }
+
+    /// Returns whether all replicas of `part` are on the drained host.
+    pub(super) fn is_drained(&self, part: Part) -> bool {
+        self.placement(part).iter().all(|&(host, count)| count == 0 || self.drained == Some(host))
+    }
+
+    /// Returns whether a lock-down was made without the traffic of `project`.
+    pub(super) fn is_locked_out(&self, project: Project) -> bool {
+        self.observed.as_ref().is_some_and(|observed| !observed.contains(&project))
+    }
+
+    /// Returns whether `step` starts or ends a replica of `part` on weft without draining it.
+    pub(super) fn is_interrupted(&self, part: Part, step: Step) -> bool {
+        let is_on = |host| self.placement(part).iter().any(|&(it, count)| it == host && count > 0);
+        match step {
+            Step::Deploy { project } | Step::Down { project } => part.project == project,
+            Step::Restart { service }
+            | Step::Recreate { service }
+            | Step::Stop { service }
+            | Step::Crash { service }
+            | Step::Die { service }
+            | Step::CrashLoop { service }
+            | Step::Start { service } => part == service,
+            Step::Scale { project, .. } => part == Service::Api.of(project),
+            Step::RestartDocker { host } => !self.live_restore && is_on(host),
+            Step::Reboot { host } => is_on(host),
+            Step::Drain { .. }
+            | Step::RunJob { .. }
+            | Step::DrainHost { .. }
+            | Step::UndoDrain { .. }
+            | Step::LockDown
+            | Step::Unlock
+            | Step::RestartAgent { .. }
+            | Step::CrashAgent { .. }
+            | Step::UpgradeAgent { .. } => false,
+        }
+    }
+}
+
+fn is_host(host: u8) -> bool {
+    (1..=HOSTS).contains(&host)
+}
+
+pub(super) const MAX_REPLICAS: u8 = 3;

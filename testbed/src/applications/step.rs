@@ -1,0 +1,100 @@
+//! The events of a run.
+
+use std::ops::Not;
+
+use serde::{Deserialize, Serialize};
+
+use super::project::{Part, Project};
+use crate::randomised::{self, Replayable};
+
+pub(super) type Script = randomised::Script<Step>;
+
+#[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
+#[serde(default, deny_unknown_fields)]
+pub(super) struct Setup {
+    /// Whether Traefik runs. It needs the programs in `WEFT_PROGRAMS`.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub(super) traefik: bool,
+    /// Whether all agents start with the previous release.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub(super) previous: bool,
+    /// Whether containers outlive the Docker daemon, as they must for an upgrade without an outage.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub(super) live_restore: bool,
+    /// The name of an expected failure that must occur.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) reproduces: Option<String>,
+}
+
+/// An event. One that names a service affects all of its replicas, and one that names a host
+/// affects the bridge's only host.
+#[derive(Clone, Copy, Debug, Deserialize, PartialEq, Serialize)]
+#[serde(tag = "step", rename_all = "kebab-case", deny_unknown_fields)]
+pub(super) enum Step {
+    Deploy { project: Project },
+    Down { project: Project },
+    Restart { service: Part },
+    Recreate { service: Part },
+    Stop { service: Part },
+    // Kills the program, which Docker restarts.
+    Crash { service: Part },
+    // Kills the program of a service without a restart policy.
+    Die { service: Part },
+    CrashLoop { service: Part },
+    // Ends a stop, a death or a crash loop.
+    Start { service: Part },
+    // Sets the number of replicas of `api`.
+    Scale { project: Project, replicas: u8 },
+    // Drains and removes one replica of `api`.
+    Drain { project: Project },
+    RunJob { project: Project },
+    RestartDocker { host: u8 },
+    Reboot { host: u8 },
+
+    // The bridge has no equivalent of the other events.
+    DrainHost { host: u8 },
+    UndoDrain { host: u8 },
+    LockDown,
+    Unlock,
+    RestartAgent { host: u8 },
+    CrashAgent { host: u8 },
+    UpgradeAgent { host: u8 },
+}
+
+impl Step {
+    /// Returns whether a host is without its agent for a moment, while its containers run.
+    pub(super) fn replaces_agent(self) -> bool {
+        matches!(
+            self,
+            Self::RestartAgent { .. } | Self::CrashAgent { .. } | Self::UpgradeAgent { .. }
+        )
+    }
+
+    /// Returns whether the operator leaves containers out of service on purpose.
+    pub(super) fn retires_containers(self) -> bool {
+        matches!(
+            self,
+            Self::Down { .. }
+                | Self::Stop { .. }
+                | Self::Drain { .. }
+                | Self::RunJob { .. }
+                | Self::DrainHost { .. }
+        )
+    }
+}
+
+impl Replayable for Step {
+    type Setup = Setup;
+
+    fn simpler_setups(setup: &Setup) -> Vec<Setup> {
+        vec![
+            Setup { traefik: false, ..setup.clone() },
+            Setup { previous: false, ..setup.clone() },
+            Setup { live_restore: false, ..setup.clone() },
+        ]
+    }
+
+    fn is_basic(&self) -> bool {
+        matches!(self, Self::Deploy { .. })
+    }
+}

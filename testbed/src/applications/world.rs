@@ -1,0 +1,249 @@
+//! A lab with three hosts that run weft, and one that runs the same projects on Docker bridges.
+
+use std::{
+    fs::{self, File},
+    net::{SocketAddr, TcpListener},
+    path::{Path, PathBuf},
+    process::Command,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, ensure};
+use serde::Deserialize as _;
+use weft_testbed::{Docker, Engine as _, Lab, Stop, Upstream, eventually, pace};
+
+use super::{
+    clients::{Client, Repeater},
+    model::Model,
+    observation::{Finding, Side, StatusReport},
+    project::{HOSTS, Part, Project, Series},
+    site::{NETWORK, Site, docker},
+    step::{Setup, Step},
+};
+use crate::randomised::{
+    in_parallel,
+    netns::Netns,
+    node::{Node, Power, items, text},
+    outcome::{Failure, Outcome},
+};
+
+#[derive(Debug)]
+pub(super) struct World {
+    /// The DNS server and the service that the projects call outside the hosts.
+    outside: (Upstream, Repeater),
+    underlay: Arc<File>,
+    /// The weft hosts, followed by the bridge's.
+    pub(super) nodes: Vec<Node>,
+    pub(super) lab: Lab,
+    files: PathBuf,
+    docker_options: Vec<&'static str>,
+}
+
+impl World {
+    /// Builds the lab, and starts the proxy. `previous` is the binary of the previous release.
+    pub(super) fn build(setup: &Setup, previous: Option<&Path>) -> anyhow::Result<Self> {
+        ensure!(
+            !setup.previous || previous.is_some(),
+            "these steps need the previous release: set WEFT_PREVIOUS"
+        );
+        let lab = Lab::builder().hosts(HOSTS + 1).build()?;
+        // Without a fixed MAC, the bridge's changes when a host reboots.
+        lab.underlay_sh("ip link set br0 address 02:99:00:00:00:ff")?;
+        let underlay = Arc::new(File::open(lab.underlay_namespace())?);
+        let outside = serve_outside(&lab, &Netns::of(&underlay))?;
+        let files = write_files(lab.dir())?;
+        let mut docker_options = DOCKER_OPTIONS.to_vec();
+        docker_options.extend(setup.live_restore.then_some("--live-restore"));
+        let boot = |&number: &u8| {
+            let mut node = Node::new(&lab, number, false, previous.filter(|_| setup.previous))?;
+            fs::write(
+                node.host.dir().join("resolv.conf"),
+                format!("nameserver {}\n", lab.router()),
+            )?;
+            node.host.sh("mkdir /run/docker-api")?;
+            let docker = node.docker.insert(Docker::start_with(&lab, number, &docker_options)?);
+            let image = files.join("image.tar").display().to_string();
+            docker.run_args(&["import", "-c", "ENV PATH=/usr/bin:/usr/sbin", &image, "empty"])?;
+            anyhow::Ok(node)
+        };
+        // The hosts share the archive of the test image, which the first one writes.
+        weft_testbed::make_image(lab.dir())?;
+        let numbers = Vec::from_iter(1..=HOSTS + 1);
+        let nodes =
+            in_parallel(&numbers, numbers.len(), boot).into_iter().collect::<Result<_, _>>()?;
+        lab.form_cluster_of(HOSTS)?;
+        let world = Self { outside, underlay, nodes, lab, files, docker_options };
+        world.create_networks()?;
+        if setup.traefik {
+            world
+                .on_both_sites(|site| Ok(site.deploy(Project::Edge, &Model::new(setup))?))
+                .map_err(|failure| {
+                    anyhow::anyhow!("cannot start Traefik: {:?}", failure.into_violations())
+                })?;
+        }
+        Ok(world)
+    }
+
+    /// Removes the lab.
+    pub(super) fn finish(self) {
+        drop((self.outside, self.nodes));
+        self.lab.finish();
+    }
+
+    pub(super) fn site(&self, side: Side) -> Site<'_> {
+        Site { side, nodes: &self.nodes, files: &self.files }
+    }
+
+    pub(super) fn start_client(&self, side: Side, series: Series) -> Client {
+        let first = series.path()[0];
+        // Every weft host forwards the proxy's port.
+        let host = if first == Part::TRAEFIK { first.second_host() } else { first.host() };
+        let to = SocketAddr::new(self.site(side).node(host).host.address(), first.port());
+        Client::start(Netns::of(&self.underlay), to, series)
+    }
+
+    /// Returns the output of `weft status` on a host, if its agent responds.
+    pub(super) fn status(&self, host: u8) -> Option<StatusReport> {
+        let (start, status) = (Instant::now(), self.lab.host(host).status().ok()?);
+        let findings = ["findings", "other_findings"].into_iter().flat_map(|it| items(&status[it]));
+        let findings = findings.map(Finding::deserialize).collect::<Result<_, _>>().ok()?;
+        Some(StatusReport { start, findings })
+    }
+
+    /// Performs `step` on both sites at once.
+    pub(super) fn perform(&self, step: Step, before: &Model, after: &Model) -> Outcome {
+        self.on_both_sites(|site| {
+            match (step, site.side) {
+                (Step::RestartDocker { host }, _) => {
+                    docker(site.node(host)).stop_daemon("TERM")?;
+                    docker(site.node(host)).start_daemon(&self.docker_options)?;
+                }
+                (Step::Reboot { host }, side) => self.reboot(site.node(host), side)?,
+                (Step::DrainHost { host }, Side::Weft) => {
+                    // A timeout is no failed request.
+                    site.node(host)
+                        .host
+                        .sh(&format!("weft drain h{host} --timeout 3s || [ $? = 4 ]"))?;
+                }
+                (Step::UndoDrain { host }, Side::Weft) => {
+                    site.node(host).cli(&format!("drain h{host} --undo"))?;
+                }
+                (Step::LockDown, Side::Weft) => self.lock_down()?,
+                (Step::Unlock, Side::Weft) => self.remove_policies(|_| true)?,
+                (Step::CrashAgent { host }, Side::Weft) => site.node(host).crash_agent()?,
+                (Step::RestartAgent { host } | Step::UpgradeAgent { host }, Side::Weft) => {
+                    if !after.previous.contains(&host) {
+                        site.node(host).upgrade()?;
+                    }
+                    site.node(host).stop_agent(Stop::Gracefully)?;
+                    site.node(host).start_agent()?;
+                }
+                _ => site.perform(step, before, after)?,
+            }
+            Ok(())
+        })
+    }
+
+    fn on_both_sites(&self, work: impl Fn(Site<'_>) -> Outcome + Sync) -> Outcome {
+        in_parallel(&[Side::Bridge, Side::Weft], 2, |side| work(self.site(*side)))
+            .into_iter()
+            .collect()
+    }
+
+    fn cluster(&self) -> &[Node] {
+        &self.nodes[..usize::from(HOSTS)]
+    }
+
+    fn create_networks(&self) -> anyhow::Result<()> {
+        docker(self.site(Side::Bridge).node(1)).run(&format!("network create {NETWORK}"))?;
+        let options = "--docker --label-ports 80 --docker-api traefik.,com.docker.compose.";
+        self.lab.host(1).weft(&format!("network create {NETWORK} {options}"))?.ok()?;
+        for node in self.cluster() {
+            node.update(|state| state.power = Power::Up);
+            eventually(TIMEOUT, "Docker has the network", || {
+                docker(node).run(&format!("network inspect {NETWORK}"))
+            })?;
+        }
+        Ok(())
+    }
+
+    /// Cuts the power, and boots the host again.
+    fn reboot(&self, node: &Node, side: Side) -> anyhow::Result<()> {
+        node.power_off()?;
+        node.power_on(&self.lab)?;
+        node.host.sh("mkdir /run/docker-api")?;
+        if side == Side::Weft {
+            node.start_agent()?;
+        }
+        docker(node).start_daemon(&self.docker_options)
+    }
+
+    /// Follows the policy guide.
+    fn lock_down(&self) -> Outcome {
+        let (node, file) = (&self.nodes[0], self.lab.dir().join("policies.toml"));
+        node.cli(&format!("policy deny {NETWORK} --audit"))?;
+        pace(AUDIT_TIME);
+        fs::write(&file, node.cli(&format!("policy suggest {NETWORK}"))?)?;
+        node.cli(&format!("apply -f {}", file.display()))?;
+        self.remove_policies(|policy| policy["audit"] == true)
+    }
+
+    /// Removes the `chosen` policies, the denies first.
+    fn remove_policies(&self, chosen: impl Fn(&serde_json::Value) -> bool) -> Outcome {
+        let node = &self.nodes[0];
+        let listed = node.host.weft_json(&format!("policy ls {NETWORK}"))?;
+        let mut policies = Vec::from_iter(items(&listed).iter().filter(|it| chosen(it)));
+        if policies.is_empty() {
+            return Err(Failure::Refused(format!("no policy to remove in {listed}")));
+        }
+        policies.sort_by_key(|policy| policy["action"] != "deny");
+        for policy in policies {
+            node.cli(&format!("policy rm {NETWORK} {}", text(&policy["name"])))?;
+        }
+        Ok(())
+    }
+}
+
+fn serve_outside(lab: &Lab, underlay: &Netns) -> anyhow::Result<(Upstream, Repeater)> {
+    let router = lab.router();
+    let zone =
+        move |name: &str| Vec::from_iter(name.starts_with("pay.example.com").then_some(router));
+    let listener = underlay.enter(|| TcpListener::bind((router, 9000)))?;
+    listener.set_nonblocking(true)?;
+    let accept = Repeater::start(move |_| while listener.accept().is_ok() {});
+    Ok((Upstream::start(lab, zone)?, accept))
+}
+
+/// Writes the projects' files and their image to a directory in `lab`, and returns its path.
+fn write_files(lab: &Path) -> anyhow::Result<PathBuf> {
+    let dir = lab.join("files");
+    fs::create_dir(&dir)?;
+    FILES.iter().try_for_each(|(name, text)| fs::write(dir.join(name), text))?;
+    let built = Command::new("sh").args(["image.sh", "image.tar"]).current_dir(&dir).output();
+    let built = built.context("cannot run sh")?;
+    ensure!(
+        built.status.success(),
+        "cannot build the image: {}",
+        String::from_utf8_lossy(&built.stderr)
+    );
+    Ok(dir)
+}
+
+const FILES: [(&str, &str); 9] = [
+    ("bridge.yaml", include_str!("files/bridge.yaml")),
+    ("compose.yaml", include_str!("files/compose.yaml")),
+    ("image.sh", include_str!("files/image.sh")),
+    ("nginx.conf", include_str!("files/nginx.conf")),
+    ("orders.py", include_str!("files/orders.py")),
+    ("postgres.sh", include_str!("files/postgres.sh")),
+    ("prometheus.yml", include_str!("files/prometheus.yml")),
+    ("start.sh", include_str!("files/start.sh")),
+    ("weft.yaml", include_str!("files/weft.yaml")),
+];
+/// Traefik mounts the directory of the second socket, which outlives a restart of the daemon.
+const DOCKER_OPTIONS: [&str; 2] =
+    ["-Hunix:///run/docker.sock", "-Hunix:///run/docker-api/docker.sock"];
+/// The time for which a lock-down observes the traffic. Every pool renews its connections in it.
+const AUDIT_TIME: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,8 +1,12 @@
 //! An HTTP client for the JSON API on the agent's Unix socket.
+//!
+//! Every request has a deadline. It is long, because an attach may wait a minute for an address
+//! block. A command therefore also checks that the agent responds at all while it waits.
 
 use std::{
     io,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
 use http_body_util::{BodyExt, Full};
@@ -15,32 +19,52 @@ use hyper::{
 };
 use hyper_util::rt::TokioIo;
 use serde::{Serialize, de::DeserializeOwned};
-use tokio::net::UnixStream;
+use tokio::{
+    net::UnixStream,
+    time::{self, Instant},
+};
 
 use super::types::Problem;
 use crate::{api::progress, config::DEFAULT_STATE_DIR};
 
+/// The default deadline of a request.
+const DEADLINE: Duration = Duration::from_secs(120);
+/// The interval between the liveness checks during a request, and the timeout of each.
+const LIVENESS_INTERVAL: Duration = Duration::from_secs(2);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
+
 /// A client of the agent's API. Each request opens a new connection.
+#[derive(Clone)]
 pub(crate) struct Client {
     socket: PathBuf,
+    deadline: Duration,
+    /// Whether a request fails before its deadline if the agent responds to nothing.
+    checks_liveness: bool,
     /// Whether slow requests show a progress line on the terminal.
     shows_progress: bool,
 }
 
 impl Client {
     pub(crate) fn new(socket: &Path) -> Self {
-        Self { socket: socket.into(), shows_progress: false }
+        let socket = socket.into();
+        Self { socket, deadline: DEADLINE, checks_liveness: false, shows_progress: false }
     }
 
-    /// Enables a progress line on the terminal for requests that take longer than a second.
-    pub(crate) fn with_progress(self) -> Self {
-        Self { shows_progress: true, ..self }
+    /// Returns a client that gives up early on a frozen agent, and shows a progress line on the
+    /// terminal for requests that take longer than a second.
+    pub(crate) fn for_command(socket: &Path) -> Self {
+        Self { checks_liveness: true, shows_progress: true, ..Self::new(socket) }
+    }
+
+    /// Returns a copy of the client whose requests may take `extra` time.
+    pub(crate) fn with_extra_time(&self, extra: Duration) -> Self {
+        Self { deadline: self.deadline.saturating_add(extra), ..self.clone() }
     }
 
     /// Returns a copy of the client without the progress line, for requests that are expected to be
     /// slow.
     pub(crate) fn without_progress(&self) -> Self {
-        Self::new(&self.socket)
+        Self { shows_progress: false, ..self.clone() }
     }
 
     /// Returns the directory that contains the agent's sockets.
@@ -108,6 +132,36 @@ impl Client {
     }
 
     async fn exchange(
+        &self,
+        method: Method,
+        path: &str,
+        body: Bytes,
+    ) -> Result<(Parts, Bytes), ClientError> {
+        let started = Instant::now();
+        tokio::select! {
+            biased;
+            response = Box::pin(self.send(method.clone(), path, body)) => return response,
+            () = self.stops_responding(), if self.checks_liveness => {}
+            () = time::sleep(self.deadline) => {}
+        }
+        let path = path.split('?').next().unwrap_or(path).to_owned();
+        Err(ClientError::TimedOut { method, path, waited: started.elapsed() })
+    }
+
+    /// Completes when the agent fails to respond to a request that needs no work.
+    async fn stops_responding(&self) {
+        loop {
+            time::sleep(LIVENESS_INTERVAL).await;
+            // Every release responds with 404. An agent that is shutting down refuses the
+            // connection, but still completes the requests that it has accepted.
+            let check = Box::pin(self.send(Method::GET, "/", Bytes::new()));
+            if time::timeout(LIVENESS_TIMEOUT, check).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn send(
         &self,
         method: Method,
         path: &str,
@@ -190,6 +244,13 @@ pub(crate) enum ClientError {
     )]
     Broken(#[source] hyper::Error),
     #[error(
+        "the agent did not respond to {method} {path} within {} s{}; check `systemctl status \
+         weft` and `journalctl -u weft`",
+        waited.as_secs(),
+        if method.is_safe() { "" } else { ", and may still apply the change" }
+    )]
+    TimedOut { method: Method, path: String, waited: Duration },
+    #[error(
         "cannot parse the agent's response; the agent and this command may be different versions"
     )]
     Answer(#[source] serde_json::Error),
@@ -222,6 +283,7 @@ impl ClientError {
             | Self::NotJoined
             | Self::Denied { .. }
             | Self::Broken(_)
+            | Self::TimedOut { .. }
             | Self::Answer(_) => None,
         }
     }
@@ -245,7 +307,49 @@ impl ClientError {
 
 #[cfg(test)]
 mod tests {
+    use tokio::{io::AsyncWriteExt as _, net::UnixListener};
+
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn frozen_agent_fails_a_command_early_and_a_plugin_at_the_deadline() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("weft.sock");
+        let _frozen = UnixListener::bind(&socket).unwrap();
+        let command = Client::for_command(&socket).without_progress();
+        let read = command.get::<()>("/v1/events?wait=30").await.unwrap_err().to_string();
+        assert!(read.contains("did not respond to GET /v1/events within 12 s;"), "{read}");
+        let write = Client::new(&socket).post::<()>("/v1/endpoints", &()).await.unwrap_err();
+        let expected = "POST /v1/endpoints within 120 s, and may still apply the change";
+        assert!(write.to_string().contains(expected), "{write}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_request_to_a_live_agent_lasts_until_its_deadline() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("weft.sock");
+        let listener = UnixListener::bind(&socket).unwrap();
+        let agent = async {
+            let _slow = listener.accept().await.unwrap();
+            loop {
+                let (mut check, _) = listener.accept().await.unwrap();
+                check.readable().await.unwrap();
+                let _ = check.write_all(b"HTTP/1.1 404 \r\ncontent-length: 0\r\n\r\n").await;
+            }
+        };
+        // The paused clock would otherwise jump to a timeout while a socket is ready.
+        let small_steps = async {
+            loop {
+                time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        let client = Client::for_command(&socket).without_progress().with_extra_time(DEADLINE);
+        let error = tokio::select! {
+            response = client.get::<()>("/v1/check") => response.unwrap_err(),
+            _ = async { tokio::join!(agent, small_steps) } => unreachable!(),
+        };
+        assert!(error.to_string().contains("within 240 s"), "{error}");
+    }
 
     #[test]
     fn encode_escapes_reserved_characters() {

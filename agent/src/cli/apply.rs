@@ -193,7 +193,7 @@ impl Applier<'_> {
                 continue;
             };
             let cause = error.downcast_ref::<ClientError>();
-            if matches!(cause, Some(ClientError::Broken(_) | ClientError::Answer(_))) {
+            if cause.is_some_and(|it| !it.is_unreachable() && it.refusal().is_none()) {
                 self.unanswered = Some(step.clone());
             }
             self.run.failed(step, cause.is_some_and(|it| it.is_conflict() || it.is_missing()));

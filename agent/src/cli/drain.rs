@@ -84,7 +84,9 @@ impl Drain {
             wait(agent, &ids, timeout, |progress| print_progress(&progress, &mut printed, out))
                 .await?;
         if stop {
-            match agent.post("/v1/drain/stop", &body).await {
+            // The agent stops one container at a time.
+            let extra = STOP_TIMEOUT.saturating_mul(ids.len().try_into().unwrap_or(u32::MAX));
+            match agent.with_extra_time(extra).post("/v1/drain/stop", &body).await {
                 // The container has already exited.
                 Err(error) if error.is_missing() => {}
                 stopped => stopped?,
@@ -237,6 +239,8 @@ pub(super) async fn stopping(
     }
 }
 
+/// The time for which the agent waits for Docker to stop one container.
+const STOP_TIMEOUT: Duration = Duration::from_secs(300);
 /// The interval between polls of the drain status.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time for which an endpoint must stay idle to count as drained. A connection opened before

@@ -190,6 +190,7 @@ impl Cli {
                 output::report(Chain(error.as_ref()));
                 match error.downcast_ref() {
                     Some(error) if ClientError::is_unreachable(error) => ExitCode::from(3),
+                    Some(ClientError::TimedOut { .. }) => ExitCode::from(3),
                     _ if error.is::<drain::DrainIncomplete>() => ExitCode::from(4),
                     _ if error.is::<StaleState>() => ExitCode::from(6),
                     _ => ExitCode::FAILURE,
@@ -200,7 +201,7 @@ impl Cli {
 
     fn dispatch(self) -> anyhow::Result<()> {
         let Global { socket, format } = self.global;
-        let client = Client::new(&socket).with_progress();
+        let client = Client::for_command(&socket);
         let stdout = &mut io::stdout().lock();
         let out = &mut Output::new(format, stdout);
         match self.command {

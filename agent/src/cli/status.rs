@@ -73,9 +73,9 @@ impl Status {
     async fn read(&self, agent: &Client) -> anyhow::Result<Reading> {
         let deadline = self.wait.map(|limit| Instant::now() + limit);
         loop {
-            let is_last = deadline.is_none_or(|deadline| deadline <= Instant::now());
+            let is_last = || deadline.is_none_or(|deadline| deadline <= Instant::now());
             let status = agent.get::<types::Status>("/v1/status").await;
-            if !is_last && !status.as_ref().is_ok_and(|status| status.findings.is_empty()) {
+            if !is_last() && !status.as_ref().is_ok_and(|status| status.findings.is_empty()) {
                 time::sleep(POLL_INTERVAL).await;
                 continue;
             }
@@ -85,7 +85,7 @@ impl Status {
                 anyhow::Ok(Reading { status, cluster, nodes: agent.get("/v1/nodes").await? })
             };
             let reading = complete.await;
-            if is_last || reading.as_ref().is_ok_and(|reading| self.is_healthy(reading)) {
+            if is_last() || reading.as_ref().is_ok_and(|reading| self.is_healthy(reading)) {
                 return reading;
             }
             time::sleep(CLUSTER_POLL_INTERVAL).await;

@@ -27,8 +27,10 @@ impl Transient for ClientError {
             Self::Unreachable { .. } | Self::Broken(_) => true,
             Self::Refused { status, problem } => status.as_u16() == 503 && problem.field.is_none(),
             // Retrying cannot fix a host that has not joined, a permission error or a malformed
-            // response.
-            Self::NotJoined | Self::Denied { .. } | Self::Answer(_) => false,
+            // response. A timeout has used up the retry window.
+            Self::NotJoined | Self::Denied { .. } | Self::Answer(_) | Self::TimedOut { .. } => {
+                false
+            }
         }
     }
 }

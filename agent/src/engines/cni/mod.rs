@@ -87,7 +87,9 @@ fn respond(
             Err(Failure::new(
                 Code::TryAgain,
                 format!(
-                    "the agent did not respond within {} s; run `journalctl -u weft` for details",
+                    "the agent did not respond to {} within {} s; run `journalctl -u weft` for \
+                     details",
+                    call.verb(),
                     deadline.as_secs()
                 ),
             ))
@@ -96,12 +98,23 @@ fn respond(
 }
 
 impl Call {
+    fn verb(&self) -> &'static str {
+        match self {
+            Self::Add(..) => "ADD",
+            Self::Check(..) => "CHECK",
+            Self::Del(..) => "DEL",
+            Self::Gc => "GC",
+            Self::Status => "STATUS",
+            Self::Version => "VERSION",
+        }
+    }
+
     /// Rejects an operation that the given CNI version does not define.
     fn check(&self, version: SpecVersion) -> Result<(), Failure> {
-        let (verb, since) = match self {
-            Self::Check(..) => ("CHECK", SpecVersion::V0_4_0),
-            Self::Gc => ("GC", SpecVersion::V1_1_0),
-            Self::Status => ("STATUS", SpecVersion::V1_1_0),
+        let verb = self.verb();
+        let since = match self {
+            Self::Check(..) => SpecVersion::V0_4_0,
+            Self::Gc | Self::Status => SpecVersion::V1_1_0,
             Self::Add(..) | Self::Del(..) | Self::Version => return Ok(()),
         };
         if version >= since {

@@ -67,16 +67,16 @@ fn call(arguments: &[&str]) -> Result<Option<Value>, Failure> {
         ["create"] => {
             let input: Value = parse(&read()?)?;
             let network: Network = typed(&input)?;
-            wait(create(&network))?;
+            wait("create", create(&network))?;
             Ok(Some(input))
         }
         ["setup", netns] => {
             let setup: NetworkSetup = typed(&parse(&read()?)?)?;
-            wait(set_up(&setup, Path::new(netns))).map(Some)
+            wait("setup", set_up(&setup, Path::new(netns))).map(Some)
         }
         ["teardown", _] => {
             let teardown: NetworkTeardown = typed(&parse(&read()?)?)?;
-            wait(tear_down(&teardown)).map(|()| None)
+            wait("teardown", tear_down(&teardown)).map(|()| None)
         }
         _ => Err(Failure(format!(
             "unknown netavark plugin command {:?}: expected create, setup NETNS, teardown \
@@ -237,14 +237,15 @@ fn typed<T: DeserializeOwned>(input: &Value) -> Result<T, Failure> {
         .map_err(|error| Failure(format!("invalid {}: {}", error.path(), error.inner())))
 }
 
-fn wait<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
+fn wait<T>(command: &str, work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(|error| Failure(Chain(&error).to_string()))?;
     runtime.block_on(async {
         tokio::time::timeout(DEADLINE, work).await.unwrap_or_else(|_| {
             let seconds = DEADLINE.as_secs();
             Err(Failure(format!(
-                "the agent did not respond within {seconds} s; run `journalctl -u weft` for details"
+                "the agent did not respond to `{command}` within {seconds} s; run `journalctl -u \
+                 weft` for details"
             )))
         })
     })

@@ -1,7 +1,8 @@
 //! Tracks the queries that keep failing, so that the agent can report them.
 //!
-//! The server sends no probes. A local stub resolver would answer them although its own upstream
-//! server is down, and a host whose containers use no external names needs no upstream server.
+//! A working server also fails for a domain whose own servers are down, so a probe for an unrelated
+//! name must confirm an outage. Only failing queries cause probes, because a host whose containers
+//! use no external names needs no upstream server.
 
 use std::{
     collections::BTreeMap,
@@ -18,6 +19,8 @@ use crate::limiter::ClientKey;
 const WINDOW: Duration = Duration::from_secs(120);
 /// The time for which upstream servers must fail. It is longer than the retries of one lookup.
 const MIN_OUTAGE: Duration = Duration::from_secs(10);
+/// The minimum time from the first failure to a probe, and between two probes.
+const PROBE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The duration from which a failed query counts as a timeout. A forwarder such as Docker's
 /// reports the timeout of its own upstream server as SERVFAIL.
@@ -51,9 +54,10 @@ struct Streak {
     first: Instant,
     last: Instant,
     name: String,
-    /// Whether the servers are to blame. A working server also fails for a broken domain, but
-    /// quickly and only for that one.
+    /// Whether the servers may be to blame. They are not if they fail quickly and for one domain.
     is_general: bool,
+    next_probe: Instant,
+    has_probe_failed: bool,
 }
 
 impl Failures {
@@ -75,11 +79,31 @@ impl Failures {
             }
             _ => {
                 streaks.retain(|_, streak| now - streak.last < WINDOW);
-                streaks.insert(
-                    cause,
-                    Streak { first: now, last: now, name: name.to_owned(), is_general },
-                );
+                let streak = Streak {
+                    first: now,
+                    last: now,
+                    name: name.to_owned(),
+                    is_general,
+                    next_probe: now + PROBE_INTERVAL,
+                    has_probe_failed: false,
+                };
+                streaks.insert(cause, streak);
             }
+        }
+    }
+
+    /// Returns whether the caller should probe the servers now. It then reports the outcome with
+    /// [`clear`](Self::clear) or [`confirm`](Self::confirm).
+    pub(crate) fn start_probe(&self, cause: &Cause, now: Instant) -> bool {
+        let mut streaks = self.streaks();
+        let due = streaks.get_mut(cause).filter(|it| it.is_general && it.next_probe <= now);
+        due.map(|streak| streak.next_probe = now + PROBE_INTERVAL).is_some()
+    }
+
+    /// Records the failure of a probe that was sent at `started`.
+    pub(crate) fn confirm(&self, cause: &Cause, started: Instant) {
+        if let Some(streak) = self.streaks().get_mut(cause) {
+            streak.has_probe_failed |= streak.first <= started;
         }
     }
 
@@ -98,7 +122,7 @@ impl Failures {
             match cause.clone() {
                 _ if now - streak.last >= WINDOW => None,
                 Cause::Limit(client) => Some(QueryFailure::Limit { client }),
-                _ if !(is_outage && streak.is_general) => None,
+                _ if !(is_outage && streak.has_probe_failed) => None,
                 Cause::HostServers(servers) => Some(QueryFailure::HostServers { servers, name }),
                 Cause::OwnServers(client) => Some(QueryFailure::OwnServers { client, name }),
             }
@@ -139,7 +163,7 @@ mod tests {
         ] {
             let now = start + Duration::from_secs(seconds);
             match is_failure {
-                Some(true) => failures.record(cause.clone(), "example.com", Some(SLOW), now),
+                Some(true) => fail_with_probe(&failures, &cause, ("example.com", SLOW), now),
                 Some(false) => failures.clear(&cause, |_| true),
                 None => {}
             }
@@ -152,7 +176,7 @@ mod tests {
         let (failures, start) = (Failures::default(), Instant::now());
         let [old, new] = [1, 2].map(|last| SocketAddr::from(([192, 0, 2, last], 53)));
         let fail = |name, now| {
-            failures.record(Cause::HostServers(vec![old]), name, Some(Duration::ZERO), now);
+            fail_with_probe(&failures, &Cause::HostServers(vec![old]), (name, Duration::ZERO), now);
             failures.current(now).len()
         };
         let later = start + MIN_OUTAGE;
@@ -163,11 +187,33 @@ mod tests {
     }
 
     #[test]
+    fn outage_needs_a_failed_probe() {
+        let (failures, start) = (Failures::default(), Instant::now());
+        let cause = Cause::OwnServers((NetworkId::from([1; 16]), None));
+        let at = |seconds| start + Duration::from_secs(seconds);
+        let probes = [0, 2, 5, 6, 15].map(|second| {
+            failures.record(cause.clone(), "hook.dead.example", None, at(second));
+            failures.start_probe(&cause, at(second))
+        });
+        assert_eq!(probes, [false, false, true, false, true]);
+        assert_eq!(failures.current(at(15)), []);
+        failures.confirm(&cause, at(15));
+        assert_eq!(failures.current(at(20)).len(), 1);
+    }
+
+    #[test]
     fn one_overflow_is_reported_for_a_while() {
         let (failures, now) = (Failures::default(), Instant::now());
         let client = (NetworkId::from([1; 16]), None);
         failures.record(Cause::Limit(client), "", None, now);
         assert_eq!(failures.current(now), [QueryFailure::Limit { client }]);
         assert_eq!(failures.current(now + WINDOW), []);
+    }
+
+    fn fail_with_probe(all: &Failures, cause: &Cause, query: (&str, Duration), now: Instant) {
+        all.record(cause.clone(), query.0, Some(query.1), now);
+        if all.start_probe(cause, now) {
+            all.confirm(cause, now);
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! Helpers for raw DNS messages, shared by the listeners and the upstream client.
 
-use domain::base::{Message, iana::Rcode};
+use domain::base::{Message, MessageBuilder, Name, Rtype, iana::Rcode};
 
 /// Prefixes a DNS message with its two-byte length (RFC 1035 §4.2.2).
 pub(crate) fn frame(message: &[u8]) -> Vec<u8> {
@@ -30,6 +30,18 @@ pub(crate) fn normalised(query: &[u8]) -> Vec<u8> {
     let name = bytes.iter_mut().skip(HEADER_BYTES).take_while(|byte| **byte != 0);
     name.for_each(u8::make_ascii_lowercase);
     bytes.split_off(2)
+}
+
+/// Returns a query for a random name. No cache has it, so a stub resolver whose own upstream server
+/// is down cannot answer it.
+pub(crate) fn probe_query() -> Vec<u8> {
+    let name = format!("weft-probe-{:016x}.com", rand::random::<u64>());
+    let name = Name::<Vec<u8>>::vec_from_str(&name).expect("the name is valid");
+    let mut query = MessageBuilder::new_vec();
+    query.header_mut().set_rd(true);
+    let mut query = query.question();
+    query.push((name, Rtype::A)).expect("one question fits in a message");
+    query.finish()
 }
 
 const HEADER_BYTES: usize = 12;

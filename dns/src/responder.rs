@@ -46,6 +46,12 @@ pub(crate) struct Shared {
     pub(crate) counters: Counters,
 }
 
+impl Shared {
+    fn end_outage(&self, cause: &Cause) {
+        self.counters.failures.clear(cause, |server| self.upstream.is_configured(server));
+    }
+}
+
 /// State shared by the tasks of one listener.
 #[derive(Clone, Debug)]
 pub(crate) struct Responder {
@@ -325,13 +331,23 @@ impl Responder {
             Servers::Host => Cause::HostServers(upstream.servers(forward).0),
             Servers::Chosen(_) | Servers::Sandbox(_) => Cause::OwnServers(client),
         };
-        match resolved {
-            Resolved::NoServer => {}
-            Resolved::Reply(reply) if !is_failure(reply) => {
-                counters.failures.clear(&cause, |server| upstream.is_configured(server));
-            }
-            Resolved::Reply(_) => counters.failures.record(cause, name, Some(took), Instant::now()),
-            Resolved::TimedOut => counters.failures.record(cause, name, None, Instant::now()),
+        let error_after = match resolved {
+            Resolved::NoServer => return,
+            Resolved::Reply(reply) if !is_failure(reply) => return self.shared.end_outage(&cause),
+            Resolved::Reply(_) => Some(took),
+            Resolved::TimedOut => None,
+        };
+        let now = Instant::now();
+        counters.failures.record(cause.clone(), name, error_after, now);
+        if counters.failures.start_probe(&cause, now) {
+            let (shared, targets) = (Arc::clone(&self.shared), upstream.targets(forward, servers));
+            self.tasks.spawn(self.cancel.clone().run_until_cancelled_owned(async move {
+                if shared.upstream.probe(targets).await {
+                    shared.end_outage(&cause);
+                } else {
+                    shared.counters.failures.confirm(&cause, now);
+                }
+            }));
         }
     }
 

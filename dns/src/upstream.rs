@@ -20,7 +20,7 @@ use crate::{
     fallback::Fallback,
     inflight::Inflight,
     limiter::Share,
-    message::{name_of, normalised},
+    message::{is_failure, name_of, normalised, probe_query},
     race::Race,
     resolvers::Resolvers,
 };
@@ -69,6 +69,17 @@ pub(crate) enum Servers<'a> {
     Sandbox(&'a [Fallback]),
 }
 
+impl Servers<'_> {
+    /// Returns the sandbox's own resolvers.
+    fn own(self) -> Vec<Target> {
+        match self {
+            Self::Host => Vec::new(),
+            Self::Chosen(all) => all.iter().copied().map(Target::Host).collect(),
+            Self::Sandbox(all) => all.iter().cloned().map(Target::Sandbox).collect(),
+        }
+    }
+}
+
 /// A client for the upstream DNS servers.
 #[derive(Debug)]
 pub(crate) struct Upstream {
@@ -113,11 +124,7 @@ impl Upstream {
         servers: Servers<'_>,
     ) -> Resolved {
         self.counters.queries.increment();
-        let own: Vec<_> = match servers {
-            Servers::Host => Vec::new(),
-            Servers::Chosen(all) => all.iter().copied().map(Target::Host).collect(),
-            Servers::Sandbox(all) => all.iter().cloned().map(Target::Sandbox).collect(),
-        };
+        let own = servers.own();
         let resolved = if own.is_empty() {
             let (servers, is_implied) = self.servers(forward);
             if servers.is_empty() {
@@ -146,6 +153,24 @@ impl Upstream {
             }
             resolved => resolved,
         }
+    }
+
+    /// Returns the servers that [`resolve`](Self::resolve) queries.
+    pub(crate) fn targets(&self, forward: &Forward, servers: Servers<'_>) -> Vec<Target> {
+        let own = servers.own();
+        if own.is_empty() {
+            self.servers(forward).0.into_iter().map(Target::Host).collect()
+        } else {
+            own
+        }
+    }
+
+    /// Returns whether any of `targets` answers a query that needs recursion. NXDOMAIN counts.
+    pub(crate) async fn probe(&self, targets: Vec<Target>) -> bool {
+        let (query, scope) = (probe_query(), Scope::Public);
+        let forward = Forward { query, limit: usize::MAX, scope, is_parent: false };
+        let resolved = self.ask(&forward, Transport::Udp, targets).await;
+        matches!(resolved, Resolved::Reply(reply) if !is_failure(&reply))
     }
 
     /// Queries the servers in order, starting the next one when a server fails or is slow.

@@ -50,6 +50,36 @@ async fn external_name_is_forwarded() {
 }
 
 #[tokio::test]
+async fn dead_domains_are_an_outage_only_if_a_probe_fails_too() {
+    let failures = async |other_names: Rcode| {
+        let stub = Stub::start();
+        let harness = Harness::start(without_timeouts(), vec![stub.address]);
+        let respond = |query: &[u8]| {
+            let name = Message::from_slice(query).unwrap().sole_question().unwrap().into_qname();
+            let is_dead = name.to_string().starts_with("dead");
+            reply(query, if is_dead { Rcode::SERVFAIL } else { other_names })
+        };
+        let serve = async {
+            loop {
+                stub.serve_udp(respond).await;
+            }
+        };
+        // An outage must last for 10 s.
+        let retry = async {
+            for name in ["dead.example.com", "dead.example.org"].repeat(12) {
+                assert_eq!(line_of(&harness.ask_udp(&query(name, Rtype::A)).await), "SERVFAIL");
+                tokio::time::sleep(Duration::from_millis(500)).await;
+            }
+        };
+        tokio::select! {
+            () = retry => harness.server.counters().failures().len(),
+            () = serve => unreachable!(),
+        }
+    };
+    assert_eq!(tokio::join!(failures(Rcode::NXDOMAIN), failures(Rcode::SERVFAIL)), (0, 1));
+}
+
+#[tokio::test]
 async fn single_label_waits_for_complete_directory() {
     let stub = Stub::start();
     let harness = Harness::start(without_timeouts(), vec![stub.address]);

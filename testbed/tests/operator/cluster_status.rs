@@ -146,7 +146,13 @@ fn full_socket_and_dead_upstream_are_reported() -> anyhow::Result<()> {
     upstream.set_read_timeout(Some(TIMEOUT))?;
     let server = thread::spawn(move || {
         let mut message = [0; 512];
-        let (length, from) = upstream.recv_from(&mut message)?;
+        let (length, from) = loop {
+            let received = upstream.recv_from(&mut message)?;
+            // The agent's probe may still be in progress.
+            if message[12..].starts_with(b"\x03www") {
+                break received;
+            }
+        };
         // Sets the flags of an NXDOMAIN response.
         message[2..4].copy_from_slice(&[0x81, 0x83]);
         upstream.send_to(&message[..length], from)

@@ -31,6 +31,7 @@ pub(crate) use self::drain::DrainStopping;
 pub use self::drain::{Drain, DrainStatus, WaitedFor};
 pub(crate) use self::dry_run::{DryRun, DryRunOutcome, RefusedChange};
 pub use self::events::Event;
+pub(crate) use self::events::LoggedEvent;
 pub use self::findings::{Finding, FindingId, Severity};
 pub(crate) use self::flows::{FLOW_HISTORY, Observations, ObservedFlow, RefusedQueries};
 pub use self::flows::{

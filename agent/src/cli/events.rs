@@ -6,13 +6,14 @@ use super::{
     Client, escape,
     output::{Format, Output},
 };
-use crate::api::types::Event;
+use crate::api::types::LoggedEvent;
 
 /// Show cluster events
 ///
-/// Lists changes to nodes, networks, containers, services and findings, as seen by this host. The
-/// agent keeps the last 1,000 events since it started. State that it receives in the first seconds
-/// after starting produces no events.
+/// Lists changes to nodes, networks, containers, services, policies and findings, as seen by this
+/// host. A change to a network, service or policy names the host that made it. The agent keeps the
+/// last 1,000 events since it started. State that it receives in the first seconds after starting
+/// produces no events.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft events
@@ -28,7 +29,7 @@ const WAIT: u64 = 30;
 
 impl Events {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let mut events: Vec<Event> = agent.get("/v1/events").await?;
+        let mut events: Vec<LoggedEvent> = agent.get("/v1/events").await?;
         if !self.watch {
             return Ok(out.show_all(&events, ["TIME", "KIND", "SUBJECT", "STATE"], row)?);
         }
@@ -39,7 +40,7 @@ impl Events {
                     Format::Json => out.json_line(event)?,
                     Format::Table => writeln!(out, "{}", escape::line(&row(event).join("  ")))?,
                 }
-                last = event.number;
+                last = event.event.number;
             }
             out.flush()?;
             events = agent.get(&format!("/v1/events?after={last}&wait={WAIT}")).await?;
@@ -47,7 +48,7 @@ impl Events {
     }
 }
 
-fn row(event: &Event) -> [String; 4] {
+fn row(LoggedEvent { event, by, detail }: &LoggedEvent) -> [String; 4] {
     // The JSON values are released and cannot change, so only the table uses the usual terms.
     let state = match event.state.as_str() {
         "not heard" => "unreachable",
@@ -55,5 +56,8 @@ fn row(event: &Event) -> [String; 4] {
         "over" => "resolved",
         state => state,
     };
-    [event.time.clone(), event.kind.clone(), event.subject.clone(), state.to_owned()]
+    let mut state = state.to_owned();
+    state.extend(by.iter().map(|node| format!(" (by {node})")));
+    state.extend(detail.iter().map(|detail| format!(": {detail}")));
+    [event.time.clone(), event.kind.clone(), event.subject.clone(), state]
 }

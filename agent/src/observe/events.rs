@@ -2,7 +2,9 @@
 //!
 //! Once a second, if the cluster has changed, the recorder compares it with the previous snapshot
 //! and logs each difference. Findings that appear without a cluster change are logged within five
-//! seconds.
+//! seconds. Changes to [`definitions`] are logged at once, so that none is missed.
+
+mod definitions;
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -17,10 +19,10 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use weft_control::cluster::{Cluster, Readiness};
-use weft_model::{EndpointId, Liveness, NetworkId, NodeId};
+use weft_model::{EndpointId, Label, Liveness, NetworkId, NodeId};
 
 use crate::{
-    api::types::{Event, Finding},
+    api::types::{Event, Finding, LoggedEvent},
     host::clock,
     membership::tokens::rfc3339,
     observe::status::Report,
@@ -34,64 +36,80 @@ const FINDINGS_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A handle to the log of recent events. Clones share the same log.
 #[derive(Clone)]
-pub struct Events(watch::Receiver<Arc<VecDeque<Event>>>);
+pub struct Events(watch::Receiver<Arc<VecDeque<LoggedEvent>>>);
 
 impl Events {
     /// Returns the events with a number greater than `after`. If there are none, waits up to
     /// `max_wait` for one.
     pub async fn since(&self, after: u64, max_wait: Duration) -> Vec<Event> {
+        self.logged_since(after, max_wait).await.into_iter().map(|it| it.event).collect()
+    }
+
+    /// Like [`since`](Self::since), with the fields that [`Event`] lacks.
+    pub(crate) async fn logged_since(&self, after: u64, max_wait: Duration) -> Vec<LoggedEvent> {
         let mut events = self.0.clone();
-        let has_newer =
-            |all: &Arc<VecDeque<Event>>| all.back().is_some_and(|last| last.number > after);
+        let has_newer = |all: &Arc<VecDeque<LoggedEvent>>| {
+            all.back().is_some_and(|last| last.event.number > after)
+        };
         // A timeout is not an error, and gives an empty list.
         let _ = timeout(max_wait, events.wait_for(has_newer)).await;
         let all = events.borrow();
-        all.iter().filter(|event| event.number > after).cloned().collect()
+        all.iter().filter(|it| it.event.number > after).cloned().collect()
     }
 }
 
 /// Returns the event log, and the task that records events until `stop` is cancelled.
 pub fn record(report: Report, stop: CancellationToken) -> (Events, impl Future<Output = ()>) {
-    let (log, events) = watch::channel(Arc::<VecDeque<Event>>::default());
+    let (log, events) = watch::channel(Arc::<VecDeque<LoggedEvent>>::default());
     let task = async move {
-        let mut interval = clock::every(INTERVAL);
-        let mut cluster: Option<Arc<Cluster>> = None;
-        let mut findings = Facts::new();
-        let mut last_check: Option<Instant> = None;
-        while stop.run_until_cancelled(interval.tick()).await.is_some() {
-            let snapshot = report.snapshot();
-            // The cluster view is incomplete during warm-up, so its differences are not real
-            // events.
-            if snapshot.warming_up {
-                continue;
+        let append = |changes: Vec<Change>| {
+            if !changes.is_empty() {
+                let now = OffsetDateTime::now_utc();
+                log.send_modify(|events| append(Arc::make_mut(events), changes, now));
             }
-            let same = cluster.as_ref().is_some_and(|last| Arc::ptr_eq(last, &snapshot.cluster));
-            let mut new_changes = Vec::new();
-            if !same || last_check.is_none_or(|at| at.elapsed() >= FINDINGS_INTERVAL) {
-                last_check = Some(Instant::now());
-                let found = facts_of_findings(&report.findings(&report.encryption()));
-                new_changes = changes(&findings, &found);
-                findings = found;
-            }
-            if !same {
-                // The first snapshot after startup has no predecessor and produces no events.
-                let last = cluster.replace(Arc::clone(&snapshot.cluster));
-                new_changes.extend(last.iter().flat_map(|last| diff(last, &snapshot.cluster)));
-            }
-            if !new_changes.is_empty() {
-                log.send_modify(|events| {
-                    append(Arc::make_mut(events), new_changes, OffsetDateTime::now_utc())
-                });
-            }
-        }
+        };
+        let definitions = definitions::follow(report.snapshots.clone(), append);
+        let both = async { tokio::join!(biased; definitions, follow_states(&report, append)) };
+        stop.run_until_cancelled(both).await;
     };
     (Events(events), task)
 }
 
-fn append(events: &mut VecDeque<Event>, new_changes: Vec<Change>, now: OffsetDateTime) {
-    for Change { kind, subject, state } in new_changes {
-        let number = events.back().map_or(0, |last| last.number) + 1;
-        events.push_back(Event { number, time: rfc3339(now), kind: kind.into(), subject, state });
+/// Passes the changes to nodes, containers, backends and findings to `append`.
+async fn follow_states(report: &Report, append: impl Fn(Vec<Change>)) {
+    let mut interval = clock::every(INTERVAL);
+    let mut cluster: Option<Arc<Cluster>> = None;
+    let mut findings = Facts::new();
+    let mut last_check: Option<Instant> = None;
+    loop {
+        interval.tick().await;
+        let snapshot = report.snapshot();
+        // The cluster view is incomplete during warm-up, so its differences are not real events.
+        if snapshot.warming_up {
+            continue;
+        }
+        let same = cluster.as_ref().is_some_and(|last| Arc::ptr_eq(last, &snapshot.cluster));
+        let mut new_changes = Vec::new();
+        if !same || last_check.is_none_or(|at| at.elapsed() >= FINDINGS_INTERVAL) {
+            last_check = Some(Instant::now());
+            let found = facts_of_findings(&report.findings(&report.encryption()));
+            new_changes = changes(&findings, &found);
+            findings = found;
+        }
+        if !same {
+            // The first snapshot after startup has no predecessor and produces no events.
+            let last = cluster.replace(Arc::clone(&snapshot.cluster));
+            new_changes.extend(last.iter().flat_map(|last| diff(last, &snapshot.cluster)));
+        }
+        append(new_changes);
+    }
+}
+
+fn append(events: &mut VecDeque<LoggedEvent>, new_changes: Vec<Change>, now: OffsetDateTime) {
+    for Change { kind, subject, state, by, detail } in new_changes {
+        let number = events.back().map_or(0, |last| last.event.number) + 1;
+        let event = Event { number, time: rfc3339(now), kind: kind.into(), subject, state };
+        events.push_back(LoggedEvent { event, by, detail });
     }
     while events.len() > MAX_EVENTS {
         events.pop_front();
@@ -102,7 +120,6 @@ fn append(events: &mut VecDeque<Event>, new_changes: Vec<Change>, now: OffsetDat
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 enum Key {
     Node(NodeId),
-    Network(NetworkId),
     Container(NetworkId, NodeId, EndpointId),
     Service(NetworkId, String),
     Finding(String, String),
@@ -112,7 +129,6 @@ impl Key {
     fn kind(&self) -> &'static str {
         match self {
             Self::Node(_) => "node",
-            Self::Network(_) => "network",
             Self::Container(..) => "container",
             Self::Service(..) => "service",
             Self::Finding(..) => "finding",
@@ -122,7 +138,7 @@ impl Key {
     /// Returns the event state to report when the object disappears.
     fn end(&self) -> &'static str {
         match self {
-            Self::Node(_) | Self::Network(_) | Self::Service(..) => "removed",
+            Self::Node(_) | Self::Service(..) => "removed",
             Self::Container(..) => "detached",
             Self::Finding(..) => "over",
         }
@@ -143,6 +159,14 @@ struct Change {
     kind: &'static str,
     subject: String,
     state: String,
+    by: Option<Label>,
+    detail: Option<String>,
+}
+
+impl Change {
+    fn new(kind: &'static str, subject: String, state: &str) -> Self {
+        Self { kind, subject, state: state.to_owned(), by: None, detail: None }
+    }
 }
 
 fn diff(before: &Cluster, after: &Cluster) -> Vec<Change> {
@@ -165,11 +189,6 @@ fn facts(cluster: &Cluster, other: &Cluster) -> Facts {
         note(Key::Node(member.id), node.name.to_string(), state.to_owned());
     }
     for network in cluster.networks().filter(|network| !cluster.shares(other, network.id)) {
-        let state = match cluster.conflict(network.id) {
-            None => "there",
-            Some(_) => "disabled",
-        };
-        note(Key::Network(network.id), network.name.to_string(), state.to_owned());
         for placed in cluster.endpoints(network.id) {
             let endpoint = placed.endpoint;
             let ips: Vec<String> = endpoint.ips().map(|ip| ip.to_string()).collect();
@@ -203,17 +222,12 @@ fn facts_of_findings(findings: &[Finding]) -> Facts {
 /// Returns the differences between two sets of facts. A finding whose text changes does not produce
 /// an event.
 fn changes(before: &Facts, after: &Facts) -> Vec<Change> {
-    let change = |key: &Key, fact: &Fact, state: &str| Change {
-        kind: key.kind(),
-        subject: fact.subject.clone(),
-        state: state.to_owned(),
-    };
+    let change =
+        |key: &Key, fact: &Fact, state: &str| Change::new(key.kind(), fact.subject.clone(), state);
     let ended = before.iter().filter(|(key, _)| !after.contains_key(*key));
     let ended = ended.map(|(key, fact)| match key {
         Key::Finding(..) => change(key, fact, &format!("{}: {}", key.end(), fact.state)),
-        Key::Node(_) | Key::Network(_) | Key::Container(..) | Key::Service(..) => {
-            change(key, fact, key.end())
-        }
+        Key::Node(_) | Key::Container(..) | Key::Service(..) => change(key, fact, key.end()),
     });
     let begun = after.iter().filter(|(key, fact)| match before.get(*key) {
         None => true,
@@ -245,19 +259,16 @@ mod tests {
         assert_eq!(describe(web(), cluster()), ["container web.app detached"]);
         let silent = web().change(2, |member| member.liveness = Liveness::Suspect);
         assert_eq!(describe(web(), silent), ["node h2 not heard"]);
-        assert_eq!(
-            describe(cluster(), Builder::default().node(1)),
-            ["node h2 removed", "network app removed"]
-        );
+        assert_eq!(describe(cluster(), Builder::default().node(1)), ["node h2 removed"]);
     }
 
     #[test]
     fn full_log_drops_oldest_events() {
         let mut events = VecDeque::new();
-        let change = || Change { kind: "node", subject: "h2".into(), state: "alive".into() };
+        let change = || Change::new("node", "h2".into(), "alive");
         for _ in 0..MAX_EVENTS + 5 {
             append(&mut events, vec![change()], OffsetDateTime::UNIX_EPOCH);
         }
-        assert_eq!((events.len(), events.front().unwrap().number), (MAX_EVENTS, 6));
+        assert_eq!((events.len(), events.front().unwrap().event.number), (MAX_EVENTS, 6));
     }
 }

@@ -14,7 +14,7 @@ use weft_model::{NodeId, Protocol};
 
 use super::{Answer, Api, endpoint_id};
 use crate::{
-    api::types::{ContainerTraffic, Event, Step, Why},
+    api::types::{ContainerTraffic, LoggedEvent, Step, Why},
     observe::diagnosis::Port,
     server::{extract::Params, routes::routes},
 };
@@ -129,9 +129,9 @@ struct EventParams {
 async fn events(
     State(api): State<Api>,
     Params(EventParams { after, wait }): Params<EventParams>,
-) -> Json<Vec<Event>> {
+) -> Json<Vec<LoggedEvent>> {
     let max_wait = Duration::from_secs(wait.min(MAX_WAIT_SECONDS));
-    Json(api.events.since(after, max_wait).await)
+    Json(api.events.logged_since(after, max_wait).await)
 }
 
 /// Forwards `GET /v1/PATH` to another node's API and returns its response.

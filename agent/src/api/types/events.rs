@@ -2,6 +2,7 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_model::Label;
 
 /// A change in the cluster, as observed by this host. `GET /v1/events` returns a list of events.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
@@ -10,13 +11,28 @@ pub struct Event {
     pub number: u64,
     /// The time at which this host observed the change (RFC 3339).
     pub time: String,
-    /// The type of the object: `node`, `network`, `container`, `service` or `finding`.
+    /// The type of the object: `node`, `network`, `container`, `service`, `policy` or `finding`.
     pub kind: String,
     /// The name of the object, qualified with its network where necessary. For a finding, the
     /// finding ID.
     pub subject: String,
     /// The new state of the object. A node is `alive`, `not heard` (unreachable), `left` or
-    /// `removed`. A network is `there` (created), `disabled` or `removed`. Other objects have a
-    /// free-form description, which starts with `over` for a resolved finding.
+    /// `removed`. A network is `there` (created), `disabled`, `updated` or `removed`. A policy is
+    /// `added`, `updated` or `removed`. Other objects have a free-form description, which starts
+    /// with `over` for a resolved finding.
     pub state: String,
+}
+
+/// A change in the cluster, as observed by this host. `GET /v1/events` returns a list of events.
+#[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
+#[schemars(rename = "Event")]
+pub(crate) struct LoggedEvent {
+    #[serde(flatten)]
+    pub(crate) event: Event,
+    /// The node that changed a network, a service's definition or a policy, if it is known.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) by: Option<Label>,
+    /// The fields of a policy.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) detail: Option<String>,
 }

@@ -17,7 +17,7 @@ const FIELDS: &str = "
     driver pools subnet gateway range aux aux.* options macvlan parent creator lenders family
     endpoints aliases mac ifname service ports protocol host_ip
     mode vips spread writer backends published source allow_from in_force published.reason here
-    time kind
+    time kind by
 ";
 
 /// The findings whose messages are kept, because they quote no label, option or health check.

@@ -1,0 +1,203 @@
+//! Derives the events about networks, service definitions and policies, with the node that made
+//! each change.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use weft_control::{apply::of_policy, cluster::Cluster};
+use weft_model::{
+    Label, Network, NetworkId, NetworkRecord, NetworkSettings, NodeId, Policy, Revised,
+};
+
+use super::Change;
+use crate::{observe::status::label, snapshots::Snapshots};
+
+/// Passes the changes in each snapshot after the warm-up to `append`.
+pub(super) async fn follow(mut snapshots: Snapshots, append: impl Fn(Vec<Change>)) {
+    let mut last: Option<Arc<Cluster>> = None;
+    loop {
+        let snapshot = Arc::clone(&snapshots.borrow_and_update());
+        if !snapshot.warming_up
+            && let Some(before) = last.replace(Arc::clone(&snapshot.cluster))
+        {
+            append(diff(&before, &snapshot.cluster, snapshot.me));
+        }
+        drop(snapshot);
+        if snapshots.changed().await.is_err() {
+            return;
+        }
+    }
+}
+
+fn diff(before: &Cluster, after: &Cluster, me: NodeId) -> Vec<Change> {
+    let of_network = |network: &Network, state, by: Option<NodeId>| Change {
+        by: by.map(|node| label(after, node)),
+        ..Change::new("network", network.name.to_string(), state)
+    };
+    let mut changes = Vec::new();
+    for network in before.networks().filter(|network| after.network(network.id).is_none()) {
+        changes.push(of_network(network, "removed", remover(after, network.id, me)));
+    }
+    for network in after.networks().filter(|network| !after.shares(before, network.id)) {
+        let is_disabled = after.conflict(network.id).is_some();
+        let state = if is_disabled { "disabled" } else { "there" };
+        if before.network(network.id).is_none() {
+            // Any host can revive a network that was removed as unused.
+            let by = (!before.is_removed(network.id)).then_some(network.creator);
+            changes.push(of_network(network, state, by));
+        } else if is_disabled != before.conflict(network.id).is_some() {
+            changes.push(of_network(network, state, None));
+        }
+        let change = |kind, name: &Label, state, writer: Option<NodeId>| Change {
+            by: writer.map(|node| label(after, node)),
+            ..Change::new(kind, format!("{name}.{}", network.name), state)
+        };
+        let settings = NetworkSettings::record_name(network.id);
+        let services = edits(before.service_records(network.id), after.service_records(network.id));
+        for Edit { name, old, new, writer } in services {
+            changes.push(match (old, new) {
+                _ if *name == settings => of_network(network, "updated", writer),
+                (None, _) => change("service", name, "defined", writer),
+                (Some(_), Some(_)) => change("service", name, "definition changed", writer),
+                (Some(_), None) => change("service", name, "definition removed", writer),
+            });
+        }
+        let policies = edits(before.policy_records(network.id), after.policy_records(network.id));
+        for Edit { name, old, new, writer } in policies {
+            let state = match (old, new) {
+                (None, _) => "added",
+                (Some(_), Some(_)) => "updated",
+                (Some(_), None) => "removed",
+            };
+            let detail = new.or(old).map(describe);
+            changes.push(Change { detail, ..change("policy", name, state, writer) });
+        }
+    }
+    changes
+}
+
+/// Returns the node that has just removed a network, if that is unambiguous.
+///
+/// A network's tombstone names no writer. Its author publishes it first, and other nodes copy it only
+/// after receiving it. This node is thus the author only if no other node has the tombstone.
+fn remover(cluster: &Cluster, network: NetworkId, me: NodeId) -> Option<NodeId> {
+    let is_tombstone = |record: &_| !matches!(record, &NetworkRecord::Defined(_));
+    let others = cluster.members().filter(|member| member.id != me);
+    let others = others.filter(|member| member.networks.get(&network).is_some_and(is_tombstone));
+    match Vec::from_iter(others)[..] {
+        [] => cluster.is_removed(network).then_some(me),
+        [only] => Some(only.id),
+        _ => None,
+    }
+}
+
+/// A definition that differs between two snapshots.
+struct Edit<'a, T> {
+    name: &'a Label,
+    old: Option<&'a T>,
+    new: Option<&'a T>,
+    /// `None` if the record has disappeared without a tombstone.
+    writer: Option<NodeId>,
+}
+
+fn edits<'a, T: PartialEq>(
+    before: impl Iterator<Item = &'a Revised<T>>,
+    after: impl Iterator<Item = &'a Revised<T>>,
+) -> Vec<Edit<'a, T>> {
+    let mut before: BTreeMap<_, _> =
+        before.filter_map(|record| Some((&record.name, record.defined()?))).collect();
+    let mut edits = Vec::new();
+    for record in after {
+        let (old, new) = (before.remove(&record.name), record.defined());
+        if old != new {
+            edits.push(Edit { name: &record.name, old, new, writer: Some(record.writer) });
+        }
+    }
+    let lost = |(name, old)| Edit { name, old: Some(old), new: None, writer: None };
+    edits.extend(before.into_iter().map(lost));
+    edits
+}
+
+/// Formats a policy with the keys that it has in a file.
+fn describe(policy: &Policy) -> String {
+    let keys = of_policy(policy).0.into_iter().map(|(key, value)| format!("{key}={value}"));
+    Vec::from_iter(keys).join(" ").replace(['"', '[', ']'], "")
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_control::fixture::{Builder, network, node_id};
+    use weft_model::{PolicyAction, PolicyRecord, Revision, Service};
+
+    use super::*;
+
+    #[test]
+    fn network_events_name_the_creator_and_the_remover() {
+        let app = Network { creator: node_id(2), ..network(1, "app") };
+        let defined = || nodes_only().network(3, &app);
+        assert_eq!(events(nodes_only(), defined()), ["network app there h2"]);
+        assert!(events(defined(), defined().network(1, &app)).is_empty());
+        let removed = |publishers: &[u8]| {
+            let remove = |all: Builder, n: &u8| {
+                all.change(*n, |it| drop(it.networks.insert(app.id, NetworkRecord::Removed)))
+            };
+            events(defined(), publishers.iter().fold(defined(), remove))
+        };
+        assert_eq!(removed(&[1]), ["network app removed h1"]);
+        assert_eq!(removed(&[1, 2]), ["network app removed h2"]);
+        assert_eq!(removed(&[2, 3]), ["network app removed"]);
+        assert_eq!(events(defined(), nodes_only()), ["network app removed"]);
+    }
+
+    #[test]
+    fn service_and_settings_events_name_the_writer() {
+        let app = network(1, "app");
+        let empty = || nodes_only().network(1, &app);
+        let web = Service::bare("web".parse().unwrap(), app.id);
+        let defined = || empty().service(2, 1, &web);
+        assert_eq!(events(empty(), defined()), ["service web.app defined h2"]);
+        assert!(events(defined(), defined().service(3, 2, &web)).is_empty());
+        let changed = defined().service(3, 2, &Service { affinity: Some(5), ..web.clone() });
+        assert_eq!(events(defined(), changed), ["service web.app definition changed h3"]);
+        let removed = defined().service_record(1, app.id, &web.name, 2, Revision::Removed);
+        assert_eq!(events(defined(), removed), ["service web.app definition removed h1"]);
+        let settings = Service::bare(NetworkSettings::record_name(app.id), app.id);
+        assert_eq!(events(empty(), empty().service(3, 1, &settings)), ["network app updated h3"]);
+    }
+
+    #[test]
+    fn policy_events_name_the_writer_and_not_the_keeper() {
+        let app = network(1, "app");
+        let with = |writer, state| {
+            let (name, writer): (Label, _) = ("allow-1".parse().unwrap(), node_id(writer));
+            let record = PolicyRecord { name, revision: 1, writer, state, history: None };
+            nodes_only().network(1, &app).change(1, |member| {
+                member.policies.insert(app.id, [(record.name.clone(), record)].into());
+            })
+        };
+        let allow = Policy { to: "db.shop".parse().unwrap(), ..Policy::new(PolicyAction::Allow) };
+        let added = || with(2, Revision::Defined(allow.clone()));
+        assert_eq!(
+            events(nodes_only().network(1, &app), added()),
+            ["policy allow-1.app added h2 action=allow to=db.shop"]
+        );
+        assert_eq!(
+            events(added(), with(3, Revision::Removed)),
+            ["policy allow-1.app removed h3 action=allow to=db.shop"]
+        );
+    }
+
+    fn nodes_only() -> Builder {
+        Builder::default().node(1).node(2).node(3)
+    }
+
+    /// Returns the events that node 1 logs.
+    fn events(before: Builder, after: Builder) -> Vec<String> {
+        let before = before.build();
+        let after = before.renew(after.view(), &BTreeMap::new(), &[].into());
+        let line = |Change { kind, subject, state, by, detail }| {
+            let words = [kind.to_owned(), subject, state].into_iter();
+            Vec::from_iter(words.chain(by.map(|it| it.to_string())).chain(detail)).join(" ")
+        };
+        diff(&before, &after, node_id(1)).into_iter().map(line).collect()
+    }
+}

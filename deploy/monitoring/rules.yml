@@ -16,13 +16,23 @@ groups:
           description: "The agent has reported an error for 2 minutes. Run `weft status` on the host for the cause and the fix."
       - alert: WeftWarning
         # Every host reports addresses-low. WeftAddressesRunOut fires once for the cluster instead.
-        expr: max by (id, instance) (weft_finding{severity="warning", id!="addresses-low"}) > 0
+        # policy-denied has its own alert too.
+        expr: max by (id, instance) (weft_finding{severity="warning", id!~"addresses-low|policy-denied"}) > 0
         for: 30m
         labels:
           severity: warning
         annotations:
           summary: "weft reports {{ $labels.id }} on {{ $labels.instance }}"
           description: "The agent has reported a warning for 30 minutes. Run `weft status` on the host for the cause and the fix."
+      - alert: WeftConnectionsDenied
+        # Unlike weft_policy_denied_packets_total, the finding omits scans and dismissed denials.
+        expr: max by (instance) (weft_finding{id="policy-denied"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Policies keep denying connections between services on {{ $labels.instance }}"
+          description: "Run `weft status` for the services, and for the commands that allow the connections or dismiss the warning."
       - alert: WeftAgentDown
         expr: up{job="weft"} == 0
         for: 5m

@@ -47,6 +47,26 @@ tests:
 
   - interval: 1m
     input_series:
+      - series: weft_finding{id="policy-denied", severity="warning", instance="h1:9480"}
+        values: 0 2x40
+      # A short denial during a deployment.
+      - series: weft_finding{id="policy-denied", severity="warning", instance="h2:9480"}
+        values: 0 1 1 0x38
+    alert_rule_test:
+      - eval_time: 5m
+        alertname: WeftConnectionsDenied
+      - eval_time: 6m
+        alertname: WeftConnectionsDenied
+        exp_alerts:
+          - exp_labels: {severity: warning, instance: "h1:9480"}
+            exp_annotations:
+              summary: Policies keep denying connections between services on h1:9480
+              description: "Run `weft status` for the services, and for the commands that allow the connections or dismiss the warning."
+      - eval_time: 35m
+        alertname: WeftWarning
+
+  - interval: 1m
+    input_series:
       - series: up{job="weft", instance="h3:9480"}
         values: 1 0x10
       - series: weft_certificate_expiry_timestamp_seconds{instance="h1:9480"}

@@ -3,6 +3,7 @@
 //!
 //! Each flow is observed on one host, so the cluster's report is the union of the hosts' reports.
 
+mod denials;
 #[cfg(test)]
 mod fixture;
 mod holders;

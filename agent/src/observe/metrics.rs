@@ -1,7 +1,7 @@
 //! Prometheus metrics, collected from each subsystem's own counters at scrape time.
 //!
-//! Label cardinality is bounded. Labels name networks, services, peers, tables, states and results,
-//! but never an address or a container. Removed networks have no series.
+//! Label cardinality is bounded. Labels name networks, services, policies, peers, tables, states and
+//! results, but never an address or a container. Removed networks have no series.
 
 mod exposition;
 mod limits;
@@ -23,7 +23,7 @@ use prometheus_client::{
     collector::Collector, encoding::DescriptorEncoder, metrics::info::Info, registry::Registry,
 };
 use weft_gossip::Gossip;
-use weft_model::{Network, NetworkId};
+use weft_model::{Label, Network, NetworkId};
 
 pub(crate) use self::exposition::Format;
 use crate::{
@@ -104,6 +104,7 @@ impl Sources {
         }
         let plane = self.report.data_plane();
         let services = services::Reading::take(&snapshot.cluster, plane, &traffic).await;
+        let denied = self.report.recorder.denied_packets().await;
         Reading {
             totals,
             names,
@@ -116,6 +117,7 @@ impl Sources {
             dns: self.listeners.counters().await,
             plane: self.plane.borrow().clone(),
             services,
+            denied,
             limits: limits::Reading::take(&snapshot.cluster, self.report.limits.samples()),
             paths: paths::Reading::take(&snapshot.cluster, self.report.data_plane()),
             sealed: encryption::Reading {
@@ -155,6 +157,7 @@ struct Reading {
     dns: weft_dns::Snapshot,
     plane: Arc<weft_vxlan::Status>,
     services: services::Reading,
+    denied: BTreeMap<NetworkId, BTreeMap<Label, u64>>,
     limits: limits::Reading,
     paths: paths::Reading,
     sealed: encryption::Reading,
@@ -168,6 +171,7 @@ impl Collector for Reading {
         self.gossip(out)?;
         self.dns(out)?;
         self.space(out)?;
+        self.policies(out)?;
         self.limits.encode(out, |id| self.network(id))?;
         self.services.encode(out, |id| self.network(id))?;
         self.paths.encode(out)?;
@@ -207,6 +211,15 @@ impl Reading {
             "Expiry time of this node's certificate, in seconds since the Unix epoch",
             self.expires,
         )
+    }
+
+    fn policies(&self, out: &mut Writer<'_, '_>) -> fmt::Result {
+        let rows = self.denied.iter().flat_map(|(id, counts)| {
+            counts.iter().filter_map(|(policy, count)| {
+                Some(([self.network(*id)?, ("policy", policy.to_string())], *count))
+            })
+        });
+        out.counters("policy_denied_packets", "Packets that a policy has denied on this host", rows)
     }
 
     fn tables(&self, out: &mut Writer<'_, '_>) -> fmt::Result {

@@ -87,6 +87,19 @@ fn every_alert_fires_for_its_fault_and_not_before() -> anyhow::Result<()> {
     two.weft("drain h2")?.ok()?;
     expect("WeftWarning", "id='host-drained'", &wait)?;
 
+    let server = one.container("server")?;
+    let address = server.attach("roomy", "")?.ips().next().context("the server has no address")?;
+    one.weft("policy deny roomy --to server")?.ok()?;
+    let denied = client.inside(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
+    let send = || Ok(denied.send_to(b"x", (address, 8125)).map(drop)?);
+    // A flow that began before the policy applied would stay allowed.
+    eventually(TIMEOUT, "the denied packets are counted", || {
+        client.inside(|| Ok(UdpSocket::bind("0.0.0.0:0")?.send_to(b"x", (address, 8125))?))?;
+        ensure!(query(one, "weft_policy_denied_packets_total{network='roomy'} > 0")?.len() == 1);
+        Ok(())
+    })?;
+    expect("WeftConnectionsDenied", first, &send)?;
+
     // The upstream server never responds, so the client's queries pile up.
     let _upstream = one.inside(|| Ok(UdpSocket::bind("127.0.0.9:53")?))?;
     let socket = client.inside(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;

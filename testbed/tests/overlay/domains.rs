@@ -29,7 +29,9 @@ impl World {
     fn start() -> anyhow::Result<Self> {
         let lab = Lab::builder().hosts(1).build()?;
         let mut rotating = (1..=200).cycle().map(|last| IpAddr::from([198, 51, 100, last]));
+        let host = lab.host(1).address();
         let upstream = Upstream::start(&lab, move |name| match name {
+            "host.example.net" => vec![host],
             "rotating.example.com" => Vec::from_iter(rotating.next()),
             _ => vec![STABLE.into()],
         })?;
@@ -81,6 +83,29 @@ fn await_denial(from: &Container, to: (IpAddr, u16)) -> anyhow::Result<()> {
         ensure!(is_denied(from, to));
         Ok(())
     })
+}
+
+#[test]
+fn allowed_name_of_a_host_is_reported_with_a_remedy() -> anyhow::Result<()> {
+    let world = World::start()?;
+    let (host, api) = (world.lab.host(1), world.attach("api", "")?);
+    let _server = host.inside(|| Ok(TcpListener::bind("0.0.0.0:443")?))?;
+    world.run("policy allow app --from api --to-domain host.example.net --port 443")?;
+    world.run("policy deny app --to-cidr 0.0.0.0/0")?;
+    let to = (resolve(&api, "host.example.net")?, 443);
+    await_denial(&api, to)?;
+    let finding = eventually(TIMEOUT, "the denial is reported", || {
+        ensure!(is_denied(&api, to));
+        host.finding("domain-unadmitted", &["host.example.net"])
+    })?;
+    host.sh(finding["remedy"]
+        .as_str()
+        .and_then(|it| it.split('`').nth(1))
+        .context("no command")?)?;
+    connect(&api, to, TIMEOUT)?;
+    world.run("status")?;
+    world.lab.finish();
+    Ok(())
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 mod addresses;
 mod connectivity;
+mod denials;
 mod domains;
 mod floating;
 mod flows;

@@ -125,6 +125,7 @@ findings! {
     IdentityUnknown = "identity-unknown", Error;
     EgressBypass = "egress-bypass", Error;
     DomainUnadmitted = "domain-unadmitted", Error;
+    PolicyDenied = "policy-denied", Warning;
     NamesUnanswered = "names-unanswered", Error;
     NameNeverAsked = "name-never-asked", Warning;
     SourceRefused = "source-refused", Warning;

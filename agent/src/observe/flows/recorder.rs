@@ -1,7 +1,7 @@
 //! The task that copies the kernel's flows into the journals, and persists those.
 //!
 //! It reads a network's flows whenever a container leaves, before another can take the address. It
-//! also reads them on request, and every few minutes.
+//! also reads them on request, every few minutes, and while a policy is denying packets.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,17 +17,19 @@ use tokio::{
     time::{self, Instant},
 };
 use tokio_util::sync::CancellationToken;
-use weft_control::Snapshot;
+use weft_control::{Snapshot, projection::policies_of};
 use weft_gossip::identity::StateFile;
-use weft_model::{Chain, NetworkId, Protocol};
+use weft_model::{Chain, Label, NetworkId, PolicyAction, Protocol};
 use weft_vxlan::{DataPlane, FlowReading, OpenFlow, QueryError};
 
 use super::{
+    denials::Denials,
     holders::{self, Millis},
     is_recorded,
     journal::{Context, Journal, millis},
 };
 use crate::{
+    api::findings::Found,
     dns::Listeners,
     health::connections,
     host::{clock, sandbox::Locate as _},
@@ -38,6 +40,8 @@ use crate::{
 const SAVE_INTERVAL: Duration = Duration::from_secs(300);
 /// The minimum interval between the readings that departures cause.
 const READ_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval at which the counters of the deny policies are read.
+const COUNT_INTERVAL: Duration = Duration::from_secs(2);
 /// The minimum interval between two listings of a network's open connections. Each enters all of
 /// the network's local containers.
 const LIST_INTERVAL: Duration = Duration::from_secs(5);
@@ -59,6 +63,7 @@ struct Shared {
 
 struct State {
     journals: BTreeMap<NetworkId, Journal>,
+    denials: BTreeMap<NetworkId, Denials>,
     /// The snapshot that the journals' holders reflect.
     followed: Option<Arc<Snapshot>>,
     /// The networks whose flows are to be read now.
@@ -85,7 +90,7 @@ impl Recorder {
         let now = millis(SystemTime::now());
         journals.values_mut().for_each(|journal| journal.resume(saved, now));
         let due = journals.keys().copied().collect();
-        let state = Mutex::new(State { journals, followed: None, due });
+        let state = Mutex::new(State { journals, denials: BTreeMap::new(), followed: None, due });
         let (listed, wake) = Default::default();
         Self(Arc::new(Shared { snapshots, plane, listeners, file, state, listed, wake }))
     }
@@ -102,11 +107,55 @@ impl Recorder {
                 }
             }
         };
-        let work = async { tokio::join!(follow, self.read_when_due()) };
+        let work = async { tokio::join!(follow, self.read_when_due(), self.watch_counters()) };
         stop.run_until_cancelled(work).await;
         self.add(None);
         self.save();
         self.0.file.clone().flush().await;
+    }
+
+    /// Returns the findings about denied connections.
+    pub(crate) fn findings(&self) -> Vec<Found> {
+        let (snapshot, now) = (self.snapshot(), millis(SystemTime::now()));
+        let (cluster, state) = (&snapshot.cluster, self.followed());
+        let each = state.denials.iter().filter_map(|(id, denials)| {
+            let holders = &state.journals.get(id)?.holders;
+            Some(denials.findings(cluster, cluster.network(*id)?, holders, now))
+        });
+        each.flatten().collect()
+    }
+
+    /// Returns the number of packets that each enforced deny policy has dropped on this host. Omits
+    /// the networks without local endpoints, and those whose counters cannot be read.
+    pub(crate) async fn denied_packets(&self) -> BTreeMap<NetworkId, BTreeMap<Label, u64>> {
+        let (snapshot, mut all) = (self.snapshot(), BTreeMap::new());
+        for id in snapshot.state.endpoints.networks() {
+            let Some(network) = snapshot.cluster.network(id) else { continue };
+            let mut policies = policies_of(&snapshot.cluster, network);
+            policies.retain(|_, policy| policy.action == PolicyAction::Deny && !policy.audit);
+            if !policies.is_empty()
+                && let Ok(mut counts) = self.0.plane.denied(id).await
+            {
+                let count = |name| counts.remove_entry(&name).unwrap_or((name, 0));
+                all.insert(id, policies.into_keys().map(count).collect());
+            }
+        }
+        all
+    }
+
+    /// Schedules a reading of each network that has denied packets since the last look. The counters
+    /// are much cheaper to read than the flows.
+    async fn watch_counters(&self) {
+        let (mut ticks, mut before) = (clock::every(COUNT_INTERVAL), BTreeMap::new());
+        loop {
+            ticks.tick().await;
+            let counts = self.denied_packets().await;
+            for (network, _) in counts.iter().filter(|(id, now)| before.get(*id) != Some(*now)) {
+                self.followed().due.insert(*network);
+                self.0.wake.notify_one();
+            }
+            before = counts;
+        }
     }
 
     async fn read_when_due(&self) {
@@ -202,6 +251,13 @@ impl Recorder {
             self.update(reading.network, |journal, context| {
                 journal.add_attempts(&reading, context)
             });
+            let snapshot = self.snapshot();
+            let State { journals, denials, .. } = &mut *self.followed();
+            denials.retain(|id, _| journals.contains_key(id));
+            if let Some(journal) = journals.get(&reading.network) {
+                let denials = denials.entry(reading.network).or_default();
+                denials.observe(journal, &snapshot.cluster, millis(reading.at));
+            }
         }
     }
 

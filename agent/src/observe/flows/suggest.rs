@@ -392,7 +392,7 @@ fn allowing(flow: &ObservedFlow) -> Option<&Label> {
 }
 
 /// Returns whether `name` has the form of a short ID, or of a name that Docker or Podman invents.
-fn looks_generated(name: &str) -> bool {
+pub(super) fn looks_generated(name: &str) -> bool {
     let is_word = |text: &str| text.len() > 2 && text.bytes().all(|byte| byte.is_ascii_lowercase());
     name.len() == 12 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
         || name.split_once('_').is_some_and(|(first, second)| is_word(first) && is_word(second))

@@ -58,6 +58,7 @@ impl Report {
         all.extend(audit::invalid_labels(&snapshot));
         all.extend(refused_sources(&snapshot, &self.plane.status().borrow()));
         all.extend(self.failed_queries(cluster));
+        all.extend(self.recorder.findings());
         all.extend(self.published_ports());
         all.extend(super::host_firewall::findings(&snapshot, &self.plane));
         all.extend(super::uplinks::findings(&snapshot, &self.plane));

@@ -28,6 +28,8 @@ impl Model {
         let mut findings = Findings::default();
         // This one depends on the machine.
         findings.permit("encryption-slow");
+        // The checks keep trying the connections that policies deny.
+        findings.permit("policy-denied");
         if !self.conflicts.is_empty() {
             findings.permit("change-lost");
         }

@@ -200,6 +200,8 @@ fn answers_that_cannot_be_admitted_are_findings() -> anyhow::Result<()> {
               add map inet weft admitted4 { type classid . ipv4_addr : mark; flags dynamic; size 1; }'",
     )?;
     host.start_agent()?;
+    // Either this answer or the one from before the restart takes the room.
+    ask(&api, "rotating.example.com")?;
     ensure!(ask(&api, "rotating.example.com")?.rcode == SERVFAIL);
     expect(&["api", "restart the container"])?;
     restart(&api, "")?;

@@ -126,14 +126,16 @@ impl Recorder {
     }
 
     /// Returns the number of packets that each enforced deny policy has dropped on this host. Omits
-    /// the networks without local endpoints, and those whose counters cannot be read.
+    /// the networks without local endpoints, and those whose kernel state is failing.
     pub(crate) async fn denied_packets(&self) -> BTreeMap<NetworkId, BTreeMap<Label, u64>> {
         let (snapshot, mut all) = (self.snapshot(), BTreeMap::new());
         for id in snapshot.state.endpoints.networks() {
             let Some(network) = snapshot.cluster.network(id) else { continue };
             let mut policies = policies_of(&snapshot.cluster, network);
             policies.retain(|_, policy| policy.action == PolicyAction::Deny && !policy.audit);
+            // Each query runs a pass. A failing pass postpones the resync that would repair it.
             if !policies.is_empty()
+                && !self.is_failing(id)
                 && let Ok(mut counts) = self.0.plane.denied(id).await
             {
                 let count = |name| counts.remove_entry(&name).unwrap_or((name, 0));
@@ -143,7 +145,15 @@ impl Recorder {
         all
     }
 
-    /// Schedules a reading of each network that has denied packets since the last look. The counters
+    fn is_failing(&self, network: NetworkId) -> bool {
+        let status = Arc::clone(&self.0.plane.status().borrow());
+        let mut tables =
+            status.networks.get(&network).into_iter().flat_map(|it| it.tables.values());
+        tables.any(|table| table.error.is_some())
+            || status.services.networks.get(&network).is_some_and(|it| it.error.is_some())
+    }
+
+    /// Schedules a reading of each network that has denied packets since the last tick. The counters
     /// are much cheaper to read than the flows.
     async fn watch_counters(&self) {
         let (mut ticks, mut before) = (clock::every(COUNT_INTERVAL), BTreeMap::new());

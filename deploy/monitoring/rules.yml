@@ -17,13 +17,23 @@ groups:
       - alert: WeftWarning
         # Every host reports addresses-low. WeftAddressesRunOut fires once for the cluster instead.
         # policy-denied has its own alert too.
-        expr: max by (id, instance) (weft_finding{severity="warning", id!~"addresses-low|policy-denied"}) > 0
+        expr: max by (id, instance) (weft_finding{severity="warning", id!~"addresses-low|policy-denied|host-drained"}) > 0
         for: 30m
         labels:
           severity: warning
         annotations:
           summary: "weft reports {{ $labels.id }} on {{ $labels.instance }}"
           description: "The agent has reported a warning for 30 minutes. Run `weft status` on the host for the cause and the fix."
+      - alert: WeftWarning
+        # A drain is planned maintenance, unless it has been forgotten.
+        expr: max by (instance) (weft_finding{id="host-drained"}) > 0
+        for: 1d
+        labels:
+          severity: warning
+          id: host-drained
+        annotations:
+          summary: "{{ $labels.instance }} has been drained for a day"
+          description: "If the maintenance is over, run `weft drain NODE --undo` on the host."
       - alert: WeftConnectionsDenied
         # Unlike weft_policy_denied_packets_total, the finding omits scans and dismissed denials.
         expr: max by (instance) (weft_finding{id="policy-denied"}) > 0

@@ -138,3 +138,19 @@ tests:
         exp_samples:
           - labels: '{__name__="network_service:weft_service_connections:rate5m", network="app", service="web"}'
             value: 2
+
+  # Planned maintenance fires no alert, but a forgotten drain does.
+  - interval: 1m
+    input_series:
+      - series: weft_finding{id="host-drained", severity="warning", instance="h2:9480"}
+        values: 1x1500
+    alert_rule_test:
+      - eval_time: 23h
+        alertname: WeftWarning
+      - eval_time: 25h
+        alertname: WeftWarning
+        exp_alerts:
+          - exp_labels: {severity: warning, id: host-drained, instance: "h2:9480"}
+            exp_annotations:
+              summary: h2:9480 has been drained for a day
+              description: "If the maintenance is over, run `weft drain NODE --undo` on the host."

@@ -50,7 +50,7 @@ use crate::{
         underlay_address::{self, Selection},
     },
     observe::{
-        diagnosis::Diagnosis, events, flows::Recorder, limits, lost_services, status::Report,
+        diagnosis::Diagnosis, events, exits::Exits, flows::Recorder, limits, status::Report,
     },
     server::Api,
     snapshots::Input,
@@ -171,7 +171,7 @@ impl Agent {
         if env.config.docker {
             restore_egress_sources(&env.config.state_dir, &plane);
         }
-        let Restored { core, file, reconnected, lost, reserved } =
+        let Restored { core, file, reconnected, previous, reserved } =
             controller::restore(env, &plane, &encryption, &mut observed.node, &stored).await?;
         let watcher = watcher.reserving(reserved);
         let Cluster { gossip, carrier, revoked, tokens, decisions_kept, local } =
@@ -219,7 +219,9 @@ impl Agent {
         let Workloads { docker, drains } =
             Workloads::start(env, &control, &snapshots, &listeners, verdicts).await?;
 
-        env.spawn(|stop| lost_services::follow(lost, control.follow(Input::Cluster), stop));
+        let handle = docker.as_ref().map(Docker::handle);
+        let exits = Exits::open(&env.config.state_dir, previous, control.follow(Input::Workloads));
+        env.spawn(|stop| exits.clone().run(handle.clone(), stop));
         let limits = limits::Limits::new(snapshots.clone(), &env.config);
         env.spawn(|stop| limits.clone().run(stop));
         let state_dir = &env.config.state_dir;
@@ -235,6 +237,7 @@ impl Agent {
             local,
             limits,
             recorder,
+            exits,
             encryption,
             parents,
             listeners,
@@ -242,7 +245,6 @@ impl Agent {
             domain: env.config.domain.clone(),
         };
         let (events, diagnosis) = start_observers(env, &report);
-        let handle = docker.as_ref().map(Docker::handle);
         let api =
             Api { control, tokens, decisions, report, docker: handle, drains, diagnosis, events };
         Ok(Self { api, gossip, carrier, docker, address_changed, reconnected })

@@ -162,6 +162,11 @@ impl Listeners {
         self.counters.failures()
     }
 
+    /// Returns the cluster names that clients have recently failed to resolve.
+    pub(crate) fn unresolved(&self) -> Vec<(weft_dns::ClientKey, String)> {
+        self.counters.unresolved()
+    }
+
     /// Serves DNS for one sandbox on sockets inside its namespace.
     ///
     /// The sandbox is identified by its address on one of its networks. Queries for external names

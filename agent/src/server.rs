@@ -34,8 +34,8 @@ use weft_model::{EndpointId, NetworkId};
 use super::{
     api::types::{
         AddToDocker, Attach, Attached, AuthorityStatus, ClusterFindings, CreateNetwork,
-        CreateToken, CreatedToken, Drain, DrainStatus, DrainStopping, EndpointStatus, Expose,
-        Finding, IssuerRequest, IssuerStatus, NetworkStatus, NodeStatus, Problem, Resolved,
+        CreateToken, CreatedToken, Drain, DrainStatus, DrainStopping, EndpointStatus, Exited,
+        Expose, Finding, IssuerRequest, IssuerStatus, NetworkStatus, NodeStatus, Problem, Resolved,
         Sandbox, Status, TokenStatus, UpdateNetwork,
     },
     server::{
@@ -102,6 +102,7 @@ routes! { Api;
     "/v1/docker/networks": post create_docker_network;
     "/v1/endpoints": get endpoints, post attach;
     "/v1/endpoints/{endpoint}": get endpoint, delete detach;
+    "/v1/endpoints/{endpoint}/exit": post report_exit;
     "/v1/drain": get draining, post drain;
     "/v1/drain/undo": post undo_drain;
     "/v1/drain/stop": post stop_drained;
@@ -348,7 +349,22 @@ async fn detach(
     Path(endpoint): Path<String>,
     Params(DetachParams { network }): Params<DetachParams>,
 ) -> Answer<()> {
-    Ok(Json(api.control.detach(endpoint, network).await?))
+    match api.control.detach(endpoint.clone(), network.clone()).await {
+        Err(Refusal { kind: RefusalKind::Missing, .. })
+            if api.report.exits.dismiss(&endpoint, network.as_deref()) =>
+        {
+            Ok(Json(()))
+        }
+        outcome => Ok(Json(outcome?)),
+    }
+}
+
+async fn report_exit(
+    State(api): State<Api>,
+    Path(endpoint): Path<String>,
+    Body(Exited { status }): Body<Exited>,
+) -> Answer<()> {
+    Ok(Json(api.report.exits.report(endpoint_id(&endpoint)?, status.into())?))
 }
 
 async fn draining(State(api): State<Api>) -> Answer<Vec<DrainStatus>> {

@@ -12,7 +12,11 @@ use std::{
 use tokio::time::Instant;
 use weft_model::NetworkId;
 
-use crate::failures::{Failures, QueryFailure};
+use crate::{
+    failures::{Failures, QueryFailure},
+    limiter::ClientKey,
+    unresolved::Unresolved,
+};
 
 /// A point-in-time copy of a server's counters. All counters are monotonic.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -130,6 +134,7 @@ pub struct Counters {
     networks: Arc<Mutex<BTreeMap<NetworkId, Arc<QueryCounters>>>>,
     pub(crate) upstream: Arc<UpstreamCounters>,
     pub(crate) failures: Arc<Failures>,
+    pub(crate) unresolved: Arc<Unresolved>,
 }
 
 impl Counters {
@@ -137,6 +142,12 @@ impl Counters {
     #[doc(hidden)]
     pub fn failures(&self) -> Vec<QueryFailure> {
         self.failures.current(Instant::now())
+    }
+
+    /// Returns the cluster names that had no address when a client queried them in the last minute.
+    #[doc(hidden)]
+    pub fn unresolved(&self) -> Vec<(ClientKey, String)> {
+        self.unresolved.current(Instant::now())
     }
 
     pub fn snapshot(&self) -> Snapshot {

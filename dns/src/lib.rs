@@ -26,6 +26,7 @@ mod search_guard;
 mod server;
 mod tcp;
 mod udp;
+mod unresolved;
 mod upstream;
 
 pub use config::{Config, TcpLimits};

@@ -366,7 +366,9 @@ impl Responder {
         let name = name_of(query);
         let inside = name.strip_suffix(directory.domain().as_str());
         let bare = inside.and_then(|rest| rest.strip_suffix('.')).unwrap_or(&name);
-        self.shared.search_guard.record(self.client_key(directory, address), bare, Instant::now());
+        let (client, now) = (self.client_key(directory, address), Instant::now());
+        self.shared.search_guard.record(client, bare, now);
+        self.shared.counters.unresolved.record(client, bare, now);
     }
 
     fn address(&self, source: IpAddr) -> IpAddr {

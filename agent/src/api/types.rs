@@ -27,8 +27,8 @@ use weft_model::{
 };
 
 pub(crate) use self::cluster_findings::{ClusterFindings, FindingText, SharedFinding, UnknownNode};
-pub(crate) use self::drain::DrainStopping;
 pub use self::drain::{Drain, DrainStatus, WaitedFor};
+pub(crate) use self::drain::{DrainStopping, Exited};
 pub(crate) use self::dry_run::{DryRun, DryRunOutcome, RefusedChange};
 pub use self::events::Event;
 pub(crate) use self::events::LoggedEvent;

@@ -3,6 +3,8 @@ use clap::Args;
 use super::{Client, client::encode, output::Output};
 
 /// Detach a local container from a network
+///
+/// For a container that has crashed, dismisses the finding that its service is down.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft detach box --network appnet")]

@@ -7,7 +7,7 @@ use std::{
 use clap::Args;
 use serde::Serialize;
 use tokio::time::{self, Instant};
-use weft_model::EndpointId;
+use weft_model::{EndpointId, project_labels};
 
 use super::{
     Client, Format,
@@ -15,7 +15,9 @@ use super::{
     duration,
     output::{self, Output},
 };
-use crate::api::types::{self, DrainStatus, DrainStopping, FindingId, NodeStatus, ServiceStatus};
+use crate::api::types::{
+    self, DrainStatus, DrainStopping, EndpointStatus, NodeStatus, ServiceMode, ServiceStatus,
+};
 
 /// Drain connections from a container or from this node
 ///
@@ -103,24 +105,26 @@ impl Drain {
     }
 }
 
-/// Names the services of `endpoints` that have no ready backend left.
+/// Names the services of `endpoints` that have no ready backend left, even if they have no clients
+/// now.
 async fn warn_of_services_without_backend(agent: &Client, endpoints: &BTreeSet<EndpointId>) {
     // The drain has begun, so a failed query must not fail the command.
-    let Ok(status) = agent.get::<types::Status>("/v1/status").await else { return };
+    let Ok(all) = agent.get::<Vec<EndpointStatus>>("/v1/endpoints").await else { return };
+    let projects: BTreeMap<_, _> =
+        all.iter().map(|it| (it.id, project_labels(&it.labels))).collect();
     let services: Vec<ServiceStatus> = agent.get("/v1/services").await.unwrap_or_default();
-    let affected =
-        services.iter().filter(|it| it.backends.iter().any(|it| endpoints.contains(&it.id)));
-    for ServiceStatus { name, network, .. } in affected {
-        // The subject may go on with a project or a port.
-        let start = format!("service {name} of network {network} ");
-        for finding in status.findings.iter().filter(|it| it.id == FindingId::ServiceDown) {
-            if format!("{} ", finding.subject).starts_with(&start) {
-                output::warn(format_args!(
-                    "{} is left without a ready backend; start a replica on another host, or \
-                     repeat this command with --undo",
-                    finding.subject
-                ));
-            }
+    for ServiceStatus { name, network, mode, backends, .. } in &services {
+        let project = |id| projects.get(id).filter(|_| *mode == ServiceMode::Implied);
+        let ready = backends.iter().filter(|it| matches!(it.state.as_str(), "ready" | "starting"));
+        let served: BTreeSet<_> = ready.map(|it| project(&it.id)).collect();
+        if backends
+            .iter()
+            .any(|it| endpoints.contains(&it.id) && !served.contains(&project(&it.id)))
+        {
+            output::warn(format_args!(
+                "service {name} of network {network} is left without a ready backend; if it has \
+                 clients, start a replica on another host, or repeat this command with --undo"
+            ));
         }
     }
 }

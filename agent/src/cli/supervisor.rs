@@ -22,7 +22,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use weft_model::{EndpointId, Label};
 
 use super::{Client, drain};
-use crate::api::types::{Drain, DrainStatus};
+use crate::api::types::{Drain, DrainStatus, Exited};
 
 /// Runs a command to completion. Returns its exit code, or 128 plus the number of the signal that
 /// killed it.
@@ -50,15 +50,25 @@ pub(super) fn supervise(
             .context("cannot start the command")?;
         let pid = child.id().context("the command exited immediately after starting")?;
         let pid = Pid::from_raw(pid.cast_signed());
+        let mut forwarded = BTreeSet::new();
         loop {
             let ending = tokio::select! {
-                status = child.wait() => return Ok(code(status?)),
+                // A terminal and systemd signal the command too, and its exit is then no crash.
+                biased;
+                _ = terminate.recv() => Signal::SIGTERM,
+                _ = interrupt.recv() => Signal::SIGINT,
                 other = others.next() => {
+                    forwarded.insert(other as i32);
                     forward(pid, other);
                     continue;
                 }
-                _ = terminate.recv() => Signal::SIGTERM,
-                _ = interrupt.recv() => Signal::SIGINT,
+                status = child.wait() => {
+                    let status = status?;
+                    if !status.signal().is_some_and(|signal| forwarded.contains(&signal)) {
+                        report_exit(agent, endpoints, code(status)).await;
+                    }
+                    return Ok(code(status));
+                }
             };
             let (exit_timeout, begun) = (limit.max(EXIT_TIMEOUT), Cell::default());
             tokio::select! {
@@ -84,6 +94,15 @@ pub(super) fn supervise(
             }
         }
     })
+}
+
+/// Reports an exit that was not requested, so that the status can show an outage.
+async fn report_exit(agent: &Client, endpoints: &BTreeSet<EndpointId>, code: i32) {
+    let Ok(status @ 1..) = u8::try_from(code) else { return };
+    for id in endpoints {
+        // The agent may be down, or of a release that lacks the route.
+        let _ = agent.post::<()>(&format!("/v1/endpoints/{id}/exit"), &Exited { status }).await;
+    }
 }
 
 /// The command to supervise.

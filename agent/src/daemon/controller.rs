@@ -8,7 +8,7 @@ use weft_control::{
     Controller, Now, Start,
     projection::{Aliases, HostContext},
 };
-use weft_model::{Endpoint, EndpointId, Node, VtepAddr};
+use weft_model::{EndpointId, Node, VtepAddr};
 use weft_vxlan::{DataPlane, published_targets, routed_ranges};
 
 use super::{Environment, cluster::StoredCluster};
@@ -16,7 +16,7 @@ use crate::{
     control::StateFile,
     encryption::Encryption,
     host::{alias_range::Choice, clock, orphans},
-    observe::lost_services,
+    observe::exits::PreviousRun,
 };
 
 /// Holds an id that changes at every boot.
@@ -32,8 +32,7 @@ pub(super) struct Restored {
     pub(super) file: StateFile,
     /// The stored endpoints that have no port in the kernel.
     pub(super) reconnected: Vec<EndpointId>,
-    /// The stored endpoints that a reboot has destroyed.
-    pub(super) lost: Vec<Endpoint>,
+    pub(super) previous: PreviousRun,
     /// The host's alias range, and the rest of the pool that contains it.
     pub(super) reserved: Vec<IpNet>,
 }
@@ -59,7 +58,7 @@ pub(super) async fn restore(
     let aliases = Aliases { range: choice.range, adopted: published_targets(&env.host) };
     let orphans = if state.is_new() { orphans::found(plane).await? } else { BTreeMap::new() };
     let ports = plane.present_ports().await?;
-    let lost = lost_services::endpoints(&state, &ports.keys().copied().collect());
+    let previous = PreviousRun::new(&state, &ports.keys().copied().collect());
     let start = Start {
         state,
         peers: stored.peers.clone(),
@@ -77,7 +76,7 @@ pub(super) async fn restore(
     let config = core_config(env, encryption, choice.link_pool(pool));
     let core = Controller::restore_with(config, aliases, start, now)?;
     tracing::info!(endpoints = core.snapshot().state.endpoints.by_id.len(), "loaded the state");
-    Ok(Restored { core, file, reconnected, lost, reserved })
+    Ok(Restored { core, file, reconnected, previous, reserved })
 }
 
 fn core_config(

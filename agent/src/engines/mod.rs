@@ -10,6 +10,7 @@ pub(crate) mod audit;
 pub mod cni;
 pub mod docker;
 mod egress_paths;
+pub(crate) mod exit;
 pub(crate) mod inspected;
 mod naming;
 pub mod network_cleanup;

@@ -61,6 +61,7 @@ pub struct Report {
     pub(crate) listeners: Listeners,
     pub(crate) limits: super::limits::Limits,
     pub(crate) recorder: super::flows::Recorder,
+    pub(crate) exits: super::exits::Exits,
     /// The directory from which the DNS server answers queries.
     pub(crate) names: watch::Receiver<Arc<Directory>>,
     pub(crate) domain: DnsName,

@@ -6,6 +6,7 @@ mod compose;
 mod compose_churn;
 mod crashes;
 mod differential;
+mod exits;
 mod health;
 mod identity;
 mod lock_down;

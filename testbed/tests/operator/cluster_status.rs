@@ -62,8 +62,13 @@ fn undeclared_service_is_down_without_its_only_host() -> anyhow::Result<()> {
 
     let ran = two.weft("drain h2 --timeout 60s")?;
     ensure!(ran.code == 0 && ran.stderr.contains("service db of network app is left"), "{ran}");
-    finding(one, "service-down", &["its host is drained", "weft drain h2 --undo"])?;
-    prints(one, &["1 alive, 1 drained"])?;
+    prints(one, &["1 alive, 1 drained", "Found 1 warning."])?;
+    let client = one.container("client")?;
+    client.attach("app", "")?;
+    eventually(TIMEOUT, "a failed lookup makes the drain an outage", || {
+        ensure!(client.resolve("db").is_err(), "db still resolves");
+        one.finding("service-down", &["its host is drained", "weft drain h2 --undo"])
+    })?;
     ensure!(one.weft("nodes")?.ok()?.contains(" drained "));
     two.weft("drain h2 --undo")?.ok()?;
     one.weft("status --all --wait 60s")?.ok()?;
@@ -71,7 +76,11 @@ fn undeclared_service_is_down_without_its_only_host() -> anyhow::Result<()> {
     two.power_off()?;
     lab.power_on(2)?;
     two.start_agent()?;
+    let job = two.weft("run --network app --name import-1 --service import -- false")?;
+    ensure!(job.code == 1, "{job}");
     prints(one, &["error on h2: service db of network app", "shop-db-1 did not return"])?;
+    prints(one, &["import-1 exited with status 1", "weft detach import-1"])?;
+    two.weft("detach import-1")?.ok()?;
     let database = two.container("shop-db-2")?;
     database.attach("app", "--service db")?;
     one.weft("status --all --wait 60s")?.ok()?;

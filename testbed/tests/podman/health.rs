@@ -32,6 +32,24 @@ fn podman_health_check_sets_backend_state() -> anyhow::Result<()> {
     check_health_is_followed(&lab, &podman)
 }
 
+#[test]
+fn crash_is_an_outage_and_a_stop_is_not() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    lab.create_network("app --subnet 10.40.0.0/24")?;
+    let (podman, host) = (Podman::start(&lab, 1, &[("app.conflist", PLAIN)])?, lab.host(1));
+    podman.install()?;
+    podman.container("web", "--network app --label weft.service=web")?;
+    podman.run("stop -t 0 web")?;
+    podman.try_container("db", "--network app --label weft.service=db", "false")?.ok()?;
+    let words = ["db exited with status 1", "podman logs db"];
+    eventually(TIMEOUT, "the crash is reported", || host.finding("service-down", &words))?;
+    ensure!(host.findings("service-down")?.len() == 1, "{}", host.status()?);
+    host.weft("detach db")?.ok()?;
+    host.weft("status --wait 60s")?.ok()?;
+    lab.finish();
+    Ok(())
+}
+
 /// Uses Podman 5 from a Debian 13 root file system. Run with `make test-engines-next`.
 #[test]
 #[ignore = "needs WEFT_ENGINES_TREE: run `make test-engines-next`"]

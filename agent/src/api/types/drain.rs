@@ -29,6 +29,14 @@ pub(crate) struct DrainStopping {
     pub(crate) seconds: u64,
 }
 
+/// The body of `POST /v1/endpoints/ENDPOINT/exit`.
+#[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Exited {
+    /// The exit status of the endpoint's process, or 128 plus the signal that killed it.
+    pub(crate) status: u8,
+}
+
 /// The progress of a draining endpoint. `GET /v1/drain` lists the draining endpoints of this host.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 pub struct DrainStatus {

@@ -4,7 +4,7 @@ use std::{
     collections::BTreeMap,
     io,
     path::{Path, PathBuf},
-    time::Duration,
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use bytes::BytesMut;
@@ -19,6 +19,7 @@ use ipnet::Ipv4Net;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{net::UnixStream, time};
 use tokio_util::task::TaskTracker;
+use weft_model::DnsName;
 
 use super::protocol::{EngineId, nullable};
 use crate::api::client::encode;
@@ -256,7 +257,43 @@ impl Client {
     }
 
     pub(super) async fn container(&self, id: &str) -> Result<ContainerInspect, ClientError> {
+        self.container_as(id).await
+    }
+
+    /// Inspects a container, and decodes the fields that `A` has.
+    pub(super) async fn container_as<A: DeserializeOwned>(
+        &self,
+        id: &str,
+    ) -> Result<A, ClientError> {
         self.call(Method::GET, &format!("/containers/{id}/json"), None).await
+    }
+
+    /// Returns the ID of the container whose name becomes `name` in DNS.
+    pub(super) async fn id_of(&self, name: &DnsName) -> Result<Option<String>, ClientError> {
+        let listed =
+            self.matching(&format!("(?i)^/?{}", name.as_str().replace('.', r"\."))).await?;
+        let is_same = |own: &String| {
+            DnsName::askable(own.trim_start_matches('/')).ok().as_ref() == Some(name)
+        };
+        Ok(listed.into_iter().find(|it| it.names.iter().flatten().any(is_same)).map(|it| it.id))
+    }
+
+    /// Lists the containers with a name that matches the regular expression `pattern`.
+    async fn matching(&self, pattern: &str) -> Result<Vec<ContainerSummary>, ClientError> {
+        let filters = serde_json::json!({"name": [pattern]});
+        let path = format!("/containers/json?all=true&filters={}", encode(&filters.to_string()));
+        self.call(Method::GET, &path, None).await
+    }
+
+    /// Returns a container's past events, the oldest first. Docker keeps its last 256 events in
+    /// memory.
+    pub(super) async fn history(&self, id: &str) -> Result<Vec<Event>, ClientError> {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let until = format!("{}.{:09}", now.as_secs(), now.subsec_nanos());
+        let filters = encode(&serde_json::json!({"container": [id]}).to_string());
+        let path = format!("/events?since=1&until={until}&filters={filters}");
+        let lines = self.body(Method::GET, &path, None).await?;
+        Ok(serde_json::Deserializer::from_slice(&lines).into_iter().map_while(Result::ok).collect())
     }
 
     /// Lists all containers, including those that are not running.
@@ -285,9 +322,7 @@ impl Client {
         &self,
         name: &str,
     ) -> Result<Option<BTreeMap<String, String>>, ClientError> {
-        let filters = serde_json::json!({"name": [format!("^/?{}$", name.replace('.', r"\."))]});
-        let path = format!("/containers/json?all=true&filters={}", encode(&filters.to_string()));
-        let listed: Vec<ContainerSummary> = self.call(Method::GET, &path, None).await?;
+        let listed = self.matching(&format!("^/?{}$", name.replace('.', r"\."))).await?;
         let found = listed.into_iter().find(|container| {
             container.names.iter().flatten().any(|own| own.strip_prefix('/') == Some(name))
         });
@@ -310,14 +345,7 @@ impl Client {
 
     /// Removes a Docker network by name or ID.
     pub(super) async fn remove_network(&self, name: &str) -> Result<(), ClientError> {
-        let path = format!("/networks/{name}");
-        time::timeout(DEADLINE, async {
-            let mut connection = self.connect().await?;
-            let response = connection.exchange(Method::DELETE, &path, None).await?;
-            success_body(response).await.map(drop)
-        })
-        .await
-        .map_err(|_| ClientError::TimedOut { path: path.clone() })?
+        self.body(Method::DELETE, &format!("/networks/{name}"), None).await.map(drop)
     }
 
     /// Stops a container with its configured stop signal and timeout. Succeeds if it is already
@@ -356,14 +384,22 @@ impl Client {
         path: &str,
         body: Option<Bytes>,
     ) -> Result<A, ClientError> {
+        serde_json::from_slice(&self.body(method, path, body).await?)
+            .map_err(|source| ClientError::InvalidResponse { path: path.into(), source })
+    }
+
+    async fn body(
+        &self,
+        method: Method,
+        path: &str,
+        body: Option<Bytes>,
+    ) -> Result<Bytes, ClientError> {
         let result = time::timeout(DEADLINE, async {
             let mut connection = self.connect().await?;
             let response = connection.exchange(method, path, body).await?;
             success_body(response).await
         });
-        let bytes = result.await.map_err(|_| ClientError::TimedOut { path: path.into() })??;
-        serde_json::from_slice(&bytes)
-            .map_err(|source| ClientError::InvalidResponse { path: path.into(), source })
+        result.await.map_err(|_| ClientError::TimedOut { path: path.into() })?
     }
 
     /// Connects and negotiates the API version, because Docker rejects versions that are too old or

@@ -13,6 +13,7 @@ mod default_binding;
 mod desired;
 mod driver;
 mod endpoints;
+mod exit;
 mod gateway_bridge;
 mod identifiers;
 mod inspections;
@@ -40,19 +41,24 @@ use std::{
 
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft_model::{Chain, Network, NetworkId};
+use weft_model::{Chain, Endpoint, Network, NetworkId};
 use weft_vxlan::DataPlane;
 
 pub(crate) use self::identifiers::BINDING_OPTION;
 pub use self::{identifiers::DOCKER_LABEL, registry::RegistryError};
 
-use self::{client::Client, driver::Driver, identifiers::PLUGIN, plugin::Scope};
+use self::{
+    client::{Client, ClientError},
+    driver::Driver,
+    identifiers::PLUGIN,
+    plugin::Scope,
+};
 use crate::{
     api::types::CreateNetwork,
     config::Config,
     control::{Control, Snapshots},
     dns::Listeners,
-    engines::inspected::Inventory,
+    engines::{exit::Account, inspected::Inventory},
     health::EngineContainers,
     host::socket::{self, SocketError},
 };
@@ -112,6 +118,14 @@ impl Handle {
         self.driver.inventory.subscribe()
     }
 
+    /// Returns how the container that had `endpoint` has exited, or `None` if it has been removed.
+    pub(crate) async fn account(&self, endpoint: &Endpoint) -> Result<Option<Account>, NoAccount> {
+        exit::account(&self.driver.client, endpoint).await.map_err(|error| match error {
+            ClientError::Unreachable { .. } => NoAccount::Stopped,
+            error => NoAccount::Failed(Chain(&error).to_string()),
+        })
+    }
+
     /// Sets a container's restart policy to `no`. Succeeds if the container does not exist.
     pub(crate) async fn disable_restart(&self, name: &str) -> Result<(), String> {
         match self.driver.client.disable_restart(name).await {
@@ -153,6 +167,15 @@ impl Handle {
     pub async fn create_everywhere(&self, request: CreateNetwork) -> Result<NetworkId, Refusal> {
         self.driver.create_everywhere(request).await
     }
+}
+
+/// The reason why Docker gave no account of a container.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NoAccount {
+    #[error("Docker is not running")]
+    Stopped,
+    #[error("{0}")]
+    Failed(String),
 }
 
 /// The running Docker plugin server.

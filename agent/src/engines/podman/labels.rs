@@ -158,19 +158,28 @@ fn global_options<'a>(mut words: impl Iterator<Item = &'a str>) -> Vec<String> {
     options
 }
 
+/// Runs Podman with its default storage, and returns its output.
+pub(super) async fn run(arguments: &[&str]) -> Result<String, String> {
+    text_output(podman_command(arguments), AGENT_TIMEOUT).await
+}
+
 /// Runs Podman and parses its JSON output.
 async fn output<T: serde::de::DeserializeOwned>(
-    mut command: Command,
+    command: Command,
     timeout: Duration,
 ) -> Result<T, String> {
+    serde_json::from_str(&text_output(command, timeout).await?)
+        .map_err(|error| format!("cannot parse the output of podman: {error}"))
+}
+
+async fn text_output(mut command: Command, timeout: Duration) -> Result<String, String> {
     let output = time::timeout(timeout, command.stdin(Stdio::null()).kill_on_drop(true).output());
     let output = output.await.map_err(|_| format!("podman did not respond within {timeout:?}"))?;
     let output = output.map_err(|error| format!("cannot run podman: {error}"))?;
     if !output.status.success() {
         return Err(format!("podman failed: {}", String::from_utf8_lossy(&output.stderr).trim()));
     }
-    serde_json::from_slice(&output.stdout)
-        .map_err(|error| format!("cannot parse the output of podman: {error}"))
+    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 #[cfg(test)]

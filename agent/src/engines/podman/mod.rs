@@ -4,6 +4,7 @@
 //! container. Input and output are JSON. Like the [CNI plugin](super::cni), this plugin is
 //! stateless.
 
+pub(crate) mod exit;
 pub(crate) mod labels;
 pub(crate) mod members;
 mod messages;

@@ -1,6 +1,7 @@
 //! The status and findings of services and published ports.
 
 mod availability;
+mod clients;
 mod conflict_findings;
 mod label_findings;
 

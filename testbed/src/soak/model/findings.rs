@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Container, Model};
+use super::{Container, Model, services::Group};
 use crate::soak::declarations::{LABEL_PORTS, Prefer, SERVICES, ServiceLabels, is_default};
 
 /// The least and the greatest number of findings with each ID. Other IDs must not appear.
@@ -48,7 +48,7 @@ impl Model {
         let services = self.networks().flat_map(|(id, _)| SERVICES.map(|name| (id, name)));
         let outages = services.map(|(network, name)| {
             let (least, most) = self.outages(network, name);
-            (least, most + usize::from(self.may_be_lost(host, network, name)))
+            (least, most + self.most_lost(host, network, name))
         });
         findings.0.insert("service-down", outages.fold((0, 0), |a, b| (a.0 + b.0, a.1 + b.1)));
         for container in self.containers.values() {
@@ -64,22 +64,36 @@ impl Model {
     fn outages(&self, network: &str, name: &str) -> (usize, usize) {
         let groups = self.groups(network, name);
         let down = groups.iter().filter(|group| group.ready.is_empty()).count();
-        if down > 0 || !self.follows_labels(network, name) {
-            return (down, down);
+        // Without a port or a VIP, a drained service is down only for hosts that look it up.
+        let declared = self.service(network, name);
+        let has_port = declared.is_some_and(|it| it.vip || !it.ports.is_empty());
+        let is_certain =
+            |group: &&Group<'_>| group.ready.is_empty() && (has_port || group.sick > 0);
+        let least = groups.iter().filter(is_certain).count();
+        if least > 0 || !self.follows_labels(network, name) {
+            return (least, down);
         }
         // A port from a label may lead to only some of the backends.
         let is_ready = |it: &Container| {
             groups.iter().flat_map(|group| &group.ready).any(|one| one.uid == it.uid)
         };
         let backends = self.backends(network, name).into_iter();
-        (0, backends.filter(|it| it.spec.labels.publish.is_some() && !is_ready(it)).count())
+        (
+            0,
+            down.max(
+                backends.filter(|it| it.spec.labels.publish.is_some() && !is_ready(it)).count(),
+            ),
+        )
     }
 
-    /// Returns whether `host` may report that the service's containers did not survive its restart.
-    fn may_be_lost(&self, host: u8, network: &str, name: &str) -> bool {
-        // The backends of an undeclared service may belong to another project.
-        self.lost.contains(&(host, name.to_owned()))
-            && (self.service(network, name).is_none() || self.backends(network, name).is_empty())
+    /// Returns how often `host` may report that the service's containers did not survive its restart.
+    fn most_lost(&self, host: u8, network: &str, name: &str) -> usize {
+        let lost = self.lost.iter().filter(|it| it.0 == host && it.1 == name).count();
+        match self.service(network, name) {
+            // Each container may belong to another project.
+            None => lost,
+            Some(_) => lost.min(self.backends(network, name).is_empty().into()),
+        }
     }
 
     fn may_bypass_egress_policy(&self, container: &Container) -> bool {

@@ -10,6 +10,8 @@ use crate::soak::declarations::{LABEL_PORTS, Prefer, Protocol, Publication, Serv
 pub(in crate::soak) struct Group<'a> {
     pub(in crate::soak) prefer: Prefer,
     pub(in crate::soak) ready: Vec<&'a Container>,
+    /// The number of backends that fail their check and are not drained.
+    pub(super) sick: usize,
 }
 
 /// A service's claim to a host port.
@@ -62,14 +64,19 @@ impl Model {
         for backend in self.backends(network, name) {
             let project = backend.spec.project.as_ref().filter(|_| declared.is_none());
             let prefer = self.preference(network, name, backend);
-            let group =
-                groups.entry(project).or_insert_with(|| Group { prefer, ready: Vec::new() });
+            let group = groups.entry(project).or_insert_with(|| Group {
+                prefer,
+                ready: Vec::new(),
+                sick: 0,
+            });
             let is_checked = declared.is_some_and(|service| service.check)
                 || follows_labels && backend.spec.labels.check;
             let endpoint = self.facts.get(&backend.endpoint(network));
             let is_draining = matches!(endpoint, Some(Fact::Endpoint { draining: true, .. }));
             if !(is_draining || is_checked && backend.sick) {
                 group.ready.push(backend);
+            } else if !is_draining {
+                group.sick += 1;
             }
         }
         groups.into_values().collect()

@@ -2,25 +2,93 @@
 
 use std::collections::BTreeMap;
 
-use weft_control::cluster::{Backend, Cluster, Readiness, ServiceView};
-use weft_model::{Network, Prefer};
+use weft_control::{
+    Snapshot,
+    cluster::{Backend, Cluster, Readiness, ServiceView},
+};
+use weft_model::{Endpoint, Network, Prefer};
 
-use crate::api::{
-    findings::{Found, found},
-    types::FindingId,
+use super::clients::Clients;
+use crate::{
+    api::{
+        findings::{Found, found},
+        types::FindingId,
+    },
+    engines::exit::Failure,
+    observe::{
+        exits::{Crash, Engine},
+        status::Report,
+    },
 };
 
-/// Reports services that have no ready backend, an unconfirmed VIP or an option without effect.
+/// Reports services that have an unconfirmed VIP or an option without effect.
 pub(in crate::observe::status) fn services(cluster: &Cluster) -> Vec<Found> {
     let mut all = Vec::new();
     for network in cluster.networks() {
         for service in cluster.services(network.id) {
             all.extend(unconfirmed_vip(network, &service));
             all.extend(unused_preference(network, &service));
-            all.extend(outages(cluster, network, &service));
         }
     }
     all
+}
+
+impl Report {
+    /// Reports services that have no working backend.
+    pub(in crate::observe::status) fn outages(&self, snapshot: &Snapshot) -> Vec<Found> {
+        let crashes = self.exits.crashes();
+        let clients = Clients::of(&snapshot.state, &self.listeners.unresolved());
+        let mut all = unready(&snapshot.cluster, &clients, &crashes);
+        all.extend(crashes.iter().filter_map(|crash| crashed(snapshot, crash)));
+        all
+    }
+}
+
+/// Reports services whose backends exist but are not ready.
+fn unready(cluster: &Cluster, clients: &Clients, crashes: &[Crash]) -> Vec<Found> {
+    let mut all = Vec::new();
+    for network in cluster.networks() {
+        for service in cluster.services(network.id) {
+            all.extend(outages(cluster, network, &service, clients, crashes));
+        }
+    }
+    all
+}
+
+/// Reports a service whose last working backend has crashed on this host.
+fn crashed(snapshot: &Snapshot, crash: &Crash) -> Option<Found> {
+    let Crash { group, endpoint, engine, failure, keeps_restarting } = crash;
+    let network = &snapshot.cluster.network(group.network)?.name;
+    let (name, node) = (&endpoint.name, snapshot.cluster.node_name(snapshot.me));
+    let service = format!("service {} of network {network}", group.service);
+    let subject = match &group.project {
+        Some(project) => format!("{service} in project {project}"),
+        None => service.clone(),
+    };
+    let restarts = if *keeps_restarting { "keeps restarting, and last " } else { "" };
+    let problem = format!(
+        "{service}{}: no backend works, because container {name} {restarts}{failure} on {node}",
+        in_project(endpoint)
+    );
+    let program = engine.map(|engine| match engine {
+        Engine::Docker => "docker",
+        Engine::Podman => "podman",
+    });
+    let repair = match program.filter(|_| *failure != Failure::HostRestarted) {
+        Some(program) => {
+            format!("find the cause with `{program} logs {name}` on {node}, then start")
+        }
+        None => "start".to_owned(),
+    };
+    let remedy = format!(
+        "{repair} the container again; if you no longer need it, remove it, or run `weft detach \
+         {name}` on {node} to dismiss this finding"
+    );
+    Some(found(FindingId::ServiceDown, subject, problem, remedy))
+}
+
+fn in_project(endpoint: &Endpoint) -> String {
+    endpoint.project().map(|project| format!(" in project {project}")).unwrap_or_default()
 }
 
 /// Returns the reason why a backend cannot serve.
@@ -77,11 +145,17 @@ fn unused_preference(network: &Network, service: &ServiceView<'_>) -> Option<Fou
     })
 }
 
-/// Reports each group of backends that clients depend on and that has no ready member.
+/// Reports each group of backends that has no ready member, unless one of `crashes` explains it.
 ///
 /// A client resolves an undeclared service to the backends of its own project, and a port from a
 /// label leads only to the containers that have the label.
-fn outages(cluster: &Cluster, network: &Network, service: &ServiceView<'_>) -> Vec<Found> {
+fn outages(
+    cluster: &Cluster,
+    network: &Network,
+    service: &ServiceView<'_>,
+    clients: &Clients,
+    crashes: &[Crash],
+) -> Vec<Found> {
     if service.backends().all(|backend| service.readiness(&backend).reason().is_none()) {
         return Vec::new();
     }
@@ -90,23 +164,56 @@ fn outages(cluster: &Cluster, network: &Network, service: &ServiceView<'_>) -> V
         let project = backend.endpoint.project().filter(|_| service.definition().is_none());
         projects.entry(project).or_default().push(backend);
     }
-    let (name, is_shared) = (subject(network, service), projects.len() > 1);
-    let down = |subject: String, backends: &[Backend<'_>]| {
+    let name = subject(network, service);
+    let down = |subject: String, heading: String, backends: &[Backend<'_>]| {
         let (problem, remedy) = outage(cluster, network, service, backends)?;
-        Some(found(FindingId::ServiceDown, &subject, format!("{subject}: {problem}"), remedy))
+        Some(found(FindingId::ServiceDown, subject, format!("{heading}: {problem}"), remedy))
     };
-    let of_projects = projects.iter().filter_map(|(project, backends)| match project {
-        Some(project) if is_shared => down(format!("{name} in project {project}"), backends),
-        _ => down(name.clone(), backends),
+    let has_crashed = |project: &Option<String>| {
+        let mut groups = crashes.iter().map(|crash| &crash.group);
+        groups
+            .any(|it| (it.network, &it.service, &it.project) == (network.id, service.name, project))
+    };
+    let of_projects = projects.iter().filter_map(|(project, backends)| {
+        // A client whose project has no such service gets the backends of the other projects.
+        let has_clients = || {
+            let mut own = clients.projects(network.id, service.name);
+            own.any(|own| own == project || !projects.contains_key(own))
+        };
+        let is_idle = || !has_port(service, backends) && !has_clients();
+        if has_crashed(project) || are_drained(cluster, service, backends) && is_idle() {
+            return None;
+        }
+        let heading = match project {
+            Some(project) => format!("{name} in project {project}"),
+            None => name.clone(),
+        };
+        down(if projects.len() > 1 { &heading } else { &name }.clone(), heading, backends)
     });
     let mut all: Vec<Found> = of_projects.collect();
-    if all.is_empty() && service.is_from_labels() {
+    if all.is_empty() && service.is_from_labels() && !projects.keys().any(has_crashed) {
         all.extend(service.published().filter_map(|port| {
             let backends: Vec<_> = service.backends_of(port).collect();
-            down(format!("{name} on port {}/{}", port.ports(), port.protocol), &backends)
+            let subject = format!("{name} on port {}/{}", port.ports(), port.protocol);
+            down(subject.clone(), subject, &backends)
         }));
     }
     all
+}
+
+/// Returns whether the operator has taken all of `backends` out of service.
+fn are_drained<'a>(cluster: &Cluster, service: &ServiceView<'a>, backends: &[Backend<'a>]) -> bool {
+    backends.iter().all(|backend| {
+        matches!(service.readiness(backend), Readiness::Drained | Readiness::Stopping)
+            || cluster.node(backend.node).is_some_and(|node| node.draining)
+    })
+}
+
+/// Returns whether clients can reach `backends` through a VIP or a port of the service.
+fn has_port(service: &ServiceView<'_>, backends: &[Backend<'_>]) -> bool {
+    let is_own = |other: Backend<'_>| backends.iter().any(|it| it.endpoint.id == other.endpoint.id);
+    service.definition().is_some_and(|it| !it.vips.is_empty() || !it.ports.is_empty())
+        || service.published().any(|port| service.backends_of(port).any(is_own))
 }
 
 /// Returns the problem and the remedy if none of `backends` is ready or starting. Containers that
@@ -154,7 +261,7 @@ fn outage<'a>(
 mod tests {
     use weft_control::{
         container_state::{engine_entry, stopping_entry},
-        fixture::{Builder, endpoint, network},
+        fixture::{Builder, endpoint, network, state_with},
     };
     use weft_model::{Condition, Liveness};
 
@@ -178,6 +285,10 @@ mod tests {
             let verdicts = entry.into_iter().collect();
             one().condition(2, &app, Condition { endpoint: id, draining, verdicts })
         };
+        let asking = |name: &str| {
+            let query = ((app.id, "10.1.0.20".parse().ok()), format!("tasks.{name}.app"));
+            Clients::of(&state_with(&app, "web", "10.1.0.20"), &[query])
+        };
         let lost = || one().change(2, |member| member.liveness = Liveness::Suspect);
         for (cluster, expected) in [
             (one(), None),
@@ -190,9 +301,19 @@ mod tests {
             (replica(lost(), 1, "db-2", "10.1.0.9", "shop"), None),
             (replica(lost(), 1, "db-2", "10.1.0.9", "blog"), Some("in project shop")),
         ] {
-            let found = services(&cluster.build());
+            let found = unready(&cluster.build(), &asking("db"), &[]);
             assert_eq!(found.len(), usize::from(expected.is_some()), "{expected:?}: {found:?}");
             assert!(expected.is_none_or(|words| found[0].problem.contains(words)), "{found:?}");
+        }
+        for (cluster, is_down) in [
+            (with(true, None), false),
+            (lost().change_node(2, |it| it.draining = true), false),
+            (lost(), true),
+        ] {
+            assert_eq!(
+                unready(&cluster.build(), &asking("cache"), &[]).len(),
+                usize::from(is_down)
+            );
         }
     }
 }

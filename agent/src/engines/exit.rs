@@ -1,0 +1,228 @@
+//! Decides whether a container has crashed or was stopped, from its engine's state and recent
+//! events. Performs no I/O.
+//!
+//! The exit status is not enough. `docker stop` also causes status 137, and an engine resets the
+//! status when it restarts the container.
+
+use std::{collections::BTreeMap, fmt};
+
+use serde::{Deserialize, Serialize, de::IgnoredAny};
+
+/// The exit status after SIGKILL.
+pub(super) const KILLED: i32 = 137;
+
+/// The reason for an exit that nobody requested.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Failure {
+    Status(i32),
+    OutOfMemory,
+    HostRestarted,
+}
+
+impl Failure {
+    /// Returns `None` for success, and for SIGINT and SIGTERM, which request a stop.
+    pub(crate) fn of_status(status: i32) -> Option<Self> {
+        (![0, 130, 143].contains(&status)).then_some(Self::Status(status))
+    }
+}
+
+impl fmt::Display for Failure {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Status(KILLED) => write!(f, "was killed and exited with status {KILLED}"),
+            Self::Status(status) => write!(f, "exited with status {status}"),
+            Self::OutOfMemory => write!(f, "ran out of memory and exited with status {KILLED}"),
+            Self::HostRestarted => f.write_str("did not return after the host restarted"),
+        }
+    }
+}
+
+/// An engine's account of a container that has lost an endpoint.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) struct Account {
+    pub(crate) phase: Phase,
+    pub(crate) ending: Ending,
+    /// Whether the container exposes a port or has a restart policy.
+    pub(crate) is_server: bool,
+}
+
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum Phase {
+    Running,
+    /// The engine will start the container again.
+    Restarting,
+    Stopped,
+}
+
+/// The end of a container's last run.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Ending {
+    /// The container succeeded, or was stopped on request.
+    Clean,
+    Failed(Failure),
+    /// The engine no longer has the events that would decide it.
+    Unknown,
+}
+
+/// An entry in the engine's event history of one container.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Event {
+    Start,
+    /// A request to stop or kill the container.
+    Stop,
+    OutOfMemory,
+    Exit(i32),
+}
+
+/// The part of a container's inspection that Docker and Podman have in common.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Inspection {
+    state: State,
+    restart_count: u64,
+    config: Config,
+    host_config: HostConfig,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct State {
+    status: String,
+    exit_code: i32,
+    #[serde(rename = "OOMKilled")]
+    oom_killed: bool,
+    /// Only recent versions of Podman have this field.
+    stopped_by_user: bool,
+    /// The reason why the last start failed.
+    error: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct Config {
+    exposed_ports: Option<BTreeMap<String, IgnoredAny>>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct HostConfig {
+    restart_policy: RestartPolicy,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+struct RestartPolicy {
+    name: String,
+    maximum_retry_count: u64,
+}
+
+impl Inspection {
+    /// Combines the inspection with the container's `history`, which lists the oldest event first.
+    pub(super) fn account(&self, history: &[Event]) -> Account {
+        let RestartPolicy { name, maximum_retry_count: most } = &self.host_config.restart_policy;
+        let has_policy = !matches!(name.as_str(), "" | "no");
+        let would_restart = has_policy && (*most == 0 || self.restart_count < *most);
+        let phase = match self.state.status.as_str() {
+            "running" | "paused" => Phase::Running,
+            "restarting" => Phase::Restarting,
+            _ => Phase::Stopped,
+        };
+        let ending = match self.state.status.as_str() {
+            "created" | "removing" => Ending::Clean,
+            _ if self.state.stopped_by_user => Ending::Clean,
+            // Only a request or a failed start overrides the restart policy.
+            "exited" if would_restart && self.state.error.is_empty() => Ending::Clean,
+            _ => last_ending(history).unwrap_or_else(|| self.ending_without_history(phase)),
+        };
+        let has_port = self.config.exposed_ports.as_ref().is_some_and(|ports| !ports.is_empty());
+        let ending = match ending {
+            Ending::Failed(Failure::Status(KILLED)) if self.state.oom_killed => {
+                Ending::Failed(Failure::OutOfMemory)
+            }
+            ending => ending,
+        };
+        Account { phase, ending, is_server: has_policy || has_port }
+    }
+
+    fn ending_without_history(&self, phase: Phase) -> Ending {
+        let State { exit_code, oom_killed, error, .. } = &self.state;
+        match phase {
+            Phase::Running => Ending::Unknown,
+            Phase::Stopped if *exit_code == KILLED && !oom_killed && error.is_empty() => {
+                Ending::Unknown
+            }
+            Phase::Stopped | Phase::Restarting => {
+                Failure::of_status(*exit_code).map_or(Ending::Clean, Ending::Failed)
+            }
+        }
+    }
+}
+
+/// Returns the ending of the last run that has an exit in `history`.
+fn last_ending(history: &[Event]) -> Option<Ending> {
+    let mut runs = history.rsplit(|event| *event == Event::Start);
+    runs.find_map(|run| {
+        let status = run.iter().find_map(|event| match event {
+            Event::Exit(status) => Some(*status),
+            Event::Start | Event::Stop | Event::OutOfMemory => None,
+        })?;
+        Some(match Failure::of_status(status) {
+            _ if run.contains(&Event::Stop) => Ending::Clean,
+            _ if status == KILLED && run.contains(&Event::OutOfMemory) => {
+                Ending::Failed(Failure::OutOfMemory)
+            }
+            failure => failure.map_or(Ending::Clean, Ending::Failed),
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::{Ending::*, Event::*, Failure::Status, *};
+
+    #[test]
+    fn only_an_unrequested_exit_is_a_failure() {
+        let no_memory = Failed(Failure::OutOfMemory);
+        for (status, code, policy, history, expected) in [
+            ("exited", 1, "no", &[Start, Exit(1)][..], Failed(Status(1))),
+            ("exited", 0, "no", &[Start, Exit(0)], Clean),
+            ("exited", 143, "no", &[Start, Exit(143)], Clean),
+            ("exited", 137, "no", &[Start, Exit(137)], Failed(Status(137))),
+            ("exited", 137, "no", &[Start, OutOfMemory, Exit(137)], no_memory),
+            ("exited", 137, "no", &[Start, Stop, Stop, Exit(137), Stop], Clean),
+            ("exited", 1, "no", &[Exit(1), Stop], Clean),
+            ("exited", 2, "no", &[Stop, Exit(137), Stop, Start, Exit(2)], Failed(Status(2))),
+            ("running", 0, "always", &[Start, Exit(1), Start], Failed(Status(1))),
+            ("restarting", 1, "always", &[], Failed(Status(1))),
+            ("exited", 1, "unless-stopped", &[Start, Exit(1)], Clean),
+            ("created", 127, "no", &[], Clean),
+            ("exited", 1, "no", &[], Failed(Status(1))),
+            ("exited", 137, "no", &[], Unknown),
+            ("running", 0, "no", &[Start], Unknown),
+        ] {
+            let inspection = json!({
+                "State": {"Status": status, "ExitCode": code},
+                "HostConfig": {"RestartPolicy": {"Name": policy}},
+            });
+            let account = Inspection::deserialize(inspection).unwrap().account(history);
+            assert_eq!(account.ending, expected, "{status} {code} {policy} {history:?}");
+        }
+    }
+
+    #[test]
+    fn restart_policy_can_end_without_a_request() {
+        for (error, retries) in [("", 3), ("no space left on device", 0)] {
+            let inspection = json!({
+                "State": {"Status": "exited", "ExitCode": 1, "Error": error},
+                "RestartCount": 3,
+                "HostConfig": {"RestartPolicy": {"Name": "on-failure", "MaximumRetryCount": retries}},
+            });
+            let account = Inspection::deserialize(inspection).unwrap().account(&[]);
+            assert_eq!(account.ending, Failed(Status(1)), "{error:?}");
+        }
+    }
+}

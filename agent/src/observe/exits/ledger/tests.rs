@@ -1,0 +1,217 @@
+use weft_control::fixture::{Builder, network, node_id, state_with};
+use weft_model::Network;
+
+use super::*;
+
+const CRASHED: Ending = Ending::Failed(Failure::Status(1));
+
+#[test]
+fn crash_is_an_outage_until_a_replica_of_its_project_works() {
+    let mut host = Host::with_database();
+    host.exit(Phase::Stopped, CRASHED);
+    assert!(!host.is_down());
+    host.replica = Some("blog");
+    host.assert_for(GRACE, None);
+    host.assert_for(60_000, Some(true));
+    host.replica = Some("shop");
+    host.assert_for(STABLE + 1000, Some(false));
+    // The crash is over, so it does not explain this stop.
+    host.replica = None;
+    host.assert_for(2 * SHORT_RUN, Some(false));
+    assert_eq!(host.ledger.exits(), []);
+}
+
+#[test]
+fn restart_after_one_crash_is_no_outage() {
+    let mut host = Host::with_database();
+    for _ in 0..2 {
+        host.exit(Phase::Restarting, CRASHED);
+        host.start();
+        host.explain(Phase::Running, CRASHED);
+        host.assert_for(20_000, Some(false));
+    }
+}
+
+#[test]
+fn crash_loop_is_a_steady_outage() {
+    for run in [200, 8_000, 40_000] {
+        let mut host = Host::with_database();
+        for round in 0..8.max(2 * GRACE / run) {
+            host.exit(Phase::Restarting, CRASHED);
+            host.start();
+            host.explain(Phase::Running, CRASHED);
+            host.assert_for(run, (round > 2 && round * run > GRACE).then_some(true));
+        }
+        assert!(host.crashes()[0].keeps_restarting);
+        host.assert_for(STABLE.max(run / 2), None);
+        assert!(!host.is_down(), "{run}");
+    }
+}
+
+#[test]
+fn crash_loop_beside_a_working_replica_is_no_outage() {
+    let mut host = Host::with_database();
+    host.replica = Some("shop");
+    for _ in 0..20 {
+        host.exit(Phase::Restarting, CRASHED);
+        host.assert_for(2000, Some(false));
+        host.start();
+    }
+    host.exit(Phase::Restarting, CRASHED);
+    host.assert_for(3 * STABLE, Some(false));
+    host.replica = None;
+    assert!(host.is_down());
+}
+
+#[test]
+fn stop_removal_and_dismissal_end_an_outage() {
+    let remedies: [fn(&mut Host); 3] = [
+        |host| host.explain(Phase::Stopped, Ending::Clean),
+        |host| host.ledger.explain(&host.last.clone(), None),
+        |host| assert!(host.ledger.dismiss("DB-1", None)),
+    ];
+    for remedy in remedies {
+        let mut host = Host::with_database();
+        host.exit(Phase::Stopped, CRASHED);
+        host.assert_for(GRACE, None);
+        host.explain(Phase::Stopped, Ending::Unknown);
+        assert!(host.is_down());
+        remedy(&mut host);
+        assert!(!host.is_down());
+    }
+}
+
+#[test]
+fn unexplained_exit_and_disconnect_are_no_outage() {
+    for (phase, ending) in [(Phase::Stopped, Ending::Unknown), (Phase::Running, CRASHED)] {
+        let mut host = Host::with_database();
+        host.exit(phase, ending);
+        assert_eq!(host.ledger.exits(), []);
+    }
+}
+
+#[test]
+fn failed_job_is_forgotten_but_a_server_is_not() {
+    for is_server in [false, true] {
+        let mut host = Host::with_database();
+        host.is_server = is_server;
+        host.exit(Phase::Stopped, CRASHED);
+        host.assert_for(GRACE, None);
+        assert!(host.is_down());
+        host.now += JOB_RETENTION;
+        assert_eq!(host.is_down(), is_server);
+    }
+}
+
+#[test]
+fn reboot_loses_only_attached_endpoints() {
+    use EndpointState::{Attached, Attaching, Detaching};
+    for (phase, is_lost) in [(Attached, true), (Attaching, false), (Detaching, false)] {
+        let mut host = Host::with_database();
+        let mut state = host.state.clone();
+        state.endpoints.by_id.values_mut().for_each(|local| local.state = phase);
+        host.ledger = Ledger::new(Vec::new(), Arc::new(state));
+        host.ledger.lose_all(host.now);
+        host.state = LocalState::default();
+        // Docker has deleted a container that was started with `--rm`.
+        host.ledger.explain(&host.last.clone(), None);
+        host.now += GRACE;
+        assert_eq!(host.is_down(), is_lost, "{phase:?}");
+    }
+}
+
+/// Node 1, which runs the container `db-1` of the project `shop`.
+struct Host {
+    ledger: Ledger,
+    network: Network,
+    state: LocalState,
+    /// The container's latest endpoint.
+    last: Endpoint,
+    starts: u8,
+    is_server: bool,
+    /// The project of a replica on node 2.
+    replica: Option<&'static str>,
+    now: Millis,
+}
+
+impl Host {
+    fn with_database() -> Self {
+        let network = network(1, "app");
+        let mut host = Self {
+            ledger: Ledger::new(Vec::new(), Arc::default()),
+            last: weft_control::fixture::endpoint(&network, "db-1", "10.1.0.8"),
+            network,
+            state: LocalState::default(),
+            starts: 0,
+            is_server: true,
+            replica: None,
+            now: 1 << 40,
+        };
+        host.start();
+        host.now += 3_600_000;
+        host
+    }
+
+    fn start(&mut self) {
+        self.starts += 1;
+        self.now += 100;
+        self.state = state_with(&self.network, "db-1", &format!("10.1.0.{}", 10 + self.starts));
+        for local in self.state.endpoints.by_id.values_mut() {
+            local.sandbox = Sandbox::Engine("/run/docker/netns/1".into());
+            join(&mut local.endpoint, "shop");
+            self.last = local.endpoint.clone();
+        }
+        self.crashes();
+    }
+
+    fn exit(&mut self, phase: Phase, ending: Ending) {
+        self.state = LocalState::default();
+        self.crashes();
+        self.explain(phase, ending);
+    }
+
+    fn explain(&mut self, phase: Phase, ending: Ending) {
+        self.ledger.explain(&self.last, Some(Account { phase, ending, is_server: self.is_server }));
+    }
+
+    /// Advances the time, and checks at each step whether the service is down.
+    #[track_caller]
+    fn assert_for(&mut self, time: Millis, is_down: Option<bool>) {
+        for step in 0..time / 200 {
+            self.now += 200;
+            let found = self.is_down();
+            assert_eq!(is_down.unwrap_or(found), found, "start {}, step {step}", self.starts);
+        }
+    }
+
+    fn is_down(&mut self) -> bool {
+        !self.crashes().is_empty()
+    }
+
+    fn crashes(&mut self) -> Vec<Crash> {
+        let mut cluster = Builder::default().node(1).node(2).network(1, &self.network);
+        let own =
+            attached(&self.state).map(|it| (1, it.endpoint.ips().next().unwrap().to_string()));
+        let own = own.map(|(node, ip)| (node, ip, "shop"));
+        for (node, ip, project) in own.chain(self.replica.map(|it| (2, "10.1.0.9".into(), it))) {
+            cluster = cluster.endpoint(node, &self.network, &format!("db-{node}"), &ip);
+            cluster = cluster.change_endpoint(node, &self.network, &ip, |it| join(it, project));
+        }
+        let snapshot = Snapshot {
+            me: node_id(1),
+            cluster: Arc::new(cluster.build()),
+            state: Arc::new(self.state.clone()),
+            warming_up: false,
+            disk_failure: None,
+            unpublished: [].into(),
+            disconnected: [].into(),
+        };
+        self.ledger.follow(&snapshot, self.now);
+        self.ledger.crashes(&snapshot.cluster, self.now)
+    }
+}
+
+fn join(endpoint: &mut Endpoint, project: &str) {
+    endpoint.service = "db".parse().ok();
+    endpoint.labels.insert("com.docker.compose.project".into(), project.into());
+}

@@ -1,0 +1,66 @@
+//! The status of services whose containers have exited.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use anyhow::ensure;
+use weft_testbed::{Docker, Engine as _, Host, IMAGE, Lab, Stop, eventually, holds_for};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+#[test]
+fn only_a_crash_is_an_outage() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    let (docker, host) = (Docker::start(&lab, 1)?, lab.host(1));
+    docker.create_network("app")?;
+    let start = |name: &str, service: &str, options: &str, script: &str| {
+        let project = name.split('-').next().unwrap_or_default().to_lowercase();
+        let run = format!(
+            "run -d --name {name} --network app --label weft.service={service} --label \
+             com.docker.compose.project={project} {options} {IMAGE} sh -c"
+        );
+        docker.run_args(&Vec::from_iter(run.split_whitespace().chain([script])))
+    };
+    let crash = |name: &str| {
+        docker.script(&format!("kill -KILL $(docker inspect -f {{{{.State.Pid}}}} {name})"))?.ok()
+    };
+    let idle = "exec sleep 1000";
+    start("shop-job", "job", "", "true")?;
+    start("shop-slow", "slow", "", idle)?;
+    start("shop-cache", "cache", "", idle)?;
+    start("Shop-web", "web", "", idle)?;
+    start("blog-web", "web", "", idle)?;
+    docker.run("stop -t 1 shop-slow")?;
+    start("shop-db", "db", "--restart always", "sleep 0.5; exit 3")?;
+    crash("Shop-web")?;
+    let (db, web) = (outage("db"), outage("web"));
+    eventually(TIMEOUT, "both crashes are reported", || {
+        host.finding("service-down", &[&db, "shop-db keeps restarting", "status 3"])?;
+        host.finding("service-down", &[&web, "shop-web was killed", "docker logs"])
+    })?;
+    holds_for(Duration::from_secs(3), "the findings are steady", || are_down(host, &[&db, &web]))?;
+    docker.run("stop shop-db")?;
+    eventually(TIMEOUT, "the stop ends the outage", || are_down(host, &[&web]))?;
+
+    host.stop_agent(Stop::Gracefully)?;
+    crash("shop-cache")?;
+    host.start_agent()?;
+    eventually(TIMEOUT, "the old crash and the missed one are reported", || {
+        are_down(host, &[&outage("cache"), &web])
+    })?;
+    docker.run("rm shop-cache")?;
+    docker.run("start Shop-web")?;
+    host.weft("status --wait 60s")?.ok()?;
+    lab.finish();
+    Ok(())
+}
+
+fn outage(service: &str) -> String {
+    format!("service {service} of network app in project shop")
+}
+
+fn are_down(host: &Host, subjects: &[&str]) -> anyhow::Result<()> {
+    let findings = host.findings("service-down")?;
+    let found = BTreeSet::from_iter(findings.iter().filter_map(|it| it["subject"].as_str()));
+    ensure!(found == subjects.iter().copied().collect(), "{findings:?}");
+    Ok(())
+}

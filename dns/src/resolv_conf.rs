@@ -35,6 +35,17 @@ impl ResolvConf {
     }
 }
 
+impl Resolvers {
+    /// Takes the default servers from the host's `resolv.conf`, unless some are configured.
+    pub fn with_host_defaults(self) -> Self {
+        if self.servers.is_empty() {
+            Self { domains: self.domains, ..of_host().into_resolvers() }
+        } else {
+            self
+        }
+    }
+}
+
 /// The path of the host's resolver configuration.
 pub const PATH: &str = "/etc/resolv.conf";
 

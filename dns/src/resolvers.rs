@@ -5,8 +5,6 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use weft_model::DnsName;
 
-use crate::resolv_conf;
-
 /// The upstream DNS servers for names outside the cluster.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Resolvers {
@@ -22,15 +20,6 @@ pub struct Resolvers {
 }
 
 impl Resolvers {
-    /// Takes the default servers from the host's `resolv.conf`, unless some are configured.
-    pub fn with_host_defaults(self) -> Self {
-        if self.servers.is_empty() {
-            Self { domains: self.domains, ..resolv_conf::of_host().into_resolvers() }
-        } else {
-            self
-        }
-    }
-
     /// Returns whether `server` must be queried over TCP.
     pub fn needs_tcp(&self, server: SocketAddr) -> bool {
         self.use_tcp && self.servers.contains(&server)

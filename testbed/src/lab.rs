@@ -4,6 +4,7 @@
 //! [`inspect`](crate::inspect).
 
 pub(crate) mod agent;
+pub(crate) mod cgroups;
 pub(crate) mod clock;
 pub(crate) mod command;
 pub(crate) mod container;
@@ -33,7 +34,7 @@ use anyhow::Context as _;
 use serde_json::Value;
 
 use crate::{
-    Family, Host, NetworkView, Wire, eventually,
+    Family, Host, Wire, eventually,
     lab::{holder::pid_of, nat::Nat, underlay::Underlay},
 };
 
@@ -205,27 +206,6 @@ impl Lab {
         let (name, address) = (host.name(), host.address());
         host.weft(&format!("join {token} --name {name} --advertise {address}"))?.ok()?;
         host.start_agent()
-    }
-
-    /// Runs `weft network create ARGS` on host 1 and waits until every host has the network.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the command fails or the network does not reach a host within 60 s.
-    pub fn create_network(&self, args: &str) -> anyhow::Result<NetworkView> {
-        self.host(1).weft(&format!("network create {args}"))?.ok()?;
-        let name = args
-            .split_whitespace()
-            .next()
-            .context("the arguments must start with the network name")?;
-        for host in &self.hosts {
-            eventually(
-                Duration::from_secs(60),
-                &format!("{} has network {name}", host.name()),
-                || host.weft(&format!("network inspect {name}"))?.ok(),
-            )?;
-        }
-        NetworkView::read(self.host(1), name)
     }
 
     /// Waits until every agent sees every node as alive.

@@ -6,15 +6,11 @@
 mod current;
 mod read;
 mod send;
+
+pub(super) use super::manifest_writer::write;
+
 #[cfg(test)]
 mod tests;
 mod warnings;
-mod write;
 
-pub(super) use self::{
-    current::fetch,
-    read::read,
-    send::send,
-    warnings::warnings,
-    write::{table, write},
-};
+pub(super) use self::{current::fetch, read::read, send::send, warnings::warnings};

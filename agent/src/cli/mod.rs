@@ -35,6 +35,7 @@ mod install;
 mod issuer;
 mod join;
 mod manifest;
+mod manifest_writer;
 mod network;
 mod network_flag;
 mod network_mode;

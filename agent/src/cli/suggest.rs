@@ -11,7 +11,7 @@ use super::{
     agent_support::require_route,
     client::encode,
     duration::{self, rounded},
-    escape, manifest,
+    escape, manifest_writer,
     output::{self, Output},
 };
 use crate::api::types::{Evidence, OmittedFlows, SuggestedPolicy, Suggestion};
@@ -67,7 +67,7 @@ fn file(suggestion: &Suggestion) -> String {
     let _ = writeln!(text, "owner = \"{owner}\"\n\n[network.{network}]");
     for suggested in policies {
         let heading = format!("{}[[network.{network}.policy]]", comments(&reasons(suggested)));
-        manifest::table(heading, &of_policy(&suggested.policy), &mut text);
+        manifest_writer::table(heading, &of_policy(&suggested.policy), &mut text);
     }
     for omitted in omitted {
         let lines = [format!("Not allowed: {}", describe(omitted)), evidence(omitted.evidence)];
@@ -199,6 +199,6 @@ mod tests {
         # Not allowed: app to db on icmp: no port
         # 3 connections, the last 4m ago.
         "#);
-        assert_eq!(manifest::read(&text).unwrap().networks[0].policies.len(), 3);
+        assert_eq!(crate::cli::manifest::read(&text).unwrap().networks[0].policies.len(), 3);
     }
 }

@@ -17,7 +17,7 @@ use weft_model::{
     Endpoint, EndpointId, Label, Match, Pending, Policy, PolicyAction, Selector, SharedIdentity,
 };
 
-use super::egress_paths;
+use super::{egress_paths, naming::subject};
 use crate::{
     api::{
         findings::{Found, Reporter, found},
@@ -34,11 +34,6 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const START_GRACE: Duration = Duration::from_secs(5);
 /// The interval at which the interfaces of a running container are read again.
 const INTERFACE_REFRESH: Duration = Duration::from_secs(10);
-
-/// Returns the subject of a finding about an endpoint.
-pub(super) fn subject(name: &Label, network: &Label) -> String {
-    format!("container {name} in network {network}")
-}
 
 /// Returns a finding for each local endpoint that has invalid `weft.*` labels.
 pub(crate) fn invalid_labels(snapshot: &Snapshot) -> impl Iterator<Item = Found> {

@@ -8,6 +8,7 @@ use std::{
 use weft_control::{Snapshot, cluster::Cluster, request::Sandbox, state::LocalEndpoint};
 use weft_model::{Cidr, Endpoint, Family, Label, Network, Policy, PolicyAction, PolicyPort};
 
+use super::naming::subject;
 use crate::api::{
     findings::{Found, found},
     types::FindingId,
@@ -71,7 +72,7 @@ pub(super) fn bypass(
         "container {name} can bypass egress policy {policy} of network {network} through {}",
         paths.join(" and ")
     );
-    Some(found(FindingId::EgressBypass, super::audit::subject(name, network), problem, remedy))
+    Some(found(FindingId::EgressBypass, subject(name, network), problem, remedy))
 }
 
 /// Describes each interface of the sandbox that admits egress which `endpoint` is denied, with the

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use weft_control::cluster::RunState;
 use weft_model::{Label, Labels, SharedIdentity};
 
-use super::{audit::subject, naming::Names};
+use super::naming::{Names, subject};
 use crate::{
     api::{
         findings::{Found, found},

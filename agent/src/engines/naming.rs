@@ -71,6 +71,11 @@ fn of_id(id: &str) -> Label {
     Label::standing_for(short)
 }
 
+/// Returns the subject of a finding about an endpoint.
+pub(super) fn subject(name: &Label, network: &Label) -> String {
+    format!("container {name} in network {network}")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -16,6 +16,7 @@ pub mod private_files;
 pub mod process;
 pub mod restart;
 pub mod sandbox;
+mod sandbox_error;
 pub mod socket;
 pub mod state_dir;
 pub mod underlay;

@@ -31,7 +31,7 @@ use nix::{
 };
 use weft_vxlan::Namespace;
 
-use super::sandbox::SandboxError;
+use super::sandbox_error::SandboxError;
 
 /// The name under which the weft binary runs as the watcher.
 pub const WATCHER: &str = "weft-run-files";

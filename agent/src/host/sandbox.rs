@@ -2,7 +2,7 @@
 //! `weft run`.
 
 use std::{
-    fs, io,
+    fs,
     path::{Path, PathBuf},
 };
 
@@ -12,9 +12,10 @@ use nix::{
 };
 use weft_control::{HOST_SANDBOX, request::Sandbox};
 use weft_model::SandboxId;
-use weft_vxlan::{Namespace, NamespaceError, NetlinkError};
+use weft_vxlan::{Namespace, NamespaceError};
 
 use super::private_files::PrivateFile;
+pub use super::sandbox_error::SandboxError;
 
 /// Resolves a sandbox reference (a process ID or a path) to its network namespace.
 pub trait Locate {
@@ -134,18 +135,4 @@ pub fn silence_output() -> Result<(), SandboxError> {
         fs::OpenOptions::new().write(true).open("/dev/null").map_err(SandboxError::Output)?;
     nix::unistd::dup2_stdout(&null).map_err(|e| SandboxError::Output(e.into()))?;
     nix::unistd::dup2_stderr(&null).map_err(|e| SandboxError::Output(e.into()))
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum SandboxError {
-    #[error("cannot create namespaces (`weft run` must run as root)")]
-    Unshare(#[source] nix::Error),
-    #[error(transparent)]
-    Network(#[from] NamespaceError),
-    #[error("cannot bring up the loopback interface")]
-    Loopback(#[source] NetlinkError),
-    #[error("cannot mount the container's own {target}")]
-    Cover { target: String, source: io::Error },
-    #[error("cannot redirect the background process's output to /dev/null")]
-    Output(#[source] io::Error),
 }

@@ -12,7 +12,7 @@ use anyhow::Context as _;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use weft_gossip::identity::{FileError, StateFile};
-use weft_model::VtepAddr;
+use weft_model::{Chain, VtepAddr};
 use weft_vxlan::{
     HostAddress, Namespace, NetlinkError, Underlay, UnderlayError, advertise_address,
     host_addresses, successor,
@@ -21,7 +21,7 @@ use weft_vxlan::{
 pub use self::selection::{Origin, Selection};
 use crate::{
     config::{AGENT_PORT, Config},
-    host::advertise::{AdvertiseOption, Selector},
+    host::advertise::{Advertise, AdvertiseOption, Selector},
 };
 
 /// The last known underlay address. Its interface and subnet are searched for a replacement.
@@ -154,4 +154,22 @@ pub(crate) fn locate(selector: Selector) -> Result<LastAddress, UnderlayError> {
     let found = selection::matching(selector, None, &addresses);
     let found = found.ok_or_else(|| UnderlayError::NoMatch(selector.to_string()))?;
     Ok(LastAddress::of(found, Origin::Chosen(selector), &addresses))
+}
+
+impl AdvertiseOption {
+    /// Parses the option, and rejects an interface or subnet in which this host has no address.
+    pub(crate) fn parse_local(text: &str) -> Result<Self, String> {
+        let option: Self = text.parse()?;
+        option.address().map_err(|error| Chain(&error).to_string())?;
+        Ok(option)
+    }
+
+    /// Returns the address that the option currently stands for.
+    pub(crate) fn address(self) -> Result<Advertise, UnderlayError> {
+        let ip = match self.selector {
+            Selector::Address(ip) => ip,
+            Selector::Interface(_) | Selector::Subnet(_) => locate(self.selector)?.ip,
+        };
+        Ok(Advertise { ip, port: self.port })
+    }
 }

@@ -17,7 +17,7 @@ use crate::{
         status::Report,
     },
     server::{
-        extract::{Params, Refused},
+        extract::{Params, Refused, strict::Reads},
         routes::routes,
     },
 };
@@ -44,6 +44,8 @@ pub(crate) struct OverTcp;
 /// The address at which the client has reached the TCP listener, which NAT or an SSH tunnel can make
 /// differ from the listener's own. `None` on the Unix socket.
 pub(crate) struct ListenerAddress(Option<Authority>);
+
+impl Reads for ListenerAddress {}
 
 impl<S: Send + Sync> FromRequestParts<S> for ListenerAddress {
     type Rejection = Infallible;

@@ -3,7 +3,7 @@
 //! No part of a request is ignored. An unknown field or parameter is an error, and so is text after
 //! the JSON body.
 
-mod strict;
+pub(super) mod strict;
 mod unknown_fields;
 
 use axum::{

@@ -7,7 +7,7 @@ use weft_model::{AddressGrant, BlockIndex, EndpointId, Family, Hold, NodeId, Uni
 
 use crate::{
     local_view::{LocalView, Need},
-    state::State,
+    state::{Clock, State},
 };
 
 /// An endpoint's request for an address.
@@ -47,26 +47,6 @@ impl Requests {
 
     fn any(&self, family: Family) -> usize {
         self.0.values().filter(|(ask, _)| *ask == Ask::Any(family)).count()
-    }
-}
-
-/// The local time and IPAM timeouts, in seconds. Published records never contain these times.
-pub(crate) struct Clock<'a> {
-    pub(crate) now: u64,
-    pub(crate) quarantine: u64,
-    pub(crate) idle: u64,
-    /// The time since which each held block has had no lease.
-    pub(crate) idle_since: &'a BTreeMap<Unit, u64>,
-}
-
-impl Clock<'_> {
-    /// Returns whether an address released at `since` is still quarantined.
-    pub(crate) fn is_quarantine(&self, since: u64) -> bool {
-        self.now < since.saturating_add(self.quarantine)
-    }
-
-    pub(crate) fn idle_for(&self, unit: Unit) -> u64 {
-        self.idle_since.get(&unit).map_or(0, |&since| self.now.saturating_sub(since))
     }
 }
 

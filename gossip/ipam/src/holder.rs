@@ -6,9 +6,9 @@ use std::{collections::BTreeSet, net::IpAddr};
 use weft_model::{BlockIndex, Family, Unit};
 
 use crate::{
-    demand::{self, Clock, Demand, Requests},
+    demand::{self, Demand, Requests},
     local_view::LocalView,
-    state::{State, Transition},
+    state::{Clock, State, Transition},
 };
 
 /// Ends the holds whose block owner has delegated the unit again. This happens only after an

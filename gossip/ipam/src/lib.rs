@@ -41,9 +41,9 @@ mod view;
 
 pub use demand::Ask;
 pub use layout::{Blocks, Layout};
-pub use machine::{Ipam, Records, RestoreError, Step, Timing, Unsaved};
+pub use machine::{Ipam, Records, Step, Timing, Unsaved};
 pub use observer::{accepts, is_free, refused};
 pub use refusal::{Refusal, Shortage};
-pub use state::{Lease, State};
+pub use state::{Lease, RestoreError, State};
 pub use usage::Usage;
 pub use view::View;

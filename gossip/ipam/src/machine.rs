@@ -10,17 +10,16 @@ use std::{
 };
 
 use weft_model::{
-    AddressGrant, EndpointId, Family, HoldRecord, LoanRecord, Network, NetworkId, NodeId, Unit,
-    WantRecord,
+    AddressGrant, EndpointId, Family, HoldRecord, LoanRecord, Network, NodeId, Unit, WantRecord,
 };
 
 use crate::{
     Ask, Layout, Lease, Refusal, State, Usage, View,
-    demand::{self, Clock, Requests},
+    demand::{self, Requests},
     holder,
     local_view::LocalView,
     owner, refusal,
-    state::Transition,
+    state::{Clock, RestoreError, Transition},
     usage,
 };
 
@@ -384,25 +383,6 @@ pub struct Records<'a> {
     pub loans: &'a LoanRecord,
     pub holds: &'a HoldRecord,
     pub wants: &'a WantRecord,
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum RestoreError {
-    #[error(
-        "the saved IPAM state of network {network} has format version {version}, which this \
-             release cannot read: run the newer weft release that wrote it"
-    )]
-    Version { network: String, version: u32 },
-    #[error(
-        "the saved IPAM state of network {network} ({expected}) belongs to network {found}: \
-             restore the correct state file"
-    )]
-    Network { network: String, expected: NetworkId, found: NetworkId },
-    #[error(
-        "the saved IPAM state of network {network} belongs to node {found}, not to this node \
-             ({expected}): restore this node's own state directory or give the node a new identity"
-    )]
-    Node { network: String, expected: NodeId, found: NodeId },
 }
 
 /// Highest delegation `seq` accepted from a removed node's records. The limit keeps a forged `seq`

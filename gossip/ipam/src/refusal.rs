@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fmt, net::IpAddr};
 use weft_model::{AddressGrant, EndpointId, Family, Label, Network, NodeId, Subnet, Unit};
 
 use crate::{
-    Ask, Lease, State, Usage, demand::Clock, layout::reserved, local_view::LocalView, usage,
+    Ask, Lease, State, Usage, layout::reserved, local_view::LocalView, state::Clock, usage,
 };
 
 /// The reason why an address allocation failed, permanently or for now.

@@ -12,7 +12,7 @@ use weft_model::{
     NodeId, Unit, WantRecord,
 };
 
-use crate::{Layout, RestoreError, demand::Clock};
+use crate::Layout;
 
 /// A node's persistent IPAM state for one network.
 ///
@@ -199,4 +199,43 @@ impl State {
     ) -> impl Iterator<Item = (&IpAddr, &u64)> {
         self.last_used.range(range).filter(|(_, since)| clock.is_quarantine(**since))
     }
+}
+
+/// The local time and IPAM timeouts, in seconds. Published records never contain these times.
+pub(crate) struct Clock<'a> {
+    pub(crate) now: u64,
+    pub(crate) quarantine: u64,
+    pub(crate) idle: u64,
+    /// The time since which each held block has had no lease.
+    pub(crate) idle_since: &'a BTreeMap<Unit, u64>,
+}
+
+impl Clock<'_> {
+    /// Returns whether an address released at `since` is still quarantined.
+    pub(crate) fn is_quarantine(&self, since: u64) -> bool {
+        self.now < since.saturating_add(self.quarantine)
+    }
+
+    pub(crate) fn idle_for(&self, unit: Unit) -> u64 {
+        self.idle_since.get(&unit).map_or(0, |&since| self.now.saturating_sub(since))
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum RestoreError {
+    #[error(
+        "the saved IPAM state of network {network} has format version {version}, which this \
+             release cannot read: run the newer weft release that wrote it"
+    )]
+    Version { network: String, version: u32 },
+    #[error(
+        "the saved IPAM state of network {network} ({expected}) belongs to network {found}: \
+             restore the correct state file"
+    )]
+    Network { network: String, expected: NetworkId, found: NetworkId },
+    #[error(
+        "the saved IPAM state of network {network} belongs to node {found}, not to this node \
+             ({expected}): restore this node's own state directory or give the node a new identity"
+    )]
+    Node { network: String, expected: NodeId, found: NodeId },
 }

@@ -2,7 +2,7 @@
 
 use weft_model::{Family, Network, Unit};
 
-use crate::{Layout, State, View, demand, demand::Clock, local_view::LocalView};
+use crate::{Layout, State, View, demand, local_view::LocalView, state::Clock};
 
 /// A node's address usage for one family of a network. `owned` is the sum of `leased`,
 /// `quarantined`, `free` and `set_aside`.

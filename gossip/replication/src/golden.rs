@@ -4,8 +4,7 @@ use weft_model::NodeId;
 
 use crate::{
     Statement, Statements, Unsigned,
-    digest_hash::DigestHash,
-    sync::{Incarnation, Summary},
+    sync::{Incarnation, Summary, digest_hash::DigestHash},
 };
 
 #[test]

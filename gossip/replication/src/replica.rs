@@ -15,8 +15,7 @@ use weft_model::NodeId;
 use self::node::NodeRecords;
 use crate::{
     Key, OverBudget, Record, Signer,
-    digest_hash::Groups,
-    sync::{Incarnation, NodeDelta, SUMMARY_BYTES, Summary, Value},
+    sync::{Incarnation, NodeDelta, SUMMARY_BYTES, Summary, Value, digest_hash::Groups},
     table::{Content, Signed},
 };
 

@@ -3,7 +3,9 @@
 //!
 //! Every member stores all statements and exchanges them with its peers until the sets match.
 
+mod member_list;
 mod removals;
+mod signer;
 
 use std::{collections::BTreeMap, collections::BTreeSet, sync::Arc};
 
@@ -11,9 +13,10 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use weft_model::{Label, NodeId};
 
-use crate::{
-    Entry, Signer,
-    member_list::{MemberList, Signed},
+use self::member_list::{MemberList, Signed};
+pub use self::{
+    member_list::Entry,
+    signer::{Signer, Unsigned},
 };
 
 /// A [`Decision`] or an [`Entry`], signed by the cluster CA or by an appointed issuer.

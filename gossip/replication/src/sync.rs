@@ -5,6 +5,8 @@
 //! versions that are out of order or close to overflow. The decoder therefore rejects such a
 //! message entirely, so that none of its content is relayed.
 
+pub(crate) mod digest_hash;
+
 use std::{
     net::{IpAddr, SocketAddr},
     sync::Arc,
@@ -12,10 +14,8 @@ use std::{
 
 use weft_model::NodeId;
 
-use crate::{
-    MAX_VALUE_BYTES,
-    digest_hash::{DigestHash, GROUPS, Group, Groups},
-};
+use self::digest_hash::{DigestHash, GROUPS, Group, Groups};
+use crate::MAX_VALUE_BYTES;
 
 /// One message of the three-way exchange. A sends its digest (SYN), B responds with its own digest
 /// and the values that A is missing (SYN-ACK), and A sends the values that B is missing (ACK). An

@@ -13,8 +13,11 @@ use std::{
 
 use anyhow::Context as _;
 
-use super::{Engine, IMAGE, cgroups, current_program, image, programs, tree};
-use crate::{Container, Host, Lab, eventually, lab::command::Ran};
+use super::{Engine, IMAGE, current_program, image, programs, tree};
+use crate::{
+    Container, Host, Lab, eventually,
+    lab::{cgroups, command::Ran},
+};
 
 /// Script that runs its arguments with the directory `$0` first in `PATH`.
 const PREPEND_PATH: &str = r#"export PATH="$0:$PATH" DOCKER_CLI_HINTS=false; exec "$@""#;

@@ -3,7 +3,6 @@
 //! Engine tests drive weft's plugins through these engines, as a user would. The [`Engine`] trait
 //! holds the commands and checks that Docker and Podman have in common.
 
-mod cgroups;
 mod containerd;
 mod docker;
 mod image;
@@ -17,7 +16,6 @@ use anyhow::{Context as _, ensure};
 
 use crate::{Host, eventually, lab::command::Ran};
 
-pub(crate) use cgroups::remove as remove_cgroups;
 pub use containerd::Containerd;
 pub use docker::Docker;
 pub use image::{IMAGE, make as make_image};

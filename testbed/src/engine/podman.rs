@@ -9,8 +9,11 @@ use std::{
 
 use anyhow::Context as _;
 
-use super::{Engine, IMAGE, cgroups, image, tree};
-use crate::{Host, Lab, eventually, lab::command::Ran};
+use super::{Engine, IMAGE, image, tree};
+use crate::{
+    Host, Lab, eventually,
+    lab::{cgroups, command::Ran},
+};
 
 /// A Podman installation with its own storage and networks. Dropping it powers off its host.
 #[derive(Debug)]

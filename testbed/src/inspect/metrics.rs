@@ -1,3 +1,5 @@
+use crate::Host;
+
 /// One scrape of an agent's `/metrics` endpoint.
 #[derive(Clone, Debug)]
 pub struct Metrics(pub(crate) String);
@@ -17,6 +19,19 @@ impl Metrics {
 
     pub fn text(&self) -> &str {
         &self.0
+    }
+}
+
+impl Host {
+    /// Scrapes the agent's `/metrics` endpoint.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the agent does not respond.
+    pub fn metrics(&self) -> anyhow::Result<Metrics> {
+        let ask = "exec 3<>/dev/tcp/127.0.0.1/9480
+                   printf 'GET /metrics HTTP/1.0\\r\\n\\r\\n' >&3; cat <&3";
+        Ok(Metrics(self.exec(&["bash", "-ec", ask])?.ok()?))
     }
 }
 

@@ -1,7 +1,9 @@
+use std::time::Duration;
+
 use anyhow::Context as _;
 use serde_json::Value;
 
-use crate::Host;
+use crate::{Host, Lab, eventually};
 
 /// A network as reported by `weft network inspect` on one host.
 #[derive(Clone, Debug)]
@@ -58,5 +60,28 @@ impl NetworkView {
     /// Fails if the host does not use the network or the script fails.
     pub fn sh(&self, host: &Host, script: &str) -> anyhow::Result<String> {
         host.exec(&["ip", "netns", "exec", &self.namespace(), "sh", "-ec", script])?.ok()
+    }
+}
+
+impl Lab {
+    /// Runs `weft network create ARGS` on host 1 and waits until every host has the network.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the command fails or the network does not reach a host within 60 s.
+    pub fn create_network(&self, args: &str) -> anyhow::Result<NetworkView> {
+        self.host(1).weft(&format!("network create {args}"))?.ok()?;
+        let name = args
+            .split_whitespace()
+            .next()
+            .context("the arguments must start with the network name")?;
+        for host in self.hosts() {
+            eventually(
+                Duration::from_secs(60),
+                &format!("{} has network {name}", host.name()),
+                || host.weft(&format!("network inspect {name}"))?.ok(),
+            )?;
+        }
+        NetworkView::read(self.host(1), name)
     }
 }

@@ -10,14 +10,11 @@ use std::{
 use anyhow::Context as _;
 use serde_json::Value;
 
-use crate::{
-    inspect::metrics::Metrics,
-    lab::{
-        agent::{Agent, Stop},
-        command::Ran,
-        container::Container,
-        holder::{HOLD, Holder, in_network_namespace, network_namespace_of},
-    },
+use crate::lab::{
+    agent::{Agent, Stop},
+    command::Ran,
+    container::Container,
+    holder::{HOLD, Holder, in_network_namespace, network_namespace_of},
 };
 
 /// A simulated host: network, mount, UTS and PID namespaces with a private `/run` and `/var/lib`.
@@ -189,17 +186,6 @@ impl Host {
     /// Fails if the file cannot be written.
     pub fn configure(&self, toml: &str) -> anyhow::Result<()> {
         Ok(fs::write(self.dir.join(CONFIGURATION), toml)?)
-    }
-
-    /// Scrapes the agent's `/metrics` endpoint.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the agent does not respond.
-    pub fn metrics(&self) -> anyhow::Result<Metrics> {
-        let ask = "exec 3<>/dev/tcp/127.0.0.1/9480
-                   printf 'GET /metrics HTTP/1.0\\r\\n\\r\\n' >&3; cat <&3";
-        Ok(Metrics(self.exec(&["bash", "-ec", ask])?.ok()?))
     }
 
     /// Starts the agent and waits until it reports readiness.

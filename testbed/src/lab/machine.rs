@@ -9,7 +9,10 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 
-use crate::{Daemon, Host, engine::remove_cgroups, eventually, lab::command::Ran};
+use crate::{
+    Daemon, Host, eventually,
+    lab::{cgroups, command::Ran},
+};
 
 /// A booted system that shares its host's network namespace and address. Dropping it kills it.
 #[derive(Debug)]
@@ -109,7 +112,7 @@ impl Machine {
 impl Drop for Machine {
     fn drop(&mut self) {
         let _ = self.host.exec(&["kill", "-KILL", &self.pid]);
-        let gone = || remove_cgroups(|name| name == self.group);
+        let gone = || cgroups::remove(|name| name == self.group);
         let _ = eventually(Duration::from_secs(10), "the system's cgroups are removed", gone);
     }
 }

@@ -14,10 +14,12 @@
 //! A [`Tunnel`] does the IO. Its workers move frames between [`TapQueues`] and sockets, and its
 //! control thread maintains paths and sessions.
 
+mod config;
 mod control;
 mod counters;
 mod forwarding;
 pub mod frame;
+mod inbox;
 pub mod key;
 mod members;
 mod mmsg;

@@ -14,14 +14,13 @@ use weft_model::{NetworkId, NodeId};
 
 use crate::{
     Counters, Forwarding, Offload, RelayPath, StartError, TapQueues, TunnelConfig, TunnelStatus,
-    control::{self, ControlInbox, Event},
     counters::{TrafficCounters, WorkerCounters},
+    inbox::{self, ControlInbox, Event, SteeredPacket, SteeredPackets},
     networks::{NetworkState, Networks},
     offload::Offloads,
     routes::{Hop, Routes, Sessions},
     socket::QueueSocket,
     stop::Stop,
-    worker::{SteeredPacket, SteeredPackets},
 };
 
 /// The state shared by a tunnel's handle, control thread and workers.
@@ -74,7 +73,7 @@ impl Shared {
             }
         }
         let queues = sockets.len();
-        let (control, inbox, relay_path) = control::channels();
+        let (control, inbox, relay_path) = inbox::channels();
         let (steered, ends) = (0..queues)
             .map(|_| std::sync::mpsc::sync_channel(MAX_STEERED))
             .map(|(send, receive)| (send, Mutex::new(receive)))

@@ -3,62 +3,17 @@
 //! A [`Tunnel`] starts the worker and control threads, accepts networks and forwarding tables from
 //! the data plane, and exposes status and counters to the agent.
 
-use std::{
-    collections::BTreeSet,
-    io,
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
-};
+use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
 
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft_model::{NetworkId, NodeId, Sealing, Suite};
+use weft_model::{NetworkId, Sealing};
 
+pub use crate::config::{MAX_QUEUES, StartError, TunnelConfig};
 use crate::{
-    Counters, Forwarding, Members, OffloadSwitches, RelayPath, SocketError, Tap, TapError,
-    TapQueues, TunnelStatus, control, key::Limits, shared::Shared, worker,
+    Counters, Forwarding, Members, RelayPath, Tap, TapError, TapQueues, TunnelStatus, control,
+    shared::Shared, worker,
 };
-
-/// The maximum number of queues per tunnel.
-pub const MAX_QUEUES: u8 = crate::key::QUEUES;
-
-/// The settings of a tunnel, which are fixed when it starts.
-#[derive(Clone, Debug)]
-pub struct TunnelConfig {
-    pub own: NodeId,
-    /// The VTEP address at which other nodes reach this node.
-    pub bind: IpAddr,
-    /// The UDP port of queue 0. Queue N uses this port plus N.
-    pub port: u16,
-    /// The number of queues, from 1 to [`MAX_QUEUES`]. Each queue has one socket and two threads.
-    pub queues: u8,
-    /// The usage limits that trigger key rotation.
-    pub limits: Limits,
-    /// The cipher suites that this node accepts, in order of preference.
-    pub suites: Vec<Suite>,
-    pub offloads: OffloadSwitches,
-    /// The MTU in bytes of the underlay interface.
-    pub underlay_mtu: u16,
-    /// Whether this node relays packets between nodes that lack direct connectivity.
-    pub relay: bool,
-}
-
-#[cfg(test)]
-impl TunnelConfig {
-    pub(crate) fn on_loopback(port: u16) -> Self {
-        Self {
-            own: NodeId::from([1; 16]),
-            bind: std::net::Ipv4Addr::LOCALHOST.into(),
-            port,
-            queues: 1,
-            limits: Limits::default(),
-            suites: Suite::ALL.into(),
-            offloads: OffloadSwitches::ALL_ON,
-            underlay_mtu: 1500,
-            relay: false,
-        }
-    }
-}
 
 /// A handle on the running data path of one node.
 #[derive(Clone, Debug)]
@@ -181,30 +136,4 @@ impl Tunnel {
     pub fn relay_path(&self) -> Option<RelayPath> {
         self.shared.take_relay_path()
     }
-}
-
-#[derive(Debug, thiserror::Error)]
-pub enum StartError {
-    #[error("invalid tunnel queue count {queues}: must be 1 to {MAX_QUEUES}")]
-    Queues { queues: u8 },
-    #[error("no cipher suite is enabled: enable at least one")]
-    Suites,
-    #[error(
-        "invalid tunnel port range for {queues} queues starting at port {port}: set a different \
-     `sealed_port`"
-    )]
-    Port { port: u16, queues: u8 },
-    #[error(transparent)]
-    Socket(#[from] SocketError),
-    #[error("failed to create the tunnel's eventfds: raise the open file limit")]
-    Descriptors {
-        #[source]
-        source: io::Error,
-    },
-    #[error("failed to start tunnel thread {name}")]
-    Thread {
-        name: String,
-        #[source]
-        source: io::Error,
-    },
 }

@@ -12,7 +12,7 @@ use std::{
 use weft_desired::{AttachSpec, Attached, Prefix};
 use weft_model::{EndpointId, Family, InterfaceName, MacAddr, Network, NetworkId};
 
-use super::{Controller, requests::Waiter};
+use super::{Controller, pending::Waiter};
 use crate::{
     event::{AttachWork, KernelResult, KernelWork},
     projection::gateway_ips,

@@ -4,7 +4,10 @@ use std::net::IpAddr;
 
 use weft_model::{Labels, NetworkId};
 
-use super::{Controller, pending::PendingRequest, requests::Waiter};
+use super::{
+    Controller,
+    pending::{PendingRequest, Waiter},
+};
 use crate::{
     refusal::Refusal,
     request::{Answer, Attach, AttachRequest, RequestId, Sandbox},

@@ -11,7 +11,7 @@ use weft_desired::{HostPort, Taken};
 use weft_ipam::Ask;
 use weft_model::{EndpointId, NetworkId};
 
-use super::{Controller, GRANT_DEADLINE, port_scan::PortScan, requests::Waiter};
+use super::{Controller, GRANT_DEADLINE, port_scan::PortScan};
 use crate::{
     event::KernelWork,
     refusal::{Refusal, RefusalKind},
@@ -187,4 +187,11 @@ impl Controller {
         }
         Ok(())
     }
+}
+
+/// A request that is waiting for a kernel operation to finish.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) enum Waiter {
+    Attach(RequestId),
+    Detach(RequestId),
 }

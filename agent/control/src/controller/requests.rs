@@ -4,7 +4,11 @@ use std::{collections::BTreeMap, mem};
 
 use weft_model::EndpointId;
 
-use super::{Controller, pending::Pending, port_changes::PortChange};
+use super::{
+    Controller,
+    pending::{Pending, Waiter},
+    port_changes::PortChange,
+};
 use crate::{
     event::Effect,
     refusal::{Refusal, RefusalKind},
@@ -24,13 +28,6 @@ pub(crate) struct Requests {
     pub(super) port_changes: Vec<PortChange>,
     /// Success responses, each held until its epoch is on disk and published.
     answers: Vec<(Epoch, RequestId, Answer)>,
-}
-
-/// A request that is waiting for a kernel operation to finish.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub(crate) enum Waiter {
-    Attach(RequestId),
-    Detach(RequestId),
 }
 
 impl Requests {

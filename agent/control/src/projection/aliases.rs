@@ -8,7 +8,7 @@ use std::{
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use weft_desired::HostPort;
 
-use super::networks::{HostContext, link_pools};
+use super::host_context::{HostContext, link_pools};
 
 /// The alias settings of one agent run.
 #[derive(Clone, Debug, Default)]

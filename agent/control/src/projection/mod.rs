@@ -5,6 +5,7 @@
 
 mod aliases;
 mod dns;
+mod host_context;
 mod networks;
 mod policies;
 mod port_targets;
@@ -17,10 +18,8 @@ mod stale;
 #[doc(hidden)]
 pub use aliases::Aliases;
 pub use dns::{Kernel, NamesProjection};
-pub use networks::{
-    HostContext, MIN_UNDERLAY_MTU, SealedPorts, desired_state, gateway_ips, local_mtu, mtu,
-    uplink_capacity,
-};
+pub use host_context::{HostContext, SealedPorts};
+pub use networks::{MIN_UNDERLAY_MTU, desired_state, gateway_ips, local_mtu, mtu, uplink_capacity};
 pub(crate) use networks::{desired_network, desired_state_reusing};
 pub use policies::{ISOLATION, Ruling, Target, decide, policies_of, refusing};
 #[doc(hidden)]

@@ -3,20 +3,20 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    net::IpAddr,
     sync::Arc,
 };
 
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use ipnet::Ipv4Net;
 use weft_desired::{
-    AddressPair, Desired, HostRules, IngressRoutes, OverlayNetwork, Port, Prefix, RemoteEndpoint,
-    Transport, Uplink,
+    Desired, HostRules, IngressRoutes, OverlayNetwork, Port, Prefix, RemoteEndpoint, Transport,
 };
 use weft_model::{
-    Capability, Driver, Endpoint, Family, MacAddr, Macvlan, Network, NetworkId, NodeId, VtepAddr,
+    Capability, Driver, Endpoint, Family, MacAddr, Macvlan, Network, NetworkId, NodeId,
 };
 
 use super::{
+    host_context::{HostContext, SealedPorts, link_pools, uplink},
     policies::network_policy,
     probes::{probe_network, probed_hosts},
     services::carried,
@@ -25,35 +25,6 @@ use crate::{
     cluster::{Cluster, FloatingHolder, is_mistakable},
     state::{EndpointState, LocalState},
 };
-
-/// The host settings needed to derive the desired kernel state.
-#[derive(Clone, Copy, Debug)]
-pub struct HostContext {
-    pub me: NodeId,
-    pub local: VtepAddr,
-    pub vxlan_port: u16,
-    /// The UDP ports for encrypted traffic. `None` if this host does not support encrypted
-    /// networks.
-    pub sealed: Option<SealedPorts>,
-    pub uplink_pool: Ipv4Net,
-}
-
-/// A range of consecutive UDP ports for encrypted traffic, with one port per lane (receive socket).
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct SealedPorts {
-    pub first: u16,
-    pub lanes: u8,
-}
-
-impl SealedPorts {
-    fn all(self) -> impl Iterator<Item = u16> {
-        (self.first..=u16::MAX).take(self.lanes.into())
-    }
-}
-
-/// The unique local prefix (RFC 4193) from which uplinks get their IPv6 addresses.
-const UPLINK_POOL_V6: Ipv6Net =
-    Ipv6Net::new_assert(Ipv6Addr::new(0xfd77, 0x6566, 0x7401, 0, 0, 0, 0, 0), 112);
 
 /// The size in bytes of the outer IPv4 header (RFC 791). `IP_V6` is the IPv6 equivalent (RFC 8200).
 const IP_V4: u16 = 20;
@@ -315,35 +286,10 @@ fn mtu_among(network: &Network, cluster: &Cluster, participates: impl Fn(NodeId)
     network.options.mtu.or(least).unwrap_or_else(|| 1500 - around(IP_V4)).max(floor)
 }
 
-/// Returns the prefixes from which the uplinks get their addresses.
-pub(super) fn link_pools(context: HostContext) -> [IpNet; 2] {
-    [context.uplink_pool.into(), UPLINK_POOL_V6.into()]
-}
-
 /// Returns the number of uplinks that `pool` provides. Each uplink uses a pair of addresses.
 pub fn uplink_capacity(pool: Ipv4Net) -> u16 {
     let pairs = 1_u64 << (32 - u32::from(pool.prefix_len())).saturating_sub(1);
     u16::try_from(pairs.min(1 << 15)).expect("the capacity is capped at 2^15")
-}
-
-pub(super) fn uplink(
-    context: HostContext,
-    state: &LocalState,
-    network: &Network,
-) -> Option<Uplink> {
-    if network.internal || !network.driver.has_gateway() {
-        return None;
-    }
-    let slot = *state.networks.uplinks.get(&network.id)?;
-    let v4 = u32::from(context.uplink_pool.network()) + 2 * u32::from(slot);
-    let v6 = u128::from(UPLINK_POOL_V6.network()) + 2 * u128::from(slot);
-    let with = |family| network.pool(family).is_some();
-    Some(Uplink {
-        v4: with(Family::V4)
-            .then(|| AddressPair { host: Ipv4Addr::from(v4), network: Ipv4Addr::from(v4 + 1) }),
-        v6: with(Family::V6)
-            .then(|| AddressPair { host: Ipv6Addr::from(v6), network: Ipv6Addr::from(v6 + 1) }),
-    })
 }
 
 /// Returns the gateway address of each subnet of `network`.

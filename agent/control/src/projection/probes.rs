@@ -12,7 +12,7 @@ use weft_desired::{
 };
 use weft_model::{Family, NetworkId, Node, NodeId, VtepAddr};
 
-use super::networks::HostContext;
+use super::host_context::HostContext;
 use crate::cluster::Cluster;
 
 /// Returns the internal VXLAN network that carries path probes. Returns `None` if this host has no

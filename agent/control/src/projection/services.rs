@@ -20,7 +20,7 @@ use weft_model::{
 
 use super::{
     aliases::Aliases,
-    networks::{HostContext, uplink},
+    host_context::{HostContext, uplink},
     port_targets::{Addresses, PublishedTarget},
     records::Drained,
 };

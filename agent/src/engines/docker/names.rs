@@ -13,7 +13,7 @@ use crate::{
         findings::{Found, found},
         types::FindingId,
     },
-    engines::{audit::subject, naming::Names},
+    engines::naming::{Names, subject},
     labels::{self, Selected},
 };
 use weft_control::{limits::MAX_FIELD_BYTES, request::Description};

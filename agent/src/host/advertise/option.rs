@@ -4,11 +4,8 @@ use std::{fmt, io, net::SocketAddr, num::NonZeroU16, path::Path, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 use weft_gossip::identity::{FileError, StateFile};
-use weft_model::Chain;
-use weft_vxlan::UnderlayError;
 
 use super::{Advertise, FILE, Selector};
-use crate::host::underlay_address::locate;
 
 /// An address, interface or subnet, with the agent's port if it is not the default.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -27,25 +24,9 @@ struct Stored {
 }
 
 impl AdvertiseOption {
-    /// Parses the option, and rejects an interface or subnet in which this host has no address.
-    pub(crate) fn parse_local(text: &str) -> Result<Self, String> {
-        let option: Self = text.parse()?;
-        option.address().map_err(|error| Chain(&error).to_string())?;
-        Ok(option)
-    }
-
     /// Returns whether the option names an address, which only one host can have.
     pub(crate) fn is_address(self) -> bool {
         matches!(self.selector, Selector::Address(_))
-    }
-
-    /// Returns the address that the option currently stands for.
-    pub(crate) fn address(self) -> Result<Advertise, UnderlayError> {
-        let ip = match self.selector {
-            Selector::Address(ip) => ip,
-            Selector::Interface(_) | Selector::Subnet(_) => locate(self.selector)?.ip,
-        };
-        Ok(Advertise { ip, port: self.port })
     }
 
     /// Stores the option, which stands for `address`, for future starts of the agent.

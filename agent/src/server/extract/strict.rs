@@ -11,21 +11,19 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 
 use super::{Body, Params, body_text, parse_body};
-use crate::server::discovery::ListenerAddress;
 
 /// A handler that fails if the request has input that the inner handler would not read.
 #[derive(Clone)]
 pub(crate) struct Strict<H>(pub(crate) H);
 
 /// The parts of a request that an extractor, or a handler's list of extractors, reads.
-trait Reads {
+pub(in crate::server) trait Reads {
     const QUERY: bool = false;
     const BODY: bool = false;
 }
 
 impl<T> Reads for State<T> {}
 impl<T> Reads for Path<T> {}
-impl Reads for ListenerAddress {}
 
 impl Reads for RawQuery {
     const QUERY: bool = true;

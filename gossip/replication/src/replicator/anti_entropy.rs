@@ -7,11 +7,13 @@ use weft_model::NodeId;
 
 use super::{Effect, Replicator, StaleCheck};
 use crate::{
-    digest_hash::{DigestHash, Groups},
     frame::{self, Kind},
     message::MAX_SYNC_BYTES,
     replica::ApplyResult,
-    sync::{NodeDelta, SUMMARY_BYTES, Summary, Sync, Value},
+    sync::{
+        NodeDelta, SUMMARY_BYTES, Summary, Sync, Value,
+        digest_hash::{DigestHash, Groups},
+    },
     table::{MARK_KEY, decode_mark, peek},
 };
 

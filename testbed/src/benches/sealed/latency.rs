@@ -8,7 +8,10 @@ use weft_testbed::{
     report::{Figure, Target},
 };
 
-use super::contender::{Contender, Ends, Underlay, versions};
+use super::{
+    contender::{Contender, Underlay},
+    ends::{Ends, versions},
+};
 use crate::benches::path_cost::{Operation, Path, measure};
 
 /// Compare the round-trip time of encrypted networks with that of other tunnels

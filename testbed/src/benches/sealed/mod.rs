@@ -1,6 +1,7 @@
 //! Benchmark of encrypted networks against other tunnels, interleaved in one run on one topology.
 
 mod contender;
+mod ends;
 pub(crate) mod latency;
 mod nebula;
 mod summary;
@@ -12,7 +13,8 @@ use anyhow::{Context as _, ensure};
 use clap::{Args, ValueEnum};
 use weft_testbed::{CONGESTION_CONTROL, Capture, CpuTime, Lab, Load, Wire, pace};
 
-use contender::{Contender, Ends, Underlay, versions};
+use contender::{Contender, Underlay};
+use ends::{Ends, versions};
 use summary::{Sample, Series, Summary};
 
 /// Compare TCP and UDP performance between two hosts over encrypted networks and other tunnels

@@ -3,7 +3,7 @@ use std::{fs, net::IpAddr, time::Duration};
 use anyhow::Context as _;
 use weft_testbed::{Daemon, Lab, eventually};
 
-use super::contender::{Ends, program, routed};
+use super::ends::{Ends, program, routed};
 
 /// Connects a container on each host through two Nebula nodes with default settings.
 pub(super) fn start(lab: &Lab) -> anyhow::Result<Ends> {

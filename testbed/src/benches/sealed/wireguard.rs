@@ -2,7 +2,7 @@ use std::{net::IpAddr, time::Duration};
 
 use weft_testbed::{Daemon, Lab, eventually};
 
-use super::contender::{Ends, routed};
+use super::ends::{Ends, routed};
 
 /// Connects a container on each host through two userspace WireGuard processes. Each runs `argv`
 /// followed by the interface name.

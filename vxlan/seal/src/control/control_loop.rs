@@ -11,10 +11,11 @@ use socket2::SockAddr;
 use tokio::sync::mpsc;
 use weft_model::NodeId;
 
-use super::{Event, keyring::Keyring, observed::Observed, report};
+use super::{keyring::Keyring, observed::Observed, report};
 use crate::{
     DropReason, Members, TunnelStatus,
     counters::WorkerTraffic,
+    inbox::Event,
     key::{Content, HEADER, Header, Meta, QueueId, RootId, TAG},
     mmsg,
     path::{

@@ -8,51 +8,20 @@ mod keyring;
 mod observed;
 mod report;
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
-use tokio::{
-    runtime,
-    sync::{mpsc, watch},
-    time,
-};
+use tokio::{runtime, sync::watch, time};
 use tokio_util::{sync::CancellationToken, task::task_tracker::TaskTrackerToken};
 use weft_model::NodeId;
 
 use self::control_loop::ControlLoop;
-use crate::{Members, RelayPath, StartError, shared::Shared, worker};
-
-/// Events from the workers to the control thread.
-#[derive(Debug)]
-pub(crate) enum Event {
-    /// A control packet arrived on `socket`.
-    Received { socket: usize, from: SocketAddr, packet: Vec<u8> },
-    /// An authentic packet from `peer` arrived on `socket`. Reported about once per second.
-    PeerSeen { peer: NodeId, socket: usize, from: SocketAddr },
-    /// A frame was sent to `peer`. Reported about once per second.
-    PeerUsed { peer: NodeId },
-    /// A packet sealed for `to` must be sent through a relay.
-    Relay { to: NodeId, packet: Vec<u8> },
-    /// A packet of `len` bytes exceeded the MTU of the underlay link.
-    MtuExceeded { socket: usize, to: SocketAddr, len: usize },
-}
-
-/// The receiving ends of the control thread's channels.
-#[derive(Debug)]
-pub(crate) struct ControlInbox {
-    events: mpsc::Receiver<Event>,
-    /// Datagrams from the agent's QUIC endpoint to be relayed. `inbound` carries the opposite
-    /// direction.
-    outbound: mpsc::Receiver<(NodeId, Bytes)>,
-    inbound: mpsc::Sender<(NodeId, Bytes)>,
-}
-
-pub(crate) fn channels() -> (mpsc::Sender<Event>, ControlInbox, RelayPath) {
-    let (sender, events) = mpsc::channel(EVENTS);
-    let (send, outbound) = mpsc::channel(DATAGRAMS);
-    let (inbound, received) = mpsc::channel(DATAGRAMS);
-    (sender, ControlInbox { events, outbound, inbound }, RelayPath::new(send, received))
-}
+use crate::{
+    Members, StartError,
+    inbox::{ControlInbox, Event},
+    shared::Shared,
+    worker,
+};
 
 /// Starts the control thread. Cancelling `stop` ends this thread and all workers.
 ///
@@ -143,12 +112,6 @@ enum Wake {
     Due,
     Report,
 }
-
-/// The capacity of the event channel, sized for a few milliseconds of relayed traffic.
-const EVENTS: usize = 4096;
-
-/// The capacity of each channel for relayed QUIC datagrams.
-const DATAGRAMS: usize = 256;
 
 /// The maximum number of additional events drained before routes and status are published.
 const BATCH: usize = 64;

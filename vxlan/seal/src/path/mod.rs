@@ -7,6 +7,7 @@
 //!
 //! [`Probe`], [`Reply`] and [`Relayed`] are the messages in control packets.
 
+mod action;
 mod candidate;
 mod message;
 mod mtu;
@@ -17,6 +18,7 @@ mod table;
 #[cfg(test)]
 mod tests;
 
+pub use action::{Action, Config};
 pub use message::{
     InvalidMessage, Payload, Probe, Relayed, Reply, SMALL, relay_overhead, unrelayable,
 };
@@ -24,4 +26,4 @@ pub use mtu::Mtu;
 pub use peer::PeerRecord;
 pub use relay::Unrelayed;
 pub use route::{Kind, Route, UdpPath, Via};
-pub use table::{Action, Config, PathTable};
+pub use table::PathTable;

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use weft_model::{Node, NodeId};
 
+use super::action::{Action, Config};
 use super::candidate::{
     ACTIVE_PROBE_INTERVAL, FIRST_PROBE_TIMEOUT, IDLE_PROBE_INTERVAL, MAX_PROBE_BACKOFF,
     PathCandidate, Source,
@@ -12,7 +13,6 @@ use super::message::{RELAY_OVERHEAD, SMALL};
 use super::mtu::Mtu;
 use super::relay::{Offer, RelaySelector};
 use super::route::{Kind, Route, UdpPath, Via, datagram_overhead};
-use super::table::{Action, Config};
 use crate::key::RootId;
 
 /// The time without a working direct path after which a relay is tried.

@@ -1,9 +1,9 @@
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use weft_model::NodeId;
 
+use super::action::{Action, Config};
 use super::peer::{Context, Peer, PeerRecord, ProbeRequests};
 use super::relay::{Offer, Unrelayed};
 use super::route::{Route, Via};
@@ -12,38 +12,6 @@ use crate::key::RootId;
 /// The share of the rotation that each peer adds. With up to 20 peers, the rotation is no longer
 /// than the interval for active peers.
 const TURN: Duration = Duration::from_millis(100);
-
-/// The local node's settings for the path table.
-#[derive(Clone, Debug)]
-pub struct Config {
-    pub own: NodeId,
-    /// The address that the sockets are bound to.
-    pub underlay: IpAddr,
-    /// The MTU in bytes of the underlay interface.
-    pub underlay_mtu: u16,
-    /// The number of local sockets, one per queue.
-    pub sockets: u8,
-    /// Whether this node relays packets between other nodes.
-    pub relay: bool,
-}
-
-/// An action that the path table's caller must execute.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub enum Action {
-    /// Send a [`Probe`](super::Probe) of `size` bytes with this id, on the control queue.
-    Probe {
-        peer: NodeId,
-        via: Via,
-        id: u32,
-        /// The size in bytes of the whole sealed packet, which must not be fragmented.
-        size: u16,
-        /// The session root to seal the probe under. `None` selects the newest confirmed root, or
-        /// else the newest root.
-        root: Option<RootId>,
-    },
-    /// Use this route for frames to the peer. `None` means that the peer has no route.
-    Route { peer: NodeId, route: Option<Route> },
-}
 
 /// The paths and routes to all peers. See the [module documentation](super).
 ///

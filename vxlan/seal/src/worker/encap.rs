@@ -11,12 +11,12 @@ use weft_model::NodeId;
 use super::{outbox::Outbox, sealers::Sealers};
 use crate::{
     DropReason, Forwarding, RemoteEndpoint,
-    control::Event,
     counters::WorkerTraffic,
     frame::{
         Answer, Excess, Fragments, Gateway, Headers, Network, Part, Remedy, Splitter, TokenBucket,
         VNET_LEN, VnetHeader, answer, too_big,
     },
+    inbox::Event,
     key::{Content, Flags, HEADER, META, Meta, Sealer, TAG, Unsealed},
     networks::NetworkState,
     routes::{NextHop, Route, Routes},

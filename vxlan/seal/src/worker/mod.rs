@@ -19,9 +19,9 @@ use std::{io, sync::Arc, thread, time::Duration};
 
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-use crate::{StartError, shared::Shared};
+use crate::{StartError, inbox::SteeredPackets, shared::Shared};
 
-pub(crate) use open_worker::{SteeredPacket, SteeredPackets, reason};
+pub(crate) use open_worker::reason;
 
 /// Starts the two workers of one queue.
 ///

@@ -2,7 +2,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
     ops::Range,
     os::fd::AsFd,
-    sync::{Arc, Mutex, PoisonError, mpsc},
+    sync::{Arc, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -20,21 +20,14 @@ use super::{
 };
 use crate::{
     DropReason, Offload,
-    control::Event,
     counters::WorkerTraffic,
     frame::{Arrival, Coalescer, Headers, Part, check_source},
+    inbox::{Event, SteeredPackets},
     key::{Content, Flags, HEADER, Header, META, Meta, Opener, QueueId, Refused, RootId, TAG},
     mmsg::{BufferLayout, ReceiveBatch, Received},
     routes::Sessions,
     shared::Shared,
 };
-
-/// A sealed packet that is handed to its opening worker by another thread, because it was relayed
-/// or arrived on another queue's socket.
-pub(crate) type SteeredPacket = Vec<u8>;
-
-/// The receiver for a queue's steered packets. It survives worker restarts.
-pub(crate) type SteeredPackets = Mutex<mpsc::Receiver<SteeredPacket>>;
 
 /// The worker that decrypts packets from one queue's socket and writes the frames to the TAPs.
 ///

@@ -6,7 +6,7 @@ use std::{fs, path::Path};
 use anyhow::Context as _;
 
 /// Removes the cgroups of labs whose process no longer exists.
-pub(super) fn sweep() {
+pub(crate) fn sweep() {
     let _ = remove(|name| {
         let pid = name.strip_prefix("weft-lab-").and_then(|rest| rest.split('-').next());
         pid.is_some_and(|pid| !Path::new("/proc").join(pid).exists())

@@ -10,7 +10,7 @@ use weft_control::apply::{
 use crate::cli::escape;
 
 /// Returns a file that declares everything in `current`.
-pub(in crate::cli) fn write(current: &Current) -> String {
+pub(super) fn write(current: &Current) -> String {
     let mut text = String::new();
     for Existing { network, settings, services, policies, .. } in &current.0 {
         let name = &network.name;
@@ -34,7 +34,7 @@ pub(in crate::cli) fn write(current: &Current) -> String {
 }
 
 /// Appends a table to `text`.
-pub(in crate::cli) fn table(heading: impl Display, keys: &Keys, text: &mut String) {
+pub(super) fn table(heading: impl Display, keys: &Keys, text: &mut String) {
     let separator = if text.is_empty() { "" } else { "\n" };
     let _ = writeln!(text, "{separator}{heading}");
     for (key, value) in &keys.0 {

@@ -1,0 +1,54 @@
+//! The channels through which the tunnel's threads pass work to each other.
+
+use std::{net::SocketAddr, sync::Mutex};
+
+use bytes::Bytes;
+use tokio::sync::mpsc;
+use weft_model::NodeId;
+
+use crate::RelayPath;
+
+/// Events from the workers to the control thread.
+#[derive(Debug)]
+pub(crate) enum Event {
+    /// A control packet arrived on `socket`.
+    Received { socket: usize, from: SocketAddr, packet: Vec<u8> },
+    /// An authentic packet from `peer` arrived on `socket`. Reported about once per second.
+    PeerSeen { peer: NodeId, socket: usize, from: SocketAddr },
+    /// A frame was sent to `peer`. Reported about once per second.
+    PeerUsed { peer: NodeId },
+    /// A packet sealed for `to` must be sent through a relay.
+    Relay { to: NodeId, packet: Vec<u8> },
+    /// A packet of `len` bytes exceeded the MTU of the underlay link.
+    MtuExceeded { socket: usize, to: SocketAddr, len: usize },
+}
+
+/// The receiving ends of the control thread's channels.
+#[derive(Debug)]
+pub(crate) struct ControlInbox {
+    pub(crate) events: mpsc::Receiver<Event>,
+    /// Datagrams from the agent's QUIC endpoint to be relayed. `inbound` carries the opposite
+    /// direction.
+    pub(crate) outbound: mpsc::Receiver<(NodeId, Bytes)>,
+    pub(crate) inbound: mpsc::Sender<(NodeId, Bytes)>,
+}
+
+pub(crate) fn channels() -> (mpsc::Sender<Event>, ControlInbox, RelayPath) {
+    let (sender, events) = mpsc::channel(EVENTS);
+    let (send, outbound) = mpsc::channel(DATAGRAMS);
+    let (inbound, received) = mpsc::channel(DATAGRAMS);
+    (sender, ControlInbox { events, outbound, inbound }, RelayPath::new(send, received))
+}
+
+/// The capacity of the event channel, sized for a few milliseconds of relayed traffic.
+const EVENTS: usize = 4096;
+
+/// The capacity of each channel for relayed QUIC datagrams.
+const DATAGRAMS: usize = 256;
+
+/// A sealed packet that is handed to its opening worker by another thread, because it was relayed
+/// or arrived on another queue's socket.
+pub(crate) type SteeredPacket = Vec<u8>;
+
+/// The receiver for a queue's steered packets. It survives worker restarts.
+pub(crate) type SteeredPackets = Mutex<std::sync::mpsc::Receiver<SteeredPacket>>;

@@ -41,8 +41,8 @@ use self::{
 };
 use crate::{
     config::{Config, Extras},
-    control::{self, Inputs, Outputs},
-    engines::docker::{Docker, restore_egress_sources},
+    control::{self, Extensions, Inputs, Outputs},
+    engines::docker::Docker,
     host::{
         logging, restart, socket,
         state_dir::StateLock,
@@ -168,9 +168,6 @@ impl Agent {
         let stored = StoredCluster::load(env)?;
         let LocalHost { watcher, mut observed, encryption, plane, parents, desired } =
             LocalHost::start(env, &stored.seeds)?;
-        if env.config.docker {
-            restore_egress_sources(&env.config.state_dir, &plane);
-        }
         let Restored { core, file, reconnected, previous, reserved } =
             controller::restore(env, &plane, &encryption, &mut observed.node, &stored).await?;
         let watcher = watcher.reserving(reserved);
@@ -200,11 +197,17 @@ impl Agent {
             host_ports: plane.host_ports(),
             parents: parents.clone(),
             file,
-            desired,
+            desired: watch::Sender::default(),
             directory,
             served: names.clone(),
         };
-        let (task, control, snapshots) = control::Task::new(core, inputs, outputs, &env.tracker);
+        let (task, control, snapshots) = control::Task::with_extensions(
+            core,
+            inputs,
+            outputs,
+            Extensions { desired },
+            &env.tracker,
+        );
         resolver::apply_policies(env, &listeners, control.follow(Input::Workloads)).await;
         env.spawn(|stop| sandbox_listeners.keep(control.follow(Input::Endpoints), stop));
         let cluster = control.follow(Input::Cluster);

@@ -12,6 +12,7 @@
 //!
 //! | Module | Purpose |
 //! |---|---|
+//! | `preflight` | Builds a sample network to check the host |
 //! | `reconciler` | Tasks that apply the desired state and report status |
 //! | `tables` | Plans and applies changes to links, FDB, neighbours and routes |
 //! | `rules` | Generates the nftables firewall rules |
@@ -20,16 +21,19 @@
 //! | `fast_path` | tc programs that forward packets past the rules |
 //! | `sandbox` | Changes inside container namespaces |
 //! | `host` | Published ports, host firewall, underlay and path probes |
+//! | `status` | The channel on which all tasks publish their status |
 //! | `sys` | Wrappers for netlink, nftables, namespaces and sysctls |
 
 mod admissions;
 mod compat;
 mod fast_path;
 mod host;
+mod preflight;
 mod reconciler;
 mod rules;
 mod sandbox;
 mod services;
+mod status;
 mod sys;
 mod tables;
 
@@ -43,7 +47,6 @@ pub use host::underlay::routed_ranges;
 pub use host::{
     firewall::ports::PortFilter,
     limits,
-    preflight::{Preflight, probe, probe_unless_restarted},
     published::HostPorts,
     routing::RouteQuery,
     underlay::{
@@ -51,19 +54,20 @@ pub use host::{
         host_addresses, successor,
     },
 };
-pub use reconciler::supervisor::{Config, DataPlane, DetachError, QueryError, StartError};
+pub use preflight::{Preflight, probe, probe_unless_restarted};
 #[doc(hidden)]
+pub use reconciler::flow_reading::{FlowReading, OpenFlow};
 pub use reconciler::{
-    flow_reading::{FlowReading, OpenFlow},
-    status::AliasStatus,
+    handle::{Config, DataPlane, StartError},
+    pass::{DetachError, QueryError},
 };
 #[doc(hidden)]
 pub use sandbox::dns_redirect::redirect_all_dns;
 pub use sandbox::{
-    attach::AttachError,
     default_route::set_default_routes,
     dns_redirect::{DnsRedirect, hold_dns, redirect_dns, refuse_dns, rewrite_dns},
-    macvlan::{ParentError, Parents},
+    error::{AttachError, ParentError},
+    macvlan::Parents,
     reject_route::{Reject, add_reject_route},
     shaping::{TokenBucket, limit_port},
 };
@@ -86,4 +90,4 @@ pub use weft_desired::{
     VxlanPaths, exposed_name,
 };
 #[doc(hidden)]
-pub use weft_desired::{Admission, MAX_ADMITTED};
+pub use weft_desired::{Admission, AliasStatus, DesiredPlane, MAX_ADMITTED, PlaneStatus};

@@ -11,7 +11,7 @@ use weft_control::{
     projection::gateway_ips,
     request::{Answer, Request, RequestId},
 };
-use weft_desired::{Desired, PortLost};
+use weft_desired::{Desired, DesiredPlane, PortLost};
 use weft_dns::Directory;
 use weft_gossip::{ClusterView, Gossip, PublishError, identity::off_worker};
 use weft_model::{Chain, Key, NetworkId, Node, SandboxId};
@@ -57,12 +57,20 @@ pub struct Outputs {
     pub served: watch::Receiver<Arc<Directory>>,
 }
 
+/// The outputs that [`Outputs`] has no field for.
+#[derive(Clone, Default)]
+pub(crate) struct Extensions {
+    /// The data plane's whole input, of which [`Outputs::desired`] is the core's part.
+    pub(crate) desired: watch::Sender<DesiredPlane>,
+}
+
 /// The task that owns the [`Controller`], feeds it events and executes its effects.
 pub struct Task {
     core: Controller,
     started: Instant,
     inputs: Inputs,
     outputs: Outputs,
+    desired: watch::Sender<DesiredPlane>,
     kernel: Kernel,
     view: watch::Receiver<Arc<ClusterView>>,
     data_plane: watch::Receiver<Arc<Status>>,
@@ -101,6 +109,16 @@ impl Task {
         outputs: Outputs,
         tracker: &TaskTracker,
     ) -> (Self, Control, Snapshots) {
+        Self::with_extensions(core, inputs, outputs, Extensions::default(), tracker)
+    }
+
+    pub(crate) fn with_extensions(
+        core: Controller,
+        inputs: Inputs,
+        outputs: Outputs,
+        extensions: Extensions,
+        tracker: &TaskTracker,
+    ) -> (Self, Control, Snapshots) {
         let (request_sender, requests) = mpsc::channel(REQUEST_CAPACITY);
         let (fork_sender, forks) = mpsc::channel(1);
         let (snapshots, subscriptions) = Feeds::new(core.snapshot());
@@ -110,6 +128,7 @@ impl Task {
             host_ports: outputs.host_ports.clone(),
             parents: outputs.parents.clone(),
             subscriptions,
+            desired: extensions.desired.clone(),
         };
         let (results_sender, results) = mpsc::channel(256);
         let kernel = Kernel {
@@ -128,6 +147,7 @@ impl Task {
             data_plane: outputs.plane.status(),
             inputs,
             outputs,
+            desired: extensions.desired,
             kernel,
             requests,
             forks,
@@ -253,7 +273,10 @@ impl Task {
                 let outcomes = keys.into_iter().map(|key| (key, outcome_for(key, &result)));
                 return Some(Event::Published(outcomes.collect()));
             }
-            Effect::Program(desired) => drop(self.outputs.desired.send_replace(Some(desired))),
+            Effect::Program(core) => {
+                self.desired.send_modify(|desired| desired.core = Some(Arc::clone(&core)));
+                self.outputs.desired.send_replace(Some(core));
+            }
             Effect::Resolve(directory) => {
                 // A response to an attach may follow, and its client expects the name to resolve.
                 self.outputs.served.mark_unchanged();

@@ -1,15 +1,16 @@
 //! Starts the encrypted tunnel and the kernel reconcilers.
 
-use std::{net::SocketAddr, sync::Arc};
+use std::net::SocketAddr;
 
 use tokio::sync::watch;
 use weft_model::{SharedSettings, VtepAddr};
 use weft_seal::Tunnel;
-use weft_vxlan::{DataPlane, Desired, Parents};
+use weft_vxlan::{DataPlane, DesiredPlane, Parents};
 
 use super::Environment;
 use crate::{
     encryption::Encryption,
+    engines::docker::stored_egress_sources,
     host::{
         underlay::{Host, Watcher},
         underlay_address::LastAddress,
@@ -26,7 +27,7 @@ pub(super) struct LocalHost {
     pub(super) plane: DataPlane,
     pub(super) parents: Parents,
     /// The reconcilers leave the kernel alone until the core sends a first desired state.
-    pub(super) desired: watch::Sender<Option<Arc<Desired>>>,
+    pub(super) desired: watch::Sender<DesiredPlane>,
 }
 
 impl LocalHost {
@@ -47,7 +48,9 @@ impl LocalHost {
         let observed = watcher.look(&peers)?;
         let watcher = watcher.selected(*selection, Some(observed.address.clone()));
 
-        let (desired, desired_updates) = watch::channel(None);
+        let egress_sources = config.docker.then(|| stored_egress_sources(&config.state_dir));
+        let first = DesiredPlane { core: None, egress_sources: egress_sources.unwrap_or_default() };
+        let (desired, desired_updates) = watch::channel(first);
         let plane_config = weft_vxlan::Config {
             runtime_dir: config.runtime_dir.clone(),
             host: Some(host.clone()),

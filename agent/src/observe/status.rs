@@ -81,7 +81,8 @@ impl Report {
         let snapshot = self.snapshot();
         let connected = self.carrier.peers().into_iter();
         let connected: BTreeMap<NodeId, _> = connected.map(|peer| (peer.node, peer)).collect();
-        let (paths, faults) = (Arc::clone(&self.plane.paths().borrow()), self.plane.path_faults());
+        let (paths, faults) =
+            (Arc::clone(&self.plane.paths().borrow()), self.plane.observed().path_faults);
         let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
         for network in snapshot.cluster.networks() {
             for placed in snapshot.cluster.endpoints(network.id) {
@@ -321,7 +322,7 @@ impl Report {
     fn flow_cache_off(&self) -> BTreeMap<String, String> {
         let (plane, snapshot) = (self.plane.status().borrow().clone(), self.snapshot());
         let networks = plane.networks.iter().filter_map(|(id, network)| {
-            let tunnel = self.plane.tunnel_shortcut_off();
+            let tunnel = self.plane.observed().tunnel_shortcut_off;
             let tunnel = tunnel.filter(|_| network.carriage == Some(weft_vxlan::Carriage::Vxlan));
             let tunnel = tunnel.map(|reason| format!("only the tunnel shortcut, because {reason}"));
             let reason = network.flow_cache_off.clone().or(tunnel)?;

@@ -10,6 +10,7 @@ mod firewall;
 mod flows;
 mod network;
 mod path;
+mod plane;
 mod policy;
 mod port;
 mod services;
@@ -30,6 +31,8 @@ pub use path::{
     Detour, HostRoute, PROBE_MTU, PROBE_NETWORK, PROBE_PORT, PathFault, PathFaults, ProbedHost,
     VxlanPath, VxlanPathState, VxlanPaths, probe_address, probe_mac, probe_vni,
 };
+#[doc(hidden)]
+pub use plane::{AliasStatus, DesiredPlane, EgressSources, PlaneStatus};
 pub use policy::{Connection, Decision, EgressConnection, EgressPolicy, NetworkPolicy, Verdict};
 pub use port::{
     AttachSpec, Attached, EXPOSED_PREFIX, FoundPort, PortLost, Prefix, Sandbox, SandboxState,

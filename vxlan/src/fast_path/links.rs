@@ -16,13 +16,14 @@ use crate::{
         namespace::Namespace,
         netlink::{Netlink, NetlinkError},
     },
-    tables::{uplink::UPLINK, vtep::device},
+    tables::{
+        uplink::{TRANSIT_PREFIX, UPLINK},
+        vtep::device,
+    },
 };
 
 /// The transit link's name in the network's namespace.
 const TRANSIT: &str = "tr0";
-/// The name prefix of transit links in the host's namespace.
-pub(crate) const TRANSIT_PREFIX: &str = "wft";
 
 /// Whether a veth counts the packets of `bpf_redirect_peer`, as it does from Linux 6.7 on.
 static COUNTS_PEER_REDIRECTS: LazyLock<bool> = LazyLock::new(|| {

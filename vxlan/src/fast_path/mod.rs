@@ -55,7 +55,7 @@ use self::{
 pub(crate) use self::{
     endpoints::Backends,
     host::SharedPrograms,
-    links::{TRANSIT_PREFIX, delete_transit, has_tunnel_shortcut},
+    links::{delete_transit, has_tunnel_shortcut},
 };
 use crate::{
     sandbox::dns_redirect,

@@ -10,8 +10,6 @@ use netlink_packet_route::{
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use weft_model::Family;
 
-#[doc(hidden)]
-pub use crate::host::published::full_proxies;
 use crate::{
     KernelError, Namespace, NetlinkError,
     rules::connection_limit::LIMITED,

@@ -20,14 +20,16 @@ pub use self::addresses::{HostAddress, InterfaceKind, host_addresses};
 pub(crate) use self::link_changes::LinkChanges;
 use crate::{
     EXPOSED_PREFIX, NetlinkError, Prefix,
-    fast_path::TRANSIT_PREFIX,
     sys::{
         link::Link,
         namespace::Namespace,
         netlink::{Netlink, drain, subscribe},
         route,
     },
-    tables::{uplink::HOST_PREFIX, vtep::is_tap},
+    tables::{
+        uplink::{HOST_PREFIX, TRANSIT_PREFIX},
+        vtep::is_tap,
+    },
 };
 
 /// The underlay interface that has a VTEP address, and the host's related routing state.

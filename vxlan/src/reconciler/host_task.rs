@@ -15,7 +15,7 @@ use tokio::{
     time::{self, Instant},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft_desired::{FirewallBlocks, HostPublish, HostServicesStatus, UplinkPools};
+use weft_desired::{AliasStatus, DesiredPlane, HostPublish, HostServicesStatus, UplinkPools};
 use weft_model::{Chain, Vni};
 
 use crate::{
@@ -25,7 +25,6 @@ use crate::{
         firewall::{
             Firewalls,
             blocks::{Traffic, egress_sources},
-            forwarding::Confinement,
             missed::Hidden,
         },
         published::{self, Claims, Containers, Proxies, PublishedPorts, Ranges},
@@ -33,18 +32,20 @@ use crate::{
     },
     reconciler::{
         events::{Change, Events},
-        network::{self, Passes},
+        network,
         schedule::Schedule,
-        status::{AliasStatus, StatusWriter, Wake},
+        send_if_changed,
+        status::Wake,
         tunnel_shortcut::{PolicyChanges, TunnelShortcut},
         vni_guard::Guard,
     },
-    rules::{self, EgressSources, HostState},
+    rules::{self, Confinement, HostState},
+    status::StatusWriter,
     sys::{
         namespace::{Directory, Namespace},
         netlink::Netlink,
         nft::{self, KernelRules, Nft},
-        reconcile::{KernelError, Pass, TableError, reconcile},
+        reconcile::{KernelError, Pass, Passes, TableError, reconcile},
         sysctl::{self, KernelSettings},
     },
     tables::uplink::{self, HOST_PREFIX},
@@ -52,8 +53,7 @@ use crate::{
 
 pub(crate) struct HostTask {
     pub(crate) kernel: HostKernel,
-    pub(crate) desired: watch::Receiver<Option<Arc<Desired>>>,
-    pub(crate) egress_sources: watch::Receiver<EgressSources>,
+    pub(crate) desired: watch::Receiver<DesiredPlane>,
     pub(crate) status: StatusWriter,
     pub(crate) resync: time::Duration,
     /// Tracks the tasks of proxied connections.
@@ -73,10 +73,10 @@ enum Event {
 
 impl HostTask {
     pub(crate) async fn run(self, mut events: Events, stop: CancellationToken) {
-        let Self { mut kernel, mut desired, mut egress_sources, status, resync, tracker, claims } =
-            self;
+        let Self { mut kernel, mut desired, status, resync, tracker, claims } = self;
         let namespace = kernel.namespace.clone();
-        let mut proxies = Proxies::new(namespace, claims, tracker, stop.child_token());
+        let mut proxies =
+            Proxies::new(namespace, claims, status.clone(), tracker, stop.child_token());
         let mut schedule = Schedule::new(resync);
         let (mut wake, mut full_resync) = (Wake::Start, true);
         let mut link_changes = LinkChanges::open(&kernel.namespace);
@@ -84,14 +84,12 @@ impl HostTask {
         let mut poll = time::interval_at(Instant::now() + POLL, POLL);
         poll.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
         loop {
-            if desired.has_changed().unwrap_or(false)
-                || egress_sources.has_changed().unwrap_or(false)
-            {
+            if desired.has_changed().unwrap_or(false) {
                 schedule.record_desired_change();
             }
             let applied = desired.borrow_and_update().clone();
-            kernel.state.egress_sources = egress_sources.borrow_and_update().clone();
-            if let Some(desired) = applied.clone() {
+            kernel.state.egress_sources.clone_from(&applied.egress_sources);
+            if let Some(desired) = applied.core.clone() {
                 let publish = Arc::clone(&desired.services.host);
                 let full_resync = mem::take(&mut full_resync);
                 let HostState { underlay, towards, .. } = kernel.state.clone();
@@ -132,7 +130,6 @@ impl HostTask {
                 let event = tokio::select! {
                     () = stop.cancelled() => Event::Stopped,
                     more = desired.changed() => more.map_or(Event::Stopped, |()| Event::Desired),
-                    Ok(()) = egress_sources.changed() => Event::Pass(Wake::DesiredChanged),
                     () = link_changes.changed() => {
                         kernel.links_changed = true;
                         Event::Pass(Wake::KernelChanged)
@@ -148,11 +145,7 @@ impl HostTask {
                 match event {
                     Event::Stopped => return,
                     Event::Desired => {
-                        let latest = desired.borrow().clone();
-                        let both = applied.as_ref().zip(latest.as_ref());
-                        if !schedule.is_settled()
-                            || both.is_none_or(|(old, new)| affects_host(old, new))
-                        {
+                        if !schedule.is_settled() || affects_host(&applied, &desired.borrow()) {
                             break Wake::DesiredChanged;
                         }
                     }
@@ -189,7 +182,11 @@ impl HostTask {
 
 /// Returns whether the host's namespace depends on a difference between two desired states. It does
 /// not depend on endpoints or policies.
-fn affects_host(old: &Desired, new: &Desired) -> bool {
+fn affects_host(old: &DesiredPlane, new: &DesiredPlane) -> bool {
+    let cores = old.core.as_ref().zip(new.core.as_ref());
+    let Some((old, new)) = cores.filter(|_| old.egress_sources == new.egress_sources) else {
+        return true;
+    };
     let looks_alike = |old: &OverlayNetwork, new: &OverlayNetwork| {
         (old.transport, old.internal, &old.gateways, &old.uplink)
             == (new.transport, new.internal, &new.gateways, &new.uplink)
@@ -223,7 +220,7 @@ pub(crate) struct HostKernel {
     netlink: Netlink,
     pub(crate) nft: Nft,
     guard: watch::Sender<Guard>,
-    pub(crate) aliases: watch::Sender<AliasStatus>,
+    status: StatusWriter,
     rules: nft::RulesCache,
     published: PublishedPorts,
     /// The VNIs that the host's firewall rules protect.
@@ -234,9 +231,7 @@ pub(crate) struct HostKernel {
     /// The underlay interfaces that are up and have an address.
     outside: BTreeSet<String>,
     firewalls: Firewalls,
-    pub(crate) shortcut: TunnelShortcut,
-    /// The traffic that other firewalls block.
-    pub(crate) blocks: watch::Sender<Arc<FirewallBlocks>>,
+    shortcut: TunnelShortcut,
     /// Whether any network needs IPv4 forwarding, and IPv6 forwarding.
     families: [bool; 2],
     /// The uplinks at the last successful pass over the forwarding sysctls.
@@ -248,6 +243,7 @@ impl HostKernel {
         namespace: Namespace,
         directory: Directory,
         guard: watch::Sender<Guard>,
+        status: StatusWriter,
         claims: Claims,
         programs: SharedPrograms,
     ) -> Result<Self, KernelError> {
@@ -257,11 +253,10 @@ impl HostKernel {
             published: PublishedPorts::new(namespace.clone(), claims),
             firewalls: Firewalls::new(namespace.clone()),
             shortcut: TunnelShortcut::new(programs),
-            blocks: watch::Sender::default(),
             namespace,
             directory,
             guard,
-            aliases: watch::Sender::default(),
+            status,
             rules: nft::RulesCache::default(),
             vnis: BTreeSet::new(),
             state: HostState::default(),
@@ -305,14 +300,19 @@ impl HostKernel {
             }
         };
         let traffic = Traffic::of(desired, &self.outside);
-        if let Some(blocks) = self.firewalls.blocks(traffic, &firewall) {
-            self.blocks.send_replace(Arc::new(blocks));
-        }
-        self.aliases.send_replace(AliasStatus {
+        let blocks = self.firewalls.blocks(traffic, &firewall);
+        let aliases = AliasStatus {
             range: aliases.first().copied(),
             ranges: aliases,
             sources: egress_sources(desired).collect(),
             missed_rule: self.firewalls.missed_rule(&hidden),
+        };
+        self.status.update(|status| {
+            if let Some(blocks) = blocks {
+                status.firewall_blocks = Arc::new(blocks);
+            }
+            status.aliases = aliases;
+            status.tunnel_shortcut_off.clone_from(&self.shortcut.off);
         });
         let mut passes = Passes::from([(Table::Rules, rules), (Table::Firewall, firewall)]);
         let mut sysctls = Vec::new();
@@ -437,12 +437,7 @@ impl HostKernel {
     }
 
     fn publish_guard(&self, error: Option<String>) {
-        let now = Guard { vnis: self.vnis.clone(), tried: true, error };
-        self.guard.send_if_modified(|guard| {
-            let changed = *guard != now;
-            *guard = now;
-            changed
-        });
+        send_if_changed(&self.guard, Guard { vnis: self.vnis.clone(), tried: true, error });
     }
 }
 

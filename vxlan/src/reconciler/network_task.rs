@@ -19,11 +19,13 @@ use crate::{
         events::{Change, Events, Suspects},
         flow_reading::FlowReading,
         network::{HostResources, NetworkKernel},
-        pass::{Command, PassJob, PassOutput, RereadScope, Target, fail, refuse},
+        pass::{Command, PassInput, PassJob, PassOutput, fail, refuse},
         schedule::Schedule,
-        status::{ObservedState, StatusWriter, Wake},
+        status::Wake,
+        target::{RereadScope, Target},
         vni_guard::Guard,
     },
+    status::StatusWriter,
     sys::{namespace::NamespaceError, reconcile::KernelError},
 };
 
@@ -62,16 +64,6 @@ pub(crate) struct NetworkTask {
 struct Opened {
     kernel: NetworkKernel,
     events: Events,
-}
-
-/// The trigger and scope of one reconcile pass.
-struct PassInput {
-    command: Option<Command>,
-    /// The error from loading the host's firewall rules, if any. Attaches are refused while it is
-    /// set.
-    firewall_error: Option<String>,
-    wake: Wake,
-    scope: RereadScope,
 }
 
 /// The deadlines of a network task.
@@ -195,13 +187,13 @@ impl NetworkTask {
         input: PassInput,
         timers: &mut Timers,
     ) -> Option<Opened> {
-        let PassInput { command, firewall_error, wake, scope } = input;
+        let PassInput { wake, scope, .. } = input;
         let desired = target.network.is_some();
         let opened = match self.opened(opened, desired) {
             Ok(Some(opened)) => opened,
             Ok(None) => {
                 self.leave(timers).await;
-                if let Some(command) = command {
+                if let Some(command) = input.command {
                     refuse(command, self.id);
                 }
                 return None;
@@ -209,7 +201,7 @@ impl NetworkTask {
             Err(error) => {
                 let reason = Chain(&error).to_string();
                 tracing::warn!(network = %self.id, error = %reason, "failed to open the network's namespace");
-                if let Some(command) = command {
+                if let Some(command) = input.command {
                     fail(command, self.id, error);
                 }
                 self.abort(timers, desired, reason);
@@ -220,8 +212,7 @@ impl NetworkTask {
         let (network, services) = (target.network.clone(), target.services.clone());
         let suspects = if scope.suspects { events.take_suspects() } else { Suspects::default() };
         let connection_limit = self.context.resources.connection_limit;
-        let work =
-            PassJob { kernel, target, command, firewall_error, scope, suspects, connection_limit };
+        let work = PassJob { kernel, target, input, suspects, connection_limit };
         // The pass blocks only on the kernel, and never changes the pool thread's namespace.
         // A panic discards this network's cached state, and does not affect other networks.
         let done = task::spawn_blocking(move || recover(|| work.run())).await;
@@ -233,17 +224,8 @@ impl NetworkTask {
                 return None;
             }
         };
-        let PassOutput {
-            mut kernel,
-            ports,
-            lost,
-            passes,
-            purge,
-            carriage,
-            services: made,
-            next_sweep,
-            seen,
-        } = done;
+        let PassOutput { mut kernel, found, lost, passes, purge, services: made, next_sweep } =
+            done;
         events.follow_floating(network.iter().flat_map(|network| network.floating.keys()));
         if kernel.is_macvlan_network()
             && let Err(error) = events.follow_parents(&self.context.resources.host)
@@ -288,12 +270,10 @@ impl NetworkTask {
 
         let settled = passes.values().all(|pass| pass.errors.is_empty());
         let pass_context = timers.passes.finish(wake, settled, served);
-        let empty = ports.is_empty();
-        let flow_cache_off = kernel.fast_path.off();
-        let found = ObservedState { carriage, ports: ports.clone(), seen, flow_cache_off };
+        let ports = found.ports.clone();
         self.context.status.network(self.id, network, found, &passes, pass_context);
 
-        if (!desired && empty) || purge {
+        if (!desired && ports.is_empty()) || purge {
             let directory = self.context.resources.directory.clone();
             drop(events);
             let last_flows = self.context.last_flows.clone();

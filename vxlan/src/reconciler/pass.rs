@@ -1,98 +1,63 @@
 //! One reconcile pass of a network task, including API commands. A pass runs on a blocking thread.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-    num::NonZeroU32,
-    sync::Arc,
-    time::Duration,
-};
+use std::{num::NonZeroU32, time::Duration};
 
-use ipnet::IpNet;
 use tokio::sync::oneshot;
-use weft_desired::{Counters, Frontend, NetworkBalance, PortTraffic, SandboxState};
-use weft_model::{Chain, EndpointId, Label, NetworkId};
+use weft_desired::SandboxState;
+use weft_model::{Chain, EndpointId, NetworkId};
 
 use crate::{
-    AttachSpec, Attached, Carriage, OverlayNetwork, Seen,
+    AttachError, AttachSpec, Attached, OverlayNetwork,
     reconciler::{
         events::Suspects,
-        flow_reading::FlowReading,
-        network::{Goal, NetworkKernel, Passes},
-        status::{ServicesPass, Wake},
-        supervisor::{DetachError, QueryError},
+        network::{Goal, NetworkKernel},
+        status::{ObservedState, ServicesPass, Wake},
+        target::{RereadScope, Target},
     },
-    sandbox::attach::AttachError,
-    sys::reconcile::KernelError,
+    sys::reconcile::{KernelError, Passes},
 };
-
-/// The desired state of one network.
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) struct Target {
-    /// `None` if the network is no longer desired. It is then deleted together with its last port.
-    pub(crate) network: Option<Arc<OverlayNetwork>>,
-    pub(crate) pools: Arc<Vec<IpNet>>,
-    pub(crate) services: Option<Arc<NetworkBalance>>,
-    /// Whether to keep ports that belong to no known endpoint.
-    pub(crate) keep_unknown: bool,
-}
 
 pub(crate) type Reply<T, E> = oneshot::Sender<Result<T, E>>;
 
 /// A request to a network's task.
-#[derive(Debug)]
 pub(crate) enum Command {
     Attach(AttachSpec, Reply<Attached, AttachError>),
     Detach(EndpointId, Reply<(), DetachError>),
     /// Deletes the network's namespace, including ports that are still attached.
     Purge(Reply<(), DetachError>),
-    Counters(Reply<BTreeMap<Frontend, Counters>, QueryError>),
-    Connections(Reply<BTreeMap<Frontend, BTreeMap<SocketAddr, u64>>, QueryError>),
-    Denied(Reply<BTreeMap<Label, u64>, QueryError>),
-    /// Reads the recorded flows, and the established ones if the flag is set.
-    Flows(bool, Reply<FlowReading, QueryError>),
-    Traffic(Reply<BTreeMap<EndpointId, PortTraffic>, QueryError>),
+    /// Reads counters, connections or flows, and responds to the caller.
+    Query(Query),
 }
+
+type Query = Box<dyn FnOnce(Result<Queried<'_>, QueryError>) + Send>;
+
+/// The namespace that a query reads, with the network's desired state if it has one.
+pub(crate) type Queried<'a> = (&'a mut NetworkKernel, Option<&'a OverlayNetwork>);
 
 impl Command {
     pub(crate) fn wake(&self) -> Wake {
         match self {
             Self::Attach(..) | Self::Detach(..) | Self::Purge(_) => Wake::Command,
-            Self::Counters(_)
-            | Self::Connections(_)
-            | Self::Denied(_)
-            | Self::Flows(..)
-            | Self::Traffic(_) => Wake::Query,
+            Self::Query(_) => Wake::Query,
         }
     }
 }
 
-/// The kernel state that a pass rereads instead of trusting its cache.
-#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub(crate) struct RereadScope {
-    /// The single objects that kernel notifications have named.
-    pub(crate) suspects: bool,
-    /// Links, FDB and neighbour entries, and routes.
-    pub(crate) links: bool,
-    /// The service tables, if another program has changed any rule.
-    pub(crate) services: bool,
-    /// The namespace's conntrack entries.
-    pub(crate) connections: bool,
-    /// All tables, including those that rarely change.
-    pub(crate) all: bool,
-    /// The port list, to find orphaned ports.
-    pub(crate) orphans: bool,
+/// The trigger and scope of one reconcile pass.
+pub(crate) struct PassInput {
+    pub(crate) command: Option<Command>,
+    /// The error from loading the host's firewall rules, if any. Attaches are refused while it is
+    /// set.
+    pub(crate) firewall_error: Option<String>,
+    pub(crate) wake: Wake,
+    pub(crate) scope: RereadScope,
 }
 
 /// The input of a pass, which is moved to a blocking thread.
 pub(crate) struct PassJob {
     pub(crate) kernel: NetworkKernel,
     pub(crate) target: Target,
-    pub(crate) command: Option<Command>,
-    /// The error from loading the host's firewall rules, if any. Attaches are refused while it is
-    /// set.
-    pub(crate) firewall_error: Option<String>,
-    pub(crate) scope: RereadScope,
+    pub(crate) input: PassInput,
     pub(crate) suspects: Suspects,
     pub(crate) connection_limit: NonZeroU32,
 }
@@ -100,22 +65,20 @@ pub(crate) struct PassJob {
 /// The output of a pass.
 pub(crate) struct PassOutput {
     pub(crate) kernel: NetworkKernel,
-    pub(crate) ports: BTreeSet<EndpointId>,
+    pub(crate) found: ObservedState,
     pub(crate) lost: Vec<(EndpointId, SandboxState)>,
     pub(crate) passes: Passes,
     pub(crate) purge: bool,
-    pub(crate) carriage: Option<Carriage>,
     /// `None` if the services needed no work.
     pub(crate) services: Option<ServicesPass>,
     /// The delay until the next conntrack sweep, if one is needed soon.
     pub(crate) next_sweep: Option<Duration>,
-    pub(crate) seen: Seen,
 }
 
 impl PassJob {
     pub(crate) fn run(self) -> PassOutput {
-        let Self { mut kernel, target, command, firewall_error, scope, suspects, connection_limit } =
-            self;
+        let Self { mut kernel, target, input, suspects, connection_limit } = self;
+        let PassInput { command, firewall_error, scope, .. } = input;
         let is_current = kernel.check(&suspects, target.network.as_deref());
         let goal = target.network.as_ref().map(|network| Goal {
             network,
@@ -155,17 +118,7 @@ impl PassJob {
                     Err(DetachError::StillDesired { network })
                 });
             }
-            // The caller may have dropped its receiver.
-            Some(Command::Counters(reply)) => drop(reply.send(kernel.counters())),
-            Some(Command::Connections(reply)) => drop(reply.send(kernel.connections())),
-            Some(Command::Denied(reply)) => {
-                let policy = goal.as_ref().map(|goal| &goal.network.policy);
-                drop(
-                    reply.send(policy.map_or(Ok(BTreeMap::new()), |policy| kernel.denied(policy))),
-                );
-            }
-            Some(Command::Flows(lists_open, reply)) => drop(reply.send(kernel.flows(lists_open))),
-            Some(Command::Traffic(reply)) => drop(reply.send(kernel.traffic())),
+            Some(Command::Query(query)) => query(Ok((&mut kernel, target.network.as_deref()))),
             None => {}
         }
         // An attach has already run a pass.
@@ -181,7 +134,8 @@ impl PassJob {
         let (ports, lost) = kernel.compare_ports();
         let carriage = kernel.carriage(target.network.as_deref());
         let seen = kernel.observe_ports(target.network.as_deref(), scope.all);
-        PassOutput { kernel, ports, lost, passes, purge, carriage, services, next_sweep, seen }
+        let found = ObservedState { carriage, ports, seen, flow_cache_off: kernel.fast_path.off() };
+        PassOutput { kernel, found, lost, passes, purge, services, next_sweep }
     }
 }
 
@@ -195,11 +149,7 @@ pub(crate) fn refuse(command: Command, network: NetworkId) {
         Command::Detach(_, reply) | Command::Purge(reply) => {
             let _ = reply.send(Ok(()));
         }
-        Command::Counters(reply) => drop(reply.send(Err(QueryError::NotServed { network }))),
-        Command::Connections(reply) => drop(reply.send(Err(QueryError::NotServed { network }))),
-        Command::Denied(reply) => drop(reply.send(Ok(BTreeMap::new()))),
-        Command::Flows(_, reply) => drop(reply.send(Err(QueryError::NotServed { network }))),
-        Command::Traffic(reply) => drop(reply.send(Ok(BTreeMap::new()))),
+        Command::Query(query) => query(Err(QueryError::NotServed { network })),
     }
 }
 
@@ -213,10 +163,30 @@ pub(crate) fn fail(command: Command, network: NetworkId, source: KernelError) {
         Command::Detach(_, reply) | Command::Purge(reply) => {
             let _ = reply.send(Err(DetachError::Open { network, source }));
         }
-        Command::Counters(reply) => drop(reply.send(Err(source.into()))),
-        Command::Connections(reply) => drop(reply.send(Err(source.into()))),
-        Command::Denied(reply) => drop(reply.send(Err(source.into()))),
-        Command::Flows(_, reply) => drop(reply.send(Err(source.into()))),
-        Command::Traffic(reply) => drop(reply.send(Err(source.into()))),
+        Command::Query(query) => query(Err(source.into())),
     }
+}
+
+/// An error reading a network's counters or connections.
+#[derive(Debug, thiserror::Error)]
+pub enum QueryError {
+    #[error("network {network} is not active on this host")]
+    NotServed { network: NetworkId },
+    #[error("failed to read the network's counters from the kernel")]
+    Kernel(#[from] KernelError),
+    #[error("the data plane has stopped")]
+    Stopped,
+}
+
+/// An error deleting a port or a network.
+#[derive(Debug, thiserror::Error)]
+pub enum DetachError {
+    #[error("failed to remove the port of endpoint {endpoint} from network {network}")]
+    Kernel { network: NetworkId, endpoint: EndpointId, source: KernelError },
+    #[error("failed to open the namespace of network {network}")]
+    Open { network: NetworkId, source: KernelError },
+    #[error("network {network} is still configured on this host: remove the network first")]
+    StillDesired { network: NetworkId },
+    #[error("the data plane has stopped")]
+    Stopped,
 }

@@ -6,8 +6,8 @@ use tokio::time::Instant;
 
 use crate::reconciler::{
     events::Change,
-    pass::RereadScope,
     status::{PassContext, Wake},
+    target::RereadScope,
 };
 
 /// The timers and retry state that a task keeps between passes.

@@ -1,39 +1,19 @@
-//! Publishes the data plane's status. All status updates go through this module.
+//! Records the outcome of reconcile passes in the data plane's status.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
     sync::Arc,
     time::Duration,
 };
 
-use ipnet::IpNet;
-use tokio::sync::watch;
 use weft_desired::{HostPublish, HostServicesStatus, NetworkBalance, NetworkServicesStatus};
 use weft_model::{Chain, EndpointId, NetworkId};
 
 use crate::{
     Carriage, InForce, NetworkStatus, OverlayNetwork, Seen, Status, Table, TableStatus,
-    reconciler::network::Passes, sys::namespace::namespace_name,
+    status::StatusWriter,
+    sys::{namespace::namespace_name, reconcile::Passes},
 };
-
-/// A cloneable handle through which each task updates its part of the status.
-#[derive(Clone, Debug)]
-pub(crate) struct StatusWriter(Arc<watch::Sender<Arc<Status>>>);
-
-/// How the host's firewall sees containers and services.
-#[derive(Clone, Debug, Default)]
-#[doc(hidden)]
-pub struct AliasStatus {
-    /// The IPv4 alias range, if the host has one.
-    pub range: Option<IpNet>,
-    /// The alias range of each family.
-    pub ranges: Vec<IpNet>,
-    /// A source address of each network's egress, in each family.
-    pub sources: Vec<(NetworkId, IpAddr)>,
-    /// The chain of a forward rule that misses containers because they have no alias.
-    pub missed_rule: Option<String>,
-}
 
 /// The trigger of a reconcile pass.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -89,17 +69,9 @@ pub(crate) struct ServicesPass {
 }
 
 impl StatusWriter {
-    pub(crate) fn new() -> Self {
-        Self(Arc::new(watch::Sender::new(Arc::new(Status::default()))))
-    }
-
-    pub(crate) fn subscribe(&self) -> watch::Receiver<Arc<Status>> {
-        self.0.subscribe()
-    }
-
     /// Returns the number of networks that have a namespace on this host.
     pub(crate) fn networks(&self) -> usize {
-        self.0.borrow().networks.len()
+        self.reconcilers.borrow().networks.len()
     }
 
     /// Records a pass over a network's tables. `target` is `None` if the network is no longer
@@ -112,8 +84,8 @@ impl StatusWriter {
         passes: &Passes,
         pass_context: PassContext,
     ) {
-        self.0.send_modify(|status| {
-            let networks = &mut Arc::make_mut(status).networks;
+        self.record(|status| {
+            let networks = &mut status.networks;
             let entry = networks.entry(id).or_insert_with(|| NetworkStatus {
                 namespace: namespace_name(id),
                 ..NetworkStatus::default()
@@ -129,8 +101,8 @@ impl StatusWriter {
 
     /// Records that a pass over a network's tables could not run.
     pub(crate) fn network_failed(&self, id: NetworkId, desired: bool, error: String) {
-        self.0.send_modify(|status| {
-            let entry = Arc::make_mut(status).networks.entry(id).or_default();
+        self.record(|status| {
+            let entry = status.networks.entry(id).or_default();
             (entry.namespace, entry.desired) = (namespace_name(id), desired);
             let links = entry.tables.entry(Table::Links).or_default();
             links.failed += 1;
@@ -146,8 +118,8 @@ impl StatusWriter {
         pass: ServicesPass,
         since: Option<Duration>,
     ) {
-        self.0.send_modify(|status| {
-            let networks = &mut Arc::make_mut(status).services.networks;
+        self.record(|status| {
+            let networks = &mut status.services.networks;
             let Some(target) = target.filter(|_| pass.error.is_none()) else {
                 match pass.error {
                     None => drop(networks.remove(&id)),
@@ -174,8 +146,7 @@ impl StatusWriter {
     }
 
     pub(crate) fn host(&self, passes: &Passes, sysctls: Vec<String>, pass_context: PassContext) {
-        self.0.send_modify(|status| {
-            let status = Arc::make_mut(status);
+        self.record(|status| {
             status.sysctls_changed.extend(sysctls);
             count(&mut status.host, passes, pass_context);
         });
@@ -189,8 +160,8 @@ impl StatusWriter {
         now: HostServicesStatus,
         repaired: bool,
     ) {
-        self.0.send_modify(|status| {
-            let entry = &mut Arc::make_mut(status).services.host;
+        self.record(|status| {
+            let entry = &mut status.services.host;
             for (port, owner) in
                 now.taken.iter().filter(|(port, _)| !entry.taken.contains_key(port))
             {
@@ -208,11 +179,14 @@ impl StatusWriter {
     }
 
     pub(crate) fn remove(&self, id: NetworkId) {
-        self.0.send_modify(|status| {
-            let status = Arc::make_mut(status);
+        self.record(|status| {
             status.networks.remove(&id);
             status.services.networks.remove(&id);
         });
+    }
+
+    fn record(&self, change: impl FnOnce(&mut Status)) {
+        self.update(|status| change(Arc::make_mut(&mut status.reconcilers)));
     }
 }
 
@@ -291,12 +265,12 @@ mod tests {
             tables.into_iter().map(|table| (table, pass(table))).collect()
         };
         let pass_context = PassContext { wake: Wake::Start, settled: false, since: None };
-        let writer = StatusWriter::new();
+        let writer = StatusWriter::default();
         let after = |broken| {
             let target = Some(Arc::clone(&target));
             writer.remove(id);
             writer.network(id, target, ObservedState::default(), &passes(broken), pass_context);
-            let status = writer.subscribe().borrow().networks[&id].in_force.clone();
+            let status = writer.reconcilers.subscribe().borrow().networks[&id].in_force.clone();
             [status.forwarding, status.egress, status.protection].map(|state| state.is_some())
         };
         assert_eq!(after(None), [true, true, true]);

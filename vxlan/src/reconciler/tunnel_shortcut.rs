@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeSet, future::pending};
 
-use tokio::sync::watch;
 use weft_model::Chain;
 
 use crate::{
@@ -24,7 +23,7 @@ pub(crate) struct TunnelShortcut {
     /// The interfaces of the last attach, and its error.
     attached: Option<(BTreeSet<String>, Option<String>)>,
     /// The reason that the shortcut is off, if any network could use it.
-    pub(crate) off: watch::Sender<Option<String>>,
+    pub(crate) off: Option<String>,
 }
 
 /// The host's IPsec policy notifications. A kernel without IPsec has none.
@@ -47,7 +46,7 @@ impl PolicyChanges {
 
 impl TunnelShortcut {
     pub(crate) fn new(programs: SharedPrograms) -> Self {
-        Self { programs, has_ipsec: None, attached: None, off: watch::Sender::default() }
+        Self { programs, has_ipsec: None, attached: None, off: None }
     }
 
     /// Makes the next pass read the host's IPsec policies and tc filters.
@@ -73,7 +72,7 @@ impl TunnelShortcut {
             self.attached = Some((links, error.map(|error| Chain(&error).to_string())));
         }
         let off = obstacle.or_else(|| self.attached.as_ref()?.1.clone());
-        if self.off.send_replace(off.clone()) != off {
+        if std::mem::replace(&mut self.off, off.clone()) != off {
             match off {
                 Some(reason) => tracing::info!(reason, "tunnel shortcut disabled"),
                 None => tracing::info!("tunnel shortcut enabled again"),

@@ -5,12 +5,12 @@ use std::{
     net::IpAddr,
 };
 
+use weft_desired::EgressSources;
 use weft_model::{NetworkId, Vni, VtepAddr};
 
 use super::{INET, ip, rules};
 use crate::{
     EXPOSED_PREFIX, HostRules,
-    host::firewall::forwarding::Confinement,
     sys::nft::{Chain, Declaration, Elements, Field, Ruleset, Table},
     tables::uplink::{HOST_PREFIX, host_name},
 };
@@ -30,9 +30,6 @@ pub(crate) struct HostState {
     pub(crate) forwarding: Confinement,
     pub(crate) egress_sources: EgressSources,
 }
-
-/// The host addresses that the operator chose as the source of networks' egress traffic.
-pub(crate) type EgressSources = BTreeSet<(NetworkId, IpAddr)>;
 
 /// Returns the host's ruleset and its set elements.
 ///
@@ -291,6 +288,15 @@ fn tunnel_elements(host: &HostRules, vnis: &BTreeSet<Vni>, state: &HostState) ->
 const TUNNEL_LOOKUPS: usize = 2;
 /// The VNI (RFC 7348 §5) as a 32-bit integer. It follows the 8-byte UDP header and 4 bytes of flags.
 const VNI: &str = "@th,88,32 & 0xffffff";
+
+/// The address families in which the host forwards only for weft's networks.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub(crate) struct Confinement {
+    pub(crate) v4: bool,
+    pub(crate) v6: bool,
+    /// The interfaces on which the operator has enabled IPv4 forwarding individually.
+    pub(crate) exempt: BTreeSet<String>,
+}
 
 #[cfg(test)]
 mod tests {

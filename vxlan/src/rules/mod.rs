@@ -11,7 +11,7 @@ mod policy;
 
 use ipnet::IpNet;
 
-pub(crate) use host::{EgressSources, HostState, host_tables, of_host};
+pub(crate) use host::{Confinement, HostState, host_tables, of_host};
 pub(crate) use network::{FOREIGN, NetworkRules, has_egress, network_tables, targets_collide};
 pub(crate) use policy::{admitted, has_policies, udp, verdict};
 

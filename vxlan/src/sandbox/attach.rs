@@ -16,11 +16,10 @@ use netlink_packet_route::{
     link::{InfoBridgePort, LinkAttribute},
 };
 use nix::errno::Errno;
-use weft_model::{Chain, EndpointId, MacAddr, NetworkId};
+use weft_model::{Chain, EndpointId, MacAddr};
 
 use crate::{
-    AttachSpec, NamespaceError, NetlinkError, OverlayNetwork, ParentError, Port, Prefix, Sandbox,
-    exposed_name,
+    AttachError, AttachSpec, NetlinkError, OverlayNetwork, Port, Prefix, Sandbox, exposed_name,
     host::underlay,
     sys::{
         link::{self, Link},
@@ -34,64 +33,6 @@ use crate::{
         ports::{self, Label},
     },
 };
-
-/// An error attaching a sandbox to a network. The failed attach is rolled back.
-#[derive(Debug, thiserror::Error)]
-pub enum AttachError {
-    #[error("network {network} is not configured on this host")]
-    UnknownNetwork { network: NetworkId },
-    #[error("network {network} is not ready on this host: {reason}")]
-    NotReady { network: NetworkId, reason: String },
-    #[error(
-        "invalid interface name {ifname:?}: use 1 to 15 characters without slashes, colons or spaces"
-    )]
-    InvalidIfname { ifname: String },
-    #[error("cannot use the sandbox of endpoint {endpoint}")]
-    Sandbox { endpoint: EndpointId, source: NamespaceError },
-    #[error(
-        "{sandbox} is the host's network namespace: run the container in its own network namespace"
-    )]
-    HostSandbox { sandbox: Sandbox },
-    #[error("sandbox {sandbox} already has an interface {ifname}: choose another name")]
-    IfnameTaken { sandbox: Sandbox, ifname: String },
-    #[error(
-        "sandbox {sandbox} already has a default route via {existing}: attach without \
-         gateway {gateway}"
-    )]
-    DefaultRouteTaken { sandbox: Sandbox, gateway: IpAddr, existing: IpAddr },
-    #[error(
-        "subnet {subnet} overlaps the host's route {route} on {ifname}: use a network with \
-         another subnet, or remove the route"
-    )]
-    RouteTaken { subnet: IpNet, route: IpNet, ifname: String },
-    #[error(
-        "the network has no room on this host, because a Linux bridge has at most {} ports: use \
-         another host or network",
-        crate::limits::MAX_BRIDGE_PORTS
-    )]
-    BridgeFull,
-    #[error("failed to {step} for endpoint {endpoint}")]
-    Kernel { step: &'static str, endpoint: EndpointId, source: KernelError },
-    #[error(
-        "cannot attach endpoint {endpoint}: macvlan networks need the container's network \
-         namespace at attach time, because the engine cannot move the interface later"
-    )]
-    Unmovable { endpoint: EndpointId },
-    #[error(
-        "MAC address {mac} of endpoint {endpoint} is already in use on the network's parent \
-         interface: choose another MAC address"
-    )]
-    MacTaken { endpoint: EndpointId, mac: MacAddr },
-    #[error(
-        "cannot assign {ip}: this host's kernel runs without IPv6; boot it without \
-         ipv6.disable=1, or use a network without IPv6"
-    )]
-    NoIpv6 { ip: IpAddr },
-    #[error(transparent)]
-    Parent(#[from] ParentError),
-    #[error("the data plane has stopped")]
-    Stopped,
-}
 
 /// Both ends of an endpoint's link to its network.
 #[derive(Debug)]
@@ -361,7 +302,7 @@ fn sandbox_settings(ifname: &str, segment: SegmentKind) -> Vec<(String, &'static
 
 /// Polls `condition` until it holds, and returns `false` on timeout. Polling is needed because no
 /// netlink event for these conditions is sent by all kernel versions.
-pub(crate) fn poll_until(mut condition: impl FnMut() -> bool) -> bool {
+fn poll_until(mut condition: impl FnMut() -> bool) -> bool {
     let start = Instant::now();
     let mut pause = Duration::from_micros(100);
     while start.elapsed() < WORKER_TIMEOUT {
@@ -372,6 +313,19 @@ pub(crate) fn poll_until(mut condition: impl FnMut() -> bool) -> bool {
         pause = WORKER_POLL.min(pause * 2);
     }
     false
+}
+
+/// Retries `action` for a limited time while it fails with a transient error.
+pub(super) fn retry(
+    is_transient: impl Fn(&NetlinkError) -> bool,
+    mut action: impl FnMut() -> Result<(), NetlinkError>,
+) -> Result<(), NetlinkError> {
+    let mut last = Ok(());
+    poll_until(|| {
+        last = action();
+        !last.as_ref().is_err_and(&is_transient)
+    });
+    last
 }
 
 const WORKER_TIMEOUT: Duration = Duration::from_secs(2);

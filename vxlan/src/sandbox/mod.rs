@@ -6,6 +6,7 @@
 pub(crate) mod attach;
 pub(crate) mod default_route;
 pub(crate) mod dns_redirect;
+pub(crate) mod error;
 pub(crate) mod macvlan;
 pub(crate) mod reject_route;
 pub(crate) mod shaping;

@@ -1,4 +1,5 @@
 use std::{
+    collections::BTreeMap,
     fmt::{self, Display},
     io,
 };
@@ -6,7 +7,10 @@ use std::{
 use weft_desired::Table;
 use weft_seal::TapError;
 
-use crate::sys::{namespace::NamespaceError, netlink::NetlinkError, nft::NetfilterError};
+use crate::sys::{
+    namespace::NamespaceError,
+    netlink::{NetfilterError, NetlinkError},
+};
 
 /// A kernel table in one namespace that a reconciler can read and update.
 ///
@@ -39,6 +43,9 @@ impl Pass {
         self.errors.extend(other.errors);
     }
 }
+
+/// The result of a reconcile pass for each table.
+pub(crate) type Passes = BTreeMap<Table, Pass>;
 
 /// Reads `table`, computes the changes with `plan`, and applies them. A failed operation does not
 /// stop the others. The next pass rereads the kernel and retries.

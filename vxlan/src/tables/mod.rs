@@ -12,7 +12,6 @@ pub(crate) mod forwarding;
 pub(crate) mod ingress;
 pub(crate) mod mtu;
 pub(crate) mod neighbours;
-pub(crate) mod observed;
 pub(crate) mod ports;
 pub(crate) mod scope;
 pub(crate) mod tunnel_port;

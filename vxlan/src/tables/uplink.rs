@@ -25,6 +25,9 @@ pub(crate) const UPLINK: &str = "up0";
 /// The name prefix of uplinks in the host's namespace.
 pub(crate) const HOST_PREFIX: &str = "wfu";
 
+/// The name prefix of transit links in the host's namespace.
+pub(crate) const TRANSIT_PREFIX: &str = "wft";
+
 /// The state of a network's uplink: the veth pair that connects it to the host for egress.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct UplinkState {

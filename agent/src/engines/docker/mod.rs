@@ -42,7 +42,6 @@ use std::{
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_model::{Chain, Endpoint, Network, NetworkId};
-use weft_vxlan::DataPlane;
 
 pub(crate) use self::identifiers::BINDING_OPTION;
 pub use self::{identifiers::DOCKER_LABEL, registry::RegistryError};
@@ -63,6 +62,7 @@ use crate::{
     host::socket::{self, SocketError},
 };
 use weft_control::refusal::{Refusal, RefusalKind};
+use weft_desired::EgressSources;
 
 /// The file name of the Swarm driver socket, in the same directory as the API socket.
 pub const SWARM_SOCKET: &str = "swarm.sock";
@@ -244,13 +244,13 @@ impl Docker {
     }
 }
 
-/// Passes the stored source addresses of Docker's networks to `plane`. Call this before the first
-/// desired state, which would otherwise remove their rules.
-pub(crate) fn restore_egress_sources(state_dir: &Path, plane: &DataPlane) {
+/// Returns the stored source addresses of Docker's networks. The first desired state must have them,
+/// or it would remove their rules.
+pub(crate) fn stored_egress_sources(state_dir: &Path) -> EgressSources {
     // `Docker::start` reports an unreadable registry.
-    if let Ok(registry) = registry::open(state_dir) {
-        plane.set_egress_sources(registry.current().egress_sources());
-    }
+    registry::open(state_dir)
+        .map(|registry| registry.current().egress_sources())
+        .unwrap_or_default()
 }
 
 fn remove(socket: &Path) {

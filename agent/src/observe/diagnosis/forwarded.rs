@@ -33,7 +33,8 @@ impl Diagnosis {
 
     /// Reports the rules that affect a failed connection from `network` to the external address `to`.
     pub(super) async fn explain_egress(&self, steps: &mut Steps, network: NetworkId, to: IpAddr) {
-        if let Some(rule) = self.report.data_plane().firewall_blocks().egress.get(&network) {
+        if let Some(rule) = self.report.data_plane().observed().firewall_blocks.egress.get(&network)
+        {
             steps.caused("firewall", Cause::firewall("the network's egress", rule));
         }
         if let Some(uplink) = self.uplinks(to).into_iter().find(|(id, _)| *id == network) {
@@ -55,7 +56,7 @@ impl Diagnosis {
             return;
         };
         let name = format!("published port {}/{}", at.port, at.protocol);
-        if let Some(rule) = plane.firewall_blocks().ports.get(at) {
+        if let Some(rule) = plane.observed().firewall_blocks.ports.get(at) {
             steps.caused("firewall", Cause::firewall(&format!("connections to {name}"), rule));
         }
         let network = status.services.networks.iter().find(|(_, its)| {
@@ -81,8 +82,14 @@ impl Diagnosis {
         outcome: Outcome,
     ) {
         // The exception must cover the aliases of all containers.
-        let range =
-            self.report.data_plane().aliases().ranges.into_iter().find(|it| it.contains(&from));
+        let range = self
+            .report
+            .data_plane()
+            .observed()
+            .aliases
+            .ranges
+            .into_iter()
+            .find(|it| it.contains(&from));
         let addresses = range.map_or_else(|| from.to_string(), |range| range.to_string());
         let inbound = format!("packets for the network's uplink ({addresses})");
         let queries = [
@@ -107,7 +114,7 @@ impl Diagnosis {
 
     /// Returns this host's uplinks that have an address in the family of `ip`.
     fn uplinks(&self, ip: IpAddr) -> Vec<Uplink> {
-        let sources = self.report.data_plane().aliases().sources.into_iter();
+        let sources = self.report.data_plane().observed().aliases.sources.into_iter();
         sources.filter(|(_, own)| own.is_ipv4() == ip.is_ipv4()).collect()
     }
 }

@@ -34,7 +34,7 @@ impl Diagnosis {
         let plane = self.report.data_plane();
         let Some(path) = plane.paths().borrow().get(&node).copied() else { return };
         let (name, fault) =
-            (snapshot.cluster.node_name(node), plane.path_faults().get(&node).cloned());
+            (snapshot.cluster.node_name(node), plane.observed().path_faults.get(&node).cloned());
         let status = paths::status(&path, fault.as_ref());
         if path.state == VxlanPathState::Unknown {
             return steps

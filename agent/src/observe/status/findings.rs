@@ -155,7 +155,7 @@ impl Report {
                 "stop that process (`ss -lntup` lists listeners), or publish a different port",
             )
         });
-        let full = weft_vxlan::limits::full_proxies().into_iter().map(|port| {
+        let full = self.plane.observed().full_proxies.into_iter().map(|port| {
             found(
                 FindingId::LimitReached,
                 format!("port {port}"),
@@ -174,9 +174,9 @@ impl Report {
         let paths = Arc::clone(&self.plane.paths().borrow());
         let peers = self.carrier.peers().into_iter().filter(|peer| !peer.relayed);
         let seen = peers.map(|peer| (peer.node, peer.address.ip())).collect();
-        let (cluster, faults) = (&snapshot.cluster, &self.plane.path_faults());
+        let (cluster, faults) = (&snapshot.cluster, &self.plane.observed().path_faults);
         let readings = paths::Readings { me: snapshot.me, cluster, paths: &paths, faults, seen };
-        let unprobed = self.plane.probe_error().map(|error| {
+        let unprobed = self.plane.observed().probe_error.map(|error| {
             found(
                 FindingId::KernelTable,
                 "path probes of this host",

@@ -16,7 +16,7 @@ use crate::{
 };
 
 pub(super) fn findings(snapshot: &Snapshot, plane: &DataPlane) -> Vec<Found> {
-    let (blocks, status) = (plane.firewall_blocks(), plane.status().borrow().clone());
+    let (blocks, status) = (plane.observed().firewall_blocks, plane.status().borrow().clone());
     let finding = |subject: String, Cause { evidence, remedy }| {
         found(FindingId::HostFirewall, subject, evidence, remedy)
     };

@@ -29,7 +29,7 @@ impl Report {
         }
         for (port, network, pool) in forwarded(&snapshot, &plane, only)? {
             if only.is_some() {
-                if self.plane.firewall_blocks().ports.contains_key(&port) {
+                if self.plane.observed().firewall_blocks.ports.contains_key(&port) {
                     return Err(format!("the host's firewall drops port {port}"));
                 }
                 self.check_backends(&snapshot, network, pool)

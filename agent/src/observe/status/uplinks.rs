@@ -14,7 +14,7 @@ use crate::{
 };
 
 pub(super) fn findings(snapshot: &Snapshot, plane: &DataPlane) -> Vec<Found> {
-    let AliasStatus { range, missed_rule, .. } = plane.aliases();
+    let AliasStatus { range, missed_rule, .. } = plane.observed().aliases;
     let missed = missed_rule.map(|chain| {
         found(
             FindingId::UplinkUnfiltered,

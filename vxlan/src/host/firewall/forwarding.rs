@@ -5,21 +5,13 @@
 //! that needs forwarding writes 1, which lifts the restriction. Docker also sees a value other than
 //! 1, so it sets its `FORWARD` policy as it would without weft.
 
-use std::{collections::BTreeSet, fs};
+use std::fs;
 
 use crate::{
     Namespace, NamespaceError,
+    rules::Confinement,
     sys::sysctl::{Assign, ENABLED_BY_WEFT},
 };
-
-/// The address families in which the host forwards only for weft's networks.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub(crate) struct Confinement {
-    pub(crate) v4: bool,
-    pub(crate) v6: bool,
-    /// The interfaces on which the operator has enabled IPv4 forwarding individually.
-    pub(crate) exempt: BTreeSet<String>,
-}
 
 impl Confinement {
     /// Returns the confinement that applies once forwarding is enabled in the `wanted` families,

@@ -18,7 +18,7 @@ pub(crate) mod blocks;
 mod exceptions;
 mod fine_rules;
 mod firewalld;
-pub(crate) mod forwarding;
+mod forwarding;
 mod legacy;
 pub(crate) mod missed;
 mod nftables;

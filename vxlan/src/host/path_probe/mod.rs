@@ -24,9 +24,7 @@ use tokio::{
     time::{self, Instant},
 };
 use tokio_util::sync::CancellationToken;
-use weft_desired::{
-    Desired, HostRoute, PROBE_NETWORK, PathFault, PathFaults, ProbedHost, VxlanPaths,
-};
+use weft_desired::{DesiredPlane, HostRoute, PROBE_NETWORK, PathFault, PathFaults, ProbedHost};
 use weft_model::{Chain, NetworkId, NodeId, VtepAddr};
 
 use self::{
@@ -37,6 +35,7 @@ use self::{
 use crate::{
     NamespaceError, RouteQuery,
     host::underlay::{UnderlayChanges, link_mtus},
+    status::StatusWriter,
     sys::{
         namespace::{Directory, Namespace, namespace_name},
         netlink::Netlink,
@@ -48,11 +47,8 @@ use crate::{
 pub(crate) struct ProbeTask {
     pub(crate) directory: Directory,
     pub(crate) host: Namespace,
-    pub(crate) desired: watch::Receiver<Option<Arc<Desired>>>,
-    pub(crate) paths: watch::Sender<Arc<VxlanPaths>>,
-    pub(crate) faults: watch::Sender<Arc<PathFaults>>,
-    /// The reason why the probes' socket cannot be opened.
-    pub(crate) error: watch::Sender<Option<String>>,
+    pub(crate) desired: watch::Receiver<DesiredPlane>,
+    pub(crate) status: StatusWriter,
 }
 
 /// The probe network's namespace and the sockets in it.
@@ -97,8 +93,7 @@ impl Opened {
 impl ProbeTask {
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         if !crate::has_ipv6() {
-            // Keep the result channel open.
-            return stop.cancelled().await;
+            return;
         }
         let mut prober = Prober::default();
         let (mut opened, mut hosts) = (None::<Opened>, BTreeMap::new());
@@ -107,7 +102,7 @@ impl ProbeTask {
         let (mut targets, mut stale) = (BTreeMap::new(), Instant::now());
         let mut routes = BTreeMap::new();
         loop {
-            let desired = self.desired.borrow_and_update().clone();
+            let desired = self.desired.borrow_and_update().core.clone();
             let changed = desired.filter(|desired| desired.probed != hosts);
             if next_poll <= Instant::now() || changed.is_some() {
                 let underlay_changed =
@@ -138,8 +133,15 @@ impl ProbeTask {
             }
             if published_at + PUBLISH_INTERVAL <= Instant::now() || !prober.is_waiting() {
                 published_at = Instant::now();
-                publish(&self.faults, self.faults(&prober, &hosts, &mut routes).await);
-                publish(&self.paths, prober.paths());
+                let (faults, paths) =
+                    (self.faults(&prober, &hosts, &mut routes).await, prober.paths());
+                self.status.update(|status| {
+                    status.path_faults = Arc::new(faults);
+                    // A new value wakes the subscribers.
+                    if *status.paths != paths {
+                        status.paths = Arc::new(paths);
+                    }
+                });
             }
 
             let due = prober.deadline().map_or(next_poll, |due| next_poll.min(due.into()));
@@ -152,10 +154,7 @@ impl ProbeTask {
             // Every branch is cancel-safe, and no handler awaits.
             tokio::select! {
                 () = stop.cancelled() => return,
-                changed = self.desired.changed() => match changed {
-                    Ok(()) => {}
-                    Err(_) => return,
-                },
+                changed = self.desired.changed() => if changed.is_err() { return },
                 () = readable => {}
                 () = time::sleep_until(due) => {}
             }
@@ -170,7 +169,7 @@ impl ProbeTask {
         routes: &mut BTreeMap<NodeId, HostRoute>,
     ) -> PathFaults {
         let faults = prober.faults();
-        let own = self.desired.borrow().as_ref().and_then(|it| it.host.local.first().copied());
+        let own = self.desired.borrow().core.as_ref().and_then(|it| it.host.local.first().copied());
         let unknown = faults.keys().filter(|node| !routes.contains_key(node));
         let queries = unknown.filter_map(|node| {
             let ProbedHost { vtep, port, .. } = *hosts.get(node)?;
@@ -214,7 +213,7 @@ impl ProbeTask {
 
     /// Returns the hosts to which a plain network has recently sent traffic.
     async fn active_vteps(&self) -> BTreeSet<VtepAddr> {
-        let desired = self.desired.borrow().clone();
+        let desired = self.desired.borrow().core.clone();
         let networks = desired.iter().flat_map(|desired| desired.networks.values());
         let plain = networks.filter(|one| one.id != PROBE_NETWORK && one.transport.vni().is_some());
         let plain: Vec<NetworkId> = plain.map(|network| network.id).collect();
@@ -236,7 +235,8 @@ impl ProbeTask {
         }
         let made = now.run_async(|| PingSocket::open().map_err(OpenError::from)).await;
         let made = made.and_then(|socket| Ok(PingSocket::new(socket)?));
-        self.error.send_replace(made.as_ref().err().map(|error| Chain(error).to_string()));
+        let error = made.as_ref().err().map(|error| Chain(error).to_string());
+        self.status.update(|status| status.probe_error = error);
         match made {
             Ok(socket) => {
                 Some(Opened { namespace: now, socket, connections: Connections::default() })
@@ -247,16 +247,6 @@ impl ProbeTask {
             }
         }
     }
-}
-
-fn publish<T: PartialEq>(channel: &watch::Sender<Arc<T>>, value: T) {
-    channel.send_if_modified(|known| {
-        let changed = **known != value;
-        if changed {
-            *known = Arc::new(value);
-        }
-        changed
-    });
 }
 
 #[derive(Debug, thiserror::Error)]

@@ -16,7 +16,7 @@ use ipnet::IpNet;
 use weft_desired::{HostPort, UplinkPools, port_runs};
 use weft_model::{Cidr, Family, Protocol};
 
-use super::table::{Ports, TABLE};
+use super::{Ports, TABLE};
 use crate::{
     HostRules, NetlinkError,
     host::underlay,

@@ -13,9 +13,8 @@ use std::{
 use weft_desired::{HostPort, HostPublish, Owner, Taken};
 
 use super::{
-    own_sockets::OwnSockets,
+    own_sockets::{InUse, OwnSockets},
     owner::{self, PortUse},
-    reservation::{Attempt, attempt},
 };
 
 /// The host ports that other processes have used recently.
@@ -110,6 +109,28 @@ impl Claims {
         let left_for = has_ended.then(|| self.timeout.saturating_sub(now - *last_seen));
         Taken { port, owner: owner.clone(), left_for }
     }
+}
+
+/// A port with either its new socket, or the bind error and the port's current user.
+pub(super) type Attempt<S> = (HostPort, Result<(S, InUse), (Option<PortUse>, io::Error)>);
+
+/// Calls `open` for each port in the calling thread's namespace, then finds the owners of all busy
+/// ports in one scan.
+pub(super) fn attempt<S: AsFd>(
+    ports: &[HostPort],
+    own: &OwnSockets,
+    open: impl Fn(&HostPort) -> io::Result<S>,
+) -> Vec<Attempt<S>> {
+    let opened = own.open(ports, open);
+    let in_use = |(port, opened): &(HostPort, io::Result<_>)| {
+        let error = opened.as_ref().err()?;
+        (error.kind() == io::ErrorKind::AddrInUse).then_some(*port)
+    };
+    let mut uses = owner::find(&opened.iter().filter_map(in_use).collect(), own);
+    let attempts = opened.into_iter();
+    attempts
+        .map(|(port, opened)| (port, opened.map_err(|error| (uses.remove(&port), error))))
+        .collect()
 }
 
 #[cfg(test)]

@@ -20,17 +20,17 @@ use nix::ifaddrs::getifaddrs;
 use weft_desired::{HostPort, HostPublish};
 use weft_model::{Chain, Protocol};
 
+pub use self::reservation::HostPorts;
 pub(crate) use self::{
     allow_from::Containers, claims::Claims, proxy::Proxies, reservation::Reservations,
     table::Ranges,
 };
-use self::{allow_from::Restrictions, reservation::Reserver, table::Ports};
-pub use self::{proxy::full_proxies, reservation::HostPorts};
+use self::{allow_from::Restrictions, reservation::Reserver};
 use crate::{
     Namespace,
     services::conntrack::{self, Connection},
     sys::{
-        nft::{self, Elements, KernelRules, NetfilterError, Nft, RulesCache, Ruleset},
+        nft::{self, Elements, KernelRules, NetfilterError, Nft, RulesCache, Ruleset, Table},
         reconcile::{Pass, reconcile},
     },
 };
@@ -144,12 +144,8 @@ impl PublishedPorts {
         let elements: Elements = table::elements(open);
         let wanted = Some((&self.rules, &elements));
         let is_needed = !open.is_empty() || !self.restrictions.is_empty();
-        let mut kernel = KernelRules {
-            nft,
-            known: &mut self.known,
-            tables: [table::TABLE].into(),
-            desired: wanted,
-        };
+        let mut kernel =
+            KernelRules { nft, known: &mut self.known, tables: [TABLE].into(), desired: wanted };
         let mut before = Ports::new();
         let pass = reconcile(&mut kernel, |held| {
             before = table::ports(held);
@@ -205,3 +201,8 @@ fn own_addresses() -> Result<BTreeSet<IpAddr>, NetfilterError> {
     });
     Ok(addresses.collect())
 }
+
+/// The DNAT target of each published host port.
+pub(crate) type Ports = BTreeMap<HostPort, SocketAddr>;
+
+pub(crate) const TABLE: Table = Table::inet("weft-publish");

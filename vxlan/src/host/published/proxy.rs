@@ -28,14 +28,16 @@ use weft_desired::{HostPort, HostPublish};
 use weft_model::Cidr;
 
 use self::slots::Slots;
-pub use self::slots::full_proxies;
 use super::{
     allow_from::Containers,
     claims::{BindResults, Claims},
     own_sockets::InUse,
     reservation::{Reservations, address_of},
 };
-use crate::sys::namespace::{Namespace, NamespaceError};
+use crate::{
+    status::StatusWriter,
+    sys::namespace::{Namespace, NamespaceError},
+};
 
 /// The proxy listeners of all proxied ports.
 #[derive(Debug)]
@@ -48,6 +50,7 @@ pub(crate) struct Proxies {
     shared_slots: Arc<Semaphore>,
     listeners: BTreeMap<HostPort, Listening>,
     claims: Claims,
+    status: StatusWriter,
     threads: Threads,
 }
 
@@ -90,6 +93,7 @@ impl Proxies {
     pub(crate) fn new(
         namespace: Namespace,
         claims: Claims,
+        status: StatusWriter,
         tracker: TaskTracker,
         stop: CancellationToken,
     ) -> Self {
@@ -102,6 +106,7 @@ impl Proxies {
             shared_slots: Slots::shared(),
             listeners: BTreeMap::new(),
             claims,
+            status,
             threads: Threads::default(),
         }
     }
@@ -171,7 +176,7 @@ impl Proxies {
         let context = Context {
             namespace: namespace.clone(),
             is_own: *is_own,
-            slots: Slots::new(port, shared_slots),
+            slots: Slots::new(port, shared_slots, self.status.clone()),
         };
         let accepting = accept(listener, followed, context, tracker.clone(), stop.clone());
         tracker.spawn_on(accepting, &threads);

@@ -5,7 +5,6 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     net::SocketAddr,
-    os::fd::AsFd,
     time::Instant,
 };
 
@@ -15,12 +14,12 @@ use weft_desired::{HostPort, HostPublish, Owner, Taken};
 use weft_model::{Family, Protocol};
 
 use super::{
-    claims::{BindResults, Claims},
+    claims::{BindResults, Claims, attempt},
     own_sockets::{InUse, OwnSockets},
-    owner::{self, PortUse},
+    owner::PortUse,
 };
 use crate::{
-    reconciler::status::StatusWriter,
+    status::StatusWriter,
     sys::namespace::{Namespace, NamespaceError},
 };
 
@@ -52,7 +51,7 @@ impl HostPorts {
     ) -> Result<BTreeMap<HostPort, Taken>, NamespaceError> {
         let place = |port: &HostPort| (port.family, port.protocol, port.port);
         let ours: BTreeSet<_> =
-            self.status.subscribe().borrow().services.host.open.iter().map(place).collect();
+            self.status.latest().reconcilers.services.host.open.iter().map(place).collect();
         let others: Vec<HostPort> =
             ports.iter().filter(|port| !ours.contains(&place(port))).copied().collect();
         let failures = self.namespace.run(|| {
@@ -172,28 +171,6 @@ fn open_file_limit() -> usize {
 /// Returns the number of ports to bind at once.
 fn batch_size() -> usize {
     (open_file_limit() / 8).max(1)
-}
-
-/// A port with either its new socket, or the bind error and the port's current user.
-pub(super) type Attempt<S> = (HostPort, Result<(S, InUse), (Option<PortUse>, io::Error)>);
-
-/// Calls `open` for each port in the calling thread's namespace, then finds the owners of all busy
-/// ports in one scan.
-pub(super) fn attempt<S: AsFd>(
-    ports: &[HostPort],
-    own: &OwnSockets,
-    open: impl Fn(&HostPort) -> io::Result<S>,
-) -> Vec<Attempt<S>> {
-    let opened = own.open(ports, open);
-    let in_use = |(port, opened): &(HostPort, io::Result<_>)| {
-        let error = opened.as_ref().err()?;
-        (error.kind() == io::ErrorKind::AddrInUse).then_some(*port)
-    };
-    let mut uses = owner::find(&opened.iter().filter_map(in_use).collect(), own);
-    let attempts = opened.into_iter();
-    attempts
-        .map(|(port, opened)| (port, opened.map_err(|error| (uses.remove(&port), error))))
-        .collect()
 }
 
 /// Binds a socket to the port without listening, which reserves the port but serves no clients.

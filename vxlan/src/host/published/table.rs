@@ -9,24 +9,21 @@ use ipnet::IpNet;
 use weft_desired::HostPort;
 use weft_model::{Family, Protocol};
 
-use super::allow_from::{self, Containers, Restrictions};
+use super::{
+    Ports, TABLE,
+    allow_from::{self, Containers, Restrictions},
+};
 use crate::{
     EXPOSED_PREFIX,
     services::USER,
     sys::nft::{
-        self, ActualRules, Chain, Declaration, Elements, Field, Nft, Ruleset, SetId, Table,
-        protocol_of,
+        self, ActualRules, Chain, Declaration, Elements, Field, Nft, Ruleset, SetId, protocol_of,
     },
     tables::uplink::HOST_PREFIX,
 };
 
-/// The DNAT target of each published host port.
-pub(crate) type Ports = BTreeMap<HostPort, SocketAddr>;
-
 /// The subnets of the networks that published ports forward to, by uplink name.
 pub(crate) type Ranges = BTreeMap<String, Vec<IpNet>>;
-
-pub(crate) const TABLE: Table = Table::inet("weft-publish");
 
 /// Builds the table's rules, without map elements.
 ///

@@ -12,11 +12,11 @@ use weft_model::{Chain, MacAddr};
 use super::NetworkKernel;
 use crate::{
     reconciler::{
-        pass::{RereadScope, Target},
         status::ServicesPass,
-        supervisor::QueryError,
+        target::{RereadScope, Target},
     },
     services::AddressesInUse,
+    sys::reconcile::KernelError,
 };
 
 impl NetworkKernel {
@@ -91,7 +91,7 @@ impl NetworkKernel {
     }
 
     /// Returns the traffic counters of the network's frontends, including those of the fast path.
-    pub(crate) fn counters(&mut self) -> Result<BTreeMap<Frontend, Counters>, QueryError> {
+    pub(crate) fn counters(&mut self) -> Result<BTreeMap<Frontend, Counters>, KernelError> {
         let mut counters = self.services.counters(&mut self.nft)?;
         self.fast_path.add_to(&mut counters);
         Ok(counters)
@@ -100,8 +100,8 @@ impl NetworkKernel {
     /// Counts the established connections of local clients, by frontend and backend.
     pub(crate) fn connections(
         &mut self,
-    ) -> Result<BTreeMap<Frontend, BTreeMap<SocketAddr, u64>>, QueryError> {
+    ) -> Result<BTreeMap<Frontend, BTreeMap<SocketAddr, u64>>, KernelError> {
         self.hand_over();
-        Ok(self.services.connections(&mut self.nft)?)
+        self.services.connections(&mut self.nft)
     }
 }

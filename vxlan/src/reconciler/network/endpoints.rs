@@ -10,10 +10,9 @@ use weft_model::{Chain, EndpointId, InterfaceName, MacvlanMode, differences};
 
 use super::{Goal, NetworkKernel, Passes};
 use crate::{
-    AttachSpec, Attached, OverlayNetwork, Parents, Table, Transport,
-    reconciler::supervisor::QueryError,
+    AttachError, AttachSpec, Attached, OverlayNetwork, Parents, Table, Transport,
     sandbox::{
-        attach::{self, AttachError, SandboxLink},
+        attach::{self, SandboxLink},
         macvlan,
     },
     sys::{
@@ -61,8 +60,8 @@ impl NetworkKernel {
     }
 
     /// Returns the traffic counters of each local endpoint.
-    pub(crate) fn traffic(&mut self) -> Result<BTreeMap<EndpointId, PortTraffic>, QueryError> {
-        let links = self.inside.links_with_traffic().map_err(KernelError::from)?;
+    pub(crate) fn traffic(&mut self) -> Result<BTreeMap<EndpointId, PortTraffic>, KernelError> {
+        let links = self.inside.links_with_traffic()?;
         let port = |link: &Link| {
             let endpoint = ports::port(link, None)?.0;
             // Only the container's end counts the packets that the fast path delivers.

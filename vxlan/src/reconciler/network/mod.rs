@@ -8,6 +8,7 @@ mod conntrack_entries;
 mod discovery;
 mod endpoints;
 mod ipv4_only;
+mod observed;
 mod open_flows;
 mod policy;
 mod shortcuts;
@@ -36,7 +37,7 @@ use crate::{
     Carriage, Missing, OverlayNetwork, Seen, Table, Transport,
     admissions::Admissions,
     fast_path::{FastPath, SharedPrograms, delete_transit},
-    reconciler::pass::Target,
+    reconciler::target::Target,
     rules::{NetworkRules, admitted, network_tables},
     sandbox::macvlan,
     services::Services,
@@ -45,7 +46,7 @@ use crate::{
         namespace::{Directory, Namespace, namespace_name},
         netlink::Netlink,
         nft::{self, KernelRules, Nft, RulesOp},
-        reconcile::{KernelError, KernelTable, Pass, TableError, reconcile},
+        reconcile::{KernelError, KernelTable, Pass, Passes, TableError, reconcile},
         sysctl::{self, KernelSettings},
     },
     tables::{
@@ -57,7 +58,6 @@ use crate::{
         ingress::{self, KernelPolicyRouting, PolicyRouting},
         mtu::{self, KernelMtus},
         neighbours::{self, KernelNeighbours, Neighbours},
-        observed,
         ports::{self, KernelPorts, Ports},
         scope::{Part, Scope},
         tunnel_port::TunnelPort,
@@ -90,9 +90,6 @@ pub(crate) struct Goal<'a> {
     /// Whether to also reread state that rarely changes: sysctls and the MTUs inside sandboxes.
     pub(crate) full_resync: bool,
 }
-
-/// The result of a reconcile pass for each table.
-pub(crate) type Passes = BTreeMap<Table, Pass>;
 
 /// One network's namespace, with its sockets and cached kernel state.
 #[derive(Debug)]

@@ -10,7 +10,7 @@ use weft_model::Label;
 use super::NetworkKernel;
 use crate::{
     Decision, Flow, Flows, NetworkPolicy, Verdict,
-    reconciler::{flow_reading::FlowReading, supervisor::QueryError},
+    reconciler::flow_reading::FlowReading,
     rules::verdict::{self, HITS, RECORDED, TABLES, UNRECORDED},
     services::element_counter,
     sys::{
@@ -33,7 +33,7 @@ impl NetworkKernel {
     pub(crate) fn denied(
         &mut self,
         policy: &NetworkPolicy,
-    ) -> Result<BTreeMap<Label, u64>, QueryError> {
+    ) -> Result<BTreeMap<Label, u64>, KernelError> {
         let names = names(policy);
         let mut denied = BTreeMap::new();
         for (table, _) in TABLES {
@@ -48,7 +48,7 @@ impl NetworkKernel {
     }
 
     /// Reads the recorded flows, and with `lists_open` the established ones.
-    pub(crate) fn flows(&mut self, lists_open: bool) -> Result<FlowReading, QueryError> {
+    pub(crate) fn flows(&mut self, lists_open: bool) -> Result<FlowReading, KernelError> {
         let desired = self.last_desired.clone();
         let open = match &desired {
             Some(network) if lists_open => self.open_flows(network)?,

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use super::{Goal, NetworkKernel, Passes};
 use crate::{
     OverlayNetwork, Table,
-    reconciler::{events::Suspects, pass::Target},
+    reconciler::{events::Suspects, target::Target},
     tables::{ports, vtep::VXLAN},
 };
 

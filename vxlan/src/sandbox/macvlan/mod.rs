@@ -10,6 +10,6 @@ mod port;
 mod segment;
 
 pub(crate) use parent::ParentLink;
-pub use parent::{ParentError, Parents};
+pub use parent::Parents;
 pub(crate) use port::{Attachment, delete, delete_all, endpoints, ensure};
 pub(crate) use segment::{PARENT, ensure as ensure_segment};

@@ -10,13 +10,12 @@ use nix::{
 };
 use weft_model::{Chain, InterfaceName, MacvlanMode};
 
-use super::port::retry;
 use crate::{
-    Namespace, NetlinkError,
+    Namespace, NetlinkError, ParentError,
+    sandbox::attach::retry,
     sys::{
         link::{self, Link},
         netlink::Netlink,
-        reconcile::KernelError,
     },
 };
 
@@ -34,53 +33,6 @@ pub(crate) struct ParentLink {
     pub(crate) index: u32,
     /// MTU in bytes.
     pub(crate) mtu: u32,
-}
-
-/// An error preparing an interface as a macvlan parent.
-#[derive(Debug, thiserror::Error)]
-pub enum ParentError {
-    #[error(
-        "interface {name} does not exist on this host: list interfaces with `ip link`; to \
-         use a VLAN, append its id, as in {name}.50"
-    )]
-    Missing { name: InterfaceName },
-    #[error("cannot create VLAN {name}: interface {lower} does not exist on this host")]
-    MissingLower { name: InterfaceName, lower: InterfaceName },
-    #[error("cannot create VLAN {name}: interface {lower} is down; run `ip link set {lower} up`")]
-    LowerDown { name: InterfaceName, lower: InterfaceName },
-    #[error(
-        "cannot create VLAN {name}: the kernel does not support 802.1q ({reason}); run \
-         `modprobe 8021q`, use a kernel with CONFIG_VLAN_8021Q, or choose an existing \
-         interface"
-    )]
-    NoVlans { name: InterfaceName, reason: NetlinkError },
-    #[error(
-        "the kernel does not support macvlan interfaces ({reason}): run `modprobe macvlan`, \
-         or use a kernel with CONFIG_MACVLAN"
-    )]
-    NoMacvlans { reason: NetlinkError },
-    #[error(
-        "{name} is the loopback interface and cannot be a macvlan parent: choose an Ethernet interface"
-    )]
-    Loopback { name: InterfaceName },
-    #[error(
-        "interface {name} is enslaved to {by}: use {by} as the parent, or choose an interface \
-     that is not in a bridge or bond"
-    )]
-    InUse { name: InterfaceName, by: String },
-    #[error(
-        "cannot create a macvlan on {name} with macvlan_mode={mode}: {reason}; the interface \
-         may be in exclusive use, or may not be an Ethernet interface"
-    )]
-    Unusable { name: InterfaceName, mode: MacvlanMode, reason: NetlinkError },
-    #[error(
-        "MTU {wanted} exceeds the MTU {has} of parent interface {name}: set an MTU of at most {has}"
-    )]
-    TooWide { name: InterfaceName, wanted: u16, has: u32 },
-    #[error("failed to list the host's interfaces")]
-    Host(#[source] NetlinkError),
-    #[error("failed to {step} {name}")]
-    Kernel { step: &'static str, name: InterfaceName, source: KernelError },
 }
 
 impl Parents {

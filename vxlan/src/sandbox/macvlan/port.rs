@@ -6,8 +6,8 @@ use weft_model::{Chain, EndpointId, MacvlanMode};
 
 use super::ParentLink;
 use crate::{
-    AttachSpec, Attached, Port, Sandbox,
-    sandbox::attach::{self, AttachError, SandboxLink, SegmentKind, kernel, poll_until},
+    AttachError, AttachSpec, Attached, Port, Sandbox,
+    sandbox::attach::{self, SandboxLink, SegmentKind, kernel, retry},
     sys::{
         link::{self, Link},
         namespace::Namespace,
@@ -182,19 +182,6 @@ fn prepare(attachment: &Attachment<'_>, sandbox_link: &SandboxLink) -> Result<()
             failed("bring up the interface")(error)
         }
     })
-}
-
-/// Retries `action` for a limited time while it fails with a transient error.
-pub(super) fn retry(
-    is_transient: impl Fn(&NetlinkError) -> bool,
-    mut action: impl FnMut() -> Result<(), NetlinkError>,
-) -> Result<(), NetlinkError> {
-    let mut last = Ok(());
-    poll_until(|| {
-        last = action();
-        !last.as_ref().is_err_and(&is_transient)
-    });
-    last
 }
 
 /// Returns the endpoints that have a macvlan, with the namespace ids of their sandboxes.

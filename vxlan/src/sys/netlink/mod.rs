@@ -154,3 +154,33 @@ pub(crate) fn ignore_existing(result: Result<(), NetlinkError>) -> Result<(), Ne
         other => other,
     }
 }
+
+/// An error reading or updating nftables or conntrack over netlink.
+#[derive(Debug, thiserror::Error)]
+pub enum NetfilterError {
+    #[error("the kernel rejected a netfilter request (message type {kind}): {errno}")]
+    Refused { errno: Errno, kind: u16 },
+    #[error("netfilter request timed out after {} s", TIMEOUT.as_secs())]
+    Unanswered,
+    #[error("netfilter dump was repeatedly interrupted by concurrent changes")]
+    Interrupted,
+    #[error("netfilter socket I/O failed")]
+    Socket(#[from] io::Error),
+    #[error(transparent)]
+    Namespace(#[from] NamespaceError),
+}
+
+impl NetfilterError {
+    /// Converts the failure of a request whose message type is `kind`.
+    pub(super) fn new(error: NetlinkError, kind: u16) -> Self {
+        match error {
+            NetlinkError::Refused { errno, .. } => Self::Refused { errno, kind: kind & 0xff },
+            NetlinkError::Unanswered => Self::Unanswered,
+            NetlinkError::Interrupted => Self::Interrupted,
+            NetlinkError::Overrun => Self::Socket(Errno::ENOBUFS.into()),
+            NetlinkError::Socket(error) => Self::Socket(error),
+            NetlinkError::Namespace(error) => Self::Namespace(error),
+            NetlinkError::NoInterface { .. } => Self::Socket(io::Error::other(error)),
+        }
+    }
+}

@@ -22,7 +22,6 @@ pub(crate) use ruleset::{
     Chain, Declaration, Elements, Field, Ruleset, SetId, address_of, bytes, protocol_number,
     protocol_of, removal,
 };
-pub use socket::NetfilterError;
 pub(crate) use socket::{Netfilter, Request, Response, transaction};
 pub(crate) use tables::{
     ActualRules, KernelRules, RulesCache, RulesOp, contents, keys, plan, plan_elements,
@@ -34,6 +33,7 @@ use std::{
 };
 
 use self::uapi::*;
+pub use crate::sys::netlink::NetfilterError;
 use crate::sys::{namespace::Namespace, netlink::Message, reconcile::KernelError};
 
 /// An nftables table, identified by family and name.

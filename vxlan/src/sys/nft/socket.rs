@@ -3,8 +3,6 @@
 //! Frequent changes use this client instead of the `nft` binary, which reads a whole table before
 //! adding to it and waits on exit until the kernel has freed everything it deleted.
 
-use std::io;
-
 use netlink_packet_core::NetlinkSerializable;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::errno::Errno;
@@ -14,8 +12,8 @@ use super::{
     uapi::{NFNL_MSG_BATCH_BEGIN, NFNL_MSG_BATCH_END, NFNL_SUBSYS_NFTABLES, NFPROTO_UNSPEC},
 };
 use crate::sys::{
-    namespace::{Namespace, NamespaceError},
-    netlink::{BATCH, Message, NetlinkError, Socket, TIMEOUT},
+    namespace::Namespace,
+    netlink::{BATCH, Message, NetfilterError, Socket},
 };
 
 /// An nfnetlink request.
@@ -155,36 +153,6 @@ pub(crate) fn transaction(requests: &[Request]) -> impl Iterator<Item = (&Reques
 /// Returns the attributes of an nfnetlink message.
 pub(crate) fn body<'a>(message: &Message<'a>) -> &'a [u8] {
     message.payload().get(NFGENMSG_LEN..).unwrap_or_default()
-}
-
-/// An error reading or updating nftables or conntrack over netlink.
-#[derive(Debug, thiserror::Error)]
-pub enum NetfilterError {
-    #[error("the kernel rejected a netfilter request (message type {kind}): {errno}")]
-    Refused { errno: Errno, kind: u16 },
-    #[error("netfilter request timed out after {} s", TIMEOUT.as_secs())]
-    Unanswered,
-    #[error("netfilter dump was repeatedly interrupted by concurrent changes")]
-    Interrupted,
-    #[error("netfilter socket I/O failed")]
-    Socket(#[from] io::Error),
-    #[error(transparent)]
-    Namespace(#[from] NamespaceError),
-}
-
-impl NetfilterError {
-    /// Converts the failure of a request whose message type is `kind`.
-    fn new(error: NetlinkError, kind: u16) -> Self {
-        match error {
-            NetlinkError::Refused { errno, .. } => Self::Refused { errno, kind: kind & 0xff },
-            NetlinkError::Unanswered => Self::Unanswered,
-            NetlinkError::Interrupted => Self::Interrupted,
-            NetlinkError::Overrun => Self::Socket(Errno::ENOBUFS.into()),
-            NetlinkError::Socket(error) => Self::Socket(error),
-            NetlinkError::Namespace(error) => Self::Namespace(error),
-            NetlinkError::NoInterface { .. } => Self::Socket(io::Error::other(error)),
-        }
-    }
 }
 
 /// The size of `struct nfgenmsg`, which precedes the attributes.

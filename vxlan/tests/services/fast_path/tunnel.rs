@@ -24,7 +24,7 @@ fn is_bypassed(site: &Site, is_v6: bool) -> [bool; 2] {
 
 async fn wait_for_reason(site: &Site, words: Option<&str>) {
     eventually("the status shows the shortcut's state", async || {
-        match (site.hosts[&1].plane.tunnel_shortcut_off(), words) {
+        match (site.hosts[&1].plane.observed().tunnel_shortcut_off, words) {
             (None, None) => Ok(()),
             (Some(reason), Some(words)) if reason.contains(words) => Ok(()),
             (other, _) => Err(format!("{other:?}")),

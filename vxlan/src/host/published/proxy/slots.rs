@@ -1,12 +1,11 @@
 //! Limits the number of proxied connections, so that one port cannot starve the others.
 
-use std::{
-    collections::BTreeSet,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
-};
+use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use weft_desired::HostPort;
+
+use crate::status::StatusWriter;
 
 /// The number of connections that each listener can always have. Each uses two file descriptors.
 const OWN: usize = 1024;
@@ -17,6 +16,7 @@ const SHARED: usize = 7168;
 #[derive(Clone, Debug)]
 pub(super) struct Slots {
     port: HostPort,
+    status: StatusWriter,
     own: Arc<Semaphore>,
     shared: Arc<Semaphore>,
 }
@@ -27,14 +27,14 @@ impl Slots {
         Arc::new(Semaphore::new(SHARED))
     }
 
-    pub(super) fn new(port: HostPort, shared: &Arc<Semaphore>) -> Self {
-        Self { port, own: Arc::new(Semaphore::new(OWN)), shared: Arc::clone(shared) }
+    pub(super) fn new(port: HostPort, shared: &Arc<Semaphore>, status: StatusWriter) -> Self {
+        Self { port, status, own: Arc::new(Semaphore::new(OWN)), shared: Arc::clone(shared) }
     }
 
     /// Waits for a free slot.
     pub(super) async fn acquire(&self) -> OwnedSemaphorePermit {
         let is_full = self.own.available_permits() + self.shared.available_permits() == 0;
-        let _waiting = is_full.then(|| Waiting::new(self.port));
+        let _waiting = is_full.then(|| Waiting::new(self));
         let slot = tokio::select! {
             biased;
             own = Arc::clone(&self.own).acquire_owned() => own,
@@ -44,31 +44,20 @@ impl Slots {
     }
 }
 
-/// Returns the proxied ports of this process that accept no connection, because they have no slot.
-#[doc(hidden)]
-pub fn full_proxies() -> BTreeSet<HostPort> {
-    full().clone()
-}
-
 /// Lists a port as full until it is dropped.
-struct Waiting(HostPort);
+struct Waiting<'a>(&'a Slots);
 
-impl Waiting {
-    fn new(port: HostPort) -> Self {
-        full().insert(port);
-        Self(port)
+impl<'a> Waiting<'a> {
+    fn new(slots: &'a Slots) -> Self {
+        slots.status.update(|status| status.full_proxies.extend([slots.port]));
+        Self(slots)
     }
 }
 
-impl Drop for Waiting {
+impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        full().remove(&self.0);
+        self.0.status.update(|status| status.full_proxies.retain(|port| *port != self.0.port));
     }
-}
-
-fn full() -> MutexGuard<'static, BTreeSet<HostPort>> {
-    static FULL: Mutex<BTreeSet<HostPort>> = Mutex::new(BTreeSet::new());
-    FULL.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -97,18 +86,19 @@ mod tests {
 
     #[test]
     fn port_is_listed_while_it_waits_for_a_slot() {
-        let slots = Slots::new(port(443), &Slots::shared());
+        let slots = Slots::new(port(443), &Slots::shared(), StatusWriter::default());
         let (mut held, mut next) = (take_all(&slots), pin!(slots.acquire()));
         let mut poll = || next.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_ready();
-        assert!(!poll() && full_proxies().contains(&port(443)));
+        assert!(!poll() && slots.status.latest().full_proxies.contains(&port(443)));
         held.clear();
-        assert!(poll() && !full_proxies().contains(&port(443)));
+        assert!(poll() && !slots.status.latest().full_proxies.contains(&port(443)));
     }
 
     #[test]
     fn full_port_leaves_slots_for_others() {
         let shared = Slots::shared();
-        let (busy, other) = (Slots::new(port(80), &shared), Slots::new(port(81), &shared));
+        let [busy, other] =
+            [80, 81].map(|number| Slots::new(port(number), &shared, StatusWriter::default()));
         let held = take_all(&busy);
         assert_eq!((held.len(), take_all(&other).len()), (8192, 1024));
         drop(held);

@@ -22,7 +22,7 @@ use crate::{
 
 /// Returns the MAC address that last announced each floating IP, from the gateway's neighbour
 /// table.
-pub(crate) fn floating(
+pub(super) fn floating(
     network: &OverlayNetwork,
     inside: &mut Netlink,
 ) -> Result<BTreeMap<IpAddr, MacAddr>, KernelError> {
@@ -44,7 +44,7 @@ pub(crate) fn floating(
 
 /// Returns the endpoints that recently sent from an address they do not own, each with one such
 /// address.
-pub(crate) fn foreign(
+pub(super) fn foreign(
     ports: &Ports,
     nft: &mut Nft,
 ) -> Result<BTreeMap<EndpointId, IpAddr>, KernelError> {

@@ -17,7 +17,7 @@ use crate::{
     limits::DEFAULT_CONNECTION_LIMIT,
     reconciler::{
         network::{Goal, NetworkKernel},
-        pass::{RereadScope, Target},
+        target::{RereadScope, Target},
     },
     rules::{self, HostState},
     sandbox::dns_redirect::{redirect_dns, rewrite_dns},

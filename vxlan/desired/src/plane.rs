@@ -1,0 +1,62 @@
+//! The data plane's whole input and output. They extend the released [`Desired`] and [`Status`],
+//! which cannot gain fields.
+
+use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+
+use ipnet::IpNet;
+use weft_model::NetworkId;
+
+use crate::{Desired, FirewallBlocks, HostPort, PathFaults, Status, VxlanPaths};
+
+/// Everything that the data plane applies to the kernel.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+#[doc(hidden)]
+pub struct DesiredPlane {
+    /// The state that the core has derived. The data plane changes nothing while it is `None`.
+    pub core: Option<Arc<Desired>>,
+    pub egress_sources: EgressSources,
+}
+
+impl From<Option<Arc<Desired>>> for DesiredPlane {
+    fn from(core: Option<Arc<Desired>>) -> Self {
+        Self { core, ..Self::default() }
+    }
+}
+
+/// The host addresses that the operator chose as the source of networks' egress traffic, at most one
+/// for each network and address family. Other egress traffic is masqueraded.
+#[doc(hidden)]
+pub type EgressSources = BTreeSet<(NetworkId, IpAddr)>;
+
+/// Everything that the data plane reports.
+#[derive(Clone, Debug, Default)]
+#[doc(hidden)]
+pub struct PlaneStatus {
+    pub reconcilers: Arc<Status>,
+    pub paths: Arc<VxlanPaths>,
+    /// The peers whose VXLAN path carries no connections, with the evidence.
+    pub path_faults: Arc<PathFaults>,
+    /// The reason why the VXLAN paths cannot be probed.
+    pub probe_error: Option<String>,
+    /// The egress and published ports that the host's own firewall drops entirely.
+    pub firewall_blocks: Arc<FirewallBlocks>,
+    pub aliases: AliasStatus,
+    /// The reason that all VXLAN packets pass the host's IP stack, if any network could bypass it.
+    pub tunnel_shortcut_off: Option<String>,
+    /// The proxied ports that accept no connection, because they have no slot.
+    pub full_proxies: BTreeSet<HostPort>,
+}
+
+/// How the host's firewall sees containers and services.
+#[derive(Clone, Debug, Default)]
+#[doc(hidden)]
+pub struct AliasStatus {
+    /// The IPv4 alias range, if the host has one.
+    pub range: Option<IpNet>,
+    /// The alias range of each family.
+    pub ranges: Vec<IpNet>,
+    /// A source address of each network's egress, in each family.
+    pub sources: Vec<(NetworkId, IpAddr)>,
+    /// The chain of a forward rule that misses containers because they have no alias.
+    pub missed_rule: Option<String>,
+}

@@ -1,0 +1,503 @@
+//! Starts the data plane, and passes requests to its tasks.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    num::NonZeroU32,
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::{
+    sync::{broadcast, mpsc, oneshot, watch},
+    time::Instant,
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use weft_desired::{Admission, Counters, FoundPort, Frontend, PortLost, PortTraffic};
+use weft_model::{EndpointId, Label, NetworkId, NodeId};
+use weft_seal::Tunnel;
+
+use crate::{
+    AttachError, AttachSpec, Attached, Desired, DesiredPlane, Flows, Missing, PlaneStatus, Status,
+    VxlanPaths,
+    admissions::{AdmitError, Registry},
+    fast_path::SharedPrograms,
+    host::{
+        limits,
+        path_probe::ProbeTask,
+        published::{Claims, HostPorts},
+    },
+    reconciler::{
+        events::Events,
+        flow_reading::FlowReading,
+        host_task::{HostKernel, HostTask},
+        network::{self, HostResources},
+        network_task::Context,
+        pass::{Command, DetachError, Queried, QueryError, Reply, refuse},
+        supervisor::{Lookup, QUEUE, Supervisor},
+        vni_guard::Guard,
+    },
+    status::StatusWriter,
+    sys::{
+        namespace::{Directory, Namespace, NamespaceError, namespace_name, visible},
+        reconcile::KernelError,
+    },
+};
+
+/// The configuration of the data plane.
+#[derive(Clone, Debug)]
+pub struct Config {
+    /// The directory where the networks' namespaces are mounted.
+    pub runtime_dir: PathBuf,
+    /// The host's namespace. Defaults to that of the thread that calls [`DataPlane::start`].
+    pub host: Option<Namespace>,
+    /// The interval between full resyncs with the kernel. Networks resync less often on a host with
+    /// more than eight of them.
+    pub resync: Duration,
+    /// The tunnel for encrypted networks. Without it, they cannot reach other hosts, and their
+    /// table status and [`attach`](DataPlane::attach) report what is missing.
+    pub tunnel: Result<Tunnel, Missing>,
+    /// The hash seed for backend selection. It must be the same on all hosts, so that they choose
+    /// the same backend.
+    pub seed: u32,
+    /// The delay before publishing a port that another process has just released.
+    pub claims_last: Duration,
+    /// The maximum number of egress connections of each container address.
+    pub connection_limit: NonZeroU32,
+}
+
+impl Default for Config {
+    fn default() -> Self {
+        Self {
+            runtime_dir: "/run/netns".into(),
+            host: None,
+            resync: Duration::from_secs(30),
+            tunnel: Err(Missing {
+                feature: "encryption tunnel",
+                remedy: "enable encryption in the agent's configuration",
+                reason: "the agent was started with encryption disabled".into(),
+            }),
+            seed: 0x7765_6674,
+            claims_last: Duration::from_secs(60),
+            connection_limit: limits::default_connection_limit(),
+        }
+    }
+}
+
+/// A cloneable handle to the running data plane.
+#[derive(Clone, Debug)]
+pub struct DataPlane {
+    directory: Directory,
+    lookups: mpsc::Sender<Lookup>,
+    lost: broadcast::Sender<PortLost>,
+    last_flows: watch::Sender<Vec<FlowReading>>,
+    status: StatusWriter,
+    ports: HostPorts,
+    admissions: Registry,
+}
+
+impl DataPlane {
+    /// Spawns the reconcilers on `tracker`. They run until `stop` is cancelled, and leave their
+    /// kernel state in place.
+    ///
+    /// The reconcilers apply `desired`, and change nothing while it is `None`. Networks left by an
+    /// earlier agent are deleted if they are not in the first desired state and have no ports.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the host's namespace or its netlink sockets cannot be opened.
+    ///
+    /// # Panics
+    ///
+    /// Panics if called outside a tokio runtime.
+    pub fn start(
+        config: Config,
+        desired: watch::Receiver<Option<Arc<Desired>>>,
+        tracker: &TaskTracker,
+        stop: &CancellationToken,
+    ) -> Result<Self, StartError> {
+        Self::start_with_fast_path(config, true, desired, tracker, stop)
+    }
+
+    /// Like [`start`](Self::start), but also accepts a whole [`DesiredPlane`]. Without `fast_path`,
+    /// all packets pass the nftables rules.
+    #[doc(hidden)]
+    pub fn start_with_fast_path(
+        config: Config,
+        fast_path: bool,
+        desired: watch::Receiver<impl Clone + Into<DesiredPlane> + Send + Sync + 'static>,
+        tracker: &TaskTracker,
+        stop: &CancellationToken,
+    ) -> Result<Self, StartError> {
+        let programs = SharedPrograms::new(fast_path);
+        let host = config.host.map_or_else(Namespace::current, Ok)?;
+        let directory = Directory::new(config.runtime_dir);
+        let status = StatusWriter::default();
+        let (lost, _) = broadcast::channel(LOST_CAPACITY);
+        let last_flows = watch::Sender::new(Vec::new());
+        let (lookups, lookup_queue) = mpsc::channel(QUEUE);
+        let (idle, idle_queue) = mpsc::channel(QUEUE);
+        let (guard, guarded) = watch::channel(Guard::default());
+
+        let claims = Claims::new(config.claims_last);
+        let ports = HostPorts::new(host.clone(), status.clone(), &claims);
+        let kernel = HostKernel::open(
+            host.clone(),
+            directory.clone(),
+            guard,
+            status.clone(),
+            claims.clone(),
+            programs.clone(),
+        )?;
+        let events = Events::open(&host, &kernel.nft.socket)?;
+        let latest = watch::Sender::new(desired.borrow().clone().into());
+        let host_task = HostTask {
+            kernel,
+            desired: latest.subscribe(),
+            status: status.clone(),
+            resync: config.resync,
+            tracker: tracker.clone(),
+            claims,
+        };
+        tracker.spawn(host_task.run(events, stop.child_token()));
+        let probes = ProbeTask {
+            directory: directory.clone(),
+            host: host.clone(),
+            desired: latest.subscribe(),
+            status: status.clone(),
+        };
+        tracker.spawn(probes.run(stop.child_token()));
+        let admissions = Registry::default();
+        let supervisor = Supervisor {
+            context: Context {
+                resources: HostResources {
+                    directory: directory.clone(),
+                    host: host.clone(),
+                    tunnel: config.tunnel,
+                    seed: config.seed,
+                    connection_limit: config.connection_limit,
+                    programs,
+                },
+                resync: config.resync,
+                status: status.clone(),
+                lost: lost.clone(),
+                admissions: admissions.clone(),
+                last_flows: last_flows.clone(),
+                guard: guarded,
+                idle,
+            },
+            desired,
+            latest,
+            tracker: tracker.clone(),
+            stop: stop.child_token(),
+            networks: BTreeMap::new(),
+            scan: Instant::now(),
+        };
+        tracker.spawn(supervisor.run(lookup_queue, idle_queue));
+        Ok(Self { directory, lookups, lost, last_flows, status, ports, admissions })
+    }
+
+    /// Lets `endpoint` connect to the addresses of `admissions`, and returns once the kernel has
+    /// them. Skips special addresses and those of hosts and uplinks.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the applied state lacks one of the policies for the endpoint, or the write fails.
+    #[doc(hidden)]
+    pub async fn admit(
+        &self,
+        network: NetworkId,
+        endpoint: EndpointId,
+        admissions: Vec<Admission>,
+    ) -> Result<(), AdmitError> {
+        let table = self.admissions.get(network).ok_or(AdmitError::NotApplied)?;
+        table.admit(endpoint, admissions).await
+    }
+
+    /// Subscribes to the events after which earlier admissions may be missing, such as the
+    /// replacement of a network's namespace.
+    #[doc(hidden)]
+    pub fn admission_resets(&self) -> watch::Receiver<()> {
+        self.admissions.renewed.subscribe()
+    }
+
+    /// Returns a handle for checking whether host ports are free to publish.
+    pub fn host_ports(&self) -> HostPorts {
+        self.ports.clone()
+    }
+
+    /// Returns this host's traffic counters for each frontend of a network, counted since the
+    /// frontend was installed.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the network does not exist on this host or the kernel cannot be read.
+    pub async fn counters(
+        &self,
+        network: NetworkId,
+    ) -> Result<BTreeMap<Frontend, Counters>, QueryError> {
+        self.query(network, |(kernel, _)| kernel.counters()).await
+    }
+
+    /// Counts the established connections of local clients, by frontend and backend. Dumps the
+    /// network's conntrack table, which takes about 2 µs per entry.
+    ///
+    /// # Errors
+    ///
+    /// See [`counters`](Self::counters).
+    pub async fn connections(
+        &self,
+        network: NetworkId,
+    ) -> Result<BTreeMap<Frontend, BTreeMap<SocketAddr, u64>>, QueryError> {
+        self.query(network, |(kernel, _)| kernel.connections()).await
+    }
+
+    /// Returns the number of packets that each of the network's policies has denied on this host.
+    /// For an audit policy, this is the number that it would have denied.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the kernel cannot be read.
+    pub async fn denied(&self, network: NetworkId) -> Result<BTreeMap<Label, u64>, QueryError> {
+        let denied = self.query(network, |(kernel, desired)| {
+            desired.map_or_else(|| Ok(BTreeMap::new()), |network| kernel.denied(&network.policy))
+        });
+        empty_if_absent(denied.await)
+    }
+
+    /// Returns the flows that this host has recorded on a network. Dumps up to eight kernel sets of
+    /// [`Flows::CAPACITY`] elements.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the kernel cannot be read.
+    pub async fn flows(&self, network: NetworkId) -> Result<Flows, QueryError> {
+        empty_if_absent(self.read_flows(network, false).await.map(|reading| reading.recorded))
+    }
+
+    /// Like [`flows`](Self::flows). With `lists_open`, also dumps the network's conntrack table and
+    /// UDP flows. Fails if the network does not exist on this host.
+    #[doc(hidden)]
+    pub async fn read_flows(
+        &self,
+        network: NetworkId,
+        lists_open: bool,
+    ) -> Result<FlowReading, QueryError> {
+        self.query(network, move |(kernel, _)| kernel.flows(lists_open)).await
+    }
+
+    /// Takes the last readings of the networks that have been removed from this host.
+    #[doc(hidden)]
+    pub fn take_last_flows(&self) -> Vec<FlowReading> {
+        let mut taken = Vec::new();
+        self.last_flows.send_if_modified(|queue| {
+            taken = std::mem::take(queue);
+            false
+        });
+        taken
+    }
+
+    /// Returns a channel that wakes when [`take_last_flows`](Self::take_last_flows) has a reading.
+    #[doc(hidden)]
+    pub fn last_flows(&self) -> watch::Receiver<Vec<FlowReading>> {
+        self.last_flows.subscribe()
+    }
+
+    /// Returns the traffic counters of each local endpoint on a network. Macvlan networks have
+    /// none.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the kernel cannot be read.
+    pub async fn traffic(
+        &self,
+        network: NetworkId,
+    ) -> Result<BTreeMap<EndpointId, PortTraffic>, QueryError> {
+        empty_if_absent(self.query(network, |(kernel, _)| kernel.traffic()).await)
+    }
+
+    /// Attaches a sandbox to a network, creating the network's links if needed. Idempotent, and
+    /// rolled back on failure.
+    ///
+    /// The network must already be in the desired state, but the port need not be.
+    ///
+    /// # Errors
+    ///
+    /// See [`AttachError`].
+    pub async fn attach(&self, spec: AttachSpec) -> Result<Attached, AttachError> {
+        let response = self.send(spec.network, |reply| Command::Attach(spec, reply));
+        response.await.unwrap_or(Err(AttachError::Stopped))
+    }
+
+    /// Deletes an endpoint's port. Succeeds if the port or its network does not exist.
+    ///
+    /// # Errors
+    ///
+    /// See [`DetachError`].
+    pub async fn detach(
+        &self,
+        network: NetworkId,
+        endpoint: EndpointId,
+    ) -> Result<(), DetachError> {
+        let response = self.send(network, |reply| Command::Detach(endpoint, reply));
+        response.await.unwrap_or(Err(DetachError::Stopped))
+    }
+
+    /// Deletes a network that is no longer desired, even if it still has ports.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the network is still desired. See [`DetachError`] for other errors.
+    pub async fn purge(&self, network: NetworkId) -> Result<(), DetachError> {
+        self.send(network, Command::Purge).await.unwrap_or(Err(DetachError::Stopped))
+    }
+
+    /// Returns the ports that exist in the kernel, including undesired ports and those created by
+    /// an earlier agent.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the runtime directory or a namespace in it cannot be read.
+    pub async fn present_ports(
+        &self,
+    ) -> Result<BTreeMap<NetworkId, BTreeSet<EndpointId>>, KernelError> {
+        let directory = self.directory.clone();
+        tokio::task::spawn_blocking(move || {
+            let mut found = BTreeMap::new();
+            for (id, mut inside) in network::present_networks(&directory)? {
+                found.insert(id, network::present_endpoints(&mut inside)?);
+            }
+            Ok(found)
+        })
+        .await
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
+    }
+
+    /// Returns the ports that exist in the kernel, with their addresses and sandboxes. Opens every
+    /// visible network namespace on the host.
+    ///
+    /// # Errors
+    ///
+    /// See [`present_ports`](Self::present_ports).
+    pub async fn found_ports(&self) -> Result<Vec<FoundPort>, KernelError> {
+        let directory = self.directory.clone();
+        tokio::task::spawn_blocking(move || {
+            let networks = network::present_networks(&directory)?;
+            let visible: Vec<_> = if networks.is_empty() { vec![] } else { visible().collect() };
+            let mut found = Vec::new();
+            for (id, mut inside) in networks {
+                found.extend(network::found_ports(id, &mut inside, &visible)?);
+            }
+            Ok(found)
+        })
+        .await
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic.into_panic()))
+    }
+
+    /// Subscribes to ports that disappear without a detach. A receiver that lags should compare its
+    /// records with [`present_ports`](Self::present_ports).
+    pub fn lost(&self) -> broadcast::Receiver<PortLost> {
+        self.lost.subscribe()
+    }
+
+    /// Returns the latest status of all parts of the data plane.
+    #[doc(hidden)]
+    pub fn observed(&self) -> PlaneStatus {
+        self.status.latest()
+    }
+
+    /// Subscribes to the reconcilers' status: applied state, counters and errors.
+    pub fn status(&self) -> watch::Receiver<Arc<Status>> {
+        self.status.reconcilers.subscribe()
+    }
+
+    /// Subscribes to the VXLAN path probe results for hosts that share an unencrypted network with
+    /// this host.
+    pub fn paths(&self) -> watch::Receiver<Arc<VxlanPaths>> {
+        self.status.paths.subscribe()
+    }
+
+    /// Returns whether the VXLAN path to `node` carries connections. A path counts as working until
+    /// probes show that it loses all packets or all TCP.
+    #[doc(hidden)]
+    pub fn carries_connections(&self, node: NodeId) -> bool {
+        !self.observed().path_faults.contains_key(&node)
+    }
+
+    /// Opens a network's namespace, for example to create sockets in it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the network has no namespace on this host yet.
+    pub fn namespace(&self, network: NetworkId) -> Result<Namespace, NamespaceError> {
+        self.directory.open(&namespace_name(network))
+    }
+
+    /// Runs `f` in a network's namespace. Sockets that `f` creates stay in that namespace.
+    ///
+    /// An open socket keeps the namespace alive after the network is removed.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error of `f`, or fails if the network has no namespace on this host yet.
+    pub async fn socket_in<T, E>(
+        &self,
+        network: NetworkId,
+        f: impl FnOnce() -> Result<T, E> + Send + 'static,
+    ) -> Result<T, E>
+    where
+        T: Send + 'static,
+        E: From<NamespaceError> + Send + 'static,
+    {
+        self.namespace(network)?.run_async(f).await
+    }
+
+    async fn query<T: Send + 'static>(
+        &self,
+        network: NetworkId,
+        read: impl FnOnce(Queried<'_>) -> Result<T, KernelError> + Send + 'static,
+    ) -> Result<T, QueryError> {
+        let query = |reply: Reply<T, QueryError>| {
+            Command::Query(Box::new(|queried| {
+                // The caller may have dropped its receiver.
+                let _ = reply.send(queried.and_then(|queried| Ok(read(queried)?)));
+            }))
+        };
+        self.send(network, query).await.unwrap_or(Err(QueryError::Stopped))
+    }
+
+    /// Sends a command to a network's task and returns the response, or `None` after a stop.
+    async fn send<T>(
+        &self,
+        network: NetworkId,
+        command: impl FnOnce(oneshot::Sender<T>) -> Command,
+    ) -> Option<T> {
+        let (reply, task) = oneshot::channel();
+        self.lookups.send(Lookup { network, reply }).await.ok()?;
+        let (reply, response) = oneshot::channel();
+        match task.await.ok()? {
+            Some(commands) => commands.send(command(reply)).await.ok()?,
+            None => refuse(command(reply), network),
+        }
+        response.await.ok()
+    }
+}
+
+fn empty_if_absent<T: Default>(response: Result<T, QueryError>) -> Result<T, QueryError> {
+    match response {
+        Err(QueryError::NotServed { .. }) => Ok(T::default()),
+        response => response,
+    }
+}
+
+/// An error starting the data plane.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error("failed to open the host's network namespace")]
+    Namespace(#[from] NamespaceError),
+    #[error("failed to open netlink sockets in the host's network namespace")]
+    Kernel(#[from] KernelError),
+}
+
+const LOST_CAPACITY: usize = 1024;

@@ -1,10 +1,6 @@
 //! Reads and changes the elements of the [admission maps](crate::rules::admitted).
 
-use std::{
-    collections::BTreeMap,
-    net::IpAddr,
-    time::{Duration, Instant},
-};
+use std::{collections::BTreeMap, net::IpAddr, time::Instant};
 
 use weft_model::{PolicyPort, differences};
 
@@ -12,14 +8,7 @@ use super::ledger::{Change, Elements};
 use crate::{
     rules::admitted::{MAPS, USE_TIMEOUT, USED},
     sys::{
-        nft::{
-            Field, Nft, Value, address_of, attribute, bytes, change_elements, contents, elements,
-            elements_of, long, nested, protocol_of,
-            uapi::{
-                NFT_MSG_DELSETELEM, NFT_MSG_NEWSETELEM, NFTA_DATA_VALUE, NFTA_SET_ELEM_EXPIRATION,
-                NFTA_SET_ELEM_KEY,
-            },
-        },
+        nft::{self, Dumped, Edit, Field, Nft, Value, address_of, bytes, protocol_of},
         reconcile::KernelError,
     },
 };
@@ -28,8 +17,8 @@ pub(super) fn read(nft: &mut Nft) -> Result<Elements, KernelError> {
     let mut all = Elements::new();
     for (maps, width) in MAPS.into_iter().zip([4, 16]) {
         for map in maps {
-            all.extend(contents(nft, map)?.iter().filter_map(|(key, mark)| {
-                Some((decode(key, width)?, u32::from_ne_bytes(*mark.first_chunk()?)))
+            all.extend(nft.contents(map)?.iter().filter_map(|(key, mark)| {
+                Some((decode(key, width)?, u32::from_ne_bytes(*mark.data().first_chunk()?)))
             }));
         }
     }
@@ -38,37 +27,25 @@ pub(super) fn read(nft: &mut Nft) -> Result<Elements, KernelError> {
 
 /// Applies `change` in one transaction.
 pub(super) fn apply(nft: &mut Nft, Change { before, after }: &Change) -> Result<(), KernelError> {
-    let mut items: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    let mut change = nft::Change::default();
     for (&(sender, address, port), old, new) in differences(before, after) {
-        let map = MAPS[usize::from(address.is_ipv6())][usize::from(port.is_none())];
-        let key = encode(sender, address, port);
-        if old.is_some() {
-            items.entry((0, NFT_MSG_DELSETELEM, map)).or_default().push((key.clone(), Value::None));
-        }
-        if let Some(mark) = new {
-            let mark = Value::Data(bytes(&[Field::Mark(*mark)]));
-            items.entry((1, NFT_MSG_NEWSETELEM, map)).or_default().push((key, mark));
-        }
+        let (table, map) = MAPS[usize::from(address.is_ipv6())][usize::from(port.is_none())];
+        let new = new.map(|mark| Value::Data(bytes(&[Field::Mark(*mark)])));
+        let edit = Edit { key: encode(sender, address, port), gone: old.is_some(), new };
+        change.edits.entry((table, map.to_owned())).or_default().push(edit);
     }
-    let requests = items
-        .iter()
-        .flat_map(|((_, kind, (table, name)), items)| change_elements(*kind, *table, name, items));
-    Ok(nft.commit(&requests.collect::<Vec<_>>())?)
+    Ok(nft.apply(&change)?)
 }
 
 /// Returns the time of the sender's last connection to each address that it has used recently.
 pub(super) fn uses(nft: &mut Nft, sender: u32) -> Result<BTreeMap<IpAddr, Instant>, KernelError> {
     let (now, mut all) = (Instant::now(), BTreeMap::new());
-    let gather = |found: &mut Vec<_>, body: &[u8]| {
-        found.extend(elements(body).filter_map(|element| {
-            let key = nested(element, &[NFTA_SET_ELEM_KEY, NFTA_DATA_VALUE])?;
-            let address = address_of(key.strip_prefix(&sender.to_ne_bytes())?)?;
-            let left = Duration::from_millis(long(attribute(element, NFTA_SET_ELEM_EXPIRATION)?)?);
-            Some((address, now.checked_sub(USE_TIMEOUT.saturating_sub(left))?))
-        }));
+    let used = |element: Dumped<'_>| {
+        let address = address_of(element.key.strip_prefix(&sender.to_ne_bytes())?)?;
+        Some((address, now.checked_sub(USE_TIMEOUT.saturating_sub(element.expires_in()?))?))
     };
-    for (table, name) in USED {
-        all.extend(nft.socket.gather(&elements_of(table, name), gather)?);
+    for set in USED {
+        all.extend(nft.gather(set, |found: &mut Vec<_>, element| found.extend(used(element)))?);
     }
     Ok(all)
 }

@@ -158,10 +158,8 @@ pub fn default_connection_limit() -> NonZeroU32 {
 /// Fails if the nftables sets cannot be read.
 pub fn limited_sources(network: &Namespace) -> Result<Vec<IpAddr>, KernelError> {
     let mut nft = Nft::open(network)?;
-    let [v4, v6] = LIMITED.map(|set| nft::keys(&mut nft, set));
-    let v4 = v4?.into_iter().filter_map(|key| <[u8; 4]>::try_from(key).ok().map(IpAddr::from));
-    let v6 = v6?.into_iter().filter_map(|key| <[u8; 16]>::try_from(key).ok().map(IpAddr::from));
-    Ok(v4.chain(v6).collect())
+    let keys = [nft.keys(LIMITED[0])?, nft.keys(LIMITED[1])?].concat();
+    Ok(keys.iter().filter_map(|key| nft::address_of(key)).collect())
 }
 
 /// Returns the ports of the bridge in a network's namespace, or `None` if it has no bridge.

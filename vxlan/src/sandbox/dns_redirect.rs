@@ -28,7 +28,7 @@ use crate::{
     sys::{
         namespace::Namespace,
         netlink::{Message, NetlinkError, Socket},
-        nft::{self, Netfilter, Request, Table, Writer, uapi::*},
+        nft::{self, Netfilter, Request, Table, uapi::*},
         reconcile::KernelError,
     },
 };
@@ -195,7 +195,7 @@ fn replace(
 
 /// Returns those of `tables` that exist.
 fn existing(socket: &mut Socket, tables: &[Table]) -> Result<Vec<Table>, NetlinkError> {
-    let all = nft::request(NFT_MSG_GETTABLE, None, Writer::default());
+    let all = nft::request(NFT_MSG_GETTABLE, NFPROTO_UNSPEC);
     socket.dump(&all, |found: &mut Vec<Table>, message: Message<'_>| {
         let (family, name) = (message.payload().first(), nft::changed_table(&message));
         let is_named = |table: &&Table| Some(table.name) == name.as_deref();

@@ -10,116 +10,73 @@ use weft_desired::{Frontend, Pool};
 use weft_model::{Family, Source, Spread};
 
 use super::{
+    INET,
     ranges::Role,
     set::{Element, Kind, octets},
-    slots::{Target, affinity_timeout, family_backends, target, targets},
+    slots::{Target, affinity_timeout, family_backends, tail, target, targets},
 };
-use crate::sys::nft::{Expressions, Register, Writer};
+use crate::sys::nft::{self, EncodedSet, Expressions, Register, Value, Writer, uapi::*};
 
-/// The nftables objects of one frontend, except for its slot table.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub(crate) struct FrontendObjects {
-    /// The session affinity objects, if the frontend has affinity.
-    pub(crate) affinity: Option<Affinity>,
-    /// Set elements, which may be shared with other frontends.
-    pub(crate) elements: BTreeSet<Element>,
+/// An nftables object that a frontend needs, other than a slot. Frontends may share it.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) enum Object {
+    /// A set element, or a verdict map's entry that points to a frontend's chain.
+    Element(Element, Value),
+    /// A chain that implements session affinity, with the encoded expressions of each rule.
+    Chain(String, Vec<Writer>),
+    /// A per-frontend set or map, as opposed to those that the base ruleset declares.
+    Set(String, Box<EncodedSet>),
 }
 
-/// The chains and sets that implement session affinity for one frontend.
+/// Computes the objects of `frontend`, ignoring backends of another address family.
 ///
-/// Each object's name contains a digest of its content, so equal names mean equal content. A change
-/// creates new objects, and the old objects are deleted once they are unreferenced.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) struct Affinity {
-    /// The verdict map key that points to the last element of `chains`. A port of a range has no
-    /// chains, and points to the selection of all-ports frontends.
-    pub(crate) entry: Element,
-    pub(crate) chains: Vec<Chain>,
-    pub(crate) collections: Vec<FrontendSet>,
-}
-
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) struct Chain {
-    pub(crate) name: String,
-    /// The encoded expressions of each rule.
-    pub(crate) rules: Vec<Writer>,
-}
-
-/// A per-frontend set or map, as opposed to those that the base ruleset declares.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) struct FrontendSet {
-    pub(crate) name: String,
-    pub(crate) shape: Shape,
-}
-
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) enum Shape {
-    /// A constant verdict map from slot number to backend chain.
-    Chains { slots: Vec<String> },
-    /// A dynamic set of client addresses. The kernel adds clients and expires them after `timeout`.
-    Clients { family: Family, timeout: Duration },
-}
-
-impl Affinity {
-    /// Returns the name of the frontend's entry chain.
-    pub(crate) fn entry_chain(&self) -> &str {
-        match (self.chains.last(), self.entry.set.family) {
-            (Some(chain), _) => &chain.name,
-            (None, Family::V4) => "addresses4",
-            (None, Family::V6) => "addresses6",
+/// `gateway` is whether the network has a gateway in the frontend's family, which SNAT
+/// requires.
+pub(crate) fn objects(
+    frontend: Frontend,
+    pool: &Pool,
+    role: Role,
+    seed: u32,
+    gateway: bool,
+) -> BTreeSet<Object> {
+    let mut elements = Vec::new();
+    if role != Role::Range {
+        elements.extend(counters(frontend));
+    }
+    let of_port = |kind, port| Element::new(kind, frontend.ip, frontend.protocol, port);
+    if let Some(port) = frontend.port.filter(|_| gateway && pool.source == Source::Snat) {
+        elements.push(of_port(Kind::SnatFrontends, port));
+    }
+    let plain =
+        |elements: Vec<Element>| elements.into_iter().map(|it| Object::Element(it, Value::None));
+    // A port of a range has no chains, and points to the selection of all-ports frontends.
+    if let Some(port) = frontend.port.filter(|_| role == Role::Port) {
+        let chain = if frontend.ip.is_ipv4() { "addresses4" } else { "addresses6" };
+        let entry = Object::Element(of_port(Kind::PortAffinity, port), Value::Chain(chain.into()));
+        return plain(elements).chain([entry]).collect();
+    }
+    // Includes backends with weight zero, which may still have open connections.
+    for (_, backend) in family_backends(frontend, pool) {
+        let Target { ip, port } = target(frontend, backend);
+        let element = |kind| Element::new(kind, ip, frontend.protocol, port.unwrap_or_default());
+        elements.push(element(match port {
+            Some(_) => Kind::Replies,
+            None => Kind::AddressReplies,
+        }));
+        elements.push(element(Kind::Fragments));
+        if gateway {
+            elements.push(element(Kind::Hairpins));
+        }
+        if gateway && backend.local && pool.source == Source::Snat {
+            elements.push(element(Kind::LocalSnatBackends));
         }
     }
-}
-
-impl FrontendObjects {
-    /// Computes the objects of `frontend`, ignoring backends of another address family.
-    ///
-    /// `gateway` is whether the network has a gateway in the frontend's family, which SNAT
-    /// requires.
-    pub(crate) fn of(
-        frontend: Frontend,
-        pool: &Pool,
-        role: Role,
-        seed: u32,
-        gateway: bool,
-    ) -> Self {
-        let mut elements = BTreeSet::new();
-        if role != Role::Range {
-            elements.extend(counters(frontend));
-        }
-        let of_port = |kind, port| Element::new(kind, frontend.ip, frontend.protocol, port);
-        if let Some(port) = frontend.port.filter(|_| gateway && pool.source == Source::Snat) {
-            elements.insert(of_port(Kind::SnatFrontends, port));
-        }
-        if let Some(port) = frontend.port.filter(|_| role == Role::Port) {
-            let entry = of_port(Kind::PortAffinity, port);
-            let link = Affinity { entry, chains: Vec::new(), collections: Vec::new() };
-            return Self { affinity: Some(link), elements };
-        }
-        // Includes backends with weight zero, which may still have open connections.
-        for (_, backend) in family_backends(frontend, pool) {
-            let Target { ip, port } = target(frontend, backend);
-            let element =
-                |kind| Element::new(kind, ip, frontend.protocol, port.unwrap_or_default());
-            elements.insert(element(match port {
-                Some(_) => Kind::Replies,
-                None => Kind::AddressReplies,
-            }));
-            elements.insert(element(Kind::Fragments));
-            if gateway {
-                elements.insert(element(Kind::Hairpins));
-            }
-            if gateway && backend.local && pool.source == Source::Snat {
-                elements.insert(element(Kind::LocalSnatBackends));
-            }
-        }
-        let affinity = affinity_timeout(pool).and_then(|timeout| {
-            let slots = targets(frontend, pool, seed);
-            let choice = Choice { frontend, pool, slots, seed };
-            (!choice.slots.is_empty()).then(|| choice.build_affinity(timeout))
-        });
-        Self { affinity, elements }
-    }
+    let affinity = affinity_timeout(pool).and_then(|timeout| {
+        let slots = targets(frontend, pool, seed);
+        let choice = Choice { frontend, pool, slots, seed };
+        (!choice.slots.is_empty()).then(|| choice.build_affinity(timeout))
+    });
+    plain(elements).chain(affinity.into_iter().flatten()).collect()
 }
 
 /// Returns a frontend's connection, request and reply counters. The connection counter is also the
@@ -147,10 +104,10 @@ impl Choice<'_> {
     ///
     /// A single client-to-backend map would need only one lookup, but nft 1.0 cannot list such
     /// rules.
-    fn build_affinity(&self, timeout: Duration) -> Affinity {
+    fn build_affinity(&self, timeout: Duration) -> Vec<Object> {
         let (family, client) = (self.family(), Register::ONE);
-        let mut chains: BTreeMap<Target, Chain> = BTreeMap::new();
-        let (mut collections, mut rules) = (Vec::new(), Vec::new());
+        let mut chains: BTreeMap<Target, String> = BTreeMap::new();
+        let (mut objects, mut rules) = (Vec::new(), Vec::new());
         for &target in &self.slots {
             if chains.contains_key(&target) {
                 continue;
@@ -166,43 +123,42 @@ impl Choice<'_> {
             let mut passing = self.new_rule();
             self.put(&mut passing, target);
             self.send(&mut passing);
-            let chain = self.chain("at", vec![noting, passing]);
+            let chain = self.chain("at", vec![noting, passing], &mut objects);
 
             let mut known = self.new_rule();
-            known.source_address(family, client).contained(&clients, client).goto(&chain.name);
+            known.source_address(family, client).contained(&clients, client).goto(&chain);
             rules.push(known);
-            let shape = Shape::Clients { family, timeout };
-            collections.push(FrontendSet { name: clients, shape });
+            objects.push(client_set(clients, family, timeout));
             chains.insert(target, chain);
         }
         let mut new = self.new_rule();
         match &*self.slots {
-            [only] => drop(new.goto(&chains[only].name)),
+            [only] => drop(new.goto(&chains[only])),
             slots => {
-                let slots: Vec<_> = slots.iter().map(|slot| chains[slot].name.clone()).collect();
+                let slots: Vec<_> = slots.iter().map(|slot| chains[slot].clone()).collect();
                 let name = format!("slots-{}", digest(slots.iter().map(|name| name.as_bytes())));
                 self.draw(&mut new).dispatched(&name, Register::ONE);
-                collections.push(FrontendSet { name, shape: Shape::Chains { slots } });
+                objects.push(slot_map(name, slots));
             }
         }
         rules.push(new);
-        let main = self.chain("to", rules);
+        let main = self.chain("to", rules, &mut objects);
         let Frontend { ip, protocol, port } = self.frontend;
         let kind = if port.is_some() { Kind::PortAffinity } else { Kind::AddressAffinity };
-        Affinity {
-            entry: Element::new(kind, ip, protocol, port.unwrap_or_default()),
-            chains: chains.into_values().chain([main]).collect(),
-            collections,
-        }
+        let entry = Element::new(kind, ip, protocol, port.unwrap_or_default());
+        objects.push(Object::Element(entry, Value::Chain(main)));
+        objects
     }
 
-    /// Builds a chain whose name contains a digest of its rules.
-    fn chain(&self, prefix: &str, rules: Vec<Expressions>) -> Chain {
+    /// Adds a chain to `objects` and returns its name, which contains a digest of its rules.
+    fn chain(&self, prefix: &str, rules: Vec<Expressions>, objects: &mut Vec<Object>) -> String {
         let rules: Vec<Writer> = rules.into_iter().map(|rule| rule.0).collect();
         let of = format!("{FORMAT} {}", self.frontend);
         let content = rules.iter().map(|rule| rule.0.as_slice());
         let content = digest(std::iter::once(of.as_bytes()).chain(content));
-        Chain { name: format!("{prefix}-{}-{content}", self.pool.service), rules }
+        let name = format!("{prefix}-{}-{content}", self.pool.service);
+        objects.push(Object::Chain(name.clone(), rules));
+        name
     }
 
     fn new_rule(&self) -> Expressions {
@@ -247,6 +203,31 @@ impl Choice<'_> {
     }
 }
 
+/// Builds a dynamic set of client addresses. The kernel adds clients and expires them after
+/// `timeout`.
+fn client_set(name: String, family: Family, timeout: Duration) -> Object {
+    let key = (address_type(family), address_length(family));
+    let set = nft::new_set(INET, &name, NFT_SET_TIMEOUT | NFT_SET_EVAL, key);
+    let declaration = set.with_timeout(timeout).with_size(MAX_CLIENTS);
+    Object::Set(name, Box::new(EncodedSet { declaration, constants: Vec::new() }))
+}
+
+/// Builds a constant verdict map from slot number to backend chain.
+fn slot_map(name: String, chains: Vec<String>) -> Object {
+    let map = nft::new_set(INET, &name, NFT_SET_MAP | NFT_SET_CONSTANT, (nft::TYPE_INTEGER, 4));
+    let declaration =
+        map.number(NFTA_SET_DATA_TYPE, NFT_DATA_VERDICT).with_size(chains.len() as u32);
+    let slots = (0..).zip(chains).map(|(slot, chain)| (tail(slot).to_vec(), Value::Chain(chain)));
+    Object::Set(name, Box::new(EncodedSet { declaration, constants: slots.collect() }))
+}
+
+pub(crate) fn address_type(family: Family) -> u32 {
+    match family {
+        Family::V4 => nft::TYPE_IPV4,
+        Family::V6 => nft::TYPE_IPV6,
+    }
+}
+
 /// Returns the length of an IP address in bytes.
 pub(crate) fn address_length(family: Family) -> u32 {
     match family {
@@ -267,3 +248,5 @@ fn digest<'a>(parts: impl Iterator<Item = &'a [u8]>) -> String {
 
 /// Version of the chain layout. It is hashed into chain names to tell releases apart.
 const FORMAT: u32 = 2;
+
+const MAX_CLIENTS: u32 = 65_536;

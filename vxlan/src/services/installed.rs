@@ -7,31 +7,28 @@ use std::{
 };
 
 use weft_desired::{Frontend, NetworkBalance, Pool};
-use weft_model::{Family, MacAddr};
 
 use super::{
     INET,
-    frontend::{Chain, FrontendObjects, FrontendSet},
-    kernel::{Actual, Change, rule_label},
+    frontend::{Object, objects},
+    kernel::{Actual, Change},
     ranges::{Role, with_roles},
-    set::{Element, Kind, Set},
+    set::{Element, Set},
     slots::{SlotDiff, Slots, slots},
 };
-use crate::sys::nft::{Ruleset, Table};
+use crate::sys::nft::{self, Objects, Ruleset, Value};
 
 /// A desired frontend, with its pool and its role in a range.
 type Wanted<'a> = (Frontend, &'a Arc<Pool>, Role);
 
 /// The objects of each frontend, with reference counts for shared objects.
 ///
-/// Slot tables are recomputed on demand, because with 10,000 services they would dominate memory
-/// use.
+/// A frontend's objects and slot table are recomputed on demand, because with 10,000 services they
+/// would dominate memory use.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Installed {
     frontends: BTreeMap<Frontend, Tracked>,
-    elements: BTreeMap<Element, u32>,
-    collections: BTreeMap<String, u32>,
-    chains: BTreeMap<String, u32>,
+    counts: BTreeMap<Object, u32>,
     /// Elements that no frontend references, kept because existing connections may need them.
     pub(crate) lingering: BTreeSet<Element>,
     gateways: BTreeSet<IpAddr>,
@@ -42,7 +39,8 @@ pub(crate) struct Installed {
 struct Tracked {
     pool: Arc<Pool>,
     role: Role,
-    parts: FrontendObjects,
+    /// Whether the network has a gateway in the frontend's address family.
+    gateway: bool,
 }
 
 impl Tracked {
@@ -70,7 +68,11 @@ impl Installed {
 
     /// Iterates over the set elements that the kernel should have.
     pub(crate) fn elements(&self) -> impl Iterator<Item = &Element> {
-        self.elements.keys().chain(&self.lingering)
+        let counted = self.counts.keys().filter_map(|object| match object {
+            Object::Element(element, _) => Some(element),
+            Object::Chain(..) | Object::Set(..) => None,
+        });
+        counted.chain(&self.lingering)
     }
 
     /// Updates the tracked state to `desired` and returns the kernel changes that this requires.
@@ -78,48 +80,28 @@ impl Installed {
         // SNAT elements depend on the gateways, so a gateway change rebuilds every frontend.
         let rebuild_all = self.gateways != desired.gateways;
         self.gateways.clone_from(&desired.gateways);
-        let mut counts = Counts::default();
-        let mut change = Change::default();
         let (gone, changed) = self.differing(desired, rebuild_all);
-        for frontend in gone {
-            if let Some(tracked) = self.frontends.remove(&frontend) {
-                counts.sub(&tracked.parts);
-                let before = tracked.slots(frontend, self.seed);
-                change.gone_elements.extend(tracked.parts.affinity.map(|affinity| affinity.entry));
-                change.slot_diffs.push(SlotDiff::new(frontend, &before, &Slots::new()));
-                change.gone_frontends.push(frontend);
-            }
+        let changed = changed.into_iter().map(|(frontend, pool, role)| {
+            let gateway = desired.gateways.iter().any(|ip| ip.is_ipv4() == frontend.ip.is_ipv4());
+            (frontend, Some(Tracked { pool: Arc::clone(pool), role, gateway }))
+        });
+        let (mut deltas, mut slot_diffs) = (BTreeMap::new(), Vec::new());
+        for (frontend, after) in gone.iter().map(|frontend| (*frontend, None)).chain(changed) {
+            let before = self.frontends.remove(&frontend);
+            let [old, new] = [(&before, -1), (&after, 1)].map(|(tracked, delta)| {
+                let Some(tracked @ Tracked { pool, role, gateway }) = tracked else {
+                    return Slots::new();
+                };
+                for object in objects(frontend, pool, *role, self.seed, *gateway) {
+                    *deltas.entry(object).or_default() += delta;
+                }
+                tracked.slots(frontend, self.seed)
+            });
+            slot_diffs
+                .extend(Some(SlotDiff::new(frontend, &old, &new)).filter(|it| !it.is_empty()));
+            self.frontends.extend(after.map(|after| (frontend, after)));
         }
-        for (frontend, pool, role) in changed {
-            let gateway =
-                desired.gateways.iter().any(|ip| Family::of(*ip) == Family::of(frontend.ip));
-            let parts = FrontendObjects::of(frontend, pool, role, self.seed, gateway);
-            counts.add(&parts);
-            let tracked = Tracked { pool: Arc::clone(pool), role, parts: parts.clone() };
-            let after = tracked.slots(frontend, self.seed);
-            let current = self.frontends.insert(frontend, tracked);
-            let before = current.as_ref().map(|tracked| tracked.slots(frontend, self.seed));
-            let slot_diff = SlotDiff::new(frontend, &before.unwrap_or_default(), &after);
-            change.slot_diffs.push(slot_diff);
-            let before = current.map(|tracked| tracked.parts);
-            if let Some(before) = &before {
-                counts.sub(before);
-            }
-            let entry_chain = |parts: &FrontendObjects| {
-                let affinity = parts.affinity.as_ref();
-                affinity.map(|affinity| (affinity.entry.clone(), affinity.entry_chain().to_owned()))
-            };
-            let (before, after) = (before.as_ref().and_then(entry_chain), entry_chain(&parts));
-            if before != after {
-                change.gone_elements.extend(before.map(|(entry, _)| entry));
-                change
-                    .new_elements
-                    .extend(after.map(|(entry, entry_chain)| (entry, Some(entry_chain))));
-            }
-        }
-        change.slot_diffs.retain(|slot_diff| !slot_diff.is_empty());
-        self.apply_counts(counts, &mut change);
-        change
+        Change { objects: self.apply_counts(deltas), slot_diffs, gone_frontends: gone }
     }
 
     /// Returns the removed frontends and the new or changed frontends. With `rebuild_all`, every frontend
@@ -148,36 +130,22 @@ impl Installed {
         (gone, changed)
     }
 
-    /// Applies reference count deltas, and records objects to create or delete in `change`.
-    fn apply_counts(&mut self, counts: Counts, change: &mut Change) {
-        let Counts { elements, chains, rules, collections, shapes } = counts;
-        for (element, delta) in elements {
-            match recount(&mut self.elements, &element, delta) {
+    /// Applies reference count deltas, and returns the objects to create or delete.
+    fn apply_counts(&mut self, deltas: BTreeMap<Object, i32>) -> nft::Change {
+        let (mut gone, mut new) = (Vec::new(), Vec::new());
+        for (object, delta) in deltas {
+            match (recount(&mut self.counts, &object, delta), object) {
                 // A lingering element is still in the kernel and must not be added again.
-                (0, 1..) if !self.lingering.remove(&element) => {
-                    change.new_elements.push((element, None));
-                }
-                (1.., 0) if element.set.lingers() => {
+                ((0, 1..), Object::Element(element, _)) if self.lingering.remove(&element) => {}
+                ((0, 1..), object) => new.push(object),
+                ((1.., 0), Object::Element(element, _)) if element.set.lingers() => {
                     self.lingering.insert(element);
                 }
-                (1.., 0) => change.gone_elements.push(element),
+                ((1.., 0), object) => gone.push(object),
                 _ => {}
             }
         }
-        for (name, delta) in chains {
-            match recount(&mut self.chains, &name, delta) {
-                (0, 1..) => change.new_chains.extend(rules.get(&name).cloned()),
-                (1.., 0) => change.gone_chains.push((INET, name)),
-                _ => {}
-            }
-        }
-        for (name, delta) in collections {
-            match recount(&mut self.collections, &name, delta) {
-                (0, 1..) => change.new_collections.extend(shapes.get(&name).cloned()),
-                (1.., 0) => change.gone_collections.push((INET, name)),
-                _ => {}
-            }
-        }
+        nft::Change::between(encode(gone), encode(new))
     }
 
     /// Returns the changes that bring `actual` to the tracked state, or `None` if the base ruleset
@@ -185,63 +153,20 @@ impl Installed {
     ///
     /// Unreferenced elements that existing connections may need are kept as lingering.
     pub(crate) fn compare(&mut self, actual: &Actual, base: &Ruleset) -> Option<Change> {
-        if !has_base(actual, base) {
-            return None;
+        let mut wanted = encode(self.counts.keys().cloned());
+        for set in actual.rules.elements.keys() {
+            wanted.elements.entry(set.clone()).or_default();
         }
-        let mut change = Change::default();
-        let mut chains = BTreeMap::new();
-        let mut entries = BTreeMap::new();
-        let mut shapes = BTreeMap::new();
-        for affinity in self.frontends.values().filter_map(|it| it.parts.affinity.as_ref()) {
-            entries.insert(&affinity.entry, affinity.entry_chain());
-            chains.extend(affinity.chains.iter().map(|chain| (chain.name.as_str(), chain)));
-            shapes.extend(affinity.collections.iter().map(|c| (c.name.as_str(), c)));
-        }
-        let fixed = base.labels();
-        for (chain, labels) in actual.chains.iter().filter(|(key, _)| !fixed.contains_key(key)) {
-            let (table, name) = chain;
-            let Some(wanted) = chains.get(name.as_str()).filter(|_| *table == INET) else {
-                change.gone_chains.push(chain.clone());
-                continue;
-            };
-            let rules = (0..wanted.rules.len()).map(|index| Some(rule_label(name, index)));
-            if !rules.eq(labels.iter().cloned()) {
-                change.repaired_chains.push((*wanted).clone());
-            }
-        }
-        let present = |name: &str| actual.chains.contains_key(&(INET, name.to_owned()));
-        let missing = chains.iter().filter(|(name, _)| !present(name));
-        change.new_chains.extend(missing.map(|(_, chain)| (*chain).clone()));
-
-        let key = |name: &str| (INET, name.to_owned());
-        let missing = shapes.iter().filter(|(name, _)| !actual.collections.contains(&key(name)));
-        change.new_collections.extend(missing.map(|(_, collection)| (*collection).clone()));
-        let foreign = |(table, name): &&(Table, String)| {
-            *table != INET || !shapes.contains_key(name.as_str())
-        };
-        change.gone_collections.extend(actual.collections.iter().filter(foreign).cloned());
-
-        self.lingering.clear();
-        for (element, entry_chain) in &actual.elements {
-            match (entries.get(element), self.elements.contains_key(element)) {
-                (Some(wanted), _) if entry_chain.as_deref() == Some(*wanted) => {}
-                (None, true) => {}
-                (None, false) if element.set.lingers() => {
-                    self.lingering.insert(element.clone());
-                }
-                // The kernel adds client MACs itself, and they expire by timeout.
-                (None, false) if element.set.kind == Kind::Clients => {}
-                _ => change.gone_elements.push(element.clone()),
-            }
-        }
-        for (element, wanted) in entries {
-            let found = actual.elements.get(element);
-            if found.and_then(Option::as_deref) != Some(wanted) {
-                change.new_elements.push((element.clone(), Some(wanted.to_owned())));
-            }
-        }
-        let missing = self.elements.keys().filter(|e| !actual.elements.contains_key(e));
-        change.new_elements.extend(missing.map(|element| (element.clone(), None)));
+        // The kernel adds client MACs itself, and they expire by timeout.
+        let kept = Set::all().filter(|set| set.lingers() || *set == Set::CLIENTS);
+        let kept: BTreeSet<_> = kept.map(Set::name).collect();
+        let objects = actual.rules.compare(base, wanted, |set| kept.contains(set))?;
+        let found = Set::all()
+            .filter(|set| set.lingers())
+            .flat_map(|set| actual.keys(set).map(move |key| Element { set, key: key.clone() }));
+        self.lingering = found
+            .filter(|it| !self.counts.contains_key(&Object::Element(it.clone(), Value::None)))
+            .collect();
 
         let (none, is_unknown) = (Slots::new(), |frontend| !self.frontends.contains_key(frontend));
         let foreign = actual.slots.iter().filter(|(frontend, _)| is_unknown(frontend));
@@ -250,32 +175,32 @@ impl Installed {
             let found = actual.slots.get(frontend).unwrap_or(&none);
             SlotDiff::new(*frontend, found, &tracked.slots(*frontend, self.seed))
         });
-        change.slot_diffs.extend(gone.chain(repaired).filter(|slot_diff| !slot_diff.is_empty()));
-        Some(change)
+        let slot_diffs = gone.chain(repaired).filter(|slot_diff| !slot_diff.is_empty()).collect();
+        Some(Change { objects, slot_diffs, gone_frontends: Vec::new() })
     }
 
     /// Returns a change that deletes the lingering elements that are not in `used`.
     pub(crate) fn release_lingering(&mut self, used: &BTreeSet<Element>) -> Change {
-        let gone: Vec<_> = self.lingering.difference(used).cloned().collect();
+        let gone = encode(
+            self.lingering.difference(used).map(|it| Object::Element(it.clone(), Value::None)),
+        );
         self.lingering.retain(|element| used.contains(element));
-        Change { gone_elements: gone, ..Change::default() }
+        Change { objects: nft::Change::between(gone, Objects::default()), ..Change::default() }
     }
 }
 
-/// Returns the local endpoint MACs that are missing from the `clients` set. Adding them up front
-/// avoids waiting for each endpoint's first packet.
-pub(crate) fn endpoints(
-    macs: &BTreeSet<MacAddr>,
-    actual: &Actual,
-) -> impl Iterator<Item = (Element, Option<String>)> {
-    let wanted = macs.iter().map(|mac| Element::client(*mac));
-    wanted.filter(|element| !actual.elements.contains_key(element)).map(|element| (element, None))
-}
-
-fn has_base(actual: &Actual, base: &Ruleset) -> bool {
-    let labels = base.labels();
-    labels.iter().all(|(chain, labels)| actual.chains.get(chain) == Some(labels))
-        && Set::all().all(|set| actual.sets.contains(&set))
+fn encode(objects: impl IntoIterator<Item = Object>) -> Objects {
+    let mut all = Objects::default();
+    for object in objects {
+        match object {
+            Object::Element(Element { set, key }, value) => {
+                all.elements.entry(set.name()).or_default().insert(key, value);
+            }
+            Object::Chain(name, rules) => drop(all.chains.insert((INET, name), rules)),
+            Object::Set(name, set) => drop(all.sets.insert((INET, name), *set)),
+        }
+    }
+    all
 }
 
 /// Adds `delta` to a reference count and returns the old and new values.
@@ -289,53 +214,18 @@ fn recount<K: Clone + Ord>(counts: &mut BTreeMap<K, u32>, key: &K, delta: i32) -
     (current, count)
 }
 
-/// Reference count deltas for shared objects.
-#[derive(Debug, Default)]
-struct Counts {
-    elements: BTreeMap<Element, i32>,
-    chains: BTreeMap<String, i32>,
-    rules: BTreeMap<String, Chain>,
-    collections: BTreeMap<String, i32>,
-    shapes: BTreeMap<String, FrontendSet>,
-}
-
-impl Counts {
-    fn add(&mut self, parts: &FrontendObjects) {
-        for element in &parts.elements {
-            *self.elements.entry(element.clone()).or_default() += 1;
-        }
-        for chain in parts.affinity.iter().flat_map(|affinity| &affinity.chains) {
-            *self.chains.entry(chain.name.clone()).or_default() += 1;
-            self.rules.insert(chain.name.clone(), chain.clone());
-        }
-        for collection in parts.affinity.iter().flat_map(|affinity| &affinity.collections) {
-            *self.collections.entry(collection.name.clone()).or_default() += 1;
-            self.shapes.insert(collection.name.clone(), collection.clone());
-        }
-    }
-
-    fn sub(&mut self, parts: &FrontendObjects) {
-        for element in &parts.elements {
-            *self.elements.entry(element.clone()).or_default() -= 1;
-        }
-        for chain in parts.affinity.iter().flat_map(|affinity| &affinity.chains) {
-            *self.chains.entry(chain.name.clone()).or_default() -= 1;
-        }
-        for collection in parts.affinity.iter().flat_map(|affinity| &affinity.collections) {
-            *self.collections.entry(collection.name.clone()).or_default() -= 1;
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
 
     use proptest::prelude::*;
-    use weft_model::{EndpointId, NetworkId, NodeId, Protocol, Source, Spread};
+    use weft_model::{EndpointId, MacAddr, NetworkId, NodeId, Protocol, Source, Spread};
 
     use super::*;
-    use crate::services::{base::rules, slots::Target};
+    use crate::{
+        services::{base::rules, set::Kind, slots::Target},
+        sys::nft::{ActualRules, Edit, rule_label},
+    };
     use weft_desired::Backend;
 
     fn any_balance() -> impl Strategy<Value = NetworkBalance> {
@@ -410,9 +300,10 @@ mod tests {
                     silent: BTreeMap::new(),
                 });
                 // An element for all ports would expose the backends' other ports.
-                let mut kinds = change.new_elements.iter().map(|(element, _)| element.set.kind);
-                assert!(kinds.all(|kind| kind != Kind::AddressConnections));
-                (change.new_chains, change.new_collections, change.slot_diffs)
+                let all_ports =
+                    Set { kind: Kind::AddressConnections, family: weft_model::Family::V4 };
+                assert!(!change.objects.edits.contains_key(&all_ports.name()));
+                (change.objects.new_chains, change.objects.new_sets, change.slot_diffs)
             };
             assert_eq!(size(2), size(1000));
         }
@@ -424,29 +315,31 @@ mod tests {
 
     impl Fake {
         fn with(base: &Ruleset) -> Self {
-            Self(Actual { chains: base.labels(), sets: Set::all().collect(), ..Actual::default() })
+            Self(Actual { rules: ActualRules::of(base, &BTreeMap::new()), slots: BTreeMap::new() })
         }
 
         fn apply(&mut self, change: &Change) {
             let Self(actual) = self;
-            let key = |name: &String| (INET, name.clone());
-            for collection in &change.new_collections {
-                assert!(actual.collections.insert(key(&collection.name)), "{collection:?}");
+            let (ActualRules { chains, sets, elements, .. }, objects) =
+                (&mut actual.rules, &change.objects);
+            for name in objects.new_sets.keys() {
+                assert!(sets.insert(name.clone()), "{name:?}");
             }
-            for chain in change.new_chains.iter().chain(&change.repaired_chains) {
-                let labels = (0..chain.rules.len()).map(|n| Some(rule_label(&chain.name, n)));
-                actual.chains.insert(key(&chain.name), labels.collect());
+            for (name, rules) in &objects.new_chains {
+                let labels = (0..rules.len()).map(|n| Some(rule_label(&name.1, n)));
+                chains.insert(name.clone(), labels.collect());
             }
-            for element in &change.gone_elements {
-                assert!(actual.elements.remove(element).is_some(), "{element:?}");
-            }
-            for (element, entry_chain) in &change.new_elements {
-                if let Some(entry_chain) = entry_chain {
-                    assert!(actual.chains.contains_key(&key(entry_chain)), "{entry_chain}");
+            for (set, edits) in &objects.edits {
+                let contents = elements.entry(set.clone()).or_default();
+                for Edit { key, gone, new } in edits {
+                    assert_eq!(contents.remove(key).is_some(), *gone, "{set:?} {key:?}");
+                    if let Some(Value::Chain(chain)) = new {
+                        assert!(chains.contains_key(&(INET, chain.clone())), "{chain}");
+                    }
+                    contents.extend(new.clone().map(|value| (key.clone(), value)));
                 }
-                let before = actual.elements.insert(element.clone(), entry_chain.clone());
-                assert!(before.is_none(), "{element:?}");
             }
+            elements.retain(|_, contents| !contents.is_empty());
             for SlotDiff { frontend, gone, new } in &change.slot_diffs {
                 let table = actual.slots.entry(*frontend).or_default();
                 let mut slots: BTreeMap<_, _> = table.iter().copied().collect();
@@ -459,14 +352,13 @@ mod tests {
                 *table = slots.into_iter().collect();
             }
             actual.slots.retain(|_, table| !table.is_empty());
-            for chain in &change.gone_chains {
-                assert!(actual.chains.remove(chain).is_some(), "{chain:?}");
-                let led =
-                    actual.elements.values().flatten().any(|entry_chain| *entry_chain == chain.1);
-                assert!(!led, "{chain:?}");
+            for chain in &objects.gone_chains {
+                assert!(chains.remove(chain).is_some(), "{chain:?}");
+                let mut values = elements.values().flat_map(BTreeMap::values);
+                assert!(values.all(|value| *value != Value::Chain(chain.1.clone())), "{chain:?}");
             }
-            for name in &change.gone_collections {
-                assert!(actual.collections.remove(name), "{name:?}");
+            for name in &objects.gone_sets {
+                assert!(sets.remove(name), "{name:?}");
             }
         }
     }

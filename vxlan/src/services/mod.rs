@@ -15,7 +15,6 @@ mod installed;
 mod jhash;
 mod kernel;
 mod maglev;
-mod messages;
 mod portable;
 mod ranges;
 mod set;
@@ -29,18 +28,16 @@ use std::{
 };
 
 pub use maglev::maglev;
-use weft_desired::{Counters, Frontend, NetworkBalance, Traffic};
+use weft_desired::{Counters, Frontend, NetworkBalance};
 use weft_model::{MacAddr, Protocol};
 
-pub(crate) use self::{
-    base::USER, dead_backends::AddressesInUse, kernel::element_counter, slots::predictable_slots,
-};
+pub(crate) use self::{base::USER, dead_backends::AddressesInUse, slots::predictable_slots};
 use self::{
     conntrack::{Connection, Identity},
     dead_backends::Suspects,
-    installed::{Installed, endpoints},
-    kernel::{Change, Counter, Kernel},
-    set::{Element, Kind, Set},
+    installed::Installed,
+    kernel::Kernel,
+    set::{Element, Set},
 };
 use crate::sys::{
     nft::{Nft, Table},
@@ -132,7 +129,7 @@ impl Services {
         if known.as_ref().is_some_and(|known| base(known) == base(desired)) && !full_resync {
             let applied = u64::from(!changes.is_empty());
             let mut kernel = Kernel { nft, seed: self.seed };
-            if changes.is_empty() || kernel.apply(&changes).is_ok() {
+            if changes.is_empty() || kernel.apply(changes).is_ok() {
                 self.known = Some(Arc::clone(desired));
                 return Ok(Outcome { applied, ..Outcome::default() });
             }
@@ -155,7 +152,7 @@ impl Services {
         for attempt in 0.. {
             self.foreign = Some(kernel.nft.foreign_transactions()?);
             let actual = kernel.read()?;
-            let Some(change) = self.installed.compare(&actual, &base) else {
+            let Some(mut change) = self.installed.compare(&actual, &base) else {
                 match attempt {
                     0 => kernel.install(&base)?,
                     _ => kernel.reinstall(&base)?,
@@ -163,16 +160,15 @@ impl Services {
                 outcome.applied += 1;
                 continue;
             };
-            outcome.counters_reset = !actual.elements.keys().any(|it| it.set.is_counted());
+            let has_elements = |set: Set| actual.keys(set).next().is_some();
+            outcome.counters_reset = !Set::all().filter(|set| set.is_counted()).any(has_elements);
             // The MAC of an idle endpoint is normally absent, so adding it is not a repair.
             let differs = !change.is_empty();
-            let seeds = endpoints(macs, &actual);
-            let new_elements = change.new_elements.into_iter().chain(seeds).collect();
-            let change = Change { new_elements, ..change };
+            change.add_clients(macs, &actual);
             if change.is_empty() {
                 return Ok(outcome);
             }
-            match kernel.apply(&change) {
+            match kernel.apply(change) {
                 Ok(()) => {
                     outcome.applied += u64::from(differs);
                     return Ok(outcome);
@@ -236,7 +232,7 @@ impl Services {
         if !self.installed.lingering.is_empty() {
             let gone = self.installed.release_lingering(&conntrack::used(&connections));
             let mut kernel = Kernel { nft, seed: self.seed };
-            if !gone.is_empty() && kernel.apply(&gone).is_err() {
+            if !gone.is_empty() && kernel.apply(gone).is_err() {
                 self.known = None;
             }
         }
@@ -249,30 +245,16 @@ impl Services {
         nft: &mut Nft,
     ) -> Result<BTreeMap<Frontend, Counters>, KernelError> {
         let Some(balance) = self.known.clone() else { return Ok(BTreeMap::new()) };
-        let mut element_counters: BTreeMap<(Set, Vec<u8>), Counter> = BTreeMap::new();
+        let mut sets = BTreeMap::new();
         for set in Set::all().filter(|set| set.is_counted()) {
-            let found = Kernel { nft, seed: self.seed }.element_counters(set)?;
-            element_counters.extend(
-                found.into_iter().map(|(key, element_counter)| ((set, key), element_counter)),
-            );
+            sets.insert(set, nft.by_key((set.table(), &set.to_string()), |it| it.counter())?);
         }
-        let element_counter = |Element { set, key }: Element| {
-            let element_counter = element_counters.get(&(set, key)).copied().unwrap_or_default();
-            Traffic { packets: element_counter.packets, bytes: element_counter.bytes }
-        };
+        let traffic = |Element { set, key }| sets[&set].get(&key).copied().unwrap_or_default();
         let counters = |frontend: &Frontend| {
-            let Frontend { ip, protocol, port } = *frontend;
-            let of = |with, without| {
-                let kind = if port.is_some() { with } else { without };
-                element_counter(Element::new(kind, ip, protocol, port.unwrap_or_default()))
-            };
-            Counters {
-                connections: of(Kind::PortConnections, Kind::AddressConnections).packets,
-                requests: of(Kind::PortRequests, Kind::AddressRequests),
-                answers: of(Kind::PortAnswers, Kind::AddressAnswers),
-            }
+            let [connections, requests, answers] = frontend::counters(*frontend).map(traffic);
+            (*frontend, Counters { connections: connections.packets, requests, answers })
         };
-        Ok(balance.frontends.keys().map(|frontend| (*frontend, counters(frontend))).collect())
+        Ok(balance.frontends.keys().map(counters).collect())
     }
 
     /// Counts established connections by frontend and backend.

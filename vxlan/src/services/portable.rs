@@ -9,13 +9,11 @@
 
 use std::fmt::Write as _;
 
-use netlink_packet_core::NLM_F_CREATE;
 use weft_model::{Family, Spread};
 
 use super::{
     INET,
-    frontend::address_length,
-    messages::{address_type, empty_chain, labelled_rule},
+    frontend::{address_length, address_type},
     set::{Kind, Set},
     slots::Class,
 };
@@ -38,10 +36,10 @@ pub(super) fn requests(base: &Ruleset, seed: u32) -> Vec<Request> {
     let labels = base.labels();
     let mut requests = Vec::new();
     for map in SlotMap::all() {
-        requests.extend([map.declaration(), empty_chain(INET, &map.chain)]);
+        requests.extend([map.declaration(), flush_chain(INET, &map.chain)]);
         let labels = labels[&(INET, map.chain.clone())].iter().flatten();
         for (class, label) in Class::all().zip(labels) {
-            requests.push(labelled_rule(&map.chain, &map.rule(class, seed).0, label));
+            requests.push(new_rule(INET, &map.chain, &map.rule(class, seed).0).labelled(label));
         }
     }
     requests
@@ -73,18 +71,9 @@ impl SlotMap {
         let port = self.has_port.then_some((TYPE_INET_SERVICE, FIELD_BYTES));
         // `nft` lists a slot number as a mark, which is also 32 bits in host byte order.
         let [protocol, slot] = [TYPE_INET_PROTOCOL, TYPE_MARK].map(|id| Some((id, FIELD_BYTES)));
-        let (key_type, key_length) = concatenation(&[Some(address), protocol, port, slot]);
-        let (data_type, data_length) = concatenation(&[Some(address), port]);
-        let mut body = Writer::default();
-        body.text(NFTA_SET_TABLE, INET.name);
-        body.text(NFTA_SET_NAME, &self.set.to_string());
-        body.number(NFTA_SET_ID, 1);
-        body.number(NFTA_SET_FLAGS, NFT_SET_MAP);
-        body.number(NFTA_SET_KEY_TYPE, key_type);
-        body.number(NFTA_SET_KEY_LEN, key_length);
-        body.number(NFTA_SET_DATA_TYPE, data_type);
-        body.number(NFTA_SET_DATA_LEN, data_length);
-        request(NFT_MSG_NEWSET, Some(INET), body).with(NLM_F_CREATE)
+        let key = concatenation(&[Some(address), protocol, port, slot]);
+        new_set(INET, &self.set.to_string(), NFT_SET_MAP, key)
+            .with_values(concatenation(&[Some(address), port]))
     }
 
     /// Encodes the base ruleset's `dnat to FRONTEND . SLOT map @MAP` rule for `class`.

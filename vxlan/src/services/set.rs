@@ -1,11 +1,11 @@
 //! The sets and maps of the base service ruleset, and the encoding of their keys.
 
-use std::{collections::BTreeMap, fmt, net::IpAddr};
+use std::{fmt, net::IpAddr};
 
-use weft_model::{Family, MacAddr, Protocol};
+use weft_model::{Family, Protocol};
 
 use super::{BRIDGE, INET};
-use crate::sys::nft::{Table, address_of, protocol_number};
+use crate::sys::nft::{Name, Table, address_of, protocol_number};
 
 /// A set or map in one of the service tables.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -88,6 +88,8 @@ pub(crate) enum Expiry {
 }
 
 impl Set {
+    pub(crate) const CLIENTS: Self = Self { kind: Kind::Clients, family: Family::V4 };
+
     /// Returns every set and map in the base ruleset.
     pub(crate) fn all() -> impl Iterator<Item = Self> {
         let both = |kind| [Family::V4, Family::V6].map(|family| Self { kind, family });
@@ -96,10 +98,8 @@ impl Set {
         KINDS.iter().copied().chain(slots).flat_map(both).chain(SINGLE.iter().map(one))
     }
 
-    /// Returns the sets and maps of `table`, by name.
-    pub(crate) fn named(table: Table) -> BTreeMap<String, Self> {
-        let sets = Self::all().filter(|set| set.table() == table);
-        sets.map(|set| (set.to_string(), set)).collect()
+    pub(crate) fn name(self) -> Name {
+        (self.table(), self.to_string())
     }
 
     pub(crate) fn table(self) -> Table {
@@ -248,11 +248,6 @@ impl Element {
             _ => return None,
         };
         address_of(ip).filter(|_| rest[0] == protocol_number(Protocol::Tcp)).map(|ip| (ip, port))
-    }
-
-    pub(crate) fn client(mac: MacAddr) -> Self {
-        let set = Set { kind: Kind::Clients, family: Family::V4 };
-        Self { set, key: mac.octets().to_vec() }
     }
 }
 

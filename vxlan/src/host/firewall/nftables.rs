@@ -7,8 +7,8 @@ use super::ruleset::{
     Chain, Key, MARK, Range, Rule, Table, Test, Verdict, XT_ALTERING, XT_INSPECTING, between,
 };
 use crate::sys::nft::{
-    self, Netfilter, NetfilterError, Request, Response, Writer, attribute, attributes, nested,
-    number, text, uapi::*,
+    self, Netfilter, NetfilterError, Request, Response, attribute, attributes, nested, number,
+    text, uapi::*,
 };
 
 /// The table that weft creates for the operator's rules.
@@ -80,9 +80,9 @@ fn dump(
     family: u8,
     selector: &[(u16, &str)],
 ) -> Result<Vec<Response>, NetfilterError> {
-    let mut body = Writer::default();
-    selector.iter().for_each(|(attribute, value)| body.text(*attribute, value));
-    socket.dump(&Request { family, ..nft::request(kind, None, body) })
+    let select =
+        |request: Request, (attribute, value): &(u16, &str)| request.text(*attribute, value);
+    socket.dump(&selector.iter().fold(nft::request(kind, family), select))
 }
 
 /// The elements of a set or verdict map.
@@ -367,22 +367,16 @@ const NFT_RETURN: u32 = (-5_i32).cast_unsigned();
 const NFTA_SET_ELEM_FLAGS: u16 = 3;
 const NFT_SET_ELEM_INTERVAL_END: u32 = 1;
 const NFTA_BITWISE_MASK: u16 = 4;
-const NFT_CMP_NEQ: u32 = 1;
 const NFT_CMP_LT: u32 = 2;
 const NFT_CMP_LTE: u32 = 3;
 const NFT_CMP_GT: u32 = 4;
 const NFT_CMP_GTE: u32 = 5;
-const NFTA_CT_KEY: u16 = 2;
 const NFT_CT_STATE: u32 = 0;
-const NFT_CT_DIRECTION: u32 = 1;
 const NFT_CT_STATUS: u32 = 2;
-const NFT_CT_PROTO_DST: u32 = 12;
-const NFTA_CT_DIRECTION: u16 = 3;
 const NFTA_LOOKUP_FLAGS: u16 = 5;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFTA_DYNSET_EXPR: u16 = 7;
 const NFTA_DYNSET_EXPRESSIONS: u16 = 10;
-const NFTA_META_SREG: u16 = 3;
 const NFT_META_LEN: u32 = 0;
 const NFT_META_IIF: u32 = 4;
 const NFT_META_OIF: u32 = 5;

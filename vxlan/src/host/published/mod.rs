@@ -30,7 +30,10 @@ use crate::{
     Namespace,
     services::conntrack::{self, Connection},
     sys::{
-        nft::{self, Elements, KernelRules, NetfilterError, Nft, RulesCache, Ruleset, Table},
+        nft::{
+            self, ActualRules, Elements, KernelRules, NetfilterError, Nft, RulesCache, Ruleset,
+            Table,
+        },
         reconcile::{Pass, reconcile},
     },
 };
@@ -149,7 +152,7 @@ impl PublishedPorts {
         let mut before = Ports::new();
         let pass = reconcile(&mut kernel, |held| {
             before = table::ports(held);
-            if held.is_absent() && !is_needed {
+            if held.tables.is_empty() && !is_needed {
                 // Do not create the table until the host publishes a port.
                 Vec::new()
             } else {
@@ -188,7 +191,8 @@ impl PublishedPorts {
 /// such rules, or they cannot be read.
 #[doc(hidden)]
 pub fn published_targets(host: &Namespace) -> BTreeMap<HostPort, SocketAddr> {
-    Nft::open(host).map(|mut nft| table::read(&mut nft)).unwrap_or_default()
+    let read = |mut nft| ActualRules::read(&mut nft, &[TABLE].into(), |_| true);
+    Nft::open(host).and_then(read).map(|held| table::ports(&held)).unwrap_or_default()
 }
 
 /// Returns the interface addresses in the calling thread's namespace.

@@ -16,9 +16,7 @@ use super::{
 use crate::{
     EXPOSED_PREFIX,
     services::USER,
-    sys::nft::{
-        self, ActualRules, Chain, Declaration, Elements, Field, Nft, Ruleset, SetId, protocol_of,
-    },
+    sys::nft::{ActualRules, Chain, Declaration, Elements, Field, Ruleset, SetId, protocol_of},
     tables::uplink::HOST_PREFIX,
 };
 
@@ -109,21 +107,9 @@ pub(super) fn elements(ports: &Ports) -> Elements {
 /// Decodes the port mappings that are installed in the kernel.
 pub(super) fn ports(held: &ActualRules) -> Ports {
     let mut ports = Ports::new();
-    for (set, family, bound) in SETS {
-        for (key, value) in held.contents(set) {
-            ports.extend(decode(family, bound, key, value));
-        }
-    }
-    ports
-}
-
-/// Reads the port mappings of the maps that exist.
-pub(super) fn read(nft: &mut Nft) -> Ports {
-    let mut ports = Ports::new();
-    for (set, family, bound) in SETS {
-        for (key, value) in nft::contents(nft, set).unwrap_or_default() {
-            ports.extend(decode(family, bound, &key, &value));
-        }
+    for ((table, name), family, bound) in SETS {
+        let contents = held.elements.get(&(table, name.to_owned())).into_iter().flatten();
+        ports.extend(contents.filter_map(|(key, value)| decode(family, bound, key, value.data())));
     }
     ports
 }

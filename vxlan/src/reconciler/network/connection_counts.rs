@@ -18,7 +18,7 @@ use crate::{
         has_egress,
     },
     sys::{
-        nft::{address_of, flush_elements, keys},
+        nft::{address_of, flush_elements},
         reconcile::KernelError,
     },
 };
@@ -40,7 +40,7 @@ impl NetworkKernel {
     ) -> Result<(), KernelError> {
         for (set, width) in [LISTS, LIMITED].into_iter().flat_map(|it| it.into_iter().zip([4, 16]))
         {
-            let mut stale = keys(&mut self.nft, set)?;
+            let mut stale = self.nft.keys(set)?;
             stale.retain(|key| key.get(..width).and_then(address_of).is_some_and(&has_left));
             self.nft.delete_expiring(set, stale)?;
         }

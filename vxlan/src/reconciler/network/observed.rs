@@ -12,11 +12,7 @@ use weft_model::{EndpointId, MacAddr};
 use crate::{
     OverlayNetwork,
     rules::FOREIGN,
-    sys::{
-        netlink::Netlink,
-        nft::{Nft, keys},
-        reconcile::KernelError,
-    },
+    sys::{netlink::Netlink, nft::Nft, reconcile::KernelError},
     tables::{bridge::BRIDGE, neighbours, ports::Ports},
 };
 
@@ -50,7 +46,7 @@ pub(super) fn foreign(
 ) -> Result<BTreeMap<EndpointId, IpAddr>, KernelError> {
     let mut found = BTreeMap::new();
     for (set, _) in FOREIGN {
-        for key in keys(nft, set)? {
+        for key in nft.keys(set)? {
             let Some((index, ip)) = key.split_first_chunk() else { continue };
             let ip = match ip.len() {
                 4 => <[u8; 4]>::try_from(ip).map(IpAddr::from),

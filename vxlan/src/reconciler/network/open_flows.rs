@@ -17,10 +17,7 @@ use crate::{
     reconciler::flow_reading::OpenFlow,
     rules::udp,
     services::conntrack,
-    sys::{
-        nft::{address_of, keys},
-        reconcile::KernelError,
-    },
+    sys::{nft::address_of, reconcile::KernelError},
 };
 
 /// The lowest port that Linux picks for a client by default.
@@ -55,7 +52,7 @@ impl NetworkKernel {
 
         let mut datagrams = BTreeSet::new();
         for [set, _] in udp::SETS {
-            datagrams.extend(keys(&mut self.nft, set)?.iter().filter_map(|key| datagram(key)));
+            datagrams.extend(self.nft.keys(set)?.iter().filter_map(|key| datagram(key)));
         }
         Ok(egress.chain(served(&datagrams, &local)).collect())
     }

@@ -12,12 +12,8 @@ use crate::{
     Decision, Flow, Flows, NetworkPolicy, Verdict,
     reconciler::flow_reading::FlowReading,
     rules::verdict::{self, HITS, RECORDED, TABLES, UNRECORDED},
-    services::element_counter,
     sys::{
-        nft::{
-            SetId, address_of, attribute, elements, elements_of, long, nested, protocol_of,
-            uapi::{NFTA_DATA_VALUE, NFTA_SET_ELEM_EXPIRATION, NFTA_SET_ELEM_KEY},
-        },
+        nft::{SetId, address_of, protocol_of},
         reconcile::KernelError,
     },
 };
@@ -70,16 +66,11 @@ impl NetworkKernel {
     }
 
     /// Reads a set by key, because a dump can repeat elements while packets add others.
-    fn counted(&mut self, (table, set): SetId) -> Result<BTreeMap<Vec<u8>, Counted>, KernelError> {
-        let gather = |found: &mut BTreeMap<_, _>, body: &[u8]| {
-            found.extend(elements(body).filter_map(|element| {
-                let key = nested(element, &[NFTA_SET_ELEM_KEY, NFTA_DATA_VALUE])?.to_vec();
-                let millis = attribute(element, NFTA_SET_ELEM_EXPIRATION).and_then(long);
-                let expires_in = Duration::from_millis(millis.unwrap_or_default());
-                Some((key, Counted { packets: element_counter(element).packets, expires_in }))
-            }));
-        };
-        Ok(self.nft.socket.gather(&elements_of(table, set), gather)?)
+    fn counted(&mut self, set: SetId) -> Result<BTreeMap<Vec<u8>, Counted>, KernelError> {
+        Ok(self.nft.by_key(set, |element| Counted {
+            packets: element.counter().packets,
+            expires_in: element.expires_in().unwrap_or_default(),
+        })?)
     }
 }
 

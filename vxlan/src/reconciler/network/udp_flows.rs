@@ -18,7 +18,7 @@ use crate::{
     OverlayNetwork,
     rules::{has_policies, udp},
     sys::{
-        nft::{Elements, Field, address_of, contents, keys},
+        nft::{Elements, Field, address_of},
         reconcile::KernelError,
     },
     tables::{ports::Ports, scope::Scope},
@@ -59,8 +59,8 @@ impl NetworkKernel {
         if self.udp_flows.owners.is_none() {
             let mut stored = Owners::new();
             for set in udp::OWNERS {
-                stored.extend(contents(&mut self.nft, set)?.iter().filter_map(|(ip, owner)| {
-                    Some((address_of(ip)?, u32::from_ne_bytes(*owner.first_chunk()?)))
+                stored.extend(self.nft.contents(set)?.iter().filter_map(|(ip, owner)| {
+                    Some((address_of(ip)?, u32::from_ne_bytes(*owner.data().first_chunk()?)))
                 }));
             }
             self.udp_flows.owners = Some(stored);
@@ -105,7 +105,7 @@ impl NetworkKernel {
         let mut is_deleted = false;
         for (sets, width) in udp::SETS.into_iter().zip([4, 16]) {
             for set in sets {
-                let mut stale = keys(&mut self.nft, set)?;
+                let mut stale = self.nft.keys(set)?;
                 stale.retain(|key| key.chunks(width).take(2).filter_map(address_of).any(&has_left));
                 is_deleted |= !stale.is_empty();
                 self.nft.delete_expiring(set, stale)?;
@@ -124,7 +124,7 @@ impl NetworkKernel {
         &mut self,
         network: &OverlayNetwork,
     ) -> Result<(), KernelError> {
-        let released = keys(&mut self.nft, udp::RELEASED_ANSWERS6)?;
+        let released = self.nft.keys(udp::RELEASED_ANSWERS6)?;
         if released.is_empty() {
             return Ok(());
         }

@@ -3,14 +3,11 @@
 //! Every chain on an IP hook costs all of the container's traffic 1 to 2%. The stateless rules
 //! therefore sit on the loopback interface wherever they can.
 
-use std::net::Ipv4Addr;
+use std::{net::Ipv4Addr, time::Duration};
 
-use netlink_packet_core::NLM_F_CREATE;
 use weft_model::{Family, Protocol};
 
-use crate::sys::nft::{
-    self, Expressions, Register, Request, Table, Writer, protocol_number, uapi::*,
-};
+use crate::sys::nft::{self, Expressions, Register, Request, Table, protocol_number, uapi::*};
 
 /// The tables of an active redirect.
 pub(super) const REDIRECT: Table = Table::ip("weft_dns");
@@ -63,7 +60,7 @@ impl Target {
             nft::new_base_chain(REDIRECT, "output", "filter", NF_INET_LOCAL_OUT, BEFORE_CONTAINER),
         ];
         let (client, server) = (Register::ONE, Register::TWO);
-        for (id, (protocol, port)) in (1..).zip(self.ports()) {
+        for (protocol, port) in self.ports() {
             let map = format!("{protocol}_ports");
             let mut take = packet(REDIRECT, DADDR_OFFSET, self.resolver, protocol_number(protocol));
             // `nft` can load its listing of the original port only after a match on the header.
@@ -77,7 +74,7 @@ impl Target {
             reply.destination_port(client).mapped(&map, client, server);
             reply.set_port_from(protocol, SPORT_OFFSET, server);
             rules.extend([
-                port_map(&map, id),
+                port_map(&map),
                 nft::new_rule(REDIRECT, "input", &take.0),
                 nft::new_rule(REDIRECT, "input", &undo.0),
                 nft::new_rule(REDIRECT, "output", &reply.0),
@@ -138,18 +135,9 @@ pub(super) fn hold(table: Table, resolver: Ipv4Addr) -> Vec<Request> {
 }
 
 /// Builds a map in [`REDIRECT`] from a client's port to the server's port, which rules fill.
-fn port_map(name: &str, id: u32) -> Request {
-    let mut body = Writer::default();
-    body.text(NFTA_SET_TABLE, REDIRECT.name);
-    body.text(NFTA_SET_NAME, name);
-    body.number(NFTA_SET_ID, id);
-    body.number(NFTA_SET_FLAGS, NFT_SET_MAP | NFT_SET_TIMEOUT | NFT_SET_EVAL);
-    body.number(NFTA_SET_KEY_TYPE, nft::TYPE_INET_SERVICE);
-    body.number(NFTA_SET_KEY_LEN, 2);
-    body.number(NFTA_SET_DATA_TYPE, nft::TYPE_INET_SERVICE);
-    body.number(NFTA_SET_DATA_LEN, 2);
-    body.bytes(NFTA_SET_TIMEOUT, &PORT_TIMEOUT_MS.to_be_bytes());
-    nft::request(NFT_MSG_NEWSET, Some(REDIRECT), body).with(NLM_F_CREATE)
+fn port_map(name: &str) -> Request {
+    let (flags, port) = (NFT_SET_MAP | NFT_SET_TIMEOUT | NFT_SET_EVAL, (nft::TYPE_INET_SERVICE, 2));
+    nft::new_set(REDIRECT, name, flags, port).with_values(port).with_timeout(PORT_TIMEOUT)
 }
 
 /// Matches `ip daddr RESOLVER PROTOCOL dport PORT` in `table`.
@@ -186,7 +174,7 @@ pub(super) const AFTER_CONTAINER: i32 = 200;
 const AFTER_REDIRECT: i32 = 210;
 /// The lifetime of an idle entry in a port map. It exceeds the DNS server's timeouts. It is below
 /// conntrack's 30 s for UDP, so that an entry never outlives the NAT mapping that it recorded.
-const PORT_TIMEOUT_MS: u64 = 25_000;
+const PORT_TIMEOUT: Duration = Duration::from_secs(25);
 const SADDR_OFFSET: u32 = 12;
 const DADDR_OFFSET: u32 = 16;
 const SPORT_OFFSET: u32 = 0;

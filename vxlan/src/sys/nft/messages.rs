@@ -1,5 +1,7 @@
 //! nftables netlink requests (`include/uapi/linux/netfilter/nf_tables.h`).
 
+use std::{collections::BTreeMap, time::Duration};
+
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL};
 
 use super::{
@@ -10,34 +12,46 @@ use super::{
 };
 
 /// The value of a map element, or `None` for a set element.
-#[derive(Clone, Debug)]
-pub(crate) enum Value<'a> {
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) enum Value {
     None,
     Data(Vec<u8>),
     /// A `goto` verdict to the named chain.
-    Chain(&'a str),
+    Chain(String),
 }
 
-pub(crate) type Item<'a> = (Vec<u8>, Value<'a>);
+impl Value {
+    pub(crate) fn of(data: Vec<u8>) -> Self {
+        if data.is_empty() { Self::None } else { Self::Data(data) }
+    }
+
+    pub(crate) fn data(&self) -> &[u8] {
+        if let Self::Data(data) = self { data } else { &[] }
+    }
+}
+
+/// The keys and values of a set, in the kernel's encoding.
+pub(crate) type Contents = BTreeMap<Vec<u8>, Value>;
 
 /// Builds a request that creates a table. It fails if the table exists.
 pub(crate) fn new_table(table: Table) -> Request {
-    let mut body = Writer::default();
-    body.text(NFTA_TABLE_NAME, table.name);
-    request(NFT_MSG_NEWTABLE, Some(table), body).with(NLM_F_CREATE | NLM_F_EXCL)
+    about(NFT_MSG_NEWTABLE, table).with(NLM_F_CREATE | NLM_F_EXCL)
 }
 
 pub(crate) fn delete_table(table: Table) -> Request {
-    let mut body = Writer::default();
-    body.text(NFTA_TABLE_NAME, table.name);
-    request(NFT_MSG_DELTABLE, Some(table), body)
+    about(NFT_MSG_DELTABLE, table)
 }
 
 pub(crate) fn new_chain(table: Table, name: &str) -> Request {
-    let mut body = Writer::default();
-    body.text(NFTA_CHAIN_TABLE, table.name);
-    body.text(NFTA_CHAIN_NAME, name);
-    request(NFT_MSG_NEWCHAIN, Some(table), body).with(NLM_F_CREATE)
+    about(NFT_MSG_NEWCHAIN, table).text(NFTA_CHAIN_NAME, name).with(NLM_F_CREATE)
+}
+
+pub(crate) fn flush_chain(table: Table, name: &str) -> Request {
+    about(NFT_MSG_DELRULE, table).text(NFTA_RULE_CHAIN, name)
+}
+
+pub(crate) fn delete_chain(table: Table, name: &str) -> Request {
+    about(NFT_MSG_DELCHAIN, table).text(NFTA_CHAIN_NAME, name)
 }
 
 /// Builds a request that creates a chain of type `kind` on the `NF_INET_*` hook `hook`.
@@ -53,8 +67,7 @@ pub(crate) fn new_base_chain(
         attributes.number(NFTA_HOOK_HOOKNUM, hook);
         attributes.number(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
     });
-    request.body.text(NFTA_CHAIN_TYPE, kind);
-    request
+    request.text(NFTA_CHAIN_TYPE, kind)
 }
 
 /// Builds a request that creates a `netdev` chain for the frames that arrive on `device`.
@@ -65,50 +78,63 @@ pub(crate) fn new_ingress_chain(table: Table, name: &str, device: &str, priority
         attributes.number(NFTA_HOOK_PRIORITY, priority.cast_unsigned());
         attributes.text(NFTA_HOOK_DEV, device);
     });
-    request.body.text(NFTA_CHAIN_TYPE, "filter");
-    request
+    request.text(NFTA_CHAIN_TYPE, "filter")
 }
 
 /// Builds a request that appends a rule to `chain`.
 pub(crate) fn new_rule(table: Table, chain: &str, expressions: &Writer) -> Request {
-    let mut body = Writer::default();
-    body.text(NFTA_RULE_TABLE, table.name);
-    body.text(NFTA_RULE_CHAIN, chain);
-    body.nest(NFTA_RULE_EXPRESSIONS, |list| list.0.extend(&expressions.0));
-    request(NFT_MSG_NEWRULE, Some(table), body).with(NLM_F_CREATE | NLM_F_APPEND)
+    let mut request = about(NFT_MSG_NEWRULE, table).text(NFTA_RULE_CHAIN, chain);
+    request.body.nest(NFTA_RULE_EXPRESSIONS, |list| list.0.extend(&expressions.0));
+    request.with(NLM_F_CREATE | NLM_F_APPEND)
 }
 
-/// Builds the requests that add elements to one set or delete them, depending on `kind`.
-pub(crate) fn change_elements(
-    kind: u16,
+/// Builds a request that creates a set or map, given the type id and length of its keys.
+pub(crate) fn new_set(table: Table, name: &str, flags: u32, (kind, length): (u32, u32)) -> Request {
+    let request = about(NFT_MSG_NEWSET, table).text(NFTA_SET_NAME, name).with(NLM_F_CREATE);
+    // The kernel requires a set id, although nothing refers to it.
+    let request = request.number(NFTA_SET_ID, 1).number(NFTA_SET_FLAGS, flags);
+    request.number(NFTA_SET_KEY_TYPE, kind).number(NFTA_SET_KEY_LEN, length)
+}
+
+pub(crate) fn delete_set(table: Table, name: &str) -> Request {
+    about(NFT_MSG_DELSET, table).text(NFTA_SET_NAME, name)
+}
+
+pub(crate) fn add_elements(table: Table, set: &str, items: &[(Vec<u8>, Value)]) -> Vec<Request> {
+    change_elements(&elements_in(NFT_MSG_NEWSETELEM, table, set).with(NLM_F_CREATE), items)
+}
+
+pub(crate) fn delete_elements(
     table: Table,
     set: &str,
-    items: &[Item<'_>],
+    keys: impl Iterator<Item = Vec<u8>>,
 ) -> Vec<Request> {
-    let chunk = |chunk: &[Item<'_>]| {
-        let mut body = Writer::default();
-        body.text(NFTA_SET_ELEM_LIST_TABLE, table.name);
-        body.text(NFTA_SET_ELEM_LIST_SET, set);
-        body.nest(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
-            for (key, value) in chunk {
-                list.nest(NFTA_LIST_ELEM, |element| {
-                    element.nest(NFTA_SET_ELEM_KEY, |data| data.bytes(NFTA_DATA_VALUE, key));
-                    match value {
-                        Value::None => {}
-                        Value::Data(bytes) => {
-                            element.nest(NFTA_SET_ELEM_DATA, |data| {
-                                data.bytes(NFTA_DATA_VALUE, bytes)
-                            });
-                        }
-                        Value::Chain(chain) => {
-                            element.nest(NFTA_SET_ELEM_DATA, |data| goto(data, chain));
-                        }
-                    }
-                });
+    change_elements(
+        &flush_elements(table, set),
+        &Vec::from_iter(keys.map(|key| (key, Value::None))),
+    )
+}
+
+/// Builds the copies of `empty` that add `items` to one set or delete them.
+fn change_elements(empty: &Request, items: &[(Vec<u8>, Value)]) -> Vec<Request> {
+    let encode = |element: &mut Writer, (key, value): &(Vec<u8>, Value)| {
+        element.nest(NFTA_SET_ELEM_KEY, |data| data.bytes(NFTA_DATA_VALUE, key));
+        match value {
+            Value::None => {}
+            Value::Data(bytes) => {
+                element.nest(NFTA_SET_ELEM_DATA, |data| data.bytes(NFTA_DATA_VALUE, bytes))
+            }
+            Value::Chain(chain) => element.nest(NFTA_SET_ELEM_DATA, |data| goto(data, chain)),
+        }
+    };
+    let chunk = |chunk: &[_]| {
+        let mut request = empty.clone();
+        request.body.nest(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
+            for item in chunk {
+                list.nest(NFTA_LIST_ELEM, |element| encode(element, item));
             }
         });
-        let flags = if kind == NFT_MSG_NEWSETELEM { NLM_F_CREATE } else { 0 };
-        request(kind, Some(table), body).with(flags)
+        request
     };
     items.chunks(ELEMENTS_EACH).map(chunk).collect()
 }
@@ -123,15 +149,16 @@ pub(crate) fn goto(data: &mut Writer, chain: &str) {
 
 /// Builds a request that dumps all elements of a set.
 pub(crate) fn elements_of(table: Table, set: &str) -> Request {
-    let mut body = Writer::default();
-    body.text(NFTA_SET_ELEM_LIST_TABLE, table.name);
-    body.text(NFTA_SET_ELEM_LIST_SET, set);
-    request(NFT_MSG_GETSETELEM, Some(table), body)
+    elements_in(NFT_MSG_GETSETELEM, table, set)
 }
 
 /// Builds a request that deletes all elements of a set.
 pub(crate) fn flush_elements(table: Table, set: &str) -> Request {
-    request(NFT_MSG_DELSETELEM, Some(table), elements_of(table, set).body)
+    elements_in(NFT_MSG_DELSETELEM, table, set)
+}
+
+fn elements_in(kind: u16, table: Table, set: &str) -> Request {
+    about(kind, table).text(NFTA_SET_ELEM_LIST_SET, set)
 }
 
 /// Iterates over the set elements in one dump response.
@@ -140,14 +167,54 @@ pub(crate) fn elements(body: &[u8]) -> impl Iterator<Item = &[u8]> {
     attributes(list).map(|(_, element)| element)
 }
 
-pub(crate) fn request(kind: u16, table: Option<Table>, body: Writer) -> Request {
-    let family = table.map(Table::number).unwrap_or_default();
-    Request { kind: NFNL_SUBSYS_NFTABLES << 8 | kind, flags: 0, family, body }
+/// Builds a request without attributes, for the `NFPROTO_*` value `family`.
+pub(crate) fn request(kind: u16, family: u8) -> Request {
+    Request { kind: NFNL_SUBSYS_NFTABLES << 8 | kind, flags: 0, family, body: Writer::default() }
+}
+
+/// Builds a request about `table` or an object in it. All object types name their table alike.
+pub(crate) fn about(kind: u16, table: Table) -> Request {
+    request(kind, table.number()).text(NFTA_TABLE_NAME, table.name)
 }
 
 impl Request {
     pub(crate) fn with(self, flags: u16) -> Self {
         Self { flags, ..self }
+    }
+
+    pub(crate) fn text(mut self, kind: u16, value: &str) -> Self {
+        self.body.text(kind, value);
+        self
+    }
+
+    pub(crate) fn number(mut self, kind: u16, value: u32) -> Self {
+        self.body.number(kind, value);
+        self
+    }
+
+    /// Gives a new rule `label` as its `nft` comment.
+    pub(crate) fn labelled(mut self, label: &str) -> Self {
+        let header = [NFTNL_UDATA_RULE_COMMENT, label.len() as u8 + 1];
+        self.body.bytes(NFTA_RULE_USERDATA, &[&header, label.as_bytes(), &[0]].concat());
+        self
+    }
+
+    /// Gives a new map the type id and length of its values.
+    pub(crate) fn with_values(self, (kind, length): (u32, u32)) -> Self {
+        self.number(NFTA_SET_DATA_TYPE, kind).number(NFTA_SET_DATA_LEN, length)
+    }
+
+    /// Gives a new set the lifetime of its elements.
+    pub(crate) fn with_timeout(mut self, timeout: Duration) -> Self {
+        let milliseconds = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        self.body.bytes(NFTA_SET_TIMEOUT, &milliseconds.to_be_bytes());
+        self
+    }
+
+    /// Gives a new set its maximum number of elements.
+    pub(crate) fn with_size(mut self, size: u32) -> Self {
+        self.body.nest(NFTA_SET_DESC, |description| description.number(NFTA_SET_DESC_SIZE, size));
+        self
     }
 }
 

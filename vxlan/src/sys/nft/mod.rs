@@ -5,6 +5,8 @@
 //! cost is proportional to their size.
 
 mod attributes;
+mod change;
+mod dump;
 mod expression;
 mod messages;
 mod program;
@@ -14,6 +16,10 @@ mod tables;
 pub(crate) mod uapi;
 
 pub(crate) use attributes::{Writer, attribute, attributes, long, nested, number, text};
+#[cfg(test)]
+pub(crate) use change::rule_label;
+pub(crate) use change::{ActualRules, Change, Edit, EncodedSet, Name, Objects};
+pub(crate) use dump::Dumped;
 pub(crate) use expression::{Expressions, Register};
 pub(crate) use messages::*;
 pub use program::load;
@@ -23,9 +29,7 @@ pub(crate) use ruleset::{
     protocol_of, removal,
 };
 pub(crate) use socket::{Netfilter, Request, Response, transaction};
-pub(crate) use tables::{
-    ActualRules, KernelRules, RulesCache, RulesOp, contents, keys, plan, plan_elements,
-};
+pub(crate) use tables::{KernelRules, RulesCache, RulesOp, plan, plan_elements};
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -149,11 +153,11 @@ impl Nft {
         keys: Vec<Vec<u8>>,
     ) -> Result<(), NetfilterError> {
         const MAX_BATCH_ELEMENTS: usize = 4096;
-        let items: Vec<_> = keys.into_iter().map(|key| (key, Value::None)).collect();
-        items.chunks(MAX_BATCH_ELEMENTS).try_for_each(|batch| {
+        keys.chunks(MAX_BATCH_ELEMENTS).try_for_each(|batch| {
             // Add each element first, because deleting one that has just expired is an error.
-            let kinds = [NFT_MSG_NEWSETELEM, NFT_MSG_DELSETELEM];
-            self.commit(&kinds.map(|kind| change_elements(kind, table, name, batch)).concat())
+            let items = Vec::from_iter(batch.iter().map(|key| (key.clone(), Value::None)));
+            let deletions = delete_elements(table, name, batch.iter().cloned());
+            self.commit(&[add_elements(table, name, &items), deletions].concat())
         })
     }
 
@@ -169,7 +173,7 @@ impl Nft {
         &mut self,
         tables: &BTreeSet<Table>,
     ) -> Result<BTreeSet<Table>, NetfilterError> {
-        let responses = self.socket.dump(&request(NFT_MSG_GETTABLE, None, Writer::default()))?;
+        let responses = self.socket.dump(&request(NFT_MSG_GETTABLE, NFPROTO_UNSPEC))?;
         let found: BTreeSet<_> = responses
             .iter()
             .filter_map(|response| {
@@ -181,10 +185,9 @@ impl Nft {
     }
 
     /// Reads the chains of `table` and the labels of their rules.
-    pub(crate) fn chains(&mut self, table: Table) -> Result<ChainLabels, NetfilterError> {
+    fn chains(&mut self, table: Table) -> Result<ChainLabels, NetfilterError> {
         let mut chains = ChainLabels::new();
-        let responses =
-            self.socket.dump(&request(NFT_MSG_GETCHAIN, Some(table), Writer::default()))?;
+        let responses = self.socket.dump(&request(NFT_MSG_GETCHAIN, table.number()))?;
         for response in responses {
             let name = |kind| attribute(&response.body, kind).map(text);
             if name(NFTA_CHAIN_TABLE).as_deref() != Some(table.name) {
@@ -197,27 +200,12 @@ impl Nft {
             let name = name(NFTA_CHAIN_NAME).unwrap_or_default();
             chains.insert((table, name), foreign.into_iter().collect());
         }
-        for (chain, label) in self.rules(table.number(), table.name)? {
+        for Response { body, .. } in self.socket.dump(&about(NFT_MSG_GETRULE, table))? {
+            let Some(chain) = attribute(&body, NFTA_RULE_CHAIN).map(text) else { continue };
+            let label = attribute(&body, NFTA_RULE_USERDATA).and_then(comment);
             chains.entry((table, chain)).or_default().push(label);
         }
         Ok(chains)
-    }
-
-    /// Reads the chain name and comment of each rule in a table.
-    fn rules(
-        &mut self,
-        family: u8,
-        table: &str,
-    ) -> Result<Vec<(String, Option<String>)>, NetfilterError> {
-        let mut body = Writer::default();
-        body.text(NFTA_RULE_TABLE, table);
-        let responses =
-            self.socket.dump(&Request { family, ..request(NFT_MSG_GETRULE, None, body) })?;
-        let rules = responses.iter().filter_map(|response| {
-            let chain = attribute(&response.body, NFTA_RULE_CHAIN).map(text)?;
-            Some((chain, attribute(&response.body, NFTA_RULE_USERDATA).and_then(comment)))
-        });
-        Ok(rules.collect())
     }
 
     /// Returns the name of a table that has rules and is not named in `own`, if there is one.
@@ -225,22 +213,20 @@ impl Nft {
         &mut self,
         own: &[&str],
     ) -> Result<Option<String>, NetfilterError> {
-        let responses = self.socket.dump(&request(NFT_MSG_GETRULE, None, Writer::default()))?;
+        let responses = self.socket.dump(&request(NFT_MSG_GETRULE, NFPROTO_UNSPEC))?;
         let mut tables =
             responses.iter().filter_map(|rule| attribute(&rule.body, NFTA_RULE_TABLE).map(text));
         Ok(tables.find(|table| !own.contains(&table.as_str())))
     }
 
-    /// Reads the named sets and maps of `table`, with their flags.
-    pub(crate) fn sets(&mut self, table: Table) -> Result<BTreeMap<String, u32>, NetfilterError> {
-        let mut body = Writer::default();
-        body.text(NFTA_SET_TABLE, table.name);
-        let responses = self.socket.dump(&request(NFT_MSG_GETSET, Some(table), body))?;
+    /// Reads the named sets and maps of `table`.
+    fn sets(&mut self, table: Table) -> Result<Vec<Name>, NetfilterError> {
+        let responses = self.socket.dump(&about(NFT_MSG_GETSET, table))?;
         let sets = responses.iter().filter_map(|response| {
             let flags = attribute(&response.body, NFTA_SET_FLAGS).and_then(number).unwrap_or(0);
             let name = attribute(&response.body, NFTA_SET_NAME).map(text)?;
             // Anonymous sets belong to a rule and are deleted with it.
-            (flags & NFT_SET_ANONYMOUS == 0).then_some((name, flags))
+            (flags & NFT_SET_ANONYMOUS == 0).then_some((table, name))
         });
         Ok(sets.collect())
     }
@@ -248,7 +234,7 @@ impl Nft {
 
 /// Returns the namespace's ruleset generation, which every transaction advances.
 fn generation(socket: &mut Netfilter) -> Result<u32, NetfilterError> {
-    let response = socket.get(&request(NFT_MSG_GETGEN, None, Writer::default()))?;
+    let response = socket.get(&request(NFT_MSG_GETGEN, NFPROTO_UNSPEC))?;
     // The kernel never uses generation zero.
     Ok(attribute(&response.body, NFTA_GEN_ID).and_then(number).unwrap_or_default())
 }
@@ -274,6 +260,3 @@ pub(crate) fn comment(mut data: &[u8]) -> Option<String> {
     }
     None
 }
-
-/// The user data type of a rule comment, as defined by libnftnl.
-pub(crate) const NFTNL_UDATA_RULE_COMMENT: u8 = 0;

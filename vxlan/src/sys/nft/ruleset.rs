@@ -157,8 +157,8 @@ impl Ruleset {
     }
 
     /// Returns the names of the declared sets and maps.
-    pub(crate) fn set_names(&self) -> BTreeSet<(Table, &str)> {
-        self.sets.iter().map(|set| (set.table, set.name.as_ref())).collect()
+    pub(crate) fn set_names(&self) -> BTreeSet<(Table, String)> {
+        self.sets.iter().map(|set| (set.table, set.name.to_string())).collect()
     }
 
     /// Returns the names of the sets and maps that the rules fill from traffic and a reload keeps.

@@ -17,7 +17,7 @@ use crate::sys::{
 };
 
 /// An nfnetlink request.
-#[derive(Clone, Debug, Eq, PartialEq)]
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) struct Request {
     /// The subsystem in the high byte and its message type in the low byte.
     pub(crate) kind: u16,

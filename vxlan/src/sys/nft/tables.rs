@@ -1,5 +1,4 @@
-//! Reconciles nftables tables whose rules are loaded as text and whose sets are updated over
-//! netlink.
+//! Presents a ruleset and its elements as a [`KernelTable`], whose every change is one transaction.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -8,12 +7,10 @@ use std::{
 };
 
 use weft_desired::Table as Reconciled;
-use weft_model::{Chain, differences};
+use weft_model::Chain;
 
 use super::{
-    ChainLabels, Elements, Nft, Ruleset, SetId, Table, Value, change_elements, elements_of, nested,
-    ruleset::{bytes, removal},
-    uapi::*,
+    ActualRules, Change, Elements, Name, Nft, Objects, Ruleset, SetId, Table, ruleset::removal,
 };
 use crate::sys::reconcile::{KernelError, KernelTable};
 
@@ -22,93 +19,15 @@ use crate::sys::reconcile::{KernelError, KernelTable};
 #[derive(Debug, Default)]
 pub(crate) struct RulesCache(Option<(u32, Arc<ActualRules>)>);
 
-/// The contents of weft's nftables tables in the kernel.
-#[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub(crate) struct ActualRules {
-    tables: BTreeSet<Table>,
-    chains: ChainLabels,
-    sets: BTreeSet<(Table, String)>,
-    elements: BTreeMap<SetId, Contents>,
-}
-
-/// The keys and values of a set, in the kernel's encoding.
-type Contents = BTreeMap<Vec<u8>, Vec<u8>>;
-
-impl ActualRules {
-    /// Returns the contents of the tables after `ruleset` and `elements` were loaded.
-    pub(crate) fn of(ruleset: &Ruleset, elements: &Elements) -> Self {
-        let sets = ruleset.set_names().into_iter();
-        Self {
-            tables: ruleset.tables(),
-            chains: ruleset.labels(),
-            sets: sets.map(|(table, name)| (table, name.to_owned())).collect(),
-            elements: elements.iter().map(|(set, all)| (*set, encode(all))).collect(),
-        }
-    }
-
-    /// Returns whether none of the tables exists.
-    pub(crate) fn is_absent(&self) -> bool {
-        self.tables.is_empty()
-    }
-
-    /// Iterates over the keys and values of a set or map.
-    pub(crate) fn contents(&self, set: SetId) -> impl Iterator<Item = (&[u8], &[u8])> {
-        let contents = self.elements.get(&set).into_iter().flatten();
-        contents.map(|(key, value)| (key.as_slice(), value.as_slice()))
-    }
-
-    /// Returns an `nft -f` script that deletes everything except the sets in `kept`, or `None` if
-    /// none of them exists.
-    fn clearing(&self, kept: &BTreeSet<(Table, &str)>) -> Option<String> {
-        let is_kept = |(table, name): &&(Table, String)| kept.contains(&(*table, name.as_str()));
-        let tables: BTreeSet<_> = self.sets.iter().filter(is_kept).map(|set| set.0).collect();
-        let mut script = removal(&(&self.tables - &tables));
-        for table in &tables {
-            // Rules refer to sets and chains, and maps can refer to chains.
-            let _ = writeln!(script, "flush table {table}");
-            for (_, set) in self.sets.iter().filter(|set| set.0 == *table && !is_kept(set)) {
-                let _ = writeln!(script, "delete set {table} {set}");
-            }
-            for (_, chain) in self.chains.keys().filter(|chain| chain.0 == *table) {
-                let _ = writeln!(script, "delete chain {table} {chain}");
-            }
-        }
-        (!tables.is_empty()).then_some(script)
-    }
-}
-
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub(crate) enum RulesOp {
     /// Replace the tables with the desired rules and elements. Dynamic sets and those in `keep`
     /// retain their contents.
     Load { digest: String, keep: Vec<SetId> },
     /// Add and delete set elements in one transaction.
-    Change(Vec<SetChange>),
+    Change(Change),
     /// Delete the tables.
     Delete,
-}
-
-/// The elements to delete from and add to one set.
-#[derive(Clone, Debug, Eq, PartialEq)]
-pub(crate) struct SetChange {
-    set: SetId,
-    gone: Contents,
-    new: Contents,
-}
-
-impl SetChange {
-    /// Returns the change from `found` to `wanted`, if any. Surplus elements stay if `keep` is set.
-    fn of(set: SetId, wanted: &Contents, found: &Contents, keep: bool) -> Option<Self> {
-        let (mut gone, mut new) = (Contents::new(), Contents::new());
-        for (key, old, value) in differences(found, wanted) {
-            // A map element cannot be updated in place, so a changed value is deleted and added
-            // again.
-            let old = old.filter(|_| value.is_some() || !keep);
-            gone.extend(old.map(|old| (key.clone(), old.clone())));
-            new.extend(value.map(|value| (key.clone(), value.clone())));
-        }
-        (!new.is_empty() || !gone.is_empty()).then_some(Self { set, gone, new })
-    }
 }
 
 /// Returns the operations that turn `actual` into `desired`. `None` deletes the tables. Surplus
@@ -121,15 +40,14 @@ pub(crate) fn plan(
     let Some((ruleset, elements)) = desired else {
         return if actual.tables.is_empty() { Vec::new() } else { vec![RulesOp::Delete] };
     };
-    let sets = actual.sets.iter().map(|(table, name)| (*table, name.as_str()));
-    if actual.chains != ruleset.labels() || !sets.eq(ruleset.set_names()) {
-        return vec![RulesOp::Load { digest: ruleset.digest().to_owned(), keep: keep.to_vec() }];
+    let keeps = |(table, name): &Name| keep.contains(&(*table, name.as_str()));
+    match actual.compare(ruleset, elements.into(), keeps) {
+        // A reload also deletes the chains and sets of other programs.
+        Some(change) if change.gone_chains.is_empty() && change.gone_sets.is_empty() => {
+            transaction(change)
+        }
+        _ => vec![RulesOp::Load { digest: ruleset.digest().to_owned(), keep: keep.to_vec() }],
     }
-    let none = Contents::new();
-    transaction(elements.iter().filter_map(|(set, wanted)| {
-        let found = actual.elements.get(set).unwrap_or(&none);
-        SetChange::of(*set, &encode(wanted), found, keep.contains(set))
-    }))
 }
 
 /// Returns the operations that replace the elements `before` with `after`. The rules and all other
@@ -139,20 +57,19 @@ pub(crate) fn plan_elements(
     after: &Elements,
     actual: &ActualRules,
 ) -> Vec<RulesOp> {
-    transaction(after.iter().filter_map(|(set, wanted)| {
-        let wanted = encode(wanted);
-        let former = before.get(set).into_iter().flat_map(BTreeMap::keys).map(|key| bytes(key));
-        let found = former.chain(wanted.keys().cloned()).filter_map(|key| {
-            let value = actual.elements.get(set)?.get(&key)?.clone();
-            Some((key, value))
-        });
-        SetChange::of(*set, &wanted, &found.collect(), false)
-    }))
+    let (former, wanted) = (Objects::from(before), Objects::from(after));
+    let mut found = Objects::default();
+    for (set, contents) in &wanted.elements {
+        let Some(held) = actual.elements.get(set) else { continue };
+        let keys = former.elements.get(set).into_iter().chain([contents]).flat_map(BTreeMap::keys);
+        let held = keys.filter_map(|key| Some((key.clone(), held.get(key)?.clone())));
+        found.elements.insert(set.clone(), held.collect());
+    }
+    transaction(Change::between(found, wanted))
 }
 
-fn transaction(changes: impl Iterator<Item = SetChange>) -> Vec<RulesOp> {
-    let changes: Vec<_> = changes.collect();
-    if changes.is_empty() { Vec::new() } else { vec![RulesOp::Change(changes)] }
+fn transaction(change: Change) -> Vec<RulesOp> {
+    if change.is_empty() { Vec::new() } else { vec![RulesOp::Change(change)] }
 }
 
 /// The [`KernelTable`] for the nftables rules of one namespace.
@@ -177,18 +94,10 @@ impl KernelTable for KernelRules<'_> {
         {
             return Ok(Arc::clone(actual));
         }
-        let mut actual =
-            ActualRules { tables: self.nft.present(&self.tables)?, ..ActualRules::default() };
-        for &table in &actual.tables {
-            actual.chains.extend(self.nft.chains(table)?);
-            actual.sets.extend(self.nft.sets(table)?.into_keys().map(|name| (table, name)));
-        }
-        let sets = self.desired.iter().flat_map(|(_, elements)| elements.keys());
-        for set in sets.filter(|(table, name)| actual.sets.contains(&(*table, (*name).to_owned())))
-        {
-            actual.elements.insert(*set, contents(self.nft, *set)?);
-        }
-        let actual = Arc::new(actual);
+        let managed = Vec::from_iter(self.desired.iter().flat_map(|(_, elements)| elements.keys()));
+        let is_managed =
+            |(table, name): &Name| managed.iter().any(|set| **set == (*table, name.as_str()));
+        let actual = Arc::new(ActualRules::read(self.nft, &self.tables, is_managed)?);
         self.known.0 = Some((foreign, Arc::clone(&actual)));
         Ok(actual)
     }
@@ -211,31 +120,9 @@ impl KernelRules<'_> {
                 }
                 actual = Arc::new(ActualRules::of(ruleset, elements));
             }
-            (RulesOp::Change(changes), _) => {
-                let requests = |kind, of: fn(&SetChange) -> &Contents| {
-                    changes.iter().flat_map(move |change| {
-                        let items = of(change).iter().map(|(key, value)| {
-                            let value = if value.is_empty() || kind == NFT_MSG_DELSETELEM {
-                                Value::None
-                            } else {
-                                Value::Data(value.clone())
-                            };
-                            (key.clone(), value)
-                        });
-                        let (table, name) = change.set;
-                        change_elements(kind, table, name, &items.collect::<Vec<_>>())
-                    })
-                };
-                let gone = requests(NFT_MSG_DELSETELEM, |change| &change.gone);
-                let new = requests(NFT_MSG_NEWSETELEM, |change| &change.new);
-                self.nft.commit(&gone.chain(new).collect::<Vec<_>>())?;
-                for SetChange { set, gone, new } in changes {
-                    let contents = Arc::make_mut(&mut actual).elements.entry(*set).or_default();
-                    for key in gone.keys() {
-                        contents.remove(key);
-                    }
-                    contents.extend(new.clone());
-                }
+            (RulesOp::Change(change), _) => {
+                self.nft.apply(change)?;
+                Arc::make_mut(&mut actual).record(change);
             }
             (RulesOp::Delete | RulesOp::Load { .. }, _) => {
                 self.nft.load(&removal(&actual.tables))?;
@@ -256,7 +143,7 @@ impl KernelRules<'_> {
     ) -> Result<(), KernelError> {
         let mut kept = ruleset.dynamic_sets();
         kept.extend(keep.iter().copied());
-        if let Some(clearing) = actual.clearing(&kept) {
+        if let Some(clearing) = clearing(actual, &kept) {
             let Err(error) = self.nft.load(&(clearing + &ruleset.script_with(elements))) else {
                 return Ok(());
             };
@@ -267,24 +154,23 @@ impl KernelRules<'_> {
     }
 }
 
-/// Reads the keys of a dynamic set.
-pub(crate) fn keys(nft: &mut Nft, set: SetId) -> Result<Vec<Vec<u8>>, KernelError> {
-    Ok(contents(nft, set)?.into_keys().collect())
-}
-
-/// Reads the keys and values of a map.
-pub(crate) fn contents(nft: &mut Nft, (table, name): SetId) -> Result<Contents, KernelError> {
-    let gather = |found: &mut Contents, body: &[u8]| {
-        found.extend(super::elements(body).filter_map(|element| {
-            let part = |kind| nested(element, &[kind, NFTA_DATA_VALUE]).map(<[u8]>::to_vec);
-            Some((part(NFTA_SET_ELEM_KEY)?, part(NFTA_SET_ELEM_DATA).unwrap_or_default()))
-        }));
-    };
-    Ok(nft.socket.gather(&elements_of(table, name), gather)?)
-}
-
-fn encode(elements: &BTreeMap<Vec<super::Field>, Vec<super::Field>>) -> Contents {
-    elements.iter().map(|(key, value)| (bytes(key), bytes(value))).collect()
+/// Returns an `nft -f` script that deletes everything except the sets in `kept`, or `None` if
+/// none of them exists.
+fn clearing(actual: &ActualRules, kept: &BTreeSet<(Table, &str)>) -> Option<String> {
+    let is_kept = |(table, name): &&(Table, String)| kept.contains(&(*table, name.as_str()));
+    let tables: BTreeSet<_> = actual.sets.iter().filter(is_kept).map(|set| set.0).collect();
+    let mut script = removal(&(&actual.tables - &tables));
+    for table in &tables {
+        // Rules refer to sets and chains, and maps can refer to chains.
+        let _ = writeln!(script, "flush table {table}");
+        for (_, set) in actual.sets.iter().filter(|set| set.0 == *table && !is_kept(set)) {
+            let _ = writeln!(script, "delete set {table} {set}");
+        }
+        for (_, chain) in actual.chains.keys().filter(|chain| chain.0 == *table) {
+            let _ = writeln!(script, "delete chain {table} {chain}");
+        }
+    }
+    (!tables.is_empty()).then_some(script)
 }
 
 impl fmt::Display for RulesOp {
@@ -292,12 +178,11 @@ impl fmt::Display for RulesOp {
         match self {
             Self::Load { digest, .. } => write!(f, "load all rules ({digest})"),
             Self::Delete => f.write_str("delete the tables"),
-            Self::Change(changes) => {
-                for (index, SetChange { set: (table, name), gone, new }) in
-                    changes.iter().enumerate()
-                {
+            Self::Change(change) => {
+                for (index, ((table, name), edits)) in change.edits.iter().enumerate() {
                     let separator = if index == 0 { "" } else { ", " };
-                    let (gone, new) = (gone.len(), new.len());
+                    let gone = edits.iter().filter(|edit| edit.gone).count();
+                    let new = edits.iter().filter(|edit| edit.new.is_some()).count();
                     write!(f, "{separator}set {table} {name}: -{gone} +{new}")?;
                 }
                 Ok(())

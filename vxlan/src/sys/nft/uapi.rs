@@ -62,7 +62,6 @@ pub(crate) const NFTA_RULE_EXPRESSIONS: u16 = 4;
 pub(crate) const NFTA_RULE_USERDATA: u16 = 7;
 
 // netfilter/nf_tables.h: sets and their elements
-pub(crate) const NFTA_SET_TABLE: u16 = 1;
 pub(crate) const NFTA_SET_NAME: u16 = 2;
 pub(crate) const NFTA_SET_FLAGS: u16 = 3;
 pub(crate) const NFTA_SET_KEY_TYPE: u16 = 4;
@@ -194,3 +193,6 @@ pub(crate) const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
 
 // netfilter/nf_conntrack_tuple_common.h
 pub(crate) const IP_CT_DIR_ORIGINAL: u8 = 0;
+
+/// The user data type of a rule comment, as defined by libnftnl.
+pub(crate) const NFTNL_UDATA_RULE_COMMENT: u8 = 0;

@@ -1,0 +1,246 @@
+//! The reconciler that all of weft's tables share: reads them, compares them with the wanted
+//! objects, and applies the difference over netlink.
+//!
+//! A table's fixed part is a [`Ruleset`], which the caller loads as text whenever the comparison
+//! finds it outdated. All other objects are [`Objects`].
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weft_model::differences;
+
+use super::{
+    ChainLabels, Elements, NetfilterError, Nft, Request, Ruleset, Table, Writer, bytes, messages::*,
+};
+
+/// A chain, set or map, identified by table and name.
+pub(crate) type Name = (Table, String);
+
+/// The objects that a table has besides its ruleset.
+///
+/// The name of a chain or set ends in a digest of its content, so equal names mean equal content. A
+/// change creates new objects, and the old objects are deleted once they are unreferenced.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub(crate) struct Objects {
+    pub(crate) sets: BTreeMap<Name, EncodedSet>,
+    /// The encoded expressions of each rule, by chain.
+    pub(crate) chains: BTreeMap<Name, Vec<Writer>>,
+    /// The elements of the ruleset's sets. A set without an entry is left alone.
+    pub(crate) elements: BTreeMap<Name, Contents>,
+}
+
+/// A set or map that the ruleset does not declare.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) struct EncodedSet {
+    pub(crate) declaration: Request,
+    /// The elements of a constant map. Dynamic sets have none.
+    pub(crate) constants: Vec<(Vec<u8>, Value)>,
+}
+
+/// The contents of some tables in the kernel.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub(crate) struct ActualRules {
+    pub(crate) tables: BTreeSet<Table>,
+    pub(crate) chains: ChainLabels,
+    pub(crate) sets: BTreeSet<Name>,
+    pub(crate) elements: BTreeMap<Name, Contents>,
+}
+
+/// Changes to some tables, with fields in the order in which they are applied.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub(crate) struct Change {
+    pub(crate) new_sets: BTreeMap<Name, EncodedSet>,
+    /// Chains to create, or to refill because another program modified their rules.
+    pub(crate) new_chains: BTreeMap<Name, Vec<Writer>>,
+    pub(crate) edits: BTreeMap<Name, Vec<Edit>>,
+    pub(crate) gone_chains: Vec<Name>,
+    pub(crate) gone_sets: Vec<Name>,
+}
+
+/// The deletion, addition or replacement of one set element.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) struct Edit {
+    pub(crate) key: Vec<u8>,
+    /// A map element cannot be updated in place, so a changed value is deleted and added again.
+    pub(crate) gone: bool,
+    pub(crate) new: Option<Value>,
+}
+
+impl From<&Elements> for Objects {
+    fn from(elements: &Elements) -> Self {
+        let sets = elements.iter().map(|((table, name), all)| {
+            let all = all.iter().map(|(key, value)| (bytes(key), Value::of(bytes(value))));
+            ((*table, (*name).to_owned()), all.collect())
+        });
+        Self { elements: sets.collect(), ..Self::default() }
+    }
+}
+
+impl ActualRules {
+    /// Reads those of `tables` that exist, with the elements of the sets that `is_managed` selects.
+    pub(crate) fn read(
+        nft: &mut Nft,
+        tables: &BTreeSet<Table>,
+        is_managed: impl Fn(&Name) -> bool,
+    ) -> Result<Self, NetfilterError> {
+        let mut actual = Self { tables: nft.present(tables)?, ..Self::default() };
+        for &table in &actual.tables {
+            actual.chains.extend(nft.chains(table)?);
+            actual.sets.extend(nft.sets(table)?);
+        }
+        for set in actual.sets.iter().filter(|set| is_managed(set)) {
+            actual.elements.insert(set.clone(), nft.contents((set.0, &set.1))?);
+        }
+        Ok(actual)
+    }
+
+    /// Returns the contents of the tables after `ruleset` and `elements` were loaded.
+    pub(crate) fn of(ruleset: &Ruleset, elements: &Elements) -> Self {
+        Self {
+            tables: ruleset.tables(),
+            chains: ruleset.labels(),
+            sets: ruleset.set_names(),
+            elements: Objects::from(elements).elements,
+        }
+    }
+
+    /// Returns the change that leaves only `ruleset` and `wanted` in the tables, or `None` if the
+    /// ruleset differs and must be loaded first. The sets that `keeps` selects keep their surplus
+    /// elements.
+    pub(crate) fn compare(
+        &self,
+        ruleset: &Ruleset,
+        wanted: Objects,
+        keeps: impl Fn(&Name) -> bool,
+    ) -> Option<Change> {
+        let (labels, declared) = (ruleset.labels(), ruleset.set_names());
+        let has_rules = labels.iter().all(|(chain, labels)| self.chains.get(chain) == Some(labels));
+        if !has_rules || !declared.is_subset(&self.sets) {
+            return None;
+        }
+        let Objects { mut sets, mut chains, elements } = wanted;
+        let is_surplus = |name: &&Name| !labels.contains_key(name) && !chains.contains_key(name);
+        let gone_chains = self.chains.keys().filter(is_surplus).cloned().collect();
+        let undeclared = self.sets.difference(&declared);
+        let gone_sets = undeclared.filter(|name| !sets.contains_key(name)).cloned().collect();
+        sets.retain(|name, _| !self.sets.contains(name));
+        chains.retain(|name, rules| {
+            let labels = (0..rules.len()).map(|index| Some(rule_label(&name.1, index)));
+            self.chains.get(name).is_none_or(|found| !labels.eq(found.iter().cloned()))
+        });
+        let mut change = Change {
+            new_sets: sets,
+            new_chains: chains,
+            gone_chains,
+            gone_sets,
+            ..Change::default()
+        };
+        for (set, wanted) in elements {
+            let (found, keep) = (self.elements.get(&set), keeps(&set));
+            change.edit(set, found.unwrap_or(&Contents::new()), &wanted, keep);
+        }
+        Some(change)
+    }
+
+    /// Updates the elements with an applied change.
+    pub(super) fn record(&mut self, change: &Change) {
+        for (set, edits) in &change.edits {
+            let contents = self.elements.entry(set.clone()).or_default();
+            for Edit { key, new, .. } in edits {
+                contents.remove(key);
+                contents.extend(new.clone().map(|value| (key.clone(), value)));
+            }
+        }
+    }
+}
+
+impl Change {
+    /// Returns the change that replaces the objects `gone`, which the kernel has, with `new`.
+    pub(crate) fn between(mut gone: Objects, new: Objects) -> Self {
+        let mut change = Self {
+            new_sets: new.sets,
+            new_chains: new.chains,
+            edits: BTreeMap::new(),
+            gone_chains: gone.chains.into_keys().collect(),
+            gone_sets: gone.sets.into_keys().collect(),
+        };
+        for (set, wanted) in new.elements {
+            let found = gone.elements.remove(&set).unwrap_or_default();
+            change.edit(set, &found, &wanted, false);
+        }
+        for (set, found) in gone.elements {
+            change.edit(set, &found, &Contents::new(), false);
+        }
+        change
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+
+    /// Adds the edits from `found` to `wanted`. Surplus elements stay if `keep` is set.
+    fn edit(&mut self, set: Name, found: &Contents, wanted: &Contents, keep: bool) {
+        let differing = differences(found, wanted).filter(|(.., new)| new.is_some() || !keep);
+        let edits: Vec<_> = differing
+            .map(|(key, old, new)| Edit {
+                key: key.clone(),
+                gone: old.is_some(),
+                new: new.cloned(),
+            })
+            .collect();
+        self.edits.extend((!edits.is_empty()).then_some((set, edits)));
+    }
+}
+
+impl Nft {
+    /// Applies `change` in one transaction.
+    pub(crate) fn apply(&mut self, change: &Change) -> Result<(), NetfilterError> {
+        self.apply_in_steps(change, change.edits.clone(), usize::MAX)
+    }
+
+    /// Applies `change` with `steps` in place of its edits. Starts a new transaction before a step
+    /// that would take the current one over `limit` edits.
+    pub(crate) fn apply_in_steps(
+        &mut self,
+        change: &Change,
+        steps: impl IntoIterator<Item = (Name, Vec<Edit>)>,
+        limit: usize,
+    ) -> Result<(), NetfilterError> {
+        // Create chains before the maps that point to them, and fill constant maps before adding
+        // the rules that use them.
+        let mut requests =
+            Vec::from_iter(change.new_chains.keys().map(|it| new_chain(it.0, &it.1)));
+        for ((table, name), EncodedSet { declaration, constants }) in &change.new_sets {
+            requests.push(declaration.clone());
+            requests.extend(add_elements(*table, name, constants));
+        }
+        for ((table, name), rules) in &change.new_chains {
+            requests.push(flush_chain(*table, name));
+            requests.extend(rules.iter().enumerate().map(|(index, rule)| {
+                new_rule(*table, name, rule).labelled(&rule_label(name, index))
+            }));
+        }
+        let mut edited = 0;
+        for ((table, name), edits) in steps {
+            if edited > 0 && edited + edits.len() > limit {
+                self.commit(&std::mem::take(&mut requests))?;
+                edited = 0;
+            }
+            edited += edits.len();
+            let gone = edits.iter().filter(|edit| edit.gone).map(|edit| edit.key.clone());
+            requests.extend(delete_elements(table, &name, gone));
+            let new = edits.into_iter().filter_map(|edit| Some((edit.key, edit.new?)));
+            requests.extend(add_elements(table, &name, &new.collect::<Vec<_>>()));
+        }
+        // Delete in reverse dependency order.
+        requests.extend(change.gone_chains.iter().map(|(table, name)| flush_chain(*table, name)));
+        requests.extend(change.gone_sets.iter().map(|(table, name)| delete_set(*table, name)));
+        requests.extend(change.gone_chains.iter().map(|(table, name)| delete_chain(*table, name)));
+        self.commit(&requests)
+    }
+}
+
+/// Returns the label of rule `index` in a chain whose name ends in its content digest.
+pub(crate) fn rule_label(chain: &str, index: usize) -> String {
+    let digest = chain.rsplit('-').next().unwrap_or(chain);
+    format!("weft {digest} {index}")
+}

@@ -38,8 +38,7 @@ impl UplinkPools<'_> {
 
     /// Returns the blocks of `network`.
     pub fn blocks_of(self, network: &OverlayNetwork) -> Vec<AliasBlock> {
-        let subnets = network.gateways.iter().filter_map(|at| IpNet::new(at.ip, at.len).ok());
-        let subnets: Vec<_> = subnets.collect();
+        let subnets: Vec<_> = network.subnets().collect();
         let uplink = network.uplink.as_ref().filter(|_| !network.internal);
         uplink.map(|uplink| self.blocks(uplink, &subnets)).unwrap_or_default()
     }

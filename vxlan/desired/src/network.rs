@@ -209,3 +209,11 @@ impl Default for HostRules {
         }
     }
 }
+
+#[doc(hidden)]
+impl OverlayNetwork {
+    /// Iterates over the subnets. Each has the gateway as its address.
+    pub fn subnets(&self) -> impl Iterator<Item = IpNet> + Clone {
+        self.gateways.iter().filter_map(|at| IpNet::new(at.ip, at.len).ok())
+    }
+}

@@ -3,10 +3,9 @@
 
 use std::net::IpAddr;
 
-use ipnet::IpNet;
 use netlink_packet_route::{
     RouteNetlinkMessage,
-    route::{RouteAttribute, RouteFlags, RouteHeader, RouteMessage},
+    route::{RouteAttribute, RouteFlags, RouteMessage},
     rule::{RuleAttribute, RuleMessage},
 };
 use weft_desired::{Detour, HostRoute};
@@ -14,7 +13,11 @@ use weft_model::NetworkId;
 
 use crate::{
     Namespace, NetlinkError,
-    sys::{link::family, netlink::Netlink, route},
+    sys::{
+        link::family,
+        netlink::Netlink,
+        route::{Route, towards},
+    },
     tables::uplink::host_name,
 };
 
@@ -60,13 +63,8 @@ impl RouteQuery {
                 }
                 Self::ToNetwork { .. } => {}
             }
-            let found = match netlink.get(RouteNetlinkMessage::GetRoute(request)) {
-                Ok(RouteNetlinkMessage::NewRoute(route)) => Some(route),
-                Ok(_) | Err(NetlinkError::Refused { .. }) => None,
-                Err(error) => return Err(error),
-            };
-            let link = found.as_ref().and_then(route::out_interface);
-            let table = found.as_ref().map(table);
+            let found = netlink.look_up(request)?;
+            let (link, table) = (found.as_ref().and_then(|it| it.link), found.map(|it| it.table));
             let mut detour = None;
             if !table.is_some_and(|it| STANDARD_TABLES.contains(&it))
                 && (link.is_none() || link != own)
@@ -90,15 +88,11 @@ impl RouteQuery {
             Self::Udp { from, to, .. } | Self::FromNetwork { from, to, .. } => (Some(from), to),
             Self::ToNetwork { to } => (None, to),
         };
-        let length = if to.is_ipv4() { 32 } else { 128 };
-        let mut message = RouteMessage::default();
-        message.header.address_family = family(to);
-        message.header.destination_prefix_length = length;
+        let mut message = towards(RouteMessage::default(), to.into(), None);
         // Without this flag, IPv4 always reports the main table.
         message.header.flags = RouteFlags::LookupTable;
-        message.attributes.push(RouteAttribute::Destination(to.into()));
         if let Some(from) = from {
-            message.header.source_prefix_length = length;
+            message.header.source_prefix_length = message.header.destination_prefix_length;
             message.attributes.push(RouteAttribute::Source(from.into()));
         }
         if let Self::Udp { port, .. } = self {
@@ -109,25 +103,16 @@ impl RouteQuery {
     }
 }
 
-fn table(route: &RouteMessage) -> u32 {
-    let wide = route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Table(table) => Some(*table),
-        _ => None,
-    });
-    wide.unwrap_or_else(|| route.header.table.into())
-}
-
 /// Returns the interface through which the main table routes `to`.
-fn main_link(routes: &[RouteMessage], to: IpAddr) -> Option<u32> {
-    let covers = |route: &&RouteMessage| {
-        let RouteHeader { address_family, destination_prefix_length, table, .. } = route.header;
-        let network = route::destination(route).unwrap_or(to);
-        (table, address_family) == (RouteHeader::RT_TABLE_MAIN, family(to))
-            && IpNet::new(network, destination_prefix_length).is_ok_and(|it| it.contains(&to))
+fn main_link(routes: &[Route], to: IpAddr) -> Option<u32> {
+    let covers = |route: &&Route| {
+        route.is_main()
+            && route.header.address_family == family(to)
+            && route.destination.is_none_or(|net| net.contains(&to))
     };
     // The kernel lists the route with the lowest metric first.
     let routes = routes.iter().filter(covers).rev();
-    route::out_interface(routes.max_by_key(|route| route.header.destination_prefix_length)?)
+    routes.max_by_key(|route| route.header.destination_prefix_length)?.link
 }
 
 /// Returns the priority of the first added rule that precedes the main table, in the family of `ip`.

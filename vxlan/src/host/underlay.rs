@@ -9,10 +9,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use netlink_packet_route::{
-    link::InfoKind,
-    route::{RouteAttribute, RouteMessage},
-};
+use netlink_packet_route::{AddressFamily, link::InfoKind};
 use netlink_sys::{Socket, protocols::NETLINK_ROUTE};
 use weft_model::VtepAddr;
 
@@ -21,10 +18,10 @@ pub(crate) use self::link_changes::LinkChanges;
 use crate::{
     EXPOSED_PREFIX, NetlinkError, Prefix,
     sys::{
-        link::Link,
+        link::{Link, family},
         namespace::Namespace,
         netlink::{Netlink, drain, subscribe},
-        route,
+        route::Route,
     },
     tables::{
         uplink::{HOST_PREFIX, TRANSIT_PREFIX},
@@ -72,7 +69,7 @@ impl Underlay {
             used.insert(own.index);
         }
         if used.iter().all(|index| is_loopback(&links, *index)) {
-            used = default_routes(&routes).into_iter().map(|route| route.link).collect();
+            used = default_routes(&routes).into_iter().filter_map(|route| route.link).collect();
         }
         let used = links.values().filter(|link| used.contains(&link.index));
         Ok(Self {
@@ -197,34 +194,27 @@ pub fn successor(
 
 /// Returns the source address of the best default route whose source satisfies `fits`.
 fn by_default_route(
-    routes: &[RouteMessage],
+    routes: &[Route],
     addresses: &[(u32, Prefix)],
     fits: impl Fn(IpAddr) -> bool,
 ) -> Option<IpAddr> {
-    default_routes(routes).into_iter().find_map(|DefaultRoute { v6, link, source, .. }| {
-        let global = |prefix: &Prefix| prefix.ip.is_ipv6() == v6 && is_global(prefix.ip);
-        let ip = source.or_else(|| Some(on(link, addresses).find(global)?.ip))?;
+    default_routes(routes).into_iter().find_map(|route| {
+        let global = |prefix: &Prefix| {
+            family(prefix.ip) == route.header.address_family && is_global(prefix.ip)
+        };
+        let ip = route.source.or_else(|| Some(on(route.link?, addresses).find(global)?.ip))?;
         fits(ip).then_some(ip)
     })
 }
 
-/// A default route, ordered so that the preferred route sorts first.
-#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
-struct DefaultRoute {
-    v6: bool,
-    metric: u32,
-    link: u32,
-    source: Option<IpAddr>,
-}
-
-fn default_routes(routes: &[RouteMessage]) -> BTreeSet<DefaultRoute> {
-    let routes = routes.iter().filter(|route| route.header.destination_prefix_length == 0);
-    let found = routes.filter_map(|route| {
-        let v6 = route.header.address_family == netlink_packet_route::AddressFamily::Inet6;
-        let link = route::out_interface(route)?;
-        Some(DefaultRoute { v6, metric: metric(route), link, source: source(route) })
+/// Returns the default routes that have an interface, with the preferred route first.
+fn default_routes(routes: &[Route]) -> Vec<&Route> {
+    let mut found: Vec<_> =
+        routes.iter().filter(|it| it.is_default() && it.link.is_some()).collect();
+    found.sort_by_key(|it| {
+        (it.header.address_family == AddressFamily::Inet6, it.metric, it.link, it.source)
     });
-    found.collect()
+    found
 }
 
 fn on(link: u32, addresses: &[(u32, Prefix)]) -> impl Iterator<Item = Prefix> {
@@ -298,7 +288,7 @@ fn leads_to_workloads(
     }
 }
 
-fn destinations(routes: &[RouteMessage], links: &BTreeMap<String, Link>) -> Vec<IpNet> {
+fn destinations(routes: &[Route], links: &BTreeMap<String, Link>) -> Vec<IpNet> {
     let mut nets: Vec<_> = foreign_routes(routes, links).map(|(net, _)| net).collect();
     nets.sort();
     nets.dedup();
@@ -319,39 +309,19 @@ pub fn routed_ranges(host: &Namespace) -> Result<Vec<IpNet>, NetlinkError> {
 /// Returns the destination and interface of each host route, excluding default routes and routes to
 /// weft's networks.
 pub(crate) fn foreign_routes<'a>(
-    routes: &'a [RouteMessage],
+    routes: &'a [Route],
     links: &'a BTreeMap<String, Link>,
 ) -> impl Iterator<Item = (IpNet, Option<&'a Link>)> {
     let by = |index| links.values().find(|link| link.index == index);
-    let led = routes.iter().map(move |route| (route, route::out_interface(route).and_then(by)));
+    let led = routes.iter().map(move |route| (route, route.link.and_then(by)));
     let foreign = led.filter(|(_, by)| !by.is_some_and(is_ours));
-    let foreign = foreign.filter_map(|(route, by)| Some((destination(route)?, by)));
+    let foreign = foreign.filter_map(|(route, by)| Some((route.destination?, by)));
     foreign.filter(|(net, _)| net.prefix_len() > 0 && !is_link_local(net.addr()))
 }
 
 /// Returns whether the interface connects the host to a weft network.
 fn is_ours(link: &Link) -> bool {
     [HOST_PREFIX, EXPOSED_PREFIX, TRANSIT_PREFIX].iter().any(|prefix| link.name.starts_with(prefix))
-}
-
-fn destination(route: &RouteMessage) -> Option<IpNet> {
-    let ip = route::destination(route)?;
-    IpNet::new(ip, route.header.destination_prefix_length).ok()
-}
-
-fn source(route: &RouteMessage) -> Option<IpAddr> {
-    route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::PrefSource(address) => route::ip(address),
-        _ => None,
-    })
-}
-
-fn metric(route: &RouteMessage) -> u32 {
-    let metric = route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Priority(metric) => Some(*metric),
-        _ => None,
-    });
-    metric.unwrap_or_default()
 }
 
 fn is_global(ip: IpAddr) -> bool {

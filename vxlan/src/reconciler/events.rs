@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, future::pending, mem, net::IpAddr};
 
-use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
+use netlink_packet_route::AddressFamily;
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
 use weft_model::MacAddr;
 
@@ -11,11 +11,12 @@ use crate::{
     sys::{
         link::{self, Link},
         namespace::Namespace,
+        neighbour::Neighbour,
         netlink::{Message, NetlinkError, Subscription, decode},
         nft::{self, Netfilter, uapi::NFNLGRP_NFTABLES},
         reconcile::KernelError,
     },
-    tables::{neighbours, ports},
+    tables::ports,
 };
 
 /// The rtnetlink and nftables notifications of one namespace.
@@ -130,12 +131,10 @@ fn route_change(
     suspects: &mut Suspects,
 ) -> Option<Change> {
     let is_noted = match message.message_type() {
-        libc::RTM_NEWNEIGH if !floating.is_empty() => match decode(message)? {
-            RouteNetlinkMessage::NewNeighbour(entry) => {
-                return floating.contains(&neighbours::pair(&entry)?.0).then_some(Change::Suspects);
-            }
-            _ => return None,
-        },
+        libc::RTM_NEWNEIGH if !floating.is_empty() => {
+            let entry: Neighbour = decode(message)?;
+            return floating.contains(&entry.mac().and(entry.ip)?).then_some(Change::Suspects);
+        }
         // A bridge recomputes its offloads whenever it gains or loses a port.
         libc::RTM_NEWLINK if link::is_offload_change(message.payload()) => return None,
         libc::RTM_NEWLINK | libc::RTM_DELLINK => suspects.note_link(message).is_some(),
@@ -164,12 +163,12 @@ impl Suspects {
 
     /// Records a deleted FDB or neighbour entry. Returns `None` if it cannot be checked singly.
     fn note_entry(&mut self, message: Message<'_>) -> Option<()> {
-        let RouteNetlinkMessage::DelNeighbour(entry) = decode(message)? else { return None };
+        let entry: Neighbour = decode(message)?;
         self.has_room().then_some(())?;
         if entry.header.family == AddressFamily::Bridge {
-            self.fdb.insert(neighbours::mac(&entry)?);
+            self.fdb.insert(entry.mac()?);
         } else {
-            self.neighbours.insert((entry.header.ifindex, neighbours::ip(&entry)?));
+            self.neighbours.insert((entry.header.ifindex, entry.ip?));
         }
         Some(())
     }

@@ -457,8 +457,7 @@ fn ranges(desired: &Desired) -> Ranges {
     };
     let open = desired.networks.values().filter(|network| is_open(network));
     let of_network = |network: &Arc<OverlayNetwork>| {
-        let subnets = network.gateways.iter().filter_map(|it| IpNet::new(it.ip, it.len).ok());
-        (uplink::host_name(network.id), subnets.map(|subnet| subnet.trunc()).collect())
+        (uplink::host_name(network.id), network.subnets().map(|subnet| subnet.trunc()).collect())
     };
     open.map(of_network).collect()
 }

@@ -19,7 +19,7 @@ use nix::errno::Errno;
 use weft_model::{Chain, EndpointId, MacAddr};
 
 use crate::{
-    AttachError, AttachSpec, NetlinkError, OverlayNetwork, Port, Prefix, Sandbox, exposed_name,
+    AttachError, AttachSpec, NetlinkError, OverlayNetwork, Sandbox, exposed_name,
     host::underlay,
     sys::{
         link::{self, Link},
@@ -152,11 +152,7 @@ impl SandboxLink {
         let index = netlink.index(&self.ifname).map_err(failed("find the interface"))?;
         match spec.sandbox {
             Sandbox::Host => {
-                self.isolate_host_interface().map_err(|source| AttachError::Kernel {
-                    step: "configure the interface",
-                    endpoint: spec.endpoint,
-                    source,
-                })?
+                self.set(spec, "configure the interface", &host_settings(&self.ifname))?
             }
             _ => netlink.set_up("lo").map_err(failed("bring up the loopback interface"))?,
         }
@@ -168,11 +164,7 @@ impl SandboxLink {
         // Container engines disable IPv6 in sandboxes that they assign no IPv6 address to.
         if spec.addresses.iter().any(|prefix| prefix.ip.is_ipv6()) {
             let on = [(format!("ipv6/conf/{}/disable_ipv6", self.ifname), "0")];
-            self.sandbox_ns.run(|| write_settings(&on)).map_err(|source| AttachError::Kernel {
-                step: "enable IPv6",
-                endpoint: spec.endpoint,
-                source,
-            })?;
+            self.set(spec, "enable IPv6", &on)?;
         }
         for &prefix in &spec.addresses {
             netlink.add_address(index, prefix).map_err(failed("add the address"))?;
@@ -216,10 +208,15 @@ impl SandboxLink {
         }
     }
 
-    /// Stops the host from revealing its other addresses to the network by ARP, and from learning
-    /// addresses or routes from router advertisements.
-    fn isolate_host_interface(&self) -> Result<(), KernelError> {
-        self.sandbox_ns.run(|| write_settings(&host_settings(&self.ifname)))
+    /// Writes sysctls in the sandbox. Their paths are relative to `/proc/sys/net`.
+    pub(super) fn set(
+        &self,
+        spec: &AttachSpec,
+        step: &'static str,
+        settings: &[(String, &str)],
+    ) -> Result<(), AttachError> {
+        let written = self.sandbox_ns.run(|| write_settings(settings));
+        written.map_err(|source| AttachError::Kernel { step, endpoint: spec.endpoint, source })
     }
 
     /// Sends gratuitous ARP and unsolicited neighbour advertisements, so that local neighbours
@@ -268,7 +265,9 @@ fn write_settings(settings: &[(String, &str)]) -> Result<(), KernelError> {
     Ok(())
 }
 
-/// Returns the sysctls for the host's own interface on a network, relative to `/proc/sys/net`.
+/// Returns the sysctls for the host's own interface on a network. They stop the host from revealing
+/// its other addresses to the network by ARP, and from learning addresses or routes from router
+/// advertisements.
 fn host_settings(ifname: &str) -> [(String, &'static str); 4] {
     [
         (format!("ipv4/conf/{ifname}/arp_ignore"), "1"),
@@ -389,17 +388,12 @@ pub(crate) fn choose_name(
         }
     };
     let odd = |c: char| c == '/' || c == ':' || c.is_whitespace() || c.is_control();
-    match () {
-        () if wanted.is_empty() || wanted.len() > 15 => {
-            Err(AttachError::InvalidIfname { ifname: wanted })
-        }
-        () if wanted == "." || wanted == ".." || wanted.contains(odd) => {
-            Err(AttachError::InvalidIfname { ifname: wanted })
-        }
-        () if taken.contains_key(&wanted) => {
-            Err(AttachError::IfnameTaken { sandbox: spec.sandbox.clone(), ifname: wanted })
-        }
-        () => Ok(wanted),
+    if matches!(wanted.as_str(), "" | "." | "..") || wanted.len() > 15 || wanted.contains(odd) {
+        Err(AttachError::InvalidIfname { ifname: wanted })
+    } else if taken.contains_key(&wanted) {
+        Err(AttachError::IfnameTaken { sandbox: spec.sandbox.clone(), ifname: wanted })
+    } else {
+        Ok(wanted)
     }
 }
 
@@ -427,14 +421,11 @@ fn create(
     peer.attributes.extend(mtu::sandbox_end(mtu, network.transport));
     let mut pair = link::veth(host_ifname, peer);
     pair.attributes.extend([LinkAttribute::Mtu(mtu), LinkAttribute::Controller(bridge)]);
-    let identity =
-        Port { mac: spec.mac, ips: spec.addresses.iter().map(|p: &Prefix| p.ip).collect() };
-    let label = Label { endpoint: spec.endpoint, identity, mtu: spec.mtu };
     let mut settings = link::named(host_ifname);
     let has_v6 = mtu >= link::MIN_MTU_V6.into();
     settings.attributes.extend(link::no_address_generation().filter(|_| has_v6));
     settings.attributes.extend([
-        LinkAttribute::IfAlias(label.to_string()),
+        LinkAttribute::IfAlias(Label::of(spec).to_string()),
         link::port_settings(vec![InfoBridgePort::Learning(false)]),
     ]);
     let request =

@@ -5,7 +5,7 @@
 //! connections for a moment. [`portable`](super::portable) encodes the rules of the slot maps
 //! again, and must be changed with them.
 
-use std::{borrow::Cow, collections::BTreeSet, net::IpAddr};
+use std::{collections::BTreeSet, net::IpAddr};
 
 use weft_model::{Family, MacAddr, Spread};
 
@@ -61,8 +61,7 @@ fn dispatch() -> Chain {
         rules.push(format!("{address} . th dport @port-connections{n} goto ports{n}"));
         rules.push(format!("{address} @address-connections{n} goto addresses{n}"));
     }
-    let hook = "type nat hook prerouting priority dstnat; policy accept;";
-    Chain { table: INET, name: "prerouting".into(), hook: Some(hook.into()), rules }
+    Chain::hooked(INET, "prerouting", ["nat", "prerouting", "dstnat"], rules)
 }
 
 /// Builds the backend selection chains, which use slot maps shared by all frontends.
@@ -75,12 +74,6 @@ fn backend_selection(seed: u32) -> impl Iterator<Item = Chain> {
     ];
     kinds.into_iter().flat_map(move |(ip, name, affinity, slots, port)| {
         let frontend = format!("{ip} daddr . meta l4proto{port}");
-        let chain = |name: String, rules: Vec<String>| Chain {
-            table: INET,
-            name: name.into(),
-            hook: None,
-            rules,
-        };
         let mut chains: Vec<_> = (0..SHARDS)
             .map(|part| {
                 let rules = Class::all().map(|Class { spread, size, first }| {
@@ -92,14 +85,18 @@ fn backend_selection(seed: u32) -> impl Iterator<Item = Chain> {
                     };
                     format!("dnat {ip} to {frontend} . {slot} map @{slots}-{part}")
                 });
-                chain(format!("draw-{name}-{part}"), rules.collect())
+                Chain::new(INET, format!("draw-{name}-{part}"), rules.collect())
             })
             .collect();
         let parts: Vec<_> =
             (0..SHARDS).map(|part| format!("{part} : goto draw-{name}-{part}")).collect();
         let part = format!("jhash {frontend} mod {SHARDS} seed {seed:#x}");
         let draw = format!("draw-{name}");
-        chains.push(chain(draw.clone(), vec![format!("{part} vmap {{ {} }}", parts.join(", "))]));
+        chains.push(Chain::new(
+            INET,
+            draw.clone(),
+            vec![format!("{part} vmap {{ {} }}", parts.join(", "))],
+        ));
         let rules = vec![
             format!("{frontend} vmap @{affinity}"),
             format!("jump {draw}"),
@@ -108,7 +105,7 @@ fn backend_selection(seed: u32) -> impl Iterator<Item = Chain> {
             format!("jump {draw}"),
             "goto refuse".into(),
         ];
-        chains.push(chain(name.into(), rules));
+        chains.push(Chain::new(INET, name, rules));
         chains
     })
 }
@@ -133,8 +130,7 @@ fn reset_dead_connections() -> Chain {
              ct status & (dnat | assured) == dnat {request} != @refused add @refused {{ {request} }} drop"
         ),
     ];
-    let hook = "type filter hook forward priority -20; policy accept;";
-    Chain { table: INET, name: "lost".into(), hook: Some(hook.into()), rules }
+    Chain::hooked(INET, "lost", ["filter", "forward", "-20"], rules)
 }
 
 /// Builds the chains that SNAT clients to the gateway address: hairpin connections, and connections
@@ -145,11 +141,7 @@ fn reset_dead_connections() -> Chain {
 fn translate(gateways: &BTreeSet<IpAddr>) -> Vec<Chain> {
     let (mut rules, mut chains) = (Vec::new(), Vec::new());
     for gateway in gateways {
-        let ip = match Family::of(*gateway) {
-            Family::V4 => FAMILIES[0],
-            Family::V6 => FAMILIES[1],
-        };
-        let (ip, n) = ip;
+        let (ip, n) = FAMILIES[usize::from(gateway.is_ipv6())];
         rules.push(format!(
             "ct status dnat {ip} saddr . {ip} daddr @hairpins{n} snat {ip} to {gateway}"
         ));
@@ -167,11 +159,9 @@ fn translate(gateways: &BTreeSet<IpAddr>) -> Vec<Chain> {
             format!("{ip} daddr @near{n} snat {ip} to {gateway}"),
             format!("ct mark set {MASKED:#x} meta mark set {MASKED:#x}"),
         ];
-        let name = format!("mask{n}").into();
-        chains.push(Chain { table: INET, name, hook: None, rules: mask });
+        chains.push(Chain::new(INET, format!("mask{n}"), mask));
     }
-    let hook = "type nat hook postrouting priority 90; policy accept;";
-    chains.push(Chain { table: INET, name: "postrouting".into(), hook: Some(hook.into()), rules });
+    chains.push(Chain::hooked(INET, "postrouting", ["nat", "postrouting", "90"], rules));
     chains
 }
 
@@ -184,8 +174,7 @@ fn requests() -> Chain {
         rules.push(format!("{address} . th dport @port-requests{n} return"));
         rules.push(format!("{address} @address-requests{n}"));
     }
-    let hook = "type filter hook prerouting priority mangle; policy accept;";
-    Chain { table: INET, name: "requests".into(), hook: Some(hook.into()), rules }
+    Chain::hooked(INET, "requests", ["filter", "prerouting", "mangle"], rules)
 }
 
 /// Builds the chain that counts replies to clients, after reverse NAT.
@@ -196,8 +185,7 @@ fn answers() -> Chain {
         rules.push(format!("{address} . th sport @port-answers{n} return"));
         rules.push(format!("{address} @address-answers{n}"));
     }
-    let hook = "type filter hook postrouting priority 300; policy accept;";
-    Chain { table: INET, name: "answers".into(), hook: Some(hook.into()), rules }
+    Chain::hooked(INET, "answers", ["filter", "postrouting", "300"], rules)
 }
 
 /// Builds the bridge chains that redirect backend replies for local clients to the gateway. The
@@ -249,7 +237,7 @@ fn redirect_requests() -> [Chain; 4] {
     });
     // Record the client, so that the replies also pass through the gateway.
     let noted = vec!["update @clients { ether saddr }".into(), "goto lift".into()];
-    let chain = |name, rules| Chain { table: BRIDGE, name: Cow::Borrowed(name), hook: None, rules };
+    let chain = |name, rules| Chain::new(BRIDGE, name, rules);
     [
         chain("lift-request", noted),
         chain("requests4", v4),

@@ -22,7 +22,8 @@ pub(crate) use self::{
 use super::set::{Element, Kind};
 use crate::{
     sys::nft::{
-        self, Netfilter, NetfilterError, Request, Writer, attribute, nested, protocol_of, uapi::*,
+        self, Netfilter, NetfilterError, Request, Writer, attribute, nested, octets, protocol_of,
+        uapi::*,
     },
     tables::ingress::RESET,
 };
@@ -282,6 +283,19 @@ fn identity(body: &[u8], original: &[u8]) -> Writer {
         }
     }
     identity
+}
+
+fn tuple(tuple: &mut Writer, protocol: u8, source: SocketAddr, destination: SocketAddr) {
+    let family = usize::from(source.is_ipv6());
+    tuple.nest(CTA_TUPLE_IP, |addresses| {
+        addresses.bytes(SOURCE[family], &octets(source.ip()));
+        addresses.bytes(DESTINATION[family], &octets(destination.ip()));
+    });
+    tuple.nest(CTA_TUPLE_PROTO, |ports| {
+        ports.bytes(CTA_PROTO_NUM, &[protocol]);
+        ports.bytes(CTA_PROTO_SRC_PORT, &source.port().to_be_bytes());
+        ports.bytes(CTA_PROTO_DST_PORT, &destination.port().to_be_bytes());
+    });
 }
 
 fn end(tuple: &[u8], side: [u16; 2], port: u16) -> Option<SocketAddr> {

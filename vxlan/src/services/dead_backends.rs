@@ -27,9 +27,8 @@ impl AddressesInUse {
     pub(crate) fn of(network: &OverlayNetwork) -> Option<Self> {
         let here = network.ports.values().flat_map(|port| &port.ips);
         let there = network.remotes.values().flat_map(|remote| &remote.ips);
-        let subnets = network.gateways.iter().filter_map(|it| IpNet::new(it.ip, it.len).ok());
         (!network.provisional).then(|| Self {
-            subnets: subnets.collect(),
+            subnets: network.subnets().collect(),
             ips: here.chain(there).chain(&network.vips).copied().collect(),
         })
     }

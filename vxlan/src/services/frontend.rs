@@ -12,10 +12,12 @@ use weft_model::{Family, Source, Spread};
 use super::{
     INET,
     ranges::Role,
-    set::{Element, Kind, octets},
+    set::{Element, Kind},
     slots::{Target, affinity_timeout, family_backends, tail, target, targets},
 };
-use crate::sys::nft::{self, EncodedSet, Expressions, Register, Value, Writer, uapi::*};
+use crate::sys::nft::{
+    self, EncodedSet, Expressions, Register, Value, Writer, address_length, octets, uapi::*,
+};
 
 /// An nftables object that a frontend needs, other than a slot. Frontends may share it.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -116,7 +118,7 @@ impl Choice<'_> {
             let of = format!("{} {ip} {port:?} {timeout:?}", self.frontend);
             let clients = format!("clients-{}", digest([of.as_bytes()].into_iter()));
             let mut noting = self.new_rule();
-            noting.source_address(family, client).remember(&clients, client);
+            noting.source_address(family, client).remember(&clients, client, None);
             self.put(&mut noting, target);
             self.send(&mut noting);
             // Fallback rule for when the client set is full.
@@ -171,12 +173,12 @@ impl Choice<'_> {
     fn draw<'a>(&self, rule: &'a mut Expressions) -> &'a mut Expressions {
         let modulus = self.slots.len() as u32;
         match self.pool.spread {
-            Spread::Random => rule.random(Register::ONE, modulus),
+            Spread::Random => rule.random(Register::ONE, 0..modulus),
             Spread::Hash => {
                 let family = self.family();
                 rule.source_address(family, Register::TWO);
                 let from = (Register::TWO, address_length(family));
-                rule.hash(from, Register::ONE, modulus, self.seed)
+                rule.hash(from, Register::ONE, 0..modulus, self.seed)
             }
         }
     }
@@ -225,14 +227,6 @@ pub(crate) fn address_type(family: Family) -> u32 {
     match family {
         Family::V4 => nft::TYPE_IPV4,
         Family::V6 => nft::TYPE_IPV6,
-    }
-}
-
-/// Returns the length of an IP address in bytes.
-pub(crate) fn address_length(family: Family) -> u32 {
-    match family {
-        Family::V4 => 4,
-        Family::V6 => 16,
     }
 }
 

@@ -50,7 +50,7 @@ const INET: Table = Table::inet(SERVICES_TABLE);
 const BRIDGE: Table = Table::bridge(SERVICES_TABLE);
 
 /// The load balancer state of one network.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(crate) struct Services {
     /// The cluster-wide hash seed, so that all hosts choose the same backend.
     seed: u32,
@@ -85,15 +85,7 @@ pub(crate) struct Outcome {
 
 impl Services {
     pub(crate) fn new(seed: u32) -> Self {
-        Self {
-            seed,
-            installed: Installed::new(seed),
-            known: None,
-            foreign: None,
-            gone: BTreeSet::new(),
-            unreplied: BTreeMap::new(),
-            suspects: Suspects::default(),
-        }
+        Self { seed, installed: Installed::new(seed), ..Self::default() }
     }
 
     /// Returns whether `balance` is the last applied configuration. Does not read the kernel.

@@ -13,7 +13,7 @@ use weft_model::{Family, Spread};
 
 use super::{
     INET,
-    frontend::{address_length, address_type},
+    frontend::address_type,
     set::{Kind, Set},
     slots::Class,
 };
@@ -93,9 +93,9 @@ impl SlotMap {
                 let client = length + FIELD_BYTES;
                 rule.source_address(family, key.after(client))
                     .source_port(key.after(client + address))
-                    .hash_in((key.after(client), address + FIELD_BYTES), slot, slots, seed)
+                    .hash((key.after(client), address + FIELD_BYTES), slot, slots, seed)
             }
-            Spread::Random => rule.random_in(slot, slots),
+            Spread::Random => rule.random(slot, slots),
         };
         let port = self.has_port.then(|| key.after(address));
         rule.mapped(&self.set.to_string(), key, key).destination(family, key, port);

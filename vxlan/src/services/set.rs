@@ -5,7 +5,7 @@ use std::{fmt, net::IpAddr};
 use weft_model::{Family, Protocol};
 
 use super::{BRIDGE, INET};
-use crate::sys::nft::{Name, Table, address_of, protocol_number};
+use crate::sys::nft::{Name, Table, octets, protocol_number, split_address};
 
 /// A set or map in one of the service tables.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -104,9 +104,7 @@ impl Set {
 
     pub(crate) fn table(self) -> Table {
         match self.kind {
-            Kind::Replies | Kind::AddressReplies | Kind::Fragments => BRIDGE,
-            Kind::Refused => INET,
-            kind if SINGLE.contains(&kind) => BRIDGE,
+            Kind::Replies | Kind::AddressReplies | Kind::Fragments | Kind::Clients => BRIDGE,
             _ => INET,
         }
     }
@@ -160,51 +158,37 @@ impl Set {
     }
 
     pub(crate) fn key(self) -> Key {
+        self.stem_and_key().1
+    }
+
+    /// Returns the name without its family and shard, and the layout of the keys.
+    fn stem_and_key(self) -> (&'static str, Key) {
         match self.kind {
-            Kind::PortAffinity
-            | Kind::PortConnections
-            | Kind::PortRequests
-            | Kind::PortAnswers
-            | Kind::SnatFrontends
-            | Kind::Replies => Key::AddressProtocolPort,
-            Kind::AddressAffinity
-            | Kind::AddressConnections
-            | Kind::AddressRequests
-            | Kind::AddressAnswers
-            | Kind::AddressReplies
-            | Kind::Fragments => Key::AddressProtocol,
-            Kind::PortSlots(_) => Key::AddressProtocolPortSlot,
-            Kind::AddressSlots(_) => Key::AddressProtocolSlot,
-            Kind::Hairpins => Key::AddressAddress,
-            Kind::LocalSnatBackends => Key::Address,
-            Kind::Clients => Key::Mac,
-            Kind::Refused => Key::Request,
+            Kind::PortAffinity => ("port-affinity", Key::AddressProtocolPort),
+            Kind::AddressAffinity => ("address-affinity", Key::AddressProtocol),
+            Kind::PortSlots(_) => ("port-slots", Key::AddressProtocolPortSlot),
+            Kind::AddressSlots(_) => ("address-slots", Key::AddressProtocolSlot),
+            Kind::PortConnections => ("port-connections", Key::AddressProtocolPort),
+            Kind::AddressConnections => ("address-connections", Key::AddressProtocol),
+            Kind::PortRequests => ("port-requests", Key::AddressProtocolPort),
+            Kind::AddressRequests => ("address-requests", Key::AddressProtocol),
+            Kind::PortAnswers => ("port-answers", Key::AddressProtocolPort),
+            Kind::AddressAnswers => ("address-answers", Key::AddressProtocol),
+            Kind::Hairpins => ("hairpins", Key::AddressAddress),
+            Kind::SnatFrontends => ("masked", Key::AddressProtocolPort),
+            Kind::LocalSnatBackends => ("near", Key::Address),
+            Kind::Replies => ("port-replies", Key::AddressProtocolPort),
+            Kind::AddressReplies => ("address-replies", Key::AddressProtocol),
+            Kind::Fragments => ("fragments", Key::AddressProtocol),
+            Kind::Clients => ("clients", Key::Mac),
+            Kind::Refused => ("refused", Key::Request),
         }
     }
 }
 
 impl fmt::Display for Set {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let name = match self.kind {
-            Kind::PortAffinity => "port-affinity",
-            Kind::AddressAffinity => "address-affinity",
-            Kind::PortSlots(_) => "port-slots",
-            Kind::AddressSlots(_) => "address-slots",
-            Kind::PortConnections => "port-connections",
-            Kind::AddressConnections => "address-connections",
-            Kind::PortRequests => "port-requests",
-            Kind::AddressRequests => "address-requests",
-            Kind::PortAnswers => "port-answers",
-            Kind::AddressAnswers => "address-answers",
-            Kind::Hairpins => "hairpins",
-            Kind::SnatFrontends => "masked",
-            Kind::LocalSnatBackends => "near",
-            Kind::Replies => "port-replies",
-            Kind::AddressReplies => "address-replies",
-            Kind::Fragments => "fragments",
-            Kind::Clients => "clients",
-            Kind::Refused => "refused",
-        };
+        let (name, _) = self.stem_and_key();
         match self.family {
             _ if SINGLE.contains(&self.kind) => f.write_str(name)?,
             Family::V4 => write!(f, "{name}4")?,
@@ -240,21 +224,13 @@ impl Element {
 
     /// Returns the address and port of an element that redirects TCP replies. Port 0 stands for all.
     pub(crate) fn tcp_backend(&self) -> Option<(IpAddr, u16)> {
-        let (ip, rest) =
-            self.key.split_at_checked(if self.set.family == Family::V4 { 4 } else { 16 })?;
+        let (ip, rest) = split_address(self.set.family, &self.key)?;
         let port = match (self.set.kind, rest) {
             (Kind::Replies, [_, _, _, _, high, low, ..]) => u16::from_be_bytes([*high, *low]),
             (Kind::AddressReplies, [_, ..]) => 0,
             _ => return None,
         };
-        address_of(ip).filter(|_| rest[0] == protocol_number(Protocol::Tcp)).map(|ip| (ip, port))
-    }
-}
-
-pub(crate) fn octets(ip: IpAddr) -> Vec<u8> {
-    match ip {
-        IpAddr::V4(ip) => ip.octets().to_vec(),
-        IpAddr::V6(ip) => ip.octets().to_vec(),
+        (rest[0] == protocol_number(Protocol::Tcp)).then_some((ip, port))
     }
 }
 

@@ -8,9 +8,9 @@ use weft_model::{EndpointId, Family, Spread};
 use super::{
     jhash::jhash,
     maglev::{SIZES, maglev, table_size},
-    set::{Element, Key, Kind, SHARDS, Set, octets},
+    set::{Element, Key, Kind, SHARDS, Set},
 };
-use crate::sys::nft::protocol_of;
+use crate::sys::nft::{octets, protocol_of, split_address};
 
 /// A combination of slot table size and selection method, with its own range of slot numbers.
 ///
@@ -172,7 +172,7 @@ pub(crate) fn tail(slot: u32) -> [u8; 4] {
 /// Parses a slot map element into frontend, slot number and target. Returns `None` for a malformed
 /// element.
 pub(crate) fn parse(set: Set, key: &[u8], value: &[u8]) -> Option<(Frontend, u32, Target)> {
-    let (ip, rest) = address(set.family, key)?;
+    let (ip, rest) = split_address(set.family, key)?;
     let (&[number, ..], rest) = rest.split_first_chunk::<4>()?;
     let protocol = protocol_of(number)?;
     let (port, slot) = match set.key() {
@@ -183,16 +183,9 @@ pub(crate) fn parse(set: Set, key: &[u8], value: &[u8]) -> Option<(Frontend, u32
         _ => (None, rest),
     };
     let slot = u32::from_ne_bytes(slot.try_into().ok()?);
-    let (to, rest) = address(set.family, value)?;
+    let (to, rest) = split_address(set.family, value)?;
     let target_port = rest.first_chunk().map(|bytes| u16::from_be_bytes(*bytes));
     Some((Frontend { ip, protocol, port }, slot, Target { ip: to, port: target_port }))
-}
-
-fn address(family: Family, bytes: &[u8]) -> Option<(IpAddr, &[u8])> {
-    match family {
-        Family::V4 => bytes.split_first_chunk::<4>().map(|(ip, rest)| ((*ip).into(), rest)),
-        Family::V6 => bytes.split_first_chunk::<16>().map(|(ip, rest)| ((*ip).into(), rest)),
-    }
 }
 
 /// Bits of the slot number reserved for each class, enough for the largest table.

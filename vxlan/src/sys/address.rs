@@ -72,21 +72,13 @@ impl Netlink {
 }
 
 fn prefix(message: &AddressMessage) -> Option<Prefix> {
-    let len = message.header.prefix_len;
-    let find = |wanted: fn(&AddressAttribute) -> Option<IpAddr>| {
-        message.attributes.iter().find_map(wanted).map(|ip| Prefix { ip, len })
-    };
     // For IPv4, `Local` is the address and `Address` may be the peer's. IPv6 has no `Local`.
-    find(|attribute| match attribute {
-        AddressAttribute::Local(ip) => Some(*ip),
-        _ => None,
-    })
-    .or_else(|| {
-        find(|attribute| match attribute {
-            AddressAttribute::Address(ip) => Some(*ip),
-            _ => None,
-        })
-    })
+    let ip = message.attributes.iter().fold(None, |found, attribute| match *attribute {
+        AddressAttribute::Local(ip) => Some(ip),
+        AddressAttribute::Address(ip) => found.or(Some(ip)),
+        _ => found,
+    });
+    Some(Prefix { ip: ip?, len: message.header.prefix_len })
 }
 
 fn address(index: u32, Prefix { ip, len }: Prefix) -> AddressMessage {

@@ -30,7 +30,7 @@ use crate::sys::{
 };
 
 /// The attributes of a network interface that the reconcilers use.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Link {
     pub(crate) index: u32,
     pub(crate) name: String,
@@ -61,25 +61,8 @@ impl NetlinkDeserializable for Link {
 
     fn deserialize(_: &NetlinkHeader, payload: &[u8]) -> Result<Self, DecodeError> {
         let header = LinkHeader::parse(payload)?;
-        let mut link = Self {
-            index: header.index,
-            name: String::new(),
-            up: header.flags.contains(LinkFlags::Up),
-            mtu: 0,
-            queue_length: 0,
-            mac: Vec::new(),
-            alias: None,
-            controller: None,
-            peer: None,
-            peer_nsid: None,
-            kind: None,
-            vxlan: Vec::new(),
-            tun: Vec::new(),
-            bridge: Vec::new(),
-            port: Vec::new(),
-            address_generation: None,
-            peer_traffic: PortTraffic::default(),
-        };
+        let up = header.flags.contains(LinkFlags::Up);
+        let mut link = Self { index: header.index, up, ..Self::default() };
         for attribute in NlasIterator::new(&payload[header.buffer_len()..]) {
             let attribute = attribute?;
             if !DECODED.contains(&attribute.kind()) {
@@ -177,6 +160,14 @@ pub(crate) fn named(name: &str) -> LinkMessage {
     LinkUnspec::new_with_name(name).build()
 }
 
+/// Builds a link message that selects the link with `index`, or all links for zero.
+pub(crate) fn at(index: u32, attributes: impl IntoIterator<Item = LinkAttribute>) -> LinkMessage {
+    let mut message = LinkMessage::default();
+    message.header.index = index;
+    message.attributes.extend(attributes);
+    message
+}
+
 /// Builds a message that brings a link up.
 pub(crate) fn up(name: &str) -> LinkMessage {
     LinkUnspec::new_with_name(name).up().build()
@@ -259,9 +250,7 @@ impl Netlink {
     /// Returns all links by name, without statistics, which would double the size of the dump. The
     /// kernel then also omits the IPv6 address generation mode.
     pub(crate) fn links(&mut self) -> Result<BTreeMap<String, Link>, NetlinkError> {
-        let mut all = LinkMessage::default();
-        all.attributes.push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
-        self.links_of(all)
+        self.links_of(at(0, [LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats])]))
     }
 
     /// Returns all links by name, including their traffic counters.
@@ -325,10 +314,7 @@ impl Netlink {
         index: u32,
         attributes: Vec<LinkAttribute>,
     ) -> Result<(), NetlinkError> {
-        let mut message = LinkMessage::default();
-        message.header.index = index;
-        message.attributes = attributes;
-        self.request(RouteNetlinkMessage::NewLink(message), 0)
+        self.request(RouteNetlinkMessage::NewLink(at(index, attributes)), 0)
     }
 
     /// Sets a link's MTU in bytes and disables its automatic IPv6 link-local address.

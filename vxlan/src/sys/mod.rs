@@ -9,6 +9,7 @@ mod engine_mounts;
 pub(crate) mod ipv6;
 pub(crate) mod link;
 pub(crate) mod namespace;
+pub(crate) mod neighbour;
 pub(crate) mod netlink;
 pub(crate) mod nft;
 pub(crate) mod nsid;

@@ -87,9 +87,7 @@ impl Namespace {
             })?;
             Self::current()
         };
-        thread::scope(|scope| {
-            scope.spawn(create).join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })
+        on_new_thread(create)
     }
 
     /// Runs `f` inside the namespace and waits for the result. `f` must not leave the namespace.
@@ -110,14 +108,9 @@ impl Namespace {
             return f();
         }
         // Use a dedicated thread. A pooled thread would run unrelated work in this namespace.
-        thread::scope(|scope| {
-            scope
-                .spawn(|| {
-                    self.enter()?;
-                    f()
-                })
-                .join()
-                .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+        on_new_thread(|| {
+            self.enter()?;
+            f()
         })
     }
 
@@ -212,6 +205,11 @@ fn open_nsfs(path: &Path) -> io::Result<Option<File>> {
     Ok((fstatfs(&file)?.filesystem_type() == NSFS).then_some(file))
 }
 
+fn on_new_thread<T: Send>(f: impl FnOnce() -> T + Send) -> T {
+    thread::scope(|scope| scope.spawn(f).join())
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+}
+
 fn identity(metadata: &Metadata) -> (u64, u64) {
     (metadata.dev(), metadata.ino())
 }
@@ -236,21 +234,8 @@ impl Directory {
             Err(NamespaceError::Missing { .. } | NamespaceError::NotANamespace { .. }) => {}
             Err(error) => return Err(error),
         }
-        self.share()?;
-        let path = self.0.join(name);
-        let failed = |source| NamespaceError::Create { path: path.clone(), source };
-        OpenOptions::new().create(true).append(true).open(&path).map_err(failed)?;
-
-        // Unshare on a temporary thread. The bind mount keeps the namespace alive after the thread
-        // exits.
-        thread::scope(|scope| {
-            let made = scope.spawn(|| {
-                unshare(CloneFlags::CLONE_NEWNET)?;
-                mount(Some(CURRENT), &path, None::<&str>, MsFlags::MS_BIND, None::<&str>)
-            });
-            made.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })
-        .map_err(|errno| failed(errno.into()))?;
+        // The bind mount keeps the namespace alive after its handle is dropped.
+        self.mount(name, &Namespace::temporary()?)?;
         Ok((self.open(name)?, true))
     }
 
@@ -258,7 +243,7 @@ impl Directory {
         Namespace::open_here(self.0.join(name))
     }
 
-    /// Remounts an open namespace whose mount was removed.
+    /// Mounts an open namespace that is new, or whose mount was removed.
     pub(crate) fn mount(&self, name: &str, namespace: &Namespace) -> Result<(), NamespaceError> {
         self.share()?;
         let path = self.0.join(name);
@@ -332,8 +317,7 @@ pub(crate) fn visible() -> impl Iterator<Item = Namespace> {
     let mut seen = BTreeSet::new();
     mounts.into_iter().chain(processes).filter_map(move |path| {
         let namespace = Namespace::open(path).ok()?;
-        let meta = namespace.file.metadata().ok()?;
-        seen.insert((meta.dev(), meta.ino())).then_some(namespace)
+        seen.insert(namespace.identity()?).then_some(namespace)
     })
 }
 

@@ -7,12 +7,12 @@ use std::{collections::BTreeMap, os::fd::AsRawFd};
 
 use netlink_packet_route::{
     RouteNetlinkMessage,
-    link::{LinkAttribute, LinkMessage},
+    link::LinkAttribute,
     nsid::{NsidAttribute, NsidMessage},
 };
 
 use crate::sys::{
-    link::Link,
+    link::{self, Link},
     namespace::Namespace,
     netlink::{Netlink, NetlinkError, ignore_existing, ignore_missing},
 };
@@ -20,30 +20,20 @@ use crate::sys::{
 impl Netlink {
     /// Returns all links in the namespace with id `nsid`.
     pub(crate) fn links_in(&mut self, nsid: i32) -> Result<BTreeMap<String, Link>, NetlinkError> {
-        let mut all = LinkMessage::default();
-        all.attributes.push(LinkAttribute::IfNetnsId(nsid));
-        self.links_of(all)
+        self.links_of(link::at(0, [LinkAttribute::IfNetnsId(nsid)]))
     }
 
     /// Returns the link with `index` in the namespace with id `nsid`, or in the socket's own
     /// namespace if `nsid` is `None`.
     pub(crate) fn link_in(&mut self, nsid: Option<i32>, index: u32) -> Result<Link, NetlinkError> {
-        let mut message = LinkMessage::default();
-        message.header.index = index;
-        message.attributes.extend(nsid.map(LinkAttribute::IfNetnsId));
-        self.get(RouteNetlinkMessage::GetLink(message))
+        self.get(RouteNetlinkMessage::GetLink(link::at(index, nsid.map(LinkAttribute::IfNetnsId))))
     }
 
     /// Returns the id that the socket's namespace has assigned to `other`, if any.
     pub(crate) fn nsid(&mut self, other: &Namespace) -> Result<Option<i32>, NetlinkError> {
         let mut message = NsidMessage::default();
         message.attributes.push(NsidAttribute::Fd(other.file().as_raw_fd().cast_unsigned()));
-        let response = self.get(RouteNetlinkMessage::GetNsId(message))?;
-        let RouteNetlinkMessage::NewNsId(response) = response else { return Ok(None) };
-        Ok(response.attributes.iter().find_map(|attribute| match attribute {
-            NsidAttribute::Id(nsid) if *nsid >= 0 => Some(*nsid),
-            _ => None,
-        }))
+        self.get(RouteNetlinkMessage::GetNsId(message)).map(assigned)
     }
 
     /// Returns the id of `other`, assigning one if needed. The id is stable while both namespaces
@@ -61,24 +51,21 @@ impl Netlink {
     /// Lists the ids that the socket's namespace has assigned to other namespaces.
     pub(crate) fn nsids(&mut self) -> Result<Vec<i32>, NetlinkError> {
         let all = RouteNetlinkMessage::GetNsId(NsidMessage::default());
-        let found = self.dump(&all)?.into_iter().filter_map(|message| match message {
-            RouteNetlinkMessage::NewNsId(message) => {
-                message.attributes.into_iter().find_map(|attribute| match attribute {
-                    NsidAttribute::Id(nsid) if nsid >= 0 => Some(nsid),
-                    _ => None,
-                })
-            }
-            _ => None,
-        });
-        Ok(found.collect())
+        Ok(self.dump(&all)?.into_iter().filter_map(assigned).collect())
     }
 
     /// Deletes the link with `index` in the namespace with id `nsid`. Succeeds if the link does not
     /// exist.
     pub(crate) fn delete_link_in(&mut self, nsid: i32, index: u32) -> Result<(), NetlinkError> {
-        let mut message = LinkMessage::default();
-        message.header.index = index;
-        message.attributes.push(LinkAttribute::IfNetnsId(nsid));
+        let message = link::at(index, [LinkAttribute::IfNetnsId(nsid)]);
         ignore_missing(self.request(RouteNetlinkMessage::DelLink(message), 0))
     }
+}
+
+fn assigned(response: RouteNetlinkMessage) -> Option<i32> {
+    let RouteNetlinkMessage::NewNsId(response) = response else { return None };
+    response.attributes.into_iter().find_map(|attribute| match attribute {
+        NsidAttribute::Id(nsid) if nsid >= 0 => Some(nsid),
+        _ => None,
+    })
 }

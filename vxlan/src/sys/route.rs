@@ -6,10 +6,15 @@ use std::{
 };
 
 use ipnet::IpNet;
-use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
+use netlink_packet_core::{
+    DecodeError, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE, NetlinkDeserializable, NetlinkHeader,
+};
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
-    route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType},
+    route::{
+        RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteNextHop, RouteProtocol,
+        RouteType,
+    },
 };
 use rtnetlink::RouteMessageBuilder;
 
@@ -18,6 +23,75 @@ use crate::sys::{
     namespace::Namespace,
     netlink::{Netlink, NetlinkError, ignore_existing, ignore_missing},
 };
+
+/// The attributes of a route that the data plane uses.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Route {
+    pub(crate) header: RouteHeader,
+    /// `None` for a default route.
+    pub(crate) destination: Option<IpNet>,
+    pub(crate) gateway: Option<IpAddr>,
+    /// The index of the egress interface.
+    pub(crate) link: Option<u32>,
+    pub(crate) source: Option<IpAddr>,
+    pub(crate) metric: u32,
+    pub(crate) table: u32,
+    hops: Vec<RouteNextHop>,
+}
+
+impl NetlinkDeserializable for Route {
+    type Error = DecodeError;
+
+    fn deserialize(header: &NetlinkHeader, payload: &[u8]) -> Result<Self, DecodeError> {
+        let message = RouteNetlinkMessage::deserialize(header, payload)?;
+        let RouteNetlinkMessage::NewRoute(RouteMessage { header, attributes, .. }) = message else {
+            return Err("expected a route".into());
+        };
+        Ok(Self { table: header.table.into(), header, ..Self::default() }.with(attributes))
+    }
+}
+
+impl Route {
+    pub(crate) fn is_main(&self) -> bool {
+        self.header.table == RouteHeader::RT_TABLE_MAIN
+    }
+
+    pub(crate) fn is_default(&self) -> bool {
+        self.header.destination_prefix_length == 0
+    }
+
+    fn is_local_for(&self, ip: IpAddr) -> bool {
+        self.header.kind == RouteType::Local && self.destination.is_some_and(|to| to.addr() == ip)
+    }
+
+    /// Splits a multipath route into one route for each next hop.
+    fn paths(mut self) -> Vec<Self> {
+        let hops = std::mem::take(&mut self.hops).into_iter();
+        let path = |hop: RouteNextHop| {
+            Self { link: Some(hop.interface_index), ..self.clone() }.with(hop.attributes)
+        };
+        if hops.len() == 0 { vec![self] } else { hops.map(path).collect() }
+    }
+
+    fn with(mut self, attributes: Vec<RouteAttribute>) -> Self {
+        let length = self.header.destination_prefix_length;
+        for attribute in attributes {
+            match attribute {
+                RouteAttribute::Destination(to) => {
+                    self.destination = ip(&to).and_then(|ip| IpNet::new(ip, length).ok())
+                }
+                RouteAttribute::Gateway(address) => self.gateway = ip(&address),
+                RouteAttribute::Oif(index) => self.link = Some(index),
+                RouteAttribute::PrefSource(address) => self.source = ip(&address),
+                RouteAttribute::Priority(metric) => self.metric = metric,
+                RouteAttribute::Table(table) => self.table = table,
+                RouteAttribute::MultiPath(hops) => self.hops = hops,
+                _ => {}
+            }
+        }
+        self
+    }
+}
 
 /// Adds a route in `sandbox` to `destination` via `gateway` on `ifname`. Among routes to the same
 /// destination, the lowest metric wins. Succeeds if the route already exists.
@@ -34,33 +108,55 @@ pub fn add_route(
     metric: Option<u32>,
 ) -> Result<(), NetlinkError> {
     let mut netlink = Netlink::open(sandbox)?;
-    let mut message = default_route(netlink.index(ifname)?, gateway);
-    message.header.destination_prefix_length = destination.prefix_len();
-    message.attributes.push(RouteAttribute::Destination(destination.network().into()));
-    message.attributes.extend(metric.map(RouteAttribute::Priority));
-    let message = RouteNetlinkMessage::NewRoute(message);
-    ignore_existing(netlink.request(message, NLM_F_CREATE | NLM_F_EXCL))
+    let route = default_route(netlink.index(ifname)?, gateway);
+    netlink.add_route(towards(route, destination, metric))
 }
 
 impl Netlink {
     /// Returns the index of the egress interface for `ip`, or `None` if there is no route.
     pub(crate) fn egress_link(&mut self, ip: IpAddr) -> Result<Option<u32>, NetlinkError> {
-        let mut message = RouteMessage::default();
-        message.header.address_family = family(ip);
-        message.header.destination_prefix_length = if ip.is_ipv4() { 32 } else { 128 };
-        message.attributes.push(RouteAttribute::Destination(ip.into()));
-        match self.get(RouteNetlinkMessage::GetRoute(message)) {
-            Ok(RouteNetlinkMessage::NewRoute(route)) => Ok(out_interface(&route)),
-            Ok(_) | Err(NetlinkError::Refused { .. }) => Ok(None),
-            Err(error) => Err(error),
+        Ok(self.look_up(towards(RouteMessage::default(), ip.into(), None))?.and_then(|it| it.link))
+    }
+
+    /// Returns the route that the kernel chooses for the packet that `request` describes, if any.
+    pub(crate) fn look_up(&mut self, request: RouteMessage) -> Result<Option<Route>, NetlinkError> {
+        match self.get(RouteNetlinkMessage::GetRoute(request)) {
+            Err(NetlinkError::Refused { .. }) => Ok(None),
+            route => route.map(Some),
         }
+    }
+
+    /// Returns the routes of `family` in all tables, or only those on the link with `index`.
+    pub(crate) fn routes_of(
+        &mut self,
+        family: AddressFamily,
+        index: Option<u32>,
+    ) -> Result<Vec<Route>, NetlinkError> {
+        let mut all = RouteMessage::default();
+        all.header.address_family = family;
+        all.attributes.extend(index.map(RouteAttribute::Oif));
+        let all = RouteNetlinkMessage::GetRoute(all);
+        let mut routes: Vec<Route> =
+            if index.is_some() { self.dump_matching(&all)? } else { self.dump(&all)? };
+        // A kernel without IPv6 responds with the routes of the other families.
+        routes.retain(|it| {
+            it.header.address_family == family && (index.is_none() || it.link == index)
+        });
+        Ok(routes)
+    }
+
+    /// Adds a route. Succeeds if it already exists.
+    pub(crate) fn add_route(&mut self, route: RouteMessage) -> Result<(), NetlinkError> {
+        ignore_existing(
+            self.request(RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE | NLM_F_EXCL),
+        )
     }
 
     /// Returns the gateway and interface index of each default route in the main table.
     pub(crate) fn default_routes(&mut self) -> Result<Vec<(IpAddr, u32)>, NetlinkError> {
         let routes = self.unicast_routes()?;
-        let routes = routes.iter().filter(|route| is_main(route) && is_default(route));
-        Ok(routes.filter_map(|route| Some((gateway(route)?, out_interface(route)?))).collect())
+        let routes = routes.iter().filter(|route| route.is_main() && route.is_default());
+        Ok(routes.filter_map(|route| route.gateway.zip(route.link)).collect())
     }
 
     /// Returns the index of each interface that can carry traffic to the Internet: those of the
@@ -68,54 +164,37 @@ impl Netlink {
     pub(crate) fn default_links(&mut self) -> Result<BTreeSet<u32>, NetlinkError> {
         let routes = self.unicast_routes()?;
         let routes = routes.iter().filter(|route| route.header.destination_prefix_length <= 1);
-        Ok(routes.filter_map(out_interface).collect())
+        Ok(routes.filter_map(|route| route.link).collect())
     }
 
     /// Returns whether `ip` has a local route, so that packets to it are delivered locally.
     pub(crate) fn has_local_route(&mut self, ip: IpAddr) -> Result<bool, NetlinkError> {
-        let mut all = RouteMessage::default();
-        all.header.address_family = family(ip);
-        let routes = self.dump(&RouteNetlinkMessage::GetRoute(all))?;
-        Ok(routes.iter().any(|message| match message {
-            RouteNetlinkMessage::NewRoute(route) => {
-                route.header.kind == RouteType::Local && destination(route) == Some(ip)
-            }
-            _ => false,
-        }))
+        Ok(self.routes_of(family(ip), None)?.iter().any(|route| route.is_local_for(ip)))
     }
 
     /// Returns the IPv4 and IPv6 unicast routes of the main table, one for each next hop. For a
     /// family without a default route there, it adds the default routes of the other tables.
-    pub(crate) fn routes(&mut self) -> Result<Vec<RouteMessage>, NetlinkError> {
+    pub(crate) fn routes(&mut self) -> Result<Vec<Route>, NetlinkError> {
         let mut routes = self.unicast_routes()?;
-        let defaults = routes.iter().filter(|route| is_main(route) && is_default(route));
+        let defaults = routes.iter().filter(|route| route.is_main() && route.is_default());
         let routed: Vec<_> = defaults.map(|route| route.header.address_family).collect();
-        routes.retain(|route| is_main(route) || !routed.contains(&route.header.address_family));
-        routes.retain(|route| is_main(route) || is_default(route));
+        routes.retain(|route| route.is_main() || !routed.contains(&route.header.address_family));
+        routes.retain(|route| route.is_main() || route.is_default());
         Ok(routes)
     }
 
     /// Returns the unicast routes of all tables, one for each next hop.
-    pub(crate) fn unicast_routes(&mut self) -> Result<Vec<RouteMessage>, NetlinkError> {
+    pub(crate) fn unicast_routes(&mut self) -> Result<Vec<Route>, NetlinkError> {
         let mut found = Vec::new();
         for (family, external) in EXTERNAL {
-            let mut all = RouteMessage::default();
-            all.header.address_family = family;
-            for message in self.dump(&RouteNetlinkMessage::GetRoute(all))? {
-                let RouteNetlinkMessage::NewRoute(route) = message else { continue };
-                // A kernel without IPv6 responds with the routes of the other families.
-                if route.header.kind != RouteType::Unicast || route.header.address_family != family
-                {
-                    continue;
+            let mut routes = self.routes_of(family, None)?;
+            routes.retain(|route| route.header.kind == RouteType::Unicast);
+            for mut path in routes.into_iter().flat_map(Route::paths) {
+                // With `nexthop_compat_mode=0`, a route has only the ID of a nexthop object.
+                if path.is_default() && path.link.is_none() {
+                    path.link = self.egress_link(external)?;
                 }
-                for mut path in paths(route) {
-                    // With `nexthop_compat_mode=0`, a route has only the ID of a nexthop object.
-                    if is_default(&path) && out_interface(&path).is_none() {
-                        let link = self.egress_link(external)?;
-                        path.attributes.extend(link.map(RouteAttribute::Oif));
-                    }
-                    found.push(path);
-                }
+                found.push(path);
             }
         }
         Ok(found)
@@ -123,19 +202,8 @@ impl Netlink {
 
     /// Returns whether the link with `index` has a local route for `::1`.
     pub(crate) fn has_loopback_route(&mut self, index: u32) -> Result<bool, NetlinkError> {
-        let mut all = RouteMessage::default();
-        all.header.address_family = AddressFamily::Inet6;
-        all.attributes.push(RouteAttribute::Oif(index));
-        let routes = self.dump_matching(&RouteNetlinkMessage::GetRoute(all))?;
-        let wanted = IpAddr::V6(Ipv6Addr::LOCALHOST);
-        Ok(routes.iter().any(|message| match message {
-            RouteNetlinkMessage::NewRoute(route) => {
-                route.header.kind == RouteType::Local
-                    && destination(route) == Some(wanted)
-                    && out_interface(route) == Some(index)
-            }
-            _ => false,
-        }))
+        let routes = self.routes_of(AddressFamily::Inet6, Some(index))?;
+        Ok(routes.iter().any(|route| route.is_local_for(Ipv6Addr::LOCALHOST.into())))
     }
 
     /// Adds a local route for `::1` on the link with `index`. Succeeds if the route already exists.
@@ -162,17 +230,9 @@ impl Netlink {
     pub(crate) fn own_routes(&mut self, index: u32) -> Result<Vec<(IpNet, IpAddr)>, NetlinkError> {
         let mut found = Vec::new();
         for (family, _) in EXTERNAL {
-            let mut all = RouteMessage::default();
-            all.header.address_family = family;
-            all.attributes.push(RouteAttribute::Oif(index));
-            for message in self.dump_matching(&RouteNetlinkMessage::GetRoute(all))? {
-                let RouteNetlinkMessage::NewRoute(route) = message else { continue };
-                if route.header.protocol == OWN_PROTOCOL && out_interface(&route) == Some(index) {
-                    let len = route.header.destination_prefix_length;
-                    let net = destination(&route).and_then(|ip| IpNet::new(ip, len).ok());
-                    found.extend(net.zip(gateway(&route)));
-                }
-            }
+            let routes = self.routes_of(family, Some(index))?.into_iter();
+            let own = routes.filter(|route| route.header.protocol == OWN_PROTOCOL);
+            found.extend(own.filter_map(|route| route.destination.zip(route.gateway)));
         }
         Ok(found)
     }
@@ -223,56 +283,7 @@ impl Netlink {
     }
 }
 
-/// Splits a multipath route into one route for each next hop.
-fn paths(mut route: RouteMessage) -> Vec<RouteMessage> {
-    let mut hops = Vec::new();
-    route.attributes.retain_mut(|attribute| {
-        let RouteAttribute::MultiPath(own) = attribute else { return true };
-        hops.append(own);
-        false
-    });
-    if hops.is_empty() {
-        return vec![route];
-    }
-    let paths = hops.into_iter().map(|hop| {
-        let mut path = route.clone();
-        path.attributes.push(RouteAttribute::Oif(hop.interface_index));
-        path.attributes.extend(hop.attributes);
-        path
-    });
-    paths.collect()
-}
-
-fn is_main(route: &RouteMessage) -> bool {
-    route.header.table == RouteHeader::RT_TABLE_MAIN
-}
-
-fn is_default(route: &RouteMessage) -> bool {
-    route.header.destination_prefix_length == 0
-}
-
-pub(crate) fn gateway(route: &RouteMessage) -> Option<IpAddr> {
-    route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Gateway(address) => ip(address),
-        _ => None,
-    })
-}
-
-pub(crate) fn destination(route: &RouteMessage) -> Option<IpAddr> {
-    route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Destination(address) => ip(address),
-        _ => None,
-    })
-}
-
-pub(crate) fn out_interface(route: &RouteMessage) -> Option<u32> {
-    route.attributes.iter().find_map(|attribute| match attribute {
-        RouteAttribute::Oif(index) => Some(*index),
-        _ => None,
-    })
-}
-
-pub(crate) fn ip(address: &RouteAddress) -> Option<IpAddr> {
+fn ip(address: &RouteAddress) -> Option<IpAddr> {
     match address {
         RouteAddress::Inet(ip) => Some(IpAddr::V4(*ip)),
         RouteAddress::Inet6(ip) => Some(IpAddr::V6(*ip)),
@@ -290,12 +301,18 @@ pub(crate) fn default_route(index: u32, gateway: IpAddr) -> RouteMessage {
     message
 }
 
+/// Sets the destination and the metric of `route`.
+pub(crate) fn towards(mut route: RouteMessage, to: IpNet, metric: Option<u32>) -> RouteMessage {
+    route.header.address_family = family(to.addr());
+    route.header.destination_prefix_length = to.prefix_len();
+    route.attributes.push(RouteAttribute::Destination(to.network().into()));
+    route.attributes.extend(metric.map(RouteAttribute::Priority));
+    route
+}
+
 fn own_route(index: u32, to: IpNet, gateway: IpAddr) -> RouteMessage {
-    let mut message = default_route(index, gateway);
+    let mut message = towards(default_route(index, gateway), to, Some(OWN_METRIC));
     message.header.protocol = OWN_PROTOCOL;
-    message.header.destination_prefix_length = to.prefix_len();
-    message.attributes.push(RouteAttribute::Destination(to.network().into()));
-    message.attributes.push(RouteAttribute::Priority(OWN_METRIC));
     message
 }
 

@@ -7,10 +7,7 @@
 use std::{collections::BTreeMap, io, net::IpAddr};
 
 use netlink_packet_core::NLM_F_REPLACE;
-use netlink_packet_route::{
-    RouteNetlinkMessage,
-    neighbour::{NeighbourAttribute, NeighbourMessage, NeighbourState},
-};
+use netlink_packet_route::{RouteNetlinkMessage, neighbour::NeighbourState};
 use socket2::{Domain, Protocol, Socket, Type};
 use weft_model::MacAddr;
 use weft_seal::frame::announcement;
@@ -18,8 +15,8 @@ use weft_seal::frame::announcement;
 use crate::{
     OverlayNetwork,
     sys::{
-        link,
         namespace::Namespace,
+        neighbour,
         netlink::{Netlink, Request},
         reconcile::KernelError,
     },
@@ -103,14 +100,7 @@ pub(crate) fn announce(
 }
 
 fn entry(bridge: u32, ip: IpAddr, mac: MacAddr) -> Request {
-    let mut message = NeighbourMessage::default();
-    message.header.family = link::family(ip);
-    message.header.ifindex = bridge;
-    message.header.state = NeighbourState::Stale;
-    message.attributes = vec![
-        NeighbourAttribute::Destination(ip.into()),
-        NeighbourAttribute::LinkLayerAddress(mac.octets().to_vec()),
-    ];
+    let message = neighbour::entry(bridge, NeighbourState::Stale, ip, Some(mac));
     Request { message: RouteNetlinkMessage::NewNeighbour(message), flags: NLM_F_REPLACE }
 }
 

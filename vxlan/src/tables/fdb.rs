@@ -1,27 +1,24 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    net::IpAddr,
     time::Duration,
 };
 
 use netlink_packet_core::{NLM_F_APPEND, NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
-    neighbour::{
-        NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
-    },
+    neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState},
 };
-use weft_model::{MacAddr, VtepAddr};
+use weft_model::{MacAddr, VtepAddr, differences};
 
 use crate::{
     Table,
     sys::{
+        neighbour::{self, Neighbour},
         netlink::{Netlink, NetlinkError, Request, ignore_existing, ignore_missing},
         reconcile::{KernelError, KernelTable},
     },
     tables::{
-        neighbours,
         ports::Ports,
         scope::Scope,
         vtep::{TAP, VXLAN},
@@ -67,30 +64,25 @@ impl FdbOp {
 /// A moved MAC is replaced instead of deleted, and additions come first, so every address has a
 /// destination throughout.
 pub(crate) fn plan(desired: &Fdb, actual: &Fdb) -> Vec<FdbOp> {
-    let set = desired
-        .unicast
-        .iter()
-        .filter(|(mac, vtep)| actual.unicast.get(mac) != Some(vtep))
-        .map(|(&mac, &vtep)| FdbOp::Set(mac, vtep));
-    let bridge = desired
-        .bridged
-        .iter()
-        .filter(|(mac, port)| actual.bridged.get(mac) != Some(port))
-        .map(|(&mac, port)| FdbOp::Bridge(mac, port.clone()));
+    let (set, remove) = changes(&actual.unicast, &desired.unicast, [FdbOp::Set, FdbOp::Remove]);
+    let (bridge, unbridge) =
+        changes(&actual.bridged, &desired.bridged, [FdbOp::Bridge, FdbOp::Unbridge]);
     let flood = desired.flood.difference(&actual.flood).copied().map(FdbOp::FloodTo);
-    let remove = actual
-        .unicast
-        .iter()
-        .filter(|(mac, _)| !desired.unicast.contains_key(mac))
-        .map(|(&mac, &vtep)| FdbOp::Remove(mac, vtep));
-    let unbridge = actual
-        .bridged
-        .iter()
-        .filter(|(mac, _)| !desired.bridged.contains_key(mac))
-        .map(|(&mac, port)| FdbOp::Unbridge(mac, port.clone()));
     let stop = actual.flood.difference(&desired.flood).copied().map(FdbOp::StopFloodTo);
 
-    set.chain(bridge).chain(flood).chain(remove).chain(unbridge).chain(stop).collect()
+    [set, bridge, flood.collect(), remove, unbridge, stop.collect()].concat()
+}
+
+/// Returns the operations that `set` the new and changed entries, and those that `remove` the rest.
+fn changes<V: Clone + PartialEq>(
+    actual: &BTreeMap<MacAddr, V>,
+    desired: &BTreeMap<MacAddr, V>,
+    [set, remove]: [fn(MacAddr, V) -> FdbOp; 2],
+) -> (Vec<FdbOp>, Vec<FdbOp>) {
+    let set =
+        differences(actual, desired).filter_map(|(mac, _, new)| Some(set(*mac, new?.clone())));
+    let gone = actual.iter().filter(|(mac, _)| !desired.contains_key(mac));
+    (set.collect(), gone.map(|(mac, old)| remove(*mac, old.clone())).collect())
 }
 
 impl Fdb {
@@ -140,11 +132,8 @@ impl KernelTable for KernelFdb<'_> {
         }
         let names: BTreeMap<u32, String> =
             self.indexes()?.into_iter().map(|(name, index)| (index, name)).collect();
-        let mut all = NeighbourMessage::default();
-        all.header.family = AddressFamily::Bridge;
         let mut fdb = Fdb::default();
-        for message in self.netlink.dump(&RouteNetlinkMessage::GetNeighbour(all))? {
-            let RouteNetlinkMessage::NewNeighbour(entry) = message else { continue };
+        for entry in self.netlink.dump::<Neighbour>(&neighbour::all(AddressFamily::Bridge, 0))? {
             if let Some(port) = names.get(&entry.header.ifindex) {
                 learn(&mut fdb, port, &entry);
             }
@@ -197,53 +186,25 @@ pub(crate) fn used_vteps(
     netlink: &mut Netlink,
     window: Duration,
 ) -> Result<BTreeSet<VtepAddr>, NetlinkError> {
-    let mut all = NeighbourMessage::default();
-    all.header.family = AddressFamily::Bridge;
-    all.header.ifindex = netlink.index(VXLAN)?;
-    let used = |message| {
-        let RouteNetlinkMessage::NewNeighbour(entry) = message else { return None };
-        let (mut destination, mut is_used) = (None, false);
-        for attribute in &entry.attributes {
-            match attribute {
-                NeighbourAttribute::Destination(address) => destination = vtep(address),
-                NeighbourAttribute::CacheInfo(ages) => is_used = CLOCK_TICK * ages.used < window,
-                _ => {}
-            }
-        }
-        // Flooded frames go to every host, so they do not single out a path.
-        destination.filter(|_| is_used && neighbours::mac(&entry).is_some())
-    };
-    let entries = netlink.dump_matching(&RouteNetlinkMessage::GetNeighbour(all))?;
-    Ok(entries.into_iter().filter_map(used).collect())
+    let all = neighbour::all(AddressFamily::Bridge, netlink.index(VXLAN)?);
+    let mut entries: Vec<Neighbour> = netlink.dump_matching(&all)?;
+    // Flooded frames go to every host, so they do not single out a path.
+    entries.retain(|entry| entry.idle.is_some_and(|idle| idle < window) && entry.mac().is_some());
+    Ok(entries.iter().filter_map(|entry| entry.ip).map(VtepAddr::from).collect())
 }
 
-/// The unit of the ages in `struct nda_cacheinfo`: one tick of `USER_HZ`.
-const CLOCK_TICK: Duration = Duration::from_millis(10);
-
-fn learn(fdb: &mut Fdb, port: &str, entry: &NeighbourMessage) {
+fn learn(fdb: &mut Fdb, port: &str, entry: &Neighbour) {
     let state = u16::from(entry.header.state);
-    let (mut mac, mut destination, mut bridged) = (None, None, false);
-    for attribute in &entry.attributes {
-        match attribute {
-            NeighbourAttribute::LinkLayerAddress(bytes) => {
-                mac = <[u8; 6]>::try_from(bytes.as_slice()).ok();
-            }
-            NeighbourAttribute::Destination(address) => destination = vtep(address),
-            NeighbourAttribute::Controller(_) => bridged = true,
-            _ => {}
-        }
-    }
-    let Some(octets) = mac else { return };
-    match (bridged, MacAddr::try_from(octets), destination) {
+    match (entry.is_bridged, entry.mac(), entry.ip.map(VtepAddr::from)) {
         // Skip `permanent` bridge entries, which the kernel creates for the bridge's own addresses.
-        (true, Ok(mac), _) if state & (NUD_NOARP | NUD_PERMANENT) == NUD_NOARP => {
+        (true, Some(mac), _) if state & (NUD_NOARP | NUD_PERMANENT) == NUD_NOARP => {
             fdb.bridged.insert(mac, port.to_owned());
         }
         // Skip entries that age out, so that the plan replaces them with static entries.
-        (false, Ok(mac), Some(vtep)) if port == VXLAN && state & STATIC_STATES != 0 => {
+        (false, Some(mac), Some(vtep)) if port == VXLAN && state & STATIC_STATES != 0 => {
             fdb.unicast.insert(mac, vtep);
         }
-        (false, Err(_), Some(vtep)) if port == VXLAN && octets == [0; 6] => {
+        (false, None, Some(vtep)) if port == VXLAN && entry.octets == [0; 6] => {
             fdb.flood.insert(vtep);
         }
         _ => {}
@@ -266,38 +227,22 @@ fn request(op: &FdbOp, indexes: &BTreeMap<String, u32>) -> Request {
         message.attributes.push(NeighbourAttribute::Destination(vtep.ip().into()));
         message
     };
-    let (message, flags) = match op {
-        FdbOp::Set(mac, vtep) => (
-            RouteNetlinkMessage::NewNeighbour(remote(mac.octets(), vtep)),
-            NLM_F_CREATE | NLM_F_REPLACE,
-        ),
-        FdbOp::Bridge(mac, port) => (
-            RouteNetlinkMessage::NewNeighbour(entry(
-                mac.octets(),
-                port,
-                NeighbourFlags::Controller,
-            )),
-            NLM_F_CREATE | NLM_F_REPLACE,
-        ),
+    let bridged = |mac: &MacAddr, port| entry(mac.octets(), port, NeighbourFlags::Controller);
+    let add = |entry, mode| Request {
+        message: RouteNetlinkMessage::NewNeighbour(entry),
+        flags: NLM_F_CREATE | mode,
+    };
+    let delete = |entry| Request { message: RouteNetlinkMessage::DelNeighbour(entry), flags: 0 };
+    match op {
+        FdbOp::Set(mac, vtep) => add(remote(mac.octets(), vtep), NLM_F_REPLACE),
+        FdbOp::Bridge(mac, port) => add(bridged(mac, port), NLM_F_REPLACE),
         // The flood list has many VTEPs for one MAC, and only `NLM_F_APPEND` keeps the existing
         // ones.
-        FdbOp::FloodTo(vtep) => {
-            (RouteNetlinkMessage::NewNeighbour(remote([0; 6], vtep)), NLM_F_CREATE | NLM_F_APPEND)
-        }
-        FdbOp::Remove(mac, vtep) => {
-            (RouteNetlinkMessage::DelNeighbour(remote(mac.octets(), vtep)), 0)
-        }
-        FdbOp::Unbridge(mac, port) => (
-            RouteNetlinkMessage::DelNeighbour(entry(
-                mac.octets(),
-                port,
-                NeighbourFlags::Controller,
-            )),
-            0,
-        ),
-        FdbOp::StopFloodTo(vtep) => (RouteNetlinkMessage::DelNeighbour(remote([0; 6], vtep)), 0),
-    };
-    Request { message, flags }
+        FdbOp::FloodTo(vtep) => add(remote([0; 6], vtep), NLM_F_APPEND),
+        FdbOp::Remove(mac, vtep) => delete(remote(mac.octets(), vtep)),
+        FdbOp::Unbridge(mac, port) => delete(bridged(mac, port)),
+        FdbOp::StopFloodTo(vtep) => delete(remote([0; 6], vtep)),
+    }
 }
 
 fn settle(op: &FdbOp, result: Result<(), NetlinkError>) -> Result<(), NetlinkError> {
@@ -306,21 +251,6 @@ fn settle(op: &FdbOp, result: Result<(), NetlinkError>) -> Result<(), NetlinkErr
         FdbOp::FloodTo(_) => ignore_existing(result),
         FdbOp::Remove(..) | FdbOp::Unbridge(..) | FdbOp::StopFloodTo(_) => ignore_missing(result),
     }
-}
-
-/// Parses an FDB destination, which `AF_BRIDGE` entries report as raw bytes.
-fn vtep(address: &NeighbourAddress) -> Option<VtepAddr> {
-    let ip = match address {
-        NeighbourAddress::Inet(ip) => IpAddr::V4(*ip),
-        NeighbourAddress::Inet6(ip) => IpAddr::V6(*ip),
-        NeighbourAddress::Other(bytes) => match bytes.len() {
-            4 => IpAddr::from(<[u8; 4]>::try_from(bytes.as_slice()).ok()?),
-            16 => IpAddr::from(<[u8; 16]>::try_from(bytes.as_slice()).ok()?),
-            _ => return None,
-        },
-        _ => return None,
-    };
-    Some(VtepAddr::from(ip))
 }
 
 impl fmt::Display for FdbOp {
@@ -346,6 +276,8 @@ const STATIC_STATES: u16 = NUD_NOARP | NUD_PERMANENT;
 
 #[cfg(test)]
 mod tests {
+    use std::net::IpAddr;
+
     use proptest::prelude::*;
 
     use super::*;

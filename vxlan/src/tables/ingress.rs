@@ -11,8 +11,8 @@ use std::{
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::{
-    AddressFamily, RouteNetlinkMessage,
-    neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState},
+    RouteNetlinkMessage,
+    neighbour::{NeighbourMessage, NeighbourState},
     route::{RouteFlags, RouteHeader, RouteMessage},
     rule::{RuleAction, RuleAttribute, RuleMessage},
 };
@@ -22,7 +22,7 @@ use weft_model::{Family, MacAddr};
 use crate::{
     OverlayNetwork, Table,
     sys::{
-        link,
+        link, neighbour,
         netlink::{Netlink, NetlinkError, ignore_existing, ignore_missing},
         reconcile::{KernelError, KernelTable},
         route,
@@ -110,33 +110,19 @@ impl KernelTable for KernelPolicyRouting<'_> {
 
 impl KernelPolicyRouting<'_> {
     fn has_neighbour(&mut self, family: Family, bridge: u32) -> Result<bool, NetlinkError> {
-        let mut all = NeighbourMessage::default();
-        all.header.family = link::family(next_hop(family));
-        let entries = self.0.dump(&RouteNetlinkMessage::GetNeighbour(all))?;
-        let wanted = neighbour(family, bridge);
-        Ok(entries.into_iter().any(|message| match message {
-            RouteNetlinkMessage::NewNeighbour(entry) => {
-                entry.header.ifindex == bridge
-                    && entry.header.state == NeighbourState::Permanent
-                    && wanted.attributes.iter().all(|wanted| entry.attributes.contains(wanted))
-            }
-            _ => false,
-        }))
+        let wanted = (NeighbourState::Permanent, Some(next_hop(family)), &ANY_ROUTER.octets()[..]);
+        Ok(self
+            .0
+            .neighbours(bridge)?
+            .iter()
+            .any(|it| (it.header.state, it.ip, &it.octets[..]) == wanted))
     }
 
     fn has_route(&mut self, family: Family, bridge: u32) -> Result<bool, NetlinkError> {
-        let mut all = RouteMessage::default();
-        all.header.address_family = link::family(next_hop(family));
-        let routes = self.0.dump(&RouteNetlinkMessage::GetRoute(all))?;
-        Ok(routes.into_iter().any(|message| match message {
-            RouteNetlinkMessage::NewRoute(route) => {
-                route.header.table == TABLE
-                    && route.header.destination_prefix_length == 0
-                    && route::gateway(&route) == Some(next_hop(family))
-                    && route::out_interface(&route) == Some(bridge)
-            }
-            _ => false,
-        }))
+        let hop = next_hop(family);
+        let routes = self.0.routes_of(link::family(hop), None)?;
+        let mut defaults = routes.iter().filter(|it| it.header.table == TABLE && it.is_default());
+        Ok(defaults.any(|route| route.gateway.zip(route.link) == Some((hop, bridge))))
     }
 
     fn has_rule(&mut self, family: Family) -> Result<bool, NetlinkError> {
@@ -160,27 +146,23 @@ impl KernelPolicyRouting<'_> {
 
     fn apply_one(&mut self, op: &RoutingOp, bridge: u32) -> Result<(), NetlinkError> {
         use RouteNetlinkMessage as Message;
-        let new = NLM_F_CREATE | NLM_F_EXCL;
-        let replace = NLM_F_CREATE | NLM_F_REPLACE;
-        match *op {
-            RoutingOp::Add(Item::Neighbour(family)) => {
-                self.0.request(Message::NewNeighbour(neighbour(family, bridge)), replace)
+        let (RoutingOp::Add(item) | RoutingOp::Remove(item)) = *op;
+        let (add, remove, mode) = match item {
+            Item::Neighbour(family) => {
+                let entry = neighbour(family, bridge);
+                (Message::NewNeighbour(entry.clone()), Message::DelNeighbour(entry), NLM_F_REPLACE)
             }
-            RoutingOp::Add(Item::Route(family)) => {
-                self.0.request(Message::NewRoute(route(family, bridge)), replace)
+            Item::Route(family) => {
+                let route = route(family, bridge);
+                (Message::NewRoute(route.clone()), Message::DelRoute(route), NLM_F_REPLACE)
             }
-            RoutingOp::Add(Item::Rule(family)) => {
-                ignore_existing(self.0.request(Message::NewRule(rule(family)), new))
+            Item::Rule(family) => {
+                (Message::NewRule(rule(family)), Message::DelRule(rule(family)), NLM_F_EXCL)
             }
-            RoutingOp::Remove(Item::Neighbour(family)) => {
-                ignore_missing(self.0.request(Message::DelNeighbour(neighbour(family, bridge)), 0))
-            }
-            RoutingOp::Remove(Item::Route(family)) => {
-                ignore_missing(self.0.request(Message::DelRoute(route(family, bridge)), 0))
-            }
-            RoutingOp::Remove(Item::Rule(family)) => {
-                ignore_missing(self.0.request(Message::DelRule(rule(family)), 0))
-            }
+        };
+        match op {
+            RoutingOp::Add(_) => ignore_existing(self.0.request(add, NLM_F_CREATE | mode)),
+            RoutingOp::Remove(_) => ignore_missing(self.0.request(remove, 0)),
         }
     }
 }
@@ -194,15 +176,7 @@ fn next_hop(family: Family) -> IpAddr {
 }
 
 fn neighbour(family: Family, bridge: u32) -> NeighbourMessage {
-    let mut message = NeighbourMessage::default();
-    message.header.family = link::family(next_hop(family));
-    message.header.ifindex = bridge;
-    message.header.state = NeighbourState::Permanent;
-    message.attributes = vec![
-        NeighbourAttribute::Destination(NeighbourAddress::from(next_hop(family))),
-        NeighbourAttribute::LinkLayerAddress(ANY_ROUTER.octets().to_vec()),
-    ];
-    message
+    neighbour::entry(bridge, NeighbourState::Permanent, next_hop(family), Some(ANY_ROUTER))
 }
 
 fn route(family: Family, bridge: u32) -> RouteMessage {
@@ -215,10 +189,7 @@ fn route(family: Family, bridge: u32) -> RouteMessage {
 
 fn rule(family: Family) -> RuleMessage {
     let mut message = RuleMessage::default();
-    message.header.family = match family {
-        Family::V4 => AddressFamily::Inet,
-        Family::V6 => AddressFamily::Inet6,
-    };
+    message.header.family = link::family(next_hop(family));
     message.header.table = TABLE;
     message.header.action = RuleAction::ToTable;
     message.attributes = vec![

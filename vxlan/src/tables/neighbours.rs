@@ -1,16 +1,13 @@
 use std::{collections::BTreeMap, fmt, net::IpAddr};
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
-use netlink_packet_route::{
-    RouteNetlinkMessage,
-    neighbour::{NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState},
-};
+use netlink_packet_route::{RouteNetlinkMessage, neighbour::NeighbourState};
 use weft_model::MacAddr;
 
 use crate::{
     Table,
     sys::{
-        link,
+        neighbour,
         netlink::{Netlink, Request, ignore_missing},
         reconcile::{KernelError, KernelTable},
     },
@@ -62,16 +59,9 @@ impl KernelTable for KernelNeighbours<'_> {
             return Ok(self.scope.by_ip(known));
         }
         let device = self.netlink.index(VXLAN)?;
-        let all = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
-        let entries = self.netlink.dump(&all)?.into_iter().filter_map(|message| match message {
-            RouteNetlinkMessage::NewNeighbour(entry)
-                if entry.header.ifindex == device
-                    && entry.header.state == NeighbourState::Permanent =>
-            {
-                pair(&entry)
-            }
-            _ => None,
-        });
+        let mut entries = self.netlink.neighbours(device)?;
+        entries.retain(|entry| entry.header.state == NeighbourState::Permanent);
+        let entries = entries.iter().filter_map(|entry| entry.ip.zip(entry.mac()));
         Ok(self.scope.by_ip(self.known.insert(entries.collect())))
     }
 
@@ -105,50 +95,15 @@ impl KernelTable for KernelNeighbours<'_> {
     }
 }
 
-pub(crate) fn pair(entry: &NeighbourMessage) -> Option<(IpAddr, MacAddr)> {
-    ip(entry).zip(mac(entry))
-}
-
-pub(crate) fn ip(entry: &NeighbourMessage) -> Option<IpAddr> {
-    entry.attributes.iter().find_map(|attribute| match attribute {
-        NeighbourAttribute::Destination(NeighbourAddress::Inet(ip)) => Some(IpAddr::V4(*ip)),
-        NeighbourAttribute::Destination(NeighbourAddress::Inet6(ip)) => Some(IpAddr::V6(*ip)),
-        _ => None,
-    })
-}
-
-/// Returns the entry's MAC address, if it is a unicast address.
-pub(crate) fn mac(entry: &NeighbourMessage) -> Option<MacAddr> {
-    let octets = entry.attributes.iter().find_map(|attribute| match attribute {
-        NeighbourAttribute::LinkLayerAddress(bytes) => <[u8; 6]>::try_from(bytes.as_slice()).ok(),
-        _ => None,
-    })?;
-    MacAddr::try_from(octets).ok()
-}
-
 fn request(op: &NeighbourOp, device: u32) -> Request {
-    let entry = |ip: IpAddr| {
-        let mut message = NeighbourMessage::default();
-        message.header.family = link::family(ip);
-        message.header.ifindex = device;
-        message.header.state = NeighbourState::Permanent;
-        message.attributes.push(NeighbourAttribute::Destination(ip.into()));
-        message
-    };
-    match *op {
+    let entry = |ip, mac| neighbour::entry(device, NeighbourState::Permanent, ip, mac);
+    let (message, flags) = match *op {
         NeighbourOp::Set(ip, mac) => {
-            let mut message = entry(ip);
-            let mac = NeighbourAttribute::LinkLayerAddress(mac.octets().to_vec());
-            message.attributes.push(mac);
-            Request {
-                message: RouteNetlinkMessage::NewNeighbour(message),
-                flags: NLM_F_CREATE | NLM_F_REPLACE,
-            }
+            (RouteNetlinkMessage::NewNeighbour(entry(ip, Some(mac))), NLM_F_CREATE | NLM_F_REPLACE)
         }
-        NeighbourOp::Remove(ip) => {
-            Request { message: RouteNetlinkMessage::DelNeighbour(entry(ip)), flags: 0 }
-        }
-    }
+        NeighbourOp::Remove(ip) => (RouteNetlinkMessage::DelNeighbour(entry(ip, None)), 0),
+    };
+    Request { message, flags }
 }
 
 impl fmt::Display for NeighbourOp {

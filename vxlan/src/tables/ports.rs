@@ -4,7 +4,7 @@ use netlink_packet_route::link::{InfoBridgePort, LinkAttribute};
 use weft_model::{EndpointId, MacAddr};
 
 use crate::{
-    Port, Table,
+    AttachSpec, Port, Table,
     sys::{
         link::{self, Link},
         netlink::{Netlink, NetlinkError},
@@ -101,6 +101,11 @@ pub(crate) struct Label {
 }
 
 impl Label {
+    pub(crate) fn of(spec: &AttachSpec) -> Self {
+        let identity = Port { mac: spec.mac, ips: spec.addresses.iter().map(|at| at.ip).collect() };
+        Self { endpoint: spec.endpoint, identity, mtu: spec.mtu }
+    }
+
     pub(crate) fn parse(alias: &str) -> Option<Self> {
         let mut fields = alias.strip_prefix(MARK)?.split(' ');
         let endpoint = fields.next()?.parse().ok()?;

@@ -215,44 +215,30 @@ impl KernelUplink<'_> {
     fn apply_one(&mut self, op: &UplinkOp) -> Result<(), NetlinkError> {
         match *op {
             UplinkOp::Create { mtu } => self.create(mtu),
-            UplinkOp::AdmitLoopback(_) => {
-                let index = self.host.index(&host_name(self.network))?;
-                self.host.add_loopback_route(index)
-            }
+            UplinkOp::AdmitLoopback(_) => self.on(Side::Host, Netlink::add_loopback_route),
             UplinkOp::Configure { side, mtu } => {
                 let (netlink, name) = self.end(side);
                 netlink.set_mtu(&name, mtu)?;
                 netlink.set_up(&name)
             }
-            UplinkOp::Delete => {
-                let (netlink, name) = self.end(Side::Host);
-                netlink.delete_link(&name)
-            }
+            UplinkOp::Delete => self.host.delete_link(&host_name(self.network)),
             UplinkOp::AddAddress(side, prefix) => {
-                let (netlink, name) = self.end(side);
-                let index = netlink.index(&name)?;
-                netlink.add_address(index, prefix)
+                self.on(side, |netlink, end| netlink.add_address(end, prefix))
             }
             UplinkOp::RemoveAddress(side, prefix) => {
-                let (netlink, name) = self.end(side);
-                let index = netlink.index(&name)?;
-                netlink.delete_address(index, prefix)
+                self.on(side, |netlink, end| netlink.delete_address(end, prefix))
             }
             UplinkOp::AddBlock(AliasBlock { net, via }) => {
-                let index = self.host.index(&host_name(self.network))?;
-                self.host.add_own_route(index, net, via)
+                self.on(Side::Host, |netlink, end| netlink.add_own_route(end, net, via))
             }
             UplinkOp::RemoveBlock(AliasBlock { net, via }) => {
-                let index = self.host.index(&host_name(self.network))?;
-                self.host.delete_own_route(index, net, via)
+                self.on(Side::Host, |netlink, end| netlink.delete_own_route(end, net, via))
             }
             UplinkOp::AddGateway(ip) => {
-                let index = self.inside.index(UPLINK)?;
-                self.inside.add_default_route(index, ip, true)
+                self.on(Side::Network, |netlink, end| netlink.add_default_route(end, ip, true))
             }
             UplinkOp::RemoveGateway(ip) => {
-                let index = self.inside.index(UPLINK)?;
-                self.inside.delete_default_route(index, ip)
+                self.on(Side::Network, |netlink, end| netlink.delete_default_route(end, ip))
             }
         }
     }
@@ -268,6 +254,16 @@ impl KernelUplink<'_> {
         let mut message = link::veth(&name, peer);
         message.attributes.push(LinkAttribute::Mtu(mtu));
         self.host.create_link(message)
+    }
+
+    /// Calls `change` with the socket and the interface index of one end.
+    fn on<T>(
+        &mut self,
+        side: Side,
+        change: impl FnOnce(&mut Netlink, u32) -> Result<T, NetlinkError>,
+    ) -> Result<T, NetlinkError> {
+        let (netlink, name) = self.end(side);
+        netlink.index(&name).and_then(|index| change(netlink, index))
     }
 
     fn end(&mut self, side: Side) -> (&mut Netlink, String) {

@@ -35,7 +35,7 @@ pub(crate) enum Identity {
     Tap(TapIdentity),
 }
 
-#[derive(Clone, Debug, Eq, PartialEq)]
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct VxlanIdentity {
     pub(crate) vni: Option<Vni>,
     pub(crate) local: Option<VtepAddr>,
@@ -182,23 +182,11 @@ impl VxlanIdentity {
 
 /// Returns the VNI of a VXLAN device.
 pub(crate) fn carried_vni(device: &Link) -> Option<Vni> {
-    device.vxlan.iter().find_map(|setting| match *setting {
-        InfoVxlan::Id(vni) => Vni::try_from(vni).ok(),
-        _ => None,
-    })
+    read_vxlan(device).vni
 }
 
 fn read_vxlan(link: &Link) -> VxlanIdentity {
-    let mut identity = VxlanIdentity {
-        vni: None,
-        local: None,
-        port: 0,
-        proxy: false,
-        learning: false,
-        l2miss: false,
-        l3miss: false,
-        dont_fragment: false,
-    };
+    let mut identity = VxlanIdentity::default();
     for setting in &link.vxlan {
         match *setting {
             InfoVxlan::Id(vni) => identity.vni = Vni::try_from(vni).ok(),

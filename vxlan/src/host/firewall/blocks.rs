@@ -17,7 +17,10 @@ use super::{
     ports::{Matcher, dropping_rule},
     ruleset::{Chain, Key, Rule, STATE_NEW, Table, Test, XT_DNAT, XT_SNAT},
 };
-use crate::{sys::nft::uapi::*, tables::uplink::host_name};
+use crate::{
+    sys::nft::{nfproto, protocol_number, uapi::*},
+    tables::uplink::host_name,
+};
 
 /// The connections that pass the host's firewall.
 #[derive(Debug, Default, Eq, PartialEq)]
@@ -283,10 +286,7 @@ impl Matcher for Packet<'_> {
         };
         Some(match test.key {
             Key::Family => test.holds(&[nfproto(family)]),
-            Key::Protocol => test.holds(&[match protocol {
-                Protocol::Tcp => libc::IPPROTO_TCP as u8,
-                Protocol::Udp => libc::IPPROTO_UDP as u8,
-            }]),
+            Key::Protocol => test.holds(&[protocol_number(protocol)]),
             Key::Address(offset) => test.holds(&self.address(offset)?),
             Key::Port if self.is_inbound() => test.holds(&self.local().1?.to_be_bytes()),
             Key::OriginalPort => match (kind, self.state()?) {
@@ -321,13 +321,6 @@ impl Matcher for Packet<'_> {
             | Key::InterfaceIndex
             | Key::Other => return None,
         })
-    }
-}
-
-fn nfproto(family: Family) -> u8 {
-    match family {
-        Family::V4 => NFPROTO_IPV4,
-        Family::V6 => NFPROTO_IPV6,
     }
 }
 

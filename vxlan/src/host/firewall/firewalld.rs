@@ -17,7 +17,6 @@ use std::{
     collections::BTreeSet,
     fmt::Write as _,
     fs, io, mem,
-    net::IpAddr,
     thread::{self, JoinHandle},
     time::{Duration, Instant},
 };
@@ -29,7 +28,7 @@ use super::{
     ruleset::{MARK, Table, Test, Verdict},
     run,
 };
-use crate::{KernelError, Namespace};
+use crate::{KernelError, Namespace, sys::nft::octets};
 
 pub(super) const TABLE: &str = "firewalld";
 const DIRECTORY: &str = "/etc/firewalld/policies";
@@ -119,10 +118,7 @@ impl Policy {
 
 /// Returns whether `pool` is bound to a zone, and the loaded policy has a rule for it.
 fn accepts(table: &Table, pool: IpNet) -> bool {
-    let network = match pool.network() {
-        IpAddr::V4(ip) => ip.octets().to_vec(),
-        IpAddr::V6(ip) => ip.octets().to_vec(),
-    };
+    let network = octets(pool.network());
     // `nft` compares only the whole bytes of a prefix, or else masks the address.
     let length = usize::from(pool.prefix_len()).div_ceil(8);
     let is_pool = |bytes: &[u8]| bytes.len() >= length && network.starts_with(bytes);

@@ -1,6 +1,6 @@
 //! Reads and changes the filter tables of iptables-legacy, through its own programs.
 
-use std::{fs, net::IpAddr};
+use std::fs;
 
 use ipnet::IpNet;
 
@@ -10,7 +10,10 @@ use super::{
     },
     run,
 };
-use crate::{KernelError, Namespace, sys::nft::uapi::*};
+use crate::{
+    KernelError, Namespace,
+    sys::nft::{octets, uapi::*},
+};
 
 /// Reads the filter, mangle and raw tables that exist. Listing another one would create it.
 pub(super) fn read(namespace: &Namespace) -> Result<Vec<Table>, KernelError> {
@@ -160,10 +163,6 @@ fn parse_rule(options: &[&str], table: &Table) -> Rule {
 }
 
 fn address(subnet: IpNet, is_source: bool, negated: bool) -> Test {
-    let octets = |ip| match ip {
-        IpAddr::V4(ip) => ip.octets().to_vec(),
-        IpAddr::V6(ip) => ip.octets().to_vec(),
-    };
     let (source, destination) = if subnet.addr().is_ipv4() { (12, 16) } else { (8, 24) };
     let key = Key::Address(if is_source { source } else { destination });
     let mask = Some(octets(subnet.netmask()));

@@ -25,12 +25,7 @@ mod nftables;
 pub(crate) mod ports;
 mod ruleset;
 
-use std::{
-    collections::BTreeMap,
-    io::Write as _,
-    mem,
-    process::{Command, Stdio},
-};
+use std::{collections::BTreeMap, mem};
 
 use ipnet::IpNet;
 use weft_desired::FirewallBlocks;
@@ -40,7 +35,7 @@ use self::{blocks::Traffic, exceptions::Update, missed::Hidden, ruleset::Table};
 use crate::{
     HostRules, Namespace,
     sys::{
-        nft::Nft,
+        nft::{self, Nft},
         reconcile::{KernelError, Pass, TableError},
     },
 };
@@ -181,15 +176,8 @@ fn run(program: &str, arguments: &[&str], input: &str) -> Result<String, KernelE
         let command = [&[program], arguments].concat().join(" ");
         KernelError::Command { command, message }
     };
-    let mut command = Command::new(program);
-    command.args(arguments).env("LC_ALL", "C");
-    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.spawn().map_err(|error| failed(error.to_string()))?;
-    if let Some(mut stdin) = child.stdin.take() {
-        // If the program exits early, its exit status has the reason.
-        let _ = stdin.write_all(input.as_bytes());
-    }
-    let output = child.wait_with_output().map_err(|error| failed(error.to_string()))?;
+    let output =
+        nft::output(program, arguments, input).map_err(|error| failed(error.to_string()))?;
     if !output.status.success() {
         let stderr = String::from_utf8_lossy(&output.stderr);
         return Err(failed(format!("{} ({})", stderr.trim(), output.status)));

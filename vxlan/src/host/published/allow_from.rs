@@ -21,7 +21,10 @@ use crate::{
     HostRules, NetlinkError,
     host::underlay,
     services::conntrack::Connection,
-    sys::{netlink::Netlink, nft::Chain},
+    sys::{
+        netlink::Netlink,
+        nft::{Chain, family_names},
+    },
     tables::uplink::HOST_PREFIX,
 };
 
@@ -94,7 +97,7 @@ pub(super) fn chains(restrictions: &Restrictions, containers: &Containers) -> [C
     let mut local = Vec::new();
     for (at, port, ranges) in port_runs(restrictions) {
         let Some(nets) = merged(ranges) else { continue };
-        let (ip, nfproto) = names(at.family);
+        let (ip, nfproto) = family_names(at.family);
         let host = match at.ip {
             Some(host) => format!("{ip} daddr {host}"),
             None => format!("meta nfproto {nfproto}"),
@@ -126,7 +129,7 @@ pub(super) fn reply_rules(restrictions: &Restrictions, ports: &Ports) -> Vec<Str
         Some((at, (ranges, ports.get(at).filter(|to| to.port() == at.port)?.ip())))
     });
     let rules = port_runs(unchanged).into_iter().filter_map(|(at, port, (ranges, backend))| {
-        let ((ip, _), nets) = (names(at.family), merged(ranges)?);
+        let ((ip, _), nets) = (family_names(at.family), merged(ranges)?);
         Some(format!(
             "udp sport {port} {ip} saddr {backend} {}oifname != \"{HOST_PREFIX}*\" masquerade random",
             except(ip, "daddr", &nets)
@@ -149,13 +152,6 @@ fn except(ip: &str, side: &str, values: &[impl Display]) -> String {
         return String::new();
     }
     format!("{ip} {side} != {{ {} }} ", values.join(", "))
-}
-
-fn names(family: Family) -> (&'static str, &'static str) {
-    match family {
-        Family::V4 => ("ip", "ipv4"),
-        Family::V6 => ("ip6", "ipv6"),
-    }
 }
 
 /// The bridge that carries the egress of Docker containers unless their network has `weft.gateway`.

@@ -11,12 +11,11 @@ mod table;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io, mem,
+    mem,
     net::{IpAddr, SocketAddr},
     sync::Arc,
 };
 
-use nix::ifaddrs::getifaddrs;
 use weft_desired::{HostPort, HostPublish};
 use weft_model::{Chain, Protocol};
 
@@ -30,11 +29,9 @@ use crate::{
     Namespace,
     services::conntrack::{self, Connection},
     sys::{
-        nft::{
-            self, ActualRules, Elements, KernelRules, NetfilterError, Nft, RulesCache, Ruleset,
-            Table,
-        },
-        reconcile::{Pass, reconcile},
+        netlink::Netlink,
+        nft::{self, ActualRules, Elements, KernelRules, Nft, RulesCache, Ruleset, Table},
+        reconcile::{KernelError, Pass, reconcile},
     },
 };
 
@@ -167,12 +164,13 @@ impl PublishedPorts {
 
     /// Deletes UDP conntrack entries that disagree with `ports` or their restrictions. An entry
     /// keeps its original NAT mapping for as long as the client keeps sending.
-    fn flush_misdirected(&self, nft: &mut Nft, ports: &Ports) -> Result<(), NetfilterError> {
+    fn flush_misdirected(&self, nft: &mut Nft, ports: &Ports) -> Result<(), KernelError> {
         let udp = |port: &HostPort| port.protocol == Protocol::Udp;
         if !ports.keys().chain(self.gone.keys()).any(udp) {
             return Ok(());
         }
-        let own = self.namespace.run(own_addresses)?;
+        let own = Netlink::open(&self.namespace)?.all_addresses()?;
+        let own: BTreeSet<_> = own.iter().map(|(_, prefix)| prefix.ip).collect();
         let is_local = |ip: IpAddr| ip.is_loopback() || own.contains(&ip);
         let is_alias = |ip: IpAddr| self.containers.aliases.iter().any(|range| range.contains(&ip));
         let connections = conntrack::read(&mut nft.socket)?;
@@ -183,7 +181,7 @@ impl PublishedPorts {
                     && self.containers.is_revoked(connection, &self.restrictions)
         };
         let misdirected: Vec<&Connection> = connections.iter().filter(misdirected).collect();
-        conntrack::delete(&mut nft.socket, &misdirected).map(drop)
+        Ok(conntrack::delete(&mut nft.socket, &misdirected).map(drop)?)
     }
 }
 
@@ -193,17 +191,6 @@ impl PublishedPorts {
 pub fn published_targets(host: &Namespace) -> BTreeMap<HostPort, SocketAddr> {
     let read = |mut nft| ActualRules::read(&mut nft, &[TABLE].into(), |_| true);
     Nft::open(host).and_then(read).map(|held| table::ports(&held)).unwrap_or_default()
-}
-
-/// Returns the interface addresses in the calling thread's namespace.
-fn own_addresses() -> Result<BTreeSet<IpAddr>, NetfilterError> {
-    let all = getifaddrs().map_err(io::Error::from)?;
-    let addresses = all.filter_map(|interface| {
-        let address = interface.address?;
-        let v4 = address.as_sockaddr_in().map(|v4| IpAddr::V4(v4.ip()));
-        v4.or_else(|| address.as_sockaddr_in6().map(|v6| IpAddr::V6(v6.ip())))
-    });
-    Ok(addresses.collect())
 }
 
 /// The DNAT target of each published host port.

@@ -15,7 +15,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use socket2::{Domain, Protocol, Socket, Type};
 use tokio::{
     io::AsyncWriteExt as _,
     net::{TcpListener, TcpSocket, TcpStream},
@@ -32,7 +31,7 @@ use super::{
     allow_from::Containers,
     claims::{BindResults, Claims},
     own_sockets::InUse,
-    reservation::{Reservations, address_of},
+    reservation::{Reservations, bind_with},
 };
 use crate::{
     status::StatusWriter,
@@ -287,19 +286,8 @@ impl Context {
 }
 
 fn listen(port: &HostPort) -> io::Result<std::net::TcpListener> {
-    let address = address_of(port);
-    let domain = Domain::for_address(address);
-    let socket = Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
     // Allow binding while a previous agent's connections are in `TIME_WAIT`.
-    socket.set_reuse_address(true)?;
-    match domain {
-        Domain::IPV6 => {
-            socket.set_only_v6(true)?;
-            socket.set_freebind_v6(true)?;
-        }
-        _ => socket.set_freebind_v4(true)?,
-    }
-    socket.bind(&address.into())?;
+    let socket = bind_with(port, true)?;
     socket.listen(BACKLOG)?;
     socket.set_nonblocking(true)?;
     Ok(socket.into())

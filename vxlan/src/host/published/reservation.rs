@@ -175,13 +175,18 @@ fn batch_size() -> usize {
 
 /// Binds a socket to the port without listening, which reserves the port but serves no clients.
 fn bind(port: &HostPort) -> io::Result<Socket> {
-    let address = address_of(port);
+    // No `SO_REUSEADDR`: two sockets with that option can share a port while neither listens.
+    bind_with(port, false)
+}
+
+pub(super) fn bind_with(port: &HostPort, reuses_address: bool) -> io::Result<Socket> {
+    let address = SocketAddr::new(port.address(), port.port);
     let kind = match port.protocol {
         Protocol::Tcp => Type::STREAM,
         Protocol::Udp => Type::DGRAM,
     };
-    // No `SO_REUSEADDR`: two sockets with that option can share a port while neither listens.
     let socket = Socket::new(Domain::for_address(address), kind, None)?;
+    socket.set_reuse_address(reuses_address)?;
     if port.family == Family::V6 {
         socket.set_only_v6(true)?;
         socket.set_freebind_v6(true)?;
@@ -195,9 +200,4 @@ fn bind(port: &HostPort) -> io::Result<Socket> {
     }
     socket.bind(&address.into())?;
     Ok(socket)
-}
-
-/// Returns the socket address to bind for `port`.
-pub(crate) fn address_of(port: &HostPort) -> SocketAddr {
-    SocketAddr::new(port.address(), port.port)
 }

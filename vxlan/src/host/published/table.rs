@@ -1,9 +1,6 @@
 //! The host's `inet weft-publish` table, which DNATs published ports to their networks.
 
-use std::{
-    collections::BTreeMap,
-    net::{IpAddr, SocketAddr},
-};
+use std::{collections::BTreeMap, net::SocketAddr};
 
 use ipnet::IpNet;
 use weft_desired::HostPort;
@@ -16,7 +13,10 @@ use super::{
 use crate::{
     EXPOSED_PREFIX,
     services::USER,
-    sys::nft::{ActualRules, Chain, Declaration, Elements, Field, Ruleset, SetId, protocol_of},
+    sys::nft::{
+        ActualRules, Chain, Declaration, Elements, Field, Ruleset, SetId, family_names,
+        protocol_of, split_address,
+    },
     tables::uplink::HOST_PREFIX,
 };
 
@@ -38,20 +38,13 @@ pub(super) fn rules(
     restrictions: &Restrictions,
     containers: &Containers,
 ) -> Ruleset {
-    let key = |family: Family| match family {
-        Family::V4 => "ipv4_addr",
-        Family::V6 => "ipv6_addr",
-    };
     let sets = SETS.map(|(set, family, bound)| {
-        let ip = key(family);
+        let ip = &format!("{}_addr", family_names(family).1);
         let first = if bound.is_some() { ip } else { "inet_proto" };
         Declaration::map(set, &format!("type {first} . inet_service : {ip} . inet_service"))
     });
     let published = SETS.map(|((_, map), family, bound)| {
-        let (ip, nfproto) = match family {
-            Family::V4 => ("ip", "ipv4"),
-            Family::V6 => ("ip6", "ipv6"),
-        };
+        let (ip, nfproto) = family_names(family);
         let (protocols, key) = match bound {
             Some(protocol) => (protocol.to_string(), format!("{ip} daddr . {protocol} dport")),
             None => ("{ tcp, udp }".to_owned(), "meta l4proto . th dport".to_owned()),
@@ -121,21 +114,16 @@ fn decode(
     value: &[u8],
 ) -> Option<(HostPort, SocketAddr)> {
     let (ip, protocol, rest) = match bound {
-        Some(protocol) => address(family, key).map(|(ip, rest)| (Some(ip), protocol, rest))?,
+        Some(protocol) => {
+            split_address(family, key).map(|(ip, rest)| (Some(ip), protocol, rest))?
+        }
         None => (None, protocol_of(*key.first()?)?, key.get(4..)?),
     };
     // Keys of release 0.1.0 can be longer.
     let &[high, low, _, _] = rest else { return None };
     let port = HostPort { ip, family, protocol, port: u16::from_be_bytes([high, low]) };
-    let (to, rest) = address(family, value)?;
+    let (to, rest) = split_address(family, value)?;
     Some((port, SocketAddr::new(to, u16::from_be_bytes(*rest.first_chunk()?))))
-}
-
-fn address(family: Family, bytes: &[u8]) -> Option<(IpAddr, &[u8])> {
-    match family {
-        Family::V4 => bytes.split_first_chunk::<4>().map(|(ip, rest)| ((*ip).into(), rest)),
-        Family::V6 => bytes.split_first_chunk::<16>().map(|(ip, rest)| ((*ip).into(), rest)),
-    }
 }
 
 fn set(family: Family, bound: Option<Protocol>) -> SetId {

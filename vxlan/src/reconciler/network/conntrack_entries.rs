@@ -9,7 +9,6 @@ use std::{
     net::IpAddr,
 };
 
-use ipnet::IpNet;
 use weft_model::EndpointId;
 
 use super::{NetworkKernel, Part};
@@ -69,8 +68,7 @@ pub(super) fn local_owners(network: &OverlayNetwork, ports: &Ports) -> LocalOwne
 /// Returns whether `ip` is in one of the network's subnets, and is not a gateway, VIP or floating
 /// address.
 pub(super) fn is_endpoint_address(network: &OverlayNetwork, ip: IpAddr) -> bool {
-    let mut subnets = network.gateways.iter().filter_map(|at| IpNet::new(at.ip, at.len).ok());
-    subnets.any(|subnet| subnet.contains(&ip) && subnet.addr() != ip)
+    network.subnets().any(|subnet| subnet.contains(&ip) && subnet.addr() != ip)
         && !network.vips.contains(&ip)
         && !network.floating.contains_key(&ip)
 }

@@ -41,13 +41,7 @@ pub(crate) fn present_networks(
 ) -> Result<Vec<(NetworkId, Netlink)>, KernelError> {
     let mut found = Vec::new();
     for name in directory.names()? {
-        let namespace = match directory.open(&name) {
-            Ok(namespace) => namespace,
-            // The namespace was unmounted. Recreating the network reuses the leftover file.
-            Err(NamespaceError::NotANamespace { .. } | NamespaceError::Missing { .. }) => continue,
-            Err(error) => return Err(error.into()),
-        };
-        let mut inside = Netlink::open(&namespace)?;
+        let Some(mut inside) = open(directory, &name)? else { continue };
         if let Some(id) = marked_network(&mut inside)? {
             found.push((id, inside));
         }
@@ -125,14 +119,18 @@ fn bridge_mark(inside: &mut Netlink) -> Result<Option<String>, NetlinkError> {
 pub(crate) fn present_vnis(directory: &Directory) -> Result<BTreeSet<Vni>, KernelError> {
     let mut found = BTreeSet::new();
     for name in directory.names()? {
-        let namespace = match directory.open(&name) {
-            Ok(namespace) => namespace,
-            // The namespace is being deleted.
-            Err(NamespaceError::NotANamespace { .. } | NamespaceError::Missing { .. }) => continue,
-            Err(error) => return Err(error.into()),
-        };
-        let device = Netlink::open(&namespace)?.find_link(VXLAN)?;
+        let Some(mut inside) = open(directory, &name)? else { continue };
+        let device = inside.find_link(VXLAN)?;
         found.extend(device.and_then(|link| vtep::carried_vni(&link)));
     }
     Ok(found)
+}
+
+fn open(directory: &Directory, name: &str) -> Result<Option<Netlink>, KernelError> {
+    match directory.open(name) {
+        // The namespace is being deleted, or was unmounted. Recreating the network reuses the
+        // leftover file.
+        Err(NamespaceError::NotANamespace { .. } | NamespaceError::Missing { .. }) => Ok(None),
+        namespace => Ok(Some(Netlink::open(&namespace?)?)),
+    }
 }

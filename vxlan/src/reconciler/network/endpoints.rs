@@ -132,21 +132,14 @@ impl NetworkKernel {
         }
         if let Transport::Macvlan { parent, mode, mtu } = goal.network.transport {
             let passes = self.reconcile(goal);
-            let result = match passes.get(&Table::Links).and_then(|pass| pass.errors.first()) {
-                Some(error) => {
-                    let reason = Chain(error).to_string();
-                    Err(AttachError::NotReady { network: self.id, reason })
-                }
-                None => self.attach_to_parent(parent, mode, mtu, spec),
-            };
-            return (result, passes);
+            let ready = self.readiness(&passes, &[Table::Links]);
+            return (ready.and_then(|()| self.attach_to_parent(parent, mode, mtu, spec)), passes);
         }
         // After a clean pass the links exist. If they were deleted since, the next pass recreates
         // them.
         let ready = if self.settled { Passes::new() } else { self.reconcile(goal) };
-        if let Some(error) = ready.get(&Table::Links).and_then(|pass| pass.errors.first()) {
-            let reason = Chain(error).to_string();
-            return (Err(AttachError::NotReady { network: self.id, reason }), ready);
+        if let Err(error) = self.readiness(&ready, &[Table::Links]) {
+            return (Err(error), ready);
         }
         let sandbox_link = SandboxLink::ensure(
             spec,
@@ -169,18 +162,14 @@ impl NetworkKernel {
             self.cache.ports = None;
         }
         let mut passes = self.reconcile(goal);
-        if unprotected(&passes).is_some() {
+        if self.readiness(&passes, PROTECTION).is_err() {
             // Retry once: another sandbox that exits during a pass takes its port with it, which
             // makes the operations on that port fail.
             self.cache.ports = None;
             passes = merge(passes, self.reconcile(goal));
         }
-        let unprotected = unprotected(&passes)
-            .map(|error| AttachError::NotReady { network: self.id, reason: error.to_string() });
-        let result = match unprotected {
-            Some(error) => Err(error),
-            None => sandbox_link.configure(spec, &mut self.inside),
-        };
+        let protected = self.readiness(&passes, PROTECTION);
+        let result = protected.and_then(|()| sandbox_link.configure(spec, &mut self.inside));
         let passes = merge(ready, passes);
         match result {
             Ok(()) => {
@@ -199,6 +188,14 @@ impl NetworkKernel {
                 (Err(error), passes)
             }
         }
+    }
+
+    /// Fails with the first error that `passes` have in `tables`.
+    fn readiness(&self, passes: &Passes, tables: &[Table]) -> Result<(), AttachError> {
+        let error = tables.iter().find_map(|table| passes.get(table)?.errors.first());
+        error.map_or(Ok(()), |error| {
+            Err(AttachError::NotReady { network: self.id, reason: Chain(error).to_string() })
+        })
     }
 
     fn attach_to_parent(
@@ -244,11 +241,8 @@ fn is_wanted(network: Option<&OverlayNetwork>, port: &EndpointId) -> bool {
     network.is_some_and(|network| network.provisional || network.ports.contains_key(port))
 }
 
-/// Returns the first error in the tables that must be applied before a new port may send.
-fn unprotected(passes: &Passes) -> Option<Chain<'_>> {
-    let tables = [Table::Links, Table::Ports, Table::Fdb, Table::Rules];
-    tables.iter().find_map(|table| passes.get(table)?.errors.first()).map(|error| Chain(error))
-}
+/// The tables that must be applied before a new port may send.
+const PROTECTION: &[Table] = &[Table::Links, Table::Ports, Table::Fdb, Table::Rules];
 
 /// Merges two rounds of passes. Operation counts add up, and the later round's errors replace the
 /// earlier ones.

@@ -3,17 +3,18 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use netlink_packet_route::{
-    RouteNetlinkMessage,
-    neighbour::{NeighbourMessage, NeighbourState},
-};
+use netlink_packet_route::neighbour::NeighbourState;
 use weft_model::{EndpointId, MacAddr};
 
 use crate::{
     OverlayNetwork,
     rules::FOREIGN,
-    sys::{netlink::Netlink, nft::Nft, reconcile::KernelError},
-    tables::{bridge::BRIDGE, neighbours, ports::Ports},
+    sys::{
+        netlink::Netlink,
+        nft::{Nft, address_of},
+        reconcile::KernelError,
+    },
+    tables::{bridge::BRIDGE, ports::Ports},
 };
 
 /// Returns the MAC address that last announced each floating IP, from the gateway's neighbour
@@ -26,15 +27,9 @@ pub(super) fn floating(
         return Ok(BTreeMap::new());
     }
     let bridge = inside.index(BRIDGE)?;
-    let all = RouteNetlinkMessage::GetNeighbour(NeighbourMessage::default());
-    let entries = inside.dump(&all)?.into_iter().filter_map(|message| match message {
-        RouteNetlinkMessage::NewNeighbour(entry)
-            if entry.header.ifindex == bridge && entry.header.state != NeighbourState::Failed =>
-        {
-            neighbours::pair(&entry)
-        }
-        _ => None,
-    });
+    let mut entries = inside.neighbours(bridge)?;
+    entries.retain(|entry| entry.header.state != NeighbourState::Failed);
+    let entries = entries.iter().filter_map(|entry| entry.ip.zip(entry.mac()));
     Ok(entries.filter(|(ip, _)| network.floating.contains_key(ip)).collect())
 }
 
@@ -48,13 +43,9 @@ pub(super) fn foreign(
     for (set, _) in FOREIGN {
         for key in nft.keys(set)? {
             let Some((index, ip)) = key.split_first_chunk() else { continue };
-            let ip = match ip.len() {
-                4 => <[u8; 4]>::try_from(ip).map(IpAddr::from),
-                _ => <[u8; 16]>::try_from(ip).map(IpAddr::from),
-            };
             let index = u32::from_ne_bytes(*index);
             let port = ports.iter().find(|(_, port)| port.index == index);
-            found.extend(port.map(|(endpoint, _)| *endpoint).zip(ip.ok()));
+            found.extend(port.map(|(endpoint, _)| *endpoint).zip(address_of(ip)));
         }
     }
     Ok(found)

@@ -8,7 +8,6 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use ipnet::IpNet;
 use weft_model::Protocol;
 
 use super::NetworkKernel;
@@ -34,8 +33,7 @@ impl NetworkKernel {
     ) -> Result<Vec<OpenFlow>, KernelError> {
         let local: BTreeSet<IpAddr> =
             network.ports.values().flat_map(|port| &port.ips).copied().collect();
-        let subnets = network.gateways.iter().filter_map(|at| IpNet::new(at.ip, at.len).ok());
-        let is_inside = |ip: IpAddr| subnets.clone().any(|subnet| subnet.contains(&ip));
+        let is_inside = |ip: IpAddr| network.subnets().any(|subnet| subnet.contains(&ip));
 
         self.hand_over();
         let mut egress = conntrack::read(&mut self.nft.socket)?;

@@ -2,8 +2,6 @@
 
 use std::net::IpAddr;
 
-use ipnet::IpNet;
-
 use super::{Goal, NetworkKernel, Passes};
 use crate::{
     OverlayNetwork, Table,
@@ -74,6 +72,5 @@ impl NetworkKernel {
 
 /// Returns whether the kernel, and not the agent, manages the gateway's neighbour entry for `ip`.
 fn is_learnt(ip: IpAddr, network: &OverlayNetwork) -> bool {
-    let mut subnets = network.gateways.iter().filter_map(|at| IpNet::new(at.ip, at.len).ok());
-    ip.is_multicast() || subnets.any(|subnet| subnet.contains(&ip))
+    ip.is_multicast() || network.subnets().any(|subnet| subnet.contains(&ip))
 }

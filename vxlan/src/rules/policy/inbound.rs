@@ -3,8 +3,6 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use ipnet::IpNet;
-
 use super::{FAMILIES, LATER_FRAGMENT, PolicyRules, has_policies, look_up, udp, verdict};
 use crate::{
     Connection, NetworkPolicy, OverlayNetwork, Port,
@@ -14,8 +12,7 @@ use crate::{
 };
 
 pub(super) fn add(all: &mut PolicyRules, network: &OverlayNetwork, ports: &[&Port]) {
-    let subnets = network.gateways.iter().filter_map(|at| IpNet::new(at.ip, at.len).ok());
-    let subnets: Vec<_> = subnets.map(|subnet| subnet.trunc()).collect();
+    let subnets: Vec<_> = network.subnets().map(|subnet| subnet.trunc()).collect();
     let is_checked = has_policies(network);
     let to_port = device(network.transport).map(|name| format!("oifname != \"{name}\" "));
     let to_port = to_port.unwrap_or_default();

@@ -65,7 +65,7 @@ impl Target {
             let mut take = packet(REDIRECT, DADDR_OFFSET, self.resolver, protocol_number(protocol));
             // `nft` can load its listing of the original port only after a match on the header.
             take.not_to_port(port).originally_to_port(DNS_PORT);
-            take.source_port(client).destination_port(server).remember_value(&map, client, server);
+            take.source_port(client).destination_port(server).remember(&map, client, Some(server));
             take.set_port(protocol, DPORT_OFFSET, port).has_socket().verdict(NF_ACCEPT);
             let mut undo = query(REDIRECT, self.resolver, protocol, port);
             undo.source_port(client).mapped(&map, client, server);

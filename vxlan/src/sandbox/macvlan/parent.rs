@@ -1,13 +1,10 @@
 //! Parent interfaces of macvlan networks. A missing parent with a VLAN name, such as `eth0.50`, is
 //! created on demand and deleted when no network uses it.
 
-use std::{collections::BTreeSet, net::IpAddr, thread};
+use std::{collections::BTreeSet, net::IpAddr};
 
 use netlink_packet_route::link::{InfoKind, LinkAttribute};
-use nix::{
-    errno::Errno,
-    sched::{CloneFlags, unshare},
-};
+use nix::errno::Errno;
 use weft_model::{Chain, InterfaceName, MacvlanMode};
 
 use crate::{
@@ -143,32 +140,23 @@ impl Parents {
         mut parent: ParentLink,
         mode: MacvlanMode,
     ) -> Result<Vec<IpAddr>, ParentError> {
-        thread::scope(|scope| {
-            let tried = scope.spawn(|| {
-                let failed =
-                    |source| ParentError::Kernel { step: "create a test macvlan on", name, source };
-                unshare(CloneFlags::CLONE_NEWNET)
-                    .map_err(|errno| failed(NetlinkError::Socket(errno.into()).into()))?;
-                let scratch = Namespace::current().map_err(|error| failed(error.into()))?;
-                let message = link::macvlan("probe0", parent.index, mode, &scratch);
-                // The macvlans of a network that was just removed may still hold the parent.
-                let busy = |error: &NetlinkError| {
-                    matches!(error.errno(), Some(Errno::EINVAL | Errno::EBUSY))
-                };
-                let made = retry(busy, || parent.netlink.create_link(message.clone()));
-                made.map_err(|reason| match reason.errno() {
-                    Some(Errno::EOPNOTSUPP) => ParentError::NoMacvlans { reason },
-                    _ => ParentError::Unusable { name, mode, reason },
-                })?;
-                let deleted =
-                    Netlink::open(&scratch).and_then(|mut inside| inside.delete_link("probe0"));
-                deleted.map_err(|error| failed(error.into()))?;
-                let own = parent.netlink.addresses(parent.index);
-                let own = own.map_err(|error| failed(error.into()))?;
-                Ok(own.into_iter().map(|prefix| prefix.ip).collect())
-            });
-            tried.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
-        })
+        let failed =
+            |source| ParentError::Kernel { step: "create a test macvlan on", name, source };
+        let scratch = Namespace::temporary().map_err(|error| failed(error.into()))?;
+        let message = link::macvlan("probe0", parent.index, mode, &scratch);
+        // The macvlans of a network that was just removed may still hold the parent.
+        let busy =
+            |error: &NetlinkError| matches!(error.errno(), Some(Errno::EINVAL | Errno::EBUSY));
+        let made = retry(busy, || parent.netlink.create_link(message.clone()));
+        made.map_err(|reason| match reason.errno() {
+            Some(Errno::EOPNOTSUPP) => ParentError::NoMacvlans { reason },
+            _ => ParentError::Unusable { name, mode, reason },
+        })?;
+        let deleted = Netlink::open(&scratch).and_then(|mut inside| inside.delete_link("probe0"));
+        deleted.map_err(|error| failed(error.into()))?;
+        let own = parent.netlink.addresses(parent.index);
+        let own = own.map_err(|error| failed(error.into()))?;
+        Ok(own.into_iter().map(|prefix| prefix.ip).collect())
     }
 
     fn open(&self) -> Result<Netlink, ParentError> {

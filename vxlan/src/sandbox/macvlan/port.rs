@@ -1,4 +1,4 @@
-use std::{collections::BTreeMap, fs, io, os::fd::AsRawFd};
+use std::{collections::BTreeMap, os::fd::AsRawFd};
 
 use netlink_packet_route::link::{InfoKind, LinkAttribute};
 use nix::errno::Errno;
@@ -6,13 +6,12 @@ use weft_model::{Chain, EndpointId, MacvlanMode};
 
 use super::ParentLink;
 use crate::{
-    AttachError, AttachSpec, Attached, Port, Sandbox,
+    AttachError, AttachSpec, Attached, Sandbox,
     sandbox::attach::{self, SandboxLink, SegmentKind, kernel, retry},
     sys::{
         link::{self, Link},
         namespace::Namespace,
         netlink::{Netlink, NetlinkError},
-        reconcile::KernelError,
     },
     tables::ports::{self, Label},
 };
@@ -52,24 +51,19 @@ pub(crate) fn ensure(mut attachment: Attachment<'_>) -> Result<Attached, AttachE
         .map_err(failed("assign a namespace id to the sandbox"))?;
     let mut found = read(attachment.inside).map_err(failed("list existing macvlan ports"))?;
     let host_ifname = ports::host_name(spec.endpoint);
-    let sandbox_link = match found.remove(&spec.endpoint) {
-        Some(port) if port.nsid == nsid => SandboxLink {
-            sandbox_ns,
-            ifname: port.name,
-            host_ifname,
-            new: false,
-            segment: SegmentKind::Lan,
-        },
+    let (ifname, new) = match found.remove(&spec.endpoint) {
+        Some(port) if port.nsid == nsid => (port.name, false),
         other => {
             // The endpoint has moved to another sandbox, so the old macvlan is stale.
             if let Some(MacvlanPort { nsid, index, .. }) = other {
                 let deleted = attachment.inside.delete_link_in(nsid, index);
                 deleted.map_err(failed("replace the port"))?;
             }
-            let ifname = create(&mut attachment, &sandbox_ns)?;
-            SandboxLink { sandbox_ns, ifname, host_ifname, new: true, segment: SegmentKind::Lan }
+            (create(&mut attachment, &sandbox_ns)?, true)
         }
     };
+    let sandbox_link =
+        SandboxLink { sandbox_ns, ifname, host_ifname, new, segment: SegmentKind::Lan };
     let configured = prepare(&attachment, &sandbox_link)
         .and_then(|()| sandbox_link.configure(spec, attachment.inside));
     if configured.is_err()
@@ -101,8 +95,7 @@ fn create(attachment: &mut Attachment<'_>, sandbox_ns: &Namespace) -> Result<Str
     };
     retry(busy, || parent.netlink.create_link(message.clone()))
         .map_err(failed("create the port"))?;
-    let identity = Port { mac: spec.mac, ips: spec.addresses.iter().map(|p| p.ip).collect() };
-    let label = Label { endpoint: spec.endpoint, identity, mtu: spec.mtu }.to_string();
+    let label = Label::of(spec).to_string();
     let moved = inside
         .change_link(&temporary_name, vec![LinkAttribute::IfAlias(label)])
         .map_err(failed("label the port"))
@@ -143,25 +136,9 @@ fn prepare(attachment: &Attachment<'_>, sandbox_link: &SandboxLink) -> Result<()
     // An endpoint without an IPv6 address must not autoconfigure one from the LAN's routers.
     let disabled = if with_v6 { "0" } else { "1" };
     let settings = [("accept_ra", "0"), ("disable_ipv6", disabled)];
-    sandbox_link
-        .sandbox_ns
-        .run(|| {
-            for (key, value) in settings {
-                let path = format!("/proc/sys/net/ipv6/conf/{}/{key}", sandbox_link.ifname);
-                match fs::write(&path, value) {
-                    // The kernel has no IPv6 support.
-                    Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                    Err(source) => return Err(KernelError::Sysctl { path, source }),
-                    Ok(()) => {}
-                }
-            }
-            Ok(())
-        })
-        .map_err(|source| AttachError::Kernel {
-            step: "configure the interface",
-            endpoint: spec.endpoint,
-            source,
-        })?;
+    let settings =
+        settings.map(|(key, value)| (format!("ipv6/conf/{}/{key}", sandbox_link.ifname), value));
+    sandbox_link.set(spec, "configure the interface", &settings)?;
     let mut netlink = Netlink::open(&sandbox_link.sandbox_ns)
         .map_err(failed("open a netlink socket in the sandbox"))?;
     if *mode == MacvlanMode::Passthru {

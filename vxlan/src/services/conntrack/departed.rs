@@ -4,13 +4,11 @@ use std::net::IpAddr;
 
 use nix::errno::Errno;
 
-use super::{DESTINATION, SOURCE, address, end, family_of, identity, request};
+use super::{DESTINATION, SOURCE, address, end, family_of, identity, request, tuple};
 use crate::{
     sys::{
         namespace::Namespace,
-        nft::{
-            self, Field, Netfilter, NetfilterError, Request, Writer, attribute, nested, uapi::*,
-        },
+        nft::{self, Netfilter, NetfilterError, Request, Writer, attribute, nested, uapi::*},
     },
     tables::ingress::ROUTER_BIT,
 };
@@ -58,19 +56,8 @@ fn deletions(body: &[u8], has_left: impl Fn(IpAddr) -> bool) -> Option<(Request,
 fn inverse(reply: &[u8]) -> Option<Writer> {
     let from = end(reply, DESTINATION, CTA_PROTO_DST_PORT)?;
     let to = end(reply, SOURCE, CTA_PROTO_SRC_PORT)?;
-    let protocol = nested(reply, &[CTA_TUPLE_PROTO, CTA_PROTO_NUM])?;
-    let family = usize::from(from.is_ipv6());
+    let protocol = *nested(reply, &[CTA_TUPLE_PROTO, CTA_PROTO_NUM])?.first()?;
     let mut identity = Writer::default();
-    identity.nest(CTA_TUPLE_ORIG, |tuple| {
-        tuple.nest(CTA_TUPLE_IP, |addresses| {
-            addresses.bytes(SOURCE[family], &nft::bytes(&[Field::Ip(from.ip())]));
-            addresses.bytes(DESTINATION[family], &nft::bytes(&[Field::Ip(to.ip())]));
-        });
-        tuple.nest(CTA_TUPLE_PROTO, |ports| {
-            ports.bytes(CTA_PROTO_NUM, protocol);
-            ports.bytes(CTA_PROTO_SRC_PORT, &from.port().to_be_bytes());
-            ports.bytes(CTA_PROTO_DST_PORT, &to.port().to_be_bytes());
-        });
-    });
+    identity.nest(CTA_TUPLE_ORIG, |original| tuple(original, protocol, from, to));
     Some(identity)
 }

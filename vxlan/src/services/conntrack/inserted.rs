@@ -5,11 +5,8 @@ use std::net::SocketAddr;
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use nix::errno::Errno;
 
-use super::{DESTINATION, SOURCE, family_of, request};
-use crate::{
-    services::set::octets,
-    sys::nft::{Netfilter, NetfilterError, Request, Writer, uapi::*},
-};
+use super::{family_of, request, tuple};
+use crate::sys::nft::{Netfilter, NetfilterError, Request, Writer, octets, uapi::*};
 
 /// A TCP connection from `client` to `to`, which is translated to one from `via` to `from`.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -39,7 +36,7 @@ pub(crate) fn insert(netfilter: &mut Netfilter, all: &[Translation]) -> Result<(
         let mut request = of_tuple(IPCTNL_MSG_CT_NEW, client, to);
         request.flags = NLM_F_CREATE | NLM_F_EXCL;
         let body = &mut request.body;
-        body.nest(CTA_TUPLE_REPLY, |reply| tuple(reply, to, client));
+        body.nest(CTA_TUPLE_REPLY, |reply| tuple(reply, TCP, to, client));
         body.number(CTA_TIMEOUT, SHORT_SECONDS);
         tcp_state(body, TCP_CONNTRACK_ESTABLISHED);
         for (kind, before, after) in [(CTA_NAT_DST, to, from), (CTA_NAT_SRC, client, via)] {
@@ -85,7 +82,7 @@ pub(crate) fn remove(netfilter: &mut Netfilter, all: &[Translation]) -> Result<(
 /// Builds a request about the entry that matches packets with these ends.
 fn of_tuple(kind: u16, source: SocketAddr, destination: SocketAddr) -> Request {
     let mut body = Writer::default();
-    body.nest(CTA_TUPLE_ORIG, |original| tuple(original, source, destination));
+    body.nest(CTA_TUPLE_ORIG, |original| tuple(original, TCP, source, destination));
     request(kind, family_of(source.ip()), body)
 }
 
@@ -95,24 +92,13 @@ fn tcp_state(body: &mut Writer, state: u8) {
     });
 }
 
-fn tuple(tuple: &mut Writer, source: SocketAddr, destination: SocketAddr) {
-    let family = usize::from(source.is_ipv6());
-    tuple.nest(CTA_TUPLE_IP, |addresses| {
-        addresses.bytes(SOURCE[family], &octets(source.ip()));
-        addresses.bytes(DESTINATION[family], &octets(destination.ip()));
-    });
-    tuple.nest(CTA_TUPLE_PROTO, |ports| {
-        ports.bytes(CTA_PROTO_NUM, &[libc::IPPROTO_TCP as u8]);
-        ports.bytes(CTA_PROTO_SRC_PORT, &source.port().to_be_bytes());
-        ports.bytes(CTA_PROTO_DST_PORT, &destination.port().to_be_bytes());
-    });
-}
-
 /// Encodes a NAT range with one address and port. The kernel defaults each maximum to the minimum.
 fn range(nat: &mut Writer, only: SocketAddr) {
     nat.bytes(if only.is_ipv6() { CTA_NAT_V6_MINIP } else { CTA_NAT_V4_MINIP }, &octets(only.ip()));
     nat.nest(CTA_NAT_PROTO, |ports| ports.bytes(CTA_PROTONAT_PORT_MIN, &only.port().to_be_bytes()));
 }
+
+const TCP: u8 = libc::IPPROTO_TCP as u8;
 
 /// Conntrack's default timeouts.
 const SHORT_SECONDS: u32 = 120;

@@ -68,10 +68,10 @@ impl Netlink {
 
     /// Dumps the entries that match `message`, filtered by the kernel (`NETLINK_GET_STRICT_CHK`,
     /// Linux 4.20). A filter on a link that no longer exists matches nothing.
-    pub(crate) fn dump_matching(
+    pub(crate) fn dump_matching<T: NetlinkDeserializable>(
         &mut self,
         message: &RouteNetlinkMessage,
-    ) -> Result<Vec<RouteNetlinkMessage>, NetlinkError> {
+    ) -> Result<Vec<T>, NetlinkError> {
         self.0.inner.set_netlink_get_strict_chk(true)?;
         let found = self.dump(message);
         self.0.inner.set_netlink_get_strict_chk(false)?;

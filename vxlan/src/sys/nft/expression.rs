@@ -8,7 +8,7 @@ use std::ops::Range;
 
 use weft_model::{Family, Protocol};
 
-use super::{Writer, goto, protocol_number, uapi::*};
+use super::{Writer, address_length, goto, nfproto, protocol_number, uapi::*};
 
 /// An nftables register: either 16 bytes wide, or a 4-byte register that aliases part of one.
 #[derive(Clone, Copy, Debug)]
@@ -97,19 +97,13 @@ impl Expressions {
     }
 
     pub(crate) fn source_address(&mut self, family: Family, to: Register) -> &mut Self {
-        let (offset, length) = match family {
-            Family::V4 => (12, 4),
-            Family::V6 => (8, 16),
-        };
-        self.payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length, to)
+        let offset = if family == Family::V4 { 12 } else { 8 };
+        self.payload(NFT_PAYLOAD_NETWORK_HEADER, offset, address_length(family), to)
     }
 
     pub(crate) fn destination_address(&mut self, family: Family, to: Register) -> &mut Self {
-        let (offset, length) = match family {
-            Family::V4 => (16, 4),
-            Family::V6 => (24, 16),
-        };
-        self.payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length, to)
+        let offset = if family == Family::V4 { 16 } else { 24 };
+        self.payload(NFT_PAYLOAD_NETWORK_HEADER, offset, address_length(family), to)
     }
 
     pub(crate) fn protocol(&mut self, to: Register) -> &mut Self {
@@ -124,19 +118,8 @@ impl Expressions {
         self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, 2, 2, to)
     }
 
-    /// Stores the Jenkins hash of `length` bytes at `from`, scaled to below `modulus`, in `to`.
+    /// Stores the Jenkins hash of `length` bytes at `from`, scaled to `range`, in `to`.
     pub(crate) fn hash(
-        &mut self,
-        from: (Register, u32),
-        to: Register,
-        modulus: u32,
-        seed: u32,
-    ) -> &mut Self {
-        self.hash_in(from, to, 0..modulus, seed)
-    }
-
-    /// Like [`hash`](Self::hash), but scales the hash to `range`.
-    pub(crate) fn hash_in(
         &mut self,
         (from, length): (Register, u32),
         to: Register,
@@ -156,13 +139,8 @@ impl Expressions {
         })
     }
 
-    /// Stores a random number below `modulus` in `to`.
-    pub(crate) fn random(&mut self, to: Register, modulus: u32) -> &mut Self {
-        self.random_in(to, 0..modulus)
-    }
-
     /// Stores a random number from `range` in `to`.
-    pub(crate) fn random_in(&mut self, to: Register, range: Range<u32>) -> &mut Self {
+    pub(crate) fn random(&mut self, to: Register, range: Range<u32>) -> &mut Self {
         self.push("numgen", |data| {
             data.number(NFTA_NG_DREG, to.0);
             data.number(NFTA_NG_MODULUS, range.end - range.start);
@@ -181,27 +159,20 @@ impl Expressions {
         })
     }
 
-    /// Adds the value in register `key` to `set`, or refreshes its timeout.
-    pub(crate) fn remember(&mut self, set: &str, key: Register) -> &mut Self {
+    /// Adds register `key` to `set`, or refreshes its timeout. A map also takes register `value`.
+    pub(crate) fn remember(
+        &mut self,
+        set: &str,
+        key: Register,
+        value: Option<Register>,
+    ) -> &mut Self {
         self.push("dynset", |data| {
             data.text(NFTA_DYNSET_SET_NAME, set);
             data.number(NFTA_DYNSET_OP, NFT_DYNSET_OP_UPDATE);
             data.number(NFTA_DYNSET_SREG_KEY, key.0);
-        })
-    }
-
-    /// Adds register `key` with register `value` to `map`, or refreshes the timeout of `key`.
-    pub(crate) fn remember_value(
-        &mut self,
-        map: &str,
-        key: Register,
-        value: Register,
-    ) -> &mut Self {
-        self.push("dynset", |data| {
-            data.text(NFTA_DYNSET_SET_NAME, map);
-            data.number(NFTA_DYNSET_OP, NFT_DYNSET_OP_UPDATE);
-            data.number(NFTA_DYNSET_SREG_KEY, key.0);
-            data.number(NFTA_DYNSET_SREG_DATA, value.0);
+            if let Some(value) = value {
+                data.number(NFTA_DYNSET_SREG_DATA, value.0);
+            }
         })
     }
 
@@ -325,12 +296,5 @@ impl Expressions {
             expression.nest(NFTA_EXPR_DATA, data);
         });
         self
-    }
-}
-
-fn nfproto(family: Family) -> u8 {
-    match family {
-        Family::V4 => NFPROTO_IPV4,
-        Family::V6 => NFPROTO_IPV6,
     }
 }

@@ -23,10 +23,10 @@ pub(crate) use dump::Dumped;
 pub(crate) use expression::{Expressions, Register};
 pub(crate) use messages::*;
 pub use program::load;
-pub(crate) use program::version;
+pub(crate) use program::{output, version};
 pub(crate) use ruleset::{
-    Chain, Declaration, Elements, Field, Ruleset, SetId, address_of, bytes, protocol_number,
-    protocol_of, removal,
+    Chain, Declaration, Elements, Field, Ruleset, SetId, address_length, address_of, bytes,
+    family_names, nfproto, octets, protocol_number, protocol_of, removal, split_address,
 };
 pub(crate) use socket::{Netfilter, Request, Response, transaction};
 pub(crate) use tables::{KernelRules, RulesCache, RulesOp, plan, plan_elements};

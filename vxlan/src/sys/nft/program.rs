@@ -28,23 +28,22 @@ pub(crate) fn version() -> Result<String, KernelError> {
 }
 
 fn run(arguments: &[&str], input: &str) -> Result<Output, KernelError> {
-    let missing = |source| KernelError::NftMissing { source };
-    let mut child = Command::new("nft")
-        .args(arguments)
-        // Keep error messages independent of the locale.
-        .env("LC_ALL", "C")
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .map_err(missing)?;
-    let mut stdin = child.stdin.take().expect("stdin is piped");
-    match stdin.write_all(input.as_bytes()) {
-        // A broken pipe means that `nft` exited early. Its stderr has the reason.
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => return Err(missing(error)),
-        _ => drop(stdin),
+    output("nft", arguments, input).map_err(|source| KernelError::NftMissing { source })
+}
+
+/// Runs `program` with `input` on its standard input.
+pub(crate) fn output(program: &str, arguments: &[&str], input: &str) -> io::Result<Output> {
+    let mut command = Command::new(program);
+    // Keep error messages independent of the locale.
+    command.args(arguments).env("LC_ALL", "C");
+    let mut child =
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let written = child.stdin.take().expect("stdin is piped").write_all(input.as_bytes());
+    match written {
+        // A broken pipe means that the program exited early. Its stderr has the reason.
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error),
+        _ => child.wait_with_output(),
     }
-    child.wait_with_output().map_err(missing)
 }
 
 fn stderr_text(output: &Output) -> String {

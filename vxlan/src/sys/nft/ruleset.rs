@@ -8,9 +8,12 @@ use std::{
 };
 
 use sha2::{Digest as _, Sha256};
-use weft_model::{MacAddr, Protocol, Vni};
+use weft_model::{Family, MacAddr, Protocol, Vni};
 
-use super::Table;
+use super::{
+    Table,
+    uapi::{NFPROTO_IPV4, NFPROTO_IPV6},
+};
 
 /// The chains and set declarations of one or more tables. Set contents are kept separately in
 /// [`Elements`].
@@ -199,7 +202,11 @@ pub(crate) fn removal(tables: &BTreeSet<Table>) -> String {
 }
 
 impl Chain {
-    pub(crate) fn new(table: Table, name: &'static str, rules: Vec<String>) -> Self {
+    pub(crate) fn new(
+        table: Table,
+        name: impl Into<Cow<'static, str>>,
+        rules: Vec<String>,
+    ) -> Self {
         Self { table, name: name.into(), hook: None, rules }
     }
 
@@ -284,6 +291,31 @@ pub(crate) fn address_of(bytes: &[u8]) -> Option<IpAddr> {
         Ok(v4) => Some(v4.into()),
         Err(_) => <[u8; 16]>::try_from(bytes).ok().map(IpAddr::from),
     }
+}
+
+/// Decodes the address of `family` that starts `bytes`, and returns the remaining bytes too.
+pub(crate) fn split_address(family: Family, bytes: &[u8]) -> Option<(IpAddr, &[u8])> {
+    let (ip, rest) = bytes.split_at_checked(address_length(family) as usize)?;
+    Some((address_of(ip)?, rest))
+}
+
+pub(crate) fn octets(ip: IpAddr) -> Vec<u8> {
+    bytes(&[Field::Ip(ip)])
+}
+
+/// Returns the length of an IP address in bytes.
+pub(crate) fn address_length(family: Family) -> u32 {
+    if family == Family::V4 { 4 } else { 16 }
+}
+
+/// Returns the `NFPROTO_*` value of an address family.
+pub(crate) fn nfproto(family: Family) -> u8 {
+    if family == Family::V4 { NFPROTO_IPV4 } else { NFPROTO_IPV6 }
+}
+
+/// Returns the names that `nft` has for a family's header and for the family itself.
+pub(crate) fn family_names(family: Family) -> (&'static str, &'static str) {
+    if family == Family::V4 { ("ip", "ipv4") } else { ("ip6", "ipv6") }
 }
 
 /// Returns the IP protocol number.

@@ -11,8 +11,20 @@ SIM = target/release/weft-sim
 SEED := $(shell shuf -i 1-1000000000 -n 1)
 PROGRAMS = $(CURDIR)/target/programs
 
-help: ## List these targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "  make %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+FIRST_TARGETS = build demo check test bench-check
+# Prints the name and description of each target.
+DESCRIBE = awk -F ':.*\#\# ' '/^[a-z-]+:.*\#\# / {printf "  make %-18s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
+
+help:
+	@for target in $(FIRST_TARGETS); do $(DESCRIBE) | grep "make $$target "; done
+	@printf '\nOther targets, which `make help-all` describes:\n'
+	@others=$$($(DESCRIBE) | awk '{print $$2}' | grep -vx $(FIRST_TARGETS:%=-e %) | sort); \
+	for group in '^test' '^bench' '-v -e ^test -e ^bench'; do \
+		echo; echo "$$others" | grep $$group | xargs | fold -sw 78 | sed 's/^/  /; s/ $$//'; \
+	done
+
+help-all:
+	@$(DESCRIBE)
 
 build: ## Build weft and the testbed (dev profile)
 	$(CARGO) build --workspace --bin weft --bin weft-testbed
@@ -20,7 +32,7 @@ build: ## Build weft and the testbed (dev profile)
 release: ## Build an optimised weft binary
 	$(CARGO) build --release -p weft-agent
 
-demo: deps build ## Run a three-host demo in network namespaces; KEEP=1 leaves it running
+demo: deps build ## Run a three-host demo; KEEP=1 leaves it running
 	$(TESTBED) demo $(if $(KEEP),--keep)
 
 demo-ingress: recipe-deps build ## Serve https://shop.test from three lab hosts with Docker, Traefik and an ACME test server
@@ -123,20 +135,22 @@ check-monitoring: web-deps ## Check and test the Prometheus alerting rules
 	promtool check rules deploy/monitoring/rules.yml
 	promtool test rules deploy/monitoring/rules_test.yml
 
-check: ## Check formatting, lints, dependency rules, licences and the eBPF object
+check: ## Check formatting, lints, dependencies and eBPF object
 	@deploy/deps.sh lint
 	@.ci/tools
 	$(CARGO) fmt --all --check
 	.ci/lint-scripts
 	$(CARGO) clippy --workspace --all-targets -- --deny warnings
 	.ci/walls
+	.ci/unused-dependencies
+	@[ $$($(MAKE) -s help | wc -l) -le 24 ] || { echo "make help must fit in 24 lines" >&2; exit 1; }
 	target/tools/bin/cargo-deny --log-level error check bans licenses sources
 	.ci/bpf
 
 bench: deps engine-deps web-deps name-deps bench-deps bench-build ## Run the main benchmarks; the table and chart go to target/bench
 	$(BENCH) bench
 
-bench-check: deps ## Compare instruction counts with the recorded ones; KEEP=1 records new counts
+bench-check: deps ## Compare instruction counts; KEEP=1 records new ones
 	testbed/bench-check $(if $(KEEP),--keep)
 
 bench-agent: deps bench-build ## Measure idle CPU and memory, up to 40 hosts and 1,100 containers
@@ -254,4 +268,4 @@ clean: ## Remove leftover labs and all build output
 sweep: ## Remove leftover labs
 	@if [ -x $(TESTBED) ]; then $(TESTBED) sweep; else echo "nothing to remove: the testbed is not built"; fi
 
-.PHONY: test-applications application-deps soak demo-ingress test-tutorial test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-platforms test-upgrade record-release docker-plugin help build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-changes bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep
+.PHONY: test-applications application-deps soak demo-ingress test-tutorial test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-platforms test-upgrade record-release docker-plugin help help-all build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-changes bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep

@@ -40,6 +40,7 @@ pub use self::{
 
 pub use crate::snapshots::Snapshots;
 use crate::{
+    api::findings::Findings,
     host::{bandwidth::Bandwidth, sandbox::Locate},
     labels,
     snapshots::{Input, Subscriptions},
@@ -62,6 +63,8 @@ pub struct Control {
     parents: Parents,
     subscriptions: Subscriptions,
     desired: watch::Sender<DesiredPlane>,
+    /// The registry in which the features report their failures.
+    pub(crate) findings: Findings,
 }
 
 impl Control {

@@ -40,6 +40,7 @@ use self::{
     workloads::Workloads,
 };
 use crate::{
+    api::findings::Findings,
     config::{Config, Extras},
     control::{self, Extensions, Inputs, Outputs},
     engines::docker::Docker,
@@ -109,7 +110,18 @@ async fn serve(
     let (advertise, selection) = underlay_address::configured(&config, &host)?;
     config.refuse_port_clash(advertise.port())?;
     let (tracker, stop) = (TaskTracker::new(), CancellationToken::new());
-    let env = Environment { config, extras, identity, host, advertise, selection, tracker, stop };
+    let findings = Findings::default();
+    let env = Environment {
+        config,
+        extras,
+        identity,
+        host,
+        advertise,
+        selection,
+        findings,
+        tracker,
+        stop,
+    };
     let agent = Agent::start(&env).await?;
 
     http::start(&env, &agent.api, socket).await?;
@@ -136,6 +148,7 @@ struct Environment {
     host: Namespace,
     advertise: SocketAddr,
     selection: Selection,
+    findings: Findings,
     tracker: TaskTracker,
     stop: CancellationToken,
 }
@@ -205,7 +218,7 @@ impl Agent {
             core,
             inputs,
             outputs,
-            Extensions { desired },
+            Extensions { desired, findings: env.findings.clone() },
             &env.tracker,
         );
         resolver::apply_policies(env, &listeners, control.follow(Input::Workloads)).await;
@@ -225,7 +238,7 @@ impl Agent {
         let handle = docker.as_ref().map(Docker::handle);
         let exits = Exits::open(&env.config.state_dir, previous, control.follow(Input::Workloads));
         env.spawn(|stop| exits.clone().run(handle.clone(), stop));
-        let limits = limits::Limits::new(snapshots.clone(), &env.config);
+        let limits = limits::Limits::new(snapshots.clone(), &env.config, &env.findings);
         env.spawn(|stop| limits.clone().run(stop));
         let state_dir = &env.config.state_dir;
         let recorder =

@@ -27,7 +27,7 @@ use weft_vxlan::{DataPlane, Namespace};
 
 use self::lookups::Lookups;
 use crate::api::{
-    findings::{Found, Reporter, found},
+    findings::{Findings, Found, Reporter, found},
     types::FindingId,
 };
 
@@ -44,6 +44,7 @@ pub struct Listeners {
     faults: Arc<std::sync::Mutex<BTreeMap<NetworkId, (String, Reporter)>>>,
     counters: Counters,
     lookups: Lookups,
+    pub(crate) findings: Findings,
     tracker: TaskTracker,
 }
 
@@ -56,8 +57,13 @@ struct Served {
 impl Listeners {
     pub fn new(plane: DataPlane, server: Server, tracker: TaskTracker) -> Self {
         let (counters, server) = (server.counters().clone(), Arc::new(Mutex::new(server)));
-        let (served, faults, lookups) = Default::default();
-        Self { plane, server, served, faults, counters, lookups, tracker }
+        let (served, faults, lookups, findings) = Default::default();
+        Self { plane, server, served, faults, counters, lookups, findings, tracker }
+    }
+
+    /// Reports the failures of listeners in `findings`.
+    pub(crate) fn reporting_to(self, findings: Findings) -> Self {
+        Self { findings, ..self }
     }
 
     /// Returns the external names that this host's containers have queried.
@@ -141,7 +147,7 @@ impl Listeners {
         let mut faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
         let before = match &failed {
             Some(error) => {
-                let reporter = Reporter::of(network_failure(network, name, error));
+                let reporter = self.findings.report(network_failure(network, name, error));
                 faults.insert(network, (error.clone(), reporter))
             }
             None => faults.remove(&network),
@@ -266,10 +272,11 @@ fn network_failure(network: NetworkId, name: &str, error: &str) -> Found {
 
 /// Reports that the DNS listener in container `name` cannot start, until the result is dropped.
 pub(crate) fn report_container(
+    findings: &Findings,
     name: impl std::fmt::Display,
     error: &(dyn std::error::Error + 'static),
 ) -> Reporter {
-    Reporter::of(found(
+    findings.report(found(
         FindingId::NamesUnanswered,
         format!("container {name}"),
         format!("cluster DNS is down in container {name}: {}", Chain(error)),

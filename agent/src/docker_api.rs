@@ -36,7 +36,7 @@ use weft_model::{Label, Network, NetworkId};
 use self::{catalogue::Feed, disagreements::Disagreements};
 use crate::{
     api::{
-        findings::{Found, Reporter, found},
+        findings::{Findings, Found, found},
         types::FindingId,
     },
     config::Config,
@@ -69,6 +69,7 @@ pub(crate) fn start(
     tracker.spawn(stop.child_token().run_until_cancelled_owned(publish));
     let sockets = Sockets {
         root: config.socket.with_file_name(DIRECTORY),
+        findings: control.findings.clone(),
         tracker: tracker.clone(),
         served: BTreeMap::new(),
         previous: None,
@@ -80,6 +81,7 @@ pub(crate) fn start(
 /// The sockets of the networks that have the API enabled.
 struct Sockets {
     root: PathBuf,
+    findings: Findings,
     tracker: TaskTracker,
     served: BTreeMap<NetworkId, Served>,
     /// The cluster from which the catalogues were last derived.
@@ -96,7 +98,7 @@ struct Served {
 
 impl Sockets {
     async fn follow(mut self, mut snapshots: Snapshots) {
-        let findings = Reporter::default();
+        let findings = self.findings.reporter();
         let mut catch_up = Some(CatchUp::new());
         loop {
             let snapshot = Arc::clone(&snapshots.borrow_and_update());
@@ -142,6 +144,7 @@ impl Sockets {
                         name,
                         listener,
                         updates,
+                        self.findings.reporter(),
                         tracker,
                         stop.clone(),
                     ));

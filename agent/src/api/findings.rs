@@ -1,15 +1,12 @@
 //! The registry in which the agent's tasks report their failures to `weft status`.
 //!
-//! Like the log, the registry belongs to the process, so any task can report without a handle. A
-//! problem that follows from the cluster's or the kernel's state needs no task:
+//! The daemon creates the registry and passes a handle to each task that reports. A problem that
+//! follows from the cluster's or the kernel's state needs no task:
 //! [`observe::status`](crate::observe::status) derives it on request.
 
 use std::{
     collections::BTreeMap,
-    sync::{
-        Mutex, MutexGuard, PoisonError,
-        atomic::{AtomicU64, Ordering},
-    },
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
 use crate::api::types::FindingId;
@@ -45,46 +42,60 @@ pub(crate) fn unwritable(what: &str, error: impl std::fmt::Display) -> Found {
     )
 }
 
-/// One task's entry in the registry. Dropping it clears the task's findings.
-#[derive(Debug)]
-pub(crate) struct Reporter(u64);
+/// A handle to an agent's registry. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Findings(Arc<Mutex<Entries>>);
 
-impl Reporter {
+#[derive(Debug, Default)]
+struct Entries {
+    by_reporter: BTreeMap<u64, Vec<Found>>,
+    last_reporter: u64,
+}
+
+impl Findings {
+    /// Returns a new, empty entry.
+    pub(crate) fn reporter(&self) -> Reporter {
+        let mut entries = self.entries();
+        entries.last_reporter += 1;
+        Reporter { findings: self.clone(), id: entries.last_reporter }
+    }
+
     /// Reports `finding` until the result is dropped.
-    pub(crate) fn of(finding: Found) -> Self {
-        let reporter = Self::default();
+    pub(crate) fn report(&self, finding: Found) -> Reporter {
+        let reporter = self.reporter();
         reporter.set([finding]);
         reporter
     }
 
-    /// Replaces this reporter's findings.
-    pub(crate) fn set(&self, findings: impl IntoIterator<Item = Found>) {
-        let findings = Vec::from_iter(findings);
-        registry().insert(self.0, findings);
+    /// Returns the current findings of all reporters.
+    pub(crate) fn all(&self) -> Vec<Found> {
+        self.entries().by_reporter.values().flatten().cloned().collect()
+    }
+
+    fn entries(&self) -> MutexGuard<'_, Entries> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Default for Reporter {
-    fn default() -> Self {
-        static NEXT: AtomicU64 = AtomicU64::new(0);
-        Self(NEXT.fetch_add(1, Ordering::Relaxed))
+/// One task's entry in the registry. Dropping it clears the task's findings.
+#[derive(Debug)]
+pub(crate) struct Reporter {
+    findings: Findings,
+    id: u64,
+}
+
+impl Reporter {
+    /// Replaces this reporter's findings.
+    pub(crate) fn set(&self, findings: impl IntoIterator<Item = Found>) {
+        let findings = Vec::from_iter(findings);
+        self.findings.entries().by_reporter.insert(self.id, findings);
     }
 }
 
 impl Drop for Reporter {
     fn drop(&mut self) {
-        registry().remove(&self.0);
+        self.findings.entries().by_reporter.remove(&self.id);
     }
-}
-
-/// Returns the current findings of all reporters.
-pub(crate) fn reported() -> Vec<Found> {
-    registry().values().flatten().cloned().collect()
-}
-
-fn registry() -> MutexGuard<'static, BTreeMap<u64, Vec<Found>>> {
-    static REGISTRY: Mutex<BTreeMap<u64, Vec<Found>>> = Mutex::new(BTreeMap::new());
-    REGISTRY.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]
@@ -94,9 +105,11 @@ mod tests {
     #[test]
     fn finding_lasts_until_replaced_or_dropped() {
         let [a, b] = ["a", "b"].map(|what| unwritable(what, "disk full"));
-        let listed = || [&a, &b].map(|finding| reported().contains(finding));
-        let (first, second) = (Reporter::of(a.clone()), Reporter::of(b.clone()));
+        let findings = Findings::default();
+        let listed = || [&a, &b].map(|finding| findings.all().contains(finding));
+        let (first, second) = (findings.report(a.clone()), findings.report(b.clone()));
         assert_eq!(listed(), [true, true]);
+        assert_eq!(Findings::default().all(), []);
         first.set(None);
         assert_eq!(listed(), [false, true]);
         drop(second);

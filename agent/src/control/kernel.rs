@@ -22,7 +22,7 @@ use weft_vxlan::{
 
 use crate::{
     api::{
-        findings::{Reporter, found},
+        findings::{Findings, found},
         types::FindingId,
     },
     dns::{
@@ -43,6 +43,7 @@ pub(super) struct Kernel {
     pub(super) parents: Parents,
     pub(super) listeners: Listeners,
     pub(super) sandbox_listeners: SandboxListeners,
+    pub(super) findings: Findings,
     pub(super) results: mpsc::Sender<KernelResult>,
     pub(super) tracker: TaskTracker,
 }
@@ -100,7 +101,7 @@ impl Kernel {
 
     /// Lists the ports of all networks. Retries until that succeeds or the control task has ended.
     async fn list_ports(&self) -> Option<KernelResult> {
-        let findings = Reporter::default();
+        let findings = self.findings.reporter();
         loop {
             match self.plane.present_ports().await {
                 Ok(ports) => return Some(KernelResult::Ports(ports)),

@@ -19,6 +19,7 @@ use weft_vxlan::{DataPlane, HostPorts, Parents, Status};
 
 use super::{Control, REQUEST_CAPACITY, Reply, Snapshots, StateFile, kernel::Kernel};
 use crate::{
+    api::findings::Findings,
     dns::{Listeners, sandboxes::SandboxListeners},
     host::clock,
     snapshots::{Feeds, Input},
@@ -58,10 +59,10 @@ pub struct Outputs {
 }
 
 /// The outputs that [`Outputs`] has no field for.
-#[derive(Clone, Default)]
 pub(crate) struct Extensions {
     /// The data plane's whole input, of which [`Outputs::desired`] is the core's part.
     pub(crate) desired: watch::Sender<DesiredPlane>,
+    pub(crate) findings: Findings,
 }
 
 /// The task that owns the [`Controller`], feeds it events and executes its effects.
@@ -109,7 +110,9 @@ impl Task {
         outputs: Outputs,
         tracker: &TaskTracker,
     ) -> (Self, Control, Snapshots) {
-        Self::with_extensions(core, inputs, outputs, Extensions::default(), tracker)
+        let findings = outputs.listeners.findings.clone();
+        let extensions = Extensions { desired: watch::Sender::default(), findings };
+        Self::with_extensions(core, inputs, outputs, extensions, tracker)
     }
 
     pub(crate) fn with_extensions(
@@ -129,6 +132,7 @@ impl Task {
             parents: outputs.parents.clone(),
             subscriptions,
             desired: extensions.desired.clone(),
+            findings: extensions.findings.clone(),
         };
         let (results_sender, results) = mpsc::channel(256);
         let kernel = Kernel {
@@ -138,6 +142,7 @@ impl Task {
             listeners: outputs.listeners.clone(),
             sandbox_listeners: outputs.sandbox_listeners.clone(),
             results: results_sender,
+            findings: extensions.findings,
             tracker: tracker.clone(),
         };
         let task = Self {

@@ -37,7 +37,8 @@ pub(super) async fn start(
             discovery::routes().merge(readiness::routes()).with_state(api.report.clone());
         let router = metrics_router(api).merge(discovery).layer(Extension(discovery::OverTcp));
         let service = TowerToHyperService::new(router);
-        let serve = http::serve("the metrics listener", MAX_METRICS_CONNECTIONS, listener, service);
+        let (name, findings) = ("the metrics listener", env.findings.reporter());
+        let serve = http::serve(name, MAX_METRICS_CONNECTIONS, listener, service, findings);
         env.spawn(|stop| stop.run_until_cancelled_owned(serve));
     }
     Ok(())

@@ -52,6 +52,7 @@ impl Resolver {
         )
         .context("cannot start the DNS server")?;
         let listeners = Listeners::new(plane.clone(), server, tracker.clone());
+        let listeners = listeners.reporting_to(env.findings.clone());
         let (sandbox_listeners, ended) = SandboxListeners::new(listeners.clone(), tracker.clone());
         Ok(Self { directory, names, listeners, sandbox_listeners, ended })
     }
@@ -64,6 +65,6 @@ pub(super) async fn apply_policies(env: &Environment, listeners: &Listeners, sna
     let gate =
         Arc::new(EgressGate::new(listeners.plane().clone(), lookups.clone(), snapshots.clone()));
     listeners.set_gate(gate.clone()).await;
-    env.spawn(|stop| gate.readmit(stop));
+    env.spawn(|stop| gate.readmit(env.findings.reporter(), stop));
     env.spawn(|stop| lookups.persist(file, snapshots, stop));
 }

@@ -50,16 +50,23 @@ impl Workloads {
         });
         let (plane, workloads) = (listeners.plane().clone(), control.follow(Input::Workloads));
         let (found, pods) = watch::channel(None);
-        let scan = podman::members::follow(workloads.clone(), found);
+        let scan = podman::members::follow(workloads.clone(), found, env.findings.reporter());
         tracker.spawn(stop.child_token().run_until_cancelled_owned(scan));
         env.spawn(|stop| {
             relabel::follow(control.clone(), workloads.clone(), plane, pods.clone(), stop)
         });
         env.spawn(|stop| floating::follow(control.clone(), workloads.clone(), stop));
         if let Some(docker) = handle.clone() {
-            env.spawn(|stop| nomad::follow(docker, control.follow(Input::Endpoints), stop));
+            env.spawn(|stop| {
+                nomad::follow(
+                    docker,
+                    control.follow(Input::Endpoints),
+                    env.findings.reporter(),
+                    stop,
+                )
+            });
         }
-        env.spawn(|stop| audit::follow(workloads.clone(), stop));
+        env.spawn(|stop| audit::follow(workloads.clone(), env.findings.reporter(), stop));
         docker_api::start(config, control, handle.clone(), pods, tracker, stop);
 
         let containers = match &handle {

@@ -42,7 +42,10 @@ use super::{
     netns_paths::{Inode, find_reference, inode},
 };
 use crate::{
-    api::{findings::Reporter, types::Sandbox},
+    api::{
+        findings::{Findings, Reporter},
+        types::Sandbox,
+    },
     host::sandbox::Locate as _,
     snapshots::Snapshots,
 };
@@ -204,9 +207,9 @@ impl DnsSandbox {
 
     /// Reports a failure in `weft status` until the result is dropped, unless the sandbox has exited
     /// or has its own DNS server.
-    fn report(&self, error: &ServeError) -> Option<Reporter> {
+    fn report(&self, findings: &Findings, error: &ServeError) -> Option<Reporter> {
         (!matches!(error, ServeError::Ended | ServeError::Taken))
-            .then(|| super::report_container(&self.name, error))
+            .then(|| super::report_container(findings, &self.name, error))
     }
 
     fn join(&mut self, other: Self) {
@@ -296,7 +299,10 @@ impl SandboxListeners {
             let ready = ready.filter(|one| !one.pending && !unserved.contains_key(&one.sandbox));
             for (dns_sandbox, error) in self.serve_all(ready.collect()).await {
                 dns_sandbox.log_failure(&error);
-                unserved.insert(dns_sandbox.sandbox.clone(), dns_sandbox.report(&error));
+                unserved.insert(
+                    dns_sandbox.sandbox.clone(),
+                    dns_sandbox.report(&self.listeners.findings, &error),
+                );
             }
             let is_watched = |served: &Served| served.watch.is_some();
             let all_watched = self.served.lock().await.values().all(is_watched);
@@ -313,7 +319,9 @@ impl SandboxListeners {
                     let ended = self.close_exited().await;
                     let retried = dns_sandboxes.values().filter(|one| unserved.contains_key(&one.sandbox));
                     let failed = self.serve_all(retried.collect()).await;
-                    let failed = failed.iter().map(|(one, error)| (one.sandbox.clone(), one.report(error)));
+                    let failed = failed.iter().map(|(one, error)| {
+                        (one.sandbox.clone(), one.report(&self.listeners.findings, error))
+                    });
                     unserved = failed.chain(ended.into_iter().map(|id| (id, None))).collect();
                 }
             }

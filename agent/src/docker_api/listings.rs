@@ -22,7 +22,7 @@ use weft_model::{EndpointId, Labels, Pending, Protocol, parse};
 use super::RETRY_DELAY;
 use crate::{
     api::{
-        findings::{Found, Reporter, found},
+        findings::{Found, found},
         types::FindingId,
     },
     control::{Control, Snapshots},
@@ -65,7 +65,7 @@ pub(super) async fn follow(
     docker: Option<docker::Handle>,
     mut pods: Members,
 ) {
-    let findings = Reporter::default();
+    let findings = control.findings.reporter();
     let (mut containers, mut inventory) = match &docker {
         Some(docker) => (docker.containers(), docker.inventory()),
         None => (watch::channel(Arc::default()).1, watch::channel(Arc::default()).1),

@@ -12,7 +12,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_model::Label;
 
 use super::{catalogue::Feed, routes::Api};
-use crate::host::http;
+use crate::{api::findings::Reporter, host::http};
 
 /// The maximum number of open connections. Further clients wait.
 const MAX_CONNECTIONS: usize = 64;
@@ -26,6 +26,7 @@ pub(super) async fn serve(
     network: Label,
     listener: UnixListener,
     feed: watch::Receiver<Feed>,
+    findings: Reporter,
     tracker: TaskTracker,
     stop: CancellationToken,
 ) {
@@ -46,6 +47,6 @@ pub(super) async fn serve(
     let name = format!("the Docker API of network {network}");
     tokio::select! {
         () = finished => {}
-        never = http::serve(&name, MAX_CONNECTIONS, listener, service) => match never {},
+        never = http::serve(&name, MAX_CONNECTIONS, listener, service, findings) => match never {},
     }
 }

@@ -53,8 +53,8 @@ pub(crate) fn invalid_labels(snapshot: &Snapshot) -> impl Iterator<Item = Found>
 }
 
 /// Reports the containers that policies do not cover exactly, until `stop`.
-pub(crate) async fn follow(mut snapshots: Snapshots, stop: CancellationToken) {
-    let (mut audit, findings) = (Audit::default(), Reporter::default());
+pub(crate) async fn follow(mut snapshots: Snapshots, findings: Reporter, stop: CancellationToken) {
+    let mut audit = Audit::default();
     let work = async {
         loop {
             let snapshot = Arc::clone(&snapshots.borrow_and_update());

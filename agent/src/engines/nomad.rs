@@ -27,9 +27,13 @@ use crate::{
 const RETRY_DELAY: Duration = Duration::from_secs(15);
 
 /// Removes the restart policy of each pause container until `stop`, and reports the failures.
-pub(crate) async fn follow(docker: Handle, mut snapshots: Snapshots, stop: CancellationToken) {
+pub(crate) async fn follow(
+    docker: Handle,
+    mut snapshots: Snapshots,
+    findings: Reporter,
+    stop: CancellationToken,
+) {
     let mut done: BTreeSet<EndpointId> = BTreeSet::new();
-    let findings = Reporter::default();
     let work = async {
         loop {
             let state = Arc::clone(&snapshots.borrow_and_update().state);

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::{
     api::{
-        findings::{Reporter, found},
+        findings::{Findings, Reporter, found},
         types::FindingId,
     },
     control::{Control, Snapshots},
@@ -79,7 +79,7 @@ pub(crate) async fn follow(
                     let own = regrouped.unwrap_or_else(|| local.endpoint.labels.clone());
                     let result =
                         read_again(&control, &plane, local, (container, own), &selected).await;
-                    let failed = |why: &String| failure(local, container, why);
+                    let failed = |why: &String| failure(&control.findings, local, container, why);
                     let outcome = result.as_ref().map_or_else(failed, |()| Outcome::Done(selected));
                     outcomes.insert(*id, outcome);
                     result
@@ -106,7 +106,7 @@ pub(crate) async fn follow(
     stop.run_until_cancelled(work).await;
 }
 
-fn failure(local: &LocalEndpoint, container: &str, why: &str) -> Outcome {
+fn failure(findings: &Findings, local: &LocalEndpoint, container: &str, why: &str) -> Outcome {
     let name = &local.endpoint.name;
     let finding = found(
         FindingId::ContainerEngine,
@@ -116,7 +116,7 @@ fn failure(local: &LocalEndpoint, container: &str, why: &str) -> Outcome {
             "check that `podman inspect {container}` responds as root, or restart the container"
         ),
     );
-    Outcome::Failed { at: Instant::now(), _finding: Reporter::of(finding) }
+    Outcome::Failed { at: Instant::now(), _finding: findings.report(finding) }
 }
 
 fn is_managed(local: &LocalEndpoint) -> bool {

@@ -27,13 +27,14 @@ pub(crate) async fn serve<S, B>(
     limit: usize,
     mut listener: impl Listener,
     service: S,
+    findings: Reporter,
 ) -> Infallible
 where
     S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible, Future: Send>,
     S: Clone + Send + 'static,
     B: Body<Data: Send, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
 {
-    let (mut connections, findings) = (JoinSet::new(), Reporter::default());
+    let mut connections = JoinSet::new();
     loop {
         let is_full = connections.len() >= limit;
         findings.set(is_full.then(|| {
@@ -72,7 +73,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::api::findings::reported;
+    use crate::api::findings::Findings;
 
     #[tokio::test(start_paused = true)]
     async fn idle_clients_are_reported_then_closed() {
@@ -85,9 +86,10 @@ mod tests {
             assert_ne!(client.read(&mut [0; 1024]).await.unwrap(), 0);
             client
         };
+        let findings = Findings::default();
         let is_reported = async || {
             time::sleep(Duration::from_millis(1)).await;
-            reported().iter().any(|finding| finding.subject == "the test socket")
+            findings.all().iter().any(|finding| finding.subject == "the test socket")
         };
         let clients = async {
             let (start, first) = (Instant::now(), request().await);
@@ -103,7 +105,7 @@ mod tests {
         };
         tokio::select! {
             () = clients => {}
-            never = serve("the test socket", 2, Queue(listener), service) => match never {},
+            never = serve("the test socket", 2, Queue(listener), service, findings.reporter()) => match never {},
         }
     }
 

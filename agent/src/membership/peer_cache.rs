@@ -18,7 +18,7 @@ use weft_gossip::{
 use weft_model::{Chain, NodeId};
 
 use crate::{
-    api::findings::{Reporter, unwritable},
+    api::findings::{Findings, Reporter, unwritable},
     host::clock,
 };
 
@@ -45,15 +45,27 @@ pub fn load(state_dir: &Path) -> PeerCache {
 
 /// Writes changes in the cluster view to the peer cache until `stop` is cancelled.
 pub async fn keep(
+    cache: PeerCache,
+    me: NodeId,
+    state_dir: PathBuf,
+    view: watch::Receiver<Arc<ClusterView>>,
+    stop: CancellationToken,
+) {
+    keep_reporting(cache, me, state_dir, view, Findings::default().reporter(), stop).await;
+}
+
+/// Like [`keep`], and reports a failure to write.
+pub(crate) async fn keep_reporting(
     mut cache: PeerCache,
     me: NodeId,
     state_dir: PathBuf,
     mut view: watch::Receiver<Arc<ClusterView>>,
+    findings: Reporter,
     stop: CancellationToken,
 ) {
     // The content of the files is unknown at startup, so the first pass writes all of them.
     let mut saved = None;
-    let (mut pause, findings) = (MIN_WRITE_INTERVAL, Reporter::default());
+    let mut pause = MIN_WRITE_INTERVAL;
     loop {
         let stopping = match stop.run_until_cancelled(view.changed()).await {
             None => true,

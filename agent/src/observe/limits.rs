@@ -25,7 +25,7 @@ use weft_vxlan::{
 
 use crate::{
     api::{
-        findings::{Found, Reporter, found},
+        findings::{Findings, Found, Reporter, found},
         types::FindingId,
     },
     config::Config,
@@ -170,11 +170,12 @@ pub(crate) struct Limits {
 }
 
 impl Limits {
-    pub(crate) fn new(snapshots: Snapshots, config: &Config) -> Self {
+    pub(crate) fn new(snapshots: Snapshots, config: &Config, findings: &Findings) -> Self {
+        let sampler = Sampler { neighbours: BTreeMap::new(), findings: findings.reporter() };
         Self {
             snapshots,
             runtime_dir: config.runtime_dir.clone(),
-            sampler: Arc::default(),
+            sampler: Arc::new(Mutex::new(sampler)),
             connection_limit: config.connection_limit(),
             latest: watch::Sender::default(),
         }
@@ -222,7 +223,7 @@ impl Limits {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 struct Sampler {
     neighbours: BTreeMap<Family, NeighbourHistory>,
     findings: Reporter,

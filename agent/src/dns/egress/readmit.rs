@@ -33,9 +33,9 @@ struct Settled {
 
 impl EgressGate {
     /// Runs until `stop` is cancelled.
-    pub(crate) async fn readmit(self: Arc<Self>, stop: CancellationToken) {
+    pub(crate) async fn readmit(self: Arc<Self>, reporter: Reporter, stop: CancellationToken) {
         let (mut snapshots, mut status) = (self.snapshots.clone(), self.plane.status());
-        let (mut settled, reporter) = (BTreeMap::<EndpointId, Settled>::new(), Reporter::default());
+        let mut settled = BTreeMap::<EndpointId, Settled>::new();
         let mut resets = self.plane.admission_resets();
         loop {
             let snapshot = Arc::clone(&snapshots.borrow_and_update());

@@ -120,7 +120,8 @@ impl Driver {
         let health = inspected.state.health.as_ref().map(|h| EngineHealth::from_docker(&h.status));
         self.note_details(&inspected.id, (!endpoints.is_empty()).then_some(details));
         self.note_container(&inspected.id, &endpoints, health.unwrap_or_default());
-        self.ignored().entry(inspected.id.clone()).or_default().set(findings);
+        let reporter = || self.control.findings.reporter();
+        self.ignored().entry(inspected.id.clone()).or_insert_with(reporter).set(findings);
         limited.and(self.repair_ports(&inspected).await)
     }
 

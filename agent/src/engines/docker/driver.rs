@@ -59,6 +59,7 @@ pub(super) struct Driver {
     pub(super) unsynced: Reporter,
     /// Docker's networks, cached to detect name conflicts with weft networks.
     pub(super) listed: Mutex<DockerNetworks>,
+    pub(super) name_conflicts: Reporter,
     lookup_order: Mutex<LookupOrder>,
     /// Serialises finding or creating a weft network, because Docker's calls run concurrently.
     binding: tokio::sync::Mutex<()>,
@@ -93,6 +94,7 @@ impl Driver {
         client: Client,
         plane: DataPlane,
     ) -> Self {
+        let findings = control.findings.clone();
         Self {
             registry,
             control,
@@ -102,13 +104,14 @@ impl Driver {
             reserved: Mutex::default(),
             released: Mutex::default(),
             unusable: Mutex::default(),
-            unsynced: Reporter::default(),
+            unsynced: findings.reporter(),
             listed: Mutex::default(),
+            name_conflicts: findings.reporter(),
             lookup_order: Mutex::default(),
             binding: tokio::sync::Mutex::default(),
             bridging: tokio::sync::Mutex::default(),
             is_default_binding_current: tokio::sync::Mutex::default(),
-            unread_binding: Reporter::default(),
+            unread_binding: findings.reporter(),
             changed: watch::channel(()).0,
             containers: watch::Sender::default(),
             inventory: watch::Sender::default(),
@@ -157,7 +160,7 @@ impl Driver {
                     "remove the network with `docker network rm`, then create it again with \
                      corrected options",
                 );
-                self.unusable_mut().insert(id.clone(), Reporter::of(finding));
+                self.unusable_mut().insert(id.clone(), self.control.findings.report(finding));
             }
         }
         bound

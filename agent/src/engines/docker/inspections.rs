@@ -51,7 +51,7 @@ impl Inspections {
                 Ok(()) | Err(_) => return drop(failed().remove(container)),
             };
             let previous = failed().remove(container);
-            let reporter = Reporter::default();
+            let reporter = driver.control.findings.reporter();
             // The first failure is usually that of a container that is exiting.
             match previous {
                 Some(_) => reporter.set([stale_container(container, &why)]),

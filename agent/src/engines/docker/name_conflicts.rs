@@ -11,7 +11,7 @@ use super::{
     identifiers::{is_predefined, is_weft_driver},
 };
 use crate::api::{
-    findings::{Found, Reporter, found},
+    findings::{Found, found},
     types::FindingId,
 };
 
@@ -24,7 +24,6 @@ pub(super) struct DockerNetworks {
     pub(super) bound: BTreeSet<NetworkId>,
     /// The weft networks that Docker has only under other names.
     pub(super) renamed: BTreeSet<Label>,
-    pub(super) findings: Reporter,
 }
 
 impl DockerNetworks {

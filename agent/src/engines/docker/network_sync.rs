@@ -201,7 +201,7 @@ impl Driver {
 
     pub(super) fn report_name_conflicts(&self) {
         let listed = self.listed();
-        listed.findings.set(listed.conflicts(&self.snapshot().cluster));
+        self.name_conflicts.set(listed.conflicts(&self.snapshot().cluster));
     }
 
     fn listed(&self) -> MutexGuard<'_, DockerNetworks> {

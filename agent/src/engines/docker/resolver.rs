@@ -186,7 +186,8 @@ impl Resolvers<'_> {
             let snapshot = self.driver.snapshot();
             let mut own = snapshot.state.endpoints.of(client.0).map(|local| &local.endpoint);
             let Some(endpoint) = own.find(|it| it.ips().any(|ip| ip == client.1)) else { return };
-            pending.reported = Some(report_container(&endpoint.name, error));
+            pending.reported =
+                Some(report_container(&self.listeners.findings, &endpoint.name, error));
             let error = Chain(error);
             tracing::warn!(%sandbox, %error, "failed to serve DNS in Docker sandbox; containers on other hosts will not resolve");
         }

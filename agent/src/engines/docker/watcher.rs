@@ -26,7 +26,7 @@ use super::{
 };
 use crate::{
     api::{
-        findings::{Found, Reporter, found},
+        findings::{Found, found},
         types::{FindingId, Sandbox},
     },
     engines::inspected::Inspected,
@@ -62,7 +62,7 @@ pub(super) async fn follow(driver: Arc<Driver>, tracker: TaskTracker, stop: Canc
     let stop = watcher.stop.clone();
     let mut changed = watcher.driver.changed.subscribe();
     let (mut reachable, mut pause) = (true, MIN_RETRY_DELAY);
-    let findings = Reporter::default();
+    let findings = watcher.driver.control.findings.reporter();
     loop {
         let connected = stop.run_until_cancelled(watcher.driver.client.events()).await;
         let Some(connected) = connected else { return };

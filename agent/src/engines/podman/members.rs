@@ -43,8 +43,9 @@ pub(crate) type Members = watch::Receiver<Option<Arc<Inventory>>>;
 pub(crate) async fn follow(
     mut snapshots: Snapshots,
     members: watch::Sender<Option<Arc<Inventory>>>,
+    findings: Reporter,
 ) {
-    let (mut scan, findings) = (Scan::default(), Reporter::default());
+    let mut scan = Scan::default();
     loop {
         let snapshot = Arc::clone(&snapshots.borrow_and_update());
         let endpoints = snapshot.state.endpoints.by_id.values();

@@ -12,7 +12,7 @@ use weft_model::{AgentLiveness, Liveness, Network, NodeId};
 use super::{Report, label, paths, records, services::services};
 use crate::{
     api::{
-        findings::{Found, found, reported},
+        findings::{Found, found},
         types::{EncryptionStatus, Finding, FindingId, TableStatus},
     },
     encryption::findings_of,
@@ -33,7 +33,7 @@ impl Report {
         let snapshot = self.snapshot();
         let Snapshot { me, cluster, .. } = snapshot.as_ref();
         let (failures, now) = (self.carrier.last_failures(), OffsetDateTime::now_utc());
-        let mut all = reported();
+        let mut all = self.control.findings.all();
         all.extend(disk(&snapshot));
         all.extend(certificate(self.certificate_expires(), now));
         all.extend(members(cluster, *me));

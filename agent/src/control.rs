@@ -114,7 +114,7 @@ impl Control {
     pub(crate) async fn set_docker_mode(
         &self,
         network: String,
-        mode: Option<weft_control::docker_mode::DockerMode>,
+        mode: Option<weft_model::DockerMode>,
     ) -> Result<NetworkId, Refusal> {
         match self.send(Request::SetDockerMode { network, mode }).await? {
             Answer::Network(id) => Ok(id),

@@ -138,7 +138,7 @@ pub(crate) fn invalid<'a>(labels: &'a Labels, network: &Network) -> Vec<(&'a str
             return None;
         }
         match SETTINGS.iter().find(|(known, _)| *known == plain) {
-            None if ServiceLabels::KEYS.contains(&key) => None,
+            None if ServiceLabels::is_key(key) => None,
             None => Some("weft has no such container label".to_owned()),
             Some((known, _)) if *known != key => Some(format!("the key must be written {known}")),
             Some((_, parser)) => parser(value).err(),

@@ -16,7 +16,13 @@ pub use self::{
     run::{Failure, Next, RETRY_DELAY, Run},
     step::{Change, Step},
 };
-use crate::request::{CreateNetwork, CreateService};
+use crate::{
+    request::{CreateNetwork, CreateService},
+    service_options::Extended,
+};
+
+/// A service in the form of the request that creates it.
+pub type ServiceEntry = Extended<CreateService>;
 
 /// The label that names the owner of a network or service that `weft apply` created.
 pub const OWNER_LABEL: &str = "weft.apply";
@@ -35,7 +41,7 @@ pub struct NetworkEntry {
     pub place: Place,
     pub request: CreateNetwork,
     pub settings: NetworkSettings,
-    pub services: Vec<(Place, CreateService)>,
+    pub services: Vec<(Place, ServiceEntry)>,
     /// The policies, without duplicates.
     pub policies: Vec<(Place, Policy)>,
 }
@@ -66,7 +72,7 @@ pub struct Existing {
     pub network: Network,
     pub settings: NetworkSettings,
     pub endpoints: usize,
-    pub services: Vec<CreateService>,
+    pub services: Vec<ServiceEntry>,
     pub policies: Vec<(Label, Policy)>,
 }
 

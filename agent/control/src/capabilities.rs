@@ -8,19 +8,19 @@ mod withholding;
 use std::collections::BTreeSet;
 
 use weft_model::{
-    Capability, DnsName, Label, Labels, Liveness, Member, Network, NetworkSettings, Node, NodeId,
-    Policy, Probe, Publication, Service, floating_addresses,
+    Capability, DnsName, DockerMode, Label, Labels, Liveness, Member, Network, NetworkSettings,
+    Node, NodeId, Policy, Probe, Publication, Service, floating_addresses, reserved::Extensions,
 };
 
 use crate::{
     cluster::Cluster,
-    docker_mode::{DockerMode, GATEWAY_LABEL},
     refusal::{Refusal, RefusalKind},
     service_labels::ServiceLabels,
+    service_options::Options,
 };
 
 /// The label of a network that every agent creates in Docker with the option `weft.gateway`.
-pub const DOCKER_GATEWAY_LABEL: &str = GATEWAY_LABEL;
+pub const DOCKER_GATEWAY_LABEL: &str = DockerMode::GATEWAY_LABEL;
 /// The label with the default host address for the published ports of such a network.
 #[doc(hidden)]
 pub const DOCKER_BINDING_LABEL: &str = "weft.docker.binding";
@@ -77,6 +77,7 @@ pub(crate) fn of_network(network: &Network) -> Vec<Capability> {
             (Capability::DockerBinding, network.labels.contains_key(DOCKER_BINDING_LABEL)),
             (Capability::RelaxedNames, is_relaxed(network.name.as_str())),
         ],
+        None,
     )
 }
 
@@ -90,6 +91,7 @@ pub(crate) fn of_policy(network: &Network, policy: &Policy) -> Vec<Capability> {
             (Capability::AuditPolicies, policy.audit),
             (Capability::DomainPolicies, policy.has_domains()),
         ],
+        None,
     )
 }
 
@@ -111,6 +113,7 @@ pub(crate) fn of_endpoint(
             (Capability::RelaxedNames, names.any(is_relaxed)),
             (Capability::PortRanges, of_service.published.iter().any(Publication::is_range)),
         ],
+        Some(&Options::extensions_in(labels)),
     )
 }
 
@@ -129,6 +132,7 @@ pub(crate) fn of_service(network: &Network, service: &Service) -> Vec<Capability
             (Capability::BackendPreference, !service.prefer.is_none()),
             (Capability::RelaxedNames, is_relaxed(service.name.as_str())),
         ],
+        Some(&service.extensions()),
     )
 }
 
@@ -136,22 +140,27 @@ pub(crate) fn of_service(network: &Network, service: &Service) -> Vec<Capability
 pub(crate) fn of_settings(
     network: &Network,
     settings: &NetworkSettings,
-    docker: Option<DockerMode>,
+    extensions: Option<&Extensions>,
 ) -> Vec<Capability> {
     shared(
         network,
         [
             (Capability::LabelServices, !settings.label_ports.is_empty()),
             (Capability::DockerApi, settings.docker_api.is_some()),
-            (Capability::DockerSetting, docker.is_some()),
         ],
+        extensions,
     )
 }
 
 /// Selects the capabilities that are needed. Other nodes never see a host-local network.
-fn shared<const N: usize>(network: &Network, needs: [(Capability, bool); N]) -> Vec<Capability> {
-    let needs = needs.into_iter().filter(|(_, needed)| *needed && !network.driver.is_local());
-    needs.map(|(capability, _)| capability).collect()
+fn shared<const N: usize>(
+    network: &Network,
+    needs: [(Capability, bool); N],
+    extensions: Option<&Extensions>,
+) -> Vec<Capability> {
+    let needs = needs.into_iter().filter_map(|(capability, needed)| needed.then_some(capability));
+    let kinds = extensions.into_iter().flat_map(Extensions::kinds);
+    needs.chain(kinds.map(|kind| kind.capability)).filter(|_| !network.driver.is_local()).collect()
 }
 
 fn is_relaxed(label: &str) -> bool {
@@ -165,8 +174,8 @@ fn in_use(cluster: &Cluster) -> BTreeSet<Capability> {
     }
     for network in cluster.networks() {
         used.extend(of_network(network));
-        let docker = cluster.docker_setting(network.id);
-        used.extend(of_settings(network, cluster.settings(network.id), docker));
+        let extensions = cluster.network_extensions(network.id);
+        used.extend(of_settings(network, cluster.settings(network.id), extensions));
         for (_, policy) in cluster.policies(network.id) {
             used.extend(of_policy(network, policy));
         }

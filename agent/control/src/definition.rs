@@ -13,11 +13,12 @@ use std::{
 };
 
 use ipnet::{IpNet, Ipv4Net};
-use weft_model::{Capability, Driver, Family, Network, NetworkId, NodeId, Pool, Subnet, Vni};
+use weft_model::{
+    Capability, DockerMode, Driver, Family, Network, NetworkId, NodeId, Pool, Subnet, Vni,
+};
 
 use crate::{
     cluster::Cluster,
-    docker_mode::DockerMode,
     limits::{label_bytes, refuse_bulk},
     refusal::{Refusal, refuse},
     request::CreateNetwork,

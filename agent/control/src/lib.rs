@@ -19,12 +19,8 @@ pub mod apply;
 pub mod capabilities;
 pub mod cluster;
 mod compat;
-#[doc(hidden)]
-pub mod container_state;
 mod controller;
 pub mod definition;
-#[doc(hidden)]
-pub mod docker_mode;
 mod event;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
@@ -44,6 +40,8 @@ pub mod refusal;
 pub mod request;
 mod service_definition;
 pub mod service_labels;
+#[doc(hidden)]
+pub mod service_options;
 pub mod settings_definition;
 pub mod state;
 mod store;

@@ -6,9 +6,11 @@
 //! differs from it is a lost change, which remains until a write replaces it.
 //!
 //! A record without a history was written or copied by a release before 0.3.0. Nothing tells which
-//! revisions its author had seen, so the higher revision wins.
+//! revisions its author had seen, so the higher revision wins. Only its extensions are
+//! [restored](restoration) from other copies.
 
 mod fields;
+mod restoration;
 mod restriction;
 
 use std::{
@@ -105,10 +107,22 @@ pub(crate) fn next_revision(before: Option<u64>, now: u64) -> u64 {
     before.map_or(now, |before| now.max(before + 1))
 }
 
+/// Combines the copies of a record. Borrows the result if one of them equals it.
+pub(crate) fn merge<'a, T: Definition>(
+    network: NetworkId,
+    mut copies: impl Iterator<Item = &'a Revised<T>> + Clone,
+) -> Option<Cow<'a, Revised<T>>> {
+    let record = latest(network, copies.clone())?;
+    Some(match restoration::restore(network, &record, copies.clone()) {
+        Some(whole) => copies.find(|copy| **copy == whole).map_or(Cow::Owned(whole), Cow::Borrowed),
+        None => record,
+    })
+}
+
 /// Returns the first of `copies` that includes all others, or else a new record that does.
 ///
 /// The new record supersedes every copy, so older releases adopt it too.
-pub(crate) fn merge<'a, T: Definition>(
+fn latest<'a, T: Definition>(
     network: NetworkId,
     copies: impl Iterator<Item = &'a Revised<T>> + Clone,
 ) -> Option<Cow<'a, Revised<T>>> {
@@ -175,6 +189,11 @@ struct Dot {
     auto_vip: bool,
 }
 
+impl Dot {
+    /// The write of an extension whose origin an older agent has dropped. Every history includes it.
+    const UNKNOWN: Self = Self { revision: 0, writer: None, auto_vip: false };
+}
+
 /// A history with the value of each write spelt out. `None` unsets a field.
 struct Registers {
     /// The history without its writes.
@@ -207,6 +226,9 @@ impl Registers {
                 let values = registers.values.entry(field).or_default();
                 values.insert(Dot { revision, writer, auto_vip }, value);
             }
+        }
+        for (field, value) in fields.into_iter().filter(|(field, _)| field.is_extension()) {
+            registers.values.entry(field).or_insert_with(|| [(Dot::UNKNOWN, Some(value))].into());
         }
         registers
     }
@@ -267,7 +289,8 @@ impl Registers {
         self.values.iter().filter_map(resolve).collect()
     }
 
-    /// Bounds the number of writers and of unset fields. Labels are forgotten before other fields.
+    /// Bounds the number of writers and of unset fields. Labels are forgotten first, and extensions
+    /// last.
     fn trim(&mut self) {
         let mut revisions: Vec<u64> = self.context.seen.values().copied().collect();
         revisions.sort_unstable();
@@ -278,7 +301,9 @@ impl Registers {
         let unset = self.values.iter().filter(|(_, all)| all.values().all(Option::is_none));
         let mut unset: Vec<_> =
             unset.map(|(field, all)| (field.clone(), all.keys().last().copied())).collect();
-        unset.sort_by_key(|(field, dot)| (matches!(field, Field::Label(_)), Reverse(*dot)));
+        unset.sort_by_key(|(field, dot)| {
+            (matches!(field, Field::Label(_)), !field.is_extension(), Reverse(*dot))
+        });
         let mut bytes = 0;
         for (field, _) in unset {
             bytes += field.to_string().len() + WRITE_BYTES;

@@ -33,12 +33,9 @@ pub(crate) fn check_driver(network: &Network) -> Result<(), Refusal> {
 pub(crate) fn checked(mut policy: Policy, network: &Network) -> Result<Policy, Refusal> {
     policy.to_cidr.sort();
     policy.to_cidr.dedup();
-    let domains = policy.domains();
     // A label from which no domain can be read stays, and is refused as reserved.
-    if !domains.is_empty() {
-        refuse_bulk("to_domain", domains.iter().map(|it| it.to_string().len()).sum())?;
-        policy = policy.with_domains([]);
-    }
+    let (policy, domains) = policy.split_domains();
+    refuse_bulk("to_domain", domains.iter().map(|it| it.to_string().len()).sum())?;
     for (field, selector) in [("from", &policy.from), ("to", &policy.to)] {
         refuse_bulk(field, label_bytes(&selector.labels))?;
         refuse_reserved(field, &selector.labels)?;

@@ -28,6 +28,7 @@ use crate::{
     limits::{MAX_PORTS, label_bytes, refuse_bulk, too_many_ports},
     listing::Listing,
     refusal::{Refusal, refuse},
+    service_options::{Extended, Options},
 };
 
 /// Identifies a request until its response is sent. The caller chooses the id and must never reuse
@@ -58,7 +59,7 @@ pub enum Request {
     #[doc(hidden)]
     SetDockerMode {
         network: String,
-        mode: Option<crate::docker_mode::DockerMode>,
+        mode: Option<weft_model::DockerMode>,
     },
     /// Keeps the outcome of the conflicts in a network, and forgets the changes that lost.
     #[doc(hidden)]
@@ -187,12 +188,16 @@ pub enum ServiceOrder {
         name: ServiceName,
         update: UpdateService,
     },
-    /// Like `Update`, but fails unless the service is still at `revision`.
+    /// Like `Create`, with the newer options.
     #[doc(hidden)]
-    UpdateRevision {
+    CreateExtended(CreateService, Options),
+    /// Like `Update`, with the newer options. Fails unless the service is still at `revision`.
+    #[doc(hidden)]
+    UpdateExtended {
         name: ServiceName,
         update: UpdateService,
-        revision: u64,
+        more: Options,
+        revision: Option<u64>,
     },
     /// Publishes a port. Creates the service without a VIP if it does not exist.
     Publish {
@@ -552,14 +557,62 @@ impl Description {
     }
 }
 
+impl CreateService {
+    /// Returns the request for a service with the default settings.
+    #[doc(hidden)]
+    pub fn new(name: Label, network: String) -> Self {
+        let request = serde_json::json!({"name": name, "network": network});
+        serde_json::from_value(request).expect("the other fields have defaults")
+    }
+}
+
+/// The update that gives an existing service the requested settings.
+impl From<CreateService> for UpdateService {
+    fn from(create: CreateService) -> Self {
+        Self {
+            vip: Some(create.vip),
+            ports: Some(create.ports),
+            spread: Some(create.spread),
+            prefer: Some(create.prefer),
+            affinity: Some(create.affinity),
+            check: Some(create.check),
+            reset_after: create.reset_after,
+            published: Some(create.published),
+            labels: Some(create.labels),
+        }
+    }
+}
+
 impl ServiceOrder {
+    #[doc(hidden)]
+    pub fn create(Extended { base, more }: Extended<CreateService>) -> Self {
+        Self::CreateExtended(base, more)
+    }
+
+    #[doc(hidden)]
+    pub fn update(
+        name: ServiceName,
+        update: Extended<UpdateService>,
+        revision: Option<u64>,
+    ) -> Self {
+        Self::UpdateExtended { name, update: update.base, more: update.more, revision }
+    }
+
+    /// Returns the options for which the released requests have no field.
+    pub(crate) fn more(&self) -> Options {
+        match self {
+            Self::CreateExtended(_, more) | Self::UpdateExtended { more, .. } => more.clone(),
+            _ => Options::default(),
+        }
+    }
+
     pub(crate) fn name(&self) -> ServiceName {
         match self {
-            Self::Create(create) => {
+            Self::Create(create) | Self::CreateExtended(create, _) => {
                 ServiceName { service: create.name.clone(), network: Some(create.network.clone()) }
             }
             Self::Update { name, .. }
-            | Self::UpdateRevision { name, .. }
+            | Self::UpdateExtended { name, .. }
             | Self::Publish { name, .. }
             | Self::Unpublish { name, .. }
             | Self::Remove(name) => name.clone(),

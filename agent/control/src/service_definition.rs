@@ -15,7 +15,8 @@ use crate::{
     merge::Field,
     refusal::{Refusal, refuse},
     request::ServiceOrder,
-    request::{CreateService, UpdateService, Vip},
+    request::{UpdateService, Vip},
+    service_options::Options,
 };
 
 /// A new service definition and the VIPs requested for it.
@@ -33,8 +34,11 @@ pub(crate) fn changed(
     network: &Network,
 ) -> Result<Option<Change>, Refusal> {
     match order {
-        ServiceOrder::Create(create) => match current {
-            None => Ok(Some(created(create, network))),
+        ServiceOrder::Create(create) | ServiceOrder::CreateExtended(create, _) => match current {
+            None => {
+                let bare = Service::bare(create.name.clone(), network.id);
+                updated(&bare, create.clone().into(), &order.more()).map(Some)
+            }
             Some(_) => Err(Refusal::conflict(
                 "name",
                 format!(
@@ -45,9 +49,9 @@ pub(crate) fn changed(
             )),
         },
         ServiceOrder::Update { name, update }
-        | ServiceOrder::UpdateRevision { name, update, .. } => {
+        | ServiceOrder::UpdateExtended { name, update, .. } => {
             let current = current.ok_or_else(|| missing(&name.service, network))?;
-            Ok(Some(updated(current, update)))
+            updated(current, update.clone(), &order.more()).map(Some)
         }
         ServiceOrder::Publish { name, publication } => {
             let bare = || Service::bare(name.service.clone(), network.id);
@@ -88,20 +92,16 @@ pub(crate) fn confirmed(order: &ServiceOrder) -> Vec<Field> {
         ServiceOrder::Publish { publication, .. } => {
             vec![Field::Published(publication.port, publication.protocol)]
         }
-        ServiceOrder::Update { update, .. } | ServiceOrder::UpdateRevision { update, .. } => {
-            let given = [
-                (Field::Ports, update.ports.is_some()),
-                (Field::Spread, update.spread.is_some()),
-                (Field::Prefer, update.prefer.is_some()),
-                (Field::Affinity, update.affinity.is_some()),
-                (Field::Check, update.check.is_some()),
-                (Field::ResetAfter, update.reset_after.is_some()),
-            ];
-            given.into_iter().filter_map(|(field, is_given)| is_given.then_some(field)).collect()
+        ServiceOrder::Update { update, .. } | ServiceOrder::UpdateExtended { update, .. } => {
+            let options = [Options::of(update), order.more()];
+            let options = options.iter().flat_map(Options::given).map(|it| Field::named(it.name));
+            let ports = update.ports.is_some().then_some(Field::Ports);
+            options.chain(ports).chain(update.check.is_some().then_some(Field::Check)).collect()
         }
-        ServiceOrder::Create(_) | ServiceOrder::Unpublish { .. } | ServiceOrder::Remove(_) => {
-            Vec::new()
-        }
+        ServiceOrder::Create(_)
+        | ServiceOrder::CreateExtended(..)
+        | ServiceOrder::Unpublish { .. }
+        | ServiceOrder::Remove(_) => Vec::new(),
     }
 }
 
@@ -112,65 +112,28 @@ fn missing(service: &weft_model::Label, network: &Network) -> Refusal {
     ))
 }
 
-fn created(create: &CreateService, network: &Network) -> Change {
-    let CreateService {
-        name,
-        vip,
-        ports,
-        spread,
-        prefer,
-        affinity,
-        check,
-        reset_after,
-        published,
-        labels,
-        ..
-    } = create.clone();
-    let service = Service {
-        reset_after,
-        ports,
-        spread,
-        prefer,
-        affinity: affinity.filter(|seconds| *seconds > 0),
-        check,
-        published,
-        labels,
-        ..Service::bare(name, network.id)
-    };
-    Change { service, vip }
-}
-
-fn updated(current: &Service, update: &UpdateService) -> Change {
+fn updated(current: &Service, update: UpdateService, more: &Options) -> Result<Change, Refusal> {
     let mut service = current.clone();
-    let UpdateService {
-        vip,
-        ports,
-        spread,
-        prefer,
-        affinity,
-        check,
-        reset_after,
-        published,
-        labels,
-    } = update.clone();
-    service.reset_after = reset_after.or(service.reset_after);
-    service.ports = ports.unwrap_or(service.ports);
-    service.spread = spread.unwrap_or(service.spread);
-    service.prefer = prefer.unwrap_or(service.prefer);
-    service.affinity = affinity.unwrap_or(service.affinity).filter(|seconds| *seconds > 0);
-    service.check = check.unwrap_or(service.check);
-    service.published = published.unwrap_or(service.published);
+    service.reset_after = update.reset_after.or(service.reset_after);
+    service.ports = update.ports.unwrap_or(service.ports);
+    service.spread = update.spread.unwrap_or(service.spread);
+    service.prefer = update.prefer.unwrap_or(service.prefer);
+    service.affinity = update.affinity.unwrap_or(service.affinity).filter(|seconds| *seconds > 0);
+    service.check = update.check.unwrap_or(service.check);
+    service.published = update.published.unwrap_or(service.published);
     // A client that predates `allow_from` omits it when it sends the list back.
     for port in service.published.iter_mut().filter(|port| !port.is_restricted()) {
         if let Some(before) = current.published.iter().find(|before| before.listens_like(port)) {
             *port = port.with_clients(before.allow_from);
         }
     }
-    service.labels = labels.unwrap_or(service.labels);
-    match vip {
+    let labels = update.labels.unwrap_or_else(|| current.user_labels());
+    refuse_reserved("labels", &labels)?;
+    service.set_labels(labels, more.applied_to(current.extensions())?);
+    Ok(match update.vip {
         Some(vip) => Change { service, vip },
         None => kept(service),
-    }
+    })
 }
 
 /// Wraps `service` in a change that keeps its current VIPs.
@@ -210,7 +173,7 @@ pub(crate) fn check(service: &Service, vip: &Vip, network: &Network) -> Result<(
             ),
         );
     }
-    refuse_bulk("labels", label_bytes(&service.labels))?;
+    refuse_bulk("labels", label_bytes(&service.user_labels()))?;
     for (field, count) in [("ports", service.ports.len()), ("published", service.published.len())] {
         if count > MAX_SERVICE_PORTS {
             let limit = format!("the limit is {MAX_SERVICE_PORTS}");
@@ -221,7 +184,6 @@ pub(crate) fn check(service: &Service, vip: &Vip, network: &Network) -> Result<(
     if count > MAX_HOST_PORTS {
         return refuse("published", too_many_host_ports(count));
     }
-    refuse_reserved("labels", &service.labels)?;
     let mut ports = BTreeSet::new();
     for ServicePort { protocol, port, .. } in &service.ports {
         if !ports.insert((protocol, port)) {

@@ -1,11 +1,13 @@
 //! Parses the container labels that define a service.
 
+use serde::Deserialize as _;
 use weft_model::{Check, Labels, Prefer, Probe, Publication, parse};
 
 use crate::{
     service_definition::{
         MAX_HOST_PORTS, MAX_SERVICE_PORTS, check_health_check, too_many_host_ports,
     },
+    service_options::{OPTIONS, Options},
     syntax,
 };
 
@@ -44,15 +46,22 @@ impl ServiceLabels {
                 parsed.set(key, text).map_err(|why| (key, why))?;
             }
         }
-        Ok(Some(parsed).filter(|parsed| *parsed != Self::default()))
+        let Options(options) = Options::of_labels(labels)?;
+        parsed.prefer = options.get("prefer").and_then(|value| Prefer::deserialize(value).ok());
+        Ok(Some(parsed).filter(|parsed| *parsed != Self::default() || !options.is_empty()))
+    }
+
+    /// Returns whether the label `key` configures a service.
+    #[doc(hidden)]
+    pub fn is_key(key: &str) -> bool {
+        Self::KEYS.contains(&key) || OPTIONS.iter().any(|option| option.label == Some(key))
     }
 
     fn set(&mut self, key: &str, text: &str) -> Result<(), String> {
         match (key, &mut self.check) {
             (PUBLISH, _) => self.published = publications(text)?,
-            (PREFER, _) => self.prefer = Some(syntax::prefer(text)?),
             (CHECK, check) => *check = Some(Check::new(probe(text)?)),
-            (_, None) => {}
+            (PREFER, _) | (_, None) => {}
             (INTERVAL, Some(check)) => check.interval = syntax::milliseconds(text)?,
             (TIMEOUT, Some(check)) => check.timeout = syntax::milliseconds(text)?,
             (RISE, Some(check)) => check.rise = count(text)?,

@@ -39,6 +39,7 @@ pub use self::flows::{
 };
 pub use self::members::{AdmitNode, BlockNode, ConnectPeer, MemberState, MemberStatus, RenameNode};
 pub use self::policies::{CreatePolicy, PolicyStatus};
+pub(crate) use self::services::ServiceDetails;
 pub use self::services::{BackendStatus, PublicationStatus, ServiceMode, ServiceStatus};
 pub use self::steps::{Outcome, Step};
 pub(crate) use self::suggestion::{Evidence, OmittedFlows, SuggestedPolicy, Suggestion};
@@ -52,7 +53,7 @@ pub use weft_control::request::{
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct AddToDocker {
-    pub(crate) mode: weft_control::docker_mode::DockerMode,
+    pub(crate) mode: weft_model::DockerMode,
 }
 
 /// A network and its endpoints, as shown by `weft network ls` and `weft network inspect`.

@@ -4,8 +4,12 @@
 //! unknown fields, so it would open a restricted port to all clients.
 
 use serde_json::Value;
-use weft_control::{capabilities::DOCKER_BINDING_LABEL, request::CreateNetwork};
-use weft_model::{Policy, Prefer, Publication};
+use weft_control::{
+    capabilities::DOCKER_BINDING_LABEL,
+    request::CreateNetwork,
+    service_options::{OPTIONS, Options},
+};
+use weft_model::{Policy, Publication};
 
 use super::Client;
 
@@ -49,13 +53,11 @@ pub(super) async fn require_for_network(
     Ok(())
 }
 
-/// Fails if a preference is set and the agent would ignore it.
-pub(super) async fn require_for_preference(
-    agent: &Client,
-    prefer: Option<Prefer>,
-) -> anyhow::Result<()> {
-    if prefer.is_some_and(|prefer| !prefer.is_none()) {
-        require_field(agent, ("CreateService", "prefer"), "--prefer").await?;
+/// Fails if an option differs from its default and the agent would ignore it.
+pub(super) async fn require_for_options(agent: &Client, options: &Options) -> anyhow::Result<()> {
+    for option in OPTIONS.iter().filter(|option| options.get(option).is_some()) {
+        require_field(agent, ("CreateService", option.field), &format!("--{}", option.name))
+            .await?;
     }
     Ok(())
 }

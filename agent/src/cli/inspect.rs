@@ -3,7 +3,7 @@ use serde_json::{Value, json};
 use weft_control::lookup::Reference;
 
 use super::{Client, client::encode, docker_format, output::Output};
-use crate::api::types::{EndpointStatus, NetworkStatus, NodeStatus, ServiceStatus};
+use crate::api::types::{EndpointStatus, NetworkStatus, NodeStatus, ServiceDetails};
 
 /// Show details of containers, networks, services or nodes
 ///
@@ -38,7 +38,7 @@ enum Kind {
 struct Objects {
     endpoints: Vec<EndpointStatus>,
     networks: Vec<NetworkStatus>,
-    services: Vec<ServiceStatus>,
+    services: Vec<ServiceDetails>,
     nodes: Vec<NodeStatus>,
 }
 

@@ -57,6 +57,7 @@ mod resolver_files;
 mod run;
 mod selectors;
 mod service;
+mod service_flags;
 mod status;
 mod steps;
 mod suggest;

@@ -6,8 +6,8 @@ use anyhow::Context;
 use clap::{Args, Subcommand, builder::BoolishValueParser};
 use ipnet::IpNet;
 use serde_json::json;
-use weft_control::{capabilities::DOCKER_BINDING_LABEL, docker_mode::DockerMode};
-use weft_model::{Driver, Label, NetworkSettings, Subnet, parse};
+use weft_control::capabilities::DOCKER_BINDING_LABEL;
+use weft_model::{DockerMode, Driver, Label, NetworkSettings, Subnet, parse};
 
 pub(super) use self::settings::set_docker_mode;
 use self::settings::{Settings, Update};

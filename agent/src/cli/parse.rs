@@ -2,16 +2,13 @@
 
 use std::{net::IpAddr, num::NonZeroU16, ops::RangeInclusive};
 
-use weft_model::{
-    PortSpan, Protocol, ServicePort, Spread,
-    parse::{self, keyword},
-};
+use weft_model::{PortSpan, Protocol, ServicePort, parse};
 
 use crate::api::types::{PortRequest, Vip};
 use weft_control::limits::{MAX_PORTS, too_many_ports};
 use weft_control::syntax::with_protocol;
 pub(super) use weft_control::syntax::{
-    address, mode, number, prefer, probe, protocol, proxy_protocol, publication, source,
+    address, mode, number, probe, protocol, proxy_protocol, publication, source,
 };
 
 /// Parses `PORT[:TARGET][/PROTOCOL]`, which maps a VIP port to a backend port.
@@ -96,10 +93,6 @@ fn host_part(text: &str) -> Result<(Option<IpAddr>, Option<RangeInclusive<u16>>)
 
 fn range(text: &str) -> Result<RangeInclusive<u16>, String> {
     Ok(text.parse::<PortSpan>()?.numbers())
-}
-
-pub(super) fn spread(name: &str) -> Result<Spread, String> {
-    Ok(keyword("method", name, &[("hash", Spread::Hash), ("random", Spread::Random)])?)
 }
 
 /// Parses `auto`, `none`, or a comma-separated list of addresses.

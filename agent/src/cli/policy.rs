@@ -137,8 +137,7 @@ impl Rule {
         let (from, to) = (selector("--from", &self.from)?, selector("--to", &self.to)?);
         let (ports, to_cidr) = (self.port.clone(), self.to_cidr.clone());
         let policy = weft_model::Policy { action, from, to, ports, to_cidr, audit };
-        let domains = self.to_domain.clone();
-        Ok(if domains.is_empty() { policy } else { policy.with_domains(domains) })
+        Ok(policy.with_domains(self.to_domain.clone()))
     }
 
     /// Like [`to_policy`](Self::to_policy), but also accepts the names that only DNS knows.

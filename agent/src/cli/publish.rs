@@ -12,7 +12,7 @@ use super::{
     parse,
     service::{path, print_summary, warn_if_labels_replaced},
 };
-use crate::api::types::ServiceStatus;
+use crate::api::types::{ServiceDetails, ServiceStatus};
 
 /// Publish a service's port on the hosts
 #[derive(Args, Debug)]
@@ -145,7 +145,7 @@ impl Publish {
         let network = self.network.map(|network| format!("?network={}", encode(&network)));
         let path =
             format!("{}/publications{}", path(&self.service, None), network.unwrap_or_default());
-        let status: ServiceStatus = agent.post(&path, &publication).await?;
+        let status: ServiceDetails = agent.post(&path, &publication).await?;
         let replaced = before.iter().flat_map(|it| &it.published).map(|it| &it.publication);
         let replaced = replaced.filter(|it| it.listens_like(&publication));
         let removed = replaced.flat_map(|it| it.allow_from.ranges());
@@ -191,7 +191,7 @@ impl Unpublish {
         if let Some(network) = &self.network {
             path.push_str(&format!("&network={}", encode(network)));
         }
-        let status: ServiceStatus = agent.delete(&path).await?;
+        let status: ServiceDetails = agent.delete(&path).await?;
         print_summary(&status, out)
     }
 }

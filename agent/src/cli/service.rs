@@ -4,20 +4,23 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use weft_model::{Label, Prefer, Publication, PublishMode, RESET_AFTER, ServicePort, Spread};
+use weft_control::service_options::{Extended, OPTIONS, Options};
+use weft_model::{Label, Publication, PublishMode, ServicePort};
 
 use super::{
     Client, agent_support,
     client::encode,
-    duration, escape,
+    escape,
     findings::Changed,
     health_options::{self, CheckOptions},
     network::{parse_pair, unique},
     output::{self, Output},
     parse,
+    service_flags::OptionFlags,
 };
 use crate::api::types::{
-    BackendStatus, CreateService, PublicationStatus, ServiceMode, ServiceStatus, UpdateService, Vip,
+    BackendStatus, CreateService, PublicationStatus, ServiceDetails, ServiceMode, ServiceStatus,
+    UpdateService, Vip,
 };
 
 /// The limit and the interval for repeating an update while other clients change the service.
@@ -103,23 +106,10 @@ pub(super) struct Create {
     /// Forward a VIP port to a backend port (default: all TCP and UDP ports, unchanged)
     #[arg(long, value_name = "PORT[:TARGET][/udp]", value_parser = parse::service_port)]
     port: Vec<ServicePort>,
-    /// Load balancing method (default: hash). With hash, every host picks the same backend for a
-    /// connection
-    #[arg(long, value_name = "hash|random", value_parser = parse::spread)]
-    spread: Option<Spread>,
-    /// Backends to use. `local` uses those on the client's host while one is ready. `standby` uses
-    /// one active backend, the same on all hosts. `none`, the default, uses all
-    #[arg(long, value_name = "local|standby|none", value_parser = parse::prefer)]
-    prefer: Option<Prefer>,
-    /// Keep a client address on the same backend for this long after its last connection
-    #[arg(long, value_name = "TIME", value_parser = duration::seconds)]
-    affinity: Option<u32>,
+    #[command(flatten)]
+    options: OptionFlags,
     #[command(flatten)]
     check: CheckOptions,
-    /// Reset a connection that gets no response for this long while its backend's host is
-    /// unreachable, or 0 to never reset (default: 5s)
-    #[arg(long, value_name = "TIME", value_parser = duration::seconds)]
-    reset_after: Option<u32>,
     /// Publish a port or a range FIRST-LAST on the hosts: [PORT:]TARGET[/udp] or published=…,target=…,mode=host,…
     #[arg(long, short, value_name = "PORT", value_parser = parse::publication)]
     publish: Vec<Publication>,
@@ -151,23 +141,10 @@ struct Update {
     /// Forward all TCP and UDP ports, unchanged
     #[arg(long)]
     every_port: bool,
-    /// Load balancing method
-    #[arg(long, value_name = "hash|random", value_parser = parse::spread)]
-    spread: Option<Spread>,
-    /// Backends to use. `local` uses those on the client's host while one is ready. `standby` uses
-    /// one active backend, the same on all hosts. `none`, the default, uses all
-    #[arg(long, value_name = "local|standby|none", value_parser = parse::prefer)]
-    prefer: Option<Prefer>,
-    /// Keep a client address on the same backend for this long after its last connection, or 0 to
-    /// disable affinity
-    #[arg(long, value_name = "TIME", value_parser = duration::seconds)]
-    affinity: Option<u32>,
+    #[command(flatten)]
+    options: OptionFlags,
     #[command(flatten)]
     check: CheckOptions,
-    /// Reset a connection that gets no response for this long while its backend's host is
-    /// unreachable, or 0 to never reset
-    #[arg(long, value_name = "TIME", value_parser = duration::seconds)]
-    reset_after: Option<u32>,
     /// Remove the health check and treat every backend as healthy
     #[arg(long, conflicts_with = "check")]
     no_check: bool,
@@ -194,13 +171,13 @@ impl Service {
                     Some(network) => format!("/v1/services?network={}", encode(&network)),
                     None => "/v1/services".into(),
                 };
-                let services: Vec<ServiceStatus> = agent.get(&path).await?;
+                let services: Vec<ServiceDetails> = agent.get(&path).await?;
                 let headings =
                     ["NAME", "NETWORK", "MODE", "ADDRESS", "PORTS", "BACKENDS", "PUBLISHED"];
-                out.show_all(&services, headings, row)?;
+                out.show_all(&services, headings, |service| row(service))?;
             }
             Command::Inspect { services, network } => {
-                let mut found: Vec<ServiceStatus> = Vec::new();
+                let mut found: Vec<ServiceDetails> = Vec::new();
                 for service in &services {
                     found.push(agent.get(&path(service, network.as_deref())).await?);
                 }
@@ -226,29 +203,25 @@ impl Create {
         {
             return Update::from(self).change(before, agent, out).await;
         }
-        agent_support::require_for_preference(agent, self.prefer).await?;
+        agent_support::require_for_options(agent, &self.options.0).await?;
         agent_support::require_for_ports(agent, &self.publish).await?;
-        let created: ServiceStatus = agent.post("/v1/services", &self.into_request()?).await?;
+        let created: ServiceDetails = agent.post("/v1/services", &self.into_request()?).await?;
         warn_if_labels_replaced(before.ok());
         print_summary(&created, out)?;
         Changed::default().ports(&created).warn_of_findings(agent).await;
         Ok(())
     }
 
-    pub(super) fn into_request(self) -> anyhow::Result<CreateService> {
-        Ok(CreateService {
-            name: self.name,
-            network: self.network,
+    pub(super) fn into_request(self) -> anyhow::Result<Extended<CreateService>> {
+        let request = CreateService {
             vip: self.vip.unwrap_or_default(),
             ports: self.port,
-            spread: self.spread.unwrap_or_default(),
-            prefer: self.prefer.unwrap_or_default(),
-            affinity: self.affinity,
             check: self.check.apply(None)?,
-            reset_after: self.reset_after,
             published: self.publish,
             labels: unique("--label", self.label)?,
-        })
+            ..CreateService::new(self.name, self.network)
+        };
+        Ok(Extended::new(request, self.options.0))
     }
 }
 
@@ -260,11 +233,8 @@ impl From<Create> for Update {
             vip: create.vip,
             port: create.port,
             every_port: false,
-            spread: create.spread,
-            prefer: create.prefer,
-            affinity: create.affinity,
+            options: create.options,
             check: create.check,
-            reset_after: create.reset_after,
             no_check: false,
             publish_add: create.publish,
             publish_rm: Vec::new(),
@@ -288,10 +258,10 @@ impl Update {
     ) -> anyhow::Result<()> {
         let path = path(&self.name, self.network.as_deref());
         agent_support::require_for_ports(agent, &self.publish_add).await?;
-        agent_support::require_for_preference(agent, self.prefer).await?;
+        agent_support::require_for_options(agent, &self.options.0).await?;
         // The request repeats the other labels and ports, so it must not undo a change to them.
         let (mut before, mut retries) = (before.clone(), 0..MAX_RETRIES);
-        let updated: ServiceStatus = loop {
+        let updated: ServiceDetails = loop {
             let update = self.clone().into_request(&before)?;
             let separator = if self.network.is_some() { '&' } else { '?' };
             let conditional = format!("{path}{separator}revision={}", before.revision);
@@ -323,7 +293,7 @@ impl Update {
         Ok(())
     }
 
-    fn into_request(self, before: &ServiceStatus) -> anyhow::Result<UpdateService> {
+    fn into_request(self, before: &ServiceStatus) -> anyhow::Result<Extended<UpdateService>> {
         let published = before.published.iter().map(|item| item.publication);
         let mut kept: Vec<Publication> = published.collect();
         for gone in &self.publish_rm {
@@ -363,21 +333,15 @@ impl Update {
         } else {
             self.check.apply(before.check.clone())?.map(Some)
         };
-        Ok(UpdateService {
+        let update = UpdateService {
             vip: self.vip,
-            ports: if self.every_port {
-                Some(Vec::new())
-            } else {
-                Some(self.port).filter(|ports| !ports.is_empty())
-            },
-            spread: self.spread,
-            prefer: self.prefer,
-            affinity: self.affinity.map(|seconds| Some(seconds).filter(|seconds| *seconds > 0)),
+            ports: (self.every_port || !self.port.is_empty()).then_some(self.port),
             check,
-            reset_after: self.reset_after,
             published: published_changes.then_some(kept),
             labels: labels_change.then_some(labels),
-        })
+            ..UpdateService::default()
+        };
+        Ok(Extended::new(update, self.options.0))
     }
 }
 
@@ -398,7 +362,7 @@ pub(super) fn warn_if_labels_replaced(before: Option<ServiceStatus>) {
 }
 
 /// Prints a service's name, network and VIPs after a change.
-pub(super) fn print_summary(status: &ServiceStatus, out: &mut Output<'_>) -> anyhow::Result<()> {
+pub(super) fn print_summary(status: &ServiceDetails, out: &mut Output<'_>) -> anyhow::Result<()> {
     let addresses = status.vips.iter().map(|ip| format!(" {ip}")).collect::<String>();
     Ok(out.show_line(status, format_args!("{} on {}{addresses}", status.name, status.network))?)
 }
@@ -452,43 +416,30 @@ fn published(item: &Publication) -> String {
     )
 }
 
-fn describe(status: &ServiceStatus, out: &mut Output<'_>) -> io::Result<()> {
-    let rows = [
-        ("Name", status.name.to_string()),
-        ("Network", status.network.to_string()),
-        ("Mode", mode(status).into()),
-        ("Addresses", output::list(&status.vips)),
-        (
-            "Ports",
-            if status.ports.is_empty() {
-                "all".into()
-            } else {
-                output::list(status.ports.iter().map(port))
-            },
-        ),
-        ("Spread", format!("{:?}", status.spread).to_lowercase()),
-        ("Prefer", status.prefer.as_str().into()),
-        ("Affinity", status.affinity.map_or_else(|| "-".into(), |seconds| format!("{seconds}s"))),
-        ("Check", status.check.as_ref().map_or_else(|| "-".into(), health_options::describe)),
-        (
-            "Reset after",
-            match status.reset_after.unwrap_or(RESET_AFTER.as_secs() as u32) {
-                0 => "never".into(),
-                seconds => format!("{seconds}s without a response from an unreachable host"),
-            },
-        ),
-        ("Labels", output::list(status.labels.iter().map(|(key, value)| format!("{key}={value}")))),
-        (
-            "Revision",
-            match &status.writer {
-                Some(writer) => format!("{} by {writer}", status.revision),
-                None => "-".into(),
-            },
-        ),
-    ];
-    for (name, value) in rows {
-        writeln!(out, "{name:<11} {}", escape::line(&value))?;
+fn describe(status: &ServiceDetails, out: &mut Output<'_>) -> io::Result<()> {
+    let mut line = |name: &str, value: &str| writeln!(out, "{name:<11} {}", escape::line(value));
+    line("Name", status.name.as_str())?;
+    line("Network", status.network.as_str())?;
+    line("Mode", mode(status))?;
+    line("Addresses", &output::list(&status.vips))?;
+    let ports = output::list(status.ports.iter().map(port));
+    line("Ports", if status.ports.is_empty() { "all" } else { &ports })?;
+    let options = Options::of(status);
+    for option in OPTIONS {
+        // A reset applies to backends that fail, so the check comes first.
+        if option.name == "reset-after" {
+            line("Check", &output::list(status.check.as_ref().map(health_options::describe)))?;
+        }
+        let value = options.get(option).cloned().unwrap_or_else(option.default);
+        let (initial, rest) = option.name.split_at(1);
+        line(&(initial.to_uppercase() + &rest.replace('-', " ")), &(option.describe)(&value))?;
     }
+    line(
+        "Labels",
+        &output::list(status.labels.iter().map(|(key, value)| format!("{key}={value}"))),
+    )?;
+    let revision = status.writer.as_ref().map(|writer| format!("{} by {writer}", status.revision));
+    line("Revision", &output::list(revision))?;
     if !status.published.is_empty() {
         writeln!(out)?;
         out.table(

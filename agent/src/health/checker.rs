@@ -8,7 +8,10 @@ use tokio_util::{
     sync::{CancellationToken, DropGuard},
     task::TaskTracker,
 };
-use weft_model::{Check, Condition, EndpointId, Label, NetworkId, Probe, Verdict};
+use weft_model::{
+    Check, Condition, EndpointId, Label, NetworkId, Probe, Verdict,
+    reserved::container_state::engine_entry,
+};
 
 use super::{
     engine::{EngineContainers, EngineHealth},
@@ -17,7 +20,7 @@ use super::{
     tally::Tally,
     targets::{Engine, ProgramContext, Subject, Target},
 };
-use weft_control::{Verdicts, container_state::engine_entry};
+use weft_control::Verdicts;
 
 /// The health checks that this host must run.
 #[derive(Clone, Debug)]

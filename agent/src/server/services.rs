@@ -8,12 +8,17 @@ use weft_model::{Label, Protocol, Publication, parse};
 
 use super::{
     super::{
-        api::types::{CreateService, PublishedPort, ServiceStatus, UpdateService},
+        api::types::{CreateService, PublishedPort, ServiceDetails, ServiceStatus, UpdateService},
         server::routes::routes,
     },
     Answer, Api, Body, Created, Params, Refused,
 };
-use weft_control::{refusal::Refusal, request::ServiceName, request::ServiceOrder};
+use weft_control::{
+    refusal::Refusal,
+    request::ServiceName,
+    request::ServiceOrder,
+    service_options::{Extended, Options},
+};
 
 routes! { Api;
     "/v1/services": get services, post create_service;
@@ -36,33 +41,46 @@ fn label(service: &str) -> Result<Label, Refusal> {
     parse::name(service).map_err(|error| Refusal::field("service", format!("{error}")))
 }
 
+fn details(api: &Api, status: ServiceStatus) -> ServiceDetails {
+    let snapshot = api.report.snapshot();
+    let service = snapshot.cluster.service(status.network_id, &status.name);
+    let extensions = service.map(|service| service.extensions()).unwrap_or_default();
+    Extended { base: status, more: Options::of_extensions(&extensions) }
+}
+
+/// Makes a change, and returns the service.
+async fn change(api: &Api, order: ServiceOrder) -> Result<ServiceDetails, Refusal> {
+    let key = api.control.service(order).await?;
+    Ok(details(api, api.report.service_of(&key)?))
+}
+
 async fn services(
     State(api): State<Api>,
     Params(NetworkParam { network }): Params<NetworkParam>,
-) -> Answer<Vec<ServiceStatus>> {
+) -> Answer<Vec<ServiceDetails>> {
     let mut services = api.report.services();
     if let Some(network) = network {
         let id = api.report.network(&network).await?.network.id;
         services.retain(|service| service.network_id == id);
     }
-    Ok(Json(services))
+    Ok(Json(services.into_iter().map(|status| details(&api, status)).collect()))
 }
 
 async fn service(
     State(api): State<Api>,
     Path(service): Path<String>,
     Params(NetworkParam { network }): Params<NetworkParam>,
-) -> Answer<ServiceStatus> {
+) -> Answer<ServiceDetails> {
     let name = label(&service)?;
-    Ok(Json(api.report.service_with_connections(&name, network.as_deref()).await?))
+    let status = api.report.service_with_connections(&name, network.as_deref()).await?;
+    Ok(Json(details(&api, status)))
 }
 
 async fn create_service(
     State(api): State<Api>,
-    Body(request): Body<CreateService>,
-) -> Result<Created<ServiceStatus>, Refused> {
-    let key = api.control.service(ServiceOrder::Create(request)).await?;
-    Ok(Created(api.report.service_of(&key)?))
+    Body(request): Body<Extended<CreateService>>,
+) -> Result<Created<ServiceDetails>, Refused> {
+    Ok(Created(change(&api, ServiceOrder::create(request)).await?))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -77,15 +95,9 @@ async fn update_service(
     State(api): State<Api>,
     Path(service): Path<String>,
     Params(UpdateParams { network, revision }): Params<UpdateParams>,
-    Body(update): Body<UpdateService>,
-) -> Answer<ServiceStatus> {
-    let name = named(&service, network)?;
-    let order = match revision {
-        Some(revision) => ServiceOrder::UpdateRevision { name, update, revision },
-        None => ServiceOrder::Update { name, update },
-    };
-    let key = api.control.service(order).await?;
-    Ok(Json(api.report.service_of(&key)?))
+    Body(update): Body<Extended<UpdateService>>,
+) -> Answer<ServiceDetails> {
+    Ok(Json(change(&api, ServiceOrder::update(named(&service, network)?, update, revision)).await?))
 }
 
 async fn remove_service(
@@ -102,10 +114,9 @@ async fn publish(
     Path(service): Path<String>,
     Params(NetworkParam { network }): Params<NetworkParam>,
     Body(publication): Body<Publication>,
-) -> Answer<ServiceStatus> {
+) -> Answer<ServiceDetails> {
     let name = named(&service, network)?;
-    let key = api.control.service(ServiceOrder::Publish { name, publication }).await?;
-    Ok(Json(api.report.service_of(&key)?))
+    Ok(Json(change(&api, ServiceOrder::Publish { name, publication }).await?))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -124,11 +135,9 @@ async fn unpublish(
     State(api): State<Api>,
     Path(service): Path<String>,
     Params(UnpublishParams { network, target, port, protocol }): Params<UnpublishParams>,
-) -> Answer<ServiceStatus> {
+) -> Answer<ServiceDetails> {
     let name = named(&service, network)?;
-    let order = ServiceOrder::Unpublish { name, port, target, protocol };
-    let key = api.control.service(order).await?;
-    Ok(Json(api.report.service_of(&key)?))
+    Ok(Json(change(&api, ServiceOrder::Unpublish { name, port, target, protocol }).await?))
 }
 
 async fn ports(State(api): State<Api>, Path(endpoint): Path<String>) -> Answer<Vec<PublishedPort>> {

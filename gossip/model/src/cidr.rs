@@ -89,8 +89,7 @@ pub struct InvalidCidr {
 pub struct AllowFrom {
     len: u8,
     ranges: [Cidr; Self::MAX],
-    /// The number of ports that follow the first one in the publication that holds this list. It is
-    /// stored here because a new field would break the struct literals of `Publication`.
+    /// Used only by [`reserved`](crate::reserved), for the publication that holds this list.
     pub(crate) further_ports: u16,
 }
 

@@ -27,6 +27,8 @@ mod policy;
 mod project;
 mod record;
 mod recovery;
+#[doc(hidden)]
+pub mod reserved;
 mod revision;
 mod service;
 mod subnet;
@@ -52,6 +54,8 @@ pub use listing::ListingPart;
 pub use mac::{InvalidMac, MacAddr};
 pub use macvlan::{InterfaceName, InvalidInterfaceName, Macvlan, MacvlanMode};
 pub use name::{DnsName, InvalidName, Label};
+#[doc(hidden)]
+pub use network::DockerMode;
 pub use network::{
     Driver, InvalidNetwork, InvalidPool, Network, NetworkOptions, NetworkRecord, NetworkSettings,
     Pool, PortRange,
@@ -59,13 +63,12 @@ pub use network::{
 pub use node::{Node, NodeState, Sealing, SharedSettings, Suite, UnknownSuite};
 #[doc(hidden)]
 pub use policy::{Domain, InvalidDomain, is_admissible};
-pub use policy::{
-    InvalidSelector, Policy, PolicyAction, PolicyPort, PolicyRecord, Selector, is_reserved_label,
-};
+pub use policy::{InvalidSelector, Policy, PolicyAction, PolicyPort, PolicyRecord, Selector};
 #[doc(hidden)]
 pub use project::project_labels;
 pub use record::{ReadRecord, Record};
 pub use recovery::{is_recovering, recover};
+pub use reserved::is_reserved_label;
 #[doc(hidden)]
 pub use revision::{FieldWrite, History};
 pub use revision::{Revised, Revision};

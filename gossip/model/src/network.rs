@@ -1,6 +1,7 @@
 //! Network definitions and their gossip records. The controller creates a definition once, and
 //! nodes replicate it unchanged.
 
+mod docker_mode;
 mod settings;
 
 use std::{
@@ -13,7 +14,10 @@ use ipnet::IpNet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-pub use self::settings::{NetworkSettings, PortRange};
+pub use self::{
+    docker_mode::DockerMode,
+    settings::{NetworkSettings, PortRange},
+};
 use crate::{Family, Label, Labels, Macvlan, NetworkId, NodeId, Subnet, Vni};
 
 /// The definition of a network. Immutable once the network is created.

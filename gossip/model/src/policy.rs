@@ -1,9 +1,8 @@
 //! Network policy definitions. Gossip replicates them, and each host's controller compiles them
 //! into filter rules.
 
-mod domain;
+pub(crate) mod domain;
 mod selector_text;
-mod stored;
 
 use std::{net::IpAddr, num::NonZeroU16};
 
@@ -21,7 +20,7 @@ use crate::{Cidr, Endpoint, Identity, Label, Labels, Match, Protocol, Revised};
 /// Allow policies override deny policies. Connections that match no policy are allowed. The serde
 /// representation is that of gossip records, which differs from the API's for egress and audit.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
-#[serde(from = "stored::StoredPolicy", into = "stored::StoredPolicy")]
+#[serde(from = "crate::reserved::StoredPolicy", into = "crate::reserved::StoredPolicy")]
 pub struct Policy {
     pub action: PolicyAction,
     /// The source endpoints.
@@ -65,12 +64,6 @@ impl Policy {
     pub fn covers_port(&self, port: Option<PolicyPort>) -> bool {
         self.ports.is_empty() || port.is_some_and(|port| self.ports.contains(&port))
     }
-}
-
-/// Returns whether a label key is reserved for the stored encoding of policies and services.
-/// `KEY=VALUE` syntax cannot produce such a key.
-pub fn is_reserved_label(key: &str) -> bool {
-    key.starts_with("weft=")
 }
 
 #[derive(

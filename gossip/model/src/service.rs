@@ -2,7 +2,6 @@
 //! each host's controller derives load balancer rules and DNS answers from them.
 
 mod publication;
-mod stored;
 
 use std::{collections::BTreeMap, fmt, num::NonZeroU16, str::FromStr, time::Duration};
 

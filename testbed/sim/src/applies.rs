@@ -13,11 +13,10 @@ use weft_control::{
         Step,
     },
     cluster::{Cluster, ServiceView},
-    docker_mode::DockerMode,
     refusal::{Refusal, RefusalKind},
-    request::{Answer, CreateService, RequestId, Vip},
+    request::{Answer, RequestId, Vip},
 };
-use weft_model::NetworkId;
+use weft_model::{DockerMode, NetworkId};
 
 use crate::{
     host::{Host, address},
@@ -257,7 +256,7 @@ fn current(cluster: &Cluster) -> Current {
         let labels = &view.definition()?.labels;
         let vip = if view.vips.is_empty() { Vip::Auto } else { Vip::Addresses(view.vips.into()) };
         let request = json!({"name": view.name, "network": NETWORK, "vip": vip, "labels": labels});
-        Some(from_value::<CreateService>(request).expect("the service is valid"))
+        Some(from_value(request).expect("the service is valid"))
     };
     let existing = cluster.find_network(NETWORK).map(|network| Existing {
         network: cluster.with_docker_labels(network),

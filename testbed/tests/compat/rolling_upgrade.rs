@@ -3,6 +3,7 @@
 mod access_control;
 mod domains;
 mod kernel_state;
+mod narrowing;
 
 use std::{
     env, fs,

@@ -5,14 +5,14 @@ use std::fmt::Write as _;
 use serde::Serialize;
 use serde_json::{Value, json};
 use weft_model::{
-    Check, HttpProbe, Labels, Network, NetworkOptions, NetworkSettings, Policy, Probe, Protocol,
-    Publication, RESET_AFTER, Selector, ServicePort,
+    Check, DockerMode, HttpProbe, Labels, Network, NetworkOptions, NetworkSettings, Policy, Probe,
+    Protocol, Publication, Selector, ServicePort,
 };
 
-use super::OWNER_LABEL;
+use super::{OWNER_LABEL, ServiceEntry};
 use crate::{
-    docker_mode::DockerMode,
-    request::{CreateService, Vip},
+    request::Vip,
+    service_options::{OPTIONS, Options},
 };
 
 /// The keys of a table whose values differ from the defaults, in a canonical form.
@@ -60,38 +60,23 @@ pub fn of_settings(settings: &NetworkSettings) -> Keys {
     Keys::default().list("label-ports", label_ports).list("docker-api", docker_api.iter().flatten())
 }
 
-pub fn of_service(service: &CreateService) -> Keys {
-    let CreateService {
-        name: _,
-        network: _,
-        vip,
-        ports,
-        spread,
-        prefer,
-        affinity,
-        check,
-        reset_after,
-        published,
-        labels,
-    } = service;
-    let vip = match vip {
+pub fn of_service(service: &ServiceEntry) -> Keys {
+    let vip = match &service.vip {
         Vip::Auto => None,
         Vip::None => Some("none".to_owned()),
         Vip::Addresses(ips) => {
             Some(ips.iter().map(ToString::to_string).collect::<Vec<_>>().join(","))
         }
     };
-    let seconds = |seconds: u32| duration(u64::from(seconds) * 1000);
-    let reset_after = reset_after.filter(|seconds| u64::from(*seconds) != RESET_AFTER.as_secs());
-    let keys = Keys::default()
+    let mut keys = Keys::default()
         .unless_default("vip", vip)
-        .list("port", ports.iter().map(port))
-        .list("publish", published.iter().map(publication))
-        .unless_default("spread", *spread)
-        .unless_default("prefer", *prefer)
-        .unless_default("affinity", affinity.filter(|seconds| *seconds > 0).map(seconds))
-        .unless_default("reset-after", reset_after.map(seconds));
-    check.iter().fold(keys, with_check).labels(labels)
+        .list("port", service.ports.iter().map(port))
+        .list("publish", service.published.iter().map(publication));
+    let options = Options::of(service);
+    keys.0.extend(
+        OPTIONS.iter().filter_map(|it| Some((it.name, it.syntax.format(options.get(it)?)))),
+    );
+    service.check.iter().fold(keys, with_check).labels(&service.labels)
 }
 
 fn with_check(mut keys: Keys, check: &Check) -> Keys {
@@ -118,17 +103,17 @@ fn with_check(mut keys: Keys, check: &Check) -> Keys {
 }
 
 pub fn of_policy(policy: &Policy) -> Keys {
-    let Policy { action, from, to, ports, to_cidr, audit } = policy;
-    let domains = policy.domains();
-    let selector = |selector: &Selector| (!selector.is_any()).then(|| selector.to_string());
+    let (Policy { action, from, to, ports, to_cidr, audit }, domains) =
+        policy.clone().split_domains();
+    let selector = |selector: Selector| (!selector.is_any()).then(|| selector.to_string());
     Keys::default()
         .unless_default("action", action.as_str())
         .unless_default("from", selector(from))
-        .unless_default("to", selector(to).filter(|_| domains.is_empty()))
+        .unless_default("to", selector(to))
         .list("to-cidr", to_cidr)
         .list("to-domain", domains)
         .list("port", ports.iter().map(|it| format!("{}{}", it.port, suffix(it.protocol))))
-        .unless_default("audit", *audit)
+        .unless_default("audit", audit)
 }
 
 fn port(&ServicePort { protocol, port, target }: &ServicePort) -> String {

@@ -9,18 +9,17 @@ use std::{
 use serde::Serialize;
 use serde_json::Value;
 use weft_model::{
-    Family, Label, Labels, Network, NetworkSettings, Policy, PolicyAction, Publication,
+    DockerMode, Family, Label, Labels, Network, NetworkSettings, Policy, PolicyAction, Publication,
 };
 
 use super::{
     Change, Current, Existing, Keys, Manifest, NetworkEntry, OWNER_LABEL, Options, Place, Problem,
-    Step, keys::of_definition, of_policy, of_service, of_settings, step::describe,
+    ServiceEntry, Step, keys::of_definition, of_policy, of_service, of_settings, step::describe,
 };
 use crate::{
-    docker_mode::DockerMode,
     host_port::clash,
     refusal::Refusal,
-    request::{CreateNetwork, CreateService, UpdateNetwork, Vip},
+    request::{CreateNetwork, UpdateNetwork, Vip},
     validate,
 };
 
@@ -131,7 +130,7 @@ struct Index<'a> {
     entries: BTreeMap<&'a str, &'a NetworkEntry>,
     networks: BTreeMap<&'a Label, &'a Existing>,
     /// The existing services, by network and name.
-    services: BTreeMap<(&'a Label, &'a Label), &'a CreateService>,
+    services: BTreeMap<(&'a Label, &'a Label), &'a ServiceEntry>,
     /// The networks and names of the file's services.
     declared: BTreeSet<(&'a str, &'a Label)>,
     declared_ports: Publishers<'a>,
@@ -140,8 +139,8 @@ struct Index<'a> {
 /// Services by the host ports that they publish.
 #[derive(Default)]
 struct Publishers<'a> {
-    by_port: BTreeMap<NonZeroU16, Vec<&'a CreateService>>,
-    with_ranges: Vec<&'a CreateService>,
+    by_port: BTreeMap<NonZeroU16, Vec<&'a ServiceEntry>>,
+    with_ranges: Vec<&'a ServiceEntry>,
 }
 
 impl<'a> Index<'a> {
@@ -163,7 +162,7 @@ impl<'a> Index<'a> {
 }
 
 impl<'a> Publishers<'a> {
-    fn add(&mut self, service: &'a CreateService) {
+    fn add(&mut self, service: &'a ServiceEntry) {
         for port in &service.published {
             if port.is_range() {
                 self.with_ranges.push(service);
@@ -174,7 +173,7 @@ impl<'a> Publishers<'a> {
     }
 
     /// Returns the services with a port that overlaps `port`.
-    fn of(&self, port: &Publication) -> impl Iterator<Item = &'a CreateService> {
+    fn of(&self, port: &Publication) -> impl Iterator<Item = &'a ServiceEntry> {
         let near = self.by_port.range(port.port..=port.ports().last).flat_map(|(_, all)| all);
         near.chain(&self.with_ranges)
             .copied()
@@ -218,7 +217,7 @@ impl<'a> Planner<'a> {
         };
         self.settings(entry, existing);
         for (place, service) in &entry.services {
-            match validate::service(service, &network) {
+            match validate::extended_service(service, &network) {
                 Ok(()) => self.service(name, place, service.clone()),
                 Err(refusal) => self.problems.push(refused(place, &refusal)),
             }
@@ -270,7 +269,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    fn service(&mut self, network: &Label, place: &Place, mut to: CreateService) {
+    fn service(&mut self, network: &Label, place: &Place, mut to: ServiceEntry) {
         let line = Some(place.line);
         let Some(from) = self.index.services.get(&(network, &to.name)).map(|it| (*it).clone())
         else {
@@ -308,9 +307,9 @@ impl<'a> Planner<'a> {
         &mut self,
         network: &Label,
         line: Option<usize>,
-        service: CreateService,
+        service: ServiceEntry,
         must_close: impl Fn(&Publication) -> bool,
-    ) -> CreateService {
+    ) -> ServiceEntry {
         let mut released = service.clone();
         released.published.retain(|port| !must_close(port) && !self.moves(&service, port));
         if released.published != service.published {
@@ -321,7 +320,7 @@ impl<'a> Planner<'a> {
     }
 
     /// Returns whether the file gives a port of `service` to another service.
-    fn moves(&self, service: &CreateService, port: &Publication) -> bool {
+    fn moves(&self, service: &ServiceEntry, port: &Publication) -> bool {
         self.index.declared_ports.of(port).any(|other| !is_same(other, service))
     }
 
@@ -376,7 +375,8 @@ impl<'a> Planner<'a> {
         existing.filter(|it| self.is_left_alone(it)).for_each(|it| earlier.add(it));
         for (place, service) in self.declared() {
             for port in &service.published {
-                if let Some(CreateService { name, network, .. }) = earlier.of(port).next() {
+                if let Some(other) = earlier.of(port).next() {
+                    let (name, network) = (&other.name, &other.network);
                     let message = format!(
                         "host port {}/{} is also published by service {name} on network {network}",
                         port.ports(),
@@ -479,15 +479,15 @@ impl<'a> Planner<'a> {
         kept
     }
 
-    fn declared(&self) -> impl Iterator<Item = &'a (Place, CreateService)> + use<'a> {
+    fn declared(&self) -> impl Iterator<Item = &'a (Place, ServiceEntry)> + use<'a> {
         self.manifest.networks.iter().flat_map(|entry| &entry.services)
     }
 
-    fn is_declared(&self, service: &CreateService) -> bool {
+    fn is_declared(&self, service: &ServiceEntry) -> bool {
         self.index.declared.contains(&(service.network.as_str(), &service.name))
     }
 
-    fn is_left_alone(&self, service: &CreateService) -> bool {
+    fn is_left_alone(&self, service: &ServiceEntry) -> bool {
         let is_in_file = self.index.entries.contains_key(service.network.as_str());
         let is_pruned = self.options.prune && self.may_remove(owner_of(service), is_in_file);
         !(self.is_declared(service) || is_pruned)
@@ -574,11 +574,11 @@ fn has_vips(existing: &Vip, wanted: &Vip) -> bool {
     }
 }
 
-fn owner_of(service: &CreateService) -> Option<&str> {
+fn owner_of(service: &ServiceEntry) -> Option<&str> {
     service.labels.get(OWNER_LABEL).map(String::as_str)
 }
 
-fn is_same(one: &CreateService, other: &CreateService) -> bool {
+fn is_same(one: &ServiceEntry, other: &ServiceEntry) -> bool {
     (&one.network, &one.name) == (&other.network, &other.name)
 }
 

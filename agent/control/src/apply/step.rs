@@ -4,14 +4,13 @@ use std::fmt;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_model::{Label, Policy, RESET_AFTER};
+use weft_model::{DockerMode, Label, Policy, RESET_AFTER};
 
-use super::of_policy;
-use crate::docker_mode::DockerMode;
+use super::{ServiceEntry, of_policy};
 use crate::request::{
-    CreateNetwork, CreateService, PolicyFields, Request, ServiceName, ServiceOrder, UpdateNetwork,
-    UpdateService,
+    CreateNetwork, PolicyFields, Request, ServiceName, ServiceOrder, UpdateNetwork, UpdateService,
 };
+use crate::service_options::Extended;
 
 /// A change that `weft apply` makes.
 #[derive(Clone, Debug, Serialize)]
@@ -49,11 +48,11 @@ pub enum Change {
     RemoveNetwork {
         network: Label,
     },
-    CreateService(CreateService),
+    CreateService(ServiceEntry),
     UpdateService {
         network: Label,
         service: Label,
-        update: UpdateService,
+        update: Extended<UpdateService>,
     },
     RemoveService {
         network: Label,
@@ -97,23 +96,23 @@ impl Step {
     pub(super) fn update_service(
         network: &Label,
         line: Option<usize>,
-        from: &CreateService,
-        to: CreateService,
+        from: &ServiceEntry,
+        to: ServiceEntry,
     ) -> Self {
         // The API cannot unset this field, so set it to its default instead.
         let default = from.reset_after.map(|_| RESET_AFTER.as_secs() as u32);
-        let update = UpdateService {
-            vip: Some(to.vip),
-            ports: Some(to.ports),
-            spread: Some(to.spread),
+        let Extended { base: to, mut more } = to;
+        let service = to.name.clone();
+        let base = UpdateService {
             prefer: (from.prefer != to.prefer).then_some(to.prefer),
-            affinity: Some(to.affinity),
-            check: Some(to.check),
             reset_after: to.reset_after.or(default),
-            published: Some(to.published),
-            labels: Some(to.labels),
+            ..to.into()
         };
-        let change = Change::UpdateService { network: network.clone(), service: to.name, update };
+        for field in from.more.0.keys() {
+            more.0.entry(field).or_default();
+        }
+        let update = Extended { base, more };
+        let change = Change::UpdateService { network: network.clone(), service, update };
         Self::new(network, line, change)
     }
 
@@ -143,9 +142,9 @@ impl From<Change> for Request {
             Change::RemoveNetwork { network } => {
                 Self::RemoveNetwork { network: network.to_string(), force: false }
             }
-            Change::CreateService(request) => Self::Service(ServiceOrder::Create(request)),
+            Change::CreateService(request) => Self::Service(ServiceOrder::create(request)),
             Change::UpdateService { network, service, update } => {
-                Self::Service(ServiceOrder::Update { name: named(network, service), update })
+                Self::Service(ServiceOrder::update(named(network, service), update, None))
             }
             Change::RemoveService { network, service } => {
                 Self::Service(ServiceOrder::Remove(named(network, service)))

@@ -1,9 +1,8 @@
 //! Combines a network's labels and its Docker setting.
 
-use weft_model::{Network, NetworkId};
+use weft_model::{DockerMode, Network, NetworkId};
 
 use super::Cluster;
-use crate::docker_mode::DockerMode;
 
 impl Cluster {
     /// Returns `network` with the labels that have the effect of its Docker setting.

@@ -1,6 +1,6 @@
 //! Lists the accepted changes that lost a conflict.
 
-use weft_model::{Label, NetworkId, NetworkSettings, NodeId, Revised};
+use weft_model::{Label, NetworkId, NodeId, Revised, reserved::Settings};
 
 use super::Cluster;
 use crate::merge::{self, Definition, Lost};
@@ -25,9 +25,12 @@ impl Cluster {
     /// object are adjacent.
     #[doc(hidden)]
     pub fn lost_changes(&self, network: NetworkId) -> Vec<LostChange> {
-        let reserved = NetworkSettings::record_name(network);
         let service = |name: &Label| {
-            if *name == reserved { "settings".to_owned() } else { format!("service {name}") }
+            if Settings::is_record(network, name) {
+                "settings".to_owned()
+            } else {
+                format!("service {name}")
+            }
         };
         let services = self.service_records(network).flat_map(|one| describe(one, service));
         let policies = self.policy_records(network);

@@ -18,7 +18,10 @@ use weft_model::{
     AddressGrant, Check, Condition, Endpoint, Label, Network, NetworkId, NetworkSettings, NodeId,
     Prefer, Publication, PublishMode, Service, ServiceRecord,
 };
-use weft_model::{ClusterView, Liveness, Pending};
+use weft_model::{
+    ClusterView, DockerMode, Liveness, Pending,
+    reserved::{Extensions, Settings},
+};
 
 pub use self::label_faults::{LabelFault, LabelFaultKind};
 #[doc(hidden)]
@@ -30,10 +33,7 @@ use super::{
     vips::confirmed,
 };
 use crate::{
-    docker_mode::{DockerMode, StoredSettings},
-    merge::merge,
-    service_labels::ServiceLabels,
-    weight::weight,
+    merge::merge, service_labels::ServiceLabels, service_options::Options, weight::weight,
 };
 
 /// A service with its validated VIPs and its backends on all nodes.
@@ -54,6 +54,17 @@ impl<'a> ServiceView<'a> {
     /// Returns the service's definition, or `None` for an implied service.
     pub fn definition(&self) -> Option<&'a Service> {
         defined(self.record?)
+    }
+
+    /// Returns the extensions of the definition, or else of the first backend whose labels have any.
+    #[doc(hidden)]
+    pub fn extensions(&self) -> Extensions {
+        if let Some(definition) = self.definition() {
+            return definition.extensions();
+        }
+        let labelled = self.backends().filter(|_| self.is_from_labels());
+        let mut all = labelled.map(|backend| Options::extensions_in(&backend.endpoint.labels));
+        all.find(|extensions| !extensions.0.is_empty()).unwrap_or_default()
     }
 
     /// Returns whether container labels define the service, which then has no definition.
@@ -245,7 +256,7 @@ pub(super) struct Services {
     current: BTreeMap<Label, DerivedService>,
     /// The records that define no service: tombstones and the settings.
     unlisted: BTreeMap<Label, Latest>,
-    settings: StoredSettings,
+    settings: Settings,
 }
 
 impl Cluster {
@@ -258,7 +269,12 @@ impl Cluster {
     /// Returns the Docker mode that was set after `network` was created.
     #[doc(hidden)]
     pub fn docker_setting(&self, network: NetworkId) -> Option<DockerMode> {
-        self.parts.get(&network)?.services.settings.docker
+        self.network_extensions(network)?.get()
+    }
+
+    #[doc(hidden)]
+    pub fn network_extensions(&self, network: NetworkId) -> Option<&Extensions> {
+        Some(&self.parts.get(&network)?.services.settings.extensions)
     }
 
     /// Returns the declared and implied services of `network`, sorted by name.
@@ -350,12 +366,11 @@ pub(super) fn services(
     places: &[EndpointKey],
 ) -> Services {
     let mut services = Services::default();
-    let reserved = NetworkSettings::record_name(network.id);
     for (name, latest) in latest(view, network.id) {
         match latest.get(view, network.id, name).and_then(defined) {
             None => drop(services.unlisted.insert(name.clone(), latest)),
-            Some(record) if *name == reserved => {
-                services.settings = StoredSettings::from_record(record);
+            Some(record) if Settings::is_record(network.id, name) => {
+                services.settings = Settings::from_record(record);
                 services.unlisted.insert(name.clone(), latest);
             }
             Some(_) => {
@@ -438,7 +453,7 @@ fn add_backends(
     view: &ClusterView,
     network: &Network,
     places: &[EndpointKey],
-    Services { current, settings: StoredSettings { lists: settings, .. }, .. }: &mut Services,
+    Services { current, settings: Settings { lists: settings, .. }, .. }: &mut Services,
 ) {
     let declared: BTreeMap<String, Label> =
         current.keys().map(|name| (name.to_string(), name.clone())).collect();

@@ -96,6 +96,11 @@ impl Controller {
         service: &Service,
         before: Option<&Service>,
     ) -> Result<(), Refusal> {
+        if before.is_some_and(Service::is_closed) {
+            let message = "a newer version of weft has restricted this service or network; make \
+                           the change on a host with that version, or upgrade this one";
+            return Err(Refusal::conflict("network", message));
+        }
         let key = Key::Services(network.id, Bucket::named(&service.name));
         self.admit(network, key, "service", service, before)
     }

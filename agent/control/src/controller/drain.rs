@@ -2,12 +2,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_model::{Condition, EndpointId, Label, Verdict};
+use weft_model::{Condition, EndpointId, Label, Verdict, reserved::container_state::is_engine_key};
 
 use super::{Controller, lookup::unknown};
 use crate::{
     cluster::Cluster,
-    container_state::is_engine_key,
     event::Verdicts,
     refusal::Refusal,
     request::DrainTarget,

@@ -219,7 +219,10 @@ impl<'a> Selection<'a> {
                 let is_received = !merged.supersedes(record);
                 let publishes = |member: &Member| {
                     let copy = published(kind, member, id, &record.name);
-                    copy.is_some_and(|copy| !record.supersedes(copy))
+                    // An older agent's copy may lack the extensions of its revision.
+                    let is_whole =
+                        |copy: &Revised<T>| copy.supersedes(record) || copy.state == record.state;
+                    copy.is_some_and(|copy| !record.supersedes(copy) && is_whole(copy))
                 };
                 if is_received
                     && !is_wanted

@@ -7,8 +7,8 @@ use std::{borrow::Cow, collections::BTreeSet, net::IpAddr, sync::Arc};
 use weft_desired::HostPort;
 use weft_ipam::Ask;
 use weft_model::{
-    EndpointId, Family, Label, Network, NetworkId, NetworkSettings, Publication, PublishMode,
-    Service, ServiceRecord, ServiceState, VipLease,
+    EndpointId, Family, Label, Network, NetworkId, Publication, PublishMode, Service,
+    ServiceRecord, ServiceState, VipLease, reserved::Settings,
 };
 
 use super::{
@@ -41,12 +41,12 @@ impl Controller {
         let network = self.network_of(&name, order)?;
         self.check_network(&network)?;
         let key = ServiceKey { network: network.id, name: name.service };
-        if key.name == NetworkSettings::record_name(network.id) {
+        if Settings::is_record(network.id, &key.name) {
             let message = format!("service name {} is reserved; choose another name", key.name);
             return Err(Refusal::field("name", message).into());
         }
         let current = self.current(&key);
-        if let ServiceOrder::UpdateRevision { revision, .. } = order
+        if let ServiceOrder::UpdateExtended { revision: Some(revision), .. } = order
             && current.is_some()
             && self.record(&key).is_some_and(|record| record.revision != *revision)
         {
@@ -57,7 +57,12 @@ impl Controller {
             );
             return Err(Refusal::conflict("revision", message).into());
         }
-        let is_new = matches!(order, ServiceOrder::Create(_) | ServiceOrder::Publish { .. });
+        let is_new = matches!(
+            order,
+            ServiceOrder::Create(_)
+                | ServiceOrder::CreateExtended(..)
+                | ServiceOrder::Publish { .. }
+        );
         let view = self.cache.cluster.service(network.id, &key.name);
         if current.is_none() && !is_new && view.is_some_and(|view| view.is_from_labels()) {
             let message = format!(

@@ -6,9 +6,8 @@ use std::{collections::BTreeMap, fmt, num::NonZeroU16};
 use serde::{Serialize, de::DeserializeOwned};
 use weft_model::{
     Label, NetworkId, NetworkSettings, Policy, PolicyAction, Protocol, Publication, Service,
+    reserved::{Extensions, Settings},
 };
-
-use crate::docker_mode::StoredSettings;
 
 /// The JSON values of the fields that differ from their defaults.
 pub(crate) type Fields = BTreeMap<Field, String>;
@@ -29,7 +28,8 @@ pub(crate) enum Field {
     Label(String),
     LabelPorts,
     DockerApi,
-    Docker,
+    /// An [`Extension`](weft_model::reserved::Extension), which this release may not know.
+    Extension(String),
     /// A whole policy. Its name is a hash of its content, so it can only be added and removed.
     Allow,
     Deny,
@@ -43,7 +43,7 @@ pub(crate) trait Definition: Clone + PartialEq {
     fn from_fields(network: NetworkId, name: &Label, fields: &Fields) -> Option<Self>;
 }
 
-const NAMES: [(Field, &str); 13] = [
+const NAMES: [(Field, &str); 12] = [
     (Field::Service, "service"),
     (Field::Vip, "vip"),
     (Field::Ports, "ports"),
@@ -54,7 +54,6 @@ const NAMES: [(Field, &str); 13] = [
     (Field::ResetAfter, "reset-after"),
     (Field::LabelPorts, "label-ports"),
     (Field::DockerApi, "docker-api"),
-    (Field::Docker, "docker"),
     (Field::Allow, "allow"),
     (Field::Deny, "deny"),
 ];
@@ -67,8 +66,17 @@ impl Field {
                 let (port, protocol) = port.split_once('/')?;
                 Some(Self::Published(port.parse().ok()?, protocol.parse().ok()?))
             }
-            _ => NAMES.into_iter().find(|(_, name)| *name == text).map(|(field, _)| field),
+            _ => Some(Self::named(text)),
         }
+    }
+
+    pub(crate) fn named(name: &str) -> Self {
+        let known = NAMES.into_iter().find(|(_, own)| *own == name);
+        known.map_or_else(|| Self::Extension(name.to_owned()), |(field, _)| field)
+    }
+
+    pub(super) fn is_extension(&self) -> bool {
+        matches!(self, Self::Extension(_))
     }
 
     /// Returns whether the field is set exactly while its object exists. Every write sets it, so
@@ -84,7 +92,7 @@ impl Field {
                 Self::Service | Self::Allow | Self::Deny => "removed",
                 Self::Published(..) => "not published",
                 Self::Ports => "all",
-                Self::LabelPorts | Self::DockerApi | Self::Docker => "off",
+                Self::LabelPorts | Self::DockerApi | Self::Extension(_) => "off",
                 Self::Spread | Self::ResetAfter => "the default",
                 Self::Vip | Self::Prefer | Self::Affinity | Self::Check | Self::Label(_) => "none",
             }
@@ -108,6 +116,7 @@ impl fmt::Display for Field {
         match self {
             Self::Published(port, protocol) => write!(f, "port {port}/{protocol}"),
             Self::Label(key) => write!(f, "label {key}"),
+            Self::Extension(name) => f.write_str(name),
             _ => {
                 let named = NAMES.into_iter().find(|(field, _)| field == self);
                 f.write_str(named.expect("every other field has a name").1)
@@ -119,56 +128,48 @@ impl fmt::Display for Field {
 impl Definition for Box<Service> {
     fn fields(&self) -> Fields {
         let mut fields = Fields::new();
-        if self.name == NetworkSettings::record_name(self.network) {
-            let StoredSettings { lists, docker } = StoredSettings::from_record(self);
-            let NetworkSettings { label_ports, docker_api } = lists;
-            set(&mut fields, Field::LabelPorts, &label_ports);
-            set(&mut fields, Field::DockerApi, &docker_api);
-            set(&mut fields, Field::Docker, &docker);
+        if Settings::is_record(self.network, &self.name) {
+            let Settings { lists, extensions } = Settings::from_record(self);
+            set(&mut fields, Field::LabelPorts, &lists.label_ports);
+            set(&mut fields, Field::DockerApi, &lists.docker_api);
+            set_extensions(&mut fields, extensions);
             return fields;
         }
-        let Service {
-            name: _,
-            network: _,
-            vips,
-            lease,
-            ports,
-            spread,
-            prefer,
-            affinity,
-            check,
-            reset_after,
-            published,
-            labels,
-        } = &**self;
         set(&mut fields, Field::Service, &true);
-        set(&mut fields, Field::Vip, &(vips.clone(), *lease));
-        set(&mut fields, Field::Ports, ports);
-        set(&mut fields, Field::Spread, spread);
-        set(&mut fields, Field::Prefer, prefer);
-        set(&mut fields, Field::Affinity, affinity);
-        set(&mut fields, Field::Check, check);
-        set(&mut fields, Field::ResetAfter, reset_after);
+        set(&mut fields, Field::Vip, &(self.vips.clone(), self.lease));
+        set(&mut fields, Field::Ports, &self.ports);
+        set(&mut fields, Field::Spread, &self.spread);
+        set(&mut fields, Field::Prefer, &self.prefer);
+        set(&mut fields, Field::Affinity, &self.affinity);
+        set(&mut fields, Field::Check, &self.check);
+        set(&mut fields, Field::ResetAfter, &self.reset_after);
         let mut by_port: BTreeMap<Field, Vec<&Publication>> = BTreeMap::new();
-        for one in published {
+        for one in &self.published {
             by_port.entry(Field::Published(one.port, one.protocol)).or_default().push(one);
         }
         for (field, mut all) in by_port {
             all.sort();
             fields.insert(field, encode(&all));
         }
-        fields.extend(labels.iter().map(|(key, value)| (Field::Label(key.clone()), encode(value))));
+        let labels = self.user_labels().into_iter();
+        fields.extend(labels.map(|(key, value)| (Field::Label(key), encode(&value))));
+        set_extensions(&mut fields, self.extensions());
         fields
     }
 
     fn from_fields(network: NetworkId, name: &Label, fields: &Fields) -> Option<Self> {
-        if *name == NetworkSettings::record_name(network) {
+        let mut extensions = Extensions::default();
+        for field in fields.keys() {
+            if let Field::Extension(name) = field {
+                extensions.0.insert(name.clone(), get(fields, field));
+            }
+        }
+        if Settings::is_record(network, name) {
             let lists = NetworkSettings {
                 label_ports: get(fields, &Field::LabelPorts),
                 docker_api: get(fields, &Field::DockerApi),
             };
-            let settings = StoredSettings { lists, docker: get(fields, &Field::Docker) };
-            return settings.to_record(network).map(Self::new);
+            return Settings { lists, extensions }.to_record(network).map(Self::new);
         }
         fields.get(&Field::Service)?;
         let (vips, lease) = get(fields, &Field::Vip);
@@ -191,6 +192,7 @@ impl Definition for Box<Service> {
             }
         }
         service.published.sort();
+        service.set_labels(service.user_labels(), extensions);
         Some(service.into())
     }
 }
@@ -221,6 +223,10 @@ fn set<T: Default + PartialEq + Serialize>(fields: &mut Fields, field: Field, va
     if *value != T::default() {
         fields.insert(field, encode(value));
     }
+}
+
+fn set_extensions(fields: &mut Fields, Extensions(all): Extensions) {
+    fields.extend(all.into_iter().map(|(name, text)| (Field::Extension(name), encode(&text))));
 }
 
 fn get<T: Default + DeserializeOwned>(fields: &Fields, field: &Field) -> T {

@@ -5,10 +5,10 @@ use std::{collections::BTreeSet, net::IpAddr};
 use serde::{Serialize, de::DeserializeOwned};
 use weft_model::{
     AllowFrom, Cidr, Family, PortRange, Publication, PublishMode, ServicePort, Source,
+    reserved::ExtensionKind,
 };
 
 use super::fields::{Field, decode, encode};
-use crate::docker_mode::DockerMode;
 
 /// Returns the value that results from two concurrent writes. The later one wins in a field that
 /// does not control access.
@@ -28,9 +28,11 @@ pub(super) fn combine(
         Field::DockerApi => {
             Some(encode(&pairs(&earlier?, &later?, |a: &String, b| longer_prefix(a, b))))
         }
-        // Egress policies apply only with weft's gateway.
-        Field::Docker => {
-            [earlier, later].into_iter().flatten().max_by_key(|it| decode::<DockerMode>(it))
+        Field::Extension(name) => {
+            // An agent that knows the extension corrects this result.
+            let Some(kind) = ExtensionKind::named(name) else { return later };
+            let [earlier, later] = [earlier, later].map(|value| decode::<String>(&value?));
+            (kind.merge)(earlier.as_deref(), later.as_deref()).as_ref().map(encode)
         }
         // An empty list would forward all ports, so the later list stands if they share none.
         Field::Ports => {

@@ -1,6 +1,6 @@
 use proptest::prelude::*;
 use serde_json::{Value, from_value, json, to_value};
-use weft_model::{Policy, Protocol, Service, ServiceRecord};
+use weft_model::{NetworkSettings, Policy, Protocol, Service, ServiceRecord};
 
 use super::*;
 use crate::fixture::{network_id, node_id};
@@ -49,7 +49,7 @@ fn every_service_field_survives_a_merge() {
         "ports": [{"protocol": "udp", "port": 53, "target": 54}], "spread": "random", "affinity": 5,
         "check": {"probe": "engine", "interval": 100, "timeout": 1, "rise": 1, "fall": 1},
         "reset_after": 0, "published": [port(&["10.0.0.0/8"])],
-        "labels": {"a b": "", "weft=prefer": "local"},
+        "labels": {"a b": "", "weft=prefer": "local", "weft=newer": "7"},
     });
     let (one, two) = (write(None, 1, NOW, full), write(None, 2, NOW + 1, json!({})));
     let record = merged(&[&one, &two]);
@@ -162,6 +162,50 @@ fn history_stays_bounded() {
     assert_eq!(merged(&[&first, &record]), record);
 }
 
+#[test]
+fn erased_extension_is_restored_until_it_is_unset() {
+    let with = |affinity: u8| json!({"affinity": affinity, "labels": {"weft=newer": "7"}});
+    let set = write(None, 1, NOW, with(1));
+    let edit = erasing(write(Some(&set), 2, NOW + 1, json!({"affinity": 2})));
+    for erased in [legacy(edit.clone()), edit] {
+        let record = merged(&[&erased, &set]);
+        assert_eq!((&record.state, record.revision), (&state(with(2)), erased.revision));
+        assert!(lost(&record).is_empty());
+        assert_eq!(merged(&[&erased, &record, &set]), record);
+
+        // The unset outlasts a stale copy and another older write.
+        let unset = write(Some(&record), 1, NOW + 2, json!({}));
+        let later = legacy(write(Some(&unset), 2, NOW + 3, json!({"affinity": 3})));
+        let (wrong, right) = (merged(&[&later, &set]), merged(&[&later, &unset]));
+        assert_eq!(merged(&[&wrong, &right, &set]).state, later.state);
+    }
+}
+
+#[test]
+fn removal_by_an_older_agent_unsets_extensions() {
+    let set = write(None, 1, NOW, json!({"labels": {"weft=newer": "7"}}));
+    let tombstone = merged(&[&set, &erasing(write(Some(&set), 2, NOW + 1, Value::Null))]);
+    assert_eq!((&tombstone.state, lost(&tombstone).len()), (&Revision::Removed, 0));
+    let again = write(Some(&tombstone), 1, NOW + 2, json!({}));
+    assert_eq!(merged(&[&set, &again]), again);
+}
+
+#[test]
+fn conflict_follows_the_extensions_rule_after_an_older_merge() {
+    let set = |mode: &str, n| {
+        let settings = json!({"name": NetworkSettings::record_name(network_id(1)),
+            "network": network_id(1), "labels": {"weft=label-ports": "", "weft=docker": mode}});
+        let settings: Box<Service> = from_value(settings).unwrap();
+        Edit::new(Revision::Defined(settings.clone())).apply(settings.name, None, node_id(n), NOW)
+    };
+    let (gateway, plain) = (set("gateway", 1), set("plain", 2));
+    let record = merged(&[&gateway, &plain]);
+    assert_eq!(record.state, gateway.state);
+    let history = Registers::of(&record).store(&fields_of(&plain.state));
+    let later_won = Revised { state: plain.state, history, ..record.clone() };
+    assert_eq!(merged(&[&later_won]), record);
+}
+
 /// The sets of clients that the property test gives the port. `None` unpublishes it.
 const CLIENTS: [Option<&[&str]>; 5] =
     [None, Some(&[]), Some(&["10.0.0.0/8"]), Some(&["10.1.0.0/16"]), Some(&["192.0.2.0/24"])];
@@ -249,6 +293,13 @@ fn write(before: Option<&ServiceRecord>, n: u8, now: u64, fields: Value) -> Serv
 /// Returns `record` as release 0.2.0 writes or copies it.
 fn legacy(record: ServiceRecord) -> ServiceRecord {
     Revised { history: None, ..record }
+}
+
+/// Returns `record` as release 0.3.0 writes it, without the writes of extensions.
+fn erasing(record: ServiceRecord) -> ServiceRecord {
+    let mut registers = Registers::of(&record);
+    registers.values.retain(|field, _| !field.is_extension());
+    Revised { history: registers.store(&fields_of(&record.state)), ..record }
 }
 
 fn merged<T: Definition>(copies: &[&Revised<T>]) -> Revised<T> {

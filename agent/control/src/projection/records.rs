@@ -8,13 +8,11 @@ use std::{
 use weft_model::{
     Bucket, ClusterView, Condition, Endpoint, EndpointId, HoldRecord, Key, ListingPart, LoanRecord,
     Member, NetworkId, NetworkRecord, Node, NodeId, Record, ServiceRecord, Verdict, WantRecord,
+    reserved::container_state,
 };
 
 use super::stale::Stale;
-use crate::{
-    container_state,
-    state::{EndpointState, LocalEndpoint, LocalState},
-};
+use crate::state::{EndpointState, LocalEndpoint, LocalState};
 
 /// The maximum total size in bytes of the health check failure reasons of one endpoint.
 const MAX_REASON_BYTES: usize = 6 << 10;

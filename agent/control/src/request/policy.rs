@@ -40,11 +40,8 @@ pub struct PolicyFields {
 /// The functions for `#[serde(with = "PolicyFields")]`.
 impl PolicyFields {
     pub fn serialize<S: Serializer>(policy: &Policy, serializer: S) -> Result<S::Ok, S::Error> {
-        let to_domain = policy.domains();
-        // Without any destination, the policy would read as one for all containers.
-        let policy =
-            if to_domain.is_empty() { policy.clone() } else { policy.clone().with_domains([]) };
-        let Policy { action, from, to, ports, to_cidr, audit } = policy;
+        let (Policy { action, from, to, ports, to_cidr, audit }, to_domain) =
+            policy.clone().split_domains();
         let fields = Self { action, from, to, ports, to_cidr, to_domain, audit };
         Serialize::serialize(&fields, serializer)
     }
@@ -52,8 +49,7 @@ impl PolicyFields {
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Policy, D::Error> {
         let Self { action, from, to, ports, to_cidr, to_domain, audit } =
             Deserialize::deserialize(deserializer)?;
-        let policy = Policy { action, from, to, ports, to_cidr, audit };
-        Ok(if to_domain.is_empty() { policy } else { policy.with_domains(to_domain) })
+        Ok(Policy { action, from, to, ports, to_cidr, audit }.with_domains(to_domain))
     }
 }
 

@@ -42,6 +42,9 @@ pub struct ServiceStatus {
     pub writer: Option<Label>,
 }
 
+/// A [`ServiceStatus`] with the newer options, as the API returns it.
+pub(crate) type ServiceDetails = weft_control::service_options::Extended<ServiceStatus>;
+
 /// The way in which DNS resolves a service's name.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
 #[serde(rename_all = "lowercase")]

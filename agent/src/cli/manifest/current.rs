@@ -1,10 +1,13 @@
 //! The declarations that the cluster has now, in the form of the requests that create them.
 
-use weft_control::apply::{Current, Existing};
+use weft_control::{
+    apply::{Current, Existing, ServiceEntry},
+    service_options::Options,
+};
 
 use crate::{
     api::types::{
-        CreateService, NetworkState, NetworkStatus, PolicyStatus, ServiceMode, ServiceStatus, Vip,
+        CreateService, NetworkState, NetworkStatus, PolicyStatus, ServiceDetails, ServiceMode, Vip,
     },
     cli::Client,
 };
@@ -12,7 +15,7 @@ use crate::{
 /// Reads the declarations from the agent. Omits services that only labels define.
 pub(in crate::cli) async fn fetch(agent: &Client) -> anyhow::Result<Current> {
     let mut networks: Vec<NetworkStatus> = agent.get("/v1/networks").await?;
-    let services: Vec<ServiceStatus> = agent.get("/v1/services").await?;
+    let services: Vec<ServiceDetails> = agent.get("/v1/services").await?;
     let policies: Vec<PolicyStatus> = agent.get("/v1/policies").await?;
     networks.retain(|status| status.state == NetworkState::Ready);
     networks.sort_by(|one, other| one.network.name.cmp(&other.network.name));
@@ -34,10 +37,8 @@ pub(in crate::cli) async fn fetch(agent: &Client) -> anyhow::Result<Current> {
     Ok(Current(existing.collect()))
 }
 
-fn definition(status: &ServiceStatus) -> Option<CreateService> {
-    Some(CreateService {
-        name: status.name.clone(),
-        network: status.network.to_string(),
+fn definition(status: &ServiceDetails) -> Option<ServiceEntry> {
+    let request = CreateService {
         vip: match status.mode {
             ServiceMode::Implied => return None,
             ServiceMode::Dnsrr => Vip::None,
@@ -45,12 +46,10 @@ fn definition(status: &ServiceStatus) -> Option<CreateService> {
             ServiceMode::Vip => Vip::Addresses(status.vips.clone()),
         },
         ports: status.ports.clone(),
-        spread: status.spread,
-        prefer: status.prefer,
-        affinity: status.affinity,
         check: status.check.clone(),
-        reset_after: status.reset_after,
         published: status.published.iter().map(|port| port.publication).collect(),
         labels: status.labels.clone(),
-    })
+        ..CreateService::new(status.name.clone(), status.network.to_string())
+    };
+    Some(ServiceEntry::new(request, Options::of(status)))
 }

@@ -8,15 +8,12 @@ use toml::{
     de::{DeTable, DeValue},
 };
 use weft_control::{
-    apply::{Manifest, NetworkEntry, Place, Problem, of_policy},
+    apply::{Manifest, NetworkEntry, Place, Problem, ServiceEntry, of_policy},
     limits::MAX_POLICIES,
 };
 use weft_model::{Label, Policy, PolicyAction, parse};
 
-use crate::{
-    api::types::CreateService,
-    cli::{network, policy, service},
-};
+use crate::cli::{network, policy, service};
 
 type Value<'a> = Spanned<DeValue<'a>>;
 
@@ -110,7 +107,7 @@ impl Reader {
         network: &Label,
         name: &Label,
         value: &Value<'_>,
-    ) -> Option<(Place, CreateService)> {
+    ) -> Option<(Place, ServiceEntry)> {
         let fixed = [name.as_str(), "--network", network.as_str()];
         let (place, create) = self.options::<service::Create>(value, &fixed, &[])?;
         let request = self.built(&place, create.into_request())?;

@@ -2,8 +2,8 @@
 
 use anyhow::Context;
 use clap::Args;
-use weft_control::{docker_mode::DockerMode, settings_definition};
-use weft_model::{NetworkSettings, PortRange, parse};
+use weft_control::settings_definition;
+use weft_model::{DockerMode, NetworkSettings, PortRange, parse};
 
 use crate::{
     api::types::{AddToDocker, NetworkStatus, UpdateNetwork},

@@ -13,7 +13,7 @@ use tokio::{
     time::{self, Instant},
 };
 use weft_gossip::identity::FileError;
-use weft_model::{Chain, EndpointId, Label, Network, NetworkId};
+use weft_model::{Chain, DockerMode, EndpointId, Label, Network, NetworkId};
 use weft_vxlan::DataPlane;
 
 use super::{
@@ -37,7 +37,6 @@ use crate::{
 use weft_control::{
     Snapshot,
     cluster::Cluster,
-    docker_mode::DockerMode,
     refusal::{Refusal, RefusalKind},
 };
 

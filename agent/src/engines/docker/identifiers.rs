@@ -7,7 +7,7 @@ const SWARM_PLUGIN: &str = "weft-swarm";
 /// The IPAM address space of all pools.
 pub(super) const ADDRESS_SPACE: &str = "weft";
 /// The label that marks a network to be created in Docker on every host.
-pub const DOCKER_LABEL: &str = weft_control::docker_mode::SYNCED_LABEL;
+pub const DOCKER_LABEL: &str = weft_model::DockerMode::SYNCED_LABEL;
 /// The Docker network option that routes containers' egress through weft.
 pub(super) const GATEWAY_OPTION: &str = "weft.gateway";
 /// The Docker network option for the host address of ports that are published without one. Despite

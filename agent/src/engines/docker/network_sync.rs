@@ -9,7 +9,7 @@ use std::{
 
 use serde_json::{Value, json};
 use tokio::time;
-use weft_model::{Chain, Family, Network, NetworkId};
+use weft_model::{Chain, DockerMode, Family, Network, NetworkId};
 
 use super::{
     client::ClientError,
@@ -29,7 +29,6 @@ use weft_control::{
     Snapshot, apply,
     capabilities::{DOCKER_BINDING_LABEL, DOCKER_GATEWAY_LABEL},
     cluster::Cluster,
-    docker_mode::DockerMode,
     refusal::{Refusal, RefusalKind, refuse},
 };
 

@@ -221,7 +221,7 @@ impl Reading<'_> {
             check: check.cloned(),
             reset_after: definition.and_then(|definition| definition.reset_after),
             published: published.into_iter().map(|its| self.publication(service, its)).collect(),
-            labels: definition.map(|definition| definition.labels.clone()).unwrap_or_default(),
+            labels: definition.map(|definition| definition.user_labels()).unwrap_or_default(),
             backends: service.backends().map(|backend| self.backend(service, &backend)).collect(),
             revision: service.record.map_or(0, |record| record.revision),
             writer: service.record.map(|record| label(cluster, record.writer)),

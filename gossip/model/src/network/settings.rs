@@ -1,19 +1,11 @@
 //! The settings of a network that can change after it is created.
-//!
-//! They are replicated as a service record with a reserved name, so revisions, keepers and
-//! tombstones apply to them unchanged. Release 0.1.0 preserves that record as a service without
-//! addresses, ports or backends.
 
 use std::{collections::BTreeSet, fmt, num::NonZeroU16, str::FromStr};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Label, Labels, NetworkId, PortSpan, Protocol, Publication, Service, parse};
-
-/// The reserved service labels that hold the settings, as lists separated by spaces.
-const LABEL_PORTS: &str = "weft=label-ports";
-const DOCKER_API: &str = "weft=docker-api";
+use crate::{PortSpan, Protocol, Publication, parse};
 
 /// The features that the operator has enabled on a network.
 #[derive(Clone, Debug, Default, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
@@ -31,31 +23,6 @@ pub struct NetworkSettings {
 impl NetworkSettings {
     /// The settings of a new network.
     pub const NONE: Self = Self { label_ports: Vec::new(), docker_api: None };
-
-    /// Returns the name of the service record that stores the settings of `network`.
-    pub fn record_name(network: NetworkId) -> Label {
-        format!("weft-settings-{}", network.short()).parse().expect("hex digits are a valid label")
-    }
-
-    /// Encodes the settings as the definition in that record.
-    pub fn to_record(&self, network: NetworkId) -> Service {
-        let ports: Vec<_> = self.label_ports.iter().map(ToString::to_string).collect();
-        let mut labels = Labels::from([(LABEL_PORTS.into(), ports.join(" "))]);
-        if let Some(prefixes) = &self.docker_api {
-            labels.insert(DOCKER_API.into(), Vec::from_iter(prefixes.clone()).join(" "));
-        }
-        Service { labels, ..Service::bare(Self::record_name(network), network) }
-    }
-
-    /// Decodes the settings. A port range that cannot be decoded allows nothing.
-    pub fn from_record(record: &Service) -> Self {
-        let list = |key: &str| record.labels.get(key).map(|text| text.split_whitespace());
-        let ports = list(LABEL_PORTS).into_iter().flatten();
-        Self {
-            label_ports: ports.filter_map(|range| range.parse().ok()).collect(),
-            docker_api: list(DOCKER_API).map(|prefixes| prefixes.map(String::from).collect()),
-        }
-    }
 
     /// Returns whether a label may publish the host port.
     pub fn allows_port(&self, protocol: Protocol, port: NonZeroU16) -> bool {
@@ -140,22 +107,7 @@ impl fmt::Display for PortRange {
 
 #[cfg(test)]
 mod tests {
-    use serde_json::{from_value, json, to_value};
-
     use super::*;
-
-    #[test]
-    fn record_matches_golden() {
-        let label_ports = ["80/TCP", " 8000-8099/udp"].map(|text| text.parse().unwrap()).into();
-        let settings =
-            NetworkSettings { label_ports, docker_api: Some(["traefik.".into()].into()) };
-        let golden = json!({
-            "name": "weft-settings-020202020202", "network": "02".repeat(16), "spread": "hash",
-            "labels": {"weft=label-ports": "80 8000-8099/udp", "weft=docker-api": "traefik."},
-        });
-        assert_eq!(to_value(settings.to_record(NetworkId::from([2; 16]))).unwrap(), golden);
-        assert_eq!(NetworkSettings::from_record(&from_value(golden).unwrap()), settings);
-    }
 
     #[test]
     fn range_allows_only_its_ports() {

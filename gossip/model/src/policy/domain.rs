@@ -1,10 +1,6 @@
 //! The domain names to which a policy allows egress.
-//!
-//! Other programs build [`Policy`] with a literal, so it cannot gain a field. The domains are a
-//! reserved label of its `to` selector instead, in memory as in records.
 
 use std::{
-    collections::BTreeSet,
     fmt,
     net::{IpAddr, Ipv4Addr},
     str::FromStr,
@@ -13,10 +9,7 @@ use std::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Policy, PolicyAction};
 use crate::DnsName;
-
-pub(super) const DOMAINS: &str = "weft=domains";
 
 /// A domain name such as `api.example.com`, or all names below one, such as `*.example.com`.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, Ord, PartialEq, PartialOrd, Serialize)]
@@ -83,43 +76,7 @@ pub struct InvalidDomain {
     why: String,
 }
 
-impl Policy {
-    /// Returns the domains to which the policy allows egress, in order.
-    #[doc(hidden)]
-    pub fn domains(&self) -> Vec<Domain> {
-        self.patterns().filter_map(|text| text.parse().ok()).collect()
-    }
-
-    #[doc(hidden)]
-    pub fn has_domains(&self) -> bool {
-        self.to.labels.contains_key(DOMAINS)
-    }
-
-    /// Replaces the policy's domains.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_domains(mut self, domains: impl IntoIterator<Item = Domain>) -> Self {
-        let domains: BTreeSet<String> = domains.into_iter().map(String::from).collect();
-        self.to.labels.remove(DOMAINS);
-        if !domains.is_empty() {
-            self.to.labels.insert(DOMAINS.into(), Vec::from_iter(domains).join(","));
-        }
-        self
-    }
-
-    /// Returns whether the policy allows egress to the addresses of `name`, which is in lower case
-    /// and has no trailing dot.
-    #[doc(hidden)]
-    pub fn covers_name(&self, name: &str) -> bool {
-        self.action == PolicyAction::Allow && self.patterns().any(|it| matches(it, name))
-    }
-
-    fn patterns(&self) -> impl Iterator<Item = &str> {
-        self.to.labels.get(DOMAINS).into_iter().flat_map(|text| text.split(','))
-    }
-}
-
-fn matches(pattern: &str, name: &str) -> bool {
+pub(crate) fn matches(pattern: &str, name: &str) -> bool {
     match pattern.strip_prefix("*.") {
         // In the text form of a name, `\.` is a dot inside a label.
         Some(parent) => name
@@ -156,6 +113,7 @@ const ALIBABA_METADATA: [u8; 4] = [100, 100, 100, 200];
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::{Policy, PolicyAction};
 
     #[test]
     fn domain_is_normalised_and_validated() {

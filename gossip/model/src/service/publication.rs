@@ -74,12 +74,6 @@ impl Publication {
         (self.host_ip, self.protocol, self.port) == (other.host_ip, other.protocol, other.port)
     }
 
-    /// Returns the number of host ports.
-    #[doc(hidden)]
-    pub fn count(&self) -> u16 {
-        self.allow_from.further_ports.min(u16::MAX - self.port.max(self.target).get()) + 1
-    }
-
     #[doc(hidden)]
     pub fn is_range(&self) -> bool {
         self.count() > 1
@@ -99,15 +93,6 @@ impl Publication {
     #[doc(hidden)]
     pub fn pairs(&self) -> impl Iterator<Item = (u16, u16)> + use<> {
         self.ports().numbers().zip(self.targets().numbers())
-    }
-
-    /// Returns the publication with `count` ports, or with as many as exist below 65536.
-    #[doc(hidden)]
-    #[must_use]
-    pub fn with_count(mut self, count: u16) -> Self {
-        self.allow_from.further_ports = count.saturating_sub(1);
-        self.allow_from.further_ports = self.count() - 1;
-        self
     }
 
     /// Returns the same ports for other clients.

@@ -9,7 +9,7 @@ use super::{
     label_ports::{PortRefusal, refusal},
     labelled_service, may_serve,
 };
-use crate::{request::ServiceKey, service_labels::ServiceLabels};
+use crate::{request::ServiceKey, service_labels::ServiceLabels, service_options::Options};
 
 /// A valid label of a service's containers that does not apply.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -86,7 +86,7 @@ impl Cluster {
     ) -> Vec<LabelFaultKind> {
         let (service, settings) = (self.service_of(one), self.settings(one.network.id));
         if let Some(definition) = service.and_then(|service| service.definition()) {
-            let differs = !covers(definition, &one.labels);
+            let differs = !covers(definition, one);
             return differs.then_some(LabelFaultKind::Declared).into_iter().collect();
         }
         if settings.label_ports.is_empty() {
@@ -128,9 +128,11 @@ impl Cluster {
     }
 }
 
-/// Returns whether `definition` already has every setting in `labels`.
-fn covers(definition: &Service, labels: &ServiceLabels) -> bool {
+/// Returns whether `definition` already has every setting in the endpoint's labels.
+fn covers(definition: &Service, Labelled { labels, endpoint, .. }: &Labelled<'_>) -> bool {
+    let (wanted, declared) = (Options::extensions_in(&endpoint.labels), definition.extensions());
     labels.published.iter().all(|port| definition.published.contains(port))
         && (labels.check.is_none() || labels.check == definition.check)
         && labels.prefer.is_none_or(|prefer| prefer == definition.prefer)
+        && wanted.0.iter().all(|(name, value)| declared.0.get(name) == Some(value))
 }

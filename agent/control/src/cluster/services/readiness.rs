@@ -3,13 +3,13 @@
 //! It differs from the backend's [state](BackendState), which decides about traffic, if Docker's
 //! health check has not passed and the service does not use that check.
 
-use weft_model::Verdict;
+use weft_model::{
+    Verdict,
+    reserved::container_state::{engine_verdict, is_stopping},
+};
 
 use super::{Backend, ServiceView};
-use crate::{
-    cluster::backend_state::{BackendState, condition},
-    container_state::{engine_verdict, is_stopping},
-};
+use crate::cluster::backend_state::{BackendState, condition};
 
 /// Whether a backend can serve, or why it cannot.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]

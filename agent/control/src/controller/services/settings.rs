@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
-use weft_model::{Network, NetworkId, NetworkSettings, ServiceState};
+use weft_model::{
+    DockerMode, Network, NetworkId, NetworkSettings, ServiceState,
+    reserved::{ExtensionKind, Settings},
+};
 
 use crate::{
     capabilities,
     controller::Controller,
-    docker_mode::{DockerMode, StoredSettings},
     lookup,
     merge::{Edit, Field},
     refusal::{Refusal, refuse},
@@ -92,20 +94,21 @@ impl Controller {
         let is_new = |mode: &DockerMode| {
             *mode == DockerMode::Gateway || DockerMode::of(&network.labels).is_none()
         };
-        let docker = docker.filter(is_new);
-        let settings = StoredSettings { docker, ..self.settings(network.id) };
-        self.write_settings(&network, &settings, vec![Field::Docker])
+        let mut settings = self.settings(network.id);
+        settings.extensions.set(docker.filter(is_new));
+        let field = Field::named(ExtensionKind::of::<DockerMode>().name());
+        self.write_settings(&network, &settings, vec![field])
     }
 
-    fn settings(&self, network: NetworkId) -> StoredSettings {
-        self.current(&key(network)).as_ref().map(StoredSettings::from_record).unwrap_or_default()
+    fn settings(&self, network: NetworkId) -> Settings {
+        self.current(&key(network)).as_ref().map(Settings::from_record).unwrap_or_default()
     }
 
     /// Stores `settings`. `confirmed` are the fields that the request names, even if unchanged.
     fn write_settings(
         &mut self,
         network: &Network,
-        settings: &StoredSettings,
+        settings: &Settings,
         confirmed: Vec<Field>,
     ) -> Result<NetworkId, Refusal> {
         let (key, before) = (key(network.id), self.settings(network.id));
@@ -113,8 +116,9 @@ impl Controller {
             return Ok(network.id);
         }
         // An older node must not prevent turning a feature off.
-        let in_use = capabilities::of_settings(network, &before.lists, before.docker);
-        let needed = capabilities::of_settings(network, &settings.lists, settings.docker);
+        let in_use = capabilities::of_settings(network, &before.lists, Some(&before.extensions));
+        let needed =
+            capabilities::of_settings(network, &settings.lists, Some(&settings.extensions));
         let needed = needed.into_iter().filter(|one| !in_use.contains(one));
         capabilities::require(&self.cache.cluster, needed)?;
         let state = match settings.to_record(network.id) {

@@ -75,7 +75,7 @@ fn deny_stays_and_allow_goes_in_either_order() {
 
 #[test]
 fn docker_gateway_wins_in_either_order() {
-    use crate::docker_mode::DockerMode::{Gateway, Plain};
+    use weft_model::DockerMode::{Gateway, Plain};
 
     for modes in [[Some(Gateway), None], [None, Some(Gateway)]] {
         let (mut hosts, app) = cluster();
@@ -127,7 +127,7 @@ fn update_of_an_outdated_revision_is_refused() {
     let revision = |hosts: &Hosts| hosts.cluster(2).service_records(app).next().unwrap().revision;
     let unpublish = |revision| {
         let update = from_value(json!({"published": []})).unwrap();
-        Request::Service(ServiceOrder::UpdateRevision { name: named("web"), update, revision })
+        Request::Service(ServiceOrder::update(named("web"), update, Some(revision)))
     };
     let outdated = unpublish(revision(&hosts));
     hosts.ask(1, publish("web", &["10.0.0.0/8"])).unwrap();

@@ -1,10 +1,11 @@
 //! Network settings are replicated like other declarations.
 
 use serde_json::{Value, from_value, json};
-use weft_model::NetworkSettings;
+use weft_model::{NetworkSettings, Revision, reserved::Settings};
 
 use super::{hosts::*, *};
-use crate::docker_mode::DockerMode::{self, Gateway, Plain};
+use crate::request::{ServiceName, ServiceOrder};
+use weft_model::DockerMode::{self, Gateway, Plain};
 
 fn update(update: Value) -> Request {
     Request::UpdateNetwork { network: "app".into(), update: from_value(update).unwrap() }
@@ -44,7 +45,7 @@ fn old_node_blocks_only_new_features() {
     assert_eq!(crate::capabilities::outdated(&hosts.cluster(1), false).len(), 1);
     hosts.ask(1, update(json!({"label_ports": []}))).unwrap();
     let service = json!({"name": "web", "network": "app", "vip": "none", "prefer": "local"});
-    let service = crate::request::ServiceOrder::Create(from_value(service).unwrap());
+    let service = ServiceOrder::Create(from_value(service).unwrap());
     for request in [update(json!({"label_ports": ["80"]})), Request::Service(service)] {
         assert!(hosts.ask(1, request).unwrap_err().message.contains("h2"));
     }
@@ -62,6 +63,45 @@ fn docker_mode_is_a_setting_beside_the_others() {
     assert_eq!(docker(&hosts, 3, app), (true, Some(Gateway)));
     hosts.ask(3, set_docker("app", None)).unwrap();
     assert_eq!(docker(&hosts, 1, app), (false, None));
+}
+
+#[test]
+fn docker_mode_survives_a_change_by_release_0_2_0() {
+    for label_ports in [json!([]), json!(["80"])] {
+        let mut hosts = Hosts::new(2);
+        let app = hosts.create_network(1, json!({"name": "app"}));
+        hosts.ask(1, set_docker("app", Some(Gateway))).unwrap();
+        hosts.stop(2);
+        let lists: NetworkSettings = from_value(json!({"label_ports": label_ports})).unwrap();
+        let record = hosts.disk(2).services.records.get_mut(&app).unwrap().values_mut().next();
+        let record = record.unwrap();
+        let erased = Settings { lists: lists.clone(), ..Settings::default() }.to_record(app);
+        record.state = erased.map_or(Revision::Removed, |it| Revision::Defined(it.into()));
+        (record.revision, record.history) = (record.revision + 1, None);
+        hosts.start(2);
+        hosts.stop(1);
+        assert_eq!(docker(&hosts, 2, app), (true, Some(Gateway)));
+        assert_eq!(*hosts.cluster(2).settings(app), lists);
+    }
+}
+
+#[test]
+fn edits_keep_the_extensions_of_a_service() {
+    let mut hosts = Hosts::new(1);
+    let app = hosts.create_network(1, json!({"name": "app"}));
+    hosts.ask(1, create_service("app", "web", "none")).unwrap();
+    let name = ServiceName { service: "web".parse().unwrap(), network: None };
+    let change = |hosts: &mut Hosts, body: Value| {
+        let order = ServiceOrder::update(name.clone(), from_value(body).unwrap(), None);
+        hosts.ask(1, Request::Service(order)).map_err(|refusal| refusal.field)?;
+        let cluster = hosts.cluster(1);
+        Ok(json!(cluster.service(app, &name.service).unwrap().extensions().0))
+    };
+    assert_eq!(change(&mut hosts, json!({"test_limit": 7})), Ok(json!({"test-limit": "7"})));
+    assert_eq!(change(&mut hosts, json!({"labels": {"a": "b"}})), Ok(json!({"test-limit": "7"})));
+    assert_eq!(change(&mut hosts, json!({"test_limit": "x"})), Err(Some("test_limit")));
+    assert_eq!(change(&mut hosts, json!({"labels": {"weft=a": "b"}})), Err(Some("labels")));
+    assert_eq!(change(&mut hosts, json!({"test_limit": 0})), Ok(json!({})));
 }
 
 #[test]

@@ -259,10 +259,8 @@ fn outage<'a>(
 
 #[cfg(test)]
 mod tests {
-    use weft_control::{
-        container_state::{engine_entry, stopping_entry},
-        fixture::{Builder, endpoint, network, state_with},
-    };
+    use weft_control::fixture::{Builder, endpoint, network, state_with};
+    use weft_model::reserved::container_state::{engine_entry, stopping_entry};
     use weft_model::{Condition, Liveness};
 
     use super::*;

@@ -5,19 +5,90 @@
 //! closed, and preserves the labels when it replicates the record. The backend preference is a
 //! reserved label too, because that release would drop a new field. Port ranges are
 //! reserved labels for the same reason, so releases before 0.3.0 keep them closed.
+//!
+//! The reserved labels that remain after decoding are the service's [`Extensions`].
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
-    Check, Prefer, Publication, PublishMode, Service, ServicePort, Source, Spread, VipLease,
+    extension::{ExtensionKind, Extensions, OlderAgents},
+    is_reserved_label,
+    settings::{DOCKER_API, LABEL_PORTS},
 };
-use crate::{AddressGrant, AllowFrom, Cidr, Label, Labels, NetworkId};
+use crate::{
+    AddressGrant, AllowFrom, Check, Cidr, Label, Labels, NetworkId, Prefer, Publication,
+    PublishMode, Service, ServicePort, Source, Spread, VipLease,
+};
 
 /// The label key of a restricted port, followed by its position in [`Service::published`].
 const PREFIX: &str = "weft=restricted-";
 /// The same for a port range. The value has the number of ports before the other settings.
 const RANGE_PREFIX: &str = "weft=range-";
 const PREFER: &str = "weft=prefer";
+/// The label that holds [`Closed`].
+const CLOSED: &str = "weft=closed";
+
+impl Service {
+    /// Returns the labels that users have set.
+    #[doc(hidden)]
+    pub fn user_labels(&self) -> Labels {
+        self.labels.clone().into_iter().filter(|(key, _)| !is_reserved_label(key)).collect()
+    }
+
+    #[doc(hidden)]
+    pub fn extensions(&self) -> Extensions {
+        Extensions::from_labels(&self.labels)
+    }
+
+    /// Replaces the users' labels and the extensions.
+    #[doc(hidden)]
+    pub fn set_labels(&mut self, user_labels: Labels, extensions: Extensions) {
+        self.labels = user_labels.into_iter().chain(extensions.into_labels()).collect();
+    }
+
+    /// Returns whether a newer release has narrowed access in a way that this one cannot apply.
+    #[doc(hidden)]
+    pub fn is_closed(&self) -> bool {
+        self.labels.contains_key(CLOSED)
+    }
+}
+
+/// The parts of a record that grant access, which only agents that know all of `needs` may read.
+#[derive(Deserialize, Serialize)]
+struct Closed {
+    needs: Vec<String>,
+    published: Vec<Publication>,
+    labels: Labels,
+}
+
+impl Closed {
+    /// Moves those parts into one label if an extension narrows access.
+    fn hide(service: &mut Service) {
+        let extensions = service.extensions();
+        let narrowing = extensions.kinds().filter(|it| it.older_agents == OlderAgents::MustClose);
+        let needs: Vec<_> = narrowing.map(|kind| kind.name().to_owned()).collect();
+        if needs.is_empty() || service.is_closed() {
+            return;
+        }
+        let labels = [LABEL_PORTS, DOCKER_API].map(|key| service.labels.remove_entry(key));
+        let labels = labels.into_iter().flatten().collect();
+        let closed = Self { needs, published: std::mem::take(&mut service.published), labels };
+        let text = serde_json::to_string(&closed).expect("labels have string keys");
+        service.labels.insert(CLOSED.into(), text);
+    }
+
+    fn reveal(service: &mut Service) {
+        let closed = service.labels.get(CLOSED).and_then(|text| serde_json::from_str(text).ok());
+        let Some(Self { needs, published, labels }) = closed else { return };
+        let extensions = service.extensions();
+        let applies = |kind: &ExtensionKind| extensions.get_json(kind).is_some();
+        if needs.iter().all(|name| ExtensionKind::named(name).is_some_and(applies)) {
+            service.labels.remove(CLOSED);
+            service.labels.extend(labels);
+            service.published = published;
+        }
+    }
+}
 
 #[derive(Deserialize, Serialize)]
 #[serde(remote = "Service")]
@@ -49,16 +120,18 @@ struct Fields {
 impl Serialize for Service {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let is_label = |port: &Publication| port.is_restricted() || port.is_range();
-        if self.prefer.is_none() && !self.published.iter().any(is_label) {
+        let has_extensions = self.labels.keys().any(|key| is_reserved_label(key));
+        if self.prefer.is_none() && !has_extensions && !self.published.iter().any(is_label) {
             return Fields::serialize(self, serializer);
         }
         let mut stored = self.clone();
+        Closed::hide(&mut stored);
         if !self.prefer.is_none() {
             stored.labels.insert(PREFER.into(), self.prefer.as_str().into());
         }
-        stored.published.retain(|port| !is_label(port));
-        let others = self.published.iter().enumerate().filter(|(_, port)| is_label(port));
+        let others = stored.published.iter().enumerate().filter(|(_, port)| is_label(port));
         stored.labels.extend(others.map(|(at, port)| to_label(at, port)));
+        stored.published.retain(|port| !is_label(port));
         Fields::serialize(&stored, serializer)
     }
 }
@@ -85,6 +158,7 @@ impl<'de> Deserialize<'de> for Service {
         for (at, port) in restricted {
             service.published.insert(at.min(service.published.len()), port);
         }
+        Closed::reveal(&mut service);
         Ok(service)
     }
 }
@@ -146,10 +220,46 @@ fn value<T: Copy>(words: &[(&str, T)], word: &str) -> Option<T> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(super) mod tests {
     use serde_json::{Value, from_value, json, to_value};
 
     use super::*;
+    use crate::{Capability, NetworkSettings, reserved::Extension};
+
+    #[derive(Deserialize, schemars::JsonSchema, Serialize)]
+    pub(in crate::reserved) struct Narrowing(u8);
+
+    impl Extension for Narrowing {
+        const KEY: &str = "weft=narrowing";
+        const CAPABILITY: Capability = Capability::AllowFrom;
+        const OLDER_AGENTS: OlderAgents = OlderAgents::MustClose;
+
+        fn merge(_: Option<Self>, later: Option<Self>) -> Option<Self> {
+            later
+        }
+    }
+
+    #[test]
+    fn narrowing_extension_grants_nothing_to_older_agents() {
+        let mut granting =
+            service(json!([restricted(), {"protocol": "tcp", "port": 1, "target": 1}]));
+        let lists: NetworkSettings =
+            from_value(json!({"label_ports": ["80"], "docker_api": []})).unwrap();
+        granting.labels = lists.to_record(granting.network).labels;
+        granting.labels.insert(Narrowing::KEY.into(), "7".into());
+        let text = serde_json::to_string(&granting).unwrap();
+        assert_eq!(serde_json::from_str::<Service>(&text).unwrap(), granting);
+
+        // The extension is unknown, unreadable or erased.
+        for (from, to) in [("narrowing", "newer"), ("\"7\"", "\"x\""), ("weft=narrowing", "other")]
+        {
+            let stored: Value = serde_json::from_str(&text.replace(from, to)).unwrap();
+            let read: Service = from_value(stored.clone()).unwrap();
+            assert!(read.is_closed() && read.published.is_empty(), "{read:?}");
+            assert_eq!(NetworkSettings::from_record(&read), NetworkSettings::NONE);
+            assert_eq!(to_value(&read).unwrap(), stored);
+        }
+    }
 
     fn service(ports: Value) -> Service {
         let bare = Service::bare("web".parse().unwrap(), NetworkId::from([2; 16]));

@@ -7,19 +7,71 @@
 //! Release 0.2.0 preserves the label with a policy's domains in the same way. Such a policy also gets
 //! an unroutable range, so that release reads it as an egress policy that allows nothing. Otherwise
 //! a container could carry the label and become its destination.
+//!
+//! Other programs build [`Policy`] with a literal, so it cannot gain a field. The domains therefore
+//! stay in their label in memory too.
+
+use std::collections::BTreeSet;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Policy, PolicyAction, PolicyPort, Selector, domain::DOMAINS};
+use crate::{Domain, Policy, PolicyAction, PolicyPort, Selector, policy::domain::matches};
 
+const DOMAINS: &str = "weft=domains";
 const EGRESS: &str = "weft=egress";
 const AUDIT: &str = "weft=audit";
 /// The range of a policy with domains.
 const NOWHERE: &str = "0.0.0.0/32";
 
+impl Policy {
+    /// Returns the domains to which the policy allows egress, in order.
+    #[doc(hidden)]
+    pub fn domains(&self) -> Vec<Domain> {
+        self.patterns().filter_map(|text| text.parse().ok()).collect()
+    }
+
+    #[doc(hidden)]
+    pub fn has_domains(&self) -> bool {
+        self.to.labels.contains_key(DOMAINS)
+    }
+
+    /// Returns the policy without its domains, and the domains. A label from which no domain can be
+    /// read stays, because the policy would otherwise be one for all containers.
+    #[doc(hidden)]
+    pub fn split_domains(mut self) -> (Self, Vec<Domain>) {
+        let domains = self.domains();
+        if !domains.is_empty() {
+            self.to.labels.remove(DOMAINS);
+        }
+        (self, domains)
+    }
+
+    /// Replaces the policy's domains, unless `domains` is empty.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_domains(mut self, domains: impl IntoIterator<Item = Domain>) -> Self {
+        let domains: BTreeSet<String> = domains.into_iter().map(String::from).collect();
+        if !domains.is_empty() {
+            self.to.labels.insert(DOMAINS.into(), Vec::from_iter(domains).join(","));
+        }
+        self
+    }
+
+    /// Returns whether the policy allows egress to the addresses of `name`, which is in lower case
+    /// and has no trailing dot.
+    #[doc(hidden)]
+    pub fn covers_name(&self, name: &str) -> bool {
+        self.action == PolicyAction::Allow && self.patterns().any(|it| matches(it, name))
+    }
+
+    fn patterns(&self) -> impl Iterator<Item = &str> {
+        self.to.labels.get(DOMAINS).into_iter().flat_map(|text| text.split(','))
+    }
+}
+
 #[derive(Deserialize, JsonSchema, Serialize)]
-pub(super) struct StoredPolicy {
+pub(crate) struct StoredPolicy {
     action: PolicyAction,
     #[serde(default, skip_serializing_if = "Selector::is_any")]
     from: Selector,

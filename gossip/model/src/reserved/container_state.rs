@@ -3,7 +3,7 @@
 //! It travels among an endpoint's health check results, under two reserved service names. Release
 //! 0.2.0 ignores the result for a service that the endpoint does not back.
 
-use weft_model::{Condition, Label, Verdict};
+use crate::{Condition, Label, Verdict};
 
 /// The key of Docker's health check, while that has not passed. `Warming` means that it is starting.
 const ENGINE: &str = "weft_engine_";
@@ -16,11 +16,11 @@ pub fn engine_entry(failure: Option<String>) -> (Label, Verdict) {
     (key(ENGINE), failure.map_or(Verdict::Warming(1), Verdict::Unhealthy))
 }
 
-pub(crate) fn is_engine_key(name: &Label) -> bool {
+pub fn is_engine_key(name: &Label) -> bool {
     name.as_str() == ENGINE
 }
 
-pub(crate) fn engine_verdict(condition: &Condition) -> Option<&Verdict> {
+pub fn engine_verdict(condition: &Condition) -> Option<&Verdict> {
     condition.verdicts.get(&key(ENGINE))
 }
 
@@ -28,7 +28,7 @@ pub fn stopping_entry() -> (Label, Verdict) {
     (key(STOPPING), Verdict::Healthy)
 }
 
-pub(crate) fn is_stopping(condition: &Condition) -> bool {
+pub fn is_stopping(condition: &Condition) -> bool {
     condition.verdicts.contains_key(&key(STOPPING))
 }
 

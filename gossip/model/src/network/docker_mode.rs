@@ -1,0 +1,57 @@
+//! Whether Docker on every host has a network, and whether weft is its gateway there.
+//!
+//! A new network states this in its labels, which release 0.2.0 also applies. Labels are immutable,
+//! so an existing network gets a setting instead. The API reports the setting as the same labels.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::{Labels, Network};
+
+/// The form in which Docker on every host has a network.
+#[derive(
+    Clone, Copy, Debug, Deserialize, Eq, JsonSchema, Ord, PartialEq, PartialOrd, Serialize,
+)]
+#[serde(rename_all = "lowercase")]
+pub enum DockerMode {
+    /// Egress and published ports use `docker_gwbridge`, unless the network is internal.
+    Plain,
+    /// Egress and published ports use weft's gateway.
+    Gateway,
+}
+
+impl DockerMode {
+    /// The label of a network that every agent creates in Docker.
+    pub const SYNCED_LABEL: &str = "weft.docker";
+    /// The label of such a network if weft is its gateway.
+    pub const GATEWAY_LABEL: &str = "weft.docker.gateway";
+
+    /// Returns the mode that `--docker` selects. An internal network has no gateway.
+    pub fn full(is_internal: bool) -> Self {
+        if is_internal { Self::Plain } else { Self::Gateway }
+    }
+
+    /// Returns the mode that a network's labels state.
+    pub fn of(labels: &Labels) -> Option<Self> {
+        labels.get(Self::SYNCED_LABEL).filter(|value| *value == "true")?;
+        Some(if labels.contains_key(Self::GATEWAY_LABEL) { Self::Gateway } else { Self::Plain })
+    }
+
+    /// Adds the labels that state this mode.
+    pub fn mark(self, labels: &mut Labels) {
+        labels.insert(Self::SYNCED_LABEL.into(), "true".into());
+        if self == Self::Gateway {
+            labels.insert(Self::GATEWAY_LABEL.into(), "true".into());
+        }
+    }
+
+    /// Removes the labels that state a mode.
+    pub fn unmark(labels: &mut Labels) {
+        labels.retain(|key, _| ![Self::SYNCED_LABEL, Self::GATEWAY_LABEL].contains(&key.as_str()));
+    }
+
+    /// Returns whether the labels of `network` have the effect of `--docker`.
+    pub fn is_full(network: &Network) -> bool {
+        Self::of(&network.labels) >= Some(Self::full(network.internal))
+    }
+}

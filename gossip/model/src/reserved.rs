@@ -1,0 +1,36 @@
+//! Every reserved name, and every value that a record stores in disguise.
+//!
+//! Older agents drop unknown JSON fields when they republish a record, and released structs cannot
+//! gain fields. Newer data therefore travels in places that all releases preserve. Only this module
+//! knows those places. Other code uses its typed accessors.
+//!
+//! | Data | Stored as | Module |
+//! |---|---|---|
+//! | Restricted ports, port ranges, backend preference | Labels of the service | `service` |
+//! | Egress ranges, domains, audit mode | Labels of the policy's `to` selector | `policy` |
+//! | Network settings | A service with a reserved name | `settings` |
+//! | Container states | Health check results | [`container_state`] |
+//! | Any newer setting of a service or network | One label for each [`Extension`] | `known` |
+
+pub mod container_state;
+mod extension;
+mod known;
+mod policy;
+mod port_count;
+mod service;
+mod settings;
+
+pub(crate) use self::policy::StoredPolicy;
+pub use self::{
+    extension::{Extension, ExtensionKind, Extensions, OlderAgents},
+    known::*,
+    settings::Settings,
+};
+
+const PREFIX: &str = "weft=";
+
+/// Returns whether a label key is reserved for the stored encoding of policies and services.
+/// `KEY=VALUE` syntax cannot produce such a key.
+pub fn is_reserved_label(key: &str) -> bool {
+    key.starts_with(PREFIX)
+}

@@ -1,0 +1,39 @@
+//! The extensions that this release knows.
+
+use super::extension::{Extension, ExtensionKind, Extensions, OlderAgents};
+use crate::{Capability, DockerMode};
+
+pub const EXTENSIONS: &[ExtensionKind] = &[
+    ExtensionKind::of::<DockerMode>(),
+    #[cfg(test)]
+    ExtensionKind::of::<super::service::tests::Narrowing>(),
+];
+
+impl ExtensionKind {
+    /// Returns `None` for an extension of a newer release.
+    pub fn named(name: &str) -> Option<&'static Self> {
+        EXTENSIONS.iter().find(|kind| kind.name() == name)
+    }
+}
+
+impl Extensions {
+    /// Returns the kinds of the extensions that are set and that this release knows.
+    pub fn kinds(&self) -> impl Iterator<Item = &'static ExtensionKind> {
+        self.0.keys().filter_map(|name| ExtensionKind::named(name))
+    }
+}
+
+/// The mode of a network that was added to Docker after its creation.
+impl Extension for DockerMode {
+    const KEY: &str = "weft=docker";
+    const CAPABILITY: Capability = Capability::DockerSetting;
+    /// Release 0.3.0 knows it, and reads no other encoding.
+    const OLDER_AGENTS: OlderAgents = OlderAgents::MayIgnore;
+    /// An unknown mode must not bypass egress policies.
+    const UNREADABLE: Option<Self> = Some(Self::Gateway);
+
+    /// Egress policies apply only with weft's gateway.
+    fn merge(earlier: Option<Self>, later: Option<Self>) -> Option<Self> {
+        earlier.max(later)
+    }
+}

@@ -1,0 +1,104 @@
+//! Rolls every kind of setting that narrows access back to the previous release.
+
+use std::{env, fs, net::SocketAddr, path::Path, time::Duration};
+
+use anyhow::{Context as _, ensure};
+use weft_testbed::{By, Echo, Lab, Stop, eventually, in_network_namespace};
+
+use super::{install, serve_echo};
+
+const TIMEOUT: Duration = Duration::from_secs(45);
+
+/// Add a command here, and a refused connection below, for each new setting that narrows access.
+const SETTINGS: [&str; 10] = [
+    "network update app --docker --label-ports 9000 --docker-api traefik.",
+    "policy deny app",
+    "policy allow app --from client --to web --port 80",
+    "policy deny app --to web --audit",
+    "policy deny app --to-cidr 0.0.0.0/0",
+    "policy allow app --from client --to-domain api.example.com",
+    "service create web --network app --port 80 --publish 8080:80",
+    "publish web 8081:80 --allow-from 198.51.100.0/24",
+    "publish web 8090-8091:80-81 --allow-from 198.51.100.0/24",
+    "publish web 8082:80 --mode host",
+];
+
+/// Changes that make the previous release write the records again.
+const CHANGES: [&str; 4] = [
+    "service update web --label-add tier=front",
+    "service update web --label-rm tier",
+    "network update app --label-ports 9001",
+    "network update app --label-ports 9000",
+];
+
+#[test]
+#[ignore = "needs the previous release: run `make test-upgrade`"]
+fn rollback_widens_no_access() -> anyhow::Result<()> {
+    let previous = env::var_os("WEFT_PREVIOUS").context("WEFT_PREVIOUS is not set")?;
+    let previous = fs::canonicalize(previous).context("cannot find WEFT_PREVIOUS")?;
+    let lab = Lab::builder().hosts(2).build()?;
+    let (first, second, underlay) = (lab.host(1), lab.host(2), lab.underlay_namespace());
+    let current = fs::read_link(first.dir().join("bin/weft"))?;
+    lab.form_cluster()?;
+    lab.create_network("app")?;
+    let [web, client, stranger] =
+        [(first, "web"), (second, "client"), (second, "stranger")].map(|(host, name)| {
+            let container = host.container(name)?;
+            container.attach("app", "")?;
+            anyhow::Ok(container)
+        });
+    let (web, client, stranger) = (web?, client?, stranger?);
+    let _echoes = [Echo::start(&web, 80)?, Echo::start(&web, 81)?];
+    let outside = SocketAddr::new(lab.router(), 80);
+    serve_echo(in_network_namespace(&underlay, || Ok(std::net::TcpListener::bind(outside)?))?);
+    let ip = web.on("app")?.ips().next().context("no address")?;
+    let (client, stranger) = (client.namespace()?, stranger.namespace()?);
+    let connects = |from: &Path, to: SocketAddr| {
+        let limit = Duration::from_millis(500);
+        in_network_namespace(from, || Ok(std::net::TcpStream::connect_timeout(&to, limit)?)).is_ok()
+    };
+    let refused = [
+        (&stranger, (ip, 80).into()),
+        (&client, (ip, 81).into()),
+        (&client, outside),
+        (&underlay, (first.address(), 8081).into()),
+        (&underlay, (second.address(), 8091).into()),
+        (&underlay, (second.address(), 8082).into()),
+    ];
+    eventually(TIMEOUT, "the containers start unrestricted", || {
+        ensure!(refused[..3].iter().all(|(from, to)| connects(from, *to)));
+        Ok(())
+    })?;
+    SETTINGS.iter().try_for_each(|command| first.weft(command)?.ok().map(drop))?;
+    let declared = first.weft("export")?.ok()?;
+    let is_closed = || {
+        let open = refused.iter().find(|(from, to)| connects(from, *to));
+        ensure!(open.is_none(), "{open:?} connects");
+        Ok(())
+    };
+    eventually(TIMEOUT, "the settings apply", is_closed)?;
+
+    for binary in [&previous, &current] {
+        for host in [second, first] {
+            install(host, binary)?;
+            host.stop_agent(Stop::Gracefully)?;
+            host.start_agent()?;
+            lab.wait_all_alive(TIMEOUT)?;
+            CHANGES.iter().try_for_each(|command| host.weft(command)?.ok().map(drop))?;
+            eventually(TIMEOUT, "the allowed connections work", || {
+                By::Tcp.ask(&client, (ip, 80).into())?;
+                By::Tcp.ask(&underlay, (host.address(), 8080).into())
+            })?;
+            is_closed().with_context(|| format!("{} runs {}", host.name(), binary.display()))?;
+        }
+    }
+    for host in lab.hosts() {
+        eventually(TIMEOUT, "the declarations are unchanged", || {
+            let now = host.weft("export")?.ok()?;
+            ensure!(now == declared, "{now}\nis not\n{declared}");
+            Ok(())
+        })?;
+    }
+    lab.finish();
+    Ok(())
+}

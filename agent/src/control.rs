@@ -80,10 +80,7 @@ impl Control {
 
     /// Creates a network on all hosts.
     pub async fn create_network(&self, request: CreateNetwork) -> Result<NetworkId, Refusal> {
-        match self.send(Request::CreateNetwork(request)).await? {
-            Answer::Network(id) => Ok(id),
-            other => unexpected(&other),
-        }
+        self.send_for_network(Request::CreateNetwork(request)).await
     }
 
     /// Changes the settings of a network on all hosts.
@@ -92,10 +89,7 @@ impl Control {
         network: String,
         update: UpdateNetwork,
     ) -> Result<NetworkId, Refusal> {
-        match self.send(Request::UpdateNetwork { network, update }).await? {
-            Answer::Network(id) => Ok(id),
-            other => unexpected(&other),
-        }
+        self.send_for_network(Request::UpdateNetwork { network, update }).await
     }
 
     /// Adds to the lists in a network's settings.
@@ -104,10 +98,7 @@ impl Control {
         network: String,
         more: weft_model::NetworkSettings,
     ) -> Result<NetworkId, Refusal> {
-        match self.send(Request::ExtendNetwork { network, more }).await? {
-            Answer::Network(id) => Ok(id),
-            other => unexpected(&other),
-        }
+        self.send_for_network(Request::ExtendNetwork { network, more }).await
     }
 
     /// Adds an existing network to Docker on all hosts, or with `None` undoes that.
@@ -116,10 +107,7 @@ impl Control {
         network: String,
         mode: Option<weft_model::DockerMode>,
     ) -> Result<NetworkId, Refusal> {
-        match self.send(Request::SetDockerMode { network, mode }).await? {
-            Answer::Network(id) => Ok(id),
-            other => unexpected(&other),
-        }
+        self.send_for_network(Request::SetDockerMode { network, mode }).await
     }
 
     /// Keeps the outcome of the conflicts in a network, and forgets the changes that lost.
@@ -318,6 +306,13 @@ impl Control {
     pub async fn usage(&self) -> Result<SpaceUsage, Refusal> {
         match self.send(Request::Usage).await? {
             Answer::Usage(usage) => Ok(usage),
+            other => unexpected(&other),
+        }
+    }
+
+    async fn send_for_network(&self, request: Request) -> Result<NetworkId, Refusal> {
+        match self.send(request).await? {
+            Answer::Network(id) => Ok(id),
             other => unexpected(&other),
         }
     }

@@ -39,7 +39,7 @@ use super::{
         Sandbox, Status, TokenStatus, UpdateNetwork,
     },
     server::{
-        extract::{Body, Created, Params, Refused},
+        extract::{Body, Created, NetworkParam, Params, Refused},
         routes::routes,
     },
 };
@@ -338,16 +338,10 @@ async fn attach(
     Ok(Created(api.report.attached(id)?))
 }
 
-#[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-struct DetachParams {
-    network: Option<String>,
-}
-
 async fn detach(
     State(api): State<Api>,
     Path(endpoint): Path<String>,
-    Params(DetachParams { network }): Params<DetachParams>,
+    Params(NetworkParam { network }): Params<NetworkParam>,
 ) -> Answer<()> {
     match api.control.detach(endpoint.clone(), network.clone()).await {
         Err(Refusal { kind: RefusalKind::Missing, .. })

@@ -96,7 +96,7 @@ impl Gossip {
     ///
     /// Fails if the member is alive or the gossip task has stopped.
     pub async fn forget(&self, node: NodeId) -> Result<(), ForgetError> {
-        Ok(self.request(|reply| Command::Forget { node, reply }).await??)
+        Ok(self.call(move |replicator, now| replicator.forget(now, node)).await??)
     }
 
     /// Applies a signed statement and distributes it to all members. Returns `false` if the
@@ -106,7 +106,7 @@ impl Gossip {
     ///
     /// Fails if the gossip task has stopped.
     pub async fn decide(&self, statement: Statement) -> Result<bool, Stopped> {
-        self.request(|reply| Command::Decide { statement, reply }).await
+        self.call(|replicator, now| replicator.decide(now, statement)).await
     }
 
     /// Verifies and applies statements without pushing them. On return, [`Self::statements`] has
@@ -125,7 +125,7 @@ impl Gossip {
     ///
     /// Fails if the gossip task has stopped.
     pub async fn add_seed(&self, address: SocketAddr) -> Result<(), Stopped> {
-        self.request(|reply| Command::Seed { address, reply }).await
+        self.call(move |replicator, _| replicator.add_seed(address)).await
     }
 
     /// Sets the peers whose data plane answers path probes, each with the address of its agent.
@@ -135,11 +135,11 @@ impl Gossip {
     /// Fails if the gossip task has stopped.
     #[doc(hidden)]
     pub async fn set_forwarding(&self, peers: BTreeMap<NodeId, SocketAddr>) -> Result<(), Stopped> {
-        self.request(|reply| Command::Forwarding { peers, reply }).await
+        self.call(|replicator, _| replicator.set_forwarding(peers)).await
     }
 
     pub(crate) async fn block(&self, nodes: BTreeSet<NodeId>) -> Result<(), Stopped> {
-        self.request(|reply| Command::Block { nodes, reply }).await
+        self.call(|replicator, now| replicator.block(now, nodes)).await
     }
 
     /// Publishes `mark`, an increasing state marker that the caller has persisted. The marker lets
@@ -149,7 +149,7 @@ impl Gossip {
     ///
     /// Fails if the gossip task has stopped.
     pub async fn set_mark(&self, mark: u64) -> Result<(), Stopped> {
-        self.request(|reply| Command::Mark { mark, reply }).await
+        self.call(move |replicator, now| replicator.set_mark(now, mark)).await
     }
 
     /// Publishes this node's renewed certificate.
@@ -158,7 +158,7 @@ impl Gossip {
     ///
     /// Fails if the gossip task has stopped.
     pub async fn renew_certificate(&self) -> Result<(), Stopped> {
-        self.request(|reply| Command::Renewed { reply }).await
+        self.call(Replicator::renew_certificate).await
     }
 
     /// Returns the certificate chain that each member has published. Parse the chains with
@@ -168,7 +168,7 @@ impl Gossip {
     ///
     /// Fails if the gossip task has stopped.
     pub async fn certificates(&self) -> Result<BTreeMap<NodeId, Vec<u8>>, Stopped> {
-        self.request(|reply| Command::Certificates { reply }).await
+        self.call(|replicator, _| replicator.certificates()).await
     }
 
     /// Subscribes to the set of signed statements. The caller must persist the set and pass it to
@@ -190,6 +190,16 @@ impl Gossip {
     /// Subscribes to the list of members that have exceeded their record quota.
     pub fn over_budget(&self) -> watch::Receiver<Vec<OverBudget>> {
         self.over_budget.clone()
+    }
+
+    async fn call<T: Send + 'static>(
+        &self,
+        call: impl FnOnce(&mut Replicator, std::time::Instant) -> T + Send + 'static,
+    ) -> Result<T, Stopped> {
+        self.request(|reply| {
+            Command::Call(Box::new(|replicator, now| drop(reply.send(call(replicator, now)))))
+        })
+        .await
     }
 
     async fn request<T>(
@@ -241,19 +251,22 @@ pub enum ForgetError {
 }
 
 /// A request from a [`Gossip`] handle to the gossip task.
-#[derive(Debug)]
+type Call = Box<dyn FnOnce(&mut Replicator, std::time::Instant) + Send>;
+
 enum Command {
-    Publish { records: Vec<(Key, Option<Record>)>, reply: oneshot::Sender<Vec<EncodeError>> },
-    Leave { reply: oneshot::Sender<usize> },
-    Forget { node: NodeId, reply: oneshot::Sender<Result<(), Alive>> },
-    Decide { statement: Statement, reply: oneshot::Sender<bool> },
-    Learn { statements: Vec<Statement>, reply: oneshot::Sender<()> },
-    Seed { address: SocketAddr, reply: oneshot::Sender<()> },
-    Block { nodes: BTreeSet<NodeId>, reply: oneshot::Sender<()> },
-    Forwarding { peers: BTreeMap<NodeId, SocketAddr>, reply: oneshot::Sender<()> },
-    Mark { mark: u64, reply: oneshot::Sender<()> },
-    Renewed { reply: oneshot::Sender<()> },
-    Certificates { reply: oneshot::Sender<BTreeMap<NodeId, Vec<u8>>> },
+    /// A call that needs only the replicator and the time.
+    Call(Call),
+    Publish {
+        records: Vec<(Key, Option<Record>)>,
+        reply: oneshot::Sender<Vec<EncodeError>>,
+    },
+    Leave {
+        reply: oneshot::Sender<usize>,
+    },
+    Learn {
+        statements: Vec<Statement>,
+        reply: oneshot::Sender<()>,
+    },
 }
 
 /// The gossip task. Feeds messages and timer ticks to the replicator and performs its effects.
@@ -362,6 +375,7 @@ impl<C: Carrier> Task<C> {
         let (mut changes, mut publishers) = (Vec::new(), Vec::new());
         for command in commands.drain(..) {
             match command {
+                Command::Call(call) => call(&mut self.replicator, now),
                 Command::Publish { records, reply } => {
                     publishers.push((reply, records.iter().map(|(key, _)| *key).collect()));
                     changes.extend(records);
@@ -370,39 +384,10 @@ impl<C: Carrier> Task<C> {
                     self.replicator.leave(now);
                     self.leavers.push(reply);
                 }
-                Command::Forget { node, reply } => {
-                    let _ = reply.send(self.replicator.forget(now, node));
-                }
-                Command::Decide { statement, reply } => {
-                    let _ = reply.send(self.replicator.decide(now, statement));
-                }
                 Command::Learn { statements, reply } => {
                     self.replicator.learn(now, &statements);
                     self.apply_effects();
                     let _ = reply.send(());
-                }
-                Command::Seed { address, reply } => {
-                    self.replicator.add_seed(address);
-                    let _ = reply.send(());
-                }
-                Command::Block { nodes, reply } => {
-                    self.replicator.block(now, nodes);
-                    let _ = reply.send(());
-                }
-                Command::Forwarding { peers, reply } => {
-                    self.replicator.set_forwarding(peers);
-                    let _ = reply.send(());
-                }
-                Command::Mark { mark, reply } => {
-                    self.replicator.set_mark(now, mark);
-                    let _ = reply.send(());
-                }
-                Command::Renewed { reply } => {
-                    self.replicator.renew_certificate(now);
-                    let _ = reply.send(());
-                }
-                Command::Certificates { reply } => {
-                    let _ = reply.send(self.replicator.certificates());
                 }
             }
         }

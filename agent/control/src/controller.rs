@@ -283,94 +283,86 @@ impl Controller {
     }
 
     fn request(&mut self, id: RequestId, request: Request) {
-        match request {
-            Request::CreateNetwork(request) => self.begin_create(id, request),
+        let done = |()| Answer::Done;
+        // The arms that return respond later, or without waiting for the disk.
+        let answer = match request {
+            Request::CreateNetwork(request) => return self.begin_create(id, request),
             Request::RemoveNetwork { network, force } => {
-                let removed = self.remove_network(&network, force);
-                self.answer(id, removed.map(|()| Answer::Done));
+                self.remove_network(&network, force).map(done)
             }
             Request::UpdateNetwork { network, update } => {
-                let updated = self.update_network(&network, update);
-                self.answer(id, updated.map(Answer::Network));
+                self.update_network(&network, update).map(Answer::Network)
             }
             Request::ExtendNetwork { network, more } => {
-                let updated = self.extend_network(&network, more);
-                self.answer(id, updated.map(Answer::Network));
+                self.extend_network(&network, more).map(Answer::Network)
             }
             Request::SetDockerMode { network, mode } => {
-                let updated = self.set_docker_mode(&network, mode);
-                self.answer(id, updated.map(Answer::Network));
+                self.set_docker_mode(&network, mode).map(Answer::Network)
             }
-            Request::DismissConflicts { network } => {
-                let dismissed = self.dismiss_conflicts(&network);
-                self.answer(id, dismissed.map(|()| Answer::Done));
-            }
+            Request::DismissConflicts { network } => self.dismiss_conflicts(&network).map(done),
             Request::EndNetwork(network) => {
                 self.end_network(network);
-                self.answer(id, Ok(Answer::Done));
+                Ok(Answer::Done)
             }
-            Request::Attach(request) => self.enqueue(id, PendingRequest::Attach(Box::new(request))),
+            Request::Attach(request) => {
+                return self.enqueue(id, PendingRequest::Attach(Box::new(request)));
+            }
             Request::Reserve { network, ask } => {
-                self.enqueue(id, PendingRequest::Reserve { network, ask });
+                return self.enqueue(id, PendingRequest::Reserve { network, ask });
             }
             Request::Release(reservation) => {
                 if !self.state().endpoints.by_id.contains_key(&reservation) {
                     self.release(None, reservation);
                 }
-                self.answer(id, Ok(Answer::Done));
+                Ok(Answer::Done)
             }
             Request::Describe(endpoint, description) => {
                 let admitted = self.admit_description(endpoint, &description);
-                let described = admitted.and_then(|()| self.describe(endpoint, description));
-                self.answer(id, described.map(|()| Answer::Done));
+                admitted.and_then(|()| self.describe(endpoint, description)).map(done)
             }
             Request::SetListing(endpoint, listing) => {
-                let stored = self.set_listing(endpoint, listing.map(|it| it.split(endpoint)));
-                self.answer(id, stored.map(|()| Answer::Done));
+                self.set_listing(endpoint, listing.map(|it| it.split(endpoint))).map(done)
             }
             Request::ListContainer(endpoint, listing) => {
-                let stored = self.set_listing(endpoint, Some(listing.split(endpoint)));
-                self.answer(id, stored.map(|()| Answer::Done));
+                self.set_listing(endpoint, Some(listing.split(endpoint))).map(done)
             }
             Request::CorrectFloating(readings) => {
                 self.correct_floating_claims(&readings);
-                self.answer(id, Ok(Answer::Done));
+                Ok(Answer::Done)
             }
             Request::Detach { endpoint, network } => {
                 match self.find_local(&endpoint, network.as_deref()) {
-                    Ok(endpoint) => self.detach(id, endpoint),
-                    Err(refusal) => self.answer(id, Err(refusal)),
+                    Ok(endpoint) => return self.detach(id, endpoint),
+                    Err(refusal) => Err(refusal),
                 }
             }
             Request::Drain { target, draining } => {
-                let drained = self.drain(&target, draining);
-                self.answer(id, drained.map(Answer::Endpoints));
+                self.drain(&target, draining).map(Answer::Endpoints)
             }
             Request::DrainStopping { endpoints, seconds } => {
-                let drained = self.drain_stopping(endpoints, seconds);
-                self.answer(id, Ok(Answer::Endpoints(drained)));
+                Ok(Answer::Endpoints(self.drain_stopping(endpoints, seconds)))
             }
-            Request::Ports(endpoint, requests) => self.change_ports(id, endpoint, requests),
-            Request::Service(order) => self.enqueue(id, PendingRequest::Service(Box::new(order))),
-            Request::Expose { network, addresses } => self.expose(id, network, addresses),
-            Request::Hide { network } => self.hide(id, &network),
+            Request::Ports(endpoint, requests) => return self.change_ports(id, endpoint, requests),
+            Request::Service(order) => {
+                return self.enqueue(id, PendingRequest::Service(Box::new(order)));
+            }
+            Request::Expose { network, addresses } => return self.expose(id, network, addresses),
+            Request::Hide { network } => return self.hide(id, &network),
             Request::AddPolicy { network, policy } => {
-                let added = self.add_policy(&network, policy, None);
-                self.answer(id, added.map(Answer::Policy));
+                self.add_policy(&network, policy, None).map(Answer::Policy)
             }
             Request::AddOwnedPolicy { network, policy, owner } => {
-                let added = self.add_policy(&network, policy, Some(&owner));
-                self.answer(id, added.map(Answer::Policy));
+                self.add_policy(&network, policy, Some(&owner)).map(Answer::Policy)
             }
             Request::RemovePolicy { network, name } => {
-                let removed = self.remove_policy(&network, &name);
-                self.answer(id, removed.map(|()| Answer::Done));
+                self.remove_policy(&network, &name).map(done)
             }
             Request::Usage => {
                 let usage = self.spaces.usage(self.now.unix);
-                self.effects.push(Effect::Answer(id, Ok(Answer::Usage(usage))));
+                return self.effects.push(Effect::Answer(id, Ok(Answer::Usage(usage))));
             }
-        }
+        };
+        self.answer(id, answer);
     }
 
     /// Returns whether a tick needs a full reconcile pass. Walking every endpoint on every tick

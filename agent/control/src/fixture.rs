@@ -13,7 +13,7 @@ use weft_model::{
     NetworkId, NetworkOptions, NetworkRecord, Node, NodeId, NodeState, Pool, Service,
     ServiceRecord, ServiceState, Unit, VipLease, Vni,
 };
-use weft_model::{ClusterView, Liveness, Member};
+use weft_model::{ClusterView, Member};
 
 use crate::{
     cluster::Cluster,
@@ -60,23 +60,7 @@ impl Builder {
             pinned_interface: None,
             settings: None,
         };
-        let member = Member {
-            id: node_id(n),
-            liveness: Liveness::Alive,
-            node: Some(node),
-            networks: BTreeMap::new(),
-            endpoints: BTreeMap::new(),
-            loans: BTreeMap::new(),
-            holds: BTreeMap::new(),
-            wants: BTreeMap::new(),
-            services: BTreeMap::new(),
-            conditions: BTreeMap::new(),
-            listings: BTreeMap::new(),
-            drained: BTreeMap::new(),
-            policies: BTreeMap::new(),
-            unknown_keys: 0,
-            undecodable: 0,
-        };
+        let member = Member { node: Some(node), ..Member::with_records(node_id(n), true, []) };
         self.members.insert(node_id(n), member);
         self
     }

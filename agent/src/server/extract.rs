@@ -58,6 +58,12 @@ fn parse_body<T: DeserializeOwned + JsonSchema>(text: &str) -> Result<T, Problem
     unknown_fields::find::<T>(&value).map_or(Ok(body), |field| Err(unknown("field", field)))
 }
 
+#[derive(serde::Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct NetworkParam {
+    pub(super) network: Option<String>,
+}
+
 /// Query parameters.
 pub(crate) struct Params<T>(pub(crate) T);
 

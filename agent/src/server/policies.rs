@@ -12,19 +12,13 @@ use super::{
         api::types::{CreatePolicy, PolicyStatus},
         server::routes::routes,
     },
-    Answer, Api, Body, Created, Params, Refused,
+    Answer, Api, Body, Created, NetworkParam, Params, Refused,
 };
 
 routes! { Api;
     "/v1/policies": get policies;
     "/v1/networks/{network}/policies": post add_policy;
     "/v1/networks/{network}/policies/{policy}": delete remove_policy;
-}
-
-#[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-struct NetworkParam {
-    network: Option<String>,
 }
 
 #[derive(Deserialize, JsonSchema)]

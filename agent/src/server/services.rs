@@ -11,7 +11,7 @@ use super::{
         api::types::{CreateService, PublishedPort, ServiceDetails, ServiceStatus, UpdateService},
         server::routes::routes,
     },
-    Answer, Api, Body, Created, Params, Refused,
+    Answer, Api, Body, Created, NetworkParam, Params, Refused,
 };
 use weft_control::{
     refusal::Refusal,
@@ -25,12 +25,6 @@ routes! { Api;
     "/v1/services/{service}": get service, patch update_service, delete remove_service;
     "/v1/services/{service}/publications": post publish, delete unpublish;
     "/v1/endpoints/{endpoint}/ports": get ports;
-}
-
-#[derive(Deserialize, JsonSchema)]
-#[serde(deny_unknown_fields)]
-struct NetworkParam {
-    network: Option<String>,
 }
 
 fn named(service: &str, network: Option<String>) -> Result<ServiceName, Refusal> {

@@ -15,8 +15,7 @@ use crate::{DnsName, EndpointId, Family, Label, Labels, MacAddr, Network, Networ
 pub type SandboxId = String;
 
 /// An attachment of a sandbox to a network, as published by its host.
-#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
-#[serde(try_from = "unchecked::Endpoint")]
+#[derive(Clone, Debug, Eq, PartialEq, Serialize)]
 pub struct Endpoint {
     pub id: EndpointId,
     pub network: NetworkId,
@@ -116,7 +115,8 @@ mod unchecked {
     use super::*;
 
     #[derive(Deserialize)]
-    pub(super) struct Endpoint {
+    #[serde(remote = "super::Endpoint")]
+    struct Endpoint {
         id: EndpointId,
         network: NetworkId,
         name: Label,
@@ -137,27 +137,9 @@ mod unchecked {
         floating: BTreeMap<IpAddr, u64>,
     }
 
-    impl TryFrom<Endpoint> for super::Endpoint {
-        type Error = InvalidEndpoint;
-
-        fn try_from(raw: Endpoint) -> Result<Self, InvalidEndpoint> {
-            let Endpoint { id, network, name, aliases, mac, addresses, .. } = raw;
-            let Endpoint { sandbox, seq, service, labels, default_route, floating, .. } = raw;
-            let endpoint = Self {
-                id,
-                network,
-                name,
-                aliases,
-                mac,
-                addresses,
-                sandbox,
-                seq,
-                service,
-                labels,
-                default_route,
-                floating,
-            };
-            endpoint.checked()
+    impl<'de> Deserialize<'de> for super::Endpoint {
+        fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+            Endpoint::deserialize(deserializer)?.checked().map_err(serde::de::Error::custom)
         }
     }
 }

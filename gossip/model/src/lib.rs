@@ -32,6 +32,7 @@ pub mod reserved;
 mod revision;
 mod service;
 mod subnet;
+mod text;
 mod view;
 mod vni;
 mod vtep;

@@ -48,19 +48,7 @@ impl std::str::FromStr for InterfaceName {
     }
 }
 
-impl TryFrom<String> for InterfaceName {
-    type Error = InvalidInterfaceName;
-
-    fn try_from(text: String) -> Result<Self, InvalidInterfaceName> {
-        text.parse()
-    }
-}
-
-impl From<InterfaceName> for String {
-    fn from(name: InterfaceName) -> Self {
-        name.as_str().to_owned()
-    }
-}
+crate::string_conversions!(InterfaceName, InvalidInterfaceName);
 
 impl fmt::Display for InterfaceName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

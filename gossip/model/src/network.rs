@@ -21,9 +21,7 @@ pub use self::{
 use crate::{Family, Label, Labels, Macvlan, NetworkId, NodeId, Subnet, Vni};
 
 /// The definition of a network. Immutable once the network is created.
-#[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
-#[serde(try_from = "unchecked::Network")]
-#[schemars(!try_from)]
+#[derive(Clone, Debug, Eq, JsonSchema, PartialEq, Serialize)]
 pub struct Network {
     pub id: NetworkId,
     pub name: Label,
@@ -149,9 +147,7 @@ impl fmt::Display for Driver {
 
 /// A subnet of a network, with its gateway, allocation range and auxiliary addresses, all of which
 /// must be inside the subnet.
-#[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
-#[serde(try_from = "unchecked::Pool")]
-#[schemars(!try_from)]
+#[derive(Clone, Debug, Eq, JsonSchema, PartialEq, Serialize)]
 pub struct Pool {
     pub subnet: Subnet,
     pub gateway: IpAddr,
@@ -250,7 +246,8 @@ mod unchecked {
     use super::*;
 
     #[derive(Deserialize)]
-    pub(super) struct Network {
+    #[serde(remote = "super::Network")]
+    struct Network {
         id: NetworkId,
         name: Label,
         #[serde(default)]
@@ -271,32 +268,15 @@ mod unchecked {
         created: u64,
     }
 
-    impl TryFrom<Network> for super::Network {
-        type Error = InvalidNetwork;
-
-        fn try_from(raw: Network) -> Result<Self, InvalidNetwork> {
-            let Network { id, name, driver, vni, pools, internal, encrypted, .. } = raw;
-            let Network { labels, options, creator, lenders, created, .. } = raw;
-            let network = Self {
-                id,
-                name,
-                driver,
-                vni,
-                pools,
-                internal,
-                encrypted,
-                labels,
-                options,
-                creator,
-                lenders,
-                created,
-            };
-            network.checked()
+    impl<'de> Deserialize<'de> for super::Network {
+        fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+            Network::deserialize(deserializer)?.checked().map_err(serde::de::Error::custom)
         }
     }
 
     #[derive(Deserialize)]
-    pub(super) struct Pool {
+    #[serde(remote = "super::Pool")]
+    struct Pool {
         subnet: Subnet,
         gateway: IpAddr,
         #[serde(default)]
@@ -305,11 +285,9 @@ mod unchecked {
         aux: BTreeMap<String, IpAddr>,
     }
 
-    impl TryFrom<Pool> for super::Pool {
-        type Error = InvalidPool;
-
-        fn try_from(Pool { subnet, gateway, range, aux }: Pool) -> Result<Self, InvalidPool> {
-            Self { subnet, gateway, range, aux }.checked()
+    impl<'de> Deserialize<'de> for super::Pool {
+        fn deserialize<D: serde::Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+            Pool::deserialize(deserializer)?.checked().map_err(serde::de::Error::custom)
         }
     }
 }

@@ -81,17 +81,9 @@ impl Backup {
             return Err(InvalidKey.into());
         }
         let authority = Authority::new(self.cluster, key, root);
-        let key = PrivateKey::generate();
-        let certificate =
-            authority.issue(&key.public_key(), &name, Validity::starting(now, validity));
-        let membership = Membership {
-            cluster: self.cluster,
-            name,
-            key: key.into(),
-            certificate,
-            authorities: vec![authority.root().clone()],
-            seeds: self.seeds.clone(),
-        };
+        let mut membership =
+            Membership::issued_by(&authority, name, Validity::starting(now, validity));
+        membership.seeds.clone_from(&self.seeds);
         let identity = membership.store(state_dir, Some(&authority))?;
         let statements =
             serde_json::to_vec(&self.statements).expect("statements serialise to JSON");

@@ -82,20 +82,9 @@ impl Identity {
         now: OffsetDateTime,
     ) -> Result<Self, IdentityError> {
         refuse_existing(state_dir)?;
-        let cluster = ClusterId::from(random());
-        let authority = Authority::generate(cluster, now);
-        let key = PrivateKey::generate();
-        let certificate =
-            authority.issue(&key.public_key(), &name, Validity::starting(now, validity));
-        let membership = Membership {
-            cluster,
-            name,
-            key: Arc::new(key),
-            certificate,
-            authorities: vec![authority.root().clone()],
-            seeds: Vec::new(),
-        };
-        membership.store(state_dir, Some(&authority))
+        let authority = Authority::generate(ClusterId::from(random()), now);
+        let validity = Validity::starting(now, validity);
+        Membership::issued_by(&authority, name, validity).store(state_dir, Some(&authority))
     }
 
     /// Loads the identity from `state_dir`.
@@ -343,6 +332,21 @@ pub(crate) struct Membership {
 }
 
 impl Membership {
+    /// Creates a node with a new key and no seeds.
+    fn issued_by(authority: &Authority, name: Label, validity: Validity) -> Self {
+        let key = Arc::new(PrivateKey::generate());
+        let certificate = authority.issue(&key.public_key(), &name, validity);
+        let authorities = vec![authority.root().clone()];
+        Self {
+            cluster: authority.cluster(),
+            name,
+            key,
+            certificate,
+            authorities,
+            seeds: Vec::new(),
+        }
+    }
+
     /// Writes the identity to a temporary directory and atomically renames that directory into
     /// place.
     pub(crate) fn store(

@@ -155,19 +155,7 @@ impl FromStr for TokenId {
     }
 }
 
-impl TryFrom<String> for TokenId {
-    type Error = InvalidTokenId;
-
-    fn try_from(text: String) -> Result<Self, InvalidTokenId> {
-        text.parse()
-    }
-}
-
-impl From<TokenId> for String {
-    fn from(id: TokenId) -> Self {
-        id.to_string()
-    }
-}
+weft_model::string_conversions!(TokenId, InvalidTokenId);
 
 impl fmt::Display for TokenId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -102,11 +102,11 @@ impl TokenStore {
     ) -> Result<(), ConsumeError> {
         let file = self.lock();
         let mut tokens = Tokens::clone(&self.tokens());
-        tokens.usable(id, Some(node), now)?;
+        tokens.usable(id, Some(node), now).map_err(ConsumeError::Refused)?;
         let record = tokens.0.get_mut(&id).expect("`usable` has checked that the token exists");
         if record.admitted.insert(node) {
             record.uses_left -= 1;
-            self.write(&file, tokens)?;
+            self.write(&file, tokens).map_err(ConsumeError::File)?;
         }
         Ok(())
     }
@@ -227,18 +227,6 @@ pub enum TokenStoreError {
 pub(crate) enum ConsumeError {
     Refused(TokenRefusal),
     File(FileError),
-}
-
-impl From<TokenRefusal> for ConsumeError {
-    fn from(refusal: TokenRefusal) -> Self {
-        Self::Refused(refusal)
-    }
-}
-
-impl From<FileError> for ConsumeError {
-    fn from(error: FileError) -> Self {
-        Self::File(error)
-    }
 }
 
 const EXPIRED_RETENTION: Duration = Duration::from_secs(86_400);

@@ -12,7 +12,8 @@ use weft_model::{
 };
 
 use super::{
-    Controller, GRANT_DEADLINE, NETWORK_TIMEOUT, macvlan, pending::WaitReason, port_scan::PortScan,
+    Controller, GRANT_DEADLINE, NETWORK_TIMEOUT, lookup::name_taken, macvlan, pending::WaitReason,
+    port_scan::PortScan,
 };
 use crate::{
     capabilities,
@@ -22,6 +23,32 @@ use crate::{
     request::{Attach, AttachRequest, PortRequest, Sandbox},
     state::{EndpointState, LocalEndpoint},
 };
+
+/// Waits for the definition of a network that another host may just have created.
+pub(super) fn wait_for_network(name: &str) -> WaitReason {
+    let message = format!(
+        "network {name} not found; list networks with `weft network ls`, or create it with `weft \
+         network create {name}`"
+    );
+    let reason = Refusal { field: Some("network"), ..Refusal::missing(message) };
+    WaitReason::Waits { reason, timeout: NETWORK_TIMEOUT }
+}
+
+/// Refuses `field` unless all of `ips` are in `network`. `noun` names one in the message.
+pub(super) fn check_subnets(
+    network: &Network,
+    ips: &[IpAddr],
+    (field, noun): (&'static str, &str),
+) -> Result<(), Refusal> {
+    let Some(ip) = ips.iter().find(|ip| network.pool_of(**ip).is_none()) else { return Ok(()) };
+    let subnets: Vec<_> = network.pools.iter().map(|pool| pool.subnet.to_string()).collect();
+    let (subnets, name) = (subnets.join(", "), &network.name);
+    let message = format!(
+        "{noun} {ip} is outside the subnets ({subnets}) of network {name}; choose an address \
+         inside a subnet"
+    );
+    Err(Refusal::field(field, message))
+}
 
 impl Controller {
     pub(super) fn grant_address(
@@ -55,17 +82,7 @@ impl Controller {
             if request.network.eq_ignore_ascii_case(DEFAULT_BRIDGE) && !self.has_default_bridge() {
                 self.create_default_bridge()?;
             }
-            return Err(WaitReason::Waits {
-                reason: Refusal {
-                    field: Some("network"),
-                    ..Refusal::missing(format!(
-                        "network {0} not found; list networks with `weft network ls`, or create \
-                         it with `weft network create {0}`",
-                        request.network
-                    ))
-                },
-                timeout: NETWORK_TIMEOUT,
-            });
+            return Err(wait_for_network(&request.network));
         };
         self.check_network(&network)?;
         self.check_conflicts(&network, request, sandbox)?;
@@ -179,18 +196,7 @@ impl Controller {
         let names = (&request.name, service.as_ref());
         let needed = capabilities::of_endpoint(network, names, &request.aliases, &request.labels);
         capabilities::require(&self.cache.cluster, needed)?;
-        for ip in &request.addresses {
-            if network.pool_of(*ip).is_none() {
-                let subnets: Vec<_> = network.pools.iter().map(|p| p.subnet.to_string()).collect();
-                let message = format!(
-                    "address {ip} is outside the subnets ({}) of network {}; choose an \
-                     address inside a subnet",
-                    subnets.join(", "),
-                    network.name
-                );
-                return Err(Refusal::field("addresses", message).into());
-            }
-        }
+        check_subnets(network, &request.addresses, ("addresses", "address"))?;
         for local in self.state().endpoints.by_id.values() {
             match self.check_against(local, network, request, sandbox) {
                 Ok(()) => {}
@@ -231,14 +237,7 @@ impl Controller {
         // A detaching endpoint is no longer published, so its name can be reused.
         let is_named = local.state != EndpointState::Detaching && other.name == request.name;
         if other.network == network.id && is_named {
-            return Err(Refusal::conflict(
-                "name",
-                format!(
-                    "endpoint {0} already exists in network {name} on this host; choose another \
-                     name, or run `weft detach {0} --network {name}` first",
-                    other.name
-                ),
-            ));
+            return Err(name_taken(&other.name, &name));
         }
         macvlan::check_against(network, other)?;
         let others = self.state().networks.by_id.get(&other.network);

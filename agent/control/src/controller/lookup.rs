@@ -89,15 +89,7 @@ impl Controller {
             .of(network)
             .any(|other| other.endpoint.id != id && other.endpoint.name == description.name);
         if is_taken {
-            return Err(Refusal::conflict(
-                "name",
-                format!(
-                    "endpoint {0} already exists in network {1} on this host; choose another \
-                     name, or run `weft detach {0} --network {1}` first",
-                    description.name,
-                    self.network_name(network)
-                ),
-            ));
+            return Err(name_taken(&description.name, &self.network_name(network)));
         }
         let endpoint = &mut self.local_mut(id).endpoint;
         let Description { name, aliases, service, labels } = description;
@@ -123,4 +115,12 @@ impl Controller {
 pub(super) fn unknown(id: EndpointId) -> Refusal {
     let id = id.short();
     Refusal::missing(format!("endpoint {id} not found on this host; list endpoints with `weft ps`"))
+}
+
+pub(super) fn name_taken(name: &weft_model::Label, network: &str) -> Refusal {
+    let message = format!(
+        "endpoint {name} already exists in network {network} on this host; choose another name, or \
+         run `weft detach {name} --network {network}` first"
+    );
+    Refusal::conflict("name", message)
 }

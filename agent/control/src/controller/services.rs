@@ -12,7 +12,8 @@ use weft_model::{
 };
 
 use super::{
-    Controller, NETWORK_TIMEOUT,
+    Controller,
+    attach::{check_subnets, wait_for_network},
     pending::WaitReason,
     port_scan::{PortScan, PortUse},
 };
@@ -105,16 +106,7 @@ impl Controller {
             let found = find_service(&self.cache.cluster, &name.service, is_known)?;
             return Ok(Arc::clone(found));
         };
-        self.cache.cluster.find_network(text).cloned().ok_or_else(|| WaitReason::Waits {
-            reason: Refusal {
-                field: Some("network"),
-                ..Refusal::missing(format!(
-                    "network {text} not found; list networks with `weft network ls`, or create \
-                     it with `weft network create {text}`"
-                ))
-            },
-            timeout: NETWORK_TIMEOUT,
-        })
+        self.cache.cluster.find_network(text).cloned().ok_or_else(|| wait_for_network(text))
     }
 
     /// Returns the latest revision of a service, including a local write that is not published yet.
@@ -167,19 +159,7 @@ impl Controller {
                 fixed
             }
         };
-        if let Some(ip) = fixed.iter().find(|ip| network.pool_of(**ip).is_none()) {
-            let subnets: Vec<_> = network.pools.iter().map(|p| p.subnet.to_string()).collect();
-            return Err(Refusal::field(
-                "vip",
-                format!(
-                    "VIP {ip} is outside the subnets ({}) of network {}; choose an address \
-                     inside a subnet",
-                    subnets.join(", "),
-                    network.name
-                ),
-            )
-            .into());
-        }
+        check_subnets(network, fixed, ("vip", "VIP"))?;
         let mut grants = Vec::new();
         for pool in &network.pools {
             let family = pool.subnet.family();

@@ -48,19 +48,7 @@ impl FromStr for Domain {
     }
 }
 
-impl TryFrom<String> for Domain {
-    type Error = InvalidDomain;
-
-    fn try_from(text: String) -> Result<Self, InvalidDomain> {
-        text.parse()
-    }
-}
-
-impl From<Domain> for String {
-    fn from(domain: Domain) -> Self {
-        domain.0
-    }
-}
+crate::string_conversions!(Domain, InvalidDomain);
 
 impl fmt::Display for Domain {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

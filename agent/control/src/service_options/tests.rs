@@ -43,6 +43,15 @@ fn names_agree_and_extensions_are_registered() {
     }
 }
 
+/// An older agent would ignore the label, and still open the ports in `weft.publish`.
+#[test]
+fn narrowing_option_has_no_container_label() {
+    for option in OPTIONS.iter().filter(|option| option.label.is_some()) {
+        let older_agents = option.extension.map(|kind| kind.older_agents);
+        assert_ne!(older_agents, Some(OlderAgents::MustClose), "{}", option.name);
+    }
+}
+
 #[test]
 fn request_stays_strict_with_a_newer_option() {
     let read = |more: &str| {

@@ -39,7 +39,7 @@ pub enum OlderAgents {
 pub struct ExtensionKind {
     key: &'static str,
     pub capability: Capability,
-    pub(super) older_agents: OlderAgents,
+    pub older_agents: OlderAgents,
     /// [`Extension::merge`] on the text of two labels.
     pub merge: fn(Option<&str>, Option<&str>) -> Option<String>,
     pub schema: fn(&mut SchemaGenerator) -> Schema,

@@ -4,8 +4,6 @@ use std::{collections::BTreeSet, fmt};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::Node;
-
 /// Declares each capability with its wire name and a description for error messages.
 macro_rules! capabilities {
     ($($(#[$doc:meta])* $variant:ident = $name:literal, $description:literal;)*) => {
@@ -90,7 +88,7 @@ capabilities! {
 }
 
 /// The capabilities of the second 0.1.0 build, which advertises none. Never extend this list.
-const IMPLIED: [Capability; 6] = [
+pub(crate) const IMPLIED: [Capability; 6] = [
     Capability::Policies,
     Capability::Membership,
     Capability::ServiceOptions,
@@ -107,7 +105,7 @@ impl fmt::Display for Capability {
 
 /// The capabilities that a node advertises. Decoding skips names added by newer releases.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
-pub struct Capabilities(BTreeSet<Capability>);
+pub struct Capabilities(pub(crate) BTreeSet<Capability>);
 
 impl Capabilities {
     /// Returns every capability of this build.
@@ -139,23 +137,10 @@ impl<'de> Deserialize<'de> for Capabilities {
     }
 }
 
-impl Node {
-    /// Returns whether the node's agent implements `capability`.
-    ///
-    /// The two builds of 0.1.0 report the same version and advertise nothing. Only the second
-    /// publishes `interface_mtu`, so that field distinguishes them.
-    pub fn supports(&self, capability: Capability) -> bool {
-        if self.capabilities.is_empty() {
-            self.interface_mtu.is_some() && IMPLIED.contains(&capability)
-        } else {
-            self.capabilities.0.contains(&capability)
-        }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Node;
 
     #[test]
     fn first_build_supports_nothing() {

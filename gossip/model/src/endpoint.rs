@@ -8,7 +8,9 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use crate::{DnsName, EndpointId, Family, Label, Labels, MacAddr, Network, NetworkId, Unit};
+use crate::{
+    AddressGrant, DnsName, EndpointId, Family, Label, Labels, MacAddr, Network, NetworkId,
+};
 
 /// Identifies a sandbox (a container's network namespace) on its host. Endpoints on one node with
 /// the same id share a namespace. Opaque to other nodes.
@@ -93,15 +95,6 @@ pub fn floating_addresses(labels: &Labels) -> impl Iterator<Item = IpAddr> {
 const FORWARD_LABEL: &str = "weft.forward";
 /// The label that lists a container's floating addresses, separated by commas.
 const FLOATING_LABEL: &str = "weft.floating";
-
-/// An address and the delegation under which its host may use it. Peers accept the address only if
-/// the block owner's allocation table matches.
-#[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
-pub struct AddressGrant {
-    pub ip: IpAddr,
-    pub unit: Unit,
-    pub seq: u64,
-}
 
 #[derive(Debug, thiserror::Error)]
 #[error("invalid endpoint {name}: {why}")]

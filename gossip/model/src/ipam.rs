@@ -174,3 +174,12 @@ mod pairs {
         Vec::<(K, V)>::deserialize(deserializer).map(|pairs| pairs.into_iter().collect())
     }
 }
+
+/// An address and the delegation under which its host may use it. Peers accept the address only if
+/// the block owner's allocation table matches.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
+pub struct AddressGrant {
+    pub ip: IpAddr,
+    pub unit: Unit,
+    pub seq: u64,
+}

@@ -25,6 +25,7 @@ mod node;
 pub mod parse;
 mod policy;
 mod project;
+mod protocol;
 mod record;
 mod recovery;
 #[doc(hidden)]
@@ -41,7 +42,7 @@ pub use capability::{Capabilities, Capability};
 pub use cidr::{AllowFrom, Cidr, InvalidCidr, TooManyRanges};
 #[doc(hidden)]
 pub use differences::{changed_keys, differences};
-pub use endpoint::{AddressGrant, Endpoint, InvalidEndpoint, SandboxId, floating_addresses};
+pub use endpoint::{Endpoint, InvalidEndpoint, SandboxId, floating_addresses};
 pub use error_chain::Chain;
 pub use id::{ClusterId, EndpointId, InvalidId, NetworkId, NodeId};
 #[doc(hidden)]
@@ -49,7 +50,9 @@ pub use identity::SharedIdentity;
 pub use identity::{
     DeclaredServices, Identity, Match, OMITTED_LABEL, PENDING_LABEL, Pending, fit_labels,
 };
-pub use ipam::{BlockIndex, Family, Hold, HoldRecord, Loan, LoanRecord, Unit, WantRecord};
+pub use ipam::{
+    AddressGrant, BlockIndex, Family, Hold, HoldRecord, Loan, LoanRecord, Unit, WantRecord,
+};
 pub use key::{Bucket, Key, Table, UnknownKey};
 pub use listing::ListingPart;
 pub use mac::{InvalidMac, MacAddr};
@@ -67,6 +70,7 @@ pub use policy::{Domain, InvalidDomain, is_admissible};
 pub use policy::{InvalidSelector, Policy, PolicyAction, PolicyPort, PolicyRecord, Selector};
 #[doc(hidden)]
 pub use project::project_labels;
+pub use protocol::{Protocol, UnknownProtocol};
 pub use record::{ReadRecord, Record};
 pub use recovery::{is_recovering, recover};
 pub use reserved::is_reserved_label;
@@ -76,9 +80,8 @@ pub use revision::{Revised, Revision};
 #[doc(hidden)]
 pub use service::PortSpan;
 pub use service::{
-    Check, Condition, HttpProbe, Prefer, Probe, Protocol, Publication, PublishMode, RESET_AFTER,
-    Service, ServicePort, ServiceRecord, ServiceState, Source, Spread, UnknownProtocol, Verdict,
-    VipLease,
+    Check, Condition, HttpProbe, Prefer, Probe, Publication, PublishMode, RESET_AFTER, Service,
+    ServicePort, ServiceRecord, ServiceState, Source, Spread, Verdict, VipLease,
 };
 pub use subnet::{InvalidSubnet, Subnet};
 #[doc(hidden)]

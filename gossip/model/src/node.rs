@@ -7,7 +7,9 @@ use ipnet::IpNet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Capabilities, DnsName, InterfaceName, Label, VtepAddr};
+use crate::{
+    Capabilities, Capability, DnsName, InterfaceName, Label, VtepAddr, capability::IMPLIED,
+};
 
 /// The record that a node publishes about itself.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -67,6 +69,18 @@ pub struct Node {
 }
 
 impl Node {
+    /// Returns whether the node's agent implements `capability`.
+    ///
+    /// The two builds of 0.1.0 report the same version and advertise nothing. Only the second
+    /// publishes `interface_mtu`, so that field distinguishes them.
+    pub fn supports(&self, capability: Capability) -> bool {
+        if self.capabilities.is_empty() {
+            self.interface_mtu.is_some() && IMPLIED.contains(&capability)
+        } else {
+            self.capabilities.0.contains(&capability)
+        }
+    }
+
     /// The maximum number of public addresses that peers try.
     pub const MAX_PUBLIC_ADDRESSES: usize = 2;
 

@@ -3,13 +3,15 @@
 
 mod publication;
 
-use std::{collections::BTreeMap, fmt, num::NonZeroU16, str::FromStr, time::Duration};
+use std::{collections::BTreeMap, num::NonZeroU16, time::Duration};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 pub use self::publication::{PortSpan, Publication};
-use crate::{AddressGrant, EndpointId, Label, Labels, NetworkId, NodeId, Revised, Revision};
+use crate::{
+    AddressGrant, EndpointId, Label, Labels, NetworkId, NodeId, Protocol, Revised, Revision,
+};
 
 /// The definition of a service: a name and load-balancing settings for a group of endpoints in one
 /// network.
@@ -61,28 +63,6 @@ pub struct ServicePort {
     pub protocol: Protocol,
     pub port: NonZeroU16,
     pub target: NonZeroU16,
-}
-
-/// A transport protocol supported by services, published ports and policies.
-#[derive(
-    Clone,
-    Copy,
-    Debug,
-    Default,
-    Deserialize,
-    Eq,
-    Hash,
-    JsonSchema,
-    Ord,
-    PartialEq,
-    PartialOrd,
-    Serialize,
-)]
-#[serde(rename_all = "lowercase")]
-pub enum Protocol {
-    #[default]
-    Tcp,
-    Udp,
 }
 
 /// The load-balancing algorithm of a service.
@@ -336,38 +316,6 @@ impl Service {
         }
     }
 }
-
-impl Protocol {
-    /// Returns the name of the protocol in records, commands and nftables rules.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Tcp => "tcp",
-            Self::Udp => "udp",
-        }
-    }
-}
-
-impl fmt::Display for Protocol {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.as_str())
-    }
-}
-
-impl FromStr for Protocol {
-    type Err = UnknownProtocol;
-
-    fn from_str(text: &str) -> Result<Self, UnknownProtocol> {
-        match text {
-            "tcp" => Ok(Self::Tcp),
-            "udp" => Ok(Self::Udp),
-            other => Err(UnknownProtocol(other.to_owned())),
-        }
-    }
-}
-
-#[derive(Debug, thiserror::Error)]
-#[error("unsupported protocol {0:?}: expected tcp or udp")]
-pub struct UnknownProtocol(String);
 
 #[cfg(test)]
 mod tests {

@@ -22,8 +22,7 @@ use weft_testbed::dns_response;
 use super::{
     Netns,
     declarations::DOMAIN,
-    sockets::{TCP_TIMEOUT, readable},
-    world::OUTSIDE,
+    sockets::{OUTSIDE, TCP_TIMEOUT, readable},
 };
 
 /// Serves a namespace, and keeps it alive until the value is dropped.

@@ -2,7 +2,7 @@
 
 use std::{
     io::{self, ErrorKind, Read as _},
-    net::{IpAddr, SocketAddr},
+    net::{IpAddr, Ipv4Addr, SocketAddr},
     os::fd::AsFd as _,
     time::{Duration, Instant},
 };
@@ -116,3 +116,7 @@ pub(super) fn readable<'a>(
 
 /// The time for which a TCP connection survives an outage.
 pub(super) const TCP_TIMEOUT: Duration = Duration::from_secs(900);
+
+/// The addresses of two clients outside the cluster. The first also has a server, for egress and DNS.
+pub(super) const OUTSIDE: [IpAddr; 2] =
+    [IpAddr::V4(Ipv4Addr::new(10, 99, 0, 1)), IpAddr::V4(Ipv4Addr::new(10, 99, 0, 2))];

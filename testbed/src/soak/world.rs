@@ -8,7 +8,6 @@ mod silent_faults;
 
 use std::{
     collections::BTreeMap,
-    net::{IpAddr, Ipv4Addr},
     path::Path,
     sync::{
         Mutex, MutexGuard,
@@ -28,13 +27,11 @@ use super::{
     node::{Node, Power},
     outcome::{Failure, Outcome, need, optional, repeat},
     server::Server,
+    sockets::OUTSIDE,
     step::{Setup, Step},
     traffic::Traffic,
 };
 
-/// The addresses of two clients outside the cluster. The first also has a server, for egress and DNS.
-pub(super) const OUTSIDE: [IpAddr; 2] =
-    [IpAddr::V4(Ipv4Addr::new(10, 99, 0, 1)), IpAddr::V4(Ipv4Addr::new(10, 99, 0, 2))];
 pub(super) const OUTSIDE_SERVER: &str = "outside";
 
 /// Steps take `&self`, because several can run at once. No lock is held during a request.
@@ -247,3 +244,9 @@ impl World {
 
 const BOOTED: [Power; 3] = [Power::Up, Power::AgentStopped, Power::AgentFrozen];
 const STARTABLE: [Power; 3] = [Power::AgentStopped, Power::AgentFrozen, Power::Off];
+
+/// Returns the labels that a container has under every runtime.
+fn labels(container: &Container) -> BTreeMap<&'static str, String> {
+    let own = [("role", container.spec.role.clone()), ("uid", container.uid.clone())];
+    own.into_iter().chain(container.spec.labels.pairs()).collect()
+}

@@ -12,7 +12,8 @@ use crate::soak::{
     declarations::{CONTAINERS, DOMAIN, Prefer, SERVICES},
     model::{Container, Key, Model},
     outcome::Violation,
-    world::{OUTSIDE, World},
+    sockets::OUTSIDE,
+    world::World,
 };
 
 pub(super) fn compare(world: &World, model: &Model, active: &Active) -> Differences {

@@ -13,9 +13,9 @@ use crate::soak::{
     },
     model::{Container, Key, Listener, Model, NetworkId, Packet, Uid},
     node::Node,
-    sockets::Dial,
+    sockets::{Dial, OUTSIDE},
     traffic::{Path, Route},
-    world::{OUTSIDE, OUTSIDE_SERVER, World},
+    world::{OUTSIDE_SERVER, World},
 };
 
 /// The servers that connections reach. `None` stands for a connection that fails.

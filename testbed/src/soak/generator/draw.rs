@@ -8,7 +8,6 @@ use rand::{
     seq::{IndexedRandom as _, SliceRandom as _},
 };
 
-use crate::randomised::Replayable as _;
 use crate::soak::{
     declarations::{
         APPLIED, Action, CONTAINER_PORTS, CONTAINERS, DOMAINS, Mode, PORT_RANGE, Policy,
@@ -17,8 +16,8 @@ use crate::soak::{
     },
     model::Model,
     step::{Manifest, NewContainer, NewNetwork, Part, Runtime, Setup, Step},
-    world::OUTSIDE,
 };
+use crate::{randomised::Replayable as _, soak::sockets::OUTSIDE};
 
 /// Kinds of step, with their relative frequencies.
 pub(super) type Weights = &'static [(&'static str, u32)];

@@ -1,11 +1,11 @@
 //! Operations on containers.
 
-use std::{collections::BTreeMap, net::IpAddr, time::Duration};
+use std::{net::IpAddr, time::Duration};
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-use super::{World, docker};
+use super::{World, docker, labels};
 use crate::soak::{
     listing, locked,
     model::{Container, Doubt, Key},
@@ -264,10 +264,4 @@ impl World {
     fn pid(&self, container: &Container) -> Option<u32> {
         locked(&self.sandboxes).get(&container.uid)?.pid
     }
-}
-
-/// Returns the labels that a container has under every runtime.
-pub(super) fn labels(container: &Container) -> BTreeMap<&'static str, String> {
-    let own = [("role", container.spec.role.clone()), ("uid", container.uid.clone())];
-    own.into_iter().chain(container.spec.labels.pairs()).collect()
 }

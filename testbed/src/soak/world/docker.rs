@@ -4,7 +4,7 @@ use anyhow::Context as _;
 use serde_json::{Value, json};
 use weft_testbed::IMAGE;
 
-use super::containers::labels;
+use super::labels;
 use crate::soak::{
     model::Container,
     node::Node,

@@ -10,12 +10,13 @@ use std::{
 
 use weft_testbed::{Stop, pace};
 
-use super::{OUTSIDE, STARTABLE, World};
+use super::{STARTABLE, World};
 use crate::soak::{
     locked,
     model::{Container, Fact, Key},
     node::{Node, Power, text},
     outcome::{Failure, Outcome, need, optional, wait_until},
+    sockets::OUTSIDE,
     step::{Part, Step},
     traffic::Outage,
 };

@@ -7,9 +7,9 @@
 
 mod dry_run;
 pub(crate) mod floating;
+mod task;
 mod kernel;
 mod state_file;
-mod task;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -10,8 +10,8 @@
 //! 6. `workloads`: the Docker plugin, health checks and draining.
 //! 7. `http`: the API and the metrics listener.
 
-mod cluster;
 mod controller;
+mod cluster;
 mod data_plane;
 mod forwarding;
 mod http;

@@ -7,10 +7,10 @@
 
 pub(crate) mod egress;
 pub mod history;
-mod hold;
 pub(crate) mod lookups;
-mod netns_paths;
 pub mod sandboxes;
+mod hold;
+mod netns_paths;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -4,14 +4,14 @@
 //! a `catalogue` of each enabled network from the records of all hosts, and `server` serves it on
 //! the network's socket.
 
-mod catalogue;
 mod disagreements;
+mod listings;
+mod server;
+mod routes;
 mod events;
 mod filters;
 mod json;
-mod listings;
-mod routes;
-mod server;
+mod catalogue;
 mod socket;
 mod traefik;
 

@@ -5,25 +5,25 @@
 //! against the kernel, the disk, DNS and gossip. [`observe`] reports the resulting state as status,
 //! metrics and diagnostics. [`daemon`] starts these parts and connects them.
 
-pub mod api;
-pub mod cli;
 mod compat;
-pub mod config;
-pub mod control;
+pub mod cli;
 pub mod daemon;
-pub mod dns;
+pub mod server;
+pub mod observe;
 mod docker_api;
 mod drain;
-pub mod encryption;
 pub mod engines;
 pub mod health;
-pub mod host;
-mod labels;
+pub mod encryption;
 pub mod membership;
-mod metrics_writer;
-pub mod observe;
-pub mod server;
+pub mod control;
+mod labels;
+pub mod dns;
+pub mod host;
+pub mod api;
+pub mod config;
 mod snapshots;
+mod metrics_writer;
 mod text_file;
 mod version;
 

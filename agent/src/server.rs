@@ -6,16 +6,16 @@
 mod diagnosis;
 pub(crate) mod discovery;
 mod dry_run;
-mod extract;
 mod flows;
 mod members;
 pub(crate) mod node_metrics;
+mod policies;
 #[cfg(test)]
 pub(crate) mod openapi;
-mod policies;
 pub(crate) mod readiness;
-mod routes;
 mod services;
+mod routes;
+mod extract;
 
 use std::{collections::BTreeSet, sync::Arc};
 

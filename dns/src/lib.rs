@@ -6,28 +6,28 @@
 //! without I/O. Queries for external names go to the host's [`Resolvers`]. [`Counters`] records the
 //! outcomes for the agent's metrics.
 
-mod addresses;
-mod batch;
-mod config;
-mod counters;
-mod exchange;
-mod failures;
-mod fallback;
-mod gate;
-mod inflight;
-mod limiter;
 mod lookup;
-mod message;
-mod race;
 pub mod resolv_conf;
-mod resolvers;
-mod responder;
-mod search_guard;
 mod server;
 mod tcp;
 mod udp;
+mod batch;
+mod responder;
+mod addresses;
+mod config;
+mod counters;
+mod failures;
+mod gate;
+mod search_guard;
 mod unresolved;
 mod upstream;
+mod exchange;
+mod fallback;
+mod inflight;
+mod limiter;
+mod race;
+mod message;
+mod resolvers;
 
 pub use config::{Config, TcpLimits};
 pub use counters::{Counters, QueryCounts, Snapshot, UpstreamCounts};

@@ -4,13 +4,13 @@
 //! agent publishes its local records through [`Gossip`] and watches the resulting [`ClusterView`],
 //! from which it derives the desired kernel state.
 
-mod carrier;
-mod gossip;
-mod host_probe;
-pub mod identity;
-pub mod quic;
-mod roster;
 mod signer;
+pub mod quic;
+pub mod identity;
+mod roster;
+mod gossip;
+mod carrier;
+mod host_probe;
 
 pub use carrier::{Carrier, MAX_MESSAGE_BYTES, Received};
 pub use gossip::{ForgetError, Gossip, PublishError, Refused, Stopped};

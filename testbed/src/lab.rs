@@ -4,19 +4,19 @@
 //! [`inspect`](crate::inspect).
 
 pub(crate) mod agent;
-pub(crate) mod cgroups;
 pub(crate) mod clock;
-pub(crate) mod command;
-pub(crate) mod container;
-pub(crate) mod daemon;
-pub(crate) mod holder;
-pub(crate) mod host;
 pub(crate) mod lan;
 pub(crate) mod machine;
+pub(crate) mod cgroups;
+pub(crate) mod daemon;
 pub(crate) mod nat;
 pub(crate) mod pair;
 pub(crate) mod place;
+pub(crate) mod container;
+pub(crate) mod host;
 pub(crate) mod underlay;
+pub(crate) mod command;
+pub(crate) mod holder;
 
 use std::{
     collections::BTreeMap,

@@ -29,13 +29,13 @@
 //! Building a lab requires root, and fails with an error otherwise.
 
 pub mod baseline;
-mod engine;
-mod inspect;
-mod lab;
-mod markdown;
 pub mod report;
 mod site;
+mod engine;
+mod markdown;
 mod traffic;
+mod inspect;
+mod lab;
 mod wait;
 
 pub use engine::{Containerd, Docker, Engine, IMAGE, Podman, current_program, make_image};

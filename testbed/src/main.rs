@@ -2,10 +2,10 @@
 //! removes leftover labs.
 
 mod applications;
-mod benches;
 mod demo;
-mod randomised;
+mod benches;
 mod soak;
+mod randomised;
 
 use std::process::ExitCode;
 

@@ -3,9 +3,9 @@
 //! A fourth machine outside the cluster stands for the Internet. It runs the clients, the ACME test
 //! server pebble, and pebble's DNS server.
 
-mod acme;
-mod images;
 pub(crate) mod tutorial;
+mod images;
+mod acme;
 
 use std::{
     fs,

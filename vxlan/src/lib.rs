@@ -24,18 +24,18 @@
 //! | `status` | The channel on which all tasks publish their status |
 //! | `sys` | Wrappers for netlink, nftables, namespaces and sysctls |
 
-mod admissions;
 mod compat;
-mod fast_path;
-mod host;
 mod preflight;
 mod reconciler;
-mod rules;
+mod admissions;
+mod fast_path;
 mod sandbox;
+mod host;
+mod rules;
 mod services;
 mod status;
-mod sys;
 mod tables;
+mod sys;
 
 #[doc(hidden)]
 pub use admissions::AdmitError;

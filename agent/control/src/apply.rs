@@ -1,10 +1,10 @@
 //! The decisions of `weft apply`: the changes that a file needs, their order, and the response to a
 //! refusal. The CLI and the simulator execute them.
 
-mod keys;
-mod plan;
 mod run;
+mod plan;
 mod step;
+mod keys;
 
 use std::collections::BTreeMap;
 

@@ -4,13 +4,13 @@
 //! to compute the desired kernel state and the DNS directory. The derivation is deterministic, so
 //! all nodes with the same records resolve conflicts in the same way without negotiating.
 
-mod backend_state;
 mod docker;
 mod identity;
 mod listings;
 mod lost_changes;
 mod policies;
 mod services;
+mod backend_state;
 mod vips;
 
 use std::{

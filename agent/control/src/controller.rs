@@ -8,34 +8,34 @@
 //! responses are all derived from [`Durable`](crate::Durable) state. DNS returns an endpoint's
 //! address only after the data plane reports a path to the endpoint.
 
-mod absences;
 mod address_space;
 mod admission;
-mod attach;
-mod cluster_cache;
 mod conflicts;
 mod default_route;
 mod drain;
 mod dry_run;
+mod cluster_cache;
 mod endpoint_lifecycle;
 mod exposure;
 mod floating;
 mod future_revisions;
 mod host_ports;
-mod keepers;
 mod listings;
-mod lookup;
-mod macvlan;
 mod networks;
 mod orphans;
 mod outputs;
-mod pending;
 mod policies;
-mod port_changes;
-mod port_scan;
 mod replication;
+mod absences;
+mod keepers;
 mod requests;
+mod port_changes;
 mod services;
+mod attach;
+mod lookup;
+mod macvlan;
+mod pending;
+mod port_scan;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

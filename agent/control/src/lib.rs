@@ -14,40 +14,40 @@
 //! 4. The controller returns [`Effect`]s. The agent executes them and reports the results and the
 //!    data plane status as new events.
 
-#[doc(hidden)]
-pub mod apply;
-pub mod capabilities;
-pub mod cluster;
 mod compat;
-mod controller;
-pub mod definition;
-mod event;
 #[cfg(any(test, feature = "fixture"))]
 pub mod fixture;
-mod floating_claim;
-mod host_port;
-pub mod limits;
-mod listing;
-pub mod lookup;
-mod merge;
-pub mod peer_cache;
-mod policy_definition;
-pub mod port_index;
-pub mod projection;
+mod controller;
+#[doc(hidden)]
+pub mod apply;
+pub mod validate;
+mod event;
+mod store;
 mod publisher;
-mod reference;
-pub mod refusal;
-pub mod request;
-mod service_definition;
+pub mod projection;
+pub mod state;
+pub mod definition;
+pub mod lookup;
+pub mod capabilities;
+pub mod cluster;
+pub mod peer_cache;
 pub mod service_labels;
+mod service_definition;
+mod policy_definition;
+pub mod settings_definition;
+pub mod request;
 #[doc(hidden)]
 pub mod service_options;
-pub mod settings_definition;
-pub mod state;
-mod store;
-pub mod syntax;
-pub mod validate;
+mod merge;
+pub mod port_index;
+mod host_port;
+mod listing;
+mod floating_claim;
 mod weight;
+mod reference;
+pub mod syntax;
+pub mod limits;
+pub mod refusal;
 
 pub use controller::{Config, Controller, GRANT_DEADLINE, HOST_SANDBOX, Start};
 #[doc(hidden)]

@@ -9,9 +9,9 @@
 //! revisions its author had seen, so the higher revision wins. Only its extensions are
 //! [restored](restoration) from other copies.
 
-mod fields;
 mod restoration;
 mod restriction;
+mod fields;
 
 use std::{
     borrow::Cow,

@@ -3,9 +3,9 @@
 //! This is the agent's bottom layer. The [`server`](crate::server) serves these types over a Unix
 //! socket.
 
-pub(crate) mod client;
 pub(crate) mod findings;
 pub(crate) mod peer_reads;
+pub(crate) mod client;
 pub(crate) mod progress;
 pub mod types;
 

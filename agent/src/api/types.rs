@@ -5,12 +5,12 @@ mod drain;
 mod dry_run;
 mod events;
 mod findings;
-mod flows;
 mod members;
 mod policies;
 mod services;
 mod steps;
 mod suggestion;
+mod flows;
 mod why;
 
 use std::{

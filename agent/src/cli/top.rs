@@ -1,7 +1,7 @@
 //! `weft top`: a live view of nodes and container traffic.
 
-mod rates;
 mod screen;
+mod rates;
 
 use std::{
     collections::BTreeMap,

@@ -3,8 +3,8 @@
 //! The DNS server consults [`EgressGate`] before it forwards a query, and again before it sends the
 //! answer. The gate refuses names, records answers and has the data plane admit their addresses.
 
-mod client;
 mod readmit;
+mod client;
 
 use std::{
     borrow::Cow,

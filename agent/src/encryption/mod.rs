@@ -4,12 +4,12 @@
 //! starts the tunnel, supplies it with peers from the core's snapshots and keys from the QUIC
 //! sessions, and turns its state into status, findings and metrics.
 
-mod faults;
-mod keyring;
 mod metrics;
 mod relay_path;
 mod report;
 mod sessions;
+mod faults;
+mod keyring;
 mod split;
 
 pub(crate) use metrics::Reading;

@@ -5,21 +5,21 @@
 //! endpoints. The Docker driver runs inside the agent and calls the control task directly. The CNI
 //! and netavark plugins are short-lived processes that use the agent's API.
 
-mod attachment;
 pub(crate) mod audit;
+mod egress_paths;
+pub mod network_cleanup;
+pub(crate) mod nomad;
 pub mod cni;
 pub mod docker;
-mod egress_paths;
+pub(crate) mod relabel;
+pub mod podman;
+mod attachment;
 pub(crate) mod exit;
 pub(crate) mod inspected;
 mod naming;
-pub mod network_cleanup;
-mod network_config;
-pub(crate) mod nomad;
-pub mod podman;
 mod port_mapping;
-pub(crate) mod relabel;
 mod retry;
+mod network_config;
 mod stdin;
 
 use std::{ffi::OsStr, path::Path};

@@ -7,14 +7,14 @@
 mod checker;
 pub(crate) mod connections;
 mod engine;
-mod exec;
-mod failure;
-mod http;
 mod probe;
+mod http;
 mod probe_transport;
+mod exec;
 mod tally;
 mod targets;
 mod tls;
+mod failure;
 
 use std::{path::PathBuf, sync::Arc};
 

@@ -6,12 +6,12 @@
 pub mod decisions;
 pub mod former_node;
 pub mod join;
-pub mod local_rules;
-pub(crate) mod names;
-pub mod node_record;
 pub mod peer_cache;
 pub mod renewal;
+pub mod node_record;
 pub mod seeds;
 pub mod stale_state;
 pub mod tokens;
 pub mod transport;
+pub(crate) mod names;
+pub mod local_rules;

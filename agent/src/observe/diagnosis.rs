@@ -8,17 +8,17 @@
 //! last seen.
 
 mod check;
-mod container;
-mod echo;
-pub(crate) mod firewall;
 mod forwarded;
 pub mod host;
-mod last_seen;
 mod path;
-mod ping;
+pub(crate) mod firewall;
 mod remote;
 mod resolvers;
 mod trace;
+mod container;
+mod ping;
+mod last_seen;
+mod echo;
 
 use std::{sync::Arc, time::Duration};
 

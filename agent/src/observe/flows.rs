@@ -3,12 +3,12 @@
 //!
 //! Each flow is observed on one host, so the cluster's report is the union of the hosts' reports.
 
-mod denials;
+mod recorder;
 #[cfg(test)]
 mod fixture;
-mod holders;
+mod denials;
 mod journal;
-mod recorder;
+mod holders;
 mod suggest;
 mod verdicts;
 

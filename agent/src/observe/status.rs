@@ -1,16 +1,16 @@
 //! Builds the API's status responses from the core's snapshot and the reconcilers' status.
 
 mod dns;
+mod membership;
 mod findings;
 mod host_firewall;
-mod membership;
-pub(super) mod paths;
 mod policies;
 mod readiness;
 mod records;
 mod services;
 mod traffic;
 mod underlay;
+pub(super) mod paths;
 mod uplinks;
 mod why;
 

@@ -5,19 +5,19 @@
 //! [`answer()`] for each packet and acts on the resulting [`Reply`].
 
 mod answer;
+mod history;
+mod negative;
+mod special_names;
+mod view;
 mod directory;
 mod engine;
-mod former;
-mod history;
-mod key;
-mod negative;
 mod network;
 mod project;
+mod former;
 mod reverse;
+mod key;
 mod service;
-mod special_names;
 mod top_level;
-mod view;
 
 pub use answer::{
     Asker, Forward, Outcome, Reply, Transport, UDP_PAYLOAD, answer, answer_in_engine, denial,

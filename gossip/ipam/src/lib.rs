@@ -27,16 +27,16 @@
 //! individually. While that delegation is active, later delegations of the block exclude the
 //! address.
 
-mod demand;
-mod holder;
-mod layout;
-mod local_view;
 mod machine;
+mod holder;
 mod observer;
 mod owner;
 mod refusal;
-mod state;
 mod usage;
+mod demand;
+mod local_view;
+mod state;
+mod layout;
 mod view;
 
 pub use demand::Ask;

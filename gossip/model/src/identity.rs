@@ -5,8 +5,8 @@
 //! do not fit into a record. Reserved labels carry that state, so older agents store and forward it
 //! unchanged.
 
-mod omitted;
 mod shared;
+mod omitted;
 
 use std::{fmt, net::IpAddr};
 

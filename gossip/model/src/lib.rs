@@ -7,34 +7,34 @@
 //! so data from the network or from disk cannot bypass it. The serde representations are wire and
 //! storage formats and must stay compatible between releases.
 
-mod capability;
-mod cidr;
 mod differences;
-mod endpoint;
 mod error_chain;
 mod id;
-mod identity;
-mod ipam;
-mod key;
-mod listing;
-mod mac;
-mod macvlan;
-mod name;
-mod network;
-mod node;
-pub mod parse;
-mod policy;
-mod project;
-mod protocol;
-mod record;
 mod recovery;
 #[doc(hidden)]
 pub mod reserved;
-mod revision;
-mod service;
-mod subnet;
 mod text;
 mod view;
+mod record;
+mod key;
+mod listing;
+mod node;
+mod capability;
+mod policy;
+mod identity;
+mod project;
+mod endpoint;
+mod mac;
+mod network;
+mod macvlan;
+mod service;
+mod cidr;
+pub mod parse;
+mod protocol;
+mod revision;
+mod name;
+mod subnet;
+mod ipam;
 mod vni;
 mod vtep;
 

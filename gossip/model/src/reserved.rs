@@ -13,12 +13,12 @@
 //! | Any newer setting of a service or network | One label for each [`Extension`] | `known` |
 
 pub mod container_state;
-mod extension;
 mod known;
 mod policy;
 mod port_count;
 mod service;
 mod settings;
+mod extension;
 
 pub(crate) use self::policy::StoredPolicy;
 pub use self::{

@@ -9,26 +9,26 @@
 //! time and a seeded RNG, and executes the returned [`Effect`]s. The agent and the simulation
 //! therefore run the same deterministic code.
 
-mod budget;
+pub mod membership;
+pub mod network;
+mod replicator;
 mod config;
 mod counters;
-mod detector;
-mod frame;
 #[cfg(test)]
 mod golden;
+mod detector;
 mod leave;
-pub mod membership;
 mod message;
-pub mod network;
 mod outbox;
 mod own_records;
 mod push;
+mod view;
 mod replica;
-mod replicator;
-mod statement;
+mod budget;
 mod sync;
 mod table;
-mod view;
+mod frame;
+mod statement;
 
 pub use budget::{OverBudget, Resource};
 pub use config::{Config, Timing};

@@ -3,8 +3,8 @@
 //!
 //! Every member stores all statements and exchanges them with its peers until the sets match.
 
-mod member_list;
 mod removals;
+mod member_list;
 mod signer;
 
 use std::{collections::BTreeMap, collections::BTreeSet, sync::Arc};

@@ -20,16 +20,16 @@
 //! The directory is written under a temporary name and then renamed, so a crash leaves either a
 //! complete identity or none.
 
-mod authority;
 mod backup;
 mod ca_rotation;
+mod token_store;
+mod authority;
 mod certificate;
+mod state_file;
 mod checksum;
 mod file;
-mod key;
-mod state_file;
 mod token;
-mod token_store;
+mod key;
 
 use std::{
     net::SocketAddr,

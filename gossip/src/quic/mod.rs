@@ -12,29 +12,29 @@
 //! are not guaranteed. After verifying the client certificate, the server opens a stream with the
 //! single byte 0 to confirm the connection.
 
-mod acceptor;
-mod catch_up;
-mod clock;
 mod dialer;
-mod directory;
-mod enrolment;
-mod failure_log;
 mod gate;
-mod instance;
+mod catch_up;
 mod join;
+mod acceptor;
+mod enrolment;
+mod instance;
 mod link;
 mod links;
 mod peer;
 mod query;
-mod refusal;
-mod relay;
 mod rename;
 mod router;
+mod failure_log;
+mod directory;
 mod session;
-mod timing;
 mod tls;
+mod relay;
+mod timing;
 mod traffic;
 mod trust;
+mod clock;
+mod refusal;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -9,30 +9,30 @@
 //! checks must detect.
 
 mod applies;
-mod audit;
 mod conflicts;
 mod convergence;
 mod declarations;
-mod disk;
-mod episodes;
 mod faults;
-mod host;
-mod identity;
-mod kernel;
-mod log;
 mod membership;
 mod mutant;
 mod probes;
 mod publication;
-mod resolver;
-mod schedule;
-mod simulation;
 mod stopped_agent;
+mod episodes;
+mod resolver;
+mod simulation;
 mod tampering;
+mod host;
+mod disk;
 mod transport;
 mod trust_audit;
+mod identity;
 mod workload;
 mod world;
+mod audit;
+mod kernel;
+mod log;
+mod schedule;
 
 pub use mutant::Mutant;
 pub use simulation::{Fault, Options, explain, run};

@@ -7,18 +7,18 @@
 //!                                   └──────────────── weft status ─────────────┘
 //! ```
 
-mod accepted;
-mod clients;
-mod expected;
 mod generator;
-mod judge;
-mod model;
-mod observation;
-mod project;
 mod run;
-mod site;
-mod step;
+mod expected;
+mod judge;
+mod accepted;
 mod world;
+mod clients;
+mod site;
+mod observation;
+mod model;
+mod step;
+mod project;
 
 use self::step::{Script, Step};
 use crate::randomised::{self, Report, Run, Suite};

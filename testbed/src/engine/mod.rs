@@ -5,8 +5,8 @@
 
 mod containerd;
 mod docker;
-mod image;
 mod podman;
+mod image;
 mod programs;
 mod tree;
 

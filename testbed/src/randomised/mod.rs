@@ -1,12 +1,12 @@
 //! Runs, replays and shrinks the randomised tests of real clusters.
 
-pub(crate) mod journal;
-pub(crate) mod netns;
-pub(crate) mod node;
-pub(crate) mod outcome;
 mod run;
-mod script;
+pub(crate) mod journal;
+pub(crate) mod node;
+pub(crate) mod netns;
+pub(crate) mod outcome;
 pub(crate) mod shrink;
+mod script;
 
 use std::{
     fs,

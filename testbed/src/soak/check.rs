@@ -8,8 +8,8 @@ mod declarations;
 mod kernel;
 mod leftovers;
 mod names;
-mod probes;
 mod status;
+mod probes;
 
 use std::{
     collections::BTreeMap,

@@ -7,17 +7,17 @@
 //!                 └─────────► check ◄───────────┘
 //! ```
 
-mod check;
-mod declarations;
 mod generator;
-mod listing;
-mod model;
 mod run;
+mod check;
+mod world;
+mod listing;
 mod server;
+mod traffic;
+mod model;
 mod sockets;
 mod step;
-mod traffic;
-mod world;
+mod declarations;
 
 use clap::builder::PossibleValuesParser;
 

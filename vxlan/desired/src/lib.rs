@@ -6,16 +6,16 @@
 
 mod admission;
 mod aliases;
-mod firewall;
 mod flows;
+mod plane;
+mod firewall;
+mod status;
 mod network;
 mod path;
-mod plane;
 mod policy;
 mod port;
-mod services;
 mod services_status;
-mod status;
+mod services;
 
 #[doc(hidden)]
 pub use admission::{Admission, MAX_ADMITTED, surplus};

@@ -14,27 +14,27 @@
 //! A [`Tunnel`] does the IO. Its workers move frames between [`TapQueues`] and sockets, and its
 //! control thread maintains paths and sessions.
 
-mod config;
+pub mod tunnel;
 mod control;
-mod counters;
-mod forwarding;
-pub mod frame;
-mod inbox;
-pub mod key;
 mod members;
-mod mmsg;
-mod networks;
-mod offload;
 pub mod path;
+mod worker;
+mod shared;
+mod config;
+mod inbox;
+mod networks;
+mod forwarding;
 mod relay_path;
 mod routes;
-mod shared;
+mod counters;
+pub mod key;
 mod socket;
+mod mmsg;
 mod status;
 mod stop;
 pub mod tap;
-pub mod tunnel;
-mod worker;
+mod offload;
+pub mod frame;
 
 pub use counters::{Counters, DropReason, Traffic};
 pub use forwarding::{Forwarding, RemoteEndpoint};

@@ -4,8 +4,8 @@
 //! other kernel locks. That task only adopts, repairs and revokes admissions. An address that is
 //! already admitted needs no system call, and does not wait for other writes.
 
-mod ledger;
 mod maps;
+mod ledger;
 
 use std::{
     collections::BTreeMap,

@@ -21,17 +21,17 @@
 //! | `connections.h` | Does the same for a client's new connections | [`handover`], [`origins`] |
 //! | `tunnel.h` | Adds and removes VXLAN headers, under a lease | [`host`], [`links`] |
 
-mod bpf;
+mod programs;
 mod counters;
 mod endpoints;
 mod handover;
 mod host;
-mod links;
 mod object;
 mod origins;
-mod programs;
 mod settings;
+mod links;
 mod tc;
+mod bpf;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -5,16 +5,16 @@
 //! kernel event or the resync timer of its [`schedule`], reconciles its [`tables`](crate::tables),
 //! and publishes the outcome through [`status`].
 
-pub(crate) mod events;
-pub(crate) mod flow_reading;
 pub(crate) mod handle;
 pub(crate) mod host_task;
-pub(crate) mod network;
+pub(crate) mod supervisor;
 pub(crate) mod network_task;
 pub(crate) mod pass;
+pub(crate) mod network;
+pub(crate) mod flow_reading;
 pub(crate) mod schedule;
+pub(crate) mod events;
 pub(crate) mod status;
-pub(crate) mod supervisor;
 pub(crate) mod target;
 pub(crate) mod tunnel_shortcut;
 mod vni_guard;

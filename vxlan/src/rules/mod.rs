@@ -3,10 +3,10 @@
 //! These are pure functions of the desired state. The [`reconciler`](crate::reconciler) loads the
 //! result through [`sys::nft`](crate::sys::nft).
 
-pub(crate) mod connection_limit;
 mod host;
-mod ingress;
 mod network;
+pub(crate) mod connection_limit;
+mod ingress;
 mod policy;
 
 use ipnet::IpNet;

@@ -8,17 +8,17 @@
 //! written over netlink, so the cost of an update is proportional to its size.
 
 mod base;
-pub(crate) mod conntrack;
 mod dead_backends;
-mod frontend;
+pub(crate) mod conntrack;
 mod installed;
-mod jhash;
 mod kernel;
-mod maglev;
 mod portable;
+mod frontend;
 mod ranges;
-mod set;
 mod slots;
+mod jhash;
+mod maglev;
+mod set;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

@@ -3,16 +3,16 @@
 //! The outputs are the records to publish to peers, the desired kernel state for the data plane,
 //! and the directory for the DNS server. The controller emits them as effects.
 
-mod aliases;
 mod dns;
-mod host_context;
 mod networks;
 mod policies;
-mod port_targets;
 mod probes;
 mod published_paths;
-mod records;
 mod services;
+mod aliases;
+mod host_context;
+mod port_targets;
+mod records;
 mod stale;
 
 #[doc(hidden)]

@@ -1,7 +1,7 @@
 //! Compiles network policies into the verdicts that the kernel looks up for each connection.
 
-mod domains;
 mod egress;
+mod domains;
 mod groups;
 mod published;
 mod table;

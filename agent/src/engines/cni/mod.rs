@@ -6,12 +6,12 @@
 //! their [labels](super::attachment).
 
 mod calls;
+mod identity;
 mod conf;
 mod environment;
-mod failure;
-mod identity;
 mod keys;
 mod result;
+mod failure;
 mod version;
 
 use std::{io::Write, process::ExitCode, time::Duration};

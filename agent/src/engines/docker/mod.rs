@@ -6,30 +6,30 @@
 //! such as aliases and health. `resolver` serves DNS inside each container.
 
 mod addresses;
-mod client;
 mod connectivity;
 mod containers;
 mod default_binding;
-mod desired;
-mod driver;
 mod endpoints;
 mod exit;
 mod gateway_bridge;
-mod identifiers;
-mod inspections;
-mod lookup_order;
-mod name_conflicts;
-mod names;
-mod network_sync;
 mod networks;
 mod plugin;
-mod pools;
 mod ports;
-mod protocol;
-mod registry;
 mod resolver;
 mod stopping;
 mod watcher;
+mod inspections;
+mod network_sync;
+mod driver;
+mod lookup_order;
+mod name_conflicts;
+mod names;
+mod client;
+mod pools;
+mod registry;
+mod desired;
+mod identifiers;
+mod protocol;
 
 use std::{
     collections::BTreeSet,

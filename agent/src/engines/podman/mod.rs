@@ -5,8 +5,8 @@
 //! stateless.
 
 pub(crate) mod exit;
-pub(crate) mod labels;
 pub(crate) mod members;
+pub(crate) mod labels;
 mod messages;
 
 use std::{io::Write, path::Path, process::ExitCode};

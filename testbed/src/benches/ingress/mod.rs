@@ -1,7 +1,7 @@
 //! Benchmark of VIPs and published ports against direct connections, HAProxy and docker-proxy.
 
-mod contender;
 mod summary;
+mod contender;
 
 use std::{collections::BTreeMap, thread, time::Duration};
 

@@ -1,11 +1,11 @@
 //! Benchmark of encrypted networks against other tunnels, interleaved in one run on one topology.
 
-mod contender;
-mod ends;
 pub(crate) mod latency;
-mod nebula;
 mod summary;
+mod contender;
+mod nebula;
 mod wireguard;
+mod ends;
 
 use std::{collections::BTreeMap, fmt, fs, path::PathBuf, time::Duration};
 

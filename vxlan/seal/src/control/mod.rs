@@ -4,9 +4,9 @@
 //! probes that the table requests. It publishes routes to the workers and status to the agent.
 
 mod control_loop;
-mod keyring;
 mod observed;
 mod report;
+mod keyring;
 
 use std::{sync::Arc, time::Duration};
 

@@ -15,15 +15,15 @@
 //! From a peer to the TAP, call [`Headers::parse`], [`check_source`] and [`Coalescer::push`] for
 //! each packet, then [`Coalescer::flush`] at the end of the batch.
 
-mod checksum;
 mod coalesce;
 mod fragment;
-mod headers;
 mod neighbour_proxy;
 mod slot;
 mod source;
-mod split;
 mod too_big;
+mod split;
+mod checksum;
+mod headers;
 mod vnet;
 
 #[cfg(test)]

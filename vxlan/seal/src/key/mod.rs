@@ -13,8 +13,8 @@
 
 mod opener;
 mod root;
-mod schedule;
 mod sealer;
+mod schedule;
 mod suite;
 #[cfg(test)]
 mod tests;

@@ -7,14 +7,14 @@
 //!
 //! [`Probe`], [`Reply`] and [`Relayed`] are the messages in control packets.
 
+mod table;
+mod peer;
 mod action;
 mod candidate;
-mod message;
 mod mtu;
-mod peer;
 mod relay;
 mod route;
-mod table;
+mod message;
 #[cfg(test)]
 mod tests;
 

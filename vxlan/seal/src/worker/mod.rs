@@ -4,14 +4,14 @@
 //! which decrypts packets from the queue's socket. Both read snapshots of networks, routes and
 //! sessions, and report events to the control thread.
 
-mod busy_poll;
-mod encap;
 mod open_worker;
-mod outbox;
-mod poller;
-mod priority;
 mod remotes;
 mod seal_worker;
+mod encap;
+mod outbox;
+mod poller;
+mod busy_poll;
+mod priority;
 mod sealers;
 mod writer;
 

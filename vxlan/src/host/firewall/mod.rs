@@ -14,15 +14,15 @@
 //! | [`fine_rules`] | Finds rules that must see every VXLAN packet |
 //! | [`forwarding`] | Confines IP forwarding to weft's networks if only weft needs it |
 
-pub(crate) mod blocks;
 mod exceptions;
 mod fine_rules;
-mod firewalld;
 mod forwarding;
-mod legacy;
 pub(crate) mod missed;
-mod nftables;
+pub(crate) mod blocks;
 pub(crate) mod ports;
+mod firewalld;
+mod legacy;
+mod nftables;
 mod ruleset;
 
 use std::{collections::BTreeMap, mem};

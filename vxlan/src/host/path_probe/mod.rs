@@ -7,8 +7,8 @@
 //! weft-776566742d70 ping fd77:6566:7402::…`.
 
 mod connections;
-mod prober;
 mod socket;
+mod prober;
 mod tcp;
 
 use std::{

@@ -1,13 +1,13 @@
 //! Published host ports. Each port is reserved with a socket and forwarded to its service's network
 //! by DNAT or by a proxy.
 
-mod allow_from;
-mod claims;
-mod own_sockets;
-mod owner;
 mod proxy;
 mod reservation;
+mod claims;
+mod owner;
+mod own_sockets;
 mod table;
+mod allow_from;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

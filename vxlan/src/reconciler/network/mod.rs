@@ -4,7 +4,6 @@ mod admissions;
 mod balancing;
 mod changes;
 mod connection_counts;
-mod conntrack_entries;
 mod discovery;
 mod endpoints;
 mod ipv4_only;
@@ -14,6 +13,7 @@ mod policy;
 mod shortcuts;
 mod suspects;
 mod udp_flows;
+mod conntrack_entries;
 
 use std::{
     collections::{BTreeMap, BTreeSet},

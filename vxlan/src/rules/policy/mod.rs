@@ -5,8 +5,8 @@
 //! [`admitted`] does so for domain policies.
 //! [`verdict`] then counts, records and applies it.
 
-pub(crate) mod admitted;
 mod egress;
+pub(crate) mod admitted;
 mod inbound;
 pub(crate) mod udp;
 pub(crate) mod verdict;

@@ -5,9 +5,9 @@
 //! id (nsid). The kernel sends `RTM_DELNSID` when the sandbox is destroyed, and the id lets any
 //! later agent list the sandbox's links without knowing its path.
 
-mod parent;
 mod port;
 mod segment;
+mod parent;
 
 pub(crate) use parent::ParentLink;
 pub use parent::Parents;

@@ -1,7 +1,7 @@
 //! Netlink: the request socket, multicast subscriptions and the rtnetlink client built on them.
 
-mod socket;
 mod subscription;
+mod socket;
 
 use std::{
     hash::{DefaultHasher, Hasher as _},

@@ -4,15 +4,15 @@
 //! lives in sets and maps, which are updated over netlink. Such updates spawn no process, and their
 //! cost is proportional to their size.
 
-mod attributes;
-mod change;
 mod dump;
 mod expression;
-mod messages;
 mod program;
+mod tables;
+mod change;
+mod messages;
 mod ruleset;
 mod socket;
-mod tables;
+mod attributes;
 pub(crate) mod uapi;
 
 pub(crate) use attributes::{Writer, attribute, attributes, long, nested, number, text};

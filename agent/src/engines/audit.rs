@@ -1,6 +1,10 @@
 //! Reports local containers whose labels or policies do not work as intended.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::{
     task::spawn_blocking,
@@ -14,7 +18,8 @@ use weft_control::{
     state::{EndpointState, LocalEndpoint},
 };
 use weft_model::{
-    Endpoint, EndpointId, Label, Match, Pending, Policy, PolicyAction, Selector, SharedIdentity,
+    Endpoint, EndpointId, Label, Match, Pending, Policy, PolicyAction, SandboxId, Selector,
+    SharedIdentity,
 };
 
 use super::{egress_paths, naming::subject};
@@ -34,6 +39,8 @@ const INTERVAL: Duration = Duration::from_millis(500);
 const START_GRACE: Duration = Duration::from_secs(5);
 /// The interval at which the interfaces of a running container are read again.
 const INTERFACE_REFRESH: Duration = Duration::from_secs(10);
+/// The interval while the container can bypass a policy.
+const BYPASS_REFRESH: Duration = Duration::from_secs(2);
 
 /// Returns a finding for each local endpoint that has invalid `weft.*` labels.
 pub(crate) fn invalid_labels(snapshot: &Snapshot) -> impl Iterator<Item = Found> {
@@ -86,6 +93,8 @@ struct Audit {
 struct Reading {
     first: Instant,
     expires: Instant,
+    /// The sandbox's endpoints at the time. A change to them changes the interfaces.
+    siblings: BTreeSet<EndpointId>,
     inside: NetnsState,
 }
 
@@ -114,15 +123,28 @@ impl Audit {
     async fn bypasses(&mut self, snapshot: &Snapshot) -> Vec<Found> {
         let mut before = std::mem::take(&mut self.sandboxes);
         let mut all = Vec::new();
+        let mut by_sandbox: BTreeMap<&SandboxId, BTreeSet<EndpointId>> = BTreeMap::new();
+        for LocalEndpoint { endpoint, .. } in snapshot.state.endpoints.by_id.values() {
+            by_sandbox.entry(&endpoint.sandbox).or_default().insert(endpoint.id);
+        }
         for local in containers(snapshot) {
             if !egress_paths::is_restricted(&snapshot.cluster, &local.endpoint) {
                 continue;
             }
-            let reading = match before.remove(&local.endpoint.id) {
+            let siblings = &by_sandbox[&local.endpoint.sandbox];
+            let known = before.remove(&local.endpoint.id).filter(|it| it.siblings == *siblings);
+            let mut reading = match known {
                 Some(reading) if Instant::now() < reading.expires => reading,
-                stale => read(local, stale.map_or_else(Instant::now, |stale| stale.first)).await,
+                stale => {
+                    let first = stale.map_or_else(Instant::now, |stale| stale.first);
+                    read(local, first, siblings.clone()).await
+                }
             };
-            all.extend(egress_paths::bypass(snapshot, local, &reading.inside));
+            if let Some(bypass) = egress_paths::bypass(snapshot, local, &reading.inside) {
+                // No snapshot shows that the container has left a network of its engine.
+                reading.expires = reading.expires.min(Instant::now() + BYPASS_REFRESH);
+                all.push(bypass);
+            }
             self.wake_at(reading.expires);
             self.sandboxes.insert(local.endpoint.id, reading);
         }
@@ -131,11 +153,16 @@ impl Audit {
 }
 
 /// Reads the interfaces of an endpoint's sandbox. A sandbox that does not exist has none.
-async fn read(local: &LocalEndpoint, first: Instant) -> Reading {
+async fn read(local: &LocalEndpoint, first: Instant, siblings: BTreeSet<EndpointId>) -> Reading {
     let path = local.sandbox.path();
     let inside = spawn_blocking(move || NetnsState::read(&path).ok()).await.ok().flatten();
     let valid_for = if first.elapsed() < START_GRACE { INTERVAL } else { INTERFACE_REFRESH };
-    Reading { first, expires: Instant::now() + valid_for, inside: inside.unwrap_or_default() }
+    Reading {
+        first,
+        expires: Instant::now() + valid_for,
+        siblings,
+        inside: inside.unwrap_or_default(),
+    }
 }
 
 fn containers(snapshot: &Snapshot) -> impl Iterator<Item = &LocalEndpoint> {

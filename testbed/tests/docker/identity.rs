@@ -8,7 +8,9 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{Container, Docker, DockerApi, Engine as _, Host, IMAGE, Lab, Stop, eventually};
+use weft_testbed::{
+    Container, Docker, DockerApi, Engine as _, Host, IMAGE, Lab, Stop, eventually, holds_for,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -219,6 +221,20 @@ fn other_egress_paths_are_reported() -> anyhow::Result<()> {
     host.weft("network update plain --docker")?.ok()?;
     docker.run("restart -t 0 bridged")?;
     wait_for_no_finding(host, "egress-bypass")?;
+
+    // The interface of an internal network is no bypass, nor does it become one when it goes.
+    host.weft("network create inner --internal")?.ok()?;
+    let stays_clean = || {
+        holds_for(Duration::from_millis(1500), "no bypass is reported", || {
+            let findings = host.findings("egress-bypass")?;
+            ensure!(findings.is_empty(), "{findings:?}");
+            Ok(())
+        })
+    };
+    both.attach("inner", "")?;
+    stays_clean()?;
+    host.weft("detach both --network inner")?.ok()?;
+    stays_clean()?;
     lab.finish();
     Ok(())
 }

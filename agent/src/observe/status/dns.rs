@@ -12,8 +12,7 @@ use crate::api::{
 impl Report {
     pub(super) fn failed_queries(&self, cluster: &Cluster) -> Vec<Found> {
         let failures = self.listeners.query_failures().into_iter();
-        let all = failures.filter_map(|failure| finding(cluster, failure));
-        all.chain(self.outages(&self.snapshot())).collect()
+        failures.filter_map(|failure| finding(cluster, failure)).collect()
     }
 }
 

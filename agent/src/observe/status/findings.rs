@@ -50,6 +50,7 @@ impl Report {
         all.extend(subnets::findings(cluster));
         all.extend(records::unpublished(&snapshot));
         all.extend(services(cluster));
+        all.extend(self.outages(&snapshot));
         all.extend(super::services::label_findings(&snapshot));
         all.extend(super::services::conflict_findings(&snapshot));
         all.extend(names(&snapshot));

@@ -126,10 +126,13 @@ impl Schedule {
     }
 
     /// Schedules a full resync after a failure, with exponential backoff. Returns its deadline.
+    /// It never postpones a pending resync, or frequent passes could keep that from running.
     pub(crate) fn fail(&mut self) -> Instant {
         self.failures = self.failures.saturating_add(1);
         let pause = RETRY * 2u32.pow(self.failures.min(8) - 1);
-        self.resync = Instant::now() + self.interval.min(pause);
+        let now = Instant::now();
+        let retry = now + self.interval.min(pause);
+        self.resync = if self.resync > now { self.resync.min(retry) } else { retry };
         self.resync
     }
 
@@ -145,3 +148,16 @@ impl Schedule {
 const DEBOUNCE: Duration = Duration::from_millis(20);
 const MAX_DEBOUNCE: Duration = Duration::from_millis(200);
 const RETRY: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn further_failures_do_not_postpone_the_retry() {
+        let mut schedule = Schedule::new(Duration::from_secs(7200));
+        schedule.failures = 7;
+        let retry = schedule.fail();
+        assert_eq!([schedule.fail(), schedule.next()], [retry; 2]);
+    }
+}

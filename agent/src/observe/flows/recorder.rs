@@ -133,7 +133,7 @@ impl Recorder {
             let Some(network) = snapshot.cluster.network(id) else { continue };
             let mut policies = policies_of(&snapshot.cluster, network);
             policies.retain(|_, policy| policy.action == PolicyAction::Deny && !policy.audit);
-            // Each query runs a pass. A failing pass postpones the resync that would repair it.
+            // Each query runs a pass, which a failing network must not repeat before its backoff.
             if !policies.is_empty()
                 && !self.is_failing(id)
                 && let Ok(mut counts) = self.0.plane.denied(id).await

@@ -155,7 +155,7 @@ fn causes(model: &Model, part: Part) -> impl Iterator<Item = &'static str> + use
         Some(Condition::Running | Condition::Stopped) | None => &[],
     };
     let drained = model.is_drained(part).then_some("drained");
-    own.iter().copied().chain(drained).chain(model.is_locked_out(part.project).then_some("den"))
+    own.iter().copied().chain(drained).chain(model.is_locked_out(part.project).then_some("denie"))
 }
 
 /// Returns the services that the `chosen` series need.
@@ -193,8 +193,14 @@ impl Excuses<'_> {
                 let mut parts = self.models.iter().flat_map(|model| model.parts());
                 parts.any(|part| error.names(part) && self.may_be_down(part))
             }
-            "agent-unreachable" if self.step.is_some_and(Step::replaces_agent) => true,
-            _ => !self.failing.is_empty(),
+            "agent-unreachable" | "node-silent" if self.step.is_some_and(Step::replaces_agent) => {
+                true
+            }
+            // Any part of a host can be missing while it boots, or while its containers restart.
+            _ => {
+                matches!(self.step, Some(Step::Reboot { .. } | Step::RestartDocker { .. }))
+                    && !self.failing.is_empty()
+            }
         }
     }
 
@@ -221,8 +227,9 @@ impl Excuses<'_> {
     }
 }
 
-/// The number of consecutive reports that must explain an outage.
-const STEADY_REPORTS: usize = 4;
+/// The number of consecutive reports that must explain an outage. They span at least 9 s, in which
+/// a crash loop has its first restarts.
+const STEADY_REPORTS: usize = 7;
 
 #[cfg(test)]
 mod tests {

@@ -63,7 +63,7 @@ struct Runner<'a> {
 impl Runner<'_> {
     fn take_all(&mut self, script: &Script, taken: &mut Vec<Step>) -> Outcome {
         let mut model = Model::new(&script.setup);
-        for &step in &script.steps {
+        for (at, &step) in script.steps.iter().enumerate() {
             let Some(after) = model.after(step) else { continue };
             self.run.journal.note(&step.line());
             self.run.journal.count("events", 1);
@@ -77,7 +77,10 @@ impl Runner<'_> {
                 reports: BTreeMap::new(),
                 moved: BTreeSet::new(),
             };
-            let outcome = self.perform(&mut seen).and_then(|()| self.judge(&mut seen));
+            // Otherwise a late error appears during the next event.
+            let lingers = step.retires_containers() || at + 1 == script.steps.len();
+            let linger = if lingers { DETECTION_TIME } else { Duration::ZERO };
+            let outcome = self.perform(&mut seen).and_then(|()| self.judge(&mut seen, linger));
             self.history += &seen.text();
             outcome?;
             model = seen.after;
@@ -110,12 +113,12 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Waits until the requests and the status have settled, then judges the whole event.
-    fn judge(&mut self, seen: &mut Observation) -> Outcome {
+    /// Waits until the requests and the status have settled and `linger` has passed, then judges the whole event.
+    fn judge(&mut self, seen: &mut Observation, linger: Duration) -> Outcome {
         loop {
             self.observe(seen);
             let (waited, faults) = (seen.finished.elapsed(), judge::unsettled(seen));
-            if faults.is_empty() && (waited >= DETECTION_TIME || !seen.step.retires_containers()) {
+            if faults.is_empty() && waited >= linger {
                 break;
             }
             self.reload_stale_proxies(seen, &faults)?;
@@ -208,4 +211,4 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time within which weft reports a service as down, and so within which a false error appears.
 const DETECTION_TIME: Duration = Duration::from_secs(15);
 /// The time for which requests may fail without a finding, and for the reports that confirm it.
-const MAX_UNEXPLAINED: Duration = Duration::from_secs(30 + 7);
+const MAX_UNEXPLAINED: Duration = Duration::from_secs(30 + 12);

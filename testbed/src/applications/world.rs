@@ -184,7 +184,13 @@ impl World {
         let (node, file) = (&self.nodes[0], self.lab.dir().join("policies.toml"));
         node.cli(&format!("policy deny {NETWORK} --audit"))?;
         pace(AUDIT_TIME);
-        fs::write(&file, node.cli(&format!("policy suggest {NETWORK}"))?)?;
+        // A busy host can respond too late, and the file's header then warns the operator.
+        let suggestion = eventually(TIMEOUT, "the suggestion is complete", || {
+            let text = node.host.weft(&format!("policy suggest {NETWORK}"))?.ok()?;
+            ensure!(text.contains("No host's flows are missing"), "{text}");
+            Ok(text)
+        })?;
+        fs::write(&file, suggestion)?;
         node.cli(&format!("apply -f {}", file.display()))?;
         self.remove_policies(|policy| policy["audit"] == true)
     }

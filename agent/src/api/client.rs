@@ -275,6 +275,11 @@ impl ClientError {
         matches!(self, Self::Unreachable { .. } | Self::NotJoined | Self::Denied { .. })
     }
 
+    /// Returns whether the agent is unreachable or does not respond.
+    pub(crate) fn is_unanswered(&self) -> bool {
+        self.is_unreachable() || matches!(self, Self::TimedOut { .. })
+    }
+
     /// Returns the HTTP status and error body if the agent rejected the request.
     pub(crate) fn refusal(&self) -> Option<(StatusCode, &Problem)> {
         match self {

@@ -18,7 +18,7 @@ pub(super) struct Version {}
 impl Version {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let nodes: Vec<NodeStatus> = match agent.get("/v1/nodes").await {
-            Err(error) if error.is_unreachable() => Vec::new(),
+            Err(error) if error.is_unanswered() => Vec::new(),
             nodes => nodes?,
         };
         let running = nodes.iter().find(|node| node.this).map(|node| node.version.as_str());

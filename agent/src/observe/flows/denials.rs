@@ -16,7 +16,7 @@ use weft_control::{
     projection::{NameRules, Target, host_addresses},
 };
 use weft_model::{
-    Endpoint, EndpointId, Label, Network, PolicyAction, PolicyPort, Selector, is_admissible,
+    Endpoint, EndpointId, Label, Network, Policy, PolicyAction, PolicyPort, Selector, is_admissible,
 };
 
 use super::{
@@ -206,12 +206,12 @@ impl Judge<'_> {
                 own.retain(|(_, it)| it.covers_name(name) && it.covers_port(Some(*port)));
                 let (policy, _) = own.first()?;
                 self.denying(from, (Target::Outside(ip), Some(name)), *port)?;
-                Some((*port, *policy))
+                (!self.denies_address(from, ip, *port)).then_some((*port, *policy))
             })
             .unzip();
         let (policy, network, ports) = (policies.first()?, &self.network.name, list(&ports));
-        let allow =
-            format!("`weft policy allow {network} --from {source} --to-cidr {ip} --port {ports}`");
+        let rule = format!("{network} --from {source} --to-cidr {ip} --port {ports}");
+        let allow = format!("`weft policy allow {rule}`");
         let (kind, remedy) = if is_admissible(ip) {
             ("a host's address", format!("run {allow}"))
         } else {
@@ -226,7 +226,9 @@ impl Judge<'_> {
                 "policy {policy} allows {source} to reach {name}, but its connections to {ip} are \
                  denied, because a name never admits {kind}"
             ),
-            remedy,
+            format!(
+                "{remedy}; if the denial is intended, dismiss this with `weft policy deny {rule}`"
+            ),
         ))
     }
 
@@ -240,6 +242,21 @@ impl Judge<'_> {
         policy.filter(|_| verdict == FlowVerdict::Denied)
     }
 
+    /// Returns whether a deny policy names the single address `ip`.
+    fn denies_address(&self, from: &Endpoint, ip: IpAddr, port: PolicyPort) -> bool {
+        self.enforced_denies(port).any(|policy| {
+            policy.to_cidr.iter().any(|range| range.net() == ip.into())
+                && policy.from.matches(self.cluster.identity(from)).is_certain()
+        })
+    }
+
+    fn enforced_denies(&self, port: PolicyPort) -> impl Iterator<Item = &Policy> {
+        let all = self.cluster.policies(self.network.id).map(|(_, policy)| policy);
+        all.filter(move |it| {
+            it.action == PolicyAction::Deny && !it.audit && it.covers_port(Some(port))
+        })
+    }
+
     /// Returns whether a deny policy names both ends. A wider one also covers dependencies that its
     /// author did not know of.
     fn is_intended(&self, from: &Endpoint, to: &Endpoint, port: PolicyPort) -> bool {
@@ -248,13 +265,7 @@ impl Judge<'_> {
                 && (given.name.is_some()
                     || selector(self.cluster, endpoint).as_ref() == Some(given))
         };
-        self.cluster.policies(self.network.id).any(|(_, policy)| {
-            policy.action == PolicyAction::Deny
-                && !policy.audit
-                && policy.covers_port(Some(port))
-                && names(&policy.from, from)
-                && names(&policy.to, to)
-        })
+        self.enforced_denies(port).any(|policy| names(&policy.from, from) && names(&policy.to, to))
     }
 }
 

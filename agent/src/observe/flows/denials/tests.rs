@@ -109,8 +109,11 @@ fn allowed_name_with_an_unadmitted_address_is_reported_at_once() {
         }
         assert_eq!(scene.findings(&policies, 71), []);
         assert_eq!(scene.findings(&policies[..1], 1), []);
-        policies.push(("address", json!({"action": "allow", "to_cidr": [address]})));
-        assert_eq!(scene.findings(&policies, 1), []);
+        for action in ["allow", "deny"] {
+            policies.push(("address", json!({"action": action, "to_cidr": [address]})));
+            assert_eq!(scene.findings(&policies, 1), []);
+            policies.pop();
+        }
     }
 }
 

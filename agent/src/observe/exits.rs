@@ -31,6 +31,8 @@ use crate::{
 
 /// The interval at which the exits are compared with the cluster, while there are any.
 const TICK: Duration = Duration::from_secs(1);
+/// The factor by which the pause between two questions about an exit can grow.
+const MAX_BACKOFF: u32 = 10;
 /// The maximum number of containers that the engines are asked about in one tick.
 const MAX_QUESTIONS: usize = 8;
 /// The time before an exit in which a request to Podman explains it.
@@ -164,7 +166,9 @@ impl Exits {
                 tracing::debug!(name = %endpoint.name, %why, "failed to read an exit status")
             }
         }
-        pause
+        // An old exit rarely changes.
+        let age = Duration::from_millis(now().saturating_sub(exit.at));
+        (age / 30).clamp(pause, pause * MAX_BACKOFF)
     }
 
     /// Applies the latest snapshot and `edit` to the ledger, and persists the result.

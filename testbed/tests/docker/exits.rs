@@ -58,9 +58,11 @@ fn outage(service: &str) -> String {
     format!("service {service} of network app in project shop")
 }
 
-fn are_down(host: &Host, subjects: &[&str]) -> anyhow::Result<()> {
+fn are_down(host: &Host, outages: &[&str]) -> anyhow::Result<()> {
     let findings = host.findings("service-down")?;
-    let found = BTreeSet::from_iter(findings.iter().filter_map(|it| it["subject"].as_str()));
-    ensure!(found == subjects.iter().copied().collect(), "{findings:?}");
+    let found = BTreeSet::from_iter(
+        findings.iter().filter_map(|it| it["problem"].as_str()?.split(':').next()),
+    );
+    ensure!(found == outages.iter().copied().collect(), "{findings:?}");
     Ok(())
 }

@@ -91,6 +91,8 @@ pub(in crate::observe) struct Crash {
     pub(in crate::observe) engine: Option<Engine>,
     pub(in crate::observe) failure: Failure,
     pub(in crate::observe) keeps_restarting: bool,
+    /// Whether the container has no endpoint, and its engine will not start it again.
+    pub(in crate::observe) is_gone: bool,
 }
 
 /// Backends that can replace each other.
@@ -139,7 +141,7 @@ impl Ledger {
             self.record_changes(&before, &snapshot.state, now);
         }
         if !snapshot.warming_up {
-            self.exits.retain_mut(|exit| exit.follow(&snapshot.cluster, now));
+            self.exits.retain_mut(|exit| exit.follow(&snapshot.cluster, &snapshot.state, now));
         }
     }
 
@@ -227,7 +229,7 @@ impl Ledger {
 
     /// Returns the last crash of each group that has no working backend.
     pub(super) fn crashes(&self, cluster: &Cluster, now: Millis) -> Vec<Crash> {
-        let all = self.exits.iter().filter_map(|exit| exit.crash(cluster, now));
+        let all = self.exits.iter().filter_map(|exit| exit.crash(cluster, &self.state, now));
         let last: BTreeMap<_, _> = all.map(|crash| (crash.group.clone(), crash)).collect();
         last.into_values().collect()
     }
@@ -236,6 +238,11 @@ impl Ledger {
 impl Exit {
     fn is_of(&self, endpoint: &Endpoint) -> bool {
         is_same_container(&self.endpoint, endpoint)
+    }
+
+    /// Returns the endpoint of the container, if it is running again.
+    fn successor(&self, state: &LocalState) -> Option<EndpointId> {
+        attached(state).map(|local| &local.endpoint).find(|it| self.is_of(it)).map(|it| it.id)
     }
 
     /// Returns whether `next` is another attempt to run the service after this crash.
@@ -274,7 +281,7 @@ impl Exit {
     }
 
     /// Tracks the service's ready backends. Returns whether the exit is still relevant.
-    fn follow(&mut self, cluster: &Cluster, now: Millis) -> bool {
+    fn follow(&mut self, cluster: &Cluster, state: &LocalState, now: Millis) -> bool {
         if let Some(recovered) = self.recovered {
             return now.abs_diff(recovered) < SHORT_RUN;
         }
@@ -283,7 +290,8 @@ impl Exit {
         if mem::replace(&mut self.is_declared, is_declared) && !is_declared {
             return false;
         }
-        let ready = group.backends(cluster).filter(|(_, it)| *it == Readiness::Ready);
+        let own = self.successor(state);
+        let ready = group.backends(cluster, own).filter(|(_, it)| *it == Readiness::Ready);
         let since = |id| self.ready.get(&id).copied().unwrap_or(now);
         self.ready = ready.map(|(id, _)| (id, since(id))).collect();
         // A container that the engine restarts matters again if its replicas are stopped.
@@ -294,13 +302,14 @@ impl Exit {
         !(self.may_be_job() && now.saturating_sub(self.at) >= JOB_RETENTION)
     }
 
-    fn crash(&self, cluster: &Cluster, now: Millis) -> Option<Crash> {
+    fn crash(&self, cluster: &Cluster, state: &LocalState, now: Millis) -> Option<Crash> {
         let failure = self.failure.filter(|_| self.recovered.is_none())?;
         let group = Group::of(cluster, &self.endpoint)?;
         let has_lasted = |since: &Millis| {
             *since <= self.down_since || now.saturating_sub(*since) >= self.stable_after()
         };
-        let is_served = group.backends(cluster).any(|(id, readiness)| match readiness {
+        let own = self.successor(state);
+        let is_served = group.backends(cluster, own).any(|(id, readiness)| match readiness {
             _ if self.is_loop() => {
                 readiness == Readiness::Ready && self.ready.get(&id).is_some_and(has_lasted)
             }
@@ -313,6 +322,7 @@ impl Exit {
             engine: self.engine,
             failure,
             keeps_restarting: self.is_loop() && self.phase != Some(Phase::Stopped),
+            is_gone: own.is_none() && matches!(self.phase, Some(Phase::Stopped) | None),
         })
     }
 
@@ -325,9 +335,12 @@ impl Exit {
         if self.is_loop() { STABLE.max(self.ran.saturating_mul(3) / 2) } else { STABLE }
     }
 
-    /// Returns whether the container exited by itself, and nothing shows that it serves clients.
+    /// Returns whether the container exited by itself or was lost in a reboot, and nothing shows
+    /// that it serves clients.
     fn may_be_job(&self) -> bool {
-        matches!(self.failure, Some(Failure::Status(..128)))
+        // Only an engine's account shows whether a lost container was a server.
+        let is_lost = self.failure == Some(Failure::HostRestarted) && self.phase.is_some();
+        (is_lost || matches!(self.failure, Some(Failure::Status(..128))))
             && !(self.is_server || self.is_declared || has_service_labels(&self.endpoint))
     }
 }
@@ -346,15 +359,24 @@ impl Group {
         Some(Self { network, service, project })
     }
 
+    /// Lists the backends. The container that has `returned` from its crash counts as ready if it is
+    /// drained or unhealthy, because the crash no longer explains that.
     fn backends<'a>(
         &'a self,
         cluster: &'a Cluster,
+        returned: Option<EndpointId>,
     ) -> impl Iterator<Item = (EndpointId, Readiness<'a>)> {
         cluster.service(self.network, &self.service).into_iter().flat_map(move |service| {
             let own = service.backends().filter(move |backend| {
                 service.definition().is_some() || backend.endpoint.project() == self.project
             });
-            own.map(move |backend| (backend.endpoint.id, service.readiness(&backend)))
+            own.map(move |backend| match (backend.endpoint.id, service.readiness(&backend)) {
+                (id, pending @ (Readiness::CheckPending | Readiness::EnginePending)) => {
+                    (id, pending)
+                }
+                (id, _) if Some(id) == returned => (id, Readiness::Ready),
+                other => other,
+            })
         })
     }
 }

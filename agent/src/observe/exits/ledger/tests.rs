@@ -33,6 +33,19 @@ fn restart_after_one_crash_is_no_outage() {
 }
 
 #[test]
+fn container_that_returns_to_a_drained_host_is_no_outage() {
+    let mut host = Host::with_database();
+    host.is_drained = true;
+    host.ledger.lose_all(host.now);
+    host.exit(Phase::Stopped, Ending::Unknown);
+    host.assert_for(GRACE, None);
+    assert!(host.crashes()[0].is_gone);
+    host.start();
+    host.assert_for(STABLE + SHORT_RUN + 1000, Some(false));
+    assert_eq!(host.ledger.exits(), []);
+}
+
+#[test]
 fn crash_loop_is_a_steady_outage() {
     for run in [200, 8_000, 40_000] {
         let mut host = Host::with_database();
@@ -42,7 +55,7 @@ fn crash_loop_is_a_steady_outage() {
             host.explain(Phase::Running, CRASHED);
             host.assert_for(run, (round > 2 && round * run > GRACE).then_some(true));
         }
-        assert!(host.crashes()[0].keeps_restarting);
+        assert!(host.crashes()[0].keeps_restarting && !host.crashes()[0].is_gone);
         host.assert_for(STABLE.max(run / 2), None);
         assert!(!host.is_down(), "{run}");
     }
@@ -92,9 +105,12 @@ fn unexplained_exit_and_disconnect_are_no_outage() {
 
 #[test]
 fn failed_job_is_forgotten_but_a_server_is_not() {
-    for is_server in [false, true] {
+    for (is_server, is_rebooted) in [(false, false), (true, false), (false, true), (true, true)] {
         let mut host = Host::with_database();
         host.is_server = is_server;
+        if is_rebooted {
+            host.ledger.lose_all(host.now);
+        }
         host.exit(Phase::Stopped, CRASHED);
         host.assert_for(GRACE, None);
         assert!(host.is_down());
@@ -129,6 +145,7 @@ struct Host {
     last: Endpoint,
     starts: u8,
     is_server: bool,
+    is_drained: bool,
     /// The project of a replica on node 2.
     replica: Option<&'static str>,
     now: Millis,
@@ -144,6 +161,7 @@ impl Host {
             state: LocalState::default(),
             starts: 0,
             is_server: true,
+            is_drained: false,
             replica: None,
             now: 1 << 40,
         };
@@ -190,6 +208,7 @@ impl Host {
 
     fn crashes(&mut self) -> Vec<Crash> {
         let mut cluster = Builder::default().node(1).node(2).network(1, &self.network);
+        cluster = cluster.change_node(1, |it| it.draining = self.is_drained);
         let own =
             attached(&self.state).map(|it| (1, it.endpoint.ips().next().unwrap().to_string()));
         let own = own.map(|(node, ip)| (node, ip, "shop"));

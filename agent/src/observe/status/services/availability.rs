@@ -6,7 +6,7 @@ use weft_control::{
     Snapshot,
     cluster::{Backend, Cluster, Readiness, ServiceView},
 };
-use weft_model::{Endpoint, Network, Prefer};
+use weft_model::{Endpoint, Liveness, Network, Prefer};
 
 use super::clients::Clients;
 use crate::{
@@ -36,10 +36,15 @@ pub(in crate::observe::status) fn services(cluster: &Cluster) -> Vec<Found> {
 impl Report {
     /// Reports services that have no working backend.
     pub(in crate::observe::status) fn outages(&self, snapshot: &Snapshot) -> Vec<Found> {
+        // An agent that has just started suspects every host until its first contact.
+        let mut members = snapshot.cluster.members();
+        if snapshot.warming_up && members.any(|member| member.liveness == Liveness::Suspect) {
+            return Vec::new();
+        }
         let crashes = self.exits.crashes();
         let clients = Clients::of(&snapshot.state, &self.listeners.unresolved());
         let mut all = unready(&snapshot.cluster, &clients, &crashes);
-        all.extend(crashes.iter().filter_map(|crash| crashed(snapshot, crash)));
+        all.extend(crashes.iter().filter_map(|crash| crashed(snapshot, crash, &crashes)));
         all
     }
 }
@@ -56,14 +61,23 @@ fn unready(cluster: &Cluster, clients: &Clients, crashes: &[Crash]) -> Vec<Found
 }
 
 /// Reports a service whose last working backend has crashed on this host.
-fn crashed(snapshot: &Snapshot, crash: &Crash) -> Option<Found> {
-    let Crash { group, endpoint, engine, failure, keeps_restarting } = crash;
+fn crashed(snapshot: &Snapshot, crash: &Crash, all: &[Crash]) -> Option<Found> {
+    let Crash { group, endpoint, engine, failure, keeps_restarting, is_gone } = crash;
     let network = &snapshot.cluster.network(group.network)?.name;
     let (name, node) = (&endpoint.name, snapshot.cluster.node_name(snapshot.me));
     let service = format!("service {} of network {network}", group.service);
+    // As in the other outages, only a service that several projects have names its project.
+    let view = snapshot.cluster.service(group.network, &group.service);
+    let running = view.iter().flat_map(|it| it.backends()).map(|it| it.endpoint.project());
+    let same = all
+        .iter()
+        .filter(|it| (it.group.network, &it.group.service) == (group.network, &group.service));
+    let mut projects = running.chain(same.map(|it| it.group.project.clone()));
     let subject = match &group.project {
-        Some(project) => format!("{service} in project {project}"),
-        None => service.clone(),
+        Some(project) if projects.any(|it| it != group.project) => {
+            format!("{service} in project {project}")
+        }
+        _ => service.clone(),
     };
     let restarts = if *keeps_restarting { "keeps restarting, and last " } else { "" };
     let problem = format!(
@@ -80,10 +94,13 @@ fn crashed(snapshot: &Snapshot, crash: &Crash) -> Option<Found> {
         }
         None => "start".to_owned(),
     };
-    let remedy = format!(
-        "{repair} the container again; if you no longer need it, remove it, or run `weft detach \
-         {name}` on {node} to dismiss this finding"
-    );
+    // `weft detach` would disconnect a container that is running.
+    let dismiss = if *is_gone {
+        format!("remove it, or run `weft detach {name}` on {node} to dismiss this finding")
+    } else {
+        "stop it".to_owned()
+    };
+    let remedy = format!("{repair} the container again; if you no longer need it, {dismiss}");
     Some(found(FindingId::ServiceDown, subject, problem, remedy))
 }
 
@@ -260,8 +277,8 @@ fn outage<'a>(
 #[cfg(test)]
 mod tests {
     use weft_control::fixture::{Builder, endpoint, network, state_with};
+    use weft_model::Condition;
     use weft_model::reserved::container_state::{engine_entry, stopping_entry};
-    use weft_model::{Condition, Liveness};
 
     use super::*;
 

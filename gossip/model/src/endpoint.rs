@@ -140,6 +140,7 @@ mod unchecked {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::Unit;
 
     #[test]
     fn deserialise_rejects_invalid_addresses() {

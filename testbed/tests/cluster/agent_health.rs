@@ -31,7 +31,8 @@ fn agent_rejects_corrupt_state() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     lab.create_network("app --subnet 10.40.0.0/24")?;
     let host = lab.host(1);
-    host.container("web")?.attach("app", "")?;
+    let web = host.container("web")?;
+    web.attach("app", "")?;
     host.stop_agent(Stop::Killed)?;
     host.sh(r#"sed -i 's/"web"/"wec"/' /var/lib/weft/state.json"#)?;
     let ended = host.exec(&["timeout", "20", "weft", "agent"])?;

@@ -55,7 +55,9 @@ pub(super) async fn require_for_network(
 
 /// Fails if an option differs from its default and the agent would ignore it.
 pub(super) async fn require_for_options(agent: &Client, options: &Options) -> anyhow::Result<()> {
-    for option in OPTIONS.iter().filter(|option| options.get(option).is_some()) {
+    // Every release has the other options, and the first one cannot describe its API.
+    let newer = OPTIONS.iter().filter(|it| it.extension.is_some() || it.name == "prefer");
+    for option in newer.filter(|option| options.get(option).is_some()) {
         require_field(agent, ("CreateService", option.field), &format!("--{}", option.name))
             .await?;
     }

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize, de::IgnoredAny};
 /// The exit status after SIGKILL.
 pub(super) const KILLED: i32 = 137;
 
-/// The reason for an exit that nobody requested.
+/// The reason for an unrequested exit.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Failure {

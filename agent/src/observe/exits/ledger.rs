@@ -262,7 +262,7 @@ impl Exit {
     fn explain(&mut self, account: Option<Account>, is_back: bool) -> bool {
         let is_lost = self.failure == Some(Failure::HostRestarted);
         let Some(Account { phase, ending, is_server }) = account else {
-            // A container that was never found did not survive the reboot. Nobody removed it.
+            // If the engine never had the container, the reboot removed it, not the operator.
             self.engine = None;
             return is_lost && self.phase.is_none();
         };

@@ -90,6 +90,10 @@ pub(crate) fn of_policy(network: &Network, policy: &Policy) -> Vec<Capability> {
             (Capability::EgressPolicies, policy.is_egress()),
             (Capability::AuditPolicies, policy.audit),
             (Capability::DomainPolicies, policy.has_domains()),
+            (
+                Capability::LookupPolicies,
+                policy.is_lookup() || policy.domains().iter().any(|it| it.is_underscored()),
+            ),
         ],
         None,
     )

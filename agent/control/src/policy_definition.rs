@@ -33,6 +33,8 @@ pub(crate) fn check_driver(network: &Network) -> Result<(), Refusal> {
 pub(crate) fn checked(mut policy: Policy, network: &Network) -> Result<Policy, Refusal> {
     policy.to_cidr.sort();
     policy.to_cidr.dedup();
+    let (policy, names) = policy.split_lookups();
+    refuse_bulk("resolve", names.iter().map(|it| it.to_string().len()).sum())?;
     // A label from which no domain can be read stays, and is refused as reserved.
     let (policy, domains) = policy.split_domains();
     refuse_bulk("to_domain", domains.iter().map(|it| it.to_string().len()).sum())?;
@@ -47,6 +49,7 @@ pub(crate) fn checked(mut policy: Policy, network: &Network) -> Result<Policy, R
         ("ports", "ports", policy.ports.len(), MAX_PORTS),
         ("to_cidr", "address ranges", policy.to_cidr.len(), MAX_RANGES),
         ("to_domain", "domains", domains.len(), MAX_DOMAINS),
+        ("resolve", "names", names.len(), MAX_DOMAINS),
     ] {
         if count > limit {
             return refuse(
@@ -67,7 +70,27 @@ pub(crate) fn checked(mut policy: Policy, network: &Network) -> Result<Policy, R
     if !domains.is_empty() {
         check_domains(&policy, network)?;
     }
-    Ok(policy.with_domains(domains))
+    let policy = policy.with_domains(domains);
+    if !names.is_empty() {
+        check_lookups(&policy, network)?;
+    }
+    Ok(policy.with_lookups(names))
+}
+
+/// Checks the other fields of a policy with names to resolve.
+fn check_lookups(policy: &Policy, network: &Network) -> Result<(), Refusal> {
+    let why = if policy.action == PolicyAction::Deny {
+        "only an allow policy can have --resolve".to_owned()
+    } else if *policy != (Policy { from: policy.from.clone(), ..Policy::new(policy.action) }) {
+        "a policy with --resolve allows no connections, so it cannot have a destination or a port; \
+         add another policy for those"
+            .to_owned()
+    } else if network.internal {
+        format!("network {} is internal, so its containers resolve no external names", network.name)
+    } else {
+        return Ok(());
+    };
+    refuse("resolve", why)
 }
 
 /// Checks the other fields of a policy with domains.
@@ -151,6 +174,10 @@ mod tests {
             (named(labelled("role"), 1), &app, "to_domain"),
             (named(egress(&[]), 1), &internal, "to_domain"),
             (named(egress(&[]), MAX_DOMAINS + 1), &app, "to_domain"),
+            (Policy::new(PolicyAction::Deny).with_lookups("*".parse()), &app, "resolve"),
+            (named(egress(&[]), 1).with_lookups("*".parse()), &app, "resolve"),
+            (egress(&["::/0"]).with_lookups("*".parse()), &app, "resolve"),
+            (egress(&[]).with_lookups("*".parse()), &internal, "resolve"),
         ] {
             assert_eq!(checked(policy, network).unwrap_err().field, Some(field));
         }

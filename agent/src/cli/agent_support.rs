@@ -66,7 +66,9 @@ pub(super) async fn require_for_options(agent: &Client, options: &Options) -> an
 
 /// Fails if the agent would ignore a field of `policy`.
 pub(super) async fn require_for_policy(agent: &Client, policy: &Policy) -> anyhow::Result<()> {
-    if policy.has_domains() {
+    if policy.is_lookup() {
+        require_field(agent, ("Policy", "resolve"), "--resolve").await?;
+    } else if policy.has_domains() {
         require_field(agent, ("Policy", "to_domain"), "--to-domain").await?;
     } else if policy.is_egress() {
         require_field(agent, ("Policy", "to_cidr"), "--to-cidr").await?;

@@ -1,5 +1,5 @@
 use clap::{Args, Subcommand};
-use weft_model::{Cidr, Domain, Family, Label, PolicyAction, PolicyPort, Selector};
+use weft_model::{Cidr, Domain, Family, Label, PolicyAction, PolicyPort, Resolvable, Selector};
 
 use super::{
     Client,
@@ -90,6 +90,10 @@ pub(super) struct Rule {
     /// names below example.com. Not valid in a deny policy. Repeatable
     #[arg(long, value_name = "DOMAIN", value_delimiter = ',', conflicts_with_all = ["to", "to_cidr"])]
     to_domain: Vec<Domain>,
+    /// Allow only DNS queries for this name, and no connections. '*' lets the sources resolve all
+    /// names despite their domain policies. Not valid in a deny policy. Repeatable
+    #[arg(long, value_name = "DOMAIN", value_delimiter = ',', conflicts_with_all = ["to", "to_cidr", "to_domain", "port"])]
+    resolve: Vec<Resolvable>,
     /// Destination port (default: all ports and protocols). Repeatable
     #[arg(long, value_name = "PORT[/udp]", value_delimiter = ',', value_parser = port)]
     port: Vec<PolicyPort>,
@@ -137,7 +141,7 @@ impl Rule {
         let (from, to) = (selector("--from", &self.from)?, selector("--to", &self.to)?);
         let (ports, to_cidr) = (self.port.clone(), self.to_cidr.clone());
         let policy = weft_model::Policy { action, from, to, ports, to_cidr, audit };
-        Ok(policy.with_domains(self.to_domain.clone()))
+        Ok(policy.with_domains(self.to_domain.clone()).with_lookups(self.resolve.clone()))
     }
 
     /// Like [`to_policy`](Self::to_policy), but also accepts the names that only DNS knows.
@@ -278,7 +282,9 @@ fn row(status: &PolicyStatus) -> [String; 10] {
     let weft_model::Policy { action, from, to, ports, to_cidr, audit } = &status.policy;
     let mut ranges: Vec<_> = to_cidr.iter().map(ToString::to_string).collect();
     ranges.extend(status.policy.domains().into_iter().map(String::from));
-    let ports: Vec<_> = ports.iter().map(|it| format!("{}/{}", it.port, it.protocol)).collect();
+    ranges.extend(status.policy.clone().split_lookups().1.into_iter().map(String::from));
+    let mut ports: Vec<_> = ports.iter().map(|it| format!("{}/{}", it.port, it.protocol)).collect();
+    ports.extend(status.policy.is_lookup().then(|| "dns".to_owned()));
     [
         status.name.to_string(),
         status.network.to_string(),

@@ -85,6 +85,8 @@ capabilities! {
     PeerMetrics = "peer-metrics", "scraping through another agent";
     /// Admits the addresses of the domains that policies name.
     DomainPolicies = "domain-policies", "policies with --to-domain";
+    /// Answers the queries that lookup policies allow, and lists domains with `_` labels.
+    LookupPolicies = "lookup-policies", "policies with --resolve or with names such as _sip._tcp";
 }
 
 /// The capabilities of the second 0.1.0 build, which advertises none. Never extend this list.

@@ -66,7 +66,7 @@ pub use network::{
 };
 pub use node::{Node, NodeState, Sealing, SharedSettings, Suite, UnknownSuite};
 #[doc(hidden)]
-pub use policy::{Domain, InvalidDomain, is_admissible};
+pub use policy::{Domain, InvalidDomain, Resolvable, is_admissible};
 pub use policy::{InvalidSelector, Policy, PolicyAction, PolicyPort, PolicyRecord, Selector};
 #[doc(hidden)]
 pub use project::project_labels;

@@ -10,7 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 #[doc(hidden)]
-pub use self::domain::{Domain, InvalidDomain, is_admissible};
+pub use self::domain::{Domain, InvalidDomain, Resolvable, is_admissible};
 pub use self::selector_text::InvalidSelector;
 use crate::{Cidr, Endpoint, Identity, Label, Labels, Match, Protocol, Revised};
 
@@ -52,7 +52,7 @@ impl Policy {
     }
 
     pub fn is_egress(&self) -> bool {
-        !self.to_cidr.is_empty() || self.has_domains()
+        !self.to_cidr.is_empty() || self.has_domains() || self.is_lookup()
     }
 
     /// Returns whether this is an egress policy for the destination `ip`.

@@ -103,8 +103,8 @@ fn with_check(mut keys: Keys, check: &Check) -> Keys {
 }
 
 pub fn of_policy(policy: &Policy) -> Keys {
-    let (Policy { action, from, to, ports, to_cidr, audit }, domains) =
-        policy.clone().split_domains();
+    let (policy, names) = policy.clone().split_lookups();
+    let (Policy { action, from, to, ports, to_cidr, audit }, domains) = policy.split_domains();
     let selector = |selector: Selector| (!selector.is_any()).then(|| selector.to_string());
     Keys::default()
         .unless_default("action", action.as_str())
@@ -112,6 +112,7 @@ pub fn of_policy(policy: &Policy) -> Keys {
         .unless_default("to", selector(to))
         .list("to-cidr", to_cidr)
         .list("to-domain", domains)
+        .list("resolve", names)
         .list("port", ports.iter().map(|it| format!("{}{}", it.port, suffix(it.protocol))))
         .unless_default("audit", audit)
 }

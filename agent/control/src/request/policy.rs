@@ -5,7 +5,9 @@
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
-use weft_model::{Cidr, Domain, Label, Labels, Policy, PolicyAction, PolicyPort, Selector};
+use weft_model::{
+    Cidr, Domain, Label, Labels, Policy, PolicyAction, PolicyPort, Resolvable, Selector,
+};
 
 /// A rule that allows or denies connections from the endpoints of a network, either to its other
 /// endpoints or to addresses outside it.
@@ -32,6 +34,10 @@ pub struct PolicyFields {
     /// be empty.
     #[serde(default, deserialize_with = "list", skip_serializing_if = "Vec::is_empty")]
     to_domain: Vec<Domain>,
+    /// The external names that an allow policy lets its sources resolve, without egress to their
+    /// addresses. Excludes all destinations and ports. Must not be empty.
+    #[serde(default, deserialize_with = "list", skip_serializing_if = "Vec::is_empty")]
+    resolve: Vec<Resolvable>,
     /// Whether a deny policy only records the connections that it would deny.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     audit: bool,
@@ -40,16 +46,19 @@ pub struct PolicyFields {
 /// The functions for `#[serde(with = "PolicyFields")]`.
 impl PolicyFields {
     pub fn serialize<S: Serializer>(policy: &Policy, serializer: S) -> Result<S::Ok, S::Error> {
+        let (policy, resolve) = policy.clone().split_lookups();
         let (Policy { action, from, to, ports, to_cidr, audit }, to_domain) =
-            policy.clone().split_domains();
-        let fields = Self { action, from, to, ports, to_cidr, to_domain, audit };
+            policy.split_domains();
+        let fields = Self { action, from, to, ports, to_cidr, to_domain, resolve, audit };
         Serialize::serialize(&fields, serializer)
     }
 
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Policy, D::Error> {
-        let Self { action, from, to, ports, to_cidr, to_domain, audit } =
+        let Self { action, from, to, ports, to_cidr, to_domain, resolve, audit } =
             Deserialize::deserialize(deserializer)?;
-        Ok(Policy { action, from, to, ports, to_cidr, audit }.with_domains(to_domain))
+        Ok(Policy { action, from, to, ports, to_cidr, audit }
+            .with_domains(to_domain)
+            .with_lookups(resolve))
     }
 }
 
@@ -87,7 +96,7 @@ mod tests {
     fn empty_field_is_refused() {
         let selectors = [json!([]), json!({}), json!({"labels": {}}), json!({"name": null})];
         let selectors = selectors.iter().flat_map(|it| [("from", it.clone()), ("to", it.clone())]);
-        let lists = ["ports", "to_cidr", "to_domain"].map(|field| (field, json!([])));
+        let lists = ["ports", "to_cidr", "to_domain", "resolve"].map(|field| (field, json!([])));
         for (field, value) in selectors.chain(lists) {
             let error = PolicyFields::deserialize(json!({"action": "allow", field: value}));
             assert!(error.unwrap_err().to_string().contains("is empty"), "{field}: {value}");

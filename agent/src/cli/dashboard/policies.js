@@ -8,13 +8,13 @@ const ACTIONS = { allow: "allowed", deny: "denied", audit: "audited" };
 
 const actionOf = (policy) => (policy.audit ? "audit" : policy.action);
 const Action = ({ policy }) => html`<span class=${`badge ${ACTIONS[actionOf(policy)]}`}>${actionOf(policy)}</span>`;
-const portsOf = ({ ports }) => ports?.map(({ port, protocol }) => `${port}/${protocol}`).join(", ") || "all ports";
+const portsOf = ({ ports, resolve }) => ports?.map(({ port, protocol }) => `${port}/${protocol}`).join(", ") || (resolve ? "DNS only" : "all ports");
 
 export const policyId = ({ network, name }) => `${network}/${name}`;
 export const PolicyLink = ({ network, name }) => html`<a href=${link("policy", policyId({ network, name }))} title=${name}>${name}</a>`;
 
 export const sourceOf = (policy) => selectorText(policy.from);
-export const destinationOf = (policy) => (policy.to_domain ?? policy.to_cidr)?.join(", ") || selectorText(policy.to);
+export const destinationOf = (policy) => (policy.to_domain ?? policy.resolve ?? policy.to_cidr)?.join(", ") || selectorText(policy.to);
 
 const Selector = ({ text, matched }) => (text ? html`${text}${matched === 0 && html` <small class="warn">matches no container</small>`}` : "all containers");
 

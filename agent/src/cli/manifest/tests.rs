@@ -118,7 +118,8 @@ fn complete_file_has_every_option_of_the_create_commands() {
         for option in command.get_arguments().filter_map(clap::Arg::get_long) {
             let is_exported = COMPLETE.contains(&format!("\n{option} = "));
             // Only an allow policy can have domains.
-            let is_exempt = ["network", "ipv6", "dry-run", "to-domain"].contains(&option);
+            let is_exempt =
+                ["network", "ipv6", "dry-run", "to-domain", "resolve"].contains(&option);
             assert!(is_exported || is_exempt, "{path:?} --{option}");
         }
     }
@@ -303,7 +304,7 @@ fn empty_array_never_means_all() {
     let policy = "[[network.app.policy]]\naction = 'allow'";
     let (service, network) = ("\n[network.app.service.web]", "\n[network.app]");
     for (table, keys) in [
-        (policy, &["from", "to", "to-cidr", "port"][..]),
+        (policy, &["from", "to", "to-cidr", "resolve", "port"][..]),
         (service, &["port"]),
         (network, &["ip-range", "icc"]),
     ] {

@@ -26,7 +26,9 @@ pub(super) struct Client {
     /// The container's endpoints on networks with egress.
     pub(super) attachments: Vec<Attachment>,
     pub(super) upstream: Upstream,
-    /// Whether the container may resolve only the names of its domain policies.
+    /// The lookup policies of all of the container's networks.
+    resolving: Vec<Policy>,
+    /// Whether the container may resolve only the names of its domain and lookup policies.
     is_closed: bool,
     /// Whether the container's identity, and with it the rules, may be about to change.
     is_pending: bool,
@@ -66,7 +68,8 @@ impl Client {
             None => {
                 let rules = NameRules::of(&snapshot.cluster, network, None);
                 let is_closed = rules.has_domains && rules.closed_by.is_some();
-                Self { is_closed, is_pending: true, ..Self::default() }
+                let resolving = rules.resolving.iter().map(|(_, it)| (*it).clone()).collect();
+                Self { resolving, is_closed, is_pending: true, ..Self::default() }
             }
         }
     }
@@ -99,6 +102,7 @@ impl Client {
             has_domains |= rules.has_domains;
             is_restricted |= rules.is_restricted;
             is_open |= rules.closed_by.is_none();
+            client.resolving.extend(rules.resolving.iter().map(|(_, it)| (*it).clone()));
             let admitting = rules.admitting.iter();
             client.attachments.push(Attachment {
                 source: Source { endpoint: endpoint.id, network: network.id, address },
@@ -135,7 +139,7 @@ impl Client {
     }
 
     pub(super) fn refuses(&self, name: &str) -> bool {
-        self.is_closed && !self.covers(name)
+        self.is_closed && !self.covers(name) && !self.resolving.iter().any(|it| it.resolves(name))
     }
 
     /// Returns whether a query for `name` should wait for the container's description.

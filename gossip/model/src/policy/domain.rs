@@ -1,4 +1,4 @@
-//! The domain names to which a policy allows egress.
+//! The domain names to which a policy allows egress, or for which it allows only DNS queries.
 
 use std::{
     fmt,
@@ -18,6 +18,16 @@ use crate::DnsName;
 pub struct Domain(String);
 
 impl Domain {
+    /// Returns the domain that matches only the queried `name`, which may contain a literal `*`.
+    pub fn exactly(name: &str) -> Option<Self> {
+        name.parse().ok().filter(|_| !name.contains('*'))
+    }
+
+    /// Returns whether a label starts with `_`. Release 0.3.0 omits such a domain from its lists.
+    pub fn is_underscored(&self) -> bool {
+        self.0.split('.').any(|label| label.starts_with('_'))
+    }
+
     /// Tests a name in lower case without a trailing dot.
     pub fn matches(&self, name: &str) -> bool {
         matches(&self.0, name)
@@ -30,11 +40,13 @@ impl FromStr for Domain {
     fn from_str(text: &str) -> Result<Self, InvalidDomain> {
         let (wildcard, rest) = text.strip_prefix("*.").map_or(("", text), |rest| ("*.", rest));
         let is_number = |label: &str| label.bytes().all(|byte| byte.is_ascii_digit());
-        let why = match rest.parse::<DnsName>() {
+        let rest = rest.to_ascii_lowercase();
+        // Unlike a host name, the name of a record may have labels that start with `_` (RFC 8552).
+        let why = match rest.replace('_', "x").parse::<DnsName>() {
             Ok(name) if name.labels().next_back().is_some_and(is_number) => {
                 "it is an address; use --to-cidr".to_owned()
             }
-            Ok(name) => return Ok(Self(format!("{wildcard}{name}"))),
+            Ok(_) => return Ok(Self(format!("{wildcard}{}", rest.trim_end_matches('.')))),
             Err(_) if rest.contains('*') => {
                 "a wildcard must be the first of several labels, as in *.example.com".to_owned()
             }
@@ -42,7 +54,9 @@ impl FromStr for Domain {
                 "specify only the name; use --port for ports and --to-cidr for addresses".to_owned()
             }
             Err(_) if !rest.is_ascii() => "write an international name in its xn-- form".to_owned(),
-            Err(error) => error.to_string(),
+            Err(_) => "each label must have 1 to 63 letters, digits, hyphens or underscores, and \
+                       must not be empty or start with a hyphen"
+                .to_owned(),
         };
         Err(InvalidDomain { text: text.to_owned(), why })
     }
@@ -51,6 +65,45 @@ impl FromStr for Domain {
 crate::string_conversions!(Domain, InvalidDomain);
 
 impl fmt::Display for Domain {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.pad(&self.0)
+    }
+}
+
+/// A [`Domain`] that a container may resolve, or `*` for all names.
+#[derive(Clone, Debug, Deserialize, Eq, JsonSchema, Ord, PartialEq, PartialOrd, Serialize)]
+#[serde(try_from = "String", into = "String")]
+#[schemars(
+    description = "A domain name, all names below one as in `*.example.com`, or `*` for all."
+)]
+#[doc(hidden)]
+pub struct Resolvable(String);
+
+impl Resolvable {
+    pub(crate) const ALL: &str = "*";
+}
+
+impl From<Domain> for Resolvable {
+    fn from(Domain(text): Domain) -> Self {
+        Self(text)
+    }
+}
+
+impl FromStr for Resolvable {
+    type Err = InvalidDomain;
+
+    fn from_str(text: &str) -> Result<Self, InvalidDomain> {
+        if text == Self::ALL {
+            Ok(Self(text.to_owned()))
+        } else {
+            text.parse::<Domain>().map(Self::from)
+        }
+    }
+}
+
+crate::string_conversions!(Resolvable, InvalidDomain);
+
+impl fmt::Display for Resolvable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(&self.0)
     }
@@ -109,6 +162,8 @@ mod tests {
             "*.API.Example.com.".parse::<Domain>().unwrap().to_string(),
             "*.api.example.com"
         );
+        assert_eq!(Domain::exactly("_sip._TCP.example").unwrap().to_string(), "_sip._tcp.example");
+        assert_eq!(Domain::exactly("*.example.com"), None);
         for (text, hint) in [
             ("*", "wildcard"),
             ("*.", "empty"),
@@ -119,7 +174,7 @@ mod tests {
             ("https://example.com", "only the name"),
             ("example.com:443", "--port"),
             ("bücher.example", "xn--"),
-            ("a.example,b.example", "','"),
+            ("a.example,b.example", "letters"),
             ("", "empty"),
         ] {
             let error = text.parse::<Domain>().unwrap_err().to_string();

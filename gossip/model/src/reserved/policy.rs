@@ -8,6 +8,9 @@
 //! an unroutable range, so that release reads it as an egress policy that allows nothing. Otherwise
 //! a container could carry the label and become its destination.
 //!
+//! The names of a lookup policy are stored like domains, under their own label. Release 0.3.0 thus
+//! reads an egress policy that allows nothing, and refuses the names if it refused them before.
+//!
 //! Other programs build [`Policy`] with a literal, so it cannot gain a field. The domains therefore
 //! stay in their label in memory too.
 
@@ -16,12 +19,15 @@ use std::collections::BTreeSet;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Domain, Policy, PolicyAction, PolicyPort, Selector, policy::domain::matches};
+use crate::{
+    Domain, Policy, PolicyAction, PolicyPort, Resolvable, Selector, policy::domain::matches,
+};
 
 const DOMAINS: &str = "weft=domains";
+const RESOLVE: &str = "weft=resolve";
 const EGRESS: &str = "weft=egress";
 const AUDIT: &str = "weft=audit";
-/// The range of a policy with domains.
+/// The range of a policy with domains or names to resolve.
 const NOWHERE: &str = "0.0.0.0/32";
 
 impl Policy {
@@ -65,6 +71,44 @@ impl Policy {
         self.action == PolicyAction::Allow && self.patterns().any(|it| matches(it, name))
     }
 
+    /// Returns whether the policy only allows DNS queries.
+    #[doc(hidden)]
+    pub fn is_lookup(&self) -> bool {
+        self.to.labels.contains_key(RESOLVE)
+    }
+
+    /// Like [`split_domains`](Self::split_domains), for the names of a lookup policy.
+    #[doc(hidden)]
+    pub fn split_lookups(mut self) -> (Self, Vec<Resolvable>) {
+        let names: Vec<_> = self.lookups().filter_map(|text| text.parse().ok()).collect();
+        if !names.is_empty() {
+            self.to.labels.remove(RESOLVE);
+        }
+        (self, names)
+    }
+
+    /// Replaces the names that the policy allows to resolve, unless `names` is empty.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_lookups(mut self, names: impl IntoIterator<Item = Resolvable>) -> Self {
+        let names: BTreeSet<String> = names.into_iter().map(String::from).collect();
+        if !names.is_empty() {
+            self.to.labels.insert(RESOLVE.into(), Vec::from_iter(names).join(","));
+        }
+        self
+    }
+
+    /// Returns whether the policy allows DNS queries for `name`, with or without egress.
+    #[doc(hidden)]
+    pub fn resolves(&self, name: &str) -> bool {
+        let is_listed = self.lookups().any(|it| it == Resolvable::ALL || matches(it, name));
+        self.action == PolicyAction::Allow && is_listed || self.covers_name(name)
+    }
+
+    fn lookups(&self) -> impl Iterator<Item = &str> {
+        self.to.labels.get(RESOLVE).into_iter().flat_map(|text| text.split(','))
+    }
+
     fn patterns(&self) -> impl Iterator<Item = &str> {
         self.to.labels.get(DOMAINS).into_iter().flat_map(|text| text.split(','))
     }
@@ -86,7 +130,7 @@ impl From<Policy> for StoredPolicy {
         if !to_cidr.is_empty() {
             let ranges: Vec<_> = to_cidr.iter().map(ToString::to_string).collect();
             to.labels.insert(EGRESS.into(), ranges.join(","));
-        } else if to.labels.contains_key(DOMAINS) {
+        } else if has_names(&to) {
             to.labels.entry(EGRESS.into()).or_insert_with(|| NOWHERE.into());
         }
         if audit {
@@ -99,8 +143,7 @@ impl From<Policy> for StoredPolicy {
 impl From<StoredPolicy> for Policy {
     /// A reserved label that cannot be decoded stays in the selector, which then matches nothing.
     fn from(StoredPolicy { action, from, mut to, ports }: StoredPolicy) -> Self {
-        if to.labels.contains_key(DOMAINS) && to.labels.get(EGRESS).is_some_and(|it| it == NOWHERE)
-        {
+        if has_names(&to) && to.labels.get(EGRESS).is_some_and(|it| it == NOWHERE) {
             to.labels.remove(EGRESS);
         }
         let ranges = to.labels.get(EGRESS).map(|text| text.split(',').map(str::parse).collect());
@@ -113,6 +156,10 @@ impl From<StoredPolicy> for Policy {
         }
         Self { action, from, to, ports, to_cidr, audit }
     }
+}
+
+fn has_names(to: &Selector) -> bool {
+    [DOMAINS, RESOLVE].iter().any(|key| to.labels.contains_key(*key))
 }
 
 #[cfg(test)]
@@ -134,6 +181,10 @@ mod tests {
             (
                 Policy::new(PolicyAction::Allow).with_domains(domains),
                 r#"{"action":"allow","to":{"labels":{"weft=domains":"*.example.org,example.com","weft=egress":"0.0.0.0/32"}}}"#,
+            ),
+            (
+                Policy::new(PolicyAction::Allow).with_lookups("*".parse()),
+                r#"{"action":"allow","to":{"labels":{"weft=egress":"0.0.0.0/32","weft=resolve":"*"}}}"#,
             ),
             (
                 Policy { to: "role=db".parse().unwrap(), audit: true, ..deny },

@@ -16,6 +16,8 @@ use crate::cluster::Cluster;
 pub struct NameRules<'a> {
     /// The domain policies that certainly select the endpoint.
     pub admitting: Vec<(&'a Label, &'a Policy)>,
+    /// The lookup policies that certainly select the endpoint.
+    pub resolving: Vec<(&'a Label, &'a Policy)>,
     /// Whether a domain policy may select the endpoint.
     pub has_domains: bool,
     /// Whether a policy denies or audits some of the endpoint's egress.
@@ -45,6 +47,7 @@ impl<'a> NameRules<'a> {
                 (PolicyAction::Allow, Match::Yes) => {
                     rules.has_domains |= policy.has_domains();
                     rules.admitting.extend(policy.has_domains().then_some((name, policy)));
+                    rules.resolving.extend(policy.is_lookup().then_some((name, policy)));
                     allowed.extend(ranges);
                 }
                 (PolicyAction::Deny, Match::Unknown | Match::Yes) => {
@@ -65,6 +68,12 @@ impl<'a> NameRules<'a> {
         }
         rules
     }
+
+    /// Returns the first policy that allows DNS queries for `name`.
+    pub fn allowing(&self, name: &str) -> Option<&'a Label> {
+        let mut all = self.admitting.iter().chain(&self.resolving);
+        all.find(|(_, policy)| policy.resolves(name)).map(|(name, _)| *name)
+    }
 }
 
 /// Returns whether `ranges` together contain every address of `family`.
@@ -83,8 +92,7 @@ pub fn refusing_name(
     name: &str,
 ) -> Option<Label> {
     let rules = NameRules::of(cluster, network, Some(from));
-    let is_covered = rules.admitting.iter().any(|(_, policy)| policy.covers_name(name));
-    rules.closed_by.filter(|_| rules.has_domains && !is_covered).cloned()
+    rules.closed_by.filter(|_| rules.has_domains && rules.allowing(name).is_none()).cloned()
 }
 
 /// Like [`decide`](super::decide), for egress to an address that `from` has received as the answer

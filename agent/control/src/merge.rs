@@ -8,6 +8,9 @@
 //! A record without a history was written or copied by a release before 0.3.0. Nothing tells which
 //! revisions its author had seen, so the higher revision wins. Only its extensions are
 //! [restored](restoration) from other copies.
+//!
+//! A copy is closed if a narrowing extension that this release cannot read hides some of its fields.
+//! Such a copy is never merged. It applies as it is, until an agent that can read it has merged it.
 
 mod restoration;
 mod restriction;
@@ -110,6 +113,42 @@ pub(crate) fn next_revision(before: Option<u64>, now: u64) -> u64 {
 /// Combines the copies of a record. Borrows the result if one of them equals it.
 pub(crate) fn merge<'a, T: Definition>(
     network: NetworkId,
+    copies: impl Iterator<Item = &'a Revised<T>> + Clone,
+) -> Option<Cow<'a, Revised<T>>> {
+    let open = merge_open(network, copies.clone().filter(|copy| !is_closed(copy)));
+    let is_replaced = |copy: &Revised<T>| {
+        open.as_deref().is_some_and(|open| match open.state {
+            Revision::Removed => open.supersedes(copy),
+            Revision::Defined(_) => !omits(open, copy) && !restoration::is_erased(open, copy),
+        })
+    };
+    highest(copies.filter(|copy| is_closed(copy) && !is_replaced(copy))).map(Cow::Borrowed).or(open)
+}
+
+/// Returns whether `merged`, a result of [`merge`], lacks writes of `copy` because it is closed.
+pub(crate) fn is_unmerged<T: Definition>(merged: &Revised<T>, copy: &Revised<T>) -> bool {
+    is_closed(merged) && omits(merged, copy)
+}
+
+fn is_closed<T: Definition>(record: &Revised<T>) -> bool {
+    record.defined().is_some_and(T::hides_fields)
+}
+
+/// Returns whether `copy` has writes that `record` has not seen.
+fn omits<T>(record: &Revised<T>, copy: &Revised<T>) -> bool {
+    match history(record).zip(history(copy)) {
+        Some((own, its)) => !includes(own, its),
+        None => copy.supersedes(record),
+    }
+}
+
+/// Returns the first copy with the highest revision.
+fn highest<'a, T>(copies: impl Iterator<Item = &'a Revised<T>>) -> Option<&'a Revised<T>> {
+    copies.min_by_key(|record| Reverse((record.revision, record.writer, record.history.is_some())))
+}
+
+fn merge_open<'a, T: Definition>(
+    network: NetworkId,
     mut copies: impl Iterator<Item = &'a Revised<T>> + Clone,
 ) -> Option<Cow<'a, Revised<T>>> {
     let record = latest(network, copies.clone())?;
@@ -126,8 +165,7 @@ fn latest<'a, T: Definition>(
     network: NetworkId,
     copies: impl Iterator<Item = &'a Revised<T>> + Clone,
 ) -> Option<Cow<'a, Revised<T>>> {
-    let rank = |record: &Revised<T>| (record.revision, record.writer, record.history.is_some());
-    let top = copies.clone().reduce(|top, next| if rank(next) > rank(top) { next } else { top })?;
+    let top = highest(copies.clone())?;
     let Some(own) = history(top) else { return Some(Cow::Borrowed(top)) };
     let is_included = |other: &Revised<T>| {
         history(other)
@@ -198,8 +236,11 @@ impl Dot {
 struct Registers {
     /// The history without its writes.
     context: History,
-    values: BTreeMap<Field, BTreeMap<Dot, Option<String>>>,
+    values: BTreeMap<Field, Values>,
 }
+
+/// The concurrent values of one field.
+type Values = BTreeMap<Dot, Option<String>>;
 
 impl Registers {
     fn empty(context: History) -> Self {
@@ -282,7 +323,7 @@ impl Registers {
     }
 
     fn resolve(&self) -> Fields {
-        let resolve = |(field, values): (&Field, &BTreeMap<Dot, Option<String>>)| {
+        let resolve = |(field, values): (&Field, &Values)| {
             let combine = |earlier, later| restriction::combine(field, earlier, later);
             Some((field.clone(), values.values().cloned().reduce(combine)??))
         };

@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     cluster::Cluster,
-    merge::{Definition, has_conflict, merge},
+    merge::{Definition, has_conflict, is_unmerged, merge},
     state::LocalState,
 };
 
@@ -216,6 +216,10 @@ impl<'a> Selection<'a> {
             for (record, is_wanted) in received(id, &keepers) {
                 let own = stored.and_then(|stored| stored.get(&record.name));
                 let Some(merged) = merge(id, own.into_iter().chain([record])) else { continue };
+                // This node may have the only copy of a write that a newer agent must merge.
+                if own.is_some_and(|own| is_unmerged(&merged, own)) {
+                    continue;
+                }
                 let is_received = !merged.supersedes(record);
                 let publishes = |member: &Member| {
                     let copy = published(kind, member, id, &record.name);

@@ -41,6 +41,11 @@ pub(crate) trait Definition: Clone + PartialEq {
 
     /// Returns `None` if the fields describe a removed object.
     fn from_fields(network: NetworkId, name: &Label, fields: &Fields) -> Option<Self>;
+
+    /// Returns whether an extension that this release cannot read hides some of the fields.
+    fn hides_fields(&self) -> bool {
+        false
+    }
 }
 
 const NAMES: [(Field, &str); 12] = [
@@ -77,6 +82,11 @@ impl Field {
 
     pub(super) fn is_extension(&self) -> bool {
         matches!(self, Self::Extension(_))
+    }
+
+    /// Returns whether a narrowing extension hides the field from agents that do not know it.
+    pub(super) fn grants_access(&self) -> bool {
+        matches!(self, Self::Published(..) | Self::LabelPorts | Self::DockerApi)
     }
 
     /// Returns whether the field is set exactly while its object exists. Every write sets it, so
@@ -194,6 +204,10 @@ impl Definition for Box<Service> {
         service.published.sort();
         service.set_labels(service.user_labels(), extensions);
         Some(service.into())
+    }
+
+    fn hides_fields(&self) -> bool {
+        self.is_closed()
     }
 }
 

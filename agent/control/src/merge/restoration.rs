@@ -3,12 +3,20 @@
 //! An agent that unsets an extension records that write in the history. An agent that does not know
 //! the extension leaves no such write, so the copy with the latest write has the true value.
 //!
-//! The result keeps its revision. A higher one could hide the older agent's next write, and that
-//! agent has no use for the extension.
+//! The same agent erases the fields that a narrowing extension hides from it. It keeps their writes
+//! in the history, so a copy with the same write has the value.
+//!
+//! The result keeps its revision, because a higher one could hide the next write of release 0.2.0.
+//! A record that older agents must read as closed is the exception, so that they adopt it.
 
-use weft_model::{NetworkId, Revised, Revision, reserved::ExtensionKind};
+use weft_model::{
+    NetworkId, Revised, Revision, is_reserved_label,
+    reserved::{ExtensionKind, OlderAgents},
+};
 
-use super::{Definition, Dot, Field, Registers, fields_of, has_conflict, history};
+use super::{
+    Definition, Dot, Field, Registers, Values, fields_of, has_conflict, has_seen, history,
+};
 
 /// Returns `record`, which includes all of `copies`, with their latest extensions. Returns `None` if
 /// it already has them.
@@ -23,22 +31,19 @@ pub(super) fn restore<'a, T: Definition + 'a>(
         return None;
     }
     let (mut registers, mut restored) = (Registers::of(record), Vec::new());
-    for copy in others {
-        let extensions = Registers::of(copy).values.into_iter().filter(|(it, _)| it.is_extension());
-        for (field, mut values) in extensions {
-            if history(copy).is_none() {
-                values = values.into_values().map(|value| (Dot::UNKNOWN, value)).collect();
-            }
-            let own = registers.values.entry(field.clone()).or_default();
-            if values.keys().rev().gt(own.keys().rev()) {
-                *own = values;
-                restored.push(field);
-            }
+    let others: Vec<_> = others.map(registers_of).collect();
+    for (field, values) in others.iter().flat_map(extensions) {
+        if is_later(field, values, &registers) {
+            registers.values.insert(field.clone(), values.clone());
+            restored.push(field.clone());
         }
+    }
+    for copy in &others {
+        restored.extend(restore_hidden(&mut registers, copy));
     }
 
     // An older agent also resolves a conflict without the extension's merge rule.
-    let has_rule = |field: &Field| matches!(field, Field::Extension(name) if ExtensionKind::named(name).is_some());
+    let has_rule = |field: &Field| kind(field).is_some();
     let is_resolved_here = |field: &Field| has_rule(field) || restored.contains(field);
     let before = fields_of(&record.state);
     let mut fields = before.clone();
@@ -55,5 +60,66 @@ pub(super) fn restore<'a, T: Definition + 'a>(
         let unset = registers.values.iter_mut().filter(|(field, _)| restored.contains(field));
         unset.flat_map(|(_, values)| values.values_mut()).for_each(|value| *value = None);
     }
-    Some(Revised { state, history: registers.store(&after), ..record.clone() })
+    let must_close = |field: &Field| {
+        let narrows = kind(field).is_some_and(|kind| kind.older_agents == OlderAgents::MustClose);
+        (narrows || field.grants_access()) && after.get(field) != before.get(field)
+    };
+    let revision = record.revision.saturating_add(restored.iter().any(must_close).into());
+    Some(Revised { state, revision, history: registers.store(&after), ..record.clone() })
+}
+
+/// Returns whether `copy` has a write of an extension that an older agent has erased from `record`.
+pub(super) fn is_erased<T: Definition>(record: &Revised<T>, copy: &Revised<T>) -> bool {
+    let (own, copy) = (Registers::of(record), registers_of(copy));
+    extensions(&copy).any(|(field, values)| is_later(field, values, &own))
+}
+
+/// Takes the values of hidden fields from `copy`, if it has a current extension. Returns the fields
+/// that have changed.
+fn restore_hidden(own: &mut Registers, copy: &Registers) -> Vec<Field> {
+    let is_current = |(field, values): (&Field, &Values)| {
+        let own = own.values.get(field);
+        values.iter().any(|(dot, value)| own.is_some_and(|own| own.get(dot) == Some(value)))
+    };
+    // Release 0.3.0 writes a reserved label only when it removes the service. A service that has
+    // been created again must not inherit the ports.
+    let is_removal = |(field, values): (&Field, &Values)| {
+        matches!(field, Field::Label(key) if is_reserved_label(key))
+            && values.keys().any(|dot| !has_seen(&copy.context, dot.writer, dot.revision))
+    };
+    let mut restored = Vec::new();
+    if !extensions(copy).any(is_current) || own.values.iter().any(is_removal) {
+        return restored;
+    }
+    for (field, values) in own.values.iter_mut().filter(|(field, _)| field.grants_access()) {
+        for (dot, value) in values.iter_mut().filter(|(_, value)| value.is_none()) {
+            *value = copy.values.get(field).and_then(|all| all.get(dot)).cloned().flatten();
+            restored.extend(value.is_some().then(|| field.clone()));
+        }
+    }
+    restored
+}
+
+/// Returns the registers of a copy. Without a history, the age of its extensions is unknown.
+fn registers_of<T: Definition>(copy: &Revised<T>) -> Registers {
+    let mut registers = Registers::of(copy);
+    if history(copy).is_none() {
+        for (_, values) in registers.values.iter_mut().filter(|(field, _)| field.is_extension()) {
+            *values = values.values().map(|value| (Dot::UNKNOWN, value.clone())).collect();
+        }
+    }
+    registers
+}
+
+fn extensions(registers: &Registers) -> impl Iterator<Item = (&Field, &Values)> {
+    registers.values.iter().filter(|(field, _)| field.is_extension())
+}
+
+fn is_later(field: &Field, values: &Values, than: &Registers) -> bool {
+    than.values.get(field).is_none_or(|own| values.keys().rev().gt(own.keys().rev()))
+}
+
+fn kind(field: &Field) -> Option<&'static ExtensionKind> {
+    let Field::Extension(name) = field else { return None };
+    ExtensionKind::named(name)
 }

@@ -206,6 +206,81 @@ fn conflict_follows_the_extensions_rule_after_an_older_merge() {
     assert_eq!(merged(&[&later_won]), record);
 }
 
+#[test]
+fn closed_copies_stay_unmerged() {
+    let base = write(None, 1, NOW, narrowed(json!({"published": [port(&[])]})));
+    let unpublished = closed(write(Some(&base), 1, NOW + 1, narrowed(json!({}))));
+    let edit = narrowed(json!({"published": [port(&[])], "affinity": 5}));
+    let edited = closed(write(Some(&base), 2, NOW + 2, edit));
+    assert_eq!(merged(&[&unpublished, &edited]), edited);
+    assert_eq!(merged(&[&edited, &unpublished]), edited);
+    assert!(is_unmerged(&edited, &unpublished) && !is_unmerged(&edited, &base));
+
+    // Neither a concurrent write nor an older agent's erasure opens the record.
+    let plain = write(None, 1, NOW, json!({}));
+    let set = closed(write(Some(&plain), 1, NOW + 1, narrowed(json!({}))));
+    let open = || json!({"published": [port(&[])]});
+    let concurrent = write(Some(&plain), 2, NOW + 2, open());
+    let erased = erasing(write(Some(&set), 2, NOW + 2, open()));
+    for other in [concurrent, legacy(erased.clone()), erased] {
+        assert_eq!(merged(&[&other, &set]), set);
+        assert!(is_unmerged(&set, &other));
+    }
+}
+
+#[test]
+fn closed_copy_does_not_lock_its_successor() {
+    let set = write(None, 1, NOW, narrowed(json!({"published": [port(&[])]})));
+    let unset = write(Some(&set), 1, NOW + 1, json!({"published": [port(&[])]}));
+    let stale = closed(set);
+    let tombstone = write(Some(&stale), 2, NOW + 1, Value::Null);
+    for later in [unset, tombstone] {
+        assert_eq!(merged(&[&stale, &later]), later);
+        assert_eq!(merged(&[&legacy(stale.clone()), &later]), later);
+    }
+}
+
+#[test]
+fn hidden_port_is_restored_with_its_extension() {
+    let base = write(None, 1, NOW, narrowed(json!({"published": [port(&[])]})));
+    let edit = |n, fields| write(Some(&base), n, NOW + u64::from(n), narrowed(fields));
+    let one = edit(1, json!({"published": [port(&[])], "affinity": 5}));
+    for ports in [json!([port(&[])]), json!([port(&["::1"])]), json!([])] {
+        let two = edit(2, json!({"published": ports, "reset_after": 1}));
+        let older = merged(&[&as_read_by_0_3(&one), &as_read_by_0_3(&two)]);
+        assert!(older.defined().unwrap().published.is_empty());
+        let record = merged(&[&older, &one, &two]);
+        assert_eq!((&record.state, lost(&record).len()), (&merged(&[&one, &two]).state, 0));
+        assert_eq!(record.supersedes(&older), ports != json!([]));
+        assert_eq!(merged(&[&older, &record, &one, &two]), record);
+    }
+}
+
+#[test]
+fn hidden_setting_survives_an_older_edit() {
+    let name = NetworkSettings::record_name(network_id(1));
+    let edit = |labels: Value| {
+        let record = json!({"name": name, "network": network_id(1), "labels": labels});
+        Edit::new(Revision::<Box<Service>>::Defined(from_value(record).unwrap()))
+    };
+    let with =
+        |ports| json!({"weft=label-ports": ports, "weft=docker-api": "a.", "weft=newer": "7"});
+    let set = edit(with("80")).apply(name.clone(), None, node_id(1), NOW);
+    let older = edit(json!({"weft=label-ports": "81"}));
+    let older = older.apply(name.clone(), Some(&as_read_by_0_3(&set)), node_id(2), NOW + 1);
+    assert_eq!(merged(&[&older, &set]).state, edit(with("81")).state);
+}
+
+#[test]
+fn recreated_service_inherits_no_hidden_port() {
+    let set = write(None, 1, NOW, narrowed(json!({"published": [port(&[])]})));
+    let label = vec![Field::Label("weft=closed".into())];
+    let removal = Edit { confirmed: label, ..Edit::new(Revision::Removed) };
+    let tombstone = removal.apply(name(), Some(&as_read_by_0_3(&set)), node_id(2), NOW + 1);
+    let again = write(Some(&tombstone), 2, NOW + 2, json!({}));
+    assert!(merged(&[&set, &again]).defined().unwrap().published.is_empty());
+}
+
 /// The sets of clients that the property test gives the port. `None` unpublishes it.
 const CLIENTS: [Option<&[&str]>; 5] =
     [None, Some(&[]), Some(&["10.0.0.0/8"]), Some(&["10.1.0.0/16"]), Some(&["192.0.2.0/24"])];
@@ -300,6 +375,28 @@ fn erasing(record: ServiceRecord) -> ServiceRecord {
     let mut registers = Registers::of(&record);
     registers.values.retain(|field, _| !field.is_extension());
     Revised { history: registers.store(&fields_of(&record.state)), ..record }
+}
+
+fn narrowed(mut fields: Value) -> Value {
+    fields["labels"] = json!({"weft=newer": "7"});
+    fields
+}
+
+/// Returns `record` as an agent reads it that does not know its narrowing extension.
+fn closed(mut record: ServiceRecord) -> ServiceRecord {
+    let Revision::Defined(service) = &mut record.state else { return record };
+    let ports = std::mem::take(&mut service.published);
+    let hidden = json!({"needs": ["newer"], "published": ports, "labels": {}});
+    service.labels.insert("weft=closed".into(), hidden.to_string());
+    record
+}
+
+/// Returns the part of a closed `record` that release 0.3.0 keeps in a merge or an edit.
+fn as_read_by_0_3(record: &ServiceRecord) -> ServiceRecord {
+    let mut service = record.defined().unwrap().clone();
+    service.published.clear();
+    service.labels.clear();
+    erasing(Revised { state: Revision::Defined(service), ..record.clone() })
 }
 
 fn merged<T: Definition>(copies: &[&Revised<T>]) -> Revised<T> {

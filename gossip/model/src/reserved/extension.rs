@@ -9,8 +9,10 @@ use serde_json::Value;
 use super::PREFIX;
 use crate::{Capability, Labels};
 
-/// A setting of a service or network. Its record stores it in one reserved label, which agents that
-/// do not know it preserve.
+/// A setting of a service or network. Its record stores it in one reserved label.
+///
+/// Agents since 0.4.0 preserve a label that they do not know. Release 0.3.0 erases it when it merges
+/// the record or edits a network's settings, and refuses to edit a service that has one.
 pub trait Extension: DeserializeOwned + JsonSchema + Serialize {
     /// The label key, `weft=NAME`. `NAME` is the field in histories and findings.
     const KEY: &str;

@@ -37,7 +37,9 @@ impl Service {
 
     #[doc(hidden)]
     pub fn extensions(&self) -> Extensions {
-        Extensions::from_labels(&self.labels)
+        let mut extensions = Extensions::from_labels(&self.labels);
+        extensions.0.remove(&CLOSED[super::PREFIX.len()..]);
+        extensions
     }
 
     /// Replaces the users' labels and the extensions.
@@ -258,6 +260,7 @@ pub(super) mod tests {
             assert!(read.is_closed() && read.published.is_empty(), "{read:?}");
             assert_eq!(NetworkSettings::from_record(&read), NetworkSettings::NONE);
             assert_eq!(to_value(&read).unwrap(), stored);
+            assert!(!read.extensions().0.contains_key("closed"));
         }
     }
 

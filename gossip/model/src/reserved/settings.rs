@@ -25,9 +25,10 @@ impl Settings {
     }
 
     pub fn from_record(record: &Service) -> Self {
-        let mut labels = record.labels.clone();
-        labels.retain(|key, _| ![LABEL_PORTS, DOCKER_API].contains(&key.as_str()));
-        let extensions = Extensions::from_labels(&labels);
+        let mut extensions = record.extensions();
+        for list in [LABEL_PORTS, DOCKER_API] {
+            extensions.0.remove(&list[super::PREFIX.len()..]);
+        }
         Self { lists: NetworkSettings::from_record(record), extensions }
     }
 

@@ -186,7 +186,7 @@ impl StatusWriter {
     }
 
     fn record(&self, change: impl FnOnce(&mut Status)) {
-        self.update(|status| change(Arc::make_mut(&mut status.reconcilers)));
+        self.reconcilers.send_modify(|status| change(Arc::make_mut(status)));
     }
 }
 
@@ -247,6 +247,16 @@ mod tests {
         rules::tests::network,
         sys::reconcile::{KernelError, Pass, TableError},
     };
+
+    #[test]
+    fn write_changes_the_status_in_place() {
+        let (writer, id) = (StatusWriter::default(), NetworkId::from([1; 16]));
+        let _subscriber = writer.reconcilers.subscribe();
+        let before = Arc::as_ptr(&writer.latest().reconcilers);
+        writer.network_failed(id, true, "failed".into());
+        let after = writer.latest().reconcilers;
+        assert_eq!((Arc::as_ptr(&after), after.networks.len()), (before, 1));
+    }
 
     #[test]
     fn sysctl_failure_does_not_block_forwarding() {

@@ -9,7 +9,8 @@ use super::{install, serve_echo};
 
 const TIMEOUT: Duration = Duration::from_secs(45);
 
-/// Add a command here, and a refused connection below, for each new setting that narrows access.
+/// Add a command here, and an allowed and a refused connection below, for each new setting that
+/// narrows access. `FIRST` and `SECOND` stand for the hosts' addresses.
 const SETTINGS: [&str; 10] = [
     "network update app --docker --label-ports 9000 --docker-api traefik.",
     "policy deny app",
@@ -18,8 +19,8 @@ const SETTINGS: [&str; 10] = [
     "policy deny app --to-cidr 0.0.0.0/0",
     "policy allow app --from client --to-domain api.example.com",
     "service create web --network app --port 80 --publish 8080:80",
-    "publish web 8081:80 --allow-from 198.51.100.0/24",
-    "publish web 8090-8091:80-81 --allow-from 198.51.100.0/24",
+    "publish web 8081:80 --allow-from SECOND",
+    "publish web 8090-8091:80-81 --allow-from FIRST",
     "publish web 8082:80 --mode host",
 ];
 
@@ -65,12 +66,27 @@ fn rollback_widens_no_access() -> anyhow::Result<()> {
         (&underlay, (second.address(), 8091).into()),
         (&underlay, (second.address(), 8082).into()),
     ];
+    let (on_first, on_second) = (first.namespace()?, second.namespace()?);
+    let allowed: [(_, SocketAddr); 6] = [
+        (&client, (ip, 80).into()),
+        (&underlay, (first.address(), 8080).into()),
+        (&underlay, (second.address(), 8080).into()),
+        (&on_second, (first.address(), 8081).into()),
+        (&on_first, (second.address(), 8091).into()),
+        (&underlay, (first.address(), 8082).into()),
+    ];
     eventually(TIMEOUT, "the containers start unrestricted", || {
         ensure!(refused[..3].iter().all(|(from, to)| connects(from, *to)));
         Ok(())
     })?;
-    SETTINGS.iter().try_for_each(|command| first.weft(command)?.ok().map(drop))?;
+    for command in SETTINGS {
+        let command = command.replace("FIRST", &first.address().to_string());
+        first.weft(&command.replace("SECOND", &second.address().to_string()))?.ok()?;
+    }
     let declared = first.weft("export")?.ok()?;
+    for setting in ["docker", "9000", "traefik."] {
+        ensure!(declared.contains(setting), "{setting} is missing from\n{declared}");
+    }
     let is_closed = || {
         let open = refused.iter().find(|(from, to)| connects(from, *to));
         ensure!(open.is_none(), "{open:?} connects");
@@ -86,18 +102,27 @@ fn rollback_widens_no_access() -> anyhow::Result<()> {
             lab.wait_all_alive(TIMEOUT)?;
             CHANGES.iter().try_for_each(|command| host.weft(command)?.ok().map(drop))?;
             eventually(TIMEOUT, "the allowed connections work", || {
-                By::Tcp.ask(&client, (ip, 80).into())?;
-                By::Tcp.ask(&underlay, (host.address(), 8080).into())
+                allowed.iter().try_for_each(|(from, to)| {
+                    By::Tcp.ask(from, *to).map(drop).with_context(|| format!("cannot reach {to}"))
+                })
             })?;
             is_closed().with_context(|| format!("{} runs {}", host.name(), binary.display()))?;
+            // The export has the network's settings, which no connection here depends on.
+            for host in lab.hosts() {
+                eventually(TIMEOUT, "the declarations are unchanged", || {
+                    let now = host.weft("export")?.ok()?;
+                    ensure!(
+                        now == declared,
+                        "{} exports
+{now}
+not
+{declared}",
+                        host.name()
+                    );
+                    Ok(())
+                })?;
+            }
         }
-    }
-    for host in lab.hosts() {
-        eventually(TIMEOUT, "the declarations are unchanged", || {
-            let now = host.weft("export")?.ok()?;
-            ensure!(now == declared, "{now}\nis not\n{declared}");
-            Ok(())
-        })?;
     }
     lab.finish();
     Ok(())

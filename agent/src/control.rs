@@ -16,7 +16,7 @@ use std::{
     net::IpAddr,
 };
 
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{mpsc, oneshot};
 use weft_control::{
     FloatingReading, Fork,
     cluster::Listing,
@@ -26,13 +26,11 @@ use weft_control::{
         PublishedPort, Request, Reservation, ServiceKey, ServiceOrder, SpaceStatus, UpdateNetwork,
     },
 };
-use weft_desired::{DesiredPlane, EgressSources};
 use weft_gossip::identity::off_worker;
 use weft_ipam::Ask;
 use weft_model::{Chain, EndpointId, Label, NetworkId, Policy};
 use weft_vxlan::{HostPorts, Parents};
 
-pub(crate) use self::task::Extensions;
 pub use self::{
     state_file::{StateFile, StateFileError},
     task::{Inputs, Outputs, Task},
@@ -62,7 +60,6 @@ pub struct Control {
     host_ports: HostPorts,
     parents: Parents,
     subscriptions: Subscriptions,
-    desired: watch::Sender<DesiredPlane>,
     /// The registry in which the features report their failures.
     pub(crate) findings: Findings,
 }
@@ -71,11 +68,6 @@ impl Control {
     /// Returns the latest snapshots, on a channel that notifies only when `input` has changed.
     pub(crate) fn follow(&self, input: Input) -> Snapshots {
         self.subscriptions.of(input)
-    }
-
-    /// Replaces the egress source addresses in the desired state. Docker's registry stores them.
-    pub(crate) fn set_egress_sources(&self, sources: EgressSources) {
-        self.desired.send_modify(|desired| desired.egress_sources = sources);
     }
 
     /// Creates a network on all hosts.

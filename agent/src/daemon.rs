@@ -42,7 +42,7 @@ use self::{
 use crate::{
     api::findings::Findings,
     config::{Config, Extras},
-    control::{self, Extensions, Inputs, Outputs},
+    control::{self, Inputs, Outputs},
     engines::docker::Docker,
     host::{
         logging, restart, socket,
@@ -110,7 +110,7 @@ async fn serve(
     let (advertise, selection) = underlay_address::configured(&config, &host)?;
     config.refuse_port_clash(advertise.port())?;
     let (tracker, stop) = (TaskTracker::new(), CancellationToken::new());
-    let findings = Findings::default();
+    let findings = Findings::of_process();
     let env = Environment {
         config,
         extras,
@@ -210,17 +210,11 @@ impl Agent {
             host_ports: plane.host_ports(),
             parents: parents.clone(),
             file,
-            desired: watch::Sender::default(),
+            desired,
             directory,
             served: names.clone(),
         };
-        let (task, control, snapshots) = control::Task::with_extensions(
-            core,
-            inputs,
-            outputs,
-            Extensions { desired, findings: env.findings.clone() },
-            &env.tracker,
-        );
+        let (task, control, snapshots) = control::Task::new(core, inputs, outputs, &env.tracker);
         resolver::apply_policies(env, &listeners, control.follow(Input::Workloads)).await;
         env.spawn(|stop| sandbox_listeners.keep(control.follow(Input::Endpoints), stop));
         let cluster = control.follow(Input::Cluster);

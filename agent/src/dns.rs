@@ -57,13 +57,9 @@ struct Served {
 impl Listeners {
     pub fn new(plane: DataPlane, server: Server, tracker: TaskTracker) -> Self {
         let (counters, server) = (server.counters().clone(), Arc::new(Mutex::new(server)));
-        let (served, faults, lookups, findings) = Default::default();
+        let (served, faults, lookups) = Default::default();
+        let findings = Findings::of_process();
         Self { plane, server, served, faults, counters, lookups, findings, tracker }
-    }
-
-    /// Reports the failures of listeners in `findings`.
-    pub(crate) fn reporting_to(self, findings: Findings) -> Self {
-        Self { findings, ..self }
     }
 
     /// Returns the external names that this host's containers have queried.

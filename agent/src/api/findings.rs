@@ -1,12 +1,12 @@
 //! The registry in which the agent's tasks report their failures to `weft status`.
 //!
-//! The daemon creates the registry and passes a handle to each task that reports. A problem that
-//! follows from the cluster's or the kernel's state needs no task:
+//! The released constructors take no handle, so the tasks of a process share one registry. A
+//! problem that follows from the cluster's or the kernel's state needs no task:
 //! [`observe::status`](crate::observe::status) derives it on request.
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError},
 };
 
 use crate::api::types::FindingId;
@@ -53,6 +53,12 @@ struct Entries {
 }
 
 impl Findings {
+    /// Returns the registry that `weft status` reads.
+    pub(crate) fn of_process() -> Self {
+        static REGISTRY: LazyLock<Findings> = LazyLock::new(Findings::default);
+        REGISTRY.clone()
+    }
+
     /// Returns a new, empty entry.
     pub(crate) fn reporter(&self) -> Reporter {
         let mut entries = self.entries();

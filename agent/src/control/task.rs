@@ -11,7 +11,7 @@ use weft_control::{
     projection::gateway_ips,
     request::{Answer, Request, RequestId},
 };
-use weft_desired::{Desired, DesiredPlane, PortLost};
+use weft_desired::{Desired, PortLost};
 use weft_dns::Directory;
 use weft_gossip::{ClusterView, Gossip, PublishError, identity::off_worker};
 use weft_model::{Chain, Key, NetworkId, Node, SandboxId};
@@ -58,20 +58,12 @@ pub struct Outputs {
     pub served: watch::Receiver<Arc<Directory>>,
 }
 
-/// The outputs that [`Outputs`] has no field for.
-pub(crate) struct Extensions {
-    /// The data plane's whole input, of which [`Outputs::desired`] is the core's part.
-    pub(crate) desired: watch::Sender<DesiredPlane>,
-    pub(crate) findings: Findings,
-}
-
 /// The task that owns the [`Controller`], feeds it events and executes its effects.
 pub struct Task {
     core: Controller,
     started: Instant,
     inputs: Inputs,
     outputs: Outputs,
-    desired: watch::Sender<DesiredPlane>,
     kernel: Kernel,
     view: watch::Receiver<Arc<ClusterView>>,
     data_plane: watch::Receiver<Arc<Status>>,
@@ -110,18 +102,6 @@ impl Task {
         outputs: Outputs,
         tracker: &TaskTracker,
     ) -> (Self, Control, Snapshots) {
-        let findings = outputs.listeners.findings.clone();
-        let extensions = Extensions { desired: watch::Sender::default(), findings };
-        Self::with_extensions(core, inputs, outputs, extensions, tracker)
-    }
-
-    pub(crate) fn with_extensions(
-        core: Controller,
-        inputs: Inputs,
-        outputs: Outputs,
-        extensions: Extensions,
-        tracker: &TaskTracker,
-    ) -> (Self, Control, Snapshots) {
         let (request_sender, requests) = mpsc::channel(REQUEST_CAPACITY);
         let (fork_sender, forks) = mpsc::channel(1);
         let (snapshots, subscriptions) = Feeds::new(core.snapshot());
@@ -131,8 +111,7 @@ impl Task {
             host_ports: outputs.host_ports.clone(),
             parents: outputs.parents.clone(),
             subscriptions,
-            desired: extensions.desired.clone(),
-            findings: extensions.findings.clone(),
+            findings: Findings::of_process(),
         };
         let (results_sender, results) = mpsc::channel(256);
         let kernel = Kernel {
@@ -142,7 +121,7 @@ impl Task {
             listeners: outputs.listeners.clone(),
             sandbox_listeners: outputs.sandbox_listeners.clone(),
             results: results_sender,
-            findings: extensions.findings,
+            findings: control.findings.clone(),
             tracker: tracker.clone(),
         };
         let task = Self {
@@ -152,7 +131,6 @@ impl Task {
             data_plane: outputs.plane.status(),
             inputs,
             outputs,
-            desired: extensions.desired,
             kernel,
             requests,
             forks,
@@ -278,10 +256,7 @@ impl Task {
                 let outcomes = keys.into_iter().map(|key| (key, outcome_for(key, &result)));
                 return Some(Event::Published(outcomes.collect()));
             }
-            Effect::Program(core) => {
-                self.desired.send_modify(|desired| desired.core = Some(Arc::clone(&core)));
-                self.outputs.desired.send_replace(Some(core));
-            }
+            Effect::Program(desired) => drop(self.outputs.desired.send_replace(Some(desired))),
             Effect::Resolve(directory) => {
                 // A response to an attach may follow, and its client expects the name to resolve.
                 self.outputs.served.mark_unchanged();

@@ -1,11 +1,11 @@
 //! Starts the encrypted tunnel and the kernel reconcilers.
 
-use std::net::SocketAddr;
+use std::{net::SocketAddr, sync::Arc};
 
 use tokio::sync::watch;
 use weft_model::{SharedSettings, VtepAddr};
 use weft_seal::Tunnel;
-use weft_vxlan::{DataPlane, DesiredPlane, Parents};
+use weft_vxlan::{DataPlane, Desired, Parents};
 
 use super::Environment;
 use crate::{
@@ -27,7 +27,7 @@ pub(super) struct LocalHost {
     pub(super) plane: DataPlane,
     pub(super) parents: Parents,
     /// The reconcilers leave the kernel alone until the core sends a first desired state.
-    pub(super) desired: watch::Sender<DesiredPlane>,
+    pub(super) desired: watch::Sender<Option<Arc<Desired>>>,
 }
 
 impl LocalHost {
@@ -40,8 +40,7 @@ impl LocalHost {
         let settings =
             SharedSettings { vxlan_port: config.vxlan_port, domain: config.domain.clone() };
         let last = LastAddress::file(&config.state_dir).load_or_relearn();
-        let watcher =
-            watcher.selected(*selection, last).sharing(settings).reporting_to(env.findings.clone());
+        let watcher = watcher.selected(*selection, last).sharing(settings);
         let mtu = watcher.look(&peers)?.node.underlay_mtu;
         let encryption = Encryption::start(config, identity.node(), advertise.ip(), mtu, tracker);
         let watcher = watcher.offering(encryption.offer()).measured(config.metrics);
@@ -49,9 +48,7 @@ impl LocalHost {
         let observed = watcher.look(&peers)?;
         let watcher = watcher.selected(*selection, Some(observed.address.clone()));
 
-        let egress_sources = config.docker.then(|| stored_egress_sources(&config.state_dir));
-        let first = DesiredPlane { core: None, egress_sources: egress_sources.unwrap_or_default() };
-        let (desired, desired_updates) = watch::channel(first);
+        let (desired, desired_updates) = watch::channel(None);
         let plane_config = weft_vxlan::Config {
             runtime_dir: config.runtime_dir.clone(),
             host: Some(host.clone()),
@@ -66,6 +63,9 @@ impl LocalHost {
             tracker,
             stop,
         )?;
+        if config.docker {
+            plane.set_egress_sources(stored_egress_sources(&config.state_dir));
+        }
         let parents = Parents::new(host.clone());
         Ok(Self { watcher, observed, encryption, plane, parents, desired })
     }

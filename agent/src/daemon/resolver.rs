@@ -52,7 +52,6 @@ impl Resolver {
         )
         .context("cannot start the DNS server")?;
         let listeners = Listeners::new(plane.clone(), server, tracker.clone());
-        let listeners = listeners.reporting_to(env.findings.clone());
         let (sandbox_listeners, ended) = SandboxListeners::new(listeners.clone(), tracker.clone());
         Ok(Self { directory, names, listeners, sandbox_listeners, ended })
     }

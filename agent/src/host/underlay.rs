@@ -57,7 +57,6 @@ pub struct Watcher {
     tunnel: Option<watch::Receiver<Arc<TunnelStatus>>>,
     /// The ranges of the host's aliases and uplinks.
     reserved: Vec<IpNet>,
-    findings: Findings,
 }
 
 /// The result of one read of the host's network configuration.
@@ -104,18 +103,12 @@ impl Watcher {
             settings: None,
             tunnel: None,
             reserved: Vec::new(),
-            findings: Findings::default(),
         }
     }
 
     /// Sets the selection that gave the watcher's address, and the last known state of that address.
     pub(crate) fn selected(self, selection: Selection, last: Option<LastAddress>) -> Self {
         Self { selection, last, ..self }
-    }
-
-    /// Reports the loss of the underlay address in `findings`.
-    pub(crate) fn reporting_to(self, findings: Findings) -> Self {
-        Self { findings, ..self }
     }
 
     /// Advertises the settings that peers compare with their own.
@@ -230,7 +223,7 @@ impl Watcher {
         let Updates { node, resolvers, moved, state_dir } = updates;
         let file = LastAddress::file(&state_dir);
         self.last = self.last.take().or_else(|| file.load_or_relearn());
-        let (mut successor, findings) = (None, self.findings.reporter());
+        let (mut successor, findings) = (None, Findings::of_process().reporter());
         let changes = UnderlayChanges::follow(&self.host);
         if let Err(error) = &changes {
             tracing::warn!(error = %Chain(error), "failed to subscribe to underlay changes; polling instead");

@@ -18,7 +18,7 @@ use weft_gossip::{
 use weft_model::{Chain, NodeId};
 
 use crate::{
-    api::findings::{Findings, Reporter, unwritable},
+    api::findings::{Findings, unwritable},
     host::clock,
 };
 
@@ -45,27 +45,15 @@ pub fn load(state_dir: &Path) -> PeerCache {
 
 /// Writes changes in the cluster view to the peer cache until `stop` is cancelled.
 pub async fn keep(
-    cache: PeerCache,
-    me: NodeId,
-    state_dir: PathBuf,
-    view: watch::Receiver<Arc<ClusterView>>,
-    stop: CancellationToken,
-) {
-    keep_reporting(cache, me, state_dir, view, Findings::default().reporter(), stop).await;
-}
-
-/// Like [`keep`], and reports a failure to write.
-pub(crate) async fn keep_reporting(
     mut cache: PeerCache,
     me: NodeId,
     state_dir: PathBuf,
     mut view: watch::Receiver<Arc<ClusterView>>,
-    findings: Reporter,
     stop: CancellationToken,
 ) {
     // The content of the files is unknown at startup, so the first pass writes all of them.
     let mut saved = None;
-    let mut pause = MIN_WRITE_INTERVAL;
+    let (mut pause, findings) = (MIN_WRITE_INTERVAL, Findings::of_process().reporter());
     loop {
         let stopping = match stop.run_until_cancelled(view.changed()).await {
             None => true,
@@ -128,4 +116,28 @@ fn files(state_dir: &Path) -> impl Iterator<Item = PathBuf> {
 /// Returns the node that a cache file belongs to, or `None` for a temporary file left by a crash.
 fn node_of(path: &Path) -> Option<NodeId> {
     path.file_name()?.to_str()?.strip_suffix(".json")?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn released_task_reports_to_the_status() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let (_sender, mut view) = watch::channel(Arc::default());
+        view.mark_changed();
+        let (me, stop) = (NodeId::from([1; 16]), CancellationToken::new());
+        let is_listed =
+            || Findings::of_process().all().iter().any(|it| it.subject == "the peer cache");
+        let reported = async {
+            while !is_listed() {
+                time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::select! {
+            () = keep(PeerCache::default(), me, file.path().into(), view, stop) => panic!("stopped"),
+            result = time::timeout(Duration::from_secs(60), reported) => result.unwrap(),
+        }
+    }
 }

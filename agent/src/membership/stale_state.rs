@@ -14,7 +14,7 @@ use weft_gossip::{
 use weft_model::{Chain, Member};
 
 use crate::{
-    api::findings::{Findings, Reporter, unwritable},
+    api::findings::{Findings, unwritable},
     host::clock,
 };
 
@@ -79,19 +79,9 @@ pub async fn found(carrier: &QuicCarrier, gossip: &Gossip) -> StaleState {
 /// Persists this node's gossip generation and a periodic timestamp mark, and publishes the mark.
 /// Peers use both to detect an old copy of the state directory. Runs until `stop` is cancelled.
 pub async fn keep_marks(identity: Identity, gossip: Gossip, stop: CancellationToken) {
-    keep_marks_reporting(identity, gossip, Findings::default().reporter(), stop).await;
-}
-
-/// Like [`keep_marks`], and reports a failure to write.
-pub(crate) async fn keep_marks_reporting(
-    identity: Identity,
-    gossip: Gossip,
-    findings: Reporter,
-    stop: CancellationToken,
-) {
     let mut kept = gossip.counters().generation;
     let mut mark = identity.last_mark().unwrap_or(0);
-    let mut ticks = interval(PERSIST_INTERVAL);
+    let (mut ticks, findings) = (interval(PERSIST_INTERVAL), Findings::of_process().reporter());
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
         let generation = gossip.counters().generation;
         let now = clock::unix_seconds();

@@ -14,7 +14,9 @@ use tokio::{
     time::Instant,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft_desired::{Admission, Counters, FoundPort, Frontend, PortLost, PortTraffic};
+use weft_desired::{
+    Admission, Counters, EgressSources, FoundPort, Frontend, PortLost, PortTraffic,
+};
 use weft_model::{EndpointId, Label, NetworkId, NodeId};
 use weft_seal::Tunnel;
 
@@ -95,6 +97,7 @@ pub struct DataPlane {
     status: StatusWriter,
     ports: HostPorts,
     admissions: Registry,
+    egress_sources: watch::Sender<EgressSources>,
 }
 
 impl DataPlane {
@@ -120,13 +123,12 @@ impl DataPlane {
         Self::start_with_fast_path(config, true, desired, tracker, stop)
     }
 
-    /// Like [`start`](Self::start), but also accepts a whole [`DesiredPlane`]. Without `fast_path`,
-    /// all packets pass the nftables rules.
+    /// Like [`start`](Self::start). Without `fast_path`, all packets pass the nftables rules.
     #[doc(hidden)]
     pub fn start_with_fast_path(
         config: Config,
         fast_path: bool,
-        desired: watch::Receiver<impl Clone + Into<DesiredPlane> + Send + Sync + 'static>,
+        desired: watch::Receiver<Option<Arc<Desired>>>,
         tracker: &TaskTracker,
         stop: &CancellationToken,
     ) -> Result<Self, StartError> {
@@ -151,7 +153,8 @@ impl DataPlane {
             programs.clone(),
         )?;
         let events = Events::open(&host, &kernel.nft.socket)?;
-        let latest = watch::Sender::new(desired.borrow().clone().into());
+        let latest = watch::Sender::new(DesiredPlane::from(desired.borrow().clone()));
+        let egress_sources = watch::Sender::default();
         let host_task = HostTask {
             kernel,
             desired: latest.subscribe(),
@@ -188,6 +191,7 @@ impl DataPlane {
                 idle,
             },
             desired,
+            egress_sources: egress_sources.subscribe(),
             latest,
             tracker: tracker.clone(),
             stop: stop.child_token(),
@@ -195,7 +199,13 @@ impl DataPlane {
             scan: Instant::now(),
         };
         tracker.spawn(supervisor.run(lookup_queue, idle_queue));
-        Ok(Self { directory, lookups, lost, last_flows, status, ports, admissions })
+        Ok(Self { directory, lookups, lost, last_flows, status, ports, admissions, egress_sources })
+    }
+
+    /// Replaces the part of the desired state that the released [`Desired`] has no field for.
+    #[doc(hidden)]
+    pub fn set_egress_sources(&self, sources: EgressSources) {
+        super::send_if_changed(&self.egress_sources, sources);
     }
 
     /// Lets `endpoint` connect to the addresses of `admissions`, and returns once the kernel has

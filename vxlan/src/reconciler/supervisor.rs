@@ -10,10 +10,11 @@ use tokio::{
     time::{self, Instant},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use weft_desired::EgressSources;
 use weft_model::{Chain, NetworkId};
 
 use crate::{
-    DesiredPlane,
+    Desired, DesiredPlane,
     reconciler::{
         network,
         network_task::{Context, NetworkTask},
@@ -32,10 +33,11 @@ pub(super) struct Lookup {
 }
 
 /// The task that starts and stops the network tasks.
-pub(super) struct Supervisor<D> {
+pub(super) struct Supervisor {
     pub(super) context: Context,
-    pub(super) desired: watch::Receiver<D>,
-    /// The same state, for the host's task and the path probes.
+    pub(super) desired: watch::Receiver<Option<Arc<Desired>>>,
+    pub(super) egress_sources: watch::Receiver<EgressSources>,
+    /// Both inputs as one state, for the host's task and the path probes.
     pub(super) latest: watch::Sender<DesiredPlane>,
     pub(super) tracker: TaskTracker,
     pub(super) stop: CancellationToken,
@@ -56,7 +58,7 @@ enum SupervisorEvent {
     Scan,
 }
 
-impl<D: Clone + Into<DesiredPlane>> Supervisor<D> {
+impl Supervisor {
     pub(super) async fn run(
         mut self,
         mut lookups: mpsc::Receiver<Lookup>,
@@ -84,6 +86,7 @@ impl<D: Clone + Into<DesiredPlane>> Supervisor<D> {
                     Ok(()) => SupervisorEvent::Desired,
                     Err(_) => return,
                 },
+                Ok(()) = self.egress_sources.changed() => SupervisorEvent::Desired,
                 () = time::sleep_until(self.scan), if self.latest.borrow().core.is_some() => SupervisorEvent::Scan,
                 Some(lookup) = lookups.recv() => SupervisorEvent::Lookup(lookup),
                 Some(network) = idle.recv() => SupervisorEvent::Idle(network),
@@ -92,9 +95,10 @@ impl<D: Clone + Into<DesiredPlane>> Supervisor<D> {
     }
 
     fn distribute(&mut self) {
-        let whole: DesiredPlane = self.desired.borrow_and_update().clone().into();
-        send_if_changed(&self.latest, whole.clone());
-        let Some(desired) = whole.core else { return };
+        let core = self.desired.borrow_and_update().clone();
+        let egress_sources = self.egress_sources.borrow_and_update().clone();
+        send_if_changed(&self.latest, DesiredPlane { core: core.clone(), egress_sources });
+        let Some(desired) = core else { return };
         let pools = Arc::new(desired.host.uplink_pools.clone());
         let target = |id: NetworkId| Target {
             network: desired.networks.get(&id).cloned(),

@@ -366,7 +366,7 @@ impl Driver {
         change: impl FnOnce(&mut super::registry::RegistryState) -> T,
     ) -> Result<T, Refusal> {
         let changed = self.registry.change(change).await.map_err(|error| unwritable(&error))?;
-        self.control.set_egress_sources(self.registry.current().egress_sources());
+        self.plane.set_egress_sources(self.registry.current().egress_sources());
         self.changed.send_replace(());
         Ok(changed)
     }

@@ -13,6 +13,7 @@
 //! Such a copy is never merged. It applies as it is, until an agent that can read it has merged it.
 
 mod restoration;
+mod ranges;
 mod restriction;
 mod fields;
 
@@ -90,6 +91,7 @@ impl<T: Definition> Edit<T> {
             let set = values.filter(|(_, all)| all.values().any(Option::is_some));
             written.extend(set.map(|(field, _)| field.clone()));
         }
+        ranges::settle(&mut written, &registers.values, &new);
         let dot = Dot { revision, writer: Some(writer), auto_vip: self.auto_vip };
         for field in written {
             let value = new.get(&field).cloned();
@@ -327,7 +329,9 @@ impl Registers {
             let combine = |earlier, later| restriction::combine(field, earlier, later);
             Some((field.clone(), values.values().cloned().reduce(combine)??))
         };
-        self.values.iter().filter_map(resolve).collect()
+        let mut fields = self.values.iter().filter_map(resolve).collect();
+        ranges::narrow(&mut fields, &self.values);
+        fields
     }
 
     /// Bounds the number of writers and of unset fields. Labels are forgotten first, and extensions

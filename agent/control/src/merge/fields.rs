@@ -48,7 +48,7 @@ pub(crate) trait Definition: Clone + PartialEq {
     }
 }
 
-const NAMES: [(Field, &str); 12] = [
+pub(super) const NAMES: [(Field, &str); 12] = [
     (Field::Service, "service"),
     (Field::Vip, "vip"),
     (Field::Ports, "ports"),

@@ -42,8 +42,9 @@ pub(super) fn restore<'a, T: Definition + 'a>(
         restored.extend(restore_hidden(&mut registers, copy));
     }
 
-    // An older agent also resolves a conflict without the extension's merge rule.
-    let has_rule = |field: &Field| kind(field).is_some();
+    // An older agent also resolves a conflict without the rules for extensions and ranges.
+    let is_port = |field: &Field| matches!(field, Field::Published(..));
+    let has_rule = |field: &Field| kind(field).is_some() || is_port(field) && has_conflict(record);
     let is_resolved_here = |field: &Field| has_rule(field) || restored.contains(field);
     let before = fields_of(&record.state);
     let mut fields = before.clone();
@@ -64,7 +65,8 @@ pub(super) fn restore<'a, T: Definition + 'a>(
         let narrows = kind(field).is_some_and(|kind| kind.older_agents == OlderAgents::MustClose);
         (narrows || field.grants_access()) && after.get(field) != before.get(field)
     };
-    let revision = record.revision.saturating_add(restored.iter().any(must_close).into());
+    let closes = restored.iter().chain(before.keys().filter(|it| is_port(it))).any(must_close);
+    let revision = record.revision.saturating_add(closes.into());
     Some(Revised { state, revision, history: registers.store(&after), ..record.clone() })
 }
 

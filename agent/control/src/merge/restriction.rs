@@ -71,7 +71,7 @@ fn longer_prefix(a: &str, b: &str) -> Option<String> {
 }
 
 /// Returns the publication that accepts the connections that both accept, if there are any.
-fn publication(earlier: &Publication, later: &Publication) -> Option<Publication> {
+pub(super) fn publication(earlier: &Publication, later: &Publication) -> Option<Publication> {
     if earlier.target != later.target {
         return None;
     }

@@ -1,4 +1,5 @@
-use proptest::prelude::*;
+mod properties;
+
 use serde_json::{Value, from_value, json, to_value};
 use weft_model::{NetworkSettings, Policy, Protocol, Service, ServiceRecord};
 
@@ -279,69 +280,6 @@ fn recreated_service_inherits_no_hidden_port() {
     let tombstone = removal.apply(name(), Some(&as_read_by_0_3(&set)), node_id(2), NOW + 1);
     let again = write(Some(&tombstone), 2, NOW + 2, json!({}));
     assert!(merged(&[&set, &again]).defined().unwrap().published.is_empty());
-}
-
-/// The sets of clients that the property test gives the port. `None` unpublishes it.
-const CLIENTS: [Option<&[&str]>; 5] =
-    [None, Some(&[]), Some(&["10.0.0.0/8"]), Some(&["10.1.0.0/16"]), Some(&["192.0.2.0/24"])];
-
-proptest! {
-    #![proptest_config(ProptestConfig {
-        rng_seed: proptest::test_runner::RngSeed::Fixed(1),
-        ..ProptestConfig::default()
-    })]
-
-    /// Three hosts edit a port and a label, and exchange their records at random. A model tracks
-    /// which writes to the port each of them has seen.
-    #[test]
-    fn hosts_converge_on_the_restriction(
-        is_legacy: bool,
-        steps in prop::collection::vec((0..3_usize, 0..9_usize, 0..4_u64), 1..24),
-    ) {
-        let base = write(None, 1, NOW, json!({"published": [port(&[])]}));
-        let mut hosts = vec![if is_legacy { legacy(base) } else { base }; 3];
-        let mut seen = vec![BTreeSet::new(); 3];
-        let (mut writes, mut replaced) = (Vec::new(), BTreeSet::new());
-        for (host, step, clock) in steps {
-            let mut service = hosts[host].defined().unwrap().clone();
-            let mut confirmed = Vec::new();
-            if let Some(clients) = CLIENTS.get(step) {
-                service.published = from_value(json!(Vec::from_iter(clients.map(port)))).unwrap();
-                confirmed.push(Field::Published(8080.try_into().unwrap(), Protocol::Tcp));
-                replaced.extend(seen[host].iter().copied());
-                seen[host].insert(writes.len());
-                writes.push(service.published.clone());
-            } else if step == CLIENTS.len() {
-                service.labels.insert(host.to_string(), clock.to_string());
-            } else {
-                hosts[host] = merged(&[&hosts[host], &hosts[step % 3]]);
-                seen[host] = &seen[host] | &seen[step % 3];
-                continue;
-            }
-            let edit = Edit { confirmed, ..Edit::new(Revision::Defined(service)) };
-            let writer = node_id(u8::try_from(host).unwrap() + 1);
-            hosts[host] = edit.apply(name(), Some(&hosts[host]), writer, NOW + clock * 5);
-        }
-        let [a, b, c] = &hosts[..] else { unreachable!() };
-        let record = merged(&[a, b, c]);
-        for other in [merged(&[&merged(&[c, b]), a]), merged(&[b, &merged(&[a, c])])] {
-            prop_assert_eq!((&other.state, &other.history), (&record.state, &record.history));
-        }
-        prop_assert_eq!(&merged(&[a, b, c, &record]), &record);
-
-        let latest = writes.iter().enumerate().filter(|(at, _)| !replaced.contains(at));
-        let latest: Vec<_> = latest.map(|(_, published)| published).collect();
-        let published = &record.defined().unwrap().published;
-        for client in [[10, 1, 0, 1], [10, 2, 0, 1], [192, 0, 2, 1], [8, 8, 8, 8]] {
-            let admits = |ports: &Vec<weft_model::Publication>| ports.iter().any(|port| {
-                let mut ranges = port.allow_from.ranges().iter();
-                !port.is_restricted() || ranges.any(|range| range.contains(client.into()))
-            });
-            prop_assert_eq!(admits(published), latest.iter().all(|ports| admits(ports)));
-        }
-        let overridden = latest.iter().filter(|ports| **ports != published);
-        prop_assert_eq!(lost(&record).len(), overridden.count());
-    }
 }
 
 fn name() -> Label {

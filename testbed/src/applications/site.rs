@@ -35,8 +35,13 @@ impl Site<'_> {
             Step::Down { project } => {
                 let hosts =
                     Vec::from_iter(if self.side == Side::Bridge { 1..=1 } else { 1..=HOSTS });
-                let down =
-                    |host: &u8| self.script(*host, Service::Db.of(project), "compose down -v");
+                let down = |host: &u8| {
+                    self.script(
+                        *host,
+                        Service::Db.of(project),
+                        r#"compose down -v; rm -f "$FAULTS/$PROJECT"-*"#,
+                    )
+                };
                 in_parallel(&hosts, hosts.len(), down).into_iter().try_for_each(|it| it.map(drop))
             }
             Step::Restart { service } => self.each(service, after, "compose restart $SERVICE"),

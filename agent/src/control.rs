@@ -186,6 +186,11 @@ impl Control {
         self.send(Request::ListContainer(endpoint, listing.into())).await.map(drop)
     }
 
+    /// Publishes the names of this host's projects.
+    pub(crate) async fn set_roster(&self, roster: weft_dns::Roster) -> Result<(), Refusal> {
+        self.send(Request::SetRoster(roster)).await.map(drop)
+    }
+
     /// Makes the floating address claims of local endpoints match their interfaces.
     pub async fn correct_floating(&self, readings: Vec<FloatingReading>) -> Result<(), Refusal> {
         self.send(Request::CorrectFloating(readings)).await.map(drop)

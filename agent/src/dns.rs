@@ -22,7 +22,7 @@ use std::{
 use tokio::sync::{Mutex, watch};
 use tokio_util::task::TaskTracker;
 use weft_dns::{Counters, EngineNetwork, Fallback, Gate, QueryFailure, Server};
-use weft_model::{Chain, NetworkId};
+use weft_model::{Chain, Label, NetworkId};
 use weft_vxlan::{DataPlane, Namespace};
 
 use self::lookups::Lookups;
@@ -167,6 +167,16 @@ impl Listeners {
     /// Returns the cluster names that clients have recently failed to resolve.
     pub(crate) fn unresolved(&self) -> Vec<(weft_dns::ClientKey, String)> {
         self.counters.unresolved()
+    }
+
+    /// Returns the short names for which other projects have recently affected a client's answer.
+    pub(crate) fn collisions(&self) -> Vec<(weft_dns::ClientKey, weft_dns::Collision, Label)> {
+        self.counters.collisions()
+    }
+
+    /// Subscribes to the names that the server answers from.
+    pub(crate) async fn directory(&self) -> watch::Receiver<Arc<weft_dns::Directory>> {
+        self.server.lock().await.directory()
     }
 
     /// Serves DNS for one sandbox on sockets inside its namespace.

@@ -266,7 +266,7 @@ fn find(
     };
     let mut found = by_container(text);
     let named = state.endpoints.by_id.values().map(|local| &local.endpoint);
-    let named = named.filter(|endpoint| wanted.matches(&endpoint.name, endpoint.id));
+    let named = named.filter(|it| wanted.matches(&it.name, it.id) || wanted.is_service_of(it));
     found.extend(named.map(|endpoint| endpoint.id));
     let sandboxes: BTreeSet<_> = found
         .iter()

@@ -10,9 +10,11 @@ use std::{
 };
 
 use tokio::time::Instant;
-use weft_model::NetworkId;
+use weft_model::{Label, NetworkId};
+use weft_zone::Collision;
 
 use crate::{
+    collisions::Collisions,
     failures::{Failures, QueryFailure},
     limiter::ClientKey,
     unresolved::Unresolved,
@@ -135,6 +137,7 @@ pub struct Counters {
     pub(crate) upstream: Arc<UpstreamCounters>,
     pub(crate) failures: Arc<Failures>,
     pub(crate) unresolved: Arc<Unresolved>,
+    pub(crate) collisions: Arc<Collisions>,
 }
 
 impl Counters {
@@ -148,6 +151,12 @@ impl Counters {
     #[doc(hidden)]
     pub fn unresolved(&self) -> Vec<(ClientKey, String)> {
         self.unresolved.current(Instant::now())
+    }
+
+    /// Returns the short names for which other projects have recently affected a client's answer.
+    #[doc(hidden)]
+    pub fn collisions(&self) -> Vec<(ClientKey, Collision, Label)> {
+        self.collisions.current(Instant::now())
     }
 
     pub fn snapshot(&self) -> Snapshot {

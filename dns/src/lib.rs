@@ -16,6 +16,7 @@ mod responder;
 mod addresses;
 mod config;
 mod counters;
+mod collisions;
 mod failures;
 mod gate;
 mod search_guard;
@@ -49,3 +50,5 @@ pub use weft_zone::{
     NetworkNames, Outcome, Reply, Scope, Service, Transport, UDP_PAYLOAD, answer, answer_in_engine,
     is_top_level_domain, why_never_asked,
 };
+#[doc(hidden)]
+pub use weft_zone::{Collision, Container, ProjectHistory, ProjectNames, Roster, short_names};

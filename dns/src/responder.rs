@@ -15,8 +15,8 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_model::NetworkId;
 use weft_zone::{
     Asker, Directory, EngineNetwork, EngineView, Forward, Outcome, Reply, Scope, Transport,
-    answer_in_engine, denial, is_denial, is_truncated, nxdomain, refused, servfail, shorten_denial,
-    soften_denial,
+    answer_with_collision, denial, is_denial, is_truncated, nxdomain, refused, servfail,
+    shorten_denial, soften_denial,
 };
 
 use crate::{
@@ -204,7 +204,13 @@ impl Responder {
             networks: networks.as_deref().unwrap_or_default(),
             awaits_aliases: engine.is_some_and(|engine| engine.since.elapsed() < ALIASES_TIMEOUT),
         };
-        answer_in_engine(packet, asker, directory, view, self.shared.config.ttl, &mut rand::rng())
+        let (ttl, rng) = (self.shared.config.ttl, &mut rand::rng());
+        let (reply, collision) = answer_with_collision(packet, asker, directory, view, ttl, rng);
+        if let Some(collision) = collision {
+            let client = self.client_key(directory, asker.address);
+            self.shared.counters.collisions.record(client, collision, Instant::now());
+        }
+        reply
     }
 
     /// Forwards a query for an external name and returns the reply for the client.

@@ -216,6 +216,11 @@ impl Server {
     pub fn counters(&self) -> &Counters {
         &self.shared.counters
     }
+
+    #[doc(hidden)]
+    pub fn directory(&self) -> watch::Receiver<Arc<Directory>> {
+        self.shared.directory.clone()
+    }
 }
 
 /// An error from adding a DNS listener.

@@ -9,7 +9,8 @@ use std::collections::BTreeSet;
 
 use weft_model::{
     Capability, DnsName, DockerMode, Label, Labels, Liveness, Member, Network, NetworkSettings,
-    Node, NodeId, Policy, Probe, Publication, Service, floating_addresses, reserved::Extensions,
+    Node, NodeId, Policy, Probe, Publication, QualifiedName, Service, floating_addresses,
+    reserved::Extensions,
 };
 
 use crate::{
@@ -135,6 +136,7 @@ pub(crate) fn of_service(network: &Network, service: &Service) -> Vec<Capability
             (Capability::PortRanges, service.published.iter().any(Publication::is_range)),
             (Capability::BackendPreference, !service.prefer.is_none()),
             (Capability::RelaxedNames, is_relaxed(service.name.as_str())),
+            (Capability::Projects, QualifiedName::of_record(&service.name).is_some()),
         ],
         Some(&service.extensions()),
     )

@@ -326,6 +326,7 @@ impl Controller {
             Request::ListContainer(endpoint, listing) => {
                 self.set_listing(endpoint, Some(listing.split(endpoint))).map(done)
             }
+            Request::SetRoster(roster) => self.set_roster(&roster).map(done),
             Request::CorrectFloating(readings) => {
                 self.correct_floating_claims(&readings);
                 Ok(Answer::Done)

@@ -41,6 +41,8 @@ pub mod service_options;
 mod merge;
 pub mod port_index;
 mod host_port;
+#[doc(hidden)]
+pub mod rosters;
 mod listing;
 mod floating_claim;
 mod weight;

@@ -115,7 +115,10 @@ impl Listing {
     }
 }
 
-fn split(listing: &impl Serialize, endpoint: EndpointId) -> Result<Vec<Arc<ListingPart>>, usize> {
+pub(crate) fn split(
+    listing: &impl Serialize,
+    endpoint: EndpointId,
+) -> Result<Vec<Arc<ListingPart>>, usize> {
     let json = serde_json::to_string(listing).expect("a listing has only string map keys");
     if json.len() > Listing::MAX_BYTES {
         return Err(json.len());
@@ -134,7 +137,7 @@ fn split(listing: &impl Serialize, endpoint: EndpointId) -> Result<Vec<Arc<Listi
     Ok((0..count).zip(texts).map(part).collect())
 }
 
-fn join(parts: &[Arc<ListingPart>]) -> Option<String> {
+pub(crate) fn join(parts: &[Arc<ListingPart>]) -> Option<String> {
     let first = parts.first()?;
     let mut json = String::new();
     for index in 0..first.count {

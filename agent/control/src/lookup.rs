@@ -59,7 +59,7 @@ pub fn optional_node<'a>(cluster: &'a Cluster, text: &str) -> Result<Option<&'a 
 }
 
 /// Returns the endpoints on all nodes that match `text`, each with its network. `text` is a name,
-/// alias, id prefix or IP address. A name may be qualified as `NAME.NETWORK`.
+/// alias, `SERVICE.PROJECT`, id prefix or IP address. A name may be qualified as `NAME.NETWORK`.
 pub fn endpoints<'a>(cluster: &'a Cluster, text: &str) -> Vec<(&'a Network, Placed<'a>)> {
     let whole = Reference::new(text);
     let address = parse::address(text).ok();
@@ -73,6 +73,7 @@ pub fn endpoints<'a>(cluster: &'a Cluster, text: &str) -> Vec<(&'a Network, Plac
             let is_called = |wanted: &Reference| {
                 wanted.matches(&endpoint.name, endpoint.id)
                     || endpoint.aliases.iter().any(|alias| alias.as_str() == wanted.as_str())
+                    || wanted.is_service_of(endpoint)
             };
             is_called(&whole)
                 || short.is_some_and(|(name, _)| is_called(name))
@@ -89,7 +90,10 @@ pub fn endpoint_node(cluster: &Cluster, text: &str, network: Option<NetworkId>) 
     let wanted = Reference::new(text);
     let networks = cluster.networks().filter(|its| network.is_none_or(|id| id == its.id));
     let mut endpoints = networks.flat_map(|its| cluster.endpoints(its.id));
-    endpoints.find(|its| wanted.matches(&its.endpoint.name, its.endpoint.id)).map(|its| its.node)
+    let is_wanted = |Placed { endpoint, .. }: &Placed<'_>| {
+        wanted.matches(&endpoint.name, endpoint.id) || wanted.is_service_of(endpoint)
+    };
+    endpoints.find(is_wanted).map(|its| its.node)
 }
 
 /// Returns the error for text that matches no node.

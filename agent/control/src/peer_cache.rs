@@ -10,8 +10,9 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use weft_model::{
-    ClusterView, Condition, Endpoint, HoldRecord, Liveness, LoanRecord, Member, NetworkId,
-    NetworkRecord, Node, NodeId, PolicyRecord, ServiceRecord, WantRecord,
+    ClusterView, Condition, Endpoint, HoldRecord, ListingPart, Liveness, LoanRecord, Member,
+    NetworkId, NetworkRecord, Node, NodeId, PolicyRecord, ServiceRecord, WantRecord,
+    reserved::roster,
 };
 
 /// The time in seconds for which an unreachable peer stays cached. Generous, because the peer's
@@ -63,6 +64,8 @@ struct StoredPeer {
     conditions: BTreeMap<NetworkId, Vec<Condition>>,
     #[serde(default)]
     policies: BTreeMap<NetworkId, Vec<PolicyRecord>>,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    roster: Vec<Arc<ListingPart>>,
 }
 
 fn assume_alive() -> bool {
@@ -176,6 +179,7 @@ impl From<CachedPeer> for StoredPeer {
             services: listed(&member.services),
             conditions: listed(&member.conditions),
             policies: listed(&member.policies),
+            roster: roster::parts(&member).cloned().collect(),
         }
     }
 }
@@ -192,6 +196,7 @@ impl From<StoredCache> for PeerCache {
 
 impl StoredPeer {
     fn member(self, id: NodeId) -> Member {
+        let listings = (!self.roster.is_empty()).then_some((roster::NETWORK, self.roster));
         Member {
             id,
             liveness: Liveness::Suspect,
@@ -203,7 +208,7 @@ impl StoredPeer {
             wants: self.wants,
             services: keyed(self.services, |service| service.name.clone()),
             conditions: keyed(self.conditions, |condition| condition.endpoint),
-            listings: BTreeMap::new(),
+            listings: keyed(listings.into_iter().collect(), |part| (part.endpoint, part.index)),
             drained: BTreeMap::new(),
             policies: keyed(self.policies, |policy| policy.name.clone()),
             unknown_keys: 0,

@@ -2,13 +2,14 @@
 
 use std::fmt;
 
-use weft_model::{EndpointId, Label, NetworkId, NodeId, parse};
+use weft_model::{Endpoint, EndpointId, Label, NetworkId, NodeId, QualifiedName, parse};
 
 /// A name, id or id prefix as a user typed it. Letter case and surrounding whitespace are ignored.
 #[derive(Clone, Debug)]
 pub struct Reference {
     text: String,
     name: Label,
+    service: Option<QualifiedName>,
 }
 
 /// An id that users may abbreviate.
@@ -32,7 +33,7 @@ impl Id for EndpointId {
 impl Reference {
     pub fn new(text: &str) -> Self {
         let text = parse::trim(text).to_lowercase();
-        Self { name: Label::standing_for(&text), text }
+        Self { name: Label::standing_for(&text), service: text.parse().ok(), text }
     }
 
     /// Returns the text in lower case, without surrounding whitespace.
@@ -48,6 +49,12 @@ impl Reference {
 
     pub fn is_name(&self, name: &Label) -> bool {
         self.name == *name
+    }
+
+    /// Returns whether the text is `SERVICE.PROJECT`, and `endpoint` is one of its replicas.
+    #[doc(hidden)]
+    pub fn is_service_of(&self, endpoint: &Endpoint) -> bool {
+        self.service.as_ref().is_some_and(|name| name.includes(endpoint) && !endpoint.is_one_off())
     }
 
     /// Returns whether the text is `id` or a long enough prefix of it.

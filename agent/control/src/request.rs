@@ -81,6 +81,9 @@ pub enum Request {
     /// Publishes a listing that also has the container's state and members.
     #[doc(hidden)]
     ListContainer(EndpointId, Box<crate::listing::ContainerListing>),
+    /// Publishes the names of this host's projects.
+    #[doc(hidden)]
+    SetRoster(weft_zone::Roster),
     /// Makes the floating address claims of local endpoints match their interfaces.
     CorrectFloating(Vec<FloatingReading>),
     Detach {
@@ -353,10 +356,17 @@ impl Sandbox {
     pub(crate) const HOST_ID: &str = "host";
 }
 
+fn record_name<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Label, D::Error> {
+    let text = String::deserialize(deserializer)?;
+    weft_model::QualifiedName::parse_record_name(&text).map_err(serde::de::Error::custom)
+}
+
 /// Request body of `POST /v1/services`.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct CreateService {
+    /// `SERVICE`, or `SERVICE.PROJECT` for the containers of one project.
+    #[serde(deserialize_with = "record_name")]
     pub name: Label,
     /// The name or id of the service's network.
     pub network: String,

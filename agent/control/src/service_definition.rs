@@ -44,7 +44,8 @@ pub(crate) fn changed(
                 format!(
                     "service {0} already exists in network {1}; change it with `weft service \
                      update {0} --network {1}`",
-                    create.name, network.name
+                    create.name.as_service(),
+                    network.name
                 ),
             )),
         },
@@ -74,7 +75,7 @@ pub(crate) fn changed(
                 Err(Refusal::missing(format!(
                     "service {0} has no matching published port for target {target}/{protocol}; \
                      list its published ports with `weft service inspect {0}`",
-                    name.service
+                    name.service.as_service()
                 )))
             }
         }
@@ -107,7 +108,8 @@ pub(crate) fn confirmed(order: &ServiceOrder) -> Vec<Field> {
 
 fn missing(service: &weft_model::Label, network: &Network) -> Refusal {
     Refusal::missing(format!(
-        "service {service} not found in network {}; list services with `weft service ls`",
+        "service {} not found in network {}; list services with `weft service ls`",
+        service.as_service(),
         network.name
     ))
 }
@@ -295,7 +297,8 @@ fn check_publication(
         format!(
             "{at} is already published by service {0}; choose another port, or run `weft unpublish \
              {0} TARGET --port {1} --protocol {protocol}` first",
-            service.name, other.port
+            service.name.as_service(),
+            other.port
         ),
     ))
 }

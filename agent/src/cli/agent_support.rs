@@ -9,7 +9,7 @@ use weft_control::{
     request::CreateNetwork,
     service_options::{OPTIONS, Options},
 };
-use weft_model::{Policy, Publication};
+use weft_model::{Label, Policy, Publication, QualifiedName};
 
 use super::Client;
 
@@ -49,6 +49,14 @@ pub(super) async fn require_for_network(
     if request.labels.contains_key(DOCKER_BINDING_LABEL) {
         // The release that added this route also added the label.
         require_route(agent, "/v1/networks/{network}/docker", "host_binding_ipv4").await?;
+    }
+    Ok(())
+}
+
+/// Fails if `service` is for one project, and the agent would create one that has no backends.
+pub(super) async fn require_for_service(agent: &Client, service: &Label) -> anyhow::Result<()> {
+    if QualifiedName::of_record(service).is_some() {
+        require_field(agent, ("ServiceStatus", "qualified_name"), "SERVICE.PROJECT").await?;
     }
     Ok(())
 }

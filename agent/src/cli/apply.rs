@@ -19,7 +19,7 @@ use super::{
 };
 use crate::api::{
     client::ClientError,
-    types::{DryRun, DryRunOutcome, Observations, RefusedChange, ServiceStatus},
+    types::{DryRun, DryRunOutcome, Observations, RefusedChange, ServiceDetails, ServiceStatus},
 };
 
 /// Create and update networks, services and policies from a file
@@ -160,7 +160,7 @@ impl Applier<'_> {
             self.run.failed(step.clone(), true);
             return Ok(Some(anyhow!(error)));
         }
-        let services: Vec<ServiceStatus> = self.agent.get("/v1/services").await?;
+        let services: Vec<ServiceDetails> = self.agent.get("/v1/services").await?;
         let mut warnings = manifest::warnings(self.run.manifest(), plan, &outcome, &services);
         warnings.extend(self.selector_warnings().await);
         list(self.file, warnings).lines().for_each(output::warn);

@@ -36,7 +36,7 @@ use crate::api::types::{
   weft drain h2
   weft drain h2 --undo")]
 pub(super) struct Drain {
-    /// Name or ID of a local endpoint, ID of a Docker container, or name of this node. A container
+    /// Name or ID of a local endpoint, ID of a Docker container, SERVICE.PROJECT for its local replicas, or name of this node. A container
     /// is drained on all of its networks
     #[arg(value_name = "ENDPOINT|CONTAINER|NODE")]
     target: String,
@@ -121,6 +121,7 @@ async fn warn_of_services_without_backend(agent: &Client, endpoints: &BTreeSet<E
             .iter()
             .any(|it| endpoints.contains(&it.id) && !served.contains(&project(&it.id)))
         {
+            let name = name.as_service();
             output::warn(format_args!(
                 "service {name} of network {network} is left without a ready backend; if it has \
                  clients, start a replica on another host, or repeat this command with --undo"

@@ -2,7 +2,7 @@ use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 use weft_control::lookup::Reference;
 
-use super::{Client, client::encode, docker_format, output::Output};
+use super::{Client, client::encode, docker_format, output::Output, service};
 use crate::api::types::{EndpointStatus, NetworkStatus, NodeStatus, ServiceDetails};
 
 /// Show details of containers, networks, services or nodes
@@ -49,7 +49,16 @@ impl Inspect {
         let mut all = Vec::new();
         for name in &self.names {
             let mut matches = kinds.iter().map(|kind| objects.named(*kind, name));
-            let Some(found) = matches.find(|found| !found.is_empty()) else {
+            let mut found = matches.find(|found| !found.is_empty());
+            // The list has no entry for one project's part of a service.
+            if found.is_none() && name.contains('.') && kinds.contains(&Kind::Service) {
+                let path = service::path(&encode(name), self.network.as_deref());
+                found = match agent.get(&path).await {
+                    Err(error) if error.is_conflict() => return Err(error.into()),
+                    service => service.ok().map(|service| vec![service]),
+                };
+            }
+            let Some(found) = found else {
                 anyhow::bail!(
                     "{name} not found; run `weft ps`, `weft network ls`, `weft service ls` or \
                      `weft node ls` to list the names"

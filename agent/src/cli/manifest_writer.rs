@@ -23,7 +23,9 @@ pub(super) fn write(current: &Current) -> String {
         }
         table(format_args!("[network.{name}]"), &keys, &mut text);
         for service in services {
-            let heading = format!("[network.{name}.service.{}]", service.name);
+            let own = service.name.as_service();
+            let quote = if own.contains('.') { "\"" } else { "" };
+            let heading = format!("[network.{name}.service.{quote}{own}{quote}]");
             table(heading, &of_service(service), &mut text);
         }
         for (_, policy) in policies {

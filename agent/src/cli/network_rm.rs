@@ -49,9 +49,13 @@ async fn declarations(agent: &Client, network: &str) -> anyhow::Result<String> {
             format!("{}/{}", published.publication.ports(), published.publication.protocol)
         });
         if service.published.is_empty() {
-            format!("  service {}", service.name)
+            format!("  service {}", service.name.as_service())
         } else {
-            format!("  service {} (published on {})", service.name, output::list(ports))
+            format!(
+                "  service {} (published on {})",
+                service.name.as_service(),
+                output::list(ports)
+            )
         }
     });
     let policies = policies.iter().map(|policy| format!("  policy {}", policy.name));

@@ -2,7 +2,9 @@ use std::{net::IpAddr, str::FromStr};
 
 use clap::Args;
 use weft_control::syntax::with_protocol;
-use weft_model::{AllowFrom, Cidr, Label, PortSpan, Protocol, Publication, PublishMode, Source};
+use weft_model::{
+    AllowFrom, Cidr, Label, PortSpan, Protocol, Publication, PublishMode, QualifiedName, Source,
+};
 
 use super::{
     Client, agent_support,
@@ -10,7 +12,7 @@ use super::{
     findings::Changed,
     output::{self, Output},
     parse,
-    service::{path, print_summary, warn_if_labels_replaced},
+    service::{path, print_summary, spanning_warning, warn_if_labels_replaced},
 };
 use crate::api::types::{ServiceDetails, ServiceStatus};
 
@@ -23,8 +25,8 @@ use crate::api::types::{ServiceDetails, ServiceStatus};
   weft publish web 443 --source snat --host-ip 192.0.2.10
   weft publish db 5432 --allow-from 192.0.2.0/24 --allow-from 2001:db8::/32")]
 pub(super) struct Publish {
-    /// Service or container name. If the service does not exist, it is created without a VIP
-    #[arg(value_name = "SERVICE")]
+    /// Service or container name, optionally followed by .PROJECT. If the service does not exist, it is created without a VIP
+    #[arg(value_name = "SERVICE", value_parser = QualifiedName::parse_record_name)]
     service: Label,
     /// Container port, with an optional host port and protocol. Each port can be a range FIRST-LAST
     #[arg(value_name = "[PORT:]TARGET[/udp]")]
@@ -65,8 +67,8 @@ pub(super) struct Publish {
   weft unpublish web 80
   weft unpublish web 8080:80")]
 pub(super) struct Unpublish {
-    /// Service name
-    #[arg(value_name = "SERVICE")]
+    /// Service name, optionally followed by .PROJECT
+    #[arg(value_name = "SERVICE", value_parser = QualifiedName::parse_record_name)]
     service: Label,
     /// Container port, with an optional host port and protocol. Each port can be a range FIRST-LAST
     #[arg(value_name = "[PORT:]TARGET[/udp]")]
@@ -139,6 +141,7 @@ impl Publish {
             allow_from: AllowFrom::new(self.allow_from)?,
         };
         let publication = first.with_ports(ports, target).map_err(anyhow::Error::msg)?;
+        agent_support::require_for_service(agent, &self.service).await?;
         agent_support::require_for_ports(agent, &[publication]).await?;
         let before =
             agent.get::<ServiceStatus>(&path(&self.service, self.network.as_deref())).await;
@@ -155,6 +158,7 @@ impl Publish {
         let subject = format_args!("port {ports}/{protocol} no longer lists the clients");
         output::warn_of_removed(subject, removed, "");
         warn_if_labels_replaced(before.ok());
+        spanning_warning(&status).into_iter().for_each(output::warn);
         print_summary(&status, out)?;
         Changed::default().ports(&status).warn_of_findings(agent).await;
         Ok(())
@@ -177,7 +181,7 @@ impl Unpublish {
                 removed.clone().next().is_some() && removed.all(|it| it.targets() == target),
                 "service {0} does not publish exactly {target}; list its published ports with \
                  `weft service inspect {0}`",
-                self.service
+                self.service.as_service()
             );
         }
         let mut path = format!(

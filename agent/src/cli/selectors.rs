@@ -36,7 +36,7 @@ pub(super) async fn resolve(
         match endpoints.find(|it| it.addresses.iter().any(|own| own.addr() == answer.address)) {
             Some(endpoint) => selector(endpoint),
             // A VIP carries the name of its service.
-            None => Some(answer.endpoint.to_string()),
+            None => Some(answer.endpoint.as_service()),
         }
     });
     match Vec::from_iter(selectors.collect::<BTreeSet<_>>()).as_slice() {

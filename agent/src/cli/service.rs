@@ -1,14 +1,15 @@
 use std::{
+    fmt::Display,
     io::{self, Write},
     time::Duration,
 };
 
 use clap::{Args, Subcommand};
 use weft_control::service_options::{Extended, OPTIONS, Options};
-use weft_model::{Label, Publication, PublishMode, ServicePort};
+use weft_model::{Label, Publication, PublishMode, QualifiedName, ServicePort};
 
 use super::{
-    Client, agent_support,
+    Client, Format, agent_support,
     client::encode,
     escape,
     findings::Changed,
@@ -56,8 +57,8 @@ enum Command {
   weft service inspect web
   weft service inspect web --network appnet --format json")]
     Inspect {
-        /// Service names
-        #[arg(required = true, value_name = "SERVICE")]
+        /// Service names, each optionally followed by .PROJECT
+        #[arg(required = true, value_name = "SERVICE", value_parser = QualifiedName::parse_record_name)]
         services: Vec<Label>,
         /// Network name or ID. Required if the service exists on several networks
         #[arg(long, value_name = "NETWORK")]
@@ -71,8 +72,8 @@ enum Command {
     #[command(after_help = "Examples:
   weft service rm web")]
     Rm {
-        /// Service names
-        #[arg(required = true, value_name = "SERVICE")]
+        /// Service names, each optionally followed by .PROJECT
+        #[arg(required = true, value_name = "SERVICE", value_parser = QualifiedName::parse_record_name)]
         services: Vec<Label>,
         /// Network name or ID. Required if the service exists on several networks
         #[arg(long, value_name = "NETWORK")]
@@ -91,10 +92,11 @@ enum Command {
 #[command(after_help = "Examples:
   weft service create web --network appnet
   weft service create web --network appnet --port 80:8080 --check http:8080/health
-  weft service create db --network appnet --vip none
+  weft service create db.shop --network appnet --vip none
   weft service create dns --network appnet --port 53/udp --port 53 --affinity 10m")]
 pub(super) struct Create {
-    /// Service name: letters, digits, hyphens and underscores, starting with a letter or digit
+    /// Service name: letters, digits, hyphens and underscores, starting with a letter or digit. Use NAME.PROJECT for the containers of one project
+    #[arg(value_parser = QualifiedName::parse_record_name)]
     name: Label,
     /// Network name or ID
     #[arg(long, value_name = "NETWORK")]
@@ -127,7 +129,8 @@ pub(super) struct Create {
   weft service update web --vip none
   weft service update web --publish-add 8443:443 --label-rm canary")]
 struct Update {
-    /// Service name
+    /// Service name, optionally followed by .PROJECT
+    #[arg(value_parser = QualifiedName::parse_record_name)]
     name: Label,
     /// Network name or ID. Required if the service exists on several networks
     #[arg(long, value_name = "NETWORK")]
@@ -171,7 +174,13 @@ impl Service {
                     Some(network) => format!("/v1/services?network={}", encode(&network)),
                     None => "/v1/services".into(),
                 };
-                let services: Vec<ServiceDetails> = agent.get(&path).await?;
+                let mut services: Vec<ServiceDetails> = agent.get(&path).await?;
+                // Scripts expect one JSON entry for each name.
+                let is_shared = |it: &ServiceDetails| !it.projects.is_empty();
+                if out.format == Format::Table && services.iter().any(is_shared) {
+                    let separator = if path.contains('?') { '&' } else { '?' };
+                    services = agent.get(&format!("{path}{separator}by_project=true")).await?;
+                }
                 let headings =
                     ["NAME", "NETWORK", "MODE", "ADDRESS", "PORTS", "BACKENDS", "PUBLISHED"];
                 out.show_all(&services, headings, |service| row(service))?;
@@ -185,8 +194,9 @@ impl Service {
             }
             Command::Update(update) => update.run(agent, out).await?,
             Command::Rm { services, network } => {
-                let path = |service: &Label| path(service, network.as_deref());
-                out.remove_each(&services, async |name| agent.delete(&path(name)).await).await?;
+                let names: Vec<_> = services.iter().map(Label::as_service).collect();
+                let path = |name: &String| path(name, network.as_deref());
+                out.remove_each(&names, async |name| agent.delete(&path(name)).await).await?;
             }
         }
         Ok(())
@@ -203,10 +213,12 @@ impl Create {
         {
             return Update::from(self).change(before, agent, out).await;
         }
+        agent_support::require_for_service(agent, &self.name).await?;
         agent_support::require_for_options(agent, &self.options.0).await?;
         agent_support::require_for_ports(agent, &self.publish).await?;
         let created: ServiceDetails = agent.post("/v1/services", &self.into_request()?).await?;
         warn_if_labels_replaced(before.ok());
+        spanning_warning(&created).into_iter().for_each(output::warn);
         print_summary(&created, out)?;
         Changed::default().ports(&created).warn_of_findings(agent).await;
         Ok(())
@@ -284,7 +296,8 @@ impl Update {
         if !updated.ports.is_empty() {
             let removed = before.ports.iter().filter(|it| !updated.ports.contains(it));
             let all = before.ports.is_empty().then(|| "all other ports".to_owned());
-            let subject = format_args!("the VIP of service {} no longer forwards", self.name);
+            let name = self.name.as_service();
+            let subject = format_args!("the VIP of service {} no longer forwards", name);
             output::warn_of_removed(subject, removed.map(port).chain(all), "");
         }
         if !self.publish_add.is_empty() {
@@ -309,7 +322,7 @@ impl Update {
                 "port {}/{} of service {} is not published",
                 gone.ports(),
                 gone.protocol,
-                self.name
+                self.name.as_service()
             );
         }
         let published_changes = !(self.publish_rm.is_empty() && self.publish_add.is_empty());
@@ -321,7 +334,7 @@ impl Update {
             anyhow::ensure!(
                 labels.remove(key).is_some(),
                 "service {} has no label {key}",
-                self.name
+                self.name.as_service()
             );
         }
         let labels_change = !(self.label_rm.is_empty() && self.label_add.is_empty());
@@ -346,7 +359,7 @@ impl Update {
 }
 
 /// Returns the API path of a service.
-pub(super) fn path(service: &Label, network: Option<&str>) -> String {
+pub(super) fn path(service: &impl Display, network: Option<&str>) -> String {
     let network = network.map(|network| format!("?network={}", encode(network)));
     format!("/v1/services/{service}{}", network.unwrap_or_default())
 }
@@ -354,6 +367,7 @@ pub(super) fn path(service: &Label, network: Option<&str>) -> String {
 /// Warns if a new declaration has replaced the service that labels defined `before`.
 pub(super) fn warn_if_labels_replaced(before: Option<ServiceStatus>) {
     if let Some(ServiceStatus { name, network, .. }) = before.filter(|before| before.from_labels) {
+        let name = name.as_service();
         output::warn(format_args!(
             "service {name} is now declared, so the ports and checks in its containers' labels no \
              longer apply; to restore them, run `weft service rm {name} --network {network}`"
@@ -361,17 +375,32 @@ pub(super) fn warn_if_labels_replaced(before: Option<ServiceStatus>) {
     }
 }
 
+/// Returns the warning for declaring `service` if its backends belong to several projects.
+pub(super) fn spanning_warning(service: &ServiceDetails) -> Option<String> {
+    let (name, projects) = (&service.name, &service.projects);
+    let names = output::list(projects.iter().map(|project| format!("{name}.{project}")));
+    (projects.len() > 1).then(|| {
+        format!(
+            "service {name} sends connections to several projects; to keep them apart, replace it \
+             with a service for each: {names}"
+        )
+    })
+}
+
 /// Prints a service's name, network and VIPs after a change.
 pub(super) fn print_summary(status: &ServiceDetails, out: &mut Output<'_>) -> anyhow::Result<()> {
     let addresses = status.vips.iter().map(|ip| format!(" {ip}")).collect::<String>();
-    Ok(out.show_line(status, format_args!("{} on {}{addresses}", status.name, status.network))?)
+    Ok(out.show_line(
+        status,
+        format_args!("{} on {}{addresses}", status.name.as_service(), status.network),
+    )?)
 }
 
 fn row(status: &ServiceStatus) -> [String; 7] {
     let is_healthy = |backend: &&BackendStatus| matches!(&*backend.state, "ready" | "standby");
     let ready = status.backends.iter().filter(is_healthy).count();
     [
-        status.name.to_string(),
+        status.name.as_service(),
         status.network.to_string(),
         mode(status).into(),
         output::list(&status.vips),
@@ -418,13 +447,13 @@ fn published(item: &Publication) -> String {
 
 fn describe(status: &ServiceDetails, out: &mut Output<'_>) -> io::Result<()> {
     let mut line = |name: &str, value: &str| writeln!(out, "{name:<11} {}", escape::line(value));
-    line("Name", status.name.as_str())?;
+    line("Name", &status.name.as_service())?;
     line("Network", status.network.as_str())?;
     line("Mode", mode(status))?;
     line("Addresses", &output::list(&status.vips))?;
     let ports = output::list(status.ports.iter().map(port));
     line("Ports", if status.ports.is_empty() { "all" } else { &ports })?;
-    let options = Options::of(status);
+    let options = Options::of(&status.status);
     for option in OPTIONS {
         // A reset applies to backends that fail, so the check comes first.
         if option.name == "reset-after" {

@@ -15,7 +15,7 @@ use crate::{
     engines::{
         audit,
         docker::{Docker, Places},
-        network_cleanup, nomad, podman, relabel,
+        network_cleanup, nomad, podman, projects, relabel,
     },
     health,
     snapshots::Input,
@@ -47,6 +47,9 @@ impl Workloads {
         let handle = docker.as_ref().map(Docker::handle);
         env.spawn(|stop| {
             network_cleanup::follow(control.clone(), snapshots.clone(), handle.clone(), stop)
+        });
+        env.spawn(|stop| {
+            projects::follow(control.clone(), handle.clone(), config.state_dir.clone(), stop)
         });
         let (plane, workloads) = (listeners.plane().clone(), control.follow(Input::Workloads));
         let (found, pods) = watch::channel(None);

@@ -9,6 +9,7 @@ pub(crate) mod audit;
 mod egress_paths;
 pub mod network_cleanup;
 pub(crate) mod nomad;
+pub(crate) mod projects;
 pub mod cni;
 pub mod docker;
 pub(crate) mod relabel;

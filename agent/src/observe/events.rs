@@ -203,7 +203,7 @@ fn facts(cluster: &Cluster, other: &Cluster) -> Facts {
                 service.backends().filter(|it| service.readiness(it) == Readiness::Ready).count();
             note(
                 Key::Service(network.id, service.name.to_string()),
-                format!("{}.{}", service.name, network.name),
+                format!("{}.{}", service.name.as_service(), network.name),
                 format!("{ready} of {} backends ready", service.backends().count()),
             );
         }

@@ -107,7 +107,7 @@ fn containers(cluster: &Cluster, network: &Network) -> Vec<TargetGroup> {
     let mut services: BTreeMap<EndpointId, &Label> = BTreeMap::new();
     for service in cluster.services(network.id) {
         for backend in service.backends() {
-            services.entry(backend.endpoint.id).or_insert(service.name);
+            services.entry(backend.endpoint.id).or_insert_with(|| service.short_name());
         }
     }
     let mut enabled_endpoints: Vec<(Placed<'_>, ScrapeSettings, IpAddr)> = cluster
@@ -142,6 +142,7 @@ fn containers(cluster: &Cluster, network: &Network) -> Vec<TargetGroup> {
         if let Some(service) = endpoint.service.as_ref().or_else(implied) {
             labels.extend([meta("service", service.as_str())]);
         }
+        labels.extend(endpoint.project().map(|project| meta("project", &project)));
         let is_only = settings.ports.len() == 1;
         let group = move |port: u16| {
             let instance = if is_only {

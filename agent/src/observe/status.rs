@@ -5,6 +5,7 @@ mod membership;
 mod findings;
 mod host_firewall;
 mod policies;
+mod projects;
 mod readiness;
 mod records;
 mod services;
@@ -430,7 +431,9 @@ fn relative_name<'a>(query: &'a DnsName, network: &Network, domain: &DnsName) ->
 /// A declared service takes precedence over endpoints with the same name. Otherwise the result has
 /// the matching endpoints and the ready backends of an implied service.
 fn addresses_of(cluster: &Cluster, network: &Network, name: &str) -> Vec<ResolvedAddress> {
-    let service = |name: &str| cluster.service(network.id, &name.parse().ok()?);
+    let service = |name: &str| {
+        cluster.service(network.id, &weft_model::QualifiedName::parse_record_name(name).ok()?)
+    };
     let own = service(name);
     let answer = |address, endpoint: &Label, node: Option<NodeId>| ResolvedAddress {
         address,
@@ -449,9 +452,10 @@ fn addresses_of(cluster: &Cluster, network: &Network, name: &str) -> Vec<Resolve
         ready.map(|backend| ((backend.endpoint.id, backend.node), backend.endpoint)).collect();
     if definition.is_none() {
         let named = cluster.endpoints(network.id).filter(|placed| placed.alive);
+        let qualified = weft_control::lookup::Reference::new(name);
         let named = named.filter(|placed| {
             let names = weft_dns::Entry::endpoint(placed.endpoint).names;
-            names.iter().any(|own| own.as_str() == name)
+            names.iter().any(|own| own.as_str() == name) || qualified.is_service_of(placed.endpoint)
         });
         found.extend(named.map(|placed| ((placed.endpoint.id, placed.node), placed.endpoint)));
     }

@@ -4,7 +4,7 @@ use axum::{
 };
 use schemars::JsonSchema;
 use serde::Deserialize;
-use weft_model::{Label, Protocol, Publication, parse};
+use weft_model::{Label, Protocol, Publication, QualifiedName};
 
 use super::{
     super::{
@@ -32,14 +32,23 @@ fn named(service: &str, network: Option<String>) -> Result<ServiceName, Refusal>
 }
 
 fn label(service: &str) -> Result<Label, Refusal> {
-    parse::name(service).map_err(|error| Refusal::field("service", format!("{error}")))
+    QualifiedName::parse_record_name(service).map_err(|error| Refusal::field("service", error))
 }
 
 fn details(api: &Api, status: ServiceStatus) -> ServiceDetails {
     let snapshot = api.report.snapshot();
-    let service = snapshot.cluster.service(status.network_id, &status.name);
+    let (cluster, scope) = (&snapshot.cluster, QualifiedName::of_record(&status.name));
+    let service = cluster.service(status.network_id, &status.name);
     let extensions = service.map(|service| service.extensions()).unwrap_or_default();
-    Extended { base: status, more: Options::of_extensions(&extensions) }
+    let projects = status.backends.iter().filter_map(|backend| {
+        let endpoints = cluster.member(backend.node_id)?.endpoints.get(&status.network_id)?;
+        Some(QualifiedName::within(&status.name, endpoints.get(&backend.id)?)?.project())
+    });
+    ServiceDetails {
+        qualified_name: scope.map(|name| name.to_string()),
+        projects: projects.collect(),
+        status: Extended { base: status, more: Options::of_extensions(&extensions) },
+    }
 }
 
 /// Makes a change, and returns the service.
@@ -48,11 +57,20 @@ async fn change(api: &Api, order: ServiceOrder) -> Result<ServiceDetails, Refusa
     Ok(details(api, api.report.service_of(&key)?))
 }
 
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct ListParams {
+    network: Option<String>,
+    /// Whether to list an undeclared service once for each project that uses its name.
+    #[serde(default)]
+    by_project: bool,
+}
+
 async fn services(
     State(api): State<Api>,
-    Params(NetworkParam { network }): Params<NetworkParam>,
+    Params(ListParams { network, by_project }): Params<ListParams>,
 ) -> Answer<Vec<ServiceDetails>> {
-    let mut services = api.report.services();
+    let mut services = api.report.list_services(by_project);
     if let Some(network) = network {
         let id = api.report.network(&network).await?.network.id;
         services.retain(|service| service.network_id == id);

@@ -63,13 +63,15 @@ fn nomad_names_stay_in_their_job_and_namespace() {
 
 #[test]
 fn engine_answers_for_its_own_networks() {
-    let bridge = EngineNetwork::Own(names("private", false, &[], vec![entry("one", "api", 0)]));
+    let bridge = EngineNetwork::Own(names("private", false, &[], vec![entry("one", "api", 9)]));
     let app = EngineNetwork::Cluster(network(APP));
     let (first, last) = ([bridge.clone(), app.clone()], [app, bridge]);
     for (networks, project, name, expected) in [
         (&first, None, "api", "forward"),
         (&last, None, "api", "10.32.0.2"),
-        (&last, Some("one"), "api", "forward"),
+        // The engine would answer from its first network.
+        (&last, Some("one"), "api", "10.32.0.9"),
+        (&last, Some("one"), "api.private", "forward"),
         (&first, Some("two"), "api", "10.32.0.2"),
         (&first, None, "api.app", "10.32.0.2"),
         (&last, None, "api.private", "forward"),

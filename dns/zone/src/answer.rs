@@ -22,12 +22,13 @@ use domain::{
     rdata::{A, Aaaa, Ptr, Soa, Srv},
 };
 use rand::Rng;
-use weft_model::{DnsName, NetworkId};
+use weft_model::{DnsName, Label, NetworkId};
 
 use crate::{
     directory::Directory,
     engine::EngineView,
     key::Key,
+    project::Collision,
     view::{self, Lookup, Scope, View},
 };
 
@@ -117,6 +118,29 @@ pub fn answer_in_engine(
     ttl: Duration,
     rng: &mut impl Rng,
 ) -> Reply {
+    answer_with_collision(packet, asker, directory, engine, ttl, rng).0
+}
+
+/// Like [`answer_in_engine`], and also returns the short name on which projects collide, if any.
+pub fn answer_with_collision(
+    packet: &[u8],
+    asker: &Asker,
+    directory: &Directory,
+    engine: EngineView<'_>,
+    ttl: Duration,
+    rng: &mut impl Rng,
+) -> (Reply, Option<(Collision, Label)>) {
+    let view = View::new(directory, asker.network, asker.address, engine);
+    (reply(packet, asker, view.as_ref(), ttl, rng), view.and_then(View::into_collision))
+}
+
+fn reply(
+    packet: &[u8],
+    asker: &Asker,
+    view: Option<&View<'_>>,
+    ttl: Duration,
+    rng: &mut impl Rng,
+) -> Reply {
     let query = match Query::parse(packet) {
         Ok(query) => query,
         Err(Rejection::Silent) => return Reply::Drop,
@@ -129,8 +153,7 @@ pub fn answer_in_engine(
             };
         }
     };
-    let view = View::new(directory, asker.network, asker.address, engine);
-    let forwards = asker.falls_through || view.as_ref().is_some_and(View::forwards);
+    let forwards = asker.falls_through || view.is_some_and(View::forwards);
     let response =
         ResponseBuilder { query: &query, forwards, limit: query.limit(asker.transport), ttl };
 

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use weft_model::{DnsName, Endpoint, Label, NetworkId, Pending};
 
-use crate::{former::FormerNames, key::Key, network::NetworkNames};
+use crate::{former::FormerNames, key::Key, network::NetworkNames, project::OwnedNames};
 
 /// The endpoint label that holds link aliases as comma-separated `ALIAS=NAME` pairs. Only the
 /// labelled container can resolve these aliases.
@@ -30,6 +30,9 @@ pub struct Directory {
     pub host: Vec<IpAddr>,
     /// Names that recently belonged to containers. Queries for these names are never forwarded.
     pub former: FormerNames,
+    /// The short names that never lead a client to another project.
+    #[doc(hidden)]
+    pub owned: Arc<OwnedNames>,
     domain: DnsName,
     pub(crate) domain_key: Key,
     pub(crate) host_keys: Vec<Key>,
@@ -49,6 +52,7 @@ impl Directory {
             is_alone: false,
             host: Vec::new(),
             former: FormerNames::default(),
+            owned: Arc::default(),
             domain_key: Key::of(domain.labels()),
             host_keys: [host].into_iter().chain(usual).collect(),
             domain,

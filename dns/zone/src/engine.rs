@@ -20,7 +20,7 @@ pub struct EngineView<'a> {
 pub enum EngineNetwork {
     Cluster(NetworkId),
     /// A network of the engine's own, such as a Docker bridge. Queries for its names are forwarded
-    /// to the engine, so its entries need no addresses.
+    /// to the engine, unless the engine could answer with another project's container.
     Own(Arc<NetworkNames>),
 }
 

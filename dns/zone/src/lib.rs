@@ -19,6 +19,8 @@ mod key;
 mod service;
 mod top_level;
 
+#[doc(hidden)]
+pub use answer::answer_with_collision;
 pub use answer::{
     Asker, Forward, Outcome, Reply, Transport, UDP_PAYLOAD, answer, answer_in_engine, denial,
     is_truncated, nxdomain, refused, servfail, truncated,
@@ -28,7 +30,13 @@ pub use engine::{EngineNetwork, EngineView};
 pub use former::{Ended, FormerNames};
 pub use history::NameHistory;
 pub use negative::{is_denial, shorten_denial, soften_denial};
+#[doc(hidden)]
+pub use network::SpanningServices;
 pub use network::{Entry, NetworkNames};
+#[doc(hidden)]
+pub use project::{
+    Collision, Container, OwnedNames, ProjectHistory, ProjectNames, Roster, short_names,
+};
 pub use service::{Backend, BackendPort, NAMED_PORT_PREFIX, NamedPort, Service};
 pub use special_names::why_never_asked;
 pub use top_level::is_top_level_domain;

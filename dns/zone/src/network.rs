@@ -1,7 +1,12 @@
 //! The name index of one network, which the agent rebuilds when the network's endpoints or services
 //! change.
 
-use std::{collections::BTreeMap, hash::BuildHasher as _, net::IpAddr, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    hash::BuildHasher as _,
+    net::IpAddr,
+    sync::Arc,
+};
 
 use hashbrown::{DefaultHashBuilder, HashTable};
 use weft_model::{DnsName, Endpoint, Label, Subnet};
@@ -11,6 +16,10 @@ use crate::{
     service::{NamedPort, Service},
     top_level::is_top_level_domain,
 };
+
+/// The services that were declared without a project, each with the projects of its backends.
+#[doc(hidden)]
+pub type SpanningServices = BTreeMap<Label, BTreeSet<Option<String>>>;
 
 /// An index of the DNS names in one network.
 ///
@@ -35,6 +44,7 @@ pub struct NetworkNames {
     pointers: Vec<(IpAddr, u32)>,
     /// Services, keyed by both `<service>` and `tasks.<service>`.
     services: BTreeMap<String, Arc<Service>>,
+    spanning: SpanningServices,
 }
 
 impl NetworkNames {
@@ -99,6 +109,7 @@ impl NetworkNames {
             entries,
             pointers,
             services,
+            spanning: SpanningServices::new(),
         }
     }
 
@@ -112,6 +123,18 @@ impl NetworkNames {
             self.services.insert(name.into(), service);
         }
         self
+    }
+
+    /// Marks the services that answer for every project.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_spanning(self, spanning: SpanningServices) -> Self {
+        Self { spanning, ..self }
+    }
+
+    /// Returns the projects of the backends of `name`, if that service answers for every project.
+    pub(crate) fn spanned(&self, name: &Label) -> Option<&BTreeSet<Option<String>>> {
+        self.spanning.get(name)
     }
 
     pub fn name(&self) -> &Label {

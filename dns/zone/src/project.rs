@@ -3,9 +3,25 @@
 //! Projects are written as [`Endpoint::project`](weft_model::Endpoint::project) returns them. Only
 //! Nomad jobs have a namespace.
 
+mod history;
+mod roster;
+
+pub use self::{
+    history::{Container, ProjectHistory},
+    roster::{OwnedNames, ProjectNames, Roster, short_names},
+};
 use crate::{former::is_short_id, key::below};
 
 const DEFAULT_NAMESPACE: &str = "default";
+
+/// The effect that other projects have on the answer to a query.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub enum Collision {
+    /// The answer leads to more than one project.
+    Ambiguous,
+    /// The answer is empty, because only other projects run a service that the client's project has.
+    Withheld,
+}
 
 /// The distance between a client's project and an entry's project. Only the closest entries answer.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]

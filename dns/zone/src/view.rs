@@ -6,18 +6,20 @@
 //! lookup order.
 
 mod srv;
+mod source;
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{cell::Cell, collections::BTreeMap, net::IpAddr};
 
 use rand::{Rng, seq::SliceRandom};
 use weft_model::{DnsName, Label, NetworkId};
 
+use self::source::Source;
 use crate::{
     directory::Directory,
     engine::{EngineNetwork, EngineView},
     key::{Key, below},
-    network::{Entry, NetworkNames},
-    project::{Distance, may_leave_namespace},
+    network::NetworkNames,
+    project::Collision,
     reverse::Reverse,
 };
 
@@ -29,6 +31,11 @@ pub(crate) struct View<'a> {
     links: Option<&'a BTreeMap<Label, Label>>,
     /// Whether the client's own names and lookup order are about to arrive.
     is_starting: bool,
+    /// Whether the client's engine has not reported its project yet.
+    is_unidentified: bool,
+    /// Whether the client has an engine, which can answer only from cluster networks.
+    has_only_cluster_networks: bool,
+    collision: Cell<Option<(Collision, Label)>>,
 }
 
 /// A network that the client is attached to.
@@ -36,16 +43,6 @@ struct Attached<'a> {
     /// `None` for a network of the container engine's own.
     id: Option<NetworkId>,
     names: &'a NetworkNames,
-}
-
-/// The source of the answer for a name that exists.
-enum Source<'a> {
-    /// The entries of this cluster network that are at this distance from the client.
-    Entries(&'a NetworkNames, Distance),
-    /// The container engine's DNS server.
-    Engine,
-    /// The name exists only in a namespace that the client may not use.
-    Hidden,
 }
 
 /// The result of looking up a name in the directory.
@@ -139,10 +136,17 @@ impl<'a> View<'a> {
         if networks.iter().all(|listed| listed.id.is_none()) {
             networks.push(Attached { id: Some(network), names: asked });
         }
+        let project = client.and_then(|client| client.project.as_deref());
+        let is_own = |listed: &EngineNetwork| matches!(listed, EngineNetwork::Own(_));
         Some(Self {
             directory,
             networks,
-            project: client.and_then(|client| client.project.as_deref()),
+            project,
+            is_unidentified: project.is_none()
+                && directory.owned.is_unidentified(network, asker.to_canonical()),
+            has_only_cluster_networks: !engine.networks.is_empty()
+                && !engine.networks.iter().any(is_own),
+            collision: Cell::new(None),
             links: client.map(|client| &client.links),
             is_starting: engine.awaits_aliases && client.is_some_and(|client| client.lacks_aliases),
         })
@@ -152,6 +156,11 @@ impl<'a> View<'a> {
     /// network.
     pub(crate) fn forwards(&self) -> bool {
         self.names().any(|network| !network.is_internal())
+    }
+
+    /// Returns the collision between projects that a lookup has met.
+    pub(crate) fn into_collision(self) -> Option<(Collision, Label)> {
+        self.collision.into_inner()
     }
 
     pub(crate) fn domain(&self) -> &DnsName {
@@ -232,6 +241,7 @@ impl<'a> View<'a> {
             Some(_) if self.exists(text) => Lookup::Empty { zone },
             None if self.is_former_name(text) && self.exists(text) => Lookup::Empty { zone },
             _ if self.is_former_name(text) => Lookup::Missing { zone, former: true },
+            _ if self.engine_may_mislead(text) => Lookup::Missing { zone, former: true },
             Some(network) if network.is_public() => Lookup::External(Scope::Shared),
             Some(_) => Lookup::Missing { zone, former: false },
             None if is_single(text) => Lookup::External(Scope::Single),
@@ -279,6 +289,7 @@ impl<'a> View<'a> {
         let (network, distance) = match source? {
             Source::Entries(network, distance) => (network, distance),
             Source::Engine => return Some(Lookup::External(Scope::Public)),
+            Source::Undecided => return Some(Lookup::Pending),
             Source::Hidden if self.directory.incomplete => return Some(Lookup::Pending),
             Source::Hidden => return Some(Lookup::Empty { zone }),
         };
@@ -295,31 +306,6 @@ impl<'a> View<'a> {
         ips.dedup();
         ips.shuffle(rng);
         Some(Lookup::Addresses { ips, zone })
-    }
-
-    /// Selects the network that answers for `<name>` or `<name>.<network>`. Returns `None` if no
-    /// attached network has the name. The engine's own networks count only if `with_engine` is set.
-    fn source(&self, key: &str, with_engine: bool) -> Option<Source<'a>> {
-        let candidates = self.networks.iter().filter(|network| with_engine || network.id.is_some());
-        let (distance, network) = candidates
-            .filter_map(|network| {
-                let distances = network.names.entries(key).map(|entry| self.distance(entry));
-                Some((distances.min()?, network))
-            })
-            .min_by_key(|(distance, _)| *distance)?;
-        let is_hidden = distance == Distance::OtherNamespace && {
-            let bare = below(key, network.names.name().as_str()).unwrap_or(key);
-            !may_leave_namespace(self.project, bare)
-        };
-        Some(match network.id {
-            None => Source::Engine,
-            Some(_) if is_hidden => Source::Hidden,
-            Some(_) => Source::Entries(network.names, distance),
-        })
-    }
-
-    fn distance(&self, entry: &Entry) -> Distance {
-        Distance::between(self.project, entry.project.as_deref())
     }
 
     /// Returns the client's cluster networks.

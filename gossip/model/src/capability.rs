@@ -87,6 +87,8 @@ capabilities! {
     DomainPolicies = "domain-policies", "policies with --to-domain";
     /// Answers the queries that lookup policies allow, and lists domains with `_` labels.
     LookupPolicies = "lookup-policies", "policies with --resolve or with names such as _sip._tcp";
+    /// Keeps a project's short names inside it, and serves services that are declared for one project.
+    Projects = "projects", "services of one project";
 }
 
 /// The capabilities of the second 0.1.0 build, which advertises none. Never extend this list.

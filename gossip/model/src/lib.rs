@@ -69,7 +69,7 @@ pub use node::{Node, NodeState, Sealing, SharedSettings, Suite, UnknownSuite};
 pub use policy::{Domain, InvalidDomain, Resolvable, is_admissible};
 pub use policy::{InvalidSelector, Policy, PolicyAction, PolicyPort, PolicyRecord, Selector};
 #[doc(hidden)]
-pub use project::project_labels;
+pub use project::{QualifiedName, dependencies, project_labels, project_of};
 pub use protocol::{Protocol, UnknownProtocol};
 pub use record::{ReadRecord, Record};
 pub use recovery::{is_recovering, recover};

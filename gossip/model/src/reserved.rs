@@ -10,9 +10,11 @@
 //! | Egress ranges, domains, audit mode | Labels of the policy's `to` selector | `policy` |
 //! | Network settings | A service with a reserved name | `settings` |
 //! | Container states | Health check results | [`container_state`] |
+//! | A host's projects | A listing of a reserved endpoint | [`roster`] |
 //! | Any newer setting of a service or network | One label for each [`Extension`] | `known` |
 
 pub mod container_state;
+pub mod roster;
 mod known;
 mod policy;
 mod port_count;

@@ -14,5 +14,6 @@ mod networks;
 mod options;
 mod plugin;
 mod ports;
+mod projects;
 mod releases;
 mod swarm;

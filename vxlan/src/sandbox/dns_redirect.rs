@@ -8,12 +8,16 @@
 //! leaves them for the next one to replace.
 
 mod keeper;
+mod withheld;
 mod rules;
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::{
+    collections::BTreeSet,
+    net::{Ipv4Addr, SocketAddr},
+};
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
-use weft_model::Chain;
+use weft_model::{Chain, DnsName};
 
 pub(crate) use self::rules::HELD;
 use self::{
@@ -22,6 +26,7 @@ use self::{
         AFTER_CONTAINER, BEFORE_DOCKER, DNS_PORT, HELD_ON_LOOPBACK, REDIRECT, REDIRECT_ON_LOOPBACK,
         Target,
     },
+    withheld::Withheld,
 };
 use crate::{
     services::conntrack,
@@ -45,9 +50,21 @@ pub struct DnsRedirect {
 }
 
 impl DnsRedirect {
+    /// Sets the names that Docker's DNS server must not answer while the agent is down. Their queries
+    /// are dropped then, even after this value is.
+    #[doc(hidden)]
+    pub fn withhold(&self, resolver: Ipv4Addr, names: BTreeSet<DnsName>) {
+        self.keeper
+            .iter()
+            .for_each(|it| it.withhold(Some(Withheld { resolver, names: names.clone() })));
+    }
+
     /// Removes the redirect immediately. Blocks for about 15 ms, until no CPU uses the rules.
     pub fn end(mut self) {
-        self.keeper.take().into_iter().for_each(Keeper::join);
+        if let Some(keeper) = self.keeper.take() {
+            keeper.withhold(None);
+            keeper.join();
+        }
     }
 }
 
@@ -98,7 +115,8 @@ fn intercept(
     guard: &[Request],
 ) -> Result<DnsRedirect, KernelError> {
     let tables = Tables::open(sandbox, &[REDIRECT])?;
-    let choices = [target.intercept(), target.nat(BEFORE_DOCKER)];
+    let choices =
+        [[target.intercept(), Withheld::hook(target.resolver)].concat(), target.nat(BEFORE_DOCKER)];
     let choices = choices.map(|rules| [&rules[..], guard].concat());
     let (keeper, uses_nat) = install(sandbox, tables, target, choices)?;
     Ok(DnsRedirect { keeper: Some(keeper), blocks_docker: uses_nat })

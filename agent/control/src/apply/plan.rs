@@ -54,7 +54,7 @@ pub struct Undeclared {
 impl fmt::Display for Undeclared {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { kind, network, name, rule, .. } = self;
-        write!(f, "{kind} {name}")?;
+        write!(f, "{kind} {}", name.as_service())?;
         rule.iter().try_for_each(|rule| write!(f, " {rule}"))?;
         write!(f, " on {network}")
     }
@@ -360,7 +360,7 @@ impl<'a> Planner<'a> {
         for (place, service) in &entry.services {
             let Vip::Addresses(fixed) = &service.vip else { continue };
             for ip in fixed {
-                if let Some(other) = holders.insert(ip, &service.name) {
+                if let Some(other) = holders.insert(ip, service.name.as_service()) {
                     let message = format!("VIP {ip} is also assigned to service {other}");
                     self.problems.push(place.problem("vip", message));
                 }
@@ -376,7 +376,7 @@ impl<'a> Planner<'a> {
         for (place, service) in self.declared() {
             for port in &service.published {
                 if let Some(other) = earlier.of(port).next() {
-                    let (name, network) = (&other.name, &other.network);
+                    let (name, network) = (other.name.as_service(), &other.network);
                     let message = format!(
                         "host port {}/{} is also published by service {name} on network {network}",
                         port.ports(),

@@ -78,9 +78,9 @@ impl Step {
                 ("update", "network", network.to_string())
             }
             Change::RemoveNetwork { .. } => ("remove", "network", network.to_string()),
-            Change::CreateService(service) => ("create", "service", service.name.to_string()),
-            Change::UpdateService { service, .. } => ("update", "service", service.to_string()),
-            Change::RemoveService { service, .. } => ("remove", "service", service.to_string()),
+            Change::CreateService(service) => ("create", "service", service.name.as_service()),
+            Change::UpdateService { service, .. } => ("update", "service", service.as_service()),
+            Change::RemoveService { service, .. } => ("remove", "service", service.as_service()),
             Change::AddPolicy { policy, .. } => ("create", "policy", describe(policy)),
             Change::RemovePolicy { name, .. } => ("remove", "policy", name.to_string()),
         };

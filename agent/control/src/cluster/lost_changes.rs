@@ -29,7 +29,7 @@ impl Cluster {
             if Settings::is_record(network, name) {
                 "settings".to_owned()
             } else {
-                format!("service {name}")
+                format!("service {}", name.as_service())
             }
         };
         let services = self.service_records(network).flat_map(|one| describe(one, service));

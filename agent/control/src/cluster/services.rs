@@ -16,7 +16,7 @@ use std::{
 
 use weft_model::{
     AddressGrant, Check, Condition, Endpoint, Label, Network, NetworkId, NetworkSettings, NodeId,
-    Prefer, Publication, PublishMode, Service, ServiceRecord,
+    Prefer, Publication, PublishMode, QualifiedName, Service, ServiceRecord,
 };
 use weft_model::{
     ClusterView, DockerMode, Liveness, Pending,
@@ -54,6 +54,18 @@ impl<'a> ServiceView<'a> {
     /// Returns the service's definition, or `None` for an implied service.
     pub fn definition(&self) -> Option<&'a Service> {
         defined(self.record?)
+    }
+
+    /// Returns the qualified name of a service that is declared for one project.
+    #[doc(hidden)]
+    pub fn scope(&self) -> Option<&'a QualifiedName> {
+        self.derived.scope.as_ref()
+    }
+
+    /// Returns the name that the service's containers use, without a project.
+    #[doc(hidden)]
+    pub fn short_name(&self) -> &'a Label {
+        self.scope().map_or(self.name, |scope| &scope.service)
     }
 
     /// Returns the extensions of the definition, or else of the first backend whose labels have any.
@@ -209,6 +221,7 @@ impl Backend<'_> {
 pub(super) struct DerivedService {
     /// `None` for an implied service.
     record: Option<Latest>,
+    scope: Option<QualifiedName>,
     vips: Vec<IpAddr>,
     backends: Vec<DerivedBackend>,
     from_labels: bool,
@@ -288,6 +301,15 @@ impl Cluster {
     pub fn service(&self, network: NetworkId, name: &Label) -> Option<ServiceView<'_>> {
         let (name, derived) = self.parts.get(&network)?.services.current.get_key_value(name)?;
         Some(self.service_view(network, name, derived))
+    }
+
+    /// Returns the service that `name` means for `endpoint`. One that is declared for its project
+    /// comes first.
+    #[doc(hidden)]
+    pub fn service_for(&self, endpoint: &Endpoint, name: &Label) -> Option<ServiceView<'_>> {
+        let own = QualifiedName::within(name, endpoint).and_then(|it| it.record_name());
+        let own = own.and_then(|own| self.service(endpoint.network, &own));
+        own.or_else(|| self.service(endpoint.network, name))
     }
 
     fn service_view<'a>(
@@ -374,7 +396,11 @@ pub(super) fn services(
                 services.unlisted.insert(name.clone(), latest);
             }
             Some(_) => {
-                let derived = DerivedService { record: Some(latest), ..DerivedService::default() };
+                let derived = DerivedService {
+                    record: Some(latest),
+                    scope: QualifiedName::of_record(name),
+                    ..DerivedService::default()
+                };
                 services.current.insert(name.clone(), derived);
             }
         }
@@ -448,7 +474,7 @@ fn labelled_service(endpoint: &Endpoint) -> &Label {
 /// Adds each endpoint as a backend of the service that it names. An endpoint that names no service
 /// backs every declared service matching its name or an alias.
 ///
-/// If the network permits it, an endpoint's labels configure its service, unless that is declared.
+/// A service that is declared for the endpoint's project replaces the implied one. If the network permits it, an endpoint's labels configure its service, unless that is declared.
 fn add_backends(
     view: &ClusterView,
     network: &Network,
@@ -457,6 +483,10 @@ fn add_backends(
 ) {
     let declared: BTreeMap<String, Label> =
         current.keys().map(|name| (name.to_string(), name.clone())).collect();
+    let mut scoped: BTreeMap<String, Vec<(QualifiedName, Label)>> = BTreeMap::new();
+    for (name, scope) in current.iter().filter_map(|(name, it)| Some((name, it.scope.clone()?))) {
+        scoped.entry(scope.service.to_string()).or_default().push((scope, name.clone()));
+    }
     for &key in places {
         let endpoint = endpoint_at(view, network.id, key);
         if !may_serve(endpoint) {
@@ -475,6 +505,12 @@ fn add_backends(
             && let Ok(Some(labels)) = ServiceLabels::parse(&endpoint.labels)
         {
             served.insert(own, Some(labels));
+        }
+        let names = endpoint.service.iter().map(Label::as_str).chain(endpoint.service_names());
+        let candidates = names.filter_map(|name| scoped.get(name)).flatten();
+        for (scope, name) in candidates.filter(|(scope, _)| scope.has_project_of(endpoint)) {
+            served.retain(|own, _| **own != scope.service || declared.contains_key(own.as_str()));
+            served.insert(name, None);
         }
         for (name, labels) in served {
             let derived = current.entry(name.clone()).or_default();

@@ -305,7 +305,10 @@ fn with_names(cluster: &Cluster, network: NetworkId, why: &weft_ipam::Refusal) -
     };
     match cluster.services(network).find(holds) {
         Some(service) => text
-            .replace(&format!("endpoint {}", owner.short()), &format!("service {}", service.name))
+            .replace(
+                &format!("endpoint {}", owner.short()),
+                &format!("service {}", service.name.as_service()),
+            )
             .replace("detach that endpoint", "remove that service"),
         None => text,
     }

@@ -1,12 +1,14 @@
-//! Stores the listings of local containers, so that a restarted agent publishes them at once.
+//! Stores the listings of local containers and the roster of projects, so that a restarted agent publishes them at once.
 
 use std::sync::Arc;
 
-use weft_model::{EndpointId, ListingPart};
+use weft_model::{EndpointId, ListingPart, reserved::roster};
+use weft_zone::Roster;
 
 use super::{Controller, lookup::unknown};
 use crate::{
     cluster::Listing,
+    listing::split,
     refusal::{Refusal, RefusalKind},
 };
 
@@ -37,6 +39,20 @@ impl Controller {
         Ok(())
     }
 
+    pub(super) fn set_roster(&mut self, own: &Roster) -> Result<(), Refusal> {
+        let parts = (*own != Roster::default()).then(|| split(own, roster::ENDPOINT)).transpose();
+        let parts = parts.map_err(|bytes| {
+            let message = format!("they take {bytes} bytes (the limit is {})", Listing::MAX_BYTES);
+            Refusal::new(RefusalKind::Invalid, message)
+        })?;
+        if self.state().listings.get(&roster::ENDPOINT) != parts.as_ref() {
+            let listings = &mut self.store.state_mut().listings;
+            listings.remove(&roster::ENDPOINT);
+            listings.extend(parts.map(|parts| (roster::ENDPOINT, parts)));
+        }
+        Ok(())
+    }
+
     /// Deletes the listings of removed endpoints, and of networks whose Docker API is off.
     pub(super) fn drop_stale_listings(&mut self) {
         let (state, warming_up) = (self.state(), self.is_warming_up());
@@ -46,7 +62,8 @@ impl Controller {
                 settings.docker_api.is_none() && !warming_up
             })
         };
-        let stale: Vec<EndpointId> = state.listings.keys().copied().filter(is_stale).collect();
+        let of_endpoints = state.listings.keys().copied().filter(|id| *id != roster::ENDPOINT);
+        let stale: Vec<EndpointId> = of_endpoints.filter(is_stale).collect();
         for id in stale {
             self.store.state_mut().listings.remove(&id);
         }

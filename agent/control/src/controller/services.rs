@@ -7,8 +7,8 @@ use std::{borrow::Cow, collections::BTreeSet, net::IpAddr, sync::Arc};
 use weft_desired::HostPort;
 use weft_ipam::Ask;
 use weft_model::{
-    EndpointId, Family, Label, Network, NetworkId, Publication, PublishMode, Service,
-    ServiceRecord, ServiceState, VipLease, reserved::Settings,
+    EndpointId, Family, Label, Network, NetworkId, Publication, PublishMode, QualifiedName,
+    Service, ServiceRecord, ServiceState, VipLease, reserved::Settings,
 };
 
 use super::{
@@ -54,7 +54,7 @@ impl Controller {
             let message = format!(
                 "service {} has changed since revision {revision}; read it again, then repeat the \
                  update",
-                key.name
+                key.name.as_service()
             );
             return Err(Refusal::conflict("revision", message).into());
         }
@@ -69,7 +69,8 @@ impl Controller {
             let message = format!(
                 "service {0} is defined by container labels; change the labels, or replace them \
                  with `weft service create {0} --network {1}`",
-                key.name, network.name
+                key.name.as_service(),
+                network.name
             );
             return Err(Refusal::conflict("service", message).into());
         }
@@ -87,7 +88,7 @@ impl Controller {
             let reservation = VipReservation { network: network.id, service: service.name.clone() };
             self.store.state_mut().services.vips.insert(id, reservation);
         }
-        tracing::info!(service = %key.name, network = %network.name, "service created or updated");
+        tracing::info!(service = %key.name.as_service(), network = %network.name, "service created or updated");
         let state = ServiceState::Defined(Box::new(service));
         let auto_vip = vip == Vip::Auto;
         self.write_service(&key, Edit { state, confirmed: confirmed(order), auto_vip });
@@ -130,7 +131,7 @@ impl Controller {
 
     fn remove_service(&mut self, key: &ServiceKey) {
         let network = self.cache.cluster.network(key.network).map(|it| it.name.as_str());
-        tracing::info!(service = %key.name, network, "service removed");
+        tracing::info!(service = %key.name.as_service(), network, "service removed");
         self.write_service(key, Edit::new(ServiceState::Removed));
     }
 
@@ -228,7 +229,11 @@ impl Controller {
         let containers = PortIndex::of_containers(self.state());
         move |port| {
             let of_service = services.get(port).map(|owner| {
-                format!("service {} in network {}", owner.name, self.network_name(owner.network))
+                format!(
+                    "service {} in network {}",
+                    owner.name.as_service(),
+                    self.network_name(owner.network)
+                )
             });
             of_service.or_else(|| {
                 let owner = containers.get(port)?;
@@ -338,6 +343,7 @@ fn find_service<'a>(
     name: &Label,
     by_members: bool,
 ) -> Result<&'a Arc<Network>, Refusal> {
+    let scope = QualifiedName::of_record(name);
     let has = |network: &&Arc<Network>| {
         let declared = cluster.service(network.id, name).is_some_and(|view| is_defined(&view));
         let mut endpoints = cluster.endpoints(network.id);
@@ -345,10 +351,13 @@ fn find_service<'a>(
             || by_members
                 && endpoints.any(|placed| {
                     let endpoint = placed.endpoint;
-                    endpoint.service.as_ref() == Some(name) || endpoint.name == *name
+                    endpoint.service.as_ref() == Some(name)
+                        || endpoint.name == *name
+                        || scope.as_ref().is_some_and(|scope| scope.includes(endpoint))
                 })
     };
     let found: Vec<_> = cluster.networks().filter(has).collect();
+    let name = name.as_service();
     match found.as_slice() {
         [network] => Ok(network),
         [] => Err(Refusal::missing(if by_members {

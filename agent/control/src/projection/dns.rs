@@ -1,5 +1,8 @@
 //! Computes the DNS directory from the cluster and from the state that the data plane has applied.
 
+mod owned;
+mod service_entries;
+
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
@@ -12,8 +15,10 @@ use weft_desired::{NetworkBalance, OverlayNetwork};
 use weft_model::{DnsName, Endpoint, EndpointId, Label, Network, NetworkId, NodeId, SandboxId};
 use weft_zone::{
     Attachment, Backend, BackendPort, Client, Directory, Entry, NetworkNames, Service,
+    SpanningServices,
 };
 
+use self::owned::OwnedProjection;
 use super::stale::Stale;
 use crate::{
     cluster::{self, Cluster, NetworkState, ServiceView},
@@ -34,6 +39,7 @@ pub struct NamesProjection {
     clients: BTreeMap<SandboxId, Arc<Client>>,
     /// The same clients, by each of their addresses.
     by_address: BTreeMap<(NetworkId, IpAddr), Arc<Client>>,
+    owned: OwnedProjection,
     /// The `incomplete` and `is_alone` flags of the last directory.
     flags: Option<(bool, bool)>,
 }
@@ -65,12 +71,13 @@ pub struct Kernel<'a> {
 struct Contents {
     entries: Vec<Arc<Entry>>,
     services: Vec<Service>,
+    spanning: SpanningServices,
 }
 
 impl NamesProjection {
     pub fn new(domain: DnsName) -> Self {
-        let (built, clients, by_address) = Default::default();
-        Self { domain, built, clients, by_address, flags: None }
+        let (built, clients, by_address, owned) = Default::default();
+        Self { domain, built, clients, by_address, owned, flags: None }
     }
 
     /// Builds the DNS directory: the names in every network, and the networks that each local
@@ -111,6 +118,7 @@ impl NamesProjection {
         let has_same_networks = known.eq(cluster.networks().map(|it| (it.id, &it.name)));
         let stale = if has_same_networks { stale } else { &Stale::All };
         has_changed |= self.update_clients(cluster, state, stale);
+        has_changed |= self.owned.update(me, cluster, state, !stale.is_empty());
 
         let active = state.endpoints.networks();
         let mut earlier = mem::take(&mut self.built);
@@ -177,6 +185,7 @@ impl NamesProjection {
         directory.networks =
             self.built.iter().map(|(id, it)| (*id, Arc::clone(&it.names))).collect();
         directory.clients = self.by_address.clone();
+        directory.owned = Arc::clone(&self.owned.names);
         for Orphan { network, ips, .. } in state.endpoints.orphans.values() {
             let attachments = vec![Attachment { network: *network, addresses: ips.clone() }];
             let orphan = Arc::new(Client { attachments, ..Client::default() });
@@ -192,7 +201,7 @@ impl NamesProjection {
             [self, other].map(|it| it.built.iter().map(|(id, it)| (id, &it.contents)));
         own.eq(others)
             && (&self.clients, &self.by_address) == (&other.clients, &other.by_address)
-            && self.flags == other.flags
+            && (self.flags, &self.owned.names) == (other.flags, &other.owned.names)
     }
 }
 
@@ -252,21 +261,7 @@ impl DnsBuilder<'_> {
     ///
     /// Reuses the `known` entries of unchanged endpoints, and replaces them with the current ones.
     fn contents(&self, network: NetworkId, known: &mut EndpointEntries) -> Contents {
-        let declared: BTreeSet<&str> = self
-            .cluster
-            .services(network)
-            .filter(|service| service.definition().is_some())
-            .map(|service| service.name.as_str())
-            .collect();
-        let unready: BTreeSet<(NodeId, EndpointId, &str)> = self
-            .cluster
-            .services(network)
-            .flat_map(|service| {
-                let is_named = self.named_backends(service);
-                service.backends().filter(move |it| !is_named(it)).map(move |it| (service, it))
-            })
-            .map(|(service, backend)| (backend.node, backend.endpoint.id, service.name.as_str()))
-            .collect();
+        let hidden = self.hidden_names(network);
         let (mut entries, mut current) = (Vec::new(), Vec::new());
         for (placed, record) in self.cluster.endpoint_records(network) {
             let key = (record.id, placed.node);
@@ -274,10 +269,7 @@ impl DnsBuilder<'_> {
             let mut entry =
                 same.map_or_else(|| Arc::new(Entry::endpoint(record)), |it| Arc::clone(&it.1));
             current.push((key, (Arc::clone(record), Arc::clone(&entry))));
-            let is_hidden = |name: &DnsName| {
-                let name = name.as_str();
-                declared.contains(name) || unready.contains(&(placed.node, record.id, name))
-            };
+            let is_hidden = |name: &DnsName| hidden.has(placed.node, record, name);
             if entry.names.iter().any(is_hidden) {
                 Arc::make_mut(&mut entry).names.retain(|name| !is_hidden(name));
             }
@@ -289,44 +281,27 @@ impl DnsBuilder<'_> {
             entries.push(entry);
         }
         *known = current.into_iter().collect();
-        let mut services = Vec::new();
+        let mut services: BTreeMap<&Label, BTreeMap<DnsName, Backend>> = BTreeMap::new();
+        let mut spanning = SpanningServices::new();
         for service in self.cluster.services(network) {
-            let backends = self.backends(service);
-            let ips: Vec<IpAddr> =
-                backends.iter().flat_map(|backend| backend.addresses.iter().copied()).collect();
-            match service.definition() {
-                None => entries.extend(self.implied(service).into_iter().map(Arc::new)),
-                Some(definition) => {
-                    let vips = service.vips.iter().copied().filter(|ip| self.is_vip_applied(*ip));
-                    let own = if definition.vips.is_empty() { ips.clone() } else { vips.collect() };
-                    entries.push(Arc::new(Entry::service(service.name.clone(), own)));
-                    entries.push(Arc::new(Entry::tasks(service.name, ips)));
+            entries.extend(self.service_entries(service).into_iter().map(Arc::new));
+            // A backend has the ports of its own project's service.
+            let backends = services.entry(service.short_name()).or_default();
+            for backend in self.backends(service) {
+                if service.scope().is_some() || !backends.contains_key(&backend.target) {
+                    backends.insert(backend.target.clone(), backend);
                 }
             }
-            services.push(Service { name: service.name.clone(), backends });
-        }
-        Contents { entries, services }
-    }
-
-    /// Builds the DNS entries of an implied service. Each project gets its own entries, even if it
-    /// has no ready backend.
-    fn implied(&self, service: ServiceView<'_>) -> Vec<Entry> {
-        let mut projects: BTreeMap<Option<String>, [Vec<IpAddr>; 2]> = BTreeMap::new();
-        let is_named = self.named_backends(service);
-        for backend in service.backends() {
-            let [named, ips] = projects.entry(backend.endpoint.project()).or_default();
-            if self.is_ready(service, &backend) && self.has_endpoint(backend.node, backend.endpoint)
-            {
-                ips.extend(backend.endpoint.ips());
-                named.extend(backend.endpoint.ips().filter(|_| is_named(&backend)));
+            if service.definition().is_some() && service.scope().is_none() {
+                let projects = service.backends().map(|backend| backend.endpoint.project());
+                spanning.insert(service.name.clone(), projects.collect());
             }
         }
-        let entries = projects.into_iter().flat_map(|(project, [named, ips])| {
-            let own = Entry::service(service.name.clone(), named);
-            [own, Entry::tasks(service.name, ips)]
-                .map(|entry| Entry { project: project.clone(), ..entry })
+        let services = services.into_iter().map(|(name, backends)| Service {
+            name: name.clone(),
+            backends: backends.into_values().collect(),
         });
-        entries.collect()
+        Contents { entries, services: services.collect(), spanning }
     }
 
     /// Returns a test for the backends that the service's own name may resolve to. A service from
@@ -417,6 +392,7 @@ fn index(network: &Network, contents: &Contents) -> NetworkNames {
     let (name, entries) = (network.name.clone(), contents.entries.iter().cloned());
     NetworkNames::sharing(name, network.internal, subnets, entries)
         .with_services(contents.services.iter().cloned())
+        .with_spanning(contents.spanning.clone())
 }
 
 /// Builds the DNS clients of the `stale` sandboxes. As in Docker, a client's networks are searched

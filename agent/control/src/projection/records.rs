@@ -8,7 +8,7 @@ use std::{
 use weft_model::{
     Bucket, ClusterView, Condition, Endpoint, EndpointId, HoldRecord, Key, ListingPart, LoanRecord,
     Member, NetworkId, NetworkRecord, Node, NodeId, Record, ServiceRecord, Verdict, WantRecord,
-    reserved::container_state,
+    reserved::container_state, reserved::roster,
 };
 
 use super::stale::Stale;
@@ -252,6 +252,8 @@ fn listing_records(
             buckets.entry(key).or_default().extend(parts.iter().cloned());
         }
     }
+    let projects = state.listings.get(&roster::ENDPOINT).filter(|_| stale.has_key(roster::key()));
+    buckets.extend(projects.map(|parts| (roster::key(), parts.clone())));
     buckets.into_iter().map(|(key, bucket)| (key, Record::Listings(bucket)))
 }
 

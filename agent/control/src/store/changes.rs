@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use weft_model::{Bucket, EndpointId, NetworkId, SandboxId, changed_keys, differences};
+use weft_model::{
+    Bucket, EndpointId, NetworkId, SandboxId, changed_keys, differences, reserved::roster,
+};
 
 use crate::{
     projection::{RecordGroup, Stale},
@@ -57,6 +59,9 @@ impl Changes {
         }
         for (_, old, new) in differences(&before.by_id, by_id) {
             old.into_iter().chain(new).for_each(|local| self.add_endpoint(local));
+        }
+        if old.listings.get(&roster::ENDPOINT) != listings.get(&roster::ENDPOINT) {
+            self.add_bucket(roster::NETWORK, roster::ENDPOINT);
         }
         let described = changed_keys(&before.verdicts, verdicts)
             .chain(changed_keys(&before.stopping, stopping))

@@ -127,6 +127,8 @@ findings! {
     DomainUnadmitted = "domain-unadmitted", Error;
     PolicyDenied = "policy-denied", Warning;
     NamesUnanswered = "names-unanswered", Error;
+    NameAmbiguous = "name-ambiguous", Warning;
+    NameWithheld = "name-withheld", Warning;
     NameNeverAsked = "name-never-asked", Warning;
     SourceRefused = "source-refused", Warning;
     // Findings about services and published ports.

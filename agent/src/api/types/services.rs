@@ -1,7 +1,8 @@
-use std::net::IpAddr;
+use std::{collections::BTreeSet, net::IpAddr, ops::Deref};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_control::service_options::Extended;
 use weft_model::{
     Check, EndpointId, Label, Labels, NetworkId, NodeId, Prefer, Publication, ServicePort, Source,
     Spread,
@@ -42,8 +43,28 @@ pub struct ServiceStatus {
     pub writer: Option<Label>,
 }
 
-/// A [`ServiceStatus`] with the newer options, as the API returns it.
-pub(crate) type ServiceDetails = weft_control::service_options::Extended<ServiceStatus>;
+/// A service and its backends, as shown by `weft service ls` and `weft service inspect`.
+#[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
+#[schemars(rename = "ServiceStatus")]
+pub(crate) struct ServiceDetails {
+    #[serde(flatten)]
+    pub(crate) status: Extended<ServiceStatus>,
+    /// `SERVICE.PROJECT` for one project's service. Its `name` is then a generated label, which is
+    /// accepted in place of this name.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) qualified_name: Option<String>,
+    /// The projects of the backends, as they are written after the service's name.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) projects: BTreeSet<String>,
+}
+
+impl Deref for ServiceDetails {
+    type Target = ServiceStatus;
+
+    fn deref(&self) -> &ServiceStatus {
+        &self.status
+    }
+}
 
 /// The way in which DNS resolves a service's name.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]

@@ -51,5 +51,5 @@ fn definition(status: &ServiceDetails) -> Option<ServiceEntry> {
         labels: status.labels.clone(),
         ..CreateService::new(status.name.clone(), status.network.to_string())
     };
-    Some(ServiceEntry::new(request, Options::of(status)))
+    Some(ServiceEntry::new(request, Options::of(&status.status)))
 }

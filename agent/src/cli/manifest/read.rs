@@ -11,7 +11,7 @@ use weft_control::{
     apply::{Manifest, NetworkEntry, Place, Problem, ServiceEntry, of_policy},
     limits::MAX_POLICIES,
 };
-use weft_model::{Label, Policy, PolicyAction, parse};
+use weft_model::{Label, Policy, PolicyAction, QualifiedName, parse};
 
 use crate::cli::{network, policy, service};
 
@@ -170,9 +170,14 @@ impl Reader {
         entries.sort_by_key(|(key, _)| key.span().start);
         let (mut seen, mut named) = (BTreeSet::new(), Vec::new());
         for (key, value) in entries {
-            match parse::name(key.get_ref()) {
+            let name = match kind {
+                "service" => QualifiedName::parse_record_name(key.get_ref()),
+                _ => parse::name(key.get_ref()).map_err(|error| error.to_string()),
+            };
+            match name {
                 Ok(name) if seen.insert(name.clone()) => named.push((name, value)),
-                Ok(name) => self.report(key.span(), format!("{kind} {name} is declared twice")),
+                Ok(name) => self
+                    .report(key.span(), format!("{kind} {} is declared twice", name.as_service())),
                 Err(error) => self.report(key.span(), error),
             }
         }

@@ -21,6 +21,7 @@ pub(in crate::cli) async fn send(change: &Change, agent: &Client) -> anyhow::Res
         }
         Change::RemoveNetwork { network } => agent.delete(&format!("/v1/networks/{network}")).await,
         Change::CreateService(request) => {
+            agent_support::require_for_service(agent, &request.name).await?;
             agent_support::require_for_ports(agent, &request.published).await?;
             agent.post("/v1/services", request).await
         }

@@ -3,8 +3,8 @@
 use weft_control::apply::{Change, Manifest, NetworkEntry, Plan, Problem, Undeclared, of_policy};
 
 use crate::{
-    api::types::{DryRunOutcome, ServiceStatus},
-    cli::{network::top_level_domain_warning, policy::open_family},
+    api::types::{DryRunOutcome, ServiceDetails},
+    cli::{network::top_level_domain_warning, policy::open_family, service::spanning_warning},
 };
 
 /// Returns the warnings for a plan whose dry run had `outcome`. `services` are those before it.
@@ -12,7 +12,7 @@ pub(in crate::cli) fn warnings(
     manifest: &Manifest,
     plan: &Plan,
     outcome: &DryRunOutcome,
-    services: &[ServiceStatus],
+    services: &[ServiceDetails],
 ) -> Vec<Problem> {
     let mut found: Vec<_> = plan.undeclared.iter().map(of_undeclared).collect();
     found.extend(manifest.networks.iter().flat_map(|entry| of_policies(entry, outcome)));
@@ -34,16 +34,18 @@ fn of_undeclared(object: &Undeclared) -> Problem {
     Problem { line: None, message: format!("{object} is not in the file and stays; {remedy}") }
 }
 
-fn of_change(change: &Change, services: &[ServiceStatus]) -> Option<String> {
+fn of_change(change: &Change, services: &[ServiceDetails]) -> Option<String> {
     match change {
         Change::CreateNetwork(network) => top_level_domain_warning(&network.name),
         Change::CreateService(new) => {
-            let mut labelled = services.iter().filter(|it| it.from_labels);
-            labelled.find(|it| it.name == new.name && it.network.as_str() == new.network)?;
-            Some(format!(
-                "service {} replaces the ports and checks in its containers' labels",
-                new.name
-            ))
+            let before = services
+                .iter()
+                .find(|it| it.name == new.name && it.network.as_str() == new.network)?;
+            let replaced = before.from_labels.then(|| {
+                let name = new.name.as_service();
+                format!("service {name} replaces the ports and checks in its containers' labels")
+            });
+            spanning_warning(before).or(replaced)
         }
         _ => None,
     }

@@ -88,7 +88,7 @@ pub(super) struct ContainerSummary {
     pub(super) host_config: HostConfig,
     /// The container's names, each with a leading slash.
     names: Option<Vec<String>>,
-    labels: Option<BTreeMap<String, String>>,
+    pub(super) labels: Option<BTreeMap<String, String>>,
 }
 
 /// The response to `GET /containers/ID/json`.
@@ -210,6 +210,10 @@ pub(super) struct EndpointSettings {
     pub(super) gateway: String,
     #[serde(rename = "IPv6Gateway", default)]
     pub(super) gateway_v6: String,
+    #[serde(rename = "IPAddress", default)]
+    pub(super) address: String,
+    #[serde(rename = "GlobalIPv6Address", default)]
+    pub(super) address_v6: String,
 }
 
 /// One event from the `GET /events` stream.

@@ -73,6 +73,9 @@ pub(super) struct Driver {
     pub(super) containers: watch::Sender<Arc<EngineContainers>>,
     /// The containers that have an endpoint or share another container's network namespace.
     pub(super) inventory: watch::Sender<Arc<Inventory>>,
+    /// The containers of the projects that use weft. `None` until Docker has listed them.
+    pub(super) projects: watch::Sender<Option<Vec<weft_dns::Container>>>,
+    pub(super) projects_changed: tokio::sync::Notify,
     /// The findings about each container's options.
     pub(super) ignored: Mutex<BTreeMap<String, Reporter>>,
     /// Docker's calls that move published ports share this lock. A repair takes it alone.
@@ -114,6 +117,8 @@ impl Driver {
             changed: watch::channel(()).0,
             containers: watch::Sender::default(),
             inventory: watch::Sender::default(),
+            projects: watch::Sender::default(),
+            projects_changed: tokio::sync::Notify::new(),
             ignored: Mutex::default(),
             publishing: tokio::sync::RwLock::default(),
         }

@@ -7,18 +7,18 @@
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     path::{Path, PathBuf},
     sync::Arc,
 };
 
 use tokio::sync::watch;
 use weft_dns::{EngineNetwork, Entry, NetworkNames};
-use weft_model::{DnsName, Label, Network, NetworkId};
+use weft_model::{DnsName, Label, Network, NetworkId, project_of};
 
 use super::{
     client::{ContainerInspect, ContainerSummary, EndpointSettings, NetworkSettings},
     identifiers::is_predefined,
-    names::PROJECT,
 };
 
 /// A sandbox's networks in lookup order.
@@ -48,6 +48,7 @@ struct Attachment {
     /// The weft network, or `None` for one of Docker's own networks.
     cluster: Option<NetworkId>,
     names: Vec<DnsName>,
+    addresses: Vec<IpAddr>,
 }
 
 impl LookupOrder {
@@ -86,11 +87,15 @@ impl LookupOrder {
                 network: network.clone(),
                 cluster: network_of(own).map(|network| network.id),
                 names: names.filter_map(|name| DnsName::askable(name).ok()).collect(),
+                addresses: [&own.address, &own.address_v6]
+                    .iter()
+                    .flat_map(|ip| ip.parse())
+                    .collect(),
             }
         };
         let container = Container {
             sandbox: inspected.network_settings.sandbox_key.clone(),
-            project: inspected.config.labels.as_ref().and_then(|own| own.get(PROJECT)).cloned(),
+            project: inspected.config.labels.as_ref().and_then(project_of),
             endpoints: active.into_iter().map(attachment).collect(),
         };
         if self.containers.get(&inspected.id) != Some(&container) {
@@ -143,7 +148,7 @@ impl LookupOrder {
         let entries = self.containers.values().filter_map(|container| {
             let own = container.endpoints.iter().find(|own| own.network == network)?;
             let project = container.project.clone();
-            Some(Entry { project, ..Entry::new(own.names.clone(), Vec::new()) })
+            Some(Entry { project, ..Entry::new(own.names.clone(), own.addresses.clone()) })
         });
         Arc::new(NetworkNames::new(Label::standing_for(network), false, Vec::new(), entries))
     }

@@ -15,7 +15,9 @@ mod gateway_bridge;
 mod networks;
 mod plugin;
 mod ports;
+mod projects;
 mod resolver;
+mod colliding_names;
 mod stopping;
 mod watcher;
 mod inspections;
@@ -116,6 +118,11 @@ impl Handle {
     /// Subscribes to the details of the containers that use a local endpoint.
     pub(crate) fn inventory(&self) -> watch::Receiver<Arc<Inventory>> {
         self.driver.inventory.subscribe()
+    }
+
+    /// Subscribes to the containers of the projects that use weft. `None` until Docker responds.
+    pub(crate) fn projects(&self) -> watch::Receiver<Option<Vec<weft_dns::Container>>> {
+        self.driver.projects.subscribe()
     }
 
     /// Returns how the container that had `endpoint` has exited, or `None` if it has been removed.
@@ -223,6 +230,8 @@ impl Docker {
         let sockets = [local, places.swarm_socket.clone()];
         let docker = Self { handle, sockets, stop: stop_calls, calls };
         tracker.spawn(resolver::serve(Arc::clone(&driver), listeners, stop.child_token()));
+        let projects = projects::follow(Arc::clone(&driver));
+        tracker.spawn(stop.child_token().run_until_cancelled_owned(projects));
         tracker.spawn(watcher::follow(driver, tracker.clone(), stop.child_token()));
         Ok(docker)
     }

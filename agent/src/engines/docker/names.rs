@@ -18,7 +18,7 @@ use crate::{
 };
 use weft_control::{limits::MAX_FIELD_BYTES, request::Description};
 
-pub(super) const PROJECT: &str = "com.docker.compose.project";
+const PROJECT: &str = "com.docker.compose.project";
 const SERVICE: &str = "com.docker.compose.service";
 const ONE_OFF: &str = "com.docker.compose.oneoff";
 const ENDPOINT_OPTIONS: &str = "com.docker.network.endpoint.";
@@ -120,6 +120,11 @@ pub(super) fn remove_inherited(labels: &mut Labels, image: &Labels) {
 /// Returns whether `docker compose run` started the container.
 fn is_one_off(labels: &Labels) -> bool {
     labels.get(ONE_OFF).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+}
+
+/// Returns the service of a container with these labels.
+pub(super) fn service(labels: &Labels) -> Option<Label> {
+    Service::of(labels).name
 }
 
 /// A container's service membership.

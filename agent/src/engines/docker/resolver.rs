@@ -3,7 +3,7 @@
 //! server.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs::{self, File},
     io::{self, BufRead, BufReader},
     net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, UdpSocket},
@@ -15,12 +15,12 @@ use std::{
 use serde::Deserialize;
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
-use weft_dns::Fallback;
+use weft_dns::{Directory, Fallback};
 use weft_gossip::identity::off_worker;
-use weft_model::{Chain, NetworkId, Protocol};
+use weft_model::{Chain, DnsName, NetworkId, Protocol};
 use weft_vxlan::{DnsRedirect, KernelError, Namespace, NamespaceError, redirect_all_dns};
 
-use super::driver::Driver;
+use super::{colliding_names::DockerNames, driver::Driver};
 use crate::{
     api::findings::Reporter,
     dns::{
@@ -28,6 +28,7 @@ use crate::{
         sandboxes::{ENGINE_DNS_LABEL, upstream_at},
     },
     host::clock,
+    snapshots::Input,
 };
 
 /// The address of Docker's embedded DNS server in every sandbox.
@@ -45,18 +46,29 @@ const RESYNC: Duration = Duration::from_secs(5);
 type DnsClient = (NetworkId, IpAddr);
 
 /// Serves DNS in every sandbox on a weft network until `stop`. Afterwards, queries go directly to
-/// Docker's DNS server again.
+/// Docker's DNS server again, except for the names that projects collide on.
 pub(super) async fn serve(driver: Arc<Driver>, listeners: Listeners, stop: CancellationToken) {
     let mut changed = driver.changed.subscribe();
     let (served, pending) = Default::default();
     let mut resolvers = Resolvers { driver: &driver, listeners, served, pending };
     let mut resync = clock::every(RESYNC);
+    let mut directory = resolvers.listeners.directory().await;
+    let mut endpoints = driver.control.follow(Input::Endpoints);
+    let mut owned = Arc::clone(&directory.borrow().owned);
     loop {
         resolvers.serve_all(dns_clients(&driver)).await;
+        let names = Arc::clone(&directory.borrow());
+        resolvers.withhold_colliding_names(&names);
+        owned.clone_from(&names.owned);
+        drop(names);
+        let new_names =
+            async { directory.wait_for(|it| !Arc::ptr_eq(&it.owned, &owned)).await.is_ok() };
         let needs_fast_poll = resolvers.needs_fast_poll();
         tokio::select! {
             () = stop.cancelled() => break,
             Ok(()) = changed.changed() => {}
+            Ok(()) = endpoints.changed() => {}
+            true = new_names => {}
             () = time::sleep(FAST_POLL_INTERVAL), if needs_fast_poll => {}
             _ = resync.tick() => resolvers.drop_closed().await,
         }
@@ -95,7 +107,8 @@ struct Served {
     client: DnsClient,
     socket: SocketAddr,
     /// The DNS redirect. Dropping it returns the sandbox's queries to Docker's DNS server.
-    _redirect: DnsRedirect,
+    redirect: DnsRedirect,
+    withheld: BTreeSet<DnsName>,
 }
 
 impl Resolvers<'_> {
@@ -117,6 +130,19 @@ impl Resolvers<'_> {
                     self.served.insert(path, served);
                 }
                 Err(error) => self.note_failure(path, dns_clients[0], &error),
+            }
+        }
+    }
+
+    /// Keeps Docker's DNS server from answering with another project's container.
+    fn withhold_colliding_names(&mut self, directory: &Directory) {
+        let snapshot = self.driver.snapshot();
+        let known = DockerNames::of(&snapshot.state);
+        for served in self.served.values_mut() {
+            let names = known.colliding(directory, served.client);
+            if served.withheld != names {
+                served.redirect.withhold(RESOLVER, names.clone());
+                served.withheld = names;
             }
         }
     }
@@ -155,7 +181,7 @@ impl Resolvers<'_> {
         match redirected.await {
             Ok(redirect) => {
                 tracing::debug!(sandbox = %path.display(), address = %ip, "serving DNS in Docker sandbox");
-                Ok(Served { client, socket, _redirect: redirect })
+                Ok(Served { client, socket, redirect, withheld: BTreeSet::new() })
             }
             Err(error) => {
                 self.listeners.unlisten_in_sandbox(network, ip).await;
@@ -166,9 +192,7 @@ impl Resolvers<'_> {
 
     /// Stops intercepting a sandbox's DNS queries, which then go to Docker's DNS server.
     async fn stop_serving(&mut self, path: &Path) {
-        let Some(Served { client: (network, ip), _redirect: redirect, .. }) =
-            self.served.remove(path)
-        else {
+        let Some(Served { client: (network, ip), redirect, .. }) = self.served.remove(path) else {
             return;
         };
         // Remove the redirect before closing the sockets, so that no query is lost. Removal is slow

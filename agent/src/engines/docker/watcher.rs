@@ -175,6 +175,7 @@ impl Watcher {
                 Wake::Changed => self.reconcile_networks().await,
                 Wake::Resync => {
                     self.failed = Failed::default();
+                    self.driver.projects_changed.notify_one();
                     self.reconcile_networks().await;
                     self.read_default_binding().await;
                     self.full_resync().await;
@@ -188,6 +189,12 @@ impl Watcher {
         let attribute = |key: &str| event.actor.attributes.get(key).cloned();
         let id = &event.actor.id;
         let is_member = self.driver.inventory.borrow().root(id) != id;
+        let is_connection = event.action == "connect";
+        if is_connection && attribute("type").is_some_and(|driver| is_weft_driver(&driver))
+            || matches!(event.action.as_str(), "create" | "destroy")
+        {
+            self.driver.projects_changed.notify_one();
+        }
         match (event.kind.as_str(), event.action.as_str()) {
             ("network", "create" | "destroy") => {
                 // The change may have taken or freed the name of a weft network, so retry rejected

@@ -222,7 +222,7 @@ impl Trace<'_> {
         ip: IpAddr,
         port: Option<Port>,
     ) {
-        let name = service.name;
+        let name = service.name.as_service();
         let ports = service.definition().map_or(&[][..], |definition| &definition.ports);
         let mut target = port;
         if let Some((protocol, number)) = port.filter(|_| !ports.is_empty()) {

@@ -350,11 +350,15 @@ impl Group {
     fn of(cluster: &Cluster, endpoint: &Endpoint) -> Option<Self> {
         let network = cluster.network(endpoint.network)?.id;
         let mut names = endpoint.service_names().filter_map(|name| name.parse().ok());
-        let declared = names.find(|name| is_declared(cluster, network, name));
+        let has_definition = |name: &Label| {
+            cluster.service_for(endpoint, name).is_some_and(|it| it.definition().is_some())
+        };
+        let declared = names.find(has_definition);
         let is_labelled =
             || !cluster.settings(network).label_ports.is_empty() && has_service_labels(endpoint);
         let service = endpoint.service.clone().or(declared);
         let service = service.or_else(|| is_labelled().then(|| endpoint.name.clone()))?;
+        let service = cluster.service_for(endpoint, &service).map_or(service, |it| it.name.clone());
         let project = endpoint.project().filter(|_| !is_declared(cluster, network, &service));
         Some(Self { network, service, project })
     }

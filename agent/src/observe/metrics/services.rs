@@ -7,7 +7,7 @@ use std::{
 };
 
 use weft_desired::{Counters, Frontend, NetworkServicesStatus, ServicesStatus};
-use weft_model::{Label, NetworkId};
+use weft_model::{Label, NetworkId, QualifiedName};
 use weft_vxlan::DataPlane;
 
 use super::{NO_LABELS, Writer};
@@ -22,6 +22,8 @@ type Key = (NetworkId, String);
 pub(super) struct Reading {
     /// The number of backends in each state, by service.
     backends: BTreeMap<Key, BTreeMap<&'static str, usize>>,
+    /// The number of ready backends, by short service name and project.
+    projects: BTreeMap<(Key, String), usize>,
     /// The number of backends that cannot serve, by service and reason.
     unready: BTreeMap<(Key, &'static str), usize>,
     /// The traffic that this host has load-balanced, by service.
@@ -92,7 +94,13 @@ impl Reading {
         let mut traffic = traffic.lock().unwrap_or_else(PoisonError::into_inner);
         traffic.count(counted);
         let traffic = traffic.of(is_known);
-        Self { backends, unready: unready(cluster), traffic, status }
+        Self {
+            backends,
+            projects: ready_by_project(cluster),
+            unready: unready(cluster),
+            traffic,
+            status,
+        }
     }
 
     /// Writes all service metrics. `label` returns a network's metric label, or `None` if the
@@ -114,6 +122,12 @@ impl Reading {
             "Service backends in the whole cluster, by state",
             backends,
         )?;
+        let projects = self.projects.iter().filter_map(|((key, project), n)| {
+            let [network, service] = of(key)?;
+            Some(([network, service, ("project", project.clone())], *n))
+        });
+        let help = "Ready backends in the whole cluster of each project's service";
+        out.gauges("project_ready_backends", help, projects)?;
         let unready = self.unready.iter().filter_map(|((key, reason), n)| {
             let [network, service] = of(key)?;
             Some(([network, service, ("reason", (*reason).to_owned())], *n))
@@ -206,7 +220,25 @@ fn backends(cluster: &Cluster) -> BTreeMap<Key, BTreeMap<&'static str, usize>> {
             for backend in service.backends() {
                 *states.entry(service.readiness(&backend).state()).or_default() += 1;
             }
-            all.insert((network.id, service.name.to_string()), states);
+            all.insert((network.id, service.name.as_service()), states);
+        }
+    }
+    all
+}
+
+/// A backend of both its project's service and one for all projects counts for the former.
+fn ready_by_project(cluster: &Cluster) -> BTreeMap<(Key, String), usize> {
+    let mut all = BTreeMap::new();
+    for service in cluster.networks().flat_map(|network| cluster.services(network.id)) {
+        let name = service.short_name();
+        for backend in service.backends() {
+            let Some(qualified) = QualifiedName::within(name, backend.endpoint) else { continue };
+            if cluster.service_for(backend.endpoint, name).is_some_and(|it| it.name == service.name)
+            {
+                let key = ((service.network, name.to_string()), qualified.project());
+                let is_ready = service.readiness(&backend).state() == "ready";
+                *all.entry(key).or_default() += usize::from(is_ready);
+            }
         }
     }
     all
@@ -216,7 +248,7 @@ fn unready(cluster: &Cluster) -> BTreeMap<(Key, &'static str), usize> {
     let mut all = BTreeMap::new();
     for service in cluster.networks().flat_map(|network| cluster.services(network.id)) {
         for reason in service.backends().filter_map(|it| service.readiness(&it).reason()) {
-            *all.entry(((service.network, service.name.to_string()), reason)).or_default() += 1;
+            *all.entry(((service.network, service.name.as_service()), reason)).or_default() += 1;
         }
     }
     all
@@ -227,7 +259,7 @@ const STATES: [&str; 6] = ["ready", "standby", "starting", "unhealthy", "drainin
 /// Returns the metric key of a backend pool. A pool for a single container's port gets the empty
 /// name, because container names must not become labels.
 fn key(cluster: &Cluster, network: NetworkId, name: &Label) -> Key {
-    let known = cluster.service(network, name).map(|service| service.name.to_string());
+    let known = cluster.service(network, name).map(|service| service.name.as_service());
     (network, known.unwrap_or_default())
 }
 

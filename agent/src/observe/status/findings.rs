@@ -54,6 +54,7 @@ impl Report {
         all.extend(super::services::label_findings(&snapshot));
         all.extend(super::services::conflict_findings(&snapshot));
         all.extend(names(&snapshot));
+        all.extend(super::projects::findings(&snapshot, &self.listeners.collisions()));
         all.extend(orphans(&snapshot));
         all.extend(disconnected(&snapshot));
         all.extend(audit::invalid_labels(&snapshot));

@@ -4,12 +4,14 @@ mod availability;
 mod clients;
 mod conflict_findings;
 mod label_findings;
+mod part;
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
 use weft_desired::{HostPort, HostPublish, ServicesStatus};
-use weft_model::{Label, Network, Publication};
+use weft_model::{Label, Network, Publication, QualifiedName};
 
+use self::part::Part;
 pub(super) use self::{
     availability::services, conflict_findings::conflict_findings, label_findings::label_findings,
 };
@@ -29,14 +31,19 @@ use weft_control::{
 impl Report {
     /// Returns the services of all networks, sorted by network and name.
     pub fn services(&self) -> Vec<ServiceStatus> {
+        self.list_services(false)
+    }
+
+    /// Lists the services. With `by_project`, each project that shares a name has its own entry.
+    pub(crate) fn list_services(&self, by_project: bool) -> Vec<ServiceStatus> {
         let snapshot = self.snapshot();
         let balance = self.plane.status().borrow().services.clone();
         let mut networks: Vec<&Arc<Network>> = snapshot.cluster.networks().collect();
         networks.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
         let reading = Reading { snapshot: &snapshot, balance: &balance };
         let of_network = |network| {
-            let services = reading.snapshot.cluster.services(network);
-            services.map(|service| reading.service(&service))
+            let parts = Part::all(&reading.snapshot.cluster, network, by_project);
+            parts.into_iter().map(|part| reading.service(&part))
         };
         networks.into_iter().flat_map(|network| of_network(network.id)).collect()
     }
@@ -59,8 +66,10 @@ impl Report {
         let Some(applied) = applied.and_then(|status| status.applied.clone()) else {
             return Ok(service);
         };
+        let whole = QualifiedName::of_record(name).filter(|_| service.mode == ServiceMode::Implied);
+        let name = whole.as_ref().map_or(name, |it| &it.service);
         let own = connections.iter().filter(|(frontend, _)| {
-            applied.frontends.get(frontend).is_some_and(|pool| pool.service == service.name)
+            applied.frontends.get(frontend).is_some_and(|pool| pool.service == *name)
         });
         let mut counts: BTreeMap<IpAddr, u64> = BTreeMap::new();
         for (backend, count) in own.flat_map(|(_, backends)| backends) {
@@ -77,10 +86,15 @@ impl Report {
     pub fn service(&self, name: &Label, network: Option<&str>) -> Result<ServiceStatus, Refusal> {
         let snapshot = self.snapshot();
         let cluster = &snapshot.cluster;
-        let found: Vec<ServiceView<'_>> = match network {
-            Some(text) => cluster.service(find(cluster, text)?.id, name).into_iter().collect(),
-            None => cluster.networks().filter_map(|n| cluster.service(n.id, name)).collect(),
+        let mut found: Vec<Part<'_>> = match network {
+            Some(text) => Part::find(cluster, find(cluster, text)?.id, name).into_iter().collect(),
+            None => cluster.networks().filter_map(|n| Part::find(cluster, n.id, name)).collect(),
         };
+        // A project's containers are often on several networks, of which one declares the service.
+        if found.iter().any(|part| part.whole.scope().is_some()) {
+            found.retain(|part| part.whole.scope().is_some());
+        }
+        let name = name.as_service();
         let balance = self.plane.status().borrow().services.clone();
         let reading = Reading { snapshot: &snapshot, balance: &balance };
         match found.as_slice() {
@@ -90,7 +104,7 @@ impl Report {
                 network.map(|network| format!(" on network {network}")).unwrap_or_default()
             ))),
             several => {
-                let names = several.iter().filter_map(|service| cluster.network(service.network));
+                let names = several.iter().filter_map(|part| cluster.network(part.whole.network));
                 let names: Vec<_> = names.map(|network| network.name.to_string()).collect();
                 Err(Refusal::conflict(
                     "network",
@@ -187,24 +201,24 @@ struct Reading<'a> {
 }
 
 impl Reading<'_> {
-    fn service(&self, service: &ServiceView<'_>) -> ServiceStatus {
-        let cluster = &self.snapshot.cluster;
+    fn service(&self, part: &Part<'_>) -> ServiceStatus {
+        let (cluster, service) = (&self.snapshot.cluster, &part.whole);
         let network =
             cluster.network(service.network).expect("a service belongs to a known network");
-        let definition = service.definition();
-        let of_labels = || service.backends().map(|backend| backend.prefer()).max();
+        let (definition, record) = (part.definition(), part.record());
+        let of_labels = || part.backends().map(|backend| backend.prefer()).max();
         let prefer = definition.map(|definition| definition.prefer).or_else(of_labels);
         let check = match definition {
             Some(definition) => definition.check.as_ref(),
-            None => service.backends().find_map(|backend| service.check(&backend)),
+            None => part.backends().find_map(|backend| service.check(&backend)),
         };
         // A port that another service has taken is listed, because clients send the list back.
         let published: Vec<_> = match definition {
             Some(definition) => definition.published.iter().collect(),
-            None => service.published().collect(),
+            None => part.label_ports().collect(),
         };
         ServiceStatus {
-            name: service.name.clone(),
+            name: part.name.clone(),
             network: network.name.clone(),
             network_id: network.id,
             mode: match definition {
@@ -213,7 +227,7 @@ impl Reading<'_> {
                 Some(_) => ServiceMode::Vip,
             },
             from_labels: service.is_from_labels(),
-            vips: service.vips.to_vec(),
+            vips: definition.map_or_else(Vec::new, |_| service.vips.to_vec()),
             ports: definition.map_or_else(Vec::new, |definition| definition.ports.clone()),
             spread: definition.map(|definition| definition.spread).unwrap_or_default(),
             prefer: prefer.unwrap_or_default(),
@@ -222,9 +236,9 @@ impl Reading<'_> {
             reset_after: definition.and_then(|definition| definition.reset_after),
             published: published.into_iter().map(|its| self.publication(service, its)).collect(),
             labels: definition.map(|definition| definition.user_labels()).unwrap_or_default(),
-            backends: service.backends().map(|backend| self.backend(service, &backend)).collect(),
-            revision: service.record.map_or(0, |record| record.revision),
-            writer: service.record.map(|record| label(cluster, record.writer)),
+            backends: part.backends().map(|backend| self.backend(service, &backend)).collect(),
+            revision: record.map_or(0, |record| record.revision),
+            writer: record.map(|record| label(cluster, record.writer)),
         }
     }
 
@@ -260,7 +274,7 @@ impl Reading<'_> {
     /// Describes whether a published port is open on this host, and if not, why.
     fn here(&self, service: &ServiceView<'_>, its: &Publication) -> String {
         if let Some((_, Some(holder))) = service.declared_ports().find(|(port, _)| *port == its) {
-            return format!("closed: service {} has the port", holder.name);
+            return format!("closed: service {} has the port", holder.name.as_service());
         }
         let host = &self.balance.host;
         let ports: Vec<HostPort> = places(its).collect();

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use weft_control::{Snapshot, cluster::BackendState, refusal::Refusal};
 use weft_dns::{Directory, Entry, Said, would_answer};
-use weft_model::{DnsName, Endpoint, EndpointId, Liveness, Member, Network};
+use weft_model::{DnsName, Endpoint, EndpointId, Liveness, Member, Network, QualifiedName};
 
 use super::{Report, label, relative_name};
 use crate::api::types::{NameRecord, NetworkAnswer, Why};
@@ -56,20 +56,22 @@ fn records(
 ) -> Vec<NameRecord> {
     let cluster = &snapshot.cluster;
     let bare = name.strip_prefix("tasks.").unwrap_or(name);
-    let service = bare.parse().ok().and_then(|name| cluster.service(network.id, &name));
+    let service = QualifiedName::parse_record_name(bare)
+        .ok()
+        .and_then(|name| cluster.service(network.id, &name));
     let definition = service.and_then(|service| service.definition());
     let states: BTreeMap<EndpointId, &BackendState> = service
         .into_iter()
         .flat_map(|service| service.backends().map(|backend| (backend.endpoint.id, backend.state)))
         .collect();
-    let mut found = Vec::new();
+    let (mut found, qualified) = (Vec::new(), weft_control::lookup::Reference::new(bare));
     if let Some((service, definition)) = service.zip(definition) {
         let writer = service.record.map_or(snapshot.me, |record| record.writer);
         let missing = definition.vips.len() > service.vips.len();
         found.push(NameRecord {
             network: network.name.clone(),
             kind: "service".into(),
-            owner: service.name.clone(),
+            owner: service.short_name().clone(),
             node: label(cluster, writer),
             addresses: definition.vips.iter().map(|grant| grant.ip).collect(),
             hidden: missing.then(|| {
@@ -80,7 +82,8 @@ fn records(
     for member in cluster.members() {
         let endpoints = member.endpoints.get(&network.id).into_iter().flat_map(|all| all.values());
         for endpoint in endpoints {
-            let by_name = Entry::endpoint(endpoint).names.iter().any(|own| own.as_str() == name);
+            let by_name = Entry::endpoint(endpoint).names.iter().any(|own| own.as_str() == name)
+                || qualified.is_service_of(endpoint);
             let state = states.get(&endpoint.id).copied();
             if !by_name
                 && state.is_none()

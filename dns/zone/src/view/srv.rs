@@ -5,11 +5,10 @@ use std::{collections::BTreeSet, net::IpAddr};
 use rand::{Rng, seq::SliceRandom};
 use weft_model::DnsName;
 
-use super::{Lookup, Target, View, split_srv_prefix};
+use super::{Lookup, Source, Target, View, split_srv_prefix};
 use crate::{
     key::Key,
     network::NetworkNames,
-    project::{Distance, may_leave_namespace},
     service::{Backend, SrvPort, ports_of},
 };
 
@@ -53,24 +52,22 @@ impl<'a> View<'a> {
     /// Returns the backends of the service `key` that `tasks.<service>` resolves to, so that both
     /// record types have the same project scope.
     fn backends(&self, key: &str) -> Option<(&'a NetworkNames, Vec<&'a Backend>)> {
-        let candidates = self.names().filter_map(|network| {
-            let service = network.services(key).next()?;
-            let tasks = Key::of(["tasks", service.name.as_str()].into_iter());
-            let distance = network.entries(tasks.as_str()).map(|entry| self.distance(entry)).min();
-            Some((distance, network, service, tasks))
-        });
-        let (distance, network, service, tasks) =
-            candidates.min_by_key(|(distance, ..)| *distance)?;
-        if distance == Some(Distance::OtherNamespace)
-            && !may_leave_namespace(self.project, service.name.as_str())
-        {
-            return None;
-        }
-        let farther = network.entries(tasks.as_str());
-        let farther = farther.filter(|entry| Some(self.distance(entry)) != distance);
-        let hidden: BTreeSet<&IpAddr> = farther.flat_map(|entry| &entry.addresses).collect();
+        let owner = key.strip_suffix(".tasks").unwrap_or(key);
+        let tasks = format!("{owner}.tasks");
+        let (network, distance) = match self.source(&tasks, false) {
+            Some(Source::Entries(network, distance)) => (network, distance),
+            Some(Source::Engine | Source::Hidden | Source::Undecided) => return None,
+            None => {
+                let mut all = self.names().filter_map(|it| Some((it, it.services(key).next()?)));
+                return all.next().map(|(network, it)| (network, it.backends.iter().collect()));
+            }
+        };
+        // The service is the last label of the key, after the network and the project.
+        let service = network.services(owner.rsplit('.').next()?).next()?;
+        let closest = network.entries(&tasks).filter(|entry| self.distance(entry) == distance);
+        let visible: BTreeSet<&IpAddr> = closest.flat_map(|entry| &entry.addresses).collect();
         let is_visible =
-            |backend: &&Backend| !backend.addresses.iter().any(|ip| hidden.contains(ip));
+            |backend: &&Backend| backend.addresses.iter().any(|ip| visible.contains(ip));
         Some((network, service.backends.iter().filter(is_visible).collect()))
     }
 }

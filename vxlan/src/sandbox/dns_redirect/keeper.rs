@@ -6,7 +6,7 @@
 use std::{
     io,
     os::fd::AsFd as _,
-    sync::Arc,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     thread::{self, JoinHandle},
     time::{Duration, Instant},
 };
@@ -21,6 +21,7 @@ use weft_model::Chain;
 use super::{
     replace,
     rules::{REDIRECT, REDIRECT_ON_LOOPBACK},
+    withheld::Withheld,
 };
 use crate::sys::{
     namespace::Namespace,
@@ -35,13 +36,34 @@ pub(super) struct Tables {
     notifications: netlink_sys::Socket,
     replaced: &'static [Table],
     contents: Vec<Request>,
+    withheld: Option<Withheld>,
 }
 
-/// A thread that restores the tables. It deletes them once this value is dropped.
+/// A thread that restores the tables. Once this value is dropped, it leaves only the rules for withheld names.
 #[derive(Debug)]
 pub(super) struct Keeper {
-    stop: Arc<EventFd>,
+    shared: Arc<Shared>,
     thread: Option<JoinHandle<()>>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    wanted: Mutex<Wanted>,
+    /// Wakes the thread after a change to `wanted`.
+    changed: EventFd,
+}
+
+#[derive(Debug, Default)]
+struct Wanted {
+    withheld: Option<Withheld>,
+    is_stopped: bool,
+}
+
+enum Wake {
+    /// Another program may have changed the tables.
+    Changed,
+    Withheld,
+    Stopped,
 }
 
 impl Tables {
@@ -55,7 +77,7 @@ impl Tables {
             notifications.bind(&SocketAddr::new(LOCK_PORT, 0))?;
             notifications.add_membership(NFNLGRP_NFTABLES)?;
             let requests = Socket::open(NETLINK_NETFILTER)?;
-            Ok(Self { requests, notifications, replaced, contents: Vec::new() })
+            Ok(Self { requests, notifications, replaced, contents: Vec::new(), withheld: None })
         })
     }
 
@@ -67,29 +89,48 @@ impl Tables {
 
     /// Starts the thread that keeps the installed tables in place.
     pub(super) fn keep(mut self) -> io::Result<Keeper> {
-        let stop = Arc::new(EventFd::from_flags(EfdFlags::EFD_CLOEXEC)?);
-        let stopped = Arc::clone(&stop);
+        let changed = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
+        let shared = Arc::new(Shared { wanted: Mutex::default(), changed });
+        let own = Arc::clone(&shared);
         let keep = move || {
-            self.restore_until(&stopped);
+            self.restore_until_stopped(&own);
+            let remainder = own.wanted().withheld.as_ref().map(Withheld::remainder);
             // If this fails, the next redirect replaces the tables.
-            let _ = replace(&mut self.requests, &[REDIRECT, REDIRECT_ON_LOOPBACK], &[]);
+            let all = [REDIRECT, REDIRECT_ON_LOOPBACK];
+            let _ = replace(&mut self.requests, &all, &remainder.unwrap_or_default());
         };
         let thread = thread::Builder::new().name("dns-rules".into()).stack_size(STACK_BYTES);
-        Ok(Keeper { stop, thread: Some(thread.spawn(keep)?) })
+        Ok(Keeper { shared, thread: Some(thread.spawn(keep)?) })
     }
 
     fn restore(&mut self) -> Result<(), NetlinkError> {
-        replace(&mut self.requests, self.replaced, &self.contents)
+        let contents = [self.contents.clone(), self.withheld_rules()].concat();
+        replace(&mut self.requests, self.replaced, &contents)
     }
 
-    fn restore_until(&mut self, stop: &EventFd) {
+    fn withheld_rules(&self) -> Vec<Request> {
+        self.withheld.as_ref().map(Withheld::rules).unwrap_or_default()
+    }
+
+    fn restore_until_stopped(&mut self, shared: &Shared) {
         let (mut period_start, mut attempts, mut has_failed) = (Instant::now(), 0, false);
-        while has_failed || self.wait_for_change(stop) {
+        loop {
+            match if has_failed { Wake::Changed } else { self.wait(shared) } {
+                Wake::Stopped => return,
+                // Replacing the whole table would lose the replies that are on their way.
+                Wake::Withheld => {
+                    let rules = self.withheld_rules();
+                    if replace(&mut self.requests, &[], &rules).is_ok() {
+                        continue;
+                    }
+                }
+                Wake::Changed => {}
+            }
             if period_start.elapsed() >= PERIOD {
                 (period_start, attempts) = (Instant::now(), 0);
             }
             attempts += 1;
-            if (has_failed || attempts > MAX_RESTORES) && is_set_within_period(stop) {
+            if (has_failed || attempts > MAX_RESTORES) && shared.is_stopped_within_period() {
                 return;
             }
             let restored = self.restore();
@@ -100,28 +141,40 @@ impl Tables {
         }
     }
 
-    /// Waits until another program may have changed the redirect. Returns `false` on `stop`.
-    fn wait_for_change(&self, stop: &EventFd) -> bool {
+    fn wait(&mut self, shared: &Shared) -> Wake {
         loop {
+            // The read fails if there was no change.
+            let _ = shared.changed.read();
+            let wanted = shared.wanted();
+            if wanted.is_stopped {
+                return Wake::Stopped;
+            }
+            if wanted.withheld != self.withheld {
+                self.withheld.clone_from(&wanted.withheld);
+                return Wake::Withheld;
+            }
+            drop(wanted);
             let changed = drain(&self.notifications, (), |message| {
                 let is_foreign = message.port_number() != self.requests.port();
                 (is_foreign && nft::changed_table(&message)? == REDIRECT.name).then_some(())
             });
             ReceiveBuffer::release();
-            let mut files = [stop.as_fd(), self.notifications.as_fd()]
-                .map(|file| PollFd::new(file, PollFlags::POLLIN));
-            let timeout = if changed.is_some() { PollTimeout::ZERO } else { PollTimeout::NONE };
-            if poll(&mut files, timeout).is_ok() && files[0].any() == Some(true) {
-                return false;
-            }
             if changed.is_some() {
-                return true;
+                return Wake::Changed;
             }
+            let mut files = [shared.changed.as_fd(), self.notifications.as_fd()]
+                .map(|file| PollFd::new(file, PollFlags::POLLIN));
+            // An interrupted wait is repeated.
+            let _ = poll(&mut files, PollTimeout::NONE);
         }
     }
 }
 
 impl Keeper {
+    pub(super) fn withhold(&self, withheld: Option<Withheld>) {
+        self.shared.change(|wanted| wanted.withheld = withheld);
+    }
+
     /// Waits until the tables are deleted.
     pub(super) fn join(mut self) {
         let thread = self.thread.take();
@@ -133,14 +186,28 @@ impl Keeper {
 
 impl Drop for Keeper {
     fn drop(&mut self) {
-        // A write fails only if the counter overflows.
-        let _ = self.stop.write(1);
+        self.shared.change(|wanted| wanted.is_stopped = true);
     }
 }
 
-fn is_set_within_period(stop: &EventFd) -> bool {
-    let timeout = PollTimeout::try_from(PERIOD).unwrap_or(PollTimeout::MAX);
-    poll(&mut [PollFd::new(stop.as_fd(), PollFlags::POLLIN)], timeout) == Ok(1)
+impl Shared {
+    fn wanted(&self) -> MutexGuard<'_, Wanted> {
+        self.wanted.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn change(&self, edit: impl FnOnce(&mut Wanted)) {
+        edit(&mut self.wanted());
+        // A write fails only if the counter overflows.
+        let _ = self.changed.write(1);
+    }
+
+    /// Waits for one period, or until the next change.
+    fn is_stopped_within_period(&self) -> bool {
+        let timeout = PollTimeout::try_from(PERIOD).unwrap_or(PollTimeout::MAX);
+        let _ = poll(&mut [PollFd::new(self.changed.as_fd(), PollFlags::POLLIN)], timeout);
+        let _ = self.changed.read();
+        self.wanted().is_stopped
+    }
 }
 
 /// A netlink port ID that serves as a lock, because only one socket in a namespace can bind it. It

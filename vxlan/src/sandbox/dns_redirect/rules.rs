@@ -155,7 +155,7 @@ fn reply(table: Table, resolver: Ipv4Addr, protocol: Protocol, port: u16) -> Exp
 }
 
 /// Matches IPv4 packets of `protocol` that have `address` at `offset` in their header.
-fn packet(table: Table, offset: u32, address: Ipv4Addr, protocol: u8) -> Expressions {
+pub(super) fn packet(table: Table, offset: u32, address: Ipv4Addr, protocol: u8) -> Expressions {
     let mut rule = Expressions::default();
     if table.family == nft::Family::Netdev {
         rule.ethertype(libc::ETH_P_IP as u16);
@@ -176,7 +176,7 @@ const AFTER_REDIRECT: i32 = 210;
 /// conntrack's 30 s for UDP, so that an entry never outlives the NAT mapping that it recorded.
 const PORT_TIMEOUT: Duration = Duration::from_secs(25);
 const SADDR_OFFSET: u32 = 12;
-const DADDR_OFFSET: u32 = 16;
+pub(super) const DADDR_OFFSET: u32 = 16;
 const SPORT_OFFSET: u32 = 0;
 const DPORT_OFFSET: u32 = 2;
 const SEQUENCE_OFFSET: u32 = 4;

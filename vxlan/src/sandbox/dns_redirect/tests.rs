@@ -56,6 +56,44 @@ fn docker_gets_queries_only_while_agent_has_no_socket() {
 }
 
 #[test]
+fn withheld_names_never_reach_docker() {
+    let namespace = sandbox(DOCKER_RULES);
+    let redirect = start(redirect_dns, &namespace);
+    let names = ["db", "a-long-service-name.appnet"].map(|name| name.parse().unwrap());
+    redirect.withhold(RESOLVER, names.into());
+    let wait_until = |is_done: fn(&str) -> bool| {
+        let deadline = Instant::now() + TIMEOUT;
+        while !listed(&namespace, "ruleset").is_some_and(|rules| is_done(&rules)) {
+            assert!(Instant::now() < deadline, "{:?}", listed(&namespace, "ruleset"));
+            thread::yield_now();
+        }
+    };
+    wait_until(|rules| rules.contains("drop"));
+    // Loopback delivers in order, so the first query that arrives shows which were dropped.
+    let first_of = |server: &Server<'_>, names: &[&[u8]]| {
+        let client = inside(&namespace, || UdpSocket::bind("127.0.0.1:0"));
+        for name in names {
+            client.send_to(&[&[0; 12], *name, &[0, 1, 0, 1]].concat(), (RESOLVER, 53)).unwrap();
+        }
+        let mut query = [0; 64];
+        let length = server.udp.recv(&mut query).unwrap();
+        query[12..length - 4].to_vec()
+    };
+    let (short, long) = (b"\x02dB\0", b"\x13a-long-service-name\x06appnet\0");
+    let qualified = b"\x02db\x04prod\0";
+    let docker = Server::bind(&namespace, DOCKER);
+    assert_eq!(first_of(&Server::bind(&namespace, AGENT), &[short]), short);
+    assert_eq!(first_of(&docker, &[short, long, qualified]), qualified);
+    drop(redirect);
+    wait_until(|rules| !rules.contains("5311"));
+    assert_eq!(first_of(&docker, &[short, long, qualified]), qualified);
+    let saved = listed(&namespace, "ruleset").unwrap();
+    nft::load(&namespace, &format!("flush ruleset\n{saved}")).unwrap();
+    assert_eq!(first_of(&docker, &[short, long, qualified]), qualified);
+    docker.answers(53);
+}
+
+#[test]
 fn only_marked_socket_reaches_dockers_own_port() {
     let namespace = sandbox(DOCKER_RULES);
     let _redirect = redirect_all_dns(&namespace, RESOLVER, (AGENT.1, AGENT.1), 7).unwrap();

@@ -10,6 +10,8 @@ use weft_model::{Family, Protocol};
 
 use super::{Writer, address_length, goto, nfproto, protocol_number, uapi::*};
 
+const REGISTER_BYTES: usize = 16;
+
 /// An nftables register: either 16 bytes wide, or a 4-byte register that aliases part of one.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Register(u32);
@@ -53,6 +55,26 @@ impl Expressions {
     /// Matches packets that have `value` at byte `offset` of the `NFT_PAYLOAD_*` header `base`.
     pub(crate) fn field(&mut self, base: u32, offset: u32, value: &[u8]) -> &mut Self {
         self.payload(base, offset, value.len() as u32, Register::ONE).equals(Register::ONE, value)
+    }
+
+    /// Matches `text` at `offset` in the transport header, ignoring the case of ASCII letters.
+    pub(crate) fn text(&mut self, offset: u32, text: &[u8]) -> &mut Self {
+        for (at, part) in (offset..).step_by(REGISTER_BYTES).zip(text.chunks(REGISTER_BYTES)) {
+            let mask = part.iter().map(|it| if it.is_ascii_alphabetic() { !0x20 } else { 0xff });
+            let (mask, length): (Vec<u8>, _) = (mask.collect(), part.len() as u32);
+            self.payload(NFT_PAYLOAD_TRANSPORT_HEADER, at, length, Register::ONE);
+            self.push("bitwise", |data| {
+                data.number(NFTA_BITWISE_SREG, Register::ONE.0);
+                data.number(NFTA_BITWISE_DREG, Register::ONE.0);
+                data.number(NFTA_BITWISE_LEN, length);
+                data.nest(NFTA_BITWISE_MASK, |data| data.bytes(NFTA_DATA_VALUE, &mask));
+                data.nest(NFTA_BITWISE_XOR, |data| {
+                    data.bytes(NFTA_DATA_VALUE, &vec![0; part.len()])
+                });
+            });
+            self.equals(Register::ONE, &part.to_ascii_uppercase());
+        }
+        self
     }
 
     /// Matches packets whose destination port is not `port`.

@@ -70,7 +70,10 @@ impl Cluster {
                 claims.any(Option::is_none)
             };
             for one in &endpoints {
-                let name = labelled_service(one.endpoint).clone();
+                let name = self
+                    .service_of(one)
+                    .map_or_else(|| labelled_service(one.endpoint), |it| it.name)
+                    .clone();
                 let service = ServiceKey { network: one.network.id, name };
                 let kinds = self.faults_of(one, is_open).into_iter();
                 faults.extend(kinds.map(|kind| LabelFault { service: service.clone(), kind }));
@@ -108,7 +111,7 @@ impl Cluster {
     }
 
     fn service_of(&self, one: &Labelled<'_>) -> Option<ServiceView<'_>> {
-        self.service(one.network.id, labelled_service(one.endpoint))
+        self.service_for(one.endpoint, labelled_service(one.endpoint))
     }
 
     /// Returns the endpoint's service and its position among the backends, which are sorted by id.

@@ -283,3 +283,39 @@ fn backend_ports_fall_back_to_label() {
         assert_eq!(BackendPort::parse(text).map(|port| port.protocol), protocol, "{text}");
     }
 }
+
+#[test]
+fn service_of_one_project_has_its_own_vip_and_backends() {
+    let app = network(1, "app");
+    let scoped = || {
+        let mut builder = Builder::default().node(1).network(1, &app);
+        for (project, ip) in [("prod", "10.1.0.8"), ("staging", "10.1.0.9")] {
+            builder = builder.endpoint(1, &app, &format!("{project}-db-1"), ip);
+            builder = builder.change_endpoint(1, &app, ip, |own| {
+                own.service = "db".parse().ok();
+                own.aliases = ["db", &format!("db.{project}")].map(|it| it.parse().unwrap()).into();
+                own.labels.insert("com.docker.compose.project".into(), project.into());
+            });
+        }
+        let name = weft_model::QualifiedName::parse_record_name("db.prod").unwrap();
+        declared(builder, definition(&app, name.as_str(), Some("10.1.0.200")))
+    };
+    let state = LocalState::default();
+    let names = |cluster: &Cluster, project: Option<&str>| {
+        let builder =
+            DnsBuilder { me: node_id(1), cluster, state: &state, carried: None, warming_up: false };
+        let mut contents = builder.contents(app.id, &mut EndpointEntries::new());
+        contents.entries.retain(|entry| entry.project.as_deref() == project);
+        answers(&contents)
+    };
+    let cluster = scoped().build();
+    let (prod, staging) = (names(&cluster, Some("prod")), names(&cluster, Some("staging")));
+    assert_eq!([&prod["db"], &prod["db.prod"]], [&set(&["10.1.0.200"]); 2]);
+    assert_eq!([&prod["tasks.db"], &prod["tasks.db.prod"]], [&set(&["10.1.0.8"]); 2]);
+    assert_eq!([&staging["db"], &staging["db.staging"]], [&set(&["10.1.0.9"]); 2]);
+
+    let cluster = declared(scoped(), definition(&app, "db", None)).build();
+    assert_eq!(names(&cluster, Some("prod")), prod);
+    assert_eq!(names(&cluster, None)["db"], set(&["10.1.0.8", "10.1.0.9"]));
+    assert!(!names(&cluster, Some("staging")).contains_key("db"));
+}

@@ -189,7 +189,8 @@ impl Trace<'_> {
                     .any(|at| at.family == Family::of(ip) && at.ip.is_none_or(|own| own == ip))
         };
         let mut services = cluster.networks().flat_map(|network| cluster.services(network.id));
-        let found = services.find_map(|view| Some((view.name, view.published().find(listens)?)));
+        let found = services
+            .find_map(|view| Some((view.name.as_service(), view.published().find(listens)?)));
         let Some((service, publication)) = found.filter(|(_, it)| it.is_restricted()) else {
             return;
         };

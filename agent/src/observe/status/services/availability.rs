@@ -65,7 +65,7 @@ fn crashed(snapshot: &Snapshot, crash: &Crash, all: &[Crash]) -> Option<Found> {
     let Crash { group, endpoint, engine, failure, keeps_restarting, is_gone } = crash;
     let network = &snapshot.cluster.network(group.network)?.name;
     let (name, node) = (&endpoint.name, snapshot.cluster.node_name(snapshot.me));
-    let service = format!("service {} of network {network}", group.service);
+    let service = format!("service {} of network {network}", group.service.as_service());
     // As in the other outages, only a service that several projects have names its project.
     let view = snapshot.cluster.service(group.network, &group.service);
     let running = view.iter().flat_map(|it| it.backends()).map(|it| it.endpoint.project());
@@ -123,7 +123,7 @@ pub(super) fn explain(readiness: Readiness<'_>) -> Option<&str> {
 }
 
 fn subject(network: &Network, service: &ServiceView<'_>) -> String {
-    format!("service {} of network {}", service.name, network.name)
+    format!("service {} of network {}", service.name.as_service(), network.name)
 }
 
 fn unconfirmed_vip(network: &Network, service: &ServiceView<'_>) -> Option<Found> {
@@ -139,7 +139,7 @@ fn unconfirmed_vip(network: &Network, service: &ServiceView<'_>) -> Option<Found
             format!(
                 "allocate a new VIP with `weft service update {0} --vip none`, then `weft service \
                  update {0} --vip auto`",
-                service.name
+                service.name.as_service()
             ),
         )
     })
@@ -156,7 +156,8 @@ fn unused_preference(network: &Network, service: &ServiceView<'_>) -> Option<Fou
             format!("{name}: --prefer local has no effect without a VIP or a published port"),
             format!(
                 "run `weft service update {} --network {} --vip auto`, or use `--prefer none`",
-                service.name, network.name
+                service.name.as_service(),
+                network.name
             ),
         )
     })
@@ -194,7 +195,7 @@ fn outages(
     let of_projects = projects.iter().filter_map(|(project, backends)| {
         // A client whose project has no such service gets the backends of the other projects.
         let has_clients = || {
-            let mut own = clients.projects(network.id, service.name);
+            let mut own = clients.projects(network.id, service.short_name());
             own.any(|own| own == project || !projects.contains_key(own))
         };
         let is_idle = || !has_port(service, backends) && !has_clients();
@@ -268,7 +269,8 @@ fn outage<'a>(
         ),
         _ => format!(
             "repair the containers; `weft service inspect {} --network {}` shows the state of each",
-            service.name, network.name
+            service.name.as_service(),
+            network.name
         ),
     };
     Some((problem, remedy))

@@ -73,7 +73,7 @@ fn ports(Snapshot { me, cluster, state, .. }: &Snapshot) -> Vec<Found> {
                     is_served_here.then(|| format!("container {} on this host", owner.name))
                 });
                 let Some(holder) = holder else { continue };
-                let (name, within) = (service.name, reference(cluster, network));
+                let (name, within) = (service.name.as_service(), reference(cluster, network));
                 let subject =
                     format!("port {port}/{protocol} of service {name} of network {}", network.name);
                 all.push(found(

@@ -26,7 +26,7 @@ pub(in crate::observe::status) fn label_findings(snapshot: &Snapshot) -> Vec<Fou
 }
 
 fn describe(cluster: &Cluster, LabelFault { service, kind }: &LabelFault) -> Found {
-    let (name, network) = (&service.name, network_name(cluster, service.network));
+    let (name, network) = (service.name.as_service(), network_name(cluster, service.network));
     let subject = service_name(cluster, service);
     let of_port = |port| format!("port {} of {subject}", port_name(port));
     let (id, subject, problem, remedy) = match kind {
@@ -108,7 +108,11 @@ fn replaced_ports(Snapshot { cluster, state, .. }: &Snapshot) -> Vec<Found> {
 }
 
 pub(super) fn service_name(cluster: &Cluster, service: &ServiceKey) -> String {
-    format!("service {} of network {}", service.name, network_name(cluster, service.network))
+    format!(
+        "service {} of network {}",
+        service.name.as_service(),
+        network_name(cluster, service.network)
+    )
 }
 
 fn network_name(cluster: &Cluster, id: NetworkId) -> String {

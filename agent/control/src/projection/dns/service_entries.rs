@@ -1,0 +1,109 @@
+//! Builds the DNS entries of services, and selects the endpoint names that they replace.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use weft_model::{DnsName, Endpoint, EndpointId, Label, NetworkId, NodeId, QualifiedName};
+use weft_zone::Entry;
+
+use super::DnsBuilder;
+use crate::cluster::ServiceView;
+
+/// The endpoint names for which a service answers instead.
+#[derive(Default)]
+pub(super) struct HiddenNames<'a> {
+    /// The services that were declared without a project.
+    everywhere: BTreeSet<&'a str>,
+    of_backends: BTreeMap<(NodeId, EndpointId), Vec<DnsName>>,
+}
+
+impl HiddenNames<'_> {
+    pub(super) fn has(&self, node: NodeId, endpoint: &Endpoint, name: &DnsName) -> bool {
+        self.everywhere.contains(name.as_str())
+            || self.of_backends.get(&(node, endpoint.id)).is_some_and(|all| all.contains(name))
+    }
+}
+
+/// The addresses of one project's ready backends.
+#[derive(Default)]
+struct Addresses {
+    /// Those that the service's own name may resolve to.
+    named: Vec<IpAddr>,
+    all: Vec<IpAddr>,
+}
+
+impl<'a> DnsBuilder<'a> {
+    pub(super) fn hidden_names(&self, network: NetworkId) -> HiddenNames<'a> {
+        let mut hidden = HiddenNames::default();
+        for service in self.cluster.services(network) {
+            if service.definition().is_some() && service.scope().is_none() {
+                hidden.everywhere.insert(service.name.as_str());
+            }
+            let (name, is_named) = (service.short_name(), self.named_backends(service));
+            for backend in
+                service.backends().filter(|it| service.scope().is_some() || !is_named(it))
+            {
+                let names = qualified(name, backend.endpoint.project().as_deref());
+                let own =
+                    hidden.of_backends.entry((backend.node, backend.endpoint.id)).or_default();
+                own.extend(names.into_iter().chain([name.clone().into()]));
+            }
+        }
+        hidden
+    }
+
+    /// Returns the entries of `service`. Each project gets its own, even if it has no ready backend.
+    pub(super) fn service_entries(&self, service: ServiceView<'_>) -> Vec<Entry> {
+        let (name, mut projects) = (service.short_name(), self.addresses_by_project(service));
+        let has_vip = service.definition().is_some_and(|definition| !definition.vips.is_empty());
+        let vips = || service.vips.iter().copied().filter(|ip| self.is_vip_applied(*ip)).collect();
+        let is_spanning = service.definition().is_some() && service.scope().is_none();
+        let mut entries = Vec::new();
+        if is_spanning {
+            let all: Vec<_> = projects.values().flat_map(|it| it.all.iter().copied()).collect();
+            let named = if has_vip { vips() } else { all.clone() };
+            entries.extend([Entry::service(name.clone(), named), Entry::tasks(name, all)]);
+            projects.retain(|project, _| !self.has_own_service(service, project.as_deref()));
+        } else if let Some(scope) = service.scope().filter(|_| projects.is_empty()) {
+            projects.extend(scope.projects().map(|project| (Some(project), Addresses::default())));
+        }
+        for (project, Addresses { named, all }) in projects {
+            let mut names = qualified(name, project.as_deref());
+            names.extend((!is_spanning).then(|| name.clone().into()));
+            let tasks = names.iter().filter_map(|name| format!("tasks.{name}").parse().ok());
+            let tasks = Entry::new(tasks.collect(), all);
+            let own = Entry::new(names, if has_vip && !is_spanning { vips() } else { named });
+            entries.extend([own, tasks].map(|entry| Entry { project: project.clone(), ..entry }));
+        }
+        entries
+    }
+
+    fn addresses_by_project(
+        &self,
+        service: ServiceView<'_>,
+    ) -> BTreeMap<Option<String>, Addresses> {
+        let mut projects: BTreeMap<_, Addresses> = BTreeMap::new();
+        let is_named = self.named_backends(service);
+        for backend in service.backends() {
+            let Addresses { named, all } = projects.entry(backend.endpoint.project()).or_default();
+            if self.is_ready(service, &backend) && self.has_endpoint(backend.node, backend.endpoint)
+            {
+                all.extend(backend.endpoint.ips());
+                named.extend(backend.endpoint.ips().filter(|_| is_named(&backend)));
+            }
+        }
+        projects
+    }
+
+    /// Returns whether a service with the name of `spanning` is declared for `project`.
+    fn has_own_service(&self, spanning: ServiceView<'_>, project: Option<&str>) -> bool {
+        let own = project.and_then(|it| QualifiedName::new(spanning.name, it)?.record_name());
+        own.is_some_and(|own| self.cluster.service(spanning.network, &own).is_some())
+    }
+}
+
+fn qualified(name: &Label, project: Option<&str>) -> Vec<DnsName> {
+    project.map(|project| QualifiedName::dns_names(name, project)).unwrap_or_default()
+}

@@ -1,0 +1,52 @@
+//! Finds the names that Docker's DNS server would resolve to another project. Performs no I/O.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use weft_control::{request::Sandbox, state::LocalState};
+use weft_dns::Directory;
+use weft_model::{DnsName, NetworkId};
+
+/// The projects of the local Docker containers that have each name in each network.
+pub(super) struct DockerNames<'a>(BTreeMap<(NetworkId, &'a str), BTreeSet<Option<String>>>);
+
+impl<'a> DockerNames<'a> {
+    pub(super) fn of(state: &'a LocalState) -> Self {
+        let mut all: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        let local = state.endpoints.by_id.values();
+        let local = local.filter(|local| matches!(local.sandbox, Sandbox::Engine(_)));
+        for endpoint in local.map(|local| &local.endpoint) {
+            let own = endpoint.service.iter().chain([&endpoint.name]).map(|name| name.as_str());
+            for name in own.chain(endpoint.aliases.iter().map(DnsName::as_str)) {
+                all.entry((endpoint.network, name)).or_default().insert(endpoint.project());
+            }
+        }
+        Self(all)
+    }
+
+    /// Returns the names of the client's project that another project has on one of its networks.
+    pub(super) fn colliding(
+        &self,
+        directory: &Directory,
+        (network, address): (NetworkId, IpAddr),
+    ) -> BTreeSet<DnsName> {
+        let mut all = BTreeSet::new();
+        let Some(client) = directory.client(network, address) else { return all };
+        let Some(project) = &client.project else { return all };
+        for name in directory.owned.of(project) {
+            for network in client.attachments.iter().map(|attachment| attachment.network) {
+                let mut holders = self.0.get(&(network, name.as_str())).into_iter().flatten();
+                if holders.any(|holder| *holder != client.project) {
+                    let network = directory.networks.get(&network).map(|it| it.name());
+                    all.extend(
+                        network.and_then(|it| format!("{name}.{it}").parse::<DnsName>().ok()),
+                    );
+                    all.insert(name.clone().into());
+                }
+            }
+        }
+        all
+    }
+}

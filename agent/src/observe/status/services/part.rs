@@ -1,0 +1,75 @@
+//! Selects the part of a service that a name stands for: all of it, or one project's backends.
+
+use std::collections::BTreeSet;
+
+use weft_control::cluster::{Backend, Cluster, ServiceView};
+use weft_model::{Endpoint, Label, NetworkId, Publication, QualifiedName, Service, ServiceRecord};
+
+pub(super) struct Part<'a> {
+    pub(super) whole: ServiceView<'a>,
+    /// The name that a record for this part has or would have.
+    pub(super) name: Label,
+    is_whole: bool,
+}
+
+impl<'a> Part<'a> {
+    /// Returns the service with the record `name`, or else the backends that such a record would have.
+    pub(super) fn find(cluster: &'a Cluster, network: NetworkId, name: &Label) -> Option<Self> {
+        if let Some(whole) = cluster.service(network, name) {
+            return Some(Self::whole(whole));
+        }
+        let whole = cluster.service(network, &QualifiedName::of_record(name)?.service)?;
+        let part = Self { whole, name: name.clone(), is_whole: false };
+        let has_backends = part.backends().next().is_some();
+        has_backends.then_some(part)
+    }
+
+    /// Returns the services of `network`. With `by_project`, an undeclared service whose name several
+    /// projects use has one part for each.
+    pub(super) fn all(cluster: &'a Cluster, network: NetworkId, by_project: bool) -> Vec<Self> {
+        let scoped = cluster.services(network).filter_map(|it| Some(&it.scope()?.service));
+        let scoped: BTreeSet<&Label> = scoped.collect();
+        let mut all = Vec::new();
+        for whole in cluster.services(network) {
+            let split = whole.backends().filter(|_| by_project && whole.definition().is_none());
+            let names: BTreeSet<_> = split.map(|it| part_name(whole.name, it.endpoint)).collect();
+            if names.len() > usize::from(!scoped.contains(whole.name)) {
+                all.extend(names.into_iter().map(|name| Self { whole, name, is_whole: false }));
+            } else {
+                all.push(Self::whole(whole));
+            }
+        }
+        all
+    }
+
+    fn whole(whole: ServiceView<'a>) -> Self {
+        Self { whole, name: whole.name.clone(), is_whole: true }
+    }
+
+    pub(super) fn definition(&self) -> Option<&'a Service> {
+        self.whole.definition().filter(|_| self.is_whole)
+    }
+
+    pub(super) fn record(&self) -> Option<&'a ServiceRecord> {
+        self.whole.record.filter(|_| self.is_whole)
+    }
+
+    pub(super) fn backends(&self) -> impl Iterator<Item = Backend<'a>> {
+        self.whole.backends().filter(|backend| self.has(backend))
+    }
+
+    /// Returns the ports that the labels of these backends have obtained.
+    pub(super) fn label_ports(&self) -> impl Iterator<Item = &'a Publication> {
+        let all = self.whole.published().filter(|_| self.whole.is_from_labels());
+        all.filter(|port| self.whole.backends_of(port).any(|backend| self.has(&backend)))
+    }
+
+    fn has(&self, backend: &Backend<'_>) -> bool {
+        self.is_whole || part_name(self.whole.name, backend.endpoint) == self.name
+    }
+}
+
+fn part_name(service: &Label, endpoint: &Endpoint) -> Label {
+    let own = QualifiedName::within(service, endpoint).and_then(|name| name.record_name());
+    own.unwrap_or_else(|| service.clone())
+}

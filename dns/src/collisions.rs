@@ -1,0 +1,89 @@
+//! Remembers the queries whose answer was affected by another project, for `weft status`.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use tokio::time::Instant;
+use weft_model::Label;
+use weft_zone::Collision;
+
+use crate::limiter::ClientKey;
+
+/// The maximum number of names of one client.
+const MAX_NAMES: usize = 64;
+
+/// The times of the first and the last query of a series.
+type Queries = BTreeMap<(Collision, Label), (Instant, Instant)>;
+
+#[derive(Debug, Default)]
+pub(crate) struct Collisions(Mutex<BTreeMap<ClientKey, Queries>>);
+
+impl Collisions {
+    pub(crate) fn record(&self, client: ClientKey, collision: (Collision, Label), now: Instant) {
+        let mut clients = self.clients();
+        if !clients.contains_key(&client) {
+            clients.retain(|_, queries| expire(queries, now));
+        }
+        let queries = clients.entry(client).or_default();
+        expire(queries, now);
+        if queries.len() < MAX_NAMES || queries.contains_key(&collision) {
+            queries.entry(collision).or_insert((now, now)).1 = now;
+        }
+    }
+
+    pub(crate) fn current(&self, now: Instant) -> Vec<(ClientKey, Collision, Label)> {
+        let (mut clients, mut all) = (self.clients(), Vec::new());
+        clients.retain(|_, queries| expire(queries, now));
+        for (client, queries) in clients.iter() {
+            let lasting =
+                queries.iter().filter(|(it, (first, last))| *last - *first >= delay(it.0));
+            all.extend(lasting.map(|((collision, name), _)| (*client, *collision, name.clone())));
+        }
+        all
+    }
+
+    fn clients(&self) -> MutexGuard<'_, BTreeMap<ClientKey, Queries>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Deletes the series that have ended. Returns whether any remain.
+fn expire(queries: &mut Queries, now: Instant) -> bool {
+    queries.retain(|(collision, _), (_, last)| {
+        let window = match collision {
+            // A client with a connection pool resolves rarely.
+            Collision::Ambiguous => Duration::from_secs(24 * 60 * 60),
+            // A client that got no address retries.
+            Collision::Withheld => Duration::from_secs(20),
+        };
+        now.saturating_duration_since(*last) < window
+    });
+    !queries.is_empty()
+}
+
+/// Returns the time for which a series must last. A deployment withholds a name briefly.
+fn delay(collision: Collision) -> Duration {
+    match collision {
+        Collision::Ambiguous => Duration::ZERO,
+        Collision::Withheld => Duration::from_secs(30),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn withheld_name_is_reported_only_while_it_lasts() {
+        let (collisions, start) = (Collisions::default(), Instant::now());
+        let at = |seconds| start + Duration::from_secs(seconds);
+        for (seconds, expected) in [(0, 0), (15, 0), (30, 1), (60, 0)] {
+            let collision = (Collision::Withheld, "db".parse().unwrap());
+            collisions.record(([1; 16].into(), None), collision, at(seconds));
+            assert_eq!(collisions.current(at(seconds)).len(), expected, "after {seconds} s");
+        }
+    }
+}

@@ -1,0 +1,118 @@
+//! Selects the entries that answer for a name, so that a project's own name never leads to another
+//! project.
+
+use weft_model::Label;
+
+use super::{Attached, View};
+use crate::{
+    key::below,
+    network::{Entry, NetworkNames},
+    project::{Collision, Distance, may_leave_namespace},
+};
+
+/// The source of the answer for a name that exists.
+pub(super) enum Source<'a> {
+    /// The entries of this network that are at this distance from the client.
+    Entries(&'a NetworkNames, Distance),
+    /// The container engine's DNS server.
+    Engine,
+    /// The name exists only in projects or namespaces that the client may not use.
+    Hidden,
+    /// The source depends on the client's project, which is not known yet.
+    Undecided,
+}
+
+impl<'a> View<'a> {
+    /// Selects the network that answers for `<name>` or `<name>.<network>`. Returns `None` if no
+    /// attached network has the name. The engine's own networks count only if `with_engine` is set.
+    pub(super) fn source(&self, key: &str, with_engine: bool) -> Option<Source<'a>> {
+        let (distance, network) = self.closest(key, with_engine)?;
+        let bare = below(key, network.names.name().as_str()).filter(|rest| !rest.is_empty());
+        let bare = bare.unwrap_or(key);
+        if distance == Distance::OtherNamespace && !may_leave_namespace(self.project, bare) {
+            return Some(Source::Hidden);
+        }
+        if distance != Distance::SameProject
+            && let Some(name) = short_name(bare)
+        {
+            // `<name>.<network>` can select another project's service over the client's running one.
+            let is_explicit = bare != key
+                && self.closest(bare, true).is_some_and(|it| it.0 == Distance::SameProject);
+            let is_own =
+                !is_explicit && self.project.is_some_and(|it| self.directory.owned.has(it, &name));
+            match network.names.spanned(&name) {
+                Some(projects)
+                    if is_own && projects.iter().any(|it| it.as_deref() != self.project) =>
+                {
+                    self.collision.set(Some((Collision::Ambiguous, name)));
+                }
+                None if is_own => {
+                    self.collision.set(Some((Collision::Withheld, name)));
+                    return Some(Source::Hidden);
+                }
+                None if self.may_be_own(key, &name) => return Some(Source::Undecided),
+                None if network.id.is_some() && self.is_mixed(network.names, key, distance) => {
+                    self.collision.set(Some((Collision::Ambiguous, name)));
+                }
+                Some(_) | None => {}
+            }
+        }
+        // The engine does not prefer the client's project.
+        let is_left_to_engine = || {
+            distance != Distance::SameProject
+                || self.all_entries(key).all(|entry| self.distance(entry) == distance)
+                || network.names.entries(key).any(|entry| entry.addresses.is_empty())
+        };
+        Some(match network.id {
+            None if is_left_to_engine() => Source::Engine,
+            _ => Source::Entries(network.names, distance),
+        })
+    }
+
+    /// Returns whether the engine could answer for the client's own missing service with another
+    /// project's container. It knows a starting container before the directory does.
+    pub(super) fn engine_may_mislead(&self, key: &str) -> bool {
+        let is_contested = |(project, name): (&str, Label)| {
+            let owned = &self.directory.owned;
+            owned.has(project, &name) && owned.owners(&name).any(|other| other != project)
+        };
+        self.has_only_cluster_networks
+            && self.project.zip(short_name(key)).is_some_and(is_contested)
+    }
+
+    pub(super) fn distance(&self, entry: &Entry) -> Distance {
+        Distance::between(self.project, entry.project.as_deref())
+    }
+
+    fn closest(&self, key: &str, with_engine: bool) -> Option<(Distance, &Attached<'a>)> {
+        let candidates = self.networks.iter().filter(|network| with_engine || network.id.is_some());
+        let with_distance = candidates.filter_map(|network| {
+            Some((network.names.entries(key).map(|entry| self.distance(entry)).min()?, network))
+        });
+        with_distance.min_by_key(|(distance, _)| *distance)
+    }
+
+    fn all_entries(&self, key: &str) -> impl Iterator<Item = &Entry> {
+        self.networks.iter().flat_map(move |network| network.names.entries(key))
+    }
+
+    /// Returns whether an unidentified client may belong to a project that must not get these entries.
+    fn may_be_own(&self, key: &str, name: &Label) -> bool {
+        let is_foreign_to =
+            |project| self.all_entries(key).any(|entry| entry.project.as_deref() != Some(project));
+        self.is_unidentified && self.directory.owned.owners(name).any(is_foreign_to)
+    }
+
+    /// Returns whether the entries that answer belong to more than one project.
+    fn is_mixed(&self, network: &NetworkNames, key: &str, distance: Distance) -> bool {
+        let entries = network.entries(key).filter(|entry| self.distance(entry) == distance);
+        let mut projects = entries.filter(|it| !it.addresses.is_empty()).map(|it| &it.project);
+        projects.next().is_some_and(|first| projects.any(|project| project != first))
+    }
+}
+
+/// Returns the name in the key of `<name>` or `tasks.<name>`.
+fn short_name(key: &str) -> Option<Label> {
+    let name = key.strip_suffix(".tasks").unwrap_or(key);
+    if name.contains('.') { None } else { name.parse().ok() }
+}

@@ -1,0 +1,64 @@
+//! The rules that keep some names from Docker's DNS server while the agent does not answer.
+//!
+//! They are in the redirect's own table, so an agent of any release replaces them.
+
+use std::{collections::BTreeSet, net::Ipv4Addr};
+
+use weft_model::{DnsName, Protocol};
+
+use super::rules::{AFTER_CONTAINER, DADDR_OFFSET, DNS_PORT, REDIRECT, packet};
+use crate::sys::nft::{self, Expressions, Request, protocol_number, uapi::*};
+
+const CHAIN: &str = "withheld";
+const DNS_HEADER_BYTES: u32 = 12;
+/// The positions of a DNS message in a packet. A TCP header has 20 bytes, or 32 with timestamps, and
+/// a client may send the message's length in a separate segment.
+const OFFSETS: [(Protocol, &[u32]); 2] =
+    [(Protocol::Udp, &[8]), (Protocol::Tcp, &[20, 22, 32, 34])];
+
+/// The names whose queries are dropped unless the agent's sockets take them.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(super) struct Withheld {
+    pub(super) resolver: Ipv4Addr,
+    pub(super) names: BTreeSet<DnsName>,
+}
+
+impl Withheld {
+    /// Builds the empty chain, and the last rule of the input chain, which leads there.
+    pub(super) fn hook(resolver: Ipv4Addr) -> Vec<Request> {
+        let mut rule = Expressions::default();
+        rule.field(NFT_PAYLOAD_NETWORK_HEADER, DADDR_OFFSET, &resolver.octets()).goto(CHAIN);
+        vec![nft::new_chain(REDIRECT, CHAIN), nft::new_rule(REDIRECT, "input", &rule.0)]
+    }
+
+    /// Builds the requests that replace the rules of the chain.
+    pub(super) fn rules(&self) -> Vec<Request> {
+        let mut rules = vec![nft::new_chain(REDIRECT, CHAIN), nft::flush_chain(REDIRECT, CHAIN)];
+        for name in &self.names {
+            let labels =
+                name.labels().flat_map(|it| [it.len() as u8].into_iter().chain(it.bytes()));
+            let wire: Vec<u8> = labels.chain([0]).collect();
+            for (protocol, offsets) in OFFSETS {
+                for offset in offsets {
+                    let number = protocol_number(protocol);
+                    let mut rule = packet(REDIRECT, DADDR_OFFSET, self.resolver, number);
+                    // `nft` can load its listing of the original port only after a match on the header.
+                    rule.not_to_port(0).originally_to_port(DNS_PORT);
+                    rule.text(offset + DNS_HEADER_BYTES, &wire).verdict(NF_DROP);
+                    rules.push(nft::new_rule(REDIRECT, CHAIN, &rule.0));
+                }
+            }
+        }
+        rules
+    }
+
+    /// Builds the table that stays after the agent has exited, if there are any names.
+    pub(super) fn remainder(&self) -> Vec<Request> {
+        if self.names.is_empty() {
+            return Vec::new();
+        }
+        let input =
+            nft::new_base_chain(REDIRECT, "input", "filter", NF_INET_LOCAL_IN, AFTER_CONTAINER);
+        [vec![nft::new_table(REDIRECT), input], Self::hook(self.resolver), self.rules()].concat()
+    }
+}

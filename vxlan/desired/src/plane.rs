@@ -55,6 +55,8 @@ pub struct AliasStatus {
     pub range: Option<IpNet>,
     /// The alias range of each family.
     pub ranges: Vec<IpNet>,
+    /// Whether the site can use the IPv4 range too, because weft affects only its own connections.
+    pub is_shared: bool,
     /// A source address of each network's egress, in each family.
     pub sources: Vec<(NetworkId, IpAddr)>,
     /// The chain of a forward rule that misses containers because they have no alias.

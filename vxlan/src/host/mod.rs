@@ -1,6 +1,6 @@
 //! Features of the host's own network namespace.
 //!
-//! [`firewall`] and [`published`] are applied by the host's reconciler task. [`underlay`],
+//! The host's reconciler task applies [`aliases`], [`firewall`] and [`published`]. [`underlay`],
 //! [`routing`], [`limits`] and [`path_probe`] inspect the host and report to the agent.
 
 pub(crate) mod firewall;
@@ -9,3 +9,4 @@ pub(crate) mod path_probe;
 pub(crate) mod published;
 pub(crate) mod routing;
 pub(crate) mod underlay;
+pub(crate) mod aliases;

@@ -3,14 +3,11 @@
 
 use std::net::IpAddr;
 
-use netlink_packet_route::{
-    RouteNetlinkMessage,
-    route::{RouteAttribute, RouteFlags, RouteMessage},
-    rule::{RuleAttribute, RuleMessage},
-};
+use netlink_packet_route::route::{RouteAttribute, RouteFlags, RouteMessage};
 use weft_desired::{Detour, HostRoute};
 use weft_model::NetworkId;
 
+use super::aliases::TO_ALIAS;
 use crate::{
     Namespace, NetlinkError,
     sys::{
@@ -18,7 +15,7 @@ use crate::{
         netlink::Netlink,
         route::{Route, towards},
     },
-    tables::uplink::host_name,
+    tables::uplink::{ALIAS_TABLE, host_name},
 };
 
 /// A packet whose route to look up. No packet is sent.
@@ -98,6 +95,8 @@ impl RouteQuery {
         if let Self::Udp { port, .. } = self {
             let protocol = RouteAttribute::IpProto(libc::IPPROTO_UDP as u8);
             message.attributes.extend([protocol, RouteAttribute::Dport(port)]);
+        } else if to.is_ipv4() {
+            message.attributes.push(RouteAttribute::Mark(TO_ALIAS));
         }
         (message, to)
     }
@@ -117,22 +116,12 @@ fn main_link(routes: &[Route], to: IpAddr) -> Option<u32> {
 
 /// Returns the priority of the first added rule that precedes the main table, in the family of `ip`.
 fn first_rule(netlink: &mut Netlink, ip: IpAddr) -> Result<Option<u32>, NetlinkError> {
-    let mut all = RuleMessage::default();
-    all.header.family = family(ip);
-    let rules: Vec<RouteNetlinkMessage> = netlink.dump(&RouteNetlinkMessage::GetRule(all))?;
-    let attributes = rules.iter().flat_map(|message| match message {
-        RouteNetlinkMessage::NewRule(rule) => rule.attributes.as_slice(),
-        _ => &[],
-    });
-    let priorities = attributes.filter_map(|attribute| match attribute {
-        RuleAttribute::Priority(priority @ 1..MAIN_PRIORITY) => Some(*priority),
-        _ => None,
-    });
-    Ok(priorities.min())
+    let others = netlink.rules(family(ip))?.into_iter().filter(|rule| rule.table != ALIAS_TABLE);
+    Ok(others.map(|rule| rule.priority).filter(|it| (1..MAIN_PRIORITY).contains(it)).min())
 }
 
-/// The main and the local table.
-const STANDARD_TABLES: [u32; 2] = [254, 255];
+/// The main table, the local table and weft's own.
+const STANDARD_TABLES: [u32; 3] = [254, 255, ALIAS_TABLE];
 /// The priority of the rule that selects the main table.
 const MAIN_PRIORITY: u32 = 32766;
 

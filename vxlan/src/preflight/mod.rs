@@ -13,7 +13,10 @@ use weft_seal::{OffloadSwitches, Tap};
 use crate::{
     Sandbox, Table,
     fast_path::SharedPrograms,
-    host::published::{Claims, Containers, PublishedPorts, Ranges},
+    host::{
+        aliases::AliasRouting,
+        published::{Claims, Containers, PublishedPorts, Ranges},
+    },
     limits::DEFAULT_CONNECTION_LIMIT,
     reconciler::{
         network::{Goal, NetworkKernel},
@@ -24,8 +27,9 @@ use crate::{
     sys::{
         ipv6::{self, has_ipv6},
         namespace::{Namespace, NamespaceError},
+        netlink::Netlink,
         nft::{self, Nft},
-        reconcile::{KernelError, Missing},
+        reconcile::{KernelError, Missing, TableError},
     },
 };
 
@@ -86,11 +90,19 @@ impl Preflight {
     fn build_host(&mut self, host: &Namespace) -> Result<(), KernelError> {
         let vnis = sample::network().transport.vni().into_iter().collect();
         let egress_sources = [(sample::network().id, Ipv4Addr::new(192, 0, 2, 1).into())].into();
-        let state = HostState { egress_sources, ..HostState::default() };
+        let state = HostState { egress_sources, has_firewalld: true, ..HostState::default() };
         let (ruleset, elements) = rules::of_host(&sample::host(), &vnis, &state);
         if let Err(error) = nft::load(host, &ruleset.script_with(&elements)) {
             self.required.push(missing(HOST_RULES, Chain(&error)));
         }
+        let sockets = (&mut Nft::open(host)?, &mut Netlink::open(host)?);
+        let routing = AliasRouting::default().reconcile(sockets, &sample::host(), false);
+        self.required.extend(routing.errors.first().map(|error| match error {
+            TableError::Apply { source: KernelError::Netlink(_), .. } => {
+                missing(feature_of(Table::Ingress), Chain(error))
+            }
+            _ => missing(HOST_RULES, Chain(error)),
+        }));
         let mut ports = PublishedPorts::new(host.clone(), Claims::new(Duration::ZERO));
         let (published, containers) = (sample::published(), Containers::new(&sample::host()));
         let outcome =

@@ -22,6 +22,7 @@ use crate::{
     Desired, HostRules, OverlayNetwork, Table, Uplink,
     fast_path::SharedPrograms,
     host::{
+        aliases::AliasRouting,
         firewall::{
             Firewalls,
             blocks::{Traffic, egress_sources},
@@ -222,6 +223,7 @@ pub(crate) struct HostKernel {
     guard: watch::Sender<Guard>,
     status: StatusWriter,
     rules: nft::RulesCache,
+    aliases: AliasRouting,
     published: PublishedPorts,
     /// The VNIs that the host's firewall rules protect.
     vnis: BTreeSet<Vni>,
@@ -258,6 +260,7 @@ impl HostKernel {
             guard,
             status,
             rules: nft::RulesCache::default(),
+            aliases: AliasRouting::default(),
             vnis: BTreeSet::new(),
             state: HostState::default(),
             links_changed: true,
@@ -278,7 +281,11 @@ impl HostKernel {
         if full_resync || self.links_changed {
             self.shortcut.forget();
         }
-        let rules = self.reconcile_rules(desired, full_resync);
+        // The networks wait for the firewall rules, and then expect this routing.
+        let checks_reverse_path = self.firewalls.checks_reverse_path();
+        let sockets = (&mut self.nft, &mut self.netlink);
+        let routing = self.aliases.reconcile(sockets, &desired.host, checks_reverse_path);
+        let mut rules = self.reconcile_rules(desired, full_resync);
         let firewalls = read.is_ok().then_some(&self.firewalls);
         self.shortcut.reconcile(
             (&self.namespace, &mut self.netlink),
@@ -288,6 +295,7 @@ impl HostKernel {
         );
         // Forwarding is safe only once the rules are in place.
         let is_protected = read.is_ok() && rules.errors.is_empty();
+        rules.join(routing);
         let (hidden, pools) = (Hidden::of(desired), &desired.host.uplink_pools);
         let aliases = UplinkPools(pools).aliases();
         // Name only the ranges that egress uses, because firewalld adds rules for each pair.
@@ -304,6 +312,7 @@ impl HostKernel {
         let aliases = AliasStatus {
             range: aliases.first().copied(),
             ranges: aliases,
+            is_shared: self.aliases.is_shared && !self.state.has_firewalld,
             sources: egress_sources(desired).collect(),
             missed_rule: self.firewalls.missed_rule(&hidden),
         };
@@ -341,13 +350,16 @@ impl HostKernel {
         self.state.forwarding = Confinement::read(&self.namespace, self.families)?;
         self.firewalls.refresh(&mut self.nft, full_resync)?;
         self.state.tracks_tunnels = self.firewalls.need_tracking(host);
+        self.state.has_firewalld = self.firewalls.has_firewalld();
         Ok(())
     }
 
     /// Returns whether state that sends no notifications has changed since the last pass.
     fn poll(&mut self) -> bool {
         let forwarding = Confinement::read(&self.namespace, self.families);
-        self.firewalls.poll() || forwarding.is_ok_and(|now| now != self.state.forwarding)
+        self.firewalls.poll()
+            || self.aliases.poll(&mut self.netlink)
+            || forwarding.is_ok_and(|now| now != self.state.forwarding)
     }
 
     /// Returns the interfaces that have a default route, and the host ends of the uplinks.
@@ -462,5 +474,5 @@ fn ranges(desired: &Desired) -> Ranges {
     open.map(of_network).collect()
 }
 
-/// The interval at which iptables-legacy and the forwarding sysctls are read.
+/// The interval at which iptables-legacy, the forwarding sysctls and the route to the aliases are read.
 const POLL: time::Duration = time::Duration::from_secs(3);

@@ -5,7 +5,7 @@ use std::{
     net::IpAddr,
 };
 
-use weft_desired::EgressSources;
+use weft_desired::{EgressSources, UplinkPools};
 use weft_model::{NetworkId, Vni, VtepAddr};
 
 use super::{INET, ip, rules};
@@ -27,6 +27,8 @@ pub(crate) struct HostState {
     pub(crate) underlay: BTreeSet<String>,
     /// Whether another firewall needs conntrack to see tunnel packets.
     pub(crate) tracks_tunnels: bool,
+    /// Whether firewalld runs. Its policy for egress accepts the aliases from any interface.
+    pub(crate) has_firewalld: bool,
     pub(crate) forwarding: Confinement,
     pub(crate) egress_sources: EgressSources,
 }
@@ -68,11 +70,14 @@ pub(crate) fn of_host(
     );
     let hook = ["filter", "prerouting", "raw"];
     chains.push(Chain::hooked(INET, "prerouting", hook, prerouting));
-    chains.extend(forward_chains(host, &state.forwarding));
-    let masquerade = host
-        .uplink_pools
-        .iter()
-        .map(|pool| format!("{} saddr {pool} oifname != \"{HOST_PREFIX}*\" masquerade", ip(pool)));
+    chains.extend(forward_chains(host, state));
+    let aliases = UplinkPools(&host.uplink_pools).aliases();
+    let masquerade = host.uplink_pools.iter().map(|pool| {
+        // The site may use the addresses of the aliases too.
+        let from = aliases.contains(pool).then(|| format!("iifname \"{HOST_PREFIX}*\" "));
+        let from = from.unwrap_or_default();
+        format!("{} saddr {pool} {from}oifname != \"{HOST_PREFIX}*\" masquerade", ip(pool))
+    });
     let hook = ["nat", "postrouting", "srcnat"];
     let postrouting = state.egress_sources.iter().map(source_rule).chain(masquerade);
     chains.push(Chain::hooked(INET, "postrouting", hook, postrouting.collect()));
@@ -193,7 +198,7 @@ fn path_mtu_chains(ports: &str, vxlan: u16) -> [Chain; 2] {
     [Chain::new(INET, "path-mtu4", v4), Chain::new(INET, "path-mtu6", v6)]
 }
 
-fn forward_chains(host: &HostRules, confined: &Confinement) -> [Chain; 4] {
+fn forward_chains(host: &HostRules, state: &HostState) -> Vec<Chain> {
     let port = host.vxlan_port;
     let mut forward = Vec::new();
     if !host.local.is_empty() {
@@ -209,9 +214,19 @@ fn forward_chains(host: &HostRules, confined: &Confinement) -> [Chain; 4] {
         forward.push(format!("{side} \"{EXPOSED_PREFIX}*\" goto exposed"));
     }
     // These addresses are masqueraded, and firewalld accepts them from any interface.
-    let pools = host.uplink_pools.iter();
-    forward.extend(pools.map(|pool| format!("{} saddr {pool} counter drop", ip(pool))));
-    forward.extend(confinement_rules(confined));
+    let pools = UplinkPools(&host.uplink_pools);
+    let (shared, own): (Vec<_>, Vec<_>) =
+        pools.aliases().into_iter().partition(|range| range.addr().is_ipv4());
+    let own = own.into_iter().chain(pools.links());
+    forward.extend(own.map(|pool| format!("{} saddr {pool} counter drop", ip(&pool))));
+    // The site may use the IPv4 aliases too, so admit from them what firewalld does by default.
+    let site = shared.first().filter(|_| state.has_firewalld).map(|range| {
+        forward.push(format!("ip saddr {range} jump site"));
+        let known =
+            ["ct state established,related return", "ct status dnat return", "counter drop"];
+        Chain::new(INET, "site", rules(known))
+    });
+    forward.extend(confinement_rules(&state.forwarding));
     // Networks can reach each other only through published ports.
     let networks = vec![
         "ct status dnat accept".into(),
@@ -225,12 +240,13 @@ fn forward_chains(host: &HostRules, confined: &Confinement) -> [Chain; 4] {
         format!("oifname \"{EXPOSED_PREFIX}*\" goto exposed"),
         "accept".into(),
     ];
-    [
+    let chains = [
         Chain::new(INET, "networks", networks),
         Chain::new(INET, "egress", egress),
         Chain::new(INET, "exposed", rules(["ct status dnat accept", "drop"])),
         Chain::hooked(INET, "forward", ["filter", "forward", "mangle"], forward),
-    ]
+    ];
+    site.into_iter().chain(chains).collect()
 }
 
 /// Returns the rules that drop traffic which the host did not forward before weft enabled

@@ -9,6 +9,7 @@ pub(crate) mod nft;
 pub(crate) mod nsid;
 pub(crate) mod process;
 pub(crate) mod route;
+pub(crate) mod rule;
 pub(crate) mod link;
 pub(crate) mod ipv6;
 pub(crate) mod sysctl;

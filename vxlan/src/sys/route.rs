@@ -11,10 +11,7 @@ use netlink_packet_core::{
 };
 use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
-    route::{
-        RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteNextHop, RouteProtocol,
-        RouteType,
-    },
+    route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteNextHop, RouteType},
 };
 use rtnetlink::RouteMessageBuilder;
 
@@ -223,40 +220,14 @@ impl Netlink {
         ignore_existing(self.request(RouteNetlinkMessage::NewRoute(message), NLM_F_CREATE))
     }
 
-    /// Returns the destination and gateway of each route that [`add_own_route`] has added to the
-    /// link with `index`.
-    ///
-    /// [`add_own_route`]: Self::add_own_route
-    pub(crate) fn own_routes(&mut self, index: u32) -> Result<Vec<(IpNet, IpAddr)>, NetlinkError> {
-        let mut found = Vec::new();
-        for (family, _) in EXTERNAL {
-            let routes = self.routes_of(family, Some(index))?.into_iter();
-            let own = routes.filter(|route| route.header.protocol == OWN_PROTOCOL);
-            found.extend(own.filter_map(|route| route.destination.zip(route.gateway)));
-        }
-        Ok(found)
+    /// Adds a route, or replaces the one with the same table, destination and metric.
+    pub(crate) fn replace_route(&mut self, route: RouteMessage) -> Result<(), NetlinkError> {
+        self.request(RouteNetlinkMessage::NewRoute(route), NLM_F_CREATE | NLM_F_REPLACE)
     }
 
-    /// Adds a route that is marked as weft's, or replaces weft's route to the same destination.
-    pub(crate) fn add_own_route(
-        &mut self,
-        index: u32,
-        to: IpNet,
-        gateway: IpAddr,
-    ) -> Result<(), NetlinkError> {
-        let message = RouteNetlinkMessage::NewRoute(own_route(index, to, gateway));
-        self.request(message, NLM_F_CREATE | NLM_F_REPLACE)
-    }
-
-    /// Deletes one of weft's routes. Succeeds if the route does not exist.
-    pub(crate) fn delete_own_route(
-        &mut self,
-        index: u32,
-        to: IpNet,
-        gateway: IpAddr,
-    ) -> Result<(), NetlinkError> {
-        let message = RouteNetlinkMessage::DelRoute(own_route(index, to, gateway));
-        ignore_missing(self.request(message, 0))
+    /// Deletes a route. Succeeds if it does not exist.
+    pub(crate) fn delete_route(&mut self, route: RouteMessage) -> Result<(), NetlinkError> {
+        ignore_missing(self.request(RouteNetlinkMessage::DelRoute(route), 0))
     }
 
     /// Adds a default route via `gateway` on the link with `index`. With `replace`, an existing
@@ -278,8 +249,7 @@ impl Netlink {
         index: u32,
         gateway: IpAddr,
     ) -> Result<(), NetlinkError> {
-        let message = RouteNetlinkMessage::DelRoute(default_route(index, gateway));
-        ignore_missing(self.request(message, 0))
+        self.delete_route(default_route(index, gateway))
     }
 }
 
@@ -310,16 +280,6 @@ pub(crate) fn towards(mut route: RouteMessage, to: IpNet, metric: Option<u32>) -
     route
 }
 
-fn own_route(index: u32, to: IpNet, gateway: IpAddr) -> RouteMessage {
-    let mut message = towards(default_route(index, gateway), to, Some(OWN_METRIC));
-    message.header.protocol = OWN_PROTOCOL;
-    message
-}
-
-/// The protocol number of weft's routes in the host's namespace.
-const OWN_PROTOCOL: RouteProtocol = RouteProtocol::Other(119);
-/// An unusual metric, because a route replaces any other with the same destination and metric.
-const OWN_METRIC: u32 = 1119;
 const LOOPBACK_METRIC: u32 = 4096;
 
 /// A documentation address of each family, for route lookups that only a default route matches.

@@ -108,8 +108,12 @@ pub(crate) struct KernelSettings<'a> {
 }
 
 impl<'a> KernelSettings<'a> {
+    pub(crate) fn of(namespace: &'a Namespace, paths: Vec<String>) -> Self {
+        Self { namespace, paths, interfaces: false }
+    }
+
     pub(crate) fn of_network(namespace: &'a Namespace) -> Self {
-        Self { namespace, paths: network().into_keys().collect(), interfaces: false }
+        Self::of(namespace, network().into_keys().collect())
     }
 
     /// Selects the global forwarding sysctls, those of the egress interfaces, and every interface's

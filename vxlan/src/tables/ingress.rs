@@ -16,7 +16,6 @@ use netlink_packet_route::{
     route::{RouteFlags, RouteHeader, RouteMessage},
     rule::{RuleAction, RuleAttribute, RuleMessage},
 };
-use nix::errno::Errno;
 use weft_model::{Family, MacAddr};
 
 use crate::{
@@ -126,21 +125,11 @@ impl KernelPolicyRouting<'_> {
     }
 
     fn has_rule(&mut self, family: Family) -> Result<bool, NetlinkError> {
-        let mut all = RuleMessage::default();
-        all.header.family = link::family(next_hop(family));
-        let rules = match self.0.dump(&RouteNetlinkMessage::GetRule(all)) {
-            // The kernel has no policy routing for this family, for example with `ipv6.disable=1`.
-            Err(error) if error.errno() == Some(Errno::EAFNOSUPPORT) => return Ok(false),
-            other => other?,
-        };
-        let wanted = rule(family);
-        Ok(rules.into_iter().any(|message| match message {
-            RouteNetlinkMessage::NewRule(found) => {
-                found.header.table == TABLE
-                    && found.header.action == RuleAction::ToTable
-                    && wanted.attributes.iter().all(|wanted| found.attributes.contains(wanted))
-            }
-            _ => false,
+        let (wanted, rules) = (rule(family), self.0.rule_messages(link::family(next_hop(family)))?);
+        Ok(rules.iter().any(|found| {
+            found.header.table == TABLE
+                && found.header.action == RuleAction::ToTable
+                && wanted.attributes.iter().all(|wanted| found.attributes.contains(wanted))
         }))
     }
 

@@ -1,14 +1,19 @@
 use std::{
     collections::BTreeSet,
-    fmt, fs,
+    fmt,
     net::{IpAddr, Ipv6Addr},
     os::fd::AsRawFd,
+    slice,
 };
 
 use ipnet::IpNet;
-use netlink_packet_route::link::LinkAttribute;
+use netlink_packet_route::{
+    AddressFamily,
+    link::LinkAttribute,
+    route::{RouteAttribute, RouteMessage, RouteProtocol},
+};
 use weft_desired::{AliasBlock, UplinkPools};
-use weft_model::{Family, NetworkId};
+use weft_model::NetworkId;
 
 use crate::{
     OverlayNetwork, Prefix, Table,
@@ -17,6 +22,8 @@ use crate::{
         namespace::Namespace,
         netlink::{Netlink, NetlinkError},
         reconcile::{KernelError, KernelTable},
+        route::{default_route, towards},
+        sysctl::{Assign, KernelSettings, Settings},
     },
 };
 
@@ -28,6 +35,9 @@ pub(crate) const HOST_PREFIX: &str = "wfu";
 /// The name prefix of transit links in the host's namespace.
 pub(crate) const TRANSIT_PREFIX: &str = "wft";
 
+/// The host's routing table for the blocks of aliases.
+pub(crate) const ALIAS_TABLE: u32 = 0x7766;
+
 /// The state of a network's uplink: the veth pair that connects it to the host for egress.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub(crate) struct UplinkState {
@@ -37,8 +47,14 @@ pub(crate) struct UplinkState {
     pub(crate) gateways: BTreeSet<IpAddr>,
     /// The host's routes to the network's aliases.
     pub(crate) blocks: BTreeSet<AliasBlock>,
-    /// The address families in which the host's loopback addresses can reach the network.
-    pub(crate) loopback: BTreeSet<Family>,
+    /// The same routes as 0.3.0 adds them, in the main table.
+    pub(crate) main_blocks: BTreeSet<AliasBlock>,
+    /// Whether the host still depends on `main_blocks`, because no rule selects [`ALIAS_TABLE`].
+    lacks_rule: bool,
+    /// The IPv4 sysctls of the host's end.
+    settings: Settings,
+    /// Whether the host's `::1` can reach the network.
+    admits_loopback: bool,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -70,7 +86,9 @@ pub(crate) enum UplinkOp {
     RemoveGateway(IpAddr),
     AddBlock(AliasBlock),
     RemoveBlock(AliasBlock),
-    AdmitLoopback(Family),
+    RemoveMainBlock(AliasBlock),
+    Set(Assign),
+    AdmitLoopback,
 }
 
 impl UplinkState {
@@ -86,13 +104,20 @@ impl UplinkState {
         let link_local = |ip: Ipv6Addr| v6.map(|_| Prefix { ip: ip.into(), len: 64 });
         let host = pairs.iter().map(|&(ip, _, len)| Prefix { ip, len });
         let inside = pairs.iter().map(|&(_, ip, len)| Prefix { ip, len });
+        let blocks: BTreeSet<_> = UplinkPools(pools).blocks_of(network).into_iter().collect();
+        let has_aliases = blocks.iter().any(|block| block.via.is_ipv4());
+        let settings = v4.map(|_| LOOPBACK).into_iter();
+        let settings = settings.chain(REVERSE_PATH.into_iter().filter(|_| has_aliases));
+        let setting = |(name, value): (&str, &str)| (sysctl_path(network.id, name), value.into());
         Self {
             veth: Some(Veth { host: end, network: end }),
             host_addresses: host.chain(link_local(HOST_LINK_LOCAL)).collect(),
             network_addresses: inside.chain(link_local(NETWORK_LINK_LOCAL)).collect(),
             gateways: pairs.iter().map(|&(host, ..)| host).collect(),
-            blocks: UplinkPools(pools).blocks_of(network).into_iter().collect(),
-            loopback: pairs.iter().map(|&(host, ..)| Family::of(host)).collect(),
+            blocks,
+            settings: settings.map(setting).collect(),
+            admits_loopback: v6.is_some(),
+            ..Self::default()
         }
     }
 }
@@ -122,12 +147,20 @@ pub(crate) fn plan(desired: &UplinkState, actual: &UplinkState) -> Vec<UplinkOp>
     for (side, wanted, found) in sides {
         ops.extend(wanted.difference(found).map(|&prefix| UplinkOp::AddAddress(side, prefix)));
     }
+    // Settings and loopback access are never revoked. They end with the link.
+    let settings = desired.settings.iter();
+    let settings = settings.filter(|(path, value)| actual.settings.get(*path) != Some(*value));
+    let assign =
+        |(path, value): (&String, &String)| Assign { path: path.into(), value: value.into() };
+    ops.extend(settings.map(assign).map(UplinkOp::Set));
+    if desired.admits_loopback && !actual.admits_loopback {
+        ops.push(UplinkOp::AdmitLoopback);
+    }
     ops.extend(desired.blocks.difference(&actual.blocks).copied().map(UplinkOp::AddBlock));
     ops.extend(actual.blocks.difference(&desired.blocks).copied().map(UplinkOp::RemoveBlock));
-    // Loopback access is never revoked. It ends with the link, and has no effect without a DNAT
-    // rule.
-    let admit = desired.loopback.difference(&actual.loopback).copied();
-    ops.extend(admit.map(UplinkOp::AdmitLoopback));
+    let is_needed = |block: &AliasBlock| actual.lacks_rule && desired.blocks.contains(block);
+    let replaced = actual.main_blocks.iter().copied().filter(|block| !is_needed(block));
+    ops.extend(replaced.map(UplinkOp::RemoveMainBlock));
     // Adding a default route replaces the old route of the same family.
     let add = desired.gateways.difference(&actual.gateways).copied();
     ops.extend(add.map(UplinkOp::AddGateway));
@@ -166,56 +199,49 @@ impl KernelTable for KernelUplink<'_> {
             return Ok(UplinkState::default());
         };
         let gateways = self.inside.default_routes()?.into_iter();
-        let blocks = self.host.own_routes(host.index)?.into_iter();
-        let admits4 = self.admits_ipv4_loopback()?;
-        let admits6 = self.host.has_loopback_route(host.index)?;
-        Ok(UplinkState {
+        let mut state = UplinkState {
             veth: Some(Veth { host: end(&host), network: end(&inside) }),
             host_addresses: managed_addresses(self.host.addresses(host.index)?),
             network_addresses: managed_addresses(self.inside.addresses(inside.index)?),
             gateways: gateways.filter(|(_, by)| *by == inside.index).map(|(ip, _)| ip).collect(),
-            blocks: blocks.map(|(net, via)| AliasBlock { net, via }).collect(),
-            loopback: [(Family::V4, admits4), (Family::V6, admits6)]
-                .into_iter()
-                .filter_map(|(family, admits)| admits.then_some(family))
-                .collect(),
-        })
+            settings: self.settings().read()?,
+            admits_loopback: self.host.has_loopback_route(host.index)?,
+            ..UplinkState::default()
+        };
+        for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+            for route in self.host.routes_of(family, Some(host.index))? {
+                let Some((net, via)) = route.destination.zip(route.gateway) else { continue };
+                if route.table == ALIAS_TABLE {
+                    state.blocks.insert(AliasBlock { net, via });
+                } else if route.is_main() && route.header.protocol == MAIN_PROTOCOL {
+                    state.main_blocks.insert(AliasBlock { net, via });
+                    let rules = self.host.rules(family)?;
+                    state.lacks_rule |= rules.iter().all(|rule| rule.table != ALIAS_TABLE);
+                }
+            }
+        }
+        Ok(state)
     }
 
     fn apply(&mut self, ops: &[UplinkOp]) -> Vec<Result<(), KernelError>> {
-        let apply = |op: &UplinkOp| match op {
-            UplinkOp::AdmitLoopback(Family::V4) => self.admit_ipv4_loopback(),
-            op => self.apply_one(op).map_err(KernelError::from),
-        };
-        ops.iter().map(apply).collect()
+        ops.iter().map(|op| self.apply_one(op)).collect()
     }
 }
 
 impl KernelUplink<'_> {
-    /// Enables `route_localnet`, so that the host can connect from 127.0.0.0/8 and receive the
-    /// replies. The host's rules drop loopback addresses that come from the network.
-    fn admit_ipv4_loopback(&self) -> Result<(), KernelError> {
-        let path = self.route_localnet();
-        self.host_namespace
-            .run(|| fs::write(&path, "1").map_err(|source| KernelError::Sysctl { path, source }))
+    fn settings(&self) -> KernelSettings<'_> {
+        let all = [LOOPBACK].into_iter().chain(REVERSE_PATH);
+        let paths = all.map(|(name, _)| sysctl_path(self.network, name));
+        KernelSettings::of(self.host_namespace, paths.collect())
     }
 
-    fn admits_ipv4_loopback(&self) -> Result<bool, KernelError> {
-        let path = self.route_localnet();
-        self.host_namespace.run(|| match fs::read_to_string(&path) {
-            Ok(value) => Ok(value.trim() == "1"),
-            Err(source) => Err(KernelError::Sysctl { path, source }),
-        })
-    }
-
-    fn route_localnet(&self) -> String {
-        format!("/proc/sys/net/ipv4/conf/{}/route_localnet", host_name(self.network))
-    }
-
-    fn apply_one(&mut self, op: &UplinkOp) -> Result<(), NetlinkError> {
-        match *op {
+    fn apply_one(&mut self, op: &UplinkOp) -> Result<(), KernelError> {
+        let result = match *op {
+            UplinkOp::Set(ref assign) => {
+                return self.settings().apply(slice::from_ref(assign)).into_iter().collect();
+            }
             UplinkOp::Create { mtu } => self.create(mtu),
-            UplinkOp::AdmitLoopback(_) => self.on(Side::Host, Netlink::add_loopback_route),
+            UplinkOp::AdmitLoopback => self.on(Side::Host, Netlink::add_loopback_route),
             UplinkOp::Configure { side, mtu } => {
                 let (netlink, name) = self.end(side);
                 netlink.set_mtu(&name, mtu)?;
@@ -228,19 +254,22 @@ impl KernelUplink<'_> {
             UplinkOp::RemoveAddress(side, prefix) => {
                 self.on(side, |netlink, end| netlink.delete_address(end, prefix))
             }
-            UplinkOp::AddBlock(AliasBlock { net, via }) => {
-                self.on(Side::Host, |netlink, end| netlink.add_own_route(end, net, via))
+            UplinkOp::AddBlock(block) => {
+                self.on(Side::Host, |netlink, end| netlink.replace_route(block_route(end, block)))
             }
-            UplinkOp::RemoveBlock(AliasBlock { net, via }) => {
-                self.on(Side::Host, |netlink, end| netlink.delete_own_route(end, net, via))
+            UplinkOp::RemoveBlock(block) => {
+                self.on(Side::Host, |netlink, end| netlink.delete_route(block_route(end, block)))
             }
+            UplinkOp::RemoveMainBlock(block) => self
+                .on(Side::Host, |netlink, end| netlink.delete_route(main_block_route(end, block))),
             UplinkOp::AddGateway(ip) => {
                 self.on(Side::Network, |netlink, end| netlink.add_default_route(end, ip, true))
             }
             UplinkOp::RemoveGateway(ip) => {
                 self.on(Side::Network, |netlink, end| netlink.delete_default_route(end, ip))
             }
-        }
+        };
+        Ok(result?)
     }
 
     fn create(&mut self, mtu: u32) -> Result<(), NetlinkError> {
@@ -274,6 +303,24 @@ impl KernelUplink<'_> {
     }
 }
 
+/// Builds the route to `block` through the link with `index`. It lacks [`MAIN_PROTOCOL`], so that
+/// 0.3.0 adds its own route after a rollback.
+fn block_route(index: u32, AliasBlock { net, via }: AliasBlock) -> RouteMessage {
+    let mut route = towards(default_route(index, via), net, None);
+    route.attributes.push(RouteAttribute::Table(ALIAS_TABLE));
+    route
+}
+
+fn main_block_route(index: u32, AliasBlock { net, via }: AliasBlock) -> RouteMessage {
+    let mut route = towards(default_route(index, via), net, None);
+    route.header.protocol = MAIN_PROTOCOL;
+    route
+}
+
+fn sysctl_path(network: NetworkId, name: &str) -> String {
+    format!("net/ipv4/conf/{}/{name}", host_name(network))
+}
+
 fn end(link: &Link) -> End {
     End { mtu: link.mtu, up: link.up }
 }
@@ -288,6 +335,15 @@ fn managed_addresses(prefixes: Vec<Prefix>) -> BTreeSet<Prefix> {
     };
     prefixes.into_iter().filter(own).collect()
 }
+
+/// Lets the host connect from 127.0.0.0/8 and receive the replies. The host's rules drop loopback
+/// addresses that come from the network.
+const LOOPBACK: (&str, &str) = ("route_localnet", "1");
+/// Let packets from an alias pass the reverse path filter. The mark leads to the uplink even if udev
+/// makes the filter strict again. The loose filter admits the packets that cannot have that mark.
+const REVERSE_PATH: [(&str, &str); 2] = [("src_valid_mark", "1"), ("rp_filter", "2")];
+/// The protocol number of the routes that 0.3.0 adds to the main table.
+const MAIN_PROTOCOL: RouteProtocol = RouteProtocol::Other(119);
 
 /// The link-local addresses of the uplink's ends. When forwarding, the kernel sends neighbour
 /// solicitations only from a link-local address (RFC 4861 §7.2.2).
@@ -305,12 +361,17 @@ impl fmt::Display for UplinkOp {
             Self::AddAddress(side, prefix) => write!(f, "addr add {prefix} dev {side}"),
             Self::RemoveAddress(side, prefix) => write!(f, "addr del {prefix} dev {side}"),
             Self::AddGateway(ip) => write!(f, "route replace default via {ip} dev {UPLINK}"),
-            Self::AddBlock(AliasBlock { net, via }) => write!(f, "route replace {net} via {via}"),
-            Self::RemoveBlock(AliasBlock { net, via }) => write!(f, "route del {net} via {via}"),
-            Self::AdmitLoopback(Family::V4) => {
-                write!(f, "net/ipv4/conf/{HOST_PREFIX}…/route_localnet=1")
+            Self::AddBlock(AliasBlock { net, via }) => {
+                write!(f, "route replace {net} via {via} table {ALIAS_TABLE}")
             }
-            Self::AdmitLoopback(Family::V6) => {
+            Self::RemoveBlock(AliasBlock { net, via }) => {
+                write!(f, "route del {net} via {via} table {ALIAS_TABLE}")
+            }
+            Self::RemoveMainBlock(AliasBlock { net, via }) => {
+                write!(f, "route del {net} via {via}")
+            }
+            Self::Set(assign) => assign.fmt(f),
+            Self::AdmitLoopback => {
                 write!(f, "route add local ::1 dev {HOST_PREFIX}… table local")
             }
             Self::RemoveGateway(ip) => write!(f, "route del default via {ip} dev {UPLINK}"),
@@ -340,27 +401,39 @@ mod tests {
     fn any_uplink() -> impl Strategy<Value = UplinkState> {
         let prefix = (0..4u8).prop_map(|n| Prefix { ip: [169, 254, 192, n].into(), len: 31 });
         let prefixes = prop::collection::btree_set(prefix, 0..3);
-        let family = prop_oneof![Just(Family::V4), Just(Family::V6)];
-        let loopback = prop::collection::btree_set(family, 0..3);
-        let gateway = prop::option::of((0..4u8).prop_map(|n| IpAddr::from([169, 254, 192, n])));
-        (any::<(bool, bool)>(), 1400..1402u32, prefixes.clone(), prefixes, gateway, loopback)
-            .prop_map(|((there, up), mtu, host_addresses, network_addresses, gateway, loopback)| {
-                if there {
-                    UplinkState {
-                        veth: Some(Veth { host: end(mtu, up), network: end(mtu, true) }),
-                        host_addresses,
-                        network_addresses,
-                        gateways: gateway.into_iter().collect(),
-                        blocks: gateway
-                            .into_iter()
-                            .map(|via| AliasBlock { net: via.into(), via })
-                            .collect(),
-                        loopback,
-                    }
-                } else {
-                    UplinkState::default()
-                }
-            })
+        let ip = (0..4u8).prop_map(|n| IpAddr::from([169, 254, 192, n]));
+        let block = ip.clone().prop_map(|via| AliasBlock { net: via.into(), via });
+        let blocks = prop::collection::btree_set(block, 0..3);
+        let link = (any::<[bool; 3]>(), 1400..1402u32, prefixes.clone(), prefixes);
+        let routes = (prop::option::of(ip), blocks.clone(), blocks, 0..3u8);
+        (link, routes).prop_map(|(link, (gateway, blocks, main_blocks, filter))| {
+            let ([there, up, admits_loopback], mtu, host_addresses, network_addresses) = link;
+            let state = UplinkState {
+                veth: Some(Veth { host: end(mtu, up), network: end(mtu, true) }),
+                host_addresses,
+                network_addresses,
+                gateways: gateway.into_iter().collect(),
+                blocks,
+                main_blocks,
+                lacks_rule: false,
+                settings: [("rp_filter".into(), filter.to_string())].into(),
+                admits_loopback,
+            };
+            if there { state } else { UplinkState::default() }
+        })
+    }
+
+    #[test]
+    fn main_route_stays_until_a_rule_replaces_it() {
+        let block = AliasBlock { net: "10.119.0.0/24".parse().unwrap(), via: [0; 4].into() };
+        let veth = Some(Veth { host: end(1500, true), network: end(1500, true) });
+        let desired = UplinkState { veth, blocks: [block].into(), ..UplinkState::default() };
+        let ops = |lacks_rule| {
+            let main_blocks = [block].into();
+            plan(&desired, &UplinkState { veth, main_blocks, lacks_rule, ..UplinkState::default() })
+        };
+        assert_eq!(ops(true), [UplinkOp::AddBlock(block)]);
+        assert_eq!(ops(false), [UplinkOp::AddBlock(block), UplinkOp::RemoveMainBlock(block)]);
     }
 
     fn apply(state: &mut UplinkState, op: UplinkOp) {
@@ -395,7 +468,9 @@ mod tests {
             UplinkOp::RemoveGateway(ip) => drop(state.gateways.remove(&ip)),
             UplinkOp::AddBlock(block) => drop(state.blocks.insert(block)),
             UplinkOp::RemoveBlock(block) => drop(state.blocks.remove(&block)),
-            UplinkOp::AdmitLoopback(family) => drop(state.loopback.insert(family)),
+            UplinkOp::RemoveMainBlock(block) => drop(state.main_blocks.remove(&block)),
+            UplinkOp::Set(Assign { path, value }) => drop(state.settings.insert(path, value)),
+            UplinkOp::AdmitLoopback => state.admits_loopback = true,
         }
     }
 
@@ -406,7 +481,8 @@ mod tests {
             if let Some(veth) = &mut desired.veth {
                 veth.host.up = true;
                 // Loopback access is never revoked while the link exists.
-                desired.loopback.extend(&actual.loopback);
+                desired.admits_loopback |= actual.admits_loopback;
+                desired.main_blocks.clear();
             }
             let mut kernel = actual;
             for op in plan(&desired, &kernel.clone()) {

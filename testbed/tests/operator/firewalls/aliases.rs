@@ -3,7 +3,7 @@
 use std::{
     env, fs,
     io::{self, Read as _, Write as _},
-    net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream},
+    net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream},
     path::{Path, PathBuf},
     thread,
     time::Duration,
@@ -15,7 +15,7 @@ use socket2::{Domain, Socket, Type};
 use weft_testbed::{By, Echo, Host, Lab, Stop, eventually, in_network_namespace};
 
 use super::{
-    scene::{Outside, TIMEOUT, blocked, connect},
+    scene::{Outside, TIMEOUT, blocked, connect, listen},
     upgrade::install,
 };
 
@@ -59,7 +59,83 @@ fn forward_chain_sees_alias_and_container_port() -> anyhow::Result<()> {
     host.sh("ip route add 10.119.8.0/24 dev eth0")?;
     apply_remedy(host, "uplink-overlap", "10.119.8.0/24")?;
     works(["10.117.128.7", "10.117.129.7"])?;
-    ensure!(host.sh("ip route show root 10.119.0.0/22")?.is_empty(), "the old routes remain");
+    ensure!(
+        host.sh("ip route show table all root 10.119.0.0/22")?.is_empty(),
+        "the old routes remain"
+    );
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn aliases_do_not_depend_on_the_sites_routing() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    let (host, outside) = (lab.host(1), lab.underlay_namespace());
+    lab.create_network("app --subnet 192.168.100.0/24")?;
+    let web = host.container("web")?;
+    web.attach("app", "--ip 192.168.100.7 -p 8080:80 -p 8080:80/udp")?;
+    let (_echo, inside, own) = (Echo::start(&web, 80)?, web.namespace()?, host.namespace()?);
+    listen(&outside, 80)?;
+    listen(&own, 9000)?;
+    let (port, server) = ((host.address(), 8080), (host.address(), 9000));
+    let works = |situation: &str| {
+        eventually(TIMEOUT, &format!("weft's traffic passes {situation}"), || {
+            for by in [By::Tcp, By::Udp] {
+                by.ask(&outside, port.into()).context("published port")?;
+                by.ask(&own, (Ipv4Addr::LOCALHOST, 8080).into()).context("loopback")?;
+                by.ask(&inside, port.into()).context("hairpin")?;
+            }
+            connect(&inside, None, (lab.router(), 80)).context("egress")?;
+            connect(&inside, None, server).context("the host's server")
+        })
+    };
+    // The site has another address of the container's block, behind the host's default route.
+    let site = IpAddr::from([10, 119, 0, 50]);
+    lab.underlay_sh(&format!("ip address add {site}/32 dev lo"))?;
+    host.sh(&format!(
+        "sysctl -qw net.ipv4.conf.all.rp_filter=1 net.ipv4.ip_forward=1
+         nft 'table ip other {{
+           chain in {{ type nat hook prerouting priority -100; tcp dport 81 dnat to {site}:80; }}
+           chain own {{ type nat hook output priority -100; tcp dport 81 dnat to {site}:80; }}
+         }}'"
+    ))?;
+    let site_works = || {
+        eventually(TIMEOUT, "the site's traffic passes", || {
+            connect(&outside, Some(site), server).context("to the host")?;
+            connect(&outside, Some(site), port).context("to the published port")?;
+            for from in [&own, &inside] {
+                connect(from, None, (site, 80)).context("to the site")?;
+                connect(from, None, (host.address(), 81)).context("through another DNAT rule")?;
+            }
+            anyhow::Ok(())
+        })
+    };
+    works("strict reverse path filtering")?;
+    site_works()?;
+
+    let filter = "fib saddr . iif oif missing iif != lo drop";
+    let chain = format!("chain c {{ type filter hook prerouting priority -300; {filter}; }}");
+    let vpn = "ip link add vpn0 up type veth peer name vpn1; ip link set vpn1 up
+               ip route add 10.112.0.0/12 dev vpn0 table 52; ip rule add lookup 52";
+    let blackhole = |verb| format!("ip route {verb} blackhole 10.112.0.0/12");
+    for (situation, start, end) in [
+        ("a VPN's table", vpn.into(), "ip rule del lookup 52".into()),
+        ("a blackhole route", blackhole("add"), blackhole("del")),
+        (
+            "a fib rule",
+            format!("nft 'table ip rp {{ {chain}; }}'"),
+            "nft delete table ip rp".into(),
+        ),
+    ] {
+        host.sh(&start)?;
+        works(situation)?;
+        host.sh(&end)?;
+        site_works()?;
+    }
+    // udev applies this default to each new interface on RHEL.
+    host.sh("for link in /proc/sys/net/ipv4/conf/wfu*; do echo 1 >$link/rp_filter; done")?;
+    host.stop_agent(Stop::Gracefully)?;
+    works("a strict uplink, without the agent")?;
     lab.finish();
     Ok(())
 }

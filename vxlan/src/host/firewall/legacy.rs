@@ -105,6 +105,7 @@ fn parse_rule(options: &[&str], table: &Table) -> Rule {
         }
         let value = words.next_if(|word| !word.starts_with(['-', '!'])).unwrap_or_default();
         rule.inspects |= option == "-m" && XT_INSPECTING.contains(&value);
+        rule.checks_source |= option == "-m" && value == "rpfilter";
         rule.alters |= option == "-j" && XT_ALTERING.contains(&value);
         match option {
             "-j" | "-g" => {

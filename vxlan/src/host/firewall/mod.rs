@@ -31,11 +31,19 @@ use ipnet::IpNet;
 use weft_desired::FirewallBlocks;
 use weft_model::VtepAddr;
 
-use self::{blocks::Traffic, exceptions::Update, missed::Hidden, ruleset::Table};
+use self::{
+    blocks::Traffic,
+    exceptions::Update,
+    missed::Hidden,
+    ruleset::{Key, Table, Test},
+};
 use crate::{
     HostRules, Namespace,
     sys::{
-        nft::{self, Nft},
+        nft::{
+            self, Nft,
+            uapi::{NFPROTO_IPV4, NFPROTO_IPV6},
+        },
         reconcile::{KernelError, Pass, TableError},
     },
 };
@@ -103,6 +111,19 @@ impl Firewalls {
     /// Returns whether a firewall accepts tunnel packets only if conntrack has seen them.
     pub(crate) fn need_tracking(&self, host: &HostRules) -> bool {
         self.nftables.iter().chain(&self.legacy).any(|table| ports::needs_tracking(table, host))
+    }
+
+    pub(crate) fn has_firewalld(&self) -> bool {
+        self.nftables.iter().any(|table| table.name == firewalld::TABLE)
+    }
+
+    /// Returns whether a rule looks up the route to the source of IPv4 packets.
+    pub(crate) fn checks_reverse_path(&self) -> bool {
+        let tables =
+            self.nftables.iter().chain(&self.legacy).filter(|it| it.family != NFPROTO_IPV6);
+        let mut rules = tables.flat_map(|table| table.chains.values()).flat_map(|it| &it.rules);
+        let admits_ipv4 = |test: &Test| test.key != Key::Family || test.holds(&[NFPROTO_IPV4]);
+        rules.any(|rule| rule.checks_source && rule.tests.iter().all(admits_ipv4))
     }
 
     /// Names a chain with a rule that must see every VXLAN packet. `towards` are the interfaces that

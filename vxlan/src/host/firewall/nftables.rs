@@ -137,6 +137,7 @@ fn decode(
         let data = attribute(expression, NFTA_EXPR_DATA).unwrap_or_default();
         let name = string(expression, NFTA_EXPR_NAME);
         rule.inspects |= inspects(&name, data);
+        rule.checks_source |= checks_source(&name, data);
         rule.alters |= alters(&name, data);
         match name.as_str() {
             "counter" => {}
@@ -249,6 +250,17 @@ fn alters(expression: &str, data: &[u8]) -> bool {
         "meta" => attribute(data, NFTA_META_SREG).is_some(),
         "payload" => attribute(data, NFTA_PAYLOAD_SREG).is_some(),
         "target" => XT_ALTERING.contains(&string(data, NFTA_TARGET_NAME).as_str()),
+        _ => false,
+    }
+}
+
+fn checks_source(expression: &str, data: &[u8]) -> bool {
+    match expression {
+        "fib" => {
+            integer(data, NFTA_FIB_FLAGS).is_some_and(|flags| flags & NFTA_FIB_F_SADDR != 0)
+                && integer(data, NFTA_FIB_RESULT) != Some(NFT_FIB_RESULT_ADDRTYPE)
+        }
+        "match" => string(data, NFTA_MATCH_NAME) == "rpfilter",
         _ => false,
     }
 }

@@ -89,6 +89,8 @@ pub(super) struct Rule {
     pub(super) inspects: bool,
     /// Whether the rule marks, changes, copies or queues packets.
     pub(super) alters: bool,
+    /// Whether the rule looks up the route to the packet's source.
+    pub(super) checks_source: bool,
     /// Whether an iptables-legacy rule matches on the output interface.
     pub(super) matches_output: bool,
     /// Whether the rule's comment is [`MARK`].

@@ -19,7 +19,7 @@ use weft_model::{Cidr, Family, Protocol};
 use super::{Ports, TABLE};
 use crate::{
     HostRules, NetlinkError,
-    host::underlay,
+    host::{aliases::SITE_CLIENT, underlay},
     services::conntrack::Connection,
     sys::{
         netlink::Netlink,
@@ -81,9 +81,11 @@ impl Containers {
         let Connection { protocol, client, to, .. } = *connection;
         let (family, port) = (Family::of(to.ip()), to.port());
         let keys = [Some(to.ip()), None].map(|ip| HostPort { ip, family, protocol, port });
+        let none = Self::default();
+        let local = if connection.mark & SITE_CLIENT == 0 { self } else { &none };
         protocol == Protocol::Udp
             && connection.is_translated()
-            && !keys.iter().all(|key| self.admits(restrictions.get(key), client.ip(), to.ip()))
+            && !keys.iter().all(|key| local.admits(restrictions.get(key), client.ip(), to.ip()))
     }
 }
 

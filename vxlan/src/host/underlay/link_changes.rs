@@ -1,4 +1,4 @@
-//! Wakes the host's reconciler when the set of underlay interfaces may have changed.
+//! Wakes the host's reconciler when the underlay interfaces or the routing rules may have changed.
 
 use std::{future::pending, time::Duration};
 
@@ -8,7 +8,7 @@ use weft_model::Chain;
 
 use crate::sys::{namespace::Namespace, netlink::Subscription};
 
-/// A rate-limited subscription to the host's link and address changes.
+/// A rate-limited subscription to the host's link, address and routing rule changes.
 pub(crate) struct LinkChanges {
     /// `None` if subscribing failed. The periodic resync then finds the changes.
     subscription: Option<Subscription>,
@@ -19,7 +19,13 @@ pub(crate) struct LinkChanges {
 impl LinkChanges {
     /// Must be called inside a tokio runtime.
     pub(crate) fn open(host: &Namespace) -> Self {
-        let groups = [libc::RTNLGRP_LINK, libc::RTNLGRP_IPV4_IFADDR, libc::RTNLGRP_IPV6_IFADDR];
+        let groups = [
+            libc::RTNLGRP_LINK,
+            libc::RTNLGRP_IPV4_IFADDR,
+            libc::RTNLGRP_IPV6_IFADDR,
+            libc::RTNLGRP_IPV4_RULE,
+            libc::RTNLGRP_IPV6_RULE,
+        ];
         let subscription = Subscription::open(host, NETLINK_ROUTE, &groups).inspect_err(|error| {
             tracing::warn!(error = %Chain(error), "failed to subscribe to interface changes");
         });

@@ -556,7 +556,7 @@ impl NetworkKernel {
         };
         let mut renumbered = false;
         let pass = reconcile(&mut kernel, |found| {
-            renumbered = !found.blocks.is_subset(&wanted.blocks);
+            renumbered = !(&found.blocks | &found.main_blocks).is_subset(&wanted.blocks);
             uplink::plan(&wanted, found)
         });
         // A UDP flow would keep its unroutable alias for as long as the container sends.

@@ -201,3 +201,9 @@ pub(crate) const IP_CT_DIR_ORIGINAL: u8 = 0;
 
 /// The user data type of a rule comment, as defined by libnftnl.
 pub(crate) const NFTNL_UDATA_RULE_COMMENT: u8 = 0;
+
+// netfilter/nf_tables.h: the `fib` expression
+pub(crate) const NFTA_FIB_RESULT: u16 = 2;
+pub(crate) const NFTA_FIB_FLAGS: u16 = 3;
+pub(crate) const NFT_FIB_RESULT_ADDRTYPE: u32 = 3;
+pub(crate) const NFTA_FIB_F_SADDR: u32 = 1;

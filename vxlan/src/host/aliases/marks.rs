@@ -1,0 +1,96 @@
+//! The host's `inet weft-aliases` table, which marks the packets that go to an IPv4 alias.
+//!
+//! The site may use the same addresses. Conntrack marks identify the site's connections, not weft's,
+//! so a connection that is older than the table keeps working.
+//!
+//! The table is separate, so that it survives a rollback until 0.3.0 has restored its own routes.
+
+use ipnet::IpNet;
+
+use crate::{
+    HostRules,
+    sys::nft::{Chain, Ruleset, Table},
+    tables::uplink::HOST_PREFIX,
+};
+
+pub(super) const TABLE: Table = Table::inet("weft-aliases");
+
+/// The packet mark bit that selects the routes to the aliases.
+pub(crate) const TO_ALIAS: u32 = 0x1000_0000;
+/// The conntrack mark bit of a connection whose client is in the range, but is no alias.
+pub(crate) const SITE_CLIENT: u32 = 0x0200_0000;
+/// The conntrack mark bit of a connection that another program has translated into the range.
+const SITE_SERVER: u32 = 0x8000_0000;
+
+/// Builds the table for the IPv4 alias range `range`.
+pub(super) fn rules(range: IpNet, host: &HostRules) -> Ruleset {
+    let mark = format!("meta mark set meta mark | {TO_ALIAS:#x}");
+    let unmark = format!("meta mark set meta mark & {:#x}", !TO_ALIAS);
+    let flag = |bit: u32| format!("ct mark set ct mark | {bit:#x}");
+    let site_server = format!(
+        "ct status & (dnat | confirmed) == dnat meta mark & {TO_ALIAS:#x} == 0 {}",
+        flag(SITE_SERVER)
+    );
+    let classify = vec![
+        format!(
+            "ct direction reply ct original ip saddr {range} ct mark & {SITE_CLIENT:#x} == 0 {mark}"
+        ),
+        format!(
+            "ct direction original ct status dnat ct reply ip saddr {range} \
+             ct mark & {SITE_SERVER:#x} == 0 {mark}"
+        ),
+        // The operator may exempt a server of the host from conntrack.
+        format!("ip daddr {range} ct state invalid,untracked {mark}"),
+    ];
+    let prerouting = vec![
+        format!("ip daddr {range} goto to-range"),
+        format!("ip saddr {range} goto from-range"),
+    ];
+    let site_client = format!("iifname != \"{HOST_PREFIX}*\" ct state new {}", flag(SITE_CLIENT));
+    let to_range = vec![
+        format!("ip saddr {range} {site_client}"),
+        site_server.clone(),
+        "goto classify".into(),
+    ];
+    // The kernel's reverse path filter looks up the source with the packet's mark.
+    let from_range = vec![site_client, format!("iifname \"{HOST_PREFIX}*\" meta mark 0 {mark}")];
+    // Tunnel packets are untracked too, and a peer may have an address in the range.
+    let sealed = host.sealed_ports.iter().map(|port| format!("udp sport {port}"));
+    let tunnels = [format!("udp dport {}", host.vxlan_port)].into_iter().chain(sealed);
+    let untracked = tunnels.map(|tunnel| format!("{tunnel} accept"));
+    let untracked = untracked.chain(["goto classify".into()]).collect();
+    let output = vec![
+        format!("ip daddr {range} ct state untracked goto untracked"),
+        "ct state untracked accept".into(),
+        "goto classify".into(),
+    ];
+    let hooked = |name, hook, rule: String| Chain::hooked(TABLE, name, hook, vec![rule]);
+    let [before, after] = [&mark, &unmark].map(|change| format!("meta nfproto ipv4 {change}"));
+    let chains = vec![
+        Chain::new(TABLE, "classify", classify),
+        Chain::new(TABLE, "to-range", to_range),
+        Chain::new(TABLE, "from-range", from_range),
+        Chain::new(TABLE, "untracked", untracked),
+        // These enclose the chains of `weft-publish`. A translation skips the later NAT chains, so
+        // the first packet keeps the mark only if it is for a published port.
+        hooked("before-prerouting", ["nat", "prerouting", "dstnat - 6"], before.clone()),
+        hooked("after-prerouting", ["nat", "prerouting", "dstnat - 4"], after.clone()),
+        hooked("before-output", ["nat", "output", "-106"], before),
+        hooked("after-output", ["nat", "output", "-104"], after),
+        Chain::hooked(TABLE, "prerouting", ["filter", "prerouting", "dstnat + 10"], prerouting),
+        // NAT reroutes a local packet, and needs the mark for that.
+        Chain::hooked(TABLE, "output", ["route", "output", "-110"], output),
+        // The packet has been routed, and other firewalls may compare the whole mark.
+        hooked(
+            "forward",
+            ["filter", "forward", "raw"],
+            format!("meta mark & {TO_ALIAS:#x} != 0 {unmark}"),
+        ),
+        hooked(
+            "postrouting",
+            ["nat", "postrouting", "srcnat - 10"],
+            format!("ip daddr {range} fib saddr type local {site_server}"),
+        ),
+    ];
+    Ruleset::new(Vec::new(), chains)
+}

@@ -1,0 +1,179 @@
+//! Routes weft's own connections to the NAT aliases, whatever else the host routes to their range.
+//!
+//! Each uplink has its block in a separate routing table. One rule for each family selects that
+//! table, ahead of the rules of any VPN. The IPv4 rule applies only to packets that [`marks`] has
+//! marked. The IPv6 range is unique, so its rule needs no mark.
+
+mod marks;
+
+use std::{collections::BTreeSet, fmt};
+
+use ipnet::IpNet;
+use netlink_packet_route::{
+    AddressFamily,
+    route::{RouteFlags, RouteMessage},
+};
+use weft_desired::UplinkPools;
+
+pub(crate) use self::marks::{SITE_CLIENT, TO_ALIAS};
+use crate::{
+    HostRules, Table,
+    sys::{
+        link::family,
+        netlink::{Netlink, NetlinkError},
+        nft::{self, Elements, KernelRules, Nft, RulesCache},
+        reconcile::{KernelError, KernelTable, Pass, reconcile},
+        route::towards,
+        rule::Rule,
+    },
+    tables::uplink::ALIAS_TABLE,
+};
+
+/// The marks and routing rules of the host's aliases.
+#[derive(Debug, Default)]
+pub(crate) struct AliasRouting {
+    known: RulesCache,
+    ranges: Vec<IpNet>,
+    /// Whether the marks are loaded, and no firewall checks reverse paths without them.
+    may_share: bool,
+    /// Whether the host's other traffic to the IPv4 range takes its usual route.
+    pub(crate) is_shared: bool,
+}
+
+impl AliasRouting {
+    /// Applies the ranges of `host`. `checks_reverse_path` is whether another firewall looks up the
+    /// route to each packet's source, which must then lead to the uplink without a mark.
+    pub(crate) fn reconcile(
+        &mut self,
+        (nft, netlink): (&mut Nft, &mut Netlink),
+        host: &HostRules,
+        checks_reverse_path: bool,
+    ) -> Pass {
+        self.ranges = UplinkPools(&host.uplink_pools).aliases();
+        let ruleset = self.range_v4().map(|range| marks::rules(range, host));
+        let elements = Elements::new();
+        let desired = ruleset.as_ref().map(|ruleset| (ruleset, &elements));
+        let tables = [marks::TABLE].into();
+        let mut kernel = KernelRules { nft, known: &mut self.known, tables, desired };
+        let mut pass = reconcile(&mut kernel, |held| nft::plan(desired, held, &[]));
+        self.may_share = pass.errors.is_empty() && !checks_reverse_path;
+        self.is_shared = self.can_share(netlink);
+        let plan = |found: &_| plan(&self.ranges, self.is_shared, found);
+        pass.join(reconcile(&mut KernelRouting(netlink), plan));
+        pass
+    }
+
+    /// Returns whether the host has gained or lost its own route to the range since the last pass.
+    pub(crate) fn poll(&self, netlink: &mut Netlink) -> bool {
+        self.can_share(netlink) != self.is_shared
+    }
+
+    /// The kernel routes the host's own replies before they are marked, and drops them if it finds
+    /// no route. A host without a route to the range has no other traffic to it.
+    fn can_share(&self, netlink: &mut Netlink) -> bool {
+        // The last block is the least likely to be in use.
+        let last = self.range_v4().filter(|_| self.may_share).map(|range| range.broadcast());
+        last.is_some_and(|ip| has_usual_route(netlink, ip.into()).unwrap_or(self.is_shared))
+    }
+
+    fn range_v4(&self) -> Option<IpNet> {
+        self.ranges.iter().copied().find(|range| range.addr().is_ipv4())
+    }
+}
+
+fn has_usual_route(netlink: &mut Netlink, to: IpNet) -> Result<bool, NetlinkError> {
+    let mut request = towards(RouteMessage::default(), to, None);
+    request.header.flags = RouteFlags::LookupTable;
+    Ok(netlink.look_up(request)?.is_some_and(|route| route.table != ALIAS_TABLE))
+}
+
+/// The routing rules of each family.
+type Rules = [(AddressFamily, Vec<Rule>); 2];
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+enum RuleOp {
+    Add(Rule),
+    Remove(Rule),
+}
+
+/// Returns the operations that put the rule for each of `ranges` directly before all other rules.
+///
+/// A fixed priority would not do. The kernel places a rule without a priority, such as those of
+/// wg-quick, before the first existing one. It would overtake weft's rule, and a low fixed priority
+/// would make it overtake the operator's later rules too.
+fn plan(ranges: &[IpNet], is_shared: bool, found: &Rules) -> Vec<RuleOp> {
+    let mut ops = Vec::new();
+    for (of, rules) in found {
+        let (own, others): (BTreeSet<Rule>, BTreeSet<Rule>) =
+            rules.iter().partition(|rule| rule.table == ALIAS_TABLE);
+        // A family without any rule is disabled.
+        let first = others.iter().find_map(|rule| rule.priority.checked_sub(1));
+        let range = ranges.iter().find(|range| family(range.addr()) == *of);
+        let wanted = first.zip(range).map(|(priority, range)| {
+            let mark = if is_shared && *of == AddressFamily::Inet { TO_ALIAS } else { 0 };
+            Rule { priority, to: Some(*range), mark, table: ALIAS_TABLE }
+        });
+        ops.extend(wanted.filter(|rule| !own.contains(rule)).map(RuleOp::Add));
+        ops.extend(own.into_iter().filter(|rule| Some(*rule) != wanted).map(RuleOp::Remove));
+    }
+    ops
+}
+
+/// The [`KernelTable`] for the host's routing rules.
+struct KernelRouting<'a>(&'a mut Netlink);
+
+impl KernelTable for KernelRouting<'_> {
+    const TABLE: Table = Table::Rules;
+    type State = Rules;
+    type Op = RuleOp;
+
+    fn read(&mut self) -> Result<Rules, KernelError> {
+        let (v4, v6) = (AddressFamily::Inet, AddressFamily::Inet6);
+        Ok([(v4, self.0.rules(v4)?), (v6, self.0.rules(v6)?)])
+    }
+
+    fn apply(&mut self, ops: &[RuleOp]) -> Vec<Result<(), KernelError>> {
+        let apply = |op: &RuleOp| match *op {
+            RuleOp::Add(rule) => Ok(self.0.add_rule(rule)?),
+            RuleOp::Remove(rule) => Ok(self.0.delete_rule(rule)?),
+        };
+        ops.iter().map(apply).collect()
+    }
+}
+
+impl fmt::Display for RuleOp {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Add(rule) => write!(f, "rule add {rule}"),
+            Self::Remove(rule) => write!(f, "rule del {rule}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rule_stays_directly_before_all_others() {
+        let range: IpNet = "10.119.0.0/16".parse().unwrap();
+        let other = |priority| Rule { priority, table: 254, ..Rule::default() };
+        let own = |priority, mark| Rule { priority, to: Some(range), mark, table: ALIAS_TABLE };
+        let ops = |ranges: &[IpNet], rules: &[Rule]| {
+            let rules = [&[other(0), other(32766)], rules].concat();
+            plan(ranges, true, &[(AddressFamily::Inet, rules), (AddressFamily::Inet6, Vec::new())])
+        };
+        let (usual, early) = (own(32765, TO_ALIAS), own(5269, TO_ALIAS));
+        let ipv6 = "fd00::/64".parse().unwrap();
+        assert_eq!(ops(&[range, ipv6], &[]), [RuleOp::Add(usual)]);
+        assert_eq!(ops(&[range], &[usual]), []);
+        assert_eq!(
+            ops(&[range], &[usual, other(5270)]),
+            [RuleOp::Add(early), RuleOp::Remove(usual)]
+        );
+        assert_eq!(ops(&[range], &[early]), [RuleOp::Add(usual), RuleOp::Remove(early)]);
+        let unmarked = own(32765, 0);
+        assert_eq!(ops(&[range], &[unmarked]), [RuleOp::Add(usual), RuleOp::Remove(unmarked)]);
+        assert_eq!(ops(&[], &[usual]), [RuleOp::Remove(usual)]);
+    }
+}

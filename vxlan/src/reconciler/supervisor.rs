@@ -103,6 +103,7 @@ impl Supervisor {
         let target = |id: NetworkId| Target {
             network: desired.networks.get(&id).cloned(),
             pools: Arc::clone(&pools),
+            host: desired.host.local.first().map(|vtep| vtep.ip()),
             services: desired.services.networks.get(&id).cloned(),
             keep_unknown: desired.keep_unknown,
         };
@@ -146,6 +147,7 @@ impl Supervisor {
                     let target = Target {
                         network: None,
                         pools: Arc::clone(&pools),
+                        host: None,
                         services: None,
                         keep_unknown,
                     };

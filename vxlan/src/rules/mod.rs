@@ -6,6 +6,7 @@
 mod host;
 mod network;
 pub(crate) mod connection_limit;
+mod gateway;
 mod ingress;
 mod policy;
 

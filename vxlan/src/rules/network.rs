@@ -10,7 +10,9 @@ use ipnet::IpNet;
 use weft_desired::{AliasBlock, UplinkPools};
 use weft_seal::frame::link_local;
 
-use super::{BRIDGE_TABLE, INET, connection_limit, ingress, ip, policy::PolicyRules, rules};
+use super::{
+    BRIDGE_TABLE, INET, connection_limit, gateway, ingress, ip, policy::PolicyRules, rules,
+};
 use crate::{
     OverlayNetwork, Port, Prefix,
     sys::nft::{Chain, Declaration, Elements, Field, Ruleset, SetId, Table},
@@ -29,9 +31,10 @@ pub(crate) struct NetworkRules {
 
 impl NetworkRules {
     /// Builds the rules for `network`. `ports` are the bridge ports, with their interface indexes.
+    /// `host` is the host's underlay address.
     pub(crate) fn of<'a>(
         network: &OverlayNetwork,
-        pools: &[IpNet],
+        (pools, host): (&[IpNet], Option<IpAddr>),
         connection_limit: NonZeroU32,
         ports: impl Iterator<Item = (u32, &'a Port)>,
     ) -> Self {
@@ -57,6 +60,14 @@ impl NetworkRules {
             sets.extend(connection_limit::sets());
         }
         let ports: Vec<_> = ports.iter().map(|(_, port)| *port).collect();
+        if has_egress(network) {
+            chains.extend(gateway::to_host(network, host));
+            if let Some(chain) = gateway::from_host(network, pools) {
+                chains.push(chain);
+                sets.push(Declaration::set(gateway::LOCAL, "type ipv4_addr"));
+                elements.insert(gateway::LOCAL, gateway::local(&ports));
+            }
+        }
         let policy = PolicyRules::of(network, &ports, has_egress(network));
         sets.extend(policy.sets);
         chains.extend(policy.chains);
@@ -340,7 +351,7 @@ mod tests {
     };
 
     fn script(network: &OverlayNetwork) -> String {
-        NetworkRules::of(network, &[], LIMIT, [].into_iter()).ruleset.script()
+        NetworkRules::of(network, (&[], None), LIMIT, [].into_iter()).ruleset.script()
     }
 
     #[test]
@@ -356,7 +367,8 @@ mod tests {
     fn anti_spoofing_rules_match_snapshot() {
         let port = port(&["10.0.0.7", "fd00::7"]);
         let pools = ["169.254.192.0/18".parse().unwrap()];
-        let rules = NetworkRules::of(&network(false), &pools, LIMIT, [(5, &port)].into_iter());
+        let rules =
+            NetworkRules::of(&network(false), (&pools, None), LIMIT, [(5, &port)].into_iter());
         insta::assert_snapshot!(rules.ruleset.replacement(&rules.elements));
     }
 
@@ -371,7 +383,7 @@ mod tests {
     fn new_port_changes_only_elements() {
         let (one, two) = (port(&["10.0.0.7"]), port(&["10.0.0.8"]));
         let of = |ports: &[(u32, &Port)]| {
-            NetworkRules::of(&network(false), &[], LIMIT, ports.iter().copied())
+            NetworkRules::of(&network(false), (&[], None), LIMIT, ports.iter().copied())
         };
         let (before, after) = (of(&[(5, &one)]), of(&[(5, &one), (6, &two)]));
         assert_eq!(before.ruleset, after.ruleset);
@@ -388,7 +400,7 @@ mod tests {
             ..network(false)
         };
         let rules = |network| {
-            let rules = NetworkRules::of(&network, &[], LIMIT, [(5, &port)].into_iter());
+            let rules = NetworkRules::of(&network, (&[], None), LIMIT, [(5, &port)].into_iter());
             rules.ruleset.replacement(&rules.elements)
         };
         let (without, with) = (rules(network(&[])), rules(network(&[port.mac])));

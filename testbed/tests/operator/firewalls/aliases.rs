@@ -141,6 +141,43 @@ fn aliases_do_not_depend_on_the_sites_routing() -> anyhow::Result<()> {
 }
 
 #[test]
+fn gateway_stands_for_the_host() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    let (host, gateway) = (lab.host(1), IpAddr::from([192, 168, 100, 1]));
+    lab.create_network("app --subnet 192.168.100.0/24")?;
+    lab.create_network("closed --internal --subnet 192.168.100.0/24")?;
+    let [web, client, inmate] = ["web", "client", "inmate"].map(|name| host.container(name));
+    let (web, client, inmate) = (web?, client?, inmate?);
+    web.attach("app", "-p 8080:80")?;
+    client.attach("app", "")?;
+    inmate.attach("closed", "")?;
+    let (_echo, inside, own) = (Echo::start(&web, 80)?, client.namespace()?, host.namespace()?);
+    let loopback = IpAddr::from(Ipv4Addr::LOCALHOST);
+    for (from, to) in [(&own, loopback), (&inside, host.address()), (&inside, gateway)] {
+        let what = format!("{to} responds");
+        let answer = eventually(TIMEOUT, &what, || By::Tcp.ask(from, (to, 8080).into()))?;
+        ensure!(answer.client == gateway, "{answer:?}");
+    }
+    listen(&own, 9000)?;
+    let _private = in_network_namespace(&own, || Ok(TcpListener::bind((loopback, 9001))?))?;
+    let reaches = |port| connect(&inside, None, (gateway, port));
+    eventually(TIMEOUT, "the host's server responds", || reaches(9000))?;
+    ensure!(reaches(9001).is_err(), "a loopback server is open");
+    ensure!(
+        connect(&inmate.namespace()?, None, (gateway, 9000)).is_err(),
+        "an internal network leaks"
+    );
+
+    host.weft("policy deny app --from client --to web")?.ok()?;
+    blocked("the published port", || reaches(8080))?;
+    eventually(TIMEOUT, "the host's server still responds", || reaches(9000))?;
+    host.weft(&format!("policy deny app --from client --to-cidr {}/32", host.address()))?.ok()?;
+    blocked("the host's server", || reaches(9000))?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
 fn containers_that_share_an_alias_stay_apart() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let (host, outside) = (lab.host(1), lab.underlay_namespace());

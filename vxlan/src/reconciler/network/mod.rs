@@ -17,6 +17,7 @@ mod conntrack_entries;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     num::NonZeroU32,
     sync::Arc,
     time::Instant,
@@ -84,6 +85,8 @@ pub(crate) struct HostResources {
 pub(crate) struct Goal<'a> {
     pub(crate) network: &'a Arc<OverlayNetwork>,
     pub(crate) pools: &'a [IpNet],
+    /// The host's underlay address. It changes only with a restart of the agent.
+    pub(crate) host: Option<IpAddr>,
     pub(crate) connection_limit: NonZeroU32,
     /// Whether to discard cached kernel state, because another program may have changed it.
     pub(crate) reread: bool,
@@ -464,8 +467,12 @@ impl NetworkKernel {
         let has_admissions = admissions::has_admissions(goal.network);
         let rules = |part: Part<'_>, owners: &Option<udp_flows::Owners>| {
             let ports = part.ports.values().map(|port| (port.index, &port.identity));
-            let mut rules =
-                NetworkRules::of(part.network, goal.pools, goal.connection_limit, ports);
+            let mut rules = NetworkRules::of(
+                part.network,
+                (goal.pools, goal.host),
+                goal.connection_limit,
+                ports,
+            );
             rules.elements.extend(owners.iter().flat_map(udp_flows::elements));
             // A part lacks the egress classes, which show whether the map exists.
             if has_admissions {

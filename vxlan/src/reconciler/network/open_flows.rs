@@ -40,11 +40,12 @@ impl NetworkKernel {
         egress.retain(|it| {
             (it.established || it.protocol == Protocol::Udp)
                 && local.contains(&it.client.ip())
-                && !is_inside(it.to.ip())
+                // A connection to the gateway goes to the host.
+                && !is_inside(it.from.ip())
         });
         let egress = egress.iter().map(|it| OpenFlow {
             from: it.client.ip(),
-            to: it.to,
+            to: it.from,
             protocol: it.protocol,
         });
 

@@ -9,15 +9,15 @@ mod options;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::{IpAddr, Ipv4Addr},
+    net::IpAddr,
 };
 
-use ipnet::{IpNet, Ipv4Net};
-use weft_model::{
-    Capability, DockerMode, Driver, Family, Network, NetworkId, NodeId, Pool, Subnet, Vni,
-};
+use ipnet::IpNet;
+use weft_model::{DockerMode, Driver, Family, Network, NetworkId, NodeId, Pool, Subnet, Vni};
 
+pub use crate::address_plan::Carriers;
 use crate::{
+    address_plan::{self, AddressPlan},
     cluster::Cluster,
     limits::{label_bytes, refuse_bulk},
     refusal::{Refusal, refuse},
@@ -25,13 +25,6 @@ use crate::{
 };
 use options::{check_ipv6_mtu, options};
 
-/// The range from which overlay networks get an automatic IPv4 subnet. Host-local networks use
-/// the separate `LOCAL_POOL`, because other hosts cannot see which subnets they occupy.
-const DEFAULT_POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 32, 0, 0), 12);
-const LOCAL_POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 48, 0, 0), 12);
-/// The prefix lengths of automatic subnets.
-const LARGE_PREFIX: u8 = 20;
-const SMALL_PREFIX: u8 = 24;
 /// The maximum number of block owners among which a network's address space is divided.
 const MAX_BLOCK_OWNERS: usize = 5;
 
@@ -212,7 +205,7 @@ fn pools(
         // Skip the overlap check for macvlan networks, which normally share the subnet of a host
         // link.
         if request.driver.has_gateway() {
-            check_host_overlap(*subnet, carriers, cluster)?;
+            address_plan::check_explicit(*subnet, carriers, cluster)?;
         }
     }
     if subnets.is_empty() {
@@ -299,84 +292,15 @@ fn at_most_one<T: ToString>(
     }
 }
 
-/// The nodes that may participate in a network.
-#[derive(Clone, Copy, Debug)]
-pub enum Carriers {
-    All,
-    Only(NodeId),
-}
-
-impl Carriers {
-    /// Returns the range of automatic subnets.
-    fn pool(self) -> Ipv4Net {
-        match self {
-            Self::All => DEFAULT_POOL,
-            Self::Only(_) => LOCAL_POOL,
-        }
-    }
-}
-
-/// The shortest prefix length at which a host route blocks overlapping subnets.
-pub(crate) const MIN_ROUTE_PREFIX_LEN: u8 = 8;
-
-/// Rejects a subnet that overlaps a route or contains a DNS resolver of a participating host,
-/// because that host's containers could no longer reach those addresses.
-fn check_host_overlap(
-    subnet: Subnet,
-    carriers: Carriers,
-    cluster: &Cluster,
-) -> Result<(), Refusal> {
-    let carries = |node| match carriers {
-        Carriers::All => true,
-        Carriers::Only(only) => node == only,
-    };
-    for member in cluster.members().filter(|member| carries(member.id)) {
-        let Some(node) = &member.node else { continue };
-        // Wider routes act as default routes (such as 0.0.0.0/1) and would block every subnet.
-        let mut routes =
-            node.routes.iter().filter(|route| route.prefix_len() >= MIN_ROUTE_PREFIX_LEN);
-        if let Some(route) = routes.find(|route| subnet.overlaps(**route)) {
-            return refuse(
-                "subnets",
-                format!(
-                    "subnet {subnet} overlaps route {route} on host {}; choose another subnet, or \
-                     change uplink_pool there if it is the range of weft's NAT aliases",
-                    node.name
-                ),
-            );
-        }
-        if let Some(resolver) = node.resolvers.iter().find(|ip| subnet.contains(**ip)) {
-            return refuse(
-                "subnets",
-                format!(
-                    "subnet {subnet} contains DNS resolver {resolver} of host {}; choose \
-                     another subnet",
-                    node.name
-                ),
-            );
-        }
-    }
-    Ok(())
-}
-
-/// Returns the first subnet in the automatic range that does not overlap `besides`, an existing
-/// network, or a route or DNS resolver of a participating host.
-///
-/// An overlay network gets a /20 while more than half of the range's /20s are free, and any other
-/// network a /24. The subnet is part of the network's ID, so a /20 also needs every node to choose
-/// one, including those that have stopped.
+/// Returns the automatic subnet that fits the participating hosts best, and overlaps neither
+/// `besides` nor an existing network. It is a /20 or a /24.
 pub fn free_subnet(
     carriers: Carriers,
     cluster: &Cluster,
     besides: &[Subnet],
 ) -> Result<Subnet, Refusal> {
-    let mut nodes = cluster.members().filter_map(|member| member.node.as_ref());
-    let half = 1 << (LARGE_PREFIX - DEFAULT_POOL.prefix_len() - 1);
-    let is_large = matches!(carriers, Carriers::All)
-        && nodes.all(|node| node.supports(Capability::LargeSubnets))
-        && free_subnets(carriers, cluster, besides, LARGE_PREFIX).nth(half).is_some();
-    let len = if is_large { LARGE_PREFIX } else { SMALL_PREFIX };
-    free_subnet_of_size(carriers, cluster, besides, len)
+    let plan = AddressPlan::of(cluster, carriers).besides(besides);
+    plan.subnet(cluster, carriers, 0).ok_or_else(|| no_free_subnet(carriers))
 }
 
 /// Like [`free_subnet`], for the prefix length `len`.
@@ -387,38 +311,33 @@ pub fn free_subnet_of_size(
     besides: &[Subnet],
     len: u8,
 ) -> Result<Subnet, Refusal> {
-    let pool = carriers.pool();
+    let [pool, ..] = carriers.pools();
     if !(pool.prefix_len()..=29).contains(&len) {
         let lengths = format!("the prefix length must be {} to 29", pool.prefix_len());
         return refuse("subnets", format!("cannot choose a /{len} subnet in {pool}: {lengths}"));
     }
-    free_subnets(carriers, cluster, besides, len).next().ok_or_else(|| {
-        Refusal::conflict(
-            "subnets",
-            format!(
-                "cannot choose a subnet: every /{len} in {pool} overlaps a network or a host \
-                 route; specify one with --subnet"
-            ),
-        )
-    })
+    let plan = AddressPlan::of(cluster, carriers).besides(besides);
+    plan.subnet_of_size(carriers, len, 0).ok_or_else(|| no_free_subnet(carriers))
 }
 
-fn free_subnets(
-    carriers: Carriers,
-    cluster: &Cluster,
-    besides: &[Subnet],
-    len: u8,
-) -> impl Iterator<Item = Subnet> {
-    let taken: Vec<IpNet> = cluster
-        .networks()
-        .flat_map(|network| network.pools.iter().map(|pool| pool.subnet.net()))
-        .chain(besides.iter().map(|subnet| subnet.net()))
-        .collect();
-    let candidates = carriers.pool().subnets(len).into_iter().flatten();
-    candidates.filter_map(|net| Subnet::try_from(IpNet::V4(net)).ok()).filter(move |subnet| {
-        !taken.iter().any(|other| subnet.overlaps(*other))
-            && check_host_overlap(*subnet, carriers, cluster).is_ok()
-    })
+fn no_free_subnet(carriers: Carriers) -> Refusal {
+    let pools = carriers.pools().map(|pool| pool.to_string()).join(", ");
+    let message = format!(
+        "cannot choose a subnet: every candidate in {pools} overlaps a network or a host route; \
+         specify one with --subnet"
+    );
+    Refusal::conflict("subnets", message)
+}
+
+/// Gives `request` the [subnet of its name](address_plan::subnet_by_name), if it is for a new
+/// overlay network and has none.
+pub(crate) fn with_subnet_by_name(request: &CreateNetwork, cluster: &Cluster) -> CreateNetwork {
+    let is_new = cluster.networks().all(|network| network.name != request.name);
+    let mut request = request.clone();
+    if is_new && request.driver == Driver::Overlay && request.subnets.is_empty() {
+        request.subnets.extend(address_plan::subnet_by_name(cluster, &request.name));
+    }
+    request
 }
 
 /// Derives a unique local IPv6 /64 (RFC 4193 §3.2.2) from the network id.

@@ -27,6 +27,8 @@ mod publisher;
 pub mod projection;
 pub mod state;
 pub mod definition;
+#[doc(hidden)]
+pub mod address_plan;
 pub mod lookup;
 pub mod capabilities;
 pub mod cluster;

@@ -9,7 +9,7 @@ use weft_control::{
     projection::{Aliases, HostContext},
 };
 use weft_model::{EndpointId, Node, VtepAddr};
-use weft_vxlan::{DataPlane, published_targets, routed_ranges};
+use weft_vxlan::{DataPlane, published_targets};
 
 use super::{Environment, cluster::StoredCluster};
 use crate::{
@@ -47,11 +47,10 @@ pub(super) async fn restore(
 ) -> anyhow::Result<Restored> {
     let (file, state) = StateFile::open(&env.config.state_dir)?;
     let pool = env.config.uplink_pool.trunc();
-    // The default route may lead to the peers, and a VPN may have its own routing table.
+    // The default route may lead to the peers.
     let seeds = stored.seeds.iter().map(|seed| IpNet::from(seed.ip()));
-    let (setting, used) =
-        (env.extras.sets_pool.then_some(pool), seeds.chain(routed_ranges(&env.host)?));
-    let choice = Choice::load(&env.config.state_dir, setting, &state, node, used)?;
+    let setting = env.extras.sets_pool.then_some(pool);
+    let choice = Choice::load(&env.config.state_dir, setting, &state, node, seeds)?;
     let links = Some(choice.link_pool(pool)).filter(|links| *links != pool);
     let reserved = Vec::from_iter(choice.range.into_iter().chain(links).map(IpNet::V4));
     node.routes.extend(&reserved);

@@ -3,14 +3,14 @@
 //! Operators write rules for that range, so the choice is persisted. It changes only when the
 //! `uplink_pool` setting does.
 
-use std::{net::Ipv4Addr, path::Path};
+use std::path::Path;
 
 use anyhow::Context as _;
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
-use weft_control::state::LocalState;
+use weft_control::{address_plan::AddressPlan, state::LocalState};
 use weft_gossip::identity::StateFile;
-use weft_model::{Network, Node};
+use weft_model::Node;
 
 /// The contents of `aliases.json`.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -37,8 +37,9 @@ impl Choice {
             format!("cannot read {path}: restore it, or delete it and then check `weft status`")
         })?;
         let has_run = state.boot.is_some() || !state.networks.uplinks.is_empty();
-        let free = || free_range(node, state.networks.by_id.values(), others);
-        let choice = Self::new(setting, stored, has_run, free);
+        let mut plan = AddressPlan::new([node].into_iter(), state.networks.by_id.values());
+        plan.avoid(others);
+        let choice = Self::new(setting, stored, has_run, || plan.alias_range());
         if stored != Some(choice) {
             file.write(&choice).with_context(|| format!("cannot write {path}"))?;
         }
@@ -69,29 +70,6 @@ impl Choice {
     }
 }
 
-/// Returns a private range that overlaps none of `networks` and `others`, and no route or DNS server
-/// of `node`.
-pub(crate) fn free_range<'a>(
-    node: &Node,
-    networks: impl Iterator<Item = &'a Network>,
-    others: impl Iterator<Item = IpNet>,
-) -> Option<Ipv4Net> {
-    let subnets = networks.flat_map(|network| &network.pools).map(|pool| pool.subnet.net());
-    let hosts = node.resolvers.iter().copied().map(IpNet::from).chain(others);
-    first_free(&node.routes.iter().copied().chain(subnets).chain(hosts).collect::<Vec<_>>())
-}
-
-fn first_free(taken: &[IpNet]) -> Option<Ipv4Net> {
-    let net = |([a, b, c], len): ([u8; 3], u8)| Ipv4Net::new_assert(Ipv4Addr::new(a, b, c, 0), len);
-    let is_free = |range: &Ipv4Net| !taken.iter().any(|other| collides((*range).into(), *other));
-    CANDIDATES.into_iter().map(net).find(is_free)
-}
-
-/// Returns whether `other` overlaps `range`. A prefix shorter than /8 acts as a default route.
-pub(crate) fn collides(range: IpNet, other: IpNet) -> bool {
-    other.prefix_len() >= 8 && (range.contains(&other) || other.contains(&range))
-}
-
 /// Splits `pool`, unless it is too small to be shared by uplinks and aliases.
 fn halves(pool: Ipv4Net) -> Option<(Ipv4Net, Ipv4Net)> {
     let mut halves =
@@ -99,22 +77,8 @@ fn halves(pool: Ipv4Net) -> Option<(Ipv4Net, Ipv4Net)> {
     halves.next().zip(halves.next())
 }
 
-/// The automatic ranges, in order of preference. They avoid the first choices of Docker, Podman,
-/// Kubernetes and weft's own subnets.
-const CANDIDATES: [([u8; 3], u8); 7] = [
-    ([10, 119, 0], 16),
-    ([10, 117, 0], 16),
-    ([10, 87, 0], 16),
-    ([10, 231, 0], 16),
-    ([172, 29, 0], 16),
-    ([172, 27, 0], 16),
-    ([192, 168, 192], 18),
-];
-
 #[cfg(test)]
 mod tests {
-    use weft_control::fixture::{Builder, node_id};
-
     use super::*;
 
     fn net(text: &str) -> Option<Ipv4Net> {
@@ -144,23 +108,5 @@ mod tests {
         };
         assert_eq!(split("169.254.192.0/18"), (net("169.254.192.0/19"), net("169.254.224.0/19")));
         assert_eq!(split("10.9.0.0/28"), (net("10.9.0.0/28"), None));
-    }
-
-    #[test]
-    fn automatic_range_avoids_peers_behind_the_default_route() {
-        let cluster = Builder::default().node(1).build();
-        let (node, peers) = (cluster.node(node_id(1)).unwrap(), ["10.119.0.5/32".parse().unwrap()]);
-        assert_eq!(free_range(node, [].into_iter(), peers.into_iter()), net("10.117.0.0/16"));
-    }
-
-    #[test]
-    fn automatic_range_avoids_routes() {
-        let free = |taken: &[&str]| {
-            first_free(&taken.iter().map(|it| it.parse().unwrap()).collect::<Vec<_>>())
-        };
-        assert_eq!(free(&["0.0.0.0/1"]), net("10.119.0.0/16"));
-        assert_eq!(free(&["10.119.7.0/24"]), net("10.117.0.0/16"));
-        assert_eq!(free(&["10.0.0.0/8"]), net("172.29.0.0/16"));
-        assert_eq!(free(&["10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16"]), None);
     }
 }

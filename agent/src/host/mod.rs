@@ -18,6 +18,7 @@ mod sandbox_error;
 pub mod socket;
 pub mod state_dir;
 pub mod underlay;
+mod site;
 pub mod clock;
 pub mod underlay_address;
 pub mod advertise;

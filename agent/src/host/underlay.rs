@@ -26,7 +26,7 @@ use crate::{
     },
     host::{
         advertise::Selector,
-        clock,
+        clock, site,
         underlay_address::{LastAddress, Origin, Selection},
     },
 };
@@ -195,7 +195,7 @@ impl Watcher {
                 underlay_mtu: mtu,
                 // Peers probe only hosts that publish this, and path probes use IPv6.
                 interface_mtu: weft_vxlan::has_ipv6().then_some(mtu),
-                routes: found.routes.into_iter().chain(self.reserved.iter().copied()).collect(),
+                routes: [found.routes, site::ranges(&self.host)?, self.reserved.clone()].concat(),
                 addresses: listed,
                 resolvers: resolvers
                     .servers

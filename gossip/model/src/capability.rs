@@ -79,6 +79,8 @@ capabilities! {
     SharedIdentity = "shared-identity", "deny policies for containers that share a network namespace";
     /// Chooses a /20 for a new network once every node does.
     LargeSubnets = "large-subnets", "automatic /20 subnets";
+    /// Derives the subnet of a new network from its name once every node does.
+    SpreadSubnets = "spread-subnets", "automatic subnets that follow from the name";
     /// Applies the setting that adds an existing network to Docker.
     DockerSetting = "docker-setting", "adding an existing network to Docker";
     /// Serves its metrics to other agents.

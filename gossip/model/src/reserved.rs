@@ -11,6 +11,7 @@
 //! | Network settings | A service with a reserved name | `settings` |
 //! | Container states | Health check results | [`container_state`] |
 //! | A host's projects | A listing of a reserved endpoint | [`roster`] |
+//! | Policy routes and container engines' ranges | Routes of the node | `site` |
 //! | Any newer setting of a service or network | One label for each [`Extension`] | `known` |
 
 pub mod container_state;
@@ -20,6 +21,7 @@ mod policy;
 mod port_count;
 mod service;
 mod settings;
+mod site;
 mod extension;
 
 pub(crate) use self::policy::StoredPolicy;
@@ -27,6 +29,7 @@ pub use self::{
     extension::{Extension, ExtensionKind, Extensions, OlderAgents},
     known::*,
     settings::Settings,
+    site::SiteRange,
 };
 
 const PREFIX: &str = "weft=";

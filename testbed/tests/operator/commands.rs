@@ -418,6 +418,20 @@ fn subnets_avoid_host_routes_and_dns_servers() -> anyhow::Result<()> {
         !picked.subnets[0].starts_with("10.32."),
         "the chosen subnet overlaps a route of h2: {picked:?}"
     );
+
+    // A VPN later routes the subnet and the rest of the first pool in its own table.
+    let app = first.container("app")?;
+    app.attach("x", "")?;
+    first.sh("ip route add 10.32.0.0/13 via 10.99.0.1 table 52; ip rule add lookup 52")?;
+    let finding = eventually(TIMEOUT, "the overlap is reported", || {
+        first.finding("subnet-overlap", &["10.32.0.0/13"])
+    })?;
+    let remedy = finding["remedy"].as_str().and_then(|remedy| remedy.split('`').nth(1));
+    first.sh(remedy.context("the remedy has no command")?)?;
+    app.detach("x")?;
+    let moved = app.attach("x-new", "")?;
+    ensure!(moved.ips().all(|ip| ip.to_string().starts_with("10.40.")), "{moved:?}");
+    ensure!(first.findings("subnet-overlap")?.is_empty());
     lab.finish();
     Ok(())
 }

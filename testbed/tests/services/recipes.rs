@@ -201,7 +201,7 @@ fn laptop_reaches_containers_through_wireguard() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
     lab.form_cluster_of(2)?;
     let (host, laptop, dir) = (lab.host(1), lab.host(3), lab.dir().display());
-    host.weft("network create appnet")?.ok()?;
+    host.weft("network create appnet --subnet 10.32.0.0/20")?.ok()?;
     let run = format!(
         "run --network appnet --name web -d -- busybox httpd -f -h {}",
         web_root(&lab, "web")?

@@ -24,7 +24,7 @@ use crate::{
         route::Route,
     },
     tables::{
-        uplink::{HOST_PREFIX, TRANSIT_PREFIX},
+        uplink::{ALIAS_TABLE, HOST_PREFIX, TRANSIT_PREFIX},
         vtep::is_tap,
     },
 };
@@ -295,15 +295,39 @@ fn destinations(routes: &[Route], links: &BTreeMap<String, Link>) -> Vec<IpNet> 
     nets
 }
 
-/// Returns the destinations in all of the host's routing tables, such as those of a VPN.
-///
-/// # Errors
-///
-/// Fails if the routes cannot be read.
+/// The destinations that [`Underlay::routes`] omits or does not explain.
+#[derive(Clone, Debug)]
 #[doc(hidden)]
-pub fn routed_ranges(host: &Namespace) -> Result<Vec<IpNet>, NetlinkError> {
-    let mut netlink = Netlink::open(host)?;
-    Ok(destinations(&netlink.unicast_routes()?, &netlink.links()?))
+pub struct RoutedRanges {
+    /// Those of the other routing tables, such as a VPN's, and of the rules that select them.
+    pub policy: Vec<IpNet>,
+    /// Those on bridges for containers or virtual machines.
+    pub bridges: Vec<IpNet>,
+}
+
+impl RoutedRanges {
+    /// Reads the routes and the IPv4 rules of `host`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a netlink request fails.
+    pub fn read(host: &Namespace) -> Result<Self, NetlinkError> {
+        let mut netlink = Netlink::open(host)?;
+        let links = netlink.links()?;
+        let (main, other): (Vec<_>, Vec<_>) =
+            netlink.unicast_routes()?.into_iter().partition(Route::is_main);
+        let rules = netlink.rules(AddressFamily::Inet)?.into_iter();
+        let ignored = [libc::RT_TABLE_UNSPEC.into(), libc::RT_TABLE_MAIN.into(), ALIAS_TABLE];
+        let ruled = rules.filter(|rule| !ignored.contains(&rule.table)).filter_map(|rule| rule.to);
+        let is_bridge = |link: &Link| {
+            link.kind == Some(InfoKind::Bridge) && leads_to_workloads(link, &links, &[])
+        };
+        let bridges = foreign_routes(&main, &links).filter(|(_, by)| by.is_some_and(is_bridge));
+        Ok(Self {
+            policy: destinations(&other, &links).into_iter().chain(ruled).collect(),
+            bridges: bridges.map(|(net, _)| net).collect(),
+        })
+    }
 }
 
 /// Returns the destination and interface of each host route, excluding default routes and routes to

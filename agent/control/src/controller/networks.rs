@@ -46,7 +46,8 @@ impl Controller {
     fn define(&mut self, request: &CreateNetwork) -> Result<Network, Refusal> {
         let fresh = self.fresh_network_id();
         let (me, cluster) = (self.config.host.me, &self.cache.cluster);
-        let network = definition::define(request, fresh, me, cluster, self.now.unix)?;
+        let request = definition::with_subnet_by_name(request, cluster);
+        let network = definition::define(&request, fresh, me, cluster, self.now.unix)?;
         capabilities::require(cluster, capabilities::of_network(&network))?;
         self.admit_network(&network)?;
         Ok(network)

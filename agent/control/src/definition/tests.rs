@@ -34,7 +34,7 @@ fn automatic_subnet_avoids_routes_and_networks() {
 #[test]
 fn automatic_subnet_shrinks_once_half_of_the_pool_is_used() {
     let with_used = |count: u8| {
-        let used = (1..=count).zip(DEFAULT_POOL.subnets(LARGE_PREFIX).unwrap());
+        let used = (1..=count).zip(Carriers::All.pools()[0].subnets(20).unwrap());
         let cluster = used.fold(Builder::default().node(1), |cluster, (n, net)| {
             let mut taken = network(n, &format!("n{n}"));
             taken.pools[0].subnet = IpNet::V4(net).try_into().unwrap();

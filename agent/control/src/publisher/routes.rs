@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
-use weft_model::Node;
+use weft_model::{Node, reserved::SiteRange};
 
-use crate::definition::MIN_ROUTE_PREFIX_LEN;
+use crate::address_plan::MIN_ROUTE_PREFIX_LEN;
 
 /// The maximum number of private IPv4 prefixes. They are summarised separately, so that a large
 /// public routing table does not widen the routes near which networks get their subnets.
 const MAX_PRIVATE_ROUTES: usize = 768;
-/// The maximum number of other prefixes in each IP family. There are 256 of the shortest length.
+/// The maximum number of other prefixes in each IP family, and of the site's other ranges. There are
+/// 256 of the shortest length.
 const MAX_OTHER_ROUTES: usize = 256;
 const MAX_RESOLVERS: usize = 64;
 
@@ -25,9 +26,11 @@ pub(crate) fn bounded(mut node: Node) -> Node {
     let (v4, v6): (Vec<_>, Vec<_>) = node.routes.iter().partition(|route| route.addr().is_ipv4());
     let is_private = |route: &IpNet| matches!(route, IpNet::V4(net) if net.addr().is_private());
     let (private, public) = v4.into_iter().partition(is_private);
-    let classes =
-        [(private, MAX_PRIVATE_ROUTES), (public, MAX_OTHER_ROUTES), (v6, MAX_OTHER_ROUTES)];
-    node.routes = classes.into_iter().flat_map(|(all, limit)| summary(all, limit)).collect();
+    let is_route = |route: &IpNet| matches!(SiteRange::decode(*route), SiteRange::Route(_));
+    let (v6, site) = v6.into_iter().partition(is_route);
+    let others = [public, v6, site].map(|all| (all, MAX_OTHER_ROUTES));
+    let classes = [(private, MAX_PRIVATE_ROUTES)].into_iter().chain(others);
+    node.routes = classes.flat_map(|(all, limit)| summary(all, limit)).collect();
     node
 }
 
@@ -67,6 +70,7 @@ mod tests {
             let vpn = Ipv4Addr::from(0xac10_0000 | random.random_range(0..1u32 << 20));
             let public = Ipv4Addr::from(random.random_range(11u32 << 24..170 << 24));
             let v6 = Ipv6Addr::from(random.random::<u128>());
+            routes.push(SiteRange::PolicyRoute(vpn.into()).encode());
             routes.extend(
                 [vpn.into(), public.into(), v6.into()].map(|ip: std::net::IpAddr| IpNet::from(ip)),
             );

@@ -103,6 +103,7 @@ findings! {
     // Findings about networks.
     NetworkDisabled = "network-disabled", Error;
     AddressesLow = "addresses-low", Warning;
+    SubnetOverlap = "subnet-overlap", Warning;
     NetworkParent = "network-parent", Error;
     VxlanUnreachable = "vxlan-unreachable", Error;
     VxlanOffload = "vxlan-offload", Error;

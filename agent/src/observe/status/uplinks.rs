@@ -1,20 +1,21 @@
-//! Findings about egress and published ports that behave differently than on a bridge.
+//! Findings about address ranges, egress and published ports that do not fit the site.
 
 use ipnet::IpNet;
-use weft_control::{Snapshot, projection::local_mtu};
+use weft_control::{
+    Snapshot,
+    address_plan::{AddressPlan, Carriers, alias_conflict, subnet_conflict, twin},
+    projection::local_mtu,
+};
 use weft_model::Network;
 use weft_vxlan::{AliasStatus, DataPlane};
 
-use crate::{
-    api::{
-        findings::{Found, found},
-        types::FindingId,
-    },
-    host::alias_range::{collides, free_range},
+use crate::api::{
+    findings::{Found, found},
+    types::FindingId,
 };
 
 pub(super) fn findings(snapshot: &Snapshot, plane: &DataPlane) -> Vec<Found> {
-    let AliasStatus { range, missed_rule, .. } = plane.observed().aliases;
+    let AliasStatus { range, ranges, is_shared, missed_rule, .. } = plane.observed().aliases;
     let missed = missed_rule.map(|chain| {
         found(
             FindingId::UplinkUnfiltered,
@@ -26,27 +27,20 @@ pub(super) fn findings(snapshot: &Snapshot, plane: &DataPlane) -> Vec<Found> {
             new_pool(snapshot),
         )
     });
-    let overlap = range.and_then(|range| overlap(snapshot, range));
+    let overlap = range.and_then(|range| overlap(snapshot, range, is_shared));
+    let hidden = with_uplink(snapshot).filter_map(|network| hides_site(snapshot, network, &ranges));
+    let twins = snapshot.cluster.networks().filter_map(|network| same_subnet(snapshot, network));
     let narrow = with_uplink(snapshot).filter_map(|network| too_narrow(snapshot, network));
-    missed.into_iter().chain(overlap).chain(narrow).collect()
+    missed.into_iter().chain(overlap).chain(hidden).chain(twins).chain(narrow).collect()
 }
 
 /// Reports a route, a member or a local network that overlaps the alias range.
-fn overlap(snapshot: &Snapshot, range: IpNet) -> Option<Found> {
-    // The node lists the range among its routes. It is missing only from a summary, which also
-    // covers addresses that have no route.
-    let mut routes = snapshot.cluster.node(snapshot.me)?.routes.clone();
-    match routes.iter().position(|route| *route == range) {
-        Some(own) => drop(routes.remove(own)),
-        None => routes.clear(),
-    }
-    let route = routes.into_iter().find(|route| collides(range, *route));
+fn overlap(snapshot: &Snapshot, range: IpNet, is_shared: bool) -> Option<Found> {
+    let Snapshot { me, cluster, .. } = snapshot;
     let network = with_uplink(snapshot)
         .find(|network| network.pools.iter().any(|pool| pool.subnet.overlaps(range)));
-    let other = route.map(|route| format!("the route to {route}"));
-    let mut members = snapshot.cluster.members().filter_map(|member| member.node.as_ref());
-    let member = members.find(|node| range.contains(&node.address.ip()));
-    let other = other.or_else(|| Some(format!("the address of node {}", member?.name)));
+    let other = alias_conflict(cluster, cluster.node(*me)?, range, is_shared);
+    let other = other.map(|conflict| conflict.to_string());
     let other = other.or_else(|| Some(format!("network {}", network?.name)))?;
     Some(found(
         FindingId::UplinkOverlap,
@@ -60,15 +54,53 @@ fn overlap(snapshot: &Snapshot, range: IpNet) -> Option<Found> {
 }
 
 fn new_pool(Snapshot { me, cluster, .. }: &Snapshot) -> String {
-    let networks = cluster.networks().map(AsRef::as_ref);
-    let peers =
-        cluster.members().filter_map(|member| Some(member.node.as_ref()?.address.ip().into()));
-    let pool = cluster.node(*me).and_then(|node| free_range(node, networks, peers));
+    let pool = AddressPlan::of(cluster, Carriers::Only(*me)).alias_range();
     let pool = pool.map_or_else(|| "AN UNUSED PRIVATE /16".to_owned(), |pool| pool.to_string());
     format!(
         "adapt any firewall rules for the current range, set `uplink_pool = \"{pool}\"` in the \
          agent's configuration, and run `systemctl restart weft`; this ends the open connections \
          of egress and published ports"
+    )
+}
+
+/// Reports a subnet that hides a part of the site from this host's containers.
+fn hides_site(snapshot: &Snapshot, network: &Network, aliases: &[IpNet]) -> Option<Found> {
+    let Snapshot { me, cluster, state, .. } = snapshot;
+    state.endpoints.of(network.id).next().filter(|_| !network.internal)?;
+    let (node, name) = (cluster.node(*me)?, &network.name);
+    let mut subnets = network.pools.iter().map(|pool| pool.subnet);
+    let (subnet, conflict) =
+        subnets.find_map(|it| Some((it, subnet_conflict(cluster, node, it, aliases)?)))?;
+    let problem = format!(
+        "subnet {subnet} of network {name} overlaps {conflict}, so this host's containers in that \
+         network cannot reach the addresses that both have"
+    );
+    Some(found(FindingId::SubnetOverlap, format!("network {name}"), problem, new_network(network)))
+}
+
+/// Reports one of two networks that were created at once and got the same subnet.
+fn same_subnet(snapshot: &Snapshot, network: &Network) -> Option<Found> {
+    let other = twin(&snapshot.cluster, network).filter(|other| other.name < network.name)?;
+    let (name, other) = (&network.name, &other.name);
+    let problem = format!(
+        "networks {other} and {name} were created at once and have the same subnet, so no \
+         container can join both"
+    );
+    Some(found(FindingId::SubnetOverlap, format!("network {name}"), problem, new_network(network)))
+}
+
+fn new_network(network: &Network) -> String {
+    let flags = [
+        (network.driver.is_local(), " -d bridge"),
+        (network.encrypted, " --encrypted"),
+        (network.internal, " --internal"),
+        (network.pools.len() > 1, " --ipv6"),
+    ];
+    let flags: String = flags.into_iter().filter_map(|(is_set, it)| is_set.then_some(it)).collect();
+    let name = &network.name;
+    format!(
+        "run `weft network create {name}-new{flags}` with any other options of {name}, which \
+         chooses a free subnet, then move the containers there and remove {name}"
     )
 }
 

@@ -1,0 +1,232 @@
+//! Chooses subnets and alias ranges that fit the site, and finds the conflicts that appear later.
+//!
+//! Every node reports its routes, addresses, DNS servers and container engines' ranges. An
+//! automatic choice takes the candidate with the best [`Fit`] among all of them.
+
+mod conflicts;
+
+use std::{collections::BTreeSet, net::Ipv4Addr};
+
+use ipnet::{IpNet, Ipv4Net};
+use weft_model::{
+    Capability, Label, Network, NetworkId, Node, NodeId, Subnet, reserved::SiteRange,
+};
+
+pub(crate) use self::conflicts::check_explicit;
+pub use self::conflicts::{Conflict, alias_conflict, subnet_conflict, twin};
+use crate::cluster::Cluster;
+
+/// The ranges that an automatic choice should avoid.
+#[derive(Clone, Debug)]
+pub struct AddressPlan {
+    site: BTreeSet<(Fit, IpNet)>,
+    /// The subnets of weft's networks.
+    subnets: Vec<IpNet>,
+}
+
+/// How well a range fits the site, from best to worst.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+enum Fit {
+    Free,
+    /// A summary route covers it, so the site may use it.
+    Summarised,
+    /// A container engine will use it once it has enough networks.
+    Pooled,
+    Taken,
+}
+
+/// The nodes that may participate in a network.
+#[derive(Clone, Copy, Debug)]
+pub enum Carriers {
+    All,
+    Only(NodeId),
+}
+
+impl AddressPlan {
+    /// Returns the plan for a range that only `carriers` use.
+    pub fn of(cluster: &Cluster, carriers: Carriers) -> Self {
+        let mut plan = Self::new(carriers.nodes(cluster), cluster.networks().map(AsRef::as_ref));
+        // The default route may lead to a peer.
+        plan.avoid(Carriers::All.nodes(cluster).map(|node| node.address.ip().into()));
+        plan
+    }
+
+    pub fn new<'a>(
+        nodes: impl Iterator<Item = &'a Node>,
+        networks: impl Iterator<Item = &'a Network>,
+    ) -> Self {
+        let subnets = networks.flat_map(|network| &network.pools).map(|pool| pool.subnet.net());
+        let site = DOCKER_POOLS.map(|pool| (Fit::Pooled, pool.into())).into();
+        let mut plan = Self { site, subnets: subnets.collect() };
+        for node in nodes {
+            plan.avoid(node.resolvers.iter().chain(&node.addresses).copied().map(IpNet::from));
+            plan.site.extend(ranges(node).map(|range| match range {
+                SiteRange::Route(route) => (Fit::under(route), route),
+                SiteRange::PolicyRoute(route) => (Fit::under(route.into()), route.into()),
+                SiteRange::Engine(pool) => (Fit::Pooled, pool.into()),
+            }));
+        }
+        plan
+    }
+
+    /// Excludes `ranges` from all choices.
+    pub fn avoid(&mut self, ranges: impl Iterator<Item = IpNet>) {
+        self.site.extend(ranges.map(|range| (Fit::Taken, range)));
+    }
+
+    /// Returns the best range for a host's NAT aliases.
+    pub fn alias_range(&self) -> Option<Ipv4Net> {
+        self.best(ALIAS_RANGES.into_iter())
+    }
+
+    /// Treats `subnets` like those of existing networks.
+    pub(crate) fn besides(mut self, subnets: &[Subnet]) -> Self {
+        self.subnets.extend(subnets.iter().map(|subnet| subnet.net()));
+        self
+    }
+
+    /// Returns the best subnet of the default size. The search starts at the candidate `start`.
+    ///
+    /// An overlay network gets a /20 while other networks leave more than half of the first pool,
+    /// and any other network a /24. The subnet is part of the network's ID, so a /20 also needs
+    /// every node to choose one, including those that have stopped.
+    pub(crate) fn subnet(
+        &self,
+        cluster: &Cluster,
+        carriers: Carriers,
+        start: usize,
+    ) -> Option<Subnet> {
+        let all = OVERLAY_POOLS[0].subnets(LARGE_PREFIX).into_iter().flatten();
+        let is_large = matches!(carriers, Carriers::All)
+            && carriers.nodes(cluster).all(|node| node.supports(Capability::LargeSubnets))
+            && all.filter(|net| !self.has_network_in(*net)).nth(HALF_OF_POOL).is_some();
+        let large = is_large.then(|| self.subnet_of_size(carriers, LARGE_PREFIX, start));
+        large.flatten().or_else(|| self.subnet_of_size(carriers, SMALL_PREFIX, start))
+    }
+
+    /// Like [`subnet`](Self::subnet), for the prefix length `len`.
+    pub(crate) fn subnet_of_size(
+        &self,
+        carriers: Carriers,
+        len: u8,
+        start: usize,
+    ) -> Option<Subnet> {
+        let candidates = carriers.pools().into_iter().flat_map(|pool| {
+            let count = len.checked_sub(pool.prefix_len()).map_or(0, |bits| 1 << bits);
+            let all = pool.subnets(len).into_iter().flatten();
+            all.cycle().skip(start % count.max(1)).take(count)
+        });
+        IpNet::V4(self.best(candidates)?).try_into().ok()
+    }
+
+    /// Returns the first of the candidates that fit best.
+    fn best(&self, candidates: impl Iterator<Item = Ipv4Net>) -> Option<Ipv4Net> {
+        let mut best = (Fit::Taken, None);
+        for candidate in candidates.filter(|net| !self.has_network_in(*net)) {
+            let worst = self.site.iter().rfind(|(_, other)| overlaps(candidate.into(), *other));
+            match worst.map_or(Fit::Free, |(fit, _)| *fit) {
+                Fit::Free => return Some(candidate),
+                fit if fit < best.0 => best = (fit, Some(candidate)),
+                Fit::Summarised | Fit::Pooled | Fit::Taken => {}
+            }
+        }
+        best.1
+    }
+
+    fn has_network_in(&self, range: Ipv4Net) -> bool {
+        self.subnets.iter().any(|subnet| overlaps(range.into(), *subnet))
+    }
+}
+
+/// Returns the subnet for the new overlay network `name`, if other hosts may create networks at the
+/// same time and all of them derive subnets from names.
+///
+/// Different names then rarely get the same subnet, and one name still gets the same everywhere.
+pub(crate) fn subnet_by_name(cluster: &Cluster, name: &Label) -> Option<Subnet> {
+    let nodes = || Carriers::All.nodes(cluster);
+    nodes().nth(1).filter(|_| nodes().all(|node| node.supports(Capability::SpreadSubnets)))?;
+    let start = usize::from(NetworkId::from([0; 16]).digest(name.as_str().as_bytes())[0]);
+    AddressPlan::of(cluster, Carriers::All).subnet(cluster, Carriers::All, start % HALF_OF_POOL)
+}
+
+impl Carriers {
+    /// Returns the ranges of automatic subnets, in order of preference. Host-local networks have
+    /// their own, because other hosts cannot see which subnets they occupy.
+    pub(crate) fn pools(self) -> [Ipv4Net; 3] {
+        match self {
+            Self::All => OVERLAY_POOLS,
+            Self::Only(_) => LOCAL_POOLS,
+        }
+    }
+
+    fn nodes(self, cluster: &Cluster) -> impl Iterator<Item = &Node> {
+        let members = cluster.members().filter(move |member| match self {
+            Self::All => true,
+            Self::Only(only) => member.id == only,
+        });
+        members.filter_map(|member| member.node.as_ref())
+    }
+}
+
+impl Fit {
+    /// Returns the fit of a range that overlaps `route`.
+    fn under(route: IpNet) -> Self {
+        match route {
+            _ if route.prefix_len() < MIN_ROUTE_PREFIX_LEN => Self::Free,
+            IpNet::V4(net) if net.prefix_len() <= 12 || net == net_v4([192, 168, 0], 16) => {
+                Self::Summarised
+            }
+            IpNet::V4(_) | IpNet::V6(_) => Self::Taken,
+        }
+    }
+}
+
+fn ranges(node: &Node) -> impl Iterator<Item = SiteRange> {
+    node.routes.iter().copied().map(SiteRange::decode)
+}
+
+fn overlaps(one: IpNet, other: IpNet) -> bool {
+    one.contains(&other) || other.contains(&one)
+}
+
+const fn net_v4([a, b, c]: [u8; 3], len: u8) -> Ipv4Net {
+    Ipv4Net::new_assert(Ipv4Addr::new(a, b, c, 0), len)
+}
+
+/// Wider routes, such as 0.0.0.0/1, act as default routes.
+pub(crate) const MIN_ROUTE_PREFIX_LEN: u8 = 8;
+
+/// 172.16.0.0/16 is the only private range outside 10.0.0.0/8 that Docker leaves alone.
+const OVERLAY_POOLS: [Ipv4Net; 3] =
+    [net_v4([10, 32, 0], 12), net_v4([172, 16, 0], 17), net_v4([10, 208, 0], 12)];
+const LOCAL_POOLS: [Ipv4Net; 3] =
+    [net_v4([10, 48, 0], 12), net_v4([172, 16, 128], 17), net_v4([10, 192, 0], 12)];
+/// The prefix lengths of automatic subnets.
+const LARGE_PREFIX: u8 = 20;
+const SMALL_PREFIX: u8 = 24;
+/// Half of the large subnets in the first pool.
+const HALF_OF_POOL: usize = 128;
+
+/// The ranges for NAT aliases, in order of preference. The first ones avoid the first choices of
+/// Docker, Podman, Kubernetes and weft's own subnets.
+const ALIAS_RANGES: [Ipv4Net; 7] = [
+    net_v4([10, 119, 0], 16),
+    net_v4([10, 117, 0], 16),
+    net_v4([10, 87, 0], 16),
+    net_v4([10, 231, 0], 16),
+    net_v4([172, 29, 0], 16),
+    net_v4([172, 27, 0], 16),
+    net_v4([192, 168, 192], 18),
+];
+
+/// Docker's default address pools.
+const DOCKER_POOLS: [Ipv4Net; 5] = [
+    net_v4([172, 17, 0], 16),
+    net_v4([172, 18, 0], 15),
+    net_v4([172, 20, 0], 14),
+    net_v4([172, 24, 0], 13),
+    net_v4([192, 168, 0], 16),
+];
+
+#[cfg(test)]
+mod tests;

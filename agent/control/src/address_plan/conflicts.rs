@@ -1,0 +1,165 @@
+//! Checks a given range against a host: an explicit subnet before it is accepted, and a stored range
+//! for as long as it is in use.
+
+use std::{fmt, net::IpAddr};
+
+use ipnet::IpNet;
+use weft_model::{Driver, Label, Network, Node, Subnet, reserved::SiteRange};
+
+use super::{Carriers, Fit, OVERLAY_POOLS, overlaps, ranges};
+use crate::{
+    cluster::Cluster,
+    refusal::{Refusal, refuse},
+};
+
+/// A part of the site that has the same addresses as one of weft's ranges.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub enum Conflict {
+    Route(IpNet),
+    /// An address of the node with this name.
+    Address(Label, IpAddr),
+}
+
+/// Rejects a subnet that overlaps a main route or contains a DNS resolver of a participating host,
+/// because that host's containers could no longer reach those addresses.
+pub(crate) fn check_explicit(
+    subnet: Subnet,
+    carriers: Carriers,
+    cluster: &Cluster,
+) -> Result<(), Refusal> {
+    for node in carriers.nodes(cluster) {
+        let has_host = node.addresses.iter().any(|ip| subnet.contains(*ip));
+        let mut routes = ranges(node).filter_map(|range| match range {
+            SiteRange::Route(route) => Some(route),
+            SiteRange::PolicyRoute(_) | SiteRange::Engine(_) => None,
+        });
+        let is_in_the_way = |route: &IpNet| {
+            hides(subnet.net(), *route)
+                || has_host && Fit::under(*route) == Fit::Summarised && subnet.overlaps(*route)
+        };
+        if let Some(route) = routes.find(is_in_the_way) {
+            return refuse(
+                "subnets",
+                format!(
+                    "subnet {subnet} overlaps route {route} on host {}; choose another subnet, or \
+                     change uplink_pool there if it is the range of weft's NAT aliases",
+                    node.name
+                ),
+            );
+        }
+        if let Some(resolver) = node.resolvers.iter().find(|ip| subnet.contains(**ip)) {
+            return refuse(
+                "subnets",
+                format!(
+                    "subnet {subnet} contains DNS resolver {resolver} of host {}; choose \
+                     another subnet",
+                    node.name
+                ),
+            );
+        }
+    }
+    Ok(())
+}
+
+/// Returns what conflicts with `range`, the alias range of `node`. If `is_shared`, the host routes
+/// only weft's connections to the aliases, so a VPN may use the range too.
+pub fn alias_conflict(
+    cluster: &Cluster,
+    node: &Node,
+    range: IpNet,
+    is_shared: bool,
+) -> Option<Conflict> {
+    let mut routes: Vec<_> = ranges(node).collect();
+    // The node lists the range among its routes. It is missing only from a summary, which also
+    // covers addresses that have no route.
+    match routes.iter().position(|route| *route == SiteRange::Route(range)) {
+        Some(own) => drop(routes.remove(own)),
+        None => routes.clear(),
+    }
+    let mut routes = routes.into_iter().filter_map(|route| match route {
+        SiteRange::Route(route) => Some(route),
+        SiteRange::PolicyRoute(route) => (!is_shared).then_some(route.into()),
+        SiteRange::Engine(_) => None,
+    });
+    let route = routes.find(|route| hides(range, *route)).map(Conflict::Route);
+    route.or_else(|| address_in(range, cluster, node, |_| true))
+}
+
+/// Returns a part of the site that `subnet` hides from the containers on `node`, which has the alias
+/// ranges `aliases`.
+pub fn subnet_conflict(
+    cluster: &Cluster,
+    node: &Node,
+    subnet: Subnet,
+    aliases: &[IpNet],
+) -> Option<Conflict> {
+    let engines = ranges(node).filter_map(|range| match range {
+        SiteRange::Engine(pool) => Some(IpNet::V4(pool)),
+        SiteRange::Route(_) | SiteRange::PolicyRoute(_) => None,
+    });
+    // Containers cannot reach another engine's bridges in any case.
+    let own: Vec<_> = engines.chain(aliases.iter().copied()).collect();
+    let is_site = |net: IpNet| !own.iter().any(|own| own.contains(&net));
+    let mut routes = ranges(node).filter_map(|range| match range {
+        SiteRange::Route(route) => Some(route),
+        SiteRange::PolicyRoute(route) => Some(route.into()),
+        SiteRange::Engine(_) => None,
+    });
+    // A route to the subnet itself usually leads to a router in the network.
+    let net = subnet.net();
+    let route = routes.find(|route| *route != net && hides(net, *route) && is_site(*route));
+    route.map(Conflict::Route).or_else(|| address_in(net, cluster, node, |ip| is_site(ip.into())))
+}
+
+/// Returns a network that another host gave the same automatic subnet, before it knew of `network`.
+pub fn twin<'a>(cluster: &'a Cluster, network: &Network) -> Option<&'a Network> {
+    let subnet = |network: &Network| {
+        let net = network.pools.first()?.subnet.net();
+        let is_automatic = OVERLAY_POOLS.iter().any(|pool| IpNet::V4(*pool).contains(&net));
+        (is_automatic
+            && net.prefix_len() == super::LARGE_PREFIX
+            && network.driver == Driver::Overlay)
+            .then_some(net)
+    };
+    let own = subnet(network)?;
+    cluster.networks().map(AsRef::as_ref).find(|other| {
+        subnet(other) == Some(own)
+            && other.name != network.name
+            && other.creator != network.creator
+            && other.created.abs_diff(network.created) <= CONCURRENT_SECS
+    })
+}
+
+/// Returns whether `range` overlaps addresses that are known to be behind `route`.
+fn hides(range: IpNet, route: IpNet) -> bool {
+    match Fit::under(route) {
+        Fit::Free => false,
+        Fit::Summarised => range.contains(&route),
+        Fit::Pooled | Fit::Taken => overlaps(range, route),
+    }
+}
+
+/// Finds a member's address in `range`, or one of the addresses of `node` that `counts` selects.
+fn address_in(
+    range: IpNet,
+    cluster: &Cluster,
+    node: &Node,
+    counts: impl Fn(IpAddr) -> bool,
+) -> Option<Conflict> {
+    let members = Carriers::All.nodes(cluster).map(|member| (member, member.address.ip()));
+    let own = node.addresses.iter().filter(|ip| counts(**ip)).map(|ip| (node, *ip));
+    let address = members.chain(own).find(|(_, ip)| range.contains(ip));
+    address.map(|(node, ip)| Conflict::Address(node.name.clone(), ip))
+}
+
+impl fmt::Display for Conflict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Route(route) => write!(f, "the route to {route}"),
+            Self::Address(node, ip) => write!(f, "the address of node {node} ({ip})"),
+        }
+    }
+}
+
+/// The time within which two creations count as concurrent.
+const CONCURRENT_SECS: u64 = 2;

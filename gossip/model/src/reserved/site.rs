@@ -1,0 +1,69 @@
+//! The IPv4 ranges that a host's site uses, other than the routes of its main table.
+//!
+//! They only guide automatic choices, but older agents reject every subnet that overlaps one of a
+//! node's routes. Each is therefore stored among the routes as an IPv6 prefix in the discard range
+//! 100::/64 (RFC 6666).
+
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+
+/// An entry of [`Node::routes`](crate::Node::routes).
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum SiteRange {
+    /// A destination in the main routing table, or the node's own aliases.
+    Route(IpNet),
+    /// A destination in another routing table or in a routing rule.
+    PolicyRoute(Ipv4Net),
+    /// A range that a container engine uses for its bridges.
+    Engine(Ipv4Net),
+}
+
+impl SiteRange {
+    pub fn decode(route: IpNet) -> Self {
+        let embedded = |net: Ipv6Net| {
+            let (bits, len) = (net.network().to_bits(), net.prefix_len().checked_sub(96)?);
+            let net = Ipv4Net::new(Ipv4Addr::from_bits(bits as u32), len).ok()?;
+            match bits >> 32 {
+                POLICY_ROUTE => Some(Self::PolicyRoute(net)),
+                ENGINE => Some(Self::Engine(net)),
+                _ => None,
+            }
+        };
+        let IpNet::V6(net) = route else { return Self::Route(route) };
+        embedded(net).unwrap_or(Self::Route(route))
+    }
+
+    pub fn encode(self) -> IpNet {
+        let (prefix, net) = match self {
+            Self::Route(route) => return route,
+            Self::PolicyRoute(net) => (POLICY_ROUTE, net),
+            Self::Engine(net) => (ENGINE, net),
+        };
+        let ip = Ipv6Addr::from_bits(prefix << 32 | u128::from(net.network().to_bits()));
+        Ipv6Net::new_assert(ip, 96 + net.prefix_len()).into()
+    }
+}
+
+/// The first 96 bits of each kind.
+const POLICY_ROUTE: u128 = 0x0100 << 80 | 1;
+const ENGINE: u128 = 0x0100 << 80 | 2;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoding_is_stable() {
+        let net: Ipv4Net = "10.32.0.0/16".parse().unwrap();
+        for (range, text) in [
+            (SiteRange::Route(net.into()), "10.32.0.0/16"),
+            (SiteRange::Route("100::/64".parse().unwrap()), "100::/64"),
+            (SiteRange::PolicyRoute(net), "100::1:a20:0/112"),
+            (SiteRange::Engine(net), "100::2:a20:0/112"),
+        ] {
+            assert_eq!(range.encode().to_string(), text);
+            assert_eq!(SiteRange::decode(range.encode()), range);
+        }
+    }
+}

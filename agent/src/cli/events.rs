@@ -12,8 +12,8 @@ use crate::api::types::LoggedEvent;
 ///
 /// Lists changes to nodes, networks, containers, services, policies and findings, as seen by this
 /// host. A change to a network, service or policy names the host that made it. The agent keeps the
-/// last 1,000 events since it started. State that it receives in the first seconds after starting
-/// produces no events.
+/// last 1,000 events since it started. In its first seconds, it lists only changes to services and
+/// policies.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft events

@@ -9,17 +9,18 @@ use weft_model::{
 };
 
 use super::Change;
-use crate::{observe::status::label, snapshots::Snapshots};
+use crate::{host::clock, observe::status::label, snapshots::Snapshots};
 
-/// Passes the changes in each snapshot after the warm-up to `append`.
+/// Passes the changes in each snapshot to `append`.
 pub(super) async fn follow(mut snapshots: Snapshots, append: impl Fn(Vec<Change>)) {
-    let mut last: Option<Arc<Cluster>> = None;
+    let started = clock::unix_seconds();
+    let mut last: Option<(Arc<Cluster>, bool)> = None;
     loop {
         let snapshot = Arc::clone(&snapshots.borrow_and_update());
-        if !snapshot.warming_up
-            && let Some(before) = last.replace(Arc::clone(&snapshot.cluster))
-        {
-            append(diff(&before, &snapshot.cluster, snapshot.me));
+        let current = (Arc::clone(&snapshot.cluster), snapshot.warming_up);
+        if let Some((before, was_warming_up)) = last.replace(current) {
+            let since = was_warming_up.then_some(started);
+            append(diff(&before, &snapshot.cluster, snapshot.me, since));
         }
         drop(snapshot);
         if snapshots.changed().await.is_err() {
@@ -28,19 +29,23 @@ pub(super) async fn follow(mut snapshots: Snapshots, append: impl Fn(Vec<Change>
     }
 }
 
-fn diff(before: &Cluster, after: &Cluster, me: NodeId) -> Vec<Change> {
+/// While old records are still arriving, only those written `since` a Unix time are changes.
+fn diff(before: &Cluster, after: &Cluster, me: NodeId, since: Option<u64>) -> Vec<Change> {
     let of_network = |network: &Network, state, by: Option<NodeId>| Change {
         by: by.map(|node| label(after, node)),
         ..Change::new("network", network.name.to_string(), state)
     };
     let mut changes = Vec::new();
-    for network in before.networks().filter(|network| after.network(network.id).is_none()) {
+    let removed = before.networks().filter(|network| after.network(network.id).is_none());
+    for network in removed.filter(|_| since.is_none()) {
         changes.push(of_network(network, "removed", remover(after, network.id, me)));
     }
     for network in after.networks().filter(|network| !after.shares(before, network.id)) {
         let is_disabled = after.conflict(network.id).is_some();
         let state = if is_disabled { "disabled" } else { "there" };
-        if before.network(network.id).is_none() {
+        if since.is_some() {
+            // A network's record has no time.
+        } else if before.network(network.id).is_none() {
             // Any host can revive a network that was removed as unused.
             let by = (!before.is_removed(network.id)).then_some(network.creator);
             changes.push(of_network(network, state, by));
@@ -49,10 +54,11 @@ fn diff(before: &Cluster, after: &Cluster, me: NodeId) -> Vec<Change> {
         }
         let change = |kind, name: &Label, state, writer: Option<NodeId>| Change {
             by: writer.map(|node| label(after, node)),
-            ..Change::new(kind, format!("{name}.{}", network.name), state)
+            ..Change::new(kind, format!("{}.{}", name.as_service(), network.name), state)
         };
         let settings = NetworkSettings::record_name(network.id);
-        let services = edits(before.service_records(network.id), after.service_records(network.id));
+        let services =
+            edits(before.service_records(network.id), after.service_records(network.id), since);
         for Edit { name, old, new, writer } in services {
             changes.push(match (old, new) {
                 _ if *name == settings => of_network(network, "updated", writer),
@@ -61,7 +67,8 @@ fn diff(before: &Cluster, after: &Cluster, me: NodeId) -> Vec<Change> {
                 (Some(_), None) => change("service", name, "definition removed", writer),
             });
         }
-        let policies = edits(before.policy_records(network.id), after.policy_records(network.id));
+        let policies =
+            edits(before.policy_records(network.id), after.policy_records(network.id), since);
         for Edit { name, old, new, writer } in policies {
             let state = match (old, new) {
                 (None, _) => "added",
@@ -102,18 +109,19 @@ struct Edit<'a, T> {
 fn edits<'a, T: PartialEq>(
     before: impl Iterator<Item = &'a Revised<T>>,
     after: impl Iterator<Item = &'a Revised<T>>,
+    since: Option<u64>,
 ) -> Vec<Edit<'a, T>> {
     let mut before: BTreeMap<_, _> =
         before.filter_map(|record| Some((&record.name, record.defined()?))).collect();
     let mut edits = Vec::new();
     for record in after {
         let (old, new) = (before.remove(&record.name), record.defined());
-        if old != new {
+        if old != new && since.is_none_or(|since| record.revision >= since) {
             edits.push(Edit { name: &record.name, old, new, writer: Some(record.writer) });
         }
     }
     let lost = |(name, old)| Edit { name, old: Some(old), new: None, writer: None };
-    edits.extend(before.into_iter().map(lost));
+    edits.extend(before.into_iter().filter(|_| since.is_none()).map(lost));
     edits
 }
 
@@ -165,6 +173,16 @@ mod tests {
     }
 
     #[test]
+    fn starting_agent_lists_only_new_changes() {
+        let app = network(1, "app");
+        let web = Service::bare("web".parse().unwrap(), app.id);
+        let (before, after) =
+            (nodes_only().build(), nodes_only().network(1, &app).service(2, 100, &web).build());
+        let count = |started| diff(&before, &after, node_id(1), Some(started)).len();
+        assert_eq!([count(100), count(101)], [1, 0]);
+    }
+
+    #[test]
     fn policy_events_name_the_writer_and_not_the_keeper() {
         let app = network(1, "app");
         let with = |writer, state| {
@@ -198,6 +216,6 @@ mod tests {
             let words = [kind.to_owned(), subject, state].into_iter();
             Vec::from_iter(words.chain(by.map(|it| it.to_string())).chain(detail)).join(" ")
         };
-        diff(&before, &after, node_id(1)).into_iter().map(line).collect()
+        diff(&before, &after, node_id(1), None).into_iter().map(line).collect()
     }
 }

@@ -80,6 +80,7 @@ fn router(agent: Client, port: u16, key: String) -> Router {
         .route("/map.js", file(script, include_str!("dashboard/map.js")))
         .route("/policies.js", file(script, include_str!("dashboard/policies.js")))
         .route("/preact.js", file(script, include_str!("dashboard/preact.js")))
+        .route("/projects.js", file(script, include_str!("dashboard/projects.js")))
         .route("/metrics", get(proxy))
         .route("/v1/{*path}", get(proxy))
         .with_state(Arc::new(agent))

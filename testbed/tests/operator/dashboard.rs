@@ -13,6 +13,15 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// The tooltips of the map's arrows and boxes, which are also their accessible names.
 const ARROWS: &str = ".link > title";
 const BOXES: &str = ".box > title";
+const SERVICES: &str = "[aria-label=Services] td.name";
+/// True if each project's frame surrounds that project's boxes, and no others.
+const FRAMES_MATCH_PROJECTS: &str = "[...document.querySelectorAll('.project')].every((frame) =>
+    [...document.querySelectorAll('.box')].every((box) => {
+        const [outer, inner] = [frame, box].map((it) => it.getBoundingClientRect());
+        const isInside = outer.left < inner.left && inner.right < outer.right
+            && outer.top < inner.top && inner.bottom < outer.bottom;
+        return isInside === box.getAttribute('href').endsWith('.' + frame.firstChild.textContent);
+    }))";
 
 #[test]
 #[ignore = "needs Chromium: run `make test-dashboard`"]
@@ -165,6 +174,74 @@ fn service_map_draws_each_dependency_once() -> anyhow::Result<()> {
 
     lab.cut(3)?;
     browser.shows(".notice", &["flows from h3 are missing"])?;
+    drop(browser);
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+#[ignore = "needs Chromium: run `make test-dashboard`"]
+fn dashboard_keeps_projects_apart() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    lab.create_network("shop --subnet 10.40.0.0/24")?;
+    let host = lab.host(1);
+    let attach = |service: &str, project: &str, key: &str| {
+        let container = host.container(&format!("{project}-{service}"))?;
+        container.attach("shop", &format!("--service {service} --label {key}={project}"))?;
+        anyhow::Ok(container)
+    };
+    let (compose, swarm) = ("com.docker.compose.project", "com.docker.stack.namespace");
+    let (prod, _prod_db) = (attach("web", "prod", compose)?, attach("db", "prod", compose)?);
+    let (qa, _qa_db) = (attach("web", "qa", swarm)?, attach("db", "qa", swarm)?);
+    let backup = host.container("backup")?;
+    backup.attach("shop", "")?;
+    host.weft("service create db.prod --network shop")?.ok()?;
+    host.weft("policy deny shop --from db.prod --audit")?.ok()?;
+    let pairs = [(&prod, "prod-db"), (&qa, "qa-db"), (&backup, "prod-db")];
+    eventually(TIMEOUT, "every flow is recorded", || {
+        pairs.iter().try_for_each(|(from, to)| from.ping(to).map(drop))?;
+        let flows = host.weft("flows --containers")?.ok()?;
+        ensure!(flows.lines().count() > pairs.len(), "{flows}");
+        Ok(())
+    })?;
+
+    let (_dashboard, address) = start(host)?;
+    let mut browser = Browser::start(host)?;
+    browser.open(&format!("{address}#/map"))?;
+    let arrows = [
+        "web.qa to db.qa, icmp: allowed",
+        "web.prod to db.prod, icmp: allowed",
+        "backup to db.prod, icmp: allowed",
+    ];
+    browser.lists(ARROWS, &arrows)?;
+    browser.lists(".project > title", &["prod", "qa"])?;
+    browser.wait_until(FRAMES_MATCH_PROJECTS)?;
+    browser.resize(390, 844)?;
+    browser.wait_until("document.querySelector('svg').viewBox.baseVal.width <= 390")?;
+    browser.wait_until(FRAMES_MATCH_PROJECTS)?;
+
+    browser.activate("nav a", "Overview")?;
+    browser.lists(SERVICES, &["db.prod", "db.qa", "web.prod", "web.qa"])?;
+    // A phone shows the backends without scrolling sideways.
+    browser.wait_until(
+        "[...document.querySelectorAll('td.health')].filter((it) =>
+            it.innerText === '1 of 1 ready' && it.getBoundingClientRect().right < 390).length === 4",
+    )?;
+
+    // The filter applies to both views, and keeps the project's clients on the map.
+    browser.activate("[aria-label='Filter by project'] button", "prod")?;
+    browser.lists(".host .chip", &["prod-web", "prod-db"])?;
+    browser.lists(SERVICES, &["db.prod", "web.prod"])?;
+    browser.activate("nav a", "Service map")?;
+    browser.lists(ARROWS, &arrows[1..])?;
+
+    let service = host.weft_json("service inspect db.prod")?;
+    let vip = service[0]["vips"][0].as_str().context("db.prod has no VIP")?;
+    browser.activate(".box", "db.prod")?;
+    browser.activate("aside dd a", "db.prod")?;
+    browser.shows("aside", &["db.prod", vip, "Backends", "prod-db"])?;
+    // The generated name of the service's record starts with this text.
+    browser.wait_until("!document.body.innerHTML.includes('db-prod-')")?;
     drop(browser);
     lab.finish();
     Ok(())

@@ -1,20 +1,28 @@
 // The `weft dashboard` page: a read-only view of the agent's API.
-import { Facts, Table, canServe, get, hue, link, plural, span } from "./common.js";
+import { Chip, Facts, Table, canServe, get, hue, link, plural, serviceLinks, span, unique } from "./common.js";
 import { FlowDetails, ServiceMap, useTraffic } from "./flows.js";
 import { PolicyDetails } from "./policies.js";
 import { html, render, useEffect, useLayoutEffect, useRef, useState } from "./preact.js";
+import { addProjects, tint } from "./projects.js";
 
 const POLL_INTERVAL_MS = 2000;
 const RESOURCES = ["status", "nodes", "members", "networks", "endpoints", "services"];
 /** The routes that show the service map. All others show the overview. */
 const MAP_ROUTES = ["map", "flows", "policy"];
 
+function read(resource) {
+  const plain = () => get(`/v1/${resource}`);
+  // A 0.3.0 agent refuses the parameter.
+  return resource === "services" ? get("/v1/services?by_project=true").catch(plain) : plain();
+}
+
 /** Fetches the cluster state and each service's traffic rate on this host since the previous poll. */
 async function poll(before) {
-  const found = await Promise.all(RESOURCES.map((part) => get(`/v1/${part}`)));
+  const found = await Promise.all(RESOURCES.map(read));
   const state = Object.fromEntries(RESOURCES.map((part, at) => [part, found[at]]));
   const text = await fetch("/metrics").then((response) => response.text());
   state.nodes.forEach((node) => (node.shown = nodeState(node, state.status.findings)));
+  addProjects(state);
   state.at = performance.now();
   state.bytes = new Map();
   for (const line of text.matchAll(/^weft_service_bytes_total\{(.*)\} (\d+)/gm)) {
@@ -103,17 +111,17 @@ function Findings({ findings, unknown_nodes: unknown }) {
   </section>`;
 }
 
-/** A link to a container, with its backend state unless it is ready. */
-function Chip({ state, endpoint }) {
-  const service = endpoint.service && state.services.find((one) => one.network === endpoint.network && one.name === endpoint.service);
-  const backend = service?.backends.find((backend) => backend.id === endpoint.id);
-  const fault = endpoint.reachable ? (backend?.state ?? "ready") : "hidden";
-  return html`<li><a class=${`chip ${fault}`} style=${`--hue:${hue(endpoint.network)}`} href=${link("container", endpoint.id)}
-    title=${[endpoint.network, ...endpoint.addresses, backend?.reason].filter(Boolean).join(", ")}>${endpoint.name}${fault === "ready" ? "" : html` <small class="bad">${fault}</small>`}</a></li>`;
+/** Buttons that select one of `names`, or none. The selection stays listed after its last container has exited. */
+function Filter({ kind, names, style, value, setValue }) {
+  return html`<div role="group" aria-label=${`Filter by ${kind}`}>
+    <span class="soft">${kind}</span>
+    <div class="chips">${unique([...names, value]).filter(Boolean).map((name) => html`<button key=${name} class="chip" style=${style(name)}
+      aria-pressed=${value === name} onClick=${() => setValue(value === name ? undefined : name)}>${name}</button>`)}</div>
+  </div>`;
 }
 
-function Hosts({ state, matches, network }) {
-  const shown = (endpoint) => (!network || endpoint.network === network) && matches(endpoint);
+function Hosts({ state, matches, network, project }) {
+  const shown = (endpoint) => (!network || endpoint.network === network) && (!project || endpoint.project === project) && matches(endpoint);
   const hosts = state.nodes.map((node) => ({
     node,
     own: state.endpoints.filter((endpoint) => endpoint.node_id === node.id && shown(endpoint)),
@@ -135,27 +143,29 @@ function Hosts({ state, matches, network }) {
   </section>`;
 }
 
-function Services({ state, matches, network }) {
-  const services = state.services.filter((service) => (!network || service.network === network) && matches(service));
-  return html`<${Table} title="Services" headings=${["Name", "Network", "VIP", "Published ports", "Backends", ">Local traffic"]}
-    rows=${services} row=${(service) => html`<tr>
-      <td><a href=${link("service", `${service.network}/${service.name}`)}>${service.name}</a></td>
-      <td>${service.network}</td>
-      <td>${service.vips.join(", ") || "none"}</td>
-      <td>${service.published.map((port) => `${span(port.port, port)}/${port.protocol}`).join(", ")}</td>
-      <td>${health(service)}</td>
-      <td class="number">${size(state.rate(`${service.network}/${service.name}`))}</td>
-    </tr>`} />`;
+function Services({ state, matches, network, project }) {
+  const isShown = (service) => (!network || service.network === network) && (!project || service.projects.includes(project)) && matches(service);
+  const hasProjects = state.projects.length > 0;
+  const headings = ["Name", hasProjects && "Project", "Network", "VIP", "Published ports", "Backends", ">Local traffic"].filter(Boolean);
+  return html`<${Table} title="Services" kind="cards" headings=${headings} rows=${state.services.filter(isShown)} row=${(service) => html`<tr>
+    <td class="name"><a href=${link("service", `${service.network}/${service.name}`)}>${service.name}</a></td>
+    ${hasProjects && html`<td class="list">${service.projects.join(", ") || null}</td>`}
+    <td class="network">${service.network}</td>
+    <td class=${service.vips.length ? "list" : "none"}>${service.vips.join(", ") || "none"}</td>
+    <td class="list">${service.published.map((port) => `${span(port.port, port)}/${port.protocol}`).join(", ") || null}</td>
+    <td class="health">${health(service)}</td>
+    <td class="number">${size(state.rate(`${service.network}/${service.name}`)) || null}</td>
+  </tr>`} />`;
 }
 
 function Networks({ state, matches }) {
-  return html`<${Table} title="Networks" headings=${["Name", "Subnets", "Transport", ">MTU", ">Containers"]}
+  return html`<${Table} title="Networks" kind="cards" headings=${["Name", "Subnets", "Transport", ">MTU", ">Containers"]}
     rows=${state.networks.filter(matches)} row=${(network) => html`<tr>
-      <td><a href=${link("network", network.id ?? network.name)}>${network.name}</a></td>
-      <td>${(network.pools ?? []).map((pool) => pool.subnet).join(", ")}</td>
+      <td class="name"><a href=${link("network", network.id ?? network.name)}>${network.name}</a></td>
+      <td class="list">${(network.pools ?? []).map((pool) => pool.subnet).join(", ")}</td>
       <td>${network.encrypted ? "encrypted" : (network.driver ?? "overlay") === "overlay" ? "VXLAN" : network.driver}</td>
-      <td class="number">${network.mtu || ""}</td>
-      <td class="number">${network.endpoints.length}</td>
+      <td class="number" data-unit="MTU">${network.mtu || null}</td>
+      <td class="number count" data-unit=${network.endpoints.length === 1 ? "container" : "containers"}>${network.endpoints.length}</td>
     </tr>`} />`;
 }
 
@@ -188,7 +198,8 @@ function ContainerDetails({ state, id }) {
     ["Addresses", endpoint.addresses.join(", ")],
     ["MAC", endpoint.mac],
     ["Aliases", endpoint.aliases.join(", ")],
-    ["Service", endpoint.service && html`<a href=${link("service", `${endpoint.network}/${endpoint.service}`)}>${endpoint.service}</a>`],
+    ["Project", endpoint.project],
+    ["Service", serviceLinks(state, [endpoint])],
     ["Ports", (endpoint.ports ?? []).map((port) => `${port.host_port} to ${port.container_port}/${port.protocol}`).join(", ")],
     ["DNS answer", html`<${Answers} name=${endpoint.name} network=${endpoint.network} />`],
     ["Path", node && path(state, node)],
@@ -201,11 +212,12 @@ function ServiceDetails({ state, id }) {
   if (!service) return null;
   return html`<${Facts} rows=${[
     ["Network", html`<a href=${link("network", service.network_id)}>${service.network}</a>`],
+    [service.projects.length > 1 ? "Projects" : "Project", service.projects.join(", ")],
     ["DNS answer", html`<${Answers} name=${service.name} network=${service.network} />`],
     ["Ports", service.ports.map((port) => `${port.port} to ${port.target}/${port.protocol}`).join(", ")],
     ["Published ports", service.published.map((port) => html`<div>${span(port.port, port)}/${port.protocol} to ${span(port.target, port)}: ${port.here}</div>`)],
   ]} />
-  <${Table} title="Backends" headings=${["Name", "Host", "State"]}
+  <${Table} title="Backends" kind="wrapped" headings=${["Name", "Host", "State"]}
     rows=${service.backends} row=${(backend) => html`<tr>
       <td><a href=${link("container", backend.id)}>${backend.name}</a></td>
       <td>${backend.node}</td>
@@ -293,6 +305,7 @@ function App() {
   const [at, setAt] = useState(route());
   const [search, setSearch] = useState("");
   const [network, setNetwork] = useState();
+  const [project, setProject] = useState();
   const opener = useRef();
   const isMap = MAP_ROUTES.includes(at.kind);
   const traffic = useTraffic(state, isMap);
@@ -326,6 +339,9 @@ function App() {
   };
   const open = Object.hasOwn(DETAILS, at.kind) && at.id;
   const { status } = state;
+  const hasNetworks = state.networks.length > 1 || network;
+  const hasProjects = state.projects.length + state.endpoints.some((endpoint) => !endpoint.project) > 1 || project;
+  const filters = { network, project, matches };
   const findings = clusterFindings ?? localFindings(state);
   return html`
     <header>
@@ -341,14 +357,15 @@ function App() {
     <main class=${open ? "split" : ""}>
       <div>
         <${Findings} ...${findings} />
-        ${state.networks.length > 1 && html`<section aria-label="Filter by network"><div class="chips">
-          ${state.networks.filter((each) => each.endpoints.length).map((each) => html`<button class="chip" style=${`--hue:${hue(each.name)}`}
-            aria-pressed=${network === each.name} onClick=${() => setNetwork(network === each.name ? undefined : each.name)}>${each.name}</button>`)}
-        </div></section>`}
+        ${(hasNetworks || hasProjects) && html`<section class="scopes" aria-label="Filters">
+          ${hasNetworks && html`<${Filter} kind="network" names=${state.networks.filter((each) => each.endpoints.length).map(({ name }) => name)}
+            style=${(name) => `--hue:${hue(name)}`} value=${network} setValue=${setNetwork} />`}
+          ${hasProjects && html`<${Filter} kind="project" names=${state.projects} style=${tint} value=${project} setValue=${setProject} />`}
+        </section>`}
         ${isMap
-          ? html`<${ServiceMap} state=${state} traffic=${traffic} at=${at} network=${network} search=${words.join(" ")} matches=${matches} />`
-          : html`<${Hosts} state=${state} matches=${matches} network=${network} />
-            <${Services} state=${state} matches=${matches} network=${network} />
+          ? html`<${ServiceMap} state=${state} traffic=${traffic} at=${at} search=${words.join(" ")} ...${filters} />`
+          : html`<${Hosts} state=${state} ...${filters} />
+            <${Services} state=${state} ...${filters} />
             <${Networks} state=${state} matches=${matches} />`}
       </div>
       ${open && html`<${Details} state=${state} traffic=${traffic} at=${at} home=${isMap ? "#/map" : "#/"} opener=${opener} />`}

@@ -48,6 +48,20 @@ export function Table({ title, headings, rows, row, kind }) {
   </p>`}</section>`;
 }
 
+/** A link to a container, with its backend state unless it is ready. */
+export function Chip({ state, endpoint, hasHost }) {
+  const backend = state.backendsOf(endpoint).find((backend) => backend.state !== "ready");
+  const fault = endpoint.reachable ? (backend?.state ?? "ready") : "hidden";
+  return html`<li><a class=${`chip ${fault}`} style=${`--hue:${hue(endpoint.network)}`} href=${link("container", endpoint.id)}
+    title=${[endpoint.network, ...endpoint.addresses, backend?.reason].filter(Boolean).join(", ")}>
+    ${endpoint.name}${hasHost && html` <small>${endpoint.node}</small>`}${fault !== "ready" && html` <small class="bad">${fault}</small>`}
+  </a></li>`;
+}
+
+/** Links to the services that `endpoints` back. */
+export const serviceLinks = (state, endpoints) => unique(endpoints.flatMap(state.backendsOf).map(({ service }) => service))
+  .map(({ network, name }) => html`<div><a href=${link("service", `${network}/${name}`)}>${name}</a></div>`);
+
 /** A list of name-value rows. Omits rows without a value. */
 export const Facts = ({ rows }) => html`<dl>
   ${rows.filter(([, value]) => value && value.length !== 0).map(([name, value]) => html`<dt>${name}</dt><dd>${value}</dd>`)}

@@ -1,9 +1,7 @@
 // Turns the agent's flows, which are between addresses, into dependencies between services.
 import { canServe, compare, groupBy, span, sum, unique } from "./common.js";
+import { COMPOSE_PROJECT, parseSelector, qualify, unqualify } from "./projects.js";
 
-const COMPOSE_PROJECT = "com.docker.compose.project";
-/** The labels that tell services of the same name apart. */
-const PROJECT_LABELS = [COMPOSE_PROJECT, "com.docker.stack.namespace", "com.hashicorp.nomad.job_id", "com.hashicorp.nomad.namespace"];
 /** The verdicts of flows, most severe first. */
 export const VERDICTS = ["denied", "audited", "allowed"];
 /** The port of a refused DNS query, which precedes any connection. */
@@ -26,16 +24,17 @@ export function selectorText({ name, labels = {} } = {}) {
  */
 export function graphOf({ flows = [], refused_names: refused = [] }, state) {
   const nodes = new Map();
-  const node = (network, kind, label) => {
+  const node = (network, kind, name, project) => {
+    const label = qualify(name, project);
     const id = `${network}/${kind}/${label}`;
-    if (!nodes.has(id)) nodes.set(id, { id, network, kind, label, endpoints: [], unready: 0 });
+    if (!nodes.has(id)) nodes.set(id, { id, network, kind, label, project, endpoints: [], unready: 0 });
     return nodes.get(id);
   };
   const running = placeEndpoints([...flows, ...refused], state, node);
   const endOf = (flow, side) => {
     const { kind, name, service, endpoint, address } = flow[side];
     const selector = flow[`${side}_selector`];
-    if (selector) return node(flow.network, "service", selector);
+    if (selector) return node(flow.network, "service", ...parseSelector(selector));
     if (kind === "container") return running.get(endpoint) ?? node(flow.network, "service", service ?? name ?? address);
     if (side === "destination" && flow.domain) return node(flow.network, "domain", flow.domain);
     return node(flow.network, kind === "external" ? "address" : "unknown", address);
@@ -65,24 +64,21 @@ export function graphOf({ flows = [], refused_names: refused = [] }, state) {
 }
 
 /** Adds each endpoint to the node of its service. Returns the nodes by endpoint ID. */
-function placeEndpoints(flows, { endpoints, services }, node) {
+function placeEndpoints(flows, { endpoints, backendsOf }, node) {
   const selectors = new Map();
   for (const flow of flows) {
     for (const side of ["source", "destination"]) if (flow[`${side}_selector`]) selectors.set(flow[side].endpoint, flow[`${side}_selector`]);
   }
-  const backends = groupBy(services.flatMap((service) => service.backends.map((backend) => ({ service, backend }))), ({ backend }) => backend.id);
-  const nameOf = ({ id, name, service, labels = {} }) => {
-    const project = Object.fromEntries(Object.entries(labels).filter(([key]) => PROJECT_LABELS.includes(key)));
-    return selectorText({ name: service ?? backends.get(id)?.[0].service.name ?? name, labels: project });
-  };
+  const nameOf = (endpoint) => [endpoint.service ?? unqualify(backendsOf(endpoint)[0]?.service.name ?? endpoint.name)[0], endpoint.project];
   const placed = new Map();
-  for (const replicas of groupBy(endpoints, (endpoint) => `${endpoint.network}/${nameOf(endpoint)}`).values()) {
+  for (const replicas of groupBy(endpoints, (endpoint) => `${endpoint.network}/${qualify(...nameOf(endpoint))}`).values()) {
     // Only flows carry the agent's selector, so a replica without flows takes that of another.
-    const shared = replicas.map(({ id }) => selectors.get(id)).find(Boolean) ?? nameOf(replicas[0]);
+    const shared = replicas.map(({ id }) => selectors.get(id)).find(Boolean);
     for (const endpoint of replicas) {
-      const own = node(endpoint.network, "service", selectors.get(endpoint.id) ?? shared);
+      const selector = selectors.get(endpoint.id) ?? shared;
+      const own = node(endpoint.network, "service", ...(selector ? parseSelector(selector) : nameOf(endpoint)));
       own.endpoints.push(endpoint);
-      if (!endpoint.reachable || backends.get(endpoint.id)?.some(({ backend }) => !canServe(backend))) own.unready++;
+      if (!endpoint.reachable || !backendsOf(endpoint).every(canServe)) own.unready++;
       placed.set(endpoint.id, own);
     }
   }
@@ -113,7 +109,7 @@ function publishedPorts({ services, endpoints }, running, nodes, node) {
   const ofServices = services.filter((service) => service.published.length).flatMap(({ network, name, backends, published: ports }) => {
     const targets = unique(backends.map(({ id }) => running.get(id)).filter(Boolean));
     const exited = () => [...nodes.values()].find(({ id }) => `${id}.`.startsWith(`${network}/service/${name}.`));
-    if (!targets.length) targets.push(exited() ?? node(network, "service", name));
+    if (!targets.length) targets.push(exited() ?? node(network, "service", ...unqualify(name)));
     return targets.flatMap((to) => ports.map((port) => published(to, `${span(port.port, port)}/${port.protocol}`, span(port.target, port), port.allow_from ?? [])));
   });
   const ofContainers = endpoints.flatMap(({ id, ports = [] }) => ports.map((port) => published(running.get(id), `${port.host_port}/${port.protocol}`, port.container_port, [])));

@@ -1,9 +1,10 @@
 // The service map's view: the verdict filter, a map for each network, the flows and the policies.
-import { Table, compare, duration, get, groupBy, hue, link, plural, sum, unique } from "./common.js";
+import { Chip, Facts, Table, compare, duration, get, groupBy, hue, link, plural, serviceLinks, sum, unique } from "./common.js";
 import { LOOKUP, VERDICTS, graphOf, severity } from "./dependencies.js";
 import { Drawing, isDrawn } from "./map.js";
 import { Policies, PolicyLink, destinationOf, policyId, sourceOf } from "./policies.js";
 import { html, useEffect, useMemo, useState } from "./preact.js";
+import { projectOf, tint } from "./projects.js";
 
 /** Longer than the page's interval, because each request reads from every host. */
 const POLL_INTERVAL_MS = 5000;
@@ -62,7 +63,7 @@ function NetworkMap({ network, dependencies, idle, isRecorded, selected }) {
     ${isRecorded && !dependencies.length && html`<p class="soft">No flows yet. They appear here a few seconds after a container connects.</p>`}
     ${undrawn > 0 && html`<p class="soft">Not drawn: ${plural(undrawn, "flow")} with an address that no container has. See the table below.</p>`}
     ${idle.length > 0 && html`<ul class="chips"><li class="soft">${isRecorded ? "Without flows:" : "Running:"}</li>
-      ${idle.slice(0, MAX_CHIPS).map((node) => html`<li><a class="chip" href=${link("flows", node.id)}>${node.label}</a></li>`)}
+      ${idle.slice(0, MAX_CHIPS).map((node) => html`<li><a class="chip" style=${node.project && tint(node.project)} href=${link("flows", node.id)}>${node.label}</a></li>`)}
       ${idle.length > MAX_CHIPS && html`<li class="soft">and ${idle.length - MAX_CHIPS} more</li>`}
     </ul>`}
   </figure>`;
@@ -85,36 +86,41 @@ function FlowTable({ dependencies, hasNetworks, hasCounts }) {
 }
 
 /** `at` is the route, which can select a box or a policy. `search` is the text that `matches` looks for. */
-export function ServiceMap({ state, traffic, at, network, search, matches }) {
+export function ServiceMap({ state, traffic, at, network, project, search, matches }) {
   const [verdict, setVerdict] = useState();
+  const isInProject = (node) => !project || node.project === project;
   const shown = useMemo(() => {
     if (!traffic) return undefined;
     const isSelected = (one) => {
       if (at.kind === "flows") return one.from.id === at.id || one.to.id === at.id;
       return at.kind !== "policy" || one.policies.some((name) => policyId({ network: one.network, name }) === at.id);
     };
-    const select = (all) => all.filter((one) => (!network || one.network === network) && isSelected(one) && (!search || matches(searchable(one))));
+    const isInScope = (one) => (!network || one.network === network) && [one.from, one.to].some(isInProject);
+    const select = (all) => all.filter((one) => isInScope(one) && isSelected(one) && (!search || matches(searchable(one))));
     const found = select(traffic.dependencies);
     const dependencies = found.filter((one) => !verdict || one.verdict === verdict);
     return { found, dependencies, byNetwork: groupBy([...dependencies, ...(verdict ? [] : select(traffic.published))], (one) => one.network) };
-  }, [traffic, at.kind, at.id, network, search, verdict]);
+  }, [traffic, at.kind, at.id, network, project, search, verdict]);
   if (!shown) return html`<p class="soft">Loading the flows…</p>`;
 
   const { error, report: { recorded = [], gaps = [], observed_seconds: observed } } = traffic;
   const isFiltered = Boolean(verdict || search || at.id);
   const linked = new Set([...traffic.dependencies.filter(isDrawn), ...traffic.published].flatMap(({ from, to }) => [from, to]));
-  const idle = groupBy([...traffic.nodes.values()].filter((node) => node.endpoints.length && !linked.has(node)).sort((a, b) => compare(a.id, b.id)), (node) => node.network);
-  const networks = unique([...shown.byNetwork.keys(), ...(isFiltered || error ? [] : [...recorded, ...idle.keys()])])
+  const running = [...traffic.nodes.values()].filter((node) => node.endpoints.length && isInProject(node));
+  const idle = groupBy(running.filter((node) => !linked.has(node)).sort((a, b) => compare(a.project ?? "", b.project ?? "") || compare(a.id, b.id)), (node) => node.network);
+  const networks = unique([...shown.byNetwork.keys(), ...(isFiltered || error ? [] : [...(project ? [] : recorded), ...idle.keys()])])
     .filter((name) => !network || name === network)
     .sort((a, b) => recorded.includes(b) - recorded.includes(a) || compare(a, b));
   const used = new Set(shown.dependencies.flatMap(({ network, policies }) => policies.map((name) => policyId({ network, name }))));
   const isListed = (policy) => {
     if (at.kind === "policy") return policyId(policy) === at.id;
     if (verdict || at.id) return used.has(policyId(policy));
-    return (!network || policy.network === network) && (used.has(policyId(policy)) || matches([policy, sourceOf(policy), destinationOf(policy)]));
+    const projects = [policy.from, policy.to].map((selector) => projectOf(selector?.labels)).filter(Boolean);
+    const isInScope = (!network || policy.network === network) && (!project || (projects.length ? projects.includes(project) : networks.includes(policy.network)));
+    return used.has(policyId(policy)) || (isInScope && matches([policy, sourceOf(policy), destinationOf(policy)]));
   };
   const hasNetworks = !network && recorded.length > 1;
-  const empty = isFiltered
+  const empty = isFiltered || project
     ? "No flows match."
     : state.networks.length ? "No containers are attached yet." : html`There are no networks yet. To create one, run <code>weft network create NAME</code>`;
   return html`<section aria-label="Service map">
@@ -134,7 +140,7 @@ export function ServiceMap({ state, traffic, at, network, search, matches }) {
 }
 
 /** The containers, published ports and flows of one box. Its flows are listed by container. */
-export function FlowDetails({ traffic, id }) {
+export function FlowDetails({ state, traffic, id }) {
   const node = traffic?.nodes.get(id);
   if (!node) return null;
   const name = (end, { endpoints, label }) => {
@@ -159,9 +165,10 @@ export function FlowDetails({ traffic, id }) {
   };
   const published = traffic.published.filter(({ from, to }) => from === node || to === node);
   return html`<div class="flows">
-    ${node.endpoints.length > 0 && html`<section aria-label="Containers"><ul class="chips">
-      ${node.endpoints.map((endpoint) => html`<li><a class="chip" href=${link("container", endpoint.id)}>${endpoint.name} <small>${endpoint.node}</small></a></li>`)}
-    </ul></section>`}
+    ${node.endpoints.length > 0 && html`<${Facts} rows=${[
+      ["Service", serviceLinks(state, node.endpoints)],
+      ["Containers", html`<ul class="chips">${node.endpoints.map((endpoint) => html`<${Chip} state=${state} endpoint=${endpoint} hasHost />`)}</ul>`],
+    ]} />`}
     <${Table} title="Published ports" headings=${["Port", "Target", "Clients"]} rows=${published} row=${({ port, to, target, clients }) => html`<tr>
       <td>${port}</td><td>${to.label}:${target}</td><td>${clients.join(", ") || "any"}</td>
     </tr>`} />

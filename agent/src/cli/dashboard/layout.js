@@ -1,8 +1,9 @@
 // Positions the boxes and arrows of a map: in columns, or in one stack for a narrow screen.
 //
-// Both layouts take nodes `{ id, width, zone }` and links `{ from, to, verdict, label, labelWidth }`.
-// They return the drawing's size, a box for each node, a route for each link and the zones.
-import { groupBy, sum, unique } from "./common.js";
+// Both layouts take nodes `{ id, width, zone, project }` and links `{ from, to, verdict, label, labelWidth }`.
+// They return the drawing's size, a box for each node, a route for each link, the zones and a
+// frame for each project.
+import { compare, groupBy, sum, unique } from "./common.js";
 import { severity } from "./dependencies.js";
 
 const BOX_HEIGHT = 48;
@@ -15,9 +16,17 @@ const MARGIN = 20;
 const MIN_STRETCH = -14;
 const MAX_STRETCH = 70;
 const ZONE_TITLE_HEIGHT = 22;
+/** The space between a project's frame and its boxes, and the extra space for its title. */
+const FRAME_PADDING = 10;
+const FRAME_TITLE_HEIGHT = 16;
 
 const max = (values) => Math.max(0, ...values);
 const mean = (values) => sum(values) / values.length;
+const extent = (values) => [Math.min(...values), Math.max(...values)];
+/** Returns each project with its cells. */
+const projectsOf = (cells) => [...groupBy(cells, ({ project }) => project)].filter(([project]) => project);
+/** Orders the cells of a column. All cells of a project have the same level. */
+const byLevel = (a, b) => a.level - b.level || compare(a.project ?? "", b.project ?? "");
 const isLoop = ({ from, to }) => from === to;
 /** Links with the same bundle merge, and share an arrowhead. */
 const bundle = ({ to, verdict, label }) => `${to.id} ${verdict} ${label}`;
@@ -32,6 +41,8 @@ export function columnLayout(nodes, links, available) {
   const columns = [];
   const place = (cell) => ((columns[cell.column] ??= []).push(Object.assign(cell, { left: [], right: [] })), cell);
   boxes.forEach(place);
+  const spans = new Map(projectsOf(boxes.values()).map(([project, own]) => [project, extent(own.map(({ column }) => column))]));
+  const spansColumn = (project, column) => spans.has(project) && spans.get(project)[0] <= column && column <= spans.get(project)[1];
   // A bundle gets an empty cell in each column that it crosses, so that it passes behind no box.
   const crossings = new Map();
   const routes = links.filter((link) => !isLoop(link)).map((link) => {
@@ -39,8 +50,10 @@ export function columnLayout(nodes, links, available) {
     const step = Math.sign(tail.column - head.column);
     const cells = [head];
     for (let column = head.column + step; column !== tail.column; column += step) {
-      const key = `${bundle(link)} ${column}`;
-      if (!crossings.has(key)) crossings.set(key, place({ column, above: 0 }));
+      // The cell is outside all frames, except those of the link's own ends.
+      const project = [tail.project, head.project].find((project) => spansColumn(project, column));
+      const key = `${bundle(link)} ${column} ${project}`;
+      if (!crossings.has(key)) crossings.set(key, place({ column, project, above: 0 }));
       cells.push(crossings.get(key));
     }
     cells.push(tail);
@@ -57,7 +70,7 @@ export function columnLayout(nodes, links, available) {
   }
   sortColumns(columns);
   const hasZones = nodes.some((node) => node.zone);
-  const height = alignRows(columns, MARGIN + (hasZones ? ZONE_TITLE_HEIGHT : 0)) + MARGIN;
+  const height = alignRows(withBorders(columns, spans), MARGIN + (hasZones ? ZONE_TITLE_HEIGHT : 0)) + MARGIN;
   const width = spaceColumns(columns, available - MARGIN) + MARGIN;
   const zones = columns.map((cells) => cells.find((cell) => cell.node?.zone)).filter(Boolean);
   return {
@@ -66,29 +79,34 @@ export function columnLayout(nodes, links, available) {
     boxes: columns.flat().filter((cell) => cell.node),
     routes: [...routes.map(curve), ...loops(boxes, links)],
     zones: zones.map(({ node, x, width }) => ({ title: node.zone, x: x - 12, y: 6, width: width + 24, height: height - 12 })),
+    frames: frames(columns.flat()),
   };
 }
 
 /** Puts the boxes below each other, and runs each bundle in a lane to their right. */
 export function stackLayout(nodes, links, width) {
   const boxes = rank(nodes, links);
-  const stack = [...boxes.values()].sort((a, b) => a.column - b.column);
+  const byColumn = [...boxes.values()].sort((a, b) => a.column - b.column);
+  const stack = [...groupBy(byColumn, (box) => box.project ?? box).values()].flat();
   const between = links.filter((link) => !isLoop(link));
   const bundles = [...groupBy(between, bundle)].map(([key, links]) => ({ key, links }));
   const margin = MARGIN / 2;
+  const inset = stack.some(({ project }) => project) ? FRAME_PADDING + 2 : margin;
   let bottom = 0;
-  for (const box of stack) {
+  for (const [at, box] of stack.entries()) {
+    const isAtBorder = (other) => box.project && box.project !== other?.project;
+    if (isAtBorder(stack[at - 1])) bottom += FRAME_PADDING + FRAME_TITLE_HEIGHT;
     const incoming = between.filter(({ to }) => to === box.node).map(bundle);
     const outgoing = between.filter(({ from }) => from === box.node).map(({ verdict }) => verdict);
     box.slots = unique([...incoming, ...outgoing]);
     box.height = heightFor(box.slots.length);
     box.y = bottom + margin + box.above + box.height / 2;
-    bottom = box.y + box.height / 2;
+    bottom = box.y + box.height / 2 + (isAtBorder(stack[at + 1]) ? FRAME_PADDING : 0);
   }
   const yOf = (node, slot) => slotY(boxes.get(node), boxes.get(node).slots, slot);
   for (const one of bundles) {
     const ys = [yOf(one.links[0].to, one.key), ...one.links.map(({ from, verdict }) => yOf(from, verdict))];
-    [one.top, one.bottom] = [Math.min(...ys), Math.max(...ys)];
+    [one.top, one.bottom] = extent(ys);
   }
   // Short bundles take the inner lanes, so that long ones pass around them.
   const lanes = [];
@@ -97,11 +115,11 @@ export function stackLayout(nodes, links, width) {
     one.lane = free < 0 ? lanes.length : free;
     (lanes[one.lane] ??= []).push(one);
   }
-  const spare = width - 2 * margin - lead(between);
+  const spare = width - inset - margin - lead(between);
   const boxWidth = Math.min(Math.max(176, spare - lanes.length * 11), 260);
   const laneWidth = Math.max(3, Math.min(18, (spare - boxWidth) / Math.max(1, lanes.length)));
-  for (const box of stack) Object.assign(box, { x: margin, width: boxWidth });
-  const edge = margin + boxWidth;
+  for (const box of stack) Object.assign(box, { x: inset, width: boxWidth });
+  const edge = inset + boxWidth;
   const routes = bundles.flatMap(({ key, links, lane }) => links.map((link) => {
     const [headY, tailY] = [yOf(link.to, key), yOf(link.from, link.verdict)];
     const x = edge + lead(between) + (lane + 0.7) * laneWidth;
@@ -110,7 +128,22 @@ export function stackLayout(nodes, links, width) {
     return { link, path, bundle: key, ...arrowhead(edge, headY, 1) };
   }));
   const needed = edge + lead(between) + lanes.length * laneWidth + margin;
-  return { width: Math.max(width, needed), height: bottom + margin, boxes: stack, routes: [...routes, ...loops(boxes, links)], zones: [] };
+  return { width: Math.max(width, needed), height: bottom + margin, boxes: stack, routes: [...routes, ...loops(boxes, links)], zones: [], frames: frames(stack) };
+}
+
+/** Returns a rectangle around the cells of each project. */
+function frames(cells) {
+  return projectsOf(cells).map(([project, own]) => {
+    const [left, right] = extent(own.flatMap(({ x, width }) => [x - FRAME_PADDING, x + width + FRAME_PADDING]));
+    const { top, bottom } = bordersOf(own);
+    return { project, x: left, y: top, width: right - left, height: bottom - top };
+  });
+}
+
+/** Returns the top and the bottom of the frame around `cells`. */
+function bordersOf(cells, yOf = ({ y }) => y) {
+  const [top, bottom] = extent(cells.flatMap((cell) => [yOf(cell) - cell.height / 2 - cell.above, yOf(cell) + cell.height / 2]));
+  return { top: top - FRAME_PADDING - FRAME_TITLE_HEIGHT, bottom: bottom + FRAME_PADDING };
 }
 
 /** Returns a box for each node, in a later column than its clients. A link that closes a cycle points back. */
@@ -129,7 +162,7 @@ function rank(nodes, links) {
   const isEgress = (node) => node.zone === "Egress";
   [...nodes.filter(isIngress), ...nodes.filter((node) => !incoming.has(node)), ...nodes].forEach(visit);
   const first = nodes.some(isIngress) ? 1 : 0;
-  const box = (node) => ({ node, column: isIngress(node) ? 0 : first, above: links.some((link) => isLoop(link) && link.to === node) ? LOOP_HEIGHT : 0 });
+  const box = (node) => ({ node, project: node.project, column: isIngress(node) ? 0 : first, above: links.some((link) => isLoop(link) && link.to === node) ? LOOP_HEIGHT : 0 });
   const boxes = new Map(nodes.map((node) => [node, box(node)]));
   // The nodes that must be in a later column: servers, and the clients that close a cycle.
   const later = (node) => [...(outgoing.get(node) ?? []).map(({ to }) => to), ...(incoming.get(node) ?? []).map(({ from }) => from)]
@@ -163,45 +196,80 @@ function sortColumns(columns) {
       const pulls = new Map(cells.map((cell) => [cell, cell[side].length ? mean(cell[side].map(pull)) : cell.y]));
       number(cells.sort((a, b) => pulls.get(a) - pulls.get(b)));
     }
+    // The cells of a project stay together, and the projects have the same order in all columns.
+    const levels = new Map(projectsOf(columns.flat()).map(([project, own]) => [project, mean(own.map(({ y }) => y))]));
+    for (const cell of columns.flat()) cell.level = levels.get(cell.project) ?? cell.y;
+    for (const cells of columns) number(cells.sort(byLevel));
     const count = sum(columns.map(crossings));
-    if (count < best.count) best = { count, columns: columns.map((cells) => [...cells]) };
+    if (count < best.count) best = { count, columns: columns.map((cells) => cells.map((cell) => [cell, cell.level])) };
   }
-  columns.splice(0, columns.length, ...best.columns);
+  best.columns.forEach((cells, at) => (columns[at] = cells.map(([cell, level]) => Object.assign(cell, { level }))));
 }
 
-/** Moves each cell as near to its neighbours as the order of its column allows. Returns the lowest edge. */
+/** Adds the top and bottom border of each project to every column that it spans. The columns share these two cells. */
+function withBorders(columns, spans) {
+  const all = columns.map((cells) => [...cells]);
+  for (const [project, own] of projectsOf(columns.flat())) {
+    const [top, bottom] = ["top", "bottom"].map((border) => ({ border, project, own, level: own[0].level, height: 0, above: 0 }));
+    const [first, last] = spans.get(project);
+    for (let column = first; column <= last; column++) all[column] = [top, ...all[column], bottom];
+  }
+  return all.map((cells) => cells.sort(byLevel));
+}
+
+/** Returns the least distance between the centres of `a` and of `b` below it. */
+function gap(a, b) {
+  const between = (space) => (a.height + b.height) / 2 + b.above + space;
+  if (a.border === "top") return between(FRAME_PADDING + FRAME_TITLE_HEIGHT);
+  if (b.border === "bottom") return between(FRAME_PADDING);
+  const solid = [a, b].filter((cell) => cell.node || cell.border).length;
+  return between([10, 16, 22][solid]);
+}
+
+/** Moves each cell as near to its neighbours as the order of its columns allows. Returns the lowest edge. */
 function alignRows(columns, top) {
-  const gap = (a, b) => (a.height + b.height) / 2 + b.above + (a.node && b.node ? 22 : a.node || b.node ? 16 : 10);
-  const offsets = columns.map((cells) => cells.reduce((all, cell, at) => [...all, at ? all[at - 1] + gap(cells[at - 1], cell) : 0], []));
-  // The range of each column's first cell that keeps the drawing as low as its tallest column.
-  const ends = columns.map((cells, at) => [cells[0].height / 2 + cells[0].above, offsets[at].at(-1) + cells.at(-1).height / 2]);
-  const height = max(ends.map(sum));
-  const settle = (column, wish) => {
-    // Cells that would overlap form a block at the mean of their wishes (isotonic regression).
-    const blocks = [];
-    columns[column].forEach((cell, at) => {
-      blocks.push([wish(cell) - offsets[column][at]]);
-      while (blocks.length > 1 && mean(blocks.at(-2)) > mean(blocks.at(-1))) blocks.push(blocks.splice(-2).flat());
-    });
-    const [before, after] = ends[column];
-    const shifts = blocks.flatMap((block) => block.map(() => Math.max(top + before, Math.min(top + height - after, mean(block)))));
-    columns[column].forEach((cell, at) => (cell.y = Math.round(shifts[at] + offsets[column][at])));
+  const pairs = columns.flatMap((cells) => cells.slice(1).map((cell, at) => [cells[at], cell]));
+  const [uppers, lowers] = [groupBy(pairs, ([, lower]) => lower), groupBy(pairs, ([upper]) => upper)];
+  /** Returns a function from a cell to `start(cell)`, or to where its neighbours push it: down (1) or up (-1). */
+  const push = (direction, start) => {
+    const known = new Map();
+    const at = (cell) => {
+      if (!known.has(cell)) {
+        const pushed = ((direction > 0 ? uppers : lowers).get(cell) ?? []).map(([a, b]) => at(direction > 0 ? a : b) + direction * gap(a, b));
+        known.set(cell, (direction > 0 ? Math.max : Math.min)(start(cell), ...pushed));
+      }
+      return known.get(cell);
+    };
+    return at;
   };
-  columns.forEach((_, column) => settle(column, () => top + height / 2));
-  const wish = (cell) => {
-    const peers = unique([...cell.left, ...cell.right].map(({ peer }) => peer));
-    return peers.length ? mean(peers.map(({ y }) => y)) : cell.y;
+  const all = unique(columns.flat());
+  // The range of each cell that keeps the drawing as low as possible.
+  const highest = push(1, (cell) => top + cell.above + cell.height / 2);
+  const bottom = max(all.map((cell) => highest(cell) + cell.height / 2));
+  const lowest = push(-1, (cell) => bottom - cell.height / 2);
+  const settle = (wish) => {
+    const wishes = new Map(all.map((cell) => [cell, Math.max(highest(cell), Math.min(lowest(cell), wish(cell)))]));
+    // Pushing in either direction removes all overlaps, and so does the mean of both.
+    const [down, up] = [1, -1].map((direction) => push(direction, (cell) => wishes.get(cell)));
+    for (const cell of all) cell.y = (down(cell) + up(cell)) / 2;
   };
-  for (let pass = 0; pass < 20; pass++) columns.forEach((_, column) => settle(column, wish));
+  settle((cell) => (highest(cell) + lowest(cell)) / 2);
+  const peers = new Map(all.map((cell) => [cell, cell.border ? [] : unique([...cell.left, ...cell.right].map(({ peer }) => peer))]));
+  for (let pass = 0; pass < 40; pass++) {
+    // Neighbouring columns take turns, because linked cells would otherwise swap positions.
+    const wish = (cell) => (cell.column % 2 === pass % 2 && peers.get(cell).length ? mean(peers.get(cell).map(({ y }) => y)) : cell.y);
+    settle((cell) => (cell.border ? bordersOf(cell.own, wish)[cell.border] : wish(cell)));
+  }
+  for (const cell of all) cell.y = Math.round(cell.y);
   // Straighten each crossing bundle where its neighbours leave room.
   for (const cells of [...columns].reverse()) {
     cells.forEach((cell, at) => {
       const [above, below] = [cells[at - 1], cells[at + 1]];
       const isFree = (y) => (!above || y >= above.y + gap(above, cell) - 4) && (!below || y <= below.y - gap(cell, below) + 4);
-      if (!cell.node) cell.y = [...cell.right, ...cell.left].map(({ peer }) => peer.y).find(isFree) ?? cell.y;
+      if (!cell.node && !cell.border) cell.y = [...cell.right, ...cell.left].map(({ peer }) => peer.y).find(isFree) ?? cell.y;
     });
   }
-  return top + height;
+  return bottom;
 }
 
 /** Sets the horizontal position and the slots of each cell. Returns the rightmost edge, which can exceed `limit`. */

@@ -3,6 +3,7 @@ import { compare, groupBy, link, plural, sum, unique } from "./common.js";
 import { severity } from "./dependencies.js";
 import { columnLayout, stackLayout } from "./layout.js";
 import { html, useLayoutEffect, useMemo, useRef, useState } from "./preact.js";
+import { tint } from "./projects.js";
 
 const MAX_LINKS = 120;
 /** The most boxes of each class. The others share a box, so that a scan cannot fill the map. */
@@ -55,11 +56,13 @@ function noteOf({ kind, endpoints, unready }, incoming, outgoing) {
 function boxesOf(dependencies) {
   const [incoming, outgoing] = [groupBy(dependencies, ({ to }) => to), groupBy(dependencies, ({ from }) => from)];
   const boxes = new Map();
-  const box = ({ id, kind, label }, [note, style = "soft"], href) => {
-    // The keys of a selector's labels would fill the box.
-    const name = label.replace(/(^|,)[^,=]+=/g, "$1").replaceAll(",", ", ");
-    const text = Math.max(measure(name, FONTS.name), measure(note, FONTS.note));
-    return { id, kind, label, name, note, style, href, zone: ZONES[kind], width: Math.min(230, Math.max(120, text + TEXT_INSET)) };
+  const services = [...incoming.keys(), ...outgoing.keys()].filter(({ kind }) => kind === "service");
+  // A frame around all services would tell nothing apart.
+  const hasFrames = unique(services.map(({ project }) => project)).length > 1;
+  const box = ({ id, kind, label, project }, [note, style = "soft"], href) => {
+    const text = Math.max(measure(label, FONTS.name), measure(note, FONTS.note));
+    const width = Math.min(230, Math.max(120, text + TEXT_INSET));
+    return { id, kind, label, note, style, href, width, zone: ZONES[kind], project: hasFrames ? project : undefined };
   };
   const classOf = (node) => {
     const name = { domain: "domains", address: "addresses" }[node.kind];
@@ -134,16 +137,22 @@ function Box({ node, x, y, width, height, isDim, isSelected, point }) {
     <title>${`${node.label}, ${node.note}`}</title>
     <rect x=${x} y=${y - height / 2} width=${width} height=${height} rx="8" />
     <path d=${ICONS[node.kind]} transform=${`translate(${x + 11} ${y - 8})`} />
-    <text x=${x + 36} y=${y - 3} class="name">${fit(node.name, FONTS.name, width - TEXT_INSET + 4)}</text>
+    <text x=${x + 36} y=${y - 3} class="name">${fit(node.label, FONTS.name, width - TEXT_INSET + 4)}</text>
     <text x=${x + 36} y=${y + 13} class=${node.style}>${node.note}</text>
   </a>`;
 }
+
+const Frame = ({ project, ...area }) => html`<g class="project" style=${tint(project)}>
+  <title>${project}</title>
+  <rect ...${area} rx="10" />
+  <text x=${area.x + 11} y=${area.y + 17}>${fit(project, FONTS.name, area.width - 16)}</text>
+</g>`;
 
 /** The map of `dependencies`, which must not be empty. Pointing at a box or an arrow dims all that it does not touch. */
 export function Drawing({ network, dependencies, selected }) {
   const [element, available] = useWidth();
   const [pointed, setPointed] = useState();
-  const { width, height, boxes, routes, zones, total } = useMemo(() => arrange(dependencies, available || Infinity), [dependencies, available]);
+  const { width, height, boxes, routes, zones, frames, total } = useMemo(() => arrange(dependencies, available || Infinity), [dependencies, available]);
   const lit = routes.map(({ link }) => link).filter(({ id, from, to }) => [id, from.id, to.id].includes(pointed));
   const isDim = (id) => lit.length > 0 && !lit.some((link) => [link.id, link.from.id, link.to.id].includes(id));
   // The routes of a bundle share a label, which a lit one draws.
@@ -152,6 +161,7 @@ export function Drawing({ network, dependencies, selected }) {
   return html`<div class="drawing" ref=${element}>
     <svg viewBox=${`0 0 ${width} ${height}`} style=${`max-width:${width}px; min-width:${MIN_SCALE * width}px`} role="group" aria-label=${`Dependencies on ${network}`}>
       <g>${zones.map(({ title, ...area }) => html`<g class="zone"><rect ...${area} rx="10" /><text x=${area.x + 12} y=${area.y + 20}>${title}</text></g>`)}</g>
+      <g>${frames.map((frame) => html`<${Frame} ...${frame} />`)}</g>
       <g>${routes.map((route) => html`<${Arrow} ...${route} ...${shared(route.link.id)} hasLabel=${labelled.has(route)} />`)}</g>
       <g>${boxes.map((box) => html`<${Box} ...${box} ...${shared(box.node.id)} isSelected=${box.node.id === selected} />`)}</g>
     </svg>

@@ -51,4 +51,6 @@ pub use weft_zone::{
     is_top_level_domain, why_never_asked,
 };
 #[doc(hidden)]
-pub use weft_zone::{Collision, Container, ProjectHistory, ProjectNames, Roster, short_names};
+pub use weft_zone::{
+    Collision, Container, ProjectHistory, ProjectNames, Roster, lasting_names, short_names,
+};

@@ -37,7 +37,7 @@ fn row(answer: &ResolvedAddress) -> [String; 4] {
     [
         answer.address.to_string(),
         answer.network.to_string(),
-        answer.endpoint.to_string(),
+        answer.endpoint.as_service(),
         output::list(&answer.node),
     ]
 }

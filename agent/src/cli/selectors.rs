@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::bail;
-use weft_model::{DnsName, Label, Policy, Selector, project_labels};
+use weft_model::{DnsName, Label, Policy, QualifiedName, Selector, project_labels, project_of};
 
 use super::{Client, client::encode, output};
 use crate::{
@@ -31,12 +31,20 @@ pub(super) async fn resolve(
         Err(error) if error.is_missing() => return Ok(()),
         resolved => resolved?.answers,
     };
-    let selectors = answers.iter().filter_map(|answer| {
+    let selectors = answers.iter().flat_map(|answer| {
         let mut endpoints = status.endpoints.iter();
-        match endpoints.find(|it| it.addresses.iter().any(|own| own.addr() == answer.address)) {
-            Some(endpoint) => selector(endpoint),
-            // A VIP carries the name of its service.
-            None => Some(answer.endpoint.as_service()),
+        let has_address =
+            |it: &&EndpointStatus| it.addresses.iter().any(|own| own.addr() == answer.address);
+        // A VIP carries the name of its service.
+        match (endpoints.find(has_address), QualifiedName::of_record(&answer.endpoint)) {
+            (Some(endpoint), _) => Vec::from_iter(selector(endpoint)),
+            (None, Some(name)) => status
+                .endpoints
+                .iter()
+                .filter(|it| is_replica(it, &name))
+                .filter_map(selector)
+                .collect(),
+            (None, None) => vec![answer.endpoint.to_string()],
         }
     });
     match Vec::from_iter(selectors.collect::<BTreeSet<_>>()).as_slice() {
@@ -98,6 +106,11 @@ fn names_other_project(text: &str, resolved: &str) -> bool {
     };
     let is_given = |project| given.labels.values().any(|own| own == project);
     !resolved.labels.is_empty() && !resolved.labels.values().any(is_given)
+}
+
+fn is_replica(endpoint: &EndpointStatus, name: &QualifiedName) -> bool {
+    let own = endpoint.service.as_ref().zip(project_of(&endpoint.labels));
+    own.and_then(|(service, project)| QualifiedName::new(service, &project)).as_ref() == Some(name)
 }
 
 fn selects(selector: &Selector, endpoint: &EndpointStatus) -> bool {

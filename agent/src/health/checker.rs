@@ -282,7 +282,7 @@ impl Running {
 
     fn log_verdict(&self) {
         let ProgramContext { endpoint, network, service, .. } = self.target.program.as_ref();
-        let (container, endpoint) = (&endpoint.name, endpoint.id);
+        let (container, endpoint, service) = (&endpoint.name, endpoint.id, service.as_service());
         match self.tally.verdict() {
             Some(Verdict::Unhealthy(reason)) => {
                 tracing::info!(%service, %network, %container, %endpoint, %reason, "backend is unhealthy");

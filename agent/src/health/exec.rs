@@ -56,7 +56,7 @@ impl Programs {
             .env("WEFT_ENDPOINT", endpoint.id.to_string())
             .env("WEFT_NAME", endpoint.name.as_str())
             .env("WEFT_NETWORK", network.as_str())
-            .env("WEFT_SERVICE", service.as_str());
+            .env("WEFT_SERVICE", service.as_service());
         for ip in endpoint.ips() {
             let variable = match Family::of(ip) {
                 Family::V4 => "WEFT_ADDRESS",

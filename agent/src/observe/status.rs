@@ -23,7 +23,7 @@ use tokio::sync::watch;
 use weft_desired::PROBE_NETWORK;
 use weft_dns::Directory;
 use weft_gossip::{Gossip, Liveness, Member, quic::QuicCarrier};
-use weft_model::{DnsName, Endpoint, EndpointId, Label, Network, NodeId};
+use weft_model::{DnsName, Endpoint, EndpointId, Label, Network, NodeId, QualifiedName};
 use weft_seal::Tunnel;
 use weft_vxlan::{DataPlane, Parents};
 
@@ -431,9 +431,8 @@ fn relative_name<'a>(query: &'a DnsName, network: &Network, domain: &DnsName) ->
 /// A declared service takes precedence over endpoints with the same name. Otherwise the result has
 /// the matching endpoints and the ready backends of an implied service.
 fn addresses_of(cluster: &Cluster, network: &Network, name: &str) -> Vec<ResolvedAddress> {
-    let service = |name: &str| {
-        cluster.service(network.id, &weft_model::QualifiedName::parse_record_name(name).ok()?)
-    };
+    let service =
+        |name: &str| cluster.service(network.id, &QualifiedName::parse_record_name(name).ok()?);
     let own = service(name);
     let answer = |address, endpoint: &Label, node: Option<NodeId>| ResolvedAddress {
         address,
@@ -445,17 +444,22 @@ fn addresses_of(cluster: &Cluster, network: &Network, name: &str) -> Vec<Resolve
     if let Some(own) = own.filter(|_| definition.is_some_and(|own| !own.vips.is_empty())) {
         return own.vips.iter().map(|ip| answer(*ip, own.name, None)).collect();
     }
-    let behind = own.or_else(|| service(name.strip_prefix("tasks.")?));
+    let bare = name.strip_prefix("tasks.").unwrap_or(name);
+    let scope = bare.parse::<QualifiedName>().ok().filter(|_| service(bare).is_none());
+    let behind = service(scope.as_ref().map_or(bare, |scope| scope.service.as_str()));
+    let is_in_scope =
+        |endpoint: &Endpoint| scope.as_ref().is_none_or(|it| it.has_project_of(endpoint));
     let ready = behind.into_iter().flat_map(|service| service.backends());
-    let ready = ready.filter(|backend| backend.state.is_ready());
+    let ready = ready.filter(|backend| backend.state.is_ready() && is_in_scope(backend.endpoint));
     let mut found: BTreeMap<(EndpointId, NodeId), &Endpoint> =
         ready.map(|backend| ((backend.endpoint.id, backend.node), backend.endpoint)).collect();
     if definition.is_none() {
         let named = cluster.endpoints(network.id).filter(|placed| placed.alive);
-        let qualified = weft_control::lookup::Reference::new(name);
+        let is_replica =
+            |endpoint: &Endpoint| scope.as_ref().is_some_and(|it| it.includes(endpoint));
         let named = named.filter(|placed| {
             let names = weft_dns::Entry::endpoint(placed.endpoint).names;
-            names.iter().any(|own| own.as_str() == name) || qualified.is_service_of(placed.endpoint)
+            names.iter().any(|own| own.as_str() == name) && !is_replica(placed.endpoint)
         });
         found.extend(named.map(|placed| ((placed.endpoint.id, placed.node), placed.endpoint)));
     }

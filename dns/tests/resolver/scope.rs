@@ -107,3 +107,15 @@ fn starting_container_waits_for_its_aliases() {
         assert_eq!(look_up(&directory, engine, name), expected, "{name}");
     }
 }
+
+#[test]
+fn service_for_all_projects_hides_those_of_single_projects() {
+    let spanning = Entry { project: None, ..entry("", "db", 1) };
+    let app = names("app", false, &["10.32.0.0/24"], vec![spanning, entry("prod", "db", 2)]);
+    let app = Arc::unwrap_or_clone(app).with_spanning([("db".parse().unwrap(), [].into())].into());
+    for (project, expected) in [("prod", "10.32.0.2"), ("staging", "10.32.0.1")] {
+        let mut directory = site(Vec::new(), Some(project));
+        directory.networks.insert(network(APP), Arc::new(app.clone()));
+        assert_eq!(look_up(&directory, EngineView::default(), "db.app"), expected, "{project}");
+    }
+}

@@ -8,7 +8,7 @@ mod roster;
 
 pub use self::{
     history::{Container, ProjectHistory},
-    roster::{OwnedNames, ProjectNames, Roster, short_names},
+    roster::{OwnedNames, ProjectNames, Roster, lasting_names, short_names},
 };
 use crate::{former::is_short_id, key::below};
 

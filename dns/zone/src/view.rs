@@ -33,8 +33,6 @@ pub(crate) struct View<'a> {
     is_starting: bool,
     /// Whether the client's engine has not reported its project yet.
     is_unidentified: bool,
-    /// Whether the client has an engine, which can answer only from cluster networks.
-    has_only_cluster_networks: bool,
     collision: Cell<Option<(Collision, Label)>>,
 }
 
@@ -137,15 +135,12 @@ impl<'a> View<'a> {
             networks.push(Attached { id: Some(network), names: asked });
         }
         let project = client.and_then(|client| client.project.as_deref());
-        let is_own = |listed: &EngineNetwork| matches!(listed, EngineNetwork::Own(_));
         Some(Self {
             directory,
             networks,
             project,
             is_unidentified: project.is_none()
                 && directory.owned.is_unidentified(network, asker.to_canonical()),
-            has_only_cluster_networks: !engine.networks.is_empty()
-                && !engine.networks.iter().any(is_own),
             collision: Cell::new(None),
             links: client.map(|client| &client.links),
             is_starting: engine.awaits_aliases && client.is_some_and(|client| client.lacks_aliases),
@@ -241,7 +236,7 @@ impl<'a> View<'a> {
             Some(_) if self.exists(text) => Lookup::Empty { zone },
             None if self.is_former_name(text) && self.exists(text) => Lookup::Empty { zone },
             _ if self.is_former_name(text) => Lookup::Missing { zone, former: true },
-            _ if self.engine_may_mislead(text) => Lookup::Missing { zone, former: true },
+            _ if self.is_rival_starting(text) => Lookup::Pending,
             Some(network) if network.is_public() => Lookup::External(Scope::Shared),
             Some(_) => Lookup::Missing { zone, former: false },
             None if is_single(text) => Lookup::External(Scope::Single),
@@ -286,15 +281,15 @@ impl<'a> View<'a> {
         zone: usize,
         rng: &mut impl Rng,
     ) -> Option<Lookup> {
-        let (network, distance) = match source? {
-            Source::Entries(network, distance) => (network, distance),
+        let selection = match source? {
+            Source::Entries(selection) => selection,
             Source::Engine => return Some(Lookup::External(Scope::Public)),
             Source::Undecided => return Some(Lookup::Pending),
             Source::Hidden if self.directory.incomplete => return Some(Lookup::Pending),
             Source::Hidden => return Some(Lookup::Empty { zone }),
         };
         let (mut ips, mut pending) = (Vec::new(), false);
-        for entry in network.entries(key).filter(|entry| self.distance(entry) == distance) {
+        for entry in selection.entries(key) {
             ips.extend_from_slice(&entry.addresses);
             pending |= entry.pending;
         }

@@ -91,6 +91,7 @@ impl Host {
             id: replica.number.to_string(),
             project: replica.project.to_owned(),
             names: [replica.name()].into(),
+            dependencies: BTreeSet::new(),
             lingers: false,
         };
         let mut cluster = ProjectNames::new();

@@ -14,7 +14,7 @@ pub use self::{
     omitted::{OMITTED_LABEL, fit_labels},
     shared::SharedIdentity,
 };
-use crate::{DnsName, Endpoint, Label, Labels, Network, NetworkId};
+use crate::{DnsName, Endpoint, Label, Labels, Network, NetworkId, QualifiedName};
 
 /// The reserved label that holds an endpoint's [`Pending`] state.
 pub const PENDING_LABEL: &str = "weft.pending";
@@ -84,6 +84,14 @@ impl Pending {
 /// Looks up the services that were created explicitly. Endpoints can back those by name or alias.
 pub trait DeclaredServices: fmt::Debug + Sync {
     fn is_declared(&self, network: NetworkId, name: &Label) -> bool;
+
+    /// Returns whether `name` is declared for all projects, or for that of `endpoint`.
+    #[doc(hidden)]
+    fn is_declared_for(&self, endpoint: &Endpoint, name: &Label) -> bool {
+        let own = || QualifiedName::within(name, endpoint)?.record_name();
+        self.is_declared(endpoint.network, name)
+            || own().is_some_and(|own| self.is_declared(endpoint.network, &own))
+    }
 }
 
 /// No declared services.
@@ -117,8 +125,7 @@ impl<'a> Identity<'a> {
         if endpoint.name == *name || endpoint.service.as_ref() == Some(name) {
             return Match::Yes;
         }
-        let is_joinable =
-            || endpoint.service.is_none() && services.is_declared(endpoint.network, name);
+        let is_joinable = || endpoint.service.is_none() && services.is_declared_for(endpoint, name);
         if endpoint.service_names().any(|own| own == name.as_str()) && is_joinable() {
             return Match::Yes;
         }

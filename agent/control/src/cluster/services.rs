@@ -15,8 +15,9 @@ use std::{
 };
 
 use weft_model::{
-    AddressGrant, Check, Condition, Endpoint, Label, Network, NetworkId, NetworkSettings, NodeId,
-    Prefer, Publication, PublishMode, QualifiedName, Service, ServiceRecord,
+    AddressGrant, Capability, Check, Condition, Endpoint, Label, Network, NetworkId,
+    NetworkSettings, NodeId, Prefer, Publication, PublishMode, QualifiedName, Service,
+    ServiceRecord,
 };
 use weft_model::{
     ClusterView, DockerMode, Liveness, Pending,
@@ -523,6 +524,11 @@ fn add_backends(
             }
             let service = definition(view, network.id, name, derived);
             let checked = check.is_some() || service.is_some_and(|service| service.check.is_some());
+            // After a rollback, a host no longer checks the backends of one project's service.
+            let node = view.members[&key.node].node.as_ref();
+            let checked = checked
+                && (derived.scope.is_none()
+                    || node.is_none_or(|it| it.supports(Capability::Projects)));
             let prefer = service.map(|service| service.prefer).or(prefer).unwrap_or_default();
             derived.backends.push(DerivedBackend {
                 key,

@@ -1,10 +1,14 @@
 //! Lists Docker's containers of the projects that use weft, including those that do not run.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::time;
-use weft_dns::Container;
-use weft_model::{Chain, dependencies, project_of};
+use weft_dns::{Container, lasting_names};
+use weft_model::{Chain, Label, dependencies, project_of};
 
 use super::{
     client::{ClientError, ContainerSummary},
@@ -16,21 +20,51 @@ use super::{
 /// The minimum time between two listings.
 const PAUSE: Duration = Duration::from_millis(250);
 
+const INSPECTION_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// Updates the driver's list whenever the watcher reports that it may be outdated.
 pub(super) async fn follow(driver: Arc<Driver>) {
+    let mut aliases: BTreeMap<String, BTreeSet<Label>> = BTreeMap::new();
     loop {
         driver.projects_changed.notified().await;
         match list(&driver).await {
-            Ok(all) => drop(driver.projects.send_if_modified(|known| {
-                known.replace(all.clone()).is_none_or(|before| before != all)
-            })),
+            Ok(all) => {
+                aliases.retain(|id, _| all.iter().any(|container| container.id == *id));
+                // An inspection waits for a starting container, so the services come first.
+                publish(&driver, &all, &aliases);
+                for container in &all {
+                    if !aliases.contains_key(&container.id) {
+                        let found = aliases_of(&driver, container).await;
+                        aliases.extend(found.map(|names| (container.id.clone(), names)));
+                    }
+                }
+                publish(&driver, &all, &aliases);
+            }
             // The watcher's next resync repeats the request.
             Err(error) => {
-                tracing::debug!(error = %Chain(&error), "failed to list Docker containers")
+                tracing::debug!(error = %Chain(&error), "failed to list Docker containers");
             }
         }
         time::sleep(PAUSE).await;
     }
+}
+
+fn publish(driver: &Driver, all: &[Container], aliases: &BTreeMap<String, BTreeSet<Label>>) {
+    let mut all = all.to_vec();
+    for container in &mut all {
+        container.names.extend(aliases.get(&container.id).into_iter().flatten().cloned());
+    }
+    driver.projects.send_if_modified(|known| known.replace(all.clone()).as_ref() != Some(&all));
+}
+
+/// Returns a container's names on all of its networks, which Docker's list omits.
+async fn aliases_of(driver: &Driver, container: &Container) -> Option<BTreeSet<Label>> {
+    let inspection = time::timeout(INSPECTION_TIMEOUT, driver.client.container(&container.id));
+    let inspected = inspection.await.ok()?.ok()?;
+    let networks = inspected.network_settings.networks.values();
+    let all = networks.flat_map(|it| [&it.aliases, &it.dns_names]).flatten().flatten();
+    let all = all.map(String::as_str).chain([inspected.name.trim_start_matches('/')]);
+    Some(lasting_names(&container.project, container.names.first(), all))
 }
 
 async fn list(driver: &Driver) -> Result<Vec<Container>, ClientError> {
@@ -55,8 +89,13 @@ fn of_projects(all: &[ContainerSummary], networks: &BTreeSet<String>) -> Vec<Con
         if own.any(|name| networks.contains(name)) {
             connected.insert(project.clone());
         }
-        let names = names::service(labels).into_iter().chain(dependencies(labels)).collect();
-        found.push(Container { id: summary.id.clone(), project, names, lingers: false });
+        found.push(Container {
+            id: summary.id.clone(),
+            project,
+            names: names::service(labels).into_iter().collect(),
+            dependencies: dependencies(labels).collect(),
+            lingers: false,
+        });
     }
     found.retain(|container| connected.contains(&container.project));
     found.sort_by(|a, b| a.id.cmp(&b.id));
@@ -88,7 +127,11 @@ mod tests {
         ]);
         let all: Vec<ContainerSummary> = serde_json::from_value(all).unwrap();
         let found = of_projects(&all, &["app".to_owned()].into());
-        let names: Vec<_> = found.iter().flat_map(|it| &it.names).map(|it| it.as_str()).collect();
+        let names: Vec<_> = found
+            .iter()
+            .flat_map(|it| it.names.iter().chain(&it.dependencies))
+            .map(|it| it.as_str())
+            .collect();
         assert_eq!(names, ["api", "cache", "db"]);
     }
 }

@@ -150,7 +150,7 @@ pub(super) fn end(
 /// Returns the service that `endpoint` names, or else a declared service that it backs.
 pub(super) fn service(cluster: &Cluster, endpoint: &Endpoint) -> Option<Label> {
     let mut names = endpoint.service_names().filter_map(|name| name.parse().ok());
-    let is_declared = |name: &Label| cluster.is_declared(endpoint.network, name);
+    let is_declared = |name: &Label| cluster.is_declared_for(endpoint, name);
     endpoint.service.clone().or_else(|| names.find(is_declared))
 }
 

@@ -110,8 +110,8 @@ fn withheld(cluster: &Cluster, client: &Endpoint, name: &Label) -> Option<Found>
             client.name
         ),
         format!(
-            "start it, or use {}; to drop it from the project, remove it and recreate the project's \
-             containers on {}",
+            "start it, or use {}; to drop it from the project, remove it and any depends_on, and \
+             recreate the project's containers on {}",
             choices(&holders),
             hosts.join(", ")
         ),

@@ -16,8 +16,11 @@ pub struct Container {
     /// An ID that a restart keeps and a replacement does not.
     pub id: String,
     pub project: String,
-    /// The short names of the container and of its dependencies.
     pub names: BTreeSet<Label>,
+    /// The services that it depends on. Other containers do not remember them, because Compose
+    /// creates a container before it removes the one that it replaces.
+    #[serde(default)]
+    pub dependencies: BTreeSet<Label>,
     /// Whether its engine reports only running containers. It then counts for a while after it has
     /// stopped, so that the memory survives the replacement of a whole job.
     pub lingers: bool,
@@ -66,12 +69,21 @@ impl ProjectHistory {
                 project.record(present.iter().chain(cluster.get(name).into_iter().flatten()));
             }
             if let Some(mut seen) = project.seen(now) {
+                seen.extend(here.iter().flat_map(|it| &it.dependencies).cloned());
                 seen.retain(|name| !present.contains(name));
                 roster.seen.extend((!seen.is_empty()).then(|| (name.clone(), seen)));
                 roster.present.insert(name.clone(), present);
             }
             !project.witnesses.is_empty()
         });
+        let missing = self.0.iter().filter(|(name, _)| !roster.present.contains_key(*name));
+        let last_seen =
+            |project: &Project| project.witnesses.values().map(|it| it.missing_since).max();
+        let mut missing: Vec<_> = missing.map(|(name, it)| (last_seen(it), name.clone())).collect();
+        missing.sort_unstable();
+        for (_, name) in missing.iter().rev().skip(MAX_MISSING) {
+            self.0.remove(name);
+        }
         roster
     }
 
@@ -133,7 +145,7 @@ impl Witness {
 /// The number of names in one project above which those that no longer exist are deleted, the oldest
 /// first.
 const MAX_NAMES: usize = 256;
-/// The limits for the missing containers of one project.
+/// The limits for the missing containers of one project, and for projects without containers.
 const MAX_MISSING: usize = 256;
 const MISSING_SECONDS: u64 = 7 * 24 * 60 * 60;
 
@@ -141,12 +153,17 @@ const MISSING_SECONDS: u64 = 7 * 24 * 60 * 60;
 mod tests {
     use super::*;
 
-    /// Returns the names of `shop` after an update with the containers `SERVICE-N`.
+    /// Returns the names of `shop` after an update with the containers `SERVICE-N[>DEPENDENCY]`.
     fn names(history: &mut ProjectHistory, ids: &[&str], lingers: bool, now: u64) -> Vec<String> {
         let container = |id: &&str| Container {
             id: (*id).to_owned(),
             project: "shop".into(),
             names: [id.split('-').next().unwrap().parse().unwrap()].into(),
+            dependencies: id
+                .split_once('>')
+                .map(|(_, name)| name.parse().unwrap())
+                .into_iter()
+                .collect(),
             lingers,
         };
         let all: Vec<_> = ids.iter().map(container).collect();
@@ -164,6 +181,13 @@ mod tests {
         assert_eq!(after(&["api-2"]), ["api"]);
         assert_eq!(after(&[]), [""; 0]);
         assert_eq!(after(&["api-1"]), ["api", "db"]);
+    }
+
+    #[test]
+    fn dependency_ends_with_its_container() {
+        let mut history = ProjectHistory::default();
+        assert_eq!(names(&mut history, &["api-1>db", "api-2"], false, 0), ["api", "db"]);
+        assert_eq!(names(&mut history, &["api-2"], false, 0), ["api"]);
     }
 
     #[test]

@@ -6,7 +6,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use weft_model::{Endpoint, Label, NetworkId, Pending, dependencies};
+use weft_model::{DnsName, Endpoint, Label, NetworkId, Pending, dependencies};
 
 use crate::former::is_short_id;
 
@@ -17,9 +17,9 @@ pub type ProjectNames = BTreeMap<String, BTreeSet<Label>>;
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
 pub struct Roster {
-    /// The names and dependencies of the host's containers.
+    /// The names of the host's containers.
     pub present: ProjectNames,
-    /// The other names that existed anywhere in the lifetime of one of those containers.
+    /// Their dependencies, and the other names that existed anywhere during their lifetime.
     pub seen: ProjectNames,
 }
 
@@ -29,6 +29,8 @@ pub struct OwnedNames {
     names: ProjectNames,
     /// The addresses of the local containers whose project is not known yet.
     unidentified: BTreeSet<(NetworkId, IpAddr)>,
+    /// The service and project of each local container whose aliases are not known yet.
+    starting: BTreeSet<(Label, Option<String>)>,
 }
 
 impl OwnedNames {
@@ -40,8 +42,12 @@ impl OwnedNames {
     ) -> Self {
         let mut owned = Self { names: own.present.clone(), ..Self::default() };
         for endpoint in local {
+            let is_starting = Pending::of(&endpoint.labels) == Some(Pending::Aliases);
+            let service = endpoint.service.iter().filter(|_| is_starting && !endpoint.is_one_off());
+            owned.starting.extend(service.map(|name| (name.clone(), endpoint.project())));
             if let Some(project) = endpoint.project() {
-                owned.names.entry(project).or_default().extend(short_names(endpoint));
+                let names = short_names(endpoint).into_iter().chain(dependencies(&endpoint.labels));
+                owned.names.entry(project).or_default().extend(names);
             } else if Pending::of(&endpoint.labels) == Some(Pending::All) {
                 owned.unidentified.extend(endpoint.ips().map(|ip| (endpoint.network, ip)));
             }
@@ -69,21 +75,35 @@ impl OwnedNames {
         self.names.iter().filter(|it| it.1.contains(name)).map(|(project, _)| project.as_str())
     }
 
+    pub(crate) fn is_rival_starting(&self, project: &str, name: &Label) -> bool {
+        self.starting.iter().any(|(own, other)| own == name && other.as_deref() != Some(project))
+            && self.has(project, name)
+    }
+
     pub(crate) fn is_unidentified(&self, network: NetworkId, address: IpAddr) -> bool {
         self.unidentified.contains(&(network, address))
     }
 }
 
-/// Returns the short names that `endpoint` shows to belong to its project: its own and those of its
-/// dependencies. Omits the names that engines generate for each replica.
-pub fn short_names(endpoint: &Endpoint) -> impl Iterator<Item = Label> {
-    let name = endpoint.name.as_str();
-    let is_generated = endpoint.service.as_ref().is_some_and(|service| {
-        let after = name.split_once(service.as_str()).map(|(_, after)| after);
-        after.is_some_and(|after| after.contains(|c: char| c.is_ascii_digit()))
-    });
-    let aliases = endpoint.aliases.iter().filter_map(|alias| alias.as_str().parse::<Label>().ok());
-    let own = aliases.chain((!is_generated).then(|| endpoint.name.clone()));
-    let own = own.filter(|name| !is_short_id(name.as_str()));
-    own.chain(endpoint.service.clone()).chain(dependencies(&endpoint.labels))
+/// Returns the short names that `endpoint` gives its project.
+pub fn short_names(endpoint: &Endpoint) -> BTreeSet<Label> {
+    let names = endpoint.aliases.iter().map(DnsName::as_str).chain([endpoint.name.as_str()]);
+    lasting_names(&endpoint.project().unwrap_or_default(), endpoint.service.as_ref(), names)
+}
+
+/// Returns `service` and the short ones of a container's `names`, except those that engines generate
+/// for each replica.
+pub fn lasting_names<'a>(
+    project: &str,
+    service: Option<&Label>,
+    names: impl Iterator<Item = &'a str>,
+) -> BTreeSet<Label> {
+    let is_generated = |name: &str| {
+        let Some(service) = service.map(Label::as_str) else { return false };
+        let allocation = name.strip_prefix(service).and_then(|rest| rest.strip_prefix('-'));
+        allocation.is_some_and(|id| id.len() == 8 && id.bytes().all(|it| it.is_ascii_hexdigit()))
+            || ['-', '_'].iter().any(|it| name.contains(&format!("{project}{it}{service}{it}")))
+    };
+    let lasting = names.filter(|name| !is_short_id(name) && !is_generated(name));
+    lasting.filter_map(|name| name.parse().ok()).chain(service.cloned()).collect()
 }

@@ -12,14 +12,39 @@ use crate::{
 
 /// The source of the answer for a name that exists.
 pub(super) enum Source<'a> {
-    /// The entries of this network that are at this distance from the client.
-    Entries(&'a NetworkNames, Distance),
+    Entries(Selection<'a>),
     /// The container engine's DNS server.
     Engine,
     /// The name exists only in projects or namespaces that the client may not use.
     Hidden,
     /// The source depends on the client's project, which is not known yet.
     Undecided,
+}
+
+/// The entries of one network that answer a client.
+#[derive(Clone, Copy)]
+pub(super) struct Selection<'a> {
+    pub(super) network: &'a NetworkNames,
+    client: Option<&'a str>,
+    distance: Distance,
+    /// Whether a service for all projects answers, and not those of single projects beside it.
+    is_spanning: bool,
+}
+
+impl<'a> Selection<'a> {
+    pub(super) fn entries(self, key: &str) -> impl Iterator<Item = &'a Entry> {
+        self.network.entries(key).filter(move |entry| {
+            Distance::between(self.client, entry.project.as_deref()) == self.distance
+                && !(self.is_spanning && entry.project.is_some())
+        })
+    }
+
+    /// Returns whether the addresses belong to more than one project.
+    fn is_mixed(self, key: &str) -> bool {
+        let mut projects =
+            self.entries(key).filter(|it| !it.addresses.is_empty()).map(|it| &it.project);
+        projects.next().is_some_and(|first| projects.any(|project| project != first))
+    }
 }
 
 impl<'a> View<'a> {
@@ -32,15 +57,25 @@ impl<'a> View<'a> {
         if distance == Distance::OtherNamespace && !may_leave_namespace(self.project, bare) {
             return Some(Source::Hidden);
         }
+        let mut selection = Selection {
+            network: network.names,
+            client: self.project,
+            distance,
+            is_spanning: false,
+        };
         if distance != Distance::SameProject
             && let Some(name) = short_name(bare)
         {
             // `<name>.<network>` can select another project's service over the client's running one.
             let is_explicit = bare != key
-                && self.closest(bare, true).is_some_and(|it| it.0 == Distance::SameProject);
+                && self
+                    .closest(name.as_str(), true)
+                    .is_some_and(|it| it.0 == Distance::SameProject);
             let is_own =
                 !is_explicit && self.project.is_some_and(|it| self.directory.owned.has(it, &name));
-            match network.names.spanned(&name) {
+            let spanned = network.names.spanned(&name);
+            selection.is_spanning = spanned.is_some();
+            match spanned {
                 Some(projects)
                     if is_own && projects.iter().any(|it| it.as_deref() != self.project) =>
                 {
@@ -51,7 +86,7 @@ impl<'a> View<'a> {
                     return Some(Source::Hidden);
                 }
                 None if self.may_be_own(key, &name) => return Some(Source::Undecided),
-                None if network.id.is_some() && self.is_mixed(network.names, key, distance) => {
+                None if network.id.is_some() && selection.is_mixed(key) => {
                     self.collision.set(Some((Collision::Ambiguous, name)));
                 }
                 Some(_) | None => {}
@@ -61,26 +96,23 @@ impl<'a> View<'a> {
         let is_left_to_engine = || {
             distance != Distance::SameProject
                 || self.all_entries(key).all(|entry| self.distance(entry) == distance)
+                    && !self.is_rival_starting(key)
                 || network.names.entries(key).any(|entry| entry.addresses.is_empty())
         };
         Some(match network.id {
             None if is_left_to_engine() => Source::Engine,
-            _ => Source::Entries(network.names, distance),
+            _ => Source::Entries(selection),
         })
     }
 
-    /// Returns whether the engine could answer for the client's own missing service with another
-    /// project's container. It knows a starting container before the directory does.
-    pub(super) fn engine_may_mislead(&self, key: &str) -> bool {
-        let is_contested = |(project, name): (&str, Label)| {
-            let owned = &self.directory.owned;
-            owned.has(project, &name) && owned.owners(&name).any(|other| other != project)
-        };
-        self.has_only_cluster_networks
-            && self.project.zip(short_name(key)).is_some_and(is_contested)
+    /// Returns whether another project is starting a container with one of the client's names. The
+    /// engine answers with that container before the directory has its names.
+    pub(super) fn is_rival_starting(&self, key: &str) -> bool {
+        let is_contested = |(project, name)| self.directory.owned.is_rival_starting(project, &name);
+        self.project.zip(short_name(key)).is_some_and(is_contested)
     }
 
-    pub(super) fn distance(&self, entry: &Entry) -> Distance {
+    fn distance(&self, entry: &Entry) -> Distance {
         Distance::between(self.project, entry.project.as_deref())
     }
 
@@ -101,13 +133,6 @@ impl<'a> View<'a> {
         let is_foreign_to =
             |project| self.all_entries(key).any(|entry| entry.project.as_deref() != Some(project));
         self.is_unidentified && self.directory.owned.owners(name).any(is_foreign_to)
-    }
-
-    /// Returns whether the entries that answer belong to more than one project.
-    fn is_mixed(&self, network: &NetworkNames, key: &str, distance: Distance) -> bool {
-        let entries = network.entries(key).filter(|entry| self.distance(entry) == distance);
-        let mut projects = entries.filter(|it| !it.addresses.is_empty()).map(|it| &it.project);
-        projects.next().is_some_and(|first| projects.any(|project| project != first))
     }
 }
 

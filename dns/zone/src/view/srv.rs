@@ -54,8 +54,8 @@ impl<'a> View<'a> {
     fn backends(&self, key: &str) -> Option<(&'a NetworkNames, Vec<&'a Backend>)> {
         let owner = key.strip_suffix(".tasks").unwrap_or(key);
         let tasks = format!("{owner}.tasks");
-        let (network, distance) = match self.source(&tasks, false) {
-            Some(Source::Entries(network, distance)) => (network, distance),
+        let selection = match self.source(&tasks, false) {
+            Some(Source::Entries(selection)) => selection,
             Some(Source::Engine | Source::Hidden | Source::Undecided) => return None,
             None => {
                 let mut all = self.names().filter_map(|it| Some((it, it.services(key).next()?)));
@@ -63,8 +63,9 @@ impl<'a> View<'a> {
             }
         };
         // The service is the last label of the key, after the network and the project.
+        let network = selection.network;
         let service = network.services(owner.rsplit('.').next()?).next()?;
-        let closest = network.entries(&tasks).filter(|entry| self.distance(entry) == distance);
+        let closest = selection.entries(&tasks);
         let visible: BTreeSet<&IpAddr> = closest.flat_map(|entry| &entry.addresses).collect();
         let is_visible =
             |backend: &&Backend| backend.addresses.iter().any(|ip| visible.contains(ip));

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::sys::{
     namespace::Namespace,
-    netlink::{NetlinkError, Socket, drain},
+    netlink::{NetlinkError, Socket, drain, ignore_ports},
     nft::{self, Request, Table, uapi::NFNLGRP_NFTABLES},
     receive_buffer::ReceiveBuffer,
 };
@@ -77,6 +77,7 @@ impl Tables {
             notifications.bind(&SocketAddr::new(LOCK_PORT, 0))?;
             notifications.add_membership(NFNLGRP_NFTABLES)?;
             let requests = Socket::open(NETLINK_NETFILTER)?;
+            ignore_ports(&notifications, [requests.port(); 2])?;
             Ok(Self { requests, notifications, replaced, contents: Vec::new(), withheld: None })
         })
     }
@@ -155,8 +156,7 @@ impl Tables {
             }
             drop(wanted);
             let changed = drain(&self.notifications, (), |message| {
-                let is_foreign = message.port_number() != self.requests.port();
-                (is_foreign && nft::changed_table(&message)? == REDIRECT.name).then_some(())
+                (nft::changed_table(&message)? == REDIRECT.name).then_some(())
             });
             ReceiveBuffer::release();
             if changed.is_some() {

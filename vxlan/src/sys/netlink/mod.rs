@@ -13,7 +13,7 @@ use netlink_packet_route::RouteNetlinkMessage;
 use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::errno::Errno;
 pub(crate) use socket::{BATCH, Message, Socket, TIMEOUT};
-pub(crate) use subscription::{Subscription, drain, subscribe};
+pub(crate) use subscription::{Subscription, drain, ignore_ports, subscribe};
 
 use crate::sys::namespace::{Namespace, NamespaceError};
 

@@ -40,17 +40,8 @@ impl Subscription {
     /// large nftables transaction would otherwise overflow the queue.
     ///
     /// The filter checks only the first message, because a datagram belongs to one transaction.
-    pub(crate) fn ignore_ports(&self, [one, other]: [u32; 2]) -> Result<(), NetlinkError> {
-        let instruction = |code: u32, jt, jf, k| SockFilter::new(code as u16, jt, jf, k);
-        let program = [
-            // Classic BPF loads `nlmsg_pid` as a big-endian word.
-            instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0, NLMSG_PID_OFFSET),
-            instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 1, 0, one.to_be()),
-            instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0, 1, other.to_be()),
-            instruction(libc::BPF_RET | libc::BPF_K, 0, 0, 0),
-            instruction(libc::BPF_RET | libc::BPF_K, 0, 0, u32::MAX),
-        ];
-        Ok(SockRef::from(self.0.socket_ref()).attach_filter(&program)?)
+    pub(crate) fn ignore_ports(&self, ports: [u32; 2]) -> Result<(), NetlinkError> {
+        ignore_ports(self.0.socket_ref(), ports)
     }
 
     /// Waits for a notification that `classify` accepts, then empties the queue and returns the
@@ -80,6 +71,23 @@ impl Subscription {
             }
         }
     }
+}
+
+/// See [`Subscription::ignore_ports`].
+pub(crate) fn ignore_ports(
+    socket: &netlink_sys::Socket,
+    [one, other]: [u32; 2],
+) -> Result<(), NetlinkError> {
+    let instruction = |code: u32, jt, jf, k| SockFilter::new(code as u16, jt, jf, k);
+    let program = [
+        // Classic BPF loads `nlmsg_pid` as a big-endian word.
+        instruction(libc::BPF_LD | libc::BPF_W | libc::BPF_ABS, 0, 0, NLMSG_PID_OFFSET),
+        instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 1, 0, one.to_be()),
+        instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 0, 1, other.to_be()),
+        instruction(libc::BPF_RET | libc::BPF_K, 0, 0, 0),
+        instruction(libc::BPF_RET | libc::BPF_K, 0, 0, u32::MAX),
+    ];
+    Ok(SockRef::from(socket).attach_filter(&program)?)
 }
 
 /// Binds `socket` and joins the multicast `groups`.

@@ -1,19 +1,16 @@
 //! Makes the gateway's address stand for the host, as it does on a Docker bridge.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 use weft_model::Family;
 
 use super::INET;
 use crate::{
-    OverlayNetwork, Port,
-    sys::nft::{Chain, Field, SetId, family_names},
+    OverlayNetwork,
+    sys::nft::{Chain, family_names},
     tables::{bridge::BRIDGE, uplink::UPLINK},
 };
-
-/// The IPv4 addresses of the local endpoints.
-pub(super) const LOCAL: SetId = (INET, "local4");
 
 /// Builds the chain that sends connections for the gateway to `host`, the host's underlay address.
 ///
@@ -36,23 +33,12 @@ pub(super) fn to_host(network: &OverlayNetwork, host: Option<IpAddr>) -> Option<
 /// host has masqueraded to one of the link `pools`. Applications trust only private addresses as
 /// proxies, and the default pool is link-local.
 ///
-/// Policies treat the gateway like a source outside the subnet. With ingress, these clients get the
-/// host's address instead, unless that is public and the backend is local.
+/// Policies treat the gateway like a source outside the subnet. With ingress, a backend may be on
+/// another host, so these clients get the host's address instead.
 pub(super) fn from_host(network: &OverlayNetwork, pools: &[IpNet]) -> Option<Chain> {
-    let mut addresses = network.ingress.iter().flat_map(|ingress| &ingress.addresses);
-    if addresses.any(|ip| matches!(ip, IpAddr::V4(ip) if ip.is_private())) {
-        return None;
-    }
-    let pool =
-        pools.iter().find(|pool| matches!(pool, IpNet::V4(it) if !it.addr().is_private()))?;
+    let is_untrusted = |pool: &&IpNet| matches!(pool, IpNet::V4(it) if !it.addr().is_private());
+    let pool = pools.iter().find(is_untrusted).filter(|_| network.ingress.is_none())?;
     let gateway = network.gateways.iter().find(|it| it.ip.is_ipv4())?.ip;
-    let rule =
-        format!("ip saddr {pool} iifname \"{UPLINK}\" ip daddr @{} snat ip to {gateway}", LOCAL.1);
+    let rule = format!("ip saddr {pool} iifname \"{UPLINK}\" snat ip to {gateway}");
     Some(Chain::hooked(INET, "from-host", ["nat", "postrouting", "srcnat + 5"], vec![rule]))
-}
-
-/// Returns the elements of [`LOCAL`].
-pub(super) fn local(ports: &[&Port]) -> BTreeMap<Vec<Field>, Vec<Field>> {
-    let ips = ports.iter().flat_map(|port| &port.ips).filter(|ip| ip.is_ipv4());
-    ips.map(|ip| (vec![Field::Ip(*ip)], Vec::new())).collect()
 }

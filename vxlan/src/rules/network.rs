@@ -62,11 +62,7 @@ impl NetworkRules {
         let ports: Vec<_> = ports.iter().map(|(_, port)| *port).collect();
         if has_egress(network) {
             chains.extend(gateway::to_host(network, host));
-            if let Some(chain) = gateway::from_host(network, pools) {
-                chains.push(chain);
-                sets.push(Declaration::set(gateway::LOCAL, "type ipv4_addr"));
-                elements.insert(gateway::LOCAL, gateway::local(&ports));
-            }
+            chains.extend(gateway::from_host(network, pools));
         }
         let policy = PolicyRules::of(network, &ports, has_egress(network));
         sets.extend(policy.sets);

@@ -1,0 +1,118 @@
+//! Gives a node single addresses from its peers' blocks once no block is free.
+//!
+//! A large cluster may have more nodes than a subnet has blocks. A node then chooses an unused
+//! address and requests it like a fixed one, so every release can act as its owner or holder.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use weft_model::{AddressGrant, BlockIndex, Family, Network, NodeId, Unit};
+
+use crate::{
+    Layout, View,
+    local_view::LocalView,
+    state::{Clock, State},
+};
+
+/// Largest cluster in which every node keeps an address reserve in every network, and uses only
+/// whole blocks for dynamic addresses.
+pub(crate) const MAX_SMALL_CLUSTER: usize = 16;
+
+/// Returns whether `node` cannot get a dynamic address, because it has none to spare and every block
+/// is in use.
+#[doc(hidden)]
+pub fn is_starved(network: &Network, family: Family, node: NodeId, view: &View<'_>) -> bool {
+    let local = LocalView { layout: Layout::after(network, &view.successors), view, own: None };
+    let Some(blocks) = local.layout.blocks(family) else { return false };
+    let is_closed = |index| {
+        let holder = local.outstanding(Unit::Block(family, index)).map(|loan| loan.to);
+        let mut users = local.layout.usable_in(family, index).map(|ip| view.endpoints.get(&ip));
+        match holder.filter(|holder| *holder != node) {
+            Some(holder) => users.flatten().any(|(user, _)| *user == holder),
+            None => users.all(|user| user.is_some()),
+        }
+    };
+    view.nodes <= MAX_SMALL_CLUSTER && (0..blocks.count()).all(is_closed)
+}
+
+/// Returns the single addresses to request for `count` waiting endpoints. `earlier` are those of the
+/// last request. An address stays in the request until an endpoint has it.
+pub(crate) fn wanted(
+    local: &LocalView<'_>,
+    (own, clock): (&State, &Clock<'_>),
+    family: Family,
+    earlier: impl Iterator<Item = IpAddr>,
+    count: usize,
+) -> BTreeSet<IpAddr> {
+    let Some(blocks) = local.layout.blocks(family) else { return BTreeSet::new() };
+    if count == 0 || local.view.nodes <= MAX_SMALL_CLUSTER {
+        return BTreeSet::new();
+    }
+    let has_moved = |ip: &IpAddr| match local.borrower_of(*ip) {
+        _ if local.layout.block_of(*ip).is_none() => false,
+        Some(holder) => holder == own.node,
+        None => is_obtainable(local, own, *ip),
+    };
+    let mut wanted: BTreeSet<_> = earlier.filter(has_moved).take(count).collect();
+    let mut owners = local.layout.lenders().into_iter().filter(|it| local.is_reachable(*it));
+    if wanted.len() == count || owners.any(|owner| local.free_blocks(owner, family) > 0) {
+        return wanted;
+    }
+
+    // The holder may have a lease that no record shows, so try other addresses after a while.
+    let seed = own.node.digest(&(clock.now / RETRY_SECS).to_be_bytes());
+    let first = BlockIndex::from(u16::from_be_bytes([seed[0], seed[1]]));
+    let order = || (0..blocks.count()).map(move |step| (first + step) % blocks.count());
+    let returned = order().flat_map(|index| {
+        let block = Unit::Block(family, index);
+        let hold = local.outstanding(block).and_then(|loan| local.holds(loan.to)?.held.get(&block));
+        hold.into_iter().flat_map(|hold| hold.transferred.iter().copied())
+    });
+    // A holder allocates its lowest addresses first.
+    let unused = order().flat_map(|index| {
+        let mut all: Vec<_> = local.layout.usable_in(family, index).collect();
+        all.reverse();
+        let offset = usize::from(seed[2]) % (all.len() / 2).max(1);
+        all.rotate_left(offset);
+        all
+    });
+    let peers = local.wants().filter(|(node, _)| *node != own.node);
+    let contested: BTreeSet<_> = peers.flat_map(|(_, want)| &want.addresses).collect();
+    for ip in returned.chain(unused) {
+        if !contested.contains(&ip) && is_obtainable(local, own, ip) {
+            wanted.insert(ip);
+        }
+        if wanted.len() == count {
+            break;
+        }
+    }
+    wanted
+}
+
+/// Returns the first of the `requested` addresses that has arrived.
+pub(crate) fn received(
+    local: &LocalView<'_>,
+    own: &State,
+    requested: impl Iterator<Item = IpAddr>,
+) -> Option<AddressGrant> {
+    // The request may still list the address of a cancelled fixed request.
+    let is_dynamic = |ip: &IpAddr| local.layout.block_of(*ip).is_some();
+    requested.filter(is_dynamic).find_map(|ip| {
+        let unit = Unit::Address(ip);
+        Some(AddressGrant { ip, unit, seq: own.holds.held.get(&unit)?.seq })
+    })
+}
+
+/// Returns whether `ip` is a dynamic address that appears unused, and that can be transferred.
+fn is_obtainable(local: &LocalView<'_>, own: &State, ip: IpAddr) -> bool {
+    let LocalView { layout, view, .. } = *local;
+    let owner = layout.block_of(ip).and_then(|block| layout.lender(block));
+    !view.endpoints.contains_key(&ip)
+        && !view.kept.contains(&ip)
+        && local.outstanding(Unit::Address(ip)).is_none()
+        && layout.is_usable(ip)
+        && owner.is_some_and(|owner| local.is_reachable(owner))
+        && local.borrower_of(ip).is_none_or(|it| it != own.node && local.is_reachable(it))
+}
+
+/// The time after which a node gives up an address that its holder has not transferred.
+const RETRY_SECS: u64 = 8;

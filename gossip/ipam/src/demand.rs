@@ -7,6 +7,7 @@ use weft_model::{AddressGrant, BlockIndex, EndpointId, Family, Hold, NodeId, Uni
 
 use crate::{
     local_view::{LocalView, Need},
+    preference::Avoided,
     state::{Clock, State},
 };
 
@@ -58,7 +59,8 @@ pub(crate) struct Demand {
     pub(crate) pending: usize,
     /// Number of free addresses to keep, so that the next block is requested before it is needed.
     ///
-    /// The reserve is a quarter of a block and at least one address. It is zero in two cases:
+    /// The reserve is a quarter of a block and at least one address, plus substitutes for the
+    /// [avoided](Avoided) addresses. It is zero in two cases:
     ///
     /// - The pool has fewer blocks than the cluster has nodes, so a reserve would starve other
     ///   nodes.
@@ -82,7 +84,12 @@ impl Demand {
         let plenty = local.layout.usable_blocks(family) >= nodes;
         let expected =
             local.view.nodes <= MAX_SMALL_CLUSTER || own.was_used() || !requests.0.is_empty();
-        let reserve = if plenty && expected { (blocks.size() as usize / 4).max(1) } else { 0 };
+        let reserve = if plenty && expected {
+            (blocks.size() as usize / 4).max(1)
+                + Avoided::of(local, own, clock, family).substitutes()
+        } else {
+            0
+        };
         let held = own.blocks(family);
         let free = held.map(|(index, hold)| free_in(local, own, clock, (family, index), hold));
         Self { free: free.sum(), pending: requests.any(family), reserve }

@@ -62,7 +62,8 @@ pub(crate) fn transfers(
 }
 
 /// Ends the holds that this node no longer needs: unused single addresses, blocks that another node
-/// needs urgently, and long-idle blocks beyond the reserve.
+/// needs urgently, and long-idle blocks beyond the reserve. A block with a remembered address stays
+/// while enough others are free.
 pub(crate) fn returns(
     local: &LocalView<'_>,
     own: &State,
@@ -120,7 +121,12 @@ fn block_returns(
         own.quarantined(first..=last, clock).map(|(_, since)| *since).max()
     };
     let mut blocks: Vec<_> = own.blocks(family).filter(|(index, _)| can_take(*index)).collect();
-    blocks.sort_by_key(|(index, _)| quarantined_since(*index));
+    let has_tenant = |index| {
+        let (first, last) = ends(index);
+        own.memory.range(first..=last).any(|(_, memory)| memory.tenant().is_some())
+    };
+    blocks.sort_by_cached_key(|(index, _)| (quarantined_since(*index), has_tenant(*index)));
+    let mut scarcity = None;
     for (index, hold) in blocks {
         let (first, last) = ends(index);
         if own.leases.range(first..=last).next().is_some() {
@@ -135,7 +141,9 @@ fn block_returns(
         let unused = is_quiet && clock.idle_for(unit) >= clock.idle;
         // Cut the quarantine short if an endpoint on any node would otherwise get no address.
         let needed_there = shortage > 0 && !needed_here;
-        if needed_there || (unused && !in_reserve) {
+        let mut is_scarce =
+            || returns.len() < *scarcity.get_or_insert_with(|| local.scarcity(family));
+        if needed_there || (unused && !in_reserve && (!has_tenant(index) || is_scarce())) {
             shortage = shortage.saturating_sub(1);
             demand.free -= free;
             returns.push(Transition::End { unit });

@@ -272,14 +272,14 @@ pub(crate) fn reserved(pool: &Pool, ip: IpAddr) -> bool {
     pool.gateway == ip || pool.aux.values().any(|&aux| aux == ip)
 }
 
-fn number(ip: IpAddr) -> u128 {
+pub(crate) fn number(ip: IpAddr) -> u128 {
     match ip {
         IpAddr::V4(ip) => u32::from(ip).into(),
         IpAddr::V6(ip) => ip.into(),
     }
 }
 
-fn address(family: Family, number: u128) -> IpAddr {
+pub(crate) fn address(family: Family, number: u128) -> IpAddr {
     match family {
         Family::V4 => {
             IpAddr::V4(u32::try_from(number).expect("a block lies inside its subnet").into())

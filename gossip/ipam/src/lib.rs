@@ -26,6 +26,12 @@
 //! address back to the owner until the block's delegation ends, and the owner delegates the address
 //! individually. While that delegation is active, later delegations of the block exclude the
 //! address.
+//!
+//! # Remembered addresses
+//!
+//! A node remembers the container that last had each of its addresses, so that the container can
+//! reclaim it. This memory is local and is only a preference: a remembered address is free, and
+//! another request takes it if necessary. Losing the memory cannot duplicate an address.
 
 mod machine;
 mod holder;
@@ -34,8 +40,10 @@ mod owner;
 mod refusal;
 mod usage;
 mod demand;
+mod preference;
 mod local_view;
 mod state;
+mod tenant;
 mod layout;
 mod view;
 
@@ -45,5 +53,7 @@ pub use machine::{Ipam, Records, Step, Timing, Unsaved};
 pub use observer::{accepts, is_free, refused};
 pub use refusal::{Refusal, Shortage};
 pub use state::{Lease, RestoreError, State};
+#[doc(hidden)]
+pub use tenant::{Previous, Tenant};
 pub use usage::Usage;
 pub use view::View;

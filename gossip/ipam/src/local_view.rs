@@ -259,6 +259,13 @@ impl<'a> LocalView<'a> {
         lenders.into_iter().map(short).sum()
     }
 
+    /// Counts the blocks that the owners lack to delegate one more to each live peer.
+    pub(crate) fn scarcity(&self, family: Family) -> usize {
+        let peers = self.view.live.iter().filter(|node| Some(**node) != self.me()).count();
+        let lenders = BTreeSet::from_iter(self.layout.lenders()).into_iter();
+        peers.saturating_sub(lenders.map(|lender| self.free_blocks(lender, family)).sum())
+    }
+
     /// Returns the request records of all live nodes, including this one.
     pub(crate) fn wants(&self) -> impl Iterator<Item = (NodeId, &'a WantRecord)> {
         let me = self.me();

@@ -18,8 +18,11 @@ use crate::{
     demand::{self, Requests},
     holder,
     local_view::LocalView,
-    owner, refusal,
+    owner,
+    preference::Avoided,
+    refusal,
     state::{Clock, RestoreError, Transition},
+    tenant::{Memory, Tenant},
     usage,
 };
 
@@ -111,9 +114,10 @@ impl Ipam {
     /// request.
     ///
     /// Picks the least recently used free address, starting with addresses never used, so that ARP
-    /// caches, DNS answers and conntrack entries have the most time to expire. If no address is
-    /// free, the oldest quarantined address is reused instead of waiting for a block owner. The
-    /// reserve that [`step`](Self::step) requests makes this rare.
+    /// caches, DNS answers and conntrack entries have the most time to expire. Addresses that
+    /// users often fix and remembered addresses come last. If no address is free, the oldest
+    /// quarantined address is reused instead of waiting for a block owner. The reserve that
+    /// [`step`](Self::step) requests makes this rare.
     ///
     /// # Errors
     ///
@@ -127,32 +131,66 @@ impl Ipam {
         view: &View<'_>,
         now: u64,
     ) -> Result<AddressGrant, Refusal> {
-        self.age(now);
-        if let Some(lease) = self.state.lease_of(endpoint, ask.family()) {
-            return refusal::recheck(&self.network, &self.state, lease, ask);
+        let is_new = self.state.lease_of(endpoint, ask.family()).is_none();
+        let grant = self.lease(endpoint, ask, view, now)?;
+        match (ask, grant.unit) {
+            _ if !is_new => {}
+            (Ask::Fixed(ip), Unit::Block(..)) => drop(self.state.memory.insert(ip, Memory::Fixed)),
+            (Ask::Fixed(_) | Ask::Any(_), _) => drop(self.state.memory.remove(&grant.ip)),
         }
-        let local = local_view(&self.network, view, &self.state);
-        refusal::check(&local, &self.state, ask)?;
-
-        let key = (endpoint, ask.family());
-        self.requests.0.insert(key, (ask, now));
-        let mut grant = self.choose(ask, view, now);
-        if grant.is_none() {
-            // Settling may accept a newly arrived delegation or delegate a block that this node
-            // owns.
-            self.settle(view, now);
-            grant = self.choose(ask, view, now).or_else(|| self.end_quarantine(ask, view));
-        }
-        let Some(grant) = grant else {
-            let clock = clock(&self.timing, &self.idle_since, now);
-            let local = local_view(&self.network, view, &self.state);
-            return Err(refusal::explain(&local, &self.state, &clock, ask));
-        };
-        self.requests.0.remove(&key);
-        self.state.leases.insert(grant.ip, Lease { endpoint, grant });
-        self.state.last_used.remove(&grant.ip);
-        self.settle(view, now);
         Ok(grant)
+    }
+
+    /// Allocates `ip`, which this node chose earlier for the same container. Unlike a fixed
+    /// address, it stays remembered for its tenant, so a failed start does not lose it.
+    ///
+    /// # Errors
+    ///
+    /// See [`allocate`](Self::allocate).
+    #[doc(hidden)]
+    pub fn reclaim(
+        &mut self,
+        endpoint: EndpointId,
+        ip: IpAddr,
+        view: &View<'_>,
+        now: u64,
+    ) -> Result<AddressGrant, Refusal> {
+        self.lease(endpoint, Ask::Fixed(ip), view, now)
+    }
+
+    /// Remembers the dynamic addresses of `endpoint` for `tenant`. Call this before the release.
+    #[doc(hidden)]
+    pub fn remember(&mut self, endpoint: EndpointId, tenant: Tenant) {
+        let is_dynamic = |lease: &&Lease| {
+            matches!(lease.grant.unit, Unit::Block(..))
+                && self.state.is_backed(lease)
+                && self.state.memory.get(&lease.grant.ip) != Some(&Memory::Fixed)
+        };
+        let leases = self.leases().filter(|lease| lease.endpoint == endpoint).filter(is_dynamic);
+        let ips: Vec<_> = leases.map(|lease| lease.grant.ip).collect();
+        let tenant = Arc::new(tenant);
+        ips.into_iter().for_each(|ip| self.state.remember(ip, &tenant));
+    }
+
+    /// Returns whether an address of `endpoint` is still remembered from an earlier use.
+    #[doc(hidden)]
+    pub fn is_remembered(&self, endpoint: EndpointId) -> bool {
+        self.state.grants_of(endpoint).any(|grant| self.state.memory.contains_key(&grant.ip))
+    }
+
+    /// Treats the released addresses that `is_named` selects like earlier fixed addresses, which
+    /// are allocated last.
+    #[doc(hidden)]
+    pub fn set_aside(&mut self, is_named: impl Fn(IpAddr) -> bool) {
+        let State { memory, leases, .. } = &mut self.state;
+        let named = memory.iter_mut().filter(|(ip, _)| !leases.contains_key(ip) && is_named(**ip));
+        named.for_each(|(_, memory)| *memory = Memory::Fixed);
+    }
+
+    /// Returns the state with its unsaved changes.
+    #[doc(hidden)]
+    pub fn state(&self) -> &State {
+        &self.state
     }
 
     /// Releases all addresses and pending requests of `endpoint`, and quarantines the addresses.
@@ -230,6 +268,41 @@ impl Ipam {
         &self.network
     }
 
+    fn lease(
+        &mut self,
+        endpoint: EndpointId,
+        ask: Ask,
+        view: &View<'_>,
+        now: u64,
+    ) -> Result<AddressGrant, Refusal> {
+        self.age(now);
+        if let Some(lease) = self.state.lease_of(endpoint, ask.family()) {
+            return refusal::recheck(&self.network, &self.state, lease, ask);
+        }
+        let local = local_view(&self.network, view, &self.state);
+        refusal::check(&local, &self.state, ask)?;
+
+        let key = (endpoint, ask.family());
+        self.requests.0.insert(key, (ask, now));
+        let mut grant = self.choose(ask, view, now);
+        if grant.is_none() {
+            // Settling may accept a newly arrived delegation or delegate a block that this node
+            // owns.
+            self.settle(view, now);
+            grant = self.choose(ask, view, now).or_else(|| self.end_quarantine(ask, view));
+        }
+        let Some(grant) = grant else {
+            let clock = clock(&self.timing, &self.idle_since, now);
+            let local = local_view(&self.network, view, &self.state);
+            return Err(refusal::explain(&local, &self.state, &clock, ask));
+        };
+        self.requests.0.remove(&key);
+        self.state.leases.insert(grant.ip, Lease { endpoint, grant });
+        self.state.last_used.remove(&grant.ip);
+        self.settle(view, now);
+        Ok(grant)
+    }
+
     fn settle(&mut self, view: &View<'_>, now: u64) {
         self.age(now);
         self.apply(view, now, |local, own, _, _| holder::fenced(local, own));
@@ -271,8 +344,12 @@ impl Ipam {
         let clock = clock(&self.timing, &self.idle_since, now);
         let local = local_view(&self.network, view, &self.state);
         match ask {
-            Ask::Any(family) => demand::free(&local, &self.state, &clock, family)
-                .min_by_key(|grant| (self.last_used(grant.ip), grant.ip)),
+            Ask::Any(family) => {
+                let avoided = Avoided::of(&local, &self.state, &clock, family);
+                let rank = |ip| avoided.rank(&self.state, ip);
+                demand::free(&local, &self.state, &clock, family)
+                    .min_by_key(|grant| (rank(grant.ip), self.last_used(grant.ip), grant.ip))
+            }
             Ask::Fixed(ip) => {
                 let (unit, seq) = self.state.holder_of(&self.network, ip)?;
                 Some(AddressGrant { ip, unit, seq })

@@ -7,6 +7,7 @@ use weft_model::{Family, Unit};
 
 use crate::{
     local_view::{Claim, LocalView},
+    preference::Popular,
     state::{State, Transition},
 };
 
@@ -39,6 +40,12 @@ fn block_delegation(local: &LocalView<'_>, own: &State, family: Family) -> Optio
         return None;
     }
     let free = |index| Some((index, local.exceptions(family, index)?));
-    let (index, except) = local.layout.share(own.node, family).find_map(free)?;
+    // Blocks of low addresses come last.
+    let popular = Popular::of(local.layout, family);
+    let has_plain =
+        |index: &_| local.layout.usable_in(family, *index).any(|ip| !popular.contains(ip));
+    let share = || local.layout.share(own.node, family);
+    let plain = share().filter_map(free).find(|(index, _)| has_plain(index));
+    let (index, except) = plain.or_else(|| share().find_map(free))?;
     Some(Transition::Delegate { unit: Unit::Block(family, index), to, except })
 }

@@ -1,9 +1,11 @@
 //! A node's persistent IPAM state, and the transitions that change it.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
     ops::RangeInclusive,
+    sync::Arc,
 };
 
 use serde::{Deserialize, Serialize};
@@ -12,7 +14,10 @@ use weft_model::{
     NodeId, Unit, WantRecord,
 };
 
-use crate::Layout;
+use crate::{
+    Layout,
+    tenant::{Memory, Previous, Tenant},
+};
 
 /// A node's persistent IPAM state for one network.
 ///
@@ -32,6 +37,9 @@ pub struct State {
     /// Local time in seconds at which each held address was last released or was received as a
     /// single address.
     pub(crate) last_used: BTreeMap<IpAddr, u64>,
+    /// The earlier use of addresses in held blocks. Releases up to 0.3.0 ignore and drop it.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) memory: BTreeMap<IpAddr, Memory>,
 }
 
 /// An address allocated to an endpoint on this node.
@@ -78,6 +86,7 @@ impl State {
             wants: WantRecord::default(),
             leases: BTreeMap::new(),
             last_used: BTreeMap::new(),
+            memory: BTreeMap::new(),
         }
     }
 
@@ -105,6 +114,46 @@ impl State {
     pub fn grants_of(&self, endpoint: EndpointId) -> impl Iterator<Item = AddressGrant> {
         let leases = self.leases.values().filter(move |lease| lease.endpoint == endpoint);
         leases.map(|lease| lease.grant)
+    }
+
+    /// Returns whether any address is remembered for a container.
+    #[doc(hidden)]
+    pub fn has_tenants(&self) -> bool {
+        self.memory.values().any(|memory| memory.tenant().is_some())
+    }
+
+    /// Returns the addresses that are remembered for the container `name` or for `replica`, the
+    /// best first: that of the name, then the most recently released.
+    #[doc(hidden)]
+    pub fn previous(&self, family: Family, name: &str, replica: Option<&str>) -> Vec<Previous<'_>> {
+        let found = self.memory.iter().filter_map(|(&ip, memory)| {
+            let tenant = memory.tenant().filter(|_| Family::of(ip) == family)?;
+            let is_own =
+                tenant.name == name || replica.is_some() && tenant.replica.as_deref() == replica;
+            is_own.then(|| Previous {
+                ip,
+                tenant,
+                holder: self.leases.get(&ip).map(|it| it.endpoint),
+            })
+        });
+        let mut found: Vec<_> = found.collect();
+        found.sort_by_key(|it| (it.tenant.name != name, Reverse(self.last_used.get(&it.ip))));
+        found
+    }
+
+    /// Remembers the leased address `ip` for `tenant`, instead of any earlier one.
+    pub(crate) fn remember(&mut self, ip: IpAddr, tenant: &Arc<Tenant>) {
+        self.memory.retain(|other, memory| {
+            Family::of(*other) != Family::of(ip)
+                || memory.tenant().is_none_or(|other| other.name != tenant.name)
+        });
+        self.memory.insert(ip, Memory::Tenant(Arc::clone(tenant)));
+        if self.memory.len() > MAX_REMEMBERED {
+            let released = self.memory.keys().filter_map(|ip| Some((self.last_used.get(ip)?, *ip)));
+            if let Some((_, oldest)) = released.min() {
+                self.memory.remove(&oldest);
+            }
+        }
     }
 
     /// Returns whether a local endpoint uses or has used an address that this node holds.
@@ -138,6 +187,7 @@ impl State {
                     .get_mut(&block)
                     .expect("addresses are transferred only from held blocks");
                 hold.transferred.insert(ip);
+                self.memory.remove(&ip);
                 self.last_used.remove(&ip);
             }
             Transition::End { unit } => {
@@ -150,6 +200,7 @@ impl State {
                 for ip in forgotten {
                     self.last_used.remove(&ip);
                 }
+                self.memory.retain(|ip, _| Layout::of(network).block_of(*ip) != Some(unit));
             }
             Transition::Want(wants) => self.wants = wants,
         }
@@ -200,6 +251,9 @@ impl State {
         self.last_used.range(range).filter(|(_, since)| clock.is_quarantine(**since))
     }
 }
+
+/// The number of remembered addresses in a network above which a new tenant displaces the oldest.
+const MAX_REMEMBERED: usize = 2048;
 
 /// The local time and IPAM timeouts, in seconds. Published records never contain these times.
 pub(crate) struct Clock<'a> {

@@ -242,7 +242,8 @@ fn idle_blocks_beyond_reserve_are_returned() {
     cluster.round();
     assert!(cluster.hosts[0].ipam.usage(Family::V4, cluster.now).blocks >= 13);
     cluster.now += TIMING.idle.as_secs();
-    cluster.round();
+    // The reserve shrinks with the popular addresses in the returned blocks.
+    (0..2).for_each(|_| cluster.round());
     assert_eq!(cluster.hosts[0].ipam.usage(Family::V4, cluster.now).blocks, 1);
 }
 

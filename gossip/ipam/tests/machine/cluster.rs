@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use weft_ipam::{Ask, Ipam, Lease, Refusal, State, Timing, View, accepts};
+use weft_ipam::{Ask, Ipam, Lease, Refusal, State, Tenant, Timing, View, accepts};
 use weft_model::{
     AddressGrant, EndpointId, Family, HoldRecord, LoanRecord, Network, NodeId, WantRecord,
 };
@@ -139,6 +139,31 @@ impl Cluster {
         let endpoint = endpoint_id(self.endpoints);
         self.hosts[at].waiting.insert(endpoint, ask);
         self.retry(at, endpoint)
+    }
+
+    /// Starts the container `name` on host `at`, with its previous address if that is free.
+    pub(crate) fn start(&mut self, at: usize, name: &str) -> Result<AddressGrant, Refusal> {
+        let previous = self.hosts[at].ipam.state().previous(Family::V4, name, None);
+        let Some(ip) = previous.iter().find(|it| it.holder.is_none()).map(|it| it.ip) else {
+            return self.allocate(at, Ask::Any(Family::V4));
+        };
+        self.endpoints += 1;
+        let endpoint = endpoint_id(self.endpoints);
+        let grant = self.with_view(at, &BTreeSet::new(), |ipam, view, now| {
+            ipam.reclaim(endpoint, ip, view, now)
+        })?;
+        self.hosts[at].running.insert(endpoint, grant);
+        self.save(at);
+        self.publish(at);
+        Ok(grant)
+    }
+
+    /// Stops the container with the address `ip`, and remembers the address for `name`.
+    pub(crate) fn stop(&mut self, at: usize, ip: IpAddr, name: &str) {
+        let (&endpoint, _) = self.hosts[at].running.iter().find(|(_, it)| it.ip == ip).unwrap();
+        let tenant = Tenant { name: name.into(), replica: None, description: 0, selectors: 0 };
+        self.hosts[at].ipam.remember(endpoint, tenant);
+        self.release(at, endpoint);
     }
 
     /// Retries the request of a waiting endpoint on host `at`.

@@ -8,6 +8,8 @@ mod cluster;
 #[cfg(test)]
 mod model;
 #[cfg(test)]
+mod previous;
+#[cfg(test)]
 mod simulation;
 #[cfg(test)]
 mod transfers;

@@ -1,7 +1,11 @@
 //! Property tests that run the IPAM state machine through random interleavings of allocations,
 //! gossip, crashes and removals.
 
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+};
 
 use crate::cluster::{Cluster, network, node_id};
 use proptest::{
@@ -32,6 +36,44 @@ proptest! {
         let healed = heal_and_serve(&mut cluster);
         prop_assert!(healed.is_ok(), "{healed:?}");
     }
+
+    /// The subnet has room for all names, and no container requests a fixed address.
+    #[test]
+    fn container_gets_its_address_back(
+        lenders in 1_usize..=2,
+        hosts in 2_usize..=5,
+        acts in vec(act(), 1..200),
+    ) {
+        let mut cluster = Cluster::new(network(&["10.0.0.0/22"], lenders), hosts);
+        (0..3).for_each(|_| cluster.round());
+        let mut stopped = BTreeMap::new();
+        for act in &acts {
+            match *act {
+                Action::Start(at, name) => {
+                    let at = at.index(hosts);
+                    let ip = cluster.start(at, NAMES[name]).ok().map(|grant| grant.ip);
+                    let before = stopped.remove(&(at, name));
+                    prop_assert!(before.is_none() || ip == before, "{ip:?} after {before:?}");
+                }
+                Action::Stop(at, which, name) => {
+                    let at = at.index(hosts);
+                    let running = &cluster.hosts[at].running;
+                    let Some(endpoint) = pick(running.keys(), &which) else { continue };
+                    let ip = running[&endpoint].ip;
+                    cluster.stop(at, ip, NAMES[name]);
+                    stopped.insert((at, name), ip);
+                }
+                Action::AllocateFixed(..) | Action::Remove(_) | Action::RemoveWrongly(_) => {}
+                // A burst of new containers may use up a reserve before the next block arrives.
+                Action::Allocate(..) | Action::Retry(..) => {}
+                _ => drop(play(&mut cluster, act)),
+            }
+            prop_assert_eq!(cluster.check(), Ok(()));
+            if matches!(act, Action::Start(..)) {
+                (0..2).for_each(|_| cluster.round());
+            }
+        }
+    }
 }
 
 #[test]
@@ -58,6 +100,7 @@ fn finds_a_fault(forgotten: &'static str) -> bool {
     matches!(outcome, Err(TestError::Fail(..)))
 }
 
+const NAMES: [&str; 4] = ["web", "db", "cache", "worker"];
 const RNG: RngAlgorithm = RngAlgorithm::ChaCha;
 
 fn play_all(cluster: &mut Cluster, acts: &[Action]) -> Result<(), String> {
@@ -79,6 +122,10 @@ enum Action {
     AllocateAndCrash(Index, Family),
     Retry(Index, Index),
     Release(Index, Index),
+    /// Starts the container with one of [`NAMES`].
+    Start(Index, usize),
+    /// Releases an endpoint, and remembers its address under one of [`NAMES`].
+    Stop(Index, Index, usize),
     Step(Index, BTreeSet<usize>),
     /// Delivers one node's current records to another and leaves copies in flight.
     Sync(Index, Index),
@@ -106,6 +153,8 @@ fn act() -> impl Strategy<Value = Action> {
         1 => (any(), family).prop_map(|(at, family)| Action::AllocateAndCrash(at, family)),
         6 => (any(), any()).prop_map(|(at, which)| Action::Retry(at, which)),
         6 => (any(), any()).prop_map(|(at, which)| Action::Release(at, which)),
+        5 => (any(), 0..NAMES.len()).prop_map(|(at, name)| Action::Start(at, name)),
+        4 => (any(), any(), 0..NAMES.len()).prop_map(|(at, which, name)| Action::Stop(at, which, name)),
         12 => (any(), proptest::collection::btree_set(0_usize..5, 0..2))
             .prop_map(|(at, unreachable)| Action::Step(at, unreachable)),
         16 => (any(), any()).prop_map(|(from, to)| Action::Sync(from, to)),
@@ -158,6 +207,16 @@ fn play(cluster: &mut Cluster, act: &Action) -> Option<usize> {
         Action::Release(at, which) => {
             let endpoint = pick(cluster.hosts[place(at)].running.keys(), which)?;
             cluster.release(place(at), endpoint);
+            Some(place(at))
+        }
+        Action::Start(at, name) => {
+            let _ = cluster.start(place(at), NAMES[*name]);
+            Some(place(at))
+        }
+        Action::Stop(at, which, name) => {
+            let running = &cluster.hosts[place(at)].running;
+            let ip = running[&pick(running.keys(), which)?].ip;
+            cluster.stop(place(at), ip, NAMES[*name]);
             Some(place(at))
         }
         Action::Step(at, unreachable) => {

@@ -1,0 +1,119 @@
+//! The order in which free addresses are allocated dynamically.
+//!
+//! Popular and remembered addresses are free, so they never exhaust a subnet. A node allocates them
+//! last, and enlarges its reserve so that it rarely has to.
+
+use std::net::IpAddr;
+
+use weft_model::Family;
+
+use crate::{
+    Layout,
+    layout::{address, number},
+    local_view::LocalView,
+    state::{Clock, State},
+    tenant::Memory,
+};
+
+/// The preference for a free address. The lowest is allocated first.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) enum Rank {
+    Plain,
+    /// Remembered for a container, while the node remembers more than its share.
+    Surplus,
+    Popular,
+    Remembered,
+    Fixed,
+}
+
+/// A node's free addresses of one family that it avoids.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Avoided {
+    popular: Popular,
+    free_popular: usize,
+    remembered: usize,
+    /// The number of remembered addresses for which the node requests substitutes.
+    ///
+    /// Short-lived containers with unique names never return. The shares of all nodes therefore add
+    /// up to only a quarter of the pool.
+    share: usize,
+}
+
+impl Avoided {
+    pub(crate) fn of(
+        local: &LocalView<'_>,
+        own: &State,
+        clock: &Clock<'_>,
+        family: Family,
+    ) -> Self {
+        let layout = local.layout;
+        let is_free = |ip: &IpAddr| !own.leases.contains_key(ip) && !own.is_quarantined(*ip, clock);
+        let popular = Popular::of(layout, family);
+        let free_popular = own.blocks(family).map(|(index, hold)| {
+            let unusable = layout.unusable_in(family, index);
+            let is_ours = |ip: &IpAddr| !unusable.contains(ip) && !hold.transferred.contains(ip);
+            let all = layout.ends(family, index).into_iter().flat_map(|ends| popular.within(ends));
+            all.filter(|ip| is_ours(ip) && is_free(ip) && !own.memory.contains_key(ip)).count()
+        });
+        let remembered = own.memory.keys().filter(|ip| Family::of(**ip) == family && is_free(ip));
+        let block_size = layout.blocks(family).map_or(0, |blocks| blocks.size() as usize);
+        let share = layout.usable_blocks(family) * block_size / 4 / local.view.nodes.max(1);
+        Self {
+            popular,
+            free_popular: free_popular.sum(),
+            remembered: remembered.count(),
+            share: share.min(MAX_SHARE),
+        }
+    }
+
+    /// Returns the number of addresses by which the reserve grows.
+    pub(crate) fn substitutes(self) -> usize {
+        self.free_popular + self.remembered.min(self.share)
+    }
+
+    pub(crate) fn rank(self, own: &State, ip: IpAddr) -> Rank {
+        match (own.memory.get(&ip), self.popular.contains(ip)) {
+            (None, false) => Rank::Plain,
+            (None, true) => Rank::Popular,
+            (Some(Memory::Tenant(_)), false) if self.remembered > self.share => Rank::Surplus,
+            (Some(Memory::Tenant(_)), _) => Rank::Remembered,
+            (Some(Memory::Fixed), _) => Rank::Fixed,
+        }
+    }
+}
+
+/// The addresses of a pool that Compose files often fix: the low ones and round numbers.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Popular {
+    family: Family,
+    /// The first address that is not low, as an integer. `None` if the pool has an `--ip-range`,
+    /// which already separates the dynamic addresses from the fixed ones.
+    first_high: Option<u128>,
+}
+
+impl Popular {
+    pub(crate) fn of(layout: Layout<'_>, family: Family) -> Self {
+        let pool = layout.network().pool(family).filter(|pool| pool.range.is_none());
+        let low = (layout.size(family) / 8).min(LOW_ADDRESSES) as u128;
+        Self { family, first_high: pool.map(|pool| number(pool.subnet.net().network()) + low) }
+    }
+
+    pub(crate) fn contains(self, ip: IpAddr) -> bool {
+        self.contains_number(number(ip))
+    }
+
+    fn contains_number(self, number: u128) -> bool {
+        // IPv6 addresses are written in hexadecimal, where `::10` and `::20` are round.
+        let step = if self.family == Family::V4 { 10 } else { 16 };
+        self.first_high.is_some_and(|high| number < high || (number as u8).is_multiple_of(step))
+    }
+
+    fn within(self, (first, last): (IpAddr, IpAddr)) -> impl Iterator<Item = IpAddr> {
+        let numbers = (number(first)..=number(last)).filter(move |it| self.contains_number(*it));
+        numbers.map(move |number| address(self.family, number))
+    }
+}
+
+/// The number of low addresses in a subnet. A small subnet has an eighth of its size.
+const LOW_ADDRESSES: usize = 16;
+const MAX_SHARE: usize = 256;

@@ -1,0 +1,49 @@
+//! The earlier uses of a node's addresses, from which a container gets its address back.
+
+use std::{net::IpAddr, sync::Arc};
+
+use serde::{Deserialize, Serialize};
+use weft_model::EndpointId;
+
+/// The container that last had a dynamic address.
+#[derive(Clone, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
+#[doc(hidden)]
+pub struct Tenant {
+    /// The container's name, which is unique among the node's tenants in one address family.
+    pub name: String,
+    /// An identity that a replacement with another name shares, such as `PROJECT/SERVICE/NUMBER`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replica: Option<String>,
+    /// A digest of the container's description. Only the caller interprets it.
+    pub description: u64,
+    /// A digest of the policy selectors that matched the container. Only the caller interprets it.
+    pub selectors: u64,
+}
+
+/// An address that a container may get back.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[doc(hidden)]
+pub struct Previous<'a> {
+    pub ip: IpAddr,
+    pub tenant: &'a Tenant,
+    /// The endpoint that has a lease on the address now.
+    pub holder: Option<EndpointId>,
+}
+
+/// The reason why an address is remembered.
+#[derive(Clone, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub(crate) enum Memory {
+    Tenant(Arc<Tenant>),
+    /// A container's configuration names the address, and will probably do so again.
+    Fixed,
+}
+
+impl Memory {
+    pub(crate) fn tenant(&self) -> Option<&Tenant> {
+        match self {
+            Self::Tenant(tenant) => Some(tenant),
+            Self::Fixed => None,
+        }
+    }
+}

@@ -22,8 +22,9 @@ use weft_control::{
     cluster::Listing,
     refusal::{Refusal, RefusalKind},
     request::{
-        Answer, Attach, AttachRequest, CreateNetwork, Description, DrainTarget, PortRequest,
-        PublishedPort, Request, Reservation, ServiceKey, ServiceOrder, SpaceStatus, UpdateNetwork,
+        Answer, Applicant, Attach, AttachRequest, CreateNetwork, Description, DrainTarget,
+        PortRequest, PublishedPort, Request, Reservation, ServiceKey, ServiceOrder, SpaceStatus,
+        UpdateNetwork,
     },
 };
 use weft_gossip::identity::off_worker;
@@ -147,7 +148,17 @@ impl Control {
 
     /// Reserves an address for an endpoint that will be attached later.
     pub async fn reserve(&self, network: NetworkId, ask: Ask) -> Result<Reservation, Refusal> {
-        match self.send(Request::Reserve { network, ask }).await? {
+        self.reserve_for(network, ask, Vec::new()).await
+    }
+
+    /// Reserves an address for one of `applicants`: its previous one if possible.
+    pub(crate) async fn reserve_for(
+        &self,
+        network: NetworkId,
+        ask: Ask,
+        applicants: Vec<Applicant>,
+    ) -> Result<Reservation, Refusal> {
+        match self.send(Request::ReserveFor { network, ask, applicants }).await? {
             Answer::Reservation(reservation) => Ok(reservation),
             other => unexpected(&other),
         }

@@ -32,6 +32,7 @@ mod requests;
 mod port_changes;
 mod services;
 mod attach;
+mod previous_addresses;
 mod lookup;
 mod macvlan;
 mod pending;
@@ -214,6 +215,7 @@ impl Controller {
         node.publisher.write_all();
         // The first snapshot must already include this node.
         node.refresh_cluster();
+        node.remember_ended();
         Ok(node)
     }
 
@@ -308,7 +310,11 @@ impl Controller {
                 return self.enqueue(id, PendingRequest::Attach(Box::new(request)));
             }
             Request::Reserve { network, ask } => {
-                return self.enqueue(id, PendingRequest::Reserve { network, ask });
+                let applicants = Vec::new();
+                return self.enqueue(id, PendingRequest::Reserve { network, ask, applicants });
+            }
+            Request::ReserveFor { network, ask, applicants } => {
+                return self.enqueue(id, PendingRequest::Reserve { network, ask, applicants });
             }
             Request::Release(reservation) => {
                 if !self.state().endpoints.by_id.contains_key(&reservation) {

@@ -25,6 +25,8 @@ mod event;
 mod store;
 mod publisher;
 pub mod projection;
+#[doc(hidden)]
+pub mod tenancy;
 pub mod state;
 pub mod definition;
 #[doc(hidden)]

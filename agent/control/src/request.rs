@@ -74,6 +74,13 @@ pub enum Request {
         network: NetworkId,
         ask: Ask,
     },
+    /// Like `Reserve`, for one of `applicants`, which gets its previous address if possible.
+    #[doc(hidden)]
+    ReserveFor {
+        network: NetworkId,
+        ask: Ask,
+        applicants: Vec<Applicant>,
+    },
     Release(EndpointId),
     Describe(EndpointId, Description),
     /// Publishes or withdraws the Docker API listing of a local endpoint.
@@ -165,6 +172,16 @@ pub struct Description {
     pub aliases: Vec<DnsName>,
     pub service: Option<Label>,
     pub labels: Labels,
+}
+
+/// A container that requests an address.
+#[derive(Clone, Debug)]
+#[doc(hidden)]
+pub struct Applicant {
+    pub description: Description,
+    /// Whether the engine starts a container that has run before. The pending part of
+    /// its description is then unchanged.
+    pub is_restart: bool,
 }
 
 /// The unique key of a service.

@@ -10,7 +10,7 @@ use weft_control::{
     cluster::Cluster,
     state::{EndpointState, LocalState},
 };
-use weft_model::{EndpointId, Label, NetworkId, SandboxId};
+use weft_model::{EndpointId, Label, NetworkId, NodeId, SandboxId};
 
 use crate::kernel::Port;
 
@@ -25,10 +25,12 @@ pub(crate) struct Audit {
     pub(crate) removed_networks: BTreeSet<NetworkId>,
     /// All container names that each address has ever had.
     pub(crate) names: BTreeMap<(NetworkId, IpAddr), BTreeSet<Label>>,
-    /// The host and endpoint whose port currently has each address.
-    holders: BTreeMap<(NetworkId, IpAddr), (usize, EndpointId)>,
-    /// The time at which each address was last released.
-    released: BTreeMap<(NetworkId, IpAddr), Duration>,
+    /// The dynamic addresses that each node last reported for a container's name.
+    pub(crate) previous: BTreeMap<(NodeId, NetworkId, Label), BTreeSet<IpAddr>>,
+    /// The host, endpoint and container whose port currently has each address.
+    holders: BTreeMap<(NetworkId, IpAddr), (usize, EndpointId, Label)>,
+    /// The time at which each address was last released, and the container that had it.
+    released: BTreeMap<(NetworkId, IpAddr), (Duration, Label)>,
     fault: Option<String>,
 }
 
@@ -63,8 +65,8 @@ impl Audit {
     ) {
         for ip in &port.ips {
             self.names.entry((port.network, *ip)).or_default().insert(name.clone());
-            let before = self.holders.insert((port.network, *ip), (host, endpoint));
-            if let Some((other, its)) = before.filter(|(_, its)| *its != endpoint) {
+            let before = self.holders.insert((port.network, *ip), (host, endpoint, name.clone()));
+            if let Some((other, its, _)) = before.filter(|(_, its, _)| *its != endpoint) {
                 self.expect(false, || {
                     format!(
                         "duplicate address {ip} in network {}: endpoint {} on n{other} and \
@@ -81,9 +83,10 @@ impl Audit {
     pub(crate) fn port_gone(&mut self, now: Duration, endpoint: EndpointId, port: &Port) {
         for ip in &port.ips {
             let key = (port.network, *ip);
-            if self.holders.get(&key).is_some_and(|(_, holder)| *holder == endpoint) {
-                self.holders.remove(&key);
-                self.released.insert(key, now);
+            if self.holders.get(&key).is_some_and(|(_, holder, _)| *holder == endpoint)
+                && let Some((.., name)) = self.holders.remove(&key)
+            {
+                self.released.insert(key, (now, name));
             }
         }
     }
@@ -93,9 +96,14 @@ impl Audit {
         self.released.clear();
     }
 
-    /// Returns the time at which `ip` was last released.
-    pub(crate) fn released(&self, network: NetworkId, ip: IpAddr) -> Option<Duration> {
-        self.released.get(&(network, ip)).copied()
+    /// Returns the time at which `ip` was last released, unless the container `name` had it.
+    pub(crate) fn released(
+        &self,
+        network: NetworkId,
+        ip: IpAddr,
+        name: &Label,
+    ) -> Option<Duration> {
+        self.released.get(&(network, ip)).filter(|(_, last)| last != name).map(|(at, _)| *at)
     }
 
     /// Returns the running containers of `host`, except those in networks that are being removed.

@@ -136,9 +136,7 @@ impl Host {
             note!(world, self.index, "agent failed to start: disk is not writable");
             return false;
         };
-        if world.is(Mutant::ForgetsReleases) || world.is(Mutant::ForgetsLoans) {
-            Mutant::forget(world.mutant, &mut found.state);
-        }
+        Mutant::forget(world.mutant, &mut found.state);
         self.starts += 1;
         note!(world, self.index, "agent started (start {})", self.starts);
         let quarantine = if world.is(Mutant::SkipsQuarantine) {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use clap::ValueEnum;
+use serde_json::json;
 use weft_control::state::LocalState;
 use weft_desired::{Desired, RemoteEndpoint};
 use weft_model::{ClusterView, Key, NodeId, Record, Revised};
@@ -69,20 +70,24 @@ pub enum Mutant {
     /// Publish services and policies without their histories, so that the last writer wins.
     #[doc(hidden)]
     LastWriterWins,
+    /// Lose the containers' previous addresses on restart.
+    #[doc(hidden)]
+    ForgetsTenants,
 }
 
 impl Mutant {
     /// Erases the part of a restarting node's IPAM state that `mutant` loses.
     pub(crate) fn forget(mutant: Option<Self>, state: &mut LocalState) {
-        let lost = match mutant {
-            Some(Self::ForgetsReleases) => "/holds/released",
-            Some(Self::ForgetsLoans) => "/loans/loans",
+        let lose: fn(&mut serde_json::Value) = match mutant {
+            Some(Self::ForgetsReleases) => |file| file["holds"]["released"] = json!([]),
+            Some(Self::ForgetsLoans) => |file| file["loans"]["loans"] = json!([]),
+            Some(Self::ForgetsTenants) => |file| file["memory"] = json!({}),
             _ => return,
         };
         for space in state.spaces.values_mut() {
             let mut file =
                 serde_json::to_value(&*space).expect("the IPAM state serialises to JSON");
-            *file.pointer_mut(lost).expect("the IPAM state has this field") = serde_json::json!([]);
+            lose(&mut file);
             *space = serde_json::from_value(file).expect("the edited IPAM state deserialises");
         }
     }

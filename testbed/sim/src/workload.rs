@@ -12,7 +12,7 @@ use weft_control::{
     request::{Answer, Attach, AttachRequest, Request, RequestId, Sandbox},
     state::EndpointState,
 };
-use weft_model::{EndpointId, Network, NetworkId, SandboxId};
+use weft_model::{EndpointId, Label, Network, NetworkId, SandboxId};
 
 use crate::{
     audit::Running,
@@ -36,7 +36,7 @@ enum RequestKind {
     Remove { network: NetworkId, created: u64 },
     Declare(NetworkId, String),
     Withdraw(Declaration),
-    Attach { sandbox: SandboxId, fresh: bool },
+    Attach { sandbox: SandboxId, name: Label, fresh: bool },
     Detach { endpoint: EndpointId, sandbox: SandboxId },
 }
 
@@ -140,9 +140,25 @@ impl Workload {
     pub(crate) fn run(&mut self, hosts: &mut [Host], world: &mut World) {
         let index = pick_present(hosts, world);
         let network = NETWORKS[world.below(NETWORKS.len())];
-        // Reuse some names, as restarted containers do.
+        let host = &mut hosts[index];
+        let earlier = world.audit.previous.keys().filter(|(node, ..)| *node == host.id);
+        let earlier: Vec<_> = earlier.map(|(_, network, name)| (*network, name.clone())).collect();
+        if world.chance(0.2)
+            && let Some((network, name)) = world.pick(&earlier)
+        {
+            return self.restart(host, world, *network, name);
+        }
+        // Several hosts use some of the names.
         let name = world.chance(0.2).then(|| format!("web{}", world.below(3)));
-        self.run_on(&mut hosts[index], world, network, name);
+        self.run_on(host, world, network, name);
+    }
+
+    /// Starts a container with the name of an earlier one.
+    fn restart(&mut self, host: &mut Host, world: &mut World, network: NetworkId, name: &Label) {
+        let network = host.agent.as_ref().and_then(|agent| agent.cluster.network(network).cloned());
+        if let Some(network) = network.filter(|it| NETWORKS.contains(&it.name.as_str())) {
+            self.run_on(host, world, network.name.as_str(), Some(name.to_string()));
+        }
     }
 
     /// Starts a container in `network` on `host`. Its name is unique by default.
@@ -168,16 +184,18 @@ impl Workload {
         .expect("the JSON is a valid attach request");
         host.kernel.sandboxes.insert(sandbox.clone());
         let fresh = fixed.is_none() && network != "small";
+        let name = attach.name.clone();
         let request = AttachRequest { attach, sandbox: sandbox.clone(), reserved: Vec::new() };
         let id = host.ask(world, Request::Attach(request));
-        self.wait(host.index, id, RequestKind::Attach { sandbox, fresh }, world);
+        self.wait(host.index, id, RequestKind::Attach { sandbox, name, fresh }, world);
     }
 
-    /// Picks a random container and detaches it, lets it exit or deletes its interface.
+    /// Picks a random container and detaches it, lets it exit or deletes its interface. Some
+    /// containers restart at once.
     fn stop(&mut self, hosts: &mut [Host], world: &mut World) {
         let running: Vec<EndpointId> = world.audit.running.keys().copied().collect();
         let Some(&endpoint) = world.pick(&running) else { return };
-        let Running { host, sandbox, name, .. } = world.audit.running[&endpoint].clone();
+        let Running { host, sandbox, name, network, .. } = world.audit.running[&endpoint].clone();
         match world.below(10) {
             _ if hosts[host].is_stopped => {}
             0 => hosts[host].delete_port(world, endpoint),
@@ -193,6 +211,9 @@ impl Workload {
                 let id = hosts[host].ask(world, request);
                 self.wait(host, id, RequestKind::Detach { endpoint, sandbox }, world);
             }
+        }
+        if !world.audit.running.contains_key(&endpoint) && world.chance(0.25) {
+            self.restart(&mut hosts[host], world, network, &name);
         }
     }
 
@@ -234,6 +255,9 @@ impl Workload {
     /// Abandons a request and removes the container that was waiting for the response.
     fn forget(&mut self, host: usize, id: RequestId, hosts: &mut [Host], world: &mut World) {
         let Some(PendingRequest { what, .. }) = self.asked.remove(&(host, id)) else { return };
+        if let RequestKind::Attach { name, .. } = &what {
+            forget_addresses(&hosts[host], world, name);
+        }
         if let RequestKind::Attach { sandbox, .. } | RequestKind::Detach { sandbox, .. } = what {
             hosts[host].end_sandbox(world, &sandbox);
         }
@@ -263,10 +287,15 @@ impl Workload {
             (RequestKind::Create, Ok(Answer::Network(id))) => {
                 self.declarations.acknowledge_network(world, id);
             }
-            (RequestKind::Attach { sandbox, fresh }, Ok(Answer::Endpoint(id))) => {
+            (RequestKind::Attach { sandbox, fresh, .. }, Ok(Answer::Endpoint(id))) => {
                 attached(host, world, id, &sandbox, fresh.then_some(since));
             }
-            (RequestKind::Attach { sandbox, .. }, Err(_)) => host.end_sandbox(world, &sandbox),
+            (RequestKind::Attach { sandbox, name, .. }, Err(_)) => {
+                if world.now >= since + PREDECESSOR_TIMEOUT {
+                    forget_addresses(host, world, &name);
+                }
+                host.end_sandbox(world, &sandbox);
+            }
             (RequestKind::Detach { endpoint, sandbox }, Ok(_)) => {
                 let stays = host.kernel.ports.contains_key(&endpoint);
                 world.audit.expect(!stays, || {
@@ -304,9 +333,15 @@ impl Workload {
     }
 }
 
+/// Stops expecting the previous addresses of a container whose attach may have taken others.
+fn forget_addresses(host: &Host, world: &mut World, name: &Label) {
+    world.audit.previous.retain(|(node, _, other), _| (*node, other) != (host.id, name));
+}
+
 /// Checks the invariants of a successful attach and records the container as running.
 ///
-/// `since` is the time of the request, if the address must not have been in quarantine.
+/// `since` is the time of the request, if the network has enough addresses to honour quarantines and
+/// previous addresses.
 fn attached(
     host: &mut Host,
     world: &mut World,
@@ -347,11 +382,19 @@ fn attached(
             )
         });
     }
+    if let Some(since) = since {
+        let key = (host.id, endpoint.network, endpoint.name.clone());
+        let before = world.audit.previous.insert(key, ips.clone());
+        let is_kept = before.as_ref().is_none_or(|before| *before == ips);
+        world.audit.expect(is_kept || world.now >= since + PREDECESSOR_TIMEOUT, || {
+            format!("n{index} gave container {} {ips:?} instead of {before:?}", endpoint.name)
+        });
+    }
     if !host.kernel.sandboxes.contains(sandbox) {
         return;
     }
     for ip in &ips {
-        let released = world.audit.released(endpoint.network, *ip);
+        let released = world.audit.released(endpoint.network, *ip, &endpoint.name);
         let early = released.zip(since).is_some_and(|(at, since)| at + QUARANTINE > since);
         world.audit.expect(!early, || {
             format!("n{index} allocated quarantined address {ip} although other addresses are free")
@@ -370,3 +413,5 @@ pub(crate) const REUSED_NETWORK: &str = "jobs";
 /// The minimum quarantine that the checks require. It is shorter than the agent's, because it is
 /// measured from the removal of the port.
 const QUARANTINE: Duration = Duration::from_secs(20);
+/// The time after which an attach no longer waits for its previous address to be released.
+const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(10);

@@ -35,6 +35,7 @@ fn planted_lifecycle_bugs_are_found() {
         (Mutant::IgnoresPathProbes, 3),
         (Mutant::UndoesApply, 15),
         (Mutant::LastWriterWins, 0),
+        (Mutant::ForgetsTenants, 0),
     ] {
         let fails = |&seed: &u64| run(Options { seed, hosts: 5, mutant: Some(mutant) }).is_err();
         let found = (first..first + 100).find(fails);

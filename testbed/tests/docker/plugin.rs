@@ -174,6 +174,30 @@ fn join() -> Value {
     json!({"NetworkID": NETWORK, "EndpointID": ENDPOINT, "SandboxKey": SANDBOX, "Options": {}})
 }
 
+/// At boot, Docker 29 sends the container's name while its API is still down.
+#[test]
+fn name_in_request_selects_the_previous_address() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    let host = lab.host(1);
+    let made = make(host)?;
+    call(host, "NetworkDriver.Join", &join())?;
+    call(
+        host,
+        "IpamDriver.ReleaseAddress",
+        &json!({"PoolID": made.pool, "Address": made.address}),
+    )?;
+    // Without Docker's API, the endpoint was named after its ID.
+    for (name, is_previous) in [("other", false), (&ENDPOINT[..12], true)] {
+        let options = json!({"com.docker.network.endpoint.name": name});
+        let request = json!({"PoolID": made.pool, "Address": "", "Options": options});
+        let response = call(host, "IpamDriver.RequestAddress", &request)?;
+        let address = response["Address"].as_str().and_then(|it| it.split('/').next());
+        ensure!((address == Some(&made.address)) == is_previous, "{name}: {response}");
+    }
+    lab.finish();
+    Ok(())
+}
+
 #[test]
 fn call_sequence_survives_agent_restarts() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(1).build()?;

@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     mem,
+    net::IpAddr,
     sync::Arc,
 };
 
@@ -114,6 +115,11 @@ impl AddressSpaces {
 
     pub(crate) fn of(&self, network: NetworkId) -> Option<&Ipam> {
         self.machines.get(&network)
+    }
+
+    pub(crate) fn of_mut(&mut self, network: NetworkId) -> Option<&mut Ipam> {
+        self.advanced.remove(&network);
+        self.machines.get_mut(&network)
     }
 
     /// Returns this node's persisted IPAM records for each network.
@@ -239,12 +245,29 @@ impl Controller {
         if let Ask::Fixed(ip) = ask {
             self.admit_address(network, Unit::Address(ip))?;
         }
+        self.lease(network, |machine, view, now| machine.allocate(endpoint, ask, view, now))
+    }
+
+    /// Allocates an address that this node chose earlier for the same container.
+    pub(super) fn reclaim(
+        &mut self,
+        network: &Network,
+        endpoint: EndpointId,
+        ip: IpAddr,
+    ) -> Result<AddressGrant, WaitReason> {
+        self.lease(network, |machine, view, now| machine.reclaim(endpoint, ip, view, now))
+    }
+
+    fn lease(
+        &mut self,
+        network: &Network,
+        allocate: impl FnOnce(&mut Ipam, &View<'_>, u64) -> Result<AddressGrant, weft_ipam::Refusal>,
+    ) -> Result<AddressGrant, WaitReason> {
         let cluster = &self.cache.cluster;
         let view = cluster.space_view(network.id);
-        self.spaces.advanced.remove(&network.id);
-        let machine = self.spaces.machines.get_mut(&network.id);
+        let machine = self.spaces.of_mut(network.id);
         let machine = machine.expect("IPAM is stepped for every network before allocation");
-        machine.allocate(endpoint, ask, &view, self.now.unix).map_err(|why| {
+        allocate(machine, &view, self.now.unix).map_err(|why| {
             let message = with_names(cluster, network.id, &why);
             let reason = Refusal::new(RefusalKind::Unavailable, message);
             let field = Some("addresses");

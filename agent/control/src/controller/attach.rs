@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    time::Duration,
 };
 
 use weft_desired::UplinkPools;
@@ -20,8 +21,9 @@ use crate::{
     definition::DEFAULT_BRIDGE,
     projection::uplink_capacity,
     refusal::{Refusal, RefusalKind},
-    request::{Attach, AttachRequest, PortRequest, Sandbox},
+    request::{Applicant, Attach, AttachRequest, Description, PortRequest, Sandbox},
     state::{EndpointState, LocalEndpoint},
+    tenancy::default_mac,
 };
 
 /// Waits for the definition of a network that another host may just have created.
@@ -53,9 +55,10 @@ pub(super) fn check_subnets(
 impl Controller {
     pub(super) fn grant_address(
         &mut self,
-        id: EndpointId,
+        (id, waited): (EndpointId, Duration),
         network: NetworkId,
         ask: Ask,
+        applicants: &[Applicant],
     ) -> Result<IpAddr, WaitReason> {
         let gone = || Refusal {
             field: Some("network"),
@@ -66,14 +69,18 @@ impl Controller {
         };
         let network = self.cache.cluster.network(network).cloned().ok_or_else(gone)?;
         self.check_network(&network)?;
-        self.allocate(&network, id, ask).map(|grant| grant.ip)
+        let grant = match ask {
+            Ask::Any(family) => self.allocate_for(&network, (id, waited), family, applicants),
+            Ask::Fixed(_) => self.allocate(&network, id, ask),
+        };
+        grant.map(|grant| grant.ip)
     }
 
     /// Validates an attach request, allocates its resources and adds the endpoint to the state as
     /// `Attaching`.
     pub(super) fn grant_endpoint(
         &mut self,
-        id: EndpointId,
+        (id, waited): (EndpointId, Duration),
         request: &AttachRequest,
         scan: &PortScan,
     ) -> Result<(), WaitReason> {
@@ -89,8 +96,10 @@ impl Controller {
         for reservation in reserved {
             self.release(None, *reservation);
         }
-        let addresses = self.addresses(&network, id, request)?;
-        let mac = request.mac.unwrap_or_else(|| MacAddr::for_address(network.id, addresses[0].ip));
+        let addresses = self.addresses(&network, (id, waited), request)?;
+        let mac = request.mac.unwrap_or_else(|| {
+            default_mac(&self.cache.cluster, self.state(), network.id, addresses[0].ip)
+        });
         self.check_mac(&network, id, mac)?;
         let ports = self.host_ports_for(&network, &self.unpublished(request, sandbox), scan)?;
         self.allocate_uplink(&network)?;
@@ -117,6 +126,7 @@ impl Controller {
             floating: BTreeMap::new(),
         };
         self.admit_endpoint(&endpoint)?;
+        self.protect_mac(&endpoint);
         if default_route {
             self.clear_default_route(sandbox);
         }
@@ -326,7 +336,7 @@ impl Controller {
     fn addresses(
         &mut self,
         network: &Network,
-        id: EndpointId,
+        (id, waited): (EndpointId, Duration),
         request: &Attach,
     ) -> Result<Vec<AddressGrant>, WaitReason> {
         let orphan = self.state().endpoints.orphans.get(&id);
@@ -336,15 +346,19 @@ impl Controller {
         // Docker configures only the addresses that it names: none for IPv6 if that is disabled.
         let is_complete =
             matches!(request.sandbox, Sandbox::Engine(_)) && !request.addresses.is_empty();
+        let Attach { name, aliases, labels, .. } = request.clone();
+        let description = Description { name, aliases, service: request.service()?, labels };
+        let applicants = [Applicant { description, is_restart: false }];
         let mut grants = Vec::new();
         for pool in &network.pools {
             let family = pool.subnet.family();
-            let ask = match fixed(family) {
-                Some(ip) => Ask::Fixed(ip),
+            grants.push(match fixed(family) {
+                // Docker's reservation has recorded whether the address is fixed.
+                Some(ip) if is_complete => self.reclaim(network, id, ip)?,
+                Some(ip) => self.allocate(network, id, Ask::Fixed(ip))?,
                 None if is_complete => continue,
-                None => Ask::Any(family),
-            };
-            grants.push(self.allocate(network, id, ask)?);
+                None => self.allocate_for(network, (id, waited), family, &applicants)?,
+            });
         }
         Ok(grants)
     }

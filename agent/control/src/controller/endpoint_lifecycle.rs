@@ -202,6 +202,7 @@ impl Controller {
             return;
         }
         self.local_mut(id).state = EndpointState::Detaching;
+        self.remember_addresses(id);
         self.kernel_ops.lost.remove(&id);
         self.kernel_ops.reconnect_errors.remove(&id);
         self.kernel_ops.due.insert(id, QueuedOp::Detach);

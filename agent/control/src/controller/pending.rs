@@ -15,7 +15,9 @@ use super::{Controller, GRANT_DEADLINE, port_scan::PortScan};
 use crate::{
     event::KernelWork,
     refusal::{Refusal, RefusalKind},
-    request::{Answer, AttachRequest, PortRequest, RequestId, Reservation, ServiceOrder},
+    request::{
+        Answer, Applicant, AttachRequest, PortRequest, RequestId, Reservation, ServiceOrder,
+    },
 };
 
 /// The time allowed for the kernel to destroy a network namespace after its last process exits.
@@ -43,6 +45,7 @@ pub(crate) enum PendingRequest {
     Reserve {
         network: NetworkId,
         ask: Ask,
+        applicants: Vec<Applicant>,
     },
     Service(Box<ServiceOrder>),
     /// Publishes host ports for an attached endpoint.
@@ -164,16 +167,17 @@ impl Controller {
 
     /// Grants a pending request, or returns the reason it must wait or fail.
     fn grant(&mut self, pending: &Pending) -> Result<(), WaitReason> {
-        let Pending { id, request, what, scan, .. } = pending;
+        let Pending { id, request, what, scan, since, .. } = pending;
+        let waited = self.now.uptime.saturating_sub(*since);
         match what {
             PendingRequest::Attach(attach) => {
                 let id = self.orphan_of(attach).unwrap_or(*id);
-                self.grant_endpoint(id, attach, scan)?;
+                self.grant_endpoint((id, waited), attach, scan)?;
                 self.requests.wait(id, Waiter::Attach(*request));
                 self.kernel_ops.attach(id);
             }
-            PendingRequest::Reserve { network, ask } => {
-                let ip = self.grant_address(*id, *network, *ask)?;
+            PendingRequest::Reserve { network, ask, applicants } => {
+                let ip = self.grant_address((*id, waited), *network, *ask, applicants)?;
                 self.answer(*request, Ok(Answer::Reservation(Reservation { id: *id, ip })));
             }
             PendingRequest::Service(order) => {

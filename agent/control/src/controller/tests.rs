@@ -6,6 +6,7 @@ mod drains;
 mod dry_run;
 mod hosts;
 mod incremental;
+mod previous_addresses;
 mod publication;
 mod sandboxes;
 mod settings;

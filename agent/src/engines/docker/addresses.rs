@@ -45,13 +45,20 @@ impl Driver {
         if req.is_gateway() {
             return self.request_gateway(&req, &pool).await.map(answer);
         }
-        let Some(network) = &pool.network else {
+        let Some(docker) = &pool.network else {
             return self.request_auxiliary(&req, &pool).map(answer);
         };
-        let network = self.bind(network).await?;
+        let network = self.bind(docker).await?;
         let family = pool.range.subnet.family();
-        let ask = req.address.map_or(Ask::Any(family), Ask::Fixed);
-        let reservation = with_retry(|| self.control.reserve(network.id, ask)).await?;
+        let (ask, applicants) = match req.address {
+            Some(ip) => (Ask::Fixed(ip), Vec::new()),
+            None => {
+                let found = self.applicants((docker, network.id), family, req.container()).await;
+                (Ask::Any(family), found)
+            }
+        };
+        let reserve = || self.control.reserve_for(network.id, ask, applicants.clone());
+        let reservation = with_retry(reserve).await?;
         self.keep_reservation(network.id, reservation.ip, reservation.id);
         within(&network, reservation.ip).map(answer)
     }

@@ -4,6 +4,10 @@ use std::{
     collections::BTreeMap,
     io,
     path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -29,6 +33,8 @@ use crate::api::client::encode;
 pub(super) struct Client {
     socket: PathBuf,
     tracker: TaskTracker,
+    /// Whether an event stream is open.
+    is_watched: Arc<AtomicBool>,
 }
 
 /// The response to `GET /networks/ID`.
@@ -89,6 +95,24 @@ pub(super) struct ContainerSummary {
     /// The container's names, each with a leading slash.
     names: Option<Vec<String>>,
     pub(super) labels: Option<BTreeMap<String, String>>,
+    /// The state, such as `created` or `exited`. It changes only once a start has completed.
+    #[serde(default)]
+    pub(super) state: String,
+}
+
+impl ContainerSummary {
+    /// Returns the container's own name. Its other names come from legacy links.
+    pub(super) fn name(&self) -> Option<&str> {
+        let mut names = self.names.iter().flatten().map(|name| name.trim_start_matches('/'));
+        names.find(|name| !name.contains('/'))
+    }
+
+    /// Returns whether the container is configured for a network. Until its first start, the key
+    /// is the name or ID that the user gave.
+    pub(super) fn uses(&self, id: &EngineId, name: &str) -> bool {
+        let mut keys = self.network_settings.iter().flat_map(|it| it.networks.keys());
+        keys.any(|key| key == name || id.as_str().starts_with(key))
+    }
 }
 
 /// The response to `GET /containers/ID/json`.
@@ -238,7 +262,12 @@ pub(super) struct Actor {
 impl Client {
     /// Creates a client. Connection tasks run on `tracker` and exit after their last response.
     pub(super) fn new(socket: &Path, tracker: TaskTracker) -> Self {
-        Self { socket: socket.into(), tracker }
+        Self { socket: socket.into(), tracker, is_watched: Arc::default() }
+    }
+
+    /// Returns whether an event stream is open, which shows that the daemon serves its API.
+    pub(super) fn is_watched(&self) -> bool {
+        self.is_watched.load(Ordering::Relaxed)
     }
 
     /// Checks that the Docker daemon responds.
@@ -305,6 +334,12 @@ impl Client {
         self.call(Method::GET, "/containers/json?all=true", None).await
     }
 
+    /// Lists the containers that can be started.
+    pub(super) async fn stopped(&self) -> Result<Vec<ContainerSummary>, ClientError> {
+        let filters = encode(r#"{"status":["created","exited","restarting"]}"#);
+        self.call(Method::GET, &format!("/containers/json?all=true&filters={filters}"), None).await
+    }
+
     /// Returns the labels of an image, which its containers inherit.
     pub(super) async fn image_labels(
         &self,
@@ -319,18 +354,15 @@ impl Client {
         Ok(image.config.and_then(|config| config.labels).unwrap_or_default())
     }
 
-    /// Returns the labels of the container `name`, or `None` if Docker does not list it.
+    /// Returns the list entry of the container `name`, if there is one.
     ///
     /// Unlike an inspection, this does not wait for a container that is starting.
-    pub(super) async fn labels_of(
+    pub(super) async fn summary_of(
         &self,
         name: &str,
-    ) -> Result<Option<BTreeMap<String, String>>, ClientError> {
+    ) -> Result<Option<ContainerSummary>, ClientError> {
         let listed = self.matching(&format!("^/?{}$", name.replace('.', r"\."))).await?;
-        let found = listed.into_iter().find(|container| {
-            container.names.iter().flatten().any(|own| own.strip_prefix('/') == Some(name))
-        });
-        Ok(found.map(|container| container.labels.unwrap_or_default()))
+        Ok(listed.into_iter().find(|container| container.name() == Some(name)))
     }
 
     pub(super) async fn create_network(&self, body: &impl Serialize) -> Result<(), ClientError> {
@@ -379,7 +411,14 @@ impl Client {
         });
         let (response, connection) =
             connected.await.map_err(|_| ClientError::TimedOut { path: path.into() })??;
-        Ok(Events { body: response.into_body(), pending: BytesMut::new(), _connection: connection })
+        let is_watched = Arc::clone(&self.is_watched);
+        is_watched.store(true, Ordering::Relaxed);
+        Ok(Events {
+            body: response.into_body(),
+            pending: BytesMut::new(),
+            is_watched,
+            _connection: connection,
+        })
     }
 
     async fn call<A: DeserializeOwned>(
@@ -468,7 +507,14 @@ impl Connection {
 pub(super) struct Events {
     body: Incoming,
     pending: BytesMut,
+    is_watched: Arc<AtomicBool>,
     _connection: Connection,
+}
+
+impl Drop for Events {
+    fn drop(&mut self) {
+        self.is_watched.store(false, Ordering::Relaxed);
+    }
 }
 
 impl Events {

@@ -3,7 +3,7 @@
 use std::{net::IpAddr, path::Path};
 
 use tokio::time;
-use weft_model::{Chain, EndpointId, Family, Label, Labels, MacAddr, Network};
+use weft_model::{Chain, EndpointId, Family, Label, Labels, Network};
 
 use super::{
     client::NetworkInspect,
@@ -21,7 +21,10 @@ use crate::{
     host::clock,
     labels,
 };
-use weft_control::refusal::{Refusal, RefusalKind, refuse};
+use weft_control::{
+    refusal::{Refusal, RefusalKind, refuse},
+    tenancy::default_mac,
+};
 
 impl Driver {
     /// Handles `CreateEndpoint`. Docker has already reserved the endpoint's addresses through IPAM.
@@ -37,7 +40,10 @@ impl Driver {
             .collect();
         check_addresses(&network, &addresses)?;
         let given = req.interface.mac_address;
-        let mac = given.unwrap_or_else(|| MacAddr::for_address(network.id, addresses[0]));
+        let mac = given.unwrap_or_else(|| {
+            let snapshot = self.snapshot();
+            default_mac(&snapshot.cluster, &snapshot.state, network.id, addresses[0])
+        });
         let endpoint = DockerEndpoint {
             network: req.network_id,
             addresses,
@@ -236,11 +242,12 @@ impl Driver {
     /// Returns the labels of a container that is joining, so that policies apply to its first
     /// packet. Returns `None` if Docker does not provide them in time.
     async fn labels_of(&self, container: Option<&str>) -> Option<Labels> {
-        let listed = time::timeout(API_TIMEOUT, self.client.labels_of(container?)).await.ok()?;
-        listed.unwrap_or_else(|error| {
+        let listed = time::timeout(API_TIMEOUT, self.client.summary_of(container?)).await.ok()?;
+        let listed = listed.unwrap_or_else(|error| {
             tracing::debug!(container, error = %Chain(&error), "failed to get container labels from Docker, deferring");
             None
-        })
+        });
+        listed.map(|container| container.labels.unwrap_or_default())
     }
 
     async fn attach_with_retry(

@@ -98,6 +98,11 @@ impl RequestAddress {
         let kind = self.options.get("RequestAddressType");
         kind.is_some_and(|kind| kind == "com.docker.network.gateway")
     }
+
+    /// Returns the container's name, which Docker sends from version 29.
+    pub(super) fn container(&self) -> Option<&str> {
+        self.options.get("com.docker.network.endpoint.name").map(String::as_str)
+    }
 }
 
 #[derive(Debug, Serialize)]

@@ -1,0 +1,84 @@
+//! Gives a container the addresses that it had before a restart or recreation.
+
+use std::time::Duration;
+
+use weft_ipam::Ask;
+use weft_model::{AddressGrant, Endpoint, EndpointId, Family, MacAddr, Network, Pending};
+
+use super::{Controller, pending::WaitReason};
+use crate::{
+    refusal::{Refusal, RefusalKind},
+    request::Applicant,
+    state::EndpointState,
+    tenancy,
+};
+
+/// The maximum time a request waits for its predecessor to release an address.
+const PREDECESSOR_TIMEOUT: Duration = Duration::from_secs(10);
+
+impl Controller {
+    /// Remembers the addresses of an endpoint that is being detached.
+    pub(super) fn remember_addresses(&mut self, id: EndpointId) {
+        let Some(local) = self.store.state().endpoints.get(id) else { return };
+        let endpoint = &local.endpoint;
+        let Some(machine) = self.spaces.of_mut(endpoint.network) else { return };
+        // A container can exit before its engine has described it, as happens at boot.
+        if Pending::of(&endpoint.labels) != Some(Pending::All) || !machine.is_remembered(id) {
+            let is_partial = local.is_routed_by_engine();
+            machine.remember(id, tenancy::tenant(&self.cache.cluster, endpoint, is_partial));
+        }
+    }
+
+    /// Remembers the addresses of the endpoints that a reboot or a crash has ended.
+    pub(super) fn remember_ended(&mut self) {
+        let all = self.state().endpoints.by_id.keys().copied();
+        for id in all.filter(|id| self.is_detaching(*id)).collect::<Vec<_>>() {
+            self.remember_addresses(id);
+        }
+    }
+
+    /// Sets aside the address from which `endpoint` has copied its MAC address. Its next owner
+    /// would derive the same one, and could take it while `endpoint` is stopped.
+    pub(super) fn protect_mac(&mut self, endpoint: &Endpoint) {
+        let is_source = |ip| MacAddr::for_address(endpoint.network, ip) == endpoint.mac;
+        if !endpoint.ips().any(is_source)
+            && let Some(machine) = self.spaces.of_mut(endpoint.network)
+        {
+            machine.set_aside(is_source);
+        }
+    }
+
+    /// Allocates a dynamic address to one of `applicants`: its previous address if possible.
+    /// `waited` is the age of the request.
+    pub(super) fn allocate_for(
+        &mut self,
+        network: &Network,
+        (id, waited): (EndpointId, Duration),
+        family: Family,
+        applicants: &[Applicant],
+    ) -> Result<AddressGrant, WaitReason> {
+        let space = self.spaces.of(network.id).map(|machine| machine.state());
+        // A request that has waited for something else may have its address already.
+        let space = space.filter(|it| it.grants_of(id).all(|own| Family::of(own.ip) != family));
+        let previous = space.map_or_else(Vec::new, |space| {
+            tenancy::reclaimable(&self.cache.cluster, (network.id, space), family, applicants)
+        });
+        let is_patient = waited < PREDECESSOR_TIMEOUT;
+        let best = previous
+            .iter()
+            .find(|it| it.holder.is_none_or(|holder| is_patient && self.is_detaching(holder)));
+        match best.map(|it| (it.ip, it.holder)) {
+            None => self.allocate(network, id, Ask::Any(family)),
+            Some((ip, None)) => self.reclaim(network, id, ip),
+            Some((ip, Some(_))) => {
+                let message = format!("the previous endpoint with address {ip} is being detached");
+                let reason = Refusal::new(RefusalKind::Unavailable, message);
+                Err(WaitReason::Waits { reason, timeout: PREDECESSOR_TIMEOUT })
+            }
+        }
+    }
+
+    fn is_detaching(&self, id: EndpointId) -> bool {
+        self.state().endpoints.get(id).is_some_and(|it| it.state == EndpointState::Detaching)
+    }
+}

@@ -1,0 +1,204 @@
+//! A container gets its addresses back, and no other container does.
+
+use std::net::IpAddr;
+
+use serde_json::{Value, json};
+use weft_ipam::Ask;
+use weft_model::{Endpoint, Family, Pending};
+
+use super::{hosts::add_policy, *};
+use crate::request::{Applicant, Description};
+
+#[test]
+fn name_keeps_both_addresses_across_agent_restart_and_reboot() {
+    let mut lab = lab();
+    let web = ips(&start(&mut lab, json!({"name": "web"})));
+    assert_eq!(web.len(), 2);
+    stop(&mut lab, "web");
+    let other = ips(&start(&mut lab, json!({"name": "other"})));
+    assert!(other.iter().all(|ip| !web.contains(ip)));
+
+    let mut lab = Lab::start(lab.disk.clone(), lab.disk.endpoints.by_id.keys().copied().collect());
+    assert_eq!(ips(&start(&mut lab, json!({"name": "web"}))), web);
+
+    let mut lab = Lab::start(LocalState { boot: Some("earlier".into()), ..lab.disk }, [].into());
+    assert_eq!(ips(&start(&mut lab, json!({"name": "other"}))), other);
+    assert_eq!(ips(&start(&mut lab, json!({"name": "web"}))), web);
+}
+
+#[test]
+fn replacement_with_another_name_keeps_the_address() {
+    let compose = |name: &str, project: &str, number: &str, one_off: &str| {
+        json!({"name": name, "labels": {
+            "com.docker.compose.project": project, "com.docker.compose.service": "web",
+            "com.docker.compose.container-number": number, "com.docker.compose.oneoff": one_off,
+        }})
+    };
+    let nomad = |name: &str, job: &str, group: &str| json!({"name": name, "service": group, "labels": {"com.hashicorp.nomad.job_id": job}});
+    let dotted = |id: &str, name: &str| json!({"name": id, "aliases": [name]});
+    for (old, strangers, new) in [
+        (
+            compose("shop_web_1", "shop", "1", "False"),
+            vec![
+                compose("shop-web-2", "shop", "2", "False"),
+                compose("blog-web-1", "blog", "1", "False"),
+                compose("shop-web-run", "shop", "1", "True"),
+            ],
+            compose("shop-web-1", "shop", "1", "False"),
+        ),
+        (
+            nomad("db-6f1af7f3", "shop", "db"),
+            vec![nomad("db-11111111", "blog", "db"), nomad("api-22222222", "shop", "api")],
+            nomad("db-0c2d9e11", "shop", "db"),
+        ),
+        (
+            dotted("2b66a0af3096", "web.1"),
+            vec![dotted("6ba33e556627", "web.2")],
+            dotted("be8560d729bc", "web.1"),
+        ),
+    ] {
+        let mut lab = lab();
+        let old = start(&mut lab, old);
+        stop(&mut lab, old.name.as_str());
+        for stranger in strangers {
+            assert_ne!(ips(&start(&mut lab, stranger)), ips(&old));
+        }
+        assert_eq!(ips(&start(&mut lab, new)), ips(&old));
+    }
+}
+
+#[test]
+fn replacement_that_policies_treat_differently_gets_a_fresh_address() {
+    let mut lab = lab();
+    let run = |lab: &mut Lab, role: &str, version: &str| {
+        let labels = json!({"role": role, "version": version});
+        let endpoint = start(lab, json!({"name": "web", "labels": labels}));
+        stop(lab, "web");
+        ips(&endpoint)
+    };
+    let first = run(&mut lab, "admin", "1");
+    // The policy is newer than the stop, but the container is unchanged.
+    deny_from(&mut lab, json!({"labels": {"role": "admin"}}));
+    assert_eq!(run(&mut lab, "admin", "1"), first);
+    assert_eq!(run(&mut lab, "admin", "2"), first);
+    let second = run(&mut lab, "guest", "2");
+    assert!(second.iter().all(|ip| !first.contains(ip)), "{second:?}");
+    assert_eq!(run(&mut lab, "guest", "3"), second);
+}
+
+#[test]
+fn request_waits_for_its_predecessor_but_not_for_ever() {
+    for is_stuck in [false, true] {
+        let mut lab = lab();
+        let old = start(&mut lab, json!({"name": "web"}));
+        // Leave the kernel's detach unanswered.
+        let now = Now { uptime: lab.uptime, unix: 1_800_000_000 };
+        let detach = Request::Detach { endpoint: "web".into(), network: None };
+        lab.node.step(now, Event::Request(RequestId(3), detach));
+        for effect in lab.node.step(now, Event::Disk(Ok(()))) {
+            if !matches!(effect, Effect::Kernel(KernelWork::Detach { .. })) {
+                lab.carry_out(effect);
+            }
+        }
+        assert!(lab.ask(2, attach(json!({"name": "web", "labels": {"a": "b"}}))).is_none());
+        if is_stuck {
+            lab.uptime += Duration::from_secs(10);
+            lab.step(Event::Tick);
+        } else {
+            lab.step(Event::Kernel(KernelResult::Detached { endpoint: old.id, outcome: Ok(()) }));
+        }
+        let Some(Ok(Answer::Endpoint(id))) = lab.answers.remove(&2) else { panic!("no attach") };
+        assert_eq!(ips(&lab.disk.endpoints.by_id[&id].endpoint) == ips(&old), !is_stuck);
+    }
+}
+
+#[test]
+fn docker_reservation_needs_a_certain_treatment() {
+    let mut lab = lab();
+    let ip = reserve(&mut lab, Vec::new()).ip;
+    let joined = json!({"name": "web", "sandbox": {"engine": "/run/web"}, "addresses": [ip]});
+    start(&mut lab, joined.clone());
+    stop(&mut lab, "web");
+    deny_from(&mut lab, json!({"name": "web-2"}));
+    let applicant = |name: &str, pending: Pending, is_restart| {
+        let mut labels = BTreeMap::new();
+        pending.mark(&mut labels);
+        let name = name.parse().unwrap();
+        let description = Description { name, aliases: Vec::new(), service: None, labels };
+        Applicant { description, is_restart }
+    };
+    let web = || applicant("web", Pending::Aliases, false);
+    for (applicants, is_reclaimed) in [
+        (vec![], false),
+        (vec![applicant("web", Pending::All, false)], false),
+        (vec![web(), applicant("web-2", Pending::Aliases, false)], false),
+        (vec![applicant("web-3", Pending::Aliases, false), web()], true),
+        (vec![web()], true),
+        (vec![applicant("web", Pending::All, true)], true),
+    ] {
+        assert_eq!(reserve(&mut lab, applicants.clone()).ip == ip, is_reclaimed, "{applicants:?}");
+    }
+
+    // At boot, a container can exit before Docker has reported its name.
+    let mut unnamed = joined;
+    (unnamed["name"], unnamed["labels"]) = (json!("6ba33e556627"), json!({"weft.pending": "all"}));
+    start(&mut lab, unnamed);
+    stop(&mut lab, "6ba33e556627");
+    assert_eq!(reserve(&mut lab, vec![web()]).ip, ip);
+}
+
+#[test]
+fn copied_mac_address_blocks_no_later_container() {
+    let mut lab = lab();
+    let old = start(&mut lab, json!({"name": "web"}));
+    stop(&mut lab, "web");
+    let copy = start(&mut lab, json!({"name": "updated", "mac": old.mac}));
+    assert_ne!(ips(&copy), ips(&old));
+    // The address is set aside, so that `updated` can always start.
+    assert_ne!(ips(&start(&mut lab, json!({"name": "web"})))[0], ips(&old)[0]);
+    let later = start(&mut lab, json!({"name": "later", "addresses": [ips(&old)[0]]}));
+    assert_ne!(later.mac, old.mac);
+}
+
+fn lab() -> Lab {
+    let mut lab = Lab::new();
+    let request = serde_json::from_value(json!({"name": "app", "ipv6": true})).unwrap();
+    lab.ask(1, Request::CreateNetwork(request)).unwrap().unwrap();
+    lab
+}
+
+fn attach(fields: Value) -> Request {
+    let sandbox = format!("sandbox-{fields}");
+    let mut attach = json!({"network": "app", "sandbox": Sandbox::Pid(7)});
+    attach.as_object_mut().unwrap().extend(fields.as_object().unwrap().clone());
+    let attach = serde_json::from_value(attach).unwrap();
+    Request::Attach(AttachRequest { attach, sandbox, reserved: Vec::new() })
+}
+
+fn start(lab: &mut Lab, fields: Value) -> Endpoint {
+    match lab.ask(2, attach(fields)) {
+        Some(Ok(Answer::Endpoint(id))) => lab.disk.endpoints.by_id[&id].endpoint.clone(),
+        other => panic!("{other:?}"),
+    }
+}
+
+fn stop(lab: &mut Lab, name: &str) {
+    lab.detach(name).unwrap().unwrap();
+}
+
+/// Reserves an IPv4 address and releases it again, as Docker does if a start fails.
+fn reserve(lab: &mut Lab, applicants: Vec<Applicant>) -> crate::request::Reservation {
+    let network = *lab.disk.networks.by_id.keys().next().unwrap();
+    let request = Request::ReserveFor { network, ask: Ask::Any(Family::V4), applicants };
+    let Some(Ok(Answer::Reservation(reserved))) = lab.ask(4, request) else { panic!("no address") };
+    lab.ask(5, Request::Release(reserved.id)).unwrap().unwrap();
+    reserved
+}
+
+fn deny_from(lab: &mut Lab, from: Value) {
+    lab.ask(6, add_policy("app", json!({"action": "deny", "from": from}))).unwrap().unwrap();
+}
+
+fn ips(endpoint: &Endpoint) -> Vec<IpAddr> {
+    endpoint.ips().collect()
+}

@@ -1,0 +1,146 @@
+//! Decides whether a container is the successor of an address's previous tenant.
+//!
+//! Other hosts identify a container by its address, even while their agents are stopped. A
+//! successor must therefore have the tenant's identity, and policies must treat both alike.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use serde::Serialize;
+use weft_ipam::{Previous, State, Tenant};
+use weft_model::{Endpoint, EndpointId, Family, MacAddr, Match, NetworkId, Pending};
+
+use crate::{
+    cluster::Cluster,
+    request::{Applicant, Description},
+    state::LocalState,
+};
+
+const COMPOSE_SERVICE: &str = "com.docker.compose.service";
+const COMPOSE_NUMBER: &str = "com.docker.compose.container-number";
+const NOMAD_JOB: &str = "com.hashicorp.nomad.job_id";
+
+impl Applicant {
+    /// Returns whether `space` remembers an address for this identity, whatever the policies are.
+    pub fn is_remembered(&self, space: &State, family: Family) -> bool {
+        let endpoint = self.endpoint(NetworkId::from([0; 16]));
+        !space.previous(family, name(&endpoint), replica(&endpoint).as_deref()).is_empty()
+    }
+
+    /// Returns a record without addresses, against which selectors can be tested.
+    fn endpoint(&self, network: NetworkId) -> Endpoint {
+        let Description { name, aliases, service, labels } = self.description.clone();
+        Endpoint {
+            id: EndpointId::from([0; 16]),
+            network,
+            name,
+            aliases,
+            mac: MacAddr::PLACE_OF_ROUTERS,
+            addresses: Vec::new(),
+            sandbox: String::new(),
+            seq: 0,
+            service,
+            labels,
+            default_route: false,
+            floating: Default::default(),
+        }
+    }
+}
+
+/// Returns the MAC address of a new endpoint with the address `ip`.
+///
+/// That is the derived address, unless another endpoint has it. Updaters such as Watchtower copy a
+/// container's MAC address to its replacement, which may have another IP address.
+pub fn default_mac(
+    cluster: &Cluster,
+    state: &LocalState,
+    network: NetworkId,
+    ip: IpAddr,
+) -> MacAddr {
+    let is_free = |mac: &MacAddr| {
+        let local = state.endpoints.of(network).map(|local| &local.endpoint);
+        let mut all = local.chain(cluster.endpoints(network).map(|placed| placed.endpoint));
+        // An endpoint that has `ip` too is a predecessor whose removal is not visible yet.
+        !all.any(|other| other.mac == *mac && other.ips().all(|own| own != ip))
+    };
+    let substitutes = (1_u32..).filter_map(|attempt| {
+        let [a, b, c, d, e, ..] = network.digest(format!("mac/{ip}/{attempt}").as_bytes());
+        MacAddr::try_from([0x02, a, b, c, d, e]).ok()
+    });
+    let mut all = [MacAddr::for_address(network, ip)].into_iter().chain(substitutes);
+    all.find(is_free).expect("there are more MAC addresses than endpoints")
+}
+
+/// Describes `endpoint` for IPAM. `is_partial` omits the details that Docker reports only after
+/// the container has started.
+pub(crate) fn tenant(cluster: &Cluster, endpoint: &Endpoint, is_partial: bool) -> Tenant {
+    // The agent adds these labels after the attach.
+    let late = if is_partial { "weft." } else { "weft.engine.shared." };
+    let labels: Vec<_> = endpoint.labels.iter().filter(|(key, _)| !key.starts_with(late)).collect();
+    let aliases = (!is_partial).then_some(&endpoint.aliases);
+    let description = (&endpoint.name, &endpoint.service, aliases, labels);
+
+    let policies = cluster.policies(endpoint.network).map(|(_, policy)| policy);
+    let selectors =
+        policies.flat_map(|it| [&it.from].into_iter().chain((!it.is_egress()).then_some(&it.to)));
+    let matching = selectors.filter(|selector| !selector.is_any()).filter_map(|selector| {
+        let found = selector.matches(cluster.identity(endpoint));
+        (found != Match::No).then_some((&selector.name, &selector.labels, found.is_certain()))
+    });
+    Tenant {
+        name: name(endpoint).to_owned(),
+        replica: replica(endpoint),
+        description: digest(endpoint.network, &description),
+        selectors: digest(endpoint.network, &matching.collect::<BTreeSet<_>>()),
+    }
+}
+
+/// Returns the addresses that a container may reclaim, the best first. The container is one of
+/// `applicants`, so policies must treat all of them alike.
+pub(crate) fn reclaimable<'a>(
+    cluster: &Cluster,
+    (network, space): (NetworkId, &'a State),
+    family: Family,
+    applicants: &[Applicant],
+) -> Vec<Previous<'a>> {
+    let (mut found, mut treatments) = (Vec::new(), BTreeSet::new());
+    for applicant in applicants {
+        let pending = Pending::of(&applicant.description.labels);
+        let new = tenant(cluster, &applicant.endpoint(network), pending.is_some());
+        let is_unchanged = |old: &Tenant| match pending {
+            None => old.description == new.description,
+            Some(Pending::Aliases) => applicant.is_restart && old.description == new.description,
+            Some(Pending::All) => applicant.is_restart,
+        };
+        let previous = space.previous(family, &new.name, new.replica.as_deref()).into_iter();
+        found.extend(
+            previous.filter(|it| it.tenant.selectors == new.selectors || is_unchanged(it.tenant)),
+        );
+        treatments.insert(new.selectors);
+    }
+    if treatments.len() == 1 { found } else { Vec::new() }
+}
+
+/// Returns the container's name. If that is not a valid or unique DNS label, the endpoint is named
+/// after a short ID, and its first alias is the container's name.
+fn name(endpoint: &Endpoint) -> &str {
+    let own = endpoint.name.as_str();
+    let is_id = own.len() == 12 && own.bytes().all(|byte| byte.is_ascii_hexdigit());
+    endpoint.aliases.first().filter(|_| is_id).map_or(own, |alias| alias.as_str())
+}
+
+/// Returns the identity that outlasts the container's name. Nomad passes no index to CNI plugins,
+/// so the allocations of a group share one identity.
+fn replica(endpoint: &Endpoint) -> Option<String> {
+    let (project, labels) = (endpoint.project()?, &endpoint.labels);
+    if labels.contains_key(NOMAD_JOB) {
+        return Some(format!("{project}/{}", endpoint.service.as_ref()?));
+    }
+    let number = labels.get(COMPOSE_NUMBER).filter(|_| !endpoint.is_one_off())?;
+    Some(format!("{project}/{}/{number}", labels.get(COMPOSE_SERVICE)?))
+}
+
+fn digest(network: NetworkId, value: &impl Serialize) -> u64 {
+    let json = serde_json::to_vec(value).expect("names and labels are serialisable");
+    let [a, b, c, d, e, f, g, h, ..] = network.digest(&json);
+    u64::from_be_bytes([a, b, c, d, e, f, g, h])
+}

@@ -47,16 +47,6 @@ pub(super) const ALL: &[Expected] = &[
             Step::Stop { service: Service::Db.of(Staging) },
         ],
     },
-    // A container gets a new address at each start, and nginx keeps using the old one.
-    Expected {
-        name: "restart-changes-the-address",
-        matches: |seen, kind, series| {
-            kind == Kind::RequestsFail
-                && series.route == Route::Nginx
-                && seen.moved.contains(&(Side::Weft, series.project))
-        },
-        steps: &[Step::Restart { service: Service::Page.of(Shop) }],
-    },
     // While the agent restarts, Docker's resolver answers that the names on other hosts do not exist.
     Expected {
         name: "agent-restart-fails-lookups",

@@ -321,7 +321,6 @@ mod tests {
             finished: start,
             requests: requests.collect(),
             reports: (1..=HOSTS).map(|host| (host, reports.clone())).collect(),
-            moved: BTreeSet::new(),
             before,
             after,
         }

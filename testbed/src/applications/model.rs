@@ -153,6 +153,17 @@ impl Model {
         self.observed.as_ref().is_some_and(|observed| !observed.contains(&project))
     }
 
+    /// Returns whether `step` may start `part` at the same time as another service on its host.
+    pub(super) fn starts_with_others(&self, part: Part, step: Step) -> bool {
+        let is_looping = |other: Part| {
+            other != part
+                && self.condition(other) == Some(Condition::CrashLooping)
+                && self.placement(other).iter().any(|(host, _)| *host == part.host())
+        };
+        let is_boot = matches!(step, Step::Reboot { .. } | Step::RestartDocker { .. });
+        (is_boot && self.is_interrupted(part, step)) || self.parts().any(is_looping)
+    }
+
     /// Returns whether `step` starts or ends a replica of `part` on weft without draining it.
     pub(super) fn is_interrupted(&self, part: Part, step: Step) -> bool {
         let is_on = |host| self.placement(part).iter().any(|&(it, count)| it == host && count > 0);

@@ -1,10 +1,6 @@
 //! The requests and the findings from the start of one event until the next.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    fmt::Write as _,
-    time::Instant,
-};
+use std::{collections::BTreeMap, fmt::Write as _, time::Instant};
 
 use super::{
     model::Model,
@@ -22,8 +18,6 @@ pub(super) struct Observation {
     pub(super) requests: BTreeMap<(Side, Series), Vec<Request>>,
     /// The output of `weft status` on each host, every few seconds.
     pub(super) reports: BTreeMap<u8, Vec<StatusReport>>,
-    /// The projects whose nginx last worked with another address of its backend.
-    pub(super) moved: BTreeSet<(Side, Project)>,
 }
 
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]

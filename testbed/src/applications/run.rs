@@ -15,7 +15,7 @@ use super::{
     judge::{self, Fault, Kind},
     model::Model,
     observation::{Answer, Observation, Side},
-    project::{HOSTS, Project, Route, Series, Service},
+    project::{HOSTS, Part, Project, Route, Series, Service},
     step::{Script, Step},
     world::World,
 };
@@ -75,7 +75,6 @@ impl Runner<'_> {
                 finished: Instant::now(),
                 requests: BTreeMap::new(),
                 reports: BTreeMap::new(),
-                moved: BTreeSet::new(),
             };
             // Otherwise a late error appears during the next event.
             let lingers = step.retires_containers() || at + 1 == script.steps.len();
@@ -145,9 +144,9 @@ impl Runner<'_> {
         }
     }
 
-    /// Reloads each nginx that an expected failure, or the bridge's own reuse of addresses, has left
+    /// Reloads each nginx that an expected failure, or a documented change of address, has left
     /// with a wrong address. Its operator would do the same, and the run can continue.
-    fn reload_stale_proxies(&mut self, seen: &mut Observation, faults: &[Fault]) -> Outcome {
+    fn reload_stale_proxies(&mut self, seen: &Observation, faults: &[Fault]) -> Outcome {
         for fault in faults {
             let Some(Series { project, route: Route::Nginx }) = fault.series else { continue };
             let side = match fault.kind {
@@ -159,18 +158,25 @@ impl Runner<'_> {
             if failed.map(|it| &it.start) < self.reloads.get(&(side, project)) {
                 continue;
             }
-            let address = self.world.site(side).address(Service::Page.of(project))?;
-            if self.backends.get(&(side, project)).is_some_and(|old| *old != address) {
-                seen.moved.insert((side, project));
-            }
-            if seen.moved.contains(&(Side::Bridge, project)) && side == Side::Bridge
-                || self.is_expected(seen, fault)
-            {
+            let page = Service::Page.of(project);
+            let address = self.world.site(side).address(page)?;
+            let has_moved = self.backends.get(&(side, project)).is_some_and(|old| *old != address);
+            if has_moved && self.may_move(seen, side, page)? || self.is_expected(seen, fault) {
                 self.world.site(side).reload_nginx(project)?;
                 self.reloads.insert((side, project), Instant::now());
             }
         }
         Ok(())
+    }
+
+    /// Returns whether the event may have changed the address of `part`.
+    fn may_move(&self, seen: &Observation, side: Side, part: Part) -> anyhow::Result<bool> {
+        // The previous release remembers no addresses.
+        if side == Side::Bridge || !seen.before.previous.is_empty() {
+            return Ok(true);
+        }
+        Ok(seen.before.starts_with_others(part, seen.step)
+            && !self.world.site(side).names_containers(part)?)
     }
 
     fn note_results(&mut self, seen: &Observation, series: Series) -> Outcome {

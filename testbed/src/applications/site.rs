@@ -91,6 +91,12 @@ impl Site<'_> {
         self.script(part.host(), part, &format!("docker inspect -f '{template}' $(containers)"))
     }
 
+    /// Returns whether Docker names the container in its address requests, as it does from 29.
+    pub(super) fn names_containers(&self, part: Part) -> anyhow::Result<bool> {
+        let version = self.script(part.host(), part, "docker version -f '{{.Server.Version}}'")?;
+        Ok(version.trim().split('.').next().unwrap_or_default().parse::<u32>()? >= 29)
+    }
+
     pub(super) fn reload_nginx(&self, project: Project) -> anyhow::Result<()> {
         let web = Service::Web.of(project);
         self.script(web.host(), web, "signal HUP").map(drop)

@@ -73,9 +73,10 @@ fn cni_containers_connect_across_hosts() -> anyhow::Result<()> {
     two.loses("d1", "late")?;
     one.reaches("c1", "c2")?;
 
-    // A restarted container keeps its name.
+    // A restarted container keeps its name and its address.
+    let c1 = resolves(two, "c2", "c1")?;
     one.run("restart -t 0 c1")?;
-    resolves(two, "c2", "c1")?;
+    ensure!(resolves(one, "c1", "c1")? == c1, "the restart changed the address");
     eventually(TIMEOUT, "c1 is reachable after its restart", || two.ping("c2", "c1"))?;
 
     // Invalid requests fail with an error that names the offending value.

@@ -315,7 +315,7 @@ fn machine(
 
 /// Formats an IPAM error, replacing node and endpoint ids with node, endpoint and service names.
 fn with_names(cluster: &Cluster, network: NetworkId, why: &weft_ipam::Refusal) -> String {
-    let text = cluster.members().fold(why.to_string(), |text, member| {
+    let text = cluster.members().fold(with_remedy(cluster, why), |text, member| {
         text.replace(&member.id.short(), &cluster.node_name(member.id))
     });
     let weft_ipam::Refusal::InUse { endpoint: owner, .. } = why else { return text };
@@ -335,6 +335,32 @@ fn with_names(cluster: &Cluster, network: NetworkId, why: &weft_ipam::Refusal) -
             .replace("detach that endpoint", "remove that service"),
         None => text,
     }
+}
+
+/// Formats an IPAM error. If an unreachable node has the address, only its removal frees it.
+fn with_remedy(cluster: &Cluster, why: &weft_ipam::Refusal) -> String {
+    use weft_ipam::Refusal::{HolderUnreachable, InUse, LenderUnreachable};
+    let (problem, node) = match why {
+        InUse { network, ip, node, endpoint } if !cluster.is_alive(*node) => {
+            let (endpoint, name) = (endpoint.short(), node.short());
+            let problem = format!(
+                "address {ip} in network {network} is in use by endpoint {endpoint} on node \
+                 {name}, which is unreachable"
+            );
+            (problem, node)
+        }
+        HolderUnreachable { node, .. } | LenderUnreachable { node, .. }
+            if !cluster.is_alive(*node) =>
+        {
+            (why.to_string(), node)
+        }
+        _ => return why.to_string(),
+    };
+    format!(
+        "{problem}; if that host will not return, run `weft node rm {}` on an issuer (see `weft \
+         issuer ls`) and try again",
+        node.short()
+    )
 }
 
 #[cfg(test)]

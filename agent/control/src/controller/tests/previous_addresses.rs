@@ -160,6 +160,27 @@ fn copied_mac_address_blocks_no_later_container() {
     assert_ne!(later.mac, old.mac);
 }
 
+#[test]
+fn fixed_address_moves_from_a_dead_host_after_its_removal() {
+    let dead = node_id(2);
+    let mut app = network(1, "app");
+    (app.creator, app.lenders) = (dead, vec![dead]);
+    let others = Builder::default().node(2).network(2, &app).endpoint(2, &app, "db", "10.1.0.2");
+    let others = others.node(3).network(3, &app);
+    let mut lab = Lab::new();
+    lab.others = ClusterView::clone(&others.change(2, |it| it.liveness = Liveness::Suspect).view());
+    lab.publish(Vec::new());
+    let db = json!({"name": "db", "addresses": ["10.1.0.2"]});
+    let message = lab.ask(2, attach(db.clone())).unwrap().unwrap_err().message;
+    assert!(message.contains("`weft node rm h2`") && !message.contains("detach"), "{message}");
+
+    lab.others.members.remove(&dead);
+    lab.others.removed = Arc::new([dead].into());
+    lab.others.successors = Arc::new([(dead, node_id(1))].into());
+    lab.publish(Vec::new());
+    assert_eq!(ips(&start(&mut lab, db)), [IpAddr::from([10, 1, 0, 2])]);
+}
+
 fn lab() -> Lab {
     let mut lab = Lab::new();
     let request = serde_json::from_value(json!({"name": "app", "ipv6": true})).unwrap();

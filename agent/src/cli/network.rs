@@ -7,7 +7,7 @@ use clap::{Args, Subcommand, builder::BoolishValueParser};
 use ipnet::IpNet;
 use serde_json::json;
 use weft_control::capabilities::DOCKER_BINDING_LABEL;
-use weft_model::{DockerMode, Driver, Label, NetworkSettings, Subnet, parse};
+use weft_model::{DockerMode, Driver, InvalidName, Label, NetworkSettings, Subnet, parse};
 
 pub(super) use self::settings::set_docker_mode;
 use self::settings::{Settings, Update};
@@ -21,7 +21,10 @@ use super::{
 };
 use crate::{
     api::types::{CreateNetwork, NetworkState, NetworkStatus, NodeStatus},
-    engines::docker::{BINDING_OPTION, DOCKER_LABEL},
+    engines::{
+        docker::{BINDING_OPTION, DOCKER_LABEL, NAME_LABEL},
+        naming,
+    },
 };
 
 /// Manage networks
@@ -81,9 +84,9 @@ enum Command {
   weft network create -d bridge local --icc=false
   weft network create -d macvlan -o parent=eth0 --subnet 192.168.1.0/24 --gateway 192.168.1.1 lan")]
 pub(super) struct Create {
-    /// Network name: letters, digits, hyphens and underscores, starting with a letter or digit
-    #[arg(value_parser = parse::name)]
-    name: Label,
+    /// Network name: letters, digits, hyphens, underscores and dots, starting with a letter or digit
+    #[arg(value_parser = parse_name)]
+    name: String,
     /// Network driver: overlay (spans all hosts), bridge (this host only) or macvlan (uses a parent
     /// interface of this host)
     #[arg(long, short, value_name = "DRIVER", value_parser = parse_driver, default_value = "overlay")]
@@ -206,7 +209,7 @@ impl Create {
     fn into_request(self) -> anyhow::Result<CreateNetwork> {
         let icc = self.icc.map(|icc| ("icc".to_owned(), icc.to_string()));
         let mut request = CreateNetwork {
-            name: self.name,
+            name: Label::standing_for(&self.name),
             driver: self.driver,
             subnets: self.subnet,
             gateways: self.gateway,
@@ -218,6 +221,9 @@ impl Create {
             labels: unique("--label", self.label)?,
             options: unique("--opt", self.opt.into_iter().chain(icc).collect())?,
         };
+        if self.name.contains('.') {
+            request.labels.insert(NAME_LABEL.into(), self.name);
+        }
         if self.docker {
             mark_for_docker(&mut request)?;
         }
@@ -312,6 +318,10 @@ fn parse_driver(name: &str) -> Result<Driver, String> {
         "ipvlan" => Err("ipvlan is not supported: expected overlay, bridge or macvlan".into()),
         _ => Err("expected overlay, bridge or macvlan".into()),
     }
+}
+
+fn parse_name(text: &str) -> Result<String, InvalidName> {
+    naming::network_name(text).map(|_| parse::trim(text).to_owned())
 }
 
 /// Parses a driver option. As in Docker, a boolean option without a value is enabled (`-o

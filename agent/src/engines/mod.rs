@@ -17,7 +17,7 @@ pub mod podman;
 mod attachment;
 pub(crate) mod exit;
 pub(crate) mod inspected;
-mod naming;
+pub(crate) mod naming;
 mod port_mapping;
 mod retry;
 mod network_config;

@@ -2,7 +2,7 @@
 
 use std::mem;
 
-use weft_model::{DnsName, InvalidName, Label};
+use weft_model::{DnsName, InvalidName, Label, parse};
 
 /// The DNS names of an endpoint.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -57,6 +57,17 @@ impl Names {
 pub(crate) fn use_id(name: &mut Label, aliases: &mut Vec<DnsName>, id: &str) {
     let unique = if *name == of_id(id) { Label::unique(id) } else { of_id(id) };
     aliases.insert(0, mem::replace(name, unique).into());
+}
+
+/// Parses the name of a network. A name with dots is converted like a container engine's.
+///
+/// # Errors
+///
+/// Fails unless the name consists of valid DNS labels.
+pub(crate) fn network_name(text: &str) -> Result<Label, InvalidName> {
+    let text = parse::trim(text);
+    let is_valid = text.split('.').all(|part| part.parse::<Label>().is_ok());
+    if is_valid { Ok(Label::standing_for(text)) } else { text.parse() }
 }
 
 /// The number of hexadecimal digits in a short container ID.
@@ -122,6 +133,15 @@ mod tests {
             use_id(&mut label, &mut aliases, id);
             assert!(label.as_str().starts_with(unique) && label.as_str() != name, "{label}");
             assert_eq!(aliases, [name.parse().unwrap(), "www".parse().unwrap()]);
+        }
+    }
+
+    #[test]
+    fn network_name_may_have_dots() {
+        assert_eq!(network_name(" App ").unwrap().as_str(), "app");
+        assert_eq!(network_name("shop.example").unwrap(), Label::standing_for("shop.example"));
+        for invalid in ["", ".", "a..b", "a.", "a.b c", "10.0.0.0/24"] {
+            assert!(network_name(invalid).is_err(), "{invalid}");
         }
     }
 

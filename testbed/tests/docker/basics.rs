@@ -120,24 +120,24 @@ fn names_follow_container_stop_and_start() -> anyhow::Result<()> {
 fn network_is_created_and_removed_in_every_daemon() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
-    lab.host(1).weft("docker network create app --subnet 10.84.0.0/24 --internal")?.ok()?;
-    one.container("web", "--network app")?;
-    eventually(TIMEOUT, "Docker on h2 has the network", || two.run("network inspect app"))?;
-    let shown = two.run("network inspect app")?;
+    lab.host(1).weft("docker network create my.app --subnet 10.84.0.0/24 --internal")?.ok()?;
+    one.container("web", "--network my.app")?;
+    eventually(TIMEOUT, "Docker on h2 has the network", || two.run("network inspect my.app"))?;
+    let shown = two.run("network inspect my.app")?;
     ensure!(shown.contains("10.84.0.0/24") && shown.contains("\"Internal\": true"), "{shown}");
-    two.container("client", "--network app")?;
+    two.container("client", "--network my.app")?;
     two.reaches("client", "web")?;
-    lab.host(2).weft("network rm app")?.refused(1, &["web on h1", "client on h2"])?;
+    lab.host(2).weft("network rm my.app")?.refused(1, &["web on h1", "client on h2"])?;
     for (docker, name) in [(one, "web"), (two, "client")] {
         docker.run(&format!("rm -f {name}"))?;
     }
     eventually(TIMEOUT, "the unused network can be removed", || {
-        lab.host(2).weft("network rm app")?.ok()
+        lab.host(2).weft("network rm my.app")?.ok()
     })?;
     for docker in &dockers {
         eventually(TIMEOUT, "Docker has removed the network", || {
             let networks = docker.run("network ls --format {{.Name}}")?;
-            ensure!(!networks.lines().any(|name| name == "app"), "{networks}");
+            ensure!(!networks.lines().any(|name| name == "my.app"), "{networks}");
             Ok(())
         })?;
     }

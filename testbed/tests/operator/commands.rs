@@ -39,7 +39,7 @@ fn invalid_arguments_are_named_and_change_nothing() -> anyhow::Result<()> {
         ("network create x --aux-address a=b", &["a=b"]),
         ("network create x --label novalue", &["novalue", "KEY=VALUE"]),
         ("network create x --opt mtu", &["mtu", "KEY=VALUE"]),
-        ("network create my.net", &["contains '.'"]),
+        ("network create my..net", &["contains '.'"]),
         ("service create x --network app --check http://localhost/up", &["http:80/health"]),
         ("service create x --network app -p target=80,target=81", &["more than once"]),
         ("trace web http://web/", &["URL"]),

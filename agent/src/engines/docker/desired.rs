@@ -14,6 +14,7 @@ use weft_model::{Driver, Family, Label, Network, Subnet, parse};
 use super::identifiers::{BINDING_OPTION, GATEWAY_OPTION};
 use crate::{
     api::types,
+    engines::naming,
     host::bandwidth::{BANDWIDTH_LABEL, Bandwidth},
 };
 use weft_control::refusal::{Refusal, RefusalKind, refuse};
@@ -290,7 +291,7 @@ impl Range {
 
 /// Parses the name of a weft network.
 pub(super) fn network_name(text: &str) -> Result<Label, Refusal> {
-    parse::name(text).map_err(|error| {
+    naming::network_name(text).map_err(|error| {
         Refusal::field(
             "options",
             format!("{error}; set a valid network name with -o weft.network=NAME"),
@@ -376,7 +377,7 @@ mod tests {
         assert!(!kept.options.contains_key("transient"));
         for (generic, word) in [
             (json!({"weft.netwrok": "app"}), "weft.netwrok"),
-            (json!({"weft.network": "a.b"}), "a.b"),
+            (json!({"weft.network": "a..b"}), "a..b"),
             (json!({"weft.gateway": "perhaps"}), "perhaps"),
             (json!({"weft.bandwidth": "much"}), "much"),
             (json!({"com.docker.network.driver.mtu": "big"}), "big"),

@@ -8,6 +8,8 @@ const SWARM_PLUGIN: &str = "weft-swarm";
 pub(super) const ADDRESS_SPACE: &str = "weft";
 /// The label that marks a network to be created in Docker on every host.
 pub const DOCKER_LABEL: &str = weft_model::DockerMode::SYNCED_LABEL;
+/// The label with a network's name in Docker, if that has dots.
+pub(crate) const NAME_LABEL: &str = "weft.docker.name";
 /// The Docker network option that routes containers' egress through weft.
 pub(super) const GATEWAY_OPTION: &str = "weft.gateway";
 /// The Docker network option for the host address of ports that are published without one. Despite

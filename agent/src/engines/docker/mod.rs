@@ -46,7 +46,7 @@ use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_model::{Chain, Endpoint, Network, NetworkId};
 
-pub(crate) use self::identifiers::BINDING_OPTION;
+pub(crate) use self::identifiers::{BINDING_OPTION, NAME_LABEL};
 pub use self::{identifiers::DOCKER_LABEL, registry::RegistryError};
 
 use self::{

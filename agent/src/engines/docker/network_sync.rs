@@ -9,13 +9,13 @@ use std::{
 
 use serde_json::{Value, json};
 use tokio::time;
-use weft_model::{Chain, DockerMode, Family, Network, NetworkId};
+use weft_model::{Chain, DockerMode, Family, Label, Network, NetworkId};
 
 use super::{
     client::ClientError,
     desired::{address, needs_gateway, switch},
     driver::Driver,
-    identifiers::{BINDING_OPTION, DOCKER_LABEL, GATEWAY_OPTION, PLUGIN},
+    identifiers::{BINDING_OPTION, DOCKER_LABEL, GATEWAY_OPTION, NAME_LABEL, PLUGIN},
     name_conflicts::DockerNetworks,
     pools,
     protocol::EngineId,
@@ -225,7 +225,7 @@ impl Driver {
 /// Builds the finding for a synced network that Docker refused to create, usually because of a name
 /// conflict.
 fn creation_finding(network: &Network, error: &ClientError) -> Found {
-    let name = &network.name;
+    let name = docker_name(network);
     let needs_28 = match network.pool(Family::V4) {
         Some(_) => "",
         None => "upgrade Docker to version 28 or later, which an IPv6-only network needs; ",
@@ -258,6 +258,13 @@ fn removal_finding(id: &EngineId, error: &ClientError) -> Found {
     )
 }
 
+/// Returns the name that the user gave a network, which may have dots.
+fn docker_name(network: &Network) -> &str {
+    let given = network.labels.get(NAME_LABEL);
+    let given = given.filter(|text| Label::standing_for(text) == network.name);
+    given.map_or(network.name.as_str(), String::as_str)
+}
+
 /// Returns the `POST /networks/create` body for a synced network.
 fn creation(network: &Network) -> Value {
     let ranges: Vec<Value> = network
@@ -283,7 +290,7 @@ fn creation(network: &Network) -> Value {
         options[BINDING_OPTION] = json!(binding);
     }
     json!({
-        "Name": network.name,
+        "Name": docker_name(network),
         "CheckDuplicate": true,
         "Driver": PLUGIN,
         "Internal": network.internal,

@@ -15,7 +15,7 @@ use crate::api::types::{self, Attached};
 #[command(after_help = "Examples:
   weft expose appnet
   weft expose appnet --ip 10.32.0.5
-  curl http://10.32.0.7/metrics")]
+  curl http://10.32.0.17/metrics")]
 pub(super) struct Expose {
     /// Network names or IDs
     #[arg(value_name = "NETWORK", required = true)]

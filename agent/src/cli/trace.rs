@@ -13,7 +13,7 @@ use crate::api::types::Step;
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft trace web db:5432
-  weft trace web 10.32.0.9:53/udp")]
+  weft trace web 10.32.0.19:53/udp")]
 pub(super) struct Trace {
     /// Source container, on any host
     #[arg(value_name = "CONTAINER")]

@@ -13,8 +13,8 @@ use weft_control::{
 };
 use weft_dns::NAMED_PORT_PREFIX;
 use weft_model::{
-    Endpoint, Label, Labels, Network, NetworkId, OMITTED_LABEL, PENDING_LABEL, Pending, Selector,
-    SharedIdentity, fit_labels, floating_addresses, parse, project_labels,
+    DnsName, Endpoint, Label, Labels, Network, NetworkId, OMITTED_LABEL, PENDING_LABEL, Pending,
+    Selector, SharedIdentity, fit_labels, floating_addresses, parse, project_labels,
 };
 
 use crate::{dns::sandboxes::server_address, host::bandwidth::Bandwidth};
@@ -23,6 +23,10 @@ use crate::{dns::sandboxes::server_address, host::bandwidth::Bandwidth};
 pub(crate) const ENGINE: &str = "weft.engine";
 /// The label that holds the engine's ID for the container.
 pub(crate) const CONTAINER: &str = "weft.engine.container";
+/// The label with the mount point of a writable volume that only the container's host has.
+pub(crate) const VOLUME: &str = "weft.engine.volume";
+/// The label with which users accept that each replica has its own volumes.
+pub(crate) const REPLICATED: &str = "weft.replicated";
 /// The value of [`ENGINE`] for the CNI plugin.
 pub(crate) const CNI: &str = "cni";
 
@@ -33,13 +37,14 @@ pub(crate) type Selected = BTreeSet<(String, String)>;
 type Parser = fn(&str) -> Result<String, String>;
 
 /// The labels that users set to configure weft.
-const SETTINGS: [(&str, Parser); 16] = [
+const SETTINGS: [(&str, Parser); 17] = [
     (SERVICE_LABEL, name),
     ("weft.weight", weight),
     ("weft.port", port),
     ("weft.dns", |text| list(text, server)),
     ("weft.bandwidth", bandwidth),
     ("weft.forward", boolean),
+    (REPLICATED, boolean),
     ("weft.floating", |text| list(text, |ip| Ok(parse::address(ip)?.to_string()))),
     ("weft.scrape", boolean),
     ("weft.scrape.scrape", boolean),
@@ -87,6 +92,10 @@ pub(crate) fn service(labels: &Labels) -> Option<Label> {
     parse::name(labels.get(SERVICE_LABEL)?).ok()
 }
 
+pub(crate) fn is_replicated(labels: &Labels) -> bool {
+    labels.get(REPLICATED).is_some_and(|text| parse::boolean(text).unwrap_or(false))
+}
+
 /// Returns the selector that matches a container, its service's other replicas and their
 /// replacements, within their project. `None` if the container's identity is not known yet.
 pub(crate) fn stable_selector(
@@ -102,6 +111,18 @@ pub(crate) fn stable_selector(
     let unnamed = labels.get_key_value("com.docker.compose.service").filter(|_| service.is_none());
     own.extend(unnamed.map(|(key, value)| (key.clone(), value.clone())));
     Some(Selector { name: unnamed.is_none().then(|| service.unwrap_or(name).clone()), labels: own })
+}
+
+/// Shortens the selector of a Nomad group to its DNS name, `GROUP.JOB.NAMESPACE`, which
+/// `weft policy` accepts while the group runs. Returns other text as it is.
+pub(crate) fn readable(selector: &str) -> String {
+    let of_nomad = || {
+        let Selector { name, labels } = selector.parse().ok()?;
+        let label = |key| labels.get(&format!("com.hashicorp.nomad.{key}"));
+        let name = format!("{}.{}.{}", name?, label("job_id")?, label("namespace")?);
+        (labels.len() == 2 && name.parse::<DnsName>().is_ok()).then_some(name)
+    };
+    of_nomad().unwrap_or_else(|| selector.to_owned())
 }
 
 /// Returns the engine name and container ID recorded in an endpoint's labels.
@@ -280,6 +301,18 @@ mod tests {
             let (name, service) = ("c1".parse().unwrap(), service.map(|it| it.parse().unwrap()));
             let found = stable_selector(&name, service.as_ref(), &labels(given));
             assert_eq!(found.map(|it| it.to_string()).unwrap_or_default(), expected);
+        }
+    }
+
+    #[test]
+    fn nomad_group_has_a_short_name() {
+        let group = |job: &str| {
+            format!("app,com.hashicorp.nomad.job_id={job},com.hashicorp.nomad.namespace=qa")
+        };
+        assert_eq!(readable(&group("shop")), "app.shop.qa");
+        for other in [&group("a/periodic-1"), &group("shop,role=db"), "app.shop", "api.example.com"]
+        {
+            assert_eq!(readable(other), other);
         }
     }
 

@@ -9,8 +9,11 @@ use super::{
     duration::{self, rounded},
     output::{self, Format, Output},
 };
-use crate::api::types::{
-    Flow, FlowEnd, FlowGapReason, FlowVerdict, Observations, ObservedFlow, RefusedQueries,
+use crate::{
+    api::types::{
+        Flow, FlowEnd, FlowGapReason, FlowVerdict, Observations, ObservedFlow, RefusedQueries,
+    },
+    labels::readable,
 };
 
 /// Show the connections between services on all hosts
@@ -147,7 +150,7 @@ struct Total {
 pub(super) fn rows(report: &Observations, by_container: bool) -> BTreeMap<Subject, Row> {
     let name = |end: &FlowEnd, group: Option<&String>| {
         let own = || end.name.as_ref().map_or_else(|| end.address.to_string(), ToString::to_string);
-        group.filter(|_| !by_container).cloned().unwrap_or_else(own)
+        group.filter(|_| !by_container).map_or_else(own, |group| readable(group))
     };
     let of_flow = |observed: &ObservedFlow| {
         let ObservedFlow { flow, source_selector, destination_selector, domain, .. } = observed;

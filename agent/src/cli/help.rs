@@ -13,7 +13,7 @@ pub(super) const GROUPS: [(&str, &[&str]); 8] = [
     ("Setup", &["up", "install", "uninstall", "purge", "completion", "version"]),
     ("Cluster", &["node", "token", "issuer", "authority", "backup"]),
     ("Network", &["network", "policy", "apply", "export", "expose", "hide"]),
-    ("Container", &["run", "attach", "detach", "ps", "inspect", "port", "drain"]),
+    ("Container", &["run", "attach", "detach", "ps", "inspect", "port", "drain", "compose"]),
     ("Service", &["service", "publish", "unpublish"]),
     ("Monitoring", &["status", "top", "flows", "dashboard", "events"]),
     ("Troubleshooting", &["check", "ping", "trace", "why", "bundle"]),

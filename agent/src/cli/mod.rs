@@ -10,6 +10,7 @@ mod authority;
 mod backup;
 mod bundle;
 mod check;
+mod compose;
 mod dashboard;
 mod detach;
 mod docker;
@@ -151,6 +152,7 @@ enum Command {
     Issuer(issuer::Issuer),
     Authority(authority::Authority),
     Docker(docker::Docker),
+    Compose(compose::Compose),
     Status(status::Status),
     Check(check::Check),
     Ping(ping::Ping),
@@ -237,6 +239,7 @@ impl Cli {
             Command::Inspect(command) => wait(command.run(&client, out)),
             Command::Version(command) => wait(command.run(&client, out)),
             Command::Docker(command) => wait(command.run(&client, out)),
+            Command::Compose(command) => wait(command.run(&client, out)),
             Command::Nodes(command) => wait(command.run(&client, out)),
             Command::Node(command) => wait(command.run(&client, out)),
             Command::Issuer(command) => wait(command.run(&client, out)),

@@ -8,7 +8,7 @@ use weft_model::{DnsName, Label, Policy, QualifiedName, Selector, project_labels
 use super::{Client, client::encode, output};
 use crate::{
     api::types::{EndpointStatus, NetworkStatus, Resolved},
-    labels::stable_selector,
+    labels::{readable, stable_selector},
 };
 
 /// Replaces a dotted name that only DNS knows, such as `db.appnet` or a Swarm stack's `db.shop`,
@@ -24,6 +24,12 @@ pub(super) async fn resolve(
     let status: NetworkStatus = agent.get(&format!("/v1/networks/{}", encode(network))).await?;
     let is_used = |own: Selector| status.endpoints.iter().any(|it| selects(&own, it));
     if text.parse().is_ok_and(is_used) {
+        return Ok(());
+    }
+    if let Some(own) = status.endpoints.iter().filter_map(selector).find(|it| readable(it) == *text)
+    {
+        output::report(format_args!("{text} stands for the selector {own}"));
+        *text = own;
         return Ok(());
     }
     let path = format!("/v1/resolve?name={}&network={}", encode(text), status.network.id);

@@ -12,6 +12,7 @@ pub(crate) mod nomad;
 pub(crate) mod projects;
 pub mod cni;
 pub mod docker;
+pub(crate) mod volumes;
 pub(crate) mod relabel;
 pub mod podman;
 mod attachment;

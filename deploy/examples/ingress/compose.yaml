@@ -29,6 +29,8 @@ services:
     labels:
       weft.publish: 80 443
       weft.prefer: local
+      # Each replica keeps its own certificates.
+      weft.replicated: "true"
       weft.check: http:8080/ping
 
   web:

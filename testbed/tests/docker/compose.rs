@@ -5,11 +5,13 @@ use std::{
     fs,
     net::IpAddr,
     path::{Path, PathBuf},
+    time::Duration,
 };
 
-use anyhow::ensure;
-use weft_testbed::{Docker, Engine as _, IMAGE, Lab};
+use anyhow::{Context as _, ensure};
+use weft_testbed::{Docker, Engine as _, IMAGE, Lab, eventually};
 
+const TIMEOUT: Duration = Duration::from_secs(60);
 const SHOP: &str = include_str!("../../../deploy/examples/compose/compose.yaml");
 
 /// The `networks` section of a Compose file that uses an existing network.
@@ -95,6 +97,7 @@ fn services_resolve_across_hosts_within_their_project() -> anyhow::Result<()> {
         docker.finds(name, "web", &of_shop["web"])?;
     }
 
+    only_separate_data_is_reported(&dockers)?;
     for docker in &dockers {
         docker.compose("shop", &shop, "down")?;
         docker.compose("blog", &blog, "down")?;
@@ -102,6 +105,55 @@ fn services_resolve_across_hosts_within_their_project() -> anyhow::Result<()> {
         let networks = docker.run("network ls --format {{.Name}}")?;
         ensure!(!networks.contains("shop_default"), "{networks}");
     }
+    lab.finish();
+    Ok(())
+}
+
+/// Runs two services on both hosts. One has a volume, and the other only mounts that hold no data.
+fn only_separate_data_is_reported(dockers: &[Docker]) -> anyhow::Result<()> {
+    let harmless = "-v /etc/passwd:/app.conf -v models:/cache -v site:/site:ro";
+    for (name, mounts) in [("worker", harmless), ("store", "-v store:/data")] {
+        let options = format!("--network blog --label weft.service={name} {mounts}");
+        dockers.iter().try_for_each(|docker| docker.container(name, &options))?;
+    }
+    let host = dockers[0].host();
+    let words = ["service store", "h1, h2", "/data"];
+    eventually(TIMEOUT, "the split is reported", || host.finding("data-split", &words))?;
+    ensure!(host.findings("data-split")?.len() == 1);
+    dockers.iter().try_for_each(|docker| docker.run("rm -f worker store").map(drop))
+}
+
+#[test]
+#[ignore = "needs current Compose: run `make test-engines-next`"]
+fn check_accepts_a_project_after_its_remedies() -> anyhow::Result<()> {
+    let (lab, dockers) = Docker::on_cluster(1)?;
+    let (docker, dir) = (&dockers[0], lab.dir().join("photos"));
+    fs::create_dir(&dir)?;
+    let check = |networks: &str, optional: &str, profiles: &str| {
+        let services = format!(
+            "services:
+  web: {{image: {IMAGE}, init: true, command: sleep 1000, depends_on: {{db: {{condition: service_started, {optional}}}}}}}
+  db: {{image: {IMAGE}, volumes: ['./db:/data'], {profiles}}}"
+        );
+        let file = dir.join("compose.yaml");
+        fs::write(&file, format!("{services}\n{networks}\n"))?;
+        let command =
+            format!("weft compose check -f {} --format json && echo 0 || echo $?", file.display());
+        let output = docker.script(&command)?.ok()?;
+        let (report, status) = output.trim_end().rsplit_once('\n').context("no report")?;
+        let report: serde_json::Value = serde_json::from_str(report)?;
+        let findings = report["findings"].as_array().context("no findings")?;
+        let ids: Vec<_> = findings.iter().filter_map(|it| it["id"].as_str()).collect();
+        anyhow::Ok(format!("{status} {}", ids.join(" ")))
+    };
+    assert_eq!(check("", "", "")?, "5 stateful-dependency network-not-weft");
+    let placed = || check(EXTERNAL, "required: false", "profiles: [data]");
+    assert_eq!(placed()?, "5 network-missing");
+    lab.host(1).weft("network create blog --docker")?.ok()?;
+    eventually(TIMEOUT, "Docker has the network", || docker.run("network inspect blog"))?;
+    assert_eq!(placed()?, "0 ");
+    docker.compose("photos", &dir, "up -d web")?;
+    assert_eq!(docker.run("ps -a --format {{.Names}}")?, "photos-web-1");
     lab.finish();
     Ok(())
 }

@@ -140,6 +140,7 @@ findings! {
     PortTaken = "port-taken", Error;
     PortConflict = "port-conflict", Error;
     ChangeLost = "change-lost", Warning;
+    DataSplit = "data-split", Warning;
 }
 
 #[cfg(test)]

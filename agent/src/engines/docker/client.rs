@@ -134,6 +134,21 @@ pub(super) struct ContainerInspect {
     pub(super) network_settings: NetworkSettings,
     #[serde(default)]
     pub(super) state: ContainerState,
+    #[serde(default, deserialize_with = "nullable")]
+    pub(super) mounts: Vec<Mount>,
+}
+
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default, rename_all = "PascalCase")]
+pub(super) struct Mount {
+    /// For example `volume`, `bind` or `tmpfs`.
+    #[serde(rename = "Type")]
+    pub(super) kind: String,
+    /// The driver of a volume.
+    pub(super) driver: String,
+    pub(super) destination: String,
+    #[serde(rename = "RW")]
+    pub(super) writable: bool,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]
@@ -166,6 +181,8 @@ pub(super) struct ContainerState {
     pub(super) running: bool,
     #[serde(default)]
     pub(super) paused: bool,
+    #[serde(default)]
+    pub(super) pid: u32,
     /// The health status, or `None` if the container has no health check.
     #[serde(default)]
     pub(super) health: Option<Health>,

@@ -2,6 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    path::Path,
     sync::{Arc, MutexGuard, PoisonError},
     time::UNIX_EPOCH,
 };
@@ -10,7 +11,7 @@ use weft_model::{Chain, Endpoint, EndpointId, Labels, NetworkId};
 use weft_vxlan::Namespace;
 
 use super::{
-    client::{ClientError, ContainerInspect},
+    client::{ClientError, ContainerInspect, Mount},
     driver::Driver,
     names,
     protocol::EngineId,
@@ -21,6 +22,7 @@ use crate::{
     engines::{
         inspected::{Inspected, ignored_labels, shared_identity},
         naming::use_id,
+        volumes::{is_local_directory, may_hold_data},
     },
     health::{EngineContainer, EngineHealth},
     host::bandwidth::{BANDWIDTH_LABEL, Bandwidth},
@@ -79,6 +81,7 @@ impl Driver {
         // The container's DNS queries wait for its description, so the order must be known first.
         self.note_lookup_order(&inspected).await;
         let servers = super::resolver::servers_label(&inspected.host_config.dns).await;
+        let volume = own_volume(&inspected).await.map(|path| (labels::VOLUME.to_owned(), path));
         let (mut endpoints, mut limited) = (BTreeSet::new(), Ok(()));
         for settings in inspected.network_settings.networks.values() {
             let Ok(id) = EngineId::try_from(settings.endpoint_id.clone()) else { continue };
@@ -99,6 +102,7 @@ impl Driver {
             let (members, mut own) =
                 (self.inventory.borrow().members_of(&inspected.id), Labels::from_iter(defaults));
             own.extend(servers.clone());
+            own.extend(volume.clone());
             // Unlike `details`, this lacks the labels that the owner only inherits from its image.
             let kept = inspected.config.labels.clone().unwrap_or_default();
             shared_identity(&members, &kept).mark(&selected, &mut own);
@@ -262,6 +266,26 @@ impl Driver {
         self.ignored.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
+
+/// Returns the mount point of the first writable volume whose data only this host has.
+async fn own_volume(inspected: &ContainerInspect) -> Option<String> {
+    let is_candidate = |Mount { kind, driver, destination, writable }: &&Mount| {
+        let is_on_host = kind == "bind" || kind == "volume" && driver == "local";
+        *writable && is_on_host && may_hold_data(Path::new(destination), kind == "bind")
+    };
+    let mounts = inspected.mounts.iter().filter(is_candidate);
+    let paths: BTreeSet<_> = mounts.map(|mount| mount.destination.clone()).collect();
+    if paths.is_empty() {
+        return None;
+    }
+    let process = format!("/proc/{}", inspected.state.pid);
+    let is_local = move |path: &String| is_local_directory(Path::new(&process), Path::new(path));
+    let found = tokio::task::spawn_blocking(move || paths.into_iter().find(is_local)).await;
+    Some(found.ok()??.chars().take(MAX_PATH_CHARS).collect())
+}
+
+/// Leaves room in an endpoint's record for the container's labels.
+const MAX_PATH_CHARS: usize = 100;
 
 fn details(inspected: &ContainerInspect) -> Inspected {
     let ContainerInspect { config, state, .. } = inspected;

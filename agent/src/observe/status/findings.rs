@@ -53,6 +53,7 @@ impl Report {
         all.extend(self.outages(&snapshot));
         all.extend(super::services::label_findings(&snapshot));
         all.extend(super::services::conflict_findings(&snapshot));
+        all.extend(super::services::split_data(cluster));
         all.extend(names(&snapshot));
         all.extend(super::projects::findings(&snapshot, &self.listeners.collisions()));
         all.extend(orphans(&snapshot));

@@ -5,6 +5,7 @@ mod clients;
 mod conflict_findings;
 mod label_findings;
 mod part;
+mod split_data;
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
@@ -14,6 +15,7 @@ use weft_model::{Label, Network, Publication, QualifiedName};
 use self::part::Part;
 pub(super) use self::{
     availability::services, conflict_findings::conflict_findings, label_findings::label_findings,
+    split_data::split_data,
 };
 use super::{Report, find, label};
 use crate::api::types::{

@@ -10,7 +10,7 @@ use weft_model::{Domain, Endpoint, Family, Network, Node, PolicyPort, Publicatio
 use weft_vxlan::Verdict;
 
 use super::Trace;
-use crate::observe::flows::selector;
+use crate::{labels::readable, observe::flows::selector};
 
 impl Trace<'_> {
     /// Reports the policy that decides a connection. Returns whether the connection may proceed.
@@ -109,7 +109,8 @@ impl Trace<'_> {
     /// Returns a selector for `endpoint` that survives a deployment, or else its name.
     fn selector(&self, endpoint: &Endpoint) -> String {
         let selector = selector(&self.snapshot.cluster, endpoint);
-        selector.map_or_else(|| endpoint.name.to_string(), |selector| selector.to_string())
+        selector
+            .map_or_else(|| endpoint.name.to_string(), |selector| readable(&selector.to_string()))
     }
 
     /// Checks a connection that leaves the container by its default route.

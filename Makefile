@@ -183,7 +183,7 @@ bench-paths: deps engine-deps bench-build ## Compare the cost of packets and con
 bench-plain: deps bench-build ## Compare throughput with a hand-made VXLAN overlay
 	$(BENCH) bench-plain
 
-bench-policy: deps bench-build ## Measure the connection rate with 1 and 100 policies, and the DNS latency and memory of domain policies
+bench-policy: deps bench-build ## Measure the connection rate with 1 and 2,000 policies, and the DNS latency and memory of domain policies
 	$(BENCH) bench-policy
 
 bench-sealed: deps bench-deps bench-build ## Compare encrypted networks with kernel VXLAN, WireGuard and Nebula

@@ -91,6 +91,9 @@ pub(crate) fn of_policy(network: &Network, policy: &Policy) -> Vec<Capability> {
             (Capability::EgressPolicies, policy.is_egress()),
             (Capability::AuditPolicies, policy.audit),
             (Capability::DomainPolicies, policy.has_domains()),
+            (Capability::PolicyRanges, policy.has_ranges()),
+            (Capability::HostPolicies, policy.is_to_host()),
+            (Capability::Learning, policy.is_learning()),
             (
                 Capability::LookupPolicies,
                 policy.is_lookup() || policy.domains().iter().any(|it| it.is_underscored()),

@@ -400,6 +400,7 @@ impl Controller {
             self.refresh_cluster();
             self.record_verdicts();
             self.expire_drains();
+            self.expire_learning();
             self.drop_stale_listings();
             self.drop_removed_networks();
             self.step_spaces();

@@ -22,7 +22,11 @@ pub(crate) fn json_bytes(value: &impl Serialize) -> usize {
 
 /// The maximum number of policies per network.
 #[doc(hidden)]
-pub const MAX_POLICIES: usize = 128;
+pub const MAX_POLICIES: usize = 2048;
+
+/// The maximum lifetime of a learning policy in seconds.
+#[doc(hidden)]
+pub const MAX_LEARNING_SECONDS: u64 = 7 * 86_400;
 
 /// The maximum size in bytes of one request field.
 pub const MAX_FIELD_BYTES: usize = 4096;

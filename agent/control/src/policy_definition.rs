@@ -7,8 +7,8 @@ use crate::{
     refusal::{Refusal, refuse},
 };
 
-/// The maximum number of ports per policy.
-const MAX_PORTS: usize = 64;
+/// The maximum number of ports in the ranges of a deny policy, whose record lists each of them.
+const MAX_DENIED_PORTS: usize = 1024;
 /// The maximum number of address ranges per policy.
 const MAX_RANGES: usize = 64;
 /// The maximum number of domains per policy.
@@ -33,6 +33,11 @@ pub(crate) fn check_driver(network: &Network) -> Result<(), Refusal> {
 pub(crate) fn checked(mut policy: Policy, network: &Network) -> Result<Policy, Refusal> {
     policy.to_cidr.sort();
     policy.to_cidr.dedup();
+    if policy.ports.len() > Policy::MAX_PORTS || policy.has_ranges() {
+        let ranges = policy.port_ranges();
+        policy = policy.with_ranges(ranges);
+    }
+    let (policy, is_to_host, until, ranges) = policy.split_options();
     let (policy, names) = policy.split_lookups();
     refuse_bulk("resolve", names.iter().map(|it| it.to_string().len()).sum())?;
     // A label from which no domain can be read stays, and is refused as reserved.
@@ -46,7 +51,7 @@ pub(crate) fn checked(mut policy: Policy, network: &Network) -> Result<Policy, R
         }
     }
     for (field, items, count, limit) in [
-        ("ports", "ports", policy.ports.len(), MAX_PORTS),
+        ("ports", "ports or port ranges", policy.port_ranges().len(), Policy::MAX_PORTS),
         ("to_cidr", "address ranges", policy.to_cidr.len(), MAX_RANGES),
         ("to_domain", "domains", domains.len(), MAX_DOMAINS),
         ("resolve", "names", names.len(), MAX_DOMAINS),
@@ -61,6 +66,18 @@ pub(crate) fn checked(mut policy: Policy, network: &Network) -> Result<Policy, R
             );
         }
     }
+    if policy.ports.len() > MAX_DENIED_PORTS {
+        let why = format!(
+            "a deny policy can have only {MAX_DENIED_PORTS} ports; deny all ports, and allow the \
+             exceptions"
+        );
+        return refuse("ports", why);
+    }
+    if !domains.is_empty() && !ranges.is_empty() {
+        let limit = Policy::MAX_PORTS;
+        let why = format!("a policy with --to-domain can have only {limit} ports; omit --port");
+        return refuse("ports", why);
+    }
     if policy.audit && policy.action == PolicyAction::Allow {
         return refuse("audit", "only a deny policy can be an audit policy".to_owned());
     }
@@ -74,7 +91,43 @@ pub(crate) fn checked(mut policy: Policy, network: &Network) -> Result<Policy, R
     if !names.is_empty() {
         check_lookups(&policy, network)?;
     }
-    Ok(policy.with_lookups(names))
+    let policy = policy.with_lookups(names);
+    if is_to_host {
+        check_host(&policy, network)?;
+    }
+    let policy = policy.with_host(is_to_host).with_ranges(ranges);
+    if until.is_some() {
+        check_learning(&policy)?;
+    }
+    Ok(policy.with_learning(until))
+}
+
+/// Checks the other fields of a policy for the source's host.
+fn check_host(policy: &Policy, network: &Network) -> Result<(), Refusal> {
+    let why = if policy.action == PolicyAction::Deny {
+        "a deny policy cannot have --to-host; deny the hosts' addresses with --to-cidr".to_owned()
+    } else if !policy.to.is_any() || policy.is_egress() {
+        "a policy with --to-host cannot have another destination; add one policy for each"
+            .to_owned()
+    } else if network.internal {
+        format!("network {} is internal, so no policy can allow egress from it", network.name)
+    } else {
+        return Ok(());
+    };
+    refuse("to_host", why)
+}
+
+/// Checks the other fields of a learning policy.
+fn check_learning(policy: &Policy) -> Result<(), Refusal> {
+    let why =
+        if *policy != (Policy { from: policy.from.clone(), ..Policy::new(PolicyAction::Allow) }) {
+            "a learning policy is an allow policy without a destination or a port"
+        } else if policy.from.is_any() {
+            "learning would open the whole network; select a service or a project"
+        } else {
+            return Ok(());
+        };
+    refuse("learn_until", why.to_owned())
 }
 
 /// Checks the other fields of a policy with names to resolve.
@@ -178,6 +231,14 @@ mod tests {
             (named(egress(&[]), 1).with_lookups("*".parse()), &app, "resolve"),
             (egress(&["::/0"]).with_lookups("*".parse()), &app, "resolve"),
             (egress(&[]).with_lookups("*".parse()), &internal, "resolve"),
+            (Policy::new(PolicyAction::Deny).with_ranges("1-1025".parse()), &app, "ports"),
+            (named(egress(&[]), 1).with_ranges("1-65".parse()), &app, "ports"),
+            (labelled("weft=ports"), &app, "to"),
+            (Policy::new(PolicyAction::Deny).with_host(true), &app, "to_host"),
+            (egress(&["::/0"]).with_host(true), &app, "to_host"),
+            (egress(&[]).with_host(true), &internal, "to_host"),
+            (egress(&[]).with_learning(Some(1)), &app, "learn_until"),
+            (egress(&["::/0"]).with_learning(Some(1)), &app, "learn_until"),
         ] {
             assert_eq!(checked(policy, network).unwrap_err().field, Some(field));
         }

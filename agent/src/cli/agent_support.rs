@@ -74,7 +74,14 @@ pub(super) async fn require_for_options(agent: &Client, options: &Options) -> an
 
 /// Fails if the agent would ignore a field of `policy`.
 pub(super) async fn require_for_policy(agent: &Client, policy: &Policy) -> anyhow::Result<()> {
-    if policy.is_lookup() {
+    if policy.has_ranges() {
+        require_field(agent, ("Policy", "port_ranges"), "port ranges in policies").await?;
+    }
+    if policy.is_learning() {
+        require_field(agent, ("Policy", "learn_until"), "learning").await?;
+    } else if policy.is_to_host() {
+        require_field(agent, ("Policy", "to_host"), "--to-host").await?;
+    } else if policy.is_lookup() {
         require_field(agent, ("Policy", "resolve"), "--resolve").await?;
     } else if policy.has_domains() {
         require_field(agent, ("Policy", "to_domain"), "--to-domain").await?;

@@ -1,24 +1,28 @@
+use std::time::SystemTime;
+
 use clap::{Args, Subcommand};
-use weft_model::{Cidr, Domain, Family, Label, PolicyAction, PolicyPort, Resolvable, Selector};
+use weft_control::syntax::with_protocol;
+use weft_model::{Cidr, Domain, Family, Label, PolicyAction, PortRange, Resolvable, Selector};
 
 use super::{
     Client,
     agent_support::require_for_policy,
     broken_flows,
     client::encode,
+    duration,
     findings::Changed,
     output::{self, Output},
-    parse, selectors,
+    selectors,
     suggest::Suggest,
 };
 use crate::api::types::{CreatePolicy, NetworkStatus, PolicyStatus};
 
 /// Manage network policies
 ///
-/// Policies allow or deny connections between the containers of a network. With --to-cidr or
-/// --to-domain, they apply to connections from containers to outside addresses instead. An allow
-/// policy overrides a deny policy. Connections that match no policy are allowed, as are clients
-/// outside the network. Established connections are not affected.
+/// Policies allow or deny connections between the containers of a network. With --to-cidr,
+/// --to-domain or --to-host, they apply to connections from containers to outside addresses instead.
+/// An allow policy overrides a deny policy. Connections that match no policy are allowed, as are
+/// clients outside the network. Established connections are not affected.
 #[derive(Args, Debug)]
 pub(super) struct Policy {
     #[command(subcommand)]
@@ -51,6 +55,7 @@ enum Command {
         #[arg(long, conflicts_with = "audit")]
         dry_run: bool,
     },
+    Learn(Learn),
     Suggest(Suggest),
     /// List policies, the containers that they match and the packets denied on this host
     #[command(after_help = "Examples:
@@ -70,6 +75,29 @@ enum Command {
         #[arg(required = true, value_name = "POLICY")]
         policies: Vec<Label>,
     },
+}
+
+/// Lift the default deny for one service or project for a while, to observe its flows
+///
+/// The selected containers can connect to each other and to outside addresses. Deny policies that
+/// name a container, an address or a port still apply. Use the application, then run
+/// `weft policy suggest`. To end the learning early, remove its policy.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft policy learn appnet --project wiki
+  weft policy learn appnet --from api.shop --for 1d")]
+struct Learn {
+    /// Network name or ID
+    network: String,
+    /// Select the containers of this Compose project
+    #[arg(long, value_name = "NAME", required_unless_present = "from")]
+    project: Option<Label>,
+    /// Select containers by name, service, SERVICE.PROJECT or label, as in `weft policy allow`
+    #[arg(long, value_name = "KEY=VALUE|NAME")]
+    from: Vec<String>,
+    /// Time after which the default deny applies again, at most 7d
+    #[arg(long = "for", value_name = "DURATION", default_value = "1h", value_parser = duration::flow_period)]
+    seconds: u64,
 }
 
 #[derive(Args, Debug)]
@@ -94,9 +122,13 @@ pub(super) struct Rule {
     /// names despite their domain policies. Not valid in a deny policy. Repeatable
     #[arg(long, value_name = "DOMAIN", value_delimiter = ',', conflicts_with_all = ["to", "to_cidr", "to_domain", "port"])]
     resolve: Vec<Resolvable>,
-    /// Destination port (default: all ports and protocols). Repeatable
-    #[arg(long, value_name = "PORT[/udp]", value_delimiter = ',', value_parser = port)]
-    port: Vec<PolicyPort>,
+    /// Allow egress to the host of each source, as with host.docker.internal. Not valid in a deny
+    /// policy
+    #[arg(long, conflicts_with_all = ["to", "to_cidr", "to_domain", "resolve"])]
+    to_host: bool,
+    /// Destination port or range (default: all ports and protocols). Repeatable
+    #[arg(long, value_name = "PORT[-PORT][/udp]", value_delimiter = ',', value_parser = port)]
+    port: Vec<PortRange>,
 }
 
 impl Policy {
@@ -110,6 +142,7 @@ impl Policy {
             Command::Deny { rule, audit, .. } => {
                 rule.add(PolicyAction::Deny, audit, agent, out).await
             }
+            Command::Learn(learn) => learn.run(agent, out).await,
             Command::Suggest(suggest) => suggest.run(agent, out).await,
             Command::Ls { network } => {
                 let policies = list(agent, network.as_deref()).await?;
@@ -132,6 +165,21 @@ impl Policy {
     }
 }
 
+impl Learn {
+    async fn run(mut self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        for text in &mut self.from {
+            selectors::resolve(agent, &self.network, text).await?;
+        }
+        self.from.extend(self.project.map(|name| format!("com.docker.compose.project={name}")));
+        let from = selector("--from", &self.from)?;
+        let until = SystemTime::UNIX_EPOCH.elapsed()?.as_secs() + self.seconds;
+        let allow = weft_model::Policy::new(PolicyAction::Allow);
+        let policy = weft_model::Policy { from, ..allow }.with_learning(Some(until));
+        require_for_policy(agent, &policy).await?;
+        add(&self.network, policy, agent, out).await
+    }
+}
+
 impl Rule {
     pub(super) fn to_policy(
         &self,
@@ -139,8 +187,12 @@ impl Rule {
         audit: bool,
     ) -> anyhow::Result<weft_model::Policy> {
         let (from, to) = (selector("--from", &self.from)?, selector("--to", &self.to)?);
-        let (ports, to_cidr) = (self.port.clone(), self.to_cidr.clone());
+        // The order of single ports is part of the policy's name.
+        let ports = self.port.iter().map(|range| range.ends().0).collect();
+        let ranges = self.port.iter().copied().filter(|range| range.span().count() > 1);
+        let to_cidr = self.to_cidr.clone();
         let policy = weft_model::Policy { action, from, to, ports, to_cidr, audit };
+        let policy = policy.with_ranges(ranges).with_host(self.to_host);
         Ok(policy.with_domains(self.to_domain.clone()).with_lookups(self.resolve.clone()))
     }
 
@@ -166,29 +218,48 @@ impl Rule {
         agent: &Client,
         out: &mut Output<'_>,
     ) -> anyhow::Result<()> {
-        let (policy, network) = (self.resolve(action, audit, agent).await?, self.network);
-        let name: Label = agent.post(&path(&network), &CreatePolicy(policy)).await?;
-        out.show_line(&name, &name)?;
-        // The policy exists now, so a failure to look for warnings must not fail the command.
-        let all = list(agent, Some(&network)).await.unwrap_or_default();
-        let Some(added) = all.iter().find(|status| status.name == name) else { return Ok(()) };
-        warn_of_selectors(agent, std::slice::from_ref(added)).await;
-        if let Some((family, range)) = open_family(&added.policy, &all)
-            && let Ok(status) =
-                agent.get::<NetworkStatus>(&format!("/v1/networks/{}", added.network_id)).await
-            && status.network.pool(family).is_some()
-        {
-            output::warn(format_args!(
-                "policy {name} does not cover {family} egress from network {}; add a policy with \
-                 --to-cidr {range}",
-                added.network
-            ));
-        }
-        if added.policy.is_egress() {
-            Changed::default().network(&added.network).warn_of_findings(agent).await;
-        }
-        Ok(())
+        let policy = self.resolve(action, audit, agent).await?;
+        add(&self.network, policy, agent, out).await
     }
+}
+
+/// Adds `policy`, and warns if it may not have the intended effect.
+async fn add(
+    network: &str,
+    policy: weft_model::Policy,
+    agent: &Client,
+    out: &mut Output<'_>,
+) -> anyhow::Result<()> {
+    let name: Label = agent.post(&path(network), &CreatePolicy(policy)).await?;
+    out.show_line(&name, &name)?;
+    // The policy exists now, so a failure to look for warnings must not fail the command.
+    let all = list(agent, Some(network)).await.unwrap_or_default();
+    let Some(added) = all.iter().find(|status| status.name == name) else { return Ok(()) };
+    warn_of_selectors(agent, std::slice::from_ref(added)).await;
+    if let Some((family, range)) = open_family(&added.policy, &all)
+        && let Ok(status) =
+            agent.get::<NetworkStatus>(&format!("/v1/networks/{}", added.network_id)).await
+        && status.network.pool(family).is_some()
+    {
+        output::warn(format_args!(
+            "policy {name} does not cover {family} egress from network {}; add a policy with \
+                 --to-cidr {range}",
+            added.network
+        ));
+    }
+    let is_alike = |it: &weft_model::Policy| it.is_egress() == added.policy.is_egress();
+    let mut defaults = all.iter().filter(|it| it.policy.is_default_deny());
+    if added.policy.audit && defaults.any(|it| is_alike(&it.policy)) {
+        output::warn(format_args!(
+            "network {0} denies by default, and an audit lifts no deny; to observe an \
+                 application, run `weft policy learn {0} --project NAME`",
+            added.network
+        ));
+    }
+    if added.policy.is_egress() {
+        Changed::default().network(&added.network).warn_of_findings(agent).await;
+    }
+    Ok(())
 }
 
 async fn list(agent: &Client, network: Option<&str>) -> anyhow::Result<Vec<PolicyStatus>> {
@@ -212,13 +283,12 @@ fn selector(option: &str, texts: &[String]) -> anyhow::Result<Selector> {
     })
 }
 
-fn port(text: &str) -> Result<PolicyPort, String> {
-    let port = parse::service_port(text)?;
-    if port.port == port.target {
-        Ok(PolicyPort { protocol: port.protocol, port: port.port })
-    } else {
-        Err("expected a single port, such as 80 or 53/udp".into())
+fn port(text: &str) -> Result<PortRange, String> {
+    let (ports, protocol) = with_protocol(text)?;
+    if ports.contains(':') {
+        return Err("expected a single port or a range, such as 80, 53/udp or 8000-8099".into());
     }
+    Ok(PortRange::new(protocol, ports.parse()?))
 }
 
 async fn warn_of_selectors(agent: &Client, policies: &[PolicyStatus]) {
@@ -279,21 +349,32 @@ const HEADINGS: [&str; 10] = [
 
 /// Formats selectors, ranges, domains and ports as the options accept them.
 fn row(status: &PolicyStatus) -> [String; 10] {
-    let weft_model::Policy { action, from, to, ports, to_cidr, audit } = &status.policy;
-    let mut ranges: Vec<_> = to_cidr.iter().map(ToString::to_string).collect();
-    ranges.extend(status.policy.domains().into_iter().map(String::from));
-    ranges.extend(status.policy.clone().split_lookups().1.into_iter().map(String::from));
-    let mut ports: Vec<_> = ports.iter().map(|it| format!("{}/{}", it.port, it.protocol)).collect();
-    ports.extend(status.policy.is_lookup().then(|| "dns".to_owned()));
+    let policy @ weft_model::Policy { action, from, to, to_cidr, audit, .. } = &status.policy;
+    let mut outside: Vec<_> = to_cidr.iter().map(ToString::to_string).collect();
+    outside.extend(policy.domains().into_iter().map(String::from));
+    outside.extend(policy.clone().split_lookups().1.into_iter().map(String::from));
+    outside.extend(policy.is_to_host().then(|| "(host)".to_owned()));
+    let ports = policy.listed_ports().into_iter();
+    let mut ports: Vec<_> = ports.map(|it| format!("{}/{}", it.span(), it.protocol())).collect();
+    ports.extend(policy.is_lookup().then(|| "dns".to_owned()));
+    let mode = match (policy.is_learning(), audit) {
+        (true, _) => "learn",
+        (false, true) => "audit",
+        (false, false) => "enforce",
+    };
     [
         status.name.to_string(),
         status.network.to_string(),
         action.as_str().into(),
         from.to_string(),
-        if ranges.is_empty() { to.to_string() } else { ranges.join(",") },
+        if outside.is_empty() {
+            policy.destination().unwrap_or(to).to_string()
+        } else {
+            outside.join(",")
+        },
         if ports.is_empty() { "-".into() } else { ports.join(",") },
         output::list((*action == PolicyAction::Deny).then_some(status.refused)),
-        if *audit { "audit" } else { "enforce" }.into(),
+        mode.into(),
         output::list(status.sources),
         output::list(status.destinations),
     ]
@@ -314,6 +395,7 @@ mod tests {
             assert!(read(bad).is_err(), "{bad:?}");
         }
         assert!(read(&["10.0.0.0/8"]).unwrap_err().to_string().contains("--to-cidr"));
-        assert!(port("53/udp").is_ok() && port("80:81").is_err() && port("80/icmp").is_err());
+        assert!(["53/udp", "80-90", "80-90/udp"].iter().all(|text| port(text).is_ok()));
+        assert!(["80:81", "80/icmp", "90-80", "0-5"].iter().all(|text| port(text).is_err()));
     }
 }

@@ -122,7 +122,7 @@ fn is_replica(endpoint: &EndpointStatus, name: &QualifiedName) -> bool {
 fn selects(selector: &Selector, endpoint: &EndpointStatus) -> bool {
     let is_named = |name: &Label| endpoint.name == *name || endpoint.service.as_ref() == Some(name);
     selector.name.as_ref().is_none_or(is_named)
-        && selector.labels.iter().all(|(key, value)| endpoint.labels.get(key) == Some(value))
+        && selector.conditions().all(|(key, value)| endpoint.labels.get(key) == Some(value))
 }
 
 fn selector(endpoint: &EndpointStatus) -> Option<String> {

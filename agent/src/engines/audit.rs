@@ -225,8 +225,7 @@ fn undecided_policy<'a>(
     is_counted: fn(&Policy) -> bool,
 ) -> Option<&'a Label> {
     let identity = cluster.identity(endpoint);
-    let is_unknown =
-        |own: &Selector| identity.matches(own.name.as_ref(), &own.labels) == Match::Unknown;
+    let is_unknown = |own: &Selector| own.matches(identity) == Match::Unknown;
     let mut policies = cluster.policies(endpoint.network).filter(|(_, policy)| is_counted(policy));
     Some(
         policies

@@ -141,9 +141,7 @@ fn bypassed<'a>(
         }
         let applying: Vec<Rule<'a>> = open.iter().map(|index| all[*index]).collect();
         let (own, other) = applying.split_at(open.range(..own.len()).count());
-        let named = applying.iter().flat_map(|(_, policy)| &policy.ports);
-        let ports: BTreeSet<_> = named.copied().map(Some).chain([None]).collect();
-        ports.into_iter().find_map(|port| {
+        ports(applying.iter().map(|(_, policy)| *policy)).into_iter().find_map(|port| {
             let (is_enforced, name) = restriction(own, port)?;
             let is_covered = restriction(other, port).is_some_and(|it| it.0 >= is_enforced);
             (!is_covered).then_some(name)
@@ -153,7 +151,7 @@ fn bypassed<'a>(
 }
 
 /// Returns a policy of `own` that restricts all addresses on a port for which `other` allows a
-/// domain and `own` does not.
+/// domain or the host, and `own` does not.
 fn bypassed_by_name<'a>(
     own: &[Rule<'a>],
     other: &[Rule<'a>],
@@ -161,15 +159,23 @@ fn bypassed_by_name<'a>(
 ) -> Option<&'a Label> {
     let is_whole = |range: &Cidr| range.net().prefix_len() == 0 && is_routed(range.family());
     other.iter().find_map(|(_, allow)| {
-        allow.domains().into_iter().map(String::from).find_map(|domain| {
-            let applies =
-                |(_, it): &Rule<'a>| it.covers_name(&domain) || it.to_cidr.iter().any(is_whole);
+        let domains = allow.domains().into_iter().map(|it| Some(String::from(it)));
+        domains.chain(allow.is_to_host().then_some(None)).find_map(|domain| {
+            let names = |it: &Policy| {
+                domain.as_ref().map_or_else(|| it.is_to_host(), |name| it.covers_name(name))
+            };
+            let applies = |(_, it): &Rule<'a>| names(it) || it.to_cidr.iter().any(is_whole);
             let applying: Vec<_> = own.iter().copied().filter(applies).collect();
-            let mut ports =
-                allow.ports.iter().copied().map(Some).chain(allow.ports.is_empty().then_some(None));
-            ports.find_map(|port| Some(restriction(&applying, port)?.1))
+            let ports = ports(applying.iter().map(|(_, policy)| *policy).chain([*allow]));
+            let mut opened = ports.into_iter().filter(|port| allow.covers_port(*port));
+            opened.find_map(|port| Some(restriction(&applying, port)?.1))
         })
     })
+}
+
+/// Returns one of each run of ports that `policies` treat alike.
+fn ports<'a>(policies: impl Iterator<Item = &'a Policy>) -> BTreeSet<Option<PolicyPort>> {
+    policies.flat_map(Policy::port_edges).map(Some).chain([None]).collect()
 }
 
 /// Returns the strictest deny policy for `port` and whether it is enforced, unless one of `rules`
@@ -189,8 +195,6 @@ fn number(ip: IpAddr) -> u128 {
 
 #[cfg(test)]
 mod tests {
-    use weft_model::Protocol;
-
     use super::*;
 
     #[test]
@@ -213,6 +217,10 @@ mod tests {
             (&[all], &[all, "allow example.com"], true),
             (&[all, "allow *.example.com"], &[all, "allow *.eu.example.com 443"], false),
             (&[all, "allow example.com 443"], &[all, "allow example.com"], true),
+            (&[all], &[all, "allow (host) 25"], true),
+            (&[all, "allow (host)"], &[all, "allow (host) 25"], false),
+            (&[all, "allow 192.0.2.0/24 100-200"], &[all, "allow 192.0.2.0/24 100-201"], true),
+            (&[all, "allow 192.0.2.0/24 100-200"], &[all, "allow 192.0.2.0/24 120-199"], false),
             (&["deny ::/0"], &["deny ::/1", "deny 8000::/1"], false),
         ] {
             assert_eq!(is_bypassed(own, other, |_| true), expected, "{own:?} {other:?}");
@@ -231,13 +239,13 @@ mod tests {
     fn policy(text: &str) -> Policy {
         let words: Vec<&str> = text.split(' ').collect();
         let action = if words[0] == "allow" { PolicyAction::Allow } else { PolicyAction::Deny };
-        let port = |it: &&str| PolicyPort { protocol: Protocol::Tcp, port: it.parse().unwrap() };
         Policy {
             to_cidr: Vec::from_iter(words[1].parse()),
-            ports: words[2..].iter().map(port).collect(),
             audit: words[0] == "audit",
             ..Policy::new(action)
         }
+        .with_ranges(words[2..].iter().map(|it| it.parse().unwrap()))
+        .with_host(words[1] == "(host)")
         .with_domains(words[1].parse())
     }
 }

@@ -25,7 +25,7 @@ use weft_control::{
     Snapshot,
     cluster::Cluster,
     lookup,
-    projection::ISOLATION,
+    projection::all_policies,
     refusal::{Refusal, RefusalKind},
 };
 use weft_desired::Flows;
@@ -35,7 +35,7 @@ use weft_model::{Capability, Chain, Label, Network, NodeId};
 use self::{
     holders::{Millis, attached_by},
     journal::{End, Journal, Key, duration, millis},
-    verdicts::{Containers, end, judge},
+    verdicts::{Containers, end, is_learning, judge},
 };
 pub(crate) use self::{
     recorder::Recorder,
@@ -351,7 +351,7 @@ fn is_recorded(cluster: &Cluster, network: &Network) -> bool {
 }
 
 fn has_policy(cluster: &Cluster, network: &Network, name: &Label) -> bool {
-    name.as_str() == ISOLATION || cluster.policies(network.id).any(|(own, _)| own == name)
+    is_learning(name) || all_policies(cluster, network).any(|(own, _)| own == name)
 }
 
 /// Returns a gap if the cluster state shows that a request to `peer` would fail.

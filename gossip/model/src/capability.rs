@@ -91,6 +91,12 @@ capabilities! {
     LookupPolicies = "lookup-policies", "policies with --resolve or with names such as _sip._tcp";
     /// Keeps a project's short names inside it, and serves services that are declared for one project.
     Projects = "projects", "services of one project";
+    /// Allows the port ranges of policies, which are stored apart from their ports.
+    PolicyRanges = "policy-ranges", "policies that allow more than 64 ports";
+    /// Allows egress to the source's own host.
+    HostPolicies = "host-policies", "policies with --to-host";
+    /// Lifts a default deny until a learning policy expires.
+    Learning = "learning", "`weft policy learn`";
 }
 
 /// The capabilities of the second 0.1.0 build, which advertises none. Never extend this list.

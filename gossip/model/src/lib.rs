@@ -11,14 +11,15 @@ mod differences;
 mod error_chain;
 mod id;
 mod recovery;
-#[doc(hidden)]
-pub mod reserved;
 mod text;
 mod view;
 mod record;
 mod key;
 mod listing;
 mod node;
+mod vtep;
+#[doc(hidden)]
+pub mod reserved;
 mod capability;
 mod policy;
 mod identity;
@@ -36,7 +37,6 @@ mod name;
 mod subnet;
 mod ipam;
 mod vni;
-mod vtep;
 
 pub use capability::{Capabilities, Capability};
 pub use cidr::{AllowFrom, Cidr, InvalidCidr, TooManyRanges};

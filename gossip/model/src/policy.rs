@@ -2,6 +2,7 @@
 //! into filter rules.
 
 pub(crate) mod domain;
+mod ports;
 mod selector_text;
 
 use std::{net::IpAddr, num::NonZeroU16};
@@ -40,6 +41,16 @@ impl Policy {
     /// The maximum length of the owner in a policy's name.
     pub const MAX_OWNER_LEN: usize = 48;
 
+    /// The maximum number of ports or port ranges that a policy lists.
+    #[doc(hidden)]
+    pub const MAX_PORTS: usize = 64;
+
+    /// Returns the Unix time in a learning policy's name, which has the form `learn-HASH-until-TIME`.
+    #[doc(hidden)]
+    pub fn expiry(name: &Label) -> Option<u64> {
+        name.as_str().strip_prefix("learn-")?.split_once("-until-")?.1.parse().ok()
+    }
+
     /// Returns the owner in a policy's name, which has the form `ACTION-HASH[-OWNER]`.
     pub fn owner(name: &Label) -> Option<&str> {
         name.as_str().splitn(3, '-').nth(2)
@@ -52,7 +63,25 @@ impl Policy {
     }
 
     pub fn is_egress(&self) -> bool {
-        !self.to_cidr.is_empty() || self.has_domains() || self.is_lookup()
+        !self.to_cidr.is_empty() || self.to.is_outside()
+    }
+
+    /// Returns the selector of the destination endpoints, unless the policy affects only egress.
+    #[doc(hidden)]
+    pub fn destination(&self) -> Option<&Selector> {
+        if self.is_egress() { self.is_learning().then_some(&self.from) } else { Some(&self.to) }
+    }
+
+    /// Returns whether the policy denies all connections between endpoints, or all egress of an
+    /// address family. Any other deny policy is *explicit*.
+    #[doc(hidden)]
+    pub fn is_default_deny(&self) -> bool {
+        self.action == PolicyAction::Deny
+            && !self.audit
+            && self.from.is_any()
+            && self.to.is_any()
+            && self.ports.is_empty()
+            && self.to_cidr.iter().all(|range| range.net().prefix_len() == 0)
     }
 
     /// Returns whether this is an egress policy for the destination `ip`.
@@ -62,7 +91,9 @@ impl Policy {
 
     /// Returns whether the policy matches `port`. `None` stands for traffic without ports.
     pub fn covers_port(&self, port: Option<PolicyPort>) -> bool {
-        self.ports.is_empty() || port.is_some_and(|port| self.ports.contains(&port))
+        let is_listed =
+            |port| self.ports.contains(&port) || self.ranges().any(|it| it.contains(port));
+        self.ports.is_empty() || port.is_some_and(is_listed)
     }
 }
 
@@ -101,12 +132,16 @@ pub type PolicyRecord = Revised<Policy>;
 impl Selector {
     /// Returns whether the selector is empty and so matches every endpoint.
     pub fn is_any(&self) -> bool {
-        self.name.is_none() && self.labels.is_empty()
+        self.name.is_none() && self.conditions().next().is_none()
     }
 
     /// Tests the selector against an identity, which may be incomplete.
     pub fn matches(&self, identity: Identity<'_>) -> Match {
-        identity.matches(self.name.as_ref(), &self.labels)
+        let named = self.name.as_ref().map_or(Match::Yes, |name| identity.is_named(name));
+        if named == Match::No {
+            return named;
+        }
+        self.conditions().fold(named, |all, (key, value)| all.and(identity.has_label(key, value)))
     }
 
     /// Returns whether the endpoint's record alone proves a match. To enforce a policy, use

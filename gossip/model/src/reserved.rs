@@ -7,7 +7,7 @@
 //! | Data | Stored as | Module |
 //! |---|---|---|
 //! | Restricted ports, port ranges, backend preference | Labels of the service | `service` |
-//! | Egress ranges, domains, audit mode | Labels of the policy's `to` selector | `policy` |
+//! | Egress destinations, port ranges, audit and learning mode | Labels of the policy's `to` selector | `policy` |
 //! | Network settings | A service with a reserved name | `settings` |
 //! | Container states | Health check results | [`container_state`] |
 //! | A host's projects | A listing of a reserved endpoint | [`roster`] |

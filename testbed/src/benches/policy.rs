@@ -1,6 +1,7 @@
 //! Benchmark of the cost of policies and flow recording.
 
 use std::{
+    fs,
     net::{IpAddr, SocketAddr, TcpStream},
     time::Duration,
 };
@@ -13,7 +14,7 @@ use weft_testbed::{
 
 use super::path_cost::{Operation, Path, measure};
 
-/// Measure the connection rate with 1 and 100 policies, with and without flow recording, and the
+/// Measure the connection rate with 1 and 2,000 policies, with and without flow recording, and the
 /// cost of domain policies
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
@@ -27,13 +28,13 @@ const CASES: [(&str, u16, bool); 6] = [
     ("no policy", 0, false),
     ("no policy (control)", 0, false),
     ("1 policy", 1, false),
-    ("100 policies", 100, false),
+    ("2,000 policies", 2000, false),
     ("1 policy, recording", 1, true),
-    ("100 policies, recording", 100, true),
+    ("2,000 policies, recording", 2000, true),
 ];
 /// The results for the connection rate, each as the indexes of a path and its base in [`CASES`].
 const FIGURES: [(&str, usize, usize); 2] =
-    [("policy_connect_100_of_1", 3, 2), ("policy_connect_recording_100_of_1", 5, 4)];
+    [("policy_connect_2000_of_1", 3, 2), ("policy_connect_recording_2000_of_1", 5, 4)];
 const PORT: u16 = 80;
 /// Policy number `n` denies the client this port plus `n`.
 const DENIED_PORTS: u16 = 1000;
@@ -64,7 +65,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         for (name, path, base) in FIGURES.into_iter().filter(|_| operation == Operation::Connect) {
             let ratio = rates[path].relative_to(&rates[base]);
             println!("{} relative to {}: {ratio}", paths[path].name, paths[base].name);
-            let target = Target::AtLeast(0.97);
+            let target = Target::AtLeast(0.9);
             figures.push(Figure { name, value: ratio.median, unit: "x", target });
         }
     }
@@ -101,11 +102,14 @@ impl Network {
         let address = address.context("the server has no address")?;
         client.reaches(&address.to_string(), TIMEOUT)?;
         // Every policy matches both containers, so each adds an entry to the kernel's maps.
-        let deny = format!("policy deny {} --from role=client --to role=server", view.name);
-        for number in 1..=policies {
-            lab.host(2).weft(&format!("{deny} --port {}", DENIED_PORTS + number))?.ok()?;
-        }
+        let deny = |number| {
+            let rule = "action = 'deny'\nfrom = 'role=client'\nto = 'role=server'";
+            format!("[[network.{}.policy]]\n{rule}\nport = {}\n", view.name, DENIED_PORTS + number)
+        };
         if policies > 0 {
+            let file = lab.dir().join("policies.toml");
+            fs::write(&file, String::from_iter((1..=policies).map(deny)))?;
+            lab.host(2).weft(&format!("apply -f {}", file.display()))?.ok()?;
             let denied = SocketAddr::new(address, DENIED_PORTS + policies);
             eventually(TIMEOUT, "the last policy drops connections", || {
                 client.inside(|| {

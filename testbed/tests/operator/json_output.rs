@@ -53,6 +53,7 @@ const COMMANDS: &[(&str, &str)] = &[
     ("service rm", "web"),
     ("policy deny", "app"),
     ("policy allow", "app --to box"),
+    ("policy learn", "app --from box"),
     ("policy ls", ""),
     ("policy suggest", "app"),
     ("export", ""),

@@ -33,6 +33,8 @@ pub use path::{
 };
 #[doc(hidden)]
 pub use plane::{AliasStatus, DesiredPlane, EgressSources, PlaneStatus};
+#[doc(hidden)]
+pub use policy::PortBlock;
 pub use policy::{Connection, Decision, EgressConnection, EgressPolicy, NetworkPolicy, Verdict};
 pub use port::{
     AttachSpec, Attached, EXPOSED_PREFIX, FoundPort, PortLost, Prefix, Sandbox, SandboxState,

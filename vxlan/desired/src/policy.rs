@@ -3,11 +3,12 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    iter,
     net::IpAddr,
 };
 
 use ipnet::IpNet;
-use weft_model::{EndpointId, Label, MacAddr, PolicyPort};
+use weft_model::{EndpointId, Label, MacAddr, PolicyPort, PortRange};
 
 /// The verdicts for connections to and from local endpoints. Empty if the network has no policies.
 ///
@@ -17,7 +18,8 @@ pub struct NetworkPolicy {
     /// The policy group of each source address. The same rules apply to all members of a group.
     /// Unlisted addresses in the network belong to [`UNKNOWN`](Self::UNKNOWN).
     pub groups: BTreeMap<IpAddr, u32>,
-    /// The denied connections, each with the name of the policy that denies it.
+    /// The denied connections, each with the name of the policy that denies it. If that name has an
+    /// expiry, the connections are audited until then.
     pub denied: BTreeMap<Connection, Label>,
     /// The connections that are allowed but recorded, each with the name of its audit policy.
     pub audited: BTreeMap<Connection, Label>,
@@ -63,6 +65,17 @@ pub struct EgressConnection {
     pub port: Option<PolicyPort>,
 }
 
+/// The size of an entry that covers several ports, starting at a multiple of that size.
+///
+/// Such an entry has the block's tag in its [`Connection::group`] or [`EgressConnection::class`], and
+/// the first port in its `port`. Any range needs fewer than 200 entries, and none overlap.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[doc(hidden)]
+pub struct PortBlock {
+    pub size: u16,
+    pub tag: u32,
+}
+
 /// A verdict and the policy that is responsible for it.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub struct Decision {
@@ -84,6 +97,13 @@ impl NetworkPolicy {
     pub const UNKNOWN: u32 = 0;
     /// The policy group of the gateway and the VIPs, which are exempt from policies.
     pub const GATEWAY: u32 = 1;
+
+    /// The policy name of the recorded flows that a learning policy has let through. Unlike that
+    /// policy's own name, it is still known after the expiry.
+    #[doc(hidden)]
+    pub fn learning() -> Label {
+        Label::standing_for("learning")
+    }
 
     /// Returns the addresses of local endpoints that have at least one deny rule.
     pub fn guarded(&self) -> BTreeSet<IpAddr> {
@@ -134,6 +154,37 @@ impl EgressPolicy {
         let first = EgressConnection { group, class: Self::DOMAIN_CLASS, port: None };
         let all = self.decisions.range(first..).take_while(move |(at, _)| at.group == group);
         all.map(|(at, decision)| (at.port, decision))
+    }
+}
+
+impl PortBlock {
+    /// All sizes, in ascending order.
+    pub const ALL: [Self; 3] = [
+        Self { size: 1, tag: 0 },
+        Self { size: 32, tag: 1 << 28 },
+        Self { size: 1024, tag: 1 << 29 },
+    ];
+    /// The bits that groups and classes leave free for a tag.
+    pub const TAGS: u32 = 3 << 28;
+
+    /// Divides `range` into the fewest blocks, and returns each with its first port.
+    pub fn cover(range: PortRange) -> impl Iterator<Item = (Self, PolicyPort)> {
+        let (first, last) = range.ends();
+        let mut next = Some(first.port);
+        iter::from_fn(move || {
+            let port = next.filter(|port| *port <= last.port)?;
+            let fits = |it: &Self| {
+                port.get() % it.size == 0 && last.port.get() - port.get() >= it.size - 1
+            };
+            let block = Self::ALL.into_iter().rfind(fits)?;
+            next = port.checked_add(block.size);
+            Some((block, PolicyPort { port, ..first }))
+        })
+    }
+
+    /// Returns the mask that turns a port into the first port of its block.
+    pub fn mask(self) -> u16 {
+        !(self.size - 1)
     }
 }
 

@@ -117,12 +117,14 @@ pub(super) fn services() -> NetworkBalance {
     }
 }
 
-/// Returns an inbound and an egress deny policy, with flow recording and the rules for domains.
+/// Returns an inbound and an egress deny policy, with flow recording and the rules for domains and
+/// for learning.
 fn policy() -> NetworkPolicy {
     let (group, class) = (2, EgressPolicy::HOST_CLASS);
     let mut policy = NetworkPolicy { record: true, ..NetworkPolicy::default() };
     policy.groups.extend(ips(REMOTE).map(|ip| (ip, group)));
     policy.denied.extend(ips(LOCAL).map(|to| (Connection { group, to, port: None }, name())));
+    policy.verdicts.insert(Label::standing_for("learn-0-until-1700000000"), Verdict::Denied);
     policy.egress.groups.insert(mac(LOCAL), group);
     policy.egress.classes.insert(IpNet::from(vtep(2).ip()), class);
     let decision = Decision { verdict: Verdict::Denied, policy: Some(name()) };

@@ -103,8 +103,10 @@ fn with_check(mut keys: Keys, check: &Check) -> Keys {
 }
 
 pub fn of_policy(policy: &Policy) -> Keys {
-    let (policy, names) = policy.clone().split_lookups();
-    let (Policy { action, from, to, ports, to_cidr, audit }, domains) = policy.split_domains();
+    let ports = policy.listed_ports();
+    let (policy, is_to_host, ..) = policy.clone().split_options();
+    let (policy, names) = policy.split_lookups();
+    let (Policy { action, from, to, to_cidr, audit, .. }, domains) = policy.split_domains();
     let selector = |selector: Selector| (!selector.is_any()).then(|| selector.to_string());
     Keys::default()
         .unless_default("action", action.as_str())
@@ -113,7 +115,8 @@ pub fn of_policy(policy: &Policy) -> Keys {
         .list("to-cidr", to_cidr)
         .list("to-domain", domains)
         .list("resolve", names)
-        .list("port", ports.iter().map(|it| format!("{}{}", it.port, suffix(it.protocol))))
+        .unless_default("to-host", is_to_host)
+        .list("port", ports)
         .unless_default("audit", audit)
 }
 

@@ -109,10 +109,12 @@ impl Controller {
         let existing = self.known_policies(network.id);
         let before = existing.iter().copied().find(|other| *other == policy);
         self.admit(network, Key::Policies(network.id), "policy", policy, before)?;
-        let bytes =
-            existing.into_iter().chain([policy]).map(|one| json_bytes(one) + REVISION_BYTES);
-        if before.is_none() && !network.driver.is_local() && bytes.sum::<usize>() > MAX_RECORD_BYTES
-        {
+        let mut bytes = 0;
+        let is_split = existing.into_iter().chain([policy]).any(|one| {
+            bytes += json_bytes(one) + REVISION_BYTES;
+            bytes > MAX_RECORD_BYTES
+        });
+        if before.is_none() && !network.driver.is_local() && is_split {
             self.require_split_tables(&format!("the policies of network {}", network.name))?;
         }
         Ok(())

@@ -7,7 +7,7 @@ use weft_model::{Label, Network, Policy, PolicyRecord, Revision};
 use super::Controller;
 use crate::{
     capabilities,
-    limits::MAX_POLICIES,
+    limits::{MAX_LEARNING_SECONDS, MAX_POLICIES},
     merge::{Edit, merge},
     policy_definition,
     refusal::Refusal,
@@ -25,6 +25,11 @@ impl Controller {
         let network = self.policy_network(network)?;
         let policy = policy_definition::checked(policy, &network)?;
         capabilities::require(&self.cache.cluster, capabilities::of_policy(&network, &policy))?;
+        let seconds = policy.learns_until().map(|until| until.saturating_sub(self.now.unix));
+        if seconds.is_some_and(|seconds| !(1..=MAX_LEARNING_SECONDS).contains(&seconds)) {
+            let why = "learning must end in the future, and within 7 days";
+            return Err(Refusal::field("learn_until", why.to_owned()));
+        }
         let name = name_of(&network, &policy, owner)?;
         let others = self.cache.cluster.policies(network.id).filter(|(other, _)| **other != name);
         if others.count() >= MAX_POLICIES {
@@ -57,6 +62,23 @@ impl Controller {
         Ok(())
     }
 
+    /// Removes the learning policies that have expired. The kernel has already stopped applying them.
+    pub(super) fn expire_learning(&mut self) {
+        let (first, now) = (Label::standing_for("learn"), self.now.unix);
+        let mut expired = Vec::new();
+        for (id, records) in &self.state().policies {
+            let Some(network) = self.cache.cluster.network(*id) else { continue };
+            let due = records.range(&first..).filter(|(name, record)| {
+                record.defined().is_some() && Policy::expiry(name).is_some_and(|at| at <= now)
+            });
+            expired.extend(due.map(|(name, _)| (Arc::clone(network), name.clone())));
+        }
+        for (network, name) in expired {
+            tracing::info!(policy = %name, network = %network.name, "learning policy expired");
+            self.write_policy(&network, name, Edit::new(Revision::Removed));
+        }
+    }
+
     /// Looks up a network, and fails if its driver does not support policies.
     fn policy_network(&self, text: &str) -> Result<Arc<Network>, Refusal> {
         let network = crate::lookup::network(&self.cache.cluster, text)
@@ -86,7 +108,7 @@ impl Controller {
 }
 
 /// Derives a policy's name: its action, eight hex digits of a hash of the network id and the policy,
-/// and its owner.
+/// and its owner. A learning policy has its [expiry](Policy::expiry) in place of an owner.
 fn name_of(network: &Network, policy: &Policy, owner: Option<&Label>) -> Result<Label, Refusal> {
     if owner.is_some_and(|owner| owner.as_str().len() > Policy::MAX_OWNER_LEN) {
         let limit = Policy::MAX_OWNER_LEN;
@@ -99,6 +121,9 @@ fn name_of(network: &Network, policy: &Policy, owner: Option<&Label>) -> Result<
     let digest = network.id.digest(&text);
     let digits: String = digest.iter().take(4).map(|byte| format!("{byte:02x}")).collect();
     let owner = owner.map(|owner| format!("-{owner}")).unwrap_or_default();
-    let name = format!("{}-{digits}{owner}", policy.action.as_str());
+    let name = match policy.learns_until() {
+        Some(until) => format!("learn-{digits}-until-{until}"),
+        None => format!("{}-{digits}{owner}", policy.action.as_str()),
+    };
     Ok(name.parse().expect("the action, hex digits and owner form a valid label"))
 }

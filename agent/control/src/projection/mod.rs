@@ -23,7 +23,9 @@ pub use networks::{MIN_UNDERLAY_MTU, desired_state, gateway_ips, local_mtu, mtu,
 pub(crate) use networks::{desired_network, desired_state_reusing};
 pub use policies::{ISOLATION, Ruling, Target, decide, policies_of, refusing};
 #[doc(hidden)]
-pub use policies::{NameRules, decide_named, host_addresses, refusing_name};
+pub use policies::{
+    NameRules, all_policies, decide_named, host_addresses, own_addresses, refusing_name,
+};
 pub use published_paths::{PublishedPath, published_paths};
 #[doc(hidden)]
 pub use published_paths::{PublishedRange, published_ranges};

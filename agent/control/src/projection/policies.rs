@@ -11,11 +11,12 @@ mod tests;
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
+    sync::LazyLock,
 };
 
 use weft_desired::{Connection, NetworkPolicy, Verdict};
 use weft_model::{
-    Endpoint, Label, Match, Network, NodeId, Policy, PolicyAction, PolicyPort, Selector,
+    Endpoint, Label, Match, Network, Node, NodeId, Policy, PolicyAction, PolicyPort, Selector,
 };
 
 pub use self::domains::{NameRules, decide_named, host_addresses, refusing_name};
@@ -35,6 +36,10 @@ pub enum Target<'a> {
     Endpoint(&'a Endpoint),
     /// An address that is reached through the network's uplink.
     Outside(IpAddr),
+    /// Like `Outside`, for an address of the source's own host. [`decide`] recognises such an address
+    /// itself while the source is running.
+    #[doc(hidden)]
+    Host(IpAddr),
 }
 
 /// The verdict for a connection that at least one policy matches.
@@ -49,13 +54,25 @@ pub struct Ruling {
 
 /// Returns the policies of `network` by name, including the implicit policy for `icc=false`.
 pub fn policies_of(cluster: &Cluster, network: &Network) -> BTreeMap<Label, Policy> {
-    let declared =
-        cluster.policies(network.id).map(|(name, policy)| (name.clone(), policy.clone()));
-    let isolation = network.options.isolated.then(|| {
-        let name = ISOLATION.parse().expect("the isolation policy name is a valid label");
-        (name, Policy::new(PolicyAction::Deny))
-    });
-    declared.chain(isolation).collect()
+    all_policies(cluster, network).map(|(name, policy)| (name.clone(), policy.clone())).collect()
+}
+
+/// Iterates over the same policies as [`policies_of`].
+#[doc(hidden)]
+pub fn all_policies<'a>(
+    cluster: &'a Cluster,
+    network: &Network,
+) -> impl Iterator<Item = (&'a Label, &'a Policy)> + use<'a> {
+    static IMPLICIT: LazyLock<(Label, Policy)> =
+        LazyLock::new(|| (Label::standing_for(ISOLATION), Policy::new(PolicyAction::Deny)));
+    let isolation = network.options.isolated.then(|| (&IMPLICIT.0, &IMPLICIT.1));
+    cluster.policies(network.id).chain(isolation)
+}
+
+/// Iterates over the addresses that `--to-host` stands for on `node`.
+#[doc(hidden)]
+pub fn own_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
+    node.addresses.iter().copied().chain([node.vtep.ip(), node.address.ip()])
 }
 
 /// Returns the verdict for a new connection, or `None` if no policy matches it.
@@ -68,12 +85,42 @@ pub fn decide(
     to: Target<'_>,
     port: Option<PolicyPort>,
 ) -> Option<Ruling> {
-    let policies = policies_of(cluster, network);
-    let policies = Policies { cluster, by_name: &policies };
-    policies.ruling(from, port, |policy| match to {
-        Target::Endpoint(_) if policy.is_egress() => Match::No,
-        Target::Endpoint(to) => policies.test(&policy.to, Some(to)),
-        Target::Outside(ip) => policy.covers_address(ip).into(),
+    let is_own_host = |ip| {
+        let placed = cluster.endpoints(network.id).find(|placed| placed.endpoint.id == from.id);
+        let host = placed.and_then(|placed| cluster.node(placed.node));
+        host.is_some_and(|host| own_addresses(host).any(|own| own == ip))
+    };
+    ruling(cluster, network, from, port, |policy| match to {
+        Target::Endpoint(to) => {
+            policy.destination().map_or(Match::No, |it| test(cluster, it, Some(to)))
+        }
+        Target::Outside(ip) if policy.is_to_host() => is_own_host(ip).into(),
+        Target::Host(_) if policy.is_to_host() => Match::Yes,
+        Target::Outside(ip) | Target::Host(ip) => {
+            (policy.covers_address(ip) || policy.is_learning()).into()
+        }
+    })
+}
+
+/// Returns the verdict for a connection from `from` to the destination that `reaches` tests.
+fn ruling(
+    cluster: &Cluster,
+    network: &Network,
+    from: &Endpoint,
+    port: Option<PolicyPort>,
+    reaches: impl Fn(&Policy) -> Match,
+) -> Option<Ruling> {
+    let matches = |policy: &Policy| match test(cluster, &policy.from, Some(from)) {
+        Match::No => Match::No,
+        source => source.and(reaches(policy)),
+    };
+    let applying = all_policies(cluster, network).filter(|(_, it)| applies(it, matches(it)));
+    let applying: BTreeMap<_, _> = applying.collect();
+    let (verdict, name) = Table::of(applying.iter().map(|(name, it)| (*name, *it))).get(port)?;
+    Some(Ruling {
+        verdict: if applying[name].is_learning() { Verdict::Audited } else { verdict },
+        policy: name.clone(),
+        is_certain: matches(applying[name]).is_certain(),
     })
 }
 
@@ -99,11 +146,10 @@ pub(super) fn network_policy(
     state: &LocalState,
     network: &Network,
 ) -> NetworkPolicy {
-    let policies = policies_of(cluster, network);
-    if policies.is_empty() {
+    let policies = Policies { cluster, by_name: all_policies(cluster, network).collect() };
+    if policies.by_name.is_empty() {
         return NetworkPolicy::default();
     }
-    let policies = Policies { cluster, by_name: &policies };
     let Holders { sources, destinations } = Holders::of(cluster, state, network);
     let restricts_endpoints =
         policies.by_name.values().any(|it| it.action == PolicyAction::Deny && !it.is_egress());
@@ -113,11 +159,11 @@ pub(super) fn network_policy(
         Vec::new()
     };
     let mut result = NetworkPolicy {
-        egress: egress::compile(&policies, &paths, state, network),
+        egress: egress::compile(cluster.node(me), &policies, &paths, state, network),
         verdicts: policies
             .by_name
             .iter()
-            .map(|(name, it)| (name.clone(), table::verdict(it)))
+            .map(|(name, it)| ((*name).clone(), table::verdict(it)))
             .collect(),
         record: true,
         ..NetworkPolicy::default()
@@ -152,7 +198,8 @@ pub(super) fn network_policy(
                 exposed.restrict(policies.table(&(from & to)), ports, restrictions)
             });
             let table = tables.reduce(Table::strictest);
-            for (port, (verdict, name)) in table.iter().flat_map(Table::entries) {
+            for (tag, port, (verdict, name)) in table.iter().flat_map(Table::entries) {
+                let group = group | tag;
                 for connection in ips.iter().map(|to| Connection { group, to: *to, port }) {
                     let entries = match verdict {
                         Verdict::Allowed => &mut result.allowed_by,
@@ -222,53 +269,49 @@ type Names<'a> = BTreeSet<&'a Label>;
 /// A network's policies, with the cluster state that their selectors refer to.
 struct Policies<'a> {
     cluster: &'a Cluster,
-    by_name: &'a BTreeMap<Label, Policy>,
+    by_name: BTreeMap<&'a Label, &'a Policy>,
 }
 
 impl<'a> Policies<'a> {
-    /// Returns the verdict for a connection from `from` to the destination that `reaches` tests.
-    fn ruling(
-        &self,
-        from: &Endpoint,
-        port: Option<PolicyPort>,
-        reaches: impl Fn(&Policy) -> Match,
-    ) -> Option<Ruling> {
-        let matches = |policy: &Policy| self.test(&policy.from, Some(from)).and(reaches(policy));
-        let (verdict, name) = self.table(&self.applying(matches)).get(port)?;
-        let is_certain = matches(&self.by_name[name]).is_certain();
-        Some(Ruling { verdict, policy: name.clone(), is_certain })
-    }
-
     /// Returns the policies for connections from `endpoint` to other endpoints.
     fn with_source(&self, endpoint: Option<&Endpoint>) -> Names<'a> {
-        self.applying(|it| self.test(&it.from, endpoint).and((!it.is_egress()).into()))
+        self.applying(|it| it.destination().map_or(Match::No, |_| self.test(&it.from, endpoint)))
     }
 
     /// Returns the policies for connections to `endpoint`.
     fn with_destination(&self, endpoint: Option<&Endpoint>) -> Names<'a> {
-        self.applying(|it| self.test(&it.to, endpoint).and((!it.is_egress()).into()))
+        self.applying(|it| it.destination().map_or(Match::No, |to| self.test(to, endpoint)))
     }
 
-    /// Returns the policies that apply according to `matches`. To fail closed, a deny policy applies
-    /// if it may match, and an allow policy only if it certainly does.
+    /// Returns the policies that apply according to `matches`.
     fn applying(&self, matches: impl Fn(&Policy) -> Match) -> Names<'a> {
-        let applies = |policy: &Policy| match policy.action {
-            PolicyAction::Allow => matches(policy).is_certain(),
-            PolicyAction::Deny => matches(policy).is_possible(),
-        };
-        self.by_name.iter().filter(|(_, policy)| applies(policy)).map(|(name, _)| name).collect()
+        let all = self.by_name.iter();
+        all.filter(|(_, policy)| applies(policy, matches(policy))).map(|(name, _)| *name).collect()
     }
 
-    /// Tests a selector. An `endpoint` of `None` has no record, so it could be any endpoint.
     fn test(&self, selector: &Selector, endpoint: Option<&Endpoint>) -> Match {
-        match endpoint {
-            Some(it) => self.cluster.identity(it).matches(selector.name.as_ref(), &selector.labels),
-            None if selector.is_any() => Match::Yes,
-            None => Match::Unknown,
-        }
+        test(self.cluster, selector, endpoint)
     }
 
     fn table(&self, names: &Names<'a>) -> Table<'a> {
-        Table::of(names.iter().map(|name| (*name, &self.by_name[*name])))
+        Table::of(names.iter().map(|name| (*name, self.by_name[name])))
+    }
+}
+
+/// To fail closed, a deny policy applies if it may match, and an allow policy only if it certainly
+/// does.
+fn applies(policy: &Policy, matches: Match) -> bool {
+    match policy.action {
+        PolicyAction::Allow => matches.is_certain(),
+        PolicyAction::Deny => matches.is_possible(),
+    }
+}
+
+/// Tests a selector. An `endpoint` of `None` has no record, so it could be any endpoint.
+fn test(cluster: &Cluster, selector: &Selector, endpoint: Option<&Endpoint>) -> Match {
+    match endpoint {
+        Some(endpoint) => selector.matches(cluster.identity(endpoint)),
+        None if selector.is_any() => Match::Yes,
+        None => Match::Unknown,
     }
 }

@@ -6,7 +6,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use weft_model::{
-    Cidr, Domain, Label, Labels, Policy, PolicyAction, PolicyPort, Resolvable, Selector,
+    Cidr, Domain, Label, Labels, Policy, PolicyAction, PolicyPort, PortRange, Resolvable, Selector,
 };
 
 /// A rule that allows or denies connections from the endpoints of a network, either to its other
@@ -26,6 +26,10 @@ pub struct PolicyFields {
     /// The destination ports. Defaults to all protocols and ports. Must not be empty.
     #[serde(default, deserialize_with = "list", skip_serializing_if = "Vec::is_empty")]
     ports: Vec<PolicyPort>,
+    /// More destination ports, such as `30000-30099/udp`. A response lists them only for an allow
+    /// policy with more than 64 ports, and repeats their first ports in `ports`. Must not be empty.
+    #[serde(default, deserialize_with = "list", skip_serializing_if = "Vec::is_empty")]
+    port_ranges: Vec<PortRange>,
     /// The destinations outside the network, in place of `to`. Only a policy with these ranges or
     /// with `to_domain` affects egress. Must not be empty.
     #[serde(default, deserialize_with = "list", skip_serializing_if = "Vec::is_empty")]
@@ -38,6 +42,14 @@ pub struct PolicyFields {
     /// addresses. Excludes all destinations and ports. Must not be empty.
     #[serde(default, deserialize_with = "list", skip_serializing_if = "Vec::is_empty")]
     resolve: Vec<Resolvable>,
+    /// Whether an allow policy permits egress to the source's own host, in place of any other
+    /// destination.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    to_host: bool,
+    /// The Unix time until which an allow policy lifts the default denies for the connections among
+    /// its sources, and for their egress. Excludes all destinations and ports.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    learn_until: Option<u64>,
     /// Whether a deny policy only records the connections that it would deny.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     audit: bool,
@@ -46,19 +58,46 @@ pub struct PolicyFields {
 /// The functions for `#[serde(with = "PolicyFields")]`.
 impl PolicyFields {
     pub fn serialize<S: Serializer>(policy: &Policy, serializer: S) -> Result<S::Ok, S::Error> {
-        let (policy, resolve) = policy.clone().split_lookups();
+        let (policy, to_host, learn_until, port_ranges) = policy.clone().split_options();
+        let (policy, resolve) = policy.split_lookups();
         let (Policy { action, from, to, ports, to_cidr, audit }, to_domain) =
             policy.split_domains();
-        let fields = Self { action, from, to, ports, to_cidr, to_domain, resolve, audit };
+        let fields = Self {
+            action,
+            from,
+            to,
+            ports,
+            port_ranges,
+            to_cidr,
+            to_domain,
+            resolve,
+            to_host,
+            learn_until,
+            audit,
+        };
         Serialize::serialize(&fields, serializer)
     }
 
     pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Policy, D::Error> {
-        let Self { action, from, to, ports, to_cidr, to_domain, resolve, audit } =
-            Deserialize::deserialize(deserializer)?;
+        let Self {
+            action,
+            from,
+            to,
+            ports,
+            port_ranges,
+            to_cidr,
+            to_domain,
+            resolve,
+            to_host,
+            learn_until,
+            audit,
+        } = Deserialize::deserialize(deserializer)?;
         Ok(Policy { action, from, to, ports, to_cidr, audit }
             .with_domains(to_domain)
-            .with_lookups(resolve))
+            .with_lookups(resolve)
+            .with_ranges(port_ranges)
+            .with_host(to_host)
+            .with_learning(learn_until))
     }
 }
 
@@ -96,7 +135,8 @@ mod tests {
     fn empty_field_is_refused() {
         let selectors = [json!([]), json!({}), json!({"labels": {}}), json!({"name": null})];
         let selectors = selectors.iter().flat_map(|it| [("from", it.clone()), ("to", it.clone())]);
-        let lists = ["ports", "to_cidr", "to_domain", "resolve"].map(|field| (field, json!([])));
+        let lists = ["ports", "port_ranges", "to_cidr", "to_domain", "resolve"]
+            .map(|field| (field, json!([])));
         for (field, value) in selectors.chain(lists) {
             let error = PolicyFields::deserialize(json!({"action": "allow", field: value}));
             assert!(error.unwrap_err().to_string().contains("is empty"), "{field}: {value}");

@@ -127,6 +127,7 @@ findings! {
     EgressBypass = "egress-bypass", Error;
     DomainUnadmitted = "domain-unadmitted", Error;
     PolicyDenied = "policy-denied", Warning;
+    PolicyLearning = "policy-learning", Warning;
     NamesUnanswered = "names-unanswered", Error;
     NameAmbiguous = "name-ambiguous", Warning;
     NameWithheld = "name-withheld", Warning;

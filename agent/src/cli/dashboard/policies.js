@@ -4,17 +4,17 @@ import { selectorText } from "./dependencies.js";
 import { html } from "./preact.js";
 
 /** The verdict of each action, in the order in which policies apply. */
-const ACTIONS = { allow: "allowed", deny: "denied", audit: "audited" };
+const ACTIONS = { allow: "allowed", deny: "denied", audit: "audited", learn: "audited" };
 
-const actionOf = (policy) => (policy.audit ? "audit" : policy.action);
+const actionOf = (policy) => (policy.learn_until ? "learn" : policy.audit ? "audit" : policy.action);
 const Action = ({ policy }) => html`<span class=${`badge ${ACTIONS[actionOf(policy)]}`}>${actionOf(policy)}</span>`;
-const portsOf = ({ ports, resolve }) => ports?.map(({ port, protocol }) => `${port}/${protocol}`).join(", ") || (resolve ? "DNS only" : "all ports");
+const portsOf = ({ ports, port_ranges, resolve }) => (port_ranges ?? ports?.map(({ port, protocol }) => `${port}/${protocol}`))?.join(", ") || (resolve ? "DNS only" : "all ports");
 
 export const policyId = ({ network, name }) => `${network}/${name}`;
 export const PolicyLink = ({ network, name }) => html`<a href=${link("policy", policyId({ network, name }))} title=${name}>${name}</a>`;
 
 export const sourceOf = (policy) => selectorText(policy.from);
-export const destinationOf = (policy) => (policy.to_domain ?? policy.resolve ?? policy.to_cidr)?.join(", ") || selectorText(policy.to);
+export const destinationOf = (policy) => (policy.to_host && "its own host") || (policy.learn_until && "each other and outside addresses") || (policy.to_domain ?? policy.resolve ?? policy.to_cidr)?.join(", ") || selectorText(policy.to);
 
 const Selector = ({ text, matched }) => (text ? html`${text}${matched === 0 && html` <small class="warn">matches no container</small>`}` : "all containers");
 

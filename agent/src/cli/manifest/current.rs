@@ -22,9 +22,12 @@ pub(in crate::cli) async fn fetch(agent: &Client) -> anyhow::Result<Current> {
     let existing = networks.into_iter().map(|status| {
         let id = status.network.id;
         let services = services.iter().filter(|service| service.network_id == id);
-        // A network with `icc=false` lists a policy that is part of its definition.
+        // A network with `icc=false` lists a policy that is part of its definition. A learning policy
+        // is temporary.
         let policies = policies.iter().filter(|policy| {
-            policy.network_id == id && policy.name.as_str() != weft_control::projection::ISOLATION
+            policy.network_id == id
+                && !policy.policy.is_learning()
+                && policy.name.as_str() != weft_control::projection::ISOLATION
         });
         Existing {
             network: status.network,

@@ -117,10 +117,10 @@ impl Reader {
     /// Returns the distinct policies of a network. Stops at the limit, because a generated file may
     /// have many thousands.
     fn policies(&mut self, network: &Label, tables: &[Value<'_>]) -> Vec<(Place, Policy)> {
-        let (mut seen, mut policies) = (Vec::new(), Vec::new());
+        let (mut seen, mut policies) = (BTreeSet::new(), Vec::new());
         for table in tables {
             let Some((place, policy)) = self.policy(network, table) else { continue };
-            let keys = of_policy(&policy);
+            let keys = format!("{:?}", of_policy(&policy));
             if seen.contains(&keys) {
                 continue;
             }
@@ -132,7 +132,7 @@ impl Reader {
                 self.report(table.span(), message);
                 break;
             }
-            seen.push(keys);
+            seen.insert(keys);
             policies.push((place, policy));
         }
         policies

@@ -119,7 +119,7 @@ fn complete_file_has_every_option_of_the_create_commands() {
             let is_exported = COMPLETE.contains(&format!("\n{option} = "));
             // Only an allow policy can have domains.
             let is_exempt =
-                ["network", "ipv6", "dry-run", "to-domain", "resolve"].contains(&option);
+                ["network", "ipv6", "dry-run", "to-domain", "resolve", "to-host"].contains(&option);
             assert!(is_exported || is_exempt, "{path:?} --{option}");
         }
     }
@@ -334,10 +334,10 @@ fn file_without_keys_prunes_nothing() {
 #[test]
 fn policy_limit_counts_distinct_policies() {
     let policy = |n: usize| format!("[[network.app.policy]]\naction = 'deny'\nto = 'n={n}'\n");
-    let full: String = (1..=128).chain([1]).map(policy).collect();
-    assert_eq!(read(&full).unwrap().networks[0].policies.len(), 128);
-    let found = outcome(&(full + &policy(129) + &policy(130)), &Current::default());
-    assert_starts(&found, &["388: network app exceeds the limit"]);
+    let full: String = (1..=2048).chain([1]).map(policy).collect();
+    assert_eq!(read(&full).unwrap().networks[0].policies.len(), 2048);
+    let found = outcome(&(full + &policy(2049) + &policy(2050)), &Current::default());
+    assert_starts(&found, &["6148: network app exceeds the limit"]);
 }
 
 #[test]

@@ -349,7 +349,8 @@ fn backends(route: &Route<End>, context: &Context<'_>) -> Vec<(Route<End>, Optio
     let paths = context.published.iter().filter_map(|range| range.at(port));
     let mut found = BTreeMap::new();
     for path in paths.filter(|path| path.addresses.contains(&route.to.address)) {
-        for backend in path.backends.iter().filter(|it| Some(it.id) != route.from.endpoint) {
+        // The source itself counts too, because its service may get a second replica.
+        for backend in &path.backends {
             let Some(address) = backend.ips().next() else { continue };
             let to = End { address, endpoint: Some(backend.id) };
             let route = Route { to, port: Some(path.target.port.get()), ..route.clone() };

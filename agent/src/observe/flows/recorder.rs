@@ -17,7 +17,7 @@ use tokio::{
     time::{self, Instant},
 };
 use tokio_util::sync::CancellationToken;
-use weft_control::{Snapshot, projection::policies_of};
+use weft_control::{Snapshot, projection::all_policies};
 use weft_gossip::identity::StateFile;
 use weft_model::{Chain, Label, NetworkId, PolicyAction, Protocol};
 use weft_vxlan::{DataPlane, FlowReading, OpenFlow, QueryError};
@@ -131,15 +131,16 @@ impl Recorder {
         let (snapshot, mut all) = (self.snapshot(), BTreeMap::new());
         for id in snapshot.state.endpoints.networks() {
             let Some(network) = snapshot.cluster.network(id) else { continue };
-            let mut policies = policies_of(&snapshot.cluster, network);
-            policies.retain(|_, policy| policy.action == PolicyAction::Deny && !policy.audit);
+            let policies = all_policies(&snapshot.cluster, network);
+            let policies = policies.filter(|(_, it)| it.action == PolicyAction::Deny && !it.audit);
+            let policies = Vec::from_iter(policies.map(|(name, _)| name.clone()));
             // Each query runs a pass, which a failing network must not repeat before its backoff.
             if !policies.is_empty()
                 && !self.is_failing(id)
                 && let Ok(mut counts) = self.0.plane.denied(id).await
             {
                 let count = |name| counts.remove_entry(&name).unwrap_or((name, 0));
-                all.insert(id, policies.into_keys().map(count).collect());
+                all.insert(id, policies.into_iter().map(count).collect());
             }
         }
         all

@@ -5,12 +5,12 @@ use std::{collections::BTreeMap, net::IpAddr, num::NonZeroU16};
 use nix::libc;
 use weft_control::{
     cluster::Cluster,
-    projection::{Target, decide, decide_named, refusing_name},
+    projection::{Target, decide, decide_named, own_addresses, refusing_name},
 };
 use weft_model::{
-    DeclaredServices as _, Endpoint, EndpointId, Label, Network, PolicyPort, Selector,
+    DeclaredServices as _, Endpoint, EndpointId, Label, Network, Node, Policy, PolicyPort, Selector,
 };
-use weft_vxlan::Verdict;
+use weft_vxlan::{NetworkPolicy, Verdict};
 
 use crate::{
     api::types::{Flow, FlowEnd, FlowEndKind, FlowVerdict, Observations, ObservedFlow},
@@ -59,7 +59,7 @@ pub(super) fn judge(cluster: &Cluster, report: &mut Observations) {
         *source_selector = from.map_or_else(|| source_selector.take(), name);
         *destination_selector = to.map_or_else(|| destination_selector.take(), name);
         let is_external = flow.destination.kind == FlowEndKind::External;
-        let outside = is_external.then_some(Target::Outside(flow.destination.address));
+        let outside = is_external.then(|| outside(cluster, flow));
         let Some((from, to)) = from.zip(to.map(Target::Endpoint).or(outside)) else { continue };
         let port = policy_port(&flow.protocol, flow.port);
         let (verdict, policy) = ruling(cluster, network, from, (to, domain.as_deref()), port);
@@ -75,6 +75,24 @@ pub(super) fn judge(cluster: &Cluster, report: &mut Observations) {
             None => FlowVerdict::Allowed,
         });
     }
+}
+
+/// Returns the destination of an egress flow, which the source's host has recorded.
+fn outside(cluster: &Cluster, flow: &Flow) -> Target<'static> {
+    let ip = flow.destination.address;
+    let is_own =
+        recorder_of(cluster, flow).is_some_and(|it| own_addresses(it).any(|own| own == ip));
+    if is_own { Target::Host(ip) } else { Target::Outside(ip) }
+}
+
+/// Returns the node that has recorded `flow`.
+pub(super) fn recorder_of<'a>(cluster: &'a Cluster, flow: &Flow) -> Option<&'a Node> {
+    cluster.members().filter_map(|member| member.node.as_ref()).find(|node| node.name == flow.node)
+}
+
+/// Returns whether a flow with this policy has passed because of a learning policy.
+pub(super) fn is_learning(policy: &Label) -> bool {
+    *policy == NetworkPolicy::learning() || Policy::expiry(policy).is_some()
 }
 
 /// Returns whether `flow` carried the queries that weft's DNS server forwards for `from`. They need no
@@ -111,11 +129,14 @@ pub(super) fn ruling(
     port: Option<PolicyPort>,
 ) -> (FlowVerdict, Option<Label>) {
     let ruling = match (to, domain) {
-        (Target::Outside(ip), Some(name)) => {
+        (Target::Outside(ip) | Target::Host(ip), Some(name)) => {
             if let Some(policy) = refusing_name(cluster, network, from, name) {
                 return (FlowVerdict::Denied, Some(policy));
             }
-            decide_named(cluster, network, from, (ip, &[name.to_owned()]), port)
+            match to {
+                Target::Host(_) => decide(cluster, network, from, to, port),
+                _ => decide_named(cluster, network, from, (ip, &[name.to_owned()]), port),
+            }
         }
         _ => decide(cluster, network, from, to, port),
     };

@@ -46,6 +46,7 @@ impl Report {
         all.extend(copied(&failures, now));
         all.extend(self.gossip());
         all.extend(networks(cluster));
+        all.extend(super::policies::learning(cluster));
         all.extend(over_budget_addresses(cluster));
         all.extend(subnets::findings(cluster));
         all.extend(records::unpublished(&snapshot));

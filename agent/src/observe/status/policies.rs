@@ -2,11 +2,18 @@
 
 use std::sync::Arc;
 
+use time::OffsetDateTime;
 use weft_control::{cluster::Cluster, projection::policies_of, refusal::Refusal};
 use weft_model::{Network, Selector};
 
 use super::{Report, find};
-use crate::api::types::PolicyStatus;
+use crate::{
+    api::{
+        findings::{Found, found},
+        types::{FindingId, PolicyStatus},
+    },
+    membership::tokens::rfc3339,
+};
 
 impl Report {
     /// Returns the policies of one network or of all networks, each with the number of packets it
@@ -34,6 +41,30 @@ impl Report {
         }
         Ok(found)
     }
+}
+
+/// Reports the learning policies, because they lift a network's default deny.
+pub(super) fn learning(cluster: &Cluster) -> Vec<Found> {
+    let of_network = |network: &Arc<Network>| {
+        let (policies, network) = (cluster.policies(network.id), &network.name);
+        Vec::from_iter(policies.filter_map(|(name, policy)| {
+            let until = policy.learns_until()?.try_into().ok()?;
+            let (from, until) = (&policy.from, OffsetDateTime::from_unix_timestamp(until).ok()?);
+            Some(found(
+                FindingId::PolicyLearning,
+                format!("policy {name} in network {network}"),
+                format!(
+                    "learning lifts the default deny of network {network} for {from} until {}",
+                    rfc3339(until)
+                ),
+                format!(
+                    "use the application, and apply the output of `weft policy suggest {network}`; \
+                     to end the learning early, run `weft policy rm {network} {name}`"
+                ),
+            ))
+        }))
+    };
+    cluster.networks().flat_map(of_network).collect()
 }
 
 /// Returns the policies of `network` with the endpoints that they match, but without packet counts.

@@ -56,6 +56,21 @@ impl PortRange {
         true
     }
 
+    #[doc(hidden)]
+    pub fn new(protocol: Protocol, PortSpan { first, last }: PortSpan) -> Self {
+        Self { protocol, first: first.min(last), last: first.max(last) }
+    }
+
+    #[doc(hidden)]
+    pub fn protocol(&self) -> Protocol {
+        self.protocol
+    }
+
+    #[doc(hidden)]
+    pub fn span(&self) -> PortSpan {
+        PortSpan { first: self.first, last: self.last }
+    }
+
     /// Returns the host ports of `publication`.
     #[doc(hidden)]
     pub fn of(publication: &Publication) -> Self {

@@ -22,7 +22,7 @@ impl fmt::Display for Selector {
         let project = self.labels.get(COMPOSE_PROJECT).filter(is_label);
         let qualified = self.name.as_ref().zip(project).map(|(name, it)| format!("{name}.{it}"));
         let is_short = qualified.is_some();
-        let labels = self.labels.iter().filter(|(key, _)| !is_short || *key != COMPOSE_PROJECT);
+        let labels = self.conditions().filter(|(key, _)| !is_short || *key != COMPOSE_PROJECT);
         let labels = labels.map(|(key, value)| {
             // A value may contain `=`, but a leading one would read as the `==` operator.
             format!("{}={}", encode(key, |_| false), encode(value, |at| at > 0))

@@ -11,8 +11,14 @@
 //! The names of a lookup policy are stored like domains, under their own label. Release 0.3.0 thus
 //! reads an egress policy that allows nothing, and refuses the names if it refused them before.
 //!
-//! Other programs build [`Policy`] with a literal, so it cannot gain a field. The domains therefore
-//! stay in their label in memory too.
+//! So are the source's host as a destination, and the expiry of a learning policy.
+//!
+//! An allow policy with many ports has its ranges in a label, and only their first ports in `ports`.
+//! Older releases allow at most those. No label can make a deny policy match more, so a deny policy
+//! lists every port.
+//!
+//! Other programs build [`Policy`] with a literal, so it cannot gain a field. These settings therefore
+//! stay in their labels in memory too.
 
 use std::collections::BTreeSet;
 
@@ -20,14 +26,18 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Domain, Policy, PolicyAction, PolicyPort, Resolvable, Selector, policy::domain::matches,
+    Domain, Policy, PolicyAction, PolicyPort, PortRange, Resolvable, Selector,
+    policy::domain::matches,
 };
 
 const DOMAINS: &str = "weft=domains";
 const RESOLVE: &str = "weft=resolve";
+const HOST: &str = "weft=host";
+const LEARN: &str = "weft=learn";
+const PORTS: &str = "weft=ports";
 const EGRESS: &str = "weft=egress";
 const AUDIT: &str = "weft=audit";
-/// The range of a policy with domains or names to resolve.
+/// The range of an egress policy that has none.
 const NOWHERE: &str = "0.0.0.0/32";
 
 impl Policy {
@@ -105,6 +115,91 @@ impl Policy {
         self.action == PolicyAction::Allow && is_listed || self.covers_name(name)
     }
 
+    /// Returns whether the policy allows egress to the source's own host.
+    #[doc(hidden)]
+    pub fn is_to_host(&self) -> bool {
+        self.action == PolicyAction::Allow && self.to.labels.contains_key(HOST)
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_host(mut self, is_to_host: bool) -> Self {
+        self.to.labels.extend(is_to_host.then(|| (HOST.into(), "true".into())));
+        self
+    }
+
+    /// Returns whether the policy lifts the default denies for the connections among its sources, and
+    /// for their egress.
+    #[doc(hidden)]
+    pub fn is_learning(&self) -> bool {
+        self.action == PolicyAction::Allow && self.to.labels.contains_key(LEARN)
+    }
+
+    /// Returns the Unix time at which a learning policy expires.
+    #[doc(hidden)]
+    pub fn learns_until(&self) -> Option<u64> {
+        self.to.labels.get(LEARN)?.parse().ok()
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_learning(mut self, until: Option<u64>) -> Self {
+        self.to.labels.extend(until.map(|until| (LEARN.into(), until.to_string())));
+        self
+    }
+
+    /// Returns whether the policy has ports that `ports` does not list.
+    #[doc(hidden)]
+    pub fn has_ranges(&self) -> bool {
+        self.to.labels.contains_key(PORTS)
+    }
+
+    /// Returns all ports of the policy as sorted, disjoint ranges.
+    #[doc(hidden)]
+    pub fn port_ranges(&self) -> Vec<PortRange> {
+        PortRange::merged(self.ports.iter().copied().map(PortRange::from).chain(self.ranges()))
+    }
+
+    /// Adds the ports in `ranges`. The result depends only on the set of all ports.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_ranges(mut self, ranges: impl IntoIterator<Item = PortRange>) -> Self {
+        let mut ranges = ranges.into_iter().peekable();
+        if ranges.peek().is_none() {
+            return self;
+        }
+        let all = PortRange::merged(ranges.chain(self.port_ranges()));
+        let ports = || all.iter().flat_map(|range| range.ports());
+        if self.action == PolicyAction::Deny || ports().nth(Self::MAX_PORTS).is_none() {
+            self.to.labels.remove(PORTS);
+            self.ports = ports().collect();
+        } else {
+            let texts = Vec::from_iter(all.iter().map(ToString::to_string));
+            self.to.labels.insert(PORTS.into(), texts.join(","));
+            self.ports = all.iter().map(|range| range.ends().0).collect();
+        }
+        self
+    }
+
+    /// Returns the policy without its host, its expiry and its ranges, and those three. A label that
+    /// cannot be read stays.
+    #[doc(hidden)]
+    pub fn split_options(mut self) -> (Self, bool, Option<u64>, Vec<PortRange>) {
+        let (until, ranges) = (self.learns_until(), Vec::from_iter(self.ranges()));
+        let is_to_host = self.to.labels.remove(HOST).is_some();
+        for (key, is_read) in [(LEARN, until.is_some()), (PORTS, !ranges.is_empty())] {
+            if is_read {
+                self.to.labels.remove(key);
+            }
+        }
+        (self, is_to_host, until, ranges)
+    }
+
+    pub(crate) fn ranges(&self) -> impl Iterator<Item = PortRange> {
+        let texts = self.to.labels.get(PORTS).into_iter().flat_map(|text| text.split(','));
+        texts.filter_map(|text| text.parse().ok())
+    }
+
     fn lookups(&self) -> impl Iterator<Item = &str> {
         self.to.labels.get(RESOLVE).into_iter().flat_map(|text| text.split(','))
     }
@@ -114,12 +209,29 @@ impl Policy {
     }
 }
 
+impl Selector {
+    /// Iterates over the labels that an endpoint must have.
+    #[doc(hidden)]
+    pub fn conditions(&self) -> impl Iterator<Item = (&String, &String)> {
+        self.labels.iter().filter(|(key, _)| *key != PORTS)
+    }
+
+    /// Returns whether this stands for a destination outside the network that is not an address range.
+    pub(crate) fn is_outside(&self) -> bool {
+        self.labels.keys().any(|key| [DOMAINS, RESOLVE, HOST, LEARN].contains(&key.as_str()))
+    }
+
+    fn is_empty(&self) -> bool {
+        *self == Self::default()
+    }
+}
+
 #[derive(Deserialize, JsonSchema, Serialize)]
 pub(crate) struct StoredPolicy {
     action: PolicyAction,
-    #[serde(default, skip_serializing_if = "Selector::is_any")]
+    #[serde(default, skip_serializing_if = "Selector::is_empty")]
     from: Selector,
-    #[serde(default, skip_serializing_if = "Selector::is_any")]
+    #[serde(default, skip_serializing_if = "Selector::is_empty")]
     to: Selector,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     ports: Vec<PolicyPort>,
@@ -130,7 +242,7 @@ impl From<Policy> for StoredPolicy {
         if !to_cidr.is_empty() {
             let ranges: Vec<_> = to_cidr.iter().map(ToString::to_string).collect();
             to.labels.insert(EGRESS.into(), ranges.join(","));
-        } else if has_names(&to) {
+        } else if to.is_outside() {
             to.labels.entry(EGRESS.into()).or_insert_with(|| NOWHERE.into());
         }
         if audit {
@@ -143,7 +255,7 @@ impl From<Policy> for StoredPolicy {
 impl From<StoredPolicy> for Policy {
     /// A reserved label that cannot be decoded stays in the selector, which then matches nothing.
     fn from(StoredPolicy { action, from, mut to, ports }: StoredPolicy) -> Self {
-        if has_names(&to) && to.labels.get(EGRESS).is_some_and(|it| it == NOWHERE) {
+        if to.is_outside() && to.labels.get(EGRESS).is_some_and(|it| it == NOWHERE) {
             to.labels.remove(EGRESS);
         }
         let ranges = to.labels.get(EGRESS).map(|text| text.split(',').map(str::parse).collect());
@@ -156,10 +268,6 @@ impl From<StoredPolicy> for Policy {
         }
         Self { action, from, to, ports, to_cidr, audit }
     }
-}
-
-fn has_names(to: &Selector) -> bool {
-    [DOMAINS, RESOLVE].iter().any(|key| to.labels.contains_key(*key))
 }
 
 #[cfg(test)]
@@ -187,6 +295,22 @@ mod tests {
                 r#"{"action":"allow","to":{"labels":{"weft=egress":"0.0.0.0/32","weft=resolve":"*"}}}"#,
             ),
             (
+                Policy::new(PolicyAction::Allow).with_host(true),
+                r#"{"action":"allow","to":{"labels":{"weft=egress":"0.0.0.0/32","weft=host":"true"}}}"#,
+            ),
+            (
+                Policy::new(PolicyAction::Allow).with_learning(Some(1_700_000_000)),
+                r#"{"action":"allow","to":{"labels":{"weft=egress":"0.0.0.0/32","weft=learn":"1700000000"}}}"#,
+            ),
+            (
+                Policy::new(PolicyAction::Allow).with_ranges("100-199/udp".parse()),
+                r#"{"action":"allow","to":{"labels":{"weft=ports":"100-199/udp"}},"ports":[{"protocol":"udp","port":100}]}"#,
+            ),
+            (
+                Policy::new(PolicyAction::Allow).with_ranges("80-81".parse()),
+                r#"{"action":"allow","ports":[{"protocol":"tcp","port":80},{"protocol":"tcp","port":81}]}"#,
+            ),
+            (
                 Policy { to: "role=db".parse().unwrap(), audit: true, ..deny },
                 r#"{"action":"deny","to":{"labels":{"role":"db","weft=audit":"true"}}}"#,
             ),
@@ -194,6 +318,13 @@ mod tests {
             assert_eq!(serde_json::to_string(&policy).unwrap(), golden);
             assert_eq!(serde_json::from_str::<Policy>(golden).unwrap(), policy);
         }
+    }
+
+    #[test]
+    fn deny_policy_lists_every_port_for_older_releases() {
+        let deny = Policy::new(PolicyAction::Deny).with_ranges("100-199".parse());
+        assert_eq!((deny.ports.len(), &deny.to), (100, &Selector::default()));
+        assert_eq!(deny.port_ranges(), ["100-199".parse().unwrap()]);
     }
 
     /// Release 0.2.0 parses and prints the range when it stores or republishes a policy.

@@ -36,7 +36,7 @@ impl NetworkKernel {
             for (key, Counted { packets, .. }) in self.counted((table, HITS))? {
                 let name = key.first_chunk().and_then(|mark| names.get(&u32::from_ne_bytes(*mark)));
                 if let Some(name) = name {
-                    *denied.entry((*name).clone()).or_default() += packets;
+                    *denied.entry(name.clone()).or_default() += packets;
                 }
             }
         }
@@ -75,18 +75,20 @@ impl NetworkKernel {
 }
 
 /// Returns the names of the policies by packet mark.
-fn names(policy: &NetworkPolicy) -> BTreeMap<u32, &Label> {
+fn names(policy: &NetworkPolicy) -> BTreeMap<u32, Label> {
+    let learning = NetworkPolicy::learning();
     let mut verdicts: BTreeMap<_, _> =
         policy.denied.values().map(|name| (name, Verdict::Denied)).collect();
     verdicts.extend(policy.verdicts.iter().map(|(name, verdict)| (name, *verdict)));
+    verdicts.insert(&learning, Verdict::Audited);
     let mark =
         |name: &Label, verdict| verdict::mark(&Decision { verdict, policy: Some(name.clone()) });
-    verdicts.into_iter().map(|(name, verdict)| (mark(name, verdict), name)).collect()
+    verdicts.into_iter().map(|(name, verdict)| (mark(name, verdict), name.clone())).collect()
 }
 
 /// Decodes a recorded flow. The key holds two addresses, then the protocol, port and mark in four
 /// bytes each.
-fn flow(key: &[u8], at: &Counted, egress: bool, names: &BTreeMap<u32, &Label>) -> Option<Flow> {
+fn flow(key: &[u8], at: &Counted, egress: bool, names: &BTreeMap<u32, Label>) -> Option<Flow> {
     let (addresses, rest) = key.split_last_chunk::<12>()?;
     let [protocol, _, _, _, high, low, _, _, mark @ ..] = *rest;
     let mark = u32::from_ne_bytes(mark);
@@ -98,7 +100,7 @@ fn flow(key: &[u8], at: &Counted, egress: bool, names: &BTreeMap<u32, &Label>) -
         port: protocol_of(protocol).map(|_| u16::from_be_bytes([high, low])),
         egress,
         verdict: verdict::of_mark(mark),
-        policy: names.get(&mark).map(|name| (*name).clone()),
+        policy: names.get(&mark).cloned(),
         count: at.packets,
         idle: Flows::RETENTION.saturating_sub(at.expires_in),
     })

@@ -18,7 +18,8 @@ use crate::{
     tables::uplink::UPLINK,
 };
 
-pub(super) fn add(all: &mut PolicyRules, policy: &NetworkPolicy) {
+/// Adds the maps and the chain, and returns the rule for the forward hook.
+pub(super) fn add(all: &mut PolicyRules, policy: &NetworkPolicy) -> String {
     let egress = &policy.egress;
     all.declare(Declaration::map, GROUPS, "ether_addr : classid");
     for (mac, group) in &egress.groups {
@@ -51,14 +52,10 @@ pub(super) fn add(all: &mut PolicyRules, policy: &NetworkPolicy) {
         let ranges = ranges.collect::<Vec<_>>().join(", ");
         rules.push(format!("meta mark set {ip} daddr map {{ {ranges} }}"));
     }
-    rules.extend(look_up("meta priority . meta mark", VERDICTS));
+    rules.extend(look_up(|class| format!("meta priority . {class}"), VERDICTS));
+    all.chains.push(Chain::new(INET, "check", rules));
     // Conntrack confirms a connection once its first packet has passed.
-    let first = format!("oifname \"{UPLINK}\" ct status & confirmed == 0 goto check");
-    all.chains.extend([
-        Chain::new(INET, "check", rules),
-        Chain::hooked(INET, "connect", ["filter", "forward", "10"], vec![first]),
-    ]);
-    verdict::add(all, INET, policy.record);
+    format!("oifname \"{UPLINK}\" ct status & confirmed == 0 goto check")
 }
 
 /// Splits an address family into disjoint ranges, each with the class of its longest prefix.

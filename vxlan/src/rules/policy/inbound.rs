@@ -28,7 +28,7 @@ pub(super) fn add(all: &mut PolicyRules, network: &OverlayNetwork, ports: &[&Por
         let link_local = rules(["icmpv6 type != echo-request return", "drop"]);
         all.chains.push(Chain::new(BRIDGE_TABLE, "link-local", link_local));
         all.chains.extend([0, 1].map(check));
-        verdict::add(all, BRIDGE_TABLE, network.policy.record);
+        verdict::add(all, BRIDGE_TABLE, &network.policy);
         add_sets(all, &network.policy, ports);
     }
     let mut tracked = Vec::new();
@@ -66,7 +66,7 @@ fn check(family: usize) -> Chain {
         format!("meta mark set {ip} saddr map @{}", GROUPS[family].1),
         format!("meta mark {} return", NetworkPolicy::GATEWAY),
     ]);
-    rules.extend(look_up(&format!("meta mark . {ip} daddr"), VERDICTS[family]));
+    rules.extend(look_up(|group| format!("{group} . {ip} daddr"), VERDICTS[family]));
     Chain::new(BRIDGE_TABLE, CHECK[family], rules)
 }
 

@@ -7,14 +7,17 @@
 
 mod egress;
 pub(crate) mod admitted;
+mod hairpin;
 mod inbound;
 pub(crate) mod udp;
 pub(crate) mod verdict;
 
+use weft_desired::PortBlock;
 use weft_model::PolicyPort;
 
 use crate::{
     NetworkPolicy, OverlayNetwork, Port,
+    rules::INET,
     sys::nft::{Chain, Declaration, Elements, Field, SetId},
 };
 
@@ -31,8 +34,16 @@ impl PolicyRules {
     pub(super) fn of(network: &OverlayNetwork, ports: &[&Port], has_egress: bool) -> Self {
         let mut rules = Self::default();
         inbound::add(&mut rules, network, ports);
+        let (policy, mut forward) = (&network.policy, Vec::new());
         if has_egress && has_policies(network) {
-            egress::add(&mut rules, &network.policy);
+            forward.push(egress::add(&mut rules, policy));
+        }
+        if policy.record {
+            forward.push(hairpin::add(&mut rules, ports));
+        }
+        if !forward.is_empty() {
+            rules.chains.push(Chain::hooked(INET, "connect", ["filter", "forward", "10"], forward));
+            verdict::add(&mut rules, INET, policy);
         }
         rules
     }
@@ -67,14 +78,25 @@ pub(crate) fn has_policies(network: &OverlayNetwork) -> bool {
     network.policy != NetworkPolicy::default()
 }
 
-/// Builds the rules that look up the verdict for `key` and apply it.
-fn look_up(key: &str, [(_, by_port), (_, any_port)]: [SetId; 2]) -> [String; 3] {
+/// Builds the rules that look up the verdict for a key and apply it. `key` formats the key for an
+/// expression that yields the packet's mark.
+fn look_up(key: impl Fn(&str) -> String, [(_, by_port), (_, any_port)]: [SetId; 2]) -> Vec<String> {
     let decide = verdict::DECIDE;
-    [
-        format!("meta mark set {key} . meta l4proto . th dport map @{by_port} goto {decide}"),
-        format!("meta mark set {key} map @{any_port} goto {decide}"),
+    let by_block = PortBlock::ALL.map(|block| {
+        let key = match block.tag {
+            0 => key("meta mark") + " . meta l4proto . th dport",
+            tag => {
+                let tagged = key(&format!("meta mark ^ {tag:#x}"));
+                format!("{tagged} . meta l4proto . th dport & {:#x}", block.mask())
+            }
+        };
+        format!("meta mark set {key} map @{by_port} goto {decide}")
+    });
+    let others = [
+        format!("meta mark set {} map @{any_port} goto {decide}", key("meta mark")),
         format!("meta mark set 0 goto {decide}"),
-    ]
+    ];
+    by_block.into_iter().chain(others).collect()
 }
 
 /// The nftables protocol name and address type of IPv4 and IPv6.

@@ -4,27 +4,39 @@
 //! recorded flows keep their meaning when other policies change or the agent restarts.
 
 use sha2::{Digest as _, Sha256};
+use weft_model::Policy;
 
 use super::{FAMILIES, PolicyRules};
 use crate::{
-    Decision, Flows, Verdict,
+    Decision, Flows, NetworkPolicy, Verdict,
     rules::{BRIDGE_TABLE, INET},
     sys::nft::{Chain, Declaration, Table},
 };
 
 /// Adds the [`DECIDE`] chain to `table`. It drops denied packets and returns for all others.
-pub(super) fn add(all: &mut PolicyRules, table: Table, record: bool) {
+pub(super) fn add(all: &mut PolicyRules, table: Table, policy: &NetworkPolicy) {
     let definition = format!("type mark\n\t\tflags dynamic\n\t\tsize {MAX_COUNTED_POLICIES}");
     all.sets.push(Declaration::set((table, HITS), &definition));
-    let mut rules =
-        vec![format!("meta mark & {VERDICT_BITS:#x} != 0 add @{HITS} {{ meta mark counter }}")];
-    if record {
+    let mut rules = Vec::from_iter(learning(policy));
+    rules.push(format!("meta mark & {VERDICT_BITS:#x} != 0 add @{HITS} {{ meta mark counter }}"));
+    if policy.record {
         // Recording has its own chain, so that a full set cannot affect the verdict.
-        rules.push("jump record".to_owned());
+        rules.push(format!("jump {RECORD}"));
         add_recording(all, table);
     }
     rules.push(format!("meta mark & {DENIED:#x} != 0 drop"));
     all.chains.push(Chain::new(table, DECIDE, rules));
+}
+
+/// Builds a rule for each learning policy that lifts its denials. The kernel compares the time, so
+/// the policy expires without the agent.
+fn learning(policy: &NetworkPolicy) -> impl Iterator<Item = String> {
+    let lifted = Decision { verdict: Verdict::Audited, policy: Some(NetworkPolicy::learning()) };
+    policy.verdicts.keys().filter_map(move |name| {
+        let until = Policy::expiry(name)?;
+        let own = mark(&Decision { verdict: Verdict::Denied, policy: Some(name.clone()) });
+        Some(format!("meta mark {own:#x} meta time < {until} meta mark set {:#x}", mark(&lifted)))
+    })
 }
 
 fn add_recording(all: &mut PolicyRules, table: Table) {
@@ -50,7 +62,7 @@ fn add_recording(all: &mut PolicyRules, table: Table) {
     }
     declare(UNRECORDED, "mark");
     rules.push(format!("update @{UNRECORDED} {{ meta mark & {VERDICT_BITS:#x} counter }}"));
-    all.chains.push(Chain::new(table, "record", rules));
+    all.chains.push(Chain::new(table, RECORD, rules));
 }
 
 /// Returns the packet mark for `decision`.
@@ -76,6 +88,7 @@ pub(crate) fn of_mark(mark: u32) -> Verdict {
 }
 
 pub(super) const DECIDE: &str = "decide";
+pub(super) const RECORD: &str = "record";
 
 /// The tables that contain the sets below, each with whether it filters egress.
 pub(crate) const TABLES: [(Table, bool); 2] = [(BRIDGE_TABLE, false), (INET, true)];

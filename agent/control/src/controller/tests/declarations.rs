@@ -158,3 +158,24 @@ fn concurrent_service_undoes_automatic_removal() {
     hosts.ask(1, Request::EndNetwork(app)).unwrap();
     assert_eq!(hosts.declarations(2), names([]));
 }
+
+#[test]
+fn learning_policy_is_removed_when_it_expires() {
+    let mut hosts = Hosts::new(3);
+    let app = hosts.create_network(1, json!({"name": "app"}));
+    let learn = |until: u64| {
+        let from = "wiki".parse().unwrap();
+        let policy =
+            weft_model::Policy { from, ..weft_model::Policy::new(weft_model::PolicyAction::Allow) };
+        Request::AddPolicy { network: "app".into(), policy: policy.with_learning(Some(until)) }
+    };
+    let now = hosts.now;
+    assert!(hosts.ask(1, learn(now)).is_err() && hosts.ask(1, learn(now + 8 * 86_400)).is_err());
+    hosts.ask(1, learn(now + 100)).unwrap();
+    hosts.stop(1);
+    hosts.idle(60);
+    assert_eq!(hosts.cluster(2).policies(app).count(), 1);
+    hosts.idle(60);
+    assert_eq!(hosts.cluster(2).policies(app).count(), 0);
+    assert!(!hosts.cluster(3).policy_records(app).any(crate::merge::has_conflict));
+}

@@ -3,12 +3,12 @@
 use serde_json::{Value, from_value, json};
 
 use super::{hosts::Hosts, *};
-use crate::{apply::Change, limits::MAX_POLICIES};
+use crate::apply::Change;
 
 #[test]
 fn dry_run_predicts_first_refusal() {
-    let policy = |n| {
-        let policy = json!({"action": "deny", "to": {"name": format!("n{n}")}});
+    let policy = |action| {
+        let policy = json!({"action": action, "audit": true});
         json!({"add_policy": {"network": "app", "owner": "shop", "policy": policy}})
     };
     let port = json!([{"protocol": "tcp", "port": 80, "target": 80}]);
@@ -16,7 +16,7 @@ fn dry_run_predicts_first_refusal() {
     let plain = |n| service(json!({"name": format!("s{n}")}));
     let gateway = service(json!({"name": "a", "vip": {"addresses": ["10.9.0.1"]}}));
     for (count, changes, refused) in [
-        (1, Vec::from_iter((0..=MAX_POLICIES).map(policy)), Some(MAX_POLICIES + 1)),
+        (1, vec![policy("deny"), policy("allow")], Some(2)),
         (1, (0..6).map(plain).collect(), Some(6)),
         (3, (0..1).map(plain).collect(), None),
         (3, vec![published("a"), published("b")], Some(2)),

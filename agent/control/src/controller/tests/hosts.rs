@@ -15,7 +15,7 @@ pub(super) const DAY: u64 = 86_400;
 
 pub(super) struct Hosts {
     /// The Unix time.
-    now: u64,
+    pub(super) now: u64,
     running: BTreeMap<u8, Running>,
     disks: BTreeMap<u8, LocalState>,
     removed: BTreeSet<NodeId>,

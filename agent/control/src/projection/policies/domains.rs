@@ -7,7 +7,7 @@ use weft_model::{
     Endpoint, Family, Label, Match, Network, Policy, PolicyAction, PolicyPort, is_admissible,
 };
 
-use super::{Policies, Ruling, policies_of};
+use super::{Ruling, Target, decide, ruling};
 use crate::cluster::Cluster;
 
 /// The effect of one network's policies on an endpoint's queries for external names.
@@ -33,6 +33,10 @@ impl<'a> NameRules<'a> {
     pub fn of(cluster: &'a Cluster, network: &Network, endpoint: Option<&Endpoint>) -> Self {
         let mut rules = Self::default();
         let (mut denied, mut allowed, mut responsible) = (Vec::new(), Vec::new(), None);
+        let is_learning = cluster.policies(network.id).any(|(_, policy)| {
+            let selects = |endpoint| policy.from.matches(cluster.identity(endpoint)).is_certain();
+            policy.is_learning() && endpoint.is_some_and(selects)
+        });
         let policies = cluster.policies(network.id);
         for (name, policy) in policies.filter(|(_, it)| it.is_egress() && !network.internal) {
             let selected = match endpoint {
@@ -53,7 +57,8 @@ impl<'a> NameRules<'a> {
                 (PolicyAction::Deny, Match::Unknown | Match::Yes) => {
                     rules.is_restricted = true;
                     rules.is_enforced |= !policy.audit;
-                    if !policy.audit && policy.ports.is_empty() {
+                    let is_lifted = is_learning && policy.is_default_deny();
+                    if !policy.audit && policy.ports.is_empty() && !is_lifted {
                         // The policy with the widest range explains a refusal best.
                         let widest = ranges.clone().map(|net| (net.prefix_len(), name)).min();
                         responsible = responsible.into_iter().chain(widest).min();
@@ -105,14 +110,13 @@ pub fn decide_named(
     (ip, names): (IpAddr, &[String]),
     port: Option<PolicyPort>,
 ) -> Option<Ruling> {
-    let policies = policies_of(cluster, network);
+    if !is_admissible(ip) || addresses(cluster).any(|host| host == ip) {
+        return decide(cluster, network, from, Target::Outside(ip), port);
+    }
     let is_named = |policy: &Policy| names.iter().any(|name| policy.covers_name(name));
-    let admits = policies.values().any(is_named)
-        && is_admissible(ip)
-        && !addresses(cluster).any(|host| host == ip);
-    let reaches =
-        |policy: &Policy| (policy.covers_address(ip) || admits && is_named(policy)).into();
-    Policies { cluster, by_name: &policies }.ruling(from, port, reaches)
+    ruling(cluster, network, from, port, |policy| {
+        (policy.covers_address(ip) || is_named(policy) || policy.is_learning()).into()
+    })
 }
 
 /// Returns the addresses of the cluster's hosts. No name admits them, because they lead to the hosts'

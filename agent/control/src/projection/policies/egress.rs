@@ -10,13 +10,14 @@ use std::{
 };
 
 use ipnet::IpNet;
-use weft_desired::{Decision, EgressConnection, EgressPolicy};
-use weft_model::{Endpoint, Network, PolicyAction};
+use weft_desired::{Decision, EgressConnection, EgressPolicy, Verdict};
+use weft_model::{Endpoint, Network, Node, PolicyAction};
 
 use super::{
     Names, Policies,
     domains::host_addresses,
     groups::Groups,
+    own_addresses,
     published::{PublishedPorts, Restrictions},
 };
 use crate::{
@@ -25,6 +26,7 @@ use crate::{
 };
 
 pub(super) fn compile(
+    host: Option<&Node>,
     policies: &Policies<'_>,
     paths: &[PublishedRange<'_>],
     state: &LocalState,
@@ -39,8 +41,9 @@ pub(super) fn compile(
         .by_name
         .iter()
         .filter(|(_, policy)| policy.has_domains() && policy.action == PolicyAction::Allow);
-    let with_domains: Vec<_> = with_domains.map(|(name, _)| name).collect();
-    let classes = classes(policies, &published, !with_domains.is_empty(), &mut result.classes);
+    let with_domains: Vec<_> = with_domains.collect();
+    let has_domains = !with_domains.is_empty();
+    let classes = classes(host, policies, &published, has_domains, &mut result.classes);
     if classes.is_empty() {
         return result;
     }
@@ -55,17 +58,23 @@ pub(super) fn compile(
         result.groups.insert(local.endpoint.mac, groups.id(source(Some(&local.endpoint))));
     }
     for (group, source) in groups.iter() {
-        let by_address = classes.iter().map(|(destination, class)| {
+        for (destination, class) in &classes {
             let table = policies.table(&(&source.policies & &destination.policies));
-            (*class, published.restrict(table, &destination.paths, &source.paths))
-        });
+            let table = published.restrict(table, &destination.paths, &source.paths);
+            for (tag, port, (verdict, name)) in table.entries() {
+                let connection = EgressConnection { group, class: class | tag, port };
+                result
+                    .decisions
+                    .insert(connection, Decision { verdict, policy: Some(name.clone()) });
+            }
+        }
         let by_domain = (EgressPolicy::DOMAIN_CLASS..).zip(&with_domains);
-        let by_domain = by_domain
-            .filter(|(_, name)| source.policies.contains(*name))
-            .map(|(class, name)| (class, policies.table(&[*name].into())));
-        for (class, table) in by_address.chain(by_domain) {
-            for (port, (verdict, name)) in table.entries() {
-                let decision = Decision { verdict, policy: Some(name.clone()) };
+        for (class, (name, policy)) in by_domain.filter(|(_, it)| source.policies.contains(it.0)) {
+            // Admissions have no blocks of ports.
+            let ports = policy.ports.iter().copied().map(Some);
+            for port in ports.chain(policy.ports.is_empty().then_some(None)) {
+                let decision =
+                    Decision { verdict: Verdict::Allowed, policy: Some((**name).clone()) };
                 result.decisions.insert(EgressConnection { group, class, port }, decision);
             }
         }
@@ -95,16 +104,22 @@ struct Destination<'a> {
 /// A prefix inherits the policies of the prefixes that contain it, so the kernel needs only the
 /// longest match.
 fn classes<'a>(
+    host: Option<&Node>,
     policies: &Policies<'a>,
     published: &PublishedPorts<'_>,
     has_domains: bool,
     by_prefix: &mut BTreeMap<IpNet, u32>,
 ) -> BTreeMap<Destination<'a>, u32> {
     let mut listed: BTreeMap<IpNet, Destination<'a>> = BTreeMap::new();
-    for (name, policy) in policies.by_name {
-        for cidr in &policy.to_cidr {
-            listed.entry(cidr.net()).or_default().policies.insert(name);
+    for (&name, policy) in &policies.by_name {
+        let own = host.filter(|_| policy.is_to_host()).into_iter().flat_map(own_addresses);
+        for prefix in policy.to_cidr.iter().map(|cidr| cidr.net()).chain(own.map(IpNet::from)) {
+            listed.entry(prefix).or_default().policies.insert(name);
         }
+    }
+    let learning = policies.by_name.iter().filter(|(_, policy)| policy.is_learning());
+    for (_, whole) in listed.iter_mut().filter(|(prefix, _)| prefix.prefix_len() == 0) {
+        whole.policies.extend(learning.clone().map(|(name, _)| *name));
     }
     for (ip, paths) in &published.by_address {
         listed.entry(IpNet::from(*ip)).or_default().paths.clone_from(paths);

@@ -5,7 +5,7 @@ use std::{
     hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher, Hash},
 };
 
-use weft_desired::NetworkPolicy;
+use weft_desired::{NetworkPolicy, PortBlock};
 
 /// The groups by id. A `K` holds everything that determines a source's verdicts.
 pub(super) struct Groups<K>(BTreeMap<u32, K>);
@@ -20,9 +20,10 @@ impl<K: Eq + Hash> Groups<K> {
     /// other groups are added.
     pub(super) fn id(&mut self, key: K) -> u32 {
         let hash = BuildHasherDefault::<DefaultHasher>::default().hash_one(&key) as u32;
-        let mut id = hash.max(NetworkPolicy::GATEWAY + 1);
+        let usable = |id: u32| (id & !PortBlock::TAGS).max(NetworkPolicy::GATEWAY + 1);
+        let mut id = usable(hash);
         while self.0.get(&id).is_some_and(|other| *other != key) {
-            id = id.wrapping_add(1).max(NetworkPolicy::GATEWAY + 1);
+            id = usable(id.wrapping_add(1));
         }
         self.0.entry(id).or_insert(key);
         id

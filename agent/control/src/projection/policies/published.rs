@@ -87,21 +87,21 @@ impl<'a> PublishedPorts<'a> {
     ) -> Table<'a> {
         let of = |&index: &usize| {
             let PublishedPort { port, count, .. } = self.ports[index];
-            Some(Table::of_ports((0..count).map(|n| after(port, n)), restrictions[index]?))
+            Some(Table::of_ports(port, after(port, count - 1), restrictions[index]?))
         };
         indexes.iter().filter_map(of).fold(table, Table::strictest)
     }
 }
 
-/// Returns the offsets that divide `range` around each backend port that a policy names, from 0 to
+/// Returns the offsets that divide `range` around the backend ports that a policy names, from 0 to
 /// its length.
 fn boundaries(policies: &Policies<'_>, range: &PublishedRange<'_>) -> Vec<u16> {
     let (first, mut offsets) = (range.first.target, BTreeSet::from([0, range.count]));
     if range.count > 1 {
-        let named = policies.by_name.values().flat_map(|policy| &policy.ports);
-        let named = named.filter(|it| it.protocol == first.protocol);
-        let named = named.filter_map(|it| it.port.get().checked_sub(first.port.get()));
-        offsets.extend(named.filter(|at| *at < range.count).flat_map(|at| [at, at + 1]));
+        let edges = policies.by_name.values().flat_map(|policy| policy.port_edges());
+        let edges = edges.filter(|it| it.protocol == first.protocol);
+        let edges = edges.filter_map(|it| it.port.get().checked_sub(first.port.get()));
+        offsets.extend(edges.filter(|at| *at < range.count));
     }
     offsets.into_iter().collect()
 }

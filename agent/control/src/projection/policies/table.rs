@@ -1,69 +1,137 @@
 //! Combines the policies that match one source and one destination into a verdict for each port.
 
-use std::collections::BTreeMap;
+use std::{cmp::Reverse, collections::BTreeMap};
 
-use weft_desired::Verdict;
-use weft_model::{Label, Policy, PolicyAction, PolicyPort};
+use weft_desired::{PortBlock, Verdict};
+use weft_model::{Label, Policy, PolicyAction, PolicyPort, PortRange};
 
-/// A verdict and the policy that is responsible for it. The lowest of several takes precedence.
+/// A verdict and the policy that is responsible for it. A denial by a learning policy takes effect
+/// only when that policy expires.
 pub(super) type Outcome<'a> = (Verdict, &'a Label);
 
-/// The outcome for each port. The key `None` covers all other traffic.
+/// The outcome for each port.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Table<'a>(BTreeMap<Option<PolicyPort>, Outcome<'a>>);
+pub(super) struct Table<'a> {
+    /// Disjoint ranges by their first port, each with its last port.
+    ranges: BTreeMap<PolicyPort, (PolicyPort, Outcome<'a>)>,
+    /// The outcome for all other traffic.
+    rest: Option<Outcome<'a>>,
+}
 
 impl<'a> Table<'a> {
     pub(super) fn of(policies: impl Iterator<Item = (&'a Label, &'a Policy)>) -> Self {
-        let mut entries = BTreeMap::new();
-        for (name, policy) in policies {
-            let outcome = (verdict(policy), name);
-            let ports = policy.ports.iter().copied().map(Some);
-            for port in ports.chain(policy.ports.is_empty().then_some(None)) {
-                let entry = entries.entry(port).or_insert(outcome);
-                *entry = outcome.min(*entry);
+        let (learning, others): (Vec<_>, Vec<_>) = policies.partition(|(_, it)| it.is_learning());
+        let learner = first(learning.into_iter().map(|(name, it)| (verdict(it), name)));
+        let outcome = |(name, policy): (&'a Label, &Policy)| {
+            learner.filter(|_| policy.is_default_deny()).unwrap_or_else(|| (verdict(policy), name))
+        };
+        let for_all = others.iter().filter(|(_, policy)| policy.ports.is_empty());
+        let mut table = Self { rest: first(for_all.copied().map(outcome)), ..Self::default() };
+        for (name, policy) in others {
+            let own = outcome((name, policy));
+            for range in policy.port_ranges() {
+                table.update(range.ends(), |other| first(other.into_iter().chain([own])));
             }
         }
-        if let Some(default) = entries.get(&None).copied() {
-            entries.retain(|_, outcome| *outcome <= default);
-        }
-        Self(entries)
+        table
     }
 
-    /// Returns the table that applies `outcome` to `ports`.
-    pub(super) fn of_ports(ports: impl Iterator<Item = PolicyPort>, outcome: Outcome<'a>) -> Self {
-        Self(ports.map(|port| (Some(port), outcome)).collect())
+    /// Returns the table that applies `outcome` to the ports from `first` to `last`.
+    pub(super) fn of_ports(first: PolicyPort, last: PolicyPort, outcome: Outcome<'a>) -> Self {
+        Self { ranges: [(first, (last, outcome))].into(), rest: None }
     }
 
     /// Returns the outcome for `port`, or `None` if no policy matches it.
     pub(super) fn get(&self, port: Option<PolicyPort>) -> Option<Outcome<'a>> {
-        self.0.get(&port).or_else(|| self.0.get(&None)).copied()
+        let listed = port.and_then(|port| {
+            let (_, (last, outcome)) = self.ranges.range(..=port).next_back()?;
+            (port <= *last).then_some(*outcome)
+        });
+        listed.or(self.rest)
     }
 
-    pub(super) fn entries(&self) -> impl Iterator<Item = (Option<PolicyPort>, Outcome<'a>)> {
-        self.0.iter().map(|(port, outcome)| (*port, *outcome))
+    /// Returns the kernel's entries, each with the tag of its [`PortBlock`] and its first port.
+    pub(super) fn entries(&self) -> impl Iterator<Item = (u32, Option<PolicyPort>, Outcome<'a>)> {
+        let listed = self.ranges.iter().filter(|(_, (_, outcome))| Some(*outcome) != self.rest);
+        let listed = listed.flat_map(|(first, (last, outcome))| {
+            let blocks = PortBlock::cover(PortRange::between(*first, *last));
+            blocks.map(|(block, port)| (block.tag, Some(port), *outcome))
+        });
+        self.rest.map(|outcome| (0, None, outcome)).into_iter().chain(listed)
     }
 
     /// Returns the table that has the stricter of the two outcomes for each port.
-    pub(super) fn strictest(self, other: Self) -> Self {
-        let ports = self.0.keys().chain(other.0.keys());
-        let entries = ports.filter_map(|port| {
-            let outcomes = [self.get(*port), other.get(*port)].into_iter().flatten();
-            Some((*port, strictest(outcomes)?))
-        });
-        Self(entries.collect())
+    pub(super) fn strictest(mut self, other: Self) -> Self {
+        for (first, (last, _)) in &other.ranges {
+            self.update((*first, *last), |own| own.or_else(|| other.get(Some(*first))));
+        }
+        for (first, (_, own)) in &mut self.ranges {
+            *own = strictest(other.get(Some(*first)).into_iter().chain([*own])).unwrap_or(*own);
+        }
+        self.rest = strictest(self.rest.into_iter().chain(other.rest));
+        self
     }
+
+    /// Replaces the outcome of each port from `first` to `last`.
+    fn update(
+        &mut self,
+        (first, last): (PolicyPort, PolicyPort),
+        change: impl Fn(Option<Outcome<'a>>) -> Option<Outcome<'a>>,
+    ) {
+        [Some(first), next(last)].into_iter().flatten().for_each(|port| self.split_before(port));
+        let mut at = Some(first);
+        while let Some(start) = at.filter(|port| *port <= last) {
+            let (end, outcome) = match self.ranges.range(start..=last).next() {
+                Some((own, (end, outcome))) if *own == start => (*end, Some(*outcome)),
+                Some((later, _)) => (previous(*later), self.rest),
+                None => (last, self.rest),
+            };
+            self.ranges.extend(change(outcome).map(|outcome| (start, (end, outcome))));
+            at = next(end);
+        }
+    }
+
+    /// Divides the range that contains both `port` and its predecessor.
+    fn split_before(&mut self, port: PolicyPort) {
+        if let Some((_, (last, outcome))) = self.ranges.range_mut(..port).next_back()
+            && port <= *last
+        {
+            let upper = (*last, *outcome);
+            *last = previous(port);
+            self.ranges.insert(port, upper);
+        }
+    }
+}
+
+/// Returns the outcome that takes precedence. An explicit deny comes before a learning policy.
+fn first<'a>(outcomes: impl Iterator<Item = Outcome<'a>>) -> Option<Outcome<'a>> {
+    outcomes.min_by_key(|&(verdict, name)| {
+        (verdict, Reverse(Policy::expiry(name).unwrap_or(u64::MAX)), name)
+    })
 }
 
 /// Returns the strictest of `outcomes`.
 pub(super) fn strictest<'a>(outcomes: impl Iterator<Item = Outcome<'a>>) -> Option<Outcome<'a>> {
-    outcomes.min_by_key(|&(verdict, name)| (verdict == Verdict::Allowed, verdict, name))
+    outcomes.min_by_key(|&(verdict, name)| {
+        (verdict == Verdict::Allowed, verdict, Policy::expiry(name), name)
+    })
 }
 
-/// Returns the verdict for the connections that only `policy` matches.
+/// Returns the verdict of the entries for which `policy` is responsible.
 pub(super) fn verdict(policy: &Policy) -> Verdict {
     match policy.action {
+        PolicyAction::Allow if policy.is_learning() => Verdict::Denied,
         PolicyAction::Allow => Verdict::Allowed,
         PolicyAction::Deny if policy.audit => Verdict::Audited,
         PolicyAction::Deny => Verdict::Denied,
     }
+}
+
+fn next(port: PolicyPort) -> Option<PolicyPort> {
+    Some(PolicyPort { port: port.port.checked_add(1)?, ..port })
+}
+
+fn previous(port: PolicyPort) -> PolicyPort {
+    let number = (port.port.get() - 1).try_into().expect("a lower port precedes it");
+    PolicyPort { port: number, ..port }
 }

@@ -1,6 +1,6 @@
 use proptest::{prelude::*, sample::subsequence};
 use serde_json::{from_value, json};
-use weft_desired::EgressConnection;
+use weft_desired::{Decision, EgressConnection, PortBlock};
 use weft_model::{Labels, Pending, PolicyRecord, Protocol, Revision, Service};
 
 use super::*;
@@ -53,7 +53,8 @@ impl Scene {
         }
         let cluster = cluster.change(2, |member| {
             let record = |(n, policy): (usize, &Policy)| {
-                let name: Label = format!("p{n}").parse().unwrap();
+                let learning = policy.learns_until().map(|at| format!("learn-{n}-until-{at}"));
+                let name: Label = learning.unwrap_or_else(|| format!("p{n}")).parse().unwrap();
                 let state = Revision::Defined(policy.clone());
                 (
                     name.clone(),
@@ -79,8 +80,7 @@ fn inbound(
 ) -> Verdict {
     let group = compiled.groups.get(&from).copied().unwrap_or(NetworkPolicy::UNKNOWN);
     let decisions = compiled.decisions();
-    let found = [port, None].map(|port| decisions.get(&Connection { group, to, port }));
-    found.into_iter().flatten().next().map_or(Verdict::Allowed, |it| it.verdict)
+    look_up(port, |tag, port| decisions.get(&Connection { group: group ^ tag, to, port }))
 }
 
 /// Looks up an egress connection as the kernel does.
@@ -94,9 +94,27 @@ fn outbound(
     let group = egress.groups.get(&from.mac).copied().unwrap_or(NetworkPolicy::UNKNOWN);
     let covering = egress.classes.iter().filter(|(prefix, _)| prefix.contains(&to));
     let class = covering.max_by_key(|(prefix, _)| prefix.prefix_len()).map_or(0, |(_, it)| *it);
-    let found =
-        [port, None].map(|port| egress.decisions.get(&EgressConnection { group, class, port }));
-    found.into_iter().flatten().next().map_or(Verdict::Allowed, |it| it.verdict)
+    look_up(port, |tag, port| {
+        egress.decisions.get(&EgressConnection { group, class: class ^ tag, port })
+    })
+}
+
+/// Tries each block of `port` and then no port, before any learning policy has expired.
+fn look_up<'a>(
+    port: Option<PolicyPort>,
+    entry: impl Fn(u32, Option<PolicyPort>) -> Option<&'a Decision>,
+) -> Verdict {
+    let of_block = |block: PortBlock| {
+        let first = (port?.port.get() & block.mask()).try_into().ok()?;
+        entry(block.tag, Some(PolicyPort { port: first, ..port? }))
+    };
+    match PortBlock::ALL.into_iter().find_map(of_block).or_else(|| entry(0, None)) {
+        Some(Decision { policy: Some(name), verdict }) if Policy::expiry(name).is_some() => {
+            assert_eq!(*verdict, Verdict::Denied);
+            Verdict::Audited
+        }
+        found => found.map_or(Verdict::Allowed, |it| it.verdict),
+    }
 }
 
 /// The reference model. `to` is a role, or an address outside the network.
@@ -106,28 +124,29 @@ fn expected(
     to: Result<Option<&str>, IpAddr>,
     port: Option<PolicyPort>,
 ) -> Verdict {
-    let any = |action, audit| {
+    let is_match = |it: &&Policy| {
         let selects = |selector: &Selector, role: Option<&str>| match selector.labels.get("role") {
-            Some(wanted) => role.map_or(action == PolicyAction::Deny, |role| role == wanted),
+            Some(wanted) => role.map_or(it.action == PolicyAction::Deny, |role| role == wanted),
             None => true,
         };
-        policies.iter().any(|it| {
-            let reaches = match to {
-                Ok(role) => !it.is_egress() && selects(&it.to, role),
-                Err(ip) => it.covers_address(ip),
-            };
-            let is_kind = it.action == action && it.audit == audit;
-            is_kind && reaches && selects(&it.from, from) && it.covers_port(port)
-        })
+        let reaches = match to {
+            Ok(role) if it.is_learning() => selects(&it.from, role),
+            Ok(role) => !it.is_egress() && selects(&it.to, role),
+            Err(to) => {
+                it.covers_address(to) || it.is_learning() || it.is_to_host() && to == ip(HOST)
+            }
+        };
+        reaches && selects(&it.from, from) && it.covers_port(port)
     };
-    if any(PolicyAction::Allow, false) {
+    let (learning, others): (Vec<_>, Vec<_>) =
+        policies.iter().filter(is_match).partition(|it| it.is_learning());
+    let is_lifted = |it: &Policy| it.audit || it.is_default_deny() && !learning.is_empty();
+    if others.is_empty() || others.iter().any(|it| it.action == PolicyAction::Allow) {
         Verdict::Allowed
-    } else if any(PolicyAction::Deny, false) {
-        Verdict::Denied
-    } else if any(PolicyAction::Deny, true) {
+    } else if others.into_iter().all(is_lifted) {
         Verdict::Audited
     } else {
-        Verdict::Allowed
+        Verdict::Denied
     }
 }
 
@@ -155,15 +174,35 @@ fn any_role() -> impl Strategy<Value = Option<&'static str>> {
 fn any_policy() -> impl Strategy<Value = Policy> {
     let cidrs = vec!["0.0.0.0/0", "192.0.0.0/8", "192.0.2.0/24", "192.0.2.2", "2001:db8::/32"];
     let cidrs = prop_oneof![Just(Vec::new()), subsequence(cidrs, 1..3)];
-    let ports = subsequence(vec![tcp(80), tcp(81), tcp(8080)], 0..3);
-    (0..3, any_role(), any_role(), ports, cidrs).prop_map(|(kind, from, to, ports, cidrs)| Policy {
-        action: if kind == 0 { PolicyAction::Allow } else { PolicyAction::Deny },
-        audit: kind == 2,
-        from: selector(from),
-        to: selector(to.filter(|_| cidrs.is_empty())),
-        ports,
-        to_cidr: cidrs.iter().map(|cidr| cidr.parse().unwrap()).collect(),
+    let ports = vec!["80", "81", "8080", "60-130", "8000-8200", "1000-2100", "1-65535/udp"];
+    let ports = prop_oneof![Just(Vec::new()), subsequence(ports, 1..3)];
+    (0..7, any_role(), any_role(), ports, cidrs).prop_map(|(kind, from, to, ports, cidrs)| {
+        let allow = Policy { from: selector(from), ..Policy::new(PolicyAction::Allow) };
+        let given = Policy {
+            to: selector(to.filter(|_| cidrs.is_empty())),
+            to_cidr: cidrs.iter().map(|cidr| cidr.parse().unwrap()).collect(),
+            ..allow.clone()
+        };
+        let deny = Policy { action: PolicyAction::Deny, ..given.clone() };
+        let ports = ports.iter().filter(|it| kind < 2 || !it.ends_with("udp"));
+        let ports = ports.map(|text| text.parse().unwrap());
+        match kind {
+            0 => given.with_ranges(ports),
+            1 => allow.with_host(true).with_ranges(ports),
+            2 => allow.with_learning(Some(1000)),
+            3 => deny.with_ranges(ports),
+            4 => Policy { audit: true, ..deny }.with_ranges(ports),
+            5 => to_ranges(PolicyAction::Deny, "0.0.0.0/0 ::/0"),
+            _ => Policy::new(PolicyAction::Deny),
+        }
     })
+}
+
+/// Traffic without ports, and ports at the edges of the policies' ranges and of their blocks.
+fn probes() -> impl Iterator<Item = Option<PolicyPort>> {
+    let ports = [9, 59, 80, 81, 100, 130, 131, 1500, 2048, 2101, 8080].map(tcp);
+    let udp = PolicyPort { protocol: Protocol::Udp, ..tcp(65535) };
+    ports.into_iter().chain([udp]).map(Some).chain([None])
 }
 
 proptest! {
@@ -188,7 +227,7 @@ proptest! {
         };
         let mut sources = holders(containers.len());
         sources.insert(ip("10.1.0.99"), vec![None]);
-        for port in [None, Some(tcp(80)), Some(tcp(81)), Some(tcp(8080)), Some(tcp(9))] {
+        for port in probes() {
             let model = |from, to| expected(&policies, from, to, port);
             for (to, targets) in holders(LOCAL) {
                 for (from, senders) in &sources {
@@ -218,6 +257,60 @@ proptest! {
                 }
             }
         }
+    }
+
+    #[test]
+    fn allow_policy_never_stops_a_connection(
+        containers in prop::collection::vec((any_role(), any::<bool>()), 4),
+        mut policies in prop::collection::vec(any_policy(), 0..7),
+        added in prop_oneof![
+            4 => any_policy().prop_filter("a deny policy", |it| it.action == PolicyAction::Allow),
+            1 => Just(allow_domain("api")),
+        ],
+    ) {
+        let before = Scene::new(&containers, &policies).compile();
+        policies.push(added);
+        let scene = Scene::new(&containers, &policies);
+        let (after, Scene { app, endpoints, .. }) = (scene.compile(), &scene);
+        let ips = |count| endpoints.iter().take(count).flat_map(|it| it.usable_ips(app));
+        let stops = |verdict: &dyn Fn(&NetworkPolicy) -> Verdict| {
+            verdict(&after) == Verdict::Denied && verdict(&before) != Verdict::Denied
+        };
+        for port in probes() {
+            for (from, to) in ips(4).flat_map(|from| ips(LOCAL).map(move |to| (from, to))) {
+                prop_assert!(!stops(&|it| inbound(it, from, to, port)), "{from} {to} {port:?}");
+            }
+            for to in ["8.8.8.8", HOST, "192.0.2.2", "2001:db8::1"].map(ip) {
+                for from in &endpoints[..LOCAL] {
+                    prop_assert!(!stops(&|it| outbound(it, from, to, port)), "{to} {port:?}");
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn any_range_needs_few_entries() {
+    let allow = Policy::new(PolicyAction::Allow).with_ranges("1-65534".parse());
+    let compiled = Scene::new(&[(Some("db"), false)], &[allow]).compile();
+    let group = compiled.groups[&ip("10.1.0.10")];
+    let own = compiled.allowed.iter().filter(|it| it.group & !PortBlock::TAGS == group);
+    assert_eq!(own.count(), 31 + 31 + 62 + 31 + 31);
+}
+
+#[test]
+fn learning_resolves_all_names_unless_a_deny_is_explicit() {
+    let allow = Policy { from: selector(Some("api")), ..Policy::new(PolicyAction::Allow) };
+    let all = to_ranges(PolicyAction::Deny, "0.0.0.0/0");
+    for (deny, is_refused) in
+        [(Policy { from: allow.from.clone(), ..all.clone() }, true), (all, false)]
+    {
+        let policies = [allow_domain("api"), deny, allow.clone().with_learning(Some(1000))];
+        let Scene { app, cluster, endpoints, .. } = Scene::new(&[(Some("api"), false)], &policies);
+        assert_eq!(
+            refusing_name(&cluster, &app, &endpoints[0], "example.org").is_some(),
+            is_refused
+        );
     }
 }
 
@@ -346,4 +439,5 @@ fn port_is_protected_from_attach_until_deletion() {
 
 /// The number of containers on node 1.
 const LOCAL: usize = 2;
+const HOST: &str = "192.0.2.1";
 const FLOATING: &str = "10.1.0.200";

@@ -27,7 +27,7 @@ impl Trace<'_> {
                 let exception = format!("--to {name}");
                 (name, exception, decide(cluster, network, from, to, port))
             }
-            Target::Outside(ip) => {
+            Target::Outside(ip) | Target::Host(ip) => {
                 let names = self.diagnosis.report.listeners.lookups().names(from.id, ip);
                 let ruling = decide_named(cluster, network, from, (ip, &names), port);
                 let by_range = format!("--to-cidr {ip}");

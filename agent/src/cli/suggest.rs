@@ -1,14 +1,14 @@
 //! `weft policy suggest`.
 
-use std::fmt::Write as _;
+use std::{fmt::Write as _, iter};
 
 use clap::Args;
 use weft_control::{apply::of_policy, limits::MAX_POLICIES};
-use weft_model::PolicyAction;
+use weft_model::{Policy, PolicyAction};
 
 use super::{
     Client,
-    agent_support::require_route,
+    agent_support::{require_field, require_route},
     client::encode,
     duration::{self, rounded},
     escape, manifest_writer,
@@ -21,14 +21,19 @@ const MIN_OBSERVED_SECONDS: u64 = 3600;
 /// Print policies that allow the observed flows and deny all others
 ///
 /// The output is a file for `weft apply`. To observe a network without blocking anything, first run
-/// `weft policy deny NETWORK --audit`, and use every feature of the application.
+/// `weft policy deny NETWORK --audit`, and use every feature of the application. If the network
+/// already denies by default, run `weft policy learn` instead.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft policy suggest appnet > policies.toml
+  weft policy suggest front back > policies.toml
   weft policy suggest appnet --since 1d | weft apply -f - --dry-run")]
 pub(super) struct Suggest {
     /// Network name or ID
     network: String,
+    /// The application's other networks
+    #[arg(value_name = "OTHER")]
+    others: Vec<String>,
     /// Use only the flows that were seen within this time
     #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = duration::flow_period)]
     since: u64,
@@ -37,58 +42,99 @@ pub(super) struct Suggest {
 impl Suggest {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         require_route(agent, "/v1/networks/{network}/suggestion", "suggestions").await?;
-        let path =
+        let mut path =
             format!("/v1/networks/{}/suggestion?since={}", encode(&self.network), self.since);
+        if !self.others.is_empty() {
+            require_field(agent, ("Suggestion", "other_networks"), "several networks").await?;
+            let _ = write!(path, "&with={}", encode(&self.others.join(",")));
+        }
         let suggestion: Suggestion = agent.get(&path).await?;
         out.show(&suggestion, |out| out.verbatim().write_all(file(&suggestion).as_bytes()))?;
         // The file may go straight into a pipe.
-        let broken = suggestion.omitted.iter().filter(|omitted| omitted.breaks);
+        let broken = sections(&suggestion).flat_map(|it| &it.omitted).filter(|it| it.breaks);
         let broken = broken.map(|omitted| format!("the file denies {}", describe(omitted)));
         warnings(&suggestion).into_iter().chain(broken).for_each(output::warn);
         Ok(())
     }
 }
 
+/// Iterates over the parts of the file, one for each network.
+fn sections(suggestion: &Suggestion) -> impl Iterator<Item = &Suggestion> {
+    iter::once(suggestion).chain(&suggestion.other_networks)
+}
+
 fn file(suggestion: &Suggestion) -> String {
-    let Suggestion { network, owner, observed_seconds, gaps, policies, omitted, audits, .. } =
-        suggestion;
+    let Suggestion { owner, observed_seconds, gaps, .. } = suggestion;
+    let networks = Vec::from_iter(sections(suggestion).map(|it| it.network.as_str())).join(" and ");
     let period = rounded(*observed_seconds);
     let mut header =
-        vec![format!("Policies for network {network}, from {period} of observed flows.")];
+        vec![format!("Policies for network {networks}, from {period} of observed flows.")];
     header.extend(gaps.is_empty().then(|| "No host's flows are missing.".to_owned()));
     header.extend(warnings(suggestion).iter().map(|text| format!("Warning: {text}")));
-    if policies.iter().any(|it| it.existing.is_none() && it.policy.has_domains()) {
+    let mut policies = sections(suggestion).flat_map(|it| &it.policies);
+    if policies.any(|it| it.existing.is_none() && it.policy.has_domains()) {
         header.push("Add the domains that are only looked up, as for SRV, TXT or MX records. DNS refuses them.".to_owned());
     }
-    header.extend(audits.iter().map(|name| {
-        format!("After applying the file, remove the audit policy: weft policy rm {network} {name}")
-    }));
+    for Suggestion { network, audits, .. } in sections(suggestion) {
+        header.extend(audits.iter().map(|name| {
+            let kind = if Policy::expiry(name).is_some() { "learning" } else { "audit" };
+            format!(
+                "After applying the file, remove the {kind} policy: weft policy rm {network} {name}"
+            )
+        }));
+    }
     let mut text = comments(&header);
-    let _ = writeln!(text, "owner = \"{owner}\"\n\n[network.{network}]");
+    let _ = writeln!(text, "owner = \"{owner}\"");
+    sections(suggestion).for_each(|it| section(it, &mut text));
+    text
+}
+
+fn section(Suggestion { network, policies, ranges, omitted, .. }: &Suggestion, text: &mut String) {
+    let _ = writeln!(text, "\n[network.{network}]");
+    let heading = format!("[[network.{network}.policy]]");
     for suggested in policies {
-        let heading = format!("{}[[network.{network}.policy]]", comments(&reasons(suggested)));
-        manifest_writer::table(heading, &of_policy(&suggested.policy), &mut text);
+        let heading = comments(&reasons(suggested)) + &heading;
+        manifest_writer::table(heading, &of_policy(&suggested.policy), text);
+    }
+    for SuggestedPolicy { policy, notes, .. } in ranges {
+        let mut table = String::new();
+        manifest_writer::table(&heading, &of_policy(policy), &mut table);
+        let lines = Vec::from_iter(notes.iter().cloned().chain(table.lines().map(str::to_owned)));
+        let _ = write!(text, "\n{}", comments(&lines));
     }
     for omitted in omitted {
         let lines = [format!("Not allowed: {}", describe(omitted)), evidence(omitted.evidence)];
         let _ = write!(text, "\n{}", comments(&lines));
     }
-    text
 }
 
 fn warnings(suggestion: &Suggestion) -> Vec<String> {
-    let Suggestion { network, gaps, policies, other_gateway, generated_names, .. } = suggestion;
-    let mut all: Vec<_> = gaps.iter().map(|gap| gap.message.clone()).collect();
-    if policies.iter().all(|it| it.policy.action == PolicyAction::Deny) {
-        all.push(format!("the file allows nothing; run `weft flows {network}` to see the flows"));
+    let mut all: Vec<_> = suggestion.gaps.iter().map(|gap| gap.message.clone()).collect();
+    let mut policies = sections(suggestion).flat_map(|it| &it.policies);
+    if policies.all(|it| it.policy.action == PolicyAction::Deny) {
+        let network = &suggestion.network;
+        all.push(format!(
+            "the file allows nothing; run `weft flows {network}` to see the flows, and `weft policy \
+             learn` if the network denies them by default"
+        ));
     }
     if suggestion.observed_seconds < MIN_OBSERVED_SECONDS {
         all.push("the flows cover less than an hour, so they may lack periodic jobs".to_owned());
     }
+    for warning in sections(suggestion).flat_map(warnings_of_section) {
+        if !all.contains(&warning) {
+            all.push(warning);
+        }
+    }
+    all
+}
+
+fn warnings_of_section(section: &Suggestion) -> Vec<String> {
+    let Suggestion { network, policies, other_gateway, generated_names, .. } = section;
+    let mut all = section.warnings.clone();
     if policies.len() > MAX_POLICIES {
         all.push(format!(
-            "a network can have only {MAX_POLICIES} policies; combine addresses or domains, as in \
-             to-domain = [\"*.example.com\"]"
+            "a network can have only {MAX_POLICIES} policies; select containers by label"
         ));
     }
     all.extend(generated_names.iter().map(|name| {
@@ -105,20 +151,13 @@ fn warnings(suggestion: &Suggestion) -> Vec<String> {
 }
 
 /// Returns the comment lines of a policy.
-fn reasons(SuggestedPolicy { policy, existing, evidence: seen }: &SuggestedPolicy) -> Vec<String> {
+fn reasons(
+    SuggestedPolicy { policy, existing, evidence: seen, notes }: &SuggestedPolicy,
+) -> Vec<String> {
     let mut lines = Vec::from_iter(existing.iter().map(|name| format!("Exists as {name}.")));
-    let is_new = existing.is_none();
-    lines.extend(match policy.action {
-        PolicyAction::Allow => Some(seen.map_or_else(|| "No flow was seen.".to_owned(), evidence)),
-        PolicyAction::Deny if is_new && policy.is_egress() => Some("Deny all other egress.".into()),
-        PolicyAction::Deny if is_new => {
-            Some("Deny all other connections between containers.".into())
-        }
-        PolicyAction::Deny => None,
-    });
-    if is_new && policy.action == PolicyAction::Allow && !policy.to_cidr.is_empty() {
-        lines.push("No domain stands for this address. Check that it does not change.".to_owned());
-    }
+    let is_unused = existing.is_some() && policy.action == PolicyAction::Allow;
+    lines.extend(seen.map(evidence).or_else(|| is_unused.then(|| "No flow was seen.".to_owned())));
+    lines.extend(notes.iter().cloned());
     lines
 }
 
@@ -159,7 +198,7 @@ mod tests {
             "gaps": [{"node": "h3", "reason": "failed", "message": "flows from h3 are missing\nx = 1"}],
             "policies": [
                 {"action": "allow", "from": from, "to": {"name": "db"}, "ports": port, "evidence": seen(10)},
-                {"action": "allow", "from": from, "to_cidr": ["192.0.2.7/32"], "ports": port, "evidence": seen(0)},
+                {"action": "allow", "from": from, "to_cidr": ["192.0.2.7/32"], "ports": port, "evidence": seen(0), "notes": ["Check it."]},
                 {"action": "deny", "existing": "deny-1b9d2c07"},
             ],
             "omitted": [{
@@ -167,6 +206,7 @@ mod tests {
                 "breaks": true, "evidence": seen(0),
             }],
             "other_gateway": [], "audits": ["deny-24a9016d"],
+            "ranges": [{"action": "allow", "from": from, "port_ranges": ["3000-3099"], "notes": ["A range."]}],
         }));
         let text = file(&suggestion.unwrap());
         insta::assert_snapshot!(text, @r#"
@@ -185,7 +225,7 @@ mod tests {
         port = ["443"]
 
         # 3 connections, the last 4m ago.
-        # No domain stands for this address. Check that it does not change.
+        # Check it.
         [[network.shop.policy]]
         action = "allow"
         from = "app"
@@ -195,6 +235,12 @@ mod tests {
         # Exists as deny-1b9d2c07.
         [[network.shop.policy]]
         action = "deny"
+
+        # A range.
+        # [[network.shop.policy]]
+        # action = "allow"
+        # from = "app"
+        # port = ["3000-3099"]
 
         # Not allowed: app to db on icmp: no port
         # 3 connections, the last 4m ago.

@@ -234,21 +234,41 @@ impl Diagnosis {
         Ok(judged(self.report.snapshot(), report).await)
     }
 
-    /// Returns the policies that admit the observed flows of a network and deny all else.
-    pub(crate) async fn suggestion(&self, query: &FlowQuery) -> Result<Suggestion, Refusal> {
-        let snapshot = self.report.snapshot();
-        let network = query.network.as_deref().unwrap_or_default();
-        let network = Arc::clone(lookup::network(&snapshot.cluster, network)?);
-        if !is_recorded(&snapshot.cluster, &network) {
-            let message = format!(
-                "network {0} has no policy, so no flows are recorded; run `weft policy deny {0} \
-                 --audit`, use the application, and try again",
-                network.name
-            );
-            return Err(Refusal::new(RefusalKind::Conflict, message));
+    /// Returns the policies that admit the flows that the networks in `names` have had in the last
+    /// `since` seconds, and deny all else.
+    pub(crate) async fn suggestion(
+        &self,
+        names: &[&str],
+        since: Option<u64>,
+    ) -> Result<Suggestion, Refusal> {
+        let (cluster, mut networks) = (Arc::clone(&self.report.snapshot().cluster), Vec::new());
+        for name in names {
+            let network = lookup::network(&cluster, name)?;
+            if !is_recorded(&cluster, network) {
+                let message = format!(
+                    "network {0} has no policy, so no flows are recorded; run `weft policy deny {0} \
+                     --audit`, use the application, and try again",
+                    network.name
+                );
+                return Err(Refusal::new(RefusalKind::Conflict, message));
+            }
+            if !networks.contains(network) {
+                networks.push(Arc::clone(network));
+            }
         }
-        let report = self.observations(query).await?;
-        Ok(off_worker(move || suggest::suggest(&snapshot.cluster, &network, &report)).await)
+        let requested = Vec::from_iter(networks.iter().map(AsRef::as_ref));
+        let mut report = Observations::default();
+        for network in requested.iter().copied().chain(suggest::related(&cluster, &requested)) {
+            let all = FlowQuery::all_of(network.id.to_string());
+            report
+                .merge(self.observations(&FlowQuery { since: since.or(all.since), ..all }).await?);
+        }
+        report.gaps.sort_by(|a, b| (&a.node, &a.message).cmp(&(&b.node, &b.message)));
+        report.gaps.dedup();
+        let suggest = move || {
+            suggest::suggest(&cluster, &Vec::from_iter(networks.iter().map(AsRef::as_ref)), &report)
+        };
+        Ok(off_worker(suggest).await)
     }
 
     async fn observations_of(

@@ -21,9 +21,11 @@ routes! { Api;
 
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
-struct SinceParam {
+struct SuggestionParams {
     /// Uses the flows that were seen in this many seconds. Defaults to the limit of a week.
     since: Option<u64>,
+    /// The application's other networks, separated by commas.
+    with: Option<String>,
 }
 
 async fn flows(State(api): State<Api>, Params(query): Params<FlowQuery>) -> Answer<Observations> {
@@ -41,8 +43,9 @@ async fn local_flows(
 async fn suggestion(
     State(api): State<Api>,
     Path(network): Path<String>,
-    Params(SinceParam { since }): Params<SinceParam>,
+    Params(SuggestionParams { since, with }): Params<SuggestionParams>,
 ) -> Answer<Suggestion> {
-    let all = FlowQuery::all_of(network);
-    Ok(Json(api.diagnosis.suggestion(&FlowQuery { since: since.or(all.since), ..all }).await?))
+    let others = with.iter().flat_map(|names| names.split(','));
+    let networks = Vec::from_iter([network.as_str()].into_iter().chain(others));
+    Ok(Json(api.diagnosis.suggestion(&networks, since).await?))
 }

@@ -4,6 +4,7 @@ mod access_control;
 mod domains;
 mod kernel_state;
 mod narrowing;
+mod policies;
 
 use std::{
     env, fs,

@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{Container, Echo, Lab, eventually};
+use weft_testbed::{Container, Echo, Lab, Stop, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -131,6 +131,68 @@ fn egress_audit_and_published_ports_are_enforced_and_traced() -> anyhow::Result<
         expect(ip, 8080, false, words)?;
     }
     expect(outside, 81, true, "")?;
+    lab.finish();
+    Ok(())
+}
+
+/// Follows the tutorial's next steps for a second application on its network.
+#[test]
+fn learnt_application_keeps_working_behind_a_default_deny() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    lab.create_network("app --icc=false")?;
+    let (host, own_host) = (lab.host(1), lab.host(1).address());
+    let run = |command: &str| host.weft(command)?.ok();
+    let start = |name: &str, project: &str| {
+        let container = host.container(name)?;
+        let service = name.trim_end_matches(['-', '1', '2']);
+        let options = format!("--service {service} --label com.docker.compose.project={project}");
+        let ip = container.attach("app", &options)?.ips().next().context("no address")?;
+        let listen = || Ok([80, 81, 3000].map(|port| TcpListener::bind((ip, port))));
+        anyhow::Ok((container.inside(listen)?, container, ip))
+    };
+    let ((_a, wiki, wiki_ip), (_b, _pg, pg)) = (start("wiki-1", "wiki")?, start("pg", "wiki")?);
+    let (_c, other, other_ip) = start("other", "news")?;
+    let _relay = host.inside(|| Ok(TcpListener::bind((own_host, 2525))?))?;
+    run("service create wiki --network app --port 80")?;
+    let vip = host.weft_json("service inspect wiki")?[0]["vips"][0]
+        .as_str()
+        .context("no VIP")?
+        .parse()?;
+    let opens =
+        |to, port| eventually(TIMEOUT, &format!("{to}:{port} opens"), || connect(&wiki, to, port));
+    run("policy deny app --to pg --port 81-99")?;
+    run("policy deny app --to-cidr 0.0.0.0/0")?;
+
+    let learning = run("policy learn app --project wiki")?;
+    for (to, port) in [(pg, 80), (vip, 80), (own_host, 2525)] {
+        opens(to, port)?;
+    }
+    for (from, to, port) in [(&wiki, pg, 81), (&wiki, other_ip, 80), (&other, pg, 80)] {
+        ensure!(connect(from, to, port).is_err(), "learning has opened {to}:{port}");
+    }
+    host.finding("policy-learning", &["project=wiki"])?;
+    run(&format!("policy rm app {learning}"))?;
+    let file =
+        host.sh("weft policy suggest app | tee /tmp/app.toml; weft apply -f /tmp/app.toml")?;
+    ensure!(file.contains("to-host = true") && file.contains("Not allowed: other.news"), "{file}");
+    let (_d, second, _) = start("wiki-2", "wiki")?;
+    for (to, port) in [(pg, 80), (wiki_ip, 80), (own_host, 2525)] {
+        eventually(TIMEOUT, "the new replica is allowed", || connect(&second, to, port))?;
+    }
+    ensure!(connect(&wiki, pg, 3000).is_err());
+    run("policy allow app --from wiki --to pg --port 2000-4000")?;
+    opens(pg, 3000)?;
+
+    // Each attempt may come too late on a busy machine.
+    eventually(TIMEOUT, "a short learning starts", || {
+        run("policy learn app --project wiki --for 4s")?;
+        eventually(Duration::from_secs(2), "it opens", || connect(&second, wiki_ip, 81))
+    })?;
+    host.stop_agent(Stop::Killed)?;
+    eventually(TIMEOUT, "the learning expires without the agent", || {
+        ensure!(connect(&second, wiki_ip, 81).is_err());
+        Ok(())
+    })?;
     lab.finish();
     Ok(())
 }

@@ -26,8 +26,18 @@ pub(crate) struct Suggestion {
     /// The containers in the policies that have no service, and whose names look generated.
     #[serde(default)]
     pub(crate) generated_names: Vec<Label>,
-    /// The audit policies, which have no effect beside the suggested ones.
+    /// The audit and learning policies, which are not needed beside the suggested ones.
     pub(crate) audits: Vec<Label>,
+    /// Policies for the port ranges that clients seem to use. The operator must check their ends.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) ranges: Vec<SuggestedPolicy>,
+    /// Further problems that need the operator's attention.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) warnings: Vec<String>,
+    /// The parts of the same file for the other requested networks, and for those through which their
+    /// containers could bypass an egress policy.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) other_networks: Vec<Self>,
 }
 
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
@@ -40,6 +50,15 @@ pub(crate) struct SuggestedPolicy {
     /// The observed flows that the policy admits.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) evidence: Option<Evidence>,
+    /// Comments for the operator.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) notes: Vec<String>,
+}
+
+impl From<Policy> for SuggestedPolicy {
+    fn from(policy: Policy) -> Self {
+        Self { policy, existing: None, evidence: None, notes: Vec::new() }
+    }
 }
 
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]

@@ -86,8 +86,8 @@ fn look_up(key: impl Fn(&str) -> String, [(_, by_port), (_, any_port)]: [SetId; 
         let key = match block.tag {
             0 => key("meta mark") + " . meta l4proto . th dport",
             tag => {
-                let tagged = key(&format!("meta mark ^ {tag:#x}"));
-                format!("{tagged} . meta l4proto . th dport & {:#x}", block.mask())
+                let tagged = key(&format!("(meta mark ^ {tag:#x})"));
+                format!("{tagged} . meta l4proto . (th dport & {:#x})", block.mask())
             }
         };
         format!("meta mark set {key} map @{by_port} goto {decide}")

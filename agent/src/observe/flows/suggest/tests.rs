@@ -1,12 +1,21 @@
+use proptest::prelude::*;
 use serde_json::{Value, json};
-use weft_control::{Snapshot, apply::of_policy, fixture::network, request::PolicyFields};
+use weft_control::{
+    Snapshot,
+    apply::of_policy,
+    fixture::{Builder, network, node_id},
+    projection::Target,
+    request::PolicyFields,
+    validate,
+};
+use weft_model::{Endpoint, PolicyAction, PolicyRecord, Revision};
 
 use super::*;
 use crate::{
-    api::types::Flow,
+    api::types::{Flow, FlowVerdict, ObservedFlow, SuggestedPolicy},
     observe::flows::{
         fixture::{HOST, ip, snapshot},
-        verdicts::{broken, end, judge},
+        verdicts::{broken, end, judge, policy_port, ruling},
     },
 };
 
@@ -52,7 +61,7 @@ fn applied_suggestion_breaks_nothing_and_is_repeated() {
     let (before, first) =
         (observed(&snapshot(&CONTAINERS, &policies), &flows), suggested(&policies, &flows));
     assert!(lines(&first).contains(&"allow app.shop db.shop 5432".to_owned()));
-    assert!(!lines(&first).iter().any(|line| line.starts_with("allow db.shop")));
+    assert!(lines(&first).contains(&"allow db.shop mirror.example.com 443".to_owned()));
 
     let new = first.policies.iter().filter(|it| it.existing.is_none()).enumerate();
     let new = new.map(|(n, it)| {
@@ -116,17 +125,228 @@ fn names_that_change_with_each_run_are_reported() {
     let mut report = observed(&snapshot, &["3 2 80", "4 2 80", "4 2 81"]);
     report.flows[2].source_selector =
         Some("run,com.hashicorp.nomad.job_id=shop/periodic-17".into());
-    let suggestion = suggest(&snapshot.cluster, &network(1, "app"), &report);
+    let suggestion = suggest(&snapshot.cluster, &[&network(1, "app")], &report);
     assert_eq!(suggestion.generated_names, ["quirky_turing".parse::<Label>().unwrap()]);
     assert!(matches!(&suggestion.omitted[..], [one] if one.reason.contains("Nomad")));
 }
 
 #[test]
-fn policy_of_another_file_is_relied_on_but_not_copied() {
-    let allow = json!({"action": "allow", "to": {"name": "db"}});
-    let suggestion = suggested(&[("allow-1-platform", allow)], &["3 2 5432"]);
-    assert_eq!(lines(&suggestion), DENIALS);
-    assert!(suggestion.omitted.is_empty());
+fn policy_of_another_file_is_narrowed_but_not_copied() {
+    let deny = ("deny-1", json!({"action": "deny"}));
+    let broad = json!({"action": "allow", "to": {"name": "db"}});
+    let suggestion = suggested(&[("allow-1-platform", broad), deny.clone()], &["3 2 5432"]);
+    assert_eq!(lines(&suggestion), ["allow app.shop db.shop 5432", DENIALS[0], DENIALS[1]]);
+    assert!(suggestion.policies[0].notes[0].contains("allow-1-platform"));
+
+    let narrow = json!({"action": "allow", "from": {"name": "app"}, "to": {"name": "db"}, "port_ranges": ["5432"]});
+    let suggestion = suggested(&[("allow-1-platform", narrow), deny], &["3 2 5432"]);
+    assert_eq!(
+        (lines(&suggestion), suggestion.omitted.len()),
+        (DENIALS.map(String::from).into(), 0)
+    );
+}
+
+#[test]
+fn only_learnt_flows_and_own_calls_override_a_default_deny() {
+    let explicit = json!({"action": "deny", "to": {"name": "db"}, "port_ranges": ["22"]});
+    let policies = [("deny-1", json!({"action": "deny"})), ("deny-2", explicit)];
+    let flows = ["3 2 5432 learnt", "3 3 80", "3 2 22 learnt", "3 2 6379", "5 2 5432 denied"];
+    let suggestion = suggested(&policies, &flows);
+    let expected = ["allow app.shop app.shop 80", "allow app.shop db.shop 5432", "deny"];
+    assert_eq!(lines(&suggestion)[..3], expected);
+    assert_eq!(suggestion.omitted.len(), 3, "{:?}", suggestion.omitted);
+}
+
+#[test]
+fn destinations_are_merged_only_with_the_same_source_and_ports() {
+    let feeds = (0..130).map(|n| format!("3 203.0.113.7 443 feed{n}.example"));
+    let others = ["3 203.0.113.7 80 plain.example", "2 203.0.113.7 443 feed1.example"];
+    let flows = Vec::from_iter(feeds.chain(others.map(String::from)));
+    let suggestion = suggested(&[], &Vec::from_iter(flows.iter().map(String::as_str)));
+    let counts = Vec::from_iter(suggestion.policies.iter().map(|it| it.policy.domains().len()));
+    assert_eq!(counts, [1, 64, 64, 2, 1, 0, 0]);
+}
+
+#[test]
+fn port_range_is_only_proposed() {
+    for (count, allowed) in [(10, 11), (100, 1)] {
+        let flows =
+            (0..count).map(|n| 30_000 + 5 * n).chain([21]).map(|port| format!("3 2 {port}"));
+        let flows = Vec::from_iter(flows);
+        let suggestion = suggested(&[], &Vec::from_iter(flows.iter().map(String::as_str)));
+        assert_eq!(suggestion.policies[0].policy.ports.len(), allowed);
+        let range = format!("30000-{}", 29_995 + 5 * count);
+        assert_eq!(suggestion.ranges[0].policy.port_ranges(), [range.parse().unwrap()]);
+        assert!(suggestion.warnings[0].contains(&range));
+    }
+}
+
+#[test]
+fn egress_stays_open_if_another_network_does_not_observe_it() {
+    let world = World { hosts: vec![1], has_route_in_back: true, policies: vec![(1, audit())] };
+    let suggestion = suggest(&world.cluster(), &[&network(1, "front")], &Observations::default());
+    assert_eq!(lines(&suggestion)[0], "allow api 0.0.0.0/0,::/0");
+    assert!(
+        suggestion.warnings[0].contains("network back") && suggestion.other_networks.is_empty()
+    );
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(100))]
+
+    /// The file is applied, and then the replicas are replaced, scaled and moved.
+    #[test]
+    fn observed_flows_survive_the_suggestion(
+        calls in prop::collection::vec((0..3_usize, 0..8_usize, prop::option::weighted(0.9, 80..83_u16)), 1..12),
+        hosts in prop::array::uniform2(prop::collection::vec(1..3_u8, 1..3)),
+        routes: [bool; 2],
+        names_both: bool,
+        has_wide_allow: bool,
+    ) {
+        let ([front, back], [hosts, later_hosts]) = (networks(), hosts);
+        let wide = Policy { to_cidr: vec!["203.0.0.0/8".parse().unwrap()], ..Policy::new(PolicyAction::Allow) };
+        let mut policies = vec![(1, audit()), (2, audit())];
+        policies.extend(has_wide_allow.then_some((1, wide)));
+        let before = World { hosts, has_route_in_back: routes[0], policies };
+        let cluster = before.cluster();
+        let flows = calls.iter().flat_map(|call| flows_of(&cluster, *call));
+        let mut report = Observations { flows: flows.collect(), ..Observations::default() };
+        judge(&cluster, &mut report);
+        let requested = [&front, &back];
+        let suggestion = suggest(&cluster, &requested[..1 + usize::from(names_both)], &report);
+
+        let mut after = World { hosts: later_hosts, has_route_in_back: routes[1], ..before };
+        for section in suggestion.other_networks.iter().chain([&suggestion]) {
+            let (n, network) = if section.network == front.name { (1, &front) } else { (2, &back) };
+            for SuggestedPolicy { policy, .. } in &section.policies {
+                after.policies.push((n, validate::policy(policy.clone(), network).unwrap()));
+            }
+        }
+        let cluster = after.cluster();
+        let passes = |flow: &ObservedFlow| flow.current_verdict != Some(FlowVerdict::Denied);
+        let sections = || suggestion.other_networks.iter().chain([&suggestion]);
+        for call @ (from, _, port) in calls {
+            let mut report = Observations { flows: flows_of(&cluster, call), ..Observations::default() };
+            judge(&cluster, &mut report);
+            let mut omitted = sections().flat_map(|section| &section.omitted);
+            let is_named = port.is_none() && omitted.any(|it| it.source == SERVICES[from] && it.ports == ["icmp"]);
+            prop_assert!(report.flows.iter().all(passes) || is_named, "{call:?} {suggestion:#?}");
+        }
+        // Neither network of `api` is a way around the other.
+        for (ip, name, port) in OUTSIDE.into_iter().flat_map(|(ip, name)| (79..83).map(move |port| (ip, name, port))) {
+            let is_denied = [&front, &back].map(|network| {
+                let to = (Target::Outside(ip.parse().unwrap()), name);
+                let from = replicas(&cluster, network, "api")[0].1;
+                ruling(&cluster, network, from, to, policy_port("tcp", Some(port))).0 == FlowVerdict::Denied
+            });
+            prop_assert_eq!(is_denied[0], is_denied[1], "{} {}", ip, port);
+            prop_assert!(is_denied[0] || port > 79 || has_wide_allow);
+        }
+    }
+}
+
+/// `proxy` is on the network `front`, `db` on `back`, and `api` on both.
+const SERVICES: [&str; 3] = ["proxy", "api", "db"];
+const OUTSIDE: [(&str, Option<&str>); 4] = [
+    ("203.0.113.7", Some("pay.example")),
+    ("198.51.100.7", Some("mail.example")),
+    ("198.51.100.8", None),
+    (HOST, None),
+];
+
+struct World {
+    /// The host of each replica of each service.
+    hosts: Vec<u8>,
+    has_route_in_back: bool,
+    /// The policies, each with the number of its network.
+    policies: Vec<(u8, Policy)>,
+}
+
+impl World {
+    fn cluster(&self) -> Cluster {
+        let mut cluster = Builder::default().node(1).node(2);
+        for (n, network) in (1..).zip(networks()) {
+            cluster = cluster.network(1, &network);
+            for (s, service) in SERVICES.into_iter().enumerate().skip(usize::from(n) - 1).take(2) {
+                for (r, host) in self.hosts.iter().enumerate() {
+                    let (name, ip) =
+                        (format!("{service}-{host}{r}"), format!("10.{n}.0.{host}{s}{r}"));
+                    cluster = cluster.endpoint(*host, &network, &name, &ip);
+                    cluster = cluster.change_endpoint(*host, &network, &ip, |endpoint| {
+                        endpoint.service = service.parse().ok();
+                        endpoint.default_route =
+                            service != "api" || self.has_route_in_back == (n == 2);
+                    });
+                }
+            }
+            let own = self.policies.iter().enumerate().filter(|(_, (at, _))| *at == n);
+            let records = own.map(|(index, (_, policy))| {
+                let (name, state) =
+                    (Label::standing_for(&format!("p{index}")), Revision::Defined(policy.clone()));
+                (
+                    name.clone(),
+                    PolicyRecord { name, revision: 1, writer: node_id(1), state, history: None },
+                )
+            });
+            cluster = cluster
+                .change(1, |member| drop(member.policies.insert(network.id, records.collect())));
+        }
+        cluster.build()
+    }
+}
+
+fn networks() -> [Network; 2] {
+    [network(1, "front"), network(2, "back")]
+}
+
+fn audit() -> Policy {
+    Policy { audit: true, ..Policy::new(PolicyAction::Deny) }
+}
+
+/// Returns the containers of `service` on `network`, each with the number of its host.
+fn replicas<'a>(cluster: &'a Cluster, network: &Network, service: &str) -> Vec<(u8, &'a Endpoint)> {
+    let all =
+        cluster.endpoints(network.id).filter(|it| it.endpoint.service == service.parse().ok());
+    all.map(|it| (if it.node == node_id(1) { 1 } else { 2 }, it.endpoint)).collect()
+}
+
+/// Returns the flows of all replicas of a service to a service, an [`OUTSIDE`] address or their host.
+fn flows_of(cluster: &Cluster, (from, to, port): (usize, usize, Option<u16>)) -> Vec<ObservedFlow> {
+    let mut all = Vec::new();
+    for network in &networks() {
+        let side = |it: &Endpoint| end(cluster, network, it.ips().next().unwrap(), Some(it));
+        for (host, source) in replicas(cluster, network, SERVICES[from]) {
+            let own_host = format!("192.0.2.{host}");
+            let destinations = match to.checked_sub(SERVICES.len()) {
+                None => replicas(cluster, network, SERVICES[to])
+                    .iter()
+                    .map(|it| (side(it.1), None))
+                    .collect(),
+                Some(_) if !source.default_route => Vec::new(),
+                Some(n) => {
+                    let (address, name) = OUTSIDE.get(n).copied().unwrap_or((&own_host, None));
+                    vec![(end(cluster, network, ip(address), None), name)]
+                }
+            };
+            all.extend(destinations.into_iter().map(|(destination, name)| {
+                let flow = Flow {
+                    network: network.name.clone(),
+                    network_id: network.id,
+                    source: side(source),
+                    destination,
+                    protocol: port.map_or("icmp", |_| "tcp").into(),
+                    port,
+                    verdict: FlowVerdict::Audited,
+                    policy: None,
+                    node: format!("h{host}").parse().unwrap(),
+                    count: 1,
+                    idle_seconds: 0,
+                };
+                ObservedFlow { domain: name.map(str::to_owned), ..flow.into() }
+            }));
+        }
+    }
+    all
 }
 
 #[test]
@@ -145,10 +365,10 @@ fn dry_run_lists_flows_of_exited_containers() {
 
 fn suggested(policies: &[(&str, Value)], flows: &[&str]) -> Suggestion {
     let snapshot = snapshot(&CONTAINERS, policies);
-    suggest(&snapshot.cluster, &network(1, "app"), &observed(&snapshot, flows))
+    suggest(&snapshot.cluster, &[&network(1, "app")], &observed(&snapshot, flows))
 }
 
-/// Builds a report of flows in the form `FROM TO PORT|icmp [DOMAIN|denied]`.
+/// Builds a report of flows in the form `FROM TO PORT|icmp [DOMAIN|denied|learnt]`.
 fn observed(Snapshot { cluster, .. }: &Snapshot, flows: &[&str]) -> Observations {
     let app = network(1, "app");
     let side = |text| {
@@ -170,7 +390,7 @@ fn observed(Snapshot { cluster, .. }: &Snapshot, flows: &[&str]) -> Observations
             } else {
                 FlowVerdict::Audited
             },
-            policy: None,
+            policy: (note == Some("learnt")).then(weft_vxlan::NetworkPolicy::learning),
             node: "h1".parse().unwrap(),
             count: 1,
             idle_seconds: 0,

@@ -1,0 +1,20 @@
+//! Recognises the ports that a client seems to pick from a range, as with passive FTP or RTP.
+
+use weft_model::{PolicyPort, PortRange};
+
+/// The number of ports from which a range is likely.
+pub(super) const MIN_PORTS: usize = 8;
+/// The largest distance between two neighbours in a range. Few ports of a wide range are seen.
+const MAX_GAP: u16 = 4096;
+const FIRST_UNPRIVILEGED: u16 = 1024;
+
+/// Returns the likely ranges among the sorted `ports`, each with the number of ports seen in it.
+pub(super) fn ranges(ports: &[PolicyPort]) -> Vec<(PortRange, usize)> {
+    let is_near = |low: &PolicyPort, high: &PolicyPort| {
+        low.protocol == high.protocol
+            && low.port.get() >= FIRST_UNPRIVILEGED
+            && high.port.get() - low.port.get() <= MAX_GAP
+    };
+    let runs = ports.chunk_by(is_near).filter(|run| run.len() >= MIN_PORTS);
+    runs.map(|run| (PortRange::between(run[0], run[run.len() - 1]), run.len())).collect()
+}

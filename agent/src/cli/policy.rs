@@ -354,7 +354,8 @@ fn row(status: &PolicyStatus) -> [String; 10] {
     outside.extend(policy.domains().into_iter().map(String::from));
     outside.extend(policy.clone().split_lookups().1.into_iter().map(String::from));
     outside.extend(policy.is_to_host().then(|| "(host)".to_owned()));
-    let ports = policy.listed_ports().into_iter();
+    let is_long = policy.ports.len() > 8;
+    let ports = if is_long { policy.port_ranges() } else { policy.listed_ports() }.into_iter();
     let mut ports: Vec<_> = ports.map(|it| format!("{}/{}", it.span(), it.protocol())).collect();
     ports.extend(policy.is_lookup().then(|| "dns".to_owned()));
     let mode = match (policy.is_learning(), audit) {

@@ -3,8 +3,8 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use weft_control::cluster::Cluster;
-use weft_ipam::Layout;
-use weft_model::{Family, Network, Pool};
+use weft_ipam::{Layout, is_starved};
+use weft_model::{Family, Network, NodeId, Pool};
 use weft_vxlan::limits::Usage;
 
 use crate::api::{
@@ -38,19 +38,26 @@ pub(crate) fn usage(cluster: &Cluster, network: &Network) -> Vec<(Family, Usage)
     network.pools.iter().filter_map(of_pool).collect()
 }
 
-/// Reports the subnets that have few addresses left.
-pub(crate) fn findings(cluster: &Cluster) -> impl Iterator<Item = Found> {
-    cluster.networks().flat_map(|network| {
-        let low = usage(cluster, network).into_iter();
-        let low = low.filter(|(_, usage)| usage.used * 100 > usage.limit * WARNING_PERCENT);
-        low.map(|(family, Usage { used, limit })| {
-            found(
+/// Reports the subnets that have few addresses left, or none for the node `me`.
+pub(crate) fn findings(cluster: &Cluster, me: NodeId) -> impl Iterator<Item = Found> {
+    cluster.networks().flat_map(move |network| {
+        usage(cluster, network).into_iter().filter_map(move |(family, Usage { used, limit })| {
+            let name = &network.name;
+            let mut problem =
+                format!("network {name} uses {used} of its {limit} {family} addresses");
+            if used * 100 <= limit * WARNING_PERCENT {
+                is_starved(network, family, me, &cluster.space_view(network.id)).then_some(())?;
+                let node = cluster.node_name(me);
+                problem +=
+                    &format!(", but {node} can get none: other nodes use all remaining blocks");
+            }
+            Some(found(
                 FindingId::AddressesLow,
-                format!("{family} subnet of network {}", network.name),
-                format!("network {} uses {used} of its {limit} {family} addresses", network.name),
+                format!("{family} subnet of network {name}"),
+                problem,
                 "remove unused containers and services, or move them to a network with a larger \
                  subnet",
-            )
+            ))
         })
     })
 }

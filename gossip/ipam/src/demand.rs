@@ -8,6 +8,7 @@ use weft_model::{AddressGrant, BlockIndex, EndpointId, Family, Hold, NodeId, Uni
 use crate::{
     local_view::{LocalView, Need},
     preference::Avoided,
+    singles::{self, MAX_SMALL_CLUSTER},
     state::{Clock, State},
 };
 
@@ -37,6 +38,17 @@ pub(crate) struct Requests(pub(crate) BTreeMap<(EndpointId, Family), (Ask, u64)>
 impl Requests {
     pub(crate) fn contains_fixed(&self, ip: IpAddr) -> bool {
         self.0.values().any(|(ask, _)| *ask == Ask::Fixed(ip))
+    }
+
+    /// Returns the single addresses that `own` has requested for the waiting dynamic requests.
+    pub(crate) fn singles(&self, own: &State, family: Family) -> impl Iterator<Item = IpAddr> {
+        let is_waiting = self.any(family) > 0;
+        own.wants.addresses.iter().copied().filter(move |ip| {
+            is_waiting
+                && Family::of(*ip) == family
+                && !self.contains_fixed(*ip)
+                && !own.leases.contains_key(ip)
+        })
     }
 
     fn fixed(&self) -> impl Iterator<Item = IpAddr> {
@@ -95,9 +107,6 @@ impl Demand {
         Self { free: free.sum(), pending: requests.any(family), reserve }
     }
 }
-
-/// Largest cluster in which every node keeps an address reserve in every network.
-const MAX_SMALL_CLUSTER: usize = 16;
 
 /// Returns the addresses in held blocks that are available for dynamic allocation.
 pub(crate) fn free<'a>(
@@ -171,6 +180,8 @@ pub(crate) fn wants(
         let desired = missing(demand.pending + demand.reserve);
         if needed > 0 {
             wants.urgent.insert(family);
+            let (earlier, count) = (requests.singles(own, family), demand.pending - demand.free);
+            wants.addresses.extend(singles::wanted(local, (own, clock), family, earlier, count));
         }
         for (index, _) in own.blocks(family) {
             if let Some(lender) = local.layout.lender(Unit::Block(family, index)) {

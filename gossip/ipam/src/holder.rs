@@ -88,6 +88,7 @@ fn single_returns(
         let quarantined = own.is_quarantined(*ip, clock);
         !own.leases.contains_key(ip)
             && !requests.contains_fixed(*ip)
+            && requests.singles(own, Family::of(*ip)).all(|awaited| awaited != *ip)
             && (!quarantined || wanted.contains(ip))
     };
     let singles = own.holds.held.keys().filter_map(|unit| match unit {

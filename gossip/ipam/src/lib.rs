@@ -27,6 +27,8 @@
 //! individually. While that delegation is active, later delegations of the block exclude the
 //! address.
 //!
+//! In a large cluster, a node that finds no free block gets dynamic addresses in the same way.
+//!
 //! # Remembered addresses
 //!
 //! A node remembers the container that last had each of its addresses, so that the container can
@@ -40,6 +42,7 @@ mod owner;
 mod refusal;
 mod usage;
 mod demand;
+mod singles;
 mod preference;
 mod local_view;
 mod state;
@@ -52,6 +55,8 @@ pub use layout::{Blocks, Layout};
 pub use machine::{Ipam, Records, Step, Timing, Unsaved};
 pub use observer::{accepts, is_free, refused};
 pub use refusal::{Refusal, Shortage};
+#[doc(hidden)]
+pub use singles::is_starved;
 pub use state::{Lease, RestoreError, State};
 #[doc(hidden)]
 pub use tenant::{Previous, Tenant};

@@ -20,7 +20,7 @@ use crate::{
     local_view::LocalView,
     owner,
     preference::Avoided,
-    refusal,
+    refusal, singles,
     state::{Clock, RestoreError, Transition},
     tenant::{Memory, Tenant},
     usage,
@@ -349,6 +349,10 @@ impl Ipam {
                 let rank = |ip| avoided.rank(&self.state, ip);
                 demand::free(&local, &self.state, &clock, family)
                     .min_by_key(|grant| (rank(grant.ip), self.last_used(grant.ip), grant.ip))
+                    .or_else(|| {
+                        let requested = self.requests.singles(&self.state, family);
+                        singles::received(&local, &self.state, requested)
+                    })
             }
             Ask::Fixed(ip) => {
                 let (unit, seq) = self.state.holder_of(&self.network, ip)?;

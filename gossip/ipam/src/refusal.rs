@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, fmt, net::IpAddr};
 use weft_model::{AddressGrant, EndpointId, Family, Label, Network, NodeId, Subnet, Unit};
 
 use crate::{
-    Ask, Lease, State, Usage, layout::reserved, local_view::LocalView, state::Clock, usage,
+    Ask, Lease, State, Usage, layout::reserved, local_view::LocalView, singles::MAX_SMALL_CLUSTER,
+    state::Clock, usage,
 };
 
 /// The reason why an address allocation failed, permanently or for now.
@@ -206,6 +207,12 @@ fn explain_any(local: &LocalView<'_>, own: &State, clock: &Clock<'_>, family: Fa
     }
     let has_free = |lender: &&NodeId| local.free_blocks(**lender, family) > 0;
     if let Some(&asked) = reachable.iter().find(has_free) {
+        return Refusal::Waiting { network, asked };
+    }
+
+    let singles = own.wants.addresses.iter().filter(|ip| Family::of(**ip) == family);
+    let mut owners = singles.filter_map(|ip| layout.lender(layout.block_of(*ip)?));
+    if let Some(asked) = owners.next().filter(|_| local.view.nodes > MAX_SMALL_CLUSTER) {
         return Refusal::Waiting { network, asked };
     }
 

@@ -609,19 +609,25 @@ pub(crate) fn node_name(index: usize) -> Label {
 }
 
 pub(crate) fn node_id(index: usize) -> NodeId {
+    let [high, low] = number(index).to_be_bytes();
     let mut bytes = [0xa0; 16];
-    bytes[0] = u8::try_from(index).expect("the host index fits in one byte") + 1;
+    (bytes[0], bytes[1]) = (low, 0xa0 + high);
     NodeId::from(bytes)
 }
 
 pub(crate) fn address(index: usize) -> SocketAddr {
-    let last = u8::try_from(index).expect("the host index fits in one byte") + 1;
-    ([192, 0, 2, last], 6790).into()
+    let [high, low] = number(index).to_be_bytes();
+    ([192, 0, 2 + high, low], 6790).into()
 }
 
 pub(crate) fn index(address: SocketAddr) -> usize {
     let IpAddr::V4(ip) = address.ip() else { panic!("{address} is not a simulated host") };
-    usize::from(ip.octets()[3]) - 1
+    let [.., third, low] = ip.octets();
+    usize::from(u16::from_be_bytes([third - 2, low])) - 1
+}
+
+fn number(index: usize) -> u16 {
+    u16::try_from(index + 1).expect("the host index fits in two bytes")
 }
 
 fn node_record(index: usize) -> Node {

@@ -10,6 +10,7 @@
 
 mod applies;
 mod conflicts;
+mod crowd;
 mod convergence;
 mod declarations;
 mod faults;
@@ -34,5 +35,7 @@ mod kernel;
 mod log;
 mod schedule;
 
+#[doc(hidden)]
+pub use crowd::crowd;
 pub use mutant::Mutant;
 pub use simulation::{Fault, Options, explain, run};

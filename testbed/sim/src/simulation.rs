@@ -52,7 +52,7 @@ pub fn explain(options: Options) -> (Result<(), Fault>, String) {
 }
 
 impl Simulation {
-    fn new(options: Options, log: bool) -> Self {
+    pub(crate) fn new(options: Options, log: bool) -> Self {
         let Options { seed, hosts, mutant } = options;
         let members = (0..hosts).map(|index| Host::new(index, Role::Member));
         let mut all: Vec<_> = members.chain([Host::new(hosts, Role::Intruder)]).collect();

@@ -2,7 +2,7 @@
 
 use std::thread;
 
-use weft_sim::{Mutant, Options, explain, run};
+use weft_sim::{Mutant, Options, crowd, explain, run};
 
 #[test]
 fn clusters_survive_injected_faults() {
@@ -53,6 +53,17 @@ fn same_seed_reproduces_same_failure() {
     let outcome = run(options);
     assert!(outcome.is_err(), "the leaked port should be detected");
     assert_eq!(explain(options).0, outcome);
+}
+
+#[test]
+fn network_takes_more_hosts_than_it_has_blocks() {
+    crowd(Options { seed: 1, hosts: 40, mutant: None }, &["10.78.0.0/24"]).unwrap();
+}
+
+#[test]
+#[ignore = "slow: needs a release build"]
+fn default_network_takes_500_hosts() {
+    crowd(Options { seed: 1, hosts: 500, mutant: None }, &[]).unwrap();
 }
 
 fn assert_passes(hosts: usize, seed: u64) {

@@ -48,7 +48,7 @@ impl Report {
         all.extend(networks(cluster));
         all.extend(super::policies::learning(cluster));
         all.extend(over_budget_addresses(cluster));
-        all.extend(subnets::findings(cluster));
+        all.extend(subnets::findings(cluster, *me));
         all.extend(records::unpublished(&snapshot));
         all.extend(services(cluster));
         all.extend(self.outages(&snapshot));

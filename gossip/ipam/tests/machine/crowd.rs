@@ -3,16 +3,17 @@
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
-use weft_ipam::{Ask, Ipam, Refusal, View, accepts, is_starved};
+use weft_ipam::{Ask, Ipam, Layout, Refusal, View, accepts, is_starved};
 use weft_model::{AddressGrant, EndpointId, Family, Network, NodeId};
 
 use crate::cluster::{TIMING, endpoint_id, network, node_id};
 
 #[test]
+#[ignore = "slow"]
 fn default_subnet_takes_a_container_on_500_nodes() {
     let mut crowd = Crowd::new("10.32.0.0/20", 500);
-    for batch in 0..10 {
-        assert_eq!(crowd.start((50 * batch..50 * (batch + 1)).collect()), []);
+    for batch in 0..50 {
+        assert_eq!(crowd.start((10 * batch..10 * (batch + 1)).collect()), []);
     }
     assert_eq!(crowd.running.len(), 500);
 }
@@ -82,11 +83,13 @@ impl Crowd {
                     }
                 }
             });
+            let wanted = view.wants.values().flat_map(|want| &want.addresses);
+            let blocks: Vec<_> =
+                wanted.filter_map(|ip| Layout::of(&self.network).block_of(*ip)).collect();
             for (at, machine) in self.machines.iter_mut().enumerate() {
-                let mut held = machine.records().holds.held.keys();
-                let has_block = held.any(|unit| matches!(unit, weft_model::Unit::Block(..)));
-                // Only the owners and the holders of blocks answer other nodes.
-                if at < 5 || has_block {
+                // Only the owners and the holders of those blocks have work to do.
+                let held = &machine.records().holds.held;
+                if at < 5 || blocks.iter().any(|block| held.contains_key(block)) {
                     assert_eq!(machine.step(&view, self.now).fenced, []);
                 }
                 machine.unsaved().into_iter().for_each(|unsaved| machine.saved(unsaved));

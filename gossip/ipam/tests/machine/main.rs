@@ -6,6 +6,8 @@ mod allocation;
 #[cfg(test)]
 mod cluster;
 #[cfg(test)]
+mod crowd;
+#[cfg(test)]
 mod model;
 #[cfg(test)]
 mod previous;

@@ -13,8 +13,8 @@ use weft_control::{
 };
 use weft_dns::NAMED_PORT_PREFIX;
 use weft_model::{
-    DnsName, Endpoint, Label, Labels, Network, NetworkId, OMITTED_LABEL, PENDING_LABEL, Pending,
-    Selector, SharedIdentity, fit_labels, floating_addresses, parse, project_labels,
+    Endpoint, Label, Labels, Network, NetworkId, OMITTED_LABEL, PENDING_LABEL, Pending,
+    QualifiedName, Selector, SharedIdentity, fit_labels, floating_addresses, parse, project_labels,
 };
 
 use crate::{dns::sandboxes::server_address, host::bandwidth::Bandwidth};
@@ -113,14 +113,15 @@ pub(crate) fn stable_selector(
     Some(Selector { name: unnamed.is_none().then(|| service.unwrap_or(name).clone()), labels: own })
 }
 
-/// Shortens the selector of a Nomad group to its DNS name, `GROUP.JOB.NAMESPACE`, which
-/// `weft policy` accepts while the group runs. Returns other text as it is.
+/// Shortens the selector of a Nomad group to its [`QualifiedName`]. Returns other text as it is.
+/// `weft policy` accepts that name only while the group runs, so printed commands must not use it.
 pub(crate) fn readable(selector: &str) -> String {
     let of_nomad = || {
         let Selector { name, labels } = selector.parse().ok()?;
         let label = |key| labels.get(&format!("com.hashicorp.nomad.{key}"));
-        let name = format!("{}.{}.{}", name?, label("job_id")?, label("namespace")?);
-        (labels.len() == 2 && name.parse::<DnsName>().is_ok()).then_some(name)
+        let project = format!("{}/{}", label("namespace")?, label("job_id")?);
+        let name = QualifiedName::new(&name?, &project)?;
+        (labels.len() == 2).then(|| name.to_string())
     };
     of_nomad().unwrap_or_else(|| selector.to_owned())
 }
@@ -310,6 +311,7 @@ mod tests {
             format!("app,com.hashicorp.nomad.job_id={job},com.hashicorp.nomad.namespace=qa")
         };
         assert_eq!(readable(&group("shop")), "app.shop.qa");
+        assert_eq!(readable(&group("shop").replace("=qa", "=default")), "app.shop");
         for other in [&group("a/periodic-1"), &group("shop,role=db"), "app.shop", "api.example.com"]
         {
             assert_eq!(readable(other), other);

@@ -21,6 +21,9 @@ use crate::{
 /// Sources and destinations are selectors and domains for `weft policy`, and the verdict is that of
 /// the current policies. Every network that has a policy records its flows. To record without
 /// blocking anything, run `weft policy deny NETWORK --audit`.
+///
+/// A Nomad group's short name works only in commands, and only while its job runs. JSON output has
+/// the full selector.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft flows

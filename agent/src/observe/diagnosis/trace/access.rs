@@ -46,7 +46,7 @@ impl Trace<'_> {
         let source = self.selector(from);
         let Some(Ruling { verdict, policy, is_certain }) = ruling else { return true };
         let policy = format!("policy {policy} on network {}", network.name);
-        let connections = format!("connections from {source} to {name}");
+        let connections = format!("connections from {} to {}", readable(&source), readable(&name));
         let reason = if is_certain { "" } else { INCOMPLETE };
         match verdict {
             Verdict::Allowed => {
@@ -95,10 +95,11 @@ impl Trace<'_> {
         });
         let Some((policy, network, from)) = found else { return false };
         let (source, port) = (self.selector(from), port_option(port));
+        let client = readable(&source);
         self.steps.failed(
             "policy",
             format!(
-                "DNS refuses {name} to {source}, because policy {policy} on network {network} denies \
+                "DNS refuses {name} to {client}, because policy {policy} on network {network} denies \
                  its egress and none of its domain policies has this name"
             ),
             format!("run `weft policy allow {network} --from {source} --to-domain {name}{port}`"),
@@ -109,8 +110,7 @@ impl Trace<'_> {
     /// Returns a selector for `endpoint` that survives a deployment, or else its name.
     fn selector(&self, endpoint: &Endpoint) -> String {
         let selector = selector(&self.snapshot.cluster, endpoint);
-        selector
-            .map_or_else(|| endpoint.name.to_string(), |selector| readable(&selector.to_string()))
+        selector.map_or_else(|| endpoint.name.to_string(), |selector| selector.to_string())
     }
 
     /// Checks a connection that leaves the container by its default route.

@@ -33,7 +33,7 @@ does not affect `weft completion`, `weft bundle -` or the output of a command un
 | 2 | The command line is invalid. |
 | 3 | The agent is unreachable, has responded to nothing for 10 s, or has not completed a request in 2 minutes. |
 | 4 | `weft drain` timed out. |
-| 5 | `weft status` reported a finding, or a check of `weft check`, `ping` or `trace` failed. |
+| 5 | `weft status` reported a finding, `weft compose check` a problem, or a check of `weft check`, `ping` or `trace` failed. |
 | 6 | The state directory is a stale copy. |
 ";
 

@@ -1,12 +1,15 @@
 //! Checks the networks, names, addresses and ports of a Compose project. Performs no I/O.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use weft_model::project_labels;
 
 use super::{
     advice::{Advice, Level, some},
-    project::{Network, Project, Service},
+    project::{Attachment, Network, Project, Service},
 };
 use crate::{api::types::EndpointStatus, engines::docker::BINDING_OPTION};
 
@@ -23,6 +26,8 @@ pub(super) struct Surroundings {
 
 pub(super) fn check(project: &Project, surroundings: &Surroundings) -> Vec<Advice> {
     let mut all = Vec::new();
+    // The networks that can keep their driver, so weft's limits do not apply to them.
+    let mut side = BTreeSet::new();
     for (key, network) in &project.networks {
         let members = project.services().filter(|(_, service)| service.networks.contains_key(key));
         let members: Vec<_> = members.map(|(name, _)| name).collect();
@@ -32,15 +37,23 @@ pub(super) fn check(project: &Project, surroundings: &Surroundings) -> Vec<Advic
         if surroundings.is_weft(network) {
             all.extend(taken_names(project, key, &members, &surroundings.endpoints));
         } else {
-            all.extend(foreign_network(project, key, &members, surroundings));
+            let advice = foreign_network(project, key, &members, surroundings);
+            if advice.as_ref().is_none_or(|it| it.severity == Level::Note) {
+                side.insert(key);
+            }
+            all.extend(advice);
         }
         all.extend(driver_settings(key, network, &members));
     }
     for (name, service) in project.services() {
-        all.extend(fixed_address(name, service));
+        let on_weft = service.networks.iter().filter(|(key, _)| !side.contains(key));
+        let on_weft: Vec<_> = on_weft.filter_map(|(_, attachment)| attachment.as_ref()).collect();
+        let has_side = service.networks.keys().any(|key| side.contains(key));
+        all.extend(fixed_address(name, service, &on_weft));
         all.extend(network_mode(name, service));
         all.extend(links(name, service));
-        all.extend(unsupported(name, service));
+        all.extend(unsupported(name, service, &on_weft, has_side));
+        all.extend(bound_ports(name, service));
     }
     all.into_iter().chain(published_ports(project)).chain(container_names(project)).collect()
 }
@@ -83,8 +96,18 @@ fn foreign_network(
     if project.networks.iter().any(|(key, other)| surroundings.is_weft(other) && has_all(key)) {
         return None;
     }
+    if ["macvlan", "ipvlan"].contains(&driver) {
+        let problem = format!(
+            "network {key} has the driver {driver}, so weft's names and policies do not apply to it"
+        );
+        let remedy = "to reach other hosts' containers by name, also join a weft network. Give each \
+                      host its own addresses on this one";
+        return Some(Level::Note.advice("network-not-weft", members, problem, remedy));
+    }
     let subnets = network.ipam.config.iter().filter_map(|pool| pool.subnet.as_ref());
     let mut options: String = subnets.map(|subnet| format!(" --subnet {subnet}")).collect();
+    let first =
+        if options.is_empty() { "" } else { "`docker compose down` to free the subnet, then " };
     options.extend(network.internal.then_some(" --internal"));
     Some(Level::Problem.advice(
         "network-not-weft",
@@ -95,8 +118,8 @@ fn foreign_network(
             some(members)
         ),
         format!(
-            "run `weft network create NAME --docker{options}`, and define {key} as `{{name: NAME, \
-             external: true}}`"
+            "run {first}`weft network create NAME --docker{options}`, and define {key} as \
+             `{{name: NAME, external: true}}`"
         ),
     ))
 }
@@ -175,8 +198,8 @@ fn taken_names(
     all
 }
 
-fn fixed_address(name: &str, service: &Service) -> Option<Advice> {
-    let all = service.attachments().flat_map(|it| it.ipv4_address.iter().chain(&it.ipv6_address));
+fn fixed_address(name: &str, service: &Service, on_weft: &[&Attachment]) -> Option<Advice> {
+    let all = on_weft.iter().flat_map(|it| it.ipv4_address.iter().chain(&it.ipv6_address));
     let addresses: Vec<_> = all.collect();
     let problem = format!(
         "{name} has a fixed address ({}). On a weft network, it can start on only one host",
@@ -227,12 +250,18 @@ fn links(name: &str, service: &Service) -> impl Iterator<Item = Advice> {
     })
 }
 
-fn unsupported(name: &str, service: &Service) -> Option<Advice> {
-    let aliases = service.attachments().flat_map(|attachment| &attachment.aliases);
+/// With `has_side`, the service is also on a network of Docker's, which can publish its ports.
+fn unsupported(
+    name: &str,
+    service: &Service,
+    on_weft: &[&Attachment],
+    has_side: bool,
+) -> Option<Advice> {
+    let aliases = on_weft.iter().flat_map(|attachment| &attachment.aliases);
     let wildcards = aliases.filter(|alias| alias.contains('*')).map(|it| format!("the alias {it}"));
-    let interfaces = service.attachments().filter_map(|it| it.interface_name.as_ref());
+    let interfaces = on_weft.iter().filter_map(|it| it.interface_name.as_ref());
     let interfaces = interfaces.map(|it| format!("the interface name {it}"));
-    let sctp = service.ports.iter().filter(|port| port.protocol == "sctp");
+    let sctp = service.ports.iter().filter(|port| port.protocol == "sctp" && !has_side);
     let sctp = sctp.map(|port| format!("the published port {}/sctp", port.target));
     let all: Vec<_> = wildcards.chain(interfaces).chain(sctp).collect();
     let problem = format!("weft does not support {} of {name}", some(&all));
@@ -240,10 +269,27 @@ fn unsupported(name: &str, service: &Service) -> Option<Advice> {
     (!all.is_empty()).then(|| Level::Problem.advice("unsupported", &[name], problem, remedy))
 }
 
+/// Reports the ports on one host address. The label `weft.publish` would open them on all hosts.
+fn bound_ports(name: &str, service: &Service) -> Option<Advice> {
+    let ports = service.ports.iter().filter_map(|port| {
+        let address = match port.address().filter(|ip| !ip.is_loopback())? {
+            IpAddr::V4(ip) => ip.to_string(),
+            IpAddr::V6(ip) => format!("[{ip}]"),
+        };
+        let published = port.published.as_deref().unwrap_or_default();
+        Some(format!("{address}:{published}:{}/{}", port.target, port.protocol))
+    });
+    let ports: Vec<_> = ports.collect();
+    let problem =
+        format!("{name} publishes {}, which works only on a host with that address", some(&ports));
+    let remedy = format!("run {name} only there, or set the address with a variable on each host");
+    (!ports.is_empty()).then(|| Level::Note.advice("published-port", &[name], problem, remedy))
+}
+
 fn published_ports(project: &Project) -> impl Iterator<Item = Advice> {
     project.services().filter_map(|(name, service)| {
         let open =
-            service.ports.iter().filter(|port| !port.is_loopback() && port.protocol != "sctp");
+            service.ports.iter().filter(|port| port.address().is_none() && port.protocol != "sctp");
         let ports = open.filter_map(|port| {
             let suffix = if port.protocol == "udp" { "/udp" } else { "" };
             Some(format!("{}:{}{suffix}", port.published.as_ref()?, port.target))
@@ -251,8 +297,8 @@ fn published_ports(project: &Project) -> impl Iterator<Item = Advice> {
         let mut ports: Vec<_> = ports.collect();
         ports.dedup();
         let remedy = format!(
-            "to accept connections on every host, replace `ports` with the label weft.publish, as \
-             in `weft.publish: \"{}\"`, and allow it with `weft network update --label-ports-add`",
+            "to accept connections on every host, move the port to the label weft.publish, as in \
+             `weft.publish: \"{}\"`, and allow it with `weft network update --label-ports-add`",
             ports.first()?
         );
         let problem = format!("{name} publishes {} only on the hosts that run it", some(&ports));
@@ -332,6 +378,41 @@ mod tests {
             let found = summary(&check(&on_app(json!({"web": service})), &Surroundings::default()));
             assert_eq!(found, Vec::from_iter(expected), "{service}");
         }
+    }
+
+    #[test]
+    fn port_on_one_address_gets_no_label() {
+        for (ip, text, has_label) in
+            [("192.0.2.1", "192.0.2.1:8080:80", false), ("0.0.0.0", "8080:80", true)]
+        {
+            let port = json!({"target": 80, "published": "8080", "host_ip": ip, "protocol": "tcp"});
+            let all = check(&on_app(json!({"web": {"ports": [port]}})), &Surroundings::default());
+            assert_eq!(summary(&all), ["note published-port web"]);
+            assert!(all[0].problem.contains(text), "{all:?}");
+            assert_eq!(all[0].remedy.contains("weft.publish"), has_label, "{all:?}");
+        }
+    }
+
+    #[test]
+    fn only_networks_that_must_change_have_wefts_limits() {
+        let advice = |driver: &str, is_on_weft: bool| {
+            let mut own = json!({"side": {"ipv4_address": "10.9.0.2", "aliases": ["*.test"]}});
+            if is_on_weft {
+                own["app"] = json!({});
+            }
+            let side = json!({"driver": driver, "ipam": {"config": [{"subnet": "10.9.0.0/24"}]}});
+            let project = json!({
+                "networks": {"app": {"name": "app", "external": true}, "side": side},
+                "services": {"web": {"networks": own}},
+            });
+            check(&from_value(project).unwrap(), &Surroundings::default())
+        };
+        assert_eq!(summary(&advice("bridge", true)), [""; 0]);
+        assert_eq!(summary(&advice("macvlan", false)), ["note network-not-weft web"]);
+        let all = advice("bridge", false);
+        let ids = Vec::from_iter(all.iter().map(|it| it.id));
+        assert_eq!(ids, ["network-not-weft", "fixed-address", "unsupported"]);
+        assert!(all[0].remedy.starts_with("run `docker compose down`"), "{all:?}");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use serde::{Deserialize, de::IgnoredAny};
+use serde::Deserialize;
 use weft_model::Labels;
 
 #[derive(Debug, Default, Deserialize)]
@@ -21,7 +21,7 @@ pub(super) struct Service {
     pub(super) container_name: Option<String>,
     pub(super) profiles: Vec<String>,
     /// Compose adds the services in `links`, `network_mode` and `volumes_from`.
-    pub(super) depends_on: BTreeMap<String, IgnoredAny>,
+    pub(super) depends_on: BTreeMap<String, Dependency>,
     pub(super) links: Vec<String>,
     pub(super) network_mode: Option<String>,
     pub(super) networks: BTreeMap<String, Option<Attachment>>,
@@ -29,6 +29,13 @@ pub(super) struct Service {
     pub(super) volumes: Vec<Mount>,
     pub(super) volumes_from: Vec<String>,
     pub(super) labels: Labels,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Dependency {
+    /// Compose omits it before version 2.20, where every dependency is required.
+    pub(super) required: Option<bool>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -115,14 +122,12 @@ impl Service {
     pub(super) fn is_placed(&self) -> bool {
         !self.profiles.is_empty()
     }
-
-    pub(super) fn attachments(&self) -> impl Iterator<Item = &Attachment> {
-        self.networks.values().flatten()
-    }
 }
 
 impl Port {
-    pub(super) fn is_loopback(&self) -> bool {
-        self.host_ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback())
+    /// Returns the host address that the port is bound to, or `None` for all addresses.
+    pub(super) fn address(&self) -> Option<IpAddr> {
+        let text = self.host_ip.trim_matches(['[', ']']);
+        text.parse().ok().filter(|ip: &IpAddr| !ip.is_unspecified())
     }
 }

@@ -12,14 +12,14 @@ mod error_chain;
 mod id;
 mod recovery;
 mod text;
+#[doc(hidden)]
+pub mod reserved;
 mod view;
 mod record;
 mod key;
 mod listing;
 mod node;
 mod vtep;
-#[doc(hidden)]
-pub mod reserved;
 mod capability;
 mod policy;
 mod identity;

@@ -10,6 +10,7 @@ mod flows;
 mod members;
 pub(crate) mod node_metrics;
 mod policies;
+mod name_refusals;
 #[cfg(test)]
 pub(crate) mod openapi;
 pub(crate) mod readiness;

@@ -13,7 +13,7 @@ pub type GateFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// Decides each forwarded query, and sees its answer before the client does.
 ///
-/// The server calls both methods for every query, also if several share one upstream reply. A client
+/// The server calls these methods for every query, also if several share one upstream reply. A client
 /// is a network and an address in it. Names are in lower case and have no trailing dot.
 #[doc(hidden)]
 pub trait Gate: fmt::Debug + Send + Sync {
@@ -32,6 +32,19 @@ pub trait Gate: fmt::Debug + Send + Sync {
         name: &'a str,
         answer: &'a Answer,
     ) -> GateFuture<'a, bool>;
+
+    /// Records a query that [`route`](Self::route) has refused, or whose name exists upstream.
+    fn observe(&self, client: (NetworkId, IpAddr), query: Observed<'_>);
+}
+
+/// A query for an external name.
+#[derive(Clone, Copy, Debug)]
+#[doc(hidden)]
+pub struct Observed<'a> {
+    pub name: &'a str,
+    /// The mnemonic of the queried record type, such as `SRV`.
+    pub record_type: &'a str,
+    pub is_refused: bool,
 }
 
 /// The records of a reply that belong to the queried name.

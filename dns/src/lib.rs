@@ -36,7 +36,7 @@ pub use counters::{Counters, QueryCounts, Snapshot, UpstreamCounts};
 pub use failures::QueryFailure;
 pub use fallback::{Fallback, Open};
 #[doc(hidden)]
-pub use gate::{Answer, Gate, GateFuture, Route};
+pub use gate::{Answer, Gate, GateFuture, Observed, Route};
 #[doc(hidden)]
 pub use limiter::ClientKey;
 pub use limiter::Share;

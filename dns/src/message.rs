@@ -22,6 +22,17 @@ pub(crate) fn name_of(query: &[u8]) -> String {
     name.unwrap_or_default().trim_end_matches('.').to_owned()
 }
 
+/// Returns the mnemonic of the queried record type.
+pub(crate) fn type_of(query: &[u8]) -> String {
+    let question = Message::from_slice(query).ok().and_then(|query| query.sole_question().ok());
+    question.map(|question| question.qtype().to_string()).unwrap_or_default()
+}
+
+/// Returns whether `reply` shows that its name exists, with or without records of the queried type.
+pub(crate) fn is_success(reply: &[u8]) -> bool {
+    Message::from_slice(reply).is_ok_and(|message| message.header().rcode() == Rcode::NOERROR)
+}
+
 /// Returns a query without its id and with its name in lower case. Queries that are equal in this
 /// form can share one upstream reply.
 pub(crate) fn normalised(query: &[u8]) -> Vec<u8> {

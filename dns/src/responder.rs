@@ -25,9 +25,9 @@ use crate::{
     counters::{Counters, QueryCounters},
     failures::Cause,
     fallback::Fallback,
-    gate::{Answer, Gate, Route},
+    gate::{Answer, Gate, Observed, Route},
     limiter::{ClientKey, Limiter, Slot},
-    message::{is_failure, name_of},
+    message::{is_failure, is_success, name_of, type_of},
     search_guard::SearchGuard,
     upstream::{Resolved, Servers, Upstream},
 };
@@ -240,7 +240,15 @@ impl Responder {
             Some(gate) => gate.route((asker.network, asker.address), &name).await,
             None => Some(Route::default()),
         };
+        let observe = |is_refused| {
+            if let Some(gate) = gate {
+                let query =
+                    Observed { name: &name, record_type: &type_of(&forward.query), is_refused };
+                gate.observe((asker.network, asker.address), query);
+            }
+        };
         let Some(route) = route else {
+            observe(true);
             self.counters.nxdomain.increment();
             return nxdomain(&forward.query);
         };
@@ -264,6 +272,9 @@ impl Responder {
             Resolved::Reply(reply) if is_single && is_failure(&reply) => denied(),
             Resolved::TimedOut | Resolved::NoServer if is_single => denied(),
             Resolved::Reply(mut reply) => {
+                if is_success(&reply) {
+                    observe(false);
+                }
                 if let Some((gate, endpoint)) = gate.zip(route.endpoint) {
                     let (client, found) = ((asker.network, asker.address), answer_of(&reply));
                     if found != Answer::default()

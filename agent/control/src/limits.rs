@@ -28,6 +28,10 @@ pub const MAX_POLICIES: usize = 2048;
 #[doc(hidden)]
 pub const MAX_LEARNING_SECONDS: u64 = 7 * 86_400;
 
+/// The maximum number of domains per policy.
+#[doc(hidden)]
+pub const MAX_DOMAINS: usize = 64;
+
 /// The maximum size in bytes of one request field.
 pub const MAX_FIELD_BYTES: usize = 4096;
 

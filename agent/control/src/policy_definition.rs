@@ -3,7 +3,7 @@
 use weft_model::{Driver, Network, Policy, PolicyAction};
 
 use crate::{
-    limits::{label_bytes, refuse_bulk, refuse_reserved},
+    limits::{MAX_DOMAINS, label_bytes, refuse_bulk, refuse_reserved},
     refusal::{Refusal, refuse},
 };
 
@@ -11,8 +11,6 @@ use crate::{
 const MAX_DENIED_PORTS: usize = 1024;
 /// The maximum number of address ranges per policy.
 const MAX_RANGES: usize = 64;
-/// The maximum number of domains per policy.
-const MAX_DOMAINS: usize = 64;
 
 /// Fails if the driver of `network` does not support policies.
 pub(crate) fn check_driver(network: &Network) -> Result<(), Refusal> {

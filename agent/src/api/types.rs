@@ -29,11 +29,11 @@ use weft_model::{
 pub(crate) use self::cluster_findings::{ClusterFindings, FindingText, SharedFinding, UnknownNode};
 pub use self::drain::{Drain, DrainStatus, WaitedFor};
 pub(crate) use self::drain::{DrainStopping, Exited};
-pub(crate) use self::dry_run::{DryRun, DryRunOutcome, RefusedChange};
+pub(crate) use self::dry_run::{DryRun, DryRunOutcome, NameRefusal, RefusedChange};
 pub use self::events::Event;
 pub(crate) use self::events::LoggedEvent;
 pub use self::findings::{Finding, FindingId, Severity};
-pub(crate) use self::flows::{FLOW_HISTORY, Observations, ObservedFlow, RefusedQueries};
+pub(crate) use self::flows::{FLOW_HISTORY, Observations, ObservedFlow, Queries};
 pub use self::flows::{
     Flow, FlowEnd, FlowEndKind, FlowGap, FlowGapReason, FlowReport, FlowVerdict,
 };

@@ -13,7 +13,7 @@ use weft_model::Label;
 use super::{
     Client, broken_flows,
     findings::Changed,
-    manifest,
+    manifest, name_refusals,
     output::{self, Output},
     read_input, selectors,
 };
@@ -65,8 +65,15 @@ impl Apply {
             anyhow!("cannot apply the file; nothing was changed\n{}", list(&file, problems))
         })?;
         let run = Run::new(manifest, Options { prune, adopt });
-        let mut applier =
-            Applier { run, agent, file: &file, error: None, unanswered: None, broken: None };
+        let mut applier = Applier {
+            run,
+            agent,
+            file: &file,
+            keeps_names: !(prune && adopt),
+            error: None,
+            unanswered: None,
+            broken: None,
+        };
         let Plan { steps, undeclared } = match applier.finish(dry_run).await {
             Ok(plan) => plan,
             Err(error) => return Err(applier.explain(error)),
@@ -107,6 +114,8 @@ struct Applier<'a> {
     run: Run,
     agent: &'a Client,
     file: &'a Path,
+    /// Whether policies that keep used names resolving may be added. The run must not prune them.
+    keeps_names: bool,
     /// The error of the step that failed last.
     error: Option<anyhow::Error>,
     /// A step that the agent may have accepted, because its response was lost.
@@ -141,11 +150,12 @@ impl Applier<'_> {
         }
     }
 
-    /// Tries `plan` in the agent's dry run. Returns the refusal, or else prints the warnings.
-    async fn check(&mut self, plan: &Plan, flows: bool) -> anyhow::Result<Option<anyhow::Error>> {
+    /// Tries `plan` in the agent's dry run. Returns the refusal, or else prints the warnings and
+    /// keeps the names resolving that the plan would break.
+    async fn check(&mut self, plan: &Plan, dry_run: bool) -> anyhow::Result<Option<anyhow::Error>> {
         let changes = plan.steps.iter().map(|step| step.change.clone()).collect();
-        let request = DryRun { changes, flows };
-        let outcome = match self.agent.post("/v1/dry-run", &request).await {
+        let request = DryRun { changes, flows: dry_run };
+        let mut outcome = match self.agent.post("/v1/dry-run", &request).await {
             Err(error) if error.is_missing() => {
                 output::warn(
                     "the agent on this host cannot check the changes in advance; restart it with \
@@ -165,6 +175,13 @@ impl Applier<'_> {
         warnings.extend(self.selector_warnings().await);
         list(self.file, warnings).lines().for_each(output::warn);
         outcome.broken.iter().for_each(|broken| broken_flows::warn(broken, &request.changes));
+        if !self.keeps_names {
+            outcome.name_refusals.iter_mut().for_each(|refusal| refusal.policies.clear());
+        }
+        if !dry_run {
+            name_refusals::keep_names(self.agent, &outcome.name_refusals).await?;
+        }
+        name_refusals::warn(&outcome.name_refusals);
         self.broken = outcome.broken;
         self.run.checked();
         Ok(None)

@@ -12,6 +12,7 @@ use super::{
     client::encode,
     duration::rounded,
     flows::{HEADINGS, rows},
+    name_refusals,
     output::{self, Output},
 };
 use crate::api::types::{DryRun, DryRunOutcome, NetworkStatus, Observations, ObservedFlow};
@@ -38,6 +39,7 @@ pub(super) async fn of_policy(
         writeln!(out, "dry run: nothing was changed")
     })?;
     warn(&broken, &changes);
+    name_refusals::warn(&outcome.name_refusals);
     Ok(())
 }
 
@@ -46,7 +48,7 @@ pub(super) fn show(broken: &Observations, out: &mut Output<'_>) -> io::Result<()
     let Some(period) = broken.observed_seconds.map(rounded) else { return Ok(()) };
     let mut certain = broken.clone();
     certain.flows.retain(|flow| flow.current_verdict.is_some());
-    if certain.flows.is_empty() {
+    if certain.flows.is_empty() && certain.lookups.is_empty() {
         return writeln!(out, "no flow that was observed in the last {period} would be denied");
     }
     writeln!(out, "these flows were observed in the last {period} and would be denied:")?;

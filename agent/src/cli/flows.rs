@@ -1,4 +1,8 @@
-use std::{collections::BTreeMap, io::Write as _, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::Write as _,
+    time::Duration,
+};
 
 use clap::Args;
 
@@ -10,9 +14,7 @@ use super::{
     output::{self, Format, Output},
 };
 use crate::{
-    api::types::{
-        Flow, FlowEnd, FlowGapReason, FlowVerdict, Observations, ObservedFlow, RefusedQueries,
-    },
+    api::types::{Flow, FlowEnd, FlowGapReason, FlowVerdict, Observations, ObservedFlow, Queries},
     labels::readable,
 };
 
@@ -49,6 +51,7 @@ pub(super) struct Flows {
 
 pub(super) const HEADINGS: [&str; 9] =
     ["NETWORK", "SOURCE", "DESTINATION", "PORT", "VERDICT", "POLICY", "COUNT", "OPEN", "LAST SEEN"];
+const ADDRESS_LOOKUP: &str = "dns";
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The cells that identify a row, up to the policy.
@@ -169,27 +172,45 @@ pub(super) fn rows(report: &Observations, by_container: bool) -> BTreeMap<Subjec
         let latest = (flow.idle_seconds, flow.verdict);
         (subject, Total { count: flow.count, open: observed.open, latest })
     };
-    let of_queries = |refused: &RefusedQueries| {
+    let of_queries = |queries: &Queries, then| {
         let subject = [
-            refused.network.to_string(),
-            name(&refused.source, refused.source_selector.as_ref()),
-            refused.domain.clone(),
-            "dns".to_owned(),
-            refused.current_verdict.unwrap_or(FlowVerdict::Denied).as_str().to_owned(),
-            output::list(&refused.current_policy),
+            queries.network.to_string(),
+            name(&queries.source, queries.source_selector.as_ref()),
+            queries.domain.clone(),
+            record_types(queries),
+            queries.current_verdict.unwrap_or(then).as_str().to_owned(),
+            output::list(&queries.current_policy),
         ];
-        let latest = (refused.idle_seconds, FlowVerdict::Denied);
-        (subject, Total { count: refused.count, open: 0, latest })
+        (subject, Total { count: queries.count, open: 0, latest: (queries.idle_seconds, then) })
     };
+    // A connection to a domain implies the lookup of its addresses.
+    let connected = report.flows.iter().filter_map(|it| {
+        Some((name(&it.flow.source, it.source_selector.as_ref()), it.domain.as_ref()?))
+    });
+    let connected: BTreeSet<_> = connected.collect();
+    let lookups = report.lookups.iter().filter(|it| {
+        let pair = (name(&it.source, it.source_selector.as_ref()), &it.domain);
+        record_types(it) != ADDRESS_LOOKUP || !connected.contains(&pair)
+    });
+    let lookups = lookups.map(|it| of_queries(it, FlowVerdict::Allowed));
+    let refused = report.refused_names.iter().map(|it| of_queries(it, FlowVerdict::Denied));
     let mut totals: BTreeMap<Subject, Total> = BTreeMap::new();
-    let all = report.flows.iter().map(of_flow).chain(report.refused_names.iter().map(of_queries));
-    for (subject, more) in all {
+    for (subject, more) in report.flows.iter().map(of_flow).chain(lookups).chain(refused) {
         let total = totals.entry(subject).or_insert(Total { count: 0, open: 0, ..more });
         total.count = total.count.saturating_add(more.count);
         total.open = total.open.saturating_add(more.open);
         total.latest = total.latest.min(more.latest);
     }
     totals.into_iter().map(|(subject, total)| (subject.clone(), row(subject, &total))).collect()
+}
+
+/// Returns the port cell of a lookup, which names the record types other than addresses.
+fn record_types(queries: &Queries) -> String {
+    let others = queries.types.iter().filter(|it| !["A", "AAAA"].contains(&it.as_str()));
+    match Vec::from_iter(others.map(String::as_str)).join(",") {
+        types if types.is_empty() => ADDRESS_LOOKUP.to_owned(),
+        types => format!("{types}/dns"),
+    }
 }
 
 /// Completes a row. Its last cell has the verdict at the time, if that was another.

@@ -68,6 +68,7 @@ mod join;
 mod redundancy;
 mod version;
 mod why;
+mod name_refusals;
 mod output;
 mod escape;
 

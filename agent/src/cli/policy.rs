@@ -11,6 +11,7 @@ use super::{
     client::encode,
     duration,
     findings::Changed,
+    name_refusals,
     output::{self, Output},
     selectors,
     suggest::Suggest,
@@ -230,8 +231,10 @@ async fn add(
     agent: &Client,
     out: &mut Output<'_>,
 ) -> anyhow::Result<()> {
+    let refusals = name_refusals::of_policy(agent, network, &policy).await;
     let name: Label = agent.post(&path(network), &CreatePolicy(policy)).await?;
     out.show_line(&name, &name)?;
+    name_refusals::warn(&refusals);
     // The policy exists now, so a failure to look for warnings must not fail the command.
     let all = list(agent, Some(network)).await.unwrap_or_default();
     let Some(added) = all.iter().find(|status| status.name == name) else { return Ok(()) };

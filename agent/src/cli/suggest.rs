@@ -71,10 +71,6 @@ fn file(suggestion: &Suggestion) -> String {
         vec![format!("Policies for network {networks}, from {period} of observed flows.")];
     header.extend(gaps.is_empty().then(|| "No host's flows are missing.".to_owned()));
     header.extend(warnings(suggestion).iter().map(|text| format!("Warning: {text}")));
-    let mut policies = sections(suggestion).flat_map(|it| &it.policies);
-    if policies.any(|it| it.existing.is_none() && it.policy.has_domains()) {
-        header.push("Add the domains that are only looked up, as for SRV, TXT or MX records. DNS refuses them.".to_owned());
-    }
     for Suggestion { network, audits, .. } in sections(suggestion) {
         header.extend(audits.iter().map(|name| {
             let kind = if Policy::expiry(name).is_some() { "learning" } else { "audit" };
@@ -156,7 +152,11 @@ fn reasons(
 ) -> Vec<String> {
     let mut lines = Vec::from_iter(existing.iter().map(|name| format!("Exists as {name}.")));
     let is_unused = existing.is_some() && policy.action == PolicyAction::Allow;
-    lines.extend(seen.map(evidence).or_else(|| is_unused.then(|| "No flow was seen.".to_owned())));
+    let describe = |seen: Evidence| match rounded(seen.idle_seconds) {
+        idle if policy.is_lookup() => format!("Only DNS queries, the last {idle} ago."),
+        _ => evidence(seen),
+    };
+    lines.extend(seen.map(describe).or_else(|| is_unused.then(|| "No flow was seen.".to_owned())));
     lines.extend(notes.iter().cloned());
     lines
 }

@@ -1,7 +1,7 @@
 //! Applies egress policies to the queries for external names.
 //!
 //! The DNS server consults [`EgressGate`] before it forwards a query, and again before it sends the
-//! answer. The gate refuses names, records answers and has the data plane admit their addresses.
+//! answer. The gate refuses names, records lookups and has the data plane admit their addresses.
 
 mod readmit;
 mod client;
@@ -20,7 +20,7 @@ use tokio::{
 };
 use weft_control::Snapshot;
 use weft_desired::MAX_ADMITTED;
-use weft_dns::{Answer, Gate, GateFuture, Route};
+use weft_dns::{Answer, Gate, GateFuture, Observed, Route};
 use weft_model::{EndpointId, NetworkId};
 use weft_vxlan::{AdmitError, DataPlane};
 
@@ -81,12 +81,14 @@ impl EgressGate {
     /// Returns the name under which the policies judge `name`. A client that caches a CNAME record
     /// queries its target directly, which then stands for the name that led to it.
     fn judged_name<'a>(&self, client: &Client, name: &'a str) -> Cow<'a, str> {
-        let mut origins = client.attachments.iter().filter(|own| !own.admitting.is_empty());
-        let origin = |own: &Attachment| {
-            self.lookups.origin(own.source.endpoint, name).filter(|it| client.covers(it))
-        };
-        let origin = if client.covers(name) { None } else { origins.find_map(origin) };
-        origin.map_or(Cow::Borrowed(name), Cow::Owned)
+        if client.covers(name) {
+            return Cow::Borrowed(name);
+        }
+        let all = client.attachments.iter();
+        let mut origins = all.filter_map(|own| self.lookups.origin(own.source.endpoint, name));
+        let allows_more =
+            |it: &String| client.covers(it) || client.refuses(name) && !client.refuses(it);
+        origins.find(allows_more).map_or(Cow::Borrowed(name), Cow::Owned)
     }
 
     async fn decide(&self, address: Address, name: &str) -> Option<Route> {
@@ -108,12 +110,6 @@ impl EgressGate {
             client = self.client(address);
         }
         if client.refuses(name) {
-            let mut all = client.attachments.iter();
-            if let Some((source, policy)) =
-                all.find_map(|it| Some((it.source, it.refusing.as_ref()?)))
-            {
-                self.lookups.add_refusal(source, name, policy);
-            }
             return None;
         }
         let (endpoint, admits) = (client.endpoint, client.covers(name));
@@ -136,7 +132,8 @@ impl EgressGate {
             return false;
         }
         let name = &*self.judged_name(&client, name);
-        let is_unrestricted = client.upstream == Upstream::Unrestricted;
+        let is_unrestricted = client.upstream == Upstream::Unrestricted
+            && client.attachments.iter().all(|own| own.admitting.is_empty());
         let limit = if is_unrestricted { MAX_UNRESTRICTED_ANSWERS } else { MAX_ADMITTED };
         let deadline = Instant::now() + TIMEOUT;
         let mut is_usable = true;
@@ -198,6 +195,16 @@ impl Gate for EgressGate {
         answer: &'a Answer,
     ) -> GateFuture<'a, bool> {
         Box::pin(self.admit_answer((client, endpoint), name, answer))
+    }
+
+    fn observe(&self, address: Address, Observed { name, record_type, is_refused }: Observed<'_>) {
+        let client = self.client(address);
+        let (name, mut all) = (&*self.judged_name(&client, name), client.attachments.iter());
+        if !is_refused {
+            all.for_each(|own| self.lookups.add_resolved(own.source, name, record_type));
+        } else if let Some((own, policy)) = all.find_map(|it| Some((it, it.refusing.as_ref()?))) {
+            self.lookups.add_refusal(own.source, (name, record_type), policy);
+        }
     }
 }
 

@@ -1,10 +1,12 @@
 //! Records the external names that each local container has resolved or was refused.
 //!
 //! The answers name the destinations of flows. They also let a new domain policy admit the addresses
-//! that a container has cached.
+//! that a container has cached. The successful queries wait here until the flow journal takes them,
+//! so a journal also gets those that a container sent before the recording began.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
+    mem,
     net::IpAddr,
     path::Path,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -23,6 +25,10 @@ use crate::{host::clock, snapshots::Snapshots};
 const RETENTION: u64 = 3600;
 /// The maximum number of refused names of one endpoint.
 const MAX_REFUSED: usize = 256;
+/// The maximum number of resolved names of one endpoint that no journal has taken.
+const MAX_RESOLVED: usize = 512;
+/// The maximum number of record types of one name.
+const MAX_TYPES: usize = 8;
 /// The maximum number of CNAME targets of one endpoint.
 const MAX_ALIASES: usize = 128;
 /// The maximum number of records of all exited containers together.
@@ -42,17 +48,26 @@ pub(crate) struct RefusedName {
     pub(crate) name: String,
     /// The policy that denies the source's other egress.
     pub(crate) policy: Label,
+    pub(crate) queries: QueryCount,
+}
+
+/// The queries of one container for one name.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) struct QueryCount {
+    /// The queried record types.
+    #[serde(default)]
+    pub(crate) types: BTreeSet<String>,
     pub(crate) count: u64,
-    /// The time since the last query.
-    pub(crate) idle: Duration,
+    /// The Unix time of the last query.
+    pub(crate) last: u64,
 }
 
 /// The endpoint that sent a query.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
-pub(super) struct Source {
-    pub(super) endpoint: EndpointId,
+pub(crate) struct Source {
+    pub(crate) endpoint: EndpointId,
     pub(super) network: NetworkId,
-    pub(super) address: IpAddr,
+    pub(crate) address: IpAddr,
 }
 
 #[derive(Debug, Default)]
@@ -77,6 +92,8 @@ pub(crate) struct History {
     /// The queried name of each CNAME target, with the number of its latest answer.
     aliases: BTreeMap<String, (String, u64)>,
     refused: BTreeMap<String, Refusals>,
+    #[serde(default)]
+    resolved: BTreeMap<String, QueryCount>,
     /// The Unix time at which the endpoint was found to be gone.
     left: Option<u64>,
 }
@@ -84,9 +101,8 @@ pub(crate) struct History {
 #[derive(Clone, Debug, Deserialize, Serialize)]
 struct Refusals {
     policy: Label,
-    count: u64,
-    /// The Unix time of the last query.
-    last: u64,
+    #[serde(flatten)]
+    queries: QueryCount,
 }
 
 impl Lookups {
@@ -99,19 +115,31 @@ impl Lookups {
 
     /// Returns the names that were refused to containers on `network` in the last hour.
     pub(crate) fn refused(&self, network: NetworkId) -> Vec<RefusedName> {
-        let (state, now) = (self.state(), clock::unix_seconds());
+        let state = self.state();
         let all = state.by_endpoint.values().filter(|own| own.source.network == network);
         let all = all.map(Arc::as_ref).flat_map(|History { source, refused, .. }| {
-            refused.iter().map(move |(name, Refusals { policy, count, last })| RefusedName {
+            refused.iter().map(move |(name, Refusals { policy, queries })| RefusedName {
                 source: source.endpoint,
                 address: source.address,
                 name: name.clone(),
                 policy: policy.clone(),
-                count: *count,
-                idle: Duration::from_secs(now.saturating_sub(*last)),
+                queries: queries.clone(),
             })
         });
         all.collect()
+    }
+
+    /// Returns the names that containers on `network` have resolved since the last call.
+    pub(crate) fn take_resolved(&self, network: NetworkId) -> Vec<(Source, String, QueryCount)> {
+        let (State { by_endpoint, is_unsaved }, mut all) = (&mut *self.state(), Vec::new());
+        let own = by_endpoint.values_mut().filter(|own| own.source.network == network);
+        for History { source, resolved, .. } in
+            own.filter(|it| !it.resolved.is_empty()).map(Arc::make_mut)
+        {
+            all.extend(mem::take(resolved).into_iter().map(|(name, it)| (*source, name, it)));
+            *is_unsaved = true;
+        }
+        all
     }
 
     /// Returns each name and address that `endpoint` has received.
@@ -166,17 +194,30 @@ impl Lookups {
         Some(self.state().by_endpoint.get(&endpoint)?.aliases.get(name)?.0.clone())
     }
 
-    pub(super) fn add_refusal(&self, source: Source, name: &str, policy: &Label) {
+    pub(super) fn add_resolved(&self, source: Source, name: &str, record_type: &str) {
+        let mut state = self.state();
+        let resolved = &mut state.history(source).resolved;
+        let known = resolved.remove(name);
+        let is_new = known.is_none();
+        // A name that is queried again and again outlasts a flood of single ones.
+        make_room(resolved, MAX_RESOLVED, |it| (it.count, it.last));
+        resolved.insert(name.to_owned(), known.unwrap_or_default().and_one(record_type));
+        state.is_unsaved |= is_new;
+    }
+
+    pub(super) fn add_refusal(
+        &self,
+        source: Source,
+        (name, record_type): (&str, &str),
+        policy: &Label,
+    ) {
         let mut state = self.state();
         state.is_unsaved = true;
         let refused = &mut state.history(source).refused;
-        let count = refused.remove(name).map_or(0, |known| known.count) + 1;
-        let oldest = || refused.iter().min_by_key(|(_, it)| it.last).map(|(name, _)| name.clone());
-        if let Some(oldest) = (refused.len() >= MAX_REFUSED).then(oldest).flatten() {
-            refused.remove(&oldest);
-        }
-        let (policy, last) = (policy.clone(), clock::unix_seconds());
-        refused.insert(name.to_owned(), Refusals { policy, count, last });
+        let known = refused.remove(name).map(|known| known.queries);
+        make_room(refused, MAX_REFUSED, |it| it.queries.last);
+        let queries = known.unwrap_or_default().and_one(record_type);
+        refused.insert(name.to_owned(), Refusals { policy: policy.clone(), queries });
     }
 
     /// Loads the lookups from `state_dir`, and returns their file. An unreadable one counts as empty.
@@ -217,12 +258,12 @@ impl Lookups {
         let is_recent = |time: u64| time.abs_diff(now) < RETENTION;
         let mut exited = Vec::new();
         for (endpoint, own) in by_endpoint.iter_mut() {
-            let History { refused, left, size, aliases, .. } = Arc::make_mut(own);
+            let History { refused, resolved, left, size, aliases, .. } = Arc::make_mut(own);
             let before = refused.len();
-            refused.retain(|_, refusals| is_recent(refusals.last));
+            refused.retain(|_, refusals| is_recent(refusals.queries.last));
             *is_unsaved |= refused.len() < before;
             if !exists(*endpoint) {
-                let records = 1 + *size + aliases.len() + refused.len();
+                let records = 1 + *size + aliases.len() + refused.len() + resolved.len();
                 exited.push((*left.get_or_insert(now), *endpoint, records));
             }
         }
@@ -239,7 +280,7 @@ impl Lookups {
 
     fn take_unsaved(&self) -> Option<Histories> {
         let mut state = self.state();
-        std::mem::take(&mut state.is_unsaved).then(|| state.by_endpoint.values().cloned().collect())
+        mem::take(&mut state.is_unsaved).then(|| state.by_endpoint.values().cloned().collect())
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -247,11 +288,27 @@ impl Lookups {
     }
 }
 
+impl QueryCount {
+    pub(crate) fn add(&mut self, other: Self) {
+        self.types.extend(other.types);
+        while self.types.len() > MAX_TYPES {
+            self.types.pop_last();
+        }
+        self.count = self.count.saturating_add(other.count);
+        self.last = self.last.max(other.last);
+    }
+
+    fn and_one(mut self, record_type: &str) -> Self {
+        self.add(Self { types: [record_type.to_owned()].into(), count: 1, last: 0 });
+        Self { last: clock::unix_seconds(), ..self }
+    }
+}
+
 impl State {
     fn history(&mut self, source: Source) -> &mut History {
         Arc::make_mut(self.by_endpoint.entry(source.endpoint).or_insert_with(|| {
-            let (answers, aliases, refused) = Default::default();
-            Arc::new(History { source, answers, size: 0, latest: 0, aliases, refused, left: None })
+            let (answers, size, latest, aliases, refused, resolved, left) = Default::default();
+            Arc::new(History { source, answers, size, latest, aliases, refused, resolved, left })
         }))
     }
 }
@@ -272,6 +329,14 @@ impl History {
         }
         self.answers.retain(|_, names| !names.is_empty());
         self.size = self.entries().count();
+    }
+}
+
+/// Removes the name with the lowest `rank` if `names` has reached `limit`.
+fn make_room<T, R: Ord>(names: &mut BTreeMap<String, T>, limit: usize, rank: impl Fn(&T) -> R) {
+    let lowest = || names.iter().min_by_key(|(_, it)| rank(it)).map(|(name, _)| name.clone());
+    if let Some(lowest) = (names.len() >= limit).then(lowest).flatten() {
+        names.remove(&lowest);
     }
 }
 
@@ -322,8 +387,10 @@ mod tests {
         lookups.add_answer(own, "stable.example", &[address(0)], 16);
         (1..=200).for_each(|n| lookups.add_answer(own, "rotating.example", &[address(n)], 16));
         (0..2 * MAX_REFUSED)
-            .for_each(|n| lookups.add_refusal(own, &format!("{n}.example"), &policy));
-        (0..3).for_each(|_| lookups.add_refusal(own, "again.example", &policy));
+            .for_each(|n| lookups.add_refusal(own, (&format!("{n}.example"), "A"), &policy));
+        (0..3).for_each(|_| lookups.add_refusal(own, ("again.example", "A"), &policy));
+        ["SRV", "TXT"].iter().for_each(|kind| lookups.add_resolved(own, "db.example", kind));
+        (0..2 * MAX_RESOLVED).for_each(|n| lookups.add_resolved(own, &format!("{n}.example"), "A"));
 
         let (dir, restarted) = (tempfile::tempdir().unwrap(), Lookups::default());
         restarted.restore(dir.path()).write(&lookups.take_unsaved().unwrap()).unwrap();
@@ -333,6 +400,17 @@ mod tests {
         assert_eq!(restarted.names(own.endpoint, address(200)), ["rotating.example"]);
         let refused = restarted.refused(own.network);
         assert_eq!(refused.len(), MAX_REFUSED);
-        assert!(refused.iter().any(|it| it.name == "again.example" && it.count == 3));
+        assert!(refused.iter().any(|it| it.name == "again.example" && it.queries.count == 3));
+        let resolved = restarted.take_resolved(own.network);
+        assert_eq!((resolved.len(), restarted.take_resolved(own.network).len()), (MAX_RESOLVED, 0));
+        let (.., db) = resolved.iter().find(|(_, name, _)| name == "db.example").unwrap();
+        assert_eq!(Vec::from_iter(&db.types), ["SRV", "TXT"]);
+    }
+
+    #[test]
+    fn refusals_of_release_0_3_0_are_read() {
+        let stored = r#"{"policy":"deny-1","count":3,"last":7}"#;
+        let Refusals { queries, .. } = serde_json::from_str(stored).unwrap();
+        assert_eq!(queries, QueryCount { types: [].into(), count: 3, last: 7 });
     }
 }

@@ -7,6 +7,8 @@ mod recorder;
 #[cfg(test)]
 mod fixture;
 mod denials;
+mod refused_names;
+mod used_names;
 mod journal;
 mod holders;
 mod suggest;
@@ -39,6 +41,8 @@ use self::{
 };
 pub(crate) use self::{
     recorder::Recorder,
+    refused_names::first_names,
+    used_names::{may_start_refusal, name_refusals},
     verdicts::{broken, selector},
 };
 use super::{
@@ -47,8 +51,9 @@ use super::{
 };
 use crate::api::types::{
     FLOW_HISTORY, Flow, FlowGap, FlowGapReason, FlowReport, FlowVerdict, Observations,
-    ObservedFlow, RefusedQueries, Suggestion,
+    ObservedFlow, Queries, Suggestion,
 };
+use crate::dns::lookups::QueryCount;
 
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -131,7 +136,7 @@ impl Report {
         let (snapshot, now) = (self.snapshot(), millis(SystemTime::now()));
         let (cluster, start) = (&snapshot.cluster, now.saturating_sub(duration(query.period())));
         let node = label(cluster, snapshot.me);
-        let observed_seconds = Some(now.saturating_sub(journal.since.max(start)) / 1000);
+        let observed_seconds = Some(journal.observed(start, now) / 1000);
         let mut report = Observations { observed_seconds, ..Observations::default() };
         let mut records = BTreeMap::new();
         let mut describe = |End { address, endpoint }: End| {
@@ -168,20 +173,34 @@ impl Report {
                 ..flow.into()
             });
         }
-        let refused = self.listeners.lookups().refused(network.id).into_iter();
-        for refused in refused.filter(|it| it.idle <= query.period()) {
-            report.refused_names.push(RefusedQueries {
-                network: network.name.clone(),
-                network_id: network.id,
-                source: describe(End { address: refused.address, endpoint: Some(refused.source) }),
-                source_selector: None,
-                domain: refused.name,
-                node: node.clone(),
-                count: refused.count,
-                idle_seconds: refused.idle.as_secs(),
-                current_verdict: None,
-                current_policy: Some(refused.policy),
-            });
+        let mut queries = |source, domain, QueryCount { types, count, last }| Queries {
+            network: network.name.clone(),
+            network_id: network.id,
+            source: describe(source),
+            source_selector: None,
+            domain,
+            types,
+            node: node.clone(),
+            count,
+            idle_seconds: (now / 1000).saturating_sub(last),
+            current_verdict: None,
+            current_policy: None,
+        };
+        let is_recent = |it: &QueryCount| it.last >= start / 1000;
+        for refused in self.listeners.lookups().refused(network.id) {
+            if is_recent(&refused.queries) {
+                let source = End { address: refused.address, endpoint: Some(refused.source) };
+                let queries = queries(source, refused.name, refused.queries);
+                report
+                    .refused_names
+                    .push(Queries { current_policy: Some(refused.policy), ..queries });
+            }
+        }
+        for ((source, name), count) in journal.lookups.iter().filter(|_| !query.denied) {
+            // The whole history includes the older lookups of running containers.
+            if is_recent(count) || query.period() == FLOW_HISTORY {
+                report.lookups.push(queries(*source, name.clone(), count.clone()));
+            }
         }
         for running in cluster.endpoints(network.id) {
             records.remove(&running.endpoint.id);
@@ -225,6 +244,7 @@ impl Diagnosis {
                     let is_selected = |id| networks.iter().any(|own| own.id == id);
                     other.flows.retain(|it| is_selected(it.flow.network_id));
                     other.refused_names.retain(|it| is_selected(it.network_id));
+                    other.lookups.retain(|it| is_selected(it.network_id));
                     report.merge(Observations { recorded: Vec::new(), ..other });
                 }
                 Err(gap) => report.gaps.push(gap),
@@ -266,7 +286,8 @@ impl Diagnosis {
         report.gaps.sort_by(|a, b| (&a.node, &a.message).cmp(&(&b.node, &b.message)));
         report.gaps.dedup();
         let suggest = move || {
-            suggest::suggest(&cluster, &Vec::from_iter(networks.iter().map(AsRef::as_ref)), &report)
+            let requested = Vec::from_iter(networks.iter().map(AsRef::as_ref));
+            used_names::added_to(suggest::suggest(&cluster, &requested, &report), &cluster, &report)
         };
         Ok(off_worker(suggest).await)
     }
@@ -304,6 +325,7 @@ async fn judged(snapshot: Arc<Snapshot>, mut report: Observations) -> Observatio
         judge(&snapshot.cluster, &mut report);
         report.flows.sort();
         report.refused_names.sort();
+        report.lookups.sort();
         report
     })
     .await

@@ -7,7 +7,7 @@ use weft_control::{apply::Change, cluster::Cluster, lookup, refusal::Refusal};
 use weft_gossip::identity::off_worker;
 use weft_model::Network;
 
-use super::{Answer, Api, Body, routes::routes};
+use super::{Answer, Api, Body, name_refusals, routes::routes};
 use crate::{
     api::types::{DryRun, DryRunOutcome, Observations, RefusedChange},
     observe::{
@@ -29,13 +29,19 @@ async fn dry_run(State(api): State<Api>, Body(request): Body<DryRun>) -> Answer<
         _ => None,
     });
     let networks: BTreeSet<String> = networks.collect();
-    match api.control.dry_run(request.changes).await? {
-        Ok(cluster) => {
+    match api.control.dry_run(request.changes.clone()).await? {
+        Ok(mut cluster) => {
             for network in cluster.networks() {
                 outcome.policies.extend(policy_statuses(&cluster, network));
                 outcome.networks.push(Network::clone(network));
             }
+            outcome.name_refusals = name_refusals::after(&api, &request.changes, &cluster).await?;
             if request.flows {
+                let kept = name_refusals::changes(&outcome.name_refusals);
+                if !kept.is_empty() {
+                    let all = [kept, request.changes].concat();
+                    cluster = api.control.dry_run(all).await?.unwrap_or(cluster);
+                }
                 outcome.broken = Some(broken_flows(&api, networks, cluster).await?);
             }
         }

@@ -12,7 +12,7 @@ use super::{
         api::types::{CreatePolicy, PolicyStatus},
         server::routes::routes,
     },
-    Answer, Api, Body, Created, NetworkParam, Params, Refused,
+    Answer, Api, Body, Created, NetworkParam, Params, Refused, name_refusals,
 };
 
 routes! { Api;
@@ -43,7 +43,10 @@ async fn add_policy(
 ) -> Result<Created<Label>, Refused> {
     Ok(Created(match owner {
         Some(owner) => api.control.add_owned_policy(network, policy, owner).await?,
-        None => api.control.add_policy(network, policy).await?,
+        None => {
+            name_refusals::keep_names(&api, &network, &policy).await?;
+            api.control.add_policy(network, policy).await?
+        }
     }))
 }
 

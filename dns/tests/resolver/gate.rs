@@ -2,12 +2,12 @@
 
 use std::{
     net::{IpAddr, SocketAddr},
-    sync::Arc,
+    sync::{Arc, Mutex},
 };
 
 use domain::base::{Rtype, iana::Rcode};
 use tokio::sync::{mpsc, oneshot};
-use weft_dns::{Answer, Gate, GateFuture, Route};
+use weft_dns::{Answer, Gate, GateFuture, Observed, Route};
 use weft_model::{EndpointId, NetworkId};
 
 use crate::{fixture::*, harness::*};
@@ -17,6 +17,7 @@ use crate::{fixture::*, harness::*};
 struct Scripted {
     servers: Option<Vec<SocketAddr>>,
     admissions: mpsc::UnboundedSender<(Vec<IpAddr>, oneshot::Sender<bool>)>,
+    observed: Mutex<Vec<String>>,
 }
 
 impl Gate for Scripted {
@@ -37,6 +38,11 @@ impl Gate for Scripted {
         self.admissions.send((answer.addresses.clone(), decision)).unwrap();
         Box::pin(async { decided.await.unwrap() })
     }
+
+    fn observe(&self, _: (NetworkId, IpAddr), query: Observed<'_>) {
+        let Observed { name, record_type, is_refused } = query;
+        self.observed.lock().unwrap().push(format!("{name} {record_type} {is_refused}"));
+    }
 }
 
 #[tokio::test]
@@ -44,7 +50,8 @@ async fn each_client_of_a_shared_reply_waits_for_its_own_admission() {
     let stub = Stub::start();
     let harness = Harness::start(without_timeouts(), vec![stub.address]);
     let (admissions, mut requested) = mpsc::unbounded_channel();
-    harness.server.set_gate(Arc::new(Scripted { servers: None, admissions }));
+    let gate = Arc::new(Scripted { servers: None, admissions, observed: Mutex::default() });
+    harness.server.set_gate(gate.clone());
     let (mut stream, packet) = (harness.connect().await, query("api.example", Rtype::A));
     for packet in [&packet, &packet, &query("refused.example", Rtype::A)] {
         write_frame(&mut stream, packet).await;
@@ -60,6 +67,8 @@ async fn each_client_of_a_shared_reply_waits_for_its_own_admission() {
     assert_eq!(next().await, "SERVFAIL");
     first.send(true).unwrap();
     assert_eq!(next().await, "192.0.2.1");
+    let expected = ["refused.example A true", "api.example A false", "api.example A false"];
+    assert_eq!(*gate.observed.lock().unwrap(), expected);
 }
 
 #[tokio::test]
@@ -67,8 +76,11 @@ async fn route_selects_the_servers() {
     let (of_host, chosen) = (Stub::start(), Stub::start());
     let harness = Harness::start(without_timeouts(), vec![of_host.address]);
     let (admissions, _) = mpsc::unbounded_channel();
-    harness.server.set_gate(Arc::new(Scripted { servers: Some(vec![chosen.address]), admissions }));
+    let servers = Some(vec![chosen.address]);
+    let gate = Arc::new(Scripted { servers, admissions, observed: Mutex::default() });
+    harness.server.set_gate(gate.clone());
     let packet = query("api.example", Rtype::A);
     let served = chosen.serve_udp(|query| reply(query, Rcode::NXDOMAIN));
     assert_eq!(line_of(&tokio::join!(harness.ask_udp(&packet), served).0), "NXDOMAIN");
+    assert!(gate.observed.lock().unwrap().is_empty(), "a name that does not exist was observed");
 }

@@ -46,7 +46,9 @@ impl Listing {
             entries.push((key, Fact::Service(Service::listed(status)?)));
         }
         for status in items(&node.get("policies")?) {
-            entries.push((policy_key(status)?, Fact::Present));
+            if !is_lookup(status) {
+                entries.push((policy_key(status)?, Fact::Present));
+            }
         }
         for (key, fact) in entries {
             if listing.facts.insert(key.clone(), fact).is_some() {
@@ -73,6 +75,11 @@ pub(super) fn endpoint_key(status: &Value) -> Key {
 
 pub(super) fn policy_key(status: &Value) -> serde_json::Result<Key> {
     Ok(Key::Policy(text(&status["network_id"]), Policy::deserialize(status)?))
+}
+
+/// Returns whether weft has added the policy, to keep a used name resolving.
+pub(super) fn is_lookup(policy: &Value) -> bool {
+    policy["resolve"].is_array()
 }
 
 pub(super) fn is_declared(service: &Value) -> bool {

@@ -120,10 +120,19 @@ fn answers_admit_their_addresses_for_one_container() -> anyhow::Result<()> {
     world.run("policy deny app --to-cidr 0.0.0.0/0 --audit")?;
     resolve(&api, "example.org").context("an audit refuses no name")?;
     let wildcard = world.run("policy allow app --from api --to-domain *.example.com --port 81")?;
-    let deny = world.run("policy deny app --to-cidr 0.0.0.0/0")?;
+    let denied = host.weft("policy deny app --to-cidr 0.0.0.0/0")?;
+    ensure!(denied.stderr.contains("api has resolved example.org,"), "{denied}");
+    let deny = denied.ok()?;
     await_denial(&api, (cached, 80))?;
     connect(&api, (cached, 81), TIMEOUT).context("an earlier answer is admitted")?;
-    ensure!(ask(&api, "example.org")?.rcode == NXDOMAIN);
+    resolve(&api, "example.org").context("a used name keeps resolving")?;
+    ensure!(ask(&api, "new.example.org")?.rcode == NXDOMAIN);
+    let finding = host.finding("name-refused", &["new.example.org"])?;
+    let remedy = finding["remedy"].as_str().and_then(|it| it.split('`').nth(3));
+    host.sh(remedy.context("no command")?)?;
+    eventually(TIMEOUT, "the remedy allows the lookup", || resolve(&api, "new.example.org"))?;
+    ensure!(host.findings("name-refused")?.is_empty());
+    ensure!(world.run("flows")?.contains(" new.example.org "));
     ensure!(ask(&other, CNAME_TARGET)?.rcode == NXDOMAIN);
     resolve(&other, "rotating.example.com")?;
     connect(&other, (resolve(&other, CNAME_TARGET)?, 80), TIMEOUT)?;
@@ -148,6 +157,12 @@ fn answers_admit_their_addresses_for_one_container() -> anyhow::Result<()> {
     host.start_agent()?;
     connect(&api, (resolve(&api, "rotating.example.com")?, 80), TIMEOUT)?;
     connect(&api, (latest, 81), TIMEOUT)?;
+    let flows = host.weft_json("flows")?;
+    let is_latest = |it: &&serde_json::Value| {
+        it["destination"]["address"] == latest.to_string() && it["source"]["name"] == "api"
+    };
+    let mut own = flows["flows"].as_array().into_iter().flatten().filter(is_latest).peekable();
+    ensure!(own.peek().is_some() && own.all(|it| it["current_verdict"] == "allowed"), "{flows}");
 
     let file = host.dir().join("exported.toml");
     let exported = world.run("export")?;

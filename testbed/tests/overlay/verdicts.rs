@@ -148,6 +148,11 @@ impl Test {
         for policy in new {
             self.policies.insert(host.weft(&policy.command(NETWORK))?.ok()?, policy);
         }
+        // The model has no history, so remove the policies that keep used names resolving.
+        let listed = api_call(host, "GET", "/v1/policies", "")?.body;
+        for kept in listed.as_array().into_iter().flatten().filter(|it| it["resolve"].is_array()) {
+            host.weft(&format!("policy rm {NETWORK} {}", text(&kept["name"])))?.ok()?;
+        }
         for host in self.site.lab.hosts() {
             eventually(TIMEOUT, &format!("{} lists the policies", host.name()), || {
                 let listed = api_call(host, "GET", "/v1/policies", "")?.body;

@@ -19,7 +19,7 @@ pub struct FlowReading {
     pub recorded: Flows,
     /// The established egress and UDP flows, if the caller requested them.
     pub open: Vec<OpenFlow>,
-    /// Whether the namespace was then deleted, so that later counts start from zero.
+    /// Whether the flows were then deleted, so that later counts start from zero.
     pub is_last: bool,
 }
 

@@ -109,7 +109,7 @@ impl Timers {
 impl NetworkTask {
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let mut opened = None;
-        self.reconcile_until(stop, &mut opened).await;
+        Box::pin(self.reconcile_until(stop, &mut opened)).await;
         // An older agent may start next, and knows only the connections in conntrack.
         if let Some(Opened { mut kernel, .. }) = opened {
             let _ = task::spawn_blocking(move || kernel.hand_over()).await;
@@ -208,14 +208,20 @@ impl NetworkTask {
                 return None;
             }
         };
-        let Opened { kernel, mut events } = opened;
+        let Opened { mut kernel, mut events } = opened;
         let (network, services) = (target.network.clone(), target.services.clone());
         let suspects = if scope.suspects { events.take_suspects() } else { Suspects::default() };
         let connection_limit = self.context.resources.connection_limit;
-        let work = PassJob { kernel, target, input, suspects, connection_limit };
+        let ends_recording =
+            kernel.is_recording() && network.as_ref().is_some_and(|it| !it.policy.record);
+        let last_flows = ends_recording.then(|| self.context.last_flows.clone());
+        let work = move || {
+            last_flows.iter().for_each(|queue| keep_flows(&mut kernel, queue));
+            PassJob { kernel, target, input, suspects, connection_limit }.run()
+        };
         // The pass blocks only on the kernel, and never changes the pool thread's namespace.
         // A panic discards this network's cached state, and does not affect other networks.
-        let done = task::spawn_blocking(move || recover(|| work.run())).await;
+        let done = task::spawn_blocking(move || recover(work)).await;
         let done = match done.unwrap_or_else(|cancelled| Err(cancelled.to_string())) {
             Ok(done) => done,
             Err(panic) => {
@@ -360,7 +366,7 @@ impl NetworkTask {
     }
 }
 
-/// Queues the flows of a namespace that is about to be deleted.
+/// Queues the flows of a namespace that is about to be deleted, or to lose its last policy.
 fn keep_flows(kernel: &mut NetworkKernel, queue: &watch::Sender<Vec<FlowReading>>) {
     match kernel.flows(false) {
         Ok(reading) if reading.recorded.flows.is_empty() => {}
@@ -370,7 +376,7 @@ fn keep_flows(kernel: &mut NetworkKernel, queue: &watch::Sender<Vec<FlowReading>
             }
         }),
         Err(error) => {
-            tracing::warn!(network = %kernel.id, error = %Chain(&error), "failed to read the flows of a network before removing it");
+            tracing::warn!(network = %kernel.id, error = %Chain(&error), "failed to read the flows of a network before deleting them");
         }
     }
 }

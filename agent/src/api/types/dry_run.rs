@@ -1,9 +1,9 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_control::apply::Change;
-use weft_model::Network;
+use weft_model::{Label, Network};
 
-use super::{Observations, PolicyStatus};
+use super::{CreatePolicy, Observations, PolicyStatus};
 
 /// The body of `POST /v1/dry-run`.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
@@ -30,6 +30,21 @@ pub(crate) struct DryRunOutcome {
     /// Those with an unknown end are included, and have no `current_verdict`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) broken: Option<Observations>,
+    /// The containers to which the added policies would make DNS refuse unlisted external names.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) name_refusals: Vec<NameRefusal>,
+}
+
+/// The start of the refusal of unlisted external names, for the containers of one selector.
+#[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
+pub(crate) struct NameRefusal {
+    pub(crate) network: Label,
+    pub(crate) source: String,
+    /// The unlisted names that the containers have resolved.
+    pub(crate) used: Vec<String>,
+    /// The policies that keep those names resolving. A request that adds a policy without an owner
+    /// adds them first. Empty while a node does not support them.
+    pub(crate) policies: Vec<CreatePolicy>,
 }
 
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]

@@ -128,6 +128,7 @@ findings! {
     DomainUnadmitted = "domain-unadmitted", Error;
     PolicyDenied = "policy-denied", Warning;
     PolicyLearning = "policy-learning", Warning;
+    NameRefused = "name-refused", Warning;
     NamesUnanswered = "names-unanswered", Error;
     NameAmbiguous = "name-ambiguous", Warning;
     NameWithheld = "name-withheld", Warning;

@@ -1,6 +1,6 @@
 //! The response types of `weft flows`.
 
-use std::{net::IpAddr, time::Duration};
+use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -110,7 +110,10 @@ pub(crate) struct Observations {
     pub(crate) flows: Vec<ObservedFlow>,
     /// The external names that DNS has refused within the last hour.
     #[serde(default)]
-    pub(crate) refused_names: Vec<RefusedQueries>,
+    pub(crate) refused_names: Vec<Queries>,
+    /// The external names that containers have resolved. Omits names that do not exist.
+    #[serde(default)]
+    pub(crate) lookups: Vec<Queries>,
     /// The reasons why `flows` is incomplete. Empty if it is complete.
     pub(crate) gaps: Vec<FlowGap>,
     /// The requested networks that record flows, which are those with a policy.
@@ -151,15 +154,19 @@ pub(crate) struct ObservedFlow {
     pub(crate) current_policy: Option<Label>,
 }
 
-/// One container's DNS queries for an external name that its policies do not allow.
+/// One container's DNS queries for an external name, which were all refused or all answered.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, Ord, PartialEq, PartialOrd, Serialize)]
-pub(crate) struct RefusedQueries {
+#[schemars(rename = "RefusedQueries")]
+pub(crate) struct Queries {
     pub(crate) network: Label,
     pub(crate) network_id: NetworkId,
     pub(crate) source: FlowEnd,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) source_selector: Option<String>,
     pub(crate) domain: String,
+    /// The queried record types, such as `A` or `SRV`.
+    #[serde(default)]
+    pub(crate) types: BTreeSet<String>,
     pub(crate) node: Label,
     pub(crate) count: u64,
     /// The time since the last query.
@@ -175,6 +182,7 @@ impl Observations {
     pub(crate) fn merge(&mut self, other: Self) {
         self.flows.extend(other.flows);
         self.refused_names.extend(other.refused_names);
+        self.lookups.extend(other.lookups);
         self.gaps.extend(other.gaps);
         self.recorded.extend(other.recorded);
         self.exited.extend(other.exited);

@@ -49,7 +49,7 @@ pub(super) struct Attachment {
 /// The source and the servers of a container's queries for external names.
 #[derive(Debug, Default, Eq, PartialEq)]
 pub(super) enum Upstream {
-    /// No egress policy selects the container, so its listener decides.
+    /// No deny or audit policy for egress selects the container, so its listener decides.
     #[default]
     Unrestricted,
     /// From the host's namespace to these servers, or else to the host's. The container's policies
@@ -114,7 +114,8 @@ impl Client {
             });
         }
         client.is_closed = has_domains && !is_open;
-        if has_domains || is_restricted {
+        // An allow policy alone must not change the servers, which could break a lookup.
+        if is_restricted {
             let is_inside = |server: &&SocketAddr| {
                 let ip = server.ip().to_canonical();
                 // A label must not direct the agent to another service of a host or its link.
@@ -189,8 +190,12 @@ fn sender<'a>(
 mod tests {
     use std::sync::Arc;
 
+    use proptest::{prelude::*, sample};
+    use serde_json::json;
     use weft_control::{
         fixture::{Builder, network, node_id, state_with},
+        projection::refusing_name,
+        request::PolicyFields,
         state::LocalState,
     };
     use weft_model::{Labels, PolicyAction, PolicyRecord, Revision};
@@ -203,15 +208,24 @@ mod tests {
         let to_cidr = vec!["0.0.0.0/0".parse().unwrap()];
         let deny = Policy { to_cidr, ..Policy::new(PolicyAction::Deny) };
         let allow = Policy { from: "web".parse().unwrap(), ..Policy::new(PolicyAction::Allow) };
-        let records = [allow.with_domains("example.com".parse()), deny].map(|policy| {
-            let name: Label = policy.action.as_str().parse().unwrap();
-            let (state, writer) = (Revision::Defined(policy), node_id(1));
-            (name.clone(), PolicyRecord { name, revision: 1, writer, state, history: None })
-        });
+        with_policies(
+            networks,
+            labels,
+            &[(0, allow.with_domains("example.com".parse())), (0, deny)],
+        )
+    }
+
+    /// Like [`snapshot`], with `policies` on the networks that have these indexes.
+    fn with_policies(
+        networks: &[Network],
+        labels: &[(&str, &str)],
+        policies: &[(usize, Policy)],
+    ) -> Snapshot {
         let (mut cluster, mut state) = (Builder::default().node(1), LocalState::default());
         for (n, network) in (1..).zip(networks) {
-            cluster = cluster.network(1, network);
-            let own = state_with(network, "web", &format!("10.{n}.0.8"));
+            let ip = format!("10.{n}.0.8");
+            cluster = cluster.network(1, network).endpoint(1, network, "web", &ip);
+            let own = state_with(network, "web", &ip);
             state.endpoints.by_id.extend(own.endpoints.by_id);
         }
         let labels: Labels =
@@ -219,8 +233,15 @@ mod tests {
         for local in state.endpoints.by_id.values_mut() {
             (local.endpoint.sandbox, local.endpoint.labels) = ("7".into(), labels.clone());
         }
-        let cluster =
-            cluster.change(1, |own| drop(own.policies.insert(networks[0].id, records.into())));
+        let cluster = cluster.change(1, |own| {
+            for (n, (network, policy)) in policies.iter().enumerate() {
+                let name: Label = format!("policy-{n}").parse().unwrap();
+                let (state, writer) = (Revision::Defined(policy.clone()), node_id(1));
+                let record =
+                    PolicyRecord { name: name.clone(), revision: 1, writer, state, history: None };
+                own.policies.entry(networks[*network].id).or_default().insert(name, record);
+            }
+        });
         Snapshot {
             me: node_id(1),
             cluster: Arc::new(cluster.build()),
@@ -234,6 +255,50 @@ mod tests {
 
     fn client(networks: &[Network], labels: &[(&str, &str)], from: &str) -> Client {
         Client::at(&snapshot(networks, labels), (networks[0].id, from.parse().unwrap()))
+    }
+
+    /// Generates a policy with one of the `destinations`, and the index of its network.
+    fn policy(
+        action: &'static str,
+        destinations: &'static [(&str, &str)],
+    ) -> impl Strategy<Value = (usize, Policy)> {
+        (0..2_usize, sample::select(destinations)).prop_map(move |(network, (key, value))| {
+            (network, PolicyFields::deserialize(json!({"action": action, key: [value]})).unwrap())
+        })
+    }
+
+    const ALLOWED: [(&str, &str); 6] = [
+        ("to_domain", "a.example"),
+        ("to_domain", "*.b.example"),
+        ("to_cidr", "192.0.2.0/24"),
+        ("to_cidr", "0.0.0.0/0"),
+        ("resolve", "c.example"),
+        ("resolve", "*"),
+    ];
+
+    proptest! {
+        /// The exception is a container's first domain policy, for which weft keeps the used names.
+        /// It finds them with `refusing_name`, which must therefore agree with the filter.
+        #[test]
+        fn allow_policy_stops_no_lookup(
+            denies in prop::collection::vec(policy("deny", &[("to_cidr", "0.0.0.0/0")]), 0..5),
+            allows in prop::collection::vec(policy("allow", &ALLOWED), 1..4),
+        ) {
+            let (networks, all) = ([network(1, "app"), network(2, "other")], [denies, allows].concat());
+            let (new, earlier) = all.split_last().unwrap();
+            let snapshots = [earlier, &all].map(|it| with_policies(&networks, &[], it));
+            let address = (networks[0].id, "10.1.0.8".parse().unwrap());
+            let [before, after] = snapshots.each_ref().map(|it| Client::at(it, address));
+            prop_assert_eq!(&before.upstream, &after.upstream);
+            let is_first = new.1.has_domains() && !earlier.iter().any(|(_, it)| it.has_domains());
+            let cluster = &snapshots[1].cluster;
+            let web = cluster.endpoints(networks[0].id).next().unwrap().endpoint;
+            for name in ["a.example", "x.b.example", "c.example", "d.example"] {
+                prop_assert!(is_first || before.refuses(name) || !after.refuses(name));
+                prop_assert!(after.covers(name) == (before.covers(name) || new.1.covers_name(name)));
+                prop_assert_eq!(after.refuses(name), refusing_name(cluster, &networks[0], web, name).is_some());
+            }
+        }
     }
 
     #[test]

@@ -7,6 +7,7 @@
 mod tests;
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
     mem,
     net::IpAddr,
@@ -26,7 +27,10 @@ use super::{
     holders::{Holders, Millis, RECORD_DELAY},
     verdicts::{flow_verdict, policy_port, protocol_name, ruling, selector},
 };
-use crate::api::types::{FLOW_HISTORY, FlowVerdict};
+use crate::{
+    api::types::{FLOW_HISTORY, FlowVerdict},
+    dns::lookups::QueryCount,
+};
 
 /// The maximum number of denied entries, and that of all others. A port scan that is denied thus
 /// cannot displace an application's flows.
@@ -34,11 +38,20 @@ pub(super) const MAX_ENTRIES: usize = 8192;
 
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
 pub(super) struct Journal {
-    /// The time at which recording began.
+    /// The time at which recording last began.
     pub(super) since: Millis,
+    /// The time at which the network lost its last policy, if it still has none.
+    #[serde(default)]
+    pub(super) paused: Option<Millis>,
+    /// The total length of the recordings before `since`, and the end of the last one.
+    #[serde(default)]
+    earlier: (Millis, Millis),
     pub(super) holders: Holders,
     #[serde(with = "pairs")]
     pub(super) entries: BTreeMap<Key, Tally>,
+    /// The external names that each container has resolved.
+    #[serde(default, with = "pairs")]
+    pub(super) lookups: BTreeMap<(End, String), QueryCount>,
     /// The latest time of an attempt that the kernel or the journal had no room for.
     pub(super) overflowed: Option<Millis>,
     /// The kernel's counts at the last reading.
@@ -111,8 +124,53 @@ impl Journal {
     pub(super) fn resume(&mut self, saved: Millis, now: Millis) {
         self.holders.interrupt(saved);
         // The kernel no longer has all flows of a longer downtime.
-        if now.saturating_sub(saved) > duration(Flows::RETENTION) {
+        if self.paused.is_none() && now.saturating_sub(saved) > duration(Flows::RETENTION) {
             self.since = now;
+        }
+    }
+
+    /// Pauses or continues the recording. The entries outlive a pause.
+    pub(super) fn set_recording(&mut self, is_recording: bool, now: Millis) {
+        match (self.paused, is_recording) {
+            (None, false) => {
+                self.paused = Some(now);
+                self.entries.values_mut().for_each(|tally| tally.open = 0);
+            }
+            (Some(paused), true) => {
+                self.earlier = (self.earlier.0 + paused.saturating_sub(self.since), paused);
+                (self.since, self.paused) = (now, None);
+            }
+            (None, true) | (Some(_), false) => {}
+        }
+    }
+
+    /// Returns for how long the journal was recording between `start` and `now`.
+    pub(super) fn observed(&self, start: Millis, now: Millis) -> Millis {
+        let (length, end) = self.earlier;
+        length.min(end.saturating_sub(start)) + now.saturating_sub(self.since.max(start))
+    }
+
+    /// Adds the queries of known containers for names that they have resolved.
+    pub(super) fn add_lookups(&mut self, all: impl Iterator<Item = (End, String, QueryCount)>) {
+        for (source, name, queries) in all {
+            if source.endpoint.and_then(|id| self.holders.record(id)).is_some() {
+                self.lookups.entry((source, name)).or_default().add(queries);
+            }
+        }
+        // The containers with the most names lose some first, so a crawler displaces only its own.
+        let Some(excess) = self.lookups.len().checked_sub(MAX_ENTRIES) else { return };
+        let mut all = Vec::from_iter(self.lookups.iter().map(|(key, it)| (it.last, key.clone())));
+        all.sort();
+        let mut counts = BTreeMap::<End, usize>::new();
+        let mut ranked = Vec::new();
+        for (last, key) in all.into_iter().rev() {
+            let newer = counts.entry(key.0).or_default();
+            ranked.push((mem::replace(newer, *newer + 1), last, key));
+        }
+        ranked.sort();
+        for (_, last, key) in ranked.into_iter().rev().take(excess) {
+            self.lookups.remove(&key);
+            self.overflowed = self.overflowed.max(Some(last.saturating_mul(1000)));
         }
     }
 
@@ -178,7 +236,12 @@ impl Journal {
                 let (cluster, name) = (&context.snapshot.cluster, domain.as_deref());
                 let (verdict, policy) =
                     match ruling(cluster, context.network, from, (to, name), port) {
-                        (FlowVerdict::Denied, _) => (FlowVerdict::Allowed, None),
+                        // A domain policy may have admitted the address for a name that is lost.
+                        (FlowVerdict::Denied, _) => {
+                            let mut passed =
+                                self.on(&route).filter(|it| it.verdict == FlowVerdict::Allowed);
+                            (FlowVerdict::Allowed, passed.find_map(|it| it.policy.clone()))
+                        }
                         passed => passed,
                     };
                 let key = Key { route, domain, verdict, policy };
@@ -277,6 +340,24 @@ impl Journal {
             merged.insert(alike, (key, tally));
         }
         self.entries.extend(merged.into_values());
+        // A running container may have looked a name up only when it started, and will again.
+        let mut lookups = Vec::from_iter(mem::take(&mut self.lookups));
+        lookups.sort_by_key(|(_, queries)| Reverse(queries.last));
+        let mut latest = BTreeMap::new();
+        for ((mut source, domain), queries) in lookups {
+            let is_running =
+                self.holders.at(source.address, now).map(|it| it.endpoint) == source.endpoint;
+            let age = now.saturating_sub(queries.last.saturating_mul(1000));
+            if !is_running && age > duration(FLOW_HISTORY) {
+                continue;
+            }
+            let newest = *latest.entry((name(source), domain.clone())).or_insert(source);
+            if !is_running && age > duration(Flows::RETENTION) {
+                source = newest;
+            }
+            self.lookups.entry((source, domain)).or_default().add(queries);
+        }
+        needed.extend(self.lookups.keys().filter_map(|(source, _)| source.endpoint));
         let ends = self.entries.keys().flat_map(|key| [key.route.from, key.route.to]);
         needed.extend(ends.filter_map(|end| end.endpoint));
         self.holders.prune(now.saturating_sub(TENURE_RETENTION), needed);

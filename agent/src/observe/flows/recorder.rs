@@ -26,10 +26,11 @@ use super::{
     denials::Denials,
     holders::{self, Millis},
     is_recorded,
-    journal::{Context, Journal, millis},
+    journal::{Context, End, Journal, duration, millis},
+    refused_names,
 };
 use crate::{
-    api::findings::Found,
+    api::{findings::Found, types::FLOW_HISTORY},
     dns::Listeners,
     health::connections,
     host::{clock, sandbox::Locate as _},
@@ -122,7 +123,11 @@ impl Recorder {
             let holders = &state.journals.get(id)?.holders;
             Some(denials.findings(cluster, cluster.network(*id)?, holders, now))
         });
-        each.flatten().collect()
+        let refused = state.journals.iter().filter_map(|(id, journal)| {
+            let (network, names) = (cluster.network(*id)?, self.0.listeners.lookups().refused(*id));
+            Some(refused_names::findings(cluster, network, (&journal.holders, &names), now))
+        });
+        each.chain(refused).flatten().collect()
     }
 
     /// Returns the number of packets that each enforced deny policy has dropped on this host. Omits
@@ -207,6 +212,16 @@ impl Recorder {
         lists_open: bool,
     ) -> Result<(), QueryError> {
         let mut listed = self.0.listed.lock().await;
+        if self.with(network, |journal| journal.paused.is_some()) == Some(true) {
+            listed.remove(&network);
+            return Ok(());
+        }
+        self.update(network, |journal, _| {
+            let resolved = self.0.listeners.lookups().take_resolved(network).into_iter();
+            journal.add_lookups(resolved.map(|(source, name, queries)| {
+                (End { address: source.address, endpoint: Some(source.endpoint) }, name, queries)
+            }));
+        });
         let is_stale = |at: &Instant| lists_open && at.elapsed() >= LIST_INTERVAL;
         let lists_open = listed.get(&network).is_none_or(is_stale);
         // The sockets come first, so that the reading includes the attempts that opened them.
@@ -228,7 +243,7 @@ impl Recorder {
         Ok(())
     }
 
-    /// Calls `read` with the journal of `network`, if that records flows.
+    /// Calls `read` with the journal of `network`, if it has one.
     pub(super) fn with<T>(
         &self,
         network: NetworkId,
@@ -317,17 +332,28 @@ impl Recorder {
 }
 
 impl State {
-    /// Starts and ends the journals, and updates their holders.
+    /// Starts, pauses and ends the journals, and updates their holders.
     fn follow(&mut self, snapshot: Arc<Snapshot>, now: Millis) {
         if self.followed.as_ref().is_some_and(|before| Arc::ptr_eq(before, &snapshot)) {
             return;
         }
         let (before, cluster) = (self.followed.replace(Arc::clone(&snapshot)), &snapshot.cluster);
         // During warm-up, a network's policies may not have arrived yet.
-        self.journals.retain(|id, _| {
-            snapshot.warming_up || cluster.network(*id).is_some_and(|it| is_recorded(cluster, it))
+        self.journals.retain(|id, journal| {
+            let age = journal.paused.map_or(0, |paused| now.saturating_sub(paused));
+            snapshot.warming_up || cluster.network(*id).is_some() && age < duration(FLOW_HISTORY)
         });
-        for network in cluster.networks().filter(|network| is_recorded(cluster, network)) {
+        for network in cluster.networks() {
+            let is_recorded = is_recorded(cluster, network);
+            match self.journals.get_mut(&network.id) {
+                Some(journal) if is_recorded || !snapshot.warming_up => {
+                    self.due
+                        .extend((is_recorded && journal.paused.is_some()).then_some(network.id));
+                    journal.set_recording(is_recorded, now);
+                }
+                None if is_recorded => {}
+                Some(_) | None => continue,
+            }
             let is_unchanged = before.as_ref().is_some_and(|before| {
                 before.cluster.shares(cluster, network.id)
                     && Arc::ptr_eq(&before.state, &snapshot.state)

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, net::IpAddr, num::NonZeroU16};
 use nix::libc;
 use weft_control::{
     cluster::Cluster,
-    projection::{Target, decide, decide_named, own_addresses, refusing_name},
+    projection::{NameRules, Target, decide, decide_named, own_addresses, refusing_name},
 };
 use weft_model::{
     DeclaredServices as _, Endpoint, EndpointId, Label, Network, Node, Policy, PolicyPort, Selector,
@@ -62,18 +62,27 @@ pub(super) fn judge(cluster: &Cluster, report: &mut Observations) {
         let outside = is_external.then(|| outside(cluster, flow));
         let Some((from, to)) = from.zip(to.map(Target::Endpoint).or(outside)) else { continue };
         let port = policy_port(&flow.protocol, flow.port);
-        let (verdict, policy) = ruling(cluster, network, from, (to, domain.as_deref()), port);
+        let (verdict, policy) = match ruling(cluster, network, from, (to, domain.as_deref()), port)
+        {
+            (FlowVerdict::Denied | FlowVerdict::Audited, _)
+                if domain.is_none() && is_admitted(cluster, network, from, flow) =>
+            {
+                (FlowVerdict::Allowed, flow.policy.clone())
+            }
+            ruling => ruling,
+        };
         (*current_verdict, *current_policy) = (Some(verdict), policy);
     }
-    for refused in &mut report.refused_names {
-        let known = cluster.network(refused.network_id).zip(containers.at(&refused.source));
+    for queries in report.refused_names.iter_mut().chain(&mut report.lookups) {
+        let known = cluster.network(queries.network_id).zip(containers.at(&queries.source));
         let Some((network, from)) = known else { continue };
-        refused.source_selector = name(from);
-        refused.current_policy = refusing_name(cluster, network, from, &refused.domain);
-        refused.current_verdict = Some(match refused.current_policy {
-            Some(_) => FlowVerdict::Denied,
-            None => FlowVerdict::Allowed,
-        });
+        let allowing = || NameRules::of(cluster, network, Some(from)).allowing(&queries.domain);
+        let (verdict, policy) = match refusing_name(cluster, network, from, &queries.domain) {
+            Some(policy) => (FlowVerdict::Denied, Some(policy)),
+            None => (FlowVerdict::Allowed, allowing().cloned()),
+        };
+        queries.source_selector = name(from);
+        (queries.current_verdict, queries.current_policy) = (Some(verdict), policy);
     }
 }
 
@@ -95,6 +104,15 @@ pub(super) fn is_learning(policy: &Label) -> bool {
     *policy == NetworkPolicy::learning() || Policy::expiry(policy).is_some()
 }
 
+/// Returns whether the kernel has allowed `flow` under a domain policy that still selects `from`. A
+/// crash of the agent loses the names of the latest answers, but their addresses stay admitted.
+fn is_admitted(cluster: &Cluster, network: &Network, from: &Endpoint, flow: &Flow) -> bool {
+    let Some(policy) = flow.policy.as_ref().filter(|_| flow.verdict == FlowVerdict::Allowed) else {
+        return false;
+    };
+    NameRules::of(cluster, network, Some(from)).admitting.iter().any(|(name, _)| *name == policy)
+}
+
 /// Returns whether `flow` carried the queries that weft's DNS server forwards for `from`. They need no
 /// policy, because the agent sends them from the host once an egress policy exists.
 fn is_forwarded(cluster: &Cluster, from: &Endpoint, flow: &Flow) -> bool {
@@ -108,11 +126,13 @@ fn is_forwarded(cluster: &Cluster, from: &Endpoint, flow: &Flow) -> bool {
         && servers.any(|(ip, port)| ip == flow.destination.address && Some(port) == flow.port)
 }
 
-/// Reduces a judged `report` to the flows that pass now, and that the policies of `after` deny.
+/// Reduces a judged `report` to the flows and lookups that pass now, and that the policies of `after` deny.
 pub(crate) fn broken(mut report: Observations, after: &Cluster) -> Observations {
     report.refused_names.clear();
     report.flows.retain(|it| it.verdict_now() != FlowVerdict::Denied);
+    report.lookups.retain(|it| it.current_verdict == Some(FlowVerdict::Allowed));
     judge(after, &mut report);
+    report.lookups.retain(|it| it.current_verdict == Some(FlowVerdict::Denied));
     // A flow with an unknown end stays, because it may break.
     report.flows.retain(|it| it.current_verdict.is_none_or(|now| now == FlowVerdict::Denied));
     report.exited.clear();

@@ -10,6 +10,7 @@ use weft_testbed::{Question, query};
 use super::{Active, Differences};
 use crate::soak::{
     declarations::{CONTAINERS, DOMAIN, Prefer, SERVICES},
+    listing,
     model::{Container, Key, Model},
     outcome::Violation,
     sockets::OUTSIDE,
@@ -37,6 +38,11 @@ pub(super) fn compare(world: &World, model: &Model, active: &Active) -> Differen
     }
     for client in model.containers.values() {
         if let Some(resolves) = model.resolves_domain(client) {
+            // The policy that started a refusal may have kept the name resolving.
+            let policies = || world.nodes[usize::from(client.host) - 1].get("policies");
+            if !resolves && policies()?.as_array().into_iter().flatten().any(listing::is_lookup) {
+                continue;
+            }
             let addresses = Vec::from_iter(resolves.then_some(OUTSIDE[0]));
             differences.extend(resolve(world, client, [(DOMAIN.to_owned(), addresses)])?);
         }

@@ -30,6 +30,7 @@ impl Model {
         findings.permit("encryption-slow");
         // The checks keep trying the connections that policies deny.
         findings.permit("policy-denied");
+        findings.permit("name-refused");
         if !self.conflicts.is_empty() {
             findings.permit("change-lost");
         }

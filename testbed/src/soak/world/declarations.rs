@@ -261,7 +261,9 @@ impl World {
 
 /// Returns the name under which a host lists a policy.
 fn policy_name(node: &Node, key: &Key) -> Outcome<Option<String>> {
-    let is_it = |status: &&Value| listing::policy_key(status).is_ok_and(|it| it == *key);
+    let is_it = |status: &&Value| {
+        !listing::is_lookup(status) && listing::policy_key(status).is_ok_and(|it| it == *key)
+    };
     Ok(items(&node.get("policies")?).iter().find(is_it).map(|status| text(&status["name"])))
 }
 

@@ -43,6 +43,11 @@ impl NetworkKernel {
         Ok(denied)
     }
 
+    /// Returns whether the last pass had the kernel record flows.
+    pub(crate) fn is_recording(&self) -> bool {
+        self.last_desired.as_ref().is_some_and(|network| network.policy.record)
+    }
+
     /// Reads the recorded flows, and with `lists_open` the established ones.
     pub(crate) fn flows(&mut self, lists_open: bool) -> Result<FlowReading, KernelError> {
         let desired = self.last_desired.clone();

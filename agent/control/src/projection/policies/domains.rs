@@ -87,8 +87,8 @@ fn covers(ranges: &Vec<IpNet>, family: Family) -> bool {
     IpNet::aggregate(ranges).iter().any(is_whole)
 }
 
-/// Returns the deny policy for which DNS refuses the external `name` to `from`, if its container has
-/// no other network with egress.
+/// Returns the deny policy for which DNS refuses the external `name` to the container of `from`. The
+/// empty name stands for one that no policy lists.
 #[doc(hidden)]
 pub fn refusing_name(
     cluster: &Cluster,
@@ -96,8 +96,28 @@ pub fn refusing_name(
     from: &Endpoint,
     name: &str,
 ) -> Option<Label> {
-    let rules = NameRules::of(cluster, network, Some(from));
-    rules.closed_by.filter(|_| rules.has_domains && rules.allowing(name).is_none()).cloned()
+    let own = NameRules::of(cluster, network, Some(from));
+    let policy = own.closed_by.filter(|_| own.allowing(name).is_none())?;
+    let mut has_domains = own.has_domains;
+    for (network, sibling) in siblings(cluster, from).filter(|(network, _)| !network.internal) {
+        let rules = NameRules::of(cluster, network, Some(sibling));
+        rules.closed_by.filter(|_| rules.allowing(name).is_none())?;
+        has_domains |= rules.has_domains;
+    }
+    has_domains.then(|| policy.clone())
+}
+
+/// Returns the other endpoints of the container that has `endpoint`, if that is running.
+fn siblings<'a>(
+    cluster: &'a Cluster,
+    endpoint: &'a Endpoint,
+) -> impl Iterator<Item = (&'a Network, &'a Endpoint)> {
+    let host = cluster.members().find(|member| {
+        member.endpoints.get(&endpoint.network).is_some_and(|all| all.contains_key(&endpoint.id))
+    });
+    let all = host.into_iter().flat_map(|host| host.endpoints.values()).flat_map(|it| it.values());
+    all.filter(|other| other.sandbox == endpoint.sandbox && other.id != endpoint.id)
+        .filter_map(|other| Some((&**cluster.network(other.network)?, &**other)))
 }
 
 /// Like [`decide`](super::decide), for egress to an address that `from` has received as the answer

@@ -114,6 +114,32 @@ fn long_downtime_is_not_observed_time() {
 }
 
 #[test]
+fn entries_outlive_a_pause_that_is_not_observed_time() {
+    let mut scene = Scene::new(&["shop-db-1", "shop-app-1"]);
+    scene.journal.set_recording(false, 110_000);
+    scene.add(FlowReading { is_last: true, ..reading(111, &[attempts("3", "2", 4, 5)]) });
+    scene.journal.set_recording(true, 500_000);
+    assert_eq!(scene.entries(), ["shop-app-1 shop-db-1 80 4/0"]);
+    assert_eq!([0, 200_000].map(|start| scene.journal.observed(start, 505_000)), [15_000, 5000]);
+}
+
+#[test]
+fn lookups_of_running_containers_never_expire() {
+    let mut scene = Scene::new(&["shop-db-1", "shop-job-1", "shop-job-2"]);
+    let lookups = ["2", "3", "4"].map(|last| {
+        let endpoint = scene.journal.holders.at(ip(last), 100_000).map(|it| it.endpoint);
+        let queries = QueryCount { count: 1, last: 100, ..QueryCount::default() };
+        (End { address: ip(last), endpoint }, "db.example".to_owned(), queries)
+    });
+    scene.journal.add_lookups(lookups.into_iter());
+    scene.follow(&["shop-db-1"], 110);
+    for (days, counts) in [(1, &[1, 2][..]), (8, &[1])] {
+        scene.journal.prune(days * 86_400_000, &scene.snapshot.cluster, BTreeSet::new());
+        assert_eq!(Vec::from_iter(scene.journal.lookups.values().map(|it| it.count)), counts);
+    }
+}
+
+#[test]
 fn denied_scan_displaces_no_other_flow() {
     let mut scene = Scene::new(&["shop-db-1", "shop-app-1"]);
     let scan = (0..=MAX_ENTRIES as u16).map(|port| Flow {

@@ -5,6 +5,7 @@
 
 mod readmit;
 mod client;
+mod docker_hold;
 
 use std::{
     borrow::Cow,
@@ -25,6 +26,7 @@ use weft_model::{EndpointId, NetworkId};
 use weft_vxlan::{AdmitError, DataPlane};
 
 use self::client::{Attachment, Client, Upstream};
+pub(crate) use self::docker_hold::LISTENER_MARK;
 use super::lookups::Lookups;
 use crate::snapshots::Snapshots;
 

@@ -1,13 +1,20 @@
 //! Admits a container's earlier answers when it gains a domain policy or a write has failed, and
 //! reports the containers whose answers cannot be admitted.
 
-use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
 
-use tokio::time;
+use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
 use weft_control::{
     Snapshot,
     projection::NameRules,
+    request::Sandbox,
     state::{EndpointState, LocalEndpoint},
 };
 use weft_model::{Chain, EndpointId, Label, Network};
@@ -16,7 +23,7 @@ use weft_vxlan::{Admission, AdmitError};
 use super::{
     EgressGate,
     client::{Client, Upstream},
-    lock,
+    docker_hold, lock,
 };
 use crate::api::{
     findings::{Found, Reporter, found},
@@ -28,12 +35,23 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// An endpoint whose earlier answers are admitted.
 struct Settled {
     policies: Vec<Label>,
+    /// Whether a deny or audit policy selects it too, which decides its upstream servers.
+    is_restricted: bool,
     finding: Option<Found>,
 }
 
 impl EgressGate {
     /// Runs until `stop` is cancelled.
     pub(crate) async fn readmit(self: Arc<Self>, reporter: Reporter, stop: CancellationToken) {
+        let (held, wanted) = watch::channel(BTreeSet::new());
+        let work = async {
+            tokio::join!(self.follow_policies(reporter, held), docker_hold::follow(wanted))
+        };
+        stop.run_until_cancelled(work).await;
+    }
+
+    /// Also sends the sandboxes of the Docker containers whose egress depends on admissions to `held`.
+    async fn follow_policies(&self, reporter: Reporter, held: watch::Sender<BTreeSet<PathBuf>>) {
         let (mut snapshots, mut status) = (self.snapshots.clone(), self.plane.status());
         let mut settled = BTreeMap::<EndpointId, Settled>::new();
         let mut resets = self.plane.admission_resets();
@@ -45,14 +63,25 @@ impl EgressGate {
                 before.remove(&endpoint);
             }
             let (mut failures, mut is_behind) = (Vec::new(), false);
-            for (network, local, policies) in selected(&snapshot) {
+            let mut sandboxes = BTreeSet::new();
+            for (network, local, rules) in selected(&snapshot) {
+                if let (Sandbox::Engine(path), true) = (&local.sandbox, rules.is_enforced) {
+                    sandboxes.insert(path.clone());
+                }
                 let id = local.endpoint.id;
-                let outcome = match before.remove(&id).filter(|known| known.policies == policies) {
+                let policies =
+                    Vec::from_iter(rules.admitting.iter().map(|(name, _)| (*name).clone()));
+                let is_restricted = rules.is_restricted;
+                let is_same =
+                    |it: &Settled| it.policies == policies && it.is_restricted == is_restricted;
+                let outcome = match before.remove(&id).filter(is_same) {
                     Some(known) => Ok(known.finding),
                     None => self.admit_history(&snapshot, network, local).await,
                 };
                 match outcome {
-                    Ok(finding) => drop(settled.insert(id, Settled { policies, finding })),
+                    Ok(finding) => {
+                        drop(settled.insert(id, Settled { policies, is_restricted, finding }))
+                    }
                     // If the rules cannot be applied, the data plane reports that.
                     Err(AdmitError::NotApplied) => is_behind = true,
                     Err(AdmitError::Kernel(error)) => failures.push(unadmitted(
@@ -64,12 +93,12 @@ impl EgressGate {
                     )),
                 }
             }
+            held.send_if_modified(|old| mem::replace(old, sandboxes) != *old);
             let has_failures = !failures.is_empty();
             let lasting = settled.values().filter_map(|it| it.finding.clone());
             reporter.set(failures.into_iter().chain(lasting));
             drop(snapshot);
             tokio::select! {
-                () = stop.cancelled() => return,
                 changed = snapshots.changed() => if changed.is_err() { return },
                 Ok(()) = resets.changed() => settled.clear(),
                 () = self.has_failed.notified(), if !has_failures => {}
@@ -110,18 +139,17 @@ impl EgressGate {
     }
 }
 
-/// Returns the local endpoints that domain policies select, with the names of those policies.
-fn selected(snapshot: &Snapshot) -> Vec<(&Network, &LocalEndpoint, Vec<Label>)> {
+/// Returns the local endpoints that domain policies select, with their rules.
+fn selected(snapshot: &Snapshot) -> Vec<(&Network, &LocalEndpoint, NameRules<'_>)> {
     let (cluster, mut all) = (&snapshot.cluster, Vec::new());
     for network in cluster.networks() {
         if !cluster.policies(network.id).any(|(_, policy)| policy.has_domains()) {
             continue;
         }
         for local in snapshot.state.endpoints.of(network.id) {
-            let admitting = NameRules::of(cluster, network, Some(&local.endpoint)).admitting;
-            if !admitting.is_empty() && local.state != EndpointState::Detaching {
-                let policies = admitting.into_iter().map(|(name, _)| name.clone());
-                all.push((&**network, local, policies.collect()));
+            let rules = NameRules::of(cluster, network, Some(&local.endpoint));
+            if !rules.admitting.is_empty() && local.state != EndpointState::Detaching {
+                all.push((&**network, local, rules));
             }
         }
     }

@@ -2,9 +2,11 @@
 //! Docker's embedded DNS server at 127.0.0.11, and forwards names outside the cluster to that
 //! server.
 
+mod daemon_servers;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, File},
+    fs::File,
     io::{self, BufRead, BufReader},
     net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, UdpSocket},
     path::{Path, PathBuf},
@@ -12,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use serde::Deserialize;
+use socket2::SockRef;
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 use weft_dns::{Directory, Fallback};
@@ -24,7 +26,9 @@ use super::{colliding_names::DockerNames, driver::Driver};
 use crate::{
     api::findings::Reporter,
     dns::{
-        ListenError, Listeners, report_container,
+        ListenError, Listeners,
+        egress::LISTENER_MARK,
+        report_container,
         sandboxes::{ENGINE_DNS_LABEL, upstream_at},
     },
     host::clock,
@@ -166,7 +170,10 @@ impl Resolvers<'_> {
         let sockets = namespace
             .run_async(move || -> Result<_, ServeError> {
                 let socket = SocketAddrV4::new(RESOLVER, 0);
-                Ok((UdpSocket::bind(socket)?, TcpListener::bind(socket)?))
+                let udp = UdpSocket::bind(socket)?;
+                // The rules that hold queries during a restart recognise the agent's socket by this.
+                SockRef::from(&udp).set_mark(LISTENER_MARK)?;
+                Ok((udp, TcpListener::bind(socket)?))
             })
             .await?;
         let socket = sockets.0.local_addr()?;
@@ -241,22 +248,13 @@ fn docker_resolver(sandbox: &Namespace, (udp, tcp): (u16, u16), mark: u32) -> Fa
 /// Returns the label with the servers to which Docker forwards a container's queries, unless they
 /// are the host's. The agent queries them in Docker's place under an egress policy.
 pub(super) async fn servers_label(of_container: &[String]) -> Option<(String, String)> {
-    #[derive(Deserialize)]
-    struct DaemonConfig {
-        dns: Vec<String>,
-    }
-
     let servers = if of_container.is_empty() {
-        // Docker's API does not report the daemon's default.
-        let text = off_worker(|| fs::read(DAEMON_CONFIG)).await.ok()?;
-        serde_json::from_slice::<DaemonConfig>(&text).ok()?.dns.join(",")
+        off_worker(daemon_servers::read).await.join(",")
     } else {
         of_container.join(",")
     };
     (!servers.is_empty()).then(|| (ENGINE_DNS_LABEL.to_owned(), servers))
 }
-
-const DAEMON_CONFIG: &str = "/etc/docker/daemon.json";
 
 /// A socket state in `/proc/net` (include/net/tcp_states.h).
 const UNCONNECTED: &str = "07";

@@ -13,6 +13,7 @@ mod expected;
 mod judge;
 mod accepted;
 mod world;
+mod lock_down;
 mod clients;
 mod site;
 mod observation;
@@ -26,7 +27,8 @@ use crate::randomised::{self, Report, Run, Suite};
 /// Run ordinary events on Compose projects under steady requests, on weft and on a Docker bridge
 ///
 /// If WEFT_PREVIOUS names the binary of the previous release, every fourth seed starts with it.
-/// Without seeds or files, also checks that each expected failure still occurs.
+/// Without seeds or files, also locks a project down, and checks that each expected failure still
+/// occurs.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
     /// Number of events in each seed, without the first deployment and the repairs
@@ -41,7 +43,8 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let reproducers = expected::ALL.iter().map(|failure| (failure.name, failure.reproducer()));
-    randomised::run(&Applications(options), &options.runs, reproducers.collect())
+    let fixed = reproducers.chain([("lock-down", lock_down::script())]);
+    randomised::run(&Applications(options), &options.runs, fixed.collect())
 }
 
 struct Applications<'a>(&'a Options);

@@ -82,6 +82,7 @@ impl Runner<'_> {
             let outcome = self.perform(&mut seen).and_then(|()| self.judge(&mut seen, linger));
             self.history += &seen.text();
             outcome?;
+            self.world.check_lock_down(&seen.after)?;
             model = seen.after;
             if script.setup.reproduces.as_deref().is_some_and(|it| self.occurred.contains(it)) {
                 return Ok(());

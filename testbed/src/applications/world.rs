@@ -5,7 +5,10 @@ use std::{
     net::{SocketAddr, TcpListener},
     path::{Path, PathBuf},
     process::Command,
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::{Duration, Instant},
 };
 
@@ -15,6 +18,7 @@ use weft_testbed::{Docker, Engine as _, Lab, Stop, Upstream, eventually, pace};
 
 use super::{
     clients::{Client, Repeater},
+    lock_down,
     model::Model,
     observation::{Finding, Side, StatusReport},
     project::{HOSTS, Part, Project, Series},
@@ -38,6 +42,8 @@ pub(super) struct World {
     pub(super) lab: Lab,
     files: PathBuf,
     docker_options: Vec<&'static str>,
+    /// Whether the last lock-down has observed lookups, which the previous release does not.
+    has_lookups: AtomicBool,
 }
 
 impl World {
@@ -73,7 +79,8 @@ impl World {
         let nodes =
             in_parallel(&numbers, numbers.len(), boot).into_iter().collect::<Result<_, _>>()?;
         lab.form_cluster_of(HOSTS)?;
-        let world = Self { outside, underlay, nodes, lab, files, docker_options };
+        let has_lookups = AtomicBool::default();
+        let world = Self { outside, underlay, nodes, lab, files, docker_options, has_lookups };
         world.create_networks()?;
         if setup.traefik {
             world
@@ -129,7 +136,7 @@ impl World {
                 (Step::UndoDrain { host }, Side::Weft) => {
                     site.node(host).cli(&format!("drain h{host} --undo"))?;
                 }
-                (Step::LockDown, Side::Weft) => self.lock_down()?,
+                (Step::LockDown, Side::Weft) => self.lock_down(after)?,
                 (Step::Unlock, Side::Weft) => self.remove_policies(|_| true)?,
                 (Step::CrashAgent { host }, Side::Weft) => site.node(host).crash_agent()?,
                 (Step::RestartAgent { host } | Step::UpgradeAgent { host }, Side::Weft) => {
@@ -143,6 +150,12 @@ impl World {
             }
             Ok(())
         })
+    }
+
+    /// Checks that a lock-down allows nothing that it has not observed.
+    pub(super) fn check_lock_down(&self, model: &Model) -> Outcome {
+        let sites = [Side::Bridge, Side::Weft].map(|side| self.site(side));
+        lock_down::check(sites, model, self.has_lookups.load(Ordering::Relaxed))
     }
 
     fn on_both_sites(&self, work: impl Fn(Site<'_>) -> Outcome + Sync) -> Outcome {
@@ -180,13 +193,19 @@ impl World {
     }
 
     /// Follows the policy guide.
-    fn lock_down(&self) -> Outcome {
+    fn lock_down(&self, model: &Model) -> Outcome {
         let (node, file) = (&self.nodes[0], self.lab.dir().join("policies.toml"));
+        let start = Instant::now();
         node.cli(&format!("policy deny {NETWORK} --audit"))?;
         pace(AUDIT_TIME);
+        lock_down::look_up(&self.site(Side::Weft), model)?;
+        self.has_lookups.store(model.previous.is_empty(), Ordering::Relaxed);
         // A busy host can respond too late, and the file's header then warns the operator.
         let suggestion = eventually(TIMEOUT, "the suggestion is complete", || {
-            let text = node.host.weft(&format!("policy suggest {NETWORK}"))?.ok()?;
+            // The hosts still have the flows of an earlier lock-down.
+            let since = start.elapsed().as_secs() + 1;
+            let text =
+                node.host.weft(&format!("policy suggest {NETWORK} --since {since}s"))?.ok()?;
             ensure!(text.contains("No host's flows are missing"), "{text}");
             Ok(text)
         })?;
@@ -213,8 +232,10 @@ impl World {
 
 fn serve_outside(lab: &Lab, underlay: &Netns) -> anyhow::Result<(Upstream, Repeater)> {
     let router = lab.router();
-    let zone =
-        move |name: &str| Vec::from_iter(name.starts_with("pay.example.com").then_some(router));
+    let zone = move |name: &str| match name {
+        lock_down::LOOKED_UP | lock_down::UNUSED => vec![[198, 51, 100, 1].into()],
+        _ => Vec::from_iter(name.starts_with("pay.example.com").then_some(router)),
+    };
     let listener = underlay.enter(|| TcpListener::bind((router, 9000)))?;
     listener.set_nonblocking(true)?;
     let accept = Repeater::start(move |_| while listener.accept().is_ok() {});

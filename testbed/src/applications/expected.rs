@@ -16,16 +16,19 @@ use super::{
 
 pub(super) struct Expected {
     pub(super) name: &'static str,
+    /// Whether the reproducer runs the previous release.
+    previous: bool,
     matches: fn(&Observation, Kind, Series) -> bool,
     /// The steps after the deployment of the first project.
     steps: &'static [Step],
 }
 
 pub(super) const ALL: &[Expected] = &[
-    // A short name leads to another project while the client's own service has no ready replica,
-    // while the client's host has no agent, and at boot.
+    // Release 0.3.0 leads a short name to another project while the client's own service has no ready
+    // replica, while the client's host has no agent, and at boot.
     Expected {
-        name: "name-leads-to-another-project",
+        name: "previous-release-mixes-projects",
+        previous: true,
         matches: |seen, kind, series| {
             let is_foreign =
                 matches!(seen.steady_answer(Side::Weft, series), Some(Answer::Foreign(_)));
@@ -39,7 +42,9 @@ pub(super) const ALL: &[Expected] = &[
                     || is_missing(&seen.after, part)
                     || seen.before.is_interrupted(part, seen.step)
             };
-            (kind == Kind::OtherProject || kind == Kind::RequestsFail && (is_foreign || is_denied))
+            !seen.before.previous.is_empty()
+                && (kind == Kind::OtherProject
+                    || kind == Kind::RequestsFail && (is_foreign || is_denied))
                 && (seen.step.replaces_agent() || series.path().into_iter().any(is_unready))
         },
         steps: &[
@@ -50,6 +55,7 @@ pub(super) const ALL: &[Expected] = &[
     // While the agent restarts, Docker's resolver answers that the names on other hosts do not exist.
     Expected {
         name: "agent-restart-fails-lookups",
+        previous: false,
         matches: |seen, kind, series| {
             kind == Kind::RequestLost && seen.step.replaces_agent() && series.route != Route::Nginx
         },
@@ -65,7 +71,11 @@ impl Expected {
 
     pub(super) fn reproducer(&self) -> Script {
         Script {
-            setup: Setup { reproduces: Some(self.name.to_owned()), ..Setup::default() },
+            setup: Setup {
+                previous: self.previous,
+                reproduces: Some(self.name.to_owned()),
+                ..Setup::default()
+            },
             steps: [&[Step::Deploy { project: Shop }], self.steps].concat(),
         }
     }

@@ -179,7 +179,7 @@ impl From<CachedPeer> for StoredPeer {
             services: listed(&member.services),
             conditions: listed(&member.conditions),
             policies: listed(&member.policies),
-            roster: roster::parts(&member).cloned().collect(),
+            roster: crate::rosters::parts(&member).cloned().collect(),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use weft_model::{ListingPart, Member, NodeId, reserved::roster};
+use weft_model::{Bucket, Key, ListingPart, Member, NodeId, reserved::roster};
 use weft_zone::Roster;
 
 use crate::listing::join;
@@ -17,14 +17,14 @@ impl Rosters {
         let mut before = std::mem::take(&mut self.0);
         let mut has_changed = false;
         for member in members {
-            let Some(version) = roster::parts(member).next().map(|part| part.version) else {
+            let Some(version) = parts(member).next().map(|part| part.version) else {
                 continue;
             };
             let known = before.remove(&member.id);
             let fresh = if known.as_ref().is_some_and(|(known, _)| *known == version) {
                 None
             } else {
-                decode(&Vec::from_iter(roster::parts(member).cloned()))
+                decode(&Vec::from_iter(parts(member).cloned()))
             };
             has_changed |= fresh.is_some();
             let latest = fresh.map(|roster| (version, roster)).or(known);
@@ -36,6 +36,15 @@ impl Rosters {
     pub fn iter(&self) -> impl Iterator<Item = (NodeId, &Roster)> {
         self.0.iter().map(|(node, (_, roster))| (*node, roster))
     }
+}
+
+pub(crate) fn key() -> Key {
+    Key::Listings(roster::NETWORK, Bucket::of(roster::ENDPOINT))
+}
+
+/// Returns the parts of a member's roster that have arrived.
+pub(crate) fn parts(member: &Member) -> impl Iterator<Item = &Arc<ListingPart>> {
+    member.listings.get(&roster::NETWORK).into_iter().flat_map(BTreeMap::values)
 }
 
 pub(crate) fn decode(parts: &[Arc<ListingPart>]) -> Option<Roster> {

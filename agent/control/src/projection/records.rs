@@ -12,7 +12,10 @@ use weft_model::{
 };
 
 use super::stale::Stale;
-use crate::state::{EndpointState, LocalEndpoint, LocalState};
+use crate::{
+    rosters,
+    state::{EndpointState, LocalEndpoint, LocalState},
+};
 
 /// The maximum total size in bytes of the health check failure reasons of one endpoint.
 const MAX_REASON_BYTES: usize = 6 << 10;
@@ -252,8 +255,8 @@ fn listing_records(
             buckets.entry(key).or_default().extend(parts.iter().cloned());
         }
     }
-    let projects = state.listings.get(&roster::ENDPOINT).filter(|_| stale.has_key(roster::key()));
-    buckets.extend(projects.map(|parts| (roster::key(), parts.clone())));
+    let projects = state.listings.get(&roster::ENDPOINT).filter(|_| stale.has_key(rosters::key()));
+    buckets.extend(projects.map(|parts| (rosters::key(), parts.clone())));
     buckets.into_iter().map(|(key, bucket)| (key, Record::Listings(bucket)))
 }
 

@@ -111,6 +111,8 @@ fn every_command_prints_json() -> anyhow::Result<()> {
     tested.insert("dashboard");
     // `firewalls::purge` checks this command's output on a host with private files.
     tested.insert("purge");
+    // `docker::compose` checks this one, which needs Compose 2.
+    tested.insert("compose check");
 
     ensure!(wrong.is_empty(), "{wrong:#?}");
     let tested: BTreeSet<String> = tested.iter().map(|name| name.replace(' ', "-")).collect();

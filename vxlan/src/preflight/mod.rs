@@ -115,14 +115,12 @@ impl Preflight {
         let target = Target {
             network: Some(Arc::new(sample::network())),
             pools: Arc::new(sample::host().uplink_pools),
-            host: sample::host().local.first().map(|vtep| vtep.ip()),
             services: Some(Arc::new(sample::services())),
             keep_unknown: false,
         };
         let goal = Goal {
             network: &Arc::new(sample::network()),
             pools: &target.pools,
-            host: target.host,
             connection_limit: DEFAULT_CONNECTION_LIMIT,
             reread: false,
             full_resync: false,

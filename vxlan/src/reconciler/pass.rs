@@ -83,7 +83,6 @@ impl PassJob {
         let goal = target.network.as_ref().map(|network| Goal {
             network,
             pools: &target.pools,
-            host: target.host,
             connection_limit,
             reread: !is_current || scope.links || scope.all,
             full_resync: scope.all,

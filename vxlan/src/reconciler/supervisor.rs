@@ -103,7 +103,6 @@ impl Supervisor {
         let target = |id: NetworkId| Target {
             network: desired.networks.get(&id).cloned(),
             pools: Arc::clone(&pools),
-            host: desired.host.local.first().map(|vtep| vtep.ip()),
             services: desired.services.networks.get(&id).cloned(),
             keep_unknown: desired.keep_unknown,
         };
@@ -147,7 +146,6 @@ impl Supervisor {
                     let target = Target {
                         network: None,
                         pools: Arc::clone(&pools),
-                        host: None,
                         services: None,
                         keep_unknown,
                     };

@@ -1,6 +1,6 @@
 //! The inputs of a network's reconcile pass.
 
-use std::{net::IpAddr, sync::Arc};
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use weft_desired::NetworkBalance;
@@ -13,8 +13,6 @@ pub(crate) struct Target {
     /// `None` if the network is no longer desired. It is then deleted together with its last port.
     pub(crate) network: Option<Arc<OverlayNetwork>>,
     pub(crate) pools: Arc<Vec<IpNet>>,
-    /// The host's underlay address.
-    pub(crate) host: Option<IpAddr>,
     pub(crate) services: Option<Arc<NetworkBalance>>,
     /// Whether to keep ports that belong to no known endpoint.
     pub(crate) keep_unknown: bool,

@@ -1,33 +1,9 @@
-//! Makes the gateway's address stand for the host, as it does on a Docker bridge.
-
-use std::net::IpAddr;
+//! Gives the host's own clients the gateway's address, as a Docker bridge does.
 
 use ipnet::IpNet;
-use weft_model::Family;
 
 use super::INET;
-use crate::{
-    OverlayNetwork,
-    sys::nft::{Chain, family_names},
-    tables::{bridge::BRIDGE, uplink::UPLINK},
-};
-
-/// Builds the chain that sends connections for the gateway to `host`, the host's underlay address.
-///
-/// They then leave through the uplink like any others to that address, so the same policies and
-/// firewall rules apply. The gateway keeps DNS and ICMP.
-pub(super) fn to_host(network: &OverlayNetwork, host: Option<IpAddr>) -> Option<Chain> {
-    let host = host?;
-    let gateway = network.gateways.iter().find(|it| it.ip.is_ipv4() == host.is_ipv4())?.ip;
-    let (ip, _) = family_names(Family::of(host));
-    // Another TCP packet belongs to a connection that the gateway has lost.
-    let rules = ["tcp flags & (syn | ack) == syn tcp", "udp"].map(|protocol| {
-        format!(
-            "{ip} daddr {gateway} iifname \"{BRIDGE}\" {protocol} dport != 53 dnat {ip} to {host}"
-        )
-    });
-    Some(Chain::hooked(INET, "to-host", ["nat", "prerouting", "dstnat + 10"], rules.into()))
-}
+use crate::{OverlayNetwork, sys::nft::Chain, tables::uplink::UPLINK};
 
 /// Builds the chain that gives the gateway's address to the clients of a published port that the
 /// host has masqueraded to one of the link `pools`. Applications trust only private addresses as

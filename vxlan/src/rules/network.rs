@@ -31,10 +31,9 @@ pub(crate) struct NetworkRules {
 
 impl NetworkRules {
     /// Builds the rules for `network`. `ports` are the bridge ports, with their interface indexes.
-    /// `host` is the host's underlay address.
     pub(crate) fn of<'a>(
         network: &OverlayNetwork,
-        (pools, host): (&[IpNet], Option<IpAddr>),
+        pools: &[IpNet],
         connection_limit: NonZeroU32,
         ports: impl Iterator<Item = (u32, &'a Port)>,
     ) -> Self {
@@ -61,7 +60,6 @@ impl NetworkRules {
         }
         let ports: Vec<_> = ports.iter().map(|(_, port)| *port).collect();
         if has_egress(network) {
-            chains.extend(gateway::to_host(network, host));
             chains.extend(gateway::from_host(network, pools));
         }
         let policy = PolicyRules::of(network, &ports, has_egress(network));
@@ -347,7 +345,7 @@ mod tests {
     };
 
     fn script(network: &OverlayNetwork) -> String {
-        NetworkRules::of(network, (&[], None), LIMIT, [].into_iter()).ruleset.script()
+        NetworkRules::of(network, &[], LIMIT, [].into_iter()).ruleset.script()
     }
 
     #[test]
@@ -363,8 +361,7 @@ mod tests {
     fn anti_spoofing_rules_match_snapshot() {
         let port = port(&["10.0.0.7", "fd00::7"]);
         let pools = ["169.254.192.0/18".parse().unwrap()];
-        let rules =
-            NetworkRules::of(&network(false), (&pools, None), LIMIT, [(5, &port)].into_iter());
+        let rules = NetworkRules::of(&network(false), &pools, LIMIT, [(5, &port)].into_iter());
         insta::assert_snapshot!(rules.ruleset.replacement(&rules.elements));
     }
 
@@ -379,7 +376,7 @@ mod tests {
     fn new_port_changes_only_elements() {
         let (one, two) = (port(&["10.0.0.7"]), port(&["10.0.0.8"]));
         let of = |ports: &[(u32, &Port)]| {
-            NetworkRules::of(&network(false), (&[], None), LIMIT, ports.iter().copied())
+            NetworkRules::of(&network(false), &[], LIMIT, ports.iter().copied())
         };
         let (before, after) = (of(&[(5, &one)]), of(&[(5, &one), (6, &two)]));
         assert_eq!(before.ruleset, after.ruleset);
@@ -396,7 +393,7 @@ mod tests {
             ..network(false)
         };
         let rules = |network| {
-            let rules = NetworkRules::of(&network, (&[], None), LIMIT, [(5, &port)].into_iter());
+            let rules = NetworkRules::of(&network, &[], LIMIT, [(5, &port)].into_iter());
             rules.ruleset.replacement(&rules.elements)
         };
         let (without, with) = (rules(network(&[])), rules(network(&[port.mac])));

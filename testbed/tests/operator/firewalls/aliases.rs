@@ -141,38 +141,26 @@ fn aliases_do_not_depend_on_the_sites_routing() -> anyhow::Result<()> {
 }
 
 #[test]
-fn gateway_stands_for_the_host() -> anyhow::Result<()> {
+fn local_clients_have_the_gateways_address() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let (host, gateway) = (lab.host(1), IpAddr::from([192, 168, 100, 1]));
     lab.create_network("app --subnet 192.168.100.0/24")?;
-    lab.create_network("closed --internal --subnet 192.168.100.0/24")?;
-    let [web, client, inmate] = ["web", "client", "inmate"].map(|name| host.container(name));
-    let (web, client, inmate) = (web?, client?, inmate?);
+    let (web, client) = (host.container("web")?, host.container("client")?);
     web.attach("app", "-p 8080:80")?;
     client.attach("app", "")?;
-    inmate.attach("closed", "")?;
     let (_echo, inside, own) = (Echo::start(&web, 80)?, client.namespace()?, host.namespace()?);
     let loopback = IpAddr::from(Ipv4Addr::LOCALHOST);
-    for (from, to) in [(&own, loopback), (&inside, host.address()), (&inside, gateway)] {
+    for (from, to) in [(&own, loopback), (&inside, host.address())] {
         let what = format!("{to} responds");
         let answer = eventually(TIMEOUT, &what, || By::Tcp.ask(from, (to, 8080).into()))?;
         ensure!(answer.client == gateway, "{answer:?}");
     }
     listen(&own, 9000)?;
-    let _private = in_network_namespace(&own, || Ok(TcpListener::bind((loopback, 9001))?))?;
-    let reaches = |port| connect(&inside, None, (gateway, port));
-    eventually(TIMEOUT, "the host's server responds", || reaches(9000))?;
-    ensure!(reaches(9001).is_err(), "a loopback server is open");
-    ensure!(
-        connect(&inmate.namespace()?, None, (gateway, 9000)).is_err(),
-        "an internal network leaks"
-    );
+    connect(&inside, None, (host.address(), 9000))?;
+    ensure!(connect(&inside, None, (gateway, 9000)).is_err(), "the gateway leads to the host");
 
     host.weft("policy deny app --from client --to web")?.ok()?;
-    blocked("the published port", || reaches(8080))?;
-    eventually(TIMEOUT, "the host's server still responds", || reaches(9000))?;
-    host.weft(&format!("policy deny app --from client --to-cidr {}/32", host.address()))?.ok()?;
-    blocked("the host's server", || reaches(9000))?;
+    blocked("the published port", || connect(&inside, None, (host.address(), 8080)))?;
     lab.finish();
     Ok(())
 }

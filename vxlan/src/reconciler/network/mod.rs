@@ -17,7 +17,6 @@ mod conntrack_entries;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
     num::NonZeroU32,
     sync::Arc,
     time::Instant,
@@ -85,8 +84,6 @@ pub(crate) struct HostResources {
 pub(crate) struct Goal<'a> {
     pub(crate) network: &'a Arc<OverlayNetwork>,
     pub(crate) pools: &'a [IpNet],
-    /// The host's underlay address. It changes only with a restart of the agent.
-    pub(crate) host: Option<IpAddr>,
     pub(crate) connection_limit: NonZeroU32,
     /// Whether to discard cached kernel state, because another program may have changed it.
     pub(crate) reread: bool,
@@ -467,12 +464,8 @@ impl NetworkKernel {
         let has_admissions = admissions::has_admissions(goal.network);
         let rules = |part: Part<'_>, owners: &Option<udp_flows::Owners>| {
             let ports = part.ports.values().map(|port| (port.index, &port.identity));
-            let mut rules = NetworkRules::of(
-                part.network,
-                (goal.pools, goal.host),
-                goal.connection_limit,
-                ports,
-            );
+            let mut rules =
+                NetworkRules::of(part.network, goal.pools, goal.connection_limit, ports);
             rules.elements.extend(owners.iter().flat_map(udp_flows::elements));
             // A part lacks the egress classes, which show whether the map exists.
             if has_admissions {

@@ -40,12 +40,11 @@ impl NetworkKernel {
         egress.retain(|it| {
             (it.established || it.protocol == Protocol::Udp)
                 && local.contains(&it.client.ip())
-                // A connection to the gateway goes to the host.
-                && !is_inside(it.from.ip())
+                && !is_inside(it.to.ip())
         });
         let egress = egress.iter().map(|it| OpenFlow {
             from: it.client.ip(),
-            to: it.from,
+            to: it.to,
             protocol: it.protocol,
         });
 

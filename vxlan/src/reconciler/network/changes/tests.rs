@@ -149,5 +149,5 @@ fn baseline(network: &OverlayNetwork, ports: &Ports) -> Baseline {
 
 fn rules(network: &OverlayNetwork, ports: &Ports) -> NetworkRules {
     let ports = ports.values().map(|port| (port.index, &port.identity));
-    NetworkRules::of(network, (&[], None), NonZeroU32::MIN, ports)
+    NetworkRules::of(network, &[], NonZeroU32::MIN, ports)
 }

@@ -282,9 +282,9 @@ impl HostKernel {
             self.shortcut.forget();
         }
         // The networks wait for the firewall rules, and then expect this routing.
-        let checks_reverse_path = self.firewalls.checks_reverse_path();
+        let is_mark_defeated = self.firewalls.defeats_alias_mark();
         let sockets = (&mut self.nft, &mut self.netlink);
-        let routing = self.aliases.reconcile(sockets, &desired.host, checks_reverse_path);
+        let routing = self.aliases.reconcile(sockets, &desired.host, is_mark_defeated);
         let mut rules = self.reconcile_rules(desired, full_resync);
         let firewalls = read.is_ok().then_some(&self.firewalls);
         self.shortcut.reconcile(

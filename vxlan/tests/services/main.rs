@@ -12,6 +12,7 @@ mod lab;
 mod site;
 mod traffic;
 
+mod aliases;
 mod cached_flows;
 mod changes;
 mod direct;

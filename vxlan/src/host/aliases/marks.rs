@@ -21,9 +21,15 @@ pub(crate) const TO_ALIAS: u32 = 0x1000_0000;
 pub(crate) const SITE_CLIENT: u32 = 0x0200_0000;
 /// The conntrack mark bit of a connection that another program has translated into the range.
 const SITE_SERVER: u32 = 0x8000_0000;
+/// The conntrack mark bit of a connection whose first packet got [`TO_ALIAS`] from another program.
+const PREMARKED: u32 = 0x0100_0000;
 
-/// Builds the table for the IPv4 alias range `range`.
-pub(super) fn rules(range: IpNet, host: &HostRules) -> Ruleset {
+/// The priority of the earliest chain that sets [`TO_ALIAS`].
+pub(crate) const FIRST_MARK_PRIORITY: i32 = -110;
+
+/// Builds the table for the IPv4 alias range `range`. With `hides_mark`, received packets lose the
+/// mark before they are routed.
+pub(super) fn rules(range: IpNet, host: &HostRules, hides_mark: bool) -> Ruleset {
     let mark = format!("meta mark set meta mark | {TO_ALIAS:#x}");
     let unmark = format!("meta mark set meta mark & {:#x}", !TO_ALIAS);
     let flag = |bit: u32| format!("ct mark set ct mark | {bit:#x}");
@@ -64,9 +70,23 @@ pub(super) fn rules(range: IpNet, host: &HostRules) -> Ruleset {
         "ct state untracked accept".into(),
         "goto classify".into(),
     ];
-    let hooked = |name, hook, rule: String| Chain::hooked(TABLE, name, hook, vec![rule]);
-    let [before, after] = [&mark, &unmark].map(|change| format!("meta nfproto ipv4 {change}"));
-    let chains = vec![
+    let hooked = |name, hook, rules| Chain::hooked(TABLE, name, hook, rules);
+    let before = vec![
+        format!("meta nfproto ipv4 meta mark & {TO_ALIAS:#x} != 0 {}", flag(PREMARKED)),
+        format!("meta nfproto ipv4 {mark}"),
+    ];
+    let after = vec![
+        format!(
+            "meta nfproto ipv4 ct mark & {PREMARKED:#x} != 0 ct mark set ct mark & {:#x} accept",
+            !PREMARKED
+        ),
+        format!("meta nfproto ipv4 {unmark}"),
+    ];
+    let uplink = |side: &str| format!("meta nfproto ipv4 {side} \"{HOST_PREFIX}*\" {unmark}");
+    let clear = vec![format!("ip daddr {range} {unmark}"), uplink("iifname")];
+    let hide =
+        hides_mark.then(|| hooked("hide", ["filter", "prerouting", "dstnat + 11"], clear.clone()));
+    let mut chains = vec![
         Chain::new(TABLE, "classify", classify),
         Chain::new(TABLE, "to-range", to_range),
         Chain::new(TABLE, "from-range", from_range),
@@ -79,18 +99,20 @@ pub(super) fn rules(range: IpNet, host: &HostRules) -> Ruleset {
         hooked("after-output", ["nat", "output", "-104"], after),
         Chain::hooked(TABLE, "prerouting", ["filter", "prerouting", "dstnat + 10"], prerouting),
         // NAT reroutes a local packet, and needs the mark for that.
-        Chain::hooked(TABLE, "output", ["route", "output", "-110"], output),
-        // The packet has been routed, and other firewalls may compare the whole mark.
-        hooked(
-            "forward",
-            ["filter", "forward", "raw"],
-            format!("meta mark & {TO_ALIAS:#x} != 0 {unmark}"),
+        Chain::hooked(
+            TABLE,
+            "output",
+            ["route", "output", &FIRST_MARK_PRIORITY.to_string()],
+            output,
         ),
+        // The packet has been routed, and other firewalls may compare the whole mark.
+        hooked("forward", ["filter", "forward", "raw"], [clear, vec![uplink("oifname")]].concat()),
         hooked(
             "postrouting",
             ["nat", "postrouting", "srcnat - 10"],
-            format!("ip daddr {range} fib saddr type local {site_server}"),
+            vec![format!("ip daddr {range} fib saddr type local {site_server}")],
         ),
     ];
+    chains.extend(hide);
     Ruleset::new(Vec::new(), chains)
 }

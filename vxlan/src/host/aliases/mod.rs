@@ -12,10 +12,11 @@ use ipnet::IpNet;
 use netlink_packet_route::{
     AddressFamily,
     route::{RouteFlags, RouteMessage},
+    rule::{RuleAttribute, RuleFlags, RuleMessage},
 };
 use weft_desired::UplinkPools;
 
-pub(crate) use self::marks::{SITE_CLIENT, TO_ALIAS};
+pub(crate) use self::marks::{FIRST_MARK_PRIORITY, SITE_CLIENT, TO_ALIAS};
 use crate::{
     HostRules, Table,
     sys::{
@@ -34,30 +35,35 @@ use crate::{
 pub(crate) struct AliasRouting {
     known: RulesCache,
     ranges: Vec<IpNet>,
-    /// Whether the marks are loaded, and no firewall checks reverse paths without them.
+    /// Whether the marks are loaded, and no other program's rules conflict with them.
     may_share: bool,
+    /// The last probe that found no route.
+    gap: Option<IpNet>,
     /// Whether the host's other traffic to the IPv4 range takes its usual route.
     pub(crate) is_shared: bool,
 }
 
 impl AliasRouting {
-    /// Applies the ranges of `host`. `checks_reverse_path` is whether another firewall looks up the
-    /// route to each packet's source, which must then lead to the uplink without a mark.
+    /// Applies the ranges of `host`. `is_mark_defeated` is whether another firewall ignores or
+    /// overwrites the mark. The routes must then lead to the uplinks without it.
     pub(crate) fn reconcile(
         &mut self,
         (nft, netlink): (&mut Nft, &mut Netlink),
         host: &HostRules,
-        checks_reverse_path: bool,
+        is_mark_defeated: bool,
     ) -> Pass {
         self.ranges = UplinkPools(&host.uplink_pools).aliases();
-        let ruleset = self.range_v4().map(|range| marks::rules(range, host));
+        // The second pass reports a failure to read the rules.
+        let rules = netlink.rule_messages(AddressFamily::Inet);
+        let hides_mark = rules.is_ok_and(|rules| rules.iter().any(compares_mark));
+        let ruleset = self.range_v4().map(|range| marks::rules(range, host, hides_mark));
         let elements = Elements::new();
         let desired = ruleset.as_ref().map(|ruleset| (ruleset, &elements));
         let tables = [marks::TABLE].into();
         let mut kernel = KernelRules { nft, known: &mut self.known, tables, desired };
         let mut pass = reconcile(&mut kernel, |held| nft::plan(desired, held, &[]));
-        self.may_share = pass.errors.is_empty() && !checks_reverse_path;
-        self.is_shared = self.can_share(netlink);
+        self.may_share = pass.errors.is_empty() && !is_mark_defeated && !hides_mark;
+        (self.is_shared, self.gap) = self.probe(netlink);
         let plan = |found: &_| plan(&self.ranges, self.is_shared, found);
         pass.join(reconcile(&mut KernelRouting(netlink), plan));
         pass
@@ -65,15 +71,30 @@ impl AliasRouting {
 
     /// Returns whether the host has gained or lost its own route to the range since the last pass.
     pub(crate) fn poll(&self, netlink: &mut Netlink) -> bool {
-        self.can_share(netlink) != self.is_shared
+        self.probe(netlink).0 != self.is_shared
     }
 
+    /// Returns whether the range can be shared, and a part of it that has no route.
+    ///
     /// The kernel routes the host's own replies before they are marked, and drops them if it finds
-    /// no route. A host without a route to the range has no other traffic to it.
-    fn can_share(&self, netlink: &mut Netlink) -> bool {
-        // The last block is the least likely to be in use.
-        let last = self.range_v4().filter(|_| self.may_share).map(|range| range.broadcast());
-        last.is_some_and(|ip| has_usual_route(netlink, ip.into()).unwrap_or(self.is_shared))
+    /// no route. Every block therefore needs one.
+    fn probe(&self, netlink: &mut Netlink) -> (bool, Option<IpNet>) {
+        let Some(range) = self.range_v4().filter(|_| self.may_share) else { return (false, None) };
+        let len = range.prefix_len() + 8;
+        let blocks = range.subnets(len.min(24).max(range.prefix_len())).into_iter().flatten();
+        let probes: Vec<IpNet> = blocks.map(|block| block.broadcast().into()).collect();
+        let mut has_route = false;
+        // The last blocks are the least likely to be in use.
+        for probe in probes.into_iter().rev() {
+            match table_towards(netlink, probe) {
+                Err(_) => return (self.is_shared, self.gap),
+                Ok(None) => return (false, Some(probe)),
+                // The unmarked rule hides the usual route of a block that is in use.
+                Ok(Some(ALIAS_TABLE)) if self.gap == Some(probe) => return (false, self.gap),
+                Ok(Some(table)) => has_route |= table != ALIAS_TABLE,
+            }
+        }
+        (has_route, None)
     }
 
     fn range_v4(&self) -> Option<IpNet> {
@@ -81,10 +102,20 @@ impl AliasRouting {
     }
 }
 
-fn has_usual_route(netlink: &mut Netlink, to: IpNet) -> Result<bool, NetlinkError> {
+/// Returns the table that has the route for unmarked packets to `to`.
+fn table_towards(netlink: &mut Netlink, to: IpNet) -> Result<Option<u32>, NetlinkError> {
     let mut request = towards(RouteMessage::default(), to, None);
     request.header.flags = RouteFlags::LookupTable;
-    Ok(netlink.look_up(request)?.is_some_and(|route| route.table != ALIAS_TABLE))
+    Ok(netlink.look_up(request)?.map(|route| route.table))
+}
+
+/// Returns whether `rule` is another program's, and stops matching once a packet has [`TO_ALIAS`].
+/// With `src_valid_mark`, the reverse path filter would then drop the packet.
+fn compares_mark(rule: &RuleMessage) -> bool {
+    let covers = |it: &_| matches!(it, RuleAttribute::FwMask(mask) if mask & TO_ALIAS != 0);
+    rule.attributes.iter().any(covers)
+        && !rule.header.flags.contains(RuleFlags::Invert)
+        && !rule.attributes.contains(&RuleAttribute::Table(ALIAS_TABLE))
 }
 
 /// The routing rules of each family.

@@ -74,8 +74,8 @@ pub(super) fn parse(family: u8, saved: &str) -> Table {
                     ":OUTPUT" | ":POSTROUTING" => Some(false),
                     _ => None,
                 };
-                let chain =
-                    Chain { hook, stage, is_inbound, drops: *policy == "DROP", rules: Vec::new() };
+                let drops = *policy == "DROP";
+                let chain = Chain { hook, stage, is_inbound, drops, ..Chain::default() };
                 table.chains.insert(name[1..].into(), chain);
             }
             _ => {}
@@ -105,7 +105,7 @@ fn parse_rule(options: &[&str], table: &Table) -> Rule {
         }
         let value = words.next_if(|word| !word.starts_with(['-', '!'])).unwrap_or_default();
         rule.inspects |= option == "-m" && XT_INSPECTING.contains(&value);
-        rule.checks_source |= option == "-m" && value == "rpfilter";
+        rule.checks_source |= matches!((option, value), ("-m", "rpfilter") | ("-j", "FLOWOFFLOAD"));
         rule.alters |= option == "-j" && XT_ALTERING.contains(&value);
         match option {
             "-j" | "-g" => {

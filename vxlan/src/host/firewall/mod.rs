@@ -117,13 +117,18 @@ impl Firewalls {
         self.nftables.iter().any(|table| table.name == firewalld::TABLE)
     }
 
-    /// Returns whether a rule looks up the route to the source of IPv4 packets.
-    pub(crate) fn checks_reverse_path(&self) -> bool {
-        let tables =
-            self.nftables.iter().chain(&self.legacy).filter(|it| it.family != NFPROTO_IPV6);
-        let mut rules = tables.flat_map(|table| table.chains.values()).flat_map(|it| &it.rules);
+    /// Returns whether a rule defeats routing by the packet mark for IPv4. It either looks up the
+    /// route to a packet's source, which may ignore the mark, or overwrites the mark.
+    pub(crate) fn defeats_alias_mark(&self) -> bool {
         let admits_ipv4 = |test: &Test| test.key != Key::Family || test.holds(&[NFPROTO_IPV4]);
-        rules.any(|rule| rule.checks_source && rule.tests.iter().all(admits_ipv4))
+        let mut tables =
+            self.nftables.iter().chain(&self.legacy).filter(|it| it.family != NFPROTO_IPV6);
+        tables.any(|table| {
+            let all = table.chains.values().flat_map(|it| &it.rules);
+            let late = table.rules_after_alias_mark().filter(|rule| rule.sets_mark);
+            let mut rules = all.filter(|rule| rule.checks_source).chain(late);
+            rules.any(|rule| rule.tests.iter().all(admits_ipv4))
+        })
     }
 
     /// Names a chain with a rule that must see every VXLAN packet. `towards` are the interfaces that

@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, ops::Bound};
 use super::ruleset::{
     Chain, Key, MARK, Range, Rule, Table, Test, Verdict, XT_ALTERING, XT_INSPECTING, between,
 };
+use crate::host::aliases::FIRST_MARK_PRIORITY;
 use crate::sys::nft::{
     self, Netfilter, NetfilterError, Request, Response, attribute, attributes, nested, number,
     text, uapi::*,
@@ -36,15 +37,21 @@ pub(super) fn read(socket: &mut Netfilter) -> Result<Vec<Table>, NetfilterError>
         let kind = string(&body, NFTA_CHAIN_TYPE);
         // NAT chains do not see untracked packets.
         let is_inbound = hook.filter(|_| kind != "nat").and_then(|hook| is_inbound(family, hook));
-        let hook = hook.filter(|_| kind == "filter" && family != NFPROTO_NETDEV);
         let priority = nested(&body, &[NFTA_CHAIN_HOOK, NFTA_HOOK_PRIORITY]).and_then(number);
+        let priority = priority.map(u32::cast_signed);
+        let precedes_routing = [libc::NF_INET_PRE_ROUTING.cast_unsigned(), NF_INET_LOCAL_OUT];
+        let follows_alias_mark = family != NFPROTO_NETDEV
+            && hook.is_some_and(|hook| precedes_routing.contains(&hook))
+            && priority >= Some(FIRST_MARK_PRIORITY);
+        let hook = hook.filter(|_| kind == "filter" && family != NFPROTO_NETDEV);
         let chain = Chain {
-            stage: hook.zip(priority.map(u32::cast_signed)),
+            stage: hook.zip(priority),
             hook: hook.filter(|hook| {
                 [NF_INET_LOCAL_IN, NF_INET_FORWARD, NF_INET_LOCAL_OUT].contains(hook)
                     && table.name != USER_TABLE
             }),
             is_inbound,
+            follows_alias_mark,
             drops: integer(&body, NFTA_CHAIN_POLICY) == Some(NF_DROP),
             rules: Vec::new(),
         };
@@ -139,6 +146,9 @@ fn decode(
         rule.inspects |= inspects(&name, data);
         rule.checks_source |= checks_source(&name, data);
         rule.alters |= alters(&name, data);
+        rule.sets_mark |= name == "meta"
+            && integer(data, NFTA_META_KEY) == Some(NFT_META_MARK)
+            && attribute(data, NFTA_META_SREG).is_some();
         match name.as_str() {
             "counter" => {}
             "objref" if integer(data, NFTA_OBJREF_IMM_TYPE) == Some(NFT_OBJECT_COUNTER) => {}
@@ -261,6 +271,8 @@ fn checks_source(expression: &str, data: &[u8]) -> bool {
                 && integer(data, NFTA_FIB_RESULT) != Some(NFT_FIB_RESULT_ADDRTYPE)
         }
         "match" => string(data, NFTA_MATCH_NAME) == "rpfilter",
+        "flow_offload" => true,
+        "target" => string(data, NFTA_TARGET_NAME) == "FLOWOFFLOAD",
         _ => false,
     }
 }

@@ -71,6 +71,8 @@ pub(super) struct Chain {
     pub(super) stage: Option<(u32, i32)>,
     /// For a base chain that sees the host's own packets, whether it sees those that it receives.
     pub(super) is_inbound: Option<bool>,
+    /// Whether a base chain runs after weft has marked a packet for an alias, and before it is routed.
+    pub(super) follows_alias_mark: bool,
     /// Whether the chain's policy is `drop`.
     pub(super) drops: bool,
     pub(super) rules: Vec<Rule>,
@@ -89,8 +91,10 @@ pub(super) struct Rule {
     pub(super) inspects: bool,
     /// Whether the rule marks, changes, copies or queues packets.
     pub(super) alters: bool,
-    /// Whether the rule looks up the route to the packet's source.
+    /// Whether the rule looks up the route to the packet's source, as a flowtable does too.
     pub(super) checks_source: bool,
+    /// Whether an nftables rule writes the packet mark.
+    pub(super) sets_mark: bool,
     /// Whether an iptables-legacy rule matches on the output interface.
     pub(super) matches_output: bool,
     /// Whether the rule's comment is [`MARK`].
@@ -207,6 +211,25 @@ impl Rule {
 }
 
 impl Table {
+    /// Returns the rules that can run between weft's marking of a packet and its routing.
+    pub(super) fn rules_after_alias_mark(&self) -> impl Iterator<Item = &Rule> {
+        let bases = self.chains.iter().filter(|(_, chain)| chain.follows_alias_mark);
+        let mut pending: Vec<_> = bases.map(|(name, _)| name).collect();
+        let mut reached = BTreeMap::new();
+        while let Some(name) = pending.pop() {
+            if let Some(chain) = self.chains.get(name)
+                && reached.insert(name, chain).is_none()
+            {
+                for rule in &chain.rules {
+                    if let Verdict::Jump(next) | Verdict::Goto(next) = &rule.verdict {
+                        pending.push(next);
+                    }
+                }
+            }
+        }
+        reached.into_values().flat_map(|chain| &chain.rules)
+    }
+
     /// Returns whether a rule that weft did not add matches on weft's uplinks.
     pub(super) fn mentions_uplinks(&self) -> bool {
         let rules = self.chains.values().flat_map(|chain| &chain.rules);

@@ -5,7 +5,10 @@
 
 mod conflicts;
 
-use std::{collections::BTreeSet, net::Ipv4Addr};
+use std::{
+    collections::BTreeSet,
+    net::{IpAddr, Ipv4Addr},
+};
 
 use ipnet::{IpNet, Ipv4Net};
 use weft_model::{
@@ -61,7 +64,7 @@ impl AddressPlan {
         for node in nodes {
             plan.avoid(node.resolvers.iter().chain(&node.addresses).copied().map(IpNet::from));
             plan.site.extend(ranges(node).map(|range| match range {
-                SiteRange::Route(route) => (Fit::under(route), route),
+                SiteRange::Route(route) => (Fit::on(node, route), route),
                 SiteRange::PolicyRoute(route) => (Fit::under(route.into()), route.into()),
                 SiteRange::Engine(pool) => (Fit::Pooled, pool.into()),
             }));
@@ -169,6 +172,20 @@ impl Carriers {
 }
 
 impl Fit {
+    /// Like [`under`](Self::under), but a LAN of `node` is taken however wide it is. A LAN's route is
+    /// the most specific one to one of the node's addresses.
+    fn on(node: &Node, route: IpNet) -> Self {
+        let is_narrower = |other: &&IpNet| other.prefix_len() > route.prefix_len();
+        let is_on_link = |ip: &IpAddr| {
+            route.contains(ip) && !node.routes.iter().filter(is_narrower).any(|it| it.contains(ip))
+        };
+        let is_lan = || node.routes.contains(&route) && node.addresses.iter().any(is_on_link);
+        match Self::under(route) {
+            Self::Summarised if is_lan() => Self::Taken,
+            fit @ (Self::Free | Self::Summarised | Self::Pooled | Self::Taken) => fit,
+        }
+    }
+
     /// Returns the fit of a range that overlaps `route`.
     fn under(route: IpNet) -> Self {
         match route {

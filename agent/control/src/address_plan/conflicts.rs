@@ -34,7 +34,7 @@ pub(crate) fn check_explicit(
             SiteRange::PolicyRoute(_) | SiteRange::Engine(_) => None,
         });
         let is_in_the_way = |route: &IpNet| {
-            hides(subnet.net(), *route)
+            hides(subnet.net(), node, *route)
                 || has_host && Fit::under(*route) == Fit::Summarised && subnet.overlaps(*route)
         };
         if let Some(route) = routes.find(is_in_the_way) {
@@ -81,7 +81,7 @@ pub fn alias_conflict(
         SiteRange::PolicyRoute(route) => (!is_shared).then_some(route.into()),
         SiteRange::Engine(_) => None,
     });
-    let route = routes.find(|route| hides(range, *route)).map(Conflict::Route);
+    let route = routes.find(|route| hides(range, node, *route)).map(Conflict::Route);
     route.or_else(|| address_in(range, cluster, node, |_| true))
 }
 
@@ -107,7 +107,7 @@ pub fn subnet_conflict(
     });
     // A route to the subnet itself usually leads to a router in the network.
     let net = subnet.net();
-    let route = routes.find(|route| *route != net && hides(net, *route) && is_site(*route));
+    let route = routes.find(|route| *route != net && hides(net, node, *route) && is_site(*route));
     route.map(Conflict::Route).or_else(|| address_in(net, cluster, node, |ip| is_site(ip.into())))
 }
 
@@ -130,9 +130,9 @@ pub fn twin<'a>(cluster: &'a Cluster, network: &Network) -> Option<&'a Network> 
     })
 }
 
-/// Returns whether `range` overlaps addresses that are known to be behind `route`.
-fn hides(range: IpNet, route: IpNet) -> bool {
-    match Fit::under(route) {
+/// Returns whether `range` overlaps addresses that are known to be behind `route` of `node`.
+fn hides(range: IpNet, node: &Node, route: IpNet) -> bool {
+    match Fit::on(node, route) {
         Fit::Free => false,
         Fit::Summarised => range.contains(&route),
         Fit::Pooled | Fit::Taken => overlaps(range, route),

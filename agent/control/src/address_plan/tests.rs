@@ -40,6 +40,18 @@ fn choices_prefer_free_then_summarised_then_pooled_ranges() {
 }
 
 #[test]
+fn wide_lan_is_taken() {
+    for (routes, is_lan) in [(&["10.0.0.0/8"][..], true), (&["10.0.0.0/8", "10.1.2.0/24"], false)] {
+        let addresses = vec![[10, 1, 2, 3].into()];
+        let cluster = site(routes).change_node(2, |node| node.addresses = addresses).build();
+        let range = AddressPlan::of(&cluster, Carriers::Only(node_id(2))).alias_range().unwrap();
+        assert_eq!(range.to_string(), if is_lan { "172.29.0.0/16" } else { "10.119.0.0/16" });
+        let refusal = check_explicit("10.32.0.0/20".parse().unwrap(), Carriers::All, &cluster);
+        assert_eq!(refusal.is_err(), is_lan);
+    }
+}
+
+#[test]
 fn alias_range_avoids_peers_behind_the_default_route() {
     let address = "10.119.0.5:6790".parse().unwrap();
     let cluster = site(&[]).change_node(2, |node| node.address = address).build();

@@ -215,7 +215,8 @@ fn laptop_reaches_containers_through_wireguard() -> anyhow::Result<()> {
         values.push((format!("{side}_PRIVATE_KEY"), private));
     }
     // A lab machine has no resolvconf, so set the DNS server by hand.
-    values.push(("DNS = 10.32.0.1".to_owned(), String::new()));
+    values.push(("DNS = NETWORK_GATEWAY".to_owned(), String::new()));
+    values.push(("NETWORK_SUBNET".to_owned(), "10.32.0.0/20".to_owned()));
     fs::write(laptop.dir().join("resolv.conf"), "nameserver 10.32.0.1\n")?;
     for name in ["wg0.conf", "laptop.conf"] {
         let template = fs::read_to_string(example("wireguard").join(name))?;

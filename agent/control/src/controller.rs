@@ -381,6 +381,7 @@ impl Controller {
             || self.requests.is_waiting()
             || self.has_unused_vips()
             || self.state().endpoints.stopping.values().any(|until| *until < self.now.unix)
+            || !self.expired_learning().is_empty()
             || self.spaces.has_released()
             || self.outputs.has_expired_idle_network(self.now.uptime, self.config.keep_unused)
             || self.now.uptime.saturating_sub(at) >= MAX_IDLE_INTERVAL

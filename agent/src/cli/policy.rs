@@ -259,10 +259,40 @@ async fn add(
             added.network
         ));
     }
+    if added.policy.is_learning() {
+        warn_of_closed_egress(agent, added, &all).await;
+    }
     if added.policy.is_egress() {
         Changed::default().network(&added.network).warn_of_findings(agent).await;
     }
     Ok(())
+}
+
+/// Warns of the policies that keep all egress of a learning container denied. `weft policy suggest`
+/// writes such a policy for a service with several networks.
+async fn warn_of_closed_egress(agent: &Client, learning: &PolicyStatus, all: &[PolicyStatus]) {
+    let mut learners = selectors::endpoints(agent).await;
+    learners.retain(|it| {
+        it.network == learning.network && selectors::selects(&learning.policy.from, it)
+    });
+    for PolicyStatus { name, network, policy, .. } in all {
+        if outlasts_learning(policy)
+            && (policy.from == learning.policy.from
+                || learners.iter().any(|it| selectors::selects(&policy.from, it)))
+        {
+            output::warn(format_args!(
+                "policy {name} still denies the egress of {}, because learning lifts only default \
+                 denies; to observe that egress, run `weft policy rm {network} {name}`",
+                policy.from
+            ));
+        }
+    }
+}
+
+/// Returns whether `policy` denies all egress of an address family, and learning does not lift it.
+fn outlasts_learning(policy: &weft_model::Policy) -> bool {
+    let for_all = weft_model::Policy { from: Selector::default(), ..policy.clone() };
+    policy.is_egress() && !policy.is_default_deny() && for_all.is_default_deny()
 }
 
 async fn list(agent: &Client, network: Option<&str>) -> anyhow::Result<Vec<PolicyStatus>> {
@@ -387,6 +417,25 @@ fn row(status: &PolicyStatus) -> [String; 10] {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn egress_deny_for_one_service_outlasts_learning() {
+        let deny = |from: Selector, range: Option<&str>| weft_model::Policy {
+            from,
+            to_cidr: Vec::from_iter(range.map(|it| it.parse().unwrap())),
+            ..weft_model::Policy::new(PolicyAction::Deny)
+        };
+        let api = || "api".parse().unwrap();
+        assert!(outlasts_learning(&deny(api(), Some("0.0.0.0/0"))));
+        for other in [
+            deny(Selector::default(), Some("0.0.0.0/0")),
+            deny(api(), Some("203.0.113.0/24")),
+            deny(api(), None),
+            weft_model::Policy { audit: true, ..deny(api(), Some("::/0")) },
+        ] {
+            assert!(!outlasts_learning(&other), "{other:?}");
+        }
+    }
 
     #[test]
     fn repeated_options_and_commas_mean_the_same() {

@@ -119,7 +119,7 @@ fn is_replica(endpoint: &EndpointStatus, name: &QualifiedName) -> bool {
     own.and_then(|(service, project)| QualifiedName::new(service, &project)).as_ref() == Some(name)
 }
 
-fn selects(selector: &Selector, endpoint: &EndpointStatus) -> bool {
+pub(super) fn selects(selector: &Selector, endpoint: &EndpointStatus) -> bool {
     let is_named = |name: &Label| endpoint.name == *name || endpoint.service.as_ref() == Some(name);
     selector.name.as_ref().is_none_or(is_named)
         && selector.conditions().all(|(key, value)| endpoint.labels.get(key) == Some(value))

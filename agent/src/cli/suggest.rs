@@ -17,6 +17,8 @@ use super::{
 use crate::api::types::{Evidence, OmittedFlows, SuggestedPolicy, Suggestion};
 
 const MIN_OBSERVED_SECONDS: u64 = 3600;
+/// The difference between the networks' observed times that never causes a warning.
+const MAX_MISSING_SECONDS: u64 = 600;
 
 /// Print policies that allow the observed flows and deny all others
 ///
@@ -63,10 +65,15 @@ fn sections(suggestion: &Suggestion) -> impl Iterator<Item = &Suggestion> {
     iter::once(suggestion).chain(&suggestion.other_networks)
 }
 
+/// Returns the time in seconds for which all networks of the file were observed.
+fn observed_seconds(suggestion: &Suggestion) -> u64 {
+    sections(suggestion).map(|it| it.observed_seconds).min().unwrap_or_default()
+}
+
 fn file(suggestion: &Suggestion) -> String {
-    let Suggestion { owner, observed_seconds, gaps, .. } = suggestion;
+    let Suggestion { owner, gaps, .. } = suggestion;
     let networks = Vec::from_iter(sections(suggestion).map(|it| it.network.as_str())).join(" and ");
-    let period = rounded(*observed_seconds);
+    let period = rounded(observed_seconds(suggestion));
     let mut header =
         vec![format!("Policies for network {networks}, from {period} of observed flows.")];
     header.extend(gaps.is_empty().then(|| "No host's flows are missing.".to_owned()));
@@ -114,15 +121,31 @@ fn warnings(suggestion: &Suggestion) -> Vec<String> {
              learn` if the network denies them by default"
         ));
     }
-    if suggestion.observed_seconds < MIN_OBSERVED_SECONDS {
+    if observed_seconds(suggestion) < MIN_OBSERVED_SECONDS {
         all.push("the flows cover less than an hour, so they may lack periodic jobs".to_owned());
     }
+    all.extend(uneven_periods(suggestion));
     for warning in sections(suggestion).flat_map(warnings_of_section) {
         if !all.contains(&warning) {
             all.push(warning);
         }
     }
     all
+}
+
+/// Returns a warning if one network was observed for less than half as long as another.
+fn uneven_periods(suggestion: &Suggestion) -> Option<String> {
+    let longest = sections(suggestion).map(|it| it.observed_seconds).max()?;
+    let missing = longest - observed_seconds(suggestion);
+    (missing > MAX_MISSING_SECONDS.max(longest / 2)).then(|| {
+        let period =
+            |it: &Suggestion| format!("{} for {}", it.network, rounded(it.observed_seconds));
+        format!(
+            "the networks were observed for different times ({}), so the file may deny flows that \
+             were not recorded yet",
+            Vec::from_iter(sections(suggestion).map(period)).join(", ")
+        )
+    })
 }
 
 fn warnings_of_section(section: &Suggestion) -> Vec<String> {
@@ -246,5 +269,24 @@ mod tests {
         # 3 connections, the last 4m ago.
         "#);
         assert_eq!(crate::cli::manifest::read(&text).unwrap().networks[0].policies.len(), 3);
+    }
+
+    #[test]
+    fn much_shorter_observation_of_a_network_is_reported() {
+        let section = |network: &str, seconds: u64| -> Suggestion {
+            serde_json::from_value(json!({
+                "network": network, "owner": "suggested-front", "observed_seconds": seconds,
+                "gaps": [], "policies": [], "omitted": [], "other_gateway": [], "audits": [],
+            }))
+            .unwrap()
+        };
+        let both = |front, back| Suggestion {
+            other_networks: vec![section("back", back)],
+            ..section("front", front)
+        };
+        let found = warnings(&both(259_200, 60));
+        assert!(found.iter().any(|it| it.contains("(front for 3d, back for 60s)")), "{found:?}");
+        assert_eq!(uneven_periods(&both(259_200, 200_000)), None);
+        assert_eq!(uneven_periods(&both(300, 10)), None);
     }
 }

@@ -277,11 +277,12 @@ impl Diagnosis {
             }
         }
         let requested = Vec::from_iter(networks.iter().map(AsRef::as_ref));
-        let mut report = Observations::default();
+        let (mut report, mut periods) = (Observations::default(), BTreeMap::new());
         for network in requested.iter().copied().chain(suggest::related(&cluster, &requested)) {
             let all = FlowQuery::all_of(network.id.to_string());
-            report
-                .merge(self.observations(&FlowQuery { since: since.or(all.since), ..all }).await?);
+            let own = self.observations(&FlowQuery { since: since.or(all.since), ..all }).await?;
+            periods.extend(own.observed_seconds.map(|seconds| (network.name.clone(), seconds)));
+            report.merge(own);
         }
         report.gaps.sort_by(|a, b| (&a.node, &a.message).cmp(&(&b.node, &b.message)));
         report.gaps.dedup();
@@ -289,7 +290,15 @@ impl Diagnosis {
             let requested = Vec::from_iter(networks.iter().map(AsRef::as_ref));
             used_names::added_to(suggest::suggest(&cluster, &requested, &report), &cluster, &report)
         };
-        Ok(off_worker(suggest).await)
+        let mut suggestion = off_worker(suggest).await;
+        // A network that records nothing carries none of the observed egress, so it lacks no time.
+        let longest = periods.values().copied().max().unwrap_or_default();
+        let period = |network: &Label| periods.get(network).copied().unwrap_or(longest);
+        suggestion.observed_seconds = period(&suggestion.network);
+        for other in &mut suggestion.other_networks {
+            other.observed_seconds = period(&other.network);
+        }
+        Ok(suggestion)
     }
 
     async fn observations_of(

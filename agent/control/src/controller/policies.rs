@@ -62,8 +62,9 @@ impl Controller {
         Ok(())
     }
 
-    /// Removes the learning policies that have expired. The kernel has already stopped applying them.
-    pub(super) fn expire_learning(&mut self) {
+    /// Returns the stored learning policies that have expired. A host stores all policies of the
+    /// networks that it uses, so it does not depend on their author.
+    pub(super) fn expired_learning(&self) -> Vec<(Arc<Network>, Label)> {
         let (first, now) = (Label::standing_for("learn"), self.now.unix);
         let mut expired = Vec::new();
         for (id, records) in &self.state().policies {
@@ -73,7 +74,13 @@ impl Controller {
             });
             expired.extend(due.map(|(name, _)| (Arc::clone(network), name.clone())));
         }
-        for (network, name) in expired {
+        expired
+    }
+
+    /// Removes the learning policies that have expired. The kernel has already stopped applying them,
+    /// but DNS refuses unlisted names again only now.
+    pub(super) fn expire_learning(&mut self) {
+        for (network, name) in self.expired_learning() {
             tracing::info!(policy = %name, network = %network.name, "learning policy expired");
             self.write_policy(&network, name, Edit::new(Revision::Removed));
         }

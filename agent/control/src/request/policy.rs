@@ -31,7 +31,8 @@ pub struct PolicyFields {
     #[serde(default, deserialize_with = "list", skip_serializing_if = "Vec::is_empty")]
     port_ranges: Vec<PortRange>,
     /// The destinations outside the network, in place of `to`. Only a policy with these ranges or
-    /// with `to_domain` affects egress. Must not be empty.
+    /// with `to_domain` affects egress. Must not be empty. Beside `resolve`, `to_host` or
+    /// `learn_until`, a response has the placeholder `0.0.0.0/32`, which a request may repeat.
     #[serde(default, deserialize_with = "list", skip_serializing_if = "Vec::is_empty")]
     to_cidr: Vec<Cidr>,
     /// The domains to which an allow policy permits egress, in place of `to` and `to_cidr`. Must not
@@ -60,8 +61,11 @@ impl PolicyFields {
     pub fn serialize<S: Serializer>(policy: &Policy, serializer: S) -> Result<S::Ok, S::Error> {
         let (policy, to_host, learn_until, port_ranges) = policy.clone().split_options();
         let (policy, resolve) = policy.split_lookups();
-        let (Policy { action, from, to, ports, to_cidr, audit }, to_domain) =
+        let (Policy { action, from, to, ports, mut to_cidr, audit }, to_domain) =
             policy.split_domains();
+        if to_cidr.is_empty() && (to_host || learn_until.is_some() || !resolve.is_empty()) {
+            to_cidr.push(nowhere());
+        }
         let fields = Self {
             action,
             from,
@@ -85,13 +89,16 @@ impl PolicyFields {
             to,
             ports,
             port_ranges,
-            to_cidr,
+            mut to_cidr,
             to_domain,
             resolve,
             to_host,
             learn_until,
             audit,
         } = Deserialize::deserialize(deserializer)?;
+        if to_cidr == [nowhere()] && (to_host || learn_until.is_some() || !resolve.is_empty()) {
+            to_cidr.clear();
+        }
         Ok(Policy { action, from, to, ports, to_cidr, audit }
             .with_domains(to_domain)
             .with_lookups(resolve)
@@ -99,6 +106,12 @@ impl PolicyFields {
             .with_host(to_host)
             .with_learning(learn_until))
     }
+}
+
+/// Returns the range that accompanies a destination that release 0.3.0 does not know. Its clients
+/// would otherwise read, and copy, a policy that allows connections to all containers.
+fn nowhere() -> Cidr {
+    "0.0.0.0/32".parse().expect("a valid range")
 }
 
 fn selector<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Selector, D::Error> {
@@ -152,6 +165,22 @@ mod tests {
             PolicyFields::serialize(&policy, serde_json::value::Serializer).unwrap(),
             request
         );
+    }
+
+    #[test]
+    fn client_that_drops_a_new_destination_allows_nothing() {
+        for (field, value) in
+            [("to_host", json!(true)), ("learn_until", json!(1)), ("resolve", json!(["*"]))]
+        {
+            let policy = PolicyFields::deserialize(json!({"action": "allow", field: value}));
+            let policy = policy.unwrap();
+            let mut response =
+                PolicyFields::serialize(&policy, serde_json::value::Serializer).unwrap();
+            assert_eq!(PolicyFields::deserialize(&response).unwrap(), policy);
+            response.as_object_mut().unwrap().remove(field);
+            let expected = Policy { to_cidr: vec![nowhere()], ..Policy::new(PolicyAction::Allow) };
+            assert_eq!(PolicyFields::deserialize(response).unwrap(), expected, "{field}");
+        }
     }
 
     #[test]

@@ -6,6 +6,7 @@
 #[cfg(test)]
 mod tests;
 mod draft;
+mod narrowing;
 mod ports;
 mod siblings;
 mod site;
@@ -27,10 +28,11 @@ pub(super) fn suggest(
     report: &Observations,
 ) -> Suggestion {
     let (owner, siblings) = (owner(requested), Siblings::of(cluster, requested));
+    let flows = narrowing::flows(cluster, report);
     let section = |network: &Network| {
         let is_whole = requested.iter().any(|it| it.id == network.id);
         let site = Site::new(cluster, network, &report.exited, &owner, is_whole);
-        let draft = Draft::of(&site, &siblings, &report.flows);
+        let draft = Draft::of(&site, &siblings, &flows);
         let temporary =
             site.existing.iter().filter(|(_, it)| is_whole && (it.audit || it.is_learning()));
         Suggestion {

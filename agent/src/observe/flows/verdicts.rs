@@ -104,6 +104,16 @@ pub(super) fn is_learning(policy: &Label) -> bool {
     *policy == NetworkPolicy::learning() || Policy::expiry(policy).is_some()
 }
 
+/// Returns whether `flow` has passed because of a learning policy, which may have expired since.
+pub(super) fn is_learnt(ObservedFlow { flow, .. }: &ObservedFlow) -> bool {
+    flow.verdict != FlowVerdict::Denied && flow.policy.as_ref().is_some_and(is_learning)
+}
+
+/// Returns whether the application may rely on `flow`: it passes now, or did during learning.
+pub(super) fn is_relied_on(flow: &ObservedFlow) -> bool {
+    flow.verdict_now() != FlowVerdict::Denied || is_learnt(flow)
+}
+
 /// Returns whether the kernel has allowed `flow` under a domain policy that still selects `from`. A
 /// crash of the agent loses the names of the latest answers, but their addresses stay admitted.
 fn is_admitted(cluster: &Cluster, network: &Network, from: &Endpoint, flow: &Flow) -> bool {
@@ -126,12 +136,18 @@ fn is_forwarded(cluster: &Cluster, from: &Endpoint, flow: &Flow) -> bool {
         && servers.any(|(ip, port)| ip == flow.destination.address && Some(port) == flow.port)
 }
 
-/// Reduces a judged `report` to the flows and lookups that pass now, and that the policies of `after` deny.
+/// Reduces a judged `report` to the flows and lookups that pass now or were learnt, and that the
+/// policies of `after` deny. A flow that only a learning policy admits counts as denied.
 pub(crate) fn broken(mut report: Observations, after: &Cluster) -> Observations {
     report.refused_names.clear();
-    report.flows.retain(|it| it.verdict_now() != FlowVerdict::Denied);
+    report.flows.retain(is_relied_on);
     report.lookups.retain(|it| it.current_verdict == Some(FlowVerdict::Allowed));
     judge(after, &mut report);
+    for flow in &mut report.flows {
+        if flow.current_policy.as_ref().is_some_and(is_learning) {
+            flow.current_verdict = Some(FlowVerdict::Denied);
+        }
+    }
     report.lookups.retain(|it| it.current_verdict == Some(FlowVerdict::Denied));
     // A flow with an unknown end stays, because it may break.
     report.flows.retain(|it| it.current_verdict.is_none_or(|now| now == FlowVerdict::Denied));

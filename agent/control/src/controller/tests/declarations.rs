@@ -29,6 +29,21 @@ fn tombstones(hosts: &Hosts) -> usize {
 }
 
 #[test]
+fn learning_expires_without_its_author() {
+    let mut hosts = Hosts::new(2);
+    let app = hosts.create_network(1, json!({"name": "app"}));
+    let policy = json!({"action": "allow", "from": {"name": "api"}, "learn_until": hosts.now + 60});
+    let change = json!({"add_policy": {"network": "app", "owner": "shop", "policy": policy}});
+    let change: crate::apply::Change = serde_json::from_value(change).unwrap();
+    hosts.ask(1, change.into()).unwrap();
+    hosts.stop_agent(1);
+    for (seconds, count) in [(59, 1), (1, 0)] {
+        hosts.idle(seconds);
+        assert_eq!(hosts.cluster(2).policies(app).count(), count);
+    }
+}
+
+#[test]
 fn declarations_survive_replacement_of_every_host() {
     let mut hosts = Hosts::new(1);
     let (app, _) = declare(&mut hosts);

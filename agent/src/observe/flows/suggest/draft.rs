@@ -8,11 +8,11 @@ use weft_model::{Cidr, Label, Policy, PolicyAction, PolicyPort, Selector};
 use super::{
     ports::{self, MIN_PORTS},
     siblings::Siblings,
-    site::{Pair, Side, Site, allowing, domain, has_passed, is_learnt},
+    site::{Pair, Side, Site, allowing, domain, has_passed},
 };
 use crate::{
-    api::types::{Evidence, FlowEndKind, FlowVerdict, ObservedFlow, OmittedFlows, SuggestedPolicy},
-    observe::flows::verdicts::policy_port,
+    api::types::{Evidence, FlowEndKind, ObservedFlow, OmittedFlows, SuggestedPolicy},
+    observe::flows::verdicts::{is_relied_on, policy_port},
 };
 
 /// The maximum number of domains or addresses in one policy.
@@ -227,11 +227,9 @@ impl<'a> Draft<'a> {
                 destination: pair.1.to_string(),
                 ports: ports.into_iter().map(|(_, text)| text).collect(),
                 reason: reason?,
-                breaks: flows.iter().any(|flow| {
-                    has_passed(flow)
-                        && flow.verdict_now() != FlowVerdict::Denied
-                        && allowing(flow).is_none()
-                }),
+                breaks: flows
+                    .iter()
+                    .any(|flow| has_passed(flow) && is_relied_on(flow) && allowing(flow).is_none()),
                 evidence: evidence(&flows)?,
             })
         }));
@@ -252,11 +250,17 @@ impl<'a> Draft<'a> {
                 "{from} used {count} ports of {to} in {range}, and may pick others; check the \
                  server's range, and enable the policy for it in the file"
             ));
-            // A domain policy cannot have a wide range, so it gets all ports.
-            let wide = policy.clone().with_ranges([*range]);
-            let wide = if wide.has_ranges() && wide.has_domains() { policy.clone() } else { wide };
-            let note = format!("{count} ports in {range} were used. Check the server's range.");
-            self.ranges.push(SuggestedPolicy { notes: vec![note], ..wide.into() });
+            let mut notes =
+                vec![format!("{count} ports in {range} were used. Check the server's range.")];
+            let mut wide = policy.clone().with_ranges([*range]);
+            if wide.has_ranges() && wide.has_domains() {
+                wide = policy.clone();
+                notes.push(format!(
+                    "This opens all ports, because a domain policy can list only {}.",
+                    Policy::MAX_PORTS
+                ));
+            }
+            self.ranges.push(SuggestedPolicy { notes, ..wide.into() });
         }
         let is_single = |port: &PolicyPort| !ranges.iter().any(|(range, _)| range.contains(*port));
         let is_scan = used.iter().filter(|port| is_single(port)).count() > MIN_PORTS;
@@ -390,8 +394,7 @@ fn by_source<'a>(
             }
             site.sides(&flow.flow.source, source.cloned())
         } else {
-            let passes =
-                is_learnt(flow) || has_passed(flow) && flow.verdict_now() != FlowVerdict::Denied;
+            let passes = has_passed(flow) && is_relied_on(flow);
             let is_due = is_egress && passes && site.network.pool_of(to.address).is_none();
             let Some(there) = source.filter(|_| is_due) else { continue };
             let there = (flow.flow.network_id, there.clone());

@@ -19,7 +19,7 @@ use weft_model::{
 use crate::{
     api::types::{FlowEnd, FlowEndKind, FlowVerdict, ObservedFlow},
     dns::DNS_PORT,
-    observe::flows::verdicts::{Containers, is_learning, recorder_of, selector, service},
+    observe::flows::verdicts::{Containers, is_learnt, recorder_of, selector, service},
 };
 
 /// One side of a suggested policy.
@@ -308,10 +308,6 @@ pub(super) fn allowing(flow: &ObservedFlow) -> Option<&Label> {
 
 pub(super) fn has_passed(flow: &ObservedFlow) -> bool {
     flow.flow.verdict != FlowVerdict::Denied
-}
-
-pub(super) fn is_learnt(flow: &ObservedFlow) -> bool {
-    has_passed(flow) && flow.flow.policy.as_ref().is_some_and(is_learning)
 }
 
 /// Returns whether `name` has the form of a short ID, or of a name that Docker or Podman invents.

@@ -158,6 +158,55 @@ fn only_learnt_flows_and_own_calls_override_a_default_deny() {
 }
 
 #[test]
+fn learnt_flows_that_no_policy_allows_are_reported() {
+    let deny = ("deny-1", json!({"action": "deny"}));
+    let project = json!({"labels": {"com.docker.compose.project": "shop"}});
+    let learn = ("learn-1-until-9", json!({"action": "allow", "from": project, "learn_until": 9}));
+    let allow = ("allow-1", json!({"action": "allow", "port_ranges": ["5432"]}));
+    let flows = ["3 2 5432 learnt", "3 2 icmp learnt", "5 2 80 denied"];
+    // During the learning, and after it.
+    for mut policies in [vec![deny.clone(), learn], vec![deny]] {
+        let omitted = suggested(&policies, &flows).omitted;
+        let breaking = omitted.iter().filter(|it| it.breaks).flat_map(|it| it.ports.clone());
+        assert_eq!(Vec::from_iter(breaking), ["icmp"]);
+
+        let before = observed(&snapshot(&CONTAINERS, &policies), &flows);
+        policies.push(allow.clone());
+        let found = broken(before, &snapshot(&CONTAINERS, &policies).cluster).flows;
+        let found = Vec::from_iter(found.iter().map(|it| (it.flow.port, it.current_verdict)));
+        assert_eq!(found, [(None, Some(FlowVerdict::Denied))]);
+    }
+}
+
+#[test]
+fn narrowing_opens_no_denied_address() {
+    for (key, broad, narrow) in [
+        ("to_cidr", json!(["203.0.113.0/24"]), "203.0.113.7/32"),
+        ("to_cidr", json!(["0.0.0.0/0", "::/0"]), "x.example"),
+        ("to_domain", json!(["x.example"]), "x.example"),
+    ] {
+        for denied in ["198.51.100.0/24", "0.0.0.0/0"] {
+            let policies = [
+                ("allow-1", json!({"action": "allow", key: broad})),
+                ("deny-1", json!({"action": "deny", "to_cidr": [denied]})),
+            ];
+            let mut new = lines(&suggested(&policies, &["3 203.0.113.7 443 x.example"]));
+            new.retain(|line| line.contains("app.shop"));
+            assert_eq!(new, [format!("allow app.shop {narrow} 443")], "{policies:?}");
+        }
+    }
+}
+
+#[test]
+fn proposal_for_a_domain_warns_of_all_ports() {
+    let flows = (0..20).map(|n| format!("3 203.0.113.7 {} ftp.example", 30_000 + 5 * n));
+    let flows = Vec::from_iter(flows);
+    let suggestion = suggested(&[], &Vec::from_iter(flows.iter().map(String::as_str)));
+    let SuggestedPolicy { policy, notes, .. } = &suggestion.ranges[0];
+    assert!(policy.ports.is_empty() && notes[1].contains("all ports"), "{notes:?}");
+}
+
+#[test]
 fn destinations_are_merged_only_with_the_same_source_and_ports() {
     let feeds = (0..130).map(|n| format!("3 203.0.113.7 443 feed{n}.example"));
     let others = ["3 203.0.113.7 80 plain.example", "2 203.0.113.7 443 feed1.example"];

@@ -172,6 +172,14 @@ impl Ipam {
         ips.into_iter().for_each(|ip| self.state.remember(ip, &tenant));
     }
 
+    /// Stops remembering `ip` for a container.
+    #[doc(hidden)]
+    pub fn forget_tenant(&mut self, ip: IpAddr) {
+        if self.state.has_tenant(ip) {
+            self.state.memory.remove(&ip);
+        }
+    }
+
     /// Returns whether an address of `endpoint` is still remembered from an earlier use.
     #[doc(hidden)]
     pub fn is_remembered(&self, endpoint: EndpointId) -> bool {
@@ -361,13 +369,14 @@ impl Ipam {
         }
     }
 
-    /// Selects the address that has been quarantined longest. Fixed requests ignore the quarantine,
-    /// so they need no such fallback.
+    /// Selects the address that has been quarantined longest, with earlier fixed addresses last.
+    /// Fixed requests ignore the quarantine, so they need no such fallback.
     fn end_quarantine(&self, ask: Ask, view: &View<'_>) -> Option<AddressGrant> {
         let Ask::Any(family) = ask else { return None };
         let local = local_view(&self.network, view, &self.state);
+        let is_fixed = |ip| self.state.memory.get(&ip) == Some(&Memory::Fixed);
         demand::unleased(&local, &self.state, family)
-            .min_by_key(|grant| (self.last_used(grant.ip), grant.ip))
+            .min_by_key(|grant| (is_fixed(grant.ip), self.last_used(grant.ip), grant.ip))
     }
 
     /// Returns the time at which `ip` was last released, or zero if it never was.

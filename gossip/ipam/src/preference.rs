@@ -19,7 +19,7 @@ use crate::{
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) enum Rank {
     Plain,
-    /// Remembered for a container, while the node remembers more than its share.
+    /// Remembered for a container, while the node has more tenants than its share.
     Surplus,
     Popular,
     Remembered,
@@ -32,6 +32,8 @@ pub(crate) struct Avoided {
     popular: Popular,
     free_popular: usize,
     remembered: usize,
+    /// The number of remembered addresses that have a tenant.
+    tenants: usize,
     /// The number of remembered addresses for which the node requests substitutes.
     ///
     /// Short-lived containers with unique names never return. The shares of all nodes therefore add
@@ -61,7 +63,8 @@ impl Avoided {
         Self {
             popular,
             free_popular: free_popular.sum(),
-            remembered: remembered.count(),
+            remembered: remembered.clone().count(),
+            tenants: remembered.filter(|ip| own.has_tenant(**ip)).count(),
             share: share.min(MAX_SHARE),
         }
     }
@@ -75,7 +78,7 @@ impl Avoided {
         match (own.memory.get(&ip), self.popular.contains(ip)) {
             (None, false) => Rank::Plain,
             (None, true) => Rank::Popular,
-            (Some(Memory::Tenant(_)), false) if self.remembered > self.share => Rank::Surplus,
+            (Some(Memory::Tenant(_)), false) if self.tenants > self.share => Rank::Surplus,
             (Some(Memory::Tenant(_)), _) => Rank::Remembered,
             (Some(Memory::Fixed), _) => Rank::Fixed,
         }

@@ -122,6 +122,12 @@ impl State {
         self.memory.values().any(|memory| memory.tenant().is_some())
     }
 
+    /// Returns whether `ip` is remembered for a container.
+    #[doc(hidden)]
+    pub fn has_tenant(&self, ip: IpAddr) -> bool {
+        self.memory.get(&ip).is_some_and(|memory| memory.tenant().is_some())
+    }
+
     /// Returns the addresses that are remembered for the container `name` or for `replica`, the
     /// best first: that of the name, then the most recently released.
     #[doc(hidden)]

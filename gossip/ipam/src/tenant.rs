@@ -16,7 +16,7 @@ pub struct Tenant {
     pub replica: Option<String>,
     /// A digest of the container's description. Only the caller interprets it.
     pub description: u64,
-    /// A digest of the policy selectors that matched the container. Only the caller interprets it.
+    /// A digest of how each policy selector matched the container. Only the caller interprets it.
     pub selectors: u64,
 }
 

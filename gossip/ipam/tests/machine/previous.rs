@@ -82,6 +82,38 @@ fn fixed_address_is_allocated_last_and_never_reclaimed() {
 }
 
 #[test]
+fn quarantine_of_a_fixed_address_ends_last() {
+    let mut cluster = Cluster::new(network(&["10.0.0.0/28"], 1), 1);
+    let first = cluster.allocate(0, ANY).unwrap().ip;
+    let fixed = cluster.allocate(0, Ask::Fixed(ip("10.0.0.3"))).unwrap().ip;
+    for _ in 0..11 {
+        cluster.allocate(0, ANY).unwrap();
+    }
+    cluster.stop(0, fixed, "db");
+    cluster.now += 1;
+    cluster.stop(0, first, "job");
+    assert_eq!(cluster.allocate(0, ANY).unwrap().ip, first);
+    assert_eq!(cluster.allocate(0, ANY).unwrap().ip, fixed);
+}
+
+#[test]
+fn fixed_addresses_do_not_make_a_tenant_surplus() {
+    let mut cluster = Cluster::new(network(&["10.0.0.0/28"], 1), 1);
+    let all: Vec<_> = (0..13).map(|_| cluster.allocate(0, ANY).unwrap().ip).collect();
+    let (web, popular) = (all[0], ip("10.0.0.10"));
+    for &fixed in all[1..].iter().filter(|it| **it != popular) {
+        cluster.stop(0, fixed, "job");
+        cluster.allocate(0, Ask::Fixed(fixed)).unwrap();
+        cluster.stop(0, fixed, "job");
+    }
+    // The second stop replaces the address that is remembered for the name.
+    cluster.stop(0, popular, "web");
+    cluster.stop(0, web, "web");
+    pass(&mut cluster, 100);
+    assert_eq!(cluster.allocate(0, ANY).unwrap().ip, popular);
+}
+
+#[test]
 fn popular_addresses_are_allocated_last() {
     let mut cluster = settled("10.0.0.0/24", 3);
     for turn in 0..150 {

@@ -164,6 +164,15 @@ impl Control {
         }
     }
 
+    /// Stops remembering `ip` for its previous container.
+    pub(crate) async fn forget_tenant(
+        &self,
+        network: NetworkId,
+        ip: IpAddr,
+    ) -> Result<(), Refusal> {
+        self.send(Request::ForgetTenant { network, ip }).await.map(drop)
+    }
+
     /// Releases a reserved address. Succeeds if the address was already released or is used by an
     /// endpoint.
     pub async fn release(&self, reservation: EndpointId) -> Result<(), Refusal> {

@@ -316,6 +316,12 @@ impl Controller {
             Request::ReserveFor { network, ask, applicants } => {
                 return self.enqueue(id, PendingRequest::Reserve { network, ask, applicants });
             }
+            Request::ForgetTenant { network, ip } => {
+                if let Some(machine) = self.spaces.of_mut(network) {
+                    machine.forget_tenant(ip);
+                }
+                Ok(Answer::Done)
+            }
             Request::Release(reservation) => {
                 if !self.state().endpoints.by_id.contains_key(&reservation) {
                     self.release(None, reservation);

@@ -81,6 +81,12 @@ pub enum Request {
         ask: Ask,
         applicants: Vec<Applicant>,
     },
+    /// Stops remembering `ip` for its previous container.
+    #[doc(hidden)]
+    ForgetTenant {
+        network: NetworkId,
+        ip: IpAddr,
+    },
     Release(EndpointId),
     Describe(EndpointId, Description),
     /// Publishes or withdraws the Docker API listing of a local endpoint.

@@ -82,15 +82,16 @@ pub(crate) fn tenant(cluster: &Cluster, endpoint: &Endpoint, is_partial: bool) -
     let policies = cluster.policies(endpoint.network).map(|(_, policy)| policy);
     let selectors =
         policies.flat_map(|it| [&it.from].into_iter().chain((!it.is_egress()).then_some(&it.to)));
-    let matching = selectors.filter(|selector| !selector.is_any()).filter_map(|selector| {
+    // Selectors that do not match count too: one that is added later may have matched the tenant.
+    let matches = selectors.filter(|selector| !selector.is_any()).map(|selector| {
         let found = selector.matches(cluster.identity(endpoint));
-        (found != Match::No).then_some((&selector.name, &selector.labels, found.is_certain()))
+        (&selector.name, &selector.labels, found != Match::No, found.is_certain())
     });
     Tenant {
         name: name(endpoint).to_owned(),
         replica: replica(endpoint),
         description: digest(endpoint.network, &description),
-        selectors: digest(endpoint.network, &matching.collect::<BTreeSet<_>>()),
+        selectors: digest(endpoint.network, &matches.collect::<BTreeSet<_>>()),
     }
 }
 

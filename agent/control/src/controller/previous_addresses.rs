@@ -69,7 +69,9 @@ impl Controller {
             .find(|it| it.holder.is_none_or(|holder| is_patient && self.is_detaching(holder)));
         match best.map(|it| (it.ip, it.holder)) {
             None => self.allocate(network, id, Ask::Any(family)),
-            Some((ip, None)) => self.reclaim(network, id, ip),
+            Some((ip, None)) => self
+                .reclaim(network, id, ip)
+                .or_else(|_| self.allocate(network, id, Ask::Any(family))),
             Some((ip, Some(_))) => {
                 let message = format!("the previous endpoint with address {ip} is being detached");
                 let reason = Refusal::new(RefusalKind::Unavailable, message);

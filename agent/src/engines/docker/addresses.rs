@@ -50,8 +50,8 @@ impl Driver {
         };
         let network = self.bind(docker).await?;
         let family = pool.range.subnet.family();
-        let (ask, applicants) = match req.address {
-            Some(ip) => (Ask::Fixed(ip), Vec::new()),
+        let (ask, (applicants, guess)) = match req.address {
+            Some(ip) => (Ask::Fixed(ip), Default::default()),
             None => {
                 let found = self.applicants((docker, network.id), family, req.container()).await;
                 (Ask::Any(family), found)
@@ -59,7 +59,7 @@ impl Driver {
         };
         let reserve = || self.control.reserve_for(network.id, ask, applicants.clone());
         let reservation = with_retry(reserve).await?;
-        self.keep_reservation(network.id, reservation.ip, reservation.id);
+        self.keep_reservation(network.id, reservation.ip, reservation.id, guess);
         within(&network, reservation.ip).map(answer)
     }
 

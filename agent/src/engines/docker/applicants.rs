@@ -2,21 +2,24 @@
 //!
 //! Docker 29 sends the container's name. For older daemons, the driver finds the containers that
 //! can be starting. It never guesses between different applications, because cached clients would
-//! reach the wrong one.
+//! reach the wrong one. `Join` reveals the container, and fails if the driver chose another.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use tokio::{
     task::JoinSet,
     time::{self, Instant},
 };
-use weft_control::request::Applicant;
+use weft_control::{
+    refusal::{Refusal, RefusalKind},
+    request::Applicant,
+};
 use weft_ipam::State;
 use weft_model::{Family, Labels, NetworkId};
 
 use super::{
-    client::ContainerSummary,
-    driver::{API_TIMEOUT, Driver},
+    client::{Client, ContainerSummary},
+    driver::{API_TIMEOUT, Driver, Guess},
     names,
     protocol::EngineId,
 };
@@ -43,27 +46,58 @@ impl Driver {
         (docker, network): (&EngineId, NetworkId),
         family: Family,
         name: Option<&str>,
-    ) -> Vec<Applicant> {
+    ) -> (Vec<Applicant>, Guess) {
         let snapshot = self.snapshot();
         let Some(space) = snapshot.state.spaces.get(&network).filter(|it| it.has_tenants()) else {
-            return Vec::new();
+            return Default::default();
         };
         let selected = labels::selected(&snapshot.cluster, network);
-        let is_up = self.client.is_watched();
-        let timeout = if is_up { API_TIMEOUT } else { STARTUP_TIMEOUT };
+        let is_up = is_up(&self.client, STARTUP_TIMEOUT).await;
         let Some(name) = name else {
-            let found = time::timeout(timeout, self.starting(docker, (space, family), &selected));
-            return found.await.ok().flatten().unwrap_or_default();
+            if !is_up {
+                return Default::default();
+            }
+            let found = self.starting(docker, (space, family), &selected);
+            return time::timeout(API_TIMEOUT, found).await.ok().flatten().unwrap_or_default();
         };
-        let applicant = match time::timeout(timeout, self.client.summary_of(name)).await {
-            Ok(Ok(listed)) => listed.and_then(|container| applicant(&container, &selected)),
+        let unlisted = |is_restart| {
+            let description = names::at_join(Some(name), None, docker, &selected);
+            Some(Applicant { description, is_restart })
+        };
+        let applicant = if is_up {
+            match time::timeout(API_TIMEOUT, self.client.summary_of(name)).await {
+                Ok(Ok(listed)) => listed.and_then(|container| applicant(&container, &selected)),
+                Ok(Err(_)) | Err(_) => unlisted(false),
+            }
+        } else {
             // No container can have been replaced while the API was down.
-            Ok(Err(_)) | Err(_) => Some(Applicant {
-                description: names::at_join(Some(name), None, docker, &selected),
-                is_restart: !is_up,
-            }),
+            unlisted(true)
         };
-        Vec::from_iter(applicant)
+        (Vec::from_iter(applicant), Guess::default())
+    }
+
+    /// Refuses a joining container that has another container's previous address because of a wrong
+    /// guess. The address loses its tenant, so that the next attempt cannot get it again.
+    pub(super) async fn check_guess(
+        &self,
+        network: NetworkId,
+        addresses: &[IpAddr],
+        container: &str,
+    ) -> Result<(), Refusal> {
+        let snapshot = self.snapshot();
+        let Some(space) = snapshot.state.spaces.get(&network) else { return Ok(()) };
+        let mut outcome = Ok(());
+        for &ip in addresses {
+            if space.has_tenant(ip) && self.guess(network, ip).excludes(container) {
+                self.control.forget_tenant(network, ip).await?;
+                let message = format!(
+                    "cannot connect container {container}: address {ip} was reserved for another \
+                     container; try again"
+                );
+                outcome = Err(Refusal::new(RefusalKind::Unavailable, message));
+            }
+        }
+        outcome
     }
 
     /// Returns the containers that are starting on the network and have no endpoint there yet.
@@ -76,7 +110,7 @@ impl Driver {
         docker: &EngineId,
         (space, family): (&State, Family),
         selected: &Selected,
-    ) -> Option<Vec<Applicant>> {
+    ) -> Option<(Vec<Applicant>, Guess)> {
         let began = Instant::now();
         let (all, network) = tokio::join!(self.client.stopped(), self.client.network(docker));
         let (all, name) = (all.ok()?, network.ok()?.name);
@@ -118,8 +152,15 @@ impl Driver {
             .filter(|(container, ..)| !has_endpoint(container))
             .map(|(container, applicant, _)| (container, applicant))
             .unzip();
-        are_interchangeable(&containers).then_some(applicants)
+        let guess = Guess(containers.iter().filter_map(|it| it.name()).map(Into::into).collect());
+        are_interchangeable(&containers).then_some((applicants, guess))
     }
+}
+
+/// Returns whether the daemon serves its API. A closed event stream does not show the opposite,
+/// because the agent may just have started.
+async fn is_up(client: &Client, timeout: Duration) -> bool {
+    client.is_watched() || matches!(time::timeout(timeout, client.ping()).await, Ok(Ok(())))
 }
 
 fn applicant(container: &ContainerSummary, selected: &Selected) -> Option<Applicant> {
@@ -146,8 +187,45 @@ fn are_interchangeable(containers: &[&ContainerSummary]) -> bool {
 #[cfg(test)]
 mod tests {
     use serde_json::json;
+    use tokio::{
+        io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+        net::UnixListener,
+    };
+    use tokio_util::task::TaskTracker;
 
     use super::*;
+
+    #[test]
+    fn only_a_guess_excludes_containers() {
+        let guess = Guess(vec!["web-1".into(), "web-2".into()]);
+        assert!(guess.excludes("db") && !guess.excludes("web-2"));
+        assert!(!Guess::default().excludes("db"));
+    }
+
+    #[tokio::test]
+    async fn daemon_is_up_once_it_responds_even_without_an_event_stream() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("docker.sock");
+        let client = Client::new(&socket, TaskTracker::new());
+        assert!(!is_up(&client, API_TIMEOUT).await);
+
+        // A starting daemon listens, but accepts no connection yet.
+        let listener = UnixListener::bind(&socket).unwrap();
+        assert!(!is_up(&client, MIN_BLOCKED).await);
+
+        TaskTracker::new().spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let mut lines = BufReader::new(stream).lines();
+                while let Ok(Some(line)) = lines.next_line().await {
+                    if line.is_empty() {
+                        let pong = b"HTTP/1.1 200 OK\r\napi-version: 1.44\r\n\r\n";
+                        let _ = lines.get_mut().write_all(pong).await;
+                    }
+                }
+            }
+        });
+        assert!(is_up(&client, API_TIMEOUT).await);
+    }
 
     #[test]
     fn only_replicas_with_equal_labels_are_interchangeable() {

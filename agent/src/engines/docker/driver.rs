@@ -82,10 +82,20 @@ pub(super) struct Driver {
     pub(super) publishing: tokio::sync::RwLock<()>,
 }
 
-#[derive(Clone, Copy)]
 struct Reserved {
     id: EndpointId,
     since: Instant,
+    guess: Guess,
+}
+
+/// The names of the containers that seemed to be starting. It is empty if Docker named the container.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Guess(pub(super) Vec<String>);
+
+impl Guess {
+    pub(super) fn excludes(&self, container: &str) -> bool {
+        !self.0.is_empty() && self.0.iter().all(|name| name != container)
+    }
 }
 
 impl Driver {
@@ -409,8 +419,19 @@ impl Driver {
     }
 
     /// Records an address reservation that has no endpoint yet.
-    pub(super) fn keep_reservation(&self, network: NetworkId, ip: IpAddr, id: EndpointId) {
-        self.reserved_mut().insert((network, ip), Reserved { id, since: Instant::now() });
+    pub(super) fn keep_reservation(
+        &self,
+        network: NetworkId,
+        ip: IpAddr,
+        id: EndpointId,
+        guess: Guess,
+    ) {
+        self.reserved_mut().insert((network, ip), Reserved { id, since: Instant::now(), guess });
+    }
+
+    /// Returns the containers for which `ip` was reserved, if Docker did not name one.
+    pub(super) fn guess(&self, network: NetworkId, ip: IpAddr) -> Guess {
+        self.reserved_mut().get(&(network, ip)).map(|it| it.guess.clone()).unwrap_or_default()
     }
 
     pub(super) fn take_reservation(&self, network: NetworkId, ip: IpAddr) -> Option<EndpointId> {

@@ -182,6 +182,9 @@ impl Driver {
         let member = members.clone().find(|member| member.endpoint_id == *id);
         let name = member.map(|member| member.name.as_str());
         let container_labels = self.labels_of(name).await;
+        if let Some(name) = name.filter(|_| container_labels.is_some()) {
+            self.check_guess(network.id, &endpoint.addresses, name).await?;
+        }
         let selected = labels::selected(&self.snapshot().cluster, network.id);
         let description = names::at_join(name, container_labels, id, &selected);
         if let Some(listing) = &listing {

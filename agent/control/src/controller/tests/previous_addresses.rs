@@ -87,6 +87,46 @@ fn replacement_that_policies_treat_differently_gets_a_fresh_address() {
 }
 
 #[test]
+fn replacement_gets_a_fresh_address_if_a_policy_is_newer_than_the_stop() {
+    let mut lab = lab();
+    let old = ips(&start(&mut lab, json!({"name": "web", "labels": {"role": "admin"}})));
+    stop(&mut lab, "web");
+    deny_from(&mut lab, json!({"labels": {"role": "admin"}}));
+    let new = ips(&start(&mut lab, json!({"name": "web", "labels": {"role": "guest"}})));
+    assert!(new.iter().all(|ip| !old.contains(ip)), "{new:?}");
+}
+
+#[test]
+fn forgotten_tenant_gets_a_fresh_address() {
+    let mut lab = lab();
+    let old = start(&mut lab, json!({"name": "web"}));
+    stop(&mut lab, "web");
+    let forget = Request::ForgetTenant { network: old.network, ip: ips(&old)[0] };
+    lab.ask(3, forget).unwrap().unwrap();
+    let new = ips(&start(&mut lab, json!({"name": "web"})));
+    assert_ne!(new[0], ips(&old)[0]);
+    assert_eq!(new[1], ips(&old)[1]);
+}
+
+#[test]
+fn refused_previous_address_does_not_fail_the_attach() {
+    let mut lab = lab();
+    let old = ips(&start(&mut lab, json!({"name": "web"})));
+    stop(&mut lab, "web");
+    // IPAM refuses an address outside the subnet.
+    let entry = |ip: IpAddr| format!(r#""{ip}":{{"tenant""#);
+    let outside = IpAddr::from([192, 0, 2, 99]);
+    let space = lab.disk.spaces.values_mut().next().unwrap();
+    let stored = serde_json::to_string(&*space).unwrap();
+    assert!(stored.contains(&entry(old[0])), "{stored}");
+    *space = serde_json::from_str(&stored.replace(&entry(old[0]), &entry(outside))).unwrap();
+
+    let mut lab = Lab::start(lab.disk, [].into());
+    let new = ips(&start(&mut lab, json!({"name": "web"})));
+    assert!(new.len() == 2 && !new.contains(&outside), "{new:?}");
+}
+
+#[test]
 fn request_waits_for_its_predecessor_but_not_for_ever() {
     for is_stuck in [false, true] {
         let mut lab = lab();
@@ -117,9 +157,9 @@ fn docker_reservation_needs_a_certain_treatment() {
     let mut lab = lab();
     let ip = reserve(&mut lab, Vec::new()).ip;
     let joined = json!({"name": "web", "sandbox": {"engine": "/run/web"}, "addresses": [ip]});
+    deny_from(&mut lab, json!({"name": "web-2"}));
     start(&mut lab, joined.clone());
     stop(&mut lab, "web");
-    deny_from(&mut lab, json!({"name": "web-2"}));
     let applicant = |name: &str, pending: Pending, is_restart| {
         let mut labels = BTreeMap::new();
         pending.mark(&mut labels);

@@ -114,8 +114,7 @@ impl Client {
             });
         }
         client.is_closed = has_domains && !is_open;
-        // An allow policy alone must not change the servers, which could break a lookup.
-        if is_restricted {
+        if has_domains || is_restricted {
             let is_inside = |server: &&SocketAddr| {
                 let ip = server.ip().to_canonical();
                 // A label must not direct the agent to another service of a host or its link.
@@ -127,7 +126,12 @@ impl Client {
                     || networks.iter().any(|network| network.pool_of(ip).is_some())
             };
             let inside = servers.iter().find(is_inside).copied();
-            client.upstream = inside.map_or(Upstream::Host(servers), Upstream::Sandbox);
+            client.upstream = match inside {
+                Some(server) => Upstream::Sandbox(server),
+                None if is_restricted => Upstream::Host(servers),
+                // An allow policy alone must not change the servers, which could break a lookup.
+                None => Upstream::Unrestricted,
+            };
             client.lacks_servers = is_engine && client.is_pending;
         }
         client
@@ -325,6 +329,20 @@ mod tests {
         }
         let routed = client(&networks, &[("weft.forward", "true")], "192.168.0.7");
         assert!(routed.covers("example.com") && routed.refuses("example.org"));
+    }
+
+    #[test]
+    fn inside_server_admits_nothing_before_the_first_deny() {
+        let networks = [network(1, "app")];
+        let policies = [(0, Policy::new(PolicyAction::Allow).with_domains("example.com".parse()))];
+        for (server, expected) in [
+            ("10.1.0.53", Upstream::Sandbox("10.1.0.53:53".parse().unwrap())),
+            ("192.0.2.53", Upstream::Unrestricted),
+        ] {
+            let snapshot = with_policies(&networks, &[(DNS_LABEL, server)], &policies);
+            let client = Client::at(&snapshot, (networks[0].id, "10.1.0.8".parse().unwrap()));
+            assert_eq!(client.upstream, expected);
+        }
     }
 
     #[test]

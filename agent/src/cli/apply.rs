@@ -170,14 +170,18 @@ impl Applier<'_> {
             self.run.failed(step.clone(), true);
             return Ok(Some(anyhow!(error)));
         }
+        for refusal in &mut outcome.name_refusals {
+            // The operator may have deleted names from the file's list.
+            if !self.keeps_names || name_refusals::is_declared(refusal, self.run.manifest()) {
+                refusal.policies.clear();
+            }
+        }
+        name_refusals::check_with_kept(self.agent, &request, &mut outcome).await?;
         let services: Vec<ServiceDetails> = self.agent.get("/v1/services").await?;
         let mut warnings = manifest::warnings(self.run.manifest(), plan, &outcome, &services);
         warnings.extend(self.selector_warnings().await);
         list(self.file, warnings).lines().for_each(output::warn);
         outcome.broken.iter().for_each(|broken| broken_flows::warn(broken, &request.changes));
-        if !self.keeps_names {
-            outcome.name_refusals.iter_mut().for_each(|refusal| refusal.policies.clear());
-        }
         if !dry_run {
             name_refusals::keep_names(self.agent, &outcome.name_refusals).await?;
         }

@@ -29,10 +29,11 @@ pub(super) async fn of_policy(
     let (network, owner) = (status.network.name, Label::standing_for("dry-run"));
     let changes = vec![Change::AddPolicy { network, owner, policy }];
     let request = DryRun { changes: changes.clone(), flows: true };
-    let outcome: DryRunOutcome = agent.post("/v1/dry-run", &request).await?;
+    let mut outcome: DryRunOutcome = agent.post("/v1/dry-run", &request).await?;
     if let Some(refused) = outcome.refused {
         anyhow::bail!(refused.error);
     }
+    name_refusals::check_with_kept(agent, &request, &mut outcome).await?;
     let broken = outcome.broken.unwrap_or_default();
     out.show(&json!({"dry_run": true, "broken": broken}), |out| {
         show(&broken, out)?;

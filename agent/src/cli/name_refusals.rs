@@ -1,12 +1,14 @@
 //! Warns of policies that make DNS refuse the external names that no policy lists.
 
-use weft_control::apply::Change;
+use std::{collections::BTreeSet, slice};
+
+use weft_control::apply::{Change, Manifest};
 use weft_model::{Label, Policy};
 
 use super::{Client, client::encode, output};
 use crate::{
-    api::types::{DryRun, DryRunOutcome, NameRefusal, NetworkStatus},
-    observe::flows::{first_names, may_start_refusal},
+    api::types::{DryRun, DryRunOutcome, NameRefusal, NetworkStatus, PolicyStatus},
+    observe::flows::{first_names, may_prevent_refusal, may_start_refusal},
 };
 
 /// Returns the refusals that `policy` would start. The request that adds it reports any error.
@@ -23,6 +25,56 @@ pub(super) async fn of_policy(agent: &Client, network: &str, policy: &Policy) ->
     if may_start_refusal(policy) { refusals.await.unwrap_or_default() } else { Vec::new() }
 }
 
+/// Keeps the names resolving that DNS would refuse without the `removed` policies, and returns the
+/// refusals. No failure prevents the removal.
+pub(super) async fn before_removal(agent: &Client, removed: &[&PolicyStatus]) -> Vec<NameRefusal> {
+    if !removed.iter().any(|it| may_prevent_refusal(&it.policy)) {
+        return Vec::new();
+    }
+    let changes = removed
+        .iter()
+        .map(|it| Change::RemovePolicy { network: it.network.clone(), name: it.name.clone() });
+    let request = DryRun { changes: changes.collect(), flows: false };
+    let outcome: DryRunOutcome = agent.post("/v1/dry-run", &request).await.unwrap_or_default();
+    let mut refusals = outcome.name_refusals;
+    for refusal in &mut refusals {
+        if keep_names(agent, slice::from_ref(&*refusal)).await.is_err() {
+            refusal.policies.clear();
+        }
+    }
+    refusals
+}
+
+/// Returns whether `manifest` has its own list of names for the source of `refusal`.
+pub(super) fn is_declared(refusal: &NameRefusal, manifest: &Manifest) -> bool {
+    manifest.networks.iter().any(|entry| {
+        entry.policies.iter().filter(|(_, policy)| policy.is_lookup()).any(|(_, policy)| {
+            policy.from.to_string() == refusal.source
+                || policy.from.is_any() && entry.request.name == refusal.network
+        })
+    })
+}
+
+/// Repeats the dry run of `request` after the policies that keep the used names resolving, and
+/// updates the broken flows in its `outcome`. Fails if they exceed a limit together.
+pub(super) async fn check_with_kept(
+    agent: &Client,
+    request: &DryRun,
+    outcome: &mut DryRunOutcome,
+) -> anyhow::Result<()> {
+    let kept = Vec::from_iter(outcome.name_refusals.iter().flat_map(NameRefusal::changes));
+    if kept.is_empty() {
+        return Ok(());
+    }
+    let all = DryRun { changes: [kept, request.changes.clone()].concat(), flows: request.flows };
+    let combined: DryRunOutcome = agent.post("/v1/dry-run", &all).await?;
+    if let Some(refused) = combined.refused {
+        anyhow::bail!("cannot keep the used names resolving: {}", refused.error);
+    }
+    outcome.broken = combined.broken;
+    Ok(())
+}
+
 /// Adds the policies that keep the used names resolving. They have no owner, so no file prunes them.
 pub(super) async fn keep_names(agent: &Client, refusals: &[NameRefusal]) -> anyhow::Result<()> {
     for NameRefusal { network, policies, .. } in refusals {
@@ -35,7 +87,7 @@ pub(super) async fn keep_names(agent: &Client, refusals: &[NameRefusal]) -> anyh
 
 pub(super) fn warn(refusals: &[NameRefusal]) {
     let mut others = Vec::new();
-    for NameRefusal { network, source, used, policies } in refusals {
+    for NameRefusal { network, source, used, policies, .. } in refusals {
         let names = first_names(used);
         match (used.is_empty(), policies.is_empty()) {
             (true, _) => {}
@@ -48,6 +100,11 @@ pub(super) fn warn(refusals: &[NameRefusal]) {
             )),
         }
         others.push(source.clone());
+    }
+    for gap in BTreeSet::from_iter(refusals.iter().flat_map(|it| &it.gaps)) {
+        output::warn(format_args!(
+            "DNS may refuse names that are in use, because {gap}; find them with `weft flows --denied`"
+        ));
     }
     others.sort();
     others.dedup();

@@ -155,9 +155,13 @@ impl Policy {
                 let path = path(&network);
                 let remove = async |name: &Label| agent.delete(&format!("{path}/{name}")).await;
                 let before = list(agent, Some(&network)).await.unwrap_or_default();
-                out.remove_each(&policies, remove).await?;
-                let mut removed = before.iter().filter(|status| policies.contains(&status.name));
-                if let Some(egress) = removed.find(|status| status.policy.is_egress()) {
+                let removed =
+                    Vec::from_iter(before.iter().filter(|it| policies.contains(&it.name)));
+                let refusals = name_refusals::before_removal(agent, &removed).await;
+                let outcome = out.remove_each(&policies, remove).await;
+                name_refusals::warn(&refusals);
+                outcome?;
+                if let Some(egress) = removed.iter().find(|status| status.policy.is_egress()) {
                     Changed::default().network(&egress.network).warn_of_findings(agent).await;
                 }
                 Ok(())

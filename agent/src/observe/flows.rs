@@ -42,7 +42,7 @@ use self::{
 pub(crate) use self::{
     recorder::Recorder,
     refused_names::first_names,
-    used_names::{may_start_refusal, name_refusals},
+    used_names::{may_prevent_refusal, may_start_refusal, name_refusals},
     verdicts::{broken, selector},
 };
 use super::{

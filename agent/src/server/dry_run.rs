@@ -30,18 +30,13 @@ async fn dry_run(State(api): State<Api>, Body(request): Body<DryRun>) -> Answer<
     });
     let networks: BTreeSet<String> = networks.collect();
     match api.control.dry_run(request.changes.clone()).await? {
-        Ok(mut cluster) => {
+        Ok(cluster) => {
             for network in cluster.networks() {
                 outcome.policies.extend(policy_statuses(&cluster, network));
                 outcome.networks.push(Network::clone(network));
             }
             outcome.name_refusals = name_refusals::after(&api, &request.changes, &cluster).await?;
             if request.flows {
-                let kept = name_refusals::changes(&outcome.name_refusals);
-                if !kept.is_empty() {
-                    let all = [kept, request.changes].concat();
-                    cluster = api.control.dry_run(all).await?.unwrap_or(cluster);
-                }
                 outcome.broken = Some(broken_flows(&api, networks, cluster).await?);
             }
         }

@@ -4,12 +4,12 @@ use std::sync::Arc;
 
 use weft_control::{apply::Change, cluster::Cluster, lookup, refusal::Refusal};
 use weft_gossip::identity::off_worker;
-use weft_model::{Label, Policy};
+use weft_model::{Label, Network, Policy};
 
 use super::Api;
 use crate::{
     api::types::{CreatePolicy, NameRefusal, Observations},
-    observe::flows::{FlowQuery, may_start_refusal, name_refusals},
+    observe::flows::{FlowQuery, may_prevent_refusal, may_start_refusal, name_refusals},
 };
 
 /// Adds the lookup policies that must precede `policy`.
@@ -20,10 +20,11 @@ pub(super) async fn keep_names(api: &Api, network: &str, policy: &Policy) -> Res
     if !may_start_refusal(policy) || !policy.has_domains() && !has_domains(&before) {
         return Ok(());
     }
-    let changes = vec![trial(&network.name, policy)];
+    let (network, owner) = (network.name.clone(), Label::standing_for("dry-run"));
+    let changes = vec![Change::AddPolicy { network, owner, policy: policy.clone() }];
     let Ok(cluster) = api.control.dry_run(changes.clone()).await? else { return Ok(()) };
     let refusals = after(api, &changes, &cluster).await?;
-    let kept = self::changes(&refusals);
+    let kept = Vec::from_iter(refusals.iter().flat_map(NameRefusal::changes));
     if !kept.is_empty() {
         // If they exceed a limit together, none is added.
         api.control.dry_run([kept, changes].concat()).await?.map_err(|(_, refusal)| refusal)?;
@@ -43,13 +44,8 @@ pub(super) async fn after(
     cluster: &Arc<Cluster>,
 ) -> Result<Vec<NameRefusal>, Refusal> {
     let (before, after) = (Arc::clone(&api.report.snapshot().cluster), Arc::clone(cluster));
-    let is_changed = |name: &Label| {
-        changes.iter().any(|change| {
-            matches!(change, Change::AddPolicy { network, policy, .. }
-                if network == name && may_start_refusal(policy))
-        })
-    };
-    let networks = Vec::from_iter(before.networks().filter(|it| is_changed(&it.name)).cloned());
+    let is_changed = |it: &Network| changes.iter().any(|change| may_refuse(change, &before, it));
+    let networks = Vec::from_iter(before.networks().filter(|it| is_changed(it)).cloned());
     if networks.is_empty() || !has_domains(&after) {
         return Ok(Vec::new());
     }
@@ -63,17 +59,17 @@ pub(super) async fn after(
     .await)
 }
 
-/// Returns the changes that add the policies of `refusals` in a dry run.
-pub(super) fn changes(refusals: &[NameRefusal]) -> Vec<Change> {
-    let each = refusals.iter().flat_map(|refusal| {
-        refusal.policies.iter().map(|CreatePolicy(policy)| trial(&refusal.network, policy))
-    });
-    each.collect()
-}
-
-fn trial(network: &Label, policy: &Policy) -> Change {
-    let owner = Label::standing_for("dry-run");
-    Change::AddPolicy { network: network.clone(), owner, policy: policy.clone() }
+/// Returns whether `change` can start the refusal on the `changed` network.
+fn may_refuse(change: &Change, before: &Cluster, changed: &Network) -> bool {
+    match change {
+        Change::AddPolicy { network, policy, .. } => {
+            *network == changed.name && may_start_refusal(policy)
+        }
+        Change::RemovePolicy { network, name } if *network == changed.name => {
+            before.policies(changed.id).any(|(own, it)| own == name && may_prevent_refusal(it))
+        }
+        _ => false,
+    }
 }
 
 fn has_domains(cluster: &Cluster) -> bool {

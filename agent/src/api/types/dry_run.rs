@@ -30,7 +30,8 @@ pub(crate) struct DryRunOutcome {
     /// Those with an unknown end are included, and have no `current_verdict`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) broken: Option<Observations>,
-    /// The containers to which the added policies would make DNS refuse unlisted external names.
+    /// The containers to which the changes would make DNS refuse unlisted external names. The other
+    /// fields do not include the policies that keep their names resolving.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) name_refusals: Vec<NameRefusal>,
 }
@@ -43,8 +44,22 @@ pub(crate) struct NameRefusal {
     /// The unlisted names that the containers have resolved.
     pub(crate) used: Vec<String>,
     /// The policies that keep those names resolving. A request that adds a policy without an owner
-    /// adds them first. Empty while a node does not support them.
+    /// adds them first. Empty for more than 64 names, and while a node does not support them.
     pub(crate) policies: Vec<CreatePolicy>,
+    /// The reasons why `used` may be incomplete.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) gaps: Vec<String>,
+}
+
+impl NameRefusal {
+    /// Returns the changes that add `policies` in a dry run.
+    pub(crate) fn changes(&self) -> impl Iterator<Item = Change> {
+        self.policies.iter().map(|CreatePolicy(policy)| Change::AddPolicy {
+            network: self.network.clone(),
+            owner: Label::standing_for("dry-run"),
+            policy: policy.clone(),
+        })
+    }
 }
 
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]

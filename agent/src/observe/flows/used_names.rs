@@ -47,6 +47,15 @@ pub(crate) fn may_start_refusal(policy: &Policy) -> bool {
         || policy.action == PolicyAction::Deny && policy.is_egress() && !policy.audit
 }
 
+/// Returns whether removing `policy` can start the refusal of unlisted names. The end of learning
+/// only restores an earlier refusal.
+pub(crate) fn may_prevent_refusal(policy: &Policy) -> bool {
+    policy.action == PolicyAction::Allow
+        && policy.is_egress()
+        && !policy.has_domains()
+        && !policy.is_learning()
+}
+
 /// Returns the services of `network` to which DNS refuses unlisted names `after` a change, but not
 /// `before`. `report` was judged before.
 pub(crate) fn name_refusals(
@@ -72,13 +81,20 @@ pub(crate) fn name_refusals(
         }
     }
     let is_supported = is_supported(before, network);
+    let mut gaps = Vec::from_iter(report.gaps.iter().map(|gap| gap.message.clone()));
+    if !report.recorded.contains(&network.name) {
+        gaps.push(format!("network {} records no lookups before its first policy", network.name));
+    }
     let refusal = |(source, names): (String, BTreeSet<&str>)| {
-        let policies = policies(&source, names.iter().copied().filter(|_| is_supported));
+        // A longer list may be a DNS tunnel, so it needs the operator's review.
+        let is_kept = is_supported && names.len() <= MAX_DOMAINS;
+        let policies = policies(&source, names.iter().copied().filter(|_| is_kept));
         NameRefusal {
             network: network.name.clone(),
             used: names.into_iter().map(str::to_owned).collect(),
             policies: policies.into_iter().map(CreatePolicy).collect(),
             source,
+            gaps: gaps.clone(),
         }
     };
     used.into_iter().map(refusal).collect()

@@ -69,6 +69,26 @@ fn suggestion_lists_the_names_that_it_would_refuse() {
 }
 
 #[test]
+fn removed_allow_keeps_a_limited_number_of_names() {
+    let policies = [
+        json!({"action": "allow", "from": {"name": "app"}, "to_domain": [NAMES[0]]}),
+        json!({"action": "deny", "to_cidr": ["0.0.0.0/0"]}),
+        json!({"action": "allow", "to_cidr": ["0.0.0.0/0"]}),
+    ];
+    let (app, before, after) = (network(1, "app"), cluster(&policies), cluster(&policies[..2]));
+    for (count, kept) in [(MAX_DOMAINS, 1), (MAX_DOMAINS + 1, 0)] {
+        let names = Vec::from_iter((0..count).map(|n| format!("n{n}.test")));
+        let mut report = observe(&before, &Vec::from_iter(names.iter().map(|it| (0, it.as_str()))));
+        let unrecorded = name_refusals((&before, &after), &app, &report);
+        assert_eq!(unrecorded[0].gaps.len(), 1);
+        report.recorded.push(app.name.clone());
+        let refusal = name_refusals((&before, &after), &app, &report).remove(0);
+        assert_eq!((refusal.used.len(), refusal.policies.len()), (count, kept));
+        assert!(refusal.gaps.is_empty());
+    }
+}
+
+#[test]
 fn long_lists_are_split() {
     for (label, sizes) in [("a".to_owned(), [64, 36]), ("a".repeat(63), [56, 44])] {
         let names = Vec::from_iter((100..200).map(|n| format!("{label}.{n}.test")));

@@ -144,7 +144,7 @@ impl NetworkTask {
                     },
                 }
             };
-            *opened = self.pass(opened.take(), target, input, &mut timers).await;
+            *opened = Box::pin(self.pass(opened.take(), target, input, &mut timers)).await;
             timers.passes.postpone();
 
             let (wake, command) = loop {

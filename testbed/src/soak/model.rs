@@ -32,6 +32,8 @@ pub(super) struct Model {
     pub(super) removed: BTreeMap<NetworkId, String>,
     /// The host and the service of each container that was lost in a power failure.
     pub(super) lost: Vec<(u8, String)>,
+    /// Each project and service that a container has had.
+    pub(super) deployed: BTreeSet<(String, String)>,
     /// The writes since the last check.
     pub(super) writes: BTreeMap<Key, Vec<Write>>,
     /// The endpoints that were drained themselves, not through their host.

@@ -63,7 +63,7 @@ fn ambiguous(cluster: &Cluster, client: &Endpoint, name: &Label) -> Option<Found
         Some(service) if service.scope().is_some() => return None,
         Some(_) => {
             let own = QualifiedName::within(name, client)?;
-            holders.keys().find(|holder| **holder != project)?;
+            holders.keys().find(|holder| holder.is_some() && **holder != project)?;
             (
                 format!(
                     "service {name} is declared for all projects, so {} can reach {}",
@@ -73,7 +73,9 @@ fn ambiguous(cluster: &Cluster, client: &Endpoint, name: &Label) -> Option<Found
                 format!("run `weft service create {own} --network {network}`"),
             )
         }
-        None if holders.len() < 2 || project.is_some() && holders.contains_key(&project) => {
+        None if holders.keys().flatten().count() < 2
+            || project.is_some() && holders.contains_key(&project) =>
+        {
             return None;
         }
         None => (

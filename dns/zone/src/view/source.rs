@@ -41,8 +41,10 @@ impl<'a> Selection<'a> {
 
     /// Returns whether the addresses belong to more than one project.
     fn is_mixed(self, key: &str) -> bool {
-        let mut projects =
-            self.entries(key).filter(|it| !it.addresses.is_empty()).map(|it| &it.project);
+        let mut projects = self
+            .entries(key)
+            .filter(|it| !it.addresses.is_empty())
+            .filter_map(|it| it.project.as_ref());
         projects.next().is_some_and(|first| projects.any(|project| project != first))
     }
 }
@@ -77,7 +79,11 @@ impl<'a> View<'a> {
             selection.is_spanning = spanned.is_some();
             match spanned {
                 Some(projects)
-                    if is_own && projects.iter().any(|it| it.as_deref() != self.project) =>
+                    if is_own
+                        && projects
+                            .iter()
+                            .flatten()
+                            .any(|it| Some(it.as_str()) != self.project) =>
                 {
                     self.collision.set(Some((Collision::Ambiguous, name)));
                 }

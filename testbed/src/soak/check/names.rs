@@ -21,10 +21,18 @@ pub(super) fn compare(world: &World, model: &Model, active: &Active) -> Differen
     let mut differences = Vec::new();
     for (id, network) in model.networks() {
         for client in model.clients(id) {
-            let names = answers(model, active, id, client).into_iter();
-            let names =
-                names.map(|(name, it)| (format!("{name}.{}.weft.internal", network.name), it));
-            differences.extend(resolve(world, client, names)?);
+            for (name, addresses) in answers(model, active, id, client) {
+                let full = format!("{name}.{}.weft.internal", network.name);
+                let found = resolve(world, client, [(full.clone(), addresses)])?;
+                let is_withheld = !found.is_empty()
+                    && may_be_withheld(model, id, client, name.trim_start_matches("tasks."))
+                    && resolve(world, client, [(full, Vec::new())])?.is_empty();
+                let is_silent = found.iter().any(|it| it.kind == "dns-silent");
+                differences.extend(found.into_iter().filter(|_| !is_withheld));
+                if is_silent {
+                    break;
+                }
+            }
         }
         // Every container has its own DNS sockets.
         for client in model.members(id) {
@@ -48,6 +56,14 @@ pub(super) fn compare(world: &World, model: &Model, active: &Active) -> Differen
         }
     }
     Ok(differences)
+}
+
+/// Returns whether the client's project may still own a service that has no backend in `network`.
+fn may_be_withheld(model: &Model, network: &str, client: &Container, service: &str) -> bool {
+    let project = &client.spec.project;
+    project.clone().is_some_and(|it| model.deployed.contains(&(it, service.to_owned())))
+        && model.service(network, service).is_none()
+        && model.backends(network, service).iter().all(|it| it.spec.project != *project)
 }
 
 /// Returns every name that steps use, with the addresses that `client` must get for it.

@@ -31,6 +31,11 @@ impl Model {
         // The checks keep trying the connections that policies deny.
         findings.permit("policy-denied");
         findings.permit("name-refused");
+        // The checks resolve every service from every project.
+        if !self.deployed.is_empty() {
+            findings.permit("name-ambiguous");
+            findings.permit("name-withheld");
+        }
         if !self.conflicts.is_empty() {
             findings.permit("change-lost");
         }

@@ -46,6 +46,7 @@ impl World {
         locked(&self.sandboxes).insert(uid.clone(), sandbox);
         // Except under Docker, the port belongs to the endpoint.
         container.spec.port = port.filter(|_| container.is_docker());
+        self.model().deployed.extend(spec.project.clone().zip(spec.service.clone()));
         self.model().containers.insert(uid, container.clone());
         match spec.runtime {
             Runtime::Netns => self.attach(&container, &network, port),

@@ -317,6 +317,16 @@ impl Router {
         let at = self.context.clock.now();
         self.edit(|view| {
             *view.failures.entry(failure.reason).or_default() += 1;
+            // A cloned host exits once it is refused, which aborts its other connections.
+            let is_aborted =
+                [FailureReason::Closed, FailureReason::Protocol].contains(&failure.reason);
+            let is_clone = |last: &LastFailure| {
+                [FailureReason::Copied, FailureReason::OwnIdentity].contains(&last.failure.reason)
+                    && (at - last.at).abs() < time::Duration::MINUTE
+            };
+            if is_aborted && view.last.get(&address).is_some_and(is_clone) {
+                return;
+            }
             evict_if_full(&mut view.last, |last| last.at);
             let before = view.last.get(&address).filter(|last| last.failure == failure);
             let count = before.map_or(0, |last| last.count) + 1;

@@ -45,6 +45,8 @@ pub struct NetworkNames {
     /// Services, keyed by both `<service>` and `tasks.<service>`.
     services: BTreeMap<String, Arc<Service>>,
     spanning: SpanningServices,
+    /// Whether any entry has a project.
+    has_projects: bool,
 }
 
 impl NetworkNames {
@@ -98,6 +100,7 @@ impl NetworkNames {
         let is_public = is_top_level_domain(name.as_str());
         let services = BTreeMap::new();
         Self {
+            has_projects: entries.iter().any(|entry| entry.project.is_some()),
             name,
             internal,
             is_public,
@@ -149,6 +152,10 @@ impl NetworkNames {
 
     pub fn subnets(&self) -> &[Subnet] {
         &self.subnets
+    }
+
+    pub(crate) fn has_projects(&self) -> bool {
+        self.has_projects
     }
 
     pub(crate) fn is_public(&self) -> bool {

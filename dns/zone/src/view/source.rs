@@ -54,17 +54,22 @@ impl<'a> View<'a> {
     /// attached network has the name. The engine's own networks count only if `with_engine` is set.
     pub(super) fn source(&self, key: &str, with_engine: bool) -> Option<Source<'a>> {
         let (distance, network) = self.closest(key, with_engine)?;
-        let bare = below(key, network.names.name().as_str()).filter(|rest| !rest.is_empty());
-        let bare = bare.unwrap_or(key);
-        if distance == Distance::OtherNamespace && !may_leave_namespace(self.project, bare) {
-            return Some(Source::Hidden);
-        }
         let mut selection = Selection {
             network: network.names,
             client: self.project,
             distance,
             is_spanning: false,
         };
+        let has_projects =
+            self.project.is_some() || self.is_unidentified || network.names.has_projects();
+        if network.id.is_some() && (distance == Distance::SameProject || !has_projects) {
+            return Some(Source::Entries(selection));
+        }
+        let bare = below(key, network.names.name().as_str()).filter(|rest| !rest.is_empty());
+        let bare = bare.unwrap_or(key);
+        if distance == Distance::OtherNamespace && !may_leave_namespace(self.project, bare) {
+            return Some(Source::Hidden);
+        }
         if distance != Distance::SameProject
             && let Some(name) = short_name(bare)
         {
@@ -114,8 +119,9 @@ impl<'a> View<'a> {
     /// Returns whether another project is starting a container with one of the client's names. The
     /// engine answers with that container before the directory has its names.
     pub(super) fn is_rival_starting(&self, key: &str) -> bool {
-        let is_contested = |(project, name)| self.directory.owned.is_rival_starting(project, &name);
-        self.project.zip(short_name(key)).is_some_and(is_contested)
+        let owned = &self.directory.owned;
+        self.project
+            .is_some_and(|own| short_name(key).is_some_and(|it| owned.is_rival_starting(own, &it)))
     }
 
     fn distance(&self, entry: &Entry) -> Distance {

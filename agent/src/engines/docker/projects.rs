@@ -16,6 +16,10 @@ use super::{
     identifiers::is_weft_driver,
     names,
 };
+use crate::api::{
+    findings::{Found, found},
+    types::FindingId,
+};
 
 /// The minimum time between two listings.
 const PAUSE: Duration = Duration::from_millis(250);
@@ -25,9 +29,16 @@ const INSPECTION_TIMEOUT: Duration = Duration::from_millis(500);
 /// Updates the driver's list whenever the watcher reports that it may be outdated.
 pub(super) async fn follow(driver: Arc<Driver>) {
     let mut aliases: BTreeMap<String, BTreeSet<Label>> = BTreeMap::new();
+    let (findings, mut has_failed) = (driver.control.findings.reporter(), false);
     loop {
         driver.projects_changed.notified().await;
-        match list(&driver).await {
+        let listed = list(&driver).await;
+        // One failure is normal while Docker restarts, and the watcher reports a stopped daemon.
+        let error =
+            listed.as_ref().err().filter(|it| !matches!(it, ClientError::Unreachable { .. }));
+        findings.set(error.filter(|_| has_failed).map(failure));
+        has_failed = error.is_some();
+        match listed {
             Ok(all) => {
                 aliases.retain(|id, _| all.iter().any(|container| container.id == *id));
                 // An inspection waits for a starting container, so the services come first.
@@ -47,6 +58,19 @@ pub(super) async fn follow(driver: Arc<Driver>) {
         }
         time::sleep(PAUSE).await;
     }
+}
+
+fn failure(error: &ClientError) -> Found {
+    found(
+        FindingId::ContainerEngine,
+        "Docker's projects",
+        format!(
+            "cannot list Docker's containers, so a stopped service's name may lead to another \
+             project: {}",
+            Chain(error)
+        ),
+        "check that `docker ps --all` responds",
+    )
 }
 
 fn publish(driver: &Driver, all: &[Container], aliases: &BTreeMap<String, BTreeSet<Label>>) {

@@ -19,6 +19,7 @@ pub mod socket;
 pub mod state_dir;
 pub mod underlay;
 mod site;
+pub(crate) mod docker_config;
 pub mod clock;
 pub mod underlay_address;
 pub mod advertise;

@@ -18,7 +18,10 @@ use super::{
     registry::{RegistryState, SandboxAttachment},
 };
 use crate::{
-    api::findings::Reporter,
+    api::{
+        findings::{Reporter, found},
+        types::FindingId,
+    },
     engines::{
         inspected::{Inspected, ignored_labels, shared_identity},
         naming::use_id,
@@ -81,6 +84,17 @@ impl Driver {
         // The container's DNS queries wait for its description, so the order must be known first.
         self.note_lookup_order(&inspected).await;
         let servers = super::resolver::servers_label(&inspected.host_config.dns).await;
+        if inspected.host_config.dns.is_empty() {
+            self.unread_config.set(servers.as_ref().err().map(|why| {
+            found(
+                FindingId::ContainerEngine,
+                "Docker's configuration",
+                format!("weft does not know Docker's DNS servers and address pools: {why}"),
+                "correct the file; until then, containers under an egress policy use the host's DNS servers",
+            )
+        }));
+        }
+        let servers = servers.unwrap_or_default();
         let volume = own_volume(&inspected).await.map(|path| (labels::VOLUME.to_owned(), path));
         let (mut endpoints, mut limited) = (BTreeSet::new(), Ok(()));
         for settings in inspected.network_settings.networks.values() {

@@ -67,6 +67,7 @@ pub(super) struct Driver {
     /// Whether the registry has the default binding address of the daemon that is running now.
     pub(super) is_default_binding_current: tokio::sync::Mutex<bool>,
     pub(super) unread_binding: Reporter,
+    pub(super) unread_config: Reporter,
     /// Signals every addition or removal of a Docker network, endpoint or sandbox.
     pub(super) changed: watch::Sender<()>,
     /// The Docker container and health status of each local endpoint.
@@ -124,6 +125,7 @@ impl Driver {
             bridging: tokio::sync::Mutex::default(),
             is_default_binding_current: tokio::sync::Mutex::default(),
             unread_binding: findings.reporter(),
+            unread_config: findings.reporter(),
             changed: watch::channel(()).0,
             containers: watch::Sender::default(),
             inventory: watch::Sender::default(),

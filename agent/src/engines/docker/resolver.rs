@@ -2,8 +2,6 @@
 //! Docker's embedded DNS server at 127.0.0.11, and forwards names outside the cluster to that
 //! server.
 
-mod daemon_servers;
-
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,
@@ -31,7 +29,7 @@ use crate::{
         report_container,
         sandboxes::{ENGINE_DNS_LABEL, upstream_at},
     },
-    host::clock,
+    host::{clock, docker_config::DockerConfig},
     snapshots::Input,
 };
 
@@ -247,13 +245,15 @@ fn docker_resolver(sandbox: &Namespace, (udp, tcp): (u16, u16), mark: u32) -> Fa
 
 /// Returns the label with the servers to which Docker forwards a container's queries, unless they
 /// are the host's. The agent queries them in Docker's place under an egress policy.
-pub(super) async fn servers_label(of_container: &[String]) -> Option<(String, String)> {
+pub(super) async fn servers_label(
+    of_container: &[String],
+) -> Result<Option<(String, String)>, String> {
     let servers = if of_container.is_empty() {
-        off_worker(daemon_servers::read).await.join(",")
+        off_worker(DockerConfig::read).await?.dns.join(",")
     } else {
         of_container.join(",")
     };
-    (!servers.is_empty()).then(|| (ENGINE_DNS_LABEL.to_owned(), servers))
+    Ok((!servers.is_empty()).then(|| (ENGINE_DNS_LABEL.to_owned(), servers)))
 }
 
 /// A socket state in `/proc/net` (include/net/tcp_states.h).

@@ -20,7 +20,7 @@ use weft_control::request::SERVICE_LABEL;
 #[command(after_help = "Examples:
   ip netns add box
   weft attach /run/netns/box --network appnet --name box --alias db
-  weft attach 4711 --network appnet --name worker --ip 10.32.0.77
+  weft attach 4711 --network appnet --name worker
   weft attach container:worker --network dbnet --name worker")]
 pub(super) struct Attach {
     /// Process ID, path of a network namespace, or container:NAME for a local container that is

@@ -14,8 +14,7 @@ use crate::api::types::{self, Attached};
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft expose appnet
-  weft expose appnet --ip 10.32.0.5
-  curl http://10.32.0.17/metrics")]
+  weft network create ops --subnet 10.40.0.0/24 && weft expose ops --ip 10.40.0.5")]
 pub(super) struct Expose {
     /// Network names or IDs
     #[arg(value_name = "NETWORK", required = true)]

@@ -131,8 +131,15 @@ fn subnet_overlapping_host_route_does_not_hang() -> anyhow::Result<()> {
     two.finds("h2", "h1", &[one.address("h1", "app")?])?;
     eventually(TIMEOUT, "the container on h1 is reachable", || two.ping("h2", "h1"))?;
 
-    // If host routes cover the whole address pool, the command fails instead of looping.
+    // A summary route over the preferred pool leads to another one.
     one.host().sh("ip route add 10.0.0.0/8 dev eth0")?;
+    one.create_network("other")?;
+    one.container("worker", "--network other")?;
+    let address = one.address("worker", "other")?.to_string();
+    ensure!(address.starts_with("172.16."), "{address}");
+
+    // If host routes cover all pools, the command fails instead of looping.
+    one.host().sh("ip route add 172.16.0.0/16 dev eth0")?;
     one.try_run(&format!("{CREATE} more"))?.refused(1, &["--subnet"])?;
     one.create_network("--subnet 100.100.0.0/24 more")?;
     one.container("web", "--network more")?;

@@ -19,6 +19,7 @@ use std::{
 use tokio::sync::{mpsc, oneshot};
 use weft_control::{
     FloatingReading, Fork,
+    apply::Batch,
     cluster::Listing,
     refusal::{Refusal, RefusalKind},
     request::{
@@ -276,6 +277,14 @@ impl Control {
     /// Removes a policy from a network.
     pub async fn remove_policy(&self, network: String, name: Label) -> Result<(), Refusal> {
         self.send(Request::RemovePolicy { network, name }).await.map(drop)
+    }
+
+    /// Makes the changes of `batch` up to the first that is refused, and returns their number.
+    pub(crate) async fn change_policies(&self, batch: Batch) -> Result<usize, Refusal> {
+        match self.send(batch.request).await? {
+            Answer::Made(count) => Ok(count),
+            other => unexpected(&other),
+        }
     }
 
     /// Starts or stops draining local endpoints, and returns their IDs.

@@ -3,6 +3,7 @@
 
 mod run;
 mod plan;
+mod batch;
 mod step;
 mod keys;
 
@@ -11,6 +12,7 @@ use std::collections::BTreeMap;
 use weft_model::{Label, Network, NetworkSettings, Policy};
 
 pub use self::{
+    batch::Batch,
     keys::{Keys, of_network, of_policy, of_service, of_settings},
     plan::{Plan, Undeclared, describes, plan},
     run::{Failure, Next, RETRY_DELAY, Run},

@@ -370,6 +370,14 @@ impl Controller {
             Request::RemovePolicy { network, name } => {
                 self.remove_policy(&network, &name).map(done)
             }
+            Request::AddPolicies { network, policies, owner } => {
+                let add = |policy| self.add_policy(&network, policy, Some(&owner)).ok();
+                Ok(Answer::Made(policies.into_iter().map_while(add).count()))
+            }
+            Request::RemovePolicies { network, names } => {
+                let remove = |name| self.remove_policy(&network, name).ok();
+                Ok(Answer::Made(names.iter().map_while(remove).count()))
+            }
             Request::Usage => {
                 let usage = self.spaces.usage(self.now.unix);
                 return self.effects.push(Effect::Answer(id, Ok(Answer::Usage(usage))));

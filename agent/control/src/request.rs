@@ -138,6 +138,17 @@ pub enum Request {
         network: String,
         name: Label,
     },
+    /// Adds policies with an owner in order, and stops before the first that would be refused.
+    AddPolicies {
+        network: String,
+        policies: Vec<Policy>,
+        owner: Label,
+    },
+    /// Removes policies in order, and stops before the first that does not exist.
+    RemovePolicies {
+        network: String,
+        names: Vec<Label>,
+    },
     Usage,
 }
 
@@ -152,6 +163,8 @@ pub enum Answer {
     Ports(Vec<PublishedPort>),
     Service(ServiceKey),
     Policy(Label),
+    /// The number of changes that were made.
+    Made(usize),
     Usage(BTreeMap<NetworkId, Vec<SpaceStatus>>),
 }
 

@@ -71,7 +71,7 @@ impl Apply {
             file: &file,
             keeps_names: !(prune && adopt),
             error: None,
-            unanswered: None,
+            unanswered: Vec::new(),
             broken: None,
         };
         let Plan { steps, undeclared } = match applier.finish(dry_run).await {
@@ -118,8 +118,8 @@ struct Applier<'a> {
     keeps_names: bool,
     /// The error of the step that failed last.
     error: Option<anyhow::Error>,
-    /// A step that the agent may have accepted, because its response was lost.
-    unanswered: Option<Step>,
+    /// The steps that the agent may have accepted, because its response was lost.
+    unanswered: Vec<Step>,
     /// The observed flows that the changes of a dry run would break.
     broken: Option<Observations>,
 }
@@ -208,16 +208,23 @@ impl Applier<'_> {
 
     /// Sends `steps` in order, and returns the error of the first that fails.
     async fn send(&mut self, steps: Vec<Step>) -> Option<anyhow::Error> {
-        for step in steps {
-            let Err(error) = manifest::send(&step.change, self.agent).await else {
-                self.run.sent(step);
-                continue;
+        let changes = Vec::from_iter(steps.iter().map(|step| step.change.clone()));
+        let mut steps = steps.into_iter();
+        while steps.len() > 0 {
+            let request = manifest::next_request(&changes[changes.len() - steps.len()..]);
+            let error = match manifest::send(request, self.agent).await {
+                Ok(count) => {
+                    steps.by_ref().take(count).for_each(|step| self.run.sent(step));
+                    continue;
+                }
+                Err(error) => error,
             };
             let cause = error.downcast_ref::<ClientError>();
             if cause.is_some_and(|it| !it.is_unreachable() && it.refusal().is_none()) {
-                self.unanswered = Some(step.clone());
+                self.unanswered = steps.as_slice()[..request.len()].to_vec();
             }
-            self.run.failed(step, cause.is_some_and(|it| it.is_conflict() || it.is_missing()));
+            let may_pass = cause.is_some_and(|it| it.is_conflict() || it.is_missing());
+            self.run.failed(steps.next()?, may_pass);
             return Some(error);
         }
         None
@@ -228,10 +235,10 @@ impl Applier<'_> {
         for step in self.run.done() {
             output::report(format_args!("applied: {step}"));
         }
-        if let Some(step) = &self.unanswered {
+        for step in &self.unanswered {
             output::report(format_args!("possibly applied: {step}"));
         }
-        let outcome = if self.run.done().is_empty() && self.unanswered.is_none() {
+        let outcome = if self.run.done().is_empty() && self.unanswered.is_empty() {
             "cannot apply the file; nothing was changed"
         } else {
             "cannot apply the file; it was partly applied, so fix the error and apply it again"

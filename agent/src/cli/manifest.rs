@@ -13,4 +13,9 @@ pub(super) use super::manifest_writer::write;
 mod tests;
 mod warnings;
 
-pub(super) use self::{current::fetch, read::read, send::send, warnings::warnings};
+pub(super) use self::{
+    current::fetch,
+    read::read,
+    send::{next_request, send},
+    warnings::warnings,
+};

@@ -30,15 +30,17 @@ impl Control {
         let log = no_log.clone();
         let mut copy =
             off_worker(move || dispatcher::with_default(&log, || DryRun::new(fork))).await;
-        // One task for each change, so that the work ends when the client disconnects.
-        for (index, change) in changes.into_iter().enumerate() {
-            let (control, log) = (self.clone(), no_log.clone());
+        // One task for each request, so that the work ends when the client disconnects.
+        let (changes, mut index) = (Arc::<[Change]>::from(changes), 0);
+        while index < changes.len() {
+            let (control, log, changes) = (self.clone(), no_log.clone(), Arc::clone(&changes));
             let outcome = off_worker(move || {
                 let inspect = |work| control.inspect(work);
-                dispatcher::with_default(&log, || copy.change(change, &inspect)).map(|()| copy)
+                dispatcher::with_default(&log, || copy.advance(&changes[index..], &inspect))
+                    .map(|count| (copy, index + count))
             });
-            copy = match outcome.await {
-                Ok(copy) => copy,
+            (copy, index) = match outcome.await {
+                Ok(next) => next,
                 Err(refusal) => return Ok(Err((index, refusal))),
             };
         }

@@ -4,7 +4,10 @@ use axum::{
 };
 use schemars::JsonSchema;
 use serde::Deserialize;
-use weft_control::refusal::Refusal;
+use weft_control::{
+    apply::{Batch, Change},
+    refusal::{Refusal, RefusalKind},
+};
 use weft_model::Label;
 
 use super::{
@@ -17,6 +20,7 @@ use super::{
 
 routes! { Api;
     "/v1/policies": get policies;
+    "/v1/policies/batch": post change_policies;
     "/v1/networks/{network}/policies": post add_policy;
     "/v1/networks/{network}/policies/{policy}": delete remove_policy;
 }
@@ -48,6 +52,16 @@ async fn add_policy(
             api.control.add_policy(network, policy).await?
         }
     }))
+}
+
+async fn change_policies(
+    State(api): State<Api>,
+    Body(changes): Body<Vec<Change>>,
+) -> Answer<usize> {
+    let why = "the first change must add or remove a policy";
+    let batch = Batch::first_of(&changes)
+        .ok_or_else(|| Refusal::new(RefusalKind::Invalid, why.to_owned()))?;
+    Ok(Json(api.control.change_policies(batch).await?))
 }
 
 async fn remove_policy(

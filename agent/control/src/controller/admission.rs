@@ -105,28 +105,21 @@ impl Controller {
         self.admit(network, key, "service", service, before)
     }
 
-    pub(super) fn admit_policy(&self, network: &Network, policy: &Policy) -> Result<(), Refusal> {
-        let existing = self.known_policies(network.id);
+    pub(super) fn admit_policy(
+        &self,
+        network: &Network,
+        policy: &Policy,
+        existing: &[&Policy],
+    ) -> Result<(), Refusal> {
         let before = existing.iter().copied().find(|other| *other == policy);
         self.admit(network, Key::Policies(network.id), "policy", policy, before)?;
-        let mut bytes = 0;
-        let is_split = existing.into_iter().chain([policy]).any(|one| {
-            bytes += json_bytes(one) + REVISION_BYTES;
-            bytes > MAX_RECORD_BYTES
-        });
+        let bytes = || existing.iter().chain([&policy]).map(json_bytes).sum::<usize>();
+        let revisions = (existing.len() + 1) * REVISION_BYTES;
+        let is_split = revisions > MAX_RECORD_BYTES || revisions + bytes() > MAX_RECORD_BYTES;
         if before.is_none() && !network.driver.is_local() && is_split {
             self.require_split_tables(&format!("the policies of network {}", network.name))?;
         }
         Ok(())
-    }
-
-    /// Returns the policies of `network`, including local writes that are not published yet.
-    fn known_policies(&self, network: NetworkId) -> Vec<&Policy> {
-        let stored = self.state().policies.get(&network);
-        let received = self.cache.cluster.policy_records(network);
-        let received = received.filter(|one| stored.is_none_or(|all| !all.contains_key(&one.name)));
-        let records = stored.into_iter().flat_map(|all| all.values()).chain(received);
-        records.filter_map(|record| record.defined()).collect()
     }
 
     /// Checks that the block owner's allocation table has room for a static address. Tables never

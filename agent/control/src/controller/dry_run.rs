@@ -10,11 +10,11 @@ use super::{
     outputs::Mode,
 };
 use crate::{
-    apply::Change,
+    apply::{Batch, Change},
     cluster::Cluster,
     event::{Effect, Event, KernelResult, KernelWork, Now},
     refusal::Refusal,
-    request::{RequestId, Vip},
+    request::{Answer, Request, RequestId, Vip},
     state::LocalState,
     store::Changes,
 };
@@ -75,6 +75,20 @@ impl DryRun {
         Self { core, now, requests: 0 }
     }
 
+    /// Makes the first of `changes` on the copy, with those that a [`Batch`] adds to it. Returns
+    /// their number.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the real controller would refuse the first change.
+    pub fn advance(&mut self, changes: &[Change], inspect: Inspect<'_>) -> Result<usize, Refusal> {
+        let Some(first) = changes.first() else { return Ok(0) };
+        match Batch::first_of(changes).and_then(|batch| self.ask(batch.request, inspect)) {
+            Some(Ok(Answer::Made(count @ 1..))) => Ok(count),
+            _ => self.change(first.clone(), inspect).map(|()| 1),
+        }
+    }
+
     /// Makes `change` on the copy. A VIP that depends on another host counts as available.
     ///
     /// # Errors
@@ -96,7 +110,7 @@ impl DryRun {
             }
         }
         self.now.uptime += DELEGATION_DEADLINE;
-        self.step(Event::Tick, inspect).unwrap_or(Ok(()))
+        self.step(Event::Tick, inspect).transpose().map(drop)
     }
 
     /// Returns the cluster with the changes so far.
@@ -105,12 +119,16 @@ impl DryRun {
     }
 
     fn request(&mut self, change: Change, inspect: Inspect<'_>) -> Option<Result<(), Refusal>> {
+        self.ask(change.into(), inspect).map(|answer| answer.map(drop))
+    }
+
+    fn ask(&mut self, request: Request, inspect: Inspect<'_>) -> Option<Result<Answer, Refusal>> {
         self.requests += 1;
-        self.step(Event::Request(RequestId(self.requests), change.into()), inspect)
+        self.step(Event::Request(RequestId(self.requests), request), inspect)
     }
 
     /// Applies `event` and its consequences. Returns the response to the last request, if any.
-    fn step(&mut self, event: Event, inspect: Inspect<'_>) -> Option<Result<(), Refusal>> {
+    fn step(&mut self, event: Event, inspect: Inspect<'_>) -> Option<Result<Answer, Refusal>> {
         let (mut events, mut outcome) = (VecDeque::from([event]), None);
         while let Some(event) = events.pop_front() {
             for effect in self.core.step(self.now, event) {
@@ -121,7 +139,7 @@ impl DryRun {
                         events.push_back(Event::Published(outcomes.collect()));
                     }
                     Effect::Kernel(work) => events.extend(inspect(work).map(Event::Kernel)),
-                    Effect::Answer(_, answer) => outcome = Some(answer.map(drop)),
+                    Effect::Answer(_, answer) => outcome = Some(answer),
                     Effect::Program(_) | Effect::Resolve(_) | Effect::Show(_) => {}
                 }
             }

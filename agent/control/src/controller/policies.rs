@@ -2,7 +2,7 @@
 
 use std::{borrow::Cow, sync::Arc};
 
-use weft_model::{Label, Network, Policy, PolicyRecord, Revision};
+use weft_model::{Label, Network, NetworkId, Policy, PolicyRecord, Revision};
 
 use super::Controller;
 use crate::{
@@ -31,8 +31,8 @@ impl Controller {
             return Err(Refusal::field("learn_until", why.to_owned()));
         }
         let name = name_of(&network, &policy, owner)?;
-        let others = self.cache.cluster.policies(network.id).filter(|(other, _)| **other != name);
-        if others.count() >= MAX_POLICIES {
+        let known = self.known_policies(network.id);
+        if known.len() >= MAX_POLICIES && !self.has_policy(&network, &name) {
             return Err(Refusal::conflict(
                 "network",
                 format!(
@@ -43,7 +43,7 @@ impl Controller {
                 ),
             ));
         }
-        self.admit_policy(&network, &policy)?;
+        self.admit_policy(&network, &policy, &known)?;
         tracing::info!(policy = %name, network = %network.name, "policy added");
         self.write_policy(&network, name.clone(), Edit::new(Revision::Defined(policy)));
         Ok(name)
@@ -51,7 +51,7 @@ impl Controller {
 
     pub(super) fn remove_policy(&mut self, network: &str, name: &Label) -> Result<(), Refusal> {
         let network = self.policy_network(network)?;
-        if self.policy_record(&network, name).is_none_or(|record| record.defined().is_none()) {
+        if !self.has_policy(&network, name) {
             return Err(Refusal::missing(format!(
                 "policy {name} not found in network {0}; list policies with `weft policy ls {0}`",
                 network.name
@@ -92,6 +92,19 @@ impl Controller {
             .map_err(|refusal| Refusal { field: Some("network"), ..refusal })?;
         policy_definition::check_driver(network)?;
         Ok(Arc::clone(network))
+    }
+
+    /// Returns the policies of `network`, including local writes that are not published yet.
+    fn known_policies(&self, network: NetworkId) -> Vec<&Policy> {
+        let stored = self.state().policies.get(&network);
+        let received = self.cache.cluster.policy_records(network);
+        let received = received.filter(|one| stored.is_none_or(|all| !all.contains_key(&one.name)));
+        let records = stored.into_iter().flat_map(|all| all.values()).chain(received);
+        records.filter_map(|record| record.defined()).collect()
+    }
+
+    fn has_policy(&self, network: &Network, name: &Label) -> bool {
+        self.policy_record(network, name).is_some_and(|record| record.defined().is_some())
     }
 
     /// Returns the latest revision of a policy, including a local write that is not published yet.

@@ -1,13 +1,31 @@
-//! Sends one change to the agent.
+//! Sends changes to the agent.
 
-use weft_control::apply::Change;
+use weft_control::apply::{Batch, Change};
 
 use crate::{
     api::types::CreatePolicy,
     cli::{Client, agent_support, network::set_docker_mode, service::path},
 };
 
-pub(in crate::cli) async fn send(change: &Change, agent: &Client) -> anyhow::Result<()> {
+/// Returns the changes at the start of `changes` that one request can make.
+pub(in crate::cli) fn next_request(changes: &[Change]) -> &[Change] {
+    &changes[..Batch::first_of(changes).map_or(1, |batch| batch.len.max(1))]
+}
+
+/// Makes at least the first of `changes`, which come from [`next_request`], and returns how many.
+pub(in crate::cli) async fn send(changes: &[Change], agent: &Client) -> anyhow::Result<usize> {
+    if changes.len() > 1 {
+        match agent.post::<usize>("/v1/policies/batch", &changes).await {
+            // A single request returns the reason for a refusal, and 0.3.0 has no batches.
+            Ok(0) => {}
+            Err(error) if error.is_missing() => {}
+            count => return Ok(count?.min(changes.len())),
+        }
+    }
+    send_one(&changes[0], agent).await.map(|()| 1)
+}
+
+async fn send_one(change: &Change, agent: &Client) -> anyhow::Result<()> {
     let response: Result<serde::de::IgnoredAny, _> = match change {
         Change::CreateNetwork(request) => {
             agent_support::require_for_network(agent, request).await?;

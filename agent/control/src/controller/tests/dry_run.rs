@@ -1,9 +1,13 @@
 //! A dry run refuses the same changes as the controller that it copies.
 
 use serde_json::{Value, from_value, json};
+use weft_model::Label;
 
 use super::{hosts::Hosts, *};
-use crate::apply::Change;
+use crate::{
+    apply::{Batch, Change},
+    limits::MAX_POLICIES,
+};
 
 #[test]
 fn dry_run_predicts_first_refusal() {
@@ -35,6 +39,43 @@ fn dry_run_predicts_first_refusal() {
             hosts.ask(1, change.clone().into()).unwrap();
         }
     }
+}
+
+#[test]
+fn batches_keep_the_order_and_stop_at_the_limit() {
+    let policy = |port| {
+        let action = if port <= 10 { "allow" } else { "deny" };
+        let ports = json!([{"protocol": "tcp", "port": port}]);
+        let policy = json!({"action": action, "ports": ports});
+        json!({"add_policy": {"network": "app", "owner": "shop", "policy": policy}})
+    };
+    let network = json!({"create_network": {"name": "app"}});
+    let changes = [network].into_iter().chain((1..=MAX_POLICIES + 5).map(policy));
+    let changes: Vec<Change> = changes.map(|change| from_value(change).unwrap()).collect();
+    let mut copy = DryRun::new(Hosts::new(1).fork(1));
+    let (mut rest, mut counts) = (&changes[..], Vec::new());
+    let refusal = loop {
+        match copy.advance(rest, &scan) {
+            Ok(count) => {
+                assert_ne!(count, 0, "the limit was not enforced");
+                rest = &rest[count..];
+                counts.push(count);
+            }
+            Err(refusal) => break refusal,
+        }
+    };
+    assert!(refusal.message.contains("has reached the limit"), "{refusal:?}");
+    assert_eq!((rest.len(), &counts[..2]), (5, &[1, 10][..]));
+    assert!(counts.len() < 16, "{counts:?}");
+
+    let network = copy.cluster().networks().next().unwrap().clone();
+    let remove =
+        |name: &Label| Change::RemovePolicy { network: network.name.clone(), name: name.clone() };
+    let mut removals = Vec::from_iter(copy.cluster().policies(network.id).map(|it| remove(it.0)));
+    assert_eq!((removals.len(), Batch::first_of(&removals).unwrap().len), (MAX_POLICIES, 10));
+    removals.insert(3, removals[0].clone());
+    assert_eq!(copy.advance(&removals, &scan).unwrap(), 3);
+    assert!(copy.advance(&removals[3..], &scan).is_err());
 }
 
 fn service(mut fields: Value) -> Value {

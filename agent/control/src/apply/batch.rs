@@ -1,0 +1,59 @@
+//! Combines policy changes into one request. Each request costs a write and a pass over all
+//! policies, which is too slow for a file with thousands.
+
+use weft_model::Label;
+
+use super::Change;
+use crate::{
+    limits::{MAX_RECORD_BYTES, json_bytes},
+    request::Request,
+};
+
+/// The first changes of a list, as one request.
+#[derive(Debug)]
+#[doc(hidden)]
+pub struct Batch {
+    pub len: usize,
+    pub request: Request,
+}
+
+impl Batch {
+    /// Returns the batch that `changes` start with, or `None` if the first is not about a policy.
+    ///
+    /// Peers may receive the policies of a batch in any order, so a batch has only one action: no
+    /// deny overtakes the allows before it. Its size fits in the room that the admission limits
+    /// leave for unpublished records.
+    pub fn first_of(changes: &[Change]) -> Option<Self> {
+        let mut bytes = 0;
+        let fitting = changes.iter().take_while(|change| {
+            bytes += json_bytes(change);
+            bytes <= MAX_RECORD_BYTES
+        });
+        match changes.first()? {
+            Change::AddPolicy { network, owner, policy } => {
+                let kind = (network, owner, policy.action);
+                let policies = Vec::from_iter(fitting.map_while(|change| {
+                    let Change::AddPolicy { network, owner, policy } = change else { return None };
+                    ((network, owner, policy.action) == kind).then(|| policy.clone())
+                }));
+                let (len, network, owner) = (policies.len(), network.to_string(), owner.clone());
+                Some(Self { len, request: Request::AddPolicies { network, policies, owner } })
+            }
+            Change::RemovePolicy { network, name } => {
+                let kind = (network, action_in(name));
+                let names = Vec::from_iter(fitting.map_while(|change| {
+                    let Change::RemovePolicy { network, name } = change else { return None };
+                    ((network, action_in(name)) == kind).then(|| name.clone())
+                }));
+                let (len, network) = (names.len(), network.to_string());
+                Some(Self { len, request: Request::RemovePolicies { network, names } })
+            }
+            _ => None,
+        }
+    }
+}
+
+/// Returns the first part of a policy's name, which is its action.
+fn action_in(name: &Label) -> Option<&str> {
+    name.as_str().split('-').next()
+}

@@ -1,0 +1,34 @@
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+
+permissions:
+  contents: read
+
+concurrency:
+  group: ci-${{ github.ref }}
+  cancel-in-progress: true
+
+jobs:
+  test:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    container:
+      # The eBPF object is reproducible only on Debian 12.
+      image: rust:1-bookworm
+      # The tests create network namespaces and run container engines.
+      options: --privileged --init
+      volumes:
+        - /lib/modules:/lib/modules:ro
+        # The engines cannot store their images on the container's overlay file system.
+        - /tmp
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
+      - run: .ci/run

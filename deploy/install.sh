@@ -22,7 +22,7 @@ Options:
 
 In a source checkout, omit SOURCE to build the binary with cargo.
 
-To upgrade, run the script again with a newer version. Containers keep running.
+To upgrade or roll back, run the script again with another version. Containers keep running.
 END
 }
 
@@ -107,11 +107,22 @@ fi
 
 case $file in
   *.deb)
-    # What it needs comes with it. apt's own user reads packages from where everybody may.
+    # apt reads the package as the user _apt.
     chmod 755 "$dir"
-    apt-get -q -y install "$file"
+    chmod 644 "$file"
+    # unattended-upgrades often holds dpkg's lock, above all on a new host. --reinstall covers
+    # another build with the same version number.
+    DEBIAN_FRONTEND=noninteractive apt-get -q -y -o DPkg::Lock::Timeout=600 \
+      -o DPkg::Options::=--force-confold --allow-downgrades --reinstall install "$file"
     ;;
-  *.rpm) if command -v dnf >/dev/null; then dnf -y install "$file"; else rpm -U "$file"; fi ;;
+  *.rpm)
+    # dnf installs dependencies, but ignores another build with the same version number.
+    if command -v dnf >/dev/null && ! rpm -q --quiet "$(rpm -qp "$file")"; then
+      dnf -y install "$file"
+    else
+      rpm -U --oldpackage --replacepkgs --replacefiles "$file"
+    fi
+    ;;
   *) chmod 755 "$file"; "$file" install --prefix "$prefix" ;;
 esac
 [ -z "$up" ] || PATH=$prefix/bin:/usr/bin:$PATH weft up

@@ -1,4 +1,4 @@
-# dist.sh defines the paths of the prebuilt binary (program_), of a binary that runs on the build
+# build.sh defines the paths of the prebuilt binary (program_), of a binary that runs on the build
 # host (installer_), and of the source directory (source_).
 Name: weft
 Version: %{version_}

@@ -54,11 +54,13 @@ mod steps;
 #[cfg(test)]
 mod reference;
 mod status;
+mod nodes;
+mod node_upgrade;
 mod duration;
 mod findings;
-mod nodes;
 mod issuer;
 mod node_add;
+mod remote;
 mod unattached;
 mod up;
 mod init;

@@ -1,17 +1,17 @@
-use std::{
-    env, fs,
-    io::{self, Write},
-    process::{Command, Stdio},
-    time::Duration,
-};
+use std::{env, fs, io::Write, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
 use serde::de::IgnoredAny;
 use tokio::time::{self, Instant};
-use weft_model::{ClusterId, Label};
+use weft_model::{Chain, ClusterId, Label};
 
-use super::{Client, client::encode, output::Output};
+use super::{
+    Client,
+    client::{ClientError, encode},
+    output::{self, Output},
+    remote::{self, Script, Shell, Ssh},
+};
 use crate::{
     api::types::{CreateToken, CreatedToken, MemberStatus, NodeLiveness, NodeStatus, Status},
     config::Config,
@@ -22,7 +22,7 @@ use crate::{
 ///
 /// Installs this binary on each host, joins the host to the cluster, starts its agent and waits
 /// until it is reachable. A host that has the weft package keeps that version. A host that belongs
-/// to another cluster is not changed.
+/// to another cluster is not changed. If a host fails, the command continues with the others.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft node add root@192.0.2.12 admin@192.0.2.13
@@ -41,22 +41,40 @@ pub(super) struct Add {
     /// Open weft's UDP ports in each new host's firewall, as `weft up --open-firewall` does
     #[arg(long)]
     open_firewall: bool,
-    /// SSH command, with options separated by spaces
-    #[arg(long, value_name = "COMMAND", default_value = "ssh", env = "WEFT_SSH")]
-    ssh: String,
+    #[command(flatten)]
+    ssh: Ssh,
 }
 
 /// The maximum time to wait for a new node to become alive.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-const REMOTE_SCRIPT: &str = include_str!("node_add.sh");
-
-/// Runs the script in its first argument as root. `sudo` cannot prompt for a password, because
-/// standard input carries the binary.
-const AS_ROOT: &str = r#"script=$1; shift; sudo=
-[ "$(id -u)" = 0 ] || { sudo -n true </dev/null || exit 77; sudo="sudo -n"; }
-exec $sudo sh -c "$script" weft "$@""#;
+const SCRIPT: Script = Script {
+    text: include_str!("node_add.sh"),
+    failures: &[
+        (
+            remote::NOT_ROOT,
+            "the user is not root and cannot run sudo without a password; log in as root, or run \
+             `sudo weft up --token-file -` on that host",
+        ),
+        (
+            78,
+            "it belongs to another cluster, and was not changed; to delete its networks and \
+             identity, run `weft uninstall --purge` on that host, then add it again",
+        ),
+        (
+            79,
+            "it has another CPU architecture than this host; install the weft package on it, then \
+             add it again",
+        ),
+        (80, "it has no `nft` command; install the nftables package on it, then add it again"),
+        (
+            81,
+            "it has no `ip` command; install the iproute2 package on it (iproute on RHEL), then \
+             add it again",
+        ),
+    ],
+};
 
 impl Add {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
@@ -65,14 +83,22 @@ impl Add {
             alone || self.targets.len() == 1,
             "--name and --advertise apply to a single host; run `weft node add` once for each host"
         );
-        if let Some(target) = self.targets.iter().find(|target| target.starts_with('-')) {
-            anyhow::bail!("invalid SSH destination {target:?}; pass SSH options with --ssh");
-        }
-        let mut added = Vec::new();
-        for target in &self.targets {
-            added.push(self.add(target, agent, out).await?);
+        let shells = self.targets.iter().map(|target| self.ssh.to(target));
+        let shells = shells.collect::<anyhow::Result<Vec<_>>>()?;
+        let (mut added, mut failed) = (Vec::new(), Vec::new());
+        for (target, shell) in self.targets.iter().zip(&shells) {
+            match self.add(target, shell, agent, out).await {
+                Ok(node) => added.push(node),
+                // A failure of the local agent would repeat for every host.
+                Err(error) if shells.len() == 1 || error.is::<ClientError>() => return Err(error),
+                Err(error) => {
+                    output::report(Chain(error.as_ref()));
+                    failed.push(target);
+                }
+            }
         }
         out.show(&added, |_| Ok(()))?;
+        ensure!(failed.is_empty(), "cannot add {}; see the errors above", output::list(&failed));
         if agent.get::<Vec<IgnoredAny>>("/v1/networks").await.is_ok_and(|all| all.is_empty()) {
             writeln!(out, "{}", super::up::NEXT_NETWORK)?;
         }
@@ -83,6 +109,7 @@ impl Add {
     async fn add(
         &self,
         target: &str,
+        shell: &Shell,
         agent: &Client,
         out: &mut impl Write,
     ) -> anyhow::Result<NodeStatus> {
@@ -93,10 +120,13 @@ impl Add {
         let token: CreatedToken = agent.post("/v1/tokens", &body).await?;
         writeln!(out, "{target}: copying weft, {} MB", program.len() / 1_000_000)?;
         let input = [token.token.as_bytes(), b"\n", &program].concat();
-        let stdout = self.over_ssh(target, status.cluster, &input);
+        let arguments = self.arguments(status.cluster);
+        let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
+        let stdout = shell.run(&SCRIPT, &arguments, &input);
         // The token is still valid if the host did not need it. Otherwise it no longer exists.
         let _: Result<(), _> = agent.delete(&format!("/v1/tokens/{}", encode(&token.id))).await;
-        let node = own_node(&stdout?).with_context(|| {
+        let stdout = stdout.with_context(|| format!("cannot add {target} to the cluster"))?;
+        let node = remote::own_node(&stdout).with_context(|| {
             format!("cannot find the output of `weft nodes` in the response from {target}")
         })?;
 
@@ -127,72 +157,16 @@ impl Add {
         }
     }
 
-    /// Runs the setup script on `target` and returns its standard output.
-    fn over_ssh(&self, target: &str, cluster: ClusterId, input: &[u8]) -> anyhow::Result<Vec<u8>> {
-        let mut words = self.ssh.split_whitespace();
-        let ssh = words.next().context("--ssh is empty")?;
-        let mut child = Command::new(ssh)
-            .args(words)
-            .arg(target)
-            .arg(self.remote_command(cluster))
-            .stdin(Stdio::piped())
-            .stdout(Stdio::piped())
-            .spawn()
-            .with_context(|| format!("cannot run {ssh}"))?;
-        let mut stdin = child.stdin.take().expect("stdin is piped");
-        // Ignore write errors: if ssh exits early, it has already printed the reason.
-        let _ = stdin.write_all(input);
-        drop(stdin);
-        let ended =
-            child.wait_with_output().with_context(|| format!("cannot wait for {ssh} to exit"))?;
-        let reason = match ended.status.code() {
-            Some(0) => return Ok(ended.stdout),
-            Some(77) => {
-                "the user is not root and cannot run sudo without a password; log in as root, or \
-                 run `sudo weft up --token-file -` on that host"
-            }
-            Some(78) => {
-                "it belongs to another cluster, and was not changed; to delete its networks and \
-                 identity, run `weft uninstall --purge` on that host, then add it again"
-            }
-            Some(79) => {
-                "it has another CPU architecture than this host; install the weft package on it, \
-                 then add it again"
-            }
-            _ => {
-                // Cloud images print on standard output which user to log in as.
-                io::stderr().write_all(&ended.stdout)?;
-                "see the output above"
-            }
-        };
-        anyhow::bail!("cannot add {target} to the cluster: {reason}")
-    }
-
-    /// Builds the command line for the remote shell. Node names contain no shell metacharacters,
-    /// but the brackets of an IPv6 address would be a glob pattern.
-    fn remote_command(&self, cluster: ClusterId) -> String {
-        let [as_root, script] = [AS_ROOT, REMOTE_SCRIPT].map(|text| text.replace('\'', r"'\''"));
-        let architecture = env::consts::ARCH;
-        let mut command = format!("sh -c '{as_root}' weft '{script}' {cluster} {architecture}");
+    /// Returns the arguments of the setup script.
+    fn arguments(&self, cluster: ClusterId) -> Vec<String> {
+        let mut arguments = vec![cluster.to_string(), env::consts::ARCH.to_owned()];
         if let Some(name) = &self.name {
-            command.push_str(&format!(" --name {name}"));
+            arguments.extend(["--name".to_owned(), name.to_string()]);
         }
         if let Some(advertise) = self.advertise {
-            command.push_str(&format!(" --advertise '{advertise}'"));
+            arguments.extend(["--advertise".to_owned(), advertise.to_string()]);
         }
-        if self.open_firewall {
-            command.push_str(" --open-firewall");
-        }
-        command
+        arguments.extend(self.open_firewall.then(|| "--open-firewall".to_owned()));
+        arguments
     }
-}
-
-/// Returns the remote host's own entry in the node list that `output` contains. The login shell may
-/// print any text before and after the list.
-fn own_node(output: &[u8]) -> Option<NodeStatus> {
-    memchr::memchr_iter(b'[', output).find_map(|start| {
-        let mut values = serde_json::Deserializer::from_slice(&output[start..]).into_iter();
-        let nodes: Vec<NodeStatus> = values.next()?.ok()?;
-        nodes.into_iter().find(|node| node.this)
-    })
 }

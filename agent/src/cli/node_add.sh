@@ -12,6 +12,8 @@ shift 2
 
 identity=/var/lib/weft/identity/identity.json
 [ ! -e $identity ] || grep -qF "\"$cluster\"" $identity || exit 78
+command -v nft >/dev/null || exit 80
+command -v ip >/dev/null || exit 81
 
 IFS= read -r token
 if [ -e /usr/bin/weft ]; then

@@ -2,7 +2,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use weft_model::{Label, NodeId};
 
-use super::{Client, client::encode, issuer, node_add, output::Output};
+use super::{Client, client::encode, issuer, node_add, node_upgrade, output::Output};
 use crate::{
     api::types::{
         AdmitNode, BlockNode, ConnectPeer, Finding, FindingId, IssuerStatus, MemberStatus,
@@ -53,6 +53,7 @@ enum Command {
   weft node members --format json")]
     Members,
     Add(node_add::Add),
+    Upgrade(node_upgrade::Upgrade),
     /// Change a node's name
     ///
     /// The node keeps its ID, its addresses and its containers. Run this command on the node itself
@@ -129,6 +130,7 @@ impl Node {
         match self.command {
             Command::Ls => Nodes {}.run(agent, out).await?,
             Command::Add(command) => command.run(agent, out).await?,
+            Command::Upgrade(command) => command.run(agent, out).await?,
             Command::Rm { nodes } => {
                 let remove = async |node: &String| {
                     agent.delete(&format!("/v1/nodes/{}", encode(node))).await

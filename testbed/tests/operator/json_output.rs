@@ -113,6 +113,8 @@ fn every_command_prints_json() -> anyhow::Result<()> {
     tested.insert("purge");
     // `docker::compose` checks this one, which needs Compose 2.
     tested.insert("compose check");
+    // `systemd::node_upgrade` checks this one, which needs systemd.
+    tested.insert("node upgrade");
 
     ensure!(wrong.is_empty(), "{wrong:#?}");
     let tested: BTreeSet<String> = tested.iter().map(|name| name.replace(' ', "-")).collect();

@@ -1,5 +1,7 @@
 //! Runs the binary under the shipped unit on systemd hosts. Run with `make test-systemd`.
 
+mod node_upgrade;
+
 use std::{env, fs, path::Path, time::Duration};
 
 use anyhow::{Context as _, ensure};
@@ -178,6 +180,12 @@ fn node_add_handles_sudo_banners_and_other_clusters() -> anyhow::Result<()> {
     ensure!(two.sh(state)? == before, "the host of the other cluster was changed");
 
     two.sh("weft uninstall --purge")?;
+    two.sh("mv /usr/sbin/nft /root")?;
+    let both = ["admin", "root"].map(|user| format!("{user}@{}", lab.host(2).address()));
+    let summary = format!("cannot add {};", both.join(", "));
+    one.exec(&["weft", "node", "add", &both[0], &both[1]])?.refused(1, &["nftables", &summary])?;
+
+    two.sh("mv /root/nft /usr/sbin")?;
     for user in ["admin", "root"] {
         let output = add(user)?.ok()?;
         ensure!(output.contains("h2: joined the cluster"), "{output}");

@@ -221,11 +221,11 @@ test-dashboard: deps build ## Test the dashboard in Chromium
 test-alerts: deps web-deps build ## Raise every shipped alert in Prometheus, with real agents
 	RUST_BACKTRACE=0 $(CARGO) test --workspace --test operator alerts:: -- --ignored
 
-test-systemd: deps engine-deps build ## Test the main features under the systemd unit, weft node add and weft node upgrade
+test-systemd: deps engine-deps current-programs build ## Test the main features and restarts under the systemd unit, weft node add and weft node upgrade
 	@deploy/deps.sh packages
 	testbed/systemd-tree target/systemd
 	testbed/firewalls-tree target/firewalls
-	previous=$$(testbed/build-release $(PREVIOUS_RELEASE)) && WEFT_PREVIOUS=$$previous \
+	previous=$$(testbed/build-release $(PREVIOUS_RELEASE)) && WEFT_PREVIOUS=$$previous WEFT_PROGRAMS=$(PROGRAMS) \
 	WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd WEFT_FIREWALLS=$(CURDIR)/target/firewalls RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test operator systemd:: -- --ignored --test-threads=1
 

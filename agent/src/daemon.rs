@@ -5,9 +5,10 @@
 //! 1. `data_plane`: the encrypted tunnel and the kernel reconcilers.
 //! 2. `controller`: the pure core, restored from the state directory.
 //! 3. `cluster`: the QUIC transport and gossip, which publish the core's records.
-//! 4. `resolver`: the DNS server.
-//! 5. The [`control`] task, which connects the core to the others.
-//! 6. `workloads`: the Docker plugin, health checks and draining.
+//! 4. `resolver`: the DNS server, with the stored names.
+//! 5. `workloads`: the Docker plugin, health checks and draining.
+//! 6. The [`control`] task, which connects the core to the others. It starts once the containers
+//!    have DNS, because the reconcilers' first passes would compete with that for the CPU.
 //! 7. `http`: the API and the metrics listener.
 
 mod controller;
@@ -125,6 +126,7 @@ async fn serve(
     let agent = Agent::start(&env).await?;
 
     http::start(&env, &agent.api, socket).await?;
+    resolver::keep_leases(&agent.api.report.listeners).await;
     notify(&[NotifyState::Ready]);
     let socket = &env.config.socket;
     tracing::info!(node = %env.identity.name(), %advertise, socket = %socket.display(), "ready");
@@ -214,12 +216,14 @@ impl Agent {
             directory,
             served: names.clone(),
         };
-        let (task, control, snapshots) = control::Task::new(core, inputs, outputs, &env.tracker);
+        let (mut task, control, snapshots) =
+            control::Task::new(core, inputs, outputs, &env.tracker);
         resolver::apply_policies(env, &listeners, control.follow(Input::Workloads)).await;
-        env.spawn(|stop| sandbox_listeners.keep(control.follow(Input::Endpoints), stop));
+        let (opening, endpoints) = (listeners.opening(), control.follow(Input::Endpoints));
+        task.resolve_first().await;
+        env.spawn(|stop| sandbox_listeners.open_and_keep(opening, endpoints, stop));
         let cluster = control.follow(Input::Cluster);
         encryption.follow(Arc::clone(&carrier), cluster, revoked, env.stop.child_token());
-        env.spawn(|stop| task.run(plane.lost(), stop));
         env.spawn(|stop| {
             forwarding::report(plane.paths(), snapshots.clone(), gossip.clone(), stop)
         });
@@ -228,6 +232,8 @@ impl Agent {
             cluster::start_decisions(env, &carrier, &gossip, &snapshots, decisions_kept, &local);
         let Workloads { docker, drains } =
             Workloads::start(env, &control, &snapshots, &listeners, verdicts).await?;
+        resolver::wait_until_open(&listeners).await;
+        env.spawn(|stop| task.run(plane.lost(), stop));
 
         let handle = docker.as_ref().map(Docker::handle);
         let exits = Exits::open(&env.config.state_dir, previous, control.follow(Input::Workloads));

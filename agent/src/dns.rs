@@ -20,10 +20,11 @@ use std::{
 };
 
 use tokio::sync::{Mutex, watch};
-use tokio_util::task::TaskTracker;
+use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 use weft_dns::{Counters, EngineNetwork, Fallback, Gate, QueryFailure, Server};
+use weft_gossip::identity::off_worker;
 use weft_model::{Chain, Label, NetworkId};
-use weft_vxlan::{DataPlane, Namespace};
+use weft_vxlan::{DNS_HEARTBEAT_PORT, DataPlane, Namespace};
 
 use self::lookups::Lookups;
 use crate::api::{
@@ -45,6 +46,8 @@ pub struct Listeners {
     counters: Counters,
     lookups: Lookups,
     pub(crate) findings: Findings,
+    /// Has a token for each task that is still opening its listeners after the agent has started.
+    opening: TaskTracker,
     tracker: TaskTracker,
 }
 
@@ -59,7 +62,24 @@ impl Listeners {
         let (counters, server) = (server.counters().clone(), Arc::new(Mutex::new(server)));
         let (served, faults, lookups) = Default::default();
         let findings = Findings::of_process();
-        Self { plane, server, served, faults, counters, lookups, findings, tracker }
+        let opening = TaskTracker::new();
+        opening.close();
+        Self { plane, server, served, faults, counters, lookups, findings, opening, tracker }
+    }
+
+    /// Delays [`opened`](Self::opened) until the result is dropped.
+    pub(crate) fn opening(&self) -> TaskTrackerToken {
+        self.opening.token()
+    }
+
+    /// Waits until the containers that were running at startup have their listeners.
+    pub(crate) async fn opened(&self) {
+        self.opening.wait().await;
+    }
+
+    /// Keeps the queries of Docker's containers from Docker's DNS server for another 10 s.
+    pub(crate) async fn renew_leases(&self) {
+        self.server.lock().await.send_heartbeats((sandboxes::RESOLVER, DNS_HEARTBEAT_PORT).into());
     }
 
     /// Returns the external names that this host's containers have queried.
@@ -121,8 +141,12 @@ impl Listeners {
             entry.gateways.push(gateway);
         }
         self.faults.lock().unwrap_or_else(PoisonError::into_inner).remove(&network);
-        let gateways = gateways.to_vec();
-        self.tracker.spawn_blocking(move || hold::prepare_gateways(&namespace, &gateways));
+        let (gateways, opening) = (gateways.to_vec(), self.opening.clone());
+        self.tracker.spawn(async move {
+            // This starts a process, which would delay the other listeners.
+            opening.wait().await;
+            off_worker(move || hold::prepare_gateways(&namespace, &gateways)).await;
+        });
         Ok(())
     }
 

@@ -159,7 +159,7 @@ impl Responder {
         let forward = match pending.forward {
             Some(forward) => forward,
             None => match time::timeout_at(deadline, self.wait_for_decision(&pending)).await {
-                Ok(Some(Reply::Answer { message, outcome, truncated, withheld })) => {
+                Ok(Reply::Answer { message, outcome, truncated, withheld }) => {
                     self.count(outcome, truncated);
                     if withheld {
                         let directory = self.shared.directory.borrow().clone();
@@ -171,8 +171,8 @@ impl Responder {
                     }
                     return message;
                 }
-                Ok(Some(Reply::Forward(forward))) => forward,
-                Ok(Some(Reply::Wait | Reply::Drop) | None) | Err(_) => {
+                Ok(Reply::Forward(forward)) => forward,
+                Ok(Reply::Wait | Reply::Drop) | Err(_) => {
                     self.counters.failed.increment();
                     return servfail(&pending.query);
                 }
@@ -185,14 +185,21 @@ impl Responder {
         reply
     }
 
-    /// Waits for a directory update that allows a decision on the query.
-    async fn wait_for_decision(&self, pending: &Pending) -> Option<Reply> {
+    /// Waits until the directory and the engine's networks allow a decision on the query.
+    async fn wait_for_decision(&self, pending: &Pending) -> Reply {
         let mut directory = self.shared.directory.clone();
+        let mut networks = self.engine.as_ref().map(|engine| engine.networks.clone());
         loop {
             let current = directory.borrow_and_update().clone();
             match self.decide(&pending.query, &pending.asker, &current) {
-                Reply::Wait => directory.changed().await.ok()?,
-                reply => return Some(reply),
+                Reply::Wait => {}
+                reply => return reply,
+            }
+            tokio::select! {
+                Ok(()) = directory.changed() => {}
+                Some(()) = async { networks.as_mut()?.changed().await.ok() } => {}
+                // The agent is exiting. Without an answer, the client asks the next one.
+                else => std::future::pending().await,
             }
         }
     }

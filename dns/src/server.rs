@@ -198,6 +198,12 @@ impl Server {
         }
     }
 
+    /// Sends an empty datagram to `to` from each UDP socket of [`Server::listen_in_engine`].
+    #[doc(hidden)]
+    pub fn send_heartbeats(&self, to: SocketAddr) {
+        self.udp.send_heartbeats(to);
+    }
+
     /// Returns the network and address of every listener.
     pub fn listening(&self) -> impl Iterator<Item = (NetworkId, SocketAddr)> {
         self.listeners

@@ -68,6 +68,16 @@ impl UdpThread {
         Ok(Self(sockets))
     }
 
+    /// Sends an empty datagram to `to` from each socket in a container engine's sandbox.
+    pub(crate) fn send_heartbeats(&self, to: SocketAddr) {
+        let is_engine = |served: &&Arc<Served>| served.responder.engine.is_some();
+        let all: Vec<_> = self.0.served().values().filter(is_engine).cloned().collect();
+        for served in all {
+            // The rule that receives a heartbeat also drops it, which the kernel reports as an error.
+            let _ = served.socket.send_to(&[], to);
+        }
+    }
+
     pub(crate) fn sockets(&self) -> Arc<Sockets> {
         Arc::clone(&self.0)
     }

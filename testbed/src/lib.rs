@@ -71,7 +71,7 @@ pub use lab::{
 };
 pub use markdown::{Block, Note};
 #[doc(hidden)]
-pub use site::tutorial::Tutorial;
+pub use site::tutorial::{Tutorial, docker_layer};
 pub use site::{Page, Site, Visitor};
 pub use traffic::{
     bulk::{Bulk, bulk},

@@ -62,7 +62,7 @@ pub use reconciler::{
     pass::{DetachError, QueryError},
 };
 #[doc(hidden)]
-pub use sandbox::dns_redirect::redirect_all_dns;
+pub use sandbox::dns_redirect::{DNS_HEARTBEAT_PORT, hold_dns_for_upgrade, redirect_all_dns};
 pub use sandbox::{
     default_route::set_default_routes,
     dns_redirect::{DnsRedirect, hold_dns, redirect_dns, refuse_dns, rewrite_dns},

@@ -184,7 +184,9 @@ impl Controller {
         let me = config.host.me;
         state.resume(&ports, boot, now.unix);
         let spaces = AddressSpaces::restore(&state, me, config.timing, now.unix)?;
-        let outputs = Outputs::new(&config, aliases.clone());
+        let adopted =
+            ports.iter().filter_map(|id| Some(state.endpoints.get(*id)?.endpoint.network));
+        let outputs = Outputs::new(&config, aliases.clone(), adopted.collect());
         let cache = ClusterCache::new(me, peers, &state, now.unix);
         let kernel_ops = KernelOps::resume(&state, &ports);
         let mut node = Self {

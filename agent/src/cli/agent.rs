@@ -5,6 +5,8 @@ use clap::Args;
 use crate::{
     config::{self, Config},
     daemon,
+    engines::docker,
+    host::logging,
 };
 
 /// Run the agent in the foreground
@@ -24,6 +26,9 @@ pub(super) struct Agent {
     /// Listen address for Prometheus metrics, or `none` to disable them
     #[arg(long, value_name = "ADDR:PORT", value_parser = parse_metrics)]
     metrics: Option<Metrics>,
+    /// Prepare the containers for the stop of the running agent, and exit. The systemd unit runs this.
+    #[arg(long, hide = true)]
+    prepare_stop: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +50,10 @@ impl Agent {
         }
         if let Some(Metrics(metrics)) = self.metrics {
             config.metrics = metrics;
+        }
+        if self.prepare_stop {
+            logging::start();
+            return Ok(docker::hold_queries_for_upgrade(&config.state_dir)?);
         }
         daemon::run_with_extras(config, extras)
     }

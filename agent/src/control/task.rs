@@ -74,6 +74,8 @@ pub struct Task {
     replies: BTreeMap<RequestId, Reply>,
     next_request: u64,
     snapshots: Feeds,
+    /// The effects that [`resolve_first`](Self::resolve_first) has left for [`run`](Self::run).
+    deferred: Vec<Effect>,
     tracker: TaskTracker,
 }
 
@@ -139,14 +141,43 @@ impl Task {
             replies: BTreeMap::new(),
             next_request: 0,
             snapshots,
+            deferred: Vec::new(),
             tracker: tracker.clone(),
         };
         let snapshots = control.follow(Input::Everything);
         (task, control, snapshots)
     }
 
+    /// Passes the stored names to the DNS server, and listens on the gateways that already exist.
+    /// The core's other effects wait for [`run`](Self::run).
+    pub(crate) async fn resolve_first(&mut self) {
+        let now = Now { uptime: Duration::ZERO, unix: clock::unix_seconds() };
+        let view = Arc::clone(&self.view.borrow_and_update());
+        let mut effects = self.core.step(now, Event::View(view));
+        if effects.is_empty() {
+            effects = self.core.step(now, Event::Tick);
+        }
+        for effect in effects {
+            match effect {
+                Effect::Resolve(_) => drop(self.execute(effect).await),
+                _ => self.deferred.push(effect),
+            }
+        }
+        let snapshot = self.snapshots.latest();
+        for id in snapshot.state.endpoints.networks() {
+            if let Some(network) = snapshot.cluster.network(id).filter(|it| it.driver.has_gateway())
+            {
+                // After a failure, `listen` tries again once the network is set up.
+                let _ = self.outputs.listeners.listen(id, &gateway_ips(network)).await;
+            }
+        }
+    }
+
     /// Processes events until `stop` is cancelled.
     pub async fn run(mut self, mut lost: broadcast::Receiver<PortLost>, stop: CancellationToken) {
+        self.started = Instant::now();
+        let deferred = std::mem::take(&mut self.deferred);
+        self.execute_all(deferred).await;
         let view = Arc::clone(&self.view.borrow_and_update());
         self.step(Event::View(view)).await;
         self.step(Event::Tick).await;
@@ -230,9 +261,14 @@ impl Task {
     }
 
     async fn step(&mut self, event: Event) {
-        let mut follow_ups = Vec::new();
         let now = Now { uptime: self.started.elapsed(), unix: clock::unix_seconds() };
-        for effect in self.core.step(now, event) {
+        let effects = self.core.step(now, event);
+        self.execute_all(effects).await;
+    }
+
+    async fn execute_all(&mut self, effects: Vec<Effect>) {
+        let mut follow_ups = Vec::new();
+        for effect in effects {
             follow_ups.extend(self.execute(effect).await);
         }
         for event in follow_ups {

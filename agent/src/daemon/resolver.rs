@@ -3,7 +3,11 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Context;
-use tokio::sync::{mpsc, watch};
+use tokio::{
+    sync::{mpsc, watch},
+    time,
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_dns::{Directory, Resolvers, Server};
 use weft_model::SandboxId;
 use weft_vxlan::DataPlane;
@@ -11,8 +15,13 @@ use weft_vxlan::DataPlane;
 use super::Environment;
 use crate::{
     dns::{Listeners, egress::EgressGate, history::NameHistoryTask, sandboxes::SandboxListeners},
+    host::clock,
     snapshots::Snapshots,
 };
+
+/// The longest time for which the rest of the agent waits for the containers' DNS listeners.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Handles to the running DNS server.
 pub(super) struct Resolver {
@@ -32,7 +41,7 @@ impl Resolver {
         plane: &DataPlane,
         upstreams: watch::Receiver<Resolvers>,
     ) -> anyhow::Result<Self> {
-        let Environment { config, advertise, tracker, stop, .. } = env;
+        let Environment { config, advertise, tracker, .. } = env;
         let empty = Arc::new(Directory::new(config.domain.clone()));
         let (directory, derived) = watch::channel(Arc::clone(&empty));
         let (served, names) = watch::channel(empty);
@@ -43,18 +52,36 @@ impl Resolver {
             ttl: Duration::from_secs(config.dns_ttl.into()),
             ..weft_dns::Config::default()
         };
-        let server = Server::start(
-            dns_config,
-            names.clone(),
-            upstreams,
-            tracker.clone(),
-            stop.child_token(),
-        )
-        .context("cannot start the DNS server")?;
+        // The server keeps answering while the other tasks stop, until the process exits.
+        let (own_tracker, never) = (TaskTracker::new(), CancellationToken::new());
+        let server = Server::start(dns_config, names.clone(), upstreams, own_tracker, never)
+            .context("cannot start the DNS server")?;
         let listeners = Listeners::new(plane.clone(), server, tracker.clone());
         let (sandbox_listeners, ended) = SandboxListeners::new(listeners.clone(), tracker.clone());
         Ok(Self { directory, names, listeners, sandbox_listeners, ended })
     }
+}
+
+/// Waits until the running containers have their DNS listeners, or for at most [`OPEN_TIMEOUT`].
+pub(super) async fn wait_until_open(listeners: &Listeners) {
+    if time::timeout(OPEN_TIMEOUT, listeners.opened()).await.is_err() {
+        tracing::info!("some containers have no DNS listener yet; starting the data plane");
+    }
+}
+
+/// Renews the leases that keep queries from Docker's DNS server, now and until the process exits.
+/// Must follow every step that can fail, so that the leases of an agent that cannot start expire.
+pub(super) async fn keep_leases(listeners: &Listeners) {
+    listeners.renew_leases().await;
+    let listeners = listeners.clone();
+    // Shutdown neither cancels nor awaits this task. A slow one would otherwise use up the leases.
+    TaskTracker::new().spawn(async move {
+        let mut beats = clock::every(HEARTBEAT_INTERVAL);
+        loop {
+            beats.tick().await;
+            listeners.renew_leases().await;
+        }
+    });
 }
 
 /// Applies the egress policies in `snapshots` to external names. Must precede the first listener.

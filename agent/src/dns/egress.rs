@@ -5,7 +5,6 @@
 
 mod readmit;
 mod client;
-mod docker_hold;
 
 use std::{
     borrow::Cow,
@@ -16,7 +15,7 @@ use std::{
 };
 
 use tokio::{
-    sync::Notify,
+    sync::{Notify, watch::error::RecvError},
     time::{self, Instant},
 };
 use weft_control::Snapshot;
@@ -26,12 +25,14 @@ use weft_model::{EndpointId, NetworkId};
 use weft_vxlan::{AdmitError, DataPlane};
 
 use self::client::{Attachment, Client, Upstream};
-pub(crate) use self::docker_hold::LISTENER_MARK;
 use super::lookups::Lookups;
 use crate::snapshots::Snapshots;
 
 /// The time for which queries wait for a new container's description, or one waits for the kernel.
 const TIMEOUT: Duration = Duration::from_secs(2);
+/// The time for which an answer waits for its network's first pass after the agent has started. It
+/// is below the timeout of glibc and Go.
+const FIRST_PASS_TIMEOUT: Duration = Duration::from_millis(4500);
 /// The number of answers that are recorded for a container that no egress policy selects.
 const MAX_UNRESTRICTED_ANSWERS: usize = 512;
 /// The number of cached clients. A router can send queries from any number of addresses.
@@ -103,8 +104,9 @@ impl EgressGate {
             }
             let mut snapshots = self.snapshots.clone();
             let described = async {
-                snapshots.mark_changed();
-                while snapshots.changed().await.is_ok() && self.client(address).is_undecided(name) {
+                snapshots.mark_unchanged();
+                while self.client(address).is_undecided(name) {
+                    unless_exiting(snapshots.changed().await).await;
                 }
             };
             // After the timeout, the rules for an incomplete identity apply.
@@ -137,7 +139,8 @@ impl EgressGate {
         let is_unrestricted = client.upstream == Upstream::Unrestricted
             && client.attachments.iter().all(|own| own.admitting.is_empty());
         let limit = if is_unrestricted { MAX_UNRESTRICTED_ANSWERS } else { MAX_ADMITTED };
-        let deadline = Instant::now() + TIMEOUT;
+        let has_passed = self.plane.status().borrow().networks.contains_key(&address.0);
+        let deadline = Instant::now() + if has_passed { TIMEOUT } else { FIRST_PASS_TIMEOUT };
         let mut is_usable = true;
         for own in &client.attachments {
             // Record first, so that a policy that arrives from now on finds the answer.
@@ -177,7 +180,7 @@ impl EgressGate {
                 return Ok(());
             }
             match self.plane.admit(source.network, source.endpoint, admissions).await {
-                Err(AdmitError::NotApplied) if status.changed().await.is_ok() => {}
+                Err(AdmitError::NotApplied) => unless_exiting(status.changed().await).await,
                 outcome => return outcome,
             }
         }
@@ -207,6 +210,14 @@ impl Gate for EgressGate {
         } else if let Some((own, policy)) = all.find_map(|it| Some((it, it.refusing.as_ref()?))) {
             self.lookups.add_refusal(own.source, (name, record_type), policy);
         }
+    }
+}
+
+/// Never returns if the sender has closed, which it does when the agent exits. The query then gets no
+/// negative answer, and the client repeats it to the next agent.
+async fn unless_exiting(changed: Result<(), RecvError>) {
+    if changed.is_err() {
+        std::future::pending::<()>().await;
     }
 }
 

@@ -26,7 +26,7 @@ use tokio::{
 };
 use tokio_util::{
     sync::{CancellationToken, DropGuard},
-    task::TaskTracker,
+    task::{TaskTracker, task_tracker::TaskTrackerToken},
 };
 use weft_control::state::{EndpointState, LocalEndpoint, LocalState};
 use weft_dns::Fallback;
@@ -69,7 +69,7 @@ const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The capacity of the channel that reports exited sandboxes.
 const EXIT_CAPACITY: usize = 256;
 /// The number of sandboxes that are set up at once. Each mostly waits for the kernel.
-const CONCURRENCY: usize = 32;
+pub(crate) const CONCURRENCY: usize = 32;
 
 /// Identifies a sandbox as a DNS client by its address on one network. The directory maps that
 /// address to the sandbox's other networks.
@@ -273,7 +273,29 @@ impl SandboxListeners {
     }
 
     /// Keeps a DNS listener in each sandbox of the latest snapshot until `stop` is cancelled.
-    pub async fn keep(self, mut snapshots: Snapshots, stop: CancellationToken) {
+    pub async fn keep(self, snapshots: Snapshots, stop: CancellationToken) {
+        let opening = self.listeners.opening();
+        self.open_and_keep(opening, snapshots, stop).await;
+    }
+
+    /// Like [`keep`](Self::keep), and drops `opening` once the first snapshot is served.
+    pub(crate) async fn open_and_keep(
+        self,
+        opening: TaskTrackerToken,
+        snapshots: Snapshots,
+        stop: CancellationToken,
+    ) {
+        self.follow(Some(opening), snapshots, stop).await;
+        let served = std::mem::take(&mut *self.served.lock().await);
+        served.into_values().for_each(|served| served.redirect.leave());
+    }
+
+    async fn follow(
+        &self,
+        mut opening: Option<TaskTrackerToken>,
+        mut snapshots: Snapshots,
+        stop: CancellationToken,
+    ) {
         let mut last_poll = time::Instant::now();
         let mut unserved = BTreeMap::new();
         let mut state = Arc::clone(&snapshots.borrow().state);
@@ -304,6 +326,7 @@ impl SandboxListeners {
                     dns_sandbox.report(&self.listeners.findings, &error),
                 );
             }
+            opening.take();
             let is_watched = |served: &Served| served.watch.is_some();
             let all_watched = self.served.lock().await.values().all(is_watched);
             let pause =

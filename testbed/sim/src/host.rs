@@ -96,6 +96,8 @@ pub(crate) struct Agent {
     pub(crate) absent: BTreeSet<NodeId>,
     pub(crate) desired: Option<Arc<Desired>>,
     pass_scheduled: bool,
+    /// Whether the data plane has reported its status since the agent started.
+    pub(crate) has_reported: bool,
     pub(crate) directory: Option<Arc<Directory>>,
     /// Number of effects to execute before an injected crash.
     pub(crate) effects_left: Option<u32>,
@@ -199,6 +201,7 @@ impl Host {
             replicates_at: Duration::MAX,
             desired: None,
             pass_scheduled: false,
+            has_reported: false,
             directory: None,
             effects_left: None,
         });
@@ -451,7 +454,8 @@ impl Host {
     }
 
     fn report(&mut self, world: &mut World) {
-        let Some(agent) = &self.agent else { return };
+        let Some(agent) = &mut self.agent else { return };
+        agent.has_reported = true;
         let status = self.kernel.status(agent.desired.as_deref());
         self.step(world, Event::DataPlane(Arc::new(status)));
     }

@@ -57,7 +57,9 @@ pub(crate) fn check_answer(host: &Host, world: &mut World, asker: EndpointId, na
         let is_there = running.any(|other| {
             other.host != host.index && other.network == own.network && other.ips.contains(&ip)
         });
-        world.audit.expect(route.is_some() || !is_there, || {
+        // A restarted agent answers before it has read the kernel.
+        let is_adopting = host.agent.as_ref().is_some_and(|agent| !agent.has_reported);
+        world.audit.expect(route.is_some() || !is_there || is_adopting, || {
             format!("n{}: {name} resolves to {ip}, but the kernel has no route to it", host.index)
         });
     }

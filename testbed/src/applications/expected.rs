@@ -52,12 +52,18 @@ pub(super) const ALL: &[Expected] = &[
             Step::Stop { service: Service::Db.of(Staging) },
         ],
     },
-    // While the agent restarts, Docker's resolver answers that the names on other hosts do not exist.
+    // While release 0.3.0 restarts, Docker's resolver answers that the names on other hosts do not
+    // exist.
     Expected {
-        name: "agent-restart-fails-lookups",
-        previous: false,
+        name: "previous-release-fails-lookups",
+        previous: true,
         matches: |seen, kind, series| {
-            kind == Kind::RequestLost && seen.step.replaces_agent() && series.route != Route::Nginx
+            let (Step::RestartAgent { host } | Step::CrashAgent { host }) = seen.step else {
+                return false;
+            };
+            kind == Kind::RequestLost
+                && seen.before.previous.contains(&host)
+                && series.route != Route::Nginx
         },
         steps: &[Step::RestartAgent { host: 2 }; 6],
     },

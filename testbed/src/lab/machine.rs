@@ -39,11 +39,12 @@ impl Machine {
     }
 
     /// Boots an overlay of `layers`, from the top down. The system keeps its files between boots.
-    pub(crate) fn boot_layers(
-        host: &Arc<Host>,
-        layers: &[PathBuf],
-        given: &Path,
-    ) -> anyhow::Result<Self> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if the system does not boot.
+    #[doc(hidden)]
+    pub fn boot_layers(host: &Arc<Host>, layers: &[PathBuf], given: &Path) -> anyhow::Result<Self> {
         let lab = host
             .dir()
             .parent()

@@ -35,10 +35,7 @@ impl Tutorial {
             .context("WEFT_SYSTEMD_TREE is not set: run `make test-tutorial`")?;
         let lab = Lab::builder().hosts(OUTSIDE).build()?;
         let acme = Acme::start(lab.host(OUTSIDE))?;
-        let layer = lab.dir().join("layer");
-        let mut copy = Command::new("bash");
-        copy.args(["-ec", DOCKER_LAYER, "layer", &current_program("")?]).arg(&layer);
-        Ran::run(copy, "copy Docker".into())?.ok()?;
+        let layer = docker_layer(&lab)?;
         let mut imports = Vec::new();
         for image in [images::TRAEFIK, images::MINIFLUX, images::POSTGRES, images::PROMETHEUS] {
             let archive = format!("opt/{}.tar", imports.len());
@@ -143,7 +140,19 @@ impl Tutorial {
     }
 }
 
-/// Copies Docker and its units into an overlay layer.
+/// Copies Docker and its units into an overlay layer for [`Machine::boot_layers`].
+///
+/// # Errors
+///
+/// Fails if `WEFT_PROGRAMS` is not set.
+pub fn docker_layer(lab: &Lab) -> anyhow::Result<PathBuf> {
+    let layer = lab.dir().join("layer");
+    let mut copy = Command::new("bash");
+    copy.args(["-ec", DOCKER_LAYER, "layer", &current_program("")?]).arg(&layer);
+    Ran::run(copy, "copy Docker".into())?.ok()?;
+    Ok(layer)
+}
+
 const DOCKER_LAYER: &str = r#"
 programs=$1
 mkdir -p "$2"/{opt,usr/{bin,sbin,lib/systemd/system,libexec/docker/cli-plugins}}

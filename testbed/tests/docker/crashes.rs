@@ -41,8 +41,6 @@ fn daemon_crash_recovers_and_removes_stale_endpoints() -> anyhow::Result<()> {
     one.container("late", "--network app")?;
     two.reaches("client", "late")?;
     lab.host(1).stop_agent(Stop::Gracefully)?;
-    // With the agent stopped, Docker's embedded DNS server answers the container's queries.
-    ensure!(one.resolve("web", "late")?.len() == 1, "Docker's DNS server did not take over");
     lab.host(1).start_agent()?;
     one.finds("web", "client", &[two.address("client", "app")?])?;
     lab.finish();
@@ -158,7 +156,7 @@ fn containers_return_after_power_failure() -> anyhow::Result<()> {
 }
 
 #[test]
-fn docker_dns_takes_over_when_agent_stops() -> anyhow::Result<()> {
+fn docker_dns_takes_over_only_from_an_agent_that_stays_away() -> anyhow::Result<()> {
     let (lab, dockers) = Docker::on_cluster(2)?;
     let [one, two] = &dockers[..] else { unreachable!() };
     for docker in &dockers {
@@ -168,17 +166,24 @@ fn docker_dns_takes_over_when_agent_stops() -> anyhow::Result<()> {
     one.container("near", "--network app --network-alias neighbour")?;
     two.container("far", "--network app")?;
     let (near, far) = (one.address("near", "app")?, two.address("far", "app")?);
+    let patiently = "RES_OPTIONS='timeout:30 attempts:2' getent ahostsv4 far";
     for how in [Stop::Killed, Stop::Gracefully] {
         one.finds("web", "far", &[far])?;
         lab.host(1).stop_agent(how)?;
-        // The DNS redirect applies only while the agent's sockets exist, so no wait is needed.
-        for name in ["near", "neighbour"] {
-            let found = one.resolve("web", name)?;
-            ensure!(found == [near], "{name} resolves to {found:?}");
-        }
-        one.misses("web", "far")?;
-        lab.host(1).start_agent()?;
+        // Docker's DNS server would deny the name at once.
+        thread::scope(|scope| {
+            let lookup = scope.spawn(|| one.sh("web", patiently));
+            eventually(TIMEOUT, "the lookup waits", || one.sh("web", "ss -Hun | grep 11:53"))?;
+            lab.host(1).start_agent()?;
+            lookup.join().expect("the lookup should not panic")
+        })?;
     }
+    lab.host(1).freeze_agent(true)?;
+    for name in ["near", "neighbour"] {
+        one.finds("web", name, &[near])?;
+    }
+    one.misses("web", "far")?;
+    lab.host(1).freeze_agent(false)?;
     one.finds("web", "far", &[far])?;
     one.sandbox_sh("web", "nft flush ruleset")?;
     one.finds("web", "far", &[far])?;

@@ -48,8 +48,12 @@ fn name_stays_in_its_project() -> anyhow::Result<()> {
     two.loses("staging-api", "db")?;
     for how in [Stop::Killed, Stop::Gracefully] {
         lab.host(2).stop_agent(how)?;
-        two.misses("staging-api", "db")?;
+        // This saves the 10 s until Docker's DNS server takes over.
+        for container in ["staging-api", "blog-web"] {
+            two.sandbox_sh(container, "nft flush set ip weft_dns alive")?;
+        }
         two.finds("staging-api", "api", &api)?;
+        two.misses("staging-api", "db")?;
         two.finds("blog-web", "db", &prod)?;
         lab.host(2).start_agent()?;
         two.finds("staging-api", "db.prod", &prod)?;

@@ -1,8 +1,9 @@
 //! Runs the binary under the shipped unit on systemd hosts. Run with `make test-systemd`.
 
 mod node_upgrade;
+mod restarts;
 
-use std::{env, fs, path::Path, time::Duration};
+use std::{env, fs, path::PathBuf, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use weft_testbed::{Lab, Machine, eventually};
@@ -11,13 +12,22 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Boots a system on each host, with `weft` and `busybox` in /root.
 fn boot(lab: &Lab) -> anyhow::Result<Vec<Machine>> {
-    let tree = env::var_os("WEFT_SYSTEMD_TREE")
-        .context("WEFT_SYSTEMD_TREE is not set: run `make test-systemd`")?;
+    let (tree, given) = (tree()?, given(lab)?);
+    lab.hosts().iter().map(|host| Machine::boot(host, &tree, &given)).collect()
+}
+
+fn tree() -> anyhow::Result<PathBuf> {
+    let tree = env::var_os("WEFT_SYSTEMD_TREE");
+    Ok(tree.context("WEFT_SYSTEMD_TREE is not set: run `make test-systemd`")?.into())
+}
+
+/// Returns a directory with `weft` and `busybox`.
+fn given(lab: &Lab) -> anyhow::Result<PathBuf> {
     let given = lab.dir().join("given");
     fs::create_dir_all(&given)?;
     let copy = "strip -o weft $(command -v weft); cp $(command -v busybox) .";
     lab.host(1).sh(&format!("cd {}; {copy}", given.display()))?;
-    lab.hosts().iter().map(|host| Machine::boot(host, Path::new(&tree), &given)).collect()
+    Ok(given)
 }
 
 fn succeeds(machine: &Machine, script: &str) -> anyhow::Result<String> {

@@ -4,36 +4,43 @@
 //! [`rewrite_dns`] therefore rewrites the ports statelessly. Docker's containers use NAT for DNS
 //! anyway, and get [`redirect_dns`]. In both, the container's own NAT rules apply first.
 //!
-//! The rules are sent over netlink, so that starting a container spawns no process. A killed agent
-//! leaves them for the next one to replace.
+//! The rules are sent over netlink, so that starting a container spawns no process. An agent leaves
+//! them for the next one to replace.
 
 mod keeper;
+mod tables;
+mod waiting;
 mod withheld;
 mod rules;
+mod lease;
 
 use std::{
     collections::BTreeSet,
     net::{Ipv4Addr, SocketAddr},
+    thread,
 };
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_model::{Chain, DnsName};
 
+pub use self::lease::DNS_HEARTBEAT_PORT;
 pub(crate) use self::rules::HELD;
 use self::{
-    keeper::{Keeper, Tables},
+    keeper::Keeper,
     rules::{
         AFTER_CONTAINER, BEFORE_DOCKER, DNS_PORT, HELD_ON_LOOPBACK, REDIRECT, REDIRECT_ON_LOOPBACK,
         Target,
     },
+    tables::{Tables, existing, replace},
+    waiting::WaitingClients,
     withheld::Withheld,
 };
 use crate::{
     services::conntrack,
     sys::{
         namespace::Namespace,
-        netlink::{Message, NetlinkError, Socket},
-        nft::{self, Netfilter, Request, Table, uapi::*},
+        netlink::{NetlinkError, Socket},
+        nft::{Netfilter, Request, Table},
         reconcile::KernelError,
     },
 };
@@ -50,29 +57,34 @@ pub struct DnsRedirect {
 }
 
 impl DnsRedirect {
-    /// Sets the names that Docker's DNS server must not answer while the agent is down. Their queries
-    /// are dropped then, even after this value is.
+    /// Replaces the withheld names of [`redirect_all_dns`]. Blocks.
     #[doc(hidden)]
     pub fn withhold(&self, resolver: Ipv4Addr, names: BTreeSet<DnsName>) {
-        self.keeper
-            .iter()
-            .for_each(|it| it.withhold(Some(Withheld { resolver, names: names.clone() })));
+        if let Some(keeper) = &self.keeper {
+            keeper.withhold(Withheld { resolver, names });
+        }
     }
 
     /// Removes the redirect immediately. Blocks for about 15 ms, until no CPU uses the rules.
     pub fn end(mut self) {
-        if let Some(keeper) = self.keeper.take() {
-            keeper.withhold(None);
-            keeper.join();
-        }
+        self.keeper.take().into_iter().for_each(Keeper::end);
+    }
+
+    /// Leaves the rules in the sandbox for the next agent.
+    #[doc(hidden)]
+    pub fn leave(mut self) {
+        self.keeper = None;
     }
 }
 
 impl Drop for DnsRedirect {
     fn drop(&mut self) {
-        // A dropped keeper ends in the background, which an exiting process does not wait for.
-        if let Some(keeper) = self.keeper.take().filter(|_| self.blocks_docker) {
-            keeper.join();
+        match self.keeper.take() {
+            // An exiting process would not wait for a thread.
+            Some(keeper) if self.blocks_docker => keeper.end(),
+            // Without a thread, the rules stay until the next redirect replaces them.
+            Some(keeper) => drop(thread::Builder::new().spawn(move || keeper.end())),
+            None => {}
         }
     }
 }
@@ -93,33 +105,61 @@ pub fn redirect_dns(
     udp: u16,
     tcp: u16,
 ) -> Result<DnsRedirect, KernelError> {
-    intercept(sandbox, Target { resolver, udp, tcp }, &[])
+    let target = Target { resolver, udp, tcp, is_leased: false };
+    let tables = Tables::open(sandbox, &[REDIRECT], target)?;
+    let choices = [target.intercept(), target.nat(BEFORE_DOCKER)];
+    let (keeper, uses_nat) = install(sandbox, tables, choices)?;
+    Ok(DnsRedirect { keeper: Some(keeper), blocks_docker: uses_nat })
 }
 
-/// Like [`redirect_dns`], but only sockets with `mark` can reach Docker's DNS server on its own
-/// ports. The container could otherwise send it the names that the agent refuses.
+/// Like [`redirect_dns`], with three restrictions on Docker's DNS server:
+///
+/// - It gets queries only once the socket on port `udp` has sent nothing to [`DNS_HEARTBEAT_PORT`]
+///   for 10 s. Until then, queries that no socket takes are dropped.
+/// - It never gets the queries for the `withheld` names.
+/// - Only sockets with `mark` can reach its own ports. The container could otherwise send it the
+///   names that the agent refuses.
 #[doc(hidden)]
 pub fn redirect_all_dns(
     sandbox: &Namespace,
     resolver: Ipv4Addr,
     (udp, tcp): (u16, u16),
     mark: u32,
+    withheld: BTreeSet<DnsName>,
 ) -> Result<DnsRedirect, KernelError> {
-    let target = Target { resolver, udp, tcp };
-    intercept(sandbox, target, &target.guard(mark))
+    let target = Target { resolver, udp, tcp, is_leased: true };
+    let mut tables = Tables::open(sandbox, &[REDIRECT, HELD], target)?;
+    tables.withheld = Some(Withheld { resolver, names: withheld });
+    let (keeper, _) = install(sandbox, tables, leased_rules(target, mark))?;
+    Ok(DnsRedirect { keeper: Some(keeper), blocks_docker: false })
 }
 
-fn intercept(
-    sandbox: &Namespace,
-    target: Target,
-    guard: &[Request],
-) -> Result<DnsRedirect, KernelError> {
-    let tables = Tables::open(sandbox, &[REDIRECT])?;
-    let choices =
-        [[target.intercept(), Withheld::hook(target.resolver)].concat(), target.nat(BEFORE_DOCKER)];
-    let choices = choices.map(|rules| [&rules[..], guard].concat());
-    let (keeper, uses_nat) = install(sandbox, tables, target, choices)?;
-    Ok(DnsRedirect { keeper: Some(keeper), blocks_docker: uses_nat })
+/// Builds the preferred rules of [`redirect_all_dns`], and those that use NAT.
+fn leased_rules(target: Target, mark: u32) -> [Vec<Request>; 2] {
+    let stateless = [target.intercept(), rules::drop_while_leased(REDIRECT, target.resolver)];
+    let nat = [target.nat(BEFORE_DOCKER), target.hold_translated()];
+    let both = [vec![target.heartbeat()], target.guard(mark), Withheld::hook(target.resolver)];
+    [stateless, nat].map(|own| [own.concat(), both.concat()].concat())
+}
+
+/// Drops a Docker sandbox's queries until the next [`redirect_all_dns`], for at most 10 s. Does
+/// nothing unless the sandbox has a redirect without a lease, which 0.3.0 removes when it exits.
+///
+/// # Errors
+///
+/// Fails if the sandbox no longer exists or the kernel rejects the rules.
+#[doc(hidden)]
+pub fn hold_dns_for_upgrade(sandbox: &Namespace, resolver: Ipv4Addr) -> Result<(), KernelError> {
+    let hold = || {
+        let mut socket = Socket::open(NETLINK_NETFILTER)?;
+        if existing(&mut socket, &[REDIRECT])?.is_empty()
+            || lease::remaining(&mut socket, REDIRECT)?.is_some()
+        {
+            return Ok(());
+        }
+        replace(&mut socket, &[HELD], &rules::hold_for_one_lease(resolver))
+    };
+    Ok(sandbox.run(hold)?)
 }
 
 /// Has the effect of [`redirect_dns`] and [`hold_dns`], but does not enable conntrack.
@@ -136,11 +176,11 @@ pub fn rewrite_dns(
     udp: u16,
     tcp: u16,
 ) -> Result<DnsRedirect, KernelError> {
-    let target = Target { resolver, udp, tcp };
+    let target = Target { resolver, udp, tcp, is_leased: false };
     let stateless = [target.rewrite(), rules::hold(HELD_ON_LOOPBACK, resolver)].concat();
     let nat = [target.nat(AFTER_CONTAINER), rules::hold(HELD, resolver)].concat();
-    let tables = Tables::open(sandbox, &ALL_TABLES)?;
-    let (keeper, _) = install(sandbox, tables, target, [stateless, nat])?;
+    let tables = Tables::open(sandbox, &ALL_TABLES, target)?;
+    let (keeper, _) = install(sandbox, tables, [stateless, nat])?;
     Ok(DnsRedirect { keeper: Some(keeper), blocks_docker: false })
 }
 
@@ -173,52 +213,31 @@ fn replace_hold(sandbox: &Namespace, contents: &[Request]) -> Result<(), Netlink
 }
 
 /// Installs the `preferred` rules, or those that use `nat` if the kernel refuses them. Also returns
-/// whether it used NAT.
+/// whether it used NAT. Clients then repeat the queries that an earlier agent's rules have dropped.
 fn install(
     sandbox: &Namespace,
     mut tables: Tables,
-    target: Target,
     [preferred, nat]: [Vec<Request>; 2],
 ) -> Result<(Keeper, bool), NetlinkError> {
-    let uses_nat = match tables.install(preferred) {
-        Err(NetlinkError::Refused { .. }) => true,
-        other => other.map(|()| false)?,
-    };
-    if uses_nat {
-        let left = existing(&mut tables.requests, &ALL_TABLES)?;
-        tables.install(nat)?;
-        if !left.is_empty() {
-            let is_closed = |port| port != target.udp && port != target.tcp;
-            flush_queries(sandbox, target.resolver, is_closed);
+    let target = tables.target;
+    sandbox.run(move || {
+        let is_restart = !existing(&mut tables.requests, &ALL_TABLES)?.is_empty();
+        let waiting = is_restart.then(|| WaitingClients::find(target.resolver));
+        let uses_nat = match tables.install(preferred) {
+            Err(NetlinkError::Refused { .. }) => true,
+            other => other.map(|()| false)?,
+        };
+        if uses_nat {
+            tables.install(nat)?;
+            if is_restart {
+                let is_closed = |port| port != target.udp && port != target.tcp;
+                flush_queries(sandbox, target.resolver, is_closed);
+            }
         }
-    }
-    Ok((tables.keep()?, uses_nat))
-}
-
-/// Deletes `tables` and applies `contents`, atomically.
-///
-/// Only existing tables are deleted, because a failed transaction blocks for about 15 ms.
-fn replace(
-    socket: &mut Socket,
-    tables: &[Table],
-    contents: &[Request],
-) -> Result<(), NetlinkError> {
-    let deletions = existing(socket, tables)?.into_iter().map(nft::delete_table);
-    let changes: Vec<_> = deletions.chain(contents.iter().cloned()).collect();
-    if changes.is_empty() {
-        return Ok(());
-    }
-    socket.execute_unacknowledged(nft::transaction(&changes)).map_err(|(_, error)| error)
-}
-
-/// Returns those of `tables` that exist.
-fn existing(socket: &mut Socket, tables: &[Table]) -> Result<Vec<Table>, NetlinkError> {
-    let all = nft::request(NFT_MSG_GETTABLE, NFPROTO_UNSPEC);
-    socket.dump(&all, |found: &mut Vec<Table>, message: Message<'_>| {
-        let (family, name) = (message.payload().first(), nft::changed_table(&message));
-        let is_named = |table: &&Table| Some(table.name) == name.as_deref();
-        found
-            .extend(tables.iter().filter(is_named).filter(|table| Some(&table.number()) == family));
+        if let Some(Err(error)) = waiting.map(|waiting| waiting?.wake()) {
+            tracing::debug!(%error, "failed to wake DNS clients; they retry after their timeout");
+        }
+        Ok((Keeper::start(tables)?, uses_nat))
     })
 }
 

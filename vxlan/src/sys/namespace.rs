@@ -38,6 +38,11 @@ impl Namespace {
         Self::open(CURRENT)
     }
 
+    /// Opens the network namespace of this process's main thread.
+    pub(crate) fn of_main_thread() -> Result<Self, NamespaceError> {
+        Self::open("/proc/self/ns/net")
+    }
+
     /// Opens the network namespace of process `pid`.
     ///
     /// # Errors

@@ -24,11 +24,6 @@ impl ReceiveBuffer {
         buffer.resize(SIZE, 0);
         Self(buffer)
     }
-
-    /// Frees the thread's cached buffer.
-    pub(crate) fn release() {
-        FREE.take();
-    }
 }
 
 impl Drop for ReceiveBuffer {

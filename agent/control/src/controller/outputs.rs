@@ -78,13 +78,16 @@ impl PartialEq for Sources {
 }
 
 impl Outputs {
-    pub(crate) fn new(config: &Config, aliases: Aliases) -> Self {
+    /// `adopted` lists the networks that already have endpoints in the kernel.
+    pub(crate) fn new(config: &Config, aliases: Aliases, adopted: BTreeSet<NetworkId>) -> Self {
+        let mut names = NamesProjection::new(config.domain.clone());
+        names.adopted = adopted;
         Self {
             mode: Mode::Incremental,
             desired: None,
             sources: None,
             services: ServicesProjection::new(config.host, aliases, None),
-            names: NamesProjection::new(config.domain.clone()),
+            names,
             resolved: None,
             settled: (Duration::ZERO, true),
             unused: BTreeMap::new(),

@@ -42,6 +42,8 @@ pub struct NamesProjection {
     owned: OwnedProjection,
     /// The `incomplete` and `is_alone` flags of the last directory.
     flags: Option<(bool, bool)>,
+    /// The networks that an earlier agent has set up, until the data plane has applied them again.
+    pub(crate) adopted: BTreeSet<NetworkId>,
 }
 
 /// The cached DNS names of one network, with the inputs they were built from.
@@ -76,8 +78,8 @@ struct Contents {
 
 impl NamesProjection {
     pub fn new(domain: DnsName) -> Self {
-        let (built, clients, by_address, owned) = Default::default();
-        Self { domain, built, clients, by_address, owned, flags: None }
+        let (built, clients, by_address, owned, adopted) = Default::default();
+        Self { domain, built, clients, by_address, owned, flags: None, adopted }
     }
 
     /// Builds the DNS directory: the names in every network, and the networks that each local
@@ -85,7 +87,8 @@ impl NamesProjection {
     ///
     /// In a network with local endpoints, a remote endpoint resolves only once the kernel can
     /// forward to it, and a VIP only once the kernel translates it. Endpoints on unreachable nodes
-    /// keep their names but have no addresses.
+    /// keep their names but have no addresses. After a restart, the kernel counts as current until
+    /// the network's first pass, which may take seconds on a host with many networks.
     ///
     /// During warm-up all nodes count as reachable, and queries wait for names that have no address
     /// yet. Queries for unknown names also wait, unless this node has no peers.
@@ -121,9 +124,11 @@ impl NamesProjection {
         has_changed |= self.owned.update(me, cluster, state, !stale.is_empty());
 
         let active = state.endpoints.networks();
+        self.adopted.retain(|id| active.contains(id) && kernel.carried(*id).overlay.is_none());
         let mut earlier = mem::take(&mut self.built);
         for network in cluster.networks() {
-            let carried = active.contains(&network.id).then(|| kernel.carried(network.id));
+            let is_checked = active.contains(&network.id) && !self.adopted.contains(&network.id);
+            let carried = is_checked.then(|| kernel.carried(network.id));
             let part = cluster.part(network.id).filter(|_| !warming_up).cloned();
             let is_current = |before: &CachedNames| {
                 before.part.as_ref().zip(part.as_ref()).is_some_and(|(a, b)| Arc::ptr_eq(a, b))

@@ -1,20 +1,13 @@
 //! Admits a container's earlier answers when it gains a domain policy or a write has failed, and
 //! reports the containers whose answers cannot be admitted.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    mem,
-    path::PathBuf,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
 
-use tokio::{sync::watch, time};
+use tokio::time;
 use tokio_util::sync::CancellationToken;
 use weft_control::{
     Snapshot,
     projection::NameRules,
-    request::Sandbox,
     state::{EndpointState, LocalEndpoint},
 };
 use weft_model::{Chain, EndpointId, Label, Network};
@@ -23,7 +16,7 @@ use weft_vxlan::{Admission, AdmitError};
 use super::{
     EgressGate,
     client::{Client, Upstream},
-    docker_hold, lock,
+    lock,
 };
 use crate::api::{
     findings::{Found, Reporter, found},
@@ -43,15 +36,10 @@ struct Settled {
 impl EgressGate {
     /// Runs until `stop` is cancelled.
     pub(crate) async fn readmit(self: Arc<Self>, reporter: Reporter, stop: CancellationToken) {
-        let (held, wanted) = watch::channel(BTreeSet::new());
-        let work = async {
-            tokio::join!(self.follow_policies(reporter, held), docker_hold::follow(wanted))
-        };
-        stop.run_until_cancelled(work).await;
+        stop.run_until_cancelled(self.follow_policies(reporter)).await;
     }
 
-    /// Also sends the sandboxes of the Docker containers whose egress depends on admissions to `held`.
-    async fn follow_policies(&self, reporter: Reporter, held: watch::Sender<BTreeSet<PathBuf>>) {
+    async fn follow_policies(&self, reporter: Reporter) {
         let (mut snapshots, mut status) = (self.snapshots.clone(), self.plane.status());
         let mut settled = BTreeMap::<EndpointId, Settled>::new();
         let mut resets = self.plane.admission_resets();
@@ -63,11 +51,7 @@ impl EgressGate {
                 before.remove(&endpoint);
             }
             let (mut failures, mut is_behind) = (Vec::new(), false);
-            let mut sandboxes = BTreeSet::new();
             for (network, local, rules) in selected(&snapshot) {
-                if let (Sandbox::Engine(path), true) = (&local.sandbox, rules.is_enforced) {
-                    sandboxes.insert(path.clone());
-                }
                 let id = local.endpoint.id;
                 let policies =
                     Vec::from_iter(rules.admitting.iter().map(|(name, _)| (*name).clone()));
@@ -93,7 +77,6 @@ impl EgressGate {
                     )),
                 }
             }
-            held.send_if_modified(|old| mem::replace(old, sandboxes) != *old);
             let has_failures = !failures.is_empty();
             let lasting = settled.values().filter_map(|it| it.finding.clone());
             reporter.set(failures.into_iter().chain(lasting));

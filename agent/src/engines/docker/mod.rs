@@ -46,8 +46,11 @@ use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_model::{Chain, Endpoint, Network, NetworkId};
 
-pub(crate) use self::identifiers::{BINDING_OPTION, NAME_LABEL};
 pub use self::{identifiers::DOCKER_LABEL, registry::RegistryError};
+pub(crate) use self::{
+    identifiers::{BINDING_OPTION, NAME_LABEL},
+    resolver::hold_queries_for_upgrade,
+};
 
 use self::{
     client::{Client, ClientError},
@@ -230,7 +233,8 @@ impl Docker {
         }
         let sockets = [local, places.swarm_socket.clone()];
         let docker = Self { handle, sockets, stop: stop_calls, calls };
-        tracker.spawn(resolver::serve(Arc::clone(&driver), listeners, stop.child_token()));
+        let opening = listeners.opening();
+        tracker.spawn(resolver::serve(Arc::clone(&driver), listeners, opening, stop.child_token()));
         let projects = projects::follow(Arc::clone(&driver));
         tracker.spawn(stop.child_token().run_until_cancelled_owned(projects));
         tracker.spawn(watcher::follow(driver, tracker.clone(), stop.child_token()));

@@ -12,22 +12,28 @@ use std::{
     time::Duration,
 };
 
-use socket2::SockRef;
-use tokio::time::{self, Instant};
-use tokio_util::sync::CancellationToken;
-use weft_dns::{Directory, Fallback};
+use tokio::{
+    task::JoinSet,
+    time::{self, Instant},
+};
+use tokio_util::{sync::CancellationToken, task::task_tracker::TaskTrackerToken};
+use weft_dns::Fallback;
 use weft_gossip::identity::off_worker;
 use weft_model::{Chain, DnsName, NetworkId, Protocol};
-use weft_vxlan::{DnsRedirect, KernelError, Namespace, NamespaceError, redirect_all_dns};
+use weft_vxlan::{
+    DnsRedirect, KernelError, Namespace, NamespaceError, hold_dns_for_upgrade, redirect_all_dns,
+};
 
-use super::{colliding_names::DockerNames, driver::Driver};
+use super::{
+    colliding_names::DockerNames,
+    driver::Driver,
+    registry::{self, RegistryError},
+};
 use crate::{
     api::findings::Reporter,
     dns::{
-        ListenError, Listeners,
-        egress::LISTENER_MARK,
-        report_container,
-        sandboxes::{ENGINE_DNS_LABEL, upstream_at},
+        ListenError, Listeners, report_container,
+        sandboxes::{CONCURRENCY, ENGINE_DNS_LABEL, upstream_at},
     },
     host::{clock, docker_config::DockerConfig},
     snapshots::Input,
@@ -47,10 +53,15 @@ const RESYNC: Duration = Duration::from_secs(5);
 /// directory knows the sandbox's other networks.
 type DnsClient = (NetworkId, IpAddr);
 
-/// Serves DNS in every sandbox on a weft network until `stop`. Afterwards, queries go directly to
-/// Docker's DNS server again, except for the names that projects collide on.
-pub(super) async fn serve(driver: Arc<Driver>, listeners: Listeners, stop: CancellationToken) {
-    let mut changed = driver.changed.subscribe();
+/// Serves DNS in every sandbox on a weft network until `stop`, and then leaves the rules for the next
+/// agent. Drops `opening` once it has tried each sandbox.
+pub(super) async fn serve(
+    driver: Arc<Driver>,
+    listeners: Listeners,
+    opening: TaskTrackerToken,
+    stop: CancellationToken,
+) {
+    let (mut changed, mut opening) = (driver.changed.subscribe(), Some(opening));
     let (served, pending) = Default::default();
     let mut resolvers = Resolvers { driver: &driver, listeners, served, pending };
     let mut resync = clock::every(RESYNC);
@@ -58,11 +69,16 @@ pub(super) async fn serve(driver: Arc<Driver>, listeners: Listeners, stop: Cance
     let mut endpoints = driver.control.follow(Input::Endpoints);
     let mut owned = Arc::clone(&directory.borrow().owned);
     loop {
-        resolvers.serve_all(dns_clients(&driver)).await;
-        let names = Arc::clone(&directory.borrow());
-        resolvers.withhold_colliding_names(&names);
+        let (names, snapshot) = (Arc::clone(&directory.borrow()), driver.snapshot());
+        {
+            let known = DockerNames::of(&snapshot.state);
+            let colliding = |client| known.colliding(&names, client);
+            resolvers.serve_all(dns_clients(&driver), colliding).await;
+            resolvers.withhold(colliding).await;
+        }
+        opening.take();
         owned.clone_from(&names.owned);
-        drop(names);
+        drop((names, snapshot));
         let new_names =
             async { directory.wait_for(|it| !Arc::ptr_eq(&it.owned, &owned)).await.is_ok() };
         let needs_fast_poll = resolvers.needs_fast_poll();
@@ -75,6 +91,27 @@ pub(super) async fn serve(driver: Arc<Driver>, listeners: Listeners, stop: Cance
             _ = resync.tick() => resolvers.drop_closed().await,
         }
     }
+    resolvers.served.into_values().for_each(|served| served.redirect.leave());
+}
+
+/// Makes the containers' queries wait for the next agent, if the running one is release 0.3.0 or
+/// older. Blocks.
+///
+/// # Errors
+///
+/// Fails if the registry in `state_dir` cannot be read.
+pub(crate) fn hold_queries_for_upgrade(state_dir: &Path) -> Result<(), RegistryError> {
+    let known = registry::open(state_dir)?.current();
+    let joined = known.endpoints.values().filter_map(|endpoint| endpoint.joined.as_ref());
+    for path in BTreeSet::from_iter(joined.map(|joined| &joined.sandbox)) {
+        // A container that has exited needs no rules.
+        let Ok(sandbox) = Namespace::open(path) else { continue };
+        if let Err(error) = hold_dns_for_upgrade(&sandbox, RESOLVER) {
+            let (sandbox, error) = (path.display(), Chain(&error));
+            tracing::warn!(%sandbox, %error, "failed to hold DNS queries during the upgrade");
+        }
+    }
+    Ok(())
 }
 
 /// Returns the DNS client identities of each joined sandbox.
@@ -92,7 +129,7 @@ fn dns_clients(driver: &Driver) -> BTreeMap<PathBuf, Vec<DnsClient>> {
 }
 
 struct Resolvers<'a> {
-    driver: &'a Driver,
+    driver: &'a Arc<Driver>,
     listeners: Listeners,
     served: BTreeMap<PathBuf, Served>,
     /// Sandboxes in which DNS interception could not be set up yet.
@@ -113,39 +150,111 @@ struct Served {
     withheld: BTreeSet<DnsName>,
 }
 
+/// The result of [`Served::start`], with its sandbox and client.
+type Started = (PathBuf, DnsClient, Result<Served, ServeError>);
+
+impl Served {
+    /// Starts intercepting the DNS queries of one sandbox.
+    async fn start(
+        driver: &Driver,
+        listeners: &Listeners,
+        path: &Path,
+        client: DnsClient,
+        withheld: BTreeSet<DnsName>,
+    ) -> Result<Self, ServeError> {
+        let namespace = Namespace::open(path)?;
+        let bind = || -> Result<_, ServeError> {
+            let socket = SocketAddrV4::new(RESOLVER, 0);
+            Ok((UdpSocket::bind(socket)?, TcpListener::bind(socket)?))
+        };
+        let sockets = namespace.run_async(bind).await?;
+        let socket = sockets.0.local_addr()?;
+        let ports = (socket.port(), sockets.1.local_addr()?.port());
+        let (network, ip) = client;
+        // The mark is random, because a container with `CAP_NET_RAW` can set marks too.
+        let mark = rand::random_range(1..=u32::MAX);
+        let docker = docker_resolver(&namespace, ports, mark);
+        let networks = driver.lookup_order().subscribe(path);
+        listeners.listen_in_engine(client, docker, networks, sockets).await?;
+        let (inside, names) = (namespace.clone(), withheld.clone());
+        let redirect = move || redirect_all_dns(&inside, RESOLVER, ports, mark, names);
+        match namespace.run_async(redirect).await {
+            Ok(redirect) => {
+                tracing::debug!(sandbox = %path.display(), address = %ip, "serving DNS in Docker sandbox");
+                Ok(Self { client, socket, redirect, withheld })
+            }
+            Err(error) => {
+                listeners.unlisten_in_sandbox(network, ip).await;
+                Err(error.into())
+            }
+        }
+    }
+}
+
 impl Resolvers<'_> {
-    async fn serve_all(&mut self, wanted: BTreeMap<PathBuf, Vec<DnsClient>>) {
+    /// Serves the `wanted` sandboxes. `colliding` returns the names to withhold from Docker's server.
+    async fn serve_all(
+        &mut self,
+        wanted: BTreeMap<PathBuf, Vec<DnsClient>>,
+        colliding: impl Fn(DnsClient) -> BTreeSet<DnsName>,
+    ) {
         let ended: Vec<PathBuf> =
             self.served.keys().filter(|path| !wanted.contains_key(*path)).cloned().collect();
         for path in ended {
             self.stop_serving(&path).await;
         }
         self.pending.retain(|path, _| wanted.contains_key(path));
+        let mut starting = JoinSet::new();
         for (path, dns_clients) in wanted {
             if self.served.get(&path).is_some_and(|served| dns_clients.contains(&served.client)) {
                 continue;
             }
             self.stop_serving(&path).await;
-            match self.serve(&path, dns_clients[0]).await {
-                Ok(served) => {
+            self.finish_starts(&mut starting, CONCURRENCY - 1).await;
+            let (driver, listeners) = (Arc::clone(self.driver), self.listeners.clone());
+            let (client, withheld) = (dns_clients[0], colliding(dns_clients[0]));
+            starting.spawn(async move {
+                let served = Served::start(&driver, &listeners, &path, client, withheld).await;
+                (path, client, served)
+            });
+        }
+        self.finish_starts(&mut starting, 0).await;
+    }
+
+    /// Records the results in `starting` until at most `left` remain.
+    async fn finish_starts(&mut self, starting: &mut JoinSet<Started>, left: usize) {
+        while starting.len() > left {
+            match starting.join_next().await {
+                Some(Ok((path, _, Ok(served)))) => {
                     self.pending.remove(&path);
                     self.served.insert(path, served);
                 }
-                Err(error) => self.note_failure(path, dns_clients[0], &error),
+                Some(Ok((path, client, Err(error)))) => self.note_failure(path, client, &error),
+                // A task is cancelled only when the runtime shuts down, and a panic ends the agent.
+                Some(Err(_)) | None => {}
             }
         }
     }
 
     /// Keeps Docker's DNS server from answering with another project's container.
-    fn withhold_colliding_names(&mut self, directory: &Directory) {
-        let snapshot = self.driver.snapshot();
-        let known = DockerNames::of(&snapshot.state);
-        for served in self.served.values_mut() {
-            let names = known.colliding(directory, served.client);
+    async fn withhold(&mut self, colliding: impl Fn(DnsClient) -> BTreeSet<DnsName>) {
+        let mut paths = Vec::new();
+        for (path, served) in &mut self.served {
+            let names = colliding(served.client);
             if served.withheld != names {
-                served.redirect.withhold(RESOLVER, names.clone());
                 served.withheld = names;
+                paths.push(path.clone());
             }
+        }
+        let outdated = Vec::from_iter(paths.iter().filter_map(|it| self.served.remove_entry(it)));
+        if !outdated.is_empty() {
+            let update = move || {
+                for (_, served) in &outdated {
+                    served.redirect.withhold(RESOLVER, served.withheld.clone());
+                }
+                outdated
+            };
+            self.served.extend(off_worker(update).await);
         }
     }
 
@@ -159,40 +268,6 @@ impl Resolvers<'_> {
             }
         }
         self.served.retain(|path, _| !closed.contains(path));
-    }
-
-    /// Starts intercepting the DNS queries of one sandbox.
-    async fn serve(&self, path: &Path, client: DnsClient) -> Result<Served, ServeError> {
-        let namespace = Namespace::open(path)?;
-        let inside = namespace.clone();
-        let sockets = namespace
-            .run_async(move || -> Result<_, ServeError> {
-                let socket = SocketAddrV4::new(RESOLVER, 0);
-                let udp = UdpSocket::bind(socket)?;
-                // The rules that hold queries during a restart recognise the agent's socket by this.
-                SockRef::from(&udp).set_mark(LISTENER_MARK)?;
-                Ok((udp, TcpListener::bind(socket)?))
-            })
-            .await?;
-        let socket = sockets.0.local_addr()?;
-        let (udp, tcp) = (socket.port(), sockets.1.local_addr()?.port());
-        let (network, ip) = client;
-        // The mark is random, because a container with `CAP_NET_RAW` can set marks too.
-        let mark = rand::random_range(1..=u32::MAX);
-        let docker = docker_resolver(&inside, (udp, tcp), mark);
-        let networks = self.driver.lookup_order().subscribe(path);
-        self.listeners.listen_in_engine(client, docker, networks, sockets).await?;
-        let redirected = off_worker(move || redirect_all_dns(&inside, RESOLVER, (udp, tcp), mark));
-        match redirected.await {
-            Ok(redirect) => {
-                tracing::debug!(sandbox = %path.display(), address = %ip, "serving DNS in Docker sandbox");
-                Ok(Served { client, socket, redirect, withheld: BTreeSet::new() })
-            }
-            Err(error) => {
-                self.listeners.unlisten_in_sandbox(network, ip).await;
-                Err(error.into())
-            }
-        }
     }
 
     /// Stops intercepting a sandbox's DNS queries, which then go to Docker's DNS server.

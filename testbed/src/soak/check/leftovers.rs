@@ -94,8 +94,11 @@ impl Resources {
             let name = if name.starts_with("weft") { "weft" } else { &name };
             resources.add(format!("thread {name}"), usize::from(!name.starts_with("tokio")));
         }
-        if resources.counts.contains_key("thread proxy") {
-            for (what, count) in PROXY_RELAY {
+        for part in LAZY_PARTS {
+            if !resources.counts.contains_key(part[0].0) {
+                continue;
+            }
+            for &(what, count) in part {
                 resources
                     .counts
                     .entry(what.to_owned())
@@ -125,7 +128,10 @@ grep -o 'netns/weft-.*' /proc/mounts || true
 pgrep weft | sed 's/.*/weft process/'
 "#;
 
-/// The resources of the PROXY-protocol relay, which starts on first use and keeps running.
+/// The resources of the parts that start on first use and keep running, each with its threads first.
+const LAZY_PARTS: [&[(&str, usize)]; 2] = [&PROXY_RELAY, &DNS_RULES];
+const DNS_RULES: [(&str, usize); 2] =
+    [("thread dns-rules", 1), ("descriptor anon_inode:[eventpoll]", 1)];
 const PROXY_RELAY: [(&str, usize); 4] = [
     ("thread proxy", 2),
     ("descriptor anon_inode:[eventpoll]", 2),

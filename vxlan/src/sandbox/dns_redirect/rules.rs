@@ -7,6 +7,7 @@ use std::{net::Ipv4Addr, time::Duration};
 
 use weft_model::{Family, Protocol};
 
+use super::lease::{self, DNS_HEARTBEAT_PORT};
 use crate::sys::nft::{self, Expressions, Register, Request, Table, protocol_number, uapi::*};
 
 /// The tables of an active redirect.
@@ -18,11 +19,13 @@ pub(super) const HELD_ON_LOOPBACK: Table = Table::netdev(HELD.name);
 pub(super) const DNS_PORT: u16 = 53;
 
 /// The address of a sandbox's DNS server, and the ports on which the agent listens there.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug)]
 pub(super) struct Target {
     pub(super) resolver: Ipv4Addr,
     pub(super) udp: u16,
     pub(super) tcp: u16,
+    /// Whether the agent gets the queries only until its [`lease`] expires.
+    pub(super) is_leased: bool,
 }
 
 impl Target {
@@ -54,17 +57,17 @@ impl Target {
     /// run between them. This table instead rewrites each query that still goes to the resolver's
     /// address after NAT. A map remembers the replaced port, which conntrack expects in the reply.
     pub(super) fn intercept(self) -> Vec<Request> {
-        let mut rules = vec![
-            nft::new_table(REDIRECT),
+        let mut rules = self.new_table();
+        rules.extend([
             nft::new_base_chain(REDIRECT, "input", "filter", NF_INET_LOCAL_IN, AFTER_CONTAINER),
             nft::new_base_chain(REDIRECT, "output", "filter", NF_INET_LOCAL_OUT, BEFORE_CONTAINER),
-        ];
+        ]);
         let (client, server) = (Register::ONE, Register::TWO);
         for (protocol, port) in self.ports() {
             let map = format!("{protocol}_ports");
             let mut take = packet(REDIRECT, DADDR_OFFSET, self.resolver, protocol_number(protocol));
             // `nft` can load its listing of the original port only after a match on the header.
-            take.not_to_port(port).originally_to_port(DNS_PORT);
+            self.while_leased(take.not_to_port(port).originally_to_port(DNS_PORT));
             take.source_port(client).destination_port(server).remember(&map, client, Some(server));
             take.set_port(protocol, DPORT_OFFSET, port).has_socket().verdict(NF_ACCEPT);
             let mut undo = query(REDIRECT, self.resolver, protocol, port);
@@ -88,13 +91,30 @@ impl Target {
     pub(super) fn nat(self, priority: i32) -> Vec<Request> {
         let rule = |(protocol, port): (Protocol, u16)| {
             let mut rule = query(REDIRECT, self.resolver, protocol, DNS_PORT);
-            rule.value(Register::ONE, &self.resolver.octets());
+            self.while_leased(&mut rule).value(Register::ONE, &self.resolver.octets());
             rule.value(Register::TWO, &port.to_be_bytes());
             rule.destination(Family::V4, Register::ONE, Some(Register::TWO));
             nft::new_rule(REDIRECT, "output", &rule.0)
         };
         let chain = nft::new_base_chain(REDIRECT, "output", "nat", NF_INET_LOCAL_OUT, priority);
-        [nft::new_table(REDIRECT), chain].into_iter().chain(self.ports().map(rule)).collect()
+        self.new_table().into_iter().chain([chain]).chain(self.ports().map(rule)).collect()
+    }
+
+    /// Builds the input chain for [`nat`](Self::nat). It hides the errors from the agent's closed
+    /// ports, so that clients keep waiting. Rules that are added later see no query for the agent.
+    pub(super) fn hold_translated(self) -> Vec<Request> {
+        let accepted = self.ports().map(|(protocol, port)| {
+            let mut rule = query(REDIRECT, self.resolver, protocol, port);
+            nft::new_rule(REDIRECT, "input", &rule.verdict(NF_ACCEPT).0)
+        });
+        hold_chain(REDIRECT, self.resolver).into_iter().chain(accepted).collect()
+    }
+
+    /// Builds the rule for the output chain that renews the lease. It must precede the guard.
+    pub(super) fn heartbeat(self) -> Request {
+        let mut rule = query(REDIRECT, self.resolver, Protocol::Udp, DNS_HEARTBEAT_PORT);
+        rule.field(NFT_PAYLOAD_TRANSPORT_HEADER, SPORT_OFFSET, &self.udp.to_be_bytes());
+        nft::new_rule(REDIRECT, "output", &lease::renew(&mut rule).verdict(NF_DROP).0)
     }
 
     /// Builds the rules that let only packets with `mark` use the resolver's other ports. They extend
@@ -110,6 +130,15 @@ impl Target {
         rules.map(|rule| nft::new_rule(REDIRECT, "output", &rule.0)).collect()
     }
 
+    fn new_table(self) -> Vec<Request> {
+        let set = self.is_leased.then(|| lease::new_set(REDIRECT));
+        [nft::new_table(REDIRECT)].into_iter().chain(set).collect()
+    }
+
+    fn while_leased(self, rule: &mut Expressions) -> &mut Expressions {
+        if self.is_leased { lease::require(rule) } else { rule }
+    }
+
     fn ports(self) -> [(Protocol, u16); 2] {
         [(Protocol::Udp, self.udp), (Protocol::Tcp, self.tcp)]
     }
@@ -118,6 +147,27 @@ impl Target {
 /// Builds `table` with rules that drop DNS queries. They also drop the ICMP errors and TCP resets
 /// that the redirect of a killed agent causes.
 pub(super) fn hold(table: Table, resolver: Ipv4Addr) -> Vec<Request> {
+    [vec![nft::new_table(table)], hold_chain(table, resolver)].concat()
+}
+
+/// Builds the table that drops all of a Docker sandbox's queries for the duration of a lease.
+pub(super) fn hold_for_one_lease(resolver: Ipv4Addr) -> Vec<Request> {
+    let chain = nft::new_base_chain(HELD, "input", "filter", NF_INET_LOCAL_IN, AFTER_REDIRECT);
+    let mut rules = vec![nft::new_table(HELD), lease::new_set(HELD), chain];
+    rules.extend(lease::start(HELD, resolver, lease::DURATION));
+    [rules, drop_while_leased(HELD, resolver)].concat()
+}
+
+/// Builds the rules for the input chain of `table` that drop queries until its lease expires.
+pub(super) fn drop_while_leased(table: Table, resolver: Ipv4Addr) -> Vec<Request> {
+    let rule = |protocol| {
+        let mut rule = translated_query(table, resolver, protocol);
+        nft::new_rule(table, "input", &lease::require(&mut rule).verdict(NF_DROP).0)
+    };
+    [Protocol::Udp, Protocol::Tcp].map(rule).into()
+}
+
+fn hold_chain(table: Table, resolver: Ipv4Addr) -> Vec<Request> {
     let chain = match table.family {
         nft::Family::Netdev => nft::new_ingress_chain(table, "input", LOOPBACK, 0),
         _ => nft::new_base_chain(table, "input", "filter", NF_INET_LOCAL_IN, AFTER_REDIRECT),
@@ -131,7 +181,7 @@ pub(super) fn hold(table: Table, resolver: Ipv4Addr) -> Vec<Request> {
         [Protocol::Udp, Protocol::Tcp].map(|protocol| query(table, resolver, protocol, DNS_PORT));
     let rules = [udp, tcp, unreachable, reset]
         .map(|mut rule| nft::new_rule(table, "input", &rule.verdict(NF_DROP).0));
-    [nft::new_table(table), chain].into_iter().chain(rules).collect()
+    [chain].into_iter().chain(rules).collect()
 }
 
 /// Builds a map in [`REDIRECT`] from a client's port to the server's port, which rules fill.
@@ -147,6 +197,18 @@ fn query(table: Table, resolver: Ipv4Addr, protocol: Protocol, port: u16) -> Exp
     rule
 }
 
+/// Matches the packets to `resolver` whose destination port was 53 before NAT.
+pub(super) fn translated_query(
+    table: Table,
+    resolver: Ipv4Addr,
+    protocol: Protocol,
+) -> Expressions {
+    let mut rule = packet(table, DADDR_OFFSET, resolver, protocol_number(protocol));
+    // `nft` can load its listing of the original port only after a match on the header.
+    rule.not_to_port(0).originally_to_port(DNS_PORT);
+    rule
+}
+
 /// Matches `ip saddr RESOLVER PROTOCOL sport PORT` in `table`.
 fn reply(table: Table, resolver: Ipv4Addr, protocol: Protocol, port: u16) -> Expressions {
     let mut rule = packet(table, SADDR_OFFSET, resolver, protocol_number(protocol));
@@ -155,7 +217,7 @@ fn reply(table: Table, resolver: Ipv4Addr, protocol: Protocol, port: u16) -> Exp
 }
 
 /// Matches IPv4 packets of `protocol` that have `address` at `offset` in their header.
-pub(super) fn packet(table: Table, offset: u32, address: Ipv4Addr, protocol: u8) -> Expressions {
+fn packet(table: Table, offset: u32, address: Ipv4Addr, protocol: u8) -> Expressions {
     let mut rule = Expressions::default();
     if table.family == nft::Family::Netdev {
         rule.ethertype(libc::ETH_P_IP as u16);
@@ -181,4 +243,4 @@ const SPORT_OFFSET: u32 = 0;
 const DPORT_OFFSET: u32 = 2;
 const SEQUENCE_OFFSET: u32 = 4;
 const ICMP_TYPE_OFFSET: u32 = 0;
-const ICMP_DEST_UNREACH: u8 = 3;
+pub(super) const ICMP_DEST_UNREACH: u8 = 3;

@@ -1,21 +1,27 @@
 use std::{
+    fs,
     io::{self, ErrorKind, Read as _, Write as _},
     net::{TcpListener, TcpStream, UdpSocket},
+    path::PathBuf,
     process::Command,
     thread,
     time::{Duration, Instant},
 };
 
 use super::*;
+use crate::sys::nft;
 
 type Start = fn(&Namespace, Ipv4Addr, u16, u16) -> Result<DnsRedirect, KernelError>;
 
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-const TARGET: Target = Target { resolver: RESOLVER, udp: 5311, tcp: 5311 };
+const TARGET: Target = Target { resolver: RESOLVER, udp: 5311, tcp: 5311, is_leased: false };
 const AGENT: (Ipv4Addr, u16) = (RESOLVER, 5311);
 const DOCKER: (Ipv4Addr, u16) = (RESOLVER, 4000);
 const SIDECAR: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 5353);
+const MARK: u32 = 7;
 const TIMEOUT: Duration = Duration::from_secs(60);
+const BRIEFLY: Duration = Duration::from_millis(200);
+const HELD_ERRORS: [ErrorKind; 2] = [ErrorKind::WouldBlock, ErrorKind::TimedOut];
 
 const DOCKER_RULES: &str = "table ip nat {
     chain OUTPUT {
@@ -58,17 +64,9 @@ fn docker_gets_queries_only_while_agent_has_no_socket() {
 #[test]
 fn withheld_names_never_reach_docker() {
     let namespace = sandbox(DOCKER_RULES);
-    let redirect = start(redirect_dns, &namespace);
+    let redirect = start(leased, &namespace);
     let names = ["db", "a-long-service-name.appnet"].map(|name| name.parse().unwrap());
     redirect.withhold(RESOLVER, names.into());
-    let wait_until = |is_done: fn(&str) -> bool| {
-        let deadline = Instant::now() + TIMEOUT;
-        while !listed(&namespace, "ruleset").is_some_and(|rules| is_done(&rules)) {
-            assert!(Instant::now() < deadline, "{:?}", listed(&namespace, "ruleset"));
-            thread::yield_now();
-        }
-    };
-    wait_until(|rules| rules.contains("drop"));
     // Loopback delivers in order, so the first query that arrives shows which were dropped.
     let first_of = |server: &Server<'_>, names: &[&[u8]]| {
         let client = inside(&namespace, || UdpSocket::bind("127.0.0.1:0"));
@@ -83,9 +81,8 @@ fn withheld_names_never_reach_docker() {
     let qualified = b"\x02db\x04prod\0";
     let docker = Server::bind(&namespace, DOCKER);
     assert_eq!(first_of(&Server::bind(&namespace, AGENT), &[short]), short);
-    assert_eq!(first_of(&docker, &[short, long, qualified]), qualified);
-    drop(redirect);
-    wait_until(|rules| !rules.contains("5311"));
+    redirect.leave();
+    expire_lease(&namespace);
     assert_eq!(first_of(&docker, &[short, long, qualified]), qualified);
     let saved = listed(&namespace, "ruleset").unwrap();
     nft::load(&namespace, &format!("flush ruleset\n{saved}")).unwrap();
@@ -96,17 +93,101 @@ fn withheld_names_never_reach_docker() {
 #[test]
 fn only_marked_socket_reaches_dockers_own_port() {
     let namespace = sandbox(DOCKER_RULES);
-    let _redirect = redirect_all_dns(&namespace, RESOLVER, (AGENT.1, AGENT.1), 7).unwrap();
+    let redirect = start(leased, &namespace);
     let docker = Server::bind(&namespace, DOCKER);
     let agent = Server::bind(&namespace, AGENT);
     agent.answers(53);
     let client = inside(&namespace, || UdpSocket::bind("127.0.0.1:0"));
     assert_eq!(client.send_to(b"no", DOCKER).unwrap_err().kind(), ErrorKind::PermissionDenied);
-    socket2::SockRef::from(&client).set_mark(7).unwrap();
+    socket2::SockRef::from(&client).set_mark(MARK).unwrap();
     client.send_to(b"marked", DOCKER).unwrap();
     assert_eq!(docker.udp.recv(&mut [0; 9]).unwrap(), b"marked".len());
-    drop(agent);
+    redirect.leave();
+    expire_lease(&namespace);
     docker.answers(53);
+}
+
+#[test]
+fn docker_gets_queries_only_after_lease_expires() {
+    let target = Target { is_leased: true, ..TARGET };
+    for rules in leased_rules(target, MARK) {
+        let namespace = sandbox(DOCKER_RULES);
+        let restart = || {
+            let mut tables = Tables::open(&namespace, &[REDIRECT], target).unwrap();
+            tables.install(rules.clone()).unwrap();
+            lease::remaining(&mut tables.requests, REDIRECT).unwrap().unwrap()
+        };
+        let docker = Server::bind(&namespace, DOCKER);
+        assert!(restart() > lease::DURATION / 2);
+        assert_eq!(errors(&namespace, BRIEFLY), HELD_ERRORS);
+        assert!(restart() <= lease::DURATION - BRIEFLY, "the restart renewed the lease");
+
+        // A frozen agent has sockets, but sends no heartbeats.
+        let agent = Server::bind(&namespace, AGENT);
+        agent.answers(53);
+        expire_lease(&namespace);
+        docker.answers(53);
+        assert_eq!(restart(), Duration::ZERO);
+        docker.answers(53);
+        agent.udp.send_to(&[], (RESOLVER, DNS_HEARTBEAT_PORT)).unwrap_err();
+        agent.answers(53);
+        let saved = listed(&namespace, "ruleset").unwrap();
+        nft::load(&namespace, &format!("flush ruleset\n{saved}")).unwrap();
+    }
+}
+
+#[test]
+fn next_redirect_wakes_waiting_client() {
+    for (how, rules) in [(leased as Start, DOCKER_RULES), (rewrite_dns, "")] {
+        let namespace = sandbox(rules);
+        start(how, &namespace).leave();
+        let client = waiting_client(&namespace);
+        let agent = Server::bind(&namespace, AGENT);
+        let _redirect = start(how, &namespace);
+        assert_eq!(client.recv(&mut [0; 9]).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+        client.send(b"again").unwrap();
+        assert_eq!(agent.udp.recv(&mut [0; 9]).unwrap(), b"again".len());
+    }
+}
+
+#[test]
+fn upgrade_holds_queries_only_for_redirect_without_lease() {
+    let namespace = sandbox(DOCKER_RULES);
+    let _docker = Server::bind(&namespace, DOCKER);
+    let previous = start(redirect_dns, &namespace);
+    hold_dns_for_upgrade(&namespace, RESOLVER).unwrap();
+    previous.end();
+    assert_eq!(errors(&namespace, BRIEFLY), HELD_ERRORS);
+
+    let client = waiting_client(&namespace);
+    let agent = Server::bind(&namespace, AGENT);
+    let _redirect = start(leased, &namespace);
+    assert_eq!(client.recv(&mut [0; 9]).unwrap_err().kind(), ErrorKind::ConnectionRefused);
+    hold_dns_for_upgrade(&namespace, RESOLVER).unwrap();
+    assert_eq!(listed(&namespace, &format!("table {HELD}")), None);
+    agent.answers(53);
+}
+
+#[test]
+fn redirects_share_one_thread_outside_their_sandboxes() {
+    let sandboxes = [(); 3].map(|()| sandbox(""));
+    let start_inside = |it| inside(it, || Ok(start(rewrite_dns, it)));
+    let _redirects = sandboxes.each_ref().map(start_inside);
+    let is_watcher = |task: &PathBuf| {
+        fs::read_to_string(task.join("comm")).is_ok_and(|name| name == "dns-rules\n")
+    };
+    // A new thread has its creator's name until it has set its own.
+    let deadline = Instant::now() + TIMEOUT;
+    let watcher = loop {
+        let tasks = fs::read_dir("/proc/self/task").unwrap().map(|task| task.unwrap().path());
+        match &Vec::from_iter(tasks.filter(is_watcher))[..] {
+            [watcher] => break watcher.clone(),
+            all => assert!(Instant::now() < deadline, "{all:?}"),
+        }
+        thread::yield_now();
+    };
+    let namespace = Namespace::open(watcher.join("ns/net")).unwrap();
+    assert!(namespace.is(&Namespace::of_main_thread().unwrap()));
 }
 
 #[test]
@@ -129,7 +210,7 @@ fn redirect_survives_flush_and_saved_ruleset_loads() {
         )
     };
     let firewall = format!("table ip own {{\n{}{}}}\n", chain("input"), chain("output"));
-    for (how, rules) in [(redirect_dns as Start, DOCKER_RULES), (rewrite_dns, "")] {
+    for (how, rules) in [(leased as Start, DOCKER_RULES), (rewrite_dns, "")] {
         let namespace = sandbox(rules);
         let _redirect = start(how, &namespace);
         let agent = Server::bind(&namespace, AGENT);
@@ -156,9 +237,9 @@ fn nat_replaces_refused_rules_and_redirects_retries() {
     let client = inside(&namespace, || UdpSocket::bind("127.0.0.1:0"));
     client.send_to(b"lost", (RESOLVER, 53)).unwrap();
     let refused = vec![nft::delete_table(HELD)];
-    let tables = Tables::open(&namespace, &[REDIRECT]).unwrap();
+    let tables = Tables::open(&namespace, &[REDIRECT], TARGET).unwrap();
     let (_keeper, uses_nat) =
-        install(&namespace, tables, TARGET, [refused, TARGET.nat(BEFORE_DOCKER)]).unwrap();
+        install(&namespace, tables, [refused, TARGET.nat(BEFORE_DOCKER)]).unwrap();
     assert!(uses_nat);
     client.send_to(b"again", (RESOLVER, 53)).unwrap();
     assert_eq!(agent.udp.recv(&mut [0; 9]).unwrap(), b"again".len());
@@ -194,29 +275,49 @@ fn rewrite_needs_no_conntrack_and_leaves_port_53_free() {
 #[test]
 fn queries_are_held_until_refused() {
     let namespace = sandbox("");
-    let errors = |timeout| {
-        inside(&namespace, || {
-            let client = UdpSocket::bind("0.0.0.0:0")?;
-            client.connect((RESOLVER, 53))?;
-            client.set_read_timeout(Some(timeout))?;
-            client.send(b"query")?;
-            let tcp = TcpStream::connect_timeout(&(RESOLVER, 53).into(), timeout);
-            Ok([client.recv(&mut [0; 9]).unwrap_err().kind(), tcp.unwrap_err().kind()])
-        })
-    };
-    let (held, briefly) =
-        ([ErrorKind::WouldBlock, ErrorKind::TimedOut], Duration::from_millis(200));
     // A killed agent leaves its rules, but no socket.
     let redirect = start(rewrite_dns, &namespace);
-    assert_eq!(errors(briefly), held);
+    assert_eq!(errors(&namespace, BRIEFLY), HELD_ERRORS);
     redirect.end();
-    assert_eq!(errors(briefly), held);
+    assert_eq!(errors(&namespace, BRIEFLY), HELD_ERRORS);
     hold_dns(&namespace, RESOLVER).unwrap();
-    assert_eq!(errors(briefly), held);
+    assert_eq!(errors(&namespace, BRIEFLY), HELD_ERRORS);
     for _ in 0..2 {
         refuse_dns(&namespace).unwrap();
-        assert_eq!(errors(TIMEOUT), [ErrorKind::ConnectionRefused; 2]);
+        assert_eq!(errors(&namespace, TIMEOUT), [ErrorKind::ConnectionRefused; 2]);
     }
+}
+
+/// Returns the errors of a UDP query and a TCP connection to the resolver.
+fn errors(namespace: &Namespace, timeout: Duration) -> [ErrorKind; 2] {
+    let client = waiting_client(namespace);
+    client.set_read_timeout(Some(timeout)).unwrap();
+    let tcp = inside(namespace, || Ok(TcpStream::connect_timeout(&(RESOLVER, 53).into(), timeout)));
+    [client.recv(&mut [0; 9]).unwrap_err().kind(), tcp.unwrap_err().kind()]
+}
+
+/// Returns a connected socket that has sent a query.
+fn waiting_client(namespace: &Namespace) -> UdpSocket {
+    inside(namespace, || {
+        let client = UdpSocket::bind("0.0.0.0:0")?;
+        client.connect((RESOLVER, 53))?;
+        client.set_read_timeout(Some(TIMEOUT))?;
+        client.send(b"query")?;
+        Ok(client)
+    })
+}
+
+fn leased(
+    namespace: &Namespace,
+    resolver: Ipv4Addr,
+    udp: u16,
+    tcp: u16,
+) -> Result<DnsRedirect, KernelError> {
+    redirect_all_dns(namespace, resolver, (udp, tcp), MARK, BTreeSet::new())
+}
+
+fn expire_lease(namespace: &Namespace) {
+    nft::load(namespace, "flush set ip weft_dns alive").unwrap();
 }
 
 /// A DNS server's sockets.

@@ -1,4 +1,4 @@
-//! The rules that keep some names from Docker's DNS server while the agent does not answer.
+//! The rules that keep some names from Docker's DNS server after the agent's lease has expired.
 //!
 //! They are in the redirect's own table, so an agent of any release replaces them.
 
@@ -6,8 +6,8 @@ use std::{collections::BTreeSet, net::Ipv4Addr};
 
 use weft_model::{DnsName, Protocol};
 
-use super::rules::{AFTER_CONTAINER, DADDR_OFFSET, DNS_PORT, REDIRECT, packet};
-use crate::sys::nft::{self, Expressions, Request, protocol_number, uapi::*};
+use super::rules::{DADDR_OFFSET, REDIRECT, translated_query};
+use crate::sys::nft::{self, Expressions, Request, uapi::*};
 
 const CHAIN: &str = "withheld";
 const DNS_HEADER_BYTES: u32 = 12;
@@ -40,25 +40,12 @@ impl Withheld {
             let wire: Vec<u8> = labels.chain([0]).collect();
             for (protocol, offsets) in OFFSETS {
                 for offset in offsets {
-                    let number = protocol_number(protocol);
-                    let mut rule = packet(REDIRECT, DADDR_OFFSET, self.resolver, number);
-                    // `nft` can load its listing of the original port only after a match on the header.
-                    rule.not_to_port(0).originally_to_port(DNS_PORT);
+                    let mut rule = translated_query(REDIRECT, self.resolver, protocol);
                     rule.text(offset + DNS_HEADER_BYTES, &wire).verdict(NF_DROP);
                     rules.push(nft::new_rule(REDIRECT, CHAIN, &rule.0));
                 }
             }
         }
         rules
-    }
-
-    /// Builds the table that stays after the agent has exited, if there are any names.
-    pub(super) fn remainder(&self) -> Vec<Request> {
-        if self.names.is_empty() {
-            return Vec::new();
-        }
-        let input =
-            nft::new_base_chain(REDIRECT, "input", "filter", NF_INET_LOCAL_IN, AFTER_CONTAINER);
-        [vec![nft::new_table(REDIRECT), input], Self::hook(self.resolver), self.rules()].concat()
     }
 }

@@ -104,6 +104,24 @@ pub(crate) fn add_elements(table: Table, set: &str, items: &[(Vec<u8>, Value)]) 
     change_elements(&elements_in(NFT_MSG_NEWSETELEM, table, set).with(NLM_F_CREATE), items)
 }
 
+/// Builds a request that adds `key` to a set with a timeout, to expire after `remaining`.
+pub(crate) fn add_expiring_element(
+    table: Table,
+    set: &str,
+    key: &[u8],
+    remaining: Duration,
+) -> Request {
+    let milliseconds = u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX);
+    let mut request = elements_in(NFT_MSG_NEWSETELEM, table, set).with(NLM_F_CREATE);
+    request.body.nest(NFTA_SET_ELEM_LIST_ELEMENTS, |list| {
+        list.nest(NFTA_LIST_ELEM, |element| {
+            element.nest(NFTA_SET_ELEM_KEY, |data| data.bytes(NFTA_DATA_VALUE, key));
+            element.bytes(NFTA_SET_ELEM_EXPIRATION, &milliseconds.to_be_bytes());
+        });
+    });
+    request
+}
+
 pub(crate) fn delete_elements(
     table: Table,
     set: &str,

@@ -28,7 +28,7 @@ pub(crate) use ruleset::{
     Chain, Declaration, Elements, Field, Ruleset, SetId, address_length, address_of, bytes,
     family_names, nfproto, octets, protocol_number, protocol_of, removal, split_address,
 };
-pub(crate) use socket::{Netfilter, Request, Response, transaction};
+pub(crate) use socket::{Netfilter, Request, Response, body, transaction};
 pub(crate) use tables::{KernelRules, RulesCache, RulesOp, plan, plan_elements};
 
 use std::{
@@ -246,7 +246,7 @@ pub(crate) fn changed_table(notification: &Message<'_>) -> Option<String> {
         return None;
     }
     // Every object type has its table's name at the attribute number of `NFTA_TABLE_NAME`.
-    Some(attribute(socket::body(notification), NFTA_TABLE_NAME).map(text).unwrap_or_default())
+    Some(attribute(body(notification), NFTA_TABLE_NAME).map(text).unwrap_or_default())
 }
 
 /// Extracts the `nft` comment from a rule's user data.

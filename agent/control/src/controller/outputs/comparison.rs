@@ -30,6 +30,7 @@ impl Controller {
     pub(super) fn compare_names(&self, kernel: Kernel<'_>) {
         let (names, mut full) =
             (&self.outputs.names, NamesProjection::new(self.config.domain.clone()));
+        full.adopted.clone_from(&names.adopted);
         full.directory(self.config.host.me, &self.cache.cluster, self.store.durable(), kernel);
         assert!(names.agrees_with(&full), "the DNS directory is stale: {names:?} != {full:?}");
     }

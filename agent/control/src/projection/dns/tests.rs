@@ -116,6 +116,29 @@ fn remote_name_resolves_once_kernel_forwards() {
 }
 
 #[test]
+fn adopted_network_resolves_until_its_first_pass() {
+    let app = network(1, "app");
+    let built = declared(cluster(&app), definition(&app, "web", Some("10.1.0.200"))).build();
+    let state = state_with(&app, "one", "10.1.0.8");
+    let mut names = NamesProjection::new("weft.internal".parse().unwrap());
+    names.adopted.insert(app.id);
+    let mut resolves = |plane: &weft_desired::Status| {
+        let kernel = Kernel { data_plane: plane, warming_up: false };
+        names.directory(node_id(1), &built, &state, kernel);
+        let found = answers(&names.built[&app.id].contents);
+        ["two", "web"].map(|name| !found[name].is_empty())
+    };
+    let mut plane = weft_desired::Status::default();
+    assert_eq!(resolves(&plane), [true, true]);
+
+    let desired = desired_state(host_context(), &built, &state, false);
+    let applied = Some(Arc::clone(&desired.networks[&app.id]));
+    plane.networks.entry(app.id).or_default().in_force.forwarding = applied;
+    assert_eq!(resolves(&plane), [true, false]);
+    assert_eq!(resolves(&weft_desired::Status::default()), [false, false]);
+}
+
+#[test]
 fn warm_up_resolves_cached_peers_once_applied() {
     let app = network(1, "app");
     let built = declared(cluster(&app), definition(&app, "web", Some("10.1.0.200")));

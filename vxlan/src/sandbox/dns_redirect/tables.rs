@@ -1,0 +1,125 @@
+//! Installs and deletes the tables of one sandbox's redirect.
+//!
+//! A table with an owner (`NFT_TABLE_F_OWNER`) would survive `nft flush ruleset`, but the container
+//! could not load a saved ruleset that lists it.
+
+use std::{
+    os::fd::{AsFd as _, BorrowedFd},
+    time::Duration,
+};
+
+use netlink_sys::{SocketAddr, protocols::NETLINK_NETFILTER};
+
+use super::{
+    lease,
+    rules::{REDIRECT, REDIRECT_ON_LOOPBACK, Target},
+    withheld::Withheld,
+};
+use crate::sys::{
+    namespace::Namespace,
+    netlink::{Message, NetlinkError, Socket, drain, ignore_ports},
+    nft::{self, Request, Table, uapi::*},
+};
+
+/// Exclusive access to the redirect of one sandbox.
+#[derive(Debug)]
+pub(super) struct Tables {
+    pub(super) requests: Socket,
+    notifications: netlink_sys::Socket,
+    replaced: &'static [Table],
+    pub(super) target: Target,
+    contents: Vec<Request>,
+    pub(super) withheld: Option<Withheld>,
+}
+
+impl Tables {
+    /// Fails if the sandbox has an active redirect. Each installation deletes `replaced` first.
+    pub(super) fn open(
+        sandbox: &Namespace,
+        replaced: &'static [Table],
+        target: Target,
+    ) -> Result<Self, NetlinkError> {
+        sandbox.run(|| {
+            let mut notifications = netlink_sys::Socket::new(NETLINK_NETFILTER)?;
+            notifications.bind(&SocketAddr::new(LOCK_PORT, 0))?;
+            notifications.add_membership(NFNLGRP_NFTABLES)?;
+            let requests = Socket::open(NETLINK_NETFILTER)?;
+            ignore_ports(&notifications, [requests.port(); 2])?;
+            let (contents, withheld) = Default::default();
+            Ok(Self { requests, notifications, replaced, target, contents, withheld })
+        })
+    }
+
+    /// Replaces the tables with `contents`, atomically. An earlier agent's lease keeps its end, so
+    /// that an agent that fails during each start does not renew it.
+    pub(super) fn install(&mut self, contents: Vec<Request>) -> Result<(), NetlinkError> {
+        self.contents = contents;
+        let remaining = lease::remaining(&mut self.requests, REDIRECT)?;
+        self.load(remaining.unwrap_or(lease::DURATION))
+    }
+
+    pub(super) fn restore(&mut self) -> Result<(), NetlinkError> {
+        self.load(lease::DURATION)
+    }
+
+    pub(super) fn withhold(&mut self, withheld: Withheld) -> Result<(), NetlinkError> {
+        // Replacing the whole table would lose the replies that are on their way.
+        let rules = self.withheld.insert(withheld).rules();
+        replace(&mut self.requests, &[], &rules).or_else(|_| self.restore())
+    }
+
+    pub(super) fn delete(mut self) -> Result<(), NetlinkError> {
+        replace(&mut self.requests, &[REDIRECT, REDIRECT_ON_LOOPBACK], &[])
+    }
+
+    /// Returns the socket that becomes readable when another program changes the nftables.
+    pub(super) fn notifications(&self) -> BorrowedFd<'_> {
+        self.notifications.as_fd()
+    }
+
+    /// Reads the notifications, and returns whether another program may have changed the tables.
+    pub(super) fn were_changed(&self) -> bool {
+        let is_own =
+            |message: Message<'_>| (nft::changed_table(&message)? == REDIRECT.name).then_some(());
+        drain(&self.notifications, (), is_own).is_some()
+    }
+
+    fn load(&mut self, remaining: Duration) -> Result<(), NetlinkError> {
+        let Target { resolver, is_leased, .. } = self.target;
+        let mut contents = self.contents.clone();
+        contents.extend(lease::start(REDIRECT, resolver, remaining).filter(|_| is_leased));
+        contents.extend(self.withheld.iter().flat_map(Withheld::rules));
+        replace(&mut self.requests, self.replaced, &contents)
+    }
+}
+
+/// Deletes `tables` and applies `contents`, atomically.
+///
+/// Only existing tables are deleted, because a failed transaction blocks for about 15 ms.
+pub(super) fn replace(
+    socket: &mut Socket,
+    tables: &[Table],
+    contents: &[Request],
+) -> Result<(), NetlinkError> {
+    let deletions = existing(socket, tables)?.into_iter().map(nft::delete_table);
+    let changes: Vec<_> = deletions.chain(contents.iter().cloned()).collect();
+    if changes.is_empty() {
+        return Ok(());
+    }
+    socket.execute_unacknowledged(nft::transaction(&changes)).map_err(|(_, error)| error)
+}
+
+/// Returns those of `tables` that exist.
+pub(super) fn existing(socket: &mut Socket, tables: &[Table]) -> Result<Vec<Table>, NetlinkError> {
+    let all = nft::request(NFT_MSG_GETTABLE, NFPROTO_UNSPEC);
+    socket.dump(&all, |found: &mut Vec<Table>, message: Message<'_>| {
+        let (family, name) = (message.payload().first(), nft::changed_table(&message));
+        let is_named = |table: &&Table| Some(table.name) == name.as_deref();
+        found
+            .extend(tables.iter().filter(is_named).filter(|table| Some(&table.number()) == family));
+    })
+}
+
+/// A netlink port ID that serves as a lock, because only one socket in a namespace can bind it. It
+/// lies between the process IDs and the negative numbers that the kernel assigns.
+const LOCK_PORT: u32 = u32::from_be_bytes(*b"weft");

@@ -1,5 +1,7 @@
 //! Draining: stops new connections to an endpoint and lets its open connections finish.
 
+mod clients;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -11,12 +13,13 @@ use nix::{
 };
 use tokio::sync::watch;
 use weft_model::{Chain, EndpointId, NetworkId, NodeId};
+use weft_vxlan::DataPlane;
 
 use crate::{
-    api::types::{Drain, DrainStatus, Sandbox, WaitedFor},
+    api::types::{Drain, DrainDetails, DrainStatus, Sandbox, WaitedFor},
     control::{Control, Snapshots},
     engines::docker,
-    health::{EngineContainers, connections},
+    health::EngineContainers,
     host::sandbox::Locate,
     labels,
 };
@@ -28,6 +31,9 @@ use weft_control::{
     request::DrainTarget,
     state::LocalEndpoint,
 };
+
+/// The maximum number of peers in the progress of one endpoint.
+const MAX_PEERS: usize = 256;
 
 /// A handle for draining local endpoints. Cheap to clone.
 #[derive(Clone)]
@@ -47,6 +53,15 @@ impl Drains {
     /// Fails if the target is not on this host, or if `to_stop` is set and weft cannot stop the
     /// container.
     pub async fn begin(&self, request: &Drain) -> Result<Vec<DrainStatus>, Refusal> {
+        self.begin_with(request, None).await.map(without_peers)
+    }
+
+    /// Like [`begin`](Self::begin). `plane` identifies the connections of health checks.
+    pub(crate) async fn begin_with(
+        &self,
+        request: &Drain,
+        plane: Option<&DataPlane>,
+    ) -> Result<Vec<DrainDetails>, Refusal> {
         let snapshot = self.snapshot();
         let targets = self.find(&snapshot, request)?;
         if request.to_stop {
@@ -55,7 +70,7 @@ impl Drains {
             }
         }
         let endpoints = self.set(&targets, true).await?;
-        self.status(|id| endpoints.contains(id)).await
+        self.status(plane, |id| endpoints.contains(id)).await
     }
 
     /// Ends the target's own drain. The drains of the host and of its containers are independent.
@@ -74,8 +89,16 @@ impl Drains {
     ///
     /// Fails if a container's namespace cannot be entered.
     pub async fn list(&self) -> Result<Vec<DrainStatus>, Refusal> {
+        self.list_with(None).await.map(without_peers)
+    }
+
+    /// Like [`list`](Self::list). `plane` identifies the connections of health checks.
+    pub(crate) async fn list_with(
+        &self,
+        plane: Option<&DataPlane>,
+    ) -> Result<Vec<DrainDetails>, Refusal> {
         let snapshot = self.snapshot();
-        self.status(|id| snapshot.state.endpoints.is_draining(*id)).await
+        self.status(plane, |id| snapshot.state.endpoints.is_draining(*id)).await
     }
 
     /// Stops each of the target's containers once.
@@ -178,9 +201,11 @@ impl Drains {
 
     async fn status(
         &self,
+        plane: Option<&DataPlane>,
         is_wanted: impl Fn(&EndpointId) -> bool,
-    ) -> Result<Vec<DrainStatus>, Refusal> {
+    ) -> Result<Vec<DrainDetails>, Refusal> {
         let snapshot = self.snapshot();
+        let cluster = &snapshot.cluster;
         let mut all = Vec::new();
         let endpoints = snapshot
             .state
@@ -189,19 +214,29 @@ impl Drains {
             .iter()
             .filter(|(id, local)| is_wanted(id) && !is_host(local));
         for (id, local) in endpoints {
-            let network = local.endpoint.network;
-            let waits_for = unacknowledged(&snapshot.cluster, network, *id).into_iter();
-            let named = |node_id| WaitedFor { node: snapshot.cluster.node_name(node_id), node_id };
-            let Some(name) = snapshot.cluster.network(network).map(|n| n.name.clone()) else {
-                continue;
-            };
-            all.push(DrainStatus {
+            let name = local.endpoint.name.clone();
+            let Some(network) = cluster.network(local.endpoint.network) else { continue };
+            // A restarted agent takes its peers for unreachable until it has contacted them.
+            let waits_for = awaited(cluster, network.id, *id, snapshot.warming_up).into_iter();
+            let waits_for = waits_for
+                .map(|node_id| WaitedFor { node: cluster.node_name(node_id), node_id })
+                .collect();
+            let mut peers =
+                clients::read(cluster, network, local, plane).await.map_err(|error| {
+                    let message =
+                        format!("cannot count the connections of {name}: {}", Chain(&error));
+                    Refusal::new(RefusalKind::Failed, message)
+                })?;
+            let connections = peers.iter().map(|peer| peer.connections).sum();
+            peers.truncate(MAX_PEERS);
+            let status = DrainStatus {
                 id: *id,
-                name: local.endpoint.name.clone(),
-                network: name,
-                waits_for: waits_for.map(named).collect(),
-                connections: open_connections(&snapshot.cluster, local).await?,
-            });
+                name,
+                network: network.name.clone(),
+                waits_for,
+                connections,
+            };
+            all.push(DrainDetails { status, peers });
         }
         Ok(all)
     }
@@ -242,12 +277,23 @@ pub fn unacknowledged(
     network: NetworkId,
     endpoint: EndpointId,
 ) -> BTreeSet<NodeId> {
+    awaited(cluster, network, endpoint, false)
+}
+
+fn awaited(
+    cluster: &Cluster,
+    network: NetworkId,
+    endpoint: EndpointId,
+    with_unreachable: bool,
+) -> BTreeSet<NodeId> {
     let acknowledges = |node: &NodeId| {
         let drained = cluster.member(*node).and_then(|member| member.drained.get(&network));
         drained.is_some_and(|drained| drained.contains(&endpoint))
     };
     let carriers = cluster.carriers(network).into_iter();
-    carriers.filter(|node| cluster.is_alive(*node) && !acknowledges(node)).collect()
+    carriers
+        .filter(|node| (with_unreachable || cluster.is_alive(*node)) && !acknowledges(node))
+        .collect()
 }
 
 /// Resolves a drain target to this node, or to all endpoints of a container. The container is
@@ -265,7 +311,10 @@ fn find(
         Some(name) => Some(lookup::network(cluster, name)?.id),
     };
     let mut found = by_container(text);
-    let named = state.endpoints.by_id.values().map(|local| &local.endpoint);
+    // The endpoint of `weft expose` has the node's name, which then means the node.
+    let named = state.endpoints.by_id.values();
+    let named = named.filter(|it| !(is_host(it) && wanted.is_name(&it.endpoint.name)));
+    let named = named.map(|local| &local.endpoint);
     let named = named.filter(|it| wanted.matches(&it.name, it.id) || wanted.is_service_of(it));
     found.extend(named.map(|endpoint| endpoint.id));
     let sandboxes: BTreeSet<_> = found
@@ -285,8 +334,7 @@ fn find(
         (false, _) => Ok(Targets::Endpoints(endpoints)),
         (true, Some(node)) if node.id == *me && network.is_none() => Ok(Targets::Node),
         (true, Some(node)) if node.id != *me => Err(Refusal::missing(format!(
-            "{text} is another node, and a node can only drain itself; run `weft drain \
-             {text}` on that node"
+            "{text} is another node; repeat the command with `--node {text}`"
         ))),
         (true, _) => Err(not_here(cluster, text, network)),
     }
@@ -298,7 +346,7 @@ fn not_here(cluster: &Cluster, text: &str, network: Option<NetworkId>) -> Refusa
     Refusal::missing(match lookup::endpoint_node(cluster, text, network) {
         Some(node) => {
             let node = cluster.node_name(node);
-            format!("{text} is attached on {node}; run `weft drain {text}` on that node")
+            format!("{text} is attached on {node}; repeat the command with `--node {node}`")
         }
         None => format!(
             "no endpoint, container or node named {text} on this host; run `weft ps` to list \
@@ -313,24 +361,8 @@ fn is_host(local: &LocalEndpoint) -> bool {
     local.sandbox == Sandbox::Host
 }
 
-/// Counts the inbound TCP connections to an endpoint. Returns 0 if its namespace no longer exists.
-async fn open_connections(cluster: &Cluster, local: &LocalEndpoint) -> Result<usize, Refusal> {
-    let endpoint = &local.endpoint;
-    let Ok(Some(namespace)) = local.sandbox.open_if(&endpoint.sandbox) else { return Ok(0) };
-    let services = cluster
-        .services(endpoint.network)
-        .filter(|service| service.backends().any(|backend| backend.endpoint.id == endpoint.id));
-    let mut ports = BTreeSet::new();
-    for service in services {
-        let forwarded = service.definition().into_iter().flat_map(|definition| &definition.ports);
-        ports.extend(forwarded.map(|port| port.target.get()));
-        ports.extend(service.published().flat_map(|port| port.targets().numbers()));
-    }
-    connections::count(&namespace, endpoint.ips().collect(), ports).await.map_err(|error| {
-        let why = Chain(&error);
-        let message = format!("cannot count the connections of {}: {why}", endpoint.name);
-        Refusal::new(RefusalKind::Failed, message)
-    })
+fn without_peers(all: Vec<DrainDetails>) -> Vec<DrainStatus> {
+    all.into_iter().map(|details| details.status).collect()
 }
 
 #[cfg(test)]
@@ -365,6 +397,8 @@ mod tests {
         assert_eq!(waits(acked(start(), 2)), BTreeSet::from([node_id(1), node_id(3)]));
         let silent = acked(start(), 2).change(3, |member| member.liveness = Liveness::Suspect);
         assert_eq!(waits(silent), BTreeSet::from([node_id(1)]));
+        let restarted = acked(start(), 2).change(3, |member| member.liveness = Liveness::Suspect);
+        assert_eq!(awaited(&restarted.build(), app.id, web, true), [node_id(1), node_id(3)].into());
         let published = acked(start(), 2).change(2, |member| publish(member, &app));
         assert_eq!(waits(published), BTreeSet::from([node_id(1), node_id(3), node_id(4)]));
         assert!(waits([1, 2, 3].into_iter().fold(start(), acked)).is_empty());
@@ -412,6 +446,9 @@ mod tests {
         let web = *state.endpoints.by_id.keys().next().unwrap();
         local.endpoint.sandbox = state.endpoints.by_id[&web].endpoint.sandbox.clone();
         state.endpoints.by_id.insert(id, local);
+        let mut exposure = state_with(&app, "h1", "10.1.0.7").endpoints.by_id;
+        exposure.values_mut().for_each(|local| local.sandbox = Sandbox::Host);
+        state.endpoints.by_id.extend(exposure);
         let snapshot = snapshot(cluster(&app).network(1, &db), state);
         let found = |target: &str, network: Option<&str>| {
             let network = network.map(str::to_owned);
@@ -428,8 +465,8 @@ mod tests {
         }
         assert_eq!(found("web", Some("db")), Ok(Targets::Endpoints(BTreeSet::from([id]))));
         assert_eq!(found("h1", None), Ok(Targets::Node));
-        assert!(found("h2", None).unwrap_err().contains("run `weft drain h2` on that node"));
-        assert!(found("two", None).unwrap_err().contains("attached on h2"));
+        assert!(found("h2", None).unwrap_err().contains("`--node h2`"));
+        assert!(found("two", None).unwrap_err().contains("`--node h2`"));
         assert!(found("nothing", None).unwrap_err().contains("no endpoint, container or node"));
         assert!(found("web", Some("no")).unwrap_err().contains("network no not found"));
     }

@@ -3,7 +3,7 @@
 //! The container's host rewrites each label that weft interprets into its canonical spelling.
 //! Readers accept only that spelling, so hosts of all releases agree on a label's meaning.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, num::NonZeroU16};
 
 use weft_control::{
     cluster::Cluster,
@@ -236,6 +236,28 @@ fn scheme(text: &str) -> Result<String, String> {
 fn list(text: &str, item: Parser) -> Result<String, String> {
     let items = parse::list(text).map(item).collect::<Result<Vec<_>, _>>()?;
     if items.is_empty() { Err("the value is empty".to_owned()) } else { Ok(items.join(",")) }
+}
+
+/// Returns the value of the label `prometheus.io/NAME` or `weft.scrape.NAME`.
+pub(crate) fn scrape_setting<'a>(labels: &'a Labels, name: &str) -> Option<&'a str> {
+    let weft = || labels.get(&format!("weft.scrape.{name}"));
+    labels.get(&format!("prometheus.io/{name}")).or_else(weft).map(String::as_str)
+}
+
+/// Returns the ports that Prometheus scrapes, or `None` if scraping is off or a setting is invalid.
+pub(crate) fn scraped_ports(labels: &Labels) -> Option<BTreeSet<u16>> {
+    let setting = |name| scrape_setting(labels, name);
+    let enabled = setting("scrape").or_else(|| labels.get("weft.scrape").map(String::as_str));
+    let default = match (enabled, setting("scheme")) {
+        (Some("true"), None | Some("http")) => 80,
+        (Some("true"), Some("https")) => 443,
+        _ => return None,
+    };
+    let number = |text: &str| Some(text.trim().parse::<NonZeroU16>().ok()?.get());
+    match setting("port") {
+        Some(list) => list.split(',').map(number).collect(),
+        None => Some([default].into()),
+    }
 }
 
 #[cfg(test)]

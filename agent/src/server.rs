@@ -5,6 +5,7 @@
 
 mod diagnosis;
 pub(crate) mod discovery;
+mod drains;
 mod dry_run;
 mod flows;
 mod members;
@@ -18,7 +19,7 @@ mod services;
 mod routes;
 mod extract;
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
 use axum::{
     Json, Router,
@@ -35,9 +36,9 @@ use weft_model::{EndpointId, NetworkId};
 use super::{
     api::types::{
         AddToDocker, Attach, Attached, AuthorityStatus, ClusterFindings, CreateNetwork,
-        CreateToken, CreatedToken, Drain, DrainStatus, DrainStopping, EndpointStatus, Exited,
-        Expose, Finding, IssuerRequest, IssuerStatus, NetworkStatus, NodeStatus, Problem, Resolved,
-        Sandbox, Status, TokenStatus, UpdateNetwork,
+        CreateToken, CreatedToken, EndpointStatus, Exited, Expose, Finding, IssuerRequest,
+        IssuerStatus, NetworkStatus, NodeStatus, Problem, Resolved, Sandbox, Status, TokenStatus,
+        UpdateNetwork,
     },
     server::{
         extract::{Body, Created, NetworkParam, Params, Refused},
@@ -75,6 +76,7 @@ pub fn router(api: Api) -> Router {
     routes()
         .merge(members::routes())
         .merge(services::routes())
+        .merge(drains::routes())
         .merge(diagnosis::routes())
         .merge(policies::routes())
         .merge(dry_run::routes())
@@ -104,10 +106,6 @@ routes! { Api;
     "/v1/endpoints": get endpoints, post attach;
     "/v1/endpoints/{endpoint}": get endpoint, delete detach;
     "/v1/endpoints/{endpoint}/exit": post report_exit;
-    "/v1/drain": get draining, post drain;
-    "/v1/drain/undo": post undo_drain;
-    "/v1/drain/stop": post stop_drained;
-    "/v1/drain/stopping": post drain_stopping;
     "/v1/exposures": get exposures, post expose;
     "/v1/exposures/{network}": delete hide;
     "/v1/resolve": get resolve;
@@ -120,6 +118,7 @@ pub(super) fn describe_all(description: &mut openapi::Description) {
     for describe in [
         describe,
         services::describe,
+        drains::describe,
         diagnosis::describe,
         policies::describe,
         dry_run::describe,
@@ -360,32 +359,6 @@ async fn report_exit(
     Body(Exited { status }): Body<Exited>,
 ) -> Answer<()> {
     Ok(Json(api.report.exits.report(endpoint_id(&endpoint)?, status.into())?))
-}
-
-async fn draining(State(api): State<Api>) -> Answer<Vec<DrainStatus>> {
-    Ok(Json(api.drains.list().await?))
-}
-
-async fn drain(State(api): State<Api>, Body(request): Body<Drain>) -> Answer<Vec<DrainStatus>> {
-    Ok(Json(api.drains.begin(&request).await?))
-}
-
-async fn undo_drain(
-    State(api): State<Api>,
-    Body(request): Body<Drain>,
-) -> Answer<BTreeSet<EndpointId>> {
-    Ok(Json(api.drains.undo(&request).await?))
-}
-
-async fn drain_stopping(
-    State(api): State<Api>,
-    Body(request): Body<DrainStopping>,
-) -> Answer<BTreeSet<EndpointId>> {
-    Ok(Json(api.drains.control.drain_stopping(request.endpoints, request.seconds).await?))
-}
-
-async fn stop_drained(State(api): State<Api>, Body(request): Body<Drain>) -> Answer<()> {
-    Ok(Json(api.drains.stop(&request).await?))
 }
 
 async fn exposures(State(api): State<Api>) -> Json<Vec<EndpointStatus>> {

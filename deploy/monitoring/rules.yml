@@ -33,7 +33,7 @@ groups:
           id: host-drained
         annotations:
           summary: "{{ $labels.instance }} has been drained for a day"
-          description: "If the maintenance is over, run `weft drain NODE --undo` on the host."
+          description: "If the maintenance is over, run `weft drain NODE --undo`."
       - alert: WeftConnectionsDenied
         # Unlike weft_policy_denied_packets_total, the finding omits scans and dismissed denials.
         expr: max by (instance) (weft_finding{id="policy-denied"}) > 0

@@ -153,4 +153,4 @@ tests:
           - exp_labels: {severity: warning, id: host-drained, instance: "h2:9480"}
             exp_annotations:
               summary: h2:9480 has been drained for a day
-              description: "If the maintenance is over, run `weft drain NODE --undo` on the host."
+              description: "If the maintenance is over, run `weft drain NODE --undo`."

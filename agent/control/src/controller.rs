@@ -267,8 +267,9 @@ impl Controller {
                 if !taken && before.services == self.host.data_plane.services {
                     return Scope::Names;
                 }
-                let news = [taken, self.acknowledge(), self.record_port_claims()];
-                if news == [false; 3] && !self.requests.has_port_changes() {
+                let is_moving = self.outputs.is_handing_over();
+                let news = [taken, is_moving, self.acknowledge(), self.record_port_claims()];
+                if news == [false; 4] && !self.requests.has_port_changes() {
                     return Scope::Names;
                 }
             }

@@ -5,6 +5,7 @@
 
 pub(crate) mod findings;
 pub(crate) mod peer_reads;
+pub(crate) mod peer_drains;
 pub(crate) mod client;
 pub(crate) mod progress;
 pub mod types;

@@ -1,4 +1,4 @@
-//! Serves other members' read-only requests to this node's API.
+//! Serves other members' requests to this node's API. Apart from drains, they are read-only.
 
 use std::{path::PathBuf, sync::Arc};
 
@@ -7,7 +7,7 @@ use serde_json::Value;
 use weft_gossip::quic::{Read, Reading};
 use weft_model::Chain;
 
-use super::client::Client;
+use super::{client::Client, peer_drains};
 
 /// The API paths that other members may request. None of them changes state.
 const READABLE: [&str; 13] = [
@@ -32,11 +32,14 @@ pub(crate) const METRICS: &str = "/metrics";
 /// The end of the error for any other path. It is the same in every release.
 pub(crate) const NOT_READABLE: &str = "is not available to other nodes";
 
-/// Returns a handler that serves other members' read requests from the local API socket.
+/// Returns a handler that serves other members' reads and drains from the local API socket.
 pub fn reader(socket: PathBuf) -> Read {
     Arc::new(move |path: String| -> Reading {
         let client = Client::new(&socket);
         Box::pin(async move {
+            if let Some(request) = path.strip_prefix(peer_drains::PREFIX) {
+                return peer_drains::serve(&client, request).await;
+            }
             if path == METRICS {
                 let read = client.forward(METRICS).await;
                 let (status, _, body) = read.map_err(|error| Chain(&error).to_string())?;
@@ -69,6 +72,8 @@ mod tests {
                 "{refused}"
             );
         }
+        let stop = read(r#"drain {"stop":{"target":"web"}}"#.to_owned()).await;
+        assert_eq!(stop.unwrap_err(), "invalid drain request");
         let tried = read("/v1/status?a=b".to_owned()).await.unwrap_err();
         assert!(tried.contains("weft.sock") || tried.contains("cluster"), "{tried}");
     }

@@ -28,8 +28,8 @@ use weft_model::{
 
 pub(crate) use self::cluster_findings::{ClusterFindings, FindingText, SharedFinding, UnknownNode};
 pub use self::drain::{Drain, DrainStatus, WaitedFor};
-pub(crate) use self::drain::{DrainStopping, Exited};
-pub(crate) use self::dry_run::{DryRun, DryRunOutcome, NameRefusal, RefusedChange};
+pub(crate) use self::drain::{DrainDetails, DrainPeer, DrainStopping, Exited};
+pub(crate) use self::dry_run::{ClosedPort, DryRun, DryRunOutcome, NameRefusal, RefusedChange};
 pub use self::events::Event;
 pub(crate) use self::events::LoggedEvent;
 pub use self::findings::{Finding, FindingId, Severity};

@@ -22,6 +22,11 @@ pub(super) async fn require_field(
     require(agent, option, |api| &api["components"]["schemas"][schema]["properties"][field]).await
 }
 
+/// Fails if the agent is older than 0.4.0, for a `feature` that has no field of its own.
+pub(super) async fn require_0_4_0(agent: &Client, feature: &str) -> anyhow::Result<()> {
+    require_field(agent, ("DrainStatus", "peers"), feature).await
+}
+
 /// Fails unless the agent's API description has the route `path`.
 pub(super) async fn require_route(agent: &Client, path: &str, option: &str) -> anyhow::Result<()> {
     require(agent, option, |api| &api["paths"][path]).await

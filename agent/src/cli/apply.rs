@@ -11,7 +11,7 @@ use weft_control::apply::{Failure, Next, Options, Plan, Problem, RETRY_DELAY, Ru
 use weft_model::Label;
 
 use super::{
-    Client, broken_flows,
+    Client, broken_flows, consent,
     findings::Changed,
     manifest, name_refusals,
     output::{self, Output},
@@ -47,6 +47,9 @@ pub(super) struct Apply {
     /// that --prune also removes them
     #[arg(long)]
     adopt: bool,
+    /// Apply the file even if that closes a port that container labels publish
+    #[arg(long)]
+    force: bool,
 }
 
 /// Print the networks, services and policies as a file for `weft apply`
@@ -59,7 +62,7 @@ pub(super) struct Export;
 
 impl Apply {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let Self { file, dry_run, prune, adopt } = self;
+        let Self { file, dry_run, prune, adopt, force } = self;
         let text = read_input(&file).with_context(|| format!("cannot read {}", file.display()))?;
         let manifest = manifest::read(&text).map_err(|problems| {
             anyhow!("cannot apply the file; nothing was changed\n{}", list(&file, problems))
@@ -70,6 +73,7 @@ impl Apply {
             agent,
             file: &file,
             keeps_names: !(prune && adopt),
+            force,
             error: None,
             unanswered: Vec::new(),
             broken: None,
@@ -116,6 +120,7 @@ struct Applier<'a> {
     file: &'a Path,
     /// Whether policies that keep used names resolving may be added. The run must not prune them.
     keeps_names: bool,
+    force: bool,
     /// The error of the step that failed last.
     error: Option<anyhow::Error>,
     /// The steps that the agent may have accepted, because its response was lost.
@@ -182,7 +187,14 @@ impl Applier<'_> {
         warnings.extend(self.selector_warnings().await);
         list(self.file, warnings).lines().for_each(output::warn);
         outcome.broken.iter().for_each(|broken| broken_flows::warn(broken, &request.changes));
-        if !dry_run {
+        if dry_run {
+            if let Some(effect) = consent::closing(&outcome.closed_ports) {
+                output::warn(format_args!("applying the file {effect}"));
+            }
+        } else {
+            let remedy = "correct publish or label-ports in the file, or repeat the command with \
+                          --force";
+            consent::for_closing(self.force, &outcome.closed_ports, remedy)?;
             name_refusals::keep_names(self.agent, &outcome.name_refusals).await?;
         }
         name_refusals::warn(&outcome.name_refusals);

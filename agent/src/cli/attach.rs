@@ -4,7 +4,7 @@ use clap::Args;
 use weft_model::{DnsName, Label, MacAddr};
 
 use super::{
-    Client, container,
+    Client, consent, container,
     network::{parse_pair, unique},
     output::{self, Output},
     parse,
@@ -76,6 +76,9 @@ pub(super) struct EndpointOptions {
     /// Set a label on the container
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
     pub(super) label: Vec<(String, String)>,
+    /// Publish a port even if a service has it from a label
+    #[arg(long)]
+    pub(super) force: bool,
 }
 
 impl EndpointOptions {
@@ -138,8 +141,10 @@ impl Attach {
                 reference => reference,
             },
         };
+        let force = self.endpoint.force;
         let body =
             self.endpoint.into_request(self.network, sandbox, self.ifname, self.gw_priority)?;
+        consent::for_attaching(agent, force, &body).await?;
         let attached: Attached = agent.post("/v1/endpoints", &body).await?;
         show(&attached, out)
     }

@@ -1,3 +1,5 @@
+mod progress;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     io::Write,
@@ -5,12 +7,13 @@ use std::{
 };
 
 use clap::Args;
-use serde::Serialize;
-use tokio::time::{self, Instant};
+use serde::de::DeserializeOwned;
+use weft_control::lookup::Reference;
 use weft_model::{EndpointId, project_labels};
 
+pub(super) use self::progress::Wait;
 use super::{
-    Client, Format,
+    Client, Format, agent_support,
     client::ClientError,
     duration,
     output::{self, Output},
@@ -19,12 +22,15 @@ use crate::api::types::{
     self, DrainStatus, DrainStopping, EndpointStatus, NodeStatus, ServiceMode, ServiceStatus,
 };
 
-/// Drain connections from a container or from this node
+/// Drain connections from a container or a node
 ///
 /// Stops new connections and waits for open ones to close. The command returns when every node has
 /// acknowledged the drain and all TCP connections are closed, or when the timeout expires. The
 /// target keeps draining, even across agent restarts, until it exits or you run the command with
 /// --undo. The drain of a node and those of its containers are undone separately.
+///
+/// The command shows the nodes and clients that it waits for. It does not wait for weft's health
+/// checks, or for connections to a scraped port that serves only metrics.
 ///
 /// Warns of each service that the drain leaves without a ready backend.
 ///
@@ -33,58 +39,59 @@ use crate::api::types::{
 #[command(after_help = "Examples:
   weft drain web-1 --stop
   weft drain web-1 --timeout 2m && docker stop web-1
+  weft drain web-2 --node h2 --ignore prometheus
   weft drain h2
   weft drain h2 --undo")]
 pub(super) struct Drain {
-    /// Name or ID of a local endpoint, ID of a Docker container, SERVICE.PROJECT for its local replicas, or name of this node. A container
+    /// Name or ID of an endpoint, ID of a Docker container, SERVICE.PROJECT for its replicas on one host, or name of any node. A container
     /// is drained on all of its networks
     #[arg(value_name = "ENDPOINT|CONTAINER|NODE")]
     target: String,
+    /// Node on which the container runs (default: this node)
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
     /// Drain only on this network
     #[arg(long, value_name = "NETWORK", conflicts_with = "stop")]
     network: Option<String>,
     /// Maximum time to wait, such as 500ms, 30s or 2m
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration::parse)]
     timeout: Duration,
+    /// Do not wait for the connections from this container or address, or for this node. Repeatable
+    #[arg(long, value_name = "PEER", value_delimiter = ',')]
+    ignore: Vec<String>,
     /// Stop draining and accept new connections again
-    #[arg(long, conflicts_with_all = ["stop", "timeout"])]
+    #[arg(long, conflicts_with_all = ["stop", "timeout", "ignore"])]
     undo: bool,
-    /// Stop the container after draining, through Docker or with SIGTERM
+    /// Stop the container after draining, through Docker or with SIGTERM. Works only on its own host
     #[arg(long)]
     stop: bool,
 }
 
-/// The error for a drain that timed out, with one message per unfinished endpoint.
+/// The error for a drain that timed out.
 #[derive(Debug, thiserror::Error)]
-#[error("{}", .0.join("; "))]
-pub(super) struct DrainIncomplete(Vec<String>);
-
-/// A progress report for one draining endpoint.
-#[derive(Clone, Debug, Eq, PartialEq, Serialize)]
-pub(super) struct Progress<'a> {
-    #[serde(flatten)]
-    status: &'a DrainStatus,
-    /// Whether the endpoint has finished draining.
-    drained: bool,
-    elapsed_ms: u128,
-}
+#[error("{0}")]
+pub(super) struct DrainIncomplete(String);
 
 impl Drain {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let Self { target, network, timeout, undo, stop } = self;
-        let body = types::Drain { target, network, to_stop: stop };
-        if undo {
-            let endpoints: BTreeSet<EndpointId> = agent.post("/v1/drain/undo", &body).await?;
-            warn_if_still_draining(agent, &endpoints).await;
-            return Ok(out.show_line(&endpoints, &body.target)?);
+        let Self { target, node, network, timeout, ignore, undo, stop } = self;
+        let (mut body, mut node) =
+            (types::Drain { target: target.clone(), network, to_stop: stop }, node);
+        if !ignore.is_empty() {
+            agent_support::require_0_4_0(agent, "--ignore").await?;
         }
-        let begun: Vec<DrainStatus> = agent.post("/v1/drain", &body).await?;
+        if undo {
+            let endpoints = send(agent, "/v1/drain/undo", &mut body, &mut node).await?;
+            warn_if_still_draining(agent, &body.target, node.as_deref(), &endpoints).await;
+            return Ok(out.show_line(&endpoints, &target)?);
+        }
+        let begun: Vec<DrainStatus> = send(agent, "/v1/drain", &mut body, &mut node).await?;
         let ids: BTreeSet<EndpointId> = begun.iter().map(|endpoint| endpoint.id).collect();
         warn_of_services_without_backend(agent, &ids).await;
         let mut printed = BTreeMap::new();
+        let wait = Wait { node: node.as_deref(), ignore: &ignore, survives_restart: true };
         let left =
-            wait(agent, &ids, timeout, |progress| print_progress(&progress, &mut printed, out))
-                .await?;
+            wait.run(agent, &ids, timeout, |progress| progress.print(&mut printed, out)).await?;
         if stop {
             // The agent stops one container at a time.
             let extra = STOP_TIMEOUT.saturating_mul(ids.len().try_into().unwrap_or(u32::MAX));
@@ -94,15 +101,56 @@ impl Drain {
                 stopped => stopped?,
             }
             if out.format == Format::Table {
-                writeln!(out, "{}: stop requested", body.target)?;
+                writeln!(out, "{target}: stop requested")?;
             }
         }
         if left.is_empty() {
-            Ok(())
-        } else {
-            Err(DrainIncomplete(left.iter().map(describe_pending).collect()).into())
+            return Ok(());
         }
+        let pending: Vec<_> = left.iter().map(progress::describe).collect();
+        let has_peers =
+            left.iter().any(|it| !it.peers.is_empty() || !it.status.waits_for.is_empty());
+        let hint = if has_peers && !stop {
+            "; to skip a peer, repeat the command with --ignore PEER"
+        } else {
+            ""
+        };
+        Err(DrainIncomplete(pending.join("; ") + hint).into())
     }
+}
+
+/// Posts `body` for `node`. Without a node, a target that is not on this host may be the name of
+/// another node, and both arguments are then changed to select it.
+async fn send<T: DeserializeOwned>(
+    agent: &Client,
+    route: &str,
+    body: &mut types::Drain,
+    node: &mut Option<String>,
+) -> anyhow::Result<T> {
+    if node.is_none() {
+        let error = match agent.post(route, &*body).await {
+            Err(error) if error.is_missing() && body.network.is_none() => error,
+            outcome => return Ok(outcome?),
+        };
+        let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+        let wanted = Reference::new(&body.target);
+        let named = nodes.iter().find(|it| wanted.is_name(&it.name)).ok_or(error)?;
+        // The endpoint of `weft expose` has the name of its own node.
+        let endpoints: Vec<EndpointStatus> = agent.get("/v1/endpoints").await?;
+        if let Some(EndpointStatus { name, node, .. }) =
+            endpoints.iter().find(|it| it.name == named.name && it.node_id != named.id)
+        {
+            anyhow::bail!(
+                "{name} is the name of both a node and a container; repeat the command with `--node \
+                 {name}` for the node, or with `--node {node}` for the container"
+            );
+        }
+        // A container on that node may have the same name.
+        body.target = named.id.to_string();
+        *node = Some(named.id.to_string());
+    }
+    agent_support::require_0_4_0(agent, "draining another host").await?;
+    Ok(agent.post(&progress::path(route, node.as_deref()), &*body).await?)
 }
 
 /// Names the services of `endpoints` that have no ready backend left, even if they have no clients
@@ -116,6 +164,8 @@ async fn warn_of_services_without_backend(agent: &Client, endpoints: &BTreeSet<E
     for ServiceStatus { name, network, mode, backends, .. } in &services {
         let project = |id| projects.get(id).filter(|_| *mode == ServiceMode::Implied);
         let ready = backends.iter().filter(|it| matches!(it.state.as_str(), "ready" | "starting"));
+        // The drain of another node may not have reached this host yet.
+        let ready = ready.filter(|it| !endpoints.contains(&it.id));
         let served: BTreeSet<_> = ready.map(|it| project(&it.id)).collect();
         if backends
             .iter()
@@ -130,92 +180,35 @@ async fn warn_of_services_without_backend(agent: &Client, endpoints: &BTreeSet<E
     }
 }
 
-/// Warns about those of `endpoints` that another drain keeps out of service.
-async fn warn_if_still_draining(agent: &Client, endpoints: &BTreeSet<EndpointId>) {
-    // The undo has succeeded, so a failed query must not fail the command.
-    let all: Vec<DrainStatus> = agent.get("/v1/drain").await.unwrap_or_default();
-    for DrainStatus { id, name, network, .. } in all {
-        if endpoints.contains(&id) {
-            let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await.unwrap_or_default();
-            let (why, target) = match nodes.iter().find(|node| node.this && node.draining) {
-                Some(node) => ("this host is drained", &node.name),
-                None => ("it was drained separately or is stopping", &name),
-            };
-            output::warn(format_args!(
-                "{name} on {network} is still draining because {why}; run `weft drain {target} \
-                 --undo` to end that drain"
-            ));
-        }
-    }
-}
-
-/// Waits until `endpoints` are drained or `limit` expires, and returns the unfinished endpoints. A
-/// deleted endpoint counts as drained.
-pub(super) async fn wait(
+/// Warns about those of `endpoints` that another drain keeps out of service, after the drain of
+/// `target` on `node` was undone.
+async fn warn_if_still_draining(
     agent: &Client,
+    target: &str,
+    node: Option<&str>,
     endpoints: &BTreeSet<EndpointId>,
-    limit: Duration,
-    mut report: impl FnMut(Progress<'_>) -> std::io::Result<()>,
-) -> anyhow::Result<Vec<DrainStatus>> {
-    let started = Instant::now();
-    let mut quiet_since: BTreeMap<EndpointId, Instant> = BTreeMap::new();
-    loop {
-        let all: Vec<DrainStatus> = agent.get("/v1/drain").await?;
-        let now = Instant::now();
-        let mut left = Vec::new();
-        for status in all.into_iter().filter(|status| endpoints.contains(&status.id)) {
-            let quiet = status.waits_for.is_empty() && status.connections == 0;
-            if !quiet {
-                quiet_since.remove(&status.id);
-            }
-            // A SYN may still be in flight when the last node acknowledges the drain.
-            let since = *quiet_since.entry(status.id).or_insert(now);
-            let drained = quiet && now.duration_since(since) >= QUIET_PERIOD;
-            let elapsed_ms = started.elapsed().as_millis();
-            report(Progress { status: &status, drained, elapsed_ms })?;
-            if !drained {
-                left.push(status);
-            }
-        }
-        if left.is_empty() || started.elapsed() >= limit {
-            return Ok(left);
-        }
-        time::sleep(POLL_INTERVAL).await;
-    }
-}
-
-/// Prints a progress report, unless it repeats the endpoint's previous report.
-fn print_progress(
-    progress: &Progress<'_>,
-    printed: &mut BTreeMap<EndpointId, (DrainStatus, bool)>,
-    out: &mut Output<'_>,
-) -> std::io::Result<()> {
-    let now = (progress.status.clone(), progress.drained);
-    if printed.get(&progress.status.id) == Some(&now) {
-        return Ok(());
-    }
-    printed.insert(progress.status.id, now);
-    match out.format {
-        Format::Json => out.json_line(progress),
-        Format::Table if progress.drained => {
-            let DrainStatus { name, network, .. } = progress.status;
-            writeln!(out, "{name} on {network}: drained after {} ms", progress.elapsed_ms)
-        }
-        Format::Table => writeln!(out, "{}", describe_pending(progress.status)),
-    }?;
-    out.flush()
-}
-
-fn describe_pending(status: &DrainStatus) -> String {
-    let DrainStatus { name, network, waits_for, connections, .. } = status;
-    let hosts = output::list(waits_for.iter().map(|waited| &waited.node));
-    match (waits_for.is_empty(), connections) {
-        (false, 0) => format!("{name} on {network}: waiting for {hosts}"),
-        (false, 1) => format!("{name} on {network}: waiting for {hosts}; 1 connection is open"),
-        (false, n) => format!("{name} on {network}: waiting for {hosts}; {n} connections are open"),
-        (true, 0) => format!("{name} on {network}: all nodes have stopped sending new connections"),
-        (true, 1) => format!("{name} on {network}: 1 connection is open"),
-        (true, n) => format!("{name} on {network}: {n} connections are open"),
+) {
+    // The undo has succeeded, so a failed query must not fail the command.
+    let all: Vec<DrainStatus> =
+        agent.get(&progress::path("/v1/drain", node)).await.unwrap_or_default();
+    let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await.unwrap_or_default();
+    let is_called = |it: &NodeStatus, text| Reference::new(text).matches(&it.name, it.id);
+    let Some(host) = nodes.iter().find(|it| node.map_or(it.this, |text| is_called(it, text)))
+    else {
+        return;
+    };
+    for DrainStatus { name, network, .. } in all.iter().filter(|it| endpoints.contains(&it.id)) {
+        // The record of another node may not show the undo yet.
+        let (why, arguments) = if host.draining && !is_called(host, target) {
+            ("its host is drained", host.name.to_string())
+        } else {
+            let option = if host.this { String::new() } else { format!(" --node {}", host.name) };
+            ("it was drained separately or is stopping", format!("{name}{option}"))
+        };
+        output::warn(format_args!(
+            "{name} on {network} is still draining because {why}; run `weft drain {arguments} \
+             --undo` to end that drain"
+        ));
     }
 }
 
@@ -246,47 +239,3 @@ pub(super) async fn stopping(
 
 /// The time for which the agent waits for Docker to stop one container.
 const STOP_TIMEOUT: Duration = Duration::from_secs(300);
-/// The interval between polls of the drain status.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The time for which an endpoint must stay idle to count as drained. A connection opened before
-/// the drain is already assigned to the endpoint, and a lost SYN is retransmitted after one second
-/// (RFC 6298 §2).
-const QUIET_PERIOD: Duration = Duration::from_millis(1500);
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::api::types::WaitedFor;
-    use weft_control::fixture::node_id;
-
-    #[test]
-    fn repeated_progress_is_printed_once() {
-        let mut out = Vec::new();
-        let mut printed = BTreeMap::new();
-        let waited = WaitedFor { node: "h2".into(), node_id: node_id(2) };
-        for (waits_for, connections, drained) in [
-            (vec![waited.clone()], 7, false),
-            (vec![waited], 7, false),
-            (vec![], 1, false),
-            (vec![], 0, false),
-            (vec![], 0, true),
-        ] {
-            let status = DrainStatus {
-                id: EndpointId::from([1; 16]),
-                name: "web-1".parse().unwrap(),
-                network: "app".parse().unwrap(),
-                waits_for,
-                connections,
-            };
-            let progress = Progress { status: &status, drained, elapsed_ms: 412 };
-            print_progress(&progress, &mut printed, &mut Output::new(Format::Table, &mut out))
-                .unwrap();
-        }
-        insta::assert_snapshot!(String::from_utf8(out).unwrap(), @r"
-        web-1 on app: waiting for h2; 7 connections are open
-        web-1 on app: 1 connection is open
-        web-1 on app: all nodes have stopped sending new connections
-        web-1 on app: drained after 412 ms
-        ");
-    }
-}

@@ -2,7 +2,7 @@ use std::{fmt, path::PathBuf};
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::{
     Client,
@@ -47,7 +47,7 @@ struct IssuerArgs {
     /// Node name or ID, as shown by `weft node ls`
     #[arg(value_name = "NODE")]
     node: String,
-    /// Path of the CA key if it is not in the state directory, or - for standard input
+    /// Path of the CA key or of a `weft backup` file, if the key is not in the state directory, or - for standard input
     #[arg(long, value_name = "PATH")]
     authority_key: Option<PathBuf>,
 }
@@ -69,6 +69,7 @@ impl Issuer {
         };
         let authority_key = args.authority_key.map(|path| {
             read_input(&path)
+                .map(key_in)
                 .with_context(|| format!("cannot read the CA key from {}", path.display()))
         });
         let request = IssuerRequest { node: args.node, authority_key: authority_key.transpose()? };
@@ -78,6 +79,12 @@ impl Issuer {
         }
         Ok(out.show_line(&json!({verb: [&request.node]}), &request.node)?)
     }
+}
+
+/// Returns the CA key in a backup. Any other text is taken as the key itself.
+fn key_in(text: String) -> String {
+    let backup: Value = serde_json::from_str(&text).unwrap_or_default();
+    backup["key"].as_str().map_or(text, str::to_owned)
 }
 
 /// Warns that the dismissal of `issuer` may have undone removals, which this host cannot know.

@@ -184,6 +184,7 @@ impl Create {
         out: &mut Output<'_>,
     ) -> anyhow::Result<()> {
         let update = self.settings.request(agent).await?;
+        self.settings.check_open_ports(agent, &self.name, false).await?;
         let request = self.into_request()?;
         super::agent_support::require_for_network(agent, &request).await?;
         let mut created: NetworkStatus = agent.post(path, &request).await?;

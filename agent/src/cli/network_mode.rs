@@ -84,6 +84,7 @@ mod tests {
 
     fn options() -> EndpointOptions {
         EndpointOptions {
+            force: false,
             name: "web".parse().unwrap(),
             alias: Vec::new(),
             ip: None,

@@ -1,10 +1,8 @@
 //! Removes a network after listing the services and policies that are deleted with it.
 
-use std::io::{self, BufRead, IsTerminal, Write};
-
 use anyhow::ensure;
 
-use super::{Client, client::encode, output};
+use super::{Client, client::encode, consent, output};
 use crate::api::types::{NetworkStatus, PolicyStatus, ServiceMode, ServiceStatus};
 
 /// Removes `network`. Asks first if that deletes anything else, unless `force` is set or the command
@@ -24,12 +22,10 @@ pub(super) async fn remove(agent: &Client, network: &str, force: bool) -> anyhow
     let asks = !force
         && !declarations.is_empty()
         && status.endpoints.is_empty()
-        && io::stdin().is_terminal()
-        && io::stderr().is_terminal();
+        && consent::is_interactive();
     if asks {
         let question = format!("Removing network {name} also deletes:\n{declarations}\nContinue?");
-        let is_confirmed = confirm(&question, io::stdin().lock(), io::stderr())?;
-        ensure!(is_confirmed, "network {name} was not removed");
+        ensure!(consent::ask(&question)?, "network {name} was not removed");
     }
     let () = agent.delete(&path(&id)).await?;
     if !asks && !declarations.is_empty() {
@@ -60,25 +56,4 @@ async fn declarations(agent: &Client, network: &str) -> anyhow::Result<String> {
     });
     let policies = policies.iter().map(|policy| format!("  policy {}", policy.name));
     Ok(services.chain(policies).collect::<Vec<_>>().join("\n"))
-}
-
-/// Asks a question whose default answer is no.
-fn confirm(question: &str, mut input: impl BufRead, mut prompt: impl Write) -> io::Result<bool> {
-    write!(prompt, "{question} [y/N] ")?;
-    prompt.flush()?;
-    let mut answer = String::new();
-    input.read_line(&mut answer)?;
-    Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_yes_confirms() {
-        let confirms = |answer: &str| confirm("Continue?", answer.as_bytes(), io::sink()).unwrap();
-        assert!(["y\n", " Yes \n"].into_iter().all(confirms));
-        assert!(!["", "\n", "n\n", "yeah\n"].into_iter().any(confirms));
-    }
 }

@@ -1,8 +1,14 @@
 use clap::{Args, Subcommand};
 use serde_json::json;
+use weft_control::lookup::Reference;
 use weft_model::{Label, NodeId};
 
-use super::{Client, client::encode, issuer, node_add, node_upgrade, output::Output};
+use super::{
+    Client,
+    client::encode,
+    consent, issuer, node_add, node_upgrade,
+    output::{self, Output},
+};
 use crate::{
     api::types::{
         AdmitNode, BlockNode, ConnectPeer, Finding, FindingId, IssuerStatus, MemberStatus,
@@ -122,6 +128,9 @@ enum Command {
         /// Node names or IDs, as shown by `weft node ls`
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
+        /// Remove a working host even if it has the only known copy of the CA key
+        #[arg(long)]
+        force: bool,
     },
 }
 
@@ -131,20 +140,7 @@ impl Node {
             Command::Ls => Nodes {}.run(agent, out).await?,
             Command::Add(command) => command.run(agent, out).await?,
             Command::Upgrade(command) => command.run(agent, out).await?,
-            Command::Rm { nodes } => {
-                let remove = async |node: &String| {
-                    agent.delete(&format!("/v1/nodes/{}", encode(node))).await
-                };
-                let before = issuers(agent).await;
-                let removed = out.remove_each(&nodes, remove).await;
-                if let Some((before, after)) = before.zip(issuers(agent).await) {
-                    let is_dismissed = |one: &&IssuerStatus| after.iter().all(|it| it.id != one.id);
-                    for dismissed in before.iter().filter(is_dismissed) {
-                        issuer::warn_of_undone_removals(&dismissed.name);
-                    }
-                }
-                removed?;
-            }
+            Command::Rm { nodes, force } => remove(&nodes, force, agent, out).await?,
             Command::Members => {
                 let members: Vec<MemberStatus> = agent.get("/v1/members").await?;
                 out.show_all(&members, ["NODE", "NAME", "STATE", "LISTED"], member_row)?;
@@ -175,6 +171,66 @@ impl Node {
         }
         Ok(())
     }
+}
+
+async fn remove(
+    nodes: &[String],
+    force: bool,
+    agent: &Client,
+    out: &mut Output<'_>,
+) -> anyhow::Result<()> {
+    let before = issuers(agent).await.unwrap_or_default();
+    check_ca_key(nodes, &before, force, agent).await?;
+    let remove = async |node: &String| agent.delete(&format!("/v1/nodes/{}", encode(node))).await;
+    let removed = out.remove_each(nodes, remove).await;
+    let Some(after) = issuers(agent).await else { return removed };
+    for gone in before.iter().filter(|one| after.iter().all(|it| it.id != one.id)) {
+        if !gone.authority {
+            issuer::warn_of_undone_removals(&gone.name);
+        } else if after.iter().all(|it| !it.authority) {
+            output::warn(format_args!(
+                "{} had the cluster CA key, which you need to add issuers and rotate the CA; keep \
+                 its identity/ca.key or a backup, and run `weft status` for the next step",
+                gone.name
+            ));
+        }
+    }
+    removed
+}
+
+/// Fails if `nodes` include every host with the CA key, and the key can still be copied from one.
+async fn check_ca_key(
+    nodes: &[String],
+    issuers: &[IssuerStatus],
+    force: bool,
+    agent: &Client,
+) -> anyhow::Result<()> {
+    let holders: Vec<_> = issuers.iter().filter(|it| it.authority).collect();
+    let is_named =
+        |it: &&IssuerStatus| nodes.iter().any(|text| Reference::new(text).matches(&it.name, it.id));
+    if holders.is_empty() || !holders.iter().all(is_named) {
+        return Ok(());
+    }
+    let all: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+    // The agent refuses to remove itself, or to remove anything unless it is an issuer.
+    let may_remove = all
+        .iter()
+        .any(|node| node.this && issuers.iter().any(|it| it.id == node.id && !it.authority));
+    let mut working = all.iter().filter(|node| may_remove && node.state == NodeLiveness::Alive);
+    let Some(NodeStatus { name, .. }) =
+        working.find(|node| holders.iter().any(|it| it.id == node.id))
+    else {
+        return Ok(());
+    };
+    let effect = format!(
+        "would remove {name}, the only host with the cluster CA key, which you need to add issuers \
+         and rotate the CA"
+    );
+    let remedy = format!(
+        "copy /var/lib/weft/identity/ca.key from {name} to this host and restart this agent, or run \
+         `weft backup > FILE` on {name} and repeat this command with --force"
+    );
+    consent::require(force, &effect, &remedy)
 }
 
 async fn issuers(agent: &Client) -> Option<Vec<IssuerStatus>> {

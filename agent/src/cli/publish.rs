@@ -1,6 +1,7 @@
 use std::{net::IpAddr, str::FromStr};
 
 use clap::Args;
+use weft_control::apply::Change;
 use weft_control::syntax::with_protocol;
 use weft_model::{
     AllowFrom, Cidr, Label, PortSpan, Protocol, Publication, PublishMode, QualifiedName, Source,
@@ -9,14 +10,17 @@ use weft_model::{
 use super::{
     Client, agent_support,
     client::encode,
+    consent,
     findings::Changed,
     output::{self, Output},
     parse,
-    service::{path, print_summary, spanning_warning, warn_if_labels_replaced},
+    service::{path, print_summary, publications_path, spanning_warning},
 };
 use crate::api::types::{ServiceDetails, ServiceStatus};
 
 /// Publish a service's port on the hosts
+///
+/// If container labels define the service, the command declares it with their ports and health check.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft publish web 8080:80
@@ -59,6 +63,9 @@ pub(super) struct Publish {
     /// port is already published, replaces its ranges
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     allow_from: Vec<Cidr>,
+    /// Take the port even if another service has it from a label
+    #[arg(long)]
+    force: bool,
 }
 
 /// Stop publishing a service's port
@@ -145,9 +152,17 @@ impl Publish {
         agent_support::require_for_ports(agent, &[publication]).await?;
         let before =
             agent.get::<ServiceStatus>(&path(&self.service, self.network.as_deref())).await;
-        let network = self.network.map(|network| format!("?network={}", encode(&network)));
-        let path =
-            format!("{}/publications{}", path(&self.service, None), network.unwrap_or_default());
+        let is_labelled = before.as_ref().is_ok_and(|before| before.from_labels);
+        if is_labelled {
+            agent_support::require_0_4_0(agent, "adding a port to a service from labels").await?;
+        }
+        let path = publications_path(&self.service, self.network.as_deref());
+        let change = Change::PublishPort {
+            network: self.network,
+            service: self.service,
+            publication: Box::new(publication),
+        };
+        consent::for_change(agent, self.force, change, consent::OTHER_PORT).await?;
         let status: ServiceDetails = agent.post(&path, &publication).await?;
         let replaced = before.iter().flat_map(|it| &it.published).map(|it| &it.publication);
         let replaced = replaced.filter(|it| it.listens_like(&publication));
@@ -157,7 +172,14 @@ impl Publish {
         });
         let subject = format_args!("port {ports}/{protocol} no longer lists the clients");
         output::warn_of_removed(subject, removed, "");
-        warn_if_labels_replaced(before.ok());
+        if is_labelled {
+            output::warn(format_args!(
+                "service {0} is now declared and keeps the ports of its containers' labels, but no \
+                 longer follows those labels; to undo that, run `weft service rm {0} --network {1}`",
+                status.name.as_service(),
+                status.network
+            ));
+        }
         spanning_warning(&status).into_iter().for_each(output::warn);
         print_summary(&status, out)?;
         Changed::default().ports(&status).warn_of_findings(agent).await;

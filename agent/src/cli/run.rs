@@ -16,7 +16,7 @@ use super::{
     Client,
     attach::EndpointOptions,
     client::encode,
-    container, duration,
+    consent, container, duration,
     network_mode::{NetworkAttachment, NetworkMode},
     output::Output,
     resolver_files::{HostFiles, ResolverOptions},
@@ -234,7 +234,9 @@ async fn attach_all(
     let mut networks = networks.into_iter();
     let first = networks.next().expect("clap requires a network");
     let NetworkAttachment { network, gateway_priority } = first;
+    let force = endpoint.force;
     let mut request = endpoint.into_request(network, sandbox, None, gateway_priority)?;
+    consent::for_attaching(agent, force, &request).await?;
     let mut attached = Vec::new();
     loop {
         match agent.post::<Attached>("/v1/endpoints", &request).await {

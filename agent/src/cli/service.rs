@@ -5,13 +5,14 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
+use weft_control::apply::Change;
 use weft_control::service_options::{Extended, OPTIONS, Options};
 use weft_model::{Label, Publication, PublishMode, QualifiedName, ServicePort};
 
 use super::{
     Client, Format, agent_support,
     client::encode,
-    escape,
+    consent, escape,
     findings::Changed,
     health_options::{self, CheckOptions},
     network::{parse_pair, unique},
@@ -40,7 +41,14 @@ pub(super) struct Service {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    Create(Box<Create>),
+    // The options of `Create` are also the keys of a file, and --force is not one.
+    Create {
+        #[command(flatten)]
+        create: Box<Create>,
+        /// Continue even if that closes a port that container labels publish
+        #[arg(long)]
+        force: bool,
+    },
     /// List services, including those implied by container labels
     #[command(after_help = "Examples:
   weft service ls --network appnet")]
@@ -89,6 +97,7 @@ enum Command {
 ///
 /// If the service already exists, the command updates only the settings that you specify.
 #[derive(Args, Debug)]
+#[group(skip)]
 #[command(after_help = "Examples:
   weft service create web --network appnet
   weft service create web --network appnet --port 80:8080 --check http:8080/health
@@ -163,12 +172,15 @@ struct Update {
     /// Remove a label
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
+    /// Take a port even if another service has it from a label
+    #[arg(long)]
+    force: bool,
 }
 
 impl Service {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         match self.command {
-            Command::Create(create) => create.run(agent, out).await?,
+            Command::Create { create, force } => create.run(force, agent, out).await?,
             Command::Ls { network } => {
                 let path = match network {
                     Some(network) => format!("/v1/services?network={}", encode(&network)),
@@ -205,18 +217,24 @@ impl Service {
 
 impl Create {
     /// Creates the service, or updates it if it exists.
-    async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+    async fn run(self, force: bool, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let before = agent.get::<ServiceStatus>(&path(&self.name, Some(&self.network))).await;
         // An implied service has no stored definition to update.
         if let Ok(before) = &before
             && before.mode != ServiceMode::Implied
         {
-            return Update::from(self).change(before, agent, out).await;
+            return Update { force, ..self.into() }.change(before, agent, out).await;
         }
         agent_support::require_for_service(agent, &self.name).await?;
         agent_support::require_for_options(agent, &self.options.0).await?;
         agent_support::require_for_ports(agent, &self.publish).await?;
-        let created: ServiceDetails = agent.post("/v1/services", &self.into_request()?).await?;
+        let request = self.into_request()?;
+        if !request.published.is_empty() || before.as_ref().is_ok_and(|it| it.from_labels) {
+            let remedy = "correct the ports in --publish, or repeat the command with --force";
+            consent::for_change(agent, force, Change::CreateService(request.clone()), remedy)
+                .await?;
+        }
+        let created: ServiceDetails = agent.post("/v1/services", &request).await?;
         warn_if_labels_replaced(before.ok());
         spanning_warning(&created).into_iter().for_each(output::warn);
         print_summary(&created, out)?;
@@ -252,6 +270,7 @@ impl From<Create> for Update {
             publish_rm: Vec::new(),
             label_add: create.label,
             label_rm: Vec::new(),
+            force: false,
         }
     }
 }
@@ -271,6 +290,14 @@ impl Update {
         let path = path(&self.name, self.network.as_deref());
         agent_support::require_for_ports(agent, &self.publish_add).await?;
         agent_support::require_for_options(agent, &self.options.0).await?;
+        if !self.publish_add.is_empty() {
+            let change = Change::UpdateService {
+                network: before.network.clone(),
+                service: self.name.clone(),
+                update: self.clone().into_request(before)?,
+            };
+            consent::for_change(agent, self.force, change, consent::OTHER_PORT).await?;
+        }
         // The request repeats the other labels and ports, so it must not undo a change to them.
         let (mut before, mut retries) = (before.clone(), 0..MAX_RETRIES);
         let updated: ServiceDetails = loop {
@@ -364,8 +391,14 @@ pub(super) fn path(service: &impl Display, network: Option<&str>) -> String {
     format!("/v1/services/{service}{}", network.unwrap_or_default())
 }
 
+/// Returns the API path of a service's published ports.
+pub(super) fn publications_path(service: &Label, network: Option<&str>) -> String {
+    let query = network.map(|network| format!("?network={}", encode(network)));
+    format!("{}/publications{}", path(service, None), query.unwrap_or_default())
+}
+
 /// Warns if a new declaration has replaced the service that labels defined `before`.
-pub(super) fn warn_if_labels_replaced(before: Option<ServiceStatus>) {
+fn warn_if_labels_replaced(before: Option<ServiceStatus>) {
     if let Some(ServiceStatus { name, network, .. }) = before.filter(|before| before.from_labels) {
         let name = name.as_service();
         output::warn(format_args!(

@@ -150,7 +150,7 @@ async fn drained(
         begun.set(endpoints.iter().copied().filter(is_new).collect());
         drain::stopping(agent, endpoints, limit.saturating_add(exit_timeout)).await?;
         if endpoints.iter().any(is_new) {
-            drain::wait(agent, endpoints, limit, |_| Ok(())).await?;
+            drain::Wait::default().run(agent, endpoints, limit, |_| Ok(())).await?;
         }
         Ok(())
     };

@@ -9,19 +9,41 @@ use std::{
 use weft_model::Protocol;
 use weft_vxlan::{Namespace, NamespaceError};
 
-/// Counts the inbound TCP connections to `ips` in `namespace`. A connection is inbound if its local
+/// A container's open inbound TCP connections, and the ports on which it accepts more.
+#[derive(Debug, Default)]
+pub(crate) struct Inbound {
+    /// The client's address and the local address of each connection.
+    pub(crate) open: BTreeSet<(SocketAddr, SocketAddr)>,
+    /// The ports that have a listener which other containers can reach.
+    pub(crate) listening: BTreeSet<u16>,
+}
+
+/// Reads the inbound TCP connections to `ips` in `namespace`. A connection is inbound if its local
 /// port has a listener or is in `ports`.
 ///
 /// # Errors
 ///
 /// Fails if the namespace cannot be entered or its tables cannot be read.
-pub(crate) async fn count(
+pub(crate) async fn open(
     namespace: &Namespace,
     ips: BTreeSet<IpAddr>,
     ports: BTreeSet<u16>,
-) -> io::Result<usize> {
-    let count = move || Ok(read_tables(TCP).map(|tables| count_in(&tables, &ips, &ports)));
-    namespace.run_async(count).await.map_err(io::Error::other::<NamespaceError>)?
+) -> io::Result<Inbound> {
+    let read = move || Ok(read_tables(TCP).map(|tables| open_in(&tables, &ips, &ports)));
+    namespace.run_async(read).await.map_err(io::Error::other::<NamespaceError>)?
+}
+
+/// Returns the local and remote address of each TCP socket in `namespace`, including closing ones.
+///
+/// # Errors
+///
+/// Fails if the namespace cannot be entered or its tables cannot be read.
+pub(crate) async fn all(namespace: &Namespace) -> io::Result<BTreeSet<(SocketAddr, SocketAddr)>> {
+    let list = |tables: String| {
+        tables.lines().filter_map(Socket::parse).map(|it| (it.local, it.remote)).collect()
+    };
+    let read = move || Ok(read_tables(TCP).map(list));
+    namespace.run_async(read).await.map_err(io::Error::other::<NamespaceError>)?
 }
 
 /// Returns the client's address and the local address of each established TCP connection that a
@@ -63,18 +85,28 @@ pub(crate) fn listening(protocol: Protocol) -> io::Result<Vec<SocketAddr>> {
     Ok(sockets.filter(|socket| socket.state == state).map(|socket| socket.local).collect())
 }
 
-/// Counts inbound connections in the text of `/proc/net/tcp` (see Linux
+/// Finds the inbound connections in the text of `/proc/net/tcp` (see Linux
 /// `Documentation/networking/proc_net_tcp.rst`).
-fn count_in(tables: &str, ips: &BTreeSet<IpAddr>, ports: &BTreeSet<u16>) -> usize {
-    inbound(tables, ips, ports).iter().filter(|socket| OPEN.contains(&socket.state)).count()
+fn open_in(tables: &str, ips: &BTreeSet<IpAddr>, ports: &BTreeSet<u16>) -> Inbound {
+    let open = inbound(tables, ips, ports).into_iter().filter(|it| OPEN.contains(&it.state));
+    let listening = tables.lines().filter_map(Socket::parse).filter(|it| {
+        it.state == LISTEN
+            && (it.local.ip().is_unspecified() || ips.contains(&it.local.ip().to_canonical()))
+    });
+    Inbound {
+        open: open.map(|it| (canonical(it.remote), canonical(it.local))).collect(),
+        listening: listening.map(|it| it.local.port()).collect(),
+    }
 }
 
 fn accepted_in(tables: &str, ips: &BTreeSet<IpAddr>) -> Vec<(IpAddr, SocketAddr)> {
     let sockets = inbound(tables, ips, &BTreeSet::new()).into_iter();
-    let ends = |Socket { local, remote, .. }| {
-        (remote.to_canonical(), SocketAddr::new(local.ip().to_canonical(), local.port()))
-    };
+    let ends = |Socket { local, remote, .. }| (remote.ip().to_canonical(), canonical(local));
     sockets.filter(|socket| socket.state == ESTABLISHED).map(ends).collect()
+}
+
+fn canonical(address: SocketAddr) -> SocketAddr {
+    SocketAddr::new(address.ip().to_canonical(), address.port())
 }
 
 /// Returns the sockets on `ips` whose port has a listener or is in `ports`.
@@ -92,7 +124,7 @@ fn inbound(tables: &str, ips: &BTreeSet<IpAddr>, ports: &BTreeSet<u16>) -> Vec<S
 /// One row of a `/proc/net` socket table.
 struct Socket {
     local: SocketAddr,
-    remote: IpAddr,
+    remote: SocketAddr,
     /// The TCP state, numbered as in the kernel's `include/net/tcp_states.h`.
     state: u8,
 }
@@ -102,9 +134,11 @@ impl Socket {
     fn parse(line: &str) -> Option<Self> {
         let mut fields = line.split_whitespace();
         let (local, remote, state) = (fields.nth(1)?, fields.next()?, fields.next()?);
-        let (ip, port) = local.split_once(':')?;
-        let local = SocketAddr::new(address(ip)?, u16::from_str_radix(port, 16).ok()?);
-        let remote = address(remote.split_once(':')?.0)?;
+        let parse = |text: &str| {
+            let (ip, port) = text.split_once(':')?;
+            Some(SocketAddr::new(address(ip)?, u16::from_str_radix(port, 16).ok()?))
+        };
+        let (local, remote) = (parse(local)?, parse(remote)?);
         Some(Self { local, remote, state: u8::from_str_radix(state, 16).ok()? })
     }
 }
@@ -170,12 +204,13 @@ mod tests {
         let ip: IpAddr = "10.1.0.8".parse().unwrap();
         let v6: IpAddr = "fd00::8".parse().unwrap();
         let none = BTreeSet::new();
+        assert_eq!(open_in(TABLES, &BTreeSet::from([ip]), &none).listening, [80, 8080].into());
         // One connection to the IPv4 listener, and one to the dual-stack listener.
-        assert_eq!(count_in(TABLES, &BTreeSet::from([ip]), &none), 2);
+        assert_eq!(open_in(TABLES, &BTreeSet::from([ip]), &none).open.len(), 2);
         // The listener on port 0x51 has already closed.
-        assert_eq!(count_in(TABLES, &BTreeSet::from([ip]), &BTreeSet::from([0x51])), 3);
-        assert_eq!(count_in(TABLES, &BTreeSet::from([v6]), &none), 1);
-        assert_eq!(count_in(TABLES, &BTreeSet::new(), &none), 0);
+        assert_eq!(open_in(TABLES, &BTreeSet::from([ip]), &BTreeSet::from([0x51])).open.len(), 3);
+        assert_eq!(open_in(TABLES, &BTreeSet::from([v6]), &none).open.len(), 1);
+        assert_eq!(open_in(TABLES, &BTreeSet::new(), &none).open.len(), 0);
     }
 
     #[test]
@@ -197,10 +232,11 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
         let ips = BTreeSet::from([address.ip()]);
         let ports = BTreeSet::from([address.port()]);
-        let open = || runtime.block_on(count(&namespace, ips.clone(), ports.clone())).unwrap();
-        let before = open();
+        let count =
+            || runtime.block_on(open(&namespace, ips.clone(), ports.clone())).unwrap().open.len();
+        let before = count();
         let _client = std::net::TcpStream::connect(address).unwrap();
         let _server = listener.accept().unwrap();
-        assert_eq!((before, open()), (0, 1));
+        assert_eq!((before, count()), (0, 1));
     }
 }

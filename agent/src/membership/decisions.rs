@@ -5,7 +5,7 @@ mod follower;
 mod member_list;
 mod nodes;
 
-use std::{sync::Arc, time::Duration};
+use std::{fs, sync::Arc, time::Duration};
 
 use ::time::OffsetDateTime;
 use base64::{Engine, engine::general_purpose::STANDARD_NO_PAD as BASE64};
@@ -18,7 +18,7 @@ use weft_control::{
 };
 use weft_gossip::{
     Appointment, Decision, Gossip, Statement, Statements,
-    identity::{Authority, Certificate, Issuer, off_worker},
+    identity::{Authority, Certificate, Issuer, off_worker, write_atomic},
     quic::{QuicCarrier, is_by_present_authority},
 };
 use weft_model::{Capability, Chain, Label, NodeId};
@@ -30,7 +30,7 @@ use crate::{
     api::types::{AuthorityStatus, IssuerRequest, IssuerStatus},
     control::Snapshots,
     host::clock,
-    membership::{local_rules::LocalRules, tokens::rfc3339},
+    membership::{ca_key, local_rules::LocalRules, tokens::rfc3339},
 };
 
 /// The time to wait for a decision to reach the disk before the request fails.
@@ -70,6 +70,10 @@ impl Decisions {
             }
             self.dismiss(node, &issuer.authority).await?;
         }
+        if matches!(self.key_holders().as_slice(), [(only, _)] if *only == node) {
+            let marker = ca_key::removal_marker(&self.local.state_dir);
+            off_worker(move || write_atomic(&marker, b"")).await.map_err(|error| failed(&error))?;
+        }
         // This node takes over the removed node's address blocks: it is running, and its copy of
         // the node's records is as recent as any.
         let successor = Some(self.me);
@@ -80,6 +84,9 @@ impl Decisions {
     pub async fn appoint(&self, request: &IssuerRequest) -> Result<(), Refusal> {
         let (node, name) = self.member(&request.node)?;
         let authority = self.authority(request)?;
+        // The operator has the key. The marker usually does not exist.
+        let marker = ca_key::removal_marker(&self.local.state_dir);
+        let _ = off_worker(move || fs::remove_file(marker)).await;
         let known = self.known();
         if known.issuers().contains_key(&node) {
             return Ok(());
@@ -228,7 +235,7 @@ impl Decisions {
         Ok(awaited.into_iter().filter(|id| !is_current(id)).map(name).collect())
     }
 
-    /// Returns the appointed issuers, preceded by this node if it holds the CA key.
+    /// Returns the appointed issuers, preceded by the nodes that hold the CA key.
     pub fn issuers(&self) -> Vec<IssuerStatus> {
         let known = self.known();
         let (issuers, members) = (known.issuers().iter(), self.members());
@@ -239,15 +246,15 @@ impl Decisions {
             authority: false,
         };
         let mut all: Vec<_> = issuers.map(status).collect();
-        let identity = self.carrier.identity();
-        if identity.issuer().is_some_and(|issuer| issuer.authority.is_root()) {
-            all.retain(|issuer| issuer.id != self.me);
-            all.insert(
-                0,
-                IssuerStatus { id: self.me, name: identity.name().clone(), authority: true },
-            );
-        }
-        all
+        let holders = self.key_holders();
+        all.retain(|issuer| holders.iter().all(|(id, _)| *id != issuer.id));
+        let holders =
+            holders.into_iter().map(|(id, name)| IssuerStatus { id, name, authority: true });
+        holders.chain(all).collect()
+    }
+
+    fn key_holders(&self) -> Vec<(NodeId, Label)> {
+        ca_key::holders(&self.carrier.identity(), &self.snapshots.borrow().cluster, &self.known())
     }
 
     /// Dismisses an issuer. Those of its decisions and certificates that this host knows stay valid.
@@ -313,7 +320,7 @@ impl Decisions {
         issuer.map(|issuer| Arc::clone(&issuer.authority)).ok_or_else(|| {
             conflict(
                 "the cluster CA key is not on this host; run the command on the host that \
-                 ran `weft init`, or pass the key with --authority-key",
+                 ran `weft init`, or pass the key or a backup with --authority-key",
             )
         })
     }

@@ -4,6 +4,7 @@
 //! from peers go to the [`control`](crate::control) task as events.
 
 pub mod decisions;
+pub(crate) mod ca_key;
 pub mod former_node;
 pub mod join;
 pub mod peer_cache;

@@ -4,7 +4,6 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, SocketAddr},
-    num::NonZeroU16,
 };
 
 use schemars::JsonSchema;
@@ -17,6 +16,8 @@ use weft_control::{
     cluster::{Cluster, Placed},
     lookup,
 };
+
+use crate::labels::{scrape_setting, scraped_ports};
 
 /// A target group in the Prometheus HTTP service discovery format.
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
@@ -189,25 +190,9 @@ impl ScrapeSettings {
     /// Parses the `prometheus.io/*` or `weft.scrape.*` labels. Returns `None` if scraping is not
     /// enabled or a setting is invalid.
     fn read(labels: &Labels) -> Option<Self> {
-        let setting = |name: &str| {
-            let weft = || labels.get(&format!("weft.scrape.{name}"));
-            labels.get(&format!("prometheus.io/{name}")).or_else(weft).map(String::as_str)
-        };
-        let enabled = setting("scrape").or_else(|| labels.get("weft.scrape").map(String::as_str));
-        if enabled != Some("true") {
-            return None;
-        }
-        let scheme = match setting("scheme").unwrap_or("http") {
-            "http" => "http",
-            "https" => "https",
-            _ => return None,
-        };
-        let number = |text: &str| Some(text.trim().parse::<NonZeroU16>().ok()?.get());
-        let ports = match setting("port") {
-            Some(list) => list.split(',').map(number).collect::<Option<_>>()?,
-            None if scheme == "https" => [443].into(),
-            None => [80].into(),
-        };
+        let setting = |name| scrape_setting(labels, name);
+        let ports = scraped_ports(labels)?;
+        let scheme = if setting("scheme") == Some("https") { "https" } else { "http" };
         let whole = setting("path").unwrap_or(DEFAULT_PATH);
         let (path, query) = whole.split_once('?').unwrap_or((whole, ""));
         let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };

@@ -1,4 +1,4 @@
-//! The API route behind the checks of `weft apply`.
+//! The API route that tries changes, for `weft apply` and for commands that may close a port.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -9,7 +9,7 @@ use weft_model::Network;
 
 use super::{Answer, Api, Body, name_refusals, routes::routes};
 use crate::{
-    api::types::{DryRun, DryRunOutcome, Observations, RefusedChange},
+    api::types::{ClosedPort, DryRun, DryRunOutcome, Observations, RefusedChange},
     observe::{
         flows::{FlowQuery, broken},
         status::policy_statuses,
@@ -29,12 +29,14 @@ async fn dry_run(State(api): State<Api>, Body(request): Body<DryRun>) -> Answer<
         _ => None,
     });
     let networks: BTreeSet<String> = networks.collect();
+    let before = Arc::clone(&api.report.snapshot().cluster);
     match api.control.dry_run(request.changes.clone()).await? {
         Ok(cluster) => {
             for network in cluster.networks() {
                 outcome.policies.extend(policy_statuses(&cluster, network));
                 outcome.networks.push(Network::clone(network));
             }
+            outcome.closed_ports = closed_ports(&before, &cluster);
             outcome.name_refusals = name_refusals::after(&api, &request.changes, &cluster).await?;
             if request.flows {
                 outcome.broken = Some(broken_flows(&api, networks, cluster).await?);
@@ -45,6 +47,14 @@ async fn dry_run(State(api): State<Api>, Body(request): Body<DryRun>) -> Answer<
         }
     }
     Ok(Json(outcome))
+}
+
+fn closed_ports(before: &Cluster, after: &Cluster) -> Vec<ClosedPort> {
+    let closed = before.label_ports_closed_in(after).into_iter().filter_map(|(service, port)| {
+        let network = before.network(service.network)?.name.clone();
+        Some(ClosedPort { network, service: service.name.clone(), publication: *port })
+    });
+    closed.collect()
 }
 
 /// Returns the observed flows of `networks` that the policies of `after` would break.

@@ -97,6 +97,10 @@ capabilities! {
     HostPolicies = "host-policies", "policies with --to-host";
     /// Lifts a default deny until a learning policy expires.
     Learning = "learning", "`weft policy learn`";
+    /// Moves a port from a label to another network once all of its containers are drained.
+    PortHandover = "port-handover", "moving a label's port by draining";
+    /// Drains itself and its containers at the request of another member.
+    RemoteDrain = "remote-drain", "a drain from another host";
 }
 
 /// The capabilities of the second 0.1.0 build, which advertises none. Never extend this list.

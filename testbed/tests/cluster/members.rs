@@ -87,6 +87,7 @@ fn issuer_or_backup_replaces_first_host() -> anyhow::Result<()> {
     );
     lab.host(1).weft("issuer add h2")?.ok()?;
     let token = eventually(TIMEOUT, "h2 is an issuer", || lab.host(2).weft("token create")?.ok())?;
+    lab.host(2).weft("node rm h1")?.refused(1, &["CA key", "weft backup", "--force"])?;
     lab.host(1).power_off()?;
 
     let join = |index: u8, token: &str| {
@@ -96,7 +97,18 @@ fn issuer_or_backup_replaces_first_host() -> anyhow::Result<()> {
         host.start_agent()
     };
     join(4, &token)?;
-    lab.host(2).weft("node rm h1")?.ok()?;
+    let removed = eventually(TIMEOUT, "the dead host is removed", || {
+        let ran = lab.host(2).weft("node rm h1")?;
+        ensure!(ran.code == 0, "{ran}");
+        Ok(ran)
+    })?;
+    ensure!(removed.stderr.contains("h1 had the cluster CA key"), "{removed}");
+    let file = lab.dir().join("backup");
+    fs::write(&file, backup)?;
+    let remedy = "issuer add h2 --authority-key";
+    lab.host(2).finding("ca-key-removed", &[remedy])?;
+    lab.host(2).weft(&format!("{remedy} {}", file.display()))?.ok()?;
+    ensure!(lab.host(2).findings("ca-key-removed")?.is_empty());
     let sees = |index: u8, names: &[&str]| {
         eventually(TIMEOUT, &format!("h{index} sees {names:?}"), || {
             let nodes = lab.host(index).weft_json("node ls")?;
@@ -110,8 +122,7 @@ fn issuer_or_backup_replaces_first_host() -> anyhow::Result<()> {
     sees(3, &["h2", "h3", "h4"])?;
 
     // Restore the cluster CA on another host, which then revokes the issuer role of h2.
-    let (heir, file) = (lab.host(5), lab.dir().join("backup"));
-    fs::write(&file, backup)?;
+    let heir = lab.host(5);
     let (file, address) = (file.display(), heir.address());
     heir.weft(&format!("init --restore {file} --name h1 --advertise {address}"))?.ok()?;
     heir.start_agent()?;

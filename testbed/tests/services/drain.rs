@@ -48,7 +48,8 @@ fn drain_blocks_only_new_connections() -> anyhow::Result<()> {
         ensure!(left.stdout.contains("1 connection is open"), "{left}");
         Ok(left)
     })?;
-    left.refused(4, &["one on app", "1 connection is open"])?;
+    left.refused(4, &["one on app", "1 connection is open, from client", "--ignore"])?;
+    lab.host(2).weft("drain one --node h1 --ignore client --timeout 1h")?.ok()?;
     all_see(&lab, "one", "draining")?;
     let only_two = || {
         let name = Line::open(&client, target)?.name;
@@ -61,23 +62,24 @@ fn drain_blocks_only_new_connections() -> anyhow::Result<()> {
     }
     held.ask("during drain")?;
 
-    // The drain persists across an agent restart.
+    // The drain persists across a restart of either agent, and the command keeps waiting.
+    let waiting = thread::spawn({
+        let host = Arc::clone(lab.host(2));
+        move || host.weft("drain one --node h1 --timeout 1h --format json")
+    });
+    // The local command lasts for its quiet period, in which the other one begins its drain.
+    host.weft("drain one --ignore client --timeout 1h")?.ok()?;
     host.stop_agent(Stop::Killed)?;
     held.ask("agent down")?;
     host.start_agent()?;
+    lab.host(2).stop_agent(Stop::Killed)?;
+    lab.host(2).start_agent()?;
     holds_for(Duration::from_secs(2), "the backend stays drained", || {
         held.ask("agent restarted")?;
         only_two()
     })?;
 
-    let waiting = thread::spawn({
-        let host = Arc::clone(host);
-        move || host.weft("drain one --timeout 1h --format json")
-    });
-    holds_for(Duration::from_millis(500), "`weft drain` waits for the open connection", || {
-        ensure!(!waiting.is_finished(), "`weft drain` has exited");
-        held.ask("while waiting")
-    })?;
+    ensure!(!waiting.is_finished(), "`weft drain` has exited: {:?}", waiting.join());
     drop(held);
     let ran = waiting.join().expect("the drain thread should not panic")?;
 
@@ -85,22 +87,33 @@ fn drain_blocks_only_new_connections() -> anyhow::Result<()> {
         serde_json::from_str(ran.ok()?.lines().last().context("`weft drain` printed nothing")?)?;
     ensure!(last["drained"] == true && last["connections"] == 0, "{last}");
 
-    host.weft("drain one --undo")?.ok()?;
+    lab.host(2).weft("drain one --node h1 --undo")?.ok()?;
     eventually(TIMEOUT, "the backend gets new connections again", || {
         let name = Line::open(&client, target)?.name;
         ensure!(name == "one", "{name}");
         Ok(())
     })?;
-    lab.host(2).weft("drain one")?.refused(1, &["one", "h1", "weft drain one"])?;
-    lab.host(2).weft("drain h1")?.refused(1, &["another node", "weft drain h1"])?;
-    host.weft("drain h1 --timeout 1h")?.ok()?;
+    lab.host(2).weft("drain one")?.refused(1, &["one", "--node h1"])?;
+    lab.host(2).weft("drain two --node h1")?.refused(1, &["two", "--node h2"])?;
+    for command in ["drain h1 --stop", "drain one --node h1 --stop"] {
+        lab.host(2).weft(command)?.refused(1, &["--stop", "on h1"])?;
+    }
+    ensure!(state(host, "one")? == "ready");
+    lab.host(2).weft("drain h1 --timeout 1h")?.ok()?;
     let undone = host.weft("drain one --undo")?;
     ensure!(undone.code == 0 && undone.stderr.contains("`weft drain h1 --undo`"), "{undone}");
     for _ in 0..20 {
         only_two()?;
     }
+    // The connection of a health check stays open, because this listener never accepts it.
+    let silent = one.inside(|| Ok(TcpListener::bind("0.0.0.0:7001")?))?;
+    host.weft("service update web --check http:7001/ --check-timeout 1h")?.ok()?;
+    eventually(TIMEOUT, "the check is connected", || {
+        one.sh("ss --tcp --numeric state established | grep :7001")
+    })?;
+    host.weft("drain one")?.ok()?;
     // Close the test's sockets, which would keep the container's namespace alive.
-    drop(servers);
+    drop((servers, silent));
     host.weft("drain one --stop")?.ok()?;
     eventually(TIMEOUT, "the stopped backend is removed", || match state(lab.host(2), "one") {
         Ok(state) => Err(state),

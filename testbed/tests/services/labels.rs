@@ -2,6 +2,7 @@
 
 use std::{
     collections::BTreeSet,
+    fs,
     net::{SocketAddr, TcpListener},
     time::Duration,
 };
@@ -59,6 +60,57 @@ fn labelled_service_lives_as_long_as_its_containers() -> anyhow::Result<()> {
     readiness(&lab, 3, "", 503, "another process")?;
     ensure!(lab.host(2).weft("service ls")?.ok()?.contains("labels"));
     lab.host(2).weft("service rm web")?.refused(1, &["container labels"])?;
+
+    // No command closes the port as a side effect.
+    let apply = |name: &str, text: &str| {
+        let file = lab.dir().join(name);
+        fs::write(&file, text).map(|()| format!("apply -f {}", file.display()))
+    };
+    let declares = apply("declares.toml", "[network.app.service.web]")?;
+    lab.host(2).weft("service create db --network app --vip none")?.ok()?;
+    for command in [
+        declares.as_str(),
+        &apply("takes.toml", "[network.app.service.api]\npublish = '8080'")?,
+        &apply("narrows.toml", "[network.app]\nlabel-ports = '8081'")?,
+        "run --network app --name other -p 8080:80 -- true",
+        "service update db --publish-add 8080",
+        "service create web --network app",
+        "service create api --network app --publish 8080:80",
+        "publish api 8080 --network app",
+        "network update app --label-ports 8081",
+        "network create app --label-ports 8081",
+    ] {
+        lab.host(2).weft(command)?.refused(1, &["port 8080/tcp of service web", "--force"])?;
+    }
+    let preview = lab.host(2).weft(&format!("{declares} --dry-run"))?;
+    ensure!(preview.code == 0 && preview.stderr.contains("would close port 8080"), "{preview}");
+    for command in [&format!("{declares} --force"), "service create web --network app -p 8080:7000"]
+    {
+        lab.host(2).weft(command)?.ok()?;
+        lab.host(2).weft("service rm web")?.ok()?;
+    }
+    lab.host(2).weft("service rm db")?.ok()?;
+    lab.host(2).weft("publish web 8082:7000")?.ok()?;
+    let declared = lab.host(2).weft("service inspect web")?.ok()?;
+    ensure!(
+        [":8080->", ":8082->", "tcp:7000"].iter().all(|it| declared.contains(it)),
+        "{declared}"
+    );
+    lab.host(2).weft("service rm web")?.ok()?;
+
+    // The port follows a drain to another network, and its undo back.
+    lab.create_network("next --label-ports 8080")?;
+    let heir = lab.host(1).container("heir")?;
+    let _echo = Echo::start(&heir, 7000)?;
+    heir.attach("next", LABELS)?;
+    finding(&lab, 2, "label-conflict", &["network next", "drain"])?;
+    leads_to(&lab, 2, &["one"])?;
+    lab.host(1).weft("drain one --timeout 1h")?.ok()?;
+    leads_to(&lab, 2, &["heir"])?;
+    lab.host(1).weft("drain one --undo")?.ok()?;
+    leads_to(&lab, 2, &["one"])?;
+    lab.host(2).weft("network update next --label-ports 8081")?.ok()?;
+    heir.detach("next")?;
 
     let (two, _second) = backend(&lab, 2, "two", LABELS)?;
     let (late, _third) = backend(&lab, 2, "late", "--label weft.publish=8080:7000")?;

@@ -4,7 +4,7 @@ use std::fmt;
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_model::{DockerMode, Label, Policy, RESET_AFTER};
+use weft_model::{DockerMode, Label, Policy, Publication, RESET_AFTER};
 
 use super::{ServiceEntry, of_policy};
 use crate::request::{
@@ -58,6 +58,12 @@ pub enum Change {
         network: Label,
         service: Label,
     },
+    PublishPort {
+        /// May be omitted if only one network has the service.
+        network: Option<String>,
+        service: Label,
+        publication: Box<Publication>,
+    },
     AddPolicy {
         network: Label,
         owner: Label,
@@ -79,7 +85,9 @@ impl Step {
             }
             Change::RemoveNetwork { .. } => ("remove", "network", network.to_string()),
             Change::CreateService(service) => ("create", "service", service.name.as_service()),
-            Change::UpdateService { service, .. } => ("update", "service", service.as_service()),
+            Change::UpdateService { service, .. } | Change::PublishPort { service, .. } => {
+                ("update", "service", service.as_service())
+            }
             Change::RemoveService { service, .. } => ("remove", "service", service.as_service()),
             Change::AddPolicy { policy, .. } => ("create", "policy", describe(policy)),
             Change::RemovePolicy { name, .. } => ("remove", "policy", name.to_string()),
@@ -148,6 +156,10 @@ impl From<Change> for Request {
             }
             Change::RemoveService { network, service } => {
                 Self::Service(ServiceOrder::Remove(named(network, service)))
+            }
+            Change::PublishPort { network, service, publication } => {
+                let name = ServiceName { service, network };
+                Self::Service(ServiceOrder::Publish { name, publication: *publication })
             }
             Change::AddPolicy { network, owner, policy } => {
                 Self::AddOwnedPolicy { network: network.to_string(), policy, owner }

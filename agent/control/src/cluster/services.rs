@@ -1,6 +1,8 @@
 //! Derives each network's services, backends and VIPs from the records of all members.
 
+mod closed_ports;
 mod declared_ports;
+mod label_definition;
 mod label_faults;
 mod label_ports;
 mod readiness;
@@ -107,13 +109,24 @@ impl<'a> ServiceView<'a> {
         self.derived.claims.iter().filter(|claim| claim.lost_to.is_none())
     }
 
+    /// Returns the ports that the service has on another network, and that a drain can move here.
+    #[doc(hidden)]
+    pub fn spare_ports(&self) -> impl Iterator<Item = &'a Publication> + use<'a> {
+        self.spare_claims().map(|claim| &claim.publication)
+    }
+
+    fn spare_claims(&self) -> impl Iterator<Item = &'a Claim> + use<'a> {
+        self.derived.claims.iter().filter(|claim| claim.is_spare)
+    }
+
     /// Returns the backends behind a published port. A port from a label leads only to the
     /// containers that have the label.
     pub fn backends_of(
         &self,
         publication: &Publication,
     ) -> impl Iterator<Item = Backend<'a>> + use<'a> {
-        let claim = self.held_claims().find(|claim| claim.publication == *publication);
+        let mut claims = self.held_claims().chain(self.spare_claims());
+        let claim = claims.find(|claim| claim.publication == *publication);
         let is_member =
             move |at| claim.is_none_or(|claim| claim.members.binary_search(&at).is_ok());
         self.backends().enumerate().filter(move |(at, _)| is_member(*at)).map(|(_, one)| one)
@@ -196,7 +209,11 @@ impl<'a> ServiceView<'a> {
         // A lost port counts, because hosts of older releases may award it differently.
         let declared = self.declared_ports().map(|(publication, _)| publication);
         let claimed = self.held_claims().map(|claim| &claim.publication);
-        declared.chain(claimed).any(|port| port.mode == PublishMode::Ingress)
+        // A spare port needs its network before it moves, and afterwards for its open connections.
+        declared
+            .chain(claimed)
+            .chain(self.spare_ports())
+            .any(|port| port.mode == PublishMode::Ingress)
     }
 }
 
@@ -513,13 +530,14 @@ fn add_backends(
             served.retain(|own, _| **own != scope.service || declared.contains_key(own.as_str()));
             served.insert(name, None);
         }
+        let condition = condition(&view.members[&key.node], endpoint);
         for (name, labels) in served {
             let derived = current.entry(name.clone()).or_default();
             derived.from_labels |= labels.is_some();
             let ServiceLabels { published, check, prefer } = labels.unwrap_or_default();
             for publication in published {
                 if label_ports::refusal(&publication, network, settings).is_none() {
-                    derived.claim(publication, endpoint);
+                    derived.claim(publication, endpoint, condition.is_some_and(|it| it.draining));
                 }
             }
             let service = definition(view, network.id, name, derived);
@@ -530,9 +548,15 @@ fn add_backends(
                 && (derived.scope.is_none()
                     || node.is_none_or(|it| it.supports(Capability::Projects)));
             let prefer = service.map(|service| service.prefer).or(prefer).unwrap_or_default();
+            // A project's new service uses the result of the labels' check until it has its own.
+            let former = derived.scope.as_ref().map(|scope| &scope.service).filter(|former| {
+                !declared.contains_key(former.as_str())
+                    && condition.is_some_and(|it| !it.verdicts.contains_key(name))
+            });
+            let state = state(&view.members[&key.node], endpoint, former.unwrap_or(name), checked);
             derived.backends.push(DerivedBackend {
                 key,
-                state: state(&view.members[&key.node], endpoint, name, checked),
+                state,
                 check: check.map(Box::new),
                 prefer,
                 rank: None,

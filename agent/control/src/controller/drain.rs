@@ -100,7 +100,13 @@ fn merged_verdicts(
         let before = state.endpoints.verdicts.get(id).into_iter().flatten();
         let now = found.get(id).into_iter().flat_map(|condition| &condition.verdicts);
         let now = now.filter(|(service, _)| is_checked(service) || is_engine_key(service));
-        let both = before.filter(|(service, _)| is_checked(service)).chain(now);
+        // A service that is declared for the project inherits the result of the labels' check.
+        let inherited = before.clone().filter_map(|(service, verdict)| {
+            let heir = cluster.service_for(&local.endpoint, service)?.name;
+            let former = cluster.service(network, service).and_then(|view| view.definition());
+            former.is_none().then_some((heir, verdict))
+        });
+        let both = inherited.chain(before).filter(|(service, _)| is_checked(service)).chain(now);
         let verdicts: BTreeMap<Label, Verdict> =
             both.map(|(service, verdict)| (service.clone(), verdict.clone())).collect();
         if !verdicts.is_empty() {

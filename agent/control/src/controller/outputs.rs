@@ -123,6 +123,10 @@ impl Outputs {
     pub(crate) fn services(&self) -> Option<&DesiredServices> {
         self.services.desired()
     }
+
+    pub(crate) fn is_handing_over(&self) -> bool {
+        self.services.is_handing_over()
+    }
 }
 
 impl Controller {
@@ -149,6 +153,7 @@ impl Controller {
         if is_same_cluster
             && stale.is_empty()
             && !has_new_ports
+            && !outputs.is_handing_over()
             && !outputs.has_expired_idle_network(now, keep)
         {
             outputs.sources = Some(sources);
@@ -160,6 +165,7 @@ impl Controller {
         if has_new_ports {
             outputs.services.invalidate_ports();
         }
+        outputs.services.set_applied(self.host.data_plane.services.host.applied.clone());
         let services = outputs.services.update(cluster, state, *provisional, is_unchanged).clone();
         let last = outputs.desired.clone().unwrap_or_default();
         let kept = |id| last.networks.get(&id).filter(|_| is_unchanged(id)).cloned();

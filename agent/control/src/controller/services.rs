@@ -74,14 +74,26 @@ impl Controller {
             );
             return Err(Refusal::conflict("service", message).into());
         }
-        let Some(Change { mut service, vip }) = changed(current.as_ref(), order, &network)? else {
+        let base = match order {
+            ServiceOrder::Publish { publication, .. } if current.is_none() => {
+                self.cache.cluster.label_definition(&key)?.map(|mut service| {
+                    let is_replaced = |it: &Publication| {
+                        it.listens_like(publication) && it.count() == publication.count()
+                    };
+                    service.published.retain(|it| !is_replaced(it));
+                    service
+                })
+            }
+            _ => current.clone(),
+        };
+        let Some(Change { mut service, vip }) = changed(base.as_ref(), order, &network)? else {
             self.remove_service(&key);
             return Ok(key);
         };
         check(&service, &vip, &network)?;
         capabilities::require(&self.cache.cluster, capabilities::of_service(&network, &service))?;
         self.admit_service(&network, &service, current.as_ref())?;
-        let before = current.as_ref().map_or(&[][..], |current| &current.published);
+        let before = base.as_ref().map_or(&[][..], |base| &base.published);
         self.check_ports_of(&service, before, scan)?;
         self.allocate_vips(id, &vip, &network, &mut service)?;
         if service.lease.is_some_and(|lease| lease.id == id) {

@@ -24,6 +24,8 @@ pub(super) struct PublishedTarget {
     /// Whether `pool` serves a whole range, and therefore names no port.
     pub(super) is_in_range: bool,
     pub(super) proxied: bool,
+    /// Whether another network has the port, so that this one only keeps a frontend ready.
+    pub(super) is_spare: bool,
     /// The permitted clients of the port's address family. `None` permits all.
     pub(super) allow_from: Option<Vec<Cidr>>,
 }
@@ -146,7 +148,7 @@ impl Addresses<'_> {
     }
 }
 
-fn frontend(at: &HostPort, to: SocketAddr) -> Frontend {
+pub(super) fn frontend(at: &HostPort, to: SocketAddr) -> Frontend {
     Frontend { ip: to.ip(), protocol: at.protocol, port: Some(to.port()) }
 }
 

@@ -21,7 +21,7 @@ use weft_model::{
 use super::{
     aliases::Aliases,
     host_context::{HostContext, uplink},
-    port_targets::{Addresses, PublishedTarget},
+    port_targets::{Addresses, PublishedTarget, frontend},
     records::Drained,
 };
 use crate::{
@@ -57,6 +57,9 @@ pub(crate) struct ServicesProjection {
     networks: BTreeMap<NetworkId, DerivedNetwork>,
     /// The last result.
     desired: Option<DesiredServices>,
+    /// The ports that the host's kernel forwards.
+    applied: Option<Arc<HostPublish>>,
+    is_handing_over: bool,
 }
 
 /// The load balancer and published ports of one network.
@@ -83,6 +86,7 @@ struct ForwardedPort {
     at: HostPort,
     to: SocketAddr,
     proxied: bool,
+    is_spare: bool,
     allow_from: Option<Vec<Cidr>>,
 }
 
@@ -93,7 +97,25 @@ impl ServicesProjection {
         aliases: Aliases,
         before: Option<DesiredServices>,
     ) -> Self {
-        Self { context, aliases, networks: BTreeMap::new(), desired: before }
+        Self {
+            context,
+            aliases,
+            networks: BTreeMap::new(),
+            desired: before,
+            applied: None,
+            is_handing_over: false,
+        }
+    }
+
+    /// Records the ports that the host's kernel forwards, for the next update.
+    pub(crate) fn set_applied(&mut self, applied: Option<Arc<HostPublish>>) {
+        self.applied = applied;
+    }
+
+    /// Returns whether a port has moved to another network and the host's kernel has yet to follow.
+    /// The result then changes with the data plane's status.
+    pub(crate) fn is_handing_over(&self) -> bool {
+        self.is_handing_over
     }
 
     pub(crate) fn desired(&self) -> Option<&DesiredServices> {
@@ -144,13 +166,38 @@ impl ServicesProjection {
         };
         let served = self.networks.iter().filter(|(_, it)| !it.balance.frontends.is_empty());
         let networks = served.map(|(id, it)| (*id, Arc::clone(&it.balance))).collect();
-        self.desired.insert(DesiredServices { networks, host })
+        let mut desired = DesiredServices { networks, host };
+        self.is_handing_over = self.keep_former_frontends(&mut desired);
+        self.desired.insert(desired)
+    }
+
+    /// Keeps the backends of each port that has moved away while the host still forwards it to its
+    /// former network, which would otherwise refuse the connections. Returns whether there is one.
+    fn keep_former_frontends(&self, desired: &mut DesiredServices) -> bool {
+        let Some((before, applied)) = self.desired.as_ref().zip(self.applied.as_ref()) else {
+            return false;
+        };
+        let mut has_kept = false;
+        for (id, balance) in &mut desired.networks {
+            let Some(before) = before.networks.get(id) else { continue };
+            for port in self.networks[id].ports.iter().filter(|port| port.is_spare) {
+                let targets = if port.proxied { &applied.proxies } else { &applied.ports };
+                let former = targets.get(&port.at).map(|to| frontend(&port.at, *to));
+                if let Some((at, pool)) = former.and_then(|it| before.frontends.get_key_value(&it))
+                {
+                    Arc::make_mut(balance).frontends.insert(*at, Arc::clone(pool));
+                    has_kept = true;
+                }
+            }
+        }
+        has_kept
     }
 
     fn host(&self, state: &LocalState) -> HostPublish {
         let claimed = state.services.claimed.clone();
         let mut host = HostPublish { claimed, ..HostPublish::default() };
-        for port in self.networks.values().flat_map(|network| &network.ports) {
+        let ports = self.networks.values().flat_map(|network| &network.ports);
+        for port in ports.filter(|port| !port.is_spare) {
             let ports = if port.proxied { &mut host.proxies } else { &mut host.ports };
             if let Entry::Vacant(entry) = ports.entry(port.at) {
                 entry.insert(port.to);
@@ -273,9 +320,10 @@ impl View<'_> {
             previous_balance: before.map(Arc::as_ref),
         };
         let ports = addresses.assign(targets, &mut frontends).into_iter();
-        let ports = ports.map(|(at, (to, PublishedTarget { proxied, allow_from, .. }))| {
-            ForwardedPort { at, to, proxied, allow_from }
-        });
+        let ports =
+            ports.map(|(at, (to, PublishedTarget { proxied, is_spare, allow_from, .. }))| {
+                ForwardedPort { at, to, proxied, is_spare, allow_from }
+            });
         let balance = NetworkBalance {
             gateway_mac: MacAddr::for_gateway(network.id),
             gateways: network.pools.iter().map(|pool| pool.gateway).collect(),
@@ -338,7 +386,8 @@ impl View<'_> {
         targets: &mut BTreeMap<HostPort, PublishedTarget>,
     ) {
         let definition = service.definition();
-        for publication in service.published() {
+        let held = service.published().map(|port| (port, false));
+        for (publication, is_spare) in held.chain(service.spare_ports().map(|port| (port, true))) {
             let local_only = is_local_only(publication);
             let candidates = || {
                 let all = service.backends_of(publication);
@@ -376,6 +425,7 @@ impl View<'_> {
                         port: target,
                         is_in_range: publication.is_range(),
                         proxied: publication.proxy_protocol,
+                        is_spare,
                         allow_from: publication.is_restricted().then(|| ranges.clone().collect()),
                     });
                 }
@@ -430,6 +480,7 @@ impl View<'_> {
             port: published.container_port,
             is_in_range: false,
             proxied: false,
+            is_spare: false,
             allow_from: None,
         }
     }

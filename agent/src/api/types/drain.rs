@@ -1,4 +1,4 @@
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, net::IpAddr};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -8,8 +8,8 @@ use weft_model::{EndpointId, Label, NodeId};
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 #[serde(deny_unknown_fields)]
 pub struct Drain {
-    /// The target to drain: a local endpoint (name or ID), a local Docker container (ID), or this
-    /// node (name or ID).
+    /// The target to drain on the selected node: an endpoint (name or ID), a Docker container (ID),
+    /// or that node itself (name or ID).
     pub target: String,
     /// Restricts draining to the container's endpoint on this network.
     #[serde(default)]
@@ -46,8 +46,32 @@ pub struct DrainStatus {
     /// The nodes that have not acknowledged the drain and may still send new connections to the
     /// endpoint.
     pub waits_for: Vec<WaitedFor>,
-    /// The number of open TCP connections to the endpoint.
+    /// The number of open TCP connections to the endpoint, without those of weft's health checks and
+    /// those to a port that serves only metrics.
     pub connections: usize,
+}
+
+/// The progress of a draining endpoint. `GET /v1/drain` lists the draining endpoints of a host.
+#[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
+#[schemars(rename = "DrainStatus")]
+pub(crate) struct DrainDetails {
+    #[serde(flatten)]
+    pub(crate) status: DrainStatus,
+    /// The clients of the counted connections. At most 256 are listed, containers and hosts first.
+    #[serde(default)]
+    pub(crate) peers: Vec<DrainPeer>,
+}
+
+/// The open connections from one address to one port of a draining endpoint.
+#[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
+pub(crate) struct DrainPeer {
+    pub(crate) address: IpAddr,
+    /// The endpoint that has the address, or `gateway` if the client's address was translated.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) name: Option<Label>,
+    /// The port of the draining endpoint.
+    pub(crate) port: u16,
+    pub(crate) connections: usize,
 }
 
 #[derive(Clone, Debug, Deserialize, Eq, JsonSchema, Ord, PartialEq, PartialOrd, Serialize)]

@@ -1,7 +1,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_control::apply::Change;
-use weft_model::{Label, Network};
+use weft_model::{Label, Network, Publication};
 
 use super::{CreatePolicy, Observations, PolicyStatus};
 
@@ -34,6 +34,18 @@ pub(crate) struct DryRunOutcome {
     /// fields do not include the policies that keep their names resolving.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) name_refusals: Vec<NameRefusal>,
+    /// The ports that container labels publish now, and that the changes would close or give to
+    /// other containers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) closed_ports: Vec<ClosedPort>,
+}
+
+/// A port that a service from labels would lose.
+#[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
+pub(crate) struct ClosedPort {
+    pub(crate) network: Label,
+    pub(crate) service: Label,
+    pub(crate) publication: Publication,
 }
 
 /// The start of the refusal of unlisted external names, for the containers of one selector.

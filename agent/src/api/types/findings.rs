@@ -79,6 +79,7 @@ findings! {
     CertificateNotRenewed = "certificate-not-renewed", Warning;
     CertificateExpired = "certificate-expired", Error;
     NoIssuer = "no-issuer", Warning;
+    CaKeyRemoved = "ca-key-removed", Warning;
     NodeIsolated = "node-isolated", Error;
     UnderlayMissing = "underlay-missing", Error;
     NodeBlocked = "node-blocked", Warning;

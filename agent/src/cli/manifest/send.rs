@@ -4,7 +4,11 @@ use weft_control::apply::{Batch, Change};
 
 use crate::{
     api::types::CreatePolicy,
-    cli::{Client, agent_support, network::set_docker_mode, service::path},
+    cli::{
+        Client, agent_support,
+        network::set_docker_mode,
+        service::{path, publications_path},
+    },
 };
 
 /// Returns the changes at the start of `changes` that one request can make.
@@ -50,6 +54,9 @@ async fn send_one(change: &Change, agent: &Client) -> anyhow::Result<()> {
         }
         Change::RemoveService { network, service } => {
             agent.delete(&path(service, Some(network.as_str()))).await
+        }
+        Change::PublishPort { network, service, publication } => {
+            agent.post(&publications_path(service, network.as_deref()), publication).await
         }
         Change::AddPolicy { network, owner, policy } => {
             agent_support::require_for_policy(agent, policy).await?;

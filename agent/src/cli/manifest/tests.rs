@@ -119,7 +119,8 @@ fn complete_file_has_every_option_of_the_create_commands() {
             let is_exported = COMPLETE.contains(&format!("\n{option} = "));
             // Only an allow policy can have domains.
             let is_exempt =
-                ["network", "ipv6", "dry-run", "to-domain", "resolve", "to-host"].contains(&option);
+                ["network", "ipv6", "dry-run", "force", "to-domain", "resolve", "to-host"]
+                    .contains(&option);
             assert!(is_exported || is_exempt, "{path:?} --{option}");
         }
     }

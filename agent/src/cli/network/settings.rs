@@ -2,14 +2,15 @@
 
 use anyhow::Context;
 use clap::Args;
-use weft_control::settings_definition;
-use weft_model::{DockerMode, NetworkSettings, PortRange, parse};
+use weft_control::{apply::Change, settings_definition};
+use weft_model::{DockerMode, Label, NetworkSettings, PortRange, parse};
 
 use crate::{
     api::types::{AddToDocker, NetworkStatus, UpdateNetwork},
     cli::{
         Client, agent_support,
         client::encode,
+        consent,
         findings::Changed,
         output::{self, Output},
     },
@@ -72,6 +73,9 @@ pub(super) struct Update {
     /// and clear their change-lost findings
     #[arg(long)]
     dismiss_conflicts: bool,
+    /// Change the label ports even if that closes a published port
+    #[arg(long)]
+    force: bool,
 }
 
 impl Settings {
@@ -84,6 +88,20 @@ impl Settings {
         let field = ("UpdateNetwork", "label_ports");
         agent_support::require_field(agent, field, "network settings").await?;
         Ok(Some(self.update()))
+    }
+
+    /// Fails if `--label-ports` would close a port, in case `network` exists.
+    pub(super) async fn check_open_ports(
+        &self,
+        agent: &Client,
+        network: &str,
+        force: bool,
+    ) -> anyhow::Result<()> {
+        let remedy = format!(
+            "run `weft network update {network}` with --label-ports-add to extend the list, or with \
+             --label-ports and --force to replace it"
+        );
+        check_label_ports(agent, network, self.label_ports.clone(), force, &remedy).await
     }
 
     /// Returns the settings of a new network with these flags.
@@ -114,13 +132,20 @@ impl Update {
                  --docker-api, --docker-api-add, --no-docker, --no-label-ports, \
                  --no-docker-api or --dismiss-conflicts",
             )?;
+        self.settings.check_open_ports(agent, &self.network, self.force).await?;
+        let path = format!("/v1/networks/{}", encode(&self.network));
+        // A label that takes effect wins its port from younger containers on other networks.
+        if let Some(more) = more.as_ref().filter(|more| !more.label_ports.is_empty()) {
+            let before: NetworkStatus = agent.get(&path).await?;
+            let all = [before.settings.label_ports, more.label_ports.clone()].concat();
+            check_label_ports(agent, &self.network, all, self.force, consent::OTHER_PORT).await?;
+        }
         if self.no_label_ports {
             update.label_ports = Some(Vec::new());
         }
         if self.no_docker_api {
             update.docker_api = Some(None);
         }
-        let path = format!("/v1/networks/{}", encode(&self.network));
         if switches {
             set_docker_mode(agent, &self.network, self.docker.then_some(DockerMode::Gateway))
                 .await?;
@@ -144,6 +169,22 @@ impl Update {
         Changed::default().network(&status.network.name).warn_of_findings(agent).await;
         Ok(())
     }
+}
+
+/// Fails if replacing the label ports of `network` with `ports` would close a port.
+async fn check_label_ports(
+    agent: &Client,
+    network: &str,
+    ports: Vec<PortRange>,
+    force: bool,
+    remedy: &str,
+) -> anyhow::Result<()> {
+    if ports.is_empty() {
+        return Ok(());
+    }
+    let update = UpdateNetwork { label_ports: Some(ports), docker_api: None };
+    let change = Change::UpdateNetwork { network: Label::standing_for(network), update };
+    consent::for_change(agent, force, change, remedy).await
 }
 
 /// Adds an existing network to Docker, or with `None` undoes that.

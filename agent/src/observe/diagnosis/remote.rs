@@ -1,4 +1,4 @@
-//! Read-only access to the API of another node, over the QUIC connection between the agents.
+//! Access to the API of another node, over the QUIC connection between the agents.
 
 use serde::de::DeserializeOwned;
 use serde_json::Value;

@@ -22,7 +22,7 @@ use crate::{
         findings::{Found, found},
         types::FindingId,
     },
-    membership::{names::Names, node_record::can_issue, renewal::may_be_issuer, seeds},
+    membership::{ca_key, names::Names, node_record::can_issue, renewal::may_be_issuer, seeds},
 };
 
 /// The time that a starting agent gets to reach an issuer.
@@ -44,6 +44,9 @@ impl Report {
         all.extend(self.blocked());
         let known = Arc::clone(&self.gossip.statements().borrow());
         all.extend(known.undone_removals().filter_map(|removal| undone(cluster, removal)));
+        if ca_key::holders(&identity, cluster, &known).is_empty() {
+            all.extend(self.ca_key_removed(identity.name()));
+        }
         all.extend(Names::of(&self.gossip, &self.local).conflicts().map(name_conflict));
         if !can_issue(&identity, now) && self.local.since.elapsed() >= SEARCH_TIME {
             all.extend(self.no_issuer(cluster, &recent));
@@ -69,6 +72,24 @@ impl Report {
                     "start the agent on an issuer, or restore a backup on a new host with `weft \
                      init --restore FILE --peer {}` and start its agent; until then, you can lock \
                      out a node by running `weft node block NODE` on every host",
+                    self.carrier.address()
+                ),
+            )
+        })
+    }
+
+    /// Reports that this host, which is an issuer called `name`, has removed the CA key's last host.
+    fn ca_key_removed(&self, name: &Label) -> Option<Found> {
+        ca_key::removal_marker(&self.local.state_dir).exists().then(|| {
+            found(
+                FindingId::CaKeyRemoved,
+                "cluster CA",
+                "the only node with the cluster CA key was removed, so issuers cannot be added or \
+                 removed and the CA cannot be rotated",
+                format!(
+                    "restore a backup on a new host with `weft init --restore FILE --peer {}`; to \
+                     keep the key offline, run `weft issuer add {name} --authority-key FILE` on \
+                     {name} with the backup or the removed host's identity/ca.key",
                     self.carrier.address()
                 ),
             )

@@ -27,6 +27,13 @@ pub(in crate::soak) struct Listener<'a> {
     pub(in crate::soak) definition: Option<&'a Service>,
 }
 
+impl<'a> Listener<'a> {
+    /// Returns the part of a claim from labels that is the same on every network.
+    fn application(&self) -> (&'a str, Option<&'a str>, &'a Publication) {
+        (self.service, self.members[0].spec.project.as_deref(), self.publication)
+    }
+}
+
 impl Model {
     /// Returns the declared services.
     pub(in crate::soak) fn services(
@@ -114,9 +121,25 @@ impl Model {
         if let Some(winner) = declared.min_by_key(|it| it.publication.allow_from.is_empty()) {
             return vec![winner];
         }
-        possibly_first(&self.label_claims(port), |claim| {
+        let ages = |claim: &Listener<'_>| -> Vec<Age> {
             claim.members.iter().map(|member| self.ages[&member.endpoint(claim.network)]).collect()
-        })
+        };
+        let is_drained = |claim: &Listener<'_>| {
+            claim.members.iter().all(|member| {
+                let endpoint = self.facts.get(&member.endpoint(claim.network));
+                matches!(endpoint, Some(Fact::Endpoint { draining: true, .. }))
+            })
+        };
+        // A drained claim passes the port to the same application on another network.
+        let claims = self.label_claims(port);
+        let mut holders = BTreeMap::new();
+        for oldest in possibly_first(&claims, ages) {
+            let heirs = claims.iter().filter(|it| it.application() == oldest.application());
+            let heirs: Vec<_> = heirs.filter(|it| !is_drained(it)).cloned().collect();
+            let found = if heirs.is_empty() { vec![oldest] } else { possibly_first(&heirs, ages) };
+            holders.extend(found.into_iter().map(|it| ((it.network, it.application()), it)));
+        }
+        holders.into_values().collect()
     }
 
     pub(super) fn declared_claims(&self, port: (Protocol, u16)) -> Vec<Listener<'_>> {

@@ -2,12 +2,18 @@
 //!
 //! Host ports are shared by all networks. A declared service keeps its ports, and among labels the
 //! oldest container wins, so a new container cannot take a port that is in use.
+//!
+//! Claims that differ only in their network are one application that is moving. They rank together,
+//! and the port goes to the oldest one that is not drained. Health never moves a port.
 
-use std::sync::Arc;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
 
 use weft_model::{
-    Endpoint, EndpointId, Label, Network, NetworkId, NetworkSettings, PortRange, Publication,
-    Service,
+    Capability, Endpoint, EndpointId, Label, Liveness, Network, NetworkId, NetworkSettings,
+    PortRange, Publication, Service,
 };
 
 use super::{Cluster, DerivedService};
@@ -26,26 +32,54 @@ pub(super) struct Claim {
     age: (u64, EndpointId),
     /// The positions of the members in the service's backends, in ascending order.
     pub(super) members: Vec<usize>,
+    /// Whether all members are draining.
+    is_drained: bool,
     /// The service that has an overlapping port instead.
     pub(super) lost_to: Option<ServiceKey>,
+    /// Whether the same application has the port on another network, so that a drain or its undo
+    /// can move the port here.
+    pub(super) is_spare: bool,
+}
+
+/// The outcome of the claim at position `at` of a service.
+struct Award {
+    service: ServiceKey,
+    at: usize,
+    lost_to: Option<ServiceKey>,
+    is_spare: bool,
+}
+
+impl Claim {
+    /// Returns the part of a claim of `service` that is the same on every network.
+    fn application<'a>(&'a self, service: &'a Label) -> impl Ord + use<'a> {
+        (service, &self.project, &self.publication)
+    }
 }
 
 impl DerivedService {
     /// Records that `endpoint`, which becomes the next backend, claims a port.
-    pub(super) fn claim(&mut self, publication: Publication, endpoint: &Endpoint) {
+    pub(super) fn claim(
+        &mut self,
+        publication: Publication,
+        endpoint: &Endpoint,
+        is_drained: bool,
+    ) {
         let (project, age) = (endpoint.project(), (endpoint.seq, endpoint.id));
         let member = self.backends.len();
         let is_same = |it: &&mut Claim| it.publication == publication && it.project == project;
         if let Some(claim) = self.claims.iter_mut().find(is_same) {
             claim.age = claim.age.min(age);
             claim.members.push(member);
+            claim.is_drained &= is_drained;
         } else {
             self.claims.push(Claim {
                 publication,
                 project,
                 age,
                 members: vec![member],
+                is_drained,
                 lost_to: None,
+                is_spare: false,
             });
         }
     }
@@ -86,17 +120,18 @@ impl Cluster {
     /// Decides which claims obtain their ports. A network whose outcome changes gets a new derived
     /// state, so [`shares`](Self::shares) reports the change.
     pub(in crate::cluster) fn award_label_ports(mut self) -> Self {
-        for (key, at, lost_to) in self.changed_awards() {
+        for Award { service: key, at, lost_to, is_spare } in self.changed_awards() {
             let part = self.parts.get_mut(&key.network).map(Arc::make_mut);
             if let Some(service) = part.and_then(|part| part.services.current.get_mut(&key.name)) {
-                service.claims[at].lost_to = lost_to;
+                let claim = &mut service.claims[at];
+                (claim.lost_to, claim.is_spare) = (lost_to, is_spare);
             }
         }
         self
     }
 
-    /// Returns the service, position and new `lost_to` of each claim whose outcome differs.
-    fn changed_awards(&self) -> Vec<(ServiceKey, usize, Option<ServiceKey>)> {
+    /// Returns the new outcome of each claim whose outcome differs.
+    fn changed_awards(&self) -> Vec<Award> {
         let mut claims: Vec<(NetworkId, &Label, usize, &Claim)> = Vec::new();
         let parts = self.parts.iter();
         for (id, part) in
@@ -111,16 +146,31 @@ impl Cluster {
             return Vec::new();
         }
         claims.sort_by_key(|(.., claim)| claim.age);
-        let mut owners = self.declared_ports();
+        // An older host would award the port differently, and route no replies to the new network.
+        let hands_over = self.members().filter(|it| it.liveness != Liveness::Left).all(|member| {
+            member.node.as_ref().is_none_or(|node| node.supports(Capability::PortHandover))
+        });
+        if hands_over {
+            let mut oldest = BTreeMap::new();
+            for &(_, name, _, claim) in &claims {
+                oldest.entry(claim.application(name)).or_insert(claim.age);
+            }
+            claims.sort_by_cached_key(|&(_, name, _, claim)| {
+                (oldest[&claim.application(name)], claim.is_drained)
+            });
+        }
+        let (mut owners, mut served) = (self.declared_ports(), BTreeSet::new());
         let mut changed = Vec::new();
         for (network, name, at, claim) in claims {
             let key = ServiceKey { network, name: name.clone() };
             let lost_to = owners.rival(&claim.publication).cloned();
+            let is_spare = hands_over && served.contains(&claim.application(name));
             if lost_to.is_none() {
                 owners.add(&claim.publication, &key);
+                served.insert(claim.application(name));
             }
-            if lost_to != claim.lost_to {
-                changed.push((key, at, lost_to));
+            if lost_to != claim.lost_to || is_spare != claim.is_spare {
+                changed.push(Award { service: key, at, lost_to, is_spare });
             }
         }
         changed

@@ -10,8 +10,8 @@ use weft_model::Verdict;
 use super::*;
 use crate::{
     fixture::{Builder, endpoint, host_context, network, node_id, state_with},
-    projection::{HostContext, desired_services},
-    request::PublishedPort,
+    projection::{Aliases, HostContext, ServicesProjection, desired_services},
+    request::{PublishedPort, ServiceKey},
     state::LocalState,
 };
 
@@ -254,4 +254,150 @@ proptest! {
             prop_assert_eq!(ports(&cluster, node), [(80, Vec::from_iter(active))]);
         }
     }
+}
+
+/// Returns a cluster in which containers 10 and 20 hold port 80 on `old`, and 11 claims it on `new`.
+fn moving(old: &Network, new: &Network, service: &str, labels: &[(&str, &str)]) -> Builder {
+    let add = |it, n| with(it, old, "web", n, &[(PUBLISH, "80"), ("weft.check", "tcp:80")]);
+    with([10, 20].into_iter().fold(allowing(&[old, new]), add), new, service, 11, labels)
+}
+
+fn drain_both(cluster: Builder, on: &Network) -> Builder {
+    [10, 20].into_iter().fold(cluster, |it, n| report(it, on, n, true, Verdict::Healthy))
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn port_moves_only_when_all_holders_are_drained(
+        holders in any::<[(bool, bool); 2]>(),
+        is_lost: bool,
+        is_upgraded: bool,
+    ) {
+        let (old, new) = (network(1, "old"), network(2, "new"));
+        let mut cluster = moving(&old, &new, "web", &[(PUBLISH, "80")]);
+        for (n, (draining, healthy)) in [10, 20].into_iter().zip(holders) {
+            let verdict = if healthy { Verdict::Healthy } else { Verdict::Unhealthy(String::new()) };
+            cluster = report(cluster, &old, n, draining, verdict);
+        }
+        if is_lost {
+            cluster = cluster.change(2, |member| member.liveness = Liveness::Suspect);
+        }
+        if !is_upgraded {
+            let earlier = Capability::ALL.iter().copied().filter(|it| *it != Capability::PortHandover);
+            cluster = cluster.change_node(3, |node| node.capabilities = earlier.collect());
+        }
+        let cluster = cluster.build();
+        let has_moved = is_upgraded && holders.iter().all(|(draining, _)| *draining);
+        for node in 1..=3 {
+            prop_assert_eq!(ports(&cluster, node) == [(80, vec![11])], has_moved);
+        }
+        prop_assert!(cluster.has_ingress(old.id));
+        prop_assert_eq!(cluster.has_ingress(new.id), is_upgraded);
+    }
+}
+
+#[test]
+fn drained_port_moves_only_to_the_same_application() {
+    let (old, new) = (network(1, "old"), network(2, "new"));
+    for (service, labels) in [
+        ("api", &[(PUBLISH, "80")][..]),
+        ("web", &[(PUBLISH, "80"), (PROJECT, "staging")]),
+        ("web", &[(PUBLISH, "80:8080")]),
+    ] {
+        let cluster = || drain_both(moving(&old, &new, service, labels), &old);
+        assert_eq!(ports(&cluster().build(), 3), [(80, vec![])], "{labels:?}");
+        // The successor has the rank of the drained containers, so it also beats an older rival.
+        let cluster = with(cluster(), &new, "web", 30, &[(PUBLISH, "80")]).build();
+        assert_eq!(ports(&cluster, 3), [(80, vec![30])], "{labels:?}");
+    }
+}
+
+#[test]
+fn moving_port_has_backends_at_every_step() {
+    let (old, new) = (network(1, "old"), network(2, "new"));
+    let start = || moving(&old, &new, "web", &[(PUBLISH, "80")]);
+    let before = report(start(), &old, 20, false, Verdict::Healthy).build();
+    let after = drain_both(start(), &old).build();
+    let mut projection = ServicesProjection::new(host_context(), Aliases::default(), None);
+    let mut update = |cluster: &Cluster, applied: Option<&DesiredServices>| {
+        projection.set_applied(applied.map(|it| Arc::clone(&it.host)));
+        let desired = projection.update(cluster, &local_state(cluster), false, |_| false).clone();
+        (desired, projection.is_handing_over())
+    };
+    // The host's rules and those of the networks change independently.
+    let mixed = |host: &DesiredServices, networks: &DesiredServices| {
+        ports_in(&DesiredServices { host: Arc::clone(&host.host), ..networks.clone() })
+    };
+    let (first, _) = update(&before, None);
+    let (second, is_moving) = update(&after, Some(&first));
+    assert!(is_moving);
+    assert_eq!(mixed(&first, &second), [(80, vec![20])]);
+    assert_eq!(mixed(&second, &first), [(80, vec![11])]);
+    let (third, is_moving) = update(&after, Some(&second));
+    assert!(!is_moving);
+    assert_eq!(
+        (ports_in(&third), mixed(&first, &third)),
+        (vec![(80, vec![11])], vec![(80, vec![])])
+    );
+}
+
+#[test]
+fn definition_from_labels_keeps_each_port_on_its_containers() {
+    let app = network(1, "app");
+    let shop = [(PROJECT, "shop"), (PUBLISH, "80"), ("weft.check", "tcp:80")];
+    let cluster = |other: &[(&str, &str)]| {
+        let cluster = with(with(allowing(&[&app]), &app, "web", 10, &shop), &app, "web", 20, other);
+        report(cluster, &app, 10, false, Verdict::Healthy)
+    };
+    let definition = |other: &[(&str, &str)], name| {
+        let key =
+            ServiceKey { network: app.id, name: QualifiedName::parse_record_name(name).unwrap() };
+        cluster(other).build().label_definition(&key).map_err(|refusal| refusal.message)
+    };
+    let blog = [(PROJECT, "blog"), (PUBLISH, "81")];
+    for (other, name) in [(&shop[..], "web"), (&blog, "web.shop")] {
+        let service = definition(other, name).unwrap().unwrap();
+        assert!(service.check.is_some());
+        let declared = cluster(other).service(1, 1, &service).build();
+        assert_eq!(ports(&declared, 3), ports(&cluster(other).build(), 3), "{name}");
+    }
+    assert!(definition(&blog, "web").unwrap_err().contains("web.PROJECT"));
+    assert!(definition(&[(PROJECT, "shop")], "web").unwrap_err().contains("deployment"));
+    assert_eq!(definition(&blog, "api"), Ok(None));
+}
+
+#[test]
+fn port_is_closed_once_it_leads_to_none_of_its_containers() {
+    let (app, other) = (network(1, "app"), network(2, "other"));
+    let start = || {
+        let cluster = allowing(&[&app]).network(1, &other);
+        let cluster = with(cluster, &other, "api", 10, &[(PUBLISH, "80")]);
+        with(cluster, &app, "web", 20, &[(PUBLISH, "80-81")])
+    };
+    let is_closed =
+        |after: Builder| !start().build().label_ports_closed_in(&after.build()).is_empty();
+    let declared = |name: &str, ports: &str| {
+        let labels = [(PUBLISH.into(), ports.into())].into();
+        let published = ServiceLabels::parse(&labels).unwrap().unwrap().published;
+        start().service(
+            1,
+            1,
+            &Service { published, ..Service::bare(name.parse().unwrap(), app.id) },
+        )
+    };
+    let allowed = |on: &Network, ports: &str| {
+        let label_ports = vec![ports.parse().unwrap()];
+        start().service(1, 2, &NetworkSettings { label_ports, docker_api: None }.to_record(on.id))
+    };
+    assert!(!is_closed(declared("web", "80 81:8081 82")));
+    assert!(!is_closed(declared("db", "81/udp")));
+    assert!(!is_closed(allowed(&app, "80-81")));
+    assert!(is_closed(declared("web", "80")));
+    assert!(is_closed(declared("web", "published=80-81,target=80-81,host-ip=127.0.0.1")));
+    assert!(is_closed(declared("db", "81")));
+    assert!(is_closed(allowed(&app, "80")));
+    // The older container's label takes effect.
+    assert!(is_closed(allowed(&other, "80")));
 }

@@ -23,6 +23,7 @@ impl Controller {
             full.networks.insert(network.id, unused);
         }
         let mut services = ServicesProjection::new(host, self.aliases.clone(), before);
+        services.set_applied(self.host.data_plane.services.host.applied.clone());
         full.services = services.update(cluster, state, provisional, |_| false).clone();
         assert_eq!(self.outputs.desired.as_deref(), Some(&full), "the desired state is stale");
     }

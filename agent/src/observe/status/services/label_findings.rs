@@ -69,7 +69,12 @@ fn describe(cluster: &Cluster, LabelFault { service, kind }: &LabelFault) -> Fou
             } else {
                 format!("{} already publishes the port", service_name(cluster, holder))
             },
-            "choose another port in the label weft.publish, or remove the other user".to_owned(),
+            if holder.name == service.name && holder.network != service.network {
+                "to move the port, drain the containers of the old network, then remove them"
+                    .to_owned()
+            } else {
+                "choose another port in the label weft.publish, or remove the other user".to_owned()
+            },
         ),
         LabelFaultKind::PreferenceDiffers => (
             FindingId::LabelConflict,

@@ -1,0 +1,37 @@
+//! Tracks the members that hold the cluster CA key, and the removal of the last one.
+
+use std::path::{Path, PathBuf};
+
+use weft_control::cluster::Cluster;
+use weft_gossip::{Statements, identity::Identity};
+use weft_model::{Label, NodeId};
+
+/// Returns the members that are known to hold the CA key, starting with this node.
+///
+/// A peer holds it if its record reports an issuer that was never appointed. Records of release
+/// 0.1.0 have no such field, and an absent node has no record.
+pub(crate) fn holders(
+    identity: &Identity,
+    cluster: &Cluster,
+    known: &Statements,
+) -> Vec<(NodeId, Label)> {
+    let me = identity.node();
+    let own = identity.issuer().filter(|issuer| issuer.authority.is_root());
+    let is_unappointed = |id| {
+        !known.issuers().contains_key(id)
+            && !known.dismissed().contains_key(id)
+            && !known.removed().contains_key(id)
+    };
+    let peers = cluster.members().filter(|member| member.id != me && is_unappointed(&member.id));
+    let peers = peers.filter_map(|member| {
+        let node = member.node.as_ref().filter(|node| node.issuer == Some(true))?;
+        Some((member.id, node.name.clone()))
+    });
+    own.map(|_| (me, identity.name().clone())).into_iter().chain(peers).collect()
+}
+
+/// Returns the path of the file that exists after this host has removed the last holder. A cluster
+/// without a holder is otherwise healthy, because the key may be stored offline.
+pub(crate) fn removal_marker(state_dir: &Path) -> PathBuf {
+    state_dir.join("ca-key-removed")
+}

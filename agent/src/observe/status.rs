@@ -322,9 +322,15 @@ impl Report {
 
     fn flow_cache_off(&self) -> BTreeMap<String, String> {
         let (plane, snapshot) = (self.plane.status().borrow().clone(), self.snapshot());
+        let observed = self.plane.observed();
+        let peers: Vec<_> = observed.checksummed.iter().map(ToString::to_string).collect();
+        let tunnel = observed.tunnel_shortcut_off.or_else(|| {
+            let reason = "drops VXLAN packets without a UDP checksum";
+            (!peers.is_empty()).then(|| format!("the path to {} {reason}", peers.join(", ")))
+        });
         let networks = plane.networks.iter().filter_map(|(id, network)| {
-            let tunnel = self.plane.observed().tunnel_shortcut_off;
-            let tunnel = tunnel.filter(|_| network.carriage == Some(weft_vxlan::Carriage::Vxlan));
+            let tunnel =
+                tunnel.as_ref().filter(|_| network.carriage == Some(weft_vxlan::Carriage::Vxlan));
             let tunnel = tunnel.map(|reason| format!("only the tunnel shortcut, because {reason}"));
             let reason = network.flow_cache_off.clone().or(tunnel)?;
             Some((snapshot.cluster.network(*id)?.name.to_string(), reason))

@@ -43,6 +43,8 @@ pub struct PlaneStatus {
     pub aliases: AliasStatus,
     /// The reason that all VXLAN packets pass the host's IP stack, if any network could bypass it.
     pub tunnel_shortcut_off: Option<String>,
+    /// The peers to which the tunnel shortcut is off, because their path requires a UDP checksum.
+    pub checksummed: BTreeSet<weft_model::VtepAddr>,
     /// The proxied ports that accept no connection, because they have no slot.
     pub full_proxies: BTreeSet<HostPort>,
 }

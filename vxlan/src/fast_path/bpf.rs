@@ -5,11 +5,14 @@
 use std::{
     io,
     mem::zeroed,
-    net::{IpAddr, Ipv6Addr},
     os::fd::{AsRawFd, FromRawFd as _, OwnedFd, RawFd},
 };
 
-use aya_obj::generated::{bpf_attr, bpf_cmd, bpf_insn, bpf_map_info, bpf_prog_info, bpf_prog_type};
+use aya_obj::generated::{
+    bpf_attach_type, bpf_attr, bpf_cmd, bpf_insn, bpf_map_info, bpf_prog_info, bpf_prog_type,
+};
+
+use super::layout::Plain;
 
 /// A loaded tc classifier program.
 #[derive(Debug)]
@@ -35,6 +38,14 @@ pub(super) struct MapSpec {
     value_bytes: u32,
     entries: u32,
     flags: u32,
+}
+
+/// One side of a link in the calling thread's namespace, where Linux 6.6 and later run programs without
+/// a qdisc. They stay attached when the agent stops.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Tcx {
+    link: u32,
+    side: bpf_attach_type,
 }
 
 type Name = [libc::c_char; 16];
@@ -114,14 +125,11 @@ impl Map {
         // SAFETY: the only pointer is to `ids`, passed with its length. All zeros is a valid value
         // of both info structs.
         unsafe {
-            let by_id = |command, id| {
-                open(command, |attr| attr.__bindgen_anon_6.__bindgen_anon_1.start_id = id).ok()
-            };
             let (nr_map_ids, map_ids) = (ids.len() as u32, ids.as_mut_ptr() as u64);
-            let program = by_id(bpf_cmd::BPF_PROG_GET_FD_BY_ID, program)?;
+            let program = by_id(bpf_cmd::BPF_PROG_GET_FD_BY_ID, program).ok()?;
             describe(&program, bpf_prog_info { nr_map_ids, map_ids, ..zeroed() }).ok()?;
             ids.into_iter().find_map(|id| {
-                let fd = by_id(bpf_cmd::BPF_MAP_GET_FD_BY_ID, id)?;
+                let fd = by_id(bpf_cmd::BPF_MAP_GET_FD_BY_ID, id).ok()?;
                 let map = describe(&fd, zeroed::<bpf_map_info>()).ok()?;
                 let found = MapSpec {
                     name: map.name,
@@ -140,76 +148,99 @@ impl Map {
         self.spec
     }
 
-    pub(super) fn get(&self, key: &[u8]) -> io::Result<Vec<u8>> {
-        let value = vec![0; self.spec.value_bytes as usize];
-        self.element(bpf_cmd::BPF_MAP_LOOKUP_ELEM, Some(key), value)
+    pub(super) fn get<K: Plain, V: Plain>(&self, key: &K) -> io::Result<V> {
+        let mut value = V::default();
+        self.element(bpf_cmd::BPF_MAP_LOOKUP_ELEM, key, Some(&mut value)).map(|()| value)
     }
 
-    pub(super) fn put(&self, key: &[u8], value: &[u8]) -> io::Result<()> {
-        self.element(bpf_cmd::BPF_MAP_UPDATE_ELEM, Some(key), value.into()).map(drop)
+    pub(super) fn put<K: Plain, V: Plain>(&self, key: &K, value: &V) -> io::Result<()> {
+        self.element(bpf_cmd::BPF_MAP_UPDATE_ELEM, key, Some(&mut { *value }))
     }
 
     /// Succeeds if the key does not exist.
-    pub(super) fn remove(&self, key: &[u8]) -> io::Result<()> {
-        match self.element(bpf_cmd::BPF_MAP_DELETE_ELEM, Some(key), Vec::new()) {
+    pub(super) fn remove<K: Plain>(&self, key: &K) -> io::Result<()> {
+        match self.element::<K, u8>(bpf_cmd::BPF_MAP_DELETE_ELEM, key, None) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
         }
     }
 
-    /// Reads the value of an array with one element.
-    pub(super) fn value(&self) -> io::Result<Vec<u8>> {
-        self.get(&[0; 4])
-    }
-
-    pub(super) fn set_value(&self, value: &[u8]) -> io::Result<()> {
-        self.put(&[0; 4], value)
-    }
-
-    /// Lists the keys. If a program changes the map meanwhile, some may be repeated or missing.
-    pub(super) fn keys(&self) -> io::Result<Vec<Vec<u8>>> {
-        let mut keys = Vec::new();
-        // The kernel starts again whenever the previous key has been deleted.
-        while keys.len() < 2 * self.spec.entries as usize {
-            let (last, next) =
-                (keys.last().map(Vec::as_slice), vec![0; self.spec.key_bytes as usize]);
-            match self.element(bpf_cmd::BPF_MAP_GET_NEXT_KEY, last, next) {
-                Ok(key) => keys.push(key),
-                Err(error) if error.kind() == io::ErrorKind::NotFound => break,
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(keys)
-    }
-
-    /// Runs an element command. `buffer` is the value or the next key, and is returned afterwards.
-    fn element(
+    fn element<K: Plain, V: Plain>(
         &self,
         command: bpf_cmd,
-        key: Option<&[u8]>,
-        mut buffer: Vec<u8>,
-    ) -> io::Result<Vec<u8>> {
+        key: &K,
+        value: Option<&mut V>,
+    ) -> io::Result<()> {
         let MapSpec { kind, key_bytes, value_bytes, .. } = self.spec;
-        assert!(matches!(kind, BPF_MAP_TYPE_HASH | BPF_MAP_TYPE_ARRAY | BPF_MAP_TYPE_LRU_HASH));
-        assert!(key.is_none_or(|key| key.len() == key_bytes as usize));
-        let buffer_bytes = match command {
-            bpf_cmd::BPF_MAP_DELETE_ELEM => 0,
-            bpf_cmd::BPF_MAP_GET_NEXT_KEY => key_bytes,
-            _ => value_bytes,
-        };
-        assert_eq!(buffer.len(), buffer_bytes as usize);
-        // SAFETY: the key and the buffer have the sizes that the map was created with.
+        assert!(matches!(kind, BPF_MAP_TYPE_HASH | BPF_MAP_TYPE_ARRAY));
+        assert_eq!(size_of::<K>(), key_bytes as usize);
+        assert!(value.is_none() || size_of::<V>() == value_bytes as usize);
+        // SAFETY: the key and the value are plain data of the sizes that the map was created with.
         unsafe {
             call(command, |attr| {
                 let element = &mut attr.__bindgen_anon_2;
                 element.map_fd = self.fd.as_raw_fd().cast_unsigned();
-                element.key = key.map_or(0, |key| key.as_ptr() as u64);
-                if !buffer.is_empty() {
-                    element.__bindgen_anon_1.value = buffer.as_mut_ptr() as u64;
-                }
+                element.key = std::ptr::from_ref(key) as u64;
+                element.__bindgen_anon_1.value = value.map_or(0, |it| &raw mut *it as u64);
+            })
+        }
+        .map(drop)
+    }
+}
+
+impl Tcx {
+    /// Returns the ingress and egress of the link with an index.
+    pub(super) fn both(link: u32) -> [Self; 2] {
+        [bpf_attach_type::BPF_TCX_INGRESS, bpf_attach_type::BPF_TCX_EGRESS]
+            .map(|side| Self { link, side })
+    }
+
+    pub(super) fn is_supported(self) -> bool {
+        self.programs().is_ok()
+    }
+
+    /// Makes `program` the last one, and detaches weft's others.
+    pub(super) fn set(self, program: Option<&Program>) -> io::Result<()> {
+        // The query fails if the kernel lacks tcx or the link is gone.
+        let mut ids = self.programs().unwrap_or_default();
+        let is_last = ids.pop_if(|id| program.is_some_and(|it| it.id == *id)).is_some();
+        for fd in ids.into_iter().filter_map(|id| by_id(bpf_cmd::BPF_PROG_GET_FD_BY_ID, id).ok()) {
+            // SAFETY: all zeros is a valid value, which has no pointers.
+            let name = unsafe { describe(&fd, zeroed::<bpf_prog_info>()) }?.name;
+            if name.starts_with(&kernel_name("weft_")[..5]) {
+                self.change(bpf_cmd::BPF_PROG_DETACH, &fd)?;
+            }
+        }
+        let missing = program.filter(|_| !is_last);
+        missing.map_or(Ok(()), |program| self.change(bpf_cmd::BPF_PROG_ATTACH, &program.fd))
+    }
+
+    fn programs(self) -> io::Result<Vec<u32>> {
+        // The kernel attaches at most 64 programs.
+        let mut ids = [0u32; 64];
+        // SAFETY: the only pointer is to `ids`, passed with its length.
+        unsafe {
+            call(bpf_cmd::BPF_PROG_QUERY, |attr| {
+                attr.query.__bindgen_anon_1.target_ifindex = self.link;
+                attr.query.attach_type = self.side as u32;
+                attr.query.__bindgen_anon_2.count = ids.len() as u32;
+                attr.query.prog_ids = ids.as_mut_ptr() as u64;
             })
         }?;
-        Ok(buffer)
+        Ok(ids.into_iter().take_while(|id| *id != 0).collect())
+    }
+
+    fn change(self, command: bpf_cmd, program: &OwnedFd) -> io::Result<()> {
+        // SAFETY: these attributes contain no pointers.
+        unsafe {
+            call(command, |attr| {
+                let attach = &mut attr.__bindgen_anon_5;
+                attach.__bindgen_anon_1.target_ifindex = self.link;
+                attach.attach_type = self.side as u32;
+                attach.attach_bpf_fd = program.as_raw_fd().cast_unsigned();
+            })
+        }
+        .map(drop)
     }
 }
 
@@ -238,21 +269,11 @@ impl AsRawFd for Map {
     }
 }
 
-/// Splits a key or value into fields of equal size.
-pub(super) fn words<const N: usize>(bytes: &[u8]) -> &[[u8; N]] {
-    bytes.as_chunks().0
-}
-
-/// Encodes an address as the programs do: an IPv4 address is followed by zeros.
-pub(super) fn address_bytes(ip: IpAddr) -> [u8; 16] {
-    match ip {
-        IpAddr::V4(ip) => Ipv6Addr::from_bits(u128::from(ip.to_bits()) << 96).octets(),
-        IpAddr::V6(ip) => ip.octets(),
-    }
-}
-
-pub(super) fn address_of(bytes: [u8; 16], is_v6: bool) -> IpAddr {
-    if is_v6 { bytes.into() } else { words::<4>(&bytes)[0].into() }
+/// Opens the program or map with an id.
+fn by_id(command: bpf_cmd, id: u32) -> io::Result<OwnedFd> {
+    assert!(matches!(command, bpf_cmd::BPF_PROG_GET_FD_BY_ID | bpf_cmd::BPF_MAP_GET_FD_BY_ID));
+    // SAFETY: these commands take no pointers, and return a new descriptor.
+    unsafe { open(command, |attr| attr.__bindgen_anon_6.__bindgen_anon_1.start_id = id) }
 }
 
 fn kernel_name(name: &str) -> Name {
@@ -305,7 +326,6 @@ unsafe fn call(command: bpf_cmd, fill: impl FnOnce(&mut bpf_attr)) -> io::Result
 
 const BPF_MAP_TYPE_HASH: u32 = 1;
 const BPF_MAP_TYPE_ARRAY: u32 = 2;
-const BPF_MAP_TYPE_LRU_HASH: u32 = 9;
 /// The size of the verifier's log. Before Linux 6.4, a longer log loses its end.
 const LOG_BYTES: usize = 8 << 20;
 /// The reason for a rejection is at the end of the log, and journald splits lines at 48 KiB.

@@ -1,71 +1,94 @@
-//! The programs in the host's namespace, which exchange tunnel packets with the underlay. See
-//! `tunnel.h`.
+//! The programs that all networks of a host share, and their hooks on the underlay. See `tunnel.h`.
 
 use std::{
     collections::BTreeSet,
-    sync::{Arc, Mutex, PoisonError, Weak},
+    io,
+    sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
 };
+
+use weft_model::VtepAddr;
 
 use super::{
-    bpf::{LoadError, Map, Program},
-    object::{OBJECT, Object},
-    tc::Hook,
+    bpf::{LoadError, Tcx},
+    object::{Loaded, OBJECT},
+    tables::vtep,
+    tc::{Hook, Qdisc},
 };
-use crate::sys::netlink::{Netlink, NetlinkError};
+use crate::sys::{
+    link::Link,
+    netlink::{Netlink, NetlinkError},
+};
 
-/// The part of the fast path that all networks of a host share. It is loaded while in use.
+/// A handle to the programs, which are loaded while in use.
 #[derive(Clone, Debug)]
 pub(crate) struct SharedPrograms {
     pub(crate) is_enabled: bool,
-    loaded: Arc<Mutex<Weak<Loaded>>>,
+    /// The ELF object that contains the programs.
+    pub(super) object: &'static [u8],
+    shared: Arc<Mutex<Shared>>,
     /// The programs that this handle has attached to the underlay.
     attached: Option<Arc<Loaded>>,
+    /// The indexes of the underlay interfaces. `None` until the previous agent's have been cleared.
+    pub(crate) links: Option<BTreeSet<u32>>,
 }
 
-/// A restarted agent creates new maps. The previous agent's leases expire by themselves.
-#[derive(Debug)]
-pub(super) struct Loaded {
-    pub(super) leases: Map,
-    pub(super) sockets: Map,
-    pub(super) transit: Program,
-    received: Program,
-    sent: Program,
+#[derive(Debug, Default)]
+struct Shared {
+    loaded: Weak<Loaded>,
+    checksummed: BTreeSet<VtepAddr>,
 }
 
 /// A failure to attach the programs to the underlay.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum UnderlayError {
     #[error("failed to load the eBPF programs")]
-    Load(#[source] std::io::Error),
+    Load(#[source] io::Error),
     #[error("interface {name} has an ingress qdisc instead of clsact")]
     IngressQdisc { name: String },
     #[error("interface {name} has another program's tc filter with priority 50000")]
     Taken { name: String },
     #[error("failed to attach the eBPF programs")]
     Attach(#[from] NetlinkError),
+    #[error("failed to attach the eBPF programs with tcx")]
+    Tcx(#[from] io::Error),
+    #[error(transparent)]
+    Namespace(#[from] crate::NamespaceError),
 }
 
 impl SharedPrograms {
     pub(crate) fn new(is_enabled: bool) -> Self {
-        Self { is_enabled, loaded: Arc::default(), attached: None }
+        Self { is_enabled, object: OBJECT, shared: Arc::default(), attached: None, links: None }
     }
 
     pub(super) fn load(&self) -> Result<Arc<Loaded>, LoadError> {
-        let mut loaded = self.loaded.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(loaded) = loaded.upgrade() {
+        let mut shared = self.lock();
+        if let Some(loaded) = shared.loaded.upgrade() {
             return Ok(loaded);
         }
-        let object = Object::parse(OBJECT)?;
-        let (leases, sockets) = (object.create("leases")?, object.create("sockets")?);
-        let names = ["weft_transit", "weft_received", "weft_sent"];
-        let [transit, received, sent] = object.load(&[&leases, &sockets], names)?;
-        let new = Arc::new(Loaded { leases, sockets, transit, received, sent });
-        *loaded = Arc::downgrade(&new);
+        let new = Arc::new(Loaded::load(self.object)?);
+        shared.checksummed.iter().try_for_each(|it| new.checksummed.put(&vtep(it.ip()), &0u8))?;
+        shared.loaded = Arc::downgrade(&new);
         Ok(new)
     }
 
+    /// Leaves the packets for exactly `peers` to the VXLAN device, which adds a UDP checksum.
+    pub(crate) fn require_checksums(&self, peers: &BTreeSet<VtepAddr>) -> io::Result<()> {
+        let mut shared = self.lock();
+        if let Some(loaded) = shared.loaded.upgrade() {
+            for peer in shared.checksummed.symmetric_difference(peers) {
+                if peers.contains(peer) {
+                    loaded.checksummed.put(&vtep(peer.ip()), &0u8)?;
+                } else {
+                    loaded.checksummed.remove(&vtep(peer.ip()))?;
+                }
+            }
+        }
+        shared.checksummed.clone_from(peers);
+        Ok(())
+    }
+
     /// Attaches the programs to the Ethernet interfaces among `names`, and detaches them from all
-    /// others. Without them, no lease is renewed.
+    /// others. Without them, no lease is renewed. Must run in the namespace of `netlink`.
     pub(crate) fn attach(
         &mut self,
         netlink: &mut Netlink,
@@ -75,36 +98,77 @@ impl SharedPrograms {
         for name in names {
             wanted.extend(netlink.find_link(name)?.filter(|link| link.mac.len() == 6));
         }
+        let indexes: BTreeSet<_> = wanted.iter().map(|link| link.index).collect();
+        let before = match self.links.take() {
+            Some(links) => links,
+            None => netlink.links()?.values().map(|link| link.index).collect(),
+        };
         let qdiscs = netlink.ingress_qdiscs()?;
-        for index in qdiscs.keys().filter(|index| !wanted.iter().any(|link| link.index == **index))
-        {
-            let hooks = [Hook::Ingress(*index), Hook::Egress(*index)];
-            if netlink.filter(hooks[1])?.is_some_and(|filter| filter.is_ours) {
-                hooks.into_iter().try_for_each(|hook| netlink.remove_filter(hook))?;
+        for &index in before.difference(&indexes) {
+            Tcx::both(index).into_iter().try_for_each(|hook| hook.set(None))?;
+            let (egress, ingress) = (Hook::Egress(index), Hook::Ingress(index));
+            if qdiscs.contains_key(&index) && has_filter(netlink, ingress, "weft_received")? {
+                netlink.remove_filter(ingress)?;
+            }
+            if qdiscs.contains_key(&index) && has_filter(netlink, egress, "weft_sent")? {
+                netlink.remove_filter(egress)?;
                 // Adding or deleting the qdisc pauses the interface, so it stays for the next attach.
                 if !self.is_enabled {
-                    netlink.remove_unused_qdisc(*index)?;
+                    netlink.remove_unused_qdisc(index)?;
                 }
             }
         }
+        self.links = Some(indexes);
         self.attached.take_if(|_| wanted.is_empty());
         for link in wanted {
             let loaded = self.load().map_err(|error| UnderlayError::Load(error.source))?;
             self.attached = Some(Arc::clone(&loaded));
-            match qdiscs.get(&link.index) {
-                Some(qdisc) if qdisc.is_clsact => {}
-                Some(_) => return Err(UnderlayError::IngressQdisc { name: link.name }),
-                None => netlink.add_qdisc(link.index, &[])?,
-            }
-            // The egress filter comes first, because it identifies the interface for a removal.
-            let (egress, ingress) = (Hook::Egress(link.index), Hook::Ingress(link.index));
-            for (hook, program) in [(egress, &loaded.sent), (ingress, &loaded.received)] {
-                if netlink.filter(hook)?.is_some_and(|filter| !filter.is_ours) {
-                    return Err(UnderlayError::Taken { name: link.name });
-                }
-                netlink.set_filter(hook, program)?;
-            }
+            attach_to(netlink, &loaded, &link, qdiscs.get(&link.index).copied())?;
         }
         Ok(())
     }
+
+    fn lock(&self) -> MutexGuard<'_, Shared> {
+        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Prefers tcx, because a `clsact` qdisc would stop the operator from adding an `ingress` qdisc. But
+/// tcx runs first, so the receiving program becomes the last filter of any qdisc that exists.
+fn attach_to(
+    netlink: &mut Netlink,
+    loaded: &Loaded,
+    Link { index, name, .. }: &Link,
+    qdisc: Option<Qdisc>,
+) -> Result<(), UnderlayError> {
+    let [ingress, egress] = Tcx::both(*index);
+    let mut filters = vec![(Hook::Ingress(*index), &loaded.received)];
+    if egress.is_supported() {
+        // Release 0.3.0 has added this filter. Its qdisc stays, because a deletion loses packets.
+        if qdisc.is_some() && has_filter(netlink, Hook::Egress(*index), "weft_sent")? {
+            netlink.remove_filter(Hook::Egress(*index))?;
+        }
+        egress.set(Some(&loaded.sent))?;
+        ingress.set(qdisc.is_none().then_some(&loaded.received))?;
+        filters.retain(|_| qdisc.is_some());
+    } else {
+        match qdisc {
+            Some(qdisc) if qdisc.is_clsact => {}
+            Some(_) => return Err(UnderlayError::IngressQdisc { name: name.clone() }),
+            None => netlink.add_qdisc(*index, &[])?,
+        }
+        filters.insert(0, (Hook::Egress(*index), &loaded.sent));
+    }
+    for (hook, program) in filters {
+        if netlink.filter(hook)?.is_some_and(|filter| filter.name.is_none()) {
+            return Err(UnderlayError::Taken { name: name.clone() });
+        }
+        netlink.set_filter(hook, program, 0)?;
+    }
+    Ok(())
+}
+
+/// An `ingress` qdisc lists its filters for both sides, so this compares the name.
+fn has_filter(netlink: &mut Netlink, hook: Hook, name: &str) -> Result<bool, NetlinkError> {
+    Ok(netlink.filter(hook)?.is_some_and(|filter| filter.name.as_deref() == Some(name)))
 }

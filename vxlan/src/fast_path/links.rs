@@ -43,6 +43,8 @@ pub(super) struct Links {
     /// Whether packets may skip the transmit path of ports and the uplink. That path has the qdisc
     /// of a bandwidth limit, and older kernels count a container's packets only there.
     pub(super) may_enter: bool,
+    /// Whether packets may skip the VXLAN device, which may have a qdisc too.
+    pub(super) may_encapsulate: bool,
 }
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -65,8 +67,10 @@ impl Links {
         let uplink = index(UPLINK)?;
         let transit = has_tunnel_shortcut(network) && trunk.is_some();
         let transit = transit.then(|| Transit::ensure(network.id, namespace, inside, host));
-        let may_enter = *COUNTS_PEER_REDIRECTS && !inside.has_added_qdisc()?;
-        Ok(Self { trunk, uplink, transit: transit.transpose()?, may_enter })
+        let (transit, shaped) = (transit.transpose()?, inside.shaped_links()?);
+        let may_enter = *COUNTS_PEER_REDIRECTS && shaped.is_empty();
+        let may_encapsulate = transit.is_some() && trunk.is_some_and(|it| !shaped.contains(&it));
+        Ok(Self { trunk, uplink, transit, may_enter, may_encapsulate })
     }
 }
 

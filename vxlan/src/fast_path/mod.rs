@@ -4,7 +4,7 @@
 //! ```text
 //!                          ┌─ bridge, nftables, routes, conntrack ─┐   the slow path
 //!   link ── weft_forward ──┤                                       ├── weft_learn ── link
-//!             ▲    │       └─ a table, a connection or the cache ──┘
+//!             ▲    │       └───── the endpoint table or cache ─────┘
 //!             │    ▼                                                   the network's namespace
 //!   ───────── transit link ───────────────────────────────────────────────────────────────────
 //!             ▲    │                                                   the host's namespace
@@ -16,28 +16,21 @@
 //!
 //! | Source in `programs` | Shortcut | Steered by |
 //! |---|---|---|
-//! | `network.h` | TCP between endpoints, from a table | [`endpoints`], [`settings`] |
-//! | `cache.h` | Repeats the slow path's last decision for a busy flow | |
-//! | `connections.h` | Does the same for a client's new connections | [`handover`], [`origins`] |
+//! | `network.h` | TCP between endpoints, from a table | [`tables`] |
+//! | `cache.h` | Repeats the slow path's last decision for a flow | The epoch in [`tables`] |
 //! | `tunnel.h` | Adds and removes VXLAN headers, under a lease | [`host`], [`links`] |
 
-mod programs;
-mod counters;
-mod endpoints;
-mod handover;
 mod host;
-mod object;
-mod origins;
-mod settings;
+mod tables;
 mod links;
+mod object;
 mod tc;
 mod bpf;
+mod layout;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     io,
-    net::IpAddr,
-    num::NonZeroU32,
     sync::Arc,
 };
 
@@ -46,26 +39,24 @@ use weft_model::{Chain, NetworkId};
 
 use self::{
     bpf::LoadError,
-    handover::Handover,
     links::Links,
-    programs::Programs,
-    settings::Settings,
+    tables::Tables,
     tc::{Block, Hook},
 };
 pub(crate) use self::{
-    endpoints::Backends,
     host::SharedPrograms,
+    layout::SHORTCUT_PROBE,
     links::{delete_transit, has_tunnel_shortcut},
+    tables::Backends,
 };
 use crate::{
-    sandbox::dns_redirect,
-    services::{SERVICES_TABLE, tcp_backends},
+    services::tcp_backends,
     sys::{
         namespace::Namespace,
         netlink::{Netlink, NetlinkError, ignore_existing},
         nft::{NetfilterError, Nft},
     },
-    tables::scope::{Part, Scope},
+    tables::scope::Part,
 };
 
 /// The fast path of one network.
@@ -77,10 +68,7 @@ use crate::{
 pub(crate) struct FastPath {
     network: NetworkId,
     shared: SharedPrograms,
-    /// The ELF object that contains the programs.
-    object: &'static [u8],
-    seed: u32,
-    programs: Option<Programs>,
+    tables: Option<Tables>,
     /// The links that are not ports. `None` if they must be read again.
     links: Option<Links>,
     /// The indexes of the links that are known to have the filter blocks.
@@ -92,8 +80,6 @@ pub(crate) struct FastPath {
     services: Option<Option<Arc<NetworkBalance>>>,
     /// The backends in the map. `None` until the service tables have been read.
     backends: Option<Backends>,
-    /// The number of egress connections that may go without being counted towards the limit.
-    allowance: usize,
     off: Option<Failure>,
 }
 
@@ -103,6 +89,8 @@ pub(crate) struct Kernel<'a> {
     pub(crate) inside: &'a mut Netlink,
     pub(crate) host: &'a mut Netlink,
     pub(crate) nft: &'a mut Nft,
+    /// The names of weft's nftables tables. A rule in any other turns the fast path off.
+    pub(crate) own_tables: &'a [&'a str],
 }
 
 /// The reason that the fast path is off on a network.
@@ -123,24 +111,21 @@ enum Failure {
     Attach(#[from] NetlinkError),
     #[error("failed to update an eBPF map")]
     Map(#[from] io::Error),
-    #[error("failed to access nftables or conntrack")]
+    #[error("failed to read the nftables rules")]
     Netfilter(#[from] NetfilterError),
 }
 
 impl FastPath {
-    pub(crate) fn new(network: NetworkId, shared: SharedPrograms, seed: u32) -> Self {
+    pub(crate) fn new(network: NetworkId, shared: SharedPrograms) -> Self {
         Self {
             network,
             shared,
-            object: object::OBJECT,
-            seed,
-            programs: None,
+            tables: None,
             links: None,
             attached: BTreeSet::new(),
             foreign: None,
             services: None,
             backends: None,
-            allowance: 0,
             off: None,
         }
     }
@@ -157,11 +142,10 @@ impl FastPath {
         &mut self,
         mut kernel: Kernel<'_>,
         [whole, changed]: [Part<'_>; 2],
-        connection_limit: NonZeroU32,
         full_resync: bool,
     ) {
         // A network without ports or an uplink, such as the probe network, forwards nothing.
-        if whole.ports.is_empty() && whole.network.uplink.is_none() && self.programs.is_none() {
+        if whole.ports.is_empty() && whole.network.uplink.is_none() && self.tables.is_none() {
             return;
         }
         let has_failed = !matches!(self.off, None | Some(Failure::ForeignRules { .. }));
@@ -171,7 +155,6 @@ impl FastPath {
         if full_resync {
             self.attached.clear();
         }
-        self.allowance = (connection_limit.get() / 4) as usize;
         let is_current = self.off.is_none() && self.links.is_some();
         let outcome = self.turn_on(&mut kernel, whole, if is_current { changed } else { whole });
         self.conclude(outcome, kernel);
@@ -185,78 +168,61 @@ impl FastPath {
     ) {
         let is_same =
             |known: &Option<Arc<_>>| known.as_ref().map(Arc::as_ptr) == services.map(Arc::as_ptr);
-        let Some(programs) = self.programs.as_mut().filter(|_| self.off.is_none()) else { return };
         if self.services.as_ref().is_some_and(is_same) {
             return;
         }
+        let Some(tables) = self.tables.as_mut().filter(|_| self.off.is_none()) else { return };
         self.services = Some(services.cloned());
         let services = services.map(|services| &**services);
         let mut prepare = || {
-            programs.settings.has_services |= services.is_some();
-            programs.hand_over(&mut kernel.nft.socket)?;
-            programs.frontends.reconcile(services)?;
+            tables.set_frontends(services)?;
             // Replies must stop bypassing the gateway before it translates the first request.
             if let Some((backends, services)) = self.backends.as_mut().zip(services) {
                 backends.extend(tcp_backends(services));
-                programs.backends.set(&Scope::All, endpoints::backends(backends))?;
+                tables.set_backends(backends)?;
             }
-            Ok::<_, Failure>(())
+            tables.settings.has_services |= u8::from(services.is_some());
+            tables.write_settings()
         };
         let outcome = prepare();
-        self.conclude(outcome, kernel);
+        self.conclude(outcome.map_err(Failure::Map), kernel);
     }
 
     /// Returns whether [`after_services`](Self::after_services) needs the backends although they have
     /// not changed.
     pub(crate) fn lacks_backends(&self) -> bool {
-        self.programs.is_some() && self.off.is_none() && self.backends.is_none()
+        self.tables.is_some() && self.off.is_none() && self.backends.is_none()
     }
 
-    /// Ends a pass, and lets the programs open connections again. `backends` are those of the service
-    /// tables, if they may have changed. `full_resync` frees the slots of long connections.
-    pub(crate) fn after_services(
-        &mut self,
-        kernel: Kernel<'_>,
-        backends: Option<Backends>,
-        full_resync: bool,
-    ) {
-        let Some(programs) = self.programs.as_mut().filter(|_| self.off.is_none()) else { return };
-        let resume = || {
-            if let Some(backends) = backends {
-                programs.backends.set(&Scope::All, endpoints::backends(&backends))?;
-                programs.settings.has_services = matches!(self.services, Some(Some(_)));
-                programs.end_epoch();
-                self.backends = Some(backends);
-            }
-            let has_policies = programs.settings.has_policies;
-            if has_policies && full_resync {
-                programs.hand_over(&mut kernel.nft.socket)?;
-                programs.forget_survey();
-            } else if !has_policies && (full_resync || !programs.is_surveyed()) {
-                programs.survey(&mut kernel.nft.socket)?;
-            }
-            programs.settings.may_bridge = self.backends.is_some();
-            // Policies must see every connection, because they record and count them.
-            programs.settings.may_open = self.backends.is_some() && !has_policies;
-            programs.settings.may_open_egress = programs.uncounted + CONNECTIONS <= self.allowance;
-            programs.write_settings().map_err(Failure::Map)
+    /// Applies the `backends` of the service tables, and [invalidates](Self::invalidate) the cache.
+    pub(crate) fn after_services(&mut self, kernel: Kernel<'_>, backends: Backends) {
+        let Some(tables) = self.tables.as_mut().filter(|_| self.off.is_none()) else { return };
+        tables.settings.has_services = matches!(self.services, Some(Some(_))).into();
+        tables.settings.may_bridge = true.into();
+        let outcome = tables.set_backends(&backends).and_then(|()| tables.write_settings());
+        self.backends = Some(backends);
+        self.conclude(outcome.map_err(Failure::Map), kernel);
+    }
+
+    /// Makes the next packet of each cached flow take the slow path. Must follow any change to the
+    /// state that decided its way, such as a conntrack entry.
+    pub(crate) fn invalidate(&mut self, kernel: Kernel<'_>) {
+        let Some(tables) = self.tables.as_mut().filter(|_| self.off.is_none()) else { return };
+        let outcome = tables.write_settings();
+        self.conclude(outcome.map_err(Failure::Map), kernel);
+    }
+
+    /// Detaches the programs from a namespace that is being deleted, and frees its part of their maps.
+    pub(crate) fn release(&mut self, inside: &mut Netlink) {
+        let Some(tables) = self.tables.take() else { return };
+        let release = || {
+            delete_transit(inside)?;
+            detach(inside)?;
+            Ok::<_, Failure>(tables.release()?)
         };
-        let outcome = resume();
-        self.conclude(outcome, kernel);
-    }
-
-    /// Moves all connections into conntrack. The programs open no more until the pass ends, and then
-    /// wait for new precedents.
-    pub(crate) fn hand_over(&mut self, kernel: Kernel<'_>) {
-        let Some(programs) = self.programs.as_mut().filter(|_| self.off.is_none()) else { return };
-        programs.end_epoch();
-        let outcome = programs.hand_over(&mut kernel.nft.socket);
-        self.conclude(outcome, kernel);
-    }
-
-    /// Deletes the cached flows from or to the addresses that `is_stale` selects.
-    pub(crate) fn evict(&self, is_stale: impl Fn(IpAddr) -> bool) {
-        self.programs.iter().for_each(|programs| programs.evict(&is_stale));
+        if let Err(error) = release() {
+            tracing::warn!(network = %self.network, error = %Chain(&error), "failed to remove the fast path");
+        }
     }
 
     /// Returns the reason that the fast path is off, or `None` if it is not.
@@ -266,16 +232,16 @@ impl FastPath {
 
     /// Adds the fast path's traffic to each frontend's counters.
     pub(crate) fn add_to(&self, frontends: &mut BTreeMap<Frontend, Counters>) {
-        let Some(programs) = &self.programs else { return };
+        let Some(tables) = &self.tables else { return };
         for (frontend, counters) in frontends {
-            programs.frontends.add_to(frontend, counters);
+            tables.add_to(frontend, counters);
         }
     }
 
     /// Resets the counters. They must reset together with the nftables counters, because a partial
     /// drop in the sum would be mistaken for new traffic.
     pub(crate) fn reset_counters(&self) {
-        self.programs.iter().for_each(|programs| programs.frontends.reset());
+        self.tables.iter().for_each(Tables::reset_counters);
     }
 
     fn turn_on(
@@ -284,7 +250,7 @@ impl FastPath {
         Part { network, ports, .. }: Part<'_>,
         changed: Part<'_>,
     ) -> Result<(), Failure> {
-        let Kernel { namespace, inside, host, nft } = kernel;
+        let Kernel { namespace, inside, host, nft, own_tables } = kernel;
         if !self.shared.is_enabled {
             // The previous agent's leases still lead to the link during the first pass.
             if self.off.is_some() {
@@ -292,14 +258,14 @@ impl FastPath {
             }
             return Err(Failure::Disabled);
         }
-        let programs = match &mut self.programs {
-            Some(programs) => programs,
+        let tables = match &mut self.tables {
+            Some(tables) => tables,
             none => {
-                let predecessor = inside.filter(INGRESS)?.and_then(|filter| filter.program);
-                let load = || Programs::load(self.object, self.shared.load()?, predecessor);
-                none.insert(
-                    load().map_err(|LoadError { source, log }| Failure::Load { source, log })?,
-                )
+                let predecessor = inside.filter(INGRESS)?.map(|it| (it.program, it.network));
+                let loaded = self.shared.load();
+                let loaded =
+                    loaded.map_err(|LoadError { source, log }| Failure::Load { source, log })?;
+                none.insert(Tables::new(loaded, predecessor)?)
             }
         };
         let (links, is_read) = match self.links {
@@ -324,64 +290,43 @@ impl FastPath {
 
         let transactions = nft.foreign_transactions()?;
         if self.foreign.as_ref().is_none_or(|(seen, _)| *seen != transactions) {
-            let own = ["weft", dns_redirect::HELD.name, SERVICES_TABLE];
-            self.foreign = Some((transactions, nft.table_with_foreign_rules(&own)?));
+            self.foreign = Some((transactions, nft.table_with_foreign_rules(own_tables)?));
         }
         if let Some((_, Some(table))) = &self.foreign {
             return Err(Failure::ForeignRules { table: table.clone() });
         }
 
-        if programs.endpoints.set(changed.scope, endpoints::endpoints(changed, links.trunk))? {
-            programs.end_epoch();
-        }
-        let before = programs.settings;
-        programs.settings = Settings { links, seed: self.seed, ..before }.of(network);
-        if programs.settings != before {
-            // The retransmitted SYN of a tracked connection would bypass a first policy.
-            programs.end_epoch();
-            programs.hand_over(&mut nft.socket)?;
-        }
-        programs.write_settings()?;
+        tables.set_network(network, changed, links)?;
+        let (programs, number) = (&tables.loaded, tables.number);
         // The transit link has its own filter. After a rollback, that one still delivers the packets
         // that the host's programs decapsulate until their leases expire.
         if let Some(transit) = links.transit.filter(|_| is_read || is_unknown) {
             for (netlink, link, program) in [
-                (&mut *host, transit.host, &programs.host.transit),
+                (&mut *host, transit.host, &programs.transit),
                 (&mut *inside, transit.inside, &programs.forward),
             ] {
                 if netlink.filter(Hook::Ingress(link))?.is_none() {
                     ignore_existing(netlink.add_qdisc(link, &[]))?;
                 }
-                netlink.set_filter(Hook::Ingress(link), program)?;
+                netlink.set_filter(Hook::Ingress(link), program, number)?;
             }
         }
         if is_unknown && !self.attached.is_empty() {
-            inside.set_filter(Hook::Block(Block::Egress), &programs.learn)?;
-            inside.set_filter(INGRESS, &programs.forward)?;
+            inside.set_filter(Hook::Block(Block::Egress), &programs.learn, number)?;
+            inside.set_filter(INGRESS, &programs.forward, number)?;
         }
         self.links = Some(links);
         Ok(())
     }
 
-    /// Detaches the programs, and moves their connections into conntrack. After a crash, those may be
-    /// the previous agent's.
-    fn turn_off(&mut self, Kernel { inside, nft, .. }: Kernel<'_>) -> Result<(), Failure> {
-        let attached = inside.filter(INGRESS)?.and_then(|filter| filter.program);
-        let inherited =
-            attached.filter(|id| self.programs.as_ref().is_none_or(|own| own.forward.id != *id));
-        let mut inherited = inherited.and_then(Handover::of_predecessor);
-        let own = self.programs.as_mut().map(|programs| {
-            programs.settings.may_bridge = false;
-            programs.forget_survey();
-            programs.hand_over(&mut nft.socket)
+    fn turn_off(&mut self, inside: &mut Netlink) -> Result<(), Failure> {
+        // The transit link keeps its filter, which must leave all packets to the slow path.
+        let written = self.tables.as_mut().map(|tables| {
+            tables.settings.may_bridge = false.into();
+            tables.write_settings()
         });
-        let early = inherited.as_mut().map(|handover| handover.run(&mut nft.socket, 0));
-        inside.remove_filter(INGRESS)?;
-        inside.remove_filter(Hook::Block(Block::Egress))?;
-        // The previous agent's programs have opened connections until now.
-        inherited.map(|mut handover| handover.run(&mut nft.socket, 1)).transpose()?;
-        early.transpose()?;
-        own.unwrap_or(Ok(()))
+        detach(inside)?;
+        Ok(written.unwrap_or(Ok(()))?)
     }
 
     /// Records the outcome of a step. After a failure, leaves all packets to the slow path.
@@ -392,7 +337,7 @@ impl FastPath {
         if self.off.is_some() {
             self.attached.clear();
             (self.services, self.backends) = (None, None);
-            if let Err(error) = self.turn_off(kernel) {
+            if let Err(error) = self.turn_off(kernel.inside) {
                 self.off = Some(error);
             }
         }
@@ -408,24 +353,31 @@ impl FastPath {
     }
 }
 
+fn detach(inside: &mut Netlink) -> Result<(), NetlinkError> {
+    inside.remove_filter(INGRESS)?;
+    inside.remove_filter(Hook::Block(Block::Egress))
+}
+
 const INGRESS: Hook = Hook::Block(Block::Ingress);
-/// The number of connections that the programs can track.
-const CONNECTIONS: usize = 1024;
 
 #[cfg(test)]
 mod tests {
     use std::fs;
 
     use super::*;
-    use crate::{limits::DEFAULT_CONNECTION_LIMIT, rules::tests::network, tables::ports::Ports};
+    use crate::{
+        rules::tests::network,
+        tables::{ports::Ports, scope::Scope},
+    };
 
     #[test]
     fn verifier_log_is_logged_once() {
         // The first instruction follows the ELF header. Replace it with `r0 = r9`.
         let mut object = object::OBJECT.to_vec();
         object[64..72].copy_from_slice(&[0xbf, 0x90, 0, 0, 0, 0, 0, 0]);
-        let fast_path = FastPath::new([1; 16].into(), SharedPrograms::new(true), 0);
-        let mut fast_path = FastPath { object: object.leak(), ..fast_path };
+        let mut shared = SharedPrograms::new(true);
+        shared.object = object.leak();
+        let mut fast_path = FastPath::new([1; 16].into(), shared);
         let namespace = &Namespace::temporary().unwrap();
         let [inside, host] = &mut [(); 2].map(|()| Netlink::open(namespace).unwrap());
         let nft = &mut Nft::open(namespace).unwrap();
@@ -436,8 +388,8 @@ mod tests {
             for _ in 0..2 {
                 let whole =
                     Part { scope: &Scope::All, network: &network(false), ports: &Ports::new() };
-                let kernel = Kernel { namespace, inside, host, nft };
-                fast_path.reconcile(kernel, [whole; 2], DEFAULT_CONNECTION_LIMIT, true);
+                let kernel = Kernel { namespace, inside, host, nft, own_tables: &[] };
+                fast_path.reconcile(kernel, [whole; 2], true);
             }
         });
 

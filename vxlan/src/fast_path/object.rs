@@ -1,71 +1,84 @@
-//! Loads programs from the compiled object, with the maps that they use.
+//! Loads the programs from the compiled object, once for all networks of a host.
 
 use std::{
-    collections::{BTreeMap, HashSet},
+    collections::{BTreeMap, BTreeSet, HashSet},
     io,
     os::fd::AsRawFd as _,
+    sync::{Mutex, PoisonError},
 };
 
-use super::bpf::{LoadError, Map, MapSpec, Program};
+use super::{
+    bpf::{LoadError, Map, MapSpec, Program},
+    layout::NETWORKS,
+};
 
 /// The sources in `programs`, compiled for little-endian machines. The object is committed so that
 /// building weft does not require clang.
 pub(super) const OBJECT: &[u8] = include_bytes!("programs/program.o");
 
-/// A parsed object. Give it all maps of the wanted programs, and then load those.
-pub(super) struct Object {
-    parsed: aya_obj::Object,
-    definitions: BTreeMap<String, aya_obj::Map>,
+/// The programs, and the maps that the agent uses. A restarted agent loads new ones.
+#[derive(Debug)]
+pub(super) struct Loaded {
+    pub(super) forward: Program,
+    pub(super) learn: Program,
+    pub(super) transit: Program,
+    pub(super) received: Program,
+    pub(super) sent: Program,
+    pub(super) settings: Map,
+    pub(super) endpoints: Map,
+    pub(super) backends: Map,
+    pub(super) frontends: Map,
+    pub(super) checksummed: Map,
+    /// The network numbers that are in use.
+    numbers: Mutex<BTreeSet<u16>>,
 }
 
-impl Object {
-    pub(super) fn parse(bytes: &[u8]) -> io::Result<Self> {
+impl Loaded {
+    pub(super) fn load(object: &[u8]) -> Result<Self, LoadError> {
         // Copy to the heap, because the ELF parser needs aligned data.
-        let mut parsed = aya_obj::Object::parse(&Vec::from(bytes)).map_err(io::Error::other)?;
-        Ok(Self { definitions: parsed.maps.drain().collect(), parsed })
-    }
-
-    pub(super) fn create(&self, map: &'static str) -> io::Result<Map> {
-        Map::create(self.spec(map))
-    }
-
-    /// Opens a map of the program with the id `predecessor`, or creates it if that has none with the
-    /// same name and sizes. A map whose layout changes must therefore get a new name or size.
-    pub(super) fn adopt(&self, map: &'static str, predecessor: Option<u32>) -> io::Result<Map> {
-        predecessor.and_then(|id| self.open(map, id)).map_or_else(|| self.create(map), Ok)
-    }
-
-    pub(super) fn open(&self, map: &'static str, program: u32) -> Option<Map> {
-        Map::of_program(program, self.spec(map))
-    }
-
-    /// Loads the programs called `names`. `maps` must include all that they use.
-    pub(super) fn load<const N: usize>(
-        mut self,
-        maps: &[&Map],
-        names: [&'static str; N],
-    ) -> Result<[Program; N], LoadError> {
-        let opened = self.definitions.iter().map(|(name, definition)| {
-            let map = maps.iter().find(|map| map.spec() == MapSpec::of(name, definition));
-            (name.as_str(), map.map_or(-1, |map| map.as_raw_fd()), definition)
-        });
-        self.parsed.relocate_maps(opened, &HashSet::new()).map_err(io::Error::other)?;
+        let mut parsed = aya_obj::Object::parse(&Vec::from(object)).map_err(io::Error::other)?;
+        let definitions: BTreeMap<_, _> = parsed.maps.drain().collect();
+        let mut maps = BTreeMap::new();
+        for (name, definition) in &definitions {
+            maps.insert(name.as_str(), Map::create(MapSpec::of(name, definition))?);
+        }
+        let opened = maps.iter().map(|(name, map)| (*name, map.as_raw_fd(), &definitions[*name]));
+        parsed.relocate_maps(opened, &HashSet::new()).map_err(io::Error::other)?;
         let load = |name| {
-            let function = &self.parsed.functions[&self.parsed.programs[name].function_key()];
+            let function = &parsed.functions[&parsed.programs[name].function_key()];
             Program::load(name, &function.instructions)
         };
-        let programs = names.into_iter().map(load).collect::<Result<Vec<_>, _>>()?;
-        Ok(programs.try_into().expect("each name has a program"))
+        let mut map = |name| maps.remove(name).expect("the object defines the map");
+        Ok(Self {
+            forward: load("weft_forward")?,
+            learn: load("weft_learn")?,
+            transit: load("weft_transit")?,
+            received: load("weft_received")?,
+            sent: load("weft_sent")?,
+            settings: map("settings"),
+            endpoints: map("endpoints"),
+            backends: map("backends"),
+            frontends: map("frontends"),
+            checksummed: map("checksummed"),
+            numbers: Mutex::default(),
+        })
     }
 
-    fn spec(&self, map: &str) -> MapSpec {
-        MapSpec::of(map, &self.definitions[map])
+    /// Allocates a network number, unless all are in use.
+    pub(super) fn allocate(&self) -> Option<u16> {
+        let mut used = self.numbers.lock().unwrap_or_else(PoisonError::into_inner);
+        (1..NETWORKS).find(|number| used.insert(*number))
+    }
+
+    /// Frees a number that no filter or table has any longer.
+    pub(super) fn release(&self, number: u16) {
+        self.numbers.lock().unwrap_or_else(PoisonError::into_inner).remove(&number);
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::{collections::BTreeSet, fs};
+    use std::fs;
 
     use sha2::{Digest as _, Sha256};
 
@@ -76,7 +89,8 @@ mod tests {
         let directory = concat!(env!("CARGO_MANIFEST_DIR"), "/src/fast_path/programs");
         let files = fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path());
         let headers: BTreeSet<_> = files.filter(|path| path.extension().unwrap() == "h").collect();
-        let mut hash = Sha256::new_with_prefix(include_bytes!("programs/program.c"));
+        let mut hash = Sha256::new_with_prefix(include_bytes!("layout.rs"));
+        hash.update(include_bytes!("programs/program.c"));
         headers.iter().for_each(|path| hash.update(fs::read(path).unwrap()));
         let digest: String = hash.finalize().iter().map(|byte| format!("{byte:02x}")).collect();
         assert!(String::from_utf8_lossy(OBJECT).contains(&digest), "run `make bpf`");

@@ -1,7 +1,7 @@
 //! Attaches programs with tc. The filters keep running when the agent stops.
 //!
 //! Each link of a network has a `clsact` qdisc, and all those qdiscs share two filter blocks (tc(8),
-//! `ingress_block`). A new port therefore costs one request. Release 0.2.0 uses the same blocks and
+//! `ingress_block`). A new port therefore costs one request. Earlier releases use the same blocks and
 //! priority, so a rollback replaces the programs.
 
 use std::{collections::BTreeMap, os::fd::AsRawFd as _};
@@ -40,10 +40,13 @@ pub(super) struct Qdisc {
 }
 
 /// The filter that has weft's priority.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct Filter {
-    pub(super) program: Option<u32>,
-    pub(super) is_ours: bool,
+    pub(super) program: u32,
+    /// The program's name, if it is one of weft's.
+    pub(super) name: Option<String>,
+    /// The filter's class, which the program reads as the number of its network.
+    pub(super) network: u16,
 }
 
 impl Block {
@@ -92,11 +95,11 @@ impl Netlink {
         Ok(qdiscs.collect())
     }
 
-    /// Returns whether any link has a root qdisc other than its default, which has no handle.
-    pub(super) fn has_added_qdisc(&mut self) -> Result<bool, NetlinkError> {
-        let is_added =
-            |it: &TcMessage| it.header.parent == TcHandle::ROOT && it.header.handle.major != 0;
-        Ok(self.qdiscs()?.iter().any(is_added))
+    /// Returns the links that have a root qdisc other than their default, which has no handle.
+    pub(super) fn shaped_links(&mut self) -> Result<Vec<u32>, NetlinkError> {
+        let headers = self.qdiscs()?.into_iter().map(|qdisc| qdisc.header);
+        let added = headers.filter(|it| it.parent == TcHandle::ROOT && it.handle.major != 0);
+        Ok(added.map(|it| it.index.cast_unsigned()).collect())
     }
 
     fn qdiscs(&mut self) -> Result<Vec<TcMessage>, NetlinkError> {
@@ -135,7 +138,7 @@ impl Netlink {
         let mut selector = hook.filters();
         selector.header.info = PRIORITY << 16;
         let found = self.filters(selector)?;
-        let mut filter = (!found.is_empty()).then_some(Filter { program: None, is_ours: false });
+        let mut filter = (!found.is_empty()).then(Filter::default);
         let attributes = found.into_iter().flat_map(|message| message.attributes);
         let options = attributes.flat_map(|attribute| match attribute {
             TcAttribute::Options(options) => options,
@@ -143,9 +146,10 @@ impl Netlink {
         });
         for option in options {
             match (option, &mut filter) {
-                (TcOption::Bpf(TcFilterBpfOption::ProgId(id)), Some(it)) => it.program = Some(id),
+                (TcOption::Bpf(TcFilterBpfOption::ProgId(id)), Some(it)) => it.program = id,
+                (TcOption::Bpf(TcFilterBpfOption::ClassId(id)), Some(it)) => it.network = id.minor,
                 (TcOption::Bpf(TcFilterBpfOption::ProgName(name)), Some(it)) => {
-                    it.is_ours = name.starts_with("weft_");
+                    it.name = name.starts_with("weft_").then_some(name);
                 }
                 _ => {}
             }
@@ -162,14 +166,20 @@ impl Netlink {
         Ok(filters.collect())
     }
 
-    /// Installs `program`, atomically replacing any previous one.
-    pub(super) fn set_filter(&mut self, hook: Hook, program: &Program) -> Result<(), NetlinkError> {
-        if self.filter(hook)?.and_then(|filter| filter.program) == Some(program.id) {
+    /// Installs `program` for the `network` with that number, atomically replacing any previous one.
+    pub(super) fn set_filter(
+        &mut self,
+        hook: Hook,
+        program: &Program,
+        network: u16,
+    ) -> Result<(), NetlinkError> {
+        if self.filter(hook)?.is_some_and(|it| (it.program, it.network) == (program.id, network)) {
             return Ok(());
         }
         let options = [
             TcFilterBpfOption::ProgFd(program.as_raw_fd().cast_unsigned()),
             TcFilterBpfOption::ProgName(program.name.into()),
+            TcFilterBpfOption::ClassId(TcHandle { major: 0, minor: network }),
             TcFilterBpfOption::Flags(TcBpfFlags::DirectAction),
         ];
         let mut message = hook.filter();
@@ -180,7 +190,7 @@ impl Netlink {
     /// Deletes weft's filter. Succeeds if the filter does not exist.
     pub(super) fn remove_filter(&mut self, hook: Hook) -> Result<(), NetlinkError> {
         match self.filter(hook)? {
-            Some(Filter { is_ours: true, .. }) => {
+            Some(Filter { name: Some(_), .. }) => {
                 self.request(RouteNetlinkMessage::DelTrafficFilter(hook.filter()), 0)
             }
             _ => Ok(()),

@@ -169,6 +169,7 @@ impl DataPlane {
             host: host.clone(),
             desired: latest.subscribe(),
             status: status.clone(),
+            programs: programs.clone(),
         };
         tracker.spawn(probes.run(stop.child_token()));
         let admissions = Registry::default();

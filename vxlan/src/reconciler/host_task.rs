@@ -37,7 +37,7 @@ use crate::{
         schedule::Schedule,
         send_if_changed,
         status::Wake,
-        tunnel_shortcut::{PolicyChanges, TunnelShortcut},
+        tunnel_shortcut::{ShortcutChanges, TunnelShortcut},
         vni_guard::Guard,
     },
     rules::{self, Confinement, HostState},
@@ -81,7 +81,7 @@ impl HostTask {
         let mut schedule = Schedule::new(resync);
         let (mut wake, mut full_resync) = (Wake::Start, true);
         let mut link_changes = LinkChanges::open(&kernel.namespace);
-        let policy_changes = PolicyChanges::open(&kernel.namespace);
+        let shortcut_changes = ShortcutChanges::open(&kernel.namespace);
         let mut poll = time::interval_at(Instant::now() + POLL, POLL);
         poll.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
         loop {
@@ -135,7 +135,7 @@ impl HostTask {
                         kernel.links_changed = true;
                         Event::Pass(Wake::KernelChanged)
                     }
-                    () = policy_changes.changed() => {
+                    () = shortcut_changes.changed(kernel.shortcut.links()) => {
                         kernel.shortcut.forget();
                         Event::Pass(Wake::KernelChanged)
                     }

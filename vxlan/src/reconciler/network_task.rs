@@ -109,14 +109,6 @@ impl Timers {
 impl NetworkTask {
     pub(crate) async fn run(mut self, stop: CancellationToken) {
         let mut opened = None;
-        Box::pin(self.reconcile_until(stop, &mut opened)).await;
-        // An older agent may start next, and knows only the connections in conntrack.
-        if let Some(Opened { mut kernel, .. }) = opened {
-            let _ = task::spawn_blocking(move || kernel.hand_over()).await;
-        }
-    }
-
-    async fn reconcile_until(&mut self, stop: CancellationToken, opened: &mut Option<Opened>) {
         let mut timers = Timers::new(self.context.resync);
         let scope = RereadScope { all: true, orphans: true, ..RereadScope::default() };
         let mut input = PassInput { command: None, firewall_error: None, wake: Wake::Start, scope };
@@ -144,7 +136,7 @@ impl NetworkTask {
                     },
                 }
             };
-            *opened = Box::pin(self.pass(opened.take(), target, input, &mut timers)).await;
+            opened = Box::pin(self.pass(opened.take(), target, input, &mut timers)).await;
             timers.passes.postpone();
 
             let (wake, command) = loop {
@@ -164,7 +156,7 @@ impl NetworkTask {
                         None => Event::Stopped,
                     },
                     () = tap_lost(&mut broken, self.id) => Event::Kernel(Change::Links),
-                    change = changes(opened) => Event::Kernel(change),
+                    change = changes(&mut opened) => Event::Kernel(change),
                     () = time::sleep_until(due) => Event::Due,
                 };
                 match event {

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, future::pending};
 
+use netlink_sys::protocols::NETLINK_ROUTE;
 use weft_model::Chain;
 
 use crate::{
@@ -11,7 +12,7 @@ use crate::{
     rules::HostState,
     sys::{
         namespace::Namespace,
-        netlink::{Netlink, Subscription},
+        netlink::{Message, Netlink, Subscription},
         xfrm,
     },
 };
@@ -26,27 +27,50 @@ pub(crate) struct TunnelShortcut {
     pub(crate) off: Option<String>,
 }
 
-/// The host's IPsec policy notifications. A kernel without IPsec has none.
-pub(crate) struct PolicyChanges(Option<Subscription>);
+/// The host's notifications about IPsec policies and qdiscs. A kernel without IPsec lacks the first.
+pub(crate) struct ShortcutChanges {
+    policies: Option<Subscription>,
+    qdiscs: Option<Subscription>,
+}
 
-impl PolicyChanges {
+impl ShortcutChanges {
     /// Must be called inside a tokio runtime.
     pub(crate) fn open(host: &Namespace) -> Self {
-        Self(xfrm::subscribe(host).ok())
+        let qdiscs = Subscription::open(host, NETLINK_ROUTE, &[libc::RTNLGRP_TC]).ok();
+        Self { policies: xfrm::subscribe(host).ok(), qdiscs }
     }
 
-    /// Cancel-safe.
-    pub(crate) async fn changed(&self) {
-        match &self.0 {
-            Some(subscription) => subscription.next((), |_| Some(())).await,
-            None => pending().await,
+    /// Waits for a change to a policy, or to a qdisc of one of `links`. Cancel-safe.
+    pub(crate) async fn changed(&self, links: BTreeSet<u32>) {
+        let is_relevant = |message: Message<'_>| {
+            // `struct tcmsg` has the index in its second word.
+            let link = u32::from_ne_bytes(*message.payload().get(4..)?.first_chunk()?);
+            let is_qdisc =
+                matches!(message.message_type(), libc::RTM_NEWQDISC | libc::RTM_DELQDISC);
+            (is_qdisc && links.contains(&link)).then_some(())
+        };
+        tokio::select! {
+            () = next(self.policies.as_ref(), |_| Some(())) => {}
+            () = next(self.qdiscs.as_ref(), is_relevant) => {}
         }
+    }
+}
+
+async fn next(source: Option<&Subscription>, is_relevant: impl FnMut(Message<'_>) -> Option<()>) {
+    match source {
+        Some(subscription) => subscription.next((), is_relevant).await,
+        None => pending().await,
     }
 }
 
 impl TunnelShortcut {
     pub(crate) fn new(programs: SharedPrograms) -> Self {
         Self { programs, has_ipsec: None, attached: None, off: None }
+    }
+
+    /// Returns the indexes of the interfaces that have the programs.
+    pub(crate) fn links(&self) -> BTreeSet<u32> {
+        self.programs.links.clone().unwrap_or_default()
     }
 
     /// Makes the next pass read the host's IPsec policies and tc filters.
@@ -68,7 +92,7 @@ impl TunnelShortcut {
         let obstacle = is_wanted.then(|| self.obstacle(host, desired, state, firewalls)).flatten();
         let links = if obstacle.is_none() { links } else { BTreeSet::new() };
         if self.attached.as_ref().is_none_or(|(attached, _)| *attached != links) {
-            let error = self.programs.attach(netlink, &links).err();
+            let error = host.run(|| self.programs.attach(netlink, &links)).err();
             self.attached = Some((links, error.map(|error| Chain(&error).to_string())));
         }
         let off = obstacle.or_else(|| self.attached.as_ref()?.1.clone());

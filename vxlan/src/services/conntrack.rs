@@ -2,7 +2,6 @@
 //! (`include/uapi/linux/netfilter/nfnetlink_conntrack.h`).
 
 mod departed;
-mod inserted;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,10 +14,7 @@ use nix::errno::Errno;
 use weft_desired::{Frontend, HostPort, NetworkBalance, Pool};
 use weft_model::{Family, Protocol};
 
-pub(crate) use self::{
-    departed::delete_departed,
-    inserted::{Phase, Translation, insert, remove, update},
-};
+pub(crate) use self::departed::delete_departed;
 use super::set::{Element, Kind};
 use crate::{
     sys::nft::{
@@ -41,6 +37,8 @@ pub(crate) struct Connection {
     pub(crate) via: SocketAddr,
     /// Whether the TCP state is `ESTABLISHED`. For UDP, whether a reply was seen.
     pub(crate) established: bool,
+    /// Whether only one end of a TCP connection has sent its FIN.
+    pub(crate) half_closed: bool,
     /// Whether conntrack has seen a reply packet.
     pub(crate) replied: bool,
     pub(crate) mark: u32,
@@ -248,12 +246,10 @@ fn parse(body: &[u8]) -> Option<Connection> {
     let protocol = protocol_of(*nested(original, &[CTA_TUPLE_PROTO, CTA_PROTO_NUM])?.first()?)?;
     let status = attribute(body, CTA_STATUS).and_then(nft::number)?;
     let replied = status & IPS_SEEN_REPLY != 0;
+    let state = nested(body, &[CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE]);
     let established = match protocol {
         Protocol::Udp => replied,
-        Protocol::Tcp => {
-            nested(body, &[CTA_PROTOINFO, CTA_PROTOINFO_TCP, CTA_PROTOINFO_TCP_STATE])
-                == Some(&[TCP_CONNTRACK_ESTABLISHED])
-        }
+        Protocol::Tcp => state == Some(&[TCP_CONNTRACK_ESTABLISHED]),
     };
     let packets = |direction| nested(body, &[direction, CTA_COUNTERS_PACKETS]).and_then(nft::long);
     Some(Connection {
@@ -263,6 +259,7 @@ fn parse(body: &[u8]) -> Option<Connection> {
         from: end(reply, SOURCE, CTA_PROTO_SRC_PORT)?,
         via: end(reply, DESTINATION, CTA_PROTO_DST_PORT)?,
         established,
+        half_closed: matches!(state, Some([TCP_CONNTRACK_FIN_WAIT | TCP_CONNTRACK_CLOSE_WAIT])),
         replied,
         mark: attribute(body, CTA_MARK).and_then(nft::number).unwrap_or_default(),
         packets: (
@@ -337,6 +334,7 @@ mod tests {
             from: from.parse().unwrap(),
             via: "198.51.100.7:4000".parse().unwrap(),
             established: false,
+            half_closed: false,
             replied: false,
             mark: 0,
             packets: (0, 0),

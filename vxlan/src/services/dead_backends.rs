@@ -104,12 +104,12 @@ impl Suspects {
     }
 }
 
-/// Returns whether a connection is established, translated and not yet marked for reset.
+/// Returns whether a connection is open, translated and not yet marked for reset.
 /// Connections from another host's ingress router are excluded: that host did the DNAT and resets
 /// them.
 fn may_be_reset(connection: &Connection) -> bool {
     connection.protocol == Protocol::Tcp
-        && connection.established
+        && (connection.established || connection.half_closed)
         && connection.is_translated()
         && connection.mark & (ROUTER_BIT | RESET) == 0
 }
@@ -131,6 +131,7 @@ mod tests {
             from: format!("{ip}:80").parse().unwrap(),
             via: "198.51.100.7:4000".parse().unwrap(),
             established: true,
+            half_closed: false,
             replied: true,
             mark: 0,
             packets: (requests, answers),

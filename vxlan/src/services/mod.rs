@@ -31,7 +31,7 @@ pub use maglev::maglev;
 use weft_desired::{Counters, Frontend, NetworkBalance};
 use weft_model::{MacAddr, Protocol};
 
-pub(crate) use self::{base::USER, dead_backends::AddressesInUse, slots::predictable_slots};
+pub(crate) use self::{base::USER, dead_backends::AddressesInUse};
 use self::{
     conntrack::{Connection, Identity},
     dead_backends::Suspects,

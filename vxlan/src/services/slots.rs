@@ -7,7 +7,7 @@ use weft_model::{EndpointId, Family, Spread};
 
 use super::{
     jhash::jhash,
-    maglev::{SIZES, maglev, table_size},
+    maglev::{SIZES, maglev},
     set::{Element, Key, Kind, SHARDS, Set},
 };
 use crate::sys::nft::{octets, protocol_of, split_address};
@@ -113,20 +113,6 @@ pub(crate) fn slots(frontend: Frontend, pool: &Pool, seed: u32) -> Slots {
     match targets.len() {
         0 => Slots::new(),
         size => (Class::of(pool.spread, size).first..).zip(targets).collect(),
-    }
-}
-
-/// Returns the number of slots among which a hash of the client's address and port selects. It is
-/// zero if connections with the same slot may reach different backends, or if the slots are so many
-/// that each is rarely used.
-pub(crate) fn predictable_slots(frontend: Frontend, pool: &Pool) -> u64 {
-    let weights: Vec<_> = family_backends(frontend, pool).map(|(_, it)| it.weight).collect();
-    match (table_size(weights.into_iter().filter(|weight| *weight > 0)), pool.spread) {
-        (0, _) => 0,
-        // Affinity keeps all connections of a client address on one backend.
-        _ if affinity_timeout(pool).is_some() => 1,
-        (size @ 1, _) | (size @ ..=1021, Spread::Hash) => size as u64,
-        _ => 0,
     }
 }
 

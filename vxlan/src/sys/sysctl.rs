@@ -40,13 +40,16 @@ pub(crate) fn network() -> Settings {
         ("net/ipv6/conf/br0/accept_untracked_na", "1"),
         // Packet counters reveal connections that get no replies.
         ("net/netfilter/nf_conntrack_acct", "1"),
-        // The fast path hides most packets of a busy connection from conntrack. Conntrack must
+        // The fast path hides most packets of a connection from conntrack. Conntrack must
         // therefore accept out-of-window packets, and must not shorten the timeout of connections
         // that appear unacknowledged or retransmitting.
         ("net/netfilter/nf_conntrack_tcp_be_liberal", "1"),
         ("net/netfilter/nf_conntrack_tcp_ignore_invalid_rst", "1"),
         ("net/netfilter/nf_conntrack_tcp_timeout_max_retrans", "432000"),
         ("net/netfilter/nf_conntrack_tcp_timeout_unacknowledged", "432000"),
+        // A client may close its side and then wait long for the response. The default is a minute.
+        ("net/netfilter/nf_conntrack_tcp_timeout_fin_wait", "900"),
+        ("net/netfilter/nf_conntrack_tcp_timeout_close_wait", "900"),
         ("net/bridge/bridge-nf-call-iptables", "0"),
         ("net/bridge/bridge-nf-call-ip6tables", "0"),
         ("net/bridge/bridge-nf-call-arptables", "0"),

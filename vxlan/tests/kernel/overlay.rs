@@ -1,6 +1,9 @@
 use weft_model::MacAddr;
 
-use crate::lab::{Net, Underlay, eventually, in_lab, ping, probe, run};
+use crate::{
+    lab::{Net, Underlay, eventually, in_lab, ping, probe, run},
+    traffic::{Udp, connect, echo, serve},
+};
 
 fn sandboxes_reach_each_other(underlay: Underlay) {
     in_lab(async move |lab| {
@@ -29,6 +32,21 @@ fn sandboxes_reach_each_other(underlay: Underlay) {
             let payload = 1500 - underlay.overhead() - 28;
             run(&pair[0], &format!("ping -c 1 -W 1 -M do -s {payload} 10.1.0.2"));
         }
+
+        // The networks share the fast path's maps, and these flows differ only in their network.
+        let to = nets[0].ips(2)[0];
+        let flows = sandboxes.chunks(2).map(|pair| {
+            serve(&pair[1]);
+            run(&pair[0], "sysctl -qw net.ipv4.ip_local_port_range='40000 40000'");
+            (connect(&pair[0], to, 80), Udp::to(&pair[0], to))
+        });
+        let flows: Vec<_> = flows.collect();
+        for (stream, datagrams) in flows.iter().cycle().take(400) {
+            echo(stream);
+            datagrams.echo();
+        }
+        // `ping` needs the only port.
+        drop(flows);
 
         // Detach container 2 from the first network. The container with the same address on the
         // second network stays reachable.

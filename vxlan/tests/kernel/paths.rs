@@ -1,10 +1,15 @@
-use weft_desired::{PROBE_MTU, PROBE_NETWORK, ProbedHost, probe_address, probe_mac, probe_vni};
+use weft_desired::{
+    PROBE_MTU, PROBE_NETWORK, PlaneStatus, ProbedHost, probe_address, probe_mac, probe_vni,
+};
 use weft_vxlan::{
     Namespace, OverlayNetwork, Prefix, RemoteEndpoint, Transport, VxlanPath, VxlanPathState,
     namespace_name,
 };
 
-use crate::lab::{Host, Lab, Net, Underlay, eventually, in_lab, node, run};
+use crate::{
+    lab::{Host, Lab, Net, Underlay, eventually, in_lab, node, run},
+    traffic::{connect, echo, serve},
+};
 
 /// Configures `host` to probe the other host, as the agent does when they share an unencrypted
 /// network.
@@ -73,6 +78,36 @@ fn narrow_hop_lowers_path_mtu() {
         run(&wire, "ip link set h2 mtu 1400");
         shows(&one, "the path MTU is below the link MTU", |path| path.narrow).await;
         shows(&one, "the path MTU is 1400", |path| path.path_mtu == 1400).await;
+    });
+}
+
+#[test]
+fn shortcut_avoids_a_path_that_needs_checksums() {
+    in_lab(async |lab| {
+        let (wire, one, two) = lab.two_hosts();
+        let rule = "type filter hook forward priority 0; udp dport 4789 udp checksum 0 drop";
+        run(&wire, &format!("nft 'table bridge picky {{ chain c {{ {rule}; }}; }}'"));
+        let net = Net::new(1, &[(1, 1), (2, 2)]);
+        let sandboxes = [1, 2].map(|n| lab.namespace(&format!("sandbox{n}")));
+        for (host, sandbox) in [&one, &two].into_iter().zip(&sandboxes) {
+            probe(host, Underlay::V4);
+            host.attach(net.spec(host.n, sandbox)).await;
+        }
+        let reports = async |count| {
+            eventually("both hosts report the state of the shortcut", async || {
+                let found = [&one, &two].map(|host| host.plane.observed());
+                let is_so =
+                    |it: &PlaneStatus| it.checksummed.len() == count && it.path_faults.is_empty();
+                if found.iter().all(is_so) { Ok(()) } else { Err(format!("{found:?}")) }
+            })
+            .await;
+        };
+        reports(1).await;
+        serve(&sandboxes[1]);
+        let stream = connect(&sandboxes[0], net.ips(2)[0], 80);
+        (0..300).for_each(|_| echo(&stream));
+        run(&wire, "nft delete table bridge picky");
+        reports(0).await;
     });
 }
 

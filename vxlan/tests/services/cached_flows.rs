@@ -285,13 +285,14 @@ fn all_fragments_pass_gateway() {
 fn conntrack_sysctls_tolerate_cached_flows() {
     in_lab(&[1], async |lab| {
         let settings = "acct tcp_be_liberal tcp_ignore_invalid_rst tcp_timeout_max_retrans \
-                        tcp_timeout_unacknowledged tcp_timeout_established";
+                        tcp_timeout_unacknowledged tcp_timeout_established \
+                        tcp_timeout_fin_wait tcp_timeout_close_wait";
         let found = run(
             &lab.one.network_namespace(),
             &format!("for s in {settings}; do sysctl -n net.netfilter.nf_conntrack_$s; done"),
         );
         let found: Vec<_> = found.split_whitespace().collect();
-        assert_eq!(found, ["1", "1", "1", "432000", "432000", "432000"]);
+        assert_eq!(found, ["1", "1", "1", "432000", "432000", "432000", "900", "900"]);
     });
 }
 

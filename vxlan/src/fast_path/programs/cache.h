@@ -1,136 +1,214 @@
 // The flow cache, which observes how the slow path forwards a packet and repeats that for a while.
+//
+// Conntrack sees the whole handshake and close of a TCP connection. An entry is therefore only a copy, and
+// may disappear at any time.
 #pragma once
 
 #include "packet.h"
 
-// One in this many packets without an entry creates one. Most short flows therefore never pay for an
+// One in this many datagrams without an entry creates one. Most short flows therefore never pay for an
 // insertion. It is prime, so that flows that take turns are all sampled.
 #define SAMPLING 31
-// An entry is used after the slow path has forwarded this many packets identically, without a pause.
+// A UDP entry is used after the slow path has forwarded this many packets identically, without a pause.
 #define THRESHOLD 16
-// The number of hints. A hint lasts at least 2^HINT_SHIFT ns, which must exceed LIFETIME_NS.
-#define HINTS 8192
-#define HINT_SHIFT 27
+// The lifetime of a TCP entry. The packet that renews it also restarts conntrack's timeout.
+#define TCP_LIFETIME_NS 30000000000
+// The time after which a datagram has left the queue of its port.
+#define QUEUE_NS 1000000
+// The number of entries. A network may add half as many in each period of 2^BUDGET_SHIFT ns, and one more
+// for each that it deletes.
+#define FLOWS 32768
+#define BUDGET_SHIFT 32
+// The `tc_index` of a packet that must not leave the slow path. The programs of 0.3.0 set odd values.
+#define ONLY_FOR_CONNTRACK 0x7766
 
-// A cache entry. Its headers are immutable: a change replaces the whole entry.
+// One direction of a flow. Its headers are immutable: a change replaces the whole entry.
 struct entry {
 	struct headers in, out;
 	__u64 expires;
-	__u32 largest; // largest size forwarded; larger packets may exceed the egress MTU
-	__u32 packets; // packets forwarded identically by the slow path, up to THRESHOLD
+	__u64 queued; // UDP: when a packet last took the egress link's queue, or 0 after a pause
+	__u32 epoch;
+	__u32 largest; // larger packets may exceed the egress MTU
+	__u32 next;    // TCP: this side's next sequence number
+	__u32 fin_end; // TCP: the number that acknowledges the other side's FIN
+	__u8 packets;  // forwarded identically by the slow path, up to THRESHOLD
+	__u8 has_fin, owes_ack;
 };
 
 // The packet that this CPU is currently passing through the slow path.
 struct pending {
 	struct __sk_buff *skb;
 	struct packet packet;
-	// For a SYN, the key of the precedent that it sets, or one with the protocol 0.
-	struct flow precedent;
-	// Packets without an entry since the last sample. SYNs count separately, because a steady series of
-	// equal connections could otherwise always have another packet sampled.
-	__u32 unsampled, unsampled_syns;
+	__u32 epoch;     // before the slow path decided
+	__u32 unsampled; // datagrams without an entry since the last sample
 };
 
-// For each hash of a port pair, the period in which an entry with those ports was last learnt, or 0.
-// Packets without a current hint skip the lookup in `flows`, which costs much more.
-struct hints {
-	__u16 period[HINTS];
+struct budget {
+	__u32 period;
+	__s32 used;
 };
 
-MAP(flows, LRU_HASH, struct flow, struct entry, 4096, 0);
-VARIABLE(hints, struct hints);
+MAP(flows, LRU_HASH, struct flow, struct entry, FLOWS, 0);
+MAP(budgets, ARRAY, __u32, struct budget, NETWORKS, 0);
 MAP(pending, PERCPU_ARRAY, __u32, struct pending, 1, 0);
 
-// Reads the egress headers for a packet with the headers `in` from its entry. Returns false if the packet
-// must take the slow path.
-INLINE bool look_up(const struct entry *entry, const struct headers *in, __u32 size, struct headers *out)
+// Reads a packet's egress headers from its entry. Returns false if the packet must take the slow path.
+INLINE bool look_up(const struct entry *entry, const struct network *network, const struct packet *packet,
+		    struct headers *out)
 {
 	// An LRU map reuses evicted entries immediately, so copy first and then check the entry's flow.
 	*out = entry->out;
 	BARRIER();
-	return SAME(entry->in, *in) && entry->packets >= THRESHOLD && size <= entry->largest &&
+	return !begins_or_ends(packet) && SAME(entry->in, packet->headers) && entry->epoch == network->epoch &&
+	       entry->packets >= THRESHOLD && !entry->owes_ack && packet->size <= entry->largest &&
 	       bpf_ktime_get_coarse_ns() < entry->expires;
 }
 
-// Records that the slow path has turned the headers `in` into `out`.
-INLINE void remember(const struct headers *in, const struct headers *out, __u32 size, __u64 now)
+INLINE void advance(struct entry *entry, const struct packet *packet)
 {
-	struct entry *entry = bpf_map_lookup_elem(&flows, &in->flow);
-	if (entry && SAME(entry->in, *in) && SAME(entry->out, *out) && now < entry->expires + LIFETIME_NS) {
-		if (now >= entry->expires || size > entry->largest)
-			entry->largest = size;
-		if (now >= entry->expires)
-			entry->expires = now + LIFETIME_NS;
-		if (entry->packets < THRESHOLD)
-			entry->packets++;
-	} else {
-		struct entry first = { *in, *out, now + LIFETIME_NS, size, 1 };
-		bpf_map_update_elem(&flows, &in->flow, &first, BPF_ANY);
-	}
+	if ((__s32)(packet->end - entry->next) > 0)
+		entry->next = packet->end;
 }
 
-// Deletes the entries of both directions. Conntrack must see the connection close, and a new
-// connection with the same ports may get another backend.
+// Returns whether an earlier datagram may still be in the egress link's queue. This one must then follow it.
+INLINE bool may_overtake(struct entry *entry)
+{
+	if (!entry->queued)
+		return false;
+	__u64 now = bpf_ktime_get_ns(), queued = now < entry->queued + QUEUE_NS ? now : 0;
+	entry->queued = queued;
+	return queued;
+}
+
+// Charges `entries` to a network's budget. Returns false if that is used up. CPUs may race, so it is inexact.
+INLINE bool charge(__u32 network, int entries)
+{
+	struct budget *budget = element_of(&budgets, network);
+	__u32 period = bpf_ktime_get_coarse_ns() >> BUDGET_SHIFT;
+	if (!budget)
+		return false;
+	if (budget->period != period)
+		*budget = (struct budget){ period, 0 };
+	if (budget->used + entries > FLOWS / 2)
+		return false;
+	budget->used += entries;
+	return true;
+}
+
+// Deletes the entries of both directions.
 INLINE void forget(const struct flow *in, const struct flow *out)
 {
 	struct flow back;
 	reverse(&back, out);
 	bpf_map_delete_elem(&flows, in);
 	bpf_map_delete_elem(&flows, &back);
+	charge(in->network, -2);
 }
 
-// Returns the hint that both directions of a flow share.
-INLINE __u16 *hint_of(const struct flow *flow)
+// Conntrack keeps a connection established if it cannot match a RST's sequence number, and would send the
+// next connection with these ports to the same backend. It skips that check after a FIN. So this queues a
+// copy of the RST, and turns the original into a FIN that only conntrack sees.
+INLINE void precede_with_fin(struct __sk_buff *skb, bool is_v6)
 {
-	struct hints *all = value_of(&hints);
-	__u32 hash = bpf_ntohs(flow->port[SOURCE] ^ flow->port[DESTINATION]);
-	return all ? &all->period[index_of(hash ^ hash >> 13, HINTS)] : NULL;
+	__u32 tcp = ETH_HLEN + ip_header_size(is_v6);
+	__be16 before, after;
+	if (bpf_skb_load_bytes(skb, tcp + 12, &before, sizeof(before)) ||
+	    bpf_clone_redirect(skb, skb->ifindex, BPF_F_INGRESS))
+		return;
+	skb->tc_index = ONLY_FOR_CONNTRACK;
+	after = (before & bpf_htons(0xff00)) | bpf_htons(FIN | ACK);
+	bpf_l4_csum_replace(skb, tcp + offsetof(struct tcphdr, check), before, after, sizeof(after));
+	bpf_skb_store_bytes(skb, tcp + 12, &after, sizeof(after), 0);
 }
 
-// Returns the number of the period that contains `now`. It is never 0.
-INLINE __u16 period_of(__u64 now)
+// Prepares for a packet that takes the slow path. `entry` is that of its flow, if there is one.
+INLINE void miss(struct __sk_buff *skb, const struct network *network, struct pending *slow,
+		 const struct packet *packet, struct entry *entry)
 {
-	return now >> HINT_SHIFT | 0x8000;
-}
-
-INLINE void set_hint(const struct flow *flow, __u64 now)
-{
-	__u16 *hint = hint_of(flow);
-	if (hint)
-		*hint = period_of(now);
-}
-
-// Returns false if neither direction of the flow has a valid entry.
-INLINE bool has_hint(const struct flow *flow)
-{
-	__u16 *hint = hint_of(flow);
-	__u16 period = hint ? *hint : 0;
-	return period && ((period_of(bpf_ktime_get_coarse_ns()) - period) & 0x7fff) <= 1;
-}
-
-INLINE bool is_sampled(__u32 *unsampled)
-{
-	if (++*unsampled < SAMPLING)
-		return false;
-	*unsampled = 0;
-	return true;
-}
-
-// Reads a packet's egress headers from the cache. If it has none, returns false and records the packet
-// for the egress hook, if that has work to do.
-INLINE bool is_cached(struct __sk_buff *skb, struct pending *slow, const struct packet *packet, struct headers *out)
-{
-	const struct headers *in = &packet->headers;
-	bool is_hinted = has_hint(&in->flow);
-	if (begins_or_ends(packet)) {
-		if (!is_hinted && !slow->precedent.protocol)
-			return false;
-	} else {
-		struct entry *entry = is_hinted ? bpf_map_lookup_elem(&flows, &in->flow) : NULL;
-		if (entry ? look_up(entry, in, packet->size, out) : !is_sampled(&slow->unsampled))
-			return entry;
+	const struct flow *flow = &packet->headers.flow;
+	// The following datagrams must not overtake this one.
+	if (entry && flow->protocol == IPPROTO_UDP)
+		entry->epoch = 0;
+	// A packet from the transit link comes here again, on the trunk.
+	if (skb->ifindex == network->transit)
+		return;
+	if (opens(packet) || packet->flags & RST) {
+		if (!entry)
+			return;
+		bool aborts = packet->flags & RST && packet->end == entry->next && SAME(entry->in, packet->headers);
+		forget(flow, &entry->out.flow);
+		if (aborts)
+			precede_with_fin(skb, flow->is_v6);
+		return;
+	}
+	if (!entry && flow->protocol == IPPROTO_UDP) {
+		if (++slow->unsampled < SAMPLING)
+			return;
+		slow->unsampled = 0;
 	}
 	slow->skb = skb;
 	slow->packet = *packet;
-	return false;
+	slow->epoch = network->epoch;
+}
+
+// Updates the entry for the opposite direction of a TCP packet that leaves with the headers `out`.
+INLINE void update_opposite(const struct packet *packet, const struct headers *out)
+{
+	const struct mac *from = &packet->headers.hop.from;
+	if (!(packet->flags & FIN) && !is_router(from))
+		return;
+	struct flow back;
+	reverse(&back, &out->flow);
+	struct entry *opposite = bpf_map_lookup_elem(&flows, &back);
+	if (!opposite)
+		return;
+	// Conntrack must see the acknowledgement.
+	if (packet->flags & FIN) {
+		opposite->fin_end = packet->end;
+		opposite->owes_ack = true;
+	}
+	// The client has moved to another ingress host.
+	if (is_router(&opposite->out.hop.to) && opposite->out.hop.to.words[2] != from->words[2])
+		opposite->epoch = 0;
+}
+
+// Records that the slow path has given the pending packet the headers `out`.
+INLINE void learn(const struct network *network, const struct pending *slow, const struct headers *out)
+{
+	const struct packet *packet = &slow->packet;
+	const struct headers *in = &packet->headers;
+	bool is_tcp = in->flow.protocol == IPPROTO_TCP;
+	__u64 now = bpf_ktime_get_coarse_ns(), expires = now + (is_tcp ? TCP_LIFETIME_NS : LIFETIME_NS);
+	__u32 size = is_tcp ? network->mtu : packet->size;
+	if (is_tcp)
+		update_opposite(packet, out);
+
+	struct entry *entry = bpf_map_lookup_elem(&flows, &in->flow);
+	if (entry && is_tcp && !(packet->flags & SYN)) {
+		// One packet is no proof of a new translation. Conntrack leaves a corrupt one untranslated.
+		bool is_last = entry->owes_ack && packet->ack == entry->fin_end;
+		if (!SAME(entry->out.flow, out->flow) || (is_last && entry->has_fin)) {
+			forget(&in->flow, &entry->out.flow);
+			return;
+		}
+		entry->owes_ack &= !is_last;
+		entry->has_fin |= packet->flags & FIN;
+		advance(entry, packet);
+	}
+	if (entry && !(packet->flags & SYN) && SAME(entry->in, *in) && SAME(entry->out, *out) &&
+	    (is_tcp || now < entry->expires + LIFETIME_NS)) {
+		if (now >= entry->expires || size > entry->largest)
+			entry->largest = size;
+		if (entry->packets < THRESHOLD)
+			entry->packets++;
+		if (!is_tcp)
+			entry->queued = bpf_ktime_get_ns();
+		if (now >= entry->expires)
+			entry->expires = expires;
+		entry->epoch = slow->epoch;
+	} else if (entry || charge(in->flow.network, 1)) {
+		struct entry first = { *in, *out, expires, .epoch = slow->epoch, .largest = size, .next = packet->end,
+				       .packets = is_tcp ? THRESHOLD : 1, .has_fin = packet->flags & FIN };
+		bpf_map_update_elem(&flows, &in->flow, &first, BPF_ANY);
+	}
 }

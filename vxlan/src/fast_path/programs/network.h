@@ -3,53 +3,39 @@
 
 #include "packet.h"
 
-// Keep the layout in sync with settings.rs. A missing link has the index 0.
-struct network {
-	__u32 trunk; // the VXLAN or TAP device
-	__u32 uplink;
-	__u32 transit, host_transit; // the ends of the veth pair that carries tunnel packets
-	__u32 vni;
-	__be32 vtep;
-	__u32 mtu;
-	__u32 seed;  // of the hash that selects a backend
-	__u32 epoch; // changes whenever the slow path may treat new connections differently
-	__be16 vxlan_port;
-	struct mac gateway;
-	__u8 has_policies;
-	__u8 has_services;
-	__u8 may_bridge; // whether `endpoints` and `backends` may be used
-	__u8 may_open;
-	__u8 may_open_egress;
-	__u8 may_enter;  // whether packets may skip the transmit path of a port
-	__u8 generation; // the half of `recent_origins` to write to
-	__u8 padding;
-};
+// All networks of a host share the programs and their maps. A tc filter's class is its network's number.
+MAP(settings, ARRAY, __u32, struct network, NETWORKS, 0);
+MAP(endpoints, HASH, struct address, struct endpoint, 65536, BPF_F_NO_PREALLOC);
+MAP(backends, HASH, struct address, struct backend, 65536, BPF_F_NO_PREALLOC);
 
-// Keep the layouts of these two values in sync with endpoints.rs.
-struct endpoint {
-	__u32 link;  // the endpoint's port, or the trunk
-	__be32 vtep; // its host, or 0 if that is this host or cannot be reached by VXLAN over IPv4
-	struct mac mac;
-	__u16 is_v6;
-};
-// The TCP ports of an address that are the target of a service. If the first is 0, all are.
-struct backend {
-	__be16 ports[8];
-};
-
-VARIABLE(settings, struct network);
-MAP(endpoints, HASH, __be32[4], struct endpoint, 16384, BPF_F_NO_PREALLOC);
-MAP(backends, HASH, __be32[4], struct backend, 16384, BPF_F_NO_PREALLOC);
+INLINE void *address_in(void *map, const struct flow *flow, int side)
+{
+	struct address key __attribute__((aligned(8))) = { .network = flow->network };
+	copy_address(key.ip, flow->ip[side]);
+	return bpf_map_lookup_elem(map, &key);
+}
 
 INLINE struct endpoint *endpoint_at(const struct flow *flow, int side)
 {
-	struct endpoint *endpoint = bpf_map_lookup_elem(&endpoints, flow->ip[side]);
-	return endpoint && endpoint->is_v6 == flow->is_v6 ? endpoint : NULL;
+	struct endpoint *endpoint = address_in(&endpoints, flow, side);
+	return endpoint && endpoint->kind == flow->is_v6 ? endpoint : NULL;
+}
+
+// Returns the endpoint or ingress router at the given `side` of a frame on the trunk.
+INLINE struct endpoint *remote_at(const struct headers *headers, int side)
+{
+	const struct mac *mac = side == SOURCE ? &headers->hop.from : &headers->hop.to;
+	if (!is_router(mac))
+		return endpoint_at(&headers->flow, side);
+	// See `routers` in tables.rs. The cleared bit requests SNAT.
+	struct address key = { { ~0, 0, mac->words[1] & ~bpf_htons(0x2000), mac->words[2] }, headers->flow.network };
+	struct endpoint *router = bpf_map_lookup_elem(&endpoints, &key);
+	return router && router->kind == ROUTER ? router : NULL;
 }
 
 INLINE bool is_backend(const struct flow *flow, int side)
 {
-	struct backend *backend = bpf_map_lookup_elem(&backends, flow->ip[side]);
+	struct backend *backend = address_in(&backends, flow, side);
 	if (!backend)
 		return false;
 	// Branches would multiply the paths that the verifier follows. A match sets bit 31.

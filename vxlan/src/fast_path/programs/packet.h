@@ -17,6 +17,8 @@
 #include <bpf/bpf_endian.h>
 #include <bpf/bpf_helpers.h>
 
+#include <layout.h> // generated from ../layout.rs
+
 #define INLINE static __always_inline
 // The verdict that passes a packet on to other filters and the slow path.
 #define PASS TC_ACT_UNSPEC
@@ -32,13 +34,10 @@
 		__uint(max_entries, entries);                 \
 		__uint(map_flags, flags);                     \
 	} name SEC(".maps")
-// A map with a single value, which the agent can read or write with one system call.
-#define VARIABLE(name, value_type) MAP(name, ARRAY, __u32, value_type, 1, 0)
 
-INLINE void *value_of(void *variable)
+INLINE void *element_of(void *array, __u32 index)
 {
-	__u32 only = 0;
-	return bpf_map_lookup_elem(variable, &only);
+	return bpf_map_lookup_elem(array, &index);
 }
 
 // Stops the compiler from moving memory accesses across this point.
@@ -51,13 +50,9 @@ struct flow {
 	__be32 ip[2][4]; // IPv4 uses only the first word
 	__be16 port[2];
 	__u32 link;
-	__u32 protocol;
-	__u32 is_v6;
+	__u32 network;
+	__u16 protocol, is_v6;
 } __attribute__((aligned(8)));
-
-struct mac {
-	__u16 words[3];
-};
 
 // The per-hop header fields that the slow path reads or rewrites.
 struct hop {
@@ -73,7 +68,7 @@ struct headers {
 struct packet {
 	struct headers headers;
 	__u32 size; // IP packet size in bytes; for a GSO packet, the size of each segment
-	__u32 end;  // TCP's sequence number after the payload
+	__u32 end;  // TCP's sequence number after this segment
 	__u32 ack;
 	__u8 flags; // TCP's flags. Other protocols count as ACK.
 	__u8 ecn;
@@ -113,6 +108,12 @@ INLINE bool same_mac(const struct mac *a, const struct mac *b)
 	return !((a->words[0] ^ b->words[0]) | (a->words[1] ^ b->words[1]) | (a->words[2] ^ b->words[2]));
 }
 
+// Returns whether `mac` is the address of a host's ingress router.
+INLINE bool is_router(const struct mac *mac)
+{
+	return mac->words[0] == bpf_htons(0x0e57);
+}
+
 INLINE void copy_address(__be32 *to, const __be32 *from)
 {
 	((__u64 *)to)[0] = ((const __u64 *)from)[0];
@@ -130,7 +131,7 @@ INLINE void reverse(struct flow *back, const struct flow *flow)
 	}
 }
 
-// Adds `word` to a hash. Keep this and `fold` in sync with origins.rs.
+// Adds `word` to a hash.
 INLINE __u32 mix(__u32 hash, __u32 word)
 {
 	hash = (hash ^ word) * 0x9e3779b1;
@@ -140,16 +141,6 @@ INLINE __u32 mix(__u32 hash, __u32 word)
 INLINE __u32 fold(const __be32 *ip)
 {
 	return ip[0] + 3 * ip[1] + 5 * ip[2] + 7 * ip[3];
-}
-
-// Reduces `hash` to an index into an array whose `length` is a power of two.
-INLINE __u64 index_of(__u64 hash, __u64 length)
-{
-	// Keep the modulo last. Older verifiers lose the range of a value in most other operations.
-	asm volatile("" : "+r"(hash));
-	hash %= length;
-	asm volatile("" : "+r"(hash));
-	return hash;
 }
 
 INLINE __u32 ip_header_size(bool is_v6)
@@ -179,7 +170,7 @@ INLINE bool parse(struct __sk_buff *skb, __u32 offset, struct packet *packet)
 
 	__u32 size = skb->len - offset - ETH_HLEN, headers;
 	void *transport;
-	*flow = (struct flow){ .link = skb->ifindex };
+	*flow = (struct flow){ .link = skb->ifindex, .network = skb->tc_classid };
 	if (frame->h_proto == bpf_htons(ETH_P_IPV6)) {
 		headers = sizeof(struct ipv6hdr);
 		pull(skb, offset + ETH_HLEN + headers + sizeof(struct tcphdr));
@@ -219,7 +210,7 @@ INLINE bool parse(struct __sk_buff *skb, __u32 offset, struct packet *packet)
 			return false;
 		headers += tcp->doff * 4;
 		packet->flags = ((__u8 *)tcp)[13];
-		packet->end = bpf_ntohl(tcp->seq) + size - headers;
+		packet->end = bpf_ntohl(tcp->seq) + size - headers + (packet->flags & FIN) + (packet->flags & SYN) / SYN;
 		packet->ack = bpf_ntohl(tcp->ack_seq);
 	} else {
 		headers += sizeof(struct udphdr);
@@ -275,15 +266,10 @@ INLINE long rewrite(struct __sk_buff *skb, const struct headers *in, const struc
 		sum = (sum >> 16) + (__u16)sum;
 		ip.check = ((sum >> 16) + (__u16)sum) % 0xffff;
 		failed |= bpf_skb_store_bytes(skb, ETH_HLEN, &ip, sizeof(ip), 0);
-		// ICMP's checksum does not cover the addresses.
-		if (from->protocol == IPPROTO_ICMP)
-			return failed;
 	}
 
 	bool is_udp = from->protocol == IPPROTO_UDP;
-	__u32 checksum = transport + (from->protocol == IPPROTO_TCP ? offsetof(struct tcphdr, check) :
-				      is_udp			    ? offsetof(struct udphdr, check) :
-								      2);
+	__u32 checksum = transport + (is_udp ? offsetof(struct udphdr, check) : offsetof(struct tcphdr, check));
 	__u64 flags = is_udp ? BPF_F_MARK_MANGLED_0 : 0;
 	failed |= bpf_l4_csum_replace(skb, checksum, 0, ips, flags | BPF_F_PSEUDO_HDR);
 	__be32 old_ports = *(__be32 *)from->port, ports = *(__be32 *)to->port;

@@ -1,13 +1,11 @@
 // The fast path's tc programs. See ../mod.rs for the design. Run `make bpf` to rebuild program.o.
 
 #include "cache.h"
-#include "connections.h"
 #include "counters.h"
-#include "icmp.h"
 #include "network.h"
 #include "tunnel.h"
 
-// The SHA-256 digest of this directory's sources. A test uses it to detect an outdated program.o.
+// The SHA-256 digest of the sources. A test uses it to detect an outdated program.o.
 const char source_digest[] SEC("source") = SOURCE_DIGEST;
 
 // Forwards a packet that arrives on one of the network's links, or returns PASS.
@@ -20,43 +18,28 @@ INLINE int forward(struct __sk_buff *skb, const struct network *network, struct 
 	if (in->flow.link == network->transit)
 		in->flow.link = network->trunk;
 	else if (in->flow.link == network->trunk && network->transit)
-		renew_receiving(skb, network, &in->flow);
+		renew_receiving(skb, network, in);
+	if (!has_ports(&in->flow))
+		return PASS;
 
+	// Handshakes stay visible on the ports.
+	bool may_enter = network->may_enter && !(packet.flags & (SYN | RST));
 	struct endpoint *to = in->flow.protocol == IPPROTO_TCP ? bridged_to(network, &packet) : NULL;
 	if (to) {
 		out = *in;
 		out.flow.link = to->link;
 	} else {
-		__be32 reporter[4] __attribute__((aligned(8)));
-		copy_address(reporter, in->flow.ip[SOURCE]);
-		bool is_error = !has_ports(&in->flow);
-		if (is_error && !parse_quote(skb, &packet))
+		struct entry *entry = bpf_map_lookup_elem(&flows, &in->flow);
+		if (!entry || !look_up(entry, network, &packet, &out)) {
+			miss(skb, network, slow, &packet, entry);
 			return PASS;
-		// A container may report errors only in its own name.
-		if (is_error && in->flow.link != network->trunk && in->flow.link != network->uplink &&
-		    !SAME(reporter, in->flow.ip[SOURCE]))
-			return PASS;
-
-		enum tracking tracking = in->flow.protocol == IPPROTO_TCP ? track(network, &packet, &out) : UNTRACKED;
-		if (tracking == DROPPED)
-			return TC_ACT_SHOT;
-		if (tracking == UNTRACKED) {
-			if (is_error)
-				return PASS;
-			slow->precedent.protocol = 0;
-			if (!opens(&packet) || !open(network, slow, &packet, &out)) {
-				// This field of the packet survives the slow path, even a wait for ARP.
-				if (opens(&packet))
-					skb->tc_index = origin_of(&in->flow);
-				if (!is_cached(skb, slow, &packet, &out))
-					return PASS;
-			}
 		}
+		if (in->flow.protocol == IPPROTO_TCP)
+			advance(entry, &packet);
+		else if (may_overtake(entry))
+			may_enter = false;
 
-		if (is_error) {
-			if (rewrite_quote(skb, &in->flow, &out.flow, reporter))
-				return TC_ACT_SHOT;
-		} else if (network->has_services) {
+		if (network->has_services) {
 			if (!SAME(in->flow.ip[SOURCE], out.flow.ip[SOURCE]))
 				count(skb, &out.flow, SOURCE);
 			if (!SAME(in->flow.ip[DESTINATION], out.flow.ip[DESTINATION]))
@@ -66,21 +49,16 @@ INLINE int forward(struct __sk_buff *skb, const struct network *network, struct 
 				  *(__be32 *)in->flow.port != *(__be32 *)out.flow.port;
 		if (is_changed && rewrite(skb, in, &out))
 			return TC_ACT_SHOT;
-		bool passes_uplink = in->flow.link == network->uplink || out.flow.link == network->uplink;
-		if (packet.flags & SYN && passes_uplink && clamp(skb, network, &out.flow))
-			return TC_ACT_SHOT;
-		if (out.flow.link == network->trunk && network->transit && !is_error)
-			to = endpoint_at(&out.flow, DESTINATION);
+		if (out.flow.link == network->trunk && network->may_encapsulate)
+			to = remote_at(&out, DESTINATION);
 	}
 
-	skb->tc_index = 0;
-	if (to && to->vtep && network->transit && same_mac(&to->mac, &out.hop.to)) {
+	if (to && to->vtep && network->may_encapsulate && same_mac(&to->mac, &out.hop.to)) {
 		int verdict = encapsulate(skb, network, &packet, &out, to->vtep);
 		if (verdict != PASS)
 			return verdict;
 	}
-	// Handshakes stay visible on the ports.
-	if (out.flow.link == network->trunk || !network->may_enter || packet.flags & (SYN | RST))
+	if (out.flow.link == network->trunk || !may_enter)
 		return bpf_redirect(out.flow.link, 0);
 	// The packet's type is still that for the MAC address that it arrived with.
 	bpf_skb_change_type(skb, PACKET_HOST);
@@ -91,8 +69,8 @@ INLINE int forward(struct __sk_buff *skb, const struct network *network, struct 
 SEC("classifier")
 int weft_forward(struct __sk_buff *skb)
 {
-	struct network *network = value_of(&settings);
-	struct pending *slow = value_of(&pending);
+	struct network *network = element_of(&settings, skb->tc_classid);
+	struct pending *slow = element_of(&pending, 0);
 	if (!network || !slow)
 		return PASS;
 	slow->skb = NULL;
@@ -104,7 +82,6 @@ int weft_forward(struct __sk_buff *skb)
 	int verdict = forward(skb, network, slow);
 	if (verdict != PASS || skb->ifindex != network->transit)
 		return verdict;
-	slow->skb = NULL;
 	return bpf_redirect(network->trunk, BPF_F_INGRESS);
 }
 
@@ -112,40 +89,21 @@ int weft_forward(struct __sk_buff *skb)
 SEC("classifier")
 int weft_learn(struct __sk_buff *skb)
 {
-	struct network *network = value_of(&settings);
-	struct pending *slow = value_of(&pending);
+	struct network *network = element_of(&settings, skb->tc_classid);
+	struct pending *slow = element_of(&pending, 0);
 	if (!network || !slow)
 		return PASS;
+	if (skb->tc_index == ONLY_FOR_CONNTRACK)
+		return TC_ACT_SHOT;
 	// Skip flooded frames, whose clone leaves first. Also skip the gateway's own packets, which have no
 	// ingress link but may reuse the sk_buff of a dropped packet.
 	bool is_pending = slow->skb == skb && skb->ingress_ifindex;
 	slow->skb = NULL;
-	__u16 origin = skb->tc_index;
 	struct packet packet = {};
-	struct headers *in = &slow->packet.headers, *out = &packet.headers;
-	if (!is_pending && !origin)
-		return PASS;
-	skb->tc_index = 0;
-	if (!parse(skb, 0, &packet) || !has_ports(&out->flow))
-		return PASS;
-	if (origin && opens(&packet) && !admit(network, &out->flow, origin))
-		return TC_ACT_SHOT;
-	if (!is_pending || packet.size != slow->packet.size)
-		return PASS;
-
-	__u64 now = bpf_ktime_get_coarse_ns();
-	if (begins_or_ends(&packet)) {
-		forget(&in->flow, &out->flow);
-		if (!opens(&packet) || !slow->precedent.protocol || !is_repeatable(network, in, out))
-			return PASS;
-		in->flow = slow->precedent;
-		out->flow.port[SOURCE] = 0;
-	} else {
-		// Replies arrive with the egress ports, and their FIN must delete this entry too.
-		set_hint(&in->flow, now);
-		set_hint(&out->flow, now);
-	}
-	remember(in, out, packet.size, now);
+	const struct flow *in = &slow->packet.headers.flow, *out = &packet.headers.flow;
+	if (is_pending && parse(skb, 0, &packet) && packet.size == slow->packet.size && out->network == in->network &&
+	    out->protocol == in->protocol)
+		learn(network, slow, &packet.headers);
 	return PASS;
 }
 
@@ -166,9 +124,17 @@ int weft_sent(struct __sk_buff *skb)
 	struct outer outer, *first = (void *)(long)skb->data + ETH_HLEN;
 	if ((void *)(first + 1) > (void *)(long)skb->data_end || !first->udp.check)
 		return PASS;
+	if (skb->priority == SHORTCUT_PROBE && skb->protocol == bpf_htons(ETH_P_IP) && first->flags == VXLAN_FLAGS) {
+		// A direct write would make the kernel copy the headers of every packet of the host.
+		__be16 none = 0;
+		bpf_skb_store_bytes(skb, ETH_HLEN + offsetof(struct outer, udp.check), &none, sizeof(none), 0);
+		return PASS;
+	}
 	struct lease *lease = lease_of(skb, DESTINATION, &outer);
+	if (!lease || bpf_map_lookup_elem(&checksummed, &outer.ip.daddr))
+		return PASS;
 	struct packet inner = {};
-	if (!lease || !parse(skb, OVERHEAD, &inner) || bpf_skb_load_bytes(skb, 0, &lease->next_hop, 2 * ETH_ALEN))
+	if (!parse(skb, OVERHEAD, &inner) || bpf_skb_load_bytes(skb, 0, &lease->next_hop, 2 * ETH_ALEN))
 		return PASS;
 	__u64 now = bpf_ktime_get_coarse_ns();
 	bool has_expired = now >= lease->may_send_until || lease->link != skb->ifindex;

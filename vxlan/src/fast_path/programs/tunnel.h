@@ -39,27 +39,19 @@ struct outer {
 // BPF_F_ADJ_ROOM_DECAP_L3_IPV6, which Linux 6.3 added.
 #define TO_IPV6 (1ULL << 8)
 
-// The hashes of TCP connections that end in a container's own socket.
+// The agent never writes to these two maps. `sockets` has the hashes of TCP connections that end in a
+// container's own socket.
 #define SOCKETS 8192
-struct sockets {
-	__u32 hash[SOCKETS];
-};
-
-// All networks of a host share these two maps. The agent never writes to them.
 MAP(leases, LRU_HASH, struct peer, struct lease, 8192, 0);
-VARIABLE(sockets, struct sockets);
+MAP(sockets, ARRAY, __u32, __u32, SOCKETS, 0);
+// The peers whose path drops packets without a UDP checksum.
+MAP(checksummed, HASH, __be32, __u8, 4096, BPF_F_NO_PREALLOC);
 
 // Returns a hash that both directions of a connection share.
 INLINE __u32 socket_hash(const struct flow *flow, __u32 vni)
 {
 	return mix(mix(vni, fold(flow->ip[SOURCE])), flow->port[SOURCE]) +
 	       mix(mix(vni, fold(flow->ip[DESTINATION])), flow->port[DESTINATION]);
-}
-
-INLINE __u32 *socket_slot(__u32 hash)
-{
-	struct sockets *all = value_of(&sockets);
-	return all ? &all->hash[index_of(hash, SOCKETS)] : NULL;
 }
 
 INLINE __u16 header_checksum(const struct iphdr *ip)
@@ -86,9 +78,9 @@ INLINE struct lease *lease_for(const struct network *network, __be32 vtep)
 }
 
 // Renews the lease for receiving, if a packet that comes out of the VXLAN device has a tag.
-INLINE void renew_receiving(struct __sk_buff *skb, const struct network *network, const struct flow *flow)
+INLINE void renew_receiving(struct __sk_buff *skb, const struct network *network, const struct headers *in)
 {
-	struct endpoint *from = endpoint_at(flow, SOURCE);
+	struct endpoint *from = remote_at(in, SOURCE);
 	struct lease *lease = from && from->vtep ? lease_for(network, from->vtep) : NULL;
 	if (lease && skb->priority) {
 		lease->arrival = skb->priority;
@@ -104,7 +96,7 @@ INLINE int encapsulate(struct __sk_buff *skb, const struct network *network, con
 	if (out->flow.protocol == IPPROTO_TCP) {
 		struct bpf_sock *socket = skb->sk;
 		if (socket && socket->state == BPF_TCP_ESTABLISHED) {
-			__u32 hash = socket_hash(&out->flow, network->vni), *slot = socket_slot(hash);
+			__u32 hash = socket_hash(&out->flow, network->vni), *slot = element_of(&sockets, hash % SOCKETS);
 			if (slot && *slot != hash)
 				*slot = hash;
 		}
@@ -190,6 +182,6 @@ INLINE bool may_decapsulate(struct __sk_buff *skb, const struct outer *outer, co
 		return true;
 	// A large packet stays marked as a tunnel's. A TCP socket ignores that, but UDP cannot split such a packet,
 	// and a NIC would segment it wrongly if the container forwarded it.
-	__u32 hash = socket_hash(flow, bpf_ntohl(outer->vni) >> 8), *slot = socket_slot(hash);
+	__u32 hash = socket_hash(flow, bpf_ntohl(outer->vni) >> 8), *slot = element_of(&sockets, hash % SOCKETS);
 	return flow->protocol == IPPROTO_TCP && slot && *slot == hash;
 }

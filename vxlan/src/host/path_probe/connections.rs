@@ -11,11 +11,14 @@ use std::{
     os::fd::AsFd as _,
 };
 
-use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::{
+    poll::{PollFd, PollFlags, PollTimeout, poll},
+    sys::socket::{setsockopt, sockopt},
+};
 use socket2::{Domain, Socket, Type};
 use weft_desired::PROBE_PORT;
 
-use crate::{Namespace, NamespaceError};
+use crate::{Namespace, NamespaceError, fast_path::SHORTCUT_PROBE};
 
 /// The outstanding connection attempts, by peer.
 #[derive(Debug, Default)]
@@ -27,16 +30,17 @@ impl Connections {
         &mut self,
         namespace: &Namespace,
         mut peers: Vec<Ipv6Addr>,
+        takes_shortcut: impl Fn(Ipv6Addr) -> bool,
     ) -> Vec<Ipv6Addr> {
         if peers.is_empty() {
             return peers;
         }
-        let all = peers.clone();
+        let all: Vec<_> = peers.iter().map(|to| (*to, takes_shortcut(*to))).collect();
         let started = namespace.run_async(move || {
-            let sockets = all.into_iter().filter_map(|to| {
+            let sockets = all.into_iter().filter_map(|(to, takes_shortcut)| {
                 let failed =
                     |error: &io::Error| tracing::debug!(%to, %error, "failed to send TCP probe");
-                Some((to, connect(to).inspect_err(failed).ok()?))
+                Some((to, connect(to, takes_shortcut).inspect_err(failed).ok()?))
             });
             Ok::<BTreeMap<_, _>, NamespaceError>(sockets.collect())
         });
@@ -73,8 +77,11 @@ impl Connections {
     }
 }
 
-fn connect(to: Ipv6Addr) -> io::Result<Socket> {
+fn connect(to: Ipv6Addr, takes_shortcut: bool) -> io::Result<Socket> {
     let socket = Socket::new(Domain::IPV6, Type::STREAM.nonblocking(), None)?;
+    if takes_shortcut {
+        setsockopt(&socket, sockopt::Priority, &SHORTCUT_PROBE.cast_signed())?;
+    }
     match socket.connect(&SocketAddr::new(to.into(), PROBE_PORT).into()) {
         Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => Err(error),
         _ => Ok(socket),

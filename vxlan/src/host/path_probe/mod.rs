@@ -34,6 +34,7 @@ use self::{
 };
 use crate::{
     NamespaceError, RouteQuery,
+    fast_path::SharedPrograms,
     host::underlay::{UnderlayChanges, link_mtus},
     status::StatusWriter,
     sys::{
@@ -49,6 +50,7 @@ pub(crate) struct ProbeTask {
     pub(crate) host: Namespace,
     pub(crate) desired: watch::Receiver<DesiredPlane>,
     pub(crate) status: StatusWriter,
+    pub(crate) programs: SharedPrograms,
 }
 
 /// The probe network's namespace and the sockets in it.
@@ -63,7 +65,8 @@ impl Opened {
     async fn exchange(&mut self, prober: &mut Prober) {
         let now = self.receive(prober);
         let due = prober.due_connections(now);
-        for peer in self.connections.start(&self.namespace, due).await {
+        let takes_shortcut = |peer| prober.takes_shortcut(peer);
+        for peer in self.connections.start(&self.namespace, due, takes_shortcut).await {
             prober.connection_ended(peer, false);
         }
         self.connections.retain(|peer| prober.is_connecting(peer));
@@ -135,7 +138,12 @@ impl ProbeTask {
                 published_at = Instant::now();
                 let (faults, paths) =
                     (self.faults(&prober, &hosts, &mut routes).await, prober.paths());
+                let checksummed = prober.checksummed();
+                if let Err(error) = self.programs.require_checksums(&checksummed) {
+                    tracing::warn!(%error, "failed to turn the tunnel shortcut off for a peer");
+                }
                 self.status.update(|status| {
+                    status.checksummed = checksummed;
                     status.path_faults = Arc::new(faults);
                     // A new value wakes the subscribers.
                     if *status.paths != paths {

@@ -157,6 +157,17 @@ impl Prober {
         self.peers.get(&to).is_some_and(|peer| peer.tcp.deadline().is_some())
     }
 
+    /// Returns whether the TCP probe to a peer must imitate the tunnel shortcut.
+    pub(super) fn takes_shortcut(&self, to: Ipv6Addr) -> bool {
+        self.peers.get(&to).is_some_and(|peer| peer.tcp.takes_shortcut())
+    }
+
+    /// Returns the peers whose path drops only the tunnel shortcut's packets.
+    pub(super) fn checksummed(&self) -> BTreeSet<VtepAddr> {
+        let peers = self.peers.values().filter(|peer| peer.tcp.needs_checksum());
+        peers.map(|peer| peer.target.vtep).filter(|vtep| vtep.ip().is_ipv4()).collect()
+    }
+
     /// Iterates over the peers, each with its address and pace.
     fn paced(&mut self, now: Instant) -> impl Iterator<Item = (Ipv6Addr, &mut Peer, Pace)> {
         let age = now - *self.epoch.get_or_insert(now);

@@ -2,6 +2,10 @@
 //!
 //! A ping is sent with each probe. A path drops TCP if several probes in a row get no response
 //! while their pings do, which random loss rarely causes.
+//!
+//! A probe leaves as the tunnel shortcut's packets do, without a UDP checksum. After several losses,
+//! the retries leave as the VXLAN device's packets do. A response to one of those shows that only
+//! the shortcut fails.
 
 use std::time::{Duration, Instant};
 
@@ -14,6 +18,7 @@ pub(super) struct TcpProbes {
     /// The number of consecutive probes that were lost although their ping was not.
     lost: u32,
     failed_since: Option<Instant>,
+    needs_checksum: bool,
 }
 
 impl TcpProbes {
@@ -46,8 +51,21 @@ impl TcpProbes {
     /// Ends the outstanding probe. A probe that failed locally is not `answered`, and is no
     /// evidence about the path.
     pub(super) fn ended(&mut self, answered: bool) {
+        if answered && self.failed_since.is_none() {
+            self.needs_checksum = !self.takes_shortcut();
+        }
         (self.pending, self.lost) = (None, 0);
         self.failed_since.take_if(|_| answered);
+    }
+
+    /// Returns whether the next or outstanding probe imitates the tunnel shortcut.
+    pub(super) fn takes_shortcut(&self) -> bool {
+        self.lost < MAX_LOSSES / 2
+    }
+
+    /// Returns whether the path carries the VXLAN device's packets, but not the shortcut's.
+    pub(super) fn needs_checksum(&self) -> bool {
+        self.needs_checksum
     }
 
     /// Returns the deadline of the outstanding probe.

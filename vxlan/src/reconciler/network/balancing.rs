@@ -32,10 +32,14 @@ impl NetworkKernel {
         let (pass, next_sweep) = self.reconcile_tables(target, scope);
         let is_applied =
             target.services.as_ref().map_or(!self.has_services, |it| self.services.has(it));
-        let is_needed = pass.is_some() || self.fast_path.lacks_backends();
-        let backends = (is_applied && is_needed).then(|| self.services.tcp_backends());
-        let (fast_path, kernel) = self.shortcuts();
-        fast_path.after_services(kernel, backends, scope.all);
+        // Conntrack must see the next packets of connections that it is to reset, or that are suspect.
+        if is_applied && (pass.is_some() || self.fast_path.lacks_backends()) {
+            let backends = self.services.tcp_backends();
+            let (fast_path, kernel) = self.shortcuts();
+            fast_path.after_services(kernel, backends);
+        } else if pass.is_some() {
+            self.invalidate_flows();
+        }
         (pass, next_sweep)
     }
 
@@ -101,7 +105,6 @@ impl NetworkKernel {
     pub(crate) fn connections(
         &mut self,
     ) -> Result<BTreeMap<Frontend, BTreeMap<SocketAddr, u64>>, KernelError> {
-        self.hand_over();
         self.services.connections(&mut self.nft)
     }
 }

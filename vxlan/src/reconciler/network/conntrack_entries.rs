@@ -48,8 +48,10 @@ impl NetworkKernel {
         &mut self,
         has_left: impl Fn(IpAddr) -> bool,
     ) -> Result<(), KernelError> {
-        self.hand_over();
-        conntrack::delete_departed(&mut self.nft.socket, &self.host_namespace, &has_left)?;
+        let deleted =
+            conntrack::delete_departed(&mut self.nft.socket, &self.host_namespace, &has_left);
+        self.invalidate_flows();
+        deleted?;
         self.delete_counts(has_left)
     }
 }

@@ -190,7 +190,7 @@ impl NetworkKernel {
             admissions: None,
             services: Services::new(seed),
             has_services: true,
-            fast_path: FastPath::new(id, programs, seed),
+            fast_path: FastPath::new(id, programs),
             cache: KernelCache::default(),
             has_ingress: true,
             settled: false,
@@ -615,6 +615,7 @@ impl NetworkKernel {
     /// without waiting for the kernel to destroy the namespace.
     pub(crate) fn abandon(mut self) -> Vec<EndpointId> {
         self.tunnel.withdraw();
+        self.fast_path.release(&mut self.inside);
         let delete = |netlink: &mut Netlink, name: &str| {
             if let Err(error) = netlink.delete_link(name) {
                 tracing::warn!(%name, error = %Chain(&error), "failed to delete link of unmounted namespace");
@@ -639,6 +640,7 @@ impl NetworkKernel {
         if let Err(error) = self.delete_connections(|_| true) {
             tracing::warn!(network = %self.id, error = %Chain(&error), "failed to delete the host's conntrack entries of the network");
         }
+        self.fast_path.release(&mut self.inside);
         self.host.delete_link(&uplink::host_name(self.id))?;
         delete_transit(&mut self.inside)?;
         for port in self.ports()?.values() {

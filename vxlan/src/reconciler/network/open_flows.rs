@@ -35,7 +35,6 @@ impl NetworkKernel {
             network.ports.values().flat_map(|port| &port.ips).copied().collect();
         let is_inside = |ip: IpAddr| network.subnets().any(|subnet| subnet.contains(&ip));
 
-        self.hand_over();
         let mut egress = conntrack::read(&mut self.nft.socket)?;
         egress.retain(|it| {
             (it.established || it.protocol == Protocol::Udp)

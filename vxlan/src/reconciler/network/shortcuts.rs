@@ -4,6 +4,8 @@
 use super::{Goal, NetworkKernel};
 use crate::{
     fast_path::{FastPath, Kernel},
+    sandbox::dns_redirect,
+    services::SERVICES_TABLE,
     tables::scope::Part,
 };
 
@@ -18,17 +20,19 @@ impl NetworkKernel {
             self.fast_path.forget_links();
         }
         let (fast_path, kernel) = self.shortcuts();
-        fast_path.reconcile(kernel, [whole, changed], goal.connection_limit, goal.full_resync);
+        fast_path.reconcile(kernel, [whole, changed], goal.full_resync);
     }
 
-    /// Moves the fast path's connections into conntrack, before a step that reads or changes that.
-    pub(crate) fn hand_over(&mut self) {
+    /// Makes the next packet of each flow take the slow path, after a change to its state.
+    pub(super) fn invalidate_flows(&mut self) {
         let (fast_path, kernel) = self.shortcuts();
-        fast_path.hand_over(kernel);
+        fast_path.invalidate(kernel);
     }
 
     pub(super) fn shortcuts(&mut self) -> (&mut FastPath, Kernel<'_>) {
         let Self { namespace, inside, host, nft, fast_path, .. } = self;
-        (fast_path, Kernel { namespace, inside, host, nft })
+        (fast_path, Kernel { namespace, inside, host, nft, own_tables: &OWN_TABLES })
     }
 }
+
+const OWN_TABLES: [&str; 3] = ["weft", dns_redirect::HELD.name, SERVICES_TABLE];

@@ -113,7 +113,7 @@ impl NetworkKernel {
         }
         if is_deleted {
             // The reply to a cached datagram would establish its flow again.
-            self.fast_path.evict(has_left);
+            self.invalidate_flows();
         }
         Ok(())
     }

@@ -195,6 +195,8 @@ pub(crate) const CTA_PROTOINFO_TCP_STATE: u16 = 1;
 // netfilter/nf_conntrack_common.h and netfilter/nf_conntrack_tcp.h
 pub(crate) const IPS_SEEN_REPLY: u32 = 2;
 pub(crate) const TCP_CONNTRACK_ESTABLISHED: u8 = 3;
+pub(crate) const TCP_CONNTRACK_FIN_WAIT: u8 = 4;
+pub(crate) const TCP_CONNTRACK_CLOSE_WAIT: u8 = 5;
 
 // netfilter/nf_conntrack_tuple_common.h
 pub(crate) const IP_CT_DIR_ORIGINAL: u8 = 0;

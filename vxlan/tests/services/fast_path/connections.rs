@@ -1,22 +1,23 @@
-//! Connections that the fast path opens without conntrack.
+//! Connections whose packets bypass conntrack between the handshake and the close.
 
 use weft_model::Protocol;
 
-use super::{Route, conntrack_entry, on_fast_site, open_untracked, set_backends};
+use super::{Route, conntrack_entry, on_fast_site, open_cached, reconnect, set_backends};
 use crate::{
     lab::{eventually, ips, mac, net, run},
     site::{CLIENT, Options, addresses},
-    traffic::{RequestError, TcpClient, UdpClient, request_many},
+    traffic::{RequestError, TcpClient, request_many},
 };
 
-const TRANSLATED: [Route; 3] = [Route::Vip, Route::Published, Route::Egress];
+const TRANSLATED: [Route; 5] =
+    [Route::ToBackend, Route::Vip, Route::Published, Route::PublishedRemote, Route::Egress];
 
 #[test]
 fn connections_outlive_the_fast_path() {
     on_fast_site(async |mut site| {
         let all = |site: &_| -> Vec<_> {
             let routes = TRANSLATED.into_iter().flat_map(|route| [(route, false), (route, true)]);
-            routes.map(|(route, is_v6)| open_untracked(site, route, is_v6)).collect()
+            routes.map(|(route, is_v6)| open_cached(site, route, is_v6)).collect()
         };
         let mut connections = all(&site);
         let inside = site.hosts[&1].network_namespace();
@@ -49,7 +50,7 @@ fn connections_outlive_the_fast_path() {
 #[test]
 fn removed_backend_keeps_its_connections_until_it_is_gone() {
     on_fast_site(async |site| {
-        let mut connection = open_untracked(&site, Route::Vip, false);
+        let mut connection = open_cached(&site, Route::Vip, false);
         set_backends(&site, &[3]).await;
         let (client, to) = Route::Vip.ends(&site, false);
         assert!(TcpClient::start_many(client, to, 100).iter().all(|it| it.answer.container == 3));
@@ -69,7 +70,7 @@ fn removed_backend_keeps_its_connections_until_it_is_gone() {
 #[test]
 fn connections_survive_a_crash_and_a_start_without_the_fast_path() {
     on_fast_site(async |site| {
-        let mut connection = open_untracked(&site, Route::Vip, false);
+        let mut connection = open_cached(&site, Route::Vip, false);
         let host = site.hosts[&1].supersede(Options { is_slow: true, has_aliases: true });
         host.carries_network().await;
         assert!(conntrack_entry(&host, &connection).contains("ESTABLISHED"));
@@ -78,20 +79,30 @@ fn connections_survive_a_crash_and_a_start_without_the_fast_path() {
 }
 
 #[test]
-fn reset_after_a_handover_reaches_the_client() {
+fn reset_closes_the_conntrack_entry() {
     on_fast_site(async |site| {
-        let mut connection = open_untracked(&site, Route::Vip, false);
-        site.hosts[&1].plane.connections(net()).await.unwrap();
-        run(&site.sandboxes[&2], &format!("ss --kill dport = {}", connection.port()));
-        assert_eq!(connection.read_rest(), Err(RequestError::Refused));
+        for (is_v6, by_server) in [(false, false), (false, true), (true, false), (true, true)] {
+            set_backends(&site, &[2]).await;
+            let mut connection = open_cached(&site, Route::Vip, is_v6);
+            assert_eq!(connection.echo(1 << 20), Ok(true));
+            set_backends(&site, &[3]).await;
+            connection.check_alive().unwrap();
+            let port = connection.port();
+            if by_server {
+                run(&site.sandboxes[&2], &format!("ss --kill dport = {port}"));
+                assert_eq!(connection.read_rest(), Err(RequestError::Refused));
+            }
+            connection.abort();
+            let (client, to) = Route::Vip.ends(&site, is_v6);
+            assert_eq!(reconnect(client, port, to).answer.container, 3, "{is_v6} {by_server}");
+        }
     });
 }
 
 #[test]
 fn data_that_is_lost_before_both_fins_is_retransmitted() {
     on_fast_site(async |site| {
-        let (client, mut connection) =
-            (&site.sandboxes[&1], open_untracked(&site, Route::Vip, false));
+        let (client, mut connection) = (&site.sandboxes[&1], open_cached(&site, Route::Vip, false));
         let own = format!("tcp dport {}", connection.port());
         let lost = format!("{own} ip length > 1000 drop; {own} tcp flags fin counter");
         let chain = "type filter hook ingress device eth0 priority 0";
@@ -104,7 +115,6 @@ fn data_that_is_lost_before_both_fins_is_retransmitted() {
             }
         })
         .await;
-        site.hosts[&1].plane.connections(net()).await.unwrap();
         let entry = conntrack_entry(&site.hosts[&1], &connection);
         assert!(entry.contains("LAST_ACK") || entry.contains("TIME_WAIT"), "{entry}");
         run(client, "nft delete table netdev loss");
@@ -116,19 +126,13 @@ fn data_that_is_lost_before_both_fins_is_retransmitted() {
 fn icmp_errors_reach_the_sender() {
     on_fast_site(async |site| {
         let host = &site.hosts[&1].namespace;
-        // The host reports the smaller MTU to container 1, and the VXLAN device that of the tunnel.
-        let [outside4, outside6] = addresses(CLIENT);
-        for (route, narrowed) in [
-            (Route::Egress, [outside4, outside6]),
-            (Route::Published, [outside4, outside6]),
-            (Route::Vip, [addresses(2)[0]; 2]),
-        ] {
-            for (is_v6, ip) in [false, true].into_iter().zip(narrowed) {
+        // The host reports the smaller MTU to container 1.
+        for route in [Route::Egress, Route::Published] {
+            for (is_v6, ip) in [false, true].into_iter().zip(addresses(CLIENT)) {
                 run(&site.sandboxes[&1], "ip route flush cache; ip -6 route flush cache");
-                let mut connection = open_untracked(&site, route, is_v6);
+                let mut connection = open_cached(&site, route, is_v6);
                 run(host, &format!("ip route add {ip} dev eth0 mtu 1340"));
                 assert_eq!(connection.echo(200_000), Ok(true), "{route:?} {ip}");
-                assert_eq!(conntrack_entry(&site.hosts[&1], &connection), "");
                 run(host, &format!("ip route delete {ip}"));
             }
         }
@@ -140,65 +144,11 @@ fn connections_that_translation_makes_equal_stay_apart() {
     on_fast_site(async |site| {
         let (client, vip) = Route::Vip.ends(&site, false);
         let direct = Route::ToBackend.ends(&site, false).1;
-        // Conntrack does not know the first connection when the second takes its port.
-        let untracked = (40_000..50_000).step_by(100).find_map(|first| {
-            let all =
-                (first..first + 100).map(|port| TcpClient::start_from(client, port, vip).unwrap());
-            let mut all: Vec<_> = all.collect();
-            all.pop().filter(|last| conntrack_entry(&site.hosts[&1], last).is_empty())
-        });
-        let mut first = untracked.unwrap();
-        let (port, namespace) = (first.port(), client.clone());
-        let second = std::thread::spawn(move || TcpClient::start_from(&namespace, port, direct));
-        // The query hands the first connection over, as each resync does.
-        while !second.is_finished() {
-            assert_eq!(first.echo(100_000), Ok(true));
-            site.hosts[&1].plane.connections(net()).await.unwrap();
-        }
-        let mut second = second.join().unwrap().unwrap();
-        assert_eq!((first.check_alive(), second.check_alive()), (Ok(()), Ok(())));
-
-        // From now on conntrack sees both kinds, however many there are.
-        let mut held: Vec<_> = (30_000..30_100)
-            .map(|port| TcpClient::start_from(client, port, direct).unwrap())
-            .collect();
-        held.extend((30_000..30_100).map(|port| TcpClient::start_from(client, port, vip).unwrap()));
-        assert!(held.iter_mut().all(|connection| connection.check_alive().is_ok()));
-    });
-}
-
-#[test]
-fn each_source_port_reaches_its_hashed_backend() {
-    on_fast_site(async |site| {
-        set_backends(&site, &[2, 3]).await;
-        let host = &site.hosts[&1];
-        for is_v6 in [false, true] {
-            let (client, to) = Route::Vip.ends(&site, is_v6);
-            // One port keeps the precedent of its slot valid. One in 61 other ports shares that slot.
-            let is_shared = |first: u16| {
-                let probe = |port| {
-                    // A child process may still hold the previous socket.
-                    let _ = TcpClient::start_from(client, 9999, to).map(TcpClient::abort);
-                    let connection = TcpClient::start_from(client, port, to).unwrap();
-                    // UDP selects by the same hash, and always through nftables.
-                    assert_eq!(
-                        UdpClient::start_from(client, port, to).request(8),
-                        Ok(connection.answer)
-                    );
-                };
-                (first..first + 500).for_each(probe);
-                let list = format!(
-                    "conntrack -L -p tcp -d {} -f ipv{} 2>/dev/null",
-                    to.0,
-                    if is_v6 { 6 } else { 4 }
-                );
-                let tracked = run(&host.network_namespace(), &list);
-                (first..first + 500)
-                    .filter(|port| !tracked.contains(&format!("sport={port} ")))
-                    .count()
-                    >= 5
-            };
-            assert!((10_000..30_000).step_by(500).any(is_shared));
+        for (port, order) in [(30_000, [vip, direct]), (30_001, [direct, vip])] {
+            let mut both = order.map(|to| TcpClient::start_from(client, port, to).unwrap());
+            for at in [0, 1, 0] {
+                assert_eq!(both[at].echo(100_000), Ok(true));
+            }
         }
     });
 }
@@ -209,7 +159,7 @@ fn connections_are_counted() {
         let (plane, (client, to)) = (&site.hosts[&1].plane, Route::Vip.ends(&site, false));
         let frontend =
             weft_desired::Frontend { ip: to.0, protocol: Protocol::Tcp, port: Some(to.1) };
-        let held = open_untracked(&site, Route::Vip, false);
+        let held = open_cached(&site, Route::Vip, false);
         let before = plane.counters(net()).await.unwrap()[&frontend].connections;
         assert!(request_many(client, Protocol::Tcp, to, 300).iter().all(Result::is_ok));
         assert_eq!(plane.counters(net()).await.unwrap()[&frontend].connections - before, 300);

@@ -1,18 +1,18 @@
 //! Sends the same traffic with the fast path on and off, and compares what arrives.
 
-use std::{fs, net::IpAddr};
+use std::{fs, mem, net::IpAddr};
 
 use proptest::{prelude::*, sample::select, strategy::ValueTree as _, test_runner::TestRunner};
-use weft_vxlan::{Connection, NetworkPolicy};
+use weft_vxlan::{Connection, Namespace, NetworkPolicy};
 
-use super::{Route, build, packets, set_backends};
+use super::{Route, build, packets, reconnect, set_backends};
 use crate::{
     lab::{ips, run, run_isolated, runtime_builder},
     site::{CLIENT, Site, addresses},
     traffic::{TcpClient, UdpClient},
 };
 
-/// Traffic that follows a burst on the same route, so that the shortcuts are in use.
+/// The traffic of one step.
 #[derive(Clone, Copy, Debug)]
 enum Traffic {
     Bulk,
@@ -25,6 +25,8 @@ enum Traffic {
     Narrowed,
     /// Packets of an open connection from another MAC address, and from another IP address.
     Spoofed,
+    /// A pool that outlives a deployment and closes in different ways. Its ports are then used again.
+    Pool,
 }
 
 #[derive(Clone, Debug)]
@@ -55,7 +57,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     ];
     let mut all = Vec::new();
     for route in [Direct, ToBackend, Vip, Published, PublishedRemote, Egress] {
-        for traffic in [Bulk, Datagrams, Segments, Refused, Narrowed, Spoofed] {
+        for traffic in [Bulk, Datagrams, Segments, Refused, Narrowed, Spoofed, Pool] {
             let step = move |(is_v6, change)| Step { route, is_v6, traffic, change };
             all.push((any::<bool>(), change.clone()).prop_map(step));
         }
@@ -103,7 +105,7 @@ impl Run {
     /// Performs a step, and describes what the clients have observed.
     async fn take(&mut self, &Step { route, is_v6, traffic, ref change }: &Step) -> String {
         let (client, to) = route.ends(&self.site, is_v6);
-        let ports = self.next_port..self.next_port + BURST;
+        let ports = self.next_port..self.next_port + POOL;
         self.next_port = ports.end;
         let mut burst: Vec<_> =
             ports.clone().map(|port| TcpClient::start_from(client, port, to).unwrap()).collect();
@@ -143,6 +145,7 @@ impl Run {
                 format!("{echoed:?}")
             }
             Traffic::Spoofed => self.spoof(&mut connection, ips(1)[usize::from(is_v6)]),
+            Traffic::Pool => self.redeploy(mem::take(&mut burst), client, to).await,
         };
         self.held.push(connection);
         drop(burst);
@@ -150,6 +153,31 @@ impl Run {
         self.apply(change).await;
         let alive: Vec<_> = self.held.iter_mut().map(TcpClient::check_alive).collect();
         format!("{answers:?}\n{seen}\n{alive:?}")
+    }
+
+    /// Replaces the VIP's backend under `pool`. Returns what its connections and their successors get.
+    async fn redeploy(
+        &self,
+        mut pool: Vec<TcpClient>,
+        client: &Namespace,
+        to: (IpAddr, u16),
+    ) -> String {
+        let mut seen = format!("{:?}", Vec::from_iter(pool.iter_mut().map(|it| it.echo(100_000))));
+        let ports: Vec<_> = pool.iter().map(TcpClient::port).collect();
+        let (aborted, half_closed) = (pool.split_off(5), &mut pool[..2]);
+        half_closed.iter_mut().for_each(|connection| connection.send_last(3000));
+        set_backends(&self.site, &[if aborted[0].answer.container == 2 { 3 } else { 2 }]).await;
+        for mut connection in pool.drain(..2) {
+            seen += &format!("{:?}", connection.read_rest());
+        }
+        pool.into_iter().for_each(TcpClient::close);
+        aborted.into_iter().for_each(TcpClient::abort);
+        for port in ports {
+            let mut successor = reconnect(client, port, to);
+            let alive = successor.check_alive();
+            seen += &format!("{:?} {alive:?}", successor.answer);
+        }
+        seen
     }
 
     /// Sends a copy of each of container 1's packets with a false source. Returns how many of those
@@ -229,5 +257,7 @@ fn fragmented(sender: &UdpClient) -> bool {
     (0..3).any(|_| sender.is_answered(4000))
 }
 
-/// The number of connections or datagrams after which the shortcuts are in use.
+/// The number of connections of each step.
+const POOL: u16 = 8;
+/// The number of datagrams after which the shortcuts are in use.
 const BURST: u16 = 64;

@@ -4,14 +4,14 @@ mod connections;
 mod differential;
 mod tunnel;
 
-use std::{net::IpAddr, path::Path, sync::Arc};
+use std::{net::IpAddr, path::Path, sync::Arc, thread, time::Instant};
 
 use weft_vxlan::Namespace;
 
 use crate::{
     lab::{Service, VIPS, ips, run, run_isolated, runtime_builder},
     site::{CLIENT, Options, PublishedPort, Site, SiteHost, TARGET, addresses},
-    traffic::{TcpClient, serve},
+    traffic::{RequestError, TIMEOUT, TcpClient, serve},
 };
 
 /// A way from a client to a server. Host 1 has the client, or the published port.
@@ -57,6 +57,10 @@ fn on_fast_site(test: impl AsyncFnOnce(Site) + Send + 'static) {
 async fn build(dir: &Path, is_slow: bool) -> Site {
     let site = Site::new(dir, Options { is_slow, has_aliases: true }).await;
     serve(2, &site.sandboxes[&2], PLAIN_PORT);
+    // Allow reusing a port in `TIME_WAIT`.
+    for client in [&site.sandboxes[&1], &site.client] {
+        run(client, "sysctl -qw net.ipv4.tcp_tw_reuse=1");
+    }
     serve(CLIENT, &site.client, TARGET);
     site.open(&[PublishedPort::new(8001, &[1]), PublishedPort::new(8002, &[2])]).await;
     set_backends(&site, &[2]).await;
@@ -84,14 +88,34 @@ fn conntrack_entry(host: &SiteHost, connection: &TcpClient) -> String {
     [4, 6].map(|family| run(&host.network_namespace(), &format!("{list} -f ipv{family}"))).concat()
 }
 
-/// Opens connections until host 1 has opened one without conntrack, and returns that one.
-fn open_untracked(site: &Site, route: Route, is_v6: bool) -> TcpClient {
+/// Opens a connection, and checks that its packets bypass host 1's conntrack after the first request.
+fn open_cached(site: &Site, route: Route, is_v6: bool) -> TcpClient {
     let (client, to) = route.ends(site, is_v6);
-    let attempt = |_| {
-        let last = TcpClient::start_many(client, to, 100).pop().unwrap();
-        conntrack_entry(&site.hosts[&1], &last).is_empty().then_some(last)
+    let mut connection = TcpClient::start(client, to).unwrap();
+    let counts = |connection: &TcpClient| {
+        let entry = conntrack_entry(&site.hosts[&1], connection);
+        assert!(entry.contains("ESTABLISHED") && entry.contains("ASSURED"), "{entry}");
+        entry.split(' ').filter(|word| word.starts_with("packets=")).collect::<String>()
     };
-    (0..100).find_map(attempt).unwrap_or_else(|| panic!("conntrack sees all connections to {to:?}"))
+    // A pass of the agent sends one packet through the slow path.
+    let is_cached = (0..10).any(|_| {
+        let before = counts(&connection);
+        connection.check_alive().unwrap();
+        counts(&connection) == before
+    });
+    assert!(is_cached, "conntrack sees the packets to {to:?}");
+    connection
+}
+
+/// Connects from a port that an earlier connection has just used.
+fn reconnect(client: &Namespace, port: u16, to: (IpAddr, u16)) -> TcpClient {
+    let deadline = Instant::now() + TIMEOUT;
+    loop {
+        match TcpClient::start_from(client, port, to) {
+            Err(RequestError::PortInTimeWait) if Instant::now() < deadline => thread::yield_now(),
+            outcome => return outcome.unwrap(),
+        }
+    }
 }
 
 /// Returns the number of packets that a link has received and sent.

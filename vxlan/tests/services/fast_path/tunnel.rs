@@ -1,12 +1,15 @@
 //! VXLAN packets that bypass the host's IP stack.
 
+use std::net::UdpSocket;
+
+use nix::sys::socket::{setsockopt, sockopt};
 use weft_vxlan::{Namespace, TokenBucket, limit_port};
 
 use super::{Route, on_fast_site, packets};
 use crate::{
-    lab::{endpoint, eventually, net, run},
+    lab::{endpoint, eventually, ips, net, run},
     site::Site,
-    traffic::{TcpClient, UdpClient},
+    traffic::{Failed, TIMEOUT, TcpClient, UdpClient},
 };
 
 const EXCHANGES: u64 = 300;
@@ -69,7 +72,6 @@ fn shortcut_yields_to_whatever_must_see_every_packet() {
             wait_for_bypass(&site, true).await;
             run(host, &obstacle);
             wait_for_reason(&site, Some(words)).await;
-            assert!(!run(host, "tc filter show dev eth0 ingress").contains("weft"));
             wait_for_bypass(&site, false).await;
             run(host, removal);
             wait_for_reason(&site, None).await;
@@ -104,7 +106,8 @@ fn underlay_is_shared_with_other_filters() {
         wait_for_bypass(&site, true).await;
         let mut host = site.hosts.remove(&1).unwrap();
         let filters = |namespace: &Namespace| run(namespace, "tc filter show dev eth0 ingress");
-        // This classic program matches nothing.
+        // This classic program matches nothing. Before Linux 6.6, the agent has added a qdisc.
+        run(&host.namespace, "tc qdisc replace dev eth0 clsact");
         run(&host.namespace, "tc filter add dev eth0 ingress bpf bytecode '1,6 0 0 0'");
         let (client, to) = Route::Direct.ends(&site, false);
         let mut connection = TcpClient::start(client, to).unwrap();
@@ -122,6 +125,82 @@ fn underlay_is_shared_with_other_filters() {
         }
         site.hosts.insert(1, host);
         wait_for_bypass(&site, true).await;
+    });
+}
+
+#[test]
+fn operators_qdiscs_see_every_packet() {
+    on_fast_site(async |site| {
+        let (host, inside) = (&site.hosts[&1].namespace, site.hosts[&1].network_namespace());
+        wait_for_bypass(&site, true).await;
+        run(&inside, "tc qdisc add dev vx0 root tbf rate 1gbit burst 64k latency 50ms");
+        eventually("only sending uses the device", async || match is_bypassed(&site, false) {
+            [true, false] => Ok(()),
+            found => Err(format!("{found:?}")),
+        })
+        .await;
+        run(&inside, "tc qdisc delete dev vx0 root");
+
+        // Before Linux 6.6, the agent's own qdisc takes this place.
+        if run(host, "tc qdisc show dev eth0").contains("clsact") {
+            return;
+        }
+        run(
+            host,
+            "ip link add ifb7 up type ifb
+             tc qdisc add dev eth0 handle ffff: ingress
+             tc filter add dev eth0 parent ffff: protocol ip u32 match u32 0 0 \
+                 action mirred egress redirect dev ifb7",
+        );
+        eventually("the filter sees all traffic", async || {
+            let before = packets(host, "ifb7")[1];
+            is_bypassed(&site, false);
+            let seen = packets(host, "ifb7")[1] - before;
+            if seen >= EXCHANGES { Ok(()) } else { Err(format!("{seen} packets")) }
+        })
+        .await;
+        run(host, "tc qdisc delete dev eth0 ingress");
+        wait_for_bypass(&site, true).await;
+    });
+}
+
+#[test]
+fn replies_to_an_ingress_host_take_the_shortcut() {
+    on_fast_site(async |site| {
+        let (client, to) = Route::PublishedRemote.ends(&site, false);
+        let inside = site.hosts[&2].network_namespace();
+        eventually("the backend's host bypasses its device", async || {
+            let (mut connection, before) =
+                (TcpClient::start(client, to).unwrap(), packets(&inside, "vx0"));
+            (0..EXCHANGES).for_each(|_| connection.check_alive().unwrap());
+            let after = packets(&inside, "vx0");
+            let seen = [0, 1].map(|at| after[at] - before[at]);
+            if seen[0].max(seen[1]) < EXCHANGES { Ok(()) } else { Err(format!("{seen:?}")) }
+        })
+        .await;
+    });
+}
+
+#[test]
+fn datagrams_stay_in_order() {
+    on_fast_site(async |site| {
+        let bind = |n| site.sandboxes[&n].run(|| Ok::<_, Failed>(UdpSocket::bind("0.0.0.0:90")?));
+        let [client, server] = [1, 2].map(|n| bind(n).unwrap());
+        server.set_read_timeout(Some(TIMEOUT)).unwrap();
+        // The segments of each send then arrive as one batch.
+        run(&site.sandboxes[&1], "ethtool -K eth0 tx-udp-segmentation off");
+        // Resolve the address first.
+        TcpClient::start(&site.sandboxes[&1], (ips(2)[0], 80)).unwrap();
+        for size in [100u16, 100, 1200, 300].repeat(50) {
+            setsockopt(&client, sockopt::UdpGsoSegment, &size.into()).unwrap();
+            let batch: Vec<_> = (0..40u8).flat_map(|n| vec![n; usize::from(size)]).collect();
+            client.send_to(&batch, (ips(2)[0], 90)).unwrap();
+            let first_byte = |_| {
+                let mut first = [0];
+                server.recv(&mut first).map(|_| first[0]).unwrap()
+            };
+            assert_eq!(Vec::from_iter((0..40).map(first_byte)), Vec::from_iter(0..40));
+        }
     });
 }
 

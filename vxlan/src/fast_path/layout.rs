@@ -1,0 +1,106 @@
+//! The keys, values and constants that the agent shares with the programs.
+//!
+//! `.ci/bpf` translates each struct and constant below to C, line by line, and rejects implicit
+//! padding. Addresses and ports are in network byte order. An IPv4 address is followed by zeros.
+
+#![expect(unsafe_code, reason = "the kernel copies these structs as bytes")]
+
+/// A type without padding, for which all bit patterns are valid.
+///
+/// # Safety
+///
+/// An implementation must have both properties.
+pub(super) unsafe trait Plain: Copy + Default {}
+
+macro_rules! plain {
+    ($($name:ty),*) => {$(
+        // SAFETY: these consist of integers, and clang has checked that they have no padding.
+        unsafe impl Plain for $name {}
+    )*};
+}
+plain!(u8, u32, Network, Address, Endpoint, Backend, Frontend, Traffic);
+
+/// The length of the arrays that have an element for each network. Number 0 is unused.
+pub(super) const NETWORKS: u16 = 8192;
+/// The `kind` of an endpoint that is an ingress router.
+pub(super) const ROUTER: u16 = 2;
+/// The priority of a path probe that must leave without a UDP checksum, as the shortcut's packets do.
+pub(crate) const SHORTCUT_PROBE: u32 = 0x7765_6670;
+
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(super) struct Mac {
+    pub(super) words: [u16; 3],
+}
+
+/// The settings of a network. A missing link has the index 0.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(super) struct Network {
+    /// The VXLAN or TAP device.
+    pub(super) trunk: u32,
+    pub(super) uplink: u32,
+    /// The ends of the veth pair that carries tunnel packets.
+    pub(super) transit: u32,
+    pub(super) host_transit: u32,
+    pub(super) vni: u32,
+    pub(super) vtep: u32,
+    pub(super) mtu: u32,
+    /// Cache entries of another epoch are not used. It is never 0.
+    pub(super) epoch: u32,
+    pub(super) vxlan_port: u16,
+    pub(super) gateway: Mac,
+    pub(super) has_policies: u8,
+    pub(super) has_services: u8,
+    /// Whether the endpoint and backend tables are complete enough to replace the bridge.
+    pub(super) may_bridge: u8,
+    /// Whether packets may skip the transmit path of ports and the uplink.
+    pub(super) may_enter: u8,
+    /// Whether packets may skip the transmit path of the VXLAN device.
+    pub(super) may_encapsulate: u32,
+}
+
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(super) struct Address {
+    pub(super) ip: [u32; 4],
+    pub(super) network: u32,
+}
+
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(super) struct Endpoint {
+    /// The endpoint's port, or the trunk.
+    pub(super) link: u32,
+    /// Its host, or 0 if that is this host or cannot be reached by VXLAN over IPv4.
+    pub(super) vtep: u32,
+    pub(super) mac: Mac,
+    /// 0 for IPv4, 1 for IPv6, or [`ROUTER`].
+    pub(super) kind: u16,
+}
+
+/// The TCP ports of an address that are the target of a service. If the first is 0, all are.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(super) struct Backend {
+    pub(super) ports: [u16; 8],
+}
+
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(super) struct Frontend {
+    pub(super) ip: [u32; 4],
+    /// 0 for an all-ports frontend.
+    pub(super) port: u16,
+    pub(super) protocol: u8,
+    pub(super) is_v6: u8,
+    pub(super) network: u32,
+}
+
+/// The counters of a frontend's replies and requests, in that order.
+#[repr(C)]
+#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
+pub(super) struct Traffic {
+    pub(super) packets: [u64; 2],
+    pub(super) bytes: [u64; 2],
+}

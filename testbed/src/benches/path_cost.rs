@@ -12,39 +12,43 @@ use std::{
     fs::File,
     hash::{BuildHasher as _, RandomState},
     io::Read as _,
-    net::SocketAddr,
+    net::{IpAddr, Ipv4Addr, SocketAddr},
+    os::fd::AsFd as _,
     path::PathBuf,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, ensure};
 use nix::{
+    poll::{PollFd, PollFlags, PollTimeout, poll},
     sched::{CloneFlags, CpuSet, sched_getcpu, sched_setaffinity, setns},
     sys::socket::{setsockopt, sockopt},
     unistd::Pid,
 };
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use socket2::{Domain, Socket, Type};
 use weft_testbed::{CONGESTION_CONTROL, Container, in_network_namespace, pace, report::percentile};
 
 const TURN: Duration = Duration::from_millis(1);
 const WARM_UP_ROUNDS: usize = 20;
+const POOL_SIZE: usize = 600;
 const MESSAGE_BYTES: usize = 64;
 const BULK_BYTES: usize = 64 << 10;
 /// The size of the socket buffers, which must hold a whole bulk message.
 const BUFFER_BYTES: usize = 4 << 20;
 const TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A path from a client to a server.
+/// A path from a client to its servers.
 #[derive(Debug)]
 pub(crate) struct Path {
     pub(crate) name: &'static str,
     /// The client's network namespace.
     pub(crate) client: PathBuf,
-    /// The server's network namespace.
-    pub(crate) server: PathBuf,
-    /// The address that the client connects to.
-    pub(crate) target: SocketAddr,
-    /// The address that the server binds. It differs from `target` on a path with NAT.
+    /// The servers' network namespaces. Datagrams need a single one.
+    pub(crate) servers: Vec<PathBuf>,
+    /// The addresses that the client connects to, in turn.
+    pub(crate) targets: Vec<SocketAddr>,
+    /// The address that the servers bind. It differs from the target on a path with NAT.
     pub(crate) listen: SocketAddr,
 }
 
@@ -54,6 +58,8 @@ pub(crate) enum Operation {
     Connect,
     /// Exchanges a request and a response on an established TCP connection.
     RoundTrip,
+    /// Like `RoundTrip`, but on each of [`POOL_SIZE`] connections in turn.
+    Pooled,
     /// Like `RoundTrip`, but after a pause in which the CPUs and any tunnel threads go to sleep.
     LoneRoundTrip,
     /// Sends one UDP datagram.
@@ -82,8 +88,29 @@ impl Path {
         server: &Container,
         target: SocketAddr,
     ) -> anyhow::Result<Self> {
-        let (client, server) = (client.namespace()?, server.namespace()?);
-        Ok(Self { name, client, server, target, listen: target })
+        Ok(Self::plain(name, client.namespace()?, server.namespace()?, target))
+    }
+
+    /// Creates a path between two namespaces, whose server binds `target`.
+    pub(crate) fn plain(
+        name: &'static str,
+        client: PathBuf,
+        server: PathBuf,
+        target: SocketAddr,
+    ) -> Self {
+        Self { name, client, servers: vec![server], targets: vec![target], listen: target }
+    }
+
+    /// Creates a path on which `target` leads to port 80 of any of `servers`.
+    pub(crate) fn to<'a>(
+        name: &'static str,
+        client: PathBuf,
+        servers: impl IntoIterator<Item = &'a Container>,
+        target: (IpAddr, u16),
+    ) -> anyhow::Result<Self> {
+        let servers = servers.into_iter().map(Container::namespace).collect::<Result<_, _>>()?;
+        let listen = (Ipv4Addr::UNSPECIFIED, 80).into();
+        Ok(Self { name, client, servers, targets: vec![target.into()], listen })
     }
 }
 
@@ -95,6 +122,8 @@ pub(crate) fn measure(
 ) -> anyhow::Result<Vec<Rates>> {
     ensure!(rounds > 0, "at least one round is required");
     let first = paths.first().context("at least one path is required")?;
+    let files = getrlimit(Resource::Nofile);
+    setrlimit(Resource::Nofile, Rlimit { current: files.maximum, ..files })?;
     // This runs on a new thread, so the caller keeps its namespace and CPU affinity.
     in_network_namespace(&first.client, || {
         let mut cpu = CpuSet::new();
@@ -143,38 +172,49 @@ impl fmt::Display for Ratio {
 struct Ends {
     operation: Operation,
     namespace: File,
-    target: SocketAddr,
-    listener: Socket,
-    client: Socket,
-    server: Socket,
+    targets: Vec<SocketAddr>,
+    listeners: Vec<Socket>,
+    /// The client's and the server's socket of each open connection.
+    pairs: Vec<(Socket, Socket)>,
+    /// The number of operations so far, which selects the next target or connection.
+    count: usize,
     message: Vec<u8>,
 }
 
 impl Ends {
     fn open(path: &Path, operation: Operation) -> anyhow::Result<Self> {
         let kind = if operation == Operation::Datagram { Type::DGRAM } else { Type::STREAM };
-        setns(File::open(&path.server)?, CloneFlags::CLONE_NEWNET)?;
-        let listener = socket(path.listen, kind)?;
-        listener.set_reuse_address(true)?;
-        setsockopt(&listener, sockopt::RcvBufForce, &BUFFER_BYTES)?;
-        listener.bind(&path.listen.into())?;
+        let mut listeners = Vec::new();
+        for server in &path.servers {
+            setns(File::open(server)?, CloneFlags::CLONE_NEWNET)?;
+            let listener = socket(path.listen, kind)?;
+            listener.set_reuse_address(true)?;
+            setsockopt(&listener, sockopt::RcvBufForce, &BUFFER_BYTES)?;
+            listener.bind(&path.listen.into())?;
+            if kind == Type::STREAM {
+                listener.listen(128)?;
+            }
+            listeners.push(listener);
+        }
         let namespace = File::open(&path.client)?;
         setns(&namespace, CloneFlags::CLONE_NEWNET)?;
-        let (client, server) = if kind == Type::DGRAM {
-            let client = socket(path.target, kind)?;
-            client.connect(&path.target.into())?;
-            (client, listener.try_clone()?)
+        let targets = path.targets.clone();
+        let pairs = if kind == Type::DGRAM {
+            let client = socket(targets[0], kind)?;
+            client.connect(&targets[0].into())?;
+            vec![(client, listeners[0].try_clone()?)]
         } else {
-            listener.listen(128)?;
-            connect(path.target, &listener)?
+            let size = if operation == Operation::Pooled { POOL_SIZE } else { 1 };
+            let all = targets.iter().cycle().take(size).map(|to| connect(*to, &listeners));
+            all.collect::<anyhow::Result<_>>()?
         };
         let message =
             vec![0; if operation == Operation::Bulk { BULK_BYTES } else { MESSAGE_BYTES }];
         if operation == Operation::Bulk {
-            client.set_tcp_nodelay(true)?;
-            setsockopt(&client, sockopt::SndBufForce, &BUFFER_BYTES)?;
+            pairs[0].0.set_tcp_nodelay(true)?;
+            setsockopt(&pairs[0].0, sockopt::SndBufForce, &BUFFER_BYTES)?;
         }
-        Ok(Self { operation, namespace, target: path.target, listener, client, server, message })
+        Ok(Self { operation, namespace, targets, listeners, pairs, count: 0, message })
     }
 
     /// Repeats the operation for one turn, and returns the operations per second.
@@ -196,16 +236,21 @@ impl Ends {
     }
 
     fn operate(&mut self) -> anyhow::Result<()> {
-        let Self { client, server, message, .. } = self;
+        self.count += 1;
+        let ((client, server), message) =
+            (&self.pairs[self.count % self.pairs.len()], &mut self.message);
         match self.operation {
             Operation::Connect => {
-                let (client, server) = connect(self.target, &self.listener)?;
+                let (client, server) =
+                    connect(self.targets[self.count % self.targets.len()], &self.listeners)?;
                 round_trip(&client, &server, message)?;
                 // The server closes first, so that TIME_WAIT does not use up the client's ports.
                 drop(server);
                 Ok(())
             }
-            Operation::RoundTrip | Operation::LoneRoundTrip => round_trip(client, server, message),
+            Operation::RoundTrip | Operation::Pooled | Operation::LoneRoundTrip => {
+                round_trip(client, server, message)
+            }
             Operation::Datagram | Operation::Bulk => transfer(client, server, message),
         }
     }
@@ -222,10 +267,20 @@ fn socket(address: SocketAddr, kind: Type) -> anyhow::Result<Socket> {
 }
 
 /// Opens a TCP connection, and returns the client's socket and the server's.
-fn connect(target: SocketAddr, listener: &Socket) -> anyhow::Result<(Socket, Socket)> {
+fn connect(target: SocketAddr, listeners: &[Socket]) -> anyhow::Result<(Socket, Socket)> {
     let client = socket(target, Type::STREAM)?;
     client.connect(&target.into())?;
-    Ok((client, listener.accept()?.0))
+    let mut ready = 0;
+    if listeners.len() > 1 {
+        let mut all: Vec<_> =
+            listeners.iter().map(|it| PollFd::new(it.as_fd(), PollFlags::POLLIN)).collect();
+        poll(&mut all, PollTimeout::try_from(TIMEOUT)?)?;
+        ready = all
+            .iter()
+            .position(|it| it.any() == Some(true))
+            .context("no server has the connection")?;
+    }
+    Ok((client, listeners[ready].accept()?.0))
 }
 
 fn round_trip(client: &Socket, server: &Socket, message: &mut [u8]) -> anyhow::Result<()> {

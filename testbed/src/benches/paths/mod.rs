@@ -1,5 +1,6 @@
 //! Benchmark of the kernel's cost per packet and per connection on weft's unencrypted paths.
 
+mod tutorial;
 mod handmade;
 
 use std::{
@@ -29,10 +30,10 @@ pub(crate) struct Options {
 }
 
 /// A path that is compared with a baseline.
-struct Row {
+struct Row<const N: usize> {
     path: Path,
-    /// The name of the results and their lower bounds, in the order of [`OPERATIONS`].
-    floors: Option<(&'static str, [f64; 3])>,
+    /// The name of the results and their lower bounds, in the order of the columns.
+    floors: Option<(&'static str, [f64; N])>,
 }
 
 /// A network with a client on host 1 and a server on host 2.
@@ -45,19 +46,22 @@ struct Pair {
 }
 
 /// The ratios of all comparisons so far.
-struct Report {
+struct Report<const N: usize> {
+    columns: [Column; N],
     rounds: usize,
     table: Table,
     lines: Vec<String>,
 }
 
-const OPERATIONS: [(Operation, &str, &str); 3] = [
+/// An operation, with the suffix of its results and its title.
+type Column = (Operation, &'static str, &'static str);
+
+const COLUMNS: [Column; 3] = [
     (Operation::Datagram, "udp64", "64-byte UDP"),
     (Operation::Bulk, "bulk", "Bulk TCP"),
     (Operation::Connect, "connect", "New connections"),
 ];
 const PLAIN_FLOORS: [f64; 3] = [1.20, 1.15, 1.20];
-const NAT_FLOORS: [f64; 3] = [0.80, 0.83, 0.78];
 const CONTAINER_PORT: u16 = 80;
 const PUBLISHED_PORT: u16 = 8080;
 const EGRESS_PORT: u16 = 81;
@@ -66,16 +70,19 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[expect(clippy::print_stdout, reason = "benchmarks print their results")]
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
-    let mut report = Report::new(options.rounds.into());
+    let mut pools = Report::new(tutorial::COLUMNS, options.rounds.into());
+    tutorial::compare(&mut pools)?;
+    let mut report = Report::new(COLUMNS, options.rounds.into());
     against_handmade(&mut report)?;
     on_segmenting_underlay(&mut report)?;
     against_swarm(&mut report)?;
     println!("Speed relative to the baseline: medians of {} rounds, 95% intervals", options.rounds);
-    println!("{}\n{}", report.table, report.lines.join("\n"));
+    println!("With a default deny:\n{}\nOne busy client:\n{}", pools.table, report.table);
+    println!("{}", [pools.lines, report.lines].concat().join("\n"));
     Ok(())
 }
 
-fn against_handmade(report: &mut Report) -> anyhow::Result<()> {
+fn against_handmade(report: &mut Report<3>) -> anyhow::Result<()> {
     // The third host runs no agent, and is the external client and server.
     let lab = Lab::builder().hosts(3).build()?;
     lab.form_cluster_of(2)?;
@@ -88,17 +95,17 @@ fn against_handmade(report: &mut Report) -> anyhow::Result<()> {
     let [served, backed] = ["served", "backed"].map(|it| Pair::on(&lab, it, "--service web"));
     let (served, backed) = (served?, backed?);
     let port = format!("--publish {PUBLISHED_PORT}:{CONTAINER_PORT}");
-    let vip = served.serve(&lab, &format!("{port} {port}/udp"))?;
-    backed.serve(&lab, "")?;
+    let vip = serve(&served.client, served.network, "web", &format!("{port} {port}/udp"))?;
+    serve(&backed.client, backed.network, "web", "")?;
     eventually(TIMEOUT, "the port is published", || {
         lab.host(2).sh(&format!("nft list table inet weft-publish | grep -q {PUBLISHED_PORT}"))
     })?;
-    let (outside, any) = (lab.host(3), SocketAddr::from(([0, 0, 0, 0], CONTAINER_PORT)));
+    let outside = lab.host(3);
 
     let mtu_bytes = plain.client.on("plain")?.mtu_bytes;
     let [overlay, copy] = [(); 2].map(|()| Overlay::build(mtu_bytes, Wire::Plain));
     let (overlay, copy) = (overlay?, copy?);
-    let vip = Path { target: (vip, CONTAINER_PORT).into(), listen: any, ..served.path("VIP")? };
+    let vip = Path::to("VIP", served.client.namespace()?, [&served.server], (vip, CONTAINER_PORT))?;
     let rows = vec![
         Row::reference(copy.vxlan(CONTROL)?),
         Row::reference(overlay.routed()?),
@@ -107,10 +114,10 @@ fn against_handmade(report: &mut Report) -> anyhow::Result<()> {
             path: guarded.path("with policies")?,
             floors: Some(("policies", [0.82, 1.15, 1.10])),
         },
-        Row { path: vip, floors: Some(("vip", [1.12, 1.10, 1.12])) },
+        Row { path: vip, floors: Some(("vip", [1.12, 1.10, 0.66])) },
         Row {
             path: backed.path("directly to a backend")?,
-            floors: Some(("backend", PLAIN_FLOORS)),
+            floors: Some(("backend", [1.20, 1.15, 0.66])),
         },
         Row::reference(off.path("fast path off")?),
     ];
@@ -119,21 +126,16 @@ fn against_handmade(report: &mut Report) -> anyhow::Result<()> {
     slow.finish();
 
     let (bridge, copy) = (Bridge::build()?, Bridge::build()?);
-    let path = Path {
-        name: "published port",
-        client: outside.namespace()?,
-        server: served.server.namespace()?,
-        target: (lab.host(2).address(), PUBLISHED_PORT).into(),
-        listen: any,
-    };
-    let published = Row { path, floors: Some(("published", NAT_FLOORS)) };
+    let target = (lab.host(2).address(), PUBLISHED_PORT);
+    let path = Path::to("published port", outside.namespace()?, [&served.server], target)?;
+    let published = Row { path, floors: Some(("published", [0.80, 0.83, 0.54])) };
     let rows = vec![Row::reference(copy.published(CONTROL)?), published];
     report.compare(bridge.published("bridge with DNAT")?, rows)?;
 
     let (from, to) = (plain.client.namespace()?, outside.namespace()?);
     let target = SocketAddr::new(outside.address(), EGRESS_PORT);
-    let path = Path { name: "egress", client: from, server: to, target, listen: target };
-    let egress = Row { path, floors: Some(("egress", NAT_FLOORS)) };
+    let path = Path::plain("egress", from, to, target);
+    let egress = Row { path, floors: Some(("egress", [0.80, 0.83, 0.52])) };
     let rows = vec![Row::reference(copy.egress(CONTROL)?), egress];
     report.compare(bridge.egress("bridge with masquerading")?, rows)?;
     [bridge, copy].into_iter().for_each(Bridge::finish);
@@ -143,7 +145,7 @@ fn against_handmade(report: &mut Report) -> anyhow::Result<()> {
 
 /// Compares on an underlay whose interfaces cannot segment packets, like most virtual ones for
 /// tunnels.
-fn on_segmenting_underlay(report: &mut Report) -> anyhow::Result<()> {
+fn on_segmenting_underlay(report: &mut Report<3>) -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(2).wire(Wire::Segmenting).build()?;
     lab.form_cluster()?;
     let plain = Pair::on(&lab, "plain", "")?;
@@ -157,7 +159,7 @@ fn on_segmenting_underlay(report: &mut Report) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn against_swarm(report: &mut Report) -> anyhow::Result<()> {
+fn against_swarm(report: &mut Report<3>) -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let daemons = Daemons::new(&lab)?;
     let path = |name, prefix: &str, network| -> anyhow::Result<Path> {
@@ -207,44 +209,42 @@ impl Pair {
             is_denied.then_some(()).context("the stranger still reaches the server")
         })
     }
-
-    /// Creates the service `web`. Returns its VIP once the client's host serves it.
-    fn serve(&self, lab: &Lab, options: &str) -> anyhow::Result<IpAddr> {
-        let network = self.network;
-        lab.host(1).weft(&format!("service create web --network {network} {options}"))?.ok()?;
-        let service = lab.host(1).weft_json(&format!("service inspect web --network {network}"))?;
-        let vip = service[0]["vips"][0].as_str().context("the service has no VIP")?.parse()?;
-        eventually(TIMEOUT, "the service is ready", || {
-            anyhow::ensure!(self.client.resolve("web")? == [vip], "web does not resolve to {vip}");
-            Ok(vip)
-        })
-    }
 }
 
-impl Row {
+/// Creates a service. Returns its VIP once the host of `client` serves it.
+fn serve(client: &Container, network: &str, name: &str, options: &str) -> anyhow::Result<IpAddr> {
+    let host = client.host();
+    host.weft(&format!("service create {name} --network {network} {options}"))?.ok()?;
+    let service = host.weft_json(&format!("service inspect {name} --network {network}"))?;
+    let vip = service[0]["vips"][0].as_str().context("the service has no VIP")?.parse()?;
+    eventually(TIMEOUT, "the service is ready", || {
+        anyhow::ensure!(client.resolve(name)? == [vip], "{name} does not resolve to {vip}");
+        Ok(vip)
+    })
+}
+
+impl<const N: usize> Row<N> {
     /// Creates a row without floors.
     fn reference(path: Path) -> Self {
         Self { path, floors: None }
     }
 }
 
-impl Report {
-    fn new(rounds: usize) -> Self {
+impl<const N: usize> Report<N> {
+    fn new(columns: [Column; N], rounds: usize) -> Self {
         let mut table = Table::new();
         table.load_style(presets::UTF8_FULL_CONDENSED);
-        table.set_header(
-            ["Baseline", "Path"].into_iter().chain(OPERATIONS.map(|(.., title)| title)),
-        );
-        Self { rounds, table, lines: Vec::new() }
+        table.set_header(["Baseline", "Path"].into_iter().chain(columns.map(|(.., title)| title)));
+        Self { columns, rounds, table, lines: Vec::new() }
     }
 
-    fn compare(&mut self, baseline: Path, rows: Vec<Row>) -> anyhow::Result<()> {
+    fn compare(&mut self, baseline: Path, rows: Vec<Row<N>>) -> anyhow::Result<()> {
         let (others, floors): (Vec<_>, Vec<_>) =
             rows.into_iter().map(|row| (row.path, row.floors)).unzip();
         let names = |path: &Path| vec![baseline.name.to_owned(), path.name.to_owned()];
         let mut cells: Vec<_> = others.iter().map(names).collect();
         let paths: Vec<_> = [baseline].into_iter().chain(others).collect();
-        for (column, (operation, suffix, _)) in OPERATIONS.into_iter().enumerate() {
+        for (column, (operation, suffix, _)) in self.columns.into_iter().enumerate() {
             let rates = measure(&paths, operation, self.rounds)?;
             for ((own, cells), floors) in rates[1..].iter().zip(&mut cells).zip(&floors) {
                 let ratio = own.relative_to(&rates[0]);

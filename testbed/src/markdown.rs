@@ -68,7 +68,9 @@ impl Block {
             let prompt = line.split_once("# ").and_then(|(host, command)| {
                 Some((host.strip_prefix('h')?.parse().ok()?, command.to_owned()))
             });
-            prompt.unwrap_or_else(|| (1, line.to_owned()))
+            // In a `console` block, `#` is root's prompt and not a comment.
+            let command = line.strip_prefix("# ").filter(|_| self.language == "console");
+            prompt.unwrap_or_else(|| (1, command.unwrap_or(line).to_owned()))
         });
         commands.collect()
     }

@@ -1,4 +1,4 @@
-//! Runs the `sh` blocks of README.md and docs/ as written, and checks their links and length.
+//! Runs the `sh` and `console` blocks of README.md and docs/ as written, and checks their links and length.
 //!
 //! Set `WEFT_PAGES` to a list of paths, such as `docs/guides/dns.md`, to run only those pages.
 
@@ -108,7 +108,7 @@ fn run_part(part: usize) -> anyhow::Result<()> {
         let mut blocks = Block::read(&page)?;
         blocks.retain(|block| {
             let is_run = !block.notes.iter().any(|note| matches!(note, Note::NotRun(_)));
-            block.language == "sh" && is_run || file_name(block).is_some()
+            matches!(&*block.language, "sh" | "console") && is_run || file_name(block).is_some()
         });
         if let Err(error) = run(&blocks) {
             failures.push(format!("{}:{error:#}", page.display()));

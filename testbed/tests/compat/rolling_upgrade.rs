@@ -61,7 +61,7 @@ fn upgrade_and_rollback_keep_traffic() -> anyhow::Result<()> {
     let upgrades = lab.hosts().iter().map(|host| (host, &current));
     let rollbacks = lab.hosts().iter().map(|host| (host, &previous));
     for (step, (host, binary)) in upgrades.chain(rollbacks).enumerate() {
-        // After a burst, the fast path opens a connection without conntrack.
+        // After a burst, 0.3.0 opens a connection without conntrack.
         for target in targets.iter().take(9) {
             let burst: Vec<_> = (0..64).map(|_| target.connect()).collect::<Result<_, _>>()?;
             connections.push(Connection::open(target)?);

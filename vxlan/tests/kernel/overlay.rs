@@ -45,7 +45,7 @@ fn sandboxes_reach_each_other(underlay: Underlay) {
             echo(stream);
             datagrams.echo();
         }
-        // `ping` needs the only port.
+        // Free the only local port, which `ping` needs.
         drop(flows);
 
         // Detach container 2 from the first network. The container with the same address on the

@@ -9,7 +9,8 @@
 // One in this many datagrams without an entry creates one. Most short flows therefore never pay for an
 // insertion. It is prime, so that flows that take turns are all sampled.
 #define SAMPLING 31
-// A UDP entry is used after the slow path has forwarded this many packets identically, without a pause.
+// An entry is used after the slow path has forwarded this many packets identically. UDP must not pause in
+// between. A TCP entry is also used once the entry for the opposite direction mirrors it.
 #define THRESHOLD 16
 // The lifetime of a TCP entry. The packet that renews it also restarts conntrack's timeout.
 #define TCP_LIFETIME_NS 30000000000
@@ -152,16 +153,15 @@ INLINE void miss(struct __sk_buff *skb, const struct network *network, struct pe
 }
 
 // Updates the entry for the opposite direction of a TCP packet that leaves with the headers `out`.
-INLINE void update_opposite(const struct packet *packet, const struct headers *out)
+// Returns whether the two directions mirror each other.
+INLINE bool update_opposite(const struct packet *packet, const struct headers *out)
 {
 	const struct mac *from = &packet->headers.hop.from;
-	if (!(packet->flags & FIN) && !is_router(from))
-		return;
 	struct flow back;
 	reverse(&back, &out->flow);
 	struct entry *opposite = bpf_map_lookup_elem(&flows, &back);
 	if (!opposite)
-		return;
+		return false;
 	// Conntrack must see the acknowledgement.
 	if (packet->flags & FIN) {
 		opposite->fin_end = packet->end;
@@ -170,6 +170,11 @@ INLINE void update_opposite(const struct packet *packet, const struct headers *o
 	// The client has moved to another ingress host.
 	if (is_router(&opposite->out.hop.to) && opposite->out.hop.to.words[2] != from->words[2])
 		opposite->epoch = 0;
+	reverse(&back, &opposite->out.flow);
+	if (!SAME(back, packet->headers.flow))
+		return false;
+	opposite->packets = THRESHOLD;
+	return true;
 }
 
 // Records that the slow path has given the pending packet the headers `out`.
@@ -180,12 +185,11 @@ INLINE void learn(const struct network *network, const struct pending *slow, con
 	bool is_tcp = in->flow.protocol == IPPROTO_TCP;
 	__u64 now = bpf_ktime_get_coarse_ns(), expires = now + (is_tcp ? TCP_LIFETIME_NS : LIFETIME_NS);
 	__u32 size = is_tcp ? network->mtu : packet->size;
-	if (is_tcp)
-		update_opposite(packet, out);
+	// One packet is no proof of a translation. Conntrack leaves a corrupt one untranslated.
+	bool is_mirrored = is_tcp && !(packet->flags & SYN) && update_opposite(packet, out);
 
 	struct entry *entry = bpf_map_lookup_elem(&flows, &in->flow);
 	if (entry && is_tcp && !(packet->flags & SYN)) {
-		// One packet is no proof of a new translation. Conntrack leaves a corrupt one untranslated.
 		bool is_last = entry->owes_ack && packet->ack == entry->fin_end;
 		if (!SAME(entry->out.flow, out->flow) || (is_last && entry->has_fin)) {
 			forget(&in->flow, &entry->out.flow);
@@ -200,7 +204,7 @@ INLINE void learn(const struct network *network, const struct pending *slow, con
 		if (now >= entry->expires || size > entry->largest)
 			entry->largest = size;
 		if (entry->packets < THRESHOLD)
-			entry->packets++;
+			entry->packets = is_mirrored ? THRESHOLD : entry->packets + 1;
 		if (!is_tcp)
 			entry->queued = bpf_ktime_get_ns();
 		if (now >= entry->expires)
@@ -208,7 +212,7 @@ INLINE void learn(const struct network *network, const struct pending *slow, con
 		entry->epoch = slow->epoch;
 	} else if (entry || charge(in->flow.network, 1)) {
 		struct entry first = { *in, *out, expires, .epoch = slow->epoch, .largest = size, .next = packet->end,
-				       .packets = is_tcp ? THRESHOLD : 1, .has_fin = packet->flags & FIN };
+				       .packets = is_mirrored ? THRESHOLD : 1, .has_fin = packet->flags & FIN };
 		bpf_map_update_elem(&flows, &in->flow, &first, BPF_ANY);
 	}
 }

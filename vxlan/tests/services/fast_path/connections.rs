@@ -123,6 +123,27 @@ fn data_that_is_lost_before_both_fins_is_retransmitted() {
 }
 
 #[test]
+fn corrupt_packets_do_not_change_the_translation() {
+    on_fast_site(async |site| {
+        let server = &site.sandboxes[&2];
+        run(server, "ethtool -K eth0 tx off");
+        for count in 1..=3 {
+            set_backends(&site, &[2]).await;
+            let mut connection = open_cached(&site, Route::Vip, false);
+            // After this change, the connection's next packets take the slow path.
+            set_backends(&site, &[3]).await;
+            // Conntrack does not translate a corrupt segment. The backend then retransmits it.
+            let own = format!("tcp dport {} numgen inc mod 1000 lt {count}", connection.port());
+            let chain = format!("type filter hook output priority 0; {own} tcp checksum set 1");
+            run(server, &format!("nft 'table ip t{count} {{ chain c {{ {chain} counter; }}; }}'"));
+            assert_eq!(connection.check_alive(), Ok(()), "{count}");
+            let rules = run(server, &format!("nft list table ip t{count}"));
+            assert!(rules.contains(&format!("packets {count} ")), "{rules}");
+        }
+    });
+}
+
+#[test]
 fn icmp_errors_reach_the_sender() {
     on_fast_site(async |site| {
         let host = &site.hosts[&1].namespace;

@@ -41,11 +41,11 @@ pub(super) struct MapSpec {
 }
 
 /// One side of a link in the calling thread's namespace, where Linux 6.6 and later run programs without
-/// a qdisc. They stay attached when the agent stops.
-#[derive(Clone, Copy, Debug)]
+/// a qdisc.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) struct Tcx {
-    link: u32,
-    side: bpf_attach_type,
+    pub(super) link: u32,
+    side: u32,
 }
 
 type Name = [libc::c_char; 16];
@@ -192,27 +192,27 @@ impl Tcx {
     /// Returns the ingress and egress of the link with an index.
     pub(super) fn both(link: u32) -> [Self; 2] {
         [bpf_attach_type::BPF_TCX_INGRESS, bpf_attach_type::BPF_TCX_EGRESS]
-            .map(|side| Self { link, side })
+            .map(|side| Self { link, side: side as u32 })
     }
 
     pub(super) fn is_supported(self) -> bool {
         self.programs().is_ok()
     }
 
-    /// Makes `program` the last one, and detaches weft's others.
-    pub(super) fn set(self, program: Option<&Program>) -> io::Result<()> {
-        // The query fails if the kernel lacks tcx or the link is gone.
-        let mut ids = self.programs().unwrap_or_default();
-        let is_last = ids.pop_if(|id| program.is_some_and(|it| it.id == *id)).is_some();
-        for fd in ids.into_iter().filter_map(|id| by_id(bpf_cmd::BPF_PROG_GET_FD_BY_ID, id).ok()) {
-            // SAFETY: all zeros is a valid value, which has no pointers.
-            let name = unsafe { describe(&fd, zeroed::<bpf_prog_info>()) }?.name;
-            if name.starts_with(&kernel_name("weft_")[..5]) {
-                self.change(bpf_cmd::BPF_PROG_DETACH, &fd)?;
-            }
+    pub(super) fn ends_with(self, program: &Program) -> bool {
+        self.programs().is_ok_and(|ids| ids.last() == Some(&program.id))
+    }
+
+    /// Attaches `program` after all others, until the returned descriptor is closed.
+    pub(super) fn attach(self, program: &Program) -> io::Result<OwnedFd> {
+        // SAFETY: these attributes contain no pointers, and the command returns a new descriptor.
+        unsafe {
+            open(bpf_cmd::BPF_LINK_CREATE, |attr| {
+                attr.link_create.__bindgen_anon_1.prog_fd = program.as_raw_fd().cast_unsigned();
+                attr.link_create.__bindgen_anon_2.target_ifindex = self.link;
+                attr.link_create.attach_type = self.side;
+            })
         }
-        let missing = program.filter(|_| !is_last);
-        missing.map_or(Ok(()), |program| self.change(bpf_cmd::BPF_PROG_ATTACH, &program.fd))
     }
 
     fn programs(self) -> io::Result<Vec<u32>> {
@@ -222,25 +222,12 @@ impl Tcx {
         unsafe {
             call(bpf_cmd::BPF_PROG_QUERY, |attr| {
                 attr.query.__bindgen_anon_1.target_ifindex = self.link;
-                attr.query.attach_type = self.side as u32;
+                attr.query.attach_type = self.side;
                 attr.query.__bindgen_anon_2.count = ids.len() as u32;
                 attr.query.prog_ids = ids.as_mut_ptr() as u64;
             })
         }?;
         Ok(ids.into_iter().take_while(|id| *id != 0).collect())
-    }
-
-    fn change(self, command: bpf_cmd, program: &OwnedFd) -> io::Result<()> {
-        // SAFETY: these attributes contain no pointers.
-        unsafe {
-            call(command, |attr| {
-                let attach = &mut attr.__bindgen_anon_5;
-                attach.__bindgen_anon_1.target_ifindex = self.link;
-                attach.attach_type = self.side as u32;
-                attach.attach_bpf_fd = program.as_raw_fd().cast_unsigned();
-            })
-        }
-        .map(drop)
     }
 }
 

@@ -1,8 +1,9 @@
 //! The programs that all networks of a host share, and their hooks on the underlay. See `tunnel.h`.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io,
+    os::fd::OwnedFd,
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
 };
 
@@ -28,9 +29,14 @@ pub(crate) struct SharedPrograms {
     shared: Arc<Mutex<Shared>>,
     /// The programs that this handle has attached to the underlay.
     attached: Option<Arc<Loaded>>,
+    tcx: Attachments,
     /// The indexes of the underlay interfaces. `None` until the previous agent's have been cleared.
     pub(crate) links: Option<BTreeSet<u32>>,
 }
+
+/// The programs on tcx. They end with the agent, because only it can move them behind the filters of
+/// a new qdisc.
+type Attachments = BTreeMap<Tcx, Arc<OwnedFd>>;
 
 #[derive(Debug, Default)]
 struct Shared {
@@ -57,7 +63,8 @@ pub(crate) enum UnderlayError {
 
 impl SharedPrograms {
     pub(crate) fn new(is_enabled: bool) -> Self {
-        Self { is_enabled, object: OBJECT, shared: Arc::default(), attached: None, links: None }
+        let (shared, tcx) = Default::default();
+        Self { is_enabled, object: OBJECT, shared, attached: None, tcx, links: None }
     }
 
     pub(super) fn load(&self) -> Result<Arc<Loaded>, LoadError> {
@@ -99,13 +106,13 @@ impl SharedPrograms {
             wanted.extend(netlink.find_link(name)?.filter(|link| link.mac.len() == 6));
         }
         let indexes: BTreeSet<_> = wanted.iter().map(|link| link.index).collect();
+        self.tcx.retain(|hook, _| indexes.contains(&hook.link));
         let before = match self.links.take() {
             Some(links) => links,
             None => netlink.links()?.values().map(|link| link.index).collect(),
         };
         let qdiscs = netlink.ingress_qdiscs()?;
         for &index in before.difference(&indexes) {
-            Tcx::both(index).into_iter().try_for_each(|hook| hook.set(None))?;
             let (egress, ingress) = (Hook::Egress(index), Hook::Ingress(index));
             if qdiscs.contains_key(&index) && has_filter(netlink, ingress, "weft_received")? {
                 netlink.remove_filter(ingress)?;
@@ -123,7 +130,7 @@ impl SharedPrograms {
         for link in wanted {
             let loaded = self.load().map_err(|error| UnderlayError::Load(error.source))?;
             self.attached = Some(Arc::clone(&loaded));
-            attach_to(netlink, &loaded, &link, qdiscs.get(&link.index).copied())?;
+            attach_to(netlink, &mut self.tcx, &loaded, &link, qdiscs.get(&link.index).copied())?;
         }
         Ok(())
     }
@@ -137,6 +144,7 @@ impl SharedPrograms {
 /// tcx runs first, so the receiving program becomes the last filter of any qdisc that exists.
 fn attach_to(
     netlink: &mut Netlink,
+    tcx: &mut Attachments,
     loaded: &Loaded,
     Link { index, name, .. }: &Link,
     qdisc: Option<Qdisc>,
@@ -148,8 +156,15 @@ fn attach_to(
         if qdisc.is_some() && has_filter(netlink, Hook::Egress(*index), "weft_sent")? {
             netlink.remove_filter(Hook::Egress(*index))?;
         }
-        egress.set(Some(&loaded.sent))?;
-        ingress.set(qdisc.is_none().then_some(&loaded.received))?;
+        let received = qdisc.is_none().then_some(&loaded.received);
+        for (hook, program) in [(ingress, received), (egress, Some(&loaded.sent))] {
+            if !program.is_some_and(|it| hook.ends_with(it)) {
+                tcx.remove(&hook);
+                if let Some(program) = program {
+                    tcx.insert(hook, Arc::new(hook.attach(program)?));
+                }
+            }
+        }
         filters.retain(|_| qdisc.is_some());
     } else {
         match qdisc {

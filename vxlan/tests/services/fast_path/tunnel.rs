@@ -80,23 +80,25 @@ fn shortcut_yields_to_whatever_must_see_every_packet() {
 }
 
 #[test]
-fn rule_that_drops_a_peer_wins_without_an_agent() {
+fn rule_that_drops_a_peer_wins() {
     on_fast_site(async |mut site| {
         let host = site.hosts.remove(&1).unwrap();
         let (namespace, inside) = (host.namespace.clone(), host.network_namespace());
         let (client, to) = Route::Direct.ends(&site, false);
-        let stopped = async || {
+        let drops = |has_agent: bool| {
             for hook in ["input", "output"] {
                 let (sender, before) = (UdpClient::start(client, to), packets(&inside, "vx0"));
                 (0..EXCHANGES).for_each(|_| assert!(sender.is_answered(100)));
-                assert!(packets(&inside, "vx0")[1] - before[1] < EXCHANGES);
+                // With tcx, the shortcut ends with the agent.
+                assert!(!has_agent || packets(&inside, "vx0")[1] - before[1] < EXCHANGES);
                 let rule = format!("type filter hook {hook} priority 0; udp dport 4789 drop");
                 run(&namespace, &format!("nft 'table inet own {{ chain c {{ {rule}; }}; }}'"));
                 assert!((0..1_000_000).any(|_| !sender.is_answered(100)), "{hook}");
                 run(&namespace, "nft delete table inet own");
             }
         };
-        host.restart(stopped).await;
+        drops(true);
+        host.restart(async || drops(false)).await;
     });
 }
 
@@ -161,6 +163,29 @@ fn operators_qdiscs_see_every_packet() {
         .await;
         run(host, "tc qdisc delete dev eth0 ingress");
         wait_for_bypass(&site, true).await;
+    });
+}
+
+#[test]
+fn filter_that_is_added_without_an_agent_sees_every_packet() {
+    on_fast_site(async |mut site| {
+        wait_for_bypass(&site, true).await;
+        let (client, to) = Route::Direct.ends(&site, false);
+        let mut connection = TcpClient::start(client, to).unwrap();
+        let host = site.hosts.remove(&1).unwrap();
+        let namespace = host.namespace.clone();
+        let without_agent = async || {
+            run(
+                &namespace,
+                "ip link add ifb7 up type ifb
+                 tc qdisc replace dev eth0 clsact
+                 tc filter add dev eth0 ingress pref 1 protocol ip u32 match u32 0 0 \
+                     action mirred egress mirror dev ifb7",
+            );
+            (0..EXCHANGES).for_each(|_| connection.check_alive().unwrap());
+            assert!(packets(&namespace, "ifb7")[0] >= EXCHANGES);
+        };
+        host.restart(without_agent).await;
     });
 }
 

@@ -81,6 +81,11 @@ impl<'a> Checker<'a> {
         self.journal.count("streams", world.traffic.reset_echoes());
         // TCP's retransmission timeout grows up to two minutes during an outage.
         self.converge_within(self.timeout * 2, || Ok(world.traffic.stalled()))?;
+        let (reused, violations) = connections::reuse_ports(world, &probes);
+        self.journal.count("reused ports", reused);
+        if !violations.is_empty() {
+            return Err(Failure::Violated(violations));
+        }
         connections::start_traffic(world, &model, &probes, &mut self.rng);
         world.clear_faults();
         self.checked = (model, probes);

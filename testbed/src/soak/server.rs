@@ -27,8 +27,9 @@ use super::{
 
 /// Serves a namespace, and keeps it alive until the value is dropped.
 ///
-/// TCP ports 80 and 81 send a [greeting](super::sockets::Greeting) and then echo. UDP port 80
-/// replies with the greeting. TCP port 90 answers HTTP health checks.
+/// TCP ports 80 and 81 send a [greeting](super::sockets::Greeting) and then echo, until they
+/// receive [`HALF_CLOSE`]. UDP port 80 replies with the greeting. TCP port 90 answers HTTP health
+/// checks.
 #[derive(Debug)]
 pub(super) struct Server {
     namespace: Arc<File>,
@@ -141,6 +142,9 @@ impl Task {
             Role::Echo | Role::Health => {
                 let reply: &[u8] = match socket.read(&mut buffer)? {
                     0 => return Err(ErrorKind::UnexpectedEof.into()),
+                    _ if role == Role::Echo && buffer[0] == HALF_CLOSE => {
+                        return socket.shutdown(Shutdown::Write).map(|()| None);
+                    }
                     length if role == Role::Echo => &buffer[..length],
                     _ if self.sick.load(Ordering::Relaxed) => SICK,
                     _ => HEALTHY,
@@ -176,6 +180,8 @@ fn listen(ports: &[(Role, u16)]) -> io::Result<Vec<(Role, Socket)>> {
     ports.iter().copied().map(open).collect()
 }
 
+/// The byte that makes an echo server close its side of the connection, and keep reading.
+pub(super) const HALF_CLOSE: u8 = b'!';
 const PORTS: [(Role, u16); 4] = [
     (Role::Datagrams, 80),
     (Role::EchoListener, 80),

@@ -1,6 +1,6 @@
 //! Traffic that runs between two checks, during operations and faults.
 //!
-//! - A stream is a TCP connection that must survive.
+//! - A stream is a TCP connection that must survive. It is busy, idle in a pool, or half-closed.
 //! - A sentinel is a denied connection that must never succeed.
 //! - A flow is a UDP client that keeps sending from one port, so its conntrack entries stay.
 //!
@@ -21,6 +21,7 @@ use super::{
     locked,
     model::{Container, Key, NetworkId, Packet},
     outcome::Violation,
+    server::HALF_CLOSE,
     sockets::{Dial, exchange},
 };
 
@@ -55,6 +56,16 @@ pub(super) enum Route {
     Flow,
 }
 
+/// The behaviour of a stream between two checks.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Kind {
+    Busy,
+    /// Idle until the next check.
+    Pooled,
+    /// The server has closed its side, and the client keeps sending. Only a reset fails it.
+    HalfClosed,
+}
+
 /// The effect of a fault on a host.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) enum Outage {
@@ -82,6 +93,7 @@ struct State {
 #[derive(Debug)]
 struct Stream {
     path: Path,
+    kind: Kind,
     socket: Socket,
     echoes: u32,
     is_waiting: bool,
@@ -106,12 +118,23 @@ impl Traffic {
         Self(state)
     }
 
-    pub(super) fn add_stream(&self, path: Path, socket: Socket) {
-        locked(&self.0).streams.push(Stream { path, socket, echoes: 0, is_waiting: false });
+    pub(super) fn add_stream(&self, path: Path, kind: Kind, socket: Socket) {
+        locked(&self.0).streams.push(Stream { path, kind, socket, echoes: 0, is_waiting: false });
     }
 
-    pub(super) fn count_streams(&self, route: Route) -> usize {
-        locked(&self.0).streams.iter().filter(|stream| stream.path.route == route).count()
+    pub(super) fn count_streams(&self, route: Route, kind: Kind) -> usize {
+        locked(&self.0)
+            .streams
+            .iter()
+            .filter(|it| (it.path.route, it.kind) == (route, kind))
+            .count()
+    }
+
+    /// Removes the pooled streams of `route`.
+    pub(super) fn take_pooled(&self, route: Route) -> Vec<(Path, Socket)> {
+        let streams = &mut locked(&self.0).streams;
+        let taken = streams.extract_if(.., |it| (it.path.route, it.kind) == (route, Kind::Pooled));
+        taken.map(|stream| (stream.path, stream.socket)).collect()
     }
 
     pub(super) fn set_sentinels(&self, paths: Vec<Path>) {
@@ -136,7 +159,7 @@ impl Traffic {
     /// Reports the streams without a whole round trip since [`reset_echoes`](Self::reset_echoes).
     pub(super) fn stalled(&self) -> Vec<Violation> {
         let state = locked(&self.0);
-        let stalled = state.streams.iter().filter(|stream| stream.echoes < 2);
+        let stalled = state.streams.iter().filter(|stream| stream.echoes < ECHOES);
         stalled.map(|stream| Violation::new("stream-stalled", &stream.path.description)).collect()
     }
 
@@ -208,6 +231,15 @@ impl Traffic {
 
 impl Stream {
     fn pump(&mut self) -> io::Result<()> {
+        match self.kind {
+            Kind::Pooled if self.echoes >= ECHOES => return Ok(()),
+            Kind::HalfClosed => {
+                self.socket.send(&[HALF_CLOSE])?;
+                self.echoes += 1;
+                return Ok(());
+            }
+            Kind::Busy | Kind::Pooled => {}
+        }
         if !self.is_waiting {
             self.socket.send(b".")?;
             self.is_waiting = true;
@@ -247,3 +279,6 @@ fn try_sentinels(state: &Mutex<State>) {
         }
     }
 }
+
+/// The number of echoes that include a whole round trip.
+const ECHOES: u32 = 2;

@@ -9,8 +9,8 @@ use crate::soak::{
     declarations::{Protocol, keyword},
     model::Model,
     outcome::Violation,
-    sockets::{Greeting, TCP_TIMEOUT, exchange},
-    traffic::Route,
+    sockets::{Dial, Greeting, TCP_TIMEOUT, exchange},
+    traffic::{Kind, Route},
     world::World,
 };
 
@@ -76,6 +76,40 @@ fn summary(reply: &io::Result<Greeting>) -> String {
     }
 }
 
+/// Aborts the pool's connections to VIPs, and connects again from their source ports. The new
+/// connections must reach the current backends.
+pub(super) fn reuse_ports(world: &World, probes: &[Probe]) -> (usize, Vec<Violation>) {
+    // The previous release can send them to the old backend.
+    if world.nodes.iter().any(|node| node.is_previous()) {
+        return (0, Vec::new());
+    }
+    let (mut count, mut violations) = (0, Vec::new());
+    for (path, socket) in world.traffic.take_pooled(Route::Vip) {
+        let bind = socket.local_addr().ok().and_then(|address| address.as_socket());
+        drop(socket);
+        let is_same = |Probe { path: own, allowed, .. }: &&Probe| {
+            let [one, other] = [own, &path].map(|it| it.source.as_ref().map(|source| &source.uid));
+            (one, own.dial.to, own.dial.protocol) == (other, path.dial.to, Protocol::Tcp)
+                && !allowed.contains(&None)
+        };
+        let Some(probe) = probes.iter().find(is_same) else { continue };
+        let dial = Dial { bind, ..path.dial.clone() };
+        let reply =
+            exchange([&dial], Duration::from_secs(20)).remove(0).map(|(greeting, _)| greeting);
+        // A connection to another destination may have the same port.
+        if reply.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {
+            continue;
+        }
+        count += 1;
+        if !reply.as_ref().is_ok_and(|it| probe.allowed.contains(&Some(it.server.clone()))) {
+            let detail =
+                format!("{}: {}, not {:?}", path.description, summary(&reply), probe.allowed);
+            violations.push(Violation::new("port-reused", detail));
+        }
+    }
+    (count, violations)
+}
+
 /// Starts the flows, and a sample of streams and sentinels.
 pub(super) fn start_traffic(world: &World, model: &Model, probes: &[Probe], rng: &mut StdRng) {
     let traffic = &world.traffic;
@@ -85,12 +119,18 @@ pub(super) fn start_traffic(world: &World, model: &Model, probes: &[Probe], rng:
     let denied = tcp(Route::Direct).chain(tcp(Route::Restricted));
     let denied = denied.filter(|probe| probe.allowed.iter().all(Option::is_none));
     traffic.set_sentinels(denied.map(|probe| probe.path.clone()).choose_multiple(rng, SENTINELS));
-    for route in [Route::Direct, Route::Vip, Route::Published] {
+    let routes = [Route::Direct, Route::Vip, Route::Published];
+    let streams =
+        [Kind::Busy, Kind::Pooled].into_iter().flat_map(|kind| routes.map(|it| (it, kind)));
+    // A proxy may limit the lifetime of a half-closed connection to a published port.
+    let half_closed = [Route::Direct, Route::Vip].map(|route| (route, Kind::HalfClosed));
+    for (route, kind) in streams.chain(half_closed) {
         let open = tcp(route).filter(|probe| !probe.allowed.contains(&None));
-        let room = STREAMS_PER_ROUTE - traffic.count_streams(route);
+        let room = STREAMS_PER_ROUTE - traffic.count_streams(route, kind);
         let paths = open.map(|probe| probe.path.clone()).choose_multiple(rng, room);
-        // After a burst, the fast path opens the first stream without conntrack.
-        let burst = paths.iter().take(1).flat_map(|path| std::iter::repeat_n(&path.dial, BURST));
+        // After a burst, 0.3.0 opens the first stream without conntrack.
+        let first = paths.first().filter(|_| kind == Kind::Busy).into_iter();
+        let burst = first.flat_map(|path| std::iter::repeat_n(&path.dial, BURST));
         drop(exchange(burst, Duration::from_secs(5)));
         let replies = exchange(paths.iter().map(|path| &path.dial), Duration::from_secs(5));
         for (mut path, reply) in paths.into_iter().zip(replies) {
@@ -101,7 +141,7 @@ pub(super) fn start_traffic(world: &World, model: &Model, probes: &[Probe], rng:
                 path.description += &format!(", served by {} on h{}", target.uid, target.host);
                 path.hosts.push(target.host);
                 path.target = Some(target.clone());
-                traffic.add_stream(path, socket);
+                traffic.add_stream(path, kind, socket);
             }
         }
     }

@@ -25,13 +25,17 @@ use tokio::{net::UnixStream, time};
 use tokio_util::task::TaskTracker;
 use weft_model::DnsName;
 
-use super::protocol::{EngineId, nullable};
+use super::{
+    activation::Activation,
+    protocol::{EngineId, nullable},
+};
 use crate::api::client::encode;
 
 /// A Docker Engine API client. Each request opens a new connection.
 #[derive(Clone, Debug)]
 pub(super) struct Client {
     socket: PathBuf,
+    activation: Arc<Activation>,
     tracker: TaskTracker,
     /// Whether an event stream is open.
     is_watched: Arc<AtomicBool>,
@@ -279,7 +283,8 @@ pub(super) struct Actor {
 impl Client {
     /// Creates a client. Connection tasks run on `tracker` and exit after their last response.
     pub(super) fn new(socket: &Path, tracker: TaskTracker) -> Self {
-        Self { socket: socket.into(), tracker, is_watched: Arc::default() }
+        let activation = Arc::new(Activation::new(1));
+        Self { socket: socket.into(), activation, tracker, is_watched: Arc::default() }
     }
 
     /// Returns whether an event stream is open, which shows that the daemon serves its API.
@@ -465,9 +470,11 @@ impl Client {
     /// Connects and negotiates the API version, because Docker rejects versions that are too old or
     /// too new.
     async fn connect(&self) -> Result<Connection, ClientError> {
-        let stream = UnixStream::connect(&self.socket)
-            .await
-            .map_err(|source| ClientError::Unreachable { socket: self.socket.clone(), source })?;
+        let unreachable = |source| ClientError::Unreachable { socket: self.socket.clone(), source };
+        if self.activation.would_start(&self.socket).await {
+            return Err(unreachable(io::Error::other("the daemon is stopped")));
+        }
+        let stream = UnixStream::connect(&self.socket).await.map_err(unreachable)?;
         let (sender, connection) =
             http1::handshake(TokioIo::new(stream)).await.map_err(ClientError::Broken)?;
         self.tracker.spawn(async move {

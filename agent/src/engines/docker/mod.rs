@@ -28,6 +28,7 @@ mod lookup_order;
 mod name_conflicts;
 mod names;
 mod client;
+mod activation;
 mod pools;
 mod registry;
 mod desired;

@@ -1,0 +1,156 @@
+//! Avoids starting Docker through socket activation.
+//!
+//! systemd keeps listening on `docker.socket` after the daemon has stopped, and starts it for any
+//! connection. That includes one that arrives while the daemon shuts down, when its process and its
+//! event stream still exist. The daemon closes its copy of the listener first, so a connection is
+//! safe only while it has that copy.
+
+use std::{
+    collections::BTreeSet,
+    fs::{self, Metadata},
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    sync::{Mutex, MutexGuard, PoisonError},
+};
+
+use tokio::task::spawn_blocking;
+
+/// The `Flags` column of a listening socket in `/proc/net/unix` (`__SO_ACCEPTCON`).
+const LISTENING: &str = "00010000";
+
+/// Checks whether a connection to a socket would start a daemon.
+#[derive(Debug)]
+pub(super) struct Activation {
+    /// The process ID of the service manager.
+    manager: u32,
+    /// The last result, because a search reads much of `/proc`.
+    known: Mutex<Option<Listener>>,
+}
+
+#[derive(Debug)]
+enum Listener {
+    /// The service manager does not listen on the socket with this identity.
+    Direct(FileId),
+    /// The daemon has the listener open as `descriptor`, which links to `target`.
+    Inherited { descriptor: PathBuf, target: PathBuf },
+    /// Only the service manager listens.
+    Idle,
+}
+
+/// A file's device, inode and change time. Inode numbers are reused.
+type FileId = (u64, u64, i64, i64);
+
+impl Activation {
+    pub(super) fn new(manager: u32) -> Self {
+        Self { manager, known: Mutex::default() }
+    }
+
+    /// Returns `false` if `/proc` does not show the socket's listener.
+    pub(super) async fn would_start(&self, socket: &Path) -> bool {
+        let Ok(file) = fs::metadata(socket).map(|it| file_id(&it)) else { return false };
+        let is_current = match &*self.known() {
+            Some(Listener::Direct(known)) => *known == file,
+            Some(Listener::Inherited { descriptor, target }) => {
+                fs::read_link(descriptor).is_ok_and(|now| now == *target)
+            }
+            Some(Listener::Idle) | None => false,
+        };
+        if is_current {
+            return false;
+        }
+        let (socket, manager) = (socket.to_owned(), self.manager);
+        let found = spawn_blocking(move || search(&socket, file, manager)).await.ok().flatten();
+        let is_idle = matches!(found, Some(Listener::Idle));
+        *self.known() = found;
+        is_idle
+    }
+
+    fn known(&self) -> MutexGuard<'_, Option<Listener>> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn search(socket: &Path, file: FileId, manager: u32) -> Option<Listener> {
+    let listeners = listeners(socket, file).filter(|all| !all.is_empty())?;
+    let held_by = |process: &Path| {
+        fs::read_dir(process.join("fd")).ok()?.flatten().find_map(|entry| {
+            let target = fs::read_link(entry.path()).ok().filter(|it| listeners.contains(it))?;
+            Some(Listener::Inherited { descriptor: entry.path(), target })
+        })
+    };
+    if held_by(Path::new(&format!("/proc/{manager}"))).is_none() {
+        return Some(Listener::Direct(file));
+    }
+    let processes = fs::read_dir("/proc").ok()?.flatten().map(|entry| entry.path());
+    let mut daemons = processes
+        .filter(|it| fs::read(it.join("comm")).is_ok_and(|name| name.starts_with(b"dockerd")));
+    Some(daemons.find_map(|daemon| held_by(&daemon)).unwrap_or(Listener::Idle))
+}
+
+/// Returns the link targets, such as `socket:[123]`, of the listeners that were bound to `socket`.
+/// There are two if the daemon has replaced systemd's socket with its own.
+fn listeners(socket: &Path, file: FileId) -> Option<BTreeSet<PathBuf>> {
+    let (socket, table) = (fs::canonicalize(socket).ok()?, fs::read("/proc/net/unix").ok()?);
+    // An agent in a container may lack the directory that the listener named.
+    let is_same = |path: &Path| {
+        path.file_name() == socket.file_name()
+            && fs::metadata(path).ok().is_none_or(|it| file_id(&it) == file)
+    };
+    let target = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        [_, _, _, LISTENING, _, _, inode, path] if is_same(Path::new(path)) => {
+            Some(PathBuf::from(format!("socket:[{inode}]")))
+        }
+        _ => None,
+    };
+    Some(String::from_utf8_lossy(&table).lines().filter_map(target).collect())
+}
+
+fn file_id(file: &Metadata) -> FileId {
+    (file.dev(), file.ino(), file.ctime(), file.ctime_nsec())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{
+        os::{
+            fd::OwnedFd,
+            unix::{fs::symlink, net::UnixListener},
+        },
+        process::{self, Stdio},
+    };
+
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        process::Command,
+    };
+
+    use super::*;
+
+    #[tokio::test]
+    async fn socket_is_safe_only_while_the_daemon_has_the_listener() {
+        let directory = tempfile::tempdir().unwrap();
+        let [socket, program] = ["activated.sock", "dockerd"].map(|it| directory.path().join(it));
+        let activation = Activation::new(process::id());
+        assert!(!activation.would_start(&socket).await);
+        let listener = UnixListener::bind(&socket).unwrap();
+        assert!(activation.would_start(&socket).await);
+        assert!(!Activation::new(u32::MAX).would_start(&socket).await);
+
+        symlink("/bin/sh", &program).unwrap();
+        let mut daemon = Command::new(program)
+            .args(["-c", "echo; read line; exec 2>&-; echo; read line"])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .stderr(OwnedFd::from(listener.try_clone().unwrap()))
+            .kill_on_drop(true)
+            .spawn()
+            .unwrap();
+        daemon.stdout.as_mut().unwrap().read_u8().await.unwrap();
+        assert!(!activation.would_start(&socket).await);
+
+        // The daemon begins to shut down.
+        daemon.stdin.as_mut().unwrap().write_all(b"\n").await.unwrap();
+        daemon.stdout.as_mut().unwrap().read_u8().await.unwrap();
+        assert!(activation.would_start(&socket).await);
+    }
+}

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    io,
+    fs, io,
     path::{Path, PathBuf},
     sync::{
         Arc,
@@ -471,6 +471,11 @@ impl Client {
     /// too new.
     async fn connect(&self) -> Result<Connection, ClientError> {
         let unreachable = |source| ClientError::Unreachable { socket: self.socket.clone(), source };
+        // `podman-docker` links Docker's socket to Podman's, which loads no Docker plugins.
+        let podman = || ClientError::Podman { socket: self.socket.clone() };
+        if fs::read_link(&self.socket).is_ok_and(|target| target.ends_with("podman.sock")) {
+            return Err(podman());
+        }
         if self.activation.would_start(&self.socket).await {
             return Err(unreachable(io::Error::other("the daemon is stopped")));
         }
@@ -484,6 +489,9 @@ impl Client {
         });
         let mut connection = Connection { sender, version: None };
         let pong = connection.exchange(Method::HEAD, "/_ping", None).await?;
+        if pong.headers().contains_key("libpod-api-version") {
+            return Err(podman());
+        }
         let version = pong.headers().get("api-version").and_then(|value| value.to_str().ok());
         let version =
             version.ok_or_else(|| ClientError::NotDocker { socket: self.socket.clone() })?;
@@ -594,6 +602,8 @@ pub(super) enum ClientError {
     Unreachable { socket: PathBuf, source: io::Error },
     #[error("the server at {} is not a Docker daemon; check docker_socket in weft.toml", socket.display())]
     NotDocker { socket: PathBuf },
+    #[error("{} belongs to Podman, not Docker; run `podman network create -d weft NAME` instead", socket.display())]
+    Podman { socket: PathBuf },
     #[error("Docker rejected the request ({status}): {message}")]
     Refused { status: StatusCode, message: String },
     #[error("Docker API request {path} timed out")]
@@ -623,7 +633,33 @@ const STOP_DEADLINE: Duration = Duration::from_secs(300);
 
 #[cfg(test)]
 mod tests {
+    use tokio::{
+        io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+        net::UnixListener,
+    };
+
     use super::*;
+
+    #[tokio::test]
+    async fn podman_is_not_taken_for_docker() {
+        let directory = tempfile::tempdir().unwrap();
+        let [link, socket] = ["docker.sock", "podman.sock"].map(|it| directory.path().join(it));
+        let listener = UnixListener::bind(&socket).unwrap();
+        std::os::unix::fs::symlink(&socket, &link).unwrap();
+        // Nothing accepts yet, so a connection would time out.
+        let linked = Client::new(&link, TaskTracker::new()).ping().await;
+        assert!(matches!(linked, Err(ClientError::Podman { .. })), "{linked:?}");
+
+        let serve = async {
+            let mut lines = BufReader::new(listener.accept().await.unwrap().0).lines();
+            while !lines.next_line().await.unwrap().unwrap().is_empty() {}
+            let pong = b"HTTP/1.1 200 OK\r\nApi-Version: 1.41\r\nLibpod-Api-Version: 5.4.2\r\n\r\n";
+            lines.get_mut().write_all(pong).await.unwrap();
+        };
+        let client = Client::new(&socket, TaskTracker::new());
+        let (direct, ()) = tokio::join!(client.ping(), serve);
+        assert!(matches!(direct, Err(ClientError::Podman { .. })), "{direct:?}");
+    }
 
     #[test]
     fn negotiation_picks_lower_api_version() {

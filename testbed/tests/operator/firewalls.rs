@@ -190,6 +190,48 @@ fn firewalld_reload_keeps_runtime_settings() -> anyhow::Result<()> {
     Ok(())
 }
 
+#[test]
+#[ignore = "needs firewalld: run `make test-firewalls`"]
+fn aliases_follow_the_default_zone_of_firewalld() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(1).build()?;
+    let host = lab.host(1);
+    FIREWALLD_2.start(host)?;
+    lab.form_cluster()?;
+    lab.create_network("app")?;
+    let container = host.container("client")?;
+    container.attach("app", "")?;
+    let (client, outside) = (container.namespace()?, Outside::start(&lab)?);
+    let egress = || eventually(3 * TIMEOUT, "egress", || connect(&client, None, outside.allowed()));
+    let ssh = || connect(&client, None, (host.address(), 22));
+    let records = |zone: &str| {
+        let grep = format!("grep 'Default zone: {zone}<' /etc/firewalld/policies/weft.xml");
+        eventually(3 * TIMEOUT, "the policy records the zone", || host.sh(&grep))
+    };
+    scene::listen(&host.namespace()?, 22)?;
+    egress()?;
+    eventually(TIMEOUT, "the zone public admits SSH", ssh)?;
+
+    // Release 0.3.0 recorded no zone.
+    host.sh("sed -i 's/ Default zone: public//' /etc/firewalld/policies/weft.xml")?;
+    records("public")?;
+    host.sh("firewall-cmd --set-default-zone=drop")?;
+    records("drop")?;
+    for command in ["true", FIREWALLD_2.reload] {
+        host.sh(command)?;
+        egress()?;
+        ensure!(ssh().is_err(), "the former zone applies after `{command}`");
+    }
+
+    // The operator's own binding stays. A change of the default zone reloads firewalld.
+    host.sh("firewall-cmd --permanent --zone=work --change-source=10.119.0.0/16
+             firewall-cmd --set-default-zone=block")?;
+    records("block")?;
+    ensure!(host.sh("firewall-cmd --get-zone-of-source=10.119.0.0/16")? == "work");
+    host.weft("status --wait 60s")?.ok()?;
+    lab.finish();
+    Ok(())
+}
+
 fn firewall_steps(host: &Host) -> anyhow::Result<Vec<Value>> {
     let ran = host.weft("check --format json")?;
     let mut steps: Vec<Value> = serde_json::from_str(&ran.stdout).context(ran.to_string())?;

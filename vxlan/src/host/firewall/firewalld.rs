@@ -5,7 +5,8 @@
 //! reach, as binding the uplinks to the `trusted` zone would.
 //!
 //! firewalld 2.x applies no policy to traffic between two interfaces that are in the default zone
-//! only implicitly. The uplinks' addresses are therefore bound to that zone as sources.
+//! only implicitly. The uplinks' addresses are therefore bound to that zone as sources. The policy's
+//! description records the zone, so that the agent moves only its own bindings to a new default zone.
 //!
 //! A new policy needs a reload. firewalld 1.x does without one if its table is writable: its zone
 //! chains end with the default verdict, so they take the ordinary [exceptions](super::exceptions).
@@ -33,6 +34,8 @@ use crate::{KernelError, Namespace, sys::nft::octets};
 pub(super) const TABLE: &str = "firewalld";
 const DIRECTORY: &str = "/etc/firewalld/policies";
 const FILE: &str = "/etc/firewalld/policies/weft.xml";
+/// Precedes the name of the default zone in the policy's description.
+const ZONE_PREFIX: &str = "Default zone: ";
 const RETRY: Duration = Duration::from_secs(60);
 const STILL_MISSING: &str = "its rules lack the policy after a reload";
 const RELOAD: &str = "if this persists, run `firewall-cmd --reload`";
@@ -53,7 +56,18 @@ pub(super) fn default_zone_chain(table: &Table) -> Option<&str> {
     }
 }
 
-/// The progress of adding the policy. `firewall-cmd` takes seconds, so it runs on its own thread.
+/// Returns the name of the zone that handles input from unbound interfaces.
+fn default_zone(table: &Table) -> Option<&str> {
+    let dispatch = ["filter_INPUT_POLICIES", "filter_INPUT_ZONES"];
+    let chains = dispatch.into_iter().filter_map(|name| table.chains.get(name));
+    let mut rules = chains.flat_map(|chain| &chain.rules).filter(|rule| rule.tests.is_empty());
+    rules.find_map(|rule| {
+        let (Verdict::Jump(chain) | Verdict::Goto(chain)) = &rule.verdict else { return None };
+        chain.strip_prefix("filter_IN_").filter(|zone| !zone.starts_with("policy_"))
+    })
+}
+
+/// The progress of updating the policy. `firewall-cmd` takes seconds, so it runs on its own thread.
 #[derive(Debug, Default)]
 pub(super) enum Policy {
     #[default]
@@ -67,8 +81,8 @@ pub(super) enum Policy {
 }
 
 impl Policy {
-    /// Starts adding the policy if firewalld's `table` needs it. Returns a description of the
-    /// problem until the policy is loaded.
+    /// Starts adding the policy or following the default zone, if firewalld's `table` needs it.
+    /// Returns a description of the problem until that is done.
     pub(super) fn reconcile(
         &mut self,
         table: &Table,
@@ -76,13 +90,23 @@ impl Policy {
         host: &Namespace,
     ) -> Option<String> {
         let has_policy = pools.iter().all(|pool| accepts(table, *pool));
-        if has_policy || default_zone_chain(table).is_some() || table.mentions_uplinks() {
+        let is_open = has_policy || default_zone_chain(table).is_some() || table.mentions_uplinks();
+        let zone = default_zone(table);
+        let former = zone.and_then(former_zone);
+        if is_open && former.is_none() {
             *self = Self::Idle;
             return None;
         }
         let start = || {
             let (host, pools) = (host.clone(), pools.to_vec());
-            Self::Running(thread::spawn(move || match host.run(|| install(&pools)) {
+            let (former, zone) = (former.clone(), zone.map(str::to_owned));
+            let update = move || {
+                if let Some((former, zone)) = former.as_ref().zip(zone.as_ref()) {
+                    move_sources(former, zone)?;
+                }
+                if is_open { Ok(None) } else { install(&pools, zone.as_deref()) }
+            };
+            Self::Running(thread::spawn(move || match host.run(update) {
                 Ok(None) => Ok(()),
                 Ok(Some(setting)) => Err(format!(
                     "the agent does not reload firewalld while its runtime and permanent \
@@ -95,8 +119,11 @@ impl Policy {
         *self = match mem::take(self) {
             Self::Idle => start(),
             Self::Ended { retry: Some(at), .. } if at <= Instant::now() => start(),
+            Self::Ended { retry: None, .. } if former.is_some() => start(),
             Self::Running(job) if job.is_finished() => {
                 match job.join().unwrap_or_else(|_| Err("the update panicked".into())) {
+                    // The default zone has changed again.
+                    Ok(()) if former.is_some() => start(),
                     Ok(()) => {
                         Self::Ended { reason: format!("{STILL_MISSING}; {RELOAD}"), retry: None }
                     }
@@ -107,13 +134,57 @@ impl Policy {
         };
         let reason = match self {
             Self::Ended { reason, .. } => reason.as_str(),
+            Self::Idle | Self::Running(_) if is_open => "the agent is moving them",
             Self::Idle | Self::Running(_) => "the agent is adding it",
         };
-        Some(format!(
-            "firewalld rejects egress from containers until it loads the policy {FILE}: \
-             {reason}"
-        ))
+        Some(match former.filter(|_| is_open) {
+            Some(former) => format!(
+                "containers' addresses are still in firewalld's former default zone {former}: \
+                 {reason}"
+            ),
+            None => format!(
+                "firewalld rejects egress from containers until it loads the policy {FILE}: \
+                 {reason}"
+            ),
+        })
     }
+}
+
+/// Returns the zone that the policy records, unless that is `default`. Adds the record to a policy
+/// of release 0.3.0, which has none.
+fn former_zone(default: &str) -> Option<String> {
+    let policy = fs::read_to_string(FILE).ok()?;
+    let recorded = recorded_zone(&policy);
+    let pools = Vec::from_iter(sources(&policy));
+    // firewalld truncates the file when it rewrites it.
+    if recorded.is_none()
+        && !pools.is_empty()
+        && let Err(error) = write_policy(&pools, Some(default))
+    {
+        tracing::debug!(error = %Chain(&error), "failed to record firewalld's default zone");
+    }
+    recorded.filter(|zone| *zone != default).map(str::to_owned)
+}
+
+/// Moves the policy's ranges that are in the zone `from` to `to`, without a reload. A range in any
+/// other zone was put there by the operator.
+fn move_sources(from: &str, to: &str) -> Result<(), KernelError> {
+    let policy =
+        fs::read_to_string(FILE).map_err(|source| KernelError::File { path: FILE, source })?;
+    let pools = Vec::from_iter(sources(&policy));
+    for scope in [&[][..], &["--permanent"]] {
+        let zones = firewall_cmd(&[scope, &[LIST_ZONES]].concat())?;
+        let (bound, ranges) = (settings(&zones), pools.iter().map(IpNet::to_string));
+        let own = ranges.filter(|range| bound.contains(&(from, "sources", range.as_str())));
+        let mut options = Vec::from_iter(own.map(|range| format!("--change-source={range}")));
+        if !options.is_empty() {
+            options.push(format!("--zone={to}"));
+            let options = Vec::from_iter(options.iter().map(String::as_str));
+            firewall_cmd(&[scope, options.as_slice()].concat())?;
+        }
+    }
+    tracing::info!(from, to, "followed a change of firewalld's default zone");
+    write_policy(&pools, Some(to))
 }
 
 /// Returns whether `pool` is bound to a zone, and the loaded policy has a rule for it.
@@ -131,7 +202,7 @@ fn accepts(table: &Table, pool: IpNet) -> bool {
 
 /// Writes the policy, and reloads firewalld unless that would change another setting. Returns that
 /// setting.
-fn install(pools: &[IpNet]) -> Result<Option<String>, KernelError> {
+fn install(pools: &[IpNet], zone: Option<&str>) -> Result<Option<String>, KernelError> {
     // A former range may now belong to a LAN or VPN, which a source binding would take out of its
     // zone. The policy is the only record of the bindings.
     let former = fs::read_to_string(FILE).unwrap_or_default();
@@ -143,7 +214,7 @@ fn install(pools: &[IpNet]) -> Result<Option<String>, KernelError> {
             }
         }
     }
-    write_policy(pools).map_err(|source| KernelError::File { path: FILE, source })?;
+    write_policy(pools, zone)?;
     let active = firewall_cmd(&["--get-active-zones"])?;
     let unbound = pools.iter().filter(|pool| !active.contains(&pool.to_string()));
     let options: Vec<_> = unbound.map(|pool| format!("--add-source={pool}")).collect();
@@ -190,11 +261,21 @@ fn firewall_cmd(arguments: &[&str]) -> Result<String, KernelError> {
     run("firewall-cmd", arguments, "")
 }
 
-fn write_policy(pools: &[IpNet]) -> io::Result<()> {
-    let mut policy = String::from(
+fn write_policy(pools: &[IpNet], zone: Option<&str>) -> Result<(), KernelError> {
+    // The parent directory is missing where firewalld is not installed, such as in a container.
+    let written = match fs::create_dir(DIRECTORY) {
+        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
+        _ => fs::write(FILE, policy_text(pools, zone)),
+    };
+    written.map_err(|source| KernelError::File { path: FILE, source })
+}
+
+fn policy_text(pools: &[IpNet], zone: Option<&str>) -> String {
+    let zone = zone.map(|zone| format!(" {ZONE_PREFIX}{zone}")).unwrap_or_default();
+    let mut policy = format!(
         "<?xml version=\"1.0\" encoding=\"utf-8\"?>\n\
          <policy target=\"CONTINUE\" priority=\"32767\">\n  \
-         <description>Egress from weft's networks. The weft agent writes this file.</description>\n  \
+         <description>Egress from weft's networks. The weft agent writes this file.{zone}</description>\n  \
          <ingress-zone name=\"ANY\"/>\n  <egress-zone name=\"ANY\"/>\n",
     );
     for pool in pools {
@@ -202,11 +283,11 @@ fn write_policy(pools: &[IpNet]) -> io::Result<()> {
         let source = format!("<source address=\"{pool}\"/>");
         let _ = writeln!(policy, "  <rule family=\"{family}\">{source}<accept/></rule>");
     }
-    // The parent directory is missing where firewalld is not installed, such as in a container.
-    match fs::create_dir(DIRECTORY) {
-        Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
-        _ => fs::write(FILE, policy + "</policy>\n"),
-    }
+    policy + "</policy>\n"
+}
+
+fn recorded_zone(policy: &str) -> Option<&str> {
+    Some(policy.split_once(ZONE_PREFIX)?.1.split_once('<')?.0.trim())
 }
 
 /// Returns the ranges in the text of weft's policy.

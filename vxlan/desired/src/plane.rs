@@ -40,6 +40,8 @@ pub struct PlaneStatus {
     pub probe_error: Option<String>,
     /// The egress and published ports that the host's own firewall drops entirely.
     pub firewall_blocks: Arc<FirewallBlocks>,
+    /// The forwarding sysctls that another program has turned off recently.
+    pub forwarding_resets: Vec<String>,
     pub aliases: AliasStatus,
     /// The reason that all VXLAN packets pass the host's IP stack, if any network could bypass it.
     pub tunnel_shortcut_off: Option<String>,

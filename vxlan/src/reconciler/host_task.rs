@@ -26,6 +26,7 @@ use crate::{
         firewall::{
             Firewalls,
             blocks::{Traffic, egress_sources},
+            forwarding::Resets,
             missed::Hidden,
         },
         published::{self, Claims, Containers, Proxies, PublishedPorts, Ranges},
@@ -238,6 +239,7 @@ pub(crate) struct HostKernel {
     families: [bool; 2],
     /// The uplinks at the last successful pass over the forwarding sysctls.
     forwarded: Vec<Uplink>,
+    resets: Resets,
 }
 
 impl HostKernel {
@@ -267,6 +269,7 @@ impl HostKernel {
             outside: BTreeSet::new(),
             families: [false; 2],
             forwarded: Vec::new(),
+            resets: Resets::default(),
         })
     }
 
@@ -328,20 +331,25 @@ impl HostKernel {
         if (v4 || v6) && is_protected && (full_resync || self.forwarded != uplinks) {
             let egress_links = self.egress_links();
             let mut kernel = KernelSettings::of_host(&self.namespace, &egress_links);
+            let mut assigned = Vec::new();
             let pass = reconcile(&mut kernel, |found| {
                 let mut ops = sysctl::plan_forwarding(v4, v6, found);
                 if !ops.is_empty() {
                     ops.extend(self.state.forwarding.restore());
                 }
-                sysctls = ops.iter().map(ToString::to_string).collect();
+                assigned.clone_from(&ops);
                 ops
             });
+            self.resets.record(&assigned, self.families.map(|it| it && pass.errors.is_empty()));
+            sysctls = assigned.iter().map(ToString::to_string).collect();
             if !sysctls.is_empty() {
                 tracing::info!(settings = ?sysctls, "changed sysctls to enable egress from networks");
             }
             self.forwarded = if pass.errors.is_empty() { uplinks } else { Vec::new() };
             passes.insert(Table::Sysctls, pass);
         }
+        let resets = self.resets.recent(self.families, &self.state.forwarding);
+        self.status.update(|status| status.forwarding_resets = resets);
         (passes, sysctls)
     }
 
@@ -356,6 +364,10 @@ impl HostKernel {
 
     /// Returns whether state that sends no notifications has changed since the last pass.
     fn poll(&mut self) -> bool {
+        if self.resets.poll(&self.namespace) {
+            self.forwarded.clear();
+            return true;
+        }
         let forwarding = Confinement::read(&self.namespace, self.families);
         self.firewalls.poll()
             || self.aliases.poll(&mut self.netlink)
@@ -475,4 +487,4 @@ fn ranges(desired: &Desired) -> Ranges {
 }
 
 /// The interval at which iptables-legacy, the forwarding sysctls and the route to the aliases are read.
-const POLL: time::Duration = time::Duration::from_secs(3);
+const POLL: time::Duration = time::Duration::from_secs(2);

@@ -88,6 +88,7 @@ findings! {
     LimitReached = "limit-reached", Error;
     ConnectionLimit = "connection-limit", Warning;
     HostFirewall = "host-firewall", Error;
+    ForwardingReset = "forwarding-reset", Warning;
     UplinkUnfiltered = "uplink-unfiltered", Warning;
     UplinkOverlap = "uplink-overlap", Warning;
     HostDrained = "host-drained", Warning;

@@ -1,5 +1,5 @@
 //! Findings about rules of the host's firewall that drop all egress, or all traffic to a published
-//! port.
+//! port, and about programs that turn off IP forwarding.
 
 use weft_control::Snapshot;
 use weft_desired::{HostPort, port_runs};
@@ -41,5 +41,18 @@ pub(super) fn findings(snapshot: &Snapshot, plane: &DataPlane) -> Vec<Found> {
         let traffic = format!("the egress of containers on {}", list(names));
         all.push(finding("egress".into(), Cause::firewall(&traffic, rule)));
     }
+    all.extend(plane.observed().forwarding_resets.into_iter().map(forwarding_reset));
     all
+}
+
+fn forwarding_reset(sysctl: String) -> Found {
+    let problem = format!(
+        "another program set {sysctl} to 0 in the last hour, which stopped egress and published \
+         ports until the agent restored it"
+    );
+    let remedy = format!(
+        "change the value in /etc/sysctl.d or your configuration management to 2, which forwards \
+         only weft's traffic; if Docker or a router needs forwarding too, use `sysctl -w {sysctl}=1`"
+    );
+    found(FindingId::ForwardingReset, sysctl, problem, remedy)
 }

@@ -1,6 +1,6 @@
 //! A host does not become a router because weft needs IP forwarding.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use anyhow::ensure;
 use weft_testbed::{Container, Docker, Host, Lab, Lan, Stop, eventually};
@@ -46,17 +46,30 @@ fn host_routes_for_neighbours_only_once_operator_enables_it() -> anyhow::Result<
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
     neighbours(host)?;
-    let _client = container_with_egress(&lab)?;
+    let client = container_with_egress(&lab)?;
+    ensure!(host.findings("forwarding-reset")?.is_empty(), "the first change is reported");
     host.stop_agent(Stop::Killed)?;
     host.start_agent()?;
     host.weft("status --wait 30s")?.ok()?;
-    for ip in LAN {
+
+    // A hardening tool runs again. The timeout is too short for the next full resync.
+    let sysctls = ["net.ipv4.ip_forward", "net.ipv6.conf.all.forwarding"];
+    host.sh(&format!("sysctl -qw {}=0", sysctls.join("=0 ")))?;
+    for (ip, sysctl) in LAN.into_iter().zip(sysctls) {
+        client.reaches(ip, Duration::from_secs(15))?;
+        eventually(TIMEOUT, "the reset is reported", || {
+            host.finding("forwarding-reset", &[sysctl])
+        })?;
         ensure!(routes(host, ip).is_err(), "the host routes to {ip}");
     }
     host.sh("sysctl -qw net.ipv4.ip_forward=1 net.ipv6.conf.all.forwarding=1")?;
     for ip in LAN {
         eventually(TIMEOUT, "the host routes", || routes(host, ip))?;
     }
+    eventually(TIMEOUT, "the finding clears", || {
+        ensure!(host.findings("forwarding-reset")?.is_empty());
+        Ok(())
+    })?;
     lab.finish();
     Ok(())
 }

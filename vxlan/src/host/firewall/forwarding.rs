@@ -5,13 +5,63 @@
 //! that needs forwarding writes 1, which lifts the restriction. Docker also sees a value other than
 //! 1, so it sets its `FORWARD` policy as it would without weft.
 
-use std::fs;
+use std::{
+    collections::BTreeMap,
+    fs,
+    time::{Duration, Instant},
+};
 
 use crate::{
     Namespace, NamespaceError,
     rules::Confinement,
     sys::sysctl::{Assign, ENABLED_BY_WEFT},
 };
+
+/// The forwarding sysctls of IPv4 and IPv6.
+const SYSCTLS: [&str; 2] = ["net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding"];
+/// The time for which a reset is reported. Configuration management often runs every half hour.
+const RESET_REPORTED_FOR: Duration = Duration::from_secs(3600);
+
+/// Notices when another program turns off forwarding that weft needs.
+#[derive(Debug, Default)]
+pub(crate) struct Resets {
+    /// The families in which forwarding was needed and on after the last pass.
+    enabled: [bool; 2],
+    /// The time of each sysctl's last reset.
+    last: BTreeMap<&'static str, Instant>,
+}
+
+impl Resets {
+    /// Returns whether forwarding has been turned off since the last pass.
+    pub(crate) fn poll(&self, host: &Namespace) -> bool {
+        let is_off = |(path, enabled)| enabled && value(path).as_deref() == Some("0");
+        let read = || Ok::<_, NamespaceError>(SYSCTLS.into_iter().zip(self.enabled).any(is_off));
+        self.enabled.contains(&true) && host.run(read).unwrap_or(false)
+    }
+
+    /// Records a pass that made the assignments `ops`, and left forwarding on in `enabled`.
+    pub(crate) fn record(&mut self, ops: &[Assign], enabled: [bool; 2]) {
+        for (path, was_enabled) in SYSCTLS.into_iter().zip(self.enabled) {
+            if was_enabled && ops.iter().any(|op| op.path == path) {
+                self.last.insert(path, Instant::now());
+            }
+        }
+        self.enabled = enabled;
+    }
+
+    /// Returns the names of the sysctls that were reset recently, unless the operator has since
+    /// enabled forwarding or weft no longer needs it.
+    pub(crate) fn recent(&mut self, wanted: [bool; 2], now: &Confinement) -> Vec<String> {
+        for (family, is_confined) in [now.v4, now.v6].into_iter().enumerate() {
+            self.enabled[family] &= wanted[family];
+            if !(wanted[family] && is_confined) {
+                self.last.remove(SYSCTLS[family]);
+            }
+        }
+        self.last.retain(|_, at| at.elapsed() < RESET_REPORTED_FOR);
+        self.last.keys().map(|path| path.replace('/', ".")).collect()
+    }
+}
 
 impl Confinement {
     /// Returns the confinement that applies once forwarding is enabled in the `wanted` families,
@@ -21,8 +71,8 @@ impl Confinement {
             let is_confined = |path, wanted| {
                 value(path).is_some_and(|value| value == ENABLED_BY_WEFT || wanted && value == "0")
             };
-            let v4 = is_confined("net/ipv4/ip_forward", wanted[0]);
-            let v6 = is_confined("net/ipv6/conf/all/forwarding", wanted[1]);
+            let v4 = is_confined(SYSCTLS[0], wanted[0]);
+            let v6 = is_confined(SYSCTLS[1], wanted[1]);
             let links = v4.then(|| fs::read_dir("/proc/sys/net/ipv4/conf").ok()).flatten();
             let links = links.into_iter().flatten();
             let names = links.filter_map(|entry| entry.ok()?.file_name().into_string().ok());

@@ -16,7 +16,7 @@
 
 mod exceptions;
 mod fine_rules;
-mod forwarding;
+pub(crate) mod forwarding;
 pub(crate) mod missed;
 pub(crate) mod blocks;
 pub(crate) mod ports;

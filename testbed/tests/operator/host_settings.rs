@@ -153,3 +153,16 @@ fn step(host: &Host, options: &str, part: &str) -> anyhow::Result<String> {
     let steps = steps.iter().filter(|step| step["part"] == part);
     Ok(steps.map(|step| step["evidence"].to_string()).collect())
 }
+
+#[test]
+fn check_names_the_user_namespace_that_blocks_weft() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(1).build()?;
+    let (host, guest) = (lab.host(1), "unshare --user --map-root-user --net --mount");
+    let rewrite = "nft 'add table ip t; add chain ip t c; add rule ip t c udp dport set 53'";
+    let is_forbidden = host.sh(&format!("{guest} {rewrite}")).is_err();
+    let report = host.sh(&format!("{guest} weft check || true"))?;
+    ensure!(report.contains("in a user namespace") == is_forbidden, "{report}");
+    ensure!(!report.contains("Linux 5.10 or later"), "{report}");
+    lab.finish();
+    Ok(())
+}

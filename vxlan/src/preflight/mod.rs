@@ -4,7 +4,7 @@
 mod sample;
 
 use std::{
-    fmt::Display, net::Ipv4Addr, os::fd::AsRawFd as _, path::Path, sync::Arc, time::Duration,
+    fmt::Display, fs, net::Ipv4Addr, os::fd::AsRawFd as _, path::Path, sync::Arc, time::Duration,
 };
 
 use weft_model::Chain;
@@ -63,6 +63,11 @@ impl Preflight {
                 _ => NAMESPACES,
             };
             self.required.push(missing(feature, Chain(&error)));
+        }
+        let is_of_nftables = |it: &Missing| it.remedy == NFTABLES;
+        if self.required.iter().any(is_of_nftables) && user_namespace_forbids_rewriting() {
+            self.required.retain(|it| !is_of_nftables(it));
+            self.required.push(missing(REWRITING, "this kernel forbids it in a user namespace"));
         }
     }
 
@@ -165,6 +170,22 @@ pub fn probe_unless_restarted(host: &Namespace) -> Vec<Missing> {
     }
 }
 
+/// Returns whether the process is in a user namespace in which nftables can match a header field,
+/// but not write it.
+fn user_namespace_forbids_rewriting() -> bool {
+    let is_initial = |map: String| map.split_whitespace().eq(["0", "0", "4294967295"]);
+    if fs::read_to_string("/proc/self/uid_map").ok().is_none_or(is_initial) {
+        return false;
+    }
+    let Ok(scratch) = Namespace::temporary() else { return false };
+    let loads = |rule: &str| {
+        let script =
+            format!("add table ip probe; add chain ip probe c; add rule ip probe c {rule}\n");
+        nft::load(&scratch, &script).is_ok()
+    };
+    loads("udp dport 53") && !loads("udp dport set 53")
+}
+
 /// Tests the optional features that the sample does not use, in the calling thread's namespace.
 fn optional() -> Result<Vec<Missing>, NamespaceError> {
     let mut found = Vec::new();
@@ -215,6 +236,11 @@ const PUBLISHED: Feature = ("published ports", NFTABLES);
 const RULES: Feature = ("network rules and policies", NFTABLES);
 const SERVICES: Feature = ("services", NFTABLES);
 const DNS: Feature = ("DNS redirection", NFTABLES);
+const REWRITING: Feature = (
+    "packet rewriting with nftables",
+    "weft cannot run in an unprivileged container, such as an LXC guest, on this kernel; use a \
+     virtual machine, or install weft on the container's host",
+);
 const NFTABLES: &str = "use nftables 0.9.8 or later and Linux 5.10 or later, with the kernel's \
     nft_* and nf_conntrack_netlink modules installed; reboot if the kernel has been upgraded";
 

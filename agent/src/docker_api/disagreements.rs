@@ -41,9 +41,10 @@ impl Disagreements {
             let same = before.get(object).filter(|before| before.unlisted == unlisted);
             let since = same.map_or_else(Instant::now, |same| same.since);
             let first = unlisted.first().and_then(|id| catalogue.unlisted.get(id));
-            let Some((loser, winner)) = first.zip(catalogue.containers.get(&winner)) else {
-                continue;
-            };
+            // With three versions of a site, the winner of one conflict may lose another.
+            let winner =
+                catalogue.containers.get(&winner).or_else(|| catalogue.unlisted.get(&winner));
+            let Some((loser, winner)) = first.zip(winner) else { continue };
             let name =
                 |it: &Container| format!("{} on {}", it.details.name, cluster.node_name(it.node));
             let (network, count) = (&catalogue.network.name, unlisted.len());

@@ -1,12 +1,12 @@
 //! Finds the containers whose Traefik labels contradict those of others.
 //!
 //! Traefik drops a router, service or middleware that two containers define differently, so a rolling
-//! change of a label would take its site down. The API lists only containers that agree.
+//! change of a label would take its site down. The API therefore omits one version of a site.
+//!
+//! It never omits a ready container that a site depends on, so Traefik serves at least what it would
+//! through Docker's socket. That also holds where two spellings of one setting look like a conflict.
 
-use std::{
-    cmp::Reverse,
-    collections::{BTreeMap, BTreeSet},
-};
+use std::{cmp::Reverse, collections::BTreeMap};
 
 use weft_model::{EndpointId, Label, Labels};
 
@@ -94,6 +94,22 @@ impl Definitions {
         }
     }
 
+    /// Returns the first object that `other` defines differently.
+    fn conflict_with(&self, other: &Self) -> Option<&String> {
+        let differs = |name: &&String| {
+            other.objects.get(*name).is_some_and(|settings| *settings != self.objects[*name])
+        };
+        self.objects.keys().find(differs)
+    }
+
+    /// Returns whether a setting refers to the service or middleware `object`.
+    fn uses(&self, object: &str) -> bool {
+        let key = if is_middleware(object) { "middlewares" } else { "service" };
+        let settings = self.objects.values().flatten().filter(|(own, _)| own.ends_with(key));
+        let mut names = settings.flat_map(|(_, value)| value.split(','));
+        names.any(|name| name.split('@').next() == object.rsplit('.').next())
+    }
+
     fn names(&self, kind: &str) -> Vec<String> {
         self.objects.keys().filter_map(|it| it.strip_prefix(kind)).map(str::to_owned).collect()
     }
@@ -102,8 +118,9 @@ impl Definitions {
 /// Returns the containers to leave out. The result depends only on the set of candidates, so all hosts
 /// agree on it.
 ///
-/// Containers with equal definitions form a group. The group with the most ready containers wins, so
-/// that at least half of a site's replicas serve during a deployment. The older group wins a tie.
+/// Containers with equal definitions form a group. Groups with a common router are versions of one
+/// site. The version with the most ready containers wins, so that at least half of the replicas serve
+/// during a deployment, and the older one wins a tie. It loses if only the other can be spared.
 pub(super) fn conflicts<'a>(
     candidates: impl Iterator<Item = Candidate<'a>>,
 ) -> BTreeMap<EndpointId, Conflict> {
@@ -117,23 +134,82 @@ pub(super) fn conflicts<'a>(
         let oldest = all.iter().map(|it| (it.seq, it.id)).min();
         (ready == 0, !definitions.is_enabled, Reverse(ready), oldest)
     });
-    let (mut accepted, mut lost) = (BTreeMap::<_, (&Settings, _)>::new(), BTreeMap::new());
-    for (Definitions { objects, .. }, all) in groups {
-        let conflict = objects.iter().find_map(|(object, settings)| {
-            let (_, winner) = accepted.get(object).filter(|(other, _)| *other != settings)?;
-            Some(Conflict { object: object.clone(), winner: *winner })
-        });
-        let ids: BTreeSet<EndpointId> = all.iter().map(|it| it.id).collect();
-        match (conflict, ids.first()) {
-            (None, Some(first)) => {
-                accepted.extend(objects.iter().map(|(it, own)| (it, (own, *first))))
-            }
-            (conflict, _) => {
-                lost.extend(ids.iter().filter_map(|id| Some((*id, conflict.clone()?))))
-            }
-        }
+    let mut listed = Listed::default();
+    for (rank, (definitions, all)) in groups.iter().enumerate() {
+        listed.insert(rank, Group { definitions, is_ready: all.iter().any(|it| it.is_ready) });
+    }
+    let mut lost = BTreeMap::new();
+    for (rank, (_, all)) in groups.iter().enumerate().rev() {
+        let Some((object, winner)) = listed.reason_to_omit(rank) else { continue };
+        let Some(winner) = groups[winner].1.iter().map(|it| it.id).min() else { continue };
+        listed.groups.remove(&rank);
+        lost.extend(all.iter().map(|it| (it.id, Conflict { object: object.clone(), winner })));
     }
     lost
+}
+
+#[derive(Clone, Copy)]
+struct Group<'a> {
+    definitions: &'a Definitions,
+    is_ready: bool,
+}
+
+/// The groups that have not been omitted.
+#[derive(Default)]
+struct Listed<'a> {
+    /// By rank, with the best first.
+    groups: BTreeMap<usize, Group<'a>>,
+    /// The ranks of all groups that define each object.
+    ranks: BTreeMap<&'a str, Vec<usize>>,
+}
+
+impl<'a> Listed<'a> {
+    fn insert(&mut self, rank: usize, group: Group<'a>) {
+        self.groups.insert(rank, group);
+        for object in group.definitions.objects.keys() {
+            self.ranks.entry(object).or_default().push(rank);
+        }
+    }
+
+    /// Returns a conflicting object and the rank of its other group, if omitting this group takes
+    /// nothing from any site.
+    fn reason_to_omit(&self, rank: usize) -> Option<(&'a String, usize)> {
+        let Group { definitions: own, is_ready } = *self.groups.get(&rank)?;
+        let shared = own.objects.keys().filter(|object| !is_ready || is_router(object));
+        let conflicts = shared.flat_map(|object| self.others_with(object, rank));
+        let conflicts =
+            conflicts.filter_map(|(at, other)| Some((own.conflict_with(other.definitions)?, at)));
+        let conflict = conflicts.min_by_key(|(_, at)| *at)?;
+        let is_replaced = |object: &str| {
+            self.others_with(object, rank).iter().any(|(_, other)| {
+                other.is_ready && (other.definitions.is_enabled || !own.is_enabled)
+            })
+        };
+        // An entry point or a file may use a middleware that no label refers to.
+        let is_needed = |object: &str| {
+            is_router(object)
+                || is_middleware(object) && !own.uses(object)
+                || self
+                    .groups
+                    .iter()
+                    .any(|(at, other)| *at != rank && other.definitions.uses(object))
+        };
+        let is_spare = !is_ready || own.objects.keys().all(|it| is_replaced(it) || !is_needed(it));
+        is_spare.then_some(conflict)
+    }
+
+    fn others_with(&self, object: &str, rank: usize) -> Vec<(usize, Group<'a>)> {
+        let others = self.ranks.get(object).into_iter().flatten().filter(|at| **at != rank);
+        others.filter_map(|at| Some((*at, *self.groups.get(at)?))).collect()
+    }
+}
+
+fn is_router(object: &str) -> bool {
+    object.split('.').nth(1) == Some("routers")
+}
+
+fn is_middleware(object: &str) -> bool {
+    object.split('.').nth(1) == Some("middlewares")
 }
 
 /// Returns a setting in one spelling, or `None` if it cannot cause a conflict.
@@ -246,6 +322,34 @@ mod tests {
         // Without Compose labels, each container's router leads to a service of its own.
         let [a, b] = ["a http.routers.r.rule=A", "b http.routers.r.rule=A"].map(definitions);
         assert_eq!(lost(&[(&a, true), (&b, true)]), [1]);
+    }
+
+    #[test]
+    fn container_that_a_site_needs_is_never_omitted() {
+        let parse = |labels: &str| {
+            let labels = labels.replace("R.", "http.routers.").replace("M.", "http.middlewares.");
+            definitions(&format!("web enable=true {labels}"))
+        };
+        for (all, expected) in [
+            // Two sites have different copies of a middleware.
+            (&["R.a.middlewares=m M.m.x.y=1", "R.b.middlewares=m M.m.x.y=2"][..], &[][..]),
+            (&["R.a.middlewares=m M.m.x.y=1", "R.a.middlewares=m M.m.x.y=2"], &[1]),
+            (&["R.a.rule=A", "R.a.rule=A R.a.middlewares=m@docker M.m.x.y=1"], &[1]),
+            // Only the newer version has all routers, or a middleware that others may use.
+            (&["R.a.rule=A", "R.a.rule=B R.b.rule=C"], &[0]),
+            (&["R.a.rule=A", "R.a.rule=B M.m.x.y=1"], &[0]),
+            (&["R.a.rule=A", "R.a.middlewares=m M.m.x.y=1", "R.b.middlewares=n,m"], &[0]),
+            (&["R.a.rule=A R.c.rule=D", "R.a.rule=B R.b.rule=C"], &[]),
+        ] {
+            let parsed = Vec::from_iter(all.iter().copied().map(parse));
+            assert_eq!(
+                lost(&Vec::from_iter(parsed.iter().map(|it| (it, true)))),
+                expected,
+                "{all:?}"
+            );
+        }
+        let [ready, starting] = ["R.a.rule=A M.m.x.y=1", "R.b.rule=B M.m.x.y=2"].map(parse);
+        assert_eq!(lost(&[(&starting, false), (&ready, true)]), [0]);
     }
 
     #[test]

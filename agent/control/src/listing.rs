@@ -36,6 +36,9 @@ pub struct ContainerListing {
     /// The name of a member. The owner has the name of its endpoint.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub name: Option<Label>,
+    /// The engine's name for the container, if it differs from the name in weft.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub engine_name: Option<String>,
     /// The time of creation, in seconds since the Unix epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub created: Option<u64>,

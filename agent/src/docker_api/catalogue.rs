@@ -1,6 +1,7 @@
 //! Derives the containers that a network's API lists, and the events between two such lists.
 
 use std::{
+    cmp::Reverse,
     collections::{BTreeMap, BTreeSet, VecDeque},
     net::IpAddr,
     sync::Arc,
@@ -36,7 +37,10 @@ pub(super) struct Container {
 #[derive(Debug, Eq, PartialEq)]
 pub(super) struct Details {
     id: EndpointId,
-    pub(super) name: Label,
+    /// The name in weft, such as an ID for a container whose own name is no DNS label.
+    pub(super) label: Label,
+    /// The name in the container's engine.
+    pub(super) name: String,
     pub(super) engine_id: Option<String>,
     /// The time of creation, in seconds since the Unix epoch.
     pub(super) created: u64,
@@ -64,17 +68,25 @@ impl Decoded {
             Some((EndpointId::from(*digest.first_chunk::<16>()?), member.name.clone()?, member))
         });
         let all = [(endpoint.id, endpoint.name.clone(), owner)].into_iter().chain(members);
-        let containers = all.map(|(id, name, own)| {
-            let ContainerListing { mut listing, id: engine_id, created, state, .. } = own;
+        let containers = all.map(|(id, label, own)| {
+            let ContainerListing {
+                mut listing, id: engine_id, engine_name, created, state, ..
+            } = own;
+            let name = engine_name.filter(|it| is_name(it)).unwrap_or_else(|| label.to_string());
             // The container's host may not have applied a change of the prefixes yet.
             listing.retain_labels(prefixes);
             let definitions = Definitions::of(&name, &listing.labels);
             // An endpoint's `seq` starts from the time of its attach.
             let created = created.unwrap_or(endpoint.seq);
-            Arc::new(Details { id, name, engine_id, created, listing, state, definitions })
+            Arc::new(Details { id, label, name, engine_id, created, listing, state, definitions })
         });
         Some(Self { parts, containers: containers.collect() })
     }
+}
+
+/// Returns whether a name from a peer has only the characters that Docker allows.
+fn is_name(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|it| it.is_ascii_alphanumeric() || b"_.-".contains(&it))
 }
 
 /// The containers of one network.
@@ -101,7 +113,7 @@ impl Catalogue {
         for (placed, state, parts) in cluster.listed_containers(id) {
             let Endpoint { id, name, mac, seq, .. } = placed.endpoint;
             let known = before.and_then(|before| before.decoded.get(id));
-            let known = known.filter(|it| it.parts == parts && it.containers[0].name == *name);
+            let known = known.filter(|it| it.parts == parts && it.containers[0].label == *name);
             let new = || Decoded::new(placed.endpoint, parts, &prefixes).map(Arc::new);
             let Some(own) = known.cloned().or_else(new) else { continue };
             all.extend(own.containers.iter().map(|details| Container {
@@ -124,6 +136,13 @@ impl Catalogue {
         let (containers, unlisted) =
             all.partition(|(id, container)| is_running(container) && !conflicts.contains_key(id));
         Some(Self { network, prefixes, containers, unlisted, conflicts, decoded })
+    }
+
+    /// Returns the listed containers, the newest first.
+    pub(super) fn newest_first(&self) -> Vec<&Arc<Container>> {
+        let mut all = Vec::from_iter(self.containers.values());
+        all.sort_by_key(|it| Reverse((it.details.created, it.seq)));
+        all
     }
 
     /// Finds a container, listed or not, by its engine's full or short ID.

@@ -47,7 +47,7 @@ impl Filters {
             if key == "name"
                 && let Some(name) = values.iter().find(|name| !is_plain(name))
             {
-                return Err(format!("invalid name filter {name:?}: only ^ and $ are supported"));
+                return Err(format!("invalid name filter {name:?}: only ^, $ and . are supported"));
             }
             if !values.is_empty() {
                 filters.insert(key, values);
@@ -96,9 +96,12 @@ impl Filters {
     }
 }
 
-/// Returns whether `text` is the container's name or a prefix of its ID.
+/// Returns whether `text` is one of the container's names or a prefix of its ID.
 pub(super) fn is_container(container: &Container, text: &str) -> bool {
-    container.details.name.as_str() == text || container.id.to_string().starts_with(text)
+    let details = &container.details;
+    details.name == text
+        || details.label.as_str() == text
+        || container.id.to_string().starts_with(text)
 }
 
 pub(super) fn is_network(network: &Network, text: &str) -> bool {
@@ -106,13 +109,20 @@ pub(super) fn is_network(network: &Network, text: &str) -> bool {
 }
 
 /// Returns whether a name filter, which Docker treats as a regular expression, is literal text
-/// with optional anchors.
+/// with optional anchors and dots.
 fn is_plain(pattern: &str) -> bool {
     let text = pattern.strip_prefix('^').unwrap_or(pattern);
     let text = text.strip_suffix('$').unwrap_or(text);
-    text.chars().all(|c| c.is_alphanumeric() || "/-_".contains(c))
+    text.chars().all(|c| c.is_alphanumeric() || "/-_.".contains(c))
 }
 
 fn has_name(name: &str, pattern: &str) -> bool {
-    format!("^{name}$").contains(pattern)
+    let matches =
+        |(own, wanted): (&u8, u8)| *own == wanted || wanted == b'.' && !b"^$".contains(own);
+    let anchored = format!("^{name}$");
+    pattern.is_empty()
+        || anchored
+            .as_bytes()
+            .windows(pattern.len())
+            .any(|it| it.iter().zip(pattern.bytes()).all(matches))
 }

@@ -153,12 +153,35 @@ pub(super) fn network(network: &Network) -> Value {
         "EnableIPv6": network.pools.iter().any(|pool| pool.gateway.is_ipv6()),
         "IPAM": {"Driver": "weft", "Config": pools.collect::<Vec<_>>()},
         "Labels": {},
+        "Containers": {},
     })
+}
+
+/// Returns the response to `GET /networks/ID`, which adds the members.
+pub(super) fn network_inspection(catalogue: &Catalogue) -> Value {
+    let members = catalogue.containers.values().map(|container| {
+        let address = |is_member: fn(&IpAddr) -> bool| {
+            let ip = container.ips.iter().copied().find(is_member);
+            let ip = ip.filter(|_| container.state.is_ready())?;
+            Some(format!("{ip}/{}", catalogue.network.pool_of(ip)?.subnet.prefix_len()))
+        };
+        let member = json!({
+            "Name": container.details.name,
+            "EndpointID": container.id,
+            "MacAddress": container.mac,
+            "IPv4Address": address(IpAddr::is_ipv4).unwrap_or_default(),
+            "IPv6Address": address(IpAddr::is_ipv6).unwrap_or_default(),
+        });
+        (container.id.to_string(), member)
+    });
+    let mut inspection = network(&catalogue.network);
+    inspection["Containers"] = Value::Object(members.collect());
+    inspection
 }
 
 pub(super) fn event(Event { action, time, container }: &Event) -> Value {
     let mut attributes = container.details.listing.labels.clone();
-    attributes.insert("name".to_owned(), container.details.name.to_string());
+    attributes.insert("name".to_owned(), container.details.name.clone());
     json!({
         "Type": "container",
         "Action": action,

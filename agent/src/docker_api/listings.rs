@@ -17,7 +17,7 @@ use weft_control::{
     request::Sandbox,
     state::{EndpointState, LocalEndpoint},
 };
-use weft_model::{EndpointId, Labels, Pending, Protocol, parse};
+use weft_model::{EndpointId, Label, Labels, Pending, Protocol, parse};
 
 use super::RETRY_DELAY;
 use crate::{
@@ -186,7 +186,11 @@ async fn read(inputs: &Inputs) -> Result<(ContainerListing, Option<String>), Str
                 ports.as_ref().err().map(|why| format!("cannot read its exposed ports: {why}"));
             let id = engine_of(&local.endpoint.labels).map(|(_, id)| id.to_owned());
             let (id, ports) = (id.unwrap_or_default(), ports.unwrap_or_default());
-            (Inspected { id, labels, ports, ..Inspected::default() }, why)
+            // An endpoint that is named by an ID has the container's name as its first alias.
+            let is_by_id = id.get(..12) == Some(local.endpoint.name.as_str());
+            let name = local.endpoint.aliases.first().filter(|_| is_by_id);
+            let name = name.map(|alias| alias.as_str().to_owned()).unwrap_or_default();
+            (Inspected { id, name, labels, ports, ..Inspected::default() }, why)
         }
     };
     own.ports.extend(local.ports.iter().map(|it| format!("{}/{}", it.container_port, it.protocol)));
@@ -194,12 +198,15 @@ async fn read(inputs: &Inputs) -> Result<(ContainerListing, Option<String>), Str
         it.labels.get("com.docker.compose.oneoff").is_some_and(|it| it.eq_ignore_ascii_case("true"))
     };
     let members = members.iter().filter(|it| it.state != RunState::Stopped && !is_one_off(it));
-    let members =
-        members.map(|it| ContainerListing { name: Some(it.label()), ..listing(it, prefixes) });
-    Ok((ContainerListing { members: members.collect(), ..listing(&own, prefixes) }, omission))
+    let members = members.map(|it| {
+        let name = it.label();
+        ContainerListing { name: Some(name.clone()), ..listing(it, &name, prefixes) }
+    });
+    let own = listing(&own, &local.endpoint.name, prefixes);
+    Ok((ContainerListing { members: members.collect(), ..own }, omission))
 }
 
-fn listing(container: &Inspected, prefixes: &BTreeSet<String>) -> ContainerListing {
+fn listing(container: &Inspected, name: &Label, prefixes: &BTreeSet<String>) -> ContainerListing {
     let Inspected { id, labels, ports, created, state, .. } = container;
     let of = |protocol| {
         let all = ports.iter().chain(labels.get("weft.port")).filter_map(|text| port(text));
@@ -210,7 +217,16 @@ fn listing(container: &Inspected, prefixes: &BTreeSet<String>) -> ContainerListi
     let mut listing = Listing { labels: labels.clone(), tcp, udp };
     listing.retain_labels(prefixes);
     let id = Some(id.clone()).filter(|id| !id.is_empty());
-    ContainerListing { listing, id, created: *created, state: *state, ..Default::default() }
+    let engine_name = Some(container.name.trim_start_matches('/'));
+    let engine_name = engine_name.filter(|it| !["", name.as_str()].contains(it)).map(str::to_owned);
+    ContainerListing {
+        listing,
+        id,
+        engine_name,
+        created: *created,
+        state: *state,
+        ..Default::default()
+    }
 }
 
 /// Returns the labels of a container that Docker does not manage.

@@ -47,6 +47,8 @@ struct Parameters {
     filters: String,
     since: String,
     until: String,
+    before: String,
+    limit: String,
 }
 
 impl Api {
@@ -72,7 +74,7 @@ impl Api {
             let message = format!("{method} is not allowed: weft's Docker API is read-only");
             return Err((StatusCode::METHOD_NOT_ALLOWED, message));
         }
-        let Query(Parameters { filters, since, until }) =
+        let Query(Parameters { filters, since, until, before, limit }) =
             Query::try_from_uri(uri).map_err(|error| invalid(error.body_text()))?;
         let filters = |supported: &[&str]| Filters::parse(&filters, supported).map_err(invalid);
         let is_version = |word: &&str| word.starts_with("v1.");
@@ -82,7 +84,12 @@ impl Api {
             ["_ping"] => return Ok("OK".into_response()),
             ["version"] => json::version(),
             ["info"] => json::info(&*self.catalogue().await?),
-            ["containers", "json"] => return self.list(filters(filters::OF_CONTAINERS)?).await,
+            ["containers", "json"] if !since.is_empty() || !before.is_empty() => {
+                return Err(invalid("the parameters since and before are not supported".into()));
+            }
+            ["containers", "json"] => {
+                return self.list(filters(filters::OF_CONTAINERS)?, count(&limit)?).await;
+            }
             ["containers", text, "json"] => self.inspect(text).await?,
             ["events"] => {
                 let (filters, since, until) =
@@ -97,8 +104,8 @@ impl Api {
                 let found = Some(&*catalogue.network).filter(|own| filters.match_network(own));
                 found.into_iter().map(json::network).collect()
             }
-            ["networks", text] => match &*self.catalogue().await?.network {
-                network if filters::is_network(network, text) => json::network(network),
+            ["networks", text] => match &*self.catalogue().await? {
+                own if filters::is_network(&own.network, text) => json::network_inspection(own),
                 _ => return Err((StatusCode::NOT_FOUND, format!("network {text} not found"))),
             },
             _ => {
@@ -131,7 +138,7 @@ impl Api {
         Ok(json::own_inspection(&catalogue.network, &container))
     }
 
-    async fn list(&self, filters: Filters) -> Result<Response, Failure> {
+    async fn list(&self, filters: Filters, limit: usize) -> Result<Response, Failure> {
         let turn = Arc::clone(&self.encoding).lock_owned().await;
         let catalogue = self.catalogue().await?;
         // A client inspects each listed container, and drops those whose inspection fails.
@@ -141,10 +148,10 @@ impl Api {
         self.last_read.send_replace(Some(Instant::now()));
         let encoded = spawn_blocking(move || {
             let (_turn, network) = (turn, &catalogue.network);
-            let all = catalogue.containers.values();
+            let all = catalogue.newest_first().into_iter();
             let found = all.filter(|container| filters.match_container(network, container));
             let entries: Vec<_> =
-                found.map(|one| json::summary(network, one).to_string()).collect();
+                found.take(limit).map(|one| json::summary(network, one).to_string()).collect();
             format!("[{}]\n", entries.join(","))
         });
         Ok(json_response(encoded.await.map_err(|_| stopping())?.into()))
@@ -166,6 +173,9 @@ fn find<'a>(catalogue: &'a Catalogue, text: &str) -> Result<&'a Container, Failu
     let all = || catalogue.containers.values();
     let mut found: Vec<_> = all().filter(|one| one.details.name.as_str() == text).collect();
     if found.is_empty() {
+        found.extend(all().filter(|one| one.details.label.as_str() == text));
+    }
+    if found.is_empty() {
         found.extend(all().filter(|one| filters::is_container(one, text)));
     }
     match found[..] {
@@ -173,6 +183,15 @@ fn find<'a>(catalogue: &'a Catalogue, text: &str) -> Result<&'a Container, Failu
         [] => Err((StatusCode::NOT_FOUND, format!("No such container: {text}"))),
         _ => Err(invalid(format!("{text} matches {} containers; use the ID", found.len()))),
     }
+}
+
+/// Parses the parameter `limit`. Clients send 0 or -1 for no limit.
+fn count(text: &str) -> Result<usize, Failure> {
+    if text.is_empty() {
+        return Ok(usize::MAX);
+    }
+    let limit: i64 = text.parse().map_err(|_| invalid(format!("invalid limit {text:?}")))?;
+    Ok(usize::try_from(limit).ok().filter(|limit| *limit > 0).unwrap_or(usize::MAX))
 }
 
 /// Parses a Unix time in seconds. An empty text means no time.

@@ -8,7 +8,7 @@
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
-use weft_model::{EndpointId, Label, Labels};
+use weft_model::{EndpointId, Labels};
 
 /// The settings of each object that one container defines, by a name such as `http.routers.shop`.
 #[derive(Debug, Default, Eq, Ord, PartialEq, PartialOrd)]
@@ -41,7 +41,7 @@ pub(super) struct Conflict {
 impl Definitions {
     /// Reads the labels of the container `name`, and adds the objects and settings that Traefik
     /// derives from that name.
-    pub(super) fn of(name: &Label, labels: &Labels) -> Self {
+    pub(super) fn of(name: &str, labels: &Labels) -> Self {
         let (mut own, mut is_traefik) = (Self::default(), false);
         for (key, value) in labels {
             let words: Vec<&str> = key.splitn(5, '.').collect();
@@ -240,11 +240,11 @@ fn boolean(text: &str) -> Option<bool> {
 }
 
 /// Returns the name of the router and the service that Traefik creates if the labels define none.
-fn default_name(container: &Label, labels: &Labels) -> String {
+fn default_name(container: &str, labels: &Labels) -> String {
     let compose = |key| labels.get(&format!("com.docker.compose.{key}"));
     let name = match compose("service").zip(compose("project")) {
         Some((service, project)) => format!("{service}-{project}"),
-        None => container.to_string(),
+        None => container.to_owned(),
     };
     let words = name.split(|c: char| !c.is_alphanumeric()).filter(|word| !word.is_empty());
     words.collect::<Vec<_>>().join("-")
@@ -264,14 +264,14 @@ mod tests {
     /// Parses `NAME KEY=VALUE…`, where the keys lack the prefix `traefik.`.
     fn definitions(text: &str) -> Definitions {
         let mut words = text.split(' ');
-        let name = words.next().unwrap().parse().unwrap();
+        let name = words.next().unwrap();
         let pairs = words.map(|word| word.split_once('=').unwrap());
         let key = |key: &str| match key.strip_prefix("compose.") {
             Some(key) => format!("com.docker.compose.{key}"),
             None => format!("traefik.{key}"),
         };
         Definitions::of(
-            &name,
+            name,
             &pairs.map(|(it, value)| (key(it), value.replace('~', " "))).collect(),
         )
     }

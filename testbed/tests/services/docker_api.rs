@@ -89,13 +89,23 @@ fn checks_requests(api: &DockerApi) -> anyhow::Result<()> {
         (json!({"label": {"traefik.enable": true}}), 1),
         (json!({"label": ["token=hidden"]}), 0),
         (json!({"name": ["^/far$", "nea"]}), 2),
-        (json!({"name": ["^ar"]}), 0),
+        (json!({"name": ["^ar", "far."]}), 0),
+        (json!({"name": ["^f.r$"]}), 1),
         (json!({"network": ["app"], "status": ["running"]}), 2),
         (json!({"network": ["other"]}), 0),
     ] {
         let found = api.get(&list(filters.clone()))?;
         ensure!(found.as_array().map(Vec::len) == Some(count), "{filters}: {found}");
     }
+    for (limit, count) in [(1, 1), (0, 2), (-1, 2)] {
+        let found = api.get(&format!("/containers/json?limit={limit}"))?;
+        ensure!(found.as_array().map(Vec::len) == Some(count), "limit {limit}: {found}");
+        ensure!(found[0]["Names"][0] == "/far", "the newest is not first: {found}");
+    }
+    let (far, network) = (api.get("/containers/far/json")?, api.get("/networks/app")?);
+    let member = &network["Containers"][far["Id"].as_str().unwrap_or_default()];
+    let address = far["NetworkSettings"]["Networks"]["app"]["IPAddress"].as_str();
+    ensure!(member["IPv4Address"] == format!("{}/24", address.unwrap_or_default()), "{network}");
     for (method, path, status) in [
         ("POST", "/containers/far/stop", 405),
         ("DELETE", "/networks/app", 405),
@@ -105,6 +115,8 @@ fn checks_requests(api: &DockerApi) -> anyhow::Result<()> {
         ("GET", "/containers/json?filters=%7B", 400),
         ("GET", &list(json!({"ancestor": ["nginx"]})), 400),
         ("GET", &list(json!({"name": ["f.*"]})), 400),
+        ("GET", "/containers/json?limit=few", 400),
+        ("GET", "/containers/json?before=far", 400),
         ("GET", "/events?since=-1", 400),
     ] {
         let answer = api.call(method, path)?;
@@ -175,6 +187,11 @@ fn large_label_sets_arrive_whole_from_docker_and_podman() -> anyhow::Result<()> 
     let created = docker.run("inspect -f {{.Created}} whale")?;
     let served = apis[1].get("/containers/whale/json")?["Created"].to_string();
     ensure!(served.contains(&created[..19]), "created at {created}, served as {served}");
+
+    // A name that is no DNS label keeps its spelling.
+    docker.run("rename whale Whale.v1")?;
+    lists(&apis[1], &["Whale.v1", "seal"])?;
+    ensure!(apis[1].get("/containers/Whale.v1/json")?["Name"] == "/Whale.v1");
     lab.finish();
     Ok(())
 }

@@ -125,6 +125,7 @@ findings! {
     NomadRestartPolicy = "nomad-restart-policy", Warning;
     LabelInvalid = "label-invalid", Warning;
     OptionIgnored = "option-ignored", Warning;
+    PortsUnlisted = "ports-unlisted", Warning;
     IdentityUnknown = "identity-unknown", Error;
     EgressBypass = "egress-bypass", Error;
     DomainUnadmitted = "domain-unadmitted", Error;

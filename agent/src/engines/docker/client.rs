@@ -228,6 +228,10 @@ pub(super) struct NetworkSettings {
 }
 
 impl NetworkSettings {
+    pub(super) fn has_ports(&self) -> bool {
+        !self.ports.is_empty()
+    }
+
     pub(super) fn has_host_ports(&self) -> bool {
         self.ports.values().flatten().any(|bindings| !bindings.is_empty())
     }

@@ -16,6 +16,7 @@ use super::{
     names,
     protocol::EngineId,
     registry::{RegistryState, SandboxAttachment},
+    unlisted_ports,
 };
 use crate::{
     api::{
@@ -80,7 +81,7 @@ impl Driver {
         if inspected.state.status == "created" {
             return Ok(());
         }
-        let mut findings = Vec::new();
+        let (mut findings, mut unlisted) = (Vec::new(), Vec::new());
         // The container's DNS queries wait for its description, so the order must be known first.
         self.note_lookup_order(&inspected).await;
         let servers = super::resolver::servers_label(&inspected.host_config.dns).await;
@@ -121,7 +122,15 @@ impl Driver {
             let kept = inspected.config.labels.clone().unwrap_or_default();
             shared_identity(&members, &kept).mark(&selected, &mut own);
             let description = names::description(&inspected, settings, own, &selected);
+            let prefixes = snapshot.cluster.settings(network).docker_api.as_ref();
             if let Some(network) = snapshot.cluster.network(network).map(|it| &it.name) {
+                if local.gateway_priority.is_some() {
+                    unlisted.push(unlisted_ports::finding(
+                        &inspected,
+                        (&description.name, network),
+                        prefixes,
+                    ));
+                }
                 let owner = (&description.name, &description.labels);
                 findings.extend(ignored_labels(&members, owner, network));
                 findings.extend(names::ignored_options(
@@ -134,6 +143,10 @@ impl Driver {
             limited = limited.and(self.limit(network, &joined, &description.labels).await);
             self.update_endpoint(joined.endpoint, &local.endpoint, description, &inspected.id)
                 .await?;
+        }
+        // One network that serves the container's labels is enough for Traefik.
+        if unlisted.iter().all(Option::is_some) {
+            findings.extend(unlisted.pop().flatten());
         }
         let health = inspected.state.health.as_ref().map(|h| EngineHealth::from_docker(&h.status));
         self.note_details(&inspected.id, (!endpoints.is_empty()).then_some(details));

@@ -27,6 +27,7 @@ mod driver;
 mod lookup_order;
 mod name_conflicts;
 mod names;
+mod unlisted_ports;
 mod client;
 mod activation;
 mod pools;

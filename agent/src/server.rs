@@ -5,6 +5,7 @@
 
 mod diagnosis;
 pub(crate) mod discovery;
+mod docker_wait;
 mod drains;
 mod dry_run;
 mod flows;
@@ -31,7 +32,7 @@ use axum::{
 use schemars::JsonSchema;
 use serde::Deserialize;
 use weft_gossip::identity::off_worker;
-use weft_model::{EndpointId, NetworkId};
+use weft_model::EndpointId;
 
 use super::{
     api::types::{
@@ -41,6 +42,7 @@ use super::{
         UpdateNetwork,
     },
     server::{
+        docker_wait::once_in_docker,
         extract::{Body, Created, NetworkParam, Params, Refused},
         routes::routes,
     },
@@ -79,6 +81,7 @@ pub fn router(api: Api) -> Router {
         .merge(drains::routes())
         .merge(diagnosis::routes())
         .merge(policies::routes())
+        .merge(docker_wait::routes())
         .merge(dry_run::routes())
         .merge(flows::routes())
         .route("/v1/openapi.json", get(description))
@@ -121,6 +124,7 @@ pub(super) fn describe_all(description: &mut openapi::Description) {
         drains::describe,
         diagnosis::describe,
         policies::describe,
+        docker_wait::describe,
         dry_run::describe,
         flows::describe,
         members::describe,
@@ -209,15 +213,6 @@ async fn undo_add_to_docker(
     Ok(Json(api.report.network(&id.to_string()).await?))
 }
 
-/// Returns the status of a network, after a running local Docker daemon has had time to add it.
-async fn once_in_docker(api: &Api, id: NetworkId) -> Result<NetworkStatus, Refusal> {
-    let status = api.report.network(&id.to_string()).await?;
-    if let Some(docker) = &api.docker {
-        docker.wait_if_synced(&status.network).await;
-    }
-    Ok(status)
-}
-
 async fn update_network(
     State(api): State<Api>,
     Path(network): Path<String>,
@@ -259,7 +254,7 @@ async fn create_docker_network(
         return Err(Refusal::field("driver", message).into());
     }
     let id = docker.create_everywhere(request).await?;
-    Ok(Created(api.report.network(&id.to_string()).await?))
+    Ok(Created(once_in_docker(&api, id).await?))
 }
 
 #[derive(Deserialize, JsonSchema)]

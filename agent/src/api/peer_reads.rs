@@ -10,7 +10,7 @@ use weft_model::Chain;
 use super::{client::Client, peer_drains};
 
 /// The API paths that other members may request. None of them changes state.
-const READABLE: [&str; 13] = [
+const READABLE: [&str; 14] = [
     "/v1/status",
     "/v1/findings/local",
     "/v1/nodes",
@@ -24,6 +24,7 @@ const READABLE: [&str; 13] = [
     "/v1/ping",
     "/v1/trace",
     "/v1/traffic",
+    "/v1/docker/wait",
 ];
 
 /// The one readable path whose response is not JSON.

@@ -126,7 +126,9 @@ fn docker_follows_the_removal_of_a_synced_network() -> anyhow::Result<()> {
     weft("network create app")?;
     one.create_network("-o weft.network=app project")?;
     weft("network update app --docker")?;
+    one.script("docker network rm app && docker network inspect app")?.ok()?;
     weft("network create old --docker")?;
+    survives_pruning(&two, "old")?;
     lists(&one, "app old project")?;
     lists(&two, "app old")?;
     one.container("web", "--network project")?;
@@ -157,6 +159,29 @@ fn docker_follows_the_removal_of_a_synced_network() -> anyhow::Result<()> {
     weft("status --all --wait 60s")?;
     lab.finish();
     Ok(())
+}
+
+/// Checks that a synced network exists without any wait, at first and after each prune.
+fn survives_pruning(docker: &Docker, network: &str) -> anyhow::Result<()> {
+    let inspect = format!("docker network inspect {network}");
+    docker
+        .script(&format!("{inspect}; for n in 1 2 3; do docker network prune -f; {inspect}; done"))?
+        .ok()?;
+    docker.container("idle", &format!("--network {network}"))?;
+    docker.run("stop -t 0 idle")?;
+    docker.run("network prune -f")?;
+    let (host, remedy) = (docker.host(), format!("network connect {network} idle"));
+    eventually(TIMEOUT, "the stopped container is reported", || {
+        host.finding("container-stranded", &[&remedy])
+    })?;
+    ensure!(docker.run("start idle").is_err(), "the finding is false");
+    docker.run(&remedy)?;
+    docker.run("start idle")?;
+    eventually(TIMEOUT, "the finding clears", || {
+        ensure!(host.findings("container-stranded")?.is_empty());
+        Ok(())
+    })?;
+    docker.run("rm -f idle").map(drop)
 }
 
 #[test]

@@ -122,6 +122,7 @@ findings! {
     DnsUpstream = "dns-upstream", Error;
     ContainerUnknown = "container-unknown", Error;
     ContainerDisconnected = "container-disconnected", Error;
+    ContainerStranded = "container-stranded", Warning;
     NomadRestartPolicy = "nomad-restart-policy", Warning;
     LabelInvalid = "label-invalid", Warning;
     OptionIgnored = "option-ignored", Warning;

@@ -27,7 +27,8 @@ const FINDINGS: &str = "
     node-over-budget network-disabled network-parent vxlan-unreachable vxlan-nat vxlan-narrow
     encrypted-network-closed encrypted-node-unreachable encryption-slow container-unknown
     container-disconnected names-unanswered name-never-asked source-refused service-address
-    port-taken limit-near connection-limit addresses-low vxlan-offload
+    port-taken limit-near connection-limit addresses-low vxlan-offload forwarding-reset
+    container-stranded
 ";
 
 /// Replaces every string in `response` that is not known to be safe.

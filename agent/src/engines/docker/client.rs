@@ -45,6 +45,8 @@ pub(super) struct Client {
 #[derive(Clone, Debug, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct NetworkInspect {
+    #[serde(default)]
+    pub(super) id: String,
     pub(super) name: String,
     /// The attached containers, keyed by container ID, or by `ep-<endpoint ID>` while a container
     /// is starting.
@@ -240,6 +242,8 @@ impl NetworkSettings {
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "PascalCase")]
 pub(super) struct EndpointSettings {
+    #[serde(rename = "NetworkID", default)]
+    pub(super) network_id: String,
     #[serde(rename = "EndpointID", default)]
     pub(super) endpoint_id: String,
     #[serde(default)]

@@ -27,6 +27,7 @@ mod driver;
 mod lookup_order;
 mod name_conflicts;
 mod names;
+mod stranded;
 mod unlisted_ports;
 mod client;
 mod activation;
@@ -46,7 +47,7 @@ use std::{
 
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft_model::{Chain, Endpoint, Network, NetworkId};
+use weft_model::{Chain, Endpoint, NetworkId};
 
 pub use self::{identifiers::DOCKER_LABEL, registry::RegistryError};
 pub(crate) use self::{
@@ -161,12 +162,11 @@ impl Handle {
         })
     }
 
-    /// Waits until the local Docker daemon has `network`, if it is running and should have it. A
-    /// failure to add the network is a finding.
-    pub(crate) async fn wait_if_synced(&self, network: &Network) {
-        let is_synced = self.driver.snapshot().cluster.is_synced_to_docker(network);
-        if is_synced && self.driver.client.ping().await.is_ok() {
-            self.driver.wait_until_bound(network.id).await;
+    /// Waits until the local Docker daemon has `network`, if it is running. The network may not have
+    /// reached this node yet. A failure to add the network is a finding.
+    pub(crate) async fn wait_until_added(&self, network: NetworkId) {
+        if self.driver.client.ping().await.is_ok() {
+            self.driver.wait_until_bound(network).await;
         }
     }
 

@@ -12,7 +12,7 @@ use tokio::time;
 use weft_model::{Chain, DockerMode, Family, Label, Network, NetworkId};
 
 use super::{
-    client::ClientError,
+    client::{ClientError, NetworkInspect},
     desired::{address, needs_gateway, switch},
     driver::Driver,
     identifiers::{BINDING_OPTION, DOCKER_LABEL, GATEWAY_OPTION, NAME_LABEL, PLUGIN},
@@ -34,6 +34,7 @@ use weft_control::{
 
 /// The maximum time to wait for the local Docker daemon to create a synced network.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
+const CREATE_POLL: Duration = Duration::from_millis(20);
 
 /// Returns the conflict-free networks that must exist in Docker on every host.
 pub(super) fn synced_networks(cluster: &Cluster) -> BTreeSet<NetworkId> {
@@ -100,16 +101,38 @@ impl Driver {
         (is_open && apply::describes(request, network)).then_some(network.id)
     }
 
-    /// Returns whether a local Docker network is bound to `id` before the timeout.
+    /// Returns whether the local Docker daemon has network `id`, under its name, before the timeout.
     pub(super) async fn wait_until_bound(&self, id: NetworkId) -> bool {
-        let mut changed = self.changed.subscribe();
+        // The watcher task creates the Docker network, here as on every other host. Docker stores it
+        // after the last plugin call, so only its API shows that containers can use it.
         let made = time::timeout(CREATE_TIMEOUT, async {
-            // The watcher task creates the Docker network, here as on every other host.
-            while !self.bound().await.contains(&id) {
-                changed.changed().await.expect("the driver owns the sender");
+            loop {
+                let known = self.registry.current();
+                for (docker, _) in known.networks.iter().filter(|(_, it)| it.network == Some(id)) {
+                    if self.client.network(docker).await.is_ok_and(|it| has_weft_name(&it)) {
+                        return;
+                    }
+                }
+                time::sleep(CREATE_POLL).await;
             }
         });
         made.await.is_ok()
+    }
+
+    /// Handles `DeleteNetwork`. A driver cannot refuse it, but Docker has already freed the name. For
+    /// a synced network, the call therefore returns only once its replacement exists, so that the
+    /// command after `docker system prune` finds it.
+    pub(super) async fn delete_network(&self, id: &EngineId) -> Result<(), Refusal> {
+        let bound = self.registry.read(|known| known.networks.get(id)?.network).await;
+        let synced = bound.filter(|id| synced_networks(&self.snapshot().cluster).contains(id));
+        let Some(network) = synced.filter(|_| self.client.is_watched()) else {
+            return self.forget_network(id).await;
+        };
+        // The watcher needs the current list if Docker also has the network under another name.
+        self.list_networks().await;
+        self.forget_network(id).await?;
+        self.wait_until_bound(network).await;
+        Ok(())
     }
 
     /// Creates missing synced networks in the local Docker daemon, and removes those whose weft
@@ -220,6 +243,12 @@ impl Driver {
             }
         }
     }
+}
+
+/// Returns `false` for a Docker network that joins a weft network of another name.
+fn has_weft_name(docker: &NetworkInspect) -> bool {
+    let joined = docker.options.get("weft.network");
+    joined.is_none_or(|name| Label::standing_for(name) == Label::standing_for(&docker.name))
 }
 
 /// Builds the finding for a synced network that Docker refused to create, usually because of a name

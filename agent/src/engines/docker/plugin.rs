@@ -111,7 +111,7 @@ async fn dispatch(
         }
         "NetworkDriver.DeleteNetwork" => {
             let req = read::<DeleteNetwork>(method, body)?;
-            done(driver.forget_network(&req.network_id).await)
+            done(driver.delete_network(&req.network_id).await)
         }
         "NetworkDriver.AllocateNetwork" | "NetworkDriver.FreeNetwork" => Err(Refusal::new(
             RefusalKind::Invalid,

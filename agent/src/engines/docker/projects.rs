@@ -14,10 +14,10 @@ use super::{
     client::{ClientError, ContainerSummary},
     driver::Driver,
     identifiers::is_weft_driver,
-    names,
+    names, stranded,
 };
 use crate::api::{
-    findings::{Found, found},
+    findings::{Found, Reporter, found},
     types::FindingId,
 };
 
@@ -30,9 +30,10 @@ const INSPECTION_TIMEOUT: Duration = Duration::from_millis(500);
 pub(super) async fn follow(driver: Arc<Driver>) {
     let mut aliases: BTreeMap<String, BTreeSet<Label>> = BTreeMap::new();
     let (findings, mut has_failed) = (driver.control.findings.reporter(), false);
+    let stranded = driver.control.findings.reporter();
     loop {
         driver.projects_changed.notified().await;
-        let listed = list(&driver).await;
+        let listed = list(&driver, &stranded).await;
         // One failure is normal while Docker restarts, and the watcher reports a stopped daemon.
         let error =
             listed.as_ref().err().filter(|it| !matches!(it, ClientError::Unreachable { .. }));
@@ -91,13 +92,17 @@ async fn aliases_of(driver: &Driver, container: &Container) -> Option<BTreeSet<L
     Some(lasting_names(&container.project, container.names.first(), all))
 }
 
-async fn list(driver: &Driver) -> Result<Vec<Container>, ClientError> {
+/// Lists the projects' containers. The same two responses show the stranded containers.
+async fn list(driver: &Driver, stranded: &Reporter) -> Result<Vec<Container>, ClientError> {
     if driver.registry.current().networks.is_empty() {
+        stranded.set(None);
         return Ok(Vec::new());
     }
-    let networks = driver.client.networks().await?.into_iter();
-    let ours = networks.filter(|it| is_weft_driver(&it.driver)).map(|it| it.name).collect();
-    Ok(of_projects(&driver.client.containers().await?, &ours))
+    let (networks, containers) =
+        (driver.client.networks().await?, driver.client.containers().await?);
+    stranded.set(stranded::findings(&containers, &networks));
+    let ours = networks.into_iter().filter(|it| is_weft_driver(&it.driver));
+    Ok(of_projects(&containers, &ours.map(|it| it.name).collect()))
 }
 
 /// Selects the containers of the projects that have one on any of `networks`.

@@ -3,14 +3,18 @@
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    num::NonZeroU16,
     sync::Arc,
     time::Duration,
 };
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use weft_desired::{Backend, Frontend, HostPort, HostPublish, NetworkBalance, Pool, probe_vni};
+use weft_desired::{
+    Backend, Frontend, HostPort, HostPublish, NetworkBalance, Pool, PortBlock, probe_vni,
+};
 use weft_model::{
-    EndpointId, Family, Label, MacAddr, NetworkId, NodeId, Protocol, Source, Spread, VtepAddr,
+    EndpointId, Family, Label, MacAddr, NetworkId, NodeId, PolicyPort, Protocol, Source, Spread,
+    VtepAddr,
 };
 
 use crate::{
@@ -124,6 +128,9 @@ fn policy() -> NetworkPolicy {
     let mut policy = NetworkPolicy { record: true, ..NetworkPolicy::default() };
     policy.groups.extend(ips(REMOTE).map(|ip| (ip, group)));
     policy.denied.extend(ips(LOCAL).map(|to| (Connection { group, to, port: None }, name())));
+    let port = NonZeroU16::new(96).map(|port| PolicyPort { protocol: Protocol::Tcp, port });
+    let tagged = group | PortBlock::ALL[1].tag;
+    policy.denied.extend(ips(LOCAL).map(|to| (Connection { group: tagged, to, port }, name())));
     policy.verdicts.insert(Label::standing_for("learn-0-until-1700000000"), Verdict::Denied);
     policy.egress.groups.insert(mac(LOCAL), group);
     policy.egress.classes.insert(IpNet::from(vtep(2).ip()), class);

@@ -16,7 +16,7 @@ use weft_model::{MacAddr, changed_keys, differences};
 
 use crate::{
     Connection, NetworkPolicy, OverlayNetwork, Port,
-    rules::{has_policies, targets_collide},
+    rules::{block_decisions, has_policies, targets_collide},
     tables::{
         ports::Ports,
         scope::{Part, Scope},
@@ -134,13 +134,14 @@ impl Addresses {
     }
 }
 
-/// Compares the fields that [`restrict`] does not filter by address.
+/// Compares the fields that [`restrict`] does not filter by address, and the entries that need chains.
 fn has_same_settings(old: &OverlayNetwork, new: &OverlayNetwork) -> bool {
     let none = Scope::Only { macs: BTreeSet::new(), ips: BTreeSet::new() };
     let settings = |network| restrict(network, &Ports::new(), &none).0;
     let EgressPolicy { groups: _, classes, decisions } = &old.policy.egress;
     (classes, decisions) == (&new.policy.egress.classes, &new.policy.egress.decisions)
         && has_policies(old) == has_policies(new)
+        && block_decisions(&old.policy) == block_decisions(&new.policy)
         && settings(old) == settings(new)
 }
 

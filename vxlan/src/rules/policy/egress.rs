@@ -4,13 +4,13 @@
 //! packet's priority and the class in its mark. The uplink's veth clears both.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     net::{Ipv4Addr, Ipv6Addr},
 };
 
 use ipnet::IpNet;
 
-use super::{FAMILIES, PolicyRules, admitted, look_up, verdict};
+use super::{FAMILIES, PolicyRules, VerdictMaps, admitted, has_block_tag, look_up, verdict};
 use crate::{
     EgressConnection, EgressPolicy, NetworkPolicy,
     rules::INET,
@@ -25,16 +25,18 @@ pub(super) fn add(all: &mut PolicyRules, policy: &NetworkPolicy) -> String {
     for (mac, group) in &egress.groups {
         all.insert(GROUPS, vec![Field::Mac(*mac)], Some(Field::Priority(*group)));
     }
-    for (map, port) in VERDICTS.into_iter().zip([" . inet_proto . inet_service", ""]) {
-        all.declare(Declaration::map, map, &format!("classid . mark{port} : mark"));
-    }
+    all.declare_verdicts(VERDICTS, "classid . mark");
+    let mut block_marks = BTreeSet::new();
     for (EgressConnection { group, class, port }, decision) in &egress.decisions {
         if *class >= EgressPolicy::DOMAIN_CLASS {
             continue;
         }
         let key = (Field::Priority(*group), Field::Mark(*class), *port);
-        all.insert_verdict(VERDICTS, key, verdict::mark(decision));
+        let mark = verdict::mark(decision);
+        all.insert_verdict(VERDICTS, key, mark);
+        block_marks.extend(has_block_tag(*class).then_some(mark));
     }
+    all.add_marking_chains(INET, block_marks);
 
     // An allow policy overrides all others, so admitted addresses can come first.
     let mut rules = if egress.has_domains() { admitted::add(all) } else { Vec::new() };
@@ -93,7 +95,8 @@ fn address(bits: u128, is_v6: bool) -> String {
 }
 
 const GROUPS: SetId = (INET, "groups");
-const VERDICTS: [SetId; 2] = [(INET, "port-verdicts"), (INET, "verdicts")];
+const VERDICTS: VerdictMaps =
+    [(INET, "port-verdicts"), (INET, "block-verdicts"), (INET, "verdicts")];
 
 #[cfg(test)]
 mod tests {

@@ -3,9 +3,12 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use super::{FAMILIES, LATER_FRAGMENT, PolicyRules, has_policies, look_up, udp, verdict};
+use super::{
+    FAMILIES, LATER_FRAGMENT, PolicyRules, VerdictMaps, block_decisions, has_policies, look_up,
+    udp, verdict,
+};
 use crate::{
-    Connection, NetworkPolicy, OverlayNetwork, Port,
+    Connection, Decision, NetworkPolicy, OverlayNetwork, Port,
     rules::{BRIDGE_TABLE, ip, rules},
     sys::nft::{Chain, Declaration, Field, SetId},
     tables::vtep::device,
@@ -76,10 +79,12 @@ fn add_sets(all: &mut PolicyRules, policy: &NetworkPolicy, ports: &[&Port]) {
         all.declare(Declaration::set, LOCAL[family], address);
         all.declare(Declaration::set, GUARDED[family], address);
         all.declare(Declaration::map, GROUPS[family], &format!("{address} : mark"));
-        for (map, port) in VERDICTS[family].into_iter().zip([" . inet_proto . inet_service", ""]) {
-            all.declare(Declaration::map, map, &format!("mark . {address}{port} : mark"));
-        }
+        all.declare_verdicts(VERDICTS[family], &format!("mark . {address}"));
     }
+    let marks = block_decisions(policy)
+        .into_iter()
+        .map(|(verdict, by)| verdict::mark(&Decision { verdict, policy: by.cloned() }));
+    all.add_marking_chains(BRIDGE_TABLE, marks.collect());
     let family = |ip: IpAddr| usize::from(ip.is_ipv6());
     let mut local: BTreeSet<IpAddr> = ports.iter().flat_map(|port| &port.ips).copied().collect();
     for (Connection { group, to, port }, decision) in policy.decisions() {
@@ -110,7 +115,15 @@ const LOCAL: [SetId; 2] = [(BRIDGE_TABLE, "local4"), (BRIDGE_TABLE, "local6")];
 const GUARDED: [SetId; 2] = [(BRIDGE_TABLE, "guarded4"), (BRIDGE_TABLE, "guarded6")];
 const GUARDED_MACS: SetId = (BRIDGE_TABLE, "guarded-macs");
 const GROUPS: [SetId; 2] = [(BRIDGE_TABLE, "groups4"), (BRIDGE_TABLE, "groups6")];
-const VERDICTS: [[SetId; 2]; 2] = [
-    [(BRIDGE_TABLE, "port-verdicts4"), (BRIDGE_TABLE, "verdicts4")],
-    [(BRIDGE_TABLE, "port-verdicts6"), (BRIDGE_TABLE, "verdicts6")],
+const VERDICTS: [VerdictMaps; 2] = [
+    [
+        (BRIDGE_TABLE, "port-verdicts4"),
+        (BRIDGE_TABLE, "block-verdicts4"),
+        (BRIDGE_TABLE, "verdicts4"),
+    ],
+    [
+        (BRIDGE_TABLE, "port-verdicts6"),
+        (BRIDGE_TABLE, "block-verdicts6"),
+        (BRIDGE_TABLE, "verdicts6"),
+    ],
 ];

@@ -12,13 +12,15 @@ mod inbound;
 pub(crate) mod udp;
 pub(crate) mod verdict;
 
+use std::collections::BTreeSet;
+
 use weft_desired::PortBlock;
-use weft_model::PolicyPort;
+use weft_model::{Label, PolicyPort};
 
 use crate::{
-    NetworkPolicy, OverlayNetwork, Port,
+    Connection, NetworkPolicy, OverlayNetwork, Port, Verdict,
     rules::INET,
-    sys::nft::{Chain, Declaration, Elements, Field, SetId},
+    sys::nft::{Chain, Declaration, Elements, Field, SetId, Table},
 };
 
 /// The policy rules of one network.
@@ -58,45 +60,91 @@ impl PolicyRules {
         self.elements.entry(set).or_default().insert(key, value.into_iter().collect());
     }
 
-    /// Adds a verdict to the first of two maps if it has a port, and to the second otherwise.
+    /// Declares the maps for keys that start with the types `key`.
+    fn declare_verdicts(&mut self, [by_port, by_block, any_port]: VerdictMaps, key: &str) {
+        let with_port = format!("{key} . inet_proto . inet_service");
+        self.declare(Declaration::map, by_port, &format!("{with_port} : mark"));
+        self.declare(Declaration::map, by_block, &format!("{with_port} : verdict"));
+        self.declare(Declaration::map, any_port, &format!("{key} : mark"));
+    }
+
+    /// Adds a verdict to the map for its kind of key. That of a block needs a
+    /// [chain](Self::add_marking_chains).
     fn insert_verdict(
         &mut self,
-        [by_port, any_port]: [SetId; 2],
+        [by_port, by_block, any_port]: VerdictMaps,
         (source, destination, port): (Field, Field, Option<PolicyPort>),
         mark: u32,
     ) {
         let mut key = vec![source, destination];
-        if let Some(PolicyPort { protocol, port }) = port {
-            key.extend([Field::Protocol(protocol), Field::Port(port.get())]);
+        let Some(PolicyPort { protocol, port }) = port else {
+            return self.insert(any_port, key, Some(Field::Mark(mark)));
+        };
+        let is_block = key.iter().any(|it| matches!(it, Field::Mark(id) if has_block_tag(*id)));
+        key.extend([Field::Protocol(protocol), Field::Port(port.get())]);
+        if is_block {
+            self.insert(by_block, key, Some(Field::GotoMark(mark)));
+        } else {
+            self.insert(by_port, key, Some(Field::Mark(mark)));
         }
-        self.insert(if port.is_some() { by_port } else { any_port }, key, Some(Field::Mark(mark)));
+    }
+
+    fn add_marking_chains(&mut self, table: Table, marks: BTreeSet<u32>) {
+        let chain = |mark| Chain::marking(table, mark, verdict::DECIDE);
+        self.chains.extend(marks.into_iter().map(chain));
     }
 }
+
+/// The maps for one port, for a [`PortBlock`] of several, and for all ports.
+type VerdictMaps = [SetId; 3];
 
 /// Returns whether the network needs the rules that look up verdicts.
 pub(crate) fn has_policies(network: &OverlayNetwork) -> bool {
     network.policy != NetworkPolicy::default()
 }
 
+/// Returns the verdicts and policies of the inbound entries for blocks of ports. Each has a chain, so
+/// the ruleset depends on them.
+pub(crate) fn block_decisions(policy: &NetworkPolicy) -> BTreeSet<(Verdict, Option<&Label>)> {
+    let is_block = |at: &Connection| has_block_tag(at.group);
+    let allowed = policy.allowed.iter().filter(|at| is_block(at));
+    let mut all: BTreeSet<_> =
+        allowed.map(|at| (Verdict::Allowed, policy.allowed_by.get(at))).collect();
+    for (verdict, entries) in
+        [(Verdict::Denied, &policy.denied), (Verdict::Audited, &policy.audited)]
+    {
+        all.extend(
+            entries.iter().filter(|(at, _)| is_block(at)).map(|(_, by)| (verdict, Some(by))),
+        );
+    }
+    all
+}
+
+fn has_block_tag(group_or_class: u32) -> bool {
+    group_or_class & PortBlock::TAGS != 0
+}
+
 /// Builds the rules that look up the verdict for a key and apply it. `key` formats the key for an
 /// expression that yields the packet's mark.
-fn look_up(key: impl Fn(&str) -> String, [(_, by_port), (_, any_port)]: [SetId; 2]) -> Vec<String> {
-    let decide = verdict::DECIDE;
-    let by_block = PortBlock::ALL.map(|block| {
-        let key = match block.tag {
-            0 => key("meta mark") + " . meta l4proto . th dport",
-            tag => {
-                let tagged = key(&format!("(meta mark ^ {tag:#x})"));
-                format!("{tagged} . meta l4proto . (th dport & {:#x})", block.mask())
-            }
-        };
-        format!("meta mark set {key} map @{by_port} goto {decide}")
+fn look_up(key: impl Fn(&str) -> String, maps: VerdictMaps) -> Vec<String> {
+    let (decide, [(_, by_port), (_, by_block), (_, any_port)]) = (verdict::DECIDE, maps);
+    let plain = key("meta mark");
+    let with_port = PortBlock::ALL.map(|block| match block.tag {
+        0 => {
+            format!("meta mark set {plain} . meta l4proto . th dport map @{by_port} goto {decide}")
+        }
+        // Inside `meta mark set`, nft 1.1 widens a masked port to an integer, which the map rejects.
+        // nft 0.9.8 allows no integer in a key. A verdict map works with both.
+        tag => {
+            let tagged = key(&format!("(meta mark ^ {tag:#x})"));
+            format!("{tagged} . meta l4proto . (th dport & {:#x}) vmap @{by_block}", block.mask())
+        }
     });
     let others = [
-        format!("meta mark set {} map @{any_port} goto {decide}", key("meta mark")),
+        format!("meta mark set {plain} map @{any_port} goto {decide}"),
         format!("meta mark set 0 goto {decide}"),
     ];
-    by_block.into_iter().chain(others).collect()
+    with_port.into_iter().chain(others).collect()
 }
 
 /// The nftables protocol name and address type of IPv4 and IPv6.
@@ -126,7 +174,7 @@ mod tests {
         let policy = &mut network.policy;
         policy.record = record;
         for n in 1..=count {
-            let name = format!("p{n}").parse::<weft_model::Label>().unwrap();
+            let name = format!("p{n}").parse::<Label>().unwrap();
             let (group, to) = (u32::from(n) + 1, IpAddr::from([10, 0, 0, 7]));
             policy.groups.insert(IpAddr::from([10, 0, 0, n]), group);
             policy.denied.insert(Connection { group, to, port: None }, name.clone());

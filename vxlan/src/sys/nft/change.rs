@@ -9,7 +9,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use weft_model::differences;
 
 use super::{
-    ChainLabels, Elements, NetfilterError, Nft, Request, Ruleset, Table, Writer, bytes, messages::*,
+    ChainLabels, Elements, Field, NetfilterError, Nft, Request, Ruleset, Table, Writer, bytes,
+    messages::*, ruleset::marking_chain,
 };
 
 /// A chain, set or map, identified by table and name.
@@ -68,10 +69,18 @@ pub(crate) struct Edit {
 impl From<&Elements> for Objects {
     fn from(elements: &Elements) -> Self {
         let sets = elements.iter().map(|((table, name), all)| {
-            let all = all.iter().map(|(key, value)| (bytes(key), Value::of(bytes(value))));
+            let all = all.iter().map(|(key, value)| (bytes(key), value_of(value)));
             ((*table, (*name).to_owned()), all.collect())
         });
         Self { elements: sets.collect(), ..Self::default() }
+    }
+}
+
+/// Encodes the value of an element.
+fn value_of(fields: &[Field]) -> Value {
+    match fields {
+        [Field::GotoMark(mark)] => Value::Chain(marking_chain(*mark)),
+        _ => Value::of(bytes(fields)),
     }
 }
 

@@ -72,6 +72,8 @@ pub(crate) enum Field {
     Vni(Vni),
     /// The target address of a neighbour advertisement, for which `nft` 1.0 has no type.
     Target(Ipv6Addr),
+    /// The value of a verdict map: a `goto` to the [chain](Chain::marking) that sets this mark.
+    GotoMark(u32),
 }
 
 impl Ruleset {
@@ -210,6 +212,11 @@ impl Chain {
         Self { table, name: name.into(), hook: None, rules }
     }
 
+    /// Creates a chain that sets `mark` and continues in `next`.
+    pub(crate) fn marking(table: Table, mark: u32, next: &str) -> Self {
+        Self::new(table, marking_chain(mark), vec![format!("meta mark set {mark:#x} goto {next}")])
+    }
+
     /// Creates a base chain with policy `accept`.
     pub(crate) fn hooked(
         table: Table,
@@ -269,6 +276,7 @@ impl Field {
             Self::Protocol(protocol) => out.push(protocol_number(protocol)),
             Self::Port(port) => out.extend(port.to_be_bytes()),
             Self::Vni(vni) => out.extend(u32::from(vni).to_be_bytes()),
+            Self::GotoMark(_) => {}
         }
     }
 }
@@ -283,6 +291,10 @@ pub(crate) fn bytes(fields: &[Field]) -> Vec<u8> {
         }
     }
     all
+}
+
+pub(super) fn marking_chain(mark: u32) -> String {
+    format!("mark-{mark:08x}")
 }
 
 /// Decodes an IPv4 or IPv6 address.
@@ -346,6 +358,7 @@ impl fmt::Display for Field {
             Self::Priority(id) => write!(f, "\"{:x}:{:x}\"", id >> 16, id & 0xffff),
             Self::Vni(vni) => vni.fmt(f),
             Self::Target(ip) => write!(f, "{:#034x}", u128::from(*ip)),
+            Self::GotoMark(mark) => write!(f, "goto {}", marking_chain(*mark)),
         }
     }
 }

@@ -1,8 +1,8 @@
-use std::num::NonZeroU32;
+use std::num::{NonZeroU16, NonZeroU32};
 
 use proptest::{collection::btree_map, prelude::*};
-use weft_desired::{IngressRoutes, Prefix, RemoteEndpoint, Transport};
-use weft_model::{EndpointId, Label};
+use weft_desired::{IngressRoutes, PortBlock, Prefix, RemoteEndpoint, Transport};
+use weft_model::{EndpointId, Label, PolicyPort, Protocol};
 
 use super::*;
 use crate::{
@@ -37,7 +37,8 @@ proptest! {
         let baseline = baseline(&old, &old_ports);
         let Some(changes) = baseline.changes(&new, &new_ports) else {
             let collide = |ports: &Ports| targets_collide(ports.values().map(|it| &it.identity));
-            prop_assert!(collide(&old_ports) || collide(&new_ports));
+            let needs_reload = block_decisions(&old.policy) != block_decisions(&new.policy);
+            prop_assert!(needs_reload || collide(&old_ports) || collide(&new_ports));
             return Ok(());
         };
         let (before, after) = (changes.before(), changes.after());
@@ -137,6 +138,9 @@ fn host(
             let verdicts =
                 if group == 2 { &mut network.policy.denied } else { &mut network.policy.audited };
             verdicts.insert(Connection { group, to, port: None }, policy.clone());
+            let port = NonZeroU16::new(96).map(|port| PolicyPort { protocol: Protocol::Tcp, port });
+            let block = Connection { group: group | PortBlock::ALL[1].tag, to, port };
+            verdicts.extend((ip % 4 == 0).then(|| (block, policy.clone())));
         }
     }
     (network, ports)

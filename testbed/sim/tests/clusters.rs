@@ -24,18 +24,18 @@ fn planted_lifecycle_bugs_are_found() {
     for (mutant, first) in [
         (Mutant::SkipsRenewal, 0),
         (Mutant::RefusesExpired, 0),
-        (Mutant::SkipsSuccession, 20),
+        (Mutant::SkipsSuccession, 3),
         (Mutant::DropsRemovals, 12),
-        (Mutant::TrustsRetiredCa, 2),
+        (Mutant::TrustsRetiredCa, 0),
         (Mutant::NeedsIssuer, 0),
         (Mutant::HidesFailedPublication, 0),
-        (Mutant::IgnoresOldTombstones, 1),
-        (Mutant::PublishesNoCopies, 1),
-        (Mutant::TakesHostForAgent, 2),
-        (Mutant::IgnoresPathProbes, 3),
-        (Mutant::UndoesApply, 15),
-        (Mutant::LastWriterWins, 0),
-        (Mutant::ForgetsTenants, 0),
+        (Mutant::IgnoresOldTombstones, 3),
+        (Mutant::PublishesNoCopies, 0),
+        (Mutant::TakesHostForAgent, 0),
+        (Mutant::IgnoresPathProbes, 1),
+        (Mutant::UndoesApply, 7),
+        (Mutant::LastWriterWins, 1),
+        (Mutant::ForgetsTenants, 1),
     ] {
         let fails = |&seed: &u64| run(Options { seed, hosts: 5, mutant: Some(mutant) }).is_err();
         let found = (first..first + 100).find(fails);

@@ -102,6 +102,7 @@ impl Declarations {
             self.declared.retain(|one| one.network != id);
             world.audit.removed_networks.remove(&id);
             world.audit.running.retain(|_, running| running.network != id);
+            world.audit.previous.retain(|(_, network, _), _| *network != id);
             world.audit.forget_releases();
         }
         if !world.audit.removed_networks.contains(&id) {

@@ -40,12 +40,17 @@ fn block_delegation(local: &LocalView<'_>, own: &State, family: Family) -> Optio
         return None;
     }
     let free = |index| Some((index, local.exceptions(family, index)?));
-    // Blocks of low addresses come last.
+    // Blocks of low addresses come last. So do those of a removed node, which could not quarantine
+    // their addresses.
     let popular = Popular::of(local.layout, family);
     let has_plain =
         |index: &_| local.layout.usable_in(family, *index).any(|ip| !popular.contains(ip));
-    let share = || local.layout.share(own.node, family);
-    let plain = share().filter_map(free).find(|(index, _)| has_plain(index));
-    let (index, except) = plain.or_else(|| share().find_map(free))?;
+    let is_reclaimed = |index| {
+        let loan = local.loan(Unit::Block(family, index));
+        loan.is_some_and(|loan| local.view.revoked.contains(&loan.to))
+    };
+    let share = || local.layout.share(own.node, family).filter_map(free);
+    let preferred = share().find(|(index, _)| has_plain(index) && !is_reclaimed(*index));
+    let (index, except) = preferred.or_else(|| share().next())?;
     Some(Transition::Delegate { unit: Unit::Block(family, index), to, except })
 }

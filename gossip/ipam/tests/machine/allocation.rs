@@ -338,6 +338,17 @@ fn removed_live_node_loses_addresses() {
 }
 
 #[test]
+fn block_of_removed_node_is_delegated_last() {
+    let mut cluster = Cluster::new(network(&["10.0.0.0/20"], 1), 2);
+    cluster.allocate(1, ANY).ok();
+    let old = until_served(&mut cluster, 1);
+    cluster.remove(1, 0);
+    for _ in 0..100 {
+        assert_ne!(cluster.allocate(0, ANY).unwrap().unit, old.unit);
+    }
+}
+
+#[test]
 fn successor_inherits_blocks_without_duplicates() {
     let mut cluster = Cluster::new(network(&["10.0.0.0/29"], 1), 4);
     cluster.allocate(1, ANY).ok();

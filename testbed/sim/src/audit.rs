@@ -96,6 +96,11 @@ impl Audit {
         self.released.clear();
     }
 
+    /// Returns whether the last container that released `ip` had the name `name`.
+    pub(crate) fn was_released_by(&self, network: NetworkId, ip: IpAddr, name: &Label) -> bool {
+        self.released.get(&(network, ip)).is_some_and(|(_, last)| last == name)
+    }
+
     /// Returns the time at which `ip` was last released, unless the container `name` had it.
     pub(crate) fn released(
         &self,

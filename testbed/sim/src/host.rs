@@ -95,7 +95,7 @@ pub(crate) struct Agent {
     /// The members that have been unreachable for a long time, from the same snapshot.
     pub(crate) absent: BTreeSet<NodeId>,
     pub(crate) desired: Option<Arc<Desired>>,
-    pass_scheduled: bool,
+    pub(crate) pass_scheduled: bool,
     /// Whether the data plane has reported its status since the agent started.
     pub(crate) has_reported: bool,
     pub(crate) directory: Option<Arc<Directory>>,

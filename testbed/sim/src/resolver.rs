@@ -59,7 +59,10 @@ pub(crate) fn check_answer(host: &Host, world: &mut World, asker: EndpointId, na
         });
         // A restarted agent answers before it has read the kernel.
         let is_adopting = host.agent.as_ref().is_some_and(|agent| !agent.has_reported);
-        world.audit.expect(route.is_some() || !is_there || is_adopting, || {
+        // Until a pass has reported, the route of a predecessor counts as that of its successor.
+        let is_returning = world.audit.was_released_by(own.network, ip, name)
+            && host.agent.as_ref().is_some_and(|agent| agent.pass_scheduled);
+        world.audit.expect(route.is_some() || !is_there || is_adopting || is_returning, || {
             format!("n{}: {name} resolves to {ip}, but the kernel has no route to it", host.index)
         });
     }

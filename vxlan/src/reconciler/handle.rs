@@ -10,7 +10,7 @@ use std::{
 };
 
 use tokio::{
-    sync::{broadcast, mpsc, oneshot, watch},
+    sync::{Semaphore, broadcast, mpsc, oneshot, watch},
     time::Instant,
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -35,7 +35,7 @@ use crate::{
         flow_reading::FlowReading,
         host_task::{HostKernel, HostTask},
         network::{self, HostResources},
-        network_task::Context,
+        network_task::{Context, MAX_FIRST_PASSES},
         pass::{Command, DetachError, Queried, QueryError, Reply, refuse},
         supervisor::{Lookup, QUEUE, Supervisor},
         vni_guard::Guard,
@@ -189,6 +189,7 @@ impl DataPlane {
                 admissions: admissions.clone(),
                 last_flows: last_flows.clone(),
                 guard: guarded,
+                first_passes: Arc::new(Semaphore::new(MAX_FIRST_PASSES)),
                 idle,
             },
             desired,

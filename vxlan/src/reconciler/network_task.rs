@@ -1,10 +1,10 @@
 //! The reconciler task of one network. No other task modifies the network's namespace, except to
 //! add [`admissions`](crate::admissions).
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use tokio::{
-    sync::{broadcast, mpsc, watch},
+    sync::{Semaphore, broadcast, mpsc, watch},
     task,
     time::{self, Instant},
 };
@@ -40,6 +40,8 @@ pub(crate) struct Context {
     /// The last readings of deleted namespaces, until the agent takes them.
     pub(crate) last_flows: watch::Sender<Vec<FlowReading>>,
     pub(crate) guard: watch::Receiver<Guard>,
+    /// Limits the first passes that run at once to [`MAX_FIRST_PASSES`].
+    pub(crate) first_passes: Arc<Semaphore>,
     /// Notifies the supervisor that a network has been removed and its task can stop.
     pub(crate) idle: mpsc::Sender<NetworkId>,
 }
@@ -211,9 +213,14 @@ impl NetworkTask {
             last_flows.iter().for_each(|queue| keep_flows(&mut kernel, queue));
             PassJob { kernel, target, input, suspects, connection_limit }.run()
         };
+        let turn = match wake {
+            Wake::Start => self.context.first_passes.acquire().await.ok(),
+            _ => None,
+        };
         // The pass blocks only on the kernel, and never changes the pool thread's namespace.
         // A panic discards this network's cached state, and does not affect other networks.
         let done = task::spawn_blocking(move || recover(work)).await;
+        drop(turn);
         let done = match done.unwrap_or_else(|cancelled| Err(cancelled.to_string())) {
             Ok(done) => done,
             Err(panic) => {
@@ -394,6 +401,9 @@ async fn changes(opened: &mut Option<Opened>) -> Change {
     }
 }
 
+/// A restart starts a pass in every network. Hundreds of busy threads would starve gossip and DNS,
+/// so that peers appear to have failed.
+pub(crate) const MAX_FIRST_PASSES: usize = 4;
 /// Bounds the queue of last readings if no task takes them.
 const MAX_LAST_READINGS: usize = 256;
 const NETWORKS_PER_RESYNC: u32 = 8;

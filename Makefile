@@ -42,10 +42,14 @@ test: deps application-deps check-monitoring ## Run the unit, simulation, kernel
 	testbed/run-tests
 	$(CARGO) test --workspace --doc
 	testbed/rust-api
-	$(MAKE) test-oldest-nft
+	$(MAKE) test-oldest-nft test-newest-nft
+
+test-newest-nft: deps ## Load every kind of rule with nft 1.1
+	nft=$$(testbed/platforms/nft-of trixie) && PATH=$$nft:$$PATH \
+	$(CARGO) test --workspace --test kernel preflight_passes_with_newest_nft -- --ignored
 
 test-oldest-nft: deps ## Load every kind of rule with nft 0.9.8
-	nft=$$(testbed/platforms/oldest-nft) && PATH=$$nft:$$PATH \
+	nft=$$(testbed/platforms/nft-of bullseye) && PATH=$$nft:$$PATH \
 	$(CARGO) test --workspace --test kernel preflight_passes_with_oldest_nft -- --ignored
 
 test-platforms: test-oldest-nft test-firewalls ## Test under Debian's kernels in QEMU, and beside firewalls; PLATFORMS=... selects
@@ -269,4 +273,4 @@ clean: ## Remove leftover labs and all build output
 sweep: ## Remove leftover labs
 	@if [ -x $(TESTBED) ]; then $(TESTBED) sweep; else echo "nothing to remove: the testbed is not built"; fi
 
-.PHONY: test-applications application-deps soak demo-ingress test-tutorial test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-platforms test-upgrade record-release docker-plugin help help-all build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-changes bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep
+.PHONY: test-applications application-deps soak demo-ingress test-tutorial test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-newest-nft test-platforms test-upgrade record-release docker-plugin help help-all build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-changes bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep

@@ -13,9 +13,19 @@ fn preflight_passes_on_this_system() {
 #[test]
 #[ignore = "needs nft 0.9.8: run `make test-oldest-nft`"]
 fn preflight_passes_with_oldest_nft() {
-    in_lab(async |lab| {
+    assert_preflight_passes_with("v0.9.8");
+}
+
+#[test]
+#[ignore = "needs nft 1.1: run `make test-newest-nft`"]
+fn preflight_passes_with_newest_nft() {
+    assert_preflight_passes_with("v1.1.");
+}
+
+fn assert_preflight_passes_with(expected: &'static str) {
+    in_lab(async move |lab| {
         let version = run(&lab.namespace("bare"), "nft --version");
-        assert!(version.contains("v0.9.8"), "{version}");
+        assert!(version.contains(expected), "{version}");
         assert_eq!(probe(), []);
     });
 }

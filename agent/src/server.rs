@@ -37,8 +37,8 @@ use weft_model::EndpointId;
 use super::{
     api::types::{
         AddToDocker, Attach, Attached, AuthorityStatus, ClusterFindings, CreateNetwork,
-        CreateToken, CreatedToken, EndpointStatus, Exited, Expose, Finding, IssuerRequest,
-        IssuerStatus, NetworkStatus, NodeStatus, Problem, Resolved, Sandbox, Status, TokenStatus,
+        CreateToken, CreatedToken, EndpointStatus, Exited, Expose, Finding, IssuerDetails,
+        IssuerRequest, NetworkStatus, NodeStatus, Problem, Resolved, Sandbox, Status, TokenStatus,
         UpdateNetwork,
     },
     server::{
@@ -160,8 +160,8 @@ async fn remove_node(State(api): State<Api>, Path(node): Path<String>) -> Answer
     Ok(Json(api.decisions.remove(&node).await?))
 }
 
-async fn issuers(State(api): State<Api>) -> Json<Vec<IssuerStatus>> {
-    Json(api.decisions.issuers())
+async fn issuers(State(api): State<Api>) -> Json<Vec<IssuerDetails>> {
+    Json(api.decisions.issuer_details())
 }
 
 async fn appoint_issuer(State(api): State<Api>, Body(request): Body<IssuerRequest>) -> Answer<()> {

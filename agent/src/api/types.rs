@@ -372,6 +372,24 @@ pub struct IssuerStatus {
     pub authority: bool,
 }
 
+/// An issuer: a node that can admit nodes to the cluster and remove them.
+#[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
+#[schemars(rename = "IssuerStatus")]
+pub(crate) struct IssuerDetails {
+    #[serde(flatten)]
+    pub(crate) status: IssuerStatus,
+    /// Whether the issuer holds the cluster CA's private key. Reported for every node.
+    #[serde(default)]
+    pub(crate) ca_key: bool,
+}
+
+impl IssuerDetails {
+    /// Also reads the answer of a 0.3.0 agent.
+    pub(crate) fn has_ca_key(&self) -> bool {
+        self.ca_key || self.status.authority
+    }
+}
+
 /// A request to create a join token: the body of `POST /v1/tokens`.
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 #[serde(deny_unknown_fields)]

@@ -9,7 +9,7 @@ use super::{
     output::{self, Output},
     read_input,
 };
-use crate::api::types::{IssuerRequest, IssuerStatus};
+use crate::api::types::{IssuerDetails, IssuerRequest};
 
 /// Manage issuers, the nodes that can add and remove nodes
 #[derive(Args, Debug)]
@@ -57,10 +57,10 @@ impl Issuer {
         let dismisses = matches!(self.command, Command::Rm(_));
         let (path, verb, args) = match self.command {
             Command::Ls => {
-                let issuers: Vec<IssuerStatus> = agent.get("/v1/issuers").await?;
-                let row = |issuer: &IssuerStatus| {
-                    let key = if issuer.authority { "authority" } else { "issuer" };
-                    [issuer.id.short(), issuer.name.to_string(), key.to_owned()]
+                let issuers: Vec<IssuerDetails> = agent.get("/v1/issuers").await?;
+                let row = |issuer: &IssuerDetails| {
+                    let key = if issuer.has_ca_key() { "authority" } else { "issuer" };
+                    [issuer.status.id.short(), issuer.status.name.to_string(), key.to_owned()]
                 };
                 return Ok(out.show_all(&issuers, ["NODE", "NAME", "CERTIFICATE"], row)?);
             }

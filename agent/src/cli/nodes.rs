@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     api::types::{
-        AdmitNode, BlockNode, ConnectPeer, Finding, FindingId, IssuerStatus, MemberStatus,
+        AdmitNode, BlockNode, ConnectPeer, Finding, FindingId, IssuerDetails, MemberStatus,
         NodeLiveness, NodeStatus, RenameNode,
     },
     host::advertise::Advertise,
@@ -184,14 +184,14 @@ async fn remove(
     let remove = async |node: &String| agent.delete(&format!("/v1/nodes/{}", encode(node))).await;
     let removed = out.remove_each(nodes, remove).await;
     let Some(after) = issuers(agent).await else { return removed };
-    for gone in before.iter().filter(|one| after.iter().all(|it| it.id != one.id)) {
-        if !gone.authority {
-            issuer::warn_of_undone_removals(&gone.name);
-        } else if after.iter().all(|it| !it.authority) {
+    for gone in before.iter().filter(|one| after.iter().all(|it| it.status.id != one.status.id)) {
+        if !gone.has_ca_key() {
+            issuer::warn_of_undone_removals(&gone.status.name);
+        } else if after.iter().all(|it| !it.has_ca_key()) {
             output::warn(format_args!(
                 "{} had the cluster CA key, which you need to add issuers and rotate the CA; keep \
                  its identity/ca.key or a backup, and run `weft status` for the next step",
-                gone.name
+                gone.status.name
             ));
         }
     }
@@ -201,24 +201,25 @@ async fn remove(
 /// Fails if `nodes` include every host with the CA key, and the key can still be copied from one.
 async fn check_ca_key(
     nodes: &[String],
-    issuers: &[IssuerStatus],
+    issuers: &[IssuerDetails],
     force: bool,
     agent: &Client,
 ) -> anyhow::Result<()> {
-    let holders: Vec<_> = issuers.iter().filter(|it| it.authority).collect();
-    let is_named =
-        |it: &&IssuerStatus| nodes.iter().any(|text| Reference::new(text).matches(&it.name, it.id));
+    let holders: Vec<_> = issuers.iter().filter(|it| it.has_ca_key()).collect();
+    let is_named = |it: &&IssuerDetails| {
+        nodes.iter().any(|text| Reference::new(text).matches(&it.status.name, it.status.id))
+    };
     if holders.is_empty() || !holders.iter().all(is_named) {
         return Ok(());
     }
     let all: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
     // The agent refuses to remove itself, or to remove anything unless it is an issuer.
-    let may_remove = all
-        .iter()
-        .any(|node| node.this && issuers.iter().any(|it| it.id == node.id && !it.authority));
+    let may_remove = all.iter().any(|node| {
+        node.this && issuers.iter().any(|it| it.status.id == node.id && !it.has_ca_key())
+    });
     let mut working = all.iter().filter(|node| may_remove && node.state == NodeLiveness::Alive);
     let Some(NodeStatus { name, .. }) =
-        working.find(|node| holders.iter().any(|it| it.id == node.id))
+        working.find(|node| holders.iter().any(|it| it.status.id == node.id))
     else {
         return Ok(());
     };
@@ -233,7 +234,7 @@ async fn check_ca_key(
     consent::require(force, &effect, &remedy)
 }
 
-async fn issuers(agent: &Client) -> Option<Vec<IssuerStatus>> {
+async fn issuers(agent: &Client) -> Option<Vec<IssuerDetails>> {
     agent.get("/v1/issuers").await.ok()
 }
 

@@ -27,7 +27,7 @@ pub(crate) use self::follower::try_load;
 pub use self::follower::{Follower, dismissed, load, load_entries, removed};
 pub use self::member_list::first_entries;
 use crate::{
-    api::types::{AuthorityStatus, IssuerRequest, IssuerStatus},
+    api::types::{AuthorityStatus, IssuerDetails, IssuerRequest, IssuerStatus},
     control::Snapshots,
     host::clock,
     membership::{ca_key, local_rules::LocalRules, tokens::rfc3339},
@@ -237,6 +237,10 @@ impl Decisions {
 
     /// Returns the appointed issuers, preceded by the nodes that hold the CA key.
     pub fn issuers(&self) -> Vec<IssuerStatus> {
+        self.issuer_details().into_iter().map(|issuer| issuer.status).collect()
+    }
+
+    pub(crate) fn issuer_details(&self) -> Vec<IssuerDetails> {
         let known = self.known();
         let (issuers, members) = (known.issuers().iter(), self.members());
         let current_name = |id| Some(members.iter().find(|one| one.id == id)?.name.clone());
@@ -248,9 +252,12 @@ impl Decisions {
         let mut all: Vec<_> = issuers.map(status).collect();
         let holders = self.key_holders();
         all.retain(|issuer| holders.iter().all(|(id, _)| *id != issuer.id));
-        let holders =
-            holders.into_iter().map(|(id, name)| IssuerStatus { id, name, authority: true });
-        holders.chain(all).collect()
+        let holders = holders.into_iter().map(|(id, name)| IssuerDetails {
+            status: IssuerStatus { id, name, authority: id == self.me },
+            ca_key: true,
+        });
+        let others = all.into_iter().map(|status| IssuerDetails { status, ca_key: false });
+        holders.chain(others).collect()
     }
 
     fn key_holders(&self) -> Vec<(NodeId, Label)> {

@@ -135,14 +135,18 @@ async fn send<T: DeserializeOwned>(
         let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
         let wanted = Reference::new(&body.target);
         let named = nodes.iter().find(|it| wanted.is_name(&it.name)).ok_or(error)?;
-        // The endpoint of `weft expose` has the name of its own node.
+        // The endpoint of `weft expose` has the name of its own node, and nothing else.
+        let is_exposure = |it: &EndpointStatus| {
+            it.node_id == named.id && it.labels.is_empty() && it.aliases.is_empty()
+        };
         let endpoints: Vec<EndpointStatus> = agent.get("/v1/endpoints").await?;
         if let Some(EndpointStatus { name, node, .. }) =
-            endpoints.iter().find(|it| it.name == named.name && it.node_id != named.id)
+            endpoints.iter().find(|it| it.name == named.name && !is_exposure(it))
         {
             anyhow::bail!(
-                "{name} is the name of both a node and a container; repeat the command with `--node \
-                 {name}` for the node, or with `--node {node}` for the container"
+                "{name} is the name of both a node and a container; run `weft drain {} --node \
+                 {name}` for the node, or `weft drain {name} --node {node}` for the container",
+                named.id
             );
         }
         // A container on that node may have the same name.

@@ -153,7 +153,8 @@ impl Publish {
         let before =
             agent.get::<ServiceStatus>(&path(&self.service, self.network.as_deref())).await;
         let is_labelled = before.as_ref().is_ok_and(|before| before.from_labels);
-        if is_labelled {
+        // An older agent would close the ports of the labels.
+        if is_labelled && !self.force && before.as_ref().is_ok_and(|it| !it.published.is_empty()) {
             agent_support::require_0_4_0(agent, "adding a port to a service from labels").await?;
         }
         let path = publications_path(&self.service, self.network.as_deref());

@@ -57,11 +57,14 @@ impl Filters {
     }
 
     pub(super) fn match_container(&self, network: &Network, container: &Container) -> bool {
-        let name = container.details.name.as_str();
+        let names = [container.details.name.as_str(), container.details.label.as_str()];
+        let is_named = |text: &str| {
+            names.iter().any(|name| has_name(name, text) || has_name(&format!("/{name}"), text))
+        };
         self.match_labels(container)
             && self.any("health", |text| text == json::health(container).unwrap_or("none"))
             && self.any("id", |id| container.id.to_string().starts_with(id))
-            && self.any("name", |text| has_name(name, text) || has_name(&format!("/{name}"), text))
+            && self.any("name", is_named)
             && self.any("network", |text| is_network(network, text))
             && self.any("status", |status| status == "running")
     }

@@ -47,7 +47,6 @@ struct Parameters {
     filters: String,
     since: String,
     until: String,
-    before: String,
     limit: String,
 }
 
@@ -74,7 +73,7 @@ impl Api {
             let message = format!("{method} is not allowed: weft's Docker API is read-only");
             return Err((StatusCode::METHOD_NOT_ALLOWED, message));
         }
-        let Query(Parameters { filters, since, until, before, limit }) =
+        let Query(Parameters { filters, since, until, limit }) =
             Query::try_from_uri(uri).map_err(|error| invalid(error.body_text()))?;
         let filters = |supported: &[&str]| Filters::parse(&filters, supported).map_err(invalid);
         let is_version = |word: &&str| word.starts_with("v1.");
@@ -84,9 +83,6 @@ impl Api {
             ["_ping"] => return Ok("OK".into_response()),
             ["version"] => json::version(),
             ["info"] => json::info(&*self.catalogue().await?),
-            ["containers", "json"] if !since.is_empty() || !before.is_empty() => {
-                return Err(invalid("the parameters since and before are not supported".into()));
-            }
             ["containers", "json"] => {
                 return self.list(filters(filters::OF_CONTAINERS)?, count(&limit)?).await;
             }

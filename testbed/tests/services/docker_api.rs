@@ -116,7 +116,6 @@ fn checks_requests(api: &DockerApi) -> anyhow::Result<()> {
         ("GET", &list(json!({"ancestor": ["nginx"]})), 400),
         ("GET", &list(json!({"name": ["f.*"]})), 400),
         ("GET", "/containers/json?limit=few", 400),
-        ("GET", "/containers/json?before=far", 400),
         ("GET", "/events?since=-1", 400),
     ] {
         let answer = api.call(method, path)?;

@@ -124,12 +124,11 @@ impl Driver {
             let description = names::description(&inspected, settings, own, &selected);
             let prefixes = snapshot.cluster.settings(network).docker_api.as_ref();
             if let Some(network) = snapshot.cluster.network(network).map(|it| &it.name) {
-                if local.gateway_priority.is_some() {
-                    unlisted.push(unlisted_ports::finding(
-                        &inspected,
-                        (&description.name, network),
-                        prefixes,
-                    ));
+                let found =
+                    unlisted_ports::finding(&inspected, (&description.name, network), prefixes);
+                // Any network's Docker API may serve the container to Traefik.
+                if found.is_none() || local.gateway_priority.is_some() {
+                    unlisted.push(found);
                 }
                 let owner = (&description.name, &description.labels);
                 findings.extend(ignored_labels(&members, owner, network));

@@ -190,12 +190,13 @@ impl Responder {
         let mut directory = self.shared.directory.clone();
         let mut networks = self.engine.as_ref().map(|engine| engine.networks.clone());
         loop {
-            let current = directory.borrow_and_update().clone();
+            let (current, due) = (directory.borrow_and_update().clone(), self.networks_deadline());
             match self.decide(&pending.query, &pending.asker, &current) {
                 Reply::Wait => {}
                 reply => return reply,
             }
             tokio::select! {
+                () = time::sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
                 Ok(()) = directory.changed() => {}
                 Some(()) = async { networks.as_mut()?.changed().await.ok() } => {}
                 // The agent is exiting. Without an answer, the client asks the next one.
@@ -204,9 +205,20 @@ impl Responder {
         }
     }
 
+    /// Returns the end of the wait for the engine's networks, unless it has passed.
+    fn networks_deadline(&self) -> Option<Instant> {
+        let deadline = self.engine.as_ref()?.since + NETWORKS_TIMEOUT;
+        (Instant::now() < deadline).then_some(deadline)
+    }
+
     fn decide(&self, packet: &[u8], asker: &Asker, directory: &Directory) -> Reply {
         let engine = self.engine.as_ref();
         let networks = engine.map(|engine| Arc::clone(&engine.networks.borrow()));
+        // A container may also be on a network of the engine that ranks first.
+        let is_unreported = networks.as_deref().is_some_and(<[_]>::is_empty);
+        if directory.incomplete && is_unreported && self.networks_deadline().is_some() {
+            return Reply::Wait;
+        }
         let view = EngineView {
             networks: networks.as_deref().unwrap_or_default(),
             awaits_aliases: engine.is_some_and(|engine| engine.since.elapsed() < ALIASES_TIMEOUT),
@@ -425,7 +437,8 @@ impl Responder {
 
 /// Time after a container's start for which its queries wait for its aliases.
 const ALIASES_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time after a listener's start for which single-label queries wait for the engine's networks.
+/// Time after a listener's start for which queries wait for the engine's networks: all queries after
+/// a restart, and otherwise those for a single label.
 const NETWORKS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum TTL of a negative answer for a name that a container could take.
 const MAX_NEGATIVE_TTL: Duration = Duration::from_secs(5);

@@ -18,6 +18,7 @@ use std::{
     collections::BTreeSet,
     net::{Ipv4Addr, SocketAddr},
     thread,
+    time::Duration,
 };
 
 use netlink_sys::protocols::NETLINK_NETFILTER;
@@ -222,7 +223,9 @@ fn install(
     let target = tables.target;
     sandbox.run(move || {
         let is_restart = !existing(&mut tables.requests, &ALL_TABLES)?.is_empty();
-        let waiting = is_restart.then(|| WaitingClients::find(target.resolver));
+        // After the lease, clients wait for Docker's server, and must not be interrupted.
+        let is_held = is_restart && tables.remaining_lease()? != Some(Duration::ZERO);
+        let waiting = is_held.then(|| WaitingClients::find(target.resolver));
         let uses_nat = match tables.install(preferred) {
             Err(NetlinkError::Refused { .. }) => true,
             other => other.map(|()| false)?,

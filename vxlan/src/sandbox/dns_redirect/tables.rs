@@ -12,7 +12,7 @@ use netlink_sys::{SocketAddr, protocols::NETLINK_NETFILTER};
 
 use super::{
     lease,
-    rules::{REDIRECT, REDIRECT_ON_LOOPBACK, Target},
+    rules::{HELD, REDIRECT, REDIRECT_ON_LOOPBACK, Target},
     withheld::Withheld,
 };
 use crate::sys::{
@@ -54,8 +54,16 @@ impl Tables {
     /// that an agent that fails during each start does not renew it.
     pub(super) fn install(&mut self, contents: Vec<Request>) -> Result<(), NetlinkError> {
         self.contents = contents;
-        let remaining = lease::remaining(&mut self.requests, REDIRECT)?;
+        let remaining = self.remaining_lease()?;
         self.load(remaining.unwrap_or(lease::DURATION))
+    }
+
+    /// Returns the rest of an earlier agent's lease, or of the hold that an upgrade has added.
+    pub(super) fn remaining_lease(&mut self) -> Result<Option<Duration>, NetlinkError> {
+        match lease::remaining(&mut self.requests, REDIRECT)? {
+            None => lease::remaining(&mut self.requests, HELD),
+            own => Ok(own),
+        }
     }
 
     pub(super) fn restore(&mut self) -> Result<(), NetlinkError> {

@@ -102,6 +102,10 @@ pub(crate) fn reset(
         let mut request = connection.request(IPCTNL_MSG_CT_NEW);
         request.body.bytes(CTA_MARK, &RESET.to_be_bytes());
         request.body.bytes(CTA_MARK_MASK, &RESET.to_be_bytes());
+        // The client may have given up. Its next connection from that port must not be rejected.
+        if connection.half_closed {
+            request.body.bytes(CTA_TIMEOUT, &HALF_CLOSED_RESET_SECS.to_be_bytes());
+        }
         request
     };
     netfilter.each(&connections.iter().map(marked).collect::<Vec<_>>(), Errno::ENOENT)
@@ -309,6 +313,8 @@ fn family_of(ip: IpAddr) -> u8 {
 }
 
 /// The attributes of a tuple's addresses, for IPv4 and IPv6.
+/// The time for which a half-closed connection's entry stays after it is marked for a reset.
+const HALF_CLOSED_RESET_SECS: u32 = 10;
 const SOURCE: [u16; 2] = [CTA_IP_V4_SRC, CTA_IP_V6_SRC];
 const DESTINATION: [u16; 2] = [CTA_IP_V4_DST, CTA_IP_V6_DST];
 

@@ -312,9 +312,9 @@ fn family_of(ip: IpAddr) -> u8 {
     if ip.is_ipv4() { NFPROTO_IPV4 } else { NFPROTO_IPV6 }
 }
 
-/// The attributes of a tuple's addresses, for IPv4 and IPv6.
 /// The time for which a half-closed connection's entry stays after it is marked for a reset.
 const HALF_CLOSED_RESET_SECS: u32 = 10;
+/// The attributes of a tuple's addresses, for IPv4 and IPv6.
 const SOURCE: [u16; 2] = [CTA_IP_V4_SRC, CTA_IP_V6_SRC];
 const DESTINATION: [u16; 2] = [CTA_IP_V4_DST, CTA_IP_V6_DST];
 

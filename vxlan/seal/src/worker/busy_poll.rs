@@ -41,11 +41,14 @@ impl BusyPoll {
     ) -> Result<(), E> {
         let start = Instant::now();
         if start >= self.resume {
-            while start.elapsed() < MAX_POLL_TIME {
+            loop {
                 if ready(Block::No)? {
                     return Ok(());
                 }
                 thread::yield_now();
+                if start.elapsed() >= MAX_POLL_TIME {
+                    break;
+                }
             }
             let spent = start.elapsed();
             let pause =

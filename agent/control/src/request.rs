@@ -139,12 +139,14 @@ pub enum Request {
         name: Label,
     },
     /// Adds policies with an owner in order, and stops before the first that would be refused.
+    #[doc(hidden)]
     AddPolicies {
         network: String,
         policies: Vec<Policy>,
         owner: Label,
     },
     /// Removes policies in order, and stops before the first that does not exist.
+    #[doc(hidden)]
     RemovePolicies {
         network: String,
         names: Vec<Label>,
@@ -164,6 +166,7 @@ pub enum Answer {
     Service(ServiceKey),
     Policy(Label),
     /// The number of changes that were made.
+    #[doc(hidden)]
     Made(usize),
     Usage(BTreeMap<NetworkId, Vec<SpaceStatus>>),
 }

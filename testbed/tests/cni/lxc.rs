@@ -11,7 +11,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 fn lxc_hooks_attach_and_detach() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let host = lab.host(1);
-    host.weft("network create appnet")?.ok()?;
+    lab.create_network("appnet")?;
     let web = lab.host(2).container("web")?;
     web.attach("appnet", "")?;
 

@@ -74,7 +74,7 @@ fn port_mapping_works_until_del() -> anyhow::Result<()> {
             ensure!(seen == client, "{by:?} {at}: the client address is {seen}, expected {client}");
         }
     }
-    let answer = By::Tcp.ask(&other.namespace()?, at)?;
+    let answer = By::Tcp.request(&other.namespace()?, at)?;
     ensure!(answer.client == other.address(), "{answer:?}");
     let elsewhere = SocketAddr::new(other.address(), 8080);
     ensure!(
@@ -102,7 +102,7 @@ fn port_mapping_works_until_del() -> anyhow::Result<()> {
     for how in [Stop::Killed, Stop::Gracefully] {
         host.stop_agent(how)?;
         By::Tcp
-            .ask(&lab.underlay_namespace(), at)
+            .request(&lab.underlay_namespace(), at)
             .context("the port stopped working while the agent was down")?;
         host.start_agent()?;
         reached(&lab, By::Tcp, at, "web")?;

@@ -102,6 +102,9 @@ fn prometheus_discovers_targets_on_all_hosts() -> anyhow::Result<()> {
     lab.host(1).weft("network create appnet --subnet 10.40.0.0/24")?.ok()?;
     let mut exporters = Vec::new();
     for index in 1..=3 {
+        eventually(TIMEOUT, "the host has the network", || {
+            lab.host(index).weft("network inspect appnet")?.ok()
+        })?;
         exporters.push(Exporter::start(lab.host(index), &format!("c{index}"))?);
     }
     let mute = lab.host(2).container("mute")?;
@@ -115,9 +118,8 @@ fn prometheus_discovers_targets_on_all_hosts() -> anyhow::Result<()> {
 
     prometheus.wait_for_targets(&all)?;
     for name in ["c1", "c2", "c3"] {
-        let found =
-            prometheus.get(&format!("query?query=weft_example%7Binstance%3D%22{name}%22%7D"))?;
-        let labels = &found["data"]["result"][0]["metric"];
+        let found = prometheus.wait_for_sample("weft_example", name)?;
+        let labels = &found["metric"];
         ensure!(
             labels["network"] == "appnet" && labels["host"] == format!("h{}", &name[1..]),
             "{found}"
@@ -126,9 +128,8 @@ fn prometheus_discovers_targets_on_all_hosts() -> anyhow::Result<()> {
 
     // Each target has its own host's values. h1 also has the endpoint from `weft expose`.
     for (name, expected) in [("h1", "2"), ("h3", "1")] {
-        let found = prometheus
-            .get(&format!("query?query=weft_endpoints_local%7Binstance%3D%22{name}%22%7D"))?;
-        ensure!(found["data"]["result"][0]["value"][1] == expected, "{name}: {found}");
+        let found = prometheus.wait_for_sample("weft_endpoints_local", name)?;
+        ensure!(found["value"][1] == expected, "{name}: {found}");
     }
 
     let gone = exporters.remove(1);
@@ -266,13 +267,19 @@ fn service_resolves_to_vip_and_tasks_to_backends() -> anyhow::Result<()> {
     is("tasks.web", &first)?;
     is("web", &vips)?;
     // A draining container still resolves by its own name.
-    ensure!(ips("web2")?.len() == 2);
+    eventually(TIMEOUT, "web2 resolves", || {
+        ensure!(ips("web2")?.len() == 2);
+        Ok(())
+    })?;
 
     let one = lab.host(1);
     for (state, expected) in [("ready", 1.0), ("draining", 1.0), ("unhealthy", 0.0)] {
         let labels = ["network=\"appnet\"", "service=\"web\"", &format!("state=\"{state}\"")];
-        let found = one.metrics()?.sum("weft_service_backends", &labels);
-        ensure!(found == expected, "{found} {state}: {}", one.metrics()?.text());
+        eventually(TIMEOUT, &format!("{expected} backends are {state}"), || {
+            let found = one.metrics()?.sum("weft_service_backends", &labels);
+            ensure!(found == expected, "{found} {state}: {}", one.metrics()?.text());
+            Ok(())
+        })?;
     }
     ensure!(one.metrics()?.sum("weft_service_changes_total", &["network=\"appnet\""]) > 0.0);
     ensure!(one.metrics()?.sum("weft_dns_queries_total", &["network=\"appnet\""]) > 0.0);
@@ -360,6 +367,15 @@ impl Prometheus {
     fn get(&self, path: &str) -> anyhow::Result<Value> {
         let body = http_get(&self.host, 9090, &format!("/api/v1/{path}"))?;
         serde_json::from_str(&body).with_context(|| format!("{path}: {body}"))
+    }
+
+    /// Waits for a sample of `instance`. Prometheus lists a target as up before it stores the scrape.
+    fn wait_for_sample(&self, metric: &str, instance: &str) -> anyhow::Result<Value> {
+        eventually(TIMEOUT, &format!("Prometheus has {metric} of {instance}"), || {
+            let found =
+                self.get(&format!("query?query={metric}%7Binstance%3D%22{instance}%22%7D"))?;
+            found["data"]["result"].get(0).cloned().with_context(|| found.to_string())
+        })
     }
 
     /// Waits until the targets are exactly `expected` and all of them are up.

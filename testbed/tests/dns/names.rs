@@ -107,6 +107,9 @@ fn upstream_honours_options_and_sees_no_overlay_names() -> anyhow::Result<()> {
     lab.create_network("app --subnet 10.40.0.0/24")?;
     three.weft("run --network app --name db --ip 10.40.0.77 -d -- sleep 1000")?.ok()?;
 
+    // Until h1 knows the name, it forwards queries for it.
+    eventually(TIMEOUT, "h1 lists db", || one.weft("inspect db")?.ok())?;
+
     let is = |options: &str, name: &str, expected: &str| {
         let options = format!("--network app {options}");
         eventually(TIMEOUT, &format!("{name} with {options} resolves to {expected}"), || {
@@ -157,12 +160,12 @@ fn gateway_dns_times_out_during_agent_outage() -> anyhow::Result<()> {
     let host = lab.host(1);
     let container = host.container("web")?;
     container.attach("app", "")?;
-    let socket = container.inside(|| {
-        let socket = UdpSocket::bind("0.0.0.0:0")?;
+    // Each query has its own socket, so that it cannot get the late answer to an earlier one.
+    let ask = |timeout| {
+        let socket = container.inside(|| Ok(UdpSocket::bind("0.0.0.0:0")?))?;
         socket.connect("10.40.0.1:53")?;
-        Ok(socket)
-    })?;
-    let ask = |timeout| query(&socket, "web", Question::A, timeout);
+        query(&socket, "web", Question::A, timeout)
+    };
     let reply =
         eventually(TIMEOUT, "the gateway answers the query", || ask(Duration::from_secs(1)))?;
     ensure!(reply.addresses == container.on("app")?.ips().collect::<Vec<_>>(), "{reply:?}");

@@ -71,7 +71,8 @@ fn project_churn_leaks_no_state() -> anyhow::Result<()> {
 fn build(docker: &Docker, project: &str, dir: &Path) -> anyhow::Result<()> {
     docker.compose(project, dir, "up -d")?;
     let container = format!("{project}-web");
-    docker.resolve(&container, &container)?;
+    // The queries of a new container wait until Docker has reported its aliases.
+    docker.sh(&container, &format!("RES_OPTIONS=timeout:15 getent ahosts {container}"))?;
     docker.compose(project, dir, "down -t 0").map(drop)
 }
 

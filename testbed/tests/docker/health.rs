@@ -15,6 +15,7 @@ fn backend_state_follows_docker_events() -> anyhow::Result<()> {
     for docker in [one, two] {
         docker.create_network("app")?;
     }
+    eventually(TIMEOUT, "h1 has the network", || lab.host(1).weft("network inspect app")?.ok())?;
     let check = json!({"probe": "engine", "interval": 1000, "timeout": 1000, "rise": 1, "fall": 1});
     let body = json!({"name": "web", "network": "app", "check": check}).to_string();
     let answer = api_call(lab.host(1), "POST", "/v1/services", &body)?;
@@ -73,11 +74,12 @@ fn docker_health_is_shown_without_changing_traffic() -> anyhow::Result<()> {
 
 fn start(docker: &Docker, name: &str, options: &[&str]) -> anyhow::Result<()> {
     let run = ["run", "-d", "--name", name, "--network", "app", "--label", "weft.service=web"];
-    let often = match options {
-        [] => &[][..],
-        _ => &["--health-interval", "500ms", "--health-retries", "1"],
+    // A drain after a stop signal ends with the stop timeout, so `bare` needs a long one.
+    let (often, stop_timeout) = match options {
+        [] => (&[][..], "30"),
+        _ => (&["--health-interval", "500ms", "--health-retries", "1"][..], "1"),
     };
-    let end = ["--stop-timeout", "1", IMAGE, "sleep", "1000"];
+    let end = ["--stop-timeout", stop_timeout, IMAGE, "sleep", "1000"];
     docker.run_args(&[&run[..], options, often, &end].concat()).map(drop)
 }
 

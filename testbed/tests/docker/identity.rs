@@ -34,13 +34,14 @@ impl Server {
     }
 
     /// Returns a script that at once sends one UDP datagram and opens two TCP connections, by
-    /// address and by name.
+    /// address and by name. The lookup has its own timeout, because it can wait 10 s for aliases.
     fn contact(&self, from: &str) -> String {
         let (ip, name) = (self.ip, self.container.name());
         format!(
             "timeout 2 nslookup -type=a udp-{from}. {ip} &
              echo tcp-{from} | timeout 2 nc {ip} 80 &
-             echo dns-{from} | timeout 2 nc {name} 80 & wait"
+             (found=$(RES_OPTIONS=timeout:15 getent ahostsv4 {name})
+              echo dns-{from} | timeout 2 nc ${{found%% *}} 80) & wait"
         )
     }
 
@@ -76,6 +77,7 @@ fn cluster(options: &str) -> anyhow::Result<(Lab, Docker)> {
     let lab = Lab::cluster(2)?;
     let docker = Docker::start(&lab, 2)?;
     lab.host(2).weft(&format!("docker network create app {options}"))?.ok()?;
+    eventually(TIMEOUT, "h1 has the network", || lab.host(1).weft("network inspect app")?.ok())?;
     Ok((lab, docker))
 }
 
@@ -94,6 +96,11 @@ fn policy_applies_to_the_first_packet() -> anyhow::Result<()> {
     let (lab, docker) = cluster("-o weft.gateway=true")?;
     let servers = [Server::start(&lab, 1)?, Server::start(&lab, 2)?];
     lab.host(1).weft("policy deny app --from role=guest --to role=server")?.ok()?;
+    let has_policy = || {
+        ensure!(lab.host(2).weft_json("policy ls app")?[0].is_object());
+        Ok(())
+    };
+    eventually(TIMEOUT, "h2 has the policy", has_policy)?;
     let run = |name: &str, role: &str, script: &str| {
         let options = ["--name", name, "--label", &format!("role={role}"), "--network", "app"];
         docker.run_args(&[&["run"], &options[..], &[IMAGE, "sh", "-c", script]].concat())
@@ -120,7 +127,7 @@ fn policy_applies_to_the_first_packet() -> anyhow::Result<()> {
     lab.host(2).stop_agent(Stop::Killed)?;
     lab.host(2).start_agent()?;
     eventually(TIMEOUT, "the agent has the policy", || {
-        ensure!(lab.host(2).weft_json("policy ls app")?[0].is_object());
+        has_policy()?;
         servers[1].container.reaches("server1", TIMEOUT)
     })?;
     docker.run("start guest0-0 staff0-0")?;

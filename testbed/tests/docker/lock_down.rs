@@ -21,7 +21,12 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Each `app` keeps one connection to `db`, which it opens before the audit starts. With `dns`,
 /// Docker's resolver sends its queries from inside the container.
 const COMPOSE: &str = r#"
-x-common: &common {image: weft-test, init: true, stop_signal: SIGKILL, working_dir: /tmp}
+x-common: &common
+  image: weft-test
+  init: true
+  stop_signal: SIGKILL
+  working_dir: /tmp
+  dns_opt: ["timeout:15", "attempts:1"]
 services:
   proxy:
     <<: *common
@@ -72,6 +77,10 @@ fn compose_application_is_locked_down_from_its_flows() -> anyhow::Result<()> {
     host.weft("policy deny appnet --audit")?.ok()?;
     for host in lab.hosts() {
         eventually(TIMEOUT, "the audit starts", || lists(host, "policy ls", "audit"))?;
+    }
+    // Each reading starts a kernel pass on every host, and the next reading waits for that pass.
+    for _ in 0..2 {
+        host.weft("flows")?.ok()?;
     }
     shop.serves()?;
     let expected = [

@@ -140,6 +140,10 @@ fn docker_follows_the_removal_of_a_synced_network() -> anyhow::Result<()> {
     two.stop_daemon("TERM")?;
     weft("network rm app old --force")?;
     lists(&one, "")?;
+    eventually(TIMEOUT, "h2 has the tombstones", || {
+        ensure!(!has(lab.host(2), "app")? && !has(lab.host(2), "old")?);
+        Ok(())
+    })?;
     clock.advance(Duration::from_secs(90))?;
     let new = weft("network create app --docker --encrypted")?;
     eventually(TIMEOUT, "h2 has the new network, and the tombstones have expired", || {

@@ -123,11 +123,11 @@ fn published_port_preserves_client_address_until_stop() -> anyhow::Result<()> {
 
     // h2 and its containers can connect to the port on h1, but h2 does not publish the port itself.
     let at = SocketAddr::new(v4, 8080);
-    let answer = By::Tcp.ask(&two.host().namespace()?, at)?;
+    let answer = By::Tcp.request(&two.host().namespace()?, at)?;
     ensure!(answer.client == two.host().address(), "{answer:?}");
     two.container("client", "--network out")?;
     By::Tcp
-        .ask(&two.process("client")?.namespace()?, at)
+        .request(&two.process("client")?.namespace()?, at)
         .context("the port is unreachable from a container on h2")?;
     let elsewhere = SocketAddr::new(two.host().address(), 8080);
     ensure!(
@@ -137,7 +137,7 @@ fn published_port_preserves_client_address_until_stop() -> anyhow::Result<()> {
 
     // Port 8081 is bound to loopback only, and `-p 7000` gets an ephemeral host port.
     let here = one.host().namespace()?;
-    By::Tcp.ask(&here, SocketAddr::from(([127, 0, 0, 1], 8081)))?;
+    By::Tcp.request(&here, SocketAddr::from(([127, 0, 0, 1], 8081)))?;
     let local = SocketAddr::new(v4, 8081);
     ensure!(
         By::Tcp.ask(&lab.underlay_namespace(), local).is_err(),
@@ -236,7 +236,7 @@ fn ports_survive_agent_and_daemon_crashes() -> anyhow::Result<()> {
     for how in [Stop::Killed, Stop::Gracefully] {
         host.stop_agent(how)?;
         By::Tcp
-            .ask(&lab.underlay_namespace(), at(8080))
+            .request(&lab.underlay_namespace(), at(8080))
             .context("the port stopped working while the agent was down")?;
         host.start_agent()?;
         reached(&lab, By::Tcp, at(8080), "web")?;
@@ -286,7 +286,7 @@ fn ports_survive_live_restore() -> anyhow::Result<()> {
     reached(&lab, By::Tcp, at, "web")?;
     docker.stop_daemon("KILL")?;
     By::Tcp
-        .ask(&lab.underlay_namespace(), at)
+        .request(&lab.underlay_namespace(), at)
         .context("the port stopped working while dockerd was down")?;
     docker.host().stop_agent(Stop::Killed)?;
     docker.host().start_agent()?;

@@ -85,6 +85,7 @@ fn undeclared_service_is_down_without_its_only_host() -> anyhow::Result<()> {
     database.attach("app", "--service db")?;
     one.weft("status --all --wait 60s")?.ok()?;
 
+    eventually(TIMEOUT, "h1 has the new backend", || one.weft("inspect shop-db-2")?.ok())?;
     lab.cut(2)?;
     finding(one, "service-down", &["its host is unreachable", "weft node rm h2"])?;
     one.weft("node rm h2")?.ok()?;

@@ -368,6 +368,11 @@ fn removing_used_network_requires_force() -> anyhow::Result<()> {
     two.attach("app", "")?;
     one.reaches("c2", TIMEOUT)?;
 
+    eventually(TIMEOUT, "h3 lists both containers", || {
+        let listed = NetworkView::read(lab.host(3), "app")?.endpoints;
+        ensure!(listed.len() == 2, "{listed:?}");
+        Ok(())
+    })?;
     lab.host(3).weft("network rm app")?.refused(1, &["app", "c1", "h1", "c2", "h2", "--force"])?;
     one.reaches("c2", TIMEOUT)?;
 
@@ -456,7 +461,7 @@ fn graceful_stop_keeps_containers_connected() -> anyhow::Result<()> {
     lab.host(2).stop_agent(Stop::Gracefully)?;
     holds_for(Duration::from_secs(3), "c2 stays connected without its agent", || {
         one.pings(&far)?;
-        two.ping("10.40.0.1").map(drop)
+        two.pings("10.40.0.1")
     })?;
     lab.host(2).start_agent()?;
     lab.host(3).start_agent()?;

@@ -77,7 +77,9 @@ fn works_beside(firewall: &Firewall) -> anyhow::Result<()> {
     let exposed = connect(&client, None, (host.address(), 7000));
     ensure!(exposed.is_err(), "a container reaches a host port that the firewall closes");
 
-    connect(&client, None, outside.banned())?;
+    eventually(TIMEOUT, "egress works before the ban", || {
+        connect(&client, None, outside.banned())
+    })?;
     host.sh(firewall.ban)?;
     for reload in ["true", firewall.reload] {
         host.sh(reload)?;

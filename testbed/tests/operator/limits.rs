@@ -80,6 +80,9 @@ fn connection_limit_confines_one_container_and_is_reported() -> anyhow::Result<(
     let (busy, calm) = (host.container("busy")?, host.container("calm")?);
     busy.attach("app", "--ip 10.40.0.7")?;
     calm.attach("app", "")?;
+    // By default, the counted flows would expire after 30 s.
+    let keep = "sysctl -qw net.netfilter.nf_conntrack_udp_timeout=600";
+    host.sh(&format!("{keep}; ip netns exec $(ls /run/netns | grep ^weft-) {keep}"))?;
     // Opens UDP flows to consecutive ports, and returns how many the host tracks.
     let open = |from: &Container, count: u16| -> anyhow::Result<usize> {
         let tracked = || anyhow::Ok(host.sh("conntrack -L -p udp 2>/dev/null")?.lines().count());
@@ -100,7 +103,9 @@ fn connection_limit_confines_one_container_and_is_reported() -> anyhow::Result<(
     let more = open(&busy, 3000)?;
     ensure!((500..=700).contains(&more), "{more} further flows passed");
     ensure!(open(&calm, 400)? == 400);
-    host.finding("connection-limit", &["container busy", "1024", "connection_limit = 2048"])?;
+    eventually(TIMEOUT, "the limit is reported", || {
+        host.finding("connection-limit", &["container busy", "1024", "connection_limit = 2048"])
+    })?;
 
     // The next owner of the address does not inherit the count.
     busy.detach("app")?;

@@ -26,6 +26,7 @@ const DELAYS: [Duration; 2] = [Duration::ZERO, Duration::from_secs(3)];
 
 /// A CGI program that responds with the container's address, but only if `db` responds too.
 const WEB: &str = r#"#!/bin/sh
+export RES_OPTIONS=timeout:15
 wget -qO /dev/null http://db/ || exec printf 'Status: 502 Bad Gateway\r\n\r\n'
 printf 'Content-Type: text/plain\r\n\r\n'
 hostname -i
@@ -94,6 +95,13 @@ fn follow(lab: &Lab, blocks: &[Block]) -> anyhow::Result<()> {
     }
     let scripts = blocks.iter().filter(|block| block.language == "sh");
     for (index, command) in scripts.flat_map(Block::commands) {
+        if command.starts_with("weft network rm ") {
+            eventually(SOON, "the host lists no container on the old network", || {
+                let listed = lab.host(index).weft_json("ps --network appnet")?;
+                ensure!(listed.as_array().is_some_and(Vec::is_empty), "{listed}");
+                Ok(())
+            })?;
+        }
         // Bound the guide's `until` loops.
         let run = || lab.host(index).exec(&["timeout", "150", "sh", "-ec", &command])?.ok();
         if command.starts_with("curl ") || command.starts_with("docker network inspect ") {

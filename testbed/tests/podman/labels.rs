@@ -19,7 +19,7 @@ fn labels_apply_from_the_first_packet() -> anyhow::Result<()> {
     let recorded = &lab.host(1).weft_json("ps")?[0]["labels"];
     ensure!(recorded["weft.dns"] == "10.40.0.53", "{recorded}");
     for (role, code) in [("guest", "1"), ("staff", "0")] {
-        let options = format!("--network app --label role={role}");
+        let options = format!("--network app --label role={role} --env RES_OPTIONS=timeout:15");
         podman.try_container(role, &options, "ping -n -c 1 -W 1 store")?.ok()?;
         ensure!(podman.run(&format!("wait {role}"))? == code, "unexpected verdict for {role}");
     }

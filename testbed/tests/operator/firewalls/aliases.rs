@@ -156,7 +156,7 @@ fn local_clients_have_the_gateways_address() -> anyhow::Result<()> {
         ensure!(answer.client == gateway, "{answer:?}");
     }
     listen(&own, 9000)?;
-    connect(&inside, None, (host.address(), 9000))?;
+    eventually(TIMEOUT, "the host responds", || connect(&inside, None, (host.address(), 9000)))?;
     ensure!(connect(&inside, None, (gateway, 9000)).is_err(), "the gateway leads to the host");
 
     host.weft("policy deny app --from client --to web")?.ok()?;

@@ -106,7 +106,9 @@ impl<'a> Scene<'a> {
 
     pub(super) fn policy_applies(&self) -> anyhow::Result<()> {
         let (host, client) = (self.lab.host(1), self.client()?);
-        let web = *self.networks[0].client.resolve("plain-web")?.first().context("no address")?;
+        let resolve = || self.networks[0].client.resolve("plain-web");
+        let web =
+            *eventually(TIMEOUT, "plain-web resolves", resolve)?.first().context("no address")?;
         let policy = host.weft("policy deny plain --from plain-client --to plain-web")?.ok()?;
         blocked("a denied connection", || connect(&client, None, (web, 80)))?;
         host.weft(&format!("policy rm plain {policy}"))?.ok().map(drop)

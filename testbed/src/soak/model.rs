@@ -30,7 +30,7 @@ pub(super) struct Model {
     pub(super) vips: Vips,
     /// The networks that have been removed since the last check, with their names.
     pub(super) removed: BTreeMap<NetworkId, String>,
-    /// The host and the service of each container that was lost in a power failure.
+    /// The host and the service of each container that crashed or was lost in a power failure.
     pub(super) lost: Vec<(u8, String)>,
     /// Each project and service that a container has had.
     pub(super) deployed: BTreeSet<(String, String)>,

@@ -92,7 +92,7 @@ impl Model {
         )
     }
 
-    /// Returns how often `host` may report that the service's containers did not survive its restart.
+    /// Returns how often `host` may report that the service's containers crashed or were lost.
     fn most_lost(&self, host: u8, network: &str, name: &str) -> usize {
         let lost = self.lost.iter().filter(|it| it.0 == host && it.1 == name).count();
         match self.service(network, name) {

@@ -218,7 +218,12 @@ impl World {
             match graceful && !self.has_faults() {
                 true if container.is_docker() => docker::stop(node, container)?,
                 true => node.signal(pid, Signal::TERM)?,
-                false => node.signal(pid, Signal::KILL)?,
+                false => {
+                    node.signal(pid, Signal::KILL)?;
+                    // Docker records a crash. A killed `weft run` cannot report one.
+                    let service = container.spec.service.clone().filter(|_| container.is_docker());
+                    self.model().lost.extend(service.map(|name| (container.host, name)));
+                }
             }
             wait_until(&format!("{uid} exits"), || !node.is_running(pid))?;
         }

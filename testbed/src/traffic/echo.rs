@@ -12,7 +12,9 @@ use std::{
 
 use anyhow::Context as _;
 
-use crate::{Container, lab::holder::in_network_namespace, traffic::ping::joined};
+use crate::{
+    Container, lab::holder::in_network_namespace, traffic::ping::joined, wait::REPLY_TIMEOUT,
+};
 
 /// A server in a container that replies with the container's name and the client's source address.
 /// It listens on one port over TCP and UDP, on IPv4 and IPv6.
@@ -83,7 +85,7 @@ impl By {
     ///
     /// Fails if no reply arrives within a second.
     pub fn ask(self, from: &Path, target: SocketAddr) -> anyhow::Result<Answer> {
-        self.ask_within(Duration::from_secs(1), from, target)
+        self.ask_within([SHORT_TIMEOUT; 2], from, target)
     }
 
     /// Like [`ask`](Self::ask), for a request that must be answered. It tolerates a late reply.
@@ -93,18 +95,29 @@ impl By {
     /// Fails if no reply arrives within 30 s.
     #[doc(hidden)]
     pub fn request(self, from: &Path, target: SocketAddr) -> anyhow::Result<Answer> {
-        self.ask_within(crate::wait::REPLY_TIMEOUT, from, target)
+        self.ask_within([REPLY_TIMEOUT; 2], from, target)
+    }
+
+    /// Like [`request`](Self::request), but does not tolerate a lost SYN. The handshake needs only
+    /// the kernel, whereas the reply waits until the server's thread gets a CPU.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a TCP handshake takes more than a second, or no reply arrives within 30 s.
+    #[doc(hidden)]
+    pub fn request_without_loss(self, from: &Path, target: SocketAddr) -> anyhow::Result<Answer> {
+        self.ask_within([SHORT_TIMEOUT, REPLY_TIMEOUT], from, target)
     }
 
     fn ask_within(
         self,
-        timeout: Duration,
+        [connect_timeout, timeout]: [Duration; 2],
         from: &Path,
         target: SocketAddr,
     ) -> anyhow::Result<Answer> {
         let text = in_network_namespace(from, || match self {
             Self::Tcp => {
-                let mut stream = TcpStream::connect_timeout(&target, timeout)?;
+                let mut stream = TcpStream::connect_timeout(&target, connect_timeout)?;
                 stream.set_read_timeout(Some(timeout))?;
                 let mut text = String::new();
                 stream.read_to_string(&mut text)?;
@@ -172,5 +185,6 @@ fn is_quiet(kind: ErrorKind) -> bool {
     matches!(kind, ErrorKind::WouldBlock | ErrorKind::TimedOut | ErrorKind::ConnectionRefused)
 }
 
+const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The interval at which a server thread checks its stop flag.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);

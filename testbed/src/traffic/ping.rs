@@ -1,5 +1,6 @@
 use std::{
     io::{ErrorKind, Read as _},
+    mem::MaybeUninit,
     net::{IpAddr, SocketAddr},
     os::fd::AsFd,
     sync::{
@@ -11,7 +12,10 @@ use std::{
 };
 
 use anyhow::Context as _;
-use nix::sys::socket::{setsockopt, sockopt::RcvBufForce};
+use nix::{
+    libc::{MSG_DONTWAIT, MSG_PEEK},
+    sys::socket::{setsockopt, sockopt::RcvBufForce},
+};
 use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::{Container, wait::Ticker};
@@ -78,6 +82,10 @@ impl Pinger {
             Err(error) if is_unreachable(&error) => Ok(None),
             Err(error) => Err(error).context("cannot read from the raw socket"),
         }
+    }
+
+    fn is_readable(&self) -> bool {
+        self.socket.recv_with_flags(&mut [MaybeUninit::uninit()], MSG_PEEK | MSG_DONTWAIT).is_ok()
     }
 
     fn answered(&self, packet: &[u8]) -> Option<u16> {
@@ -148,10 +156,10 @@ impl PingStream {
             let (start, mut last) = (Instant::now(), Instant::now());
             let (mut summary, mut expected) = (PingSummary::default(), 0_u16);
             // Once the sender has stopped, two seconds without a reply mean that the rest are lost.
-            while total
-                .get()
-                .is_none_or(|all| summary.received < *all && last.elapsed() < LOSS_TIMEOUT)
-            {
+            // If this thread has stalled for that long, they are waiting in the socket instead.
+            while total.get().is_none_or(|all| {
+                summary.received < *all && (last.elapsed() < LOSS_TIMEOUT || incoming.is_readable())
+            }) {
                 let Some(sequence) = incoming.receive(Duration::from_millis(100))? else {
                     continue;
                 };

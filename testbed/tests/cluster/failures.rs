@@ -191,6 +191,10 @@ fn restarting_agent_never_denies_existing_names() -> anyhow::Result<()> {
     for (name, ip) in known {
         resolves_to(&one, name, &[ip], TIMEOUT)?;
     }
+    // The peer cache lags behind gossip, by seconds on a slow disk. The service is h2's last change.
+    eventually(TIMEOUT, "h1 has cached the service", || {
+        lab.host(1).sh("grep -qw vips /var/lib/weft/peer-cache/*.json")
+    })?;
     let socket = resolver_of(&one)?;
     let ask = |name: &str| query(&socket, name, Question::A, Duration::from_millis(200));
 

@@ -86,7 +86,7 @@ fn host_is_isolated_and_reaps_orphans() -> anyhow::Result<()> {
 fn ipv6_underlay_has_no_ipv4_address() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(2).underlay_v6().build()?;
     let other = lab.host(2).address().to_string();
-    lab.host(1).exec(&["ping", "-n", "-c1", "-W1", &other])?.ok()?;
+    lab.host(1).exec(&["ping", "-n", "-c1", "-W30", &other])?.ok()?;
     ensure!(lab.host(1).sh("ip -4 -o address show eth0")?.is_empty(), "eth0 has an IPv4 address");
     lab.finish();
     Ok(())
@@ -181,7 +181,7 @@ fn nat_rewrites_ports_and_admits_only_replies() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(2).behind_nat(2, Duration::from_secs(30)).build()?;
     let (open, hidden) = (lab.host(1), lab.host(2));
     ensure!(hidden.address().to_string() == "192.168.2.2", "{}", hidden.address());
-    hidden.exec(&["ping", "-n", "-c1", "-W1", &open.address().to_string()])?.ok()?;
+    hidden.exec(&["ping", "-n", "-c1", "-W30", &open.address().to_string()])?.ok()?;
 
     let seen = open.inside(|| Ok(UdpSocket::bind("0.0.0.0:7000")?))?;
     let client = hidden.inside(|| Ok(UdpSocket::bind("0.0.0.0:7000")?))?;

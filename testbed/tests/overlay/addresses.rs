@@ -4,7 +4,7 @@ use std::{net::IpAddr, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
-use weft_testbed::{Host, Lab, Stop, eventually};
+use weft_testbed::{Host, Lab, NetworkView, Stop, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -77,6 +77,11 @@ fn static_address_from_remote_block_is_granted() -> anyhow::Result<()> {
     ensure!(shown.contains(&of_two.to_string()), "{shown}");
 
     // The block's owner knows which container has the address, and does not allocate it again.
+    eventually(TIMEOUT, "h1 lists the container", || {
+        let app = NetworkView::read(one, "app")?;
+        ensure!(app.endpoints.iter().any(|name| name == "attached"), "{app:?}");
+        Ok(())
+    })?;
     let thief = one.container("thief")?;
     let refused = thief.try_attach("app", &format!("--ip {of_one}"))?;
     refused.refused(1, &[&of_one.to_string(), "attached", "h3"])?;
@@ -95,6 +100,7 @@ fn static_address_from_remote_block_is_granted() -> anyhow::Result<()> {
     declared.ok().context("failed to claim an address that h3 just released")?;
     ensure!(vips(one, "web")?[0] == of_one.to_string(), "{}", vips(one, "web")?);
     let two = site.lab.host(2);
+    eventually(TIMEOUT, "h2 has the service web", || vips(two, "web"))?;
     two.weft("service rm web")?.ok()?;
     for host in [one, two] {
         is_gone(host, "web")?;

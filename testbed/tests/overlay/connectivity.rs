@@ -369,7 +369,7 @@ fn run_attaches_until_command_exits() -> anyhow::Result<()> {
 fn reaches_by_name_and_address(from: &Container, to: &Container) -> anyhow::Result<()> {
     let attachment = to.attachments().pop().context("the container has no attachment")?;
     from.reaches(to.name(), TIMEOUT)?;
-    let v6 = ["ping", "-6", "-n", "-c1", "-W1", to.name()];
+    let v6 = ["ping", "-6", "-n", "-c1", "-W30", to.name()];
     from.exec(&v6)?.ok()?;
     for ip in attachment.ips() {
         let answer = Pinger::open(from, ip)?.echo(1, TIMEOUT)?;

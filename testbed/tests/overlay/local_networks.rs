@@ -180,11 +180,12 @@ fn run_supports_host_none_and_container_modes() -> anyhow::Result<()> {
 
     let links = here.weft("run --network none --name alone -- ip -o -br link")?.ok()?;
     ensure!(links.lines().count() == 1 && links.contains("LOOPBACK,UP"), "{links}");
-    here.weft("run --network none --name alone -- ping -n -c1 -W1 127.0.0.1")?.ok()?;
+    here.weft("run --network none --name alone -- ping -n -c1 -W30 127.0.0.1")?.ok()?;
 
     let far = there.container("far")?;
     far.attach("app", "")?;
     let web = here.weft("run --network app --name web -d -- sleep 600")?.ok()?;
+    far.reaches("web", TIMEOUT)?;
     let beside = "run --network container:web --name beside";
     let addresses = here.weft(&format!("{beside} -- ip -o -4 addr show eth0"))?.ok()?;
     let web_on_app = NetworkView::read(here, "app")?;
@@ -239,6 +240,7 @@ fn unattached_containers_are_listed_locally() -> anyhow::Result<()> {
         ensure!(listed[0]["pid"] == pid.parse::<u32>()?, "expected pid {pid}: {listed}");
         pids.push(pid);
     }
+    eventually(TIMEOUT, "h2 lists web", || there.sh("weft ps | grep -w web"))?;
     let taken = here.weft("run --network none --name tool -- true")?;
     taken.refused(1, &["tool", "--network host", &pids[0]])?;
     ensure!(

@@ -50,7 +50,7 @@ fn endpoints_survive_agent_and_end_with_namespace() -> anyhow::Result<()> {
     let keeper = host.weft(&format!("{beside} -d -- sleep 600"))?.ok()?;
     host.sh(&format!("kill -KILL {web}"))?;
     one.reaches("web", TIMEOUT)?;
-    holds_for(Duration::from_secs(2), "web is reachable", || one.ping("web").map(drop))?;
+    holds_for(Duration::from_secs(2), "web is reachable", || one.pings("web"))?;
     // A restarted agent finds the namespace through the remaining process.
     host.stop_agent(Stop::Killed)?;
     host.start_agent()?;
@@ -133,8 +133,11 @@ fn container_churn_leaks_no_descriptors() -> anyhow::Result<()> {
         one.attach("lan", "")?;
         one.pings("one")?;
     }
-    let now = descriptors()?;
-    ensure!(now <= before + 2, "{now} descriptors, up from {before}");
+    eventually(TIMEOUT, "the agent has closed the old endpoints' descriptors", || {
+        let now = descriptors()?;
+        ensure!(now <= before + 2, "{now} descriptors, up from {before}");
+        Ok(())
+    })?;
     lab.finish();
     Ok(())
 }

@@ -173,7 +173,7 @@ fn learnt_application_keeps_working_behind_a_default_deny() -> anyhow::Result<()
     host.finding("policy-learning", &["project=wiki"])?;
     run(&format!("policy rm app {learning}"))?;
     let file =
-        host.sh("weft policy suggest app | tee /tmp/app.toml; weft apply -f /tmp/app.toml")?;
+        host.sh("weft policy suggest app | tee /run/app.toml; weft apply -f /run/app.toml")?;
     ensure!(file.contains("to-host = true") && file.contains("Not allowed: other.news"), "{file}");
     let (_d, second, _) = start("wiki-2", "wiki")?;
     for (to, port) in [(pg, 80), (wiki_ip, 80), (own_host, 2525)] {

@@ -17,6 +17,8 @@ fn api_lists_one_network_across_hosts_and_restarts() -> anyhow::Result<()> {
     lab.create_network("other --subnet 10.41.0.0/24")?;
     let labels = "--label traefik.enable=true --label token=hidden --label weft.port=8080";
     one.weft("run --network app --name near -d -- sleep 1d")?.ok()?;
+    // Within one second, a container counts as newer only than those that its host knows.
+    eventually(TIMEOUT, "h2 lists near", || two.sh("weft ps | grep -w near"))?;
     two.weft(&format!("run --network app --network other --name far {labels} -d -- sleep 1d"))?
         .ok()?;
     two.weft(&format!("run --network other --name elsewhere {labels} -d -- sleep 1d"))?.ok()?;

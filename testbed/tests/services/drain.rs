@@ -63,11 +63,16 @@ fn drain_blocks_only_new_connections() -> anyhow::Result<()> {
     held.ask("during drain")?;
 
     // The drain persists across a restart of either agent, and the command keeps waiting.
+    let progress = lab.dir().join("progress");
     let waiting = thread::spawn({
-        let host = Arc::clone(lab.host(2));
-        move || host.weft("drain one --node h1 --timeout 1h --format json")
+        let (host, file) = (Arc::clone(lab.host(2)), progress.display().to_string());
+        move || host.sh(&format!("weft drain one --node h1 --timeout 1h --format json >{file}"))
     });
-    // The local command lasts for its quiet period, in which the other one begins its drain.
+    let last_report = || -> anyhow::Result<Value> {
+        let text = std::fs::read_to_string(&progress)?;
+        Ok(serde_json::from_str(text.lines().last().context("`weft drain` printed nothing")?)?)
+    };
+    eventually(TIMEOUT, "the command has begun its drain", last_report)?;
     host.weft("drain one --ignore client --timeout 1h")?.ok()?;
     host.stop_agent(Stop::Killed)?;
     held.ask("agent down")?;
@@ -81,10 +86,8 @@ fn drain_blocks_only_new_connections() -> anyhow::Result<()> {
 
     ensure!(!waiting.is_finished(), "`weft drain` has exited: {:?}", waiting.join());
     drop(held);
-    let ran = waiting.join().expect("the drain thread should not panic")?;
-
-    let last: Value =
-        serde_json::from_str(ran.ok()?.lines().last().context("`weft drain` printed nothing")?)?;
+    waiting.join().expect("the drain thread should not panic")?;
+    let last = last_report()?;
     ensure!(last["drained"] == true && last["connections"] == 0, "{last}");
 
     lab.host(2).weft("drain one --node h1 --undo")?.ok()?;
@@ -276,7 +279,9 @@ fn run_drains_before_forwarding_sigterm() -> anyhow::Result<()> {
     ensure!(ran.code == 7, "{ran}");
     let pid =
         host.weft("run -d --network app --name web --drain-timeout 5s -- sleep 1000")?.ok()?;
-    let child = host.exec(&["pgrep", "-P", &pid])?.ok()?;
+    let child = eventually(TIMEOUT, "the supervisor starts the command", || {
+        host.exec(&["pgrep", "-P", &pid])?.ok()
+    })?;
     host.exec(&["kill", "-KILL", &pid])?.ok()?;
     eventually(TIMEOUT, "the command exits with its supervisor", || {
         let alive = host.exec(&["kill", "-0", child.trim()])?;

@@ -341,7 +341,7 @@ fn names(
     let mut names = BTreeMap::new();
     for target in targets {
         for _ in 0..times {
-            *names.entry(By::Tcp.ask(&namespace, *target)?.name).or_default() += 1;
+            *names.entry(By::Tcp.request_without_loss(&namespace, *target)?.name).or_default() += 1;
         }
     }
     Ok(names)

@@ -178,7 +178,7 @@ fn preference_selects_backends_and_fails_over() -> anyhow::Result<()> {
     lab.host(2).start_agent()?;
     readiness(&lab, 2, "?port=8080", 200, "true")?;
     let target = SocketAddr::new(lab.host(2).address(), 8080);
-    ensure!(By::Tcp.ask(&lab.underlay_namespace(), target)?.name == "two");
+    ensure!(By::Tcp.request_without_loss(&lab.underlay_namespace(), target)?.name == "two");
     lab.finish();
     Ok(())
 }

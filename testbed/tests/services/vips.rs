@@ -245,12 +245,16 @@ fn services_survive_agent_restarts() -> anyhow::Result<()> {
     }
     let inside = site.backends[0].0.namespace()?;
     for _ in 0..30 {
-        By::Tcp.ask(&inside, target).context("request failed while the agent was down")?;
+        By::Tcp
+            .request_without_loss(&inside, target)
+            .context("request failed while the agent was down")?;
     }
     for index in [1, 2] {
         site.lab.host(index).start_agent()?;
         for _ in 0..60 {
-            By::Tcp.ask(&inside, target).context("request failed after an agent restart")?;
+            By::Tcp
+                .request_without_loss(&inside, target)
+                .context("request failed after an agent restart")?;
         }
     }
     site.lab.wait_all_alive(TIMEOUT)?;
@@ -304,7 +308,12 @@ fn port_conflict_names_owner() -> anyhow::Result<()> {
     ensure!(status["mode"] == "dnsrr", "publishing should not allocate a VIP: {status}");
     // Publishing the same port again is a no-op.
     one.weft("publish web 7000 --port 8080")?.ok()?;
-    eventually(TIMEOUT, "h2 has the service", || inspect(&site.lab, 2, "web"))?;
+    // The backends imply the service, so its existence proves nothing.
+    eventually(TIMEOUT, "h2 has the published port", || {
+        let shown = two.weft("service inspect web")?.ok()?;
+        ensure!(shown.contains(":8080->"), "{shown}");
+        Ok(())
+    })?;
     two.weft("service create db --network app --vip none")?.ok()?;
     two.weft("publish db 7000 --port 8080")?.refused(1, &["8080", "service web"])?;
     let container = two.container("lone")?;

@@ -1,6 +1,7 @@
 #!/bin/sh
 # Builds the static release binary for MACHINE and prints its path. MACHINE is this host's
-# architecture, as `uname -m` prints it, or aarch64.
+# architecture, as `uname -m` prints it, or aarch64. licences.txt and sbom.cdx.json are written
+# beside the binary, whose ELF section .licences also holds the licence texts.
 set -eu
 machine=${1:?usage: build-static.sh MACHINE}
 cd "$(dirname "$0")/.."
@@ -22,6 +23,12 @@ if [ ! -d "$(rustc --print target-libdir --target "$target")" ]; then
     rustup target add "$target" >&2
   fi
 fi
-RUSTFLAGS='-C target-feature=+crt-static' \
+# Panic messages contain source paths, which must not depend on where the binary is built.
+CARGO_ENCODED_RUSTFLAGS=$(printf '%s\037%s\037%s' -Ctarget-feature=+crt-static \
+  "--remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=/cargo" "--remap-path-prefix=$dir=/target") \
   cargo build --locked --profile dist --target "$target" --target-dir "$dir" -p weft-agent
-echo "$dir/$target/dist/weft"
+
+out=$dir/$target/static
+deploy/package/notices.py "$machine" "$out"
+"$machine-linux-gnu-objcopy" --add-section ".licences=$out/licences.txt" "$dir/$target/dist/weft" "$out/weft"
+echo "$out/weft"

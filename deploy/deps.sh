@@ -24,7 +24,7 @@ need() { command -v "$1" >/dev/null 2>&1 || missing="$missing $2"; }
 need cc gcc
 need make make
 [ -e /usr/include/stdlib.h ] || missing="$missing libc6-dev"
-need python3 python3-minimal
+python3 -c 'import json' 2>/dev/null || missing="$missing python3"
 # To run: the agent writes its rules with nft.
 need nft nftables
 need ip iproute2
@@ -99,6 +99,7 @@ for word in "$@"; do
       need dpkg-buildpackage dpkg-dev
       need lintian lintian
       need rpmbuild rpm
+      need rpmlint rpmlint
       need debootstrap debootstrap
       need ansible-playbook ansible-core
       ;;

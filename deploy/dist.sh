@@ -1,6 +1,7 @@
 #!/bin/sh
 # Builds the release files in DIR: static binaries and packages for this host's architecture and
-# for arm64, a container image for this host's architecture, and checksums.
+# for arm64, a container image for this host's architecture, licence texts, SBOMs and checksums.
+# Fails if lintian or rpmlint reports an error.
 # Set WEFT_ALSO_FOR to the empty string to skip arm64.
 set -eu
 root=$(cd "$(dirname "$0")/.." && pwd)
@@ -25,10 +26,17 @@ for machine in $native $other; do
   weft=$dir/weft-linux-$machine
   built=$("$root/deploy/build-static.sh" "$machine")
   cp "$built" "$weft"
-  "$root/deploy/package/build.sh" "$version" "$machine" "$weft" "$installer" "$dir"
+  licences=$dir/licences-$machine.txt
+  cp "${built%/*}/licences.txt" "$licences"
+  cp "${built%/*}/sbom.cdx.json" "$dir/sbom-$machine.cdx.json"
+  "$root/deploy/package/build.sh" "$version" "$machine" "$weft" "$installer" "$dir" "$licences"
 done
 
 cp "$root/deploy/install.sh" "$dir/"
-"$root/deploy/image.sh" "$installer" "$version" "$dir/weft-image-$native.tar.gz"
+"$root/deploy/image.sh" "$installer" "$version" "$dir/weft-image-$native.tar.gz" \
+  "$dir/sbom-image-$native.cdx.json"
+
+lintian --allow-root --fail-on error "$dir"/*.deb
+rpmlint --config "$root/deploy/package/rpmlint.toml" "$dir"/*.rpm
 (cd "$dir" && sha256sum -- * >SHA256SUMS)
 ls -l "$dir"

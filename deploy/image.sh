@@ -1,9 +1,10 @@
 #!/bin/sh
-# Makes an image, which `docker load` and `podman load` take, of a program `weft` and of `nft`, which it runs.
+# Writes an image for `docker load` or `podman load` to FILE, and its SBOM to SBOM. The image holds
+# the static BINARY, this host's `nft` with its libraries, and their licence texts.
 set -eu
-binary=${1:?usage: image.sh BINARY VERSION FILE}
-version=${2:?usage: image.sh BINARY VERSION FILE}
-file=${3:?usage: image.sh BINARY VERSION FILE}
+[ $# -eq 4 ] || { echo "usage: image.sh BINARY VERSION FILE SBOM" >&2; exit 2; }
+binary=$1 version=$2 file=$3 sbom=$4
+deploy=$(dirname "$0")
 
 case $(uname -m) in
   x86_64) architecture=amd64 ;;
@@ -12,7 +13,10 @@ case $(uname -m) in
 esac
 dir=$(mktemp -d)
 trap 'rm -rf "$dir"' EXIT
-"$(dirname "$0")/rootfs.sh" "$dir/root" "$binary=usr/bin/weft" "$(command -v nft)=usr/sbin/nft"
+nft=$(command -v nft)
+"$deploy/rootfs.sh" "$dir/root" "$binary=usr/bin/weft" "$nft=usr/sbin/nft" >"$dir/libraries"
+xargs "$deploy/package/notices.py" "$(uname -m)" "$dir/root/usr/share/doc/weft" "$nft" <"$dir/libraries"
+cp "$dir/root/usr/share/doc/weft/sbom.cdx.json" "$sbom"
 # The same files make the same image.
 tar -C "$dir/root" --sort=name --mtime=@0 --owner=0 --group=0 --numeric-owner -cf "$dir/layer.tar" .
 layer=$(sha256sum "$dir/layer.tar" | cut -d ' ' -f 1)

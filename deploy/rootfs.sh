@@ -1,5 +1,6 @@
 #!/bin/sh
 # Copies programs into DIR, each to its PLACE there, with the libraries that they load.
+# Prints the path of each library.
 set -eu
 dir=${1:?usage: rootfs.sh DIR PROGRAM=PLACE…}
 shift
@@ -12,5 +13,6 @@ for pair in "$@"; do
   for library in $(ldd "$program" 2>/dev/null | grep -oE '/[^ ]+' || true); do
     mkdir -p "$dir$(dirname "$library")"
     cp -L "$library" "$dir$library"
+    echo "$library"
   done
 done

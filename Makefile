@@ -241,7 +241,13 @@ test-install: dist engine-deps build ## Test the release packages and cargo inst
 	WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test operator install:: -- --ignored --test-threads=1
 
-dist: deps ## Build the release files: static binary, packages, image and checksums
+test-oldest-rust: deps ## Build weft and the testbed with the oldest supported Rust
+	.ci/oldest-rust build --locked --workspace
+
+test-reproducible: deps ## Check that two builds of this commit in different directories give the same static binary
+	deploy/package/reproduce.sh
+
+dist: deps ## Build and lint the release files: static binary, packages, image, licence texts, SBOMs and checksums
 	@deploy/deps.sh packages cross
 	deploy/dist.sh target/packages
 
@@ -273,4 +279,4 @@ clean: ## Remove leftover labs and all build output
 sweep: ## Remove leftover labs
 	@if [ -x $(TESTBED) ]; then $(TESTBED) sweep; else echo "nothing to remove: the testbed is not built"; fi
 
-.PHONY: test-applications application-deps soak demo-ingress test-tutorial test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-newest-nft test-platforms test-upgrade record-release docker-plugin help help-all build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-changes bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep
+.PHONY: test-applications application-deps soak demo-ingress test-tutorial test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-newest-nft test-platforms test-upgrade record-release docker-plugin help help-all build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-oldest-rust test-reproducible test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-changes bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep

@@ -32,3 +32,13 @@ jobs:
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: .ci/run
+
+  oldest-rust:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    container: rust:1-bookworm
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: make test-oldest-rust

@@ -25,6 +25,7 @@ jobs:
           .ci/tools
           target/tools/bin/cargo-deny check advisories
       - run: make dist
+      - run: make test-reproducible
       - uses: actions/upload-artifact@v4
         with:
           name: weft-${{ github.ref_name }}

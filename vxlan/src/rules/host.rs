@@ -11,7 +11,7 @@ use weft_model::{NetworkId, Vni, VtepAddr};
 use super::{INET, ip, rules};
 use crate::{
     EXPOSED_PREFIX, HostRules,
-    sys::nft::{Chain, Declaration, Elements, Field, Ruleset, Table},
+    sys::nft::{Chain, Declaration, Elements, Field, Ruleset, Side, Table, in_range},
     tables::uplink::{HOST_PREFIX, host_name},
 };
 
@@ -53,23 +53,24 @@ pub(crate) fn of_host(
 ) -> (Ruleset, Elements) {
     let mut chains = Vec::new();
     let (mut sets, mut elements) = (Vec::new(), Elements::new());
-    let mut prerouting = Vec::new();
+    let mut inspect = Vec::new();
     if !host.local.is_empty() {
         sets = tunnel_sets();
         elements = tunnel_elements(host, vnis, state);
-        prerouting = tunnel_rules(host, state.tracks_tunnels, &mut chains);
+        inspect = tunnel_rules(host, state.tracks_tunnels, &mut chains);
     }
     // Uplinks enable `route_localnet` for local clients of published ports, so drop loopback
     // addresses that arrive from a network. These rules follow the tunnel lookups, because matching
     // an interface name is slow.
-    let at = usize::from(!prerouting.is_empty()) * TUNNEL_LOOKUPS;
-    prerouting.splice(
+    let at = usize::from(!inspect.is_empty()) * TUNNEL_LOOKUPS;
+    inspect.splice(
         at..at,
         ["saddr", "daddr"]
             .map(|side| format!("ip {side} 127.0.0.0/8 iifname \"{HOST_PREFIX}*\" counter drop")),
     );
+    chains.push(Chain::new(INET, "inspect", inspect));
     let hook = ["filter", "prerouting", "raw"];
-    chains.push(Chain::hooked(INET, "prerouting", hook, prerouting));
+    chains.push(Chain::hooked(INET, "prerouting", hook, preselection(host)));
     chains.extend(forward_chains(host, state));
     let aliases = UplinkPools(&host.uplink_pools).aliases();
     let masquerade = host.uplink_pools.iter().map(|pool| {
@@ -84,6 +85,24 @@ pub(crate) fn of_host(
     (Ruleset::new(sets, chains), elements)
 }
 
+/// Returns the rules that send a packet to the `inspect` chain. They must match every packet that a
+/// rule there drops or exempts from conntrack, and may match others.
+///
+/// All of the host's traffic pays for them, so they omit the protocol, as [`in_range`] does.
+fn preselection(host: &HostRules) -> Vec<String> {
+    let mut tests = Vec::new();
+    if !host.local.is_empty() {
+        tests.push(format!("th dport {}", host.vxlan_port));
+        let high_bytes: BTreeSet<_> = host.sealed_ports.iter().map(|port| port >> 8).collect();
+        tests.extend(high_bytes.iter().map(|byte| format!("@th,16,8 {byte:#x}")));
+        // The types of "packet too big" in ICMP and ICMPv6.
+        tests.extend(rules(["@th,0,8 3", "@th,0,8 2"]));
+    }
+    // The first bytes of the IPv4 source and destination.
+    tests.extend(rules(["@nh,96,8 127", "@nh,128,8 127"]));
+    tests.iter().map(|test| format!("{test} goto inspect")).collect()
+}
+
 fn source_rule((network, source): &(NetworkId, IpAddr)) -> String {
     let (family, ip) = if source.is_ipv4() { ("ipv4", "ip") } else { ("ipv6", "ip6") };
     let egress = format!("iifname \"{}\" oifname != \"{HOST_PREFIX}*\"", host_name(*network));
@@ -95,7 +114,7 @@ pub(crate) fn host_tables() -> BTreeSet<Table> {
     [INET].into()
 }
 
-/// Returns the prerouting rules for VXLAN and encrypted packets, starting with `TUNNEL_LOOKUPS`
+/// Returns the rules for received VXLAN and encrypted packets, starting with `TUNNEL_LOOKUPS`
 /// fast-path rules. Appends the other tunnel chains to `chains`.
 ///
 /// Tunnel packets bypass conntrack unless they must be `tracked`. Each inner flow has its own outer
@@ -130,11 +149,6 @@ fn tunnel_rules(host: &HostRules, tracked: bool, chains: &mut Vec<Chain>) -> Vec
         format!("udp dport {port} ip6 saddr . ip6 daddr . iifname @tunnels6 {accept}"),
         "meta l4proto tcp accept".into(),
     ];
-    // Most other datagrams need none of the remaining rules.
-    let ports = || sealed_ports.iter().chain([port]);
-    if let Some((low, high)) = ports().min().zip(ports().max()).filter(|(low, high)| low < high) {
-        prerouting.push(format!("udp dport != {low}-{high} accept"));
-    }
     let own_ports: Vec<_> = sealed_ports.iter().chain(agent_port).map(u16::to_string).collect();
     if !own_ports.is_empty() {
         chains.extend(path_mtu_chains(&own_ports.join(", "), *port));
@@ -201,10 +215,11 @@ fn path_mtu_chains(ports: &str, vxlan: u16) -> [Chain; 2] {
 fn forward_chains(host: &HostRules, state: &HostState) -> Vec<Chain> {
     let port = host.vxlan_port;
     let mut forward = Vec::new();
-    if !host.local.is_empty() {
-        forward.push(format!("udp dport {port} ip daddr @vteps4 counter drop"));
-        forward.push(format!("udp dport {port} ip6 daddr @vteps6 counter drop"));
-    }
+    let vxlan = (!host.local.is_empty()).then(|| {
+        forward.push(format!("th dport {port} jump vxlan-through"));
+        let to_peer = |(ip, n)| format!("udp dport {port} {ip} daddr @vteps{n} counter drop");
+        Chain::new(INET, "vxlan-through", [("ip", 4), ("ip6", 6)].map(to_peer).into())
+    });
     // Matching an interface name is slow, so keep such rules few on the per-packet path.
     forward.push(format!("oifname \"{HOST_PREFIX}*\" goto networks"));
     forward.push(format!("iifname \"{HOST_PREFIX}*\" goto egress"));
@@ -218,10 +233,10 @@ fn forward_chains(host: &HostRules, state: &HostState) -> Vec<Chain> {
     let (shared, own): (Vec<_>, Vec<_>) =
         pools.aliases().into_iter().partition(|range| range.addr().is_ipv4());
     let own = own.into_iter().chain(pools.links());
-    forward.extend(own.map(|pool| format!("{} saddr {pool} counter drop", ip(&pool))));
+    forward.extend(own.map(|pool| format!("{} counter drop", in_range(Side::Source, pool))));
     // The site may use the IPv4 aliases too, so admit from them what firewalld does by default.
     let site = shared.first().filter(|_| state.has_firewalld).map(|range| {
-        forward.push(format!("ip saddr {range} jump site"));
+        forward.push(format!("{} jump site", in_range(Side::Source, *range)));
         let known =
             ["ct state established,related return", "ct status dnat return", "counter drop"];
         Chain::new(INET, "site", rules(known))
@@ -246,7 +261,7 @@ fn forward_chains(host: &HostRules, state: &HostState) -> Vec<Chain> {
         Chain::new(INET, "exposed", rules(["ct status dnat accept", "drop"])),
         Chain::hooked(INET, "forward", ["filter", "forward", "mangle"], forward),
     ];
-    site.into_iter().chain(chains).collect()
+    vxlan.into_iter().chain(site).chain(chains).collect()
 }
 
 /// Returns the rules that drop traffic which the host did not forward before weft enabled

@@ -279,7 +279,7 @@ fn host_loopback_is_unreachable_from_outside() {
             "ip route del local 127.0.0.0/8 table local; ip route del local 127.0.0.1 table local",
         );
         assert!(seen(&sandboxes[0], Protocol::Tcp, to).is_err());
-        let refused = run(&hosts[0].namespace, "nft list chain inet weft prerouting");
+        let refused = run(&hosts[0].namespace, "nft list chain inet weft inspect");
         let counted = |line: &&str| line.contains("daddr") && !line.contains("packets 0 ");
         assert!(refused.lines().any(|line| counted(&line)), "{refused}");
     });

@@ -11,7 +11,7 @@ fn send(from: &weft_vxlan::Namespace, port: u16) {
 /// Returns the number of packets from local containers to the tunnel's ports that the host has
 /// dropped.
 fn refused(host: &Host) -> u64 {
-    let chain = run(&host.namespace, "nft list chain inet weft prerouting");
+    let chain = run(&host.namespace, "nft list chain inet weft inspect");
     let rule = chain.lines().find(|line| line.contains("6791") && line.contains("drop")).unwrap();
     let mut words = rule.split_whitespace().skip_while(|word| *word != "packets");
     words.nth(1).unwrap().parse().unwrap()

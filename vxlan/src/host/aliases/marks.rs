@@ -9,7 +9,7 @@ use ipnet::IpNet;
 
 use crate::{
     HostRules,
-    sys::nft::{Chain, Ruleset, Table},
+    sys::nft::{Chain, Ruleset, Side, Table, in_range},
     tables::uplink::HOST_PREFIX,
 };
 
@@ -48,18 +48,22 @@ pub(super) fn rules(range: IpNet, host: &HostRules, hides_mark: bool) -> Ruleset
         // The operator may exempt a server of the host from conntrack.
         format!("ip daddr {range} ct state invalid,untracked {mark}"),
     ];
-    let prerouting = vec![
-        format!("ip daddr {range} goto to-range"),
-        format!("ip saddr {range} goto from-range"),
-    ];
+    let [from, to] = [Side::Source, Side::Destination].map(|side| in_range(side, range));
+    let prerouting = vec![format!("{to} goto to-range"), format!("{from} goto from-range")];
     let site_client = format!("iifname != \"{HOST_PREFIX}*\" ct state new {}", flag(SITE_CLIENT));
+    // NAT has already set the destination, so these need not read the addresses from conntrack.
     let to_range = vec![
-        format!("ip saddr {range} {site_client}"),
+        format!("{from} {site_client}"),
+        format!("ct direction reply ct mark & {SITE_CLIENT:#x} == 0 {mark} accept"),
         site_server.clone(),
-        "goto classify".into(),
+        format!(
+            "ct status dnat ct direction original ct mark & {SITE_SERVER:#x} == 0 {mark} accept"
+        ),
+        format!("ct state invalid,untracked {mark}"),
     ];
     // The kernel's reverse path filter looks up the source with the packet's mark.
-    let from_range = vec![site_client, format!("iifname \"{HOST_PREFIX}*\" meta mark 0 {mark}")];
+    let from_uplink = format!("iifname \"{HOST_PREFIX}*\" meta mark 0");
+    let from_range = vec![format!("{from_uplink} meta mark set {TO_ALIAS:#x} accept"), site_client];
     // Tunnel packets are untracked too, and a peer may have an address in the range.
     let sealed = host.sealed_ports.iter().map(|port| format!("udp sport {port}"));
     let tunnels = [format!("udp dport {}", host.vxlan_port)].into_iter().chain(sealed);
@@ -82,8 +86,9 @@ pub(super) fn rules(range: IpNet, host: &HostRules, hides_mark: bool) -> Ruleset
         ),
         format!("meta nfproto ipv4 {unmark}"),
     ];
-    let uplink = |side: &str| format!("meta nfproto ipv4 {side} \"{HOST_PREFIX}*\" {unmark}");
-    let clear = vec![format!("ip daddr {range} {unmark}"), uplink("iifname")];
+    let uplink =
+        |side: &str| format!("{side} \"{HOST_PREFIX}*\" meta nfproto ipv4 {unmark} accept");
+    let clear = vec![uplink("iifname"), format!("{to} {unmark}")];
     let hide =
         hides_mark.then(|| hooked("hide", ["filter", "prerouting", "dstnat + 11"], clear.clone()));
     let mut chains = vec![
@@ -106,7 +111,7 @@ pub(super) fn rules(range: IpNet, host: &HostRules, hides_mark: bool) -> Ruleset
             output,
         ),
         // The packet has been routed, and other firewalls may compare the whole mark.
-        hooked("forward", ["filter", "forward", "raw"], [clear, vec![uplink("oifname")]].concat()),
+        hooked("forward", ["filter", "forward", "raw"], [vec![uplink("oifname")], clear].concat()),
         hooked(
             "postrouting",
             ["nat", "postrouting", "srcnat - 10"],

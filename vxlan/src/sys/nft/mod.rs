@@ -7,6 +7,7 @@
 mod dump;
 mod expression;
 mod program;
+mod range;
 mod tables;
 mod change;
 mod messages;
@@ -24,6 +25,7 @@ pub(crate) use expression::{Expressions, Register};
 pub(crate) use messages::*;
 pub use program::load;
 pub(crate) use program::{output, version};
+pub(crate) use range::{Side, in_range};
 pub(crate) use ruleset::{
     Chain, Declaration, Elements, Field, Ruleset, SetId, address_length, address_of, bytes,
     family_names, nfproto, octets, protocol_number, protocol_of, removal, split_address,

@@ -7,12 +7,12 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
 };
 
-use weft_model::VtepAddr;
+use weft_model::{NetworkId, VtepAddr};
 
 use super::{
     bpf::{LoadError, Tcx},
     object::{Loaded, OBJECT},
-    tables::vtep,
+    tables::{Tables, vtep},
     tc::{Hook, Qdisc},
 };
 use crate::sys::{
@@ -42,6 +42,8 @@ type Attachments = BTreeMap<Tcx, Arc<OwnedFd>>;
 struct Shared {
     loaded: Weak<Loaded>,
     checksummed: BTreeSet<VtepAddr>,
+    /// The tables of the networks whose state was dropped while their programs kept running.
+    parked: BTreeMap<NetworkId, Tables>,
 }
 
 /// A failure to attach the programs to the underlay.
@@ -76,6 +78,15 @@ impl SharedPrograms {
         shared.checksummed.iter().try_for_each(|it| new.checksummed.put(&vtep(it.ip()), &0u8))?;
         shared.loaded = Arc::downgrade(&new);
         Ok(new)
+    }
+
+    /// Keeps a network's tables for [`unpark`](Self::unpark).
+    pub(super) fn park(&self, network: NetworkId, tables: Tables) {
+        self.lock().parked.insert(network, tables);
+    }
+
+    pub(super) fn unpark(&self, network: NetworkId) -> Option<Tables> {
+        self.lock().parked.remove(&network)
     }
 
     /// Leaves the packets for exactly `peers` to the VXLAN device, which adds a UDP checksum.

@@ -119,8 +119,8 @@ impl FastPath {
     pub(crate) fn new(network: NetworkId, shared: SharedPrograms) -> Self {
         Self {
             network,
+            tables: shared.unpark(network),
             shared,
-            tables: None,
             links: None,
             attached: BTreeSet::new(),
             foreign: None,
@@ -353,6 +353,18 @@ impl FastPath {
     }
 }
 
+/// A pass that panics drops the network's state. Its successor takes over the network's part of the
+/// maps, which the attached programs still use.
+impl Drop for FastPath {
+    fn drop(&mut self) {
+        if let Some(mut tables) = self.tables.take() {
+            // The successor does not know the backends until it has read the service tables.
+            tables.settings.may_bridge = false.into();
+            self.shared.park(self.network, tables);
+        }
+    }
+}
+
 fn detach(inside: &mut Netlink) -> Result<(), NetlinkError> {
     inside.remove_filter(INGRESS)?;
     inside.remove_filter(Hook::Block(Block::Egress))
@@ -369,6 +381,35 @@ mod tests {
         rules::tests::network,
         tables::{ports::Ports, scope::Scope},
     };
+
+    #[test]
+    fn successor_of_a_panicked_pass_frees_its_tables() {
+        let shared = SharedPrograms::new(true);
+        let loaded = shared.load().unwrap();
+        let namespace = &Namespace::temporary().unwrap();
+        let [inside, host] = &mut [(); 2].map(|()| Netlink::open(namespace).unwrap());
+        let nft = &mut Nft::open(namespace).unwrap();
+        let open = || FastPath::new([1; 16].into(), shared.clone());
+        let has_backend = |last: u8| {
+            let key = layout::Address { ip: [u32::from(last).to_be(), 0, 0, 0], network: 1 };
+            loaded.backends.get::<_, layout::Backend>(&key).is_ok()
+        };
+
+        for last in [1, 2] {
+            let mut dropped = open();
+            let whole = Part { scope: &Scope::All, network: &network(false), ports: &Ports::new() };
+            let kernel = Kernel { namespace, inside, host, nft, own_tables: &[] };
+            dropped.reconcile(kernel, [whole; 2], true);
+            assert!(dropped.lacks_backends(), "{:?}", dropped.off());
+            let kernel = Kernel { namespace, inside, host, nft, own_tables: &[] };
+            dropped.after_services(kernel, [([0, 0, 0, last].into(), 80)].into());
+        }
+        assert_eq!([1, 2].map(has_backend), [false, true]);
+
+        open().release(inside);
+        assert!(!has_backend(2));
+        assert_eq!(loaded.allocate(), Some(1));
+    }
 
     #[test]
     fn verifier_log_is_logged_once() {

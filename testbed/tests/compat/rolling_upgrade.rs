@@ -104,6 +104,56 @@ fn upgrade_and_rollback_keep_traffic() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// A host that has never run 0.3.0 has no `clsact` qdisc, so its receiving program is on tcx.
+#[test]
+#[ignore = "needs the previous release and Linux 6.7: run `make test-upgrade`"]
+fn rollback_from_tcx_keeps_connections() -> anyhow::Result<()> {
+    let previous = env::var_os("WEFT_PREVIOUS").context("WEFT_PREVIOUS is not set")?;
+    let previous = fs::canonicalize(previous).context("cannot find WEFT_PREVIOUS")?;
+    let lab = Lab::cluster(3)?;
+    let network = Network::create(&lab, 0)?;
+    let targets = network.targets(&lab)?;
+    wait_until_reachable(&targets)?;
+    let connections: Vec<_> = targets.iter().map(Connection::open).collect::<Result<_, _>>()?;
+    let uses_shortcut = |host: &Host| {
+        let count = "ip -all netns exec awk '$1 == \"tr0:\" { print $3 }' /proc/net/dev | sort";
+        let before = host.sh(count)?;
+        for target in &targets {
+            let mut stream = target.connect()?;
+            (0..10).try_for_each(|_| round_trip(&mut stream))?;
+        }
+        anyhow::Ok(host.sh(count)? != before)
+    };
+    let shortcut_is = |host: &Host, is_used: bool| {
+        eventually(TIMEOUT, &format!("the shortcut of {} is used: {is_used}", host.name()), || {
+            (uses_shortcut(host)? == is_used).then_some(()).context("the opposite is true")
+        })
+    };
+
+    for (host, stop) in lab.hosts().iter().zip([Stop::Gracefully, Stop::Killed, Stop::Gracefully]) {
+        shortcut_is(host, true)?;
+        let qdiscs = host.sh("tc qdisc show dev eth0")?;
+        ensure!(!qdiscs.contains("clsact"), "the agent does not use tcx: {qdiscs}");
+        install(host, &previous)?;
+        host.stop_agent(stop)?;
+        shortcut_is(host, false)?;
+        host.start_agent()?;
+        lab.wait_all_alive(TIMEOUT)?;
+        // These are the older release's programs, on the transit link of the newer one.
+        shortcut_is(host, true)?;
+    }
+
+    for (target, connection) in targets.iter().zip(connections) {
+        connection.close().context(target.name.clone())?;
+    }
+    for host in lab.hosts() {
+        host.weft("status --wait 30s")?.ok()?;
+    }
+    network.follows_changes(&lab)?;
+    lab.finish();
+    Ok(())
+}
+
 /// A network with one echo server per host, and a service with a VIP and a published port.
 struct Network {
     name: String,

@@ -225,7 +225,7 @@ impl Agent {
         let cluster = control.follow(Input::Cluster);
         encryption.follow(Arc::clone(&carrier), cluster, revoked, env.stop.child_token());
         env.spawn(|stop| {
-            forwarding::report(plane.paths(), snapshots.clone(), gossip.clone(), stop)
+            forwarding::report(plane.clone(), snapshots.clone(), gossip.clone(), stop)
         });
 
         let decisions =

@@ -1,8 +1,9 @@
 //! The channels on which all tasks of the data plane publish their status.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use tokio::sync::watch;
+use weft_model::NodeId;
 
 use crate::{PlaneStatus, Status, VxlanPaths};
 
@@ -15,6 +16,8 @@ pub(crate) struct StatusWriter {
     others: watch::Sender<PlaneStatus>,
     /// A view of one part, for subscribers that must not wake for the others.
     pub(crate) paths: watch::Sender<Arc<VxlanPaths>>,
+    /// The path probes' evidence for the failure detector.
+    pub(crate) forwarding: watch::Sender<BTreeSet<NodeId>>,
 }
 
 impl StatusWriter {

@@ -1,4 +1,4 @@
-//! Passes the results of the path probes to the failure detector.
+//! Connects the path probes and the failure detector.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -6,31 +6,43 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use weft_control::Snapshot;
 use weft_gossip::Gossip;
-use weft_vxlan::{VxlanPathState, VxlanPaths};
+use weft_model::AgentLiveness;
+use weft_vxlan::DataPlane;
 
-/// Reports the peers whose VXLAN path works, until `stop` is cancelled.
+/// Passes the peers' liveness to the path probes, and the peers that answer them to the failure
+/// detector, until `stop` is cancelled.
 pub(super) async fn report(
-    mut paths: watch::Receiver<Arc<VxlanPaths>>,
-    snapshots: watch::Receiver<Arc<Snapshot>>,
+    plane: DataPlane,
+    mut snapshots: watch::Receiver<Arc<Snapshot>>,
     gossip: Gossip,
     stop: CancellationToken,
 ) {
+    let (mut views, mut forwarding) = (gossip.view(), plane.forwarding());
     let mut reported = BTreeMap::new();
     loop {
-        let latest = Arc::clone(&paths.borrow_and_update());
-        let cluster = Arc::clone(&snapshots.borrow().cluster);
-        let working = latest.iter().filter(|(_, path)| path.state == VxlanPathState::Works);
-        let peers: BTreeMap<_, _> =
-            working.filter_map(|(id, _)| Some((*id, cluster.node(*id)?.address))).collect();
-        // Do not keep an old cluster in memory while waiting.
-        drop(cluster);
+        let peers: BTreeMap<_, _> = {
+            let view = Arc::clone(&views.borrow_and_update());
+            let members = view.members.keys().map(|&node| (node, view.agent(node)));
+            // `members` lacks a stopped agent whose records have not arrived.
+            let stopped = view.stopped.iter().map(|&node| (node, AgentLiveness::Stopped));
+            plane.set_liveness(members.chain(stopped).collect());
+            let cluster = Arc::clone(&snapshots.borrow_and_update().cluster);
+            let address = |&node: &_| Some((node, cluster.node(node)?.address));
+            forwarding.borrow_and_update().iter().filter_map(address).collect()
+        };
+        // The snapshot can lag behind the data plane.
+        let lacks_address = peers.len() < forwarding.borrow().len();
         if peers != reported {
             reported.clone_from(&peers);
             // This fails only when the agent is shutting down.
             let _ = gossip.set_forwarding(peers).await;
         }
-        if !matches!(stop.run_until_cancelled(paths.changed()).await, Some(Ok(()))) {
-            return;
+        // Every branch is cancel-safe, and no handler awaits.
+        tokio::select! {
+            () = stop.cancelled() => return,
+            changed = views.changed() => if changed.is_err() { return },
+            changed = forwarding.changed() => if changed.is_err() { return },
+            Ok(()) = snapshots.changed(), if lacks_address => {}
         }
     }
 }

@@ -229,20 +229,31 @@ fn is_loopback(links: &BTreeMap<String, Link>, index: u32) -> bool {
     links.get("lo").is_some_and(|lo| lo.index == index)
 }
 
-/// Returns the MTU in bytes of the egress interface towards each of `vteps`. Unroutable VTEPs are
-/// omitted.
-pub(crate) fn link_mtus(
+/// The first hop of the route to a peer.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(crate) struct FirstHop {
+    /// The index of the egress interface.
+    pub(crate) link: u32,
+    pub(crate) gateway: Option<IpAddr>,
+    /// The MTU of the egress interface in bytes.
+    pub(crate) mtu: u16,
+}
+
+/// Returns the first hop towards each of `vteps`. Unroutable VTEPs are omitted.
+pub(crate) fn first_hops(
     host: &Namespace,
     vteps: &[VtepAddr],
-) -> Result<BTreeMap<VtepAddr, u16>, NetlinkError> {
+) -> Result<BTreeMap<VtepAddr, FirstHop>, NetlinkError> {
     let mut netlink = Netlink::open(host)?;
     let links = netlink.links()?;
     let mtus: BTreeMap<u32, u32> = links.into_values().map(|link| (link.index, link.mtu)).collect();
     let mut found = BTreeMap::new();
     for &vtep in vteps {
-        let link = netlink.egress_link(vtep.ip())?;
-        if let Some(&mtu) = link.and_then(|link| mtus.get(&link)) {
-            found.insert(vtep, u16::try_from(mtu).unwrap_or(u16::MAX));
+        if let Some(Route { link: Some(link), gateway, .. }) = netlink.route_to(vtep.ip())?
+            && let Some(&mtu) = mtus.get(&link)
+        {
+            let mtu = u16::try_from(mtu).unwrap_or(u16::MAX);
+            found.insert(vtep, FirstHop { link, gateway, mtu });
         }
     }
     Ok(found)

@@ -17,7 +17,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_desired::{
     Admission, Counters, EgressSources, FoundPort, Frontend, PortLost, PortTraffic,
 };
-use weft_model::{EndpointId, Label, NetworkId, NodeId};
+use weft_model::{AgentLiveness, EndpointId, Label, NetworkId, NodeId};
 use weft_seal::Tunnel;
 
 use crate::{
@@ -98,6 +98,7 @@ pub struct DataPlane {
     ports: HostPorts,
     admissions: Registry,
     egress_sources: watch::Sender<EgressSources>,
+    liveness: watch::Sender<BTreeMap<NodeId, AgentLiveness>>,
 }
 
 impl DataPlane {
@@ -164,7 +165,9 @@ impl DataPlane {
             claims,
         };
         tracker.spawn(host_task.run(events, stop.child_token()));
+        let liveness = watch::Sender::default();
         let probes = ProbeTask {
+            liveness: liveness.subscribe(),
             directory: directory.clone(),
             host: host.clone(),
             desired: latest.subscribe(),
@@ -201,7 +204,17 @@ impl DataPlane {
             scan: Instant::now(),
         };
         tracker.spawn(supervisor.run(lookup_queue, idle_queue));
-        Ok(Self { directory, lookups, lost, last_flows, status, ports, admissions, egress_sources })
+        Ok(Self {
+            directory,
+            lookups,
+            lost,
+            last_flows,
+            status,
+            ports,
+            admissions,
+            egress_sources,
+            liveness,
+        })
     }
 
     /// Replaces the part of the desired state that the released [`Desired`] has no field for.
@@ -428,6 +441,20 @@ impl DataPlane {
     /// this host.
     pub fn paths(&self) -> watch::Receiver<Arc<VxlanPaths>> {
         self.status.paths.subscribe()
+    }
+
+    /// Sets the failure detector's verdicts, which schedule the path probes. A peer that is missing
+    /// counts as unreachable.
+    #[doc(hidden)]
+    pub fn set_liveness(&self, peers: BTreeMap<NodeId, AgentLiveness>) {
+        super::send_if_changed(&self.liveness, peers);
+    }
+
+    /// Subscribes to the peers whose VXLAN path works. A peer that became unreachable counts only
+    /// once it has answered a later probe.
+    #[doc(hidden)]
+    pub fn forwarding(&self) -> watch::Receiver<BTreeSet<NodeId>> {
+        self.status.forwarding.subscribe()
     }
 
     /// Returns whether the VXLAN path to `node` carries connections. A path counts as working until

@@ -112,7 +112,12 @@ pub fn add_route(
 impl Netlink {
     /// Returns the index of the egress interface for `ip`, or `None` if there is no route.
     pub(crate) fn egress_link(&mut self, ip: IpAddr) -> Result<Option<u32>, NetlinkError> {
-        Ok(self.look_up(towards(RouteMessage::default(), ip.into(), None))?.and_then(|it| it.link))
+        Ok(self.route_to(ip)?.and_then(|it| it.link))
+    }
+
+    /// Returns the route that the kernel chooses for `ip`, if any.
+    pub(crate) fn route_to(&mut self, ip: IpAddr) -> Result<Option<Route>, NetlinkError> {
+        self.look_up(towards(RouteMessage::default(), ip.into(), None))
     }
 
     /// Returns the route that the kernel chooses for the packet that `request` describes, if any.

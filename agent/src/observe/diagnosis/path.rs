@@ -43,7 +43,7 @@ impl Diagnosis {
         let loss = match &fault {
             Some(fault) if fault.tcp_lost_since.is_some() => Some(Loss::Tcp),
             Some(_) => Some(Loss::All),
-            // The background probes take up to a minute to notice a fault.
+            // The background probes can take minutes to notice a fault on an idle path.
             None => self.probe(node).await,
         };
         let to = SocketAddr::new(path.vtep.ip(), path.port);

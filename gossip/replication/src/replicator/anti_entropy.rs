@@ -89,12 +89,6 @@ impl Replicator {
         Sync::Syn { groups, cluster: self.config.cluster.clone(), digest: self.digest(groups) }
     }
 
-    /// Sends the hashes of the local digest to `node`.
-    fn send_digest_hash(&mut self, node: NodeId, now: Instant) {
-        let digest_hash = DigestHash::of(&self.recent_digest(now), self.rng.random());
-        self.send(node, Kind::Gossip, &Sync::DigestHash(digest_hash).encode());
-    }
-
     /// Returns the values in `groups` that are missing from `digest`, up to about `limit` bytes.
     /// Starts with the records of `first`, or with a random node.
     fn delta(
@@ -272,10 +266,12 @@ impl Replicator {
         let use_hashes = running.len() >= MIN_DIGEST_HASH_PEERS && self.stale_check.is_none();
         let partners: Vec<_> =
             responsive.choose_multiple(&mut self.rng, 2 * count).map(|n| **n).collect();
+        let digest = if use_hashes { self.recent_digest(now) } else { Vec::new() };
         for (place, node) in partners.into_iter().enumerate() {
             // A matching digest hash gets no response, so send hashes to twice as many peers.
             if use_hashes && self.replica.supports_digest_hash(node) {
-                self.send_digest_hash(node, now);
+                let digest_hash = DigestHash::of(&digest, self.rng.random());
+                self.send(node, Kind::Gossip, &Sync::DigestHash(digest_hash).encode());
             } else if place < count
                 && let Some(&address) = self.addresses.get(&node)
             {

@@ -11,7 +11,7 @@ use socket2::SockAddr;
 use tokio::sync::mpsc;
 use weft_model::NodeId;
 
-use super::{keyring::Keyring, observed::Observed, report};
+use super::{keyring::Keyring, observed::Observed, path_log::PathLog, report};
 use crate::{
     DropReason, Members, TunnelStatus,
     counters::WorkerTraffic,
@@ -42,6 +42,7 @@ pub(super) struct ControlLoop {
     /// The peer for each local socket and remote address, used to attribute socket errors.
     destinations: BTreeMap<(usize, SocketAddr), NodeId>,
     observed: Observed,
+    path_log: PathLog,
     /// Whether a session root may have been added or confirmed.
     roots_changed: bool,
     /// Whether the routes or the status may have changed.
@@ -70,6 +71,7 @@ impl ControlLoop {
             unconfirmed: BTreeMap::new(),
             destinations: BTreeMap::new(),
             observed: Observed::default(),
+            path_log: PathLog::default(),
             roots_changed: true,
             routes_changed: true,
             members_changed: false,
@@ -84,6 +86,7 @@ impl ControlLoop {
     /// Replaces the members and their keys.
     pub(super) fn set_members(&mut self, now: Instant, members: Arc<Members>) {
         self.keys.update(&members);
+        self.path_log.retain(|peer| members.peers.contains_key(peer));
         self.members = members;
         self.shared.sessions.store(Arc::clone(self.keys.sessions()));
         self.update_records(now);
@@ -160,7 +163,10 @@ impl ControlLoop {
                 self.send(now, peer, via, root, packet);
             }
             Action::Route { peer, route } => {
+                let is_up = route.as_ref().is_some_and(|route| route.up);
+                let is_established = self.path_log.changed(now, peer, is_up);
                 match route {
+                    _ if !is_established => tracing::debug!(%peer, ?route, "new path changed"),
                     Some(route) => tracing::info!(%peer, %route, "path to peer changed"),
                     None => tracing::info!(%peer, "no working path to peer"),
                 }

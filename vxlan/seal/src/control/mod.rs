@@ -5,6 +5,7 @@
 
 mod control_loop;
 mod observed;
+mod path_log;
 mod report;
 mod keyring;
 

@@ -9,6 +9,7 @@
 
 mod table;
 mod peer;
+mod rotation;
 mod action;
 mod candidate;
 mod mtu;

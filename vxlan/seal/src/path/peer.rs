@@ -12,6 +12,7 @@ use super::candidate::{
 use super::message::{RELAY_OVERHEAD, SMALL};
 use super::mtu::Mtu;
 use super::relay::{Offer, RelaySelector};
+use super::rotation::Rotation;
 use super::route::{Kind, Route, UdpPath, Via, datagram_overhead};
 use crate::key::RootId;
 
@@ -71,8 +72,8 @@ pub(super) struct Context<'a> {
     pub(super) config: &'a Config,
     /// The peers that are available as relays.
     pub(super) offers: &'a BTreeMap<NodeId, Offer>,
-    /// The probe interval for peers without traffic. It grows with the number of peers.
-    pub(super) rotation: Duration,
+    /// The probe intervals for peers without traffic. They grow with the number of peers.
+    pub(super) rotation: Rotation,
 }
 
 /// A collector that assigns ids to the probes requested during one step.
@@ -108,8 +109,8 @@ pub(super) struct Peer {
     wake: Instant,
     /// The time at which a frame was last reported as sent to the peer.
     used: Option<Instant>,
-    /// The lower bound on probe intervals at the last step. Zero if the peer needs the full rate.
-    slowdown: Duration,
+    /// The lower bounds on probe intervals at the last step.
+    slowdown: Rotation,
 }
 
 /// The path to which an MTU measurement applies.
@@ -142,7 +143,7 @@ impl Peer {
             last_working: None,
             wake: now,
             used: None,
-            slowdown: Duration::ZERO,
+            slowdown: Rotation::NONE,
         };
         peer.add_record(now, sockets);
         peer
@@ -194,10 +195,6 @@ impl Peer {
     /// Records that a frame was sent to the peer.
     pub(super) fn mark_used(&mut self, now: Instant) {
         self.used = Some(now);
-        // The paths were last checked long ago.
-        if self.slowdown > ACTIVE_PROBE_INTERVAL {
-            self.limit_intervals(now, Duration::ZERO);
-        }
     }
 
     /// Brings the next probes forward to at most `interval` from now.
@@ -241,7 +238,7 @@ impl Peer {
 
     /// Applies a probe reply. Returns whether `id` matches a recent probe to this peer.
     pub(super) fn replied(&mut self, now: Instant, id: u32) -> bool {
-        let (cadence, slowdown) = (self.cadence(), self.slowdown);
+        let (cadence, slowdown) = (self.cadence(), self.slowdown.small);
         let mut known = false;
         for candidate in &mut self.candidates {
             // Any other path may cross a NAT, whose mapping the probes keep open.
@@ -284,7 +281,12 @@ impl Peer {
     /// round-trip time.
     pub(super) fn step(&mut self, context: &Context<'_>, out: &mut ProbeRequests<'_>) -> bool {
         let is_active = self.used.is_some_and(|at| context.now < at + ACTIVE_WINDOW);
-        self.slowdown = if is_active { Duration::ZERO } else { context.rotation };
+        let slowdown = if is_active { Rotation::NONE } else { context.rotation };
+        if slowdown == Rotation::NONE && self.slowdown != slowdown {
+            // The paths were last checked long ago.
+            self.limit_intervals(context.now, Duration::ZERO);
+        }
+        self.slowdown = slowdown;
         self.prune_observed(context.now);
         self.probe(context.now, out);
         self.try_relay(context, out);
@@ -522,7 +524,7 @@ impl Peer {
         if let Some(candidate) = candidate.filter(|_| route.up) {
             mtu.expire(now, candidate.answered());
             let cadence = if self.record.busy { ACTIVE_PROBE_INTERVAL } else { IDLE_MTU_INTERVAL };
-            if let Some(size) = mtu.due(now, cadence.max(self.slowdown)) {
+            if let Some(size) = mtu.due(now, cadence.max(self.slowdown.full_size)) {
                 // Pair the large probe with a small probe, to distinguish an MTU limit from a dead
                 // path.
                 let small = out.probe(candidate.via, SMALL, None);

@@ -1,17 +1,14 @@
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use weft_model::NodeId;
 
 use super::action::{Action, Config};
 use super::peer::{Context, Peer, PeerRecord, ProbeRequests};
 use super::relay::{Offer, Unrelayed};
+use super::rotation::Rotation;
 use super::route::{Route, Via};
 use crate::key::RootId;
-
-/// The share of the rotation that each peer adds. With up to 20 peers, the rotation is no longer
-/// than the interval for active peers.
-const TURN: Duration = Duration::from_millis(100);
 
 /// The paths and routes to all peers. See the [module documentation](super).
 ///
@@ -82,7 +79,7 @@ impl PathTable {
 
     /// Records that a frame was sent to the peer. Call this every few seconds while frames flow.
     ///
-    /// Other peers are probed in rotation, so that their number does not affect the probe rate.
+    /// Other peers are probed in rotation, which bounds the probe rate.
     pub fn used(&mut self, now: Instant, peer: NodeId) {
         self.update_peer(now, peer, |peer| peer.mark_used(now));
     }
@@ -186,7 +183,7 @@ impl PathTable {
     }
 
     fn step(&mut self, now: Instant, id: NodeId) {
-        let rotation = TURN.saturating_mul(u32::try_from(self.peers.len()).unwrap_or(u32::MAX));
+        let rotation = Rotation::of(self.peers.len(), &self.config);
         let Some(peer) = self.peers.get_mut(&id) else { return };
         let context = Context { now, config: &self.config, offers: &self.offers, rotation };
         let mut out = ProbeRequests { peer: id, ids: &mut self.ids, actions: &mut self.actions };

@@ -9,11 +9,12 @@
 mod connections;
 mod socket;
 mod prober;
+mod schedule;
 mod tcp;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io,
+    io, mem,
     sync::Arc,
     time::Duration,
 };
@@ -25,7 +26,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use weft_desired::{DesiredPlane, HostRoute, PROBE_NETWORK, PathFault, PathFaults, ProbedHost};
-use weft_model::{Chain, NetworkId, NodeId, VtepAddr};
+use weft_model::{AgentLiveness, Chain, NetworkId, NodeId, VtepAddr};
 
 use self::{
     connections::Connections,
@@ -35,7 +36,7 @@ use self::{
 use crate::{
     NamespaceError, RouteQuery,
     fast_path::SharedPrograms,
-    host::underlay::{UnderlayChanges, link_mtus},
+    host::underlay::{UnderlayChanges, first_hops},
     status::StatusWriter,
     sys::{
         namespace::{Directory, Namespace, namespace_name},
@@ -49,6 +50,7 @@ pub(crate) struct ProbeTask {
     pub(crate) directory: Directory,
     pub(crate) host: Namespace,
     pub(crate) desired: watch::Receiver<DesiredPlane>,
+    pub(crate) liveness: watch::Receiver<BTreeMap<NodeId, AgentLiveness>>,
     pub(crate) status: StatusWriter,
     pub(crate) programs: SharedPrograms,
 }
@@ -131,6 +133,7 @@ impl ProbeTask {
                     prober.set_active(Instant::now().into_std(), &active);
                 }
             }
+            prober.set_liveness(Instant::now().into_std(), &self.liveness.borrow_and_update());
             if let Some(opened) = &mut opened {
                 opened.exchange(&mut prober).await;
             }
@@ -138,6 +141,10 @@ impl ProbeTask {
                 published_at = Instant::now();
                 let (faults, paths) =
                     (self.faults(&prober, &hosts, &mut routes).await, prober.paths());
+                let forwarding = prober.forwarding();
+                self.status
+                    .forwarding
+                    .send_if_modified(|known| mem::replace(known, forwarding) != *known);
                 let checksummed = prober.checksummed();
                 if let Err(error) = self.programs.require_checksums(&checksummed) {
                     tracing::warn!(%error, "failed to turn the tunnel shortcut off for a peer");
@@ -163,6 +170,7 @@ impl ProbeTask {
             tokio::select! {
                 () = stop.cancelled() => return,
                 changed = self.desired.changed() => if changed.is_err() { return },
+                Ok(()) = self.liveness.changed() => {}
                 () = readable => {}
                 () = time::sleep_until(due) => {}
             }
@@ -203,8 +211,8 @@ impl ProbeTask {
     async fn targets(&self, hosts: &BTreeMap<NodeId, ProbedHost>) -> BTreeMap<NodeId, Target> {
         let vteps: Vec<_> = hosts.values().map(|host| host.vtep).collect();
         let host = self.host.clone();
-        let mtus = match spawn_blocking(move || link_mtus(&host, &vteps)).await {
-            Ok(Ok(mtus)) => mtus,
+        let hops = match spawn_blocking(move || first_hops(&host, &vteps)).await {
+            Ok(Ok(hops)) => hops,
             Ok(Err(error)) => {
                 tracing::warn!(error = %Chain(&error), "failed to read the MTUs of the underlay interfaces");
                 BTreeMap::new()
@@ -213,8 +221,9 @@ impl ProbeTask {
         };
         let target =
             |(&node, &ProbedHost { vtep, port, interface_mtu }): (&NodeId, &ProbedHost)| {
-                let link_mtu = mtus.get(&vtep).copied().unwrap_or(DEFAULT_MTU).min(interface_mtu);
-                (node, Target { vtep, port, link_mtu })
+                let hop = hops.get(&vtep).copied();
+                let link_mtu = hop.map_or(DEFAULT_MTU, |hop| hop.mtu).min(interface_mtu);
+                (node, Target { vtep, port, link_mtu, hop })
             };
         hosts.iter().map(target).collect()
     }

@@ -1,8 +1,5 @@
 //! The path probe state machine: schedules probes and interprets replies. Does no I/O and reads no
 //! clock.
-//!
-//! Peers that carry traffic are probed at a fixed interval. Idle peers take turns, so their total
-//! probe rate does not depend on their number.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,10 +9,14 @@ use std::{
 };
 
 use weft_desired::{PROBE_MTU, VxlanPath, VxlanPathState, VxlanPaths, probe_address};
-use weft_model::{NodeId, VtepAddr};
+use weft_model::{AgentLiveness, NodeId, VtepAddr};
 use weft_seal::path::Mtu;
 
-use super::tcp::TcpProbes;
+use super::{
+    schedule::{self, Class, INTERVAL, Pace, Schedule},
+    tcp::TcpProbes,
+};
+use crate::host::underlay::FirstHop;
 
 /// A host to probe.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -25,6 +26,7 @@ pub(super) struct Target {
     pub(super) port: u16,
     /// The smaller of the two hosts' interface MTUs, in bytes.
     pub(super) link_mtu: u16,
+    pub(super) hop: Option<FirstHop>,
 }
 
 /// An echo request to send.
@@ -44,22 +46,15 @@ pub(super) struct Prober {
     epoch: Option<Instant>,
 }
 
-/// The delays until the next small and full-size probes on a healthy path. TCP probes have the
-/// delay of full-size ones.
-#[derive(Clone, Copy, Debug)]
-struct Pace {
-    small: Duration,
-    full_size: Duration,
-    /// The longest time between two probes from the peer, which may consider this host idle.
-    inbound: Duration,
-}
-
 #[derive(Debug)]
 struct Peer {
     node: NodeId,
     target: Target,
     /// Whether this host has recently sent container traffic to the peer.
     is_active: bool,
+    liveness: AgentLiveness,
+    /// The time at which the peer became unreachable, until it answers a later probe.
+    suspected: Option<Instant>,
     sequence: u16,
     /// The time at which the next small probe is due.
     next: Instant,
@@ -81,22 +76,29 @@ struct Peer {
     state: VxlanPathState,
     since: Instant,
     mtu: Mtu,
+    /// The path's packet size at the last step, and the time until which it counts as new.
+    size: (u16, Instant),
     tcp: TcpProbes,
 }
 
 impl Prober {
-    /// Replaces the set of probed hosts. Hosts whose target is unchanged keep their state.
+    /// Replaces the set of probed hosts. A host keeps its state if only its route has changed.
     pub(super) fn set_targets(&mut self, now: Instant, targets: &BTreeMap<NodeId, Target>) {
-        let kept = |peer: &Peer| targets.get(&peer.node).is_some_and(|new| *new == peer.target);
-        self.peers.retain(|_, peer| kept(peer));
+        let is_same = |old: Target, new: &Target| Target { hop: new.hop, ..old } == *new;
+        self.peers
+            .retain(|_, peer| targets.get(&peer.node).is_some_and(|new| is_same(peer.target, new)));
         for (&node, &target) in targets {
-            self.peers.entry(probe_address(node)).or_insert_with(|| Peer::new(now, node, target));
+            let entry = self.peers.entry(probe_address(node));
+            let peer = entry.or_insert_with(|| Peer::new(now, node, target));
+            if mem::replace(&mut peer.target, target) != target {
+                peer.hasten(now, Duration::ZERO, Duration::ZERO);
+            }
         }
     }
 
     /// Returns whether there are so many peers that idle ones are probed less often.
     pub(super) fn rotates(&self) -> bool {
-        self.rotation() > INTERVAL
+        schedule::rotates(self.peers.len())
     }
 
     /// Sets the peers that carry traffic, by their VTEP addresses.
@@ -104,9 +106,19 @@ impl Prober {
         for peer in self.peers.values_mut() {
             let was_active = mem::replace(&mut peer.is_active, vteps.contains(&peer.target.vtep));
             if peer.is_active && !was_active {
+                peer.hasten(now, Duration::ZERO, Duration::ZERO);
+            }
+        }
+    }
+
+    /// Sets the failure detector's verdicts. A peer that is missing counts as unreachable.
+    pub(super) fn set_liveness(&mut self, now: Instant, all: &BTreeMap<NodeId, AgentLiveness>) {
+        for peer in self.peers.values_mut() {
+            let liveness = all.get(&peer.node).copied().unwrap_or(AgentLiveness::Unreachable);
+            let before = mem::replace(&mut peer.liveness, liveness);
+            if liveness == AgentLiveness::Unreachable && before != liveness {
+                peer.suspected = Some(now);
                 peer.next = peer.next.min(now + stagger(peer.node));
-                peer.mtu.limit_interval(now, FULL_SIZE_INTERVAL + stagger(peer.node));
-                peer.tcp.hasten();
             }
         }
     }
@@ -171,36 +183,14 @@ impl Prober {
     /// Iterates over the peers, each with its address and pace.
     fn paced(&mut self, now: Instant) -> impl Iterator<Item = (Ipv6Addr, &mut Peer, Pace)> {
         let age = now - *self.epoch.get_or_insert(now);
-        let (active, rotation, rotates) = (self.pace(age), self.rotation(), self.rotates());
+        let paths = self.peers.values().map(|peer| (peer.class(now), peer.target.link_mtu));
+        let schedule = Schedule::new(age, paths);
         (0..).zip(&mut self.peers).map(move |(rank, (&to, peer))| {
-            let pace = if rotates && !peer.is_active {
-                let turn = until_turn(age, rank, rotation);
-                Pace { small: turn, full_size: turn, ..active }
-            } else {
-                active
-            };
+            let pace = schedule.pace(rank, peer.class(now));
+            // The periods may have shrunk since the next probes were scheduled.
+            peer.hasten(now, pace.small.period, pace.full_size.period);
             (to, peer, pace)
         })
-    }
-
-    /// Shortens probe intervals by up to a second so that probes are sent in batches. A wakeup
-    /// costs more than sending a probe.
-    fn pace(&self, age: Duration) -> Pace {
-        let active = self.peers.values().filter(|peer| peer.is_active || !self.rotates()).count();
-        let peers = u32::try_from(active).unwrap_or(u32::MAX);
-        let step = Duration::from_secs(1) / peers.div_ceil(BATCH_SIZE).next_power_of_two();
-        let aligned = |span: Duration| {
-            span - Duration::from_nanos(((age + span).as_nanos() % step.as_nanos()) as u64)
-        };
-        // Limit the total rate of full-size probes, regardless of the number of hosts.
-        let full_size = FULL_SIZE_INTERVAL.max(FULL_SIZE_PACE.saturating_mul(peers));
-        let inbound = INTERVAL.max(self.rotation());
-        Pace { small: aligned(INTERVAL), full_size: aligned(full_size), inbound }
-    }
-
-    /// Returns the time in which every idle peer has one turn, in whole seconds.
-    fn rotation(&self) -> Duration {
-        Duration::from_secs((self.peers.len() as u64).div_ceil(TURNS_PER_SECOND))
     }
 
     /// Returns whether any small probe is outstanding.
@@ -221,6 +211,13 @@ impl Prober {
 
     pub(super) fn paths(&self) -> VxlanPaths {
         self.peers.values().map(|peer| (peer.node, peer.path())).collect()
+    }
+
+    /// Returns the peers whose data plane is known to exist. An older reply from a peer that has
+    /// become unreachable may predate its reboot.
+    pub(super) fn forwarding(&self) -> BTreeSet<NodeId> {
+        let working = self.peers.values().filter(|peer| peer.state == VxlanPathState::Works);
+        working.filter(|peer| peer.suspected.is_none()).map(|peer| peer.node).collect()
     }
 
     /// Returns the peers whose path carries no connections. A path that still carries pings has the
@@ -244,6 +241,8 @@ impl Peer {
             node,
             target,
             is_active: false,
+            liveness: AgentLiveness::Unreachable,
+            suspected: None,
             sequence: 0,
             next: now + stagger(node),
             pending: Vec::new(),
@@ -258,8 +257,28 @@ impl Peer {
             state: VxlanPathState::Unknown,
             since: now,
             mtu: Mtu::new(now, floor - overhead, ceiling, overhead),
+            size: (ceiling, now),
             tcp: TcpProbes::default(),
         }
+    }
+
+    fn class(&self, now: Instant) -> Class {
+        let works = self.state == VxlanPathState::Works && self.tcp.failed_since().is_none();
+        if self.is_active {
+            Class::Busy
+        } else if works && self.liveness.is_running() && now >= self.size.1 {
+            Class::Quiet
+        } else {
+            Class::Watched
+        }
+    }
+
+    /// Brings the next probes forward to at most the given delays, plus the peer's stagger.
+    fn hasten(&mut self, now: Instant, small: Duration, full_size: Duration) {
+        let stagger = stagger(self.node);
+        self.next = self.next.min(now + small + stagger);
+        self.mtu.limit_interval(now, full_size + stagger);
+        self.tcp.hasten(now + full_size);
     }
 
     fn replied(&mut self, now: Instant, sequence: u16) {
@@ -273,6 +292,7 @@ impl Peer {
                 return;
             };
             self.rtt = Some(now - sent);
+            self.suspected.take_if(|since| sent >= *since);
             self.count(false);
         }
         if self.lost > 0 {
@@ -297,7 +317,10 @@ impl Peer {
         let mut full = None;
         if self.state == VxlanPathState::Works {
             self.mtu.expire(now, self.answered);
-            if let Some(size) = self.mtu.due(now, pace.full_size) {
+            if self.mtu.packet() != self.size.0 {
+                self.size = (self.mtu.packet(), now + MTU_SETTLING_TIME);
+            }
+            if let Some(size) = self.mtu.due(now, pace.full_size.delay) {
                 self.sequence = self.sequence.wrapping_add(1);
                 self.mtu.sent(now, self.sequence.into(), size, self.rtt);
                 full = Some((self.sequence, size));
@@ -310,7 +333,7 @@ impl Peer {
             self.pending.push((self.sequence, now));
             self.unanswered_since.get_or_insert(now);
             let retrying = (1..MAX_LOSSES).contains(&self.lost);
-            self.next = now + if retrying { RETRY } else { pace.small };
+            self.next = now + if retrying { RETRY } else { pace.small.delay };
             (self.sequence, SMALL)
         });
         full.into_iter().chain(small)
@@ -321,7 +344,7 @@ impl Peer {
         let is_ping_due = now >= self.next.min(self.mtu.deadline());
         let is_due = self.state == VxlanPathState::Works && self.tcp.is_due(now, is_ping_due);
         if is_due {
-            self.tcp.sent(now, self.reply_timeout(), pace.full_size);
+            self.tcp.sent(now, self.reply_timeout(), pace.full_size.delay);
             // Send a ping too, to distinguish lost TCP from a dead path.
             self.next = now;
         }
@@ -377,7 +400,7 @@ impl Peer {
 
     fn path(&self) -> VxlanPath {
         let lost = (self.history & ((1 << LOSS_WINDOW) - 1)).count_ones();
-        let Target { vtep, port, link_mtu } = self.target;
+        let Target { vtep, port, link_mtu, .. } = self.target;
         let narrow = self.mtu.is_narrow();
         VxlanPath {
             vtep,
@@ -393,16 +416,9 @@ impl Peer {
     }
 }
 
-/// Returns the delay of a peer's first probe, which spreads the probes of many peers.
+/// Returns the delay of a peer's unscheduled probes, which spreads the probes of many peers.
 fn stagger(node: NodeId) -> Duration {
     INTERVAL * u32::from(node.as_bytes()[15]) / 1024
-}
-
-/// Returns the time from `age` until the next turn of the peer at position `rank`.
-fn until_turn(age: Duration, rank: u64, rotation: Duration) -> Duration {
-    let (turn, period) = (rank / TURNS_PER_SECOND, rotation.as_secs());
-    let seconds = period - (age.as_secs() + period - turn) % period;
-    Duration::from_secs(age.as_secs() + seconds) - age
 }
 
 /// Returns the VXLAN overhead in bytes: Ethernet 14, VXLAN 8, UDP 8, and the outer IP header.
@@ -410,10 +426,6 @@ fn overhead(vtep: VtepAddr) -> u16 {
     if vtep.ip().is_ipv4() { 50 } else { 70 }
 }
 
-/// Interval between small probes to one host.
-const INTERVAL: Duration = Duration::from_secs(3);
-/// The number of idle peers that get a probe of each kind each second.
-const TURNS_PER_SECOND: u64 = 10;
 /// Interval between small probes after a loss.
 const RETRY: Duration = Duration::from_millis(500);
 /// The minimum timeout for the reply to a small probe.
@@ -424,13 +436,8 @@ const FAILURE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The failure timeout for a host that has never replied, which may still be creating the probe
 /// network.
 const INITIAL_FAILURE_TIMEOUT: Duration = Duration::from_secs(7);
-/// Interval between full-size probes to one host.
-const FULL_SIZE_INTERVAL: Duration = Duration::from_secs(5);
-/// Minimum average interval between full-size probes, across all hosts.
-const FULL_SIZE_PACE: Duration = Duration::from_millis(100);
-/// Approximate number of hosts probed in one batch, chosen so that the replies fit in the socket
-/// buffer.
-const BATCH_SIZE: u32 = 40;
+/// The time for which a path is watched after its MTU has changed, which may be temporary.
+const MTU_SETTLING_TIME: Duration = Duration::from_secs(90);
 /// The number of recent probes over which loss is computed.
 const LOSS_WINDOW: u32 = 20;
 /// Size of a small probe in bytes: an IPv6 header and an echo request header.
@@ -441,281 +448,4 @@ const MIN_MTU_V4: u16 = 576;
 const MIN_MTU_V6: u16 = 1280;
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-
-    const PEER: NodeId = NodeId::new([2; 16]);
-
-    /// A simulated path between two hosts, in virtual time.
-    struct World {
-        prober: Prober,
-        now: Instant,
-        /// The path MTU of the underlay in bytes.
-        carried: u16,
-        /// Whether packets are delivered outbound (`out`) and inbound (`back`).
-        out: bool,
-        back: bool,
-        /// Whether TCP is delivered in both directions.
-        tcp: bool,
-        sent: u64,
-    }
-
-    impl World {
-        fn new() -> Self {
-            let (mut prober, now) = (Prober::default(), Instant::now());
-            let vtep = "192.0.2.2".parse().unwrap();
-            prober.set_targets(now, &[(PEER, Target { vtep, port: 4789, link_mtu: 1500 })].into());
-            Self { prober, now, carried: 1500, out: true, back: true, tcp: true, sent: 0 }
-        }
-
-        /// Advances time until `condition` holds, and returns the elapsed time.
-        fn until(&mut self, most: u64, condition: impl Fn(&VxlanPath) -> bool) -> Duration {
-            let start = self.now;
-            while !condition(&self.path()) {
-                assert!(self.now - start < Duration::from_secs(most), "{:?}", self.path());
-                self.step();
-            }
-            self.now - start
-        }
-
-        fn step(&mut self) {
-            self.now = self.now.max(self.prober.deadline().unwrap());
-            let address = probe_address(PEER);
-            // The peer sends its own probes.
-            if self.back && self.prober.has_losses() {
-                self.prober.request_seen(self.now, address);
-            }
-            for to in self.prober.due_connections(self.now) {
-                if self.out && self.back && self.tcp {
-                    self.prober.connection_ended(to, true);
-                }
-            }
-            for probe in self.prober.due(self.now) {
-                self.sent += u64::from(probe.size);
-                if self.out && self.back && probe.size + 50 <= self.carried {
-                    self.prober.replied(self.now, address, probe.sequence);
-                }
-            }
-        }
-
-        fn pass(&mut self, seconds: u64) {
-            let end = self.now + Duration::from_secs(seconds);
-            while self.now < end {
-                self.step();
-            }
-        }
-
-        fn path(&self) -> VxlanPath {
-            self.prober.paths()[&PEER]
-        }
-    }
-
-    #[test]
-    fn healthy_path_stays_up() {
-        let mut world = World::new();
-        world.until(1, |path| path.state == VxlanPathState::Works);
-        world.pass(3600);
-        let path = world.path();
-        assert_eq!((path.state, path.loss_percent), (VxlanPathState::Works, 0));
-        assert_eq!((path.path_mtu, path.narrow), (1500, false));
-        assert!(world.now - path.since > Duration::from_secs(3590));
-        // Bytes per minute, excluding replies and encapsulation.
-        assert!(world.sent / 60 < 20_000, "{}", world.sent / 60);
-    }
-
-    #[test]
-    fn round_trip_of_two_seconds_is_not_a_failure() {
-        let (mut world, rtt) = (World::new(), Duration::from_secs(2));
-        let mut in_flight = std::collections::VecDeque::new();
-        for _ in 0..600 {
-            world.now += Duration::from_millis(100);
-            while let Some(&(due, sequence)) = in_flight.front()
-                && due <= world.now
-            {
-                in_flight.pop_front();
-                world.prober.replied(world.now, probe_address(PEER), sequence);
-            }
-            for probe in world.prober.due(world.now) {
-                in_flight.push_back((world.now + rtt, probe.sequence));
-            }
-            let path = world.path();
-            assert!(
-                matches!(path.state, VxlanPathState::Unknown | VxlanPathState::Works),
-                "{path:?}"
-            );
-        }
-        let path = world.path();
-        assert_eq!((path.rtt, path.loss_percent, path.narrow), (Some(rtt), 0, false));
-    }
-
-    #[test]
-    fn failure_and_direction_detected_within_8s() {
-        for (out, back, expected) in [
-            (false, false, VxlanPathState::NotReceived),
-            (true, false, VxlanPathState::NotReceived),
-            (false, true, VxlanPathState::NotDelivered),
-        ] {
-            let mut world = World::new();
-            world.pass(60);
-            (world.out, world.back) = (out, back);
-            let took = world.until(8, |path| path.state != VxlanPathState::Works);
-            assert!(took >= Duration::from_secs(3), "{took:?}");
-            assert_eq!(world.path().state, expected);
-            world.pass(60);
-            assert_eq!(world.path().state, expected);
-            (world.out, world.back) = (true, true);
-            world.until(4, |path| path.state == VxlanPathState::Works);
-            assert!(!world.path().narrow, "an outage must not lower the path MTU");
-        }
-    }
-
-    #[test]
-    fn lost_tcp_is_detected_within_20s_and_recovers() {
-        let mut world = World::new();
-        world.pass(60);
-        world.tcp = false;
-        world.pass(7);
-        assert_eq!(world.prober.faults(), [].into());
-        world.pass(10);
-        assert!(world.prober.faults()[&PEER].is_some());
-        assert_eq!(world.path().state, VxlanPathState::Works);
-        world.tcp = true;
-        world.pass(10);
-        assert_eq!(world.prober.faults(), [].into());
-    }
-
-    #[test]
-    fn outages_and_random_loss_are_not_lost_tcp() {
-        let (mut world, mut random) = (World::new(), 1_u32);
-        let mut delivered = || {
-            random = random.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
-            random >> 24 >= 64
-        };
-        for step in 0..20_000 {
-            world.out = step % 500 < 450 && delivered();
-            world.tcp = delivered();
-            world.step();
-            assert!(world.prober.faults().values().all(Option::is_none), "step {step}");
-        }
-    }
-
-    #[test]
-    fn lost_tcp_to_500_hosts_is_detected_at_a_bounded_rate() {
-        for active in [0, 500] {
-            let (mut prober, start) = healthy(500, active);
-            let (mut now, mut connections) = (start, 0);
-            while now < start + Duration::from_secs(170) {
-                now = now.max(prober.deadline().unwrap());
-                let due = prober.due_connections(now).len();
-                prober.due(now).iter().for_each(|it| prober.replied(now, it.to, it.sequence));
-                if now > start + Duration::from_secs(70) {
-                    connections += due;
-                    assert_eq!(prober.faults().len(), 500);
-                }
-            }
-            assert!((500..=100 * 11).contains(&connections), "{connections} in 100 s");
-        }
-    }
-
-    #[test]
-    fn unreachable_host_detected_within_10s() {
-        let mut world = World::new();
-        world.out = false;
-        world.back = false;
-        world.until(10, |path| path.state == VxlanPathState::NotReceived);
-    }
-
-    #[test]
-    fn local_stall_does_not_fail_paths() {
-        let mut world = World::new();
-        world.pass(60);
-        for _ in 0..100 {
-            let sent = world.prober.due(world.now);
-            world.now += Duration::from_secs(20);
-            // The replies were queued in the socket during the stall.
-            for probe in sent {
-                world.prober.replied(world.now, probe_address(PEER), probe.sequence);
-            }
-            assert_eq!(world.path().state, VxlanPathState::Works);
-        }
-    }
-
-    #[test]
-    fn path_mtu_tracks_narrow_hop() {
-        let mut world = World::new();
-        world.pass(60);
-        world.carried = 1400;
-        world.until(10, |path| path.narrow);
-        world.until(20, |path| path.path_mtu == 1400);
-        world.pass(600);
-        assert_eq!(world.path().path_mtu, 1400);
-        world.carried = 1500;
-        world.until(310, |path| path.path_mtu == 1500 && !path.narrow);
-    }
-
-    #[test]
-    fn full_size_probes_share_rate_limit() {
-        for active in [0, 500] {
-            let probes = batches(500, active).into_iter().flatten();
-            let large = probes.filter(|probe| probe.size > SMALL).count();
-            assert!(large <= 100 * 10, "{large} in 100 s");
-        }
-    }
-
-    #[test]
-    fn idle_probe_traffic_does_not_grow_with_hosts() {
-        let [few, many] = [100, 1000].map(|hosts| batches(hosts, 0).concat());
-        let bytes = |probes: &[Probe]| probes.iter().map(|one| u64::from(one.size)).sum::<u64>();
-        assert!(many.len() <= few.len() && bytes(&many) <= bytes(&few), "{}", many.len());
-        assert_eq!(many.iter().map(|probe| probe.to).collect::<BTreeSet<_>>().len(), 1000);
-    }
-
-    #[test]
-    fn active_peer_keeps_its_interval_among_1000_hosts() {
-        let probes = batches(1000, 1).concat();
-        let small =
-            probes.iter().filter(|one| one.to == probe_address(node(0)) && one.size == SMALL);
-        assert!(small.count() >= 100 / 3);
-    }
-
-    #[test]
-    fn probes_are_sent_in_bounded_batches() {
-        assert!(batches(40, 40).len() <= 100, "{}", batches(40, 40).len());
-        for active in [0, 500] {
-            let most = batches(500, active).iter().map(Vec::len).max();
-            assert!(most <= Some(100), "{most:?}");
-        }
-    }
-
-    fn node(n: u32) -> NodeId {
-        let mut bytes = [0; 16];
-        bytes[..4].copy_from_slice(&n.to_be_bytes());
-        bytes[15] = (n * 37) as u8;
-        NodeId::new(bytes)
-    }
-
-    /// Returns a prober for `hosts` peers, of which the first `active` carry traffic.
-    fn healthy(hosts: u32, active: u32) -> (Prober, Instant) {
-        let (mut prober, start) = (Prober::default(), Instant::now());
-        let vtep = |n: u32| VtepAddr::from(std::net::IpAddr::V4((0x0a00_0001 + n).into()));
-        let target = |n| (node(n), Target { vtep: vtep(n), port: 4789, link_mtu: 1500 });
-        prober.set_targets(start, &(0..hosts).map(target).collect());
-        prober.due(start).iter().for_each(|probe| prober.replied(start, probe.to, probe.sequence));
-        prober.set_active(start, &(0..active).map(vtep).collect());
-        (prober, start)
-    }
-
-    /// Returns the probe batches sent to [`healthy`] peers during 100 seconds, after a warm-up.
-    fn batches(hosts: u32, active: u32) -> Vec<Vec<Probe>> {
-        let (mut prober, start) = healthy(hosts, active);
-        let (mut now, mut batches) = (start, Vec::new());
-        while now < start + Duration::from_secs(110) {
-            now = now.max(prober.deadline().unwrap());
-            prober.due_connections(now).iter().for_each(|to| prober.connection_ended(*to, true));
-            let probes = prober.due(now);
-            probes.iter().for_each(|probe| prober.replied(now, probe.to, probe.sequence));
-            batches.extend((now > start + Duration::from_secs(10)).then_some(probes));
-        }
-        batches
-    }
-}
+mod tests;

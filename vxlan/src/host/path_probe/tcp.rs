@@ -43,9 +43,9 @@ impl TcpProbes {
         (self.pending, self.next) = (Some((now, now + timeout)), Some(now + interval));
     }
 
-    /// Makes the next ping carry a probe.
-    pub(super) fn hasten(&mut self) {
-        self.next = None;
+    /// Makes the first ping after `latest` carry a probe, unless one is due earlier.
+    pub(super) fn hasten(&mut self, latest: Instant) {
+        self.next = self.next.min(Some(latest));
     }
 
     /// Ends the outstanding probe. A probe that failed locally is not `answered`, and is no

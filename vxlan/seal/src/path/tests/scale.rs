@@ -1,13 +1,14 @@
 //! The probe traffic of one node with many peers, all of which reply at once.
 
 use std::{
+    collections::BTreeSet,
     net::{IpAddr, SocketAddr},
     time::{Duration, Instant},
 };
 
 use weft_model::NodeId;
 
-use super::super::{Action, Config, PathTable, PeerRecord};
+use super::super::{Action, Config, PathTable, PeerRecord, SMALL};
 
 fn node(number: u16) -> NodeId {
     let mut bytes = [1; 16];
@@ -15,9 +16,10 @@ fn node(number: u16) -> NodeId {
     NodeId::from(bytes)
 }
 
-/// Returns the destination and size of the probes sent in 300 s, after a warm-up. Frames flow to
-/// the peer `active`.
-fn probes(peers: u16, active: Option<NodeId>) -> Vec<(NodeId, u16)> {
+const SECONDS: u64 = 400;
+
+/// Returns a table whose peers all share an encrypted network with it, and its start time.
+fn table(peers: u16) -> (PathTable, Instant) {
     let ip = |number: u16| IpAddr::V4((0x0a00_0001 + u32::from(number)).into());
     let config =
         Config { own: node(0), underlay: ip(0), underlay_mtu: 1500, sockets: 2, relay: true };
@@ -28,9 +30,16 @@ fn probes(peers: u16, active: Option<NodeId>) -> Vec<(NodeId, u16)> {
             PeerRecord { address, public: [None; 2], queues: 2, relay: true, busy: true },
         )
     };
-    let (mut table, start, mut sent) = (PathTable::new(config), Instant::now(), Vec::new());
+    let (mut table, start) = (PathTable::new(config), Instant::now());
     table.set_peers(start, &(1..=peers).map(record).collect());
-    for tenths in 0..3100 {
+    (table, start)
+}
+
+/// Returns the destination and size of the probes sent in [`SECONDS`], after a warm-up. Frames flow
+/// to the peer `active`.
+fn probes(peers: u16, active: Option<NodeId>) -> Vec<(NodeId, u16)> {
+    let ((mut table, start), mut sent) = (table(peers), Vec::new());
+    for tenths in 0..100 + 10 * SECONDS as u32 {
         let now = start + Duration::from_millis(100) * tenths;
         active.into_iter().for_each(|peer| table.used(now, peer));
         table.tick(now);
@@ -44,12 +53,34 @@ fn probes(peers: u16, active: Option<NodeId>) -> Vec<(NodeId, u16)> {
 }
 
 #[test]
-fn idle_probe_traffic_does_not_grow_with_peers() {
-    let bytes = |sent: &[(NodeId, u16)]| sent.iter().map(|(_, size)| u64::from(*size)).sum::<u64>();
-    let (few, many) = (probes(100, None), probes(1000, None));
-    assert!(many.len() < 2 * few.len(), "{} and {} probes", few.len(), many.len());
-    assert!(bytes(&many) < 2 * bytes(&few), "{} and {} bytes", bytes(&few), bytes(&many));
-    assert!(many.iter().any(|(peer, _)| *peer == node(1000)));
+fn idle_probes_stay_within_budget() {
+    for (peers, budget) in [(5, 1100), (24, 1100), (99, 1100), (499, 2400)] {
+        let sent = probes(peers, None);
+        // Each probe has a small reply, and each packet has 42 bytes of underlay headers.
+        let bytes = sent.iter().map(|(_, size)| u64::from(size + SMALL + 2 * 42));
+        let rate = bytes.sum::<u64>() / SECONDS;
+        assert!(rate <= budget, "{peers} peers: {rate} bytes per second");
+        assert!(sent.iter().any(|(peer, _)| *peer == node(peers)));
+    }
+}
+
+#[test]
+fn first_frame_triggers_both_probes() {
+    let (mut table, start) = table(99);
+    let answer = |table: &mut PathTable, now| {
+        table.tick(now);
+        let probes = table.actions().into_iter().filter_map(|action| match action {
+            Action::Probe { peer, id, size, .. } => Some((peer, id, size)),
+            Action::Route { .. } => None,
+        });
+        probes.filter(|&(peer, id, _)| table.replied(now, peer, id)).collect::<Vec<_>>()
+    };
+    while !answer(&mut table, start).is_empty() {}
+    let now = start + Duration::from_secs(10);
+    assert_eq!(answer(&mut table, now), []);
+    table.used(now, node(7));
+    let sent: BTreeSet<_> = answer(&mut table, now).iter().map(|it| (it.0, it.2)).collect();
+    assert_eq!(sent, [(node(7), SMALL), (node(7), 1472)].into());
 }
 
 #[test]

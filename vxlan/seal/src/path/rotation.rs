@@ -1,0 +1,40 @@
+//! The probe budget for peers without traffic.
+
+use std::time::Duration;
+
+use super::action::Config;
+
+/// The lower bounds on the probe intervals of a peer without traffic.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) struct Rotation {
+    pub(super) small: Duration,
+    pub(super) full_size: Duration,
+}
+
+impl Rotation {
+    /// No bounds, for a peer that is probed at the full rate.
+    pub(super) const NONE: Self = Self { small: Duration::ZERO, full_size: Duration::ZERO };
+
+    /// Returns the intervals at which the probes to `peers` peers fit the budget.
+    pub(super) fn of(peers: usize, config: &Config) -> Self {
+        if peers <= MAX_FULL_RATE_PEERS {
+            return Self::NONE;
+        }
+        let peers = u32::try_from(peers).unwrap_or(u32::MAX);
+        let small = PATH_TURN * u32::from(config.sockets);
+        let full_size =
+            Duration::from_secs(config.underlay_mtu.into()) / FULL_SIZE_BYTES_PER_SECOND;
+        Self {
+            small: small.saturating_mul(peers).min(MAX_SMALL_INTERVAL),
+            full_size: full_size.saturating_mul(peers),
+        }
+    }
+}
+
+const MAX_FULL_RATE_PEERS: usize = 4;
+/// The average interval between small probes, across all peers and sockets.
+const PATH_TURN: Duration = Duration::from_millis(400);
+/// Stays below the two minutes after which a stateful firewall may forget a UDP flow (RFC 4787
+/// section 4.3).
+const MAX_SMALL_INTERVAL: Duration = Duration::from_secs(100);
+const FULL_SIZE_BYTES_PER_SECOND: u32 = 400;

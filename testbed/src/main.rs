@@ -27,6 +27,7 @@ enum Command {
     BenchAgent(benches::agent::Options),
     /// Compare the CPU time of one change in a small and a large cluster
     BenchChanges,
+    BenchChurn(benches::agent::churn::Options),
     /// Measure the time from an attach until another host resolves and reaches the container
     BenchConverge,
     /// Compare weft with Docker Swarm's overlay network
@@ -38,6 +39,7 @@ enum Command {
     /// Compare throughput with a hand-configured VXLAN overlay
     BenchPlain,
     BenchPolicy(benches::policy::Options),
+    BenchScale(benches::agent::scale::Options),
     BenchSealed(benches::sealed::Options),
     Soak(soak::Options),
     Applications(applications::Options),
@@ -57,6 +59,7 @@ fn main() -> ExitCode {
         Command::Bench(options) => benches::all::run(&options),
         Command::BenchAgent(options) => benches::agent::run(&options),
         Command::BenchChanges => benches::changes::run(),
+        Command::BenchChurn(options) => benches::agent::churn::run(&options),
         Command::BenchConverge => benches::converge::run(),
         Command::BenchDocker => benches::docker::run(),
         Command::BenchDockerApi(options) => benches::docker_api::run(&options),
@@ -65,6 +68,7 @@ fn main() -> ExitCode {
         Command::BenchPaths(options) => benches::paths::run(&options),
         Command::BenchPlain => benches::plain::run(),
         Command::BenchPolicy(options) => benches::policy::run(&options),
+        Command::BenchScale(options) => benches::agent::scale::run(&options),
         Command::BenchSealed(options) => benches::sealed::run(&options),
         Command::Soak(options) => soak::run(&options),
         Command::Applications(options) => applications::run(&options),

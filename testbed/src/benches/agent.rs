@@ -1,12 +1,23 @@
 //! Benchmark of the agent's CPU and memory use in an idle cluster.
 
+pub(crate) mod churn;
+pub(crate) mod scale;
+mod fleet;
+mod slow_clock;
+
 use std::{
+    fs,
+    net::IpAddr,
+    path::PathBuf,
     thread,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, ensure};
+use serde_json::{Value, json};
 use weft_testbed::{Host, Lab, Stop, eventually, pace, report::percentile};
+
+use super::call;
 
 /// Measure the CPU and memory use of idle agents in a small and a large cluster
 #[derive(Debug, clap::Args)]
@@ -63,17 +74,33 @@ fn populated(&Options { hosts, networks, containers, .. }: &Options) -> anyhow::
         let run = format!("run --network net{network} --name c{n} -d -- sleep 1d");
         host.weft(&run)?.ok().map(drop)
     };
-    thread::scope(|scope| {
-        let share = |first| {
-            scope.spawn(move || (first..containers).step_by(CONCURRENCY).try_for_each(start))
-        };
-        let shares: Vec<_> = (0..CONCURRENCY).map(share).collect();
-        shares.into_iter().try_for_each(|share| {
-            share.join().expect("the thread that starts containers should not panic")
-        })
-    })?;
+    in_parallel(0..containers, start)?;
     wait_for_count(&lab, "endpoints", containers)?;
     Ok(lab)
+}
+
+/// Runs `work` for each item, on [`CONCURRENCY`] threads.
+fn in_parallel<T>(
+    items: impl Iterator<Item = T> + Clone + Send,
+    work: impl Fn(T) -> anyhow::Result<()> + Sync,
+) -> anyhow::Result<()> {
+    thread::scope(|scope| {
+        let share = |first| {
+            let (mut items, work) = (items.clone().skip(first).step_by(CONCURRENCY), &work);
+            scope.spawn(move || items.try_for_each(work))
+        };
+        let shares: Vec<_> = (0..CONCURRENCY).map(share).collect();
+        shares.into_iter().try_for_each(|share| share.join().expect("a worker should not panic"))
+    })
+}
+
+/// Attaches the network namespace `name` under that name, and returns its address.
+fn attach(host: &Host, name: &str, mut request: Value) -> anyhow::Result<IpAddr> {
+    request["name"] = name.into();
+    request["sandbox"] = json!({"path": format!("/run/netns/{name}")});
+    let endpoint = call(host, "POST", "endpoints", &request)?;
+    let address = endpoint["addresses"][0].as_str().and_then(|it| it.split('/').next());
+    Ok(address.with_context(|| format!("no address in {endpoint}"))?.parse()?)
 }
 
 fn wait_for_count(lab: &Lab, what: &str, count: usize) -> anyhow::Result<()> {
@@ -127,6 +154,8 @@ pub(super) struct Usage {
     /// CPU time in hundredths of a second, including exited threads and children
     /// (proc_pid_stat(5)).
     ticks: f64,
+    /// The part of `ticks` that children used.
+    child_ticks: f64,
     pub(super) kibibytes: f64,
     file_kibibytes: f64,
 }
@@ -137,17 +166,30 @@ impl Usage {
     }
 
     pub(super) fn of(host: &Host) -> anyhow::Result<Self> {
-        let text = host.sh("cd /proc/$(pgrep -f '^weft agent')
-             awk '{ print $14 + $15 + $16 + $17 }' stat
-             awk '/^(VmRSS|RssFile)/ { print $2 }' status")?;
-        let numbers = text.lines().map(str::parse).collect::<Result<Vec<f64>, _>>()?;
-        let &[ticks, kibibytes, file_kibibytes] =
-            numbers.first_chunk().context("the agent has exited")?;
-        Ok(Self { at: Instant::now(), ticks, kibibytes, file_kibibytes })
+        let read = |file| anyhow::Ok(fs::read_to_string(agent_process(host)?.join(file))?);
+        let (stat, status) = (read("stat").context("the agent has exited")?, read("status")?);
+        let fields = stat.rsplit(')').next().unwrap_or_default().split_whitespace();
+        let times = fields.skip(11).take(4).map(str::parse).collect::<Result<Vec<f64>, _>>()?;
+        let memory = |key| {
+            let value = status.lines().find_map(|line| line.strip_prefix(key)?.strip_suffix("kB"));
+            anyhow::Ok(value.with_context(|| format!("the agent has no {key}"))?.trim().parse()?)
+        };
+        Ok(Self {
+            at: Instant::now(),
+            ticks: times.iter().sum(),
+            child_ticks: times.iter().skip(2).sum(),
+            kibibytes: memory("VmRSS:")?,
+            file_kibibytes: memory("RssFile:")?,
+        })
     }
+}
+
+/// Returns the agent's directory in the host's `/proc`.
+fn agent_process(host: &Host) -> anyhow::Result<PathBuf> {
+    let pid = fs::read_to_string(host.dir().join("agent.pid"))?;
+    Ok(host.root()?.join("proc").join(pid.trim()))
 }
 
 /// Interval of the agent's full kernel resync. It is four times as long with many networks.
 const RESYNC: Duration = Duration::from_secs(30);
-/// Number of containers that start concurrently.
 const CONCURRENCY: usize = 12;

@@ -8,9 +8,11 @@ use std::{iter::zip, time::Duration};
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use weft_testbed::{
-    Host, Lab, api_call, pace,
+    Host, Lab, pace,
     report::{Figure, Target, percentile},
 };
+
+use super::call;
 
 pub(crate) fn run() -> anyhow::Result<()> {
     let labs = [with_containers(20)?, with_containers(400)?];
@@ -86,13 +88,6 @@ fn add_and_remove_policy(host: &Host, round: usize) -> anyhow::Result<()> {
 fn update_service(host: &Host, round: usize) -> anyhow::Result<()> {
     let prefer = ["local", "none"][round % 2];
     call(host, "PATCH", "services/s0?network=n0", &json!({"prefer": prefer})).map(drop)
-}
-
-fn call(host: &Host, method: &str, path: &str, body: &Value) -> anyhow::Result<Value> {
-    let body = if body.is_null() { String::new() } else { body.to_string() };
-    let answer = api_call(host, method, &format!("/v1/{path}"), &body)?;
-    ensure!(answer.status < 300, "{method} {path} failed: {answer:?}");
-    Ok(answer.body)
 }
 
 /// Makes `change` on the first host of both labs, and returns the ratio of its costs.

@@ -14,3 +14,15 @@ mod domains;
 pub(crate) mod sealed;
 mod chart;
 mod path_cost;
+
+use anyhow::ensure;
+use serde_json::Value;
+use weft_testbed::{Host, api_call};
+
+/// Sends a request that must succeed to the agent's API, and returns the response's body.
+fn call(host: &Host, method: &str, path: &str, body: &Value) -> anyhow::Result<Value> {
+    let body = if body.is_null() { String::new() } else { body.to_string() };
+    let answer = api_call(host, method, &format!("/v1/{path}"), &body)?;
+    ensure!(answer.status < 300, "{method} {path} failed: {answer:?}");
+    Ok(answer.body)
+}

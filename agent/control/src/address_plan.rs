@@ -155,7 +155,8 @@ pub(crate) fn subnet_by_name(cluster: &Cluster, name: &Label) -> Option<Subnet> 
 impl Carriers {
     /// Returns the ranges of automatic subnets, in order of preference. Host-local networks have
     /// their own, because other hosts cannot see which subnets they occupy.
-    pub(crate) fn pools(self) -> [Ipv4Net; 3] {
+    #[doc(hidden)]
+    pub fn pools(self) -> [Ipv4Net; 3] {
         match self {
             Self::All => OVERLAY_POOLS,
             Self::Only(_) => LOCAL_POOLS,

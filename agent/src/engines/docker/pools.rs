@@ -24,6 +24,9 @@ use weft_control::{
 /// The maximum number of pools without a network. Docker keeps requesting pools while the result
 /// overlaps a host route, so each request gets a different subnet and this limit ends the loop.
 const MAX_UNUSED_POOLS: usize = 64;
+/// The number of pools without a network after which weft gives up a range of automatic subnets.
+/// Docker sees a new host route before the node's record does.
+const MAX_UNUSED_IN_RANGE: usize = 24;
 /// The time after which a pool without a network expires, in seconds.
 const UNUSED_POOL_TTL_SECS: u64 = 600;
 
@@ -93,7 +96,8 @@ pub(super) fn fresh(
     (family, len): (Family, Option<u8>),
     random: [u8; 16],
 ) -> Result<Subnet, Refusal> {
-    let pooled: Vec<Subnet> = known.pools.values().map(|pool| pool.range.subnet).collect();
+    let pooled = known.pools.values().map(|pool| pool.range.subnet);
+    let pooled: Vec<Subnet> = pooled.chain(declined_ranges(known)).collect();
     let random = unique_local(NetworkId::from(random));
     match (family, len) {
         (Family::V4, None) => free_subnet(Carriers::All, cluster, &pooled),
@@ -105,6 +109,16 @@ pub(super) fn fresh(
             Subnet::try_from(net).map_err(|error| Refusal::field("subnets", error.to_string()))
         }
     }
+}
+
+/// Returns the ranges of automatic subnets in which Docker declines every offer.
+fn declined_ranges(known: &RegistryState) -> impl Iterator<Item = Subnet> {
+    let ranges = Carriers::All.pools().into_iter().filter(|range| {
+        let unused = known.pools.values().filter(|pool| pool.network.is_none());
+        unused.filter(|pool| pool.range.subnet.overlaps((*range).into())).count()
+            >= MAX_UNUSED_IN_RANGE
+    });
+    ranges.filter_map(|range| Subnet::try_from(IpNet::V4(range)).ok())
 }
 
 fn range(subnet: Subnet, picked: bool, req: &RequestPool) -> Range {
@@ -192,6 +206,17 @@ mod tests {
         assert!(refusal.message.contains("--subnet"), "{refusal}");
         assert!(grant(&mut known, &cluster, &any(), [99; 16], 701).is_ok());
         assert_eq!(known.pools.len(), 1);
+    }
+
+    #[test]
+    fn every_range_is_offered_before_the_pool_limit() {
+        let cluster = Builder::default().node(1).build();
+        let mut known = RegistryState::default();
+        let offer = |n| grant(&mut known, &cluster, &any(), [n; 16], 100).unwrap().1;
+        let offers: Vec<_> = (0..64).map(offer).collect();
+        for range in Carriers::All.pools() {
+            assert!(offers.iter().any(|offer| offer.overlaps(range.into())), "{range}: {offers:?}");
+        }
     }
 
     #[test]

@@ -157,8 +157,11 @@ bench: deps engine-deps web-deps name-deps bench-deps bench-build ## Run the mai
 bench-check: deps ## Compare instruction counts; KEEP=1 records new ones
 	testbed/bench-check $(if $(KEEP),--keep)
 
-bench-agent: deps bench-build ## Measure idle CPU and memory, up to 40 hosts and 1,100 containers
+bench-agent: deps bench-build ## Measure an agent's CPU, memory and traffic when idle, in large clusters and after churn; HOSTS=25,100,240 selects sizes
 	$(BENCH) bench-agent $(BENCH_OPTIONS)
+	previous=$$(testbed/build-release $(RELEASE_0_3_0) --release) && \
+	$(BENCH) bench-scale --previous $$previous $(if $(HOSTS),--hosts $(HOSTS))
+	$(BENCH) bench-churn
 
 bench-changes: deps bench-build ## Compare the CPU time of a change in a small and a large cluster
 	$(BENCH) bench-changes

@@ -75,6 +75,8 @@ struct Timers {
     orphans: Instant,
     /// The deadline for the next conntrack sweep.
     sweep: Instant,
+    /// The target of the last pass, if that has succeeded. `sweep` accounts for all changes up to it.
+    applied: Option<Target>,
 }
 
 /// The event that interrupted the task's wait.
@@ -88,7 +90,7 @@ enum Event {
 impl Timers {
     fn new(resync: Duration) -> Self {
         let passes = Schedule::new(resync);
-        Self { orphans: passes.next(), sweep: Instant::now(), passes }
+        Self { orphans: passes.next(), sweep: Instant::now(), applied: None, passes }
     }
 
     /// Returns the earliest deadline.
@@ -183,6 +185,8 @@ impl NetworkTask {
     ) -> Option<Opened> {
         let PassInput { wake, scope, .. } = input;
         let desired = target.network.is_some();
+        let needs_sweep = timers.applied.take().is_none_or(|old| target.needs_sweep_after(&old));
+        let applied = target.clone();
         let opened = match self.opened(opened, desired) {
             Ok(Some(opened)) => opened,
             Ok(None) => {
@@ -254,12 +258,14 @@ impl NetworkTask {
             _ if services.is_none() => timers.sweep = now + SWEEP_DISABLED,
             Some(pass) if pass.error.is_some() => timers.sweep = now + SWEEP_AFTER_FAILURE,
             _ if swept => timers.sweep = now + next_sweep.unwrap_or(self.context.resync),
-            Some(_) => timers.sweep = timers.sweep.min(now + SWEEP_AFTER_SERVICE_CHANGE),
+            Some(pass) if needs_sweep || pass.repaired => {
+                timers.sweep = timers.sweep.min(now + SWEEP_AFTER_SERVICE_CHANGE);
+            }
             // A drained backend may have been removed while it still had open connections.
-            None if since.is_some() => {
+            None if needs_sweep && since.is_some() => {
                 timers.sweep = timers.sweep.min(now + SWEEP_AFTER_NETWORK_CHANGE)
             }
-            None => {}
+            Some(_) | None => {}
         }
         let mut served = true;
         if let Some(pass) = made {
@@ -302,6 +308,7 @@ impl NetworkTask {
             self.leave(timers).await;
             return None;
         }
+        timers.applied = (settled && served).then_some(applied);
         Some(Opened { kernel, events })
     }
 

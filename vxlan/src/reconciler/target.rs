@@ -5,7 +5,10 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use weft_desired::NetworkBalance;
 
-use crate::OverlayNetwork;
+use crate::{
+    OverlayNetwork,
+    services::{AddressesInUse, only_adds_backends},
+};
 
 /// The desired state of one network.
 #[derive(Clone, Debug, PartialEq)]
@@ -16,6 +19,21 @@ pub(crate) struct Target {
     pub(crate) services: Option<Arc<NetworkBalance>>,
     /// Whether to keep ports that belong to no known endpoint.
     pub(crate) keep_unknown: bool,
+}
+
+impl Target {
+    /// Returns whether the change from `old` can leave conntrack entries that a sweep must find.
+    pub(crate) fn needs_sweep_after(&self, old: &Self) -> bool {
+        let Some((before, after)) = old.services.as_ref().zip(self.services.as_ref()) else {
+            return true;
+        };
+        let keeps_addresses = || {
+            let [before, after] = [old, self].map(|it| AddressesInUse::of(it.network.as_ref()?));
+            before.zip(after).is_some_and(|(before, after)| after.includes(&before))
+        };
+        !((before == after || only_adds_backends(before, after))
+            && (old.network == self.network || keeps_addresses()))
+    }
 }
 
 /// The kernel state that a pass rereads instead of trusting its cache.

@@ -63,8 +63,28 @@ impl Connection {
 
 /// Dumps the IPv4 and IPv6 conntrack entries for TCP and UDP.
 pub(crate) fn read(netfilter: &mut Netfilter) -> Result<Vec<Connection>, NetfilterError> {
-    let answers = netfilter.dump(&request(IPCTNL_MSG_CT_GET, NFPROTO_UNSPEC, Writer::default()))?;
-    Ok(answers.iter().filter_map(|answer| parse(&answer.body)).collect())
+    dump(netfilter, parse)
+}
+
+/// Returns the results of `parse` for the namespace's entries.
+///
+/// All namespaces share one hash table. A dump visits each of its buckets, which takes about 10 ms
+/// even if the namespace has no entry.
+fn dump<T>(
+    netfilter: &mut Netfilter,
+    parse: impl Fn(&[u8]) -> Option<T>,
+) -> Result<Vec<T>, NetfilterError> {
+    if count(netfilter) == Some(0) {
+        return Ok(Vec::new());
+    }
+    let all = request(IPCTNL_MSG_CT_GET, NFPROTO_UNSPEC, Writer::default());
+    netfilter.gather(&all, |found: &mut Vec<T>, body| found.extend(parse(body)))
+}
+
+/// Returns the number of the namespace's entries, if the kernel reports it.
+fn count(netfilter: &mut Netfilter) -> Option<u32> {
+    let stats = netfilter.get(&request(IPCTNL_MSG_CT_GET_STATS, NFPROTO_UNSPEC, Writer::default()));
+    attribute(&stats.ok()?.body, CTA_STATS_GLOBAL_ENTRIES).and_then(nft::number)
 }
 
 /// Deletes the conntrack entries of `connections` and returns how many were deleted.
@@ -449,6 +469,7 @@ mod tests {
                          add rule inet t d tcp dport 9 drop'";
             assert!(Command::new("sh").args(["-c", rules]).status().unwrap().success());
             let mut netfilter = Netfilter::open(&Namespace::current().unwrap()).unwrap();
+            assert_eq!(count(&mut netfilter), Some(0));
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             let _served = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
             let silent = "127.0.0.1:9".parse().unwrap();

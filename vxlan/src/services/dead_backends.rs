@@ -33,6 +33,11 @@ impl AddressesInUse {
         })
     }
 
+    /// Returns whether every address that `old` uses is still in use.
+    pub(crate) fn includes(&self, old: &Self) -> bool {
+        self.subnets == old.subnets && self.ips.is_superset(&old.ips)
+    }
+
     /// Returns whether `ip` is in one of the network's subnets but is not in use.
     fn is_unused(&self, ip: IpAddr) -> bool {
         self.subnets.iter().any(|subnet| subnet.contains(&ip)) && !self.ips.contains(&ip)

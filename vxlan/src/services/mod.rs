@@ -9,6 +9,7 @@
 
 mod base;
 mod dead_backends;
+mod growth;
 pub(crate) mod conntrack;
 mod installed;
 mod kernel;
@@ -31,7 +32,7 @@ pub use maglev::maglev;
 use weft_desired::{Counters, Frontend, NetworkBalance};
 use weft_model::{MacAddr, Protocol};
 
-pub(crate) use self::{base::USER, dead_backends::AddressesInUse};
+pub(crate) use self::{base::USER, dead_backends::AddressesInUse, growth::only_adds_backends};
 use self::{
     conntrack::{Connection, Identity},
     dead_backends::Suspects,

@@ -4,7 +4,7 @@ use std::net::IpAddr;
 
 use nix::errno::Errno;
 
-use super::{DESTINATION, SOURCE, address, end, family_of, identity, request, tuple};
+use super::{DESTINATION, SOURCE, address, dump, end, family_of, identity, request, tuple};
 use crate::{
     sys::{
         namespace::Namespace,
@@ -23,9 +23,8 @@ pub(crate) fn delete_departed(
     host: &Namespace,
     has_left: impl Fn(IpAddr) -> bool,
 ) -> Result<(), NetfilterError> {
-    let dump = request(IPCTNL_MSG_CT_GET, NFPROTO_UNSPEC, Writer::default());
-    let collect = |found: &mut Vec<_>, body: &[u8]| found.extend(deletions(body, &has_left));
-    let (inside, outside): (Vec<_>, Vec<_>) = network.gather(&dump, collect)?.into_iter().unzip();
+    let found = dump(network, |body| deletions(body, &has_left))?;
+    let (inside, outside): (Vec<_>, Vec<_>) = found.into_iter().unzip();
     let outside: Vec<_> = outside.into_iter().flatten().collect();
     // Start with the host, because a retry finds its entries only through the network's.
     if !outside.is_empty() {

@@ -19,32 +19,34 @@ use weft_model::EndpointId;
 /// 30. Most clients move only when the table size changes, which first happens between 4 and 5
 /// backends.
 pub fn maglev(weights: &BTreeMap<EndpointId, u16>, seed: u32) -> Vec<EndpointId> {
-    let mut permutations: Vec<Permutation> = weights
-        .iter()
-        .filter(|(_, weight)| **weight > 0)
-        .map(|(&id, &weight)| Permutation::new(id, weight, seed))
-        .collect();
-    let size = table_size(permutations.iter().map(|permutation| permutation.weight));
+    table(weights.iter().map(|(id, weight)| (*id, *weight, *id)), seed)
+}
+
+/// Like [`maglev`], but fills each slot with the value that accompanies its backend's id and weight.
+/// `backends` must be sorted by id.
+pub(super) fn table<T: Copy>(
+    backends: impl Iterator<Item = (EndpointId, u16, T)>,
+    seed: u32,
+) -> Vec<T> {
+    let backends = Vec::from_iter(backends.filter(|(_, weight, _)| *weight > 0));
+    let size = table_size(backends.iter().map(|(_, weight, _)| *weight));
+    let permutation = |(id, weight, _): &(_, _, T)| Permutation::new(*id, *weight, seed, size);
+    let mut permutations = Vec::from_iter(backends.iter().map(permutation));
     // Sainte-Laguë apportionment: the next slot goes to the backend with the lowest share relative
     // to its weight.
-    let turn = |permutation: &Permutation| {
-        Reverse(((2 * permutation.taken + 1) << 20) / u64::from(permutation.weight))
+    let turn = |permutation: &Permutation, index: usize| {
+        Reverse((((2 * permutation.taken + 1) << 20) / u64::from(permutation.weight), index))
     };
-    let mut turns: BinaryHeap<_> = permutations
-        .iter()
-        .enumerate()
-        .map(|(index, permutation)| (turn(permutation), Reverse(index)))
-        .collect();
-    let mut table: Vec<Option<EndpointId>> = vec![None; size];
+    let mut turns: BinaryHeap<_> =
+        permutations.iter().zip(0..).map(|(it, at)| turn(it, at)).collect();
+    let (mut owners, mut is_taken) = (vec![0; size], vec![false; size]);
     for _ in 0..size {
-        let (_, index) = turns.pop().expect("a non-empty table has backends");
-        let permutation = &mut permutations[index.0];
-        let slot = permutation.next_free(&table);
-        table[slot] = Some(permutation.id);
-        permutation.taken += 1;
-        turns.push((turn(permutation), index));
+        let mut next = turns.peek_mut().expect("a non-empty table has backends");
+        let Reverse((_, index)) = *next;
+        owners[permutations[index].take(&mut is_taken)] = index;
+        *next = turn(&permutations[index], index);
     }
-    table.into_iter().map(|slot| slot.expect("every slot is filled")).collect()
+    owners.into_iter().map(|index| backends[index].2).collect()
 }
 
 /// Returns the table size for backends with the given non-zero weights.
@@ -72,43 +74,36 @@ pub(super) fn table_size(weights: impl Iterator<Item = u16> + Clone) -> usize {
 /// The possible lookup table sizes.
 pub(crate) const SIZES: [u32; 6] = [1, 61, 251, 1_021, 8_191, 65_521];
 
-/// A backend and its position in its Maglev permutation of the slots.
+/// A backend's position in its Maglev permutation of the slots.
 struct Permutation {
-    id: EndpointId,
     weight: u16,
     /// The number of slots assigned to the backend so far.
     taken: u64,
-    offset: u64,
-    skip: u64,
-    /// The number of permutation entries consumed so far.
-    tried: u64,
+    slot: usize,
+    skip: usize,
 }
 
 impl Permutation {
-    fn new(id: EndpointId, weight: u16, seed: u32) -> Self {
+    fn new(id: EndpointId, weight: u16, seed: u32, size: usize) -> Self {
         let (high, low) = id.as_bytes().split_at(8);
         let half = |bytes: &[u8]| {
             u64::from_be_bytes(bytes.try_into().expect("half an endpoint id is eight bytes"))
         };
-        let offset = mix(half(high) ^ mix(half(low) ^ u64::from(seed)));
-        Self { id, weight, taken: 0, offset, skip: mix(offset), tried: 0 }
+        let (offset, size) = (mix(half(high) ^ mix(half(low) ^ u64::from(seed))), size as u64);
+        // A one-slot table never skips.
+        let skip = mix(offset).checked_rem(size - 1).unwrap_or(0) + 1;
+        Self { weight, taken: 0, slot: (offset % size) as usize, skip: skip as usize }
     }
 
-    /// Returns the next free slot in the backend's permutation. The table must not be full.
-    fn next_free(&mut self, table: &[Option<EndpointId>]) -> usize {
-        let size = table.len() as u64;
-        let skip = match size {
-            // Avoid a division by zero for a one-slot table.
-            1 => 0,
-            size => self.skip % (size - 1) + 1,
-        };
-        loop {
-            let slot = (self.offset % size + self.tried * skip) % size;
-            self.tried += 1;
-            if table[slot as usize].is_none() {
-                return slot as usize;
-            }
+    /// Takes the next free slot in the backend's permutation. The table must not be full.
+    fn take(&mut self, is_taken: &mut [bool]) -> usize {
+        while is_taken[self.slot] {
+            let next = self.slot + self.skip;
+            self.slot = next.checked_sub(is_taken.len()).unwrap_or(next);
         }
+        is_taken[self.slot] = true;
+        self.taken += 1;
+        self.slot
     }
 }
 
@@ -146,6 +141,41 @@ mod tests {
             *shares.entry(id).or_default() += 1;
         }
         shares
+    }
+
+    /// Builds the table of every release directly from its definition.
+    fn reference(weights: &BTreeMap<EndpointId, u16>, seed: u32) -> Vec<EndpointId> {
+        let used = || weights.iter().filter(|(_, weight)| **weight > 0);
+        let size = table_size(used().map(|(_, weight)| *weight)) as u64;
+        let mut backends = Vec::from_iter(used().map(|(id, weight)| (*id, *weight, 0_u64, 0_u64)));
+        let mut table = vec![None; size as usize];
+        for _ in 0..size {
+            let (id, _, taken, tried) = backends
+                .iter_mut()
+                .min_by_key(|(_, weight, taken, _)| ((2 * taken + 1) << 20) / u64::from(*weight))
+                .unwrap();
+            let number = u128::from_be_bytes(*id.as_bytes());
+            let offset = mix((number >> 64) as u64 ^ mix(number as u64 ^ u64::from(seed)));
+            let skip = if size == 1 { 0 } else { mix(offset) % (size - 1) + 1 };
+            let slot = |tried: u64| ((offset % size + tried * skip) % size) as usize;
+            *tried = (*tried..).find(|tried| table[slot(*tried)].is_none()).unwrap();
+            (table[slot(*tried)], *taken) = (Some(*id), *taken + 1);
+        }
+        table.into_iter().flatten().collect()
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(64))]
+
+        #[test]
+        fn table_matches_reference(
+            weights in proptest::collection::vec(prop_oneof![0..3u16, 1..12u16], 0..20),
+            salt: u64,
+            seed: u32,
+        ) {
+            let weights = ids(weights.len(), salt).into_iter().zip(weights).collect();
+            prop_assert_eq!(maglev(&weights, seed), reference(&weights, seed));
+        }
     }
 
     proptest! {

@@ -1,13 +1,13 @@
 //! Slot tables: the mapping from a frontend's hash slots to its backends, as stored in nftables.
 
-use std::{cmp::Ordering, collections::BTreeMap, net::IpAddr, time::Duration};
+use std::{cmp::Ordering, net::IpAddr, time::Duration};
 
 use weft_desired::{Backend, Frontend, Pool};
 use weft_model::{EndpointId, Family, Spread};
 
 use super::{
     jhash::jhash,
-    maglev::{SIZES, maglev},
+    maglev::{SIZES, table},
     set::{Element, Key, Kind, SHARDS, Set},
 };
 use crate::sys::nft::{octets, protocol_of, split_address};
@@ -118,10 +118,8 @@ pub(crate) fn slots(frontend: Frontend, pool: &Pool, seed: u32) -> Slots {
 
 /// Returns the backend of each slot of a frontend, ignoring backends of another address family.
 pub(crate) fn targets(frontend: Frontend, pool: &Pool, seed: u32) -> Vec<Target> {
-    let weights: BTreeMap<EndpointId, u16> =
-        family_backends(frontend, pool).map(|(id, backend)| (id, backend.weight)).collect();
-    let table = maglev(&weights, seed);
-    table.iter().map(|id| target(frontend, &pool.backends[id])).collect()
+    let backends = family_backends(frontend, pool);
+    table(backends.map(|(id, backend)| (id, backend.weight, target(frontend, backend))), seed)
 }
 
 /// Returns the backends in the frontend's address family.

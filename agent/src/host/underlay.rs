@@ -229,11 +229,16 @@ impl Watcher {
             tracing::warn!(error = %Chain(error), "failed to subscribe to underlay changes; polling instead");
         }
         let (mut settled, mut path_mtu) = (None::<time::Instant>, u16::MAX);
+        let mut vteps = peers(&sources.view.borrow_and_update());
         let mut interval = clock::every(INTERVAL);
         while stop.run_until_cancelled(interval.tick()).await.is_some() {
+            // If gossip has stopped, treat the cluster view as unchanged.
+            let has_other_peers = sources.view.has_changed().unwrap_or(false) && {
+                let now = peers(&sources.view.borrow_and_update());
+                std::mem::replace(&mut vteps, now) != vteps
+            };
             let changed = changes.as_ref().map_or(true, UnderlayChanges::have_come)
-                // If gossip has stopped, treat the cluster view as unchanged.
-                | sources.view.has_changed().unwrap_or(false)
+                | has_other_peers
                 | (narrowest(&sources.paths.borrow()) != path_mtu)
                 | (self.public_addresses() != node.borrow().public_addresses)
                 | (self.resolvers() != *resolvers.borrow());
@@ -241,9 +246,8 @@ impl Watcher {
                 continue;
             }
             settled = None;
-            let peers = peers(&sources.view.borrow_and_update());
             let read = host_addresses(&self.host).and_then(|addresses| {
-                Ok((self.successor(&addresses), self.read(&peers, &addresses)?))
+                Ok((self.successor(&addresses), self.read(&vteps, &addresses)?))
             });
             findings.set(read.as_ref().err().map(|error| {
                 found(

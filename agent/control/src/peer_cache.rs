@@ -116,6 +116,12 @@ impl PeerCache {
         self.nodes.contains_key(&node)
     }
 
+    /// Returns the cached peers.
+    #[doc(hidden)]
+    pub fn nodes(&self) -> impl ExactSizeIterator<Item = NodeId> {
+        self.nodes.keys().copied()
+    }
+
     /// Returns each peer whose entry differs from `before`, as a single-peer cache.
     pub fn changed_since(&self, before: &Self) -> impl Iterator<Item = (NodeId, Self)> {
         let changed = self.nodes.iter().filter(|(id, peer)| before.nodes.get(id) != Some(peer));

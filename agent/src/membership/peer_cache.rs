@@ -1,5 +1,8 @@
 //! Persists the last records received from each peer. Each peer has its own file, so a change
 //! rewrites only that peer's records.
+//!
+//! The files are not synced. They let a restarted agent adopt the kernel's entries, and a power cut
+//! destroys those too.
 
 use std::{
     fs,
@@ -93,17 +96,21 @@ pub async fn keep(
 /// # Errors
 ///
 /// Fails if a write fails. Each file is replaced atomically, so it holds either the old or the new
-/// records.
+/// records, unless the host loses power.
 pub fn save(state_dir: &Path, before: &PeerCache, after: &PeerCache) -> Result<(), FileError> {
     let directory = state_dir.join(DIRECTORY);
     create_directory(&directory)?;
     for (node, records) in after.changed_since(before) {
-        StateFile::new(directory.join(format!("{node}.json"))).write(&records)?;
+        StateFile::new(directory.join(format!("{node}.json"))).unsynced().write(&records)?;
+    }
+    // Only the first save, and one that drops a peer, can find files to delete.
+    if before.nodes().len() > 0 && before.nodes().all(|node| after.contains(node)) {
+        return Ok(());
     }
     let is_kept = |path: &Path| node_of(path).is_some_and(|node| after.contains(node));
     let stale = files(state_dir).filter(|path| !is_kept(path));
     for path in stale.chain(FORMER_FILES.map(|name| state_dir.join(name))) {
-        // A failed removal is retried on the next save.
+        // A failed removal is retried after a restart.
         let _ = fs::remove_file(path);
     }
     Ok(())

@@ -16,9 +16,10 @@ use weft_gossip::{
 };
 use weft_model::{Node, NodeId};
 
-/// The addresses of the peers that were alive when the agent last ran.
+/// The addresses of the peers that were alive when the agent last ran. They change whenever a peer
+/// comes or goes. [`last_known_file`] has them too, so only that file must survive a power cut.
 fn live_file(state_dir: &Path) -> StateFile<BTreeSet<SocketAddr>> {
-    StateFile::new(state_dir.join("peers.json"))
+    StateFile::new(state_dir.join("peers.json")).unsynced()
 }
 
 /// The last known local and public addresses of every peer that has not been removed.

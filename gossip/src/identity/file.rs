@@ -39,33 +39,44 @@ impl FileError {
 /// Fails if the parent directory does not exist or a file system operation fails. The file is never
 /// left partially written.
 pub fn write_atomic(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
+    replace(path, |temporary| write_new(temporary, bytes))?;
+    sync_directory(parent(path))
+}
+
+/// Like [`write_atomic`], but does not wait for the disk. A power cut can leave the file outdated,
+/// empty or missing.
+pub(super) fn write_unsynced(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
+    replace(path, |temporary| {
+        create_new(temporary, bytes).map(drop).map_err(FileError::new("write", temporary))
+    })
+}
+
+/// Renames the temporary file that `write` creates to `path`.
+fn replace(
+    path: &Path,
+    write: impl FnOnce(&Path) -> Result<(), FileError>,
+) -> Result<(), FileError> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let temporary = path.with_file_name(format!(".{name}.{}", hex::encode(random::<6>())));
 
-    let written = write_new(&temporary, bytes)
+    let written = write(&temporary)
         .and_then(|()| std::fs::rename(&temporary, path).map_err(FileError::new("replace", path)));
-    match written {
-        Ok(()) => sync_directory(parent(path)),
-        Err(error) => {
-            // Report the original error. A leftover temporary file is harmless.
-            let _ = std::fs::remove_file(&temporary);
-            Err(error)
-        }
+    if written.is_err() {
+        // Report the original error. A leftover temporary file is harmless.
+        let _ = std::fs::remove_file(&temporary);
     }
+    written
 }
 
 /// Creates `path` with `bytes` and fsyncs the file, but not the parent directory.
 pub(super) fn write_new(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
-    OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(0o600)
-        .open(path)
-        .and_then(|mut file| {
-            file.write_all(bytes)?;
-            file.sync_all()
-        })
-        .map_err(FileError::new("write", path))
+    create_new(path, bytes).and_then(|file| file.sync_all()).map_err(FileError::new("write", path))
+}
+
+fn create_new(path: &Path, bytes: &[u8]) -> io::Result<File> {
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
+    file.write_all(bytes)?;
+    Ok(file)
 }
 
 /// Creates `path` and its missing parents with mode 0700. Succeeds if the directory exists.
@@ -124,15 +135,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn write_atomic_replaces_file_with_mode_0600() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("state");
-        write_atomic(&path, b"old and long").unwrap();
-        write_atomic(&path, b"new").unwrap();
+    fn writes_replace_file_with_mode_0600() {
+        for write in [write_atomic, write_unsynced] {
+            let dir = tempfile::tempdir().unwrap();
+            let path = dir.path().join("state");
+            write(&path, b"old and long").unwrap();
+            write(&path, b"new").unwrap();
 
-        assert_eq!(read(&path).unwrap().unwrap(), b"new");
-        assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
+            assert_eq!(read(&path).unwrap().unwrap(), b"new");
+            assert_eq!(path.metadata().unwrap().permissions().mode() & 0o777, 0o600);
+            assert_eq!(std::fs::read_dir(dir.path()).unwrap().count(), 1);
+        }
     }
 
     #[test]

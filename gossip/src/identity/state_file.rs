@@ -20,7 +20,7 @@ use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{sync::watch, task::spawn_blocking};
 use weft_model::Chain;
 
-use super::{FileError, add_checksum, read, verify_checksum, write_atomic};
+use super::{FileError, add_checksum, file::write_unsynced, read, verify_checksum, write_atomic};
 
 /// A file that holds one `T` as JSON, and is replaced atomically. Clones share one write queue.
 #[derive(Clone, Debug)]
@@ -28,6 +28,8 @@ use super::{FileError, add_checksum, read, verify_checksum, write_atomic};
 pub struct StateFile<T> {
     path: PathBuf,
     format: Format,
+    /// Whether a write waits for the disk.
+    is_synced: bool,
     queue: Arc<Mutex<Queue<T>>>,
     /// Held during a queued write, so that an older value never replaces a newer one.
     writing: Arc<Mutex<()>>,
@@ -51,12 +53,18 @@ struct Queue<T> {
 impl<T> StateFile<T> {
     pub fn new(path: PathBuf) -> Self {
         let queue = Arc::new(Mutex::new(Queue { latest: None, is_due: false }));
-        Self { path, format: Format::Compact, queue, writing: Arc::default() }
+        Self { path, format: Format::Compact, is_synced: true, queue, writing: Arc::default() }
     }
 
     /// Adds a format version and a checksum to the file. `T` must serialise to an object.
     pub fn versioned(self, version: u32) -> Self {
         Self { format: Format::Versioned(version), ..self }
+    }
+
+    /// Leaves it to the kernel to flush the writes in batches. The file survives a crash of the
+    /// agent, but a power cut can leave it outdated, empty or missing.
+    pub fn unsynced(self) -> Self {
+        Self { is_synced: false, ..self }
     }
 
     pub(super) fn indented(self) -> Self {
@@ -98,7 +106,8 @@ impl<T: DeserializeOwned + Serialize> StateFile<T> {
         })
     }
 
-    /// Replaces the file's content, as [`write_atomic`] does. Blocks.
+    /// Replaces the file's content, as [`write_atomic`] does unless the file is
+    /// [`unsynced`](Self::unsynced). Blocks.
     pub fn write(&self, value: &T) -> Result<(), FileError> {
         let json = match self.format {
             Format::Compact => serde_json::to_vec(value),
@@ -107,7 +116,8 @@ impl<T: DeserializeOwned + Serialize> StateFile<T> {
                 serde_json::to_vec(&Versioned { version, value }).map(add_checksum)
             }
         };
-        write_atomic(&self.path, &json.expect("stored values serialise to JSON"))
+        let write = if self.is_synced { write_atomic } else { write_unsynced };
+        write(&self.path, &json.expect("stored values serialise to JSON"))
     }
 }
 

@@ -39,10 +39,16 @@ fn stalled_disk_delays_only_changes() -> anyhow::Result<()> {
     ] {
         h1.sh(&format!("{command} >>/run/commands.log 2>&1 &"))?;
     }
-    let files = "state.json docker.json names.json peers.json peer-addresses.json peer-cache/ \
-                 underlay.json blocked.json members.json tokens.json node.crt ca-next.key";
+    let files = "state.json docker.json names.json peer-addresses.json underlay.json \
+                 blocked.json members.json tokens.json node.crt ca-next.key";
     wait_stalled(h1, files)?;
     wait_stalled(h2, "node.crt")?;
+    // The number of synced writes must not grow with the number of peers.
+    eventually(
+        TIMEOUT,
+        "h1 writes the files about its peers without waiting for the disk",
+        || h1.sh("cd /var/lib/weft; test -e peers.json && test $(ls peer-cache | wc -l) = 2"),
+    )?;
 
     for host in [h1, h2] {
         // Exit code 5 means that there are findings.
@@ -133,7 +139,7 @@ fn restart_stalled(host: &Host, library: &str) -> anyhow::Result<()> {
     let script = format!("#!/bin/sh\nLD_PRELOAD={library} exec {} \"$@\"\n", binary.display());
     fs::write(&wrapper, script)?;
     fs::set_permissions(&wrapper, fs::Permissions::from_mode(0o755))?;
-    host.sh(&format!("touch {GATE}"))?;
+    host.sh(&format!("touch {GATE}; cd /var/lib/weft; rm -rf peers.json peer-cache"))?;
     host.start_agent()
 }
 

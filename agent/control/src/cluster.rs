@@ -4,6 +4,7 @@
 //! to compute the desired kernel state and the DNS directory. The derivation is deterministic, so
 //! all nodes with the same records resolve conflicts in the same way without negotiating.
 
+mod changes;
 mod docker;
 mod identity;
 mod listings;
@@ -25,6 +26,7 @@ use weft_model::{
     PolicyRecord, Vni,
 };
 
+use self::changes::Changes;
 pub use self::{
     backend_state::BackendState,
     services::{Backend, LabelFault, LabelFaultKind, ServiceView},
@@ -61,7 +63,7 @@ pub(crate) struct NetworkState {
     endpoints: Vec<(NodeId, bool, Arc<Endpoint>)>,
     has_floating: bool,
     services: services::Services,
-    policies: BTreeMap<Label, PolicyRecord>,
+    policies: Arc<BTreeMap<Label, PolicyRecord>>,
     has_draining: bool,
     refused: OnceLock<BTreeMap<NodeId, u64>>,
 }
@@ -119,17 +121,17 @@ impl Cluster {
         removed.extend(ended);
         let networks = networks(&view, known, &removed);
         let (names, conflicts) = resolve_conflicts(&networks);
-        let changes = changes(&self.view, &view);
+        let changes = Changes::between(&self.view, &view);
         let part = |network: &Arc<Network>| {
-            let before = self.parts.get(&network.id).filter(|_| {
-                let is_same =
-                    |(old, new): &(&Member, &Member)| is_member_unchanged(old, new, network.id);
+            let before = self.parts.get(&network.id);
+            let same = before.filter(|_| {
                 self.network(network.id) == Some(network)
                     && self.conflict(network.id)
                         == conflicts.get(&network.id).map(|id| &networks[id])
-                    && changes.as_ref().is_some_and(|changes| changes.iter().all(is_same))
+                    && !changes.affect(network.id)
             });
-            before.map_or_else(|| Arc::new(part(&view, network)), Arc::clone)
+            let derive = || part(&view, network, before.map(AsRef::as_ref), &changes);
+            same.map_or_else(|| Arc::new(derive()), Arc::clone)
         };
         let parts = networks.values().map(|network| (network.id, part(network))).collect();
         let cluster = Self { view, networks, removed, unused, names, conflicts, parts };
@@ -347,53 +349,32 @@ impl Cluster {
     }
 }
 
-fn part(view: &ClusterView, network: &Network) -> NetworkState {
+/// Derives the state of `network`, which was `before` until the `changes`.
+///
+/// Every host that uses a network has a copy of each service and policy. Merging them is the most
+/// expensive step, so it is repeated only if a copy has changed.
+fn part(
+    view: &ClusterView,
+    network: &Network,
+    before: Option<&NetworkState>,
+    changes: &Changes<'_>,
+) -> NetworkState {
     let ipam_records = ipam_records(view, network.id);
     let endpoints = granted_endpoints(view, network, &ipam_records);
     let places = endpoints.iter().map(|(node, _, it)| EndpointKey { node: *node, endpoint: it.id });
     let places = Vec::from_iter(places);
     let has_floating = endpoints.iter().any(|(.., it)| it.may_take(network).next().is_some());
-    let services = services::services(view, network, &ipam_records, &places);
-    let policies = policies::policies(view, network.id);
+    let same = before.filter(|_| changes.keep(network.id, |member| &member.services));
+    let services =
+        services::services(view, network, &ipam_records, &places, same.map(|it| &it.services));
+    let policies = match before.filter(|_| changes.keep(network.id, |member| &member.policies)) {
+        Some(same) => Arc::clone(&same.policies),
+        None => Arc::new(policies::policies(view, network.id)),
+    };
     let conditions = view.members.values().filter_map(|member| member.conditions.get(&network.id));
     let has_draining = conditions.flat_map(BTreeMap::values).any(|condition| condition.draining);
     let refused = OnceLock::new();
     NetworkState { endpoints, has_floating, services, policies, has_draining, refused }
-}
-
-/// Returns the old and new records of each member that changed.
-///
-/// Returns `None` if the membership, a member's liveness or node record, the stopped or removed
-/// nodes, or their successors changed.
-fn changes<'a>(
-    before: &'a ClusterView,
-    after: &'a ClusterView,
-) -> Option<Vec<(&'a Member, &'a Member)>> {
-    if !before.members.keys().eq(after.members.keys())
-        || before.stopped != after.stopped
-        || before.removed != after.removed
-        || before.successors != after.successors
-    {
-        return None;
-    }
-    let both = before.members.values().zip(after.members.values());
-    let changed = both.filter(|(old, new)| !Arc::ptr_eq(old, new));
-    let same_node = |(old, new): (&'a Arc<Member>, &'a Arc<Member>)| {
-        (old.liveness == new.liveness && old.node == new.node).then_some((&**old, &**new))
-    };
-    changed.map(same_node).collect()
-}
-
-/// Returns whether a member's records for `network` are unchanged, ignoring drain acks.
-fn is_member_unchanged(old: &Member, new: &Member, network: NetworkId) -> bool {
-    old.endpoints.get(&network) == new.endpoints.get(&network)
-        && old.loans.get(&network) == new.loans.get(&network)
-        && old.holds.get(&network) == new.holds.get(&network)
-        && old.wants.get(&network) == new.wants.get(&network)
-        && old.services.get(&network) == new.services.get(&network)
-        && old.conditions.get(&network) == new.conditions.get(&network)
-        && old.listings.get(&network) == new.listings.get(&network)
-        && old.policies.get(&network) == new.policies.get(&network)
 }
 
 /// Returns all removed networks, and the subset that was removed as unused.

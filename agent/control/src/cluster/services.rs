@@ -350,13 +350,8 @@ impl Cluster {
     /// of its settings.
     pub fn service_records(&self, network: NetworkId) -> impl Iterator<Item = &ServiceRecord> {
         let parts = self.parts.get(&network).into_iter();
-        parts.map(|part| &part.services).flat_map(move |services| {
-            let current = services.current.iter();
-            let current =
-                current.filter_map(|(name, derived)| Some((name, derived.record.as_ref()?)));
-            let all = current.chain(&services.unlisted);
-            all.filter_map(move |(name, latest)| latest.get(&self.view, network, name))
-        })
+        let all = parts.flat_map(|part| part.services.records());
+        all.filter_map(move |(name, latest)| latest.get(&self.view, network, name))
     }
 
     /// Returns the latest revision of the service `name`, which may be a tombstone.
@@ -398,15 +393,30 @@ impl Cluster {
     }
 }
 
-/// Derives the services of `network` from the records of all members.
+impl Services {
+    /// Returns the place of each record, including tombstones and the settings.
+    fn records(&self) -> impl Iterator<Item = (&Label, &Latest)> {
+        let current = self.current.iter();
+        let current = current.filter_map(|(name, derived)| Some((name, derived.record.as_ref()?)));
+        current.chain(&self.unlisted)
+    }
+}
+
+/// Derives the services of `network` from the records of all members. `merged` is an earlier result
+/// for the same service records.
 pub(super) fn services(
     view: &ClusterView,
     network: &Network,
     ipam_records: &weft_ipam::View<'_>,
     places: &[EndpointKey],
+    merged: Option<&Services>,
 ) -> Services {
     let mut services = Services::default();
-    for (name, latest) in latest(view, network.id) {
+    let records: Vec<_> = match merged {
+        Some(merged) => merged.records().map(|(name, latest)| (name, latest.clone())).collect(),
+        None => latest(view, network.id).collect(),
+    };
+    for (name, latest) in records {
         match latest.get(view, network.id, name).and_then(defined) {
             None => drop(services.unlisted.insert(name.clone(), latest)),
             Some(record) if Settings::is_record(network.id, name) => {

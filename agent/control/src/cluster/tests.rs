@@ -1,7 +1,11 @@
-use weft_model::{Condition, Driver};
+use proptest::{collection::vec, prelude::*};
+use weft_model::{Condition, Driver, Policy, PolicyAction, Revised, Revision, Service};
 
 use super::*;
-use crate::fixture::{Builder, endpoint, network, network_id, node_id};
+use crate::{
+    fixture::{Builder, endpoint, network, network_id, node_id},
+    merge::{Definition, Edit},
+};
 
 fn names(cluster: &Cluster, id: NetworkId) -> Vec<(String, NodeId, bool)> {
     let mut names: Vec<_> =
@@ -164,6 +168,67 @@ fn renew_matches_resolve() {
     }
     let same = before.renew(before.view.clone(), &nothing.0, &nothing.1);
     assert!(Arc::ptr_eq(&same.parts[&app.id], &before.parts[&app.id]));
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn renewals_match_resolve_after_any_changes(
+        steps in vec((0..9_u8, 2..5_u8, 0..2_usize, 0..2_usize, any::<bool>()), 1..30),
+    ) {
+        let networks = [network(1, "app"), network(2, "db")];
+        let mut first = Builder::default().node(1).network(1, &networks[0]).network(1, &networks[1]);
+        for n in 2..5 {
+            first = first.node(n).endpoint(n, &networks[0], "web", &format!("10.1.0.{n}"));
+        }
+        let first = first.view();
+        let (mut view, mut cluster) = (ClusterView::clone(&first), Cluster::default());
+        for (now, (kind, n, network, name, flag)) in (1..).zip(steps) {
+            let (node, network) = (node_id(n), networks[network].id);
+            let name: Label = ["web", "other"][name].parse().unwrap();
+            let original = &first.members[&node];
+            let member = Arc::make_mut(view.members.entry(node).or_insert_with(|| original.clone()));
+            match kind {
+                0 | 1 => {
+                    let bare = Service::bare(name.clone(), network);
+                    let service = flag.then(|| Box::new(Service { affinity: Some(n.into()), ..bare }));
+                    write(member.services.entry(network).or_default(), name, service, node, now);
+                }
+                2 | 3 => {
+                    let policy = flag.then(|| Policy::new(PolicyAction::Deny));
+                    write(member.policies.entry(network).or_default(), name, policy, node, now);
+                }
+                4 if flag => member.services.clear(),
+                4 => member.policies.clear(),
+                5 => member.liveness = if flag { Liveness::Alive } else { Liveness::Suspect },
+                6 => drop(view.members.remove(&node)),
+                _ if flag => member.endpoints.clone_from(&original.endpoints),
+                _ => member.endpoints.clear(),
+            }
+            let (view, nothing) = (Arc::new(view.clone()), (BTreeMap::new(), BTreeSet::new()));
+            let before = cluster.clone();
+            cluster = before.renew(Arc::clone(&view), &nothing.0, &nothing.1);
+            let resolved = Cluster::resolve(view, &nothing.0, &nothing.1);
+            prop_assert_eq!(format!("{:?}", cluster.parts), format!("{:?}", resolved.parts));
+            for (id, old) in before.parts.iter().filter(|_| kind >= 7) {
+                prop_assert!(Arc::ptr_eq(&old.policies, &cluster.parts[id].policies));
+            }
+        }
+    }
+}
+
+/// Writes a definition or a tombstone without knowledge of other nodes' copies.
+fn write<T: Definition>(
+    records: &mut BTreeMap<Label, Revised<T>>,
+    name: Label,
+    definition: Option<T>,
+    writer: NodeId,
+    now: u64,
+) {
+    let edit = Edit::new(definition.map_or(Revision::Removed, Revision::Defined));
+    let record = edit.apply(name.clone(), records.get(&name), writer, now);
+    records.insert(name, record);
 }
 
 #[test]

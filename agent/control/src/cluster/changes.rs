@@ -1,0 +1,51 @@
+//! Finds the derived state that a new view makes stale.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use weft_model::{ClusterView, Member, NetworkId, differences};
+
+/// The differences between two views.
+pub(super) struct Changes<'a> {
+    /// The old and new records of each member that has joined, changed or gone.
+    members: Vec<[Option<&'a Member>; 2]>,
+    /// Whether the membership, a member's liveness or node record, the stopped or removed nodes, or
+    /// their successors have changed.
+    affects_all: bool,
+}
+
+impl<'a> Changes<'a> {
+    pub(super) fn between(before: &'a ClusterView, after: &'a ClusterView) -> Self {
+        let members = differences(&before.members, &after.members);
+        let members =
+            Vec::from_iter(members.map(|(_, old, new)| [old, new].map(|it| it.map(Arc::as_ref))));
+        let node = |member: Option<&'a Member>| member.map(|it| (it.liveness, &it.node));
+        let affects_all = before.stopped != after.stopped
+            || before.removed != after.removed
+            || before.successors != after.successors
+            || members.iter().any(|&[old, new]| node(old) != node(new));
+        Self { members, affects_all }
+    }
+
+    /// Returns whether any input of the state of `network` has changed. Drain acks are no input.
+    pub(super) fn affect(&self, network: NetworkId) -> bool {
+        self.affects_all
+            || !(self.keep(network, |member| &member.endpoints)
+                && self.keep(network, |member| &member.loans)
+                && self.keep(network, |member| &member.holds)
+                && self.keep(network, |member| &member.wants)
+                && self.keep(network, |member| &member.services)
+                && self.keep(network, |member| &member.conditions)
+                && self.keep(network, |member| &member.listings)
+                && self.keep(network, |member| &member.policies))
+    }
+
+    /// Returns whether every node has the same `records` for `network` in both views.
+    pub(super) fn keep<T: PartialEq + 'a>(
+        &self,
+        network: NetworkId,
+        records: impl Fn(&'a Member) -> &'a BTreeMap<NetworkId, T>,
+    ) -> bool {
+        let of = |member: Option<&'a Member>| records(member?).get(&network);
+        self.members.iter().all(|&[old, new]| of(old) == of(new))
+    }
+}

@@ -62,6 +62,8 @@ pub(super) enum Kind {
     Busy,
     /// Idle until the next check.
     Pooled,
+    /// Was pooled until its VIP's backend left. It only holds its source port until the next check.
+    Stale,
     /// The server has closed its side, and the client keeps sending. Only a reset fails it.
     HalfClosed,
 }
@@ -130,11 +132,12 @@ impl Traffic {
             .count()
     }
 
-    /// Removes the pooled streams of `route`.
-    pub(super) fn take_pooled(&self, route: Route) -> Vec<(Path, Socket)> {
+    /// Removes the pooled and stale streams of `route`.
+    pub(super) fn take_pooled(&self, route: Route) -> Vec<(Path, Kind, Socket)> {
         let streams = &mut locked(&self.0).streams;
-        let taken = streams.extract_if(.., |it| (it.path.route, it.kind) == (route, Kind::Pooled));
-        taken.map(|stream| (stream.path, stream.socket)).collect()
+        let is_pooled = |it: &Stream| matches!(it.kind, Kind::Pooled | Kind::Stale);
+        let taken = streams.extract_if(.., |it| it.path.route == route && is_pooled(it));
+        taken.map(|stream| (stream.path, stream.kind, stream.socket)).collect()
     }
 
     pub(super) fn set_sentinels(&self, paths: Vec<Path>) {
@@ -159,13 +162,23 @@ impl Traffic {
     /// Reports the streams without a whole round trip since [`reset_echoes`](Self::reset_echoes).
     pub(super) fn stalled(&self) -> Vec<Violation> {
         let state = locked(&self.0);
-        let stalled = state.streams.iter().filter(|stream| stream.echoes < ECHOES);
+        let stalled =
+            state.streams.iter().filter(|it| it.kind != Kind::Stale && it.echoes < ECHOES);
         stalled.map(|stream| Violation::new("stream-stalled", &stream.path.description)).collect()
     }
 
     pub(super) fn excuse_container(&self, uid: &str) {
         let uses = |path: &Path| path.source.iter().chain(&path.target).any(|it| it.uid == uid);
-        self.excuse(uses, uses);
+        let mut state = locked(&self.0);
+        state.sentinels.retain(|it| !uses(it));
+        state.streams.retain_mut(|Stream { path, kind, .. }| {
+            if !uses(path) {
+                return true;
+            }
+            let is_pooled = path.route == Route::Vip && matches!(kind, Kind::Pooled | Kind::Stale);
+            *kind = Kind::Stale;
+            is_pooled && path.source.as_ref().is_some_and(|client| client.uid != uid)
+        });
     }
 
     pub(super) fn excuse_network(&self, network: &str) {
@@ -232,6 +245,7 @@ impl Traffic {
 impl Stream {
     fn pump(&mut self) -> io::Result<()> {
         match self.kind {
+            Kind::Stale => return Ok(()),
             Kind::Pooled if self.echoes >= ECHOES => return Ok(()),
             Kind::HalfClosed => {
                 self.socket.send(&[HALF_CLOSE])?;

@@ -41,6 +41,8 @@ pub(super) struct World {
     pub(super) outside: Server,
     pub(super) nodes: Vec<Node>,
     pub(super) lab: Lab,
+    /// The hosts that have `fast_path = false`.
+    pub(super) slow: Vec<u8>,
 
     model: Mutex<Model>,
     sandboxes: Mutex<BTreeMap<Uid, Sandbox>>,
@@ -82,6 +84,7 @@ impl World {
             nodes,
             lab,
 
+            slow: setup.slow.clone(),
             model: Mutex::default(),
             sandboxes: Mutex::default(),
             faults: Mutex::default(),

@@ -84,7 +84,12 @@ pub(super) fn reuse_ports(world: &World, probes: &[Probe]) -> (usize, Vec<Violat
         return (0, Vec::new());
     }
     let (mut count, mut violations) = (0, Vec::new());
-    for (path, socket) in world.traffic.take_pooled(Route::Vip) {
+    for (path, kind, socket) in world.traffic.take_pooled(Route::Vip) {
+        // After a backend's reset, conntrack keeps the translation for 10 s unless the flow cache
+        // had the connection. A restarted agent's cache is empty.
+        if kind == Kind::Stale && (world.has_faults() || world.slow.contains(&path.hosts[0])) {
+            continue;
+        }
         let bind = socket.local_addr().ok().and_then(|address| address.as_socket());
         drop(socket);
         let is_same = |Probe { path: own, allowed, .. }: &&Probe| {

@@ -27,6 +27,8 @@ mod forwarding;
 mod relay_path;
 mod routes;
 mod counters;
+mod arrival;
+mod lease;
 pub mod key;
 mod socket;
 mod mmsg;

@@ -20,17 +20,19 @@ pub(crate) struct Stop {
     pub(crate) sealing: Vec<Waker>,
     /// The wakers of the opening workers, one per queue.
     pub(crate) opening: Vec<Waker>,
+    pub(crate) watchdog: Waker,
 }
 
 impl Stop {
-    /// Creates two wakers for each queue.
+    /// Creates two wakers for each queue, and one for the watchdog.
     ///
     /// # Errors
     ///
     /// Fails if an eventfd cannot be created, for example at the open file limit.
     pub(crate) fn new(queues: usize) -> io::Result<Self> {
         let wakers = || (0..queues).map(|_| Waker::new()).collect::<io::Result<_>>();
-        Ok(Self { set: AtomicBool::new(false), sealing: wakers()?, opening: wakers()? })
+        let (sealing, opening, watchdog) = (wakers()?, wakers()?, Waker::new()?);
+        Ok(Self { set: AtomicBool::new(false), sealing, opening, watchdog })
     }
 
     pub(crate) fn is_set(&self) -> bool {
@@ -41,6 +43,7 @@ impl Stop {
     pub(crate) fn set(&self) {
         self.set.store(true, Ordering::Relaxed);
         self.wake_all();
+        self.watchdog.wake();
     }
 
     pub(crate) fn wake_all(&self) {

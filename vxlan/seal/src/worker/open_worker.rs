@@ -13,13 +13,15 @@ use nix::{
 use weft_model::NodeId;
 
 use super::{
-    busy_poll::{Block, BusyPoll},
+    busy_poll::Block,
+    placement::Placement,
     priority::Priority,
     remotes::PeerEndpoints,
     writer::{Key, Writer},
 };
 use crate::{
     DropReason, Offload,
+    arrival::Worker,
     counters::WorkerTraffic,
     frame::{Arrival, Coalescer, Headers, Part, check_source},
     inbox::{Event, SteeredPackets},
@@ -43,7 +45,7 @@ pub(super) struct OpenWorker {
     openers: Openers,
     writer: Writer,
     coalescer: Coalescer<Key>,
-    busy: BusyPoll,
+    placement: Placement,
     priority: Priority,
 }
 
@@ -59,6 +61,7 @@ impl OpenWorker {
         let coalescer = Coalescer::new(writer.accepts());
         let openers = Openers::default();
         let receives = ReceiveBatch::new(layout);
+        let placement = Placement::new(Arc::clone(&shared), Worker::Opening(queue));
         Self {
             shared,
             queue,
@@ -68,7 +71,7 @@ impl OpenWorker {
             openers,
             writer,
             coalescer,
-            busy: BusyPoll::new(),
+            placement,
             priority: Priority::new(),
         }
     }
@@ -102,7 +105,7 @@ impl OpenWorker {
             PollFd::new(waker.as_fd(), PollFlags::POLLIN),
         ];
         // `poll` can fail only with `EINTR`, after which the main loop retries.
-        let _ = self.busy.wait(|block| {
+        let _ = self.placement.wait(|block| {
             self.shared.syscalls.opening[self.queue].add(1);
             let timeout = if block == Block::Yes { PollTimeout::NONE } else { PollTimeout::ZERO };
             poll(&mut fds, timeout).map(|readable| readable > 0)
@@ -154,6 +157,7 @@ impl OpenWorker {
         coalescer.flush(receives.arena(), |built| writer.write(&built));
         coalescer.accept(writer.accepts());
         self.priority.carried(packets);
+        self.placement.carried(packets);
     }
 
     /// Loads the latest snapshots of networks and sessions.

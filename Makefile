@@ -181,8 +181,9 @@ bench-docker-api: deps bench-build ## Measure the cluster-wide Docker API with 1
 bench-ingress: deps engine-deps web-deps bench-build ## Compare VIPs and published ports with HAProxy and docker-proxy
 	$(BENCH) bench-ingress $(BENCH_OPTIONS)
 
-bench-latency: deps bench-deps bench-build ## Compare the round-trip time of encrypted networks with other tunnels
-	$(BENCH) bench-latency
+bench-latency: deps bench-deps bench-build ## Compare the time and CPU time of an encrypted round trip with 0.3.0 and other tunnels
+	previous=$$(testbed/build-release $(RELEASE_0_3_0) --release) && WEFT_PREVIOUS=$$previous \
+		$(BENCH) bench-latency $(BENCH_OPTIONS)
 
 bench-paths: deps engine-deps bench-build ## Compare the cost of packets and connections with hand-made networks and Swarm
 	$(BENCH) bench-paths $(BENCH_OPTIONS)

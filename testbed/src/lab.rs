@@ -61,6 +61,7 @@ pub struct Builder {
     mtus: BTreeMap<u8, u16>,
     nats: BTreeMap<u8, Duration>,
     below: Option<PathBuf>,
+    binary: Option<PathBuf>,
 }
 
 impl Builder {
@@ -100,6 +101,12 @@ impl Builder {
         Self { below: Some(dir), ..self }
     }
 
+    /// Installs the binary at the absolute `path` on the hosts, instead of the one under test.
+    #[doc(hidden)]
+    pub fn binary(self, path: PathBuf) -> Self {
+        Self { binary: Some(path), ..self }
+    }
+
     /// Creates the underlay and boots the hosts.
     ///
     /// # Errors
@@ -110,7 +117,7 @@ impl Builder {
             nix::unistd::geteuid().is_root(),
             "cannot create a lab: namespaces require root"
         );
-        let weft = weft_binary()?;
+        let weft = self.binary.map_or_else(weft_binary, Ok)?;
         let dir = fresh_dir(&self.below.unwrap_or_else(std::env::temp_dir))?;
         let underlay = Mutex::new(Underlay::build(&dir, self.family, self.wire)?);
         let build = |(&index, &udp_timeout)| Ok((index, Nat::build(&dir, index, udp_timeout)?));

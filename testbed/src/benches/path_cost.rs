@@ -23,6 +23,7 @@ use nix::{
     poll::{PollFd, PollFlags, PollTimeout, poll},
     sched::{CloneFlags, CpuSet, sched_getcpu, sched_setaffinity, setns},
     sys::socket::{setsockopt, sockopt},
+    time::ClockId,
     unistd::Pid,
 };
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -31,6 +32,7 @@ use weft_testbed::{CONGESTION_CONTROL, Container, in_network_namespace, pace, re
 
 const TURN: Duration = Duration::from_millis(1);
 const WARM_UP_ROUNDS: usize = 20;
+const CPU_ROUNDS: usize = 20;
 const POOL_SIZE: usize = 600;
 const MESSAGE_BYTES: usize = 64;
 const BULK_BYTES: usize = 64 << 10;
@@ -120,6 +122,40 @@ pub(crate) fn measure(
     operation: Operation,
     rounds: usize,
 ) -> anyhow::Result<Vec<Rates>> {
+    let turns = take_turns(paths, operation, rounds, |_| Ok(()))?;
+    Ok(turns.iter().map(|turns| Rates::of(turns)).collect())
+}
+
+/// Like [`measure`], but also returns each path's operations per second of CPU time.
+///
+/// `daemons` returns the CPU time so far of the processes that serve the path with that index. They
+/// also work between their turns, so each CPU rate covers [`CPU_ROUNDS`] whole rounds.
+pub(crate) fn measure_with_cpu(
+    paths: &[Path],
+    operation: Operation,
+    rounds: usize,
+    daemons: impl Fn(usize) -> anyhow::Result<Duration> + Sync,
+) -> anyhow::Result<Vec<(Rates, Rates)>> {
+    let mut clocks = vec![Vec::new(); paths.len()];
+    let turns = take_turns(paths, operation, rounds.next_multiple_of(CPU_ROUNDS), |done| {
+        if done.is_multiple_of(CPU_ROUNDS) {
+            for (index, clock) in clocks.iter_mut().enumerate() {
+                clock.push(daemons(index)?);
+            }
+        }
+        Ok(())
+    })?;
+    let both = |(turns, clock): (&Vec<_>, &Vec<_>)| (Rates::of(turns), Rates::of_cpu(turns, clock));
+    Ok(turns.iter().zip(&clocks).map(both).collect())
+}
+
+/// Returns the turns of each path. Calls `progress` with the number of finished rounds, from 0.
+fn take_turns(
+    paths: &[Path],
+    operation: Operation,
+    rounds: usize,
+    mut progress: impl FnMut(usize) -> anyhow::Result<()> + Send,
+) -> anyhow::Result<Vec<Vec<Turn>>> {
     ensure!(rounds > 0, "at least one round is required");
     let first = paths.first().context("at least one path is required")?;
     let files = getrlimit(Resource::Nofile);
@@ -132,21 +168,36 @@ pub(crate) fn measure(
         let failed = |path: &Path| format!("{operation:?} failed on the path {:?}", path.name);
         let open = |path| Ends::open(path, operation).with_context(|| failed(path));
         let mut all = paths.iter().map(open).collect::<anyhow::Result<Vec<_>>>()?;
-        let mut rates: Vec<_> = paths.iter().map(|_| Rates(Vec::new())).collect();
+        let mut turns = vec![Vec::new(); paths.len()];
         let (mut order, shuffle) = (Vec::from_iter(0..paths.len()), RandomState::new());
         for round in 0..WARM_UP_ROUNDS + rounds {
             // Shuffle the order, because a path runs faster after one that shares its code.
             order.sort_by_key(|index| shuffle.hash_one((round, *index)));
             for &index in &order {
-                let rate = all[index].take_turn().with_context(|| failed(&paths[index]))?;
-                rates[index].0.extend((round >= WARM_UP_ROUNDS).then_some(rate));
+                let turn = all[index].take_turn().with_context(|| failed(&paths[index]))?;
+                turns[index].extend((round >= WARM_UP_ROUNDS).then_some(turn));
             }
+            (round + 1).checked_sub(WARM_UP_ROUNDS).map(&mut progress).transpose()?;
         }
-        Ok(rates)
+        Ok(turns)
     })
 }
 
 impl Rates {
+    fn of(turns: &[Turn]) -> Self {
+        Self(turns.iter().map(|turn| turn.operations / turn.elapsed.as_secs_f64()).collect())
+    }
+
+    /// `daemons` holds the daemons' CPU time at the start and after every [`CPU_ROUNDS`] turns.
+    fn of_cpu(turns: &[Turn], daemons: &[Duration]) -> Self {
+        let rate = |(turns, daemons): (&[Turn], &[Duration])| {
+            let own: Duration = turns.iter().map(|turn| turn.cpu).sum();
+            let operations: f64 = turns.iter().map(|turn| turn.operations).sum();
+            operations / (own + daemons[1] - daemons[0]).as_secs_f64()
+        };
+        Self(turns.chunks(CPU_ROUNDS).zip(daemons.windows(2)).map(rate).collect())
+    }
+
     pub(crate) fn median(&self) -> f64 {
         percentile(&self.0, 50.0)
     }
@@ -166,6 +217,15 @@ impl fmt::Display for Ratio {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{:.3} ({:.3} to {:.3})", self.median, self.low, self.high)
     }
+}
+
+/// One path's share of a round.
+#[derive(Clone, Copy, Debug)]
+struct Turn {
+    operations: f64,
+    elapsed: Duration,
+    /// The CPU time of the measuring thread.
+    cpu: Duration,
 }
 
 /// The sockets at both ends of a path.
@@ -217,20 +277,21 @@ impl Ends {
         Ok(Self { operation, namespace, targets, listeners, pairs, count: 0, message })
     }
 
-    /// Repeats the operation for one turn, and returns the operations per second.
-    fn take_turn(&mut self) -> anyhow::Result<f64> {
+    /// Repeats the operation for one turn.
+    fn take_turn(&mut self) -> anyhow::Result<Turn> {
         setns(&self.namespace, CloneFlags::CLONE_NEWNET)?;
         let is_lone = self.operation == Operation::LoneRoundTrip;
         if is_lone {
             pace(TURN);
         }
-        let (start, mut count) = (Instant::now(), 0.0);
+        let cpu = || ClockId::CLOCK_THREAD_CPUTIME_ID.now().map(Duration::from);
+        let (before, start, mut operations) = (cpu()?, Instant::now(), 0.0);
         loop {
             self.operate()?;
-            count += 1.0;
+            operations += 1.0;
             let elapsed = start.elapsed();
             if is_lone || elapsed >= TURN {
-                return Ok(count / elapsed.as_secs_f64());
+                return Ok(Turn { operations, elapsed, cpu: cpu()? - before });
             }
         }
     }
@@ -302,6 +363,13 @@ mod tests {
         let base = Rates((1..=100).map(f64::from).collect());
         let half = Rates(base.0.iter().map(|rate| rate / 2.0).collect());
         assert_eq!(half.relative_to(&base), Ratio { median: 0.5, low: 0.5, high: 0.5 });
+    }
+
+    #[test]
+    fn cpu_rate_adds_the_daemons_time_of_the_same_rounds() {
+        let turn = Turn { operations: 3.0, elapsed: TURN, cpu: Duration::from_millis(50) };
+        let daemons = [100, 102, 107].map(Duration::from_secs);
+        assert_eq!(Rates::of_cpu(&[turn; 2 * CPU_ROUNDS], &daemons).0, [20.0, 10.0]);
     }
 
     #[test]

@@ -7,15 +7,15 @@ use std::{
 };
 
 use anyhow::Context as _;
-use nix::{
-    sys::{
-        signal::{SIGCONT, killpg},
-        wait::{Id, WaitPidFlag, waitid},
-    },
-    time::clock_getcpuclockid,
+use nix::sys::{
+    signal::{SIGCONT, killpg},
+    wait::{Id, WaitPidFlag, waitid},
 };
 
-use crate::{Host, eventually, lab::holder::pid_of};
+use crate::{
+    Host, eventually,
+    lab::holder::{cpu_time_of_child, pid_of},
+};
 
 /// The signal that stops an agent.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -107,10 +107,7 @@ impl Agent {
 
     /// Returns the CPU time of all of the agent's threads, including those that have exited.
     pub(crate) fn cpu_time(&self) -> anyhow::Result<Duration> {
-        let parent = self.entered.id();
-        let children = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children"))?;
-        let pid = children.trim().parse().context("the agent has exited")?;
-        Ok(clock_getcpuclockid(pid_of(pid))?.now()?.into())
+        cpu_time_of_child(&self.entered)
     }
 
     pub(crate) fn keep(&mut self) {

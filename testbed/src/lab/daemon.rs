@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::Context as _;
 
-use crate::{Host, eventually};
+use crate::{Host, eventually, lab::holder::cpu_time_of_child};
 
 /// A background process on a lab host. Dropping it kills the process.
 #[derive(Debug)]
@@ -56,6 +56,16 @@ impl Daemon {
     /// Returns the daemon's output so far.
     pub fn log(&self) -> String {
         fs::read_to_string(Self::log_of(&self.host, &self.name)).unwrap_or_default()
+    }
+
+    /// Returns the CPU time that the daemon has used, without that of its child processes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the daemon has exited.
+    #[doc(hidden)]
+    pub fn cpu_time(&self) -> anyhow::Result<Duration> {
+        cpu_time_of_child(&self.entered)
     }
 
     fn log_of(host: &Host, name: &str) -> std::path::PathBuf {

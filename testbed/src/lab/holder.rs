@@ -1,14 +1,18 @@
 use std::{
-    fs::File,
+    fs::{self, File},
     io::{BufRead as _, BufReader, Write as _},
     os::unix::process::CommandExt as _,
     path::{Path, PathBuf},
     process::{Child, ChildStdin, Command, Stdio},
     thread,
+    time::Duration,
 };
 
 use anyhow::Context as _;
-use nix::sched::{CloneFlags, setns};
+use nix::{
+    sched::{CloneFlags, setns},
+    time::clock_getcpuclockid,
+};
 
 /// A process that keeps namespaces alive until this value is dropped or the lab's process exits.
 ///
@@ -42,7 +46,7 @@ impl Holder {
             Some(pid) => Ok(Self { process, input, pid }),
             None => {
                 let status = process.wait()?;
-                let stderr = std::fs::read_to_string(log).unwrap_or_default();
+                let stderr = fs::read_to_string(log).unwrap_or_default();
                 anyhow::bail!(
                     "the namespace holder exited during setup with {status}: {stderr}({command:?})"
                 )
@@ -117,6 +121,15 @@ pub fn in_network_namespace<T: Send>(
 
 pub(crate) fn network_namespace_of(pid: u32) -> PathBuf {
     format!("/proc/{pid}/ns/net").into()
+}
+
+/// Returns the CPU time of all threads of the only child of `parent`, including those that have
+/// exited.
+pub(crate) fn cpu_time_of_child(parent: &Child) -> anyhow::Result<Duration> {
+    let parent = parent.id();
+    let children = fs::read_to_string(format!("/proc/{parent}/task/{parent}/children"))?;
+    let pid = children.trim().parse().context("the process has exited")?;
+    Ok(clock_getcpuclockid(pid_of(pid))?.now()?.into())
 }
 
 pub(crate) fn pid_of(pid: u32) -> nix::unistd::Pid {

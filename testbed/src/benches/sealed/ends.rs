@@ -17,7 +17,7 @@ pub(crate) struct Ends {
     pub(crate) to: Place,
     pub(crate) address: IpAddr,
     pub(crate) mtu_bytes: u16,
-    pub(super) _daemons: Vec<Daemon>,
+    pub(super) daemons: Vec<Daemon>,
 }
 
 impl Ends {
@@ -29,7 +29,7 @@ impl Ends {
         daemons: Vec<Daemon>,
     ) -> Self {
         let [from, to] = [one, other].map(Place::Container);
-        Self { from, to, address, mtu_bytes, _daemons: daemons }
+        Self { from, to, address, mtu_bytes, daemons }
     }
 
     /// Waits until the receiver replies to a ping.

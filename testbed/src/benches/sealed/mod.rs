@@ -113,7 +113,8 @@ impl Workload {
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let _priority = Priority::raise();
     let (rounds, seconds) = if options.quick { (1, 1) } else { (options.rounds, options.seconds) };
-    let rows = chosen(&options.only);
+    let mut rows = Contender::value_variants().to_vec();
+    rows.retain(|row| row.is_chosen(&options.only));
     let loads = chosen(&options.load);
     let wires = if options.quick { vec![LinkType::Segmenting] } else { chosen(&options.wire) };
 

@@ -221,7 +221,7 @@ const SO_ATTACH_BPF: libc::c_int = 50;
 
 #[cfg(test)]
 mod tests {
-    use std::{io::Read as _, net::UdpSocket, process::Command, thread};
+    use std::{fs::File, io::Read as _, net::UdpSocket, process::Command, thread};
 
     use nix::{
         sched::{CloneFlags, CpuSet, sched_getcpu, sched_setaffinity, unshare},
@@ -251,11 +251,8 @@ mod tests {
             for _ in 0..32 {
                 let before = now();
                 socket().send_to(&[7; 1000], "192.0.2.2:9").unwrap();
-                let has_frame = |mut queue| {
-                    std::fs::File::read(&mut queue, &mut [0; 2000]).is_ok_and(|len| len > 1000)
-                };
-                let clones = queues.iter().map(|queue| queue.try_clone().unwrap());
-                let queue = clones.map(has_frame).position(|has_frame| has_frame).unwrap();
+                let has_frame = |mut queue: &File| queue.read(&mut [0; 2000]).unwrap_or(0) > 1000;
+                let queue = queues.iter().position(has_frame).unwrap();
 
                 let arrival = arrivals.take(Worker::Sealing(queue % 2)).unwrap();
                 assert_eq!(arrival.core, core);

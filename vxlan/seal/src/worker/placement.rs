@@ -148,6 +148,7 @@ mod tests {
     use std::{
         convert::Infallible,
         net::UdpSocket,
+        os::fd::AsFd as _,
         thread,
         time::{Duration, Instant},
     };
@@ -183,7 +184,7 @@ mod tests {
         let mut placement = pinned(&shared, before[0]);
 
         let waker = &shared.stop.opening[0];
-        let mut fds = [PollFd::new(std::os::fd::AsFd::as_fd(waker), PollFlags::POLLIN)];
+        let mut fds = [PollFd::new(waker.as_fd(), PollFlags::POLLIN)];
         assert_eq!(poll(&mut fds, PollTimeout::try_from(TIMEOUT).unwrap()), Ok(1));
         let deadline = Instant::now() + TIMEOUT;
         while affinity() != before {
@@ -219,14 +220,13 @@ mod tests {
         let mut placement = Placement::new(Arc::clone(shared), WORKER);
         let (sender, deadline) =
             (UdpSocket::bind("127.0.0.1:0").unwrap(), Instant::now() + TIMEOUT);
+        let before = sched_getaffinity(THIS_THREAD).unwrap();
+        // This thread is also the sender, so that a loaded machine still has steady traffic.
         while placement.pin.is_none() {
             assert!(Instant::now() < deadline, "{:?}", placement.follow);
-            thread::scope(|scope| {
-                scope.spawn(|| {
-                    restrict(core);
-                    sender.send_to(&[0], shared.sockets[0].local()).unwrap();
-                });
-            });
+            restrict(core);
+            sender.send_to(&[0], shared.sockets[0].local()).unwrap();
+            sched_setaffinity(THIS_THREAD, &before).unwrap();
             let Ok(()) = placement.wait(|_| Ok::<_, Infallible>(true));
         }
         placement

@@ -30,7 +30,7 @@ use crate::{
             missed::Hidden,
         },
         published::{self, Claims, Containers, Proxies, PublishedPorts, Ranges},
-        underlay::{self, LinkChanges},
+        underlay::{self, LinkChanges, UnderlayChanges},
     },
     reconciler::{
         events::{Change, Events},
@@ -225,6 +225,8 @@ pub(crate) struct HostKernel {
     status: StatusWriter,
     rules: nft::RulesCache,
     aliases: AliasRouting,
+    /// Spares an idle host the aliases' poll, which makes 256 route lookups.
+    route_changes: UnderlayChanges,
     published: PublishedPorts,
     /// The VNIs that the host's firewall rules protect.
     vnis: BTreeSet<Vni>,
@@ -254,6 +256,7 @@ impl HostKernel {
         Ok(Self {
             netlink: Netlink::open(&namespace)?,
             nft: Nft::open(&namespace)?,
+            route_changes: UnderlayChanges::follow(&namespace)?,
             published: PublishedPorts::new(namespace.clone(), claims),
             firewalls: Firewalls::new(namespace.clone()),
             shortcut: TunnelShortcut::new(programs),
@@ -370,7 +373,7 @@ impl HostKernel {
         }
         let forwarding = Confinement::read(&self.namespace, self.families);
         self.firewalls.poll()
-            || self.aliases.poll(&mut self.netlink)
+            || self.route_changes.have_come() && self.aliases.poll(&mut self.netlink)
             || forwarding.is_ok_and(|now| now != self.state.forwarding)
     }
 

@@ -21,6 +21,10 @@ use crate::{
     },
 };
 
+/// The chains to which `ufw allow` adds its rules.
+const UFW_RULES: [&str; 4] =
+    ["ufw-user-input", "ufw-user-output", "ufw6-user-input", "ufw6-user-output"];
+
 /// A firewall chain that denies some UDP traffic from or to other hosts.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub struct PortFilter {
@@ -83,11 +87,9 @@ impl PortFilter {
             return None;
         }
         let outbound = chain.hook == Some(NF_INET_LOCAL_OUT);
-        let is_ufw =
-            |rule: &Rule| matches!(&rule.verdict, Verdict::Jump(to) if to.starts_with("ufw"));
         let (firewall, commands, persistent) = if table.name == firewalld::TABLE {
             ("firewalld".into(), firewalld_commands(table, packet, &closed), true)
-        } else if chain.rules.iter().any(is_ufw) {
+        } else if evaluate(table, chain, packet).reaches_ufw {
             let direction = if outbound { " out" } else { "" };
             let rule = format!("allow{direction} {}/udp", ranges(&closed, ':').join(","));
             ("ufw".into(), vec![(format!("ufw {rule}"), format!("ufw delete {rule}"))], true)
@@ -266,6 +268,9 @@ struct Evaluation<'a> {
     accept_rules: usize,
     /// The rule that drops the packet if no uncertain rule matches it.
     dropped_by: Option<&'a Rule>,
+    /// Whether the packet reaches the rules of `ufw allow`. It does not if ufw is disabled, or if
+    /// its chains follow a cloud image's final REJECT rule.
+    reaches_ufw: bool,
 }
 
 fn evaluate<'a>(table: &'a Table, chain: &'a Chain, packet: Packet<'_>) -> Evaluation<'a> {
@@ -328,6 +333,8 @@ impl<'a> Evaluation<'a> {
                     || rule.tests.iter().any(|test| test.key == Key::Port && !test.negated),
                 depth: path.depth.saturating_sub(1),
             };
+            self.reaches_ufw |=
+                matches!(&rule.verdict, Verdict::Jump(to) if UFW_RULES.contains(&to.as_str()));
             let mut enter = |name: &str| match table.chains.get(name) {
                 Some(chain) if path.depth > 0 => self.walk(table, &chain.rules, packet, path),
                 _ => true,
@@ -410,6 +417,26 @@ mod tests {
                  chain in {{ type filter hook input priority 0; policy drop; {rules}; }}; }}'"
             );
             assert_eq!(assess(&commands), (access, tracked), "{rules}");
+        }
+    }
+
+    #[test]
+    fn ufw_opens_ports_only_if_packets_reach_its_rules() {
+        let enabled = "-A ufw-before-input -j ufw-user-input";
+        let (ufw, reject) = ("-A INPUT -j ufw-before-input", "-A INPUT -j REJECT");
+        for (rules, is_ufw) in [
+            (format!("{enabled}; {ufw}; {reject}"), true),
+            (format!("{enabled}; {reject}; {ufw}"), false),
+            (format!("{ufw}; {reject}"), false),
+        ] {
+            let chains = ":INPUT ACCEPT; :ufw-before-input -; :ufw-user-input -";
+            let table = legacy::tests::table(&format!("{chains}; {rules}"));
+            let packet =
+                Packet { family: NFPROTO_IPV4, interface: None, port: 0, state: STATE_NEW };
+            let filter =
+                PortFilter::of(&table, "INPUT", &table.chains["INPUT"], packet, &[4789].into());
+            let command = filter.unwrap().commands.remove(0).0;
+            assert_eq!(command == "ufw allow 4789/udp", is_ufw, "{rules}: {command}");
         }
     }
 

@@ -1,8 +1,18 @@
-//! Derives an endpoint's name and aliases from an engine's container name and ID. Performs no I/O.
+//! Derives an endpoint's name, aliases and service from a container's name, ID and labels. Performs
+//! no I/O.
 
 use std::mem;
 
-use weft_model::{DnsName, InvalidName, Label, parse};
+use weft_control::limits::MAX_FIELD_BYTES;
+use weft_model::{DnsName, InvalidName, Label, Labels, parse};
+
+use crate::labels;
+
+pub(super) const PROJECT: &str = "com.docker.compose.project";
+pub(super) const SERVICE: &str = "com.docker.compose.service";
+pub(super) const ONE_OFF: &str = "com.docker.compose.oneoff";
+const STACK: &str = "com.docker.stack.namespace";
+const SWARM_SERVICE: &str = "com.docker.swarm.service.name";
 
 /// The DNS names of an endpoint.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -49,6 +59,66 @@ impl Names {
         }
         Ok(self)
     }
+}
+
+/// A container's service membership.
+pub(super) struct Service {
+    pub(super) name: Option<Label>,
+    /// Additional DNS names of the service, such as `SERVICE.PROJECT`.
+    pub(super) others: Vec<String>,
+}
+
+impl Service {
+    /// Derives the service from container labels. Swarm names a stack's service `STACK_SERVICE`,
+    /// while the stack file calls it `SERVICE`. The label `weft.service` overrides both.
+    pub(super) fn of(labels: &Labels) -> Self {
+        let of_swarm = labels.get(SWARM_SERVICE).map(|whole| match labels.get(STACK) {
+            Some(stack) => {
+                let inner = whole.strip_prefix(stack.as_str()).and_then(|s| s.strip_prefix('_'));
+                (inner.unwrap_or(whole), Some(stack), Some(whole.clone()))
+            }
+            None => (whole.as_str(), None, None),
+        });
+        let of_compose =
+            || labels.get(SERVICE).map(|name| (name.as_str(), labels.get(PROJECT), None));
+        let own = labels::service(labels);
+        let Some((name, project, whole)) = of_swarm.or_else(of_compose) else {
+            return Self { name: own, others: Vec::new() };
+        };
+        let project = project.filter(|_| !is_one_off(labels));
+        let qualified = project.map(|project| format!("{name}.{project}"));
+        let others = qualified.into_iter().chain(whole).collect();
+        Self { name: own.or_else(|| name.parse().ok()), others }
+    }
+}
+
+/// Returns whether `docker compose run` started the container.
+pub(super) fn is_one_off(labels: &Labels) -> bool {
+    labels.get(ONE_OFF).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+}
+
+/// Returns the service of a plugin's endpoint, and adds `SERVICE.PROJECT` to its `aliases`.
+///
+/// Compose gives each replica its service's name. Without that name, the Compose labels come from
+/// the image, and do not count.
+pub(super) fn join_service(
+    name: &Label,
+    aliases: &mut Vec<DnsName>,
+    labels: &Labels,
+) -> Option<Label> {
+    let is_own = |it: &DnsName| it.as_str() == name.as_str() || aliases.contains(it);
+    let of_compose = labels.get(SERVICE).and_then(|it| DnsName::askable(it).ok());
+    if !of_compose.is_some_and(|it| is_own(&it) || is_one_off(labels)) {
+        return labels::service(labels);
+    }
+    let service = Service::of(labels);
+    for alias in service.others.iter().filter_map(|it| DnsName::askable(it).ok()) {
+        let length: usize = aliases.iter().chain([&alias]).map(|it| it.as_str().len()).sum();
+        if !aliases.contains(&alias) && length <= MAX_FIELD_BYTES {
+            aliases.push(alias);
+        }
+    }
+    service.name
 }
 
 /// Renames a container to its ID after a name conflict on this host. Conflicts occur because each
@@ -133,6 +203,27 @@ mod tests {
             use_id(&mut label, &mut aliases, id);
             assert!(label.as_str().starts_with(unique) && label.as_str() != name, "{label}");
             assert_eq!(aliases, [name.parse().unwrap(), "www".parse().unwrap()]);
+        }
+    }
+
+    #[test]
+    fn compose_labels_name_the_service_unless_inherited() {
+        for (name, given, extra, service, expected) in [
+            ("shop-web-1", &["web"][..], (ONE_OFF, "False"), Some("web"), &["web", "web.shop"][..]),
+            ("shop-web-1", &["web", "web.shop"], ("a", "b"), Some("web"), &["web", "web.shop"]),
+            ("web", &[], (ONE_OFF, "False"), Some("web"), &["web.shop"]),
+            ("shop-web-1", &["web"], ("weft.service", "www"), Some("www"), &["web", "web.shop"]),
+            ("job", &[], (ONE_OFF, "True"), Some("web"), &[]),
+            ("other", &[], ("a", "b"), None, &[]),
+            ("other", &[], ("weft.service", "www"), Some("www"), &[]),
+        ] {
+            let labels = [(PROJECT, "shop"), (SERVICE, "web"), extra];
+            let labels =
+                Labels::from(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
+            let mut aliases: Vec<DnsName> = given.iter().map(|it| it.parse().unwrap()).collect();
+            let found = join_service(&name.parse().unwrap(), &mut aliases, &labels);
+            assert_eq!(found.as_ref().map(Label::as_str), service, "{name} {extra:?}");
+            assert_eq!(Vec::from_iter(aliases.iter().map(DnsName::as_str)), expected, "{name}");
         }
     }
 

@@ -18,6 +18,7 @@ use weft_vxlan::{DataPlane, Namespace};
 
 use super::{
     inspected::{Inventory, shared_identity},
+    naming::join_service,
     podman::{self, members::Members},
 };
 use crate::{
@@ -170,11 +171,8 @@ async fn update(control: &Control, local: &LocalEndpoint, labels: Labels) -> Res
     if labels == endpoint.labels {
         return Ok(());
     }
-    let description = Description {
-        name: endpoint.name.clone(),
-        aliases: endpoint.aliases.clone(),
-        service: endpoint.service.clone().or_else(|| labels::service(&labels)),
-        labels,
-    };
+    let (name, mut aliases) = (endpoint.name.clone(), endpoint.aliases.clone());
+    let service = endpoint.service.clone().or_else(|| join_service(&name, &mut aliases, &labels));
+    let description = Description { name, aliases, service, labels };
     control.describe(endpoint.id, description).await.map_err(|refusal| refusal.message)
 }

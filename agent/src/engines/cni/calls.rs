@@ -28,12 +28,12 @@ use crate::{
     dns::sandboxes::DNS_LABEL,
     engines::{
         attachment::{AttachmentKey, attach, attachments_of, detach},
+        naming::join_service,
         network_config::DesiredNetworkError,
         podman::labels::{Caller, at_attach},
         port_mapping::not_yet_published,
     },
     host::{bandwidth::BANDWIDTH_LABEL, netns_state::NetnsState},
-    labels,
 };
 
 const REMEDY: &str = "\"create\": true in the network configuration";
@@ -210,7 +210,7 @@ impl Plugin {
         netns: &Path,
         args: &Args,
     ) -> Result<Attach, Failure> {
-        let names = identity::names(&self.conf, &container.id, args).map_err(|error| {
+        let mut names = identity::names(&self.conf, &container.id, args).map_err(|error| {
             Failure::new(Code::Configuration, format!("invalid container name: {error}"))
         })?;
         let addresses: Vec<IpAddr> =
@@ -228,6 +228,7 @@ impl Plugin {
         if podman.is_some() || args.is_from_podman {
             labels = at_attach(podman, &container.id, labels).await;
         }
+        let service = join_service(&names.name, &mut names.aliases, &labels).or(names.service);
         Ok(Attach {
             network: self.conf.network.name.clone(),
             name: names.name,
@@ -238,7 +239,7 @@ impl Plugin {
             ifname: Some(self.ifname(container).to_owned()),
             default_route: self.conf.default_gateway.unwrap_or(true),
             gateway_priority: self.conf.gateway_priority,
-            service: labels::service(&labels).or(names.service),
+            service,
             labels,
             ports: self.ports(container).await?,
         })

@@ -13,17 +13,12 @@ use crate::{
         findings::{Found, found},
         types::FindingId,
     },
-    engines::naming::{Names, subject},
+    engines::naming::{Names, SERVICE, Service, is_one_off, subject},
     labels::{self, Selected},
 };
 use weft_control::{limits::MAX_FIELD_BYTES, request::Description};
 
-const PROJECT: &str = "com.docker.compose.project";
-const SERVICE: &str = "com.docker.compose.service";
-const ONE_OFF: &str = "com.docker.compose.oneoff";
 const ENDPOINT_OPTIONS: &str = "com.docker.network.endpoint.";
-const STACK: &str = "com.docker.stack.namespace";
-const SWARM_SERVICE: &str = "com.docker.swarm.service.name";
 
 /// Describes an endpoint at `Join` time. The container's aliases are not known yet, and neither are
 /// its name and labels if Docker's API did not respond.
@@ -117,46 +112,9 @@ pub(super) fn remove_inherited(labels: &mut Labels, image: &Labels) {
     }
 }
 
-/// Returns whether `docker compose run` started the container.
-fn is_one_off(labels: &Labels) -> bool {
-    labels.get(ONE_OFF).is_some_and(|value| value.eq_ignore_ascii_case("true"))
-}
-
 /// Returns the service of a container with these labels.
 pub(super) fn service(labels: &Labels) -> Option<Label> {
     Service::of(labels).name
-}
-
-/// A container's service membership.
-#[derive(Default)]
-struct Service {
-    name: Option<Label>,
-    /// Additional DNS names of the service, such as `SERVICE.PROJECT`.
-    others: Vec<String>,
-}
-
-impl Service {
-    /// Derives the service from container labels. Swarm names a stack's service `STACK_SERVICE`,
-    /// while the stack file calls it `SERVICE`. The label `weft.service` overrides both.
-    fn of(labels: &Labels) -> Self {
-        let of_swarm = labels.get(SWARM_SERVICE).map(|whole| match labels.get(STACK) {
-            Some(stack) => {
-                let inner = whole.strip_prefix(stack.as_str()).and_then(|s| s.strip_prefix('_'));
-                (inner.unwrap_or(whole), Some(stack), Some(whole.clone()))
-            }
-            None => (whole.as_str(), None, None),
-        });
-        let of_compose =
-            || labels.get(SERVICE).map(|name| (name.as_str(), labels.get(PROJECT), None));
-        let own = labels::service(labels);
-        let Some((name, project, whole)) = of_swarm.or_else(of_compose) else {
-            return Self { name: own, others: Vec::new() };
-        };
-        let project = project.filter(|_| !is_one_off(labels));
-        let qualified = project.map(|project| format!("{name}.{project}"));
-        let others = qualified.into_iter().chain(whole).collect();
-        Self { name: own.or_else(|| name.parse().ok()), others }
-    }
 }
 
 /// Returns a container's names, falling back to its short ID if the name is unknown or invalid.
@@ -170,6 +128,7 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+    use crate::engines::naming::{ONE_OFF, PROJECT};
 
     fn inspected(json: serde_json::Value) -> Description {
         let container: ContainerInspect = serde_json::from_value(json).unwrap();

@@ -23,7 +23,7 @@ use self::{
 };
 use super::{
     attachment::attach,
-    naming::Names,
+    naming::{Names, join_service},
     network_config::DesiredNetworkError,
     port_mapping::not_yet_published,
     retry::{DEADLINE, with_retry},
@@ -103,7 +103,7 @@ async fn set_up(setup: &NetworkSetup, netns: &Path) -> Result<Value, Failure> {
     let agent = Client::new(&options.socket);
     let mut request = request(setup, &options, netns)?;
     request.labels = labels::at_attach(Caller::find(), &setup.container_id, request.labels).await;
-    request.service = crate::labels::service(&request.labels);
+    request.service = join_service(&request.name, &mut request.aliases, &request.labels);
     let connected = with_retry(|| connect(&agent, setup, &request)).await;
     let connected = match connected {
         // The weft network was deleted as unused while Podman still had it, so recreate it.

@@ -52,10 +52,17 @@ test-oldest-nft: deps ## Load every kind of rule with nft 0.9.8
 	nft=$$(testbed/platforms/nft-of bullseye) && PATH=$$nft:$$PATH \
 	$(CARGO) test --workspace --test kernel preflight_passes_with_oldest_nft -- --ignored
 
-test-platforms: test-oldest-nft test-firewalls ## Test under Debian's kernels in QEMU, and beside firewalls; PLATFORMS=... selects
+test-platforms: test-oldest-nft test-firewalls test-profiles ## Test under Debian's kernels in QEMU, and beside firewalls; PLATFORMS=... selects
 	@deploy/deps.sh cross
 	testbed/platforms/run $(PLATFORMS)
 	$(if $(PLATFORMS),,testbed/platforms/cards)
+
+test-profiles: recipe-deps build ## Run the tutorial on hosts that resemble Ubuntu and RHEL servers
+	@deploy/deps.sh profiles
+	testbed/platforms/profile-tree target/platforms ubuntu-like
+	testbed/platforms/profile-tree target/platforms rhel-like
+	WEFT_PROGRAMS=$(PROGRAMS) WEFT_PLATFORM_CACHE=$(CURDIR)/target/platforms RUST_BACKTRACE=0 \
+	$(CARGO) test --workspace --test services -- --ignored --test-threads=1 profiles::
 
 test-upgrade: deps build ## Upgrade three hosts from the previous release and roll them back, under traffic
 	previous=$$(testbed/build-release $(PREVIOUS_RELEASE)) && first=$$(testbed/build-release $(RELEASE_0_1_0)) && \
@@ -283,4 +290,4 @@ clean: ## Remove leftover labs and all build output
 sweep: ## Remove leftover labs
 	@if [ -x $(TESTBED) ]; then $(TESTBED) sweep; else echo "nothing to remove: the testbed is not built"; fi
 
-.PHONY: test-applications application-deps soak demo-ingress test-tutorial test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-newest-nft test-platforms test-upgrade record-release docker-plugin help help-all build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-oldest-rust test-reproducible test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-changes bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep
+.PHONY: test-applications application-deps soak demo-ingress test-tutorial test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-newest-nft test-platforms test-profiles test-upgrade record-release docker-plugin help help-all build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-oldest-rust test-reproducible test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-changes bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep

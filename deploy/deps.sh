@@ -11,6 +11,7 @@
 #   names         another resolver, and what measures them
 #   packages      what makes and tries packages
 #   peers         what benchmarks compare with
+#   profiles      the tools that build the server profiles
 #   recipes       the ACME test server, PostgreSQL, keepalived and WireGuard
 #   web           what serves, spreads, scrapes and loads in tests and benchmarks
 # Nothing is started.
@@ -103,6 +104,9 @@ for word in "$@"; do
       need debootstrap debootstrap
       need ansible-playbook ansible-core
       ;;
+    profiles)
+      need mmdebstrap mmdebstrap
+      ;;
     recipes)
       need pebble pebble
       need pg_ctlcluster postgresql
@@ -116,7 +120,7 @@ for word in "$@"; do
       need haproxy haproxy
       need prometheus prometheus
       ;;
-    *) echo "deps.sh: unknown group $word; expected applications, bpf, browser, clients, cross, engines, lint, names, packages, peers, recipes or web" >&2; exit 2 ;;
+    *) echo "deps.sh: unknown group $word; expected applications, bpf, browser, clients, cross, engines, lint, names, packages, peers, profiles, recipes or web" >&2; exit 2 ;;
   esac
 done
 

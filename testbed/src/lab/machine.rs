@@ -122,7 +122,7 @@ const SCRIPT: &str = r#"
 tree=$1 dir=$2 given=$3 group=$4
 cgroup=/sys/fs/cgroup/unified
 [ -d $cgroup ] || cgroup=/sys/fs/cgroup
-mkdir -p "$dir"/{up/root,work,root,docker,containerd} "$cgroup/$group"
+mkdir -p "$dir"/{up/root,work,root,docker,containerd,containers} "$cgroup/$group"
 [ -e "$dir/up/etc/hostname" ] || cp -r "$given/." "$dir/up/root/"
 echo $$ >"$cgroup/$group/cgroup.procs"
 exec unshare --mount --uts --pid --ipc --cgroup --fork --kill-child=KILL --propagation private bash -ec '
@@ -145,13 +145,15 @@ exec unshare --mount --uts --pid --ipc --cgroup --fork --kill-child=KILL --propa
   mount -t tmpfs -o mode=755 tmpfs run
   mount -t tmpfs tmpfs tmp
   # Image layers are overlays, which cannot be stored in another overlay.
-  for engine in docker containerd; do mount --bind --mkdir "$dir/$engine" var/lib/$engine; done
+  for engine in docker containerd containers; do mount --bind --mkdir "$dir/$engine" var/lib/$engine; done
   if [ ! -e "$dir/up/etc/hostname" ]; then
     tr -d - </proc/sys/kernel/random/uuid >etc/machine-id
     rm -f var/lib/dbus/machine-id etc/resolv.conf etc/ssh/ssh_host_*
     chroot . ssh-keygen -q -t ed25519 -N "" -f etc/ssh/ssh_host_ed25519_key
     # These units would change the kernel that all labs share.
-    for unit in sysctl binfmt modules-load; do ln -sf /dev/null etc/systemd/system/systemd-$unit.service; done
+    for unit in systemd-{sysctl,binfmt,modules-load} apparmor; do
+      ln -sf /dev/null etc/systemd/system/$unit.service
+    done
     echo "$name" >etc/hostname
     echo "127.0.0.1 localhost $name" >etc/hosts
     : >etc/resolv.conf

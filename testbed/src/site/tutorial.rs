@@ -1,11 +1,17 @@
 //! Prepares the tutorial's hosts: complete systems with systemd, SSH, Docker and Compose.
 
-use std::{collections::BTreeMap, env, fs, path::PathBuf, process::Command, time::Duration};
+use std::{
+    collections::BTreeMap,
+    env, fs,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
 
 use anyhow::Context as _;
 
 use super::{TIMEOUT, acme::Acme, images};
-use crate::{Host, Lab, Machine, Ran, current_program, eventually, pace};
+use crate::{Family, Host, Lab, Machine, Ran, current_program, eventually, pace};
 
 /// The machine outside the cluster, which runs the CA and the clients.
 const OUTSIDE: u8 = 5;
@@ -16,7 +22,9 @@ pub struct Tutorial {
     machines: BTreeMap<u8, Machine>,
     acme: Acme,
     /// The root file system, as overlay layers from the top down.
-    layers: [PathBuf; 2],
+    layers: Vec<PathBuf>,
+    /// Whether each system has the setup script of a server profile in /root/profile.
+    has_profile: bool,
     /// The files that each new system has in /root.
     pub given: PathBuf,
     /// The shell commands that import each image.
@@ -34,8 +42,35 @@ impl Tutorial {
         let tree = env::var_os("WEFT_SYSTEMD_TREE")
             .context("WEFT_SYSTEMD_TREE is not set: run `make test-tutorial`")?;
         let lab = Lab::builder().hosts(OUTSIDE).build()?;
-        let acme = Acme::start(lab.host(OUTSIDE))?;
         let layer = docker_layer(&lab)?;
+        Self::new(lab, layer, tree.into())
+    }
+
+    /// Like [`prepare`](Self::prepare), for hosts with a server profile of `testbed/platforms`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a program or `WEFT_PLATFORM_CACHE` is missing.
+    #[doc(hidden)]
+    pub fn prepare_profile(profile: &str) -> anyhow::Result<Self> {
+        let cache = env::var_os("WEFT_PLATFORM_CACHE")
+            .context("WEFT_PLATFORM_CACHE is not set: run `make test-profiles`")?;
+        let lab = Lab::builder().hosts(OUTSIDE).build()?;
+        let layer = lab.dir().join("layer");
+        let podman = layer.join("etc/containers/containers.conf.d");
+        fs::create_dir_all(&podman)?;
+        // A lab host has no cgroup controllers.
+        fs::write(podman.join("lab.conf"), "[containers]\npids_limit = 0\n")?;
+        let site = Self::new(lab, layer, Path::new(&cache).join(profile))?;
+        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("platforms").join(profile);
+        fs::copy(script, site.given.join("profile"))?;
+        Ok(Self { has_profile: true, ..site })
+    }
+
+    /// Builds the images into `layer`, which goes on top of the root file system `tree`.
+    fn new(lab: Lab, layer: PathBuf, tree: PathBuf) -> anyhow::Result<Self> {
+        let acme = Acme::start(lab.host(OUTSIDE))?;
+        fs::create_dir_all(layer.join("opt"))?;
         let mut imports = Vec::new();
         for image in [images::TRAEFIK, images::MINIFLUX, images::POSTGRES, images::PROMETHEUS] {
             let archive = format!("opt/{}.tar", imports.len());
@@ -43,9 +78,17 @@ impl Tutorial {
             let arguments = image.import_arguments(&acme, &format!("/{archive}"));
             imports.push(format!("docker '{}'", arguments.join("' '")));
         }
-        let (layers, given) = ([layer, tree.into()], lab.dir().join("given"));
+        let (layers, given) = (vec![layer, tree], lab.dir().join("given"));
         fs::create_dir(&given)?;
-        Ok(Self { machines: BTreeMap::new(), acme, layers, given, imports, lab })
+        Ok(Self {
+            machines: BTreeMap::new(),
+            acme,
+            layers,
+            has_profile: false,
+            given,
+            imports,
+            lab,
+        })
     }
 
     /// Boots a new system on host `index`, which trusts the others' SSH keys and they its own.
@@ -60,7 +103,12 @@ impl Tutorial {
             self.lab.power_on(index)?;
         }
         let machine = Machine::boot_layers(host, &self.layers, &self.given)?;
-        machine.sh("groupadd --system docker; systemctl enable --now docker")?;
+        if self.has_profile {
+            let [address, router, dns] = [index, 0, OUTSIDE].map(|it| Family::V4.address(it));
+            machine.sh(&format!("sh profile {address}/{} {router} {dns}", Family::V4.prefix_len()))
+        } else {
+            machine.sh("groupadd --system docker; systemctl enable --now docker")
+        }?;
         // Only the first host and its replacement run the database and Prometheus.
         let count = if matches!(index, 1 | 4) { self.imports.len() } else { 2 };
         self.imports[..count].iter().try_for_each(|import| machine.sh(import).map(drop))?;
@@ -155,7 +203,7 @@ pub fn docker_layer(lab: &Lab) -> anyhow::Result<PathBuf> {
 
 const DOCKER_LAYER: &str = r#"
 programs=$1
-mkdir -p "$2"/{opt,usr/{bin,sbin,lib/systemd/system,libexec/docker/cli-plugins}}
+mkdir -p "$2"/usr/{bin,sbin,lib/systemd/system,libexec/docker/cli-plugins}
 cd "$2/usr"
 cp -L "$programs"/bin/{docker,containerd,containerd-shim-runc-v2} bin
 cp -L "$programs"/bin/{dockerd,docker-proxy} "$(command -v runc)" sbin

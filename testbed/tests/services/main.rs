@@ -8,6 +8,7 @@ mod examples;
 mod health;
 mod ingress;
 mod labels;
+mod profiles;
 mod ranges;
 mod recipes;
 mod soak;

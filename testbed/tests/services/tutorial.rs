@@ -8,7 +8,8 @@ use serde_json::Value;
 use weft_testbed::{Block, Tutorial, eventually, pace};
 
 /// Prometheus rereads its targets once a minute.
-const TIMEOUT: Duration = Duration::from_secs(150);
+pub(super) const TIMEOUT: Duration = Duration::from_secs(150);
+const TUTORIAL: &str = "getting-started.md";
 const CATEGORIES: &str = "-u admin:admin-secret https://news.example.com/v1/categories";
 const FIREWALLD: &str = "systemctl enable --now firewalld
     firewall-cmd --permanent --add-interface=eth0; firewall-cmd --reload; systemctl restart docker";
@@ -16,29 +17,10 @@ const FIREWALLD: &str = "systemctl enable --now firewalld
 #[test]
 #[ignore = "needs Traefik, Miniflux, pebble and a systemd image: run `make test-tutorial`"]
 fn application_deploys_and_survives_the_loss_of_each_host() -> anyhow::Result<()> {
-    let tutorial = page("getting-started.md")?;
     let mut site = Tutorial::prepare()?;
-    let compose = tutorial.iter().find(|block| block.language == "yaml");
-    fs::write(site.given.join("compose.yaml"), &compose.context("no Compose file")?.text)?;
-    site.lab.host(1).sh(&format!("strip -o {}/weft $(command -v weft)", site.given.display()))?;
-    (1..=3).try_for_each(|index| site.provision(index))?;
-    // The CA connects to a host whose own Traefik is a standby.
-    site.point_name_at(site.lab.host(2))?;
+    provision(&mut site)?;
     site.sh(2, FIREWALLD)?;
-
-    site.sh(1, "./weft install")?;
-    let scripts: Vec<_> = tutorial.iter().filter(|block| block.language == "sh").collect();
-    scripts.iter().try_for_each(|block| follow(&site, block))?;
-    let query = &scripts.last().context("the tutorial has no commands")?.commands()[0].1;
-    let is_working = |site: &Tutorial, hosts: [u8; 3]| {
-        site.sh(hosts[0], "weft status --all --wait 2m")?;
-        has_three_replicas(site, hosts[0])?;
-        hosts.iter().try_for_each(|&index| has_the_data(site, index))?;
-        scrapes(site, query, hosts)
-    };
-    site.wait_for_body(2, &format!(r#"-d '{{"title": "Networking"}}' {CATEGORIES}"#))?;
-    is_working(&site, [1, 2, 3])?;
-    denies_other_connections(&site)?;
+    deploy(&site, |_| Ok(()))?;
 
     site.sh(1, "weft policy deny newsnet --from db --to-cidr 0.0.0.0/0,::/0")?;
 
@@ -91,6 +73,41 @@ fn application_deploys_and_survives_the_loss_of_each_host() -> anyhow::Result<()
     site.sh(4, "weft status --all --wait 2m")?;
     site.finish();
     Ok(())
+}
+
+/// Boots h1 to h3, with the weft binary and the tutorial's Compose file in /root.
+pub(super) fn provision(site: &mut Tutorial) -> anyhow::Result<()> {
+    let compose = page(TUTORIAL)?.into_iter().find(|block| block.language == "yaml");
+    fs::write(site.given.join("compose.yaml"), compose.context("no Compose file")?.text)?;
+    site.lab.host(1).sh(&format!("strip -o {}/weft $(command -v weft)", site.given.display()))?;
+    (1..=3).try_for_each(|index| site.provision(index))?;
+    // The CA connects to a host whose own Traefik is a standby.
+    site.point_name_at(site.lab.host(2))
+}
+
+/// Follows the tutorial and checks the result. Calls `before_compose` with each host's index.
+pub(super) fn deploy(
+    site: &Tutorial,
+    before_compose: impl Fn(u8) -> anyhow::Result<()>,
+) -> anyhow::Result<()> {
+    site.sh(1, "./weft install")?;
+    for block in page(TUTORIAL)?.iter().filter(|block| block.language == "sh") {
+        if block.text.contains("docker compose") {
+            (1..=3).try_for_each(&before_compose)?;
+        }
+        follow(site, block)?;
+    }
+    site.wait_for_body(2, &format!(r#"-d '{{"title": "Networking"}}' {CATEGORIES}"#))?;
+    is_working(site, [1, 2, 3])?;
+    denies_other_connections(site)
+}
+
+pub(super) fn is_working(site: &Tutorial, hosts: [u8; 3]) -> anyhow::Result<()> {
+    site.sh(hosts[0], "weft status --all --wait 2m")?;
+    has_three_replicas(site, hosts[0])?;
+    hosts.iter().try_for_each(|&index| has_the_data(site, index))?;
+    let last = page(TUTORIAL)?.into_iter().rfind(|block| block.language == "sh");
+    scrapes(site, &last.context("the tutorial has no commands")?.commands()[0].1, hosts)
 }
 
 fn page(name: &str) -> anyhow::Result<Vec<Block>> {

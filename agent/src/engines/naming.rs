@@ -11,6 +11,7 @@ use crate::labels;
 pub(super) const PROJECT: &str = "com.docker.compose.project";
 pub(super) const SERVICE: &str = "com.docker.compose.service";
 pub(super) const ONE_OFF: &str = "com.docker.compose.oneoff";
+const CONTAINER_NUMBER: &str = "com.docker.compose.container-number";
 const STACK: &str = "com.docker.stack.namespace";
 const SWARM_SERVICE: &str = "com.docker.swarm.service.name";
 
@@ -99,8 +100,8 @@ pub(super) fn is_one_off(labels: &Labels) -> bool {
 
 /// Returns the service of a plugin's endpoint, and adds `SERVICE.PROJECT` to its `aliases`.
 ///
-/// Compose gives each replica its service's name. Without that name, the Compose labels come from
-/// the image, and do not count.
+/// Compose gives each replica its service's name, and labels that it never puts on an image.
+/// Without those, the Compose labels come from the image, and do not count.
 pub(super) fn join_service(
     name: &Label,
     aliases: &mut Vec<DnsName>,
@@ -108,7 +109,8 @@ pub(super) fn join_service(
 ) -> Option<Label> {
     let is_own = |it: &DnsName| it.as_str() == name.as_str() || aliases.contains(it);
     let of_compose = labels.get(SERVICE).and_then(|it| DnsName::askable(it).ok());
-    if !of_compose.is_some_and(|it| is_own(&it) || is_one_off(labels)) {
+    let is_replica = [CONTAINER_NUMBER, ONE_OFF].iter().any(|key| labels.contains_key(*key));
+    if !of_compose.is_some_and(|it| is_replica && is_own(&it) || is_one_off(labels)) {
         return labels::service(labels);
     }
     let service = Service::of(labels);
@@ -208,13 +210,14 @@ mod tests {
 
     #[test]
     fn compose_labels_name_the_service_unless_inherited() {
+        let number = (CONTAINER_NUMBER, "1");
         for (name, given, extra, service, expected) in [
             ("shop-web-1", &["web"][..], (ONE_OFF, "False"), Some("web"), &["web", "web.shop"][..]),
-            ("shop-web-1", &["web", "web.shop"], ("a", "b"), Some("web"), &["web", "web.shop"]),
+            ("shop-web-1", &["web", "web.shop"], number, Some("web"), &["web", "web.shop"]),
             ("web", &[], (ONE_OFF, "False"), Some("web"), &["web.shop"]),
-            ("shop-web-1", &["web"], ("weft.service", "www"), Some("www"), &["web", "web.shop"]),
             ("job", &[], (ONE_OFF, "True"), Some("web"), &[]),
-            ("other", &[], ("a", "b"), None, &[]),
+            ("other", &[], number, None, &[]),
+            ("web", &[], ("a", "b"), None, &[]),
             ("other", &[], ("weft.service", "www"), Some("www"), &[]),
         ] {
             let labels = [(PROJECT, "shop"), (SERVICE, "web"), extra];

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::action::Config;
+use super::{action::Config, candidate::IDLE_PROBE_INTERVAL};
 
 /// The lower bounds on the probe intervals of a peer without traffic.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
@@ -22,10 +22,12 @@ impl Rotation {
         }
         let peers = u32::try_from(peers).unwrap_or(u32::MAX);
         let small = PATH_TURN * u32::from(config.sockets);
+        // Only this host's probes reopen the mapping of a NAT or firewall in front of it.
+        let longest = IDLE_PROBE_INTERVAL.max(LARGE_CLUSTER_TURN.saturating_mul(peers));
         let full_size =
             Duration::from_secs(config.underlay_mtu.into()) / FULL_SIZE_BYTES_PER_SECOND;
         Self {
-            small: small.saturating_mul(peers).min(MAX_SMALL_INTERVAL),
+            small: small.saturating_mul(peers).min(longest),
             full_size: full_size.saturating_mul(peers),
         }
     }
@@ -34,7 +36,6 @@ impl Rotation {
 const MAX_FULL_RATE_PEERS: usize = 4;
 /// The average interval between small probes, across all peers and sockets.
 const PATH_TURN: Duration = Duration::from_millis(400);
-/// Stays below the two minutes after which a stateful firewall may forget a UDP flow (RFC 4787
-/// section 4.3).
-const MAX_SMALL_INTERVAL: Duration = Duration::from_secs(100);
+/// The average interval between peers, once [`IDLE_PROBE_INTERVAL`] would need a shorter one.
+const LARGE_CLUSTER_TURN: Duration = Duration::from_millis(100);
 const FULL_SIZE_BYTES_PER_SECOND: u32 = 400;

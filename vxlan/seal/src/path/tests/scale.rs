@@ -54,13 +54,14 @@ fn probes(peers: u16, active: Option<NodeId>) -> Vec<(NodeId, u16)> {
 
 #[test]
 fn idle_probes_stay_within_budget() {
-    for (peers, budget) in [(5, 1100), (24, 1100), (99, 1100), (499, 2400)] {
+    for (peers, budget) in [(5, 1100), (24, 1100), (99, 2600), (499, 4400)] {
         let sent = probes(peers, None);
         // Each probe has a small reply, and each packet has 42 bytes of underlay headers.
         let bytes = sent.iter().map(|(_, size)| u64::from(size + SMALL + 2 * 42));
         let rate = bytes.sum::<u64>() / SECONDS;
         assert!(rate <= budget, "{peers} peers: {rate} bytes per second");
-        assert!(sent.iter().any(|(peer, _)| *peer == node(peers)));
+        let to_last = sent.iter().filter(|(peer, _)| *peer == node(peers)).count() as u64;
+        assert!(to_last >= SECONDS / (u64::from(peers) / 10).max(20), "{peers} peers: {to_last}");
     }
 }
 

@@ -135,7 +135,7 @@ impl Mtu {
                 self.begin(now, self.packet, self.ceiling);
             }
         }
-        self.next = now + cadence;
+        self.next = now + if self.is_narrow() { cadence.min(MAX_RAISE_INTERVAL) } else { cadence };
         Some(self.next_size())
     }
 

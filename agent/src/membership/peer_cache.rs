@@ -1,8 +1,8 @@
 //! Persists the last records received from each peer. Each peer has its own file, so a change
 //! rewrites only that peer's records.
 //!
-//! The files are not synced. They let a restarted agent adopt the kernel's entries, and a power cut
-//! destroys those too.
+//! The files are not synced, so a power cut can lose those that have just changed. Their peers were
+//! running then, and gossip delivers the records again.
 
 use std::{
     fs,

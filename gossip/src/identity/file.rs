@@ -44,8 +44,11 @@ pub fn write_atomic(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
 }
 
 /// Like [`write_atomic`], but does not wait for the disk. A power cut can leave the file outdated,
-/// empty or missing.
+/// empty or missing, so a file that already has this content is left alone.
 pub(super) fn write_unsynced(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
+    if std::fs::read(path).is_ok_and(|content| content == bytes) {
+        return Ok(());
+    }
     replace(path, |temporary| {
         create_new(temporary, bytes).map(drop).map_err(FileError::new("write", temporary))
     })

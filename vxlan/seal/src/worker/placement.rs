@@ -228,6 +228,7 @@ mod tests {
             sender.send_to(&[0], shared.sockets[0].local()).unwrap();
             sched_setaffinity(THIS_THREAD, &before).unwrap();
             let Ok(()) = placement.wait(|_| Ok::<_, Infallible>(true));
+            placement.apply();
         }
         placement
     }

@@ -38,13 +38,18 @@ impl NetworkKernel {
                 let gone: Vec<_> = gone.filter_map(|(id, nsid, _)| Some((id, nsid?))).collect();
                 if !gone.is_empty() {
                     // The kernel releases a sandbox's nsid before deleting its links, so a missing
-                    // nsid means that the sandbox exited.
+                    // nsid means that the sandbox exited. A macvlan is listed through its sandbox,
+                    // which refuses that as soon as it has exited, while it still has its nsid.
                     let nsids = self.inside.nsids().unwrap_or_default();
                     let host = self.inside.nsid(&self.host_namespace).ok().flatten();
-                    let state = |nsid: &Option<i32>| match nsid {
+                    let mut is_running = |nsid| {
+                        nsids.contains(&nsid)
+                            && (!self.macvlan || self.inside.links_in(nsid).is_ok())
+                    };
+                    let mut state = |nsid: &Option<i32>| match nsid {
                         // A peer in the host's namespace was still waiting for the engine, so no
                         // container was attached.
-                        Some(nsid) if nsids.contains(nsid) && host != Some(*nsid) => {
+                        Some(nsid) if is_running(*nsid) && host != Some(*nsid) => {
                             SandboxState::Running
                         }
                         _ => SandboxState::Ended,

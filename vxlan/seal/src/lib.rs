@@ -27,8 +27,6 @@ mod forwarding;
 mod relay_path;
 mod routes;
 mod counters;
-mod arrival;
-mod lease;
 pub mod key;
 mod socket;
 mod mmsg;

@@ -14,10 +14,8 @@ use weft_model::{NetworkId, NodeId};
 
 use crate::{
     Counters, Forwarding, Offload, RelayPath, StartError, TapQueues, TunnelConfig, TunnelStatus,
-    arrival::{Arrivals, Worker},
     counters::{TrafficCounters, WorkerCounters},
     inbox::{self, ControlInbox, Event, SteeredPacket, SteeredPackets},
-    lease::Lease,
     networks::{NetworkState, Networks},
     offload::Offloads,
     routes::{Hop, Routes, Sessions},
@@ -31,8 +29,6 @@ pub(crate) struct Shared {
     pub(crate) config: TunnelConfig,
     pub(crate) sockets: Vec<QueueSocket>,
     pub(crate) offloads: Offloads,
-    /// `None` if eBPF is unavailable, in which case the workers are never pinned.
-    pub(crate) arrivals: Option<Arrivals>,
     pub(crate) networks: Networks,
     /// The current routes, written by the control thread.
     pub(crate) routes: ArcSwap<Routes>,
@@ -45,8 +41,6 @@ pub(crate) struct Shared {
     pub(crate) traffic: TrafficCounters,
     pub(crate) syscalls: WorkerCounters,
     pub(crate) rekeys: WorkerCounters,
-    /// The leases of each queue's sealing and opening worker.
-    leases: Vec<[Lease; 2]>,
     used: [WorkerCounters; Offload::ALL.len()],
     network_traffic: Mutex<BTreeMap<NetworkId, Arc<TrafficCounters>>>,
     warnings: Mutex<BTreeSet<String>>,
@@ -78,9 +72,6 @@ impl Shared {
                 warnings.insert(warning);
             }
         }
-        let arrivals = Arrivals::record(&sockets)
-            .inspect_err(|error| tracing::debug!(%error, "failed to load the arrival filters"))
-            .ok();
         let queues = sockets.len();
         let (control, inbox, relay_path) = inbox::channels();
         let (steered, ends) = (0..queues)
@@ -92,7 +83,6 @@ impl Shared {
             config,
             sockets,
             offloads,
-            arrivals,
             networks: Networks::default(),
             routes: ArcSwap::default(),
             sessions: ArcSwap::default(),
@@ -102,7 +92,6 @@ impl Shared {
             traffic: TrafficCounters::new(queues),
             syscalls: WorkerCounters::new(queues),
             rekeys: WorkerCounters::new(queues),
-            leases: (0..queues).map(|_| Default::default()).collect(),
             used: Offload::ALL.map(|_| WorkerCounters::new(queues)),
             network_traffic: Mutex::default(),
             warnings: Mutex::new(warnings),
@@ -116,11 +105,6 @@ impl Shared {
     pub(crate) fn carry(&self, tap: TapQueues, forwarding: Arc<Forwarding>) {
         for (offload, state) in tap.offloads() {
             self.offloads.probed(*offload, state.clone());
-        }
-        if let Some(arrivals) = &self.arrivals
-            && let Err(error) = tap.set_filter(arrivals.tap_filter())
-        {
-            tracing::debug!(tap = tap.name(), %error, "failed to attach the arrival filter");
         }
         let network = forwarding.network;
         let traffic = self.traffic_of(network);
@@ -147,13 +131,6 @@ impl Shared {
 
     pub(crate) fn warnings(&self) -> Vec<String> {
         lock(&self.warnings).iter().cloned().collect()
-    }
-
-    pub(crate) fn lease(&self, worker: Worker) -> &Lease {
-        match worker {
-            Worker::Sealing(queue) => &self.leases[queue][0],
-            Worker::Opening(queue) => &self.leases[queue][1],
-        }
     }
 
     /// Returns the usage counters of `offload`.

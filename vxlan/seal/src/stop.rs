@@ -20,19 +20,17 @@ pub(crate) struct Stop {
     pub(crate) sealing: Vec<Waker>,
     /// The wakers of the opening workers, one per queue.
     pub(crate) opening: Vec<Waker>,
-    pub(crate) watchdog: Waker,
 }
 
 impl Stop {
-    /// Creates two wakers for each queue, and one for the watchdog.
+    /// Creates two wakers for each queue.
     ///
     /// # Errors
     ///
     /// Fails if an eventfd cannot be created, for example at the open file limit.
     pub(crate) fn new(queues: usize) -> io::Result<Self> {
         let wakers = || (0..queues).map(|_| Waker::new()).collect::<io::Result<_>>();
-        let (sealing, opening, watchdog) = (wakers()?, wakers()?, Waker::new()?);
-        Ok(Self { set: AtomicBool::new(false), sealing, opening, watchdog })
+        Ok(Self { set: AtomicBool::new(false), sealing: wakers()?, opening: wakers()? })
     }
 
     pub(crate) fn is_set(&self) -> bool {
@@ -43,7 +41,6 @@ impl Stop {
     pub(crate) fn set(&self) {
         self.set.store(true, Ordering::Relaxed);
         self.wake_all();
-        self.watchdog.wake();
     }
 
     pub(crate) fn wake_all(&self) {

@@ -7,7 +7,7 @@ use std::{
     fs::{File, OpenOptions},
     io,
     os::{
-        fd::{AsRawFd, BorrowedFd, RawFd},
+        fd::{AsRawFd, RawFd},
         unix::fs::OpenOptionsExt,
     },
 };
@@ -67,11 +67,6 @@ impl TapQueues {
     /// Returns the result of enabling each TAP offload.
     pub fn offloads(&self) -> &[(Offload, OffloadState)] {
         &self.states
-    }
-
-    /// Replaces the eBPF filter that runs on each frame for any queue. It stays with the device.
-    pub(crate) fn set_filter(&self, program: BorrowedFd<'_>) -> Result<(), Errno> {
-        kernel::set_filter(self.queues[0].as_raw_fd(), program.as_raw_fd())
     }
 
     pub(crate) fn into_parts(self) -> (String, Vec<File>) {
@@ -184,8 +179,7 @@ mod kernel {
 
     mod request {
         use nix::{
-            ioctl_readwrite_bad, ioctl_write_int_bad, ioctl_write_ptr_bad, request_code_read,
-            request_code_write,
+            ioctl_readwrite_bad, ioctl_write_int_bad, ioctl_write_ptr_bad, request_code_write,
         };
 
         const fn code(number: u8) -> libc::c_ulong {
@@ -196,11 +190,6 @@ mod kernel {
         ioctl_write_int_bad!(set_persist, code(203));
         ioctl_write_int_bad!(set_offload, code(208));
         ioctl_write_ptr_bad!(set_vnet_hdr_sz, code(216), libc::c_int);
-        ioctl_write_ptr_bad!(
-            set_filter_ebpf,
-            request_code_read!(b'T', 225, size_of::<libc::c_int>()),
-            libc::c_int
-        );
     }
 
     pub(super) fn attach(fd: RawFd, name: &str) -> Result<(), Errno> {
@@ -224,11 +213,6 @@ mod kernel {
         let bytes = libc::c_int::try_from(bytes).map_err(|_| Errno::EINVAL)?;
         // SAFETY: `bytes` is a C int that outlives the call.
         unsafe { request::set_vnet_hdr_sz(fd, &raw const bytes) }.map(drop)
-    }
-
-    pub(super) fn set_filter(fd: RawFd, program: RawFd) -> Result<(), Errno> {
-        // SAFETY: `program` is a C int that outlives the call. The driver only reads it.
-        unsafe { request::set_filter_ebpf(fd, &raw const program) }.map(drop)
     }
 
     pub(super) fn set_offload(fd: RawFd, flags: u32) -> Result<(), Errno> {

@@ -54,7 +54,6 @@ impl Tunnel {
             .try_for_each(|(queue, steered)| {
                 worker::spawn(&shared, queue, steered, || tracker.token())
             })
-            .and_then(|()| worker::spawn_watchdog(&shared, tracker.token()))
             .and_then(|()| {
                 control::spawn(&shared, ends.control, members, tracker.token(), stop.clone())
             });

@@ -10,12 +10,9 @@ mod seal_worker;
 mod encap;
 mod outbox;
 mod poller;
-mod placement;
 mod busy_poll;
-mod follow;
 mod priority;
 mod sealers;
-mod watchdog;
 mod writer;
 
 use std::{io, sync::Arc, thread, time::Duration};
@@ -46,22 +43,6 @@ pub(crate) fn spawn(
     let steered = Arc::new(steered);
     start(shared, format!("seal-in-{queue}"), token(), move || {
         open_worker::OpenWorker::new(Arc::clone(&own), queue, Arc::clone(&steered)).run();
-        Ok(())
-    })
-}
-
-/// Starts the thread that releases pinned workers.
-///
-/// # Errors
-///
-/// Fails if the thread cannot be spawned.
-pub(crate) fn spawn_watchdog(
-    shared: &Arc<Shared>,
-    token: TaskTrackerToken,
-) -> Result<(), StartError> {
-    let own = Arc::clone(shared);
-    start(shared, "seal-watchdog".into(), token, move || {
-        watchdog::run(&own);
         Ok(())
     })
 }

@@ -13,15 +13,13 @@ use nix::{
 use weft_model::NodeId;
 
 use super::{
-    busy_poll::Block,
-    placement::Placement,
+    busy_poll::{Block, BusyPoll},
     priority::Priority,
     remotes::PeerEndpoints,
     writer::{Key, Writer},
 };
 use crate::{
     DropReason, Offload,
-    arrival::Worker,
     counters::WorkerTraffic,
     frame::{Arrival, Coalescer, Headers, Part, check_source},
     inbox::{Event, SteeredPackets},
@@ -45,7 +43,7 @@ pub(super) struct OpenWorker {
     openers: Openers,
     writer: Writer,
     coalescer: Coalescer<Key>,
-    placement: Placement,
+    busy: BusyPoll,
     priority: Priority,
 }
 
@@ -61,7 +59,6 @@ impl OpenWorker {
         let coalescer = Coalescer::new(writer.accepts());
         let openers = Openers::default();
         let receives = ReceiveBatch::new(layout);
-        let placement = Placement::new(Arc::clone(&shared), Worker::Opening(queue));
         Self {
             shared,
             queue,
@@ -71,7 +68,7 @@ impl OpenWorker {
             openers,
             writer,
             coalescer,
-            placement,
+            busy: BusyPoll::new(),
             priority: Priority::new(),
         }
     }
@@ -105,7 +102,7 @@ impl OpenWorker {
             PollFd::new(waker.as_fd(), PollFlags::POLLIN),
         ];
         // `poll` can fail only with `EINTR`, after which the main loop retries.
-        let _ = self.placement.wait(|block| {
+        let _ = self.busy.wait(|block| {
             self.shared.syscalls.opening[self.queue].add(1);
             let timeout = if block == Block::Yes { PollTimeout::NONE } else { PollTimeout::ZERO };
             poll(&mut fds, timeout).map(|readable| readable > 0)
@@ -157,7 +154,6 @@ impl OpenWorker {
         coalescer.flush(receives.arena(), |built| writer.write(&built));
         coalescer.accept(writer.accepts());
         self.priority.carried(packets);
-        self.placement.carried(packets);
     }
 
     /// Loads the latest snapshots of networks and sessions.

@@ -4,12 +4,12 @@ use std::{
 };
 
 use super::{
+    busy_poll::BusyPoll,
     encap::{Encap, READ_BUFFER_LEN},
-    placement::Placement,
     poller::{MAX_READY, Poller, WAKER},
     priority::Priority,
 };
-use crate::{arrival::Worker, shared::Shared, stop::Waker};
+use crate::{shared::Shared, stop::Waker};
 
 /// The worker that reads frames from one queue of each TAP, encrypts them and sends them to peers.
 pub(super) struct SealWorker {
@@ -18,7 +18,6 @@ pub(super) struct SealWorker {
     poller: Poller,
     read: Box<[u8]>,
     encap: Encap,
-    placement: Placement,
 }
 
 impl SealWorker {
@@ -27,15 +26,14 @@ impl SealWorker {
         let poller =
             Poller::new(queue, shared.sockets.len(), snapshot, &shared.stop.sealing[queue])?;
         let encap = Encap::new(Arc::clone(&shared), queue);
-        let placement = Placement::new(Arc::clone(&shared), Worker::Sealing(queue));
-        Ok(Self { shared, queue, poller, read: vec![0; READ_BUFFER_LEN].into(), encap, placement })
+        Ok(Self { shared, queue, poller, read: vec![0; READ_BUFFER_LEN].into(), encap })
     }
 
     pub(super) fn run(mut self) {
         let mut ready = Vec::with_capacity(MAX_READY);
-        let mut priority = Priority::new();
+        let (mut busy, mut priority) = (BusyPoll::new(), Priority::new());
         while !self.shared.stop.is_set() {
-            if let Err(error) = self.placement.wait(|block| self.poller.poll(block, &mut ready)) {
+            if let Err(error) = busy.wait(|block| self.poller.poll(block, &mut ready)) {
                 self.shared.worker_failed("seal-out", &format!("epoll: {error}"));
                 self.waker().wait(1);
                 continue;
@@ -85,7 +83,6 @@ impl SealWorker {
             self.encap.syscall();
             match (&network.tap.queues[tap_queue]).read(&mut self.read) {
                 Ok(len) => {
-                    self.placement.carried(len.div_ceil(PACKET_BYTES));
                     let read = &mut self.read[..len];
                     if let Err(reason) = self.encap.forward(&network, &routes, read) {
                         counters.dropped(reason, 1);
@@ -110,6 +107,3 @@ impl SealWorker {
 
 /// The maximum number of frames read from one TAP queue per turn.
 const BUDGET: usize = 64;
-
-/// The typical size of a full packet, which converts a GSO frame to a number of packets.
-const PACKET_BYTES: usize = 1500;

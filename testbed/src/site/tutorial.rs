@@ -67,7 +67,7 @@ impl Tutorial {
         Ok(Self { has_profile: true, ..site })
     }
 
-    /// Builds the images into `layer`, which goes on top of the root file system `tree`.
+    /// Builds the images in `layer`, an overlay of the root file system `tree`.
     fn new(lab: Lab, layer: PathBuf, tree: PathBuf) -> anyhow::Result<Self> {
         let acme = Acme::start(lab.host(OUTSIDE))?;
         fs::create_dir_all(layer.join("opt"))?;

@@ -1,4 +1,4 @@
-//! Benchmark of what an agent holds after thousands of short-lived containers.
+//! Benchmark of an agent's resource use after thousands of short-lived containers.
 //!
 //! Each cycle uses new names for a container, a policy and a service, as jobs and Compose projects
 //! do. The agent keeps a bounded history of them, so only the second half of a run is judged.

@@ -19,7 +19,7 @@ pub(super) struct Fleet<'a> {
     size: u8,
 }
 
-/// What one host has used so far.
+/// The CPU time and traffic of one host.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Meter {
     pub(super) cpu_millis: f64,

@@ -1,4 +1,4 @@
-//! Benchmark of what an idle cluster and a change cost each host, as the cluster grows.
+//! Benchmark of each host's idle cost and cost of a change, at several cluster sizes.
 //!
 //! A fleet of this version and one of the previous release run side by side on one slowed clock.
 //! Times are in that clock, except CPU time. Each figure is that of the median host.
@@ -37,7 +37,7 @@ pub(crate) struct Options {
     quiet: u64,
 }
 
-/// What the median host spends. CPU times are in milliseconds, and exclude the idle cost.
+/// The median host's costs. A change's cost is its CPU time in milliseconds, above the idle cost.
 #[derive(Clone, Copy, Debug)]
 struct Costs {
     /// The use in one second.

@@ -56,7 +56,8 @@ fn plain_traffic_never_leaves_chosen_interface() -> anyhow::Result<()> {
         let (near, far) = (one.namespace()?, two.namespace()?);
         let (near, far) = (near.display(), far.display());
         lab.underlay_sh(&format!("ip link add vpn0 netns {near} type veth peer vpn0 netns {far}"))?;
-        one.sh("ip addr add 192.0.2.1/24 dev vpn0; ip link set vpn0 up")?;
+        // h1 chooses an address and no interface, so it must not have the address without the route.
+        one.sh("ip link set vpn0 up; ip addr add 192.0.2.1/24 dev vpn0")?;
         two.sh("ip addr add 192.0.2.2/24 dev vpn0; ip link set vpn0 up")
     };
     one.weft("init --name h1 --advertise vpn0")?.refused(2, &["no address on vpn0"])?;
@@ -79,7 +80,7 @@ fn plain_traffic_never_leaves_chosen_interface() -> anyhow::Result<()> {
     two.sh("ip link set vpn0 down")?;
     is_cut()?;
 
-    two.sh("ip link del vpn0")?;
+    one.sh("ip addr flush dev vpn0; ip link del vpn0")?;
     eventually(TIMEOUT, "h1 reports the missing address", || {
         one.finding("underlay-missing", &["192.0.2.1", "vpn0"])
     })?;

@@ -260,6 +260,7 @@ impl HostKernel {
             published: PublishedPorts::new(namespace.clone(), claims),
             firewalls: Firewalls::new(namespace.clone()),
             shortcut: TunnelShortcut::new(programs),
+            resets: Resets::new(&namespace)?,
             namespace,
             directory,
             guard,
@@ -272,7 +273,6 @@ impl HostKernel {
             outside: BTreeSet::new(),
             families: [false; 2],
             forwarded: Vec::new(),
-            resets: Resets::default(),
         })
     }
 

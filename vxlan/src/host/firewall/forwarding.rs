@@ -23,7 +23,7 @@ const SYSCTLS: [&str; 2] = ["net/ipv4/ip_forward", "net/ipv6/conf/all/forwarding
 const RESET_REPORTED_FOR: Duration = Duration::from_secs(3600);
 
 /// Notices when another program turns off forwarding that weft needs.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct Resets {
     /// The families in which forwarding was needed and on after the last pass.
     enabled: [bool; 2],
@@ -32,6 +32,12 @@ pub(crate) struct Resets {
 }
 
 impl Resets {
+    /// Starts from the values that a previous agent left, so that a reset before the first pass counts.
+    pub(crate) fn new(host: &Namespace) -> Result<Self, NamespaceError> {
+        let Confinement { v4, v6, .. } = Confinement::read(host, [false; 2])?;
+        Ok(Self { enabled: [v4, v6], last: BTreeMap::new() })
+    }
+
     /// Returns whether forwarding has been turned off since the last pass.
     pub(crate) fn poll(&self, host: &Namespace) -> bool {
         let is_off = |(path, enabled)| enabled && value(path).as_deref() == Some("0");

@@ -143,10 +143,11 @@ impl<'a> Readings<'a> {
                         .into(),
                 )
             }
+            // An idle peer rarely probes, so its silence does not show the direction of the loss.
             Fault::NotReceived => (
                 FindingId::VxlanUnreachable,
                 format!("{unreached}: no VXLAN packets from {addresses} arrive at this host"),
-                unexplained(format!("from {addresses} on this host")),
+                unexplained(format!("from {addresses} on this host and from {own} on {names}")),
             ),
             Fault::NotDelivered => (
                 FindingId::VxlanUnreachable,
@@ -284,7 +285,7 @@ mod tests {
             (
                 VxlanPathState::NotReceived,
                 "network app cannot reach h2: no VXLAN packets from 192.0.2.2 arrive",
-                "UDP port 4789 must be open from 192.0.2.2 on this host",
+                "UDP port 4789 must be open from 192.0.2.2 on this host and from 192.0.2.1 on h2",
             ),
             (
                 VxlanPathState::NotDelivered,

@@ -109,8 +109,9 @@ pub(super) const INTERVAL: Duration = Duration::from_secs(3);
 const FULL_SIZE_INTERVAL: Duration = Duration::from_secs(5);
 /// The average interval between full-size probes, across all busy paths.
 const BUSY_FULL_SIZE_PACE: Duration = Duration::from_millis(100);
-/// Confirming the loss of TCP takes 8 s, so a busy path reports it within 30 s.
-const MAX_BUSY_FULL_SIZE_INTERVAL: Duration = Duration::from_secs(20);
+/// A TCP probe can wait 3 s for a ping, and confirming its loss takes 8 s. A busy path thus reports
+/// it within 30 s.
+const MAX_BUSY_FULL_SIZE_INTERVAL: Duration = Duration::from_secs(18);
 /// The number of watched paths that get a probe of each kind each second.
 const WATCHED_RATE: u32 = 10;
 /// The number of quiet paths that get a small probe each second.

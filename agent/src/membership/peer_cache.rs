@@ -1,8 +1,8 @@
 //! Persists the last records received from each peer. Each peer has its own file, so a change
 //! rewrites only that peer's records.
 //!
-//! The files are not synced, so a power cut can lose those that have just changed. Their peers were
-//! running then, and gossip delivers the records again.
+//! The files are not synced, so a power cut can lose those that have just changed. Gossip then
+//! delivers the records again, from their owner or from any other host.
 
 use std::{
     fs,

@@ -50,6 +50,9 @@ pub(crate) fn network() -> Settings {
         // A client may close its side and then wait long for the response. The default is a minute.
         ("net/netfilter/nf_conntrack_tcp_timeout_fin_wait", "900"),
         ("net/netfilter/nf_conntrack_tcp_timeout_close_wait", "900"),
+        // After a backend's RST, conntrack sends a new connection from the same port to that
+        // backend. The entry must expire before the client retransmits its SYN.
+        ("net/netfilter/nf_conntrack_tcp_timeout_close", "1"),
         ("net/bridge/bridge-nf-call-iptables", "0"),
         ("net/bridge/bridge-nf-call-ip6tables", "0"),
         ("net/bridge/bridge-nf-call-arptables", "0"),

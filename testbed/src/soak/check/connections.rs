@@ -85,7 +85,7 @@ pub(super) fn reuse_ports(world: &World, probes: &[Probe]) -> (usize, Vec<Violat
     }
     let (mut count, mut violations) = (0, Vec::new());
     for (path, kind, socket) in world.traffic.take_pooled(Route::Vip) {
-        // After a backend's reset, conntrack keeps the translation for 10 s unless the flow cache
+        // After a backend's reset, conntrack keeps the translation for 1 s unless the flow cache
         // had the connection. A restarted agent's cache is empty.
         if kind == Kind::Stale && (world.has_faults() || world.slow.contains(&path.hosts[0])) {
             continue;

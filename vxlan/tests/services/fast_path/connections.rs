@@ -2,9 +2,9 @@
 
 use weft_model::Protocol;
 
-use super::{Route, conntrack_entry, on_fast_site, open_cached, reconnect, set_backends};
+use super::{Route, build, conntrack_entry, on_fast_site, open_cached, reconnect, set_backends};
 use crate::{
-    lab::{eventually, ips, mac, net, run},
+    lab::{eventually, ips, mac, net, run, run_isolated, runtime_builder},
     site::{CLIENT, Options, addresses},
     traffic::{RequestError, TcpClient, request_many},
 };
@@ -96,6 +96,28 @@ fn reset_closes_the_conntrack_entry() {
             let (client, to) = Route::Vip.ends(&site, is_v6);
             assert_eq!(reconnect(client, port, to).answer.container, 3, "{is_v6} {by_server}");
         }
+    });
+}
+
+#[test]
+fn port_leaves_a_stopped_backend_after_its_reset_without_the_cache() {
+    run_isolated(runtime_builder(), async move |dir| {
+        let site = build(&dir, true).await;
+        let ((client, to), backend) = (Route::Vip.ends(&site, false), &site.sandboxes[&2]);
+        let mut connection = TcpClient::start(client, to).unwrap();
+        set_backends(&site, &[3]).await;
+        let port = connection.port();
+        run(
+            backend,
+            "nft 'table inet stop { chain c { type filter hook input priority 0; drop; }; }'",
+        );
+        run(backend, &format!("ss --kill dport = {port}"));
+        assert_eq!(connection.read_rest(), Err(RequestError::Refused));
+        connection.abort();
+        // The kernel's default of 10 s outlasts these retransmissions.
+        run(client, "sysctl -qw net.ipv4.tcp_syn_retries=2");
+        run(client, "sysctl -eqw net.ipv4.tcp_syn_linear_timeouts=0");
+        assert_eq!(reconnect(client, port, to).answer.container, 3);
     });
 }
 

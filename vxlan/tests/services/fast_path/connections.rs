@@ -35,7 +35,17 @@ fn connections_outlive_the_fast_path() {
             assert_eq!(connection.echo(100_000), Ok(true), "{entry}");
         }
 
+        let cache_is_off = async |expected: bool| {
+            eventually("the status shows the cache's state", async || {
+                let status = site.hosts[&1].plane.status();
+                let off = status.borrow().networks[&net()].flow_cache_off.clone();
+                if off.is_some() == expected { Ok(()) } else { Err(format!("{off:?}")) }
+            })
+            .await;
+        };
+        cache_is_off(true).await;
         run(&inside, "nft flush table inet weft-user");
+        cache_is_off(false).await;
         connections.extend(all(&site));
         // An older agent replaces the programs.
         let host = site.hosts.remove(&1).unwrap();

@@ -56,7 +56,7 @@ fn cached_flow_stops_when_route_is_removed() {
         lab.one.serve(&service(None, &[11]).balance(1)).await;
         let (inside, sender) = cached_flow(&lab.one, lab.sandbox(1));
         run(&inside, "ip route add blackhole 10.1.0.11");
-        let passed = (0..100_000).take_while(|_| sender.request(100).is_ok()).count();
+        let passed = (0..100_000).take_while(|_| sender.probe(100).is_ok()).count();
         assert!(passed < 100_000, "the cache kept forwarding a blackholed flow");
     });
 }

@@ -27,7 +27,7 @@ fn udp_flow_follows_backend_changes() {
             let finds = async |container: u8| {
                 eventually(
                     &format!("the UDP flow to {vip} reaches container {container}"),
-                    async || match sender.request(8) {
+                    async || match sender.probe(8) {
                         Ok(answer) if answer.container == container => Ok(()),
                         other => Err(format!("{other:?}")),
                     },
@@ -38,7 +38,7 @@ fn udp_flow_follows_backend_changes() {
             lab.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
             finds(11).await;
             lab.serve(&Service::new(80, 8080, &[]).balance(1)).await;
-            eventually("the sender is refused", async || match sender.request(8) {
+            eventually("the sender is refused", async || match sender.probe(8) {
                 Err(RequestError::Refused) => Ok(()),
                 other => Err(format!("{other:?}")),
             })
@@ -47,7 +47,7 @@ fn udp_flow_follows_backend_changes() {
             finds(2).await;
             // The flow also recovers after the frontend itself was removed.
             lab.one.withdraw();
-            eventually("the sender is refused", async || match sender.request(8) {
+            eventually("the sender is refused", async || match sender.probe(8) {
                 Err(RequestError::Refused) => Ok(()),
                 other => Err(format!("{other:?}")),
             })

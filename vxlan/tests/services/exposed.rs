@@ -8,7 +8,7 @@ use weft_vxlan::{AttachSpec, Connection, NetworkPolicy, Sandbox};
 use crate::{
     lab::{eventually, ips, mac, run, spec},
     site::{PublishedPort, addresses, on_site},
-    traffic::request,
+    traffic::{probe, request},
 };
 
 #[test]
@@ -29,7 +29,7 @@ fn exposed_host_forwards_only_what_policies_have_checked() {
         for (ip, via) in addresses(1).into_iter().zip(ips(HOST)) {
             run(guest, &format!("ip neigh replace {via} lladdr {} dev eth0", mac(HOST)));
             run(guest, &format!("ip route add {ip} via {via}"));
-            assert!(request(guest, Protocol::Udp, (ip, PORT)).is_err());
+            assert!(probe(guest, Protocol::Udp, (ip, PORT)).is_err());
         }
         let forwarded = run(&gate.namespace, "conntrack -L -p udp --dst-nat");
         let targets = forwarded.lines().filter_map(|line| line.split(" dst=").nth(1));
@@ -45,7 +45,7 @@ fn exposed_host_forwards_only_what_policies_have_checked() {
         });
         for ip in ips(HOST) {
             eventually("the port is denied", async || {
-                let answer = request(guest, Protocol::Udp, (ip, PORT));
+                let answer = probe(guest, Protocol::Udp, (ip, PORT));
                 answer.map_or(Ok(()), |answer| Err(format!("{answer:?}")))
             })
             .await;

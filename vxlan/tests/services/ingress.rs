@@ -15,7 +15,7 @@ use weft_vxlan::{Namespace, Table};
 use crate::{
     lab::{GATEWAYS, attempt, eventually, run},
     site::{CLIENT, PublishedPort, addresses, on_site},
-    traffic::{Answer, Failed, RequestError, TcpClient, request, request_many},
+    traffic::{Answer, Failed, RequestError, TcpClient, probe, request, request_many},
 };
 
 const PORT: u16 = 8080;
@@ -87,18 +87,18 @@ fn address_bound_port_is_not_open_elsewhere() {
             request(&site.client, protocol, (addresses(1)[0], PORT + 1)).unwrap();
             for ip in addresses(1) {
                 for from in [&site.client, &site.sandboxes[&1]] {
-                    let answer = request(from, protocol, (ip, PORT));
+                    let answer = probe(from, protocol, (ip, PORT));
                     assert!(answer.is_err(), "{protocol} {ip} {answer:?}");
                 }
             }
-            assert!(request(&gate.namespace, protocol, (LOOPBACK[0], PORT + 1)).is_err());
+            assert!(probe(&gate.namespace, protocol, (LOOPBACK[0], PORT + 1)).is_err());
         }
         // A remote client that routes 127.0.0.1 to the host cannot reach the port either.
         run(&site.client, "ip link set lo down; ip route flush table local type local 127.0.0.0/8");
         run(&site.client, "ip route flush table local type local 127.0.0.1");
         run(&site.client, "sysctl -qw net.ipv4.conf.all.route_localnet=1");
         run(&site.client, "ip route add 127.0.0.1 via 192.0.2.1 src 192.0.2.9");
-        let answer = request(&site.client, Protocol::Udp, (LOOPBACK[0], PORT));
+        let answer = probe(&site.client, Protocol::Udp, (LOOPBACK[0], PORT));
         assert_eq!(answer, Err(RequestError::TimedOut));
     });
 }

@@ -141,12 +141,11 @@ fn udp_flow_follows_published_port_changes() {
         let senders = [v4, v6].map(|ip| UdpClient::start(&site.client, (ip, PORT)));
         // Create conntrack entries that point to the host itself, before the port is published.
         for sender in &senders {
-            assert!(sender.request(8).is_err());
+            assert!(sender.probe(8).is_err());
         }
         let led_to = async |container: u8| {
             eventually(&format!("container {container} answers"), async || {
-                let answers =
-                    senders.each_ref().map(|sender| sender.request(8).map(|a| a.container));
+                let answers = senders.each_ref().map(|sender| sender.probe(8).map(|a| a.container));
                 if answers.iter().all(|answer| *answer == Ok(container)) {
                     Ok(())
                 } else {
@@ -163,7 +162,7 @@ fn udp_flow_follows_published_port_changes() {
         led_to(2).await;
         site.open(&[]).await;
         eventually("the port stops replying", async || {
-            if senders.iter().all(|sender| sender.request(8).is_err()) {
+            if senders.iter().all(|sender| sender.probe(8).is_err()) {
                 Ok(())
             } else {
                 Err("a sender still gets replies".into())
@@ -187,15 +186,15 @@ fn restart_flushes_misdirected_udp_flow() {
             let rule = format!("udp dport {PORT} dnat to {own}:9");
             run(&host, &format!("nft 'add table ip early; add chain ip early in {{ {hook}; }}'"));
             run(&host, &format!("nft add rule ip early in {rule}"));
-            assert!(sender.request(8).is_err());
+            assert!(sender.probe(8).is_err());
             run(&host, "nft delete table ip early");
-            assert!(sender.request(8).is_err());
+            assert!(sender.probe(8).is_err());
         };
 
         let _gate = gate.restart(misdirect).await;
 
         eventually("the flow reaches the container", async || {
-            sender.request(8).map(drop).map_err(|error| format!("{error:?}"))
+            sender.probe(8).map(drop).map_err(|error| format!("{error:?}"))
         })
         .await;
     });

@@ -77,6 +77,21 @@ pub(crate) fn request(
     request_many(sandbox, protocol, to, 1).pop().unwrap()
 }
 
+/// Like [`request`], for cases where no UDP reply may come.
+pub(crate) fn probe(
+    sandbox: &Namespace,
+    protocol: Protocol,
+    to: (IpAddr, u16),
+) -> Result<Answer, RequestError> {
+    match protocol {
+        Protocol::Tcp => request(sandbox, protocol, to),
+        Protocol::Udp => {
+            let once = || UdpClient::open(to.into()).and_then(|sender| sender.probe(8));
+            sandbox.run(|| Ok::<_, Failed>(once())).unwrap()
+        }
+    }
+}
+
 /// Sends `times` requests, each on a new connection.
 pub(crate) fn request_many(
     sandbox: &Namespace,
@@ -248,6 +263,14 @@ impl UdpClient {
 
     /// Sends `length` bytes and waits for the reply.
     pub(crate) fn request(&self, length: usize) -> Result<Answer, RequestError> {
+        self.0.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let answer = self.probe(length);
+        self.0.set_read_timeout(Some(UDP_TIMEOUT)).unwrap();
+        answer
+    }
+
+    /// Like [`request`](Self::request), with a short timeout for cases where no reply may come.
+    pub(crate) fn probe(&self, length: usize) -> Result<Answer, RequestError> {
         self.0.send(&vec![b'?'; length]).map_err(|error| classify(&error))?;
         let mut buffer = [0; 65_535];
         let length = self.0.recv(&mut buffer).map_err(|error| classify(&error))?;
@@ -319,7 +342,7 @@ pub(crate) enum Failed {
     Socket(#[from] io::Error),
 }
 
-/// Timeout for a TCP connection or reply.
+/// Timeout for a TCP connection, and for a reply that must arrive.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout for a UDP reply. It is shorter, because tests wait for it when they expect a drop.
+/// Timeout for a UDP reply that may not come.
 const UDP_TIMEOUT: Duration = Duration::from_secs(2);

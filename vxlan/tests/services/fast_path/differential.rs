@@ -113,7 +113,7 @@ impl Run {
         let mut connection = burst.pop().unwrap();
         let sender = || {
             let sender = UdpClient::start_from(client, ports.start, to);
-            (0..BURST).for_each(|_| assert!(sender.is_answered(1000)));
+            (0..BURST).for_each(|_| assert!(sender.request(1000).is_ok()));
             sender
         };
         let host = &self.site.hosts[&1].namespace;

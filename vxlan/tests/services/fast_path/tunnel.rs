@@ -88,7 +88,7 @@ fn rule_that_drops_a_peer_wins() {
         let drops = |has_agent: bool| {
             for hook in ["input", "output"] {
                 let (sender, before) = (UdpClient::start(client, to), packets(&inside, "vx0"));
-                (0..EXCHANGES).for_each(|_| assert!(sender.is_answered(100)));
+                (0..EXCHANGES).for_each(|_| assert!(sender.request(100).is_ok()));
                 // With tcx, the shortcut ends with the agent.
                 assert!(!has_agent || packets(&inside, "vx0")[1] - before[1] < EXCHANGES);
                 let rule = format!("type filter hook {hook} priority 0; udp dport 4789 drop");

@@ -38,10 +38,10 @@ impl Server {
     fn contact(&self, from: &str) -> String {
         let (ip, name) = (self.ip, self.container.name());
         format!(
-            "timeout 2 nslookup -type=a udp-{from}. {ip} &
-             echo tcp-{from} | timeout 2 nc {ip} 80 &
+            "nslookup -type=a -retry=1 -timeout=2 udp-{from}. {ip} &
+             echo tcp-{from} | timeout 5 nc {ip} 80 &
              (found=$(RES_OPTIONS=timeout:15 getent ahostsv4 {name})
-              echo dns-{from} | timeout 2 nc ${{found%% *}} 80) & wait"
+              echo dns-{from} | timeout 5 nc ${{found%% *}} 80) & wait"
         )
     }
 
@@ -81,6 +81,17 @@ fn cluster(options: &str) -> anyhow::Result<(Lab, Docker)> {
     Ok((lab, docker))
 }
 
+/// Waits until the kernel of `host` has `count` policies.
+fn wait_for_policies(host: &Host, count: usize) -> anyhow::Result<()> {
+    eventually(TIMEOUT, &format!("{} has {count} policies", host.name()), || {
+        let listed = host.weft_json("policy ls app")?;
+        ensure!(listed.as_array().map(Vec::len) == Some(count), "{listed}");
+        Ok(())
+    })?;
+    // Each listing starts a kernel pass, and the next listing waits for that pass.
+    (0..2).try_for_each(|_| host.weft("policy ls app")?.ok().map(drop))
+}
+
 fn wait_for_no_finding(host: &Host, id: &str) -> anyhow::Result<()> {
     eventually(TIMEOUT, &format!("the {id} finding clears"), || {
         let findings = host.findings(id)?;
@@ -96,11 +107,7 @@ fn policy_applies_to_the_first_packet() -> anyhow::Result<()> {
     let (lab, docker) = cluster("-o weft.gateway=true")?;
     let servers = [Server::start(&lab, 1)?, Server::start(&lab, 2)?];
     lab.host(1).weft("policy deny app --from role=guest --to role=server")?.ok()?;
-    let has_policy = || {
-        ensure!(lab.host(2).weft_json("policy ls app")?[0].is_object());
-        Ok(())
-    };
-    eventually(TIMEOUT, "h2 has the policy", has_policy)?;
+    lab.hosts().iter().try_for_each(|host| wait_for_policies(host, 1))?;
     let run = |name: &str, role: &str, script: &str| {
         let options = ["--name", name, "--label", &format!("role={role}"), "--network", "app"];
         docker.run_args(&[&["run"], &options[..], &[IMAGE, "sh", "-c", script]].concat())
@@ -127,7 +134,7 @@ fn policy_applies_to_the_first_packet() -> anyhow::Result<()> {
     lab.host(2).stop_agent(Stop::Killed)?;
     lab.host(2).start_agent()?;
     eventually(TIMEOUT, "the agent has the policy", || {
-        has_policy()?;
+        ensure!(lab.host(2).weft_json("policy ls app")?[0].is_object());
         servers[1].container.reaches("server1", TIMEOUT)
     })?;
     docker.run("start guest0-0 staff0-0")?;
@@ -153,6 +160,7 @@ fn unknown_identity_is_denied_until_docker_responds() -> anyhow::Result<()> {
     let (host, server) = (lab.host(2), Server::start(&lab, 1)?);
     host.weft("policy deny app --from role=guest")?.ok()?;
     host.weft("policy deny app --to role=db")?.ok()?;
+    wait_for_policies(lab.host(1), 2)?;
     host.stop_agent(Stop::Killed)?;
     host.configure("docker_socket = \"/run/docker-link.sock\"")?;
     host.start_agent()?;

@@ -57,7 +57,15 @@ fn name_stays_in_its_project() -> anyhow::Result<()> {
         two.finds("blog-web", "db", &prod)?;
         lab.host(2).start_agent()?;
         two.finds("staging-api", "db.prod", &prod)?;
-        two.misses("staging-api", "db")?;
+        // The peer cache of a killed agent can list staging's database until h1 responds.
+        let mut seen: Vec<IpAddr> = Vec::new();
+        eventually(TIMEOUT, "db no longer resolves", || {
+            let found = two.resolve("staging-api", "db").unwrap_or_default();
+            seen.extend(&found);
+            ensure!(found.is_empty(), "{found:?}");
+            Ok(())
+        })?;
+        ensure!(!seen.contains(&prod[0]), "db has resolved to the database of another project");
     }
 
     // The project moves to the shared database.

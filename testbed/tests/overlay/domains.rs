@@ -155,7 +155,10 @@ fn answers_admit_their_addresses_for_one_container() -> anyhow::Result<()> {
     host.stop_agent(Stop::Killed)?;
     connect(&api, (latest, 80), TIMEOUT)?;
     host.start_agent()?;
-    connect(&api, (resolve(&api, "rotating.example.com")?, 80), TIMEOUT)?;
+    // An answer waits only a few seconds for the first kernel pass.
+    let fresh =
+        eventually(TIMEOUT, "an answer is admitted", || resolve(&api, "rotating.example.com"))?;
+    connect(&api, (fresh, 80), TIMEOUT)?;
     connect(&api, (latest, 81), TIMEOUT)?;
     let flows = host.weft_json("flows")?;
     let is_latest = |it: &&serde_json::Value| {

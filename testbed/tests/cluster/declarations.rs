@@ -29,6 +29,10 @@ fn declarations_outlive_their_host() -> anyhow::Result<()> {
     declare(lab.host(2), "shop")?;
     let survivor = lab.host(1);
     eventually(TIMEOUT, "h1 has the declarations", || has_declarations(survivor, "shop"))?;
+    // h1 lists the records of h2 before it has written its own copies. The policy is the last one.
+    eventually(TIMEOUT, "h1 has stored the declarations", || {
+        survivor.sh("grep -qw policies /var/lib/weft/state.json")
+    })?;
     lab.host(2).power_off()?;
     survivor.weft("node rm h2")?.ok()?;
     survivor.stop_agent(Stop::Killed)?;

@@ -25,8 +25,9 @@ fn injected_faults_interrupt_connectivity() -> anyhow::Result<()> {
         let target = lab.host(to).address().to_string();
         lab.host(from).exec(&["ping", "-n", "-c1", "-W1", &target])?.ok()
     };
-    ping(1, 2)?;
-    ping(2, 3)?;
+    // A new bridge port forwards only after the kernel has handled its carrier event.
+    eventually(TIMEOUT, "h1 reaches h2", || ping(1, 2))?;
+    eventually(TIMEOUT, "h2 reaches h3", || ping(2, 3))?;
 
     lab.cut(3)?;
     ensure!(ping(1, 3).is_err() && ping(1, 2).is_ok(), "the link failure should affect only h3");
@@ -224,7 +225,9 @@ fn mtu_black_hole_drops_large_packets() -> anyhow::Result<()> {
         let argv = ["ping", "-n", "-c1", "-W1", "-M", "do", "-s", payload, &target];
         lab.host(from).exec(&argv)?.ok()
     };
-    ping(1, 2, "1400")?;
+    for from in [1, 3] {
+        eventually(TIMEOUT, &format!("h{from} reaches h2"), || ping(from, 2, "1400"))?;
+    }
     lab.narrow(2, Some(1400))?;
     for (from, to) in [(1, 2), (2, 1), (3, 2)] {
         // The IP and ICMP headers add 28 bytes.

@@ -159,7 +159,10 @@ fn cloned_host_exits_without_disruption() -> anyhow::Result<()> {
     let (original, copy) = (lab.host(2), lab.host(4));
     let shared = lab.dir().join("copy");
     let shared = shared.display();
-    original.sh(&format!("cp -a /var/lib/weft {shared}"))?;
+    // `cp` fails if the running agent renames a temporary file during the copy.
+    eventually(TIMEOUT, "the state directory is copied", || {
+        original.sh(&format!("rm -rf {shared}; cp -a /var/lib/weft {shared}"))
+    })?;
     let address = copy.address();
     copy.sh(&format!("rm -rf /var/lib/weft; cp -a {shared} /var/lib/weft"))?;
     copy.sh(&format!("echo '{{\"ip\":\"{address}\"}}' >/var/lib/weft/advertise.json"))?;

@@ -18,6 +18,13 @@ fn cluster_returns_after_400_days() -> anyhow::Result<()> {
     old[0].reaches("old3", TIMEOUT)?;
     let backup = save_backup(&lab)?;
     eventually(TIMEOUT, "h3 has the member list", || all_listed(h3))?;
+    // An agent reports the list before it has written it.
+    let file = "/var/lib/weft/identity/members.json";
+    let is_stored = format!("for name in h1 h2 h3 h4; do grep -qw $name {file}; done");
+    for host in [h1, h2, h3, h4] {
+        let what = format!("{} has stored the member list", host.name());
+        eventually(TIMEOUT, &what, || host.sh(&is_stored))?;
+    }
 
     // h3 is down for so long that the others forget its records. It misses a removal and a rotation.
     h3.power_off()?;

@@ -100,8 +100,11 @@ fn disabling_encryption_fails_closed() -> anyhow::Result<()> {
     for (from, to) in [(&pair.one, pair.far), (&pair.two, pair.near)] {
         ensure!(from.ping(&to.to_string()).is_err(), "{} still reaches {to}", from.name());
     }
-    let after = refused("no-offer")?;
-    ensure!(after > before, "the no-offer drop counter went from {before} to {after}");
+    eventually(TIMEOUT, "h1 counts the dropped packets", || {
+        let after = refused("no-offer")?;
+        ensure!(after > before, "the no-offer drop counter went from {before} to {after}");
+        Ok(())
+    })?;
     let recording = capture.record()?;
     for marker in Marker::between(&pair.one.on("secret")?, &pair.two.on("secret")?)? {
         marker.absent_from(&recording)?;

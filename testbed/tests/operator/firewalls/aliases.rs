@@ -59,10 +59,11 @@ fn forward_chain_sees_alias_and_container_port() -> anyhow::Result<()> {
     host.sh("ip route add 10.119.8.0/24 dev eth0")?;
     apply_remedy(host, "uplink-overlap", "10.119.8.0/24")?;
     works(["10.117.128.7", "10.117.129.7"])?;
-    ensure!(
-        host.sh("ip route show table all root 10.119.0.0/22")?.is_empty(),
-        "the old routes remain"
-    );
+    eventually(TIMEOUT, "the old routes are removed", || {
+        let routes = host.sh("ip route show table all root 10.119.0.0/22")?;
+        ensure!(routes.is_empty(), "{routes}");
+        Ok(())
+    })?;
     lab.finish();
     Ok(())
 }

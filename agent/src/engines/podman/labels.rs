@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// The longest that reading the labels may delay a container's start.
-const PLUGIN_TIMEOUT: Duration = Duration::from_secs(3);
+const PLUGIN_TIMEOUT: Duration = Duration::from_secs(10);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(30);
 /// The number of ancestors that may be Podman. netavark and wrapper scripts can come between.
 const MAX_ANCESTORS: usize = 4;

@@ -346,7 +346,9 @@ impl<C: Carrier> Task<C> {
                     self.replicator.tick(now);
                 }
             }
-            if let Some(unconfirmed) = self.replicator.left(now) {
+            if !self.leavers.is_empty()
+                && let Some(unconfirmed) = self.replicator.left(now)
+            {
                 // Ignore send errors, because a caller that dropped its receiver needs no reply.
                 self.leavers.drain(..).for_each(|reply| {
                     let _ = reply.send(unconfirmed);

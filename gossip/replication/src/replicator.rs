@@ -414,18 +414,21 @@ impl Replicator {
 
     /// Returns a snapshot of the counters and gauges.
     pub fn counters(&self) -> Counters {
-        let mut counters = self.counters;
-        counters.generation = self.own.generation();
-        for member in self.view.current.members.values() {
-            match member.liveness {
-                Liveness::Alive => counters.alive += 1,
-                Liveness::Suspect => counters.suspect += 1,
-                Liveness::Left => counters.left += 1,
-            }
-            counters.unknown_keys += member.unknown_keys as u64;
-            counters.undecodable += member.undecodable as u64;
-        }
-        counters
+        Counters { generation: self.own.generation(), ..self.counters }
+    }
+
+    /// Updates the counters that describe the current view.
+    fn count_members(&mut self) {
+        let members = || self.view.current.members.values();
+        let count = |liveness| members().filter(|it| it.liveness == liveness).count() as u64;
+        self.counters = Counters {
+            alive: count(Liveness::Alive),
+            suspect: count(Liveness::Suspect),
+            left: count(Liveness::Left),
+            unknown_keys: members().map(|it| it.unknown_keys as u64).sum(),
+            undecodable: members().map(|it| it.undecodable as u64).sum(),
+            ..self.counters
+        };
     }
 
     fn refresh_view(&mut self, now: Instant) {
@@ -452,6 +455,7 @@ impl Replicator {
             let successors = Arc::clone(&self.view.successors);
             self.view.current =
                 Arc::new(ClusterView { members, removed, successors, listed, blocked, stopped });
+            self.count_members();
             self.note_change(now);
         }
     }

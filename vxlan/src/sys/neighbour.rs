@@ -9,6 +9,7 @@ use netlink_packet_route::{
         NeighbourAddress, NeighbourAttribute, NeighbourHeader, NeighbourMessage, NeighbourState,
     },
 };
+use nix::errno::Errno;
 use weft_model::MacAddr;
 
 use crate::sys::{
@@ -66,6 +67,22 @@ impl Netlink {
     pub(crate) fn neighbours(&mut self, index: u32) -> Result<Vec<Neighbour>, NetlinkError> {
         let all: Vec<Neighbour> = self.dump(&all(AddressFamily::Unspec, 0))?;
         Ok(all.into_iter().filter(|entry| entry.header.ifindex == index).collect())
+    }
+
+    /// Returns the entry for `ip` on the link with `index`. Unlike a dump, this does not visit the
+    /// entries of all namespaces.
+    pub(crate) fn neighbour(
+        &mut self,
+        index: u32,
+        ip: IpAddr,
+    ) -> Result<Option<Neighbour>, NetlinkError> {
+        let request = entry(index, NeighbourState::None, ip, None);
+        match self.get(RouteNetlinkMessage::GetNeighbour(request)) {
+            Err(error) if matches!(error.errno(), Some(Errno::ENOENT | Errno::EAFNOSUPPORT)) => {
+                Ok(None)
+            }
+            found => found.map(Some),
+        }
     }
 }
 

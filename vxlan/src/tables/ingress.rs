@@ -109,12 +109,10 @@ impl KernelTable for KernelPolicyRouting<'_> {
 
 impl KernelPolicyRouting<'_> {
     fn has_neighbour(&mut self, family: Family, bridge: u32) -> Result<bool, NetlinkError> {
-        let wanted = (NeighbourState::Permanent, Some(next_hop(family)), &ANY_ROUTER.octets()[..]);
-        Ok(self
-            .0
-            .neighbours(bridge)?
-            .iter()
-            .any(|it| (it.header.state, it.ip, &it.octets[..]) == wanted))
+        let found = self.0.neighbour(bridge, next_hop(family))?;
+        Ok(found.is_some_and(|it| {
+            it.header.state == NeighbourState::Permanent && it.octets == ANY_ROUTER.octets()
+        }))
     }
 
     fn has_route(&mut self, family: Family, bridge: u32) -> Result<bool, NetlinkError> {

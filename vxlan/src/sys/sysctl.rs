@@ -3,7 +3,8 @@ use std::{
     fmt, fs, io,
 };
 
-use weft_desired::Table;
+use weft_desired::{PROBE_NETWORK, Table};
+use weft_model::NetworkId;
 
 use crate::sys::{
     namespace::Namespace,
@@ -22,7 +23,10 @@ pub(crate) struct Assign {
 
 /// Returns the sysctls for a network's namespace, which routes between its bridge and uplink and
 /// keeps bridged frames out of the IP firewall.
-pub(crate) fn network() -> Settings {
+pub(crate) fn network(id: NetworkId) -> Settings {
+    // A probe's MAC address follows from its IP address, so rare probes need not resolve it again.
+    let probes =
+        (id == PROBE_NETWORK).then_some(("net/ipv6/neigh/br0/base_reachable_time_ms", "3600000"));
     [
         ("net/ipv4/ip_forward", "1"),
         ("net/ipv6/conf/all/forwarding", "1"),
@@ -57,8 +61,10 @@ pub(crate) fn network() -> Settings {
         ("net/bridge/bridge-nf-call-ip6tables", "0"),
         ("net/bridge/bridge-nf-call-arptables", "0"),
     ]
+    .into_iter()
+    .chain(probes)
     .map(|(path, value)| (path.to_owned(), value.to_owned()))
-    .into()
+    .collect()
 }
 
 /// Returns the assignments that turn `actual` into `desired`. A sysctl that the kernel lacks is
@@ -116,10 +122,6 @@ pub(crate) struct KernelSettings<'a> {
 impl<'a> KernelSettings<'a> {
     pub(crate) fn of(namespace: &'a Namespace, paths: Vec<String>) -> Self {
         Self { namespace, paths, interfaces: false }
-    }
-
-    pub(crate) fn of_network(namespace: &'a Namespace) -> Self {
-        Self::of(namespace, network().into_keys().collect())
     }
 
     /// Selects the global forwarding sysctls, those of the egress interfaces, and every interface's

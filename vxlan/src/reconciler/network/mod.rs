@@ -255,8 +255,8 @@ impl NetworkKernel {
         self.announce(part);
 
         if !self.cache.sysctls {
-            let mut kernel = KernelSettings::of_network(&self.namespace);
-            let wanted = sysctl::network();
+            let wanted = sysctl::network(self.id);
+            let mut kernel = KernelSettings::of(&self.namespace, wanted.keys().cloned().collect());
             let pass = reconcile(&mut kernel, |found| sysctl::plan(&wanted, found));
             self.cache.sysctls = pass.errors.is_empty();
             passes.insert(Table::Sysctls, pass);

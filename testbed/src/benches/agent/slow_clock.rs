@@ -96,8 +96,11 @@ impl SlowClock {
         let is_done = AtomicBool::new(false);
         let regulate = || {
             while !is_done.load(Ordering::Relaxed) {
-                let runnable = (0..SAMPLES).map(|_| runnable()).sum::<anyhow::Result<usize>>()?;
-                self.change_rate(match runnable / SAMPLES / self.cores {
+                let samples =
+                    (0..SAMPLES).map(|_| runnable()).collect::<anyhow::Result<Vec<_>>>()?;
+                // The agents' timers fire in bursts, so only a queue that never drains is a backlog.
+                let shortest = samples.into_iter().min().unwrap_or_default();
+                self.change_rate(match shortest / self.cores {
                     0..=1 => 1.1,
                     2..=3 => 1.0,
                     4..=7 => 0.85,

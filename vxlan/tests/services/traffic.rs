@@ -129,10 +129,11 @@ impl TcpClient {
         let to = SocketAddr::from(to);
         let connected = || {
             let socket = bound(Type::STREAM, source, to)?;
-            let outcome = socket.connect_timeout(&to.into(), TIMEOUT);
-            Ok::<_, Failed>(outcome.map(|()| socket.into()))
+            socket.connect_timeout(&to.into(), TIMEOUT)?;
+            io::Result::Ok(TcpStream::from(socket))
         };
-        let stream: io::Result<TcpStream> = sandbox.run(connected).unwrap();
+        // Binding can fail too: until its `exec`, a child process keeps a closed socket open.
+        let stream = sandbox.run(|| Ok::<_, Failed>(connected())).unwrap();
         Self::over(stream.map_err(|error| classify(&error))?)
     }
 

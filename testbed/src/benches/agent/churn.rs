@@ -1,7 +1,8 @@
 //! Benchmark of an agent's resource use after thousands of short-lived containers.
 //!
 //! Each cycle uses new names for a container, a policy and a service, as jobs and Compose projects
-//! do. The agent keeps a bounded history of them, so only the second half of a run is judged.
+//! do. The agent keeps a bounded history of them, so only the second half of a run is judged. The
+//! recorded flows and remembered names reach their limits much later, and are only printed.
 
 use std::{
     fs,
@@ -51,7 +52,9 @@ pub(crate) fn run(&Options { cycles }: &Options) -> anyhow::Result<()> {
     }
     lab.finish();
 
-    let figures = std::iter::zip(held[1], held[3]).map(|((name, half), (_, end))| Figure {
+    let judged =
+        std::iter::zip(held[1], held[3]).filter(|((name, _), _)| !name.starts_with("history"));
+    let figures = judged.map(|((name, half), (_, end))| Figure {
         name,
         value: end / half,
         unit: "x",
@@ -121,18 +124,28 @@ fn resolve(name: &str) -> anyhow::Result<Vec<IpAddr>> {
 }
 
 /// Returns the amount of each resource that the agent holds on `host`.
-fn holdings(host: &Host) -> anyhow::Result<[(&'static str, f64); 6]> {
+fn holdings(host: &Host) -> anyhow::Result<[(&'static str, f64); 8]> {
     let entries = |name| anyhow::Ok(fs::read_dir(agent_process(host)?.join(name))?.count() as f64);
     let Usage { kibibytes, file_kibibytes, .. } = Usage::of(host)?;
-    let state = host.sh("du -sk --apparent-size /var/lib/weft | cut -f1")?.parse()?;
-    let (mut nft, mut others) = (0, 0);
+    let size = |options| {
+        let command = format!("du -sk --apparent-size {options} /var/lib/weft | cut -f1");
+        anyhow::Ok(host.sh(&command)?.parse::<f64>()?)
+    };
+    let (all, state) = (size("")?, size("--exclude flows.json --exclude names.json")?);
+    let (mut nft, mut flows, mut others) = (0, 0, 0);
     for line in host.sh(KERNEL_ENTRIES)?.lines() {
         if !line.starts_with('{') {
             others += 1;
             continue;
         }
         for object in items(&serde_json::from_str::<Value>(line)?["nftables"]) {
-            nft += 1 + items(&object["set"]["elem"]).len() + items(&object["map"]["elem"]).len();
+            let elements =
+                items(&object["set"]["elem"]).len() + items(&object["map"]["elem"]).len();
+            if object["set"]["name"].as_str().is_some_and(|name| name.starts_with("flows-")) {
+                flows += elements;
+            } else {
+                nft += 1 + elements;
+            }
         }
     }
     Ok([
@@ -142,6 +155,8 @@ fn holdings(host: &Host) -> anyhow::Result<[(&'static str, f64); 6]> {
         ("nft_entries", nft as f64),
         ("other_kernel_entries", f64::from(others)),
         ("state_kib", state),
+        ("history_flows", flows as f64),
+        ("history_kib", all - state),
     ])
 }
 

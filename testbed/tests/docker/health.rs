@@ -67,7 +67,15 @@ fn docker_health_is_shown_without_changing_traffic() -> anyhow::Result<()> {
         host.finding("container-engine", &["start Docker"])
     })?;
     docker.start_daemon(&["--live-restore"])?;
-    host.weft("status --wait 60s")?.ok()?;
+    // A health check can fail while Docker stops, and Docker 20.10 may then keep that result.
+    eventually(TIMEOUT, "the status agrees with Docker", || {
+        let health = docker.run_args(&["inspect", "-f", "{{.State.Health.Status}}", "web"])?;
+        if health == "unhealthy" {
+            ensure!(host.findings("container-engine")?.is_empty(), "Docker is reported as stopped");
+            return host.finding("service-down", &["Docker reports"]).map(drop);
+        }
+        host.weft("status")?.ok().map(drop)
+    })?;
     lab.finish();
     Ok(())
 }

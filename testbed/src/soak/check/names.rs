@@ -46,6 +46,10 @@ pub(super) fn compare(world: &World, model: &Model, active: &Active) -> Differen
     }
     for client in model.containers.values() {
         if let Some(resolves) = model.resolves_domain(client) {
+            // Docker forwards permitted names to the host's servers, and lab hosts have none.
+            if resolves && client.is_docker() {
+                continue;
+            }
             // The policy that started a refusal may have kept the name resolving.
             let policies = || world.nodes[usize::from(client.host) - 1].get("policies");
             if !resolves && policies()?.as_array().into_iter().flatten().any(listing::is_lookup) {

@@ -52,8 +52,8 @@ test-oldest-nft: deps ## Load every kind of rule with nft 0.9.8
 	nft=$$(testbed/platforms/nft-of bullseye) && PATH=$$nft:$$PATH \
 	$(CARGO) test --workspace --test kernel preflight_passes_with_oldest_nft -- --ignored
 
-test-platforms: test-oldest-nft test-firewalls test-profiles ## Test under Debian's kernels in QEMU, and beside firewalls; PLATFORMS=... selects
-	@deploy/deps.sh cross
+test-platforms: test-oldest-nft test-firewalls test-profiles ## Test under Debian's kernels, AppArmor and SELinux in QEMU, and beside firewalls; PLATFORMS=... selects
+	@deploy/deps.sh cross profiles
 	testbed/platforms/run $(PLATFORMS)
 	$(if $(PLATFORMS),,testbed/platforms/cards)
 

@@ -106,6 +106,7 @@ for word in "$@"; do
       ;;
     profiles)
       need mmdebstrap mmdebstrap
+      need mke2fs e2fsprogs
       ;;
     recipes)
       need pebble pebble

@@ -1,4 +1,6 @@
 //! Runs the tutorial on hosts that resemble Ubuntu and RHEL servers, built from Debian 13's packages.
+//!
+//! Lab hosts share one kernel, so `testbed/platforms/enforcing` tests the security modules in QEMU.
 
 use weft_testbed::{Tutorial, eventually};
 

@@ -171,7 +171,7 @@ impl Publish {
         let removed = removed.filter(|range| {
             !publication.allow_from.ranges().iter().any(|it| it.net().contains(&range.net()))
         });
-        let subject = format_args!("port {ports}/{protocol} no longer lists the clients");
+        let subject = format!("port {ports}/{protocol} no longer lists the clients");
         output::warn_of_removed(subject, removed, "");
         if is_labelled {
             output::warn(format_args!(

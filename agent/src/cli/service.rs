@@ -324,7 +324,7 @@ impl Update {
             let removed = before.ports.iter().filter(|it| !updated.ports.contains(it));
             let all = before.ports.is_empty().then(|| "all other ports".to_owned());
             let name = self.name.as_service();
-            let subject = format_args!("the VIP of service {} no longer forwards", name);
+            let subject = format!("the VIP of service {name} no longer forwards");
             output::warn_of_removed(subject, removed.map(port).chain(all), "");
         }
         if !self.publish_add.is_empty() {

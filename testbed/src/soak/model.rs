@@ -32,7 +32,7 @@ pub(super) struct Model {
     pub(super) removed: BTreeMap<NetworkId, String>,
     /// The host and the service of each container that crashed or was lost in a power failure.
     pub(super) lost: Vec<(u8, String)>,
-    /// Each project and service that a container has had.
+    /// Each project, with the names and services of the containers that it has had.
     pub(super) deployed: BTreeSet<(String, String)>,
     /// The writes since the last check.
     pub(super) writes: BTreeMap<Key, Vec<Write>>,

@@ -62,12 +62,13 @@ pub(super) fn compare(world: &World, model: &Model, active: &Active) -> Differen
     Ok(differences)
 }
 
-/// Returns whether the client's project may still own a service that has no backend in `network`.
-fn may_be_withheld(model: &Model, network: &str, client: &Container, service: &str) -> bool {
+/// Returns whether the client's project may still own a name that it does not run in `network`.
+fn may_be_withheld(model: &Model, network: &str, client: &Container, name: &str) -> bool {
     let project = &client.spec.project;
-    project.clone().is_some_and(|it| model.deployed.contains(&(it, service.to_owned())))
-        && model.service(network, service).is_none()
-        && model.backends(network, service).iter().all(|it| it.spec.project != *project)
+    let mut bearers = model.backends(network, name).into_iter().chain(model.container(name));
+    project.clone().is_some_and(|it| model.deployed.contains(&(it, name.to_owned())))
+        && model.service(network, name).is_none()
+        && bearers.all(|it| it.spec.project != *project)
 }
 
 /// Returns every name that steps use, with the addresses that `client` must get for it.

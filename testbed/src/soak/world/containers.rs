@@ -46,7 +46,10 @@ impl World {
         locked(&self.sandboxes).insert(uid.clone(), sandbox);
         // Except under Docker, the port belongs to the endpoint.
         container.spec.port = port.filter(|_| container.is_docker());
-        self.model().deployed.extend(spec.project.clone().zip(spec.service.clone()));
+        let names = [Some(spec.name.clone()), spec.service.clone()];
+        self.model()
+            .deployed
+            .extend(names.into_iter().filter_map(|it| spec.project.clone().zip(it)));
         self.model().containers.insert(uid, container.clone());
         match spec.runtime {
             Runtime::Netns => self.attach(&container, &network, port),

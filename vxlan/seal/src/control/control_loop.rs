@@ -103,6 +103,8 @@ impl ControlLoop {
             Event::PeerSeen { peer, socket, from } => {
                 let path = UdpPath { socket: socket as u8, remote: from };
                 self.path_table.heard(now, peer, Via::Udp(path));
+                // A sender tolerates lost probes only while it hears this host's.
+                self.path_table.used(now, peer);
             }
             Event::PeerUsed { peer } => self.path_table.used(now, peer),
             Event::Relay { to, packet } => match self.path_table.route(to).and_then(|r| r.relay) {
@@ -290,6 +292,7 @@ impl ControlLoop {
                     true
                 }
                 Ok(queue) => {
+                    self.path_table.used(now, node);
                     let owner = usize::from(queue.number()) % self.shared.sockets.len();
                     if !self.shared.steer(owner, payload.to_vec()) {
                         self.opened_counters().dropped(DropReason::Queue, 1);

@@ -37,7 +37,7 @@ const BACKUP_PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval between MTU probes to a peer that shares no encrypted network with this node.
 const IDLE_MTU_INTERVAL: Duration = Duration::from_secs(300);
 
-/// The time for which a peer counts as active after a frame was sent to it.
+/// The time for which a peer counts as active after a frame was sent or received.
 const ACTIVE_WINDOW: Duration = Duration::from_secs(30);
 
 /// The number of unanswered probes, about 2.5 seconds' worth, after which an observed address is
@@ -192,9 +192,9 @@ impl Peer {
         }
     }
 
-    /// Records that a frame was sent to the peer.
-    pub(super) fn mark_used(&mut self, now: Instant) {
-        self.used = Some(now);
+    /// Records a frame to or from the peer. Returns whether the peer was idle.
+    pub(super) fn mark_used(&mut self, now: Instant) -> bool {
+        self.used.replace(now).is_none_or(|before| now >= before + ACTIVE_WINDOW)
     }
 
     /// Brings the next probes forward to at most `interval` from now.

@@ -77,11 +77,19 @@ impl PathTable {
         self.update_peer(now, peer, |peer| peer.mark_seen(now, via));
     }
 
-    /// Records that a frame was sent to the peer. Call this every few seconds while frames flow.
+    /// Records that a frame was sent to the peer or received from it. Call this at least every few
+    /// seconds while frames flow.
     ///
-    /// Other peers are probed in rotation, which bounds the probe rate.
+    /// The peer and its relay become active. Other peers are probed in rotation, which bounds the
+    /// probe rate.
     pub fn used(&mut self, now: Instant, peer: NodeId) {
-        self.update_peer(now, peer, |peer| peer.mark_used(now));
+        let relay = self.route(peer).and_then(|route| route.relay);
+        for id in relay.into_iter().chain([peer]) {
+            if self.peers.get_mut(&id).is_some_and(|peer| peer.mark_used(now)) {
+                self.wake(now, id);
+                self.tick(now);
+            }
+        }
     }
 
     /// Records an authentic [`Reply`](super::Reply) from the peer, received over any path. Returns

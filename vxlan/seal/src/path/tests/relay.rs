@@ -1,7 +1,7 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::super::{Kind, UdpPath, Unrelayed, Via, relay_overhead};
+use super::super::{Action, Kind, UdpPath, Unrelayed, Via, relay_overhead};
 use super::world::{World, node};
 use crate::key::{Role, Root};
 
@@ -55,6 +55,21 @@ fn route_fails_over_to_relay_and_back() {
     world.run(10 * SECOND);
     assert_eq!(world.route(2, 1).unwrap().kind, Kind::Direct);
     assert_eq!(world.paths(1, 2).len(), 2);
+}
+
+#[test]
+fn relayed_frame_activates_the_relay() {
+    let mut world = world(1);
+    (4..20).for_each(|number| world.add(number, 2, 1500, false));
+    world.cut(1, 2);
+    world.exchange_records(true);
+    world.run(60 * SECOND);
+    assert_eq!(relay_of(&world, 1, 2), Some(3));
+
+    world.sent.clear();
+    world.with_table(1, |table, now| table.used(now, node(2)));
+    let is_for_relay = |it: &Action| matches!(it, Action::Probe { peer, .. } if *peer == node(3));
+    assert!(world.sent.iter().any(|(_, action)| is_for_relay(action)));
 }
 
 #[test]

@@ -23,7 +23,7 @@ const TIMEOUT: Duration = Duration::from_millis(3200);
 
 /// The kinds of packets that a VXLAN path loses.
 #[derive(Clone, Copy, Debug)]
-enum Loss {
+pub(super) enum Loss {
     Tcp,
     All,
 }
@@ -75,7 +75,7 @@ impl Diagnosis {
     }
 
     /// Probes the VXLAN path now. Returns `None` if it works, or if no probe can be sent.
-    async fn probe(&self, node: NodeId) -> Option<Loss> {
+    pub(super) async fn probe(&self, node: NodeId) -> Option<Loss> {
         let namespace = self.report.data_plane().namespace(PROBE_NETWORK).ok()?;
         let to = SocketAddr::new(probe_address(node).into(), PROBE_PORT);
         let connect = move || Ok::<_, NamespaceError>(TcpStream::connect_timeout(&to, TIMEOUT));

@@ -146,11 +146,13 @@ impl Diagnosis {
         };
         if let Some(port) = port {
             self.explain_port(&mut steps, port, peer).await;
-        } else if !self.report.data_plane().carries_connections(node) {
-            let to = SocketAddr::new(peer, self.config.vxlan_port);
-            if let Some(cause) = self.local_cause(&snapshot, to).await {
-                steps.caused("vxlan", cause);
-            }
+        } else if let Some(cause) =
+            self.local_cause(&snapshot, SocketAddr::new(peer, self.config.vxlan_port)).await
+            // The background probes notice a fault on an idle path late.
+            && (!self.report.data_plane().carries_connections(node)
+                || self.probe(node).await.is_some())
+        {
+            steps.caused("vxlan", cause);
         }
         steps.into_inner()
     }

@@ -102,6 +102,12 @@ fn policy_applies_to_local_and_remote_clients() {
         policy.record = true;
         two.enforce(&net, policy).await;
         assert_eq!(denied(&two).await, before);
+        // The counters of removed policies do not fill the set.
+        let nft = |command: &str| run(&two.network_namespace(net.id()), &format!("nft {command}"));
+        nft("add element bridge weft hits { $(seq -s , 1000 1300) }");
+        assert!(nft("list set bridge weft hits").contains("0x000003e8"));
+        assert_eq!([denied(&two).await, denied(&two).await], [before.clone(), before]);
+        assert!(!nft("list set bridge weft hits").contains("0x000003e8"));
 
         two.enforce(&net, NetworkPolicy::default()).await;
         connect(&far, v4, 81);

@@ -13,10 +13,13 @@ use crate::{
     reconciler::flow_reading::FlowReading,
     rules::verdict::{self, HITS, RECORDED, TABLES, UNRECORDED},
     sys::{
-        nft::{SetId, address_of, protocol_of},
+        nft::{SetId, address_of, delete_elements, protocol_of},
         reconcile::KernelError,
     },
 };
+
+/// The counters that may outlive their policies. A starting agent may not know a policy yet.
+const MAX_STALE_COUNTERS: usize = 256;
 
 /// An element of a dynamic set with counters.
 struct Counted {
@@ -25,7 +28,8 @@ struct Counted {
 }
 
 impl NetworkKernel {
-    /// Returns the number of packets that each deny or audit policy has matched.
+    /// Returns the number of packets that each deny or audit policy has matched, and deletes the
+    /// counters of removed policies once they are many.
     pub(crate) fn denied(
         &mut self,
         policy: &NetworkPolicy,
@@ -33,11 +37,15 @@ impl NetworkKernel {
         let names = names(policy);
         let mut denied = BTreeMap::new();
         for (table, _) in TABLES {
+            let mut stale = Vec::new();
             for (key, Counted { packets, .. }) in self.counted((table, HITS))? {
-                let name = key.first_chunk().and_then(|mark| names.get(&u32::from_ne_bytes(*mark)));
-                if let Some(name) = name {
-                    *denied.entry(name.clone()).or_default() += packets;
+                match key.first_chunk().and_then(|mark| names.get(&u32::from_ne_bytes(*mark))) {
+                    Some(name) => *denied.entry(name.clone()).or_default() += packets,
+                    None => stale.push(key),
                 }
+            }
+            if stale.len() > MAX_STALE_COUNTERS {
+                self.nft.commit(&delete_elements(table, HITS, stale.into_iter()))?;
             }
         }
         Ok(denied)

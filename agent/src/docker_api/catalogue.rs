@@ -96,8 +96,9 @@ pub(super) struct Catalogue {
     prefixes: BTreeSet<String>,
     /// The listed containers.
     pub(super) containers: BTreeMap<EndpointId, Arc<Container>>,
-    /// The containers that are paused, draining or standing by, and those in `conflicts`.
+    /// The containers that are paused, draining or standing by, and those that lost a conflict.
     pub(super) unlisted: BTreeMap<EndpointId, Arc<Container>>,
+    /// The conflicts of omitted containers, and those that remain between listed ones.
     pub(super) conflicts: BTreeMap<EndpointId, Conflict>,
     decoded: BTreeMap<EndpointId, Arc<Decoded>>,
 }
@@ -128,13 +129,16 @@ impl Catalogue {
             decoded.insert(*id, own);
         }
         let is_running = |container: &Container| container.state != RunState::Stopped;
-        let conflicts = traefik::conflicts(all.iter().filter(|it| is_running(it)).map(|it| {
+        let candidates = all.iter().filter(|it| is_running(it)).map(|it| {
             let (definitions, is_ready) = (&it.details.definitions, it.state.is_ready());
             Candidate { id: it.id, definitions, is_ready, seq: it.seq }
-        }));
+        });
+        let mut conflicts = traefik::conflicts(candidates.clone());
+        let remaining = traefik::remaining(candidates.filter(|it| !conflicts.contains_key(&it.id)));
         let all = all.into_iter().map(|container| (container.id, Arc::new(container)));
         let (containers, unlisted) =
             all.partition(|(id, container)| is_running(container) && !conflicts.contains_key(id));
+        conflicts.extend(remaining);
         Some(Self { network, prefixes, containers, unlisted, conflicts, decoded })
     }
 

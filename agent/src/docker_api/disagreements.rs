@@ -1,4 +1,4 @@
-//! Reports the containers that stay unlisted because their Traefik labels contradict others.
+//! Reports the containers whose Traefik labels keep contradicting those of others.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,8 +23,8 @@ const DEPLOYMENT_PAUSE: Duration = Duration::from_secs(120);
 pub(super) struct Disagreements(BTreeMap<String, Disagreement>);
 
 struct Disagreement {
-    unlisted: BTreeSet<EndpointId>,
-    /// The time at which `unlisted` last changed.
+    losers: BTreeSet<EndpointId>,
+    /// The time at which `losers` last changed.
     since: Instant,
     finding: Found,
 }
@@ -37,31 +37,30 @@ impl Disagreements {
             objects.entry(&conflict.object).or_insert_with(new).1.insert(*id);
         }
         let before = std::mem::take(&mut self.0);
-        for (object, (winner, unlisted)) in objects {
-            let same = before.get(object).filter(|before| before.unlisted == unlisted);
+        // With three versions of a site, the winner of one conflict may lose another.
+        let container = |id| catalogue.containers.get(&id).or_else(|| catalogue.unlisted.get(&id));
+        for (object, (winner, losers)) in objects {
+            let same = before.get(object).filter(|before| before.losers == losers);
             let since = same.map_or_else(Instant::now, |same| same.since);
-            let first = unlisted.first().and_then(|id| catalogue.unlisted.get(id));
-            // With three versions of a site, the winner of one conflict may lose another.
-            let winner =
-                catalogue.containers.get(&winner).or_else(|| catalogue.unlisted.get(&winner));
-            let Some((loser, winner)) = first.zip(winner) else { continue };
+            let first = losers.first().copied().and_then(container);
+            let Some((loser, winner)) = first.zip(container(winner)) else { continue };
             let name =
                 |it: &Container| format!("{} on {}", it.details.name, cluster.node_name(it.node));
-            let (network, count) = (&catalogue.network.name, unlisted.len());
+            let (network, count) = (&catalogue.network.name, losers.len());
             let more = if count > 1 { format!(" and {} more", count - 1) } else { String::new() };
+            let effect = if catalogue.containers.contains_key(&loser.id) {
+                format!("Traefik may drop the routers of container {}{more}", name(loser))
+            } else {
+                format!("the Docker API of network {network} omits container {}{more}", name(loser))
+            };
             let finding = found(
                 FindingId::LabelConflict,
                 format!("traefik.{object} in network {network}"),
-                format!(
-                    "the Docker API of network {network} omits container {}{more}, because {} \
-                     defines traefik.{object} differently",
-                    name(loser),
-                    name(winner)
-                ),
+                format!("{effect}, because {} defines traefik.{object} differently", name(winner)),
                 "finish or roll back the deployment; if the containers belong to different sites, \
                  use another name in the labels of one",
             );
-            self.0.insert(object.clone(), Disagreement { unlisted, since, finding });
+            self.0.insert(object.clone(), Disagreement { losers, since, finding });
         }
     }
 

@@ -30,7 +30,7 @@ pub(super) struct Candidate<'a> {
     pub(super) seq: u64,
 }
 
-/// The reason why a container is not listed.
+/// A container's disagreement with another one.
 #[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(super) struct Conflict {
     pub(super) object: String,
@@ -146,6 +146,25 @@ pub(super) fn conflicts<'a>(
         lost.extend(all.iter().map(|it| (it.id, Conflict { object: object.clone(), winner })));
     }
     lost
+}
+
+/// Returns the ready ones of the `listed` containers that define an object differently from an older
+/// one. Neither could be spared, so Traefik sees the conflict.
+pub(super) fn remaining<'a>(
+    listed: impl Iterator<Item = Candidate<'a>>,
+) -> BTreeMap<EndpointId, Conflict> {
+    let mut ready = Vec::from_iter(listed.filter(|it| it.is_ready));
+    ready.sort_by_key(|it| (it.seq, it.id));
+    let (mut oldest, mut found) = (BTreeMap::new(), BTreeMap::new());
+    for Candidate { id, definitions, .. } in ready {
+        for (object, settings) in &definitions.objects {
+            let (winner, first) = *oldest.entry(object).or_insert((id, settings));
+            if first != settings {
+                found.entry(id).or_insert_with(|| Conflict { object: object.clone(), winner });
+            }
+        }
+    }
+    found
 }
 
 #[derive(Clone, Copy)]

@@ -245,6 +245,36 @@ fn all_hosts_list_one_side_of_a_disagreement() -> anyhow::Result<()> {
 }
 
 #[test]
+fn conflict_between_sites_is_reported() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(2).build()?;
+    let mut clock = Clock::install(&lab)?;
+    lab.form_cluster()?;
+    lab.create_network("app --docker-api traefik.")?;
+    let start = |host: u8, site: &str| {
+        let labels = format!(
+            "--label traefik.http.routers.{site}.middlewares=auth \
+             --label traefik.http.middlewares.auth.basicauth.realm={site}"
+        );
+        let container = lab.host(host).container(site)?;
+        container.attach("app", &labels).map(|_| container)
+    };
+    let [_shop, blog] = [start(1, "shop")?, start(2, "blog")?];
+    lists(&DockerApi::of(lab.host(1), "app")?, &["blog", "shop"])?;
+
+    clock.advance(Duration::from_secs(125))?;
+    eventually(TIMEOUT, "the conflict is reported", || {
+        lab.host(1).finding("label-conflict", &["shop on h1", "blog on h2", "middlewares.auth"])
+    })?;
+    blog.detach("app")?;
+    eventually(TIMEOUT, "the finding clears", || {
+        ensure!(lab.host(1).findings("label-conflict")?.is_empty());
+        Ok(())
+    })?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
 fn adding_a_consumer_keeps_the_others() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);

@@ -6,6 +6,7 @@ mod advice;
 mod project;
 
 use std::{
+    env,
     ffi::OsString,
     io::Write as _,
     path::{Path, PathBuf},
@@ -26,7 +27,7 @@ use super::{
     output::{self, Output},
     status::Unhealthy,
 };
-use crate::engines::volumes::is_local_directory;
+use crate::engines::{docker, volumes::is_local_directory};
 
 /// Check a Compose project before you run it on several hosts
 #[derive(Args, Debug)]
@@ -71,9 +72,10 @@ impl Compose {
                 Vec::new()
             }
         };
-        let drivers = network_drivers();
+        let is_stopped = env::var_os("DOCKER_HOST").is_none() && docker::awaits_activation().await;
+        let drivers = if is_stopped { None } else { network_drivers() };
         if drivers.is_none() && project.networks.values().any(|network| network.external) {
-            output::warn("external networks are not checked, because `docker network ls` failed");
+            output::warn("external networks are not checked, because Docker is not reachable");
         }
         let is_local = |path: &Path| is_local_directory(Path::new("/proc/self"), path);
         let mut all = data::check(&project, &is_local);

@@ -10,6 +10,13 @@ use super::tutorial::{TIMEOUT, deploy, is_working, provision};
 const UFW_AFTER_REJECT: &str =
     "iptables-restore /etc/iptables/rules.v4; ufw --force enable; systemctl restart docker";
 
+/// Looks at a stopped Docker in every way. The agent tries to reconnect at least every 8 s.
+const DOCKER_STAYS_STOPPED: &str = "systemctl stop docker
+    weft compose check 2>&1 | grep 'Docker is not reachable'
+    weft check || true; weft status || true
+    sleep 10
+    systemctl is-active docker.socket; [ $(systemctl is-active docker) = inactive ]";
+
 #[test]
 #[ignore = "needs the tutorial's programs and the profile's image: run `make test-profiles`"]
 fn tutorial_works_on_ubuntu_like_hosts() -> anyhow::Result<()> {
@@ -17,7 +24,10 @@ fn tutorial_works_on_ubuntu_like_hosts() -> anyhow::Result<()> {
     provision(&mut site)?;
     site.sh(2, UFW_AFTER_REJECT)?;
     deploy(&site, |_| Ok(()))?;
-    keeps_working(site, "systemctl restart systemd-networkd systemd-resolved; ufw reload")
+    keeps_working(&mut site, "systemctl restart systemd-networkd systemd-resolved; ufw reload")?;
+    site.sh(3, DOCKER_STAYS_STOPPED)?;
+    site.finish();
+    Ok(())
 }
 
 #[test]
@@ -33,20 +43,21 @@ fn tutorial_works_on_rhel_like_hosts() -> anyhow::Result<()> {
         // At boot, Podman 5.4 starts only containers with this restart policy.
         site.sh(index, "sed -i s/unless-stopped/always/ compose.yaml").map(drop)
     })?;
-    keeps_working(site, "systemctl restart NetworkManager; firewall-cmd --reload")
+    keeps_working(&mut site, "systemctl restart NetworkManager; firewall-cmd --reload")?;
+    site.finish();
+    Ok(())
 }
 
 /// Runs `reload` on h3 and reboots h1. Then checks the application, external names and egress.
-fn keeps_working(mut site: Tutorial, reload: &str) -> anyhow::Result<()> {
+fn keeps_working(site: &mut Tutorial, reload: &str) -> anyhow::Result<()> {
     site.sh(3, reload)?;
     site.power_off(1)?;
     site.power_on(1)?;
-    is_working(&site, [1, 2, 3])?;
+    is_working(site, [1, 2, 3])?;
     // The lab's DNS server resolves every name to h2.
     let connect = "docker exec news-app-1 nc -w 2 outside.test 22 </dev/null | grep SSH";
     for index in [1, 3] {
         eventually(TIMEOUT, "a container reaches another machine", || site.sh(index, connect))?;
     }
-    site.finish();
     Ok(())
 }

@@ -48,11 +48,12 @@ pub(super) fn findings(snapshot: &Snapshot, plane: &DataPlane) -> Vec<Found> {
 fn forwarding_reset(sysctl: String) -> Found {
     let problem = format!(
         "another program set {sysctl} to 0 in the last hour, which stopped egress and published \
-         ports until the agent restored it"
+         ports until the agent restored it, for weft's networks only"
     );
     let remedy = format!(
         "change the value in /etc/sysctl.d or your configuration management to 2, which forwards \
-         only weft's traffic; if Docker or a router needs forwarding too, use `sysctl -w {sysctl}=1`"
+         only weft's traffic; if Docker or a router needs forwarding too, change it to 1 and run \
+         `sysctl -w {sysctl}=1`"
     );
     found(FindingId::ForwardingReset, sysctl, problem, remedy)
 }

@@ -244,11 +244,12 @@ test-systemd: deps engine-deps current-programs build ## Test the main features 
 	WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd WEFT_FIREWALLS=$(CURDIR)/target/firewalls RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test operator systemd:: -- --ignored --test-threads=1
 
-test-install: export WEFT_ALSO_FOR =
-test-install: dist engine-deps build ## Test the release packages and cargo install of the last commit on fresh systemd hosts
+test-install: deps engine-deps build ## Test the release packages and cargo install of the last commit on fresh systemd hosts
+	@deploy/deps.sh packages cross
+	WEFT_ALSO_FOR= deploy/dist.sh target/test-packages
 	$(CARGO) install --locked --force --git file://$(CURDIR) weft-agent --root target/installed --target-dir target
 	testbed/systemd-tree target/systemd
-	WEFT_PACKAGES=$(CURDIR)/target/packages WEFT_INSTALLED=$(CURDIR)/target/installed \
+	WEFT_PACKAGES=$(CURDIR)/target/test-packages WEFT_INSTALLED=$(CURDIR)/target/installed \
 	WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test operator install:: -- --ignored --test-threads=1
 

@@ -110,6 +110,8 @@ case $file in
     # apt reads the package as the user _apt.
     chmod 755 "$dir"
     chmod 644 "$file"
+    # A new host may lack both the dependencies and the package lists.
+    { command -v nft && command -v ip; } >/dev/null || apt-get -q update || true
     # unattended-upgrades often holds dpkg's lock, above all on a new host. --reinstall covers
     # another build with the same version number.
     DEBIAN_FRONTEND=noninteractive apt-get -q -y -o DPkg::Lock::Timeout=600 \

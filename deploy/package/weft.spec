@@ -5,8 +5,8 @@ Name: weft
 Version: %{version_}
 Release: 1
 Summary: Container overlay network for hosts without Kubernetes
-# weft's licence, those that deny.toml allows for crates, and glibc's.
-License: Apache-2.0 AND BSD-2-Clause AND BSD-3-Clause AND ISC AND MIT AND Unicode-3.0 AND Zlib AND LGPL-2.1-or-later
+# weft's licence, those that deny.toml allows for crates, and those of glibc and libgcc.
+License: Apache-2.0 AND BSD-2-Clause AND BSD-3-Clause AND ISC AND MIT AND Unicode-3.0 AND Zlib AND LGPL-2.1-or-later AND GPL-3.0-or-later WITH GCC-exception-3.1
 Group: System Environment/Daemons
 Packager: %{maintainer_}
 Requires: iproute, nftables >= 0.9.8

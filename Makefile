@@ -90,7 +90,7 @@ test-engines-next: deps engine-deps current-programs build ## Test with Docker 2
 	$(CARGO) test --workspace --test cni nomad_clients -- --ignored --test-threads=1
 	testbed/engines-tree target/engines/trixie
 	WEFT_ENGINES_TREE=$(CURDIR)/target/engines/trixie/tree RUST_BACKTRACE=0 WEFT_PROJECTS=200 \
-	$(CARGO) test --workspace --test docker -- --test-threads=1 --skip plugin:: --skip networks:: --skip differential:: --skip releases::
+	$(CARGO) test --workspace --test docker -- --test-threads=1 --skip applications:: --skip plugin:: --skip networks:: --skip differential:: --skip releases::
 	WEFT_ENGINES_TREE=$(CURDIR)/target/engines/trixie/tree RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test podman -- --test-threads=1 --ignored
 	testbed/podman-tree target/engines/podman

@@ -28,7 +28,7 @@ mount --make-shared /run
 for name in /run /var/lib /proc /dev /sys; do mount --rbind "$name" "$root$name"; done
 mkdir -p "$root$lab" "$root/.old"
 mount --bind "$lab" "$root$lab"
-: >"$root/etc/resolv.conf"
+cat /etc/resolv.conf >"$root/etc/resolv.conf"
 setsid unshare --mount --propagation unchanged sh -ec '
   cd "$1"
   pivot_root . .old

@@ -1,7 +1,9 @@
 //! Tests Docker's plugin protocol without a daemon, by replaying calls recorded from Docker 20.10
 //! and 26.1 and by sending malformed or interrupted sequences.
 
-use std::{collections::BTreeMap, os::unix::net::UnixListener, time::Duration};
+use std::{
+    collections::BTreeMap, io::Read as _, os::unix::net::UnixListener, thread, time::Duration,
+};
 
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
@@ -371,16 +373,46 @@ fn mismatched_network_is_rejected() -> anyhow::Result<()> {
 fn unresponsive_daemon_does_not_block_join() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
-    // A Docker socket that accepts connections but never responds.
-    let namespace = host.namespace()?;
-    let process = namespace.ancestors().nth(2).context("unexpected namespace path")?;
-    let silent = UnixListener::bind(process.join("root/run/docker.sock"))?;
+    let silent = silent_daemon(host)?;
     make(host)?;
     // The daemon never responds, so any response shows that Join stopped waiting for it.
     call(host, "NetworkDriver.Join", &join())?;
     drop(silent);
     lab.finish();
     Ok(())
+}
+
+/// Another host may remove an unused network at any time.
+#[test]
+fn address_request_survives_the_removal_of_its_network() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    let host = lab.host(1);
+    let Created { pool, address } = make(host)?;
+    call(host, "NetworkDriver.Join", &join())?;
+    call(host, "IpamDriver.ReleaseAddress", &json!({"PoolID": pool, "Address": address}))?;
+    // An address is remembered now, so a request first asks Docker which container is starting.
+    let silent = silent_daemon(host)?;
+    silent.set_nonblocking(true)?;
+    thread::scope(|scope| {
+        let request = scope.spawn(|| request_address(host, &pool));
+        let _ping = eventually(TIMEOUT, "the request waits for Docker", || {
+            let (mut stream, mut start) = (silent.accept()?.0, [0; 16]);
+            stream.read_exact(&mut start)?;
+            ensure!(String::from_utf8_lossy(&start).contains("/_ping"));
+            Ok(stream)
+        })?;
+        host.weft("network rm app --force")?.ok()?;
+        request.join().expect("the request should not panic")
+    })?;
+    lab.finish();
+    Ok(())
+}
+
+/// Binds a Docker socket that accepts connections but never responds.
+fn silent_daemon(host: &Host) -> anyhow::Result<UnixListener> {
+    let namespace = host.namespace()?;
+    let process = namespace.ancestors().nth(2).context("unexpected namespace path")?;
+    Ok(UnixListener::bind(process.join("root/run/docker.sock"))?)
 }
 
 /// Two partitioned hosts each create a network with the same name. The same race can occur between

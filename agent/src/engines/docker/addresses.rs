@@ -4,13 +4,14 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use weft_ipam::Ask;
-use weft_model::Network;
+use weft_model::{Family, Network};
 
 use super::{
     driver::Driver,
     pools,
     protocol::{
-        AddressResponse, PoolResponse, ReleaseAddress, ReleasePool, RequestAddress, RequestPool,
+        AddressResponse, EngineId, PoolResponse, ReleaseAddress, ReleasePool, RequestAddress,
+        RequestPool,
     },
     registry::Pool,
 };
@@ -48,8 +49,25 @@ impl Driver {
         let Some(docker) = &pool.network else {
             return self.request_auxiliary(&req, &pool).map(answer);
         };
-        let network = self.bind(docker).await?;
-        let family = pool.range.subnet.family();
+        let (network, family) = (self.bind(docker).await?, pool.range.subnet.family());
+        match self.reserve(&req, (docker, &network), family).await {
+            // Another host deleted the weft network as unused in the meantime, so recreate it.
+            Err(_) if self.snapshot().cluster.network(network.id).is_none() => {
+                let network = self.bind(docker).await?;
+                self.reserve(&req, (docker, &network), family).await
+            }
+            outcome => outcome,
+        }
+        .map(answer)
+    }
+
+    /// Reserves a container's address.
+    async fn reserve(
+        &self,
+        req: &RequestAddress,
+        (docker, network): (&EngineId, &Network),
+        family: Family,
+    ) -> Result<IpNet, Refusal> {
         let (ask, (applicants, guess)) = match req.address {
             Some(ip) => (Ask::Fixed(ip), Default::default()),
             None => {
@@ -60,7 +78,7 @@ impl Driver {
         let reserve = || self.control.reserve_for(network.id, ask, applicants.clone());
         let reservation = with_retry(reserve).await?;
         self.keep_reservation(network.id, reservation.ip, reservation.id, guess);
-        within(&network, reservation.ip).map(answer)
+        within(network, reservation.ip)
     }
 
     /// Handles `ReleaseAddress`. An endpoint that still holds the address is removed, because

@@ -149,7 +149,7 @@ exec unshare --mount --uts --pid --ipc --cgroup --fork --kill-child=KILL --propa
   if [ ! -e "$dir/up/etc/hostname" ]; then
     tr -d - </proc/sys/kernel/random/uuid >etc/machine-id
     rm -f var/lib/dbus/machine-id etc/resolv.conf etc/ssh/ssh_host_*
-    chroot . ssh-keygen -q -t ed25519 -N "" -f etc/ssh/ssh_host_ed25519_key
+    [ ! -x usr/bin/ssh-keygen ] || chroot . ssh-keygen -q -t ed25519 -N "" -f etc/ssh/ssh_host_ed25519_key
     # These units would change the kernel that all labs share.
     for unit in systemd-{sysctl,binfmt,modules-load} apparmor; do
       ln -sf /dev/null etc/systemd/system/$unit.service

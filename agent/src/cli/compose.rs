@@ -64,7 +64,8 @@ struct Check {
 impl Compose {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let Command::Check(check) = self.command;
-        let project = check.project()?;
+        let is_stopped = env::var_os("DOCKER_HOST").is_none() && docker::awaits_activation().await;
+        let project = check.project(is_stopped)?;
         let endpoints = match agent.get("/v1/endpoints").await {
             Ok(endpoints) => endpoints,
             Err(error) => {
@@ -72,7 +73,6 @@ impl Compose {
                 Vec::new()
             }
         };
-        let is_stopped = env::var_os("DOCKER_HOST").is_none() && docker::awaits_activation().await;
         let drivers = if is_stopped { None } else { network_drivers() };
         if drivers.is_none() && project.networks.values().any(|network| network.external) {
             output::warn("external networks are not checked, because Docker is not reachable");
@@ -85,13 +85,17 @@ impl Compose {
 }
 
 impl Check {
-    fn project(&self) -> anyhow::Result<Project> {
+    fn project(&self, is_docker_stopped: bool) -> anyhow::Result<Project> {
         let files = self.file.iter().map(|file| ("--file", OsString::from(file)));
         let variables = self.env_file.iter().map(|file| ("--env-file", file.into()));
         let name = self.project_name.iter().map(|name| ("--project-name", name.into()));
         let mut compose = compose_command()?;
         for (option, value) in files.chain(variables).chain(name) {
             compose.arg(option).arg(value);
+        }
+        if is_docker_stopped {
+            // Compose would ping the daemon, and thereby start it.
+            compose.env("DOCKER_HOST", "unix:///dev/null");
         }
         compose.args(["--profile", "*", "config", "--format", "json"]);
         let ran = compose.stdin(Stdio::inherit()).stderr(Stdio::inherit()).output();

@@ -183,8 +183,12 @@ pub(crate) fn wants(
             let (earlier, count) = (requests.singles(own, family), demand.pending - demand.free);
             wants.addresses.extend(singles::wanted(local, (own, clock), family, earlier, count));
         }
-        for (index, _) in own.blocks(family) {
-            if let Some(lender) = local.layout.lender(Unit::Block(family, index)) {
+        for (index, hold) in own.blocks(family) {
+            let unit = Unit::Block(family, index);
+            // A successor that missed the delegation would take it for a request, again and again.
+            let is_missed = local.layout.is_inherited(unit)
+                && local.loan(unit).is_none_or(|loan| loan.seq < hold.seq);
+            if !is_missed && let Some(lender) = local.layout.lender(unit) {
                 *wants.blocks.entry((lender, family)).or_default() += 1;
             }
         }

@@ -394,6 +394,24 @@ fn successor_inherits_blocks_without_duplicates() {
     cluster.check().unwrap();
 }
 
+#[test]
+fn delegation_that_the_successor_missed_attracts_no_further_blocks() {
+    for successor in [1, 2] {
+        let mut cluster = Cluster::new(network(&["10.0.0.0/24"], 1), 3);
+        cluster.allocate(1, ANY).ok();
+        until_served(&mut cluster, 1);
+        (0..5).for_each(|_| cluster.round());
+        let held =
+            |cluster: &Cluster| [1, 2].map(|at| cluster.hosts[at].ipam.records().holds.held.len());
+        let before = held(&cluster);
+        cluster.hosts[successor].received.clear();
+        cluster.remove(0, successor);
+        (0..10).for_each(|_| cluster.round());
+        assert_eq!(held(&cluster), before, "successor {successor}");
+        cluster.check().unwrap();
+    }
+}
+
 /// Without this rule, the owner would delegate the same block in an endless loop and hang its
 /// agent.
 #[test]

@@ -79,7 +79,7 @@ pub(crate) struct Host {
     /// Whether the host has stopped and no longer takes part in gossip.
     pub(crate) stopped: bool,
     published: Vec<Record>,
-    received: BTreeMap<(usize, usize), Record>,
+    pub(crate) received: BTreeMap<(usize, usize), Record>,
 }
 
 pub(crate) struct Cluster {

@@ -23,7 +23,6 @@ mod workloads;
 
 use std::{net::SocketAddr, sync::Arc};
 
-use anyhow::Context;
 use sd_notify::NotifyState;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -79,16 +78,18 @@ pub(crate) fn run_with_extras(config: Config, extras: Extras) -> anyhow::Result<
     // wake both, which raises the idle CPU use by a fifth.
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    match runtime.block_on(serve(config, extras, &mut lock)) {
-        Ok(Exit::Stopped) => Ok(()),
-        Ok(Exit::AddressChanged) => Err(restart::start_anew()).context("cannot restart the agent"),
-        Err(error) => {
-            // After a failed start, tasks are still running. Shutting the runtime down would cancel
-            // their blocking work, which they would report as a panic instead of this error.
-            std::mem::forget((runtime, lock));
-            Err(error)
+    let error = match runtime.block_on(serve(config, extras, &mut lock)) {
+        Ok(Exit::Stopped) => return Ok(()),
+        Ok(Exit::AddressChanged) => {
+            panics::block_on_panic();
+            anyhow::Error::from(restart::start_anew()).context("cannot restart the agent")
         }
-    }
+        Err(error) => error,
+    };
+    // Tasks are still running. Shutting the runtime down would cancel their blocking work, which
+    // they would report as a panic instead of this error.
+    std::mem::forget((runtime, lock));
+    Err(error)
 }
 
 async fn serve(

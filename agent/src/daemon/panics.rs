@@ -3,7 +3,7 @@
 //! Without that task, the agent would keep answering the watchdog while it no longer did part of
 //! its work. A restart is cheap, because kernel state outlives the agent.
 
-use std::{panic, process};
+use std::{panic, process, thread};
 
 /// The exit code of a Rust program whose main thread panics.
 const EXIT_CODE: i32 = 101;
@@ -20,9 +20,20 @@ pub(super) fn exit_on_panic() {
     }));
 }
 
+/// Makes every later panic block its thread, so that it cannot end a process that calls `exec`.
+///
+/// Linux refuses new threads during that call, and code that needs one panics.
+pub(super) fn block_on_panic() {
+    panic::set_hook(Box::new(|_| {
+        loop {
+            thread::park();
+        }
+    }));
+}
+
 #[cfg(test)]
 mod tests {
-    use std::{env, process::Command};
+    use std::{env, process::Command, time::Duration};
 
     use tokio_util::task::TaskTracker;
 
@@ -51,6 +62,19 @@ mod tests {
     #[test]
     fn panicked_task_ends_the_process() {
         assert_eq!(exit_code("panicked_task_ends_the_process", || panic!("bug")), Some(EXIT_CODE));
+    }
+
+    #[test]
+    fn panic_before_exec_keeps_the_process() {
+        let task = || {
+            block_on_panic();
+            let panicking = thread::spawn(|| panic!("no thread"));
+            thread::sleep(Duration::from_millis(200));
+            if panicking.is_finished() {
+                process::exit(1);
+            }
+        };
+        assert_eq!(exit_code("panic_before_exec_keeps_the_process", task), Some(42));
     }
 
     #[test]

@@ -150,9 +150,10 @@ pub(super) struct Packet<'a> {
 impl Packet<'_> {
     pub(super) fn matches(self, policy: &Policy) -> bool {
         let port = PolicyPort { protocol: self.protocol, port: self.port };
-        // Each check resolves the name before it connects.
+        // Each check resolves the name before it connects, except in Docker's containers.
+        let is_admitted = policy.covers_domain() && !self.source.is_docker();
         policy.is_egress() == self.target.is_none()
-            && (policy.to_domain.is_empty() || policy.covers_domain())
+            && (policy.to_domain.is_empty() || is_admitted)
             && (policy.ports.is_empty() || policy.ports.contains(&port))
             && self.source.is_selected(&policy.from)
             && self.target.is_none_or(|target| target.is_selected(&policy.to))

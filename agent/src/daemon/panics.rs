@@ -33,7 +33,12 @@ pub(super) fn block_on_panic() {
 
 #[cfg(test)]
 mod tests {
-    use std::{env, process::Command, time::Duration};
+    use std::{
+        env,
+        process::Command,
+        sync::mpsc::{self, RecvTimeoutError},
+        time::Duration,
+    };
 
     use tokio_util::task::TaskTracker;
 
@@ -68,9 +73,9 @@ mod tests {
     fn panic_before_exec_keeps_the_process() {
         let task = || {
             block_on_panic();
-            let panicking = thread::spawn(|| panic!("no thread"));
-            thread::sleep(Duration::from_millis(200));
-            if panicking.is_finished() {
+            let (running, ended) = mpsc::channel::<()>();
+            thread::spawn(move || panic!("no thread for {running:?}"));
+            if ended.recv_timeout(Duration::from_millis(200)) != Err(RecvTimeoutError::Timeout) {
                 process::exit(1);
             }
         };

@@ -24,8 +24,10 @@ if [ ! -d "$(rustc --print target-libdir --target "$target")" ]; then
   fi
 fi
 # Panic messages contain source paths, which must not depend on where the binary is built.
+# The binary contains no date, but a change of SOURCE_DATE_EPOCH would recompile the C libraries.
 CARGO_ENCODED_RUSTFLAGS=$(printf '%s\037%s\037%s' -Ctarget-feature=+crt-static \
   "--remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=/cargo" "--remap-path-prefix=$dir=/target") \
+  env -u SOURCE_DATE_EPOCH \
   cargo build --locked --profile dist --target "$target" --target-dir "$dir" -p weft-agent
 
 out=$dir/$target/static

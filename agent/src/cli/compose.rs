@@ -27,7 +27,7 @@ use super::{
     output::{self, Output},
     status::Unhealthy,
 };
-use crate::engines::{docker, volumes::is_local_directory};
+use crate::engines::volumes::is_local_directory;
 
 /// Check a Compose project before you run it on several hosts
 #[derive(Args, Debug)]
@@ -64,7 +64,7 @@ struct Check {
 impl Compose {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let Command::Check(check) = self.command;
-        let is_stopped = env::var_os("DOCKER_HOST").is_none() && docker::awaits_activation().await;
+        let is_stopped = env::var_os("DOCKER_HOST").is_none() && docker_awaits_activation();
         let project = check.project(is_stopped)?;
         let endpoints = match agent.get("/v1/endpoints").await {
             Ok(endpoints) => endpoints,
@@ -119,6 +119,14 @@ fn compose_command() -> anyhow::Result<process::Command> {
     };
     let found = [&["docker", "compose"][..], &["docker-compose"]].into_iter().find(is_usable);
     found.map(command).context("cannot find Docker Compose 2 or later; install its plugin")
+}
+
+/// Returns whether a `docker` command would start a stopped daemon. Asks systemd, because only root
+/// can see which process has the socket.
+fn docker_awaits_activation() -> bool {
+    let is_active =
+        |unit: &str| stdout(process::Command::new("systemctl").args(["is-active", unit])).is_some();
+    is_active("docker.socket") && !is_active("docker.service")
 }
 
 fn network_drivers() -> Option<Drivers> {

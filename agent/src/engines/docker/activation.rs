@@ -70,11 +70,6 @@ impl Activation {
     }
 }
 
-/// Returns whether a `docker` command would start a stopped daemon through the default socket.
-pub(crate) async fn awaits_activation() -> bool {
-    Activation::new(1).would_start(Path::new("/run/docker.sock")).await
-}
-
 fn search(socket: &Path, file: FileId, manager: u32) -> Option<Listener> {
     let listeners = listeners(socket, file).filter(|all| !all.is_empty())?;
     let held_by = |process: &Path| {

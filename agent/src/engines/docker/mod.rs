@@ -49,12 +49,11 @@ use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_model::{Chain, Endpoint, NetworkId};
 
+pub use self::{identifiers::DOCKER_LABEL, registry::RegistryError};
 pub(crate) use self::{
-    activation::awaits_activation,
     identifiers::{BINDING_OPTION, NAME_LABEL},
     resolver::hold_queries_for_upgrade,
 };
-pub use self::{identifiers::DOCKER_LABEL, registry::RegistryError};
 
 use self::{
     client::{Client, ClientError},

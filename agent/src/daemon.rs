@@ -51,7 +51,8 @@ use crate::{
         underlay_address::{self, Selection},
     },
     observe::{
-        diagnosis::Diagnosis, events, exits::Exits, flows::Recorder, limits, status::Report,
+        denied_requests, diagnosis::Diagnosis, events, exits::Exits, flows::Recorder, limits,
+        status::Report,
     },
     server::Api,
     snapshots::Input,
@@ -241,6 +242,8 @@ impl Agent {
         env.spawn(|stop| exits.clone().run(handle.clone(), stop));
         let limits = limits::Limits::new(snapshots.clone(), &env.config, &env.findings);
         env.spawn(|stop| limits.clone().run(stop));
+        let denials = denied_requests::report(snapshots.clone(), env.findings.reporter());
+        env.spawn(|stop| stop.run_until_cancelled_owned(denials));
         let state_dir = &env.config.state_dir;
         let recorder =
             Recorder::open(state_dir, snapshots.clone(), plane.clone(), listeners.clone());

@@ -11,6 +11,7 @@ pub mod metrics;
 pub mod scrape;
 pub mod status;
 mod causes;
+pub(crate) mod denied_requests;
 pub(crate) mod exits;
 pub(crate) mod limits;
 mod subnets;

@@ -47,7 +47,6 @@ impl Report {
         all.extend(self.gossip());
         all.extend(networks(cluster));
         all.extend(super::policies::learning(cluster));
-        all.extend(over_budget_addresses(cluster));
         all.extend(subnets::findings(cluster, *me));
         all.extend(records::unpublished(&snapshot));
         all.extend(services(cluster));
@@ -372,28 +371,6 @@ fn networks(cluster: &Cluster) -> Vec<Found> {
         ))
     };
     cluster.networks().filter_map(|network| conflict(network)).collect()
-}
-
-/// Reports nodes that request more address space while holding too many unused addresses.
-fn over_budget_addresses(cluster: &Cluster) -> Vec<Found> {
-    let refused = |network: &Network| {
-        let refused = cluster.refused(network);
-        let network = network.name.clone();
-        refused.into_iter().map(move |(node, count)| {
-            let name = cluster.node_name(node);
-            found(
-                FindingId::NodeOverBudget,
-                format!("node {name}"),
-                format!(
-                    "node {name} requested {count} more address blocks or addresses on \
-                     network {network} without using those it holds; the requests were \
-                     denied"
-                ),
-                "check the containers on that node, or remove the node with `weft node rm`",
-            )
-        })
-    };
-    cluster.networks().flat_map(|network| refused(network)).collect()
 }
 
 /// Reports containers that were attached before this host lost its state directory.

@@ -93,6 +93,10 @@ impl Up {
                 Err(_) => time::sleep(POLL_INTERVAL).await,
             }
         };
+        if is_member || joins {
+            // The next command may start containers. An agent of release 0.3.0 lacks the route.
+            let _: Result<(), _> = agent.get("/v1/docker/wait").await;
+        }
         let (cluster, node) = (status.cluster, &status.node);
         out.show(&json!({"cluster": cluster, "node": node.id, "name": node.name}), |_| Ok(()))?;
         if joins || !is_running && seeds::restored_marker(&state_dir).exists() {

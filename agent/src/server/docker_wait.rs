@@ -1,5 +1,5 @@
 //! Waits until the Docker daemons of the cluster have added a network, so that a script can deploy on
-//! any host straight after creating it.
+//! any host straight after creating it, or after adding the host.
 
 use std::time::Duration;
 
@@ -25,7 +25,8 @@ routes! { Api;
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Wait {
-    network: NetworkId,
+    /// Defaults to all networks that are added to Docker, once the agent has heard from its peers.
+    network: Option<NetworkId>,
 }
 
 async fn wait_for_docker(
@@ -33,7 +34,10 @@ async fn wait_for_docker(
     Params(Wait { network }): Params<Wait>,
 ) -> Json<()> {
     if let Some(docker) = &api.docker {
-        let _ = time::timeout(TIMEOUT, docker.wait_until_added(network)).await;
+        let _ = match network {
+            Some(network) => time::timeout(TIMEOUT, docker.wait_until_added(network)).await,
+            None => time::timeout(TIMEOUT, docker.wait_until_all_added()).await,
+        };
     }
     Json(())
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::ensure;
-use weft_testbed::{Clock, Docker, Engine as _, Host, Lab, eventually};
+use weft_testbed::{Clock, Docker, Engine as _, Host, Lab, Stop, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// The time for which an agent keeps a network after the last Docker daemon has removed it.
@@ -161,6 +161,20 @@ fn docker_follows_the_removal_of_a_synced_network() -> anyhow::Result<()> {
     one.container("client", "--network app")?;
     one.reaches("client", "web")?;
     weft("status --all --wait 60s")?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn up_returns_once_docker_has_the_synced_networks() -> anyhow::Result<()> {
+    let (lab, dockers) = Docker::on_cluster(2)?;
+    let two = lab.host(2);
+    two.stop_agent(Stop::Gracefully)?;
+    for name in ["a", "b", "c"] {
+        lab.host(1).weft(&format!("network create {name} --docker"))?.ok()?;
+    }
+    two.start_agent()?;
+    dockers[1].script("weft up && docker network inspect a b c")?.ok()?;
     lab.finish();
     Ok(())
 }

@@ -170,6 +170,18 @@ impl Handle {
         }
     }
 
+    /// Waits until the agent has warmed up and the local Docker daemon, if it is running, has every
+    /// synced network.
+    pub(crate) async fn wait_until_all_added(&self) {
+        if self.driver.client.ping().await.is_err() {
+            return;
+        }
+        let _ = self.driver.snapshots().wait_for(|snapshot| !snapshot.warming_up).await;
+        for network in network_sync::synced_networks(&self.driver.snapshot().cluster) {
+            self.driver.wait_until_bound(network).await;
+        }
+    }
+
     /// Creates a network that is added to Docker on every current and future host, or adds an
     /// existing one that matches `request`. Returns once the local Docker daemon has the network.
     ///

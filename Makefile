@@ -247,7 +247,10 @@ test-systemd: deps engine-deps current-programs build ## Test the main features 
 test-install: deps engine-deps build ## Test the release packages and cargo install of the last commit on fresh systemd hosts
 	@deploy/deps.sh packages cross
 	WEFT_ALSO_FOR= deploy/dist.sh target/test-packages
+	@# Cargo would reuse the crates that it built from an earlier commit.
+	rm -rf target/release/.fingerprint/weft*
 	$(CARGO) install --locked --force --git file://$(CURDIR) weft-agent --root target/installed --target-dir target
+	target/installed/bin/weft version | grep -F "($$(git rev-parse HEAD | cut -c 1-7)"
 	testbed/systemd-tree target/systemd
 	WEFT_PACKAGES=$(CURDIR)/target/test-packages WEFT_INSTALLED=$(CURDIR)/target/installed \
 	WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd RUST_BACKTRACE=0 \

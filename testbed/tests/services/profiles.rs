@@ -13,8 +13,8 @@ const UFW_AFTER_REJECT: &str =
 /// Looks at a stopped Docker in every way. The agent tries to reconnect at least every 8 s.
 const DOCKER_STAYS_STOPPED: &str = "systemctl stop docker
     weft compose check 2>&1 | grep 'Docker is not reachable'
-    cat compose.yaml | setpriv --reuid nobody --regid docker --clear-groups --reset-env \
-        env -C / PATH=$PATH weft compose check -p news -f - 2>&1 | grep 'Docker is not reachable'
+    setpriv --reuid 65534 --regid docker --clear-groups --reset-env env -C / PATH=$PATH \
+        weft compose check -p news -f - <compose.yaml 2>&1 | grep 'Docker is not reachable'
     weft check || true; weft status || true
     sleep 10
     systemctl is-active docker.socket; [ $(systemctl is-active docker) = inactive ]";

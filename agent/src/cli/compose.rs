@@ -121,8 +121,8 @@ fn compose_command() -> anyhow::Result<process::Command> {
     found.map(command).context("cannot find Docker Compose 2 or later; install its plugin")
 }
 
-/// Returns whether a `docker` command would start a stopped daemon. Asks systemd, because only root
-/// can see which process has the socket.
+/// Returns whether a `docker` command would start a stopped daemon. Uses `systemctl`, because
+/// only root can see which process has the socket.
 fn docker_awaits_activation() -> bool {
     let is_active =
         |unit: &str| stdout(process::Command::new("systemctl").args(["is-active", unit])).is_some();

@@ -26,7 +26,8 @@ use crate::{api::types::Status, config::Config, membership::seeds};
 ///
 /// Without --token-file, creates a new cluster, so run it that way on the first host only. Add the
 /// other hosts with `weft node add`, or join each with a token if there is no SSH access. If this
-/// host is already in a cluster, the command only starts the agent.
+/// host is already in a cluster, the command only starts the agent. If Docker is running, it then
+/// waits up to 10 s for Docker to add the cluster's networks.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   h1# weft up --open-firewall

@@ -25,7 +25,7 @@ routes! { Api;
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct Wait {
-    /// Defaults to all networks that are added to Docker, once the agent has heard from its peers.
+    /// Defaults to all `--docker` networks that the agent has at the end of its warm-up.
     network: Option<NetworkId>,
 }
 

@@ -37,6 +37,7 @@ mod traffic;
 mod inspect;
 mod lab;
 mod wait;
+mod release;
 
 pub use engine::{Containerd, Docker, Engine, IMAGE, Podman, current_program, make_image};
 #[doc(hidden)]
@@ -70,6 +71,8 @@ pub use lab::{
     underlay::{Family, Wire},
 };
 pub use markdown::{Block, Note};
+#[doc(hidden)]
+pub use release::release_binary;
 #[doc(hidden)]
 pub use site::tutorial::{Tutorial, docker_layer};
 pub use site::{Page, Site, Visitor};

@@ -8,7 +8,7 @@ mod narrowing;
 mod policies;
 
 use std::{
-    env, fs,
+    fs,
     io::{self, Read as _, Write as _},
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream},
     os::unix::fs::symlink,
@@ -20,7 +20,7 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use weft_testbed::{
-    Container, Host, Lab, PingStream, Stop, eventually, in_network_namespace, pace,
+    Container, Host, Lab, PingStream, Stop, eventually, in_network_namespace, pace, release_binary,
 };
 
 /// Number of plain networks in the test. MAC addresses and VNIs are derived from random network
@@ -35,13 +35,24 @@ const WARM_UP: Duration = Duration::from_secs(10);
 #[test]
 #[ignore = "needs the previous release: run `make test-upgrade`"]
 fn upgrade_and_rollback_keep_traffic() -> anyhow::Result<()> {
-    let previous = env::var_os("WEFT_PREVIOUS").context("WEFT_PREVIOUS is not set")?;
-    let previous = fs::canonicalize(previous).context("cannot find WEFT_PREVIOUS")?;
+    let previous = release_binary("WEFT_PREVIOUS")?;
+    keeps_traffic(Lab::builder().hosts(3).build()?, &previous)
+}
+
+#[test]
+#[ignore = "needs release 0.3.0: run `make test-upgrade`"]
+fn upgrade_from_0_3_0_and_rollback_keep_traffic() -> anyhow::Result<()> {
+    let previous = release_binary("WEFT_0_3_0")?;
     let lab = Lab::builder().hosts(3).build()?;
-    let current = fs::read_link(lab.host(1).dir().join("bin/weft"))?;
-    lab.hosts().iter().try_for_each(|host| install(host, &previous))?;
-    // The kernel drops an interface's packets while it adds this qdisc, which the agent does once.
+    // The kernel drops an interface's packets while it adds this qdisc, which 0.3.0 does once.
     lab.hosts().iter().try_for_each(|host| host.sh("tc qdisc add dev eth0 clsact").map(drop))?;
+    keeps_traffic(lab, &previous)
+}
+
+/// Forms a cluster with the binary `previous`, upgrades each host, and rolls each back.
+fn keeps_traffic(lab: Lab, previous: &Path) -> anyhow::Result<()> {
+    let current = fs::read_link(lab.host(1).dir().join("bin/weft"))?;
+    lab.hosts().iter().try_for_each(|host| install(host, previous))?;
     lab.form_cluster()?;
 
     let (mut containers, mut targets, mut pings) = (Vec::new(), Vec::new(), Vec::new());
@@ -59,10 +70,11 @@ fn upgrade_and_rollback_keep_traffic() -> anyhow::Result<()> {
     }
     let mut connections: Vec<_> = targets.iter().map(Connection::open).collect::<Result<_, _>>()?;
 
-    let upgrades = lab.hosts().iter().map(|host| (host, &current));
-    let rollbacks = lab.hosts().iter().map(|host| (host, &previous));
+    let upgrades = lab.hosts().iter().map(|host| (host, current.as_path()));
+    let rollbacks = lab.hosts().iter().map(|host| (host, previous));
     for (step, (host, binary)) in upgrades.chain(rollbacks).enumerate() {
-        // After a burst, 0.3.0 opens a connection without conntrack.
+        // These connections must survive the following steps. After a burst, 0.3.0 opens them
+        // without conntrack.
         for target in targets.iter().take(9) {
             let burst: Vec<_> = (0..64).map(|_| target.connect()).collect::<Result<_, _>>()?;
             connections.push(Connection::open(target)?);
@@ -79,9 +91,7 @@ fn upgrade_and_rollback_keep_traffic() -> anyhow::Result<()> {
         let context = || format!("after {} went from {before} to {after}", host.name());
         wait_until_reachable(&targets).with_context(context)?;
         attach_new_containers(&lab, host, step).with_context(context)?;
-        if host.status()?.get("other_findings").is_some() {
-            host.weft("status --all --wait 60s")?.ok().with_context(context)?;
-        }
+        host.weft("status --all --wait 60s")?.ok().with_context(context)?;
     }
 
     let mut failures = Vec::new();
@@ -107,10 +117,9 @@ fn upgrade_and_rollback_keep_traffic() -> anyhow::Result<()> {
 
 /// A host that has never run 0.3.0 has no `clsact` qdisc, so its receiving program is on tcx.
 #[test]
-#[ignore = "needs the previous release and Linux 6.7: run `make test-upgrade`"]
+#[ignore = "needs release 0.3.0 and Linux 6.7: run `make test-upgrade`"]
 fn rollback_from_tcx_keeps_connections() -> anyhow::Result<()> {
-    let previous = env::var_os("WEFT_PREVIOUS").context("WEFT_PREVIOUS is not set")?;
-    let previous = fs::canonicalize(previous).context("cannot find WEFT_PREVIOUS")?;
+    let previous = release_binary("WEFT_0_3_0")?;
     let lab = Lab::cluster(3)?;
     let network = Network::create(&lab, 0)?;
     let targets = network.targets(&lab)?;

@@ -1,10 +1,10 @@
 //! Runs egress policies, audit policies and restricted ports beside release 0.1.0, which has
 //! none of them.
 
-use std::{env, fs, net::SocketAddr, path::Path, time::Duration};
+use std::{fs, net::SocketAddr, path::Path, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{By, Container, Echo, Host, Lab, Stop, eventually};
+use weft_testbed::{By, Container, Echo, Host, Lab, Stop, eventually, release_binary};
 
 use super::install;
 
@@ -24,8 +24,7 @@ const COMMANDS: [&str; 4] = [
 #[test]
 #[ignore = "needs release 0.1.0: run `make test-upgrade`"]
 fn older_release_neither_misreads_nor_loses_restrictions() -> anyhow::Result<()> {
-    let previous = env::var_os("WEFT_0_1_0").context("WEFT_0_1_0 is not set")?;
-    let previous = fs::canonicalize(previous).context("cannot find WEFT_0_1_0")?;
+    let previous = release_binary("WEFT_0_1_0")?;
     let lab = Lab::builder().hosts(2).build()?;
     let (first, late) = (lab.host(1), lab.host(2));
     let current = fs::read_link(first.dir().join("bin/weft"))?;

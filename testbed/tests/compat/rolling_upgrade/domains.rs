@@ -1,13 +1,13 @@
 //! Rolls a domain policy back to release 0.2.0, which does not know it.
 
 use std::{
-    env, fs,
+    fs,
     net::{SocketAddr, TcpListener, TcpStream},
     time::Duration,
 };
 
-use anyhow::{Context as _, ensure};
-use weft_testbed::{Lab, Stop, Upstream, eventually, in_network_namespace};
+use anyhow::ensure;
+use weft_testbed::{Lab, Stop, Upstream, eventually, in_network_namespace, release_binary};
 
 use super::install;
 
@@ -16,9 +16,8 @@ const ALLOW: &str = "policy allow app --from api --to-domain api.example.com";
 
 #[test]
 #[ignore = "needs release 0.2.0: run `make test-upgrade`"]
-fn previous_release_admits_nothing_and_keeps_the_policy() -> anyhow::Result<()> {
-    let previous = env::var_os("WEFT_0_2_0").context("WEFT_0_2_0 is not set")?;
-    let previous = fs::canonicalize(previous).context("cannot find WEFT_0_2_0")?;
+fn older_release_admits_nothing_and_keeps_the_policy() -> anyhow::Result<()> {
+    let previous = release_binary("WEFT_0_2_0")?;
     let lab = Lab::builder().hosts(2).build()?;
     let (host, other, outside) = (lab.host(1), lab.host(2), SocketAddr::new(lab.router(), 80));
     let current = fs::read_link(host.dir().join("bin/weft"))?;

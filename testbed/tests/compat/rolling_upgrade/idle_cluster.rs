@@ -1,9 +1,9 @@
-//! Leaves a mixed cluster idle. It is large enough for this version to probe its paths in turns.
+//! Leaves a mixed cluster idle. It is large enough for the agents to probe their paths in turns.
 
-use std::{env, fs, time::Duration};
+use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
-use weft_testbed::{Lab, eventually, pace};
+use anyhow::ensure;
+use weft_testbed::{Lab, eventually, pace, release_binary};
 
 use super::{TIMEOUT, install};
 
@@ -14,8 +14,7 @@ const IDLE: Duration = Duration::from_secs(120);
 #[test]
 #[ignore = "needs the previous release: run `make test-upgrade`"]
 fn idle_mixed_cluster_suspects_only_a_dead_host() -> anyhow::Result<()> {
-    let previous = env::var_os("WEFT_PREVIOUS").context("WEFT_PREVIOUS is not set")?;
-    let previous = fs::canonicalize(previous).context("cannot find WEFT_PREVIOUS")?;
+    let previous = release_binary("WEFT_PREVIOUS")?;
     let lab = Lab::builder().hosts(HOSTS).build()?;
     lab.hosts().iter().step_by(2).try_for_each(|host| install(host, &previous))?;
     lab.form_cluster()?;

@@ -1,23 +1,32 @@
 //! Replaces the agent of one host in both directions, while clients open new connections.
 
 use std::{
-    env, fs,
+    fs,
     net::{IpAddr, SocketAddr, UdpSocket},
+    path::PathBuf,
     sync::atomic::{AtomicBool, Ordering},
     thread,
     time::Duration,
 };
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{By, Echo, Lab, Stop, eventually, pace};
+use weft_testbed::{By, Echo, Lab, Stop, eventually, pace, release_binary};
 
 use super::{TIMEOUT, install};
 
 #[test]
 #[ignore = "needs the previous release: run `make test-upgrade`"]
 fn kernel_state_is_adopted_without_refusing_connections() -> anyhow::Result<()> {
-    let previous = env::var_os("WEFT_PREVIOUS").context("WEFT_PREVIOUS is not set")?;
-    let previous = fs::canonicalize(previous).context("cannot find WEFT_PREVIOUS")?;
+    adopts_kernel_state(release_binary("WEFT_PREVIOUS")?)
+}
+
+#[test]
+#[ignore = "needs release 0.3.0: run `make test-upgrade`"]
+fn kernel_state_of_0_3_0_is_adopted_without_refusing_connections() -> anyhow::Result<()> {
+    adopts_kernel_state(release_binary("WEFT_0_3_0")?)
+}
+
+fn adopts_kernel_state(previous: PathBuf) -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(1).build()?;
     let host = lab.host(1);
     let current = fs::read_link(host.dir().join("bin/weft"))?;

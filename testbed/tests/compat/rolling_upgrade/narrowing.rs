@@ -1,9 +1,14 @@
-//! Rolls every kind of setting that narrows access back to the previous release.
+//! Rolls every kind of setting that narrows access back to an earlier release.
 
-use std::{env, fs, net::SocketAddr, path::Path, time::Duration};
+use std::{
+    fs,
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{By, Echo, Lab, Stop, eventually, in_network_namespace};
+use weft_testbed::{By, Echo, Lab, Stop, eventually, in_network_namespace, release_binary};
 
 use super::{install, serve_echo};
 
@@ -24,7 +29,7 @@ const SETTINGS: [&str; 10] = [
     "publish web 8082:80 --mode host",
 ];
 
-/// Changes that make the previous release write the records again.
+/// Changes that make the earlier release write the records again.
 const CHANGES: [&str; 4] = [
     "service update web --label-add tier=front",
     "service update web --label-rm tier",
@@ -35,8 +40,16 @@ const CHANGES: [&str; 4] = [
 #[test]
 #[ignore = "needs the previous release: run `make test-upgrade`"]
 fn rollback_widens_no_access() -> anyhow::Result<()> {
-    let previous = env::var_os("WEFT_PREVIOUS").context("WEFT_PREVIOUS is not set")?;
-    let previous = fs::canonicalize(previous).context("cannot find WEFT_PREVIOUS")?;
+    widens_no_access(release_binary("WEFT_PREVIOUS")?)
+}
+
+#[test]
+#[ignore = "needs release 0.3.0: run `make test-upgrade`"]
+fn rollback_to_0_3_0_widens_no_access() -> anyhow::Result<()> {
+    widens_no_access(release_binary("WEFT_0_3_0")?)
+}
+
+fn widens_no_access(previous: PathBuf) -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(2).build()?;
     let (first, second, underlay) = (lab.host(1), lab.host(2), lab.underlay_namespace());
     let current = fs::read_link(first.dir().join("bin/weft"))?;

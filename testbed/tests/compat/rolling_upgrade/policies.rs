@@ -1,23 +1,22 @@
-//! Rolls port ranges, `--to-host` and learning back to the previous release.
+//! Rolls port ranges, `--to-host` and learning back to release 0.3.0, which has none of them.
 
 use std::{
-    env, fs,
+    fs,
     net::{IpAddr, SocketAddr, TcpListener, TcpStream},
     time::Duration,
 };
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{Lab, Stop, eventually};
+use weft_testbed::{Lab, Stop, eventually, release_binary};
 
 use super::install;
 
 const TIMEOUT: Duration = Duration::from_secs(45);
 
 #[test]
-#[ignore = "needs the previous release: run `make test-upgrade`"]
-fn previous_release_allows_less_and_keeps_the_policies() -> anyhow::Result<()> {
-    let previous = env::var_os("WEFT_PREVIOUS").context("WEFT_PREVIOUS is not set")?;
-    let previous = fs::canonicalize(previous).context("cannot find WEFT_PREVIOUS")?;
+#[ignore = "needs release 0.3.0: run `make test-upgrade`"]
+fn older_release_allows_less_and_keeps_the_policies() -> anyhow::Result<()> {
+    let previous = release_binary("WEFT_0_3_0")?;
     let lab = Lab::cluster(1)?;
     let (host, current) = (lab.host(1), fs::read_link(lab.host(1).dir().join("bin/weft"))?);
     lab.create_network("app --icc=false")?;
@@ -54,7 +53,7 @@ fn previous_release_allows_less_and_keeps_the_policies() -> anyhow::Result<()> {
     expect(true)?;
     restart(&previous)?;
     expect(false)?;
-    // The previous release now writes all records again.
+    // Release 0.3.0 now writes all records again.
     host.weft("policy deny app --port 25")?.ok()?;
     restart(&current)?;
     expect(true)?;

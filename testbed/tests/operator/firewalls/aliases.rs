@@ -1,10 +1,10 @@
 //! The addresses and ports under which the host's firewall sees containers.
 
 use std::{
-    env, fs,
+    fs,
     io::{self, Read as _, Write as _},
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream},
-    path::{Path, PathBuf},
+    path::Path,
     thread,
     time::Duration,
 };
@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use socket2::{Domain, Socket, Type};
-use weft_testbed::{By, Echo, Host, Lab, Stop, eventually, in_network_namespace};
+use weft_testbed::{By, Echo, Host, Lab, Stop, eventually, in_network_namespace, release_binary};
 
 use super::{
     scene::{Outside, TIMEOUT, blocked, connect, listen},
@@ -207,12 +207,12 @@ fn containers_that_share_an_alias_stay_apart() -> anyhow::Result<()> {
 }
 
 #[test]
-#[ignore = "needs the previous release: run `make test-firewalls`"]
+#[ignore = "needs release 0.2.0: run `make test-firewalls`"]
 fn upgraded_host_keeps_its_addresses_until_pool_is_set() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(1).build()?;
     let host = lab.host(1);
     let current = fs::read_link(host.dir().join("bin/weft"))?;
-    install(host, &previous()?)?;
+    install(host, &release_binary("WEFT_0_2_0")?)?;
     lab.form_cluster()?;
     lab.create_network("app")?;
     let (outside, web) = (Outside::start(&lab)?, host.container("web")?);
@@ -244,7 +244,7 @@ fn upgraded_host_keeps_its_addresses_until_pool_is_set() -> anyhow::Result<()> {
 }
 
 #[test]
-#[ignore = "needs the previous release: run `make test-firewalls`"]
+#[ignore = "needs release 0.2.0: run `make test-firewalls`"]
 fn connections_through_aliases_survive_a_rollback() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
@@ -258,7 +258,7 @@ fn connections_through_aliases_survive_a_rollback() -> anyhow::Result<()> {
     let paths = [(&outside, (host.address(), 8080)), (&inside, (lab.router(), 80))];
 
     let mut streams = Vec::new();
-    for binary in [Some(previous()?), Some(current), None] {
+    for binary in [Some(release_binary("WEFT_0_2_0")?), Some(current), None] {
         for (from, to) in paths {
             streams.push(open(from, to.into())?);
         }
@@ -321,11 +321,6 @@ fn restart(host: &Host) -> anyhow::Result<()> {
     host.stop_agent(Stop::Gracefully)?;
     host.start_agent()?;
     host.weft("status --wait 30s")?.ok().map(drop)
-}
-
-fn previous() -> anyhow::Result<PathBuf> {
-    let path = env::var_os("WEFT_0_2_0").context("WEFT_0_2_0 is not set")?;
-    fs::canonicalize(path).context("cannot find WEFT_0_2_0")
 }
 
 /// Connects from the namespace `from` as soon as `to` accepts connections.

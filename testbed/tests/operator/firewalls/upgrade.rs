@@ -1,9 +1,14 @@
-//! An upgrade replaces the previous release's overriding rules, and a rollback works.
+//! An upgrade and a rollback lose no egress, and keep the operator's rules in effect.
 
-use std::{env, fs, os::unix::fs::symlink, path::Path, time::Duration};
+use std::{
+    fs,
+    os::unix::fs::symlink,
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{Host, Lab, PingStream, Stop, eventually};
+use weft_testbed::{Host, Lab, PingStream, Stop, eventually, release_binary};
 
 use super::{
     products::{FIREWALLD_1, IPTABLES_NFT, NFTABLES, UFW},
@@ -13,8 +18,17 @@ use super::{
 #[test]
 #[ignore = "needs the previous release: run `make test-firewalls`"]
 fn upgrade_and_rollback_lose_no_egress() -> anyhow::Result<()> {
-    let previous = env::var_os("WEFT_PREVIOUS").context("WEFT_PREVIOUS is not set")?;
-    let previous = fs::canonicalize(previous).context("cannot find WEFT_PREVIOUS")?;
+    loses_no_egress(release_binary("WEFT_PREVIOUS")?)
+}
+
+/// Release 0.3.0 routes the NAT aliases in the main table, so both directions move their routes.
+#[test]
+#[ignore = "needs release 0.3.0: run `make test-firewalls`"]
+fn upgrade_from_0_3_0_and_rollback_lose_no_egress() -> anyhow::Result<()> {
+    loses_no_egress(release_binary("WEFT_0_3_0")?)
+}
+
+fn loses_no_egress(previous: PathBuf) -> anyhow::Result<()> {
     for firewall in [&NFTABLES, &IPTABLES_NFT, &UFW, &FIREWALLD_1] {
         let lab = Lab::builder().hosts(1).build()?;
         let host = lab.host(1);
@@ -37,9 +51,7 @@ fn upgrade_and_rollback_lose_no_egress() -> anyhow::Result<()> {
             host.stop_agent(Stop::Gracefully)?;
             host.start_agent()?;
             host.weft("status --wait 30s")?.ok()?;
-            if *binary == current {
-                blocked("banned egress", || egress(outside.banned())).context(firewall.name)?;
-            }
+            blocked("banned egress", || egress(outside.banned())).context(firewall.name)?;
             eventually(TIMEOUT, "egress works", || egress(outside.allowed()))?;
         }
         let summary = ping.stop()?;

@@ -1,11 +1,11 @@
-//! Runs `weft node upgrade` on three hosts that start with the previous release. h1 has a binary,
+//! Runs `weft node upgrade` on three hosts that start with an earlier release. h1 has a binary,
 //! h2 a Debian package and an SSH user with sudo, and h3 an RPM package.
 
-use std::{env, fs, path::Path, process::Command, time::Duration};
+use std::{fs, path::Path, process::Command, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use serde_json::Value;
-use weft_testbed::{Lab, Machine, eventually};
+use weft_testbed::{Lab, Machine, eventually, release_binary};
 
 use super::{boot, serve, succeeds};
 
@@ -19,32 +19,40 @@ const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
 #[ignore = "needs a systemd image and the previous release: run `make test-systemd`"]
 fn upgrades_and_rolls_back_under_requests() -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(3).build()?;
-    let cluster = Cluster::start(&lab)?;
+    let cluster = Cluster::start(&lab, &release_binary("WEFT_PREVIOUS")?)?;
     let [one, ..] = &cluster.machines;
     cluster.refuses_bad_input()?;
     cluster.rolls_back_a_new_error()?;
     cluster.rolls_back_a_crash()?;
 
-    cluster.start_requests()?;
+    cluster.start_requests("web")?;
     cluster.survives_a_lost_connection()?;
     cluster.stops_at_an_agent_that_does_not_start()?;
     // The hosts have kept their old packages.
     let output = one.sh(&format!("{UPGRADE} {FILES}"))?;
     ensure!(output.contains("h2: already runs"), "{output}");
     cluster.runs(["new"; 3])?;
+    cluster.rolls_back()?;
+    cluster.lost_no_request()?;
+    lab.finish();
+    Ok(())
+}
 
-    let rollback = format!("node upgrade --host admin@h2 --rollback {}", cluster.number("old")?);
-    one.sh(&format!("weft {rollback}"))?;
-    cluster.runs(["old"; 3])?;
-    let output = one.sh(&format!("new/weft {rollback}"))?;
-    ensure!(output.matches("already runs").count() == 3, "{output}");
+#[test]
+#[ignore = "needs a systemd image and release 0.3.0: run `make test-systemd`"]
+fn rollback_to_0_3_0_removes_the_routing_of_aliases() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(3).build()?;
+    let cluster = Cluster::start(&lab, &release_binary("WEFT_0_3_0")?)?;
+    // Release 0.3.0 fails lookups while it restarts.
+    cluster.start_requests("${vip%% *}")?;
+    cluster.machines[0].sh(&format!("{UPGRADE} {FILES} {PREVIOUS}"))?;
+    cluster.runs(["new"; 3])?;
+    cluster.rolls_back()?;
     for machine in &cluster.machines {
-        machine.sh("weft status --wait 60s")?;
         let leftovers = machine.sh("ip -4 rule; ip -6 rule; nft list tables")?;
         ensure!(!leftovers.contains("30566") && !leftovers.contains("weft-aliases"), "{leftovers}");
     }
-    let results = one.sh("sort requests | uniq -c")?;
-    ensure!(results.lines().count() == 1 && results.ends_with(" hello"), "{results}");
+    cluster.lost_no_request()?;
     lab.finish();
     Ok(())
 }
@@ -54,9 +62,9 @@ struct Cluster {
 }
 
 impl Cluster {
-    /// Starts the previous release. Each host has both versions, in /root/old and /root/new.
-    fn start(lab: &Lab) -> anyhow::Result<Self> {
-        package(lab)?;
+    /// Starts the binary `previous`. Each host has both versions, in /root/old and /root/new.
+    fn start(lab: &Lab, previous: &Path) -> anyhow::Result<Self> {
+        package(lab, previous)?;
         let machines: [Machine; 3] = boot(lab)?.try_into().ok().context("expected three hosts")?;
         let [one, two, three] = &machines;
         two.accept_ssh_from(one)?;
@@ -132,14 +140,32 @@ impl Cluster {
         one.sh("weft status --all --wait 60s").map(drop)
     }
 
-    /// Sends requests from h1 to the VIP. It is resolved once, because the previous release fails
-    /// lookups while it restarts.
-    fn start_requests(&self) -> anyhow::Result<()> {
+    /// Sends requests from h1 to the shell word `target`. `$vip` is the first lookup's result.
+    fn start_requests(&self, target: &str) -> anyhow::Result<()> {
         let [one, ..] = &self.machines;
-        one.sh("weft run --network app --name client -d -- sh -c '
+        one.sh(&format!(
+            "weft run --network app --name client -d -- sh -c '
             until vip=$(getent hosts web); do sleep 1; done
-            while sleep 0.2; do curl -fsS -m 10 ${vip%% *}; done >>/root/requests 2>&1'")?;
+            while sleep 0.2; do curl -fsS -m 10 {target}; done >>/root/requests 2>&1'"
+        ))?;
         succeeds(one, "grep hello requests").map(drop)
+    }
+
+    fn lost_no_request(&self) -> anyhow::Result<()> {
+        let results = self.machines[0].sh("sort requests | uniq -c")?;
+        ensure!(results.lines().count() == 1 && results.ends_with(" hello"), "{results}");
+        Ok(())
+    }
+
+    /// Returns every host to the version that it has kept. A repetition changes nothing.
+    fn rolls_back(&self) -> anyhow::Result<()> {
+        let [one, ..] = &self.machines;
+        let rollback = format!("node upgrade --host admin@h2 --rollback {}", self.number("old")?);
+        one.sh(&format!("weft {rollback}"))?;
+        self.runs(["old"; 3])?;
+        let output = one.sh(&format!("new/weft {rollback}"))?;
+        ensure!(output.matches("already runs").count() == 3, "{output}");
+        self.machines.iter().try_for_each(|it| it.sh("weft status --wait 60s").map(drop))
     }
 
     /// Cuts the connection while h2 waits for dpkg's lock.
@@ -225,12 +251,11 @@ END
 }
 
 /// Packages both versions for the hosts. A lab host cannot do that, because its /var/lib is empty.
-fn package(lab: &Lab) -> anyhow::Result<()> {
-    let previous = env::var_os("WEFT_PREVIOUS").context("WEFT_PREVIOUS is not set")?;
+fn package(lab: &Lab, previous: &Path) -> anyhow::Result<()> {
     let output = Command::new("sh")
         .args(["-ec", PACKAGE, "package"])
         .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/package/build.sh"))
-        .arg(fs::canonicalize(previous).context("cannot find WEFT_PREVIOUS")?)
+        .arg(previous)
         .arg(fs::read_link(lab.host(1).dir().join("bin/weft"))?)
         .current_dir(lab.dir())
         .output()?;

@@ -4,11 +4,14 @@
 
 use std::{
     collections::BTreeMap,
+    path::Path,
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, ensure};
-use weft_testbed::{IMAGE, Lab, Machine, Upstream, docker_layer, eventually, make_image};
+use anyhow::ensure;
+use weft_testbed::{
+    IMAGE, Lab, Machine, Upstream, docker_layer, eventually, make_image, release_binary,
+};
 
 use super::{TIMEOUT, given, serve, succeeds, tree};
 
@@ -29,12 +32,23 @@ done"#;
 #[test]
 #[ignore = "needs a systemd image: run `make test-systemd`"]
 fn lookups_survive_upgrade_restarts_and_crashes() -> anyhow::Result<()> {
+    lookups_survive(&release_binary("WEFT_PREVIOUS")?, RESTARTS, CRASHES)
+}
+
+/// Release 0.3.0 deletes its DNS rules when it exits, so the new unit must hold the queries.
+#[test]
+#[ignore = "needs a systemd image and release 0.3.0: run `make test-systemd`"]
+fn lookups_survive_upgrade_from_0_3_0() -> anyhow::Result<()> {
+    lookups_survive(&release_binary("WEFT_0_3_0")?, 0, 0)
+}
+
+fn lookups_survive(previous: &Path, restarts: usize, crashes: usize) -> anyhow::Result<()> {
     let lab = Lab::builder().hosts(2).build()?;
     let address = lab.router();
     let _upstream = Upstream::start(&lab, move |name| {
         Vec::from_iter(name.starts_with(EXTERNAL).then_some(address))
     })?;
-    let [one, two] = &boot(&lab)?;
+    let [one, two] = &boot(&lab, previous)?;
     let token = one.sh("./weft install >/dev/null; weft up >/dev/null; weft token create")?;
     two.sh(&format!("./previous/weft install; echo {token} | weft up --token-file -"))?;
     one.sh("weft network create app; weft service create web --network app --port 80 --vip auto")?;
@@ -44,12 +58,12 @@ fn lookups_survive_upgrade_restarts_and_crashes() -> anyhow::Result<()> {
 
     let mut clients = Clients { machine: two, seen: BTreeMap::new() };
     clients.survive("upgrade", "./weft install")?;
-    for _ in 0..RESTARTS {
+    for _ in 0..restarts {
         clients.survive("restart", "systemctl restart weft")?;
     }
     let crash = "pid=$(systemctl show -P MainPID weft); kill -KILL $pid
         while [ -e /proc/$pid ] || ! systemctl -q is-active weft; do sleep 0.05; done";
-    for _ in 0..CRASHES {
+    for _ in 0..crashes {
         clients.survive("crash", crash)?;
     }
     two.sh("touch /logs/end")?;
@@ -79,9 +93,9 @@ fn lookups_survive_upgrade_restarts_and_crashes() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Boots a system without Docker and one with it. Both have the previous release in /root/previous.
-fn boot(lab: &Lab) -> anyhow::Result<[Machine; 2]> {
-    let previous = std::env::var("WEFT_PREVIOUS").context("WEFT_PREVIOUS is not set")?;
+/// Boots a system without Docker and one with it. Both have `previous` in /root/previous.
+fn boot(lab: &Lab, previous: &Path) -> anyhow::Result<[Machine; 2]> {
+    let previous = previous.display();
     let (given, image) = (given(lab)?, make_image(lab.dir())?);
     let copy = format!("mkdir previous; cp {previous} previous/weft; cp {} .", image.display());
     lab.host(1).sh(&format!("cd {}; {copy}", given.display()))?;

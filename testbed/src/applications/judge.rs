@@ -72,7 +72,7 @@ pub(super) fn unsettled(seen: &Observation) -> Vec<Fault> {
     let failing =
         parts(model, |series| seen.steady_answer(Side::Weft, series) != Some(&Answer::Own));
     let excuses = Excuses { models: [model; 2], step: None, failing };
-    for host in (1..=HOSTS).filter(|_| model.previous.is_empty()) {
+    for host in 1..=HOSTS {
         match seen.last_reports(host, 1) {
             Some(reports) => faults.extend(excuses.false_errors(host, &reports[0].findings)),
             None => faults.push(Fault {
@@ -99,14 +99,11 @@ pub(super) fn transient(seen: &Observation) -> Vec<Fault> {
             faults.push(Fault::of(Kind::RequestLost, series, format!("{answer:?}")));
         }
     }
-    // The previous release does not report what this one must.
-    if seen.before.previous.is_empty() {
-        let failing = parts(&seen.after, |series| seen.first_failure(Side::Weft, series).is_some());
-        let excuses = Excuses { models, step: Some(seen.step), failing };
-        for (host, reports) in &seen.reports {
-            let findings = BTreeSet::from_iter(reports.iter().flat_map(|it| &it.findings));
-            faults.extend(excuses.false_errors(*host, findings));
-        }
+    let failing = parts(&seen.after, |series| seen.first_failure(Side::Weft, series).is_some());
+    let excuses = Excuses { models, step: Some(seen.step), failing };
+    for (host, reports) in &seen.reports {
+        let findings = BTreeSet::from_iter(reports.iter().flat_map(|it| &it.findings));
+        faults.extend(excuses.false_errors(*host, findings));
     }
     faults
 }
@@ -134,7 +131,7 @@ fn unexplained(seen: &Observation, series: Series) -> Vec<u8> {
     let is_stopped = path.iter().any(|part| model.condition(*part) == Some(Condition::Stopped));
     let causes: Vec<_> =
         path.iter().flat_map(|&part| causes(model, part).map(move |it| (part, it))).collect();
-    if is_stopped || causes.is_empty() || !model.previous.is_empty() {
+    if is_stopped || causes.is_empty() {
         return Vec::new();
     }
     let explains = |finding: &Finding| {

@@ -60,8 +60,8 @@ pub(super) fn look_up(weft: &Site<'_>, model: &Model) -> anyhow::Result<()> {
 }
 
 /// Checks that the unobserved accesses succeed only on the bridge, if all services run under a
-/// lock-down. With `has_lookup`, the observed lookup must still work.
-pub(super) fn check([bridge, weft]: [Site<'_>; 2], model: &Model, has_lookup: bool) -> Outcome {
+/// lock-down. The observed lookup must still work.
+pub(super) fn check([bridge, weft]: [Site<'_>; 2], model: &Model) -> Outcome {
     let projects = model.observed.iter().flatten().filter(|project| model.has(**project));
     for &project in projects.filter(|_| model.repair().is_none()) {
         for (service, targets) in UNOBSERVED {
@@ -79,7 +79,7 @@ pub(super) fn check([bridge, weft]: [Site<'_>; 2], model: &Model, has_lookup: bo
                 ));
             }
         }
-        if has_lookup && reached(&weft, Service::Page.of(project), LOOKED_UP)?.is_empty() {
+        if reached(&weft, Service::Page.of(project), LOOKED_UP)?.is_empty() {
             let detail = format!("page.{project} no longer resolves {LOOKED_UP}");
             return Err(Failure::violation("requests-fail", detail));
         }

@@ -172,8 +172,7 @@ impl Runner<'_> {
 
     /// Returns whether the event may have changed the address of `part`.
     fn may_move(&self, seen: &Observation, side: Side, part: Part) -> anyhow::Result<bool> {
-        // The previous release remembers no addresses.
-        if side == Side::Bridge || !seen.before.previous.is_empty() {
+        if side == Side::Bridge {
             return Ok(true);
         }
         Ok(seen.before.starts_with_others(part, seen.step)

@@ -5,10 +5,7 @@ use std::{
     net::{SocketAddr, TcpListener},
     path::{Path, PathBuf},
     process::Command,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::Arc,
     time::{Duration, Instant},
 };
 
@@ -42,8 +39,6 @@ pub(super) struct World {
     pub(super) lab: Lab,
     files: PathBuf,
     docker_options: Vec<&'static str>,
-    /// Whether the last lock-down has observed lookups, which the previous release does not.
-    has_lookups: AtomicBool,
 }
 
 impl World {
@@ -79,8 +74,7 @@ impl World {
         let nodes =
             in_parallel(&numbers, numbers.len(), boot).into_iter().collect::<Result<_, _>>()?;
         lab.form_cluster_of(HOSTS)?;
-        let has_lookups = AtomicBool::default();
-        let world = Self { outside, underlay, nodes, lab, files, docker_options, has_lookups };
+        let world = Self { outside, underlay, nodes, lab, files, docker_options };
         world.create_networks()?;
         if setup.traefik {
             world
@@ -157,7 +151,7 @@ impl World {
     /// Checks that a lock-down allows nothing that it has not observed.
     pub(super) fn check_lock_down(&self, model: &Model) -> Outcome {
         let sites = [Side::Bridge, Side::Weft].map(|side| self.site(side));
-        lock_down::check(sites, model, self.has_lookups.load(Ordering::Relaxed))
+        lock_down::check(sites, model)
     }
 
     fn on_both_sites(&self, work: impl Fn(Site<'_>) -> Outcome + Sync) -> Outcome {
@@ -201,7 +195,6 @@ impl World {
         node.cli(&format!("policy deny {NETWORK} --audit"))?;
         pace(AUDIT_TIME);
         lock_down::look_up(&self.site(Side::Weft), model)?;
-        self.has_lookups.store(model.previous.is_empty(), Ordering::Relaxed);
         // A busy host can respond too late, and the file's header then warns the operator.
         let suggestion = eventually(TIMEOUT, "the suggestion is complete", || {
             // The hosts still have the flows of an earlier lock-down.

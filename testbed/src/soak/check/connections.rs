@@ -79,10 +79,6 @@ fn summary(reply: &io::Result<Greeting>) -> String {
 /// Aborts the pool's connections to VIPs, and connects again from their source ports. The new
 /// connections must reach the current backends.
 pub(super) fn reuse_ports(world: &World, probes: &[Probe]) -> (usize, Vec<Violation>) {
-    // The previous release can send them to the old backend.
-    if world.nodes.iter().any(|node| node.is_previous()) {
-        return (0, Vec::new());
-    }
     let (mut count, mut violations) = (0, Vec::new());
     for (path, kind, socket) in world.traffic.take_pooled(Route::Vip) {
         // After a backend's reset, conntrack keeps the translation for 1 s unless the flow cache
@@ -133,10 +129,6 @@ pub(super) fn start_traffic(world: &World, model: &Model, probes: &[Probe], rng:
         let open = tcp(route).filter(|probe| !probe.allowed.contains(&None));
         let room = STREAMS_PER_ROUTE - traffic.count_streams(route, kind);
         let paths = open.map(|probe| probe.path.clone()).choose_multiple(rng, room);
-        // After a burst, 0.3.0 opens the first stream without conntrack.
-        let first = paths.first().filter(|_| kind == Kind::Busy).into_iter();
-        let burst = first.flat_map(|path| std::iter::repeat_n(&path.dial, BURST));
-        drop(exchange(burst, Duration::from_secs(5)));
         let replies = exchange(paths.iter().map(|path| &path.dial), Duration::from_secs(5));
         for (mut path, reply) in paths.into_iter().zip(replies) {
             if let Ok((greeting, socket)) = reply
@@ -152,6 +144,5 @@ pub(super) fn start_traffic(world: &World, model: &Model, probes: &[Probe], rng:
     }
 }
 
-const BURST: usize = 64;
 const SENTINELS: usize = 10;
 const STREAMS_PER_ROUTE: usize = 6;

@@ -301,8 +301,7 @@ impl Draw<'_> {
                 self.chance(33).then(|| format!("{}/32", self.pick(&OUTSIDE))),
             ),
         };
-        // The previous release has no ranges.
-        let can_be_range = single.target == 81 && !proxy_protocol && self.setup.previous.is_empty();
+        let can_be_range = single.target == 81 && !proxy_protocol;
         if can_be_range && single.port % 2 == 1 {
             return Publication { port: PORT_RANGE[0], target: 80, count: Some(2), ..single };
         }
@@ -324,11 +323,10 @@ impl Draw<'_> {
             ports: Vec::from_iter(self.chance(33).then_some(PolicyPort { protocol, port: 80 })),
             audit: action == Action::Deny && self.chance(10),
         };
-        // Some policies become halves of a lockdown by domain, which the previous release lacks. A
-        // copy of the generator decides, so that a seed's other steps do not depend on the choice.
+        // Some policies become halves of a lockdown by domain. A copy of the generator decides, so
+        // that a seed's other steps do not depend on the choice.
         let (choice, to) = (self.rng.clone().random_range(0..8), Selector::default());
         match (action, DOMAINS.get(choice)) {
-            _ if !self.setup.previous.is_empty() => policy,
             (Action::Allow, Some(domain)) => {
                 Policy { to, to_cidr: Vec::new(), to_domain: vec![(*domain).to_owned()], ..policy }
             }

@@ -14,6 +14,8 @@ use weft_testbed::{Block, Docker, Engine as _, IMAGE, Lab, Note, eventually};
 
 /// Time for which a failing command is retried, because a change may not have reached its host yet.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Limit for the README and the user pages, without the reference and the oldest upgrade steps.
+const MAX_WORDS: usize = 22_279;
 
 #[test]
 fn code_blocks_have_a_language() -> anyhow::Result<()> {
@@ -61,16 +63,40 @@ fn tutorial_needs_twelve_commands_and_one_file() -> anyhow::Result<()> {
 }
 
 #[test]
-fn user_pages_have_at_most_30_000_words() -> anyhow::Result<()> {
+fn user_pages_stay_within_the_word_limit() -> anyhow::Result<()> {
     let root = root()?;
-    let others = ["docs/internals", "docs/reference/cli.md", "CONTRIBUTING.md", "CHANGELOG.md"];
+    let others = [
+        "docs/internals",
+        "docs/reference",
+        "docs/guides/upgrades-before-0.3.0.md",
+        "CONTRIBUTING.md",
+        "CHANGELOG.md",
+    ];
     let mut words = 0;
     for page in pages()? {
         if !others.iter().any(|other| page.starts_with(root.join(other))) {
             words += fs::read_to_string(page)?.split_whitespace().count();
         }
     }
-    ensure!(words <= 30_000, "the user pages have {words} words");
+    ensure!(words <= MAX_WORDS, "the user pages have {words} words, and the limit is {MAX_WORDS}");
+    Ok(())
+}
+
+#[test]
+fn findings_are_sorted_and_have_remedies() -> anyhow::Result<()> {
+    let text = fs::read_to_string(root()?.join("docs/reference/findings.md"))?;
+    let mut last = "";
+    for row in text.lines().filter(|line| line.starts_with("| `")) {
+        let cells: Vec<_> = row.trim_matches('|').split('|').map(str::trim).collect();
+        let [id, _severity, _meaning, remedy] = cells[..] else {
+            anyhow::bail!("this row needs an ID, a severity, a meaning and a remedy: {row}");
+        };
+        let id = id.trim_matches('`');
+        ensure!(last < id, "{id} must precede {last}");
+        ensure!(!remedy.is_empty(), "{id} has no remedy");
+        last = id;
+    }
+    ensure!(!last.is_empty(), "found no findings");
     Ok(())
 }
 

@@ -19,14 +19,15 @@ jobs:
     container:
       # The eBPF object is reproducible only on Debian 12.
       image: rust:1-bookworm
-      # The tests create network namespaces and run container engines.
-      options: --privileged --init
+      # The tests create network namespaces and run container engines. The root of a private cgroup
+      # namespace would hold the job's processes, so it could not pass controllers on to containers.
+      options: --privileged --init --cgroupns=host
       volumes:
         - /lib/modules:/lib/modules:ro
         # The engines cannot store their images on the container's overlay file system.
         - /tmp
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           fetch-depth: 0
           persist-credentials: false
@@ -38,7 +39,7 @@ jobs:
     timeout-minutes: 60
     container: rust:1-bookworm
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           persist-credentials: false
       - run: make test-oldest-rust

@@ -13,7 +13,7 @@ jobs:
     timeout-minutes: 120
     container: rust:1-bookworm
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
@@ -26,7 +26,7 @@ jobs:
           target/tools/bin/cargo-deny check advisories
       - run: make dist
       - run: make test-reproducible
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@v6
         with:
           name: weft-${{ github.ref_name }}
           path: target/packages

@@ -6,6 +6,7 @@
 #   browser       to try the dashboard
 #   clients       languages that look names up in their own way
 #   cross         the C toolchain for arm64, and what builds virtual machines
+#   demo          alone: only what make demo needs
 #   engines       container engines that tests run
 #   lint          the linters of make check
 #   names         another resolver, and what measures them
@@ -14,7 +15,7 @@
 #   profiles      the tools that build the server profiles
 #   recipes       the ACME test server, PostgreSQL, keepalived and WireGuard
 #   web           what serves, spreads, scrapes and loads in tests and benchmarks
-# Nothing is started.
+# No server that it installs is started or enabled.
 set -eu
 
 missing=
@@ -25,26 +26,29 @@ need() { command -v "$1" >/dev/null 2>&1 || missing="$missing $2"; }
 need cc gcc
 need make make
 [ -e /usr/include/stdlib.h ] || missing="$missing libc6-dev"
-python3 -c 'import json' 2>/dev/null || missing="$missing python3"
 # To run: the agent writes its rules with nft.
 need nft nftables
 need ip iproute2
-# To test and to show.
+# To show.
 need ping iputils-ping
 need tcpdump tcpdump
-need iperf3 iperf3
 need ethtool ethtool
-need socat socat
-need dnsmasq dnsmasq-base
-need dig bind9-dnsutils
-need conntrack conntrack
-need iptables-legacy iptables
 need unshare util-linux
 need ps procps
-need valgrind valgrind
-need curl curl
-need openssl openssl
-need faketime faketime
+# To test.
+if [ "$*" != demo ]; then
+  python3 -c 'import json' 2>/dev/null || missing="$missing python3"
+  need iperf3 iperf3
+  need socat socat
+  need dnsmasq dnsmasq-base
+  need dig bind9-dnsutils
+  need conntrack conntrack
+  need iptables-legacy iptables
+  need valgrind valgrind
+  need curl curl
+  need openssl openssl
+  need faketime faketime
+fi
 for word in "$@"; do
   case $word in
     applications)
@@ -66,8 +70,10 @@ for word in "$@"; do
       [ "$(uname -m)" = aarch64 ] || [ -e /usr/aarch64-linux-gnu/include/stdlib.h ] || missing="$missing libc6-dev-arm64-cross"
       need busybox busybox-static
       ;;
+    demo) ;;
     engines)
       need dockerd docker.io
+      need docker docker-cli
       need docker-compose docker-compose
       need busybox busybox-static
       need podman podman
@@ -121,28 +127,65 @@ for word in "$@"; do
       need haproxy haproxy
       need prometheus prometheus
       ;;
-    *) echo "deps.sh: unknown group $word; expected applications, bpf, browser, clients, cross, engines, lint, names, packages, peers, profiles, recipes or web" >&2; exit 2 ;;
+    *) echo "deps.sh: unknown group $word; expected applications, bpf, browser, clients, cross, demo, engines, lint, names, packages, peers, profiles, recipes or web" >&2; exit 2 ;;
   esac
 done
 
 [ -n "$missing" ] || exit 0
-if [ "$(id -u)" -ne 0 ]; then
-  echo "deps.sh: missing packages:$missing; run this script as root, or install them yourself" >&2
-  exit 1
-fi
 if ! command -v apt-get >/dev/null 2>&1; then
-  echo "deps.sh: missing packages:$missing; this host has no apt-get, so install them yourself" >&2
+  echo "deps.sh: this host has no apt-get, and lacks the programs of these Debian packages:$missing" >&2
+  echo "Install them with your package manager, where their names may differ, then run the command again." >&2
   exit 1
 fi
+if [ "$(id -u)" -ne 0 ]; then
+  echo "deps.sh: missing packages:$missing" >&2
+  echo "Run the command again with sudo, or install them with apt-get." >&2
+  exit 1
+fi
+# Ubuntu's needrestart would restart this host's own services.
+export DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1
+apt="apt-get -q -y -o DPkg::Lock::Timeout=300"
+install="$apt install --no-install-recommends --no-upgrade --no-remove"
+$apt update
+case $missing in
+  # Before Debian 13, the client is part of docker.io.
+  *" docker-cli"*) $install --simulate docker-cli >/dev/null 2>&1 || missing="${missing%% docker-cli*} docker.io${missing#* docker-cli}" ;;
+esac
 echo "deps.sh: installing$missing"
-export DEBIAN_FRONTEND=noninteractive
-# The tests start engines of their own: the packages shall start none of this host's.
+# The packages that this host does not have yet. For an upgrade, the old version follows the name.
+added=$($install --simulate $missing | while read -r action package version _; do
+  case "$action $version" in "Inst ("*) echo "$package" ;; esac
+done)
+
+# Debian starts and enables each server that it installs. The tests start their own.
+disable_added_servers() {
+  for file in $(dpkg-query --listfiles $added 2>/dev/null); do
+    name=${file##*/}
+    case $file in
+      /etc/init.d/?*) update-rc.d "$name" disable >/dev/null 2>&1 || true ;;
+      */lib/systemd/system/*/* | */lib/systemd/user/*/*) ;;
+      */lib/systemd/system/*.* | */lib/systemd/user/*.*)
+        links=$(find /etc/systemd -lname "*/lib/systemd/*/$name")
+        [ -n "$links" ] || continue
+        rm -f $links
+        if [ -d /run/systemd/system ]; then
+          # The host's own policy-rc.d may have let it start.
+          case $file in */system/*) systemctl stop "$name" 2>/dev/null || true ;; esac
+          reload=yes
+        fi
+        ;;
+    esac
+  done
+  [ -z "${reload:-}" ] || systemctl daemon-reload
+}
+
 policy=/usr/sbin/policy-rc.d
+own_policy=
+trap '[ -z "$own_policy" ] || rm -f "$policy"; [ -z "$added" ] || disable_added_servers' EXIT
+trap 'exit 1' HUP INT TERM
 if [ ! -e "$policy" ]; then
-  trap 'rm -f "$policy"' EXIT
+  own_policy=yes
   printf '#!/bin/sh\nexit 101\n' > "$policy"
   chmod 755 "$policy"
 fi
-apt-get -q -o DPkg::Lock::Timeout=300 update
-# shellcheck disable=SC2086 # one word a package
-apt-get -q -y -o DPkg::Lock::Timeout=300 install --no-install-recommends $missing
+$install $missing

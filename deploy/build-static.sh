@@ -7,6 +7,10 @@ machine=${1:?usage: build-static.sh MACHINE}
 cd "$(dirname "$0")/.."
 target=$machine-unknown-linux-gnu
 dir=$PWD/target
+# Builds in one checkout take turns, because they write the same files.
+mkdir -p "$dir"
+exec 9>"$dir/static.lock"
+flock 9
 
 if [ "$machine" != "$(uname -m)" ]; then
   [ "$machine" = aarch64 ] || { echo "build-static.sh: cannot cross-compile for $machine" >&2; exit 2; }
@@ -23,14 +27,20 @@ if [ ! -d "$(rustc --print target-libdir --target "$target")" ]; then
     rustup target add "$target" >&2
   fi
 fi
+# Under sudo, Cargo's directory is not below $HOME.
+home=$(cargo metadata --locked --format-version 1 --filter-platform "$target" |
+  sed -n 's|.*"manifest_path":"\([^"]*\)/registry/src/.*|\1|p')
 # Panic messages contain source paths, which must not depend on where the binary is built.
 # The binary contains no date, but a change of SOURCE_DATE_EPOCH would recompile the C libraries.
 CARGO_ENCODED_RUSTFLAGS=$(printf '%s\037%s\037%s' -Ctarget-feature=+crt-static \
-  "--remap-path-prefix=${CARGO_HOME:-$HOME/.cargo}=/cargo" "--remap-path-prefix=$dir=/target") \
+  "--remap-path-prefix=${home:-${CARGO_HOME:-$HOME/.cargo}}=/cargo" "--remap-path-prefix=$dir=/target") \
   env -u SOURCE_DATE_EPOCH \
   cargo build --locked --profile dist --target "$target" --target-dir "$dir" -p weft-agent
 
 out=$dir/$target/static
-deploy/package/notices.py "$machine" "$out"
-"$machine-linux-gnu-objcopy" --add-section ".licences=$out/licences.txt" "$dir/$target/dist/weft" "$out/weft"
+deploy/package/notices.py "$machine" "$out.new"
+"$machine-linux-gnu-objcopy" --add-section ".licences=$out.new/licences.txt" "$dir/$target/dist/weft" "$out.new/weft"
+# The caller of an earlier build may still be reading its files, so each is replaced whole.
+mkdir -p "$out"
+mv "$out.new"/* "$out"
 echo "$out/weft"

@@ -13,6 +13,10 @@ case $other in
   aarch64 | '') ;;
   *) echo "WEFT_ALSO_FOR=$other: only aarch64 is supported" >&2; exit 2 ;;
 esac
+# Runs in one checkout take turns, because each starts by emptying its directory.
+mkdir -p "$root/target"
+exec 8>"$root/target/dist.lock"
+flock 8
 rm -rf "$dir"
 mkdir -p "$dir"
 dir=$(cd "$dir" && pwd)

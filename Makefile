@@ -4,12 +4,18 @@ CARGO ?= cargo
 RELEASE_0_1_0 = 0ab3e75
 RELEASE_0_2_0 = 0fa0e6cc
 RELEASE_0_3_0 = f68ab5d1
-PREVIOUS_RELEASE ?= $(RELEASE_0_3_0)
+RELEASE_0_4_0 = d50454f7
+PREVIOUS_RELEASE ?= $(RELEASE_0_4_0)
 TESTBED = target/debug/weft-testbed
 BENCH = target/release/weft-testbed
 SIM = target/release/weft-sim
 SEED := $(shell shuf -i 1-1000000000 -n 1)
 PROGRAMS = $(CURDIR)/target/programs
+
+# Under sudo, Cargo runs as the user who called it.
+ifdef SUDO_UID
+export PATH := $(CURDIR)/deploy/sudo:$(PATH)
+endif
 
 FIRST_TARGETS = build demo check test bench-check
 # Prints the name and description of each target.
@@ -26,13 +32,13 @@ help:
 help-all:
 	@$(DESCRIBE)
 
-build: ## Build weft and the testbed (dev profile)
+build: rust ## Build weft and the testbed (dev profile)
 	$(CARGO) build --workspace --bin weft --bin weft-testbed
 
-release: ## Build an optimised weft binary
+release: rust ## Build an optimised weft binary
 	$(CARGO) build --release -p weft-agent
 
-demo: deps build ## Run a three-host demo; KEEP=1 leaves it running
+demo: rust demo-deps build ## Run a three-host demo; KEEP=1 leaves it running
 	$(TESTBED) demo $(if $(KEEP),--keep)
 
 demo-ingress: recipe-deps build ## Serve https://shop.test from three lab hosts with Docker, Traefik and an ACME test server
@@ -42,6 +48,7 @@ test: deps application-deps check-monitoring ## Run the unit, simulation, kernel
 	testbed/run-tests
 	$(CARGO) test --workspace --doc
 	testbed/rust-api
+	python3 -B -m unittest discover testbed/tests/scripts
 	$(MAKE) test-oldest-nft test-newest-nft
 
 test-newest-nft: deps ## Load every kind of rule with nft 1.1
@@ -82,6 +89,9 @@ record-release: deps build ## Add this version's surface and state to the compat
 		{ echo "$$WEFT_RECORD_RELEASE is already recorded: raise the version in Cargo.toml" >&2; exit 1; }
 	$(CARGO) test --workspace --test compat _kept
 	testbed/rust-api
+
+release-check: deps ## Run every slow test target that has not passed with the current files; TARGETS=... selects
+	@testbed/release-check $(TARGETS)
 
 test-engines-next: deps engine-deps current-programs build ## Test with Docker 28, Podman 6, Nomad, and Debian 13's Docker and Podman (downloads 1.3 GB once)
 	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
@@ -146,7 +156,7 @@ check-monitoring: web-deps ## Check and test the Prometheus alerting rules
 	promtool check rules deploy/monitoring/rules.yml
 	promtool test rules deploy/monitoring/rules_test.yml
 
-check: ## Check formatting, lints, dependencies and eBPF object
+check: rust ## Check formatting, lints, dependencies and eBPF object
 	@deploy/deps.sh lint
 	@.ci/tools
 	$(CARGO) fmt --all --check
@@ -266,8 +276,18 @@ dist: deps ## Build and lint the release files: static binary, packages, image, 
 	@deploy/deps.sh packages cross
 	deploy/dist.sh target/packages
 
-deps:
+rust:
+	@needed=$$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml); \
+	found=$$($(CARGO) --version | cut -d ' ' -f 2); \
+	printf '%s\n' "$$needed" "$$found" | sort --version-sort --check=quiet || { \
+		echo "weft needs Rust $$needed or later, but this user has $${found:-none}." >&2; \
+		echo "Install it with https://rustup.rs, open a new shell, and run the command again." >&2; exit 1; }
+
+deps: rust
 	@deploy/deps.sh
+
+demo-deps:
+	@deploy/deps.sh demo
 
 engine-deps:
 	@deploy/deps.sh engines
@@ -294,4 +314,4 @@ clean: ## Remove leftover labs and all build output
 sweep: ## Remove leftover labs
 	@if [ -x $(TESTBED) ]; then $(TESTBED) sweep; else echo "nothing to remove: the testbed is not built"; fi
 
-.PHONY: test-applications application-deps soak demo-ingress test-tutorial test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-newest-nft test-platforms test-profiles test-upgrade record-release docker-plugin help help-all build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-oldest-rust test-reproducible test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-changes bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep
+.PHONY: rust demo-deps release-check test-applications application-deps soak demo-ingress test-tutorial test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-newest-nft test-platforms test-profiles test-upgrade record-release docker-plugin help help-all build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-oldest-rust test-reproducible test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-changes bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep

@@ -7,7 +7,7 @@ use serde_json::Value;
 use crate::snapshot::Lines;
 
 /// Metric labels whose values depend on the cluster or on the traffic.
-const OPEN_LABELS: [&str; 5] = ["network", "peer", "reason", "service", "version"];
+const OPEN_LABELS: [&str; 6] = ["policy", "network", "peer", "reason", "service", "version"];
 
 /// JSON fields whose contents depend on timing.
 const VOLATILE_FIELDS: [&str; 7] =

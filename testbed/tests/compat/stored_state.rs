@@ -12,6 +12,8 @@ use crate::snapshot::workspace;
 pub(crate) fn record(host: &Host, release: &str) -> anyhow::Result<()> {
     let target = workspace().join(format!("agent/tests/state-{release}"));
     if !target.exists() {
+        // Learning raises a warning, so it lasts only for the recording.
+        host.weft("policy learn locked --project wiki --for 7d")?.ok()?;
         let backup = host.weft("backup")?.ok()?;
         // An agent saves its flows and lookups when it stops.
         host.stop_agent(Stop::Gracefully)?;
@@ -19,6 +21,7 @@ pub(crate) fn record(host: &Host, release: &str) -> anyhow::Result<()> {
         host.exec(&["sh", "-ec", script, &target.to_string_lossy()])?.ok()?;
         fs::write(target.join("backup.json"), backup + "\n")?;
         host.start_agent()?;
+        host.sh("weft policy rm locked $(weft policy ls locked | awk '/^learn-/ { print $1 }')")?;
         host.weft("status --all --wait 60s")?.ok()?;
     }
     Ok(())

@@ -107,7 +107,7 @@ impl Install {
             writeln!(
                 out,
                 "Warning: the agent will migrate {} to a format that the previous release cannot \
-                 read. See docs/guides/upgrades.md for how to roll back.",
+                 read. See docs/guides/upgrades-before-0.3.0.md for how to roll back.",
                 state_dir.display()
             )?;
         }

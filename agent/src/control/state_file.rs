@@ -94,7 +94,8 @@ fn save_for_rollback(state_dir: &Path) -> Result<(), StateFileError> {
         state_dir = %state_dir.display(),
         "migrating the state to a format that the previous release cannot read; to roll back before \
          any container, network or service changes on this host, stop the agent and run `mv \
-         rollback/* . && rm state.json` in the state directory (see docs/guides/upgrades.md)"
+         rollback/* . && rm state.json` in the state directory (see \
+         docs/guides/upgrades-before-0.3.0.md)"
     );
     Ok(())
 }

@@ -286,7 +286,7 @@ pub(super) fn ensure_supported(version: &str) -> anyhow::Result<()> {
     ensure!(
         !version.starts_with("0.1.") && !version.starts_with("0.2."),
         "this command does not support weft {version}; follow the manual steps in \
-         docs/guides/upgrades.md"
+         docs/guides/upgrades-before-0.3.0.md"
     );
     Ok(())
 }

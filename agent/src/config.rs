@@ -18,7 +18,7 @@ use std::{
 use ipnet::Ipv4Net;
 use serde::{Deserialize, Deserializer, de};
 use weft_dns::{Resolvers, resolv_conf};
-use weft_model::{DnsName, Suite, parse};
+use weft_model::{CollectTree as _, DnsName, Suite, parse};
 use weft_seal::{Offload, OffloadSwitches};
 
 pub(crate) use self::extras::Extras;
@@ -175,7 +175,7 @@ impl Config {
         let addresses = |servers: &[DnsServer]| servers.iter().map(|server| server.0).collect();
         let domains = self.dns_domains.iter();
         Resolvers {
-            domains: domains.map(|(name, own)| (name.clone(), addresses(own))).collect(),
+            domains: domains.map(|(name, own)| (name.clone(), addresses(own))).collect_tree(),
             ..Resolvers::from(addresses(&self.dns_upstream))
         }
     }

@@ -23,7 +23,7 @@ use tokio::sync::{Mutex, watch};
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 use weft_dns::{Counters, EngineNetwork, Fallback, Gate, QueryFailure, Server};
 use weft_gossip::identity::off_worker;
-use weft_model::{Chain, Label, NetworkId};
+use weft_model::{Chain, CollectTree as _, Label, NetworkId};
 use weft_vxlan::{DNS_HEARTBEAT_PORT, DataPlane, Namespace};
 
 use self::lookups::Lookups;
@@ -181,7 +181,7 @@ impl Listeners {
     /// Returns the networks whose DNS listener failed to start, each with the error.
     pub fn faults(&self) -> BTreeMap<NetworkId, String> {
         let faults = self.faults.lock().unwrap_or_else(PoisonError::into_inner);
-        faults.iter().map(|(network, (error, _))| (*network, error.clone())).collect()
+        faults.iter().map(|(network, (error, _))| (*network, error.clone())).collect_tree()
     }
 
     pub(crate) fn query_failures(&self) -> Vec<QueryFailure> {

@@ -12,7 +12,7 @@ use nix::{
     unistd::Pid,
 };
 use tokio::sync::watch;
-use weft_model::{Chain, EndpointId, NetworkId, NodeId};
+use weft_model::{Chain, CollectTree as _, EndpointId, NetworkId, NodeId};
 use weft_vxlan::DataPlane;
 
 use crate::{
@@ -113,8 +113,10 @@ impl Drains {
     pub async fn stop(&self, request: &Drain) -> Result<(), Refusal> {
         let snapshot = self.snapshot();
         let targets = self.find(&snapshot, request)?;
-        let by_container: BTreeMap<_, _> =
-            targets.endpoints(&snapshot).map(|local| (&local.endpoint.sandbox, local)).collect();
+        let by_container: BTreeMap<_, _> = targets
+            .endpoints(&snapshot)
+            .map(|local| (&local.endpoint.sandbox, local))
+            .collect_tree();
         let mut outcome = Ok(());
         for local in by_container.into_values() {
             outcome = outcome.and(self.stop_container(local).await);
@@ -194,7 +196,7 @@ impl Drains {
         let by_container = |text: &str| -> BTreeSet<EndpointId> {
             let named =
                 containers.iter().filter(|(_, c)| text.len() >= 8 && c.id.starts_with(text));
-            named.map(|(endpoint, _)| *endpoint).collect()
+            named.map(|(endpoint, _)| *endpoint).collect_tree()
         };
         find(snapshot, request, by_container)
     }
@@ -293,7 +295,7 @@ fn awaited(
     let carriers = cluster.carriers(network).into_iter();
     carriers
         .filter(|node| (with_unreachable || cluster.is_alive(*node)) && !acknowledges(node))
-        .collect()
+        .collect_tree()
 }
 
 /// Resolves a drain target to this node, or to all endpoints of a container. The container is
@@ -320,11 +322,11 @@ fn find(
     let sandboxes: BTreeSet<_> = found
         .iter()
         .filter_map(|id| Some(&state.endpoints.by_id.get(id)?.endpoint.sandbox))
-        .collect();
+        .collect_tree();
     let whole = state.endpoints.by_id.values().map(|local| &local.endpoint).filter(|endpoint| {
         sandboxes.contains(&endpoint.sandbox) && network.is_none_or(|id| id == endpoint.network)
     });
-    let endpoints: BTreeSet<EndpointId> = whole.map(|endpoint| endpoint.id).collect();
+    let endpoints: BTreeSet<EndpointId> = whole.map(|endpoint| endpoint.id).collect_tree();
 
     match (endpoints.is_empty(), lookup::optional_node(cluster, text)?) {
         (false, Some(node)) if node.id == *me => Err(Refusal::field(

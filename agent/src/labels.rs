@@ -13,8 +13,9 @@ use weft_control::{
 };
 use weft_dns::NAMED_PORT_PREFIX;
 use weft_model::{
-    Endpoint, Label, Labels, Network, NetworkId, OMITTED_LABEL, PENDING_LABEL, Pending,
-    QualifiedName, Selector, SharedIdentity, fit_labels, floating_addresses, parse, project_labels,
+    CollectTree as _, Endpoint, Label, Labels, Network, NetworkId, OMITTED_LABEL, PENDING_LABEL,
+    Pending, QualifiedName, Selector, SharedIdentity, fit_labels, floating_addresses, parse,
+    project_labels,
 };
 
 use crate::{dns::sandboxes::server_address, host::bandwidth::Bandwidth};
@@ -141,7 +142,7 @@ pub(crate) fn selected(cluster: &Cluster, network: NetworkId) -> Selected {
     let selectors = cluster.policies(network).flat_map(|(_, policy)| {
         [&policy.from].into_iter().chain((!policy.is_egress()).then_some(&policy.to))
     });
-    selectors.flat_map(|selector| selector.labels.clone()).collect()
+    selectors.flat_map(|selector| selector.labels.clone()).collect_tree()
 }
 
 /// Returns whether an endpoint's record lacks some labels because of their size or number.

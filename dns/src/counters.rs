@@ -10,7 +10,7 @@ use std::{
 };
 
 use tokio::time::Instant;
-use weft_model::{Label, NetworkId};
+use weft_model::{CollectTree as _, Label, NetworkId};
 use weft_zone::Collision;
 
 use crate::{
@@ -162,7 +162,7 @@ impl Counters {
     pub fn snapshot(&self) -> Snapshot {
         let networks = self.networks.lock().unwrap_or_else(PoisonError::into_inner);
         Snapshot {
-            networks: networks.iter().map(|(id, counters)| (*id, counters.read())).collect(),
+            networks: networks.iter().map(|(id, counters)| (*id, counters.read())).collect_tree(),
             upstream: self.upstream.read(),
         }
     }

@@ -9,7 +9,7 @@ use std::{
 
 use tokio::{net::TcpListener, sync::watch, time::Instant};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft_model::NetworkId;
+use weft_model::{CollectTree as _, NetworkId};
 use weft_zone::{Directory, EngineNetwork};
 
 use crate::{
@@ -216,7 +216,7 @@ impl Server {
     fn exclude_own(&self) {
         let keys = self.listeners.values().flat_map(BTreeMap::keys);
         let own = keys.filter(|key| key.sandbox.is_none()).map(|key| key.address);
-        self.shared.upstream.exclude(own.collect());
+        self.shared.upstream.exclude(own.collect_tree());
     }
 
     pub fn counters(&self) -> &Counters {

@@ -16,7 +16,7 @@ use tokio::{
     time::{self, Instant},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft_model::NodeId;
+use weft_model::{CollectTree as _, NodeId};
 use weft_replication::{Alive, Effect};
 
 use crate::{
@@ -363,7 +363,7 @@ impl<C: Carrier> Task<C> {
             return;
         }
         self.packets.read = now;
-        let counts: BTreeMap<_, _> = self.carrier.packets().into_iter().collect();
+        let counts: BTreeMap<_, _> = self.carrier.packets().into_iter().collect_tree();
         for (node, count) in &counts {
             if self.packets.counts.get(node).is_some_and(|before| before < count) {
                 self.replicator.heard(now, *node);

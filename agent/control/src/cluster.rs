@@ -20,7 +20,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use weft_model::{AgentLiveness, ClusterView, Liveness, Member};
+use weft_model::{AgentLiveness, ClusterView, CollectTree as _, Liveness, Member};
 use weft_model::{
     Endpoint, EndpointId, Label, MacAddr, Network, NetworkId, NetworkRecord, Node, NodeId,
     PolicyRecord, Vni,
@@ -133,7 +133,7 @@ impl Cluster {
             let derive = || part(&view, network, before.map(AsRef::as_ref), &changes);
             same.map_or_else(|| Arc::new(derive()), Arc::clone)
         };
-        let parts = networks.values().map(|network| (network.id, part(network))).collect();
+        let parts = networks.values().map(|network| (network.id, part(network))).collect_tree();
         let cluster = Self { view, networks, removed, unused, names, conflicts, parts };
         cluster.award_declared_ports().award_label_ports()
     }
@@ -301,7 +301,7 @@ impl Cluster {
         let owners = self.endpoints(network).flat_map(|Placed { node, endpoint, .. }| {
             endpoint.ips().map(move |ip| (ip, (node, endpoint.id)))
         });
-        view.endpoints = owners.collect();
+        view.endpoints = owners.collect_tree();
         for service in self.services(network) {
             let lease = service.definition().and_then(|definition| definition.lease);
             let owner = lease.map(|lease| (lease.node, lease.id));
@@ -503,10 +503,10 @@ fn granted_endpoints(
 fn ipam_records(view: &ClusterView, network: NetworkId) -> weft_ipam::View<'_> {
     let members = || view.members.values();
     weft_ipam::View {
-        loans: members().filter_map(|m| Some((m.id, &**m.loans.get(&network)?))).collect(),
-        holds: members().filter_map(|m| Some((m.id, &**m.holds.get(&network)?))).collect(),
-        wants: members().filter_map(|m| Some((m.id, &**m.wants.get(&network)?))).collect(),
-        live: view.running().map(|member| member.id).collect(),
+        loans: members().filter_map(|m| Some((m.id, &**m.loans.get(&network)?))).collect_tree(),
+        holds: members().filter_map(|m| Some((m.id, &**m.holds.get(&network)?))).collect_tree(),
+        wants: members().filter_map(|m| Some((m.id, &**m.wants.get(&network)?))).collect_tree(),
+        live: view.running().map(|member| member.id).collect_tree(),
         nodes: view.members.len(),
         revoked: BTreeSet::clone(&view.removed),
         successors: BTreeMap::clone(&view.successors),

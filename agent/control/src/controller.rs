@@ -48,7 +48,7 @@ use std::{
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use weft_desired::Status;
 use weft_ipam::{RestoreError, Timing};
-use weft_model::{DnsName, EndpointId, Key, NetworkId, Node, Record};
+use weft_model::{CollectTree as _, DnsName, EndpointId, Key, NetworkId, Node, Record};
 
 use self::{
     absences::Absences,
@@ -186,7 +186,7 @@ impl Controller {
         let spaces = AddressSpaces::restore(&state, me, config.timing, now.unix)?;
         let adopted =
             ports.iter().filter_map(|id| Some(state.endpoints.get(*id)?.endpoint.network));
-        let outputs = Outputs::new(&config, aliases.clone(), adopted.collect());
+        let outputs = Outputs::new(&config, aliases.clone(), adopted.collect_tree());
         let cache = ClusterCache::new(me, peers, &state, now.unix);
         let kernel_ops = KernelOps::resume(&state, &ports);
         let mut node = Self {
@@ -494,7 +494,7 @@ impl Controller {
             warming_up: self.is_warming_up(),
             disk_failure: self.store.failure().map(str::to_owned),
             unpublished: self.publisher.unpublished(),
-            disconnected: self.kernel_ops.disconnected().chain(self.routes.failed()).collect(),
+            disconnected: self.kernel_ops.disconnected().chain(self.routes.failed()).collect_tree(),
         }
     }
 

@@ -13,7 +13,9 @@ use std::{
 };
 
 use ipnet::IpNet;
-use weft_model::{DockerMode, Driver, Family, Network, NetworkId, NodeId, Pool, Subnet, Vni};
+use weft_model::{
+    CollectTree as _, DockerMode, Driver, Family, Network, NetworkId, NodeId, Pool, Subnet, Vni,
+};
 
 pub use crate::address_plan::Carriers;
 use crate::{
@@ -232,7 +234,7 @@ fn pools(
                 .iter()
                 .filter(|(_, ip)| inside(ip))
                 .map(|(name, ip)| (name.clone(), *ip))
-                .collect(),
+                .collect_tree(),
         };
         pools.push(pool.checked().map_err(|error| Refusal::field("subnets", error.to_string()))?);
     }
@@ -261,7 +263,7 @@ fn check_inside_subnets(request: &CreateNetwork, pools: &[Pool]) -> Result<(), R
     {
         return refuse("aux_addresses", outside(format!("{name}={ip}")));
     }
-    let gateways: BTreeSet<_> = pools.iter().map(|pool| pool.gateway).collect();
+    let gateways: BTreeSet<_> = pools.iter().map(|pool| pool.gateway).collect_tree();
     if let Some((name, ip)) = request.aux_addresses.iter().find(|(_, ip)| gateways.contains(ip)) {
         return refuse(
             "aux_addresses",
@@ -349,7 +351,7 @@ pub fn unique_local(id: NetworkId) -> Subnet {
 }
 
 fn free_vni(id: NetworkId, cluster: &Cluster) -> Vni {
-    let taken: BTreeSet<Vni> = cluster.networks().map(|network| network.vni).collect();
+    let taken: BTreeSet<Vni> = cluster.networks().map(|network| network.vni).collect_tree();
     (0..)
         .map(|attempt| Vni::derive(id, attempt))
         .find(|vni| !taken.contains(vni))

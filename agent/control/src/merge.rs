@@ -24,7 +24,9 @@ use std::{
     sync::Arc,
 };
 
-use weft_model::{FieldWrite, History, Label, NetworkId, NodeId, Revised, Revision};
+use weft_model::{
+    CollectTree as _, FieldWrite, History, Label, NetworkId, NodeId, Revised, Revision,
+};
 
 use self::fields::Fields;
 pub(crate) use self::fields::{Definition, Field};
@@ -84,7 +86,7 @@ impl<T: Definition> Edit<T> {
         let changed = all.filter(|field| old.get(field) != new.get(field));
         let existence = new.keys().filter(|field| field.is_existence());
         let mut written: BTreeSet<Field> =
-            changed.chain(existence).cloned().chain(self.confirmed).collect();
+            changed.chain(existence).cloned().chain(self.confirmed).collect_tree();
         // Removing or creating a service also settles the conflicts in its other fields.
         if old.get(&Field::Service) != new.get(&Field::Service) {
             let values = registers.values.iter();
@@ -255,7 +257,7 @@ impl Registers {
             let dot = Dot { revision: record.revision, writer: None, auto_vip: false };
             let values = fields.into_iter().map(|(field, one)| (field, [(dot, Some(one))].into()));
             let context = History { floor: record.revision, ..History::default() };
-            return Self { context, values: values.collect() };
+            return Self { context, values: values.collect_tree() };
         };
         let (created, floor, seen) = (*created, *floor, seen.clone());
         let mut registers = Self::empty(History { created, floor, seen, writes: Vec::new() });
@@ -329,7 +331,7 @@ impl Registers {
             let combine = |earlier, later| restriction::combine(field, earlier, later);
             Some((field.clone(), values.values().cloned().reduce(combine)??))
         };
-        let mut fields = self.values.iter().filter_map(resolve).collect();
+        let mut fields = self.values.iter().filter_map(resolve).collect_tree();
         ranges::narrow(&mut fields, &self.values);
         fields
     }

@@ -10,9 +10,9 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use weft_model::{
-    ClusterView, Condition, Endpoint, HoldRecord, ListingPart, Liveness, LoanRecord, Member,
-    NetworkId, NetworkRecord, Node, NodeId, PolicyRecord, ServiceRecord, WantRecord,
-    reserved::roster,
+    ClusterView, CollectTree as _, Condition, Endpoint, HoldRecord, ListingPart, Liveness,
+    LoanRecord, Member, NetworkId, NetworkRecord, Node, NodeId, PolicyRecord, ServiceRecord,
+    WantRecord, reserved::roster,
 };
 
 /// The time in seconds for which an unreachable peer stays cached. Generous, because the peer's
@@ -108,7 +108,7 @@ impl PeerCache {
 
     /// Returns the peers whose host was alive when the previous agent run ended.
     pub(crate) fn last_alive(&self) -> BTreeSet<NodeId> {
-        self.nodes.iter().filter(|(_, peer)| peer.was_alive).map(|(id, _)| *id).collect()
+        self.nodes.iter().filter(|(_, peer)| peer.was_alive).map(|(id, _)| *id).collect_tree()
     }
 
     /// Returns whether the cache has records of `node`.
@@ -196,7 +196,7 @@ impl From<StoredCache> for PeerCache {
             let StoredPeer { heard, was_alive, .. } = peer;
             (id, CachedPeer { heard, was_alive, member: Arc::new(peer.member(id)) })
         };
-        Self { nodes: nodes.into_iter().map(cached).collect() }
+        Self { nodes: nodes.into_iter().map(cached).collect_tree() }
     }
 }
 
@@ -214,7 +214,9 @@ impl StoredPeer {
             wants: self.wants,
             services: keyed(self.services, |service| service.name.clone()),
             conditions: keyed(self.conditions, |condition| condition.endpoint),
-            listings: keyed(listings.into_iter().collect(), |part| (part.endpoint, part.index)),
+            listings: keyed(listings.into_iter().collect_tree(), |part| {
+                (part.endpoint, part.index)
+            }),
             drained: BTreeMap::new(),
             policies: keyed(self.policies, |policy| policy.name.clone()),
             unknown_keys: 0,
@@ -226,15 +228,15 @@ impl StoredPeer {
 fn listed<K, T: Clone>(
     networks: &BTreeMap<NetworkId, BTreeMap<K, T>>,
 ) -> BTreeMap<NetworkId, Vec<T>> {
-    networks.iter().map(|(id, records)| (*id, records.values().cloned().collect())).collect()
+    networks.iter().map(|(id, records)| (*id, records.values().cloned().collect())).collect_tree()
 }
 
 fn keyed<K: Ord, T>(
     networks: BTreeMap<NetworkId, Vec<T>>,
     key: impl Fn(&T) -> K,
 ) -> BTreeMap<NetworkId, BTreeMap<K, T>> {
-    let by_key = |records: Vec<T>| records.into_iter().map(|r| (key(&r), r)).collect();
-    networks.into_iter().map(|(id, records)| (id, by_key(records))).collect()
+    let by_key = |records: Vec<T>| records.into_iter().map(|r| (key(&r), r)).collect_tree();
+    networks.into_iter().map(|(id, records)| (id, by_key(records))).collect_tree()
 }
 
 #[cfg(test)]

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use weft_model::{Key, Record};
+use weft_model::{CollectTree as _, Key, Record};
 
 use self::layout::{group_of, lay_out, slots};
 pub(crate) use self::routes::bounded;
@@ -95,7 +95,7 @@ impl Publisher {
             && slots.last().is_some_and(|slot| matches!(slot, Key::Part(..)))
             && !self.too_large.contains(&group);
         let mut laid_out = if keeps_whole {
-            wanted.get(&group).map(|record| (group, record.clone())).into_iter().collect()
+            wanted.get(&group).map(|record| (group, record.clone())).into_iter().collect_tree()
         } else {
             lay_out(&slots, wanted, &self.records)
         };

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use serde::Serialize;
 use serde_json::{Value, json};
 use weft_model::{
-    Labels, RESET_AFTER,
+    CollectTree as _, Labels, RESET_AFTER,
     parse::{self, keyword},
     reserved::{ExtensionKind, Extensions},
 };
@@ -126,14 +126,17 @@ impl Options {
     pub fn of(body: &impl Serialize) -> Self {
         let body = json!(body);
         Self(
-            OPTIONS.iter().filter_map(|it| Some((it.field, body.get(it.field)?.clone()))).collect(),
+            OPTIONS
+                .iter()
+                .filter_map(|it| Some((it.field, body.get(it.field)?.clone())))
+                .collect_tree(),
         )
     }
 
     /// Returns the options that a record stores in `extensions`.
     pub fn of_extensions(extensions: &Extensions) -> Self {
         let value = |it: &ServiceOption| extensions.get_json(it.extension.as_ref()?);
-        Self(OPTIONS.iter().filter_map(|it| Some((it.field, value(it)?))).collect())
+        Self(OPTIONS.iter().filter_map(|it| Some((it.field, value(it)?))).collect_tree())
     }
 
     /// Parses a container's labels. An error has the key of the invalid label.

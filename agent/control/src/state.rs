@@ -14,7 +14,9 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use weft_model::{Endpoint, EndpointId, Label, ListingPart, NetworkId, NodeId, PolicyRecord};
+use weft_model::{
+    CollectTree as _, Endpoint, EndpointId, Label, ListingPart, NetworkId, NodeId, PolicyRecord,
+};
 
 use crate::{host_port::host_ports, port_index::PortIndex, request::Sandbox};
 
@@ -83,7 +85,7 @@ impl LocalState {
     /// Returns the networks in which this host has endpoints or has delegated addresses.
     pub(crate) fn active_networks(&self) -> BTreeSet<NetworkId> {
         let lent = self.spaces.iter().filter(|(_, space)| space.lends()).map(|(id, _)| *id);
-        self.endpoints.networks().into_iter().chain(lent).collect()
+        self.endpoints.networks().into_iter().chain(lent).collect_tree()
     }
 
     /// Deletes the removal marker of each host-local network that has no state left.

@@ -7,7 +7,9 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use serde::Serialize;
 use weft_ipam::{Previous, State, Tenant};
-use weft_model::{Endpoint, EndpointId, Family, MacAddr, Match, NetworkId, Pending};
+use weft_model::{
+    CollectTree as _, Endpoint, EndpointId, Family, MacAddr, Match, NetworkId, Pending,
+};
 
 use crate::{
     cluster::Cluster,
@@ -91,7 +93,7 @@ pub(crate) fn tenant(cluster: &Cluster, endpoint: &Endpoint, is_partial: bool) -
         name: name(endpoint).to_owned(),
         replica: replica(endpoint),
         description: digest(endpoint.network, &description),
-        selectors: digest(endpoint.network, &matches.collect::<BTreeSet<_>>()),
+        selectors: digest(endpoint.network, &matches.collect_tree::<BTreeSet<_>>()),
     }
 }
 

@@ -8,7 +8,7 @@ use anyhow::{Context as _, anyhow};
 use clap::Args;
 use serde_json::json;
 use weft_control::apply::{Failure, Next, Options, Plan, Problem, RETRY_DELAY, Run, Step};
-use weft_model::Label;
+use weft_model::{CollectTree as _, Label};
 
 use super::{
     Client, broken_flows, consent,
@@ -104,7 +104,7 @@ impl Apply {
 
 /// Returns the networks that `steps` have touched, and the published ports in them.
 async fn changed(agent: &Client, steps: &[Step]) -> Changed {
-    let networks: BTreeSet<&Label> = steps.iter().map(|step| &step.network).collect();
+    let networks: BTreeSet<&Label> = steps.iter().map(|step| &step.network).collect_tree();
     let services: Vec<ServiceStatus> = agent.get("/v1/services").await.unwrap_or_default();
     let services = services.iter().filter(|service| networks.contains(&service.network));
     networks

@@ -16,6 +16,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use clap::{Args, Subcommand};
 use serde_json::json;
+use weft_model::CollectTree as _;
 
 use self::{
     advice::{Advice, Level},
@@ -133,7 +134,7 @@ fn network_drivers() -> Option<Drivers> {
     let arguments = ["network", "ls", "--format", "{{.Driver}} {{.Name}}"];
     let text = stdout(process::Command::new("docker").args(arguments))?;
     let networks = text.lines().filter_map(|line| line.split_once(' '));
-    Some(networks.map(|(driver, name)| (name.to_owned(), driver.to_owned())).collect())
+    Some(networks.map(|(driver, name)| (name.to_owned(), driver.to_owned())).collect_tree())
 }
 
 fn stdout(command: &mut process::Command) -> Option<String> {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use anyhow::{Context, bail};
 use weft_control::lookup::Reference;
-use weft_model::Label;
+use weft_model::{CollectTree as _, Label};
 use weft_vxlan::Namespace;
 
 use super::{Client, client::encode};
@@ -42,7 +42,7 @@ pub(super) async fn find(agent: &Client, name: &Label) -> anyhow::Result<Contain
     let wanted = Reference::new(name.as_str());
     let named =
         || endpoints.iter().filter(|its| wanted.matches(&its.endpoint.name, its.endpoint.id));
-    let sandboxes: BTreeSet<_> = named().map(|attached| attached.sandbox.clone()).collect();
+    let sandboxes: BTreeSet<_> = named().map(|attached| attached.sandbox.clone()).collect_tree();
     if sandboxes.len() > 1 {
         let networks: Vec<_> = named().map(|other| other.endpoint.network.to_string()).collect();
         bail!(

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use serde_json::{Map, Value, json};
 use time::OffsetDateTime;
 use weft_control::lookup::Reference;
-use weft_model::{Family, Network, Pool};
+use weft_model::{CollectTree as _, Family, Network, Pool};
 
 use crate::{
     api::types::{EndpointStatus, NetworkState, NetworkStatus, NodeStatus},
@@ -129,7 +129,7 @@ fn options(network: &Network) -> BTreeMap<&'static str, String> {
     let parent = options.macvlan.and_then(|macvlan| macvlan.parent);
     let parent = parent.map(|parent| ("parent", parent.to_string()));
     let mode = options.macvlan.map(|macvlan| ("macvlan_mode", macvlan.mode.to_string()));
-    switches.chain(mtu).chain(parent).chain(mode).collect()
+    switches.chain(mtu).chain(parent).chain(mode).collect_tree()
 }
 
 fn peers(status: &NetworkStatus, nodes: &[NodeStatus]) -> Value {

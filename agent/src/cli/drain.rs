@@ -9,7 +9,7 @@ use std::{
 use clap::Args;
 use serde::de::DeserializeOwned;
 use weft_control::lookup::Reference;
-use weft_model::{EndpointId, project_labels};
+use weft_model::{CollectTree as _, EndpointId, project_labels};
 
 pub(super) use self::progress::Wait;
 use super::{
@@ -86,7 +86,7 @@ impl Drain {
             return Ok(out.show_line(&endpoints, &target)?);
         }
         let begun: Vec<DrainStatus> = send(agent, "/v1/drain", &mut body, &mut node).await?;
-        let ids: BTreeSet<EndpointId> = begun.iter().map(|endpoint| endpoint.id).collect();
+        let ids: BTreeSet<EndpointId> = begun.iter().map(|endpoint| endpoint.id).collect_tree();
         warn_of_services_without_backend(agent, &ids).await;
         let mut printed = BTreeMap::new();
         let wait = Wait { node: node.as_deref(), ignore: &ignore, survives_restart: true };
@@ -163,14 +163,14 @@ async fn warn_of_services_without_backend(agent: &Client, endpoints: &BTreeSet<E
     // The drain has begun, so a failed query must not fail the command.
     let Ok(all) = agent.get::<Vec<EndpointStatus>>("/v1/endpoints").await else { return };
     let projects: BTreeMap<_, _> =
-        all.iter().map(|it| (it.id, project_labels(&it.labels))).collect();
+        all.iter().map(|it| (it.id, project_labels(&it.labels))).collect_tree();
     let services: Vec<ServiceStatus> = agent.get("/v1/services").await.unwrap_or_default();
     for ServiceStatus { name, network, mode, backends, .. } in &services {
         let project = |id| projects.get(id).filter(|_| *mode == ServiceMode::Implied);
         let ready = backends.iter().filter(|it| matches!(it.state.as_str(), "ready" | "starting"));
         // The drain of another node may not have reached this host yet.
         let ready = ready.filter(|it| !endpoints.contains(&it.id));
-        let served: BTreeSet<_> = ready.map(|it| project(&it.id)).collect();
+        let served: BTreeSet<_> = ready.map(|it| project(&it.id)).collect_tree();
         if backends
             .iter()
             .any(|it| endpoints.contains(&it.id) && !served.contains(&project(&it.id)))

@@ -5,6 +5,7 @@ use std::{
 };
 
 use clap::Args;
+use weft_model::CollectTree as _;
 
 use super::{
     Client,
@@ -120,7 +121,7 @@ impl Flows {
         let keyed = |(node, text): (String, String)| {
             ((node, text.replace(|c: char| c.is_ascii_digit(), "")), text)
         };
-        gaps.chain(unrecorded).map(keyed).collect()
+        gaps.chain(unrecorded).map(keyed).collect_tree()
     }
 }
 
@@ -187,7 +188,7 @@ pub(super) fn rows(report: &Observations, by_container: bool) -> BTreeMap<Subjec
     let connected = report.flows.iter().filter_map(|it| {
         Some((name(&it.flow.source, it.source_selector.as_ref()), it.domain.as_ref()?))
     });
-    let connected: BTreeSet<_> = connected.collect();
+    let connected: BTreeSet<_> = connected.collect_tree();
     let lookups = report.lookups.iter().filter(|it| {
         let pair = (name(&it.source, it.source_selector.as_ref()), &it.domain);
         record_types(it) != ADDRESS_LOOKUP || !connected.contains(&pair)
@@ -201,7 +202,10 @@ pub(super) fn rows(report: &Observations, by_container: bool) -> BTreeMap<Subjec
         total.open = total.open.saturating_add(more.open);
         total.latest = total.latest.min(more.latest);
     }
-    totals.into_iter().map(|(subject, total)| (subject.clone(), row(subject, &total))).collect()
+    totals
+        .into_iter()
+        .map(|(subject, total)| (subject.clone(), row(subject, &total)))
+        .collect_tree()
 }
 
 /// Returns the port cell of a lookup, which names the record types other than addresses.

@@ -14,6 +14,7 @@ use anyhow::{Context as _, bail, ensure};
 use clap::{Args, CommandFactory as _};
 use clap_complete::Shell;
 use serde_json::json;
+use weft_model::CollectTree as _;
 
 use super::{
     completion,
@@ -245,7 +246,8 @@ impl Layout {
     fn restore_contexts(&self) {
         let files = self.files().into_iter().map(|(path, _)| path).chain(self.links());
         let files: Vec<_> = files.chain([self.binary(), CONFIGURATION.into()]).collect();
-        let paths: BTreeSet<_> = files.iter().flat_map(|path| path.ancestors().take(2)).collect();
+        let paths: BTreeSet<_> =
+            files.iter().flat_map(|path| path.ancestors().take(2)).collect_tree();
         // A host without SELinux usually lacks the program.
         if Command::new("restorecon").args(paths).status().is_ok_and(|status| !status.success()) {
             output::warn("cannot set the SELinux contexts of the installed files");

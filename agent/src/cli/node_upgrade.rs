@@ -20,7 +20,7 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
 use serde_json::json;
 use tokio::time::{self, Instant};
-use weft_model::{Chain, Label};
+use weft_model::{Chain, CollectTree as _, Label};
 
 use self::{
     health::{Baseline, Ignored},
@@ -108,8 +108,8 @@ impl Upgrade {
             let step = plan::step(&host.state, &version, self.force, &baseline);
             step.with_context(|| host.cannot_upgrade())
         }))?;
-        let down = skipped.iter().filter(|node| baseline.is_silent(node)).cloned().collect();
-        let ignored = Ignored { ids: self.ignore.iter().cloned().collect(), nodes: down };
+        let down = skipped.iter().filter(|node| baseline.is_silent(node)).cloned().collect_tree();
+        let ignored = Ignored { ids: self.ignore.iter().cloned().collect_tree(), nodes: down };
 
         let mut results = Vec::new();
         for (host, step) in hosts.iter().zip(steps) {

@@ -11,6 +11,7 @@ use anyhow::Context;
 use clap::Args;
 use nix::unistd::{AccessFlags, access};
 use weft_control::lookup::Reference;
+use weft_model::CollectTree as _;
 
 use super::{
     Client,
@@ -152,7 +153,7 @@ impl Run {
             sandbox::silence_output()?;
         }
         if !attached.is_empty() && !drain_timeout.is_zero() {
-            let endpoints = attached.iter().map(|attached| attached.endpoint.id).collect();
+            let endpoints = attached.iter().map(|attached| attached.endpoint.id).collect_tree();
             let command = Supervised { name: &name, command: &self.command };
             let ended = supervisor::supervise(agent, &endpoints, drain_timeout, &command);
             // If the agent is down, it removes the endpoints at its next start, because the

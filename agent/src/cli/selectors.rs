@@ -3,7 +3,9 @@
 use std::collections::BTreeSet;
 
 use anyhow::bail;
-use weft_model::{DnsName, Label, Policy, QualifiedName, Selector, project_labels, project_of};
+use weft_model::{
+    CollectTree as _, DnsName, Label, Policy, QualifiedName, Selector, project_labels, project_of,
+};
 
 use super::{Client, client::encode, output};
 use crate::{
@@ -53,7 +55,7 @@ pub(super) async fn resolve(
             (None, None) => vec![answer.endpoint.to_string()],
         }
     });
-    match Vec::from_iter(selectors.collect::<BTreeSet<_>>()).as_slice() {
+    match Vec::from_iter(selectors.collect_tree::<BTreeSet<_>>()).as_slice() {
         [] => {}
         [one] if names_other_project(text, one) => bail!(
             "{text} matches no container of that project, and DNS resolves it to {one}; use {one}, \
@@ -79,17 +81,17 @@ pub(super) fn warnings(
     let warning = |(key, own): (&'static str, &Selector)| {
         own.name.as_ref()?;
         let (text, selected) = (own.to_string(), || endpoints().filter(|it| selects(own, it)));
-        let projects: BTreeSet<_> = selected().map(|it| project_labels(&it.labels)).collect();
+        let projects: BTreeSet<_> = selected().map(|it| project_labels(&it.labels)).collect_tree();
         let has_alias = |it: &&EndpointStatus| it.aliases.iter().any(|name| name.as_str() == text);
         let (problem, meant): (_, BTreeSet<_>) = match projects.len() {
             0 => (
                 "is a DNS name but not a selector",
-                endpoints().filter(has_alias).filter_map(selector).collect(),
+                endpoints().filter(has_alias).filter_map(selector).collect_tree(),
             ),
             1 => return None,
             _ => (
                 "matches containers of several projects",
-                selected().filter_map(selector).collect(),
+                selected().filter_map(selector).collect_tree(),
             ),
         };
         let meant: Vec<_> = meant.into_iter().filter(|other| *other != text).collect();

@@ -3,6 +3,7 @@
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use serde_json::Value;
 use weft_control::service_options::{OPTIONS, Options, Syntax};
+use weft_model::CollectTree as _;
 
 use super::duration;
 
@@ -33,7 +34,7 @@ impl Args for OptionFlags {
 impl FromArgMatches for OptionFlags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let given = |field| Some((field, matches.get_one::<Value>(field)?.clone()));
-        Ok(Self(Options(OPTIONS.iter().filter_map(|option| given(option.field)).collect())))
+        Ok(Self(Options(OPTIONS.iter().filter_map(|option| given(option.field)).collect_tree())))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {

@@ -12,7 +12,7 @@ use std::{
 use clap::Args;
 use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyModifiers};
 use tokio::task::{JoinSet, spawn_blocking};
-use weft_model::Label;
+use weft_model::{CollectTree as _, Label};
 
 use self::{
     rates::{Order, Rate},
@@ -141,7 +141,7 @@ async fn read(agent: &Client) -> anyhow::Result<Reading> {
     }
     let at = Instant::now();
     let findings = super::findings::of_cluster(agent, &status).await?;
-    let traffic = requests.join_all().await.into_iter().flatten().collect();
+    let traffic = requests.join_all().await.into_iter().flatten().collect_tree();
     Ok(Reading { at, status, findings, nodes, traffic })
 }
 

@@ -10,7 +10,7 @@ use time::OffsetDateTime;
 use tokio::sync::watch;
 use weft_control::{Controller, peer_cache::PeerCache};
 use weft_gossip::{Gossip, Statement, Statements, quic::QuicCarrier};
-use weft_model::{Label, Node, NodeId};
+use weft_model::{CollectTree as _, Label, Node, NodeId};
 
 use super::Environment;
 use crate::{
@@ -49,7 +49,7 @@ impl StoredCluster {
         let mut peers = peer_cache::load(state_dir);
         peers.forget_removed(&removed);
         let blocked = local_rules::load_blocked(state_dir)?;
-        peers.forget_removed(&blocked.keys().copied().collect());
+        peers.forget_removed(&blocked.keys().copied().collect_tree());
         let entries = decisions::load_entries(state_dir);
         if entries.is_empty() {
             statements.extend(decisions::first_entries(&env.identity, &peers));

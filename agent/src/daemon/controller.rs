@@ -8,7 +8,7 @@ use weft_control::{
     Controller, Now, Start,
     projection::{Aliases, HostContext},
 };
-use weft_model::{EndpointId, Node, VtepAddr};
+use weft_model::{CollectTree as _, EndpointId, Node, VtepAddr};
 use weft_vxlan::{DataPlane, published_targets};
 
 use super::{Environment, cluster::StoredCluster};
@@ -57,12 +57,12 @@ pub(super) async fn restore(
     let aliases = Aliases { range: choice.range, adopted: published_targets(&env.host) };
     let orphans = if state.is_new() { orphans::found(plane).await? } else { BTreeMap::new() };
     let ports = plane.present_ports().await?;
-    let previous = PreviousRun::new(&state, &ports.keys().copied().collect());
+    let previous = PreviousRun::new(&state, &ports.keys().copied().collect_tree());
     let start = Start {
         state,
         peers: stored.peers.clone(),
         node: node.clone(),
-        ports: ports.into_values().flatten().collect(),
+        ports: ports.into_values().flatten().collect_tree(),
         orphans,
         boot: std::fs::read_to_string(BOOT_ID)
             .with_context(|| format!("cannot read {BOOT_ID}: check that /proc is mounted"))?

@@ -6,7 +6,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use weft_control::Snapshot;
 use weft_gossip::Gossip;
-use weft_model::AgentLiveness;
+use weft_model::{AgentLiveness, CollectTree as _};
 use weft_vxlan::DataPlane;
 
 /// Passes the peers' liveness to the path probes, and the peers that answer them to the failure
@@ -25,10 +25,10 @@ pub(super) async fn report(
             let members = view.members.keys().map(|&node| (node, view.agent(node)));
             // `members` lacks a stopped agent whose records have not arrived.
             let stopped = view.stopped.iter().map(|&node| (node, AgentLiveness::Stopped));
-            plane.set_liveness(members.chain(stopped).collect());
+            plane.set_liveness(members.chain(stopped).collect_tree());
             let cluster = Arc::clone(&snapshots.borrow_and_update().cluster);
             let address = |&node: &_| Some((node, cluster.node(node)?.address));
-            forwarding.borrow_and_update().iter().filter_map(address).collect()
+            forwarding.borrow_and_update().iter().filter_map(address).collect_tree()
         };
         // The snapshot can lag behind the data plane.
         let lacks_address = peers.len() < forwarding.borrow().len();

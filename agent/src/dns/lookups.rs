@@ -17,7 +17,7 @@ use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 use weft_desired::surplus;
 use weft_gossip::identity::{StateFile, off_worker};
-use weft_model::{Chain, EndpointId, Label, NetworkId};
+use weft_model::{Chain, CollectTree as _, EndpointId, Label, NetworkId};
 
 use crate::{host::clock, snapshots::Snapshots};
 
@@ -224,7 +224,7 @@ impl Lookups {
     pub(crate) fn restore(&self, state_dir: &Path) -> StateFile<Histories> {
         let file = StateFile::<Histories>::new(state_dir.join("lookups.json"));
         let stored = file.load_or_relearn().unwrap_or_default().into_iter();
-        self.state().by_endpoint = stored.map(|own| (own.source.endpoint, own)).collect();
+        self.state().by_endpoint = stored.map(|own| (own.source.endpoint, own)).collect_tree();
         file
     }
 

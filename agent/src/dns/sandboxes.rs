@@ -31,7 +31,9 @@ use tokio_util::{
 use weft_control::state::{EndpointState, LocalEndpoint, LocalState};
 use weft_dns::Fallback;
 use weft_gossip::identity::off_worker;
-use weft_model::{Chain, Endpoint, Label, NetworkId, Protocol, SandboxId, differences};
+use weft_model::{
+    Chain, CollectTree as _, Endpoint, Label, NetworkId, Protocol, SandboxId, differences,
+};
 use weft_vxlan::{
     DnsRedirect, KernelError, Namespace, NamespaceError, NetlinkError, Process, rewrite_dns,
 };
@@ -256,7 +258,7 @@ fn dns_sandboxes(
 fn update(known: &mut BTreeMap<SandboxId, DnsSandbox>, old: &LocalState, new: &LocalState) {
     let changed = differences(&old.endpoints.by_id, &new.endpoints.by_id);
     let changed = changed.flat_map(|(_, old, new)| old.into_iter().chain(new));
-    let stale: BTreeSet<_> = changed.map(|local| &local.endpoint.sandbox).collect();
+    let stale: BTreeSet<_> = changed.map(|local| &local.endpoint.sandbox).collect_tree();
     for sandbox in &stale {
         known.remove(*sandbox);
     }
@@ -345,7 +347,7 @@ impl SandboxListeners {
                     let failed = failed.iter().map(|(one, error)| {
                         (one.sandbox.clone(), one.report(&self.listeners.findings, error))
                     });
-                    unserved = failed.chain(ended.into_iter().map(|id| (id, None))).collect();
+                    unserved = failed.chain(ended.into_iter().map(|id| (id, None))).collect_tree();
                 }
             }
         }

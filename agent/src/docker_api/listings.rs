@@ -17,7 +17,7 @@ use weft_control::{
     request::Sandbox,
     state::{EndpointState, LocalEndpoint},
 };
-use weft_model::{EndpointId, Label, Labels, Pending, Protocol, parse};
+use weft_model::{CollectTree as _, EndpointId, Label, Labels, Pending, Protocol, parse};
 
 use super::RETRY_DELAY;
 use crate::{
@@ -138,7 +138,7 @@ fn wanted(snapshot: &Snapshot) -> BTreeMap<EndpointId, (&LocalEndpoint, &BTreeSe
             && !local.endpoint.is_one_off();
         is_container.then_some((*id, (local, prefixes)))
     });
-    all.collect()
+    all.collect_tree()
 }
 
 fn is_stored_with_members(snapshot: &Snapshot, id: EndpointId) -> bool {
@@ -210,8 +210,8 @@ fn listing(container: &Inspected, name: &Label, prefixes: &BTreeSet<String>) -> 
     let Inspected { id, labels, ports, created, state, .. } = container;
     let of = |protocol| {
         let all = ports.iter().chain(labels.get("weft.port")).filter_map(|text| port(text));
-        let all: BTreeSet<u16> = all.filter(|it| it.1 == protocol).map(|it| it.0).collect();
-        all.into_iter().take(MAX_PORTS).collect()
+        let all: BTreeSet<u16> = all.filter(|it| it.1 == protocol).map(|it| it.0).collect_tree();
+        all.into_iter().take(MAX_PORTS).collect_tree()
     };
     let (tcp, udp) = (of(Protocol::Tcp), of(Protocol::Udp));
     let mut listing = Listing { labels: labels.clone(), tcp, udp };

@@ -7,7 +7,7 @@ use std::{
 };
 
 use weft_control::{cluster::Cluster, state::LocalEndpoint};
-use weft_model::{Endpoint, Label, Network};
+use weft_model::{CollectTree as _, Endpoint, Label, Network};
 use weft_vxlan::DataPlane;
 
 use crate::{
@@ -32,7 +32,7 @@ pub(super) async fn read(
         return Ok(Vec::new());
     };
     let targets = target_ports(cluster, local);
-    let read = || connections::open(&namespace, endpoint.ips().collect(), targets.clone());
+    let read = || connections::open(&namespace, endpoint.ips().collect_tree(), targets.clone());
     let mut inbound = read().await?;
     // Checks come from the gateway, like translated clients, but have a socket in its namespace.
     let may_be_check = |from: &SocketAddr| is_gateway(network, from.ip());
@@ -55,7 +55,7 @@ fn target_ports(cluster: &Cluster, local: &LocalEndpoint) -> BTreeSet<u16> {
     let services = cluster
         .services(endpoint.network)
         .filter(|service| service.backends().any(|backend| backend.endpoint.id == endpoint.id));
-    let mut ports: BTreeSet<_> = local.ports.iter().map(|port| port.container_port).collect();
+    let mut ports: BTreeSet<_> = local.ports.iter().map(|port| port.container_port).collect_tree();
     for service in services {
         let forwarded = service.definition().into_iter().flat_map(|definition| &definition.ports);
         ports.extend(forwarded.map(|port| port.target.get()));
@@ -83,7 +83,7 @@ fn peers(
     let names: BTreeMap<IpAddr, &Label> = cluster
         .endpoints(network.id)
         .flat_map(|it| it.endpoint.ips().map(move |ip| (ip, &it.endpoint.name)))
-        .collect();
+        .collect_tree();
     let peer = |((address, port), connections)| {
         let gateway = is_gateway(network, address).then(|| Label::standing_for("gateway"));
         let name = gateway.or_else(|| names.get(&address).copied().cloned());
@@ -104,7 +104,7 @@ fn metrics_ports(
     let mut scraped = labels::scraped_ports(&endpoint.labels).unwrap_or_default();
     let proxied =
         endpoint.labels.iter().filter(|(key, _)| key.ends_with(".loadbalancer.server.port"));
-    let proxied: BTreeSet<u16> = proxied.filter_map(|(_, port)| port.parse().ok()).collect();
+    let proxied: BTreeSet<u16> = proxied.filter_map(|(_, port)| port.parse().ok()).collect_tree();
     let has_another = listening.union(targets).any(|port| !scraped.contains(port));
     scraped.retain(|port| has_another && !targets.contains(port) && !proxied.contains(port));
     scraped

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_model::{Label, Network, NodeId, Sealing};
+use weft_model::{CollectTree as _, Label, Network, NodeId, Sealing};
 use weft_seal::{Counters, OffloadStatus, PathStatus, PeerStatus, TunnelStatus};
 use weft_vxlan::{Carriage, Missing, Status};
 
@@ -88,7 +88,7 @@ impl Readings<'_> {
             unreachable,
             sealed_packets: traffic.sealed_packets,
             opened_packets: traffic.opened_packets,
-            drops: traffic.drops.iter().map(|(why, n)| (why.as_str().into(), *n)).collect(),
+            drops: traffic.drops.iter().map(|(why, n)| (why.as_str().into(), *n)).collect_tree(),
         }
     }
 
@@ -132,9 +132,10 @@ impl Readings<'_> {
     /// Returns the unreachable nodes that have endpoints on `network`, each with the reason.
     fn unreachable(&self, network: &Network) -> BTreeMap<Label, String> {
         let Snapshot { me, cluster, .. } = self.snapshot;
-        let nodes: BTreeSet<_> = cluster.endpoints(network.id).map(|placed| placed.node).collect();
+        let nodes: BTreeSet<_> =
+            cluster.endpoints(network.id).map(|placed| placed.node).collect_tree();
         let others = nodes.into_iter().filter(|node| node != me);
-        others.filter_map(|node| self.unreachable_peer(cluster, node)).collect()
+        others.filter_map(|node| self.unreachable_peer(cluster, node)).collect_tree()
     }
 
     fn unreachable_peer(&self, cluster: &Cluster, node: NodeId) -> Option<(Label, String)> {

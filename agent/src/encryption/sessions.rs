@@ -10,7 +10,7 @@ use time::OffsetDateTime;
 use tokio::{sync::watch, time as clock};
 use tokio_util::sync::CancellationToken;
 use weft_gossip::quic::{ExportError, QuicCarrier, Session};
-use weft_model::{Capability, Chain, Family, NodeId, VtepAddr};
+use weft_model::{Capability, Chain, CollectTree as _, Family, NodeId, VtepAddr};
 use weft_seal::{
     Members, Peer,
     key::{Role, Root},
@@ -54,7 +54,7 @@ impl Sessions {
                         .as_ref()
                         .is_some_and(|node| node.supports(Capability::SplitDatagrams))
                 });
-                self.reassembling.send_replace(capable.map(|member| member.id).collect());
+                self.reassembling.send_replace(capable.map(|member| member.id).collect_tree());
             }
             self.update(&mut keyring, &cluster);
             last_cluster = Some(cluster);
@@ -127,7 +127,7 @@ impl Sessions {
             };
             Some((member.id, peer))
         });
-        Members { peers: peers.collect() }
+        Members { peers: peers.collect_tree() }
     }
 }
 
@@ -173,7 +173,7 @@ fn is_same(one: &Members, other: &Members) -> bool {
         let plain = |peer: &Peer| (peer.name.clone(), peer.address, peer.fault.clone());
         same_roots && plain(a) == plain(b) && a.offer == b.offer && a.public == b.public
     };
-    let others: BTreeMap<_, _> = other.peers.iter().collect();
+    let others: BTreeMap<_, _> = other.peers.iter().collect_tree();
     one.peers.len() == others.len()
         && one.peers.iter().all(|(id, peer)| others.get(id).is_some_and(|other| alike(peer, other)))
 }

@@ -3,7 +3,7 @@
 //! A plugin runs as a new process for each operation and keeps no state. It labels each endpoint so
 //! that later calls can find the endpoint through the agent.
 
-use weft_model::Labels;
+use weft_model::{CollectTree as _, Labels};
 
 use crate::{
     api::{
@@ -36,7 +36,7 @@ impl AttachmentKey {
             (CONTAINER, &self.container),
             (IFNAME, &self.ifname),
         ];
-        pairs.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+        pairs.into_iter().map(|(key, value)| (key.to_owned(), value.to_owned())).collect_tree()
     }
 
     /// Returns whether `labels` identify this attachment.

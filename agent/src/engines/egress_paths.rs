@@ -6,7 +6,9 @@ use std::{
 };
 
 use weft_control::{Snapshot, cluster::Cluster, request::Sandbox, state::LocalEndpoint};
-use weft_model::{Cidr, Endpoint, Family, Label, Network, Policy, PolicyAction, PolicyPort};
+use weft_model::{
+    Cidr, CollectTree as _, Endpoint, Family, Label, Network, Policy, PolicyAction, PolicyPort,
+};
 
 use super::naming::subject;
 use crate::api::{
@@ -175,7 +177,7 @@ fn bypassed_by_name<'a>(
 
 /// Returns one of each run of ports that `policies` treat alike.
 fn ports<'a>(policies: impl Iterator<Item = &'a Policy>) -> BTreeSet<Option<PolicyPort>> {
-    policies.flat_map(Policy::port_edges).map(Some).chain([None]).collect()
+    policies.flat_map(Policy::port_edges).map(Some).chain([None]).collect_tree()
 }
 
 /// Returns the strictest deny policy for `port` and whether it is enforced, unless one of `rules`

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
-use weft_model::{Label, Subnet};
+use weft_model::{CollectTree as _, Label, Subnet};
 
 use crate::api::{
     client::{Client, ClientError, encode},
@@ -140,7 +140,7 @@ impl DesiredNetwork {
             encrypted: self.encrypted.unwrap_or_default(),
             ipv6: self.ipv6,
             labels: BTreeMap::new(),
-            options: mtu.into_iter().chain(transient).collect(),
+            options: mtu.into_iter().chain(transient).collect_tree(),
         }
     }
 }

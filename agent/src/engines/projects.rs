@@ -8,7 +8,7 @@ use tokio_util::sync::CancellationToken;
 use weft_control::{Snapshot, cluster::Cluster, request::Sandbox, rosters::Rosters};
 use weft_dns::{Container, ProjectHistory, ProjectNames, Roster, short_names};
 use weft_gossip::identity::StateFile;
-use weft_model::{NetworkId, dependencies};
+use weft_model::{CollectTree as _, NetworkId, dependencies};
 
 use super::docker;
 use crate::{
@@ -117,7 +117,7 @@ fn containers(snapshot: &Snapshot, listed: &[Container]) -> Vec<Container> {
             project: endpoint.project()?,
             id: engine.map_or_else(|| endpoint.id.to_string(), |(_, id)| id.to_owned()),
             names: short_names(endpoint),
-            dependencies: dependencies(&endpoint.labels).collect(),
+            dependencies: dependencies(&endpoint.labels).collect_tree(),
             lingers: engine.is_some(),
         })
     });

@@ -9,7 +9,7 @@ use tokio_util::{
     task::TaskTracker,
 };
 use weft_model::{
-    Check, Condition, EndpointId, Label, NetworkId, Probe, Verdict,
+    Check, CollectTree as _, Condition, EndpointId, Label, NetworkId, Probe, Verdict,
     reserved::container_state::engine_entry,
 };
 
@@ -235,7 +235,7 @@ impl<P: Prober> Checker<P> {
             };
             Some(((*self.backends.get(endpoint)?, *endpoint), [engine_entry(failure)].into()))
         });
-        entries.collect()
+        entries.collect_tree()
     }
 
     fn publish(&mut self) {

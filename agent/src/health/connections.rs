@@ -6,7 +6,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
 };
 
-use weft_model::Protocol;
+use weft_model::{CollectTree as _, Protocol};
 use weft_vxlan::{Namespace, NamespaceError};
 
 /// A container's open inbound TCP connections, and the ports on which it accepts more.
@@ -40,7 +40,7 @@ pub(crate) async fn open(
 /// Fails if the namespace cannot be entered or its tables cannot be read.
 pub(crate) async fn all(namespace: &Namespace) -> io::Result<BTreeSet<(SocketAddr, SocketAddr)>> {
     let list = |tables: String| {
-        tables.lines().filter_map(Socket::parse).map(|it| (it.local, it.remote)).collect()
+        tables.lines().filter_map(Socket::parse).map(|it| (it.local, it.remote)).collect_tree()
     };
     let read = move || Ok(read_tables(TCP).map(list));
     namespace.run_async(read).await.map_err(io::Error::other::<NamespaceError>)?
@@ -94,8 +94,8 @@ fn open_in(tables: &str, ips: &BTreeSet<IpAddr>, ports: &BTreeSet<u16>) -> Inbou
             && (it.local.ip().is_unspecified() || ips.contains(&it.local.ip().to_canonical()))
     });
     Inbound {
-        open: open.map(|it| (canonical(it.remote), canonical(it.local))).collect(),
-        listening: listening.map(|it| it.local.port()).collect(),
+        open: open.map(|it| (canonical(it.remote), canonical(it.local))).collect_tree(),
+        listening: listening.map(|it| it.local.port()).collect_tree(),
     }
 }
 

@@ -20,6 +20,7 @@ use std::{path::PathBuf, sync::Arc};
 
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use weft_model::CollectTree as _;
 use weft_vxlan::DataPlane;
 
 pub use self::engine::{EngineContainer, EngineContainers, EngineHealth};
@@ -83,7 +84,7 @@ fn wanted(snapshot: &Snapshot) -> DesiredChecks {
         networks.flat_map(|id| snapshot.cluster.services(id)).flat_map(|it| it.backends());
     let backends = backends.filter(|backend| backend.node == snapshot.me);
     DesiredChecks {
-        backends: backends.map(|it| (it.endpoint.id, it.endpoint.network)).collect(),
+        backends: backends.map(|it| (it.endpoint.id, it.endpoint.network)).collect_tree(),
         targets: targets(snapshot),
         verdicts: snapshot.state.endpoints.verdicts.clone(),
     }

@@ -12,7 +12,7 @@ use nix::{
     ifaddrs::{InterfaceAddress, getifaddrs},
     sys::socket::SockaddrStorage,
 };
-use weft_model::{Family, SandboxId};
+use weft_model::{CollectTree as _, Family, SandboxId};
 use weft_vxlan::{Namespace, NamespaceError};
 
 use crate::text_file::read_lossy;
@@ -112,7 +112,7 @@ fn default_routes(v4: &str, v6: &str) -> BTreeSet<(Family, String)> {
         let interface = fields.last().filter(|name| **name != "lo")?;
         everything.then(|| (Family::V6, (*interface).to_owned()))
     });
-    v4.chain(v6).collect()
+    v4.chain(v6).collect_tree()
 }
 
 #[cfg(test)]

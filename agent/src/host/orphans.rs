@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, path::Path};
 
 use weft_control::{request::Sandbox, state::Orphan};
-use weft_model::EndpointId;
+use weft_model::{CollectTree as _, EndpointId};
 use weft_vxlan::{DataPlane, FoundPort, KernelError};
 
 use crate::{host::sandbox::Locate, text_file};
@@ -32,7 +32,7 @@ pub async fn found(plane: &DataPlane) -> Result<BTreeMap<EndpointId, Orphan>, Ke
             Orphan { network: port.network, mac: port.mac, ips: port.ips, sandbox, container },
         )
     };
-    Ok(ports.into_iter().map(orphan).collect())
+    Ok(ports.into_iter().map(orphan).collect_tree())
 }
 
 /// Describes a namespace path for users: `process 4711 (nginx)` for a `/proc` path, otherwise the

@@ -21,7 +21,7 @@ use weft_gossip::{
     identity::{Authority, Certificate, Issuer, off_worker, write_atomic},
     quic::{QuicCarrier, is_by_present_authority},
 };
-use weft_model::{Capability, Chain, Label, NodeId};
+use weft_model::{Capability, Chain, CollectTree as _, Label, NodeId};
 
 pub(crate) use self::follower::try_load;
 pub use self::follower::{Follower, dismissed, load, load_entries, removed};
@@ -278,7 +278,7 @@ impl Decisions {
             Some(certificate.issuer()?.public_key().node_id() == node)
         };
         let certified = certificates.iter().filter(|(_, der)| is_by(der) == Some(true));
-        let certified = certified.map(|(holder, _)| *holder).collect();
+        let certified = certified.map(|(holder, _)| *holder).collect_tree();
         self.sign_entries(authority, |by| by == Some(node)).await?;
         self.decide(authority, &Decision::Dismiss { node, certified }).await
     }

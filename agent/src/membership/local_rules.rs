@@ -15,7 +15,7 @@ use weft_gossip::{
     identity::{Identity, Persisted, StateFile},
     membership::Rules,
 };
-use weft_model::{Label, NodeId};
+use weft_model::{CollectTree as _, Label, NodeId};
 
 use crate::{config::Config, host::clock};
 
@@ -44,7 +44,7 @@ impl LocalRules {
     pub fn new(config: &Config, identity: &Identity, blocked: BTreeMap<NodeId, Label>) -> Self {
         let rules = Rules {
             strict_expiry: config.strict_expiry,
-            blocked: blocked.keys().copied().collect(),
+            blocked: blocked.keys().copied().collect_tree(),
         };
         let last_ran = identity.last_mark().unwrap_or(0);
         let is_returning =
@@ -78,7 +78,7 @@ impl LocalRules {
                 None => all.remove(&node),
             };
             blocked.change(edit).await?;
-            anyhow::Ok(roster.block(blocked.current().keys().copied().collect()).await?)
+            anyhow::Ok(roster.block(blocked.current().keys().copied().collect_tree()).await?)
         });
         change.await?
     }

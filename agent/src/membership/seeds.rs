@@ -14,7 +14,7 @@ use weft_gossip::{
     ClusterView, Gossip,
     identity::{Identity, StateFile},
 };
-use weft_model::{Node, NodeId};
+use weft_model::{CollectTree as _, Node, NodeId};
 
 /// The addresses of the peers that were alive when the agent last ran. They change whenever a peer
 /// comes or goes. [`last_known_file`] has them too, so only that file must survive a power cut.
@@ -52,7 +52,7 @@ pub async fn remember(me: NodeId, state_dir: PathBuf, gossip: Gossip, stop: Canc
         let peers = view.members.values().filter(|member| member.id != me);
         let present: BTreeMap<_, Vec<_>> = peers
             .filter_map(|peer| Some((peer.id, peer.node.as_ref()?.agent_addresses().collect())))
-            .collect();
+            .collect_tree();
         if before.is_empty() && !present.is_empty() {
             // The file exists only after a restore.
             let _ = tokio::fs::remove_file(restored_marker(&state_dir)).await;
@@ -78,7 +78,7 @@ pub async fn remember(me: NodeId, state_dir: PathBuf, gossip: Gossip, stop: Canc
 
 /// Returns the addresses to contact at startup: all stored peers and join seeds, except this node.
 pub fn seeds(identity: &Identity, state_dir: &Path, own: SocketAddr) -> Vec<SocketAddr> {
-    let mut seeds: BTreeSet<SocketAddr> = load(state_dir).into_iter().collect();
+    let mut seeds: BTreeSet<SocketAddr> = load(state_dir).into_iter().collect_tree();
     seeds.extend(identity.seeds());
     seeds.remove(&own);
     seeds.into_iter().collect()
@@ -101,7 +101,7 @@ pub async fn follow(
         let found = live(&current, me);
         // Version 0.1 reads this file, and mistakes two addresses of one peer for a cloned identity.
         let others: BTreeSet<SocketAddr> =
-            live_peers(&current, me).map(|node| node.address).collect();
+            live_peers(&current, me).map(|node| node.address).collect_tree();
         addresses.send_if_modified(|current| {
             let changed = *current != found;
             if changed {

@@ -17,7 +17,7 @@ use weft_gossip::{
     identity::{Identity, NODE_VALIDITY},
     quic::{self, Admission, QuicCarrier, QuicConfig},
 };
-use weft_model::NodeId;
+use weft_model::{CollectTree as _, NodeId};
 
 use super::{local_rules::LocalRules, names::Names};
 use crate::{api::peer_reads, config::Config};
@@ -82,7 +82,7 @@ pub(crate) async fn follow_public_addresses(
             let public: Vec<_> = member.node.as_ref()?.agent_addresses().skip(1).collect();
             (!public.is_empty()).then_some((member.id, public))
         });
-        carrier.set_public_addresses(public.collect());
+        carrier.set_public_addresses(public.collect_tree());
         if !matches!(stop.run_until_cancelled(views.changed()).await, Some(Ok(()))) {
             return;
         }

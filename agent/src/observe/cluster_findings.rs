@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use serde::Deserialize;
 use tokio::{task::JoinSet, time};
 use weft_control::{Snapshot, refusal::Refusal};
-use weft_model::{Label, NodeId};
+use weft_model::{CollectTree as _, Label, NodeId};
 
 use super::{diagnosis::Diagnosis, status::Report};
 use crate::api::{
@@ -43,7 +43,7 @@ impl Diagnosis {
     pub(crate) async fn cluster_findings(&self, members: Vec<MemberStatus>) -> ClusterFindings {
         let snapshot = self.report.snapshot();
         let rtts = self.carrier.peers().into_iter().map(|peer| (peer.node, peer.rtt));
-        let rtts: BTreeMap<NodeId, Duration> = rtts.collect();
+        let rtts: BTreeMap<NodeId, Duration> = rtts.collect_tree();
         let mut reads = JoinSet::new();
         for member in members.into_iter().filter(|member| member.id != snapshot.me) {
             let (this, snapshot) = (self.clone(), Arc::clone(&snapshot));

@@ -19,7 +19,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use weft_control::cluster::{Cluster, Readiness};
-use weft_model::{EndpointId, Label, Liveness, NetworkId, NodeId};
+use weft_model::{CollectTree as _, EndpointId, Label, Liveness, NetworkId, NodeId};
 
 use crate::{
     api::types::{Event, Finding, LoggedEvent},
@@ -216,7 +216,7 @@ fn facts_of_findings(findings: &[Finding]) -> Facts {
         let key = Key::Finding(finding.id.as_str().to_owned(), finding.subject.clone());
         (key, Fact { subject: finding.id.as_str().to_owned(), state: finding.problem.clone() })
     };
-    findings.iter().map(fact).collect()
+    findings.iter().map(fact).collect_tree()
 }
 
 /// Returns the differences between two sets of facts. A finding whose text changes does not produce

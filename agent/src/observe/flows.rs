@@ -32,7 +32,7 @@ use weft_control::{
 };
 use weft_desired::Flows;
 use weft_gossip::identity::off_worker;
-use weft_model::{Capability, Chain, Label, Network, NodeId};
+use weft_model::{Capability, Chain, CollectTree as _, Label, Network, NodeId};
 
 use self::{
     holders::{Millis, attached_by},
@@ -371,7 +371,7 @@ fn without_journal(
 fn peers(snapshot: &Snapshot, networks: &[&Arc<Network>], query: &FlowQuery) -> BTreeSet<NodeId> {
     let cluster = &snapshot.cluster;
     let endpoints = networks.iter().flat_map(|network| cluster.endpoints(network.id));
-    let mut peers: BTreeSet<NodeId> = endpoints.map(|placed| placed.node).collect();
+    let mut peers: BTreeSet<NodeId> = endpoints.map(|placed| placed.node).collect_tree();
     if networks.iter().any(|network| !network.driver.is_local()) {
         // An older agent has lost the flows of its exited containers, which is a gap in a history.
         let is_asked = |id: &NodeId| has_journal(cluster, *id) || query.since.is_some();

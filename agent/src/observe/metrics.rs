@@ -23,7 +23,7 @@ use prometheus_client::{
     collector::Collector, encoding::DescriptorEncoder, metrics::info::Info, registry::Registry,
 };
 use weft_gossip::Gossip;
-use weft_model::{Label, Network, NetworkId};
+use weft_model::{CollectTree as _, Label, Network, NetworkId};
 
 pub(crate) use self::exposition::Format;
 use crate::{
@@ -138,7 +138,7 @@ fn labels(cluster: &Cluster) -> BTreeMap<NetworkId, String> {
     let label = |network: &Network| {
         if has_name(network) { network.name.to_string() } else { network.id.short() }
     };
-    cluster.networks().map(|network| (network.id, label(network))).collect()
+    cluster.networks().map(|network| (network.id, label(network))).collect_tree()
 }
 
 /// A point-in-time sample of all metrics.

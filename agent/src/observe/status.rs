@@ -23,7 +23,9 @@ use tokio::sync::watch;
 use weft_desired::PROBE_NETWORK;
 use weft_dns::Directory;
 use weft_gossip::{Gossip, Liveness, Member, quic::QuicCarrier};
-use weft_model::{DnsName, Endpoint, EndpointId, Label, Network, NodeId, QualifiedName};
+use weft_model::{
+    CollectTree as _, DnsName, Endpoint, EndpointId, Label, Network, NodeId, QualifiedName,
+};
 use weft_seal::Tunnel;
 use weft_vxlan::{DataPlane, Parents};
 
@@ -81,7 +83,7 @@ impl Report {
     pub fn nodes(&self) -> Vec<NodeStatus> {
         let snapshot = self.snapshot();
         let connected = self.carrier.peers().into_iter();
-        let connected: BTreeMap<NodeId, _> = connected.map(|peer| (peer.node, peer)).collect();
+        let connected: BTreeMap<NodeId, _> = connected.map(|peer| (peer.node, peer)).collect_tree();
         let (paths, faults) =
             (Arc::clone(&self.plane.paths().borrow()), self.plane.observed().path_faults);
         let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
@@ -335,7 +337,7 @@ impl Report {
             let reason = network.flow_cache_off.clone().or(tunnel)?;
             Some((snapshot.cluster.network(*id)?.name.to_string(), reason))
         });
-        networks.collect()
+        networks.collect_tree()
     }
 }
 
@@ -458,7 +460,7 @@ fn addresses_of(cluster: &Cluster, network: &Network, name: &str) -> Vec<Resolve
     let ready = behind.into_iter().flat_map(|service| service.backends());
     let ready = ready.filter(|backend| backend.state.is_ready() && is_in_scope(backend.endpoint));
     let mut found: BTreeMap<(EndpointId, NodeId), &Endpoint> =
-        ready.map(|backend| ((backend.endpoint.id, backend.node), backend.endpoint)).collect();
+        ready.map(|backend| ((backend.endpoint.id, backend.node), backend.endpoint)).collect_tree();
     if definition.is_none() {
         let named = cluster.endpoints(network.id).filter(|placed| placed.alive);
         let is_replica =

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use weft_control::cluster::Cluster;
 use weft_ipam::{Layout, is_starved};
-use weft_model::{Family, Network, NodeId, Pool};
+use weft_model::{CollectTree as _, Family, Network, NodeId, Pool};
 use weft_vxlan::limits::Usage;
 
 use crate::api::{
@@ -24,7 +24,7 @@ pub(crate) fn usage(cluster: &Cluster, network: &Network) -> Vec<(Family, Usage)
     let containers = cluster.endpoints(network.id).flat_map(|placed| placed.endpoint.ips());
     let vips = cluster.services(network.id).flat_map(|service| service.vips).copied();
     let assigned = containers.chain(vips).filter(|ip| is_dynamic(ip) && layout.is_usable(*ip));
-    let assigned: BTreeSet<IpAddr> = assigned.collect();
+    let assigned: BTreeSet<IpAddr> = assigned.collect_tree();
     let of_pool = |pool: &Pool| {
         let (family, net) = (pool.subnet.family(), pool.subnet.net());
         let blocks = layout.blocks(family)?;

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use axum::{Json, extract::State};
 use weft_control::{apply::Change, cluster::Cluster, lookup, refusal::Refusal};
 use weft_gossip::identity::off_worker;
-use weft_model::Network;
+use weft_model::{CollectTree as _, Network};
 
 use super::{Answer, Api, Body, name_refusals, routes::routes};
 use crate::{
@@ -28,7 +28,7 @@ async fn dry_run(State(api): State<Api>, Body(request): Body<DryRun>) -> Answer<
         }
         _ => None,
     });
-    let networks: BTreeSet<String> = networks.collect();
+    let networks: BTreeSet<String> = networks.collect_tree();
     let before = Arc::clone(&api.report.snapshot().cluster);
     match api.control.dry_run(request.changes.clone()).await? {
         Ok(cluster) => {

@@ -4,7 +4,7 @@ use axum::{
 };
 use schemars::JsonSchema;
 use serde::Deserialize;
-use weft_model::{Label, Protocol, Publication, QualifiedName};
+use weft_model::{CollectTree as _, Label, Protocol, Publication, QualifiedName};
 
 use super::{
     super::{
@@ -46,7 +46,7 @@ fn details(api: &Api, status: ServiceStatus) -> ServiceDetails {
     });
     ServiceDetails {
         qualified_name: scope.map(|name| name.to_string()),
-        projects: projects.collect(),
+        projects: projects.collect_tree(),
         status: Extended { base: status, more: Options::of_extensions(&extensions) },
     }
 }

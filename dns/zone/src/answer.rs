@@ -22,7 +22,7 @@ use domain::{
     rdata::{A, Aaaa, Ptr, Soa, Srv},
 };
 use rand::Rng;
-use weft_model::{DnsName, Label, NetworkId};
+use weft_model::{CollectTree as _, DnsName, Label, NetworkId};
 
 use crate::{
     directory::Directory,
@@ -417,7 +417,7 @@ impl ResponseBuilder<'_> {
     /// omitted without setting the TC bit (RFC 2181 §9).
     fn push_addresses(&self, additional: &mut AdditionalBuilder<Target>, targets: &[view::Target]) {
         let named: BTreeMap<&DnsName, &[IpAddr]> =
-            targets.iter().map(|target| (&target.name, target.addresses.as_slice())).collect();
+            targets.iter().map(|target| (&target.name, target.addresses.as_slice())).collect_tree();
         for (name, ip) in
             named.into_iter().flat_map(|(name, ips)| ips.iter().map(move |ip| (name, ip)))
         {

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr, num::NonZeroU16, sync::LazyLock};
 
-use weft_model::{DnsName, Label, Labels, Protocol};
+use weft_model::{CollectTree as _, DnsName, Label, Labels, Protocol};
 
 /// The backends of one service. The service's addresses are in a separate [`Entry`](crate::Entry).
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -95,7 +95,7 @@ pub(crate) fn ports_of(
     named: &[NamedPort],
     wanted: Option<&SrvPort<'_>>,
 ) -> Vec<BackendPort> {
-    let own: BTreeSet<BackendPort> = named.iter().map(|named| named.port).collect();
+    let own: BTreeSet<BackendPort> = named.iter().map(|named| named.port).collect_tree();
     let Some(wanted) = wanted else {
         return if backend.ports.is_empty() {
             own.into_iter().collect()

@@ -3,7 +3,9 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use weft_model::{AddressGrant, BlockIndex, EndpointId, Family, Hold, NodeId, Unit, WantRecord};
+use weft_model::{
+    AddressGrant, BlockIndex, CollectTree as _, EndpointId, Family, Hold, NodeId, Unit, WantRecord,
+};
 
 use crate::{
     local_view::{LocalView, Need},
@@ -168,7 +170,7 @@ pub(crate) fn wants(
 ) -> WantRecord {
     let held = |ip| own.holder_of(local.layout.network(), ip).is_some();
     let mut wants = WantRecord {
-        addresses: requests.fixed().filter(|&ip| !held(ip)).collect(),
+        addresses: requests.fixed().filter(|&ip| !held(ip)).collect_tree(),
         ..WantRecord::default()
     };
     for family in [Family::V4, Family::V6] {

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use weft_model::{BlockIndex, Family, Unit};
+use weft_model::{BlockIndex, CollectTree as _, Family, Unit};
 
 use crate::{
     demand::{self, Demand, Requests},
@@ -156,5 +156,5 @@ fn block_returns(
 /// Returns the fixed addresses that other live nodes have requested but not yet received.
 fn wanted_elsewhere(local: &LocalView<'_>, own: &State) -> BTreeSet<IpAddr> {
     let others = local.wanted_addresses().filter(|(node, _)| *node != own.node);
-    others.map(|(_, ip)| ip).collect()
+    others.map(|(_, ip)| ip).collect_tree()
 }

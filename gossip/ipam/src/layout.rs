@@ -6,7 +6,7 @@ use std::{
     net::IpAddr,
 };
 
-use weft_model::{BlockIndex, Family, Network, NodeId, Pool, Unit};
+use weft_model::{BlockIndex, CollectTree as _, Family, Network, NodeId, Pool, Unit};
 
 /// The division of a network's address space into units, and the owner of each unit.
 ///
@@ -136,7 +136,7 @@ impl<'a> Layout<'a> {
     pub(crate) fn unusable_in(self, family: Family, index: BlockIndex) -> BTreeSet<IpAddr> {
         let Some(pool) = self.network.pool(family) else { return BTreeSet::new() };
         let blocks = Blocks::of(pool);
-        unusable(pool).filter(|ip| blocks.index_of(*ip) == Some(index)).collect()
+        unusable(pool).filter(|ip| blocks.index_of(*ip) == Some(index)).collect_tree()
     }
 
     /// Returns the blocks owned by `lender`, in ascending order.
@@ -180,7 +180,7 @@ impl<'a> Layout<'a> {
     /// address need checking.
     fn unusable_blocks(self, family: Family) -> BTreeSet<BlockIndex> {
         let Some(pool) = self.network.pool(family) else { return BTreeSet::new() };
-        let (blocks, unusable) = (Blocks::of(pool), unusable(pool).collect::<BTreeSet<_>>());
+        let (blocks, unusable) = (Blocks::of(pool), unusable(pool).collect_tree::<BTreeSet<_>>());
         if blocks.size() as usize > unusable.len() {
             return BTreeSet::new();
         }
@@ -188,7 +188,7 @@ impl<'a> Layout<'a> {
             .into_iter()
             .filter_map(|ip| blocks.index_of(ip))
             .filter(|&index| self.usable_in(family, index).next().is_none())
-            .collect()
+            .collect_tree()
     }
 
     fn hash(self, ip: IpAddr) -> u64 {

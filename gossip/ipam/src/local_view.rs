@@ -6,7 +6,9 @@ use std::{
     net::IpAddr,
 };
 
-use weft_model::{BlockIndex, Family, HoldRecord, Loan, LoanRecord, NodeId, Unit, WantRecord};
+use weft_model::{
+    BlockIndex, CollectTree as _, Family, HoldRecord, Loan, LoanRecord, NodeId, Unit, WantRecord,
+};
 
 use crate::{Layout, State, View};
 
@@ -109,7 +111,7 @@ impl<'a> LocalView<'a> {
                 },
             })
             .filter(|&index| self.layout.lender(Unit::Block(family, index)) == Some(lender))
-            .collect();
+            .collect_tree();
         share - touched.into_iter().filter(|&b| self.is_taken(family, b)).count()
     }
 
@@ -229,7 +231,7 @@ impl<'a> LocalView<'a> {
             Unit::Address(ip) if loan.to == node && self.is_active(unit, loan) => Some(ip),
             _ => None,
         });
-        addresses.collect()
+        addresses.collect_tree()
     }
 
     fn is_endpoint_of(&self, node: NodeId, ip: IpAddr) -> bool {

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use weft_model::{AddressGrant, Network, NodeId, Unit};
+use weft_model::{AddressGrant, CollectTree as _, Network, NodeId, Unit};
 
 use crate::{Layout, View, local_view::LocalView};
 
@@ -46,7 +46,7 @@ pub fn refused(network: &Network, view: &View<'_>) -> BTreeMap<NodeId, u64> {
         let refused = families().map(|family| local.refused(node, want, family)).sum();
         (node, refused)
     });
-    refused.filter(|(_, refused)| *refused > 0).collect()
+    refused.filter(|(_, refused)| *refused > 0).collect_tree()
 }
 
 fn lender_agrees(local: &LocalView<'_>, node: NodeId, grant: &AddressGrant) -> bool {

@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use weft_model::{AddressGrant, BlockIndex, Family, Network, NodeId, Unit};
+use weft_model::{AddressGrant, BlockIndex, CollectTree as _, Family, Network, NodeId, Unit};
 
 use crate::{
     Layout, View,
@@ -52,7 +52,7 @@ pub(crate) fn wanted(
         Some(holder) => holder == own.node,
         None => is_obtainable(local, own, *ip),
     };
-    let mut wanted: BTreeSet<_> = earlier.filter(has_moved).take(count).collect();
+    let mut wanted: BTreeSet<_> = earlier.filter(has_moved).take(count).collect_tree();
     let mut owners = local.layout.lenders().into_iter().filter(|it| local.is_reachable(*it));
     if wanted.len() == count || owners.any(|owner| local.free_blocks(owner, family) > 0) {
         return wanted;
@@ -76,7 +76,7 @@ pub(crate) fn wanted(
         all
     });
     let peers = local.wants().filter(|(node, _)| *node != own.node);
-    let contested: BTreeSet<_> = peers.flat_map(|(_, want)| &want.addresses).collect();
+    let contested: BTreeSet<_> = peers.flat_map(|(_, want)| &want.addresses).collect_tree();
     for ip in returned.chain(unused) {
         if !contested.contains(&ip) && is_obtainable(local, own, ip) {
             wanted.insert(ip);

@@ -1,6 +1,6 @@
 //! Address usage counts, derived from a node's state for status reports and allocation errors.
 
-use weft_model::{Family, Network, Unit};
+use weft_model::{CollectTree as _, Family, Network, Unit};
 
 use crate::{Layout, State, View, demand, local_view::LocalView, state::Clock};
 
@@ -32,7 +32,7 @@ pub(crate) fn of(network: &Network, own: &State, clock: &Clock<'_>, family: Fami
         Unit::Address(ip) => (Family::of(*ip) == family).then_some(*ip),
         Unit::Block(..) => None,
     });
-    let all: std::collections::BTreeSet<_> = of_blocks.chain(singles).collect();
+    let all: std::collections::BTreeSet<_> = of_blocks.chain(singles).collect_tree();
 
     let leased = all.iter().filter(|ip| own.leases.contains_key(ip)).count();
     let waits = |ip| own.is_quarantined(ip, clock) && !own.leases.contains_key(&ip);

@@ -4,6 +4,8 @@ use std::{collections::BTreeSet, fmt};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
+use crate::CollectTree as _;
+
 /// Declares each capability with its wire name and a description for error messages.
 macro_rules! capabilities {
     ($($(#[$doc:meta])* $variant:ident = $name:literal, $description:literal;)*) => {
@@ -136,7 +138,7 @@ impl Capabilities {
 
 impl FromIterator<Capability> for Capabilities {
     fn from_iter<I: IntoIterator<Item = Capability>>(capabilities: I) -> Self {
-        Self(capabilities.into_iter().collect())
+        Self(capabilities.into_iter().collect_tree())
     }
 }
 

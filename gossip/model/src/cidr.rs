@@ -13,7 +13,7 @@ use ipnet::{IpNet, Ipv4Net};
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 
-use crate::{Family, parse};
+use crate::{CollectTree as _, Family, parse};
 
 /// An IPv4 or IPv6 range in CIDR notation, with no host bits set. A bare address stands for itself.
 #[derive(
@@ -91,7 +91,7 @@ impl AllowFrom {
     ///
     /// Fails if there are more than [`MAX`](Self::MAX) distinct ranges.
     pub fn new(ranges: impl IntoIterator<Item = Cidr>) -> Result<Self, TooManyRanges> {
-        let ranges: BTreeSet<Cidr> = ranges.into_iter().collect();
+        let ranges: BTreeSet<Cidr> = ranges.into_iter().collect_tree();
         if ranges.len() > Self::MAX {
             return Err(TooManyRanges(ranges.len()));
         }

@@ -9,7 +9,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    AddressGrant, DnsName, EndpointId, Family, Label, Labels, MacAddr, Network, NetworkId,
+    AddressGrant, CollectTree as _, DnsName, EndpointId, Family, Label, Labels, MacAddr, Network,
+    NetworkId,
 };
 
 /// Identifies a sandbox (a container's network namespace) on its host. Endpoints on one node with
@@ -55,7 +56,7 @@ impl Endpoint {
     ///
     /// Fails if the endpoint has no address, or two addresses of one IP family.
     pub fn checked(self) -> Result<Self, InvalidEndpoint> {
-        let families: BTreeSet<_> = self.ips().map(Family::of).collect();
+        let families: BTreeSet<_> = self.ips().map(Family::of).collect_tree();
         let why = match () {
             () if self.addresses.is_empty() => "it has no IP address",
             () if families.len() < self.addresses.len() => {

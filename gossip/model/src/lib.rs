@@ -37,9 +37,12 @@ mod name;
 mod subnet;
 mod ipam;
 mod vni;
+mod collect;
 
 pub use capability::{Capabilities, Capability};
 pub use cidr::{AllowFrom, Cidr, InvalidCidr, TooManyRanges};
+#[doc(hidden)]
+pub use collect::{CollectTree, Tree};
 #[doc(hidden)]
 pub use differences::{changed_keys, differences};
 pub use endpoint::{Endpoint, InvalidEndpoint, SandboxId, floating_addresses};

@@ -18,7 +18,7 @@ pub use self::{
     docker_mode::DockerMode,
     settings::{NetworkSettings, PortRange},
 };
-use crate::{Family, Label, Labels, Macvlan, NetworkId, NodeId, Subnet, Vni};
+use crate::{CollectTree as _, Family, Label, Labels, Macvlan, NetworkId, NodeId, Subnet, Vni};
 
 /// The definition of a network. Immutable once the network is created.
 #[derive(Clone, Debug, Eq, JsonSchema, PartialEq, Serialize)]
@@ -59,7 +59,8 @@ impl Network {
     /// Fails if the network has no pool, two pools of one IP family or no block owner, or if its
     /// block owners, encryption or macvlan settings do not suit its driver.
     pub fn checked(self) -> Result<Self, InvalidNetwork> {
-        let families: BTreeSet<_> = self.pools.iter().map(|pool| pool.subnet.family()).collect();
+        let families: BTreeSet<_> =
+            self.pools.iter().map(|pool| pool.subnet.family()).collect_tree();
         let why = match () {
             () if self.pools.is_empty() => "it has no subnet",
             () if families.len() < self.pools.len() => "it has two subnets of the same IP family",

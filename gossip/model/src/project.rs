@@ -3,7 +3,7 @@
 mod qualified_name;
 
 pub use self::qualified_name::QualifiedName;
-use crate::{Endpoint, Label, Labels};
+use crate::{CollectTree as _, Endpoint, Label, Labels};
 
 pub(crate) const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 const COMPOSE_ONE_OFF: &str = "com.docker.compose.oneoff";
@@ -48,5 +48,5 @@ pub fn project_labels(labels: &Labels) -> Labels {
     let kinds = [&[NOMAD_JOB, NOMAD_NAMESPACE][..], &[SWARM_STACK], &[COMPOSE_PROJECT]];
     let keys = kinds.into_iter().find(|keys| labels.contains_key(keys[0])).unwrap_or_default();
     let own = labels.iter().filter(|(key, _)| keys.contains(&key.as_str()));
-    own.map(|(key, value)| (key.clone(), value.clone())).collect()
+    own.map(|(key, value)| (key.clone(), value.clone())).collect_tree()
 }

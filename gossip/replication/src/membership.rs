@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_model::{Label, NodeId};
+use weft_model::{CollectTree as _, Label, NodeId};
 
 use crate::{Decision, Entry, Statements};
 
@@ -102,7 +102,8 @@ impl Rules {
         is_outgoing: impl Fn(Option<NodeId>) -> bool,
     ) -> Vec<Entry> {
         let admitted = seen.into_iter().filter(|(peer, _)| self.admit(known, peer).is_ok());
-        let mut names: BTreeMap<_, _> = admitted.map(|(peer, name)| (peer.node, name)).collect();
+        let mut names: BTreeMap<_, _> =
+            admitted.map(|(peer, name)| (peer.node, name)).collect_tree();
         let replaces = known
             .iter()
             .filter(|statement| matches!(statement.decision(), Some(Decision::Replace { .. })));

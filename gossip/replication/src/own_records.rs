@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use weft_model::{NetworkId, Node, NodeState};
+use weft_model::{CollectTree as _, NetworkId, Node, NodeState};
 
 use crate::{
     EncodeError, Key, Record, Signer,
@@ -112,7 +112,7 @@ impl OwnRecords {
     /// state. A record that fails to encode keeps its previous value and does not block the rest of
     /// the batch.
     pub(crate) fn write(&mut self, batch: Vec<(Key, Option<Record>)>) -> Outcome {
-        let batch: BTreeMap<_, _> = batch.into_iter().collect();
+        let batch: BTreeMap<_, _> = batch.into_iter().collect_tree();
         let mut outcome = Outcome::default();
         for (key, record) in batch.into_iter().rev() {
             if self.records.get(&key).map(|own| &own.record) == record.as_ref() {
@@ -159,7 +159,7 @@ impl OwnRecords {
         self.clock.restart_after(seen);
         self.mark.written = None;
         let records = std::mem::take(&mut self.records).into_iter();
-        let refused = self.begin(records.map(|(key, own)| (key, own.record)).collect());
+        let refused = self.begin(records.map(|(key, own)| (key, own.record)).collect_tree());
         assert!(refused.is_empty(), "the size check does not depend on the write number");
     }
 

@@ -15,7 +15,7 @@ use std::{
 
 use bytes::Bytes;
 use rand::{Rng, rngs::StdRng, seq::IndexedRandom};
-use weft_model::NodeId;
+use weft_model::{CollectTree as _, NodeId};
 
 use crate::{
     ClusterView, Config, Counters, EncodeError, Key, Liveness, OverBudget, Record, Signer, Timing,
@@ -156,7 +156,7 @@ impl Replicator {
         };
         // Add jitter so that agents started together do not gossip in lockstep.
         let round = now + interval.mul_f64(rng.random());
-        let records = records.into_iter().collect();
+        let records = records.into_iter().collect_tree();
         let (own, refused) = OwnRecords::new(generation, mark, Arc::clone(&signer), records);
         for refusal in refused {
             tracing::error!(error = %refusal, "failed to publish a record at startup");
@@ -248,7 +248,7 @@ impl Replicator {
         let written = self.own.write(vec![(Key::Node, Some(Record::Node(node)))]).written;
         self.apply_local(&written, now);
         let receivers = self.receivers(&written);
-        let waiting = self.detector.running().collect();
+        let waiting = self.detector.running().collect_tree();
         let pushes = self.push(&written, LEAVE_ACK, receivers, now);
         let timeout = self.config.timing.leave_timeout;
         self.leaving = Some(LeaveAnnouncement::new(waiting, pushes, now, timeout));
@@ -446,7 +446,7 @@ impl Replicator {
         let members = refreshed(&self.view.current, own, dirty, &self.replica, is_alive);
         let removed = Arc::clone(&self.view.removed);
         // A peer is dirty whenever it enters or leaves this set.
-        let stopped: BTreeSet<_> = self.detector.stopped().collect();
+        let stopped: BTreeSet<_> = self.detector.stopped().collect_tree();
         if members.is_some() || !same || stopped != *self.view.current.stopped {
             let stopped = Arc::new(stopped);
             let mut members = members.unwrap_or_else(|| self.view.current.members.clone());

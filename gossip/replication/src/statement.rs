@@ -11,7 +11,7 @@ use std::{collections::BTreeMap, collections::BTreeSet, sync::Arc};
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use weft_model::{Label, NodeId};
+use weft_model::{CollectTree as _, Label, NodeId};
 
 use self::member_list::{MemberList, Signed};
 pub use self::{
@@ -297,7 +297,7 @@ impl Statements {
             Entry::Member { node, name, .. } => Some((*node, name.clone())),
             Entry::Succession { .. } => None,
         });
-        members.collect()
+        members.collect_tree()
     }
 
     pub(crate) fn list(&self) -> &MemberList {
@@ -311,7 +311,7 @@ impl Statements {
 
     /// Returns the IDs of all decisions and entries.
     pub fn ids(&self) -> BTreeSet<u64> {
-        self.by_id.keys().copied().chain(self.list.iter().map(|signed| signed.id)).collect()
+        self.by_id.keys().copied().chain(self.list.iter().map(|signed| signed.id)).collect_tree()
     }
 
     /// Returns the decisions and entries that a peer with these `ids` lacks, in dependency order.
@@ -379,7 +379,7 @@ impl Statements {
 
 /// Packs the `statements` whose IDs are not in `known` into messages.
 fn messages<'a>(statements: impl Iterator<Item = &'a Statement>, known: &[u64]) -> Vec<Exchange> {
-    let known: BTreeSet<_> = known.iter().copied().collect();
+    let known: BTreeSet<_> = known.iter().copied().collect_tree();
     let missing: Vec<_> = statements.filter(|one| !known.contains(&one.id())).cloned().collect();
     missing
         .chunks(MAX_STATEMENTS_PER_MESSAGE)
@@ -418,7 +418,7 @@ impl Exchange {
 
 /// Returns the removed nodes for the cluster view, excluding the local node `own`.
 pub(crate) fn removed_peers(statements: &Statements, own: NodeId) -> Arc<BTreeSet<NodeId>> {
-    Arc::new(statements.removed.keys().copied().filter(|node| *node != own).collect())
+    Arc::new(statements.removed.keys().copied().filter(|node| *node != own).collect_tree())
 }
 
 /// Maximum number of statements per message. A statement is about 400 bytes.

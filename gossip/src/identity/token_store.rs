@@ -9,7 +9,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 use tokio::sync::watch;
-use weft_model::NodeId;
+use weft_model::{CollectTree as _, NodeId};
 
 use super::{
     authority::Authority,
@@ -79,7 +79,7 @@ impl TokenStore {
     pub fn list(&self, now: OffsetDateTime) -> BTreeMap<TokenId, TokenRecord> {
         let tokens = self.tokens();
         let live = tokens.0.iter().filter(|(_, t)| t.uses_left > 0 && now < t.expires);
-        live.map(|(id, record)| (*id, record.clone())).collect()
+        live.map(|(id, record)| (*id, record.clone())).collect_tree()
     }
 
     /// Revokes the token `id` immediately. Returns `false` if the token does not exist.

@@ -4,7 +4,7 @@ use std::{
 };
 
 use tokio::time::Instant;
-use weft_model::NodeId;
+use weft_model::{CollectTree as _, NodeId};
 
 use super::relay::node_behind;
 
@@ -47,7 +47,7 @@ impl Directory {
     pub(super) fn set_public(&mut self, public: PublicAddresses) -> BTreeSet<NodeId> {
         let before = std::mem::replace(&mut self.public, public);
         let nodes = before.keys().chain(self.public.keys());
-        nodes.filter(|node| before.get(node) != self.public.get(node)).copied().collect()
+        nodes.filter(|node| before.get(node) != self.public.get(node)).copied().collect_tree()
     }
 
     pub(super) fn public(&self, node: NodeId) -> Vec<SocketAddr> {

@@ -8,7 +8,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use weft_model::{EndpointId, Label, MacAddr, PolicyPort, PortRange};
+use weft_model::{CollectTree as _, EndpointId, Label, MacAddr, PolicyPort, PortRange};
 
 /// The verdicts for connections to and from local endpoints. Empty if the network has no policies.
 ///
@@ -107,7 +107,7 @@ impl NetworkPolicy {
 
     /// Returns the addresses of local endpoints that have at least one deny rule.
     pub fn guarded(&self) -> BTreeSet<IpAddr> {
-        self.denied.keys().map(|connection| connection.to).collect()
+        self.denied.keys().map(|connection| connection.to).collect_tree()
     }
 
     /// Returns the entries of `audited`, `denied` and `allowed` as one table.
@@ -119,7 +119,7 @@ impl NetworkPolicy {
         let denied = self.denied.iter().map(|(at, by)| entry(Verdict::Denied, at, Some(by)));
         let allowed =
             self.allowed.iter().map(|at| entry(Verdict::Allowed, at, self.allowed_by.get(at)));
-        audited.chain(denied).chain(allowed).collect()
+        audited.chain(denied).chain(allowed).collect_tree()
     }
 }
 

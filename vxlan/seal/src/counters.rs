@@ -8,7 +8,7 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-use weft_model::NetworkId;
+use weft_model::{CollectTree as _, NetworkId};
 
 /// The reason why a frame or packet was dropped.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -225,7 +225,7 @@ impl TrafficCounters {
             .into_iter()
             .map(|reason| (reason, workers().map(|s| s.drops[reason as usize].read()).sum()))
             .filter(|(_, count)| *count > 0)
-            .collect();
+            .collect_tree();
         Traffic {
             sealed_packets: sum(&self.sealing, |worker| &worker.packets),
             sealed_bytes: sum(&self.sealing, |worker| &worker.bytes),

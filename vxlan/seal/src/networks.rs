@@ -9,7 +9,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use tokio::sync::Notify;
-use weft_model::NetworkId;
+use weft_model::{CollectTree as _, NetworkId};
 
 use crate::{CarriedStatus, Forwarding, TapQueues, counters::TrafficCounters, key::Meta};
 
@@ -97,7 +97,7 @@ impl Networks {
             fault: carried.fault.clone(),
         };
         let snapshot = self.snapshot.load();
-        snapshot.all.iter().map(|c| (c.forwarding.network, status(c))).collect()
+        snapshot.all.iter().map(|c| (c.forwarding.network, status(c))).collect_tree()
     }
 
     /// Disables networks whose wire numbers collide, and publishes a new snapshot to the workers.
@@ -122,7 +122,7 @@ impl Networks {
 
         let working = all.values().filter(|carried| carried.fault.is_none());
         self.snapshot.store(Arc::new(Snapshot {
-            by_number: working.map(|carried| (carried.number, Arc::clone(carried))).collect(),
+            by_number: working.map(|carried| (carried.number, Arc::clone(carried))).collect_tree(),
             all: all.values().cloned().collect(),
         }));
     }

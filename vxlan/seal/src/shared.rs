@@ -10,7 +10,7 @@ use std::{
 
 use arc_swap::ArcSwap;
 use tokio::sync::{mpsc, watch};
-use weft_model::{NetworkId, NodeId};
+use weft_model::{CollectTree as _, NetworkId, NodeId};
 
 use crate::{
     Counters, Forwarding, Offload, RelayPath, StartError, TapQueues, TunnelConfig, TunnelStatus,
@@ -119,8 +119,10 @@ impl Shared {
 
     pub(crate) fn counters(&self) -> Counters {
         let network_traffic = lock(&self.network_traffic);
-        let networks =
-            network_traffic.iter().map(|(&network, traffic)| (network, traffic.read())).collect();
+        let networks = network_traffic
+            .iter()
+            .map(|(&network, traffic)| (network, traffic.read()))
+            .collect_tree();
         let sums = Counters::sum(networks, self.traffic.read());
         Counters { rekeys: self.rekeys.read(), syscalls: self.syscalls.read(), ..sums }
     }

@@ -10,7 +10,7 @@ use std::{
 
 use ipnet::IpNet;
 use weft_desired::{Admission, MAX_ADMITTED, surplus};
-use weft_model::{Label, PolicyPort, is_admissible};
+use weft_model::{CollectTree as _, Label, PolicyPort, is_admissible};
 
 use crate::{
     OverlayNetwork,
@@ -89,8 +89,8 @@ impl Permissions {
             });
             Some((admitted::sender(*endpoint), grants.collect()))
         });
-        let reserved = Reserved { hosts: egress.hosts().collect(), pools: pools.to_vec() };
-        Self { grants: grants.collect(), reserved }
+        let reserved = Reserved { hosts: egress.hosts().collect_tree(), pools: pools.to_vec() };
+        Self { grants: grants.collect_tree(), reserved }
     }
 }
 

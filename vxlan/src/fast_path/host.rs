@@ -7,7 +7,7 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
 };
 
-use weft_model::{NetworkId, VtepAddr};
+use weft_model::{CollectTree as _, NetworkId, VtepAddr};
 
 use super::{
     bpf::{LoadError, Tcx},
@@ -116,11 +116,11 @@ impl SharedPrograms {
         for name in names {
             wanted.extend(netlink.find_link(name)?.filter(|link| link.mac.len() == 6));
         }
-        let indexes: BTreeSet<_> = wanted.iter().map(|link| link.index).collect();
+        let indexes: BTreeSet<_> = wanted.iter().map(|link| link.index).collect_tree();
         self.tcx.retain(|hook, _| indexes.contains(&hook.link));
         let before = match self.links.take() {
             Some(links) => links,
-            None => netlink.links()?.values().map(|link| link.index).collect(),
+            None => netlink.links()?.values().map(|link| link.index).collect_tree(),
         };
         let qdiscs = netlink.ingress_qdiscs()?;
         for &index in before.difference(&indexes) {

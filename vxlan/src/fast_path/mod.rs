@@ -35,7 +35,7 @@ use std::{
 };
 
 use weft_desired::{Counters, Frontend, NetworkBalance};
-use weft_model::{Chain, NetworkId};
+use weft_model::{Chain, CollectTree as _, NetworkId};
 
 use self::{
     bpf::LoadError,
@@ -275,11 +275,12 @@ impl FastPath {
 
         // The kernel deletes a shared block and its filters together with the block's last link.
         let wanted = ports.values().map(|port| port.index).chain(links.trunk).chain(links.uplink);
-        let wanted: BTreeSet<_> = wanted.collect();
+        let wanted: BTreeSet<_> = wanted.collect_tree();
         let is_unknown = self.attached.is_disjoint(&wanted);
         if is_unknown {
             let qdiscs = inside.ingress_qdiscs()?.into_iter();
-            self.attached = qdiscs.filter_map(|(link, it)| it.has_blocks.then_some(link)).collect();
+            self.attached =
+                qdiscs.filter_map(|(link, it)| it.has_blocks.then_some(link)).collect_tree();
         }
         // Add the blocks even if the programs stay off. Adding them later would interrupt live
         // traffic.

@@ -7,6 +7,8 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
+use weft_model::CollectTree as _;
+
 use super::{
     bpf::{LoadError, Map, MapSpec, Program},
     layout::NETWORKS,
@@ -37,7 +39,7 @@ impl Loaded {
     pub(super) fn load(object: &[u8]) -> Result<Self, LoadError> {
         // Copy to the heap, because the ELF parser needs aligned data.
         let mut parsed = aya_obj::Object::parse(&Vec::from(object)).map_err(io::Error::other)?;
-        let definitions: BTreeMap<_, _> = parsed.maps.drain().collect();
+        let definitions: BTreeMap<_, _> = parsed.maps.drain().collect_tree();
         let mut maps = BTreeMap::new();
         for (name, definition) in &definitions {
             maps.insert(name.as_str(), Map::create(MapSpec::of(name, definition))?);

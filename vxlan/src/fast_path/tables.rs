@@ -11,7 +11,7 @@ use std::{
 };
 
 use weft_desired::{Counters, Frontend, NetworkBalance, Traffic};
-use weft_model::MacAddr;
+use weft_model::{CollectTree as _, MacAddr};
 
 use super::{
     bpf::Map,
@@ -107,7 +107,8 @@ impl Tables {
     /// Makes the map count exactly the frontends of `services`. Counters keep their values.
     pub(super) fn set_frontends(&mut self, services: Option<&NetworkBalance>) -> io::Result<()> {
         let all = services.into_iter().flat_map(|services| services.frontends.keys());
-        let (desired, map): (BTreeSet<_>, _) = (all.copied().collect(), &self.loaded.frontends);
+        let (desired, map): (BTreeSet<_>, _) =
+            (all.copied().collect_tree(), &self.loaded.frontends);
         if desired.len() > MAX_FRONTENDS {
             return Err(io::Error::other(format!("more than {MAX_FRONTENDS} frontends")));
         }
@@ -193,7 +194,7 @@ fn endpoints(
             entries.insert(*ip, Endpoint { link, vtep, mac: mac(address), kind });
         }
     };
-    let local: BTreeSet<_> = ports.values().map(|port| port.identity.mac).collect();
+    let local: BTreeSet<_> = ports.values().map(|port| port.identity.mac).collect_tree();
     for (mac, remote) in network.remotes.iter().filter(|(mac, _)| !local.contains(mac)) {
         let Some(trunk) = trunk else { break };
         add(&remote.ips, trunk, vtep(remote.vtep.ip()), *mac);
@@ -212,7 +213,7 @@ fn routers(network: &OverlayNetwork) -> BTreeMap<IpAddr, Endpoint> {
         let key = Ipv6Addr::new(0xffff, 0xffff, 0, 0, high, 0, low, 0);
         (key.into(), Endpoint { link: 0, vtep: vtep(host.ip()), mac, kind: ROUTER })
     });
-    all.collect()
+    all.collect_tree()
 }
 
 fn backends(backends: &Backends) -> BTreeMap<IpAddr, Backend> {
@@ -227,7 +228,7 @@ fn backends(backends: &Backends) -> BTreeMap<IpAddr, Backend> {
         }
         (ip, backend)
     };
-    ports.into_iter().map(encode).collect()
+    ports.into_iter().map(encode).collect_tree()
 }
 
 fn key(&Frontend { ip, protocol, port }: &Frontend, number: u16) -> layout::Frontend {

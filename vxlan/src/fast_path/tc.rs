@@ -12,6 +12,7 @@ use netlink_packet_route::{
     tc::{TcAttribute, TcBpfFlags, TcFilterBpfOption, TcHandle, TcHeader, TcMessage, TcOption},
 };
 use nix::errno::Errno;
+use weft_model::CollectTree as _;
 
 use super::bpf::Program;
 use crate::sys::netlink::{Netlink, NetlinkError, ignore_missing};
@@ -92,7 +93,7 @@ impl Netlink {
             (qdisc.header.parent == TcHandle::CLSACT)
                 .then_some((link, Qdisc { is_clsact, has_blocks }))
         });
-        Ok(qdiscs.collect())
+        Ok(qdiscs.collect_tree())
     }
 
     /// Returns the links that have a root qdisc other than their default, which has no handle.

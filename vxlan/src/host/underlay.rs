@@ -11,7 +11,7 @@ use std::{
 use ipnet::IpNet;
 use netlink_packet_route::{AddressFamily, link::InfoKind};
 use netlink_sys::{Socket, protocols::NETLINK_ROUTE};
-use weft_model::VtepAddr;
+use weft_model::{CollectTree as _, VtepAddr};
 
 pub use self::addresses::{HostAddress, InterfaceKind, host_addresses};
 pub(crate) use self::link_changes::LinkChanges;
@@ -69,7 +69,8 @@ impl Underlay {
             used.insert(own.index);
         }
         if used.iter().all(|index| is_loopback(&links, *index)) {
-            used = default_routes(&routes).into_iter().filter_map(|route| route.link).collect();
+            used =
+                default_routes(&routes).into_iter().filter_map(|route| route.link).collect_tree();
         }
         let used = links.values().filter(|link| used.contains(&link.index));
         Ok(Self {
@@ -107,7 +108,7 @@ fn reachable(addresses: &[(u32, Prefix)], links: &BTreeMap<String, Link>) -> Vec
     };
     let links = links.values().filter(|link| !is_ours(link));
     let all = links.flat_map(|link| on(link.index, addresses)).map(|prefix| prefix.ip);
-    all.filter(is_routed).collect::<BTreeSet<_>>().into_iter().collect()
+    all.filter(is_routed).collect_tree::<BTreeSet<_>>().into_iter().collect()
 }
 
 /// A subscription to changes of the host's interfaces, addresses and routes.
@@ -247,7 +248,8 @@ pub(crate) fn first_hops(
 ) -> Result<BTreeMap<VtepAddr, FirstHop>, NetlinkError> {
     let mut netlink = Netlink::open(host)?;
     let links = netlink.links()?;
-    let mtus: BTreeMap<u32, u32> = links.into_values().map(|link| (link.index, link.mtu)).collect();
+    let mtus: BTreeMap<u32, u32> =
+        links.into_values().map(|link| (link.index, link.mtu)).collect_tree();
     let mut found = BTreeMap::new();
     for &vtep in vteps {
         if let Some(Route { link: Some(link), gateway, .. }) = netlink.route_to(vtep.ip())?
@@ -266,13 +268,13 @@ pub(crate) fn links(netlink: &mut Netlink) -> Result<BTreeSet<u32>, NetlinkError
     let links = netlink.links()?;
     let addresses = netlink.all_addresses()?;
     let outer = links.values().filter(|link| !leads_to_workloads(link, &links, &addresses));
-    Ok(outer.map(|link| link.index).collect())
+    Ok(outer.map(|link| link.index).collect_tree())
 }
 
 /// Returns the indexes of the interfaces that have an address which other hosts can reach.
 pub(crate) fn addressed_links(netlink: &mut Netlink) -> Result<BTreeSet<u32>, NetlinkError> {
     let addresses = netlink.all_addresses()?.into_iter();
-    Ok(addresses.filter(|(_, prefix)| is_global(prefix.ip)).map(|(index, _)| index).collect())
+    Ok(addresses.filter(|(_, prefix)| is_global(prefix.ip)).map(|(index, _)| index).collect_tree())
 }
 
 /// Returns whether an interface connects to local workloads: a veth or TAP, or a bridge with only

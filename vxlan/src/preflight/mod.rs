@@ -7,7 +7,7 @@ use std::{
     fmt::Display, fs, net::Ipv4Addr, os::fd::AsRawFd as _, path::Path, sync::Arc, time::Duration,
 };
 
-use weft_model::Chain;
+use weft_model::{Chain, CollectTree as _};
 use weft_seal::{OffloadSwitches, Tap};
 
 use crate::{
@@ -93,7 +93,7 @@ impl Preflight {
     }
 
     fn build_host(&mut self, host: &Namespace) -> Result<(), KernelError> {
-        let vnis = sample::network().transport.vni().into_iter().collect();
+        let vnis = sample::network().transport.vni().into_iter().collect_tree();
         let egress_sources = [(sample::network().id, Ipv4Addr::new(192, 0, 2, 1).into())].into();
         let state = HostState { egress_sources, has_firewalld: true, ..HostState::default() };
         let (ruleset, elements) = rules::of_host(&sample::host(), &vnis, &state);

@@ -13,8 +13,8 @@ use weft_desired::{
     Backend, Frontend, HostPort, HostPublish, NetworkBalance, Pool, PortBlock, probe_vni,
 };
 use weft_model::{
-    EndpointId, Family, Label, MacAddr, NetworkId, NodeId, PolicyPort, Protocol, Source, Spread,
-    VtepAddr,
+    CollectTree as _, EndpointId, Family, Label, MacAddr, NetworkId, NodeId, PolicyPort, Protocol,
+    Source, Spread, VtepAddr,
 };
 
 use crate::{
@@ -50,7 +50,7 @@ pub(super) fn published() -> HostPublish {
 }
 
 pub(super) fn network() -> OverlayNetwork {
-    let remote = RemoteEndpoint { node: node(2), vtep: vtep(2), ips: ips(REMOTE).collect() };
+    let remote = RemoteEndpoint { node: node(2), vtep: vtep(2), ips: ips(REMOTE).collect_tree() };
     OverlayNetwork {
         id: id(),
         name: name(),
@@ -63,7 +63,7 @@ pub(super) fn network() -> OverlayNetwork {
         mtu: 1450,
         gateway_mac: MacAddr::for_gateway(id()),
         gateways: prefixes(GATEWAY),
-        vips: ips(VIP).collect(),
+        vips: ips(VIP).collect_tree(),
         internal: false,
         multicast: false,
         policy: policy(),
@@ -77,7 +77,7 @@ pub(super) fn network() -> OverlayNetwork {
         ingress: Some(IngressRoutes {
             own: node(1),
             routers: [(node(2), vtep(2))].into(),
-            addresses: ips(ROUTER).collect(),
+            addresses: ips(ROUTER).collect_tree(),
         }),
     }
 }
@@ -115,7 +115,7 @@ pub(super) fn services() -> NetworkBalance {
     let kinds = [(Protocol::Tcp, None), (Protocol::Udp, Some(Duration::from_secs(60)))];
     NetworkBalance {
         gateway_mac: MacAddr::for_gateway(id()),
-        gateways: ips(GATEWAY).collect(),
+        gateways: ips(GATEWAY).collect_tree(),
         frontends: kinds.map(frontend).into(),
         silent: Default::default(),
     }

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, future::pending, mem, net::IpAddr};
 
 use netlink_packet_route::AddressFamily;
 use netlink_sys::protocols::{NETLINK_NETFILTER, NETLINK_ROUTE};
-use weft_model::MacAddr;
+use weft_model::{CollectTree as _, MacAddr};
 
 use crate::{
     services::SERVICES_TABLE,
@@ -97,7 +97,7 @@ impl Events {
 
     /// Sets the floating IPs for which a new neighbour entry counts as a change.
     pub(crate) fn follow_floating<'a>(&mut self, addresses: impl Iterator<Item = &'a IpAddr>) {
-        self.floating = addresses.copied().collect();
+        self.floating = addresses.copied().collect_tree();
     }
 
     /// Returns the objects that have changed since the last call.

@@ -16,7 +16,7 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_desired::{AliasStatus, DesiredPlane, HostPublish, HostServicesStatus, UplinkPools};
-use weft_model::{Chain, Vni};
+use weft_model::{Chain, CollectTree as _, Vni};
 
 use crate::{
     Desired, HostRules, OverlayNetwork, Table, Uplink,
@@ -209,7 +209,7 @@ fn write_published(status: &StatusWriter, desired: &Arc<HostPublish>, outcome: p
         tracing::warn!(%error, "failed to apply published ports");
     }
     let published::Outcome { held, open, error, repaired, .. } = outcome;
-    let taken = held.taken.iter().map(|(port, taken)| (*port, taken.holder())).collect();
+    let taken = held.taken.iter().map(|(port, taken)| (*port, taken.holder())).collect_tree();
     let now = HostServicesStatus { open, taken, error, ..HostServicesStatus::default() };
     status.published(desired, now, repaired);
 }
@@ -386,7 +386,7 @@ impl HostKernel {
         let links = links
             .into_values()
             .filter(|link| link.name.starts_with(HOST_PREFIX) || routed.contains(&link.index));
-        links.map(|link| link.name).collect()
+        links.map(|link| link.name).collect_tree()
     }
 
     fn reconcile_published(&mut self, desired: &Desired) -> published::Outcome {
@@ -454,9 +454,10 @@ impl HostKernel {
         let used = links
             .values()
             .filter(|it| it.up && outer.contains(&it.index) && addressed.contains(&it.index));
-        self.outside = used.map(|link| link.name.clone()).collect();
-        let names: BTreeMap<_, _> = links.into_values().map(|it| (it.index, it.name)).collect();
-        *underlay = outer.iter().filter_map(|index| names.get(index).cloned()).collect();
+        self.outside = used.map(|link| link.name.clone()).collect_tree();
+        let names: BTreeMap<_, _> =
+            links.into_values().map(|it| (it.index, it.name)).collect_tree();
+        *underlay = outer.iter().filter_map(|index| names.get(index).cloned()).collect_tree();
         for vtep in unknown {
             let index = netlink.egress_link(vtep.ip()).ok().flatten();
             towards.extend(index.and_then(|index| Some((vtep, names.get(&index)?.clone()))));
@@ -471,7 +472,7 @@ impl HostKernel {
 /// Returns the subnets of the networks that published ports forward to.
 fn ranges(desired: &Desired) -> Ranges {
     let ports = &desired.services.host.ports;
-    let ends: BTreeSet<IpAddr> = ports.values().map(SocketAddr::ip).collect();
+    let ends: BTreeSet<IpAddr> = ports.values().map(SocketAddr::ip).collect_tree();
     let is_open = |network: &OverlayNetwork| {
         let own = |uplink: &Uplink| {
             let v4 = uplink.v4.map(|pair| IpAddr::V4(pair.network));
@@ -486,7 +487,7 @@ fn ranges(desired: &Desired) -> Ranges {
     let of_network = |network: &Arc<OverlayNetwork>| {
         (uplink::host_name(network.id), network.subnets().map(|subnet| subnet.trunc()).collect())
     };
-    open.map(of_network).collect()
+    open.map(of_network).collect_tree()
 }
 
 /// The interval at which iptables-legacy, the forwarding sysctls and the route to the aliases are read.

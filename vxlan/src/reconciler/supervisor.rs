@@ -11,7 +11,7 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_desired::EgressSources;
-use weft_model::{Chain, NetworkId};
+use weft_model::{Chain, CollectTree as _, NetworkId};
 
 use crate::{
     Desired, DesiredPlane,
@@ -133,7 +133,7 @@ impl Supervisor {
     /// without a bridge belongs to no network and is deleted immediately.
     async fn scan_leftovers(&mut self) {
         self.scan = Instant::now() + self.context.resync;
-        let known: BTreeSet<_> = self.networks.keys().map(|id| namespace_name(*id)).collect();
+        let known: BTreeSet<_> = self.networks.keys().map(|id| namespace_name(*id)).collect_tree();
         let directory = self.context.resources.directory.clone();
         let found =
             tokio::task::spawn_blocking(move || network::leftovers(&directory, &known)).await;

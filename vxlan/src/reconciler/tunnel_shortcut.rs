@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, future::pending};
 
 use netlink_sys::protocols::NETLINK_ROUTE;
-use weft_model::Chain;
+use weft_model::{Chain, CollectTree as _};
 
 use crate::{
     Desired,
@@ -88,7 +88,8 @@ impl TunnelShortcut {
     ) {
         let is_used = desired.networks.values().any(|network| has_tunnel_shortcut(network));
         let is_wanted = is_used && self.programs.is_enabled;
-        let links: BTreeSet<_> = state.towards.values().filter(|_| is_wanted).cloned().collect();
+        let links: BTreeSet<_> =
+            state.towards.values().filter(|_| is_wanted).cloned().collect_tree();
         let obstacle = is_wanted.then(|| self.obstacle(host, desired, state, firewalls)).flatten();
         let links = if obstacle.is_none() { links } else { BTreeSet::new() };
         if self.attached.as_ref().is_none_or(|(attached, _)| *attached != links) {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use weft_desired::{EgressSources, UplinkPools};
-use weft_model::{NetworkId, Vni, VtepAddr};
+use weft_model::{CollectTree as _, NetworkId, Vni, VtepAddr};
 
 use super::{INET, ip, rules};
 use crate::{
@@ -93,7 +93,7 @@ fn preselection(host: &HostRules) -> Vec<String> {
     let mut tests = Vec::new();
     if !host.local.is_empty() {
         tests.push(format!("th dport {}", host.vxlan_port));
-        let high_bytes: BTreeSet<_> = host.sealed_ports.iter().map(|port| port >> 8).collect();
+        let high_bytes: BTreeSet<_> = host.sealed_ports.iter().map(|port| port >> 8).collect_tree();
         tests.extend(high_bytes.iter().map(|byte| format!("@th,16,8 {byte:#x}")));
         // The types of "packet too big" in ICMP and ICMPv6.
         tests.extend(rules(["@th,0,8 3", "@th,0,8 2"]));

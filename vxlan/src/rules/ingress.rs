@@ -31,7 +31,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use weft_model::MacAddr;
+use weft_model::{CollectTree as _, MacAddr};
 
 use super::{BRIDGE_TABLE, INET, ip};
 use crate::{
@@ -72,7 +72,7 @@ impl Ingress {
             own: router(routes.own),
             vtep_device,
             sources: pools.iter().filter_map(|pool| Some((*pool, own(pool)?))).collect(),
-            routers: routes.routers.keys().copied().map(router).collect(),
+            routers: routes.routers.keys().copied().map(router).collect_tree(),
         })
     }
 

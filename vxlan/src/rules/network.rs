@@ -8,6 +8,7 @@ use std::{
 
 use ipnet::IpNet;
 use weft_desired::{AliasBlock, UplinkPools};
+use weft_model::CollectTree as _;
 use weft_seal::frame::link_local;
 
 use super::{
@@ -274,7 +275,7 @@ fn port_elements<'a>(
         }
     }
     let ids = ids.0.into_iter().map(|(id, ip)| (vec![Field::Target(ip)], vec![Field::Mark(id)]));
-    elements.insert(TARGET_IDS, ids.collect());
+    elements.insert(TARGET_IDS, ids.collect_tree());
     elements
 }
 

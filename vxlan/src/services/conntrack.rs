@@ -12,7 +12,7 @@ use std::{
 use netlink_packet_core::NLA_F_NESTED;
 use nix::errno::Errno;
 use weft_desired::{Frontend, HostPort, NetworkBalance, Pool};
-use weft_model::{Family, Protocol};
+use weft_model::{CollectTree as _, Family, Protocol};
 
 pub(crate) use self::departed::delete_departed;
 use super::set::{Element, Kind};
@@ -244,7 +244,7 @@ pub(crate) fn used(connections: &[Connection]) -> BTreeSet<Element> {
             [Kind::Replies, Kind::AddressReplies, Kind::Fragments]
                 .map(|kind| Element::new(kind, ip, connection.protocol, port))
         })
-        .collect()
+        .collect_tree()
 }
 
 /// Counts established connections by frontend and backend.

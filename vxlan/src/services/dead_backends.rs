@@ -7,7 +7,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use weft_model::Protocol;
+use weft_model::{CollectTree as _, Protocol};
 
 use super::conntrack::{Connection, Identity};
 use crate::{
@@ -29,7 +29,7 @@ impl AddressesInUse {
         let there = network.remotes.values().flat_map(|remote| &remote.ips);
         (!network.provisional).then(|| Self {
             subnets: network.subnets().collect(),
-            ips: here.chain(there).chain(&network.vips).copied().collect(),
+            ips: here.chain(there).chain(&network.vips).copied().collect_tree(),
         })
     }
 

@@ -7,7 +7,7 @@ use std::{
 
 use sha2::{Digest as _, Sha256};
 use weft_desired::{Frontend, Pool};
-use weft_model::{Family, Source, Spread};
+use weft_model::{CollectTree as _, Family, Source, Spread};
 
 use super::{
     INET,
@@ -55,7 +55,7 @@ pub(crate) fn objects(
     if let Some(port) = frontend.port.filter(|_| role == Role::Port) {
         let chain = if frontend.ip.is_ipv4() { "addresses4" } else { "addresses6" };
         let entry = Object::Element(of_port(Kind::PortAffinity, port), Value::Chain(chain.into()));
-        return plain(elements).chain([entry]).collect();
+        return plain(elements).chain([entry]).collect_tree();
     }
     // Includes backends with weight zero, which may still have open connections.
     for (_, backend) in family_backends(frontend, pool) {
@@ -78,7 +78,7 @@ pub(crate) fn objects(
         let choice = Choice { frontend, pool, slots, seed };
         (!choice.slots.is_empty()).then(|| choice.build_affinity(timeout))
     });
-    plain(elements).chain(affinity.into_iter().flatten()).collect()
+    plain(elements).chain(affinity.into_iter().flatten()).collect_tree()
 }
 
 /// Returns a frontend's connection, request and reply counters. The connection counter is also the

@@ -7,6 +7,7 @@ use std::{
 };
 
 use weft_desired::{Frontend, NetworkBalance, Pool};
+use weft_model::CollectTree as _;
 
 use super::{
     INET,
@@ -159,14 +160,14 @@ impl Installed {
         }
         // The kernel adds client MACs itself, and they expire by timeout.
         let kept = Set::all().filter(|set| set.lingers() || *set == Set::CLIENTS);
-        let kept: BTreeSet<_> = kept.map(Set::name).collect();
+        let kept: BTreeSet<_> = kept.map(Set::name).collect_tree();
         let objects = actual.rules.compare(base, wanted, |set| kept.contains(set))?;
         let found = Set::all()
             .filter(|set| set.lingers())
             .flat_map(|set| actual.keys(set).map(move |key| Element { set, key: key.clone() }));
         self.lingering = found
             .filter(|it| !self.counts.contains_key(&Object::Element(it.clone(), Value::None)))
-            .collect();
+            .collect_tree();
 
         let (none, is_unknown) = (Slots::new(), |frontend| !self.frontends.contains_key(frontend));
         let foreign = actual.slots.iter().filter(|(frontend, _)| is_unknown(frontend));

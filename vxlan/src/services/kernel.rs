@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weft_desired::Frontend;
-use weft_model::MacAddr;
+use weft_model::{CollectTree as _, MacAddr};
 
 use super::{
     BRIDGE, INET,
@@ -57,7 +57,7 @@ impl Change {
     /// Adds the local endpoint MACs that are missing from the `clients` set. Adding them up front
     /// avoids waiting for each endpoint's first packet.
     pub(crate) fn add_clients(&mut self, macs: &BTreeSet<MacAddr>, actual: &Actual) {
-        let known: BTreeSet<_> = actual.keys(Set::CLIENTS).collect();
+        let known: BTreeSet<_> = actual.keys(Set::CLIENTS).collect_tree();
         for key in macs.iter().map(|mac| mac.octets().to_vec()).filter(|key| !known.contains(key)) {
             let edits = self.objects.edits.entry(Set::CLIENTS.name()).or_default();
             edits.push(Edit { key, gone: false, new: Some(Value::None) });
@@ -99,7 +99,7 @@ impl Kernel<'_> {
     pub(crate) fn read(&mut self) -> Result<Actual, KernelError> {
         let is_plain =
             |set: &Set| !set.has_slots() && !matches!(set.expiry(), Some(Expiry::Seconds(_)));
-        let plain: BTreeSet<_> = Set::all().filter(is_plain).map(Set::name).collect();
+        let plain: BTreeSet<_> = Set::all().filter(is_plain).map(Set::name).collect_tree();
         let rules = ActualRules::read(self.nft, &TABLES.into(), |set| plain.contains(set))?;
         let mut actual = Actual { rules, slots: BTreeMap::new() };
         for set in Set::all().filter(|set| set.has_slots()) {

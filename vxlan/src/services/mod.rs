@@ -30,7 +30,7 @@ use std::{
 
 pub use maglev::maglev;
 use weft_desired::{Counters, Frontend, NetworkBalance};
-use weft_model::{MacAddr, Protocol};
+use weft_model::{CollectTree as _, MacAddr, Protocol};
 
 pub(crate) use self::{base::USER, dead_backends::AddressesInUse, growth::only_adds_backends};
 use self::{
@@ -97,7 +97,7 @@ impl Services {
     /// Returns the TCP addresses and ports whose replies the rules redirect to the gateway, including
     /// those of removed backends that still have connections. Port 0 stands for all.
     pub(crate) fn tcp_backends(&self) -> BTreeSet<(IpAddr, u16)> {
-        self.installed.elements().filter_map(Element::tcp_backend).collect()
+        self.installed.elements().filter_map(Element::tcp_backend).collect_tree()
     }
 
     /// Returns whether no other program has changed the namespace's nftables since the last read.
@@ -247,7 +247,7 @@ impl Services {
             let [connections, requests, answers] = frontend::counters(*frontend).map(traffic);
             (*frontend, Counters { connections: connections.packets, requests, answers })
         };
-        Ok(balance.frontends.keys().map(counters).collect())
+        Ok(balance.frontends.keys().map(counters).collect_tree())
     }
 
     /// Counts established connections by frontend and backend.

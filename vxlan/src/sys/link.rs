@@ -21,7 +21,7 @@ use rtnetlink::{
     LinkBridge, LinkMacVlan, LinkMessageBuilder, LinkUnspec, LinkVeth, LinkVlan, LinkVxlan,
 };
 use weft_desired::{PortTraffic, Traffic};
-use weft_model::MacvlanMode;
+use weft_model::{CollectTree as _, MacvlanMode};
 
 use crate::sys::{
     ipv6::has_ipv6,
@@ -263,7 +263,7 @@ impl Netlink {
         all: LinkMessage,
     ) -> Result<BTreeMap<String, Link>, NetlinkError> {
         let links: Vec<Link> = self.dump(&RouteNetlinkMessage::GetLink(all))?;
-        Ok(links.into_iter().map(|link| (link.name.clone(), link)).collect())
+        Ok(links.into_iter().map(|link| (link.name.clone(), link)).collect_tree())
     }
 
     /// Returns the link called `name`.

@@ -14,6 +14,7 @@ use netlink_packet_route::{
     route::{RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteNextHop, RouteType},
 };
 use rtnetlink::RouteMessageBuilder;
+use weft_model::CollectTree as _;
 
 use crate::sys::{
     link::family,
@@ -166,7 +167,7 @@ impl Netlink {
     pub(crate) fn default_links(&mut self) -> Result<BTreeSet<u32>, NetlinkError> {
         let routes = self.unicast_routes()?;
         let routes = routes.iter().filter(|route| route.header.destination_prefix_length <= 1);
-        Ok(routes.filter_map(|route| route.link).collect())
+        Ok(routes.filter_map(|route| route.link).collect_tree())
     }
 
     /// Returns whether `ip` has a local route, so that packets to it are delivered locally.

@@ -4,7 +4,7 @@ use std::{
 };
 
 use weft_desired::{PROBE_NETWORK, Table};
-use weft_model::NetworkId;
+use weft_model::{CollectTree as _, NetworkId};
 
 use crate::sys::{
     namespace::Namespace,
@@ -64,7 +64,7 @@ pub(crate) fn network(id: NetworkId) -> Settings {
     .into_iter()
     .chain(probes)
     .map(|(path, value)| (path.to_owned(), value.to_owned()))
-    .collect()
+    .collect_tree()
 }
 
 /// Returns the assignments that turn `actual` into `desired`. A sysctl that the kernel lacks is

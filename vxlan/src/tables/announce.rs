@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, io, net::IpAddr};
 use netlink_packet_core::NLM_F_REPLACE;
 use netlink_packet_route::{RouteNetlinkMessage, neighbour::NeighbourState};
 use socket2::{Domain, Protocol, Socket, Type};
-use weft_model::MacAddr;
+use weft_model::{CollectTree as _, MacAddr};
 use weft_seal::frame::announcement;
 
 use crate::{
@@ -47,7 +47,7 @@ impl Owners {
             return first;
         };
         let moved = now.iter().filter(|(ip, mac)| known.get(ip).is_some_and(|old| old != *mac));
-        let moved = moved.map(|(ip, mac)| (*ip, *mac)).collect();
+        let moved = moved.map(|(ip, mac)| (*ip, *mac)).collect_tree();
         // Remember unused addresses, which may still be in neighbour caches, until there are too
         // many.
         if matches!(scope, Scope::All) && known.len() > 2 * now.len() + MAX_STARTUP_ANNOUNCEMENTS {
@@ -70,7 +70,7 @@ fn owners(network: &OverlayNetwork, ports: &Ports) -> BTreeMap<IpAddr, MacAddr> 
     let virtual_ips = network.vips.iter().map(|ip| (*ip, network.gateway_mac));
     let fixed = remote.chain(here).filter(|(ip, _)| !network.floating.contains_key(ip));
     let floating = network.floating.iter().filter_map(|(ip, mac)| Some((*ip, (*mac)?)));
-    fixed.chain(virtual_ips).chain(floating).collect()
+    fixed.chain(virtual_ips).chain(floating).collect_tree()
 }
 
 /// Announces the `moved` addresses to the containers on the bridge of `namespace`, and updates the

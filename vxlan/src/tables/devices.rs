@@ -4,6 +4,8 @@ use std::{
     net::IpAddr,
 };
 
+use weft_model::CollectTree as _;
+
 use crate::{
     OverlayNetwork, Prefix, Table,
     sys::{
@@ -56,8 +58,8 @@ impl Links {
                 .then(|| VtepDevice::of(network))
                 .flatten()
                 .into_iter()
-                .collect(),
-            addresses: network.gateways.iter().copied().chain(router).chain(vips).collect(),
+                .collect_tree(),
+            addresses: network.gateways.iter().copied().chain(router).chain(vips).collect_tree(),
         }
     }
 }
@@ -127,7 +129,7 @@ impl KernelTable for KernelLinks<'_> {
     fn read(&mut self) -> Result<Links, KernelError> {
         let bridge = self.inside.find_link(BRIDGE)?;
         let addresses = match &bridge {
-            Some(link) => self.inside.addresses(link.index)?.into_iter().collect(),
+            Some(link) => self.inside.addresses(link.index)?.into_iter().collect_tree(),
             None => BTreeSet::new(),
         };
         let mut vtep_devices = BTreeMap::new();

@@ -9,7 +9,7 @@ use netlink_packet_route::{
     AddressFamily, RouteNetlinkMessage,
     neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState},
 };
-use weft_model::{MacAddr, VtepAddr, differences};
+use weft_model::{CollectTree as _, MacAddr, VtepAddr, differences};
 
 use crate::{
     Table,
@@ -125,13 +125,13 @@ impl KernelTable for KernelFdb<'_> {
         if let Some(known) = &mut *self.known {
             // The kernel deletes a link's FDB entries together with the link.
             let there: BTreeSet<&str> =
-                self.ports.values().map(|port| port.name.as_str()).collect();
+                self.ports.values().map(|port| port.name.as_str()).collect_tree();
             let is_there = |port: &str| [VXLAN, TAP].contains(&port) || there.contains(port);
             known.bridged.retain(|mac, port| !self.scope.has_mac(mac) || is_there(port));
             return Ok(known.within(self.scope));
         }
         let names: BTreeMap<u32, String> =
-            self.indexes()?.into_iter().map(|(name, index)| (index, name)).collect();
+            self.indexes()?.into_iter().map(|(name, index)| (index, name)).collect_tree();
         let mut fdb = Fdb::default();
         for entry in self.netlink.dump::<Neighbour>(&neighbour::all(AddressFamily::Bridge, 0))? {
             if let Some(port) = names.get(&entry.header.ifindex) {
@@ -169,7 +169,7 @@ impl KernelFdb<'_> {
     /// Returns the interface index of each bridge port.
     fn indexes(&mut self) -> Result<BTreeMap<String, u32>, NetlinkError> {
         let mut indexes: BTreeMap<_, _> =
-            self.ports.values().map(|port| (port.name.clone(), port.index)).collect();
+            self.ports.values().map(|port| (port.name.clone(), port.index)).collect_tree();
         for vtep_device in [VXLAN, TAP] {
             match self.netlink.index(vtep_device) {
                 Ok(index) => drop(indexes.insert(vtep_device.to_owned(), index)),
@@ -190,7 +190,7 @@ pub(crate) fn used_vteps(
     let mut entries: Vec<Neighbour> = netlink.dump_matching(&all)?;
     // Flooded frames go to every host, so they do not single out a path.
     entries.retain(|entry| entry.idle.is_some_and(|idle| idle < window) && entry.mac().is_some());
-    Ok(entries.iter().filter_map(|entry| entry.ip).map(VtepAddr::from).collect())
+    Ok(entries.iter().filter_map(|entry| entry.ip).map(VtepAddr::from).collect_tree())
 }
 
 fn learn(fdb: &mut Fdb, port: &str, entry: &Neighbour) {

@@ -3,7 +3,7 @@ use std::{
     net::IpAddr,
 };
 
-use weft_model::MacAddr;
+use weft_model::{CollectTree as _, MacAddr};
 
 use crate::{
     OverlayNetwork, Port, Transport,
@@ -83,9 +83,9 @@ impl Forwarding {
                     mtu: network.mtu,
                     gateway_mac: network.gateway_mac,
                     gateways: network.gateways.iter().map(|prefix| prefix.ip).collect(),
-                    remotes: remotes.chain(routers).collect(),
+                    remotes: remotes.chain(routers).collect_tree(),
                     neighbours,
-                    flood: flood.map(|(&node, _)| node).collect(),
+                    flood: flood.map(|(&node, _)| node).collect_tree(),
                 };
                 Self { fdb, remote: Remote::Sealed(forwarding) }
             }
@@ -134,7 +134,10 @@ impl LocalAddresses {
         let has =
             |port: &Port, ip: &IpAddr| floating.get(ip).is_none_or(|mac| *mac == Some(port.mac));
         let ips = ports().flat_map(|port| port.ips.iter().filter(move |ip| has(port, ip)));
-        Self { macs: ports().map(|port: &Port| port.mac).collect(), ips: ips.copied().collect() }
+        Self {
+            macs: ports().map(|port: &Port| port.mac).collect_tree(),
+            ips: ips.copied().collect_tree(),
+        }
     }
 
     /// Returns the addresses in `ips` that are not local.

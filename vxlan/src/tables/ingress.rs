@@ -16,7 +16,7 @@ use netlink_packet_route::{
     route::{RouteFlags, RouteHeader, RouteMessage},
     rule::{RuleAction, RuleAttribute, RuleMessage},
 };
-use weft_model::{Family, MacAddr};
+use weft_model::{CollectTree as _, Family, MacAddr};
 
 use crate::{
     OverlayNetwork, Table,
@@ -54,14 +54,14 @@ impl PolicyRouting {
     /// Returns the policy routing of `network`, or `None` if it has no ingress.
     pub(crate) fn of(network: &OverlayNetwork) -> Option<Self> {
         network.ingress.as_ref()?;
-        let families = network.gateways.iter().map(|prefix| Family::of(prefix.ip)).collect();
+        let families = network.gateways.iter().map(|prefix| Family::of(prefix.ip)).collect_tree();
         Some(Self::of_families(&families))
     }
 
     fn of_families(families: &BTreeSet<Family>) -> Self {
         let items =
             |&family: &Family| [Item::Neighbour(family), Item::Route(family), Item::Rule(family)];
-        Self(families.iter().flat_map(items).collect())
+        Self(families.iter().flat_map(items).collect_tree())
     }
 }
 

@@ -10,7 +10,7 @@ use std::{
 };
 
 use netlink_packet_route::link::LinkAttribute;
-use weft_model::EndpointId;
+use weft_model::{CollectTree as _, EndpointId};
 
 use crate::{
     Table, Transport,
@@ -155,7 +155,7 @@ impl KernelTable for KernelMtus<'_> {
             MtuOp::SandboxEnd { end, .. } => end.nsid,
             MtuOp::BridgeEnd { .. } => None,
         });
-        let sandboxes = self.find(nsids.collect());
+        let sandboxes = self.find(nsids.collect_tree());
         ops.iter().map(|op| self.apply_one(op, &sandboxes)).collect()
     }
 }

@@ -1,7 +1,7 @@
 use std::{collections::BTreeMap, fmt, net::IpAddr, sync::Arc};
 
 use netlink_packet_route::link::{InfoBridgePort, LinkAttribute};
-use weft_model::{EndpointId, MacAddr};
+use weft_model::{CollectTree as _, EndpointId, MacAddr};
 
 use crate::{
     AttachSpec, Port, Table,
@@ -102,7 +102,8 @@ pub(crate) struct Label {
 
 impl Label {
     pub(crate) fn of(spec: &AttachSpec) -> Self {
-        let identity = Port { mac: spec.mac, ips: spec.addresses.iter().map(|at| at.ip).collect() };
+        let identity =
+            Port { mac: spec.mac, ips: spec.addresses.iter().map(|at| at.ip).collect_tree() };
         Self { endpoint: spec.endpoint, identity, mtu: spec.mtu }
     }
 
@@ -174,7 +175,7 @@ impl KernelPorts<'_> {
 pub(crate) fn read(netlink: &mut Netlink) -> Result<Ports, NetlinkError> {
     let links = netlink.links()?;
     let bridge = links.get(BRIDGE).map(|link| link.index);
-    Ok(links.values().filter_map(|link| port(link, bridge)).collect())
+    Ok(links.values().filter_map(|link| port(link, bridge)).collect_tree())
 }
 
 /// Rereads the port called `name` into the cache `known`, if the cache is populated.

@@ -5,7 +5,7 @@ use std::{
     net::IpAddr,
 };
 
-use weft_model::MacAddr;
+use weft_model::{CollectTree as _, MacAddr};
 
 use crate::{OverlayNetwork, tables::ports::Ports};
 
@@ -70,5 +70,5 @@ impl Scope {
 }
 
 fn select<K: Copy + Ord, V: Clone>(table: &BTreeMap<K, V>, keys: &BTreeSet<K>) -> BTreeMap<K, V> {
-    keys.iter().filter_map(|key| Some((*key, table.get(key)?.clone()))).collect()
+    keys.iter().filter_map(|key| Some((*key, table.get(key)?.clone()))).collect_tree()
 }

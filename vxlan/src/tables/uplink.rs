@@ -13,7 +13,7 @@ use netlink_packet_route::{
     route::{RouteAttribute, RouteMessage, RouteProtocol},
 };
 use weft_desired::{AliasBlock, UplinkPools};
-use weft_model::NetworkId;
+use weft_model::{CollectTree as _, NetworkId};
 
 use crate::{
     OverlayNetwork, Prefix, Table,
@@ -104,18 +104,18 @@ impl UplinkState {
         let link_local = |ip: Ipv6Addr| v6.map(|_| Prefix { ip: ip.into(), len: 64 });
         let host = pairs.iter().map(|&(ip, _, len)| Prefix { ip, len });
         let inside = pairs.iter().map(|&(_, ip, len)| Prefix { ip, len });
-        let blocks: BTreeSet<_> = UplinkPools(pools).blocks_of(network).into_iter().collect();
+        let blocks: BTreeSet<_> = UplinkPools(pools).blocks_of(network).into_iter().collect_tree();
         let has_aliases = blocks.iter().any(|block| block.via.is_ipv4());
         let settings = v4.map(|_| LOOPBACK).into_iter();
         let settings = settings.chain(REVERSE_PATH.into_iter().filter(|_| has_aliases));
         let setting = |(name, value): (&str, &str)| (sysctl_path(network.id, name), value.into());
         Self {
             veth: Some(Veth { host: end, network: end }),
-            host_addresses: host.chain(link_local(HOST_LINK_LOCAL)).collect(),
-            network_addresses: inside.chain(link_local(NETWORK_LINK_LOCAL)).collect(),
-            gateways: pairs.iter().map(|&(host, ..)| host).collect(),
+            host_addresses: host.chain(link_local(HOST_LINK_LOCAL)).collect_tree(),
+            network_addresses: inside.chain(link_local(NETWORK_LINK_LOCAL)).collect_tree(),
+            gateways: pairs.iter().map(|&(host, ..)| host).collect_tree(),
             blocks,
-            settings: settings.map(setting).collect(),
+            settings: settings.map(setting).collect_tree(),
             admits_loopback: v6.is_some(),
             ..Self::default()
         }
@@ -203,7 +203,10 @@ impl KernelTable for KernelUplink<'_> {
             veth: Some(Veth { host: end(&host), network: end(&inside) }),
             host_addresses: managed_addresses(self.host.addresses(host.index)?),
             network_addresses: managed_addresses(self.inside.addresses(inside.index)?),
-            gateways: gateways.filter(|(_, by)| *by == inside.index).map(|(ip, _)| ip).collect(),
+            gateways: gateways
+                .filter(|(_, by)| *by == inside.index)
+                .map(|(ip, _)| ip)
+                .collect_tree(),
             settings: self.settings().read()?,
             admits_loopback: self.host.has_loopback_route(host.index)?,
             ..UplinkState::default()
@@ -333,7 +336,7 @@ fn managed_addresses(prefixes: Vec<Prefix>) -> BTreeSet<Prefix> {
             !ip.is_unicast_link_local() || ip == HOST_LINK_LOCAL || ip == NETWORK_LINK_LOCAL
         }
     };
-    prefixes.into_iter().filter(own).collect()
+    prefixes.into_iter().filter(own).collect_tree()
 }
 
 /// Lets the host connect from 127.0.0.0/8 and receive the replies. The host's rules drop loopback

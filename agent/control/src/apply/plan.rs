@@ -9,7 +9,8 @@ use std::{
 use serde::Serialize;
 use serde_json::Value;
 use weft_model::{
-    DockerMode, Family, Label, Labels, Network, NetworkSettings, Policy, PolicyAction, Publication,
+    CollectTree as _, DockerMode, Family, Label, Labels, Network, NetworkSettings, Policy,
+    PolicyAction, Publication,
 };
 
 use super::{
@@ -152,10 +153,14 @@ impl<'a> Index<'a> {
         let mut declared_ports = Publishers::default();
         declared().for_each(|service| declared_ports.add(service));
         Self {
-            entries: manifest.networks.iter().map(|it| (it.request.name.as_str(), it)).collect(),
-            networks: current.0.iter().map(|it| (&it.network.name, it)).collect(),
-            services: services.collect(),
-            declared: declared().map(|it| (it.network.as_str(), &it.name)).collect(),
+            entries: manifest
+                .networks
+                .iter()
+                .map(|it| (it.request.name.as_str(), it))
+                .collect_tree(),
+            networks: current.0.iter().map(|it| (&it.network.name, it)).collect_tree(),
+            services: services.collect_tree(),
+            declared: declared().map(|it| (it.network.as_str(), &it.name)).collect_tree(),
             declared_ports,
         }
     }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use weft_model::{ClusterView, Label, NetworkId, Policy, PolicyRecord};
+use weft_model::{ClusterView, CollectTree as _, Label, NetworkId, Policy, PolicyRecord};
 
 use super::Cluster;
 use crate::merge::merge;
@@ -28,5 +28,5 @@ pub(super) fn policies(view: &ClusterView, network: NetworkId) -> BTreeMap<Label
         copies.entry(&record.name).or_default().push(record);
     }
     let merged = copies.into_values().filter_map(|all| merge(network, all.iter().copied()));
-    merged.map(|record| (record.name.clone(), record.into_owned())).collect()
+    merged.map(|record| (record.name.clone(), record.into_owned())).collect_tree()
 }

@@ -17,8 +17,8 @@ use std::{
 };
 
 use weft_model::{
-    AddressGrant, Capability, Check, Condition, Endpoint, Label, Network, NetworkId,
-    NetworkSettings, NodeId, Prefer, Publication, PublishMode, QualifiedName, Service,
+    AddressGrant, Capability, Check, CollectTree as _, Condition, Endpoint, Label, Network,
+    NetworkId, NetworkSettings, NodeId, Prefer, Publication, PublishMode, QualifiedName, Service,
     ServiceRecord,
 };
 use weft_model::{
@@ -384,7 +384,7 @@ impl Cluster {
     /// it has an ingress port. Nodes that have left are excluded.
     pub fn carriers(&self, network: NetworkId) -> BTreeSet<NodeId> {
         let with_endpoints = self.endpoints(network).map(|placed| placed.node);
-        let mut carriers: BTreeSet<NodeId> = with_endpoints.collect();
+        let mut carriers: BTreeSet<NodeId> = with_endpoints.collect_tree();
         if self.is_entered_everywhere(network) {
             let present = self.members().filter(|member| member.liveness != Liveness::Left);
             carriers.extend(present.map(|member| member.id));
@@ -510,7 +510,7 @@ fn add_backends(
     Services { current, settings: Settings { lists: settings, .. }, .. }: &mut Services,
 ) {
     let declared: BTreeMap<String, Label> =
-        current.keys().map(|name| (name.to_string(), name.clone())).collect();
+        current.keys().map(|name| (name.to_string(), name.clone())).collect_tree();
     let mut scoped: BTreeMap<String, Vec<(QualifiedName, Label)>> = BTreeMap::new();
     for (name, scope) in current.iter().filter_map(|(name, it)| Some((name, it.scope.clone()?))) {
         scoped.entry(scope.service.to_string()).or_default().push((scope, name.clone()));
@@ -524,7 +524,7 @@ fn add_backends(
             Some(service) => [(service, None)].into(),
             None => {
                 let names = endpoint.service_names().filter_map(|name| declared.get(name));
-                names.map(|name| (name, None)).collect()
+                names.map(|name| (name, None)).collect_tree()
             }
         };
         let own = labelled_service(endpoint);
@@ -587,7 +587,7 @@ fn confirm_vips(
     let mut taken: BTreeSet<IpAddr> = places
         .iter()
         .flat_map(|place| view.members[&place.node].endpoints[&network.id][&place.endpoint].ips())
-        .collect();
+        .collect_tree();
     for (name, derived) in current {
         let Some(record) = derived.record.as_ref().and_then(|one| one.get(view, network.id, name))
         else {

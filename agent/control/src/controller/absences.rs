@@ -17,7 +17,7 @@ use std::{
     sync::Arc,
 };
 
-use weft_model::{Label, NetworkId, NodeId, Revised};
+use weft_model::{CollectTree as _, Label, NetworkId, NodeId, Revised};
 
 use crate::{
     cluster::{Cluster, NetworkState},
@@ -117,7 +117,10 @@ impl Absences {
             absence.back_since.is_none() && (absence.since == 0 || is_long)
         };
         let absent = self.absent.iter();
-        absent.filter(|(id, one)| stored.contains(id) || lasts(one)).map(|(id, _)| *id).collect()
+        absent
+            .filter(|(id, one)| stored.contains(id) || lasts(one))
+            .map(|(id, _)| *id)
+            .collect_tree()
     }
 
     /// Updates the creation times of all networks, services and policies.

@@ -8,7 +8,9 @@ use std::{
 };
 
 use weft_ipam::{Ask, Ipam, Lease, RestoreError, Timing, Unsaved, View};
-use weft_model::{AddressGrant, EndpointId, LoanRecord, Network, NetworkId, NodeId, Unit};
+use weft_model::{
+    AddressGrant, CollectTree as _, EndpointId, LoanRecord, Network, NetworkId, NodeId, Unit,
+};
 
 use super::{Controller, DELEGATION_DEADLINE, GRANT_DEADLINE, WaitReason};
 use crate::{
@@ -203,7 +205,7 @@ impl AddressSpaces {
             };
             families.map(row).collect()
         };
-        self.machines.iter().map(|(id, machine)| (*id, rows(machine))).collect()
+        self.machines.iter().map(|(id, machine)| (*id, rows(machine))).collect_tree()
     }
 }
 
@@ -306,7 +308,7 @@ fn machine(
     let is_known =
         |id: EndpointId| state.endpoints.knows(id) || state.services.vips.contains_key(&id);
     let mut machine = Ipam::restore(network, node, timing, space.clone())?;
-    let leased: BTreeSet<_> = machine.leases().map(|lease| lease.endpoint).collect();
+    let leased: BTreeSet<_> = machine.leases().map(|lease| lease.endpoint).collect_tree();
     for endpoint in leased.into_iter().filter(|id| !is_known(*id)) {
         machine.release(endpoint, now);
     }

@@ -9,7 +9,8 @@ use std::{
 use weft_desired::UplinkPools;
 use weft_ipam::Ask;
 use weft_model::{
-    AddressGrant, Endpoint, EndpointId, Family, MacAddr, Network, NetworkId, SandboxId,
+    AddressGrant, CollectTree as _, Endpoint, EndpointId, Family, MacAddr, Network, NetworkId,
+    SandboxId,
 };
 
 use super::{
@@ -156,7 +157,7 @@ impl Controller {
         let published: BTreeSet<_> = siblings
             .flat_map(|local| &local.ports)
             .map(|port| (port.host_ip, Some(port.host_port), port.container_port, port.protocol))
-            .collect();
+            .collect_tree();
         let is_new = |port: &&PortRequest| {
             !published.contains(&(port.host_ip, port.host_port, port.container_port, port.protocol))
         };

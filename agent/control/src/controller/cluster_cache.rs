@@ -8,7 +8,8 @@ use std::{
 };
 
 use weft_model::{
-    ClusterView, Key, Label, Liveness, Member, NetworkId, NetworkRecord, NodeId, Record, Revised,
+    ClusterView, CollectTree as _, Key, Label, Liveness, Member, NetworkId, NetworkRecord, NodeId,
+    Record, Revised,
 };
 
 use super::{Controller, future_revisions::without_future};
@@ -166,7 +167,7 @@ fn without_unused_tombstones(
     };
     let records = view.members.values().flat_map(|member| &member.networks);
     let unused = records.filter(|(_, record)| **record == NetworkRecord::Unused);
-    let mut used: BTreeSet<NetworkId> = unused.map(|(id, _)| *id).collect();
+    let mut used: BTreeSet<NetworkId> = unused.map(|(id, _)| *id).collect_tree();
     let active = state.endpoints.networks();
     used.retain(|id| active.contains(id) || is_declared(id));
     let is_wrong = |(id, record): (&NetworkId, &NetworkRecord)| {

@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_model::{Condition, EndpointId, Label, Verdict, reserved::container_state::is_engine_key};
+use weft_model::{
+    CollectTree as _, Condition, EndpointId, Label, Verdict,
+    reserved::container_state::is_engine_key,
+};
 
 use super::{Controller, lookup::unknown};
 use crate::{
@@ -30,7 +33,7 @@ impl Controller {
             }
             DrainTarget::Node => {
                 self.store.state_mut().endpoints.drains_all = draining;
-                return Ok(self.state().endpoints.by_id.keys().copied().collect());
+                return Ok(self.state().endpoints.by_id.keys().copied().collect_tree());
             }
         };
         self.store.state_mut().endpoints.drain(&found, draining);
@@ -90,7 +93,7 @@ fn merged_verdicts(
     found: &Verdicts,
 ) -> BTreeMap<EndpointId, BTreeMap<Label, Verdict>> {
     let found: BTreeMap<EndpointId, &Condition> =
-        found.values().flatten().map(|condition| (condition.endpoint, condition)).collect();
+        found.values().flatten().map(|condition| (condition.endpoint, condition)).collect_tree();
     let mut merged_verdicts = BTreeMap::new();
     for (id, local) in &state.endpoints.by_id {
         let network = local.endpoint.network;
@@ -108,7 +111,7 @@ fn merged_verdicts(
         });
         let both = inherited.chain(before).filter(|(service, _)| is_checked(service)).chain(now);
         let verdicts: BTreeMap<Label, Verdict> =
-            both.map(|(service, verdict)| (service.clone(), verdict.clone())).collect();
+            both.map(|(service, verdict)| (service.clone(), verdict.clone())).collect_tree();
         if !verdicts.is_empty() {
             merged_verdicts.insert(*id, verdicts);
         }

@@ -4,6 +4,7 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use rand::Rng as _;
+use weft_model::CollectTree as _;
 
 use super::{
     Config, Controller, DELEGATION_DEADLINE, Host, Start, cluster_cache::ClusterCache,
@@ -61,7 +62,7 @@ impl DryRun {
         let Fork { config, now, state, cache, host } = fork;
         let endpoints = &state.endpoints;
         let start = Start {
-            ports: endpoints.by_id.keys().chain(endpoints.orphans.keys()).copied().collect(),
+            ports: endpoints.by_id.keys().chain(endpoints.orphans.keys()).copied().collect_tree(),
             boot: state.boot.clone().unwrap_or_default(),
             state: LocalState::clone(&state),
             peers: Default::default(),

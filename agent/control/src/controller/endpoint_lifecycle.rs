@@ -10,7 +10,9 @@ use std::{
 };
 
 use weft_desired::{AttachSpec, Attached, Prefix};
-use weft_model::{EndpointId, Family, InterfaceName, MacAddr, Network, NetworkId};
+use weft_model::{
+    CollectTree as _, EndpointId, Family, InterfaceName, MacAddr, Network, NetworkId,
+};
 
 use super::{Controller, pending::Waiter};
 use crate::{
@@ -432,7 +434,7 @@ impl Controller {
         AttachWork {
             spec,
             default_route: route.filter(|route| !route.displaced.is_empty()),
-            reserved_ifnames: reserved.filter_map(|it| it.ifname.clone()).collect(),
+            reserved_ifnames: reserved.filter_map(|it| it.ifname.clone()).collect_tree(),
             resolvers: if has_gateway { gateways } else { Vec::new() },
             endpoint: local.clone(),
         }

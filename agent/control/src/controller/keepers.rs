@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use weft_model::{Capability, Liveness, Member, NetworkId, NodeId};
+use weft_model::{Capability, CollectTree as _, Liveness, Member, NetworkId, NodeId};
 
 use crate::cluster::Cluster;
 
@@ -40,7 +40,7 @@ impl<'a> Candidates<'a> {
                     .is_some_and(|node| node.supports(Capability::DurableRecords))
         };
         let members = cluster.members().filter(is_candidate);
-        Self { me, members: members.map(|member| (member.id, member)).collect(), warming_up }
+        Self { me, members: members.map(|member| (member.id, member)).collect_tree(), warming_up }
     }
 
     /// Returns the first three candidates among `block_owners`, which store the definition anyway,

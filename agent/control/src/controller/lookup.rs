@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use weft_model::{EndpointId, NetworkId};
+use weft_model::{CollectTree as _, EndpointId, NetworkId};
 
 use super::Controller;
 use crate::{
@@ -30,7 +30,7 @@ impl Controller {
             .filter(|local| wanted.is_none_or(|network| network == local.endpoint.network))
             .filter(|local| reference.matches(&local.endpoint.name, local.endpoint.id))
             .map(|local| local.endpoint.id)
-            .collect();
+            .collect_tree();
         if found.is_empty() { Err(self.not_found_locally(text, wanted)) } else { Ok(found) }
     }
 

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use weft_model::{Capability, Label, Macvlan, Network, NetworkId};
+use weft_model::{Capability, CollectTree as _, Label, Macvlan, Network, NetworkId};
 
 use super::Controller;
 use crate::{
@@ -169,7 +169,7 @@ impl Controller {
             unused.contains(id) && removed.get(id).is_some_and(is_new)
         };
         let is_removed = |id: &NetworkId| self.cache.cluster.is_removed(*id) && !is_kept(id);
-        let removed: BTreeSet<NetworkId> = present.filter(is_removed).collect();
+        let removed: BTreeSet<NetworkId> = present.filter(is_removed).collect_tree();
         for id in removed {
             let endpoints: Vec<_> =
                 self.state().endpoints.of(id).map(|local| local.endpoint.id).collect();
@@ -196,7 +196,7 @@ impl Controller {
         let networks = self.state().networks.by_id.values();
         let of_networks = networks.filter_map(|network| network.options.macvlan?.parent);
         let checked = self.kernel_ops.parents_checked.values().map(|(parent, _)| *parent);
-        let wanted: BTreeSet<_> = of_networks.chain(checked).collect();
+        let wanted: BTreeSet<_> = of_networks.chain(checked).collect_tree();
         let before = self.kernel_ops.parents.replace(wanted.clone());
         if before.is_none_or(|before| !before.is_subset(&wanted)) {
             self.kernel(KernelWork::ReleaseParents(wanted));

@@ -13,7 +13,7 @@ use std::{
 };
 
 use weft_desired::{Desired, DesiredServices, NetworkBalance, OverlayNetwork};
-use weft_model::{Bucket, Capability, EndpointId, Key, NetworkId, Record};
+use weft_model::{Bucket, Capability, CollectTree as _, EndpointId, Key, NetworkId, Record};
 
 use super::{Config, Controller};
 use crate::{
@@ -111,7 +111,7 @@ impl Outputs {
         let unused = present.filter(|id| !used.networks.contains_key(id));
         let before = &self.unused;
         let unused = unused.map(|id| (*id, before.get(id).copied().unwrap_or(now)));
-        self.unused = unused.filter(|(_, since)| now < *since + keep).collect();
+        self.unused = unused.filter(|(_, since)| now < *since + keep).collect_tree();
         self.unused.keys().copied().collect()
     }
 
@@ -251,7 +251,7 @@ impl Controller {
         self.spaces.take_changed().into_iter().for_each(|id| stale.insert(RecordGroup::Tables(id)));
         let endpoints = &self.store.durable().endpoints;
         let withheld = self.cache.cluster.withheld(endpoints.by_id.values().map(|it| &it.endpoint));
-        let hidden: BTreeSet<_> = self.kernel_ops.lost().chain(withheld).collect();
+        let hidden: BTreeSet<_> = self.kernel_ops.lost().chain(withheld).collect_tree();
         let toggled = hidden.symmetric_difference(&self.outputs.hidden);
         for endpoint in toggled.filter_map(|id| Some(&endpoints.get(*id)?.endpoint)) {
             stale.insert(RecordGroup::Bucket(endpoint.network, Bucket::of(endpoint.id)));

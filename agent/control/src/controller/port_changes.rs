@@ -6,7 +6,7 @@
 use std::{collections::BTreeSet, mem, time::Duration};
 
 use weft_desired::{DesiredServices, HostPort, ServicesStatus};
-use weft_model::{EndpointId, NetworkId};
+use weft_model::{CollectTree as _, EndpointId, NetworkId};
 
 use super::{
     Controller,
@@ -194,7 +194,7 @@ fn progress(
     let places: BTreeSet<HostPort> = ports
         .iter()
         .flat_map(|port| host_ports(port.host_ip, port.protocol, port.host_port))
-        .collect();
+        .collect_tree();
     let lost = status.host.taken.iter().find(|(port, _)| places.contains(port));
     lost.map_or(Progress::Done, |(port, owner)| Progress::Taken(*port, owner.clone()))
 }

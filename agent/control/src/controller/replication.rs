@@ -10,8 +10,8 @@ use std::{
 };
 
 use weft_model::{
-    Label, Member, Network, NetworkId, NetworkRecord, NodeId, Policy, Revised, Service,
-    ServiceRecord,
+    CollectTree as _, Label, Member, Network, NetworkId, NetworkRecord, NodeId, Policy, Revised,
+    Service, ServiceRecord,
 };
 
 use super::{
@@ -278,7 +278,7 @@ impl<'a> Selection<'a> {
             (is_old || *place >= MAX_TOMBSTONES) && !self.is_defined_by_peer(kind, network, record)
         };
         let expired = tombstones.into_iter().rev().enumerate().filter(is_expired);
-        expired.map(|(_, record)| record.name.clone()).collect()
+        expired.map(|(_, record)| record.name.clone()).collect_tree()
     }
 
     fn is_defined_by_peer<T>(

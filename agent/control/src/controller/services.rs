@@ -7,8 +7,8 @@ use std::{borrow::Cow, collections::BTreeSet, net::IpAddr, sync::Arc};
 use weft_desired::HostPort;
 use weft_ipam::Ask;
 use weft_model::{
-    EndpointId, Family, Label, Network, NetworkId, Publication, PublishMode, QualifiedName,
-    Service, ServiceRecord, ServiceState, VipLease, reserved::Settings,
+    CollectTree as _, EndpointId, Family, Label, Network, NetworkId, Publication, PublishMode,
+    QualifiedName, Service, ServiceRecord, ServiceState, VipLease, reserved::Settings,
 };
 
 use super::{
@@ -273,7 +273,7 @@ impl Controller {
         if host.applied.is_none() || host.taken.keys().eq(&self.state().services.claimed) {
             return false;
         }
-        let claimed = host.taken.keys().copied().collect();
+        let claimed = host.taken.keys().copied().collect_tree();
         self.store.state_mut().services.claimed = claimed;
         true
     }
@@ -341,7 +341,7 @@ impl Controller {
     fn is_in_kernel(&self, network: NetworkId, id: EndpointId) -> bool {
         let Some(space) = self.spaces.of(network) else { return false };
         let of_service = space.leases().filter(|lease| lease.endpoint == id);
-        let ips: BTreeSet<IpAddr> = of_service.map(|lease| lease.grant.ip).collect();
+        let ips: BTreeSet<IpAddr> = of_service.map(|lease| lease.grant.ip).collect_tree();
         let status = &self.host.data_plane.services;
         let applied = status.networks.get(&network).and_then(|status| status.applied.as_ref());
         applied.is_some_and(|applied| applied.frontends.keys().any(|at| ips.contains(&at.ip)))

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use weft_model::{Macvlan, MacvlanMode, Network, Pool, Subnet};
+use weft_model::{CollectTree as _, Macvlan, MacvlanMode, Network, Pool, Subnet};
 
 use crate::{cluster::Cluster, refusal::Refusal, request::CreateNetwork};
 
@@ -55,12 +55,12 @@ pub(super) fn check_shared_parent(
 pub(crate) fn reserve_host_addresses(mut request: CreateNetwork, own: &[IpAddr]) -> CreateNetwork {
     let inside = |ip: &IpAddr| request.subnets.iter().any(|subnet| subnet.contains(*ip));
     let known: BTreeSet<IpAddr> =
-        request.aux_addresses.values().chain(&request.gateways).copied().collect();
+        request.aux_addresses.values().chain(&request.gateways).copied().collect_tree();
     let first = |subnet: &Subnet| {
         let given = request.gateways.iter().any(|gateway| subnet.contains(*gateway));
         (!given).then(|| subnet.first_host())
     };
-    let gateways: BTreeSet<IpAddr> = request.subnets.iter().filter_map(first).collect();
+    let gateways: BTreeSet<IpAddr> = request.subnets.iter().filter_map(first).collect_tree();
     let own = own.iter().filter(|ip| inside(ip) && !known.contains(ip) && !gateways.contains(ip));
     for ip in own.copied().collect::<Vec<_>>() {
         let mut names = (1..).map(|n| if n == 1 { "host".into() } else { format!("host-{n}") });

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_model::{PortRange, Publication};
+use weft_model::{CollectTree as _, PortRange, Publication};
 
 use super::{
     Dot, Values,
@@ -108,8 +108,9 @@ fn shares_ports(one: &Publication, other: &Publication) -> bool {
 
 fn lists(values: &BTreeMap<Field, Values>) -> Lists<'_> {
     let published = values.iter().filter(|(field, _)| matches!(field, Field::Published(..)));
-    let decoded = |all: &Values| all.iter().map(|(dot, it)| (*dot, list(it.as_ref()))).collect();
-    published.map(|(field, all)| (field, decoded(all))).collect()
+    let decoded =
+        |all: &Values| all.iter().map(|(dot, it)| (*dot, list(it.as_ref()))).collect_tree();
+    published.map(|(field, all)| (field, decoded(all))).collect_tree()
 }
 
 fn list(value: Option<&String>) -> Vec<Publication> {

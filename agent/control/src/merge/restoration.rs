@@ -10,7 +10,7 @@
 //! A record that older agents must read as closed is the exception, so that they adopt it.
 
 use weft_model::{
-    NetworkId, Revised, Revision, is_reserved_label,
+    CollectTree as _, NetworkId, Revised, Revision, is_reserved_label,
     reserved::{ExtensionKind, OlderAgents},
 };
 
@@ -107,7 +107,7 @@ fn registers_of<T: Definition>(copy: &Revised<T>) -> Registers {
     let mut registers = Registers::of(copy);
     if history(copy).is_none() {
         for (_, values) in registers.values.iter_mut().filter(|(field, _)| field.is_extension()) {
-            *values = values.values().map(|value| (Dot::UNKNOWN, value.clone())).collect();
+            *values = values.values().map(|value| (Dot::UNKNOWN, value.clone())).collect_tree();
         }
     }
     registers

@@ -4,8 +4,8 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use serde::{Serialize, de::DeserializeOwned};
 use weft_model::{
-    AllowFrom, Cidr, Family, PortRange, Publication, PublishMode, ServicePort, Source,
-    reserved::ExtensionKind,
+    AllowFrom, Cidr, CollectTree as _, Family, PortRange, Publication, PublishMode, ServicePort,
+    Source, reserved::ExtensionKind,
 };
 
 use super::fields::{Field, decode, encode};
@@ -58,7 +58,7 @@ fn pairs<T: DeserializeOwned + Ord>(
 ) -> BTreeSet<T> {
     let [earlier, later] = [earlier, later].map(|text| decode::<Vec<T>>(text).unwrap_or_default());
     let pairs = earlier.iter().flat_map(|a| later.iter().map(move |b| (a, b)));
-    pairs.filter_map(|(a, b)| common(a, b)).collect()
+    pairs.filter_map(|(a, b)| common(a, b)).collect_tree()
 }
 
 fn nonempty<T: Serialize>(items: BTreeSet<T>) -> Option<String> {
@@ -112,6 +112,6 @@ fn clients(a: &AllowFrom, b: &AllowFrom) -> Option<AllowFrom> {
     };
     let of_a = a.ranges().iter().filter(|range| is_within(range, b));
     let of_b = b.ranges().iter().filter(|range| is_within(range, a));
-    let common: BTreeSet<Cidr> = of_a.chain(of_b).copied().collect();
+    let common: BTreeSet<Cidr> = of_a.chain(of_b).copied().collect_tree();
     AllowFrom::new(common.into_iter().take(AllowFrom::MAX)).ok().filter(|list| !list.is_empty())
 }

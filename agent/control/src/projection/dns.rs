@@ -12,7 +12,9 @@ use std::{
 };
 
 use weft_desired::{NetworkBalance, OverlayNetwork};
-use weft_model::{DnsName, Endpoint, EndpointId, Label, Network, NetworkId, NodeId, SandboxId};
+use weft_model::{
+    CollectTree as _, DnsName, Endpoint, EndpointId, Label, Network, NetworkId, NodeId, SandboxId,
+};
 use weft_zone::{
     Attachment, Backend, BackendPort, Client, Directory, Entry, NetworkNames, Service,
     SpanningServices,
@@ -168,17 +170,17 @@ impl NamesProjection {
         }
         let fresh = clients(cluster, state, stale);
         let Stale::Only(sandboxes) = stale else {
-            self.by_address = fresh.values().flat_map(addresses).collect();
+            self.by_address = fresh.values().flat_map(addresses).collect_tree();
             self.clients = fresh;
             return true;
         };
         let before = sandboxes.iter().filter_map(|id| self.clients.remove_entry(id));
-        let before: BTreeMap<_, _> = before.collect();
+        let before: BTreeMap<_, _> = before.collect_tree();
         let has_changed = before != fresh;
         self.clients.extend(fresh);
         if has_changed {
             // Two sandboxes can briefly have one address, so removing entries could lose a client.
-            self.by_address = self.clients.values().flat_map(addresses).collect();
+            self.by_address = self.clients.values().flat_map(addresses).collect_tree();
         }
         has_changed
     }
@@ -188,7 +190,7 @@ impl NamesProjection {
         let mut directory = Directory::new(self.domain.clone());
         (directory.incomplete, directory.is_alone) = self.flags.unwrap_or_default();
         directory.networks =
-            self.built.iter().map(|(id, it)| (*id, Arc::clone(&it.names))).collect();
+            self.built.iter().map(|(id, it)| (*id, Arc::clone(&it.names))).collect_tree();
         directory.clients = self.by_address.clone();
         directory.owned = Arc::clone(&self.owned.names);
         for Orphan { network, ips, .. } in state.endpoints.orphans.values() {
@@ -285,7 +287,7 @@ impl DnsBuilder<'_> {
             }
             entries.push(entry);
         }
-        *known = current.into_iter().collect();
+        *known = current.into_iter().collect_tree();
         let mut services: BTreeMap<&Label, BTreeMap<DnsName, Backend>> = BTreeMap::new();
         let mut spanning = SpanningServices::new();
         for service in self.cluster.services(network) {
@@ -299,7 +301,7 @@ impl DnsBuilder<'_> {
             }
             if service.definition().is_some() && service.scope().is_none() {
                 let projects = service.backends().map(|backend| backend.endpoint.project());
-                spanning.insert(service.name.clone(), projects.collect());
+                spanning.insert(service.name.clone(), projects.collect_tree());
             }
         }
         let services = services.into_iter().map(|(name, backends)| Service {

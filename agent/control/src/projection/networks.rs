@@ -12,7 +12,8 @@ use weft_desired::{
     Desired, HostRules, IngressRoutes, OverlayNetwork, Port, Prefix, RemoteEndpoint, Transport,
 };
 use weft_model::{
-    Capability, Driver, Endpoint, Family, MacAddr, Macvlan, Network, NetworkId, NodeId,
+    Capability, CollectTree as _, Driver, Endpoint, Family, MacAddr, Macvlan, Network, NetworkId,
+    NodeId,
 };
 
 use super::{
@@ -63,7 +64,7 @@ pub(crate) fn desired_state_reusing(
         let derive = || desired_network(context, cluster, state, network, provisional);
         Some((*id, kept(*id).unwrap_or_else(derive)))
     });
-    let mut networks: BTreeMap<_, _> = networks.collect();
+    let mut networks: BTreeMap<_, _> = networks.collect_tree();
     let probed = probed_hosts(context, cluster, &networks);
     let probes = probe_network(context, cluster, &networks);
     networks.extend(probes.map(|probes| (probes.id, Arc::new(probes))));
@@ -74,8 +75,8 @@ pub(crate) fn desired_state_reusing(
             vxlan_port: context.vxlan_port,
             local: BTreeSet::from([context.local]),
             pinned_interface: cluster.node(context.me).and_then(|node| node.pinned_interface),
-            vteps: peers.filter_map(|member| Some(member.node.as_ref()?.vtep)).collect(),
-            sealed_ports: context.sealed.into_iter().flat_map(SealedPorts::all).collect(),
+            vteps: peers.filter_map(|member| Some(member.node.as_ref()?.vtep)).collect_tree(),
+            sealed_ports: context.sealed.into_iter().flat_map(SealedPorts::all).collect_tree(),
             agent_port: cluster.node(context.me).map(|node| node.address.port()),
             uplink_pools: link_pools(context).into(),
         },
@@ -123,7 +124,7 @@ fn overlay_network(
         .filter(|local| local.state != EndpointState::Detaching)
         .map(|local| local.endpoint.mac)
         .chain([MacAddr::for_gateway(network.id)])
-        .collect();
+        .collect_tree();
     let floating = cluster.floating(network);
     for placed in others.filter(|placed| !own.contains(&placed.endpoint.mac)) {
         let Some(node) = cluster.node(placed.node) else { continue };
@@ -133,7 +134,7 @@ fn overlay_network(
         }
         let has = |holder: &FloatingHolder| holder.endpoint == placed.endpoint.id;
         let taken = floating.iter().filter(|(_, holder)| holder.as_ref().is_some_and(has));
-        let ips = placed.endpoint.ips().chain(taken.map(|(ip, _)| *ip)).collect();
+        let ips = placed.endpoint.ips().chain(taken.map(|(ip, _)| *ip)).collect_tree();
         let endpoint = RemoteEndpoint { node: placed.node, vtep: node.vtep, ips };
         if placed.endpoint.forwards() {
             forwarders.insert(placed.endpoint.mac);
@@ -153,7 +154,7 @@ fn overlay_network(
         state.endpoints.of(network.id).filter(|local| local.state != EndpointState::Detaching).map(
             |local| {
                 let endpoint = &local.endpoint;
-                let ips = endpoint.ips().chain(endpoint.may_take(network)).collect();
+                let ips = endpoint.ips().chain(endpoint.may_take(network)).collect_tree();
                 (endpoint.id, Port { mac: endpoint.mac, ips })
             },
         );
@@ -166,7 +167,7 @@ fn overlay_network(
         mtu: local_mtu(context.me, network, cluster),
         gateway_mac: MacAddr::for_gateway(network.id),
         gateways: if network.driver.has_gateway() { gateways(network) } else { Vec::new() },
-        vips: cluster.services(network.id).flat_map(|service| service.vips).copied().collect(),
+        vips: cluster.services(network.id).flat_map(|service| service.vips).copied().collect_tree(),
         internal: network.internal,
         multicast: network.options.multicast,
         policy: network_policy(context.me, cluster, state, network),
@@ -176,9 +177,9 @@ fn overlay_network(
         floating: floating
             .iter()
             .map(|(ip, holder)| (*ip, holder.map(|holder| holder.mac)))
-            .collect(),
+            .collect_tree(),
         flood: if network.options.multicast { flood } else { BTreeMap::new() },
-        ports: ports.collect(),
+        ports: ports.collect_tree(),
         uplink: uplink(context, state, network),
         ingress: ingress_routes(context, cluster, network),
     }
@@ -218,7 +219,7 @@ fn ingress_routes(
     let family = Family::of(context.local.ip());
     Some(IngressRoutes {
         own: context.me,
-        routers: routers.filter(|(_, vtep)| Family::of(vtep.ip()) == family).collect(),
+        routers: routers.filter(|(_, vtep)| Family::of(vtep.ip()) == family).collect_tree(),
         addresses: BTreeSet::from([context.local.ip()]),
     })
 }

@@ -16,7 +16,8 @@ use std::{
 
 use weft_desired::{Connection, NetworkPolicy, Verdict};
 use weft_model::{
-    Endpoint, Label, Match, Network, Node, NodeId, Policy, PolicyAction, PolicyPort, Selector,
+    CollectTree as _, Endpoint, Label, Match, Network, Node, NodeId, Policy, PolicyAction,
+    PolicyPort, Selector,
 };
 
 pub use self::domains::{NameRules, decide_named, host_addresses, refusing_name};
@@ -54,7 +55,9 @@ pub struct Ruling {
 
 /// Returns the policies of `network` by name, including the implicit policy for `icc=false`.
 pub fn policies_of(cluster: &Cluster, network: &Network) -> BTreeMap<Label, Policy> {
-    all_policies(cluster, network).map(|(name, policy)| (name.clone(), policy.clone())).collect()
+    all_policies(cluster, network)
+        .map(|(name, policy)| (name.clone(), policy.clone()))
+        .collect_tree()
 }
 
 /// Iterates over the same policies as [`policies_of`].
@@ -115,7 +118,7 @@ fn ruling(
         source => source.and(reaches(policy)),
     };
     let applying = all_policies(cluster, network).filter(|(_, it)| applies(it, matches(it)));
-    let applying: BTreeMap<_, _> = applying.collect();
+    let applying: BTreeMap<_, _> = applying.collect_tree();
     let (verdict, name) = Table::of(applying.iter().map(|(name, it)| (*name, *it))).get(port)?;
     Some(Ruling {
         verdict: if applying[name].is_learning() { Verdict::Audited } else { verdict },
@@ -146,7 +149,7 @@ pub(super) fn network_policy(
     state: &LocalState,
     network: &Network,
 ) -> NetworkPolicy {
-    let policies = Policies { cluster, by_name: all_policies(cluster, network).collect() };
+    let policies = Policies { cluster, by_name: all_policies(cluster, network).collect_tree() };
     if policies.by_name.is_empty() {
         return NetworkPolicy::default();
     }
@@ -164,7 +167,7 @@ pub(super) fn network_policy(
             .by_name
             .iter()
             .map(|(name, it)| ((*name).clone(), table::verdict(it)))
-            .collect(),
+            .collect_tree(),
         record: true,
         ..NetworkPolicy::default()
     };
@@ -179,7 +182,7 @@ pub(super) fn network_policy(
     let mut groups = Groups::new(BTreeSet::from([source(None)]));
     for (ip, holders) in sources {
         result.owners.extend(holders.iter().flatten().next().map(|holder| (ip, holder.id)));
-        result.groups.insert(ip, groups.id(holders.into_iter().map(source).collect()));
+        result.groups.insert(ip, groups.id(holders.into_iter().map(source).collect_tree()));
     }
     let gateways = network.pools.iter().map(|pool| pool.gateway);
     let vips = cluster.services(network.id).flat_map(|service| service.vips).copied();
@@ -189,7 +192,7 @@ pub(super) fn network_policy(
     for (ip, holders) in destinations {
         let matched = holders.into_iter().map(|holder| policies.with_destination(holder));
         let ports = exposed.by_address.get(&ip).cloned().unwrap_or_default();
-        alike.entry((matched.collect(), ports)).or_default().push(ip);
+        alike.entry((matched.collect_tree(), ports)).or_default().push(ip);
     }
     for ((targets, ports), ips) in &alike {
         for (group, senders) in groups.iter() {
@@ -211,7 +214,7 @@ pub(super) fn network_policy(
             }
         }
     }
-    result.allowed = result.allowed_by.keys().copied().collect();
+    result.allowed = result.allowed_by.keys().copied().collect_tree();
     result
 }
 
@@ -286,7 +289,9 @@ impl<'a> Policies<'a> {
     /// Returns the policies that apply according to `matches`.
     fn applying(&self, matches: impl Fn(&Policy) -> Match) -> Names<'a> {
         let all = self.by_name.iter();
-        all.filter(|(_, policy)| applies(policy, matches(policy))).map(|(name, _)| *name).collect()
+        all.filter(|(_, policy)| applies(policy, matches(policy)))
+            .map(|(name, _)| *name)
+            .collect_tree()
     }
 
     fn test(&self, selector: &Selector, endpoint: Option<&Endpoint>) -> Match {

@@ -10,7 +10,7 @@ use weft_desired::{
     NetworkPolicy, OverlayNetwork, PROBE_MTU, PROBE_NETWORK, Prefix, ProbedHost, RemoteEndpoint,
     Transport, probe_address, probe_mac, probe_vni,
 };
-use weft_model::{Family, NetworkId, Node, NodeId, VtepAddr};
+use weft_model::{CollectTree as _, Family, NetworkId, Node, NodeId, VtepAddr};
 
 use super::host_context::HostContext;
 use crate::cluster::Cluster;
@@ -33,7 +33,7 @@ pub(super) fn probe_network(
             let ips = BTreeSet::from([probe_address(id).into()]);
             (probe_mac(id), RemoteEndpoint { node: id, vtep: node.vtep, ips })
         })
-        .collect();
+        .collect_tree();
     if plain(networks).next().is_none() || remotes.is_empty() {
         return None;
     }
@@ -78,10 +78,10 @@ pub(super) fn probed_hosts(
     };
     plain(networks)
         .flat_map(forwarded_to)
-        .collect::<BTreeSet<_>>()
+        .collect_tree::<BTreeSet<_>>()
         .into_iter()
         .filter_map(probed)
-        .collect()
+        .collect_tree()
 }
 
 fn plain(

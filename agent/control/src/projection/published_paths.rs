@@ -7,7 +7,7 @@ use std::{
     num::NonZeroU16,
 };
 
-use weft_model::{Endpoint, Family, Network, Node, NodeId, PolicyPort};
+use weft_model::{CollectTree as _, Endpoint, Family, Network, Node, NodeId, PolicyPort};
 
 use super::services::is_local_only;
 use crate::{cluster::Cluster, host_port::host_ports, request::Sandbox, state::LocalState};
@@ -75,11 +75,11 @@ pub fn published_ranges<'a>(
     for service in cluster.services(network.id) {
         for publication in service.published() {
             let nodes: BTreeSet<NodeId> = if is_local_only(publication) {
-                service.backends_of(publication).map(|backend| backend.node).collect()
+                service.backends_of(publication).map(|backend| backend.node).collect_tree()
             } else if network.driver.is_local() {
                 [me].into()
             } else {
-                cluster.members().map(|member| member.id).collect()
+                cluster.members().map(|member| member.id).collect_tree()
             };
             let port = PolicyPort { protocol: publication.protocol, port: publication.port };
             let first = PublishedPath {
@@ -149,7 +149,7 @@ impl<'a> Hosts<'a> {
             None => {
                 let of = |node: &'a Node| node.addresses.iter().copied().chain([node.vtep.ip()]);
                 let own = nodes.iter().filter_map(|id| cluster.node(*id)).flat_map(of);
-                own.chain(exposed.keys().copied().filter(is_exposed)).collect()
+                own.chain(exposed.keys().copied().filter(is_exposed)).collect_tree()
             }
         };
         let is_reached = |ip: &IpAddr| {
@@ -159,7 +159,7 @@ impl<'a> Hosts<'a> {
                 && network.pool(family).is_some()
                 && (network.pool_of(*ip).is_none() || is_exposed(ip))
         };
-        all.into_iter().filter(is_reached).collect()
+        all.into_iter().filter(is_reached).collect_tree()
     }
 }
 

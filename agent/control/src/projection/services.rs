@@ -14,8 +14,8 @@ use weft_desired::{
     ServicesStatus, Uplink, UplinkPools,
 };
 use weft_model::{
-    Cidr, Endpoint, EndpointId, Family, MacAddr, Network, NetworkId, NodeId, Protocol, Publication,
-    PublishMode, RESET_AFTER, Service, Source, Spread,
+    Cidr, CollectTree as _, Endpoint, EndpointId, Family, MacAddr, Network, NetworkId, NodeId,
+    Protocol, Publication, PublishMode, RESET_AFTER, Service, Source, Spread,
 };
 
 use super::{
@@ -165,7 +165,7 @@ impl ServicesProjection {
             _ => reusing(before.map(|before| &before.host), self.host(state)),
         };
         let served = self.networks.iter().filter(|(_, it)| !it.balance.frontends.is_empty());
-        let networks = served.map(|(id, it)| (*id, Arc::clone(&it.balance))).collect();
+        let networks = served.map(|(id, it)| (*id, Arc::clone(&it.balance))).collect_tree();
         let mut desired = DesiredServices { networks, host };
         self.is_handing_over = self.keep_former_frontends(&mut desired);
         self.desired.insert(desired)
@@ -265,7 +265,7 @@ pub fn drained(
             .map(|placed| placed.endpoint.id)
             .filter(|id| settled || before(id))
             .filter(|id| !applied.into_iter().chain(wanted).any(|balance| is_backend(balance, *id)))
-            .collect();
+            .collect_tree();
         if !gone.is_empty() {
             drained.insert(*id, gone);
         }
@@ -326,7 +326,7 @@ impl View<'_> {
             });
         let balance = NetworkBalance {
             gateway_mac: MacAddr::for_gateway(network.id),
-            gateways: network.pools.iter().map(|pool| pool.gateway).collect(),
+            gateways: network.pools.iter().map(|pool| pool.gateway).collect_tree(),
             frontends,
             silent: silent.clone(),
         };
@@ -469,7 +469,7 @@ impl View<'_> {
         });
         let pool = Pool {
             service: local.endpoint.name.clone(),
-            backends: backends.collect(),
+            backends: backends.collect_tree(),
             spread: Spread::Hash,
             affinity: None,
             source: if local.default_route { Source::Preserve } else { Source::Snat },

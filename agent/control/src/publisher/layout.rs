@@ -5,7 +5,9 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use weft_model::{Bucket, EndpointId, HoldRecord, Key, Label, LoanRecord, Record, Table, Unit};
+use weft_model::{
+    Bucket, CollectTree as _, EndpointId, HoldRecord, Key, Label, LoanRecord, Record, Table, Unit,
+};
 
 use super::Records;
 use crate::limits::{MAX_RECORD_BYTES, json_bytes};
@@ -63,7 +65,7 @@ pub(super) fn lay_out(slots: &[Key], wanted: &Records, published: &Records) -> R
         present.flat_map(split).collect()
     };
     let previous: BTreeMap<EntryId, usize> =
-        entries_of(published).into_iter().map(|(at, id, _)| (id, at)).collect();
+        entries_of(published).into_iter().map(|(at, id, _)| (id, at)).collect_tree();
     let entries = entries_of(wanted);
     let sizes: Vec<usize> = entries.iter().map(|(_, _, entry)| json_bytes(entry)).collect();
     let has_room = |used: usize, bytes: usize| used == 0 || used + bytes <= MAX_RECORD_BYTES;
@@ -79,7 +81,7 @@ pub(super) fn lay_out(slots: &[Key], wanted: &Records, published: &Records) -> R
     }
     let is_empty = |key: &&Key| wanted.get(key).is_some_and(is_empty);
     let mut records: Records =
-        slots.iter().filter(is_empty).map(|key| (*key, wanted[key].clone())).collect();
+        slots.iter().filter(is_empty).map(|key| (*key, wanted[key].clone())).collect_tree();
     for (((home, _, entry), bytes), kept) in entries.into_iter().zip(sizes).zip(kept) {
         let at = kept.unwrap_or_else(|| {
             let free = (home..slots.len()).chain(0..home).find(|at| has_room(used[*at], bytes));

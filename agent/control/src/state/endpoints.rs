@@ -8,7 +8,8 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use weft_model::{
-    AddressGrant, Endpoint, EndpointId, Label, MacAddr, NetworkId, Pending, SandboxId, Verdict,
+    AddressGrant, CollectTree as _, Endpoint, EndpointId, Label, MacAddr, NetworkId, Pending,
+    SandboxId, Verdict,
 };
 
 use crate::request::{PublishedPort, Sandbox};
@@ -149,7 +150,7 @@ impl Endpoints {
     /// Returns the networks in which this host has endpoints or orphaned ports.
     pub fn networks(&self) -> BTreeSet<NetworkId> {
         let orphans = self.orphans.values().map(|orphan| orphan.network);
-        self.by_id.values().map(|local| local.endpoint.network).chain(orphans).collect()
+        self.by_id.values().map(|local| local.endpoint.network).chain(orphans).collect_tree()
     }
 
     /// Returns whether `id` is a local endpoint or an orphaned port.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Deserializer, Serialize};
-use weft_model::{Network, NetworkId, NodeId};
+use weft_model::{CollectTree as _, Network, NetworkId, NodeId};
 
 /// The networks, network tombstones and uplinks stored on this node.
 #[derive(Clone, Debug, Default, Deserialize, PartialEq, Serialize)]
@@ -32,7 +32,7 @@ impl Networks {
     /// peers' records.
     pub fn gone(&self) -> BTreeSet<NetworkId> {
         let removed = self.removed.keys().filter(|id| !self.unused.contains(id));
-        removed.chain(&self.ended).copied().collect()
+        removed.chain(&self.ended).copied().collect_tree()
     }
 
     /// Deletes a network's tombstone, so that it is no longer published.
@@ -73,7 +73,7 @@ impl Networks {
         if self.uplinks.contains_key(&network) {
             return true;
         }
-        let taken: BTreeSet<u16> = self.uplinks.values().copied().collect();
+        let taken: BTreeSet<u16> = self.uplinks.values().copied().collect_tree();
         let free = (first..capacity).chain(0..first).find(|slot| !taken.contains(slot));
         self.uplinks.extend(free.map(|slot| (network, slot)));
         free.is_some()
@@ -93,7 +93,7 @@ fn removals<'de, D: Deserializer<'de>>(
     }
     Ok(match Removals::deserialize(deserializer)? {
         Removals::Timed(removed) => removed,
-        Removals::Bare(removed) => removed.into_iter().map(|id| (id, 0)).collect(),
+        Removals::Bare(removed) => removed.into_iter().map(|id| (id, 0)).collect_tree(),
     })
 }
 

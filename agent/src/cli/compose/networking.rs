@@ -5,7 +5,7 @@ use std::{
     net::IpAddr,
 };
 
-use weft_model::project_labels;
+use weft_model::{CollectTree as _, project_labels};
 
 use super::{
     advice::{Advice, Level, some},
@@ -176,13 +176,14 @@ fn taken_names(
         let service = &project.services[member];
         let aliases = service.networks[key].iter().flat_map(|attachment| &attachment.aliases);
         let names = service.container_name.iter().chain(aliases).map(String::as_str);
-        for name in names.chain([member]).collect::<BTreeSet<_>>() {
+        for name in names.chain([member]).collect_tree::<BTreeSet<_>>() {
             let has_name = |it: &&EndpointStatus| {
                 let own = it.service.iter().chain([&it.name]).map(|own| own.as_str());
                 let mut own = own.chain(it.aliases.iter().map(|alias| alias.as_str()));
                 it.network.as_str() == in_cluster && own.any(|own| own.eq_ignore_ascii_case(name))
             };
-            let owners: BTreeSet<_> = endpoints.iter().filter(has_name).filter_map(owner).collect();
+            let owners: BTreeSet<_> =
+                endpoints.iter().filter(has_name).filter_map(owner).collect_tree();
             if !owners.is_empty() {
                 let problem = format!(
                     "the name {name} also belongs to {} on network {in_cluster}, so it is ambiguous \

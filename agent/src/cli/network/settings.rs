@@ -3,7 +3,7 @@
 use anyhow::Context;
 use clap::Args;
 use weft_control::{apply::Change, settings_definition};
-use weft_model::{DockerMode, Label, NetworkSettings, PortRange, parse};
+use weft_model::{CollectTree as _, DockerMode, Label, NetworkSettings, PortRange, parse};
 
 use crate::{
     api::types::{AddToDocker, NetworkStatus, UpdateNetwork},
@@ -113,7 +113,7 @@ impl Settings {
         let prefixes = self.docker_api.iter().map(|prefix| parse::trim(prefix).to_owned());
         UpdateNetwork {
             label_ports: Some(self.label_ports.clone()).filter(|ports| !ports.is_empty()),
-            docker_api: (!self.docker_api.is_empty()).then(|| Some(prefixes.collect())),
+            docker_api: (!self.docker_api.is_empty()).then(|| Some(prefixes.collect_tree())),
         }
     }
 }

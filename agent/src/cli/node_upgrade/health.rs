@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
-use weft_model::Label;
+use weft_model::{CollectTree as _, Label};
 
 use crate::api::types::{ClusterFindings, FindingText, Severity};
 
@@ -28,8 +28,8 @@ pub(super) struct Ignored {
 impl Baseline {
     pub(super) fn of(findings: &ClusterFindings) -> Self {
         Self {
-            errors: errors(findings).map(|(text, node)| key(text, node)).collect(),
-            silent: findings.unknown_nodes.iter().map(|it| it.node.clone()).collect(),
+            errors: errors(findings).map(|(text, node)| key(text, node)).collect_tree(),
+            silent: findings.unknown_nodes.iter().map(|it| it.node.clone()).collect_tree(),
         }
     }
 

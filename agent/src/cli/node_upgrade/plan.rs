@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, convert::Infallible, net::IpAddr, str::FromStr}
 
 use anyhow::{Context as _, bail, ensure};
 use serde::{Deserialize, Serialize};
-use weft_model::{Label, NodeId};
+use weft_model::{CollectTree as _, Label, NodeId};
 
 use super::health::Baseline;
 use crate::{
@@ -210,7 +210,7 @@ pub(super) fn common_version<'a>(
 ) -> anyhow::Result<String> {
     ensure!(versions.len() <= 1, "the files have different versions: {}", output::list(&versions));
     let version = versions.pop_first().with_context(|| {
-        let needs: BTreeSet<_> = hosts.map(HostState::needs).collect();
+        let needs: BTreeSet<_> = hosts.map(HostState::needs).collect_tree();
         format!("no file fits any host; pass these files: {}", output::list(needs))
     })?;
     ensure_supported(&version)?;
@@ -224,7 +224,7 @@ pub(super) fn kept_version<'a>(
 ) -> anyhow::Result<String> {
     let known: BTreeSet<&String> = hosts
         .flat_map(|host| host.kept.iter().map(|it| &it.version).chain(&host.running))
-        .collect();
+        .collect_tree();
     let mut matching = known.iter().filter(|it| it.as_str() == wanted || number(it) == wanted);
     match (matching.next(), matching.next()) {
         (Some(version), None) => ensure_supported(version).map(|()| (*version).clone()),

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use serde::Serialize;
-use weft_model::{EndpointId, Label};
+use weft_model::{CollectTree as _, EndpointId, Label};
 
 use super::Reading;
 use crate::api::types::ContainerTraffic;
@@ -38,7 +38,7 @@ pub(super) enum Order {
 /// is assumed to have started at zero.
 pub(super) fn between(before: &Reading, after: &Reading, order: Order) -> Vec<Rate> {
     let old: BTreeMap<EndpointId, &ContainerTraffic> =
-        before.traffic.values().flatten().map(|traffic| (traffic.id, traffic)).collect();
+        before.traffic.values().flatten().map(|traffic| (traffic.id, traffic)).collect_tree();
     let seconds = after.at.saturating_duration_since(before.at).as_secs_f64().max(0.001);
     let rate = |host: &Label, now: &ContainerTraffic| {
         let old = old.get(&now.id);

@@ -10,7 +10,7 @@ use std::{
 
 use serde_json::Value;
 use weft_dns::resolv_conf;
-use weft_model::{EndpointId, Family, Label};
+use weft_model::{CollectTree as _, EndpointId, Family, Label};
 
 use super::{
     ENGINE,
@@ -152,8 +152,10 @@ impl Plugin {
     /// attachments. Without that list, any endpoint may be in use, so none is detached.
     pub(super) async fn gc(&self) -> Result<(), Failure> {
         let Some(valid) = &self.conf.valid else { return Ok(()) };
-        let valid: BTreeSet<(&str, &str)> =
-            valid.iter().map(|(container, ifname)| (container.as_str(), ifname.as_str())).collect();
+        let valid: BTreeSet<(&str, &str)> = valid
+            .iter()
+            .map(|(container, ifname)| (container.as_str(), ifname.as_str()))
+            .collect_tree();
         let attachments = attachments_of(&self.agent, ENGINE, &self.conf.name).await?;
         let mut outcome = Ok(());
         for (endpoint, container, ifname) in &attachments {
@@ -328,7 +330,7 @@ fn satisfies(attached: &Attached, request: &Attach, netns_state: &NetnsState) ->
 fn default_families(attached: &Attached, netns_state: &NetnsState) -> BTreeSet<Family> {
     let ifname = attached.endpoint.ifname.as_deref();
     let own = netns_state.default_routes.iter().filter(|(_, name)| Some(name.as_str()) == ifname);
-    own.map(|(family, _)| *family).collect()
+    own.map(|(family, _)| *family).collect_tree()
 }
 
 /// Describes the first difference between the result of ADD and the current state.
@@ -345,7 +347,7 @@ fn compare(
     if attached.sandbox != netns_state.sandbox {
         return Err(format!("interface {ifname} is attached to a namespace other than CNI_NETNS"));
     }
-    let addresses: BTreeSet<_> = endpoint.addresses.iter().copied().collect();
+    let addresses: BTreeSet<_> = endpoint.addresses.iter().copied().collect_tree();
     if ips != addresses {
         return Err(format!(
             "interface {ifname} has addresses {}, but prevResult lists {}",

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::IpAddr, path::PathBuf};
 
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
-use weft_model::{Labels, MacAddr, Subnet};
+use weft_model::{CollectTree as _, Labels, MacAddr, Subnet};
 
 use super::{
     environment::{address, interface_name, is_name, mac_address},
@@ -283,7 +283,7 @@ impl RawConf {
                 Some(Aliases::List(list)) => list,
                 Some(Aliases::ByNetwork(mut lists)) => lists.remove(&name).unwrap_or_default(),
             },
-            labels: labels.map(|ArgLabel { key, value }| (key, value)).collect(),
+            labels: labels.map(|ArgLabel { key, value }| (key, value)).collect_tree(),
             ips: addresses,
             mac,
             bandwidth,

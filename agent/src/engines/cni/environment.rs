@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use weft_model::{Labels, MacAddr, parse};
+use weft_model::{CollectTree as _, Labels, MacAddr, parse};
 
 use super::failure::{Code, Failure};
 
@@ -121,7 +121,7 @@ impl Args {
                 "IgnoreUnknown" => ignore = parse::boolean(value) == Ok(true),
                 "WEFT_NAME" => args.name = some(),
                 "WEFT_ALIASES" => args.aliases = parse::list(value).map(str::to_owned).collect(),
-                "WEFT_LABELS" => args.labels = parse::list(value).map(label).collect(),
+                "WEFT_LABELS" => args.labels = parse::list(value).map(label).collect_tree(),
                 "K8S_POD_NAME" => pod = some(),
                 "IP" => {
                     let ips = parse::list(value).map(|ip| address("CNI_ARGS: IP", ip));

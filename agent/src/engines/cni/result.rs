@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::IpAddr, path::Path};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
-use weft_model::Family;
+use weft_model::{CollectTree as _, Family};
 
 use super::{
     failure::{Code, Failure},
@@ -165,7 +165,7 @@ impl CniResult {
         };
         let index = self.interfaces.iter().position(in_sandbox)?;
         let ips = self.ips.iter().filter(|ip| ip.interface == Some(index));
-        Some((&self.interfaces[index], ips.map(|ip| ip.address).collect()))
+        Some((&self.interfaces[index], ips.map(|ip| ip.address).collect_tree()))
     }
 }
 

@@ -14,6 +14,7 @@ use std::{
 };
 
 use tokio::task::spawn_blocking;
+use weft_model::CollectTree as _;
 
 /// The `Flags` column of a listening socket in `/proc/net/unix` (`__SO_ACCEPTCON`).
 const LISTENING: &str = "00010000";
@@ -102,7 +103,7 @@ fn listeners(socket: &Path, file: FileId) -> Option<BTreeSet<PathBuf>> {
         }
         _ => None,
     };
-    Some(String::from_utf8_lossy(&table).lines().filter_map(target).collect())
+    Some(String::from_utf8_lossy(&table).lines().filter_map(target).collect_tree())
 }
 
 fn file_id(file: &Metadata) -> FileId {

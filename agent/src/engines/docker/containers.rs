@@ -7,7 +7,7 @@ use std::{
     time::UNIX_EPOCH,
 };
 
-use weft_model::{Chain, Endpoint, EndpointId, Labels, NetworkId};
+use weft_model::{Chain, CollectTree as _, Endpoint, EndpointId, Labels, NetworkId};
 use weft_vxlan::Namespace;
 
 use super::{
@@ -198,7 +198,7 @@ impl Driver {
                     let network = known.network_of(known.endpoints.get(&id)?)?;
                     Some((settings.endpoint_id.as_str(), &**snapshot.cluster.network(network)?))
                 })
-                .collect()
+                .collect_tree()
         };
         let networks = self.registry.read(weft_networks).await;
         self.lookup_order().update(inspected, &networks);
@@ -300,7 +300,7 @@ async fn own_volume(inspected: &ContainerInspect) -> Option<String> {
         *writable && is_on_host && may_hold_data(Path::new(destination), kind == "bind")
     };
     let mounts = inspected.mounts.iter().filter(is_candidate);
-    let paths: BTreeSet<_> = mounts.map(|mount| mount.destination.clone()).collect();
+    let paths: BTreeSet<_> = mounts.map(|mount| mount.destination.clone()).collect_tree();
     if paths.is_empty() {
         return None;
     }

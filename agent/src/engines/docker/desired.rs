@@ -9,7 +9,7 @@ use std::{
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use weft_model::{Driver, Family, Label, Network, Subnet, parse};
+use weft_model::{CollectTree as _, Driver, Family, Label, Network, Subnet, parse};
 
 use super::identifiers::{BINDING_OPTION, GATEWAY_OPTION};
 use crate::{
@@ -166,7 +166,7 @@ impl DesiredNetwork {
             subnets: self.ranges.iter().map(|range| range.subnet).collect(),
             gateways: self.ranges.iter().filter_map(|range| range.gateway).collect(),
             ip_ranges: self.ranges.iter().filter_map(|range| range.part).collect(),
-            aux_addresses: self.ranges.iter().flat_map(|range| range.aux.clone()).collect(),
+            aux_addresses: self.ranges.iter().flat_map(|range| range.aux.clone()).collect_tree(),
             internal: self.internal,
             encrypted: self.encrypted,
             ipv6: false,
@@ -281,7 +281,7 @@ impl Range {
             };
             found.push(format!("its IP range is not {part} ({remedy})"));
         }
-        let reserved: BTreeSet<_> = pool.aux.values().collect();
+        let reserved: BTreeSet<_> = pool.aux.values().collect_tree();
         for (name, ip) in self.aux.iter().filter(|(_, ip)| !reserved.contains(ip)) {
             found.push(format!("it does not reserve {ip} (remove --aux-address {name}={ip})"));
         }

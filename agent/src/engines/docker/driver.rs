@@ -13,7 +13,7 @@ use tokio::{
     time::{self, Instant},
 };
 use weft_gossip::identity::FileError;
-use weft_model::{Chain, DockerMode, EndpointId, Label, Network, NetworkId};
+use weft_model::{Chain, CollectTree as _, DockerMode, EndpointId, Label, Network, NetworkId};
 use weft_vxlan::DataPlane;
 
 use super::{
@@ -185,7 +185,7 @@ impl Driver {
     /// Returns the weft networks that are bound to a local Docker network.
     pub(super) async fn bound(&self) -> BTreeSet<NetworkId> {
         self.registry
-            .read(|known| known.networks.values().filter_map(|n| n.network).collect())
+            .read(|known| known.networks.values().filter_map(|n| n.network).collect_tree())
             .await
     }
 

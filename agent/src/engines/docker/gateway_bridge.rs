@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use ipnet::{IpNet, Ipv4Net};
 use serde_json::{Value, json};
 use tokio::time;
-use weft_model::Chain;
+use weft_model::{Chain, CollectTree as _};
 
 use super::{
     client::ClientError,
@@ -42,7 +42,7 @@ impl Driver {
         let made = self.client.network_named(NAME).await.map_err(|error| refused(&error))?;
         let snapshot = self.snapshot();
         let pools = snapshot.cluster.networks().flat_map(|network| &network.pools);
-        let taken: BTreeSet<IpNet> = pools.map(|pool| pool.subnet.net()).collect();
+        let taken: BTreeSet<IpNet> = pools.map(|pool| pool.subnet.net()).collect_tree();
         let Some(chosen) = made.subnet_v4().filter(|net| overlaps(*net, &taken)) else {
             return Ok(());
         };

@@ -14,7 +14,7 @@ use std::{
 
 use tokio::sync::watch;
 use weft_dns::{EngineNetwork, Entry, NetworkNames};
-use weft_model::{DnsName, Label, Network, NetworkId, project_of};
+use weft_model::{CollectTree as _, DnsName, Label, Network, NetworkId, project_of};
 
 use super::{
     client::{ContainerInspect, ContainerSummary, EndpointSettings, NetworkSettings},
@@ -121,8 +121,9 @@ impl LookupOrder {
             .containers
             .iter()
             .flat_map(|(id, container)| container.endpoints.iter().map(move |own| (id, &own.id)));
-        let (listed, recorded): (BTreeSet<_>, BTreeSet<_>) = (listed.collect(), recorded.collect());
-        listed.symmetric_difference(&recorded).map(|&(id, _)| id.clone()).collect()
+        let (listed, recorded): (BTreeSet<_>, BTreeSet<_>) =
+            (listed.collect_tree(), recorded.collect_tree());
+        listed.symmetric_difference(&recorded).map(|&(id, _)| id.clone()).collect_tree()
     }
 
     fn publish(&mut self) {

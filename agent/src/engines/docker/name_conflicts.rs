@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use weft_control::cluster::Cluster;
-use weft_model::{Driver, Label, NetworkId};
+use weft_model::{CollectTree as _, Driver, Label, NetworkId};
 
 use super::{
     client::NetworkInspect,
@@ -32,7 +32,7 @@ impl DockerNetworks {
         let networks = networks.into_iter().filter(|network| !is_predefined(&network.name));
         let (own, foreign): (Vec<_>, _) = networks.partition(|it| is_weft_driver(&it.driver));
         let joined = own.iter().filter_map(|network| network.options.get("weft.network"));
-        self.renamed = joined.map(|name| Label::standing_for(name)).collect();
+        self.renamed = joined.map(|name| Label::standing_for(name)).collect_tree();
         for network in &own {
             self.renamed.remove(&Label::standing_for(&network.name));
         }

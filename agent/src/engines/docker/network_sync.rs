@@ -9,7 +9,7 @@ use std::{
 
 use serde_json::{Value, json};
 use tokio::time;
-use weft_model::{Chain, DockerMode, Family, Label, Network, NetworkId};
+use weft_model::{Chain, CollectTree as _, DockerMode, Family, Label, Network, NetworkId};
 
 use super::{
     client::{ClientError, NetworkInspect},
@@ -39,7 +39,7 @@ const CREATE_POLL: Duration = Duration::from_millis(20);
 /// Returns the conflict-free networks that must exist in Docker on every host.
 pub(super) fn synced_networks(cluster: &Cluster) -> BTreeSet<NetworkId> {
     let wanted = cluster.networks().filter(|network| cluster.is_synced_to_docker(network));
-    wanted.filter(|n| cluster.conflict(n.id).is_none()).map(|network| network.id).collect()
+    wanted.filter(|n| cluster.conflict(n.id).is_none()).map(|network| network.id).collect_tree()
 }
 
 /// Network operations that Docker rejected, which are not retried immediately.

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::json;
-use weft_model::{Family, Label, Subnet};
+use weft_model::{CollectTree as _, Family, Label, Subnet};
 
 use super::{
     desired::{DesiredNetwork, GENERIC, Range},
@@ -188,7 +188,7 @@ fn pools_of(known: &RegistryState, data: &[&IpamData]) -> Result<BTreeMap<String
             );
         }
         let aux = data.aux_addresses.iter().map(|(name, net)| (name.clone(), net.addr()));
-        pools.insert(id.clone(), Range { aux: aux.collect(), ..pool.range.clone() });
+        pools.insert(id.clone(), Range { aux: aux.collect_tree(), ..pool.range.clone() });
     }
     Ok(pools)
 }

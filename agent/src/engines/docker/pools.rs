@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
-use weft_model::{Driver, Family, Label, Network, NetworkId, Subnet};
+use weft_model::{CollectTree as _, Driver, Family, Label, Network, NetworkId, Subnet};
 
 use super::{
     desired::{Range, network_name},
@@ -162,10 +162,11 @@ fn pick(
             )
         });
     }
-    let bound: BTreeSet<NetworkId> = known.networks.values().filter_map(|n| n.network).collect();
+    let bound: BTreeSet<NetworkId> =
+        known.networks.values().filter_map(|n| n.network).collect_tree();
     // A pool with a user-specified subnet counts as taken only once its network exists.
     let pools = known.pools.values().filter(|pool| pool.range.picked || pool.network.is_some());
-    let pooled: BTreeSet<Subnet> = pools.map(|pool| pool.range.subnet).collect();
+    let pooled: BTreeSet<Subnet> = pools.map(|pool| pool.range.subnet).collect_tree();
     let mut open = cluster
         .networks()
         .filter(|network| network.driver == Driver::Overlay && !bound.contains(&network.id))

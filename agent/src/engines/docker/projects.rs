@@ -8,7 +8,7 @@ use std::{
 
 use tokio::time;
 use weft_dns::{Container, lasting_names};
-use weft_model::{Chain, Label, dependencies, project_of};
+use weft_model::{Chain, CollectTree as _, Label, dependencies, project_of};
 
 use super::{
     client::{ClientError, ContainerSummary},
@@ -102,7 +102,7 @@ async fn list(driver: &Driver, stranded: &Reporter) -> Result<Vec<Container>, Cl
         (driver.client.networks().await?, driver.client.containers().await?);
     stranded.set(stranded::findings(&containers, &networks));
     let ours = networks.into_iter().filter(|it| is_weft_driver(&it.driver));
-    Ok(of_projects(&containers, &ours.map(|it| it.name).collect()))
+    Ok(of_projects(&containers, &ours.map(|it| it.name).collect_tree()))
 }
 
 /// Selects the containers of the projects that have one on any of `networks`.
@@ -121,8 +121,8 @@ fn of_projects(all: &[ContainerSummary], networks: &BTreeSet<String>) -> Vec<Con
         found.push(Container {
             id: summary.id.clone(),
             project,
-            names: names::service(labels).into_iter().collect(),
-            dependencies: dependencies(labels).collect(),
+            names: names::service(labels).into_iter().collect_tree(),
+            dependencies: dependencies(labels).collect_tree(),
             lingers: false,
         });
     }

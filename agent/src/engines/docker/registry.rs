@@ -12,7 +12,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use weft_control::refusal::{Refusal, refuse};
 use weft_gossip::identity::{FileError, LoadError, Persisted, StateFile};
-use weft_model::{EndpointId, Family, Label, MacAddr, NetworkId};
+use weft_model::{CollectTree as _, EndpointId, Family, Label, MacAddr, NetworkId};
 
 use super::{
     desired::{DesiredNetwork, Range},
@@ -103,7 +103,7 @@ impl RegistryState {
                 chosen.entry((network, Family::of(source))).or_insert((network, source));
             }
         }
-        chosen.into_values().collect()
+        chosen.into_values().collect_tree()
     }
 
     /// Checks that the source addresses of the Docker network `id` apply.

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, str::FromStr as _, sync::Arc};
 
 use nix::sys::signal::Signal;
-use weft_model::EndpointId;
+use weft_model::{CollectTree as _, EndpointId};
 
 use super::{
     client::{ContainerConfig, ContainerInspect},
@@ -30,7 +30,7 @@ impl Driver {
         }
         let containers = Arc::clone(&self.containers.borrow());
         let own = containers.iter().filter(|(_, known)| known.id == container).map(|(id, _)| *id);
-        let endpoints: BTreeSet<_> = own.collect();
+        let endpoints: BTreeSet<_> = own.collect_tree();
         if endpoints.is_empty() {
             return;
         }

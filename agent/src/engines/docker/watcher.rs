@@ -13,7 +13,7 @@ use std::{
 
 use tokio::time;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft_model::{Chain, EndpointId};
+use weft_model::{Chain, CollectTree as _, EndpointId};
 use weft_vxlan::Namespace;
 
 use super::{
@@ -388,7 +388,7 @@ impl Watcher {
         let is_member =
             |it: &&ContainerSummary| Inspected::owner_in(&it.host_config.network_mode).is_some();
         let mut members: BTreeSet<String> =
-            self.driver.inventory.borrow().member_ids().cloned().collect();
+            self.driver.inventory.borrow().member_ids().cloned().collect_tree();
         members.extend(all.iter().filter(is_member).map(|container| container.id.clone()));
         for member in members {
             self.driver.note_member(&member).await;
@@ -436,14 +436,14 @@ impl Watcher {
             .registry
             .read(|known| {
                 let joined = known.endpoints.values().filter_map(|e| e.joined.as_ref());
-                joined.map(|joined| joined.endpoint).collect()
+                joined.map(|joined| joined.endpoint).collect_tree()
             })
             .await;
         let snapshot = self.driver.snapshot();
         let engines = snapshot.state.endpoints.by_id.iter().filter(|(id, local)| {
             matches!(local.sandbox, Sandbox::Engine(_)) && !claimed.contains(id)
         });
-        let orphans: BTreeSet<EndpointId> = engines.map(|(id, _)| *id).collect();
+        let orphans: BTreeSet<EndpointId> = engines.map(|(id, _)| *id).collect_tree();
         for id in orphans.intersection(&self.orphans) {
             report(self.driver.detach(*id).await);
         }

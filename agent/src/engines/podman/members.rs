@@ -19,7 +19,7 @@ use tokio::{
     time::{self, Instant},
 };
 use weft_control::Snapshot;
-use weft_model::Labels;
+use weft_model::{CollectTree as _, Labels};
 
 use super::labels::{inspect_field, is_foreign};
 use crate::{
@@ -50,7 +50,7 @@ pub(crate) async fn follow(
         let snapshot = Arc::clone(&snapshots.borrow_and_update());
         let endpoints = snapshot.state.endpoints.by_id.values();
         let owners: BTreeSet<&str> =
-            endpoints.filter_map(|it| Some(engine_of(&it.endpoint.labels)?.1)).collect();
+            endpoints.filter_map(|it| Some(engine_of(&it.endpoint.labels)?.1)).collect_tree();
         if owners.is_empty() {
             findings.set(None);
             if snapshots.changed().await.is_err() {
@@ -88,7 +88,7 @@ impl Scan {
     async fn update(&mut self, owners: &BTreeSet<&str>) {
         let before = std::mem::take(&mut self.processes);
         self.processes = spawn_blocking(|| processes(before)).await.unwrap_or_default();
-        let running: BTreeSet<&String> = self.processes.values().flatten().collect();
+        let running: BTreeSet<&String> = self.processes.values().flatten().collect_tree();
         self.failed.retain(|id, _| running.contains(id));
         for id in Vec::from_iter(self.inspected.iter().filter(|id| !running.contains(id)).cloned())
         {
@@ -139,7 +139,8 @@ impl Scan {
 fn processes(mut known: BTreeMap<u32, Option<String>>) -> BTreeMap<u32, Option<String>> {
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    pids.map(|pid| (pid, known.remove(&pid).unwrap_or_else(|| monitored_container(pid)))).collect()
+    pids.map(|pid| (pid, known.remove(&pid).unwrap_or_else(|| monitored_container(pid))))
+        .collect_tree()
 }
 
 /// Returns the container of a `conmon` process that runs as root.

@@ -14,7 +14,7 @@ use weft_gossip::{
     identity::{Certificate, FileError, IdentityError, StateFile, off_worker},
     quic::{Dismissed, QuicCarrier},
 };
-use weft_model::{Chain, NodeId};
+use weft_model::{Chain, CollectTree as _, NodeId};
 
 use super::RETRY;
 use crate::api::findings::{Findings, unwritable};
@@ -60,7 +60,7 @@ pub fn removed(statements: &[Statement]) -> BTreeSet<NodeId> {
         | Decision::Replace { .. }
         | Decision::Retire { .. } => None,
     });
-    removed.collect()
+    removed.collect_tree()
 }
 
 /// Returns the issuers that `statements` dismiss.
@@ -73,7 +73,7 @@ pub fn dismissed(statements: &[Statement]) -> Dismissed {
         | Decision::Replace { .. }
         | Decision::Retire { .. } => None,
     });
-    dismissed.collect()
+    dismissed.collect_tree()
 }
 
 /// The task that enforces and persists membership decisions on this node.
@@ -102,7 +102,7 @@ impl Follower {
         let mut statements = self.statements.clone();
         while let Some(Ok(())) = stop.run_until_cancelled(statements.changed()).await {
             let known = Arc::clone(&statements.borrow_and_update());
-            self.revoked.send_replace(known.removed().keys().copied().collect());
+            self.revoked.send_replace(known.removed().keys().copied().collect_tree());
             self.dismissed.send_replace(known.dismissed().clone());
         }
     }

@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use tokio::task::spawn_blocking;
+use weft_model::CollectTree as _;
 use weft_vxlan::{Namespace, PortFilter, Underlay};
 
 use super::Steps;
@@ -31,7 +32,7 @@ impl ClusterPorts {
         let agent = listen.or_else(advertised).unwrap_or(AGENT_PORT);
         let with_queues = |queues: u8| {
             let sealed = (config.sealed_port..=u16::MAX).take(queues.into());
-            sealed.filter(|_| config.encryption).chain([agent, config.vxlan_port]).collect()
+            sealed.filter(|_| config.encryption).chain([agent, config.vxlan_port]).collect_tree()
         };
         let reserved = with_queues(config.sealed_queues.unwrap_or(MAX_DEFAULT_QUEUES));
         Self { agent, used: with_queues(config.queues()), reserved }

@@ -7,6 +7,7 @@ use std::{
 };
 
 use weft_dns::{Resolvers, ask_server, resolv_conf};
+use weft_model::CollectTree as _;
 
 use super::Steps;
 use crate::config::Config;
@@ -29,7 +30,7 @@ pub(super) fn check(steps: &mut Steps, config: &Config) {
             check_server(steps, &resolvers, *server, source);
         }
     }
-    for server in resolvers.domains.values().flatten().collect::<BTreeSet<_>>() {
+    for server in resolvers.domains.values().flatten().collect_tree::<BTreeSet<_>>() {
         check_server(steps, &resolvers, *server, "dns_domains");
     }
 }

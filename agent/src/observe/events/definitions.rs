@@ -5,7 +5,8 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use weft_control::{apply::of_policy, cluster::Cluster};
 use weft_model::{
-    Label, Network, NetworkId, NetworkRecord, NetworkSettings, NodeId, Policy, Revised,
+    CollectTree as _, Label, Network, NetworkId, NetworkRecord, NetworkSettings, NodeId, Policy,
+    Revised,
 };
 
 use super::Change;
@@ -112,7 +113,7 @@ fn edits<'a, T: PartialEq>(
     since: Option<u64>,
 ) -> Vec<Edit<'a, T>> {
     let mut before: BTreeMap<_, _> =
-        before.filter_map(|record| Some((&record.name, record.defined()?))).collect();
+        before.filter_map(|record| Some((&record.name, record.defined()?))).collect_tree();
     let mut edits = Vec::new();
     for record in after {
         let (old, new) = (before.remove(&record.name), record.defined());

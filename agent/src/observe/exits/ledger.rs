@@ -16,7 +16,7 @@ use weft_control::{
     service_labels::ServiceLabels,
     state::{EndpointState, LocalEndpoint, LocalState},
 };
-use weft_model::{Endpoint, EndpointId, Label, NetworkId};
+use weft_model::{CollectTree as _, Endpoint, EndpointId, Label, NetworkId};
 
 use crate::{
     engines::exit::{Account, Ending, Failure, Phase},
@@ -230,7 +230,7 @@ impl Ledger {
     /// Returns the last crash of each group that has no working backend.
     pub(super) fn crashes(&self, cluster: &Cluster, now: Millis) -> Vec<Crash> {
         let all = self.exits.iter().filter_map(|exit| exit.crash(cluster, &self.state, now));
-        let last: BTreeMap<_, _> = all.map(|crash| (crash.group.clone(), crash)).collect();
+        let last: BTreeMap<_, _> = all.map(|crash| (crash.group.clone(), crash)).collect_tree();
         last.into_values().collect()
     }
 }
@@ -293,7 +293,7 @@ impl Exit {
         let own = self.successor(state);
         let ready = group.backends(cluster, own).filter(|(_, it)| *it == Readiness::Ready);
         let since = |id| self.ready.get(&id).copied().unwrap_or(now);
-        self.ready = ready.map(|(id, _)| (id, since(id))).collect();
+        self.ready = ready.map(|(id, _)| (id, since(id))).collect_tree();
         // A container that the engine restarts matters again if its replicas are stopped.
         let is_stable = |since: &Millis| now.saturating_sub(*since) >= self.stable_after();
         if self.phase != Some(Phase::Restarting) && self.ready.values().any(is_stable) {

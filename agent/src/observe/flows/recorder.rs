@@ -19,7 +19,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use weft_control::{Snapshot, projection::all_policies};
 use weft_gossip::identity::StateFile;
-use weft_model::{Chain, Label, NetworkId, PolicyAction, Protocol};
+use weft_model::{Chain, CollectTree as _, Label, NetworkId, PolicyAction, Protocol};
 use weft_vxlan::{DataPlane, FlowReading, OpenFlow, QueryError};
 
 use super::{
@@ -90,7 +90,7 @@ impl Recorder {
         let Stored { saved, mut journals } = file.load_or_relearn().unwrap_or_default();
         let now = millis(SystemTime::now());
         journals.values_mut().for_each(|journal| journal.resume(saved, now));
-        let due = journals.keys().copied().collect();
+        let due = journals.keys().copied().collect_tree();
         let state = Mutex::new(State { journals, denials: BTreeMap::new(), followed: None, due });
         let (listed, wake) = Default::default();
         Self(Arc::new(Shared { snapshots, plane, listeners, file, state, listed, wake }))
@@ -145,7 +145,7 @@ impl Recorder {
                 && let Ok(mut counts) = self.0.plane.denied(id).await
             {
                 let count = |name| counts.remove_entry(&name).unwrap_or((name, 0));
-                all.insert(id, policies.into_iter().map(count).collect());
+                all.insert(id, policies.into_iter().map(count).collect_tree());
             }
         }
         all
@@ -188,7 +188,7 @@ impl Recorder {
             let due = {
                 let mut state = self.followed();
                 let due = mem::take(&mut state.due);
-                if saves_now { state.journals.keys().copied().collect() } else { due }
+                if saves_now { state.journals.keys().copied().collect_tree() } else { due }
             };
             for network in due {
                 // The next request for the flows reports a lasting failure.
@@ -263,7 +263,7 @@ impl Recorder {
             let Ok(Some(namespace)) = local.sandbox.open_if(&local.endpoint.sandbox) else {
                 continue;
             };
-            let ips = local.endpoint.usable_ips(network).collect();
+            let ips = local.endpoint.usable_ips(network).collect_tree();
             let accepted = connections::accepted(&namespace, ips).await.unwrap_or_default();
             let flow = |(from, to)| OpenFlow { from, to, protocol: Protocol::Tcp };
             found.extend(accepted.into_iter().map(flow));
@@ -301,7 +301,11 @@ impl Recorder {
         let (snapshot, now) = (self.snapshot(), millis(SystemTime::now()));
         for (network, journal) in &mut self.followed().journals {
             let refused = self.0.listeners.lookups().refused(*network);
-            journal.prune(now, &snapshot.cluster, refused.iter().map(|it| it.source).collect());
+            journal.prune(
+                now,
+                &snapshot.cluster,
+                refused.iter().map(|it| it.source).collect_tree(),
+            );
         }
     }
 

@@ -6,7 +6,7 @@ use weft_control::{
     cluster::Cluster,
     projection::{NameRules, refusing_name},
 };
-use weft_model::{Domain, Network};
+use weft_model::{CollectTree as _, Domain, Network};
 
 use super::{
     holders::{Holders, Millis},
@@ -30,7 +30,7 @@ pub(super) fn findings(
     (holders, refused): (&Holders, &[RefusedName]),
     now: Millis,
 ) -> Vec<Found> {
-    let all: BTreeSet<_> = refused.iter().map(|it| (it.source, it.name.as_str())).collect();
+    let all: BTreeSet<_> = refused.iter().map(|it| (it.source, it.name.as_str())).collect_tree();
     let mut by_source: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for RefusedName { source, name, queries, .. } in refused {
         let Some(from) = holders.record(*source) else { continue };

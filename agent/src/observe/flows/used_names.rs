@@ -17,7 +17,7 @@ use weft_control::{
     limits::{MAX_DOMAINS, MAX_FIELD_BYTES},
     projection::refusing_name,
 };
-use weft_model::{Capability, Domain, Endpoint, Network, Policy, PolicyAction};
+use weft_model::{Capability, CollectTree as _, Domain, Endpoint, Network, Policy, PolicyAction};
 
 use super::{
     suggest::looks_generated,
@@ -68,7 +68,7 @@ pub(crate) fn name_refusals(
     let running = Vec::from_iter(before.endpoints(network.id).map(|placed| placed.endpoint));
     let sources = running.iter().filter(|it| starts(it)).filter_map(|it| selector(before, it));
     let mut used: BTreeMap<_, BTreeSet<_>> =
-        sources.map(|it| (it.to_string(), [].into())).collect();
+        sources.map(|it| (it.to_string(), [].into())).collect_tree();
     for Lookup { from, source, name, works, .. } in lookups(before, network, report) {
         // No later container has the generated name of one that has exited.
         let may_return = service(before, from).is_some() || !looks_generated(from.name.as_str());

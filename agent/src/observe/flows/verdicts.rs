@@ -8,7 +8,8 @@ use weft_control::{
     projection::{NameRules, Target, decide, decide_named, own_addresses, refusing_name},
 };
 use weft_model::{
-    DeclaredServices as _, Endpoint, EndpointId, Label, Network, Node, Policy, PolicyPort, Selector,
+    CollectTree as _, DeclaredServices as _, Endpoint, EndpointId, Label, Network, Node, Policy,
+    PolicyPort, Selector,
 };
 use weft_vxlan::{NetworkPolicy, Verdict};
 
@@ -28,7 +29,7 @@ impl<'a> Containers<'a> {
     pub(super) fn of(cluster: &'a Cluster, exited: &'a [Endpoint]) -> Self {
         let running = cluster.networks().flat_map(|network| cluster.endpoints(network.id));
         let all = exited.iter().chain(running.map(|placed| placed.endpoint));
-        Self(all.map(|endpoint| (endpoint.id, endpoint)).collect())
+        Self(all.map(|endpoint| (endpoint.id, endpoint)).collect_tree())
     }
 
     pub(super) fn at(&self, end: &FlowEnd) -> Option<&'a Endpoint> {

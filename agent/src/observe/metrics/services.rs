@@ -7,7 +7,7 @@ use std::{
 };
 
 use weft_desired::{Counters, Frontend, NetworkServicesStatus, ServicesStatus};
-use weft_model::{Label, NetworkId, QualifiedName};
+use weft_model::{CollectTree as _, Label, NetworkId, QualifiedName};
 use weft_vxlan::DataPlane;
 
 use super::{NO_LABELS, Writer};
@@ -216,7 +216,8 @@ fn backends(cluster: &Cluster) -> BTreeMap<Key, BTreeMap<&'static str, usize>> {
     let mut all = BTreeMap::new();
     for network in cluster.networks() {
         for service in cluster.services(network.id) {
-            let mut states: BTreeMap<_, _> = STATES.into_iter().map(|state| (state, 0)).collect();
+            let mut states: BTreeMap<_, _> =
+                STATES.into_iter().map(|state| (state, 0)).collect_tree();
             for backend in service.backends() {
                 *states.entry(service.readiness(&backend).state()).or_default() += 1;
             }

@@ -7,7 +7,7 @@ use weft_control::{
     Snapshot, capabilities, cluster::Cluster, projection::MIN_UNDERLAY_MTU, state::Orphan,
 };
 use weft_gossip::quic::{FailureReason, LastFailure};
-use weft_model::{AgentLiveness, Liveness, Network, NodeId};
+use weft_model::{AgentLiveness, CollectTree as _, Liveness, Network, NodeId};
 
 use super::{Report, label, paths, records, services::services};
 use crate::{
@@ -176,7 +176,7 @@ impl Report {
     fn vxlan_paths(&self, snapshot: &Snapshot) -> Vec<Found> {
         let paths = Arc::clone(&self.plane.paths().borrow());
         let peers = self.carrier.peers().into_iter().filter(|peer| !peer.relayed);
-        let seen = peers.map(|peer| (peer.node, peer.address.ip())).collect();
+        let seen = peers.map(|peer| (peer.node, peer.address.ip())).collect_tree();
         let (cluster, faults) = (&snapshot.cluster, &self.plane.observed().path_faults);
         let readings = paths::Readings { me: snapshot.me, cluster, paths: &paths, faults, seen };
         let unprobed = self.plane.observed().probe_error.map(|error| {

@@ -14,7 +14,7 @@ use weft_gossip::{
     identity::BACKDATING,
     quic::{FailureReason, LastFailure},
 };
-use weft_model::{Label, Member, NodeId};
+use weft_model::{CollectTree as _, Label, Member, NodeId};
 
 use super::{Report, findings::FAILURE_WINDOW};
 use crate::{
@@ -142,7 +142,7 @@ impl Report {
             Some((peer.address, format!("that host is {} {direction}", offset.abs())))
         });
         let rejected = skews.iter().map(|(address, last)| (*address, last.failure.to_string()));
-        let all: BTreeMap<_, _> = rejected.chain(measured).collect();
+        let all: BTreeMap<_, _> = rejected.chain(measured).collect_tree();
         let (address, detail) = all.first_key_value()?;
         let more = match all.len() - 1 {
             0 => String::new(),

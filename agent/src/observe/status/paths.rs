@@ -8,7 +8,7 @@ use std::{
 use time::OffsetDateTime;
 use weft_control::cluster::Cluster;
 use weft_desired::{HostRoute, PathFault, PathFaults};
-use weft_model::NodeId;
+use weft_model::{CollectTree as _, NodeId};
 use weft_vxlan::{VxlanPath, VxlanPathState, VxlanPaths};
 
 use crate::{
@@ -104,7 +104,7 @@ impl<'a> Readings<'a> {
     }
 
     fn finding(&self, fault: Fault<'_>, hosts: &[(NodeId, VxlanPath)]) -> Found {
-        let nodes: BTreeSet<_> = hosts.iter().map(|(node, _)| *node).collect();
+        let nodes: BTreeSet<_> = hosts.iter().map(|(node, _)| *node).collect_tree();
         let names = list(nodes.iter().map(|node| self.cluster.node_name(*node)));
         let addresses = list(hosts.iter().map(|(_, path)| path.vtep.to_string()));
         let port = hosts.first().map_or(0, |(_, path)| path.port);

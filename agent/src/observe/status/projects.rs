@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weft_control::{Snapshot, cluster::Cluster, rosters::Rosters};
 use weft_dns::{ClientKey, Collision};
-use weft_model::{Capability, Endpoint, Label, Liveness, Network, NetworkId, QualifiedName};
+use weft_model::{
+    Capability, CollectTree as _, Endpoint, Label, Liveness, Network, NetworkId, QualifiedName,
+};
 
 use crate::api::{
     findings::{Found, found},
@@ -47,7 +49,7 @@ fn holders(
         let unique = || if it.name == *name { it.id.short() } else { it.name.to_string() };
         service.map_or_else(unique, |name| name.to_string())
     };
-    named.map(|endpoint| (endpoint.project(), qualified(endpoint))).collect()
+    named.map(|endpoint| (endpoint.project(), qualified(endpoint))).collect_tree()
 }
 
 fn choices(holders: &BTreeMap<Option<String>, String>) -> String {
@@ -125,7 +127,7 @@ fn outdated_hosts(cluster: &Cluster) -> Vec<Found> {
     let members = cluster.members().filter(|member| member.liveness != Liveness::Left);
     let old = members.filter_map(|it| Some((it.id, it.node.as_ref()?)));
     let mut old: BTreeMap<_, _> =
-        old.filter(|(_, node)| !node.supports(Capability::Projects)).collect();
+        old.filter(|(_, node)| !node.supports(Capability::Projects)).collect_tree();
     let mut all = Vec::new();
     for network in cluster.networks() {
         if old.is_empty() {
@@ -163,7 +165,9 @@ fn shared_names<'a>(cluster: &'a Cluster, network: &Network) -> BTreeMap<String,
         }
     }
     let shared = projects.into_iter().filter(|(_, projects)| projects.len() > 1);
-    shared.flat_map(|(name, projects)| projects.into_iter().map(move |it| (it, name))).collect()
+    shared
+        .flat_map(|(name, projects)| projects.into_iter().map(move |it| (it, name)))
+        .collect_tree()
 }
 
 #[cfg(test)]

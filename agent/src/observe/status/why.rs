@@ -5,7 +5,9 @@ use std::collections::BTreeMap;
 
 use weft_control::{Snapshot, cluster::BackendState, refusal::Refusal};
 use weft_dns::{Directory, Entry, Said, would_answer};
-use weft_model::{DnsName, Endpoint, EndpointId, Liveness, Member, Network, QualifiedName};
+use weft_model::{
+    CollectTree as _, DnsName, Endpoint, EndpointId, Liveness, Member, Network, QualifiedName,
+};
 
 use super::{Report, label, relative_name};
 use crate::api::types::{NameRecord, NetworkAnswer, Why};
@@ -63,7 +65,7 @@ fn records(
     let states: BTreeMap<EndpointId, &BackendState> = service
         .into_iter()
         .flat_map(|service| service.backends().map(|backend| (backend.endpoint.id, backend.state)))
-        .collect();
+        .collect_tree();
     let (mut found, qualified) = (Vec::new(), weft_control::lookup::Reference::new(bare));
     if let Some((service, definition)) = service.zip(definition) {
         let writer = service.record.map_or(snapshot.me, |record| record.writer);

@@ -6,7 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use weft_model::Label;
+use weft_model::{CollectTree as _, Label};
 
 use super::roster::{ProjectNames, Roster};
 
@@ -64,7 +64,7 @@ impl ProjectHistory {
         self.0.retain(|name, project| {
             let here = by_project.remove(name.as_str()).unwrap_or_default();
             project.set_witnesses(&here, now);
-            let present: BTreeSet<_> = here.iter().flat_map(|it| &it.names).cloned().collect();
+            let present: BTreeSet<_> = here.iter().flat_map(|it| &it.names).cloned().collect_tree();
             if !here.is_empty() {
                 project.record(present.iter().chain(cluster.get(name).into_iter().flatten()));
             }
@@ -131,7 +131,7 @@ impl Project {
         let oldest =
             self.witnesses.values().filter(|it| it.counts(now)).map(|it| it.since).min()?;
         let seen = self.names.iter().filter(|(_, generation)| **generation >= oldest);
-        Some(seen.map(|(name, _)| name.clone()).collect())
+        Some(seen.map(|(name, _)| name.clone()).collect_tree())
     }
 }
 

@@ -6,7 +6,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use weft_model::{DnsName, Endpoint, Label, NetworkId, Pending, dependencies};
+use weft_model::{CollectTree as _, DnsName, Endpoint, Label, NetworkId, Pending, dependencies};
 
 use crate::former::is_short_id;
 
@@ -105,5 +105,5 @@ pub fn lasting_names<'a>(
             || ['-', '_'].iter().any(|it| name.contains(&format!("{project}{it}{service}{it}")))
     };
     let lasting = names.filter(|name| !is_short_id(name) && !is_generated(name));
-    lasting.filter_map(|name| name.parse().ok()).chain(service.cloned()).collect()
+    lasting.filter_map(|name| name.parse().ok()).chain(service.cloned()).collect_tree()
 }

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use rand::{Rng, seq::SliceRandom};
-use weft_model::DnsName;
+use weft_model::{CollectTree as _, DnsName};
 
 use super::{Lookup, Source, Target, View, split_srv_prefix};
 use crate::{
@@ -66,7 +66,7 @@ impl<'a> View<'a> {
         let network = selection.network;
         let service = network.services(owner.rsplit('.').next()?).next()?;
         let closest = selection.entries(&tasks);
-        let visible: BTreeSet<&IpAddr> = closest.flat_map(|entry| &entry.addresses).collect();
+        let visible: BTreeSet<&IpAddr> = closest.flat_map(|entry| &entry.addresses).collect_tree();
         let is_visible =
             |backend: &&Backend| backend.addresses.iter().any(|ip| visible.contains(ip));
         Some((network, service.backends.iter().filter(is_visible).collect()))

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use sha2::{Digest, Sha256};
 
 use super::Match;
-use crate::Labels;
+use crate::{CollectTree as _, Labels};
 
 /// The reserved label that describes the labels missing from an endpoint's record.
 pub const OMITTED_LABEL: &str = "weft.omitted";
@@ -55,7 +55,7 @@ pub fn fit_labels(labels: Labels, selected: &BTreeSet<(String, String)>, limit: 
         left.is_some()
     });
     let undecided = selected.iter().filter(|(key, _)| !kept.contains_key(key));
-    let list = list(&omitted.into_iter().collect(), undecided, MAX_DIGESTS);
+    let list = list(&omitted.into_iter().collect_tree(), undecided, MAX_DIGESTS);
     kept.insert(OMITTED_LABEL.to_owned(), list);
     kept
 }

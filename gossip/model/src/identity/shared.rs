@@ -7,7 +7,7 @@
 use std::collections::BTreeSet;
 
 use super::{Match, omitted};
-use crate::{Label, Labels};
+use crate::{CollectTree as _, Label, Labels};
 
 /// The reserved labels with the digests of their names and of their labels.
 const NAMES: &str = "weft.engine.shared.names";
@@ -27,7 +27,8 @@ impl SharedIdentity {
     /// Records the identity in an endpoint's labels. `selected` holds the labels that policies
     /// select.
     pub fn mark(&self, selected: &BTreeSet<(String, String)>, labels: &mut Labels) {
-        let names = self.names.iter().map(|name| (NAMES.to_owned(), name.to_string())).collect();
+        let names =
+            self.names.iter().map(|name| (NAMES.to_owned(), name.to_string())).collect_tree();
         for (key, list) in [
             (NAMES, omitted::list(&names, [].iter(), MAX_DIGESTS)),
             (LABELS, omitted::list(&self.labels, selected.iter(), MAX_DIGESTS)),

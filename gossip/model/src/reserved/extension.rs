@@ -7,7 +7,7 @@ use serde::{Serialize, de::DeserializeOwned};
 use serde_json::Value;
 
 use super::PREFIX;
-use crate::{Capability, Labels};
+use crate::{Capability, CollectTree as _, Labels};
 
 /// A setting of a service or network. Its record stores it in one reserved label.
 ///
@@ -103,7 +103,7 @@ impl Extensions {
 
     pub(super) fn from_labels(labels: &Labels) -> Self {
         let named = labels.iter().filter_map(|(key, text)| Some((key.strip_prefix(PREFIX)?, text)));
-        Self(named.map(|(name, text)| (name.to_owned(), text.clone())).collect())
+        Self(named.map(|(name, text)| (name.to_owned(), text.clone())).collect_tree())
     }
 
     pub(super) fn into_labels(self) -> impl Iterator<Item = (String, String)> {

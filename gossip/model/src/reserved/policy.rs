@@ -26,7 +26,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Domain, Policy, PolicyAction, PolicyPort, PortRange, Resolvable, Selector,
+    CollectTree as _, Domain, Policy, PolicyAction, PolicyPort, PortRange, Resolvable, Selector,
     policy::domain::matches,
 };
 
@@ -67,7 +67,7 @@ impl Policy {
     #[doc(hidden)]
     #[must_use]
     pub fn with_domains(mut self, domains: impl IntoIterator<Item = Domain>) -> Self {
-        let domains: BTreeSet<String> = domains.into_iter().map(String::from).collect();
+        let domains: BTreeSet<String> = domains.into_iter().map(String::from).collect_tree();
         if !domains.is_empty() {
             self.to.labels.insert(DOMAINS.into(), Vec::from_iter(domains).join(","));
         }
@@ -101,7 +101,7 @@ impl Policy {
     #[doc(hidden)]
     #[must_use]
     pub fn with_lookups(mut self, names: impl IntoIterator<Item = Resolvable>) -> Self {
-        let names: BTreeSet<String> = names.into_iter().map(String::from).collect();
+        let names: BTreeSet<String> = names.into_iter().map(String::from).collect_tree();
         if !names.is_empty() {
             self.to.labels.insert(RESOLVE.into(), Vec::from_iter(names).join(","));
         }

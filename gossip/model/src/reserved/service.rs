@@ -16,8 +16,8 @@ use super::{
     settings::{DOCKER_API, LABEL_PORTS},
 };
 use crate::{
-    AddressGrant, AllowFrom, Check, Cidr, Label, Labels, NetworkId, Prefer, Publication,
-    PublishMode, Service, ServicePort, Source, Spread, VipLease,
+    AddressGrant, AllowFrom, Check, Cidr, CollectTree as _, Label, Labels, NetworkId, Prefer,
+    Publication, PublishMode, Service, ServicePort, Source, Spread, VipLease,
 };
 
 /// The label key of a restricted port, followed by its position in [`Service::published`].
@@ -32,7 +32,7 @@ impl Service {
     /// Returns the labels that users have set.
     #[doc(hidden)]
     pub fn user_labels(&self) -> Labels {
-        self.labels.clone().into_iter().filter(|(key, _)| !is_reserved_label(key)).collect()
+        self.labels.clone().into_iter().filter(|(key, _)| !is_reserved_label(key)).collect_tree()
     }
 
     #[doc(hidden)]
@@ -45,7 +45,7 @@ impl Service {
     /// Replaces the users' labels and the extensions.
     #[doc(hidden)]
     pub fn set_labels(&mut self, user_labels: Labels, extensions: Extensions) {
-        self.labels = user_labels.into_iter().chain(extensions.into_labels()).collect();
+        self.labels = user_labels.into_iter().chain(extensions.into_labels()).collect_tree();
     }
 
     /// Returns whether a newer release has narrowed access in a way that this one cannot apply.
@@ -73,7 +73,7 @@ impl Closed {
             return;
         }
         let labels = [LABEL_PORTS, DOCKER_API].map(|key| service.labels.remove_entry(key));
-        let labels = labels.into_iter().flatten().collect();
+        let labels = labels.into_iter().flatten().collect_tree();
         let closed = Self { needs, published: std::mem::take(&mut service.published), labels };
         let text = serde_json::to_string(&closed).expect("labels have string keys");
         service.labels.insert(CLOSED.into(), text);

@@ -5,7 +5,7 @@
 //! addresses, ports or backends.
 
 use super::extension::Extensions;
-use crate::{Label, Labels, NetworkId, NetworkSettings, Service};
+use crate::{CollectTree as _, Label, Labels, NetworkId, NetworkSettings, Service};
 
 /// The reserved service labels that hold the settings, as lists separated by spaces.
 pub(super) const LABEL_PORTS: &str = "weft=label-ports";
@@ -64,7 +64,7 @@ impl NetworkSettings {
         let ports = list(LABEL_PORTS).into_iter().flatten();
         Self {
             label_ports: ports.filter_map(|range| range.parse().ok()).collect(),
-            docker_api: list(DOCKER_API).map(|prefixes| prefixes.map(String::from).collect()),
+            docker_api: list(DOCKER_API).map(|prefixes| prefixes.map(String::from).collect_tree()),
         }
     }
 }

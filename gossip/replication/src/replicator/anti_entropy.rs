@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, net::SocketAddr, time::Instant};
 
 use rand::{Rng, seq::IndexedRandom};
-use weft_model::NodeId;
+use weft_model::{CollectTree as _, NodeId};
 
 use super::{Effect, Replicator, StaleCheck};
 use crate::{
@@ -253,7 +253,7 @@ impl Replicator {
         // Skip unresponsive peers. They are being pinged, and responsive peers can report their
         // heartbeats.
         let silence = self.config.timing.ping_after();
-        let silent: BTreeSet<_> = self.detector.silent(silence, now).collect();
+        let silent: BTreeSet<_> = self.detector.silent(silence, now).collect_tree();
         let mut inbound_syncs = std::mem::take(&mut self.inbound_syncs);
         inbound_syncs.retain(|_| is_idle);
         let is_left_out = |node: &NodeId| silent.contains(node) || inbound_syncs.contains(node);
@@ -296,7 +296,7 @@ impl Replicator {
             }
         }
         let reached: BTreeSet<_> =
-            running.iter().filter_map(|node| self.addresses.get(node)).collect();
+            running.iter().filter_map(|node| self.addresses.get(node)).collect_tree();
         let silent: Vec<_> =
             self.config.seeds.iter().filter(|seed| !reached.contains(seed)).copied().collect();
         if let Some(&seed) = silent.choose(&mut self.rng)

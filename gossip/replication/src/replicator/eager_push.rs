@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
 use bytes::Bytes;
 use rand::Rng;
-use weft_model::{ClusterView, NetworkId, NodeId};
+use weft_model::{ClusterView, CollectTree as _, NetworkId, NodeId};
 
 use super::{Effect, Replicator};
 use crate::{
@@ -30,7 +30,7 @@ impl Replicator {
     pub(super) fn receivers(&mut self, written: &[Written]) -> Vec<NodeId> {
         let mut receivers: Vec<_> = self.detector.alive().collect();
         if receivers.len() > self.outbox.slice() {
-            let networks: BTreeSet<_> = written.iter().filter_map(|w| w.network).collect();
+            let networks: BTreeSet<_> = written.iter().filter_map(|w| w.network).collect_tree();
             let Self { view, rng, .. } = self;
             receivers.sort_by_cached_key(|&node| {
                 (!is_in_any(&view.current, node, &networks), rng.random::<u32>())
@@ -82,7 +82,7 @@ impl Replicator {
         let own = self.view.current.members.get(&self.config.node);
         let networks =
             own.into_iter().flat_map(|own| own.networks.keys().chain(own.endpoints.keys()));
-        is_in_any(&self.view.current, node, &networks.copied().collect())
+        is_in_any(&self.view.current, node, &networks.copied().collect_tree())
     }
 
     pub(super) fn build_frame(&self, push: &Push) -> Bytes {

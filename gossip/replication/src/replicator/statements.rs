@@ -7,7 +7,7 @@ use std::{
     time::Instant,
 };
 
-use weft_model::NodeId;
+use weft_model::{CollectTree as _, NodeId};
 
 use super::Replicator;
 use crate::{
@@ -72,7 +72,7 @@ impl Replicator {
     /// Returns the certificate that each member has published, in the format of
     /// [`Signer::certificate`](crate::Signer).
     pub fn certificates(&self) -> BTreeMap<NodeId, Vec<u8>> {
-        self.replica.certificates().collect()
+        self.replica.certificates().collect_tree()
     }
 
     /// Returns all known statements. Every change produces a new `Arc`.
@@ -155,7 +155,7 @@ impl Replicator {
     fn show_statements(&mut self) {
         self.view.removed = removed_peers(&self.statements, self.config.node);
         self.view.successors = Arc::new(self.statements.successors().clone());
-        self.view.listed = Arc::new(self.statements.members().into_keys().collect());
+        self.view.listed = Arc::new(self.statements.members().into_keys().collect_tree());
     }
 
     fn report(&self, statement: &Statement) {

@@ -9,7 +9,7 @@ use std::{
 use bytes::Bytes;
 use socket2::SockAddr;
 use tokio::sync::mpsc;
-use weft_model::NodeId;
+use weft_model::{CollectTree as _, NodeId};
 
 use super::{keyring::Keyring, observed::Observed, path_log::PathLog, report};
 use crate::{
@@ -429,7 +429,7 @@ impl ControlLoop {
             .flat_map(|(peer, route)| {
                 route.paths.iter().map(move |path| ((usize::from(path.socket), path.remote), peer))
             })
-            .collect();
+            .collect_tree();
         self.shared.routes.store(Arc::new(routes));
         if std::mem::take(&mut self.members_changed) {
             // Wake idle workers so that they drop revoked keys.

@@ -4,7 +4,7 @@ use std::{
     time::Instant,
 };
 
-use weft_model::{NodeId, Suite};
+use weft_model::{CollectTree as _, NodeId, Suite};
 
 use crate::{
     DropReason, Members, Peer,
@@ -50,7 +50,7 @@ impl Keyring {
             suite: peer.offer.as_ref().and_then(|offer| choose(&self.suites, &offer.suites)),
             roots: peer.roots.clone(),
         };
-        self.peers = members.peers.iter().map(|(&id, peer)| (id, ring(peer))).collect();
+        self.peers = members.peers.iter().map(|(&id, peer)| (id, ring(peer))).collect_tree();
 
         let mut known = BTreeMap::new();
         for session in self.sessions.by_tag.values().flatten() {
@@ -71,7 +71,7 @@ impl Keyring {
         self.sessions = Arc::new(sessions);
 
         let live: BTreeSet<_> =
-            self.peers.values().flat_map(|ring| &ring.roots).map(|root| root.id()).collect();
+            self.peers.values().flat_map(|ring| &ring.roots).map(|root| root.id()).collect_tree();
         self.sealers.retain(|root, _| live.contains(root));
         self.openers.retain(|root, _| live.contains(root));
     }
@@ -110,7 +110,7 @@ impl Keyring {
     pub(super) fn unconfirmed(&self, now: Instant, peer: NodeId) -> BTreeSet<RootId> {
         let roots = self.peers.get(&peer).map(|ring| ring.roots.as_slice()).unwrap_or_default();
         let open = |root: &&Arc<Root>| !root.is_confirmed() && now < root.expires();
-        roots.iter().filter(open).map(|root| root.id()).collect()
+        roots.iter().filter(open).map(|root| root.id()).collect_tree()
     }
 
     /// Seals a control packet for `peer` under `root`. Without `root`, uses the newest confirmed

@@ -1,7 +1,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Instant};
 
 use socket2::SockAddr;
-use weft_model::{Label, NodeId};
+use weft_model::{CollectTree as _, Label, NodeId};
 
 use super::keyring::Keyring;
 use crate::{
@@ -20,7 +20,7 @@ pub(super) fn routes(
 ) -> Routes {
     let peers = members.peers.iter();
     Routes {
-        peers: peers.map(|(&id, peer)| (id, route(now, id, peer, keys, path_table))).collect(),
+        peers: peers.map(|(&id, peer)| (id, route(now, id, peer, keys, path_table))).collect_tree(),
     }
 }
 
@@ -82,7 +82,7 @@ pub(super) fn status(
         };
         (id, status)
     };
-    members.peers.iter().map(peer_status).collect()
+    members.peers.iter().map(peer_status).collect_tree()
 }
 
 fn path_status(route: &path::Route) -> PathStatus {

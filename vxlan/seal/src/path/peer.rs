@@ -2,7 +2,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use weft_model::{Node, NodeId};
+use weft_model::{CollectTree as _, Node, NodeId};
 
 use super::action::{Action, Config};
 use super::candidate::{
@@ -421,7 +421,7 @@ impl Peer {
     fn choose(&mut self, context: &Context<'_>) -> Option<Route> {
         let chosen: BTreeMap<u8, Via> = (0..context.config.sockets)
             .filter_map(|socket| Some((socket, self.choose_path(socket)?.via)))
-            .collect();
+            .collect_tree();
         self.chosen = chosen;
         let live = |candidate: &&PathCandidate| match candidate.via {
             Via::Udp(path) => self.chosen.get(&path.socket) == Some(&candidate.via),

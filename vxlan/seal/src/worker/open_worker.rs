@@ -10,7 +10,7 @@ use nix::{
     errno::Errno,
     poll::{PollFd, PollFlags, PollTimeout, poll},
 };
-use weft_model::NodeId;
+use weft_model::{CollectTree as _, NodeId};
 
 use super::{
     busy_poll::{Block, BusyPoll},
@@ -339,7 +339,7 @@ impl Openers {
     /// Releases the openers of session roots that have been removed.
     fn retain(&mut self, sessions: &Sessions) {
         let valid: BTreeSet<_> =
-            sessions.by_tag.values().flatten().map(|session| session.root.id()).collect();
+            sessions.by_tag.values().flatten().map(|session| session.root.id()).collect_tree();
         self.by_root.retain(|(root, _), _| valid.contains(root));
     }
 }

@@ -1,5 +1,7 @@
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
+use weft_model::CollectTree as _;
+
 use crate::{
     DropReason,
     key::{Limits, QueueId, RootId, Sealer},
@@ -35,8 +37,12 @@ impl Sealers {
     /// Releases the sealers that no route uses any more. Their counters return to their session
     /// roots.
     pub(super) fn retain(&mut self, routes: &Routes) {
-        let used: BTreeSet<_> =
-            routes.peers.values().flatten().map(|route| (route.root.id(), route.suite)).collect();
+        let used: BTreeSet<_> = routes
+            .peers
+            .values()
+            .flatten()
+            .map(|route| (route.root.id(), route.suite))
+            .collect_tree();
         self.by_root.retain(|root, sealer| used.contains(&(*root, sealer.suite())));
     }
 }

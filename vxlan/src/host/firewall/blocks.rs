@@ -10,7 +10,7 @@ use std::{
 };
 
 use weft_desired::{Desired, FirewallBlocks, FirewallRule, HostPort, Uplink, UplinkPools};
-use weft_model::{Family, NetworkId, Protocol};
+use weft_model::{CollectTree as _, Family, NetworkId, Protocol};
 
 use super::{
     firewalld, legacy,
@@ -43,16 +43,17 @@ impl Traffic {
             egress.entry(network).or_insert(ip);
         }
         let balancers = desired.services.networks.iter();
-        let networks: BTreeMap<IpAddr, NetworkId> =
-            balancers.flat_map(|(id, its)| its.frontends.keys().map(|at| (at.ip, *id))).collect();
+        let networks: BTreeMap<IpAddr, NetworkId> = balancers
+            .flat_map(|(id, its)| its.frontends.keys().map(|at| (at.ip, *id)))
+            .collect_tree();
         let publish = &desired.services.host;
         let translated = publish.ports.iter();
         let translated =
             translated.map(|(at, to)| (*at, Some((*to, networks.get(&to.ip()).copied()))));
         let mut ports: BTreeMap<_, _> =
-            translated.chain(publish.proxies.keys().map(|at| (*at, None))).collect();
+            translated.chain(publish.proxies.keys().map(|at| (*at, None))).collect_tree();
         let v4 = ports.keys().filter(|at| at.family == Family::V4);
-        let v4: BTreeSet<_> = v4.map(|at| (at.protocol, at.port)).collect();
+        let v4: BTreeSet<_> = v4.map(|at| (at.protocol, at.port)).collect_tree();
         ports.retain(|at, _| {
             !at.address().is_loopback()
                 && (at.family == Family::V4 || !v4.contains(&(at.protocol, at.port)))
@@ -93,7 +94,7 @@ impl Traffic {
             let protocols = [Protocol::Tcp, Protocol::Udp];
             Some((network, block(&protocols, Family::of(ip), Kind::Egress(ip), Some(network))?))
         });
-        FirewallBlocks { ports: ports.collect(), egress: egress.collect() }
+        FirewallBlocks { ports: ports.collect_tree(), egress: egress.collect_tree() }
     }
 }
 

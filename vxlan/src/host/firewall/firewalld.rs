@@ -23,7 +23,7 @@ use std::{
 };
 
 use ipnet::IpNet;
-use weft_model::Chain;
+use weft_model::{Chain, CollectTree as _};
 
 use super::{
     ruleset::{MARK, Table, Test, Verdict},
@@ -328,7 +328,7 @@ fn bindings(zones: &str) -> BTreeSet<Setting<'_>> {
     let is_binding = |&(zone, key, _): &Setting<'_>| {
         key == INTERFACES || key == "sources" && all.contains(&(zone, "target", "ACCEPT"))
     };
-    all.iter().copied().filter(is_binding).collect()
+    all.iter().copied().filter(is_binding).collect_tree()
 }
 
 /// Returns a setting that a reload would change for good, if there is one.

@@ -11,6 +11,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use weft_model::CollectTree as _;
+
 use crate::{
     Namespace, NamespaceError,
     rules::Confinement,
@@ -83,7 +85,7 @@ impl Confinement {
             let links = links.into_iter().flatten();
             let names = links.filter_map(|entry| entry.ok()?.file_name().into_string().ok());
             let exempt = names.filter(|name| value(&path_of(name)).as_deref() == Some("1"));
-            Ok(Self { v4, v6, exempt: exempt.collect() })
+            Ok(Self { v4, v6, exempt: exempt.collect_tree() })
         })
     }
 

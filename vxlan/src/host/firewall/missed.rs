@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use weft_desired::{Desired, Frontend, UplinkPools};
+use weft_model::CollectTree as _;
 
 use super::{
     blocks::egress_sources,
@@ -38,7 +39,7 @@ impl Hidden {
                 .any(|network| pools.blocks_of(network).len() < network.gateways.len()),
             is_not_private: egress_sources(desired)
                 .any(|(_, ip)| matches!(ip, IpAddr::V4(ip) if !ip.is_private())),
-            ports: ports.collect(),
+            ports: ports.collect_tree(),
         }
     }
 

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use weft_model::VtepAddr;
+use weft_model::{CollectTree as _, VtepAddr};
 
 use super::{
     firewalld, legacy, nftables,
@@ -80,7 +80,7 @@ impl PortFilter {
             evaluate(table, chain, new).access.max(evaluate(table, chain, untracked).access)
         };
         let select = |wanted: &[Access]| -> BTreeSet<u16> {
-            ports.iter().copied().filter(|port| wanted.contains(&access(*port))).collect()
+            ports.iter().copied().filter(|port| wanted.contains(&access(*port))).collect_tree()
         };
         let closed = select(&[Access::Closed, Access::Uncertain]);
         if closed.is_empty() && access(0) == Access::Open {

@@ -17,6 +17,7 @@ use nix::{
 };
 use socket2::{Domain, Socket, Type};
 use weft_desired::PROBE_PORT;
+use weft_model::CollectTree as _;
 
 use crate::{Namespace, NamespaceError, fast_path::SHORTCUT_PROBE};
 
@@ -42,7 +43,7 @@ impl Connections {
                     |error: &io::Error| tracing::debug!(%to, %error, "failed to send TCP probe");
                 Some((to, connect(to, takes_shortcut).inspect_err(failed).ok()?))
             });
-            Ok::<BTreeMap<_, _>, NamespaceError>(sockets.collect())
+            Ok::<BTreeMap<_, _>, NamespaceError>(sockets.collect_tree())
         });
         let started = started.await.unwrap_or_default();
         peers.retain(|peer| !started.contains_key(peer));

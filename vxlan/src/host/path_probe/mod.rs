@@ -26,7 +26,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use weft_desired::{DesiredPlane, HostRoute, PROBE_NETWORK, PathFault, PathFaults, ProbedHost};
-use weft_model::{AgentLiveness, Chain, NetworkId, NodeId, VtepAddr};
+use weft_model::{AgentLiveness, Chain, CollectTree as _, NetworkId, NodeId, VtepAddr};
 
 use self::{
     connections::Connections,
@@ -204,7 +204,7 @@ impl ProbeTask {
             let route = routes.get(&node).cloned().unwrap_or_default();
             (node, PathFault { tcp_lost_since, route })
         };
-        faults.into_iter().map(fault).collect()
+        faults.into_iter().map(fault).collect_tree()
     }
 
     /// Returns the hosts to probe, each with the smaller of the local and remote interface MTUs.
@@ -225,7 +225,7 @@ impl ProbeTask {
                 let link_mtu = hop.map_or(DEFAULT_MTU, |hop| hop.mtu).min(interface_mtu);
                 (node, Target { vtep, port, link_mtu, hop })
             };
-        hosts.iter().map(target).collect()
+        hosts.iter().map(target).collect_tree()
     }
 
     /// Returns the hosts to which a plain network has recently sent traffic.
@@ -240,7 +240,8 @@ impl ProbeTask {
             let namespace = directory.open(&namespace_name(network)).ok()?;
             used_vteps(&mut Netlink::open(&namespace).ok()?, ACTIVE_WINDOW).ok()
         };
-        let all = spawn_blocking(move || plain.into_iter().filter_map(used).flatten().collect());
+        let all =
+            spawn_blocking(move || plain.into_iter().filter_map(used).flatten().collect_tree());
         all.await.unwrap_or_default()
     }
 

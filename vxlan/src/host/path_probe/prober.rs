@@ -9,7 +9,7 @@ use std::{
 };
 
 use weft_desired::{PROBE_MTU, VxlanPath, VxlanPathState, VxlanPaths, probe_address};
-use weft_model::{AgentLiveness, NodeId, VtepAddr};
+use weft_model::{AgentLiveness, CollectTree as _, NodeId, VtepAddr};
 use weft_seal::path::Mtu;
 
 use super::{
@@ -177,7 +177,7 @@ impl Prober {
     /// Returns the peers whose path drops only the tunnel shortcut's packets.
     pub(super) fn checksummed(&self) -> BTreeSet<VtepAddr> {
         let peers = self.peers.values().filter(|peer| peer.tcp.needs_checksum());
-        peers.map(|peer| peer.target.vtep).filter(|vtep| vtep.ip().is_ipv4()).collect()
+        peers.map(|peer| peer.target.vtep).filter(|vtep| vtep.ip().is_ipv4()).collect_tree()
     }
 
     /// Iterates over the peers, each with its address and pace.
@@ -210,14 +210,14 @@ impl Prober {
     }
 
     pub(super) fn paths(&self) -> VxlanPaths {
-        self.peers.values().map(|peer| (peer.node, peer.path())).collect()
+        self.peers.values().map(|peer| (peer.node, peer.path())).collect_tree()
     }
 
     /// Returns the peers whose data plane is known to exist. An older reply from a peer that has
     /// become unreachable may predate its reboot.
     pub(super) fn forwarding(&self) -> BTreeSet<NodeId> {
         let working = self.peers.values().filter(|peer| peer.state == VxlanPathState::Works);
-        working.filter(|peer| peer.suspected.is_none()).map(|peer| peer.node).collect()
+        working.filter(|peer| peer.suspected.is_none()).map(|peer| peer.node).collect_tree()
     }
 
     /// Returns the peers whose path carries no connections. A path that still carries pings has the
@@ -228,7 +228,7 @@ impl Prober {
             VxlanPathState::Works => peer.tcp.failed_since().map(Some),
             VxlanPathState::NotReceived | VxlanPathState::NotDelivered => Some(None),
         };
-        self.peers.values().filter_map(|peer| Some((peer.node, fault(peer)?))).collect()
+        self.peers.values().filter_map(|peer| Some((peer.node, fault(peer)?))).collect_tree()
     }
 }
 

@@ -14,7 +14,7 @@ use std::{
 
 use ipnet::IpNet;
 use weft_desired::{HostPort, UplinkPools, port_runs};
-use weft_model::{Cidr, Family, Protocol};
+use weft_model::{Cidr, CollectTree as _, Family, Protocol};
 
 use super::{Ports, TABLE};
 use crate::{
@@ -48,7 +48,7 @@ impl Containers {
         Self {
             aliases: UplinkPools(&host.uplink_pools).aliases(),
             sources: host.uplink_pools.clone(),
-            host: host.local.iter().map(|vtep| vtep.ip()).collect(),
+            host: host.local.iter().map(|vtep| vtep.ip()).collect_tree(),
         }
     }
 

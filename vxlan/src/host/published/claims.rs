@@ -11,6 +11,7 @@ use std::{
 };
 
 use weft_desired::{HostPort, HostPublish, Owner, Taken};
+use weft_model::CollectTree as _;
 
 use super::{
     own_sockets::{InUse, OwnSockets},
@@ -81,7 +82,7 @@ impl Claims {
         let mut uses = if claimed.is_empty() {
             BTreeMap::new()
         } else {
-            owner::find(&claimed.iter().copied().collect(), &self.own)
+            owner::find(&claimed.iter().copied().collect_tree(), &self.own)
         };
         let mut left = BTreeMap::new();
         for port in claimed {
@@ -126,7 +127,7 @@ pub(super) fn attempt<S: AsFd>(
         let error = opened.as_ref().err()?;
         (error.kind() == io::ErrorKind::AddrInUse).then_some(*port)
     };
-    let mut uses = owner::find(&opened.iter().filter_map(in_use).collect(), own);
+    let mut uses = owner::find(&opened.iter().filter_map(in_use).collect_tree(), own);
     let attempts = opened.into_iter();
     attempts
         .map(|(port, opened)| (port, opened.map_err(|error| (uses.remove(&port), error))))

@@ -17,7 +17,7 @@ use std::{
 };
 
 use weft_desired::{HostPort, HostPublish};
-use weft_model::{Chain, Protocol};
+use weft_model::{Chain, CollectTree as _, Protocol};
 
 pub use self::reservation::HostPorts;
 pub(crate) use self::{
@@ -101,7 +101,7 @@ impl PublishedPorts {
             }
         };
         let free = desired.ports.iter().filter(|(port, _)| !held.taken.contains_key(port));
-        let open: Ports = free.map(|(port, to)| (*port, *to)).collect();
+        let open: Ports = free.map(|(port, to)| (*port, *to)).collect_tree();
         let mut restrictions = desired.allow_from.clone();
         restrictions.retain(|port, _| open.contains_key(port) || self.proxied.contains(port));
         let rules = table::rules(&open, ranges, &restrictions, &self.containers);
@@ -125,7 +125,7 @@ impl PublishedPorts {
         }
         let error = errors.first().map(|error| Chain(error).to_string());
         let pending = self.flush_pending || held.is_incomplete() || error.is_some();
-        Outcome { held, open: open.into_keys().collect(), repaired, error, pending }
+        Outcome { held, open: open.into_keys().collect_tree(), repaired, error, pending }
     }
 
     /// Returns the addresses of local containers, as of the last pass.
@@ -136,7 +136,7 @@ impl PublishedPorts {
     /// Records the ports on which a proxy listens. Returns whether their restrictions need another
     /// pass. The proxy checks its clients too, so they are restricted in the meantime.
     pub(crate) fn follow_proxies(&mut self, desired: &HostPublish, proxies: &Proxies) -> bool {
-        let before = mem::replace(&mut self.proxied, proxies.open().collect());
+        let before = mem::replace(&mut self.proxied, proxies.open().collect_tree());
         before.symmetric_difference(&self.proxied).any(|port| desired.allow_from.contains_key(port))
     }
 
@@ -170,7 +170,7 @@ impl PublishedPorts {
             return Ok(());
         }
         let own = Netlink::open(&self.namespace)?.all_addresses()?;
-        let own: BTreeSet<_> = own.iter().map(|(_, prefix)| prefix.ip).collect();
+        let own: BTreeSet<_> = own.iter().map(|(_, prefix)| prefix.ip).collect_tree();
         let is_local = |ip: IpAddr| ip.is_loopback() || own.contains(&ip);
         let is_alias = |ip: IpAddr| self.containers.aliases.iter().any(|range| range.contains(&ip));
         let connections = conntrack::read(&mut nft.socket)?;

@@ -15,6 +15,7 @@ use std::{
 
 use nix::sys::stat::fstat;
 use weft_desired::HostPort;
+use weft_model::CollectTree as _;
 
 /// The sockets that the agent has open on host ports, or has recently dropped. Clones share them.
 #[derive(Clone, Debug, Default)]
@@ -61,7 +62,7 @@ impl OwnSockets {
     pub(super) fn on(&self, number: u16) -> BTreeMap<u64, HostPort> {
         let records = lock(&self.0);
         let found = records.range((number, 0)..=(number, u64::MAX));
-        found.map(|((_, inode), record)| (*inode, record.port)).collect()
+        found.map(|((_, inode), record)| (*inode, record.port)).collect_tree()
     }
 }
 

@@ -8,7 +8,7 @@ use std::{
 };
 
 use weft_desired::{HostPort, Owner};
-use weft_model::{Family, Protocol};
+use weft_model::{CollectTree as _, Family, Protocol};
 
 use super::own_sockets::OwnSockets;
 
@@ -55,14 +55,14 @@ pub(super) fn find(ports: &BTreeSet<HostPort>, own: &OwnSockets) -> BTreeMap<Hos
         let serving = matching.find(|socket| socket.serves && !own.contains_key(&socket.inode));
         found.insert(*port, (any, serving.map(|socket| socket.inode)));
     }
-    let inodes: BTreeSet<u64> = found.values().filter_map(|(_, serving)| *serving).collect();
+    let inodes: BTreeSet<u64> = found.values().filter_map(|(_, serving)| *serving).collect_tree();
     let owners = owners(&inodes);
     let port_use = |(any, serving): (bool, Option<u64>)| match serving {
         Some(inode) => PortUse::Serving(owners.get(&inode).cloned()),
         None if any => PortUse::Transient,
         None => PortUse::BoundOnly,
     };
-    found.into_iter().map(|(port, found)| (port, port_use(found))).collect()
+    found.into_iter().map(|(port, found)| (port, port_use(found))).collect_tree()
 }
 
 /// An entry in `/proc/net/tcp` or a similar table (`proc_net_tcp.txt` in the kernel documentation).
@@ -126,13 +126,13 @@ fn owners(inodes: &BTreeSet<u64>) -> BTreeMap<u64, Owner> {
         };
         let open = fs::read_dir(entry.path().join("fd")).into_iter().flatten().flatten();
         let sockets = open.filter_map(|entry| inode(&fs::read_link(entry.path()).ok()?));
-        let wanted: BTreeSet<u64> = sockets.filter(|inode| inodes.contains(inode)).collect();
+        let wanted: BTreeSet<u64> = sockets.filter(|inode| inodes.contains(inode)).collect_tree();
         for inode in wanted {
             holders.entry(inode).or_default().push(pid);
         }
     }
     let owned = holders.into_iter();
-    owned.filter_map(|(inode, holders)| Some((inode, first(&holders)?))).collect()
+    owned.filter_map(|(inode, holders)| Some((inode, first(&holders)?))).collect_tree()
 }
 
 /// Parses the inode from a `socket:[INODE]` link target.

@@ -11,7 +11,7 @@ use std::{
 use rustix::process::{Resource, getrlimit};
 use socket2::{Domain, Socket, Type};
 use weft_desired::{HostPort, HostPublish, Owner, Taken};
-use weft_model::{Family, Protocol};
+use weft_model::{CollectTree as _, Family, Protocol};
 
 use super::{
     claims::{BindResults, Claims, attempt},
@@ -51,7 +51,7 @@ impl HostPorts {
     ) -> Result<BTreeMap<HostPort, Taken>, NamespaceError> {
         let place = |port: &HostPort| (port.family, port.protocol, port.port);
         let ours: BTreeSet<_> =
-            self.status.latest().reconcilers.services.host.open.iter().map(place).collect();
+            self.status.latest().reconcilers.services.host.open.iter().map(place).collect_tree();
         let others: Vec<HostPort> =
             ports.iter().filter(|port| !ours.contains(&place(port))).copied().collect();
         let failures = self.namespace.run(|| {
@@ -69,7 +69,7 @@ impl HostPorts {
                 None
             }
         });
-        Ok(taken.collect())
+        Ok(taken.collect_tree())
     }
 }
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, net::SocketAddr};
 
 use ipnet::IpNet;
 use weft_desired::HostPort;
-use weft_model::{Family, Protocol};
+use weft_model::{CollectTree as _, Family, Protocol};
 
 use super::{
     Ports, TABLE,
@@ -87,7 +87,8 @@ pub(super) fn rules(
 
 /// Returns the map elements that forward `ports`.
 pub(super) fn elements(ports: &Ports) -> Elements {
-    let mut elements: Elements = SETS.iter().map(|(set, ..)| (*set, BTreeMap::new())).collect();
+    let mut elements: Elements =
+        SETS.iter().map(|(set, ..)| (*set, BTreeMap::new())).collect_tree();
     for (port, to) in ports {
         let HostPort { ip, family, protocol, port } = *port;
         let key = vec![ip.map_or(Field::Protocol(protocol), Field::Ip), Field::Port(port)];

@@ -7,7 +7,7 @@ use std::{
 };
 
 use weft_desired::{Counters, Frontend};
-use weft_model::{Chain, MacAddr};
+use weft_model::{Chain, CollectTree as _, MacAddr};
 
 use super::NetworkKernel;
 use crate::{
@@ -63,7 +63,7 @@ impl NetworkKernel {
         let (mut next_sweep, mut idle) = (None, true);
         if repaired || !self.services.has(desired) {
             let ports = self.cache.ports.iter().flat_map(|ports| ports.values());
-            let macs: BTreeSet<MacAddr> = ports.map(|port| port.identity.mac).collect();
+            let macs: BTreeSet<MacAddr> = ports.map(|port| port.identity.mac).collect_tree();
             match self.services.reconcile(&mut self.nft, desired, &macs, repaired) {
                 Ok(outcome) => {
                     pass.applied = outcome.applied;

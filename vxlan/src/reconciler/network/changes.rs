@@ -12,7 +12,7 @@ use std::{
 
 use ipnet::IpNet;
 use weft_desired::EgressPolicy;
-use weft_model::{MacAddr, changed_keys, differences};
+use weft_model::{CollectTree as _, MacAddr, changed_keys, differences};
 
 use crate::{
     Connection, NetworkPolicy, OverlayNetwork, Port,
@@ -155,7 +155,7 @@ fn restrict(network: &OverlayNetwork, ports: &Ports, scope: &Scope) -> (OverlayN
         groups: scope.by_ip(&policy.groups),
         denied: verdicts(&policy.denied),
         audited: verdicts(&policy.audited),
-        allowed: policy.allowed.iter().copied().filter(is_to).collect(),
+        allowed: policy.allowed.iter().copied().filter(is_to).collect_tree(),
         allowed_by: verdicts(&policy.allowed_by),
         egress: EgressPolicy { groups: scope.by_mac(&policy.egress.groups), ..Default::default() },
         verdicts: policy.verdicts.clone(),
@@ -184,7 +184,7 @@ fn filtered<K: Copy + Ord, V: Clone>(
     keep: impl Fn(&K, &V) -> bool,
 ) -> BTreeMap<K, V> {
     let kept = all.iter().filter(|(key, value)| keep(key, value));
-    kept.map(|(key, value)| (*key, value.clone())).collect()
+    kept.map(|(key, value)| (*key, value.clone())).collect_tree()
 }
 
 #[cfg(test)]

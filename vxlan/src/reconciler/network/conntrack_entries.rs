@@ -9,7 +9,7 @@ use std::{
     net::IpAddr,
 };
 
-use weft_model::EndpointId;
+use weft_model::{CollectTree as _, EndpointId};
 
 use super::{NetworkKernel, Part};
 use crate::{
@@ -35,7 +35,8 @@ impl NetworkKernel {
         } else {
             // Containers may have exited while no agent ran. The first pass precedes any attach,
             // so a port that exists now also existed then.
-            let attached: BTreeSet<_> = ports.values().flat_map(|it| &it.identity.ips).collect();
+            let attached: BTreeSet<_> =
+                ports.values().flat_map(|it| &it.identity.ips).collect_tree();
             self.delete_connections(|ip| {
                 is_endpoint_address(network, ip) && !attached.contains(&ip)
             })?;

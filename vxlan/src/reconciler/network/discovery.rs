@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weft_desired::FoundPort;
-use weft_model::{EndpointId, NetworkId, Vni};
+use weft_model::{CollectTree as _, EndpointId, NetworkId, Vni};
 
 use crate::{
     sandbox::macvlan,
@@ -29,9 +29,9 @@ pub(crate) fn marked_network(inside: &mut Netlink) -> Result<Option<NetworkId>, 
 /// its sandboxes.
 pub(crate) fn present_endpoints(inside: &mut Netlink) -> Result<BTreeSet<EndpointId>, KernelError> {
     if is_macvlan(inside)? {
-        Ok(macvlan::endpoints(inside)?.into_keys().collect())
+        Ok(macvlan::endpoints(inside)?.into_keys().collect_tree())
     } else {
-        Ok(ports::read(inside)?.into_keys().collect())
+        Ok(ports::read(inside)?.into_keys().collect_tree())
     }
 }
 

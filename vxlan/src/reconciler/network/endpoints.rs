@@ -6,7 +6,7 @@ use std::{
 };
 
 use weft_desired::{PortTraffic, SandboxState};
-use weft_model::{Chain, EndpointId, InterfaceName, MacvlanMode, differences};
+use weft_model::{Chain, CollectTree as _, EndpointId, InterfaceName, MacvlanMode, differences};
 
 use super::{Goal, NetworkKernel, Passes};
 use crate::{
@@ -61,7 +61,7 @@ impl NetworkKernel {
                 tracing::warn!(network = %self.id, error = %Chain(&error), "failed to list the network's ports");
             }
         }
-        (self.present.keys().copied().collect(), lost)
+        (self.present.keys().copied().collect_tree(), lost)
     }
 
     /// Returns the traffic counters of each local endpoint.
@@ -74,16 +74,16 @@ impl NetworkKernel {
             let received = peer.map_or(link.peer_traffic.received, |peer| peer.peer_traffic.sent);
             Some((endpoint, PortTraffic { received, ..link.peer_traffic }))
         };
-        Ok(links.values().filter_map(port).collect())
+        Ok(links.values().filter_map(port).collect_tree())
     }
 
     fn read_present(&mut self) -> Result<BTreeMap<EndpointId, Option<i32>>, KernelError> {
         if self.macvlan {
             let found = macvlan::endpoints(&mut self.inside)?;
-            return Ok(found.into_iter().map(|(id, nsid)| (id, Some(nsid))).collect());
+            return Ok(found.into_iter().map(|(id, nsid)| (id, Some(nsid))).collect_tree());
         }
         let ports = self.ports()?;
-        Ok(ports.iter().map(|(id, port)| (*id, port.nsid)).collect())
+        Ok(ports.iter().map(|(id, port)| (*id, port.nsid)).collect_tree())
     }
 
     pub(super) fn ports(&mut self) -> Result<Arc<Ports>, KernelError> {
@@ -95,7 +95,7 @@ impl NetworkKernel {
     pub(crate) fn remove_orphans(&mut self, network: Option<&OverlayNetwork>) {
         // The next pass reports the read error.
         let Ok(present) = self.read_present() else { return };
-        let orphans = present.into_keys().filter(|id| !is_wanted(network, id)).collect();
+        let orphans = present.into_keys().filter(|id| !is_wanted(network, id)).collect_tree();
         let before = std::mem::replace(&mut self.orphans, orphans);
         for endpoint in before.intersection(&self.orphans.clone()).copied() {
             match self.detach(endpoint) {

@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use netlink_packet_route::neighbour::NeighbourState;
-use weft_model::{EndpointId, MacAddr};
+use weft_model::{CollectTree as _, EndpointId, MacAddr};
 
 use crate::{
     OverlayNetwork,
@@ -30,7 +30,7 @@ pub(super) fn floating(
     let mut entries = inside.neighbours(bridge)?;
     entries.retain(|entry| entry.header.state != NeighbourState::Failed);
     let entries = entries.iter().filter_map(|entry| entry.ip.zip(entry.mac()));
-    Ok(entries.filter(|(ip, _)| network.floating.contains_key(ip)).collect())
+    Ok(entries.filter(|(ip, _)| network.floating.contains_key(ip)).collect_tree())
 }
 
 /// Returns the endpoints that recently sent from an address they do not own, each with one such

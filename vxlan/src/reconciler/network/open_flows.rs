@@ -8,7 +8,7 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
-use weft_model::Protocol;
+use weft_model::{CollectTree as _, Protocol};
 
 use super::NetworkKernel;
 use crate::{
@@ -32,7 +32,7 @@ impl NetworkKernel {
         network: &OverlayNetwork,
     ) -> Result<Vec<OpenFlow>, KernelError> {
         let local: BTreeSet<IpAddr> =
-            network.ports.values().flat_map(|port| &port.ips).copied().collect();
+            network.ports.values().flat_map(|port| &port.ips).copied().collect_tree();
         let is_inside = |ip: IpAddr| network.subnets().any(|subnet| subnet.contains(&ip));
 
         let mut egress = conntrack::read(&mut self.nft.socket)?;

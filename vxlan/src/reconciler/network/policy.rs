@@ -5,7 +5,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use weft_model::Label;
+use weft_model::{CollectTree as _, Label};
 
 use super::NetworkKernel;
 use crate::{
@@ -91,12 +91,12 @@ impl NetworkKernel {
 fn names(policy: &NetworkPolicy) -> BTreeMap<u32, Label> {
     let learning = NetworkPolicy::learning();
     let mut verdicts: BTreeMap<_, _> =
-        policy.denied.values().map(|name| (name, Verdict::Denied)).collect();
+        policy.denied.values().map(|name| (name, Verdict::Denied)).collect_tree();
     verdicts.extend(policy.verdicts.iter().map(|(name, verdict)| (name, *verdict)));
     verdicts.insert(&learning, Verdict::Audited);
     let mark =
         |name: &Label, verdict| verdict::mark(&Decision { verdict, policy: Some(name.clone()) });
-    verdicts.into_iter().map(|(name, verdict)| (mark(name, verdict), name.clone())).collect()
+    verdicts.into_iter().map(|(name, verdict)| (mark(name, verdict), name.clone())).collect_tree()
 }
 
 /// Decodes a recorded flow. The key holds two addresses, then the protocol, port and mark in four

@@ -8,7 +8,7 @@ use std::{
     net::IpAddr,
 };
 
-use weft_model::EndpointId;
+use weft_model::{CollectTree as _, EndpointId};
 
 use super::{
     NetworkKernel, Part,
@@ -71,7 +71,7 @@ impl NetworkKernel {
         } else {
             let remote = network.remotes.values().flat_map(|remote| &remote.ips);
             let fixed = remote.filter(|ip| !network.floating.contains_key(ip));
-            fixed.map(|ip| (*ip, network.policy.owners.get(ip).map_or(0, hash))).collect()
+            fixed.map(|ip| (*ip, network.policy.owners.get(ip).map_or(0, hash))).collect_tree()
         };
         owners.extend(local_owners(network, ports).iter().map(|(ip, id)| (*ip, hash(id))));
         Ok(Some(owners))
@@ -85,7 +85,7 @@ impl NetworkKernel {
     ) -> Result<(), KernelError> {
         let before = self.udp_flows.owners_in(scope).unwrap_or_default();
         let departed = before.iter().filter(|(ip, owner)| owners.get(ip) != Some(owner));
-        let departed: BTreeSet<_> = departed.map(|(ip, _)| *ip).collect();
+        let departed: BTreeSet<_> = departed.map(|(ip, _)| *ip).collect_tree();
         let sweeps = !self.udp_flows.is_swept && !network.provisional;
         if sweeps || !departed.is_empty() {
             self.delete_udp_flows_of(|ip| {
@@ -139,9 +139,9 @@ impl NetworkKernel {
 pub(super) fn elements(owners: &Owners) -> Elements {
     let of = |is_v6| {
         let owners = owners.iter().filter(move |(ip, _)| ip.is_ipv6() == is_v6);
-        owners.map(|(ip, owner)| (vec![Field::Ip(*ip)], vec![Field::Mark(*owner)])).collect()
+        owners.map(|(ip, owner)| (vec![Field::Ip(*ip)], vec![Field::Mark(*owner)])).collect_tree()
     };
-    udp::OWNERS.into_iter().zip([false, true].map(of)).collect()
+    udp::OWNERS.into_iter().zip([false, true].map(of)).collect_tree()
 }
 
 /// Endpoint ids are random, so any part of one serves as its hash. The result is stored in the

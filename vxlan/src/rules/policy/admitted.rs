@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use weft_model::EndpointId;
+use weft_model::{CollectTree as _, EndpointId};
 
 use super::{FAMILIES, PolicyRules, verdict::DECIDE};
 use crate::{
@@ -51,7 +51,7 @@ pub(crate) fn senders(network: &OverlayNetwork) -> Elements {
     let ports = network.ports.iter();
     let all =
         ports.map(|(id, port)| (vec![Field::Mac(port.mac)], vec![Field::Priority(sender(*id))]));
-    [(SENDERS, all.collect())].into()
+    [(SENDERS, all.collect_tree())].into()
 }
 
 /// Endpoint ids are random, so any part of one serves as its hash. The result is stored in the kernel

@@ -3,6 +3,8 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
+use weft_model::CollectTree as _;
+
 use super::{
     FAMILIES, LATER_FRAGMENT, PolicyRules, VerdictMaps, block_decisions, has_policies, look_up,
     udp, verdict,
@@ -84,9 +86,10 @@ fn add_sets(all: &mut PolicyRules, policy: &NetworkPolicy, ports: &[&Port]) {
     let marks = block_decisions(policy)
         .into_iter()
         .map(|(verdict, by)| verdict::mark(&Decision { verdict, policy: by.cloned() }));
-    all.add_marking_chains(BRIDGE_TABLE, marks.collect());
+    all.add_marking_chains(BRIDGE_TABLE, marks.collect_tree());
     let family = |ip: IpAddr| usize::from(ip.is_ipv6());
-    let mut local: BTreeSet<IpAddr> = ports.iter().flat_map(|port| &port.ips).copied().collect();
+    let mut local: BTreeSet<IpAddr> =
+        ports.iter().flat_map(|port| &port.ips).copied().collect_tree();
     for (Connection { group, to, port }, decision) in policy.decisions() {
         local.insert(to);
         let key = (Field::Mark(group), Field::Ip(to), port);

@@ -15,7 +15,7 @@ pub(crate) mod verdict;
 use std::collections::BTreeSet;
 
 use weft_desired::PortBlock;
-use weft_model::{Label, PolicyPort};
+use weft_model::{CollectTree as _, Label, PolicyPort};
 
 use crate::{
     Connection, NetworkPolicy, OverlayNetwork, Port, Verdict,
@@ -109,7 +109,7 @@ pub(crate) fn block_decisions(policy: &NetworkPolicy) -> BTreeSet<(Verdict, Opti
     let is_block = |at: &Connection| has_block_tag(at.group);
     let allowed = policy.allowed.iter().filter(|at| is_block(at));
     let mut all: BTreeSet<_> =
-        allowed.map(|at| (Verdict::Allowed, policy.allowed_by.get(at))).collect();
+        allowed.map(|at| (Verdict::Allowed, policy.allowed_by.get(at))).collect_tree();
     for (verdict, entries) in
         [(Verdict::Denied, &policy.denied), (Verdict::Audited, &policy.audited)]
     {

@@ -6,6 +6,8 @@
 
 use std::{collections::BTreeMap, fmt::Write as _, net::IpAddr};
 
+use weft_model::CollectTree as _;
+
 use super::{FAMILIES, LATER_FRAGMENT};
 use crate::{
     rules::BRIDGE_TABLE,
@@ -39,7 +41,7 @@ pub(crate) fn conversion(released: &[Vec<u8>], ips: impl Iterator<Item = IpAddr>
             IpAddr::V4(_) => None,
             IpAddr::V6(ip) => Some(((ip.to_bits() as u32).to_be_bytes(), ip)),
         })
-        .collect();
+        .collect_tree();
     let convert = |key: &Vec<u8>| {
         let ([from, to, source, destination], []) = key.as_chunks::<4>() else { return None };
         let [source, destination] =

@@ -2,7 +2,7 @@ use std::{collections::BTreeMap, os::fd::AsRawFd};
 
 use netlink_packet_route::link::{InfoKind, LinkAttribute};
 use nix::errno::Errno;
-use weft_model::{Chain, EndpointId, MacvlanMode};
+use weft_model::{Chain, CollectTree as _, EndpointId, MacvlanMode};
 
 use super::ParentLink;
 use crate::{
@@ -163,7 +163,7 @@ fn prepare(attachment: &Attachment<'_>, sandbox_link: &SandboxLink) -> Result<()
 
 /// Returns the endpoints that have a macvlan, with the namespace ids of their sandboxes.
 pub(crate) fn endpoints(inside: &mut Netlink) -> Result<BTreeMap<EndpointId, i32>, NetlinkError> {
-    Ok(read(inside)?.into_iter().map(|(id, port)| (id, port.nsid)).collect())
+    Ok(read(inside)?.into_iter().map(|(id, port)| (id, port.nsid)).collect_tree())
 }
 
 /// Deletes an endpoint's macvlan. Succeeds if the link does not exist.

@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_model::differences;
+use weft_model::{CollectTree as _, differences};
 
 use super::{
     ChainLabels, Elements, Field, NetfilterError, Nft, Request, Ruleset, Table, Writer, bytes,
@@ -70,9 +70,9 @@ impl From<&Elements> for Objects {
     fn from(elements: &Elements) -> Self {
         let sets = elements.iter().map(|((table, name), all)| {
             let all = all.iter().map(|(key, value)| (bytes(key), value_of(value)));
-            ((*table, (*name).to_owned()), all.collect())
+            ((*table, (*name).to_owned()), all.collect_tree())
         });
-        Self { elements: sets.collect(), ..Self::default() }
+        Self { elements: sets.collect_tree(), ..Self::default() }
     }
 }
 

@@ -38,6 +38,8 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
+use weft_model::CollectTree as _;
+
 use self::uapi::*;
 pub use crate::sys::netlink::NetfilterError;
 use crate::sys::{namespace::Namespace, netlink::Message, reconcile::KernelError};
@@ -181,9 +183,9 @@ impl Nft {
             .filter_map(|response| {
                 Some((response.family, text(attribute(&response.body, NFTA_TABLE_NAME)?)))
             })
-            .collect();
+            .collect_tree();
         let is_there = |table: &&Table| found.contains(&(table.number(), table.name.to_owned()));
-        Ok(tables.iter().filter(is_there).copied().collect())
+        Ok(tables.iter().filter(is_there).copied().collect_tree())
     }
 
     /// Reads the chains of `table` and the labels of their rules.

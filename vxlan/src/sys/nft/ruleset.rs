@@ -8,7 +8,7 @@ use std::{
 };
 
 use sha2::{Digest as _, Sha256};
-use weft_model::{Family, MacAddr, Protocol, Vni};
+use weft_model::{CollectTree as _, Family, MacAddr, Protocol, Vni};
 
 use super::{
     Table,
@@ -158,18 +158,21 @@ impl Ruleset {
     }
 
     pub(crate) fn tables(&self) -> BTreeSet<Table> {
-        self.chains.iter().map(|chain| chain.table).collect()
+        self.chains.iter().map(|chain| chain.table).collect_tree()
     }
 
     /// Returns the names of the declared sets and maps.
     pub(crate) fn set_names(&self) -> BTreeSet<(Table, String)> {
-        self.sets.iter().map(|set| (set.table, set.name.to_string())).collect()
+        self.sets.iter().map(|set| (set.table, set.name.to_string())).collect_tree()
     }
 
     /// Returns the names of the sets and maps that the rules fill from traffic and a reload keeps.
     pub(crate) fn dynamic_sets(&self) -> BTreeSet<(Table, &str)> {
         let dynamic = self.sets.iter().filter(|set| set.definition.contains("flags dynamic"));
-        dynamic.filter(|set| !set.is_cleared).map(|set| (set.table, set.name.as_ref())).collect()
+        dynamic
+            .filter(|set| !set.is_cleared)
+            .map(|set| (set.table, set.name.as_ref()))
+            .collect_tree()
     }
 
     /// Returns the label of each rule, by table and chain.
@@ -178,7 +181,7 @@ impl Ruleset {
             let labels = self.labels_of(chain).map(Some).collect();
             ((chain.table, chain.name.clone().into_owned()), labels)
         };
-        self.chains.iter().map(labels).collect()
+        self.chains.iter().map(labels).collect_tree()
     }
 
     pub(crate) fn digest(&self) -> &str {

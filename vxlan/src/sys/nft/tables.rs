@@ -7,7 +7,7 @@ use std::{
 };
 
 use weft_desired::Table as Reconciled;
-use weft_model::Chain;
+use weft_model::{Chain, CollectTree as _};
 
 use super::{
     ActualRules, Change, Elements, Name, Nft, Objects, Ruleset, SetId, Table, ruleset::removal,
@@ -63,7 +63,7 @@ pub(crate) fn plan_elements(
         let Some(held) = actual.elements.get(set) else { continue };
         let keys = former.elements.get(set).into_iter().chain([contents]).flat_map(BTreeMap::keys);
         let held = keys.filter_map(|key| Some((key.clone(), held.get(key)?.clone())));
-        found.elements.insert(set.clone(), held.collect());
+        found.elements.insert(set.clone(), held.collect_tree());
     }
     transaction(Change::between(found, wanted))
 }
@@ -158,7 +158,7 @@ impl KernelRules<'_> {
 /// none of them exists.
 fn clearing(actual: &ActualRules, kept: &BTreeSet<(Table, &str)>) -> Option<String> {
     let is_kept = |(table, name): &&(Table, String)| kept.contains(&(*table, name.as_str()));
-    let tables: BTreeSet<_> = actual.sets.iter().filter(is_kept).map(|set| set.0).collect();
+    let tables: BTreeSet<_> = actual.sets.iter().filter(is_kept).map(|set| set.0).collect_tree();
     let mut script = removal(&(&actual.tables - &tables));
     for table in &tables {
         // Rules refer to sets and chains, and maps can refer to chains.

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use weft_model::{NodeId, PortRange, Publication, SandboxId};
+use weft_model::{CollectTree as _, NodeId, PortRange, Publication, SandboxId};
 
 use super::{Cluster, ServiceView};
 use crate::host_port::clash;
@@ -37,5 +37,8 @@ impl Cluster {
 
 /// Identifies the containers behind a port independently of their network.
 fn containers<'a>((service, port): &Published<'a>) -> BTreeSet<(NodeId, &'a SandboxId)> {
-    service.backends_of(port).map(|backend| (backend.node, &backend.endpoint.sandbox)).collect()
+    service
+        .backends_of(port)
+        .map(|backend| (backend.node, &backend.endpoint.sandbox))
+        .collect_tree()
 }

@@ -8,7 +8,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
-use weft_model::{Endpoint, EndpointId, Liveness, NodeId, Prefer};
+use weft_model::{CollectTree as _, Endpoint, EndpointId, Liveness, NodeId, Prefer};
 
 use super::{BackendState, Cluster, DerivedBackend, EndpointKey};
 use crate::weight::weight;
@@ -73,6 +73,6 @@ impl Cluster {
         let backends = services.flat_map(|service| &service.backends);
         let lost =
             backends.filter(|one| one.rank.is_some() && one.state == BackendState::Unreachable);
-        lost.map(|backend| backend.key.node).collect()
+        lost.map(|backend| backend.key.node).collect_tree()
     }
 }

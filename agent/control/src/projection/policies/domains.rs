@@ -4,7 +4,8 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
 use weft_model::{
-    Endpoint, Family, Label, Match, Network, Policy, PolicyAction, PolicyPort, is_admissible,
+    CollectTree as _, Endpoint, Family, Label, Match, Network, Policy, PolicyAction, PolicyPort,
+    is_admissible,
 };
 
 use super::{Ruling, Target, decide, ruling};
@@ -143,7 +144,7 @@ pub fn decide_named(
 /// own services and to published ports.
 #[doc(hidden)]
 pub fn host_addresses(cluster: &Cluster) -> BTreeSet<IpAddr> {
-    addresses(cluster).collect()
+    addresses(cluster).collect_tree()
 }
 
 fn addresses(cluster: &Cluster) -> impl Iterator<Item = IpAddr> {

@@ -11,7 +11,7 @@ use std::{
 
 use ipnet::IpNet;
 use weft_desired::{Decision, EgressConnection, EgressPolicy, Verdict};
-use weft_model::{Endpoint, Network, Node, PolicyAction};
+use weft_model::{CollectTree as _, Endpoint, Network, Node, PolicyAction};
 
 use super::{
     Names, Policies,
@@ -135,7 +135,7 @@ fn classes<'a>(
     for (prefix, Destination { paths, is_host, .. }) in &listed {
         let outer =
             iter::successors(Some(*prefix), IpNet::supernet).filter_map(|it| listed.get(&it));
-        let policies = outer.flat_map(|outer| &outer.policies).copied().collect();
+        let policies = outer.flat_map(|outer| &outer.policies).copied().collect_tree();
         let next = classes.len() as u32 + if *is_host { EgressPolicy::HOST_CLASS } else { 1 };
         let destination = Destination { policies, paths: paths.clone(), is_host: *is_host };
         let class = classes.entry(destination).or_insert(next);

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weft_control::{limits::MAX_FIELD_BYTES, projection::ISOLATION};
-use weft_model::{Cidr, Label, Policy, PolicyAction, PolicyPort, Selector};
+use weft_model::{Cidr, CollectTree as _, Label, Policy, PolicyAction, PolicyPort, Selector};
 
 use super::{
     ports::{self, MIN_PORTS},
@@ -221,7 +221,8 @@ impl<'a> Draft<'a> {
             }
         }
         self.omitted.extend(outcomes.into_iter().filter_map(|(reason, flows)| {
-            let ports: BTreeSet<_> = flows.iter().map(|it| (it.flow.port, it.port())).collect();
+            let ports: BTreeSet<_> =
+                flows.iter().map(|it| (it.flow.port, it.port())).collect_tree();
             Some(OmittedFlows {
                 source: pair.0.to_string(),
                 destination: pair.1.to_string(),
@@ -399,7 +400,7 @@ fn by_source<'a>(
             let Some(there) = source.filter(|_| is_due) else { continue };
             let there = (flow.flow.network_id, there.clone());
             let own = linked.iter().filter(|(_, others)| others.contains(&there));
-            own.map(|(own, _)| Side::Containers((*own).clone())).collect()
+            own.map(|(own, _)| Side::Containers((*own).clone())).collect_tree()
         };
         sources.into_iter().for_each(|from| all.entry(from).or_default().push(flow));
     }
@@ -434,7 +435,7 @@ fn port(flow: &ObservedFlow) -> Option<PolicyPort> {
 }
 
 fn ports_of(flows: &[&ObservedFlow]) -> Vec<PolicyPort> {
-    flows.iter().filter_map(|flow| port(flow)).collect::<BTreeSet<_>>().into_iter().collect()
+    flows.iter().filter_map(|flow| port(flow)).collect_tree::<BTreeSet<_>>().into_iter().collect()
 }
 
 fn evidence(flows: &[&ObservedFlow]) -> Option<Evidence> {

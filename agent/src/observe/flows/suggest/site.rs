@@ -12,8 +12,8 @@ use weft_control::{
     projection::{all_policies, host_addresses},
 };
 use weft_model::{
-    Capability, Domain, Endpoint, Label, Network, Policy, PolicyAction, PolicyPort, Selector,
-    is_admissible,
+    Capability, CollectTree as _, Domain, Endpoint, Label, Network, Policy, PolicyAction,
+    PolicyPort, Selector, is_admissible,
 };
 
 use crate::{
@@ -61,7 +61,8 @@ impl<'a> Site<'a> {
     ) -> Self {
         let mut containers = Containers::of(cluster, exited);
         containers.0.retain(|_, endpoint| endpoint.network == network.id);
-        let (existing, hosts) = (all_policies(cluster, network).collect(), host_addresses(cluster));
+        let (existing, hosts) =
+            (all_policies(cluster, network).collect_tree(), host_addresses(cluster));
         Self { cluster, network, existing, owner, is_whole, containers, hosts }
     }
 
@@ -88,7 +89,7 @@ impl<'a> Site<'a> {
         let own =
             domain(flow).filter(|_| may_be_named).map_or(Side::Address(to.address), Side::Domain);
         // The client may have used `host.docker.internal`, or the address itself.
-        [own].into_iter().chain(self.is_to_own_host(flow).then_some(Side::Host)).collect()
+        [own].into_iter().chain(self.is_to_own_host(flow).then_some(Side::Host)).collect_tree()
     }
 
     /// Returns whether `flow` goes to the address that `host.docker.internal` had for its source.
@@ -249,7 +250,7 @@ impl<'a> Site<'a> {
                 || routed.contains(&(it.node, sandbox)))
         });
         let selectors = others.filter_map(|placed| selector(self.cluster, placed.endpoint));
-        selectors.map(|it| it.to_string()).collect::<BTreeSet<_>>().into_iter().collect()
+        selectors.map(|it| it.to_string()).collect_tree::<BTreeSet<_>>().into_iter().collect()
     }
 
     /// Returns the running and exited containers that `selector` certainly matches.

@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use weft_control::cluster::{Backend, Cluster, ServiceView};
-use weft_model::{Endpoint, Label, NetworkId, Publication, QualifiedName, Service, ServiceRecord};
+use weft_model::{
+    CollectTree as _, Endpoint, Label, NetworkId, Publication, QualifiedName, Service,
+    ServiceRecord,
+};
 
 pub(super) struct Part<'a> {
     pub(super) whole: ServiceView<'a>,
@@ -28,11 +31,12 @@ impl<'a> Part<'a> {
     /// projects use has one part for each.
     pub(super) fn all(cluster: &'a Cluster, network: NetworkId, by_project: bool) -> Vec<Self> {
         let scoped = cluster.services(network).filter_map(|it| Some(&it.scope()?.service));
-        let scoped: BTreeSet<&Label> = scoped.collect();
+        let scoped: BTreeSet<&Label> = scoped.collect_tree();
         let mut all = Vec::new();
         for whole in cluster.services(network) {
             let split = whole.backends().filter(|_| by_project && whole.definition().is_none());
-            let names: BTreeSet<_> = split.map(|it| part_name(whole.name, it.endpoint)).collect();
+            let names: BTreeSet<_> =
+                split.map(|it| part_name(whole.name, it.endpoint)).collect_tree();
             if names.len() > usize::from(!scoped.contains(whole.name)) {
                 all.extend(names.into_iter().map(|name| Self { whole, name, is_whole: false }));
             } else {

@@ -6,7 +6,7 @@ use weft_control::{
     cluster::{Backend, BackendState, Cluster},
     projection::weight,
 };
-use weft_model::{Capability, Endpoint, Label, NodeId, Prefer, dependencies};
+use weft_model::{Capability, CollectTree as _, Endpoint, Label, NodeId, Prefer, dependencies};
 
 use crate::{
     api::{
@@ -96,7 +96,7 @@ fn describe(
         None => (format!("service {name}"), String::new()),
     };
     let names = |hosts: &BTreeSet<NodeId>| {
-        let names: BTreeSet<_> = hosts.iter().map(|host| cluster.node_name(*host)).collect();
+        let names: BTreeSet<_> = hosts.iter().map(|host| cluster.node_name(*host)).collect_tree();
         Vec::from_iter(names).join(", ")
     };
     let hosts = names(&(&copies.hosts | &copies.outdated));

@@ -21,7 +21,7 @@ mod resolver;
 mod shutdown;
 mod workloads;
 
-use std::{net::SocketAddr, sync::Arc};
+use std::{net::SocketAddr, pin::Pin, sync::Arc};
 
 use sd_notify::NotifyState;
 use tokio::sync::watch;
@@ -163,7 +163,10 @@ impl Environment {
     where
         F: Future<Output: Send> + Send + 'static,
     {
-        self.tracker.spawn(task(self.stop.child_token()));
+        let task = task(self.stop.child_token());
+        // Boxed, because tokio's code for a task is compiled again for each type.
+        let task: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(async { drop(task.await) });
+        self.tracker.spawn(task);
     }
 }
 

@@ -23,7 +23,7 @@ mod extract;
 use std::sync::Arc;
 
 use axum::{
-    Json, Router,
+    Router,
     extract::{Path, State},
     http::{StatusCode, Uri, header::CONTENT_TYPE},
     response::{IntoResponse, Response},
@@ -43,7 +43,7 @@ use super::{
     },
     server::{
         docker_wait::once_in_docker,
-        extract::{Body, Created, NetworkParam, Params, Refused},
+        extract::{Body, Created, Json, NetworkParam, Params, Refused},
         routes::routes,
     },
 };

@@ -78,6 +78,7 @@ mod escape;
 use std::{
     io,
     path::{Path, PathBuf},
+    pin::Pin,
     process::ExitCode,
 };
 
@@ -265,6 +266,8 @@ impl Cli {
 
 /// Runs `future` to completion on a new single-threaded runtime.
 fn wait<T>(future: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    // Boxed, so that `block_on` is not compiled again for each command.
+    let future: Pin<Box<dyn Future<Output = _>>> = Box::pin(future);
     tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(future)
 }
 

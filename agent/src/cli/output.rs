@@ -12,6 +12,7 @@ use clap::ValueEnum;
 use comfy_table::{Table, presets::NOTHING};
 use serde::Serialize;
 use serde_json::json;
+use weft_model::indent_json;
 
 use super::escape;
 
@@ -66,7 +67,7 @@ impl<'a> Output<'a> {
 
     /// Writes `value` as indented JSON.
     pub(super) fn json(&mut self, value: &impl Serialize) -> io::Result<()> {
-        writeln!(self.out, "{}", escape::json(&serde_json::to_string_pretty(value)?))
+        writeln!(self.out, "{}", escape::json(&indent_json(&serde_json::to_string(value)?)))
     }
 
     /// Writes `value` as one line of JSON, for commands that print a stream of values.

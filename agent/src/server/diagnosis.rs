@@ -2,17 +2,14 @@
 
 use std::time::Duration;
 
-use axum::{
-    Json,
-    extract::{Path, RawQuery, State},
-};
+use axum::extract::{Path, RawQuery, State};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::Value;
 use weft_control::{lookup, refusal::Refusal};
 use weft_model::{NodeId, Protocol};
 
-use super::{Answer, Api, endpoint_id};
+use super::{Answer, Api, Json, endpoint_id};
 use crate::{
     api::types::{ContainerTraffic, LoggedEvent, Step, Why},
     observe::diagnosis::Port,

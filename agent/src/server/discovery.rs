@@ -3,7 +3,6 @@
 use std::convert::Infallible;
 
 use axum::{
-    Json,
     extract::{FromRequestParts, State},
     http::{HeaderMap, HeaderName, HeaderValue, header::HOST, request::Parts, uri::Authority},
 };
@@ -11,6 +10,7 @@ use schemars::JsonSchema;
 use serde::Deserialize;
 use weft_model::Liveness;
 
+use super::Json;
 use crate::{
     observe::{
         scrape::{Role, Selection, TargetGroup, targets_via},

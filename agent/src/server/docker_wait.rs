@@ -3,14 +3,14 @@
 
 use std::time::Duration;
 
-use axum::{Json, extract::State};
+use axum::extract::State;
 use schemars::JsonSchema;
 use serde::{Deserialize, de::IgnoredAny};
 use tokio::{task::JoinSet, time};
 use weft_control::refusal::Refusal;
 use weft_model::NetworkId;
 
-use super::Api;
+use super::{Api, Json};
 use crate::{
     api::types::NetworkStatus,
     server::{extract::Params, routes::routes},

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use axum::{Json, extract::State};
+use axum::extract::State;
 use schemars::JsonSchema;
 use serde::{Deserialize, de::DeserializeOwned};
 use weft_control::{
@@ -11,7 +11,7 @@ use weft_control::{
 };
 use weft_model::{Capability, EndpointId, NodeId};
 
-use super::{Answer, Api, Body, Params, routes::routes};
+use super::{Answer, Api, Body, Json, Params, routes::routes};
 use crate::api::{
     peer_drains::{PeerDrain, Response},
     types::{Drain, DrainDetails, DrainStopping},

@@ -2,12 +2,12 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use axum::{Json, extract::State};
+use axum::extract::State;
 use weft_control::{apply::Change, cluster::Cluster, lookup, refusal::Refusal};
 use weft_gossip::identity::off_worker;
 use weft_model::{CollectTree as _, Network};
 
-use super::{Answer, Api, Body, name_refusals, routes::routes};
+use super::{Answer, Api, Body, Json, name_refusals, routes::routes};
 use crate::{
     api::types::{ClosedPort, DryRun, DryRunOutcome, Observations, RefusedChange},
     observe::{

@@ -7,10 +7,9 @@ pub(super) mod strict;
 mod unknown_fields;
 
 use axum::{
-    Json,
     body::Bytes,
     extract::{FromRequest, FromRequestParts, Query, Request},
-    http::{StatusCode, Uri, request::Parts},
+    http::{StatusCode, Uri, header::CONTENT_TYPE, request::Parts},
     response::{IntoResponse, Response},
 };
 use schemars::JsonSchema;
@@ -88,6 +87,22 @@ fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Problem> {
         error: format!("invalid query parameters: {error}"),
         field: None,
     })
+}
+
+/// A JSON response. axum's own type would compile a second serialiser for every type in it.
+pub(crate) struct Json<T>(pub(crate) T);
+
+impl<T: Serialize> IntoResponse for Json<T> {
+    fn into_response(self) -> Response {
+        json_response(serde_json::to_vec(&self.0))
+    }
+}
+
+fn json_response(body: serde_json::Result<Vec<u8>>) -> Response {
+    match body {
+        Ok(body) => ([(CONTENT_TYPE, "application/json")], body).into_response(),
+        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+    }
 }
 
 /// A JSON response with status 201 Created.

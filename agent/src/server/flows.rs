@@ -1,13 +1,10 @@
 //! The API routes behind `weft flows` and `weft policy suggest`.
 
-use axum::{
-    Json,
-    extract::{Path, State},
-};
+use axum::extract::{Path, State};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
-use super::{Answer, Api, Params, routes::routes};
+use super::{Answer, Api, Json, Params, routes::routes};
 use crate::{
     api::types::{Observations, Suggestion},
     observe::flows::FlowQuery,

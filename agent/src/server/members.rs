@@ -1,9 +1,6 @@
-use axum::{
-    Json,
-    extract::{Path, State},
-};
+use axum::extract::{Path, State};
 
-use super::{Answer, Api, Body, routes::routes};
+use super::{Answer, Api, Body, Json, routes::routes};
 use crate::api::types::{AdmitNode, BlockNode, ConnectPeer, MemberStatus, RenameNode};
 
 routes! { Api;

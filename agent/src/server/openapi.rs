@@ -6,14 +6,13 @@
 use std::{collections::BTreeMap, env, fs};
 
 use axum::{
-    Json,
     extract::{Path, RawQuery, State},
     http::HeaderMap,
 };
 use schemars::{JsonSchema, Schema, SchemaGenerator, generate::SchemaSettings};
 use serde_json::{Value, json};
 
-use super::extract::{Body, Created, Params, Refused};
+use super::extract::{Body, Created, Json, Params, Refused};
 use crate::api::types::Problem;
 
 #[test]

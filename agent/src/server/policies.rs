@@ -1,7 +1,4 @@
-use axum::{
-    Json,
-    extract::{Path, State},
-};
+use axum::extract::{Path, State};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use weft_control::{
@@ -15,7 +12,7 @@ use super::{
         api::types::{CreatePolicy, PolicyStatus},
         server::routes::routes,
     },
-    Answer, Api, Body, Created, NetworkParam, Params, Refused, name_refusals,
+    Answer, Api, Body, Created, Json, NetworkParam, Params, Refused, name_refusals,
 };
 
 routes! { Api;

@@ -2,11 +2,12 @@
 
 use std::num::NonZeroU16;
 
-use axum::{Json, extract::State};
+use axum::extract::State;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use weft_control::refusal::{Refusal, RefusalKind};
 
+use super::Json;
 use crate::{
     observe::status::Report,
     server::{

@@ -1,7 +1,4 @@
-use axum::{
-    Json,
-    extract::{Path, State},
-};
+use axum::extract::{Path, State};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use weft_model::{CollectTree as _, Label, Protocol, Publication, QualifiedName};
@@ -11,7 +8,7 @@ use super::{
         api::types::{CreateService, PublishedPort, ServiceDetails, ServiceStatus, UpdateService},
         server::routes::routes,
     },
-    Answer, Api, Body, Created, NetworkParam, Params, Refused,
+    Answer, Api, Body, Created, Json, NetworkParam, Params, Refused,
 };
 use weft_control::{
     refusal::Refusal,

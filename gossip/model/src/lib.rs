@@ -10,6 +10,7 @@
 mod differences;
 mod error_chain;
 mod id;
+mod json;
 mod recovery;
 mod text;
 #[doc(hidden)]
@@ -56,6 +57,8 @@ pub use identity::{
 pub use ipam::{
     AddressGrant, BlockIndex, Family, Hold, HoldRecord, Loan, LoanRecord, Unit, WantRecord,
 };
+#[doc(hidden)]
+pub use json::indent_json;
 pub use key::{Bucket, Key, Table, UnknownKey};
 pub use listing::ListingPart;
 pub use mac::{InvalidMac, MacAddr};

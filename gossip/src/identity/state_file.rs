@@ -10,6 +10,7 @@
 //! | Waits for any other write | [`off_worker`] |
 
 use std::{
+    any::Any,
     mem,
     panic::resume_unwind,
     path::{Path, PathBuf},
@@ -18,7 +19,7 @@ use std::{
 
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tokio::{sync::watch, task::spawn_blocking};
-use weft_model::Chain;
+use weft_model::{Chain, indent_json};
 
 use super::{FileError, add_checksum, file::write_unsynced, read, verify_checksum, write_atomic};
 
@@ -43,6 +44,21 @@ enum Format {
     Versioned(u32),
 }
 
+impl Format {
+    /// Converts compact JSON to this format.
+    fn apply(self, json: String) -> Vec<u8> {
+        match self {
+            Self::Compact => json.into(),
+            Self::Indented => indent_json(&json).into(),
+            Self::Versioned(version) => {
+                let fields = json.strip_prefix('{').expect("a versioned value is an object");
+                let comma = if fields == "}" { "" } else { "," };
+                add_checksum(format!(r#"{{"version":{version}{comma}{fields}"#).into())
+            }
+        }
+    }
+}
+
 #[derive(Debug)]
 struct Queue<T> {
     /// The last value that was queued, unless its write failed.
@@ -56,7 +72,8 @@ impl<T> StateFile<T> {
         Self { path, format: Format::Compact, is_synced: true, queue, writing: Arc::default() }
     }
 
-    /// Adds a format version and a checksum to the file. `T` must serialise to an object.
+    /// Adds a format version and a checksum to the file. `T` must serialise to an object, and ignore
+    /// unknown fields.
     pub fn versioned(self, version: u32) -> Self {
         Self { format: Format::Versioned(version), ..self }
     }
@@ -93,8 +110,7 @@ impl<T: DeserializeOwned + Serialize> StateFile<T> {
         if version != supported {
             return Err(LoadError::Version { path: self.path.clone(), version });
         }
-        let stored: Versioned<T> = serde_json::from_slice(&bytes).map_err(corrupt)?;
-        Ok(Some(stored.value))
+        serde_json::from_slice(&bytes).map(Some).map_err(corrupt)
     }
 
     /// Loads a file whose content the agent learns again. Logs a warning and returns `None` if the
@@ -109,15 +125,9 @@ impl<T: DeserializeOwned + Serialize> StateFile<T> {
     /// Replaces the file's content, as [`write_atomic`] does unless the file is
     /// [`unsynced`](Self::unsynced). Blocks.
     pub fn write(&self, value: &T) -> Result<(), FileError> {
-        let json = match self.format {
-            Format::Compact => serde_json::to_vec(value),
-            Format::Indented => serde_json::to_vec_pretty(value),
-            Format::Versioned(version) => {
-                serde_json::to_vec(&Versioned { version, value }).map(add_checksum)
-            }
-        };
+        let json = serde_json::to_string(value).expect("stored values serialise to JSON");
         let write = if self.is_synced { write_atomic } else { write_unsynced };
-        write(&self.path, &json.expect("stored values serialise to JSON"))
+        write(&self.path, &self.format.apply(json))
     }
 }
 
@@ -225,6 +235,12 @@ pub enum LoadError {
 /// Runs `work` on a thread that may block. The work continues if the caller is cancelled.
 #[doc(hidden)]
 pub async fn off_worker<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'static) -> R {
+    let result = run_boxed(Box::new(|| Box::new(work()))).await;
+    *result.downcast().expect("the work returns an `R`")
+}
+
+/// Takes boxed work, because tokio's code for a task is compiled again for each type.
+async fn run_boxed(work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> Box<dyn Any + Send> {
     match spawn_blocking(work).await.map_err(|error| error.try_into_panic()) {
         Ok(result) => result,
         Err(Ok(panic)) => resume_unwind(panic),
@@ -236,13 +252,6 @@ pub async fn off_worker<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'st
 #[derive(Deserialize)]
 struct Header {
     version: u32,
-}
-
-#[derive(Deserialize, Serialize)]
-struct Versioned<T> {
-    version: u32,
-    #[serde(flatten)]
-    value: T,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

@@ -211,8 +211,15 @@ fn open_nsfs(path: &Path) -> io::Result<Option<File>> {
 }
 
 fn on_new_thread<T: Send>(f: impl FnOnce() -> T + Send) -> T {
-    thread::scope(|scope| scope.spawn(f).join())
-        .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    let mut result = None;
+    // Boxed, so that the code that starts a thread is compiled only once.
+    run_thread(Box::new(|| result = Some(f())));
+    result.expect("the thread has finished")
+}
+
+fn run_thread(work: Box<dyn FnOnce() + Send + '_>) {
+    thread::scope(|scope| scope.spawn(work).join())
+        .unwrap_or_else(|panic| std::panic::resume_unwind(panic));
 }
 
 fn identity(metadata: &Metadata) -> (u64, u64) {

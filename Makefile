@@ -11,6 +11,10 @@ BENCH = target/release/weft-testbed
 SIM = target/release/weft-sim
 SEED := $(shell shuf -i 1-1000000000 -n 1)
 PROGRAMS = $(CURDIR)/target/programs
+LAB_PROGRAMS = --workspace --bin weft --bin weft-testbed --example test_features
+# Builds the previous release and the listed ones, and names their binaries to the next command.
+WITH_RELEASES = set -a && WEFT_PREVIOUS=$$(testbed/build-release $(PREVIOUS_RELEASE)) && \
+	$(foreach version,$(1),WEFT_$(version)=$$(testbed/build-release $(RELEASE_$(version))) &&)
 
 # Under sudo, Cargo runs as the user who called it.
 ifdef SUDO_UID
@@ -33,7 +37,12 @@ help-all:
 	@$(DESCRIBE)
 
 build: rust ## Build weft and the testbed (dev profile)
-	$(CARGO) build --workspace --bin weft --bin weft-testbed
+	@[ -x target/debug/weft ] || echo "The first build takes about 7 minutes on two cores."
+	$(CARGO) build $(LAB_PROGRAMS)
+
+# Builds the same programs as the tests do, so that the slow targets reuse their build.
+lab-build: rust
+	$(CARGO) build --profile test $(LAB_PROGRAMS)
 
 release: rust ## Build an optimised weft binary
 	$(CARGO) build --release -p weft-agent
@@ -64,27 +73,25 @@ test-platforms: test-oldest-nft test-firewalls test-profiles ## Test under Debia
 	testbed/platforms/run $(PLATFORMS)
 	$(if $(PLATFORMS),,testbed/platforms/cards)
 
-test-profiles: recipe-deps build ## Run the tutorial on hosts that resemble Ubuntu and RHEL servers
+test-profiles: recipe-deps lab-build ## Run the tutorial on hosts that resemble Ubuntu and RHEL servers
 	@deploy/deps.sh profiles
 	testbed/platforms/profile-tree target/platforms ubuntu-like
 	testbed/platforms/profile-tree target/platforms rhel-like
 	WEFT_PROGRAMS=$(PROGRAMS) WEFT_PLATFORM_CACHE=$(CURDIR)/target/platforms RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test services -- --ignored --test-threads=1 profiles::
 
-test-upgrade: deps build ## Upgrade three hosts from the previous release and roll them back, under traffic
-	previous=$$(testbed/build-release $(PREVIOUS_RELEASE)) && first=$$(testbed/build-release $(RELEASE_0_1_0)) && \
-	second=$$(testbed/build-release $(RELEASE_0_2_0)) && WEFT_PREVIOUS=$$previous WEFT_0_1_0=$$first WEFT_0_2_0=$$second \
+test-upgrade: deps lab-build ## Upgrade three hosts from the previous release and roll them back, under traffic
+	$(call WITH_RELEASES,0_1_0 0_2_0 0_3_0) \
 	$(CARGO) test --workspace --test compat rolling_upgrade -- --ignored
 
-test-firewalls: deps engine-deps current-programs build ## Test beside ufw, firewalld 1.x and 2.x, nftables and iptables-legacy
+test-firewalls: deps engine-deps current-programs lab-build ## Test beside ufw, firewalld 1.x and 2.x, nftables and iptables-legacy
 	testbed/firewalls-tree target/firewalls
-	previous=$$(testbed/build-release $(PREVIOUS_RELEASE)) && second=$$(testbed/build-release $(RELEASE_0_2_0)) && \
-	WEFT_PREVIOUS=$$previous WEFT_0_2_0=$$second \
+	$(call WITH_RELEASES,0_2_0 0_3_0) \
 	WEFT_FIREWALLS=$(CURDIR)/target/firewalls WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test operator firewalls:: -- --include-ignored --test-threads=1
 
 record-release: export WEFT_RECORD_RELEASE = $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
-record-release: deps build ## Add this version's surface and state to the compatibility snapshots
+record-release: deps lab-build ## Add this version's surface and state to the compatibility snapshots
 	@[ ! -e agent/tests/state-$$WEFT_RECORD_RELEASE ] || \
 		{ echo "$$WEFT_RECORD_RELEASE is already recorded: raise the version in Cargo.toml" >&2; exit 1; }
 	$(CARGO) test --workspace --test compat _kept
@@ -93,7 +100,7 @@ record-release: deps build ## Add this version's surface and state to the compat
 release-check: deps ## Run every slow test target that has not passed with the current files; TARGETS=... selects
 	@testbed/release-check $(TARGETS)
 
-test-engines-next: deps engine-deps current-programs build ## Test with Docker 28, Podman 6, Nomad, and Debian 13's Docker and Podman (downloads 1.3 GB once)
+test-engines-next: deps engine-deps current-programs lab-build ## Test with Docker 28, Podman 6, Nomad, and Debian 13's Docker and Podman (downloads 1.3 GB once)
 	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test docker -- --include-ignored --test-threads=1 compose::check differential:: daemons_default_binding releases::
 	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
@@ -107,17 +114,17 @@ test-engines-next: deps engine-deps current-programs build ## Test with Docker 2
 	WEFT_ENGINES_TREE=$(CURDIR)/target/engines/podman/tree RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test podman -- --test-threads=1 --ignored quadlet::
 
-test-tutorial: recipe-deps build ## Run the tutorial and the recovery guide as printed, on hosts with systemd, SSH and Docker
+test-tutorial: recipe-deps lab-build ## Run the tutorial and the recovery guide as printed, on hosts with systemd, SSH and Docker
 	@deploy/deps.sh packages
 	testbed/systemd-tree target/systemd
 	WEFT_PROGRAMS=$(PROGRAMS) WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test services -- --ignored tutorial::
 
-test-recipes: recipe-deps build ## Test the ingress recipes with Traefik, Caddy, keepalived, WireGuard and Prometheus
+test-recipes: recipe-deps lab-build ## Test the ingress recipes with Traefik, Caddy, keepalived, WireGuard and Prometheus
 	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test services -- --ignored --test-threads=1 recipes:: docker_api:: traefik::
 
-test-clients: deps build ## Test DNS with glibc, musl, Go, Java, Node.js, c-ares and systemd-resolved
+test-clients: deps lab-build ## Test DNS with glibc, musl, Go, Java, Node.js, c-ares and systemd-resolved
 	@deploy/deps.sh clients
 	testbed/resolved-tree target/resolved
 	WEFT_RESOLVED_TREE=$(CURDIR)/target/resolved RUST_BACKTRACE=0 \
@@ -126,24 +133,24 @@ test-clients: deps build ## Test DNS with glibc, musl, Go, Java, Node.js, c-ares
 
 sim: ## Run the property tests and 1,020 simulated clusters from a new seed, then check that planted bugs are found; SEED=n repeats a run
 	PROPTEST_RNG_SEED=$(SEED) testbed/run-tests -E 'kind(lib) | binary(machine) | binary(resolver)'
-	$(CARGO) build --release -p weft-sim
+	$(CARGO) build --release --workspace --bin weft-sim
 	$(SIM) --from $(SEED) --seeds 1000
 	$(SIM) --from $(SEED) --seeds 20 --nodes 50
 	$(SIM) --seeds 1000 --mutants
 
-soak: deps engine-deps build ## Run random operations and faults on real clusters; SEEDS=... selects seeds or step files
-	previous=$$(testbed/build-release $(PREVIOUS_RELEASE)) && WEFT_PREVIOUS=$$previous \
+soak: deps engine-deps lab-build ## Run random operations and faults on real clusters; SEEDS=... selects seeds or step files
+	$(call WITH_RELEASES) \
 	RUST_BACKTRACE=0 $(TESTBED) soak --out target/soak $(SOAK_OPTIONS) $(SEEDS)
 
-test-applications: deps application-deps current-programs build ## Compare real applications on weft and on a Docker bridge; SEEDS=... selects seeds or step files
-	previous=$$(testbed/build-release $(PREVIOUS_RELEASE)) && WEFT_PREVIOUS=$$previous WEFT_PROGRAMS=$(PROGRAMS) \
+test-applications: deps application-deps current-programs lab-build ## Compare real applications on weft and on a Docker bridge; SEEDS=... selects seeds or step files
+	$(call WITH_RELEASES) WEFT_PROGRAMS=$(PROGRAMS) \
 	RUST_BACKTRACE=0 $(TESTBED) applications $(SOAK_OPTIONS) $(SEEDS)
 
 openapi: ## Regenerate docs/openapi.json after an API change
-	WEFT_WRITE_OPENAPI=1 $(CARGO) test -p weft-agent --lib openapi
+	WEFT_WRITE_OPENAPI=1 $(CARGO) test --workspace --lib openapi
 
 docs: ## Regenerate docs/reference/cli.md after a change to commands or help
-	WEFT_WRITE_DOCS=1 $(CARGO) test -p weft-agent --lib cli_reference
+	WEFT_WRITE_DOCS=1 $(CARGO) test --workspace --lib cli_reference
 
 bpf: ## Recompile the fast path's programs after a change, and load them under Debian's kernels
 	.ci/bpf --write
@@ -221,8 +228,10 @@ bench-deps:
 	$(CARGO) install boringtun-cli --version 0.7.1 --locked --quiet --root target/peers
 	echo boringtun 0.7.1 >>target/peers/versions
 
-bench-build:
-	$(CARGO) build --release --workspace --bins --example bench --example scale
+# The examples are built apart, because they would give weft the features of the tests.
+bench-build: rust
+	$(CARGO) build --release --workspace --bins
+	$(CARGO) build --release -p weft-dns -p weft-replication --example bench --example scale
 
 fuzz: ## Run every decoder on 10 million mutated inputs; FUZZ_INPUTS=n changes the number
 	FUZZ_INPUTS=$(or $(FUZZ_INPUTS),10000000) $(CARGO) test --release --workspace --exclude weft-testbed fuzz_
@@ -239,22 +248,22 @@ docker-plugin: release ## Write the Docker swarm plugin to target/docker-plugin
 install: release ## Install the binary, systemd unit and configuration on this host
 	target/release/weft install
 
-test-dashboard: deps build ## Test the dashboard in Chromium
+test-dashboard: deps lab-build ## Test the dashboard in Chromium
 	@deploy/deps.sh browser
 	RUST_BACKTRACE=0 $(CARGO) test --workspace --test operator dashboard:: -- --ignored
 
-test-alerts: deps web-deps build ## Raise every shipped alert in Prometheus, with real agents
+test-alerts: deps web-deps lab-build ## Raise every shipped alert in Prometheus, with real agents
 	RUST_BACKTRACE=0 $(CARGO) test --workspace --test operator alerts:: -- --ignored
 
-test-systemd: deps engine-deps current-programs build ## Test the main features and restarts under the systemd unit, weft node add and weft node upgrade
+test-systemd: deps engine-deps current-programs lab-build ## Test the main features and restarts under the systemd unit, weft node add and weft node upgrade
 	@deploy/deps.sh packages
 	testbed/systemd-tree target/systemd
 	testbed/firewalls-tree target/firewalls
-	previous=$$(testbed/build-release $(PREVIOUS_RELEASE)) && WEFT_PREVIOUS=$$previous WEFT_PROGRAMS=$(PROGRAMS) \
+	$(call WITH_RELEASES,0_3_0) WEFT_PROGRAMS=$(PROGRAMS) \
 	WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd WEFT_FIREWALLS=$(CURDIR)/target/firewalls RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test operator systemd:: -- --ignored --test-threads=1
 
-test-install: deps engine-deps build ## Test the release packages and cargo install of the last commit on fresh systemd hosts
+test-install: deps engine-deps lab-build ## Test the release packages and cargo install of the last commit on fresh systemd hosts
 	@deploy/deps.sh packages cross
 	WEFT_ALSO_FOR= deploy/dist.sh target/test-packages
 	@# Cargo would reuse the crates that it built from an earlier commit.
@@ -314,4 +323,4 @@ clean: ## Remove leftover labs and all build output
 sweep: ## Remove leftover labs
 	@if [ -x $(TESTBED) ]; then $(TESTBED) sweep; else echo "nothing to remove: the testbed is not built"; fi
 
-.PHONY: rust demo-deps release-check test-applications application-deps soak demo-ingress test-tutorial test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-newest-nft test-platforms test-profiles test-upgrade record-release docker-plugin help help-all build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-oldest-rust test-reproducible test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-changes bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep
+.PHONY: lab-build rust demo-deps release-check test-applications application-deps soak demo-ingress test-tutorial test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-newest-nft test-platforms test-profiles test-upgrade record-release docker-plugin help help-all build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-oldest-rust test-reproducible test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-changes bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep

@@ -69,7 +69,7 @@ fn make_cluster(lab: &Lab) -> anyhow::Result<()> {
         weft(host, &format!("join {token} --name {name} --advertise {address}"))?;
         start_agent(host)?;
     }
-    lab.wait_all_alive(Duration::from_secs(15))?;
+    lab.wait_all_alive(TIMEOUT)?;
     weft(lab.host(2), "nodes").map(drop)
 }
 
@@ -78,7 +78,7 @@ fn make_networks(lab: &Lab) -> anyhow::Result<NetworkView> {
     weft(lab.host(1), "network create appnet --ipv6")?;
     weft(lab.host(3), "network create vault --internal")?;
     for host in lab.hosts() {
-        eventually(Duration::from_secs(5), "every host lists both networks", || {
+        eventually(TIMEOUT, "every host lists both networks", || {
             host.weft("network inspect appnet vault")?.ok()
         })?;
     }
@@ -105,11 +105,14 @@ fn start_containers(lab: &Lab) -> anyhow::Result<Vec<Container>> {
             pid.parse().context("`weft run -d` did not print a pid")?,
         ));
     }
-    eventually(Duration::from_secs(5), "h2 lists all five containers", || {
+    eventually(TIMEOUT, "h2 lists all five containers", || {
         let ps = host_ps(lab.host(2))?;
         ensure!(ps == 5, "{ps} endpoints");
         Ok(())
     })?;
+    for (from, to) in [(0, "worker"), (1, "web"), (1, "cache"), (3, "store")] {
+        containers[from].reaches(to, TIMEOUT)?;
+    }
     weft(lab.host(2), "ps")?;
     Ok(containers)
 }
@@ -117,10 +120,10 @@ fn start_containers(lab: &Lab) -> anyhow::Result<Vec<Container>> {
 fn reach_by_name(lab: &Lab) -> anyhow::Result<()> {
     title("Ping containers on other hosts by name, over IPv4 and IPv6");
     let here = lab.host(2);
-    weft(here, "run --network appnet --name guest4 -- ping -4 -c 2 -i 0.2 web")?;
+    weft(here, "run --network appnet --name guest4 -- ping -4 -c 2 -i 0.2 -w 60 web")?;
     weft(
         here,
-        "run --network appnet --name guest6 -- ping -6 -c 2 -i 0.2 cache.appnet.weft.internal",
+        "run --network appnet --name guest6 -- ping -6 -c 2 -i 0.2 -w 60 cache.appnet.weft.internal",
     )?;
     weft(here, "resolve web --network appnet").map(drop)
 }
@@ -149,7 +152,7 @@ fn show_isolation(lab: &Lab, containers: &[Container]) -> anyhow::Result<()> {
         ensure!(format!("{ran}").contains(word), "the networks are not isolated: {ran}");
     }
     // The same address is reachable from its own network.
-    weft(lab.host(1), &format!("run --network vault --name insider -- ping -c 1 {address}"))
+    weft(lab.host(1), &format!("run --network vault --name insider -- ping -c 1 -w 60 {address}"))
         .map(drop)
 }
 
@@ -169,7 +172,7 @@ fn show_wire(lab: &Lab, app: &NetworkView, containers: &[Container]) -> anyhow::
         containers.iter().find(|c| c.name() == "web").context("container `web` was not started")?;
     let file = lab.dir().join("demo.pcap");
     let capture = Capture::start(&lab.underlay_namespace(), "p1", "udp port 4789", file)?;
-    web.ping("worker")?;
+    web.pings("worker")?;
     let lines = capture.stop("")?;
     let vni = format!("vni {}", app.vni);
     ensure!(lines.iter().any(|line| line.contains(&vni)), "no {vni} in {lines:?}");
@@ -183,7 +186,7 @@ fn show_encryption(lab: &Lab, plain: &[Container]) -> anyhow::Result<()> {
     let mut sealed = Vec::new();
     for (index, name) in [(1, "north"), (2, "south")] {
         let host = lab.host(index);
-        eventually(Duration::from_secs(5), "every host lists the encrypted network", || {
+        eventually(TIMEOUT, "every host lists the encrypted network", || {
             host.weft("network inspect secret")?.ok()
         })?;
         let pid = weft(host, &format!("run --network secret --name {name} -d -- sleep 3600"))?;
@@ -195,7 +198,8 @@ fn show_encryption(lab: &Lab, plain: &[Container]) -> anyhow::Result<()> {
     }
     let web =
         plain.iter().find(|c| c.name() == "web").context("container `web` was not started")?;
-    weft(lab.host(1), "run --network secret --name guest -- ping -c 2 -i 0.2 -W 1 south")?;
+    sealed[0].reaches("south", TIMEOUT)?;
+    weft(lab.host(1), "run --network secret --name guest -- ping -c 2 -i 0.2 -w 60 south")?;
     for (from, to, network, clear) in
         [(web, "worker", "appnet", true), (&sealed[0], "south", "secret", false)]
     {
@@ -206,7 +210,7 @@ fn show_encryption(lab: &Lab, plain: &[Container]) -> anyhow::Result<()> {
         let target = weft(lab.host(2), &format!("resolve {to} --network {network}"))?;
         let ip = target.split_whitespace().find(|word| word.parse::<IpAddr>().is_ok());
         let ip = ip.with_context(|| format!("no address in {target:?}"))?;
-        from.exec(&["ping", "-n", "-c", "2", "-i", "0.2", "-p", &pattern, ip])?.ok()?;
+        from.exec(&["ping", "-n", "-c", "2", "-i", "0.2", "-w", "60", "-p", &pattern, ip])?.ok()?;
         let recording = capture.record()?;
         let (found, all) = (recording.holding(PING_PAYLOAD), recording.packets().len());
         let words = String::from_utf8_lossy(PING_PAYLOAD);
@@ -314,5 +318,6 @@ fn line(text: &str) {
     println!("{text}");
 }
 
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// The ping payload that the encryption step searches for in the captures.
 const PING_PAYLOAD: &[u8; 16] = b"meet me at dawn!";

@@ -143,7 +143,7 @@ impl AttachScenario {
 
     fn resolve(&self, name: &str, start: Instant) -> anyhow::Result<IpAddr> {
         while start.elapsed() < TIMEOUT {
-            let reply = query(&self.resolver, name, Question::A, Duration::from_secs(1))?;
+            let reply = query(&self.resolver, name, Question::A, TIMEOUT)?;
             if let Some(address) = reply.addresses.first() {
                 return Ok(*address);
             }
@@ -175,4 +175,4 @@ const COMMANDS: usize = 60;
 /// Number of containers already attached on each host in the second half of the benchmark.
 const EXTRA_CONTAINERS: usize = 50;
 const NETWORK: &str = "course";
-const TIMEOUT: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(60);

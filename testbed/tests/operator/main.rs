@@ -5,6 +5,7 @@ mod apply;
 mod cluster_status;
 mod commands;
 mod dashboard;
+mod demo;
 mod documentation;
 mod findings;
 mod firewalls;

@@ -20,9 +20,8 @@ impl ReceiveBuffer {
     /// Takes the thread's cached buffer, or allocates one if it is in use. The contents are
     /// unspecified.
     pub(crate) fn take() -> Self {
-        let mut buffer = FREE.take();
-        buffer.resize(SIZE, 0);
-        Self(buffer)
+        let buffer = FREE.take();
+        Self(if buffer.is_empty() { vec![0; SIZE] } else { buffer })
     }
 }
 

@@ -53,6 +53,12 @@ fn flows_are_reported_across_hosts_with_their_gaps() -> anyhow::Result<()> {
     })?;
     drop(watch);
 
+    // A peer has 5 s to respond, and an unoptimised agent computes for a second on a full table.
+    for host in lab.hosts() {
+        eventually(TIMEOUT, "the agent's threads have priority over other tests", || {
+            host.sh("renice -20 $(ls /proc/$(pgrep --oldest --exact weft)/task)")
+        })?;
+    }
     eventually(TIMEOUT, "a port scan fills the table on h2", || {
         send(&web, ip, 1000..6000)?;
         has_gap(host, "full")

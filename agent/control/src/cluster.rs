@@ -301,7 +301,7 @@ impl Cluster {
         let owners = self.endpoints(network).flat_map(|Placed { node, endpoint, .. }| {
             endpoint.ips().map(move |ip| (ip, (node, endpoint.id)))
         });
-        view.endpoints = owners.collect_tree();
+        view.endpoints = owners.collect();
         for service in self.services(network) {
             let lease = service.definition().and_then(|definition| definition.lease);
             let owner = lease.map(|lease| (lease.node, lease.id));

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use weft_model::{CollectTree as _, NodeId};
+use weft_model::NodeId;
 
 use self::node::NodeRecords;
 use crate::{
@@ -107,7 +107,7 @@ impl Replica {
     ) -> Vec<NodeDelta> {
         // Older agents list several incarnations of a node, with the newest last.
         let theirs: BTreeMap<_, _> =
-            digest.iter().map(|summary| (summary.incarnation.node, summary)).collect_tree();
+            digest.iter().map(|summary| (summary.incarnation.node, summary)).collect();
         let mut left = limit;
         let mut delta = Vec::new();
         let nodes = self.nodes.range(from..).chain(self.nodes.range(..from));

@@ -83,7 +83,7 @@ impl Forwarding {
                     mtu: network.mtu,
                     gateway_mac: network.gateway_mac,
                     gateways: network.gateways.iter().map(|prefix| prefix.ip).collect(),
-                    remotes: remotes.chain(routers).collect_tree(),
+                    remotes: remotes.chain(routers).collect(),
                     neighbours,
                     flood: flood.map(|(&node, _)| node).collect_tree(),
                 };

@@ -2,7 +2,7 @@ use std::{collections::BTreeMap, fmt, net::IpAddr};
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_REPLACE};
 use netlink_packet_route::{RouteNetlinkMessage, neighbour::NeighbourState};
-use weft_model::{CollectTree as _, MacAddr};
+use weft_model::MacAddr;
 
 use crate::{
     Table,
@@ -62,7 +62,7 @@ impl KernelTable for KernelNeighbours<'_> {
         let mut entries = self.netlink.neighbours(device)?;
         entries.retain(|entry| entry.header.state == NeighbourState::Permanent);
         let entries = entries.iter().filter_map(|entry| entry.ip.zip(entry.mac()));
-        Ok(self.scope.by_ip(self.known.insert(entries.collect_tree())))
+        Ok(self.scope.by_ip(self.known.insert(entries.collect())))
     }
 
     fn apply(&mut self, ops: &[NeighbourOp]) -> Vec<Result<(), KernelError>> {

@@ -170,7 +170,7 @@ impl NamesProjection {
         }
         let fresh = clients(cluster, state, stale);
         let Stale::Only(sandboxes) = stale else {
-            self.by_address = fresh.values().flat_map(addresses).collect_tree();
+            self.by_address = fresh.values().flat_map(addresses).collect();
             self.clients = fresh;
             return true;
         };
@@ -180,7 +180,7 @@ impl NamesProjection {
         self.clients.extend(fresh);
         if has_changed {
             // Two sandboxes can briefly have one address, so removing entries could lose a client.
-            self.by_address = self.clients.values().flat_map(addresses).collect_tree();
+            self.by_address = self.clients.values().flat_map(addresses).collect();
         }
         has_changed
     }
@@ -287,7 +287,7 @@ impl DnsBuilder<'_> {
             }
             entries.push(entry);
         }
-        *known = current.into_iter().collect_tree();
+        *known = current.into_iter().collect();
         let mut services: BTreeMap<&Label, BTreeMap<DnsName, Backend>> = BTreeMap::new();
         let mut spanning = SpanningServices::new();
         for service in self.cluster.services(network) {

@@ -7,6 +7,8 @@ changes=$(git status --porcelain --untracked-files=no)
 [ -z "$changes" ] || { echo "reproduce.sh: the checkout has uncommitted changes; commit them first" >&2; exit 1; }
 copy=$(mktemp -d)
 trap 'rm -rf "$copy"' EXIT
+# Under sudo, Cargo runs as another user.
+chmod 755 "$copy"
 git archive HEAD | tar -x -C "$copy"
 
 first=$(deploy/build-static.sh "$(uname -m)")

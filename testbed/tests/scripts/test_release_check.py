@@ -90,9 +90,11 @@ class Runs(unittest.TestCase):
     def test_change_during_a_target_discards_its_result(self):
         run = self.start_and_hold("test-recipes")
         self.write("docs/guides/ingress.md", "changed")
+        self.commit()
         (self.root / "target/hold-test-recipes").unlink()
         self.assertEqual(run.wait(60), 1)
         self.write("docs/guides/ingress.md")
+        self.commit()
         self.ran()
         self.assertEqual((self.check()[0], self.ran()), (0, ["test-recipes"]))
 

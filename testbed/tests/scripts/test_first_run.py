@@ -85,7 +85,7 @@ def run(script):
     with tempfile.TemporaryDirectory() as scratch:
         return subprocess.run(
             ["unshare", "--mount", "--net", "bash", "-ec", SANDBOX + script],
-            env={"PATH": PATH, "HOME": "/root", "ROOT": ROOT, "SCRATCH": scratch},
+            env={"PATH": PATH, "HOME": scratch, "ROOT": ROOT, "SCRATCH": scratch},
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
@@ -111,10 +111,10 @@ class FirstRun(unittest.TestCase):
         script = """
             mkdir -m 700 ../root
             mv ../home/.cargo ../root
-            HOME=$SCRATCH/root PATH=$SCRATCH/root/.cargo/bin:$PATH SUDO_UID=4711 make -s build >&2
+            for caller in 4711 0; do HOME=$SCRATCH/root SUDO_UID=$caller make -s build >&2; done
             cat target/debug/built
         """
-        self.assertEqual(self.output(USER_WITH_RUSTUP + script), ["0"])
+        self.assertEqual(self.output(USER_WITH_RUSTUP + script), ["0", "0"])
 
     def test_missing_or_old_rust_names_rustup(self):
         old = "printf '#!/bin/sh\\necho cargo 1.65.0' >/usr/bin/cargo; chmod +x /usr/bin/cargo;"

@@ -139,9 +139,7 @@ pub(crate) fn is_chained(labels: &Labels) -> bool {
 
 /// Returns the labels that the policies of `network` select.
 pub(crate) fn selected(cluster: &Cluster, network: NetworkId) -> Selected {
-    let selectors = cluster.policies(network).flat_map(|(_, policy)| {
-        [&policy.from].into_iter().chain((!policy.is_egress()).then_some(&policy.to))
-    });
+    let selectors = cluster.rules(network).flat_map(|(_, rule)| rule.selectors());
     selectors.flat_map(|selector| selector.labels.clone()).collect_tree()
 }
 

@@ -8,9 +8,9 @@ mod withholding;
 use std::collections::BTreeSet;
 
 use weft_model::{
-    Capability, DnsName, DockerMode, Label, Labels, Liveness, Member, Network, NetworkSettings,
-    Node, NodeId, Policy, Probe, Publication, QualifiedName, Service, floating_addresses,
-    reserved::Extensions,
+    Capability, DnsName, DockerMode, Domain, Egress, Label, Labels, Liveness, Member, Network,
+    NetworkSettings, Node, NodeId, PolicyAction, PolicyPorts, PolicyRule, Probe, Publication,
+    QualifiedName, Service, floating_addresses, reserved::Extensions,
 };
 
 use crate::{
@@ -83,24 +83,28 @@ pub(crate) fn of_network(network: &Network) -> Vec<Capability> {
 }
 
 /// Returns the capabilities that other nodes need for a policy in `network`.
-pub(crate) fn of_policy(network: &Network, policy: &Policy) -> Vec<Capability> {
-    shared(
-        network,
-        [
-            (Capability::Policies, true),
-            (Capability::EgressPolicies, policy.is_egress()),
-            (Capability::AuditPolicies, policy.audit),
-            (Capability::DomainPolicies, policy.has_domains()),
-            (Capability::PolicyRanges, policy.has_ranges()),
-            (Capability::HostPolicies, policy.is_to_host()),
-            (Capability::Learning, policy.is_learning()),
-            (
-                Capability::LookupPolicies,
-                policy.is_lookup() || policy.domains().iter().any(|it| it.is_underscored()),
-            ),
-        ],
-        None,
-    )
+pub(crate) fn of_policy(network: &Network, rule: &PolicyRule) -> Vec<Capability> {
+    let of_egress = |egress: &Egress| match egress {
+        Egress::Ranges(_) => Vec::new(),
+        Egress::Domains(domains) if domains.iter().any(Domain::is_underscored) => {
+            vec![Capability::DomainPolicies, Capability::LookupPolicies]
+        }
+        Egress::Domains(_) => vec![Capability::DomainPolicies],
+        Egress::Lookups(_) => vec![Capability::LookupPolicies],
+        Egress::Host => vec![Capability::HostPolicies],
+    };
+    // A deny policy lists each port of its ranges.
+    let has_ranges =
+        rule.action == PolicyAction::Allow && matches!(rule.ports, PolicyPorts::Ranges(_));
+    let general = [
+        (Capability::Policies, true),
+        (Capability::EgressPolicies, rule.is_egress()),
+        (Capability::AuditPolicies, rule.audit),
+        (Capability::PolicyRanges, has_ranges),
+        (Capability::Learning, rule.is_learning()),
+    ];
+    let special = rule.egress().iter().flat_map(of_egress).map(|needed| (needed, true));
+    shared(network, general.into_iter().chain(special), None)
 }
 
 /// Returns the capabilities that other nodes need for an endpoint with these names and labels.
@@ -162,9 +166,9 @@ pub(crate) fn of_settings(
 }
 
 /// Selects the capabilities that are needed. Other nodes never see a host-local network.
-fn shared<const N: usize>(
+fn shared(
     network: &Network,
-    needs: [(Capability, bool); N],
+    needs: impl IntoIterator<Item = (Capability, bool)>,
     extensions: Option<&Extensions>,
 ) -> Vec<Capability> {
     let needs = needs.into_iter().filter_map(|(capability, needed)| needed.then_some(capability));
@@ -185,8 +189,8 @@ fn in_use(cluster: &Cluster) -> BTreeSet<Capability> {
         used.extend(of_network(network));
         let extensions = cluster.network_extensions(network.id);
         used.extend(of_settings(network, cluster.settings(network.id), extensions));
-        for (_, policy) in cluster.policies(network.id) {
-            used.extend(of_policy(network, policy));
+        for (_, rule) in cluster.rules(network.id) {
+            used.extend(of_policy(network, rule));
         }
         for service in cluster.services(network.id).filter_map(|view| view.definition()) {
             used.extend(of_service(network, service));
@@ -228,6 +232,8 @@ fn check<'a>(
 
 #[cfg(test)]
 mod tests {
+    use weft_model::Policy;
+
     use serde_json::json;
     use weft_model::{Capabilities, Driver};
 
@@ -286,7 +292,7 @@ mod tests {
     fn local_network_needs_nothing() {
         let mut local = Network { driver: Driver::Bridge, ..network(1, "lan_") };
         local.options.isolated = true;
-        let audit = Policy { audit: true, ..Policy::new(weft_model::PolicyAction::Deny) };
+        let audit = Policy { audit: true, ..Policy::new(PolicyAction::Deny) }.rule();
         assert_eq!([of_network(&local), of_policy(&local, &audit)], [[], []]);
     }
 
@@ -314,8 +320,9 @@ mod tests {
 
     #[test]
     fn domain_policy_needs_capability() {
-        let allow = Policy::new(weft_model::PolicyAction::Allow);
-        let needed = of_policy(&network(1, "app"), &allow.with_domains("example.com".parse()));
+        let allow = Policy::new(PolicyAction::Allow);
+        let needed =
+            of_policy(&network(1, "app"), &allow.with_domains("example.com".parse()).rule());
         assert!(needed.contains(&Capability::DomainPolicies), "{needed:?}");
     }
 

@@ -22,8 +22,7 @@ use std::{
 
 use weft_model::{AgentLiveness, ClusterView, CollectTree as _, Liveness, Member};
 use weft_model::{
-    Endpoint, EndpointId, Label, MacAddr, Network, NetworkId, NetworkRecord, Node, NodeId,
-    PolicyRecord, Vni,
+    Endpoint, EndpointId, Label, MacAddr, Network, NetworkId, NetworkRecord, Node, NodeId, Vni,
 };
 
 use self::changes::Changes;
@@ -63,7 +62,7 @@ pub(crate) struct NetworkState {
     endpoints: Vec<(NodeId, bool, Arc<Endpoint>)>,
     has_floating: bool,
     services: services::Services,
-    policies: Arc<BTreeMap<Label, PolicyRecord>>,
+    policies: Arc<policies::Policies>,
     has_draining: bool,
     refused: OnceLock<BTreeMap<NodeId, u64>>,
 }

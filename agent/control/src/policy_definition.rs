@@ -1,6 +1,6 @@
 //! Validates the policies that users request.
 
-use weft_model::{Driver, Network, Policy, PolicyAction};
+use weft_model::{Driver, Network, Policy, PolicyAction, PortRange, reserved::DecodedPolicy};
 
 use crate::{
     limits::{MAX_DOMAINS, label_bytes, refuse_bulk, refuse_reserved},
@@ -31,15 +31,22 @@ pub(crate) fn check_driver(network: &Network) -> Result<(), Refusal> {
 pub(crate) fn checked(mut policy: Policy, network: &Network) -> Result<Policy, Refusal> {
     policy.to_cidr.sort();
     policy.to_cidr.dedup();
-    if policy.ports.len() > Policy::MAX_PORTS || policy.has_ranges() {
-        let ranges = policy.port_ranges();
-        policy = policy.with_ranges(ranges);
+    let DecodedPolicy { plain, port_ranges, .. } = policy.clone().decode();
+    if plain.ports.len() > Policy::MAX_PORTS || !port_ranges.is_empty() {
+        policy =
+            policy.with_ranges(plain.ports.into_iter().map(PortRange::from).chain(port_ranges));
     }
-    let (policy, is_to_host, until, ranges) = policy.split_options();
-    let (policy, names) = policy.split_lookups();
+    // A label of which nothing can be read stays, and is refused as reserved.
+    let DecodedPolicy {
+        plain: policy,
+        port_ranges: ranges,
+        domains,
+        lookups: names,
+        to_host: is_to_host,
+        learn_until: until,
+    } = policy.decode();
     refuse_bulk("resolve", names.iter().map(|it| it.to_string().len()).sum())?;
-    // A label from which no domain can be read stays, and is refused as reserved.
-    let (policy, domains) = policy.split_domains();
+
     refuse_bulk("to_domain", domains.iter().map(|it| it.to_string().len()).sum())?;
     for (field, selector) in [("from", &policy.from), ("to", &policy.to)] {
         refuse_bulk(field, label_bytes(&selector.labels))?;
@@ -49,7 +56,7 @@ pub(crate) fn checked(mut policy: Policy, network: &Network) -> Result<Policy, R
         }
     }
     for (field, items, count, limit) in [
-        ("ports", "ports or port ranges", policy.port_ranges().len(), Policy::MAX_PORTS),
+        ("ports", "ports or port ranges", policy.rule().ports.merged().len(), Policy::MAX_PORTS),
         ("to_cidr", "address ranges", policy.to_cidr.len(), MAX_RANGES),
         ("to_domain", "domains", domains.len(), MAX_DOMAINS),
         ("resolve", "names", names.len(), MAX_DOMAINS),

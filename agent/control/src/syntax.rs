@@ -45,8 +45,9 @@ fn long_publication(text: &str) -> Result<Publication, String> {
             "allow-from" => {
                 let range = value.parse().map_err(|error| format!("{error}"))?;
                 let ranges = publication.allow_from.ranges().iter().copied().chain([range]);
-                publication.allow_from =
+                let clients =
                     weft_model::AllowFrom::new(ranges).map_err(|error| error.to_string())?;
+                publication = publication.with_clients(clients);
             }
             _ => {
                 return Err(format!(

@@ -9,7 +9,7 @@ use weft_control::{
     request::CreateNetwork,
     service_options::{OPTIONS, Options},
 };
-use weft_model::{Label, Policy, Publication, QualifiedName};
+use weft_model::{Label, Policy, Publication, QualifiedName, reserved::DecodedPolicy};
 
 use super::Client;
 
@@ -79,22 +79,20 @@ pub(super) async fn require_for_options(agent: &Client, options: &Options) -> an
 
 /// Fails if the agent would ignore a field of `policy`.
 pub(super) async fn require_for_policy(agent: &Client, policy: &Policy) -> anyhow::Result<()> {
-    if policy.has_ranges() {
-        require_field(agent, ("Policy", "port_ranges"), "port ranges in policies").await?;
-    }
-    if policy.is_learning() {
-        require_field(agent, ("Policy", "learn_until"), "learning").await?;
-    } else if policy.is_to_host() {
-        require_field(agent, ("Policy", "to_host"), "--to-host").await?;
-    } else if policy.is_lookup() {
-        require_field(agent, ("Policy", "resolve"), "--resolve").await?;
-    } else if policy.has_domains() {
-        require_field(agent, ("Policy", "to_domain"), "--to-domain").await?;
-    } else if policy.is_egress() {
-        require_field(agent, ("Policy", "to_cidr"), "--to-cidr").await?;
-    }
-    if policy.audit {
-        require_field(agent, ("Policy", "audit"), "--audit").await?;
+    let DecodedPolicy { plain, port_ranges, domains, lookups, to_host, learn_until } =
+        policy.clone().decode();
+    for (is_used, field, option) in [
+        (!port_ranges.is_empty(), "port_ranges", "port ranges in policies"),
+        (learn_until.is_some(), "learn_until", "learning"),
+        (to_host, "to_host", "--to-host"),
+        (!lookups.is_empty(), "resolve", "--resolve"),
+        (!domains.is_empty(), "to_domain", "--to-domain"),
+        (!plain.to_cidr.is_empty(), "to_cidr", "--to-cidr"),
+        (plain.audit, "audit", "--audit"),
+    ] {
+        if is_used {
+            require_field(agent, ("Policy", field), option).await?;
+        }
     }
     Ok(())
 }

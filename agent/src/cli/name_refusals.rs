@@ -22,13 +22,13 @@ pub(super) async fn of_policy(agent: &Client, network: &str, policy: &Policy) ->
         let outcome: DryRunOutcome = agent.post("/v1/dry-run", &request).await.ok()?;
         Some(outcome.name_refusals)
     };
-    if may_start_refusal(policy) { refusals.await.unwrap_or_default() } else { Vec::new() }
+    if may_start_refusal(&policy.rule()) { refusals.await.unwrap_or_default() } else { Vec::new() }
 }
 
 /// Keeps the names resolving that DNS would refuse without the `removed` policies, and returns the
 /// refusals. No failure prevents the removal.
 pub(super) async fn before_removal(agent: &Client, removed: &[&PolicyStatus]) -> Vec<NameRefusal> {
-    if !removed.iter().any(|it| may_prevent_refusal(&it.policy)) {
+    if !removed.iter().any(|it| may_prevent_refusal(&it.policy.rule())) {
         return Vec::new();
     }
     let changes = removed
@@ -48,7 +48,7 @@ pub(super) async fn before_removal(agent: &Client, removed: &[&PolicyStatus]) ->
 /// Returns whether `manifest` has its own list of names for the source of `refusal`.
 pub(super) fn is_declared(refusal: &NameRefusal, manifest: &Manifest) -> bool {
     manifest.networks.iter().any(|entry| {
-        entry.policies.iter().filter(|(_, policy)| policy.is_lookup()).any(|(_, policy)| {
+        entry.policies.iter().filter(|(_, policy)| policy.rule().is_lookup()).any(|(_, policy)| {
             policy.from.to_string() == refusal.source
                 || policy.from.is_any() && entry.request.name == refusal.network
         })

@@ -2,7 +2,10 @@ use std::time::SystemTime;
 
 use clap::{Args, Subcommand};
 use weft_control::syntax::with_protocol;
-use weft_model::{Cidr, Domain, Family, Label, PolicyAction, PortRange, Resolvable, Selector};
+use weft_model::{
+    Cidr, Domain, Egress, Family, Label, PolicyAction, PolicyRule, PolicyTarget, PortRange,
+    Resolvable, Selector,
+};
 
 use super::{
     Client,
@@ -178,8 +181,8 @@ impl Learn {
         self.from.extend(self.project.map(|name| format!("com.docker.compose.project={name}")));
         let from = selector("--from", &self.from)?;
         let until = SystemTime::UNIX_EPOCH.elapsed()?.as_secs() + self.seconds;
-        let allow = weft_model::Policy::new(PolicyAction::Allow);
-        let policy = weft_model::Policy { from, ..allow }.with_learning(Some(until));
+        let policy =
+            PolicyRule::new(PolicyAction::Allow, from, PolicyTarget::Learning { until }).into();
         require_for_policy(agent, &policy).await?;
         add(&self.network, policy, agent, out).await
     }
@@ -254,19 +257,19 @@ async fn add(
             added.network
         ));
     }
-    let is_alike = |it: &weft_model::Policy| it.is_egress() == added.policy.is_egress();
-    let mut defaults = all.iter().filter(|it| it.policy.is_default_deny());
-    if added.policy.audit && defaults.any(|it| is_alike(&it.policy)) {
+    let rule = added.policy.rule();
+    let mut defaults = all.iter().map(|it| it.policy.rule()).filter(PolicyRule::is_default_deny);
+    if rule.audit && defaults.any(|it| it.is_egress() == rule.is_egress()) {
         output::warn(format_args!(
             "network {0} denies by default, and an audit lifts no deny; to observe an \
                  application, run `weft policy learn {0} --project NAME`",
             added.network
         ));
     }
-    if added.policy.is_learning() {
+    if rule.is_learning() {
         warn_of_closed_egress(agent, added, &all).await;
     }
-    if added.policy.is_egress() {
+    if rule.is_egress() {
         Changed::default().network(&added.network).warn_of_findings(agent).await;
     }
     Ok(())
@@ -280,7 +283,7 @@ async fn warn_of_closed_egress(agent: &Client, learning: &PolicyStatus, all: &[P
         it.network == learning.network && selectors::selects(&learning.policy.from, it)
     });
     for PolicyStatus { name, network, policy, .. } in all {
-        if outlasts_learning(policy)
+        if outlasts_learning(&policy.rule())
             && (policy.from == learning.policy.from
                 || learners.iter().any(|it| selectors::selects(&policy.from, it)))
         {
@@ -294,8 +297,8 @@ async fn warn_of_closed_egress(agent: &Client, learning: &PolicyStatus, all: &[P
 }
 
 /// Returns whether `policy` denies all egress of an address family, and learning does not lift it.
-fn outlasts_learning(policy: &weft_model::Policy) -> bool {
-    let for_all = weft_model::Policy { from: Selector::default(), ..policy.clone() };
+fn outlasts_learning(policy: &PolicyRule) -> bool {
+    let for_all = PolicyRule { from: Selector::default(), ..policy.clone() };
     policy.is_egress() && !policy.is_default_deny() && for_all.is_default_deny()
 }
 
@@ -386,13 +389,15 @@ const HEADINGS: [&str; 10] = [
 
 /// Formats selectors, ranges, domains and ports as the options accept them.
 fn row(status: &PolicyStatus) -> [String; 10] {
-    let policy @ weft_model::Policy { action, from, to, to_cidr, audit, .. } = &status.policy;
-    let mut outside: Vec<_> = to_cidr.iter().map(ToString::to_string).collect();
-    outside.extend(policy.domains().into_iter().map(String::from));
-    outside.extend(policy.clone().split_lookups().1.into_iter().map(String::from));
-    outside.extend(policy.is_to_host().then(|| "(host)".to_owned()));
-    let is_long = policy.ports.len() > 8;
-    let ports = if is_long { policy.port_ranges() } else { policy.listed_ports() }.into_iter();
+    let policy @ PolicyRule { action, from, audit, .. } = &status.policy.rule();
+    let outside = policy.egress().iter().flat_map(|egress| match egress {
+        Egress::Ranges(ranges) => ranges.iter().map(ToString::to_string).collect(),
+        Egress::Domains(domains) => domains.iter().map(ToString::to_string).collect(),
+        Egress::Lookups(names) => names.iter().map(ToString::to_string).collect(),
+        Egress::Host => vec!["(host)".to_owned()],
+    });
+    let listed = policy.ports.listed();
+    let ports = if listed.len() > 8 { policy.ports.merged() } else { listed }.into_iter();
     let mut ports: Vec<_> = ports.map(|it| format!("{}/{}", it.span(), it.protocol())).collect();
     ports.extend(policy.is_lookup().then(|| "dns".to_owned()));
     let mode = match (policy.is_learning(), audit) {
@@ -405,11 +410,7 @@ fn row(status: &PolicyStatus) -> [String; 10] {
         status.network.to_string(),
         action.as_str().into(),
         from.to_string(),
-        if outside.is_empty() {
-            policy.destination().unwrap_or(to).to_string()
-        } else {
-            outside.join(",")
-        },
+        policy.destination().map_or_else(|| Vec::from_iter(outside).join(","), ToString::to_string),
         if ports.is_empty() { "-".into() } else { ports.join(",") },
         output::list((*action == PolicyAction::Deny).then_some(status.refused)),
         mode.into(),
@@ -430,14 +431,14 @@ mod tests {
             ..weft_model::Policy::new(PolicyAction::Deny)
         };
         let api = || "api".parse().unwrap();
-        assert!(outlasts_learning(&deny(api(), Some("0.0.0.0/0"))));
+        assert!(outlasts_learning(&deny(api(), Some("0.0.0.0/0")).rule()));
         for other in [
             deny(Selector::default(), Some("0.0.0.0/0")),
             deny(api(), Some("203.0.113.0/24")),
             deny(api(), None),
             weft_model::Policy { audit: true, ..deny(api(), Some("::/0")) },
         ] {
-            assert!(!outlasts_learning(&other), "{other:?}");
+            assert!(!outlasts_learning(&other.rule()), "{other:?}");
         }
     }
 

@@ -97,11 +97,11 @@ fn section(Suggestion { network, policies, ranges, omitted, .. }: &Suggestion, t
     let heading = format!("[[network.{network}.policy]]");
     for suggested in policies {
         let heading = comments(&reasons(suggested)) + &heading;
-        manifest_writer::table(heading, &of_policy(&suggested.policy), text);
+        manifest_writer::table(heading, &of_policy(&suggested.policy.clone().into()), text);
     }
     for SuggestedPolicy { policy, notes, .. } in ranges {
         let mut table = String::new();
-        manifest_writer::table(&heading, &of_policy(policy), &mut table);
+        manifest_writer::table(&heading, &of_policy(&policy.clone().into()), &mut table);
         let lines = Vec::from_iter(notes.iter().cloned().chain(table.lines().map(str::to_owned)));
         let _ = write!(text, "\n{}", comments(&lines));
     }

@@ -18,7 +18,7 @@ use weft_control::{
     state::{EndpointState, LocalEndpoint},
 };
 use weft_model::{
-    Endpoint, EndpointId, Label, Match, Pending, Policy, PolicyAction, SandboxId, Selector,
+    Endpoint, EndpointId, Label, Match, Pending, PolicyAction, PolicyRule, SandboxId, Selector,
     SharedIdentity,
 };
 
@@ -222,16 +222,10 @@ fn unapplied_allow(cluster: &Cluster, endpoint: &Endpoint) -> Option<Found> {
 fn undecided_policy<'a>(
     cluster: &'a Cluster,
     endpoint: &Endpoint,
-    is_counted: fn(&Policy) -> bool,
+    is_counted: fn(&PolicyRule) -> bool,
 ) -> Option<&'a Label> {
     let identity = cluster.identity(endpoint);
     let is_unknown = |own: &Selector| own.matches(identity) == Match::Unknown;
-    let mut policies = cluster.policies(endpoint.network).filter(|(_, policy)| is_counted(policy));
-    Some(
-        policies
-            .find(|(_, policy)| {
-                is_unknown(&policy.from) || !policy.is_egress() && is_unknown(&policy.to)
-            })?
-            .0,
-    )
+    let mut rules = cluster.rules(endpoint.network).filter(|(_, rule)| is_counted(rule));
+    rules.find(|(_, rule)| rule.selectors().any(is_unknown)).map(|(name, _)| name)
 }

@@ -7,7 +7,7 @@ use std::{
 
 use weft_control::{Snapshot, cluster::Cluster, request::Sandbox, state::LocalEndpoint};
 use weft_model::{
-    Cidr, CollectTree as _, Endpoint, Family, Label, Network, Policy, PolicyAction, PolicyPort,
+    Cidr, CollectTree as _, Endpoint, Family, Label, Network, PolicyAction, PolicyPort, PolicyRule,
 };
 
 use super::naming::subject;
@@ -18,7 +18,7 @@ use crate::api::{
 use crate::host::netns_state::{InterfaceState, NetnsState};
 
 /// An egress policy that applies to an endpoint, with its name.
-type Rule<'a> = (&'a Label, &'a Policy);
+type Rule<'a> = (&'a Label, &'a PolicyRule);
 
 /// Returns whether a policy denies or audits some egress of `endpoint`.
 pub(super) fn is_restricted(cluster: &Cluster, endpoint: &Endpoint) -> bool {
@@ -26,7 +26,7 @@ pub(super) fn is_restricted(cluster: &Cluster, endpoint: &Endpoint) -> bool {
 }
 
 fn rules<'a>(cluster: &'a Cluster, endpoint: &Endpoint) -> Vec<Rule<'a>> {
-    let applying = cluster.policies(endpoint.network).filter(|(_, policy)| {
+    let applying = cluster.rules(endpoint.network).filter(|(_, policy)| {
         let selected = || policy.from.matches(cluster.identity(endpoint));
         policy.is_egress()
             && match policy.action {
@@ -121,7 +121,7 @@ fn bypassed<'a>(
     let mut edges: BTreeMap<(Family, u128), Vec<(usize, i32)>> = BTreeMap::new();
     let all: Vec<Rule<'a>> = [own, other].concat();
     for (index, (_, policy)) in all.iter().enumerate() {
-        for range in policy.to_cidr.iter().filter(|range| is_routed(range.family())) {
+        for range in policy.ranges().iter().filter(|range| is_routed(range.family())) {
             let (family, net) = (range.family(), range.net());
             edges.entry((family, number(net.network()))).or_default().push((index, 1));
             let after = number(net.broadcast()).saturating_add(1);
@@ -161,29 +161,29 @@ fn bypassed_by_name<'a>(
 ) -> Option<&'a Label> {
     let is_whole = |range: &Cidr| range.net().prefix_len() == 0 && is_routed(range.family());
     other.iter().find_map(|(_, allow)| {
-        let domains = allow.domains().into_iter().map(|it| Some(String::from(it)));
+        let domains = allow.domains().iter().map(|it| Some(it.to_string()));
         domains.chain(allow.is_to_host().then_some(None)).find_map(|domain| {
-            let names = |it: &Policy| {
+            let names = |it: &PolicyRule| {
                 domain.as_ref().map_or_else(|| it.is_to_host(), |name| it.covers_name(name))
             };
-            let applies = |(_, it): &Rule<'a>| names(it) || it.to_cidr.iter().any(is_whole);
+            let applies = |(_, it): &Rule<'a>| names(it) || it.ranges().iter().any(is_whole);
             let applying: Vec<_> = own.iter().copied().filter(applies).collect();
             let ports = ports(applying.iter().map(|(_, policy)| *policy).chain([*allow]));
-            let mut opened = ports.into_iter().filter(|port| allow.covers_port(*port));
+            let mut opened = ports.into_iter().filter(|port| allow.ports.covers(*port));
             opened.find_map(|port| Some(restriction(&applying, port)?.1))
         })
     })
 }
 
 /// Returns one of each run of ports that `policies` treat alike.
-fn ports<'a>(policies: impl Iterator<Item = &'a Policy>) -> BTreeSet<Option<PolicyPort>> {
-    policies.flat_map(Policy::port_edges).map(Some).chain([None]).collect_tree()
+fn ports<'a>(policies: impl Iterator<Item = &'a PolicyRule>) -> BTreeSet<Option<PolicyPort>> {
+    policies.flat_map(|policy| policy.ports.edges()).map(Some).chain([None]).collect_tree()
 }
 
 /// Returns the strictest deny policy for `port` and whether it is enforced, unless one of `rules`
 /// allows the port.
 fn restriction<'a>(rules: &[Rule<'a>], port: Option<PolicyPort>) -> Option<(bool, &'a Label)> {
-    let matching = || rules.iter().filter(|(_, policy)| policy.covers_port(port));
+    let matching = || rules.iter().filter(|(_, policy)| policy.ports.covers(port));
     let is_allowed = matching().any(|(_, policy)| policy.action == PolicyAction::Allow);
     matching().map(|(name, policy)| (!policy.audit, *name)).max().filter(|_| !is_allowed)
 }
@@ -197,6 +197,8 @@ fn number(ip: IpAddr) -> u128 {
 
 #[cfg(test)]
 mod tests {
+    use weft_model::Policy;
+
     use super::*;
 
     #[test]
@@ -238,7 +240,7 @@ mod tests {
         bypassed(&own, &other, is_routed).is_some()
     }
 
-    fn policy(text: &str) -> Policy {
+    fn policy(text: &str) -> PolicyRule {
         let words: Vec<&str> = text.split(' ').collect();
         let action = if words[0] == "allow" { PolicyAction::Allow } else { PolicyAction::Deny };
         Policy {
@@ -249,5 +251,6 @@ mod tests {
         .with_ranges(words[2..].iter().map(|it| it.parse().unwrap()))
         .with_host(words[1] == "(host)")
         .with_domains(words[1].parse())
+        .rule()
     }
 }

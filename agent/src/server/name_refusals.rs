@@ -17,7 +17,8 @@ pub(super) async fn keep_names(api: &Api, network: &str, policy: &Policy) -> Res
     let before = Arc::clone(&api.report.snapshot().cluster);
     // The request itself reports an unknown network or an invalid policy.
     let Ok(network) = lookup::network(&before, network) else { return Ok(()) };
-    if !may_start_refusal(policy) || !policy.has_domains() && !has_domains(&before) {
+    let rule = policy.rule();
+    if !may_start_refusal(&rule) || !rule.has_domains() && !has_domains(&before) {
         return Ok(());
     }
     let (network, owner) = (network.name.clone(), Label::standing_for("dry-run"));
@@ -63,15 +64,15 @@ pub(super) async fn after(
 fn may_refuse(change: &Change, before: &Cluster, changed: &Network) -> bool {
     match change {
         Change::AddPolicy { network, policy, .. } => {
-            *network == changed.name && may_start_refusal(policy)
+            *network == changed.name && may_start_refusal(&policy.rule())
         }
         Change::RemovePolicy { network, name } if *network == changed.name => {
-            before.policies(changed.id).any(|(own, it)| own == name && may_prevent_refusal(it))
+            before.rules(changed.id).any(|(own, it)| own == name && may_prevent_refusal(it))
         }
         _ => false,
     }
 }
 
 fn has_domains(cluster: &Cluster) -> bool {
-    cluster.networks().flat_map(|it| cluster.policies(it.id)).any(|(_, it)| it.has_domains())
+    cluster.networks().flat_map(|it| cluster.rules(it.id)).any(|(_, it)| it.has_domains())
 }

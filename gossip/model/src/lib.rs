@@ -72,7 +72,9 @@ pub use network::{
 };
 pub use node::{Node, NodeState, Sealing, SharedSettings, Suite, UnknownSuite};
 #[doc(hidden)]
-pub use policy::{Domain, InvalidDomain, Resolvable, is_admissible};
+pub use policy::{
+    Domain, Egress, InvalidDomain, PolicyPorts, PolicyRule, PolicyTarget, Resolvable, is_admissible,
+};
 pub use policy::{InvalidSelector, Policy, PolicyAction, PolicyPort, PolicyRecord, Selector};
 #[doc(hidden)]
 pub use project::{QualifiedName, dependencies, project_labels, project_of};

@@ -1,7 +1,8 @@
 //! Network policy definitions. Gossip replicates them, and each host's controller compiles them
 //! into filter rules.
 
-pub(crate) mod domain;
+mod rule;
+mod domain;
 mod ports;
 mod selector_text;
 
@@ -10,9 +11,13 @@ use std::{net::IpAddr, num::NonZeroU16};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-#[doc(hidden)]
-pub use self::domain::{Domain, InvalidDomain, Resolvable, is_admissible};
 pub use self::selector_text::InvalidSelector;
+#[doc(hidden)]
+pub use self::{
+    domain::{Domain, InvalidDomain, Resolvable, is_admissible},
+    ports::PolicyPorts,
+    rule::{Egress, PolicyRule, PolicyTarget},
+};
 use crate::{Cidr, Endpoint, Identity, Label, Labels, Match, Protocol, Revised};
 
 /// A rule that allows or denies connections from the endpoints of a network, either to its other
@@ -66,24 +71,6 @@ impl Policy {
         !self.to_cidr.is_empty() || self.to.is_outside()
     }
 
-    /// Returns the selector of the destination endpoints, unless the policy affects only egress.
-    #[doc(hidden)]
-    pub fn destination(&self) -> Option<&Selector> {
-        if self.is_egress() { self.is_learning().then_some(&self.from) } else { Some(&self.to) }
-    }
-
-    /// Returns whether the policy denies all connections between endpoints, or all egress of an
-    /// address family. Any other deny policy is *explicit*.
-    #[doc(hidden)]
-    pub fn is_default_deny(&self) -> bool {
-        self.action == PolicyAction::Deny
-            && !self.audit
-            && self.from.is_any()
-            && self.to.is_any()
-            && self.ports.is_empty()
-            && self.to_cidr.iter().all(|range| range.net().prefix_len() == 0)
-    }
-
     /// Returns whether this is an egress policy for the destination `ip`.
     pub fn covers_address(&self, ip: IpAddr) -> bool {
         self.to_cidr.iter().any(|range| range.contains(ip))
@@ -91,9 +78,7 @@ impl Policy {
 
     /// Returns whether the policy matches `port`. `None` stands for traffic without ports.
     pub fn covers_port(&self, port: Option<PolicyPort>) -> bool {
-        let is_listed =
-            |port| self.ports.contains(&port) || self.ranges().any(|it| it.contains(port));
-        self.ports.is_empty() || port.is_some_and(is_listed)
+        self.rule().ports.covers(port)
     }
 }
 

@@ -28,6 +28,7 @@ pub(crate) use self::policy::StoredPolicy;
 pub use self::{
     extension::{Extension, ExtensionKind, Extensions, OlderAgents},
     known::*,
+    policy::{DecodedPolicy, nowhere},
     settings::Settings,
     site::SiteRange,
 };

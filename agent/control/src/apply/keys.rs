@@ -5,8 +5,8 @@ use std::fmt::Write as _;
 use serde::Serialize;
 use serde_json::{Value, json};
 use weft_model::{
-    Check, DockerMode, HttpProbe, Labels, Network, NetworkOptions, NetworkSettings, Policy, Probe,
-    Protocol, Publication, Selector, ServicePort,
+    Check, DockerMode, HttpProbe, Labels, Network, NetworkOptions, NetworkSettings, Policy,
+    PolicyPorts, Probe, Protocol, Publication, Selector, ServicePort, reserved::DecodedPolicy,
 };
 
 use super::{OWNER_LABEL, ServiceEntry};
@@ -103,10 +103,9 @@ fn with_check(mut keys: Keys, check: &Check) -> Keys {
 }
 
 pub fn of_policy(policy: &Policy) -> Keys {
-    let ports = policy.listed_ports();
-    let (policy, is_to_host, ..) = policy.clone().split_options();
-    let (policy, names) = policy.split_lookups();
-    let (Policy { action, from, to, to_cidr, audit, .. }, domains) = policy.split_domains();
+    let DecodedPolicy { plain, port_ranges, domains, lookups, to_host, .. } =
+        policy.clone().decode();
+    let Policy { action, from, to, ports, to_cidr, audit } = plain;
     let selector = |selector: Selector| (!selector.is_any()).then(|| selector.to_string());
     Keys::default()
         .unless_default("action", action.as_str())
@@ -114,9 +113,9 @@ pub fn of_policy(policy: &Policy) -> Keys {
         .unless_default("to", selector(to))
         .list("to-cidr", to_cidr)
         .list("to-domain", domains)
-        .list("resolve", names)
-        .unless_default("to-host", is_to_host)
-        .list("port", ports)
+        .list("resolve", lookups)
+        .unless_default("to-host", to_host)
+        .list("port", PolicyPorts::new(ports, port_ranges).listed())
         .unless_default("audit", audit)
 }
 

@@ -35,7 +35,7 @@ impl Cluster {
 
     /// Returns whether a deny policy possibly, but not certainly, has `endpoint` as a source.
     fn may_be_denied(&self, endpoint: &Endpoint) -> bool {
-        self.policies(endpoint.network).any(|(_, policy)| {
+        self.rules(endpoint.network).any(|(_, policy)| {
             policy.action == PolicyAction::Deny
                 && policy.from.matches(self.identity(endpoint)) == Match::Unknown
         })

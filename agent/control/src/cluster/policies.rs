@@ -2,15 +2,24 @@
 
 use std::collections::BTreeMap;
 
-use weft_model::{ClusterView, CollectTree as _, Label, NetworkId, Policy, PolicyRecord};
+use weft_model::{
+    ClusterView, CollectTree as _, Label, NetworkId, Policy, PolicyRecord, PolicyRule,
+};
 
 use super::Cluster;
 use crate::merge::merge;
 
+/// The merged policies of one network.
+#[derive(Debug, Default)]
+pub(super) struct Policies {
+    records: BTreeMap<Label, PolicyRecord>,
+    rules: BTreeMap<Label, PolicyRule>,
+}
+
 impl Cluster {
     /// Returns the latest revision of each policy in `network`, including tombstones.
     pub fn policy_records(&self, network: NetworkId) -> impl Iterator<Item = &PolicyRecord> {
-        self.parts.get(&network).into_iter().flat_map(|part| part.policies.values())
+        self.parts.get(&network).into_iter().flat_map(|part| part.policies.records.values())
     }
 
     /// Returns the policies of `network`, sorted by name.
@@ -18,15 +27,24 @@ impl Cluster {
         let records = self.policy_records(network);
         records.filter_map(|record| Some((&record.name, record.defined()?)))
     }
+
+    /// Returns the parsed policies of `network`, sorted by name.
+    #[doc(hidden)]
+    pub fn rules(&self, network: NetworkId) -> impl Iterator<Item = (&Label, &PolicyRule)> {
+        self.parts.get(&network).into_iter().flat_map(|part| &part.policies.rules)
+    }
 }
 
-/// Merges the members' copies of each policy.
-pub(super) fn policies(view: &ClusterView, network: NetworkId) -> BTreeMap<Label, PolicyRecord> {
+/// Merges the members' copies of each policy, and parses the result.
+pub(super) fn policies(view: &ClusterView, network: NetworkId) -> Policies {
     let mut copies: BTreeMap<&Label, Vec<&PolicyRecord>> = BTreeMap::new();
     let published = view.members.values().filter_map(|member| member.policies.get(&network));
     for record in published.flat_map(BTreeMap::values) {
         copies.entry(&record.name).or_default().push(record);
     }
     let merged = copies.into_values().filter_map(|all| merge(network, all.iter().copied()));
-    merged.map(|record| (record.name.clone(), record.into_owned())).collect_tree()
+    let records: BTreeMap<_, _> =
+        merged.map(|record| (record.name.clone(), record.into_owned())).collect_tree();
+    let rules = records.iter().filter_map(|(name, it)| Some((name.clone(), it.defined()?.rule())));
+    Policies { rules: rules.collect_tree(), records }
 }

@@ -2,7 +2,7 @@
 
 use std::{borrow::Cow, sync::Arc};
 
-use weft_model::{Label, Network, NetworkId, Policy, PolicyRecord, Revision};
+use weft_model::{Label, Network, NetworkId, Policy, PolicyRecord, PolicyTarget, Revision};
 
 use super::Controller;
 use crate::{
@@ -24,9 +24,11 @@ impl Controller {
     ) -> Result<Label, Refusal> {
         let network = self.policy_network(network)?;
         let policy = policy_definition::checked(policy, &network)?;
-        capabilities::require(&self.cache.cluster, capabilities::of_policy(&network, &policy))?;
-        let seconds = policy.learns_until().map(|until| until.saturating_sub(self.now.unix));
-        if seconds.is_some_and(|seconds| !(1..=MAX_LEARNING_SECONDS).contains(&seconds)) {
+        let rule = policy.rule();
+        capabilities::require(&self.cache.cluster, capabilities::of_policy(&network, &rule))?;
+        if let PolicyTarget::Learning { until } = rule.target
+            && !(1..=MAX_LEARNING_SECONDS).contains(&until.saturating_sub(self.now.unix))
+        {
             let why = "learning must end in the future, and within 7 days";
             return Err(Refusal::field("learn_until", why.to_owned()));
         }
@@ -141,9 +143,11 @@ fn name_of(network: &Network, policy: &Policy, owner: Option<&Label>) -> Result<
     let digest = network.id.digest(&text);
     let digits: String = digest.iter().take(4).map(|byte| format!("{byte:02x}")).collect();
     let owner = owner.map(|owner| format!("-{owner}")).unwrap_or_default();
-    let name = match policy.learns_until() {
-        Some(until) => format!("learn-{digits}-until-{until}"),
-        None => format!("{}-{digits}{owner}", policy.action.as_str()),
+    let name = match policy.rule().target {
+        PolicyTarget::Learning { until } => format!("learn-{digits}-until-{until}"),
+        PolicyTarget::Containers(_) | PolicyTarget::Outside(_) => {
+            format!("{}-{digits}{owner}", policy.action.as_str())
+        }
     };
     Ok(name.parse().expect("the action, hex digits and owner form a valid label"))
 }

@@ -17,7 +17,7 @@ use std::{
 use weft_desired::{Connection, NetworkPolicy, Verdict};
 use weft_model::{
     CollectTree as _, Endpoint, Label, Match, Network, Node, NodeId, Policy, PolicyAction,
-    PolicyPort, Selector,
+    PolicyPort, PolicyRule, Selector,
 };
 
 pub use self::domains::{NameRules, decide_named, host_addresses, refusing_name};
@@ -30,6 +30,9 @@ use crate::{
 
 /// The name of the implicit deny-all policy that represents `icc=false`.
 pub const ISOLATION: &str = "icc-false";
+
+static IMPLICIT: LazyLock<(Label, PolicyRule)> =
+    LazyLock::new(|| (Label::standing_for(ISOLATION), Policy::new(PolicyAction::Deny).rule()));
 
 /// The destination of a connection.
 #[derive(Clone, Copy, Debug)]
@@ -55,21 +58,19 @@ pub struct Ruling {
 
 /// Returns the policies of `network` by name, including the implicit policy for `icc=false`.
 pub fn policies_of(cluster: &Cluster, network: &Network) -> BTreeMap<Label, Policy> {
-    all_policies(cluster, network)
-        .map(|(name, policy)| (name.clone(), policy.clone()))
-        .collect_tree()
+    let isolation = network.options.isolated.then(|| (&IMPLICIT.0, IMPLICIT.1.clone().into()));
+    let own = cluster.policies(network.id).map(|(name, policy)| (name, policy.clone()));
+    own.chain(isolation).map(|(name, policy)| (name.clone(), policy)).collect_tree()
 }
 
-/// Iterates over the same policies as [`policies_of`].
+/// Iterates over the parsed form of the policies in [`policies_of`].
 #[doc(hidden)]
 pub fn all_policies<'a>(
     cluster: &'a Cluster,
     network: &Network,
-) -> impl Iterator<Item = (&'a Label, &'a Policy)> + use<'a> {
-    static IMPLICIT: LazyLock<(Label, Policy)> =
-        LazyLock::new(|| (Label::standing_for(ISOLATION), Policy::new(PolicyAction::Deny)));
+) -> impl Iterator<Item = (&'a Label, &'a PolicyRule)> + use<'a> {
     let isolation = network.options.isolated.then(|| (&IMPLICIT.0, &IMPLICIT.1));
-    cluster.policies(network.id).chain(isolation)
+    cluster.rules(network.id).chain(isolation)
 }
 
 /// Iterates over the addresses that `--to-host` stands for on `node`.
@@ -111,9 +112,9 @@ fn ruling(
     network: &Network,
     from: &Endpoint,
     port: Option<PolicyPort>,
-    reaches: impl Fn(&Policy) -> Match,
+    reaches: impl Fn(&PolicyRule) -> Match,
 ) -> Option<Ruling> {
-    let matches = |policy: &Policy| match test(cluster, &policy.from, Some(from)) {
+    let matches = |policy: &PolicyRule| match test(cluster, &policy.from, Some(from)) {
         Match::No => Match::No,
         source => source.and(reaches(policy)),
     };
@@ -272,7 +273,7 @@ type Names<'a> = BTreeSet<&'a Label>;
 /// A network's policies, with the cluster state that their selectors refer to.
 struct Policies<'a> {
     cluster: &'a Cluster,
-    by_name: BTreeMap<&'a Label, &'a Policy>,
+    by_name: BTreeMap<&'a Label, &'a PolicyRule>,
 }
 
 impl<'a> Policies<'a> {
@@ -287,7 +288,7 @@ impl<'a> Policies<'a> {
     }
 
     /// Returns the policies that apply according to `matches`.
-    fn applying(&self, matches: impl Fn(&Policy) -> Match) -> Names<'a> {
+    fn applying(&self, matches: impl Fn(&PolicyRule) -> Match) -> Names<'a> {
         let all = self.by_name.iter();
         all.filter(|(_, policy)| applies(policy, matches(policy)))
             .map(|(name, _)| *name)
@@ -305,7 +306,7 @@ impl<'a> Policies<'a> {
 
 /// To fail closed, a deny policy applies if it may match, and an allow policy only if it certainly
 /// does.
-fn applies(policy: &Policy, matches: Match) -> bool {
+fn applies(policy: &PolicyRule, matches: Match) -> bool {
     match policy.action {
         PolicyAction::Allow => matches.is_certain(),
         PolicyAction::Deny => matches.is_possible(),

@@ -7,6 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::Error as _};
 use weft_model::{
     Cidr, Domain, Label, Labels, Policy, PolicyAction, PolicyPort, PortRange, Resolvable, Selector,
+    reserved::{DecodedPolicy, nowhere},
 };
 
 /// A rule that allows or denies connections from the endpoints of a network, either to its other
@@ -59,10 +60,16 @@ pub struct PolicyFields {
 /// The functions for `#[serde(with = "PolicyFields")]`.
 impl PolicyFields {
     pub fn serialize<S: Serializer>(policy: &Policy, serializer: S) -> Result<S::Ok, S::Error> {
-        let (policy, to_host, learn_until, port_ranges) = policy.clone().split_options();
-        let (policy, resolve) = policy.split_lookups();
-        let (Policy { action, from, to, ports, mut to_cidr, audit }, to_domain) =
-            policy.split_domains();
+        let DecodedPolicy {
+            plain,
+            port_ranges,
+            domains: to_domain,
+            lookups: resolve,
+            to_host,
+            learn_until,
+        } = policy.clone().decode();
+        let Policy { action, from, to, ports, mut to_cidr, audit } = plain;
+        // A client of 0.3.0 would otherwise read, and copy, a policy for all containers.
         if to_cidr.is_empty() && (to_host || learn_until.is_some() || !resolve.is_empty()) {
             to_cidr.push(nowhere());
         }
@@ -106,12 +113,6 @@ impl PolicyFields {
             .with_host(to_host)
             .with_learning(learn_until))
     }
-}
-
-/// Returns the range that accompanies a destination that release 0.3.0 does not know. Its clients
-/// would otherwise read, and copy, a policy that allows connections to all containers.
-fn nowhere() -> Cidr {
-    "0.0.0.0/32".parse().expect("a valid range")
 }
 
 fn selector<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Selector, D::Error> {
@@ -160,7 +161,7 @@ mod tests {
     fn domains_have_their_own_field() {
         let request = json!({"action": "allow", "to_domain": ["*.example.com", "example.org"]});
         let policy = PolicyFields::deserialize(request.clone()).unwrap();
-        assert!(policy.is_egress() && policy.covers_name("api.example.com"));
+        assert!(policy.is_egress() && policy.rule().covers_name("api.example.com"));
         assert_eq!(
             PolicyFields::serialize(&policy, serde_json::value::Serializer).unwrap(),
             request

@@ -1,9 +1,9 @@
 //! The response of `weft policy suggest`.
 
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use weft_control::request::PolicyFields;
-use weft_model::{Label, Policy};
+use weft_model::{Label, PolicyRule};
 
 use super::FlowGap;
 
@@ -42,8 +42,9 @@ pub(crate) struct Suggestion {
 
 #[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
 pub(crate) struct SuggestedPolicy {
-    #[serde(flatten, with = "PolicyFields")]
-    pub(crate) policy: Policy,
+    #[serde(flatten, serialize_with = "write_rule", deserialize_with = "read_rule")]
+    #[schemars(with = "PolicyFields")]
+    pub(crate) policy: PolicyRule,
     /// The policy's name, if it exists already.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) existing: Option<Label>,
@@ -55,8 +56,8 @@ pub(crate) struct SuggestedPolicy {
     pub(crate) notes: Vec<String>,
 }
 
-impl From<Policy> for SuggestedPolicy {
-    fn from(policy: Policy) -> Self {
+impl From<PolicyRule> for SuggestedPolicy {
+    fn from(policy: PolicyRule) -> Self {
         Self { policy, existing: None, evidence: None, notes: Vec::new() }
     }
 }
@@ -82,4 +83,12 @@ pub(crate) struct Evidence {
     pub(crate) open: u64,
     /// The time since the last attempt or established connection.
     pub(crate) idle_seconds: u64,
+}
+
+fn write_rule<S: Serializer>(rule: &PolicyRule, serializer: S) -> Result<S::Ok, S::Error> {
+    PolicyFields::serialize(&rule.clone().into(), serializer)
+}
+
+fn read_rule<'de, D: Deserializer<'de>>(deserializer: D) -> Result<PolicyRule, D::Error> {
+    Ok(PolicyFields::deserialize(deserializer)?.rule())
 }

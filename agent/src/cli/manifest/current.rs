@@ -26,7 +26,7 @@ pub(in crate::cli) async fn fetch(agent: &Client) -> anyhow::Result<Current> {
         // is temporary.
         let policies = policies.iter().filter(|policy| {
             policy.network_id == id
-                && !policy.policy.is_learning()
+                && !policy.policy.rule().is_learning()
                 && policy.name.as_str() != weft_control::projection::ISOLATION
         });
         Existing {

@@ -10,7 +10,7 @@ use weft_control::{
     state::{EndpointState, LocalEndpoint},
 };
 use weft_desired::Admission;
-use weft_model::{EndpointId, Label, Network, NetworkId, Pending, Policy, is_admissible};
+use weft_model::{EndpointId, Label, Network, NetworkId, Pending, PolicyRule, is_admissible};
 
 use crate::dns::{
     DNS_PORT,
@@ -27,7 +27,7 @@ pub(super) struct Client {
     pub(super) attachments: Vec<Attachment>,
     pub(super) upstream: Upstream,
     /// The lookup policies of all of the container's networks.
-    resolving: Vec<Policy>,
+    resolving: Vec<PolicyRule>,
     /// Whether the container may resolve only the names of its domain and lookup policies.
     is_closed: bool,
     /// Whether the container's identity, and with it the rules, may be about to change.
@@ -39,7 +39,7 @@ pub(super) struct Client {
 #[derive(Debug)]
 pub(super) struct Attachment {
     pub(super) source: Source,
-    pub(super) admitting: Vec<(Label, Policy)>,
+    pub(super) admitting: Vec<(Label, PolicyRule)>,
     /// Whether a connection to an address that is not admitted may be denied.
     pub(super) is_enforced: bool,
     /// The deny policy to name for a refused query, if this network has the domain policies.
@@ -204,6 +204,8 @@ mod tests {
     };
     use weft_model::{Labels, PolicyAction, PolicyRecord, Revision};
 
+    use weft_model::Policy;
+
     use super::*;
 
     /// Returns a snapshot in which `web` has an endpoint on each network, with `labels`. Only the
@@ -294,12 +296,12 @@ mod tests {
             let address = (networks[0].id, "10.1.0.8".parse().unwrap());
             let [before, after] = snapshots.each_ref().map(|it| Client::at(it, address));
             prop_assert_eq!(&before.upstream, &after.upstream);
-            let is_first = new.1.has_domains() && !earlier.iter().any(|(_, it)| it.has_domains());
+            let is_first = new.1.rule().has_domains() && !earlier.iter().any(|(_, it)| it.rule().has_domains());
             let cluster = &snapshots[1].cluster;
             let web = cluster.endpoints(networks[0].id).next().unwrap().endpoint;
             for name in ["a.example", "x.b.example", "c.example", "d.example"] {
                 prop_assert!(is_first || before.refuses(name) || !after.refuses(name));
-                prop_assert!(after.covers(name) == (before.covers(name) || new.1.covers_name(name)));
+                prop_assert!(after.covers(name) == (before.covers(name) || new.1.rule().covers_name(name)));
                 prop_assert_eq!(after.refuses(name), refusing_name(cluster, &networks[0], web, name).is_some());
             }
         }

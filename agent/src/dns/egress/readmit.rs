@@ -126,7 +126,7 @@ impl EgressGate {
 fn selected(snapshot: &Snapshot) -> Vec<(&Network, &LocalEndpoint, NameRules<'_>)> {
     let (cluster, mut all) = (&snapshot.cluster, Vec::new());
     for network in cluster.networks() {
-        if !cluster.policies(network.id).any(|(_, policy)| policy.has_domains()) {
+        if !cluster.rules(network.id).any(|(_, policy)| policy.has_domains()) {
             continue;
         }
         for local in snapshot.state.endpoints.of(network.id) {

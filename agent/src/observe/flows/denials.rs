@@ -16,7 +16,8 @@ use weft_control::{
     projection::{NameRules, Target, host_addresses},
 };
 use weft_model::{
-    Endpoint, EndpointId, Label, Network, Policy, PolicyAction, PolicyPort, Selector, is_admissible,
+    Endpoint, EndpointId, Label, Network, PolicyAction, PolicyPort, PolicyRule, Selector,
+    is_admissible,
 };
 
 use super::{
@@ -203,7 +204,7 @@ impl Judge<'_> {
             .filter_map(|(port, series)| {
                 let from = self.holders.record(series.from)?;
                 let mut own = NameRules::of(self.cluster, self.network, Some(from)).admitting;
-                own.retain(|(_, it)| it.covers_name(name) && it.covers_port(Some(*port)));
+                own.retain(|(_, it)| it.covers_name(name) && it.ports.covers(Some(*port)));
                 let (policy, _) = own.first()?;
                 self.denying(from, (Target::Outside(ip), Some(name)), *port)?;
                 (!self.denies_address(from, ip, *port)).then_some((*port, *policy))
@@ -245,15 +246,15 @@ impl Judge<'_> {
     /// Returns whether a deny policy names the single address `ip`.
     fn denies_address(&self, from: &Endpoint, ip: IpAddr, port: PolicyPort) -> bool {
         self.enforced_denies(port).any(|policy| {
-            policy.to_cidr.iter().any(|range| range.net() == ip.into())
+            policy.ranges().iter().any(|range| range.net() == ip.into())
                 && policy.from.matches(self.cluster.identity(from)).is_certain()
         })
     }
 
-    fn enforced_denies(&self, port: PolicyPort) -> impl Iterator<Item = &Policy> {
-        let all = self.cluster.policies(self.network.id).map(|(_, policy)| policy);
+    fn enforced_denies(&self, port: PolicyPort) -> impl Iterator<Item = &PolicyRule> {
+        let all = self.cluster.rules(self.network.id).map(|(_, policy)| policy);
         all.filter(move |it| {
-            it.action == PolicyAction::Deny && !it.audit && it.covers_port(Some(port))
+            it.action == PolicyAction::Deny && !it.audit && it.ports.covers(Some(port))
         })
     }
 
@@ -265,7 +266,9 @@ impl Judge<'_> {
                 && (given.name.is_some()
                     || selector(self.cluster, endpoint).as_ref() == Some(given))
         };
-        self.enforced_denies(port).any(|policy| names(&policy.from, from) && names(&policy.to, to))
+        self.enforced_denies(port).any(|policy| {
+            names(&policy.from, from) && policy.to().is_some_and(|own| names(own, to))
+        })
     }
 }
 

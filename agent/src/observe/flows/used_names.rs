@@ -17,7 +17,10 @@ use weft_control::{
     limits::{MAX_DOMAINS, MAX_FIELD_BYTES},
     projection::refusing_name,
 };
-use weft_model::{Capability, CollectTree as _, Domain, Endpoint, Network, Policy, PolicyAction};
+use weft_model::{
+    Capability, CollectTree as _, Domain, Egress, Endpoint, Network, PolicyAction, PolicyRule,
+    Selector,
+};
 
 use super::{
     suggest::looks_generated,
@@ -42,14 +45,14 @@ struct Lookup<'a> {
 }
 
 /// Returns whether adding `policy` can start the refusal of unlisted names.
-pub(crate) fn may_start_refusal(policy: &Policy) -> bool {
+pub(crate) fn may_start_refusal(policy: &PolicyRule) -> bool {
     policy.has_domains()
         || policy.action == PolicyAction::Deny && policy.is_egress() && !policy.audit
 }
 
 /// Returns whether removing `policy` can start the refusal of unlisted names. The end of learning
 /// only restores an earlier refusal.
-pub(crate) fn may_prevent_refusal(policy: &Policy) -> bool {
+pub(crate) fn may_prevent_refusal(policy: &PolicyRule) -> bool {
     policy.action == PolicyAction::Allow
         && policy.is_egress()
         && !policy.has_domains()
@@ -92,7 +95,7 @@ pub(crate) fn name_refusals(
         NameRefusal {
             network: network.name.clone(),
             used: names.into_iter().map(str::to_owned).collect(),
-            policies: policies.into_iter().map(CreatePolicy).collect(),
+            policies: policies.into_iter().map(|it| CreatePolicy(it.into())).collect(),
             source,
             gaps: gaps.clone(),
         }
@@ -122,7 +125,7 @@ fn add_to_section(
     report: &Observations,
 ) {
     let all = lookups(cluster, network, report);
-    let existing = cluster.policies(network.id).map(|(_, policy)| policy);
+    let existing = cluster.rules(network.id).map(|(_, policy)| policy);
     let result = suggestion.policies.iter().map(|it| &it.policy).chain(existing);
     let result = Vec::from_iter(result.filter(|it| it.has_domains() || it.is_lookup()));
     let is_supported = is_supported(cluster, network);
@@ -207,9 +210,8 @@ fn lookups<'a>(
 }
 
 /// Returns as few lookup policies as the limits allow. They never have a wildcard.
-fn policies<'a>(source: &str, names: impl IntoIterator<Item = &'a str>) -> Vec<Policy> {
-    let Ok(from) = source.parse() else { return Vec::new() };
-    let allow = Policy { from, ..Policy::new(PolicyAction::Allow) };
+fn policies<'a>(source: &str, names: impl IntoIterator<Item = &'a str>) -> Vec<PolicyRule> {
+    let Ok(from) = source.parse::<Selector>() else { return Vec::new() };
     let (mut lists, mut bytes) = (Vec::<Vec<_>>::new(), 0);
     for (name, domain) in names.into_iter().filter_map(|it| Some((it, Domain::exactly(it)?))) {
         bytes += name.len();
@@ -223,10 +225,11 @@ fn policies<'a>(source: &str, names: impl IntoIterator<Item = &'a str>) -> Vec<P
             }
         }
     }
-    lists.into_iter().map(|list| allow.clone().with_lookups(list)).collect()
+    let allow = |list| PolicyRule::new(PolicyAction::Allow, from.clone(), Egress::Lookups(list));
+    lists.into_iter().map(allow).collect()
 }
 
-fn selects(cluster: &Cluster, policy: &Policy, lookup: &Lookup<'_>) -> bool {
+fn selects(cluster: &Cluster, policy: &PolicyRule, lookup: &Lookup<'_>) -> bool {
     policy.from.matches(cluster.identity(lookup.from)).is_certain()
 }
 

@@ -47,6 +47,7 @@ impl Report {
         all.extend(self.gossip());
         all.extend(networks(cluster));
         all.extend(super::policies::learning(cluster));
+        all.extend(super::policies::unreadable(cluster));
         all.extend(subnets::findings(cluster, *me));
         all.extend(records::unpublished(&snapshot));
         all.extend(services(cluster));

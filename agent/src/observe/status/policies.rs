@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use time::OffsetDateTime;
 use weft_control::{cluster::Cluster, projection::policies_of, refusal::Refusal};
-use weft_model::{Network, Selector};
+use weft_model::{Network, PolicyTarget, Selector};
 
 use super::{Report, find};
 use crate::{
@@ -46,9 +46,10 @@ impl Report {
 /// Reports the learning policies, because they lift a network's default deny.
 pub(super) fn learning(cluster: &Cluster) -> Vec<Found> {
     let of_network = |network: &Arc<Network>| {
-        let (policies, network) = (cluster.policies(network.id), &network.name);
+        let (policies, network) = (cluster.rules(network.id), &network.name);
         Vec::from_iter(policies.filter_map(|(name, policy)| {
-            let until = policy.learns_until()?.try_into().ok()?;
+            let PolicyTarget::Learning { until } = policy.target else { return None };
+            let until = until.try_into().ok()?;
             let (from, until) = (&policy.from, OffsetDateTime::from_unix_timestamp(until).ok()?);
             Some(found(
                 FindingId::PolicyLearning,
@@ -67,6 +68,30 @@ pub(super) fn learning(cluster: &Cluster) -> Vec<Found> {
     cluster.networks().flat_map(of_network).collect()
 }
 
+/// Reports the deny policies that this release applies more widely than a newer one intended.
+pub(super) fn unreadable(cluster: &Cluster) -> Vec<Found> {
+    let of_network = |network: &Arc<Network>| {
+        let widened = cluster.rules(network.id).filter(|(_, rule)| rule.is_widened);
+        Vec::from_iter(widened.map(|(name, rule)| {
+            let (from, network) = (&rule.from, &network.name);
+            let to = rule.to().map_or_else(|| "outside addresses".to_owned(), ToString::to_string);
+            found(
+                FindingId::NodeNewer,
+                format!("policy {name} in network {network}"),
+                format!(
+                    "this version of weft cannot read all of policy {name} in network {network}, so \
+                     this host applies it to connections from {from} to {to}"
+                ),
+                format!(
+                    "upgrade weft on this host, or run `weft policy rm {network} {name}` and add a \
+                     policy that every host can read"
+                ),
+            )
+        }))
+    };
+    cluster.networks().flat_map(of_network).collect()
+}
+
 /// Returns the policies of `network` with the endpoints that they match, but without packet counts.
 pub(crate) fn policy_statuses(cluster: &Cluster, network: &Network) -> Vec<PolicyStatus> {
     let count = |selector: &Selector| {
@@ -74,14 +99,17 @@ pub(crate) fn policy_statuses(cluster: &Cluster, network: &Network) -> Vec<Polic
         let identities = endpoints.map(|placed| cluster.identity(placed.endpoint));
         identities.filter(|identity| selector.matches(*identity).is_certain()).count()
     };
-    let statuses = policies_of(cluster, network).into_iter().map(|(name, policy)| PolicyStatus {
-        refused: 0,
-        sources: Some(count(&policy.from)),
-        destinations: (!policy.is_egress()).then(|| count(&policy.to)),
-        name,
-        network: network.name.clone(),
-        network_id: network.id,
-        policy,
+    let statuses = policies_of(cluster, network).into_iter().map(|(name, policy)| {
+        let rule = policy.rule();
+        PolicyStatus {
+            refused: 0,
+            sources: Some(count(&rule.from)),
+            destinations: rule.to().map(count),
+            name,
+            network: network.name.clone(),
+            network_id: network.id,
+            policy,
+        }
     });
     statuses.collect()
 }

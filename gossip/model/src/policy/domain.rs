@@ -80,7 +80,12 @@ impl fmt::Display for Domain {
 pub struct Resolvable(String);
 
 impl Resolvable {
-    pub(crate) const ALL: &str = "*";
+    const ALL: &str = "*";
+
+    /// Tests a name in lower case without a trailing dot.
+    pub fn matches(&self, name: &str) -> bool {
+        self.0 == Self::ALL || matches(&self.0, name)
+    }
 }
 
 impl From<Domain> for Resolvable {
@@ -117,7 +122,7 @@ pub struct InvalidDomain {
     why: String,
 }
 
-pub(crate) fn matches(pattern: &str, name: &str) -> bool {
+fn matches(pattern: &str, name: &str) -> bool {
     match pattern.strip_prefix("*.") {
         // In the text form of a name, `\.` is a dot inside a label.
         Some(parent) => name
@@ -196,9 +201,9 @@ mod tests {
             ("bad\\.example.com", false),
             ("www.example.org", false),
         ] {
-            assert_eq!(allow.covers_name(name), expected, "{name}");
+            assert_eq!(allow.rule().covers_name(name), expected, "{name}");
         }
-        assert!(!Policy { action: PolicyAction::Deny, ..allow }.covers_name("example.org"));
+        assert!(!Policy { action: PolicyAction::Deny, ..allow }.rule().covers_name("example.org"));
     }
 
     #[test]

@@ -1,25 +1,64 @@
-//! Conversions between the ports of a policy and ranges.
+//! The ports of a policy, and their conversions to and from ranges.
 
 use std::num::NonZeroU16;
 
 use super::{Policy, PolicyPort};
 use crate::{PortRange, PortSpan};
 
-impl Policy {
-    /// Returns the ports for output: one by one if there are few, and otherwise as ranges.
-    #[doc(hidden)]
-    pub fn listed_ports(&self) -> Vec<PortRange> {
-        if self.has_ranges() || self.ports.len() > Self::MAX_PORTS {
-            self.port_ranges()
-        } else {
-            self.ports.iter().copied().map(PortRange::from).collect()
+/// The destination ports of a policy.
+#[derive(Clone, Debug, Eq, PartialEq)]
+#[doc(hidden)]
+pub enum PolicyPorts {
+    /// All ports and protocols.
+    All,
+    /// At most [`Policy::MAX_PORTS`] ports. Their order is part of the policy's name.
+    Listed(Vec<PolicyPort>),
+    /// More ports than that, as sorted, disjoint ranges.
+    Ranges(Vec<PortRange>),
+}
+
+impl PolicyPorts {
+    /// Combines single ports and ranges. With any range, the result depends only on the set of ports.
+    pub fn new(ports: Vec<PolicyPort>, ranges: impl IntoIterator<Item = PortRange>) -> Self {
+        let mut ranges = ranges.into_iter().peekable();
+        if ranges.peek().is_none() && ports.len() <= Policy::MAX_PORTS {
+            return if ports.is_empty() { Self::All } else { Self::Listed(ports) };
+        }
+        let all = PortRange::merged(ranges.chain(ports.into_iter().map(PortRange::from)));
+        let ports = || all.iter().flat_map(|range| range.ports());
+        match ports().nth(Policy::MAX_PORTS) {
+            None => Self::Listed(ports().collect()),
+            Some(_) => Self::Ranges(all),
         }
     }
 
-    /// Iterates over the ports at which the policy starts or stops matching.
-    #[doc(hidden)]
-    pub fn port_edges(&self) -> impl Iterator<Item = PolicyPort> + use<> {
-        self.port_ranges().into_iter().flat_map(|range| {
+    /// Returns whether `port` matches. `None` stands for traffic without ports.
+    pub fn covers(&self, port: Option<PolicyPort>) -> bool {
+        match self {
+            Self::All => true,
+            Self::Listed(ports) => port.is_some_and(|port| ports.contains(&port)),
+            Self::Ranges(all) => port.is_some_and(|port| all.iter().any(|it| it.contains(port))),
+        }
+    }
+
+    /// Returns the ports in their order: one by one if there are few, and otherwise as ranges. The
+    /// result is empty for [`All`](Self::All).
+    pub fn listed(&self) -> Vec<PortRange> {
+        match self {
+            Self::All => Vec::new(),
+            Self::Listed(ports) => ports.iter().copied().map(PortRange::from).collect(),
+            Self::Ranges(ranges) => ranges.clone(),
+        }
+    }
+
+    /// Returns the [listed](Self::listed) ports as sorted, disjoint ranges.
+    pub fn merged(&self) -> Vec<PortRange> {
+        PortRange::merged(self.listed())
+    }
+
+    /// Iterates over the ports at which a match starts or stops.
+    pub fn edges(&self) -> impl Iterator<Item = PolicyPort> + use<> {
+        self.merged().into_iter().flat_map(|range| {
             let (first, last) = range.ends();
             let after = last.port.checked_add(1).map(|port| PolicyPort { port, ..last });
             [first].into_iter().chain(after)

@@ -17,17 +17,21 @@
 //! Older releases allow at most those. No label can make a deny policy match more, so a deny policy
 //! lists every port.
 //!
-//! Other programs build [`Policy`] with a literal, so it cannot gain a field. These settings therefore
-//! stay in their labels in memory too.
+//! Other programs build [`Policy`] with a literal, so it cannot gain a field, and keeps these labels.
+//! [`Policy::rule`] parses them.
 
-use std::collections::BTreeSet;
+#[cfg(test)]
+mod tests;
+
+use std::{collections::BTreeSet, str::FromStr};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::is_reserved_label;
 use crate::{
-    CollectTree as _, Domain, Policy, PolicyAction, PolicyPort, PortRange, Resolvable, Selector,
-    policy::domain::matches,
+    Cidr, CollectTree as _, Domain, Egress, Policy, PolicyAction, PolicyPort, PolicyPorts,
+    PolicyRule, PolicyTarget, PortRange, Resolvable, Selector,
 };
 
 const DOMAINS: &str = "weft=domains";
@@ -37,176 +41,186 @@ const LEARN: &str = "weft=learn";
 const PORTS: &str = "weft=ports";
 const EGRESS: &str = "weft=egress";
 const AUDIT: &str = "weft=audit";
-/// The range of an egress policy that has none.
 const NOWHERE: &str = "0.0.0.0/32";
 
+/// The settings of a [`Policy`] as they were written, which may contradict each other.
+#[derive(Clone, Debug)]
+pub struct DecodedPolicy {
+    /// The policy without the settings below. It keeps each label of which nothing can be read, because
+    /// it could otherwise become a policy for all containers.
+    pub plain: Policy,
+    pub port_ranges: Vec<PortRange>,
+    pub domains: Vec<Domain>,
+    pub lookups: Vec<Resolvable>,
+    pub to_host: bool,
+    pub learn_until: Option<u64>,
+}
+
+#[doc(hidden)]
 impl Policy {
-    /// Returns the domains to which the policy allows egress, in order.
-    #[doc(hidden)]
-    pub fn domains(&self) -> Vec<Domain> {
-        self.patterns().filter_map(|text| text.parse().ok()).collect()
-    }
-
-    #[doc(hidden)]
-    pub fn has_domains(&self) -> bool {
-        self.to.labels.contains_key(DOMAINS)
-    }
-
-    /// Returns the policy without its domains, and the domains. A label from which no domain can be
-    /// read stays, because the policy would otherwise be one for all containers.
-    #[doc(hidden)]
-    pub fn split_domains(mut self) -> (Self, Vec<Domain>) {
-        let domains = self.domains();
-        if !domains.is_empty() {
-            self.to.labels.remove(DOMAINS);
+    /// Parses the policy, and fails closed on any part that only a newer release can read. An allow
+    /// policy keeps its readable parts. A deny policy matches every value of an unreadable part.
+    pub fn rule(&self) -> PolicyRule {
+        match self.action {
+            PolicyAction::Allow => self.allow_rule(),
+            PolicyAction::Deny => self.deny_rule(),
         }
-        (self, domains)
+    }
+
+    fn allow_rule(&self) -> PolicyRule {
+        let has = |key| self.to.labels.contains_key(key);
+        let DecodedPolicy { plain, port_ranges, domains, lookups, to_host, learn_until } =
+            self.clone().decode();
+        let Self { action, from, mut to, ports, to_cidr, audit } = plain;
+        to.labels.remove(PORTS);
+        let kinds = [
+            (!to_cidr.is_empty()).then_some(Egress::Ranges(to_cidr)),
+            has(DOMAINS).then_some(Egress::Domains(domains)),
+            has(RESOLVE).then_some(Egress::Lookups(lookups)),
+            to_host.then_some(Egress::Host),
+        ];
+        let target = match learn_until {
+            Some(until) => PolicyTarget::Learning { until },
+            None if self.is_egress() => {
+                PolicyTarget::Outside(kinds.into_iter().flatten().collect())
+            }
+            None => PolicyTarget::Containers(to),
+        };
+        let ports = PolicyPorts::new(ports, port_ranges);
+        PolicyRule { action, audit, from, target, ports, is_widened: false }
+    }
+
+    /// No release gives a deny policy a reserved label besides those that deserialisation removes.
+    fn deny_rule(&self) -> PolicyRule {
+        let Self { action, mut from, mut to, ports, to_cidr, audit } = self.clone();
+        let is_unreadable = |it: &Selector| it.labels.keys().any(|key| is_reserved_label(key));
+        let is_widened = is_unreadable(&from) || is_unreadable(&to);
+        from.labels.retain(|key, _| !is_reserved_label(key));
+        to.labels.remove(AUDIT);
+        let ports = match to.labels.remove(PORTS) {
+            Some(_) => PolicyPorts::All,
+            None => PolicyPorts::new(ports, []),
+        };
+        let is_egress = self.is_egress() || to.labels.contains_key(EGRESS);
+        let target = match (is_egress, is_unreadable(&to)) {
+            (true, true) => Egress::everywhere().into(),
+            (true, false) => Egress::Ranges(to_cidr).into(),
+            (false, true) => Selector::default().into(),
+            (false, false) => to.into(),
+        };
+        PolicyRule { action, audit, from, target, ports, is_widened }
+    }
+
+    /// Separates the settings from their labels. Skips the items of a list that cannot be read.
+    pub fn decode(mut self) -> DecodedPolicy {
+        let (port_ranges, domains, lookups) =
+            (self.take(PORTS), self.take(DOMAINS), self.take(RESOLVE));
+        let to_host = self.to.labels.remove(HOST).is_some();
+        let learn_until = self.to.labels.get(LEARN).and_then(|text| text.parse().ok());
+        if learn_until.is_some() {
+            self.to.labels.remove(LEARN);
+        }
+        DecodedPolicy { plain: self, port_ranges, domains, lookups, to_host, learn_until }
+    }
+
+    fn take<T: FromStr>(&mut self, key: &str) -> Vec<T> {
+        let texts = self.to.labels.get(key).into_iter().flat_map(|text| text.split(','));
+        let items = Vec::from_iter(texts.filter_map(|text| text.parse().ok()));
+        if !items.is_empty() {
+            self.to.labels.remove(key);
+        }
+        items
     }
 
     /// Replaces the policy's domains, unless `domains` is empty.
-    #[doc(hidden)]
     #[must_use]
-    pub fn with_domains(mut self, domains: impl IntoIterator<Item = Domain>) -> Self {
-        let domains: BTreeSet<String> = domains.into_iter().map(String::from).collect_tree();
-        if !domains.is_empty() {
-            self.to.labels.insert(DOMAINS.into(), Vec::from_iter(domains).join(","));
-        }
-        self
-    }
-
-    /// Returns whether the policy allows egress to the addresses of `name`, which is in lower case
-    /// and has no trailing dot.
-    #[doc(hidden)]
-    pub fn covers_name(&self, name: &str) -> bool {
-        self.action == PolicyAction::Allow && self.patterns().any(|it| matches(it, name))
-    }
-
-    /// Returns whether the policy only allows DNS queries.
-    #[doc(hidden)]
-    pub fn is_lookup(&self) -> bool {
-        self.to.labels.contains_key(RESOLVE)
-    }
-
-    /// Like [`split_domains`](Self::split_domains), for the names of a lookup policy.
-    #[doc(hidden)]
-    pub fn split_lookups(mut self) -> (Self, Vec<Resolvable>) {
-        let names: Vec<_> = self.lookups().filter_map(|text| text.parse().ok()).collect();
-        if !names.is_empty() {
-            self.to.labels.remove(RESOLVE);
-        }
-        (self, names)
+    pub fn with_domains(self, domains: impl IntoIterator<Item = Domain>) -> Self {
+        self.with_list(DOMAINS, domains.into_iter().map(String::from).collect_tree())
     }
 
     /// Replaces the names that the policy allows to resolve, unless `names` is empty.
-    #[doc(hidden)]
     #[must_use]
-    pub fn with_lookups(mut self, names: impl IntoIterator<Item = Resolvable>) -> Self {
-        let names: BTreeSet<String> = names.into_iter().map(String::from).collect_tree();
-        if !names.is_empty() {
-            self.to.labels.insert(RESOLVE.into(), Vec::from_iter(names).join(","));
+    pub fn with_lookups(self, names: impl IntoIterator<Item = Resolvable>) -> Self {
+        self.with_list(RESOLVE, names.into_iter().map(String::from).collect_tree())
+    }
+
+    fn with_list(mut self, key: &str, items: BTreeSet<String>) -> Self {
+        if !items.is_empty() {
+            self.to.labels.insert(key.into(), Vec::from_iter(items).join(","));
         }
         self
     }
 
-    /// Returns whether the policy allows DNS queries for `name`, with or without egress.
-    #[doc(hidden)]
-    pub fn resolves(&self, name: &str) -> bool {
-        let is_listed = self.lookups().any(|it| it == Resolvable::ALL || matches(it, name));
-        self.action == PolicyAction::Allow && is_listed || self.covers_name(name)
-    }
-
-    /// Returns whether the policy allows egress to the source's own host.
-    #[doc(hidden)]
-    pub fn is_to_host(&self) -> bool {
-        self.action == PolicyAction::Allow && self.to.labels.contains_key(HOST)
-    }
-
-    #[doc(hidden)]
     #[must_use]
     pub fn with_host(mut self, is_to_host: bool) -> Self {
         self.to.labels.extend(is_to_host.then(|| (HOST.into(), "true".into())));
         self
     }
 
-    /// Returns whether the policy lifts the default denies for the connections among its sources, and
-    /// for their egress.
-    #[doc(hidden)]
-    pub fn is_learning(&self) -> bool {
-        self.action == PolicyAction::Allow && self.to.labels.contains_key(LEARN)
-    }
-
-    /// Returns the Unix time at which a learning policy expires.
-    #[doc(hidden)]
-    pub fn learns_until(&self) -> Option<u64> {
-        self.to.labels.get(LEARN)?.parse().ok()
-    }
-
-    #[doc(hidden)]
     #[must_use]
     pub fn with_learning(mut self, until: Option<u64>) -> Self {
         self.to.labels.extend(until.map(|until| (LEARN.into(), until.to_string())));
         self
     }
 
-    /// Returns whether the policy has ports that `ports` does not list.
-    #[doc(hidden)]
-    pub fn has_ranges(&self) -> bool {
-        self.to.labels.contains_key(PORTS)
-    }
-
-    /// Returns all ports of the policy as sorted, disjoint ranges.
-    #[doc(hidden)]
-    pub fn port_ranges(&self) -> Vec<PortRange> {
-        PortRange::merged(self.ports.iter().copied().map(PortRange::from).chain(self.ranges()))
-    }
-
     /// Adds the ports in `ranges`. The result depends only on the set of all ports.
-    #[doc(hidden)]
     #[must_use]
     pub fn with_ranges(mut self, ranges: impl IntoIterator<Item = PortRange>) -> Self {
-        let mut ranges = ranges.into_iter().peekable();
-        if ranges.peek().is_none() {
+        let mut ranges = Vec::from_iter(ranges);
+        if ranges.is_empty() {
             return self;
         }
-        let all = PortRange::merged(ranges.chain(self.port_ranges()));
-        let ports = || all.iter().flat_map(|range| range.ports());
-        if self.action == PolicyAction::Deny || ports().nth(Self::MAX_PORTS).is_none() {
-            self.to.labels.remove(PORTS);
-            self.ports = ports().collect();
-        } else {
-            let texts = Vec::from_iter(all.iter().map(ToString::to_string));
-            self.to.labels.insert(PORTS.into(), texts.join(","));
-            self.ports = all.iter().map(|range| range.ends().0).collect();
-        }
+        ranges.extend(self.take::<PortRange>(PORTS));
+        let ports = PolicyPorts::new(std::mem::take(&mut self.ports), ranges);
+        self.with_ports(ports)
+    }
+
+    fn with_ports(mut self, ports: PolicyPorts) -> Self {
+        self.ports = match (ports, self.action) {
+            (PolicyPorts::All, _) => Vec::new(),
+            (PolicyPorts::Listed(ports), _) => ports,
+            (PolicyPorts::Ranges(all), PolicyAction::Deny) => {
+                all.into_iter().flat_map(PortRange::ports).collect()
+            }
+            (PolicyPorts::Ranges(all), PolicyAction::Allow) => {
+                let texts = Vec::from_iter(all.iter().map(ToString::to_string));
+                self.to.labels.insert(PORTS.into(), texts.join(","));
+                all.iter().map(|range| range.ends().0).collect()
+            }
+        };
         self
     }
+}
 
-    /// Returns the policy without its host, its expiry and its ranges, and those three. A label that
-    /// cannot be read stays.
-    #[doc(hidden)]
-    pub fn split_options(mut self) -> (Self, bool, Option<u64>, Vec<PortRange>) {
-        let (until, ranges) = (self.learns_until(), Vec::from_iter(self.ranges()));
-        let is_to_host = self.to.labels.remove(HOST).is_some();
-        for (key, is_read) in [(LEARN, until.is_some()), (PORTS, !ranges.is_empty())] {
-            if is_read {
-                self.to.labels.remove(key);
+#[doc(hidden)]
+impl From<PolicyRule> for Policy {
+    fn from(PolicyRule { action, audit, from, target, ports, .. }: PolicyRule) -> Self {
+        let policy = Self { from, audit, ..Self::new(action) };
+        let policy = match target {
+            PolicyTarget::Containers(to) => Self { to, ..policy },
+            PolicyTarget::Learning { until } => policy.with_learning(Some(until)),
+            PolicyTarget::Outside(kinds) => {
+                let policy = kinds.into_iter().fold(policy, |policy, kind| match kind {
+                    Egress::Ranges(to_cidr) => Self { to_cidr, ..policy },
+                    Egress::Domains(domains) => policy.with_domains(domains),
+                    Egress::Lookups(names) => policy.with_lookups(names),
+                    Egress::Host => policy.with_host(true),
+                });
+                // Without a readable destination, it must not become a policy for all containers.
+                if policy.is_egress() {
+                    policy
+                } else {
+                    Self { to_cidr: vec![nowhere()], ..policy }
+                }
             }
-        }
-        (self, is_to_host, until, ranges)
+        };
+        policy.with_ports(ports)
     }
+}
 
-    pub(crate) fn ranges(&self) -> impl Iterator<Item = PortRange> {
-        let texts = self.to.labels.get(PORTS).into_iter().flat_map(|text| text.split(','));
-        texts.filter_map(|text| text.parse().ok())
-    }
-
-    fn lookups(&self) -> impl Iterator<Item = &str> {
-        self.to.labels.get(RESOLVE).into_iter().flat_map(|text| text.split(','))
-    }
-
-    fn patterns(&self) -> impl Iterator<Item = &str> {
-        self.to.labels.get(DOMAINS).into_iter().flat_map(|text| text.split(','))
-    }
+/// Returns the range of an egress policy that has none.
+pub fn nowhere() -> Cidr {
+    NOWHERE.parse().expect("a valid range")
 }
 
 impl Selector {
@@ -253,7 +267,7 @@ impl From<Policy> for StoredPolicy {
 }
 
 impl From<StoredPolicy> for Policy {
-    /// A reserved label that cannot be decoded stays in the selector, which then matches nothing.
+    /// A reserved label that cannot be decoded stays in the selector, so it is republished unchanged.
     fn from(StoredPolicy { action, from, mut to, ports }: StoredPolicy) -> Self {
         if to.is_outside() && to.labels.get(EGRESS).is_some_and(|it| it == NOWHERE) {
             to.labels.remove(EGRESS);
@@ -267,77 +281,5 @@ impl From<StoredPolicy> for Policy {
             }
         }
         Self { action, from, to, ports, to_cidr, audit }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn encoding_matches_golden() {
-        let deny = Policy::new(PolicyAction::Deny);
-        let to_cidr = ["192.0.2.0/24", "::/0"].map(|range| range.parse().unwrap()).into();
-        let egress = Policy { from: "web".parse().unwrap(), to_cidr, ..deny.clone() };
-        let domains = ["example.com", "*.example.org"].map(|text| text.parse().unwrap());
-        for (policy, golden) in [
-            (deny.clone(), r#"{"action":"deny"}"#),
-            (
-                egress,
-                r#"{"action":"deny","from":{"name":"web"},"to":{"labels":{"weft=egress":"192.0.2.0/24,::/0"}}}"#,
-            ),
-            (
-                Policy::new(PolicyAction::Allow).with_domains(domains),
-                r#"{"action":"allow","to":{"labels":{"weft=domains":"*.example.org,example.com","weft=egress":"0.0.0.0/32"}}}"#,
-            ),
-            (
-                Policy::new(PolicyAction::Allow).with_lookups("*".parse()),
-                r#"{"action":"allow","to":{"labels":{"weft=egress":"0.0.0.0/32","weft=resolve":"*"}}}"#,
-            ),
-            (
-                Policy::new(PolicyAction::Allow).with_host(true),
-                r#"{"action":"allow","to":{"labels":{"weft=egress":"0.0.0.0/32","weft=host":"true"}}}"#,
-            ),
-            (
-                Policy::new(PolicyAction::Allow).with_learning(Some(1_700_000_000)),
-                r#"{"action":"allow","to":{"labels":{"weft=egress":"0.0.0.0/32","weft=learn":"1700000000"}}}"#,
-            ),
-            (
-                Policy::new(PolicyAction::Allow).with_ranges("100-199/udp".parse()),
-                r#"{"action":"allow","to":{"labels":{"weft=ports":"100-199/udp"}},"ports":[{"protocol":"udp","port":100}]}"#,
-            ),
-            (
-                Policy::new(PolicyAction::Allow).with_ranges("80-81".parse()),
-                r#"{"action":"allow","ports":[{"protocol":"tcp","port":80},{"protocol":"tcp","port":81}]}"#,
-            ),
-            (
-                Policy { to: "role=db".parse().unwrap(), audit: true, ..deny },
-                r#"{"action":"deny","to":{"labels":{"role":"db","weft=audit":"true"}}}"#,
-            ),
-        ] {
-            assert_eq!(serde_json::to_string(&policy).unwrap(), golden);
-            assert_eq!(serde_json::from_str::<Policy>(golden).unwrap(), policy);
-        }
-    }
-
-    #[test]
-    fn deny_policy_lists_every_port_for_older_releases() {
-        let deny = Policy::new(PolicyAction::Deny).with_ranges("100-199".parse());
-        assert_eq!((deny.ports.len(), &deny.to), (100, &Selector::default()));
-        assert_eq!(deny.port_ranges(), ["100-199".parse().unwrap()]);
-    }
-
-    /// Release 0.2.0 parses and prints the range when it stores or republishes a policy.
-    #[test]
-    fn range_of_domain_policy_is_canonical() {
-        assert_eq!(NOWHERE.parse::<crate::Cidr>().unwrap().to_string(), NOWHERE);
-    }
-
-    #[test]
-    fn undecodable_ranges_never_select_all() {
-        let text = r#"{"action":"allow","to":{"labels":{"weft=egress":"::/0,example.com"}}}"#;
-        let policy: Policy = serde_json::from_str(text).unwrap();
-        assert!(!policy.is_egress() && !policy.to.is_any());
-        assert_eq!(serde_json::to_string(&policy).unwrap(), text);
     }
 }

@@ -4,8 +4,8 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use ipnet::IpNet;
 use weft_model::{
-    CollectTree as _, Endpoint, Family, Label, Match, Network, Policy, PolicyAction, PolicyPort,
-    is_admissible,
+    CollectTree as _, Endpoint, Family, Label, Match, Network, PolicyAction, PolicyPort,
+    PolicyPorts, PolicyRule, is_admissible,
 };
 
 use super::{Ruling, Target, decide, ruling};
@@ -16,9 +16,9 @@ use crate::cluster::Cluster;
 #[doc(hidden)]
 pub struct NameRules<'a> {
     /// The domain policies that certainly select the endpoint.
-    pub admitting: Vec<(&'a Label, &'a Policy)>,
+    pub admitting: Vec<(&'a Label, &'a PolicyRule)>,
     /// The lookup policies that certainly select the endpoint.
-    pub resolving: Vec<(&'a Label, &'a Policy)>,
+    pub resolving: Vec<(&'a Label, &'a PolicyRule)>,
     /// Whether a domain policy may select the endpoint.
     pub has_domains: bool,
     /// Whether a policy denies or audits some of the endpoint's egress.
@@ -34,18 +34,18 @@ impl<'a> NameRules<'a> {
     pub fn of(cluster: &'a Cluster, network: &Network, endpoint: Option<&Endpoint>) -> Self {
         let mut rules = Self::default();
         let (mut denied, mut allowed, mut responsible) = (Vec::new(), Vec::new(), None);
-        let is_learning = cluster.policies(network.id).any(|(_, policy)| {
+        let is_learning = cluster.rules(network.id).any(|(_, policy)| {
             let selects = |endpoint| policy.from.matches(cluster.identity(endpoint)).is_certain();
             policy.is_learning() && endpoint.is_some_and(selects)
         });
-        let policies = cluster.policies(network.id);
+        let policies = cluster.rules(network.id);
         for (name, policy) in policies.filter(|(_, it)| it.is_egress() && !network.internal) {
             let selected = match endpoint {
                 Some(endpoint) => policy.from.matches(cluster.identity(endpoint)),
                 None if policy.from.is_any() => Match::Yes,
                 None => Match::Unknown,
             };
-            let ranges = policy.to_cidr.iter().map(|range| range.net());
+            let ranges = policy.ranges().iter().map(|range| range.net());
             match (policy.action, selected) {
                 (_, Match::No) => {}
                 (PolicyAction::Allow, Match::Unknown) => rules.has_domains |= policy.has_domains(),
@@ -59,7 +59,7 @@ impl<'a> NameRules<'a> {
                     rules.is_restricted = true;
                     rules.is_enforced |= !policy.audit;
                     let is_lifted = is_learning && policy.is_default_deny();
-                    if !policy.audit && policy.ports.is_empty() && !is_lifted {
+                    if !policy.audit && policy.ports == PolicyPorts::All && !is_lifted {
                         // The policy with the widest range explains a refusal best.
                         let widest = ranges.clone().map(|net| (net.prefix_len(), name)).min();
                         responsible = responsible.into_iter().chain(widest).min();
@@ -134,7 +134,7 @@ pub fn decide_named(
     if !is_admissible(ip) || addresses(cluster).any(|host| host == ip) {
         return decide(cluster, network, from, Target::Outside(ip), port);
     }
-    let is_named = |policy: &Policy| names.iter().any(|name| policy.covers_name(name));
+    let is_named = |policy: &PolicyRule| names.iter().any(|name| policy.covers_name(name));
     ruling(cluster, network, from, port, |policy| {
         (policy.covers_address(ip) || is_named(policy) || policy.is_learning()).into()
     })

@@ -11,7 +11,7 @@ use std::{
 
 use ipnet::IpNet;
 use weft_desired::{Decision, EgressConnection, EgressPolicy, Verdict};
-use weft_model::{CollectTree as _, Endpoint, Network, Node, PolicyAction};
+use weft_model::{CollectTree as _, Egress, Endpoint, Network, Node, PolicyPorts};
 
 use super::{
     Names, Policies,
@@ -37,11 +37,7 @@ pub(super) fn compile(
         return result;
     }
     let published = PublishedPorts::of(policies, paths, |ip| network.pool_of(*ip).is_none());
-    let with_domains = policies
-        .by_name
-        .iter()
-        .filter(|(_, policy)| policy.has_domains() && policy.action == PolicyAction::Allow);
-    let with_domains: Vec<_> = with_domains.collect();
+    let with_domains = Vec::from_iter(policies.by_name.iter().filter(|(_, it)| it.has_domains()));
     let has_domains = !with_domains.is_empty();
     let classes = classes(host, policies, &published, has_domains, &mut result.classes);
     if classes.is_empty() {
@@ -71,8 +67,8 @@ pub(super) fn compile(
         let by_domain = (EgressPolicy::DOMAIN_CLASS..).zip(&with_domains);
         for (class, (name, policy)) in by_domain.filter(|(_, it)| source.policies.contains(it.0)) {
             // Admissions have no blocks of ports.
-            let ports = policy.ports.iter().copied().map(Some);
-            for port in ports.chain(policy.ports.is_empty().then_some(None)) {
+            let ports = policy.ports.listed().into_iter().map(|range| Some(range.ends().0));
+            for port in ports.chain((policy.ports == PolicyPorts::All).then_some(None)) {
                 let decision =
                     Decision { verdict: Verdict::Allowed, policy: Some((**name).clone()) };
                 result.decisions.insert(EgressConnection { group, class, port }, decision);
@@ -112,8 +108,13 @@ fn classes<'a>(
 ) -> BTreeMap<Destination<'a>, u32> {
     let mut listed: BTreeMap<IpNet, Destination<'a>> = BTreeMap::new();
     for (&name, policy) in &policies.by_name {
-        let own = host.filter(|_| policy.is_to_host()).into_iter().flat_map(own_addresses);
-        for prefix in policy.to_cidr.iter().map(|cidr| cidr.net()).chain(own.map(IpNet::from)) {
+        let prefixes = policy.egress().iter().flat_map(|egress| match egress {
+            Egress::Ranges(ranges) => ranges.iter().map(|range| range.net()).collect(),
+            Egress::Host => host.into_iter().flat_map(own_addresses).map(IpNet::from).collect(),
+            // The DNS server admits a domain's addresses to a class of their own.
+            Egress::Domains(_) | Egress::Lookups(_) => Vec::new(),
+        });
+        for prefix in prefixes {
             listed.entry(prefix).or_default().policies.insert(name);
         }
     }

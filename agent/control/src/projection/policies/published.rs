@@ -98,7 +98,7 @@ impl<'a> PublishedPorts<'a> {
 fn boundaries(policies: &Policies<'_>, range: &PublishedRange<'_>) -> Vec<u16> {
     let (first, mut offsets) = (range.first.target, BTreeSet::from([0, range.count]));
     if range.count > 1 {
-        let edges = policies.by_name.values().flat_map(|policy| policy.port_edges());
+        let edges = policies.by_name.values().flat_map(|policy| policy.ports.edges());
         let edges = edges.filter(|it| it.protocol == first.protocol);
         let edges = edges.filter_map(|it| it.port.get().checked_sub(first.port.get()));
         offsets.extend(edges.filter(|at| *at < range.count));

@@ -3,7 +3,7 @@
 use std::{cmp::Reverse, collections::BTreeMap};
 
 use weft_desired::{PortBlock, Verdict};
-use weft_model::{Label, Policy, PolicyAction, PolicyPort, PortRange};
+use weft_model::{Label, Policy, PolicyAction, PolicyPort, PolicyPorts, PolicyRule, PortRange};
 
 /// A verdict and the policy that is responsible for it. A denial by a learning policy takes effect
 /// only when that policy expires.
@@ -19,17 +19,17 @@ pub(super) struct Table<'a> {
 }
 
 impl<'a> Table<'a> {
-    pub(super) fn of(policies: impl Iterator<Item = (&'a Label, &'a Policy)>) -> Self {
+    pub(super) fn of(policies: impl Iterator<Item = (&'a Label, &'a PolicyRule)>) -> Self {
         let (learning, others): (Vec<_>, Vec<_>) = policies.partition(|(_, it)| it.is_learning());
         let learner = first(learning.into_iter().map(|(name, it)| (verdict(it), name)));
-        let outcome = |(name, policy): (&'a Label, &Policy)| {
+        let outcome = |(name, policy): (&'a Label, &PolicyRule)| {
             learner.filter(|_| policy.is_default_deny()).unwrap_or_else(|| (verdict(policy), name))
         };
-        let for_all = others.iter().filter(|(_, policy)| policy.ports.is_empty());
+        let for_all = others.iter().filter(|(_, policy)| policy.ports == PolicyPorts::All);
         let mut table = Self { rest: first(for_all.copied().map(outcome)), ..Self::default() };
         for (name, policy) in others {
             let own = outcome((name, policy));
-            for range in policy.port_ranges() {
+            for range in policy.ports.merged() {
                 table.update(range.ends(), |other| first(other.into_iter().chain([own])));
             }
         }
@@ -118,7 +118,7 @@ pub(super) fn strictest<'a>(outcomes: impl Iterator<Item = Outcome<'a>>) -> Opti
 }
 
 /// Returns the verdict of the entries for which `policy` is responsible.
-pub(super) fn verdict(policy: &Policy) -> Verdict {
+pub(super) fn verdict(policy: &PolicyRule) -> Verdict {
     match policy.action {
         PolicyAction::Allow if policy.is_learning() => Verdict::Denied,
         PolicyAction::Allow => Verdict::Allowed,

@@ -53,7 +53,8 @@ impl Scene {
         }
         let cluster = cluster.change(2, |member| {
             let record = |(n, policy): (usize, &Policy)| {
-                let learning = policy.learns_until().map(|at| format!("learn-{n}-until-{at}"));
+                let learning =
+                    policy.clone().decode().learn_until.map(|at| format!("learn-{n}-until-{at}"));
                 let name: Label = learning.unwrap_or_else(|| format!("p{n}")).parse().unwrap();
                 let state = Revision::Defined(policy.clone());
                 (
@@ -130,17 +131,19 @@ fn expected(
             None => true,
         };
         let reaches = match to {
-            Ok(role) if it.is_learning() => selects(&it.from, role),
+            Ok(role) if it.rule().is_learning() => selects(&it.from, role),
             Ok(role) => !it.is_egress() && selects(&it.to, role),
             Err(to) => {
-                it.covers_address(to) || it.is_learning() || it.is_to_host() && to == ip(HOST)
+                it.covers_address(to)
+                    || it.rule().is_learning()
+                    || it.rule().is_to_host() && to == ip(HOST)
             }
         };
         reaches && selects(&it.from, from) && it.covers_port(port)
     };
     let (learning, others): (Vec<_>, Vec<_>) =
-        policies.iter().filter(is_match).partition(|it| it.is_learning());
-    let is_lifted = |it: &Policy| it.audit || it.is_default_deny() && !learning.is_empty();
+        policies.iter().filter(is_match).partition(|it| it.rule().is_learning());
+    let is_lifted = |it: &Policy| it.audit || it.rule().is_default_deny() && !learning.is_empty();
     if others.is_empty() || others.iter().any(|it| it.action == PolicyAction::Allow) {
         Verdict::Allowed
     } else if others.into_iter().all(is_lifted) {
@@ -203,6 +206,22 @@ fn probes() -> impl Iterator<Item = Option<PolicyPort>> {
     let ports = [9, 59, 80, 81, 100, 130, 131, 1500, 2048, 2101, 8080].map(tcp);
     let udp = PolicyPort { protocol: Protocol::Udp, ..tcp(65535) };
     ports.into_iter().chain([udp]).map(Some).chain([None])
+}
+
+#[test]
+fn unreadable_deny_closes_its_kind_despite_learning() {
+    let containers = [(Some("api"), false), (Some("web"), false)];
+    let learning = Policy::new(PolicyAction::Allow).with_learning(Some(1000));
+    for (labels, to_container, to_outside) in [
+        (json!({"weft=egress": "eu-west"}), Verdict::Allowed, Verdict::Denied),
+        (json!({"role": "db", "weft=future": "1"}), Verdict::Denied, Verdict::Allowed),
+    ] {
+        let deny = from_value(json!({"action": "deny", "to": {"labels": labels}})).unwrap();
+        let scene = Scene::new(&containers, &[deny, learning.clone()]);
+        let (compiled, port) = (scene.compile(), Some(tcp(80)));
+        assert_eq!(inbound(&compiled, ip("10.1.0.10"), ip("10.1.0.11"), port), to_container);
+        assert_eq!(outbound(&compiled, &scene.endpoints[0], ip("8.8.8.8"), port), to_outside);
+    }
 }
 
 proptest! {

@@ -3,7 +3,10 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weft_control::{limits::MAX_FIELD_BYTES, projection::ISOLATION};
-use weft_model::{Cidr, CollectTree as _, Label, Policy, PolicyAction, PolicyPort, Selector};
+use weft_model::{
+    Cidr, CollectTree as _, Egress, Label, Policy, PolicyAction, PolicyPort, PolicyPorts,
+    PolicyRule, PolicyTarget, Selector,
+};
 
 use super::{
     ports::{self, MIN_PORTS},
@@ -34,7 +37,7 @@ pub(super) struct Draft<'a> {
 
 /// A new allow policy without its ports.
 struct Allowed<'a> {
-    policy: Policy,
+    policy: PolicyRule,
     flows: Group<'a>,
     notes: BTreeSet<String>,
 }
@@ -67,7 +70,7 @@ impl<'a> Draft<'a> {
         let selector = |text: &String| site.selector(&Side::Containers(text.clone())).ok();
         for (text, others) in siblings.on(site.network) {
             let Some(from) = selector(text) else { continue };
-            let is_explicit = |(name, it): (&Label, &Policy)| {
+            let is_explicit = |(name, it): (&Label, &PolicyRule)| {
                 it.is_egress() && !it.is_default_deny() && !is_suggested(name)
             };
             if !site.denies(&from).any(is_explicit) {
@@ -100,9 +103,9 @@ impl<'a> Draft<'a> {
             (Side::Containers(there.to_owned()), Side::Containers(from.to_string()));
         let (is_there, is_here) = (other.includes(&there), self.site.includes(&here));
         for (name, policy) in &other.existing {
-            let copy = Policy { from: from.clone(), ..(*policy).clone() };
-            let is_same = |own: &&Policy| {
-                is_here(&own.from) && copy == Policy { from: from.clone(), ..(*own).clone() }
+            let copy = PolicyRule { from: from.clone(), ..(*policy).clone() };
+            let is_same = |own: &&PolicyRule| {
+                is_here(&own.from) && copy == PolicyRule { from: from.clone(), ..(*own).clone() }
             };
             let is_inside = |range: &Cidr| {
                 self.site.network.pools.iter().any(|it| it.subnet.net().contains(&range.net()))
@@ -111,7 +114,7 @@ impl<'a> Draft<'a> {
                 && policy.destination().is_none()
                 && !policy.is_lookup()
                 && is_there(&policy.from)
-                && !policy.to_cidr.iter().any(is_inside)
+                && !policy.ranges().iter().any(is_inside)
                 && !self.site.existing.values().any(is_same)
             {
                 self.push(copy, format!("The same as {name} on network {}.", network.name));
@@ -119,7 +122,7 @@ impl<'a> Draft<'a> {
         }
     }
 
-    fn push(&mut self, policy: Policy, note: String) {
+    fn push(&mut self, policy: PolicyRule, note: String) {
         let known =
             self.added.iter().map(|it| &it.policy).chain(self.site.existing.values().copied());
         if { known }.all(|other| *other != policy) {
@@ -136,14 +139,13 @@ impl<'a> Draft<'a> {
     ) -> (Group<'a>, BTreeMap<Option<PolicyPort>, &'a Label>) {
         let site = self.site;
         let (is_source, is_destination) = (site.includes(from), site.includes(to));
-        let admits = |policy: &Policy| {
+        let admits = |policy: &PolicyRule| {
             let is_inside = matches!(to, Side::Containers(_) | Side::Unknown(_));
             policy.action == PolicyAction::Allow
                 && is_source(&policy.from)
-                && if policy.is_egress() {
-                    site.reaches(policy, to, &flows)
-                } else {
-                    is_inside && is_destination(&policy.to)
+                && match policy.to() {
+                    Some(own) => is_inside && is_destination(own),
+                    None => site.reaches(policy, to, &flows),
                 }
         };
         let existing = Vec::from_iter(site.existing.iter().filter(|(_, it)| admits(it)));
@@ -151,10 +153,10 @@ impl<'a> Draft<'a> {
         let added = Vec::from_iter(added.filter(|it| admits(it) && is_narrow(it, pair)));
         let (mut rest, mut broader) = (Vec::new(), BTreeMap::new());
         for flow in flows {
-            let covering = existing.iter().filter(|(_, policy)| policy.covers_port(port(flow)));
-            let is_final = |(name, policy): (&Label, &Policy)| {
+            let covering = existing.iter().filter(|(_, policy)| policy.ports.covers(port(flow)));
+            let is_final = |(name, policy): (&Label, &PolicyRule)| {
                 // The operator has reviewed an earlier suggestion, and may have widened it.
-                let is_open = policy.to_cidr.iter().any(|range| range.net().prefix_len() == 0);
+                let is_open = policy.ranges().iter().any(|range| range.net().prefix_len() == 0);
                 is_narrow(policy, pair) || is_suggested(name) && !is_open
             };
             let best = covering.map(|(name, it)| (!is_final((name, it)), **name)).min();
@@ -168,7 +170,7 @@ impl<'a> Draft<'a> {
                     broader.insert(port(flow), name);
                     rest.push(flow);
                 }
-            } else if !added.iter().any(|policy| policy.covers_port(port(flow))) {
+            } else if !added.iter().any(|policy| policy.ports.covers(port(flow))) {
                 rest.push(flow);
             }
         }
@@ -241,7 +243,7 @@ impl<'a> Draft<'a> {
     fn propose_ranges(
         &mut self,
         (from, to): &Pair,
-        policy: &Policy,
+        policy: &PolicyRule,
         flows: Group<'a>,
     ) -> (Group<'a>, Group<'a>) {
         let used = ports_of(&flows);
@@ -253,8 +255,9 @@ impl<'a> Draft<'a> {
             ));
             let mut notes =
                 vec![format!("{count} ports in {range} were used. Check the server's range.")];
-            let mut wide = policy.clone().with_ranges([*range]);
-            if wide.has_ranges() && wide.has_domains() {
+            let mut wide =
+                PolicyRule { ports: PolicyPorts::new(Vec::new(), [*range]), ..policy.clone() };
+            if matches!(wide.ports, PolicyPorts::Ranges(_)) && wide.has_domains() {
                 wide = policy.clone();
                 notes.push(format!(
                     "This opens all ports, because a domain policy can list only {}.",
@@ -314,7 +317,7 @@ impl<'a> Draft<'a> {
         let mut all: Vec<_> = repeated.chain(self.merged()).chain(self.added.clone()).collect();
         for (policy, is_implied, note) in [
             (
-                Policy::new(PolicyAction::Deny),
+                Policy::new(PolicyAction::Deny).rule(),
                 network.options.isolated,
                 "Deny all other connections between containers.",
             ),
@@ -351,10 +354,21 @@ impl<'a> Draft<'a> {
             let domains = || members.iter().flat_map(|it| it.policy.domains());
             let longest = domains().map(|domain| domain.to_string().len()).max().unwrap_or(1);
             for part in members.chunks(MAX_DESTINATIONS.min(MAX_FIELD_BYTES / longest)) {
-                let to_cidr = part.iter().flat_map(|it| it.policy.to_cidr.clone()).collect();
-                let policy = Policy { ports: ports.clone(), to_cidr, ..part[0].policy.clone() };
+                let rules = || part.iter().map(|it| &it.policy);
+                let (first, ports) = (part[0].policy.clone(), PolicyPorts::new(ports.clone(), []));
+                let target: PolicyTarget = match first.egress() {
+                    [Egress::Ranges(_)] => {
+                        Egress::Ranges(rules().flat_map(PolicyRule::ranges).copied().collect())
+                            .into()
+                    }
+                    [Egress::Domains(_)] => {
+                        Egress::Domains(rules().flat_map(PolicyRule::domains).cloned().collect())
+                            .into()
+                    }
+                    _ => first.target.clone(),
+                };
                 all.push(SuggestedPolicy {
-                    policy: policy.with_domains(part.iter().flat_map(|it| it.policy.domains())),
+                    policy: PolicyRule { target, ports, ..first },
                     existing: None,
                     evidence: evidence(&Vec::from_iter(
                         part.iter().flat_map(|it| it.flows.clone()),
@@ -368,7 +382,7 @@ impl<'a> Draft<'a> {
 
     /// Returns the names in the new policies that a container's replacement may not have.
     pub(super) fn generated_names(&self) -> Vec<Label> {
-        let selectors = self.allowed.values().flat_map(|it| [&it.policy.from, &it.policy.to]);
+        let selectors = self.allowed.values().flat_map(|it| it.policy.selectors());
         let names =
             selectors.filter(|it| self.site.is_generated(it)).filter_map(|it| it.name.clone());
         BTreeSet::from_iter(names).into_iter().collect()
@@ -408,16 +422,18 @@ fn by_source<'a>(
 }
 
 /// Returns whether `policy`, which admits the flows of `pair`, names their ends and lists ports.
-fn is_narrow(policy: &Policy, (from, to): &Pair) -> bool {
+fn is_narrow(policy: &PolicyRule, (from, to): &Pair) -> bool {
     let names_destination = match to {
-        Side::Containers(_) | Side::Unknown(_) => to.is_named_by(&policy.to),
+        Side::Containers(_) | Side::Unknown(_) => {
+            policy.to().is_some_and(|own| to.is_named_by(own))
+        }
         Side::Domain(domain) if policy.has_domains() => policy.domains().contains(domain),
         Side::Domain(_) | Side::Host | Side::Address(_) => policy
-            .to_cidr
+            .ranges()
             .iter()
             .all(|range| range.net().prefix_len() == range.net().max_prefix_len()),
     };
-    names_destination && from.is_named_by(&policy.from) && !policy.ports.is_empty()
+    names_destination && from.is_named_by(&policy.from) && policy.ports != PolicyPorts::All
 }
 
 fn is_suggested(policy: &Label) -> bool {
@@ -425,9 +441,8 @@ fn is_suggested(policy: &Label) -> bool {
 }
 
 /// Returns a policy for all egress of `from`.
-fn egress(action: PolicyAction, from: Selector) -> Policy {
-    let to_cidr = ["0.0.0.0/0", "::/0"].map(|all| all.parse().expect("a valid range")).into();
-    Policy { from, to_cidr, ..Policy::new(action) }
+fn egress(action: PolicyAction, from: Selector) -> PolicyRule {
+    PolicyRule::new(action, from, Egress::everywhere())
 }
 
 fn port(flow: &ObservedFlow) -> Option<PolicyPort> {

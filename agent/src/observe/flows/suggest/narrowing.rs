@@ -4,7 +4,7 @@
 //! addresses that are denied now.
 
 use weft_control::{cluster::Cluster, projection::host_addresses};
-use weft_model::{Endpoint, Family, Policy, PolicyAction, is_admissible};
+use weft_model::{Endpoint, Family, PolicyAction, PolicyRule, is_admissible};
 
 use crate::{
     api::types::{Observations, ObservedFlow},
@@ -38,15 +38,15 @@ fn needs_range(
         return false;
     };
     let port = policy_port(&flow.protocol, flow.port);
-    let source = |policy: &Policy| policy.from.matches(cluster.identity(from));
-    let (allows, denies): (Vec<&Policy>, Vec<_>) = cluster
-        .policies(network.id)
+    let source = |policy: &PolicyRule| policy.from.matches(cluster.identity(from));
+    let (allows, denies): (Vec<&PolicyRule>, Vec<_>) = cluster
+        .rules(network.id)
         .map(|(_, policy)| policy)
-        .filter(|it| it.is_egress() && !it.audit && it.covers_port(port))
+        .filter(|it| it.is_egress() && !it.audit && it.ports.covers(port))
         .filter(|it| source(it).is_possible())
         .partition(|it| it.action == PolicyAction::Allow);
     let is_open = |family| {
-        let mut ranges = allows.iter().flat_map(|it| &it.to_cidr).map(|range| range.net());
+        let mut ranges = allows.iter().flat_map(|it| it.ranges()).map(|range| range.net());
         ranges.any(|net| net.prefix_len() == 0 && Family::of(net.addr()) == family)
     };
     !denies.is_empty()

@@ -12,8 +12,8 @@ use weft_control::{
     projection::{all_policies, host_addresses},
 };
 use weft_model::{
-    Capability, CollectTree as _, Domain, Endpoint, Label, Network, Policy, PolicyAction,
-    PolicyPort, Selector, is_admissible,
+    Capability, CollectTree as _, Domain, Egress, Endpoint, Label, Network, PolicyAction,
+    PolicyPort, PolicyRule, PolicyTarget, Selector, is_admissible,
 };
 
 use crate::{
@@ -40,7 +40,7 @@ pub(super) type Pair = (Side, Side);
 pub(super) struct Site<'a> {
     pub(super) cluster: &'a Cluster,
     pub(super) network: &'a Network,
-    pub(super) existing: BTreeMap<&'a Label, &'a Policy>,
+    pub(super) existing: BTreeMap<&'a Label, &'a PolicyRule>,
     /// The owner of the suggested file.
     pub(super) owner: &'a Label,
     /// Whether the suggestion is for the whole network, or only for the egress of some services.
@@ -99,21 +99,20 @@ impl<'a> Site<'a> {
     }
 
     /// Returns the allow policy for `pair` without its ports, or the reason that there is none.
-    pub(super) fn policy(&self, (from, to): &Pair) -> Result<Policy, String> {
-        let allow = Policy { from: self.selector(from)?, ..Policy::new(PolicyAction::Allow) };
-        match to {
-            Side::Domain(domain) => Ok(allow.with_domains([domain.clone()])),
+    pub(super) fn policy(&self, (from, to): &Pair) -> Result<PolicyRule, String> {
+        let from = self.selector(from)?;
+        let target: PolicyTarget = match to {
+            Side::Domain(domain) => Egress::Domains(vec![domain.clone()]).into(),
             Side::Host => capabilities::require(self.cluster, [Capability::HostPolicies])
-                .map(|()| allow.with_host(true))
-                .map_err(|refusal| refusal.message),
+                .map(|()| Egress::Host.into())
+                .map_err(|refusal| refusal.message)?,
             Side::Address(ip) => {
                 let range = ip.to_string().parse().map_err(|error| format!("{error}"))?;
-                Ok(Policy { to_cidr: vec![range], ..allow })
+                Egress::Ranges(vec![range]).into()
             }
-            Side::Containers(_) | Side::Unknown(_) => {
-                Ok(Policy { to: self.selector(to)?, ..allow })
-            }
-        }
+            Side::Containers(_) | Side::Unknown(_) => self.selector(to)?.into(),
+        };
+        Ok(PolicyRule::new(PolicyAction::Allow, from, target))
     }
 
     pub(super) fn selector(&self, side: &Side) -> Result<Selector, String> {
@@ -152,7 +151,7 @@ impl<'a> Site<'a> {
     }
 
     /// Returns whether the egress policy `allow` admits `flows` to the destination `to`.
-    pub(super) fn reaches(&self, allow: &Policy, to: &Side, flows: &[&ObservedFlow]) -> bool {
+    pub(super) fn reaches(&self, allow: &PolicyRule, to: &Side, flows: &[&ObservedFlow]) -> bool {
         let by_address = flows.iter().all(|it| allow.covers_address(it.flow.destination.address));
         match to {
             Side::Domain(domain) => by_address || allow.covers_name(&domain.to_string()),
@@ -168,23 +167,19 @@ impl<'a> Site<'a> {
     /// a broader policy admits them already.
     pub(super) fn obstacle(
         &self,
-        (policy, is_covered): (&Policy, bool),
+        (policy, is_covered): (&PolicyRule, bool),
         port: Option<PolicyPort>,
         flows: &[&ObservedFlow],
     ) -> Option<String> {
-        let overlaps = |deny: &Policy| {
-            if policy.is_to_host() {
-                self.host_ips().any(|ip| deny.covers_address(ip))
-            } else if policy.is_egress() {
-                flows.iter().any(|it| deny.covers_address(it.flow.destination.address))
-            } else {
-                !deny.is_egress() && self.shares(&policy.to, &deny.to)
-            }
+        let overlaps = |deny: &PolicyRule| match policy.to() {
+            Some(to) => deny.to().is_some_and(|denied| self.shares(to, denied)),
+            None if policy.is_to_host() => self.host_ips().any(|ip| deny.covers_address(ip)),
+            None => flows.iter().any(|it| deny.covers_address(it.flow.destination.address)),
         };
         let may_lift = flows.iter().any(|flow| self.has_passed_by_right(flow));
         let overridden = self.denies(&policy.from).find(|(_, deny)| {
             !(is_covered || may_lift && deny.is_default_deny())
-                && deny.covers_port(port)
+                && deny.ports.covers(port)
                 && overlaps(deny)
         });
         let by_replica =
@@ -209,7 +204,10 @@ impl<'a> Site<'a> {
     }
 
     /// Iterates over the enforced deny policies that may select a container of `from`.
-    pub(super) fn denies(&self, from: &Selector) -> impl Iterator<Item = (&'a Label, &'a Policy)> {
+    pub(super) fn denies(
+        &self,
+        from: &Selector,
+    ) -> impl Iterator<Item = (&'a Label, &'a PolicyRule)> {
         let all = self.existing.iter().map(|(name, policy)| (*name, *policy));
         all.filter(move |(_, it)| {
             it.action == PolicyAction::Deny && !it.audit && self.shares(from, &it.from)

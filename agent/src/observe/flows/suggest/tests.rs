@@ -65,7 +65,9 @@ fn applied_suggestion_breaks_nothing_and_is_repeated() {
 
     let new = first.policies.iter().filter(|it| it.existing.is_none()).enumerate();
     let new = new.map(|(n, it)| {
-        let fields = PolicyFields::serialize(&it.policy, serde_json::value::Serializer).unwrap();
+        let fields =
+            PolicyFields::serialize(&it.policy.clone().into(), serde_json::value::Serializer)
+                .unwrap();
         (format!("allow-0{n}-{}", first.owner), fields)
     });
     let new: Vec<_> = new.collect();
@@ -203,7 +205,7 @@ fn proposal_for_a_domain_warns_of_all_ports() {
     let flows = Vec::from_iter(flows);
     let suggestion = suggested(&[], &Vec::from_iter(flows.iter().map(String::as_str)));
     let SuggestedPolicy { policy, notes, .. } = &suggestion.ranges[0];
-    assert!(policy.ports.is_empty() && notes[1].contains("all ports"), "{notes:?}");
+    assert!(policy.ports.listed().is_empty() && notes[1].contains("all ports"), "{notes:?}");
 }
 
 #[test]
@@ -223,9 +225,9 @@ fn port_range_is_only_proposed() {
             (0..count).map(|n| 30_000 + 5 * n).chain([21]).map(|port| format!("3 2 {port}"));
         let flows = Vec::from_iter(flows);
         let suggestion = suggested(&[], &Vec::from_iter(flows.iter().map(String::as_str)));
-        assert_eq!(suggestion.policies[0].policy.ports.len(), allowed);
+        assert_eq!(suggestion.policies[0].policy.ports.listed().len(), allowed);
         let range = format!("30000-{}", 29_995 + 5 * count);
-        assert_eq!(suggestion.ranges[0].policy.port_ranges(), [range.parse().unwrap()]);
+        assert_eq!(suggestion.ranges[0].policy.ports.merged(), [range.parse().unwrap()]);
         assert!(suggestion.warnings[0].contains(&range));
     }
 }
@@ -268,7 +270,7 @@ proptest! {
         for section in suggestion.other_networks.iter().chain([&suggestion]) {
             let (n, network) = if section.network == front.name { (1, &front) } else { (2, &back) };
             for SuggestedPolicy { policy, .. } in &section.policies {
-                after.policies.push((n, validate::policy(policy.clone(), network).unwrap()));
+                after.policies.push((n, validate::policy(policy.clone().into(), network).unwrap()));
             }
         }
         let cluster = after.cluster();
@@ -454,7 +456,10 @@ fn observed(Snapshot { cluster, .. }: &Snapshot, flows: &[&str]) -> Observations
 /// Returns the values of each policy's keys.
 fn lines(suggestion: &Suggestion) -> Vec<String> {
     let line = |suggested: &SuggestedPolicy| {
-        let values = of_policy(&suggested.policy).0.into_iter().map(|(_, value)| value.to_string());
+        let values = of_policy(&suggested.policy.clone().into())
+            .0
+            .into_iter()
+            .map(|(_, value)| value.to_string());
         Vec::from_iter(values).join(" ").replace(['"', '[', ']'], "")
     };
     suggestion.policies.iter().map(line).collect()

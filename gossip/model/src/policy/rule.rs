@@ -1,0 +1,166 @@
+//! The parsed form of a policy, on which every decision is based.
+
+use std::net::IpAddr;
+
+use super::{Domain, PolicyAction, PolicyPorts, Resolvable, Selector};
+use crate::Cidr;
+
+/// A parsed [`Policy`](super::Policy). That struct is only the format of records and requests.
+#[derive(Clone, Debug, Eq, PartialEq)]
+#[doc(hidden)]
+pub struct PolicyRule {
+    pub action: PolicyAction,
+    /// Whether a deny policy only records the connections that it would deny.
+    pub audit: bool,
+    pub from: Selector,
+    pub target: PolicyTarget,
+    pub ports: PolicyPorts,
+    /// Whether this is a deny policy with a part that this release cannot read. To fail closed, the
+    /// rule then matches every value of that part.
+    pub is_widened: bool,
+}
+
+/// The destinations of a policy.
+#[derive(Clone, Debug, Eq, PartialEq)]
+#[doc(hidden)]
+pub enum PolicyTarget {
+    /// Endpoints of the same network.
+    Containers(Selector),
+    /// Destinations outside the network. Only a newer release may combine several kinds.
+    Outside(Vec<Egress>),
+    /// The sources themselves and all egress, until a Unix time. Only default denies are lifted.
+    Learning { until: u64 },
+}
+
+/// One kind of destination outside the network. Only an allow policy has other kinds than ranges.
+#[derive(Clone, Debug, Eq, PartialEq)]
+#[doc(hidden)]
+pub enum Egress {
+    Ranges(Vec<Cidr>),
+    /// The addresses that DNS has returned for these names.
+    Domains(Vec<Domain>),
+    /// DNS queries for these names, but no connections.
+    Lookups(Vec<Resolvable>),
+    /// The source's own host.
+    Host,
+}
+
+impl PolicyRule {
+    /// Creates an enforced rule for all ports.
+    pub fn new(action: PolicyAction, from: Selector, target: impl Into<PolicyTarget>) -> Self {
+        let (target, ports) = (target.into(), PolicyPorts::All);
+        Self { action, audit: false, from, target, ports, is_widened: false }
+    }
+
+    /// Returns whether the rule applies to connections that leave the network.
+    pub fn is_egress(&self) -> bool {
+        match self.target {
+            PolicyTarget::Containers(_) => false,
+            PolicyTarget::Outside(_) | PolicyTarget::Learning { .. } => true,
+        }
+    }
+
+    /// Returns the selector of the destination endpoints, unless the rule affects only egress.
+    pub fn destination(&self) -> Option<&Selector> {
+        match &self.target {
+            PolicyTarget::Containers(to) => Some(to),
+            PolicyTarget::Outside(_) => None,
+            PolicyTarget::Learning { .. } => Some(&self.from),
+        }
+    }
+
+    /// Returns the `--to` selector, if the target is containers.
+    pub fn to(&self) -> Option<&Selector> {
+        self.destination().filter(|_| !self.is_egress())
+    }
+
+    /// Iterates over the `--from` and `--to` selectors.
+    pub fn selectors(&self) -> impl Iterator<Item = &Selector> {
+        [&self.from].into_iter().chain(self.to())
+    }
+
+    pub fn egress(&self) -> &[Egress] {
+        match &self.target {
+            PolicyTarget::Outside(kinds) => kinds,
+            PolicyTarget::Containers(_) | PolicyTarget::Learning { .. } => &[],
+        }
+    }
+
+    pub fn ranges(&self) -> &[Cidr] {
+        let mut all = self.egress().iter();
+        all.find_map(|it| if let Egress::Ranges(ranges) = it { Some(&ranges[..]) } else { None })
+            .unwrap_or_default()
+    }
+
+    pub fn domains(&self) -> &[Domain] {
+        let mut all = self.egress().iter();
+        all.find_map(|it| if let Egress::Domains(names) = it { Some(&names[..]) } else { None })
+            .unwrap_or_default()
+    }
+
+    /// Returns whether this is a domain policy, even if none of its domains can be read.
+    pub fn has_domains(&self) -> bool {
+        self.egress().iter().any(|it| matches!(it, Egress::Domains(_)))
+    }
+
+    pub fn is_lookup(&self) -> bool {
+        self.egress().iter().any(|it| matches!(it, Egress::Lookups(_)))
+    }
+
+    pub fn is_to_host(&self) -> bool {
+        self.egress().contains(&Egress::Host)
+    }
+
+    pub fn is_learning(&self) -> bool {
+        matches!(self.target, PolicyTarget::Learning { .. })
+    }
+
+    /// Returns whether the rule denies all connections between endpoints, or all egress of an address
+    /// family. Any other deny policy is *explicit*.
+    pub fn is_default_deny(&self) -> bool {
+        self.action == PolicyAction::Deny
+            && !(self.audit || self.is_widened)
+            && self.ports == PolicyPorts::All
+            && self.selectors().all(Selector::is_any)
+            && self.ranges().iter().all(|range| range.net().prefix_len() == 0)
+    }
+
+    /// Returns whether one of the rule's ranges contains `ip`.
+    pub fn covers_address(&self, ip: IpAddr) -> bool {
+        self.ranges().iter().any(|range| range.contains(ip))
+    }
+
+    /// Returns whether the rule allows egress to the addresses of `name`, which is in lower case and
+    /// has no trailing dot.
+    pub fn covers_name(&self, name: &str) -> bool {
+        self.domains().iter().any(|domain| domain.matches(name))
+    }
+
+    /// Returns whether the rule allows DNS queries for `name`, with or without egress.
+    pub fn resolves(&self, name: &str) -> bool {
+        self.egress().iter().any(|egress| match egress {
+            Egress::Domains(domains) => domains.iter().any(|it| it.matches(name)),
+            Egress::Lookups(names) => names.iter().any(|it| it.matches(name)),
+            Egress::Ranges(_) | Egress::Host => false,
+        })
+    }
+}
+
+impl Egress {
+    /// Returns all addresses of both families.
+    pub fn everywhere() -> Self {
+        Self::Ranges(["0.0.0.0/0", "::/0"].map(|all| all.parse().expect("a valid range")).into())
+    }
+}
+
+impl From<Selector> for PolicyTarget {
+    fn from(to: Selector) -> Self {
+        Self::Containers(to)
+    }
+}
+
+impl From<Egress> for PolicyTarget {
+    fn from(egress: Egress) -> Self {
+        Self::Outside(vec![egress])
+    }
+}

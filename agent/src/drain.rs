@@ -12,6 +12,16 @@ use nix::{
     unistd::Pid,
 };
 use tokio::sync::watch;
+use weft_control::{
+    Snapshot,
+    cluster::{
+        Cluster,
+        lookup::{self, Reference},
+    },
+    refusal::{Refusal, RefusalKind},
+    request::DrainTarget,
+    state::LocalEndpoint,
+};
 use weft_model::{Chain, CollectTree as _, EndpointId, NetworkId, NodeId};
 use weft_vxlan::DataPlane;
 
@@ -22,14 +32,6 @@ use crate::{
     health::EngineContainers,
     host::sandbox::Locate,
     labels,
-};
-use weft_control::{
-    Snapshot,
-    cluster::Cluster,
-    lookup::{self, Reference},
-    refusal::{Refusal, RefusalKind},
-    request::DrainTarget,
-    state::LocalEndpoint,
 };
 
 /// The maximum number of peers in the progress of one endpoint.
@@ -369,6 +371,11 @@ fn without_peers(all: Vec<DrainDetails>) -> Vec<DrainStatus> {
 
 #[cfg(test)]
 mod tests {
+    use weft_control::{
+        fixture::{Builder, endpoint, network, node_id, state_with},
+        projection::{Acknowledged, drained},
+        state::LocalState,
+    };
     use weft_desired::{
         DesiredServices as Desired, NetworkBalance, NetworkServicesStatus as NetworkStatus, Pool,
         ServicesStatus as Status,
@@ -377,11 +384,6 @@ mod tests {
     use weft_model::{Condition, Network, ServiceRecord, ServiceState};
 
     use super::*;
-    use weft_control::{
-        fixture::{Builder, endpoint, network, node_id, state_with},
-        projection::{Acknowledged, drained},
-        state::LocalState,
-    };
 
     #[test]
     fn drain_waits_for_live_nodes_on_the_network() {

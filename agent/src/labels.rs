@@ -9,7 +9,7 @@ use weft_control::{
     cluster::Cluster,
     limits::{MAX_FIELD_BYTES, label_bytes},
     request::SERVICE_LABEL,
-    service_labels::ServiceLabels,
+    services::labels::ServiceLabels,
 };
 use weft_dns::NAMED_PORT_PREFIX;
 use weft_model::{

@@ -10,7 +10,7 @@ use serde_json::{from_value, json};
 use weft_control::{
     Config, Controller, Effect, Event, KernelResult, KernelWork, Now, Start,
     fixture::{Builder, host_context, node_id},
-    peer_cache::PeerCache,
+    records::peer_cache::PeerCache,
     request::{Answer, AttachRequest, Request, RequestId, Sandbox, ServiceName, ServiceOrder},
     state::LocalState,
 };

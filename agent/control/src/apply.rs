@@ -20,7 +20,7 @@ pub use self::{
 };
 use crate::{
     request::{CreateNetwork, CreateService},
-    service_options::Extended,
+    services::options::Extended,
 };
 
 /// A service in the form of the request that creates it.

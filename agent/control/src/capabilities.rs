@@ -16,8 +16,7 @@ use weft_model::{
 use crate::{
     cluster::Cluster,
     refusal::{Refusal, RefusalKind},
-    service_labels::ServiceLabels,
-    service_options::Options,
+    services::{labels::ServiceLabels, options::Options},
 };
 
 /// The label of a network that every agent creates in Docker with the option `weft.gateway`.
@@ -232,10 +231,8 @@ fn check<'a>(
 
 #[cfg(test)]
 mod tests {
-    use weft_model::Policy;
-
     use serde_json::json;
-    use weft_model::{Capabilities, Driver};
+    use weft_model::{Capabilities, Driver, Policy};
 
     use super::*;
     use crate::fixture::{Builder, network, node_id};

@@ -9,10 +9,8 @@ mod docker;
 mod identity;
 mod listings;
 mod lost_changes;
-mod policies;
-mod services;
-mod backend_state;
-mod vips;
+pub mod lookup;
+pub(crate) mod reference;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,27 +18,32 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-use weft_model::{AgentLiveness, ClusterView, CollectTree as _, Liveness, Member};
 use weft_model::{
-    Endpoint, EndpointId, Label, MacAddr, Network, NetworkId, NetworkRecord, Node, NodeId, Vni,
+    AgentLiveness, ClusterView, CollectTree as _, Endpoint, EndpointId, Label, Liveness, MacAddr,
+    Member, Network, NetworkId, NetworkRecord, Node, NodeId, Vni,
 };
 
-use self::changes::Changes;
-pub use self::{
-    backend_state::BackendState,
-    services::{Backend, LabelFault, LabelFaultKind, ServiceView},
+use self::{changes::Changes, reference::Reference};
+use crate::{
+    addresses::floating_claim::ASSIGNED,
+    policies::view::{Policies, merge_policies},
+    services::view::{Services, derive_services},
 };
 #[doc(hidden)]
-pub use self::{lost_changes::LostChange, services::Readiness};
-pub use crate::listing::Listing;
-#[doc(hidden)]
-pub use crate::listing::{ContainerListing, RunState};
-use crate::{floating_claim::ASSIGNED, reference::Reference};
+pub use crate::{
+    cluster::lost_changes::LostChange,
+    records::listing::{ContainerListing, RunState},
+    services::view::Readiness,
+};
+pub use crate::{
+    records::listing::Listing,
+    services::view::{Backend, BackendState, LabelFault, LabelFaultKind, ServiceView},
+};
 
 /// An immutable snapshot of the cluster, derived from the records that this node has.
 #[derive(Clone, Debug, Default)]
 pub struct Cluster {
-    view: Arc<ClusterView>,
+    pub(crate) view: Arc<ClusterView>,
     networks: BTreeMap<NetworkId, Arc<Network>>,
     removed: BTreeSet<NetworkId>,
     /// The subset of `removed` whose removal is undone if any node has an endpoint in the network.
@@ -49,7 +52,7 @@ pub struct Cluster {
     names: BTreeMap<Label, NetworkId>,
     /// Maps each disabled network to the network that won the conflict over its name, VNI or tag.
     conflicts: BTreeMap<NetworkId, NetworkId>,
-    parts: BTreeMap<NetworkId, Arc<NetworkState>>,
+    pub(crate) parts: BTreeMap<NetworkId, Arc<NetworkState>>,
 }
 
 /// The derived state of one network.
@@ -61,17 +64,17 @@ pub(crate) struct NetworkState {
     /// The endpoints, sorted by id, each with its node and whether that is alive.
     endpoints: Vec<(NodeId, bool, Arc<Endpoint>)>,
     has_floating: bool,
-    services: services::Services,
-    policies: Arc<policies::Policies>,
+    pub(crate) services: Services,
+    pub(crate) policies: Arc<Policies>,
     has_draining: bool,
     refused: OnceLock<BTreeMap<NodeId, u64>>,
 }
 
 /// The key of an endpoint in the [`ClusterView`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
-struct EndpointKey {
-    node: NodeId,
-    endpoint: EndpointId,
+pub(crate) struct EndpointKey {
+    pub(crate) node: NodeId,
+    pub(crate) endpoint: EndpointId,
 }
 
 /// An endpoint, together with its node and that node's liveness.
@@ -288,7 +291,7 @@ impl Cluster {
         })
     }
 
-    fn placed(&self, network: NetworkId, place: EndpointKey) -> Placed<'_> {
+    pub(crate) fn placed(&self, network: NetworkId, place: EndpointKey) -> Placed<'_> {
         let member = &self.view.members[&place.node];
         let endpoint = &member.endpoints[&network][&place.endpoint];
         Placed { node: place.node, endpoint, alive: member.liveness == Liveness::Alive }
@@ -365,10 +368,10 @@ fn part(
     let has_floating = endpoints.iter().any(|(.., it)| it.may_take(network).next().is_some());
     let same = before.filter(|_| changes.keep(network.id, |member| &member.services));
     let services =
-        services::services(view, network, &ipam_records, &places, same.map(|it| &it.services));
+        derive_services(view, network, &ipam_records, &places, same.map(|it| &it.services));
     let policies = match before.filter(|_| changes.keep(network.id, |member| &member.policies)) {
         Some(same) => Arc::clone(&same.policies),
-        None => Arc::new(policies::policies(view, network.id)),
+        None => Arc::new(merge_policies(view, network.id)),
     };
     let conditions = view.members.values().filter_map(|member| member.conditions.get(&network.id));
     let has_draining = conditions.flat_map(BTreeMap::values).any(|condition| condition.draining);

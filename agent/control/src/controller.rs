@@ -37,6 +37,8 @@ mod lookup;
 mod macvlan;
 mod pending;
 mod port_scan;
+pub(crate) mod event;
+pub(crate) mod store;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -64,14 +66,18 @@ pub use self::{
     dry_run::{DryRun, Fork},
     exposure::HOST_SANDBOX,
 };
-use crate::{
+use self::{
     event::{Effect, Event, KernelWork, Now, Snapshot, Verdicts},
-    peer_cache::PeerCache,
+    store::{Store, Write},
+};
+use crate::{
     projection::{Aliases, HostContext},
-    publisher::{Publisher, bounded},
+    records::{
+        peer_cache::PeerCache,
+        publisher::{Publisher, bounded},
+    },
     request::{Answer, Request, RequestId},
     state::{LocalState, Orphan},
-    store::{Store, Write},
 };
 
 /// The maximum time a request waits for an address or port that may become available.

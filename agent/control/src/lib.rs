@@ -13,6 +13,9 @@
 //! 3. [`projection`] computes the desired kernel state, the DNS directory and this node's records.
 //! 4. The controller returns [`Effect`]s. The agent executes them and reports the results and the
 //!    data plane status as new events.
+//!
+//! The rules for each subject are in its folder: `networks`, `policies`, `services`, `names`,
+//! `addresses` and `records`. A subject's `view` is its part of the cluster snapshot.
 
 mod compat;
 #[cfg(any(test, feature = "fixture"))]
@@ -21,45 +24,33 @@ mod controller;
 #[doc(hidden)]
 pub mod apply;
 pub mod validate;
-mod event;
-mod store;
-mod publisher;
 pub mod projection;
 #[doc(hidden)]
-pub mod tenancy;
-pub mod state;
-pub mod definition;
+pub mod networks;
 #[doc(hidden)]
-pub mod address_plan;
-pub mod lookup;
+pub mod policies;
+#[doc(hidden)]
+pub mod services;
+#[doc(hidden)]
+pub mod names;
+#[doc(hidden)]
+pub mod addresses;
+#[doc(hidden)]
+pub mod records;
+pub mod state;
 pub mod capabilities;
 pub mod cluster;
-pub mod peer_cache;
-pub mod service_labels;
-mod service_definition;
-mod policy_definition;
-pub mod settings_definition;
 pub mod request;
-#[doc(hidden)]
-pub mod service_options;
-mod merge;
-pub mod port_index;
-mod host_port;
-#[doc(hidden)]
-pub mod rosters;
-mod listing;
-mod floating_claim;
-mod weight;
-mod reference;
 pub mod syntax;
 pub mod limits;
 pub mod refusal;
 
+pub use self::addresses::floating_claim::FloatingReading;
+pub use self::controller::event::{
+    AttachWork, DefaultRoute, Effect, Event, KernelResult, KernelWork, Now, Snapshot, Verdicts,
+};
+pub use self::controller::store::Durable;
+pub use compat::root::*;
 pub use controller::{Config, Controller, GRANT_DEADLINE, HOST_SANDBOX, Start};
 #[doc(hidden)]
 pub use controller::{DryRun, Fork};
-pub use event::{
-    AttachWork, DefaultRoute, Effect, Event, KernelResult, KernelWork, Now, Snapshot, Verdicts,
-};
-pub use floating_claim::FloatingReading;
-pub use store::Durable;

@@ -4,8 +4,6 @@
 //! each request as an [`Event`](crate::Event) and receives the response as an
 //! [`Effect`](crate::Effect).
 
-mod policy;
-
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
@@ -22,13 +20,13 @@ use weft_model::{
 };
 
 #[doc(hidden)]
-pub use self::policy::PolicyFields;
+pub use crate::policies::fields::PolicyFields;
 use crate::{
-    floating_claim::FloatingReading,
+    addresses::floating_claim::FloatingReading,
     limits::{MAX_PORTS, label_bytes, refuse_bulk, too_many_ports},
-    listing::Listing,
+    records::listing::Listing,
     refusal::{Refusal, refuse},
-    service_options::{Extended, Options},
+    services::options::{Extended, Options},
 };
 
 /// Identifies a request until its response is sent. The caller chooses the id and must never reuse
@@ -93,7 +91,7 @@ pub enum Request {
     SetListing(EndpointId, Option<Listing>),
     /// Publishes a listing that also has the container's state and members.
     #[doc(hidden)]
-    ListContainer(EndpointId, Box<crate::listing::ContainerListing>),
+    ListContainer(EndpointId, Box<crate::records::listing::ContainerListing>),
     /// Publishes the names of this host's projects.
     #[doc(hidden)]
     SetRoster(weft_zone::Roster),

@@ -7,6 +7,7 @@
 mod endpoints;
 mod networks;
 mod services;
+pub(crate) mod stale;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +19,10 @@ use weft_model::{
     CollectTree as _, Endpoint, EndpointId, Label, ListingPart, NetworkId, NodeId, PolicyRecord,
 };
 
-use crate::{host_port::host_ports, port_index::PortIndex, request::Sandbox};
+use crate::{
+    request::Sandbox,
+    services::{host_port::host_ports, port_index::PortIndex},
+};
 
 pub use self::{
     endpoints::{EndpointState, Endpoints, LocalEndpoint, Orphan},

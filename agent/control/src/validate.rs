@@ -5,12 +5,14 @@ use weft_model::{Network, NetworkId, NodeId, Policy};
 
 use crate::{
     cluster::Cluster,
-    definition::define,
-    policy_definition,
+    networks::definition::define,
+    policies::definition as policy_definition,
     refusal::{Refusal, refuse},
     request::{CreateNetwork, CreateService, ServiceOrder, Vip},
-    service_definition::{Change, changed, check},
-    service_options::Extended,
+    services::{
+        definition::{Change, changed, check},
+        options::Extended,
+    },
 };
 
 /// Returns the network that `request` would create in an empty cluster.

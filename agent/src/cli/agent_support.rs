@@ -7,7 +7,7 @@ use serde_json::Value;
 use weft_control::{
     capabilities::DOCKER_BINDING_LABEL,
     request::CreateNetwork,
-    service_options::{OPTIONS, Options},
+    services::options::{OPTIONS, Options},
 };
 use weft_model::{Label, Policy, Publication, QualifiedName, reserved::DecodedPolicy};
 

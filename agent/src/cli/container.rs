@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use anyhow::{Context, bail};
-use weft_control::lookup::Reference;
+use weft_control::cluster::lookup::Reference;
 use weft_model::{CollectTree as _, Label};
 use weft_vxlan::Namespace;
 

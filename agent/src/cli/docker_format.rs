@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde_json::{Map, Value, json};
 use time::OffsetDateTime;
-use weft_control::lookup::Reference;
+use weft_control::cluster::lookup::Reference;
 use weft_model::{CollectTree as _, Family, Network, Pool};
 
 use crate::{

@@ -8,7 +8,7 @@ use std::{
 
 use clap::Args;
 use serde::de::DeserializeOwned;
-use weft_control::lookup::Reference;
+use weft_control::cluster::lookup::Reference;
 use weft_model::{CollectTree as _, EndpointId, project_labels};
 
 pub(super) use self::progress::Wait;

@@ -1,6 +1,6 @@
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
-use weft_control::lookup::Reference;
+use weft_control::cluster::lookup::Reference;
 
 use super::{Client, client::encode, docker_format, output::Output, service};
 use crate::api::types::{EndpointStatus, NetworkStatus, NodeStatus, ServiceDetails};

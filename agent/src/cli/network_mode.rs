@@ -1,4 +1,4 @@
-use weft_control::lookup::Reference;
+use weft_control::cluster::lookup::Reference;
 use weft_model::Label;
 
 use super::{attach::EndpointOptions, container};

@@ -1,6 +1,6 @@
 use clap::{Args, Subcommand};
 use serde_json::json;
-use weft_control::lookup::Reference;
+use weft_control::cluster::lookup::Reference;
 use weft_model::{Label, NodeId};
 
 use super::{

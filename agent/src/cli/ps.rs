@@ -2,7 +2,7 @@ use std::io::Write as _;
 
 use clap::Args;
 use serde_json::{Value, json};
-use weft_control::lookup::{self, Reference};
+use weft_control::cluster::lookup::{self, Reference};
 use weft_model::NetworkId;
 
 use super::{

@@ -10,7 +10,7 @@ use std::{
 use anyhow::Context;
 use clap::Args;
 use nix::unistd::{AccessFlags, access};
-use weft_control::lookup::Reference;
+use weft_control::cluster::lookup::Reference;
 use weft_model::CollectTree as _;
 
 use super::{

@@ -5,8 +5,10 @@ use std::{
 };
 
 use clap::{Args, Subcommand};
-use weft_control::apply::Change;
-use weft_control::service_options::{Extended, OPTIONS, Options};
+use weft_control::{
+    apply::Change,
+    services::options::{Extended, OPTIONS, Options},
+};
 use weft_model::{Label, Publication, PublishMode, QualifiedName, ServicePort};
 
 use super::{

@@ -2,7 +2,7 @@
 
 use clap::{Arg, ArgMatches, Args, Command, FromArgMatches};
 use serde_json::Value;
-use weft_control::service_options::{OPTIONS, Options, Syntax};
+use weft_control::services::options::{OPTIONS, Options, Syntax};
 use weft_model::CollectTree as _;
 
 use super::duration;

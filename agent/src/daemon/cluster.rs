@@ -8,7 +8,7 @@ use std::{
 
 use time::OffsetDateTime;
 use tokio::sync::watch;
-use weft_control::{Controller, peer_cache::PeerCache};
+use weft_control::{Controller, records::peer_cache::PeerCache};
 use weft_gossip::{Gossip, Statement, Statements, quic::QuicCarrier};
 use weft_model::{CollectTree as _, Label, Node, NodeId};
 

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
-use weft_control::{Snapshot, cluster::Cluster, request::Sandbox, rosters::Rosters};
+use weft_control::{Snapshot, cluster::Cluster, names::rosters::Rosters, request::Sandbox};
 use weft_dns::{Container, ProjectHistory, ProjectNames, Roster, short_names};
 use weft_gossip::identity::StateFile;
 use weft_model::{CollectTree as _, NetworkId, dependencies};

@@ -8,7 +8,7 @@ use std::path::Path;
 use anyhow::Context as _;
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
-use weft_control::{address_plan::AddressPlan, state::LocalState};
+use weft_control::{addresses::plan::AddressPlan, state::LocalState};
 use weft_gossip::identity::StateFile;
 use weft_model::Node;
 

@@ -13,7 +13,7 @@ use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
 use weft_control::{
     capabilities,
-    lookup::{self, Reference},
+    cluster::lookup::{self, Reference},
     refusal::{Refusal, RefusalKind},
 };
 use weft_gossip::{

@@ -13,7 +13,7 @@ use std::{
 
 use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
-use weft_control::peer_cache::PeerCache;
+use weft_control::records::peer_cache::PeerCache;
 use weft_gossip::{
     ClusterView,
     identity::{FileError, StateFile, create_directory, off_worker},

@@ -22,7 +22,11 @@ mod echo;
 
 use std::{sync::Arc, time::Duration};
 
-use weft_control::{Snapshot, cluster::Placed, lookup, refusal::Refusal};
+use weft_control::{
+    Snapshot,
+    cluster::{Placed, lookup},
+    refusal::Refusal,
+};
 use weft_gossip::quic::QuicCarrier;
 use weft_model::{EndpointId, Label, Network, Protocol};
 use weft_vxlan::Namespace;

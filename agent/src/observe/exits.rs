@@ -17,7 +17,7 @@ use tokio::{
     time::{self, Instant},
 };
 use tokio_util::sync::CancellationToken;
-use weft_control::{lookup, refusal::Refusal, state::LocalState};
+use weft_control::{cluster::lookup, refusal::Refusal, state::LocalState};
 use weft_gossip::identity::StateFile;
 use weft_model::{EndpointId, NetworkId};
 

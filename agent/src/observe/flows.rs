@@ -25,8 +25,7 @@ use serde::Deserialize;
 use tokio::task::JoinSet;
 use weft_control::{
     Snapshot,
-    cluster::Cluster,
-    lookup,
+    cluster::{Cluster, lookup},
     projection::all_policies,
     refusal::{Refusal, RefusalKind},
 };
@@ -49,11 +48,13 @@ use super::{
     diagnosis::Diagnosis,
     status::{Report, label},
 };
-use crate::api::types::{
-    FLOW_HISTORY, Flow, FlowGap, FlowGapReason, FlowReport, FlowVerdict, Observations,
-    ObservedFlow, Queries, Suggestion,
+use crate::{
+    api::types::{
+        FLOW_HISTORY, Flow, FlowGap, FlowGapReason, FlowReport, FlowVerdict, Observations,
+        ObservedFlow, Queries, Suggestion,
+    },
+    dns::lookups::QueryCount,
 };
-use crate::dns::lookups::QueryCount;
 
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -8,13 +8,9 @@ use std::{
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use weft_control::cluster::{Cluster, Placed, lookup};
 use weft_model::{
     Capability, Endpoint, EndpointId, Label, Labels, Liveness, Member, Network, NetworkId,
-};
-
-use weft_control::{
-    cluster::{Cluster, Placed},
-    lookup,
 };
 
 use crate::labels::{scrape_setting, scraped_ports};
@@ -254,10 +250,10 @@ const DEFAULT_PATH: &str = "/metrics";
 mod tests {
     use std::sync::Arc;
 
+    use weft_control::fixture::{Builder, network};
     use weft_gossip::Member;
 
     use super::*;
-    use weft_control::fixture::{Builder, network};
 
     fn labelled(network: &Network, name: &str, pairs: &[(&str, &str)]) -> impl FnOnce(&mut Member) {
         let (id, name) = (network.id, name.to_owned());

@@ -30,6 +30,14 @@ use weft_seal::Tunnel;
 use weft_vxlan::{DataPlane, Parents};
 
 pub(crate) use self::policies::policy_statuses;
+use weft_control::{
+    Snapshot,
+    cluster::{Cluster, Placed, lookup::network as find},
+    projection,
+    refusal::Refusal,
+    state::{EndpointState, LocalEndpoint},
+};
+
 use crate::{
     api::types::{
         Attached, EncryptionStatus, EndpointStatus, NetworkState, NetworkStatus, NodeLiveness,
@@ -39,15 +47,6 @@ use crate::{
     dns::{Listeners, sandboxes::RESOLVER},
     encryption::{Encryption, Readings},
     membership::{local_rules::LocalRules, tokens::rfc3339},
-};
-use weft_control::{
-    Snapshot,
-    cluster::{Cluster, Placed},
-    lookup::network as find,
-    projection,
-    refusal::Refusal,
-    state::EndpointState,
-    state::LocalEndpoint,
 };
 
 /// A handle for read-only queries about the cluster and this node. Cheap to clone.

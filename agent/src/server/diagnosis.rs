@@ -6,7 +6,7 @@ use axum::extract::{Path, RawQuery, State};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use serde_json::Value;
-use weft_control::{lookup, refusal::Refusal};
+use weft_control::{cluster::lookup, refusal::Refusal};
 use weft_model::{NodeId, Protocol};
 
 use super::{Answer, Api, Json, endpoint_id};

@@ -8,6 +8,11 @@ use axum::{
 };
 use schemars::JsonSchema;
 use serde::Deserialize;
+use weft_control::{
+    Snapshot,
+    cluster::lookup,
+    refusal::{Refusal, RefusalKind},
+};
 use weft_model::Liveness;
 
 use super::Json;
@@ -20,10 +25,6 @@ use crate::{
         extract::{Params, Refused, strict::Reads},
         routes::routes,
     },
-};
-use weft_control::{
-    Snapshot, lookup,
-    refusal::{Refusal, RefusalKind},
 };
 
 routes! { Report;

@@ -6,7 +6,7 @@ use axum::extract::State;
 use schemars::JsonSchema;
 use serde::{Deserialize, de::DeserializeOwned};
 use weft_control::{
-    lookup,
+    cluster::lookup,
     refusal::{Refusal, RefusalKind},
 };
 use weft_model::{Capability, EndpointId, NodeId};

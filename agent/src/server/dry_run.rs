@@ -3,7 +3,11 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use axum::extract::State;
-use weft_control::{apply::Change, cluster::Cluster, lookup, refusal::Refusal};
+use weft_control::{
+    apply::Change,
+    cluster::{Cluster, lookup},
+    refusal::Refusal,
+};
 use weft_gossip::identity::off_worker;
 use weft_model::{CollectTree as _, Network};
 

@@ -2,7 +2,11 @@
 
 use std::sync::Arc;
 
-use weft_control::{apply::Change, cluster::Cluster, lookup, refusal::Refusal};
+use weft_control::{
+    apply::Change,
+    cluster::{Cluster, lookup},
+    refusal::Refusal,
+};
 use weft_gossip::identity::off_worker;
 use weft_model::{Label, Network, Policy};
 

@@ -11,7 +11,7 @@ use axum::{
 };
 use tokio::sync::Semaphore;
 use weft_control::{
-    lookup,
+    cluster::lookup,
     refusal::{Refusal, RefusalKind},
 };
 

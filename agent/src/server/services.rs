@@ -1,6 +1,11 @@
 use axum::extract::{Path, State};
 use schemars::JsonSchema;
 use serde::Deserialize;
+use weft_control::{
+    refusal::Refusal,
+    request::{ServiceName, ServiceOrder},
+    services::options::{Extended, Options},
+};
 use weft_model::{CollectTree as _, Label, Protocol, Publication, QualifiedName};
 
 use super::{
@@ -9,12 +14,6 @@ use super::{
         server::routes::routes,
     },
     Answer, Api, Body, Created, Json, NetworkParam, Params, Refused,
-};
-use weft_control::{
-    refusal::Refusal,
-    request::ServiceName,
-    request::ServiceOrder,
-    service_options::{Extended, Options},
 };
 
 routes! { Api;

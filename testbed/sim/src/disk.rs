@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use rand::Rng;
-use weft_control::{peer_cache::PeerCache, state::LocalState};
+use weft_control::{records::peer_cache::PeerCache, state::LocalState};
 use weft_model::{ClusterView, NodeId};
 
 use crate::identity::Identity;

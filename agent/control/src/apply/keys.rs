@@ -12,7 +12,7 @@ use weft_model::{
 use super::{OWNER_LABEL, ServiceEntry};
 use crate::{
     request::Vip,
-    service_options::{OPTIONS, Options},
+    services::options::{OPTIONS, Options},
 };
 
 /// The keys of a table whose values differ from the defaults, in a canonical form.

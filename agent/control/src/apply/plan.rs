@@ -18,9 +18,9 @@ use super::{
     ServiceEntry, Step, keys::of_definition, of_policy, of_service, of_settings, step::describe,
 };
 use crate::{
-    host_port::clash,
     refusal::Refusal,
     request::{CreateNetwork, UpdateNetwork, Vip},
+    services::host_port::clash,
     validate,
 };
 

@@ -7,10 +7,13 @@ use serde::{Deserialize, Serialize};
 use weft_model::{DockerMode, Label, Policy, Publication, RESET_AFTER};
 
 use super::{ServiceEntry, of_policy};
-use crate::request::{
-    CreateNetwork, PolicyFields, Request, ServiceName, ServiceOrder, UpdateNetwork, UpdateService,
+use crate::{
+    request::{
+        CreateNetwork, PolicyFields, Request, ServiceName, ServiceOrder, UpdateNetwork,
+        UpdateService,
+    },
+    services::options::Extended,
 };
-use crate::service_options::Extended;
 
 /// A change that `weft apply` makes.
 #[derive(Clone, Debug, Serialize)]

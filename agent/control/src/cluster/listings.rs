@@ -62,7 +62,7 @@ mod tests {
 
     use crate::{
         fixture::{Builder, endpoint, network},
-        listing::Listing,
+        records::listing::Listing,
     };
 
     #[test]

@@ -3,7 +3,7 @@
 use weft_model::{Label, NetworkId, NodeId, Revised, reserved::Settings};
 
 use super::Cluster;
-use crate::merge::{self, Definition, Lost};
+use crate::records::merge::{self, Definition, Lost};
 
 /// An accepted change to one field of an object that a concurrent change has overridden.
 #[doc(hidden)]

@@ -4,7 +4,7 @@ use weft_model::{Condition, Driver, Policy, PolicyAction, Revised, Revision, Ser
 use super::*;
 use crate::{
     fixture::{Builder, endpoint, network, network_id, node_id},
-    merge::{Definition, Edit},
+    records::merge::{Definition, Edit},
 };
 
 fn names(cluster: &Cluster, id: NetworkId) -> Vec<(String, NodeId, bool)> {

@@ -19,10 +19,8 @@ use std::{
 
 use weft_model::{CollectTree as _, Label, NetworkId, NodeId, Revised};
 
-use crate::{
-    cluster::{Cluster, NetworkState},
-    event::Now,
-};
+use super::event::Now;
+use crate::cluster::{Cluster, NetworkState};
 
 /// The time in which a record reaches every connected member. Gossip converges much sooner.
 const CONVERGENCE_SECONDS: u64 = 60;

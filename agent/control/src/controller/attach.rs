@@ -18,13 +18,13 @@ use super::{
     port_scan::PortScan,
 };
 use crate::{
+    addresses::reuse::default_mac,
     capabilities,
-    definition::DEFAULT_BRIDGE,
+    networks::definition::DEFAULT_BRIDGE,
     projection::uplink_capacity,
     refusal::{Refusal, RefusalKind},
     request::{Applicant, Attach, AttachRequest, Description, PortRequest, Sandbox},
     state::{EndpointState, LocalEndpoint},
-    tenancy::default_mac,
 };
 
 /// Waits for the definition of a network that another host may just have created.

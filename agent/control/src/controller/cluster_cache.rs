@@ -15,9 +15,9 @@ use weft_model::{
 use super::{Controller, future_revisions::without_future};
 use crate::{
     cluster::Cluster,
-    peer_cache::PeerCache,
-    projection::{OwnRecords, RecordGroup, Stale},
-    state::LocalState,
+    projection::OwnRecords,
+    records::{peer_cache::PeerCache, projection::RecordGroup},
+    state::{LocalState, stale::Stale},
 };
 
 /// The minimum warm-up: the time after start-up during which the agent collects gossip and removes

@@ -1,13 +1,13 @@
 //! Dismisses the changes that lost a conflict.
 
 use super::Controller;
-use crate::{merge::Edit, refusal::Refusal, request::ServiceKey};
+use crate::{records::merge::Edit, refusal::Refusal, request::ServiceKey};
 
 impl Controller {
     /// Confirms the current definition of each object of `network` that has a lost change.
     pub(super) fn dismiss_conflicts(&mut self, network: &str) -> Result<(), Refusal> {
         let cluster = self.cache.cluster.clone();
-        let network = crate::lookup::network(&cluster, network)?;
+        let network = crate::cluster::lookup::network(&cluster, network)?;
         for record in cluster.service_records(network.id) {
             let key = ServiceKey { network: network.id, name: record.name.clone() };
             if let Some(edit) = self.record(&key).as_deref().and_then(Edit::dismissal) {

@@ -13,9 +13,12 @@ use std::{
 
 use weft_model::{EndpointId, Family, SandboxId};
 
-use super::{Controller, endpoint_lifecycle::RETRY_DELAY};
-use crate::{
+use super::{
+    Controller,
+    endpoint_lifecycle::RETRY_DELAY,
     event::{DefaultRoute, KernelWork},
+};
+use crate::{
     projection::gateway_ips,
     state::{EndpointState, Endpoints, LocalEndpoint},
 };

@@ -7,10 +7,9 @@ use weft_model::{
     reserved::container_state::is_engine_key,
 };
 
-use super::{Controller, lookup::unknown};
+use super::{Controller, event::Verdicts, lookup::unknown};
 use crate::{
     cluster::Cluster,
-    event::Verdicts,
     refusal::Refusal,
     request::DrainTarget,
     state::{Endpoints, LocalState},

@@ -7,17 +7,18 @@ use rand::Rng as _;
 use weft_model::CollectTree as _;
 
 use super::{
-    Config, Controller, DELEGATION_DEADLINE, Host, Start, cluster_cache::ClusterCache,
+    Config, Controller, DELEGATION_DEADLINE, Host, Start,
+    cluster_cache::ClusterCache,
+    event::{Effect, Event, KernelResult, KernelWork, Now},
     outputs::Mode,
+    store::Changes,
 };
 use crate::{
     apply::{Batch, Change},
     cluster::Cluster,
-    event::{Effect, Event, KernelResult, KernelWork, Now},
     refusal::Refusal,
     request::{Answer, Request, RequestId, Vip},
     state::LocalState,
-    store::Changes,
 };
 
 /// The state from which a [`DryRun`] starts.

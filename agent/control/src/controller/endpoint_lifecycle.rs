@@ -14,9 +14,12 @@ use weft_model::{
     CollectTree as _, EndpointId, Family, InterfaceName, MacAddr, Network, NetworkId,
 };
 
-use super::{Controller, pending::Waiter};
-use crate::{
+use super::{
+    Controller,
     event::{AttachWork, KernelResult, KernelWork},
+    pending::Waiter,
+};
+use crate::{
     projection::gateway_ips,
     refusal::{Refusal, RefusalKind},
     request::{Answer, CreateNetwork, RequestId, Sandbox},

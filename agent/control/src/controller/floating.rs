@@ -4,8 +4,8 @@ use weft_desired::Status;
 
 use super::Controller;
 use crate::{
-    floating_claim::{ASSIGNED, FloatingReading},
-    merge::next_revision,
+    addresses::floating_claim::{ASSIGNED, FloatingReading},
+    records::merge::next_revision,
 };
 
 impl Controller {

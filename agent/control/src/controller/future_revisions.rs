@@ -43,7 +43,7 @@ mod tests {
     use super::*;
     use crate::{
         fixture::{Builder, network},
-        merge::next_revision,
+        records::merge::next_revision,
     };
 
     #[test]

@@ -8,7 +8,7 @@ use weft_zone::Roster;
 use super::{Controller, lookup::unknown};
 use crate::{
     cluster::Listing,
-    listing::split,
+    records::listing::split,
     refusal::{Refusal, RefusalKind},
 };
 

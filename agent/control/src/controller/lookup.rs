@@ -6,7 +6,7 @@ use weft_model::{CollectTree as _, EndpointId, NetworkId};
 
 use super::Controller;
 use crate::{
-    lookup::{self, Reference},
+    cluster::lookup::{self, Reference},
     refusal::{Refusal, RefusalKind},
     request::Description,
     state::LocalEndpoint,

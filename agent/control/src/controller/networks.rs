@@ -4,11 +4,10 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use weft_model::{Capability, CollectTree as _, Label, Macvlan, Network, NetworkId};
 
-use super::Controller;
+use super::{Controller, event::KernelWork};
 use crate::{
     capabilities,
-    definition::{self, DEFAULT_BRIDGE, define_default_bridge},
-    event::KernelWork,
+    networks::definition::{self, DEFAULT_BRIDGE, define_default_bridge},
     refusal::{Refusal, RefusalKind},
     request::{Answer, CreateNetwork, RequestId},
     state::Networks,

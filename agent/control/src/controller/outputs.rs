@@ -1,6 +1,6 @@
 //! Emits the controller's outputs: the desired kernel state, the DNS directory and gossip records.
 //!
-//! Each output is derived again only where its inputs have changed. The [store](crate::store) tracks
+//! Each output is derived again only where its inputs have changed. The [store](super::store) tracks
 //! the local changes, and [`Cluster::shares`] identifies the networks whose records are the same.
 
 mod comparison;
@@ -15,16 +15,15 @@ use std::{
 use weft_desired::{Desired, DesiredServices, NetworkBalance, OverlayNetwork};
 use weft_model::{Bucket, Capability, CollectTree as _, EndpointId, Key, NetworkId, Record};
 
-use super::{Config, Controller};
+use super::{Config, Controller, event::Effect};
 use crate::{
     capabilities,
     cluster::Cluster,
-    event::Effect,
-    projection::{
-        Acknowledged, Aliases, Kernel, NamesProjection, RecordGroup, ServicesProjection, Stale,
-        carried, desired_network, desired_state_reusing, drained, stale_records,
-    },
-    state::LocalState,
+    networks::projection::{desired_network, desired_state_reusing},
+    projection::{Acknowledged, Aliases, Kernel, NamesProjection, carried, drained},
+    records::projection::{RecordGroup, stale_records},
+    services::projection::ServicesProjection,
+    state::{LocalState, stale::Stale},
 };
 
 #[derive(Debug)]

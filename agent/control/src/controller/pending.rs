@@ -11,9 +11,8 @@ use weft_desired::{HostPort, Taken};
 use weft_ipam::Ask;
 use weft_model::{EndpointId, NetworkId};
 
-use super::{Controller, GRANT_DEADLINE, port_scan::PortScan};
+use super::{Controller, GRANT_DEADLINE, event::KernelWork, port_scan::PortScan};
 use crate::{
-    event::KernelWork,
     refusal::{Refusal, RefusalKind},
     request::{
         Answer, Applicant, AttachRequest, PortRequest, RequestId, Reservation, ServiceOrder,

@@ -8,8 +8,8 @@ use super::Controller;
 use crate::{
     capabilities,
     limits::{MAX_LEARNING_SECONDS, MAX_POLICIES},
-    merge::{Edit, merge},
-    policy_definition,
+    policies::definition as policy_definition,
+    records::merge::{Edit, merge},
     refusal::Refusal,
 };
 
@@ -90,7 +90,7 @@ impl Controller {
 
     /// Looks up a network, and fails if its driver does not support policies.
     fn policy_network(&self, text: &str) -> Result<Arc<Network>, Refusal> {
-        let network = crate::lookup::network(&self.cache.cluster, text)
+        let network = crate::cluster::lookup::network(&self.cache.cluster, text)
             .map_err(|refusal| Refusal { field: Some("network"), ..refusal })?;
         policy_definition::check_driver(network)?;
         Ok(Arc::clone(network))

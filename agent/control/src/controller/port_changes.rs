@@ -13,6 +13,7 @@ use super::{
     lookup::unknown,
     pending::{PendingRequest, WaitReason},
     port_scan::PortScan,
+    store::Epoch,
 };
 use crate::{
     limits::{MAX_PORTS, too_many_ports},
@@ -20,7 +21,6 @@ use crate::{
     refusal::{Refusal, RefusalKind},
     request::{Answer, PortRequest, PublishedPort, RequestId},
     state::{EndpointState, LocalEndpoint},
-    store::Epoch,
 };
 
 /// The time allowed for the data plane to apply a change to published ports.

@@ -7,10 +7,10 @@ use weft_model::{AddressGrant, Endpoint, EndpointId, Family, MacAddr, Network, P
 
 use super::{Controller, pending::WaitReason};
 use crate::{
+    addresses::reuse as tenancy,
     refusal::{Refusal, RefusalKind},
     request::Applicant,
     state::EndpointState,
-    tenancy,
 };
 
 /// The maximum time a request waits for its predecessor to release an address.

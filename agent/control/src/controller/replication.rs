@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     cluster::Cluster,
-    merge::{Definition, has_conflict, is_unmerged, merge},
+    records::merge::{Definition, has_conflict, is_unmerged, merge},
     state::LocalState,
 };
 

@@ -6,15 +6,15 @@ use weft_model::EndpointId;
 
 use super::{
     Controller,
+    event::Effect,
     pending::{Pending, Waiter},
     port_changes::PortChange,
+    store::Epoch,
 };
 use crate::{
-    event::Effect,
     refusal::{Refusal, RefusalKind},
     request::{Answer, RequestId},
     state::EndpointState,
-    store::Epoch,
 };
 
 #[derive(Debug, Default)]

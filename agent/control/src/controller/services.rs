@@ -20,12 +20,14 @@ use super::{
 use crate::{
     capabilities,
     cluster::{Cluster, ServiceView},
-    merge::{Edit, merge},
-    port_index::PortIndex,
     projection::{carried, places},
+    records::merge::{Edit, merge},
     refusal::{Refusal, RefusalKind},
     request::{ServiceKey, ServiceName, ServiceOrder, Vip},
-    service_definition::{Change, changed, check, confirmed},
+    services::{
+        definition::{Change, changed, check, confirmed},
+        port_index::PortIndex,
+    },
     state::VipReservation,
 };
 

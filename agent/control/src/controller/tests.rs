@@ -18,9 +18,8 @@ use weft_desired::{Attached, Desired, DesiredServices};
 use weft_ipam::Timing;
 use weft_model::{ClusterView, Key, Liveness, Member, NetworkRecord, NodeId, Record};
 
-use super::*;
+use super::{event::KernelResult, *};
 use crate::{
-    event::KernelResult,
     fixture::{Builder, host_context, network, node_id},
     refusal::Refusal,
     request::{Attach, AttachRequest, Sandbox},

@@ -2,7 +2,7 @@ use std::{collections::BTreeSet, net::IpAddr, ops::Deref};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use weft_control::service_options::Extended;
+use weft_control::services::options::Extended;
 use weft_model::{
     Check, EndpointId, Label, Labels, NetworkId, NodeId, Prefer, Publication, ServicePort, Source,
     Spread,

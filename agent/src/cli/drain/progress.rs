@@ -9,7 +9,7 @@ use std::{
 use hyper::StatusCode;
 use serde::Serialize;
 use tokio::time::{self, Instant};
-use weft_control::lookup::Reference;
+use weft_control::cluster::lookup::Reference;
 use weft_model::{EndpointId, parse};
 
 use super::DrainIncomplete;
@@ -189,9 +189,10 @@ const QUIET_PERIOD: Duration = Duration::from_millis(1500);
 
 #[cfg(test)]
 mod tests {
+    use weft_control::fixture::node_id;
+
     use super::*;
     use crate::api::types::WaitedFor;
-    use weft_control::fixture::node_id;
 
     #[test]
     fn repeated_progress_is_printed_once() {

@@ -2,7 +2,7 @@
 
 use weft_control::{
     apply::{Current, Existing, ServiceEntry},
-    service_options::Options,
+    services::options::Options,
 };
 
 use crate::{

@@ -2,7 +2,7 @@
 
 use anyhow::Context;
 use clap::Args;
-use weft_control::{apply::Change, settings_definition};
+use weft_control::{apply::Change, networks::settings as settings_definition};
 use weft_model::{CollectTree as _, DockerMode, Label, NetworkSettings, PortRange, parse};
 
 use crate::{

@@ -3,6 +3,10 @@
 use std::{net::IpAddr, path::Path};
 
 use tokio::time;
+use weft_control::{
+    addresses::reuse::default_mac,
+    refusal::{Refusal, RefusalKind, refuse},
+};
 use weft_model::{Chain, EndpointId, Family, Label, Labels, Network};
 
 use super::{
@@ -20,10 +24,6 @@ use crate::{
     engines::{naming::use_id, retry::with_retry},
     host::clock,
     labels,
-};
-use weft_control::{
-    refusal::{Refusal, RefusalKind, refuse},
-    tenancy::default_mac,
 };
 
 impl Driver {

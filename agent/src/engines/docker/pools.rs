@@ -8,17 +8,17 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
+use weft_control::{
+    cluster::Cluster,
+    networks::definition::{Carriers, free_subnet, free_subnet_of_size, unique_local},
+    refusal::{Refusal, RefusalKind, refuse},
+};
 use weft_model::{CollectTree as _, Driver, Family, Label, Network, NetworkId, Subnet};
 
 use super::{
     desired::{Range, network_name},
     protocol::RequestPool,
     registry::{Pool, RegistryState},
-};
-use weft_control::{
-    cluster::Cluster,
-    definition::{Carriers, free_subnet, free_subnet_of_size, unique_local},
-    refusal::{Refusal, RefusalKind, refuse},
 };
 
 /// The maximum number of pools without a network. Docker keeps requesting pools while the result
@@ -181,8 +181,9 @@ fn pick(
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use weft_control::fixture::{Builder, network};
+
+    use super::*;
 
     fn ask(json: serde_json::Value) -> RequestPool {
         serde_json::from_value(json).unwrap()

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use time::OffsetDateTime;
 use tokio_util::sync::CancellationToken;
-use weft_control::{peer_cache::PeerCache, refusal::Refusal};
+use weft_control::{records::peer_cache::PeerCache, refusal::Refusal};
 use weft_gossip::{
     Entry, Liveness, Statement,
     identity::{Authority, Certificate, Identity},

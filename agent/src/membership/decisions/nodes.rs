@@ -5,7 +5,7 @@ use std::{net::SocketAddr, sync::Arc, time::Duration};
 use time::OffsetDateTime;
 use tokio::time::timeout;
 use weft_control::{
-    lookup::Reference,
+    cluster::lookup::Reference,
     refusal::{Refusal, RefusalKind},
 };
 use weft_gossip::{

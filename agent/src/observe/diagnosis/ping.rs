@@ -7,8 +7,7 @@ use serde::Deserialize;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 use weft_control::{
     Snapshot,
-    cluster::Placed,
-    lookup,
+    cluster::{Placed, lookup},
     projection::refusing,
     refusal::{Refusal, RefusalKind},
     state::{EndpointState, LocalEndpoint},

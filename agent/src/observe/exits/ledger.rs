@@ -13,7 +13,7 @@ use weft_control::{
     Snapshot,
     cluster::{Cluster, Readiness},
     request::Sandbox,
-    service_labels::ServiceLabels,
+    services::labels::ServiceLabels,
     state::{EndpointState, LocalEndpoint, LocalState},
 };
 use weft_model::{CollectTree as _, Endpoint, EndpointId, Label, NetworkId};

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_control::{Snapshot, cluster::Cluster, rosters::Rosters};
+use weft_control::{Snapshot, cluster::Cluster, names::rosters::Rosters};
 use weft_dns::{ClientKey, Collision};
 use weft_model::{
     Capability, CollectTree as _, Endpoint, Label, Liveness, Network, NetworkId, QualifiedName,

@@ -17,17 +17,17 @@ pub(super) use self::{
     availability::services, conflict_findings::conflict_findings, label_findings::label_findings,
     split_data::split_data,
 };
-use super::{Report, find, label};
-use crate::api::types::{
-    BackendStatus, PublicationStatus, PublishedPort, ServiceMode, ServiceStatus, TableStatus,
-};
 use weft_control::{
     Snapshot,
-    cluster::{Backend, Readiness, ServiceView},
-    lookup::Reference,
+    cluster::{Backend, Readiness, ServiceView, lookup::Reference},
     projection::{host_ports, is_local_only, places, source_in_force, weight},
     refusal::Refusal,
     request::ServiceKey,
+};
+
+use super::{Report, find, label};
+use crate::api::types::{
+    BackendStatus, PublicationStatus, PublishedPort, ServiceMode, ServiceStatus, TableStatus,
 };
 
 impl Report {

@@ -3,7 +3,7 @@
 use ipnet::IpNet;
 use weft_control::{
     Snapshot,
-    address_plan::{AddressPlan, Carriers, alias_conflict, subnet_conflict, twin},
+    addresses::plan::{AddressPlan, Carriers, alias_conflict, subnet_conflict, twin},
     projection::local_mtu,
 };
 use weft_model::Network;

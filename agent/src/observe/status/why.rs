@@ -66,7 +66,7 @@ fn records(
         .into_iter()
         .flat_map(|service| service.backends().map(|backend| (backend.endpoint.id, backend.state)))
         .collect_tree();
-    let (mut found, qualified) = (Vec::new(), weft_control::lookup::Reference::new(bare));
+    let (mut found, qualified) = (Vec::new(), weft_control::cluster::lookup::Reference::new(bare));
     if let Some((service, definition)) = service.zip(definition) {
         let writer = service.record.map_or(snapshot.me, |record| record.writer);
         let missing = definition.vips.len() > service.vips.len();

@@ -2,8 +2,10 @@
 //! simulator.
 
 use super::{Controller, Mode, keep_empty_buckets};
-use crate::projection::{
-    Kernel, NamesProjection, ServicesProjection, desired_network, desired_state, own_records,
+use crate::{
+    networks::projection::desired_network,
+    projection::{Kernel, NamesProjection, desired_state, own_records},
+    services::projection::ServicesProjection,
 };
 
 impl Controller {

@@ -9,12 +9,12 @@ use weft_model::{
 
 use crate::{
     capabilities,
+    cluster::lookup,
     controller::Controller,
-    lookup,
-    merge::{Edit, Field},
+    networks::settings as settings_definition,
+    records::merge::{Edit, Field},
     refusal::{Refusal, refuse},
     request::{ServiceKey, UpdateNetwork},
-    settings_definition,
 };
 
 impl Controller {

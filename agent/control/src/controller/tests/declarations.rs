@@ -192,5 +192,5 @@ fn learning_policy_is_removed_when_it_expires() {
     assert_eq!(hosts.cluster(2).policies(app).count(), 1);
     hosts.idle(60);
     assert_eq!(hosts.cluster(2).policies(app).count(), 0);
-    assert!(!hosts.cluster(3).policy_records(app).any(crate::merge::has_conflict));
+    assert!(!hosts.cluster(3).policy_records(app).any(crate::records::merge::has_conflict));
 }

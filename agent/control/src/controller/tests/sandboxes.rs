@@ -7,7 +7,7 @@ use serde_json::{from_value, json};
 
 use super::*;
 use crate::{
-    event::{AttachWork, DefaultRoute},
+    controller::event::{AttachWork, DefaultRoute},
     refusal::RefusalKind,
 };
 

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use weft_control::{
     Snapshot,
     cluster::{Cluster, LostChange},
-    port_index::PortIndex,
     projection::is_local_only,
+    services::port_index::PortIndex,
 };
 use weft_model::{Network, Publication};
 

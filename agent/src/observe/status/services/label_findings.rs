@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use weft_control::{
     Snapshot,
     cluster::{Cluster, LabelFault, LabelFaultKind},
-    port_index::PortIndex,
     request::ServiceKey,
+    services::port_index::PortIndex,
 };
 use weft_model::{NetworkId, PortRange, Publication};
 

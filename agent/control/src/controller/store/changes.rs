@@ -1,0 +1,126 @@
+//! Finds the outputs that a change to the durable state makes stale.
+
+use std::collections::BTreeMap;
+
+use weft_model::{
+    Bucket, EndpointId, NetworkId, SandboxId, changed_keys, differences, reserved::roster,
+};
+
+use crate::{
+    records::projection::RecordGroup,
+    request::Sandbox,
+    state::{Endpoints, LocalEndpoint, LocalState, Networks, Services, stale::Stale},
+};
+
+/// The outputs that have not followed the durable state yet. Each projection takes its own field.
+#[derive(Debug, Default)]
+pub(crate) struct Changes {
+    /// The networks whose desired kernel state is stale.
+    pub(crate) networks: Stale<NetworkId>,
+    /// Whether the ports that containers publish have changed. They take precedence over the ports
+    /// of services in all networks.
+    pub(crate) ports: bool,
+    pub(crate) records: Stale<RecordGroup>,
+    /// The sandboxes whose DNS client is stale.
+    pub(crate) sandboxes: Stale<SandboxId>,
+}
+
+impl Changes {
+    pub(crate) fn all() -> Self {
+        Self { networks: Stale::All, ports: true, records: Stale::All, sandboxes: Stale::All }
+    }
+
+    /// Adds the differences between two states. The patterns name every field, so that a new field
+    /// cannot be overlooked. Outputs depend on no field that they ignore.
+    pub(super) fn add(&mut self, old: &LocalState, new: &LocalState) {
+        let LocalState {
+            networks,
+            endpoints,
+            services,
+            policies,
+            listings,
+            spaces,
+            absent: _,
+            boot: _,
+        } = new;
+        self.add_networks(&old.networks, networks);
+        self.add_services(&old.services, services);
+        self.add_tables(&old.policies, policies);
+
+        let Endpoints { by_id, orphans, draining, drains_all, verdicts, stopping, rerouted: _ } =
+            endpoints;
+        let before = &old.endpoints;
+        // The record of an orphan lists its leases.
+        if before.orphans != *orphans || !orphans.is_empty() && old.spaces != *spaces {
+            *self = Self::all();
+        }
+        if before.drains_all != *drains_all {
+            self.records = Stale::All;
+        }
+        for (_, old, new) in differences(&before.by_id, by_id) {
+            old.into_iter().chain(new).for_each(|local| self.add_endpoint(local));
+        }
+        if old.listings.get(&roster::ENDPOINT) != listings.get(&roster::ENDPOINT) {
+            self.add_bucket(roster::NETWORK, roster::ENDPOINT);
+        }
+        let described = changed_keys(&before.verdicts, verdicts)
+            .chain(changed_keys(&before.stopping, stopping))
+            .chain(changed_keys(&old.listings, listings))
+            .chain(before.draining.symmetric_difference(draining).copied());
+        for local in described.filter_map(|id| by_id.get(&id)) {
+            self.add_bucket(local.endpoint.network, local.endpoint.id);
+        }
+    }
+
+    /// Adds an endpoint that has appeared, changed or gone.
+    pub(super) fn add_endpoint(
+        &mut self,
+        LocalEndpoint { endpoint, sandbox, ports, .. }: &LocalEndpoint,
+    ) {
+        self.networks.insert(endpoint.network);
+        // The containers of every network can reach the host's address in this one.
+        if *sandbox == Sandbox::Host {
+            self.networks = Stale::All;
+        }
+        self.ports |= !ports.is_empty();
+        self.add_bucket(endpoint.network, endpoint.id);
+        self.sandboxes.insert(endpoint.sandbox.clone());
+    }
+
+    fn add_bucket(&mut self, network: NetworkId, endpoint: EndpointId) {
+        self.records.insert(RecordGroup::Bucket(network, Bucket::of(endpoint)));
+    }
+
+    fn add_networks(&mut self, old: &Networks, new: &Networks) {
+        let Networks { by_id, removed, unused, uplinks, ended: _ } = new;
+        for id in changed_keys(&old.by_id, by_id) {
+            self.networks.insert(id);
+            self.records.insert(RecordGroup::Network(id));
+        }
+        changed_keys(&old.uplinks, uplinks).for_each(|id| self.networks.insert(id));
+        self.add_tables(&old.removed, removed);
+        for id in old.unused.symmetric_difference(unused) {
+            self.records.insert(RecordGroup::Tables(*id));
+        }
+    }
+
+    fn add_services(&mut self, old: &Services, new: &Services) {
+        let Services { records, drained, claimed, lost, vips: _ } = new;
+        self.add_tables(&old.records, records);
+        self.add_tables(&old.drained, drained);
+        // These select the backends during warm-up.
+        changed_keys(&old.drained, drained).for_each(|id| self.networks.insert(id));
+        if old.lost != *lost {
+            self.networks = Stale::All;
+        }
+        self.ports |= old.claimed != *claimed;
+    }
+
+    fn add_tables<T: PartialEq>(
+        &mut self,
+        old: &BTreeMap<NetworkId, T>,
+        new: &BTreeMap<NetworkId, T>,
+    ) {
+        changed_keys(old, new).for_each(|id| self.records.insert(RecordGroup::Tables(id)));
+    }
+}

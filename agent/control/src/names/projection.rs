@@ -1,0 +1,430 @@
+//! Computes the DNS directory from the cluster and from the state that the data plane has applied.
+
+mod owned;
+mod service_entries;
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    net::IpAddr,
+    sync::Arc,
+};
+
+use weft_desired::{NetworkBalance, OverlayNetwork};
+use weft_model::{
+    CollectTree as _, DnsName, Endpoint, EndpointId, Label, Network, NetworkId, NodeId, SandboxId,
+};
+use weft_zone::{
+    Attachment, Backend, BackendPort, Client, Directory, Entry, NetworkNames, Service,
+    SpanningServices,
+};
+
+use self::owned::OwnedProjection;
+use crate::{
+    cluster::{self, Cluster, NetworkState, ServiceView},
+    request::Sandbox,
+    services::weight::weight,
+    state::{LocalEndpoint, LocalState, Orphan, stale::Stale},
+};
+
+/// The label that sets an endpoint's port, such as `8080` or `53/udp`, when its service declares no
+/// ports.
+const PORT_LABEL: &str = "weft.port";
+
+/// Builds the DNS directory, reusing the names of unchanged networks and endpoints.
+#[derive(Debug)]
+pub struct NamesProjection {
+    domain: DnsName,
+    built: BTreeMap<NetworkId, CachedNames>,
+    clients: BTreeMap<SandboxId, Arc<Client>>,
+    /// The same clients, by each of their addresses.
+    by_address: BTreeMap<(NetworkId, IpAddr), Arc<Client>>,
+    owned: OwnedProjection,
+    /// The `incomplete` and `is_alone` flags of the last directory.
+    flags: Option<(bool, bool)>,
+    /// The networks that an earlier agent has set up, until the data plane has applied them again.
+    pub(crate) adopted: BTreeSet<NetworkId>,
+}
+
+/// The cached DNS names of one network, with the inputs they were built from.
+#[derive(Debug)]
+struct CachedNames {
+    /// `None` during warm-up, when names also depend on the local state and are always rebuilt.
+    part: Option<Arc<NetworkState>>,
+    carried: Option<AppliedNetwork>,
+    endpoints: EndpointEntries,
+    contents: Contents,
+    names: Arc<NetworkNames>,
+}
+
+/// The record of each endpoint, and its entry with all names and addresses.
+type EndpointEntries = BTreeMap<(EndpointId, NodeId), (Arc<Endpoint>, Arc<Entry>)>;
+
+/// The state of the local data plane, as last reported by its reconcilers.
+#[derive(Clone, Copy, Debug)]
+pub struct Kernel<'a> {
+    pub data_plane: &'a weft_desired::Status,
+    /// Whether the agent has just started and may still be missing peers' records.
+    pub warming_up: bool,
+}
+
+/// The DNS entries and services of one network, before indexing.
+#[derive(Debug, Eq, PartialEq)]
+struct Contents {
+    entries: Vec<Arc<Entry>>,
+    services: Vec<Service>,
+    spanning: SpanningServices,
+}
+
+impl NamesProjection {
+    pub fn new(domain: DnsName) -> Self {
+        let (built, clients, by_address, owned, adopted) = Default::default();
+        Self { domain, built, clients, by_address, owned, flags: None, adopted }
+    }
+
+    /// Builds the DNS directory: the names in every network, and the networks that each local
+    /// client may query.
+    ///
+    /// In a network with local endpoints, a remote endpoint resolves only once the kernel can
+    /// forward to it, and a VIP only once the kernel translates it. Endpoints on unreachable nodes
+    /// keep their names but have no addresses. After a restart, the kernel counts as current until
+    /// the network's first pass, which may take seconds on a host with many networks.
+    ///
+    /// During warm-up all nodes count as reachable, and queries wait for names that have no address
+    /// yet. Queries for unknown names also wait, unless this node has no peers.
+    pub fn directory(
+        &mut self,
+        me: NodeId,
+        cluster: &Cluster,
+        state: &LocalState,
+        kernel: Kernel<'_>,
+    ) -> Directory {
+        self.update(me, cluster, state, kernel, &Stale::All);
+        self.current(state)
+    }
+
+    /// Rebuilds the names of changed networks and the clients of the `stale` sandboxes. Returns
+    /// whether the directory may have changed.
+    pub(crate) fn update(
+        &mut self,
+        me: NodeId,
+        cluster: &Cluster,
+        state: &LocalState,
+        kernel: Kernel<'_>,
+        stale: &Stale<SandboxId>,
+    ) -> bool {
+        let warming_up = kernel.warming_up;
+        let flags = (warming_up, cluster.members().all(|member| member.id == me));
+        let mut has_changed = self.flags.replace(flags) != Some(flags);
+        // A client searches its networks in the order of their names.
+        let known = self.built.iter().map(|(id, built)| (*id, built.names.name()));
+        let has_same_networks = known.eq(cluster.networks().map(|it| (it.id, &it.name)));
+        let stale = if has_same_networks { stale } else { &Stale::All };
+        has_changed |= self.update_clients(cluster, state, stale);
+        has_changed |= self.owned.update(me, cluster, state, !stale.is_empty());
+
+        let active = state.endpoints.networks();
+        self.adopted.retain(|id| active.contains(id) && kernel.carried(*id).overlay.is_none());
+        let mut earlier = mem::take(&mut self.built);
+        for network in cluster.networks() {
+            let is_checked = active.contains(&network.id) && !self.adopted.contains(&network.id);
+            let carried = is_checked.then(|| kernel.carried(network.id));
+            let part = cluster.part(network.id).filter(|_| !warming_up).cloned();
+            let is_current = |before: &CachedNames| {
+                before.part.as_ref().zip(part.as_ref()).is_some_and(|(a, b)| Arc::ptr_eq(a, b))
+                    && before.carried == carried
+            };
+            let built = match earlier.remove(&network.id) {
+                Some(before) if is_current(&before) => CachedNames { carried, ..before },
+                mut before => {
+                    let known = before.as_mut().map(|it| mem::take(&mut it.endpoints));
+                    let mut endpoints = known.unwrap_or_default();
+                    let reach =
+                        DnsBuilder { me, cluster, state, carried: carried.as_ref(), warming_up };
+                    let contents = reach.contents(network.id, &mut endpoints);
+                    let same = before.filter(|before| {
+                        before.contents == contents && *before.names.name() == network.name
+                    });
+                    has_changed |= same.is_none();
+                    let names =
+                        same.map_or_else(|| Arc::new(index(network, &contents)), |it| it.names);
+                    CachedNames { part, carried, endpoints, contents, names }
+                }
+            };
+            self.built.insert(network.id, built);
+        }
+        has_changed
+    }
+
+    /// Rebuilds the clients of the `stale` sandboxes. Returns whether any client may have changed.
+    fn update_clients(
+        &mut self,
+        cluster: &Cluster,
+        state: &LocalState,
+        stale: &Stale<SandboxId>,
+    ) -> bool {
+        if stale.is_empty() {
+            return false;
+        }
+        let fresh = clients(cluster, state, stale);
+        let Stale::Only(sandboxes) = stale else {
+            self.by_address = fresh.values().flat_map(addresses).collect();
+            self.clients = fresh;
+            return true;
+        };
+        let before = sandboxes.iter().filter_map(|id| self.clients.remove_entry(id));
+        let before: BTreeMap<_, _> = before.collect_tree();
+        let has_changed = before != fresh;
+        self.clients.extend(fresh);
+        if has_changed {
+            // Two sandboxes can briefly have one address, so removing entries could lose a client.
+            self.by_address = self.clients.values().flat_map(addresses).collect();
+        }
+        has_changed
+    }
+
+    /// Returns the directory as of the last update.
+    pub(crate) fn current(&self, state: &LocalState) -> Directory {
+        let mut directory = Directory::new(self.domain.clone());
+        (directory.incomplete, directory.is_alone) = self.flags.unwrap_or_default();
+        directory.networks =
+            self.built.iter().map(|(id, it)| (*id, Arc::clone(&it.names))).collect_tree();
+        directory.clients = self.by_address.clone();
+        directory.owned = Arc::clone(&self.owned.names);
+        for Orphan { network, ips, .. } in state.endpoints.orphans.values() {
+            let attachments = vec![Attachment { network: *network, addresses: ips.clone() }];
+            let orphan = Arc::new(Client { attachments, ..Client::default() });
+            let free = addresses(&orphan).filter(|(at, _)| !self.by_address.contains_key(at));
+            directory.clients.extend(free);
+        }
+        directory
+    }
+
+    /// Returns whether both projections have the same names and clients.
+    pub(crate) fn agrees_with(&self, other: &Self) -> bool {
+        let [own, others] =
+            [self, other].map(|it| it.built.iter().map(|(id, it)| (id, &it.contents)));
+        own.eq(others)
+            && (&self.clients, &self.by_address) == (&other.clients, &other.by_address)
+            && (self.flags, &self.owned.names) == (other.flags, &other.owned.names)
+    }
+}
+
+fn addresses(client: &Arc<Client>) -> impl Iterator<Item = ((NetworkId, IpAddr), Arc<Client>)> {
+    client.attachments.iter().flat_map(move |Attachment { network, addresses }| {
+        addresses.iter().map(move |ip| ((*network, *ip), Arc::clone(client)))
+    })
+}
+
+impl Kernel<'_> {
+    fn carried(self, network: NetworkId) -> AppliedNetwork {
+        let Self { data_plane, .. } = self;
+        let overlay = data_plane.networks.get(&network);
+        let services = data_plane.services.networks.get(&network);
+        AppliedNetwork {
+            overlay: overlay.and_then(|status| status.in_force.forwarding.clone()),
+            services: services.and_then(|status| status.applied.clone()),
+        }
+    }
+}
+
+/// The state of a network that the data plane has applied. Each field is `None` until its
+/// reconciler completes a pass.
+#[derive(Debug)]
+struct AppliedNetwork {
+    overlay: Option<Arc<OverlayNetwork>>,
+    services: Option<Arc<NetworkBalance>>,
+}
+
+impl PartialEq for AppliedNetwork {
+    /// Compares only what [`DnsBuilder`] reads.
+    fn eq(&self, other: &Self) -> bool {
+        let reaches_same = match (&self.overlay, &other.overlay) {
+            (Some(a), Some(b)) => {
+                Arc::ptr_eq(a, b) || (&a.remotes, &a.vips) == (&b.remotes, &b.vips)
+            }
+            (a, b) => a.is_none() && b.is_none(),
+        };
+        reaches_same && self.services == other.services
+    }
+}
+
+/// Selects the addresses that DNS may return for one network. An endpoint's node must be alive (or
+/// assumed alive during warm-up). If the network has local endpoints, the kernel must also have a
+/// path to the address.
+struct DnsBuilder<'a> {
+    me: NodeId,
+    cluster: &'a Cluster,
+    state: &'a LocalState,
+    carried: Option<&'a AppliedNetwork>,
+    warming_up: bool,
+}
+
+impl DnsBuilder<'_> {
+    /// Builds the DNS entries of `network`. A declared service's name shadows endpoints with the
+    /// same name. Backends that are not ready are left out of their service's answers.
+    ///
+    /// Reuses the `known` entries of unchanged endpoints, and replaces them with the current ones.
+    fn contents(&self, network: NetworkId, known: &mut EndpointEntries) -> Contents {
+        let hidden = self.hidden_names(network);
+        let (mut entries, mut current) = (Vec::new(), Vec::new());
+        for (placed, record) in self.cluster.endpoint_records(network) {
+            let key = (record.id, placed.node);
+            let same = known.get(&key).filter(|(before, _)| before == record);
+            let mut entry =
+                same.map_or_else(|| Arc::new(Entry::endpoint(record)), |it| Arc::clone(&it.1));
+            current.push((key, (Arc::clone(record), Arc::clone(&entry))));
+            let is_hidden = |name: &DnsName| hidden.has(placed.node, record, name);
+            if entry.names.iter().any(is_hidden) {
+                Arc::make_mut(&mut entry).names.retain(|name| !is_hidden(name));
+            }
+            let is_seen = placed.alive || self.warming_up;
+            if !is_seen || !self.has_endpoint(placed.node, record) {
+                let entry = Arc::make_mut(&mut entry);
+                (entry.addresses, entry.pending) = (Vec::new(), is_seen);
+            }
+            entries.push(entry);
+        }
+        *known = current.into_iter().collect();
+        let mut services: BTreeMap<&Label, BTreeMap<DnsName, Backend>> = BTreeMap::new();
+        let mut spanning = SpanningServices::new();
+        for service in self.cluster.services(network) {
+            entries.extend(self.service_entries(service).into_iter().map(Arc::new));
+            // A backend has the ports of its own project's service.
+            let backends = services.entry(service.short_name()).or_default();
+            for backend in self.backends(service) {
+                if service.scope().is_some() || !backends.contains_key(&backend.target) {
+                    backends.insert(backend.target.clone(), backend);
+                }
+            }
+            if service.definition().is_some() && service.scope().is_none() {
+                let projects = service.backends().map(|backend| backend.endpoint.project());
+                spanning.insert(service.name.clone(), projects.collect_tree());
+            }
+        }
+        let services = services.into_iter().map(|(name, backends)| Service {
+            name: name.clone(),
+            backends: backends.into_values().collect(),
+        });
+        Contents { entries, services: services.collect(), spanning }
+    }
+
+    /// Returns a test for the backends that the service's own name may resolve to. A service from
+    /// labels has no VIP, so DNS applies its preference for local backends, in each project.
+    fn named_backends(&self, service: ServiceView<'_>) -> impl Fn(&cluster::Backend<'_>) -> bool {
+        let mut served_here = BTreeSet::new();
+        if service.is_from_labels() {
+            let local = service.backends().filter(|it| service.is_preferred_on(self.me, it));
+            let ready = local.filter(|backend| self.is_ready(service, backend));
+            served_here.extend(ready.map(|backend| backend.endpoint.project()));
+        }
+        move |backend| {
+            self.is_ready(service, backend)
+                && (backend.node == self.me
+                    || served_here.is_empty()
+                    || !served_here.contains(&backend.endpoint.project()))
+        }
+    }
+
+    fn backends(&self, service: ServiceView<'_>) -> Vec<Backend> {
+        let ready = service.backends().filter(|backend| {
+            self.is_ready(service, backend) && self.has_endpoint(backend.node, backend.endpoint)
+        });
+        ready
+            .filter_map(|backend| {
+                Some(Backend {
+                    target: backend.endpoint.id.short().parse().ok()?,
+                    addresses: backend.endpoint.ips().collect(),
+                    weight: weight(backend.endpoint),
+                    ports: ports(service, backend.endpoint),
+                })
+            })
+            .collect()
+    }
+
+    /// Returns whether `backend` receives new connections, by the same rule as the load balancer.
+    fn is_ready(&self, service: ServiceView<'_>, backend: &cluster::Backend<'_>) -> bool {
+        self.state.services.sends_to(&service, backend, self.warming_up)
+    }
+
+    fn has_endpoint(&self, node: NodeId, endpoint: &Endpoint) -> bool {
+        match self.carried {
+            None => true,
+            Some(_) if node == self.me => true,
+            Some(carried) => {
+                let endpoint = carried
+                    .overlay
+                    .as_deref()
+                    .and_then(|overlay| overlay.remotes.get(&endpoint.mac));
+                let node = self.cluster.node(node);
+                endpoint.zip(node).is_some_and(|(endpoint, node)| endpoint.vtep == node.vtep)
+            }
+        }
+    }
+
+    fn is_vip_applied(&self, vip: IpAddr) -> bool {
+        self.carried.is_none_or(|carried| {
+            // The VIP needs both an address on the gateway and a load balancer frontend.
+            let on_gateway =
+                carried.overlay.as_deref().is_some_and(|overlay| overlay.vips.contains(&vip));
+            let is_in = |own: &NetworkBalance| own.frontends.keys().any(|at| at.ip == vip);
+            on_gateway && carried.services.as_deref().is_some_and(is_in)
+        })
+    }
+}
+
+/// Returns the ports declared by the backend's service, or else the port in the backend's
+/// `weft.port` label.
+fn ports(service: ServiceView<'_>, endpoint: &Endpoint) -> Vec<BackendPort> {
+    let declared = service.definition().into_iter().flat_map(|service| &service.ports);
+    let declared: Vec<_> = declared
+        .map(|port| BackendPort {
+            protocol: port.protocol,
+            port: port.port.get(),
+            target: port.target.get(),
+        })
+        .collect();
+    if declared.is_empty() {
+        let label = endpoint.labels.get(PORT_LABEL);
+        label.and_then(|text| BackendPort::parse(text)).into_iter().collect()
+    } else {
+        declared
+    }
+}
+
+fn index(network: &Network, contents: &Contents) -> NetworkNames {
+    let subnets = network.pools.iter().map(|pool| pool.subnet).collect();
+    let (name, entries) = (network.name.clone(), contents.entries.iter().cloned());
+    NetworkNames::sharing(name, network.internal, subnets, entries)
+        .with_services(contents.services.iter().cloned())
+        .with_spanning(contents.spanning.clone())
+}
+
+/// Builds the DNS clients of the `stale` sandboxes. As in Docker, a client's networks are searched
+/// by descending gateway priority, then by network name.
+fn clients(
+    cluster: &Cluster,
+    state: &LocalState,
+    stale: &Stale<SandboxId>,
+) -> BTreeMap<SandboxId, Arc<Client>> {
+    let mut sandboxes: BTreeMap<&SandboxId, Vec<&LocalEndpoint>> = BTreeMap::new();
+    for local in state.endpoints.by_id.values().filter(|it| stale.contains(&it.endpoint.sandbox)) {
+        sandboxes.entry(&local.endpoint.sandbox).or_default().push(local);
+    }
+    let mut clients = BTreeMap::new();
+    for (sandbox, mut endpoints) in sandboxes {
+        endpoints.sort_by_key(|local| {
+            let name: Option<&Label> = cluster.network(local.endpoint.network).map(|n| &n.name);
+            (Reverse(local.gateway_priority.unwrap_or_default()), name)
+        });
+        let is_host = endpoints.iter().any(|local| local.sandbox == Sandbox::Host);
+        let mut client = Client { is_host, ..Client::default() };
+        endpoints.iter().for_each(|local| client.add(&local.endpoint));
+        clients.insert(sandbox.clone(), Arc::new(client));
+    }
+    clients
+}
+
+#[cfg(test)]
+mod tests;

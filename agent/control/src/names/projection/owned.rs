@@ -1,0 +1,49 @@
+//! Derives the short names that belong to this host's projects.
+
+use std::sync::Arc;
+
+use weft_model::{NodeId, reserved::roster};
+use weft_zone::{OwnedNames, Roster};
+
+use crate::{
+    cluster::Cluster,
+    names::rosters::{Rosters, decode},
+    state::LocalState,
+};
+
+#[derive(Debug, Default)]
+pub(super) struct OwnedProjection {
+    pub(super) names: Arc<OwnedNames>,
+    /// This host's stored roster, with its version.
+    own: (Option<u64>, Roster),
+    peers: Rosters,
+}
+
+impl OwnedProjection {
+    /// Returns whether the names have changed.
+    pub(super) fn update(
+        &mut self,
+        me: NodeId,
+        cluster: &Cluster,
+        state: &LocalState,
+        has_new_endpoints: bool,
+    ) -> bool {
+        let parts = state.listings.get(&roster::ENDPOINT).map_or(&[][..], Vec::as_slice);
+        let version = parts.first().map(|part| part.version);
+        let has_new_roster = self.own.0 != version;
+        if has_new_roster {
+            self.own = (version, decode(parts).unwrap_or_default());
+        }
+        let has_new_peers = self.peers.update(cluster.members().filter(|member| member.id != me));
+        if !(has_new_endpoints || has_new_roster || has_new_peers) {
+            return false;
+        }
+        let local = state.endpoints.by_id.values().map(|local| &local.endpoint);
+        let names = OwnedNames::new(&self.own.1, self.peers.iter().map(|it| it.1), local);
+        let has_changed = *self.names != names;
+        if has_changed {
+            self.names = Arc::new(names);
+        }
+        has_changed
+    }
+}

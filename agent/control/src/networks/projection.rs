@@ -1,0 +1,302 @@
+//! Computes the desired kernel state of each network: transport, MTU, ports, remote endpoints and
+//! uplink.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    net::IpAddr,
+    sync::Arc,
+};
+
+use ipnet::Ipv4Net;
+use weft_desired::{
+    Desired, HostRules, IngressRoutes, OverlayNetwork, Port, Prefix, RemoteEndpoint, Transport,
+};
+use weft_model::{
+    Capability, CollectTree as _, Driver, Endpoint, Family, MacAddr, Macvlan, Network, NetworkId,
+    NodeId,
+};
+
+use super::{
+    host_context::{HostContext, SealedPorts, link_pools, uplink},
+    probes::{probe_network, probed_hosts},
+};
+use crate::{
+    cluster::{Cluster, FloatingHolder, is_mistakable},
+    policies::projection::network_policy,
+    services::projection::carried,
+    state::{EndpointState, LocalState},
+};
+
+/// The size in bytes of the outer IPv4 header (RFC 791). `IP_V6` is the IPv6 equivalent (RFC 8200).
+const IP_V4: u16 = 20;
+const IP_V6: u16 = 40;
+/// VXLAN overhead in bytes, excluding the outer IP header: UDP 8, VXLAN 8, inner Ethernet 14.
+const VXLAN_OVERHEAD: u16 = 8 + 8 + 14;
+/// Encryption overhead in bytes, excluding the outer IP header: UDP 8, header 16, metadata 8, inner
+/// Ethernet 14, AEAD tag 16.
+const ENCRYPTED_OVERHEAD: u16 = 8 + 16 + 8 + 14 + 16;
+
+/// Computes this host's desired kernel state, excluding services.
+///
+/// Set `provisional` while peers' records may be incomplete, so that the data plane keeps entries
+/// that are not in the desired state.
+pub fn desired_state(
+    context: HostContext,
+    cluster: &Cluster,
+    state: &LocalState,
+    provisional: bool,
+) -> Desired {
+    desired_state_reusing(context, cluster, state, provisional, |_| None)
+}
+
+/// Computes the same state as [`desired_state`], but reuses the networks that `kept` returns.
+pub(crate) fn desired_state_reusing(
+    context: HostContext,
+    cluster: &Cluster,
+    state: &LocalState,
+    provisional: bool,
+    kept: impl Fn(NetworkId) -> Option<Arc<OverlayNetwork>>,
+) -> Desired {
+    let carried = carried(cluster, state);
+    let networks = carried.iter().filter_map(|id| {
+        let network = cluster.network(*id).map(AsRef::as_ref);
+        let network = network.or_else(|| state.networks.by_id.get(id))?;
+        let derive = || desired_network(context, cluster, state, network, provisional);
+        Some((*id, kept(*id).unwrap_or_else(derive)))
+    });
+    let mut networks: BTreeMap<_, _> = networks.collect_tree();
+    let probed = probed_hosts(context, cluster, &networks);
+    let probes = probe_network(context, cluster, &networks);
+    networks.extend(probes.map(|probes| (probes.id, Arc::new(probes))));
+    let peers = cluster.members().filter(|member| member.id != context.me);
+    Desired {
+        networks,
+        host: HostRules {
+            vxlan_port: context.vxlan_port,
+            local: BTreeSet::from([context.local]),
+            pinned_interface: cluster.node(context.me).and_then(|node| node.pinned_interface),
+            vteps: peers.filter_map(|member| Some(member.node.as_ref()?.vtep)).collect_tree(),
+            sealed_ports: context.sealed.into_iter().flat_map(SealedPorts::all).collect_tree(),
+            agent_port: cluster.node(context.me).map(|node| node.address.port()),
+            uplink_pools: link_pools(context).into(),
+        },
+        probed,
+        keep_unknown: provisional || !state.endpoints.orphans.is_empty(),
+        ..Desired::default()
+    }
+}
+
+/// Computes the desired kernel state of one network on this host.
+pub(crate) fn desired_network(
+    context: HostContext,
+    cluster: &Cluster,
+    state: &LocalState,
+    network: &Network,
+    provisional: bool,
+) -> Arc<OverlayNetwork> {
+    let network = overlay_network(context, cluster, state, network);
+    Arc::new(OverlayNetwork { provisional, ..network })
+}
+
+fn overlay_network(
+    context: HostContext,
+    cluster: &Cluster,
+    state: &LocalState,
+    network: &Network,
+) -> OverlayNetwork {
+    let mut remotes: BTreeMap<MacAddr, RemoteEndpoint> = BTreeMap::new();
+    let (mut flood, mut forwarders) = (BTreeMap::new(), BTreeSet::new());
+    // If two networks are indistinguishable on the wire, only the conflict winner forwards between
+    // hosts.
+    let before = cluster.conflict(network.id);
+    let settled = before.is_none_or(|before| !is_mistakable(before, network));
+    let others = cluster.endpoints(network.id).filter(|p| settled && p.node != context.me);
+    // A previous identity of this host may still be a member, but its containers are local.
+    let orphans = &state.endpoints.orphans;
+    let others = others.filter(|placed| !orphans.contains_key(&placed.endpoint.id));
+    // A host-local network has no remote endpoints, even if a peer publishes some.
+    let others = others.filter(|_| !network.driver.is_local());
+    // A peer must not divert traffic by claiming the MAC address of a local endpoint or the
+    // gateway.
+    let own: BTreeSet<MacAddr> = state
+        .endpoints
+        .of(network.id)
+        .filter(|local| local.state != EndpointState::Detaching)
+        .map(|local| local.endpoint.mac)
+        .chain([MacAddr::for_gateway(network.id)])
+        .collect_tree();
+    let floating = cluster.floating(network);
+    for placed in others.filter(|placed| !own.contains(&placed.endpoint.mac)) {
+        let Some(node) = cluster.node(placed.node) else { continue };
+        // A VXLAN device or tunnel socket can reach VTEPs of only one address family.
+        if Family::of(node.vtep.ip()) != Family::of(context.local.ip()) {
+            continue;
+        }
+        let has = |holder: &FloatingHolder| holder.endpoint == placed.endpoint.id;
+        let taken = floating.iter().filter(|(_, holder)| holder.as_ref().is_some_and(has));
+        let ips = placed.endpoint.ips().chain(taken.map(|(ip, _)| *ip)).collect_tree();
+        let endpoint = RemoteEndpoint { node: placed.node, vtep: node.vtep, ips };
+        if placed.endpoint.forwards() {
+            forwarders.insert(placed.endpoint.mac);
+        }
+        // If two endpoints claim one MAC address, prefer the endpoint whose IP address the MAC is
+        // derived from.
+        match remotes.entry(placed.endpoint.mac) {
+            Entry::Vacant(entry) => drop(entry.insert(endpoint)),
+            Entry::Occupied(mut entry) if has_derived_mac(placed.endpoint, network.id) => {
+                entry.insert(endpoint);
+            }
+            Entry::Occupied(_) => {}
+        }
+        flood.insert(placed.node, node.vtep);
+    }
+    let ports =
+        state.endpoints.of(network.id).filter(|local| local.state != EndpointState::Detaching).map(
+            |local| {
+                let endpoint = &local.endpoint;
+                let ips = endpoint.ips().chain(endpoint.may_take(network)).collect_tree();
+                (endpoint.id, Port { mac: endpoint.mac, ips })
+            },
+        );
+    let own = state.endpoints.of(network.id).map(|local| &local.endpoint);
+    forwarders.extend(own.filter(|endpoint| endpoint.forwards()).map(|endpoint| endpoint.mac));
+    OverlayNetwork {
+        id: network.id,
+        name: network.name.clone(),
+        transport: transport(context, network),
+        mtu: local_mtu(context.me, network, cluster),
+        gateway_mac: MacAddr::for_gateway(network.id),
+        gateways: if network.driver.has_gateway() { gateways(network) } else { Vec::new() },
+        vips: cluster.services(network.id).flat_map(|service| service.vips).copied().collect_tree(),
+        internal: network.internal,
+        multicast: network.options.multicast,
+        policy: network_policy(context.me, cluster, state, network),
+        provisional: false,
+        remotes,
+        forwarders,
+        floating: floating
+            .iter()
+            .map(|(ip, holder)| (*ip, holder.map(|holder| holder.mac)))
+            .collect_tree(),
+        flood: if network.options.multicast { flood } else { BTreeMap::new() },
+        ports: ports.collect_tree(),
+        uplink: uplink(context, state, network),
+        ingress: ingress_routes(context, cluster, network),
+    }
+}
+
+fn transport(context: HostContext, network: &Network) -> Transport {
+    match (network.driver, network.encrypted) {
+        (Driver::Bridge, _) => Transport::Local,
+        (Driver::Macvlan, _) => {
+            let Macvlan { parent, mode } = network.options.macvlan.unwrap_or_default();
+            Transport::Macvlan { parent, mode, mtu: network.options.mtu }
+        }
+        (Driver::Overlay, true) => Transport::Sealed,
+        (Driver::Overlay, false) => Transport::Vxlan {
+            vni: network.vni,
+            local: context.local,
+            port: context.vxlan_port,
+            dont_fragment: false,
+        },
+    }
+}
+
+/// Returns the routes that forward ingress traffic to the network's other hosts, or `None` if the
+/// network has no ingress port.
+fn ingress_routes(
+    context: HostContext,
+    cluster: &Cluster,
+    network: &Network,
+) -> Option<IngressRoutes> {
+    let before = cluster.conflict(network.id);
+    let settled = before.is_none_or(|before| !is_mistakable(before, network));
+    if network.driver.is_local() || !settled || !cluster.has_ingress(network.id) {
+        return None;
+    }
+    let others = cluster.carriers(network.id).into_iter().filter(|node| *node != context.me);
+    let routers = others.filter_map(|node| Some((node, cluster.node(node)?.vtep)));
+    let family = Family::of(context.local.ip());
+    Some(IngressRoutes {
+        own: context.me,
+        routers: routers.filter(|(_, vtep)| Family::of(vtep.ip()) == family).collect_tree(),
+        addresses: BTreeSet::from([context.local.ip()]),
+    })
+}
+
+/// Returns whether the endpoint's MAC address is derived from one of its IP addresses, which IPAM
+/// keeps unique.
+fn has_derived_mac(endpoint: &Endpoint, network: NetworkId) -> bool {
+    endpoint.ips().any(|ip| MacAddr::for_address(network, ip) == endpoint.mac)
+}
+
+fn gateways(network: &Network) -> Vec<Prefix> {
+    let gateway =
+        |pool: &weft_model::Pool| Prefix { ip: pool.gateway, len: pool.subnet.prefix_len() };
+    network.pools.iter().map(gateway).collect()
+}
+
+/// The minimum MTU of an IPv4 network. IPv4 links need only 68 bytes, but hosts may send 576 (RFC
+/// 791). IPv6 requires 1280 (RFC 8200 §5).
+const MIN_MTU_V4: u16 = 576;
+const MIN_MTU_V6: u16 = 1280;
+
+/// The floor applied to each node's underlay MTU (RFC 8200 §5), so that one misconfigured host
+/// cannot shrink packets for the whole cluster. `weft status` reports hosts below it.
+pub const MIN_UNDERLAY_MTU: u16 = 1280;
+
+/// Returns the MTU of `network` in bytes.
+///
+/// Uses the `mtu` option if set, and otherwise the largest MTU that fits the underlay of every
+/// participating node, or of every node if none participates yet. The result is never below the
+/// minimum for the network's IP families.
+pub fn mtu(network: &Network, cluster: &Cluster) -> u16 {
+    let carriers = cluster.carriers(network.id);
+    mtu_among(network, cluster, |node| carriers.is_empty() || carriers.contains(&node))
+}
+
+/// Returns the MTU of `network` on node `me`. Unlike [`mtu`], it counts `me` as a participant before
+/// its first endpoint is published.
+pub fn local_mtu(me: NodeId, network: &Network, cluster: &Cluster) -> u16 {
+    let carriers = cluster.carriers(network.id);
+    mtu_among(network, cluster, |node| node == me || carriers.contains(&node))
+}
+
+fn mtu_among(network: &Network, cluster: &Cluster, participates: impl Fn(NodeId) -> bool) -> u16 {
+    // An older agent uses the smallest MTU of all nodes, and its containers drop larger packets.
+    let has_older_agent =
+        cluster.members().filter(|member| participates(member.id)).any(|member| {
+            member.node.as_ref().is_some_and(|node| !node.supports(Capability::ParticipantMtu))
+        });
+    let around = |outer| match (network.driver, network.encrypted) {
+        (Driver::Bridge | Driver::Macvlan, _) => 0,
+        (Driver::Overlay, true) => outer + ENCRYPTED_OVERHEAD,
+        (Driver::Overlay, false) => outer + VXLAN_OVERHEAD,
+    };
+    let fits = |node: &weft_model::Node| {
+        let outer = if node.vtep.ip().is_ipv6() { IP_V6 } else { IP_V4 };
+        node.underlay_mtu.max(MIN_UNDERLAY_MTU).saturating_sub(around(outer))
+    };
+    let carriers = cluster
+        .members()
+        .filter(|member| !network.driver.is_local() || member.id == network.creator)
+        .filter(|member| has_older_agent || participates(member.id))
+        .filter_map(|member| member.node.as_ref());
+    let floor = network.pool(Family::V6).map_or(MIN_MTU_V4, |_| MIN_MTU_V6);
+    let least = carriers.map(fits).min();
+    network.options.mtu.or(least).unwrap_or_else(|| 1500 - around(IP_V4)).max(floor)
+}
+
+/// Returns the number of uplinks that `pool` provides. Each uplink uses a pair of addresses.
+pub fn uplink_capacity(pool: Ipv4Net) -> u16 {
+    let pairs = 1_u64 << (32 - u32::from(pool.prefix_len())).saturating_sub(1);
+    u16::try_from(pairs.min(1 << 15)).expect("the capacity is capped at 2^15")
+}
+
+/// Returns the gateway address of each subnet of `network`.
+pub fn gateway_ips(network: &Network) -> Vec<IpAddr> {
+    network.pools.iter().map(|pool| pool.gateway).collect()
+}
+
+#[cfg(test)]
+mod tests;

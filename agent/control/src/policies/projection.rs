@@ -1,0 +1,323 @@
+//! Compiles network policies into the verdicts that the kernel looks up for each connection.
+
+mod egress;
+mod domains;
+mod groups;
+mod published;
+mod table;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::LazyLock,
+};
+
+use weft_desired::{Connection, NetworkPolicy, Verdict};
+use weft_model::{
+    CollectTree as _, Endpoint, Label, Match, Network, Node, NodeId, Policy, PolicyAction,
+    PolicyPort, PolicyRule, Selector,
+};
+
+pub use self::domains::{NameRules, decide_named, host_addresses, refusing_name};
+use self::{groups::Groups, published::PublishedPorts, table::Table};
+use crate::{
+    cluster::Cluster,
+    services::published_paths::published_ranges,
+    state::{EndpointState, LocalState},
+};
+
+/// The name of the implicit deny-all policy that represents `icc=false`.
+pub const ISOLATION: &str = "icc-false";
+
+static IMPLICIT: LazyLock<(Label, PolicyRule)> =
+    LazyLock::new(|| (Label::standing_for(ISOLATION), Policy::new(PolicyAction::Deny).rule()));
+
+/// The destination of a connection.
+#[derive(Clone, Copy, Debug)]
+pub enum Target<'a> {
+    Endpoint(&'a Endpoint),
+    /// An address that is reached through the network's uplink.
+    Outside(IpAddr),
+    /// Like `Outside`, for an address of the source's own host. [`decide`] recognises such an address
+    /// itself while the source is running.
+    #[doc(hidden)]
+    Host(IpAddr),
+}
+
+/// The verdict for a connection that at least one policy matches.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Ruling {
+    pub verdict: Verdict,
+    pub policy: Label,
+    /// Whether the policy is known to match. If not, it applies only because an endpoint's identity
+    /// is incomplete.
+    pub is_certain: bool,
+}
+
+/// Returns the policies of `network` by name, including the implicit policy for `icc=false`.
+pub fn policies_of(cluster: &Cluster, network: &Network) -> BTreeMap<Label, Policy> {
+    let isolation = network.options.isolated.then(|| (&IMPLICIT.0, IMPLICIT.1.clone().into()));
+    let own = cluster.policies(network.id).map(|(name, policy)| (name, policy.clone()));
+    own.chain(isolation).map(|(name, policy)| (name.clone(), policy)).collect_tree()
+}
+
+/// Iterates over the parsed form of the policies in [`policies_of`].
+#[doc(hidden)]
+pub fn all_policies<'a>(
+    cluster: &'a Cluster,
+    network: &Network,
+) -> impl Iterator<Item = (&'a Label, &'a PolicyRule)> + use<'a> {
+    let isolation = network.options.isolated.then(|| (&IMPLICIT.0, &IMPLICIT.1));
+    cluster.rules(network.id).chain(isolation)
+}
+
+/// Iterates over the addresses that `--to-host` stands for on `node`.
+#[doc(hidden)]
+pub fn own_addresses(node: &Node) -> impl Iterator<Item = IpAddr> {
+    node.addresses.iter().copied().chain([node.vtep.ip(), node.address.ip()])
+}
+
+/// Returns the verdict for a new connection, or `None` if no policy matches it.
+///
+/// A `port` of `None` stands for traffic without ports, such as an ICMP echo.
+pub fn decide(
+    cluster: &Cluster,
+    network: &Network,
+    from: &Endpoint,
+    to: Target<'_>,
+    port: Option<PolicyPort>,
+) -> Option<Ruling> {
+    let is_own_host = |ip| {
+        let placed = cluster.endpoints(network.id).find(|placed| placed.endpoint.id == from.id);
+        let host = placed.and_then(|placed| cluster.node(placed.node));
+        host.is_some_and(|host| own_addresses(host).any(|own| own == ip))
+    };
+    ruling(cluster, network, from, port, |policy| match to {
+        Target::Endpoint(to) => {
+            policy.destination().map_or(Match::No, |it| test(cluster, it, Some(to)))
+        }
+        Target::Outside(ip) if policy.is_to_host() => is_own_host(ip).into(),
+        Target::Host(_) if policy.is_to_host() => Match::Yes,
+        Target::Outside(ip) | Target::Host(ip) => {
+            (policy.covers_address(ip) || policy.is_learning()).into()
+        }
+    })
+}
+
+/// Returns the verdict for a connection from `from` to the destination that `reaches` tests.
+fn ruling(
+    cluster: &Cluster,
+    network: &Network,
+    from: &Endpoint,
+    port: Option<PolicyPort>,
+    reaches: impl Fn(&PolicyRule) -> Match,
+) -> Option<Ruling> {
+    let matches = |policy: &PolicyRule| match test(cluster, &policy.from, Some(from)) {
+        Match::No => Match::No,
+        source => source.and(reaches(policy)),
+    };
+    let applying = all_policies(cluster, network).filter(|(_, it)| applies(it, matches(it)));
+    let applying: BTreeMap<_, _> = applying.collect_tree();
+    let (verdict, name) = Table::of(applying.iter().map(|(name, it)| (*name, *it))).get(port)?;
+    Some(Ruling {
+        verdict: if applying[name].is_learning() { Verdict::Audited } else { verdict },
+        policy: name.clone(),
+        is_certain: matches(applying[name]).is_certain(),
+    })
+}
+
+/// Returns the name of a policy that denies a connection between two endpoints, or `None` if the
+/// connection is allowed. See [`decide`].
+pub fn refusing(
+    cluster: &Cluster,
+    network: &Network,
+    (from, to): (&Endpoint, &Endpoint),
+    port: Option<PolicyPort>,
+) -> Option<Label> {
+    let ruling = decide(cluster, network, from, Target::Endpoint(to), port)?;
+    (ruling.verdict == Verdict::Denied).then_some(ruling.policy)
+}
+
+/// Compiles the network's policies for connections to and from the endpoints of host `me`.
+///
+/// Sources that match the same policies form one group. Any endpoint that may claim a floating
+/// address can use it at any time, so that address gets the strictest of their verdicts.
+pub(crate) fn network_policy(
+    me: NodeId,
+    cluster: &Cluster,
+    state: &LocalState,
+    network: &Network,
+) -> NetworkPolicy {
+    let policies = Policies { cluster, by_name: all_policies(cluster, network).collect_tree() };
+    if policies.by_name.is_empty() {
+        return NetworkPolicy::default();
+    }
+    let Holders { sources, destinations } = Holders::of(cluster, state, network);
+    let restricts_endpoints =
+        policies.by_name.values().any(|it| it.action == PolicyAction::Deny && !it.is_egress());
+    let paths = if restricts_endpoints && !network.internal {
+        published_ranges(me, cluster, state, network)
+    } else {
+        Vec::new()
+    };
+    let mut result = NetworkPolicy {
+        egress: egress::compile(cluster.node(me), &policies, &paths, state, network),
+        verdicts: policies
+            .by_name
+            .iter()
+            .map(|(name, it)| ((*name).clone(), table::verdict(it)))
+            .collect_tree(),
+        record: true,
+        ..NetworkPolicy::default()
+    };
+
+    // The ports that this host publishes on its own address in the network.
+    let exposed = PublishedPorts::of(&policies, &paths, |ip| destinations.contains_key(ip));
+    let source = |holder: Option<&Endpoint>| {
+        let from = policies.with_source(holder);
+        let restrictions = exposed.restrictions(&policies, &from, holder);
+        (from, restrictions)
+    };
+    let mut groups = Groups::new(BTreeSet::from([source(None)]));
+    for (ip, holders) in sources {
+        result.owners.extend(holders.iter().flatten().next().map(|holder| (ip, holder.id)));
+        result.groups.insert(ip, groups.id(holders.into_iter().map(source).collect_tree()));
+    }
+    let gateways = network.pools.iter().map(|pool| pool.gateway);
+    let vips = cluster.services(network.id).flat_map(|service| service.vips).copied();
+    result.groups.extend(gateways.chain(vips).map(|ip| (ip, NetworkPolicy::GATEWAY)));
+
+    let mut alike: BTreeMap<(BTreeSet<Names<'_>>, BTreeSet<usize>), Vec<IpAddr>> = BTreeMap::new();
+    for (ip, holders) in destinations {
+        let matched = holders.into_iter().map(|holder| policies.with_destination(holder));
+        let ports = exposed.by_address.get(&ip).cloned().unwrap_or_default();
+        alike.entry((matched.collect_tree(), ports)).or_default().push(ip);
+    }
+    for ((targets, ports), ips) in &alike {
+        for (group, senders) in groups.iter() {
+            let pairs = senders.iter().flat_map(|from| targets.iter().map(move |to| (from, to)));
+            let tables = pairs.map(|((from, restrictions), to)| {
+                exposed.restrict(policies.table(&(from & to)), ports, restrictions)
+            });
+            let table = tables.reduce(Table::strictest);
+            for (tag, port, (verdict, name)) in table.iter().flat_map(Table::entries) {
+                let group = group | tag;
+                for connection in ips.iter().map(|to| Connection { group, to: *to, port }) {
+                    let entries = match verdict {
+                        Verdict::Allowed => &mut result.allowed_by,
+                        Verdict::Denied => &mut result.denied,
+                        Verdict::Audited => &mut result.audited,
+                    };
+                    entries.insert(connection, name.clone());
+                }
+            }
+        }
+    }
+    result.allowed = result.allowed_by.keys().copied().collect_tree();
+    result
+}
+
+/// The endpoints that may use each address. `None` is an endpoint of unknown identity.
+#[derive(Default)]
+struct Holders<'a> {
+    sources: BTreeMap<IpAddr, Vec<Option<&'a Endpoint>>>,
+    /// The local endpoints only.
+    destinations: BTreeMap<IpAddr, Vec<Option<&'a Endpoint>>>,
+}
+
+impl<'a> Holders<'a> {
+    fn of(cluster: &'a Cluster, state: &'a LocalState, network: &'a Network) -> Self {
+        let mut all = Self::default();
+        // Use the local state, because an attaching endpoint is not published yet but must already
+        // be protected.
+        let (leaving, staying): (Vec<_>, Vec<_>) = state
+            .endpoints
+            .of(network.id)
+            .partition(|local| local.state == EndpointState::Detaching);
+        for endpoint in staying.iter().map(|local| &local.endpoint) {
+            for ip in endpoint.usable_ips(network) {
+                all.destinations.entry(ip).or_default().push(Some(endpoint));
+            }
+        }
+        all.sources.clone_from(&all.destinations);
+        let remote = cluster.endpoints(network.id).map(|placed| placed.endpoint);
+        let is_local = |endpoint: &Endpoint| {
+            let local = state.endpoints.get(endpoint.id);
+            local.is_some_and(|local| local.endpoint.network == network.id)
+                || state.endpoints.orphans.contains_key(&endpoint.id)
+        };
+        for endpoint in remote.filter(|endpoint| !is_local(endpoint)) {
+            for ip in endpoint.usable_ips(network) {
+                all.sources.entry(ip).or_default().push(Some(endpoint));
+            }
+        }
+        // These ports still exist, but their addresses may already have a new owner.
+        for endpoint in leaving.iter().map(|local| &local.endpoint) {
+            for ip in endpoint.usable_ips(network) {
+                all.destinations.entry(ip).or_insert_with(|| vec![Some(endpoint)]);
+            }
+        }
+        let orphans = state.endpoints.orphans.values().filter(|it| it.network == network.id);
+        for ip in orphans.flat_map(|orphan| &orphan.ips) {
+            all.destinations.entry(*ip).or_insert_with(|| vec![None]);
+        }
+        all
+    }
+}
+
+/// The names of some of a network's policies.
+type Names<'a> = BTreeSet<&'a Label>;
+
+/// A network's policies, with the cluster state that their selectors refer to.
+struct Policies<'a> {
+    cluster: &'a Cluster,
+    by_name: BTreeMap<&'a Label, &'a PolicyRule>,
+}
+
+impl<'a> Policies<'a> {
+    /// Returns the policies for connections from `endpoint` to other endpoints.
+    fn with_source(&self, endpoint: Option<&Endpoint>) -> Names<'a> {
+        self.applying(|it| it.destination().map_or(Match::No, |_| self.test(&it.from, endpoint)))
+    }
+
+    /// Returns the policies for connections to `endpoint`.
+    fn with_destination(&self, endpoint: Option<&Endpoint>) -> Names<'a> {
+        self.applying(|it| it.destination().map_or(Match::No, |to| self.test(to, endpoint)))
+    }
+
+    /// Returns the policies that apply according to `matches`.
+    fn applying(&self, matches: impl Fn(&PolicyRule) -> Match) -> Names<'a> {
+        let all = self.by_name.iter();
+        all.filter(|(_, policy)| applies(policy, matches(policy)))
+            .map(|(name, _)| *name)
+            .collect_tree()
+    }
+
+    fn test(&self, selector: &Selector, endpoint: Option<&Endpoint>) -> Match {
+        test(self.cluster, selector, endpoint)
+    }
+
+    fn table(&self, names: &Names<'a>) -> Table<'a> {
+        Table::of(names.iter().map(|name| (*name, self.by_name[name])))
+    }
+}
+
+/// To fail closed, a deny policy applies if it may match, and an allow policy only if it certainly
+/// does.
+fn applies(policy: &PolicyRule, matches: Match) -> bool {
+    match policy.action {
+        PolicyAction::Allow => matches.is_certain(),
+        PolicyAction::Deny => matches.is_possible(),
+    }
+}
+
+/// Tests a selector. An `endpoint` of `None` has no record, so it could be any endpoint.
+fn test(cluster: &Cluster, selector: &Selector, endpoint: Option<&Endpoint>) -> Match {
+    match endpoint {
+        Some(endpoint) => selector.matches(cluster.identity(endpoint)),
+        None if selector.is_any() => Match::Yes,
+        None => Match::Unknown,
+    }
+}

@@ -1,0 +1,107 @@
+//! Applies the policies between endpoints to connections through a published port. The backend's
+//! host cannot check such a connection, because it sees only the address of a host.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use weft_desired::Verdict;
+use weft_model::{Endpoint, EndpointId, PolicyPort};
+
+use super::{
+    Names, Policies,
+    table::{Outcome, Table, strictest},
+};
+use crate::services::published_paths::{PublishedRange, after};
+
+/// The published ports on some addresses.
+pub(super) struct PublishedPorts<'a> {
+    ports: Vec<PublishedPort<'a>>,
+    /// The indexes of the ports on each address.
+    pub(super) by_address: BTreeMap<IpAddr, BTreeSet<usize>>,
+}
+
+/// One source's restriction on each published port, by index.
+pub(super) type Restrictions<'a> = Vec<Option<Outcome<'a>>>;
+
+/// Consecutive ports that every policy treats alike.
+struct PublishedPort<'a> {
+    port: PolicyPort,
+    count: u16,
+    target: PolicyPort,
+    /// The backends, grouped by the policies that protect them.
+    alike: BTreeMap<Names<'a>, Vec<EndpointId>>,
+}
+
+impl<'a> PublishedPorts<'a> {
+    /// Collects the `paths` on the addresses that `is_checked` selects.
+    pub(super) fn of(
+        policies: &Policies<'a>,
+        paths: &[PublishedRange<'_>],
+        is_checked: impl Fn(&IpAddr) -> bool,
+    ) -> Self {
+        let mut all = Self { ports: Vec::new(), by_address: BTreeMap::new() };
+        for range in paths.iter().filter(|it| it.first.addresses.iter().any(&is_checked)) {
+            let path = &range.first;
+            let mut alike: BTreeMap<_, Vec<_>> = BTreeMap::new();
+            for backend in &path.backends {
+                alike.entry(policies.with_destination(Some(backend))).or_default().push(backend.id);
+            }
+            for part in boundaries(policies, range).windows(2) {
+                for ip in path.addresses.iter().copied().filter(&is_checked) {
+                    all.by_address.entry(ip).or_default().insert(all.ports.len());
+                }
+                let (port, target) = (after(path.port, part[0]), after(path.target, part[0]));
+                let (count, alike) = (part[1] - part[0], alike.clone());
+                all.ports.push(PublishedPort { port, count, target, alike });
+            }
+        }
+        all
+    }
+
+    /// Returns for each port the strictest outcome of a connection from `source` to a backend other
+    /// than itself, unless all of them are allowed. `from` are the policies that select `source`.
+    pub(super) fn restrictions(
+        &self,
+        policies: &Policies<'a>,
+        from: &Names<'a>,
+        source: Option<&Endpoint>,
+    ) -> Restrictions<'a> {
+        let is_other = |id: &EndpointId| source.is_none_or(|source| source.id != *id);
+        let restriction = |port: &PublishedPort<'a>| {
+            let others = port.alike.iter().filter(|(_, ids)| ids.iter().any(is_other));
+            let outcomes =
+                others.filter_map(|(to, _)| policies.table(&(from & to)).get(Some(port.target)));
+            strictest(outcomes).filter(|(verdict, _)| *verdict != Verdict::Allowed)
+        };
+        self.ports.iter().map(restriction).collect()
+    }
+
+    /// Adds a source's `restrictions` to its `table` for an address with the ports at `indexes`.
+    pub(super) fn restrict(
+        &self,
+        table: Table<'a>,
+        indexes: &BTreeSet<usize>,
+        restrictions: &Restrictions<'a>,
+    ) -> Table<'a> {
+        let of = |&index: &usize| {
+            let PublishedPort { port, count, .. } = self.ports[index];
+            Some(Table::of_ports(port, after(port, count - 1), restrictions[index]?))
+        };
+        indexes.iter().filter_map(of).fold(table, Table::strictest)
+    }
+}
+
+/// Returns the offsets that divide `range` around the backend ports that a policy names, from 0 to
+/// its length.
+fn boundaries(policies: &Policies<'_>, range: &PublishedRange<'_>) -> Vec<u16> {
+    let (first, mut offsets) = (range.first.target, BTreeSet::from([0, range.count]));
+    if range.count > 1 {
+        let edges = policies.by_name.values().flat_map(|policy| policy.ports.edges());
+        let edges = edges.filter(|it| it.protocol == first.protocol);
+        let edges = edges.filter_map(|it| it.port.get().checked_sub(first.port.get()));
+        offsets.extend(edges.filter(|at| *at < range.count));
+    }
+    offsets.into_iter().collect()
+}

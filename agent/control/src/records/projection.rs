@@ -1,0 +1,330 @@
+//! Builds this node's gossip records from its persisted state.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use weft_model::{
+    Bucket, ClusterView, Condition, Endpoint, EndpointId, HoldRecord, Key, ListingPart, LoanRecord,
+    Member, NetworkId, NetworkRecord, Node, NodeId, Record, ServiceRecord, Verdict, WantRecord,
+    reserved::{container_state, roster},
+};
+
+use crate::{
+    names::rosters,
+    state::{EndpointState, LocalEndpoint, LocalState, stale::Stale},
+};
+
+/// The maximum total size in bytes of the health check failure reasons of one endpoint.
+const MAX_REASON_BYTES: usize = 6 << 10;
+
+/// Drain acks: the draining endpoints that a node no longer sends new connections to, by network.
+pub type Drained = BTreeMap<NetworkId, BTreeSet<EndpointId>>;
+
+/// The records that this node writes.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct OwnRecords {
+    /// Records published to all peers.
+    pub public: BTreeMap<Key, Record>,
+    /// Records of host-local networks, which are never published.
+    pub private: BTreeMap<Key, Record>,
+}
+
+/// Some of this node's records, which are derived together.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(crate) enum RecordGroup {
+    /// All records of a network.
+    Network(NetworkId),
+    /// The records of a network that do not describe endpoints.
+    Tables(NetworkId),
+    /// The endpoints, conditions and listings in one bucket.
+    Bucket(NetworkId, Bucket),
+}
+
+impl Stale<RecordGroup> {
+    /// Returns whether the record at `key` is stale. The node record always is.
+    pub(crate) fn has_key(&self, key: Key) -> bool {
+        let Some(network) = key.network() else { return true };
+        let group = match key {
+            Key::Endpoints(_, bucket) | Key::Conditions(_, bucket) | Key::Listings(_, bucket) => {
+                RecordGroup::Bucket(network, bucket)
+            }
+            Key::Node
+            | Key::Network(_)
+            | Key::Loan(_)
+            | Key::Hold(_)
+            | Key::Want(_)
+            | Key::Services(..)
+            | Key::Drained(_)
+            | Key::Policies(_)
+            | Key::Part(..) => RecordGroup::Tables(network),
+        };
+        self.contains(&group) || self.contains(&RecordGroup::Network(network))
+    }
+
+    fn has_tables(&self, network: NetworkId) -> bool {
+        self.has_key(Key::Network(network))
+    }
+
+    fn has_endpoint(&self, endpoint: &Endpoint) -> bool {
+        self.has_key(Key::Endpoints(endpoint.network, Bucket::of(endpoint.id)))
+    }
+}
+
+impl OwnRecords {
+    /// Returns the member that has the public and the private records.
+    pub(crate) fn member(&self, me: NodeId) -> Member {
+        let records = self.public.iter().chain(&self.private).map(|(key, record)| (*key, record));
+        Member::with_records(me, true, records)
+    }
+}
+
+/// Builds all of this node's records from its state.
+pub fn own_records<'a>(
+    me: NodeId,
+    node: &Node,
+    state: &LocalState,
+    ipam_records: impl Iterator<Item = (NetworkId, weft_ipam::Records<'a>)>,
+    is_connected: impl Fn(EndpointId) -> bool,
+) -> OwnRecords {
+    stale_records(&Stale::All, (me, node), state, ipam_records, is_connected)
+}
+
+/// Builds those of this node's records that are `stale`.
+pub(crate) fn stale_records<'a>(
+    stale: &Stale<RecordGroup>,
+    (me, node): (NodeId, &Node),
+    state: &LocalState,
+    ipam_records: impl Iterator<Item = (NetworkId, weft_ipam::Records<'a>)>,
+    is_connected: impl Fn(EndpointId) -> bool,
+) -> OwnRecords {
+    let is_private = |key: &Key| {
+        let network = key.network().and_then(|id| state.networks.by_id.get(&id));
+        network.is_some_and(|network| network.driver.is_local())
+    };
+    let node = Node { draining: state.endpoints.drains_all, ..node.clone() };
+    let mut all = BTreeMap::from([(Key::Node, Record::Node(node))]);
+    if !stale.is_empty() {
+        all.extend(network_records(stale, me, state, ipam_records));
+        all.extend(declaration_records(stale, state));
+        all.extend(endpoint_records(stale, state, is_connected));
+        all.extend(condition_records(stale, state));
+        all.extend(listing_records(stale, state));
+    }
+    let all = all.into_iter();
+    let (private, public) = all.partition(|(key, _)| is_private(key));
+    OwnRecords { public, private }
+}
+
+/// Returns `view` with this node's member entry replaced by `own`, including the private records.
+/// Host-local networks thereby use the same DNS and IPAM code as overlay networks.
+pub fn with_own(view: &ClusterView, me: NodeId, own: &OwnRecords) -> Arc<ClusterView> {
+    let mut whole = view.clone();
+    whole.members.insert(me, Arc::new(own.member(me)));
+    Arc::new(whole)
+}
+
+/// Builds the definitions, tombstones and allocation tables of networks.
+fn network_records<'a>(
+    stale: &Stale<RecordGroup>,
+    me: NodeId,
+    state: &LocalState,
+    ipam_records: impl Iterator<Item = (NetworkId, weft_ipam::Records<'a>)>,
+) -> BTreeMap<Key, Record> {
+    let mut records = BTreeMap::new();
+    for network in state.networks.by_id.values().filter(|network| stale.has_tables(network.id)) {
+        let record = NetworkRecord::Defined(network.clone());
+        records.insert(Key::Network(network.id), Record::Network(record));
+    }
+    for network in state.networks.removed.keys().filter(|id| stale.has_tables(**id)) {
+        let record = if state.networks.unused.contains(network) {
+            NetworkRecord::Unused
+        } else {
+            NetworkRecord::Removed
+        };
+        records.insert(Key::Network(*network), Record::Network(record));
+    }
+    for (network, own) in ipam_records.filter(|(id, _)| stale.has_tables(*id)) {
+        // A block owner publishes even an empty table, to state that nothing is delegated. Other
+        // nodes omit an empty table.
+        let defined = state.networks.by_id.get(&network);
+        let lends = defined.is_some_and(|network| network.lenders.contains(&me));
+        if lends || *own.loans != LoanRecord::default() {
+            records.insert(Key::Loan(network), Record::Loan(Arc::new(own.loans.clone())));
+        }
+        if *own.holds != HoldRecord::default() {
+            records.insert(Key::Hold(network), Record::Hold(Arc::new(own.holds.clone())));
+        }
+        if *own.wants != WantRecord::default() {
+            records.insert(Key::Want(network), Record::Want(Arc::new(own.wants.clone())));
+        }
+    }
+    records
+}
+
+fn endpoint_records(
+    stale: &Stale<RecordGroup>,
+    state: &LocalState,
+    is_connected: impl Fn(EndpointId) -> bool,
+) -> impl Iterator<Item = (Key, Record)> {
+    let mut buckets: BTreeMap<Key, Vec<Arc<Endpoint>>> = BTreeMap::new();
+    for local in attached(stale, state).filter(|local| is_connected(local.endpoint.id)) {
+        let Endpoint { id, network, .. } = local.endpoint;
+        let key = Key::Endpoints(network, Bucket::of(id));
+        let endpoint = Endpoint { default_route: local.default_route, ..local.endpoint.clone() };
+        buckets.entry(key).or_default().push(Arc::new(endpoint));
+    }
+    for (id, orphan) in &state.endpoints.orphans {
+        let space = state.spaces.get(&orphan.network);
+        let grants = space.into_iter().flat_map(|space| space.grants_of(*id)).collect();
+        if let Some(endpoint) = orphan.endpoint(*id, grants).filter(|it| stale.has_endpoint(it)) {
+            let key = Key::Endpoints(orphan.network, Bucket::of(*id));
+            buckets.entry(key).or_default().push(Arc::new(endpoint));
+        }
+    }
+    buckets.into_iter().map(|(key, bucket)| (key, Record::Endpoints(bucket)))
+}
+
+fn attached<'a>(
+    stale: &'a Stale<RecordGroup>,
+    state: &'a LocalState,
+) -> impl Iterator<Item = &'a LocalEndpoint> {
+    let all = state.endpoints.by_id.values();
+    all.filter(|local| {
+        local.state == EndpointState::Attached && stale.has_endpoint(&local.endpoint)
+    })
+}
+
+/// Builds the records of services, policies and drain acks.
+fn declaration_records(
+    stale: &Stale<RecordGroup>,
+    state: &LocalState,
+) -> impl Iterator<Item = (Key, Record)> {
+    let mut services: BTreeMap<Key, Vec<ServiceRecord>> = BTreeMap::new();
+    for (network, known) in state.services.records.iter().filter(|(id, _)| stale.has_tables(**id)) {
+        for (name, record) in known {
+            let key = Key::Services(*network, Bucket::named(name));
+            services.entry(key).or_default().push(record.clone());
+        }
+    }
+    let services = services.into_iter().map(|(key, bucket)| (key, Record::Services(bucket)));
+    let is_known = |id: &NetworkId| state.networks.by_id.contains_key(id);
+    let drained =
+        state.services.drained.iter().filter(move |(id, _)| stale.has_tables(**id) && is_known(id));
+    let drained = drained.map(|(id, gone)| (Key::Drained(*id), Record::Drained(gone.clone())));
+    let policies = state.policies.iter().filter(|(id, _)| stale.has_tables(**id));
+    let policies = policies
+        .map(|(id, all)| (Key::Policies(*id), Record::Policies(all.values().cloned().collect())));
+    services.chain(drained).chain(policies)
+}
+
+/// Builds the drain and health records of endpoints.
+fn condition_records(
+    stale: &Stale<RecordGroup>,
+    state: &LocalState,
+) -> impl Iterator<Item = (Key, Record)> {
+    let mut conditions: BTreeMap<Key, Vec<Condition>> = BTreeMap::new();
+    for local in attached(stale, state) {
+        let Endpoint { id, network, .. } = local.endpoint;
+        let mut condition = Condition {
+            endpoint: id,
+            draining: state.endpoints.is_draining(id),
+            verdicts: state.endpoints.verdicts.get(&id).cloned().unwrap_or_default(),
+        };
+        let is_stopping = state.endpoints.stopping.contains_key(&id);
+        condition.verdicts.extend(is_stopping.then(container_state::stopping_entry));
+        shorten_reasons(&mut condition);
+        if condition.draining || !condition.verdicts.is_empty() {
+            conditions.entry(Key::Conditions(network, Bucket::of(id))).or_default().push(condition);
+        }
+    }
+    conditions.into_iter().map(|(key, bucket)| (key, Record::Conditions(bucket)))
+}
+
+fn listing_records(
+    stale: &Stale<RecordGroup>,
+    state: &LocalState,
+) -> impl Iterator<Item = (Key, Record)> {
+    let mut buckets: BTreeMap<Key, Vec<Arc<ListingPart>>> = BTreeMap::new();
+    for (id, parts) in &state.listings {
+        if let Some(local) = state.endpoints.get(*id).filter(|it| stale.has_endpoint(&it.endpoint))
+        {
+            let key = Key::Listings(local.endpoint.network, Bucket::of(*id));
+            buckets.entry(key).or_default().extend(parts.iter().cloned());
+        }
+    }
+    let projects = state.listings.get(&roster::ENDPOINT).filter(|_| stale.has_key(rosters::key()));
+    buckets.extend(projects.map(|parts| (rosters::key(), parts.clone())));
+    buckets.into_iter().map(|(key, bucket)| (key, Record::Listings(bucket)))
+}
+
+/// Truncates failure reasons so that the condition fits in a record. An endpoint has one reason for
+/// each service that it backs.
+fn shorten_reasons(condition: &mut Condition) {
+    let limit = MAX_REASON_BYTES / condition.verdicts.len().max(1);
+    for verdict in condition.verdicts.values_mut() {
+        if let Verdict::Unhealthy(reason) = verdict
+            && reason.len() > limit
+        {
+            let end = (0..=limit).rfind(|end| reason.is_char_boundary(*end));
+            reason.replace_range(end.unwrap_or(0).., "…");
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_model::{Driver, Network};
+
+    use super::*;
+    use crate::{
+        cluster::Cluster,
+        fixture::{Builder, network, node_id, state_with},
+    };
+
+    #[test]
+    fn only_block_owner_publishes_empty_table() {
+        let app = network(1, "app");
+        let [lender, other] = [node_id(1), node_id(2)];
+        assert_eq!(app.lenders, [lender]);
+        let node = Builder::default().node(1).view().members[&lender].node.clone().unwrap();
+        let mut state = LocalState::default();
+        state.networks.by_id.insert(app.id, app.clone());
+        for (me, expected) in [(lender, vec![Key::Loan(app.id)]), (other, vec![])] {
+            let space = weft_ipam::Ipam::new(Arc::new(app.clone()), me, Default::default());
+            let ipam_records = [(app.id, space.records())].into_iter();
+            let own = own_records(me, &node, &state, ipam_records, |_| true);
+            let published = own.public.into_keys();
+            let published = published.filter(|key| !matches!(key, Key::Node | Key::Network(_)));
+            assert_eq!(published.collect::<Vec<_>>(), expected);
+        }
+    }
+
+    #[test]
+    fn local_network_records_stay_private() {
+        let local = Network { driver: Driver::Bridge, ..network(1, "local") };
+        let mut state = state_with(&local, "web", "10.1.0.8");
+        for network in [&local, &network(2, "app")] {
+            state.networks.by_id.insert(network.id, network.clone());
+        }
+        let view = Builder::default().node(1).node(2).endpoint(1, &local, "web", "10.1.0.8").view();
+        let space = weft_ipam::Ipam::new(Arc::new(local.clone()), node_id(1), Default::default());
+        let node = view.members[&node_id(1)].node.clone().unwrap();
+        let ipam_records = [(local.id, space.records())].into_iter();
+        let own = own_records(node_id(1), &node, &state, ipam_records, |_| true);
+        assert!(own.public.keys().all(|key| key.network() != Some(local.id)), "{own:?}");
+        assert!(own.public.contains_key(&Key::Node));
+        assert!(own.private.keys().all(|key| key.network() == Some(local.id)), "{own:?}");
+
+        let published = Builder::default().node(1).node(2).view();
+        let whole = with_own(&published, node_id(1), &own);
+        let (known, ended) = (BTreeMap::new(), BTreeSet::new());
+        let cluster = Cluster::resolve(whole, &state.networks.by_id, &ended);
+        assert_eq!(cluster.find_network("local").unwrap().id, local.id);
+        let member = cluster.member(node_id(1)).unwrap();
+        assert_eq!(member.endpoints[&local.id].len(), 1);
+        // Peers cannot see the host-local network.
+        assert!(Cluster::resolve(published, &known, &ended).find_network("local").is_none());
+    }
+}

@@ -1,0 +1,565 @@
+//! Computes the load balancer and published port configuration for this host's kernel.
+
+use std::{
+    cell::OnceCell,
+    collections::{BTreeMap, BTreeSet, btree_map::Entry},
+    mem,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Duration,
+};
+
+use weft_desired::{
+    Backend, DesiredServices, Frontend, HostPort, HostPublish, NetworkBalance, Pool,
+    ServicesStatus, Uplink, UplinkPools,
+};
+use weft_model::{
+    Cidr, CollectTree as _, Endpoint, EndpointId, Family, MacAddr, Network, NetworkId, NodeId,
+    Protocol, Publication, PublishMode, RESET_AFTER, Service, Source, Spread,
+};
+
+use super::{
+    host_port::host_ports,
+    port_index::PortIndex,
+    port_targets::{Addresses, PublishedTarget, frontend},
+    weight::weight,
+};
+use crate::{
+    addresses::aliases::Aliases,
+    cluster::{self, BackendState, Cluster, Placed, ServiceView},
+    networks::host_context::{HostContext, uplink},
+    records::projection::Drained,
+    request::PublishedPort,
+    state::{EndpointState, LocalEndpoint, LocalState},
+};
+
+/// Computes the desired load balancer state and the published ports of every network that this host
+/// participates in.
+///
+/// Parts that are equal to those in `before` reuse the same `Arc`. While `warming_up`, backends on
+/// peers that have not been seen yet keep their cached state.
+pub fn desired_services(
+    context: HostContext,
+    cluster: &Cluster,
+    state: &LocalState,
+    before: Option<&DesiredServices>,
+    warming_up: bool,
+) -> DesiredServices {
+    let mut projection = ServicesProjection::new(context, Aliases::default(), before.cloned());
+    projection.update(cluster, state, warming_up, |_| false).clone()
+}
+
+/// Derives the [`desired_services`], reusing those of unchanged networks.
+#[derive(Debug)]
+pub(crate) struct ServicesProjection {
+    context: HostContext,
+    aliases: Aliases,
+    networks: BTreeMap<NetworkId, DerivedNetwork>,
+    /// The last result.
+    desired: Option<DesiredServices>,
+    /// The ports that the host's kernel forwards.
+    applied: Option<Arc<HostPublish>>,
+    is_handing_over: bool,
+}
+
+/// The load balancer and published ports of one network.
+#[derive(Debug)]
+struct DerivedNetwork {
+    declared: Declared,
+    balance: Arc<NetworkBalance>,
+    ports: Vec<ForwardedPort>,
+}
+
+/// The inputs of a [`DerivedNetwork`], except for the ports of containers. Those can be thousands,
+/// and most attaches change neither.
+#[derive(Debug, PartialEq)]
+struct Declared {
+    network: Network,
+    uplink: Uplink,
+    vips: BTreeMap<Frontend, Arc<Pool>>,
+    published: BTreeMap<HostPort, PublishedTarget>,
+    silent: BTreeMap<IpAddr, Duration>,
+}
+
+#[derive(Debug, PartialEq)]
+struct ForwardedPort {
+    at: HostPort,
+    to: SocketAddr,
+    proxied: bool,
+    is_spare: bool,
+    allow_from: Option<Vec<Cidr>>,
+}
+
+impl ServicesProjection {
+    /// Creates a projection whose ports keep the targets that they have in `before`.
+    pub(crate) fn new(
+        context: HostContext,
+        aliases: Aliases,
+        before: Option<DesiredServices>,
+    ) -> Self {
+        Self {
+            context,
+            aliases,
+            networks: BTreeMap::new(),
+            desired: before,
+            applied: None,
+            is_handing_over: false,
+        }
+    }
+
+    /// Records the ports that the host's kernel forwards, for the next update.
+    pub(crate) fn set_applied(&mut self, applied: Option<Arc<HostPublish>>) {
+        self.applied = applied;
+    }
+
+    /// Returns whether a port has moved to another network and the host's kernel has yet to follow.
+    /// The result then changes with the data plane's status.
+    pub(crate) fn is_handing_over(&self) -> bool {
+        self.is_handing_over
+    }
+
+    pub(crate) fn desired(&self) -> Option<&DesiredServices> {
+        self.desired.as_ref()
+    }
+
+    /// Makes the next update derive everything, because the ports of containers or those that other
+    /// processes claim have changed.
+    pub(crate) fn invalidate_ports(&mut self) {
+        self.networks.clear();
+    }
+
+    /// Derives the networks that are new or not `is_unchanged`, and returns the whole state.
+    pub(crate) fn update(
+        &mut self,
+        cluster: &Cluster,
+        state: &LocalState,
+        warming_up: bool,
+        is_unchanged: impl Fn(NetworkId) -> bool,
+    ) -> &DesiredServices {
+        let mut earlier = mem::take(&mut self.networks);
+        let (context, aliases, before) = (self.context, &self.aliases, self.desired.as_ref());
+        let container_ports = OnceCell::new();
+        let view = View { context, aliases, cluster, state, before, container_ports, warming_up };
+        let mut has_same_ports = !earlier.is_empty();
+        for id in carried(cluster, state) {
+            let network =
+                cluster.network(id).map(AsRef::as_ref).or_else(|| state.networks.by_id.get(&id));
+            let Some(network) = network.filter(|n| n.driver.has_gateway()) else { continue };
+            let derived = match earlier.remove(&id) {
+                Some(known) if is_unchanged(id) => known,
+                known => match (view.declared(network), known) {
+                    (declared, Some(known)) if known.declared == declared => known,
+                    (declared, known) => {
+                        let derived = view.derive(declared);
+                        has_same_ports &=
+                            known.map(|it| it.ports).unwrap_or_default() == derived.ports;
+                        derived
+                    }
+                },
+            };
+            self.networks.insert(id, derived);
+        }
+        has_same_ports &= earlier.values().all(|gone| gone.ports.is_empty());
+        let host = match before {
+            Some(before) if has_same_ports => Arc::clone(&before.host),
+            _ => reusing(before.map(|before| &before.host), self.host(state)),
+        };
+        let served = self.networks.iter().filter(|(_, it)| !it.balance.frontends.is_empty());
+        let networks = served.map(|(id, it)| (*id, Arc::clone(&it.balance))).collect_tree();
+        let mut desired = DesiredServices { networks, host };
+        self.is_handing_over = self.keep_former_frontends(&mut desired);
+        self.desired.insert(desired)
+    }
+
+    /// Keeps the backends of each port that has moved away while the host still forwards it to its
+    /// former network, which would otherwise refuse the connections. Returns whether there is one.
+    fn keep_former_frontends(&self, desired: &mut DesiredServices) -> bool {
+        let Some((before, applied)) = self.desired.as_ref().zip(self.applied.as_ref()) else {
+            return false;
+        };
+        let mut has_kept = false;
+        for (id, balance) in &mut desired.networks {
+            let Some(before) = before.networks.get(id) else { continue };
+            for port in self.networks[id].ports.iter().filter(|port| port.is_spare) {
+                let targets = if port.proxied { &applied.proxies } else { &applied.ports };
+                let former = targets.get(&port.at).map(|to| frontend(&port.at, *to));
+                if let Some((at, pool)) = former.and_then(|it| before.frontends.get_key_value(&it))
+                {
+                    Arc::make_mut(balance).frontends.insert(*at, Arc::clone(pool));
+                    has_kept = true;
+                }
+            }
+        }
+        has_kept
+    }
+
+    fn host(&self, state: &LocalState) -> HostPublish {
+        let claimed = state.services.claimed.clone();
+        let mut host = HostPublish { claimed, ..HostPublish::default() };
+        let ports = self.networks.values().flat_map(|network| &network.ports);
+        for port in ports.filter(|port| !port.is_spare) {
+            let ports = if port.proxied { &mut host.proxies } else { &mut host.ports };
+            if let Entry::Vacant(entry) = ports.entry(port.at) {
+                entry.insert(port.to);
+                host.allow_from.extend(port.allow_from.clone().map(|ranges| (port.at, ranges)));
+            }
+        }
+        host
+    }
+}
+
+/// Returns `before` if it equals `value`, so that consumers can compare pointers.
+fn reusing<T: PartialEq>(before: Option<&Arc<T>>, value: T) -> Arc<T> {
+    before.filter(|before| ***before == value).cloned().unwrap_or_else(|| Arc::new(value))
+}
+
+/// Returns the networks that this host must set up in its kernel: those with local endpoints or an
+/// ingress port.
+pub fn carried(cluster: &Cluster, state: &LocalState) -> BTreeSet<NetworkId> {
+    let mut carried = state.endpoints.networks();
+    let networks = cluster.networks().map(|network| network.id);
+    carried.extend(networks.filter(|id| cluster.is_entered_everywhere(*id)));
+    carried
+}
+
+/// The drain acks that this host has already recorded.
+#[derive(Clone, Copy, Debug)]
+pub struct Acknowledged<'a> {
+    pub drained: &'a Drained,
+    /// Whether the acks override the cached records of peers that have not been seen yet. Set
+    /// during warm-up.
+    pub held: bool,
+}
+
+/// Computes this host's drain acks: the draining endpoints in the `carried` networks that the
+/// kernel no longer sends new connections to.
+///
+/// A new ack requires that the data plane has applied the latest desired state. An ack in `before`
+/// is kept while the endpoint is still draining and is not a backend.
+pub fn drained(
+    cluster: &Cluster,
+    carried: &BTreeSet<NetworkId>,
+    desired: &DesiredServices,
+    status: &ServicesStatus,
+    before: Acknowledged<'_>,
+) -> Drained {
+    let mut drained = Drained::new();
+    for id in carried.iter().filter(|id| before.held || cluster.has_draining(**id)) {
+        let wanted = desired.networks.get(id);
+        let applied = status.networks.get(id).and_then(|status| status.applied.as_ref());
+        let settled = match (applied, wanted) {
+            (Some(applied), Some(wanted)) => Arc::ptr_eq(applied, wanted) || applied == wanted,
+            (None, Some(_)) => false,
+            // A network without frontends has no desired state to wait for.
+            (_, None) => true,
+        };
+        let Acknowledged { drained: before, held } = before;
+        let before =
+            |endpoint: &EndpointId| before.get(id).is_some_and(|before| before.contains(endpoint));
+        let is_draining = |placed: &Placed<'_>| {
+            cluster.condition(placed).is_some_and(|condition| condition.draining)
+                || held && !placed.alive && before(&placed.endpoint.id)
+        };
+        let draining = cluster.endpoints(*id).filter(is_draining);
+        let gone: BTreeSet<EndpointId> = draining
+            .map(|placed| placed.endpoint.id)
+            .filter(|id| settled || before(id))
+            .filter(|id| !applied.into_iter().chain(wanted).any(|balance| is_backend(balance, *id)))
+            .collect_tree();
+        if !gone.is_empty() {
+            drained.insert(*id, gone);
+        }
+    }
+    drained
+}
+
+/// The backend id in the pool of a container's own port. The port has no other backend and stays
+/// open during a drain, so it must not count as a use of the endpoint.
+const OWN_PORT: [u8; 16] = [0; 16];
+
+fn is_backend(balance: &NetworkBalance, endpoint: EndpointId) -> bool {
+    balance.frontends.values().any(|pool| pool.backends.contains_key(&endpoint))
+}
+
+struct View<'a> {
+    context: HostContext,
+    aliases: &'a Aliases,
+    cluster: &'a Cluster,
+    state: &'a LocalState,
+    before: Option<&'a DesiredServices>,
+    container_ports: OnceCell<PortIndex<&'a Endpoint>>,
+    warming_up: bool,
+}
+
+impl View<'_> {
+    fn declared(&self, network: &Network) -> Declared {
+        let (mut vips, mut published) = (BTreeMap::new(), BTreeMap::new());
+        for service in self.cluster.services(network.id) {
+            self.add_vips(&service, &mut vips);
+            if !network.internal {
+                self.add_published(&service, &mut published);
+            }
+        }
+        let uplink = uplink(self.context, self.state, network).unwrap_or_default();
+        let silent = self.reset_timeouts(network);
+        Declared { network: network.clone(), uplink, vips, published, silent }
+    }
+
+    fn derive(&self, declared: Declared) -> DerivedNetwork {
+        let Declared { network, uplink, vips, published, silent } = &declared;
+        let (mut frontends, mut targets) = (vips.clone(), published.clone());
+        if !network.internal {
+            self.add_endpoint_ports(network, &mut targets);
+        }
+        let before = self.before.and_then(|it| it.networks.get(&network.id));
+        let subnets: Vec<_> = network.pools.iter().map(|pool| pool.subnet.net()).collect();
+        let addresses = Addresses {
+            uplink,
+            blocks: &UplinkPools(&self.aliases.pools(self.context)).blocks(uplink, &subnets),
+            previous_targets: self.before.map_or(&self.aliases.adopted, |it| &it.host.ports),
+            previous_balance: before.map(Arc::as_ref),
+        };
+        let ports = addresses.assign(targets, &mut frontends).into_iter();
+        let ports =
+            ports.map(|(at, (to, PublishedTarget { proxied, is_spare, allow_from, .. }))| {
+                ForwardedPort { at, to, proxied, is_spare, allow_from }
+            });
+        let balance = NetworkBalance {
+            gateway_mac: MacAddr::for_gateway(network.id),
+            gateways: network.pools.iter().map(|pool| pool.gateway).collect_tree(),
+            frontends,
+            silent: silent.clone(),
+        };
+        DerivedNetwork { balance: reusing(before, balance), ports: ports.collect(), declared }
+    }
+
+    /// Returns the reset timeout for each backend address on an unreachable node. Empty during
+    /// warm-up, when peers only appear unreachable because this agent has just started.
+    fn reset_timeouts(&self, network: &Network) -> BTreeMap<IpAddr, Duration> {
+        let mut silent = BTreeMap::new();
+        if self.warming_up {
+            return silent;
+        }
+        for service in self.cluster.services(network.id) {
+            let of_labels = service.is_from_labels().then_some(RESET_AFTER);
+            let Some(timeout) = service.definition().map_or(of_labels, Service::patience) else {
+                continue;
+            };
+            let unreachable =
+                service.backends().filter(|backend| *backend.state == BackendState::Unreachable);
+            for ip in unreachable.flat_map(|backend| backend.endpoint.ips()) {
+                let least = silent.entry(ip).or_insert(timeout);
+                *least = timeout.min(*least);
+            }
+        }
+        silent
+    }
+
+    fn add_vips(&self, service: &ServiceView<'_>, frontends: &mut BTreeMap<Frontend, Arc<Pool>>) {
+        let Some(definition) = service.definition() else { return };
+        for ip in service.vips.iter().copied() {
+            let family = Family::of(ip);
+            let mut add = |protocol, port: Option<u16>, target: Option<u16>| {
+                let pool = Pool {
+                    service: service.name.clone(),
+                    backends: self.backends(service, service.backends(), family, target),
+                    spread: definition.spread,
+                    affinity: affinity(definition.affinity),
+                    source: Source::Preserve,
+                };
+                frontends.insert(Frontend { ip, protocol, port }, Arc::new(pool));
+            };
+            for port in &definition.ports {
+                add(port.protocol, Some(port.port.get()), Some(port.target.get()));
+            }
+            if definition.ports.is_empty() {
+                add(Protocol::Tcp, None, None);
+                add(Protocol::Udp, None, None);
+            }
+        }
+    }
+
+    /// Adds the ports on which `service` is published on this host to `targets`.
+    fn add_published(
+        &self,
+        service: &ServiceView<'_>,
+        targets: &mut BTreeMap<HostPort, PublishedTarget>,
+    ) {
+        let definition = service.definition();
+        let held = service.published().map(|port| (port, false));
+        for (publication, is_spare) in held.chain(service.spare_ports().map(|port| (port, true))) {
+            let local_only = is_local_only(publication);
+            let candidates = || {
+                let all = service.backends_of(publication);
+                all.filter(|backend| !local_only || backend.node == self.context.me)
+            };
+            if local_only && candidates().next().is_none() {
+                continue;
+            }
+            let (source, _) = source_in_force(service, publication);
+            let Publication { protocol, port, host_ip, .. } = *publication;
+            for first in host_ports(host_ip, protocol, port.get()) {
+                // The ports of a range share one pool, whose backends keep the frontend's port.
+                let target = (!publication.is_range()).then_some(publication.target.get());
+                let pool = Arc::new(Pool {
+                    service: service.name.clone(),
+                    backends: self.backends(service, candidates(), first.family, target),
+                    spread: definition.map(|definition| definition.spread).unwrap_or_default(),
+                    affinity: affinity(definition.and_then(|definition| definition.affinity)),
+                    source,
+                });
+                let owner = service.vips.iter().copied().find(|ip| Family::of(*ip) == first.family);
+                let ranges = publication.allow_from.ranges().iter().copied();
+                let ranges = ranges.filter(|range| range.family() == first.family);
+                for (port, target) in publication.pairs() {
+                    let at = HostPort { port, ..first };
+                    // A container's own port replaces an overlapping service port on its host.
+                    let own =
+                        self.container_ports.get_or_init(|| PortIndex::of_containers(self.state));
+                    if own.get(&at).is_some() {
+                        continue;
+                    }
+                    targets.entry(at).or_insert_with(|| PublishedTarget {
+                        pool: Arc::clone(&pool),
+                        owner,
+                        port: target,
+                        is_in_range: publication.is_range(),
+                        proxied: publication.proxy_protocol,
+                        is_spare,
+                        allow_from: publication.is_restricted().then(|| ranges.clone().collect()),
+                    });
+                }
+            }
+        }
+    }
+
+    /// Adds the ports published by individual local endpoints.
+    fn add_endpoint_ports(
+        &self,
+        network: &Network,
+        targets: &mut BTreeMap<HostPort, PublishedTarget>,
+    ) {
+        let attached = self.state.endpoints.of(network.id);
+        for local in attached.filter(|local| local.state == EndpointState::Attached) {
+            for published in &local.ports {
+                let at = host_ports(published.host_ip, published.protocol, published.host_port);
+                for at in at.filter(|at| network.pool(at.family).is_some()) {
+                    targets.insert(at, self.target_of(local, published, at.family));
+                }
+            }
+        }
+    }
+
+    fn target_of(
+        &self,
+        local: &LocalEndpoint,
+        published: &PublishedPort,
+        family: Family,
+    ) -> PublishedTarget {
+        let owner = local.endpoint.ips().find(|ip| Family::of(*ip) == family);
+        let backends = owner.into_iter().map(|ip| {
+            let backend = Backend {
+                ip,
+                port: Some(published.container_port),
+                weight: 1,
+                node: self.context.me,
+                local: true,
+            };
+            (EndpointId::from(OWN_PORT), backend)
+        });
+        let pool = Pool {
+            service: local.endpoint.name.clone(),
+            backends: backends.collect_tree(),
+            spread: Spread::Hash,
+            affinity: None,
+            source: if local.default_route { Source::Preserve } else { Source::Snat },
+        };
+        PublishedTarget {
+            pool: Arc::new(pool),
+            owner,
+            port: published.container_port,
+            is_in_range: false,
+            proxied: false,
+            is_spare: false,
+            allow_from: None,
+        }
+    }
+
+    /// Returns the `candidates` that receive new connections, with their effective weights.
+    fn backends<'a>(
+        &self,
+        service: &ServiceView<'a>,
+        candidates: impl Iterator<Item = cluster::Backend<'a>>,
+        family: Family,
+        port: Option<u16>,
+    ) -> BTreeMap<EndpointId, Backend> {
+        let me = self.context.me;
+        let ready =
+            candidates.filter(|one| self.state.services.sends_to(service, one, self.warming_up));
+        let mut ready: Vec<_> = ready.map(|backend| (backend, service.share(&backend))).collect();
+        if ready.iter().any(|(backend, _)| service.is_preferred_on(me, backend)) {
+            ready.retain(|(backend, _)| backend.node == me);
+        }
+        let is_full_weight = ready.iter().all(|(_, share)| *share == 100);
+        let found = ready.into_iter().filter_map(|(backend, share)| {
+            let ip = backend.endpoint.ips().find(|ip| Family::of(*ip) == family)?;
+            let node = backend.node;
+            // While any backend is in slow start, scale all weights by ten so that partial weights
+            // are integers.
+            let tenths = if is_full_weight { 1 } else { u16::from(share / 10).max(1) };
+            let weight = weight(backend.endpoint).saturating_mul(tenths);
+            let backend_of = Backend { ip, port, weight, node, local: node == me };
+            Some((backend.endpoint.id, backend_of))
+        });
+        let mut backends = BTreeMap::new();
+        for (id, backend) in found {
+            // A forged duplicate endpoint id must not displace another node's backend.
+            let id = if backends.contains_key(&id) { distinct(id, backend.node) } else { id };
+            backends.insert(id, backend);
+        }
+        backends
+    }
+}
+
+fn distinct(id: EndpointId, node: NodeId) -> EndpointId {
+    let digest = id.digest(node.as_bytes());
+    EndpointId::from(*digest.first_chunk::<16>().expect("SHA-256 has 32 bytes"))
+}
+
+/// Returns the source address mode that applies to a published port, with a human-readable reason.
+///
+/// Falls back to SNAT if any backend's default route uses another network, because that backend's
+/// replies to the client address would bypass the load balancer.
+pub fn source_in_force(service: &ServiceView<'_>, publication: &Publication) -> (Source, String) {
+    let stray = service.backends_of(publication).find(|backend| !backend.endpoint.default_route);
+    let source = match (publication.source, stray) {
+        (Source::Snat, _) | (_, Some(_)) => Source::Snat,
+        (source, None) => source,
+    };
+    let why = match (publication.source, stray) {
+        _ if publication.proxy_protocol => {
+            "proxied; the client address is sent in a PROXY protocol header".into()
+        }
+        (Source::Preserve | Source::Local, Some(backend)) => {
+            format!(
+                "backend {} does not use this network as its default route",
+                backend.endpoint.name
+            )
+        }
+        (Source::Snat | Source::Local, _) => "as configured".into(),
+        (Source::Preserve, None) => "all backends use this network as their default route".into(),
+    };
+    (source, why)
+}
+
+/// Returns whether a published port forwards only to backends on the receiving host.
+pub fn is_local_only(publication: &Publication) -> bool {
+    publication.mode == PublishMode::Host || publication.source == Source::Local
+}
+
+fn affinity(seconds: Option<u32>) -> Option<Duration> {
+    seconds.map(|seconds| Duration::from_secs(seconds.into()))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,404 @@
+//! Services from labels, and the backends that each preference selects.
+
+use std::net::IpAddr;
+
+use proptest::prelude::*;
+use serde_json::{from_value, json};
+use weft_desired::DesiredServices;
+use weft_model::Verdict;
+
+use super::*;
+use crate::{
+    fixture::{Builder, endpoint, host_context, network, node_id, state_with},
+    projection::{Aliases, HostContext, desired_services},
+    request::{PublishedPort, ServiceKey},
+    services::projection::ServicesProjection,
+    state::LocalState,
+};
+
+const PUBLISH: &str = "weft.publish";
+const PROJECT: &str = "com.docker.compose.project";
+
+/// Returns three nodes with `networks`, on which labels may publish the ports 80 to 89.
+fn allowing(networks: &[&Network]) -> Builder {
+    let settings =
+        NetworkSettings { label_ports: vec!["80-89".parse().unwrap()], docker_api: None };
+    networks.iter().fold((1..=3).fold(Builder::default(), Builder::node), |cluster, network| {
+        cluster.network(1, network).service(1, 1, &settings.to_record(network.id))
+    })
+}
+
+fn address(network: &Network, n: u8) -> String {
+    format!("10.{}.0.{n}", network.id.as_bytes()[0])
+}
+
+/// Adds container `n` of `service` on node `n / 10`. Lower numbers are older.
+fn with(cluster: Builder, on: &Network, service: &str, n: u8, labels: &[(&str, &str)]) -> Builder {
+    let ip = address(on, n);
+    cluster.endpoint(n / 10, on, &format!("c{n}"), &ip).change_endpoint(n / 10, on, &ip, |it| {
+        (it.service, it.seq) = (service.parse().ok(), n.into());
+        it.labels = labels.iter().map(|&(key, value)| (key.into(), value.into())).collect();
+    })
+}
+
+fn local_state(cluster: &Cluster) -> LocalState {
+    let mut state = LocalState::default();
+    state.networks.uplinks.extend(cluster.networks().map(|network| network.id).zip(1..));
+    state
+}
+
+/// Returns each published port with the numbers of its containers.
+fn ports_in(desired: &DesiredServices) -> Vec<(u16, Vec<u8>)> {
+    let containers = |to: &std::net::SocketAddr| {
+        let mut pools = desired.networks.values().flat_map(|network| &network.frontends);
+        let (_, pool) =
+            pools.find(|(at, _)| (at.ip, at.port) == (to.ip(), Some(to.port()))).unwrap();
+        let numbers = pool.backends.values().map(|backend| match backend.ip {
+            IpAddr::V4(ip) => ip.octets()[3],
+            IpAddr::V6(ip) => panic!("{ip}"),
+        });
+        numbers.collect::<BTreeSet<_>>().into_iter().collect()
+    };
+    desired.host.ports.iter().map(|(at, to)| (at.port, containers(to))).collect()
+}
+
+fn ports(cluster: &Cluster, node: u8) -> Vec<(u16, Vec<u8>)> {
+    let context = HostContext { me: node_id(node), ..host_context() };
+    ports_in(&desired_services(context, cluster, &local_state(cluster), None, false))
+}
+
+fn faults(cluster: &Cluster) -> Vec<String> {
+    let shown = |LabelFault { service, kind }| {
+        let kind = match kind {
+            LabelFaultKind::PortNotAllowed(port) => format!("{} not allowed", port.port),
+            LabelFaultKind::PortHeld(port, by) => format!("{} held by {}", port.port, by.name),
+            other => format!("{other:?}"),
+        };
+        format!("{}: {kind}", service.name)
+    };
+    cluster.label_faults().into_iter().map(shown).collect()
+}
+
+fn report(cluster: Builder, on: &Network, n: u8, draining: bool, verdict: Verdict) -> Builder {
+    let endpoint = endpoint(on, &format!("c{n}"), &address(on, n)).id;
+    let verdicts = [("web".parse().unwrap(), verdict)].into();
+    cluster.condition(n / 10, on, Condition { endpoint, draining, verdicts })
+}
+
+#[test]
+fn labels_publish_only_allowed_ports() {
+    let app = network(1, "app");
+    let labels = [(PUBLISH, "80:8080 22 80/udp")];
+    let plain = Builder::default().node(1).network(1, &app);
+    let plain = with(plain, &app, "web", 10, &labels).build();
+    assert_eq!((ports(&plain, 1), faults(&plain)), (vec![], vec!["web: NotEnabled".to_owned()]));
+
+    let cluster = with(allowing(&[&app]), &app, "web", 10, &labels).build();
+    assert_eq!(ports(&cluster, 3), [(80, vec![10])]);
+    assert_eq!(faults(&cluster), ["web: 22 not allowed", "web: 80 not allowed"]);
+    assert_eq!(allowing(&[&app]).build().services(app.id).count(), 0);
+}
+
+#[test]
+fn port_leads_only_to_its_own_containers() {
+    let app = network(1, "app");
+    let mut cluster = allowing(&[&app]);
+    for (n, labels) in [
+        (10, &[(PROJECT, "shop"), (PUBLISH, "80")][..]),
+        (20, &[(PROJECT, "shop"), (PUBLISH, "80")]),
+        (21, &[(PROJECT, "shop")]),
+        (22, &[(PROJECT, "shop"), (PUBLISH, "80"), ("com.docker.compose.oneoff", "True")]),
+        (23, &[(PROJECT, "shop"), (PUBLISH, "80"), ("weft.check", "tcp:0")]),
+        (30, &[(PROJECT, "blog"), (PUBLISH, "80 81")]),
+    ] {
+        cluster = with(cluster, &app, "web", n, labels);
+    }
+    let cluster = cluster.build();
+    assert_eq!(ports(&cluster, 1), [(80, vec![10, 20]), (81, vec![30])]);
+    assert_eq!(faults(&cluster), ["web: 80 held by web"]);
+}
+
+#[test]
+fn oldest_container_keeps_port_across_networks() {
+    let (app, other) = (network(1, "app"), network(2, "other"));
+    let newer = || with(allowing(&[&app, &other]), &app, "new", 20, &[(PUBLISH, "80")]);
+    let both =
+        with(newer(), &other, "old", 10, &[(PUBLISH, "published=80,target=1,host-ip=0.0.0.0")]);
+    let both = both.build();
+    assert_eq!(ports(&both, 3), [(80, vec![10])]);
+    assert_eq!(faults(&both), ["new: 80 held by old"]);
+    // No record of `app` changes, but its state must.
+    let after = both.renew(newer().view(), &BTreeMap::new(), &BTreeSet::new());
+    assert_eq!(ports(&after, 3), [(80, vec![20])]);
+    assert!(!after.shares(&both, app.id));
+}
+
+#[test]
+fn container_on_several_networks_has_no_fault() {
+    let [app, other, closed] =
+        [(1, "app"), (2, "other"), (3, "closed")].map(|(n, it)| network(n, it));
+    let cluster = allowing(&[&app, &other]).network(1, &closed);
+    let add = |cluster, on| with(cluster, on, "web", 10, &[(PUBLISH, "80")]);
+    let cluster = [&app, &other, &closed].into_iter().fold(cluster, add).build();
+    assert_eq!((ports(&cluster, 2), faults(&cluster)), (vec![(80, vec![10])], vec![]));
+}
+
+#[test]
+fn declarations_and_container_ports_beat_labels() {
+    let (app, other) = (network(1, "app"), network(2, "other"));
+    let declared = |name: &str, on: &Network, port: u16| {
+        let published = json!([{"protocol": "tcp", "port": port, "target": 1}]);
+        let bare = Service::bare(name.parse().unwrap(), on.id);
+        Service { published: from_value(published).unwrap(), ..bare }
+    };
+    let labelled = || with(allowing(&[&app, &other]), &app, "web", 10, &[(PUBLISH, "80")]);
+    let cluster = labelled().service(2, 1, &declared("api", &other, 80)).build();
+    assert_eq!(ports(&cluster, 1), [(80, vec![])]);
+    assert_eq!(faults(&cluster), ["web: 80 held by api"]);
+    let cluster = labelled().service(2, 1, &declared("web", &app, 81)).build();
+    assert_eq!(ports(&cluster, 1), [(81, vec![10])]);
+    assert_eq!(faults(&cluster), ["web: Declared"]);
+
+    let cluster = labelled().build();
+    let mut state = local_state(&cluster);
+    state.endpoints = state_with(&other, "own", "10.2.0.9").endpoints;
+    let own = json!({"host_ip": "127.0.0.1", "host_port": 80, "container_port": 1});
+    let own: PublishedPort = from_value(own).unwrap();
+    state.endpoints.by_id.values_mut().for_each(|local| local.ports = vec![own]);
+    let desired = desired_services(host_context(), &cluster, &state, None, false);
+    assert_eq!(ports_in(&desired), [(80, vec![9])]);
+}
+
+#[test]
+fn check_label_applies_to_its_own_container() {
+    let app = network(1, "app");
+    let checked = [(PUBLISH, "80"), ("weft.check", "tcp:80")];
+    let cluster = with(allowing(&[&app]), &app, "web", 10, &[(PUBLISH, "80")]);
+    let cluster = [20, 30].into_iter().fold(cluster, |it, n| with(it, &app, "web", n, &checked));
+    let cluster = report(cluster, &app, 20, false, Verdict::Healthy).build();
+    assert_eq!(ports(&cluster, 1), [(80, vec![10, 20])]);
+}
+
+#[test]
+fn local_preference_falls_back_to_other_hosts() {
+    let app = network(1, "app");
+    let labels = [(PUBLISH, "80"), ("weft.check", "tcp:80"), ("weft.prefer", "local")];
+    let used = |node, draining, verdict| {
+        let add = |it, n| with(it, &app, "web", n, &labels);
+        let cluster = [10, 20].into_iter().fold(allowing(&[&app]), add);
+        let cluster = report(cluster, &app, 20, false, Verdict::Healthy);
+        ports(&report(cluster, &app, 10, draining, verdict).build(), node).remove(0).1
+    };
+    assert_eq!(
+        [1, 2, 3].map(|n| used(n, false, Verdict::Healthy)),
+        [vec![10], vec![20], vec![10, 20]]
+    );
+    assert_eq!(used(1, true, Verdict::Healthy), [20]);
+    assert_eq!(used(1, false, Verdict::Unhealthy(String::new())), [20]);
+    assert_eq!(used(1, false, Verdict::Warming(10)), [10, 20]);
+}
+
+#[test]
+fn restarted_agent_keeps_the_active_backend() {
+    let app = network(1, "app");
+    let add = |it, n| with(it, &app, "web", n, &[(PUBLISH, "80"), ("weft.prefer", "standby")]);
+    let cluster = [10, 20].into_iter().fold(allowing(&[&app]), add);
+    let cluster = cluster.change(1, |member| member.liveness = Liveness::Suspect).build();
+    let context = HostContext { me: node_id(2), ..host_context() };
+    let mut state = local_state(&cluster);
+    let active =
+        |state: &LocalState| ports_in(&desired_services(context, &cluster, state, None, true));
+    assert_eq!(active(&state), [(80, vec![10])]);
+    state.services.lost = cluster.lost_standby_nodes();
+    assert_eq!(active(&state), [(80, vec![20])]);
+}
+
+#[test]
+fn most_restrictive_preference_applies_within_a_project() {
+    let app = network(1, "app");
+    let mut cluster = allowing(&[&app]);
+    for (n, project, port, prefer) in [
+        (10, "shop", "80", "local"),
+        (20, "shop", "80", "standby"),
+        (21, "blog", "81", "standby"),
+        (30, "blog", "81", "standby"),
+    ] {
+        let labels = [(PROJECT, project), (PUBLISH, port), ("weft.prefer", prefer)];
+        cluster = with(cluster, &app, "web", n, &labels);
+    }
+    let cluster = cluster.build();
+    assert_eq!(ports(&cluster, 2), [(80, vec![10]), (81, vec![21])]);
+    assert_eq!(faults(&cluster), ["web: PreferenceDiffers"]);
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn all_hosts_use_the_oldest_heaviest_ready_backend(
+        backends in prop::collection::btree_map(10..40_u8, (1..3_u8, any::<bool>(), any::<bool>()), 1..8),
+    ) {
+        let app = network(1, "app");
+        let web = json!({"name": "web", "network": app.id, "labels": {"weft=prefer": "standby"},
+            "published": [{"protocol": "tcp", "port": 80, "target": 80}],
+            "check": Check::new(weft_model::Probe::Engine)});
+        let mut cluster = allowing(&[&app]).service(1, 1, &from_value(web).unwrap());
+        for (&n, &(weight, draining, healthy)) in &backends {
+            let verdict = if healthy { Verdict::Healthy } else { Verdict::Unhealthy(String::new()) };
+            cluster = with(cluster, &app, "web", n, &[("weft.weight", &weight.to_string())]);
+            cluster = report(cluster, &app, n, draining, verdict);
+        }
+        let ready = backends.iter().filter(|(_, (_, draining, healthy))| !draining && *healthy);
+        let active = ready.min_by_key(|(n, (weight, ..))| (u8::MAX - weight, **n)).map(|(n, _)| *n);
+        let cluster = cluster.build();
+        for node in 1..=3 {
+            prop_assert_eq!(ports(&cluster, node), [(80, Vec::from_iter(active))]);
+        }
+    }
+}
+
+/// Returns a cluster in which containers 10 and 20 hold port 80 on `old`, and 11 claims it on `new`.
+fn moving(old: &Network, new: &Network, service: &str, labels: &[(&str, &str)]) -> Builder {
+    let add = |it, n| with(it, old, "web", n, &[(PUBLISH, "80"), ("weft.check", "tcp:80")]);
+    with([10, 20].into_iter().fold(allowing(&[old, new]), add), new, service, 11, labels)
+}
+
+fn drain_both(cluster: Builder, on: &Network) -> Builder {
+    [10, 20].into_iter().fold(cluster, |it, n| report(it, on, n, true, Verdict::Healthy))
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(64))]
+
+    #[test]
+    fn port_moves_only_when_all_holders_are_drained(
+        holders in any::<[(bool, bool); 2]>(),
+        is_lost: bool,
+        is_upgraded: bool,
+    ) {
+        let (old, new) = (network(1, "old"), network(2, "new"));
+        let mut cluster = moving(&old, &new, "web", &[(PUBLISH, "80")]);
+        for (n, (draining, healthy)) in [10, 20].into_iter().zip(holders) {
+            let verdict = if healthy { Verdict::Healthy } else { Verdict::Unhealthy(String::new()) };
+            cluster = report(cluster, &old, n, draining, verdict);
+        }
+        if is_lost {
+            cluster = cluster.change(2, |member| member.liveness = Liveness::Suspect);
+        }
+        if !is_upgraded {
+            let earlier = Capability::ALL.iter().copied().filter(|it| *it != Capability::PortHandover);
+            cluster = cluster.change_node(3, |node| node.capabilities = earlier.collect());
+        }
+        let cluster = cluster.build();
+        let has_moved = is_upgraded && holders.iter().all(|(draining, _)| *draining);
+        for node in 1..=3 {
+            prop_assert_eq!(ports(&cluster, node) == [(80, vec![11])], has_moved);
+        }
+        prop_assert!(cluster.has_ingress(old.id));
+        prop_assert_eq!(cluster.has_ingress(new.id), is_upgraded);
+    }
+}
+
+#[test]
+fn drained_port_moves_only_to_the_same_application() {
+    let (old, new) = (network(1, "old"), network(2, "new"));
+    for (service, labels) in [
+        ("api", &[(PUBLISH, "80")][..]),
+        ("web", &[(PUBLISH, "80"), (PROJECT, "staging")]),
+        ("web", &[(PUBLISH, "80:8080")]),
+    ] {
+        let cluster = || drain_both(moving(&old, &new, service, labels), &old);
+        assert_eq!(ports(&cluster().build(), 3), [(80, vec![])], "{labels:?}");
+        // The successor has the rank of the drained containers, so it also beats an older rival.
+        let cluster = with(cluster(), &new, "web", 30, &[(PUBLISH, "80")]).build();
+        assert_eq!(ports(&cluster, 3), [(80, vec![30])], "{labels:?}");
+    }
+}
+
+#[test]
+fn moving_port_has_backends_at_every_step() {
+    let (old, new) = (network(1, "old"), network(2, "new"));
+    let start = || moving(&old, &new, "web", &[(PUBLISH, "80")]);
+    let before = report(start(), &old, 20, false, Verdict::Healthy).build();
+    let after = drain_both(start(), &old).build();
+    let mut projection = ServicesProjection::new(host_context(), Aliases::default(), None);
+    let mut update = |cluster: &Cluster, applied: Option<&DesiredServices>| {
+        projection.set_applied(applied.map(|it| Arc::clone(&it.host)));
+        let desired = projection.update(cluster, &local_state(cluster), false, |_| false).clone();
+        (desired, projection.is_handing_over())
+    };
+    // The host's rules and those of the networks change independently.
+    let mixed = |host: &DesiredServices, networks: &DesiredServices| {
+        ports_in(&DesiredServices { host: Arc::clone(&host.host), ..networks.clone() })
+    };
+    let (first, _) = update(&before, None);
+    let (second, is_moving) = update(&after, Some(&first));
+    assert!(is_moving);
+    assert_eq!(mixed(&first, &second), [(80, vec![20])]);
+    assert_eq!(mixed(&second, &first), [(80, vec![11])]);
+    let (third, is_moving) = update(&after, Some(&second));
+    assert!(!is_moving);
+    assert_eq!(
+        (ports_in(&third), mixed(&first, &third)),
+        (vec![(80, vec![11])], vec![(80, vec![])])
+    );
+}
+
+#[test]
+fn definition_from_labels_keeps_each_port_on_its_containers() {
+    let app = network(1, "app");
+    let shop = [(PROJECT, "shop"), (PUBLISH, "80"), ("weft.check", "tcp:80")];
+    let cluster = |other: &[(&str, &str)]| {
+        let cluster = with(with(allowing(&[&app]), &app, "web", 10, &shop), &app, "web", 20, other);
+        report(cluster, &app, 10, false, Verdict::Healthy)
+    };
+    let definition = |other: &[(&str, &str)], name| {
+        let key =
+            ServiceKey { network: app.id, name: QualifiedName::parse_record_name(name).unwrap() };
+        cluster(other).build().label_definition(&key).map_err(|refusal| refusal.message)
+    };
+    let blog = [(PROJECT, "blog"), (PUBLISH, "81")];
+    for (other, name) in [(&shop[..], "web"), (&blog, "web.shop")] {
+        let service = definition(other, name).unwrap().unwrap();
+        assert!(service.check.is_some());
+        let declared = cluster(other).service(1, 1, &service).build();
+        assert_eq!(ports(&declared, 3), ports(&cluster(other).build(), 3), "{name}");
+    }
+    assert!(definition(&blog, "web").unwrap_err().contains("web.PROJECT"));
+    assert!(definition(&[(PROJECT, "shop")], "web").unwrap_err().contains("deployment"));
+    assert_eq!(definition(&blog, "api"), Ok(None));
+}
+
+#[test]
+fn port_is_closed_once_it_leads_to_none_of_its_containers() {
+    let (app, other) = (network(1, "app"), network(2, "other"));
+    let start = || {
+        let cluster = allowing(&[&app]).network(1, &other);
+        let cluster = with(cluster, &other, "api", 10, &[(PUBLISH, "80")]);
+        with(cluster, &app, "web", 20, &[(PUBLISH, "80-81")])
+    };
+    let is_closed =
+        |after: Builder| !start().build().label_ports_closed_in(&after.build()).is_empty();
+    let declared = |name: &str, ports: &str| {
+        let labels = [(PUBLISH.into(), ports.into())].into();
+        let published = ServiceLabels::parse(&labels).unwrap().unwrap().published;
+        start().service(
+            1,
+            1,
+            &Service { published, ..Service::bare(name.parse().unwrap(), app.id) },
+        )
+    };
+    let allowed = |on: &Network, ports: &str| {
+        let label_ports = vec![ports.parse().unwrap()];
+        start().service(1, 2, &NetworkSettings { label_ports, docker_api: None }.to_record(on.id))
+    };
+    assert!(!is_closed(declared("web", "80 81:8081 82")));
+    assert!(!is_closed(declared("db", "81/udp")));
+    assert!(!is_closed(allowed(&app, "80-81")));
+    assert!(is_closed(declared("web", "80")));
+    assert!(is_closed(declared("web", "published=80-81,target=80-81,host-ip=127.0.0.1")));
+    assert!(is_closed(declared("db", "81")));
+    assert!(is_closed(allowed(&app, "80")));
+    // The older container's label takes effect.
+    assert!(is_closed(allowed(&other, "80")));
+}

@@ -1,0 +1,82 @@
+//! The readiness that status, metrics and the dashboard show for a backend.
+//!
+//! It differs from the backend's [state](BackendState), which decides about traffic, if Docker's
+//! health check has not passed and the service does not use that check.
+
+use weft_model::{
+    Verdict,
+    reserved::container_state::{engine_verdict, is_stopping},
+};
+
+use super::{
+    Backend, ServiceView,
+    backend_state::{BackendState, condition},
+};
+
+/// Whether a backend can serve, or why it cannot.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[doc(hidden)]
+pub enum Readiness<'a> {
+    Ready,
+    Standby,
+    CheckPending,
+    CheckFailed(&'a str),
+    EnginePending,
+    EngineFailed(&'a str),
+    Stopping,
+    Drained,
+    HostDrained,
+    HostUnreachable,
+}
+
+impl Readiness<'_> {
+    /// Returns the `state` of the backend in the API and the metrics.
+    pub fn state(self) -> &'static str {
+        match self {
+            Self::Ready => "ready",
+            Self::Standby => "standby",
+            Self::CheckPending | Self::EnginePending => "starting",
+            Self::CheckFailed(_) | Self::EngineFailed(_) => "unhealthy",
+            Self::Stopping | Self::Drained | Self::HostDrained => "draining",
+            Self::HostUnreachable => "unreachable",
+        }
+    }
+
+    /// Returns the `reason` label of the metrics, or `None` for a backend that can serve.
+    pub fn reason(self) -> Option<&'static str> {
+        Some(match self {
+            Self::Ready | Self::Standby => return None,
+            Self::CheckPending => "check-pending",
+            Self::CheckFailed(_) => "check-failed",
+            Self::EnginePending => "engine-pending",
+            Self::EngineFailed(_) => "engine-failed",
+            Self::Stopping => "stopping",
+            Self::Drained => "drained",
+            Self::HostDrained => "host-drained",
+            Self::HostUnreachable => "host-unreachable",
+        })
+    }
+}
+
+impl<'a> ServiceView<'a> {
+    #[doc(hidden)]
+    pub fn readiness(&self, backend: &Backend<'a>) -> Readiness<'a> {
+        let member = self.cluster.member(backend.node);
+        let condition = member.and_then(|member| condition(member, backend.endpoint));
+        let is_host_drained = || self.cluster.node(backend.node).is_some_and(|node| node.draining);
+        match (backend.state, condition.and_then(engine_verdict)) {
+            (BackendState::Unreachable, _) => Readiness::HostUnreachable,
+            (BackendState::Draining, _) if condition.is_some_and(is_stopping) => {
+                Readiness::Stopping
+            }
+            (BackendState::Draining, _) if is_host_drained() => Readiness::HostDrained,
+            (BackendState::Draining, _) => Readiness::Drained,
+            (BackendState::Unhealthy(reason), _) => Readiness::CheckFailed(reason),
+            (BackendState::Starting, _) => Readiness::CheckPending,
+            (_, Some(Verdict::Unhealthy(reason))) => Readiness::EngineFailed(reason),
+            (_, Some(Verdict::Warming(_))) => Readiness::EnginePending,
+            (BackendState::Ready, _) => Readiness::Ready,
+            (BackendState::Standby, _) => Readiness::Standby,
+        }
+    }
+}

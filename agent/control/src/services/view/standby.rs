@@ -1,0 +1,78 @@
+//! Chooses the active backend of each active/standby service.
+//!
+//! The choice depends only on the backends' records and states, so all hosts agree without
+//! negotiating. It is part of the wire format.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
+
+use weft_model::{CollectTree as _, Endpoint, EndpointId, Liveness, NodeId, Prefer};
+
+use super::{BackendState, Cluster, DerivedBackend, EndpointKey};
+use crate::services::weight::weight;
+
+/// A backend's place among those that can replace each other.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Rank {
+    group: usize,
+    /// The greatest is active: the highest weight, then the oldest endpoint. A new replica
+    /// therefore never takes over from a healthy one of equal weight.
+    order: (u16, Reverse<(u64, EndpointId, NodeId)>),
+}
+
+impl DerivedBackend {
+    /// Returns whether this backend is active in preference to `other`.
+    pub(super) fn outranks(&self, other: &Self) -> bool {
+        let ranks = self.rank.zip(other.rank);
+        ranks.is_some_and(|(own, other)| own.group == other.group && own.order > other.order)
+    }
+}
+
+/// Settles the preference of each group of `backends`, and marks the standbys.
+///
+/// A declared service is one group. Otherwise each project is one, and takes the most restrictive
+/// preference in its labels.
+pub(super) fn elect<'a>(
+    backends: &mut [DerivedBackend],
+    is_declared: bool,
+    endpoint: impl Fn(EndpointKey) -> &'a Endpoint,
+) {
+    if backends.iter().all(|backend| backend.prefer.is_none()) {
+        return;
+    }
+    let mut groups: BTreeMap<Option<String>, Vec<&mut DerivedBackend>> = BTreeMap::new();
+    for backend in backends {
+        let project = endpoint(backend.key).project().filter(|_| !is_declared);
+        groups.entry(project).or_default().push(backend);
+    }
+    for (group, mut members) in groups.into_values().enumerate() {
+        let prefer = members.iter().map(|backend| backend.prefer).max().unwrap_or_default();
+        for backend in &mut members {
+            let own = endpoint(backend.key);
+            let order = (weight(own), Reverse((own.seq, own.id, backend.key.node)));
+            backend.prefer = prefer;
+            backend.rank = (prefer == Prefer::Standby).then_some(Rank { group, order });
+        }
+        members.retain(|backend| backend.rank.is_some() && backend.state.is_ready());
+        members.sort_by_key(|backend| backend.rank.map(|rank| rank.order));
+        for backend in members.into_iter().rev().skip(1) {
+            backend.state = BackendState::Standby;
+        }
+    }
+}
+
+impl Cluster {
+    /// Returns the unreachable nodes that have a backend of an active/standby service.
+    pub(crate) fn lost_standby_nodes(&self) -> BTreeSet<NodeId> {
+        if self.members().all(|member| member.liveness != Liveness::Suspect) {
+            return BTreeSet::new();
+        }
+        let services = self.parts.values().flat_map(|part| part.services.current.values());
+        let backends = services.flat_map(|service| &service.backends);
+        let lost =
+            backends.filter(|one| one.rank.is_some() && one.state == BackendState::Unreachable);
+        lost.map(|backend| backend.key.node).collect_tree()
+    }
+}

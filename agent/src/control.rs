@@ -23,14 +23,14 @@ use weft_control::{
     cluster::Listing,
     refusal::{Refusal, RefusalKind},
     request::{
-        Answer, Applicant, Attach, AttachRequest, CreateNetwork, Description, DrainTarget,
-        PortRequest, PublishedPort, Request, Reservation, ServiceKey, ServiceOrder, SpaceStatus,
+        Answer, Attach, AttachRequest, CreateNetwork, Description, DrainTarget, PortRequest,
+        PublishedPort, Request, Requester, Reservation, ServiceKey, ServiceOrder, SpaceStatus,
         UpdateNetwork,
     },
 };
-use weft_gossip::identity::off_worker;
 use weft_ipam::Ask;
 use weft_model::{Chain, EndpointId, Label, NetworkId, Policy};
+use weft_storage::off_worker;
 use weft_vxlan::{HostPorts, Parents};
 
 pub use self::{
@@ -152,26 +152,26 @@ impl Control {
         self.reserve_for(network, ask, Vec::new()).await
     }
 
-    /// Reserves an address for one of `applicants`: its previous one if possible.
+    /// Reserves an address for one of `requesters`: its previous one if possible.
     pub(crate) async fn reserve_for(
         &self,
         network: NetworkId,
         ask: Ask,
-        applicants: Vec<Applicant>,
+        requesters: Vec<Requester>,
     ) -> Result<Reservation, Refusal> {
-        match self.send(Request::ReserveFor { network, ask, applicants }).await? {
+        match self.send(Request::ReserveFor { network, ask, requesters }).await? {
             Answer::Reservation(reservation) => Ok(reservation),
             other => unexpected(&other),
         }
     }
 
     /// Stops remembering `ip` for its previous container.
-    pub(crate) async fn forget_tenant(
+    pub(crate) async fn forget_predecessor(
         &self,
         network: NetworkId,
         ip: IpAddr,
     ) -> Result<(), Refusal> {
-        self.send(Request::ForgetTenant { network, ip }).await.map(drop)
+        self.send(Request::ForgetPredecessor { network, ip }).await.map(drop)
     }
 
     /// Releases a reserved address. Succeeds if the address was already released or is used by an
@@ -208,8 +208,11 @@ impl Control {
     }
 
     /// Publishes the names of this host's projects.
-    pub(crate) async fn set_roster(&self, roster: weft_dns::Roster) -> Result<(), Refusal> {
-        self.send(Request::SetRoster(roster)).await.map(drop)
+    pub(crate) async fn set_project_list(
+        &self,
+        project_list: weft_dns::ProjectList,
+    ) -> Result<(), Refusal> {
+        self.send(Request::SetProjectList(project_list)).await.map(drop)
     }
 
     /// Makes the floating address claims of local endpoints match their interfaces.

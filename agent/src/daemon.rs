@@ -26,7 +26,7 @@ use std::{net::SocketAddr, pin::Pin, sync::Arc};
 use sd_notify::NotifyState;
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft_control::Verdicts;
+use weft_control::CheckResults;
 use weft_gossip::{Gossip, identity::Identity, quic::QuicCarrier};
 use weft_model::EndpointId;
 use weft_vxlan::{Namespace, probe_unless_restarted};
@@ -128,7 +128,7 @@ async fn serve(
     let agent = Agent::start(&env).await?;
 
     http::start(&env, &agent.api, socket).await?;
-    resolver::keep_leases(&agent.api.report.listeners).await;
+    resolver::send_keepalives(&agent.api.report.listeners).await;
     notify(&[NotifyState::Ready]);
     let socket = &env.config.socket;
     tracing::info!(node = %env.identity.name(), %advertise, socket = %socket.display(), "ready");
@@ -207,7 +207,7 @@ impl Agent {
         let Resolver { directory, names, listeners, sandbox_listeners, ended } =
             Resolver::start(env, &plane, resolver_updates)?;
 
-        let (verdicts, verdict_updates) = watch::channel(Arc::new(Verdicts::new()));
+        let (verdicts, verdict_updates) = watch::channel(Arc::new(CheckResults::new()));
         let inputs = Inputs { node: node_updates, verdicts: verdict_updates, ended };
         let outputs = Outputs {
             gossip: gossip.clone(),

@@ -22,8 +22,8 @@ use std::{
 use tokio::sync::{Mutex, watch};
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 use weft_dns::{Counters, EngineNetwork, Fallback, Gate, QueryFailure, Server};
-use weft_gossip::identity::off_worker;
 use weft_model::{Chain, CollectTree as _, Label, NetworkId};
+use weft_storage::off_worker;
 use weft_vxlan::{DNS_HEARTBEAT_PORT, DataPlane, Namespace};
 
 use self::lookups::Lookups;
@@ -78,7 +78,7 @@ impl Listeners {
     }
 
     /// Keeps the queries of Docker's containers from Docker's DNS server for another 10 s.
-    pub(crate) async fn renew_leases(&self) {
+    pub(crate) async fn renew_keepalives(&self) {
         self.server.lock().await.send_heartbeats((sandboxes::RESOLVER, DNS_HEARTBEAT_PORT).into());
     }
 

@@ -31,8 +31,9 @@ use axum::{
 };
 use schemars::JsonSchema;
 use serde::Deserialize;
-use weft_gossip::identity::off_worker;
+use weft_control::refusal::{Refusal, RefusalKind};
 use weft_model::EndpointId;
+use weft_storage::off_worker;
 
 use super::{
     api::types::{
@@ -54,7 +55,6 @@ use crate::{
     membership::{decisions::Decisions, tokens::Tokens},
     observe::{diagnosis::Diagnosis, events::Events, status::Report},
 };
-use weft_control::refusal::{Refusal, RefusalKind};
 
 /// The shared state of the API handlers.
 #[derive(Clone)]

@@ -40,7 +40,9 @@ pub use gate::{Answer, Gate, GateFuture, Observed, Route};
 #[doc(hidden)]
 pub use limiter::ClientKey;
 pub use limiter::Share;
-pub use lookup::{Said, ask_server, would_answer};
+#[doc(hidden)]
+pub use lookup::Resolution;
+pub use lookup::{Resolution as Said, ask_server, would_answer};
 pub use resolvers::Resolvers;
 pub use server::{ListenError, Server};
 pub use upstream::UpstreamLimits;
@@ -52,5 +54,5 @@ pub use weft_zone::{
 };
 #[doc(hidden)]
 pub use weft_zone::{
-    Collision, Container, ProjectHistory, ProjectNames, Roster, lasting_names, short_names,
+    Collision, Container, ProjectHistory, ProjectList, ProjectNames, lasting_names, short_names,
 };

@@ -15,7 +15,7 @@ use weft_zone::{Asker, Directory, Reply, Transport, answer};
 
 /// The result of an address lookup.
 #[derive(Clone, Debug, Eq, PartialEq)]
-pub struct Said {
+pub struct Resolution {
     /// The DNS response code, such as `NOERROR`. The value is `forwarded` if the query would go
     /// upstream, and `waits` if the answer is not known yet.
     pub code: String,
@@ -29,7 +29,7 @@ pub struct Said {
 /// # Errors
 ///
 /// Fails if `name` is not a valid DNS name or the server does not reply in time.
-pub fn ask_server(server: SocketAddr, name: &str, patience: Duration) -> io::Result<Said> {
+pub fn ask_server(server: SocketAddr, name: &str, patience: Duration) -> io::Result<Resolution> {
     let socket = UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" })?;
     socket.connect(server)?;
     let started = Instant::now();
@@ -53,7 +53,11 @@ pub fn ask_server(server: SocketAddr, name: &str, patience: Duration) -> io::Res
 /// # Errors
 ///
 /// Fails if `name` is not a valid DNS name.
-pub fn would_answer(directory: &Directory, network: NetworkId, name: &str) -> io::Result<Said> {
+pub fn would_answer(
+    directory: &Directory,
+    network: NetworkId,
+    name: &str,
+) -> io::Result<Resolution> {
     let address = IpAddr::from(Ipv4Addr::UNSPECIFIED);
     let asker = Asker { network, address, transport: Transport::Tcp, falls_through: false };
     query_both_families(name, |query| {
@@ -67,14 +71,14 @@ pub fn would_answer(directory: &Directory, network: NetworkId, name: &str) -> io
 }
 
 /// Looks up the A and AAAA records of `name`. `ask` returns either the reply or a status word for
-/// [`Said::code`].
+/// [`Resolution::code`].
 fn query_both_families(
     name: &str,
     mut ask: impl FnMut(&[u8]) -> io::Result<Result<Vec<u8>, &'static str>>,
-) -> io::Result<Said> {
+) -> io::Result<Resolution> {
     let name = Name::<Vec<u8>>::vec_from_str(name)
         .map_err(|error| io::Error::new(ErrorKind::InvalidInput, error.to_string()))?;
-    let mut result = Said { code: Rcode::NOERROR.to_string(), addresses: Vec::new() };
+    let mut result = Resolution { code: Rcode::NOERROR.to_string(), addresses: Vec::new() };
     for rtype in [Rtype::A, Rtype::AAAA] {
         let mut query = MessageBuilder::new_vec();
         query.header_mut().set_id(rand::random());
@@ -121,7 +125,7 @@ mod tests {
         let result = |name| would_answer(&directory, network, name).unwrap();
         assert_eq!(result("web").addresses, web);
         assert_eq!(result("web.app.weft.internal").addresses, web);
-        assert_eq!(result("gone"), Said { code: "NOERROR".into(), addresses: Vec::new() });
+        assert_eq!(result("gone"), Resolution { code: "NOERROR".into(), addresses: Vec::new() });
         assert_eq!(result("other.weft.internal").code, "NXDOMAIN");
         assert_eq!(result("www.example.org").code, "forwarded");
         assert!(would_answer(&directory, network, "a..b").is_err());

@@ -9,7 +9,7 @@
 //! address only after the data plane reports a path to the endpoint.
 
 mod address_space;
-mod admission;
+mod record_limits;
 mod conflicts;
 mod default_route;
 mod drain;
@@ -67,7 +67,7 @@ pub use self::{
     exposure::HOST_SANDBOX,
 };
 use self::{
-    event::{Effect, Event, KernelWork, Now, Snapshot, Verdicts},
+    event::{CheckResults, Effect, Event, KernelWork, Now, Snapshot},
     store::{Store, Write},
 };
 use crate::{
@@ -154,7 +154,7 @@ pub struct Controller {
 struct Host {
     node: Node,
     data_plane: Arc<Status>,
-    verdicts: Arc<Verdicts>,
+    verdicts: Arc<CheckResults>,
 }
 
 /// The outputs that must be recomputed after an event.
@@ -319,15 +319,15 @@ impl Controller {
                 return self.enqueue(id, PendingRequest::Attach(Box::new(request)));
             }
             Request::Reserve { network, ask } => {
-                let applicants = Vec::new();
-                return self.enqueue(id, PendingRequest::Reserve { network, ask, applicants });
+                let requesters = Vec::new();
+                return self.enqueue(id, PendingRequest::Reserve { network, ask, requesters });
             }
-            Request::ReserveFor { network, ask, applicants } => {
-                return self.enqueue(id, PendingRequest::Reserve { network, ask, applicants });
+            Request::ReserveFor { network, ask, requesters } => {
+                return self.enqueue(id, PendingRequest::Reserve { network, ask, requesters });
             }
-            Request::ForgetTenant { network, ip } => {
+            Request::ForgetPredecessor { network, ip } => {
                 if let Some(machine) = self.spaces.of_mut(network) {
-                    machine.forget_tenant(ip);
+                    machine.forget_predecessor(ip);
                 }
                 Ok(Answer::Done)
             }
@@ -338,7 +338,7 @@ impl Controller {
                 Ok(Answer::Done)
             }
             Request::Describe(endpoint, description) => {
-                let admitted = self.admit_description(endpoint, &description);
+                let admitted = self.check_description_fits(endpoint, &description);
                 admitted.and_then(|()| self.describe(endpoint, description)).map(done)
             }
             Request::SetListing(endpoint, listing) => {
@@ -347,7 +347,7 @@ impl Controller {
             Request::ListContainer(endpoint, listing) => {
                 self.set_listing(endpoint, Some(listing.split(endpoint))).map(done)
             }
-            Request::SetRoster(roster) => self.set_roster(&roster).map(done),
+            Request::SetProjectList(project_list) => self.set_project_list(&project_list).map(done),
             Request::CorrectFloating(readings) => {
                 self.correct_floating_claims(&readings);
                 Ok(Answer::Done)

@@ -47,10 +47,11 @@ pub mod refusal;
 
 pub use self::addresses::floating_claim::FloatingReading;
 pub use self::controller::event::{
-    AttachWork, DefaultRoute, Effect, Event, KernelResult, KernelWork, Now, Snapshot, Verdicts,
+    AttachWork, CheckResults as Verdicts, DefaultRoute, Effect, Event, KernelResult, KernelWork,
+    Now, Snapshot,
 };
 pub use self::controller::store::Durable;
 pub use compat::root::*;
 pub use controller::{Config, Controller, GRANT_DEADLINE, HOST_SANDBOX, Start};
 #[doc(hidden)]
-pub use controller::{DryRun, Fork};
+pub use controller::{DryRun, Fork, event::CheckResults};

@@ -72,16 +72,16 @@ pub enum Request {
         network: NetworkId,
         ask: Ask,
     },
-    /// Like `Reserve`, for one of `applicants`, which gets its previous address if possible.
+    /// Like `Reserve`, for one of `requesters`, which gets its previous address if possible.
     #[doc(hidden)]
     ReserveFor {
         network: NetworkId,
         ask: Ask,
-        applicants: Vec<Applicant>,
+        requesters: Vec<Requester>,
     },
     /// Stops remembering `ip` for its previous container.
     #[doc(hidden)]
-    ForgetTenant {
+    ForgetPredecessor {
         network: NetworkId,
         ip: IpAddr,
     },
@@ -94,7 +94,7 @@ pub enum Request {
     ListContainer(EndpointId, Box<crate::records::listing::ContainerListing>),
     /// Publishes the names of this host's projects.
     #[doc(hidden)]
-    SetRoster(weft_zone::Roster),
+    SetProjectList(weft_zone::ProjectList),
     /// Makes the floating address claims of local endpoints match their interfaces.
     CorrectFloating(Vec<FloatingReading>),
     Detach {
@@ -197,7 +197,7 @@ pub struct Description {
 /// A container that requests an address.
 #[derive(Clone, Debug)]
 #[doc(hidden)]
-pub struct Applicant {
+pub struct Requester {
     pub description: Description,
     /// Whether the engine starts a container that has run before. The pending part of
     /// its description is then unchanged.

@@ -3,8 +3,9 @@ use std::{io::Write, path::PathBuf};
 use anyhow::Context as _;
 use clap::Args;
 use time::OffsetDateTime;
-use weft_gossip::identity::{Backup, Identity, NODE_VALIDITY, write_atomic};
+use weft_gossip::identity::{Backup, Identity, NODE_VALIDITY};
 use weft_model::Label;
+use weft_storage::write_atomic;
 
 use super::{
     join::{NodeOptions, host_label, save_underlay, show_identity},

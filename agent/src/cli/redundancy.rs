@@ -3,7 +3,8 @@
 
 use std::{io::Write, path::Path};
 
-use weft_gossip::identity::{FileError, Identity, read, write_atomic};
+use weft_gossip::identity::Identity;
+use weft_storage::{FileError, read, write_atomic};
 
 use super::Client;
 use crate::api::types::IssuerStatus;

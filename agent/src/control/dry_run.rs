@@ -7,7 +7,7 @@ use tracing::{Dispatch, dispatcher, subscriber::NoSubscriber};
 use weft_control::{
     DryRun, KernelResult, KernelWork, apply::Change, cluster::Cluster, refusal::Refusal,
 };
-use weft_gossip::identity::off_worker;
+use weft_storage::off_worker;
 
 use super::{
     Control,

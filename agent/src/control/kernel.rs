@@ -14,8 +14,8 @@ use weft_control::{
     state::LocalEndpoint,
 };
 use weft_desired::HostPort;
-use weft_gossip::identity::off_worker;
 use weft_model::{Chain, EndpointId, MacAddr};
+use weft_storage::off_worker;
 use weft_vxlan::{
     AttachError, AttachSpec, Attached, DataPlane, HostPorts, Namespace, Parents, set_default_routes,
 };

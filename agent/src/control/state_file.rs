@@ -1,7 +1,8 @@
 use std::path::{Path, PathBuf};
 
 use weft_control::state::LocalState;
-use weft_gossip::identity::{self, FileError, LoadError, create_directory, read, write_atomic};
+
+use weft_storage::{FileError, LoadError, create_directory, read, write_atomic};
 
 const VERSION: u32 = 1;
 /// A marker file whose presence shows that the node's identity has been used with a state file.
@@ -11,7 +12,7 @@ const MARKER: &str = "identity/has-state";
 /// peers.
 #[derive(Clone, Debug)]
 pub struct StateFile {
-    file: identity::StateFile<LocalState>,
+    file: weft_storage::StateFile<LocalState>,
 }
 
 impl StateFile {
@@ -63,7 +64,7 @@ impl StateFile {
     }
 
     fn at(path: &Path) -> Self {
-        Self { file: identity::StateFile::new(path.into()).versioned(VERSION) }
+        Self { file: weft_storage::StateFile::new(path.into()).versioned(VERSION) }
     }
 
     fn load(&self) -> Result<Option<LocalState>, StateFileError> {

@@ -6,15 +6,16 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_control::{
-    Controller, Effect, Event, Fork, KernelResult, Now, Verdicts,
+    CheckResults, Controller, Effect, Event, Fork, KernelResult, Now,
     limits::MAX_RECORD_BYTES,
     projection::gateway_ips,
     request::{Answer, Request, RequestId},
 };
 use weft_desired::{Desired, PortLost};
 use weft_dns::Directory;
-use weft_gossip::{ClusterView, Gossip, PublishError, identity::off_worker};
+use weft_gossip::{ClusterView, Gossip, PublishError};
 use weft_model::{Chain, Key, NetworkId, Node, SandboxId};
+use weft_storage::off_worker;
 use weft_vxlan::{DataPlane, HostPorts, Parents, Status};
 
 use super::{Control, REQUEST_CAPACITY, Reply, Snapshots, StateFile, kernel::Kernel};
@@ -36,7 +37,7 @@ pub struct Inputs {
     /// This node's own record, kept current by the underlay watcher.
     pub node: watch::Receiver<Node>,
     /// The health check results of local endpoints.
-    pub verdicts: watch::Receiver<Arc<Verdicts>>,
+    pub verdicts: watch::Receiver<Arc<CheckResults>>,
     /// Local sandboxes that no process or mount refers to any more.
     pub ended: mpsc::Receiver<SandboxId>,
 }

@@ -69,17 +69,17 @@ pub(super) async fn wait_until_open(listeners: &Listeners) {
     }
 }
 
-/// Renews the leases that keep queries from Docker's DNS server, now and until the process exits.
-/// Must follow every step that can fail, so that the leases of an agent that cannot start expire.
-pub(super) async fn keep_leases(listeners: &Listeners) {
-    listeners.renew_leases().await;
+/// Renews the keepalives that keep queries from Docker's DNS server, now and until the process exits.
+/// Must follow every step that can fail, so that the keepalives of an agent that cannot start expire.
+pub(super) async fn send_keepalives(listeners: &Listeners) {
+    listeners.renew_keepalives().await;
     let listeners = listeners.clone();
-    // Shutdown neither cancels nor awaits this task. A slow one would otherwise use up the leases.
+    // Shutdown neither cancels nor awaits this task. A slow one would otherwise use up the keepalives.
     TaskTracker::new().spawn(async move {
         let mut beats = clock::every(HEARTBEAT_INTERVAL);
         loop {
             beats.tick().await;
-            listeners.renew_leases().await;
+            listeners.renew_keepalives().await;
         }
     });
 }

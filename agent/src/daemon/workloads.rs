@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use tokio::sync::watch;
-use weft_control::Verdicts;
+use weft_control::CheckResults;
 
 use super::Environment;
 use crate::{
@@ -34,7 +34,7 @@ impl Workloads {
         control: &Control,
         snapshots: &Snapshots,
         listeners: &Listeners,
-        verdicts: watch::Sender<Arc<Verdicts>>,
+        verdicts: watch::Sender<Arc<CheckResults>>,
     ) -> anyhow::Result<Self> {
         let Environment { config, tracker, stop, .. } = env;
         let docker = if config.docker {

@@ -9,7 +9,7 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use weft_dns::{Directory, Ended, NameHistory};
-use weft_gossip::identity::StateFile;
+use weft_storage::StateFile;
 
 use crate::host::clock;
 

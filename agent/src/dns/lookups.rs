@@ -16,8 +16,8 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio_util::sync::CancellationToken;
 use weft_desired::surplus;
-use weft_gossip::identity::{StateFile, off_worker};
 use weft_model::{Chain, CollectTree as _, EndpointId, Label, NetworkId};
+use weft_storage::{StateFile, off_worker};
 
 use crate::{host::clock, snapshots::Snapshots};
 

@@ -30,10 +30,10 @@ use tokio_util::{
 };
 use weft_control::state::{EndpointState, LocalEndpoint, LocalState};
 use weft_dns::Fallback;
-use weft_gossip::identity::off_worker;
 use weft_model::{
     Chain, CollectTree as _, Endpoint, Label, NetworkId, Protocol, SandboxId, differences,
 };
+use weft_storage::off_worker;
 use weft_vxlan::{
     DnsRedirect, KernelError, Namespace, NamespaceError, NetlinkError, Process, rewrite_dns,
 };
@@ -582,8 +582,9 @@ pub(crate) enum ServeError {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use weft_control::fixture::{network, state_with};
+
+    use super::*;
 
     #[test]
     fn host_and_engine_sandboxes_are_skipped() {

@@ -1,14 +1,16 @@
-//! Keeps the history of this host's projects, and publishes their names as its roster.
+//! Keeps the history of this host's projects, and publishes their names as its project list.
 
 use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
-use weft_control::{Snapshot, cluster::Cluster, names::rosters::Rosters, request::Sandbox};
-use weft_dns::{Container, ProjectHistory, ProjectNames, Roster, short_names};
-use weft_gossip::identity::StateFile;
+use weft_control::{
+    Snapshot, cluster::Cluster, names::project_lists::ProjectLists, request::Sandbox,
+};
+use weft_dns::{Container, ProjectHistory, ProjectList, ProjectNames, short_names};
 use weft_model::{CollectTree as _, NetworkId, dependencies};
+use weft_storage::StateFile;
 
 use super::docker;
 use crate::{
@@ -21,7 +23,7 @@ use crate::{
 
 /// The minimum time between two updates.
 const PAUSE: Duration = Duration::from_millis(100);
-/// The interval between updates while a container lingers or the roster is not published.
+/// The interval between updates while a container lingers or the project list is not published.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The contents of `projects.json`.
@@ -39,7 +41,7 @@ struct Running {
     names: BTreeMap<NetworkId, ProjectNames>,
 }
 
-/// Updates the roster until `stop` is cancelled.
+/// Updates the project list until `stop` is cancelled.
 pub(crate) async fn follow(
     control: Control,
     docker: Option<docker::Handle>,
@@ -56,8 +58,8 @@ async fn run(control: &Control, docker: Option<docker::Handle>, file: &StateFile
     let mut listed = docker.map_or_else(|| watch::channel(Some(Vec::new())).1, |it| it.projects());
     let (mut snapshots, findings) =
         (control.follow(Input::Everything), control.findings.reporter());
-    let (mut running, mut peers) = (Running::default(), Rosters::default());
-    let mut published: Option<Roster> = None;
+    let (mut running, mut peers) = (Running::default(), ProjectLists::default());
+    let mut published: Option<ProjectList> = None;
     loop {
         let snapshot = Arc::clone(&snapshots.borrow_and_update());
         let mut next = stored.clone();
@@ -80,14 +82,14 @@ async fn run(control: &Control, docker: Option<docker::Handle>, file: &StateFile
         }
         drop(snapshot);
         let now = clock::unix_seconds();
-        let roster = next.history.update(&containers, &existing, now);
+        let project_list = next.history.update(&containers, &existing, now);
         if next != stored {
             file.write_later(next.clone());
             stored = next;
         }
-        if published.as_ref() != Some(&roster) {
-            let outcome = control.set_roster(roster.clone()).await;
-            published = outcome.is_ok().then_some(roster);
+        if published.as_ref() != Some(&project_list) {
+            let outcome = control.set_project_list(project_list.clone()).await;
+            published = outcome.is_ok().then_some(project_list);
             findings.set(outcome.err().map(|refusal| {
                 found(
                     FindingId::RecordUnpublished,

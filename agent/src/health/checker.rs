@@ -9,7 +9,7 @@ use tokio_util::{
     task::TaskTracker,
 };
 use weft_model::{
-    Check, CollectTree as _, Condition, EndpointId, Label, NetworkId, Probe, Verdict,
+    Check, CheckResult, CollectTree as _, Condition, EndpointId, Label, NetworkId, Probe,
     reserved::container_state::engine_entry,
 };
 
@@ -20,26 +20,26 @@ use super::{
     tally::Tally,
     targets::{Engine, ProgramContext, Subject, Target},
 };
-use weft_control::Verdicts;
+use weft_control::CheckResults;
 
 /// The health checks that this host must run.
 #[derive(Clone, Debug)]
 pub(super) struct DesiredChecks {
     pub(super) targets: BTreeMap<Subject, Target>,
-    /// The last known verdicts, which may come from a previous run of the agent.
-    pub(super) verdicts: BTreeMap<EndpointId, BTreeMap<Label, Verdict>>,
+    /// The last known check results, which may come from a previous run of the agent.
+    pub(super) verdicts: BTreeMap<EndpointId, BTreeMap<Label, CheckResult>>,
     /// The network of each endpoint that backs a service.
     pub(super) backends: BTreeMap<EndpointId, NetworkId>,
 }
 
-/// The task that owns this host's health verdicts. It spawns one probe task per check.
+/// The task that owns this host's health check results. It spawns one probe task per check.
 pub(super) struct Checker<P> {
     prober: Arc<P>,
     tracker: TaskTracker,
     running: BTreeMap<Subject, Running>,
     backends: BTreeMap<EndpointId, NetworkId>,
     containers: watch::Receiver<Arc<EngineContainers>>,
-    verdicts: watch::Sender<Arc<Verdicts>>,
+    verdicts: watch::Sender<Arc<CheckResults>>,
     outcomes: mpsc::Sender<Outcome>,
     inbox: mpsc::Receiver<Outcome>,
     /// The number of checks started so far, used to give each run a unique ID.
@@ -53,7 +53,7 @@ struct Running {
     target: Target,
     tally: Tally,
     run: u64,
-    /// The time at which the backend became healthy. `None` if the verdict predates this agent.
+    /// The time at which the backend became healthy. `None` if the check result predates this agent.
     healthy_since: Option<Instant>,
     /// Cancels the probe task when dropped. `None` if Docker reports the container's health.
     _task: Option<DropGuard>,
@@ -77,7 +77,7 @@ impl<P: Prober> Checker<P> {
     pub(super) fn new(
         prober: P,
         containers: watch::Receiver<Arc<EngineContainers>>,
-        verdicts: watch::Sender<Arc<Verdicts>>,
+        verdicts: watch::Sender<Arc<CheckResults>>,
         tracker: TaskTracker,
     ) -> Self {
         let (outcomes, inbox) = mpsc::channel(256);
@@ -146,15 +146,15 @@ impl<P: Prober> Checker<P> {
         let changed: Vec<_> = changed.map(|(s, t)| (s.clone(), t.clone())).collect();
         for (subject, target) in changed {
             let before = self.running.remove(&subject);
-            let (verdict, healthy_since) = match before {
-                Some(before) => (before.tally.verdict().cloned(), before.healthy_since),
+            let (result, healthy_since) = match before {
+                Some(before) => (before.tally.result().cloned(), before.healthy_since),
                 None => {
                     let found = verdicts.get(&subject.endpoint);
                     let found = found.and_then(|by_service| by_service.get(&subject.service));
                     (found.cloned(), None)
                 }
             };
-            self.start(subject.clone(), target, verdict, stop);
+            self.start(subject.clone(), target, result, stop);
             if let Some(running) = self.running.get_mut(&subject) {
                 running.healthy_since = healthy_since;
             }
@@ -166,14 +166,14 @@ impl<P: Prober> Checker<P> {
         &mut self,
         subject: Subject,
         target: Target,
-        verdict: Option<Verdict>,
+        result: Option<CheckResult>,
         stop: &CancellationToken,
     ) {
         self.runs += 1;
         let run = self.runs;
         let schedule =
-            ProbeSchedule::new(&target, verdict.is_some(), rand::random(), rand::random());
-        let tally = Tally::new(&target.check, verdict);
+            ProbeSchedule::new(&target, result.is_some(), rand::random(), rand::random());
+        let tally = Tally::new(&target.check, result);
         let task = (!is_engine_reported(&target)).then(|| {
             let stop = stop.child_token();
             let (prober, outcomes) = (Arc::clone(&self.prober), self.outcomes.clone());
@@ -203,29 +203,29 @@ impl<P: Prober> Checker<P> {
                 Some(EngineHealth::Unhealthy) => Err(Failure::Engine),
                 Some(EngineHealth::Unchecked) => Err(Failure::NoEngineCheck),
             };
-            let verdict = running.tally.verdict().cloned();
+            let before = running.tally.result().cloned();
             let check = Check { rise: 1, fall: 1, ..running.target.check.clone() };
-            running.tally = Tally::new(&check, verdict);
+            running.tally = Tally::new(&check, before);
             if running.count(result) {
-                running.log_verdict();
+                running.log_result();
             }
         }
     }
 
-    /// Records a probe result. Returns whether the verdict changed.
+    /// Records a probe result. Returns whether the check result changed.
     fn record(&mut self, Outcome { subject, run, result }: Outcome) -> bool {
         // Ignore a result that arrives after its check was stopped or replaced.
         let running = self.running.get_mut(&subject).filter(|running| running.run == run);
         let Some(running) = running else { return false };
         let changed = running.count(result);
         if changed {
-            running.log_verdict();
+            running.log_result();
         }
         changed
     }
 
     /// Returns an entry for each backend whose Docker health check has not passed.
-    fn engine_verdicts(&self) -> BTreeMap<(NetworkId, EndpointId), BTreeMap<Label, Verdict>> {
+    fn engine_results(&self) -> BTreeMap<(NetworkId, EndpointId), BTreeMap<Label, CheckResult>> {
         let containers = self.containers.borrow();
         let entries = containers.iter().filter_map(|(endpoint, container)| {
             let failure = match container.health {
@@ -239,23 +239,23 @@ impl<P: Prober> Checker<P> {
     }
 
     fn publish(&mut self) {
-        let (mut by_endpoint, now) = (self.engine_verdicts(), Instant::now());
+        let (mut by_endpoint, now) = (self.engine_results(), Instant::now());
         self.next_ramp_step = None;
         for (Subject { endpoint, service }, running) in &self.running {
-            let Some(verdict) = running.tally.verdict() else { continue };
-            let verdict = match running.ramp(now) {
+            let Some(result) = running.tally.result() else { continue };
+            let result = match running.ramp(now) {
                 Some((percent, next)) => {
                     self.next_ramp_step = Some(
                         self.next_ramp_step.map_or(next, |next_ramp_step| next_ramp_step.min(next)),
                     );
-                    Verdict::Warming(percent)
+                    CheckResult::Warming(percent)
                 }
-                None => verdict.clone(),
+                None => result.clone(),
             };
             let own = by_endpoint.entry((running.target.network, *endpoint)).or_default();
-            own.insert(service.clone(), verdict);
+            own.insert(service.clone(), result);
         }
-        let mut verdicts = Verdicts::new();
+        let mut verdicts = CheckResults::new();
         for ((network, endpoint), own) in by_endpoint {
             let condition = Condition { endpoint, draining: false, verdicts: own };
             verdicts.entry(network).or_default().push(condition);
@@ -271,7 +271,7 @@ impl<P: Prober> Checker<P> {
 }
 
 impl Running {
-    /// Records a probe result. Returns whether the verdict changed.
+    /// Records a probe result. Returns whether the check result changed.
     fn count(&mut self, outcome: Result<(), Failure>) -> bool {
         let changed = self.tally.count(outcome);
         if changed {
@@ -280,14 +280,14 @@ impl Running {
         changed
     }
 
-    fn log_verdict(&self) {
+    fn log_result(&self) {
         let ProgramContext { endpoint, network, service, .. } = self.target.program.as_ref();
         let (container, endpoint, service) = (&endpoint.name, endpoint.id, service.as_service());
-        match self.tally.verdict() {
-            Some(Verdict::Unhealthy(reason)) => {
+        match self.tally.result() {
+            Some(CheckResult::Unhealthy(reason)) => {
                 tracing::info!(%service, %network, %container, %endpoint, %reason, "backend is unhealthy");
             }
-            Some(Verdict::Healthy | Verdict::Warming(_)) => {
+            Some(CheckResult::Healthy | CheckResult::Warming(_)) => {
                 tracing::info!(%service, %network, %container, %endpoint, "backend is healthy");
             }
             None => {}
@@ -358,7 +358,7 @@ struct ProbeSchedule {
 impl ProbeSchedule {
     /// Creates a schedule. `first` and `second` are random numbers from 0 to 1.
     ///
-    /// A new backend is probed almost immediately, and a backend with a verdict within one
+    /// A new backend is probed almost immediately, and a backend with a check result within one
     /// interval. The second probe is early by a random amount, which spreads out checks that
     /// started together.
     fn new(target: &Target, is_known: bool, first: f64, second: f64) -> Self {

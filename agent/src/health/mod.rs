@@ -1,8 +1,8 @@
 //! Health checks for the service backends on this host.
 //!
-//! Each host probes only its own backends. The [`Checker`] turns probe results into verdicts and
+//! Each host probes only its own backends. The [`Checker`] turns probe results into check results and
 //! sends them to the core, which publishes them to peers. Every host then derives a backend's state
-//! from that verdict and from the liveness of the backend's node (`Cluster::services`).
+//! from that check result and from the liveness of the backend's node (`Cluster::services`).
 
 mod checker;
 pub(crate) mod connections;
@@ -32,7 +32,7 @@ use self::{
 };
 pub use crate::compat::health::*;
 use crate::control::Snapshots;
-use weft_control::{Snapshot, Verdicts};
+use weft_control::{CheckResults, Snapshot};
 
 /// The inputs of the health checker.
 pub struct Sources {
@@ -48,7 +48,7 @@ pub struct Sources {
 /// cancelled.
 pub fn start(
     sources: Sources,
-    verdicts: watch::Sender<Arc<Verdicts>>,
+    verdicts: watch::Sender<Arc<CheckResults>>,
     tracker: &TaskTracker,
     stop: &CancellationToken,
 ) {

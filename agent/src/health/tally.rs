@@ -1,10 +1,10 @@
-use weft_model::{Check, Verdict};
+use weft_model::{Check, CheckResult};
 
 use super::failure::Failure;
 
-/// Turns the probe results of one health check into a verdict.
+/// Turns the probe results of one health check into a check result.
 ///
-/// A new backend has no verdict, and its first failure makes it unhealthy immediately. It becomes
+/// A new backend has no check result, and its first failure makes it unhealthy immediately. It becomes
 /// healthy after `rise` consecutive successes, and unhealthy again after `fall` consecutive
 /// failures. Each repeated flap doubles the required successes, until the backend has been stable
 /// for [`STABLE_SUCCESSES`] probes.
@@ -12,10 +12,10 @@ use super::failure::Failure;
 pub(super) struct Tally {
     rise: u16,
     fall: u16,
-    verdict: Option<Verdict>,
-    /// The failure that made the backend unhealthy. `None` if the verdict was inherited.
+    result: Option<CheckResult>,
+    /// The failure that made the backend unhealthy. `None` if the check result was inherited.
     cause: Option<Failure>,
-    /// The number of consecutive probe results that contradict the verdict.
+    /// The number of consecutive probe results that contradict the check result.
     against: u16,
     /// The number of recent transitions from healthy to unhealthy.
     flaps: u32,
@@ -24,23 +24,23 @@ pub(super) struct Tally {
 }
 
 impl Tally {
-    /// Creates a tally that keeps the `inherited` verdict until probes change it. Editing a check
+    /// Creates a tally that keeps the `inherited` check result until probes change it. Editing a check
     /// or restarting the agent therefore does not take the service down.
-    pub(super) fn new(check: &Check, inherited: Option<Verdict>) -> Self {
+    pub(super) fn new(check: &Check, inherited: Option<CheckResult>) -> Self {
         let (rise, fall) = (check.rise.max(1), check.fall.max(1));
-        let verdict = inherited.map(Verdict::settled);
-        Self { rise, fall, verdict, cause: None, against: 0, flaps: 0, steady: 0 }
+        let result = inherited.map(CheckResult::settled);
+        Self { rise, fall, result, cause: None, against: 0, flaps: 0, steady: 0 }
     }
 
-    pub(super) fn verdict(&self) -> Option<&Verdict> {
-        self.verdict.as_ref()
+    pub(super) fn result(&self) -> Option<&CheckResult> {
+        self.result.as_ref()
     }
 
     pub(super) fn is_healthy(&self) -> bool {
-        self.verdict == Some(Verdict::Healthy)
+        self.result == Some(CheckResult::Healthy)
     }
 
-    /// Records one probe result. Returns whether the verdict changed.
+    /// Records one probe result. Returns whether the check result changed.
     pub(super) fn count(&mut self, outcome: Result<(), Failure>) -> bool {
         match (self.is_healthy(), outcome) {
             (true, Ok(())) => {
@@ -55,7 +55,7 @@ impl Tally {
                 self.against += 1;
                 let risen = self.against >= self.successes();
                 if risen {
-                    self.set(Verdict::Healthy, None);
+                    self.set(CheckResult::Healthy, None);
                 }
                 risen
             }
@@ -65,18 +65,18 @@ impl Tally {
                 let fallen = self.against >= self.fall;
                 if fallen {
                     self.flaps += 1;
-                    self.set(Verdict::Unhealthy(self.reason(&failure)), Some(failure));
+                    self.set(CheckResult::Unhealthy(self.reason(&failure)), Some(failure));
                 }
                 fallen
             }
             (false, Err(failure)) => {
                 self.against = 0;
-                // A new verdict is published to all nodes, so update it only if the cause differs,
+                // A new check result is published to all nodes, so update it only if the cause differs,
                 // not just the text.
                 let is_new_cause =
                     !self.cause.as_ref().is_some_and(|cause| cause.has_same_cause(&failure));
                 if is_new_cause {
-                    self.set(Verdict::Unhealthy(self.reason(&failure)), Some(failure));
+                    self.set(CheckResult::Unhealthy(self.reason(&failure)), Some(failure));
                 }
                 is_new_cause
             }
@@ -101,8 +101,8 @@ impl Tally {
         }
     }
 
-    fn set(&mut self, verdict: Verdict, cause: Option<Failure>) {
-        self.verdict = Some(verdict);
+    fn set(&mut self, result: CheckResult, cause: Option<Failure>) {
+        self.result = Some(result);
         self.cause = cause;
         self.against = 0;
         self.steady = 0;
@@ -127,22 +127,22 @@ mod tests {
             (rise, fall) in (1u16..5, 1u16..5),
             start in prop_oneof![
                 Just(None),
-                Just(Some(Verdict::Healthy)),
-                Just(Some(Verdict::Warming(30))),
-                Just(Some(Verdict::Unhealthy("before".into()))),
+                Just(Some(CheckResult::Healthy)),
+                Just(Some(CheckResult::Warming(30))),
+                Just(Some(CheckResult::Unhealthy("before".into()))),
             ],
             outcomes in prop::collection::vec(any::<bool>(), 0..60),
         ) {
             let mut tally = Tally::new(&check(rise, fall), start.clone());
-            let mut healthy = start.clone().map(Verdict::settled) == Some(Verdict::Healthy);
+            let mut healthy = start.clone().map(CheckResult::settled) == Some(CheckResult::Healthy);
             let (mut row, mut flaps) = (0, 0);
             let mut last = None;
             for success in outcomes {
                 row = if last == Some(success) { row + 1 } else { 1 };
                 last = Some(success);
-                let before = tally.verdict().cloned();
+                let before = tally.result().cloned();
                 let changed = tally.count(outcome(success));
-                prop_assert_eq!(changed, tally.verdict() != before.as_ref());
+                prop_assert_eq!(changed, tally.result() != before.as_ref());
                 match success {
                     true if row >= rise << u16::saturating_sub(flaps, 1).min(5) => healthy = true,
                     false if row >= fall => {
@@ -151,8 +151,8 @@ mod tests {
                     }
                     _ => {}
                 }
-                prop_assert_eq!(tally.verdict() == Some(&Verdict::Healthy), healthy);
-                prop_assert!(tally.verdict().is_some() || success);
+                prop_assert_eq!(tally.result() == Some(&CheckResult::Healthy), healthy);
+                prop_assert!(tally.result().is_some() || success);
             }
         }
     }
@@ -161,14 +161,14 @@ mod tests {
     fn new_backend_needs_rise_successes() {
         let mut tally = Tally::new(&check(2, 3), None);
         assert!(!tally.count(Ok(())));
-        assert_eq!(tally.verdict(), None);
+        assert_eq!(tally.result(), None);
         assert!(tally.count(Ok(())));
-        assert_eq!(tally.verdict(), Some(&Verdict::Healthy));
+        assert_eq!(tally.result(), Some(&CheckResult::Healthy));
     }
 
     #[test]
     fn flapping_doubles_required_successes() {
-        let mut tally = Tally::new(&check(2, 1), Some(Verdict::Healthy));
+        let mut tally = Tally::new(&check(2, 1), Some(CheckResult::Healthy));
         let successes = |tally: &mut Tally| {
             assert!(tally.count(outcome(false)));
             (1..).find(|_| tally.count(Ok(()))).unwrap()
@@ -176,7 +176,7 @@ mod tests {
         let taken: Vec<u32> = (0..8).map(|_| successes(&mut tally)).collect();
         assert_eq!(taken, [2, 4, 8, 16, 32, 64, 64, 64]);
         assert!(tally.count(outcome(false)));
-        let Some(Verdict::Unhealthy(why)) = tally.verdict() else { panic!("{tally:?}") };
+        let Some(CheckResult::Unhealthy(why)) = tally.result() else { panic!("{tally:?}") };
         assert!(why.contains("9 times") && why.contains("64 successes"), "{why}");
         for _ in 0..64 + STABLE_SUCCESSES {
             tally.count(Ok(()));
@@ -188,10 +188,10 @@ mod tests {
     fn first_failure_sets_verdict_with_reason() {
         let mut tally = Tally::new(&check(2, 3), None);
         assert!(tally.count(outcome(false)));
-        let verdict = tally.verdict().unwrap();
+        let result = tally.result().unwrap();
         assert!(
-            matches!(verdict, Verdict::Unhealthy(why) if why.contains("200 ms")),
-            "{verdict:?}"
+            matches!(result, CheckResult::Unhealthy(why) if why.contains("200 ms")),
+            "{result:?}"
         );
     }
 

@@ -10,7 +10,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use weft_gossip::identity::{FileError, StateFile};
+use weft_storage::{FileError, StateFile};
 
 pub use self::option::AdvertiseOption;
 use crate::config::AGENT_PORT;

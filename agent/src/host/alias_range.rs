@@ -9,8 +9,8 @@ use anyhow::Context as _;
 use ipnet::{IpNet, Ipv4Net};
 use serde::{Deserialize, Serialize};
 use weft_control::{addresses::plan::AddressPlan, state::LocalState};
-use weft_gossip::identity::StateFile;
 use weft_model::Node;
+use weft_storage::StateFile;
 
 /// The contents of `aliases.json`.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]

@@ -4,8 +4,8 @@ use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 use weft_control::refusal::Refusal;
-use weft_gossip::identity::off_worker;
 use weft_model::{Chain, EndpointId, Labels, NetworkId};
+use weft_storage::off_worker;
 use weft_vxlan::{DataPlane, Namespace, TokenBucket, limit_port};
 
 /// The label that limits an endpoint's bandwidth, such as `10mbit` or `in=10mbit,out=2mbit/64kbit`.

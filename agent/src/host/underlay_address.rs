@@ -11,8 +11,8 @@ use std::{
 use anyhow::Context as _;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
-use weft_gossip::identity::{FileError, StateFile};
 use weft_model::{Chain, VtepAddr};
+use weft_storage::{FileError, StateFile};
 use weft_vxlan::{
     HostAddress, Namespace, NetlinkError, Underlay, UnderlayError, advertise_address,
     host_addresses, successor,

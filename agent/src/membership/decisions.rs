@@ -18,10 +18,11 @@ use weft_control::{
 };
 use weft_gossip::{
     Appointment, Decision, Gossip, Statement, Statements,
-    identity::{Authority, Certificate, Issuer, off_worker, write_atomic},
+    identity::{Authority, Certificate, Issuer},
     quic::{QuicCarrier, is_by_present_authority},
 };
 use weft_model::{Capability, Chain, CollectTree as _, Label, NodeId};
+use weft_storage::{off_worker, write_atomic};
 
 pub(crate) use self::follower::try_load;
 pub use self::follower::{Follower, dismissed, load, load_entries, removed};

@@ -3,7 +3,8 @@
 
 use std::{fs, io, path::Path};
 
-use weft_gossip::identity::{Identity, create_directory};
+use weft_gossip::identity::Identity;
+use weft_storage::create_directory;
 
 const DIRECTORY: &str = "former-node";
 /// The files that are valid only for the node that wrote them.

@@ -10,12 +10,9 @@ use std::{
 use anyhow::Context as _;
 use tokio::sync::Mutex;
 use tokio_util::task::TaskTracker;
-use weft_gossip::{
-    Roster,
-    identity::{Identity, Persisted, StateFile},
-    membership::Rules,
-};
+use weft_gossip::{Roster, identity::Identity, membership::Rules};
 use weft_model::{CollectTree as _, Label, NodeId};
+use weft_storage::{Persisted, StateFile};
 
 use crate::{config::Config, host::clock};
 

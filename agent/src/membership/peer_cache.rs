@@ -14,11 +14,9 @@ use std::{
 use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
 use weft_control::records::peer_cache::PeerCache;
-use weft_gossip::{
-    ClusterView,
-    identity::{FileError, StateFile, create_directory, off_worker},
-};
+use weft_gossip::ClusterView;
 use weft_model::{Chain, NodeId};
+use weft_storage::{FileError, StateFile, create_directory, off_worker};
 
 use crate::{
     api::findings::{Findings, unwritable},

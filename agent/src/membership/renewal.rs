@@ -11,11 +11,12 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use weft_gossip::{
     Gossip, Member,
-    identity::{Certificate, NODE_VALIDITY, Validity, off_worker},
+    identity::{Certificate, NODE_VALIDITY, Validity},
     membership::is_renewal_due,
     quic::{QuicCarrier, is_by_present_authority},
 };
 use weft_model::{Chain, Label};
+use weft_storage::off_worker;
 
 use super::node_record::can_issue;
 use crate::host::clock;

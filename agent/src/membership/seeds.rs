@@ -10,11 +10,9 @@ use std::{
 
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-use weft_gossip::{
-    ClusterView, Gossip,
-    identity::{Identity, StateFile},
-};
+use weft_gossip::{ClusterView, Gossip, identity::Identity};
 use weft_model::{CollectTree as _, Node, NodeId};
+use weft_storage::StateFile;
 
 /// The addresses of the peers that were alive when the agent last ran. They change whenever a peer
 /// comes or goes. [`last_known_file`] has them too, so only that file must survive a power cut.
@@ -130,8 +128,9 @@ fn live_peers(view: &ClusterView, me: NodeId) -> impl Iterator<Item = &Node> {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
     use weft_control::fixture::{Builder, node_id};
+
+    use super::*;
 
     #[test]
     fn live_addresses_start_with_own() {

@@ -8,10 +8,11 @@ use tokio::time::{Instant, interval};
 use tokio_util::sync::CancellationToken;
 use weft_gossip::{
     Carrier as _, Gossip,
-    identity::{Identity, off_worker},
+    identity::Identity,
     quic::{FailureReason, QuicCarrier},
 };
 use weft_model::{Chain, Member};
+use weft_storage::off_worker;
 
 use crate::{
     api::findings::{Findings, unwritable},

@@ -18,8 +18,8 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use weft_control::{cluster::lookup, refusal::Refusal, state::LocalState};
-use weft_gossip::identity::StateFile;
 use weft_model::{EndpointId, NetworkId};
+use weft_storage::StateFile;
 
 pub(super) use self::ledger::{Crash, Engine};
 use self::ledger::{Exit, Ledger, Millis};

@@ -30,8 +30,8 @@ use weft_control::{
     refusal::{Refusal, RefusalKind},
 };
 use weft_desired::Flows;
-use weft_gossip::identity::off_worker;
 use weft_model::{Capability, Chain, CollectTree as _, Label, Network, NodeId};
+use weft_storage::off_worker;
 
 use self::{
     holders::{Millis, attached_by},

@@ -8,8 +8,8 @@ use weft_control::{
     cluster::{Cluster, lookup},
     refusal::Refusal,
 };
-use weft_gossip::identity::off_worker;
 use weft_model::{CollectTree as _, Network};
+use weft_storage::off_worker;
 
 use super::{Answer, Api, Body, Json, name_refusals, routes::routes};
 use crate::{

@@ -7,8 +7,8 @@ use weft_control::{
     cluster::{Cluster, lookup},
     refusal::Refusal,
 };
-use weft_gossip::identity::off_worker;
 use weft_model::{Label, Network, Policy};
+use weft_storage::off_worker;
 
 use super::Api;
 use crate::{

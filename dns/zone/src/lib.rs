@@ -35,7 +35,7 @@ pub use network::SpanningServices;
 pub use network::{Entry, NetworkNames};
 #[doc(hidden)]
 pub use project::{
-    Collision, Container, OwnedNames, ProjectHistory, ProjectNames, Roster, lasting_names,
+    Collision, Container, OwnedNames, ProjectHistory, ProjectList, ProjectNames, lasting_names,
     short_names,
 };
 pub use service::{Backend, BackendPort, NAMED_PORT_PREFIX, NamedPort, Service};

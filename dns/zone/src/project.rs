@@ -4,11 +4,11 @@
 //! Nomad jobs have a namespace.
 
 mod history;
-mod roster;
+mod project_list;
 
 pub use self::{
     history::{Container, ProjectHistory},
-    roster::{OwnedNames, ProjectNames, Roster, lasting_names, short_names},
+    project_list::{OwnedNames, ProjectList, ProjectNames, lasting_names, short_names},
 };
 use crate::{former::is_short_id, key::below};
 

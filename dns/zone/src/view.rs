@@ -236,7 +236,7 @@ impl<'a> View<'a> {
             Some(_) if self.exists(text) => Lookup::Empty { zone },
             None if self.is_former_name(text) && self.exists(text) => Lookup::Empty { zone },
             _ if self.is_former_name(text) => Lookup::Missing { zone, former: true },
-            _ if self.is_rival_starting(text) => Lookup::Pending,
+            _ if self.is_starting_in_other_project(text) => Lookup::Pending,
             Some(network) if network.is_public() => Lookup::External(Scope::Shared),
             Some(_) => Lookup::Missing { zone, former: false },
             None if is_single(text) => Lookup::External(Scope::Single),

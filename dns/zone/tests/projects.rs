@@ -15,7 +15,7 @@ use proptest::prelude::*;
 use weft_model::{Label, NetworkId};
 use weft_zone::{
     Asker, Attachment, Client, Container, Directory, Entry, NetworkNames, OwnedNames,
-    ProjectHistory, ProjectNames, Reply, Roster, Transport, answer,
+    ProjectHistory, ProjectList, ProjectNames, Reply, Transport, answer,
 };
 
 const HOSTS: usize = 3;
@@ -56,7 +56,7 @@ struct Replica {
 #[derive(Clone, Default)]
 struct Records {
     replicas: Vec<Replica>,
-    roster: Roster,
+    project_list: ProjectList,
 }
 
 #[derive(Default)]
@@ -95,11 +95,11 @@ impl Host {
             lingers: false,
         };
         let mut cluster = ProjectNames::new();
-        for (project, names) in self.peers.values().flat_map(|peer| &peer.roster.present) {
+        for (project, names) in self.peers.values().flat_map(|peer| &peer.project_list.present) {
             cluster.entry(project.clone()).or_default().extend(names.iter().cloned());
         }
         let containers: Vec<_> = self.own.replicas.iter().map(container).collect();
-        self.own.roster = self.history.update(&containers, &cluster, 0);
+        self.own.project_list = self.history.update(&containers, &cluster, 0);
     }
 
     fn directory(&self) -> Directory {
@@ -112,8 +112,8 @@ impl Host {
         let names = NetworkNames::new("app".parse().expect("a label"), false, vec![], entries);
         let mut directory = Directory::new("weft.internal".parse().expect("a name"));
         directory.networks.insert(NETWORK, Arc::new(names));
-        let peers = self.peers.values().map(|peer| &peer.roster);
-        directory.owned = Arc::new(OwnedNames::new(&self.own.roster, peers, [].into_iter()));
+        let peers = self.peers.values().map(|peer| &peer.project_list);
+        directory.owned = Arc::new(OwnedNames::new(&self.own.project_list, peers, [].into_iter()));
         for replica in &self.own.replicas {
             let attachments = vec![Attachment { network: NETWORK, addresses: vec![replica.ip()] }];
             let project = Some(replica.project.to_owned());

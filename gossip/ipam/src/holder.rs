@@ -122,11 +122,11 @@ fn block_returns(
         own.quarantined(first..=last, clock).map(|(_, since)| *since).max()
     };
     let mut blocks: Vec<_> = own.blocks(family).filter(|(index, _)| can_take(*index)).collect();
-    let has_tenant = |index| {
+    let has_predecessor = |index| {
         let (first, last) = ends(index);
-        own.memory.range(first..=last).any(|(_, memory)| memory.tenant().is_some())
+        own.memory.range(first..=last).any(|(_, memory)| memory.predecessor().is_some())
     };
-    blocks.sort_by_cached_key(|(index, _)| (quarantined_since(*index), has_tenant(*index)));
+    blocks.sort_by_cached_key(|(index, _)| (quarantined_since(*index), has_predecessor(*index)));
     let mut scarcity = None;
     for (index, hold) in blocks {
         let (first, last) = ends(index);
@@ -144,7 +144,7 @@ fn block_returns(
         let needed_there = shortage > 0 && !needed_here;
         let mut is_scarce =
             || returns.len() < *scarcity.get_or_insert_with(|| local.scarcity(family));
-        if needed_there || (unused && !in_reserve && (!has_tenant(index) || is_scarce())) {
+        if needed_there || (unused && !in_reserve && (!has_predecessor(index) || is_scarce())) {
             shortage = shortage.saturating_sub(1);
             demand.free -= free;
             returns.push(Transition::End { unit });

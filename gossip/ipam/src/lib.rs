@@ -46,7 +46,7 @@ mod singles;
 mod preference;
 mod local_view;
 mod state;
-mod tenant;
+mod predecessor;
 mod layout;
 mod view;
 
@@ -54,11 +54,11 @@ pub use demand::Ask;
 pub use layout::{Blocks, Layout};
 pub use machine::{Ipam, Records, Step, Timing, Unsaved};
 pub use observer::{accepts, is_free, refused};
+#[doc(hidden)]
+pub use predecessor::{Predecessor, Previous};
 pub use refusal::{Refusal, Shortage};
 #[doc(hidden)]
 pub use singles::is_starved;
 pub use state::{Lease, RestoreError, State};
-#[doc(hidden)]
-pub use tenant::{Previous, Tenant};
 pub use usage::Usage;
 pub use view::View;

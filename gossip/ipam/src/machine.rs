@@ -19,10 +19,10 @@ use crate::{
     holder,
     local_view::LocalView,
     owner,
+    predecessor::{Memory, Predecessor},
     preference::Avoided,
     refusal, singles,
     state::{Clock, RestoreError, Transition},
-    tenant::{Memory, Tenant},
     usage,
 };
 
@@ -142,7 +142,7 @@ impl Ipam {
     }
 
     /// Allocates `ip`, which this node chose earlier for the same container. Unlike a fixed
-    /// address, it stays remembered for its tenant, so a failed start does not lose it.
+    /// address, it stays remembered for its predecessor, so a failed start does not lose it.
     ///
     /// # Errors
     ///
@@ -158,9 +158,9 @@ impl Ipam {
         self.lease(endpoint, Ask::Fixed(ip), view, now)
     }
 
-    /// Remembers the dynamic addresses of `endpoint` for `tenant`. Call this before the release.
+    /// Remembers the dynamic addresses of `endpoint` for `predecessor`. Call this before the release.
     #[doc(hidden)]
-    pub fn remember(&mut self, endpoint: EndpointId, tenant: Tenant) {
+    pub fn remember(&mut self, endpoint: EndpointId, predecessor: Predecessor) {
         let is_dynamic = |lease: &&Lease| {
             matches!(lease.grant.unit, Unit::Block(..))
                 && self.state.is_backed(lease)
@@ -168,14 +168,14 @@ impl Ipam {
         };
         let leases = self.leases().filter(|lease| lease.endpoint == endpoint).filter(is_dynamic);
         let ips: Vec<_> = leases.map(|lease| lease.grant.ip).collect();
-        let tenant = Arc::new(tenant);
-        ips.into_iter().for_each(|ip| self.state.remember(ip, &tenant));
+        let predecessor = Arc::new(predecessor);
+        ips.into_iter().for_each(|ip| self.state.remember(ip, &predecessor));
     }
 
     /// Stops remembering `ip` for a container.
     #[doc(hidden)]
-    pub fn forget_tenant(&mut self, ip: IpAddr) {
-        if self.state.has_tenant(ip) {
+    pub fn forget_predecessor(&mut self, ip: IpAddr) {
+        if self.state.has_predecessor(ip) {
             self.state.memory.remove(&ip);
         }
     }

@@ -11,15 +11,15 @@ use crate::{
     Layout,
     layout::{address, number},
     local_view::LocalView,
+    predecessor::Memory,
     state::{Clock, State},
-    tenant::Memory,
 };
 
 /// The preference for a free address. The lowest is allocated first.
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
 pub(crate) enum Rank {
     Plain,
-    /// Remembered for a container, while the node has more tenants than its share.
+    /// Remembered for a container, while the node has more predecessors than its share.
     Surplus,
     Popular,
     Remembered,
@@ -32,8 +32,8 @@ pub(crate) struct Avoided {
     popular: Popular,
     free_popular: usize,
     remembered: usize,
-    /// The number of remembered addresses that have a tenant.
-    tenants: usize,
+    /// The number of remembered addresses that have a predecessor.
+    predecessors: usize,
     /// The number of remembered addresses for which the node requests substitutes.
     ///
     /// Short-lived containers with unique names never return. The shares of all nodes therefore add
@@ -64,7 +64,7 @@ impl Avoided {
             popular,
             free_popular: free_popular.sum(),
             remembered: remembered.clone().count(),
-            tenants: remembered.filter(|ip| own.has_tenant(**ip)).count(),
+            predecessors: remembered.filter(|ip| own.has_predecessor(**ip)).count(),
             share: share.min(MAX_SHARE),
         }
     }
@@ -78,8 +78,10 @@ impl Avoided {
         match (own.memory.get(&ip), self.popular.contains(ip)) {
             (None, false) => Rank::Plain,
             (None, true) => Rank::Popular,
-            (Some(Memory::Tenant(_)), false) if self.tenants > self.share => Rank::Surplus,
-            (Some(Memory::Tenant(_)), _) => Rank::Remembered,
+            (Some(Memory::Predecessor(_)), false) if self.predecessors > self.share => {
+                Rank::Surplus
+            }
+            (Some(Memory::Predecessor(_)), _) => Rank::Remembered,
             (Some(Memory::Fixed), _) => Rank::Fixed,
         }
     }

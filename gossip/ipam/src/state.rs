@@ -16,7 +16,7 @@ use weft_model::{
 
 use crate::{
     Layout,
-    tenant::{Memory, Previous, Tenant},
+    predecessor::{Memory, Predecessor, Previous},
 };
 
 /// A node's persistent IPAM state for one network.
@@ -118,14 +118,14 @@ impl State {
 
     /// Returns whether any address is remembered for a container.
     #[doc(hidden)]
-    pub fn has_tenants(&self) -> bool {
-        self.memory.values().any(|memory| memory.tenant().is_some())
+    pub fn has_predecessors(&self) -> bool {
+        self.memory.values().any(|memory| memory.predecessor().is_some())
     }
 
     /// Returns whether `ip` is remembered for a container.
     #[doc(hidden)]
-    pub fn has_tenant(&self, ip: IpAddr) -> bool {
-        self.memory.get(&ip).is_some_and(|memory| memory.tenant().is_some())
+    pub fn has_predecessor(&self, ip: IpAddr) -> bool {
+        self.memory.get(&ip).is_some_and(|memory| memory.predecessor().is_some())
     }
 
     /// Returns the addresses that are remembered for the container `name` or for `replica`, the
@@ -133,27 +133,27 @@ impl State {
     #[doc(hidden)]
     pub fn previous(&self, family: Family, name: &str, replica: Option<&str>) -> Vec<Previous<'_>> {
         let found = self.memory.iter().filter_map(|(&ip, memory)| {
-            let tenant = memory.tenant().filter(|_| Family::of(ip) == family)?;
-            let is_own =
-                tenant.name == name || replica.is_some() && tenant.replica.as_deref() == replica;
+            let predecessor = memory.predecessor().filter(|_| Family::of(ip) == family)?;
+            let is_own = predecessor.name == name
+                || replica.is_some() && predecessor.replica.as_deref() == replica;
             is_own.then(|| Previous {
                 ip,
-                tenant,
+                predecessor,
                 holder: self.leases.get(&ip).map(|it| it.endpoint),
             })
         });
         let mut found: Vec<_> = found.collect();
-        found.sort_by_key(|it| (it.tenant.name != name, Reverse(self.last_used.get(&it.ip))));
+        found.sort_by_key(|it| (it.predecessor.name != name, Reverse(self.last_used.get(&it.ip))));
         found
     }
 
-    /// Remembers the leased address `ip` for `tenant`, instead of any earlier one.
-    pub(crate) fn remember(&mut self, ip: IpAddr, tenant: &Arc<Tenant>) {
+    /// Remembers the leased address `ip` for `predecessor`, instead of any earlier one.
+    pub(crate) fn remember(&mut self, ip: IpAddr, predecessor: &Arc<Predecessor>) {
         self.memory.retain(|other, memory| {
             Family::of(*other) != Family::of(ip)
-                || memory.tenant().is_none_or(|other| other.name != tenant.name)
+                || memory.predecessor().is_none_or(|other| other.name != predecessor.name)
         });
-        self.memory.insert(ip, Memory::Tenant(Arc::clone(tenant)));
+        self.memory.insert(ip, Memory::Predecessor(Arc::clone(predecessor)));
         if self.memory.len() > MAX_REMEMBERED {
             let released = self.memory.keys().filter_map(|ip| Some((self.last_used.get(ip)?, *ip)));
             if let Some((_, oldest)) = released.min() {
@@ -258,7 +258,7 @@ impl State {
     }
 }
 
-/// The number of remembered addresses in a network above which a new tenant displaces the oldest.
+/// The number of remembered addresses in a network above which a new predecessor displaces the oldest.
 const MAX_REMEMBERED: usize = 2048;
 
 /// The local time and IPAM timeouts, in seconds. Published records never contain these times.

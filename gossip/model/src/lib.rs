@@ -12,6 +12,8 @@ mod error_chain;
 mod id;
 mod json;
 mod recovery;
+#[doc(hidden)]
+pub mod shell;
 mod text;
 #[doc(hidden)]
 pub mod reserved;
@@ -85,12 +87,12 @@ pub use reserved::is_reserved_label;
 #[doc(hidden)]
 pub use revision::{FieldWrite, History};
 pub use revision::{Revised, Revision};
-#[doc(hidden)]
-pub use service::PortSpan;
 pub use service::{
-    Check, Condition, HttpProbe, Prefer, Probe, Publication, PublishMode, RESET_AFTER, Service,
-    ServicePort, ServiceRecord, ServiceState, Source, Spread, Verdict, VipLease,
+    Check, CheckResult as Verdict, Condition, HttpProbe, Prefer, Probe, Publication, PublishMode,
+    RESET_AFTER, Service, ServicePort, ServiceRecord, ServiceState, Source, Spread, VipLease,
 };
+#[doc(hidden)]
+pub use service::{CheckResult, PortSpan};
 pub use subnet::{InvalidSubnet, Subnet};
 #[doc(hidden)]
 pub use view::AgentLiveness;

@@ -10,12 +10,12 @@
 //! | Egress destinations, port ranges, audit and learning mode | Labels of the policy's `to` selector | `policy` |
 //! | Network settings | A service with a reserved name | `settings` |
 //! | Container states | Health check results | [`container_state`] |
-//! | A host's projects | A listing of a reserved endpoint | [`roster`] |
+//! | A host's projects | A listing of a reserved endpoint | [`project_list`] |
 //! | Policy routes and container engines' ranges | Routes of the node | `site` |
 //! | Any newer setting of a service or network | One label for each [`Extension`] | `known` |
 
 pub mod container_state;
-pub mod roster;
+pub mod project_list;
 mod known;
 mod policy;
 mod port_count;

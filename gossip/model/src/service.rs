@@ -249,13 +249,13 @@ pub struct Condition {
     pub draining: bool,
     /// The endpoint's health check results, by service name.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub verdicts: BTreeMap<Label, Verdict>,
+    pub verdicts: BTreeMap<Label, CheckResult>,
 }
 
 /// The result of a health check.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Verdict {
+pub enum CheckResult {
     Healthy,
     /// The backend is healthy but in slow start. Holds the percentage of its full weight, from 1 to
     /// 99.
@@ -264,7 +264,7 @@ pub enum Verdict {
     Unhealthy(String),
 }
 
-impl Verdict {
+impl CheckResult {
     /// Returns the percentage of its full weight that a backend with this result gets.
     pub fn share(&self) -> u8 {
         match self {

@@ -4,10 +4,11 @@ use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 use weft_model::{ClusterId, Label};
 use weft_replication::Statement;
+use weft_storage::write_atomic;
 
 use super::{
     Authority, Certificate, Identity, IdentityError, InvalidCertificate, InvalidKey, Membership,
-    PrivateKey, Validity, write_atomic,
+    PrivateKey, Validity,
 };
 
 /// A backup of the cluster CA, used to recover when the host with the CA key is lost.

@@ -2,9 +2,11 @@
 
 use std::{path::Path, sync::Arc};
 
+use weft_storage::{file, write_atomic};
+
 use super::{
     Authority, CA_CERTIFICATE, CA_KEY, Certificate, Identity, IdentityError, Issuer, PrivateKey,
-    file, read_key, write_atomic,
+    read_key,
 };
 
 const NEXT_CA_KEY: &str = "ca-next.key";

@@ -25,9 +25,7 @@ mod ca_rotation;
 mod token_store;
 mod authority;
 mod certificate;
-mod state_file;
-mod checksum;
-mod file;
+
 mod token;
 mod key;
 
@@ -41,20 +39,22 @@ use std::{
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 use weft_model::{ClusterId, Label, NodeId};
+use weft_storage::file;
 
 pub(crate) use authority::is_decided;
 pub use authority::{Authority, NODE_VALIDITY};
 pub use backup::{Backup, BackupError};
 pub(crate) use certificate::format_time;
 pub use certificate::{BACKDATING, Certificate, InvalidCertificate, Subject, Validity};
-pub use checksum::{add_checksum, verify_checksum};
-pub use file::{FileError, create_directory, read, write_atomic};
+
 pub use key::{InvalidKey, PrivateKey, PublicKey};
-#[doc(hidden)]
-pub use state_file::{LoadError, Persisted, StateFile, Storable, off_worker};
+
 pub use token::{InvalidToken, InvalidTokenId, Secret, SecretKey, Token, TokenId};
 pub(crate) use token_store::ConsumeError;
 pub use token_store::{Grant, TokenRecord, TokenRefusal, TokenStore, TokenStoreError, Tokens};
+pub use weft_storage::{
+    FileError, add_checksum, create_directory, read, verify_checksum, write_atomic,
+};
 
 /// A node's key, certificate and trust store for one cluster.
 #[derive(Clone, Debug)]

@@ -10,13 +10,12 @@ use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 use tokio::sync::watch;
 use weft_model::{CollectTree as _, NodeId};
+use weft_storage::{FileError, LoadError, StateFile};
 
 use super::{
     authority::Authority,
-    file::FileError,
     key::PublicKey,
     random,
-    state_file::{LoadError, StateFile},
     token::{Secret, SecretKey, Token, TokenId},
 };
 

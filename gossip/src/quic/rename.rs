@@ -10,6 +10,7 @@ use time::OffsetDateTime;
 use tokio::sync::watch;
 use weft_model::{Chain, Label, NodeId};
 use weft_replication::membership::Rules;
+use weft_storage::off_worker;
 
 use super::{
     QuicCarrier,
@@ -22,7 +23,7 @@ use super::{
 };
 use crate::{
     Statements,
-    identity::{Certificate, Identity, IdentityError, off_worker},
+    identity::{Certificate, Identity, IdentityError},
 };
 
 /// The local identity, and the certificate chain that handshakes present for it.

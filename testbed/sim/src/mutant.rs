@@ -72,7 +72,7 @@ pub enum Mutant {
     LastWriterWins,
     /// Lose the containers' previous addresses on restart.
     #[doc(hidden)]
-    ForgetsTenants,
+    ForgetsPredecessors,
 }
 
 impl Mutant {
@@ -81,7 +81,7 @@ impl Mutant {
         let lose: fn(&mut serde_json::Value) = match mutant {
             Some(Self::ForgetsReleases) => |file| file["holds"]["released"] = json!([]),
             Some(Self::ForgetsLoans) => |file| file["loans"]["loans"] = json!([]),
-            Some(Self::ForgetsTenants) => |file| file["memory"] = json!({}),
+            Some(Self::ForgetsPredecessors) => |file| file["memory"] = json!({}),
             _ => return,
         };
         for space in state.spaces.values_mut() {

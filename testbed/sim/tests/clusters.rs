@@ -35,7 +35,7 @@ fn planted_lifecycle_bugs_are_found() {
         (Mutant::IgnoresPathProbes, 1),
         (Mutant::UndoesApply, 7),
         (Mutant::LastWriterWins, 1),
-        (Mutant::ForgetsTenants, 1),
+        (Mutant::ForgetsPredecessors, 1),
     ] {
         let fails = |&seed: &u64| run(Options { seed, hosts: 5, mutant: Some(mutant) }).is_err();
         let found = (first..first + 100).find(fails);

@@ -106,7 +106,7 @@ impl SharedPrograms {
     }
 
     /// Attaches the programs to the Ethernet interfaces among `names`, and detaches them from all
-    /// others. Without them, no lease is renewed. Must run in the namespace of `netlink`.
+    /// others. Without them, no permit is renewed. Must run in the namespace of `netlink`.
     pub(crate) fn attach(
         &mut self,
         netlink: &mut Netlink,

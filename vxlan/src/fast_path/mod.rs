@@ -18,7 +18,7 @@
 //! |---|---|---|
 //! | `network.h` | TCP between endpoints, from a table | [`tables`] |
 //! | `cache.h` | Repeats the slow path's last decision for a flow | The epoch in [`tables`] |
-//! | `tunnel.h` | Adds and removes VXLAN headers, under a lease | [`host`], [`links`] |
+//! | `tunnel.h` | Adds and removes VXLAN headers, under a permit | [`host`], [`links`] |
 
 mod host;
 mod tables;
@@ -252,7 +252,7 @@ impl FastPath {
     ) -> Result<(), Failure> {
         let Kernel { namespace, inside, host, nft, own_tables } = kernel;
         if !self.shared.is_enabled {
-            // The previous agent's leases still lead to the link during the first pass.
+            // The previous agent's permits still lead to the link during the first pass.
             if self.off.is_some() {
                 delete_transit(inside)?;
             }
@@ -300,7 +300,7 @@ impl FastPath {
         tables.set_network(network, changed, links)?;
         let (programs, number) = (&tables.loaded, tables.number);
         // The transit link has its own filter. After a rollback, that one still delivers the packets
-        // that the host's programs decapsulate until their leases expire.
+        // that the host's programs decapsulate until their permits expire.
         if let Some(transit) = links.transit.filter(|_| is_read || is_unknown) {
             for (netlink, link, program) in [
                 (&mut *host, transit.host, &programs.transit),

@@ -7,12 +7,12 @@
 //! The rules are sent over netlink, so that starting a container spawns no process. An agent leaves
 //! them for the next one to replace.
 
-mod keeper;
+mod table_guard;
 mod tables;
 mod waiting;
 mod withheld;
 mod rules;
-mod lease;
+mod keepalive;
 
 use std::{
     collections::BTreeSet,
@@ -24,14 +24,14 @@ use std::{
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use weft_model::{Chain, DnsName};
 
-pub use self::lease::DNS_HEARTBEAT_PORT;
+pub use self::keepalive::DNS_HEARTBEAT_PORT;
 pub(crate) use self::rules::HELD;
 use self::{
-    keeper::Keeper,
     rules::{
         AFTER_CONTAINER, BEFORE_DOCKER, DNS_PORT, HELD_ON_LOOPBACK, REDIRECT, REDIRECT_ON_LOOPBACK,
         Target,
     },
+    table_guard::TableGuard,
     tables::{Tables, existing, replace},
     waiting::WaitingClients,
     withheld::Withheld,
@@ -52,7 +52,7 @@ const ALL_TABLES: [Table; 4] = [REDIRECT, REDIRECT_ON_LOOPBACK, HELD, HELD_ON_LO
 /// removed shortly after this value is dropped.
 #[derive(Debug)]
 pub struct DnsRedirect {
-    keeper: Option<Keeper>,
+    table_guard: Option<TableGuard>,
     /// Whether the rules would keep queries from Docker's DNS server after the process has exited.
     blocks_docker: bool,
 }
@@ -61,30 +61,30 @@ impl DnsRedirect {
     /// Replaces the withheld names of [`redirect_all_dns`]. Blocks.
     #[doc(hidden)]
     pub fn withhold(&self, resolver: Ipv4Addr, names: BTreeSet<DnsName>) {
-        if let Some(keeper) = &self.keeper {
-            keeper.withhold(Withheld { resolver, names });
+        if let Some(table_guard) = &self.table_guard {
+            table_guard.withhold(Withheld { resolver, names });
         }
     }
 
     /// Removes the redirect immediately. Blocks for about 15 ms, until no CPU uses the rules.
     pub fn end(mut self) {
-        self.keeper.take().into_iter().for_each(Keeper::end);
+        self.table_guard.take().into_iter().for_each(TableGuard::end);
     }
 
     /// Leaves the rules in the sandbox for the next agent.
     #[doc(hidden)]
     pub fn leave(mut self) {
-        self.keeper = None;
+        self.table_guard = None;
     }
 }
 
 impl Drop for DnsRedirect {
     fn drop(&mut self) {
-        match self.keeper.take() {
+        match self.table_guard.take() {
             // An exiting process would not wait for a thread.
-            Some(keeper) if self.blocks_docker => keeper.end(),
+            Some(table_guard) if self.blocks_docker => table_guard.end(),
             // Without a thread, the rules stay until the next redirect replaces them.
-            Some(keeper) => drop(thread::Builder::new().spawn(move || keeper.end())),
+            Some(table_guard) => drop(thread::Builder::new().spawn(move || table_guard.end())),
             None => {}
         }
     }
@@ -106,11 +106,11 @@ pub fn redirect_dns(
     udp: u16,
     tcp: u16,
 ) -> Result<DnsRedirect, KernelError> {
-    let target = Target { resolver, udp, tcp, is_leased: false };
+    let target = Target { resolver, udp, tcp, has_keepalive: false };
     let tables = Tables::open(sandbox, &[REDIRECT], target)?;
     let choices = [target.intercept(), target.nat(BEFORE_DOCKER)];
-    let (keeper, uses_nat) = install(sandbox, tables, choices)?;
-    Ok(DnsRedirect { keeper: Some(keeper), blocks_docker: uses_nat })
+    let (table_guard, uses_nat) = install(sandbox, tables, choices)?;
+    Ok(DnsRedirect { table_guard: Some(table_guard), blocks_docker: uses_nat })
 }
 
 /// Like [`redirect_dns`], with three restrictions on Docker's DNS server:
@@ -128,23 +128,23 @@ pub fn redirect_all_dns(
     mark: u32,
     withheld: BTreeSet<DnsName>,
 ) -> Result<DnsRedirect, KernelError> {
-    let target = Target { resolver, udp, tcp, is_leased: true };
+    let target = Target { resolver, udp, tcp, has_keepalive: true };
     let mut tables = Tables::open(sandbox, &[REDIRECT, HELD], target)?;
     tables.withheld = Some(Withheld { resolver, names: withheld });
-    let (keeper, _) = install(sandbox, tables, leased_rules(target, mark))?;
-    Ok(DnsRedirect { keeper: Some(keeper), blocks_docker: false })
+    let (table_guard, _) = install(sandbox, tables, keepalive_rules(target, mark))?;
+    Ok(DnsRedirect { table_guard: Some(table_guard), blocks_docker: false })
 }
 
 /// Builds the preferred rules of [`redirect_all_dns`], and those that use NAT.
-fn leased_rules(target: Target, mark: u32) -> [Vec<Request>; 2] {
-    let stateless = [target.intercept(), rules::drop_while_leased(REDIRECT, target.resolver)];
+fn keepalive_rules(target: Target, mark: u32) -> [Vec<Request>; 2] {
+    let stateless = [target.intercept(), rules::drop_while_alive(REDIRECT, target.resolver)];
     let nat = [target.nat(BEFORE_DOCKER), target.hold_translated()];
     let both = [vec![target.heartbeat()], target.guard(mark), Withheld::hook(target.resolver)];
     [stateless, nat].map(|own| [own.concat(), both.concat()].concat())
 }
 
 /// Drops a Docker sandbox's queries until the next [`redirect_all_dns`], for at most 10 s. Does
-/// nothing unless the sandbox has a redirect without a lease, which 0.3.0 removes when it exits.
+/// nothing unless the sandbox has a redirect without a keepalive, which 0.3.0 removes when it exits.
 ///
 /// # Errors
 ///
@@ -154,11 +154,11 @@ pub fn hold_dns_for_upgrade(sandbox: &Namespace, resolver: Ipv4Addr) -> Result<(
     let hold = || {
         let mut socket = Socket::open(NETLINK_NETFILTER)?;
         if existing(&mut socket, &[REDIRECT])?.is_empty()
-            || lease::remaining(&mut socket, REDIRECT)?.is_some()
+            || keepalive::remaining(&mut socket, REDIRECT)?.is_some()
         {
             return Ok(());
         }
-        replace(&mut socket, &[HELD], &rules::hold_for_one_lease(resolver))
+        replace(&mut socket, &[HELD], &rules::hold_for_one_keepalive(resolver))
     };
     Ok(sandbox.run(hold)?)
 }
@@ -177,12 +177,12 @@ pub fn rewrite_dns(
     udp: u16,
     tcp: u16,
 ) -> Result<DnsRedirect, KernelError> {
-    let target = Target { resolver, udp, tcp, is_leased: false };
+    let target = Target { resolver, udp, tcp, has_keepalive: false };
     let stateless = [target.rewrite(), rules::hold(HELD_ON_LOOPBACK, resolver)].concat();
     let nat = [target.nat(AFTER_CONTAINER), rules::hold(HELD, resolver)].concat();
     let tables = Tables::open(sandbox, &ALL_TABLES, target)?;
-    let (keeper, _) = install(sandbox, tables, [stateless, nat])?;
-    Ok(DnsRedirect { keeper: Some(keeper), blocks_docker: false })
+    let (table_guard, _) = install(sandbox, tables, [stateless, nat])?;
+    Ok(DnsRedirect { table_guard: Some(table_guard), blocks_docker: false })
 }
 
 /// Drops DNS queries that arrive while no redirect is active, until [`refuse_dns`] is called.
@@ -219,12 +219,12 @@ fn install(
     sandbox: &Namespace,
     mut tables: Tables,
     [preferred, nat]: [Vec<Request>; 2],
-) -> Result<(Keeper, bool), NetlinkError> {
+) -> Result<(TableGuard, bool), NetlinkError> {
     let target = tables.target;
     sandbox.run(move || {
         let is_restart = !existing(&mut tables.requests, &ALL_TABLES)?.is_empty();
-        // After the lease, clients wait for Docker's server, and must not be interrupted.
-        let is_held = is_restart && tables.remaining_lease()? != Some(Duration::ZERO);
+        // After the keepalive, clients wait for Docker's server, and must not be interrupted.
+        let is_held = is_restart && tables.remaining_keepalive()? != Some(Duration::ZERO);
         let waiting = is_held.then(|| WaitingClients::find(target.resolver));
         let uses_nat = match tables.install(preferred) {
             Err(NetlinkError::Refused { .. }) => true,
@@ -240,7 +240,7 @@ fn install(
         if let Some(Err(error)) = waiting.map(|waiting| waiting?.wake()) {
             tracing::debug!(%error, "failed to wake DNS clients; they retry after their timeout");
         }
-        Ok((Keeper::start(tables)?, uses_nat))
+        Ok((TableGuard::start(tables)?, uses_nat))
     })
 }
 

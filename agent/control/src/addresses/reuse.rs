@@ -1,19 +1,19 @@
-//! Decides whether a container is the successor of an address's previous tenant.
+//! Decides whether a container may have the address of its predecessor.
 //!
 //! Other hosts identify a container by its address, even while their agents are stopped. A
-//! successor must therefore have the tenant's identity, and policies must treat both alike.
+//! successor must therefore have the predecessor's identity, and policies must treat both alike.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
 use serde::Serialize;
-use weft_ipam::{Previous, State, Tenant};
+use weft_ipam::{Predecessor, Previous, State};
 use weft_model::{
     CollectTree as _, Endpoint, EndpointId, Family, MacAddr, Match, NetworkId, Pending,
 };
 
 use crate::{
     cluster::Cluster,
-    request::{Applicant, Description},
+    request::{Description, Requester},
     state::LocalState,
 };
 
@@ -21,7 +21,7 @@ const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 const COMPOSE_NUMBER: &str = "com.docker.compose.container-number";
 const NOMAD_JOB: &str = "com.hashicorp.nomad.job_id";
 
-impl Applicant {
+impl Requester {
     /// Returns whether `space` remembers an address for this identity, whatever the policies are.
     pub fn is_remembered(&self, space: &State, family: Family) -> bool {
         let endpoint = self.endpoint(NetworkId::from([0; 16]));
@@ -74,7 +74,7 @@ pub fn default_mac(
 
 /// Describes `endpoint` for IPAM. `is_partial` omits the details that Docker reports only after
 /// the container has started.
-pub(crate) fn tenant(cluster: &Cluster, endpoint: &Endpoint, is_partial: bool) -> Tenant {
+pub(crate) fn predecessor(cluster: &Cluster, endpoint: &Endpoint, is_partial: bool) -> Predecessor {
     // The agent adds these labels after the attach.
     let late = if is_partial { "weft." } else { "weft.engine.shared." };
     let labels: Vec<_> = endpoint.labels.iter().filter(|(key, _)| !key.starts_with(late)).collect();
@@ -82,12 +82,12 @@ pub(crate) fn tenant(cluster: &Cluster, endpoint: &Endpoint, is_partial: bool) -
     let description = (&endpoint.name, &endpoint.service, aliases, labels);
 
     let selectors = cluster.rules(endpoint.network).flat_map(|(_, rule)| rule.selectors());
-    // Selectors that do not match count too: one that is added later may have matched the tenant.
+    // Selectors that do not match count too: one that is added later may have matched the predecessor.
     let matches = selectors.filter(|selector| !selector.is_any()).map(|selector| {
         let found = selector.matches(cluster.identity(endpoint));
         (&selector.name, &selector.labels, found != Match::No, found.is_certain())
     });
-    Tenant {
+    Predecessor {
         name: name(endpoint).to_owned(),
         replica: replica(endpoint),
         description: digest(endpoint.network, &description),
@@ -96,26 +96,26 @@ pub(crate) fn tenant(cluster: &Cluster, endpoint: &Endpoint, is_partial: bool) -
 }
 
 /// Returns the addresses that a container may reclaim, the best first. The container is one of
-/// `applicants`, so policies must treat all of them alike.
+/// `requesters`, so policies must treat all of them alike.
 pub(crate) fn reclaimable<'a>(
     cluster: &Cluster,
     (network, space): (NetworkId, &'a State),
     family: Family,
-    applicants: &[Applicant],
+    requesters: &[Requester],
 ) -> Vec<Previous<'a>> {
     let (mut found, mut treatments) = (Vec::new(), BTreeSet::new());
-    for applicant in applicants {
-        let pending = Pending::of(&applicant.description.labels);
-        let new = tenant(cluster, &applicant.endpoint(network), pending.is_some());
-        let is_unchanged = |old: &Tenant| match pending {
+    for requester in requesters {
+        let pending = Pending::of(&requester.description.labels);
+        let new = predecessor(cluster, &requester.endpoint(network), pending.is_some());
+        let is_unchanged = |old: &Predecessor| match pending {
             None => old.description == new.description,
-            Some(Pending::Aliases) => applicant.is_restart && old.description == new.description,
-            Some(Pending::All) => applicant.is_restart,
+            Some(Pending::Aliases) => requester.is_restart && old.description == new.description,
+            Some(Pending::All) => requester.is_restart,
         };
         let previous = space.previous(family, &new.name, new.replica.as_deref()).into_iter();
-        found.extend(
-            previous.filter(|it| it.tenant.selectors == new.selectors || is_unchanged(it.tenant)),
-        );
+        found.extend(previous.filter(|it| {
+            it.predecessor.selectors == new.selectors || is_unchanged(it.predecessor)
+        }));
         treatments.insert(new.selectors);
     }
     if treatments.len() == 1 { found } else { Vec::new() }

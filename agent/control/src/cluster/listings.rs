@@ -58,7 +58,7 @@ impl Cluster {
 mod tests {
     use std::collections::BTreeMap;
 
-    use weft_model::{Bucket, Condition, Key, Liveness, Record, Service, Verdict};
+    use weft_model::{Bucket, CheckResult, Condition, Key, Liveness, Record, Service};
 
     use crate::{
         fixture::{Builder, endpoint, network},
@@ -82,18 +82,18 @@ mod tests {
             "name": "web", "network": app.id, "check": check,
         }))
         .unwrap();
-        let checked = |verdict: Option<Verdict>| {
-            let verdicts = verdict.map(|one| (service.name.clone(), one)).into_iter().collect();
+        let checked = |result: Option<CheckResult>| {
+            let verdicts = result.map(|one| (service.name.clone(), one)).into_iter().collect();
             let condition = Condition { endpoint: id, draining: false, verdicts };
             start().service(1, 1, &service).condition(2, &app, condition)
         };
         let draining = Condition { endpoint: id, draining: true, verdicts: BTreeMap::new() };
         for (case, cluster, expected) in [
             ("listed", start(), 1),
-            ("healthy", checked(Some(Verdict::Healthy)), 1),
+            ("healthy", checked(Some(CheckResult::Healthy)), 1),
             ("no listing", bare(), 0),
             ("starting", checked(None), 0),
-            ("unhealthy", checked(Some(Verdict::Unhealthy("refused".into()))), 0),
+            ("unhealthy", checked(Some(CheckResult::Unhealthy("refused".into()))), 0),
             ("draining", start().condition(2, &app, draining), 0),
             ("suspect", start().change(2, |member| member.liveness = Liveness::Suspect), 0),
         ] {

@@ -4,12 +4,12 @@
 //! definition would revive a removed object. An old tombstone would remove a network that was
 //! created again with the same ID, which no node does while it knows the tombstone.
 //!
-//! A tombstone is therefore *owed* while a member that may have seen the object is absent, whether
+//! A tombstone is therefore *retained* while a member that may have seen the object is absent, whether
 //! or not the member has seen the removal. An object that was created after the member left needs
 //! no such tombstone, so churn during a long absence accumulates nothing.
 //!
 //! Times are seconds of uptime, which a clock change does not affect. After a restart, every
-//! tombstone is owed to every absent member.
+//! tombstone is retained for every absent member.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -143,7 +143,7 @@ impl Absences {
     }
 
     /// Returns whether an absent member may have a record of a removed object.
-    pub(super) fn is_owed(&self, network: NetworkId, object: Object<'_>) -> bool {
+    pub(super) fn is_retained(&self, network: NetworkId, object: Object<'_>) -> bool {
         let created = self.networks.get(&network).and_then(|objects| match object {
             Object::Network => Some(&objects.network),
             Object::Service(name) => objects.services.get(name),

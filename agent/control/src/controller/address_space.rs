@@ -245,7 +245,7 @@ impl Controller {
         ask: Ask,
     ) -> Result<AddressGrant, WaitReason> {
         if let Ask::Fixed(ip) = ask {
-            self.admit_address(network, Unit::Address(ip))?;
+            self.check_address_fits(network, Unit::Address(ip))?;
         }
         self.lease(network, |machine, view, now| machine.allocate(endpoint, ask, view, now))
     }

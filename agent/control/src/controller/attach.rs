@@ -23,7 +23,7 @@ use crate::{
     networks::definition::DEFAULT_BRIDGE,
     projection::uplink_capacity,
     refusal::{Refusal, RefusalKind},
-    request::{Applicant, Attach, AttachRequest, Description, PortRequest, Sandbox},
+    request::{Attach, AttachRequest, Description, PortRequest, Requester, Sandbox},
     state::{EndpointState, LocalEndpoint},
 };
 
@@ -59,7 +59,7 @@ impl Controller {
         (id, waited): (EndpointId, Duration),
         network: NetworkId,
         ask: Ask,
-        applicants: &[Applicant],
+        requesters: &[Requester],
     ) -> Result<IpAddr, WaitReason> {
         let gone = || Refusal {
             field: Some("network"),
@@ -71,7 +71,7 @@ impl Controller {
         let network = self.cache.cluster.network(network).cloned().ok_or_else(gone)?;
         self.check_network(&network)?;
         let grant = match ask {
-            Ask::Any(family) => self.allocate_for(&network, (id, waited), family, applicants),
+            Ask::Any(family) => self.allocate_for(&network, (id, waited), family, requesters),
             Ask::Fixed(_) => self.allocate(&network, id, ask),
         };
         grant.map(|grant| grant.ip)
@@ -126,7 +126,7 @@ impl Controller {
             default_route: false,
             floating: BTreeMap::new(),
         };
-        self.admit_endpoint(&endpoint)?;
+        self.check_endpoint_fits(&endpoint)?;
         self.protect_mac(&endpoint);
         if default_route {
             self.clear_default_route(sandbox);
@@ -349,7 +349,7 @@ impl Controller {
             matches!(request.sandbox, Sandbox::Engine(_)) && !request.addresses.is_empty();
         let Attach { name, aliases, labels, .. } = request.clone();
         let description = Description { name, aliases, service: request.service()?, labels };
-        let applicants = [Applicant { description, is_restart: false }];
+        let requesters = [Requester { description, is_restart: false }];
         let mut grants = Vec::new();
         for pool in &network.pools {
             let family = pool.subnet.family();
@@ -358,7 +358,7 @@ impl Controller {
                 Some(ip) if is_complete => self.reclaim(network, id, ip)?,
                 Some(ip) => self.allocate(network, id, Ask::Fixed(ip))?,
                 None if is_complete => continue,
-                None => self.allocate_for(network, (id, waited), family, &applicants)?,
+                None => self.allocate_for(network, (id, waited), family, &requesters)?,
             });
         }
         Ok(grants)

@@ -149,11 +149,11 @@ impl Controller {
             gateways.retain(|_| local.default_route);
         } else {
             gateways.retain(|gateway| {
-                let rivals = all.iter().copied().filter(|it| {
+                let competing = all.iter().copied().filter(|it| {
                     (it.endpoint.id == id || self.is_connected(it))
                         && it.endpoint.ips().any(|ip| Family::of(ip) == Family::of(*gateway))
                 });
-                best(rivals).is_some_and(|it| it.endpoint.id == id)
+                best(competing).is_some_and(|it| it.endpoint.id == id)
             });
             let others = all.iter().filter(|it| it.endpoint.id != id);
             displaced.extend(others.flat_map(|it| self.gateways_of(it)));

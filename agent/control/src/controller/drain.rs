@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weft_model::{
-    CollectTree as _, Condition, EndpointId, Label, Verdict,
+    CheckResult, CollectTree as _, Condition, EndpointId, Label,
     reserved::container_state::is_engine_key,
 };
 
-use super::{Controller, event::Verdicts, lookup::unknown};
+use super::{Controller, event::CheckResults, lookup::unknown};
 use crate::{
     cluster::Cluster,
     refusal::Refusal,
@@ -89,8 +89,8 @@ impl Controller {
 fn merged_verdicts(
     state: &LocalState,
     cluster: &Cluster,
-    found: &Verdicts,
-) -> BTreeMap<EndpointId, BTreeMap<Label, Verdict>> {
+    found: &CheckResults,
+) -> BTreeMap<EndpointId, BTreeMap<Label, CheckResult>> {
     let found: BTreeMap<EndpointId, &Condition> =
         found.values().flatten().map(|condition| (condition.endpoint, condition)).collect_tree();
     let mut merged_verdicts = BTreeMap::new();
@@ -103,14 +103,14 @@ fn merged_verdicts(
         let now = found.get(id).into_iter().flat_map(|condition| &condition.verdicts);
         let now = now.filter(|(service, _)| is_checked(service) || is_engine_key(service));
         // A service that is declared for the project inherits the result of the labels' check.
-        let inherited = before.clone().filter_map(|(service, verdict)| {
+        let inherited = before.clone().filter_map(|(service, result)| {
             let heir = cluster.service_for(&local.endpoint, service)?.name;
             let former = cluster.service(network, service).and_then(|view| view.definition());
-            former.is_none().then_some((heir, verdict))
+            former.is_none().then_some((heir, result))
         });
         let both = inherited.chain(before).filter(|(service, _)| is_checked(service)).chain(now);
-        let verdicts: BTreeMap<Label, Verdict> =
-            both.map(|(service, verdict)| (service.clone(), verdict.clone())).collect_tree();
+        let verdicts: BTreeMap<Label, CheckResult> =
+            both.map(|(service, result)| (service.clone(), result.clone())).collect_tree();
         if !verdicts.is_empty() {
             merged_verdicts.insert(*id, verdicts);
         }

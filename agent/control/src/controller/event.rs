@@ -35,7 +35,7 @@ pub struct Now {
 
 /// Health check results for local endpoints, by network. The `draining` field of each [`Condition`]
 /// is ignored.
-pub type Verdicts = BTreeMap<NetworkId, Vec<Condition>>;
+pub type CheckResults = BTreeMap<NetworkId, Vec<Condition>>;
 
 /// An input to the controller.
 #[derive(Debug)]
@@ -53,7 +53,7 @@ pub enum Event {
     View(Arc<ClusterView>),
     /// This host's node record changed.
     Node(Node),
-    Verdicts(Arc<Verdicts>),
+    Verdicts(Arc<CheckResults>),
     DataPlane(Arc<Status>),
     Kernel(KernelResult),
     /// An endpoint's port (network interface) has disappeared or is about to, usually because its

@@ -1,9 +1,9 @@
-//! Stores the listings of local containers and the roster of projects, so that a restarted agent publishes them at once.
+//! Stores the listings of local containers and the project list, so that a restarted agent publishes them at once.
 
 use std::sync::Arc;
 
-use weft_model::{EndpointId, ListingPart, reserved::roster};
-use weft_zone::Roster;
+use weft_model::{EndpointId, ListingPart, reserved::project_list};
+use weft_zone::ProjectList;
 
 use super::{Controller, lookup::unknown};
 use crate::{
@@ -31,7 +31,7 @@ impl Controller {
             return Ok(());
         }
         if let Some(parts) = parts {
-            self.admit_listing(network, id, &parts)?;
+            self.check_listing_fits(network, id, &parts)?;
             self.store.state_mut().listings.insert(id, parts);
         } else {
             self.store.state_mut().listings.remove(&id);
@@ -39,16 +39,18 @@ impl Controller {
         Ok(())
     }
 
-    pub(super) fn set_roster(&mut self, own: &Roster) -> Result<(), Refusal> {
-        let parts = (*own != Roster::default()).then(|| split(own, roster::ENDPOINT)).transpose();
+    pub(super) fn set_project_list(&mut self, own: &ProjectList) -> Result<(), Refusal> {
+        let parts = (*own != ProjectList::default())
+            .then(|| split(own, project_list::ENDPOINT))
+            .transpose();
         let parts = parts.map_err(|bytes| {
             let message = format!("they take {bytes} bytes (the limit is {})", Listing::MAX_BYTES);
             Refusal::new(RefusalKind::Invalid, message)
         })?;
-        if self.state().listings.get(&roster::ENDPOINT) != parts.as_ref() {
+        if self.state().listings.get(&project_list::ENDPOINT) != parts.as_ref() {
             let listings = &mut self.store.state_mut().listings;
-            listings.remove(&roster::ENDPOINT);
-            listings.extend(parts.map(|parts| (roster::ENDPOINT, parts)));
+            listings.remove(&project_list::ENDPOINT);
+            listings.extend(parts.map(|parts| (project_list::ENDPOINT, parts)));
         }
         Ok(())
     }
@@ -62,7 +64,8 @@ impl Controller {
                 settings.docker_api.is_none() && !warming_up
             })
         };
-        let of_endpoints = state.listings.keys().copied().filter(|id| *id != roster::ENDPOINT);
+        let of_endpoints =
+            state.listings.keys().copied().filter(|id| *id != project_list::ENDPOINT);
         let stale: Vec<EndpointId> = of_endpoints.filter(is_stale).collect();
         for id in stale {
             self.store.state_mut().listings.remove(&id);

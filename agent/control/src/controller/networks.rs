@@ -48,7 +48,7 @@ impl Controller {
         let request = definition::with_subnet_by_name(request, cluster);
         let network = definition::define(&request, fresh, me, cluster, self.now.unix)?;
         capabilities::require(cluster, capabilities::of_network(&network))?;
-        self.admit_network(&network)?;
+        self.check_network_fits(&network)?;
         Ok(network)
     }
 

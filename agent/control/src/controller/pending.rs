@@ -15,7 +15,7 @@ use super::{Controller, GRANT_DEADLINE, event::KernelWork, port_scan::PortScan};
 use crate::{
     refusal::{Refusal, RefusalKind},
     request::{
-        Answer, Applicant, AttachRequest, PortRequest, RequestId, Reservation, ServiceOrder,
+        Answer, AttachRequest, PortRequest, RequestId, Requester, Reservation, ServiceOrder,
     },
 };
 
@@ -44,7 +44,7 @@ pub(crate) enum PendingRequest {
     Reserve {
         network: NetworkId,
         ask: Ask,
-        applicants: Vec<Applicant>,
+        requesters: Vec<Requester>,
     },
     Service(Box<ServiceOrder>),
     /// Publishes host ports for an attached endpoint.
@@ -175,8 +175,8 @@ impl Controller {
                 self.requests.wait(id, Waiter::Attach(*request));
                 self.kernel_ops.attach(id);
             }
-            PendingRequest::Reserve { network, ask, applicants } => {
-                let ip = self.grant_address((*id, waited), *network, *ask, applicants)?;
+            PendingRequest::Reserve { network, ask, requesters } => {
+                let ip = self.grant_address((*id, waited), *network, *ask, requesters)?;
                 self.answer(*request, Ok(Answer::Reservation(Reservation { id: *id, ip })));
             }
             PendingRequest::Service(order) => {

@@ -45,7 +45,7 @@ impl Controller {
                 ),
             ));
         }
-        self.admit_policy(&network, &policy, &known)?;
+        self.check_policy_fits(&network, &policy, &known)?;
         tracing::info!(policy = %name, network = %network.name, "policy added");
         self.write_policy(&network, name.clone(), Edit::new(Revision::Defined(policy)));
         Ok(name)

@@ -7,9 +7,9 @@ use weft_model::{AddressGrant, Endpoint, EndpointId, Family, MacAddr, Network, P
 
 use super::{Controller, pending::WaitReason};
 use crate::{
-    addresses::reuse as tenancy,
+    addresses::reuse,
     refusal::{Refusal, RefusalKind},
-    request::Applicant,
+    request::Requester,
     state::EndpointState,
 };
 
@@ -25,7 +25,7 @@ impl Controller {
         // A container can exit before its engine has described it, as happens at boot.
         if Pending::of(&endpoint.labels) != Some(Pending::All) || !machine.is_remembered(id) {
             let is_partial = local.is_routed_by_engine();
-            machine.remember(id, tenancy::tenant(&self.cache.cluster, endpoint, is_partial));
+            machine.remember(id, reuse::predecessor(&self.cache.cluster, endpoint, is_partial));
         }
     }
 
@@ -48,20 +48,20 @@ impl Controller {
         }
     }
 
-    /// Allocates a dynamic address to one of `applicants`: its previous address if possible.
+    /// Allocates a dynamic address to one of `requesters`: its previous address if possible.
     /// `waited` is the age of the request.
     pub(super) fn allocate_for(
         &mut self,
         network: &Network,
         (id, waited): (EndpointId, Duration),
         family: Family,
-        applicants: &[Applicant],
+        requesters: &[Requester],
     ) -> Result<AddressGrant, WaitReason> {
         let space = self.spaces.of(network.id).map(|machine| machine.state());
         // A request that has waited for something else may have its address already.
         let space = space.filter(|it| it.grants_of(id).all(|own| Family::of(own.ip) != family));
         let previous = space.map_or_else(Vec::new, |space| {
-            tenancy::reclaimable(&self.cache.cluster, (network.id, space), family, applicants)
+            reuse::reclaimable(&self.cache.cluster, (network.id, space), family, requesters)
         });
         let is_patient = waited < PREDECESSOR_TIMEOUT;
         let best = previous

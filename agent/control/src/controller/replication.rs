@@ -34,7 +34,7 @@ const NETWORK_TOMBSTONE_TTL_SECONDS: u64 = 60;
 const MAX_TOMBSTONES: usize = 1024;
 /// The maximum number of tombstones kept for absent members: of services or policies per network,
 /// and of networks per node. The oldest are kept, because they are the most likely to be needed.
-const MAX_OWED_TOMBSTONES: usize = 2048;
+const MAX_RETAINED_TOMBSTONES: usize = 2048;
 /// The maximum number of networks that a keeper starts to store at once, before it checks its quota
 /// again. An isolated node is the keeper of every network.
 const MAX_ADOPTIONS: usize = 16;
@@ -265,11 +265,11 @@ impl<'a> Selection<'a> {
         let mut tombstones: Vec<_> =
             records.values().filter(|one| one.defined().is_none()).collect();
         tombstones.sort_by_key(|record| (record.revision, &record.name));
-        let mut owed = 0;
+        let mut retained = 0;
         tombstones.retain(|record| {
-            let is_owed = self.absences.is_owed(network, (kind.object)(&record.name));
-            owed += usize::from(is_owed);
-            !is_owed || owed > MAX_OWED_TOMBSTONES
+            let is_retained = self.absences.is_retained(network, (kind.object)(&record.name));
+            retained += usize::from(is_retained);
+            !is_retained || retained > MAX_RETAINED_TOMBSTONES
         });
         let is_expired = |(place, record): &(usize, &Revised<T>)| {
             // A tombstone that overrode a change stays until the operator has dismissed the finding.
@@ -293,7 +293,7 @@ impl<'a> Selection<'a> {
     }
 
     fn is_needed<T>(&self, kind: &Kind<T>, network: NetworkId, tombstone: &Revised<T>) -> bool {
-        self.absences.is_owed(network, (kind.object)(&tombstone.name))
+        self.absences.is_retained(network, (kind.object)(&tombstone.name))
             || self.is_defined_by_peer(kind, network, tombstone)
     }
 
@@ -304,10 +304,10 @@ impl<'a> Selection<'a> {
             !own.removed.contains_key(id)
                 && !own.ended.contains(id)
                 && self.candidates.keepers(*id, &[]).includes_me()
-                && (self.absences.is_owed(*id, Object::Network)
+                && (self.absences.is_retained(*id, Object::Network)
                     || self.peers().any(|peer| defines(peer, *id)))
         };
-        let room = MAX_OWED_TOMBSTONES.saturating_sub(own.removed.len());
+        let room = MAX_RETAINED_TOMBSTONES.saturating_sub(own.removed.len());
         self.cluster.removed_networks().filter(is_missing).take(room).collect()
     }
 
@@ -321,11 +321,12 @@ impl<'a> Selection<'a> {
                 Some(NetworkRecord::Unused) => own.unused.contains(&id),
                 Some(NetworkRecord::Defined(_)) | None => false,
             };
-            let is_owed =
-                || place < MAX_OWED_TOMBSTONES && self.absences.is_owed(id, Object::Network);
+            let is_retained = || {
+                place < MAX_RETAINED_TOMBSTONES && self.absences.is_retained(id, Object::Network)
+            };
             at.saturating_add(NETWORK_TOMBSTONE_TTL_SECONDS) < self.now
                 && (self.candidates.keepers(id, &[]).have_taken_over(publishes)
-                    || !is_owed() && !self.peers().any(|peer| defines(peer, id)))
+                    || !is_retained() && !self.peers().any(|peer| defines(peer, id)))
         };
         tombstones.into_iter().enumerate().filter(is_expired).map(|(_, (_, id))| id).collect()
     }

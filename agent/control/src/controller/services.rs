@@ -94,7 +94,7 @@ impl Controller {
         };
         check(&service, &vip, &network)?;
         capabilities::require(&self.cache.cluster, capabilities::of_service(&network, &service))?;
-        self.admit_service(&network, &service, current.as_ref())?;
+        self.check_service_fits(&network, &service, current.as_ref())?;
         let before = base.as_ref().map_or(&[][..], |base| &base.published);
         self.check_ports_of(&service, before, scan)?;
         self.allocate_vips(id, &vip, &network, &mut service)?;

@@ -3,4 +3,4 @@
 //! `weft-zone` answers queries from the directory.
 
 pub(crate) mod projection;
-pub mod rosters;
+pub mod project_lists;

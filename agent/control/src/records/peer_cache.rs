@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use weft_model::{
     ClusterView, CollectTree as _, Condition, Endpoint, HoldRecord, ListingPart, Liveness,
     LoanRecord, Member, NetworkId, NetworkRecord, Node, NodeId, PolicyRecord, ServiceRecord,
-    WantRecord, reserved::roster,
+    WantRecord, reserved::project_list,
 };
 
 /// The time in seconds for which an unreachable peer stays cached. Generous, because the peer's
@@ -65,7 +65,7 @@ struct StoredPeer {
     #[serde(default)]
     policies: BTreeMap<NetworkId, Vec<PolicyRecord>>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    roster: Vec<Arc<ListingPart>>,
+    project_list: Vec<Arc<ListingPart>>,
 }
 
 fn assume_alive() -> bool {
@@ -185,7 +185,7 @@ impl From<CachedPeer> for StoredPeer {
             services: listed(&member.services),
             conditions: listed(&member.conditions),
             policies: listed(&member.policies),
-            roster: crate::names::rosters::parts(&member).cloned().collect(),
+            project_list: crate::names::project_lists::parts(&member).cloned().collect(),
         }
     }
 }
@@ -202,7 +202,8 @@ impl From<StoredCache> for PeerCache {
 
 impl StoredPeer {
     fn member(self, id: NodeId) -> Member {
-        let listings = (!self.roster.is_empty()).then_some((roster::NETWORK, self.roster));
+        let listings =
+            (!self.project_list.is_empty()).then_some((project_list::NETWORK, self.project_list));
         Member {
             id,
             liveness: Liveness::Suspect,

@@ -6,13 +6,14 @@ use std::{
 };
 
 use weft_model::{
-    Bucket, ClusterView, Condition, Endpoint, EndpointId, HoldRecord, Key, ListingPart, LoanRecord,
-    Member, NetworkId, NetworkRecord, Node, NodeId, Record, ServiceRecord, Verdict, WantRecord,
-    reserved::{container_state, roster},
+    Bucket, CheckResult, ClusterView, Condition, Endpoint, EndpointId, HoldRecord, Key,
+    ListingPart, LoanRecord, Member, NetworkId, NetworkRecord, Node, NodeId, Record, ServiceRecord,
+    WantRecord,
+    reserved::{container_state, project_list},
 };
 
 use crate::{
-    names::rosters,
+    names::project_lists,
     state::{EndpointState, LocalEndpoint, LocalState, stale::Stale},
 };
 
@@ -254,8 +255,9 @@ fn listing_records(
             buckets.entry(key).or_default().extend(parts.iter().cloned());
         }
     }
-    let projects = state.listings.get(&roster::ENDPOINT).filter(|_| stale.has_key(rosters::key()));
-    buckets.extend(projects.map(|parts| (rosters::key(), parts.clone())));
+    let projects =
+        state.listings.get(&project_list::ENDPOINT).filter(|_| stale.has_key(project_lists::key()));
+    buckets.extend(projects.map(|parts| (project_lists::key(), parts.clone())));
     buckets.into_iter().map(|(key, bucket)| (key, Record::Listings(bucket)))
 }
 
@@ -263,8 +265,8 @@ fn listing_records(
 /// each service that it backs.
 fn shorten_reasons(condition: &mut Condition) {
     let limit = MAX_REASON_BYTES / condition.verdicts.len().max(1);
-    for verdict in condition.verdicts.values_mut() {
-        if let Verdict::Unhealthy(reason) = verdict
+    for result in condition.verdicts.values_mut() {
+        if let CheckResult::Unhealthy(reason) = result
             && reason.len() > limit
         {
             let end = (0..=limit).rfind(|end| reason.is_char_boundary(*end));

@@ -23,7 +23,7 @@ impl<T> PortIndex<T> {
 
     /// Returns the owner of a port that overlaps any host port of `publication`.
     #[doc(hidden)]
-    pub fn rival(&self, publication: &Publication) -> Option<&T> {
+    pub fn overlapping(&self, publication: &Publication) -> Option<&T> {
         let Publication { host_ip, protocol, port, .. } = *publication;
         let last = publication.ports().last.get();
         host_ports(host_ip, protocol, port.get()).find_map(|first| self.within(first, last))
@@ -100,7 +100,7 @@ mod tests {
             let expected = places(&one).any(|one| places(&other).any(|it| overlap(&one, &it)));
             let mut index = PortIndex::from_iter([]);
             index.add(&one, &());
-            prop_assert_eq!(index.rival(&other).is_some(), expected);
+            prop_assert_eq!(index.overlapping(&other).is_some(), expected);
             prop_assert_eq!(places(&other).any(|port| index.get(&port).is_some()), expected);
             prop_assert_eq!(clash(&one, &other), expected);
         }

@@ -185,10 +185,10 @@ impl<'a> ServiceView<'a> {
     pub fn share(&self, backend: &Backend<'_>) -> u8 {
         let member = self.cluster.member(backend.node);
         let condition = member.and_then(|member| condition(member, backend.endpoint));
-        let verdict = condition
+        let result = condition
             .filter(|_| self.check(backend).is_some())
             .and_then(|condition| condition.verdicts.get(self.name));
-        verdict.map_or(100, |verdict| verdict.share().max(1))
+        result.map_or(100, |result| result.share().max(1))
     }
 
     /// Returns whether the ready `backend` replaces the remote backends for clients on `host`. A

@@ -8,8 +8,8 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use weft_model::{
-    AddressGrant, CollectTree as _, Endpoint, EndpointId, Label, MacAddr, NetworkId, Pending,
-    SandboxId, Verdict,
+    AddressGrant, CheckResult, CollectTree as _, Endpoint, EndpointId, Label, MacAddr, NetworkId,
+    Pending, SandboxId,
 };
 
 use crate::request::{PublishedPort, Sandbox};
@@ -31,7 +31,7 @@ pub struct Endpoints {
     pub drains_all: bool,
     /// The latest health check results, from which checks resume after an agent restart.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub verdicts: BTreeMap<EndpointId, BTreeMap<Label, Verdict>>,
+    pub verdicts: BTreeMap<EndpointId, BTreeMap<Label, CheckResult>>,
     /// The sandboxes whose default routes the controller maintains, because they have had more than
     /// one endpoint. Any other sandbox gets its routes once, with its interface.
     #[doc(hidden)]

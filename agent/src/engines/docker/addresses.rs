@@ -68,14 +68,14 @@ impl Driver {
         (docker, network): (&EngineId, &Network),
         family: Family,
     ) -> Result<IpNet, Refusal> {
-        let (ask, (applicants, guess)) = match req.address {
+        let (ask, (requesters, guess)) = match req.address {
             Some(ip) => (Ask::Fixed(ip), Default::default()),
             None => {
-                let found = self.applicants((docker, network.id), family, req.container()).await;
+                let found = self.requesters((docker, network.id), family, req.container()).await;
                 (Ask::Any(family), found)
             }
         };
-        let reserve = || self.control.reserve_for(network.id, ask, applicants.clone());
+        let reserve = || self.control.reserve_for(network.id, ask, requesters.clone());
         let reservation = with_retry(reserve).await?;
         self.keep_reservation(network.id, reservation.ip, reservation.id, guess);
         within(network, reservation.ip)

@@ -12,8 +12,13 @@ use tokio::{
     sync::watch,
     time::{self, Instant},
 };
-use weft_gossip::identity::FileError;
+use weft_control::{
+    Snapshot,
+    cluster::Cluster,
+    refusal::{Refusal, RefusalKind},
+};
 use weft_model::{Chain, CollectTree as _, DockerMode, EndpointId, Label, Network, NetworkId};
+use weft_storage::FileError;
 use weft_vxlan::DataPlane;
 
 use super::{
@@ -33,11 +38,6 @@ use crate::{
     control::{Control, Snapshots},
     engines::inspected::Inventory,
     health::EngineContainers,
-};
-use weft_control::{
-    Snapshot,
-    cluster::Cluster,
-    refusal::{Refusal, RefusalKind},
 };
 
 /// The state of Docker's network and IPAM drivers, shared by all plugin calls.

@@ -6,7 +6,7 @@
 //! such as aliases and health. `resolver` serves DNS inside each container.
 
 mod addresses;
-mod applicants;
+mod requesters;
 mod connectivity;
 mod containers;
 mod default_binding;

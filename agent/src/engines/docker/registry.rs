@@ -11,8 +11,8 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use weft_control::refusal::{Refusal, refuse};
-use weft_gossip::identity::{FileError, LoadError, Persisted, StateFile};
 use weft_model::{CollectTree as _, EndpointId, Family, Label, MacAddr, NetworkId};
+use weft_storage::{FileError, LoadError, Persisted, StateFile};
 
 use super::{
     desired::{DesiredNetwork, Range},

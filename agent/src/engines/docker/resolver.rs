@@ -18,8 +18,8 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::task_tracker::TaskTrackerToken};
 use weft_dns::Fallback;
-use weft_gossip::identity::off_worker;
 use weft_model::{Chain, DnsName, NetworkId, Protocol};
+use weft_storage::off_worker;
 use weft_vxlan::{
     DnsRedirect, KernelError, Namespace, NamespaceError, hold_dns_for_upgrade, redirect_all_dns,
 };

@@ -61,7 +61,7 @@ struct Bench<P> {
     prober: Arc<P>,
     wanted: watch::Sender<Arc<DesiredChecks>>,
     containers: watch::Sender<Arc<EngineContainers>>,
-    verdicts: watch::Receiver<Arc<Verdicts>>,
+    verdicts: watch::Receiver<Arc<CheckResults>>,
     tracker: TaskTracker,
     stop: CancellationToken,
 }
@@ -88,8 +88,8 @@ impl<P: Prober> Bench<P> {
         self.wanted.send_replace(Arc::new(wanted(targets)));
     }
 
-    /// Returns the current verdict for `target`.
-    fn verdict(&self, target: &Target) -> Option<Verdict> {
+    /// Returns the current check result for `target`.
+    fn result(&self, target: &Target) -> Option<CheckResult> {
         let id = target.program.endpoint.id;
         let verdicts = self.verdicts.borrow();
         let conditions = verdicts.get(&target.network)?;
@@ -99,7 +99,7 @@ impl<P: Prober> Bench<P> {
 
     async fn until(&mut self, target: &Target, healthy: bool) -> Duration {
         let start = Instant::now();
-        while (self.verdict(target) == Some(Verdict::Healthy)) != healthy {
+        while (self.result(target) == Some(CheckResult::Healthy)) != healthy {
             let changed = time::timeout(Duration::from_secs(60), self.verdicts.changed()).await;
             changed.expect("the verdict changes within a minute").unwrap();
         }
@@ -117,7 +117,7 @@ impl<P: Prober> Bench<P> {
 async fn verdict_changes_within_rise_and_fall_intervals() {
     let target = target("web-1", probe());
     let mut bench = Bench::start(wanted([target.clone()]));
-    assert_eq!(bench.verdict(&target), None);
+    assert_eq!(bench.result(&target), None);
     let took = bench.until(&target, true).await;
     assert!(took <= Duration::from_millis(2100), "{took:?}");
     for _ in 0..5 {
@@ -153,22 +153,22 @@ async fn slow_start_ramps_to_full_weight() {
     let mut bench = Bench::start(wanted([target.clone()]));
     let mut seen = Vec::new();
     let start = Instant::now();
-    while bench.verdict(&target) != Some(Verdict::Healthy) {
+    while bench.result(&target) != Some(CheckResult::Healthy) {
         time::timeout(INTERVAL * 5, bench.verdicts.changed()).await.unwrap().unwrap();
-        seen.push(bench.verdict(&target).unwrap());
+        seen.push(bench.result(&target).unwrap());
     }
-    let shares: Vec<u8> = seen.iter().map(Verdict::share).collect();
+    let shares: Vec<u8> = seen.iter().map(CheckResult::share).collect();
     assert_eq!(shares, [10, 20, 30, 40, 50, 60, 70, 80, 90, 100]);
     let took = start.elapsed();
     assert!(took > INTERVAL * 9 && took < INTERVAL * 12, "{took:?}");
     bench.end().await;
 
     // A backend that was healthy before the agent started gets its full weight immediately.
-    let before = BTreeMap::from([(target.program.service.clone(), Verdict::Warming(30))]);
+    let before = BTreeMap::from([(target.program.service.clone(), CheckResult::Warming(30))]);
     let verdicts = BTreeMap::from([(target.program.endpoint.id, before)]);
     let bench = Bench::start(DesiredChecks { verdicts, ..wanted([target.clone()]) });
     time::sleep(Duration::from_millis(1)).await;
-    assert_eq!(bench.verdict(&target), Some(Verdict::Healthy));
+    assert_eq!(bench.result(&target), Some(CheckResult::Healthy));
     bench.end().await;
 }
 
@@ -176,14 +176,14 @@ async fn slow_start_ramps_to_full_weight() {
 async fn verdict_survives_agent_restart() {
     let target = target("web-1", probe());
     let id = target.program.endpoint.id;
-    let before = BTreeMap::from([(target.program.service.clone(), Verdict::Healthy)]);
+    let before = BTreeMap::from([(target.program.service.clone(), CheckResult::Healthy)]);
     let verdicts = BTreeMap::from([(id, before)]);
     let bench = Bench::start(DesiredChecks { verdicts, ..wanted([target.clone()]) });
     bench.prober.fail(&target, true);
     time::sleep(Duration::from_millis(1)).await;
-    assert_eq!(bench.verdict(&target), Some(Verdict::Healthy));
+    assert_eq!(bench.result(&target), Some(CheckResult::Healthy));
     time::sleep(INTERVAL * 3).await;
-    assert!(matches!(bench.verdict(&target), Some(Verdict::Unhealthy(_))));
+    assert!(matches!(bench.result(&target), Some(CheckResult::Unhealthy(_))));
     bench.end().await;
 }
 
@@ -194,11 +194,11 @@ async fn readded_backend_starts_without_verdict() {
     bench.until(&target, true).await;
     bench.want([]);
     bench.until(&target, false).await;
-    assert_eq!(bench.verdict(&target), None);
+    assert_eq!(bench.result(&target), None);
     bench.prober.fail(&target, true);
     bench.want([target.clone()]);
     time::sleep(INTERVAL).await;
-    assert!(matches!(bench.verdict(&target), Some(Verdict::Unhealthy(_))));
+    assert!(matches!(bench.result(&target), Some(CheckResult::Unhealthy(_))));
     bench.end().await;
 }
 
@@ -234,7 +234,7 @@ async fn docker_health_applies_without_probes() {
     };
     report(&bench, EngineHealth::Starting);
     time::sleep(INTERVAL).await;
-    assert_eq!(bench.verdict(&target), None);
+    assert_eq!(bench.result(&target), None);
     for healthy in [true, false, true] {
         report(&bench, if healthy { EngineHealth::Healthy } else { EngineHealth::Unhealthy });
         assert!(bench.until(&target, healthy).await < Duration::from_millis(1));

@@ -3,7 +3,7 @@
 use std::{fmt, io, net::SocketAddr, num::NonZeroU16, path::Path, str::FromStr};
 
 use serde::{Deserialize, Serialize};
-use weft_gossip::identity::{FileError, StateFile};
+use weft_storage::{FileError, StateFile};
 
 use super::{Advertise, FILE, Selector};
 

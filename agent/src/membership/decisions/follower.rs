@@ -11,10 +11,11 @@ use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
 use weft_gossip::{
     Decision, Statement, Statements,
-    identity::{Certificate, FileError, IdentityError, StateFile, off_worker},
+    identity::{Certificate, IdentityError},
     quic::{Dismissed, QuicCarrier},
 };
 use weft_model::{Chain, CollectTree as _, NodeId};
+use weft_storage::{FileError, StateFile, off_worker};
 
 use super::RETRY;
 use crate::api::findings::{Findings, unwritable};

@@ -10,9 +10,10 @@ use weft_control::{
 };
 use weft_gossip::{
     Carrier as _,
-    identity::{Certificate, NODE_VALIDITY, Validity, off_worker},
+    identity::{Certificate, NODE_VALIDITY, Validity},
 };
 use weft_model::{Chain, Label, NodeId};
+use weft_storage::off_worker;
 
 use super::{Decisions, WRITE_TIMEOUT, conflict, failed};
 use crate::membership::renewal;

@@ -18,8 +18,8 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 use weft_control::{Snapshot, projection::all_policies};
-use weft_gossip::identity::StateFile;
 use weft_model::{Chain, CollectTree as _, Label, NetworkId, PolicyAction, Protocol};
+use weft_storage::StateFile;
 use weft_vxlan::{DataPlane, FlowReading, OpenFlow, QueryError};
 
 use super::{

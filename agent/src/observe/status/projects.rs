@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_control::{Snapshot, cluster::Cluster, names::rosters::Rosters};
+use weft_control::{Snapshot, cluster::Cluster, names::project_lists::ProjectLists};
 use weft_dns::{ClientKey, Collision};
 use weft_model::{
     Capability, CollectTree as _, Endpoint, Label, Liveness, Network, NetworkId, QualifiedName,
@@ -97,10 +97,10 @@ fn withheld(cluster: &Cluster, client: &Endpoint, name: &Label) -> Option<Found>
     if holders.is_empty() || holders.contains_key(&Some(project.clone())) {
         return None;
     }
-    let mut rosters = Rosters::default();
-    rosters.update(cluster.members());
-    let hosts = rosters.iter().filter(|(_, roster)| {
-        [&roster.present, &roster.seen]
+    let mut project_lists = ProjectLists::default();
+    project_lists.update(cluster.members());
+    let hosts = project_lists.iter().filter(|(_, project_list)| {
+        [&project_list.present, &project_list.seen]
             .iter()
             .any(|it| it.get(&project).is_some_and(|it| it.contains(name)))
     });

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use weft_control::{Snapshot, cluster::BackendState, refusal::Refusal};
-use weft_dns::{Directory, Entry, Said, would_answer};
+use weft_dns::{Directory, Entry, Resolution, would_answer};
 use weft_model::{
     CollectTree as _, DnsName, Endpoint, EndpointId, Liveness, Member, Network, QualifiedName,
 };
@@ -36,7 +36,7 @@ impl Report {
     }
 }
 
-fn answer(network: &Network, Said { code, addresses }: Said) -> NetworkAnswer {
+fn answer(network: &Network, Resolution { code, addresses }: Resolution) -> NetworkAnswer {
     let instead = match code.as_str() {
         _ if !addresses.is_empty() => None,
         "NOERROR" => Some("the name exists but has no address (NOERROR)"),

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 use weft_model::{CollectTree as _, Label};
 
-use super::roster::{ProjectNames, Roster};
+use super::project_list::{ProjectList, ProjectNames};
 
 /// A local container of a project, running or not.
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -53,14 +53,19 @@ impl ProjectHistory {
     pub const LINGER_SECONDS: u64 = 60;
 
     /// Records the `containers` of this host and the names that exist anywhere in the `cluster`.
-    /// Returns the host's roster.
-    pub fn update(&mut self, containers: &[Container], cluster: &ProjectNames, now: u64) -> Roster {
+    /// Returns the host's project list.
+    pub fn update(
+        &mut self,
+        containers: &[Container],
+        cluster: &ProjectNames,
+        now: u64,
+    ) -> ProjectList {
         let mut by_project: BTreeMap<&str, Vec<&Container>> = BTreeMap::new();
         for container in containers {
             by_project.entry(&container.project).or_default().push(container);
             self.0.entry(container.project.clone()).or_default();
         }
-        let mut roster = Roster::default();
+        let mut project_list = ProjectList::default();
         self.0.retain(|name, project| {
             let here = by_project.remove(name.as_str()).unwrap_or_default();
             project.set_witnesses(&here, now);
@@ -71,12 +76,12 @@ impl ProjectHistory {
             if let Some(mut seen) = project.seen(now) {
                 seen.extend(here.iter().flat_map(|it| &it.dependencies).cloned());
                 seen.retain(|name| !present.contains(name));
-                roster.seen.extend((!seen.is_empty()).then(|| (name.clone(), seen)));
-                roster.present.insert(name.clone(), present);
+                project_list.seen.extend((!seen.is_empty()).then(|| (name.clone(), seen)));
+                project_list.present.insert(name.clone(), present);
             }
             !project.witnesses.is_empty()
         });
-        let missing = self.0.iter().filter(|(name, _)| !roster.present.contains_key(*name));
+        let missing = self.0.iter().filter(|(name, _)| !project_list.present.contains_key(*name));
         let last_seen =
             |project: &Project| project.witnesses.values().map(|it| it.missing_since).max();
         let mut missing: Vec<_> = missing.map(|(name, it)| (last_seen(it), name.clone())).collect();
@@ -84,10 +89,10 @@ impl ProjectHistory {
         for (_, name) in missing.iter().rev().skip(MAX_MISSING) {
             self.0.remove(name);
         }
-        roster
+        project_list
     }
 
-    /// Returns whether the roster will change with time alone.
+    /// Returns whether the project list will change with time alone.
     pub fn has_lingering(&self, now: u64) -> bool {
         let mut all = self.0.values().flat_map(|project| project.witnesses.values());
         all.any(|witness| witness.missing_since.is_some() && witness.counts(now))
@@ -167,7 +172,7 @@ mod tests {
             lingers,
         };
         let all: Vec<_> = ids.iter().map(container).collect();
-        let Roster { present, seen } = history.update(&all, &ProjectNames::new(), now);
+        let ProjectList { present, seen } = history.update(&all, &ProjectNames::new(), now);
         present.values().chain(seen.values()).flatten().map(Label::to_string).collect()
     }
 

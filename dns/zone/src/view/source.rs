@@ -107,7 +107,7 @@ impl<'a> View<'a> {
         let is_left_to_engine = || {
             distance != Distance::SameProject
                 || self.all_entries(key).all(|entry| self.distance(entry) == distance)
-                    && !self.is_rival_starting(key)
+                    && !self.is_starting_in_other_project(key)
                 || network.names.entries(key).any(|entry| entry.addresses.is_empty())
         };
         Some(match network.id {
@@ -118,10 +118,11 @@ impl<'a> View<'a> {
 
     /// Returns whether another project is starting a container with one of the client's names. The
     /// engine answers with that container before the directory has its names.
-    pub(super) fn is_rival_starting(&self, key: &str) -> bool {
+    pub(super) fn is_starting_in_other_project(&self, key: &str) -> bool {
         let owned = &self.directory.owned;
-        self.project
-            .is_some_and(|own| short_name(key).is_some_and(|it| owned.is_rival_starting(own, &it)))
+        self.project.is_some_and(|own| {
+            short_name(key).is_some_and(|it| owned.is_starting_in_other_project(own, &it))
+        })
     }
 
     fn distance(&self, entry: &Entry) -> Distance {

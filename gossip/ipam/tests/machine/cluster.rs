@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use weft_ipam::{Ask, Ipam, Lease, Refusal, State, Tenant, Timing, View, accepts};
+use weft_ipam::{Ask, Ipam, Lease, Predecessor, Refusal, State, Timing, View, accepts};
 use weft_model::{
     AddressGrant, EndpointId, Family, HoldRecord, LoanRecord, Network, NodeId, WantRecord,
 };
@@ -161,8 +161,9 @@ impl Cluster {
     /// Stops the container with the address `ip`, and remembers the address for `name`.
     pub(crate) fn stop(&mut self, at: usize, ip: IpAddr, name: &str) {
         let (&endpoint, _) = self.hosts[at].running.iter().find(|(_, it)| it.ip == ip).unwrap();
-        let tenant = Tenant { name: name.into(), replica: None, description: 0, selectors: 0 };
-        self.hosts[at].ipam.remember(endpoint, tenant);
+        let predecessor =
+            Predecessor { name: name.into(), replica: None, description: 0, selectors: 0 };
+        self.hosts[at].ipam.remember(endpoint, predecessor);
         self.release(at, endpoint);
     }
 

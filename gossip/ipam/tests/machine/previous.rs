@@ -40,7 +40,7 @@ fn remembered_addresses_never_exhaust_a_subnet() {
                 until_served(&mut cluster, taker);
             }
         }
-        assert!(!cluster.hosts[0].ipam.state().has_tenants());
+        assert!(!cluster.hosts[0].ipam.state().has_predecessors());
     }
 }
 
@@ -97,7 +97,7 @@ fn quarantine_of_a_fixed_address_ends_last() {
 }
 
 #[test]
-fn fixed_addresses_do_not_make_a_tenant_surplus() {
+fn fixed_addresses_do_not_make_a_predecessor_surplus() {
     let mut cluster = Cluster::new(network(&["10.0.0.0/28"], 1), 1);
     let all: Vec<_> = (0..13).map(|_| cluster.allocate(0, ANY).unwrap().ip).collect();
     let (web, popular) = (all[0], ip("10.0.0.10"));

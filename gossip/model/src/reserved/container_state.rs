@@ -3,7 +3,7 @@
 //! It travels among an endpoint's health check results, under two reserved service names. Release
 //! 0.2.0 ignores the result for a service that the endpoint does not back.
 
-use crate::{Condition, Label, Verdict};
+use crate::{CheckResult, Condition, Label};
 
 /// The key of Docker's health check, while that has not passed. `Warming` means that it is starting.
 const ENGINE: &str = "weft_engine_";
@@ -12,20 +12,20 @@ const STOPPING: &str = "weft_stopping_";
 
 /// Returns the entry for a container whose engine reports it as starting, or as unhealthy for the
 /// reason `failure`.
-pub fn engine_entry(failure: Option<String>) -> (Label, Verdict) {
-    (key(ENGINE), failure.map_or(Verdict::Warming(1), Verdict::Unhealthy))
+pub fn engine_entry(failure: Option<String>) -> (Label, CheckResult) {
+    (key(ENGINE), failure.map_or(CheckResult::Warming(1), CheckResult::Unhealthy))
 }
 
 pub fn is_engine_key(name: &Label) -> bool {
     name.as_str() == ENGINE
 }
 
-pub fn engine_verdict(condition: &Condition) -> Option<&Verdict> {
+pub fn engine_verdict(condition: &Condition) -> Option<&CheckResult> {
     condition.verdicts.get(&key(ENGINE))
 }
 
-pub fn stopping_entry() -> (Label, Verdict) {
-    (key(STOPPING), Verdict::Healthy)
+pub fn stopping_entry() -> (Label, CheckResult) {
+    (key(STOPPING), CheckResult::Healthy)
 }
 
 pub fn is_stopping(condition: &Condition) -> bool {

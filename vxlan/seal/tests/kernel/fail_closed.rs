@@ -103,10 +103,10 @@ fn network_number_collision_disables_both() {
     one.reaches(2);
     let mut id = *network().as_bytes();
     id[15] ^= 1;
-    let rival = Forwarding { network: id.into(), ..forwarding(1, 2) };
+    let competing = Forwarding { network: id.into(), ..forwarding(1, 2) };
     let elsewhere = Namespace::new();
     let tap = elsewhere.run(|| one.tunnel.open_tap("tap0").unwrap());
-    one.tunnel.carry(tap, Arc::new(rival.clone()));
+    one.tunnel.carry(tap, Arc::new(competing.clone()));
 
     let status = one.tunnel.status();
     let refused = eventually(Duration::from_secs(60), || {
@@ -118,7 +118,7 @@ fn network_number_collision_disables_both() {
     assert!(!one.container.pings(&inner_v4(2), 56));
     assert!(one.counters().total.dropped(DropReason::UnknownNetwork) > 0);
 
-    one.tunnel.drop_network(rival.network);
+    one.tunnel.drop_network(competing.network);
     one.reaches(2);
 }
 

@@ -116,7 +116,7 @@ int weft_transit(struct __sk_buff *skb)
 	return link ? bpf_redirect(link, 0) : TC_ACT_SHOT;
 }
 
-// Egress of an underlay interface: renews the lease for sending.
+// Egress of an underlay interface: renews the permit for sending.
 SEC("classifier")
 int weft_sent(struct __sk_buff *skb)
 {
@@ -130,37 +130,37 @@ int weft_sent(struct __sk_buff *skb)
 		bpf_skb_store_bytes(skb, ETH_HLEN + offsetof(struct outer, udp.check), &none, sizeof(none), 0);
 		return PASS;
 	}
-	struct lease *lease = lease_of(skb, DESTINATION, &outer);
-	if (!lease || bpf_map_lookup_elem(&checksummed, &outer.ip.daddr))
+	struct permit *permit = permit_of(skb, DESTINATION, &outer);
+	if (!permit || bpf_map_lookup_elem(&checksummed, &outer.ip.daddr))
 		return PASS;
 	struct packet inner = {};
-	if (!parse(skb, OVERHEAD, &inner) || bpf_skb_load_bytes(skb, 0, &lease->next_hop, 2 * ETH_ALEN))
+	if (!parse(skb, OVERHEAD, &inner) || bpf_skb_load_bytes(skb, 0, &permit->next_hop, 2 * ETH_ALEN))
 		return PASS;
 	__u64 now = bpf_ktime_get_coarse_ns();
-	bool has_expired = now >= lease->may_send_until || lease->link != skb->ifindex;
-	if (has_expired || inner.size > lease->largest)
-		lease->largest = inner.size;
-	// Only an expired lease is renewed, so that `largest` follows a path whose MTU has shrunk.
+	bool has_expired = now >= permit->may_send_until || permit->link != skb->ifindex;
+	if (has_expired || inner.size > permit->largest)
+		permit->largest = inner.size;
+	// Only an expired permit is renewed, so that `largest` follows a path whose MTU has shrunk.
 	if (has_expired) {
-		lease->link = skb->ifindex;
-		lease->may_send_until = now + LIFETIME_NS;
+		permit->link = skb->ifindex;
+		permit->may_send_until = now + LIFETIME_NS;
 	}
 	return PASS;
 }
 
-// Ingress of an underlay interface: removes the outer headers under a lease, or tags the packet. The tag
-// renews the lease if the packet gets through the host to the VXLAN device.
+// Ingress of an underlay interface: removes the outer headers under a permit, or tags the packet. The tag
+// renews the permit if the packet gets through the host to the VXLAN device.
 SEC("classifier")
 int weft_received(struct __sk_buff *skb)
 {
 	struct outer outer;
-	struct lease *lease = lease_of(skb, SOURCE, &outer);
-	if (!lease)
+	struct permit *permit = permit_of(skb, SOURCE, &outer);
+	if (!permit)
 		return PASS;
 	// A packet on one interface proves nothing about the firewall's rules for another.
-	__u32 tag = mix(outer.ip.saddr, skb->ifindex), host_transit = lease->host_transit;
+	__u32 tag = mix(outer.ip.saddr, skb->ifindex), host_transit = permit->host_transit;
 	struct packet inner = {};
-	if (lease->arrival == tag && bpf_ktime_get_coarse_ns() < lease->may_receive_until &&
+	if (permit->arrival == tag && bpf_ktime_get_coarse_ns() < permit->may_receive_until &&
 	    parse(skb, OVERHEAD, &inner) && may_decapsulate(skb, &outer, &inner)) {
 		bool is_v6 = inner.headers.flow.is_v6;
 		__u64 flags = BPF_F_ADJ_ROOM_FIXED_GSO | (is_v6 ? TO_IPV6 : 0);

@@ -1,6 +1,6 @@
 // VXLAN over IPv4 without the host's IP stack, after the idea of ONCache (NSDI 2025).
 //
-// The host's firewall and routes must still decide. So the shortcut to and from each peer is a lease, and
+// The host's firewall and routes must still decide. So the shortcut to and from each peer is a permit, and
 // only a packet that has passed the host's IP stack renews it. That packet also supplies the interface, the
 // outer MAC addresses and a size that is known to fit.
 #pragma once
@@ -12,11 +12,11 @@ struct peer {
 	__u32 vni;
 };
 
-struct lease {
+struct permit {
 	__u64 may_send_until, may_receive_until;
 	__be32 local; // this host's VTEP
 	__u32 host_transit;
-	__u32 arrival; // the tag of the packet that renewed the lease for receiving
+	__u32 arrival; // the tag of the packet that renewed the permit for receiving
 	__u32 link, largest;
 	__be16 port;
 	struct mac next_hop, own;
@@ -42,7 +42,7 @@ struct outer {
 // The agent never writes to these two maps. `sockets` has the hashes of TCP connections that end in a
 // container's own socket.
 #define SOCKETS 8192
-MAP(leases, LRU_HASH, struct peer, struct lease, 8192, 0);
+MAP(permits, LRU_HASH, struct peer, struct permit, 8192, 0);
 MAP(sockets, ARRAY, __u32, __u32, SOCKETS, 0);
 // The peers whose path drops packets without a UDP checksum.
 MAP(checksummed, HASH, __be32, __u8, 4096, BPF_F_NO_PREALLOC);
@@ -65,26 +65,26 @@ INLINE __u16 header_checksum(const struct iphdr *ip)
 	return ~((sum >> 16) + sum);
 }
 
-// Returns the network's lease for a peer. If there is none, creates one for the host's programs to renew.
-INLINE struct lease *lease_for(const struct network *network, __be32 vtep)
+// Returns the network's permit for a peer. If there is none, creates one for the host's programs to renew.
+INLINE struct permit *permit_for(const struct network *network, __be32 vtep)
 {
 	struct peer peer = { vtep, network->vni };
-	struct lease *lease = bpf_map_lookup_elem(&leases, &peer);
-	if (lease && lease->host_transit == network->host_transit && lease->local == network->vtep)
-		return lease;
-	struct lease expired = { .local = network->vtep, .host_transit = network->host_transit, .port = network->vxlan_port };
-	bpf_map_update_elem(&leases, &peer, &expired, BPF_ANY);
+	struct permit *permit = bpf_map_lookup_elem(&permits, &peer);
+	if (permit && permit->host_transit == network->host_transit && permit->local == network->vtep)
+		return permit;
+	struct permit expired = { .local = network->vtep, .host_transit = network->host_transit, .port = network->vxlan_port };
+	bpf_map_update_elem(&permits, &peer, &expired, BPF_ANY);
 	return NULL;
 }
 
-// Renews the lease for receiving, if a packet that comes out of the VXLAN device has a tag.
+// Renews the permit for receiving, if a packet that comes out of the VXLAN device has a tag.
 INLINE void renew_receiving(struct __sk_buff *skb, const struct network *network, const struct headers *in)
 {
 	struct endpoint *from = remote_at(in, SOURCE);
-	struct lease *lease = from && from->vtep ? lease_for(network, from->vtep) : NULL;
-	if (lease && skb->priority) {
-		lease->arrival = skb->priority;
-		lease->may_receive_until = bpf_ktime_get_coarse_ns() + LIFETIME_NS;
+	struct permit *permit = from && from->vtep ? permit_for(network, from->vtep) : NULL;
+	if (permit && skb->priority) {
+		permit->arrival = skb->priority;
+		permit->may_receive_until = bpf_ktime_get_coarse_ns() + LIFETIME_NS;
 	}
 	skb->priority = 0;
 }
@@ -103,9 +103,9 @@ INLINE int encapsulate(struct __sk_buff *skb, const struct network *network, con
 	} else if (skb->gso_size) {
 		return PASS;
 	}
-	struct lease *lease = lease_for(network, vtep);
+	struct permit *permit = permit_for(network, vtep);
 	__u32 size = skb->len + sizeof(struct outer);
-	if (!lease || packet->size > lease->largest || size > 0xffff || bpf_ktime_get_coarse_ns() >= lease->may_send_until)
+	if (!permit || packet->size > permit->largest || size > 0xffff || bpf_ktime_get_coarse_ns() >= permit->may_send_until)
 		return PASS;
 
 	// These are the headers that the VXLAN device writes, except that UDP has no checksum. An equal source
@@ -120,7 +120,7 @@ INLINE int encapsulate(struct __sk_buff *skb, const struct network *network, con
 		struct mac to, from;
 		__be16 inner_type;
 	} headers = {
-		.next_hop = lease->next_hop, .own = lease->own, .type = bpf_htons(ETH_P_IP),
+		.next_hop = permit->next_hop, .own = permit->own, .type = bpf_htons(ETH_P_IP),
 		.outer = {
 			// A congestion mark becomes ECT(0) (RFC 3168 §9.1.1).
 			.ip = { .version = 4, .ihl = 5, .tos = packet->ecn - (packet->ecn & packet->ecn >> 1),
@@ -134,7 +134,7 @@ INLINE int encapsulate(struct __sk_buff *skb, const struct network *network, con
 		.inner_type = out->flow.is_v6 ? bpf_htons(ETH_P_IPV6) : bpf_htons(ETH_P_IP),
 	};
 	headers.outer.ip.check = header_checksum(&headers.outer.ip);
-	__u32 link = lease->link;
+	__u32 link = permit->link;
 
 	// These flags let the kernel or the NIC segment a large packet later. They need Linux 5.13.
 	__u64 flags = BPF_F_ADJ_ROOM_FIXED_GSO | BPF_F_ADJ_ROOM_ENCAP_L3_IPV4 | BPF_F_ADJ_ROOM_ENCAP_L4_UDP |
@@ -148,9 +148,9 @@ INLINE int encapsulate(struct __sk_buff *skb, const struct network *network, con
 	return bpf_redirect_peer(network->transit, 0);
 }
 
-// Returns the lease of a VXLAN packet on an underlay interface, and copies its outer headers. The peer is at
+// Returns the permit of a VXLAN packet on an underlay interface, and copies its outer headers. The peer is at
 // `side`. Every packet of the host pays for the first tests.
-INLINE struct lease *lease_of(struct __sk_buff *skb, int side, struct outer *copy)
+INLINE struct permit *permit_of(struct __sk_buff *skb, int side, struct outer *copy)
 {
 	if (skb->protocol != bpf_htons(ETH_P_IP))
 		return NULL;
@@ -166,9 +166,9 @@ INLINE struct lease *lease_of(struct __sk_buff *skb, int side, struct outer *cop
 	    bpf_ntohs(ip->tot_len) != size || bpf_ntohs(copy->udp.len) != size - sizeof(*ip) || copy->vni & bpf_htonl(0xff))
 		return NULL;
 	struct peer peer = { side == SOURCE ? ip->saddr : ip->daddr, bpf_ntohl(copy->vni) >> 8 };
-	struct lease *lease = bpf_map_lookup_elem(&leases, &peer);
-	bool is_ours = lease && lease->port == copy->udp.dest && lease->local == (side == SOURCE ? ip->daddr : ip->saddr);
-	return is_ours ? lease : NULL;
+	struct permit *permit = bpf_map_lookup_elem(&permits, &peer);
+	bool is_ours = permit && permit->port == copy->udp.dest && permit->local == (side == SOURCE ? ip->daddr : ip->saddr);
+	return is_ours ? permit : NULL;
 }
 
 // Returns whether removing the outer headers here has the same result as in the VXLAN device.

@@ -7,7 +7,7 @@ use std::{net::Ipv4Addr, time::Duration};
 
 use weft_model::{Family, Protocol};
 
-use super::lease::{self, DNS_HEARTBEAT_PORT};
+use super::keepalive::{self, DNS_HEARTBEAT_PORT};
 use crate::sys::nft::{self, Expressions, Register, Request, Table, protocol_number, uapi::*};
 
 /// The tables of an active redirect.
@@ -24,8 +24,8 @@ pub(super) struct Target {
     pub(super) resolver: Ipv4Addr,
     pub(super) udp: u16,
     pub(super) tcp: u16,
-    /// Whether the agent gets the queries only until its [`lease`] expires.
-    pub(super) is_leased: bool,
+    /// Whether the agent gets the queries only until its [`keepalive`] expires.
+    pub(super) has_keepalive: bool,
 }
 
 impl Target {
@@ -67,7 +67,7 @@ impl Target {
             let map = format!("{protocol}_ports");
             let mut take = packet(REDIRECT, DADDR_OFFSET, self.resolver, protocol_number(protocol));
             // `nft` can load its listing of the original port only after a match on the header.
-            self.while_leased(take.not_to_port(port).originally_to_port(DNS_PORT));
+            self.while_alive(take.not_to_port(port).originally_to_port(DNS_PORT));
             take.source_port(client).destination_port(server).remember(&map, client, Some(server));
             take.set_port(protocol, DPORT_OFFSET, port).has_socket().verdict(NF_ACCEPT);
             let mut undo = query(REDIRECT, self.resolver, protocol, port);
@@ -91,7 +91,7 @@ impl Target {
     pub(super) fn nat(self, priority: i32) -> Vec<Request> {
         let rule = |(protocol, port): (Protocol, u16)| {
             let mut rule = query(REDIRECT, self.resolver, protocol, DNS_PORT);
-            self.while_leased(&mut rule).value(Register::ONE, &self.resolver.octets());
+            self.while_alive(&mut rule).value(Register::ONE, &self.resolver.octets());
             rule.value(Register::TWO, &port.to_be_bytes());
             rule.destination(Family::V4, Register::ONE, Some(Register::TWO));
             nft::new_rule(REDIRECT, "output", &rule.0)
@@ -110,11 +110,11 @@ impl Target {
         hold_chain(REDIRECT, self.resolver).into_iter().chain(accepted).collect()
     }
 
-    /// Builds the rule for the output chain that renews the lease. It must precede the guard.
+    /// Builds the rule for the output chain that renews the keepalive. It must precede the guard.
     pub(super) fn heartbeat(self) -> Request {
         let mut rule = query(REDIRECT, self.resolver, Protocol::Udp, DNS_HEARTBEAT_PORT);
         rule.field(NFT_PAYLOAD_TRANSPORT_HEADER, SPORT_OFFSET, &self.udp.to_be_bytes());
-        nft::new_rule(REDIRECT, "output", &lease::renew(&mut rule).verdict(NF_DROP).0)
+        nft::new_rule(REDIRECT, "output", &keepalive::renew(&mut rule).verdict(NF_DROP).0)
     }
 
     /// Builds the rules that let only packets with `mark` use the resolver's other ports. They extend
@@ -131,12 +131,12 @@ impl Target {
     }
 
     fn new_table(self) -> Vec<Request> {
-        let set = self.is_leased.then(|| lease::new_set(REDIRECT));
+        let set = self.has_keepalive.then(|| keepalive::new_set(REDIRECT));
         [nft::new_table(REDIRECT)].into_iter().chain(set).collect()
     }
 
-    fn while_leased(self, rule: &mut Expressions) -> &mut Expressions {
-        if self.is_leased { lease::require(rule) } else { rule }
+    fn while_alive(self, rule: &mut Expressions) -> &mut Expressions {
+        if self.has_keepalive { keepalive::require(rule) } else { rule }
     }
 
     fn ports(self) -> [(Protocol, u16); 2] {
@@ -150,19 +150,19 @@ pub(super) fn hold(table: Table, resolver: Ipv4Addr) -> Vec<Request> {
     [vec![nft::new_table(table)], hold_chain(table, resolver)].concat()
 }
 
-/// Builds the table that drops all of a Docker sandbox's queries for the duration of a lease.
-pub(super) fn hold_for_one_lease(resolver: Ipv4Addr) -> Vec<Request> {
+/// Builds the table that drops all of a Docker sandbox's queries for the duration of a keepalive.
+pub(super) fn hold_for_one_keepalive(resolver: Ipv4Addr) -> Vec<Request> {
     let chain = nft::new_base_chain(HELD, "input", "filter", NF_INET_LOCAL_IN, AFTER_REDIRECT);
-    let mut rules = vec![nft::new_table(HELD), lease::new_set(HELD), chain];
-    rules.extend(lease::start(HELD, resolver, lease::DURATION));
-    [rules, drop_while_leased(HELD, resolver)].concat()
+    let mut rules = vec![nft::new_table(HELD), keepalive::new_set(HELD), chain];
+    rules.extend(keepalive::start(HELD, resolver, keepalive::DURATION));
+    [rules, drop_while_alive(HELD, resolver)].concat()
 }
 
-/// Builds the rules for the input chain of `table` that drop queries until its lease expires.
-pub(super) fn drop_while_leased(table: Table, resolver: Ipv4Addr) -> Vec<Request> {
+/// Builds the rules for the input chain of `table` that drop queries until its keepalive expires.
+pub(super) fn drop_while_alive(table: Table, resolver: Ipv4Addr) -> Vec<Request> {
     let rule = |protocol| {
         let mut rule = translated_query(table, resolver, protocol);
-        nft::new_rule(table, "input", &lease::require(&mut rule).verdict(NF_DROP).0)
+        nft::new_rule(table, "input", &keepalive::require(&mut rule).verdict(NF_DROP).0)
     };
     [Protocol::Udp, Protocol::Tcp].map(rule).into()
 }

@@ -11,7 +11,7 @@ use std::{
 use netlink_sys::{SocketAddr, protocols::NETLINK_NETFILTER};
 
 use super::{
-    lease,
+    keepalive,
     rules::{HELD, REDIRECT, REDIRECT_ON_LOOPBACK, Target},
     withheld::Withheld,
 };
@@ -50,24 +50,24 @@ impl Tables {
         })
     }
 
-    /// Replaces the tables with `contents`, atomically. An earlier agent's lease keeps its end, so
+    /// Replaces the tables with `contents`, atomically. An earlier agent's keepalive keeps its end, so
     /// that an agent that fails during each start does not renew it.
     pub(super) fn install(&mut self, contents: Vec<Request>) -> Result<(), NetlinkError> {
         self.contents = contents;
-        let remaining = self.remaining_lease()?;
-        self.load(remaining.unwrap_or(lease::DURATION))
+        let remaining = self.remaining_keepalive()?;
+        self.load(remaining.unwrap_or(keepalive::DURATION))
     }
 
-    /// Returns the rest of an earlier agent's lease, or of the hold that an upgrade has added.
-    pub(super) fn remaining_lease(&mut self) -> Result<Option<Duration>, NetlinkError> {
-        match lease::remaining(&mut self.requests, REDIRECT)? {
-            None => lease::remaining(&mut self.requests, HELD),
+    /// Returns the rest of an earlier agent's keepalive, or of the hold that an upgrade has added.
+    pub(super) fn remaining_keepalive(&mut self) -> Result<Option<Duration>, NetlinkError> {
+        match keepalive::remaining(&mut self.requests, REDIRECT)? {
+            None => keepalive::remaining(&mut self.requests, HELD),
             own => Ok(own),
         }
     }
 
     pub(super) fn restore(&mut self) -> Result<(), NetlinkError> {
-        self.load(lease::DURATION)
+        self.load(keepalive::DURATION)
     }
 
     pub(super) fn withhold(&mut self, withheld: Withheld) -> Result<(), NetlinkError> {
@@ -93,9 +93,9 @@ impl Tables {
     }
 
     fn load(&mut self, remaining: Duration) -> Result<(), NetlinkError> {
-        let Target { resolver, is_leased, .. } = self.target;
+        let Target { resolver, has_keepalive, .. } = self.target;
         let mut contents = self.contents.clone();
-        contents.extend(lease::start(REDIRECT, resolver, remaining).filter(|_| is_leased));
+        contents.extend(keepalive::start(REDIRECT, resolver, remaining).filter(|_| has_keepalive));
         contents.extend(self.withheld.iter().flat_map(Withheld::rules));
         replace(&mut self.requests, self.replaced, &contents)
     }

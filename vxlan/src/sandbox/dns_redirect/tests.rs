@@ -14,7 +14,7 @@ use crate::sys::nft;
 type Start = fn(&Namespace, Ipv4Addr, u16, u16) -> Result<DnsRedirect, KernelError>;
 
 const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
-const TARGET: Target = Target { resolver: RESOLVER, udp: 5311, tcp: 5311, is_leased: false };
+const TARGET: Target = Target { resolver: RESOLVER, udp: 5311, tcp: 5311, has_keepalive: false };
 const AGENT: (Ipv4Addr, u16) = (RESOLVER, 5311);
 const DOCKER: (Ipv4Addr, u16) = (RESOLVER, 4000);
 const SIDECAR: (Ipv4Addr, u16) = (Ipv4Addr::LOCALHOST, 5353);
@@ -82,7 +82,7 @@ fn withheld_names_never_reach_docker() {
     let docker = Server::bind(&namespace, DOCKER);
     assert_eq!(first_of(&Server::bind(&namespace, AGENT), &[short]), short);
     redirect.leave();
-    expire_lease(&namespace);
+    expire_keepalive(&namespace);
     assert_eq!(first_of(&docker, &[short, long, qualified]), qualified);
     let saved = listed(&namespace, "ruleset").unwrap();
     nft::load(&namespace, &format!("flush ruleset\n{saved}")).unwrap();
@@ -103,29 +103,29 @@ fn only_marked_socket_reaches_dockers_own_port() {
     client.send_to(b"marked", DOCKER).unwrap();
     assert_eq!(docker.udp.recv(&mut [0; 9]).unwrap(), b"marked".len());
     redirect.leave();
-    expire_lease(&namespace);
+    expire_keepalive(&namespace);
     docker.answers(53);
 }
 
 #[test]
-fn docker_gets_queries_only_after_lease_expires() {
-    let target = Target { is_leased: true, ..TARGET };
-    for rules in leased_rules(target, MARK) {
+fn docker_gets_queries_only_after_keepalive_expires() {
+    let target = Target { has_keepalive: true, ..TARGET };
+    for rules in keepalive_rules(target, MARK) {
         let namespace = sandbox(DOCKER_RULES);
         let restart = || {
             let mut tables = Tables::open(&namespace, &[REDIRECT], target).unwrap();
             tables.install(rules.clone()).unwrap();
-            lease::remaining(&mut tables.requests, REDIRECT).unwrap().unwrap()
+            keepalive::remaining(&mut tables.requests, REDIRECT).unwrap().unwrap()
         };
         let docker = Server::bind(&namespace, DOCKER);
-        assert!(restart() > lease::DURATION / 2);
+        assert!(restart() > keepalive::DURATION / 2);
         assert_eq!(errors(&namespace, BRIEFLY), HELD_ERRORS);
-        assert!(restart() <= lease::DURATION - BRIEFLY, "the restart renewed the lease");
+        assert!(restart() <= keepalive::DURATION - BRIEFLY, "the restart renewed the keepalive");
 
         // A frozen agent has sockets, but sends no heartbeats.
         let agent = Server::bind(&namespace, AGENT);
         agent.answers(53);
-        expire_lease(&namespace);
+        expire_keepalive(&namespace);
         docker.answers(53);
         assert_eq!(restart(), Duration::ZERO);
         docker.answers(53);
@@ -151,7 +151,7 @@ fn next_redirect_wakes_waiting_client() {
 }
 
 #[test]
-fn upgrade_holds_queries_only_for_redirect_without_lease() {
+fn upgrade_holds_queries_only_for_redirect_without_keepalive() {
     let namespace = sandbox(DOCKER_RULES);
     let _docker = Server::bind(&namespace, DOCKER);
     let previous = start(redirect_dns, &namespace);
@@ -238,7 +238,7 @@ fn nat_replaces_refused_rules_and_redirects_retries() {
     client.send_to(b"lost", (RESOLVER, 53)).unwrap();
     let refused = vec![nft::delete_table(HELD)];
     let tables = Tables::open(&namespace, &[REDIRECT], TARGET).unwrap();
-    let (_keeper, uses_nat) =
+    let (_table_guard, uses_nat) =
         install(&namespace, tables, [refused, TARGET.nat(BEFORE_DOCKER)]).unwrap();
     assert!(uses_nat);
     client.send_to(b"again", (RESOLVER, 53)).unwrap();
@@ -316,7 +316,7 @@ fn leased(
     redirect_all_dns(namespace, resolver, (udp, tcp), MARK, BTreeSet::new())
 }
 
-fn expire_lease(namespace: &Namespace) {
+fn expire_keepalive(namespace: &Namespace) {
     nft::load(namespace, "flush set ip weft_dns alive").unwrap();
 }
 
@@ -364,7 +364,7 @@ fn start(how: Start, namespace: &Namespace) -> DnsRedirect {
     how(namespace, RESOLVER, TARGET.udp, TARGET.tcp).unwrap()
 }
 
-/// Installs `rules` without a keeper, as a killed agent leaves them.
+/// Installs `rules` without a table guard, as a killed agent leaves them.
 fn leave(namespace: &Namespace, rules: &[Request]) {
     Netfilter::open(namespace).unwrap().commit(rules).unwrap();
 }

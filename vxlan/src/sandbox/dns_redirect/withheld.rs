@@ -1,4 +1,4 @@
-//! The rules that keep some names from Docker's DNS server after the agent's lease has expired.
+//! The rules that keep some names from Docker's DNS server after the agent's keepalive has expired.
 //!
 //! They are in the redirect's own table, so an agent of any release replaces them.
 

@@ -37,7 +37,7 @@ async fn wait_for_reason(site: &Site, words: Option<&str>) {
 }
 
 async fn wait_for_bypass(site: &Site, expected: bool) {
-    eventually("the leases follow", async || match is_bypassed(site, false) {
+    eventually("the permits follow", async || match is_bypassed(site, false) {
         found if found == [expected; 2] => Ok(()),
         found => Err(format!("{found:?}")),
     })

@@ -125,7 +125,7 @@ impl Controller {
             None => ServiceState::Removed,
             Some(record) => {
                 let current = self.current(&key);
-                self.admit_service(network, &record, current.as_ref())?;
+                self.check_service_fits(network, &record, current.as_ref())?;
                 ServiceState::Defined(Box::new(record))
             }
         };

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use weft_model::{
-    Bucket, EndpointId, NetworkId, SandboxId, changed_keys, differences, reserved::roster,
+    Bucket, EndpointId, NetworkId, SandboxId, changed_keys, differences, reserved::project_list,
 };
 
 use crate::{
@@ -60,8 +60,8 @@ impl Changes {
         for (_, old, new) in differences(&before.by_id, by_id) {
             old.into_iter().chain(new).for_each(|local| self.add_endpoint(local));
         }
-        if old.listings.get(&roster::ENDPOINT) != listings.get(&roster::ENDPOINT) {
-            self.add_bucket(roster::NETWORK, roster::ENDPOINT);
+        if old.listings.get(&project_list::ENDPOINT) != listings.get(&project_list::ENDPOINT) {
+            self.add_bucket(project_list::NETWORK, project_list::ENDPOINT);
         }
         let described = changed_keys(&before.verdicts, verdicts)
             .chain(changed_keys(&before.stopping, stopping))

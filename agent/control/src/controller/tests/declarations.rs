@@ -114,7 +114,7 @@ fn returning_host_revives_nothing() {
 }
 
 #[test]
-fn churn_during_absence_leaves_only_owed_tombstones() {
+fn churn_during_absence_leaves_only_retained_tombstones() {
     let mut hosts = Hosts::new(2);
     declare(&mut hosts);
     hosts.stop(1);

@@ -3,7 +3,7 @@
 
 use proptest::{collection::vec, prelude::*};
 use serde_json::{from_value, json};
-use weft_model::{Condition, Verdict};
+use weft_model::{CheckResult, Condition};
 
 use super::*;
 use crate::{
@@ -91,9 +91,12 @@ impl Lab {
                 return self.step(Event::PortGone(local.id));
             }
             (10, Some(local)) => {
-                let verdict =
-                    if flag { Verdict::Healthy } else { Verdict::Unhealthy("refused".into()) };
-                let verdicts = [(service(), verdict)].into();
+                let result = if flag {
+                    CheckResult::Healthy
+                } else {
+                    CheckResult::Unhealthy("refused".into())
+                };
+                let verdicts = [(service(), result)].into();
                 let condition = Condition { endpoint: local.id, draining: false, verdicts };
                 return self
                     .step(Event::Verdicts(Arc::new([(local.network, vec![condition])].into())));

@@ -7,7 +7,7 @@ use weft_ipam::Ask;
 use weft_model::{Endpoint, Family, Pending};
 
 use super::{hosts::add_policy, *};
-use crate::request::{Applicant, Description};
+use crate::request::{Description, Requester};
 
 #[test]
 fn name_keeps_both_addresses_across_agent_restart_and_reboot() {
@@ -97,11 +97,11 @@ fn replacement_gets_a_fresh_address_if_a_policy_is_newer_than_the_stop() {
 }
 
 #[test]
-fn forgotten_tenant_gets_a_fresh_address() {
+fn forgotten_predecessor_gets_a_fresh_address() {
     let mut lab = lab();
     let old = start(&mut lab, json!({"name": "web"}));
     stop(&mut lab, "web");
-    let forget = Request::ForgetTenant { network: old.network, ip: ips(&old)[0] };
+    let forget = Request::ForgetPredecessor { network: old.network, ip: ips(&old)[0] };
     lab.ask(3, forget).unwrap().unwrap();
     let new = ips(&start(&mut lab, json!({"name": "web"})));
     assert_ne!(new[0], ips(&old)[0]);
@@ -160,23 +160,23 @@ fn docker_reservation_needs_a_certain_treatment() {
     deny_from(&mut lab, json!({"name": "web-2"}));
     start(&mut lab, joined.clone());
     stop(&mut lab, "web");
-    let applicant = |name: &str, pending: Pending, is_restart| {
+    let requester = |name: &str, pending: Pending, is_restart| {
         let mut labels = BTreeMap::new();
         pending.mark(&mut labels);
         let name = name.parse().unwrap();
         let description = Description { name, aliases: Vec::new(), service: None, labels };
-        Applicant { description, is_restart }
+        Requester { description, is_restart }
     };
-    let web = || applicant("web", Pending::Aliases, false);
-    for (applicants, is_reclaimed) in [
+    let web = || requester("web", Pending::Aliases, false);
+    for (requesters, is_reclaimed) in [
         (vec![], false),
-        (vec![applicant("web", Pending::All, false)], false),
-        (vec![web(), applicant("web-2", Pending::Aliases, false)], false),
-        (vec![applicant("web-3", Pending::Aliases, false), web()], true),
+        (vec![requester("web", Pending::All, false)], false),
+        (vec![web(), requester("web-2", Pending::Aliases, false)], false),
+        (vec![requester("web-3", Pending::Aliases, false), web()], true),
         (vec![web()], true),
-        (vec![applicant("web", Pending::All, true)], true),
+        (vec![requester("web", Pending::All, true)], true),
     ] {
-        assert_eq!(reserve(&mut lab, applicants.clone()).ip == ip, is_reclaimed, "{applicants:?}");
+        assert_eq!(reserve(&mut lab, requesters.clone()).ip == ip, is_reclaimed, "{requesters:?}");
     }
 
     // At boot, a container can exit before Docker has reported its name.
@@ -248,9 +248,9 @@ fn stop(lab: &mut Lab, name: &str) {
 }
 
 /// Reserves an IPv4 address and releases it again, as Docker does if a start fails.
-fn reserve(lab: &mut Lab, applicants: Vec<Applicant>) -> crate::request::Reservation {
+fn reserve(lab: &mut Lab, requesters: Vec<Requester>) -> crate::request::Reservation {
     let network = *lab.disk.networks.by_id.keys().next().unwrap();
-    let request = Request::ReserveFor { network, ask: Ask::Any(Family::V4), applicants };
+    let request = Request::ReserveFor { network, ask: Ask::Any(Family::V4), requesters };
     let Some(Ok(Answer::Reservation(reserved))) = lab.ask(4, request) else { panic!("no address") };
     lab.ask(5, Request::Release(reserved.id)).unwrap().unwrap();
     reserved

@@ -5,7 +5,7 @@ use serde_json::json;
 use super::{hosts::*, *};
 
 #[test]
-fn removal_is_owed_to_stopped_agent() {
+fn removal_is_retained_for_stopped_agent() {
     let mut hosts = Hosts::new(2);
     hosts.create_network(2, json!({"name": "app"}));
     hosts.create_network(2, json!({"name": "old"}));

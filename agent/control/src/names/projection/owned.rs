@@ -2,21 +2,21 @@
 
 use std::sync::Arc;
 
-use weft_model::{NodeId, reserved::roster};
-use weft_zone::{OwnedNames, Roster};
+use weft_model::{NodeId, reserved::project_list};
+use weft_zone::{OwnedNames, ProjectList};
 
 use crate::{
     cluster::Cluster,
-    names::rosters::{Rosters, decode},
+    names::project_lists::{ProjectLists, decode},
     state::LocalState,
 };
 
 #[derive(Debug, Default)]
 pub(super) struct OwnedProjection {
     pub(super) names: Arc<OwnedNames>,
-    /// This host's stored roster, with its version.
-    own: (Option<u64>, Roster),
-    peers: Rosters,
+    /// This host's stored project list, with its version.
+    own: (Option<u64>, ProjectList),
+    peers: ProjectLists,
 }
 
 impl OwnedProjection {
@@ -28,14 +28,14 @@ impl OwnedProjection {
         state: &LocalState,
         has_new_endpoints: bool,
     ) -> bool {
-        let parts = state.listings.get(&roster::ENDPOINT).map_or(&[][..], Vec::as_slice);
+        let parts = state.listings.get(&project_list::ENDPOINT).map_or(&[][..], Vec::as_slice);
         let version = parts.first().map(|part| part.version);
-        let has_new_roster = self.own.0 != version;
-        if has_new_roster {
+        let has_new_project_list = self.own.0 != version;
+        if has_new_project_list {
             self.own = (version, decode(parts).unwrap_or_default());
         }
         let has_new_peers = self.peers.update(cluster.members().filter(|member| member.id != me));
-        if !(has_new_endpoints || has_new_roster || has_new_peers) {
+        if !(has_new_endpoints || has_new_project_list || has_new_peers) {
             return false;
         }
         let local = state.endpoints.by_id.values().map(|local| &local.endpoint);

@@ -2,7 +2,7 @@ use std::{net::Ipv6Addr, sync::Arc};
 
 use rand::{Rng, SeedableRng, rngs::StdRng};
 use weft_model::{
-    Bucket, Condition, EndpointId, Hold, HoldRecord, Loan, LoanRecord, Member, Unit, Verdict,
+    Bucket, CheckResult, Condition, EndpointId, Hold, HoldRecord, Loan, LoanRecord, Member, Unit,
 };
 
 use weft_model::changed_keys;
@@ -27,7 +27,7 @@ fn records(numbers: &BTreeSet<u16>) -> Records {
     let conditions = few().map(|n| Condition {
         endpoint: id(n),
         draining: false,
-        verdicts: [("web".parse().unwrap(), Verdict::Unhealthy("x".repeat(3000)))].into(),
+        verdicts: [("web".parse().unwrap(), CheckResult::Unhealthy("x".repeat(3000)))].into(),
     });
     let large = Listing { labels: [("k".into(), "x".repeat(20_000))].into(), ..Listing::default() };
     let listings = few().flat_map(|n| large.split(id(n)).unwrap());

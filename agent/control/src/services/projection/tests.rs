@@ -1,6 +1,6 @@
 use std::num::NonZeroU16;
 
-use weft_model::{Check, Condition, Label, Liveness, Probe, Service, ServicePort, Verdict};
+use weft_model::{Check, CheckResult, Condition, Label, Liveness, Probe, Service, ServicePort};
 
 use super::*;
 use crate::{
@@ -115,7 +115,7 @@ fn unreachable_backend_uses_service_reset_timeout() {
 fn slow_start_reduces_backend_weight() {
     let app = network(1, "app");
     let state = state_with(&app, "web", "10.1.0.8");
-    let weights = |verdict| {
+    let weights = |result| {
         let check = Check {
             probe: Probe::Engine,
             interval: 1,
@@ -125,12 +125,13 @@ fn slow_start_reduces_backend_weight() {
             slow_start: 60_000,
         };
         let mut service = Service { check: Some(check), ..web(&app) };
-        let condition = |ip, verdict| {
+        let condition = |ip, result| {
             let endpoint = endpoint(&app, "web", ip).id;
-            let verdicts = BTreeMap::from([(service.name.clone(), verdict)]);
+            let verdicts = BTreeMap::from([(service.name.clone(), result)]);
             Condition { endpoint, draining: false, verdicts }
         };
-        let (old, new) = (condition("10.1.0.8", Verdict::Healthy), condition("10.1.0.9", verdict));
+        let (old, new) =
+            (condition("10.1.0.8", CheckResult::Healthy), condition("10.1.0.9", result));
         let cluster = two(&app).condition(1, &app, old).condition(2, &app, new);
         let cluster = cluster.vip(1, &app, &mut service, "10.1.0.100").service(1, 1, &service);
         let desired = project(&cluster.build(), &state, false);
@@ -139,9 +140,9 @@ fn slow_start_reduces_backend_weight() {
             pool.backends.values().map(|backend| (backend.ip, backend.weight)).collect();
         weights.into_values().collect::<Vec<_>>()
     };
-    assert_eq!(weights(Verdict::Healthy), [1, 1]);
-    assert_eq!(weights(Verdict::Warming(10)), [10, 1]);
-    assert_eq!(weights(Verdict::Warming(50)), [10, 5]);
+    assert_eq!(weights(CheckResult::Healthy), [1, 1]);
+    assert_eq!(weights(CheckResult::Warming(10)), [10, 1]);
+    assert_eq!(weights(CheckResult::Warming(50)), [10, 5]);
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Readiness of service backends, derived from node liveness, draining and health checks.
 
-use weft_model::{Condition, Endpoint, Label, Verdict};
+use weft_model::{CheckResult, Condition, Endpoint, Label};
 use weft_model::{Liveness, Member};
 
 /// The readiness of a backend. Only `Ready` backends receive new connections.
@@ -55,13 +55,13 @@ pub(super) fn state_if_reachable(
     name: &Label,
     checked: bool,
 ) -> BackendState {
-    let verdict = condition.and_then(|condition| condition.verdicts.get(name));
-    match verdict {
+    let result = condition.and_then(|condition| condition.verdicts.get(name));
+    match result {
         _ if condition.is_some_and(|condition| condition.draining) => BackendState::Draining,
         _ if !checked => BackendState::Ready,
         None => BackendState::Starting,
-        Some(Verdict::Healthy | Verdict::Warming(_)) => BackendState::Ready,
-        Some(Verdict::Unhealthy(reason)) => BackendState::Unhealthy(reason.clone()),
+        Some(CheckResult::Healthy | CheckResult::Warming(_)) => BackendState::Ready,
+        Some(CheckResult::Unhealthy(reason)) => BackendState::Unhealthy(reason.clone()),
     }
 }
 

@@ -57,16 +57,16 @@ impl Cluster {
         let mut rest = claims.as_mut_slice();
         while !rest.is_empty() {
             let count = touching(rest.iter().map(|(port, ..)| *port));
-            let rivals = rest.split_off_mut(..count).expect("the count is within the slice");
+            let competing = rest.split_off_mut(..count).expect("the count is within the slice");
             if count == 1 {
                 continue;
             }
-            rivals
+            competing
                 .sort_by_key(|(port, yields, it, _)| (*yields, clients(port), it.network, it.name));
             let mut owners: PortIndex<ServiceKey> = PortIndex::from_iter([]);
-            for (port, _, service, at) in &*rivals {
+            for (port, _, service, at) in &*competing {
                 let key = ServiceKey { network: service.network, name: service.name.clone() };
-                match owners.rival(port).cloned() {
+                match owners.overlapping(port).cloned() {
                     Some(owner) => {
                         let services = lost.entry(key.network).or_default();
                         services.entry(key.name).or_default().insert(*at, owner);

@@ -162,7 +162,7 @@ impl Cluster {
         let mut changed = Vec::new();
         for (network, name, at, claim) in claims {
             let key = ServiceKey { network, name: name.clone() };
-            let lost_to = owners.rival(&claim.publication).cloned();
+            let lost_to = owners.overlapping(&claim.publication).cloned();
             let is_spare = hands_over && served.contains(&claim.application(name));
             if lost_to.is_none() {
                 owners.add(&claim.publication, &key);

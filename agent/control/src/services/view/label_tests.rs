@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use proptest::prelude::*;
 use serde_json::{from_value, json};
 use weft_desired::DesiredServices;
-use weft_model::Verdict;
+use weft_model::CheckResult;
 
 use super::*;
 use crate::{
@@ -79,9 +79,9 @@ fn faults(cluster: &Cluster) -> Vec<String> {
     cluster.label_faults().into_iter().map(shown).collect()
 }
 
-fn report(cluster: Builder, on: &Network, n: u8, draining: bool, verdict: Verdict) -> Builder {
+fn report(cluster: Builder, on: &Network, n: u8, draining: bool, result: CheckResult) -> Builder {
     let endpoint = endpoint(on, &format!("c{n}"), &address(on, n)).id;
-    let verdicts = [("web".parse().unwrap(), verdict)].into();
+    let verdicts = [("web".parse().unwrap(), result)].into();
     cluster.condition(n / 10, on, Condition { endpoint, draining, verdicts })
 }
 
@@ -175,7 +175,7 @@ fn check_label_applies_to_its_own_container() {
     let checked = [(PUBLISH, "80"), ("weft.check", "tcp:80")];
     let cluster = with(allowing(&[&app]), &app, "web", 10, &[(PUBLISH, "80")]);
     let cluster = [20, 30].into_iter().fold(cluster, |it, n| with(it, &app, "web", n, &checked));
-    let cluster = report(cluster, &app, 20, false, Verdict::Healthy).build();
+    let cluster = report(cluster, &app, 20, false, CheckResult::Healthy).build();
     assert_eq!(ports(&cluster, 1), [(80, vec![10, 20])]);
 }
 
@@ -183,19 +183,19 @@ fn check_label_applies_to_its_own_container() {
 fn local_preference_falls_back_to_other_hosts() {
     let app = network(1, "app");
     let labels = [(PUBLISH, "80"), ("weft.check", "tcp:80"), ("weft.prefer", "local")];
-    let used = |node, draining, verdict| {
+    let used = |node, draining, result| {
         let add = |it, n| with(it, &app, "web", n, &labels);
         let cluster = [10, 20].into_iter().fold(allowing(&[&app]), add);
-        let cluster = report(cluster, &app, 20, false, Verdict::Healthy);
-        ports(&report(cluster, &app, 10, draining, verdict).build(), node).remove(0).1
+        let cluster = report(cluster, &app, 20, false, CheckResult::Healthy);
+        ports(&report(cluster, &app, 10, draining, result).build(), node).remove(0).1
     };
     assert_eq!(
-        [1, 2, 3].map(|n| used(n, false, Verdict::Healthy)),
+        [1, 2, 3].map(|n| used(n, false, CheckResult::Healthy)),
         [vec![10], vec![20], vec![10, 20]]
     );
-    assert_eq!(used(1, true, Verdict::Healthy), [20]);
-    assert_eq!(used(1, false, Verdict::Unhealthy(String::new())), [20]);
-    assert_eq!(used(1, false, Verdict::Warming(10)), [10, 20]);
+    assert_eq!(used(1, true, CheckResult::Healthy), [20]);
+    assert_eq!(used(1, false, CheckResult::Unhealthy(String::new())), [20]);
+    assert_eq!(used(1, false, CheckResult::Warming(10)), [10, 20]);
 }
 
 #[test]
@@ -244,9 +244,9 @@ proptest! {
             "check": Check::new(weft_model::Probe::Engine)});
         let mut cluster = allowing(&[&app]).service(1, 1, &from_value(web).unwrap());
         for (&n, &(weight, draining, healthy)) in &backends {
-            let verdict = if healthy { Verdict::Healthy } else { Verdict::Unhealthy(String::new()) };
+            let result = if healthy { CheckResult::Healthy } else { CheckResult::Unhealthy(String::new()) };
             cluster = with(cluster, &app, "web", n, &[("weft.weight", &weight.to_string())]);
-            cluster = report(cluster, &app, n, draining, verdict);
+            cluster = report(cluster, &app, n, draining, result);
         }
         let ready = backends.iter().filter(|(_, (_, draining, healthy))| !draining && *healthy);
         let active = ready.min_by_key(|(n, (weight, ..))| (u8::MAX - weight, **n)).map(|(n, _)| *n);
@@ -264,7 +264,7 @@ fn moving(old: &Network, new: &Network, service: &str, labels: &[(&str, &str)]) 
 }
 
 fn drain_both(cluster: Builder, on: &Network) -> Builder {
-    [10, 20].into_iter().fold(cluster, |it, n| report(it, on, n, true, Verdict::Healthy))
+    [10, 20].into_iter().fold(cluster, |it, n| report(it, on, n, true, CheckResult::Healthy))
 }
 
 proptest! {
@@ -279,8 +279,8 @@ proptest! {
         let (old, new) = (network(1, "old"), network(2, "new"));
         let mut cluster = moving(&old, &new, "web", &[(PUBLISH, "80")]);
         for (n, (draining, healthy)) in [10, 20].into_iter().zip(holders) {
-            let verdict = if healthy { Verdict::Healthy } else { Verdict::Unhealthy(String::new()) };
-            cluster = report(cluster, &old, n, draining, verdict);
+            let result = if healthy { CheckResult::Healthy } else { CheckResult::Unhealthy(String::new()) };
+            cluster = report(cluster, &old, n, draining, result);
         }
         if is_lost {
             cluster = cluster.change(2, |member| member.liveness = Liveness::Suspect);
@@ -309,7 +309,7 @@ fn drained_port_moves_only_to_the_same_application() {
     ] {
         let cluster = || drain_both(moving(&old, &new, service, labels), &old);
         assert_eq!(ports(&cluster().build(), 3), [(80, vec![])], "{labels:?}");
-        // The successor has the rank of the drained containers, so it also beats an older rival.
+        // The successor has the rank of the drained containers, so it also beats an older competitor.
         let cluster = with(cluster(), &new, "web", 30, &[(PUBLISH, "80")]).build();
         assert_eq!(ports(&cluster, 3), [(80, vec![30])], "{labels:?}");
     }
@@ -319,7 +319,7 @@ fn drained_port_moves_only_to_the_same_application() {
 fn moving_port_has_backends_at_every_step() {
     let (old, new) = (network(1, "old"), network(2, "new"));
     let start = || moving(&old, &new, "web", &[(PUBLISH, "80")]);
-    let before = report(start(), &old, 20, false, Verdict::Healthy).build();
+    let before = report(start(), &old, 20, false, CheckResult::Healthy).build();
     let after = drain_both(start(), &old).build();
     let mut projection = ServicesProjection::new(host_context(), Aliases::default(), None);
     let mut update = |cluster: &Cluster, applied: Option<&DesiredServices>| {
@@ -350,7 +350,7 @@ fn definition_from_labels_keeps_each_port_on_its_containers() {
     let shop = [(PROJECT, "shop"), (PUBLISH, "80"), ("weft.check", "tcp:80")];
     let cluster = |other: &[(&str, &str)]| {
         let cluster = with(with(allowing(&[&app]), &app, "web", 10, &shop), &app, "web", 20, other);
-        report(cluster, &app, 10, false, Verdict::Healthy)
+        report(cluster, &app, 10, false, CheckResult::Healthy)
     };
     let definition = |other: &[(&str, &str)], name| {
         let key =

@@ -4,7 +4,7 @@
 //! health check has not passed and the service does not use that check.
 
 use weft_model::{
-    Verdict,
+    CheckResult,
     reserved::container_state::{engine_verdict, is_stopping},
 };
 
@@ -73,8 +73,8 @@ impl<'a> ServiceView<'a> {
             (BackendState::Draining, _) => Readiness::Drained,
             (BackendState::Unhealthy(reason), _) => Readiness::CheckFailed(reason),
             (BackendState::Starting, _) => Readiness::CheckPending,
-            (_, Some(Verdict::Unhealthy(reason))) => Readiness::EngineFailed(reason),
-            (_, Some(Verdict::Warming(_))) => Readiness::EnginePending,
+            (_, Some(CheckResult::Unhealthy(reason))) => Readiness::EngineFailed(reason),
+            (_, Some(CheckResult::Warming(_))) => Readiness::EnginePending,
             (BackendState::Ready, _) => Readiness::Ready,
             (BackendState::Standby, _) => Readiness::Standby,
         }

@@ -1,4 +1,4 @@
-use weft_model::{Check, Hold, HoldRecord, Probe, ServiceState, Unit, Verdict};
+use weft_model::{Check, CheckResult, Hold, HoldRecord, Probe, ServiceState, Unit};
 
 use super::*;
 use crate::fixture::{Builder, endpoint, network, node_id};
@@ -91,8 +91,8 @@ fn backend_matches_by_service_then_by_name() {
 fn backend_state_follows_liveness_drain_and_check() {
     let app = network(1, "app");
     let id = endpoint(&app, "web", "10.1.0.8").id;
-    let state = |service: &Service, liveness, draining, verdict: Option<Verdict>| {
-        let verdicts = verdict.into_iter().map(|verdict| (label("web"), verdict)).collect();
+    let state = |service: &Service, liveness, draining, result: Option<CheckResult>| {
+        let verdicts = result.into_iter().map(|result| (label("web"), result)).collect();
         let cluster = nodes(2)
             .network(1, &app)
             .service(1, 1, service)
@@ -103,12 +103,12 @@ fn backend_state_follows_liveness_drain_and_check() {
         states(&cluster, &app).remove(0).1
     };
     let (bare, checked) = (web(&app), checked(&app));
-    let bad = || Some(Verdict::Unhealthy("refused".into()));
+    let bad = || Some(CheckResult::Unhealthy("refused".into()));
     let alive = Liveness::Alive;
     assert_eq!(state(&bare, alive, false, None), BackendState::Ready);
     assert_eq!(state(&bare, alive, false, bad()), BackendState::Ready);
     assert_eq!(state(&checked, alive, false, None), BackendState::Starting);
-    assert_eq!(state(&checked, alive, false, Some(Verdict::Healthy)), BackendState::Ready);
+    assert_eq!(state(&checked, alive, false, Some(CheckResult::Healthy)), BackendState::Ready);
     let unhealthy = BackendState::Unhealthy("refused".into());
     assert_eq!(state(&checked, alive, false, bad()), unhealthy);
     assert_eq!(state(&bare, alive, true, None), BackendState::Draining);

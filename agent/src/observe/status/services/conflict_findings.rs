@@ -67,7 +67,7 @@ fn ports(Snapshot { me, cluster, state, .. }: &Snapshot) -> Vec<Found> {
                 let Publication { protocol, .. } = *publication;
                 let (port, target) = (publication.ports(), publication.targets());
                 let holder = holder.map(|holder| service_name(cluster, holder)).or_else(|| {
-                    let owner = containers.rival(publication)?;
+                    let owner = containers.overlapping(publication)?;
                     let is_served_here = !is_local_only(publication)
                         || service.backends().any(|backend| backend.node == *me);
                     is_served_here.then(|| format!("container {} on this host", owner.name))

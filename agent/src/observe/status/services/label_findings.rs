@@ -98,7 +98,7 @@ fn replaced_ports(Snapshot { cluster, state, .. }: &Snapshot) -> Vec<Found> {
     let mut all = Vec::new();
     for service in services {
         for port in service.published() {
-            let Some(owner) = containers.rival(port) else { continue };
+            let Some(owner) = containers.overlapping(port) else { continue };
             let key = ServiceKey { network: service.network, name: service.name.clone() };
             let subject = format!("port {} of {}", port_name(port), service_name(cluster, &key));
             all.push(found(

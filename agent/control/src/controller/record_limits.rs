@@ -32,11 +32,11 @@ const MAX_UNSPLIT_DELEGATIONS: usize = 2048;
 const REVISION_BYTES: usize = 128;
 
 impl Controller {
-    pub(super) fn admit_network(&self, network: &Network) -> Result<(), Refusal> {
-        self.admit(network, Key::Network(network.id), "network", network, None)
+    pub(super) fn check_network_fits(&self, network: &Network) -> Result<(), Refusal> {
+        self.check_fits(network, Key::Network(network.id), "network", network, None)
     }
 
-    pub(super) fn admit_description(
+    pub(super) fn check_description_fits(
         &self,
         id: EndpointId,
         description: &Description,
@@ -44,10 +44,16 @@ impl Controller {
         description.check()?;
         let Some(local) = self.state().endpoints.get(id) else { return Ok(()) };
         let Description { name, aliases, service, labels } = description.clone();
-        self.admit_endpoint(&Endpoint { name, aliases, service, labels, ..local.endpoint.clone() })
+        self.check_endpoint_fits(&Endpoint {
+            name,
+            aliases,
+            service,
+            labels,
+            ..local.endpoint.clone()
+        })
     }
 
-    pub(super) fn admit_endpoint(&self, endpoint: &Endpoint) -> Result<(), Refusal> {
+    pub(super) fn check_endpoint_fits(&self, endpoint: &Endpoint) -> Result<(), Refusal> {
         let Some(network) = self.cache.cluster.network(endpoint.network) else { return Ok(()) };
         let endpoints = &self.state().endpoints;
         let before = endpoints.get(endpoint.id).map(|local| &local.endpoint);
@@ -61,10 +67,10 @@ impl Controller {
             )));
         }
         let key = Key::Endpoints(network.id, Bucket::of(endpoint.id));
-        self.admit(network, key, "endpoint", endpoint, before)
+        self.check_fits(network, key, "endpoint", endpoint, before)
     }
 
-    pub(super) fn admit_listing(
+    pub(super) fn check_listing_fits(
         &self,
         network: NetworkId,
         id: EndpointId,
@@ -81,7 +87,7 @@ impl Controller {
         let durable = &self.store.durable().listings;
         let unpublished = state.listings.iter().filter(|(id, all)| durable.get(id) != Some(all));
         let growth = growth + unpublished.map(|(_, all)| json_bytes(all)).sum::<usize>();
-        self.admit_growth(
+        self.check_growth(
             network,
             Key::Listings(network.id, Bucket::of(id)),
             "listing",
@@ -90,7 +96,7 @@ impl Controller {
         )
     }
 
-    pub(super) fn admit_service(
+    pub(super) fn check_service_fits(
         &self,
         network: &Network,
         service: &Service,
@@ -102,17 +108,17 @@ impl Controller {
             return Err(Refusal::conflict("network", message));
         }
         let key = Key::Services(network.id, Bucket::named(&service.name));
-        self.admit(network, key, "service", service, before)
+        self.check_fits(network, key, "service", service, before)
     }
 
-    pub(super) fn admit_policy(
+    pub(super) fn check_policy_fits(
         &self,
         network: &Network,
         policy: &Policy,
         existing: &[&Policy],
     ) -> Result<(), Refusal> {
         let before = existing.iter().copied().find(|other| *other == policy);
-        self.admit(network, Key::Policies(network.id), "policy", policy, before)?;
+        self.check_fits(network, Key::Policies(network.id), "policy", policy, before)?;
         let bytes = || existing.iter().chain([&policy]).map(json_bytes).sum::<usize>();
         let revisions = (existing.len() + 1) * REVISION_BYTES;
         let is_split = revisions > MAX_RECORD_BYTES || revisions + bytes() > MAX_RECORD_BYTES;
@@ -124,7 +130,7 @@ impl Controller {
 
     /// Checks that the block owner's allocation table has room for a static address. Tables never
     /// shrink, but an address that was requested before needs no new entry.
-    pub(super) fn admit_address(&self, network: &Network, unit: Unit) -> Result<(), Refusal> {
+    pub(super) fn check_address_fits(&self, network: &Network, unit: Unit) -> Result<(), Refusal> {
         let owner = Layout::after(network, self.cache.successors()).lender(unit);
         let table =
             owner.and_then(|owner| self.cache.cluster.member(owner)?.loans.get(&network.id));
@@ -155,7 +161,7 @@ impl Controller {
 
     /// Checks that `item` can replace `before` in the group of `key`. A change that adds no bytes
     /// always passes, so that state above a limit can be reduced.
-    fn admit<T: Serialize>(
+    fn check_fits<T: Serialize>(
         &self,
         network: &Network,
         key: Key,
@@ -175,11 +181,11 @@ impl Controller {
             );
             return Err(Refusal::new(RefusalKind::Invalid, message));
         }
-        self.admit_growth(network, key, kind, growth, before.is_none())
+        self.check_growth(network, key, kind, growth, before.is_none())
     }
 
     /// Checks that the group of `key` and this node's quota have room for `growth` more bytes.
-    fn admit_growth(
+    fn check_growth(
         &self,
         network: &Network,
         key: Key,

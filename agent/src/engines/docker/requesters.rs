@@ -12,7 +12,7 @@ use tokio::{
 };
 use weft_control::{
     refusal::{Refusal, RefusalKind},
-    request::Applicant,
+    request::Requester,
 };
 use weft_ipam::State;
 use weft_model::{Family, Labels, NetworkId};
@@ -41,14 +41,15 @@ const REPLICA_LABELS: [&str; 2] =
 impl Driver {
     /// Returns the containers of which one is requesting an address in the Docker network `docker`.
     /// The list is empty if the container is unknown or has no previous address.
-    pub(super) async fn applicants(
+    pub(super) async fn requesters(
         &self,
         (docker, network): (&EngineId, NetworkId),
         family: Family,
         name: Option<&str>,
-    ) -> (Vec<Applicant>, Guess) {
+    ) -> (Vec<Requester>, Guess) {
         let snapshot = self.snapshot();
-        let Some(space) = snapshot.state.spaces.get(&network).filter(|it| it.has_tenants()) else {
+        let Some(space) = snapshot.state.spaces.get(&network).filter(|it| it.has_predecessors())
+        else {
             return Default::default();
         };
         let selected = labels::selected(&snapshot.cluster, network);
@@ -62,22 +63,22 @@ impl Driver {
         };
         let unlisted = |is_restart| {
             let description = names::at_join(Some(name), None, docker, &selected);
-            Some(Applicant { description, is_restart })
+            Some(Requester { description, is_restart })
         };
-        let applicant = if is_up {
+        let requester = if is_up {
             match time::timeout(API_TIMEOUT, self.client.summary_of(name)).await {
-                Ok(Ok(listed)) => listed.and_then(|container| applicant(&container, &selected)),
+                Ok(Ok(listed)) => listed.and_then(|container| requester(&container, &selected)),
                 Ok(Err(_)) | Err(_) => unlisted(false),
             }
         } else {
             // No container can have been replaced while the API was down.
             unlisted(true)
         };
-        (Vec::from_iter(applicant), Guess::default())
+        (Vec::from_iter(requester), Guess::default())
     }
 
     /// Refuses a joining container that has another container's previous address because of a wrong
-    /// guess. The address loses its tenant, so that the next attempt cannot get it again.
+    /// guess. The address loses its predecessor, so that the next attempt cannot get it again.
     pub(super) async fn check_guess(
         &self,
         network: NetworkId,
@@ -88,8 +89,8 @@ impl Driver {
         let Some(space) = snapshot.state.spaces.get(&network) else { return Ok(()) };
         let mut outcome = Ok(());
         for &ip in addresses {
-            if space.has_tenant(ip) && self.guess(network, ip).excludes(container) {
-                self.control.forget_tenant(network, ip).await?;
+            if space.has_predecessor(ip) && self.guess(network, ip).excludes(container) {
+                self.control.forget_predecessor(network, ip).await?;
                 let message = format!(
                     "cannot connect container {container}: address {ip} was reserved for another \
                      container; try again"
@@ -110,7 +111,7 @@ impl Driver {
         docker: &EngineId,
         (space, family): (&State, Family),
         selected: &Selected,
-    ) -> Option<(Vec<Applicant>, Guess)> {
+    ) -> Option<(Vec<Requester>, Guess)> {
         let began = Instant::now();
         let (all, network) = tokio::join!(self.client.stopped(), self.client.network(docker));
         let (all, name) = (all.ok()?, network.ok()?.name);
@@ -118,9 +119,9 @@ impl Driver {
         let listed = all.iter().filter(|container| container.uses(docker, &name));
         let mut candidates = BTreeMap::new();
         for container in listed {
-            let applicant = applicant(container, selected)?;
-            let is_remembered = applicant.is_remembered(space, family);
-            candidates.insert(container.id.clone(), (container, applicant, is_remembered));
+            let requester = requester(container, selected)?;
+            let is_remembered = requester.is_remembered(space, family);
+            candidates.insert(container.id.clone(), (container, requester, is_remembered));
         }
         let is_worthwhile = |all: &BTreeMap<_, (_, _, bool)>| all.values().any(|it| it.2);
         if candidates.len() > MAX_CANDIDATES || !is_worthwhile(&candidates) {
@@ -147,13 +148,13 @@ impl Driver {
         let has_endpoint = |container: &ContainerSummary| {
             members.values().any(|member| Some(member.name.as_str()) == container.name())
         };
-        let (containers, applicants): (Vec<_>, Vec<_>) = candidates
+        let (containers, requesters): (Vec<_>, Vec<_>) = candidates
             .into_values()
             .filter(|(container, ..)| !has_endpoint(container))
-            .map(|(container, applicant, _)| (container, applicant))
+            .map(|(container, requester, _)| (container, requester))
             .unzip();
         let guess = Guess(containers.iter().filter_map(|it| it.name()).map(Into::into).collect());
-        are_interchangeable(&containers).then_some((applicants, guess))
+        are_interchangeable(&containers).then_some((requesters, guess))
     }
 }
 
@@ -163,10 +164,10 @@ async fn is_up(client: &Client, timeout: Duration) -> bool {
     client.is_watched() || matches!(time::timeout(timeout, client.ping()).await, Ok(Ok(())))
 }
 
-fn applicant(container: &ContainerSummary, selected: &Selected) -> Option<Applicant> {
+fn requester(container: &ContainerSummary, selected: &Selected) -> Option<Requester> {
     let id = EngineId::try_from(container.id.clone()).ok()?;
     let labels = Some(container.labels.clone().unwrap_or_default());
-    Some(Applicant {
+    Some(Requester {
         description: names::at_join(container.name(), labels, &id, selected),
         is_restart: ["exited", "restarting"].contains(&container.state.as_str()),
     })

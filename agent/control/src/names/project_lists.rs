@@ -1,18 +1,18 @@
-//! Decodes the rosters in which hosts list their projects' names.
+//! Decodes the project lists in which hosts list their projects' names.
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use weft_model::{Bucket, Key, ListingPart, Member, NodeId, reserved::roster};
-use weft_zone::Roster;
+use weft_model::{Bucket, Key, ListingPart, Member, NodeId, reserved::project_list};
+use weft_zone::ProjectList;
 
 use crate::records::listing::join;
 
-/// The latest complete roster of each member.
+/// The latest complete project list of each member.
 #[derive(Debug, Default)]
-pub struct Rosters(BTreeMap<NodeId, (u64, Roster)>);
+pub struct ProjectLists(BTreeMap<NodeId, (u64, ProjectList)>);
 
-impl Rosters {
-    /// Decodes the rosters that have changed. Returns whether there were any.
+impl ProjectLists {
+    /// Decodes the project lists that have changed. Returns whether there were any.
     pub fn update<'a>(&mut self, members: impl Iterator<Item = &'a Member>) -> bool {
         let mut before = std::mem::take(&mut self.0);
         let mut has_changed = false;
@@ -27,26 +27,26 @@ impl Rosters {
                 decode(&Vec::from_iter(parts(member).cloned()))
             };
             has_changed |= fresh.is_some();
-            let latest = fresh.map(|roster| (version, roster)).or(known);
+            let latest = fresh.map(|project_list| (version, project_list)).or(known);
             self.0.extend(latest.map(|latest| (member.id, latest)));
         }
         has_changed || !before.is_empty()
     }
 
-    pub fn iter(&self) -> impl Iterator<Item = (NodeId, &Roster)> {
-        self.0.iter().map(|(node, (_, roster))| (*node, roster))
+    pub fn iter(&self) -> impl Iterator<Item = (NodeId, &ProjectList)> {
+        self.0.iter().map(|(node, (_, project_list))| (*node, project_list))
     }
 }
 
 pub(crate) fn key() -> Key {
-    Key::Listings(roster::NETWORK, Bucket::of(roster::ENDPOINT))
+    Key::Listings(project_list::NETWORK, Bucket::of(project_list::ENDPOINT))
 }
 
-/// Returns the parts of a member's roster that have arrived.
+/// Returns the parts of a member's project list that have arrived.
 pub(crate) fn parts(member: &Member) -> impl Iterator<Item = &Arc<ListingPart>> {
-    member.listings.get(&roster::NETWORK).into_iter().flat_map(BTreeMap::values)
+    member.listings.get(&project_list::NETWORK).into_iter().flat_map(BTreeMap::values)
 }
 
-pub(crate) fn decode(parts: &[Arc<ListingPart>]) -> Option<Roster> {
+pub(crate) fn decode(parts: &[Arc<ListingPart>]) -> Option<ProjectList> {
     serde_json::from_str(&join(parts)?).ok()
 }

@@ -22,14 +22,14 @@ use crate::sys::namespace::Namespace;
 
 /// Restores the tables until it is dropped, which leaves them in the kernel.
 #[derive(Debug)]
-pub(super) struct Keeper(Arc<Kept>);
+pub(super) struct TableGuard(Arc<Kept>);
 
 #[derive(Debug)]
 struct Kept {
     /// Identifies the sandbox in the watcher's events.
     token: u64,
     watcher: Arc<Watcher>,
-    /// `None` once the keeper has ended.
+    /// `None` once the table guard has ended.
     tables: Mutex<Option<Tables>>,
     /// The start of the current period, and the number of restorations in it.
     budget: Mutex<(Instant, u32)>,
@@ -43,17 +43,18 @@ struct Watcher {
     next_token: AtomicU64,
 }
 
-impl Keeper {
+impl TableGuard {
     pub(super) fn start(tables: Tables) -> io::Result<Self> {
         let watcher = Watcher::of_process()?;
         let token = watcher.next_token.fetch_add(1, Relaxed);
         let (tables, budget) = (Mutex::new(Some(tables)), Mutex::new((Instant::now(), 0)));
-        let keeper = Self(Arc::new(Kept { token, watcher: Arc::clone(&watcher), tables, budget }));
-        lock(&watcher.kept).insert(token, Arc::clone(&keeper.0));
-        if let Some(tables) = &*lock(&keeper.0.tables) {
-            watcher.epoll.add(tables.notifications(), keeper.0.next_event())?;
+        let table_guard =
+            Self(Arc::new(Kept { token, watcher: Arc::clone(&watcher), tables, budget }));
+        lock(&watcher.kept).insert(token, Arc::clone(&table_guard.0));
+        if let Some(tables) = &*lock(&table_guard.0.tables) {
+            watcher.epoll.add(tables.notifications(), table_guard.0.next_event())?;
         }
-        Ok(keeper)
+        Ok(table_guard)
     }
 
     /// Replaces the withheld names. Blocks.
@@ -71,7 +72,7 @@ impl Keeper {
     }
 }
 
-impl Drop for Keeper {
+impl Drop for TableGuard {
     fn drop(&mut self) {
         lock(&self.0.watcher.kept).remove(&self.0.token);
         // Closing the socket also removes it from the epoll set.
@@ -93,7 +94,7 @@ impl Kept {
         }
     }
 
-    /// Retries until the tables are restored or the keeper has ended.
+    /// Retries until the tables are restored or the table guard has ended.
     fn restore(&self) {
         if self.is_over_budget() {
             thread::park_timeout(PERIOD);

@@ -8,8 +8,8 @@ use weft_model::EndpointId;
 /// The container that last had a dynamic address.
 #[derive(Clone, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
 #[doc(hidden)]
-pub struct Tenant {
-    /// The container's name, which is unique among the node's tenants in one address family.
+pub struct Predecessor {
+    /// The container's name, which is unique among the node's predecessors in one address family.
     pub name: String,
     /// An identity that a replacement with another name shares, such as `PROJECT/SERVICE/NUMBER`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -25,7 +25,7 @@ pub struct Tenant {
 #[doc(hidden)]
 pub struct Previous<'a> {
     pub ip: IpAddr,
-    pub tenant: &'a Tenant,
+    pub predecessor: &'a Predecessor,
     /// The endpoint that has a lease on the address now.
     pub holder: Option<EndpointId>,
 }
@@ -34,15 +34,16 @@ pub struct Previous<'a> {
 #[derive(Clone, Debug, Deserialize, Eq, Hash, PartialEq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Memory {
-    Tenant(Arc<Tenant>),
+    #[serde(rename = "tenant")]
+    Predecessor(Arc<Predecessor>),
     /// A container's configuration names the address, and will probably do so again.
     Fixed,
 }
 
 impl Memory {
-    pub(crate) fn tenant(&self) -> Option<&Tenant> {
+    pub(crate) fn predecessor(&self) -> Option<&Predecessor> {
         match self {
-            Self::Tenant(tenant) => Some(tenant),
+            Self::Predecessor(predecessor) => Some(predecessor),
             Self::Fixed => None,
         }
     }

@@ -1,11 +1,11 @@
+//! Atomic and durable operations on single files.
+
 use std::{
     fs::{DirBuilder, File, OpenOptions},
     io::{self, Write},
     os::unix::fs::{DirBuilderExt, OpenOptionsExt},
     path::{Path, PathBuf},
 };
-
-use super::random;
 
 /// An IO error on a file or directory in the agent's state directory.
 #[derive(Debug, thiserror::Error)]
@@ -45,7 +45,7 @@ pub fn write_atomic(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
 
 /// Like [`write_atomic`], but does not wait for the disk. A power cut can leave the file outdated,
 /// empty or missing, so a file that already has this content is left alone.
-pub(super) fn write_unsynced(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
+pub(crate) fn write_unsynced(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
     if std::fs::read(path).is_ok_and(|content| content == bytes) {
         return Ok(());
     }
@@ -60,7 +60,8 @@ fn replace(
     write: impl FnOnce(&Path) -> Result<(), FileError>,
 ) -> Result<(), FileError> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
-    let temporary = path.with_file_name(format!(".{name}.{}", hex::encode(random::<6>())));
+    let temporary =
+        path.with_file_name(format!(".{name}.{}", hex::encode(rand::random::<[u8; 6]>())));
 
     let written = write(&temporary)
         .and_then(|()| std::fs::rename(&temporary, path).map_err(FileError::new("replace", path)));
@@ -72,7 +73,7 @@ fn replace(
 }
 
 /// Creates `path` with `bytes` and fsyncs the file, but not the parent directory.
-pub(super) fn write_new(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
+pub fn write_new(path: &Path, bytes: &[u8]) -> Result<(), FileError> {
     create_new(path, bytes).and_then(|file| file.sync_all()).map_err(FileError::new("write", path))
 }
 
@@ -95,7 +96,7 @@ pub fn create_directory(path: &Path) -> Result<(), FileError> {
 ///
 /// # Errors
 /// Fails with kind `DirectoryNotEmpty` if `to` is a non-empty directory.
-pub(super) fn publish_directory(from: &Path, to: &Path) -> Result<(), FileError> {
+pub fn publish_directory(from: &Path, to: &Path) -> Result<(), FileError> {
     sync_directory(from)?;
     std::fs::rename(from, to).map_err(FileError::new("create", to))?;
     sync_directory(parent(to))
@@ -111,7 +112,7 @@ pub fn read(path: &Path) -> Result<Option<Vec<u8>>, FileError> {
 }
 
 /// Deletes the file at `path`. Succeeds if the file does not exist.
-pub(super) fn remove(path: &Path) -> Result<(), FileError> {
+pub fn remove(path: &Path) -> Result<(), FileError> {
     match std::fs::remove_file(path) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => {
             Err(FileError::new("remove", path)(error))

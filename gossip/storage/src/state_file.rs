@@ -10,9 +10,7 @@
 //! | Waits for any other write | [`off_worker`] |
 
 use std::{
-    any::Any,
     mem,
-    panic::resume_unwind,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
@@ -22,10 +20,10 @@ use tokio::{sync::watch, task::spawn_blocking};
 use weft_model::{Chain, indent_json};
 
 use super::{FileError, add_checksum, file::write_unsynced, read, verify_checksum, write_atomic};
+use crate::off_worker;
 
 /// A file that holds one `T` as JSON, and is replaced atomically. Clones share one write queue.
 #[derive(Clone, Debug)]
-#[doc(hidden)]
 pub struct StateFile<T> {
     path: PathBuf,
     format: Format,
@@ -84,7 +82,7 @@ impl<T> StateFile<T> {
         Self { is_synced: false, ..self }
     }
 
-    pub(super) fn indented(self) -> Self {
+    pub fn indented(self) -> Self {
         Self { format: Format::Indented, ..self }
     }
 
@@ -169,7 +167,6 @@ impl<T: Storable> StateFile<T> {
 
 /// A value whose changes become visible only after they are on disk. Clones share the value.
 #[derive(Clone, Debug)]
-#[doc(hidden)]
 pub struct Persisted<T> {
     value: watch::Sender<Arc<T>>,
     /// Locked from the start of a change until its write has ended.
@@ -212,7 +209,6 @@ impl<T: Storable> Persisted<T> {
 }
 
 /// The bounds of a value that is written on another thread.
-#[doc(hidden)]
 pub trait Storable:
     Clone + DeserializeOwned + PartialEq + Send + Serialize + Sync + 'static
 {
@@ -222,7 +218,6 @@ impl<T: Clone + DeserializeOwned + PartialEq + Send + Serialize + Sync + 'static
 
 /// The reason why a state file that exists cannot be used.
 #[derive(Debug, thiserror::Error)]
-#[doc(hidden)]
 pub enum LoadError {
     #[error(transparent)]
     Unreadable(#[from] FileError),
@@ -230,23 +225,6 @@ pub enum LoadError {
     Corrupt { path: PathBuf, source: serde_json::Error },
     #[error("{} has the unsupported format version {version}", path.display())]
     Version { path: PathBuf, version: u32 },
-}
-
-/// Runs `work` on a thread that may block. The work continues if the caller is cancelled.
-#[doc(hidden)]
-pub async fn off_worker<R: Send + 'static>(work: impl FnOnce() -> R + Send + 'static) -> R {
-    let result = run_boxed(Box::new(|| Box::new(work()))).await;
-    *result.downcast().expect("the work returns an `R`")
-}
-
-/// Takes boxed work, because tokio's code for a task is compiled again for each type.
-async fn run_boxed(work: Box<dyn FnOnce() -> Box<dyn Any + Send> + Send>) -> Box<dyn Any + Send> {
-    match spawn_blocking(work).await.map_err(|error| error.try_into_panic()) {
-        Ok(result) => result,
-        Err(Ok(panic)) => resume_unwind(panic),
-        // The runtime is shutting down, and is about to drop the caller.
-        Err(Err(_)) => std::future::pending().await,
-    }
 }
 
 #[derive(Deserialize)]

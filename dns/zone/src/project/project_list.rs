@@ -16,7 +16,7 @@ pub type ProjectNames = BTreeMap<String, BTreeSet<Label>>;
 /// One host's account of the projects that have a container on it, running or not.
 #[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(default)]
-pub struct Roster {
+pub struct ProjectList {
     /// The names of the host's containers.
     pub present: ProjectNames,
     /// Their dependencies, and the other names that existed anywhere during their lifetime.
@@ -34,10 +34,10 @@ pub struct OwnedNames {
 }
 
 impl OwnedNames {
-    /// Combines the rosters of all hosts with the `local` endpoints.
+    /// Combines the project lists of all hosts with the `local` endpoints.
     pub fn new<'a>(
-        own: &'a Roster,
-        peers: impl Iterator<Item = &'a Roster>,
+        own: &'a ProjectList,
+        peers: impl Iterator<Item = &'a ProjectList>,
         local: impl Iterator<Item = &'a Endpoint>,
     ) -> Self {
         let mut owned = Self { names: own.present.clone(), ..Self::default() };
@@ -75,7 +75,7 @@ impl OwnedNames {
         self.names.iter().filter(|it| it.1.contains(name)).map(|(project, _)| project.as_str())
     }
 
-    pub(crate) fn is_rival_starting(&self, project: &str, name: &Label) -> bool {
+    pub(crate) fn is_starting_in_other_project(&self, project: &str, name: &Label) -> bool {
         self.starting.iter().any(|(own, other)| own == name && other.as_deref() != Some(project))
             && self.has(project, name)
     }

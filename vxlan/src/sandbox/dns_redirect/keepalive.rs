@@ -1,6 +1,6 @@
-//! The lease that keeps a sandbox's queries from Docker's DNS server while the agent restarts.
+//! The keepalive that keeps a sandbox's queries from Docker's DNS server while the agent restarts.
 //!
-//! The lease is a set element with a timeout, which the agent's heartbeats renew. Until it expires,
+//! The keepalive is a set element with a timeout, which the agent's heartbeats renew. Until it expires,
 //! a query goes to the agent or is dropped, so that the client repeats it. Docker's server would
 //! answer that the names on other hosts do not exist.
 
@@ -29,13 +29,13 @@ pub(super) fn new_set(table: Table) -> Request {
         .with_timeout(DURATION)
 }
 
-/// Builds the request that starts a lease with the time `remaining`, unless that is almost over.
+/// Builds the request that starts a keepalive with the time `remaining`, unless that is almost over.
 pub(super) fn start(table: Table, resolver: Ipv4Addr, remaining: Duration) -> Option<Request> {
     (remaining >= MIN_REMAINING)
         .then(|| nft::add_expiring_element(table, SET, &resolver.octets(), remaining.min(DURATION)))
 }
 
-/// Returns the time until the lease in `table` expires, or `None` if that has no set for a lease.
+/// Returns the time until the keepalive in `table` expires, or `None` if that has no set for a keepalive.
 pub(super) fn remaining(
     socket: &mut Socket,
     table: Table,
@@ -51,12 +51,12 @@ pub(super) fn remaining(
     }
 }
 
-/// Makes `rule`, which matches packets to the resolver, apply only until the lease expires.
+/// Makes `rule`, which matches packets to the resolver, apply only until the keepalive expires.
 pub(super) fn require(rule: &mut Expressions) -> &mut Expressions {
     rule.destination_address(Family::V4, Register::ONE).contained(SET, Register::ONE)
 }
 
-/// Makes `rule`, which matches packets to the resolver, renew the lease.
+/// Makes `rule`, which matches packets to the resolver, renew the keepalive.
 pub(super) fn renew(rule: &mut Expressions) -> &mut Expressions {
     rule.destination_address(Family::V4, Register::ONE).remember(SET, Register::ONE, None)
 }

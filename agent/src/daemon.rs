@@ -65,11 +65,15 @@ use crate::{
 /// Fails if a subsystem cannot start, or if the state directory turns out to be a stale copy.
 pub fn run(config: Config) -> anyhow::Result<()> {
     let sets_pool = config.uplink_pool != Config::default().uplink_pool;
-    run_with_extras(config, Extras { sets_pool, ..Extras::default() })
+    run_with(config, Extras { sets_pool, ..Extras::default() }, Findings::of_process())
 }
 
 /// Like [`run`], with the settings that `config` has no field for.
 pub(crate) fn run_with_extras(config: Config, extras: Extras) -> anyhow::Result<()> {
+    run_with(config, extras, Findings::default())
+}
+
+fn run_with(config: Config, extras: Extras, findings: Findings) -> anyhow::Result<()> {
     logging::start();
     panics::exit_on_panic();
     weft_vxlan::limits::raise();
@@ -79,7 +83,7 @@ pub(crate) fn run_with_extras(config: Config, extras: Extras) -> anyhow::Result<
     // wake both, which raises the idle CPU use by a fifth.
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let error = match runtime.block_on(serve(config, extras, &mut lock)) {
+    let error = match runtime.block_on(serve(config, extras, findings, &mut lock)) {
         Ok(Exit::Stopped) => return Ok(()),
         Ok(Exit::AddressChanged) => {
             panics::block_on_panic();
@@ -96,6 +100,7 @@ pub(crate) fn run_with_extras(config: Config, extras: Extras) -> anyhow::Result<
 async fn serve(
     config: Config,
     extras: Extras,
+    findings: Findings,
     lock: &mut Option<StateLock>,
 ) -> anyhow::Result<Exit> {
     let signals = Signals::register()?;
@@ -113,7 +118,7 @@ async fn serve(
     let (advertise, selection) = underlay_address::configured(&config, &host)?;
     config.refuse_port_clash(advertise.port())?;
     let (tracker, stop) = (TaskTracker::new(), CancellationToken::new());
-    let findings = Findings::of_process();
+
     let env = Environment {
         config,
         extras,
@@ -202,7 +207,7 @@ impl Agent {
         let state_dir = env.config.state_dir.clone();
         let updates =
             underlay::Updates { node, resolvers, moved: address_changed.clone(), state_dir };
-        env.spawn(|stop| watcher.run(sources, updates, stop));
+        env.spawn(|stop| watcher.run_reporting(sources, updates, env.findings.reporter(), stop));
 
         let Resolver { directory, names, listeners, sandbox_listeners, ended } =
             Resolver::start(env, &plane, resolver_updates)?;
@@ -222,7 +227,7 @@ impl Agent {
             served: names.clone(),
         };
         let (mut task, control, snapshots) =
-            control::Task::new(core, inputs, outputs, &env.tracker);
+            control::Task::reporting_to(core, inputs, outputs, &env.tracker, env.findings.clone());
         resolver::apply_policies(env, &listeners, control.follow(Input::Workloads)).await;
         let (opening, endpoints) = (listeners.opening(), control.follow(Input::Endpoints));
         task.resolve_first().await;

@@ -59,9 +59,18 @@ struct Served {
 
 impl Listeners {
     pub fn new(plane: DataPlane, server: Server, tracker: TaskTracker) -> Self {
+        Self::reporting_to(plane, server, tracker, Findings::of_process())
+    }
+
+    pub(crate) fn reporting_to(
+        plane: DataPlane,
+        server: Server,
+        tracker: TaskTracker,
+        findings: Findings,
+    ) -> Self {
         let (counters, server) = (server.counters().clone(), Arc::new(Mutex::new(server)));
         let (served, faults, lookups) = Default::default();
-        let findings = Findings::of_process();
+
         let opening = TaskTracker::new();
         opening.close();
         Self { plane, server, served, faults, counters, lookups, findings, opening, tracker }

@@ -1,8 +1,7 @@
 //! The registry in which the agent's tasks report their failures to `weft status`.
 //!
-//! The released constructors take no handle, so the tasks of a process share one registry. A
-//! problem that follows from the cluster's or the kernel's state needs no task:
-//! [`observe::status`](crate::observe::status) derives it on request.
+//! A problem that follows from the cluster's or the kernel's state needs no task:
+//! `observe::findings` derives it on request.
 
 use std::{
     collections::BTreeMap,
@@ -53,7 +52,7 @@ struct Entries {
 }
 
 impl Findings {
-    /// Returns the registry that `weft status` reads.
+    /// Returns the registry of the released functions, which take no handle. Only they may call this.
     pub(crate) fn of_process() -> Self {
         static REGISTRY: LazyLock<Findings> = LazyLock::new(Findings::default);
         REGISTRY.clone()

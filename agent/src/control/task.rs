@@ -105,6 +105,16 @@ impl Task {
         outputs: Outputs,
         tracker: &TaskTracker,
     ) -> (Self, Control, Snapshots) {
+        Self::reporting_to(core, inputs, outputs, tracker, Findings::of_process())
+    }
+
+    pub(crate) fn reporting_to(
+        core: Controller,
+        inputs: Inputs,
+        outputs: Outputs,
+        tracker: &TaskTracker,
+        findings: Findings,
+    ) -> (Self, Control, Snapshots) {
         let (request_sender, requests) = mpsc::channel(REQUEST_CAPACITY);
         let (fork_sender, forks) = mpsc::channel(1);
         let (snapshots, subscriptions) = Feeds::new(core.snapshot());
@@ -114,7 +124,7 @@ impl Task {
             host_ports: outputs.host_ports.clone(),
             parents: outputs.parents.clone(),
             subscriptions,
-            findings: Findings::of_process(),
+            findings,
         };
         let (results_sender, results) = mpsc::channel(256);
         let kernel = Kernel {

@@ -124,15 +124,29 @@ impl Cluster {
             kept,
         };
         let (addresses, known_addresses) = watch::channel(vec![*advertise]);
-        env.spawn(|stop| stale_state::keep_marks(identity.clone(), gossip.clone(), stop));
+        env.spawn(|stop| {
+            stale_state::keep_marks_reporting(
+                identity.clone(),
+                gossip.clone(),
+                env.findings.reporter(),
+                stop,
+            )
+        });
         env.spawn(|stop| {
             transport::follow_public_addresses(Arc::clone(&carrier), gossip.view(), stop)
         });
-        env.spawn(|stop| follower.run(stop));
+        env.spawn(|stop| follower.run_reporting(env.findings.reporter(), stop));
         env.spawn(|stop| seeds::follow(me, state_dir.clone(), gossip.view(), addresses, stop));
         env.spawn(|stop| seeds::remember(me, state_dir.clone(), gossip.clone(), stop));
         env.spawn(|stop| {
-            peer_cache::keep(stored.peers, me, state_dir.clone(), gossip.view(), stop)
+            peer_cache::keep_reporting(
+                stored.peers,
+                me,
+                state_dir.clone(),
+                gossip.view(),
+                env.findings.reporter(),
+                stop,
+            )
         });
         env.spawn(|stop| renewal::keep_valid(Arc::clone(&carrier), gossip.clone(), stop));
 

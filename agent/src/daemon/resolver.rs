@@ -56,7 +56,8 @@ impl Resolver {
         let (own_tracker, never) = (TaskTracker::new(), CancellationToken::new());
         let server = Server::start(dns_config, names.clone(), upstreams, own_tracker, never)
             .context("cannot start the DNS server")?;
-        let listeners = Listeners::new(plane.clone(), server, tracker.clone());
+        let listeners =
+            Listeners::reporting_to(plane.clone(), server, tracker.clone(), env.findings.clone());
         let (sandbox_listeners, ended) = SandboxListeners::new(listeners.clone(), tracker.clone());
         Ok(Self { directory, names, listeners, sandbox_listeners, ended })
     }

@@ -21,7 +21,7 @@ use weft_vxlan::{
 
 use crate::{
     api::{
-        findings::{Findings, found},
+        findings::{Findings, Reporter, found},
         types::FindingId,
     },
     host::{
@@ -219,11 +219,21 @@ impl Watcher {
     }
 
     /// Publishes changes to the host's network configuration until `stop` is cancelled.
-    pub async fn run(mut self, mut sources: Sources, updates: Updates, stop: CancellationToken) {
+    pub async fn run(self, sources: Sources, updates: Updates, stop: CancellationToken) {
+        self.run_reporting(sources, updates, Findings::of_process().reporter(), stop).await;
+    }
+
+    pub(crate) async fn run_reporting(
+        mut self,
+        mut sources: Sources,
+        updates: Updates,
+        findings: Reporter,
+        stop: CancellationToken,
+    ) {
         let Updates { node, resolvers, moved, state_dir } = updates;
         let file = LastAddress::file(&state_dir);
         self.last = self.last.take().or_else(|| file.load_or_relearn());
-        let (mut successor, findings) = (None, Findings::of_process().reporter());
+        let mut successor = None;
         let changes = UnderlayChanges::follow(&self.host);
         if let Err(error) = &changes {
             tracing::warn!(error = %Chain(error), "failed to subscribe to underlay changes; polling instead");

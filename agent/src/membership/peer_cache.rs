@@ -19,7 +19,7 @@ use weft_model::{Chain, NodeId};
 use weft_storage::{FileError, StateFile, create_directory, off_worker};
 
 use crate::{
-    api::findings::{Findings, unwritable},
+    api::findings::{Findings, Reporter, unwritable},
     host::clock,
 };
 
@@ -46,15 +46,26 @@ pub fn load(state_dir: &Path) -> PeerCache {
 
 /// Writes changes in the cluster view to the peer cache until `stop` is cancelled.
 pub async fn keep(
+    cache: PeerCache,
+    me: NodeId,
+    state_dir: PathBuf,
+    view: watch::Receiver<Arc<ClusterView>>,
+    stop: CancellationToken,
+) {
+    keep_reporting(cache, me, state_dir, view, Findings::of_process().reporter(), stop).await;
+}
+
+pub(crate) async fn keep_reporting(
     mut cache: PeerCache,
     me: NodeId,
     state_dir: PathBuf,
     mut view: watch::Receiver<Arc<ClusterView>>,
+    findings: Reporter,
     stop: CancellationToken,
 ) {
     // The content of the files is unknown at startup, so the first pass writes all of them.
     let mut saved = None;
-    let (mut pause, findings) = (MIN_WRITE_INTERVAL, Findings::of_process().reporter());
+    let mut pause = MIN_WRITE_INTERVAL;
     loop {
         let stopping = match stop.run_until_cancelled(view.changed()).await {
             None => true,

@@ -15,7 +15,7 @@ use weft_model::{Chain, Member};
 use weft_storage::off_worker;
 
 use crate::{
-    api::findings::{Findings, unwritable},
+    api::findings::{Findings, Reporter, unwritable},
     host::clock,
 };
 
@@ -80,9 +80,18 @@ pub async fn found(carrier: &QuicCarrier, gossip: &Gossip) -> StaleState {
 /// Persists this node's gossip generation and a periodic timestamp mark, and publishes the mark.
 /// Peers use both to detect an old copy of the state directory. Runs until `stop` is cancelled.
 pub async fn keep_marks(identity: Identity, gossip: Gossip, stop: CancellationToken) {
+    keep_marks_reporting(identity, gossip, Findings::of_process().reporter(), stop).await;
+}
+
+pub(crate) async fn keep_marks_reporting(
+    identity: Identity,
+    gossip: Gossip,
+    findings: Reporter,
+    stop: CancellationToken,
+) {
     let mut kept = gossip.counters().generation;
     let mut mark = identity.last_mark().unwrap_or(0);
-    let (mut ticks, findings) = (interval(PERSIST_INTERVAL), Findings::of_process().reporter());
+    let mut ticks = interval(PERSIST_INTERVAL);
     while stop.run_until_cancelled(ticks.tick()).await.is_some() {
         let generation = gossip.counters().generation;
         let now = clock::unix_seconds();

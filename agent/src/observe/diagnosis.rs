@@ -8,6 +8,7 @@
 //! last seen.
 
 mod check;
+mod flows;
 mod forwarded;
 pub mod host;
 mod path;
@@ -110,7 +111,7 @@ impl Steps {
 
 impl Diagnosis {
     fn steps(&self, snapshot: &Snapshot) -> Steps {
-        Steps::new(crate::observe::status::label(&snapshot.cluster, snapshot.me))
+        Steps::new(super::label(&snapshot.cluster, snapshot.me))
     }
 }
 

@@ -6,12 +6,20 @@
 mod cluster_findings;
 pub mod diagnosis;
 pub mod events;
-pub mod flows;
 pub mod metrics;
 pub mod scrape;
 pub mod status;
+mod findings;
+pub mod flows;
 mod causes;
 pub(crate) mod denied_requests;
 pub(crate) mod exits;
 pub(crate) mod limits;
-mod subnets;
+
+use weft_control::cluster::Cluster;
+use weft_model::{Label, NodeId};
+
+/// Returns a node's name, or its short ID if its record has not been received.
+pub(crate) fn label(cluster: &Cluster, node: NodeId) -> Label {
+    cluster.node_name(node).parse().expect("node names and short IDs are valid labels")
+}

@@ -1,18 +1,11 @@
 //! Builds the API's status responses from the core's snapshot and the reconcilers' status.
 
-mod dns;
-mod membership;
-mod findings;
-mod host_firewall;
+mod flows;
 mod policies;
-mod projects;
 mod readiness;
-mod records;
+mod readings;
 mod services;
 mod traffic;
-mod underlay;
-pub(super) mod paths;
-mod uplinks;
 mod why;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -20,7 +13,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use ipnet::IpNet;
 use time::OffsetDateTime;
 use tokio::sync::watch;
-use weft_desired::PROBE_NETWORK;
+use weft_desired::{PROBE_NETWORK, PathFault};
 use weft_dns::Directory;
 use weft_gossip::{Gossip, Liveness, Member, quic::QuicCarrier};
 use weft_model::{
@@ -38,10 +31,11 @@ use weft_control::{
     state::{EndpointState, LocalEndpoint},
 };
 
+use super::label;
 use crate::{
     api::types::{
         Attached, EncryptionStatus, EndpointStatus, NetworkState, NetworkStatus, NodeLiveness,
-        NodeStatus, Resolved, ResolvedAddress, Sandbox, Status, TableStatus,
+        NodeStatus, Resolved, ResolvedAddress, Sandbox, Status, TableStatus, VxlanPath,
     },
     control::{Control, Snapshots, SpaceUsage},
     dns::{Listeners, sandboxes::RESOLVER},
@@ -100,9 +94,7 @@ impl Report {
                     endpoints: counts.get(&member.id).copied().unwrap_or(0),
                     rtt_ms: peer.map(|peer| peer.rtt.as_secs_f64() * 1e3),
                     relayed: peer.is_some_and(|peer| peer.relayed),
-                    vxlan: paths
-                        .get(&member.id)
-                        .map(|it| paths::status(it, faults.get(&member.id))),
+                    vxlan: paths.get(&member.id).map(|it| path_status(it, faults.get(&member.id))),
                     ..node_status(member, snapshot.me)?
                 })
             })
@@ -340,6 +332,20 @@ impl Report {
     }
 }
 
+pub(super) fn path_status(path: &weft_desired::VxlanPath, fault: Option<&PathFault>) -> VxlanPath {
+    let (state, since) = match fault.and_then(|fault| fault.tcp_lost_since) {
+        Some(since) => ("not carrying TCP", since),
+        None => (path.state.as_str(), path.since),
+    };
+    VxlanPath {
+        state: state.into(),
+        since: rfc3339(OffsetDateTime::now_utc() - since.elapsed()),
+        rtt_ms: path.rtt.map(|rtt| rtt.as_secs_f64() * 1e3),
+        loss_percent: path.loss_percent,
+        path_mtu: path.path_mtu,
+    }
+}
+
 fn endpoints_of(snapshot: &Snapshot, network: &Network) -> Vec<EndpointStatus> {
     let mut endpoints: Vec<_> = snapshot
         .cluster
@@ -418,11 +424,6 @@ fn endpoint_status(
         service: endpoint.service.clone(),
         labels: endpoint.labels.clone(),
     }
-}
-
-/// Returns a node's name, or its short ID if its record has not been received.
-pub(crate) fn label(cluster: &Cluster, node: NodeId) -> Label {
-    cluster.node_name(node).parse().expect("node names and short IDs are valid labels")
 }
 
 /// Strips the cluster domain and the network name from the end of `query`.

@@ -18,7 +18,7 @@ use weft_model::{Chain, CollectTree as _, NodeId};
 use weft_storage::{FileError, StateFile, off_worker};
 
 use super::RETRY;
-use crate::api::findings::{Findings, unwritable};
+use crate::api::findings::{Findings, Reporter, unwritable};
 
 const DECISIONS: &str = "identity/statements.json";
 /// The member list has its own file, because release 0.1.0 would send its entries to peers as
@@ -92,10 +92,14 @@ pub struct Follower {
 impl Follower {
     /// Applies each change to the statements until `stop` is cancelled: disconnects removed nodes,
     /// updates this node's issuer role, and persists the statements.
-    pub async fn run(mut self, stop: CancellationToken) {
+    pub async fn run(self, stop: CancellationToken) {
+        self.run_reporting(Findings::of_process().reporter(), stop).await;
+    }
+
+    pub(crate) async fn run_reporting(mut self, findings: Reporter, stop: CancellationToken) {
         self.statements.mark_changed();
         let this = Arc::new(self);
-        tokio::join!(this.enforce(&stop), Arc::clone(&this).persist(&stop));
+        tokio::join!(this.enforce(&stop), Arc::clone(&this).persist(findings, &stop));
     }
 
     /// Disconnects removed nodes without waiting for the disk.
@@ -108,9 +112,9 @@ impl Follower {
         }
     }
 
-    async fn persist(self: Arc<Self>, stop: &CancellationToken) {
+    async fn persist(self: Arc<Self>, findings: Reporter, stop: &CancellationToken) {
         let (mut statements, mut saved) = (self.statements.clone(), None);
-        let findings = Findings::of_process().reporter();
+
         while let Some(Ok(())) = stop.run_until_cancelled(statements.changed()).await {
             let known = Arc::clone(&statements.borrow_and_update());
             let (this, before, after) = (Arc::clone(&self), saved.take(), Arc::clone(&known));

@@ -16,7 +16,7 @@ use super::{
     echo::{SMALL, echo},
     firewall,
 };
-use crate::observe::{causes::Cause, status::paths};
+use crate::observe::{causes::Cause, status::path_status};
 
 /// The timeout of a TCP probe, in which the kernel sends at least three SYN packets.
 const TIMEOUT: Duration = Duration::from_millis(3200);
@@ -35,7 +35,7 @@ impl Diagnosis {
         let Some(path) = plane.paths().borrow().get(&node).copied() else { return };
         let (name, fault) =
             (snapshot.cluster.node_name(node), plane.observed().path_faults.get(&node).cloned());
-        let status = paths::status(&path, fault.as_ref());
+        let status = path_status(&path, fault.as_ref());
         if path.state == VxlanPathState::Unknown {
             return steps
                 .unknown("vxlan", format!("the VXLAN path to {name} has not been probed yet"));

@@ -10,7 +10,7 @@ use weft_model::{
 };
 
 use super::Change;
-use crate::{host::clock, observe::status::label, snapshots::Snapshots};
+use crate::{host::clock, observe::label, snapshots::Snapshots};
 
 /// Passes the changes in each snapshot to `append`.
 pub(super) async fn follow(mut snapshots: Snapshots, append: impl Fn(Vec<Change>)) {

@@ -330,7 +330,11 @@ impl Recorder {
         state
     }
 
-    fn snapshot(&self) -> Arc<Snapshot> {
+    pub(super) fn listeners(&self) -> &Listeners {
+        &self.0.listeners
+    }
+
+    pub(super) fn snapshot(&self) -> Arc<Snapshot> {
         Arc::clone(&self.0.snapshots.borrow())
     }
 }

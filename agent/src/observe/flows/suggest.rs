@@ -57,7 +57,10 @@ pub(super) fn suggest(
 
 /// Returns the other networks that the suggestion has policies for: those that give its containers
 /// another path to the outside, and those that an earlier file of the same owner has changed.
-pub(super) fn related<'a>(cluster: &'a Cluster, requested: &[&Network]) -> Vec<&'a Network> {
+pub(in crate::observe) fn related<'a>(
+    cluster: &'a Cluster,
+    requested: &[&Network],
+) -> Vec<&'a Network> {
     let (owner, siblings) = (owner(requested), Siblings::of(cluster, requested));
     let is_related = |network: &&Network| {
         let mut names = cluster.policies(network.id).map(|(name, _)| Policy::owner(name));

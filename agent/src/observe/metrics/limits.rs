@@ -5,7 +5,7 @@ use weft_model::{Family, NetworkId};
 use weft_vxlan::limits::Usage;
 
 use super::Writer;
-use crate::observe::{limits::Sample, subnets};
+use crate::observe::{findings::subnets, limits::Sample};
 
 /// The usage of the host's limited resources, and of each subnet.
 #[derive(Debug)]

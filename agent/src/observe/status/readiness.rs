@@ -13,7 +13,8 @@ use weft_control::{
 use weft_desired::{Frontend, HostPort, Pool, Status};
 use weft_model::{NetworkId, NodeId};
 
-use super::{Report, label};
+use super::Report;
+use crate::observe::{findings::is_removed, label};
 
 impl Report {
     /// Checks that the host is a member, is not drained, and that the kernel forwards its published
@@ -24,7 +25,8 @@ impl Report {
     /// The reason why the host is not ready.
     pub(crate) fn readiness(&self, only: Option<u16>) -> Result<(), String> {
         let (snapshot, plane) = (self.snapshot(), Arc::clone(&self.plane.status().borrow()));
-        if self.removal(snapshot.me, &self.carrier.last_failures()).is_some() {
+        let statements = Arc::clone(&self.gossip.statements().borrow());
+        if is_removed(snapshot.me, &statements, &self.carrier.last_failures()) {
             return Err("this node has been removed from the cluster".into());
         }
         for (port, network, pool) in forwarded(&snapshot, &plane, only)? {

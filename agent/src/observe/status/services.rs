@@ -1,22 +1,9 @@
-//! The status and findings of services and published ports.
+//! The status of services and published ports.
 
-mod availability;
-mod clients;
-mod conflict_findings;
-mod label_findings;
 mod part;
-mod split_data;
 
 use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
 
-use weft_desired::{HostPort, HostPublish, ServicesStatus};
-use weft_model::{Label, Network, Publication, QualifiedName};
-
-use self::part::Part;
-pub(super) use self::{
-    availability::services, conflict_findings::conflict_findings, label_findings::label_findings,
-    split_data::split_data,
-};
 use weft_control::{
     Snapshot,
     cluster::{Backend, Readiness, ServiceView, lookup::Reference},
@@ -24,10 +11,19 @@ use weft_control::{
     refusal::Refusal,
     request::ServiceKey,
 };
+use weft_desired::{HostPort, HostPublish, ServicesStatus};
+use weft_model::{Label, Network, PortRange, Publication, QualifiedName};
 
-use super::{Report, find, label};
-use crate::api::types::{
-    BackendStatus, PublicationStatus, PublishedPort, ServiceMode, ServiceStatus, TableStatus,
+use self::part::Part;
+use super::{Report, find};
+use crate::{
+    api::types::{
+        BackendStatus, PublicationStatus, PublishedPort, ServiceMode, ServiceStatus, TableStatus,
+    },
+    observe::{
+        causes::{PortHolder, explain},
+        label,
+    },
 };
 
 impl Report {
@@ -254,7 +250,7 @@ impl Reading<'_> {
             node_id: backend.node,
             addresses: endpoint.ips().collect(),
             state: readiness.state().into(),
-            reason: match (readiness, availability::explain(readiness)) {
+            reason: match (readiness, explain(readiness)) {
                 (Readiness::Ready, _) if share < 100 => {
                     Some(format!("slow start, at {share}% of its weight"))
                 }
@@ -276,14 +272,18 @@ impl Reading<'_> {
     /// Describes whether a published port is open on this host, and if not, why.
     fn here(&self, service: &ServiceView<'_>, its: &Publication) -> String {
         if let Some((_, Some(holder))) = service.declared_ports().find(|(port, _)| *port == its) {
-            return format!("closed: service {} has the port", holder.name.as_service());
+            let port = format!("port {}", PortRange::of(its));
+            return format!(
+                "closed: {}",
+                PortHolder::service(&self.snapshot.cluster, holder).has(port)
+            );
         }
         let host = &self.balance.host;
         let ports: Vec<HostPort> = places(its).collect();
         if let Some((port, owner)) =
             ports.iter().find_map(|port| Some((port, host.taken.get(port)?)))
         {
-            return format!("{port} is in use by {owner}");
+            return PortHolder::Process(owner).has(port);
         }
         let is_backed = service.backends_of(its).any(|backend| backend.node == self.snapshot.me);
         match ports.iter().any(|port| host.open.contains(port)) {

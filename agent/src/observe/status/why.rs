@@ -9,8 +9,11 @@ use weft_model::{
     CollectTree as _, DnsName, Endpoint, EndpointId, Liveness, Member, Network, QualifiedName,
 };
 
-use super::{Report, label, relative_name};
-use crate::api::types::{NameRecord, NetworkAnswer, Why};
+use super::{Report, relative_name};
+use crate::{
+    api::types::{NameRecord, NetworkAnswer, Why},
+    observe::label,
+};
 
 impl Report {
     /// Explains how `name` resolves on each network.

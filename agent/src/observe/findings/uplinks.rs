@@ -6,16 +6,16 @@ use weft_control::{
     addresses::plan::{AddressPlan, Carriers, alias_conflict, subnet_conflict, twin},
     projection::local_mtu,
 };
+use weft_desired::{AliasStatus, PlaneStatus};
 use weft_model::Network;
-use weft_vxlan::{AliasStatus, DataPlane};
 
 use crate::api::{
     findings::{Found, found},
     types::FindingId,
 };
 
-pub(super) fn findings(snapshot: &Snapshot, plane: &DataPlane) -> Vec<Found> {
-    let AliasStatus { range, ranges, is_shared, missed_rule, .. } = plane.observed().aliases;
+pub(super) fn findings(snapshot: &Snapshot, observed: &PlaneStatus) -> Vec<Found> {
+    let AliasStatus { range, ranges, is_shared, missed_rule, .. } = observed.aliases.clone();
     let missed = missed_rule.map(|chain| {
         found(
             FindingId::UplinkUnfiltered,

@@ -3,20 +3,16 @@
 use weft_control::cluster::Cluster;
 use weft_dns::{ClientKey, QueryFailure};
 
-use super::Report;
 use crate::api::{
     findings::{Found, found},
     types::FindingId,
 };
 
-impl Report {
-    pub(super) fn failed_queries(&self, cluster: &Cluster) -> Vec<Found> {
-        let failures = self.listeners.query_failures().into_iter();
-        failures.filter_map(|failure| finding(cluster, failure)).collect()
-    }
+pub(super) fn findings(cluster: &Cluster, failures: &[QueryFailure]) -> Vec<Found> {
+    failures.iter().filter_map(|failure| finding(cluster, failure)).collect()
 }
 
-fn finding(cluster: &Cluster, failure: QueryFailure) -> Option<Found> {
+fn finding(cluster: &Cluster, failure: &QueryFailure) -> Option<Found> {
     Some(match failure {
         QueryFailure::HostServers { servers, name } => {
             let servers = Vec::from_iter(servers.iter().map(ToString::to_string)).join(", ");
@@ -32,7 +28,7 @@ fn finding(cluster: &Cluster, failure: QueryFailure) -> Option<Found> {
             )
         }
         QueryFailure::OwnServers { client, name } => {
-            let container = container(cluster, client)?;
+            let container = container(cluster, *client)?;
             let problem = format!(
                 "{container} cannot resolve external names, such as {name}, because the queries \
                  to its DNS servers fail"
@@ -42,7 +38,7 @@ fn finding(cluster: &Cluster, failure: QueryFailure) -> Option<Found> {
             found(FindingId::DnsUpstream, container, problem, remedy)
         }
         QueryFailure::Limit { client } => {
-            let container = container(cluster, client)?;
+            let container = container(cluster, *client)?;
             let problem = format!(
                 "DNS queries of {container} were refused in the last two minutes, because it had \
                  too many in progress"

@@ -8,15 +8,20 @@ use weft_control::{
     request::ServiceKey,
     services::port_index::PortIndex,
 };
-use weft_model::{NetworkId, PortRange, Publication};
+use weft_model::{PortRange, Publication};
 
-use crate::api::{
-    findings::{Found, found},
-    types::FindingId,
+use crate::{
+    api::{
+        findings::{Found, found},
+        types::FindingId,
+    },
+    observe::causes::{PortHolder, network_name, service_name},
 };
 
+const OTHER_PORT: &str = "choose another port in the label weft.publish";
+
 /// Returns one finding for each service and port, even if its replicas have different faults.
-pub(in crate::observe::status) fn label_findings(snapshot: &Snapshot) -> Vec<Found> {
+pub(super) fn findings(snapshot: &Snapshot) -> Vec<Found> {
     let cluster = &snapshot.cluster;
     let mut all: Vec<_> = cluster.label_faults().iter().map(|it| describe(cluster, it)).collect();
     all.extend(replaced_ports(snapshot));
@@ -59,23 +64,23 @@ fn describe(cluster: &Cluster, LabelFault { service, kind }: &LabelFault) -> Fou
                 "remove the labels, or the declaration with `weft service rm {name} --network {network}`"
             ),
         ),
-        LabelFaultKind::PortHeld(port, holder) => (
+        LabelFaultKind::PortHeld(port, holder) if holder == service => (
             FindingId::LabelConflict,
             of_port(port),
-            if holder == service {
-                "its containers claim the port with different settings or from different \
-                 projects, and only those that match the oldest one receive connections"
-                    .to_owned()
-            } else {
-                format!("{} already publishes the port", service_name(cluster, holder))
-            },
-            if holder.name == service.name && holder.network != service.network {
-                "to move the port, drain the containers of the old network, then remove them"
-                    .to_owned()
-            } else {
-                "choose another port in the label weft.publish, or remove the other user".to_owned()
-            },
+            "its containers claim the port with different settings or from different projects, and \
+             only those that match the oldest one receive connections"
+                .to_owned(),
+            format!("{OTHER_PORT}, or remove the other containers"),
         ),
+        LabelFaultKind::PortHeld(port, other) => {
+            let (subject, holder) = (of_port(port), PortHolder::service(cluster, other));
+            let remedy = if other.name == service.name {
+                "to move the port, drain the containers of the old network, then remove them".to_owned()
+            } else {
+                holder.remedy(OTHER_PORT)
+            };
+            return found(FindingId::LabelConflict, &subject, holder.has(&subject), remedy);
+        }
         LabelFaultKind::PreferenceDiffers => (
             FindingId::LabelConflict,
             subject,
@@ -101,27 +106,16 @@ fn replaced_ports(Snapshot { cluster, state, .. }: &Snapshot) -> Vec<Found> {
             let Some(owner) = containers.overlapping(port) else { continue };
             let key = ServiceKey { network: service.network, name: service.name.clone() };
             let subject = format!("port {} of {}", port_name(port), service_name(cluster, &key));
+            let holder = PortHolder::Container(&owner.name);
             all.push(found(
                 FindingId::LabelConflict,
                 &subject,
-                format!("{subject}: container {} publishes the port on this host", owner.name),
-                "choose another port in the label weft.publish, or for that container",
+                holder.has(&subject),
+                holder.remedy(OTHER_PORT),
             ));
         }
     }
     all
-}
-
-pub(super) fn service_name(cluster: &Cluster, service: &ServiceKey) -> String {
-    format!(
-        "service {} of network {}",
-        service.name.as_service(),
-        network_name(cluster, service.network)
-    )
-}
-
-fn network_name(cluster: &Cluster, id: NetworkId) -> String {
-    cluster.network(id).map_or_else(|| id.short(), |network| network.name.to_string())
 }
 
 /// Formats the host port as `--label-ports` accepts it.

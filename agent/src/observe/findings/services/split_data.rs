@@ -27,7 +27,7 @@ struct Copies<'a> {
 }
 
 /// Reports each service whose clients reach separate copies of its data on several hosts.
-pub(in crate::observe::status) fn split_data(cluster: &Cluster) -> Vec<Found> {
+pub(super) fn split_data(cluster: &Cluster) -> Vec<Found> {
     let mut all = Vec::new();
     for service in cluster.networks().flat_map(|network| cluster.services(network.id)) {
         let mut by_project: BTreeMap<_, Copies<'_>> = BTreeMap::new();

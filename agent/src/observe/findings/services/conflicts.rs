@@ -10,16 +10,18 @@ use weft_control::{
 };
 use weft_model::{Network, Publication};
 
-use super::label_findings::service_name;
-use crate::api::{
-    findings::{Found, found},
-    types::FindingId,
+use crate::{
+    api::{
+        findings::{Found, found},
+        types::FindingId,
+    },
+    observe::causes::PortHolder,
 };
 
 /// The maximum number of lost changes that one finding lists.
 const MAX_LISTED: usize = 8;
 
-pub(in crate::observe::status) fn conflict_findings(snapshot: &Snapshot) -> Vec<Found> {
+pub(super) fn findings(snapshot: &Snapshot) -> Vec<Found> {
     let cluster = &snapshot.cluster;
     let mut all = ports(snapshot);
     for network in cluster.networks() {
@@ -66,26 +68,26 @@ fn ports(Snapshot { me, cluster, state, .. }: &Snapshot) -> Vec<Found> {
             for (publication, holder) in service.declared_ports() {
                 let Publication { protocol, .. } = *publication;
                 let (port, target) = (publication.ports(), publication.targets());
-                let holder = holder.map(|holder| service_name(cluster, holder)).or_else(|| {
-                    let owner = containers.overlapping(publication)?;
-                    let is_served_here = !is_local_only(publication)
-                        || service.backends().any(|backend| backend.node == *me);
-                    is_served_here.then(|| format!("container {} on this host", owner.name))
-                });
+                let holder =
+                    holder.map(|holder| PortHolder::service(cluster, holder)).or_else(|| {
+                        let owner = containers.overlapping(publication)?;
+                        let is_served_here = !is_local_only(publication)
+                            || service.backends().any(|backend| backend.node == *me);
+                        is_served_here.then_some(PortHolder::Container(&owner.name))
+                    });
                 let Some(holder) = holder else { continue };
                 let (name, within) = (service.name.as_service(), reference(cluster, network));
                 let subject =
                     format!("port {port}/{protocol} of service {name} of network {}", network.name);
+                let change = format!(
+                    "run `weft unpublish {name} {target} --port {port} --protocol {protocol} \
+                     --network {within}` and publish another port"
+                );
                 all.push(found(
                     FindingId::PortConflict,
                     &subject,
-                    format!(
-                        "{subject}: {holder} also publishes the port, and gets its connections"
-                    ),
-                    format!(
-                        "run `weft unpublish {name} {target} --port {port} --protocol {protocol} \
-                         --network {within}` and publish another port, or remove the other user"
-                    ),
+                    holder.has(&subject),
+                    holder.remedy(&change),
                 ));
             }
         }

@@ -16,13 +16,14 @@ use crate::{
     },
     engines::exit::Failure,
     observe::{
+        causes::explain,
         exits::{Crash, Engine},
-        status::Report,
+        findings::Readings,
     },
 };
 
 /// Reports services that have an unconfirmed VIP or an option without effect.
-pub(in crate::observe::status) fn services(cluster: &Cluster) -> Vec<Found> {
+pub(super) fn unusable_settings(cluster: &Cluster) -> Vec<Found> {
     let mut all = Vec::new();
     for network in cluster.networks() {
         for service in cluster.services(network.id) {
@@ -33,20 +34,17 @@ pub(in crate::observe::status) fn services(cluster: &Cluster) -> Vec<Found> {
     all
 }
 
-impl Report {
-    /// Reports services that have no working backend.
-    pub(in crate::observe::status) fn outages(&self, snapshot: &Snapshot) -> Vec<Found> {
-        // An agent that has just started suspects every host until its first contact.
-        let mut members = snapshot.cluster.members();
-        if snapshot.warming_up && members.any(|member| member.liveness == Liveness::Suspect) {
-            return Vec::new();
-        }
-        let crashes = self.exits.crashes();
-        let clients = Clients::of(&snapshot.state, &self.listeners.unresolved());
-        let mut all = unready(&snapshot.cluster, &clients, &crashes);
-        all.extend(crashes.iter().filter_map(|crash| crashed(snapshot, crash, &crashes)));
-        all
+/// Reports services that have no working backend.
+pub(super) fn findings(Readings { snapshot, crashes, dns, .. }: &Readings) -> Vec<Found> {
+    // An agent that has just started suspects every host until its first contact.
+    let mut members = snapshot.cluster.members();
+    if snapshot.warming_up && members.any(|member| member.liveness == Liveness::Suspect) {
+        return Vec::new();
     }
+    let clients = Clients::of(&snapshot.state, &dns.unresolved);
+    let mut all = unready(&snapshot.cluster, &clients, crashes);
+    all.extend(crashes.iter().filter_map(|crash| crashed(snapshot, crash, crashes)));
+    all
 }
 
 /// Reports services whose backends exist but are not ready.
@@ -106,20 +104,6 @@ fn crashed(snapshot: &Snapshot, crash: &Crash, all: &[Crash]) -> Option<Found> {
 
 fn in_project(endpoint: &Endpoint) -> String {
     endpoint.project().map(|project| format!(" in project {project}")).unwrap_or_default()
-}
-
-/// Returns the reason why a backend cannot serve.
-pub(super) fn explain(readiness: Readiness<'_>) -> Option<&str> {
-    Some(match readiness {
-        Readiness::Ready | Readiness::Standby => return None,
-        Readiness::CheckPending => "its health check has no result yet",
-        Readiness::EnginePending => "its Docker health check has not passed yet",
-        Readiness::CheckFailed(reason) | Readiness::EngineFailed(reason) => reason,
-        Readiness::Stopping => "it is stopping",
-        Readiness::Drained => "it is drained",
-        Readiness::HostDrained => "its host is drained",
-        Readiness::HostUnreachable => "its host is unreachable",
-    })
 }
 
 fn subject(network: &Network, service: &ServiceView<'_>) -> String {

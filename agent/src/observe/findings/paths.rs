@@ -5,44 +5,47 @@ use std::{
     net::IpAddr,
 };
 
-use time::OffsetDateTime;
 use weft_control::cluster::Cluster;
-use weft_desired::{HostRoute, PathFault, PathFaults};
+use weft_desired::{HostRoute, PathFaults};
 use weft_model::{CollectTree as _, NodeId};
 use weft_vxlan::{VxlanPath, VxlanPathState, VxlanPaths};
 
+use super::Readings;
 use crate::{
     api::{
         findings::{Found, found},
-        types::{self, FindingId},
+        types::FindingId,
     },
-    membership::tokens::rfc3339,
     observe::causes::Cause,
 };
 
-pub(crate) fn status(path: &VxlanPath, fault: Option<&PathFault>) -> types::VxlanPath {
-    let (state, since) = match fault.and_then(|fault| fault.tcp_lost_since) {
-        Some(since) => ("not carrying TCP", since),
-        None => (path.state.as_str(), path.since),
-    };
-    types::VxlanPath {
-        state: state.into(),
-        since: rfc3339(OffsetDateTime::now_utc() - since.elapsed()),
-        rtt_ms: path.rtt.map(|rtt| rtt.as_secs_f64() * 1e3),
-        loss_percent: path.loss_percent,
-        path_mtu: path.path_mtu,
-    }
+/// Reports peers that VXLAN packets cannot reach, or can reach only below the interface MTU.
+pub(super) fn findings(
+    Readings { snapshot, paths, observed, membership, .. }: &Readings,
+) -> Vec<Found> {
+    let peers = membership.peers.iter().filter(|peer| !peer.relayed);
+    let seen = peers.map(|peer| (peer.node, peer.address.ip())).collect_tree();
+    let (me, cluster, faults) = (snapshot.me, &snapshot.cluster, &observed.path_faults);
+    let unprobed = observed.probe_error.as_ref().map(|error| {
+        found(
+            FindingId::KernelTable,
+            "path probes of this host",
+            format!("failed VXLAN paths go unnoticed, because they cannot be probed: {error}"),
+            "the agent keeps retrying; run `weft check` to test for missing kernel features",
+        )
+    });
+    Paths { me, cluster, paths, faults, seen }.findings().chain(unprobed).collect()
 }
 
 /// The inputs from which VXLAN path findings are computed.
-pub(super) struct Readings<'a> {
-    pub(super) me: NodeId,
-    pub(super) cluster: &'a Cluster,
-    pub(super) paths: &'a VxlanPaths,
-    pub(super) faults: &'a PathFaults,
+struct Paths<'a> {
+    me: NodeId,
+    cluster: &'a Cluster,
+    paths: &'a VxlanPaths,
+    faults: &'a PathFaults,
     /// The source address of each peer's QUIC packets. It differs from the peer's advertised
     /// address behind a NAT.
-    pub(super) seen: BTreeMap<NodeId, IpAddr>,
+    seen: BTreeMap<NodeId, IpAddr>,
 }
 
 /// A type of VXLAN path fault. All hosts with the same fault are reported in one finding.
@@ -62,8 +65,8 @@ enum Fault<'a> {
     },
 }
 
-impl<'a> Readings<'a> {
-    pub(super) fn findings(&self) -> impl Iterator<Item = Found> {
+impl<'a> Paths<'a> {
+    fn findings(&self) -> impl Iterator<Item = Found> {
         let mut faults: BTreeMap<Fault<'a>, Vec<(NodeId, VxlanPath)>> = BTreeMap::new();
         // Unreachable nodes have their own finding.
         for (&node, path) in self.paths.iter().filter(|(node, _)| self.cluster.is_alive(**node)) {
@@ -269,7 +272,7 @@ mod tests {
         });
         let cluster = cluster.build();
         let seen = seen.iter().map(|(n, ip)| (node_id(*n), IpAddr::from(*ip))).collect();
-        let readings = Readings { me: node_id(1), cluster: &cluster, paths, faults, seen };
+        let readings = Paths { me: node_id(1), cluster: &cluster, paths, faults, seen };
         readings.findings().map(|found| (found.problem, found.remedy)).collect()
     }
 

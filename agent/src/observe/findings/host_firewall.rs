@@ -2,9 +2,8 @@
 //! port, and about programs that turn off IP forwarding.
 
 use weft_control::Snapshot;
-use weft_desired::{HostPort, port_runs};
+use weft_desired::{HostPort, PlaneStatus, Status, port_runs};
 use weft_model::NetworkId;
-use weft_vxlan::DataPlane;
 
 use super::paths::list;
 use crate::{
@@ -15,8 +14,8 @@ use crate::{
     observe::causes::Cause,
 };
 
-pub(super) fn findings(snapshot: &Snapshot, plane: &DataPlane) -> Vec<Found> {
-    let (blocks, status) = (plane.observed().firewall_blocks, plane.status().borrow().clone());
+pub(super) fn findings(snapshot: &Snapshot, status: &Status, observed: &PlaneStatus) -> Vec<Found> {
+    let blocks = &observed.firewall_blocks;
     let finding = |subject: String, Cause { evidence, remedy }| {
         found(FindingId::HostFirewall, subject, evidence, remedy)
     };
@@ -41,7 +40,7 @@ pub(super) fn findings(snapshot: &Snapshot, plane: &DataPlane) -> Vec<Found> {
         let traffic = format!("the egress of containers on {}", list(names));
         all.push(finding("egress".into(), Cause::firewall(&traffic, rule)));
     }
-    all.extend(plane.observed().forwarding_resets.into_iter().map(forwarding_reset));
+    all.extend(observed.forwarding_resets.iter().cloned().map(forwarding_reset));
     all
 }
 

@@ -1,0 +1,56 @@
+//! Findings about networks that cannot work on this host.
+
+use weft_control::cluster::Cluster;
+use weft_model::Network;
+
+use super::Readings;
+use crate::api::{
+    findings::{Found, found},
+    types::FindingId,
+};
+
+pub(super) fn findings(readings: &Readings) -> Vec<Found> {
+    [disabled(&readings.snapshot.cluster), parents(readings)].concat()
+}
+
+fn disabled(cluster: &Cluster) -> Vec<Found> {
+    let conflict = |network: &Network| {
+        let other = cluster.conflict(network.id)?;
+        Some(found(
+            FindingId::NetworkDisabled,
+            format!("network {}", network.id.short()),
+            format!(
+                "network {} ({}) is disabled because network {} ({}) has the same name or VNI",
+                network.name,
+                network.id.short(),
+                other.name,
+                other.id.short()
+            ),
+            format!(
+                "remove one of the networks with `weft network rm {}` or `weft network rm {}`",
+                network.id.short(),
+                other.id.short()
+            ),
+        ))
+    };
+    cluster.networks().filter_map(|network| conflict(network)).collect()
+}
+
+/// Reports macvlan networks whose parent interface is missing or down.
+fn parents(Readings { snapshot, parent_faults, .. }: &Readings) -> Vec<Found> {
+    let networks = snapshot.cluster.networks().filter_map(|network| {
+        let parent = network.options.macvlan?.parent?;
+        let fault = parent_faults.get(&parent)?;
+        Some(found(
+            FindingId::NetworkParent,
+            format!("network {}", network.name),
+            format!("network {}: {fault}", network.name),
+            format!(
+                "restore interface {parent} and bring it up, or remove the network with \
+                 `weft network rm {}`",
+                network.name
+            ),
+        ))
+    });
+    networks.collect()
+}

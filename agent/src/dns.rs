@@ -22,7 +22,7 @@ use std::{
 use tokio::sync::{Mutex, watch};
 use tokio_util::task::{TaskTracker, task_tracker::TaskTrackerToken};
 use weft_dns::{Counters, EngineNetwork, Fallback, Gate, QueryFailure, Server};
-use weft_model::{Chain, CollectTree as _, Label, NetworkId};
+use weft_model::{Chain, CollectTree as _, Label, NetworkId, command};
 use weft_storage::off_worker;
 use weft_vxlan::{DNS_HEARTBEAT_PORT, DataPlane, Namespace};
 
@@ -302,9 +302,9 @@ fn network_failure(network: NetworkId, name: &str, error: &str) -> Found {
         format!("network {name}"),
         format!("DNS for network {name} is down on this host: {error}"),
         format!(
-            "the agent keeps retrying; if the problem persists, run `ip netns exec {} ss -lunp` \
-             to see which process uses port 53",
-            weft_vxlan::namespace_name(network)
+            "the agent keeps retrying; if the problem persists, run `{}` to see which process \
+             uses port 53",
+            command!("ip netns exec {} ss -lunp", weft_vxlan::namespace_name(network))
         ),
     )
 }

@@ -4,7 +4,7 @@ use std::io::{self, Write as _};
 
 use serde_json::json;
 use weft_control::apply::Change;
-use weft_model::{Label, Policy, PolicyAction};
+use weft_model::{Label, Policy, PolicyAction, command};
 
 use super::{
     Client,
@@ -81,7 +81,8 @@ pub(super) fn warn(broken: &Observations, changes: &[Change]) {
     for network in unrecorded.into_iter().filter(|network| !is_new(network)) {
         output::warn(format_args!(
             "cannot list the flows that would break, because network {network} records none; run \
-             `weft policy deny {network} --audit` first"
+             `{}` first",
+            command!("weft policy deny {} --audit", network)
         ));
     }
 }

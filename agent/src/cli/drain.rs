@@ -9,7 +9,7 @@ use std::{
 use clap::Args;
 use serde::de::DeserializeOwned;
 use weft_control::cluster::lookup::Reference;
-use weft_model::{CollectTree as _, EndpointId, project_labels};
+use weft_model::{CollectTree as _, EndpointId, command, project_labels};
 
 pub(super) use self::progress::Wait;
 use super::{
@@ -144,9 +144,10 @@ async fn send<T: DeserializeOwned>(
             endpoints.iter().find(|it| it.name == named.name && !is_exposure(it))
         {
             anyhow::bail!(
-                "{name} is the name of both a node and a container; run `weft drain {} --node \
-                 {name}` for the node, or `weft drain {name} --node {node}` for the container",
-                named.id
+                "{name} is the name of both a node and a container; run `{}` for the node, or \
+                 `{}` for the container",
+                command!("weft drain {} --node {}", named.id, name),
+                command!("weft drain {} --node {}", name, node)
             );
         }
         // A container on that node may have the same name.
@@ -203,15 +204,15 @@ async fn warn_if_still_draining(
     };
     for DrainStatus { name, network, .. } in all.iter().filter(|it| endpoints.contains(&it.id)) {
         // The record of another node may not show the undo yet.
-        let (why, arguments) = if host.draining && !is_called(host, target) {
-            ("its host is drained", host.name.to_string())
+        let (why, undo) = if host.draining && !is_called(host, target) {
+            ("its host is drained", command!("weft drain {} --undo", host.name))
         } else {
-            let option = if host.this { String::new() } else { format!(" --node {}", host.name) };
-            ("it was drained separately or is stopping", format!("{name}{option}"))
+            let undo = command!("weft drain {} --undo", name)
+                .option("node", (!host.this).then_some(&host.name));
+            ("it was drained separately or is stopping", undo)
         };
         output::warn(format_args!(
-            "{name} on {network} is still draining because {why}; run `weft drain {arguments} \
-             --undo` to end that drain"
+            "{name} on {network} is still draining because {why}; run `{undo}` to end that drain"
         ));
     }
 }

@@ -5,7 +5,7 @@ use std::{
 };
 
 use clap::Args;
-use weft_model::CollectTree as _;
+use weft_model::{CollectTree as _, command};
 
 use super::{
     Client,
@@ -113,7 +113,8 @@ impl Flows {
             };
             let text = format!(
                 "{subject}, so no flows are recorded; to record them without blocking any, run \
-                 `weft policy deny {network} --audit`"
+                 `{}`",
+                command!("weft policy deny {} --audit", network)
             );
             (String::new(), text)
         });

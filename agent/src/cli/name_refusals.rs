@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, slice};
 
 use weft_control::apply::{Change, Manifest};
-use weft_model::{Label, Policy};
+use weft_model::{Label, Policy, command};
 
 use super::{Client, client::encode, output};
 use crate::{
@@ -96,7 +96,8 @@ pub(super) fn warn(refusals: &[NameRefusal]) {
             )),
             (false, false) => output::warn(format_args!(
                 "{source} has resolved {names}, so weft adds a --resolve policy for those names; \
-                 review it with `weft policy ls {network}`"
+                 review it with `{}`",
+                command!("weft policy ls {}", network)
             )),
         }
         others.push(source.clone());
@@ -110,9 +111,10 @@ pub(super) fn warn(refusals: &[NameRefusal]) {
     others.dedup();
     if let Some(NameRefusal { network, source, .. }) = refusals.first() {
         output::warn(format_args!(
-            "DNS will refuse new external names to {}, to block DNS tunnels; to opt out, run `weft \
-             policy allow {network} --from {source} --resolve '*'`",
-            first_names(&others)
+            "DNS will refuse new external names to {}, to block DNS tunnels; to opt out, run \
+             `{}`",
+            first_names(&others),
+            command!("weft policy allow {} --from {} --resolve '*'", network, source)
         ));
     }
 }

@@ -4,7 +4,7 @@ use clap::{Args, Subcommand};
 use weft_control::syntax::with_protocol;
 use weft_model::{
     Cidr, Domain, Egress, Family, Label, PolicyAction, PolicyRule, PolicyTarget, PortRange,
-    Resolvable, Selector,
+    Resolvable, Selector, command,
 };
 
 use super::{
@@ -261,9 +261,10 @@ async fn add(
     let mut defaults = all.iter().map(|it| it.policy.rule()).filter(PolicyRule::is_default_deny);
     if rule.audit && defaults.any(|it| it.is_egress() == rule.is_egress()) {
         output::warn(format_args!(
-            "network {0} denies by default, and an audit lifts no deny; to observe an \
-                 application, run `weft policy learn {0} --project NAME`",
-            added.network
+            "network {} denies by default, and an audit lifts no deny; to observe an \
+             application, run `{}`",
+            added.network,
+            command!("weft policy learn {} --project NAME", added.network)
         ));
     }
     if rule.is_learning() {
@@ -288,9 +289,10 @@ async fn warn_of_closed_egress(agent: &Client, learning: &PolicyStatus, all: &[P
                 || learners.iter().any(|it| selectors::selects(&policy.from, it)))
         {
             output::warn(format_args!(
-                "policy {name} still denies the egress of {}, because learning lifts only default \
-                 denies; to observe that egress, run `weft policy rm {network} {name}`",
-                policy.from
+                "policy {name} still denies the egress of {}, because learning lifts only \
+                 default denies; to observe that egress, run `{}`",
+                policy.from,
+                command!("weft policy rm {} {}", network, name)
             ));
         }
     }

@@ -1,10 +1,10 @@
 use std::{net::IpAddr, str::FromStr};
 
 use clap::Args;
-use weft_control::apply::Change;
-use weft_control::syntax::with_protocol;
+use weft_control::{apply::Change, syntax::with_protocol};
 use weft_model::{
     AllowFrom, Cidr, Label, PortSpan, Protocol, Publication, PublishMode, QualifiedName, Source,
+    command,
 };
 
 use super::{
@@ -175,10 +175,14 @@ impl Publish {
         output::warn_of_removed(subject, removed, "");
         if is_labelled {
             output::warn(format_args!(
-                "service {0} is now declared and keeps the ports of its containers' labels, but no \
-                 longer follows those labels; to undo that, run `weft service rm {0} --network {1}`",
+                "service {} is now declared and keeps the ports of its containers' labels, but \
+                 no longer follows those labels; to undo that, run `{}`",
                 status.name.as_service(),
-                status.network
+                command!(
+                    "weft service rm {} --network {}",
+                    status.name.as_service(),
+                    status.network
+                )
             ));
         }
         spanning_warning(&status).into_iter().for_each(output::warn);
@@ -202,9 +206,10 @@ impl Unpublish {
         if target.count() > 1 || removed.clone().any(|it| it.is_range()) {
             anyhow::ensure!(
                 removed.clone().next().is_some() && removed.all(|it| it.targets() == target),
-                "service {0} does not publish exactly {target}; list its published ports with \
-                 `weft service inspect {0}`",
-                self.service.as_service()
+                "service {} does not publish exactly {target}; list its published ports with \
+                 `{}`",
+                self.service.as_service(),
+                command!("weft service inspect {}", self.service.as_service())
             );
         }
         let mut path = format!(

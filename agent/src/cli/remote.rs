@@ -8,6 +8,7 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
+use weft_model::shell::quote;
 
 use crate::api::types::NodeStatus;
 
@@ -115,10 +116,6 @@ pub(super) fn own_node(output: &[u8]) -> Option<NodeStatus> {
     })
 }
 
-fn quote(word: &str) -> String {
-    format!("'{}'", word.replace('\'', r"'\''"))
-}
-
 /// The exit code of every script if the user cannot become root.
 pub(super) const NOT_ROOT: i32 = 77;
 
@@ -134,14 +131,6 @@ const SSH_TIMEOUTS: [&str; 2] = ["-oConnectTimeout=30", "-oServerAliveInterval=1
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn quoted_word_reaches_the_program_unchanged() {
-        let word = "it's [::1] $HOME \"a\"\n`b` \\";
-        let command = format!("printf %s {}", quote(word));
-        let output = Command::new("sh").args(["-c", &command]).output().unwrap();
-        assert_eq!(output.stdout, word.as_bytes());
-    }
 
     #[test]
     fn only_ssh_itself_gets_timeouts() {

@@ -9,7 +9,7 @@ use weft_control::{
     apply::Change,
     services::options::{Extended, OPTIONS, Options},
 };
-use weft_model::{Label, Publication, PublishMode, QualifiedName, ServicePort};
+use weft_model::{Label, Publication, PublishMode, QualifiedName, ServicePort, command};
 
 use super::{
     Client, Format, agent_support,
@@ -404,8 +404,9 @@ fn warn_if_labels_replaced(before: Option<ServiceStatus>) {
     if let Some(ServiceStatus { name, network, .. }) = before.filter(|before| before.from_labels) {
         let name = name.as_service();
         output::warn(format_args!(
-            "service {name} is now declared, so the ports and checks in its containers' labels no \
-             longer apply; to restore them, run `weft service rm {name} --network {network}`"
+            "service {name} is now declared, so the ports and checks in its containers' labels \
+             no longer apply; to restore them, run `{}`",
+            command!("weft service rm {} --network {}", name, network)
         ));
     }
 }

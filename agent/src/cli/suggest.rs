@@ -4,7 +4,7 @@ use std::{fmt::Write as _, iter};
 
 use clap::Args;
 use weft_control::{apply::of_policy, limits::MAX_POLICIES};
-use weft_model::{Policy, PolicyAction};
+use weft_model::{Policy, PolicyAction, command};
 
 use super::{
     Client,
@@ -81,9 +81,8 @@ fn file(suggestion: &Suggestion) -> String {
     for Suggestion { network, audits, .. } in sections(suggestion) {
         header.extend(audits.iter().map(|name| {
             let kind = if Policy::expiry(name).is_some() { "learning" } else { "audit" };
-            format!(
-                "After applying the file, remove the {kind} policy: weft policy rm {network} {name}"
-            )
+            let remove = command!("weft policy rm {} {}", network, name);
+            format!("After applying the file, remove the {kind} policy: {remove}")
         }));
     }
     let mut text = comments(&header);
@@ -117,8 +116,9 @@ fn warnings(suggestion: &Suggestion) -> Vec<String> {
     if policies.all(|it| it.policy.action == PolicyAction::Deny) {
         let network = &suggestion.network;
         all.push(format!(
-            "the file allows nothing; run `weft flows {network}` to see the flows, and `weft policy \
-             learn` if the network denies them by default"
+            "the file allows nothing; run `{}` to see the flows, and `weft policy learn` if the \
+             network denies them by default",
+            command!("weft flows {}", network)
         ));
     }
     if observed_seconds(suggestion) < MIN_OBSERVED_SECONDS {

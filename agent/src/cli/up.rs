@@ -11,6 +11,7 @@ use anyhow::Context;
 use clap::Args;
 use serde_json::json;
 use tokio::time::{self, Instant};
+use weft_model::command;
 
 use super::{
     Client,
@@ -109,10 +110,11 @@ impl Up {
         writeln!(out, "The agent is running. Nodes in the cluster: {nodes}.")?;
         match nodes {
             1 => {
-                let flag = if self.open_firewall { " --open-firewall" } else { "" };
+                let flag = self.open_firewall.then_some("--open-firewall");
                 writeln!(
                     out,
-                    "Next, add the other hosts with `weft node add{flag} root@HOST...`."
+                    "Next, add the other hosts with `{}`.",
+                    command!("weft node add {} root@HOST...", flag)
                 )?;
             }
             _ => writeln!(out, "{NEXT_NETWORK}")?,

@@ -17,7 +17,7 @@ use weft_control::{
     request::Sandbox,
     state::{EndpointState, LocalEndpoint},
 };
-use weft_model::{CollectTree as _, EndpointId, Label, Labels, Pending, Protocol, parse};
+use weft_model::{CollectTree as _, EndpointId, Label, Labels, Pending, Protocol, command, parse};
 
 use super::RETRY_DELAY;
 use crate::{
@@ -155,7 +155,8 @@ fn failure(snapshot: &Snapshot, update: &Update) -> Option<Found> {
         format!("cannot update container {name} in the Docker API of network {network}: {why}"),
         format!(
             "check that the container engine responds, and for Podman the system bus; if the \
-             labels are too large, remove some or select fewer with `weft network update {network} --docker-api PREFIX`"
+             labels are too large, remove some or select fewer with `{}`",
+            command!("weft network update {} --docker-api PREFIX", network)
         ),
     ))
 }

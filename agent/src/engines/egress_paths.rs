@@ -8,14 +8,17 @@ use std::{
 use weft_control::{Snapshot, cluster::Cluster, request::Sandbox, state::LocalEndpoint};
 use weft_model::{
     Cidr, CollectTree as _, Endpoint, Family, Label, Network, PolicyAction, PolicyPort, PolicyRule,
+    command,
 };
 
 use super::naming::subject;
-use crate::api::{
-    findings::{Found, found},
-    types::FindingId,
+use crate::{
+    api::{
+        findings::{Found, found},
+        types::FindingId,
+    },
+    host::netns_state::{InterfaceState, NetnsState},
 };
-use crate::host::netns_state::{InterfaceState, NetnsState};
 
 /// An egress policy that applies to an endpoint, with its name.
 type Rule<'a> = (&'a Label, &'a PolicyRule);
@@ -61,8 +64,8 @@ pub(super) fn bypass(
             )
         } else {
             format!(
-                "run `weft network update {network} --docker` to make weft the gateway, then \
-                 restart the container"
+                "run `{}` to make weft the gateway, then restart the container",
+                command!("weft network update {} --docker", network)
             )
         };
         format!("the container's egress uses docker_gwbridge; {switch}; also {other_networks}")

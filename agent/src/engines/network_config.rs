@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use ipnet::IpNet;
-use weft_model::{CollectTree as _, Label, Subnet};
+use weft_model::{CollectTree as _, Label, Subnet, command};
 
 use crate::api::{
     client::{Client, ClientError, encode},
@@ -30,7 +30,7 @@ pub(crate) struct DesiredNetwork {
 /// An error from finding or creating the configured network.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum DesiredNetworkError {
-    #[error("network {name} does not exist; run `weft network create {name}`, or set {remedy}")]
+    #[error("network {name} does not exist; run `{}`, or set {remedy}", command!("weft network create {}", name))]
     Missing { name: String, remedy: &'static str },
     #[error(
         "network {name} has {has}, but the configuration requires {wanted}; change the \

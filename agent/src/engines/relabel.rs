@@ -12,7 +12,7 @@ use weft_control::{
     state::{EndpointState, LocalEndpoint},
 };
 use weft_model::{
-    Chain, EndpointId, Labels, OMITTED_LABEL, PENDING_LABEL, Pending, SharedIdentity,
+    Chain, EndpointId, Labels, OMITTED_LABEL, PENDING_LABEL, Pending, SharedIdentity, command,
 };
 use weft_vxlan::{DataPlane, Namespace};
 
@@ -114,7 +114,8 @@ fn failure(findings: &Findings, local: &LocalEndpoint, container: &str, why: &st
         format!("container {name}"),
         format!("cannot apply the labels of Podman container {name}: {why}"),
         format!(
-            "check that `podman inspect {container}` responds as root, or restart the container"
+            "check that `{}` responds as root, or restart the container",
+            command!("podman inspect {}", container)
         ),
     );
     Outcome::Failed { at: Instant::now(), _finding: findings.report(finding) }

@@ -21,7 +21,7 @@ use weft_gossip::{
     identity::{Authority, Certificate, Issuer},
     quic::{QuicCarrier, is_by_present_authority},
 };
-use weft_model::{Capability, Chain, CollectTree as _, Label, NodeId};
+use weft_model::{Capability, Chain, CollectTree as _, Label, NodeId, command};
 use weft_storage::{off_worker, write_atomic};
 
 pub(crate) use self::follower::try_load;
@@ -57,16 +57,18 @@ impl Decisions {
         if node == self.me {
             return Err(conflict(format!(
                 "cannot remove {name} because it is this node; stop its agent to leave the \
-                 cluster, or run `weft node rm {name}` on another issuer"
+                 cluster, or run `{}` on another issuer",
+                command!("weft node rm {}", name)
             )));
         }
-        let issuer = self.issuer("rm")?;
+        let issuer = self.issuer()?;
         capabilities::require_for_removal(&self.snapshots.borrow().cluster, node)?;
         if self.known().issuers().contains_key(&node) {
             if !issuer.authority.is_root() {
                 return Err(conflict(format!(
-                    "{name} is an issuer, and removing an issuer needs the cluster CA key; \
-                     run `weft issuer rm {name}` on the host with that key"
+                    "{name} is an issuer, and removing an issuer needs the cluster CA key; run \
+                     `{}` on the host with that key",
+                    command!("weft issuer rm {}", name)
                 )));
             }
             self.dismiss(node, &issuer.authority).await?;
@@ -333,13 +335,14 @@ impl Decisions {
         })
     }
 
-    /// Returns this node's issuer state, which `weft node COMMAND` needs.
-    fn issuer(&self, command: &str) -> Result<Issuer, Refusal> {
+    /// Returns this node's issuer state, which most changes to the membership need.
+    fn issuer(&self) -> Result<Issuer, Refusal> {
         self.carrier.identity().issuer().cloned().ok_or_else(|| {
-            conflict(format!(
-                "this node is not an issuer; run `weft node {command}` on the host with the \
-                 cluster CA key, or on a node listed by `weft issuer ls`"
-            ))
+            conflict(
+                "this node is not an issuer; run the command on the host with the cluster CA key, \
+                 or on a node listed by `weft issuer ls`"
+                    .to_owned(),
+            )
         })
     }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weft_gossip::{ClusterView, Gossip, Statements};
-use weft_model::{Label, NodeId};
+use weft_model::{Label, NodeId, command};
 
 use super::local_rules::LocalRules;
 
@@ -43,8 +43,9 @@ impl Names {
         let Some(holder) = holders.and_then(BTreeSet::first) else { return Ok(()) };
         let holder = holder.short();
         Err(format!(
-            "node name {name} is already in use by node {holder} (if that host is gone, run `weft \
-             node rm {holder}` on an issuer)"
+            "node name {name} is already in use by node {holder} (if that host is gone, run `{}` \
+             on an issuer)",
+            command!("weft node rm {}", holder)
         ))
     }
 

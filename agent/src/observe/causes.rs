@@ -7,7 +7,7 @@ use weft_control::{
     request::ServiceKey,
 };
 use weft_desired::{Detour, FirewallRule, HostRoute};
-use weft_model::{Label, NetworkId};
+use weft_model::{Label, NetworkId, command};
 
 /// The evidence for a cause, and the action that removes it.
 #[derive(Debug)]
@@ -25,9 +25,10 @@ impl Cause {
                 "pings pass between this host and {hosts} inside VXLAN, but TCP packets are lost"
             ),
             remedy: format!(
-                "some network cards corrupt the checksums inside VXLAN, so try `ethtool -K \
-                 {interface} tx off` on this host, and the same for the interface of {hosts}; if \
-                 that does not help, look for a device between the hosts that inspects VXLAN"
+                "some network cards corrupt the checksums inside VXLAN, so try `{}` on this \
+                 host, and the same for the interface of {hosts}; if that does not help, look \
+                 for a device between the hosts that inspects VXLAN",
+                command!("ethtool -K {} tx off", interface)
             ),
         }
     }

@@ -6,9 +6,13 @@
 use std::{
     fmt,
     net::{IpAddr, SocketAddr},
+    num::NonZeroU16,
 };
 
-use crate::{Cidr, DnsName, Domain, InterfaceName, Label, PortRange, PortSpan, Selector, Subnet};
+use crate::{
+    Cidr, DnsName, Domain, InterfaceName, Label, NodeId, PortRange, PortSpan, Protocol,
+    QualifiedName, Selector, Subnet,
+};
 
 /// Builds a [`ShellCommand`] from a template, in which each `{}` takes one [`Argument`].
 ///
@@ -105,6 +109,7 @@ macro_rules! single_words {
 
 single_words!(str, String, u16, u32, u64, IpAddr, SocketAddr, std::path::Display<'_>);
 single_words!(Cidr, DnsName, Domain, InterfaceName, Label, PortRange, PortSpan, Selector, Subnet);
+single_words!(NodeId, NonZeroU16, Protocol, QualifiedName);
 
 impl<T: Argument + ?Sized> Argument for &T {
     fn words(&self) -> Vec<String> {

@@ -10,6 +10,7 @@ use std::{
 use weft_ipam::{Ask, Ipam, Lease, RestoreError, Timing, Unsaved, View};
 use weft_model::{
     AddressGrant, CollectTree as _, EndpointId, LoanRecord, Network, NetworkId, NodeId, Unit,
+    command,
 };
 
 use super::{Controller, DELEGATION_DEADLINE, GRANT_DEADLINE, WaitReason};
@@ -359,9 +360,9 @@ fn with_remedy(cluster: &Cluster, why: &weft_ipam::Refusal) -> String {
         _ => return why.to_string(),
     };
     format!(
-        "{problem}; if that host will not return, run `weft node rm {}` on an issuer (see `weft \
-         issuer ls`) and try again",
-        node.short()
+        "{problem}; if that host will not return, run `{}` on an issuer (see `weft issuer ls`) \
+         and try again",
+        command!("weft node rm {}", node.short())
     )
 }
 

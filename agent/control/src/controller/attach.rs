@@ -10,7 +10,7 @@ use weft_desired::UplinkPools;
 use weft_ipam::Ask;
 use weft_model::{
     AddressGrant, CollectTree as _, Endpoint, EndpointId, Family, MacAddr, Network, NetworkId,
-    SandboxId,
+    SandboxId, command,
 };
 
 use super::{
@@ -30,8 +30,8 @@ use crate::{
 /// Waits for the definition of a network that another host may just have created.
 pub(super) fn wait_for_network(name: &str) -> WaitReason {
     let message = format!(
-        "network {name} not found; list networks with `weft network ls`, or create it with `weft \
-         network create {name}`"
+        "network {name} not found; list networks with `weft network ls`, or create it with `{}`",
+        command!("weft network create {}", name)
     );
     let reason = Refusal { field: Some("network"), ..Refusal::missing(message) };
     WaitReason::Waits { reason, timeout: NETWORK_TIMEOUT }

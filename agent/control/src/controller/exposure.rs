@@ -2,7 +2,7 @@
 
 use std::net::IpAddr;
 
-use weft_model::{Labels, NetworkId};
+use weft_model::{Labels, NetworkId, command};
 
 use super::{
     Controller,
@@ -49,8 +49,9 @@ impl Controller {
             let own: Vec<_> = own.iter().map(ToString::to_string).collect();
             let message = format!(
                 "cannot expose network {network} with address {other}: this host is already \
-                 attached as {}; run `weft hide {network}` first",
-                own.join(", ")
+                 attached as {}; run `{}` first",
+                own.join(", "),
+                command!("weft hide {}", network)
             );
             self.answer(request, Err(Refusal::conflict("addresses", message)));
         } else if state == EndpointState::Attached {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use weft_model::{CollectTree as _, EndpointId, NetworkId};
+use weft_model::{CollectTree as _, EndpointId, NetworkId, command};
 
 use super::Controller;
 use crate::{
@@ -119,8 +119,9 @@ pub(super) fn unknown(id: EndpointId) -> Refusal {
 
 pub(super) fn name_taken(name: &weft_model::Label, network: &str) -> Refusal {
     let message = format!(
-        "endpoint {name} already exists in network {network} on this host; choose another name, or \
-         run `weft detach {name} --network {network}` first"
+        "endpoint {name} already exists in network {network} on this host; choose another name, \
+         or run `{}` first",
+        command!("weft detach {} --network {}", name, network)
     );
     Refusal::conflict("name", message)
 }

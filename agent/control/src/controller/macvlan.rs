@@ -1,6 +1,6 @@
 //! Validation of attach requests for macvlan networks.
 
-use weft_model::{Endpoint, MacvlanMode, Network};
+use weft_model::{Endpoint, MacvlanMode, Network, command};
 
 use crate::{
     refusal::Refusal,
@@ -63,8 +63,10 @@ pub(super) fn check_against(network: &Network, other: &Endpoint) -> Result<(), R
         "network",
         format!(
             "network {} allows only one container on {parent} (macvlan_mode=passthru), and \
-             endpoint {} is already attached; run `weft detach {}` first",
-            network.name, other.name, other.name
+             endpoint {} is already attached; run `{}` first",
+            network.name,
+            other.name,
+            command!("weft detach {}", other.name)
         ),
     ))
 }

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use weft_model::{Capability, CollectTree as _, Label, Macvlan, Network, NetworkId};
+use weft_model::{Capability, CollectTree as _, Label, Macvlan, Network, NetworkId, command};
 
 use super::{Controller, event::KernelWork};
 use crate::{
@@ -92,10 +92,11 @@ impl Controller {
             return Err(Refusal::new(
                 RefusalKind::Conflict,
                 format!(
-                    "cannot remove network {0}: it is in use by {1}; detach the endpoints first, \
-                     or run `weft network rm --force {0}`",
+                    "cannot remove network {}: it is in use by {}; detach the endpoints first, \
+                     or run `{}`",
                     found.name,
-                    users.join(", ")
+                    users.join(", "),
+                    command!("weft network rm --force {}", found.name)
                 ),
             ));
         }

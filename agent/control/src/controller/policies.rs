@@ -2,7 +2,9 @@
 
 use std::{borrow::Cow, sync::Arc};
 
-use weft_model::{Label, Network, NetworkId, Policy, PolicyRecord, PolicyTarget, Revision};
+use weft_model::{
+    Label, Network, NetworkId, Policy, PolicyRecord, PolicyTarget, Revision, command,
+};
 
 use super::Controller;
 use crate::{
@@ -38,10 +40,10 @@ impl Controller {
             return Err(Refusal::conflict(
                 "network",
                 format!(
-                    "cannot add policy: network {0} has reached the limit of {MAX_POLICIES} \
-                     policies; remove some with `weft policy rm {0} POLICY`, or combine several \
-                     ports in one policy",
-                    network.name
+                    "cannot add policy: network {} has reached the limit of {MAX_POLICIES} \
+                     policies; remove some with `{}`, or combine several ports in one policy",
+                    network.name,
+                    command!("weft policy rm {} POLICY", network.name)
                 ),
             ));
         }
@@ -55,8 +57,9 @@ impl Controller {
         let network = self.policy_network(network)?;
         if !self.has_policy(&network, name) {
             return Err(Refusal::missing(format!(
-                "policy {name} not found in network {0}; list policies with `weft policy ls {0}`",
-                network.name
+                "policy {name} not found in network {}; list policies with `{}`",
+                network.name,
+                command!("weft policy ls {}", network.name)
             )));
         }
         tracing::info!(policy = %name, network = %network.name, "policy removed");

@@ -8,7 +8,7 @@ use weft_desired::HostPort;
 use weft_ipam::Ask;
 use weft_model::{
     CollectTree as _, EndpointId, Family, Label, Network, NetworkId, Publication, PublishMode,
-    QualifiedName, Service, ServiceRecord, ServiceState, VipLease, reserved::Settings,
+    QualifiedName, Service, ServiceRecord, ServiceState, VipLease, command, reserved::Settings,
 };
 
 use super::{
@@ -69,10 +69,14 @@ impl Controller {
         let view = self.cache.cluster.service(network.id, &key.name);
         if current.is_none() && !is_new && view.is_some_and(|view| view.is_from_labels()) {
             let message = format!(
-                "service {0} is defined by container labels; change the labels, or replace them \
-                 with `weft service create {0} --network {1}`",
+                "service {} is defined by container labels; change the labels, or replace them \
+                 with `{}`",
                 key.name.as_service(),
-                network.name
+                command!(
+                    "weft service create {} --network {}",
+                    key.name.as_service(),
+                    network.name
+                )
             );
             return Err(Refusal::conflict("service", message).into());
         }

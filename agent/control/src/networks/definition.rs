@@ -15,6 +15,7 @@ use std::{
 use ipnet::IpNet;
 use weft_model::{
     CollectTree as _, DockerMode, Driver, Family, Network, NetworkId, NodeId, Pool, Subnet, Vni,
+    command,
 };
 
 pub use crate::addresses::plan::Carriers;
@@ -142,9 +143,9 @@ fn define_as(
             && (network.encrypted || !request.encrypted)
             && (network.internal || !request.internal);
         let remedy = if wanted > has_docker && is_same {
-            format!("add it to Docker with `weft network update {name} --docker`")
+            format!("add it to Docker with `{}`", command!("weft network update {} --docker", name))
         } else {
-            format!("remove it with `weft network rm {name}`")
+            format!("remove it with `{}`", command!("weft network rm {}", name))
         };
         let id = id.short();
         let message = format!(

@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 
 use weft_model::{
     Check, Cidr, HttpProbe, Network, Probe, Protocol, Publication, PublishMode, Service,
-    ServicePort, Source,
+    ServicePort, Source, command,
 };
 
 use super::{host_port::clash, options::Options};
@@ -40,10 +40,14 @@ pub(crate) fn changed(
             Some(_) => Err(Refusal::conflict(
                 "name",
                 format!(
-                    "service {0} already exists in network {1}; change it with `weft service \
-                     update {0} --network {1}`",
+                    "service {} already exists in network {}; change it with `{}`",
                     create.name.as_service(),
-                    network.name
+                    network.name,
+                    command!(
+                        "weft service update {} --network {}",
+                        create.name.as_service(),
+                        network.name
+                    )
                 ),
             )),
         },
@@ -71,9 +75,10 @@ pub(crate) fn changed(
                 Ok(Some(kept(service)))
             } else {
                 Err(Refusal::missing(format!(
-                    "service {0} has no matching published port for target {target}/{protocol}; \
-                     list its published ports with `weft service inspect {0}`",
-                    name.service.as_service()
+                    "service {} has no matching published port for target {target}/{protocol}; \
+                     list its published ports with `{}`",
+                    name.service.as_service(),
+                    command!("weft service inspect {}", name.service.as_service())
                 )))
             }
         }
@@ -293,10 +298,14 @@ fn check_publication(
     Err(Refusal::conflict(
         "published",
         format!(
-            "{at} is already published by service {0}; choose another port, or run `weft unpublish \
-             {0} TARGET --port {1} --protocol {protocol}` first",
+            "{at} is already published by service {}; choose another port, or run `{}` first",
             service.name.as_service(),
-            other.port
+            command!(
+                "weft unpublish {} TARGET --port {} --protocol {}",
+                service.name.as_service(),
+                other.port,
+                protocol
+            )
         ),
     ))
 }

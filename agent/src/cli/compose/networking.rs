@@ -5,7 +5,7 @@ use std::{
     net::IpAddr,
 };
 
-use weft_model::{CollectTree as _, project_labels};
+use weft_model::{CollectTree as _, command, project_labels};
 
 use super::{
     advice::{Advice, Level, some},
@@ -86,8 +86,9 @@ fn foreign_network(
     let Some(driver) = surroundings.driver(network) else {
         let problem = format!("the external network {name} does not exist in this host's Docker");
         let remedy = format!(
-            "run `weft network create {name} --docker`, or `weft network update {name} --docker` \
-             if the cluster has it"
+            "run `{}`, or `{}` if the cluster has it",
+            command!("weft network create {} --docker", name),
+            command!("weft network update {} --docker", name)
         );
         return Some(Level::Problem.advice("network-missing", members, problem, remedy));
     };
@@ -105,10 +106,12 @@ fn foreign_network(
         return Some(Level::Note.advice("network-not-weft", members, problem, remedy));
     }
     let subnets = network.ipam.config.iter().filter_map(|pool| pool.subnet.as_ref());
-    let mut options: String = subnets.map(|subnet| format!(" --subnet {subnet}")).collect();
+    let subnets = Vec::from_iter(subnets);
     let first =
-        if options.is_empty() { "" } else { "`docker compose down` to free the subnet, then " };
-    options.extend(network.internal.then_some(" --internal"));
+        if subnets.is_empty() { "" } else { "`docker compose down` to free the subnet, then " };
+    let create = command!("weft network create NAME --docker")
+        .option("subnet", subnets)
+        .flag("internal", network.internal);
     Some(Level::Problem.advice(
         "network-not-weft",
         members,
@@ -117,10 +120,7 @@ fn foreign_network(
              through it",
             some(members)
         ),
-        format!(
-            "run {first}`weft network create NAME --docker{options}`, and define {key} as \
-             `{{name: NAME, external: true}}`"
-        ),
+        format!("run {first}`{create}`, and define {key} as `{{name: NAME, external: true}}`"),
     ))
 }
 

@@ -1,6 +1,7 @@
 //! Finds the declarations of a valid file that may not have the intended effect.
 
 use weft_control::apply::{Change, Manifest, NetworkEntry, Plan, Problem, Undeclared, of_policy};
+use weft_model::command;
 
 use crate::{
     api::types::{DryRunOutcome, ServiceDetails},
@@ -27,7 +28,10 @@ fn of_undeclared(object: &Undeclared) -> Problem {
         _ if object.is_owned => "declare it, or remove it with --prune".to_owned(),
         Some(owner) => format!("it belongs to the file with owner {owner}"),
         None if object.is_audit => {
-            format!("remove it with `weft policy rm {} {}`", object.network, object.name)
+            format!(
+                "remove it with `{}`",
+                command!("weft policy rm {} {}", object.network, object.name)
+            )
         }
         None => "if the file should manage it, declare it and apply with --adopt".to_owned(),
     };

@@ -3,7 +3,7 @@
 use anyhow::Context;
 use clap::Args;
 use weft_control::{apply::Change, networks::settings as settings_definition};
-use weft_model::{CollectTree as _, DockerMode, Label, NetworkSettings, PortRange, parse};
+use weft_model::{CollectTree as _, DockerMode, Label, NetworkSettings, PortRange, command, parse};
 
 use crate::{
     api::types::{AddToDocker, NetworkStatus, UpdateNetwork},
@@ -98,8 +98,8 @@ impl Settings {
         force: bool,
     ) -> anyhow::Result<()> {
         let remedy = format!(
-            "run `weft network update {network}` with --label-ports-add to extend the list, or with \
-             --label-ports and --force to replace it"
+            "run `{}` to extend the list, or use --label-ports and --force to replace it",
+            command!("weft network update {} --label-ports-add PORTS", network)
         );
         check_label_ports(agent, network, self.label_ports.clone(), force, &remedy).await
     }

@@ -17,7 +17,9 @@ use weft_control::{
     cluster::Cluster,
     refusal::{Refusal, RefusalKind},
 };
-use weft_model::{Chain, CollectTree as _, DockerMode, EndpointId, Label, Network, NetworkId};
+use weft_model::{
+    Chain, CollectTree as _, DockerMode, EndpointId, Label, Network, NetworkId, command,
+};
 use weft_storage::FileError;
 use weft_vxlan::DataPlane;
 
@@ -173,8 +175,11 @@ impl Driver {
                     FindingId::DockerNetwork,
                     format!("Docker's network {id}"),
                     format!("Docker network {id} cannot be used: {}", refusal.message),
-                    "remove the network with `docker network rm`, then create it again with \
-                     corrected options",
+                    format!(
+                        "remove the network with `{}`, then create it again with corrected \
+                         options",
+                        command!("docker network rm {}", id)
+                    ),
                 );
                 self.unusable_mut().insert(id.clone(), self.control.findings.report(finding));
             }
@@ -224,9 +229,10 @@ impl Driver {
             // A synced network disappears only when a user removes it, so do not recreate it.
             if let Some(bound) = docker.network.filter(|_| docker.wanted.synced) {
                 return Err(Refusal::missing(format!(
-                    "weft network {} behind Docker network {id} was removed; remove the \
-                     Docker network with `docker network rm` and create it again",
-                    bound.short()
+                    "weft network {} behind Docker network {id} was removed; remove the Docker \
+                     network with `{}` and create it again",
+                    bound.short(),
+                    command!("docker network rm {}", id)
                 )));
             }
             // The weft network does not exist yet, or was deleted because no host used it.
@@ -393,8 +399,8 @@ impl Driver {
         let known = self.registry.read(|known| known.networks.get(id).cloned()).await;
         known.ok_or_else(|| {
             Refusal::missing(format!(
-                "Docker network {id} is unknown to weft; remove it with `docker network rm` \
-                 and create it again"
+                "Docker network {id} is unknown to weft; remove it with `{}` and create it again",
+                command!("docker network rm {}", id)
             ))
         })
     }

@@ -8,6 +8,7 @@ use std::{
 
 use tokio::{sync::Semaphore, time};
 use weft_control::refusal::Refusal;
+use weft_model::command;
 
 use super::driver::Driver;
 use crate::api::{
@@ -74,7 +75,10 @@ fn stale_container(id: &str, why: &Refusal) -> Found {
         FindingId::ContainerEngine,
         format!("container {id}"),
         format!("cannot apply the names, labels and health of Docker container {id}: {why}"),
-        format!("check that `docker inspect {id}` responds, or create the container again"),
+        format!(
+            "check that `{}` responds, or create the container again",
+            command!("docker inspect {}", id)
+        ),
     )
 }
 

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 
 use weft_control::cluster::Cluster;
-use weft_model::{CollectTree as _, Driver, Label, NetworkId};
+use weft_model::{CollectTree as _, Driver, Label, NetworkId, command};
 
 use super::{
     client::NetworkInspect,
@@ -65,8 +65,9 @@ fn conflict_finding(foreign: &NetworkInspect) -> Found {
              weft network"
         ),
         format!(
-            "run `docker network rm {name}`, then `docker network create -d weft \
-             --ipam-driver weft {name}`; or use a different name for one of the networks"
+            "run `{}`, then `{}`; or use a different name for one of the networks",
+            command!("docker network rm {}", name),
+            command!("docker network create -d weft --ipam-driver weft {}", name)
         ),
     )
 }

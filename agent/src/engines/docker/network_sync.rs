@@ -9,7 +9,13 @@ use std::{
 
 use serde_json::{Value, json};
 use tokio::time;
-use weft_model::{Chain, CollectTree as _, DockerMode, Family, Label, Network, NetworkId};
+use weft_control::{
+    Snapshot, apply,
+    capabilities::{DOCKER_BINDING_LABEL, DOCKER_GATEWAY_LABEL},
+    cluster::Cluster,
+    refusal::{Refusal, RefusalKind, refuse},
+};
+use weft_model::{Chain, CollectTree as _, DockerMode, Family, Label, Network, NetworkId, command};
 
 use super::{
     client::{ClientError, NetworkInspect},
@@ -24,12 +30,6 @@ use super::{
 use crate::api::{
     findings::{Found, found},
     types::{CreateNetwork, FindingId},
-};
-use weft_control::{
-    Snapshot, apply,
-    capabilities::{DOCKER_BINDING_LABEL, DOCKER_GATEWAY_LABEL},
-    cluster::Cluster,
-    refusal::{Refusal, RefusalKind, refuse},
 };
 
 /// The maximum time to wait for the local Docker daemon to create a synced network.
@@ -268,8 +268,9 @@ fn creation_finding(network: &Network, error: &ClientError) -> Found {
             Chain(error)
         ),
         format!(
-            "{needs_28}if another Docker network has this name, run `docker network rm {name}`; \
-             the weft network is then added within 30 s"
+            "{needs_28}if another Docker network has this name, run `{}`; the weft network is \
+             then added within 30 s",
+            command!("docker network rm {}", name)
         ),
     )
 }
@@ -283,7 +284,10 @@ fn removal_finding(id: &EngineId, error: &ClientError) -> Found {
             "network {id} was removed from the cluster but still exists in Docker on this host: {}",
             Chain(error)
         ),
-        format!("remove the network's containers, then run `docker network rm {id}`"),
+        format!(
+            "remove the network's containers, then run `{}`",
+            command!("docker network rm {}", id)
+        ),
     )
 }
 

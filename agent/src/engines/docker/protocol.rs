@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, fmt, net::IpAddr};
 use ipnet::IpNet;
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::Value;
-use weft_model::MacAddr;
+use weft_model::{MacAddr, shell::Argument};
 
 /// A Docker network or endpoint ID: 1 to 64 alphanumeric characters, usually 64 hexadecimal digits.
 #[derive(Clone, Debug, Deserialize, Eq, Ord, PartialEq, PartialOrd, Serialize)]
@@ -37,6 +37,12 @@ impl TryFrom<String> for EngineId {
 impl From<EngineId> for String {
     fn from(id: EngineId) -> Self {
         id.0
+    }
+}
+
+impl Argument for EngineId {
+    fn words(&self) -> Vec<String> {
+        vec![self.to_string()]
     }
 }
 

@@ -3,6 +3,8 @@
 //! Docker stores a network's ID in each container, and chooses a new ID when the agent creates the
 //! network again.
 
+use weft_model::command;
+
 use super::{
     client::{ContainerSummary, NetworkInspect},
     identifiers::is_weft_driver,
@@ -39,8 +41,9 @@ fn finding(container: &str, network: &str) -> Found {
              pruned or removed, and now has another ID"
         ),
         format!(
-            "run `docker network connect {network} {container}` with its aliases and fixed address, \
-             or `docker compose up -d --force-recreate`, or remove the container"
+            "run `{}` with its aliases and fixed address, or `docker compose up -d \
+             --force-recreate`, or remove the container",
+            command!("docker network connect {} {}", network, container)
         ),
     )
 }

@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use weft_model::Label;
+use weft_model::{Label, command};
 
 use super::client::ContainerInspect;
 use crate::{
@@ -48,9 +48,12 @@ pub(super) fn finding(
                  Docker lists no ports where weft is the gateway"
             ),
             format!(
-                "add the label traefik.http.services.NAME.loadbalancer.server.port={port}, or run \
-                 `weft network update {network} --docker-api-add traefik.,com.docker.compose.` and \
-                 give Traefik the socket in /run/weft/docker-api/{network}"
+                "add the label traefik.http.services.NAME.loadbalancer.server.port={port}, or \
+                 run `{}` and give Traefik the socket in /run/weft/docker-api/{network}",
+                command!(
+                    "weft network update {} --docker-api-add traefik.,com.docker.compose.",
+                    network
+                )
             ),
         )
     })

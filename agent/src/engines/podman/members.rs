@@ -19,7 +19,7 @@ use tokio::{
     time::{self, Instant},
 };
 use weft_control::Snapshot;
-use weft_model::{CollectTree as _, Labels};
+use weft_model::{CollectTree as _, Labels, command};
 
 use super::labels::{inspect_field, is_foreign};
 use crate::{
@@ -121,7 +121,7 @@ impl Scan {
                 FindingId::ContainerEngine,
                 format!("container {id}"),
                 format!("cannot check whether Podman container {id} belongs to a pod: {why}"),
-                format!("check that `podman inspect {id}` responds as root"),
+                format!("check that `{}` responds as root", command!("podman inspect {}", id)),
             ));
         }
         for endpoint in snapshot.state.endpoints.by_id.values().map(|local| &local.endpoint) {

@@ -13,7 +13,7 @@ use std::{io::Write, path::Path, process::ExitCode};
 
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
-use weft_model::Chain;
+use weft_model::{Chain, command};
 use weft_vxlan::{Namespace, add_reject_route, add_route};
 
 pub(super) use self::messages::network_option;
@@ -213,7 +213,8 @@ fn explain(error: ClientError, setup: &NetworkSetup, request: &Attach) -> Failur
         }
         Some("network") if error.is_missing() => {
             format!(
-                "{message}; alternatively, run `podman network rm {name}` and create the network again"
+                "{message}; alternatively, run `{}` and create the network again",
+                command!("podman network rm {}", name)
             )
         }
         _ => message,

@@ -79,7 +79,7 @@ impl Decisions {
     /// Adds a node to the member list, so that it can return with an expired certificate. Also
     /// confirms it as a member after an undone removal.
     pub async fn admit(&self, node: NodeId) -> Result<(), Refusal> {
-        let issuer = self.issuer("admit")?;
+        let issuer = self.issuer()?;
         let known = self.known();
         if known.removed().contains_key(&node) {
             return Err(conflict(format!(

@@ -12,7 +12,7 @@ use weft_gossip::{
     Carrier as _,
     identity::{Certificate, NODE_VALIDITY, Validity},
 };
-use weft_model::{Chain, Label, NodeId};
+use weft_model::{Chain, Label, NodeId, command};
 use weft_storage::off_worker;
 
 use super::{Decisions, WRITE_TIMEOUT, conflict, failed};
@@ -30,7 +30,8 @@ impl Decisions {
         if self.members().iter().any(|member| member.name == name) {
             return Err(conflict(format!(
                 "node name {name} is already in use; choose another name, or remove that node \
-                 with `weft node rm {name}`"
+                 with `{}`",
+                command!("weft node rm {}", name)
             )));
         }
         let cannot = |why: String| conflict(format!("cannot rename {old}: {why}"));

@@ -10,7 +10,7 @@ use std::{
 use tokio::task::spawn_blocking;
 use weft_control::{Snapshot, refusal::Refusal, request::Sandbox};
 use weft_dns::{ask_server, resolv_conf, why_never_asked};
-use weft_model::{Chain, EndpointId, NodeId};
+use weft_model::{Chain, EndpointId, NodeId, command};
 use weft_vxlan::{Namespace, NamespaceError};
 
 use super::{
@@ -219,7 +219,7 @@ async fn resolver(steps: &mut Steps, attached: &Attached, sandbox: &Namespace) {
                 server.ip(),
                 response.code
             ),
-            format!("run `weft why {name}` to see why the name is hidden"),
+            format!("run `{}` to see why the name is hidden", command!("weft why {}", name)),
         ),
         Ok(Err(error)) => steps.failed(
             "resolver",

@@ -12,7 +12,7 @@ use weft_control::{
     cluster::lookup,
     refusal::{Refusal, RefusalKind},
 };
-use weft_model::{Label, NodeId};
+use weft_model::{Label, NodeId, command};
 use weft_storage::off_worker;
 
 use super::Diagnosis;
@@ -82,9 +82,10 @@ impl Diagnosis {
             let network = lookup::network(&cluster, name)?;
             if !is_recorded(&cluster, network) {
                 let message = format!(
-                    "network {0} has no policy, so no flows are recorded; run `weft policy deny {0} \
-                     --audit`, use the application, and try again",
-                    network.name
+                    "network {} has no policy, so no flows are recorded; run `{}`, use the \
+                     application, and try again",
+                    network.name,
+                    command!("weft policy deny {} --audit", network.name)
                 );
                 return Err(Refusal::new(RefusalKind::Conflict, message));
             }

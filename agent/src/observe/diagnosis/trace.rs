@@ -18,7 +18,7 @@ use weft_control::{
     state::LocalEndpoint,
 };
 use weft_dns::ask_server;
-use weft_model::{Chain, Domain, Liveness, Network, Node, NodeId, PolicyPort, Protocol};
+use weft_model::{Chain, Domain, Liveness, Network, Node, NodeId, PolicyPort, Protocol, command};
 use weft_vxlan::{Namespace, NamespaceError};
 
 use super::{
@@ -137,7 +137,8 @@ impl Trace<'_> {
                         response.code
                     ),
                     format!(
-                        "run `weft why {name}` to see which containers and networks have this name"
+                        "run `{}` to see which containers and networks have this name",
+                        command!("weft why {}", name)
                     ),
                 );
             }
@@ -169,8 +170,13 @@ impl Trace<'_> {
                         network.name
                     ),
                     format!(
-                        "run `weft attach container:{from} --network {} --name {from}`",
-                        network.name
+                        "run `{}`",
+                        command!(
+                            "weft attach container:{} --network {} --name {}",
+                            from,
+                            network.name,
+                            from
+                        )
                     ),
                 ),
                 None => {
@@ -193,8 +199,9 @@ impl Trace<'_> {
                     "network {name} is disabled because network {other} has the same name or VNI"
                 ),
                 format!(
-                    "remove one of the networks with `weft network rm {own}` or `weft network rm \
-                 {other}`"
+                    "remove one of the networks with `{}` or `{}`",
+                    command!("weft network rm {}", own),
+                    command!("weft network rm {}", other)
                 ),
             );
         }
@@ -275,7 +282,10 @@ impl Trace<'_> {
                 } else {
                     format!("service {name} has no ready backend: {}", states.join(", "))
                 },
-                format!("run `weft service inspect {name}` to see the state of its backends"),
+                format!(
+                    "run `{}` to see the state of its backends",
+                    command!("weft service inspect {}", name)
+                ),
             );
         }
         self.steps.passed(
@@ -329,7 +339,7 @@ impl Trace<'_> {
             self.steps.failed(
                 "host",
                 format!("{name} is on node {node}, which is unreachable"),
-                format!("run `weft ping {node}` to find where packets are lost"),
+                format!("run `{}` to find where packets are lost", command!("weft ping {}", node)),
             );
             return false;
         }

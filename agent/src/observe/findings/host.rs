@@ -1,6 +1,7 @@
 //! Findings about this host's disk, kernel tables, ports and drain.
 
 use weft_control::Snapshot;
+use weft_model::command;
 
 use super::Readings;
 use crate::{
@@ -79,8 +80,8 @@ fn drained(Snapshot { me, cluster, state, .. }: &Snapshot) -> Option<Found> {
             "this host",
             "this host is drained, so services send no new connections to its containers",
             format!(
-                "run `weft drain {} --undo` to put the host back in service",
-                cluster.node_name(*me)
+                "run `{}` to put the host back in service",
+                command!("weft drain {} --undo", cluster.node_name(*me))
             ),
         )
     })

@@ -12,7 +12,7 @@ use weft_gossip::{
     identity::BACKDATING,
     quic::{FailureReason, LastFailure},
 };
-use weft_model::{CollectTree as _, Label, Member, NodeId};
+use weft_model::{CollectTree as _, Label, Member, NodeId, command};
 
 use super::{
     Membership, Readings,
@@ -135,10 +135,10 @@ fn no_issuer(
             "no issuer is reachable, so nodes cannot join or be removed, and certificates are \
                  not renewed",
             format!(
-                "start the agent on an issuer, or restore a backup on a new host with `weft \
-                     init --restore FILE --peer {}` and start its agent; until then, you can lock \
-                     out a node by running `weft node block NODE` on every host",
-                own.address
+                "start the agent on an issuer, or restore a backup on a new host with `{}` and \
+                 start its agent; until then, you can lock out a node by running `weft node \
+                 block NODE` on every host",
+                command!("weft init --restore FILE --peer {}", own.address)
             ),
         )
     })
@@ -154,10 +154,10 @@ fn ca_key_removed(own: &Membership) -> Option<Found> {
             "the only node with the cluster CA key was removed, so issuers cannot be added or \
                  removed and the CA cannot be rotated",
             format!(
-                "restore a backup on a new host with `weft init --restore FILE --peer {}`; to \
-                     keep the key offline, run `weft issuer add {name} --authority-key FILE` on \
-                     {name} with the backup or the removed host's identity/ca.key",
-                own.address
+                "restore a backup on a new host with `{}`; to keep the key offline, run `{}` on \
+                 {name} with the backup or the removed host's identity/ca.key",
+                command!("weft init --restore FILE --peer {}", own.address),
+                command!("weft issuer add {} --authority-key FILE", name)
             ),
         )
     })
@@ -177,9 +177,9 @@ fn isolated(own: &Membership, cluster: &Cluster, recent: &Failures) -> Option<Fo
                 last.unwrap_or_default()
             ),
             format!(
-                "run `weft node connect ADDRESS` with the address of a surviving host; if \
-                     there is none, run `rm {}`",
-                marker.display()
+                "run `weft node connect ADDRESS` with the address of a surviving host; if there \
+                 is none, run `{}`",
+                command!("rm {}", marker.display())
             ),
         )
     })
@@ -193,7 +193,11 @@ fn blocked(own: &Membership) -> Vec<Found> {
             FindingId::NodeBlocked,
             format!("node {name}"),
             format!("node {name} is blocked on this host, but is still a member"),
-            format!("run `weft node rm {name}` on an issuer, or `weft node unblock {name}` here"),
+            format!(
+                "run `{}` on an issuer, or `{}` here",
+                command!("weft node rm {}", name),
+                command!("weft node unblock {}", name)
+            ),
         )
     };
     blocked.into_values().map(finding).collect()
@@ -234,8 +238,9 @@ fn undone(cluster: &Cluster, removal: &Statement) -> Option<Found> {
              host that did not know of the removal"
         ),
         format!(
-            "on an issuer, run `weft node rm {node}` to remove the node again, or `weft node admit \
-             {node}` to keep it"
+            "on an issuer, run `{}` to remove the node again, or `{}` to keep it",
+            command!("weft node rm {}", node),
+            command!("weft node admit {}", node)
         ),
     ))
 }
@@ -248,8 +253,9 @@ fn name_conflict((name, nodes): &(Label, BTreeSet<NodeId>)) -> Found {
         format!("node {name}"),
         format!("nodes {} have the same name, {name}", ids.join(" and ")),
         format!(
-            "find them with `weft node members`; on an issuer, rename one, as with `weft node rename \
-             {last} NAME`, or remove one that is gone with `weft node rm ID`"
+            "find them with `weft node members`; on an issuer, rename one, as with `{}`, or \
+             remove one that is gone with `weft node rm ID`",
+            command!("weft node rename {} NAME", last)
         ),
     )
 }
@@ -280,8 +286,9 @@ fn expired((address, last): (SocketAddr, &LastFailure)) -> Found {
             format!("upgrade weft on the host at {address}, and on an issuer")
         }
         Some(node) if !text.contains("strict_expiry") => format!(
-            "if that node is still yours, run `weft node admit {node}` on an issuer; otherwise \
-             run `weft node rm {node}`"
+            "if that node is still yours, run `{}` on an issuer; otherwise run `{}`",
+            command!("weft node admit {}", node),
+            command!("weft node rm {}", node)
         ),
         Some(_) | None => "restart an issuer with strict_expiry = false until the certificate is \
                            renewed, or join the expired host as a new node"

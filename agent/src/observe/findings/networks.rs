@@ -1,7 +1,7 @@
 //! Findings about networks that cannot work on this host.
 
 use weft_control::cluster::Cluster;
-use weft_model::Network;
+use weft_model::{Network, command};
 
 use super::Readings;
 use crate::api::{
@@ -27,9 +27,9 @@ fn disabled(cluster: &Cluster) -> Vec<Found> {
                 other.id.short()
             ),
             format!(
-                "remove one of the networks with `weft network rm {}` or `weft network rm {}`",
-                network.id.short(),
-                other.id.short()
+                "remove one of the networks with `{}` or `{}`",
+                command!("weft network rm {}", network.id.short()),
+                command!("weft network rm {}", other.id.short())
             ),
         ))
     };
@@ -46,9 +46,8 @@ fn parents(Readings { snapshot, parent_faults, .. }: &Readings) -> Vec<Found> {
             format!("network {}", network.name),
             format!("network {}: {fault}", network.name),
             format!(
-                "restore interface {parent} and bring it up, or remove the network with \
-                 `weft network rm {}`",
-                network.name
+                "restore interface {parent} and bring it up, or remove the network with `{}`",
+                command!("weft network rm {}", network.name)
             ),
         ))
     });

@@ -7,7 +7,7 @@ use std::{
 
 use weft_control::cluster::Cluster;
 use weft_desired::{HostRoute, PathFaults};
-use weft_model::{CollectTree as _, NodeId};
+use weft_model::{CollectTree as _, NodeId, command};
 use weft_vxlan::{VxlanPath, VxlanPathState, VxlanPaths};
 
 use super::Readings;
@@ -119,8 +119,9 @@ impl<'a> Paths<'a> {
         let unexplained = |required: String| {
             let first = nodes.first().map(|node| self.cluster.node_name(*node)).unwrap_or_default();
             format!(
-                "run `weft ping {first}` to look for a cause on both hosts; UDP port {port} must be \
-                 open {required}, and in any firewall between the hosts{}",
+                "run `{}` to look for a cause on both hosts; UDP port {port} must be open \
+                 {required}, and in any firewall between the hosts{}",
+                command!("weft ping {}", first),
                 self.hints(&nodes)
             )
         };
@@ -236,6 +237,7 @@ const MAX_LISTED: usize = 5;
 #[cfg(test)]
 mod tests {
     use std::time::{Duration, Instant};
+    use weft_desired::PathFault;
 
     use weft_control::fixture::{Builder, network, node_id};
 

@@ -5,7 +5,7 @@ use weft_gossip::{
     OverBudget,
     quic::{FailureReason, LastFailure},
 };
-use weft_model::{AgentLiveness, Liveness, NodeId};
+use weft_model::{AgentLiveness, Liveness, NodeId, command};
 
 use super::{Readings, readings::FAILURE_WINDOW};
 use crate::api::{
@@ -32,10 +32,11 @@ fn members(cluster: &Cluster, me: NodeId) -> Vec<Found> {
                 &subject,
                 format!("node {} ({}) is unreachable", node.name, node.address),
                 format!(
-                    "check that its agent is running, and run `weft ping {0}` to find where \
-                     packets are lost; if the host is gone for good, run `weft node rm {0}`, after \
-                     restoring the CA if it held the key",
-                    node.name
+                    "check that its agent is running, and run `{}` to find where packets are \
+                     lost; if the host is gone for good, run `{}`, after restoring the CA if it \
+                     held the key",
+                    command!("weft ping {}", node.name),
+                    command!("weft node rm {}", node.name)
                 ),
             ));
         }

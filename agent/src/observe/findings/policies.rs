@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use time::OffsetDateTime;
 use weft_control::cluster::Cluster;
-use weft_model::{Network, PolicyTarget};
+use weft_model::{Network, PolicyTarget, command};
 
 use crate::{
     api::{
@@ -30,8 +30,10 @@ pub(super) fn learning(cluster: &Cluster) -> Vec<Found> {
                     rfc3339(until)
                 ),
                 format!(
-                    "use the application, and apply the output of `weft policy suggest {network}`; \
-                     to end the learning early, run `weft policy rm {network} {name}`"
+                    "use the application, and apply the output of `{}`; to end the learning \
+                     early, run `{}`",
+                    command!("weft policy suggest {}", network),
+                    command!("weft policy rm {} {}", network, name)
                 ),
             ))
         }))
@@ -54,9 +56,8 @@ pub(super) fn unreadable(cluster: &Cluster) -> Vec<Found> {
                      this host applies it to connections from {from} to {to}"
                 ),
                 format!(
-                    "upgrade weft on this host, or run `weft policy rm {network} {name}` and add a \
-                     policy that every host can read"
-                ),
+                    "upgrade weft on this host, or run `{}` and add a policy that every host can \
+                     read", command!("weft policy rm {} {}", network, name)),
             )
         }))
     };

@@ -6,6 +6,7 @@ use weft_control::{Snapshot, cluster::Cluster, names::project_lists::ProjectList
 use weft_dns::{ClientKey, Collision};
 use weft_model::{
     Capability, CollectTree as _, Endpoint, Label, Liveness, Network, NetworkId, QualifiedName,
+    command,
 };
 
 use crate::api::{
@@ -72,7 +73,7 @@ fn ambiguous(cluster: &Cluster, client: &Endpoint, name: &Label) -> Option<Found
                     client.name,
                     choices(&holders)
                 ),
-                format!("run `weft service create {own} --network {network}`"),
+                format!("run `{}`", command!("weft service create {} --network {}", own, network)),
             )
         }
         None if holders.keys().flatten().count() < 2

@@ -7,7 +7,7 @@ use weft_control::{
     projection::local_mtu,
 };
 use weft_desired::{AliasStatus, PlaneStatus};
-use weft_model::Network;
+use weft_model::{Network, command};
 
 use crate::api::{
     findings::{Found, found},
@@ -90,17 +90,15 @@ fn same_subnet(snapshot: &Snapshot, network: &Network) -> Option<Found> {
 }
 
 fn new_network(network: &Network) -> String {
-    let flags = [
-        (network.driver.is_local(), " -d bridge"),
-        (network.encrypted, " --encrypted"),
-        (network.internal, " --internal"),
-        (network.pools.len() > 1, " --ipv6"),
-    ];
-    let flags: String = flags.into_iter().filter_map(|(is_set, it)| is_set.then_some(it)).collect();
     let name = &network.name;
+    let create = command!("weft network create {}-new", name)
+        .option("driver", network.driver.is_local().then_some("bridge"))
+        .flag("encrypted", network.encrypted)
+        .flag("internal", network.internal)
+        .flag("ipv6", network.pools.len() > 1);
     format!(
-        "run `weft network create {name}-new{flags}` with any other options of {name}, which \
-         chooses a free subnet, then move the containers there and remove {name}"
+        "run `{create}` with any other options of {name}, which chooses a free subnet, then move \
+         the containers there and remove {name}"
     )
 }
 

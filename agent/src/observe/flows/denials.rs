@@ -16,7 +16,7 @@ use weft_control::{
     projection::{NameRules, Target, host_addresses},
 };
 use weft_model::{
-    Endpoint, EndpointId, Label, Network, PolicyAction, PolicyPort, PolicyRule, Selector,
+    Endpoint, EndpointId, Label, Network, PolicyAction, PolicyPort, PolicyRule, Selector, command,
     is_admissible,
 };
 
@@ -177,7 +177,7 @@ impl Judge<'_> {
             })
             .unzip();
         let (policy, network, ports) = (policies.first()?, &self.network.name, list(&ports));
-        let rule = format!("{network} --from {source} --to {destination} --port {ports}");
+
         Some(found(
             FindingId::PolicyDenied,
             format!("{source} to {destination} in network {network}"),
@@ -186,8 +186,21 @@ impl Judge<'_> {
                  policy {policy} denies it"
             ),
             format!(
-                "run `weft policy allow {rule}`; if the denial is intended, dismiss this with \
-                 `weft policy deny {rule}`"
+                "run `{}`; if the denial is intended, dismiss this with `{}`",
+                command!(
+                    "weft policy allow {} --from {} --to {} --port {}",
+                    network,
+                    source,
+                    destination,
+                    ports
+                ),
+                command!(
+                    "weft policy deny {} --from {} --to {} --port {}",
+                    network,
+                    source,
+                    destination,
+                    ports
+                )
             ),
         ))
     }
@@ -211,8 +224,17 @@ impl Judge<'_> {
             })
             .unzip();
         let (policy, network, ports) = (policies.first()?, &self.network.name, list(&ports));
-        let rule = format!("{network} --from {source} --to-cidr {ip} --port {ports}");
-        let allow = format!("`weft policy allow {rule}`");
+
+        let allow = format!(
+            "`{}`",
+            command!(
+                "weft policy allow {} --from {} --to-cidr {} --port {}",
+                network,
+                source,
+                ip,
+                ports
+            )
+        );
         let (kind, remedy) = if is_admissible(ip) {
             ("a host's address", format!("run {allow}"))
         } else {
@@ -228,7 +250,14 @@ impl Judge<'_> {
                  denied, because a name never admits {kind}"
             ),
             format!(
-                "{remedy}; if the denial is intended, dismiss this with `weft policy deny {rule}`"
+                "{remedy}; if the denial is intended, dismiss this with `{}`",
+                command!(
+                    "weft policy deny {} --from {} --to-cidr {} --port {}",
+                    network,
+                    source,
+                    ip,
+                    ports
+                )
             ),
         ))
     }

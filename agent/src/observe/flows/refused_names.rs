@@ -6,7 +6,7 @@ use weft_control::{
     cluster::Cluster,
     projection::{NameRules, refusing_name},
 };
-use weft_model::{CollectTree as _, Domain, Network};
+use weft_model::{CollectTree as _, Domain, Network, command};
 
 use super::{
     holders::{Holders, Millis},
@@ -49,7 +49,7 @@ pub(super) fn findings(
     }
     let finding = |(source, names): (String, BTreeSet<String>)| {
         let (network, names) = (&network.name, Vec::from_iter(names));
-        let allow = format!("weft policy allow {network} --from {source}");
+
         found(
             FindingId::NameRefused,
             format!("names of {source} in network {network}"),
@@ -58,9 +58,14 @@ pub(super) fn findings(
                 first_names(&names)
             ),
             format!(
-                "to allow connections, run `{allow} --to-domain {0}`; to allow only the lookup, \
-                 run `{allow} --resolve {0}`",
-                names[0]
+                "to allow connections, run `{}`; to allow only the lookup, run `{}`",
+                command!(
+                    "weft policy allow {} --from {} --to-domain {}",
+                    network,
+                    source,
+                    names[0]
+                ),
+                command!("weft policy allow {} --from {} --resolve {}", network, source, names[0])
             ),
         )
     };

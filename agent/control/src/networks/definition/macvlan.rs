@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, net::IpAddr};
 
-use weft_model::{CollectTree as _, Macvlan, MacvlanMode, Network, Pool, Subnet};
+use weft_model::{CollectTree as _, Macvlan, MacvlanMode, Network, Pool, Subnet, command};
 
 use crate::{cluster::Cluster, refusal::Refusal, request::CreateNetwork};
 
@@ -25,10 +25,13 @@ pub(super) fn check_shared_parent(
             return Err(Refusal::conflict(
                 "options",
                 format!(
-                    "parent interface {parent} is in use by network {} (macvlan_mode={}), \
-                     and passthru mode requires exclusive use; choose another parent for \
-                     network {}, or run `weft network rm {}`",
-                    other.name, has.mode, request.name, other.name
+                    "parent interface {parent} is in use by network {} (macvlan_mode={}), and \
+                     passthru mode requires exclusive use; choose another parent for network {}, \
+                     or run `{}`",
+                    other.name,
+                    has.mode,
+                    request.name,
+                    command!("weft network rm {}", other.name)
                 ),
             ));
         }

@@ -6,7 +6,9 @@ use weft_control::projection::{
     Ruling, Target, decide, decide_named, host_addresses, host_ports, published_ranges,
     refusing_name,
 };
-use weft_model::{Domain, Endpoint, Family, Network, Node, PolicyPort, Publication, is_admissible};
+use weft_model::{
+    Domain, Endpoint, Family, Network, Node, PolicyPort, Publication, command, is_admissible,
+};
 use weft_vxlan::Verdict;
 
 use super::Trace;
@@ -21,19 +23,19 @@ impl Trace<'_> {
         port: Option<PolicyPort>,
     ) -> bool {
         let cluster = &self.snapshot.cluster;
-        let (name, exception, ruling) = match to {
+        let (name, (option, destination), ruling) = match to {
             Target::Endpoint(target) => {
                 let name = self.selector(target);
-                let exception = format!("--to {name}");
+                let exception = ("to", name.clone());
                 (name, exception, decide(cluster, network, from, to, port))
             }
             Target::Outside(ip) | Target::Host(ip) => {
                 let names = self.diagnosis.report.listeners.lookups().names(from.id, ip);
                 let ruling = decide_named(cluster, network, from, (ip, &names), port);
-                let by_range = format!("--to-cidr {ip}");
+                let by_range = ("to-cidr", ip.to_string());
                 match self.domain.as_ref().filter(|name| names.contains(&name.to_string())) {
                     Some(name) if is_admissible(ip) && !host_addresses(cluster).contains(&ip) => {
-                        (format!("{name} ({ip})"), format!("--to-domain {name}"), ruling)
+                        (format!("{name} ({ip})"), ("to-domain", name.to_string()), ruling)
                     }
                     Some(name) => {
                         let name = format!("{name} ({ip}, which no domain policy can admit)");
@@ -58,11 +60,11 @@ impl Trace<'_> {
             ),
             Verdict::Denied => {
                 let remedy = if is_certain {
+                    let allow = command!("weft policy allow {} --from {}", network.name, source);
+                    let allow =
+                        allow.option(option, destination).option("port", port.map(port_text));
                     format!(
-                        "run `weft policy ls` to review the policy, or add an exception with `weft \
-                         policy allow {} --from {source} {exception}{}`",
-                        network.name,
-                        port_option(port)
+                        "run `weft policy ls` to review the policy, or add an exception with `{allow}`"
                     )
                 } else {
                     "try again shortly; if the denial stays, run `weft status` on the containers' \
@@ -94,7 +96,9 @@ impl Trace<'_> {
             Some((refusing_name(cluster, network, own, &name)?, &network.name, own))
         });
         let Some((policy, network, from)) = found else { return false };
-        let (source, port) = (self.selector(from), port_option(port));
+        let source = self.selector(from);
+        let allow =
+            command!("weft policy allow {} --from {} --to-domain {}", network, source, name);
         let client = readable(&source);
         self.steps.failed(
             "policy",
@@ -102,7 +106,7 @@ impl Trace<'_> {
                 "DNS refuses {name} to {client}, because policy {policy} on network {network} denies \
                  its egress and none of its domain policies has this name"
             ),
-            format!("run `weft policy allow {network} --from {source} --to-domain {name}{port}`"),
+            format!("run `{}`", allow.option("port", port.map(port_text))),
         );
         true
     }
@@ -223,8 +227,8 @@ impl Trace<'_> {
     }
 }
 
-fn port_option(port: Option<PolicyPort>) -> String {
-    port.map(|it| format!(" --port {}/{}", it.port, it.protocol)).unwrap_or_default()
+fn port_text(port: PolicyPort) -> String {
+    format!("{}/{}", port.port, port.protocol)
 }
 
 /// The reason for a ruling that rests on an unknown identity.

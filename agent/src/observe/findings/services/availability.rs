@@ -6,7 +6,7 @@ use weft_control::{
     Snapshot,
     cluster::{Backend, Cluster, Readiness, ServiceView},
 };
-use weft_model::{Endpoint, Liveness, Network, Prefer};
+use weft_model::{Endpoint, Liveness, Network, Prefer, command};
 
 use super::clients::Clients;
 use crate::{
@@ -88,13 +88,19 @@ fn crashed(snapshot: &Snapshot, crash: &Crash, all: &[Crash]) -> Option<Found> {
     });
     let repair = match program.filter(|_| *failure != Failure::HostRestarted) {
         Some(program) => {
-            format!("find the cause with `{program} logs {name}` on {node}, then start")
+            format!(
+                "find the cause with `{}` on {node}, then start",
+                command!("{} logs {}", program, name)
+            )
         }
         None => "start".to_owned(),
     };
     // `weft detach` would disconnect a container that is running.
     let dismiss = if *is_gone {
-        format!("remove it, or run `weft detach {name}` on {node} to dismiss this finding")
+        format!(
+            "remove it, or run `{}` on {node} to dismiss this finding",
+            command!("weft detach {}", name)
+        )
     } else {
         "stop it".to_owned()
     };
@@ -121,9 +127,9 @@ fn unconfirmed_vip(network: &Network, service: &ServiceView<'_>) -> Option<Found
                  elsewhere"
             ),
             format!(
-                "allocate a new VIP with `weft service update {0} --vip none`, then `weft service \
-                 update {0} --vip auto`",
-                service.name.as_service()
+                "allocate a new VIP with `{}`, then `{}`",
+                command!("weft service update {} --vip none", service.name.as_service()),
+                command!("weft service update {} --vip auto", service.name.as_service())
             ),
         )
     })
@@ -139,9 +145,12 @@ fn unused_preference(network: &Network, service: &ServiceView<'_>) -> Option<Fou
             &name,
             format!("{name}: --prefer local has no effect without a VIP or a published port"),
             format!(
-                "run `weft service update {} --network {} --vip auto`, or use `--prefer none`",
-                service.name.as_service(),
-                network.name
+                "run `{}`, or use `--prefer none`",
+                command!(
+                    "weft service update {} --network {} --vip auto",
+                    service.name.as_service(),
+                    network.name
+                )
             ),
         )
     })
@@ -242,19 +251,28 @@ fn outage<'a>(
         format!("no backend is ready ({name} on {node}: {}{others})", explain(readiness)?);
     let remedy = match readiness {
         Readiness::HostDrained => {
-            format!("start a replica on another host, or run `weft drain {node} --undo` on {node}")
+            format!(
+                "start a replica on another host, or run `{}` on {node}",
+                command!("weft drain {} --undo", node)
+            )
         }
         Readiness::Drained => {
-            format!("start another replica, or run `weft drain {name} --undo` on {node}")
+            format!(
+                "start another replica, or run `{}` on {node}",
+                command!("weft drain {} --undo", name)
+            )
         }
         Readiness::HostUnreachable => format!(
-            "restore {node} or start a replica on another host; if {node} is gone, run `weft node \
-             rm {node}`"
+            "restore {node} or start a replica on another host; if {node} is gone, run `{}`",
+            command!("weft node rm {}", node)
         ),
         _ => format!(
-            "repair the containers; `weft service inspect {} --network {}` shows the state of each",
-            service.name.as_service(),
-            network.name
+            "repair the containers; `{}` shows the state of each",
+            command!(
+                "weft service inspect {} --network {}",
+                service.name.as_service(),
+                network.name
+            )
         ),
     };
     Some((problem, remedy))
@@ -263,8 +281,10 @@ fn outage<'a>(
 #[cfg(test)]
 mod tests {
     use weft_control::fixture::{Builder, endpoint, network, state_with};
-    use weft_model::Condition;
-    use weft_model::reserved::container_state::{engine_entry, stopping_entry};
+    use weft_model::{
+        Condition,
+        reserved::container_state::{engine_entry, stopping_entry},
+    };
 
     use super::*;
 

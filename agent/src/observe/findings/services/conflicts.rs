@@ -8,7 +8,7 @@ use weft_control::{
     projection::is_local_only,
     services::port_index::PortIndex,
 };
-use weft_model::{Network, Publication};
+use weft_model::{Network, Publication, command};
 
 use crate::{
     api::{
@@ -52,9 +52,8 @@ fn lost(cluster: &Cluster, network: &Network, changes: &[LostChange]) -> Found {
         &subject,
         format!("{subject} was changed on several hosts at once: {}", listed.join("; ")),
         format!(
-            "repeat the change if you still want it, or keep the current state with `weft network \
-             update {} --dismiss-conflicts`",
-            reference(cluster, network)
+            "repeat the change if you still want it, or keep the current state with `{}`",
+            command!("weft network update {} --dismiss-conflicts", reference(cluster, network))
         ),
     )
 }
@@ -80,8 +79,15 @@ fn ports(Snapshot { me, cluster, state, .. }: &Snapshot) -> Vec<Found> {
                 let subject =
                     format!("port {port}/{protocol} of service {name} of network {}", network.name);
                 let change = format!(
-                    "run `weft unpublish {name} {target} --port {port} --protocol {protocol} \
-                     --network {within}` and publish another port"
+                    "run `{}` and publish another port",
+                    command!(
+                        "weft unpublish {} {} --port {} --protocol {} --network {}",
+                        name,
+                        target,
+                        port,
+                        protocol,
+                        within
+                    )
                 );
                 all.push(found(
                     FindingId::PortConflict,

@@ -8,7 +8,7 @@ use weft_control::{
     request::ServiceKey,
     services::port_index::PortIndex,
 };
-use weft_model::{PortRange, Publication};
+use weft_model::{PortRange, Publication, command};
 
 use crate::{
     api::{
@@ -39,16 +39,14 @@ fn describe(cluster: &Cluster, LabelFault { service, kind }: &LabelFault) -> Fou
             FindingId::LabelIgnored,
             subject,
             "its containers have service labels, but the network does not allow them".to_owned(),
-            format!("allow them with `weft network update {network} --label-ports PORTS`"),
+            format!("allow them with `{}`", command!("weft network update {} --label-ports PORTS", network)),
         ),
         LabelFaultKind::PortNotAllowed(port) => (
             FindingId::LabelIgnored,
             of_port(port),
             "the network does not allow this port in the label weft.publish".to_owned(),
             format!(
-                "allow it with `weft network update {network} --label-ports-add {}`",
-                port_name(port)
-            ),
+                "allow it with `{}`", command!("weft network update {} --label-ports-add {}", network, port_name(port))),
         ),
         LabelFaultKind::PortUnusable(why) => (
             FindingId::LabelIgnored,
@@ -61,8 +59,7 @@ fn describe(cluster: &Cluster, LabelFault { service, kind }: &LabelFault) -> Fou
             subject,
             "its containers' labels differ from its declaration, which takes precedence".to_owned(),
             format!(
-                "remove the labels, or the declaration with `weft service rm {name} --network {network}`"
-            ),
+                "remove the labels, or the declaration with `{}`", command!("weft service rm {} --network {}", name, network)),
         ),
         LabelFaultKind::PortHeld(port, holder) if holder == service => (
             FindingId::LabelConflict,

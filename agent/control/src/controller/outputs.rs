@@ -3,6 +3,7 @@
 //! Each output is derived again only where its inputs have changed. The [store](super::store) tracks
 //! the local changes, and [`Cluster::shares`] identifies the networks whose records are the same.
 
+#[cfg(any(test, feature = "fixture"))]
 mod comparison;
 
 use std::{
@@ -51,6 +52,7 @@ pub(crate) struct Outputs {
 pub(super) enum Mode {
     Incremental,
     /// Also derives each output from scratch, and panics if the results differ.
+    #[cfg(any(test, feature = "fixture"))]
     Compared,
     /// Derives neither the desired kernel state nor the DNS directory.
     RecordsOnly,
@@ -134,6 +136,7 @@ impl Controller {
         if self.outputs.mode != Mode::RecordsOnly {
             self.program();
         }
+        #[cfg(any(test, feature = "fixture"))]
         if self.outputs.mode == Mode::Compared {
             self.compare_desired();
         }
@@ -211,6 +214,7 @@ impl Controller {
         if self.outputs.names.update(me, &self.cache.cluster, durable, kernel, &stale) {
             self.effects.push(Effect::Resolve(Arc::new(self.outputs.names.current(durable))));
         }
+        #[cfg(any(test, feature = "fixture"))]
         if self.outputs.mode == Mode::Compared {
             self.compare_names(kernel);
         }
@@ -239,6 +243,7 @@ impl Controller {
         if !changes.is_empty() {
             self.effects.push(Effect::Publish(changes));
         }
+        #[cfg(any(test, feature = "fixture"))]
         if self.outputs.mode == Mode::Compared {
             self.compare_records();
         }

@@ -125,6 +125,17 @@ impl PolicyRule {
             && self.ranges().iter().all(|range| range.net().prefix_len() == 0)
     }
 
+    /// Returns whether adding the rule can make DNS refuse the names that no policy lists.
+    pub fn may_start_refusal(&self) -> bool {
+        self.has_domains() || self.action == PolicyAction::Deny && self.is_egress() && !self.audit
+    }
+
+    /// Returns whether removing the rule can start that refusal. The end of learning only restores an
+    /// earlier one.
+    pub fn may_prevent_refusal(&self) -> bool {
+        self.action == PolicyAction::Allow && !self.egress().is_empty() && !self.has_domains()
+    }
+
     /// Returns whether one of the rule's ranges contains `ip`.
     pub fn covers_address(&self, ip: IpAddr) -> bool {
         self.ranges().iter().any(|range| range.contains(ip))

@@ -1,0 +1,360 @@
+//! An HTTP client for the JSON API on the agent's Unix socket.
+//!
+//! Every request has a deadline. It is long, because an attach may wait a minute for an address
+//! block. A command therefore also checks that the agent responds at all while it waits.
+
+use std::{
+    io,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use http_body_util::{BodyExt, Full};
+use hyper::{
+    Method, Request, StatusCode,
+    body::Bytes,
+    client::conn::http1,
+    header::{CONTENT_TYPE, HeaderValue},
+    http::response::Parts,
+};
+use hyper_util::rt::TokioIo;
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::{Serialize, de::DeserializeOwned};
+use tokio::{
+    net::UnixStream,
+    time::{self, Instant},
+};
+
+use super::types::Problem;
+use crate::{DEFAULT_STATE_DIR, progress};
+
+/// The default deadline of a request.
+const DEADLINE: Duration = Duration::from_secs(120);
+/// The interval between the liveness checks during a request, and the timeout of each.
+const LIVENESS_INTERVAL: Duration = Duration::from_secs(2);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// A client of the agent's API. Each request opens a new connection.
+#[derive(Clone)]
+pub struct Client {
+    socket: PathBuf,
+    deadline: Duration,
+    /// Whether a request fails before its deadline if the agent responds to nothing.
+    checks_liveness: bool,
+    /// Whether slow requests show a progress line on the terminal.
+    shows_progress: bool,
+}
+
+impl Client {
+    pub fn new(socket: &Path) -> Self {
+        let socket = socket.into();
+        Self { socket, deadline: DEADLINE, checks_liveness: false, shows_progress: false }
+    }
+
+    /// Returns a client that gives up early on a frozen agent, and shows a progress line on the
+    /// terminal for requests that take longer than a second.
+    pub fn for_command(socket: &Path) -> Self {
+        Self { checks_liveness: true, shows_progress: true, ..Self::new(socket) }
+    }
+
+    /// Returns a copy of the client whose requests may take `extra` time.
+    pub fn with_extra_time(&self, extra: Duration) -> Self {
+        Self { deadline: self.deadline.saturating_add(extra), ..self.clone() }
+    }
+
+    /// Returns a copy of the client without the progress line, for requests that are expected to be
+    /// slow.
+    pub fn without_progress(&self) -> Self {
+        Self { shows_progress: false, ..self.clone() }
+    }
+
+    /// Returns the directory that contains the agent's sockets.
+    pub fn directory(&self) -> &Path {
+        self.socket.parent().unwrap_or_else(|| Path::new("/"))
+    }
+
+    pub async fn get<A: DeserializeOwned>(&self, path: &str) -> Result<A, ClientError> {
+        self.call(Method::GET, path, Bytes::new()).await
+    }
+
+    pub async fn post<A: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<A, ClientError> {
+        let body = serde_json::to_vec(body).expect("requests serialise to JSON");
+        self.call(Method::POST, path, body.into()).await
+    }
+
+    pub async fn patch<A: DeserializeOwned>(
+        &self,
+        path: &str,
+        body: &impl Serialize,
+    ) -> Result<A, ClientError> {
+        let body = serde_json::to_vec(body).expect("requests serialise to JSON");
+        self.call(Method::PATCH, path, body.into()).await
+    }
+
+    pub async fn delete<A: DeserializeOwned>(&self, path: &str) -> Result<A, ClientError> {
+        self.call(Method::DELETE, path, Bytes::new()).await
+    }
+
+    /// Sends a `GET` request and returns the raw status, content type and body, even for an error
+    /// status.
+    pub async fn forward(
+        &self,
+        path: &str,
+    ) -> Result<(StatusCode, HeaderValue, Bytes), ClientError> {
+        let (head, body) = self.exchange(Method::GET, path, Bytes::new()).await?;
+        let kind = head.headers.get(CONTENT_TYPE).cloned();
+        Ok((head.status, kind.unwrap_or(HeaderValue::from_static("text/plain")), body))
+    }
+
+    async fn call<A: DeserializeOwned>(
+        &self,
+        method: Method,
+        path: &str,
+        body: Bytes,
+    ) -> Result<A, ClientError> {
+        let response = self.exchange(method, path, body);
+        let (Parts { status, .. }, body) = if self.shows_progress {
+            progress::show("waiting for the agent", response).await
+        } else {
+            response.await
+        }?;
+        if !status.is_success() {
+            let problem = serde_json::from_slice(&body).unwrap_or_else(|_| Problem {
+                error: format!("{status}: {}", String::from_utf8_lossy(&body)),
+                field: None,
+            });
+            return Err(ClientError::Refused { status, problem });
+        }
+        serde_json::from_slice(&body).map_err(ClientError::Answer)
+    }
+
+    async fn exchange(
+        &self,
+        method: Method,
+        path: &str,
+        body: Bytes,
+    ) -> Result<(Parts, Bytes), ClientError> {
+        let started = Instant::now();
+        tokio::select! {
+            biased;
+            response = Box::pin(self.send(method.clone(), path, body)) => return response,
+            () = self.stops_responding(), if self.checks_liveness => {}
+            () = time::sleep(self.deadline) => {}
+        }
+        let path = path.split('?').next().unwrap_or(path).to_owned();
+        Err(ClientError::TimedOut { method, path, waited: started.elapsed() })
+    }
+
+    /// Completes when the agent fails to respond to a request that needs no work.
+    async fn stops_responding(&self) {
+        loop {
+            time::sleep(LIVENESS_INTERVAL).await;
+            // Every release responds with 404. An agent that is shutting down refuses the
+            // connection, but still completes the requests that it has accepted.
+            let check = Box::pin(self.send(Method::GET, "/", Bytes::new()));
+            if time::timeout(LIVENESS_TIMEOUT, check).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn send(
+        &self,
+        method: Method,
+        path: &str,
+        body: Bytes,
+    ) -> Result<(Parts, Bytes), ClientError> {
+        let stream = UnixStream::connect(&self.socket)
+            .await
+            .map_err(|source| ClientError::connecting(&self.socket, source))?;
+        exchange(stream, method, path, body).await
+    }
+}
+
+async fn exchange(
+    stream: UnixStream,
+    method: Method,
+    path: &str,
+    body: Bytes,
+) -> Result<(Parts, Bytes), ClientError> {
+    let request = Request::builder()
+        .method(method)
+        .uri(path)
+        .header("host", "weft")
+        .header("content-type", "application/json")
+        .body(Full::new(body))
+        .expect("callers percent-encode the path");
+    let (mut sender, connection) =
+        http1::handshake(TokioIo::new(stream)).await.map_err(ClientError::Broken)?;
+    let send = async {
+        let (head, body) = sender.send_request(request).await?.into_parts();
+        Ok((head, body.collect().await?.to_bytes()))
+    };
+    // A hyper connection makes progress only while it is polled, so poll it until the response is
+    // complete.
+    tokio::pin!(connection, send);
+    let mut open = true;
+    loop {
+        tokio::select! {
+            answer = &mut send => return answer.map_err(ClientError::Broken),
+            _ = &mut connection, if open => open = false,
+        }
+    }
+}
+
+/// Percent-encodes one path segment or query value (RFC 3986 §2.3).
+pub fn encode(text: &str) -> String {
+    const RESERVED: &AsciiSet =
+        &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
+    utf8_percent_encode(text, RESERVED).to_string()
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum ClientError {
+    #[error(
+        "cannot connect to the agent at {}; start it with `systemctl start weft` or `weft \
+         agent`, or pass its socket with --socket",
+        socket.display()
+    )]
+    Unreachable { socket: PathBuf, source: io::Error },
+    #[error(
+        "this host is not in a cluster yet; run `weft up` to create one, or `weft node add` on a \
+         member to add this host"
+    )]
+    NotJoined,
+    #[error(
+        "permission denied on {}; run the command as root, or as a member of the group set \
+         as socket_group in the agent's configuration",
+        socket.display()
+    )]
+    Denied { socket: PathBuf },
+    #[error("{}", .problem.error)]
+    Refused { status: StatusCode, problem: Problem },
+    #[error(
+        "the connection to the agent broke before the response was complete; check `journalctl \
+     -u weft`, then try again"
+    )]
+    Broken(#[source] hyper::Error),
+    #[error(
+        "the agent did not respond to {method} {path} within {} s{}; check `systemctl status \
+         weft` and `journalctl -u weft`",
+        waited.as_secs(),
+        if method.is_safe() { "" } else { ", and may still apply the change" }
+    )]
+    TimedOut { method: Method, path: String, waited: Duration },
+    #[error(
+        "cannot parse the agent's response; the agent and this command may be different versions"
+    )]
+    Answer(#[source] serde_json::Error),
+}
+
+impl ClientError {
+    /// Classifies a failure to connect to the agent's socket.
+    fn connecting(socket: &Path, source: io::Error) -> Self {
+        let socket = socket.to_owned();
+        let identity = Path::new(DEFAULT_STATE_DIR).join("identity");
+        match source.kind() {
+            io::ErrorKind::PermissionDenied => Self::Denied { socket },
+            io::ErrorKind::NotFound if matches!(identity.try_exists(), Ok(false)) => {
+                Self::NotJoined
+            }
+            _ => Self::Unreachable { socket, source },
+        }
+    }
+
+    /// Returns whether the request failed before it reached an agent.
+    pub fn is_unreachable(&self) -> bool {
+        matches!(self, Self::Unreachable { .. } | Self::NotJoined | Self::Denied { .. })
+    }
+
+    /// Returns whether the agent is unreachable or does not respond.
+    pub fn is_unanswered(&self) -> bool {
+        self.is_unreachable() || matches!(self, Self::TimedOut { .. })
+    }
+
+    /// Returns the HTTP status and error body if the agent rejected the request.
+    pub fn refusal(&self) -> Option<(StatusCode, &Problem)> {
+        match self {
+            Self::Refused { status, problem } => Some((*status, problem)),
+            Self::Unreachable { .. }
+            | Self::NotJoined
+            | Self::Denied { .. }
+            | Self::Broken(_)
+            | Self::TimedOut { .. }
+            | Self::Answer(_) => None,
+        }
+    }
+
+    /// Returns whether the agent responded with 409 Conflict and named `field` as the cause.
+    pub fn is_conflict_of(&self, field: &str) -> bool {
+        let of_field = |(_, problem): (_, &Problem)| problem.field.as_deref() == Some(field);
+        self.is_conflict() && self.refusal().is_some_and(of_field)
+    }
+
+    /// Returns whether the agent responded with 404 Not Found.
+    pub fn is_missing(&self) -> bool {
+        self.refusal().is_some_and(|(status, _)| status == StatusCode::NOT_FOUND)
+    }
+
+    /// Returns whether the agent responded with 409 Conflict.
+    pub fn is_conflict(&self) -> bool {
+        self.refusal().is_some_and(|(status, _)| status == StatusCode::CONFLICT)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::{io::AsyncWriteExt as _, net::UnixListener};
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn frozen_agent_fails_a_command_early_and_a_plugin_at_the_deadline() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("weft.sock");
+        let _frozen = UnixListener::bind(&socket).unwrap();
+        let command = Client::for_command(&socket).without_progress();
+        let read = command.get::<()>("/v1/events?wait=30").await.unwrap_err().to_string();
+        assert!(read.contains("did not respond to GET /v1/events within 12 s;"), "{read}");
+        let write = Client::new(&socket).post::<()>("/v1/endpoints", &()).await.unwrap_err();
+        let expected = "POST /v1/endpoints within 120 s, and may still apply the change";
+        assert!(write.to_string().contains(expected), "{write}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_request_to_a_live_agent_lasts_until_its_deadline() {
+        let directory = tempfile::tempdir().unwrap();
+        let socket = directory.path().join("weft.sock");
+        let listener = UnixListener::bind(&socket).unwrap();
+        let agent = async {
+            let _slow = listener.accept().await.unwrap();
+            loop {
+                let (mut check, _) = listener.accept().await.unwrap();
+                check.readable().await.unwrap();
+                let _ = check.write_all(b"HTTP/1.1 404 \r\ncontent-length: 0\r\n\r\n").await;
+            }
+        };
+        // The paused clock would otherwise jump to a timeout while a socket is ready.
+        let small_steps = async {
+            loop {
+                time::sleep(Duration::from_millis(100)).await;
+            }
+        };
+        let client = Client::for_command(&socket).without_progress().with_extra_time(DEADLINE);
+        let error = tokio::select! {
+            response = client.get::<()>("/v1/check") => response.unwrap_err(),
+            _ = async { tokio::join!(agent, small_steps) } => unreachable!(),
+        };
+        assert!(error.to_string().contains("within 240 s"), "{error}");
+    }
+
+    #[test]
+    fn encode_escapes_reserved_characters() {
+        assert_eq!(encode("a/b?c d"), "a%2Fb%3Fc%20d");
+        assert_eq!(encode("shop_web-1.x~"), "shop_web-1.x~");
+    }
+}

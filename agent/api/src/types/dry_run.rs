@@ -1,0 +1,82 @@
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use weft_control::apply::Change;
+use weft_model::{Label, Network, Publication};
+
+use super::{CreatePolicy, Observations, PolicyStatus};
+
+/// The body of `POST /v1/dry-run`.
+#[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
+#[serde(deny_unknown_fields)]
+pub struct DryRun {
+    /// The changes to try, in order. Each sees the result of the earlier ones.
+    pub changes: Vec<Change>,
+    /// Whether to collect the observed flows that the changes would break, from all hosts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub flows: bool,
+}
+
+/// The result that the changes of a dry run would have.
+#[derive(Clone, Debug, Default, Deserialize, JsonSchema, Serialize)]
+pub struct DryRunOutcome {
+    /// The first change that the agent would refuse. If present, the other fields are empty.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub refused: Option<RefusedChange>,
+    /// All networks after the changes.
+    pub networks: Vec<Network>,
+    /// All policies after the changes, without packet counts.
+    pub policies: Vec<PolicyStatus>,
+    /// The observed flows that pass now and that the changed policies would deny, if requested.
+    /// Those with an unknown end are included, and have no `current_verdict`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub broken: Option<Observations>,
+    /// The containers to which the changes would make DNS refuse unlisted external names. The other
+    /// fields do not include the policies that keep their names resolving.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub name_refusals: Vec<NameRefusal>,
+    /// The ports that container labels publish now, and that the changes would close or give to
+    /// other containers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub closed_ports: Vec<ClosedPort>,
+}
+
+/// A port that a service from labels would lose.
+#[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
+pub struct ClosedPort {
+    pub network: Label,
+    pub service: Label,
+    pub publication: Publication,
+}
+
+/// The start of the refusal of unlisted external names, for the containers of one selector.
+#[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
+pub struct NameRefusal {
+    pub network: Label,
+    pub source: String,
+    /// The unlisted names that the containers have resolved.
+    pub used: Vec<String>,
+    /// The policies that keep those names resolving. A request that adds a policy without an owner
+    /// adds them first. Empty for more than 64 names, and while a node does not support them.
+    pub policies: Vec<CreatePolicy>,
+    /// The reasons why `used` may be incomplete.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gaps: Vec<String>,
+}
+
+impl NameRefusal {
+    /// Returns the changes that add `policies` in a dry run.
+    pub fn changes(&self) -> impl Iterator<Item = Change> {
+        self.policies.iter().map(|CreatePolicy(policy)| Change::AddPolicy {
+            network: self.network.clone(),
+            owner: Label::standing_for("dry-run"),
+            policy: policy.clone(),
+        })
+    }
+}
+
+#[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
+pub struct RefusedChange {
+    /// The position in `changes`, from 0.
+    pub index: usize,
+    pub error: String,
+}

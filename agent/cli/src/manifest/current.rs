@@ -1,0 +1,56 @@
+//! The declarations that the cluster has now, in the form of the requests that create them.
+
+use weft_api::types::{
+    CreateService, NetworkState, NetworkStatus, PolicyStatus, ServiceDetails, ServiceMode, Vip,
+};
+use weft_control::{
+    apply::{Current, Existing, ServiceEntry},
+    services::options::Options,
+};
+
+use crate::Client;
+
+/// Reads the declarations from the agent. Omits services that only labels define.
+pub(crate) async fn fetch(agent: &Client) -> anyhow::Result<Current> {
+    let mut networks: Vec<NetworkStatus> = agent.get("/v1/networks").await?;
+    let services: Vec<ServiceDetails> = agent.get("/v1/services").await?;
+    let policies: Vec<PolicyStatus> = agent.get("/v1/policies").await?;
+    networks.retain(|status| status.state == NetworkState::Ready);
+    networks.sort_by(|one, other| one.network.name.cmp(&other.network.name));
+    let existing = networks.into_iter().map(|status| {
+        let id = status.network.id;
+        let services = services.iter().filter(|service| service.network_id == id);
+        // A network with `icc=false` lists a policy that is part of its definition. A learning policy
+        // is temporary.
+        let policies = policies.iter().filter(|policy| {
+            policy.network_id == id
+                && !policy.policy.rule().is_learning()
+                && policy.name.as_str() != weft_control::projection::ISOLATION
+        });
+        Existing {
+            network: status.network,
+            settings: status.settings,
+            endpoints: status.endpoints.len(),
+            services: services.filter_map(definition).collect(),
+            policies: policies.map(|it| (it.name.clone(), it.policy.clone())).collect(),
+        }
+    });
+    Ok(Current(existing.collect()))
+}
+
+fn definition(status: &ServiceDetails) -> Option<ServiceEntry> {
+    let request = CreateService {
+        vip: match status.mode {
+            ServiceMode::Implied => return None,
+            ServiceMode::Dnsrr => Vip::None,
+            ServiceMode::Vip if status.vips.is_empty() => Vip::Auto,
+            ServiceMode::Vip => Vip::Addresses(status.vips.clone()),
+        },
+        ports: status.ports.clone(),
+        check: status.check.clone(),
+        published: status.published.iter().map(|port| port.publication).collect(),
+        labels: status.labels.clone(),
+        ..CreateService::new(status.name.clone(), status.network.to_string())
+    };
+    Some(ServiceEntry::new(request, Options::of(&status.status)))
+}

@@ -1,0 +1,240 @@
+//! Parses every `weft` command in the product's messages and help with the real parser.
+//!
+//! A command in backticks is a *remedy* if it follows a word such as "run", or has a value. It must then
+//! parse whole. Any other is a *mention*, whose command and options must exist.
+
+use std::{fs, path::Path};
+
+use clap::{
+    Command, CommandFactory as _,
+    error::{ContextKind, ErrorKind},
+};
+
+use crate::{Cli, network_flag::as_positional};
+
+const IMPERATIVES: [&str; 5] = ["run", "running", "try", "use", "with"];
+
+#[test]
+fn commands_in_messages_parse() {
+    let (mut checker, root) = (Checker::new(), Path::new(env!("CARGO_MANIFEST_DIR")).join("../.."));
+    for directory in ["agent", "dns", "gossip", "vxlan"] {
+        checker.directory(&root.join(directory));
+    }
+    assert!(checker.count > 250, "only {} commands were found", checker.count);
+    assert!(checker.faults.is_empty(), "{}", checker.faults.join("\n"));
+}
+
+#[test]
+fn commands_in_help_parse() {
+    let mut checker = Checker::new();
+    checker.help(&Cli::command());
+    assert!(checker.count > 150, "only {} commands were found", checker.count);
+    assert!(checker.faults.is_empty(), "{}", checker.faults.join("\n"));
+}
+
+#[test]
+fn faulty_commands_are_found() {
+    for (source, is_valid) in [
+        (r#"f("see the output of `weft network rm --force`")"#, true),
+        (r#"f("run `weft node rm NODE`", '"')"#, true),
+        (r#"command!("weft policy allow {} --port {}", a, b).option("to-cidr", c)"#, true),
+        (r#"f("remove it with `weft network rm`")"#, false),
+        (r#"f("see the output of `weft network list-all`")"#, false),
+        (r#"f("see `weft ps --colour`")"#, false),
+        (r#"f("`weft policy allow app --port 70000`")"#, false),
+        (r#"f("run `weft node rm {name}`")"#, false),
+        (r#"command!("weft policy rm {}", network)"#, false),
+        (r#"command!("weft drain {}", name).flag("undone", true)"#, false),
+    ] {
+        let mut checker = Checker::new();
+        checker.source("test", source);
+        assert_eq!(checker.faults.is_empty(), is_valid, "{source}: {:?}", checker.faults);
+    }
+}
+
+struct Checker {
+    parser: Command,
+    count: usize,
+    faults: Vec<String>,
+}
+
+impl Checker {
+    fn new() -> Self {
+        let mut parser = Cli::command();
+        parser.build();
+        Self { parser, count: 0, faults: Vec::new() }
+    }
+
+    fn directory(&mut self, directory: &Path) {
+        for entry in fs::read_dir(directory).unwrap() {
+            let path = entry.unwrap().path();
+            let name = path.file_name().unwrap().to_str().unwrap();
+            if name.contains("tests") || ["target", "printed_commands.rs"].contains(&name) {
+                continue;
+            }
+            if path.is_dir() {
+                self.directory(&path);
+            } else if name.ends_with(".rs") {
+                let text = fs::read_to_string(&path).unwrap();
+                let product = text.split("#[cfg(test)]\nmod tests {").next().unwrap();
+                self.source(&path.display().to_string(), product);
+            }
+        }
+    }
+
+    fn source(&mut self, place: &str, code: &str) {
+        let mut template = None;
+        for (before, text) in literals(code) {
+            if before.ends_with("command!(") {
+                template = text.starts_with("weft ").then(|| text.clone());
+                template.iter().for_each(|line| self.remedy(place, line));
+            } else if let Some(line) = &template
+                && (before.ends_with(".option(") || before.ends_with(".flag("))
+            {
+                let value = if before.ends_with(".option(") { " {}" } else { "" };
+                self.remedy(place, &format!("{line} --{text}{value}"));
+            } else {
+                self.message(place, &text);
+            }
+        }
+    }
+
+    fn help(&mut self, command: &Command) {
+        let arguments = command.get_arguments().flat_map(|it| [it.get_help(), it.get_long_help()]);
+        let own = [command.get_about(), command.get_long_about(), command.get_after_help()];
+        for text in own.into_iter().chain(arguments).flatten().map(ToString::to_string) {
+            self.message(command.get_name(), &text);
+            text.lines().filter_map(example).for_each(|it| self.remedy(command.get_name(), it));
+        }
+        command.get_subcommands().for_each(|it| self.help(it));
+    }
+
+    fn message(&mut self, place: &str, text: &str) {
+        let parts = Vec::from_iter(text.split('`'));
+        for pair in parts.chunks_exact(2).filter(|pair| pair[1].starts_with("weft ")) {
+            let (before, line) = (pair[0].split_whitespace().last().unwrap_or_default(), pair[1]);
+            if line.contains('{') {
+                self.faults.push(format!("{place}: `{line}`: build it with `command!`"));
+            } else if IMPERATIVES.contains(&&*before.to_lowercase()) || !self.is_mention(line) {
+                self.remedy(place, line);
+            } else {
+                self.count += 1;
+            }
+        }
+    }
+
+    /// Returns whether `line` has only a command and some of its options.
+    fn is_mention(&self, line: &str) -> bool {
+        let mut command = &self.parser;
+        line.split_whitespace().skip(1).all(|word| match command.find_subcommand(word) {
+            Some(inner) => {
+                command = inner;
+                true
+            }
+            None => command.get_arguments().any(|it| {
+                it.get_long().is_some_and(|long| word == format!("--{long}"))
+                    || it.get_short().is_some_and(|short| word == format!("-{short}"))
+            }),
+        })
+    }
+
+    fn remedy(&mut self, place: &str, line: &str) {
+        self.count += 1;
+        if let Err(why) = self.parse(line) {
+            self.faults.push(format!("{place}: `{line}`: {why}"));
+        }
+    }
+
+    /// Parses `line`, with the first sample that each placeholder accepts.
+    fn parse(&mut self, line: &str) -> Result<(), String> {
+        let words = shlex::split(line).ok_or("it has an unclosed quote")?;
+        let mut samples = vec![0; words.len()];
+        loop {
+            let fill = |(at, word): (usize, &String)| filled(word, at, samples[at]);
+            let line = Vec::from_iter(words.iter().enumerate().map(fill));
+            let arguments = as_positional(line.iter().map(Into::into).collect());
+            let error = match self.parser.try_get_matches_from_mut(arguments) {
+                Err(error) if error.kind() != ErrorKind::DisplayHelp => error,
+                Ok(_) | Err(_) => return Ok(()),
+            };
+            let value = error.get(ContextKind::InvalidValue).map(ToString::to_string);
+            let is_culprit =
+                |at: &usize| line[*at] != words[*at] && Some(&line[*at]) == value.as_ref();
+            match (0..words.len()).find(is_culprit) {
+                Some(at) if samples[at] + 1 < SAMPLES => samples[at] += 1,
+                Some(_) | None => return Err(error.to_string().split("\n\n").take(1).collect()),
+            }
+        }
+    }
+}
+
+const SAMPLES: usize = 6;
+
+/// Replaces `{}`, or a word in capitals such as `NODE`, with a value that only this word has.
+fn filled(word: &str, at: usize, sample: usize) -> String {
+    let values: [String; SAMPLES] = [
+        format!("name{at}"),
+        format!("80{at}"),
+        format!("192.0.2.{at}"),
+        format!("192.0.{at}.0/24"),
+        format!("192.0.2.{at}:6790"),
+        "tcp".to_owned(),
+    ];
+    let is_placeholder =
+        word.len() > 1 && word.bytes().all(|it| it.is_ascii_uppercase() || it == b'_');
+    if is_placeholder { values[sample].clone() } else { word.replace("{}", &values[sample]) }
+}
+
+/// Returns the `weft` command in a line of examples, without the shell syntax around it.
+fn example(line: &str) -> Option<&str> {
+    let (before, _) = line.strip_prefix("  ")?.split_once("weft ")?;
+    let starts =
+        before.is_empty() || ["# ", "| ", "; ", "$("].iter().any(|it| before.ends_with(it));
+    let rest = &line[2 + before.len()..];
+    let end = [" | ", " > ", " < ", " && ", ")"].iter().filter_map(|it| rest.find(it)).min();
+    starts.then(|| &rest[..end.unwrap_or(rest.len())])
+}
+
+/// Returns the string literals of Rust code, each with the code before it.
+fn literals(code: &str) -> Vec<(&str, String)> {
+    let (mut all, mut at) = (Vec::new(), 0);
+    while let Some(found) = code[at..].find(['"', '/', '\'']) {
+        let (before, rest) = code.split_at(at + found);
+        let length = if rest.starts_with("//") {
+            rest.find('\n').unwrap_or(rest.len())
+        } else if let Some(quote) =
+            ["'\"'", "'\\\"'", "'/'"].iter().find(|it| rest.starts_with(**it))
+        {
+            quote.len()
+        } else if rest.starts_with('"') {
+            let (text, length) = literal(before, rest);
+            all.push((before.trim_end(), text));
+            length
+        } else {
+            1
+        };
+        at += found + length;
+    }
+    all
+}
+
+/// Returns the value and the length of the literal at the start of `rest`.
+fn literal(before: &str, rest: &str) -> (String, usize) {
+    let hashes = &before[before.trim_end_matches('#').len()..];
+    if before[..before.len() - hashes.len()].ends_with('r') {
+        let end = rest[1..].find(&format!("\"{hashes}")).unwrap();
+        return (rest[1..=end].to_owned(), end + 2);
+    }
+    let (mut text, mut characters) = (String::new(), rest.char_indices().skip(1).peekable());
+    loop {
+        match characters.next().unwrap() {
+            (at, '"') => return (text, at + 1),
+            (_, '\\') => match characters.next().unwrap().1 {
+                '\n' => while characters.next_if(|(_, it)| it.is_whitespace()).is_some() {},
+                'n' => text.push('\n'),
+                other => text.push(other),
+            },
+            (_, other) => text.push(other),
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Reads which floating addresses the local containers have assigned to their interfaces.
+//!
+//! A container announces an address when it takes it, but sends nothing when it releases it. The
+//! agent polls, because a netlink subscription would keep the container's namespace alive.
+
+use std::{net::IpAddr, sync::Arc, time::Duration};
+
+use tokio::task::spawn_blocking;
+use tokio_util::sync::CancellationToken;
+use weft_control::{
+    FloatingReading, Snapshot,
+    state::{EndpointState, LocalEndpoint},
+};
+use weft_host::sandbox::Locate as _;
+
+use super::{Control, Snapshots};
+use crate::host::{clock, netns_state::NetnsState};
+
+const INTERVAL: Duration = Duration::from_millis(500);
+
+/// Reports the addresses that differ from the endpoints' claims, until `stop`.
+pub(crate) async fn follow(control: Control, mut snapshots: Snapshots, stop: CancellationToken) {
+    let mut tick = clock::every(INTERVAL);
+    let work = async {
+        loop {
+            tick.tick().await;
+            let snapshot = Arc::clone(&snapshots.borrow_and_update());
+            let candidates = candidates(&snapshot);
+            if candidates.is_empty() {
+                match snapshots.changed().await {
+                    Ok(()) => continue,
+                    Err(_) => return,
+                }
+            }
+            let read_all = move || -> Vec<_> {
+                let all = candidates.iter().filter_map(|(local, ips)| read(local, ips)).flatten();
+                all.filter(FloatingReading::contradicts_claim).collect()
+            };
+            let readings = spawn_blocking(read_all).await.unwrap_or_default();
+            // If the update fails, the next poll finds the same difference.
+            if !readings.is_empty()
+                && let Err(error) = control.correct_floating(readings).await
+            {
+                tracing::debug!(%error, "failed to update floating address claims");
+            }
+        }
+    };
+    stop.run_until_cancelled(work).await;
+}
+
+/// Returns the local endpoints that may claim floating addresses, each with those addresses.
+fn candidates(snapshot: &Snapshot) -> Vec<(LocalEndpoint, Vec<IpAddr>)> {
+    let all = snapshot.state.endpoints.by_id.values();
+    all.filter(|local| local.state == EndpointState::Attached)
+        .filter_map(|local| {
+            let network = snapshot.cluster.network(local.endpoint.network)?;
+            let ips: Vec<_> = local.endpoint.may_take(network).collect();
+            (!ips.is_empty()).then(|| (local.clone(), ips))
+        })
+        .collect()
+}
+
+/// Looks for `ips` on the endpoint's interface. Returns `None` if the interface is not found.
+fn read(local: &LocalEndpoint, ips: &[IpAddr]) -> Option<Vec<FloatingReading>> {
+    let endpoint = &local.endpoint;
+    let inside = NetnsState::read(&local.sandbox.path()).ok()?;
+    let mac = Some(endpoint.mac.octets());
+    let own: Vec<_> = inside.interfaces.iter().filter(|(_, link)| link.mac == mac).collect();
+    // An IPv4 address with a label, such as `eth0:1`, is listed under that label.
+    let is_own = |label: &str| own.iter().any(|(name, _)| label.split(':').next() == Some(name));
+    let links = inside.interfaces.iter().filter(|(label, _)| is_own(label));
+    let assigned: Vec<_> = links.flat_map(|(_, link)| &link.addresses).collect();
+    let reading = |ip: &IpAddr| FloatingReading {
+        endpoint: endpoint.id,
+        ip: *ip,
+        claim: endpoint.floating.get(ip).copied(),
+        is_assigned: assigned.iter().any(|net| net.addr() == *ip),
+    };
+    (!own.is_empty()).then(|| ips.iter().map(reading).collect())
+}

@@ -1,0 +1,372 @@
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use tokio::{
+    sync::{broadcast, mpsc, oneshot, watch},
+    time::Instant,
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use weft_control::{
+    CheckResults, Controller, Effect, Event, Fork, KernelResult, Now,
+    limits::MAX_RECORD_BYTES,
+    projection::gateway_ips,
+    request::{Answer, Request, RequestId},
+};
+use weft_desired::{Desired, PortLost};
+use weft_dns::Directory;
+use weft_gossip::{ClusterView, Gossip, PublishError};
+use weft_model::{Chain, Key, NetworkId, Node, SandboxId};
+use weft_storage::off_worker;
+use weft_vxlan::{DataPlane, HostPorts, Parents, Status};
+
+use super::{Control, REQUEST_CAPACITY, Reply, Snapshots, StateFile, kernel::Kernel};
+use crate::{
+    dns::{Listeners, sandboxes::SandboxListeners},
+    findings::Findings,
+    host::clock,
+    snapshots::{Feeds, Input},
+};
+
+/// The interval of the core's timer event, which expires quarantines and retries failed work.
+const TICK: Duration = Duration::from_millis(500);
+
+// A record within the core's limit must fit in a gossip value, in base64 and with its envelope.
+const _: () = assert!(MAX_RECORD_BYTES * 4 / 3 + 1024 <= weft_gossip::MAX_VALUE_BYTES);
+
+/// Channels on which other subsystems send events to the core.
+pub struct Inputs {
+    /// This node's own record, kept current by the underlay watcher.
+    pub node: watch::Receiver<Node>,
+    /// The health check results of local endpoints.
+    pub verdicts: watch::Receiver<Arc<CheckResults>>,
+    /// Local sandboxes that no process or mount refers to any more.
+    pub ended: mpsc::Receiver<SandboxId>,
+}
+
+/// The subsystems that execute the core's effects.
+pub struct Outputs {
+    pub gossip: Gossip,
+    pub plane: DataPlane,
+    pub listeners: Listeners,
+    pub sandbox_listeners: SandboxListeners,
+    pub host_ports: HostPorts,
+    /// The host interfaces that macvlan networks use as parents.
+    pub parents: Parents,
+    pub file: StateFile,
+    /// The desired kernel state. `None` until the core has computed it for the first time.
+    pub desired: watch::Sender<Option<Arc<Desired>>>,
+    pub directory: watch::Sender<Arc<Directory>>,
+    /// The directory that the DNS server uses, which follows `directory`.
+    pub served: watch::Receiver<Arc<Directory>>,
+}
+
+/// The task that owns the [`Controller`], feeds it events and executes its effects.
+pub struct Task {
+    core: Controller,
+    started: Instant,
+    inputs: Inputs,
+    outputs: Outputs,
+    kernel: Kernel,
+    view: watch::Receiver<Arc<ClusterView>>,
+    data_plane: watch::Receiver<Arc<Status>>,
+    requests: mpsc::Receiver<(Request, Reply)>,
+    forks: mpsc::Receiver<oneshot::Sender<Fork>>,
+    results: mpsc::Receiver<KernelResult>,
+    written: (mpsc::Sender<WriteResult>, mpsc::Receiver<WriteResult>),
+    replies: BTreeMap<RequestId, Reply>,
+    next_request: u64,
+    snapshots: Feeds,
+    /// The effects that [`resolve_first`](Self::resolve_first) has left for [`run`](Self::run).
+    deferred: Vec<Effect>,
+    tracker: TaskTracker,
+}
+
+/// The result of writing the state file, with the error message on failure.
+type WriteResult = Result<(), String>;
+
+/// The reason why the task woke up.
+enum Wake {
+    Event(Event),
+    Request(Request, Reply),
+    Fork(oneshot::Sender<Fork>),
+    /// An endpoint's bridge port disappeared. `None` if the channel lagged and the port is unknown.
+    Lost(Option<PortLost>),
+    /// A sandbox no longer exists.
+    Ended(SandboxId),
+    Tick,
+    Stop,
+}
+
+impl Task {
+    /// Creates the task, its request handle and its snapshot channel. Call [`run`](Self::run) to
+    /// start it.
+    pub fn new(
+        core: Controller,
+        inputs: Inputs,
+        outputs: Outputs,
+        tracker: &TaskTracker,
+    ) -> (Self, Control, Snapshots) {
+        Self::reporting_to(core, inputs, outputs, tracker, Findings::of_process())
+    }
+
+    pub(crate) fn reporting_to(
+        core: Controller,
+        inputs: Inputs,
+        outputs: Outputs,
+        tracker: &TaskTracker,
+        findings: Findings,
+    ) -> (Self, Control, Snapshots) {
+        let (request_sender, requests) = mpsc::channel(REQUEST_CAPACITY);
+        let (fork_sender, forks) = mpsc::channel(1);
+        let (snapshots, subscriptions) = Feeds::new(core.snapshot());
+        let control = Control {
+            requests: request_sender,
+            forks: fork_sender,
+            host_ports: outputs.host_ports.clone(),
+            parents: outputs.parents.clone(),
+            subscriptions,
+            findings,
+        };
+        let (results_sender, results) = mpsc::channel(256);
+        let kernel = Kernel {
+            plane: outputs.plane.clone(),
+            host_ports: outputs.host_ports.clone(),
+            parents: outputs.parents.clone(),
+            listeners: outputs.listeners.clone(),
+            sandbox_listeners: outputs.sandbox_listeners.clone(),
+            results: results_sender,
+            findings: control.findings.clone(),
+            tracker: tracker.clone(),
+        };
+        let task = Self {
+            core,
+            started: Instant::now(),
+            view: outputs.gossip.view(),
+            data_plane: outputs.plane.status(),
+            inputs,
+            outputs,
+            kernel,
+            requests,
+            forks,
+            results,
+            written: mpsc::channel(1),
+            replies: BTreeMap::new(),
+            next_request: 0,
+            snapshots,
+            deferred: Vec::new(),
+            tracker: tracker.clone(),
+        };
+        let snapshots = control.follow(Input::Everything);
+        (task, control, snapshots)
+    }
+
+    /// Passes the stored names to the DNS server, and listens on the gateways that already exist.
+    /// The core's other effects wait for [`run`](Self::run).
+    pub(crate) async fn resolve_first(&mut self) {
+        let now = Now { uptime: Duration::ZERO, unix: clock::unix_seconds() };
+        let view = Arc::clone(&self.view.borrow_and_update());
+        let mut effects = self.core.step(now, Event::View(view));
+        if effects.is_empty() {
+            effects = self.core.step(now, Event::Tick);
+        }
+        for effect in effects {
+            match effect {
+                Effect::Resolve(_) => drop(self.execute(effect).await),
+                _ => self.deferred.push(effect),
+            }
+        }
+        let snapshot = self.snapshots.latest();
+        for id in snapshot.state.endpoints.networks() {
+            if let Some(network) = snapshot.cluster.network(id).filter(|it| it.driver.has_gateway())
+            {
+                // After a failure, `listen` tries again once the network is set up.
+                let _ = self.outputs.listeners.listen(id, &gateway_ips(network)).await;
+            }
+        }
+    }
+
+    /// Processes events until `stop` is cancelled.
+    pub async fn run(mut self, mut lost: broadcast::Receiver<PortLost>, stop: CancellationToken) {
+        self.started = Instant::now();
+        let deferred = std::mem::take(&mut self.deferred);
+        self.execute_all(deferred).await;
+        let view = Arc::clone(&self.view.borrow_and_update());
+        self.step(Event::View(view)).await;
+        self.step(Event::Tick).await;
+        let mut listening = self.listen();
+        let mut tick = clock::every(TICK);
+        loop {
+            // Every `select!` branch is cancel-safe, and no branch handler awaits.
+            let wake = tokio::select! {
+                () = stop.cancelled() => Wake::Stop,
+                Some(written) = self.written.1.recv() => Wake::Event(Event::Disk(written)),
+                Some(result) = self.results.recv() => Wake::Event(Event::Kernel(result)),
+                request = self.requests.recv() => match request {
+                    Some((request, reply)) => Wake::Request(request, reply),
+                    None => Wake::Stop,
+                },
+                Some(reply) = self.forks.recv() => Wake::Fork(reply),
+                changed = self.view.changed() => match changed {
+                    Ok(()) => Wake::Event(Event::View(Arc::clone(&self.view.borrow_and_update()))),
+                    Err(_) => Wake::Stop,
+                },
+                Ok(()) = self.inputs.node.changed() => {
+                    Wake::Event(Event::Node(self.inputs.node.borrow_and_update().clone()))
+                }
+                Ok(()) = self.inputs.verdicts.changed() => {
+                    let verdicts = Arc::clone(&self.inputs.verdicts.borrow_and_update());
+                    Wake::Event(Event::Verdicts(verdicts))
+                }
+                Ok(()) = self.data_plane.changed() => {
+                    let status = Arc::clone(&self.data_plane.borrow_and_update());
+                    Wake::Event(Event::DataPlane(status))
+                }
+                lost = lost.recv() => Wake::Lost(lost.ok()),
+                Some(sandbox) = self.inputs.ended.recv() => Wake::Ended(sandbox),
+                _ = tick.tick() => Wake::Tick,
+            };
+            self.cancel_abandoned().await;
+            // Recheck the DNS listeners on the first tick after any event, and on each tick until
+            // all are open.
+            listening &= matches!(wake, Wake::Tick);
+            match wake {
+                Wake::Stop => return,
+                Wake::Event(event) => self.step(event).await,
+                Wake::Request(request, reply) => {
+                    let id = self.next_request_id();
+                    self.replies.insert(id, reply);
+                    self.step(Event::Request(id, request)).await;
+                }
+                Wake::Fork(reply) => drop(reply.send(self.core.fork())),
+                Wake::Lost(Some(lost)) => self.step(Event::PortGone(lost.endpoint)).await,
+                Wake::Ended(sandbox) => {
+                    let state = Arc::clone(&self.snapshots.latest().state);
+                    let all = state.endpoints.by_id.values().map(|local| &local.endpoint);
+                    for endpoint in all.filter(|endpoint| endpoint.sandbox == sandbox) {
+                        self.step(Event::PortGone(endpoint.id)).await;
+                    }
+                }
+                Wake::Lost(None) => self.kernel.begin(weft_control::KernelWork::ListPorts),
+                Wake::Tick => {
+                    if !listening {
+                        listening = self.listen();
+                    }
+                    self.step(Event::Tick).await;
+                }
+            }
+        }
+    }
+
+    fn next_request_id(&mut self) -> RequestId {
+        self.next_request += 1;
+        RequestId(self.next_request)
+    }
+
+    /// Cancels the requests whose callers have stopped waiting for a response.
+    async fn cancel_abandoned(&mut self) {
+        let closed = self.replies.iter().filter(|(_, reply)| reply.is_closed());
+        let closed: Vec<RequestId> = closed.map(|(id, _)| *id).collect();
+        for id in closed {
+            self.replies.remove(&id);
+            self.step(Event::Cancelled(id)).await;
+        }
+    }
+
+    async fn step(&mut self, event: Event) {
+        let now = Now { uptime: self.started.elapsed(), unix: clock::unix_seconds() };
+        let effects = self.core.step(now, event);
+        self.execute_all(effects).await;
+    }
+
+    async fn execute_all(&mut self, effects: Vec<Effect>) {
+        let mut follow_ups = Vec::new();
+        for effect in effects {
+            follow_ups.extend(self.execute(effect).await);
+        }
+        for event in follow_ups {
+            Box::pin(self.step(event)).await;
+        }
+    }
+
+    /// Executes one effect. Returns an event for the core if the outcome is known immediately.
+    async fn execute(&mut self, effect: Effect) -> Option<Event> {
+        match effect {
+            Effect::Persist(state) => {
+                let (file, written) = (self.outputs.file.clone(), self.written.0.clone());
+                self.tracker.spawn(async move {
+                    let outcome = off_worker(move || file.write(&state)).await;
+                    let _ = written.send(outcome.map_err(|error| Chain(&error).to_string())).await;
+                });
+            }
+            Effect::Publish(changes) => {
+                let keys: Vec<Key> = changes.iter().map(|(key, _)| *key).collect();
+                let result = self.outputs.gossip.publish(changes).await;
+                let outcomes = keys.into_iter().map(|key| (key, outcome_for(key, &result)));
+                return Some(Event::Published(outcomes.collect()));
+            }
+            Effect::Program(desired) => drop(self.outputs.desired.send_replace(Some(desired))),
+            Effect::Resolve(directory) => {
+                // A response to an attach may follow, and its client expects the name to resolve.
+                self.outputs.served.mark_unchanged();
+                self.outputs.directory.send_replace(directory);
+                // The wait fails only during shutdown.
+                let _ = self.outputs.served.changed().await;
+            }
+            Effect::Show(snapshot) => {
+                self.outputs.listeners.retain(&snapshot.state.endpoints.networks());
+                self.snapshots.publish(&snapshot);
+            }
+            Effect::Kernel(work) => self.kernel.begin(work),
+            Effect::Answer(id, answer) => {
+                let refused = self.replies.remove(&id)?.send(answer).err();
+                // Release an address whose caller has stopped waiting.
+                if let Some(Ok(Answer::Reservation(reservation))) = refused {
+                    let release = Request::Release(reservation.id);
+                    return Some(Event::Request(self.next_request_id(), release));
+                }
+            }
+        }
+        None
+    }
+
+    /// Starts DNS listeners on the gateways of all networks with local endpoints. This also
+    /// replaces sockets that were lost when a network's namespace was deleted externally.
+    ///
+    /// Returns `true` if all listeners were already running.
+    fn listen(&self) -> bool {
+        let snapshot = self.snapshots.latest();
+        let plane = Arc::clone(&self.data_plane.borrow());
+        let is_programmed = |id: &NetworkId| {
+            plane.networks.get(id).is_some_and(|network| network.in_force.forwarding.is_some())
+        };
+        let failed = self.outputs.listeners.faults();
+        let mut all = true;
+        for id in snapshot.state.endpoints.networks().into_iter().filter(is_programmed) {
+            let Some(network) = snapshot.cluster.network(id) else { continue };
+            let gateways = gateway_ips(network);
+            // Sockets outlive a namespace that is only remounted. A retry then clears the failure.
+            let is_up =
+                !failed.contains_key(&id) && self.outputs.listeners.is_serving(id, &gateways);
+            if !network.driver.has_gateway() || is_up {
+                continue;
+            }
+            all = false;
+            let (listeners, name) = (self.outputs.listeners.clone(), network.name.clone());
+            self.tracker.spawn(async move {
+                listeners.keep_listening_named(id, name.as_str(), &gateways).await
+            });
+        }
+        all
+    }
+}
+
+/// Extracts the outcome for one key from the result of publishing a batch.
+fn outcome_for(key: Key, batch: &Result<(), PublishError>) -> Result<(), String> {
+    match batch {
+        Ok(()) => Ok(()),
+        Err(PublishError::Refused(refused)) => {
+            let error = refused.0.iter().find(|error| error.key() == key);
+            error.map_or(Ok(()), |error| Err(error.to_string()))
+        }
+        Err(error) => Err(error.to_string()),
+    }
+}

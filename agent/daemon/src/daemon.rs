@@ -1,0 +1,293 @@
+//! Starts the agent's subsystems, connects them with channels, and shuts them down.
+//!
+//! The subsystems start in dependency order:
+//!
+//! 1. `data_plane`: the encrypted tunnel and the kernel reconcilers.
+//! 2. `controller`: the pure core, restored from the state directory.
+//! 3. `cluster`: the QUIC transport and gossip, which publish the core's records.
+//! 4. `resolver`: the DNS server, with the stored names.
+//! 5. `workloads`: the Docker plugin, health checks and draining.
+//! 6. The [`control`] task, which connects the core to the others. It starts once the containers
+//!    have DNS, because the reconcilers' first passes would compete with that for the CPU.
+//! 7. `http`: the API and the metrics listener.
+
+mod controller;
+mod cluster;
+mod data_plane;
+mod forwarding;
+mod http;
+mod panics;
+mod resolver;
+mod shutdown;
+mod workloads;
+
+use std::{net::SocketAddr, pin::Pin, sync::Arc};
+
+use sd_notify::NotifyState;
+use tokio::sync::watch;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use weft_control::CheckResults;
+use weft_gossip::{Gossip, identity::Identity, quic::QuicCarrier};
+use weft_host::{
+    config::{Config, Extras},
+    logging, socket,
+    underlay_address::{self, Selection},
+};
+use weft_model::EndpointId;
+use weft_vxlan::{Namespace, probe_unless_restarted};
+
+use self::{
+    cluster::{Cluster, StoredCluster},
+    controller::Restored,
+    data_plane::LocalHost,
+    resolver::Resolver,
+    shutdown::{Exit, Signals, notify},
+    workloads::Workloads,
+};
+use crate::{
+    control::{self, Inputs, Outputs},
+    engines::docker::Docker,
+    findings::Findings,
+    host::{restart, state_dir::StateLock, underlay},
+    observe::{
+        denied_requests, diagnosis::Diagnosis, events, exits::Exits, flows::Recorder, limits,
+        status::Report,
+    },
+    server::Api,
+    snapshots::Input,
+};
+
+/// Runs the agent until it receives SIGTERM or SIGINT.
+///
+/// # Errors
+///
+/// Fails if a subsystem cannot start, or if the state directory turns out to be a stale copy.
+pub fn run(config: Config) -> anyhow::Result<()> {
+    let sets_pool = config.uplink_pool != Config::default().uplink_pool;
+    run_with(config, Extras { sets_pool, ..Extras::default() }, Findings::of_process())
+}
+
+/// Like [`run`], with the settings that `config` has no field for.
+#[doc(hidden)]
+pub fn run_with_extras(config: Config, extras: Extras) -> anyhow::Result<()> {
+    run_with(config, extras, Findings::default())
+}
+
+fn run_with(config: Config, extras: Extras, findings: Findings) -> anyhow::Result<()> {
+    logging::start();
+    panics::exit_on_panic();
+    weft_vxlan::limits::raise();
+    // The lock outlives the runtime, which waits for the writes in progress when it is dropped.
+    let mut lock = None;
+    // Traffic is handled on dedicated threads. With a second worker here, each gossip packet would
+    // wake both, which raises the idle CPU use by a fifth.
+    let runtime =
+        tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
+    let error = match runtime.block_on(serve(config, extras, findings, &mut lock)) {
+        Ok(Exit::Stopped) => return Ok(()),
+        Ok(Exit::AddressChanged) => {
+            panics::block_on_panic();
+            anyhow::Error::from(restart::start_anew()).context("cannot restart the agent")
+        }
+        Err(error) => error,
+    };
+    // Tasks are still running. Shutting the runtime down would cancel their blocking work, which
+    // they would report as a panic instead of this error.
+    std::mem::forget((runtime, lock));
+    Err(error)
+}
+
+async fn serve(
+    config: Config,
+    extras: Extras,
+    findings: Findings,
+    lock: &mut Option<StateLock>,
+) -> anyhow::Result<Exit> {
+    let signals = Signals::register()?;
+    let identity = Identity::load(&config.state_dir)?;
+    // Take the lock and the socket first, so that a second agent fails before it changes anything.
+    *lock = Some(StateLock::wait(&config.state_dir).await?);
+    let socket = socket::bind(&config.socket, config.socket_group.as_deref()).await?;
+    let host = Namespace::current()?;
+    let missing: Vec<_> = probe_unless_restarted(&host).iter().map(ToString::to_string).collect();
+    anyhow::ensure!(
+        missing.is_empty(),
+        "this host does not meet weft's requirements: {}",
+        missing.join("; ")
+    );
+    let (advertise, selection) = underlay_address::configured(&config, &host)?;
+    config.refuse_port_clash(advertise.port())?;
+    let (tracker, stop) = (TaskTracker::new(), CancellationToken::new());
+
+    let env = Environment {
+        config,
+        extras,
+        identity,
+        host,
+        advertise,
+        selection,
+        findings,
+        tracker,
+        stop,
+    };
+    let agent = Agent::start(&env).await?;
+
+    http::start(&env, &agent.api, socket).await?;
+    resolver::send_keepalives(&agent.api.report.listeners).await;
+    notify(&[NotifyState::Ready]);
+    let socket = &env.config.socket;
+    tracing::info!(node = %env.identity.name(), %advertise, socket = %socket.display(), "ready");
+
+    let outcome = agent.wait(signals).await;
+    if matches!(outcome, Ok(Exit::AddressChanged)) {
+        return outcome;
+    }
+    notify(&[NotifyState::Stopping]);
+    agent.stop(&env).await;
+    let _ = std::fs::remove_file(socket);
+    outcome
+}
+
+/// The inputs that all subsystems share at startup.
+struct Environment {
+    config: Config,
+    extras: Extras,
+    identity: Identity,
+    /// The host's network namespace.
+    host: Namespace,
+    advertise: SocketAddr,
+    selection: Selection,
+    findings: Findings,
+    tracker: TaskTracker,
+    stop: CancellationToken,
+}
+
+impl Environment {
+    /// Spawns a tracked task. Its token is cancelled at shutdown.
+    fn spawn<F>(&self, task: impl FnOnce(CancellationToken) -> F)
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        let task = task(self.stop.child_token());
+        // Boxed, because tokio's code for a task is compiled again for each type.
+        let task: Pin<Box<dyn Future<Output = ()> + Send>> = Box::pin(async { drop(task.await) });
+        self.tracker.spawn(task);
+    }
+}
+
+/// Handles to the running subsystems.
+struct Agent {
+    api: Api,
+    gossip: Gossip,
+    carrier: Arc<QuicCarrier>,
+    /// `None` if the Docker plugin is disabled.
+    docker: Option<Docker>,
+    /// Cancelled when the host's underlay address changes.
+    address_changed: CancellationToken,
+    /// The stored endpoints that had no port at startup. The core reconnects them.
+    reconnected: Vec<EndpointId>,
+}
+
+impl Agent {
+    async fn start(env: &Environment) -> anyhow::Result<Self> {
+        let stored = StoredCluster::load(env)?;
+        let LocalHost { watcher, mut observed, encryption, plane, parents, desired } =
+            LocalHost::start(env, &stored.seeds)?;
+        let Restored { core, file, reconnected, previous, reserved } =
+            controller::restore(env, &plane, &encryption, &mut observed.node, &stored).await?;
+        let watcher = watcher.reserving(reserved);
+        let Cluster { gossip, carrier, revoked, tokens, decisions_kept, local } =
+            Cluster::start(env, stored, &core, &encryption)?;
+
+        let (node, node_updates) = watch::channel(observed.node);
+        let node_updates = cluster::complete_node_records(env, &carrier, &gossip, node_updates);
+        let (resolvers, resolver_updates) = watch::channel(observed.resolvers);
+        let address_changed = CancellationToken::new();
+        let sources = underlay::Sources { view: gossip.view(), paths: plane.paths() };
+        let state_dir = env.config.state_dir.clone();
+        let updates =
+            underlay::Updates { node, resolvers, moved: address_changed.clone(), state_dir };
+        env.spawn(|stop| watcher.run_reporting(sources, updates, env.findings.reporter(), stop));
+
+        let Resolver { directory, names, listeners, sandbox_listeners, ended } =
+            Resolver::start(env, &plane, resolver_updates)?;
+
+        let (verdicts, verdict_updates) = watch::channel(Arc::new(CheckResults::new()));
+        let inputs = Inputs { node: node_updates, verdicts: verdict_updates, ended };
+        let outputs = Outputs {
+            gossip: gossip.clone(),
+            plane: plane.clone(),
+            listeners: listeners.clone(),
+            sandbox_listeners: sandbox_listeners.clone(),
+            host_ports: plane.host_ports(),
+            parents: parents.clone(),
+            file,
+            desired,
+            directory,
+            served: names.clone(),
+        };
+        let (mut task, control, snapshots) =
+            control::Task::reporting_to(core, inputs, outputs, &env.tracker, env.findings.clone());
+        resolver::apply_policies(env, &listeners, control.follow(Input::Workloads)).await;
+        let (opening, endpoints) = (listeners.opening(), control.follow(Input::Endpoints));
+        task.resolve_first().await;
+        env.spawn(|stop| sandbox_listeners.open_and_keep(opening, endpoints, stop));
+        let cluster = control.follow(Input::Cluster);
+        encryption.follow(Arc::clone(&carrier), cluster, revoked, env.stop.child_token());
+        env.spawn(|stop| {
+            forwarding::report(plane.clone(), snapshots.clone(), gossip.clone(), stop)
+        });
+
+        let decisions =
+            cluster::start_decisions(env, &carrier, &gossip, &snapshots, decisions_kept, &local);
+        let Workloads { docker, drains } =
+            Workloads::start(env, &control, &snapshots, &listeners, verdicts).await?;
+        resolver::wait_until_open(&listeners).await;
+        env.spawn(|stop| task.run(plane.lost(), stop));
+
+        let handle = docker.as_ref().map(Docker::handle);
+        let exits = Exits::open(&env.config.state_dir, previous, control.follow(Input::Workloads));
+        env.spawn(|stop| exits.clone().run(handle.clone(), stop));
+        let limits = limits::Limits::new(snapshots.clone(), &env.config, &env.findings);
+        env.spawn(|stop| limits.clone().run(stop));
+        let denials = denied_requests::report(snapshots.clone(), env.findings.reporter());
+        env.spawn(|stop| stop.run_until_cancelled_owned(denials));
+        let state_dir = &env.config.state_dir;
+        let recorder =
+            Recorder::open(state_dir, snapshots.clone(), plane.clone(), listeners.clone());
+        env.spawn(|stop| recorder.clone().run(stop));
+        let report = Report {
+            control: control.clone(),
+            snapshots,
+            gossip: gossip.clone(),
+            plane,
+            carrier: Arc::clone(&carrier),
+            local,
+            limits,
+            recorder,
+            exits,
+            encryption,
+            parents,
+            listeners,
+            names,
+            domain: env.config.domain.clone(),
+        };
+        let (events, diagnosis) = start_observers(env, &report);
+        let api =
+            Api { control, tokens, decisions, report, docker: handle, drains, diagnosis, events };
+        Ok(Self { api, gossip, carrier, docker, address_changed, reconnected })
+    }
+}
+
+/// Starts the event log.
+fn start_observers(env: &Environment, report: &Report) -> (events::Events, Diagnosis) {
+    let (events, recorder) = events::record(report.clone(), env.stop.child_token());
+    env.tracker.spawn(recorder);
+    let diagnosis = Diagnosis {
+        report: report.clone(),
+        carrier: Arc::clone(&report.carrier),
+        host: env.host.clone(),
+        config: Arc::new(env.config.clone()),
+    };
+    (events, diagnosis)
+}

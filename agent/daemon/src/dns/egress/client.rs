@@ -1,0 +1,360 @@
+//! Combines the rules of all of a container's networks into the treatment of its queries for external
+//! names. Performs no I/O.
+
+use std::net::{IpAddr, SocketAddr};
+
+use weft_control::{
+    Snapshot,
+    projection::{NameRules, host_addresses},
+    request::Sandbox,
+    state::{EndpointState, LocalEndpoint},
+};
+use weft_desired::Admission;
+use weft_host::container::labels::{DNS_LABEL, ENGINE_DNS_LABEL};
+use weft_model::{EndpointId, Label, Network, NetworkId, Pending, PolicyRule, is_admissible};
+
+use crate::dns::{DNS_PORT, lookups::Source, sandboxes::resolvers};
+
+/// The sender of a query.
+#[derive(Debug, Default)]
+pub(super) struct Client {
+    /// The endpoint that has the query's source address, if it is known.
+    pub(super) endpoint: Option<EndpointId>,
+    /// The container's endpoints on networks with egress.
+    pub(super) attachments: Vec<Attachment>,
+    pub(super) upstream: Upstream,
+    /// The lookup policies of all of the container's networks.
+    resolving: Vec<PolicyRule>,
+    /// Whether the container may resolve only the names of its domain and lookup policies.
+    is_closed: bool,
+    /// Whether the container's identity, and with it the rules, may be about to change.
+    is_pending: bool,
+    /// Whether Docker has yet to report the servers in `upstream`.
+    lacks_servers: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Attachment {
+    pub(super) source: Source,
+    pub(super) admitting: Vec<(Label, PolicyRule)>,
+    /// Whether a connection to an address that is not admitted may be denied.
+    pub(super) is_enforced: bool,
+    /// The deny policy to name for a refused query, if this network has the domain policies.
+    pub(super) refusing: Option<Label>,
+}
+
+/// The source and the servers of a container's queries for external names.
+#[derive(Debug, Default, Eq, PartialEq)]
+pub(super) enum Upstream {
+    /// No deny or audit policy for egress selects the container, so its listener decides.
+    #[default]
+    Unrestricted,
+    /// From the host's namespace to these servers, or else to the host's. The container's policies
+    /// cannot drop such a query, and the container cannot forge its answer.
+    Host(Vec<SocketAddr>),
+    /// From the sandbox, because the host cannot or must not query this server. The answers admit nothing.
+    Sandbox(SocketAddr),
+}
+
+impl Client {
+    /// Identifies the sender of a query that came from `address` in `network`.
+    pub(super) fn at(snapshot: &Snapshot, (network, address): (NetworkId, IpAddr)) -> Self {
+        let Some(network) = snapshot.cluster.network(network) else { return Self::default() };
+        match sender(snapshot, network, address) {
+            Some(local) => Self::of(snapshot, local),
+            None => {
+                let rules = NameRules::of(&snapshot.cluster, network, None);
+                let is_closed = rules.has_domains && rules.closed_by.is_some();
+                let resolving = rules.resolving.iter().map(|(_, it)| (*it).clone()).collect();
+                Self { resolving, is_closed, is_pending: true, ..Self::default() }
+            }
+        }
+    }
+
+    pub(super) fn of(snapshot: &Snapshot, local: &LocalEndpoint) -> Self {
+        // The host's own connections use no uplink.
+        if local.sandbox == Sandbox::Host {
+            return Self::default();
+        }
+        let is_engine = matches!(local.sandbox, Sandbox::Engine(_));
+        let key = if is_engine { ENGINE_DNS_LABEL } else { DNS_LABEL };
+        let mut client = Self { endpoint: Some(local.endpoint.id), ..Self::default() };
+        let (mut servers, mut networks) = (Vec::new(), Vec::new());
+        let (mut has_domains, mut is_restricted, mut is_open) = (false, false, false);
+        let siblings = snapshot.state.endpoints.by_id.values().filter(|other| {
+            other.endpoint.sandbox == local.endpoint.sandbox
+                && other.state != EndpointState::Detaching
+        });
+        for endpoint in siblings.map(|sibling| &sibling.endpoint) {
+            let Some(network) = snapshot.cluster.network(endpoint.network) else { continue };
+            networks.push(network);
+            client.is_pending |= Pending::of(&endpoint.labels).is_some();
+            if servers.is_empty() {
+                servers = resolvers(endpoint, key);
+            }
+            let Some(address) = endpoint.ips().next().filter(|_| !network.internal) else {
+                continue;
+            };
+            let rules = NameRules::of(&snapshot.cluster, network, Some(endpoint));
+            has_domains |= rules.has_domains;
+            is_restricted |= rules.is_restricted;
+            is_open |= rules.closed_by.is_none();
+            client.resolving.extend(rules.resolving.iter().map(|(_, it)| (*it).clone()));
+            let admitting = rules.admitting.iter();
+            client.attachments.push(Attachment {
+                source: Source { endpoint: endpoint.id, network: network.id, address },
+                admitting: admitting
+                    .map(|&(name, policy)| (name.clone(), policy.clone()))
+                    .collect(),
+                is_enforced: rules.is_enforced,
+                refusing: rules.closed_by.filter(|_| rules.has_domains).cloned(),
+            });
+        }
+        client.is_closed = has_domains && !is_open;
+        if has_domains || is_restricted {
+            let is_inside = |server: &&SocketAddr| {
+                let ip = server.ip().to_canonical();
+                // A label must not direct the agent to another service of a host or its link.
+                let is_local =
+                    || !is_admissible(ip) || host_addresses(&snapshot.cluster).contains(&ip);
+                ip.is_loopback()
+                    || server.port() != DNS_PORT && is_local()
+                    || ip.is_unspecified()
+                    || networks.iter().any(|network| network.pool_of(ip).is_some())
+            };
+            let inside = servers.iter().find(is_inside).copied();
+            client.upstream = match inside {
+                Some(server) => Upstream::Sandbox(server),
+                None if is_restricted => Upstream::Host(servers),
+                // An allow policy alone must not change the servers, which could break a lookup.
+                None => Upstream::Unrestricted,
+            };
+            client.lacks_servers = is_engine && client.is_pending;
+        }
+        client
+    }
+
+    /// Returns whether a policy admits the addresses of `name`.
+    pub(super) fn covers(&self, name: &str) -> bool {
+        let mut policies = self.attachments.iter().flat_map(|own| &own.admitting);
+        policies.any(|(_, policy)| policy.covers_name(name))
+    }
+
+    pub(super) fn refuses(&self, name: &str) -> bool {
+        self.is_closed && !self.covers(name) && !self.resolving.iter().any(|it| it.resolves(name))
+    }
+
+    /// Returns whether a query for `name` should wait for the container's description.
+    pub(super) fn is_undecided(&self, name: &str) -> bool {
+        self.lacks_servers || self.is_pending && self.refuses(name)
+    }
+}
+
+impl Attachment {
+    /// Returns the admissions that follow from the answer `address` for `name`.
+    pub(super) fn admissions(
+        &self,
+        name: &str,
+        address: IpAddr,
+    ) -> impl Iterator<Item = Admission> {
+        let covering = self.admitting.iter().filter(move |(_, policy)| policy.covers_name(name));
+        covering.map(move |(policy, _)| Admission {
+            address,
+            name: name.to_owned(),
+            policy: policy.clone(),
+            is_replay: false,
+        })
+    }
+}
+
+/// Returns the only local endpoint that the anti-spoofing rules let send from `address`.
+fn sender<'a>(
+    snapshot: &'a Snapshot,
+    network: &Network,
+    address: IpAddr,
+) -> Option<&'a LocalEndpoint> {
+    let is_link_local = matches!(address, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    let is_routed = network.pool_of(address).is_none() && !is_link_local;
+    let all = snapshot.state.endpoints.of(network.id).filter(|local| {
+        local.endpoint.usable_ips(network).any(|own| own == address)
+            || is_routed && local.endpoint.forwards()
+    });
+    let (leaving, staying): (Vec<_>, Vec<_>) =
+        all.partition(|local| local.state == EndpointState::Detaching);
+    match (&staying[..], &leaving[..]) {
+        ([only], _) | ([], [only]) => Some(only),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use proptest::{prelude::*, sample};
+    use serde_json::json;
+    use weft_control::{
+        fixture::{Builder, network, node_id, state_with},
+        projection::refusing_name,
+        request::PolicyFields,
+        state::LocalState,
+    };
+    use weft_model::{Labels, Policy, PolicyAction, PolicyRecord, Revision};
+
+    use super::*;
+
+    /// Returns a snapshot in which `web` has an endpoint on each network, with `labels`. Only the
+    /// first network has policies: a deny of all egress, and one domain for `web`.
+    fn snapshot(networks: &[Network], labels: &[(&str, &str)]) -> Snapshot {
+        let to_cidr = vec!["0.0.0.0/0".parse().unwrap()];
+        let deny = Policy { to_cidr, ..Policy::new(PolicyAction::Deny) };
+        let allow = Policy { from: "web".parse().unwrap(), ..Policy::new(PolicyAction::Allow) };
+        with_policies(
+            networks,
+            labels,
+            &[(0, allow.with_domains("example.com".parse())), (0, deny)],
+        )
+    }
+
+    /// Like [`snapshot`], with `policies` on the networks that have these indexes.
+    fn with_policies(
+        networks: &[Network],
+        labels: &[(&str, &str)],
+        policies: &[(usize, Policy)],
+    ) -> Snapshot {
+        let (mut cluster, mut state) = (Builder::default().node(1), LocalState::default());
+        for (n, network) in (1..).zip(networks) {
+            let ip = format!("10.{n}.0.8");
+            cluster = cluster.network(1, network).endpoint(1, network, "web", &ip);
+            let own = state_with(network, "web", &ip);
+            state.endpoints.by_id.extend(own.endpoints.by_id);
+        }
+        let labels: Labels =
+            labels.iter().map(|&(key, value)| (key.into(), value.into())).collect();
+        for local in state.endpoints.by_id.values_mut() {
+            (local.endpoint.sandbox, local.endpoint.labels) = ("7".into(), labels.clone());
+        }
+        let cluster = cluster.change(1, |own| {
+            for (n, (network, policy)) in policies.iter().enumerate() {
+                let name: Label = format!("policy-{n}").parse().unwrap();
+                let (state, writer) = (Revision::Defined(policy.clone()), node_id(1));
+                let record =
+                    PolicyRecord { name: name.clone(), revision: 1, writer, state, history: None };
+                own.policies.entry(networks[*network].id).or_default().insert(name, record);
+            }
+        });
+        Snapshot {
+            me: node_id(1),
+            cluster: Arc::new(cluster.build()),
+            state: Arc::new(state),
+            warming_up: false,
+            disk_failure: None,
+            unpublished: [].into(),
+            disconnected: [].into(),
+        }
+    }
+
+    fn client(networks: &[Network], labels: &[(&str, &str)], from: &str) -> Client {
+        Client::at(&snapshot(networks, labels), (networks[0].id, from.parse().unwrap()))
+    }
+
+    /// Generates a policy with one of the `destinations`, and the index of its network.
+    fn policy(
+        action: &'static str,
+        destinations: &'static [(&str, &str)],
+    ) -> impl Strategy<Value = (usize, Policy)> {
+        (0..2_usize, sample::select(destinations)).prop_map(move |(network, (key, value))| {
+            (network, PolicyFields::deserialize(json!({"action": action, key: [value]})).unwrap())
+        })
+    }
+
+    const ALLOWED: [(&str, &str); 6] = [
+        ("to_domain", "a.example"),
+        ("to_domain", "*.b.example"),
+        ("to_cidr", "192.0.2.0/24"),
+        ("to_cidr", "0.0.0.0/0"),
+        ("resolve", "c.example"),
+        ("resolve", "*"),
+    ];
+
+    proptest! {
+        /// The exception is a container's first domain policy, for which weft keeps the used names.
+        /// It finds them with `refusing_name`, which must therefore agree with the filter.
+        #[test]
+        fn allow_policy_stops_no_lookup(
+            denies in prop::collection::vec(policy("deny", &[("to_cidr", "0.0.0.0/0")]), 0..5),
+            allows in prop::collection::vec(policy("allow", &ALLOWED), 1..4),
+        ) {
+            let (networks, all) = ([network(1, "app"), network(2, "other")], [denies, allows].concat());
+            let (new, earlier) = all.split_last().unwrap();
+            let snapshots = [earlier, &all].map(|it| with_policies(&networks, &[], it));
+            let address = (networks[0].id, "10.1.0.8".parse().unwrap());
+            let [before, after] = snapshots.each_ref().map(|it| Client::at(it, address));
+            prop_assert_eq!(&before.upstream, &after.upstream);
+            let is_first = new.1.rule().has_domains() && !earlier.iter().any(|(_, it)| it.rule().has_domains());
+            let cluster = &snapshots[1].cluster;
+            let web = cluster.endpoints(networks[0].id).next().unwrap().endpoint;
+            for name in ["a.example", "x.b.example", "c.example", "d.example"] {
+                prop_assert!(is_first || before.refuses(name) || !after.refuses(name));
+                prop_assert!(after.covers(name) == (before.covers(name) || new.1.rule().covers_name(name)));
+                prop_assert_eq!(after.refuses(name), refusing_name(cluster, &networks[0], web, name).is_some());
+            }
+        }
+    }
+
+    #[test]
+    fn names_are_refused_only_if_every_network_denies_egress() {
+        let (app, other) = (network(1, "app"), network(2, "other"));
+        let internal = Network { internal: true, ..other.clone() };
+        for (networks, is_closed) in [
+            (vec![app.clone()], true),
+            (vec![app.clone(), internal], true),
+            (vec![app, other], false),
+        ] {
+            let client = client(&networks, &[], "10.1.0.8");
+            assert_eq!(client.refuses("example.org"), is_closed);
+            assert!(client.covers("example.com") && !client.refuses("example.com"));
+        }
+    }
+
+    #[test]
+    fn other_source_address_does_not_escape() {
+        let networks = [network(1, "app")];
+        for from in ["10.1.0.9", "fe80::7", "192.168.0.7"] {
+            let client = client(&networks, &[], from);
+            assert!(client.endpoint.is_none() && client.refuses("example.com"), "{from}");
+        }
+        let routed = client(&networks, &[("weft.forward", "true")], "192.168.0.7");
+        assert!(routed.covers("example.com") && routed.refuses("example.org"));
+    }
+
+    #[test]
+    fn inside_server_admits_nothing_before_the_first_deny() {
+        let networks = [network(1, "app")];
+        let policies = [(0, Policy::new(PolicyAction::Allow).with_domains("example.com".parse()))];
+        for (server, expected) in [
+            ("10.1.0.53", Upstream::Sandbox("10.1.0.53:53".parse().unwrap())),
+            ("192.0.2.53", Upstream::Unrestricted),
+        ] {
+            let snapshot = with_policies(&networks, &[(DNS_LABEL, server)], &policies);
+            let client = Client::at(&snapshot, (networks[0].id, "10.1.0.8".parse().unwrap()));
+            assert_eq!(client.upstream, expected);
+        }
+    }
+
+    #[test]
+    fn only_outside_servers_are_queried_from_the_host() {
+        let at = |text: &str| SocketAddr::new(text.parse().unwrap(), 53);
+        for (servers, expected) in [
+            ("", Upstream::Host(Vec::new())),
+            ("192.0.2.53", Upstream::Host(vec![at("192.0.2.53")])),
+            ("192.0.2.53,10.1.0.53", Upstream::Sandbox(at("10.1.0.53"))),
+            ("169.254.169.254", Upstream::Host(vec![at("169.254.169.254")])),
+            ("192.0.2.1:22", Upstream::Sandbox("192.0.2.1:22".parse().unwrap())),
+            ("::ffff:127.0.0.1", Upstream::Sandbox(at("::ffff:127.0.0.1"))),
+        ] {
+            let client = client(&[network(1, "app")], &[(DNS_LABEL, servers)], "10.1.0.8");
+            assert_eq!(client.upstream, expected);
+        }
+    }
+}

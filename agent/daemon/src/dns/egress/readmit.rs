@@ -1,0 +1,144 @@
+//! Admits a container's earlier answers when it gains a domain policy or a write has failed, and
+//! reports the containers whose answers cannot be admitted.
+
+use std::{collections::BTreeMap, mem, sync::Arc, time::Duration};
+
+use tokio::time;
+use tokio_util::sync::CancellationToken;
+use weft_api::types::FindingId;
+use weft_control::{
+    Snapshot,
+    projection::NameRules,
+    state::{EndpointState, LocalEndpoint},
+};
+use weft_model::{Chain, EndpointId, Label, Network};
+use weft_vxlan::{Admission, AdmitError};
+
+use super::{
+    EgressGate,
+    client::{Client, Upstream},
+    lock,
+};
+use crate::findings::{Found, Reporter, found};
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+
+/// An endpoint whose earlier answers are admitted.
+struct Settled {
+    policies: Vec<Label>,
+    /// Whether a deny or audit policy selects it too, which decides its upstream servers.
+    is_restricted: bool,
+    finding: Option<Found>,
+}
+
+impl EgressGate {
+    /// Runs until `stop` is cancelled.
+    pub(crate) async fn readmit(self: Arc<Self>, reporter: Reporter, stop: CancellationToken) {
+        stop.run_until_cancelled(self.follow_policies(reporter)).await;
+    }
+
+    async fn follow_policies(&self, reporter: Reporter) {
+        let (mut snapshots, mut status) = (self.snapshots.clone(), self.plane.status());
+        let mut settled = BTreeMap::<EndpointId, Settled>::new();
+        let mut resets = self.plane.admission_resets();
+        loop {
+            let snapshot = Arc::clone(&snapshots.borrow_and_update());
+            status.mark_unchanged();
+            let mut before = mem::take(&mut settled);
+            for endpoint in mem::take(&mut *lock(&self.failed)) {
+                before.remove(&endpoint);
+            }
+            let (mut failures, mut is_behind) = (Vec::new(), false);
+            for (network, local, rules) in selected(&snapshot) {
+                let id = local.endpoint.id;
+                let policies =
+                    Vec::from_iter(rules.admitting.iter().map(|(name, _)| (*name).clone()));
+                let is_restricted = rules.is_restricted;
+                let is_same =
+                    |it: &Settled| it.policies == policies && it.is_restricted == is_restricted;
+                let outcome = match before.remove(&id).filter(is_same) {
+                    Some(known) => Ok(known.finding),
+                    None => self.admit_history(&snapshot, network, local).await,
+                };
+                match outcome {
+                    Ok(finding) => {
+                        drop(settled.insert(id, Settled { policies, is_restricted, finding }))
+                    }
+                    // If the rules cannot be applied, the data plane reports that.
+                    Err(AdmitError::NotApplied) => is_behind = true,
+                    Err(AdmitError::Kernel(error)) => failures.push(unadmitted(
+                        network,
+                        local,
+                        &Chain(&error).to_string(),
+                        "free memory on this host, or restart the container to release its \
+                         addresses; the agent keeps retrying",
+                    )),
+                }
+            }
+            let has_failures = !failures.is_empty();
+            let lasting = settled.values().filter_map(|it| it.finding.clone());
+            reporter.set(failures.into_iter().chain(lasting));
+            drop(snapshot);
+            tokio::select! {
+                changed = snapshots.changed() => if changed.is_err() { return },
+                Ok(()) = resets.changed() => settled.clear(),
+                () = self.has_failed.notified(), if !has_failures => {}
+                Ok(()) = status.changed(), if is_behind => {}
+                () = time::sleep(RETRY_INTERVAL), if has_failures || is_behind => {}
+            }
+        }
+    }
+
+    /// Admits the recorded answers of `local`. Returns a finding if they cannot be trusted.
+    async fn admit_history(
+        &self,
+        snapshot: &Snapshot,
+        network: &Network,
+        local: &LocalEndpoint,
+    ) -> Result<Option<Found>, AdmitError> {
+        let (client, id) = (Client::of(snapshot, local), local.endpoint.id);
+        if let Upstream::Sandbox(server) = client.upstream {
+            let why = format!(
+                "it could forge the answers of its DNS server {server}, which the agent can query \
+                 only from inside the container"
+            );
+            let remedy = "create the container again without --dns and the label weft.dns, or with \
+                          a DNS server outside its networks";
+            return Ok(Some(unadmitted(network, local, &why, remedy)));
+        }
+        let mut admissions = Vec::new();
+        for own in client.attachments.iter().filter(|own| own.source.endpoint == id) {
+            for (name, address) in self.lookups.answers(id) {
+                let all = own.admissions(&name, address);
+                admissions.extend(all.map(|it| Admission { is_replay: true, ..it }));
+            }
+        }
+        if !admissions.is_empty() {
+            self.plane.admit(network.id, id, admissions).await?;
+        }
+        Ok(None)
+    }
+}
+
+/// Returns the local endpoints that domain policies select, with their rules.
+fn selected(snapshot: &Snapshot) -> Vec<(&Network, &LocalEndpoint, NameRules<'_>)> {
+    let (cluster, mut all) = (&snapshot.cluster, Vec::new());
+    for network in cluster.networks() {
+        if !cluster.rules(network.id).any(|(_, policy)| policy.has_domains()) {
+            continue;
+        }
+        for local in snapshot.state.endpoints.of(network.id) {
+            let rules = NameRules::of(cluster, network, Some(&local.endpoint));
+            if !rules.admitting.is_empty() && local.state != EndpointState::Detaching {
+                all.push((&**network, local, rules));
+            }
+        }
+    }
+    all
+}
+
+fn unadmitted(network: &Network, local: &LocalEndpoint, why: &str, remedy: &str) -> Found {
+    let subject = format!("container {} in network {}", local.endpoint.name, network.name);
+    let problem = format!("domain policies cannot admit new addresses for {subject}: {why}");
+    found(FindingId::DomainUnadmitted, subject, problem, remedy)
+}

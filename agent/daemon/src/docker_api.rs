@@ -1,0 +1,214 @@
+//! The read-only, cluster-wide Docker API, which proxies and monitoring tools use for discovery.
+//!
+//! On each host, `listings` publishes the labels and ports of local containers. This module derives
+//! a `catalogue` of each enabled network from the records of all hosts, and `server` serves it on
+//! the network's socket.
+
+mod disagreements;
+mod listings;
+mod server;
+mod routes;
+mod events;
+mod filters;
+mod json;
+mod catalogue;
+mod socket;
+mod traefik;
+
+use std::{
+    collections::{BTreeMap, btree_map::Entry},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::{
+    sync::watch,
+    time::{self, Instant},
+};
+use tokio_util::{
+    sync::{CancellationToken, DropGuard},
+    task::TaskTracker,
+};
+use weft_api::types::FindingId;
+use weft_control::{Snapshot, cluster::Cluster};
+use weft_host::config::Config;
+use weft_model::{Label, Network, NetworkId};
+
+use self::{catalogue::Feed, disagreements::Disagreements};
+use crate::{
+    control::{Control, Snapshots},
+    engines::{docker, podman::members::Members},
+    findings::{Findings, Found, found},
+    snapshots::Input,
+};
+
+/// The directory of the sockets, beside the agent's API socket.
+const DIRECTORY: &str = "docker-api";
+/// The time without new records after which a restarted agent has caught up with its peers. Large
+/// clusters need several gossip rounds.
+const CATCH_UP_QUIET: Duration = Duration::from_millis(1500);
+const MAX_CATCH_UP: Duration = Duration::from_secs(20);
+const CATCH_UP_POLL: Duration = Duration::from_millis(100);
+/// The delay before a failed operation is tried again, or a disagreement is checked again.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// Publishes the listings of local containers and serves the API of each enabled network, until
+/// `stop`.
+pub(crate) fn start(
+    config: &Config,
+    control: &Control,
+    docker: Option<docker::Handle>,
+    pods: Members,
+    tracker: &TaskTracker,
+    stop: &CancellationToken,
+) {
+    let publish = listings::follow(control.clone(), control.follow(Input::Workloads), docker, pods);
+    tracker.spawn(stop.child_token().run_until_cancelled_owned(publish));
+    let sockets = Sockets {
+        root: config.socket.with_file_name(DIRECTORY),
+        findings: control.findings.clone(),
+        tracker: tracker.clone(),
+        served: BTreeMap::new(),
+        previous: None,
+    };
+    let serve = sockets.follow(control.follow(Input::Cluster));
+    tracker.spawn(stop.child_token().run_until_cancelled_owned(serve));
+}
+
+/// The sockets of the networks that have the API enabled.
+struct Sockets {
+    root: PathBuf,
+    findings: Findings,
+    tracker: TaskTracker,
+    served: BTreeMap<NetworkId, Served>,
+    /// The cluster from which the catalogues were last derived.
+    previous: Option<Arc<Cluster>>,
+}
+
+/// A running server. Dropping it stops the server.
+struct Served {
+    name: Label,
+    feed: watch::Sender<Feed>,
+    disagreements: Disagreements,
+    _stop: DropGuard,
+}
+
+impl Sockets {
+    async fn follow(mut self, mut snapshots: Snapshots) {
+        let findings = self.findings.reporter();
+        let mut catch_up = Some(CatchUp::new());
+        loop {
+            let snapshot = Arc::clone(&snapshots.borrow_and_update());
+            let failures = self.bind(&snapshot.cluster);
+            catch_up.take_if(|catch_up| catch_up.is_over(&snapshot));
+            let pause = if catch_up.is_some() {
+                CATCH_UP_POLL
+            } else {
+                self.update(&snapshot.cluster);
+                let agrees = self.served.values().all(|served| served.disagreements.is_empty());
+                if failures.is_empty() && agrees { Duration::MAX } else { RETRY_DELAY }
+            };
+            let lasting = self.served.values().flat_map(|served| served.disagreements.findings());
+            findings.set(failures.into_iter().chain(lasting));
+            if let Ok(Err(_)) = time::timeout(pause, snapshots.changed()).await {
+                return;
+            }
+        }
+    }
+
+    /// Opens and closes sockets to match the cluster. Returns a finding for each failure.
+    fn bind(&mut self, cluster: &Cluster) -> Vec<Found> {
+        let is_enabled = |id| {
+            cluster.network(id).is_some()
+                && cluster.conflict(id).is_none()
+                && cluster.settings(id).docker_api.is_some()
+        };
+        self.served.retain(|id, served| {
+            if !is_enabled(*id) {
+                socket::remove(&self.root, &served.name);
+            }
+            is_enabled(*id)
+        });
+        let mut failures = Vec::new();
+        for network in cluster.networks().filter(|network| is_enabled(network.id)) {
+            let Entry::Vacant(entry) = self.served.entry(network.id) else { continue };
+            match socket::bind(&self.root, &network.name) {
+                Ok(listener) => {
+                    let ((feed, updates), stop) =
+                        (watch::channel(Feed::default()), CancellationToken::new());
+                    let (name, tracker) = (network.name.clone(), self.tracker.clone());
+                    self.tracker.spawn(server::serve(
+                        name,
+                        listener,
+                        updates,
+                        self.findings.reporter(),
+                        tracker,
+                        stop.clone(),
+                    ));
+                    entry.insert(Served {
+                        name: network.name.clone(),
+                        feed,
+                        disagreements: Disagreements::default(),
+                        _stop: stop.drop_guard(),
+                    });
+                    self.previous = None;
+                }
+                Err(error) => failures.push(self.bind_failure(network, &error)),
+            }
+        }
+        failures
+    }
+
+    fn bind_failure(&self, network: &Network, error: &std::io::Error) -> Found {
+        let (name, path) = (&network.name, socket::path(&self.root, &network.name));
+        found(
+            FindingId::DockerApi,
+            format!("network {name}"),
+            format!("cannot serve the Docker API of network {name} at {}: {error}", path.display()),
+            "remove whatever occupies that path, and mount the socket's directory into containers \
+             instead of the socket itself",
+        )
+    }
+
+    fn update(&mut self, cluster: &Arc<Cluster>) {
+        let previous = self.previous.replace(Arc::clone(cluster));
+        for (id, served) in &mut self.served {
+            if !previous.as_ref().is_some_and(|previous| previous.shares(cluster, *id)) {
+                served.feed.send_if_modified(|feed| feed.update(cluster, *id));
+                if let Some(catalogue) = &served.feed.borrow().catalogue {
+                    served.disagreements.update(cluster, catalogue);
+                }
+            }
+        }
+    }
+}
+
+/// Tracks the arrival of records after the agent starts. Requests wait until that is over, because
+/// a proxy drops every container that a list omits.
+struct CatchUp {
+    started: Instant,
+    /// The highest number of entries so far, and the time at which it was reached.
+    peak: (usize, Instant),
+}
+
+impl CatchUp {
+    fn new() -> Self {
+        Self { started: Instant::now(), peak: (0, Instant::now()) }
+    }
+
+    fn is_over(&mut self, snapshot: &Snapshot) -> bool {
+        let cluster = &snapshot.cluster;
+        let members = cluster.members().filter(|member| cluster.is_alive(member.id));
+        let entries = members.map(|member| {
+            let endpoints = member.endpoints.values().map(BTreeMap::len);
+            endpoints.chain(member.listings.values().map(BTreeMap::len)).sum::<usize>()
+        });
+        let entries: usize = entries.sum();
+        if entries > self.peak.0 {
+            self.peak = (entries, Instant::now());
+        }
+        !snapshot.warming_up
+            && (self.peak.1.elapsed() >= CATCH_UP_QUIET || self.started.elapsed() >= MAX_CATCH_UP)
+    }
+}

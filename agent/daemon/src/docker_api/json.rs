@@ -1,0 +1,196 @@
+//! Formats containers, networks and events as the Docker Engine API does.
+
+use std::{
+    net::IpAddr,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use serde_json::{Map, Value, json};
+use weft_control::cluster::RunState;
+use weft_model::Network;
+
+use super::catalogue::{Catalogue, Container, Event};
+
+pub(super) const API_VERSION: &str = "1.47";
+
+pub(super) fn version() -> Value {
+    json!({
+        "Platform": {"Name": "weft"},
+        "Version": weft_api::VERSION,
+        "ApiVersion": API_VERSION,
+        "MinAPIVersion": "1.24",
+        "Os": "linux",
+    })
+}
+
+pub(super) fn info(catalogue: &Catalogue) -> Value {
+    let count = catalogue.containers.len();
+    json!({
+        "ID": catalogue.network.id,
+        "Name": catalogue.network.name,
+        "ServerVersion": weft_api::VERSION,
+        "OSType": "linux",
+        "Containers": count,
+        "ContainersRunning": count,
+        "Swarm": {"LocalNodeState": "inactive"},
+    })
+}
+
+/// Returns an entry of `GET /containers/json`.
+pub(super) fn summary(network: &Network, container: &Container) -> Value {
+    let ports = ports(container).map(|(port, kind)| json!({"PrivatePort": port, "Type": kind}));
+    let status = match health(container) {
+        None => "Up".to_owned(),
+        Some("starting") => "Up (health: starting)".to_owned(),
+        Some(health) => format!("Up ({health})"),
+    };
+    json!({
+        "Id": container.id,
+        "Names": [format!("/{}", container.details.name)],
+        "Image": "",
+        "Created": created(container),
+        "State": "running",
+        "Status": status,
+        "Labels": container.details.listing.labels,
+        "Ports": ports.collect::<Vec<_>>(),
+        "HostConfig": {"NetworkMode": network.name},
+        "NetworkSettings": {"Networks": usable_attachments(network, container)},
+    })
+}
+
+/// Returns the response to `GET /containers/ID/json`.
+pub(super) fn inspection(network: &Network, container: &Container) -> Value {
+    let by_port = |value: Value| -> Map<String, Value> {
+        ports(container).map(|(port, kind)| (format!("{port}/{kind}"), value.clone())).collect()
+    };
+    let mut state = json!({"Status": "running", "Running": true});
+    if let Some(health) = health(container) {
+        state["Health"] = json!({"Status": health});
+    }
+    let created = humantime::format_rfc3339(UNIX_EPOCH + Duration::from_secs(created(container)));
+    let labels = &container.details.listing.labels;
+    json!({
+        "Id": container.id,
+        "Name": format!("/{}", container.details.name),
+        "Created": created.to_string(),
+        "State": state,
+        "Config": {"Labels": labels, "ExposedPorts": by_port(json!({}))},
+        "HostConfig": {"NetworkMode": network.name},
+        "NetworkSettings": {
+            "Ports": by_port(Value::Null),
+            "Networks": usable_attachments(network, container),
+        },
+    })
+}
+
+/// Returns the response to a container that inspects itself by its engine's ID. A proxy looks for its
+/// own networks there, before it is ready.
+pub(super) fn own_inspection(network: &Network, container: &Container) -> Value {
+    let mut inspection = inspection(network, container);
+    inspection["Id"] = json!(container.details.engine_id);
+    inspection["NetworkSettings"]["Networks"] = attachments(network, container);
+    inspection
+}
+
+/// Returns Docker's word for the container's health, if it has a check.
+pub(super) fn health(container: &Container) -> Option<&'static str> {
+    match container.state {
+        RunState::Running | RunState::Stopped => None,
+        RunState::Healthy => Some("healthy"),
+        RunState::Starting => Some("starting"),
+        RunState::Unhealthy => Some("unhealthy"),
+    }
+}
+
+/// Returns the time of creation. A peer chooses it, and RFC 3339 ends with the year 9999.
+fn created(container: &Container) -> u64 {
+    container.details.created.min(253_402_300_799)
+}
+
+fn ports(container: &Container) -> impl Iterator<Item = (u16, &'static str)> {
+    let listing = &container.details.listing;
+    let tcp = listing.tcp.iter().map(|port| (*port, "tcp"));
+    tcp.chain(listing.udp.iter().map(|port| (*port, "udp")))
+}
+
+/// Returns no network for a container that is not ready, because most clients ignore its health.
+/// With an empty address, Prometheus would scrape its own host.
+fn usable_attachments(network: &Network, container: &Container) -> Value {
+    if container.state.is_ready() { attachments(network, container) } else { json!({}) }
+}
+
+fn attachments(network: &Network, container: &Container) -> Value {
+    let family = |is_member: fn(&IpAddr) -> bool| {
+        let ip = container.ips.iter().copied().find(is_member);
+        let found = ip.and_then(|ip| Some((ip, network.pool_of(ip)?)));
+        found.map_or_else(Default::default, |(ip, pool)| {
+            (ip.to_string(), pool.subnet.net().prefix_len(), pool.gateway.to_string())
+        })
+    };
+    let (v4, v6) = (family(IpAddr::is_ipv4), family(IpAddr::is_ipv6));
+    json!({network.name.as_str(): {
+        "NetworkID": network.id,
+        "EndpointID": container.id,
+        "MacAddress": container.mac,
+        "IPAddress": v4.0,
+        "IPPrefixLen": v4.1,
+        "Gateway": v4.2,
+        "GlobalIPv6Address": v6.0,
+        "GlobalIPv6PrefixLen": v6.1,
+        "IPv6Gateway": v6.2,
+    }})
+}
+
+pub(super) fn network(network: &Network) -> Value {
+    let pools = network.pools.iter();
+    let pools = pools.map(|pool| json!({"Subnet": pool.subnet, "Gateway": pool.gateway}));
+    json!({
+        "Id": network.id,
+        "Name": network.name,
+        "Driver": "weft",
+        "Scope": "local",
+        "Internal": network.internal,
+        "EnableIPv6": network.pools.iter().any(|pool| pool.gateway.is_ipv6()),
+        "IPAM": {"Driver": "weft", "Config": pools.collect::<Vec<_>>()},
+        "Labels": {},
+        "Containers": {},
+    })
+}
+
+/// Returns the response to `GET /networks/ID`, which adds the members.
+pub(super) fn network_inspection(catalogue: &Catalogue) -> Value {
+    let members = catalogue.containers.values().map(|container| {
+        let address = |is_member: fn(&IpAddr) -> bool| {
+            let ip = container.ips.iter().copied().find(is_member);
+            let ip = ip.filter(|_| container.state.is_ready())?;
+            Some(format!("{ip}/{}", catalogue.network.pool_of(ip)?.subnet.prefix_len()))
+        };
+        let member = json!({
+            "Name": container.details.name,
+            "EndpointID": container.id,
+            "MacAddress": container.mac,
+            "IPv4Address": address(IpAddr::is_ipv4).unwrap_or_default(),
+            "IPv6Address": address(IpAddr::is_ipv6).unwrap_or_default(),
+        });
+        (container.id.to_string(), member)
+    });
+    let mut inspection = network(&catalogue.network);
+    inspection["Containers"] = Value::Object(members.collect());
+    inspection
+}
+
+pub(super) fn event(Event { action, time, container }: &Event) -> Value {
+    let mut attributes = container.details.listing.labels.clone();
+    attributes.insert("name".to_owned(), container.details.name.clone());
+    json!({
+        "Type": "container",
+        "Action": action,
+        "Actor": {"ID": container.id, "Attributes": attributes},
+        "scope": "local",
+        "time": time.as_secs(),
+        "timeNano": u64::try_from(time.as_nanos()).unwrap_or(u64::MAX),
+        // Older clients read these two fields instead of `Action` and `Actor`.
+        "status": action,
+        "id": container.id,
+    })
+}

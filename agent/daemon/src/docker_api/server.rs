@@ -1,0 +1,52 @@
+//! Accepts the connections to one network's socket.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use hyper::{Request, body::Incoming, service::service_fn};
+use tokio::{
+    net::UnixListener,
+    sync::watch,
+    time::{self, Instant},
+};
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use weft_model::Label;
+
+use super::{catalogue::Feed, routes::Api};
+use crate::{findings::Reporter, host::http};
+
+/// The maximum number of open connections. Further clients wait.
+const MAX_CONNECTIONS: usize = 64;
+/// The pause after which a client counts as having inspected all containers of its last list.
+const LINGER: Duration = Duration::from_secs(1);
+/// The longest that such a client may delay the agent's exit.
+const MAX_LINGER: Duration = Duration::from_secs(4);
+
+/// Serves `feed` until `stop`, and then until clients have finished their inspections.
+pub(super) async fn serve(
+    network: Label,
+    listener: UnixListener,
+    feed: watch::Receiver<Feed>,
+    findings: Reporter,
+    tracker: TaskTracker,
+    stop: CancellationToken,
+) {
+    let api = Arc::new(Api::new(feed, tracker, stop.clone()));
+    let finished = async {
+        stop.cancelled().await;
+        let deadline = Instant::now() + MAX_LINGER;
+        let idle_at = || api.last_read.borrow().map(|last| deadline.min(last + LINGER));
+        while let Some(at) = idle_at().filter(|at| *at > Instant::now()) {
+            time::sleep_until(at).await;
+        }
+    };
+    let shared = Arc::clone(&api);
+    let service = service_fn(move |request: Request<Incoming>| {
+        let (api, (head, _)) = (Arc::clone(&shared), request.into_parts());
+        async move { Ok::<_, Infallible>(api.respond(&head.method, &head.uri).await) }
+    });
+    let name = format!("the Docker API of network {network}");
+    tokio::select! {
+        () = finished => {}
+        never = http::serve(&name, MAX_CONNECTIONS, listener, service, findings) => match never {},
+    }
+}

@@ -1,0 +1,543 @@
+//! Draining: stops new connections to an endpoint and lets its open connections finish.
+
+mod clients;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use nix::{
+    sys::signal::{Signal, kill},
+    unistd::Pid,
+};
+use tokio::sync::watch;
+use weft_api::types::{Drain, DrainDetails, DrainStatus, Sandbox, WaitedFor};
+use weft_control::{
+    Snapshot,
+    cluster::{
+        Cluster,
+        lookup::{self, Reference},
+    },
+    refusal::{Refusal, RefusalKind},
+    request::DrainTarget,
+    state::LocalEndpoint,
+};
+use weft_host::{container::labels, sandbox::Locate};
+use weft_model::{Chain, CollectTree as _, EndpointId, NetworkId, NodeId};
+use weft_vxlan::DataPlane;
+
+use crate::{
+    control::{Control, Snapshots},
+    engines::docker,
+    health::EngineContainers,
+};
+
+/// The maximum number of peers in the progress of one endpoint.
+const MAX_PEERS: usize = 256;
+
+/// A handle for draining local endpoints. Cheap to clone.
+#[derive(Clone)]
+pub struct Drains {
+    pub control: Control,
+    pub snapshots: Snapshots,
+    pub containers: watch::Receiver<Arc<EngineContainers>>,
+    /// `None` if the Docker plugin is disabled.
+    pub docker: Option<docker::Handle>,
+}
+
+impl Drains {
+    /// Starts draining the target and returns its progress. Idempotent.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the target is not on this host, or if `to_stop` is set and weft cannot stop the
+    /// container.
+    pub async fn begin(&self, request: &Drain) -> Result<Vec<DrainStatus>, Refusal> {
+        self.begin_with(request, None).await.map(without_peers)
+    }
+
+    /// Like [`begin`](Self::begin). `plane` identifies the connections of health checks.
+    pub(crate) async fn begin_with(
+        &self,
+        request: &Drain,
+        plane: Option<&DataPlane>,
+    ) -> Result<Vec<DrainDetails>, Refusal> {
+        let snapshot = self.snapshot();
+        let targets = self.find(&snapshot, request)?;
+        if request.to_stop {
+            for local in targets.endpoints(&snapshot) {
+                self.stop_method(local)?;
+            }
+        }
+        let endpoints = self.set(&targets, true).await?;
+        self.status(plane, |id| endpoints.contains(id)).await
+    }
+
+    /// Ends the target's own drain. The drains of the host and of its containers are independent.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the target is not on this host.
+    pub async fn undo(&self, request: &Drain) -> Result<BTreeSet<EndpointId>, Refusal> {
+        let targets = self.find(&self.snapshot(), request)?;
+        self.set(&targets, false).await
+    }
+
+    /// Returns the progress of all draining endpoints on this host.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a container's namespace cannot be entered.
+    pub async fn list(&self) -> Result<Vec<DrainStatus>, Refusal> {
+        self.list_with(None).await.map(without_peers)
+    }
+
+    /// Like [`list`](Self::list). `plane` identifies the connections of health checks.
+    pub(crate) async fn list_with(
+        &self,
+        plane: Option<&DataPlane>,
+    ) -> Result<Vec<DrainDetails>, Refusal> {
+        let snapshot = self.snapshot();
+        self.status(plane, |id| snapshot.state.endpoints.is_draining(*id)).await
+    }
+
+    /// Stops each of the target's containers once.
+    ///
+    /// Docker containers are stopped through the Docker API, which waits for them to exit. A
+    /// container attached by process ID, as with `weft run`, is sent SIGTERM.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the target is not on this host, weft cannot stop a container, or Docker returns an
+    /// error. The remaining containers are still stopped.
+    pub async fn stop(&self, request: &Drain) -> Result<(), Refusal> {
+        let snapshot = self.snapshot();
+        let targets = self.find(&snapshot, request)?;
+        let by_container: BTreeMap<_, _> = targets
+            .endpoints(&snapshot)
+            .map(|local| (&local.endpoint.sandbox, local))
+            .collect_tree();
+        let mut outcome = Ok(());
+        for local in by_container.into_values() {
+            outcome = outcome.and(self.stop_container(local).await);
+        }
+        outcome
+    }
+
+    async fn stop_container(&self, local: &LocalEndpoint) -> Result<(), Refusal> {
+        match self.stop_method(local)? {
+            StopMethod::Docker(docker, container) => docker.stop_container(&container).await,
+            StopMethod::Signal(pid) => kill(pid, Signal::SIGTERM).map_err(|errno| {
+                let name = &local.endpoint.name;
+                let message = format!("cannot send SIGTERM to {name} (process {pid}): {errno}");
+                Refusal::new(RefusalKind::Failed, message)
+            }),
+        }
+    }
+
+    fn stop_method(&self, local: &LocalEndpoint) -> Result<StopMethod, Refusal> {
+        let name = &local.endpoint.name;
+        let refuse = |remedy: String| {
+            Err(Refusal::field("target", format!("weft cannot stop {name}: {remedy}")))
+        };
+        match (&local.sandbox, labels::engine_of(&local.endpoint.labels)) {
+            (_, Some((engine, container))) => refuse(format!(
+                "it is managed by {engine}; drain it without --stop, then stop container \
+                 {container} with {engine}"
+            )),
+            (Sandbox::Engine(_), None) => {
+                let containers = self.containers.borrow();
+                match (&self.docker, containers.get(&local.endpoint.id)) {
+                    (Some(docker), Some(container)) => {
+                        Ok(StopMethod::Docker(docker.clone(), container.id.clone()))
+                    }
+                    _ => refuse(
+                        "Docker is unreachable; drain it without --stop, then run `docker stop`"
+                            .into(),
+                    ),
+                }
+            }
+            (Sandbox::Path(path), None) => refuse(format!(
+                "it was attached by namespace path {}, so its process is unknown; drain it \
+                 without --stop, then stop it with the tool that started it",
+                path.display()
+            )),
+            (Sandbox::Host, None) => refuse(
+                "it is the host's own endpoint; run `weft hide` to disconnect the host from \
+                 the network"
+                    .into(),
+            ),
+            (Sandbox::Pid(pid), None) => match local.sandbox.open_if(&local.endpoint.sandbox) {
+                Ok(Some(_)) => Ok(StopMethod::Signal(Pid::from_raw(pid.cast_signed()))),
+                Ok(None) | Err(_) => refuse(format!("its process {pid} has already exited")),
+            },
+        }
+    }
+
+    async fn set(
+        &self,
+        targets: &Targets,
+        draining: bool,
+    ) -> Result<BTreeSet<EndpointId>, Refusal> {
+        match targets {
+            Targets::Node => self.control.drain(DrainTarget::Node, draining).await,
+            Targets::Endpoints(ids) => {
+                for id in ids {
+                    self.control.drain(DrainTarget::Endpoint(*id), draining).await?;
+                }
+                Ok(ids.clone())
+            }
+        }
+    }
+
+    /// Resolves a request's target to a set of local endpoints or to the whole node.
+    fn find(&self, snapshot: &Snapshot, request: &Drain) -> Result<Targets, Refusal> {
+        let containers = self.containers.borrow();
+        let by_container = |text: &str| -> BTreeSet<EndpointId> {
+            let named =
+                containers.iter().filter(|(_, c)| text.len() >= 8 && c.id.starts_with(text));
+            named.map(|(endpoint, _)| *endpoint).collect_tree()
+        };
+        find(snapshot, request, by_container)
+    }
+
+    async fn status(
+        &self,
+        plane: Option<&DataPlane>,
+        is_wanted: impl Fn(&EndpointId) -> bool,
+    ) -> Result<Vec<DrainDetails>, Refusal> {
+        let snapshot = self.snapshot();
+        let cluster = &snapshot.cluster;
+        let mut all = Vec::new();
+        let endpoints = snapshot
+            .state
+            .endpoints
+            .by_id
+            .iter()
+            .filter(|(id, local)| is_wanted(id) && !is_host(local));
+        for (id, local) in endpoints {
+            let name = local.endpoint.name.clone();
+            let Some(network) = cluster.network(local.endpoint.network) else { continue };
+            // A restarted agent takes its peers for unreachable until it has contacted them.
+            let waits_for = awaited(cluster, network.id, *id, snapshot.warming_up).into_iter();
+            let waits_for = waits_for
+                .map(|node_id| WaitedFor { node: cluster.node_name(node_id), node_id })
+                .collect();
+            let mut peers =
+                clients::read(cluster, network, local, plane).await.map_err(|error| {
+                    let message =
+                        format!("cannot count the connections of {name}: {}", Chain(&error));
+                    Refusal::new(RefusalKind::Failed, message)
+                })?;
+            let connections = peers.iter().map(|peer| peer.connections).sum();
+            peers.truncate(MAX_PEERS);
+            let status = DrainStatus {
+                id: *id,
+                name,
+                network: network.name.clone(),
+                waits_for,
+                connections,
+            };
+            all.push(DrainDetails { status, peers });
+        }
+        Ok(all)
+    }
+
+    fn snapshot(&self) -> Arc<Snapshot> {
+        Arc::clone(&self.snapshots.borrow())
+    }
+}
+
+enum StopMethod {
+    Docker(docker::Handle, String),
+    Signal(Pid),
+}
+
+#[derive(Clone, Debug, Eq, PartialEq)]
+enum Targets {
+    Endpoints(BTreeSet<EndpointId>),
+    /// All current and future endpoints of this host.
+    Node,
+}
+
+impl Targets {
+    fn endpoints<'a>(&'a self, snapshot: &'a Snapshot) -> impl Iterator<Item = &'a LocalEndpoint> {
+        snapshot.state.endpoints.by_id.values().filter(move |local| match self {
+            Self::Endpoints(ids) => ids.contains(&local.endpoint.id),
+            Self::Node => !is_host(local),
+        })
+    }
+}
+
+/// Returns the nodes that may still send new connections to a draining endpoint: the live nodes on
+/// its network that have not acknowledged the drain.
+///
+/// Unreachable nodes are excluded. They cannot acknowledge, and their clients are cut off by the
+/// same fault. A host whose agent is stopped is included, because its kernel keeps balancing.
+pub fn unacknowledged(
+    cluster: &Cluster,
+    network: NetworkId,
+    endpoint: EndpointId,
+) -> BTreeSet<NodeId> {
+    awaited(cluster, network, endpoint, false)
+}
+
+fn awaited(
+    cluster: &Cluster,
+    network: NetworkId,
+    endpoint: EndpointId,
+    with_unreachable: bool,
+) -> BTreeSet<NodeId> {
+    let acknowledges = |node: &NodeId| {
+        let drained = cluster.member(*node).and_then(|member| member.drained.get(&network));
+        drained.is_some_and(|drained| drained.contains(&endpoint))
+    };
+    let carriers = cluster.carriers(network).into_iter();
+    carriers
+        .filter(|node| (with_unreachable || cluster.is_alive(*node)) && !acknowledges(node))
+        .collect_tree()
+}
+
+/// Resolves a drain target to this node, or to all endpoints of a container. The container is
+/// identified by an endpoint's name or ID, or by a container ID that `by_container` resolves.
+fn find(
+    snapshot: &Snapshot,
+    request: &Drain,
+    by_container: impl Fn(&str) -> BTreeSet<EndpointId>,
+) -> Result<Targets, Refusal> {
+    let Snapshot { me, cluster, state, .. } = snapshot;
+    let wanted = Reference::new(&request.target);
+    let text = wanted.as_str();
+    let network = match &request.network {
+        None => None,
+        Some(name) => Some(lookup::network(cluster, name)?.id),
+    };
+    let mut found = by_container(text);
+    // The endpoint of `weft expose` has the node's name, which then means the node.
+    let named = state.endpoints.by_id.values();
+    let named = named.filter(|it| !(is_host(it) && wanted.is_name(&it.endpoint.name)));
+    let named = named.map(|local| &local.endpoint);
+    let named = named.filter(|it| wanted.matches(&it.name, it.id) || wanted.is_service_of(it));
+    found.extend(named.map(|endpoint| endpoint.id));
+    let sandboxes: BTreeSet<_> = found
+        .iter()
+        .filter_map(|id| Some(&state.endpoints.by_id.get(id)?.endpoint.sandbox))
+        .collect_tree();
+    let whole = state.endpoints.by_id.values().map(|local| &local.endpoint).filter(|endpoint| {
+        sandboxes.contains(&endpoint.sandbox) && network.is_none_or(|id| id == endpoint.network)
+    });
+    let endpoints: BTreeSet<EndpointId> = whole.map(|endpoint| endpoint.id).collect_tree();
+
+    match (endpoints.is_empty(), lookup::optional_node(cluster, text)?) {
+        (false, Some(node)) if node.id == *me => Err(Refusal::field(
+            "target",
+            format!("{text} is the name of both an endpoint and this node; specify the ID instead"),
+        )),
+        (false, _) => Ok(Targets::Endpoints(endpoints)),
+        (true, Some(node)) if node.id == *me && network.is_none() => Ok(Targets::Node),
+        (true, Some(node)) if node.id != *me => Err(Refusal::missing(format!(
+            "{text} is another node; repeat the command with `--node {text}`"
+        ))),
+        (true, _) => Err(not_here(cluster, text, network)),
+    }
+}
+
+/// Returns the error for a target that is not on this host, naming the endpoint's node if it is
+/// known.
+fn not_here(cluster: &Cluster, text: &str, network: Option<NetworkId>) -> Refusal {
+    Refusal::missing(match lookup::endpoint_node(cluster, text, network) {
+        Some(node) => {
+            let node = cluster.node_name(node);
+            format!("{text} is attached on {node}; repeat the command with `--node {node}`")
+        }
+        None => format!(
+            "no endpoint, container or node named {text} on this host; run `weft ps` to list \
+             endpoints"
+        ),
+    })
+}
+
+/// Returns whether the endpoint belongs to the host itself (`weft expose`). Such an endpoint is
+/// never a backend.
+fn is_host(local: &LocalEndpoint) -> bool {
+    local.sandbox == Sandbox::Host
+}
+
+fn without_peers(all: Vec<DrainDetails>) -> Vec<DrainStatus> {
+    all.into_iter().map(|details| details.status).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_control::{
+        fixture::{Builder, endpoint, network, node_id, state_with},
+        projection::{Acknowledged, drained},
+        state::LocalState,
+    };
+    use weft_desired::{
+        DesiredServices as Desired, NetworkBalance, NetworkServicesStatus as NetworkStatus, Pool,
+        ServicesStatus as Status,
+    };
+    use weft_gossip::Liveness;
+    use weft_model::{Condition, Network, ServiceRecord, ServiceState};
+
+    use super::*;
+
+    #[test]
+    fn drain_waits_for_live_nodes_on_the_network() {
+        let app = network(1, "app");
+        let web = endpoint(&app, "web", "10.1.0.8").id;
+        let start = || cluster(&app);
+        let waits = |cluster: Builder| unacknowledged(&cluster.build(), app.id, web);
+        // Node 4 has no endpoint on the network, so it need not acknowledge.
+        assert_eq!(waits(start()), BTreeSet::from([node_id(1), node_id(2), node_id(3)]));
+        let acked = |cluster: Builder, n| {
+            cluster.change(n, |member| {
+                member.drained.insert(app.id, BTreeSet::from([web]));
+            })
+        };
+        assert_eq!(waits(acked(start(), 2)), BTreeSet::from([node_id(1), node_id(3)]));
+        let silent = acked(start(), 2).change(3, |member| member.liveness = Liveness::Suspect);
+        assert_eq!(waits(silent), BTreeSet::from([node_id(1)]));
+        let restarted = acked(start(), 2).change(3, |member| member.liveness = Liveness::Suspect);
+        assert_eq!(awaited(&restarted.build(), app.id, web, true), [node_id(1), node_id(3)].into());
+        let published = acked(start(), 2).change(2, |member| publish(member, &app));
+        assert_eq!(waits(published), BTreeSet::from([node_id(1), node_id(3), node_id(4)]));
+        assert!(waits([1, 2, 3].into_iter().fold(start(), acked)).is_empty());
+    }
+
+    #[test]
+    fn drain_is_acknowledged_once_applied() {
+        let app = network(1, "app");
+        let web = endpoint(&app, "web", "10.1.0.8").id;
+        let cluster = draining(cluster(&app), &app, web).build();
+        let (with, without) = (balance(&app, &[web]), balance(&app, &[]));
+        let carried = BTreeSet::from([app.id]);
+        let acknowledged = |wanted: Option<&Arc<NetworkBalance>>,
+                            applied: Option<&Arc<NetworkBalance>>,
+                            before: bool| {
+            let networks = wanted.map(|wanted| (app.id, Arc::clone(wanted))).into_iter().collect();
+            let desired = Desired { networks, ..Desired::default() };
+            let mut status = Status::default();
+            let applied = applied.cloned();
+            status.networks.insert(app.id, NetworkStatus { applied, ..NetworkStatus::default() });
+            let before = before.then(|| (app.id, BTreeSet::from([web]))).into_iter().collect();
+            let before = Acknowledged { drained: &before, held: false };
+            !drained(&cluster, &carried, &desired, &status, before).is_empty()
+        };
+        let other = balance(&app, &[endpoint(&app, "db", "10.1.0.9").id]);
+        assert!(acknowledged(Some(&without), Some(&without), false));
+        assert!(!acknowledged(Some(&without), Some(&with), false));
+        assert!(!acknowledged(Some(&without), None, false));
+        // The applied state excludes the endpoint, but a state that is still being applied may
+        // include it.
+        assert!(!acknowledged(Some(&other), Some(&without), false));
+        // An acknowledgement stays valid when something unrelated changes.
+        assert!(acknowledged(Some(&other), Some(&without), true));
+        // The network no longer has any service frontends.
+        assert!(acknowledged(None, None, false));
+        assert!(!acknowledged(None, Some(&with), true));
+    }
+
+    #[test]
+    fn target_resolves_to_container_or_node() {
+        let (app, db) = (network(1, "app"), network(2, "db"));
+        let mut state = state_with(&app, "web", "10.1.0.8");
+        let other = state_with(&db, "web-on-db", "10.2.0.8");
+        let (id, mut local) = other.endpoints.by_id.into_iter().next().unwrap();
+        let web = *state.endpoints.by_id.keys().next().unwrap();
+        local.endpoint.sandbox = state.endpoints.by_id[&web].endpoint.sandbox.clone();
+        state.endpoints.by_id.insert(id, local);
+        let mut exposure = state_with(&app, "h1", "10.1.0.7").endpoints.by_id;
+        exposure.values_mut().for_each(|local| local.sandbox = Sandbox::Host);
+        state.endpoints.by_id.extend(exposure);
+        let snapshot = snapshot(cluster(&app).network(1, &db), state);
+        let found = |target: &str, network: Option<&str>| {
+            let network = network.map(str::to_owned);
+            let request = Drain { target: target.to_owned(), network, to_stop: false };
+            let c1 = |text: &str| match text {
+                "c0ffeec0ffee" => BTreeSet::from([web]),
+                _ => BTreeSet::new(),
+            };
+            find(&snapshot, &request, c1).map_err(|refusal| refusal.message)
+        };
+        let both = Targets::Endpoints(BTreeSet::from([web, id]));
+        for target in ["web", "web-on-db", "WEB", &web.to_string()[..12], "c0ffeec0ffee"] {
+            assert_eq!(found(target, None), Ok(both.clone()), "{target}");
+        }
+        assert_eq!(found("web", Some("db")), Ok(Targets::Endpoints(BTreeSet::from([id]))));
+        assert_eq!(found("h1", None), Ok(Targets::Node));
+        assert!(found("h2", None).unwrap_err().contains("`--node h2`"));
+        assert!(found("two", None).unwrap_err().contains("`--node h2`"));
+        assert!(found("nothing", None).unwrap_err().contains("no endpoint, container or node"));
+        assert!(found("web", Some("no")).unwrap_err().contains("network no not found"));
+    }
+
+    /// Returns a cluster in which node 1 has endpoint `web`, nodes 2 and 3 have one endpoint each,
+    /// and node 4 has none.
+    fn cluster(network: &Network) -> Builder {
+        let nodes = (1..=4).fold(Builder::default(), Builder::node).network(1, network);
+        let one = nodes.endpoint(1, network, "web", "10.1.0.8");
+        one.endpoint(2, network, "two", "10.1.0.9").endpoint(3, network, "three", "10.1.0.10")
+    }
+
+    fn draining(cluster: Builder, network: &Network, endpoint: EndpointId) -> Builder {
+        let condition = Condition { endpoint, draining: true, verdicts: BTreeMap::new() };
+        cluster.change(1, |member| {
+            member.conditions.entry(network.id).or_default().insert(endpoint, condition);
+        })
+    }
+
+    fn publish(member: &mut weft_gossip::Member, network: &Network) {
+        let definition = serde_json::json!({
+            "name": "web",
+            "network": network.id,
+            "published": [{"protocol": "tcp", "port": 8080, "target": 80}],
+        });
+        let record = ServiceRecord {
+            name: "web".parse().unwrap(),
+            revision: 1,
+            writer: member.id,
+            history: None,
+            state: ServiceState::Defined(serde_json::from_value(definition).unwrap()),
+        };
+        member.services.entry(network.id).or_default().insert(record.name.clone(), record);
+    }
+
+    fn balance(network: &Network, backends: &[EndpointId]) -> Arc<NetworkBalance> {
+        let ip = "10.1.0.9".parse().unwrap();
+        let backend =
+            weft_desired::Backend { ip, port: None, weight: 1, node: node_id(1), local: true };
+        let pool = Pool {
+            service: network.name.clone(),
+            backends: backends.iter().map(|id| (*id, backend)).collect(),
+            spread: weft_model::Spread::Hash,
+            affinity: None,
+            source: weft_model::Source::Preserve,
+        };
+        let frontend = weft_desired::Frontend {
+            ip: "10.1.0.100".parse().unwrap(),
+            protocol: weft_model::Protocol::Tcp,
+            port: None,
+        };
+        Arc::new(NetworkBalance {
+            gateway_mac: weft_model::MacAddr::for_address(network.id, ip),
+            gateways: BTreeSet::new(),
+            frontends: BTreeMap::from([(frontend, Arc::new(pool))]),
+            silent: BTreeMap::new(),
+        })
+    }
+
+    fn snapshot(cluster: Builder, state: LocalState) -> Snapshot {
+        Snapshot {
+            me: node_id(1),
+            cluster: Arc::new(cluster.build()),
+            state: Arc::new(state),
+            warming_up: false,
+            disk_failure: None,
+            unpublished: [].into(),
+            disconnected: BTreeMap::new(),
+        }
+    }
+}

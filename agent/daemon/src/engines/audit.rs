@@ -1,0 +1,232 @@
+//! Reports local containers whose labels or policies do not work as intended.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::{
+    task::spawn_blocking,
+    time::{self, Instant},
+};
+use tokio_util::sync::CancellationToken;
+use weft_api::types::FindingId;
+use weft_control::{
+    Snapshot,
+    cluster::Cluster,
+    request::Sandbox,
+    state::{EndpointState, LocalEndpoint},
+};
+use weft_host::{
+    container::{labels, naming::subject},
+    sandbox::Locate as _,
+};
+use weft_model::{
+    Endpoint, EndpointId, Label, Match, Pending, PolicyAction, PolicyRule, SandboxId, Selector,
+    SharedIdentity,
+};
+
+use super::egress_paths;
+use crate::{
+    control::Snapshots,
+    findings::{Found, Reporter, found},
+    host::netns_state::NetnsState,
+};
+
+/// The minimum interval between audits.
+const INTERVAL: Duration = Duration::from_millis(500);
+/// The time for which an identity may be unknown, and a new container's interfaces may change.
+const START_GRACE: Duration = Duration::from_secs(5);
+/// The interval at which the interfaces of a running container are read again.
+const INTERFACE_REFRESH: Duration = Duration::from_secs(10);
+/// The interval while the container can bypass a policy.
+const BYPASS_REFRESH: Duration = Duration::from_secs(2);
+
+/// Returns a finding for each local endpoint that has invalid `weft.*` labels.
+pub(crate) fn invalid_labels(snapshot: &Snapshot) -> impl Iterator<Item = Found> {
+    containers(snapshot).filter_map(|LocalEndpoint { endpoint, .. }| {
+        let network = snapshot.cluster.network(endpoint.network)?;
+        let invalid = labels::invalid(&endpoint.labels, network).into_iter();
+        let reasons: Vec<_> = invalid.map(|(key, why)| format!("label {key:?}: {why}")).collect();
+        (!reasons.is_empty()).then(|| {
+            found(
+                FindingId::LabelInvalid,
+                subject(&endpoint.name, &network.name),
+                format!("container {} has an invalid {}", endpoint.name, reasons.join("; ")),
+                "correct or remove the label, then create the container again",
+            )
+        })
+    })
+}
+
+/// Reports the containers that policies do not cover exactly, until `stop`.
+pub(crate) async fn follow(mut snapshots: Snapshots, findings: Reporter, stop: CancellationToken) {
+    let mut audit = Audit::default();
+    let work = async {
+        loop {
+            let snapshot = Arc::clone(&snapshots.borrow_and_update());
+            let mut all = audit.unknown_identities(&snapshot);
+            all.extend(audit.bypasses(&snapshot).await);
+            findings.set(all);
+            drop(snapshot);
+            time::sleep(INTERVAL).await;
+            let next = audit.next.take();
+            let pause = next.map_or(Duration::MAX, |next| next.duration_since(Instant::now()));
+            if let Ok(Err(_)) = time::timeout(pause, snapshots.changed()).await {
+                return;
+            }
+        }
+    };
+    stop.run_until_cancelled(work).await;
+}
+
+#[derive(Default)]
+struct Audit {
+    /// The time since which a policy cannot be decided for each endpoint.
+    undecided: BTreeMap<EndpointId, Instant>,
+    /// The sandboxes of the endpoints that egress policies select.
+    sandboxes: BTreeMap<EndpointId, Reading>,
+    /// The time at which the findings can change without a new snapshot.
+    next: Option<Instant>,
+}
+
+struct Reading {
+    first: Instant,
+    expires: Instant,
+    /// The sandbox's endpoints at the time. A change to them changes the interfaces.
+    siblings: BTreeSet<EndpointId>,
+    inside: NetnsState,
+}
+
+impl Audit {
+    fn wake_at(&mut self, at: Instant) {
+        self.next = Some(self.next.map_or(at, |next| next.min(at)));
+    }
+
+    fn unknown_identities(&mut self, snapshot: &Snapshot) -> Vec<Found> {
+        let before = std::mem::take(&mut self.undecided);
+        let mut all = Vec::new();
+        for local in containers(snapshot) {
+            let id = local.endpoint.id;
+            let Some(finding) = unknown_identity(&snapshot.cluster, local) else { continue };
+            let since = before.get(&id).copied().unwrap_or_else(Instant::now);
+            self.undecided.insert(id, since);
+            if since.elapsed() < START_GRACE {
+                self.wake_at(since + START_GRACE);
+            } else {
+                all.push(finding);
+            }
+        }
+        all
+    }
+
+    async fn bypasses(&mut self, snapshot: &Snapshot) -> Vec<Found> {
+        let mut before = std::mem::take(&mut self.sandboxes);
+        let mut all = Vec::new();
+        let mut by_sandbox: BTreeMap<&SandboxId, BTreeSet<EndpointId>> = BTreeMap::new();
+        for LocalEndpoint { endpoint, .. } in snapshot.state.endpoints.by_id.values() {
+            by_sandbox.entry(&endpoint.sandbox).or_default().insert(endpoint.id);
+        }
+        for local in containers(snapshot) {
+            if !egress_paths::is_restricted(&snapshot.cluster, &local.endpoint) {
+                continue;
+            }
+            let siblings = &by_sandbox[&local.endpoint.sandbox];
+            let known = before.remove(&local.endpoint.id).filter(|it| it.siblings == *siblings);
+            let mut reading = match known {
+                Some(reading) if Instant::now() < reading.expires => reading,
+                stale => {
+                    let first = stale.map_or_else(Instant::now, |stale| stale.first);
+                    read(local, first, siblings.clone()).await
+                }
+            };
+            if let Some(bypass) = egress_paths::bypass(snapshot, local, &reading.inside) {
+                // No snapshot shows that the container has left a network of its engine.
+                reading.expires = reading.expires.min(Instant::now() + BYPASS_REFRESH);
+                all.push(bypass);
+            }
+            self.wake_at(reading.expires);
+            self.sandboxes.insert(local.endpoint.id, reading);
+        }
+        all
+    }
+}
+
+/// Reads the interfaces of an endpoint's sandbox. A sandbox that does not exist has none.
+async fn read(local: &LocalEndpoint, first: Instant, siblings: BTreeSet<EndpointId>) -> Reading {
+    let path = local.sandbox.path();
+    let inside = spawn_blocking(move || NetnsState::read(&path).ok()).await.ok().flatten();
+    let valid_for = if first.elapsed() < START_GRACE { INTERVAL } else { INTERFACE_REFRESH };
+    Reading {
+        first,
+        expires: Instant::now() + valid_for,
+        siblings,
+        inside: inside.unwrap_or_default(),
+    }
+}
+
+fn containers(snapshot: &Snapshot) -> impl Iterator<Item = &LocalEndpoint> {
+    let all = snapshot.state.endpoints.by_id.values();
+    all.filter(|local| local.state == EndpointState::Attached && local.sandbox != Sandbox::Host)
+}
+
+fn unknown_identity(cluster: &Cluster, local: &LocalEndpoint) -> Option<Found> {
+    let endpoint = &local.endpoint;
+    let (cause, remedy) = match (Pending::of(&endpoint.labels), &local.sandbox) {
+        (Some(_), Sandbox::Engine(_)) => (
+            "Docker has not reported its labels and aliases",
+            "check that `docker inspect` responds and that docker_socket in weft.toml is correct",
+        ),
+        (Some(_), _) => (
+            "Podman has not reported its labels",
+            "check that `podman inspect` finds the container as root without further options, or \
+             restart the container",
+        ),
+        (None, _) if SharedIdentity::is_marked(&endpoint.labels) => {
+            return unapplied_allow(cluster, endpoint);
+        }
+        (None, _) if labels::is_oversized(endpoint) => (
+            "it has too many labels to publish",
+            "check that the container engine responds, or remove labels from the container",
+        ),
+        (None, _) => return None,
+    };
+    let policy = undecided_policy(cluster, endpoint, |_| true)?;
+    let (name, network) = (&endpoint.name, &cluster.network(endpoint.network)?.name);
+    let problem = format!(
+        "cannot determine whether policy {policy} selects container {name}, because {cause}; deny \
+         policies that might select it apply, and allow policies do not"
+    );
+    Some(found(FindingId::IdentityUnknown, subject(name, network), problem, remedy))
+}
+
+/// Reports an allow policy that selects only a container which shares the endpoint. A deny policy
+/// needs no finding, because it applies.
+fn unapplied_allow(cluster: &Cluster, endpoint: &Endpoint) -> Option<Found> {
+    let policy = undecided_policy(cluster, endpoint, |it| it.action == PolicyAction::Allow)?;
+    let (name, network) = (&endpoint.name, &cluster.network(endpoint.network)?.name);
+    Some(found(
+        FindingId::IdentityUnknown,
+        subject(name, network),
+        format!(
+            "allow policy {policy} does not apply to a container that it selects, because that \
+             container shares the network namespace of {name}"
+        ),
+        format!(
+            "select {name} in the policy, or give {name} the selected labels; the policy then \
+             applies to every container in that namespace"
+        ),
+    ))
+}
+
+fn undecided_policy<'a>(
+    cluster: &'a Cluster,
+    endpoint: &Endpoint,
+    is_counted: fn(&PolicyRule) -> bool,
+) -> Option<&'a Label> {
+    let identity = cluster.identity(endpoint);
+    let is_unknown = |own: &Selector| own.matches(identity) == Match::Unknown;
+    let mut rules = cluster.rules(endpoint.network).filter(|(_, rule)| is_counted(rule));
+    rules.find(|(_, rule)| rule.selectors().any(is_unknown)).map(|(name, _)| name)
+}

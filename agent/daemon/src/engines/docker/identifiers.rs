@@ -1,0 +1,24 @@
+//! The names and labels that identify weft's drivers and networks in Docker.
+
+/// The name of both the network driver and the IPAM driver.
+pub(super) const PLUGIN: &str = "weft";
+/// The name of the managed plugin for Swarm.
+const SWARM_PLUGIN: &str = "weft-swarm";
+/// The IPAM address space of all pools.
+pub(super) const ADDRESS_SPACE: &str = "weft";
+/// The Docker network option that routes containers' egress through weft.
+pub(super) const GATEWAY_OPTION: &str = "weft.gateway";
+
+/// Returns whether `driver` names a weft driver. A managed plugin's name may include a registry
+/// prefix and a tag.
+pub(super) fn is_weft_driver(driver: &str) -> bool {
+    let image = driver.rsplit('/').next().unwrap_or(driver);
+    let name = image.split(':').next().unwrap_or(image);
+    [PLUGIN, SWARM_PLUGIN].contains(&name)
+}
+
+/// Returns whether `network` is one of Docker's built-in networks. These cannot be removed and have
+/// no DNS names.
+pub(super) fn is_predefined(network: &str) -> bool {
+    ["bridge", "host", "none"].contains(&network)
+}

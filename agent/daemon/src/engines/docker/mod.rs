@@ -1,0 +1,299 @@
+//! The `weft` network driver and IPAM driver for Docker.
+//!
+//! `plugin` receives Docker's calls and dispatches them to the shared `driver`, which sends
+//! requests to the control task. `registry` persists the state that Docker sends only once.
+//! `watcher` follows Docker's events and has `containers` fetch details that plugin calls omit,
+//! such as aliases and health. `resolver` serves DNS inside each container.
+
+mod addresses;
+mod requesters;
+mod connectivity;
+mod containers;
+mod default_binding;
+mod endpoints;
+mod exit;
+mod gateway_bridge;
+mod networks;
+mod plugin;
+mod ports;
+mod projects;
+mod resolver;
+mod colliding_names;
+mod stopping;
+mod watcher;
+mod inspections;
+mod network_sync;
+mod driver;
+mod lookup_order;
+mod name_conflicts;
+mod names;
+mod stranded;
+mod unlisted_ports;
+mod client;
+mod activation;
+mod pools;
+mod registry;
+mod desired;
+mod identifiers;
+mod protocol;
+
+use std::{
+    collections::BTreeSet,
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::sync::watch;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use weft_api::types::CreateNetwork;
+use weft_control::refusal::{Refusal, RefusalKind};
+use weft_desired::EgressSources;
+pub use weft_host::container::labels::DOCKER_LABEL;
+use weft_host::{
+    config::Config,
+    socket::{self, SocketError},
+};
+use weft_model::{Chain, Endpoint, NetworkId};
+
+pub use self::registry::RegistryError;
+#[doc(hidden)]
+pub use self::resolver::hold_queries_for_upgrade;
+use self::{
+    client::{Client, ClientError},
+    driver::Driver,
+    identifiers::PLUGIN,
+    plugin::Scope,
+};
+use crate::{
+    control::{Control, Snapshots},
+    dns::Listeners,
+    engines::{exit::Account, inspected::Inventory},
+    health::EngineContainers,
+};
+
+/// The file name of the Swarm driver socket, in the same directory as the API socket.
+pub const SWARM_SOCKET: &str = "swarm.sock";
+
+/// The paths that the Docker integration uses.
+#[derive(Clone, Debug)]
+pub struct Places {
+    pub state_dir: PathBuf,
+    /// The directory in which Docker discovers plugin sockets.
+    pub plugin_dir: PathBuf,
+    /// The socket to which the managed Swarm plugin forwards Docker's calls.
+    pub swarm_socket: PathBuf,
+    /// The Docker Engine API socket.
+    pub socket: PathBuf,
+}
+
+impl Places {
+    pub fn of(config: &Config) -> Self {
+        Self {
+            state_dir: config.state_dir.clone(),
+            plugin_dir: config.docker_plugin_dir.clone(),
+            swarm_socket: config.socket.with_file_name(SWARM_SOCKET),
+            socket: config.docker_socket.clone(),
+        }
+    }
+}
+
+/// A handle to the Docker driver. Cheap to clone.
+#[derive(Clone)]
+pub struct Handle {
+    driver: Arc<Driver>,
+}
+
+impl Handle {
+    /// Removes and returns the weft networks that the local Docker daemon released at least `age`
+    /// ago.
+    pub(crate) fn take_released(&self, age: Duration) -> Vec<NetworkId> {
+        self.driver.take_released(age)
+    }
+
+    /// Returns the weft networks that are bound to a local Docker network.
+    pub(crate) async fn bound(&self) -> BTreeSet<NetworkId> {
+        self.driver.bound().await
+    }
+
+    /// Subscribes to the Docker container and health status of each local endpoint.
+    pub fn containers(&self) -> watch::Receiver<Arc<EngineContainers>> {
+        self.driver.containers.subscribe()
+    }
+
+    /// Subscribes to the details of the containers that use a local endpoint.
+    pub(crate) fn inventory(&self) -> watch::Receiver<Arc<Inventory>> {
+        self.driver.inventory.subscribe()
+    }
+
+    /// Subscribes to the containers of the projects that use weft. `None` until Docker responds.
+    pub(crate) fn projects(&self) -> watch::Receiver<Option<Vec<weft_dns::Container>>> {
+        self.driver.projects.subscribe()
+    }
+
+    /// Returns how the container that had `endpoint` has exited, or `None` if it has been removed.
+    pub(crate) async fn account(&self, endpoint: &Endpoint) -> Result<Option<Account>, NoAccount> {
+        exit::account(&self.driver.client, endpoint).await.map_err(|error| match error {
+            ClientError::Unreachable { .. } => NoAccount::Stopped,
+            error => NoAccount::Failed(Chain(&error).to_string()),
+        })
+    }
+
+    /// Sets a container's restart policy to `no`. Succeeds if the container does not exist.
+    pub(crate) async fn disable_restart(&self, name: &str) -> Result<(), String> {
+        match self.driver.client.disable_restart(name).await {
+            Err(error) if !error.is_missing() => Err(Chain(&error).to_string()),
+            _ => Ok(()),
+        }
+    }
+
+    /// Stops a container and waits until it has exited.
+    ///
+    /// # Errors
+    ///
+    /// Fails if Docker is unreachable or rejects the request.
+    pub async fn stop_container(&self, id: &str) -> Result<(), Refusal> {
+        self.driver.client.stop_container(id).await.map_err(|error| {
+            Refusal::new(
+                RefusalKind::Failed,
+                format!("cannot stop container {id}: {}", Chain(&error)),
+            )
+        })
+    }
+
+    /// Waits until the local Docker daemon has `network`, if it is running. The network may not have
+    /// reached this node yet. A failure to add the network is a finding.
+    pub(crate) async fn wait_until_added(&self, network: NetworkId) {
+        if self.driver.client.ping().await.is_ok() {
+            self.driver.wait_until_bound(network).await;
+        }
+    }
+
+    /// Waits until the agent has warmed up and the local Docker daemon, if it is running, has every
+    /// synced network.
+    pub(crate) async fn wait_until_all_added(&self) {
+        if self.driver.client.ping().await.is_err() {
+            return;
+        }
+        let _ = self.driver.snapshots().wait_for(|snapshot| !snapshot.warming_up).await;
+        for network in network_sync::synced_networks(&self.driver.snapshot().cluster) {
+            self.driver.wait_until_bound(network).await;
+        }
+    }
+
+    /// Creates a network that is added to Docker on every current and future host, or adds an
+    /// existing one that matches `request`. Returns once the local Docker daemon has the network.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the local Docker daemon is unreachable or rejects the network, or if the weft
+    /// network cannot be created.
+    pub async fn create_everywhere(&self, request: CreateNetwork) -> Result<NetworkId, Refusal> {
+        self.driver.create_everywhere(request).await
+    }
+}
+
+/// The reason why Docker gave no account of a container.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum NoAccount {
+    #[error("Docker is not running")]
+    Stopped,
+    #[error("{0}")]
+    Failed(String),
+}
+
+/// The running Docker plugin server.
+pub struct Docker {
+    handle: Handle,
+    sockets: [PathBuf; 2],
+    stop: CancellationToken,
+    calls: TaskTracker,
+}
+
+impl Docker {
+    /// Starts serving plugin calls and watching Docker's events.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a plugin socket cannot be bound or the registry cannot be read.
+    pub async fn start(
+        places: &Places,
+        control: Control,
+        snapshots: Snapshots,
+        listeners: Listeners,
+        tracker: &TaskTracker,
+        stop: &CancellationToken,
+    ) -> Result<Self, StartError> {
+        let registry = registry::open(&places.state_dir)?;
+        let client = Client::new(&places.socket, tracker.clone());
+        let plane = listeners.plane().clone();
+        let driver = Arc::new(Driver::new(registry, control, snapshots, client, plane));
+        let local = places.plugin_dir.join(format!("{PLUGIN}.sock"));
+        let handle = Handle { driver: Arc::clone(&driver) };
+        let (stop_calls, calls) = (stop.child_token(), TaskTracker::new());
+        for (socket, scope) in [(&local, Scope::Local), (&places.swarm_socket, Scope::Swarm)] {
+            let listener = socket::bind(socket, None)
+                .await
+                .map_err(|source| StartError::Socket { socket: socket.clone(), source })?;
+            let router = plugin::router(Arc::clone(&driver), scope);
+            let served = axum::serve(listener, router.into_make_service())
+                .with_graceful_shutdown(stop_calls.clone().cancelled_owned());
+            calls.spawn(async move {
+                if let Err(error) = served.await {
+                    tracing::error!(error = %Chain(&error), "Docker plugin server failed");
+                }
+            });
+        }
+        let sockets = [local, places.swarm_socket.clone()];
+        let docker = Self { handle, sockets, stop: stop_calls, calls };
+        let opening = listeners.opening();
+        tracker.spawn(resolver::serve(Arc::clone(&driver), listeners, opening, stop.child_token()));
+        let projects = projects::follow(Arc::clone(&driver));
+        tracker.spawn(stop.child_token().run_until_cancelled_owned(projects));
+        tracker.spawn(watcher::follow(driver, tracker.clone(), stop.child_token()));
+        Ok(docker)
+    }
+
+    pub fn handle(&self) -> Handle {
+        self.handle.clone()
+    }
+
+    /// Stops accepting plugin calls and waits up to `grace` for calls in progress.
+    pub async fn stop(&self, grace: Duration) {
+        // Remove the sockets first. Docker retries cleanly if a socket is missing, but resends an
+        // interrupted call with an empty body.
+        self.sockets.iter().for_each(|socket| remove(socket));
+        self.stop.cancel();
+        self.calls.close();
+        if tokio::time::timeout(grace, self.calls.wait()).await.is_err() {
+            tracing::warn!("timed out waiting for Docker plugin calls to finish");
+        }
+    }
+}
+
+/// Returns the stored source addresses of Docker's networks. The first desired state must have them,
+/// or it would remove their rules.
+pub(crate) fn stored_egress_sources(state_dir: &Path) -> EgressSources {
+    // `Docker::start` reports an unreadable registry.
+    registry::open(state_dir)
+        .map(|registry| registry.current().egress_sources())
+        .unwrap_or_default()
+}
+
+fn remove(socket: &Path) {
+    if let Err(error) = fs::remove_file(socket) {
+        tracing::debug!(socket = %socket.display(), %error, "failed to remove Docker plugin socket");
+    }
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    #[error(transparent)]
+    Registry(#[from] RegistryError),
+    #[error(
+        "cannot listen on Docker plugin socket {} (change docker_plugin_dir, or set docker = false)",
+        socket.display()
+    )]
+    Socket { socket: PathBuf, source: SocketError },
+}

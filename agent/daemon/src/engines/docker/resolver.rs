@@ -1,0 +1,380 @@
+//! Serves cluster DNS in Docker containers without any Docker configuration. Intercepts queries to
+//! Docker's embedded DNS server at 127.0.0.11, and forwards names outside the cluster to that
+//! server.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs::File,
+    io::{self, BufRead, BufReader},
+    net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, TcpListener, UdpSocket},
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::{
+    task::JoinSet,
+    time::{self, Instant},
+};
+use tokio_util::{sync::CancellationToken, task::task_tracker::TaskTrackerToken};
+use weft_dns::Fallback;
+use weft_host::container::labels::ENGINE_DNS_LABEL;
+use weft_model::{Chain, DnsName, NetworkId, Protocol};
+use weft_storage::off_worker;
+use weft_vxlan::{
+    DnsRedirect, KernelError, Namespace, NamespaceError, hold_dns_for_upgrade, redirect_all_dns,
+};
+
+use super::{
+    colliding_names::DockerNames,
+    driver::Driver,
+    registry::{self, RegistryError},
+};
+use crate::{
+    dns::{
+        ListenError, Listeners, report_container,
+        sandboxes::{CONCURRENCY, upstream_at},
+    },
+    findings::Reporter,
+    host::{clock, docker_config::DockerConfig},
+    snapshots::Input,
+};
+
+/// The address of Docker's embedded DNS server in every sandbox.
+const RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+/// The poll interval for a sandbox that Docker is still setting up. It is short so that DNS is
+/// ready before the container's first process starts.
+const FAST_POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// The time for which a new sandbox is polled at the short interval.
+const FAST_POLL_WINDOW: Duration = Duration::from_secs(15);
+/// The interval between full resyncs of all sandboxes.
+const RESYNC: Duration = Duration::from_secs(5);
+
+/// A sandbox's identity as a DNS client: one of its networks and its address there. The DNS
+/// directory knows the sandbox's other networks.
+type DnsClient = (NetworkId, IpAddr);
+
+/// Serves DNS in every sandbox on a weft network until `stop`, and then leaves the rules for the next
+/// agent. Drops `opening` once it has tried each sandbox.
+pub(super) async fn serve(
+    driver: Arc<Driver>,
+    listeners: Listeners,
+    opening: TaskTrackerToken,
+    stop: CancellationToken,
+) {
+    let (mut changed, mut opening) = (driver.changed.subscribe(), Some(opening));
+    let (served, pending) = Default::default();
+    let mut resolvers = Resolvers { driver: &driver, listeners, served, pending };
+    let mut resync = clock::every(RESYNC);
+    let mut directory = resolvers.listeners.directory().await;
+    let mut endpoints = driver.control.follow(Input::Endpoints);
+    let mut owned = Arc::clone(&directory.borrow().owned);
+    loop {
+        let (names, snapshot) = (Arc::clone(&directory.borrow()), driver.snapshot());
+        {
+            let known = DockerNames::of(&snapshot.state);
+            let colliding = |client| known.colliding(&names, client);
+            resolvers.serve_all(dns_clients(&driver), colliding).await;
+            resolvers.withhold(colliding).await;
+        }
+        opening.take();
+        owned.clone_from(&names.owned);
+        drop((names, snapshot));
+        let new_names =
+            async { directory.wait_for(|it| !Arc::ptr_eq(&it.owned, &owned)).await.is_ok() };
+        let needs_fast_poll = resolvers.needs_fast_poll();
+        tokio::select! {
+            () = stop.cancelled() => break,
+            Ok(()) = changed.changed() => {}
+            Ok(()) = endpoints.changed() => {}
+            true = new_names => {}
+            () = time::sleep(FAST_POLL_INTERVAL), if needs_fast_poll => {}
+            _ = resync.tick() => resolvers.drop_closed().await,
+        }
+    }
+    resolvers.served.into_values().for_each(|served| served.redirect.leave());
+}
+
+/// Makes the containers' queries wait for the next agent, if the running one is release 0.3.0 or
+/// older. Blocks.
+///
+/// # Errors
+///
+/// Fails if the registry in `state_dir` cannot be read.
+pub fn hold_queries_for_upgrade(state_dir: &Path) -> Result<(), RegistryError> {
+    let known = registry::open(state_dir)?.current();
+    let joined = known.endpoints.values().filter_map(|endpoint| endpoint.joined.as_ref());
+    for path in BTreeSet::from_iter(joined.map(|joined| &joined.sandbox)) {
+        // A container that has exited needs no rules.
+        let Ok(sandbox) = Namespace::open(path) else { continue };
+        if let Err(error) = hold_dns_for_upgrade(&sandbox, RESOLVER) {
+            let (sandbox, error) = (path.display(), Chain(&error));
+            tracing::warn!(%sandbox, %error, "failed to hold DNS queries during the upgrade");
+        }
+    }
+    Ok(())
+}
+
+/// Returns the DNS client identities of each joined sandbox.
+fn dns_clients(driver: &Driver) -> BTreeMap<PathBuf, Vec<DnsClient>> {
+    let known = driver.registry.current();
+    let mut dns_clients: BTreeMap<PathBuf, Vec<DnsClient>> = BTreeMap::new();
+    for endpoint in known.endpoints.values() {
+        let network = known.network_of(endpoint);
+        let (Some(joined), Some(network)) = (&endpoint.joined, network) else { continue };
+        if let Some(ip) = endpoint.addresses.first() {
+            dns_clients.entry(joined.sandbox.clone()).or_default().push((network, *ip));
+        }
+    }
+    dns_clients
+}
+
+struct Resolvers<'a> {
+    driver: &'a Arc<Driver>,
+    listeners: Listeners,
+    served: BTreeMap<PathBuf, Served>,
+    /// Sandboxes in which DNS interception could not be set up yet.
+    pending: BTreeMap<PathBuf, PendingSandbox>,
+}
+
+struct PendingSandbox {
+    since: Instant,
+    /// Keeps the failure in `weft status`.
+    reported: Option<Reporter>,
+}
+
+struct Served {
+    client: DnsClient,
+    socket: SocketAddr,
+    /// The DNS redirect. Dropping it returns the sandbox's queries to Docker's DNS server.
+    redirect: DnsRedirect,
+    withheld: BTreeSet<DnsName>,
+}
+
+/// The result of [`Served::start`], with its sandbox and client.
+type Started = (PathBuf, DnsClient, Result<Served, ServeError>);
+
+impl Served {
+    /// Starts intercepting the DNS queries of one sandbox.
+    async fn start(
+        driver: &Driver,
+        listeners: &Listeners,
+        path: &Path,
+        client: DnsClient,
+        withheld: BTreeSet<DnsName>,
+    ) -> Result<Self, ServeError> {
+        let namespace = Namespace::open(path)?;
+        let bind = || -> Result<_, ServeError> {
+            let socket = SocketAddrV4::new(RESOLVER, 0);
+            Ok((UdpSocket::bind(socket)?, TcpListener::bind(socket)?))
+        };
+        let sockets = namespace.run_async(bind).await?;
+        let socket = sockets.0.local_addr()?;
+        let ports = (socket.port(), sockets.1.local_addr()?.port());
+        let (network, ip) = client;
+        // The mark is random, because a container with `CAP_NET_RAW` can set marks too.
+        let mark = rand::random_range(1..=u32::MAX);
+        let docker = docker_resolver(&namespace, ports, mark);
+        let networks = driver.lookup_order().subscribe(path);
+        listeners.listen_in_engine(client, docker, networks, sockets).await?;
+        let (inside, names) = (namespace.clone(), withheld.clone());
+        let redirect = move || redirect_all_dns(&inside, RESOLVER, ports, mark, names);
+        match namespace.run_async(redirect).await {
+            Ok(redirect) => {
+                tracing::debug!(sandbox = %path.display(), address = %ip, "serving DNS in Docker sandbox");
+                Ok(Self { client, socket, redirect, withheld })
+            }
+            Err(error) => {
+                listeners.unlisten_in_sandbox(network, ip).await;
+                Err(error.into())
+            }
+        }
+    }
+}
+
+impl Resolvers<'_> {
+    /// Serves the `wanted` sandboxes. `colliding` returns the names to withhold from Docker's server.
+    async fn serve_all(
+        &mut self,
+        wanted: BTreeMap<PathBuf, Vec<DnsClient>>,
+        colliding: impl Fn(DnsClient) -> BTreeSet<DnsName>,
+    ) {
+        let ended: Vec<PathBuf> =
+            self.served.keys().filter(|path| !wanted.contains_key(*path)).cloned().collect();
+        for path in ended {
+            self.stop_serving(&path).await;
+        }
+        self.pending.retain(|path, _| wanted.contains_key(path));
+        let mut starting = JoinSet::new();
+        for (path, dns_clients) in wanted {
+            if self.served.get(&path).is_some_and(|served| dns_clients.contains(&served.client)) {
+                continue;
+            }
+            self.stop_serving(&path).await;
+            self.finish_starts(&mut starting, CONCURRENCY - 1).await;
+            let (driver, listeners) = (Arc::clone(self.driver), self.listeners.clone());
+            let (client, withheld) = (dns_clients[0], colliding(dns_clients[0]));
+            starting.spawn(async move {
+                let served = Served::start(&driver, &listeners, &path, client, withheld).await;
+                (path, client, served)
+            });
+        }
+        self.finish_starts(&mut starting, 0).await;
+    }
+
+    /// Records the results in `starting` until at most `left` remain.
+    async fn finish_starts(&mut self, starting: &mut JoinSet<Started>, left: usize) {
+        while starting.len() > left {
+            match starting.join_next().await {
+                Some(Ok((path, _, Ok(served)))) => {
+                    self.pending.remove(&path);
+                    self.served.insert(path, served);
+                }
+                Some(Ok((path, client, Err(error)))) => self.note_failure(path, client, &error),
+                // A task is cancelled only when the runtime shuts down, and a panic ends the agent.
+                Some(Err(_)) | None => {}
+            }
+        }
+    }
+
+    /// Keeps Docker's DNS server from answering with another project's container.
+    async fn withhold(&mut self, colliding: impl Fn(DnsClient) -> BTreeSet<DnsName>) {
+        let mut paths = Vec::new();
+        for (path, served) in &mut self.served {
+            let names = colliding(served.client);
+            if served.withheld != names {
+                served.withheld = names;
+                paths.push(path.clone());
+            }
+        }
+        let outdated = Vec::from_iter(paths.iter().filter_map(|it| self.served.remove_entry(it)));
+        if !outdated.is_empty() {
+            let update = move || {
+                for (_, served) in &outdated {
+                    served.redirect.withhold(RESOLVER, served.withheld.clone());
+                }
+                outdated
+            };
+            self.served.extend(off_worker(update).await);
+        }
+    }
+
+    /// Drops sandboxes whose DNS sockets were closed, so that they are set up again. All sockets of
+    /// a network close when its namespace is recreated.
+    async fn drop_closed(&mut self) {
+        let mut closed = Vec::new();
+        for (path, served) in &self.served {
+            if !self.listeners.is_answering(served.client.0, served.socket).await {
+                closed.push(path.clone());
+            }
+        }
+        self.served.retain(|path, _| !closed.contains(path));
+    }
+
+    /// Stops intercepting a sandbox's DNS queries, which then go to Docker's DNS server.
+    async fn stop_serving(&mut self, path: &Path) {
+        let Some(Served { client: (network, ip), redirect, .. }) = self.served.remove(path) else {
+            return;
+        };
+        // Remove the redirect before closing the sockets, so that no query is lost. Removal is slow
+        // in the kernel, so it runs on a blocking thread.
+        off_worker(move || redirect.end()).await;
+        self.listeners.unlisten_in_sandbox(network, ip).await;
+    }
+
+    fn note_failure(&mut self, path: PathBuf, client: DnsClient, error: &ServeError) {
+        let sandbox = path.display().to_string();
+        let new = || PendingSandbox { since: Instant::now(), reported: None };
+        let pending = self.pending.entry(path).or_insert_with(new);
+        // Failures are expected while Docker is still setting up the sandbox.
+        if pending.since.elapsed() > FAST_POLL_WINDOW && pending.reported.is_none() {
+            let snapshot = self.driver.snapshot();
+            let mut own = snapshot.state.endpoints.of(client.0).map(|local| &local.endpoint);
+            let Some(endpoint) = own.find(|it| it.ips().any(|ip| ip == client.1)) else { return };
+            pending.reported =
+                Some(report_container(&self.listeners.findings, &endpoint.name, error));
+            let error = Chain(error);
+            tracing::warn!(%sandbox, %error, "failed to serve DNS in Docker sandbox; containers on other hosts will not resolve");
+        }
+    }
+
+    /// Returns whether any pending sandbox is new enough for fast polling.
+    fn needs_fast_poll(&self) -> bool {
+        self.pending.values().any(|pending| pending.since.elapsed() < FAST_POLL_WINDOW)
+    }
+}
+
+/// Returns Docker's embedded DNS server in `sandbox`, where weft listens on the ports `udp` and
+/// `tcp`. Docker's ports are looked up for each query, because they change when the daemon restarts
+/// with live restore.
+fn docker_resolver(sandbox: &Namespace, (udp, tcp): (u16, u16), mark: u32) -> Fallback {
+    upstream_at(sandbox, mark, move |protocol| {
+        let (table, state, own) = match protocol {
+            Protocol::Udp => ("/proc/thread-self/net/udp", UNCONNECTED, udp),
+            Protocol::Tcp => ("/proc/thread-self/net/tcp", LISTEN, tcp),
+        };
+        let port = port_of(BufReader::new(File::open(table)?), state, own);
+        let port = port.ok_or_else(|| io::Error::other("Docker's DNS server is not listening"))?;
+        Ok((RESOLVER, port).into())
+    })
+}
+
+/// Returns the label with the servers to which Docker forwards a container's queries, unless they
+/// are the host's. The agent queries them in Docker's place under an egress policy.
+pub(super) async fn servers_label(
+    of_container: &[String],
+) -> Result<Option<(String, String)>, String> {
+    let servers = if of_container.is_empty() {
+        off_worker(DockerConfig::read).await?.dns.join(",")
+    } else {
+        of_container.join(",")
+    };
+    Ok((!servers.is_empty()).then(|| (ENGINE_DNS_LABEL.to_owned(), servers)))
+}
+
+/// A socket state in `/proc/net` (include/net/tcp_states.h).
+const UNCONNECTED: &str = "07";
+const LISTEN: &str = "0A";
+
+/// Returns the local port of a socket bound to 127.0.0.11 in a `/proc/net` table, other than `own`.
+fn port_of(table: impl BufRead, state: &str, own: u16) -> Option<u16> {
+    // The kernel prints the address as a native-endian integer.
+    let resolver = format!("{:08X}:", u32::from_ne_bytes(RESOLVER.octets()));
+    table.lines().map_while(Result::ok).skip(1).find_map(|line| {
+        let mut fields = line.split_whitespace().skip(1);
+        let (local, _remote, found) = (fields.next()?, fields.next()?, fields.next()?);
+        let port = local.strip_prefix(&resolver).filter(|_| found == state)?;
+        u16::from_str_radix(port, 16).ok().filter(|port| *port != own)
+    })
+}
+
+/// An error from setting up DNS in a Docker sandbox.
+#[derive(Debug, thiserror::Error)]
+enum ServeError {
+    #[error(transparent)]
+    Namespace(#[from] NamespaceError),
+    #[error("cannot open a DNS socket in the sandbox")]
+    Socket(#[from] io::Error),
+    #[error(transparent)]
+    Listen(#[from] ListenError),
+    #[error("cannot redirect the sandbox's DNS queries")]
+    Redirect(#[from] KernelError),
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const UDP: &str = "\
+   sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode
+  340: 0100007F:0035 00000000:0000 07 00000000:00000000 00:00000000 00000000     0        0 1 2 0 0
+  412: 0B00007F:9C41 00000000:0000 07 00000000:00000000 00:00000000 00000000     0        0 2 2 0 0
+";
+
+    #[test]
+    fn docker_dns_port_is_found() {
+        assert_eq!(port_of(UDP.as_bytes(), UNCONNECTED, 1), Some(0x9C41));
+        assert_eq!(port_of(UDP.as_bytes(), UNCONNECTED, 0x9C41), None);
+        assert_eq!(port_of(UDP.as_bytes(), LISTEN, 1), None);
+    }
+}

@@ -1,0 +1,183 @@
+//! Finds the Podman containers that share another container's network namespace, such as the
+//! members of a pod.
+//!
+//! Podman calls no plugin for them and has no daemon to watch. Each running container has a `conmon`
+//! process, so the agent polls `/proc` and inspects each new container once.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    os::unix::fs::MetadataExt as _,
+    sync::Arc,
+    time::Duration,
+};
+
+use serde::{Deserialize, de::IgnoredAny};
+use tokio::{
+    sync::watch,
+    task::spawn_blocking,
+    time::{self, Instant},
+};
+use weft_api::types::FindingId;
+use weft_control::Snapshot;
+use weft_host::container::labels::engine_of;
+use weft_model::{CollectTree as _, Labels, command};
+
+use super::labels::{inspect_field, is_foreign};
+use crate::{
+    control::Snapshots,
+    engines::inspected::{Inspected, Inventory, ignored_labels},
+    findings::{Found, Reporter, found},
+};
+
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The delay before an inspection that failed is repeated.
+const RETRY_DELAY: Duration = Duration::from_secs(15);
+
+/// Podman's running containers that have an owner. `None` until all have been inspected once.
+pub(crate) type Members = watch::Receiver<Option<Arc<Inventory>>>;
+
+/// Updates `members` while a plugin has an endpoint on this host.
+pub(crate) async fn follow(
+    mut snapshots: Snapshots,
+    members: watch::Sender<Option<Arc<Inventory>>>,
+    findings: Reporter,
+) {
+    let mut scan = Scan::default();
+    loop {
+        let snapshot = Arc::clone(&snapshots.borrow_and_update());
+        let endpoints = snapshot.state.endpoints.by_id.values();
+        let owners: BTreeSet<&str> =
+            endpoints.filter_map(|it| Some(engine_of(&it.endpoint.labels)?.1)).collect_tree();
+        if owners.is_empty() {
+            findings.set(None);
+            if snapshots.changed().await.is_err() {
+                return;
+            }
+            continue;
+        }
+        scan.update(&owners).await;
+        // An incomplete first result would remove what the previous agent has recorded.
+        members.send_if_modified(|known| {
+            let is_news = known.as_deref().map_or(scan.failed.is_empty(), |it| *it != scan.found);
+            if is_news {
+                *known = Some(Arc::new(scan.found.clone()));
+            }
+            is_news
+        });
+        findings.set(scan.findings(&snapshot));
+        drop(snapshot);
+        time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+#[derive(Default)]
+struct Scan {
+    /// Every process, with the container that it monitors, if any.
+    processes: BTreeMap<u32, Option<String>>,
+    inspected: BTreeSet<String>,
+    /// The time and the error of each container's last inspection, if that failed.
+    failed: BTreeMap<String, (Instant, String)>,
+    found: Inventory,
+}
+
+impl Scan {
+    /// Inspects the new containers, except the `owners` of endpoints.
+    async fn update(&mut self, owners: &BTreeSet<&str>) {
+        let before = std::mem::take(&mut self.processes);
+        self.processes = spawn_blocking(|| processes(before)).await.unwrap_or_default();
+        let running: BTreeSet<&String> = self.processes.values().flatten().collect_tree();
+        self.failed.retain(|id, _| running.contains(id));
+        for id in Vec::from_iter(self.inspected.iter().filter(|id| !running.contains(id)).cloned())
+        {
+            self.inspected.remove(&id);
+            self.found.remove(&id);
+        }
+        for id in running.into_iter().filter(|id| !owners.contains(id.as_str())) {
+            let has_failed = self.failed.get(id).is_some_and(|it| it.0.elapsed() < RETRY_DELAY);
+            if has_failed || self.inspected.contains(id) {
+                continue;
+            }
+            match inspect(id).await {
+                Ok(member) => member.into_iter().for_each(|member| self.found.insert(member)),
+                Err(why) if is_foreign(&why) => {}
+                Err(why) => {
+                    self.failed.insert(id.clone(), (Instant::now(), why));
+                    continue;
+                }
+            }
+            self.failed.remove(id);
+            self.inspected.insert(id.clone());
+        }
+    }
+
+    fn findings(&self, snapshot: &Snapshot) -> Vec<Found> {
+        let mut all = Vec::new();
+        for (id, (_, why)) in &self.failed {
+            let id = id.get(..12).unwrap_or(id);
+            all.push(found(
+                FindingId::ContainerEngine,
+                format!("container {id}"),
+                format!("cannot check whether Podman container {id} belongs to a pod: {why}"),
+                format!("check that `{}` responds as root", command!("podman inspect {}", id)),
+            ));
+        }
+        for endpoint in snapshot.state.endpoints.by_id.values().map(|local| &local.endpoint) {
+            let network = snapshot.cluster.network(endpoint.network);
+            if let Some(((_, id), network)) = engine_of(&endpoint.labels).zip(network) {
+                let owner = (&endpoint.name, &endpoint.labels);
+                all.extend(ignored_labels(&self.found.members_of(id), owner, &network.name));
+            }
+        }
+        all
+    }
+}
+
+/// Lists the processes, and reads those that are not `known`.
+fn processes(mut known: BTreeMap<u32, Option<String>>) -> BTreeMap<u32, Option<String>> {
+    let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+    let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    pids.map(|pid| (pid, known.remove(&pid).unwrap_or_else(|| monitored_container(pid))))
+        .collect_tree()
+}
+
+/// Returns the container of a `conmon` process that runs as root.
+fn monitored_container(pid: u32) -> Option<String> {
+    let is_conmon = fs::read(format!("/proc/{pid}/comm")).ok()? == b"conmon\n";
+    if !is_conmon || fs::metadata(format!("/proc/{pid}")).ok()?.uid() != 0 {
+        return None;
+    }
+    let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
+    let line = String::from_utf8_lossy(&line);
+    line.split('\0').skip_while(|word| *word != "-c").nth(1).map(str::to_owned)
+}
+
+/// Returns `None` for a container that has its own network namespace.
+async fn inspect(id: &str) -> Result<Option<Inspected>, String> {
+    #[derive(Deserialize)]
+    #[serde(rename_all = "PascalCase")]
+    struct Container {
+        name: String,
+        config: Part,
+        host_config: Part,
+        network_settings: Part,
+    }
+    #[derive(Default, Deserialize)]
+    #[serde(default, rename_all = "PascalCase")]
+    struct Part {
+        labels: Option<Labels>,
+        network_mode: String,
+        ports: Option<BTreeMap<String, IgnoredAny>>,
+    }
+    // Without the parentheses, Podman ignores the template and prints an array.
+    let Container { name, config, host_config, network_settings } =
+        inspect_field(id, "(.)").await?;
+    Ok(Inspected::owner_in(&host_config.network_mode).map(|owner| Inspected {
+        id: id.to_owned(),
+        name,
+        owner: Some(owner),
+        labels: config.labels.unwrap_or_default(),
+        ports: network_settings.ports.unwrap_or_default().into_keys().collect(),
+        ..Inspected::default()
+    }))
+}

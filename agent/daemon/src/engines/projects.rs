@@ -1,0 +1,142 @@
+//! Keeps the history of this host's projects, and publishes their names as its project list.
+
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc, time::Duration};
+
+use serde::{Deserialize, Serialize};
+use tokio::{sync::watch, time};
+use tokio_util::sync::CancellationToken;
+use weft_api::types::FindingId;
+use weft_control::{
+    Snapshot, cluster::Cluster, names::project_lists::ProjectLists, request::Sandbox,
+};
+use weft_dns::{Container, ProjectHistory, ProjectList, ProjectNames, short_names};
+use weft_host::container::labels::engine_of;
+use weft_model::{CollectTree as _, NetworkId, dependencies};
+use weft_storage::StateFile;
+
+use super::docker;
+use crate::{control::Control, findings::found, host::clock, snapshots::Input};
+
+/// The minimum time between two updates.
+const PAUSE: Duration = Duration::from_millis(100);
+/// The interval between updates while a container lingers or the project list is not published.
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// The contents of `projects.json`.
+#[derive(Clone, Default, Deserialize, PartialEq, Serialize)]
+struct Stored {
+    history: ProjectHistory,
+    /// Docker's last list. At boot, its containers start before its API responds.
+    docker: Vec<Container>,
+}
+
+/// The names of the running containers, as of one snapshot.
+#[derive(Default)]
+struct Running {
+    cluster: Arc<Cluster>,
+    names: BTreeMap<NetworkId, ProjectNames>,
+}
+
+/// Updates the project list until `stop` is cancelled.
+pub(crate) async fn follow(
+    control: Control,
+    docker: Option<docker::Handle>,
+    state_dir: PathBuf,
+    stop: CancellationToken,
+) {
+    let file: StateFile<Stored> = StateFile::new(state_dir.join("projects.json"));
+    stop.run_until_cancelled(run(&control, docker, &file)).await;
+    file.flush().await;
+}
+
+async fn run(control: &Control, docker: Option<docker::Handle>, file: &StateFile<Stored>) {
+    let mut stored = file.load_or_relearn().unwrap_or_default();
+    let mut listed = docker.map_or_else(|| watch::channel(Some(Vec::new())).1, |it| it.projects());
+    let (mut snapshots, findings) =
+        (control.follow(Input::Everything), control.findings.reporter());
+    let (mut running, mut peers) = (Running::default(), ProjectLists::default());
+    let mut published: Option<ProjectList> = None;
+    loop {
+        let snapshot = Arc::clone(&snapshots.borrow_and_update());
+        let mut next = stored.clone();
+        if let Some(all) = &*listed.borrow_and_update() {
+            next.docker.clone_from(all);
+        }
+        let containers = containers(&snapshot, &next.docker);
+        let mut existing = ProjectNames::new();
+        if !containers.is_empty() {
+            running.update(&snapshot.cluster);
+            peers.update(snapshot.cluster.members().filter(|member| member.id != snapshot.me));
+            existing.extend(containers.iter().map(|it| (it.project.clone(), [].into())));
+            let all = running.names.values().chain(peers.iter().map(|it| &it.1.present));
+            for (project, names) in all.flatten() {
+                existing
+                    .get_mut(project)
+                    .into_iter()
+                    .for_each(|it| it.extend(names.iter().cloned()));
+            }
+        }
+        drop(snapshot);
+        let now = clock::unix_seconds();
+        let project_list = next.history.update(&containers, &existing, now);
+        if next != stored {
+            file.write_later(next.clone());
+            stored = next;
+        }
+        if published.as_ref() != Some(&project_list) {
+            let outcome = control.set_project_list(project_list.clone()).await;
+            published = outcome.is_ok().then_some(project_list);
+            findings.set(outcome.err().map(|refusal| {
+                found(
+                    FindingId::RecordUnpublished,
+                    "projects of this host",
+                    format!("cannot store the names of this host's projects: {refusal}"),
+                    "remove unused containers; until then, a stopped service's name may lead to \
+                     another project",
+                )
+            }));
+        }
+        time::sleep(PAUSE).await;
+        let needs_timer = published.is_none() || stored.history.has_lingering(now);
+        tokio::select! {
+            changed = snapshots.changed() => if changed.is_err() { return },
+            Ok(()) = listed.changed() => {}
+            () = time::sleep(RETRY_DELAY), if needs_timer => {}
+        }
+    }
+}
+
+/// Returns Docker's `listed` containers, and the others that have an endpoint.
+fn containers(snapshot: &Snapshot, listed: &[Container]) -> Vec<Container> {
+    let local = snapshot.state.endpoints.by_id.values();
+    let others = local.filter(|it| !matches!(it.sandbox, Sandbox::Engine(_))).filter_map(|local| {
+        let (endpoint, engine) = (&local.endpoint, engine_of(&local.endpoint.labels));
+        Some(Container {
+            project: endpoint.project()?,
+            id: engine.map_or_else(|| endpoint.id.to_string(), |(_, id)| id.to_owned()),
+            names: short_names(endpoint),
+            dependencies: dependencies(&endpoint.labels).collect_tree(),
+            lingers: engine.is_some(),
+        })
+    });
+    listed.iter().cloned().chain(others).collect()
+}
+
+impl Running {
+    fn update(&mut self, cluster: &Arc<Cluster>) {
+        self.names
+            .retain(|id, _| cluster.network(*id).is_some() && self.cluster.shares(cluster, *id));
+        for network in cluster.networks() {
+            self.names.entry(network.id).or_insert_with(|| {
+                let mut names = ProjectNames::new();
+                for endpoint in cluster.endpoints(network.id).map(|placed| placed.endpoint) {
+                    if let Some(project) = endpoint.project() {
+                        names.entry(project).or_default().extend(short_names(endpoint));
+                    }
+                }
+                names
+            });
+        }
+        self.cluster = Arc::clone(cluster);
+    }
+}

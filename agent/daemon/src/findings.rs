@@ -1,0 +1,123 @@
+//! The registry in which the agent's tasks report their failures to `weft status`.
+//!
+//! A problem that follows from the cluster's or the kernel's state needs no task:
+//! `observe::findings` derives it on request.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError},
+};
+
+use weft_api::types::FindingId;
+
+/// A problem detected on this host.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(crate) struct Found {
+    pub(crate) id: FindingId,
+    /// The affected object, such as `network app`.
+    pub(crate) subject: String,
+    /// A description of the problem that names the object and the offending value.
+    pub(crate) problem: String,
+    /// The action that the operator should take.
+    pub(crate) remedy: String,
+}
+
+pub(crate) fn found(
+    id: FindingId,
+    subject: impl Into<String>,
+    problem: impl Into<String>,
+    remedy: impl Into<String>,
+) -> Found {
+    Found { id, subject: subject.into(), problem: problem.into(), remedy: remedy.into() }
+}
+
+/// Returns the finding for a file in the state directory that holds `what`.
+pub(crate) fn unwritable(what: &str, error: impl std::fmt::Display) -> Found {
+    found(
+        FindingId::StateUnwritable,
+        what,
+        format!("the agent cannot store {what}: {error}"),
+        "free disk space or make the state directory writable; the agent keeps retrying",
+    )
+}
+
+/// A handle to an agent's registry. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct Findings(Arc<Mutex<Entries>>);
+
+#[derive(Debug, Default)]
+struct Entries {
+    by_reporter: BTreeMap<u64, Vec<Found>>,
+    last_reporter: u64,
+}
+
+impl Findings {
+    /// Returns the registry of the released functions, which take no handle. Only they may call this.
+    pub(crate) fn of_process() -> Self {
+        static REGISTRY: LazyLock<Findings> = LazyLock::new(Findings::default);
+        REGISTRY.clone()
+    }
+
+    /// Returns a new, empty entry.
+    pub(crate) fn reporter(&self) -> Reporter {
+        let mut entries = self.entries();
+        entries.last_reporter += 1;
+        Reporter { findings: self.clone(), id: entries.last_reporter }
+    }
+
+    /// Reports `finding` until the result is dropped.
+    pub(crate) fn report(&self, finding: Found) -> Reporter {
+        let reporter = self.reporter();
+        reporter.set([finding]);
+        reporter
+    }
+
+    /// Returns the current findings of all reporters.
+    pub(crate) fn all(&self) -> Vec<Found> {
+        self.entries().by_reporter.values().flatten().cloned().collect()
+    }
+
+    fn entries(&self) -> MutexGuard<'_, Entries> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// One task's entry in the registry. Dropping it clears the task's findings.
+#[derive(Debug)]
+pub(crate) struct Reporter {
+    findings: Findings,
+    id: u64,
+}
+
+impl Reporter {
+    /// Replaces this reporter's findings.
+    pub(crate) fn set(&self, findings: impl IntoIterator<Item = Found>) {
+        let findings = Vec::from_iter(findings);
+        self.findings.entries().by_reporter.insert(self.id, findings);
+    }
+}
+
+impl Drop for Reporter {
+    fn drop(&mut self) {
+        self.findings.entries().by_reporter.remove(&self.id);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finding_lasts_until_replaced_or_dropped() {
+        let [a, b] = ["a", "b"].map(|what| unwritable(what, "disk full"));
+        let findings = Findings::default();
+        let listed = || [&a, &b].map(|finding| findings.all().contains(finding));
+        let (first, second) = (findings.report(a.clone()), findings.report(b.clone()));
+        assert_eq!(listed(), [true, true]);
+        assert_eq!(Findings::default().all(), []);
+        first.set(None);
+        assert_eq!(listed(), [false, true]);
+        drop(second);
+        assert_eq!(listed(), [false, false]);
+    }
+}

@@ -1,0 +1,379 @@
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use tokio::{
+    sync::{mpsc, watch},
+    time::{self, Instant},
+};
+use tokio_util::{
+    sync::{CancellationToken, DropGuard},
+    task::TaskTracker,
+};
+use weft_control::CheckResults;
+use weft_model::{
+    Check, CheckResult, CollectTree as _, Condition, EndpointId, Label, NetworkId, Probe,
+    reserved::container_state::engine_entry,
+};
+
+use super::{
+    engine::{EngineContainers, EngineHealth},
+    failure::Failure,
+    probe::Prober,
+    tally::Tally,
+    targets::{Engine, ProgramContext, Subject, Target},
+};
+
+/// The health checks that this host must run.
+#[derive(Clone, Debug)]
+pub(super) struct DesiredChecks {
+    pub(super) targets: BTreeMap<Subject, Target>,
+    /// The last known check results, which may come from a previous run of the agent.
+    pub(super) verdicts: BTreeMap<EndpointId, BTreeMap<Label, CheckResult>>,
+    /// The network of each endpoint that backs a service.
+    pub(super) backends: BTreeMap<EndpointId, NetworkId>,
+}
+
+/// The task that owns this host's health check results. It spawns one probe task per check.
+pub(super) struct Checker<P> {
+    prober: Arc<P>,
+    tracker: TaskTracker,
+    running: BTreeMap<Subject, Running>,
+    backends: BTreeMap<EndpointId, NetworkId>,
+    containers: watch::Receiver<Arc<EngineContainers>>,
+    verdicts: watch::Sender<Arc<CheckResults>>,
+    outcomes: mpsc::Sender<Outcome>,
+    inbox: mpsc::Receiver<Outcome>,
+    /// The number of checks started so far, used to give each run a unique ID.
+    runs: u64,
+    /// The time of the next weight increase of any backend in slow start.
+    next_ramp_step: Option<Instant>,
+}
+
+/// The state of a running health check.
+struct Running {
+    target: Target,
+    tally: Tally,
+    run: u64,
+    /// The time at which the backend became healthy. `None` if the check result predates this agent.
+    healthy_since: Option<Instant>,
+    /// Cancels the probe task when dropped. `None` if Docker reports the container's health.
+    _task: Option<DropGuard>,
+}
+
+/// The result of one probe.
+struct Outcome {
+    subject: Subject,
+    run: u64,
+    result: Result<(), Failure>,
+}
+
+enum Wake {
+    Desired,
+    Containers,
+    Outcome(Outcome),
+    RampStep,
+}
+
+impl<P: Prober> Checker<P> {
+    pub(super) fn new(
+        prober: P,
+        containers: watch::Receiver<Arc<EngineContainers>>,
+        verdicts: watch::Sender<Arc<CheckResults>>,
+        tracker: TaskTracker,
+    ) -> Self {
+        let (outcomes, inbox) = mpsc::channel(256);
+        Self {
+            prober: Arc::new(prober),
+            tracker,
+            running: BTreeMap::new(),
+            backends: BTreeMap::new(),
+            containers,
+            verdicts,
+            outcomes,
+            inbox,
+            runs: 0,
+            next_ramp_step: None,
+        }
+    }
+
+    /// Runs the checks in `wanted` until `stop` is cancelled.
+    pub(super) async fn run(
+        mut self,
+        mut wanted: watch::Receiver<Arc<DesiredChecks>>,
+        stop: CancellationToken,
+    ) {
+        let mut wake = Wake::Desired;
+        loop {
+            match wake {
+                Wake::Desired => {
+                    let seen = Arc::clone(&wanted.borrow_and_update());
+                    self.follow(&seen, &stop);
+                    self.publish();
+                }
+                Wake::Containers => {
+                    self.apply_engine_health();
+                    self.publish();
+                }
+                Wake::Outcome(outcome) => {
+                    if self.record(outcome) {
+                        self.publish();
+                    }
+                }
+                Wake::RampStep => self.publish(),
+            }
+            let next_ramp_step = self.next_ramp_step;
+            // Every `select!` branch is cancel-safe, and no branch handler awaits.
+            wake = tokio::select! {
+                () = stop.cancelled() => return,
+                changed = wanted.changed() => match changed {
+                    Ok(()) => Wake::Desired,
+                    Err(_) => return,
+                },
+                Ok(()) = self.containers.changed() => Wake::Containers,
+                Some(outcome) = self.inbox.recv() => Wake::Outcome(outcome),
+                () = sleep_until_some(next_ramp_step) => Wake::RampStep,
+            };
+        }
+    }
+
+    /// Starts, restarts and stops checks to match `wanted`.
+    fn follow(&mut self, wanted: &DesiredChecks, stop: &CancellationToken) {
+        let DesiredChecks { targets, verdicts, backends } = wanted;
+        self.backends.clone_from(backends);
+        self.running.retain(|subject, _| targets.contains_key(subject));
+        let changed = targets.iter().filter(|(subject, target)| {
+            self.running.get(subject).is_none_or(|running| running.target != **target)
+        });
+        let changed: Vec<_> = changed.map(|(s, t)| (s.clone(), t.clone())).collect();
+        for (subject, target) in changed {
+            let before = self.running.remove(&subject);
+            let (result, healthy_since) = match before {
+                Some(before) => (before.tally.result().cloned(), before.healthy_since),
+                None => {
+                    let found = verdicts.get(&subject.endpoint);
+                    let found = found.and_then(|by_service| by_service.get(&subject.service));
+                    (found.cloned(), None)
+                }
+            };
+            self.start(subject.clone(), target, result, stop);
+            if let Some(running) = self.running.get_mut(&subject) {
+                running.healthy_since = healthy_since;
+            }
+        }
+        self.apply_engine_health();
+    }
+
+    fn start(
+        &mut self,
+        subject: Subject,
+        target: Target,
+        result: Option<CheckResult>,
+        stop: &CancellationToken,
+    ) {
+        self.runs += 1;
+        let run = self.runs;
+        let schedule =
+            ProbeSchedule::new(&target, result.is_some(), rand::random(), rand::random());
+        let tally = Tally::new(&target.check, result);
+        let task = (!is_engine_reported(&target)).then(|| {
+            let stop = stop.child_token();
+            let (prober, outcomes) = (Arc::clone(&self.prober), self.outcomes.clone());
+            let (subject, target) = (subject.clone(), target.clone());
+            let probes = run_probes(prober, subject, target, run, schedule, outcomes);
+            let stopped = stop.clone();
+            self.tracker.spawn(async move {
+                stopped.run_until_cancelled(probes).await;
+            });
+            stop.drop_guard()
+        });
+        let running = Running { target, tally, run, healthy_since: None, _task: task };
+        self.running.insert(subject, running);
+    }
+
+    /// Applies the health states that Docker reports. `rise` and `fall` are ignored, because Docker
+    /// has its own thresholds.
+    fn apply_engine_health(&mut self) {
+        let containers = Arc::clone(&self.containers.borrow_and_update());
+        let reported =
+            self.running.iter_mut().filter(|(_, running)| is_engine_reported(&running.target));
+        for (subject, running) in reported {
+            let health = containers.get(&subject.endpoint).map(|container| container.health);
+            let result = match health {
+                None | Some(EngineHealth::Starting) => continue,
+                Some(EngineHealth::Healthy) => Ok(()),
+                Some(EngineHealth::Unhealthy) => Err(Failure::Engine),
+                Some(EngineHealth::Unchecked) => Err(Failure::NoEngineCheck),
+            };
+            let before = running.tally.result().cloned();
+            let check = Check { rise: 1, fall: 1, ..running.target.check.clone() };
+            running.tally = Tally::new(&check, before);
+            if running.count(result) {
+                running.log_result();
+            }
+        }
+    }
+
+    /// Records a probe result. Returns whether the check result changed.
+    fn record(&mut self, Outcome { subject, run, result }: Outcome) -> bool {
+        // Ignore a result that arrives after its check was stopped or replaced.
+        let running = self.running.get_mut(&subject).filter(|running| running.run == run);
+        let Some(running) = running else { return false };
+        let changed = running.count(result);
+        if changed {
+            running.log_result();
+        }
+        changed
+    }
+
+    /// Returns an entry for each backend whose Docker health check has not passed.
+    fn engine_results(&self) -> BTreeMap<(NetworkId, EndpointId), BTreeMap<Label, CheckResult>> {
+        let containers = self.containers.borrow();
+        let entries = containers.iter().filter_map(|(endpoint, container)| {
+            let failure = match container.health {
+                EngineHealth::Unchecked | EngineHealth::Healthy => return None,
+                EngineHealth::Starting => None,
+                EngineHealth::Unhealthy => Some(Failure::Engine.to_string()),
+            };
+            Some(((*self.backends.get(endpoint)?, *endpoint), [engine_entry(failure)].into()))
+        });
+        entries.collect_tree()
+    }
+
+    fn publish(&mut self) {
+        let (mut by_endpoint, now) = (self.engine_results(), Instant::now());
+        self.next_ramp_step = None;
+        for (Subject { endpoint, service }, running) in &self.running {
+            let Some(result) = running.tally.result() else { continue };
+            let result = match running.ramp(now) {
+                Some((percent, next)) => {
+                    self.next_ramp_step = Some(
+                        self.next_ramp_step.map_or(next, |next_ramp_step| next_ramp_step.min(next)),
+                    );
+                    CheckResult::Warming(percent)
+                }
+                None => result.clone(),
+            };
+            let own = by_endpoint.entry((running.target.network, *endpoint)).or_default();
+            own.insert(service.clone(), result);
+        }
+        let mut verdicts = CheckResults::new();
+        for ((network, endpoint), own) in by_endpoint {
+            let condition = Condition { endpoint, draining: false, verdicts: own };
+            verdicts.entry(network).or_default().push(condition);
+        }
+        self.verdicts.send_if_modified(|current| {
+            let changed = **current != verdicts;
+            if changed {
+                *current = Arc::new(verdicts);
+            }
+            changed
+        });
+    }
+}
+
+impl Running {
+    /// Records a probe result. Returns whether the check result changed.
+    fn count(&mut self, outcome: Result<(), Failure>) -> bool {
+        let changed = self.tally.count(outcome);
+        if changed {
+            self.healthy_since = self.tally.is_healthy().then(Instant::now);
+        }
+        changed
+    }
+
+    fn log_result(&self) {
+        let ProgramContext { endpoint, network, service, .. } = self.target.program.as_ref();
+        let (container, endpoint, service) = (&endpoint.name, endpoint.id, service.as_service());
+        match self.tally.result() {
+            Some(CheckResult::Unhealthy(reason)) => {
+                tracing::info!(%service, %network, %container, %endpoint, %reason, "backend is unhealthy");
+            }
+            Some(CheckResult::Healthy | CheckResult::Warming(_)) => {
+                tracing::info!(%service, %network, %container, %endpoint, "backend is healthy");
+            }
+            None => {}
+        }
+    }
+
+    /// Returns the backend's current slow-start weight in percent and the time of the next
+    /// increase. Returns `None` if the backend is unhealthy or has its full weight.
+    fn ramp(&self, now: Instant) -> Option<(u8, Instant)> {
+        let whole = Duration::from_millis(self.target.check.slow_start.into());
+        let since = self.healthy_since.filter(|_| self.tally.is_healthy())?;
+        let steps = (1..RAMP_STEPS).map(|step| (step, since + whole * step / RAMP_STEPS));
+        let (step, next) = steps.into_iter().find(|(_, next)| now < *next)?;
+        Some((u8::try_from(step * 100 / RAMP_STEPS).expect("the percentage is below 100"), next))
+    }
+}
+
+/// The number of steps in which slow start raises a backend's weight.
+const RAMP_STEPS: u32 = 10;
+
+/// Sleeps until `time`, or forever if `time` is `None`.
+async fn sleep_until_some(time: Option<Instant>) {
+    match time {
+        Some(time) => time::sleep_until(time).await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Returns whether Docker reports the target's health, so that no probes are needed.
+fn is_engine_reported(target: &Target) -> bool {
+    target.check.probe == Probe::Engine && target.engine == Some(Engine::Docker)
+}
+
+/// Probes `target` according to `schedule` until the result channel closes.
+async fn run_probes(
+    prober: Arc<impl Prober>,
+    subject: Subject,
+    target: Target,
+    run: u64,
+    schedule: ProbeSchedule,
+    outcomes: mpsc::Sender<Outcome>,
+) {
+    let mut due = Instant::now() + schedule.first;
+    let mut next = schedule.second;
+    loop {
+        time::sleep_until(due).await;
+        let result = prober.probe(&target).await;
+        let outcome = Outcome { subject: subject.clone(), run, result };
+        if outcomes.send(outcome).await.is_err() {
+            return;
+        }
+        // Probes of one check never overlap, even if a probe takes longer than the interval.
+        due = (due + next).max(Instant::now());
+        next = schedule.interval;
+    }
+}
+
+/// The timing of a health check's probes.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+struct ProbeSchedule {
+    /// The delay before the first probe.
+    first: Duration,
+    /// The delay between the first and second probes.
+    second: Duration,
+    interval: Duration,
+}
+
+impl ProbeSchedule {
+    /// Creates a schedule. `first` and `second` are random numbers from 0 to 1.
+    ///
+    /// A new backend is probed almost immediately, and a backend with a check result within one
+    /// interval. The second probe is early by a random amount, which spreads out checks that
+    /// started together.
+    fn new(target: &Target, is_known: bool, first: f64, second: f64) -> Self {
+        let interval = Duration::from_millis(target.check.interval.max(1).into());
+        let first = if is_known {
+            interval.mul_f64(first)
+        } else {
+            (interval / 10).min(MAX_FIRST_DELAY).mul_f64(first)
+        };
+        Self { first, second: interval.mul_f64(0.5 + second / 2.0), interval }
+    }
+}
+
+/// The maximum delay before the first probe of a new backend.
+const MAX_FIRST_DELAY: Duration = Duration::from_secs(1);
+
+#[cfg(test)]
+mod tests;

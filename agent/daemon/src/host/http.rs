@@ -1,0 +1,124 @@
+//! An HTTP server for clients that are not trusted with the agent's resources.
+
+use std::{convert::Infallible, error::Error, time::Duration};
+
+use axum::serve::Listener;
+use hyper::{
+    Request, Response,
+    body::{Body, Incoming},
+    server::conn::http1,
+    service::Service,
+};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use tokio::task::JoinSet;
+use weft_api::types::FindingId;
+
+use crate::findings::{Reporter, found};
+
+/// The time after which a connection without a request is closed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Serves at most `limit` connections at a time, and reports when that many are open. `name`
+/// describes the listener in that finding. Dropping the future closes the connections.
+pub(crate) async fn serve<S, B>(
+    name: &str,
+    limit: usize,
+    mut listener: impl Listener,
+    service: S,
+    findings: Reporter,
+) -> Infallible
+where
+    S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible, Future: Send>,
+    S: Clone + Send + 'static,
+    B: Body<Data: Send, Error: Into<Box<dyn Error + Send + Sync>>> + Send + 'static,
+{
+    let mut connections = JoinSet::new();
+    loop {
+        let is_full = connections.len() >= limit;
+        findings.set(is_full.then(|| {
+            found(
+                FindingId::LimitReached,
+                name,
+                format!("new clients of {name} wait, because it has {limit} open connections"),
+                "stop or restart the client that holds the connections",
+            )
+        }));
+        tokio::select! {
+            Some(_) = connections.join_next() => {}
+            (stream, _) = listener.accept(), if !is_full => {
+                let mut builder = http1::Builder::new();
+                builder.timer(TokioTimer::new()).header_read_timeout(IDLE_TIMEOUT);
+                let connection = builder.serve_connection(TokioIo::new(stream), service.clone());
+                connections.spawn(async move {
+                    if let Err(error) = connection.await {
+                        tracing::debug!(%error, "HTTP connection ended");
+                    }
+                });
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use hyper::service::service_fn;
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _, DuplexStream, duplex},
+        sync::mpsc,
+        time::{self, Instant},
+    };
+
+    use super::*;
+    use crate::findings::Findings;
+
+    #[tokio::test(start_paused = true)]
+    async fn idle_clients_are_reported_then_closed() {
+        let (queue, listener) = mpsc::unbounded_channel();
+        let service = service_fn(async |_| Ok(Response::new(String::new())));
+        let request = async || {
+            let (mut client, server) = duplex(1024);
+            queue.send(server).unwrap();
+            client.write_all(b"GET / HTTP/1.1\r\nHost: weft\r\n\r\n").await.unwrap();
+            assert_ne!(client.read(&mut [0; 1024]).await.unwrap(), 0);
+            client
+        };
+        let findings = Findings::default();
+        let is_reported = async || {
+            time::sleep(Duration::from_millis(1)).await;
+            findings.all().iter().any(|finding| finding.subject == "the test socket")
+        };
+        let clients = async {
+            let (start, first) = (Instant::now(), request().await);
+            assert!(!is_reported().await);
+            let second = request().await;
+            assert!(is_reported().await);
+            drop(second);
+            assert!(!is_reported().await);
+            let idle = (first, request().await);
+            request().await;
+            assert_eq!(start.elapsed().as_secs(), IDLE_TIMEOUT.as_secs());
+            drop(idle);
+        };
+        tokio::select! {
+            () = clients => {}
+            never = serve("the test socket", 2, Queue(listener), service, findings.reporter()) => match never {},
+        }
+    }
+
+    struct Queue(mpsc::UnboundedReceiver<DuplexStream>);
+
+    impl Listener for Queue {
+        type Io = DuplexStream;
+        type Addr = ();
+
+        async fn accept(&mut self) -> (DuplexStream, ()) {
+            (self.0.recv().await.unwrap(), ())
+        }
+
+        fn local_addr(&self) -> io::Result<()> {
+            Ok(())
+        }
+    }
+}

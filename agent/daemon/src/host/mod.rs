@@ -1,0 +1,15 @@
+//! The local host: its underlay, state directory and clock.
+//!
+//! The [`daemon`](crate::daemon) reads these at startup. Later changes to the underlay reach the
+//! [`control`](crate::control) task as events.
+
+pub(crate) mod alias_range;
+pub(crate) mod http;
+pub(crate) mod netns_state;
+pub mod orphans;
+pub mod restart;
+pub mod state_dir;
+pub mod underlay;
+mod site;
+pub(crate) mod docker_config;
+pub mod clock;

@@ -1,0 +1,351 @@
+//! Watches the host's underlay address, routes, DNS servers and MTU, which go into this node's
+//! record.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use ipnet::IpNet;
+use tokio::{sync::watch, time};
+use tokio_util::sync::CancellationToken;
+use weft_api::types::FindingId;
+use weft_dns::Resolvers;
+use weft_gossip::ClusterView;
+use weft_host::{
+    advertise::Selector,
+    underlay_address::{LastAddress, Origin, Selection},
+};
+use weft_model::{Chain, Label, Node, NodeState, Sealing, SharedSettings, VtepAddr};
+use weft_seal::TunnelStatus;
+use weft_vxlan::{
+    HostAddress, Namespace, Underlay, UnderlayChanges, UnderlayError, VxlanPaths, host_addresses,
+};
+
+use crate::{
+    findings::{Findings, Reporter, found},
+    host::{clock, site},
+};
+
+/// The interval at which the watcher checks for change notifications.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// The interval at which the underlay is reread even without a change notification.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
+/// The maximum number of host addresses in the node's record.
+const MAX_ADDRESSES: usize = 128;
+
+/// The task that keeps this node's record and its upstream DNS servers up to date.
+pub struct Watcher {
+    host: Namespace,
+    name: Label,
+    address: SocketAddr,
+    /// The DNS servers from the configuration. If there are none, `/etc/resolv.conf` is used.
+    configured: Resolvers,
+    /// The encryption settings that this node advertises.
+    sealing: Option<Sealing>,
+    /// The metrics address that this node advertises.
+    metrics: Option<SocketAddr>,
+    selection: Selection,
+    /// The underlay address when the host last had it.
+    last: Option<LastAddress>,
+    settings: Option<SharedSettings>,
+    /// The tunnel's status, which has the address at which peers see this host.
+    tunnel: Option<watch::Receiver<Arc<TunnelStatus>>>,
+    /// The ranges of the host's aliases and uplinks.
+    reserved: Vec<IpNet>,
+}
+
+/// The result of one read of the host's network configuration.
+#[derive(Clone, Debug)]
+pub struct Host {
+    pub node: Node,
+    pub resolvers: Resolvers,
+    /// The underlay address, with its interface and subnet.
+    pub address: LastAddress,
+}
+
+/// The watcher's inputs other than the host's own configuration.
+pub struct Sources {
+    /// The cluster members. The underlay MTU is taken from the routes to them.
+    pub view: watch::Receiver<Arc<ClusterView>>,
+    /// The measured MTUs of the VXLAN paths to peers.
+    pub paths: watch::Receiver<Arc<VxlanPaths>>,
+}
+
+/// The watcher's outputs.
+pub struct Updates {
+    pub node: watch::Sender<Node>,
+    pub resolvers: watch::Sender<Resolvers>,
+    /// Cancelled when a new address has replaced the underlay address.
+    pub moved: CancellationToken,
+    /// The directory in which the last underlay address is stored.
+    pub state_dir: PathBuf,
+}
+
+impl Watcher {
+    pub fn new(host: Namespace, name: Label, address: SocketAddr, configured: Resolvers) -> Self {
+        let (ip, choice) = (address.ip(), Selector::Address(address.ip()));
+        let selection =
+            Selection { selector: Some(choice), ip, origin: Origin::Chosen(choice), public: None };
+        Self {
+            host,
+            name,
+            address,
+            configured,
+            sealing: None,
+            metrics: None,
+            selection,
+            last: None,
+            settings: None,
+            tunnel: None,
+            reserved: Vec::new(),
+        }
+    }
+
+    /// Sets the selection that gave the watcher's address, and the last known state of that address.
+    pub(crate) fn selected(self, selection: Selection, last: Option<LastAddress>) -> Self {
+        Self { selection, last, ..self }
+    }
+
+    /// Advertises the settings that peers compare with their own.
+    pub(crate) fn sharing(self, settings: SharedSettings) -> Self {
+        Self { settings: Some(settings), ..self }
+    }
+
+    /// Advertises the public address that peers report to the tunnel.
+    pub(crate) fn observing(self, tunnel: Option<watch::Receiver<Arc<TunnelStatus>>>) -> Self {
+        Self { tunnel, ..self }
+    }
+
+    /// Advertises ranges as routes, so that no node creates a network that overlaps them.
+    pub(crate) fn reserving(self, reserved: Vec<IpNet>) -> Self {
+        Self { reserved, ..self }
+    }
+
+    /// Sets the encryption settings that this node advertises.
+    pub fn offering(self, sealing: Option<Sealing>) -> Self {
+        Self { sealing, ..self }
+    }
+
+    /// Advertises the metrics listener at `listen`. A loopback address is not advertised, because
+    /// other hosts cannot reach it.
+    pub fn measured(self, listen: Option<SocketAddr>) -> Self {
+        let reachable = listen.filter(|listen| !listen.ip().is_loopback());
+        let metrics = reachable.map(|listen| {
+            if listen.ip().is_unspecified() {
+                SocketAddr::new(self.address.ip(), listen.port())
+            } else {
+                listen
+            }
+        });
+        Self { metrics, ..self }
+    }
+
+    /// Reads the host's network configuration, using the routes to `peers` for the MTU.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the host does not have the underlay address and never had it.
+    pub fn look(&self, peers: &[VtepAddr]) -> Result<Host, UnderlayError> {
+        self.read(peers, &host_addresses(&self.host)?)
+    }
+
+    fn read(&self, peers: &[VtepAddr], addresses: &[HostAddress]) -> Result<Host, UnderlayError> {
+        let vtep = VtepAddr::from(self.address.ip());
+        let present = addresses.iter().find(|address| address.ip == vtep.ip());
+        let (found, address) = match (present, &self.last) {
+            (Some(present), _) => {
+                let found = Underlay::of(vtep, peers, &self.host)?;
+                let address = LastAddress::of(present, self.selection.origin, addresses);
+                let mtu = Some(found.mtu);
+                (found, LastAddress { mtu, ..address })
+            }
+            (None, Some(last)) if last.ip == vtep.ip() => {
+                let found = Underlay::absent(&last.interface, last.subnet, &self.host)?;
+                (Underlay { mtu: last.mtu.unwrap_or(found.mtu), ..found }, last.clone())
+            }
+            (None, _) => return Err(UnderlayError::NoSuchAddress { vtep }),
+        };
+        // While the address is missing, pin its interface in case a route returns before it does.
+        let pinned_interface = match present {
+            Some(present) => self.selection.pinned_interface(present),
+            None => {
+                address.interface.parse().ok().filter(|_| address.origin != Some(Origin::Detected))
+            }
+        };
+        // The list always has the underlay address if the host does, which `weft status` checks.
+        let mut listed: Vec<_> = found.addresses.into_iter().take(MAX_ADDRESSES).collect();
+        listed.extend(present.map(|present| present.ip).into_iter().chain(self.selection.public));
+        listed.sort();
+        listed.dedup();
+        let mtu = u16::try_from(found.mtu).unwrap_or(u16::MAX);
+        let resolvers = self.resolvers();
+        Ok(Host {
+            address,
+            node: Node {
+                name: self.name.clone(),
+                vtep,
+                address: self.address,
+                version: weft_api::version().into(),
+                state: NodeState::Up,
+                underlay_mtu: mtu,
+                // Peers probe only hosts that publish this, and path probes use IPv6.
+                interface_mtu: weft_vxlan::has_ipv6().then_some(mtu),
+                routes: [found.routes, site::ranges(&self.host)?, self.reserved.clone()].concat(),
+                addresses: listed,
+                resolvers: resolvers
+                    .servers
+                    .iter()
+                    .map(SocketAddr::ip)
+                    .filter(|ip| !ip.is_loopback())
+                    .collect(),
+                sealing: self.sealing.clone(),
+                metrics: self.metrics,
+                // The core sets the draining flag.
+                draining: false,
+                capabilities: weft_model::Capabilities::all(),
+                // `membership::node_record` sets the role.
+                issuer: None,
+                public_addresses: self.public_addresses(),
+                pinned_interface,
+                settings: self.settings.clone(),
+            },
+            resolvers,
+        })
+    }
+
+    /// Publishes changes to the host's network configuration until `stop` is cancelled.
+    pub async fn run(self, sources: Sources, updates: Updates, stop: CancellationToken) {
+        self.run_reporting(sources, updates, Findings::of_process().reporter(), stop).await;
+    }
+
+    pub(crate) async fn run_reporting(
+        mut self,
+        mut sources: Sources,
+        updates: Updates,
+        findings: Reporter,
+        stop: CancellationToken,
+    ) {
+        let Updates { node, resolvers, moved, state_dir } = updates;
+        let file = LastAddress::file(&state_dir);
+        self.last = self.last.take().or_else(|| file.load_or_relearn());
+        let mut successor = None;
+        let changes = UnderlayChanges::follow(&self.host);
+        if let Err(error) = &changes {
+            tracing::warn!(error = %Chain(error), "failed to subscribe to underlay changes; polling instead");
+        }
+        let (mut settled, mut path_mtu) = (None::<time::Instant>, u16::MAX);
+        let mut vteps = peers(&sources.view.borrow_and_update());
+        let mut interval = clock::every(INTERVAL);
+        while stop.run_until_cancelled(interval.tick()).await.is_some() {
+            // If gossip has stopped, treat the cluster view as unchanged.
+            let has_other_peers = sources.view.has_changed().unwrap_or(false) && {
+                let now = peers(&sources.view.borrow_and_update());
+                std::mem::replace(&mut vteps, now) != vteps
+            };
+            let changed = changes.as_ref().map_or(true, UnderlayChanges::have_come)
+                | has_other_peers
+                | (narrowest(&sources.paths.borrow()) != path_mtu)
+                | (self.public_addresses() != node.borrow().public_addresses)
+                | (self.resolvers() != *resolvers.borrow());
+            if !changed && settled.is_some_and(|at| at.elapsed() < RESYNC_INTERVAL) {
+                continue;
+            }
+            settled = None;
+            let read = host_addresses(&self.host).and_then(|addresses| {
+                Ok((self.successor(&addresses), self.read(&vteps, &addresses)?))
+            });
+            findings.set(read.as_ref().err().map(|error| {
+                found(
+                    FindingId::KernelTable,
+                    "underlay of this host",
+                    format!("cannot read this host's addresses and routes: {}", Chain(error)),
+                    "the agent keeps retrying; run `weft check`",
+                )
+            }));
+            let (next, Host { node: mut seen, resolvers: found, address }) = match read {
+                Ok(read) => read,
+                Err(error) => {
+                    tracing::warn!(error = %Chain(&error), "failed to read the underlay configuration");
+                    continue;
+                }
+            };
+            // The address may be moving between interfaces, so wait until two polls agree.
+            match (std::mem::replace(&mut successor, next), next) {
+                (_, None) => settled = Some(time::Instant::now()),
+                (before, Some(next)) if before == Some(next) => {
+                    let old = self.address.ip();
+                    tracing::warn!(%old, new = %next.ip, "underlay address changed; restarting the agent");
+                    moved.cancel();
+                    return;
+                }
+                (_, Some(_)) => continue,
+            }
+            if has_underlay_address(&node.borrow()) && !has_underlay_address(&seen) {
+                tracing::warn!(address = %seen.vtep, "underlay address is no longer on any interface; waiting for it");
+            }
+            path_mtu = narrowest(&sources.paths.borrow());
+            seen.underlay_mtu = seen.underlay_mtu.min(path_mtu);
+            replace(&node, seen);
+            replace(&resolvers, found);
+            file.write_later(address.clone());
+            self.last = Some(address);
+        }
+        file.flush().await;
+    }
+
+    /// Returns the selection for the host's current `addresses`, if it differs from the one in use.
+    fn successor(&self, addresses: &[HostAddress]) -> Option<Selection> {
+        let Selection { selector, ip, .. } = self.selection;
+        let detect = || match &self.last {
+            Some(last) if addresses.iter().all(|address| address.ip != ip) => {
+                last.successor(&self.host)?.ok_or(UnderlayError::NoAddress)
+            }
+            Some(_) | None => Ok(ip),
+        };
+        let selection = Selection::new(selector, self.last.as_ref(), addresses, detect).ok()?;
+        (selection != self.selection).then_some(selection)
+    }
+
+    /// Returns the configured public address, then the observed one.
+    fn public_addresses(&self) -> Vec<IpAddr> {
+        let observed = self.tunnel.as_ref().and_then(|status| status.borrow().observed);
+        let mut all: Vec<_> = self.selection.public.into_iter().chain(observed).collect();
+        all.dedup();
+        all
+    }
+
+    fn resolvers(&self) -> Resolvers {
+        self.configured.clone().with_host_defaults()
+    }
+}
+
+/// Returns whether the host that `node` describes currently has its underlay address.
+pub(crate) fn has_underlay_address(node: &Node) -> bool {
+    node.addresses.contains(&node.vtep.ip())
+}
+
+/// Returns the VTEP addresses of all cluster members.
+fn peers(view: &ClusterView) -> Vec<VtepAddr> {
+    let nodes = view.members.values().filter_map(|member| member.node.as_ref());
+    nodes.map(|node| node.vtep).collect()
+}
+
+/// Returns the smallest MTU of the paths that are narrower than the local interface, or `u16::MAX`
+/// if there are none.
+fn narrowest(paths: &VxlanPaths) -> u16 {
+    let narrow = paths.values().filter(|path| path.narrow).map(|path| path.path_mtu);
+    narrow.min().unwrap_or(u16::MAX)
+}
+
+fn replace<T: PartialEq>(sender: &watch::Sender<T>, value: T) {
+    sender.send_if_modified(|current| {
+        let changed = *current != value;
+        if changed {
+            *current = value;
+        }
+        changed
+    });
+}

@@ -1,0 +1,390 @@
+//! Permanent, signed membership decisions: node removals, issuer changes and CA rotation. Every
+//! member persists and enforces them.
+
+mod follower;
+mod member_list;
+mod nodes;
+
+use std::{fs, sync::Arc, time::Duration};
+
+use ::time::OffsetDateTime;
+use base64::{Engine, engine::general_purpose::STANDARD_NO_PAD as BASE64};
+use tokio::{sync::watch, time};
+use tokio_util::sync::CancellationToken;
+use weft_api::{
+    text::rfc3339,
+    types::{AuthorityStatus, IssuerDetails, IssuerRequest, IssuerStatus},
+};
+use weft_control::{
+    capabilities,
+    cluster::lookup::{self, Reference},
+    refusal::{Refusal, RefusalKind},
+};
+use weft_gossip::{
+    Appointment, Decision, Gossip, Statement, Statements,
+    identity::{Authority, Certificate, Issuer},
+    quic::{QuicCarrier, is_by_present_authority},
+};
+use weft_model::{Capability, Chain, CollectTree as _, Label, NodeId, command};
+use weft_storage::{off_worker, write_atomic};
+
+pub use self::follower::{Follower, dismissed, load, load_entries, removed};
+pub use self::member_list::first_entries;
+use crate::{
+    control::Snapshots,
+    host::clock,
+    membership::{ca_key, local_rules::LocalRules},
+};
+
+/// The time to wait for a decision to reach the disk before the request fails.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay before a failed write is retried.
+const RETRY: Duration = Duration::from_secs(5);
+
+/// Signs and publishes membership decisions. This node must be an issuer or hold the CA key.
+pub struct Decisions {
+    pub me: NodeId,
+    pub carrier: Arc<QuicCarrier>,
+    pub gossip: Gossip,
+    pub snapshots: Snapshots,
+    pub kept: watch::Receiver<Arc<Statements>>,
+    pub local: Arc<LocalRules>,
+}
+
+impl Decisions {
+    /// Removes a node from the cluster, given its name, ID or ID prefix. Succeeds if the node was
+    /// already removed.
+    pub async fn remove(&self, text: &str) -> Result<(), Refusal> {
+        let Some((node, name)) = self.find(text)? else { return Ok(()) };
+        if node == self.me {
+            return Err(conflict(format!(
+                "cannot remove {name} because it is this node; stop its agent to leave the \
+                 cluster, or run `{}` on another issuer",
+                command!("weft node rm {}", name)
+            )));
+        }
+        let issuer = self.issuer()?;
+        capabilities::require_for_removal(&self.snapshots.borrow().cluster, node)?;
+        if self.known().issuers().contains_key(&node) {
+            if !issuer.authority.is_root() {
+                return Err(conflict(format!(
+                    "{name} is an issuer, and removing an issuer needs the cluster CA key; run \
+                     `{}` on the host with that key",
+                    command!("weft issuer rm {}", name)
+                )));
+            }
+            self.dismiss(node, &issuer.authority).await?;
+        }
+        if matches!(self.key_holders().as_slice(), [(only, _)] if *only == node) {
+            let marker = ca_key::removal_marker(&self.local.state_dir);
+            off_worker(move || write_atomic(&marker, b"")).await.map_err(|error| failed(&error))?;
+        }
+        // This node takes over the removed node's address blocks: it is running, and its copy of
+        // the node's records is as recent as any.
+        let successor = Some(self.me);
+        self.decide(&issuer.authority, &Decision::Remove { node, name, successor }).await
+    }
+
+    /// Makes a node an issuer, so that it can admit and remove nodes.
+    pub async fn appoint(&self, request: &IssuerRequest) -> Result<(), Refusal> {
+        let (node, name) = self.member(&request.node)?;
+        let authority = self.authority(request)?;
+        // The operator has the key. The marker usually does not exist.
+        let marker = ca_key::removal_marker(&self.local.state_dir);
+        let _ = off_worker(move || fs::remove_file(marker)).await;
+        let known = self.known();
+        if known.issuers().contains_key(&node) {
+            return Ok(());
+        }
+        capabilities::require(&self.snapshots.borrow().cluster, [Capability::Membership])?;
+        if known.dismissed().contains_key(&node) {
+            return Err(conflict(format!(
+                "{name} was removed as an issuer and cannot become one again; choose another node"
+            )));
+        }
+        let certificates = self.gossip.certificates().await.map_err(|error| failed(&error))?;
+        let certificate = certificates.get(&node).and_then(|der| Certificate::from_chain(der).ok());
+        let certificate = certificate.ok_or_else(|| {
+            conflict(format!("{name} has not published its certificate; upgrade its agent first"))
+        })?;
+        let made = authority.appoint(&certificate.public_key(), OffsetDateTime::now_utc());
+        let certificate = BASE64.encode(made.der());
+        self.decide(&authority, &Decision::Appoint { node, name, certificate }).await
+    }
+
+    /// Revokes a node's issuer role.
+    pub async fn dismiss_issuer(&self, request: &IssuerRequest) -> Result<(), Refusal> {
+        let known = self.known();
+        let wanted = Reference::new(&request.node);
+        let is_match = |one: &IssuerStatus| {
+            known.issuers().contains_key(&one.id) && wanted.matches(&one.name, one.id)
+        };
+        let Some(node) = self.issuers().into_iter().find(is_match).map(|one| one.id) else {
+            let text = &request.node;
+            return Err(Refusal::missing(format!(
+                "{text} is not an issuer; run `weft issuer ls` to list issuers"
+            )));
+        };
+        let authority = self.authority(request)?;
+        self.dismiss(node, &authority).await
+    }
+
+    /// Replaces the cluster CA. Both CAs are trusted until every node has a certificate from the
+    /// new one.
+    pub async fn replace_authority(&self) -> Result<(), Refusal> {
+        let turn = Arc::clone(&self.local.replacing_ca).lock_owned().await;
+        let present =
+            self.authority(&IssuerRequest { node: String::new(), authority_key: None })?;
+        let identity = self.carrier.identity();
+        let is_announced = self.known().successor_of(present.root().authority()).is_some();
+        if is_announced || identity.authorities().count() > 1 {
+            return Err(conflict(
+                "the previous CA replacement is still in progress; run `weft authority ls` \
+                 to list the nodes that still use the old CA",
+            ));
+        }
+        capabilities::require(&self.snapshots.borrow().cluster, [Capability::Membership])?;
+        let next = present.successor(OffsetDateTime::now_utc());
+        let persist = move || identity.keep_successor(&next).map(|()| (next, turn));
+        let (next, _turn) = off_worker(persist).await.map_err(|error| failed(&error))?;
+        let authority = next.root().public_key().node_id();
+        let certificate = BASE64.encode(next.root().der());
+        self.decide(&present, &Decision::Replace { authority, certificate }).await?;
+        self.sign_again(present.root().authority(), &next).await
+    }
+
+    /// Signs the statements of the `former` CA again with the `present` CA, skipping those already
+    /// signed. Statements that are not signed again expire with the former CA.
+    async fn sign_again(&self, former: Option<NodeId>, present: &Authority) -> Result<(), Refusal> {
+        let known = self.known();
+        let of = |authority| {
+            let signed = known.iter().filter(move |statement| statement.by == authority);
+            signed.filter_map(Statement::decision)
+        };
+        let repeated: Vec<_> = of(present.root().authority()).collect();
+        let is_appointed = |issuer: NodeId| {
+            repeated
+                .iter()
+                .any(|one| matches!(one, Decision::Appoint { node, .. } if *node == issuer))
+        };
+        for decision in of(former).filter(|decision| !repeated.contains(decision)) {
+            let again = match decision {
+                Decision::Replace { .. } => continue,
+                Decision::Appoint { node, .. } if is_appointed(node) => continue,
+                Decision::Appoint { node, name, certificate } => {
+                    let Ok(certificate) = Certificate::from_base64(&certificate) else { continue };
+                    let made =
+                        present.appoint(&certificate.public_key(), OffsetDateTime::now_utc());
+                    Decision::Appoint { node, name, certificate: BASE64.encode(made.der()) }
+                }
+                other => other,
+            };
+            self.decide(present, &again).await?;
+        }
+        self.sign_entries(present, |by| by == former).await
+    }
+
+    /// Returns the trusted CAs, starting with the current one.
+    pub async fn authorities(&self) -> Result<Vec<AuthorityStatus>, Refusal> {
+        let identity = self.carrier.identity();
+        let needed_by = self.nodes_of_former_authorities().await?;
+        let status = |(place, ca): (usize, &Certificate)| AuthorityStatus {
+            fingerprint: ca.public_key().node_id(),
+            since: rfc3339(ca.validity().from),
+            present: place == 0,
+            needed_by: if place == 0 { Vec::new() } else { needed_by.clone() },
+        };
+        Ok(identity.authorities().enumerate().map(status).collect())
+    }
+
+    /// Retires former CAs once no member uses them. Has an effect only on the node with the current
+    /// CA key, and runs until `stop` is cancelled.
+    pub async fn retire_authorities(self: Arc<Self>, stop: CancellationToken) {
+        let mut interval = clock::every(RETRY);
+        while stop.run_until_cancelled(interval.tick()).await.is_some() {
+            let identity = self.carrier.identity();
+            let former: Vec<_> =
+                identity.authorities().skip(1).map(Certificate::authority).collect();
+            let issuer = identity.issuer().filter(|issuer| issuer.authority.is_root());
+            let Some(issuer) = issuer.filter(|_| !former.is_empty()) else { continue };
+            if !matches!(self.nodes_of_former_authorities().await.as_deref(), Ok([])) {
+                continue;
+            }
+            for authority in former {
+                let decision = Decision::Retire { authority };
+                let ended = match self.sign_again(authority, &issuer.authority).await {
+                    Ok(()) => self.decide(&issuer.authority, &decision).await,
+                    refused => refused,
+                };
+                if let Err(refusal) = ended {
+                    tracing::warn!(error = %refusal, "failed to retire the former cluster CA; will retry");
+                }
+            }
+        }
+    }
+
+    /// Returns the awaited members that have not published a certificate from the current CA.
+    async fn nodes_of_former_authorities(&self) -> Result<Vec<Label>, Refusal> {
+        let identity = self.carrier.identity();
+        let certificates = self.gossip.certificates().await.map_err(|error| failed(&error))?;
+        let is_current = |node: &NodeId| {
+            let certificate = certificates.get(node);
+            let certificate = certificate.and_then(|der| Certificate::from_chain(der).ok());
+            certificate.is_some_and(|one| is_by_present_authority(&identity, &one))
+        };
+        let snapshot = self.snapshots.borrow().clone();
+        let cluster = &snapshot.cluster;
+        let awaited = cluster.awaited_by_ca_rotation(&snapshot.state.absent);
+        let name =
+            |id| cluster.node_name(id).parse().expect("node names and short IDs are valid labels");
+        Ok(awaited.into_iter().filter(|id| !is_current(id)).map(name).collect())
+    }
+
+    /// Returns the appointed issuers, preceded by the nodes that hold the CA key.
+    pub fn issuers(&self) -> Vec<IssuerStatus> {
+        self.issuer_details().into_iter().map(|issuer| issuer.status).collect()
+    }
+
+    pub(crate) fn issuer_details(&self) -> Vec<IssuerDetails> {
+        let known = self.known();
+        let (issuers, members) = (known.issuers().iter(), self.members());
+        let current_name = |id| Some(members.iter().find(|one| one.id == id)?.name.clone());
+        let status = |(id, issuer): (&NodeId, &Appointment)| IssuerStatus {
+            id: *id,
+            name: current_name(*id).unwrap_or_else(|| issuer.name.clone()),
+            authority: false,
+        };
+        let mut all: Vec<_> = issuers.map(status).collect();
+        let holders = self.key_holders();
+        all.retain(|issuer| holders.iter().all(|(id, _)| *id != issuer.id));
+        let holders = holders.into_iter().map(|(id, name)| IssuerDetails {
+            status: IssuerStatus { id, name, authority: id == self.me },
+            ca_key: true,
+        });
+        let others = all.into_iter().map(|status| IssuerDetails { status, ca_key: false });
+        holders.chain(others).collect()
+    }
+
+    fn key_holders(&self) -> Vec<(NodeId, Label)> {
+        ca_key::holders(&self.carrier.identity(), &self.snapshots.borrow().cluster, &self.known())
+    }
+
+    /// Dismisses an issuer. Those of its decisions and certificates that this host knows stay valid.
+    async fn dismiss(&self, node: NodeId, authority: &Authority) -> Result<(), Refusal> {
+        let known = self.known();
+        for statement in known.iter().filter(|statement| statement.by == Some(node)) {
+            if let Some(decision) = statement.decision() {
+                self.decide(authority, &decision).await?;
+            }
+        }
+        let certificates = self.gossip.certificates().await.map_err(|error| failed(&error))?;
+        let is_by = |der: &[u8]| {
+            let certificate = Certificate::from_chain(der).ok()?;
+            Some(certificate.issuer()?.public_key().node_id() == node)
+        };
+        let certified = certificates.iter().filter(|(_, der)| is_by(der) == Some(true));
+        let certified = certified.map(|(holder, _)| *holder).collect_tree();
+        self.sign_entries(authority, |by| by == Some(node)).await?;
+        self.decide(authority, &Decision::Dismiss { node, certified }).await
+    }
+
+    /// Signs a decision, publishes it to all members, and waits until it is on this host's disk.
+    async fn decide(&self, authority: &Authority, decision: &Decision) -> Result<(), Refusal> {
+        let statement = authority.decide(decision);
+        let taken = self.gossip.decide(statement.clone()).await.map_err(|error| failed(&error))?;
+        if !taken {
+            return Err(conflict(
+                "this node is no longer authorised to make this change; run `weft issuer ls` to \
+             list issuers",
+            ));
+        }
+        self.persisted(|kept| kept.iter().any(|one| *one == statement)).await
+    }
+
+    /// Waits until the statements on this host's disk satisfy `is_written`.
+    async fn persisted(&self, is_written: impl Fn(&Statements) -> bool) -> Result<(), Refusal> {
+        let mut kept = self.kept.clone();
+        let written = kept.wait_for(|kept| is_written(kept));
+        match time::timeout(WRITE_TIMEOUT, written).await {
+            Ok(_) => Ok(()),
+            Err(_) => Err(Refusal::new(
+                RefusalKind::Failed,
+                "the change was published to the cluster but is not yet on this host's disk; \
+                 run `weft status` to check for disk errors",
+            )),
+        }
+    }
+
+    fn known(&self) -> Arc<Statements> {
+        Arc::clone(&self.gossip.statements().borrow())
+    }
+
+    /// Returns the cluster CA, using the key in the request or else the key stored on this host.
+    fn authority(&self, request: &IssuerRequest) -> Result<Arc<Authority>, Refusal> {
+        let identity = self.carrier.identity();
+        if let Some(key) = &request.authority_key {
+            let authority = identity.authority(key.as_bytes());
+            return authority.map(Arc::new).map_err(|_| {
+                Refusal::field("authority_key", "the key does not match this cluster's CA")
+            });
+        }
+        let issuer = identity.issuer().filter(|issuer| issuer.authority.is_root());
+        issuer.map(|issuer| Arc::clone(&issuer.authority)).ok_or_else(|| {
+            conflict(
+                "the cluster CA key is not on this host; run the command on the host that \
+                 ran `weft init`, or pass the key or a backup with --authority-key",
+            )
+        })
+    }
+
+    /// Returns this node's issuer state, which most changes to the membership need.
+    fn issuer(&self) -> Result<Issuer, Refusal> {
+        self.carrier.identity().issuer().cloned().ok_or_else(|| {
+            conflict(
+                "this node is not an issuer; run the command on the host with the cluster CA key, \
+                 or on a node listed by `weft issuer ls`"
+                    .to_owned(),
+            )
+        })
+    }
+
+    fn member(&self, text: &str) -> Result<(NodeId, Label), Refusal> {
+        self.find(text)?.ok_or_else(|| conflict(format!("{text} was removed from the cluster")))
+    }
+
+    /// Finds a node by name, ID or ID prefix. Returns `None` if the node has already been removed.
+    fn find(&self, text: &str) -> Result<Option<(NodeId, Label)>, Refusal> {
+        let wanted = Reference::new(text);
+        let members = self.members().into_iter().map(|member| (member.id, member.name));
+        let found: Vec<_> = members.filter(|(id, name)| wanted.matches(name, *id)).collect();
+        match &found[..] {
+            [one] => return Ok(Some(one.clone())),
+            [] => {}
+            [(one, _), (other, _), ..] => {
+                let (one, other) = (one.short(), other.short());
+                return Err(conflict(format!(
+                    "{text} matches both node {one} and node {other}; specify the ID"
+                )));
+            }
+        }
+        if self.known().removed().iter().any(|(node, name)| wanted.matches(name, *node)) {
+            return Ok(None);
+        }
+        // Accept any full ID: the node may have joined without its records ever reaching this host.
+        let node = wanted.as_str().parse::<NodeId>().map_err(|_| lookup::unknown_node(text))?;
+        Ok(Some((node, short_name(node))))
+    }
+}
+
+fn failed(error: &(dyn std::error::Error + 'static)) -> Refusal {
+    Refusal::new(RefusalKind::Failed, Chain(error).to_string())
+}
+
+fn conflict(message: impl Into<String>) -> Refusal {
+    Refusal::new(RefusalKind::Conflict, message)
+}
+
+/// Returns the name under which a node appears until its own name is known.
+fn short_name(node: NodeId) -> Label {
+    node.short().parse().expect("a short ID is a valid label")
+}

@@ -1,0 +1,198 @@
+//! Enforces the statements on this node, and stores them in the state directory.
+
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use tokio::{sync::watch, time};
+use tokio_util::sync::CancellationToken;
+use weft_gossip::{
+    Decision, Statement, Statements,
+    identity::{Certificate, IdentityError},
+    quic::{Dismissed, QuicCarrier},
+};
+use weft_host::state_files;
+use weft_model::{Chain, CollectTree as _, NodeId};
+use weft_storage::{FileError, StateFile, off_worker};
+
+use super::RETRY;
+use crate::findings::{Findings, Reporter, unwritable};
+
+/// The member list has its own file, because release 0.1.0 would send its entries to peers as
+/// decisions. The file also holds the undone removals, which older releases ignore there.
+const ENTRIES: &str = "identity/members.json";
+
+/// Loads the persisted decisions, or none if their file is corrupt. The agent does not use this
+/// function, because the result may lack removals.
+pub fn load(state_dir: &Path) -> Vec<Statement> {
+    state_files::decisions(state_dir).load_or_relearn().unwrap_or_default()
+}
+
+/// Loads the member list that the agent persisted during its last run.
+pub fn load_entries(state_dir: &Path) -> Vec<Statement> {
+    entries(state_dir).load_or_relearn().unwrap_or_default()
+}
+
+fn entries(state_dir: &Path) -> StateFile<Vec<Statement>> {
+    StateFile::new(state_dir.join(ENTRIES))
+}
+
+/// Returns the nodes that `statements` remove from the cluster.
+pub fn removed(statements: &[Statement]) -> BTreeSet<NodeId> {
+    let decisions = statements.iter().filter_map(Statement::decision);
+    let removed = decisions.filter_map(|decision| match decision {
+        Decision::Remove { node, .. } => Some(node),
+        Decision::Appoint { .. }
+        | Decision::Dismiss { .. }
+        | Decision::Replace { .. }
+        | Decision::Retire { .. } => None,
+    });
+    removed.collect_tree()
+}
+
+/// Returns the issuers that `statements` dismiss.
+pub fn dismissed(statements: &[Statement]) -> Dismissed {
+    let decisions = statements.iter().filter_map(Statement::decision);
+    let dismissed = decisions.filter_map(|decision| match decision {
+        Decision::Dismiss { node, certified } => Some((node, certified)),
+        Decision::Appoint { .. }
+        | Decision::Remove { .. }
+        | Decision::Replace { .. }
+        | Decision::Retire { .. } => None,
+    });
+    dismissed.collect_tree()
+}
+
+/// The task that enforces and persists membership decisions on this node.
+pub struct Follower {
+    pub state_dir: PathBuf,
+    pub me: NodeId,
+    pub carrier: Arc<QuicCarrier>,
+    pub statements: watch::Receiver<Arc<Statements>>,
+    pub revoked: watch::Sender<BTreeSet<NodeId>>,
+    pub dismissed: watch::Sender<Dismissed>,
+    /// Publishes the statements that have been written to disk.
+    pub kept: watch::Sender<Arc<Statements>>,
+}
+
+impl Follower {
+    /// Applies each change to the statements until `stop` is cancelled: disconnects removed nodes,
+    /// updates this node's issuer role, and persists the statements.
+    pub async fn run(self, stop: CancellationToken) {
+        self.run_reporting(Findings::of_process().reporter(), stop).await;
+    }
+
+    pub(crate) async fn run_reporting(mut self, findings: Reporter, stop: CancellationToken) {
+        self.statements.mark_changed();
+        let this = Arc::new(self);
+        tokio::join!(this.enforce(&stop), Arc::clone(&this).persist(findings, &stop));
+    }
+
+    /// Disconnects removed nodes without waiting for the disk.
+    async fn enforce(&self, stop: &CancellationToken) {
+        let mut statements = self.statements.clone();
+        while let Some(Ok(())) = stop.run_until_cancelled(statements.changed()).await {
+            let known = Arc::clone(&statements.borrow_and_update());
+            self.revoked.send_replace(known.removed().keys().copied().collect_tree());
+            self.dismissed.send_replace(known.dismissed().clone());
+        }
+    }
+
+    async fn persist(self: Arc<Self>, findings: Reporter, stop: &CancellationToken) {
+        let (mut statements, mut saved) = (self.statements.clone(), None);
+
+        while let Some(Ok(())) = stop.run_until_cancelled(statements.changed()).await {
+            let known = Arc::clone(&statements.borrow_and_update());
+            let (this, before, after) = (Arc::clone(&self), saved.take(), Arc::clone(&known));
+            let written =
+                off_worker(move || (this.update_identity(&after), this.write(before, &after)));
+            let (certificates, files) = written.await;
+            if files.is_ok() {
+                self.kept.send_replace(Arc::clone(&known));
+                saved = Some(known);
+            }
+            let error = files.err().map(|error| Chain(&error).to_string());
+            let error = error.or_else(|| certificates.err().map(|error| Chain(&error).to_string()));
+            findings.set(error.iter().map(|error| unwritable("membership decisions", error)));
+            if let Some(error) = error {
+                tracing::warn!(%error, "failed to persist membership decisions");
+                statements.mark_changed();
+                let _ = stop.run_until_cancelled(time::sleep(RETRY)).await;
+            }
+        }
+    }
+
+    /// Updates this node's CA and issuer certificates. Blocks.
+    fn update_identity(&self, known: &Statements) -> Result<(), IdentityError> {
+        let (authority, role) = (self.follow_authority(known), self.update_issuer_role(known));
+        authority.and(role)
+    }
+
+    /// Writes the files whose statements differ from `saved`. Blocks.
+    fn write(&self, saved: Option<Arc<Statements>>, known: &Statements) -> Result<(), FileError> {
+        // The member list comes first. A decision that drops a signer is then never on disk without
+        // the entries that were signed again for it.
+        if saved.as_ref().is_none_or(|saved| stored_entries(saved).ne(stored_entries(known))) {
+            entries(&self.state_dir).write(&stored_entries(known).cloned().collect())?;
+        }
+        if saved.is_none_or(|saved| saved.iter().ne(known.iter())) {
+            state_files::decisions(&self.state_dir).write(&known.iter().cloned().collect())?;
+        }
+        Ok(())
+    }
+
+    /// Adds each successor CA to the trusted set, and drops the former CAs once they are all
+    /// retired.
+    fn follow_authority(&self, known: &Statements) -> Result<(), IdentityError> {
+        loop {
+            let present = self.carrier.identity().ca().authority();
+            let Some((key, certificate)) = known.successor_of(present) else { break };
+            match Certificate::from_base64(certificate) {
+                Ok(certificate) if certificate.authority() == Some(key) => {
+                    self.carrier.succeed(certificate)?;
+                }
+                parsed => {
+                    let error = parsed.map_or_else(
+                        |error| error.to_string(),
+                        |_| "its key differs from the announced key".to_owned(),
+                    );
+                    tracing::error!(%error, "the certificate of the new cluster CA is invalid");
+                    break;
+                }
+            }
+        }
+        let identity = self.carrier.identity();
+        let mut former = identity.authorities().skip(1).peekable();
+        if former.peek().is_some() && former.all(|ca| known.is_retired(ca.authority())) {
+            self.carrier.settle()?;
+        }
+        Ok(())
+    }
+
+    fn update_issuer_role(&self, known: &Statements) -> Result<(), IdentityError> {
+        let identity = self.carrier.identity();
+        let appointment = known.issuers().get(&self.me);
+        match (appointment, identity.issuer()) {
+            (Some(_), Some(issuer)) if issuer.authority.is_root() => Ok(()),
+            (Some(appointment), issuer) => {
+                let own = issuer.map(|issuer| issuer.authority.certificate());
+                match Certificate::from_base64(&appointment.certificate) {
+                    Ok(certificate) if own == Some(&certificate) => Ok(()),
+                    Ok(certificate) => self.carrier.appoint(Some(&certificate)),
+                    Err(error) => {
+                        tracing::error!(%error, "the issuer certificate for this node is invalid");
+                        Ok(())
+                    }
+                }
+            }
+            (None, Some(issuer)) if !issuer.authority.is_root() => self.carrier.appoint(None),
+            (None, _) => Ok(()),
+        }
+    }
+}
+
+fn stored_entries(known: &Statements) -> impl Iterator<Item = &Statement> {
+    known.entries().chain(known.undone_removals())
+}

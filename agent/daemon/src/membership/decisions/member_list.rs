@@ -1,0 +1,120 @@
+//! Maintains the member list on an issuer, and reports it on every node.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use time::OffsetDateTime;
+use tokio_util::sync::CancellationToken;
+use weft_api::types::{MemberState, MemberStatus};
+use weft_control::{records::peer_cache::PeerCache, refusal::Refusal};
+use weft_gossip::{
+    Entry, Liveness, Statement,
+    identity::{Authority, Certificate, Identity},
+    quic::credential,
+};
+use weft_model::NodeId;
+
+use super::{Decisions, RETRY, conflict, failed, short_name};
+use crate::host::clock;
+
+/// Returns the first entries of a cluster that has no member list: this node, and the peers that it
+/// knew when it last ran. Their certificates may have expired since. Empty unless this node is an
+/// issuer.
+pub fn first_entries(identity: &Identity, peers: &PeerCache) -> Vec<Statement> {
+    let Some(issuer) = identity.issuer() else { return Vec::new() };
+    let view = peers.complete(&Arc::default());
+    let peers = view.members.values().filter_map(|peer| Some((peer.id, &peer.node.as_ref()?.name)));
+    let entry = |(node, name): (NodeId, &weft_model::Label)| {
+        issuer.authority.list(&Entry::Member { node, name: name.clone(), revision: 0 })
+    };
+    peers.chain([(identity.node(), identity.name())]).map(entry).collect()
+}
+
+impl Decisions {
+    /// Signs the entries that are due, while this node is an issuer. Runs until `stop` is cancelled.
+    pub async fn keep_member_list(self: Arc<Self>, stop: CancellationToken) {
+        let mut interval = clock::every(RETRY);
+        while stop.run_until_cancelled(interval.tick()).await.is_some() {
+            if let Some(issuer) = self.carrier.identity().issuer() {
+                // Signing fails only when the agent is shutting down.
+                let _ = self.sign_entries(&issuer.authority, |_| false).await;
+            }
+        }
+    }
+
+    /// Lists new and renamed members, and signs the entries of the `outgoing` signers again.
+    pub(super) async fn sign_entries(
+        &self,
+        authority: &Authority,
+        is_outgoing: impl Fn(Option<NodeId>) -> bool,
+    ) -> Result<(), Refusal> {
+        let (known, view) = (self.known(), Arc::clone(&self.gossip.view().borrow()));
+        let listed = known.members();
+        let changed = view.members.values().filter_map(|member| {
+            let name = &member.node.as_ref()?.name;
+            // The records of an unreachable member may predate its last rename.
+            let is_renamed = |old| old != name && view.agent(member.id).is_running();
+            listed.get(&member.id).is_none_or(is_renamed).then(|| (member.id, name.clone()))
+        });
+        let changed: Vec<_> = changed.collect();
+        let mut seen = Vec::new();
+        if !changed.is_empty() {
+            let certificates = self.gossip.certificates().await.map_err(|error| failed(&error))?;
+            let (identity, now) = (self.carrier.identity(), OffsetDateTime::now_utc());
+            seen.extend(changed.into_iter().filter_map(|(node, name)| {
+                let certificate = Certificate::from_chain(certificates.get(&node)?).ok()?;
+                let peer = credential(&identity, &known, &certificate, now);
+                (peer.node == node).then_some((peer, name))
+            }));
+        }
+        let due = self.local.roster.rules().due_entries(&known, seen, is_outgoing);
+        if due.is_empty() {
+            return Ok(());
+        }
+        let signed = due.iter().map(|entry| authority.list(entry)).collect();
+        self.gossip.learn(signed).await.map_err(|error| failed(&error))
+    }
+
+    /// Adds a node to the member list, so that it can return with an expired certificate. Also
+    /// confirms it as a member after an undone removal.
+    pub async fn admit(&self, node: NodeId) -> Result<(), Refusal> {
+        let issuer = self.issuer()?;
+        let known = self.known();
+        if known.removed().contains_key(&node) {
+            return Err(conflict(format!(
+                "node {node} was removed from the cluster, and can only join as a new node"
+            )));
+        }
+        let name = self.members().into_iter().find(|member| member.id == node);
+        let name = name.map_or_else(|| short_name(node), |member| member.name);
+        let Some(entry) = known.confirmation(node, name.clone()) else { return Ok(()) };
+        let signed = vec![issuer.authority.list(&entry)];
+        self.gossip.learn(signed).await.map_err(|error| failed(&error))?;
+        self.persisted(|kept| kept.confirmation(node, name.clone()).is_none()).await
+    }
+
+    /// Returns every node that has records on this host, is listed or is blocked, sorted by name.
+    pub fn members(&self) -> Vec<MemberStatus> {
+        let (known, cluster) = (self.known(), Arc::clone(&self.snapshots.borrow().cluster));
+        let absent =
+            known.members().into_iter().map(|(id, name)| (id, (name, MemberState::Absent)));
+        let present = cluster.members().filter_map(|member| {
+            let state = match member.liveness {
+                Liveness::Alive => MemberState::Alive,
+                Liveness::Suspect => MemberState::Suspect,
+                Liveness::Left => MemberState::Left,
+            };
+            Some((member.id, (member.node.as_ref()?.name.clone(), state)))
+        });
+        let blocked = self.local.blocked().into_iter();
+        let blocked = blocked.filter(|(id, _)| !known.removed().contains_key(id));
+        let blocked = blocked.map(|(id, name)| (id, (name, MemberState::Blocked)));
+        let mut all = BTreeMap::new();
+        // A later source overrides an earlier one.
+        all.extend(absent.chain(present).chain(blocked));
+        let status =
+            |(id, (name, state))| MemberStatus { id, name, state, listed: known.is_listed(id) };
+        let mut all: Vec<_> = all.into_iter().map(status).collect();
+        all.sort_by(|a, b| a.name.cmp(&b.name));
+        all
+    }
+}

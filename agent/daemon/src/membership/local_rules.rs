@@ -1,0 +1,97 @@
+//! This host's own rules for accepting peers: the blocked nodes and the expiry setting.
+
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use anyhow::Context as _;
+use tokio::sync::Mutex;
+use tokio_util::task::TaskTracker;
+use weft_gossip::{Roster, identity::Identity, membership::Rules};
+use weft_host::config::Config;
+use weft_model::{CollectTree as _, Label, NodeId};
+use weft_storage::{Persisted, StateFile};
+
+use crate::host::clock;
+
+/// The downtime in seconds after which a node counts as returning. It exceeds the interval of the
+/// marks that measure it, so that a restart never counts.
+const LONG_DOWNTIME_SECONDS: u64 = 20 * 60;
+/// The time for which a returning node only fetches statements. It must be well below the timeout
+/// of the check for a stale state directory, which needs a connection.
+const RETURN_HOLD: Duration = Duration::from_secs(1);
+
+/// The rules that the transport applies, and their persistent form.
+#[derive(Debug)]
+pub struct LocalRules {
+    pub roster: Roster,
+    pub state_dir: PathBuf,
+    /// The time at which the agent began to look for its peers.
+    pub since: Instant,
+    blocked: Persisted<BTreeMap<NodeId, Label>>,
+    changes: TaskTracker,
+    /// Held while the CA is replaced, because a second replacement would overwrite the new key.
+    pub(super) replacing_ca: Arc<Mutex<()>>,
+}
+
+impl LocalRules {
+    /// Creates the rules with the nodes that [`load_blocked`] returned.
+    pub fn new(config: &Config, identity: &Identity, blocked: BTreeMap<NodeId, Label>) -> Self {
+        let rules = Rules {
+            strict_expiry: config.strict_expiry,
+            blocked: blocked.keys().copied().collect_tree(),
+        };
+        let last_ran = identity.last_mark().unwrap_or(0);
+        let is_returning =
+            last_ran > 0 && clock::unix_seconds().abs_diff(last_ran) > LONG_DOWNTIME_SECONDS;
+        Self {
+            roster: Roster::new(rules, if is_returning { RETURN_HOLD } else { Duration::ZERO }),
+            state_dir: config.state_dir.clone(),
+            since: Instant::now(),
+            blocked: Persisted::new(blocked_file(&config.state_dir), blocked),
+            changes: TaskTracker::new(),
+            replacing_ca: Arc::default(),
+        }
+    }
+
+    /// Returns the blocked nodes, with the names that they had when they were blocked.
+    pub fn blocked(&self) -> BTreeMap<NodeId, Label> {
+        BTreeMap::clone(&self.blocked.current())
+    }
+
+    /// Blocks `node` under `name`, or unblocks it if `name` is `None`.
+    ///
+    /// # Errors
+    ///
+    /// Fails, and changes nothing, if the change cannot be persisted.
+    pub async fn set_blocked(&self, node: NodeId, name: Option<Label>) -> anyhow::Result<()> {
+        let (blocked, roster) = (self.blocked.clone(), self.roster.clone());
+        // A separate task enforces the persisted change even if the client disconnects.
+        let change = self.changes.spawn(async move {
+            let edit = |all: &mut BTreeMap<_, _>| match name {
+                Some(name) => all.insert(node, name),
+                None => all.remove(&node),
+            };
+            blocked.change(edit).await?;
+            anyhow::Ok(roster.block(blocked.current().keys().copied().collect_tree()).await?)
+        });
+        change.await?
+    }
+}
+
+/// Loads the nodes that are blocked on this host.
+///
+/// # Errors
+///
+/// Fails if the file is unreadable or invalid, because ignoring it would lift the blocks.
+pub fn load_blocked(state_dir: &Path) -> anyhow::Result<BTreeMap<NodeId, Label>> {
+    let remedy = "cannot load the blocked nodes; delete the file and repeat each `weft node block`";
+    Ok(blocked_file(state_dir).load().context(remedy)?.unwrap_or_default())
+}
+
+fn blocked_file(state_dir: &Path) -> StateFile<BTreeMap<NodeId, Label>> {
+    StateFile::new(state_dir.join("blocked.json"))
+}

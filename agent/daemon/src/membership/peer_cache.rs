@@ -1,0 +1,159 @@
+//! Persists the last records received from each peer. Each peer has its own file, so a change
+//! rewrites only that peer's records.
+//!
+//! The files are not synced, so a power cut can lose those that have just changed. Gossip then
+//! delivers the records again, from their owner or from any other host.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::{sync::watch, time};
+use tokio_util::sync::CancellationToken;
+use weft_control::records::peer_cache::PeerCache;
+use weft_gossip::ClusterView;
+use weft_model::{Chain, NodeId};
+use weft_storage::{FileError, StateFile, create_directory, off_worker};
+
+use crate::{
+    findings::{Findings, Reporter, unwritable},
+    host::clock,
+};
+
+/// The minimum interval between writes. The interval grows when writes are slow, as in large
+/// clusters.
+const MIN_WRITE_INTERVAL: Duration = Duration::from_millis(200);
+
+const RETRY_DELAY: Duration = Duration::from_secs(5);
+
+const DIRECTORY: &str = "peer-cache";
+/// The single-file caches of earlier releases, oldest first.
+const FORMER_FILES: [&str; 2] = ["remembered.json", "peer-cache.json"];
+
+/// Loads the peer cache. Missing or invalid files are skipped, because gossip delivers the records
+/// again.
+pub fn load(state_dir: &Path) -> PeerCache {
+    let of_nodes = files(state_dir).filter(|path| node_of(path).is_some());
+    let mut cache = PeerCache::default();
+    for path in of_nodes.chain(FORMER_FILES.map(|name| state_dir.join(name))) {
+        cache.merge(StateFile::new(path).load_or_relearn().unwrap_or_default());
+    }
+    cache
+}
+
+/// Writes changes in the cluster view to the peer cache until `stop` is cancelled.
+pub async fn keep(
+    cache: PeerCache,
+    me: NodeId,
+    state_dir: PathBuf,
+    view: watch::Receiver<Arc<ClusterView>>,
+    stop: CancellationToken,
+) {
+    keep_reporting(cache, me, state_dir, view, Findings::of_process().reporter(), stop).await;
+}
+
+pub(crate) async fn keep_reporting(
+    mut cache: PeerCache,
+    me: NodeId,
+    state_dir: PathBuf,
+    mut view: watch::Receiver<Arc<ClusterView>>,
+    findings: Reporter,
+    stop: CancellationToken,
+) {
+    // The content of the files is unknown at startup, so the first pass writes all of them.
+    let mut saved = None;
+    let mut pause = MIN_WRITE_INTERVAL;
+    loop {
+        let stopping = match stop.run_until_cancelled(view.changed()).await {
+            None => true,
+            Some(Ok(())) => false,
+            Some(Err(_)) => return,
+        };
+        let latest = Arc::clone(&view.borrow_and_update());
+        cache.learn(&latest, me, clock::unix_seconds());
+        if saved.as_ref() != Some(&cache) {
+            let started = time::Instant::now();
+            let (before, after) = (saved.take().unwrap_or_default(), cache.clone());
+            let state_dir = state_dir.clone();
+            let written = off_worker(move || save(&state_dir, &before, &after)).await;
+            findings.set(written.as_ref().err().map(|it| unwritable("the peer cache", Chain(it))));
+            // Spend at most 5% of the time on writing.
+            pause = MIN_WRITE_INTERVAL.max(started.elapsed() * 20);
+            match written {
+                Ok(()) => saved = Some(cache.clone()),
+                Err(error) => {
+                    tracing::warn!(error = %Chain(&error), "failed to write the peer cache");
+                    view.mark_changed();
+                    pause = pause.max(RETRY_DELAY);
+                }
+            }
+        }
+        if stopping {
+            return;
+        }
+        // Sleeping after the write saves a single change immediately and batches a burst of
+        // changes.
+        let _ = stop.run_until_cancelled(time::sleep(pause)).await;
+    }
+}
+
+/// Updates the cache files from `before` to `after`. Blocks.
+///
+/// # Errors
+///
+/// Fails if a write fails. Each file is replaced atomically, so it holds either the old or the new
+/// records, unless the host loses power.
+pub fn save(state_dir: &Path, before: &PeerCache, after: &PeerCache) -> Result<(), FileError> {
+    let directory = state_dir.join(DIRECTORY);
+    create_directory(&directory)?;
+    for (node, records) in after.changed_since(before) {
+        StateFile::new(directory.join(format!("{node}.json"))).unsynced().write(&records)?;
+    }
+    // Only the first save, and one that drops a peer, can find files to delete.
+    if before.nodes().len() > 0 && before.nodes().all(|node| after.contains(node)) {
+        return Ok(());
+    }
+    let is_kept = |path: &Path| node_of(path).is_some_and(|node| after.contains(node));
+    let stale = files(state_dir).filter(|path| !is_kept(path));
+    for path in stale.chain(FORMER_FILES.map(|name| state_dir.join(name))) {
+        // A failed removal is retried after a restart.
+        let _ = fs::remove_file(path);
+    }
+    Ok(())
+}
+
+fn files(state_dir: &Path) -> impl Iterator<Item = PathBuf> {
+    fs::read_dir(state_dir.join(DIRECTORY)).into_iter().flatten().flatten().map(|file| file.path())
+}
+
+/// Returns the node that a cache file belongs to, or `None` for a temporary file left by a crash.
+fn node_of(path: &Path) -> Option<NodeId> {
+    path.file_name()?.to_str()?.strip_suffix(".json")?.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn released_task_reports_to_the_status() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let (_sender, mut view) = watch::channel(Arc::default());
+        view.mark_changed();
+        let (me, stop) = (NodeId::from([1; 16]), CancellationToken::new());
+        let is_listed =
+            || Findings::of_process().all().iter().any(|it| it.subject == "the peer cache");
+        let reported = async {
+            while !is_listed() {
+                time::sleep(Duration::from_millis(5)).await;
+            }
+        };
+        tokio::select! {
+            () = keep(PeerCache::default(), me, file.path().into(), view, stop) => panic!("stopped"),
+            result = time::timeout(Duration::from_secs(60), reported) => result.unwrap(),
+        }
+    }
+}

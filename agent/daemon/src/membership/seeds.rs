@@ -1,0 +1,124 @@
+//! The addresses of cluster members. They are persisted so that a restarted agent can find its
+//! peers, and are included in join tokens.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use weft_gossip::{ClusterView, Gossip, identity::Identity};
+use weft_host::state_files::{last_known_peers_file, live_peers_file};
+pub use weft_host::state_files::{load_peer_addresses as load, restored_marker};
+use weft_model::{CollectTree as _, Node, NodeId};
+
+/// Persists the address of each peer until it is removed, and keeps contacting the peers that gossip
+/// has dropped. The sides of a partition therefore find each other after any time. Runs until `stop`
+/// is cancelled.
+pub async fn remember(me: NodeId, state_dir: PathBuf, gossip: Gossip, stop: CancellationToken) {
+    let file = last_known_peers_file(&state_dir);
+    let (mut views, mut known) = (gossip.view(), file.load_or_relearn().unwrap_or_default());
+    let mut before: BTreeMap<NodeId, Vec<SocketAddr>> = BTreeMap::new();
+    loop {
+        let view = Arc::clone(&views.borrow_and_update());
+        let peers = view.members.values().filter(|member| member.id != me);
+        let present: BTreeMap<_, Vec<_>> = peers
+            .filter_map(|peer| Some((peer.id, peer.node.as_ref()?.agent_addresses().collect())))
+            .collect_tree();
+        if before.is_empty() && !present.is_empty() {
+            // The file exists only after a restore.
+            let _ = tokio::fs::remove_file(restored_marker(&state_dir)).await;
+        }
+        for (node, addresses) in &before {
+            let is_excluded = view.removed.contains(node) || view.blocked.contains(node);
+            if !present.contains_key(node) && !is_excluded {
+                for address in addresses {
+                    // Adding a seed fails only when the agent is shutting down.
+                    let _ = gossip.add_seed(*address).await;
+                }
+            }
+        }
+        known.extend(present.clone());
+        known.retain(|node, _| !view.removed.contains(node));
+        file.write_later(known.clone());
+        before = present;
+        if !matches!(stop.run_until_cancelled(views.changed()).await, Some(Ok(()))) {
+            return file.flush().await;
+        }
+    }
+}
+
+/// Returns the addresses to contact at startup: all stored peers and join seeds, except this node.
+pub fn seeds(identity: &Identity, state_dir: &Path, own: SocketAddr) -> Vec<SocketAddr> {
+    let mut seeds: BTreeSet<SocketAddr> = load(state_dir).into_iter().collect_tree();
+    seeds.extend(identity.seeds());
+    seeds.remove(&own);
+    seeds.into_iter().collect()
+}
+
+/// Publishes the addresses of running agents, this node's first, and persists those of its peers.
+/// Runs until `stop` is cancelled.
+///
+/// An empty list is never written, so an agent that starts in isolation does not forget its peers.
+pub async fn follow(
+    me: NodeId,
+    state_dir: PathBuf,
+    mut view: watch::Receiver<Arc<ClusterView>>,
+    addresses: watch::Sender<Vec<SocketAddr>>,
+    stop: CancellationToken,
+) {
+    let file = live_peers_file(&state_dir);
+    loop {
+        let current = Arc::clone(&view.borrow_and_update());
+        let found = live(&current, me);
+        // Version 0.1 reads this file, and mistakes two addresses of one peer for a cloned identity.
+        let others: BTreeSet<SocketAddr> =
+            live_peers(&current, me).map(|node| node.address).collect_tree();
+        addresses.send_if_modified(|current| {
+            let changed = *current != found;
+            if changed {
+                current.clone_from(&found);
+            }
+            changed
+        });
+        if !others.is_empty() {
+            file.write_later(others);
+        }
+        match stop.run_until_cancelled(view.changed()).await {
+            Some(Ok(())) => {}
+            Some(Err(_)) | None => return file.flush().await,
+        }
+    }
+}
+
+fn live(view: &ClusterView, me: NodeId) -> Vec<SocketAddr> {
+    let own = view.members.get(&me).and_then(|member| member.node.as_ref());
+    own.into_iter().chain(live_peers(view, me)).flat_map(Node::agent_addresses).collect()
+}
+
+fn live_peers(view: &ClusterView, me: NodeId) -> impl Iterator<Item = &Node> {
+    view.running().filter(move |member| member.id != me).filter_map(|member| member.node.as_ref())
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_control::fixture::{Builder, node_id};
+
+    use super::*;
+
+    #[test]
+    fn live_addresses_start_with_own() {
+        let view = Builder::default()
+            .node(1)
+            .node(2)
+            .node(3)
+            .change(1, |member| member.liveness = weft_model::Liveness::Suspect)
+            .change_node(3, |node| node.public_addresses = vec![[203, 0, 113, 3].into()])
+            .view();
+        let addresses: Vec<_> = live(&view, node_id(3)).iter().map(ToString::to_string).collect();
+        assert_eq!(addresses, ["192.0.2.3:6790", "203.0.113.3:6790", "192.0.2.2:6790"]);
+    }
+}

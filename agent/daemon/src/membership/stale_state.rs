@@ -1,0 +1,106 @@
+//! Detects a state directory that was cloned or restored from an old backup. An agent with such a
+//! copy could allocate addresses that are already in use.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use tokio::time::{Instant, interval};
+use tokio_util::sync::CancellationToken;
+use weft_gossip::{
+    Carrier as _, Gossip,
+    identity::Identity,
+    quic::{FailureReason, QuicCarrier},
+};
+pub use weft_host::state_files::StaleState;
+use weft_model::{Chain, Member};
+use weft_storage::off_worker;
+
+use crate::{
+    findings::{Findings, Reporter, unwritable},
+    host::clock,
+};
+
+/// The period after startup in which a cloned identity stops the agent. After that the agent keeps
+/// running, and `weft status` reports the problem.
+const DETECTION_WINDOW: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const PERSIST_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval between timestamp marks, in seconds. A restored copy that is older than this is
+/// detected.
+const MARK_SECONDS: u64 = 600;
+
+/// Completes if the state directory turns out to be a copy: another host proves that it has the
+/// same identity, or peers hold newer records from this node than its disk does.
+pub async fn found(carrier: &QuicCarrier, gossip: &Gossip) -> StaleState {
+    let began = Instant::now();
+    let mut ticks = interval(POLL_INTERVAL);
+    loop {
+        ticks.tick().await;
+        if gossip.counters().forgotten_lives > 0 {
+            return StaleState::Restored;
+        }
+        if began.elapsed() >= DETECTION_WINDOW {
+            // The check for an old copy ends with the first response from a peer, however late.
+            ticks.reset_after(PERSIST_INTERVAL);
+            continue;
+        }
+        let failures = carrier.last_failures();
+        for (address, last) in &failures {
+            // A peer may reject one of two connections from the same agent, so ignore peers that
+            // are connected.
+            let connected = carrier.peers().iter().any(|peer| peer.address == *address);
+            let Some(other) = last.failure.copied_from().filter(|_| !connected) else { continue };
+            match failures.get(&other) {
+                Some(met) if met.failure.reason == FailureReason::OwnIdentity => {
+                    return StaleState::Copied(other);
+                }
+                // Sending any datagram starts a TLS handshake, which reveals the other host's
+                // identity.
+                Some(_) | None => carrier.send(other, Bytes::new()),
+            }
+        }
+    }
+}
+
+/// Persists this node's gossip generation and a periodic timestamp mark, and publishes the mark.
+/// Peers use both to detect an old copy of the state directory. Runs until `stop` is cancelled.
+pub async fn keep_marks(identity: Identity, gossip: Gossip, stop: CancellationToken) {
+    keep_marks_reporting(identity, gossip, Findings::of_process().reporter(), stop).await;
+}
+
+pub(crate) async fn keep_marks_reporting(
+    identity: Identity,
+    gossip: Gossip,
+    findings: Reporter,
+    stop: CancellationToken,
+) {
+    let mut kept = gossip.counters().generation;
+    let mut mark = identity.last_mark().unwrap_or(0);
+    let mut ticks = interval(PERSIST_INTERVAL);
+    while stop.run_until_cancelled(ticks.tick()).await.is_some() {
+        let generation = gossip.counters().generation;
+        let now = clock::unix_seconds();
+        // An old copy that recorded a new mark while isolated would look current after a restart.
+        let is_peer = |member: &Member| member.id != identity.node();
+        let due = now >= mark.saturating_add(MARK_SECONDS)
+            && gossip.view().borrow().running().any(is_peer);
+        let own = identity.clone();
+        let written = match (generation > kept, due) {
+            (true, _) => off_worker(move || own.keep_generation(generation))
+                .await
+                .map(|()| kept = generation),
+            (false, true) => off_worker(move || own.keep_mark(now)).await.map(|()| mark = now),
+            (false, false) => continue,
+        };
+        findings
+            .set(written.as_ref().err().map(|it| unwritable("its gossip generation", Chain(it))));
+        match written {
+            // Setting the mark fails only when the agent is shutting down.
+            Ok(()) if mark == now => drop(gossip.set_mark(mark).await),
+            Ok(()) => {}
+            Err(error) => {
+                tracing::warn!(error = %Chain(&error), "failed to persist the gossip generation or timestamp mark")
+            }
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! Words the causes of problems with services once, as [`Cause`] does for lost packets.
+//! Findings, the status and diagnostics share these texts.
+
+use std::fmt;
+
+use weft_control::{
+    cluster::{Cluster, Readiness},
+    request::ServiceKey,
+};
+pub(super) use weft_host::checks::Cause;
+use weft_model::{Label, NetworkId};
+
+/// The user of a host port that a service or container also publishes.
+#[derive(Debug)]
+pub(super) enum PortHolder<'a> {
+    Service(String),
+    /// A container on this host.
+    Container(&'a Label),
+    /// Another process on this host, as the data plane describes it.
+    Process(&'a str),
+}
+
+impl PortHolder<'_> {
+    pub(super) fn service(cluster: &Cluster, service: &ServiceKey) -> Self {
+        Self::Service(service_name(cluster, service))
+    }
+
+    /// States that this holder gets the connections to `port`.
+    pub(super) fn has(&self, port: impl fmt::Display) -> String {
+        match self {
+            Self::Service(service) => format!("{port} is in use by {service}"),
+            Self::Container(name) => format!("{port} is in use by container {name} on this host"),
+            Self::Process(process) => format!("{port} is in use by {process}"),
+        }
+    }
+
+    /// Returns the two ways out of the conflict. `change` moves the publication that has lost.
+    pub(super) fn remedy(&self, change: &str) -> String {
+        match self {
+            Self::Service(_) => format!("{change}, or unpublish the port of the other service"),
+            Self::Container(name) => format!("{change}, or give container {name} another port"),
+            Self::Process(_) => {
+                format!("{change}, or stop that process (`ss -lntup` lists listeners)")
+            }
+        }
+    }
+}
+
+pub(super) fn service_name(cluster: &Cluster, service: &ServiceKey) -> String {
+    format!(
+        "service {} of network {}",
+        service.name.as_service(),
+        network_name(cluster, service.network)
+    )
+}
+
+pub(super) fn network_name(cluster: &Cluster, id: NetworkId) -> String {
+    cluster.network(id).map_or_else(|| id.short(), |network| network.name.to_string())
+}
+
+/// Returns the reason why a backend cannot serve.
+pub(super) fn explain(readiness: Readiness<'_>) -> Option<&str> {
+    Some(match readiness {
+        Readiness::Ready | Readiness::Standby => return None,
+        Readiness::CheckPending => "its health check has no result yet",
+        Readiness::EnginePending => "its Docker health check has not passed yet",
+        Readiness::CheckFailed(reason) | Readiness::EngineFailed(reason) => reason,
+        Readiness::Stopping => "it is stopping",
+        Readiness::Drained => "it is drained",
+        Readiness::HostDrained => "its host is drained",
+        Readiness::HostUnreachable => "its host is unreachable",
+    })
+}

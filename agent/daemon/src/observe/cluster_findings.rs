@@ -1,0 +1,126 @@
+//! Collects the findings of all hosts, on request.
+//!
+//! Findings are not gossiped. A partition changes them on every host at once, and the records would
+//! arrive only after it has ended.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use serde::Deserialize;
+use tokio::{task::JoinSet, time};
+use weft_api::types::{
+    ClusterFindings, Finding, FindingText, MemberState, MemberStatus, UnknownNode,
+};
+use weft_control::{Snapshot, refusal::Refusal};
+use weft_model::{CollectTree as _, Label, NodeId};
+
+use super::{diagnosis::Diagnosis, status::Report};
+use crate::peer_reads::NOT_READABLE;
+
+/// The time that a peer has to respond, on top of two round trips.
+const PEER_TIMEOUT: Duration = Duration::from_secs(3);
+/// The maximum number of a peer's findings with one ID. Without it, the traffic would grow with the
+/// square of the number of hosts that have failed.
+const MAX_PER_ID: usize = 20;
+/// The maximum size of a peer's response.
+const MAX_BYTES: usize = 512 << 10;
+/// The maximum number of characters in each text from a peer.
+const MAX_TEXT: usize = 1000;
+
+impl Report {
+    /// Returns the findings that this host gives to its peers.
+    pub(crate) fn findings_for_peers(&self) -> Vec<Finding> {
+        let (mut findings, mut counts) = (self.findings(&self.encryption()), BTreeMap::new());
+        findings.retain(|finding| {
+            *counts.entry(finding.id).and_modify(|count| *count += 1).or_insert(1) <= MAX_PER_ID
+        });
+        findings
+    }
+}
+
+impl Diagnosis {
+    /// Returns the findings of `members`. Sends all requests at once, and none to an agent that is
+    /// known to be down.
+    pub(crate) async fn cluster_findings(&self, members: Vec<MemberStatus>) -> ClusterFindings {
+        let snapshot = self.report.snapshot();
+        let rtts = self.carrier.peers().into_iter().map(|peer| (peer.node, peer.rtt));
+        let rtts: BTreeMap<NodeId, Duration> = rtts.collect_tree();
+        let mut reads = JoinSet::new();
+        for member in members.into_iter().filter(|member| member.id != snapshot.me) {
+            let (this, snapshot) = (self.clone(), Arc::clone(&snapshot));
+            let timeout = PEER_TIMEOUT + 2 * rtts.get(&member.id).copied().unwrap_or_default();
+            reads.spawn(async move {
+                let read = this.findings_of(&snapshot, &member, timeout).await;
+                (member.name, read)
+            });
+        }
+        let own = self.report.findings(&self.report.encryption());
+        let (mut all, mut unknown) = (Vec::from_iter(own.into_iter().map(Finding::split)), vec![]);
+        for (node, read) in reads.join_all().await {
+            match read {
+                Ok(found) => all.extend(found.into_iter().map(|it| (shortened(it), node.clone()))),
+                Err(reason) => unknown.push(UnknownNode { node, reason: shorten(&reason) }),
+            }
+        }
+        ClusterFindings::merge(all, unknown)
+    }
+
+    async fn findings_of(
+        &self,
+        snapshot: &Snapshot,
+        peer: &MemberStatus,
+        timeout: Duration,
+    ) -> Result<Vec<FindingText>, String> {
+        let is_running = snapshot.cluster.agent(peer.id).is_running();
+        let reason = match peer.state {
+            MemberState::Alive if is_running => {
+                match time::timeout(timeout, self.read_findings(snapshot, peer)).await {
+                    Ok(read) => return read.map_err(|refusal| refusal.message),
+                    Err(_) => "the agent did not respond in time",
+                }
+            }
+            MemberState::Alive | MemberState::Left => "the agent is not running",
+            MemberState::Suspect => "the host is unreachable",
+            MemberState::Absent => "the host is absent; if it is gone, run `weft node rm`",
+            MemberState::Blocked => "the node is blocked on this host",
+        };
+        Err(reason.to_owned())
+    }
+
+    async fn read_findings(
+        &self,
+        snapshot: &Snapshot,
+        peer: &MemberStatus,
+    ) -> Result<Vec<FindingText>, Refusal> {
+        match self.read_at_most(snapshot, peer.id, "/v1/findings/local", MAX_BYTES).await {
+            Err(refusal) if refusal.message.contains(NOT_READABLE) => {
+                let status: FormerStatus =
+                    self.read_at_most(snapshot, peer.id, "/v1/status", MAX_BYTES).await?;
+                let own = status.findings.into_iter().filter(|it| it.node == peer.name);
+                Ok(own.map(|finding| finding.text).collect())
+            }
+            read => read,
+        }
+    }
+}
+
+fn shortened(FindingText { severity, id, subject, problem, remedy }: FindingText) -> FindingText {
+    let [id, subject, problem, remedy] = [id, subject, problem, remedy].map(|text| shorten(&text));
+    FindingText { severity, id, subject, problem, remedy }
+}
+
+fn shorten(text: &str) -> String {
+    text.chars().take(MAX_TEXT).collect()
+}
+
+/// The status of release 0.2.0, which includes some findings of other nodes.
+#[derive(Deserialize)]
+struct FormerStatus {
+    findings: Vec<FormerFinding>,
+}
+
+#[derive(Deserialize)]
+struct FormerFinding {
+    node: Label,
+    #[serde(flatten)]
+    text: FindingText,
+}

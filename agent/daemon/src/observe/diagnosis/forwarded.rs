@@ -1,0 +1,122 @@
+//! Looks for routing and firewall rules of this host that affect egress and published ports.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use tokio::task::spawn_blocking;
+use weft_api::types::Outcome;
+use weft_desired::HostRoute;
+use weft_host::checks::Steps;
+use weft_model::{Family, NetworkId};
+use weft_vxlan::RouteQuery;
+
+use super::{Diagnosis, Port};
+use crate::observe::causes::Cause;
+
+/// A network, and an address under which the host sees it.
+type Uplink = (NetworkId, IpAddr);
+
+/// A documentation address of each family, which stands for the Internet in route lookups.
+const EXTERNAL: [IpAddr; 2] = [
+    IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1)),
+    IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0xffff, 0, 0, 0, 0, 1)),
+];
+
+impl Diagnosis {
+    /// Reports policy routing of the traffic between the networks and the Internet.
+    pub(super) async fn check_routing(&self, steps: &mut Steps) {
+        for to in EXTERNAL {
+            // Rules seldom distinguish weft's networks, so one network stands for all.
+            if let Some(&uplink) = self.uplinks(to).first() {
+                let packets = "egress and the replies of published ports";
+                self.detours(steps, uplink, to, packets, Outcome::Unknown).await;
+            }
+        }
+    }
+
+    /// Reports the rules that affect a failed connection from `network` to the external address `to`.
+    pub(super) async fn explain_egress(&self, steps: &mut Steps, network: NetworkId, to: IpAddr) {
+        if let Some(rule) = self.report.data_plane().observed().firewall_blocks.egress.get(&network)
+        {
+            steps.caused("firewall", Cause::firewall("the network's egress", rule));
+        }
+        if let Some(uplink) = self.uplinks(to).into_iter().find(|(id, _)| *id == network) {
+            // Egress through a VPN can work, so the detour need not be the cause.
+            self.detours(steps, uplink, to, &format!("packets for {to}"), Outcome::Unknown).await;
+        }
+    }
+
+    /// Reports the rules that affect a failed connection from `client` to a port that this host
+    /// publishes.
+    pub(super) async fn explain_port(&self, steps: &mut Steps, port: Port, client: IpAddr) {
+        let plane = self.report.data_plane();
+        let status = plane.status().borrow().clone();
+        let Some(applied) = &status.services.host.applied else { return };
+        let mut all = applied.ports.iter().chain(&applied.proxies);
+        let wanted = (port, Family::of(client));
+        let Some((at, target)) = all.find(|(at, _)| ((at.protocol, at.port), at.family) == wanted)
+        else {
+            return;
+        };
+        let name = format!("published port {}/{}", at.port, at.protocol);
+        if let Some(rule) = plane.observed().firewall_blocks.ports.get(at) {
+            steps.caused("firewall", Cause::firewall(&format!("connections to {name}"), rule));
+        }
+        let network = status.services.networks.iter().find(|(_, its)| {
+            let mut frontends = its.applied.iter().flat_map(|balance| balance.frontends.keys());
+            frontends.any(|frontend| frontend.ip == target.ip())
+        });
+        // The replies of a proxied port are not forwarded.
+        if let Some((&network, _)) = network.filter(|_| applied.ports.contains_key(at)) {
+            let uplink = (network, target.ip());
+            let packets = format!("the replies of {name} to {client}");
+            self.detours(steps, uplink, client, &packets, Outcome::Failed).await;
+        }
+    }
+
+    /// Reports the detours of packets for a network, and of its `packets` for `to`. The latter have
+    /// the given `outcome`.
+    async fn detours(
+        &self,
+        steps: &mut Steps,
+        (network, from): Uplink,
+        to: IpAddr,
+        packets: &str,
+        outcome: Outcome,
+    ) {
+        // The exception must cover the aliases of all containers.
+        let range = self
+            .report
+            .data_plane()
+            .observed()
+            .aliases
+            .ranges
+            .into_iter()
+            .find(|it| it.contains(&from));
+        let addresses = range.map_or_else(|| from.to_string(), |range| range.to_string());
+        let inbound = format!("packets for the network's uplink ({addresses})");
+        let queries = [
+            (RouteQuery::ToNetwork { to: from }, inbound.as_str(), "to", Outcome::Failed),
+            (RouteQuery::FromNetwork { network, from, to }, packets, "from", outcome),
+        ];
+        for (query, packets, side, outcome) in queries {
+            let Some(route) = self.route(query).await else { continue };
+            let cause =
+                Cause::detour(packets, &route, &format!("{side} {addresses}"), from.is_ipv6());
+            if let Some(Cause { evidence, remedy }) = cause {
+                steps.note("routing", outcome, evidence, Some(remedy));
+            }
+        }
+    }
+
+    /// Looks up a route in the host's namespace. A lookup that fails is no evidence.
+    pub(super) async fn route(&self, query: RouteQuery) -> Option<HostRoute> {
+        let host = self.host.clone();
+        spawn_blocking(move || RouteQuery::routes(&host, &[query])).await.ok()?.ok()?.pop()
+    }
+
+    /// Returns this host's uplinks that have an address in the family of `ip`.
+    fn uplinks(&self, ip: IpAddr) -> Vec<Uplink> {
+        let sources = self.report.data_plane().observed().aliases.sources.into_iter();
+        sources.filter(|(_, own)| own.is_ipv4() == ip.is_ipv4()).collect()
+    }
+}

@@ -1,0 +1,135 @@
+//! Tests the tunnel between this host and a peer, and looks for the cause of lost packets.
+
+use std::{
+    io::ErrorKind,
+    net::{IpAddr, SocketAddr, TcpStream},
+    time::Duration,
+};
+
+use weft_control::Snapshot;
+use weft_desired::{HostRoute, PROBE_NETWORK, PROBE_PORT, probe_address};
+use weft_host::checks::{Steps, firewall};
+use weft_model::NodeId;
+use weft_vxlan::{NamespaceError, RouteQuery, VxlanPathState};
+
+use super::{
+    Diagnosis,
+    echo::{SMALL, echo},
+};
+use crate::observe::{causes::Cause, status::path_status};
+
+/// The timeout of a TCP probe, in which the kernel sends at least three SYN packets.
+const TIMEOUT: Duration = Duration::from_millis(3200);
+
+/// The kinds of packets that a VXLAN path loses.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Loss {
+    Tcp,
+    All,
+}
+
+impl Diagnosis {
+    /// Tests the VXLAN path to a peer, if the two hosts probe it.
+    pub(super) async fn vxlan(&self, steps: &mut Steps, snapshot: &Snapshot, node: NodeId) {
+        let plane = self.report.data_plane();
+        let Some(path) = plane.paths().borrow().get(&node).copied() else { return };
+        let (name, fault) =
+            (snapshot.cluster.node_name(node), plane.observed().path_faults.get(&node).cloned());
+        let status = path_status(&path, fault.as_ref());
+        if path.state == VxlanPathState::Unknown {
+            return steps
+                .unknown("vxlan", format!("the VXLAN path to {name} has not been probed yet"));
+        }
+        let loss = match &fault {
+            Some(fault) if fault.tcp_lost_since.is_some() => Some(Loss::Tcp),
+            Some(_) => Some(Loss::All),
+            // The background probes can take minutes to notice a fault on an idle path.
+            None => self.probe(node).await,
+        };
+        let to = SocketAddr::new(path.vtep.ip(), path.port);
+        match loss {
+            None => steps.passed(
+                "vxlan",
+                format!(
+                    "VXLAN to {name} has worked in both directions since {}, with path MTU {} and \
+                     {}% loss",
+                    status.since, status.path_mtu, status.loss_percent
+                ),
+            ),
+            Some(Loss::Tcp) => {
+                let route = self.udp_route(snapshot, to).await;
+                let interface = route.and_then(|(_, route)| route.interface);
+                steps.caused("vxlan", Cause::lost_tcp(&name, interface.as_deref()));
+            }
+            Some(Loss::All) => {
+                let evidence = match fault {
+                    Some(_) => format!(
+                        "the VXLAN path to {name} has been down since {} (packets {})",
+                        status.since, status.state
+                    ),
+                    None => format!("{name} does not reply to probes inside VXLAN"),
+                };
+                steps.caused("vxlan", self.explain_loss(snapshot, evidence, &name, to).await);
+            }
+        }
+    }
+
+    /// Probes the VXLAN path now. Returns `None` if it works, or if no probe can be sent.
+    pub(super) async fn probe(&self, node: NodeId) -> Option<Loss> {
+        let namespace = self.report.data_plane().namespace(PROBE_NETWORK).ok()?;
+        let to = SocketAddr::new(probe_address(node).into(), PROBE_PORT);
+        let connect = move || Ok::<_, NamespaceError>(TcpStream::connect_timeout(&to, TIMEOUT));
+        let (connected, echo) =
+            tokio::join!(namespace.run_async(connect), echo(&namespace, to.ip(), SMALL));
+        let loss = if echo.ok()?.largest.is_some() { Loss::Tcp } else { Loss::All };
+        (connected.ok()?.err()?.kind() == ErrorKind::TimedOut).then_some(loss)
+    }
+
+    /// Adds the cause to `evidence` of lost UDP packets to the peer `name`. Without a cause, adds the
+    /// last place that the packets are known to reach.
+    pub(super) async fn explain_loss(
+        &self,
+        snapshot: &Snapshot,
+        evidence: String,
+        name: &str,
+        to: SocketAddr,
+    ) -> Cause {
+        if let Some(cause) = self.local_cause(snapshot, to).await {
+            return Cause { evidence: format!("{evidence}; {}", cause.evidence), ..cause };
+        }
+        let Some(interface) = self.udp_route(snapshot, to).await.and_then(|it| it.1.interface)
+        else {
+            return Cause {
+                evidence: format!("{evidence}; this host has no route to {}", to.ip()),
+                remedy: "check the route and the interface with `ip route` and `ip link`".into(),
+            };
+        };
+        Cause {
+            evidence: format!("{evidence}; this host routes the packets out through {interface}"),
+            remedy: format!(
+                "no cause was found on this host; run `weft check` on {name}, and `tcpdump -ni any \
+                 udp port {}` on both hosts to see which packets arrive",
+                to.port()
+            ),
+        }
+    }
+
+    /// Returns the routing or firewall rule on this host that affects UDP packets to a peer's port.
+    pub(super) async fn local_cause(&self, snapshot: &Snapshot, to: SocketAddr) -> Option<Cause> {
+        let packets = format!("UDP packets for {to}");
+        let detour = self.udp_route(snapshot, to).await.and_then(|(from, route)| {
+            Cause::detour(&packets, &route, &format!("from {from}"), from.is_ipv6())
+        });
+        match detour {
+            Some(cause) => Some(cause),
+            None => firewall::blocking(self.config.clone(), to.port()).await,
+        }
+    }
+
+    /// Returns this host's underlay address, and the route from it to `to`.
+    async fn udp_route(&self, snapshot: &Snapshot, to: SocketAddr) -> Option<(IpAddr, HostRoute)> {
+        let from = snapshot.cluster.node(snapshot.me)?.vtep.ip();
+        let query = RouteQuery::Udp { from, to: to.ip(), port: to.port() };
+        Some((from, self.route(query).await?))
+    }
+}

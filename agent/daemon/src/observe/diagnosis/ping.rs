@@ -1,0 +1,365 @@
+//! `weft ping`: tests the path to a host or container, one layer at a time (agent, underlay,
+//! network, container).
+
+use std::net::SocketAddr;
+
+use serde::Deserialize;
+use time::{OffsetDateTime, format_description::well_known::Rfc3339};
+use weft_api::{client::encode, types::Step};
+use weft_control::{
+    Snapshot,
+    cluster::{Placed, lookup},
+    projection::refusing,
+    refusal::{Refusal, RefusalKind},
+    state::{EndpointState, LocalEndpoint},
+};
+use weft_host::checks::Steps;
+use weft_model::{AgentLiveness, Chain, Liveness, Network, NodeId};
+
+use super::{
+    Diagnosis, Port, echo::echo, find_endpoints, last_seen::unexplained, milliseconds, sandbox_of,
+};
+
+/// The maximum number of shared networks, or of containers with the same name, to test.
+const MAX_TARGETS: usize = 4;
+
+/// The largest clock difference between hosts that passes the check. Certificates tolerate up to an
+/// hour, because they are backdated by that much.
+const MAX_CLOCK_SKEW: time::Duration = time::Duration::minutes(5);
+
+/// The part of a peer's status that is checked. The rest may have values that this version lacks.
+#[derive(Deserialize)]
+struct Status {
+    clock: String,
+}
+
+impl Diagnosis {
+    /// Tests the path to a host or container. If `from` is given, the test starts in that
+    /// container.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no host or container has the given name.
+    pub async fn ping(&self, target: &str, from: Option<&str>) -> Result<Vec<Step>, Refusal> {
+        let snapshot = self.report.snapshot();
+        let mut steps = self.steps(&snapshot);
+        if let Some(name) = from {
+            let starts = find_endpoints(&snapshot, name);
+            let (_, start) = starts.first().ok_or_else(|| not_found(name))?;
+            if !starts.iter().any(|(_, placed)| placed.node == snapshot.me) {
+                let path = format!("/v1/ping?target={}&from={}", encode(target), encode(name));
+                return self.read(&snapshot, start.node, &path).await;
+            }
+        }
+        if let Some(member) = lookup::optional_node(&snapshot.cluster, target)? {
+            if member.id == snapshot.me {
+                let why = format!("{target} is this host; run `weft check` to test it");
+                return Err(Refusal::new(RefusalKind::Invalid, why));
+            }
+            self.ping_node(&mut steps, &snapshot, member.id).await;
+            if !steps.has_failed() {
+                self.ping_networks(&mut steps, &snapshot, member.id).await;
+            }
+            return Ok(steps.into_inner());
+        }
+        let found = find_endpoints(&snapshot, target);
+        if found.is_empty() {
+            return Err(not_found(target));
+        }
+        for (network, placed) in found.into_iter().take(MAX_TARGETS) {
+            self.ping_container(&mut steps, &snapshot, network, placed, from).await;
+        }
+        Ok(steps.into_inner())
+    }
+
+    /// Tests a peer's agent, and the underlay path to the peer in both directions.
+    pub(super) async fn ping_node(&self, steps: &mut Steps, snapshot: &Snapshot, node: NodeId) {
+        let name = snapshot.cluster.node_name(node);
+        let address = snapshot.cluster.node(node).map(|node| node.address);
+        let status = self.read::<Status>(snapshot, node, "/v1/status").await;
+        match &status {
+            Ok(status) => {
+                let nodes = self.report.nodes();
+                let time = nodes.iter().find(|its| its.id == node).and_then(|node| node.rtt_ms);
+                let time = time.map_or_else(String::new, |ms| format!(" in {ms:.2} ms"));
+                let address = address.map_or_else(String::new, |address| format!(" ({address})"));
+                steps.passed("agent", format!("the agent on {name}{address} responds{time}"));
+                clock(steps, &name, &status.clock, OffsetDateTime::now_utc());
+            }
+            Err(refusal) => {
+                let left =
+                    snapshot.cluster.member(node).is_some_and(|m| m.liveness == Liveness::Left);
+                // Only a live host shows that its agent has stopped, by rejecting packets.
+                let is_stopped = snapshot.cluster.is_alive(node)
+                    && snapshot.cluster.agent(node) == AgentLiveness::Stopped;
+                let message = refusal.message.clone();
+                match address {
+                    _ if left || is_stopped => steps.failed(
+                        "agent",
+                        format!("the agent on {name} was stopped: {message}"),
+                        "run `systemctl start weft` on that host",
+                    ),
+                    Some(to) => {
+                        steps
+                            .caused("agent", self.explain_loss(snapshot, message, &name, to).await);
+                    }
+                    None => steps.failed("agent", message, "run `weft status` on that host"),
+                }
+            }
+        }
+        self.ping_underlay(steps, snapshot, node).await;
+        if status.is_ok() {
+            let back = format!("/v1/underlay?node={}", snapshot.me);
+            match self.read::<Vec<Step>>(snapshot, node, &back).await {
+                Ok(back) => steps.extend(back),
+                Err(refusal) => steps.unknown("underlay", refusal.message),
+            }
+        }
+        self.vxlan(steps, snapshot, node).await;
+    }
+
+    /// Pings a peer's underlay address with packets up to the smaller of the two hosts' MTUs. An
+    /// unknown node gives an inconclusive step.
+    ///
+    /// # Errors
+    ///
+    /// Currently never fails.
+    pub async fn underlay(&self, node: NodeId) -> Result<Vec<Step>, Refusal> {
+        let snapshot = self.report.snapshot();
+        let mut steps = self.steps(&snapshot);
+        self.ping_underlay(&mut steps, &snapshot, node).await;
+        Ok(steps.into_inner())
+    }
+
+    /// Reports this host's side of a peer's test. With a `port`, these are the rules that affect the
+    /// peer's connections to that published port. Otherwise they are the underlay path, and the
+    /// cause of a failed VXLAN path.
+    pub(crate) async fn towards(&self, node: NodeId, port: Option<Port>) -> Vec<Step> {
+        let snapshot = self.report.snapshot();
+        let mut steps = self.steps(&snapshot);
+        if port.is_none() {
+            self.ping_underlay(&mut steps, &snapshot, node).await;
+        }
+        let Some(peer) = snapshot.cluster.node(node).map(|peer| peer.vtep.ip()) else {
+            return steps.into_inner();
+        };
+        if let Some(port) = port {
+            self.explain_port(&mut steps, port, peer).await;
+        } else if let Some(cause) =
+            self.local_cause(&snapshot, SocketAddr::new(peer, self.config.vxlan_port)).await
+            // The background probes notice a fault on an idle path late.
+            && (!self.report.data_plane().carries_connections(node)
+                || self.probe(node).await.is_some())
+        {
+            steps.caused("vxlan", cause);
+        }
+        steps.into_inner()
+    }
+
+    pub(super) async fn ping_underlay(&self, steps: &mut Steps, snapshot: &Snapshot, node: NodeId) {
+        let Snapshot { cluster, me, .. } = snapshot;
+        let Some((own, peer)) = cluster.node(*me).zip(cluster.node(node)) else {
+            return steps.unknown(
+                "underlay",
+                format!("no record has been received from node {}", node.short()),
+            );
+        };
+        let (to, name) = (peer.vtep.ip(), &peer.name);
+        let full = own.underlay_mtu.min(peer.underlay_mtu);
+        match echo(&self.host, to, full).await {
+            Ok(echo) if echo.largest == Some(full) => {
+                let time = echo.round_trip.map(milliseconds).unwrap_or_default();
+                steps.passed(
+                    "underlay",
+                    format!("{to} ({name}) replies to a {full}-byte ping in {time}"),
+                );
+            }
+            Ok(echo) => match echo.largest {
+                Some(largest) => {
+                    let by = echo.narrow.map_or_else(String::new, |(by, mtu)| {
+                        format!("; router {by} reports MTU {mtu}")
+                    });
+                    steps.failed(
+                        "underlay",
+                        format!(
+                            "{to} ({name}) replies to pings of up to {largest} bytes, but \
+                             both interfaces allow {full}{by}"
+                        ),
+                        format!(
+                            "raise the MTU of the links between the hosts, or set the MTU of \
+                             both interfaces to {largest}; weft then adjusts its networks"
+                        ),
+                    );
+                }
+                None => steps.unknown("underlay", format!("{to} ({name}) does not reply to pings")),
+            },
+            Err(error) => steps.failed(
+                "underlay",
+                format!("this host cannot send to {to} ({name}): {}", Chain(&error)),
+                "check the route and the interface with `ip route` and `ip link`",
+            ),
+        }
+    }
+
+    /// Tests each network that this host shares with a peer, by pinging from a local container to a
+    /// container on the peer.
+    async fn ping_networks(&self, steps: &mut Steps, snapshot: &Snapshot, node: NodeId) {
+        let shared = snapshot.cluster.networks().filter_map(|network| {
+            let mut there = snapshot.cluster.endpoints(network.id);
+            let there = there.find(|placed| placed.node == node)?;
+            Some((network, self.start(snapshot, network, None)?, there))
+        });
+        let shared: Vec<_> = shared.take(MAX_TARGETS).collect();
+        if shared.is_empty() {
+            let name = snapshot.cluster.node_name(node);
+            steps.unknown(
+                "network",
+                format!("no network has containers on both this host and {name}"),
+            );
+        }
+        for (network, start, there) in shared {
+            self.ping_across(steps, snapshot, network, start, there).await;
+        }
+    }
+
+    async fn ping_container(
+        &self,
+        steps: &mut Steps,
+        snapshot: &Snapshot,
+        network: &Network,
+        placed: Placed<'_>,
+        from: Option<&str>,
+    ) {
+        let id = placed.endpoint.id;
+        if placed.node != snapshot.me {
+            self.ping_node(steps, snapshot, placed.node).await;
+        }
+        match self.check_endpoint(snapshot, placed.node, id, None).await {
+            Ok(results) => steps.extend(results),
+            Err(refusal) => steps.unknown("container", refusal.message),
+        }
+        match self.start(snapshot, network, from).filter(|start| start.endpoint.id != id) {
+            Some(start) => self.ping_across(steps, snapshot, network, start, placed).await,
+            None => steps.unknown(
+                "network",
+                format!(
+                    "no other container on this host is on network {}; use --from to ping \
+                     from a container on any host",
+                    network.name
+                ),
+            ),
+        }
+    }
+
+    /// Returns a local endpoint on `network` to send test packets from. If `name` is given, the
+    /// endpoint must match it.
+    pub(super) fn start<'a>(
+        &self,
+        snapshot: &'a Snapshot,
+        network: &Network,
+        name: Option<&str>,
+    ) -> Option<&'a LocalEndpoint> {
+        let named = name.map(|name| find_endpoints(snapshot, name));
+        let is_named = |id| named.iter().flatten().any(|(_, placed)| placed.endpoint.id == id);
+        let mut here = snapshot.state.endpoints.of(network.id);
+        here.find(|local| {
+            local.state == EndpointState::Attached
+                && (name.is_none() || is_named(local.endpoint.id))
+        })
+    }
+
+    /// Pings one container from another with packets up to the network's MTU.
+    pub(super) async fn ping_across(
+        &self,
+        steps: &mut Steps,
+        snapshot: &Snapshot,
+        network: &Network,
+        start: &LocalEndpoint,
+        target: Placed<'_>,
+    ) {
+        let mtu = self.report.mtu(network, &snapshot.cluster);
+        let (from, to) = (&start.endpoint.name, &target.endpoint.name);
+        let host = snapshot.cluster.node_name(target.node);
+        let ends = (&start.endpoint, target.endpoint);
+        if let Some(policy) = refusing(&snapshot.cluster, network, ends, None) {
+            let evidence = format!("policy {policy} blocks pings from {from} to {to}");
+            return steps.unknown("network", evidence);
+        }
+        let sandbox = match sandbox_of(snapshot, start.endpoint.id) {
+            Ok(sandbox) => sandbox,
+            Err(refusal) => return steps.unknown("network", refusal.message),
+        };
+        for ip in target.endpoint.ips() {
+            let route = format!("{from} to {to} ({ip} on {host}, network {})", network.name);
+            let (evidence, remedy) = match echo(&sandbox, ip, mtu).await {
+                Ok(echo) if echo.largest == Some(mtu) => {
+                    let time = echo.round_trip.map(milliseconds).unwrap_or_default();
+                    steps.passed("network", format!("{route}: {mtu}-byte ping in {time}"));
+                    continue;
+                }
+                Ok(echo) => match echo.largest {
+                    Some(largest) => (
+                        format!(
+                            "{route}: pings of {largest} bytes succeed, but pings of {mtu} bytes are lost"
+                        ),
+                        "run `ip link` inside both containers to compare their MTUs, and `weft \
+                         status` to see the path MTU between the hosts"
+                            .into(),
+                    ),
+                    None if steps.explains_loss() => (format!("{route}: no reply"), String::new()),
+                    None => {
+                        let seen = self.last_seen(&sandbox, network, (ip, None)).await;
+                        (format!("{route}: no reply{seen}"), unexplained(ip))
+                    }
+                },
+                Err(error) => (
+                    format!("{route}: {}", Chain(&error)),
+                    format!("run `ip route` inside {from} to check its routes"),
+                ),
+            };
+            steps.lost("network", evidence, remedy);
+        }
+    }
+}
+
+fn clock(steps: &mut Steps, name: &str, theirs: &str, now: OffsetDateTime) {
+    let Ok(theirs) = OffsetDateTime::parse(theirs, &Rfc3339) else { return };
+    let difference = theirs - now;
+    if difference.abs() > MAX_CLOCK_SKEW {
+        steps.failed(
+            "clock",
+            format!(
+                "the clock on {name} differs from this host's by {} s",
+                difference.whole_seconds()
+            ),
+            "correct the wrong clock (check with `timedatectl`); hosts can reject each \
+             other's certificates if their clocks differ by an hour",
+        );
+    }
+}
+
+pub(super) fn not_found(name: &str) -> Refusal {
+    Refusal::missing(format!(
+        "no host or container named {name}; run `weft node ls` or `weft ps` to list them"
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use time::macros::datetime;
+    use weft_api::types::Outcome;
+
+    use super::*;
+
+    #[test]
+    fn large_clock_skew_is_reported() {
+        let now = datetime!(2026-12-18 12:00 UTC);
+        let outcomes = |theirs: &str| -> Vec<Outcome> {
+            let mut steps = Steps::new("h1".parse().unwrap());
+            clock(&mut steps, "h2", theirs, now);
+            steps.into_inner().into_iter().map(|step| step.outcome).collect()
+        };
+        assert_eq!(outcomes("2026-12-18T12:04:00Z"), []);
+        assert_eq!(outcomes("2026-12-18T10:00:00Z"), [Outcome::Failed]);
+    }
+}

@@ -1,0 +1,196 @@
+//! Remembers the local backends that have crashed or were lost in a reboot.
+//!
+//! Their endpoints are gone, so nothing in the cluster's state shows that a service is missing.
+//! This task notices each endpoint that leaves, and asks the container's engine for the reason.
+
+mod ledger;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use tokio::{
+    sync::Notify,
+    time::{self, Instant},
+};
+use tokio_util::sync::CancellationToken;
+use weft_control::{cluster::lookup, refusal::Refusal, state::LocalState};
+use weft_host::container::labels::engine_of;
+use weft_model::{EndpointId, NetworkId};
+use weft_storage::StateFile;
+
+pub(super) use self::ledger::{Crash, Engine};
+use self::ledger::{Exit, Ledger, Millis};
+use crate::{
+    engines::{docker, exit::Failure, podman},
+    snapshots::Snapshots,
+};
+
+/// The interval at which the exits are compared with the cluster, while there are any.
+const TICK: Duration = Duration::from_secs(1);
+/// The factor by which the pause between two questions about an exit can grow.
+const MAX_BACKOFF: u32 = 10;
+/// The maximum number of containers that the engines are asked about in one tick.
+const MAX_QUESTIONS: usize = 8;
+/// The time before an exit in which a request to Podman explains it.
+const PODMAN_STOP_SECONDS: u64 = 15;
+
+/// A handle to the exits of this host's backends. Clones share them.
+#[derive(Clone)]
+pub(crate) struct Exits(Arc<Shared>);
+
+struct Shared {
+    snapshots: Snapshots,
+    file: StateFile<Vec<Exit>>,
+    ledger: Mutex<Ledger>,
+    has_exits: Notify,
+}
+
+/// The local endpoints at the end of the agent's previous run.
+pub(crate) struct PreviousRun {
+    state: Arc<LocalState>,
+    has_rebooted: bool,
+}
+
+impl PreviousRun {
+    /// `present` lists the networks that have a namespace, of which a reboot leaves none.
+    pub(crate) fn new(state: &LocalState, present: &BTreeSet<NetworkId>) -> Self {
+        let state = LocalState { endpoints: state.endpoints.clone(), ..LocalState::default() };
+        Self { state: Arc::new(state), has_rebooted: present.is_empty() }
+    }
+}
+
+impl Exits {
+    /// Loads the exits from `state_dir`. An unreadable file counts as empty.
+    pub(crate) fn open(state_dir: &Path, previous: PreviousRun, snapshots: Snapshots) -> Self {
+        let file = StateFile::new(state_dir.join("exits.json"));
+        let mut ledger = Ledger::new(file.load_or_relearn().unwrap_or_default(), previous.state);
+        if previous.has_rebooted {
+            ledger.lose_all(now());
+        }
+        let (ledger, has_exits) = (Mutex::new(ledger), Notify::new());
+        Self(Arc::new(Shared { snapshots, file, ledger, has_exits }))
+    }
+
+    /// Follows the local endpoints until `stop` is cancelled.
+    pub(crate) async fn run(self, docker: Option<docker::Handle>, stop: CancellationToken) {
+        // A short run must be seen even while an engine is slow to respond.
+        let follow = async {
+            let mut snapshots = self.0.snapshots.clone();
+            loop {
+                self.change(|_| ());
+                if snapshots.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        let work = async { tokio::join!(follow, self.ask_engines(docker.as_ref())) };
+        stop.run_until_cancelled(work).await;
+        self.0.file.clone().flush().await;
+    }
+
+    /// Returns the last crash of each service that has no working backend.
+    pub(super) fn crashes(&self) -> Vec<Crash> {
+        let snapshot = Arc::clone(&self.0.snapshots.borrow());
+        if snapshot.warming_up {
+            return Vec::new();
+        }
+        self.ledger().crashes(&snapshot.cluster, now())
+    }
+
+    /// Records the exit status of the process that has the local endpoint `id`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this host does not have the endpoint.
+    pub(crate) fn report(&self, id: EndpointId, status: i32) -> Result<(), Refusal> {
+        let state = Arc::clone(&self.0.snapshots.borrow().state);
+        let missing =
+            || Refusal::missing(format!("endpoint {} not found on this host", id.short()));
+        let local = state.endpoints.get(id).ok_or_else(missing)?;
+        if let Some(failure) = Failure::of_status(status) {
+            self.change(|ledger| ledger.add(&local.endpoint, None, Some(failure), now()));
+        }
+        Ok(())
+    }
+
+    /// Deletes the crashes of the container `name`. Returns whether there were any.
+    pub(crate) fn dismiss(&self, name: &str, network: Option<&str>) -> bool {
+        let cluster = Arc::clone(&self.0.snapshots.borrow().cluster);
+        let network = network.map(|text| lookup::network(&cluster, text).map(|it| it.id));
+        let Ok(network) = network.transpose() else { return false };
+        self.change(|ledger| ledger.dismiss(name, network))
+    }
+
+    /// Asks about each open exit repeatedly, to notice when its container is stopped or removed.
+    async fn ask_engines(&self, docker: Option<&docker::Handle>) {
+        let mut due: BTreeMap<EndpointId, Instant> = BTreeMap::new();
+        loop {
+            if self.ledger().exits().is_empty() {
+                self.0.has_exits.notified().await;
+            }
+            time::sleep(TICK).await;
+            let mut open = self.change(|ledger| ledger.open_exits(now()));
+            due.retain(|id, _| open.iter().any(|exit| exit.endpoint.id == *id));
+            open.retain(|exit| due.get(&exit.endpoint.id).is_none_or(|at| *at <= Instant::now()));
+            open.sort_by_key(|exit| due.get(&exit.endpoint.id).copied());
+            for exit in open.iter().take(MAX_QUESTIONS) {
+                let pause = self.ask(exit, docker).await;
+                due.insert(exit.endpoint.id, Instant::now() + pause);
+            }
+        }
+    }
+
+    /// Records an engine's account of `exit`. Returns the delay before the next question.
+    async fn ask(&self, exit: &Exit, docker: Option<&docker::Handle>) -> Duration {
+        let endpoint = &exit.endpoint;
+        let (account, pause) = match (exit.engine, docker, engine_of(&endpoint.labels)) {
+            (Some(Engine::Docker), Some(docker), _) => match docker.account(endpoint).await {
+                // Docker closes its API before it stops its containers.
+                Err(docker::NoAccount::Stopped) if exit.failure.is_none() => (Ok(None), TICK),
+                account => (account.map_err(|why| why.to_string()), TICK),
+            },
+            // Each question starts two processes.
+            (Some(Engine::Podman), _, Some((_, id))) => {
+                let since = (exit.at / 1000).saturating_sub(PODMAN_STOP_SECONDS);
+                (podman::exit::account(id, since).await, 10 * TICK)
+            }
+            _ => (Ok(None), TICK),
+        };
+        match account {
+            Ok(account) => self.change(|ledger| ledger.explain(endpoint, account)),
+            Err(why) => {
+                tracing::debug!(name = %endpoint.name, %why, "failed to read an exit status")
+            }
+        }
+        // An old exit rarely changes.
+        let age = Duration::from_millis(now().saturating_sub(exit.at));
+        (age / 30).clamp(pause, pause * MAX_BACKOFF)
+    }
+
+    /// Applies the latest snapshot and `edit` to the ledger, and persists the result.
+    fn change<T>(&self, edit: impl FnOnce(&mut Ledger) -> T) -> T {
+        let mut ledger = self.ledger();
+        let snapshot = Arc::clone(&self.0.snapshots.borrow());
+        let was_empty = ledger.exits().is_empty();
+        ledger.follow(&snapshot, now());
+        let result = edit(&mut ledger);
+        if !(was_empty && ledger.exits().is_empty()) {
+            self.0.file.write_later(ledger.failed_exits());
+            self.0.has_exits.notify_one();
+        }
+        result
+    }
+
+    fn ledger(&self) -> MutexGuard<'_, Ledger> {
+        self.0.ledger.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn now() -> Millis {
+    let elapsed = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    elapsed.as_millis().try_into().unwrap_or(Millis::MAX)
+}

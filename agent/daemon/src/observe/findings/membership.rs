@@ -1,0 +1,316 @@
+//! Findings about this node's membership: issuers, certificates, clocks, removals and names.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+};
+
+use time::OffsetDateTime;
+use weft_api::{text::rfc3339, types::FindingId};
+use weft_control::{Snapshot, cluster::Cluster};
+use weft_gossip::{
+    Decision, Statement, Statements,
+    identity::BACKDATING,
+    quic::{FailureReason, LastFailure},
+};
+use weft_model::{CollectTree as _, Label, Member, NodeId, command};
+
+use super::{
+    Membership, Readings,
+    readings::{FAILURE_WINDOW, Failures},
+};
+use crate::{
+    findings::{Found, found},
+    membership::renewal::may_be_issuer,
+};
+
+/// The remaining certificate lifetime below which renewal must have failed repeatedly.
+const RENEWAL_FAILED: time::Duration = time::Duration::days(3);
+
+pub(super) fn findings(Readings { snapshot, membership: own, now, .. }: &Readings) -> Vec<Found> {
+    let (cluster, mut recent) = (&snapshot.cluster, own.failures.clone());
+    recent.retain(|_, last| (*now - last.at).abs() < FAILURE_WINDOW);
+    let own_expired = (own.certificate_expires <= *now).then_some(snapshot.me);
+    let (expiries, skews) = certificate_failures(&recent, own_expired);
+
+    let mut all: Vec<_> = expiries.into_iter().map(expired).collect();
+    all.extend(certificate(own.certificate_expires, *now));
+    all.extend(clocks(own, &skews));
+    all.extend(isolated(own, cluster, &recent));
+    all.extend(blocked(own));
+    all.extend(own.statements.undone_removals().filter_map(|removal| undone(cluster, removal)));
+    all.extend(ca_key_removed(own));
+    all.extend(own.shared_names.iter().map(name_conflict));
+    all.extend(no_issuer(own, snapshot, &recent).filter(|_| own.needs_issuer));
+    all.extend(is_removed(snapshot.me, &own.statements, &own.failures).then(removed));
+    all.extend(own.has_foreign_records.then(foreign_records));
+    all.extend(copied(&recent));
+    all
+}
+
+/// Returns whether the node `me` has been removed from the cluster.
+pub(in crate::observe) fn is_removed(
+    me: NodeId,
+    statements: &Statements,
+    failures: &Failures,
+) -> bool {
+    let is_refused = |last: &LastFailure| {
+        last.failure.reason == FailureReason::Revoked && last.failure.text.contains(&me.to_string())
+    };
+    statements.removed().contains_key(&me) || failures.values().any(is_refused)
+}
+
+fn removed() -> Found {
+    found(
+        FindingId::NodeRemoved,
+        "this host",
+        "this node has been removed from the cluster",
+        "to rejoin, run `systemctl stop weft`, remove the state directory, and run \
+                 `weft join` with a new token",
+    )
+}
+
+fn certificate(expires: OffsetDateTime, now: OffsetDateTime) -> Option<Found> {
+    (expires - now < RENEWAL_FAILED).then(|| {
+        found(
+            FindingId::CertificateNotRenewed,
+            "this host",
+            format!(
+                "this node's certificate is valid until {} and has not been renewed",
+                rfc3339(expires)
+            ),
+            "run `weft node ls` and check that the host that ran `weft init`, or a node listed \
+             by `weft issuer ls`, is alive",
+        )
+    })
+}
+
+fn foreign_records() -> Found {
+    found(
+        FindingId::IdentityCopied,
+        "this host",
+        "another agent is running with this node's identity, or this node's state \
+                 directory was restored from a backup",
+        "on the cloned or restored host, remove the state directory and run `weft \
+                 join`; then run `systemctl restart weft` on this host",
+    )
+}
+
+/// Reports hosts that use the identity of another node, or of this node.
+fn copied(recent: &Failures) -> Vec<Found> {
+    let reasons = [FailureReason::Copied, FailureReason::OwnIdentity];
+    let copies = recent.iter().filter(|(_, last)| reasons.contains(&last.failure.reason));
+    let finding = |(address, last): (&SocketAddr, &LastFailure)| {
+        found(
+            FindingId::IdentityCopied,
+            address.to_string(),
+            format!(
+                "two hosts are using the same node identity; the connection with {address} was \
+             rejected ({})",
+                last.failure
+            ),
+            "on the cloned host, run `systemctl stop weft`, remove the state directory, and \
+             run `weft join`",
+        )
+    };
+    copies.map(finding).collect()
+}
+
+fn no_issuer(
+    own: &Membership,
+    Snapshot { me, cluster, .. }: &Snapshot,
+    recent: &Failures,
+) -> Option<Found> {
+    let is_reachable = |member: &Member| {
+        let fails = member.node.as_ref().is_some_and(|node| recent.contains_key(&node.address));
+        cluster.agent(member.id).is_running() && (!fails || own.sessions.contains(&member.id))
+    };
+    let mut issuers = cluster.members().filter(|one| one.id != *me && may_be_issuer(one));
+    (!issuers.any(is_reachable)).then(|| {
+        found(
+            FindingId::NoIssuer,
+            "this host",
+            "no issuer is reachable, so nodes cannot join or be removed, and certificates are \
+                 not renewed",
+            format!(
+                "start the agent on an issuer, or restore a backup on a new host with `{}` and \
+                 start its agent; until then, you can lock out a node by running `weft node \
+                 block NODE` on every host",
+                command!("weft init --restore FILE --peer {}", own.address)
+            ),
+        )
+    })
+}
+
+/// Reports that this host, which is an issuer, has removed the CA key's last host.
+fn ca_key_removed(own: &Membership) -> Option<Found> {
+    let name = &own.name;
+    own.removed_ca_key.then(|| {
+        found(
+            FindingId::CaKeyRemoved,
+            "cluster CA",
+            "the only node with the cluster CA key was removed, so issuers cannot be added or \
+                 removed and the CA cannot be rotated",
+            format!(
+                "restore a backup on a new host with `{}`; to keep the key offline, run `{}` on \
+                 {name} with the backup or the removed host's identity/ca.key",
+                command!("weft init --restore FILE --peer {}", own.address),
+                command!("weft issuer add {} --authority-key FILE", name)
+            ),
+        )
+    })
+}
+
+/// Reports a node that was restored from a backup and has never reached another member.
+fn isolated(own: &Membership, cluster: &Cluster, recent: &Failures) -> Option<Found> {
+    let marker = own.restored_marker.as_ref()?;
+    (cluster.members().count() == 1).then(|| {
+        let last = recent.iter().next();
+        let last = last.map(|(address, last)| format!(" ({address}: {})", last.failure));
+        found(
+            FindingId::NodeIsolated,
+            "this host",
+            format!(
+                "this node was restored from a backup and has not reached any other node{}",
+                last.unwrap_or_default()
+            ),
+            format!(
+                "run `weft node connect ADDRESS` with the address of a surviving host; if there \
+                 is none, run `{}`",
+                command!("rm {}", marker.display())
+            ),
+        )
+    })
+}
+
+fn blocked(own: &Membership) -> Vec<Found> {
+    let mut blocked = own.blocked.clone();
+    blocked.retain(|node, _| !own.statements.removed().contains_key(node));
+    let finding = |name| {
+        found(
+            FindingId::NodeBlocked,
+            format!("node {name}"),
+            format!("node {name} is blocked on this host, but is still a member"),
+            format!(
+                "run `{}` on an issuer, or `{}` here",
+                command!("weft node rm {}", name),
+                command!("weft node unblock {}", name)
+            ),
+        )
+    };
+    blocked.into_values().map(finding).collect()
+}
+
+/// Reports clock skew, from the clocks of connected peers and from rejected certificates.
+fn clocks(own: &Membership, skews: &[(SocketAddr, &LastFailure)]) -> Option<Found> {
+    let measured = own.peers.iter().filter_map(|peer| {
+        let offset = peer.clock_offset.filter(|offset| offset.abs() > BACKDATING)?;
+        let direction = if offset.is_positive() { "ahead" } else { "behind" };
+        Some((peer.address, format!("that host is {} {direction}", offset.abs())))
+    });
+    let rejected = skews.iter().map(|(address, last)| (*address, last.failure.to_string()));
+    let all: BTreeMap<_, _> = rejected.chain(measured).collect_tree();
+    let (address, detail) = all.first_key_value()?;
+    let more = match all.len() - 1 {
+        0 => String::new(),
+        more => format!(" (and {more} others)"),
+    };
+    Some(found(
+        FindingId::ClockDiffers,
+        "this host",
+        format!("the clocks of this host and {address}{more} differ: {detail}"),
+        "correct the wrong clock (check with `timedatectl`); the certificate is then renewed \
+             automatically",
+    ))
+}
+
+fn undone(cluster: &Cluster, removal: &Statement) -> Option<Found> {
+    let Decision::Remove { node, name, .. } = removal.decision()? else { return None };
+    let signer =
+        removal.by.map_or_else(|| "a former cluster CA".into(), |by| cluster.node_name(by));
+    Some(found(
+        FindingId::RemovalUndone,
+        format!("node {name}"),
+        format!(
+            "node {name} is still a member: {signer} removed it, but that signer was revoked by a \
+             host that did not know of the removal"
+        ),
+        format!(
+            "on an issuer, run `{}` to remove the node again, or `{}` to keep it",
+            command!("weft node rm {}", node),
+            command!("weft node admit {}", node)
+        ),
+    ))
+}
+
+fn name_conflict((name, nodes): &(Label, BTreeSet<NodeId>)) -> Found {
+    let ids: Vec<_> = nodes.iter().map(|node| node.short()).collect();
+    let last = ids.last().map_or("ID", String::as_str);
+    found(
+        FindingId::NodeNameConflict,
+        format!("node {name}"),
+        format!("nodes {} have the same name, {name}", ids.join(" and ")),
+        format!(
+            "find them with `weft node members`; on an issuer, rename one, as with `{}`, or \
+             remove one that is gone with `weft node rm ID`",
+            command!("weft node rename {} NAME", last)
+        ),
+    )
+}
+
+type Rejections<'a> = Vec<(SocketAddr, &'a LastFailure)>;
+
+/// Returns the failures caused by an expired certificate, and those caused by a wrong clock.
+///
+/// Earlier releases report both as a clock failure. It counts as an expiry if it concerns this
+/// node, and the local clock agrees that the certificate of `own_expired` has expired.
+fn certificate_failures(
+    recent: &Failures,
+    own_expired: Option<NodeId>,
+) -> (Rejections<'_>, Rejections<'_>) {
+    let reasons = [FailureReason::Expired, FailureReason::Clock];
+    let failures = recent.iter().filter(|(_, last)| reasons.contains(&last.failure.reason));
+    failures.map(|(address, last)| (*address, last)).partition(|(_, last)| {
+        last.failure.reason == FailureReason::Expired
+            || own_expired.is_some_and(|own| last.failure.text.contains(&own.to_string()))
+    })
+}
+
+fn expired((address, last): (SocketAddr, &LastFailure)) -> Found {
+    let text = &last.failure.text;
+    let holder = text.split(' ').find_map(|word| word.parse::<NodeId>().ok());
+    let remedy = match holder {
+        _ if last.failure.reason == FailureReason::Clock => {
+            format!("upgrade weft on the host at {address}, and on an issuer")
+        }
+        Some(node) if !text.contains("strict_expiry") => format!(
+            "if that node is still yours, run `{}` on an issuer; otherwise run `{}`",
+            command!("weft node admit {}", node),
+            command!("weft node rm {}", node)
+        ),
+        Some(_) | None => "restart an issuer with strict_expiry = false until the certificate is \
+                           renewed, or join the expired host as a new node"
+            .to_owned(),
+    };
+    let problem = format!("the connection with {address} failed: {text}");
+    found(FindingId::CertificateExpired, address.to_string(), problem, remedy)
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_control::fixture::node_id;
+    use weft_gossip::quic::Failure;
+
+    use super::*;
+
+    #[test]
+    fn own_expiry_at_older_peer_is_not_blamed_on_clocks() {
+        let text = format!("rejected by peer: clock: certificate of node {} is valid", node_id(1));
+        let failure = Failure { reason: FailureReason::Clock, text };
+        let last = LastFailure { failure, at: OffsetDateTime::UNIX_EPOCH, count: 1 };
+        let recent = Failures::from([("192.0.2.2:6790".parse().unwrap(), last)]);
+        let (expiries, skews) = certificate_failures(&recent, Some(node_id(1)));
+        assert!(skews.is_empty() && expired(expiries[0]).remedy.starts_with("upgrade weft"));
+        assert_eq!(certificate_failures(&recent, None).1.len(), 1);
+    }
+}

@@ -1,0 +1,349 @@
+//! Status and findings for the VXLAN paths between hosts, as measured by probes.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use weft_api::types::FindingId;
+use weft_control::cluster::Cluster;
+use weft_desired::{HostRoute, PathFaults};
+use weft_model::{CollectTree as _, NodeId, command};
+use weft_vxlan::{VxlanPath, VxlanPathState, VxlanPaths};
+
+use super::Readings;
+use crate::{
+    findings::{Found, found},
+    observe::causes::Cause,
+};
+
+/// Reports peers that VXLAN packets cannot reach, or can reach only below the interface MTU.
+pub(super) fn findings(
+    Readings { snapshot, paths, observed, membership, .. }: &Readings,
+) -> Vec<Found> {
+    let peers = membership.peers.iter().filter(|peer| !peer.relayed);
+    let seen = peers.map(|peer| (peer.node, peer.address.ip())).collect_tree();
+    let (me, cluster, faults) = (snapshot.me, &snapshot.cluster, &observed.path_faults);
+    let unprobed = observed.probe_error.as_ref().map(|error| {
+        found(
+            FindingId::KernelTable,
+            "path probes of this host",
+            format!("failed VXLAN paths go unnoticed, because they cannot be probed: {error}"),
+            "the agent keeps retrying; run `weft check` to test for missing kernel features",
+        )
+    });
+    Paths { me, cluster, paths, faults, seen }.findings().chain(unprobed).collect()
+}
+
+/// The inputs from which VXLAN path findings are computed.
+struct Paths<'a> {
+    me: NodeId,
+    cluster: &'a Cluster,
+    paths: &'a VxlanPaths,
+    faults: &'a PathFaults,
+    /// The source address of each peer's QUIC packets. It differs from the peer's advertised
+    /// address behind a NAT.
+    seen: BTreeMap<NodeId, IpAddr>,
+}
+
+/// A type of VXLAN path fault. All hosts with the same fault are reported in one finding.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+enum Fault<'a> {
+    /// Packets are lost, and policy routing gives them this route.
+    Diverted(&'a HostRoute),
+    BehindNat,
+    NotReceived,
+    NotDelivered,
+    TcpLost {
+        interface: Option<&'a str>,
+    },
+    Narrow {
+        link_mtu: u16,
+        path_mtu: u16,
+    },
+}
+
+impl<'a> Paths<'a> {
+    fn findings(&self) -> impl Iterator<Item = Found> {
+        let mut faults: BTreeMap<Fault<'a>, Vec<(NodeId, VxlanPath)>> = BTreeMap::new();
+        // Unreachable nodes have their own finding.
+        for (&node, path) in self.paths.iter().filter(|(node, _)| self.cluster.is_alive(**node)) {
+            if let Some(fault) = self.fault(node, path) {
+                faults.entry(fault).or_default().push((node, *path));
+            }
+        }
+        faults.into_iter().map(|(fault, hosts)| self.finding(fault, &hosts))
+    }
+
+    fn fault(&self, node: NodeId, path: &VxlanPath) -> Option<Fault<'a>> {
+        let seen = self.seen.get(&node);
+        let settings = self.cluster.node(node).and_then(|node| node.settings.as_ref());
+        let fault = self.faults.get(&node);
+        let tcp_lost = fault.filter(|fault| fault.tcp_lost_since.is_some());
+        let tcp_lost =
+            tcp_lost.map(|it| Fault::TcpLost { interface: it.route.interface.as_deref() });
+        let diverted = fault.map(|fault| &fault.route).filter(|route| route.detour.is_some());
+        match path.state {
+            // Different ports have their own finding.
+            _ if settings.is_some_and(|settings| settings.vxlan_port != path.port) => None,
+            VxlanPathState::Unknown => None,
+            VxlanPathState::Works if tcp_lost.is_some() => tcp_lost,
+            VxlanPathState::NotReceived | VxlanPathState::NotDelivered if diverted.is_some() => {
+                diverted.map(Fault::Diverted)
+            }
+            VxlanPathState::Works => path
+                .narrow
+                .then_some(Fault::Narrow { link_mtu: path.link_mtu, path_mtu: path.path_mtu }),
+            VxlanPathState::NotReceived | VxlanPathState::NotDelivered
+                if seen.is_some_and(|seen| *seen != path.vtep.ip()) =>
+            {
+                Some(Fault::BehindNat)
+            }
+            VxlanPathState::NotReceived => Some(Fault::NotReceived),
+            VxlanPathState::NotDelivered => Some(Fault::NotDelivered),
+        }
+    }
+
+    fn finding(&self, fault: Fault<'_>, hosts: &[(NodeId, VxlanPath)]) -> Found {
+        let nodes: BTreeSet<_> = hosts.iter().map(|(node, _)| *node).collect_tree();
+        let names = list(nodes.iter().map(|node| self.cluster.node_name(*node)));
+        let addresses = list(hosts.iter().map(|(_, path)| path.vtep.to_string()));
+        let port = hosts.first().map_or(0, |(_, path)| path.port);
+        let own = self.cluster.node(self.me).map(|node| node.vtep.to_string());
+        let own = own.unwrap_or_else(|| "this host".into());
+        let unreached = format!("{} cannot reach {names}", self.networks(&nodes));
+        let caused =
+            |id, Cause { evidence, remedy }| (id, format!("{unreached}: {evidence}"), remedy);
+        let unexplained = |required: String| {
+            let first = nodes.first().map(|node| self.cluster.node_name(*node)).unwrap_or_default();
+            format!(
+                "run `{}` to look for a cause on both hosts; UDP port {port} must be open \
+                 {required}, and in any firewall between the hosts{}",
+                command!("weft ping {}", first),
+                self.hints(&nodes)
+            )
+        };
+        let (id, problem, remedy) = match fault {
+            Fault::Diverted(route) => {
+                let is_ipv6 = hosts.iter().any(|(_, path)| path.vtep.ip().is_ipv6());
+                let cause = Cause::detour("VXLAN packets", route, &format!("from {own}"), is_ipv6);
+                caused(FindingId::VxlanUnreachable, cause.expect("a diverted route has a detour"))
+            }
+            Fault::TcpLost { interface } => {
+                caused(FindingId::VxlanOffload, Cause::lost_tcp(&names, interface))
+            }
+            Fault::BehindNat => {
+                let seen = list(hosts.iter().filter_map(|(node, _)| self.seen.get(node)));
+                (
+                    FindingId::VxlanNat,
+                    format!(
+                        "{unreached}: there is a NAT between {own} and {addresses} (packets \
+                         arrive from {seen})"
+                    ),
+                    "VXLAN does not work through a NAT, but encrypted networks do; recreate \
+                     the network with `weft network create --encrypted`"
+                        .into(),
+                )
+            }
+            // An idle peer rarely probes, so its silence does not show the direction of the loss.
+            Fault::NotReceived => (
+                FindingId::VxlanUnreachable,
+                format!("{unreached}: no VXLAN packets from {addresses} arrive at this host"),
+                unexplained(format!("from {addresses} on this host and from {own} on {names}")),
+            ),
+            Fault::NotDelivered => (
+                FindingId::VxlanUnreachable,
+                format!(
+                    "{unreached}: VXLAN packets from this host do not arrive at {addresses}, \
+                     although the reverse direction works"
+                ),
+                unexplained(format!("from {own} on {names}")),
+            ),
+            Fault::Narrow { link_mtu, path_mtu } => (
+                FindingId::VxlanNarrow,
+                if path_mtu < link_mtu {
+                    format!(
+                        "the path MTU to {names} is {path_mtu} bytes, below the interface \
+                         MTU of {link_mtu}; networks use the lower value"
+                    )
+                } else {
+                    format!(
+                        "packets of {link_mtu} bytes to {names} are being lost; the path MTU \
+                         is being measured"
+                    )
+                },
+                format!(
+                    "raise the MTU of every link between the hosts to {link_mtu} bytes, or \
+                     lower the MTU of the interfaces to the path MTU"
+                ),
+            ),
+        };
+        found(id, format!("node {names}"), problem, remedy)
+    }
+
+    /// Returns further checks for lost packets to `nodes`, as clauses.
+    fn hints(&self, nodes: &BTreeSet<NodeId>) -> String {
+        let mut hints = String::new();
+        if nodes
+            .iter()
+            .filter_map(|node| self.cluster.node(*node))
+            .any(|node| node.settings.is_none())
+        {
+            hints += "; check that `vxlan_port` is the same on the hosts";
+        }
+        let routes = nodes.iter().filter_map(|node| Some(&self.faults.get(node)?.route));
+        let mut used = routes.map(|route| route.interface.clone());
+        if let Some(interface) = self.cluster.node(self.me).and_then(|own| own.pinned_interface)
+            && used.any(|used| used != Some(interface.to_string()))
+        {
+            hints += &format!("; check that the routes to the hosts use {interface}");
+        }
+        hints
+    }
+
+    /// Returns a phrase, such as `network app`, that names the unencrypted networks that this node
+    /// shares with any of `nodes`.
+    fn networks(&self, nodes: &BTreeSet<NodeId>) -> String {
+        let plain = self.cluster.networks().filter(|n| !n.encrypted && !n.driver.is_local());
+        let shared = plain.filter(|network| {
+            let carriers = self.cluster.carriers(network.id);
+            carriers.contains(&self.me) && !carriers.is_disjoint(nodes)
+        });
+        let names: Vec<_> = shared.map(|network| network.name.to_string()).collect();
+        match names.len() {
+            1 => format!("network {}", names[0]),
+            _ => format!("networks {}", list(names)),
+        }
+    }
+}
+
+/// Formats the first few `items` as an English list, followed by the number of omitted items.
+pub(super) fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
+    let mut items: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
+    let more = items.len().saturating_sub(MAX_LISTED);
+    if more > 0 {
+        items.truncate(MAX_LISTED);
+        items.push(format!("{more} more"));
+    }
+    let last = items.pop().unwrap_or_default();
+    if items.is_empty() { last } else { format!("{} and {last}", items.join(", ")) }
+}
+
+/// The maximum number of hosts or networks that one finding lists by name.
+const MAX_LISTED: usize = 5;
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, Instant};
+
+    use weft_control::fixture::{Builder, network, node_id};
+    use weft_desired::PathFault;
+
+    use super::*;
+
+    fn path(n: u8, state: VxlanPathState) -> (NodeId, VxlanPath) {
+        let path = VxlanPath {
+            vtep: IpAddr::from([192, 0, 2, n]).into(),
+            port: 4789,
+            state,
+            since: Instant::now(),
+            rtt: Some(Duration::from_micros(200)),
+            loss_percent: 0,
+            link_mtu: 1500,
+            path_mtu: 1500,
+            narrow: false,
+        };
+        (node_id(n), path)
+    }
+
+    fn findings(paths: &VxlanPaths, seen: &[(u8, [u8; 4])]) -> Vec<(String, String)> {
+        findings_with(paths, &PathFaults::new(), seen)
+    }
+
+    fn findings_with(
+        paths: &VxlanPaths,
+        faults: &PathFaults,
+        seen: &[(u8, [u8; 4])],
+    ) -> Vec<(String, String)> {
+        let app = network(1, "app");
+        let cluster = (1..=9).fold(Builder::default(), Builder::node).network(1, &app);
+        let cluster = (1..=9).fold(cluster, |cluster, n| {
+            cluster.endpoint(n, &app, &format!("c{n}"), &format!("10.1.0.{n}"))
+        });
+        let cluster = cluster.build();
+        let seen = seen.iter().map(|(n, ip)| (node_id(*n), IpAddr::from(*ip))).collect();
+        let readings = Paths { me: node_id(1), cluster: &cluster, paths, faults, seen };
+        readings.findings().map(|found| (found.problem, found.remedy)).collect()
+    }
+
+    #[test]
+    fn working_or_unprobed_path_has_no_finding() {
+        let paths = [path(2, VxlanPathState::Works), path(3, VxlanPathState::Unknown)].into();
+        assert_eq!(findings(&paths, &[]), []);
+    }
+
+    #[test]
+    fn unreachable_host_finding_names_direction_and_port() {
+        for (state, problem, remedy) in [
+            (
+                VxlanPathState::NotReceived,
+                "network app cannot reach h2: no VXLAN packets from 192.0.2.2 arrive",
+                "UDP port 4789 must be open from 192.0.2.2 on this host and from 192.0.2.1 on h2",
+            ),
+            (
+                VxlanPathState::NotDelivered,
+                "network app cannot reach h2: VXLAN packets from this host do not arrive at \
+                 192.0.2.2",
+                "UDP port 4789 must be open from 192.0.2.1 on h2",
+            ),
+        ] {
+            let found = findings(&[path(2, state)].into(), &[(2, [192, 0, 2, 2])]);
+            assert!(found[0].0.starts_with(problem) && found[0].1.contains(remedy), "{found:?}");
+        }
+    }
+
+    #[test]
+    fn detour_is_named_only_if_packets_are_lost() {
+        let detour = weft_desired::Detour { table: Some(52), usual: "eth0".into(), priority: 5210 };
+        let route = HostRoute { interface: Some("vpn0".into()), detour: Some(detour) };
+        let faults = [(node_id(2), PathFault { tcp_lost_since: None, route })].into();
+        let found =
+            |state| findings_with(&[path(2, state)].into(), &faults, &[(2, [100, 64, 0, 9])]);
+        assert_eq!(found(VxlanPathState::Works), []);
+        let (problem, remedy) = found(VxlanPathState::NotReceived).remove(0);
+        assert!(problem.ends_with("through vpn0 (table 52) instead of eth0"), "{problem}");
+        assert!(
+            remedy.contains("`ip rule add priority 5209 from 192.0.2.1 lookup main`"),
+            "{remedy}"
+        );
+    }
+
+    #[test]
+    fn nat_finding_recommends_encryption() {
+        let paths = [path(2, VxlanPathState::NotReceived)].into();
+        let found = findings(&paths, &[(2, [198, 51, 100, 7])]);
+        assert!(
+            found[0]
+                .0
+                .contains("NAT between 192.0.2.1 and 192.0.2.2 (packets arrive from 198.51.100.7)"),
+            "{found:?}"
+        );
+        assert!(found[0].1.contains("--encrypted"), "{found:?}");
+    }
+
+    #[test]
+    fn hosts_with_same_fault_share_one_finding() {
+        let paths = (2..=9).map(|n| path(n, VxlanPathState::NotReceived)).collect();
+        let found = findings(&paths, &[]);
+        assert_eq!(found.len(), 1);
+        assert!(found[0].0.contains("reach h2, h3, h4, h5, h6 and 3 more:"), "{found:?}");
+    }
+
+    #[test]
+    fn low_path_mtu_is_reported() {
+        let (node, wide) = path(2, VxlanPathState::Works);
+        let of = |path_mtu| [(node, VxlanPath { path_mtu, narrow: true, ..wide })].into();
+        assert!(findings(&of(1500), &[])[0].0.contains("is being measured"));
+        assert!(findings(&of(1400), &[])[0].0.contains("is 1400 bytes"));
+    }
+}

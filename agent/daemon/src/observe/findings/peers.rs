@@ -1,0 +1,141 @@
+//! Findings about the other members and their agents.
+
+use weft_api::types::FindingId;
+use weft_control::{capabilities, cluster::Cluster, projection::MIN_UNDERLAY_MTU};
+use weft_gossip::{
+    OverBudget,
+    quic::{FailureReason, LastFailure},
+};
+use weft_model::{AgentLiveness, Liveness, NodeId, command};
+
+use super::{Readings, readings::FAILURE_WINDOW};
+use crate::findings::{Found, found};
+
+pub(super) fn findings(readings: &Readings) -> Vec<Found> {
+    let (cluster, membership) = (&readings.snapshot.cluster, &readings.membership);
+    let mut all = [members(cluster, readings.snapshot.me), agents(readings)].concat();
+    all.extend(outdated(cluster, membership.statements.iter().next().is_some()));
+    all.extend(membership.over_budget.iter().map(over_budget));
+    all
+}
+
+fn members(cluster: &Cluster, me: NodeId) -> Vec<Found> {
+    let mut all = Vec::new();
+    for member in cluster.members().filter(|member| member.id != me) {
+        let Some(node) = &member.node else { continue };
+        let subject = format!("node {}", node.name);
+        if member.liveness == Liveness::Suspect {
+            all.push(found(
+                FindingId::NodeSilent,
+                &subject,
+                format!("node {} ({}) is unreachable", node.name, node.address),
+                format!(
+                    "check that its agent is running, and run `{}` to find where packets are \
+                     lost; if the host is gone for good, run `{}`, after restoring the CA if it \
+                     held the key",
+                    command!("weft ping {}", node.name),
+                    command!("weft node rm {}", node.name)
+                ),
+            ));
+        }
+        if node.underlay_mtu < MIN_UNDERLAY_MTU {
+            all.push(found(
+                FindingId::NodeMtu,
+                &subject,
+                format!(
+                    "node {} has an underlay MTU of {} bytes, but networks need at least \
+                     {MIN_UNDERLAY_MTU}",
+                    node.name, node.underlay_mtu
+                ),
+                "raise the MTU of that node's underlay interface; until then, large packets \
+                 to the node are lost",
+            ));
+        }
+        let unknown = member.unknown_keys + member.undecodable;
+        if unknown > 0 {
+            all.push(found(
+                FindingId::NodeNewer,
+                &subject,
+                format!(
+                    "node {} publishes {unknown} records that this version of weft cannot decode",
+                    node.name
+                ),
+                "upgrade weft on this host; `weft node ls` shows each node's version",
+            ));
+        }
+    }
+    all
+}
+
+/// Reports live nodes whose agent has stopped, or to which this node cannot connect, either directly
+/// or through a relay.
+fn agents(Readings { snapshot, membership, now, .. }: &Readings) -> Vec<Found> {
+    let (cluster, me, now) = (&snapshot.cluster, snapshot.me, *now);
+    let others = cluster.members().filter(|member| member.id != me);
+    let others = others.filter(|member| member.liveness == Liveness::Alive);
+    let unreached = others.filter_map(|member| {
+        let node = member.node.as_ref()?;
+        // Require repeated failures, because a single attempt can fail at random and may not be
+        // retried soon.
+        let is_recent =
+            |last: &&LastFailure| last.count > 1 && (now - last.at).abs() < FAILURE_WINDOW;
+        let last = membership.failures.get(&node.address).filter(is_recent);
+        let silent = [FailureReason::Timeout, FailureReason::Unreachable, FailureReason::Closed];
+        let why = match last {
+            // Other failures have their own findings.
+            Some(last) if !silent.contains(&last.failure.reason) => None,
+            Some(last) if !membership.sessions.contains(&member.id) => {
+                Some(last.failure.to_string())
+            }
+            Some(_) | None => (cluster.agent(member.id) == AgentLiveness::Stopped)
+                .then(|| "it does not respond".to_owned()),
+        };
+        why.map(|why| {
+            found(
+                FindingId::AgentUnreachable,
+                format!("node {}", node.name),
+                format!(
+                    "cannot connect to the agent on {} at {}: {}; its containers keep \
+                     running, but this host may miss updates about them",
+                    node.name, node.address, why
+                ),
+                format!(
+                    "if the agent there is stopped, run `systemctl start weft`; if it is running, \
+                     check that the firewalls of both hosts allow UDP port {}",
+                    node.address.port()
+                ),
+            )
+        })
+    });
+    unreached.collect()
+}
+
+/// Reports nodes that lack a capability which the cluster already uses.
+fn outdated(cluster: &Cluster, has_statements: bool) -> Vec<Found> {
+    let nodes = capabilities::outdated(cluster, has_statements).into_iter();
+    let findings = nodes.map(|(node, missing)| {
+        let features: Vec<_> = missing.iter().map(|capability| capability.description()).collect();
+        found(
+            FindingId::NodeOutdated,
+            format!("node {}", node.name),
+            format!(
+                "node {} (version {}) ignores features that the cluster uses: {}",
+                node.name,
+                node.version,
+                features.join("; ")
+            ),
+            format!("upgrade weft on {}", node.name),
+        )
+    });
+    findings.collect()
+}
+
+fn over_budget(member: &OverBudget) -> Found {
+    found(
+        FindingId::NodeOverBudget,
+        format!("node {}", member.node),
+        member.to_string(),
+        "run `weft ps` to see the containers on that node, and move some of them to \
+                 other hosts",
+    )
+}

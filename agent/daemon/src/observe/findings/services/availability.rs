@@ -1,0 +1,338 @@
+//! Reports the services that cannot accept connections.
+
+use std::collections::BTreeMap;
+
+use weft_api::types::FindingId;
+use weft_control::{
+    Snapshot,
+    cluster::{Backend, Cluster, Readiness, ServiceView},
+};
+use weft_model::{Endpoint, Liveness, Network, Prefer, command};
+
+use super::clients::Clients;
+use crate::{
+    engines::exit::Failure,
+    findings::{Found, found},
+    observe::{
+        causes::explain,
+        exits::{Crash, Engine},
+        findings::Readings,
+    },
+};
+
+/// Reports services that have an unconfirmed VIP or an option without effect.
+pub(super) fn unusable_settings(cluster: &Cluster) -> Vec<Found> {
+    let mut all = Vec::new();
+    for network in cluster.networks() {
+        for service in cluster.services(network.id) {
+            all.extend(unconfirmed_vip(network, &service));
+            all.extend(unused_preference(network, &service));
+        }
+    }
+    all
+}
+
+/// Reports services that have no working backend.
+pub(super) fn findings(Readings { snapshot, crashes, dns, .. }: &Readings) -> Vec<Found> {
+    // An agent that has just started suspects every host until its first contact.
+    let mut members = snapshot.cluster.members();
+    if snapshot.warming_up && members.any(|member| member.liveness == Liveness::Suspect) {
+        return Vec::new();
+    }
+    let clients = Clients::of(&snapshot.state, &dns.unresolved);
+    let mut all = unready(&snapshot.cluster, &clients, crashes);
+    all.extend(crashes.iter().filter_map(|crash| crashed(snapshot, crash, crashes)));
+    all
+}
+
+/// Reports services whose backends exist but are not ready.
+fn unready(cluster: &Cluster, clients: &Clients, crashes: &[Crash]) -> Vec<Found> {
+    let mut all = Vec::new();
+    for network in cluster.networks() {
+        for service in cluster.services(network.id) {
+            all.extend(outages(cluster, network, &service, clients, crashes));
+        }
+    }
+    all
+}
+
+/// Reports a service whose last working backend has crashed on this host.
+fn crashed(snapshot: &Snapshot, crash: &Crash, all: &[Crash]) -> Option<Found> {
+    let Crash { group, endpoint, engine, failure, keeps_restarting, is_gone } = crash;
+    let network = &snapshot.cluster.network(group.network)?.name;
+    let (name, node) = (&endpoint.name, snapshot.cluster.node_name(snapshot.me));
+    let service = format!("service {} of network {network}", group.service.as_service());
+    // As in the other outages, only a service that several projects have names its project.
+    let view = snapshot.cluster.service(group.network, &group.service);
+    let running = view.iter().flat_map(|it| it.backends()).map(|it| it.endpoint.project());
+    let same = all
+        .iter()
+        .filter(|it| (it.group.network, &it.group.service) == (group.network, &group.service));
+    let mut projects = running.chain(same.map(|it| it.group.project.clone()));
+    let subject = match &group.project {
+        Some(project) if projects.any(|it| it != group.project) => {
+            format!("{service} in project {project}")
+        }
+        _ => service.clone(),
+    };
+    let restarts = if *keeps_restarting { "keeps restarting, and last " } else { "" };
+    let problem = format!(
+        "{service}{}: no backend works, because container {name} {restarts}{failure} on {node}",
+        in_project(endpoint)
+    );
+    let program = engine.map(|engine| match engine {
+        Engine::Docker => "docker",
+        Engine::Podman => "podman",
+    });
+    let repair = match program.filter(|_| *failure != Failure::HostRestarted) {
+        Some(program) => {
+            format!(
+                "find the cause with `{}` on {node}, then start",
+                command!("{} logs {}", program, name)
+            )
+        }
+        None => "start".to_owned(),
+    };
+    // `weft detach` would disconnect a container that is running.
+    let dismiss = if *is_gone {
+        format!(
+            "remove it, or run `{}` on {node} to dismiss this finding",
+            command!("weft detach {}", name)
+        )
+    } else {
+        "stop it".to_owned()
+    };
+    let remedy = format!("{repair} the container again; if you no longer need it, {dismiss}");
+    Some(found(FindingId::ServiceDown, subject, problem, remedy))
+}
+
+fn in_project(endpoint: &Endpoint) -> String {
+    endpoint.project().map(|project| format!(" in project {project}")).unwrap_or_default()
+}
+
+fn subject(network: &Network, service: &ServiceView<'_>) -> String {
+    format!("service {} of network {}", service.name.as_service(), network.name)
+}
+
+fn unconfirmed_vip(network: &Network, service: &ServiceView<'_>) -> Option<Found> {
+    (service.vips.len() < service.definition()?.vips.len()).then(|| {
+        let name = subject(network, service);
+        found(
+            FindingId::ServiceAddress,
+            &name,
+            format!(
+                "{name}: a VIP is not confirmed by the owner of its address block, or is in use \
+                 elsewhere"
+            ),
+            format!(
+                "allocate a new VIP with `{}`, then `{}`",
+                command!("weft service update {} --vip none", service.name.as_service()),
+                command!("weft service update {} --vip auto", service.name.as_service())
+            ),
+        )
+    })
+}
+
+/// Reports a declared service that prefers local backends but balances no connections.
+fn unused_preference(network: &Network, service: &ServiceView<'_>) -> Option<Found> {
+    let definition = service.definition().filter(|it| it.prefer == Prefer::Local)?;
+    (definition.vips.is_empty() && definition.published.is_empty()).then(|| {
+        let name = subject(network, service);
+        found(
+            FindingId::OptionIgnored,
+            &name,
+            format!("{name}: --prefer local has no effect without a VIP or a published port"),
+            format!(
+                "run `{}`, or use `--prefer none`",
+                command!(
+                    "weft service update {} --network {} --vip auto",
+                    service.name.as_service(),
+                    network.name
+                )
+            ),
+        )
+    })
+}
+
+/// Reports each group of backends that has no ready member, unless one of `crashes` explains it.
+///
+/// A client resolves an undeclared service to the backends of its own project, and a port from a
+/// label leads only to the containers that have the label.
+fn outages(
+    cluster: &Cluster,
+    network: &Network,
+    service: &ServiceView<'_>,
+    clients: &Clients,
+    crashes: &[Crash],
+) -> Vec<Found> {
+    if service.backends().all(|backend| service.readiness(&backend).reason().is_none()) {
+        return Vec::new();
+    }
+    let mut projects: BTreeMap<Option<String>, Vec<Backend<'_>>> = BTreeMap::new();
+    for backend in service.backends() {
+        let project = backend.endpoint.project().filter(|_| service.definition().is_none());
+        projects.entry(project).or_default().push(backend);
+    }
+    let name = subject(network, service);
+    let down = |subject: String, heading: String, backends: &[Backend<'_>]| {
+        let (problem, remedy) = outage(cluster, network, service, backends)?;
+        Some(found(FindingId::ServiceDown, subject, format!("{heading}: {problem}"), remedy))
+    };
+    let has_crashed = |project: &Option<String>| {
+        let mut groups = crashes.iter().map(|crash| &crash.group);
+        groups
+            .any(|it| (it.network, &it.service, &it.project) == (network.id, service.name, project))
+    };
+    let of_projects = projects.iter().filter_map(|(project, backends)| {
+        // A client whose project has no such service gets the backends of the other projects.
+        let has_clients = || {
+            let mut own = clients.projects(network.id, service.short_name());
+            own.any(|own| own == project || !projects.contains_key(own))
+        };
+        let is_idle = || !has_port(service, backends) && !has_clients();
+        if has_crashed(project) || are_drained(cluster, service, backends) && is_idle() {
+            return None;
+        }
+        let heading = match project {
+            Some(project) => format!("{name} in project {project}"),
+            None => name.clone(),
+        };
+        down(if projects.len() > 1 { &heading } else { &name }.clone(), heading, backends)
+    });
+    let mut all: Vec<Found> = of_projects.collect();
+    if all.is_empty() && service.is_from_labels() && !projects.keys().any(has_crashed) {
+        all.extend(service.published().filter_map(|port| {
+            let backends: Vec<_> = service.backends_of(port).collect();
+            let subject = format!("{name} on port {}/{}", port.ports(), port.protocol);
+            down(subject.clone(), subject, &backends)
+        }));
+    }
+    all
+}
+
+/// Returns whether the operator has taken all of `backends` out of service.
+fn are_drained<'a>(cluster: &Cluster, service: &ServiceView<'a>, backends: &[Backend<'a>]) -> bool {
+    backends.iter().all(|backend| {
+        matches!(service.readiness(backend), Readiness::Drained | Readiness::Stopping)
+            || cluster.node(backend.node).is_some_and(|node| node.draining)
+    })
+}
+
+/// Returns whether clients can reach `backends` through a VIP or a port of the service.
+fn has_port(service: &ServiceView<'_>, backends: &[Backend<'_>]) -> bool {
+    let is_own = |other: Backend<'_>| backends.iter().any(|it| it.endpoint.id == other.endpoint.id);
+    service.definition().is_some_and(|it| !it.vips.is_empty() || !it.ports.is_empty())
+        || service.published().any(|port| service.backends_of(port).any(is_own))
+}
+
+/// Returns the problem and the remedy if none of `backends` is ready or starting. Containers that
+/// are being stopped do not count.
+fn outage<'a>(
+    cluster: &Cluster,
+    network: &Network,
+    service: &ServiceView<'a>,
+    backends: &[Backend<'a>],
+) -> Option<(String, String)> {
+    let mut failed = Vec::new();
+    for backend in backends {
+        match service.readiness(backend) {
+            Readiness::Ready | Readiness::CheckPending | Readiness::EnginePending => return None,
+            Readiness::Standby | Readiness::Stopping => {}
+            readiness => failed.push((backend, readiness)),
+        }
+    }
+    let (backend, readiness) = *failed.first()?;
+    let (name, node) = (&backend.endpoint.name, cluster.node_name(backend.node));
+    let others =
+        if failed.len() > 1 { format!(", and {} more", failed.len() - 1) } else { String::new() };
+    let problem =
+        format!("no backend is ready ({name} on {node}: {}{others})", explain(readiness)?);
+    let remedy = match readiness {
+        Readiness::HostDrained => {
+            format!(
+                "start a replica on another host, or run `{}` on {node}",
+                command!("weft drain {} --undo", node)
+            )
+        }
+        Readiness::Drained => {
+            format!(
+                "start another replica, or run `{}` on {node}",
+                command!("weft drain {} --undo", name)
+            )
+        }
+        Readiness::HostUnreachable => format!(
+            "restore {node} or start a replica on another host; if {node} is gone, run `{}`",
+            command!("weft node rm {}", node)
+        ),
+        _ => format!(
+            "repair the containers; `{}` shows the state of each",
+            command!(
+                "weft service inspect {} --network {}",
+                service.name.as_service(),
+                network.name
+            )
+        ),
+    };
+    Some((problem, remedy))
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_control::fixture::{Builder, endpoint, network, state_with};
+    use weft_model::{
+        Condition,
+        reserved::container_state::{engine_entry, stopping_entry},
+    };
+
+    use super::*;
+
+    #[test]
+    fn undeclared_service_is_down_unless_stopped_on_purpose() {
+        let app = network(1, "app");
+        let replica = |builder: Builder, node, name: &str, ip: &str, project: &str| {
+            builder.endpoint(node, &app, name, ip).change_endpoint(node, &app, ip, |endpoint| {
+                endpoint.service = "db".parse().ok();
+                endpoint.labels.insert("com.docker.compose.project".into(), project.into());
+            })
+        };
+        let one = || {
+            let hosts = Builder::default().node(1).node(2).network(1, &app);
+            replica(hosts, 2, "db-1", "10.1.0.8", "shop")
+        };
+        let with = |draining, entry: Option<_>| {
+            let id = endpoint(&app, "db-1", "10.1.0.8").id;
+            let verdicts = entry.into_iter().collect();
+            one().condition(2, &app, Condition { endpoint: id, draining, verdicts })
+        };
+        let asking = |name: &str| {
+            let query = ((app.id, "10.1.0.20".parse().ok()), format!("tasks.{name}.app"));
+            Clients::of(&state_with(&app, "web", "10.1.0.20"), &[query])
+        };
+        let lost = || one().change(2, |member| member.liveness = Liveness::Suspect);
+        for (cluster, expected) in [
+            (one(), None),
+            (with(true, None), Some("db-1 on h2: it is drained")),
+            (with(true, None).change_node(2, |it| it.draining = true), Some("host is drained")),
+            (with(true, Some(stopping_entry())), None),
+            (with(false, Some(engine_entry(None))), None),
+            (with(false, Some(engine_entry(Some("unhealthy".into())))), Some("h2: unhealthy")),
+            (lost(), Some("its host is unreachable")),
+            (replica(lost(), 1, "db-2", "10.1.0.9", "shop"), None),
+            (replica(lost(), 1, "db-2", "10.1.0.9", "blog"), Some("in project shop")),
+        ] {
+            let found = unready(&cluster.build(), &asking("db"), &[]);
+            assert_eq!(found.len(), usize::from(expected.is_some()), "{expected:?}: {found:?}");
+            assert!(expected.is_none_or(|words| found[0].problem.contains(words)), "{found:?}");
+        }
+        for (cluster, is_down) in [
+            (with(true, None), false),
+            (lost().change_node(2, |it| it.draining = true), false),
+            (lost(), true),
+        ] {
+            assert_eq!(
+                unready(&cluster.build(), &asking("cache"), &[]).len(),
+                usize::from(is_down)
+            );
+        }
+    }
+}

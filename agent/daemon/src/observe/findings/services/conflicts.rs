@@ -1,0 +1,107 @@
+//! Findings about accepted changes that do not apply because they conflict with others.
+
+use std::collections::BTreeSet;
+
+use weft_api::types::FindingId;
+use weft_control::{
+    Snapshot,
+    cluster::{Cluster, LostChange},
+    projection::is_local_only,
+    services::port_index::PortIndex,
+};
+use weft_model::{Network, Publication, command};
+
+use crate::{
+    findings::{Found, found},
+    observe::causes::PortHolder,
+};
+
+/// The maximum number of lost changes that one finding lists.
+const MAX_LISTED: usize = 8;
+
+pub(super) fn findings(snapshot: &Snapshot) -> Vec<Found> {
+    let cluster = &snapshot.cluster;
+    let mut all = ports(snapshot);
+    for network in cluster.networks() {
+        let changes = cluster.lost_changes(network.id);
+        let objects = changes.chunk_by(|a, b| a.object == b.object);
+        all.extend(objects.map(|changes| lost(cluster, network, changes)));
+    }
+    all
+}
+
+/// Reports the lost changes to one object.
+fn lost(cluster: &Cluster, network: &Network, changes: &[LostChange]) -> Found {
+    let subject = format!("{} of network {}", changes[0].object, network.name);
+    let describe = |LostChange { field, writer, wanted, actual, .. }: &LostChange| {
+        let host = writer.map_or_else(|| "an older agent".to_owned(), |id| cluster.node_name(id));
+        match field {
+            Some(field) => format!("{host} set {field} to {wanted}, but it is now {actual}"),
+            None if actual == "removed" => format!("{host} declared it, but it is now removed"),
+            None => format!("{host} removed it, but it still applies"),
+        }
+    };
+    let mut listed: Vec<_> = changes.iter().take(MAX_LISTED).map(describe).collect();
+    if changes.len() > MAX_LISTED {
+        listed.push(format!("and {} more", changes.len() - MAX_LISTED));
+    }
+    found(
+        FindingId::ChangeLost,
+        &subject,
+        format!("{subject} was changed on several hosts at once: {}", listed.join("; ")),
+        format!(
+            "repeat the change if you still want it, or keep the current state with `{}`",
+            command!("weft network update {} --dismiss-conflicts", reference(cluster, network))
+        ),
+    )
+}
+
+/// Reports the declared ports that lead to another service, or on this host to a container.
+fn ports(Snapshot { me, cluster, state, .. }: &Snapshot) -> Vec<Found> {
+    let containers = PortIndex::of_containers(state);
+    let mut all = Vec::new();
+    for network in cluster.networks() {
+        for service in cluster.services(network.id) {
+            for (publication, holder) in service.declared_ports() {
+                let Publication { protocol, .. } = *publication;
+                let (port, target) = (publication.ports(), publication.targets());
+                let holder =
+                    holder.map(|holder| PortHolder::service(cluster, holder)).or_else(|| {
+                        let owner = containers.overlapping(publication)?;
+                        let is_served_here = !is_local_only(publication)
+                            || service.backends().any(|backend| backend.node == *me);
+                        is_served_here.then_some(PortHolder::Container(&owner.name))
+                    });
+                let Some(holder) = holder else { continue };
+                let (name, within) = (service.name.as_service(), reference(cluster, network));
+                let subject =
+                    format!("port {port}/{protocol} of service {name} of network {}", network.name);
+                let change = format!(
+                    "run `{}` and publish another port",
+                    command!(
+                        "weft unpublish {} {} --port {} --protocol {} --network {}",
+                        name,
+                        target,
+                        port,
+                        protocol,
+                        within
+                    )
+                );
+                all.push(found(
+                    FindingId::PortConflict,
+                    &subject,
+                    holder.has(&subject),
+                    holder.remedy(&change),
+                ));
+            }
+        }
+    }
+    let mut seen = BTreeSet::new();
+    all.retain(|finding| seen.insert(finding.subject.clone()));
+    all
+}
+
+/// Returns the network's name, or its id if the name may belong to another network.
+fn reference(cluster: &Cluster, network: &Network) -> String {
+    cluster.conflict(network.id).map_or_else(|| network.name.to_string(), |_| network.id.short())
+}

@@ -1,0 +1,119 @@
+//! Findings about service labels that have no effect.
+
+use std::collections::BTreeSet;
+
+use weft_api::types::FindingId;
+use weft_control::{
+    Snapshot,
+    cluster::{Cluster, LabelFault, LabelFaultKind},
+    request::ServiceKey,
+    services::port_index::PortIndex,
+};
+use weft_model::{PortRange, Publication, command};
+
+use crate::{
+    findings::{Found, found},
+    observe::causes::{PortHolder, network_name, service_name},
+};
+
+const OTHER_PORT: &str = "choose another port in the label weft.publish";
+
+/// Returns one finding for each service and port, even if its replicas have different faults.
+pub(super) fn findings(snapshot: &Snapshot) -> Vec<Found> {
+    let cluster = &snapshot.cluster;
+    let mut all: Vec<_> = cluster.label_faults().iter().map(|it| describe(cluster, it)).collect();
+    all.extend(replaced_ports(snapshot));
+    let mut seen = BTreeSet::new();
+    all.retain(|finding| seen.insert((finding.id, finding.subject.clone())));
+    all
+}
+
+fn describe(cluster: &Cluster, LabelFault { service, kind }: &LabelFault) -> Found {
+    let (name, network) = (service.name.as_service(), network_name(cluster, service.network));
+    let subject = service_name(cluster, service);
+    let of_port = |port| format!("port {} of {subject}", port_name(port));
+    let (id, subject, problem, remedy) = match kind {
+        LabelFaultKind::NotEnabled => (
+            FindingId::LabelIgnored,
+            subject,
+            "its containers have service labels, but the network does not allow them".to_owned(),
+            format!("allow them with `{}`", command!("weft network update {} --label-ports PORTS", network)),
+        ),
+        LabelFaultKind::PortNotAllowed(port) => (
+            FindingId::LabelIgnored,
+            of_port(port),
+            "the network does not allow this port in the label weft.publish".to_owned(),
+            format!(
+                "allow it with `{}`", command!("weft network update {} --label-ports-add {}", network, port_name(port))),
+        ),
+        LabelFaultKind::PortUnusable(why) => (
+            FindingId::LabelIgnored,
+            subject,
+            why.clone(),
+            "correct the label weft.publish, and recreate the containers".to_owned(),
+        ),
+        LabelFaultKind::Declared => (
+            FindingId::LabelConflict,
+            subject,
+            "its containers' labels differ from its declaration, which takes precedence".to_owned(),
+            format!(
+                "remove the labels, or the declaration with `{}`", command!("weft service rm {} --network {}", name, network)),
+        ),
+        LabelFaultKind::PortHeld(port, holder) if holder == service => (
+            FindingId::LabelConflict,
+            of_port(port),
+            "its containers claim the port with different settings or from different projects, and \
+             only those that match the oldest one receive connections"
+                .to_owned(),
+            format!("{OTHER_PORT}, or remove the other containers"),
+        ),
+        LabelFaultKind::PortHeld(port, other) => {
+            let (subject, holder) = (of_port(port), PortHolder::service(cluster, other));
+            let remedy = if other.name == service.name {
+                "to move the port, drain the containers of the old network, then remove them".to_owned()
+            } else {
+                holder.remedy(OTHER_PORT)
+            };
+            return found(FindingId::LabelConflict, &subject, holder.has(&subject), remedy);
+        }
+        LabelFaultKind::PreferenceDiffers => (
+            FindingId::LabelConflict,
+            subject,
+            "its containers differ in the label weft.prefer, so the most restrictive value applies"
+                .to_owned(),
+            "give all replicas the same value".to_owned(),
+        ),
+    };
+    found(id, &subject, format!("{subject}: {problem}"), remedy)
+}
+
+/// Reports ports from labels that a container on this host publishes for itself.
+fn replaced_ports(Snapshot { cluster, state, .. }: &Snapshot) -> Vec<Found> {
+    let services = cluster.networks().flat_map(|network| cluster.services(network.id));
+    let services: Vec<_> = services.filter(|service| service.is_from_labels()).collect();
+    if services.is_empty() {
+        return Vec::new();
+    }
+    let containers = PortIndex::of_containers(state);
+    let mut all = Vec::new();
+    for service in services {
+        for port in service.published() {
+            let Some(owner) = containers.overlapping(port) else { continue };
+            let key = ServiceKey { network: service.network, name: service.name.clone() };
+            let subject = format!("port {} of {}", port_name(port), service_name(cluster, &key));
+            let holder = PortHolder::Container(&owner.name);
+            all.push(found(
+                FindingId::LabelConflict,
+                &subject,
+                holder.has(&subject),
+                holder.remedy(OTHER_PORT),
+            ));
+        }
+    }
+    all
+}
+
+/// Formats the host port as `--label-ports` accepts it.
+fn port_name(port: &Publication) -> String {
+    PortRange::of(port).to_string()
+}

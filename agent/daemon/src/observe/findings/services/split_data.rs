@@ -1,0 +1,220 @@
+//! The finding about replicas that share a service's traffic but not its data.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weft_api::types::FindingId;
+use weft_control::{
+    cluster::{Backend, BackendState, Cluster},
+    projection::weight,
+};
+use weft_host::container::labels::{REPLICATED, VOLUME, is_replicated};
+use weft_model::{Capability, CollectTree as _, Endpoint, Label, NodeId, Prefer, dependencies};
+
+use crate::findings::{Found, found};
+
+/// The replicas of one service and project that have their own volumes.
+#[derive(Default)]
+struct Copies<'a> {
+    hosts: BTreeSet<NodeId>,
+    volumes: BTreeSet<&'a str>,
+    /// The hosts of other replicas, whose agents are too old to record volumes.
+    outdated: BTreeSet<NodeId>,
+    is_standby: bool,
+}
+
+/// Reports each service whose clients reach separate copies of its data on several hosts.
+pub(super) fn split_data(cluster: &Cluster) -> Vec<Found> {
+    let mut all = Vec::new();
+    for service in cluster.networks().flat_map(|network| cluster.services(network.id)) {
+        let mut by_project: BTreeMap<_, Copies<'_>> = BTreeMap::new();
+        for backend in service.backends().filter(|it| !is_replicated(&it.endpoint.labels)) {
+            let volume = backend.endpoint.labels.get(VOLUME);
+            let is_outdated =
+                cluster.node(backend.node).is_some_and(|it| !it.supports(Capability::Projects));
+            if volume.is_none() && !is_outdated || !serves_data(cluster, &backend) {
+                continue;
+            }
+            let copies = by_project.entry(backend.endpoint.project()).or_default();
+            copies.is_standby |= backend.prefer() == Prefer::Standby;
+            if let Some(volume) = volume {
+                copies.hosts.insert(backend.node);
+                copies.volumes.insert(volume);
+            } else {
+                copies.outdated.insert(backend.node);
+            }
+        }
+        let split = by_project.into_iter().filter(|(_, copies)| {
+            !copies.hosts.is_empty() && copies.hosts.union(&copies.outdated).count() > 1
+        });
+        all.extend(
+            split
+                .map(|(project, copies)| describe(cluster, service.short_name(), project, &copies)),
+        );
+    }
+    // A service that is on several networks has one finding.
+    let mut seen = BTreeSet::new();
+    all.retain(|finding| seen.insert(finding.subject.clone()));
+    all
+}
+
+/// Returns whether clients can get the backend's data, now or after a failover. An active/standby
+/// service that nothing depends on is taken for a proxy, whose volume holds only certificates.
+fn serves_data(cluster: &Cluster, backend: &Backend<'_>) -> bool {
+    matches!(backend.state, BackendState::Ready | BackendState::Standby)
+        && weight(backend.endpoint) > 0
+        && (backend.prefer() != Prefer::Standby || is_dependency(cluster, backend.endpoint))
+}
+
+/// Returns whether a container of the same Compose project depends on the endpoint's service.
+fn is_dependency(cluster: &Cluster, endpoint: &Endpoint) -> bool {
+    let in_file = endpoint.labels.get("com.docker.compose.service");
+    let name = in_file.and_then(|it| it.parse::<Label>().ok()).or_else(|| endpoint.service.clone());
+    cluster.endpoints(endpoint.network).any(|other| {
+        dependencies(&other.endpoint.labels).any(|needed| Some(&needed) == name.as_ref())
+            && other.endpoint.project() == endpoint.project()
+    })
+}
+
+fn describe(
+    cluster: &Cluster,
+    name: &Label,
+    project: Option<String>,
+    copies: &Copies<'_>,
+) -> Found {
+    let (subject, prevention) = match project {
+        Some(project) => (
+            format!("service {name} of project {project}"),
+            format!(
+                "; then give {name} a Compose profile and mark the dependencies on it `required: \
+                 false`, or start the other services with `docker compose up --no-deps`"
+            ),
+        ),
+        None => (format!("service {name}"), String::new()),
+    };
+    let names = |hosts: &BTreeSet<NodeId>| {
+        let names: BTreeSet<_> = hosts.iter().map(|host| cluster.node_name(*host)).collect_tree();
+        Vec::from_iter(names).join(", ")
+    };
+    let hosts = names(&(&copies.hosts | &copies.outdated));
+    let volumes = Vec::from_iter(copies.volumes.iter().copied()).join(" or ");
+    let traffic =
+        if copies.is_standby { "fail over to each other" } else { "share its connections" };
+    let (owners, doubt) = if copies.outdated.is_empty() {
+        ("each".to_owned(), String::new())
+    } else {
+        (
+            format!("each on {}", names(&copies.hosts)),
+            format!(". weft on {} is too old to report volumes", names(&copies.outdated)),
+        )
+    };
+    let scope = if copies.outdated.is_empty() { "" } else { " on the upgraded hosts" };
+    found(
+        FindingId::DataSplit,
+        &subject,
+        format!(
+            "the replicas of {subject} on {hosts} {traffic}, but {owners} has its own writable \
+             volume at {volumes}, so clients can get different data{doubt}"
+        ),
+        format!(
+            "keep the replica that has the data and remove the others{prevention}. If the replicas \
+             copy their data to each other or need none in common, add the label \
+             {REPLICATED}=true{scope}"
+        ),
+    )
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_control::fixture::{Builder, network};
+    use weft_model::Service;
+
+    use super::*;
+
+    #[test]
+    fn own_volumes_on_two_hosts_are_reported() {
+        let app = network(1, "app");
+        let findings = |node, key: &str, value: &str| {
+            let mut builder = Builder::default().node(1).node(2).network(1, &app);
+            for (node, name, ip) in [(1, "db-1", "10.1.0.8"), (node, "db-2", "10.1.0.9")] {
+                builder = builder.endpoint(node, &app, name, ip);
+                builder = builder.change_endpoint(node, &app, ip, |endpoint| {
+                    endpoint.service = "db".parse().ok();
+                    let labels = [("com.docker.compose.project", "shop"), (VOLUME, "/data")];
+                    let own = (name == "db-2").then_some((key, value));
+                    let labels = labels.into_iter().chain(own);
+                    endpoint.labels = labels.map(|(key, text)| (key.into(), text.into())).collect();
+                    endpoint.labels.retain(|_, value| !value.is_empty());
+                });
+            }
+            if key == "weft.prefer" {
+                let bare = Service::bare("db".parse().unwrap(), app.id);
+                builder = builder.service(1, 1, &Service { prefer: Prefer::Standby, ..bare });
+            }
+            split_data(&builder.build())
+        };
+        let [found] = &findings(2, REPLICATED, "false")[..] else { panic!("expected one finding") };
+        assert_eq!(found.subject, "service db of project shop");
+        assert!(found.problem.contains("h1, h2") && found.problem.contains("/data"), "{found:?}");
+        assert!(found.remedy.contains("--no-deps") && !found.remedy.contains("standby"));
+        assert!(found.remedy.contains("`required: false`"), "{found:?}");
+        for (node, key, value) in [
+            (1, VOLUME, "/data"),
+            (2, VOLUME, ""),
+            (2, REPLICATED, "true"),
+            (2, "weft.prefer", "standby"),
+            (2, "weft.weight", "0"),
+            (2, "com.docker.compose.project", "blog"),
+            (2, "com.docker.compose.oneoff", "True"),
+        ] {
+            assert_eq!(findings(node, key, value), [], "{key}={value} on h{node}");
+        }
+    }
+
+    #[test]
+    fn standby_dependency_is_reported() {
+        let app = network(1, "app");
+        let findings = |project: &str| {
+            let bare = Service::bare("db".parse().unwrap(), app.id);
+            let builder = replicas(&[1, 2]).endpoint(1, &app, "web", "10.1.0.7");
+            let builder = builder.change_endpoint(1, &app, "10.1.0.7", |endpoint| {
+                let needs = "db:service_started:false";
+                endpoint.labels.insert("com.docker.compose.project".into(), project.into());
+                endpoint.labels.insert("com.docker.compose.depends_on".into(), needs.into());
+            });
+            split_data(&builder.service(1, 1, &Service { prefer: Prefer::Standby, ..bare }).build())
+        };
+        let [found] = &findings("shop")[..] else { panic!("expected one finding") };
+        assert!(found.problem.contains("h1, h2 fail over"), "{found:?}");
+        assert_eq!(findings("blog"), []);
+    }
+
+    #[test]
+    fn replica_on_an_outdated_host_is_reported() {
+        let findings = |with_volume: &[u8]| {
+            let builder = replicas(with_volume).change_node(2, |node| {
+                node.capabilities = [Capability::Policies].into_iter().collect();
+            });
+            split_data(&builder.build())
+        };
+        let [found] = &findings(&[1])[..] else { panic!("expected one finding") };
+        assert!(found.problem.contains("weft on h2 is too old"), "{found:?}");
+        assert_eq!(findings(&[]), []);
+    }
+
+    /// Runs the service `db` of project `shop` on two hosts.
+    fn replicas(with_volume: &[u8]) -> Builder {
+        let app = network(1, "app");
+        let mut builder = Builder::default().node(1).node(2).network(1, &app);
+        for (node, name, ip) in [(1, "db-1", "10.1.0.8"), (2, "db-2", "10.1.0.9")] {
+            builder = builder.endpoint(node, &app, name, ip);
+            builder = builder.change_endpoint(node, &app, ip, |endpoint| {
+                endpoint.service = "db".parse().ok();
+                endpoint.labels.insert("com.docker.compose.project".into(), "shop".into());
+                if with_volume.contains(&node) {
+                    endpoint.labels.insert(VOLUME.into(), "/data".into());
+                }
+            });
+        }
+        builder
+    }
+}

@@ -1,0 +1,61 @@
+//! Counts the addresses of each subnet that are in use in the whole cluster.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use weft_api::types::FindingId;
+use weft_control::cluster::Cluster;
+use weft_ipam::{Layout, is_starved};
+use weft_model::{CollectTree as _, Family, Network, NodeId, Pool};
+use weft_vxlan::limits::Usage;
+
+use crate::findings::{Found, found};
+
+/// The usage, as a percentage, above which a subnet is reported. The alert `WeftAddressesRunOut`
+/// has the same threshold.
+const WARNING_PERCENT: u64 = 90;
+
+/// Returns the usage of the addresses that weft assigns automatically, for each family of
+/// `network`. Containers and VIPs on all hosts count.
+pub(crate) fn usage(cluster: &Cluster, network: &Network) -> Vec<(Family, Usage)> {
+    let layout = Layout::of(network);
+    let is_dynamic = |ip: &IpAddr| layout.block_of(*ip).is_some();
+    let containers = cluster.endpoints(network.id).flat_map(|placed| placed.endpoint.ips());
+    let vips = cluster.services(network.id).flat_map(|service| service.vips).copied();
+    let assigned = containers.chain(vips).filter(|ip| is_dynamic(ip) && layout.is_usable(*ip));
+    let assigned: BTreeSet<IpAddr> = assigned.collect_tree();
+    let of_pool = |pool: &Pool| {
+        let (family, net) = (pool.subnet.family(), pool.subnet.net());
+        let blocks = layout.blocks(family)?;
+        let mut reserved = BTreeSet::from([net.network(), net.broadcast(), pool.gateway]);
+        reserved.extend(pool.aux.values());
+        reserved.retain(|ip| is_dynamic(ip) && !layout.is_usable(*ip));
+        let used = assigned.iter().filter(|ip| Family::of(**ip) == family).count() as u64;
+        let limit = u64::from(blocks.count()) * u64::from(blocks.size()) - reserved.len() as u64;
+        Some((family, Usage { used, limit }))
+    };
+    network.pools.iter().filter_map(of_pool).collect()
+}
+
+/// Reports the subnets that have few addresses left, or none for the node `me`.
+pub(crate) fn findings(cluster: &Cluster, me: NodeId) -> impl Iterator<Item = Found> {
+    cluster.networks().flat_map(move |network| {
+        usage(cluster, network).into_iter().filter_map(move |(family, Usage { used, limit })| {
+            let name = &network.name;
+            let mut problem =
+                format!("network {name} uses {used} of its {limit} {family} addresses");
+            if used * 100 <= limit * WARNING_PERCENT {
+                is_starved(network, family, me, &cluster.space_view(network.id)).then_some(())?;
+                let node = cluster.node_name(me);
+                problem +=
+                    &format!(", but {node} can get none: other nodes use all remaining blocks");
+            }
+            Some(found(
+                FindingId::AddressesLow,
+                format!("{family} subnet of network {name}"),
+                problem,
+                "remove unused containers and services, or move them to a network with a larger \
+                 subnet",
+            ))
+        })
+    })
+}

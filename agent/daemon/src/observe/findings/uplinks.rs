@@ -1,0 +1,131 @@
+//! Findings about address ranges, egress and published ports that do not fit the site.
+
+use ipnet::IpNet;
+use weft_api::types::FindingId;
+use weft_control::{
+    Snapshot,
+    addresses::plan::{AddressPlan, Carriers, alias_conflict, subnet_conflict, twin},
+    projection::local_mtu,
+};
+use weft_desired::{AliasStatus, PlaneStatus};
+use weft_model::{Network, command};
+
+use crate::findings::{Found, found};
+
+pub(super) fn findings(snapshot: &Snapshot, observed: &PlaneStatus) -> Vec<Found> {
+    let AliasStatus { range, ranges, is_shared, missed_rule, .. } = observed.aliases.clone();
+    let missed = missed_rule.map(|chain| {
+        found(
+            FindingId::UplinkUnfiltered,
+            "this host",
+            format!(
+                "a rule in {chain} does not apply to weft's containers as it would on a bridge, \
+                 because this host's firewall sees the addresses and ports of their uplinks"
+            ),
+            new_pool(snapshot),
+        )
+    });
+    let overlap = range.and_then(|range| overlap(snapshot, range, is_shared));
+    let hidden = with_uplink(snapshot).filter_map(|network| hides_site(snapshot, network, &ranges));
+    let twins = snapshot.cluster.networks().filter_map(|network| same_subnet(snapshot, network));
+    let narrow = with_uplink(snapshot).filter_map(|network| too_narrow(snapshot, network));
+    missed.into_iter().chain(overlap).chain(hidden).chain(twins).chain(narrow).collect()
+}
+
+/// Reports a route, a member or a local network that overlaps the alias range.
+fn overlap(snapshot: &Snapshot, range: IpNet, is_shared: bool) -> Option<Found> {
+    let Snapshot { me, cluster, .. } = snapshot;
+    let network = with_uplink(snapshot)
+        .find(|network| network.pools.iter().any(|pool| pool.subnet.overlaps(range)));
+    let other = alias_conflict(cluster, cluster.node(*me)?, range, is_shared);
+    let other = other.map(|conflict| conflict.to_string());
+    let other = other.or_else(|| Some(format!("network {}", network?.name)))?;
+    Some(found(
+        FindingId::UplinkOverlap,
+        "this host",
+        format!(
+            "the range {range}, which this host uses for its containers' egress and published \
+             ports, overlaps {other}"
+        ),
+        new_pool(snapshot),
+    ))
+}
+
+fn new_pool(Snapshot { me, cluster, .. }: &Snapshot) -> String {
+    let pool = AddressPlan::of(cluster, Carriers::Only(*me)).alias_range();
+    let pool = pool.map_or_else(|| "AN UNUSED PRIVATE /16".to_owned(), |pool| pool.to_string());
+    format!(
+        "adapt any firewall rules for the current range, set `uplink_pool = \"{pool}\"` in the \
+         agent's configuration, and run `systemctl restart weft`; this ends the open connections \
+         of egress and published ports"
+    )
+}
+
+/// Reports a subnet that hides a part of the site from this host's containers.
+fn hides_site(snapshot: &Snapshot, network: &Network, aliases: &[IpNet]) -> Option<Found> {
+    let Snapshot { me, cluster, state, .. } = snapshot;
+    state.endpoints.of(network.id).next().filter(|_| !network.internal)?;
+    let (node, name) = (cluster.node(*me)?, &network.name);
+    let mut subnets = network.pools.iter().map(|pool| pool.subnet);
+    let (subnet, conflict) =
+        subnets.find_map(|it| Some((it, subnet_conflict(cluster, node, it, aliases)?)))?;
+    let problem = format!(
+        "subnet {subnet} of network {name} overlaps {conflict}, so this host's containers in that \
+         network cannot reach the addresses that both have"
+    );
+    Some(found(FindingId::SubnetOverlap, format!("network {name}"), problem, new_network(network)))
+}
+
+/// Reports one of two networks that were created at once and got the same subnet.
+fn same_subnet(snapshot: &Snapshot, network: &Network) -> Option<Found> {
+    let other = twin(&snapshot.cluster, network).filter(|other| other.name < network.name)?;
+    let (name, other) = (&network.name, &other.name);
+    let problem = format!(
+        "networks {other} and {name} were created at once and have the same subnet, so no \
+         container can join both"
+    );
+    Some(found(FindingId::SubnetOverlap, format!("network {name}"), problem, new_network(network)))
+}
+
+fn new_network(network: &Network) -> String {
+    let name = &network.name;
+    let create = command!("weft network create {}-new", name)
+        .option("driver", network.driver.is_local().then_some("bridge"))
+        .flag("encrypted", network.encrypted)
+        .flag("internal", network.internal)
+        .flag("ipv6", network.pools.len() > 1);
+    format!(
+        "run `{create}` with any other options of {name}, which chooses a free subnet, then move \
+         the containers there and remove {name}"
+    )
+}
+
+/// Reports a network whose automatic MTU is too small for the first packet of a QUIC connection.
+fn too_narrow(snapshot: &Snapshot, network: &Network) -> Option<Found> {
+    let mut local = snapshot.state.endpoints.of(network.id);
+    if network.options.mtu.is_some() || !local.any(|local| local.default_route) {
+        return None;
+    }
+    let (name, mtu) = (&network.name, local_mtu(snapshot.me, network, &snapshot.cluster));
+    (mtu < QUIC_PACKET_BYTES).then(|| {
+        found(
+            FindingId::QuicMtu,
+            format!("network {name}"),
+            format!(
+                "the underlay limits network {name} to an MTU of {mtu} bytes, which also applies \
+                 to egress and published ports; QUIC and HTTP/3 need up to {QUIC_PACKET_BYTES}"
+            ),
+            "raise the MTU of the underlay, or run `weft network create -d bridge -o mtu=1500 \
+             NAME` and use that network for the containers' default route and published ports; \
+             Docker containers can use a Docker bridge instead",
+        )
+    })
+}
+
+fn with_uplink(Snapshot { cluster, state, .. }: &Snapshot) -> impl Iterator<Item = &Network> {
+    state.networks.uplinks.keys().filter_map(|id| cluster.network(*id)).map(AsRef::as_ref)
+}
+
+/// An initial datagram of 1,280 bytes, with its UDP and IPv4 headers. QUIC forbids fragmentation
+/// (RFC 9000 §14).
+const QUIC_PACKET_BYTES: u16 = 1308;

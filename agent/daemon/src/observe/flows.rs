@@ -1,0 +1,124 @@
+//! Records the flows that this host observes, and judges those of all hosts, for `weft flows`, `weft policy suggest` and the
+//! service map.
+//!
+//! Each flow is observed on one host, so the cluster's report is the union of the hosts' reports.
+
+mod excerpt;
+pub(super) mod peers;
+mod recorder;
+#[cfg(test)]
+mod fixture;
+mod denials;
+mod refused_names;
+mod used_names;
+mod journal;
+mod holders;
+mod suggest;
+mod verdicts;
+
+use std::{sync::Arc, time::Duration};
+
+use schemars::JsonSchema;
+use serde::Deserialize;
+use weft_api::types::{FLOW_HISTORY, FlowGap, FlowGapReason, Observations, Suggestion};
+use weft_control::{
+    Snapshot,
+    cluster::{Cluster, lookup},
+    refusal::Refusal,
+};
+use weft_desired::Flows;
+use weft_model::{Label, Network};
+use weft_storage::off_worker;
+
+pub(super) use self::suggest::related;
+use self::verdicts::judge;
+pub(crate) use self::{
+    recorder::Recorder,
+    used_names::name_refusals,
+    verdicts::{broken, selector},
+};
+
+/// Selects the flows of a report.
+#[derive(Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct FlowFilter {
+    /// A network name or ID. Defaults to all networks.
+    pub network: Option<String>,
+    /// Returns only denied and audited flows.
+    #[serde(default)]
+    pub denied: bool,
+}
+
+/// Selects the flows of a report.
+#[derive(Clone, Debug, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct FlowQuery {
+    /// A network name or ID. Defaults to all networks.
+    pub(crate) network: Option<String>,
+    /// Returns only the flows that were denied or audited at the time.
+    #[serde(default)]
+    pub(crate) denied: bool,
+    /// Returns the flows that were seen in this many seconds. Defaults to an hour. Hosts keep
+    /// flows for a week.
+    pub(crate) since: Option<u64>,
+}
+
+impl FlowQuery {
+    /// Selects all that the hosts have kept of one network.
+    pub(crate) fn all_of(network: String) -> Self {
+        Self { network: Some(network), denied: false, since: Some(FLOW_HISTORY.as_secs()) }
+    }
+
+    fn period(&self) -> Duration {
+        self.since.map_or(Flows::RETENTION, Duration::from_secs).min(FLOW_HISTORY)
+    }
+}
+
+impl From<&FlowFilter> for FlowQuery {
+    fn from(FlowFilter { network, denied }: &FlowFilter) -> Self {
+        Self { network: network.clone(), denied: *denied, since: None }
+    }
+}
+
+/// Returns the policies that admit the judged flows of the `requested` networks, and deny all others.
+/// The report must also cover the [`related`] networks.
+pub(super) fn suggestion(
+    cluster: &Cluster,
+    requested: &[&Network],
+    report: &Observations,
+) -> Suggestion {
+    used_names::added_to(suggest::suggest(cluster, requested, report), cluster, report)
+}
+
+pub(super) async fn judged(snapshot: Arc<Snapshot>, mut report: Observations) -> Observations {
+    off_worker(move || {
+        judge(&snapshot.cluster, &mut report);
+        report.flows.sort();
+        report.refused_names.sort();
+        report.lookups.sort();
+        report
+    })
+    .await
+}
+
+/// Returns the selected networks that record flows, sorted by name.
+pub(super) fn recorded<'a>(
+    cluster: &'a Cluster,
+    query: &FlowQuery,
+) -> Result<Vec<&'a Arc<Network>>, Refusal> {
+    let mut networks = match &query.network {
+        Some(text) => vec![lookup::network(cluster, text)?],
+        None => cluster.networks().collect(),
+    };
+    networks.retain(|network| is_recorded(cluster, network));
+    networks.sort_by(|a, b| a.name.cmp(&b.name));
+    Ok(networks)
+}
+
+pub(super) fn is_recorded(cluster: &Cluster, network: &Network) -> bool {
+    network.options.isolated || cluster.policies(network.id).next().is_some()
+}
+
+pub(super) fn gap(node: &Label, reason: FlowGapReason, why: &str) -> FlowGap {
+    FlowGap { node: node.clone(), reason, message: format!("flows from {node} are missing: {why}") }
+}

@@ -1,0 +1,311 @@
+//! Finds the denied flows that need an operator's attention. Performs no I/O.
+//!
+//! Denials are the purpose of a policy, so most need none. There are two exceptions: a service that
+//! keeps trying to reach another, and an allowed domain with an address that no name admits.
+
+#[cfg(test)]
+mod tests;
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    net::IpAddr,
+};
+
+use weft_api::types::{FindingId, FlowVerdict};
+use weft_control::{
+    cluster::Cluster,
+    projection::{NameRules, Target, host_addresses},
+};
+use weft_model::{
+    Endpoint, EndpointId, Label, Network, PolicyAction, PolicyPort, PolicyRule, Selector, command,
+    is_admissible,
+};
+
+use super::{
+    holders::{Holders, Millis},
+    journal::{Journal, Key},
+    suggest::looks_generated,
+    verdicts::{policy_port, ruling, selector, service},
+};
+use crate::findings::{Found, found};
+
+/// The time for which attempts must go on. A probe with a timeout of 10 s ends earlier. A client that
+/// hangs in `connect` retransmits its SYN after 15 or 19 s, depending on the kernel.
+const MIN_DURATION: Millis = 12_000;
+/// The pause that ends a series of attempts. It is longer than the 64 s between the last SYNs of a
+/// connection, and than the interval of a job that runs every minute.
+const MAX_PAUSE: Millis = 70_000;
+/// The shortest time for which a series is reported after its last attempt.
+const MIN_HOLD: Millis = 20_000;
+/// The number of attempt times that a series keeps, and their minimum distance.
+const MAX_TIMES: usize = 16;
+const RESOLUTION: Millis = 1000;
+/// The number of ports of one destination above which sustained attempts count as a repeated scan.
+const MAX_PORTS: usize = 8;
+
+/// The recently denied TCP and UDP flows of one network, by the source's selector and the destination.
+#[derive(Debug, Default)]
+pub(super) struct Denials(BTreeMap<(String, Destination), BTreeMap<PolicyPort, Series>>);
+
+#[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
+enum Destination {
+    /// The text of a selector.
+    Service(String),
+    /// A name, and one of its addresses that no name admits.
+    Domain(String, IpAddr),
+}
+
+/// The attempts to reach one port.
+#[derive(Debug)]
+struct Series {
+    /// The containers of the latest attempt.
+    from: EndpointId,
+    to: Option<EndpointId>,
+    /// The time of the last attempt in each reading, oldest first.
+    times: VecDeque<Millis>,
+}
+
+impl Denials {
+    /// Notes the latest attempts in `journal`, and drops the series that have ended.
+    pub(super) fn observe(&mut self, journal: &Journal, cluster: &Cluster, now: Millis) {
+        for ports in self.0.values_mut() {
+            ports.retain(|_, series| series.is_recent(now, MAX_PAUSE));
+        }
+        self.0.retain(|_, ports| !ports.is_empty());
+        let mut recent = Vec::from_iter(journal.entries.iter().filter(|(key, tally)| {
+            key.verdict == FlowVerdict::Denied && tally.last.abs_diff(now) < MIN_DURATION
+        }));
+        recent.sort_by_key(|(_, tally)| tally.last);
+        let hosts = host_addresses(cluster);
+        let record = |id| journal.holders.record(id);
+        for (Key { route, domain, .. }, tally) in recent {
+            let Some(port) = policy_port(&route.protocol, route.port) else { continue };
+            let Some(from) = route.from.endpoint.and_then(record) else { continue };
+            let (to, ip) = (route.to.endpoint, route.to.address);
+            let pair = match (to.and_then(record), domain) {
+                (Some(to), _) => lasting_name(cluster, from)
+                    .zip(lasting_name(cluster, to).map(Destination::Service)),
+                (None, Some(name)) if !is_admissible(ip) || hosts.contains(&ip) => {
+                    let to = Destination::Domain(name.clone(), ip);
+                    selector(cluster, from).map(|from| (from.to_string(), to))
+                }
+                (None, _) => None,
+            };
+            if let Some(pair) = pair {
+                let new = || Series { from: from.id, to, times: VecDeque::new() };
+                let series = self.0.entry(pair).or_default().entry(port).or_insert_with(new);
+                series.add(from.id, to, tally.last);
+            }
+        }
+    }
+
+    /// Returns the findings under the current policies, so a change to those takes effect at once.
+    pub(super) fn findings(
+        &self,
+        cluster: &Cluster,
+        network: &Network,
+        holders: &Holders,
+        now: Millis,
+    ) -> Vec<Found> {
+        let judge = Judge { cluster, network, holders, now };
+        let finding =
+            |((source, destination), ports): (&(String, Destination), _)| match destination {
+                Destination::Service(destination) => judge.between(source, destination, ports),
+                Destination::Domain(name, ip) => judge.unadmitted(source, (name, *ip), ports),
+            };
+        self.0.iter().filter_map(finding).collect()
+    }
+}
+
+impl Series {
+    fn add(&mut self, from: EndpointId, to: Option<EndpointId>, time: Millis) {
+        if self.times.back().is_none_or(|last| time >= last + RESOLUTION) {
+            (self.from, self.to) = (from, to);
+            self.times.push_back(time);
+            self.times.drain(..self.times.len().saturating_sub(MAX_TIMES));
+        }
+    }
+
+    /// Returns whether the last attempt is within `limit` of `now`. The clock may have stepped back.
+    fn is_recent(&self, now: Millis, limit: Millis) -> bool {
+        self.times.back().is_some_and(|last| last.abs_diff(now) <= limit)
+    }
+
+    /// Returns whether the attempts have gone on for long, and have not stopped.
+    ///
+    /// Both depend on the longest pause. Two probes with a pause between them are not sustained. A
+    /// client that backs off exponentially doubles its pause, so it has stopped only after more.
+    fn is_sustained(&self, now: Millis) -> bool {
+        let times = || self.times.iter().rev();
+        let (mut duration, mut pause) = (0, 0);
+        times().zip(times().skip(1)).any(|(later, earlier)| {
+            duration += later - earlier;
+            pause = pause.max(later - earlier);
+            duration >= MIN_DURATION.max(pause * 3 / 2)
+                && self.is_recent(now, (pause * 5 / 2).clamp(MIN_HOLD, MAX_PAUSE))
+        })
+    }
+}
+
+/// The state against which the series are judged.
+struct Judge<'a> {
+    cluster: &'a Cluster,
+    network: &'a Network,
+    holders: &'a Holders,
+    now: Millis,
+}
+
+impl Judge<'_> {
+    fn between(
+        &self,
+        source: &str,
+        destination: &str,
+        ports: &BTreeMap<PolicyPort, Series>,
+    ) -> Option<Found> {
+        let sustained = || ports.iter().filter(|(_, series)| series.is_sustained(self.now));
+        if sustained().count() > MAX_PORTS {
+            return None;
+        }
+        let (ports, policies): (Vec<_>, BTreeSet<_>) = sustained()
+            .filter_map(|(port, series)| {
+                let (from, to) = (self.holders.record(series.from)?, series.to?);
+                let to = self.holders.record(to)?;
+                let policy = self.denying(from, (Target::Endpoint(to), None), *port)?;
+                (!self.is_intended(from, to, *port)).then_some((*port, policy))
+            })
+            .unzip();
+        let (policy, network, ports) = (policies.first()?, &self.network.name, list(&ports));
+
+        Some(found(
+            FindingId::PolicyDenied,
+            format!("{source} to {destination} in network {network}"),
+            format!(
+                "{source} keeps trying to reach {destination} on {ports} in network {network}, but \
+                 policy {policy} denies it"
+            ),
+            format!(
+                "run `{}`; if the denial is intended, dismiss this with `{}`",
+                command!(
+                    "weft policy allow {} --from {} --to {} --port {}",
+                    network,
+                    source,
+                    destination,
+                    ports
+                ),
+                command!(
+                    "weft policy deny {} --from {} --to {} --port {}",
+                    network,
+                    source,
+                    destination,
+                    ports
+                )
+            ),
+        ))
+    }
+
+    fn unadmitted(
+        &self,
+        source: &str,
+        (name, ip): (&str, IpAddr),
+        ports: &BTreeMap<PolicyPort, Series>,
+    ) -> Option<Found> {
+        let (ports, policies): (Vec<_>, BTreeSet<_>) = ports
+            .iter()
+            .filter(|(_, series)| series.is_recent(self.now, MAX_PAUSE))
+            .filter_map(|(port, series)| {
+                let from = self.holders.record(series.from)?;
+                let mut own = NameRules::of(self.cluster, self.network, Some(from)).admitting;
+                own.retain(|(_, it)| it.covers_name(name) && it.ports.covers(Some(*port)));
+                let (policy, _) = own.first()?;
+                self.denying(from, (Target::Outside(ip), Some(name)), *port)?;
+                (!self.denies_address(from, ip, *port)).then_some((*port, *policy))
+            })
+            .unzip();
+        let (policy, network, ports) = (policies.first()?, &self.network.name, list(&ports));
+
+        let allow = format!(
+            "`{}`",
+            command!(
+                "weft policy allow {} --from {} --to-cidr {} --port {}",
+                network,
+                source,
+                ip,
+                ports
+            )
+        );
+        let (kind, remedy) = if is_admissible(ip) {
+            ("a host's address", format!("run {allow}"))
+        } else {
+            // The owner of a domain could otherwise talk an operator into exposing cloud metadata.
+            let remedy = format!("correct the DNS record; run {allow} only if {source} needs {ip}");
+            ("a link-local, metadata or reserved address", remedy)
+        };
+        Some(found(
+            FindingId::DomainUnadmitted,
+            format!("{source} to {name} at {ip} in network {network}"),
+            format!(
+                "policy {policy} allows {source} to reach {name}, but its connections to {ip} are \
+                 denied, because a name never admits {kind}"
+            ),
+            format!(
+                "{remedy}; if the denial is intended, dismiss this with `{}`",
+                command!(
+                    "weft policy deny {} --from {} --to-cidr {} --port {}",
+                    network,
+                    source,
+                    ip,
+                    ports
+                )
+            ),
+        ))
+    }
+
+    fn denying(
+        &self,
+        from: &Endpoint,
+        to: (Target<'_>, Option<&str>),
+        port: PolicyPort,
+    ) -> Option<Label> {
+        let (verdict, policy) = ruling(self.cluster, self.network, from, to, Some(port));
+        policy.filter(|_| verdict == FlowVerdict::Denied)
+    }
+
+    /// Returns whether a deny policy names the single address `ip`.
+    fn denies_address(&self, from: &Endpoint, ip: IpAddr, port: PolicyPort) -> bool {
+        self.enforced_denies(port).any(|policy| {
+            policy.ranges().iter().any(|range| range.net() == ip.into())
+                && policy.from.matches(self.cluster.identity(from)).is_certain()
+        })
+    }
+
+    fn enforced_denies(&self, port: PolicyPort) -> impl Iterator<Item = &PolicyRule> {
+        let all = self.cluster.rules(self.network.id).map(|(_, policy)| policy);
+        all.filter(move |it| {
+            it.action == PolicyAction::Deny && !it.audit && it.ports.covers(Some(port))
+        })
+    }
+
+    /// Returns whether a deny policy names both ends. A wider one also covers dependencies that its
+    /// author did not know of.
+    fn is_intended(&self, from: &Endpoint, to: &Endpoint, port: PolicyPort) -> bool {
+        let names = |given: &Selector, endpoint: &Endpoint| {
+            given.matches(self.cluster.identity(endpoint)).is_certain()
+                && (given.name.is_some()
+                    || selector(self.cluster, endpoint).as_ref() == Some(given))
+        };
+        self.enforced_denies(port).any(|policy| {
+            names(&policy.from, from) && policy.to().is_some_and(|own| names(own, to))
+        })
+    }
+}
+
+/// Returns the selector of a service, or of a container whose name an operator has chosen.
+fn lasting_name(cluster: &Cluster, endpoint: &Endpoint) -> Option<String> {
+    let selector = selector(cluster, endpoint)?;
+    let is_generated = selector.name.as_ref().is_some_and(|name| looks_generated(name.as_str()));
+    (!is_generated || service(cluster, endpoint).is_some()).then(|| selector.to_string())
+}
+
+fn list(ports: &[PolicyPort]) -> String {
+    Vec::from_iter(ports.iter().map(|it| format!("{}/{}", it.port, it.protocol))).join(",")
+}

@@ -1,0 +1,376 @@
+//! The task that copies the kernel's flows into the journals, and persists those.
+//!
+//! It reads a network's flows whenever a container leaves, before another can take the address. It
+//! also reads them on request, every few minutes, and while a policy is denying packets.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    path::Path,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, SystemTime},
+};
+
+use serde::{Deserialize, Serialize};
+use tokio::{
+    sync::Notify,
+    time::{self, Instant},
+};
+use tokio_util::sync::CancellationToken;
+use weft_api::types::FLOW_HISTORY;
+use weft_control::{Snapshot, projection::all_policies};
+use weft_host::sandbox::Locate as _;
+use weft_model::{Chain, CollectTree as _, Label, NetworkId, PolicyAction, Protocol};
+use weft_storage::StateFile;
+use weft_vxlan::{DataPlane, FlowReading, OpenFlow, QueryError};
+
+use super::{
+    denials::Denials,
+    holders::{self, Millis},
+    is_recorded,
+    journal::{Context, End, Journal, duration, millis},
+    refused_names,
+};
+use crate::{
+    dns::Listeners, findings::Found, health::connections, host::clock, snapshots::Snapshots,
+};
+
+/// The interval at which the flows are read and persisted without a request.
+const SAVE_INTERVAL: Duration = Duration::from_secs(300);
+/// The minimum interval between the readings that departures cause.
+const READ_INTERVAL: Duration = Duration::from_millis(500);
+/// The interval at which the counters of the deny policies are read.
+const COUNT_INTERVAL: Duration = Duration::from_secs(2);
+/// The minimum interval between two listings of a network's open connections. Each enters all of
+/// the network's local containers.
+const LIST_INTERVAL: Duration = Duration::from_secs(5);
+
+/// A handle to the journals of this host. Clones share them.
+#[derive(Clone)]
+pub(crate) struct Recorder(Arc<Shared>);
+
+struct Shared {
+    snapshots: Snapshots,
+    plane: DataPlane,
+    listeners: Listeners,
+    file: StateFile<Stored>,
+    state: Mutex<State>,
+    /// The time of each network's last listing. Locked during a reading, to keep them in order.
+    listed: tokio::sync::Mutex<BTreeMap<NetworkId, Instant>>,
+    wake: Notify,
+}
+
+struct State {
+    journals: BTreeMap<NetworkId, Journal>,
+    denials: BTreeMap<NetworkId, Denials>,
+    /// The snapshot that the journals' holders reflect.
+    followed: Option<Arc<Snapshot>>,
+    /// The networks whose flows are to be read now.
+    due: BTreeSet<NetworkId>,
+}
+
+/// The contents of `flows.json`.
+#[derive(Clone, Default, Deserialize, PartialEq, Serialize)]
+struct Stored {
+    saved: Millis,
+    journals: BTreeMap<NetworkId, Journal>,
+}
+
+impl Recorder {
+    /// Loads the journals from `state_dir`. If the file is unreadable, recording starts again.
+    pub(crate) fn open(
+        state_dir: &Path,
+        snapshots: Snapshots,
+        plane: DataPlane,
+        listeners: Listeners,
+    ) -> Self {
+        let file = StateFile::new(state_dir.join("flows.json"));
+        let Stored { saved, mut journals } = file.load_or_relearn().unwrap_or_default();
+        let now = millis(SystemTime::now());
+        journals.values_mut().for_each(|journal| journal.resume(saved, now));
+        let due = journals.keys().copied().collect_tree();
+        let state = Mutex::new(State { journals, denials: BTreeMap::new(), followed: None, due });
+        let (listed, wake) = Default::default();
+        Self(Arc::new(Shared { snapshots, plane, listeners, file, state, listed, wake }))
+    }
+
+    /// Records until `stop` is cancelled.
+    pub(crate) async fn run(self, stop: CancellationToken) {
+        // A short job must be seen even while a reading waits for the kernel.
+        let follow = async {
+            let mut snapshots = self.0.snapshots.clone();
+            loop {
+                drop(self.followed());
+                if snapshots.changed().await.is_err() {
+                    return;
+                }
+            }
+        };
+        let work = async { tokio::join!(follow, self.read_when_due(), self.watch_counters()) };
+        stop.run_until_cancelled(work).await;
+        self.add(None);
+        self.save();
+        self.0.file.clone().flush().await;
+    }
+
+    /// Returns the findings about denied connections.
+    pub(crate) fn findings(&self) -> Vec<Found> {
+        let (snapshot, now) = (self.snapshot(), millis(SystemTime::now()));
+        let (cluster, state) = (&snapshot.cluster, self.followed());
+        let each = state.denials.iter().filter_map(|(id, denials)| {
+            let holders = &state.journals.get(id)?.holders;
+            Some(denials.findings(cluster, cluster.network(*id)?, holders, now))
+        });
+        let refused = state.journals.iter().filter_map(|(id, journal)| {
+            let (network, names) = (cluster.network(*id)?, self.0.listeners.lookups().refused(*id));
+            Some(refused_names::findings(cluster, network, (&journal.holders, &names), now))
+        });
+        each.chain(refused).flatten().collect()
+    }
+
+    /// Returns the number of packets that each enforced deny policy has dropped on this host. Omits
+    /// the networks without local endpoints, and those whose kernel state is failing.
+    pub(crate) async fn denied_packets(&self) -> BTreeMap<NetworkId, BTreeMap<Label, u64>> {
+        let (snapshot, mut all) = (self.snapshot(), BTreeMap::new());
+        for id in snapshot.state.endpoints.networks() {
+            let Some(network) = snapshot.cluster.network(id) else { continue };
+            let policies = all_policies(&snapshot.cluster, network);
+            let policies = policies.filter(|(_, it)| it.action == PolicyAction::Deny && !it.audit);
+            let policies = Vec::from_iter(policies.map(|(name, _)| name.clone()));
+            // Each query runs a pass, which a failing network must not repeat before its backoff.
+            if !policies.is_empty()
+                && !self.is_failing(id)
+                && let Ok(mut counts) = self.0.plane.denied(id).await
+            {
+                let count = |name| counts.remove_entry(&name).unwrap_or((name, 0));
+                all.insert(id, policies.into_iter().map(count).collect_tree());
+            }
+        }
+        all
+    }
+
+    fn is_failing(&self, network: NetworkId) -> bool {
+        let status = Arc::clone(&self.0.plane.status().borrow());
+        let mut tables =
+            status.networks.get(&network).into_iter().flat_map(|it| it.tables.values());
+        tables.any(|table| table.error.is_some())
+            || status.services.networks.get(&network).is_some_and(|it| it.error.is_some())
+    }
+
+    /// Schedules a reading of each network that has denied packets since the last tick. The counters
+    /// are much cheaper to read than the flows.
+    async fn watch_counters(&self) {
+        let (mut ticks, mut before) = (clock::every(COUNT_INTERVAL), BTreeMap::new());
+        loop {
+            ticks.tick().await;
+            let counts = self.denied_packets().await;
+            for (network, _) in counts.iter().filter(|(id, now)| before.get(*id) != Some(*now)) {
+                self.followed().due.insert(*network);
+                self.0.wake.notify_one();
+            }
+            before = counts;
+        }
+    }
+
+    async fn read_when_due(&self) {
+        let (mut saves, mut last_flows) = (clock::every(SAVE_INTERVAL), self.0.plane.last_flows());
+        // The first tick is immediate, and nothing has been read yet.
+        saves.tick().await;
+        loop {
+            let saves_now = tokio::select! {
+                _ = saves.tick() => true,
+                () = self.0.wake.notified() => false,
+                _ = last_flows.changed() => false,
+            };
+            self.add(None);
+            let due = {
+                let mut state = self.followed();
+                let due = mem::take(&mut state.due);
+                if saves_now { state.journals.keys().copied().collect_tree() } else { due }
+            };
+            for network in due {
+                // The next request for the flows reports a lasting failure.
+                if let Err(error) = self.read(network, saves_now).await {
+                    tracing::debug!(%network, error = %Chain(&error), "failed to read flows");
+                }
+            }
+            if saves_now {
+                self.prune();
+                self.save();
+            }
+            time::sleep(READ_INTERVAL).await;
+        }
+    }
+
+    /// Brings the journal of `network` up to date. Lists the open connections the first time, and
+    /// then only with `lists_open`.
+    pub(super) async fn read(
+        &self,
+        network: NetworkId,
+        lists_open: bool,
+    ) -> Result<(), QueryError> {
+        let mut listed = self.0.listed.lock().await;
+        if self.with(network, |journal| journal.paused.is_some()) == Some(true) {
+            listed.remove(&network);
+            return Ok(());
+        }
+        self.update(network, |journal, _| {
+            let resolved = self.0.listeners.lookups().take_resolved(network).into_iter();
+            journal.add_lookups(resolved.map(|(source, name, queries)| {
+                (End { address: source.address, endpoint: Some(source.endpoint) }, name, queries)
+            }));
+        });
+        let is_stale = |at: &Instant| lists_open && at.elapsed() >= LIST_INTERVAL;
+        let lists_open = listed.get(&network).is_none_or(is_stale);
+        // The sockets come first, so that the reading includes the attempts that opened them.
+        let mut open = if lists_open { self.inbound(network).await } else { Vec::new() };
+        let reading = match self.0.plane.read_flows(network, lists_open).await {
+            Ok(reading) => Some(reading),
+            Err(QueryError::NotServed { .. }) => None,
+            Err(error) => return Err(error),
+        };
+        open.extend(reading.iter().flat_map(|reading| &reading.open));
+        self.add(reading);
+        if lists_open {
+            let now = millis(SystemTime::now());
+            self.update(network, |journal, context| journal.set_open(&open, now, context));
+            let state = self.followed();
+            listed.insert(network, Instant::now());
+            listed.retain(|id, _| state.journals.contains_key(id));
+        }
+        Ok(())
+    }
+
+    /// Calls `read` with the journal of `network`, if it has one.
+    pub(super) fn with<T>(
+        &self,
+        network: NetworkId,
+        read: impl FnOnce(&Journal) -> T,
+    ) -> Option<T> {
+        self.followed().journals.get(&network).map(read)
+    }
+
+    /// Lists the TCP connections that the local containers of `network` have accepted.
+    async fn inbound(&self, network: NetworkId) -> Vec<OpenFlow> {
+        let snapshot = self.snapshot();
+        let mut found = Vec::new();
+        let Some(network) = snapshot.cluster.network(network) else { return found };
+        let local = snapshot.state.endpoints.by_id.values();
+        for local in local.filter(|it| it.endpoint.network == network.id) {
+            // A container that has exited has no connections.
+            let Ok(Some(namespace)) = local.sandbox.open_if(&local.endpoint.sandbox) else {
+                continue;
+            };
+            let ips = local.endpoint.usable_ips(network).collect_tree();
+            let accepted = connections::accepted(&namespace, ips).await.unwrap_or_default();
+            let flow = |(from, to)| OpenFlow { from, to, protocol: Protocol::Tcp };
+            found.extend(accepted.into_iter().map(flow));
+        }
+        found
+    }
+
+    /// Adds the last readings of deleted namespaces, and then `reading`.
+    fn add(&self, reading: Option<FlowReading>) {
+        for reading in self.0.plane.take_last_flows().into_iter().chain(reading) {
+            self.update(reading.network, |journal, context| {
+                journal.add_attempts(&reading, context)
+            });
+            let snapshot = self.snapshot();
+            let State { journals, denials, .. } = &mut *self.followed();
+            denials.retain(|id, _| journals.contains_key(id));
+            if let Some(journal) = journals.get(&reading.network) {
+                let denials = denials.entry(reading.network).or_default();
+                denials.observe(journal, &snapshot.cluster, millis(reading.at));
+            }
+        }
+    }
+
+    fn update(&self, network: NetworkId, change: impl FnOnce(&mut Journal, &Context<'_>)) {
+        let (mut state, snapshot) = (self.followed(), self.snapshot());
+        let names = |source, address| self.0.listeners.lookups().names(source, address);
+        if let Some((journal, network)) =
+            state.journals.get_mut(&network).zip(snapshot.cluster.network(network))
+        {
+            change(journal, &Context::new(&snapshot, network, &names));
+        }
+    }
+
+    fn prune(&self) {
+        let (snapshot, now) = (self.snapshot(), millis(SystemTime::now()));
+        for (network, journal) in &mut self.followed().journals {
+            let refused = self.0.listeners.lookups().refused(*network);
+            journal.prune(
+                now,
+                &snapshot.cluster,
+                refused.iter().map(|it| it.source).collect_tree(),
+            );
+        }
+    }
+
+    fn save(&self) {
+        let journals = self.followed().journals.clone();
+        if !journals.is_empty() {
+            self.0.file.write_later(Stored { saved: millis(SystemTime::now()), journals });
+        }
+    }
+
+    /// Locks the state, after updating it to the latest snapshot.
+    fn followed(&self) -> MutexGuard<'_, State> {
+        let mut state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let had_journals = !state.journals.is_empty();
+        state.follow(self.snapshot(), millis(SystemTime::now()));
+        if had_journals && state.journals.is_empty() {
+            self.0.file.write_later(Stored::default());
+        }
+        if !state.due.is_empty() {
+            self.0.wake.notify_one();
+        }
+        state
+    }
+
+    pub(super) fn listeners(&self) -> &Listeners {
+        &self.0.listeners
+    }
+
+    pub(super) fn snapshot(&self) -> Arc<Snapshot> {
+        Arc::clone(&self.0.snapshots.borrow())
+    }
+}
+
+impl State {
+    /// Starts, pauses and ends the journals, and updates their holders.
+    fn follow(&mut self, snapshot: Arc<Snapshot>, now: Millis) {
+        if self.followed.as_ref().is_some_and(|before| Arc::ptr_eq(before, &snapshot)) {
+            return;
+        }
+        let (before, cluster) = (self.followed.replace(Arc::clone(&snapshot)), &snapshot.cluster);
+        // During warm-up, a network's policies may not have arrived yet.
+        self.journals.retain(|id, journal| {
+            let age = journal.paused.map_or(0, |paused| now.saturating_sub(paused));
+            snapshot.warming_up || cluster.network(*id).is_some() && age < duration(FLOW_HISTORY)
+        });
+        for network in cluster.networks() {
+            let is_recorded = is_recorded(cluster, network);
+            match self.journals.get_mut(&network.id) {
+                Some(journal) if is_recorded || !snapshot.warming_up => {
+                    self.due
+                        .extend((is_recorded && journal.paused.is_some()).then_some(network.id));
+                    journal.set_recording(is_recorded, now);
+                }
+                None if is_recorded => {}
+                Some(_) | None => continue,
+            }
+            let is_unchanged = before.as_ref().is_some_and(|before| {
+                before.cluster.shares(cluster, network.id)
+                    && Arc::ptr_eq(&before.state, &snapshot.state)
+            });
+            let is_new = !self.journals.contains_key(&network.id);
+            if is_new || !is_unchanged {
+                let journal = self.journals.entry(network.id).or_insert_with(|| Journal::new(now));
+                if journal.holders.follow(holders::current(&snapshot, network), now) || is_new {
+                    self.due.insert(network.id);
+                }
+            }
+        }
+    }
+}

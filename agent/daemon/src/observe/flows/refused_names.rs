@@ -1,0 +1,125 @@
+//! Reports the external names that DNS has recently refused. Performs no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weft_api::{text::first_names, types::FindingId};
+use weft_control::{
+    cluster::Cluster,
+    projection::{NameRules, refusing_name},
+};
+use weft_model::{CollectTree as _, Domain, Network, command};
+
+use super::{
+    holders::{Holders, Millis},
+    verdicts::selector,
+};
+use crate::{
+    dns::lookups::RefusedName,
+    findings::{Found, found},
+};
+
+/// The time in seconds for which a name is reported after its last query.
+const HOLD: u64 = 600;
+
+/// Returns a finding for each service with names that the current policies still refuse.
+pub(super) fn findings(
+    cluster: &Cluster,
+    network: &Network,
+    (holders, refused): (&Holders, &[RefusedName]),
+    now: Millis,
+) -> Vec<Found> {
+    let all: BTreeSet<_> = refused.iter().map(|it| (it.source, it.name.as_str())).collect_tree();
+    let mut by_source: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for RefusedName { source, name, queries, .. } in refused {
+        let Some(from) = holders.record(*source) else { continue };
+        if queries.last.abs_diff(now / 1000) > HOLD || !is_host_or_service(name) {
+            continue;
+        }
+        // A client appends its search domains to a name, and tries those too.
+        let rules = NameRules::of(cluster, network, Some(from));
+        let mut stems = name.match_indices('.').skip(1).map(|(at, _)| &name[..at]);
+        if !stems.any(|stem| all.contains(&(*source, stem)) || rules.allowing(stem).is_some())
+            && refusing_name(cluster, network, from, name).is_some()
+            && let Some(selector) = selector(cluster, from)
+        {
+            by_source.entry(selector.to_string()).or_default().insert(name.clone());
+        }
+    }
+    let finding = |(source, names): (String, BTreeSet<String>)| {
+        let (network, names) = (&network.name, Vec::from_iter(names));
+
+        found(
+            FindingId::NameRefused,
+            format!("names of {source} in network {network}"),
+            format!(
+                "DNS has refused {} to {source} in network {network}, because no policy allows that",
+                first_names(&names)
+            ),
+            format!(
+                "to allow connections, run `{}`; to allow only the lookup, run `{}`",
+                command!(
+                    "weft policy allow {} --from {} --to-domain {}",
+                    network,
+                    source,
+                    names[0]
+                ),
+                command!("weft policy allow {} --from {} --resolve {}", network, source, names[0])
+            ),
+        )
+    };
+    by_source.into_iter().map(finding).collect()
+}
+
+/// Returns whether a refusal of `name` is likely to break something. A single label is usually a
+/// missing container, and servers routinely look up the reverse names of their clients.
+fn is_host_or_service(name: &str) -> bool {
+    name.contains('.') && !name.ends_with(".arpa") && Domain::exactly(name).is_some()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use weft_control::fixture::network;
+
+    use super::*;
+    use crate::{
+        dns::lookups::QueryCount,
+        observe::flows::{
+            fixture::{ip, snapshot},
+            holders::current,
+        },
+    };
+
+    #[test]
+    fn only_recent_names_that_are_still_refused_are_reported() {
+        let policies = [
+            ("allow-1", json!({"action": "allow", "to_domain": ["api.example"]})),
+            ("allow-2", json!({"action": "allow", "resolve": ["ldap.example"]})),
+            ("deny-1", json!({"action": "deny", "to_cidr": ["0.0.0.0/0"]})),
+        ];
+        let (snapshot, app) = (snapshot(&["shop-app-1"], &policies), network(1, "app"));
+        let mut holders = Holders::default();
+        holders.follow(current(&snapshot, &app), 0);
+        let source = holders.at(ip("2"), 0).unwrap().endpoint;
+        let refused = [
+            ("new.example", 1000),
+            ("new.example.corp.test", 1000),
+            ("api.example.corp.test", 1000),
+            ("ldap.example", 1000),
+            ("old.example", 1000 - HOLD - 1),
+            ("db", 1000),
+            ("7.2.0.192.in-addr.arpa", 1000),
+            ("`reboot`.example", 1000),
+        ];
+        let refused = refused.map(|(name, last)| RefusedName {
+            source,
+            address: ip("2"),
+            name: name.to_owned(),
+            policy: "deny-1".parse().unwrap(),
+            queries: QueryCount { last, ..QueryCount::default() },
+        });
+        let all = findings(&snapshot.cluster, &app, (&holders, &refused), 1_000_000);
+        let text = format!("{all:?}");
+        assert!(all.len() == 1 && text.contains("refused new.example to app.shop"), "{text}");
+    }
+}

@@ -1,0 +1,230 @@
+//! Names the ends of observed flows, and judges the flows by a cluster's policies. Performs no I/O.
+
+use std::{collections::BTreeMap, net::IpAddr, num::NonZeroU16};
+
+use nix::libc;
+use weft_api::types::{Flow, FlowEnd, FlowEndKind, FlowVerdict, Observations, ObservedFlow};
+use weft_control::{
+    cluster::Cluster,
+    projection::{NameRules, Target, decide, decide_named, own_addresses, refusing_name},
+};
+use weft_host::container::labels::{DNS_LABEL, ENGINE_DNS_LABEL, stable_selector};
+use weft_model::{
+    CollectTree as _, DeclaredServices as _, Endpoint, EndpointId, Label, Network, Node, Policy,
+    PolicyPort, Selector,
+};
+use weft_vxlan::{NetworkPolicy, Verdict};
+
+use crate::dns::{DNS_PORT, sandboxes::resolvers};
+
+/// The records of the running containers, and of the exited ones that a report refers to.
+pub(super) struct Containers<'a>(pub(super) BTreeMap<EndpointId, &'a Endpoint>);
+
+impl<'a> Containers<'a> {
+    pub(super) fn of(cluster: &'a Cluster, exited: &'a [Endpoint]) -> Self {
+        let running = cluster.networks().flat_map(|network| cluster.endpoints(network.id));
+        let all = exited.iter().chain(running.map(|placed| placed.endpoint));
+        Self(all.map(|endpoint| (endpoint.id, endpoint)).collect_tree())
+    }
+
+    pub(super) fn at(&self, end: &FlowEnd) -> Option<&'a Endpoint> {
+        self.0.get(&end.endpoint?).copied()
+    }
+}
+
+/// Sets the selectors and the current verdicts in `report`. A flow whose containers are unknown
+/// keeps those that its host has reported. Removes the flows that are weft's own DNS queries.
+pub(super) fn judge(cluster: &Cluster, report: &mut Observations) {
+    let containers = Containers::of(cluster, &report.exited);
+    report.flows.retain(|it| {
+        !containers.at(&it.flow.source).is_some_and(|from| is_forwarded(cluster, from, &it.flow))
+    });
+    let name = |endpoint| selector(cluster, endpoint).map(|it| it.to_string());
+    for ObservedFlow {
+        flow,
+        source_selector,
+        destination_selector,
+        domain,
+        current_verdict,
+        current_policy,
+        ..
+    } in &mut report.flows
+    {
+        let Some(network) = cluster.network(flow.network_id) else { continue };
+        let (from, to) = (containers.at(&flow.source), containers.at(&flow.destination));
+        *source_selector = from.map_or_else(|| source_selector.take(), name);
+        *destination_selector = to.map_or_else(|| destination_selector.take(), name);
+        let is_external = flow.destination.kind == FlowEndKind::External;
+        let outside = is_external.then(|| outside(cluster, flow));
+        let Some((from, to)) = from.zip(to.map(Target::Endpoint).or(outside)) else { continue };
+        let port = policy_port(&flow.protocol, flow.port);
+        let (verdict, policy) = match ruling(cluster, network, from, (to, domain.as_deref()), port)
+        {
+            (FlowVerdict::Denied | FlowVerdict::Audited, _)
+                if domain.is_none() && is_admitted(cluster, network, from, flow) =>
+            {
+                (FlowVerdict::Allowed, flow.policy.clone())
+            }
+            ruling => ruling,
+        };
+        (*current_verdict, *current_policy) = (Some(verdict), policy);
+    }
+    for queries in report.refused_names.iter_mut().chain(&mut report.lookups) {
+        let known = cluster.network(queries.network_id).zip(containers.at(&queries.source));
+        let Some((network, from)) = known else { continue };
+        let allowing = || NameRules::of(cluster, network, Some(from)).allowing(&queries.domain);
+        let (verdict, policy) = match refusing_name(cluster, network, from, &queries.domain) {
+            Some(policy) => (FlowVerdict::Denied, Some(policy)),
+            None => (FlowVerdict::Allowed, allowing().cloned()),
+        };
+        queries.source_selector = name(from);
+        (queries.current_verdict, queries.current_policy) = (Some(verdict), policy);
+    }
+}
+
+/// Returns the destination of an egress flow, which the source's host has recorded.
+fn outside(cluster: &Cluster, flow: &Flow) -> Target<'static> {
+    let ip = flow.destination.address;
+    let is_own =
+        recorder_of(cluster, flow).is_some_and(|it| own_addresses(it).any(|own| own == ip));
+    if is_own { Target::Host(ip) } else { Target::Outside(ip) }
+}
+
+/// Returns the node that has recorded `flow`.
+pub(super) fn recorder_of<'a>(cluster: &'a Cluster, flow: &Flow) -> Option<&'a Node> {
+    cluster.members().filter_map(|member| member.node.as_ref()).find(|node| node.name == flow.node)
+}
+
+/// Returns whether a flow with this policy has passed because of a learning policy.
+pub(super) fn is_learning(policy: &Label) -> bool {
+    *policy == NetworkPolicy::learning() || Policy::expiry(policy).is_some()
+}
+
+/// Returns whether `flow` has passed because of a learning policy, which may have expired since.
+pub(super) fn is_learnt(ObservedFlow { flow, .. }: &ObservedFlow) -> bool {
+    flow.verdict != FlowVerdict::Denied && flow.policy.as_ref().is_some_and(is_learning)
+}
+
+/// Returns whether the application may rely on `flow`: it passes now, or did during learning.
+pub(super) fn is_relied_on(flow: &ObservedFlow) -> bool {
+    flow.verdict_now() != FlowVerdict::Denied || is_learnt(flow)
+}
+
+/// Returns whether the kernel has allowed `flow` under a domain policy that still selects `from`. A
+/// crash of the agent loses the names of the latest answers, but their addresses stay admitted.
+fn is_admitted(cluster: &Cluster, network: &Network, from: &Endpoint, flow: &Flow) -> bool {
+    let Some(policy) = flow.policy.as_ref().filter(|_| flow.verdict == FlowVerdict::Allowed) else {
+        return false;
+    };
+    NameRules::of(cluster, network, Some(from)).admitting.iter().any(|(name, _)| *name == policy)
+}
+
+/// Returns whether `flow` carried the queries that weft's DNS server forwards for `from`. They need no
+/// policy, because the agent sends them from the host once an egress policy exists.
+fn is_forwarded(cluster: &Cluster, from: &Endpoint, flow: &Flow) -> bool {
+    let own = [DNS_LABEL, ENGINE_DNS_LABEL].into_iter().flat_map(|key| resolvers(from, key));
+    // Older Docker releases also query the host's servers from inside the container.
+    let nodes = cluster.members().filter_map(|member| member.node.as_ref());
+    let of_host = nodes.filter(|node| node.name == flow.node).flat_map(|node| &node.resolvers);
+    let mut servers = own.map(|it| (it.ip(), it.port())).chain(of_host.map(|ip| (*ip, DNS_PORT)));
+    flow.destination.kind == FlowEndKind::External
+        && flow.verdict == FlowVerdict::Allowed
+        && servers.any(|(ip, port)| ip == flow.destination.address && Some(port) == flow.port)
+}
+
+/// Reduces a judged `report` to the flows and lookups that pass now or were learnt, and that the
+/// policies of `after` deny. A flow that only a learning policy admits counts as denied.
+pub(crate) fn broken(mut report: Observations, after: &Cluster) -> Observations {
+    report.refused_names.clear();
+    report.flows.retain(is_relied_on);
+    report.lookups.retain(|it| it.current_verdict == Some(FlowVerdict::Allowed));
+    judge(after, &mut report);
+    for flow in &mut report.flows {
+        if flow.current_policy.as_ref().is_some_and(is_learning) {
+            flow.current_verdict = Some(FlowVerdict::Denied);
+        }
+    }
+    report.lookups.retain(|it| it.current_verdict == Some(FlowVerdict::Denied));
+    // A flow with an unknown end stays, because it may break.
+    report.flows.retain(|it| it.current_verdict.is_none_or(|now| now == FlowVerdict::Denied));
+    report.exited.clear();
+    report
+}
+
+/// Returns the verdict and the responsible policy for a new connection. `domain` is the name that
+/// the source resolves first.
+pub(super) fn ruling(
+    cluster: &Cluster,
+    network: &Network,
+    from: &Endpoint,
+    (to, domain): (Target<'_>, Option<&str>),
+    port: Option<PolicyPort>,
+) -> (FlowVerdict, Option<Label>) {
+    let ruling = match (to, domain) {
+        (Target::Outside(ip) | Target::Host(ip), Some(name)) => {
+            if let Some(policy) = refusing_name(cluster, network, from, name) {
+                return (FlowVerdict::Denied, Some(policy));
+            }
+            match to {
+                Target::Host(_) => decide(cluster, network, from, to, port),
+                _ => decide_named(cluster, network, from, (ip, &[name.to_owned()]), port),
+            }
+        }
+        _ => decide(cluster, network, from, to, port),
+    };
+    ruling.map_or((FlowVerdict::Allowed, None), |it| (flow_verdict(it.verdict), Some(it.policy)))
+}
+
+/// Returns the selector that also matches the container's other replicas and its replacements.
+pub(crate) fn selector(cluster: &Cluster, endpoint: &Endpoint) -> Option<Selector> {
+    stable_selector(&endpoint.name, service(cluster, endpoint).as_ref(), &endpoint.labels)
+}
+
+/// Describes the end of a flow at `address`, whose holder was `endpoint`.
+pub(super) fn end(
+    cluster: &Cluster,
+    network: &Network,
+    address: IpAddr,
+    endpoint: Option<&Endpoint>,
+) -> FlowEnd {
+    FlowEnd {
+        kind: match endpoint {
+            Some(_) => FlowEndKind::Container,
+            None if network.pool_of(address).is_some() => FlowEndKind::Unknown,
+            None => FlowEndKind::External,
+        },
+        name: endpoint.map(|endpoint| endpoint.name.clone()),
+        address,
+        endpoint: endpoint.map(|endpoint| endpoint.id),
+        service: endpoint.and_then(|endpoint| service(cluster, endpoint)),
+    }
+}
+
+/// Returns the service that `endpoint` names, or else a declared service that it backs.
+pub(super) fn service(cluster: &Cluster, endpoint: &Endpoint) -> Option<Label> {
+    let mut names = endpoint.service_names().filter_map(|name| name.parse().ok());
+    let is_declared = |name: &Label| cluster.is_declared_for(endpoint, name);
+    endpoint.service.clone().or_else(|| names.find(is_declared))
+}
+
+pub(super) fn policy_port(protocol: &str, port: Option<u16>) -> Option<PolicyPort> {
+    Some(PolicyPort { protocol: protocol.parse().ok()?, port: NonZeroU16::new(port?)? })
+}
+
+pub(super) fn flow_verdict(verdict: Verdict) -> FlowVerdict {
+    match verdict {
+        Verdict::Allowed => FlowVerdict::Allowed,
+        Verdict::Denied => FlowVerdict::Denied,
+        Verdict::Audited => FlowVerdict::Audited,
+    }
+}
+
+pub(super) fn protocol_name(number: u8) -> String {
+    match i32::from(number) {
+        libc::IPPROTO_TCP => "tcp".to_owned(),
+        libc::IPPROTO_UDP => "udp".to_owned(),
+        libc::IPPROTO_SCTP => "sctp".to_owned(),
+        libc::IPPROTO_ICMP | libc::IPPROTO_ICMPV6 => "icmp".to_owned(),
+        _ => number.to_string(),
+    }
+}

@@ -1,0 +1,457 @@
+//! Prometheus metrics, collected from each subsystem's own counters at scrape time.
+//!
+//! Label cardinality is bounded. Labels name networks, services, policies, peers, tables, states and
+//! results, but never an address or a container. Removed networks have no series.
+
+mod exposition;
+mod limits;
+mod paths;
+mod services;
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use axum::{
+    Router,
+    http::{HeaderMap, header},
+    routing::get,
+};
+use prometheus_client::{
+    collector::Collector, encoding::DescriptorEncoder, metrics::info::Info, registry::Registry,
+};
+use weft_api::types::{FindingId, NodeLiveness};
+use weft_control::cluster::Cluster;
+use weft_gossip::Gossip;
+use weft_model::{CollectTree as _, Label, Network, NetworkId};
+
+pub(crate) use self::exposition::Format;
+use crate::{
+    control::{Control, SpaceUsage},
+    dns::Listeners,
+    encryption::{self, Encryption},
+    metrics_writer::{NO_LABELS, Totals, Writer},
+    observe::status::Report,
+};
+
+/// The subsystems that are read during a scrape.
+#[derive(Clone)]
+pub struct Sources {
+    pub report: Report,
+    pub control: Control,
+    pub gossip: Gossip,
+    pub listeners: Listeners,
+    pub plane: tokio::sync::watch::Receiver<Arc<weft_vxlan::Status>>,
+    pub encryption: Encryption,
+}
+
+/// Returns a router that serves `/metrics`.
+pub fn router(sources: Sources) -> Router {
+    let scrape_state = ScrapeState::default();
+    let answer = move |headers: HeaderMap| {
+        let (sources, scrape_state) = (sources.clone(), scrape_state.clone());
+        let format = Format::accepted(headers.get(header::ACCEPT));
+        async move {
+            let text = format.encode(&sources.registry(scrape_state).await);
+            ([(header::CONTENT_TYPE, format.content_type())], text)
+        }
+    };
+    Router::new().route("/metrics", get(answer))
+}
+
+/// The state that is kept between scrapes.
+#[derive(Clone, Debug, Default)]
+struct ScrapeState {
+    totals: Arc<Mutex<Totals>>,
+    traffic: Arc<Mutex<services::Traffic>>,
+}
+
+impl Sources {
+    async fn registry(&self, scrape_state: ScrapeState) -> Registry {
+        let reading = self.read(scrape_state).await;
+        reading.totals.lock().unwrap_or_else(PoisonError::into_inner).begin();
+        let mut registry = Registry::with_prefix("weft");
+        let build = Info::new([("version", weft_api::version())]);
+        registry.register("build", "Version of the weft agent", build);
+        registry.register_collector(Box::new(reading));
+        registry
+    }
+
+    async fn read(&self, ScrapeState { totals, traffic }: ScrapeState) -> Reading {
+        self.report.limits.refresh().await;
+        let snapshot = self.report.snapshot();
+        let names = labels(&snapshot.cluster);
+        let mut endpoints = BTreeMap::new();
+        for network in snapshot.cluster.networks() {
+            let here = snapshot.state.endpoints.of(network.id).count();
+            let all = snapshot.cluster.endpoints(network.id).count();
+            endpoints.insert(network.id, (here, all));
+        }
+        let mut nodes = BTreeMap::from([
+            (NodeLiveness::Alive, 0),
+            (NodeLiveness::Suspect, 0),
+            (NodeLiveness::Left, 0),
+        ]);
+        for node in self.report.nodes() {
+            *nodes.entry(node.state).or_default() += 1;
+        }
+        let encryption = self.report.encryption();
+        let mut findings = BTreeMap::from_iter(FindingId::ALL.iter().map(|id| (*id, 0)));
+        for finding in self.report.findings(&encryption) {
+            *findings.entry(finding.id).or_default() += 1;
+        }
+        let plane = self.report.data_plane();
+        let services = services::Reading::take(&snapshot.cluster, plane, &traffic).await;
+        let denied = self.report.recorder.denied_packets().await;
+        Reading {
+            totals,
+            names,
+            findings,
+            nodes,
+            endpoints,
+            expires: self.report.certificate_expires().unix_timestamp(),
+            usage: self.control.usage().await.unwrap_or_default(),
+            gossip: self.gossip.counters(),
+            dns: self.listeners.counters().await,
+            plane: self.plane.borrow().clone(),
+            services,
+            denied,
+            limits: limits::Reading::take(&snapshot.cluster, self.report.limits.samples()),
+            paths: paths::Reading::take(&snapshot.cluster, self.report.data_plane()),
+            sealed: encryption::Reading {
+                status: encryption,
+                counters: self.encryption.counters(),
+            },
+        }
+    }
+}
+
+/// Returns the `network` label value of each network: its name, or its short ID if another network
+/// owns that name. Duplicate label sets would make the whole response invalid.
+fn labels(cluster: &Cluster) -> BTreeMap<NetworkId, String> {
+    let has_name = |network: &Network| {
+        let named = cluster.find_network(network.name.as_str());
+        named.is_some_and(|named| named.id == network.id)
+    };
+    let label = |network: &Network| {
+        if has_name(network) { network.name.to_string() } else { network.id.short() }
+    };
+    cluster.networks().map(|network| (network.id, label(network))).collect_tree()
+}
+
+/// A point-in-time sample of all metrics.
+#[derive(Debug)]
+struct Reading {
+    totals: Arc<Mutex<Totals>>,
+    names: BTreeMap<NetworkId, String>,
+    findings: BTreeMap<FindingId, i64>,
+    nodes: BTreeMap<NodeLiveness, i64>,
+    /// The number of endpoints on each network: on this host, and in the whole cluster.
+    endpoints: BTreeMap<NetworkId, (usize, usize)>,
+    /// The expiry time of the node certificate, in seconds since the Unix epoch.
+    expires: i64,
+    usage: SpaceUsage,
+    gossip: weft_gossip::Counters,
+    dns: weft_dns::Snapshot,
+    plane: Arc<weft_vxlan::Status>,
+    services: services::Reading,
+    denied: BTreeMap<NetworkId, BTreeMap<Label, u64>>,
+    limits: limits::Reading,
+    paths: paths::Reading,
+    sealed: encryption::Reading,
+}
+
+impl Collector for Reading {
+    fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
+        let out = &mut Writer { encoder: &mut encoder, totals: &self.totals };
+        self.cluster(out)?;
+        self.tables(out)?;
+        self.gossip(out)?;
+        self.dns(out)?;
+        self.space(out)?;
+        self.policies(out)?;
+        self.limits.encode(out, |id| self.network(id))?;
+        self.services.encode(out, |id| self.network(id))?;
+        self.paths.encode(out)?;
+        self.sealed.encode(out, |id| self.network(id))
+    }
+}
+
+impl Reading {
+    fn cluster(&self, out: &mut Writer<'_, '_>) -> fmt::Result {
+        let findings = self.findings.iter().map(|(id, n)| {
+            let severity = id.severity().as_str().to_owned();
+            ([("id", id.as_str().to_owned()), ("severity", severity)], *n)
+        });
+        out.gauges(
+            "finding",
+            "Current problems that weft status reports, by finding ID and severity",
+            findings,
+        )?;
+        let nodes = self.nodes.iter().map(|(state, n)| {
+            let state = match state {
+                NodeLiveness::Alive => "alive",
+                NodeLiveness::Suspect => "suspect",
+                NodeLiveness::Left => "left",
+            };
+            ([("state", state.to_owned())], *n)
+        });
+        out.gauges("gossip_nodes", "Nodes in the cluster, by liveness state", nodes)?;
+        out.gauge("networks", "Networks known to this node", self.names.len())?;
+        let here = self.endpoints.iter();
+        let here = here.filter_map(|(id, (here, _))| Some(([self.network(*id)?], *here)));
+        out.gauges("endpoints_local", "Endpoints on this host, by network", here)?;
+        let all = self.endpoints.iter();
+        let all = all.filter_map(|(id, (_, all))| Some(([self.network(*id)?], *all)));
+        out.gauges("endpoints", "Endpoints in the whole cluster, by network", all)?;
+        out.gauge(
+            "certificate_expiry_timestamp_seconds",
+            "Expiry time of this node's certificate, in seconds since the Unix epoch",
+            self.expires,
+        )
+    }
+
+    fn policies(&self, out: &mut Writer<'_, '_>) -> fmt::Result {
+        let rows = self.denied.iter().flat_map(|(id, counts)| {
+            counts.iter().filter_map(|(policy, count)| {
+                Some(([self.network(*id)?, ("policy", policy.to_string())], *count))
+            })
+        });
+        out.counters("policy_denied_packets", "Packets that a policy has denied on this host", rows)
+    }
+
+    fn tables(&self, out: &mut Writer<'_, '_>) -> fmt::Result {
+        let of_host = ("network", String::new());
+        let host = self.plane.host.iter().map(|(table, s)| (of_host.clone(), *table, s));
+        let known = self.plane.networks.iter();
+        let known = known.filter_map(|(id, network)| Some((self.network(*id)?, network)));
+        let networks = known.flat_map(|(label, network)| {
+            network.tables.iter().map(move |(table, s)| (label.clone(), *table, s))
+        });
+        let rows: Vec<_> = host
+            .chain(networks)
+            .flat_map(|(network, table, status)| {
+                let names = [table.as_str()].into_iter().chain(deprecated_name(table));
+                names.map(move |name| ([network.clone(), ("table", name.to_owned())], status))
+            })
+            .collect();
+        let each = |read: fn(&weft_vxlan::TableStatus) -> u64| {
+            rows.iter().map(move |(labels, status)| (labels.clone(), read(status)))
+        };
+        out.counters(
+            "reconcile_ops",
+            "Operations applied to the kernel, by network and table",
+            each(|s| s.applied),
+        )?;
+        out.counters(
+            "reconcile_drift",
+            "Kernel operations that repaired a change made outside weft",
+            each(|s| s.drift),
+        )?;
+        out.counters("reconcile_failures", "Kernel operations that failed", each(|s| s.failed))?;
+        let lag = rows
+            .iter()
+            .filter_map(|(labels, status)| Some((labels.clone(), status.lag?.as_secs_f64())));
+        out.float_gauges(
+            "reconcile_lag_seconds",
+            "Time taken to apply the last desired state change to the kernel table",
+            lag,
+        )
+    }
+
+    fn gossip(&self, out: &mut Writer<'_, '_>) -> fmt::Result {
+        let gossip = &self.gossip;
+        let flows = [
+            ("gossip", gossip.gossip),
+            ("push", gossip.push),
+            ("receipt", gossip.receipt),
+            ("statements", gossip.statements),
+        ];
+        let each = |read: fn(&weft_gossip::Flow) -> [(&'static str, u64); 2]| {
+            flows.iter().flat_map(move |(kind, flow)| {
+                read(flow).map(|(direction, n)| {
+                    ([("direction", direction.to_owned()), ("kind", (*kind).to_owned())], n)
+                })
+            })
+        };
+        let bytes = each(|f| [("received", f.received_bytes), ("sent", f.sent_bytes)]);
+        out.counters(
+            "gossip_bytes",
+            "Bytes of gossip messages exchanged with other agents",
+            bytes,
+        )?;
+        let messages = each(|f| [("received", f.received_messages), ("sent", f.sent_messages)]);
+        out.counters("gossip_messages", "Gossip messages exchanged with other agents", messages)?;
+        let plain = |n: u64| [(NO_LABELS, n)];
+        out.counters("gossip_rounds", "Gossip anti-entropy rounds started", plain(gossip.rounds))?;
+        out.counters("gossip_pushes", "Local changes pushed to peers", plain(gossip.pushes))?;
+        out.counters(
+            "gossip_suspicions",
+            "Times that a peer was marked as suspect",
+            plain(gossip.suspicions),
+        )?;
+        out.counters(
+            "gossip_frozen",
+            "Times that failure detection was paused because this agent stalled",
+            plain(gossip.frozen),
+        )?;
+        out.counters(
+            "gossip_rejected",
+            "Gossip messages rejected because they could not be decoded",
+            plain(gossip.rejected),
+        )?;
+        out.counters(
+            "gossip_forged",
+            "Gossip records rejected because their signature was invalid",
+            plain(gossip.forged),
+        )?;
+        out.gauge(
+            "gossip_unknown_keys",
+            "Gossip keys that this version does not recognise, usually from newer agents",
+            gossip.unknown_keys,
+        )?;
+        out.gauge(
+            "gossip_undecodable",
+            "Gossip values that this version cannot decode",
+            gossip.undecodable,
+        )?;
+        out.gauge(
+            "gossip_digest_bytes",
+            "Uncompressed size of the gossip digest for the whole cluster",
+            gossip.digest_bytes,
+        )
+    }
+
+    fn dns(&self, out: &mut Writer<'_, '_>) -> fmt::Result {
+        let known = self.dns.networks.iter();
+        let known = known.filter_map(|(id, counts)| Some((self.network(*id)?, counts)));
+        let queries = known.flat_map(|(network, counts)| {
+            [
+                ("answered", counts.answered),
+                ("nodata", counts.nodata),
+                ("nxdomain", counts.nxdomain),
+                ("forwarded", counts.forwarded),
+                ("refused", counts.refused),
+                ("failed", counts.failed),
+                ("dropped", counts.dropped),
+                ("over_limit", counts.over_limit),
+            ]
+            .map(|(result, n)| ([network.clone(), ("result", result.to_owned())], n))
+        });
+        out.counters("dns_queries", "DNS queries from containers, by result", queries)?;
+        let known = self.dns.networks.iter();
+        let known = known.filter_map(|(id, counts)| Some((self.network(*id)?, counts)));
+        let limited = known.flat_map(|(network, counts)| {
+            [
+                ("query", "delayed", counts.delayed),
+                ("query", "refused", counts.over_limit),
+                ("connection", "delayed", counts.connections_delayed),
+                ("connection", "refused", counts.connections_refused),
+            ]
+            .map(|(kind, result, n)| {
+                let [kind, result] =
+                    [("kind", kind), ("result", result)].map(|(k, v)| (k, v.into()));
+                ([network.clone(), kind, result], n)
+            })
+        });
+        out.counters(
+            "dns_limited",
+            "DNS queries and connections delayed or refused by the per-container rate limit",
+            limited,
+        )?;
+        let upstream = &self.dns.upstream;
+        let attempts = [
+            ("reply", upstream.replies),
+            ("timeout", upstream.timeouts),
+            ("error", upstream.errors),
+            ("mismatch", upstream.mismatches),
+            ("over_limit", upstream.over_limit),
+            ("without_server", upstream.without_server),
+        ]
+        .map(|(result, n)| ([("result", result.to_owned())], n));
+        out.counters(
+            "dns_upstream",
+            "Queries forwarded to upstream DNS servers, by result",
+            attempts,
+        )
+    }
+
+    fn space(&self, out: &mut Writer<'_, '_>) -> fmt::Result {
+        let rows: Vec<_> = self
+            .usage
+            .iter()
+            .filter_map(|(id, rows)| Some((self.network(*id)?, rows)))
+            .flat_map(|(network, rows)| rows.iter().map(move |row| (network.clone(), row)))
+            .collect();
+        let each = |read: fn(&weft_api::types::SpaceStatus) -> u64| {
+            rows.iter().map(move |(network, row)| {
+                let family = ("family", row.family.to_string().to_lowercase());
+                ([network.clone(), family], read(row))
+            })
+        };
+        out.gauges(
+            "ipam_owned_addresses",
+            "Addresses in the blocks that this node can allocate from",
+            each(|r| r.owned),
+        )?;
+        out.gauges(
+            "ipam_free_addresses",
+            "Addresses that are free in this node's blocks",
+            each(|r| r.free),
+        )?;
+        out.gauges(
+            "ipam_leased_addresses",
+            "Addresses that are allocated from this node's blocks",
+            each(|r| r.leased),
+        )
+    }
+
+    /// Returns the `network` label of a network, or `None` if the network has been removed.
+    fn network(&self, id: NetworkId) -> Option<(&'static str, String)> {
+        Some(("network", self.names.get(&id)?.clone()))
+    }
+}
+
+/// Returns the `table` label value of the first 0.1.0 build, which is exported beside the current one.
+fn deprecated_name(table: weft_vxlan::Table) -> Option<&'static str> {
+    match table {
+        weft_vxlan::Table::Ingress => Some("transit"),
+        weft_vxlan::Table::Firewall => Some("docker"),
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_control::fixture::{Builder, network};
+
+    use super::*;
+
+    #[test]
+    fn networks_with_same_name_get_distinct_labels() {
+        let (first, second) = (network(1, "app"), network(2, "app"));
+        let cluster = Builder::default().node(1).network(1, &first).network(1, &second).build();
+        let expected = [(first.id, "app".to_owned()), (second.id, second.id.short())];
+        assert_eq!(labels(&cluster), BTreeMap::from(expected));
+    }
+
+    #[test]
+    fn alerts_and_dashboard_use_documented_metrics() {
+        let documented = include_str!("../../../../docs/reference/metrics.md");
+        let rules = include_str!("../../../../deploy/monitoring/rules.yml");
+        let dashboard = include_str!("../../../../deploy/monitoring/grafana.json");
+        // Names that contain a colon are series that the recording rules define, not agent metrics.
+        let name = |c: char| !(c.is_ascii_lowercase() || c == '_' || c == ':');
+        let mut named = 0;
+        for word in [rules, dashboard].into_iter().flat_map(|text| text.split(name)) {
+            if word.strip_prefix("weft_").is_some_and(|rest| !rest.is_empty()) {
+                let is_listed = |end| documented.contains(&format!("`{word}{end}"));
+                assert!(is_listed('`') || is_listed('{'), "{word}");
+                named += 1;
+            }
+        }
+        assert!(named > 20, "found only {named} metric names");
+    }
+}

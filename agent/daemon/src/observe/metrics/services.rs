@@ -1,0 +1,320 @@
+//! Service metrics: backend states, traffic, and the state of the load-balancing rules.
+
+use std::{
+    collections::BTreeMap,
+    fmt,
+    sync::{Mutex, PoisonError},
+};
+
+use weft_control::cluster::Cluster;
+use weft_desired::{Counters, Frontend, NetworkServicesStatus, ServicesStatus};
+use weft_model::{CollectTree as _, Label, NetworkId, QualifiedName};
+use weft_vxlan::DataPlane;
+
+use super::{NO_LABELS, Writer};
+
+/// A network and a service name. The published ports of containers without a service share the
+/// empty name.
+type Key = (NetworkId, String);
+
+/// A point-in-time sample of the service metrics.
+#[derive(Debug)]
+pub(super) struct Reading {
+    /// The number of backends in each state, by service.
+    backends: BTreeMap<Key, BTreeMap<&'static str, usize>>,
+    /// The number of ready backends, by short service name and project.
+    projects: BTreeMap<(Key, String), usize>,
+    /// The number of backends that cannot serve, by service and reason.
+    unready: BTreeMap<(Key, &'static str), usize>,
+    /// The traffic that this host has load-balanced, by service.
+    traffic: BTreeMap<Key, Counters>,
+    status: ServicesStatus,
+}
+
+/// Per-service traffic totals since the agent started. They persist when frontends are removed.
+#[derive(Debug, Default)]
+pub(super) struct Traffic {
+    /// The counters of each frontend at the previous scrape.
+    last: BTreeMap<(NetworkId, Frontend), Counters>,
+    sums: BTreeMap<Key, Counters>,
+}
+
+impl Traffic {
+    /// Adds the increase of each frontend's counters to its service's totals.
+    fn count(&mut self, now: BTreeMap<(NetworkId, Frontend), (Key, Counters)>) {
+        let mut last = std::mem::take(&mut self.last);
+        for (at, (key, counters)) in now {
+            let before = last.remove(&at).unwrap_or_default();
+            // A counter that decreased belongs to a recreated frontend, which started from zero.
+            let is_same = counters.connections >= before.connections
+                && counters.requests.packets >= before.requests.packets
+                && counters.answers.packets >= before.answers.packets;
+            let before = if is_same { before } else { Counters::default() };
+            let sum = self.sums.entry(key).or_default();
+            sum.connections += counters.connections - before.connections;
+            for (sum, now, before) in [
+                (&mut sum.requests, counters.requests, before.requests),
+                (&mut sum.answers, counters.answers, before.answers),
+            ] {
+                sum.packets += now.packets - before.packets;
+                sum.bytes += now.bytes.saturating_sub(before.bytes);
+            }
+            self.last.insert(at, counters);
+        }
+    }
+
+    /// Returns the totals, after discarding those of services that `is_known` rejects.
+    fn of(&mut self, is_known: impl Fn(&Key) -> bool) -> BTreeMap<Key, Counters> {
+        self.sums.retain(|key, _| is_known(key));
+        self.sums.clone()
+    }
+}
+
+impl Reading {
+    pub(super) async fn take(
+        cluster: &Cluster,
+        plane: &DataPlane,
+        traffic: &Mutex<Traffic>,
+    ) -> Self {
+        let status = plane.status().borrow().services.clone();
+        let mut counted = BTreeMap::new();
+        for (id, network) in &status.networks {
+            let Some(applied) = network.applied.as_ref() else { continue };
+            // A network that was just removed no longer has counters.
+            let Ok(counters) = plane.counters(*id).await else { continue };
+            for (frontend, counters) in counters {
+                let Some(pool) = applied.frontends.get(&frontend) else { continue };
+                counted.insert((*id, frontend), (key(cluster, *id, &pool.service), counters));
+            }
+        }
+        let backends = backends(cluster);
+        let is_known = |key: &Key| {
+            backends.contains_key(key) || key.1.is_empty() && cluster.network(key.0).is_some()
+        };
+        let mut traffic = traffic.lock().unwrap_or_else(PoisonError::into_inner);
+        traffic.count(counted);
+        let traffic = traffic.of(is_known);
+        Self {
+            backends,
+            projects: ready_by_project(cluster),
+            unready: unready(cluster),
+            traffic,
+            status,
+        }
+    }
+
+    /// Writes all service metrics. `label` returns a network's metric label, or `None` if the
+    /// network has been removed.
+    pub(super) fn encode(
+        &self,
+        out: &mut Writer<'_, '_>,
+        label: impl Fn(NetworkId) -> Option<(&'static str, String)> + Copy,
+    ) -> fmt::Result {
+        let of = |(network, service): &Key| Some([label(*network)?, ("service", service.clone())]);
+        let backends = self.backends.iter().filter_map(|(key, states)| Some((of(key)?, states)));
+        let backends = backends.flat_map(|([network, service], states)| {
+            states.iter().map(move |(state, n)| {
+                ([network.clone(), service.clone(), ("state", (*state).to_owned())], *n)
+            })
+        });
+        out.gauges(
+            "service_backends",
+            "Service backends in the whole cluster, by state",
+            backends,
+        )?;
+        let projects = self.projects.iter().filter_map(|((key, project), n)| {
+            let [network, service] = of(key)?;
+            Some(([network, service, ("project", project.clone())], *n))
+        });
+        let help = "Ready backends in the whole cluster of each project's service";
+        out.gauges("project_ready_backends", help, projects)?;
+        let unready = self.unready.iter().filter_map(|((key, reason), n)| {
+            let [network, service] = of(key)?;
+            Some(([network, service, ("reason", (*reason).to_owned())], *n))
+        });
+        let help = "Service backends in the whole cluster that cannot serve, by reason";
+        out.gauges("service_unready_backends", help, unready)?;
+        let traffic: Vec<_> =
+            self.traffic.iter().filter_map(|(key, n)| Some((of(key)?, n))).collect();
+        let connections = traffic.iter().map(|(labels, n)| (labels.clone(), n.connections));
+        let help = "New connections to a service that this host load-balanced";
+        out.counters("service_connections", help, connections)?;
+        let bytes = traffic.iter().flat_map(|([network, service], n)| {
+            [("request", n.requests.bytes), ("answer", n.answers.bytes)].map(|(direction, n)| {
+                ([network.clone(), service.clone(), ("direction", direction.to_owned())], n)
+            })
+        });
+        out.counters(
+            "service_bytes",
+            "Bytes of service traffic that this host load-balanced",
+            bytes,
+        )?;
+        self.kernel(out, label)
+    }
+
+    fn kernel(
+        &self,
+        out: &mut Writer<'_, '_>,
+        label: impl Fn(NetworkId) -> Option<(&'static str, String)> + Copy,
+    ) -> fmt::Result {
+        let rows: Vec<_> = self
+            .status
+            .networks
+            .iter()
+            .filter_map(|(id, status)| Some(([label(*id)?], status)))
+            .collect();
+        let host = ([("network", String::new())], &self.status.host);
+        let each = |read: fn(&NetworkServicesStatus) -> u64| {
+            rows.iter().map(move |(labels, status)| (labels.clone(), read(status)))
+        };
+        out.counters(
+            "service_changes",
+            "Updates applied to the load-balancing rules",
+            each(|s| s.changes),
+        )?;
+        let repairs = each(|s| s.repairs).chain([(host.0.clone(), host.1.repairs)]);
+        out.counters(
+            "service_repairs",
+            "Repairs of load-balancing or published port rules that were changed outside weft",
+            repairs,
+        )?;
+        let failures = each(|s| s.failures).chain([(host.0, host.1.failures)]);
+        out.counters(
+            "service_failures",
+            "Failed attempts to apply load-balancing or published port rules",
+            failures,
+        )?;
+        let help = "UDP conntrack entries deleted because their backend was removed";
+        out.counters("service_forgotten_flows", help, each(|s| s.forgotten))?;
+        let lag = rows
+            .iter()
+            .filter_map(|(labels, status)| Some((labels.clone(), status.lag?.as_secs_f64())));
+        out.float_gauges(
+            "service_lag_seconds",
+            "Time taken to apply the last service change to the kernel",
+            lag,
+        )?;
+        let ports = [("open", host.1.open.len()), ("taken", host.1.taken.len())];
+        let ports = ports.map(|(state, n)| ([("state", state.to_owned())], n));
+        out.gauges(
+            "published_ports",
+            "Published ports on this host, by state (open, or taken by another process)",
+            ports,
+        )?;
+        let applied = i64::from(host.1.error.is_none());
+        out.gauges(
+            "published_in_force",
+            "Whether this host's published port rules are applied (1) or failed (0)",
+            [(NO_LABELS, applied)],
+        )
+    }
+}
+
+/// Counts each service's backends by state. Empty states are included, so that their series do not
+/// disappear.
+fn backends(cluster: &Cluster) -> BTreeMap<Key, BTreeMap<&'static str, usize>> {
+    let mut all = BTreeMap::new();
+    for network in cluster.networks() {
+        for service in cluster.services(network.id) {
+            let mut states: BTreeMap<_, _> =
+                STATES.into_iter().map(|state| (state, 0)).collect_tree();
+            for backend in service.backends() {
+                *states.entry(service.readiness(&backend).state()).or_default() += 1;
+            }
+            all.insert((network.id, service.name.as_service()), states);
+        }
+    }
+    all
+}
+
+/// A backend of both its project's service and one for all projects counts for the former.
+fn ready_by_project(cluster: &Cluster) -> BTreeMap<(Key, String), usize> {
+    let mut all = BTreeMap::new();
+    for service in cluster.networks().flat_map(|network| cluster.services(network.id)) {
+        let name = service.short_name();
+        for backend in service.backends() {
+            let Some(qualified) = QualifiedName::within(name, backend.endpoint) else { continue };
+            if cluster.service_for(backend.endpoint, name).is_some_and(|it| it.name == service.name)
+            {
+                let key = ((service.network, name.to_string()), qualified.project());
+                let is_ready = service.readiness(&backend).state() == "ready";
+                *all.entry(key).or_default() += usize::from(is_ready);
+            }
+        }
+    }
+    all
+}
+
+fn unready(cluster: &Cluster) -> BTreeMap<(Key, &'static str), usize> {
+    let mut all = BTreeMap::new();
+    for service in cluster.networks().flat_map(|network| cluster.services(network.id)) {
+        for reason in service.backends().filter_map(|it| service.readiness(&it).reason()) {
+            *all.entry(((service.network, service.name.as_service()), reason)).or_default() += 1;
+        }
+    }
+    all
+}
+
+const STATES: [&str; 6] = ["ready", "standby", "starting", "unhealthy", "draining", "unreachable"];
+
+/// Returns the metric key of a backend pool. A pool for a single container's port gets the empty
+/// name, because container names must not become labels.
+fn key(cluster: &Cluster, network: NetworkId, name: &Label) -> Key {
+    let known = cluster.service(network, name).map(|service| service.name.as_service());
+    (network, known.unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use weft_control::fixture::{Builder, network};
+    use weft_model::Protocol;
+
+    #[test]
+    fn totals_survive_frontend_removal() {
+        let app = network(1, "app").id;
+        let mut traffic = Traffic::default();
+        let mut connections = |counted: &[(u16, u64)]| {
+            let frontend = |port| {
+                let (ip, protocol) = ([10, 1, 0, 200].into(), Protocol::Tcp);
+                Frontend { ip, protocol, port: Some(port) }
+            };
+            let now = counted.iter().map(|&(port, connections)| {
+                let counters = Counters { connections, ..Counters::default() };
+                ((app, frontend(port)), ((app, "web".to_owned()), counters))
+            });
+            traffic.count(now.collect());
+            traffic.of(|_| true)[&(app, "web".to_owned())].connections
+        };
+        assert_eq!(connections(&[(80, 5)]), 5);
+        assert_eq!(connections(&[(80, 6), (81, 2)]), 8);
+        assert_eq!(connections(&[(81, 3)]), 9);
+        // The frontend on port 80 is recreated, and its counters restart from zero.
+        assert_eq!(connections(&[(80, 1), (81, 3)]), 10);
+        assert_eq!(connections(&[(80, 0), (81, 1)]), 11);
+        assert_eq!(connections(&[]), 11);
+    }
+
+    #[test]
+    fn all_backend_states_have_series() {
+        let app = network(1, "app");
+        let cluster = Builder::default()
+            .node(1)
+            .network(1, &app)
+            .endpoint(1, &app, "one", "10.1.0.8")
+            .change(1, |member| {
+                let mut endpoints = member.endpoints.get_mut(&app.id).unwrap().values_mut();
+                Arc::make_mut(endpoints.next().unwrap()).service = "web".parse().ok();
+            })
+            .build();
+        let all = backends(&cluster);
+        assert_eq!(all.len(), 1);
+        let states = &all[&(app.id, "web".to_owned())];
+        assert_eq!(states.len(), STATES.len());
+        assert_eq!((states["ready"], states["unhealthy"]), (1, 0));
+        let name = |text: &str| key(&cluster, app.id, &text.parse().unwrap()).1;
+        assert_eq!((name("web").as_str(), name("one").as_str()), ("web", ""));
+    }
+}

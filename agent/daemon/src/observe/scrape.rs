@@ -1,0 +1,431 @@
+//! Scrape targets for Prometheus HTTP service discovery: the agents, and every container that opts
+//! in with a label.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::{IpAddr, SocketAddr},
+};
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use weft_control::cluster::{Cluster, Placed, lookup};
+use weft_host::container::labels::{scrape_setting, scraped_ports};
+use weft_model::{
+    Capability, Endpoint, EndpointId, Label, Labels, Liveness, Member, Network, NetworkId,
+};
+
+/// A target group in the Prometheus HTTP service discovery format.
+#[derive(Clone, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
+pub struct TargetGroup {
+    /// The scrape address as `ADDRESS:PORT`. The list always has exactly one entry.
+    pub targets: Vec<String>,
+    pub labels: BTreeMap<String, String>,
+}
+
+/// A filter for scrape targets.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Selection {
+    /// Restricts the targets to containers on this network.
+    pub network: Option<NetworkId>,
+    pub role: Option<Role>,
+}
+
+/// The type of a scrape target.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, JsonSchema, PartialEq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Role {
+    Agent,
+    Container,
+}
+
+/// Returns the scrape targets: agents sorted by name, then opted-in containers sorted by network
+/// and name.
+///
+/// Targets on unreachable nodes stay in the list until the node leaves, because an alert on `up ==
+/// 0` needs the target to exist.
+pub fn targets(cluster: &Cluster, selection: Selection) -> Vec<TargetGroup> {
+    targets_via(cluster, selection, None)
+}
+
+/// Like [`targets`]. Also lists the agents that have no reachable listener, as targets at `relay`,
+/// the address of this agent's listener.
+pub(crate) fn targets_via(
+    cluster: &Cluster,
+    selection: Selection,
+    relay: Option<&str>,
+) -> Vec<TargetGroup> {
+    let mut groups = Vec::new();
+    if selection.role != Some(Role::Container) && selection.network.is_none() {
+        groups.extend(agents(cluster, relay));
+    }
+    if selection.role != Some(Role::Agent) {
+        let wanted = |network: &&Network| selection.network.is_none_or(|id| id == network.id);
+        let mut networks: Vec<&Network> =
+            cluster.networks().map(AsRef::as_ref).filter(wanted).collect();
+        networks.sort_by_key(|network| (&network.name, network.id));
+        groups.extend(networks.into_iter().flat_map(|network| containers(cluster, network)));
+    }
+    groups
+}
+
+fn agents(cluster: &Cluster, relay: Option<&str>) -> Vec<TargetGroup> {
+    let mut present: Vec<_> = cluster.members().collect();
+    present.sort_by_key(|member| (member.node.as_ref().map(|node| &node.name), member.id));
+    let group = |member: &Member| {
+        let node = member.node.as_ref()?;
+        let mut labels = BTreeMap::from([
+            (METRICS_PATH.into(), DEFAULT_PATH.into()),
+            (SCHEME.into(), "http".into()),
+            meta("role", "agent"),
+            meta("host", node.name.as_str()),
+            meta("host_state", host_state(cluster.is_alive(member.id))),
+            meta("version", &node.version),
+        ]);
+        // A stopped agent keeps a relayed target, which is down until the node is removed.
+        if let Some(address) = node.metrics.filter(|_| member.liveness != Liveness::Left) {
+            return Some(TargetGroup { targets: vec![address.to_string()], labels });
+        }
+        let relay = relay.filter(|_| node.supports(Capability::PeerMetrics))?;
+        // A path with the name stays valid when the host is replaced.
+        let (reference, instance) = match lookup::node(cluster, node.name.as_str()) {
+            Ok(_) => (node.name.to_string(), node.name.to_string()),
+            Err(_) => (member.id.short(), format!("{}-{}", node.name, member.id.short())),
+        };
+        labels.insert(METRICS_PATH.into(), format!("{DEFAULT_PATH}/{reference}"));
+        // `instance` defaults to the address, which all of these targets share.
+        labels.insert("instance".into(), instance);
+        Some(TargetGroup { targets: vec![relay.to_owned()], labels })
+    };
+    present.into_iter().filter_map(group).collect()
+}
+
+fn containers(cluster: &Cluster, network: &Network) -> Vec<TargetGroup> {
+    let mut services: BTreeMap<EndpointId, &Label> = BTreeMap::new();
+    for service in cluster.services(network.id) {
+        for backend in service.backends() {
+            services.entry(backend.endpoint.id).or_insert_with(|| service.short_name());
+        }
+    }
+    let mut enabled_endpoints: Vec<(Placed<'_>, ScrapeSettings, IpAddr)> = cluster
+        .endpoints(network.id)
+        .filter_map(|placed| {
+            Some((
+                placed,
+                ScrapeSettings::read(&placed.endpoint.labels)?,
+                placed.endpoint.ips().next()?,
+            ))
+        })
+        .collect();
+    enabled_endpoints.sort_by(|(one, ..), (other, ..)| {
+        let order = |placed: &Placed<'_>| (placed.endpoint.name.clone(), placed.endpoint.id);
+        order(one).cmp(&order(other))
+    });
+    let groups = |(placed, settings, ip): (Placed<'_>, ScrapeSettings, IpAddr)| {
+        let endpoint = placed.endpoint;
+        let mut labels = container_labels(endpoint);
+        labels.extend(settings.parameters.clone());
+        labels.extend([
+            (METRICS_PATH.into(), settings.path.clone()),
+            (SCHEME.into(), settings.scheme.into()),
+            meta("role", "container"),
+            meta("network", network.name.as_str()),
+            meta("host", &cluster.node_name(placed.node)),
+            meta("host_state", host_state(placed.alive)),
+            meta("container", endpoint.name.as_str()),
+            meta("endpoint", &endpoint.id.short()),
+        ]);
+        let implied = || services.get(&endpoint.id).copied();
+        if let Some(service) = endpoint.service.as_ref().or_else(implied) {
+            labels.extend([meta("service", service.as_str())]);
+        }
+        labels.extend(endpoint.project().map(|project| meta("project", &project)));
+        let is_only = settings.ports.len() == 1;
+        let group = move |port: u16| {
+            let instance = if is_only {
+                endpoint.name.to_string()
+            } else {
+                format!("{}:{port}", endpoint.name)
+            };
+            let mut labels = labels.clone();
+            labels.extend([meta("instance", &instance), meta("port", &port.to_string())]);
+            TargetGroup { targets: vec![SocketAddr::new(ip, port).to_string()], labels }
+        };
+        settings.ports.into_iter().map(group).collect::<Vec<_>>()
+    };
+    enabled_endpoints.into_iter().flat_map(groups).collect()
+}
+
+fn host_state(is_alive: bool) -> &'static str {
+    if is_alive { "alive" } else { "suspect" }
+}
+
+/// Converts a container's labels to Prometheus meta labels. If two keys map to the same name, the
+/// first wins.
+fn container_labels(endpoint: &Endpoint) -> BTreeMap<String, String> {
+    let mut labels = BTreeMap::new();
+    for (key, value) in &endpoint.labels {
+        let (name, value) = meta(&format!("label_{}", sanitized(key)), value);
+        labels.entry(name).or_insert(value);
+    }
+    labels
+}
+
+/// The scrape settings in a container's labels.
+#[derive(Clone, Debug, Eq, PartialEq)]
+struct ScrapeSettings {
+    /// The ports to scrape. Never empty.
+    ports: BTreeSet<u16>,
+    path: String,
+    /// The query string as `__param_*` labels, because Prometheus would escape a `?` in the path.
+    parameters: BTreeMap<String, String>,
+    scheme: &'static str,
+}
+
+impl ScrapeSettings {
+    /// Parses the `prometheus.io/*` or `weft.scrape.*` labels. Returns `None` if scraping is not
+    /// enabled or a setting is invalid.
+    fn read(labels: &Labels) -> Option<Self> {
+        let setting = |name| scrape_setting(labels, name);
+        let ports = scraped_ports(labels)?;
+        let scheme = if setting("scheme") == Some("https") { "https" } else { "http" };
+        let whole = setting("path").unwrap_or(DEFAULT_PATH);
+        let (path, query) = whole.split_once('?').unwrap_or((whole, ""));
+        let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
+        Some(Self { ports, path, parameters: parameters(query), scheme })
+    }
+}
+
+/// Converts a query string to `__param_*` labels, keeping the first value of each name.
+///
+/// Names that are not valid label names are skipped, because Prometheus would reject the whole
+/// target list.
+fn parameters(query: &str) -> BTreeMap<String, String> {
+    let mut parameters = BTreeMap::new();
+    for pair in query.split('&').filter(|pair| !pair.is_empty()) {
+        let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
+        let name = decoded(name);
+        if !name.is_empty() && sanitized(&name) == name {
+            parameters.entry(format!("__param_{name}")).or_insert_with(|| decoded(value));
+        }
+    }
+    parameters
+}
+
+/// Decodes a percent-encoded query component. Invalid escapes are kept unchanged.
+fn decoded(text: &str) -> String {
+    let mut bytes = Vec::with_capacity(text.len());
+    let mut rest = text.as_bytes();
+    while let [first, after @ ..] = rest {
+        let escaped = after.get(..2).filter(|_| *first == b'%');
+        let escaped = escaped.and_then(|digits| hex(digits[0]).zip(hex(digits[1])));
+        bytes.push(match (escaped, first) {
+            (Some((high, low)), _) => high << 4 | low,
+            (None, b'+') => b' ',
+            (None, other) => *other,
+        });
+        rest = if escaped.is_some() { &after[2..] } else { after };
+    }
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+fn hex(digit: u8) -> Option<u8> {
+    char::from(digit).to_digit(16).and_then(|value| u8::try_from(value).ok())
+}
+
+fn meta(name: &str, value: &str) -> (String, String) {
+    (format!("__meta_weft_{name}"), value.to_owned())
+}
+
+/// Replaces the characters that are invalid in a Prometheus label name with underscores.
+fn sanitized(name: &str) -> String {
+    name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect()
+}
+
+const METRICS_PATH: &str = "__metrics_path__";
+const SCHEME: &str = "__scheme__";
+const DEFAULT_PATH: &str = "/metrics";
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use weft_control::fixture::{Builder, network};
+    use weft_gossip::Member;
+
+    use super::*;
+
+    fn labelled(network: &Network, name: &str, pairs: &[(&str, &str)]) -> impl FnOnce(&mut Member) {
+        let (id, name) = (network.id, name.to_owned());
+        let pairs: Labels =
+            pairs.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect();
+        move |member| {
+            let mut endpoints = member.endpoints.get_mut(&id).unwrap().values_mut();
+            Arc::make_mut(endpoints.find(|endpoint| endpoint.name.as_str() == name).unwrap())
+                .labels = pairs;
+        }
+    }
+
+    fn built(liveness: Liveness) -> Cluster {
+        let (app, db) = (network(1, "app"), network(2, "db"));
+        let web = [
+            ("prometheus.io/scrape", "true"),
+            ("prometheus.io/port", "9100"),
+            ("prometheus.io/path", "stats"),
+            ("com.docker.compose.service", "web"),
+        ];
+        Builder::default()
+            .node(1)
+            .node(2)
+            .change_node(1, |node| node.metrics = "192.0.2.1:9480".parse().ok())
+            .change_node(2, |node| node.metrics = "192.0.2.2:9480".parse().ok())
+            .network(1, &app)
+            .network(1, &db)
+            .endpoint(2, &app, "web", "10.1.0.9")
+            .endpoint(1, &app, "mute", "10.1.0.8")
+            .endpoint(1, &db, "main", "10.2.0.8")
+            .change(2, labelled(&app, "web", &web))
+            .change(2, |member| {
+                let mut endpoints = member.endpoints.get_mut(&app.id).unwrap().values_mut();
+                Arc::make_mut(endpoints.next().unwrap()).service = "web".parse().ok();
+            })
+            .change(1, labelled(&db, "main", &[("weft.scrape", "true")]))
+            .change(2, |member| member.liveness = liveness)
+            .build()
+    }
+
+    #[test]
+    fn targets_include_agents_and_labelled_containers() {
+        let cluster = built(Liveness::Alive);
+        let all = targets(&cluster, Selection::default());
+        insta::assert_snapshot!(serde_json::to_string_pretty(&all).unwrap());
+        // The order is deterministic.
+        assert_eq!(targets(&built(Liveness::Alive), Selection::default()), all);
+
+        let chosen = |network: Option<&str>, role| -> Vec<String> {
+            let network = network.map(|name| cluster.find_network(name).unwrap().id);
+            let found = targets(&cluster, Selection { network, role });
+            found.into_iter().flat_map(|group| group.targets).collect()
+        };
+        assert_eq!(chosen(Some("db"), None), ["10.2.0.8:80"]);
+        assert_eq!(chosen(None, Some(Role::Agent)), ["192.0.2.1:9480", "192.0.2.2:9480"]);
+        assert_eq!(chosen(None, Some(Role::Container)), ["10.1.0.9:9100", "10.2.0.8:80"]);
+        assert!(chosen(Some("app"), Some(Role::Agent)).is_empty());
+    }
+
+    #[test]
+    fn agent_without_a_reachable_listener_is_relayed() {
+        let cluster = (1..=3).fold(Builder::default(), Builder::node);
+        let cluster = cluster.change_node(1, |node| node.metrics = "192.0.2.1:9480".parse().ok());
+        // An older agent cannot serve a relay, so its target would always be down.
+        let cluster = cluster.change_node(3, |node| node.capabilities = <_>::default()).build();
+        let found = targets_via(&cluster, Selection::default(), Some("localhost:9480"));
+        let shown = found.iter().map(|TargetGroup { targets, labels }| {
+            format!("{}{} {:?}", targets[0], labels[METRICS_PATH], labels.get("instance"))
+        });
+        assert_eq!(
+            shown.collect::<Vec<_>>(),
+            ["192.0.2.1:9480/metrics None", "localhost:9480/metrics/h2 Some(\"h2\")"]
+        );
+        assert_eq!(targets(&cluster, Selection::default()), found[..1]);
+    }
+
+    #[test]
+    fn nodes_with_one_name_are_separate_instances() {
+        let cluster = (1..=2).fold(Builder::default(), Builder::node);
+        let cluster = cluster.change_node(2, |node| node.name = "h1".parse().unwrap()).build();
+        let found = targets_via(&cluster, Selection::default(), Some("localhost:9480"));
+        let instances: Vec<_> = found.iter().map(|group| &group.labels["instance"]).collect();
+        assert_eq!(instances, ["h1-010101010101", "h1-020202020202"]);
+        assert_eq!(found[1].labels[METRICS_PATH], "/metrics/020202020202");
+    }
+
+    #[test]
+    fn stopped_agent_stays_a_target() {
+        let agents = Selection { network: None, role: Some(Role::Agent) };
+        let found = targets_via(&built(Liveness::Left), agents, Some("localhost:9480"));
+        assert_eq!(found[1].labels["instance"], "h2");
+    }
+
+    #[test]
+    fn suspect_node_keeps_targets_until_it_leaves() {
+        let found = |liveness| {
+            let found = targets(&built(liveness), Selection::default()).into_iter();
+            let state = |group: &TargetGroup| group.labels["__meta_weft_host_state"].clone();
+            found.map(|group| format!("{} {}", group.targets[0], state(&group))).collect::<Vec<_>>()
+        };
+        let own = ["192.0.2.1:9480 alive", "10.2.0.8:80 alive"];
+        let silent = ["192.0.2.2:9480 suspect", "10.1.0.9:9100 suspect"];
+        assert_eq!(found(Liveness::Suspect), [own[0], silent[0], silent[1], own[1]]);
+        assert_eq!(found(Liveness::Left), own);
+    }
+
+    #[test]
+    fn each_port_is_a_separate_target() {
+        let app = network(1, "app");
+        let labels = [("weft.scrape", "true"), ("weft.scrape.port", "9100, 9200"), ("ü.a", "x")];
+        let cluster = Builder::default()
+            .node(1)
+            .network(1, &app)
+            .endpoint(1, &app, "web", "10.1.0.8")
+            .change(1, labelled(&app, "web", &labels))
+            .build();
+        let found = targets(&cluster, Selection::default()).into_iter();
+        let shown = found.map(|group| {
+            assert_eq!(group.labels["__meta_weft_label___a"], "x");
+            format!("{} {}", group.targets[0], group.labels["__meta_weft_instance"])
+        });
+        assert_eq!(shown.collect::<Vec<_>>(), ["10.1.0.8:9100 web:9100", "10.1.0.8:9200 web:9200"]);
+    }
+
+    #[test]
+    fn query_string_becomes_param_labels() {
+        let labels = |path: &str| {
+            let pairs = [("weft.scrape", "true"), ("weft.scrape.path", path)];
+            let pairs = pairs.map(|(key, value)| (key.to_owned(), value.to_owned()));
+            let ScrapeSettings { path, parameters, .. } =
+                ScrapeSettings::read(&pairs.into()).unwrap();
+            let all = parameters.into_iter().map(|(name, value)| format!(" {name}={value:?}"));
+            path + &all.collect::<String>()
+        };
+        assert_eq!(
+            labels("/v1/sys/metrics?format=prometheus"),
+            "/v1/sys/metrics __param_format=\"prometheus\""
+        );
+        assert_eq!(
+            labels("a?x=1%2f2+3&x=4&flag&y=%"),
+            "/a __param_flag=\"\" __param_x=\"1/2 3\" __param_y=\"%\""
+        );
+        // Prometheus 2 rejects the whole target list if one label name is invalid.
+        assert_eq!(labels("/m?match[]=up"), "/m");
+    }
+
+    #[test]
+    fn settings_apply_defaults_and_reject_invalid_values() {
+        let read = |pairs: &[(&str, &str)]| {
+            let settings = ScrapeSettings::read(
+                &pairs.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect(),
+            );
+            settings.map(|settings| {
+                let ports: Vec<_> = settings.ports.iter().map(ToString::to_string).collect();
+                format!("{}://:{}{}", settings.scheme, ports.join(","), settings.path)
+            })
+        };
+        let asked = ("prometheus.io/scrape", "true");
+        for (pairs, expected) in [
+            (vec![asked], Some("http://:80/metrics")),
+            (vec![asked, ("prometheus.io/scheme", "https")], Some("https://:443/metrics")),
+            (vec![asked, ("weft.scrape.port", "81")], Some("http://:81/metrics")),
+            (vec![("weft.scrape.scrape", "true")], Some("http://:80/metrics")),
+            (vec![("prometheus.io/scrape", "yes")], None),
+            (vec![("prometheus.io/scrape", "false"), ("weft.scrape", "true")], None),
+            (vec![asked, ("prometheus.io/port", "81,82")], Some("http://:81,82/metrics")),
+            (vec![asked, ("prometheus.io/port", "81,")], None),
+            (vec![asked, ("prometheus.io/port", "0")], None),
+            (vec![asked, ("prometheus.io/port", "http")], None),
+            (vec![asked, ("prometheus.io/scheme", "ftp")], None),
+            (vec![("prometheus.io/port", "80")], None),
+        ] {
+            assert_eq!(read(&pairs).as_deref(), expected, "{pairs:?}");
+        }
+    }
+}

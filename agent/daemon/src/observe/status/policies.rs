@@ -1,0 +1,59 @@
+//! The status of network policies.
+
+use std::sync::Arc;
+
+use weft_api::types::PolicyStatus;
+use weft_control::{cluster::Cluster, projection::policies_of, refusal::Refusal};
+use weft_model::{Network, Selector};
+
+use super::{Report, find};
+
+impl Report {
+    /// Returns the policies of one network or of all networks, each with the number of packets it
+    /// has rejected on this host.
+    pub async fn policies(&self, network: Option<&str>) -> Result<Vec<PolicyStatus>, Refusal> {
+        let snapshot = self.snapshot();
+        let mut networks: Vec<&Arc<Network>> = match network {
+            Some(text) => vec![find(&snapshot.cluster, text)?],
+            None => snapshot.cluster.networks().collect(),
+        };
+        networks.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
+        let mut found = Vec::new();
+        for network in networks {
+            let policies = policy_statuses(&snapshot.cluster, network);
+            if policies.is_empty() {
+                continue;
+            }
+            // Ignore a failure to read the counters, because kernel errors are reported as
+            // findings.
+            let refused = self.plane.denied(network.id).await.unwrap_or_default();
+            found.extend(policies.into_iter().map(|status| PolicyStatus {
+                refused: refused.get(&status.name).copied().unwrap_or_default(),
+                ..status
+            }));
+        }
+        Ok(found)
+    }
+}
+
+/// Returns the policies of `network` with the endpoints that they match, but without packet counts.
+pub(crate) fn policy_statuses(cluster: &Cluster, network: &Network) -> Vec<PolicyStatus> {
+    let count = |selector: &Selector| {
+        let endpoints = cluster.endpoints(network.id);
+        let identities = endpoints.map(|placed| cluster.identity(placed.endpoint));
+        identities.filter(|identity| selector.matches(*identity).is_certain()).count()
+    };
+    let statuses = policies_of(cluster, network).into_iter().map(|(name, policy)| {
+        let rule = policy.rule();
+        PolicyStatus {
+            refused: 0,
+            sources: Some(count(&rule.from)),
+            destinations: rule.to().map(count),
+            name,
+            network: network.name.clone(),
+            network_id: network.id,
+            policy,
+        }
+    });
+    statuses.collect()
+}

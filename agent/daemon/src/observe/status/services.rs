@@ -1,0 +1,296 @@
+//! The status of services and published ports.
+
+mod part;
+
+use std::{collections::BTreeMap, net::IpAddr, sync::Arc};
+
+use weft_api::types::{
+    BackendStatus, PublicationStatus, PublishedPort, ServiceMode, ServiceStatus, TableStatus,
+};
+use weft_control::{
+    Snapshot,
+    cluster::{Backend, Readiness, ServiceView, lookup::Reference},
+    projection::{host_ports, is_local_only, places, source_in_force, weight},
+    refusal::Refusal,
+    request::ServiceKey,
+};
+use weft_desired::{HostPort, HostPublish, ServicesStatus};
+use weft_model::{Label, Network, PortRange, Publication, QualifiedName};
+
+use self::part::Part;
+use super::{Report, find};
+use crate::observe::{
+    causes::{PortHolder, explain},
+    label,
+};
+
+impl Report {
+    /// Returns the services of all networks, sorted by network and name.
+    pub fn services(&self) -> Vec<ServiceStatus> {
+        self.list_services(false)
+    }
+
+    /// Lists the services. With `by_project`, each project that shares a name has its own entry.
+    pub(crate) fn list_services(&self, by_project: bool) -> Vec<ServiceStatus> {
+        let snapshot = self.snapshot();
+        let balance = self.plane.status().borrow().services.clone();
+        let mut networks: Vec<&Arc<Network>> = snapshot.cluster.networks().collect();
+        networks.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
+        let reading = Reading { snapshot: &snapshot, balance: &balance };
+        let of_network = |network| {
+            let parts = Part::all(&reading.snapshot.cluster, network, by_project);
+            parts.into_iter().map(|part| reading.service(&part))
+        };
+        networks.into_iter().flat_map(|network| of_network(network.id)).collect()
+    }
+
+    /// Returns a service like [`service`](Self::service), adding each backend's current connection
+    /// count.
+    pub async fn service_with_connections(
+        &self,
+        name: &Label,
+        network: Option<&str>,
+    ) -> Result<ServiceStatus, Refusal> {
+        let mut service = self.service(name, network)?;
+        // The counts stay unknown if this host has no frontends for the network, or conntrack
+        // cannot be read.
+        let Ok(connections) = self.plane.connections(service.network_id).await else {
+            return Ok(service);
+        };
+        let status = self.plane.status().borrow().services.clone();
+        let applied = status.networks.get(&service.network_id);
+        let Some(applied) = applied.and_then(|status| status.applied.clone()) else {
+            return Ok(service);
+        };
+        let whole = QualifiedName::of_record(name).filter(|_| service.mode == ServiceMode::Implied);
+        let name = whole.as_ref().map_or(name, |it| &it.service);
+        let own = connections.iter().filter(|(frontend, _)| {
+            applied.frontends.get(frontend).is_some_and(|pool| pool.service == *name)
+        });
+        let mut counts: BTreeMap<IpAddr, u64> = BTreeMap::new();
+        for (backend, count) in own.flat_map(|(_, backends)| backends) {
+            *counts.entry(backend.ip()).or_default() += count;
+        }
+        for backend in &mut service.backends {
+            let of_backend = backend.addresses.iter().filter_map(|ip| counts.get(ip));
+            backend.connections = Some(of_backend.sum());
+        }
+        Ok(service)
+    }
+
+    /// Returns the service `name`. Without `network`, the name must be unique across networks.
+    pub fn service(&self, name: &Label, network: Option<&str>) -> Result<ServiceStatus, Refusal> {
+        let snapshot = self.snapshot();
+        let cluster = &snapshot.cluster;
+        let mut found: Vec<Part<'_>> = match network {
+            Some(text) => Part::find(cluster, find(cluster, text)?.id, name).into_iter().collect(),
+            None => cluster.networks().filter_map(|n| Part::find(cluster, n.id, name)).collect(),
+        };
+        // A project's containers are often on several networks, of which one declares the service.
+        if found.iter().any(|part| part.whole.scope().is_some()) {
+            found.retain(|part| part.whole.scope().is_some());
+        }
+        let name = name.as_service();
+        let balance = self.plane.status().borrow().services.clone();
+        let reading = Reading { snapshot: &snapshot, balance: &balance };
+        match found.as_slice() {
+            [service] => Ok(reading.service(service)),
+            [] => Err(Refusal::missing(format!(
+                "service {name} not found{}; run `weft service ls` to list services",
+                network.map(|network| format!(" on network {network}")).unwrap_or_default()
+            ))),
+            several => {
+                let names = several.iter().filter_map(|part| cluster.network(part.whole.network));
+                let names: Vec<_> = names.map(|network| network.name.to_string()).collect();
+                Err(Refusal::conflict(
+                    "network",
+                    format!(
+                        "service {name} exists on several networks ({}); select one with --network",
+                        names.join(", ")
+                    ),
+                ))
+            }
+        }
+    }
+
+    /// Returns the reconciliation status of the load-balancing and published port rules.
+    pub(super) fn service_tables(&self) -> Vec<TableStatus> {
+        let status = self.plane.status().borrow().services.clone();
+        let cluster = &self.snapshot().cluster;
+        let networks = status.networks.iter().map(|(id, status)| TableStatus {
+            table: "services".into(),
+            network: cluster.network(*id).map(|network| network.name.clone()),
+            operations: status.changes,
+            drift_repaired: status.repairs,
+            lag_ms: status.lag.map_or(0.0, |lag| lag.as_secs_f64() * 1e3),
+            error: status.error.clone(),
+        });
+        let host = &status.host;
+        let published = TableStatus {
+            table: "publish".into(),
+            network: None,
+            operations: u64::try_from(host.open.len()).unwrap_or(u64::MAX),
+            drift_repaired: host.repairs,
+            lag_ms: 0.0,
+            error: host.error.clone(),
+        };
+        let is_used = host.applied.as_ref().is_some_and(|ports| **ports != HostPublish::default());
+        networks.chain(is_used.then_some(published)).collect()
+    }
+
+    /// Returns the status of the service that `key` identifies.
+    pub fn service_of(&self, key: &ServiceKey) -> Result<ServiceStatus, Refusal> {
+        self.service(&key.name, Some(&key.network.to_string()))
+    }
+
+    /// Returns the host ports that are forwarded to the local endpoints matching `endpoint`,
+    /// including the published ports of services that those endpoints back.
+    pub fn ports(&self, endpoint: &str) -> Result<Vec<PublishedPort>, Refusal> {
+        let snapshot = self.snapshot();
+        let wanted = Reference::new(endpoint);
+        let here = snapshot.state.endpoints.by_id.values();
+        let here: Vec<_> =
+            here.filter(|local| wanted.matches(&local.endpoint.name, local.endpoint.id)).collect();
+        if here.is_empty() {
+            return Err(Refusal::missing(format!(
+                "endpoint {endpoint} not found on this host; run `weft ps` to list endpoints"
+            )));
+        }
+        let taken = self.plane.status().borrow().services.host.taken.clone();
+        let mut ports = Vec::new();
+        for local in here {
+            // Omit ports that forward nothing: those of an address family that the network lacks,
+            // and those that another process is using.
+            let network = snapshot.cluster.network(local.endpoint.network);
+            let is_open = |at: &HostPort| {
+                network.is_some_and(|network| network.pool(at.family).is_some())
+                    && !taken.contains_key(at)
+            };
+            let mut add = |port: PublishedPort| {
+                let at = host_ports(port.host_ip, port.protocol, port.host_port).filter(is_open);
+                ports.extend(at.map(|at| PublishedPort { host_ip: Some(at.address()), ..port }));
+            };
+            local.ports.iter().copied().for_each(&mut add);
+            for service in snapshot.cluster.services(local.endpoint.network) {
+                let published = service.published().filter(|its| {
+                    service.backends_of(its).any(|backend| backend.endpoint.id == local.endpoint.id)
+                });
+                for its @ &Publication { host_ip, protocol, .. } in published {
+                    for (host_port, container_port) in its.pairs() {
+                        add(PublishedPort { host_ip, host_port, container_port, protocol });
+                    }
+                }
+            }
+        }
+        ports
+            .sort_by_key(|port| (port.container_port, port.protocol, port.host_port, port.host_ip));
+        ports.dedup();
+        Ok(ports)
+    }
+}
+
+/// The inputs from which service status is computed.
+#[derive(Clone, Copy)]
+struct Reading<'a> {
+    snapshot: &'a Snapshot,
+    balance: &'a ServicesStatus,
+}
+
+impl Reading<'_> {
+    fn service(&self, part: &Part<'_>) -> ServiceStatus {
+        let (cluster, service) = (&self.snapshot.cluster, &part.whole);
+        let network =
+            cluster.network(service.network).expect("a service belongs to a known network");
+        let (definition, record) = (part.definition(), part.record());
+        let of_labels = || part.backends().map(|backend| backend.prefer()).max();
+        let prefer = definition.map(|definition| definition.prefer).or_else(of_labels);
+        let check = match definition {
+            Some(definition) => definition.check.as_ref(),
+            None => part.backends().find_map(|backend| service.check(&backend)),
+        };
+        // A port that another service has taken is listed, because clients send the list back.
+        let published: Vec<_> = match definition {
+            Some(definition) => definition.published.iter().collect(),
+            None => part.label_ports().collect(),
+        };
+        ServiceStatus {
+            name: part.name.clone(),
+            network: network.name.clone(),
+            network_id: network.id,
+            mode: match definition {
+                None => ServiceMode::Implied,
+                Some(definition) if definition.vips.is_empty() => ServiceMode::Dnsrr,
+                Some(_) => ServiceMode::Vip,
+            },
+            from_labels: service.is_from_labels(),
+            vips: definition.map_or_else(Vec::new, |_| service.vips.to_vec()),
+            ports: definition.map_or_else(Vec::new, |definition| definition.ports.clone()),
+            spread: definition.map(|definition| definition.spread).unwrap_or_default(),
+            prefer: prefer.unwrap_or_default(),
+            affinity: definition.and_then(|definition| definition.affinity),
+            check: check.cloned(),
+            reset_after: definition.and_then(|definition| definition.reset_after),
+            published: published.into_iter().map(|its| self.publication(service, its)).collect(),
+            labels: definition.map(|definition| definition.user_labels()).unwrap_or_default(),
+            backends: part.backends().map(|backend| self.backend(service, &backend)).collect(),
+            revision: record.map_or(0, |record| record.revision),
+            writer: record.map(|record| label(cluster, record.writer)),
+        }
+    }
+
+    fn backend<'a>(&self, service: &ServiceView<'a>, backend: &Backend<'a>) -> BackendStatus {
+        let endpoint = backend.endpoint;
+        let (readiness, share) = (service.readiness(backend), service.share(backend));
+        BackendStatus {
+            id: endpoint.id,
+            name: endpoint.name.clone(),
+            node: label(&self.snapshot.cluster, backend.node),
+            node_id: backend.node,
+            addresses: endpoint.ips().collect(),
+            state: readiness.state().into(),
+            reason: match (readiness, explain(readiness)) {
+                (Readiness::Ready, _) if share < 100 => {
+                    Some(format!("slow start, at {share}% of its weight"))
+                }
+                (_, Some(reason)) if backend.state.is_ready() => Some(format!(
+                    "{reason}; the Docker API gives it no address, but the service's name and ports use it"
+                )),
+                (_, reason) => reason.map(str::to_owned),
+            },
+            weight: if backend.state.is_ready() { weight(endpoint) } else { 0 },
+            connections: None,
+        }
+    }
+
+    fn publication(&self, service: &ServiceView<'_>, its: &Publication) -> PublicationStatus {
+        let (in_force, reason) = source_in_force(service, its);
+        PublicationStatus { publication: *its, in_force, reason, here: self.here(service, its) }
+    }
+
+    /// Describes whether a published port is open on this host, and if not, why.
+    fn here(&self, service: &ServiceView<'_>, its: &Publication) -> String {
+        if let Some((_, Some(holder))) = service.declared_ports().find(|(port, _)| *port == its) {
+            let port = format!("port {}", PortRange::of(its));
+            return format!(
+                "closed: {}",
+                PortHolder::service(&self.snapshot.cluster, holder).has(port)
+            );
+        }
+        let host = &self.balance.host;
+        let ports: Vec<HostPort> = places(its).collect();
+        if let Some((port, owner)) =
+            ports.iter().find_map(|port| Some((port, host.taken.get(port)?)))
+        {
+            return PortHolder::Process(owner).has(port);
+        }
+        let is_backed = service.backends_of(its).any(|backend| backend.node == self.snapshot.me);
+        match ports.iter().any(|port| host.open.contains(port)) {
+            true => "open".into(),
+            false if is_local_only(its) && !is_backed => "closed: no backend on this host".into(),
+            false => match &host.error {
+                Some(error) => format!("not open: {error}"),
+                None => "not open yet".into(),
+            },
+        }
+    }
+}

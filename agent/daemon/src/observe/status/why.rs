@@ -1,0 +1,231 @@
+//! `weft why`: lists the records of a DNS name, the reason why any is hidden, and the answer on
+//! each network.
+
+use std::collections::BTreeMap;
+
+use weft_api::types::{NameRecord, NetworkAnswer, Why};
+use weft_control::{Snapshot, cluster::BackendState, refusal::Refusal};
+use weft_dns::{Directory, Entry, Resolution, would_answer};
+use weft_model::{
+    CollectTree as _, DnsName, Endpoint, EndpointId, Liveness, Member, Network, QualifiedName,
+};
+
+use super::{Report, relative_name};
+use crate::observe::label;
+
+impl Report {
+    /// Explains how `name` resolves on each network.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `name` is not a valid DNS name.
+    pub fn why(&self, name: &str) -> Result<Why, Refusal> {
+        let query: DnsName =
+            name.parse().map_err(|error| Refusal::field("name", format!("{error}")))?;
+        let (snapshot, directory) = (self.snapshot(), self.names.borrow().clone());
+        let mut networks: Vec<_> = snapshot.cluster.networks().collect();
+        networks.sort_by(|a, b| (&a.name, a.id).cmp(&(&b.name, b.id)));
+        let mut why = Why { name: name.to_owned(), records: Vec::new(), answers: Vec::new() };
+        for network in networks {
+            let inside = relative_name(&query, network, &self.domain);
+            why.records.extend(records(&snapshot, &directory, network, inside));
+            let response = would_answer(&directory, network.id, name);
+            let response = response.map_err(|error| Refusal::field("name", error.to_string()))?;
+            why.answers.push(answer(network, response));
+        }
+        Ok(why)
+    }
+}
+
+fn answer(network: &Network, Resolution { code, addresses }: Resolution) -> NetworkAnswer {
+    let instead = match code.as_str() {
+        _ if !addresses.is_empty() => None,
+        "NOERROR" => Some("the name exists but has no address (NOERROR)"),
+        "NXDOMAIN" => Some("the name does not exist (NXDOMAIN)"),
+        "forwarded" => Some("not a cluster name; forwarded to the upstream DNS servers"),
+        "waits" => Some("the query is held until the agent has more information"),
+        _ => Some("refused"),
+    };
+    NetworkAnswer { network: network.name.clone(), addresses, instead: instead.map(str::to_owned) }
+}
+
+/// Returns every service and container on `network` that has `name`, including those hidden from
+/// DNS.
+fn records(
+    snapshot: &Snapshot,
+    directory: &Directory,
+    network: &Network,
+    name: &str,
+) -> Vec<NameRecord> {
+    let cluster = &snapshot.cluster;
+    let bare = name.strip_prefix("tasks.").unwrap_or(name);
+    let service = QualifiedName::parse_record_name(bare)
+        .ok()
+        .and_then(|name| cluster.service(network.id, &name));
+    let definition = service.and_then(|service| service.definition());
+    let states: BTreeMap<EndpointId, &BackendState> = service
+        .into_iter()
+        .flat_map(|service| service.backends().map(|backend| (backend.endpoint.id, backend.state)))
+        .collect_tree();
+    let (mut found, qualified) = (Vec::new(), weft_control::cluster::lookup::Reference::new(bare));
+    if let Some((service, definition)) = service.zip(definition) {
+        let writer = service.record.map_or(snapshot.me, |record| record.writer);
+        let missing = definition.vips.len() > service.vips.len();
+        found.push(NameRecord {
+            network: network.name.clone(),
+            kind: "service".into(),
+            owner: service.short_name().clone(),
+            node: label(cluster, writer),
+            addresses: definition.vips.iter().map(|grant| grant.ip).collect(),
+            hidden: missing.then(|| {
+                "its VIP is not confirmed by the owner of the address block, or is in use elsewhere".to_owned()
+            }),
+        });
+    }
+    for member in cluster.members() {
+        let endpoints = member.endpoints.get(&network.id).into_iter().flat_map(|all| all.values());
+        for endpoint in endpoints {
+            let by_name = Entry::endpoint(endpoint).names.iter().any(|own| own.as_str() == name)
+                || qualified.is_service_of(endpoint);
+            let state = states.get(&endpoint.id).copied();
+            if !by_name
+                && state.is_none()
+                && endpoint.service.as_ref().is_none_or(|s| s.as_str() != bare)
+            {
+                continue;
+            }
+            let own_name = by_name && state.is_none();
+            let hidden = excluded(snapshot, network, member, endpoint)
+                .or_else(|| not_ready(state))
+                .or_else(|| {
+                    let taken = own_name && definition.is_some() && bare == name;
+                    taken.then(|| {
+                        format!("the declared service {bare} takes precedence for this name")
+                    })
+                })
+                .or_else(|| unreachable(directory, network, endpoint));
+            found.push(NameRecord {
+                network: network.name.clone(),
+                kind: "container".into(),
+                owner: endpoint.name.clone(),
+                node: label(cluster, member.id),
+                addresses: endpoint.ips().collect(),
+                hidden,
+            });
+        }
+    }
+    found
+}
+
+/// Returns the reason why an endpoint is excluded from the cluster view: a network conflict, an
+/// unreachable node or an unconfirmed address.
+fn excluded(
+    snapshot: &Snapshot,
+    network: &Network,
+    member: &Member,
+    endpoint: &Endpoint,
+) -> Option<String> {
+    let cluster = &snapshot.cluster;
+    let node = cluster.node_name(member.id);
+    if let Some(other) = cluster.conflict(network.id) {
+        return Some(format!(
+            "its network is disabled because network {} has the same name or VNI",
+            other.id.short()
+        ));
+    }
+    match member.liveness {
+        Liveness::Alive => {}
+        Liveness::Suspect => return Some(format!("node {node} is unreachable")),
+        Liveness::Left => return Some(format!("node {node} has left the cluster")),
+    }
+    let mut confirmed = cluster.endpoints(network.id);
+    let counts = confirmed.any(|its| its.node == member.id && its.endpoint.id == endpoint.id);
+    (!counts)
+        .then(|| format!("the owner of its address block has not delegated the address to {node}"))
+}
+
+fn not_ready(state: Option<&BackendState>) -> Option<String> {
+    match state? {
+        BackendState::Ready => None,
+        BackendState::Unhealthy(reason) => Some(format!("its health check is failing: {reason}")),
+        BackendState::Starting => Some("its health check has not passed yet".into()),
+        BackendState::Draining => Some("the container is drained".into()),
+        BackendState::Unreachable => Some("its node is unreachable".into()),
+        BackendState::Standby => Some("it is a standby, and another backend is active".into()),
+    }
+}
+
+/// Returns a reason if DNS withholds the endpoint because this host has no forwarding entry for it
+/// yet.
+fn unreachable(directory: &Directory, network: &Network, endpoint: &Endpoint) -> Option<String> {
+    let own = endpoint.id.short();
+    let response = would_answer(
+        directory,
+        network.id,
+        &format!("{own}.{}.{}", network.name, directory.domain()),
+    );
+    let answered = response.is_ok_and(|response| !response.addresses.is_empty());
+    (!answered).then(|| {
+        "this host has no forwarding entry for it yet; run `weft status` for the cause".to_owned()
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use weft_control::{
+        fixture::{Builder, network, node_id},
+        projection::{Kernel, NamesProjection},
+        state::LocalState,
+    };
+
+    use super::*;
+
+    /// Returns the node and the hiding reason of each record of `name` on network `app`.
+    fn hidden(cluster: Builder, name: &str) -> Vec<(String, Option<String>)> {
+        let snapshot = Snapshot {
+            me: node_id(1),
+            cluster: Arc::new(cluster.build()),
+            state: Arc::new(LocalState::default()),
+            warming_up: false,
+            disk_failure: None,
+            unpublished: [].into(),
+            disconnected: BTreeMap::new(),
+        };
+        let status = weft_vxlan::Status::default();
+        let kernel = Kernel { data_plane: &status, warming_up: false };
+        let mut names = NamesProjection::new("weft.internal".parse().unwrap());
+        let directory = names.directory(snapshot.me, &snapshot.cluster, &snapshot.state, kernel);
+        let found = records(&snapshot, &directory, &network(1, "app"), name).into_iter();
+        found.map(|record| (record.node.to_string(), record.hidden)).collect()
+    }
+
+    #[test]
+    fn hidden_records_have_a_reason() {
+        let app = network(1, "app");
+        let cluster = || {
+            let both = Builder::default().node(1).node(2).network(1, &app);
+            both.endpoint(1, &app, "web", "10.1.0.8").endpoint(2, &app, "web", "10.1.0.9")
+        };
+        let nothing = |node: &str| (node.to_owned(), None);
+        assert_eq!(hidden(cluster(), "web"), [nothing("h1"), nothing("h2")]);
+        assert_eq!(hidden(cluster(), "other"), []);
+
+        let silent = cluster().change(2, |member| member.liveness = Liveness::Suspect);
+        let found = hidden(silent, "web");
+        assert_eq!(found[0], nothing("h1"));
+        assert_eq!(found[1].1.as_deref(), Some("node h2 is unreachable"));
+
+        // The block owner has since delegated the addresses to another node.
+        let lent = cluster().change(1, |member| {
+            let registers = member.loans.values_mut();
+            registers
+                .flat_map(|its| Arc::make_mut(its).loans.values_mut())
+                .for_each(|loan| loan.to = node_id(3));
+        });
+        for (_, why) in hidden(lent, "web") {
+            assert!(why.as_ref().is_some_and(|why| why.contains("not delegated")), "{why:?}");
+        }
+    }
+}

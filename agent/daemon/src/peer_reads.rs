@@ -1,0 +1,82 @@
+//! Serves other members' requests to this node's API. Apart from drains, they are read-only.
+
+use std::{path::PathBuf, sync::Arc};
+
+use axum::http::Uri;
+use serde_json::Value;
+use weft_api::client::Client;
+use weft_gossip::quic::{Read, Reading};
+use weft_model::Chain;
+
+use super::peer_drains;
+
+/// The API paths that other members may request. None of them changes state.
+const READABLE: [&str; 14] = [
+    "/v1/status",
+    "/v1/findings/local",
+    "/v1/nodes",
+    "/v1/networks",
+    "/v1/endpoints",
+    "/v1/services",
+    "/v1/events",
+    "/v1/flows/local",
+    "/v1/look",
+    "/v1/underlay",
+    "/v1/ping",
+    "/v1/trace",
+    "/v1/traffic",
+    "/v1/docker/wait",
+];
+
+/// The one readable path whose response is not JSON.
+pub(crate) const METRICS: &str = "/metrics";
+
+/// The end of the error for any other path. It is the same in every release.
+pub(crate) const NOT_READABLE: &str = "is not available to other nodes";
+
+/// Returns a handler that serves other members' reads and drains from the local API socket.
+pub fn reader(socket: PathBuf) -> Read {
+    Arc::new(move |path: String| -> Reading {
+        let client = Client::new(&socket);
+        Box::pin(async move {
+            if let Some(request) = path.strip_prefix(peer_drains::PREFIX) {
+                return peer_drains::serve(&client, request).await;
+            }
+            if path == METRICS {
+                let read = client.forward(METRICS).await;
+                let (status, _, body) = read.map_err(|error| Chain(&error).to_string())?;
+                let text = String::from_utf8_lossy(&body).into_owned();
+                return if status.is_success() { Ok(text) } else { Err(text) };
+            }
+            let uri: Uri = path.parse().map_err(|_| "invalid request path".to_owned())?;
+            if !READABLE.contains(&uri.path()) || uri.authority().is_some() {
+                return Err(format!("{} {NOT_READABLE}", uri.path()));
+            }
+            let read = client.get::<Value>(&path).await;
+            read.map(|value| value.to_string()).map_err(|error| Chain(&error).to_string())
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn peers_can_read_only_allowed_paths() {
+        let read = reader("/nonexistent/weft.sock".into());
+        for path in
+            ["/v1/tokens", "/v1/flows", "/v1/status/../tokens", "http://h/v1/status", "\n", ""]
+        {
+            let refused = read(path.to_owned()).await.unwrap_err();
+            assert!(
+                refused.contains("other nodes") || refused.contains("invalid request path"),
+                "{refused}"
+            );
+        }
+        let stop = read(r#"drain {"stop":{"target":"web"}}"#.to_owned()).await;
+        assert_eq!(stop.unwrap_err(), "invalid drain request");
+        let tried = read("/v1/status?a=b".to_owned()).await.unwrap_err();
+        assert!(tried.contains("weft.sock") || tried.contains("cluster"), "{tried}");
+    }
+}

@@ -1,0 +1,69 @@
+use axum::extract::{Path, State};
+use schemars::JsonSchema;
+use serde::Deserialize;
+use weft_api::types::{CreatePolicy, PolicyStatus};
+use weft_control::{
+    apply::{Batch, Change},
+    refusal::{Refusal, RefusalKind},
+};
+use weft_model::Label;
+
+use super::{
+    super::server::routes::routes, Answer, Api, Body, Created, Json, NetworkParam, Params, Refused,
+    name_refusals,
+};
+
+routes! { Api;
+    "/v1/policies": get policies;
+    "/v1/policies/batch": post change_policies;
+    "/v1/networks/{network}/policies": post add_policy;
+    "/v1/networks/{network}/policies/{policy}": delete remove_policy;
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct OwnerParam {
+    /// A suffix for the policy's name, by which the client recognises its own policies.
+    owner: Option<Label>,
+}
+
+async fn policies(
+    State(api): State<Api>,
+    Params(NetworkParam { network }): Params<NetworkParam>,
+) -> Answer<Vec<PolicyStatus>> {
+    Ok(Json(api.report.policies(network.as_deref()).await?))
+}
+
+async fn add_policy(
+    State(api): State<Api>,
+    Path(network): Path<String>,
+    Params(OwnerParam { owner }): Params<OwnerParam>,
+    Body(CreatePolicy(policy)): Body<CreatePolicy>,
+) -> Result<Created<Label>, Refused> {
+    Ok(Created(match owner {
+        Some(owner) => api.control.add_owned_policy(network, policy, owner).await?,
+        None => {
+            name_refusals::keep_names(&api, &network, &policy).await?;
+            api.control.add_policy(network, policy).await?
+        }
+    }))
+}
+
+async fn change_policies(
+    State(api): State<Api>,
+    Body(changes): Body<Vec<Change>>,
+) -> Answer<usize> {
+    let why = "the first change must add or remove a policy";
+    let batch = Batch::first_of(&changes)
+        .ok_or_else(|| Refusal::new(RefusalKind::Invalid, why.to_owned()))?;
+    Ok(Json(api.control.change_policies(batch).await?))
+}
+
+async fn remove_policy(
+    State(api): State<Api>,
+    Path((network, policy)): Path<(String, String)>,
+) -> Answer<()> {
+    let name = weft_model::parse::name(&policy)
+        .map_err(|error| Refusal::field("policy", format!("{error}")))?;
+    Ok(Json(api.control.remove_policy(network, name).await?))
+}

@@ -1,0 +1,65 @@
+//! Describes causes of lost packets for which there is evidence. Findings and diagnostics share
+//! these texts.
+
+use weft_desired::{Detour, FirewallRule, HostRoute};
+use weft_model::command;
+
+/// The evidence for a cause, and the action that removes it.
+#[derive(Debug)]
+pub struct Cause {
+    pub evidence: String,
+    pub remedy: String,
+}
+
+impl Cause {
+    /// Describes a path that carries pings but no TCP. `interface` leads to the `hosts`.
+    pub fn lost_tcp(hosts: &str, interface: Option<&str>) -> Self {
+        let interface = interface.unwrap_or("INTERFACE");
+        Self {
+            evidence: format!(
+                "pings pass between this host and {hosts} inside VXLAN, but TCP packets are lost"
+            ),
+            remedy: format!(
+                "some network cards corrupt the checksums inside VXLAN, so try `{}` on this \
+                 host, and the same for the interface of {hosts}; if that does not help, look \
+                 for a device between the hosts that inspects VXLAN",
+                command!("ethtool -K {} tx off", interface)
+            ),
+        }
+    }
+
+    /// Describes the policy routing of `packets`, if `route` has any. `selector` matches them in an
+    /// `ip rule` command.
+    pub fn detour(packets: &str, route: &HostRoute, selector: &str, is_ipv6: bool) -> Option<Self> {
+        let Detour { table, usual, priority } = route.detour.as_ref()?;
+        let effect = match table.zip(route.interface.as_ref()) {
+            Some((table, interface)) => {
+                format!("sends {packets} through {interface} (table {table}) instead of {usual}")
+            }
+            None => format!("rejects {packets}, which the main table sends through {usual}"),
+        };
+        let (ip, priority) = (if is_ipv6 { "ip -6" } else { "ip" }, priority.saturating_sub(1));
+        Some(Self {
+            evidence: format!("policy routing {effect}"),
+            remedy: format!(
+                "unless that is intended, run `{ip} rule add priority {priority} {selector} lookup \
+                 main`, or exclude the traffic in the settings of the VPN that added the rule"
+            ),
+        })
+    }
+
+    /// Describes a rule of the host's firewall that drops all of `traffic`.
+    pub fn firewall(traffic: &str, rule: &FirewallRule) -> Self {
+        let FirewallRule { table, chain, rule, delete } = rule;
+        Self {
+            evidence: format!("{rule} of chain {chain} in {table} drops {traffic}"),
+            remedy: match delete {
+                Some(delete) => format!(
+                    "delete the rule with `{delete}` and from the firewall's configuration, or \
+                     accept the traffic before it"
+                ),
+                None => format!("add a rule to that firewall that accepts {traffic}"),
+            },
+        }
+    }
+}

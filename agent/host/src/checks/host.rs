@@ -1,0 +1,79 @@
+//! Checks the host's kernel, ports, firewall, underlay and DNS servers. These checks do not need a
+//! running agent.
+
+use std::{
+    collections::BTreeSet,
+    net::{Ipv4Addr, UdpSocket},
+};
+
+use weft_model::Chain;
+use weft_vxlan::{Namespace, Preflight, Underlay};
+
+use super::{
+    Steps,
+    firewall::{self, ClusterPorts, list},
+};
+use crate::config::Config;
+
+/// Runs all host checks, blocking for up to a few seconds. If the agent is `running`, it holds the
+/// UDP ports, so the port check is skipped.
+pub fn examine(steps: &mut Steps, config: &Config, running: bool) {
+    let Preflight { required: missing, optional } = Preflight::run();
+    for what in &missing {
+        steps.failed(
+            "kernel",
+            format!("{} not available: {}", what.feature, what.reason),
+            what.remedy,
+        );
+    }
+    if missing.is_empty() {
+        steps.passed("kernel", "the kernel supports all required features");
+    }
+    for what in optional {
+        steps.unknown("optional", what.to_string());
+    }
+    let ports = ClusterPorts::of(config);
+    if !running {
+        check_ports_free(steps, &ports.used);
+    }
+    firewall::check(steps, config, &ports);
+    underlay(steps, config);
+    super::resolvers::check(steps, config);
+}
+
+/// Checks that no other process is using the UDP ports.
+fn check_ports_free(steps: &mut Steps, ports: &BTreeSet<u16>) {
+    let bound = |port: &u16| UdpSocket::bind((Ipv4Addr::UNSPECIFIED, *port));
+    let taken: Vec<String> =
+        ports.iter().filter_map(|port| Some(format!("{port} ({})", bound(port).err()?))).collect();
+    if taken.is_empty() {
+        steps.passed("ports", format!("UDP ports {} are free", list(ports)))
+    } else {
+        steps.failed(
+            "ports",
+            format!("cannot bind UDP ports: {}", taken.join(", ")),
+            "run `ss -lunp` to find the process that uses them and stop it, or configure the \
+             same alternative ports on all hosts",
+        )
+    }
+}
+
+/// Checks that this host has an underlay address to advertise.
+fn underlay(steps: &mut Steps, config: &Config) {
+    let found = Namespace::current().map_err(|error| Chain(&error).to_string()).and_then(|host| {
+        let found = crate::underlay_address::current(config, &host);
+        let found = found.and_then(|ip| Ok((ip, Underlay::of(ip.into(), &[], &host)?)));
+        found.map_err(|error| Chain(&error).to_string())
+    });
+    match found {
+        Ok((vtep, underlay)) => {
+            steps.passed(
+                "underlay",
+                format!("this host's underlay address is {vtep}, MTU {}", underlay.mtu),
+            );
+        }
+        Err(why) => {
+            steps.failed("underlay", why, "pass one of this host's addresses with --advertise")
+        }
+    }
+}

@@ -1,0 +1,6 @@
+//! The names, labels and volumes of containers.
+
+pub mod naming;
+pub mod volumes;
+pub mod labels;
+pub mod bandwidth;

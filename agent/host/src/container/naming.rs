@@ -1,0 +1,244 @@
+//! Derives an endpoint's name, aliases and service from a container's name, ID and labels. Performs
+//! no I/O.
+
+use std::mem;
+
+use weft_control::limits::MAX_FIELD_BYTES;
+use weft_model::{DnsName, InvalidName, Label, Labels, parse};
+
+use super::labels;
+
+pub const PROJECT: &str = "com.docker.compose.project";
+pub const SERVICE: &str = "com.docker.compose.service";
+pub const ONE_OFF: &str = "com.docker.compose.oneoff";
+const CONTAINER_NUMBER: &str = "com.docker.compose.container-number";
+const STACK: &str = "com.docker.stack.namespace";
+const SWARM_SERVICE: &str = "com.docker.swarm.service.name";
+
+/// The DNS names of an endpoint.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Names {
+    pub name: Label,
+    pub aliases: Vec<DnsName>,
+    pub service: Option<Label>,
+}
+
+impl Names {
+    /// Names a container by `name`, or by its ID if it has no name. A name that is not a valid DNS
+    /// label, because it has dots or more than 63 characters, becomes an alias of the ID.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `name` cannot be used as a DNS name.
+    pub fn of(name: Option<&str>, id: &str) -> Result<Self, InvalidName> {
+        let plain = |name| Self { name, aliases: Vec::new(), service: None };
+        match name.map(|name| (name, name.parse::<Label>())) {
+            None => Ok(plain(of_id(id))),
+            Some((_, Ok(label))) => Ok(plain(label)),
+            Some((name, Err(_))) => {
+                Ok(Self { aliases: vec![DnsName::askable(name)?], ..plain(of_id(id)) })
+            }
+        }
+    }
+
+    /// Adds aliases, skipping duplicates and the short container ID that engines add automatically.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an alias is not a valid DNS name.
+    pub fn with_aliases<'a>(
+        mut self,
+        aliases: impl IntoIterator<Item = &'a String>,
+        id: &str,
+    ) -> Result<Self, InvalidName> {
+        for text in aliases {
+            let alias = DnsName::askable(text)?;
+            let own = alias.as_str() == self.name.as_str() || self.aliases.contains(&alias);
+            if !own && Some(text.as_str()) != id.get(..SHORT) {
+                self.aliases.push(alias);
+            }
+        }
+        Ok(self)
+    }
+}
+
+/// A container's service membership.
+pub struct Service {
+    pub name: Option<Label>,
+    /// Additional DNS names of the service, such as `SERVICE.PROJECT`.
+    pub others: Vec<String>,
+}
+
+impl Service {
+    /// Derives the service from container labels. Swarm names a stack's service `STACK_SERVICE`,
+    /// while the stack file calls it `SERVICE`. The label `weft.service` overrides both.
+    pub fn of(labels: &Labels) -> Self {
+        let of_swarm = labels.get(SWARM_SERVICE).map(|whole| match labels.get(STACK) {
+            Some(stack) => {
+                let inner = whole.strip_prefix(stack.as_str()).and_then(|s| s.strip_prefix('_'));
+                (inner.unwrap_or(whole), Some(stack), Some(whole.clone()))
+            }
+            None => (whole.as_str(), None, None),
+        });
+        let of_compose =
+            || labels.get(SERVICE).map(|name| (name.as_str(), labels.get(PROJECT), None));
+        let own = labels::service(labels);
+        let Some((name, project, whole)) = of_swarm.or_else(of_compose) else {
+            return Self { name: own, others: Vec::new() };
+        };
+        let project = project.filter(|_| !is_one_off(labels));
+        let qualified = project.map(|project| format!("{name}.{project}"));
+        let others = qualified.into_iter().chain(whole).collect();
+        Self { name: own.or_else(|| name.parse().ok()), others }
+    }
+}
+
+/// Returns whether `docker compose run` started the container.
+pub fn is_one_off(labels: &Labels) -> bool {
+    labels.get(ONE_OFF).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+}
+
+/// Returns the service of a plugin's endpoint, and adds `SERVICE.PROJECT` to its `aliases`.
+///
+/// Compose gives each replica its service's name, and labels that it never puts on an image.
+/// Without those, the Compose labels come from the image, and do not count.
+pub fn join_service(name: &Label, aliases: &mut Vec<DnsName>, labels: &Labels) -> Option<Label> {
+    let is_own = |it: &DnsName| it.as_str() == name.as_str() || aliases.contains(it);
+    let of_compose = labels.get(SERVICE).and_then(|it| DnsName::askable(it).ok());
+    let is_replica = [CONTAINER_NUMBER, ONE_OFF].iter().any(|key| labels.contains_key(*key));
+    if !of_compose.is_some_and(|it| is_replica && is_own(&it) || is_one_off(labels)) {
+        return labels::service(labels);
+    }
+    let service = Service::of(labels);
+    for alias in service.others.iter().filter_map(|it| DnsName::askable(it).ok()) {
+        let length: usize = aliases.iter().chain([&alias]).map(|it| it.as_str().len()).sum();
+        if !aliases.contains(&alias) && length <= MAX_FIELD_BYTES {
+            aliases.push(alias);
+        }
+    }
+    service.name
+}
+
+/// Renames a container to its ID after a name conflict on this host. Conflicts occur because each
+/// engine checks only its own containers and treats names as case-sensitive. The original name
+/// becomes an alias and resolves to both containers.
+pub fn use_id(name: &mut Label, aliases: &mut Vec<DnsName>, id: &str) {
+    let unique = if *name == of_id(id) { Label::unique(id) } else { of_id(id) };
+    aliases.insert(0, mem::replace(name, unique).into());
+}
+
+/// Parses the name of a network. A name with dots is converted like a container engine's.
+///
+/// # Errors
+///
+/// Fails unless the name consists of valid DNS labels.
+pub fn network_name(text: &str) -> Result<Label, InvalidName> {
+    let text = parse::trim(text);
+    let is_valid = text.split('.').all(|part| part.parse::<Label>().is_ok());
+    if is_valid { Ok(Label::standing_for(text)) } else { text.parse() }
+}
+
+/// The number of hexadecimal digits in a short container ID.
+const SHORT: usize = 12;
+const DIGITS: usize = 64;
+
+/// Derives a stable DNS label from a container ID. A trailing run of 64 hexadecimal digits is
+/// shortened to 12, and any prefix is kept.
+fn of_id(id: &str) -> Label {
+    let start = id.trim_end_matches(|c: char| c.is_ascii_hexdigit()).len();
+    let short = if id.len() - start == DIGITS { &id[..start + SHORT] } else { id };
+    Label::standing_for(short)
+}
+
+/// Returns the subject of a finding about an endpoint.
+pub fn subject(name: &Label, network: &Label) -> String {
+    format!("container {name} in network {network}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ID: &str = "2b66a0af3096c5c8f6e1d3a94b4f4a8a2b66a0af3096c5c8f6e1d3a94b4f4a8a";
+
+    fn names(name: Option<&str>, aliases: &[&str]) -> (String, Vec<String>) {
+        let aliases: Vec<String> = aliases.iter().map(ToString::to_string).collect();
+        let names = Names::of(name, ID).unwrap().with_aliases(&aliases, ID).unwrap();
+        (names.name.to_string(), names.aliases.iter().map(ToString::to_string).collect())
+    }
+
+    #[test]
+    fn short_id_is_only_a_fallback_name() {
+        assert_eq!(names(Some("c1"), &["al1", "2b66a0af3096"]), ("c1".into(), vec!["al1".into()]));
+        assert_eq!(names(None, &[]), ("2b66a0af3096".into(), vec![]));
+        assert_eq!(names(Some("web.1"), &[]), ("2b66a0af3096".into(), vec!["web.1".into()]));
+    }
+
+    #[test]
+    fn unusual_engine_names_are_accepted() {
+        assert_eq!(names(Some("job-"), &[]).0, "job-");
+        assert_eq!(names(Some("Web_"), &["web_"]), ("web_".into(), vec![]));
+        let long = format!("runner-{}", "x".repeat(70));
+        assert_eq!(names(Some(&long), &[&long]), ("2b66a0af3096".into(), vec![long[..63].into()]));
+    }
+
+    #[test]
+    fn similar_ids_get_distinct_names() {
+        let name = |id: &str| Names::of(None, id).unwrap().name.to_string();
+        assert_eq!(name("default-ct1"), "default-ct1");
+        assert_eq!(name("default-frontend-production-2"), "default-frontend-production-2");
+        assert_eq!(name(&format!("default-{ID}")), "default-2b66a0af3096");
+        for odd in ["a.b", "_x", "0.", &"é".repeat(40), &"x-".repeat(40)] {
+            assert_eq!(name(odd), name(odd));
+            assert_ne!(name(odd), name(&format!("{odd}1")));
+        }
+    }
+
+    #[test]
+    fn conflicting_name_becomes_alias() {
+        for (name, id, unique) in [("web", ID, "2b66a0af3096"), ("ct1", "ct1", "ct1-")] {
+            let (mut label, mut aliases) = (name.parse().unwrap(), vec!["www".parse().unwrap()]);
+            use_id(&mut label, &mut aliases, id);
+            assert!(label.as_str().starts_with(unique) && label.as_str() != name, "{label}");
+            assert_eq!(aliases, [name.parse().unwrap(), "www".parse().unwrap()]);
+        }
+    }
+
+    #[test]
+    fn compose_labels_name_the_service_unless_inherited() {
+        let number = (CONTAINER_NUMBER, "1");
+        for (name, given, extra, service, expected) in [
+            ("shop-web-1", &["web"][..], (ONE_OFF, "False"), Some("web"), &["web", "web.shop"][..]),
+            ("shop-web-1", &["web", "web.shop"], number, Some("web"), &["web", "web.shop"]),
+            ("web", &[], (ONE_OFF, "False"), Some("web"), &["web.shop"]),
+            ("job", &[], (ONE_OFF, "True"), Some("web"), &[]),
+            ("other", &[], number, None, &[]),
+            ("web", &[], ("a", "b"), None, &[]),
+            ("other", &[], ("weft.service", "www"), Some("www"), &[]),
+        ] {
+            let labels = [(PROJECT, "shop"), (SERVICE, "web"), extra];
+            let labels =
+                Labels::from(labels.map(|(key, value)| (key.to_owned(), value.to_owned())));
+            let mut aliases: Vec<DnsName> = given.iter().map(|it| it.parse().unwrap()).collect();
+            let found = join_service(&name.parse().unwrap(), &mut aliases, &labels);
+            assert_eq!(found.as_ref().map(Label::as_str), service, "{name} {extra:?}");
+            assert_eq!(Vec::from_iter(aliases.iter().map(DnsName::as_str)), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn network_name_may_have_dots() {
+        assert_eq!(network_name(" App ").unwrap().as_str(), "app");
+        assert_eq!(network_name("shop.example").unwrap(), Label::standing_for("shop.example"));
+        for invalid in ["", ".", "a..b", "a.", "a.b c", "10.0.0.0/24"] {
+            assert!(network_name(invalid).is_err(), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn invalid_dns_names_are_rejected() {
+        assert!(Names::of(Some("a b"), ID).is_err());
+        let aliases = ["a b".to_owned()];
+        assert!(Names::of(None, ID).unwrap().with_aliases(&aliases, ID).is_err());
+    }
+}

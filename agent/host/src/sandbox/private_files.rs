@@ -1,0 +1,176 @@
+//! Mounts a container's own files, such as `/etc/resolv.conf`, over the host's, and keeps them
+//! mounted.
+//!
+//! When the host deletes or replaces a file, the kernel removes the mounts on it from all other
+//! mount namespaces (`mount_namespaces(7)`). A watcher process therefore stays in the container's
+//! mount namespace and mounts the files again. A private copy or overlay of `/etc` would need no
+//! watcher, but the container would miss the host's other changes, such as renewed certificates.
+
+use std::{
+    env,
+    fs::{self, File, Permissions},
+    io::{self, Write as _},
+    os::{
+        fd::{AsFd as _, AsRawFd as _, RawFd},
+        unix::{
+            fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _},
+            process::CommandExt as _,
+        },
+    },
+    path::{Path, PathBuf},
+    process::{Command, ExitCode, Stdio},
+};
+
+use nix::{
+    errno::Errno,
+    fcntl::{FcntlArg, FdFlag, OFlag, fcntl},
+    mount::{MsFlags, mount},
+    poll::{PollFd, PollFlags, poll},
+    sys::prctl,
+    unistd,
+};
+use weft_vxlan::Namespace;
+
+use super::error::SandboxError;
+
+/// The name under which the weft binary runs as the watcher.
+pub const WATCHER: &str = "weft-run-files";
+
+/// The interval in milliseconds between checks without a mount event. Renaming a mount point and
+/// the exit of the container cause no event.
+const CHECK_INTERVAL_MS: u16 = 1000;
+/// The interval in milliseconds between attempts to mount over a file that the host has deleted.
+const RETRY_INTERVAL_MS: u16 = 100;
+
+/// A file that is mounted over one of the host's.
+#[derive(Debug)]
+pub struct PrivateFile {
+    target: PathBuf,
+    /// The mounted file, which has no other name.
+    file: File,
+}
+
+impl PrivateFile {
+    /// Mounts a file with `text` over `target`, in this process's mount namespace only. If the host
+    /// has no such file, creates an empty one as the mount point.
+    pub fn create(target: &str, text: &str) -> Result<Self, SandboxError> {
+        let failed = |source| SandboxError::Cover { target: target.to_owned(), source };
+        if fs::symlink_metadata(target).is_err() {
+            let empty = File::options().create(true).append(true).open(target).map_err(failed)?;
+            empty.set_permissions(Permissions::from_mode(0o644)).map_err(failed)?;
+        }
+        Self::mount(Path::new(target), text.as_bytes()).map_err(failed)
+    }
+
+    fn mount(target: &Path, content: &[u8]) -> io::Result<Self> {
+        // Mount on a symlink itself, because the file that it names may be missing or replaced.
+        let mount_point = open_path(target)?;
+        let source = PathBuf::from(format!("/run/weft-{:032x}", rand::random::<u128>()));
+        let mut file = File::options().write(true).create_new(true).mode(0o600).open(&source)?;
+        let mut fill_and_mount = || -> io::Result<()> {
+            file.write_all(content)?;
+            // The command may drop its privileges, and the umask may be strict.
+            file.set_permissions(Permissions::from_mode(0o644))?;
+            let (none, mount_point) = (None::<&str>, path_of(mount_point.as_raw_fd()));
+            Ok(mount(Some(&source), &mount_point, none, MsFlags::MS_BIND, none)?)
+        };
+        let mounted = fill_and_mount();
+        fs::remove_file(&source)?;
+        mounted.map(|()| Self { target: target.into(), file })
+    }
+
+    /// Mounts the file's current content again if the mount is gone.
+    fn restore(&mut self) -> io::Result<()> {
+        let directory = self.target.parent().unwrap_or(&self.target);
+        if mount_id(&open_path(&self.target)?)? == mount_id(&File::open(directory)?)? {
+            *self = Self::mount(&self.target, &fs::read(path_of(self.file.as_raw_fd()))?)?;
+        }
+        Ok(())
+    }
+}
+
+/// Starts a watcher that keeps `files` mounted while any process uses this mount namespace. It runs
+/// in the network namespace `host`, so that it does not keep the container's namespace alive.
+pub fn keep_mounted(files: &[PrivateFile], host: &Namespace) -> anyhow::Result<()> {
+    let mut command = Command::new("/proc/self/exe");
+    command.arg0(WATCHER).arg(std::process::id().to_string());
+    for PrivateFile { target, file } in files {
+        fcntl(file, FcntlArg::F_SETFD(FdFlag::empty()))?;
+        command.arg(format!("{}={}", file.as_raw_fd(), target.display()));
+    }
+    command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
+    let status = host.run(|| anyhow::Ok(command.status()?))?;
+    anyhow::ensure!(status.success(), "{WATCHER} failed with {status}");
+    Ok(())
+}
+
+/// Runs the watcher. Its arguments are the container's process ID, then `FD=TARGET` for each file.
+pub fn run_watcher() -> ExitCode {
+    if watch().is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn watch() -> io::Result<()> {
+    let mut arguments = env::args().skip(1);
+    let mut user = Path::new("/proc").join(arguments.next().ok_or(io::ErrorKind::InvalidInput)?);
+    let inherited: Vec<RawFd> = fs::read_dir("/proc/self/fd")?
+        .flatten()
+        // The descriptor of this directory listing is closed before the list is used.
+        .filter(|entry| !entry.path().read_link().is_ok_and(|to| to.ends_with("fd")))
+        .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
+        .collect();
+    let reopen = |argument: String| -> io::Result<PrivateFile> {
+        let (fd, target) = argument.split_once('=').ok_or(io::ErrorKind::InvalidInput)?;
+        let file = File::open(path_of(fd.parse().map_err(io::Error::other)?))?;
+        Ok(PrivateFile { target: target.into(), file })
+    };
+    let mut files = arguments.map(reopen).collect::<io::Result<Vec<_>>>()?;
+    // The caller of `weft run` may wait for the command to close a pipe or release a lock.
+    inherited.into_iter().filter(|fd| *fd > 2).try_for_each(unistd::close)?;
+    let mounts = File::open("/proc/self/mountinfo")?;
+    let namespace = mount_namespace(Path::new("/proc/self")).ok_or(io::ErrorKind::NotFound)?;
+    prctl::set_name(c"weft-run-files")?;
+    // The command must not find a child process that it did not start.
+    unistd::daemon(false, true)?;
+
+    let own = Path::new("/proc").join(std::process::id().to_string());
+    let is_user = |process: &Path| process != own && mount_namespace(process) == Some(namespace);
+    loop {
+        let failures = files.iter_mut().filter_map(|file| file.restore().err()).count();
+        let timeout = if failures == 0 { CHECK_INTERVAL_MS } else { RETRY_INTERVAL_MS };
+        match poll(&mut [PollFd::new(mounts.as_fd(), PollFlags::POLLPRI)], timeout) {
+            Ok(_) | Err(Errno::EINTR) => {}
+            Err(errno) => return Err(errno.into()),
+        }
+        // A command that daemonises leaves other processes in the namespace.
+        if !is_user(&user) {
+            let processes = fs::read_dir("/proc")?.flatten().filter(|entry| {
+                entry.file_name().to_str().is_some_and(|name| name.parse::<u32>().is_ok())
+            });
+            match processes.map(|entry| entry.path()).find(|process| is_user(process)) {
+                Some(other) => user = other,
+                None => return Ok(()),
+            }
+        }
+    }
+}
+
+/// Returns the inode number of the mount namespace of the process with the given `/proc` directory.
+fn mount_namespace(process: &Path) -> Option<u64> {
+    Some(fs::metadata(process.join("ns/mnt")).ok()?.ino())
+}
+
+/// Opens `path` without following a final symlink.
+fn open_path(path: &Path) -> io::Result<File> {
+    File::options().read(true).custom_flags((OFlag::O_PATH | OFlag::O_NOFOLLOW).bits()).open(path)
+}
+
+fn path_of(fd: RawFd) -> PathBuf {
+    format!("/proc/self/fd/{fd}").into()
+}
+
+/// Returns the ID of the mount that contains `file` (`proc_pid_fdinfo(5)`).
+fn mount_id(file: &File) -> io::Result<String> {
+    let info = fs::read_to_string(format!("/proc/self/fdinfo/{}", file.as_raw_fd()))?;
+    let id = info.lines().find_map(|line| line.strip_prefix("mnt_id:"));
+    Ok(id.ok_or(io::ErrorKind::InvalidData)?.to_owned())
+}

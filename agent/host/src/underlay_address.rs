@@ -1,0 +1,172 @@
+//! Selects this host's underlay address, and a replacement if that address disappears.
+
+mod selection;
+
+use std::{
+    io,
+    net::{IpAddr, SocketAddr},
+    path::Path,
+};
+
+use anyhow::Context as _;
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use weft_model::{Chain, VtepAddr};
+use weft_storage::{FileError, StateFile};
+use weft_vxlan::{
+    HostAddress, Namespace, NetlinkError, Underlay, UnderlayError, advertise_address,
+    host_addresses, successor,
+};
+
+pub use self::selection::{Origin, Selection};
+use crate::{
+    advertise::{Advertise, AdvertiseOption, Selector},
+    config::{AGENT_PORT, Config},
+};
+
+/// The last known underlay address. Its interface and subnet are searched for a replacement.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub struct LastAddress {
+    pub ip: IpAddr,
+    pub interface: String,
+    pub subnet: IpNet,
+    /// `None` if version 0.1 stored the address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub origin: Option<Origin>,
+    /// Whether the interface had no other global address of this family.
+    #[serde(default)]
+    pub sole: bool,
+    /// The underlay MTU in bytes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub mtu: Option<u32>,
+}
+
+impl LastAddress {
+    pub fn new(ip: IpAddr, underlay: &Underlay) -> Self {
+        Self {
+            ip,
+            interface: underlay.ifname.clone(),
+            subnet: underlay.subnet,
+            origin: None,
+            sole: false,
+            mtu: Some(underlay.mtu),
+        }
+    }
+
+    /// Describes `address`, which is one of the host's `addresses`.
+    pub fn of(address: &HostAddress, origin: Origin, addresses: &[HostAddress]) -> Self {
+        let is_sibling = |other: &HostAddress| {
+            let is_comparable = other.is_global && other.ip.is_ipv4() == address.ip.is_ipv4();
+            is_comparable && other.interface == address.interface && other.ip != address.ip
+        };
+        Self {
+            ip: address.ip,
+            interface: address.interface.clone(),
+            subnet: address.subnet,
+            origin: Some(origin),
+            sole: !addresses.iter().any(is_sibling),
+            mtu: None,
+        }
+    }
+
+    /// Loads the address that a previous run of the agent stored, if any.
+    pub fn load(state_dir: &Path) -> Result<Option<Self>, io::Error> {
+        Self::file(state_dir).load().map_err(io::Error::other)
+    }
+
+    /// Stores the address for the next start of the agent.
+    pub fn save(&self, state_dir: &Path) -> Result<(), FileError> {
+        Self::file(state_dir).write(self)
+    }
+
+    pub fn file(state_dir: &Path) -> StateFile<Self> {
+        StateFile::new(state_dir.join("underlay.json"))
+    }
+
+    /// Returns the address that replaces a detected address after it has disappeared from the host.
+    /// The result may be on any interface.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the host's addresses cannot be read.
+    pub fn successor(&self, host: &Namespace) -> Result<Option<IpAddr>, UnderlayError> {
+        Ok(successor(&self.interface, self.subnet, host)?.map(VtepAddr::ip))
+    }
+}
+
+/// Returns the agent's local address and its selection: from the configuration, else from
+/// `weft init` or `weft join`, else detected.
+pub fn configured(config: &Config, host: &Namespace) -> anyhow::Result<(SocketAddr, Selection)> {
+    let remedy = "cannot load the value of --advertise; delete the file and set `advertise` in the \
+                  configuration";
+    let stored = AdvertiseOption::load(&config.state_dir).context(remedy)?;
+    Ok(resolve(config, stored, host)?)
+}
+
+/// Returns the local address that the agent would use. Ignores an unreadable state directory.
+pub(crate) fn current(config: &Config, host: &Namespace) -> Result<IpAddr, UnderlayError> {
+    let stored = AdvertiseOption::load(&config.state_dir).ok().flatten();
+    Ok(resolve(config, stored, host)?.1.ip)
+}
+
+fn resolve(
+    config: &Config,
+    stored: Option<AdvertiseOption>,
+    host: &Namespace,
+) -> Result<(SocketAddr, Selection), UnderlayError> {
+    let port = config.listen.map(|listen| listen.port()).or_else(|| stored?.port);
+    let selector = config.advertise.map(Selector::Address).or(config.selector);
+    let selection = select(selector.or_else(|| Some(stored?.selector)), &config.state_dir, host)?;
+    Ok((SocketAddr::new(selection.ip, port.unwrap_or(AGENT_PORT)), selection))
+}
+
+/// Selects the local underlay address at startup, as [`Selection`] describes. Without `requested`,
+/// returns the source address of the default route.
+///
+/// # Errors
+///
+/// Fails if the host has no suitable address, or its addresses cannot be read.
+pub fn choose(
+    requested: Option<IpAddr>,
+    state_dir: &Path,
+    host: &Namespace,
+) -> Result<IpAddr, UnderlayError> {
+    Ok(select(requested.map(Selector::Address), state_dir, host)?.ip)
+}
+
+fn select(
+    selector: Option<Selector>,
+    state_dir: &Path,
+    host: &Namespace,
+) -> Result<Selection, UnderlayError> {
+    let last = LastAddress::file(state_dir).load_or_relearn();
+    let detect = || Ok(advertise_address(host)?.ip());
+    Selection::new(selector, last.as_ref(), &host_addresses(host)?, detect)
+}
+
+/// Returns the address on this host that `selector` matches now.
+pub fn locate(selector: Selector) -> Result<LastAddress, UnderlayError> {
+    let host = Namespace::current().map_err(NetlinkError::from)?;
+    let addresses = host_addresses(&host)?;
+    let found = selection::matching(selector, None, &addresses);
+    let found = found.ok_or_else(|| UnderlayError::NoMatch(selector.to_string()))?;
+    Ok(LastAddress::of(found, Origin::Chosen(selector), &addresses))
+}
+
+impl AdvertiseOption {
+    /// Parses the option, and rejects an interface or subnet in which this host has no address.
+    pub fn parse_local(text: &str) -> Result<Self, String> {
+        let option: Self = text.parse()?;
+        option.address().map_err(|error| Chain(&error).to_string())?;
+        Ok(option)
+    }
+
+    /// Returns the address that the option currently stands for.
+    pub fn address(self) -> Result<Advertise, UnderlayError> {
+        let ip = match self.selector {
+            Selector::Address(ip) => ip,
+            Selector::Interface(_) | Selector::Subnet(_) => locate(self.selector)?.ip,
+        };
+        Ok(Advertise { ip, port: self.port })
+    }
+}

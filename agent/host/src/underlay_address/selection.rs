@@ -1,0 +1,248 @@
+//! The rules that map the operator's choice to one of the host's addresses.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use ipnet::Ipv4Net;
+use serde::{Deserialize, Serialize};
+use weft_model::InterfaceName;
+use weft_vxlan::{HostAddress, InterfaceKind, UnderlayError};
+
+use super::LastAddress;
+use crate::advertise::Selector;
+
+/// This host's underlay addresses.
+///
+/// A chosen address is replaced only within its subnet or interface. Otherwise it stays selected
+/// while it is missing, because any other interface may be untrusted. A chosen address that the host
+/// never had is its public address, if the host appears to be behind NAT.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub struct Selection {
+    /// The operator's choice, if any.
+    pub selector: Option<Selector>,
+    /// The address to which the agent's sockets and VXLAN devices are bound.
+    pub ip: IpAddr,
+    pub origin: Origin,
+    /// The configured address that a NAT translates to `ip`.
+    pub public: Option<IpAddr>,
+}
+
+/// The reason why an address is the underlay address.
+#[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Origin {
+    Detected,
+    Chosen(Selector),
+}
+
+impl Selection {
+    /// Selects among the host's `addresses`. `detect` returns the address to use if the operator has
+    /// chosen no local one.
+    pub fn new(
+        selector: Option<Selector>,
+        last: Option<&LastAddress>,
+        addresses: &[HostAddress],
+        detect: impl FnOnce() -> Result<IpAddr, UnderlayError>,
+    ) -> Result<Self, UnderlayError> {
+        let detected = |ip, public| Self { selector, ip, origin: Origin::Detected, public };
+        let Some(choice) = selector else { return Ok(detected(detect()?, None)) };
+        let chosen = |ip| Self { selector, ip, origin: Origin::Chosen(choice), public: None };
+        let previous = last.filter(|last| stood_for(last, choice));
+        if let Some(found) = matching(choice, previous, addresses) {
+            return Ok(chosen(found.ip));
+        }
+        let Selector::Address(requested) = choice else {
+            let missing = || UnderlayError::NoMatch(choice.to_string());
+            return previous.map(|last| chosen(last.ip)).ok_or_else(missing);
+        };
+        if let Some(last) = previous {
+            return Ok(chosen(replacement(last, addresses).unwrap_or(last.ip)));
+        }
+        let kept = last.filter(|last| {
+            !matches!(last.origin, Some(Origin::Chosen(_))) && find(last.ip, addresses).is_some()
+        });
+        let local = kept.map(|last| last.ip).or_else(|| detect().ok());
+        match (local.filter(|local| may_translate(requested, *local, addresses)), kept) {
+            (Some(local), _) => Ok(detected(local, Some(requested))),
+            // Version 0.1 had replaced the requested address. Keep the host reachable.
+            (None, Some(last)) if last.origin.is_none() => Ok(chosen(last.ip)),
+            (None, _) => Err(UnderlayError::NoSuchAddress { vtep: requested.into() }),
+        }
+    }
+
+    /// Returns the interface that VXLAN packets must not leave: one chosen by name or a VPN.
+    pub fn pinned_interface(&self, address: &HostAddress) -> Option<InterfaceName> {
+        let is_pinned = match (self.origin, address.kind) {
+            (Origin::Detected, _) | (_, InterfaceKind::Virtual) => false,
+            (Origin::Chosen(_), InterfaceKind::Tunnel) => true,
+            (Origin::Chosen(choice), InterfaceKind::Other) => {
+                matches!(choice, Selector::Interface(_))
+            }
+        };
+        address.interface.parse().ok().filter(|_| is_pinned)
+    }
+}
+
+/// Returns the address that `selector` matches. Prefers the `previous` address and keeps its family.
+/// Without one, prefers IPv4.
+pub(super) fn matching<'a>(
+    selector: Selector,
+    previous: Option<&LastAddress>,
+    addresses: &'a [HostAddress],
+) -> Option<&'a HostAddress> {
+    let matches = |address: &&HostAddress| match selector {
+        Selector::Address(ip) => address.ip == ip,
+        Selector::Interface(name) => address.is_global && address.interface == name.as_str(),
+        Selector::Subnet(subnet) => address.is_global && subnet.contains(&address.ip),
+    };
+    let previous = previous.map(|last| last.ip);
+    let has_family =
+        |address: &&HostAddress| previous.is_none_or(|ip| ip.is_ipv4() == address.ip.is_ipv4());
+    let found = addresses.iter().filter(matches).filter(has_family);
+    found.min_by_key(|address| (Some(address.ip) != previous, address.ip.is_ipv6()))
+}
+
+/// Returns whether `last` is the host's most recent address for `selector`.
+fn stood_for(last: &LastAddress, selector: Selector) -> bool {
+    last.origin == Some(Origin::Chosen(selector))
+        || match selector {
+            Selector::Address(ip) => {
+                last.ip == ip || last.origin.is_none() && last.subnet.contains(&ip)
+            }
+            Selector::Interface(name) => last.interface == name.as_str(),
+            Selector::Subnet(subnet) => subnet.contains(&last.ip),
+        }
+}
+
+/// Returns `last` if the host still has it, else an address in its subnet, else the new address of
+/// its interface. An address that the interface already had may belong to another network.
+fn replacement(last: &LastAddress, addresses: &[HostAddress]) -> Option<IpAddr> {
+    let usable =
+        || addresses.iter().filter(|it| it.is_global && it.ip.is_ipv4() == last.ip.is_ipv4());
+    let in_subnet = || usable().find(|it| it.subnet == last.subnet && it.subnet.prefix_len() > 0);
+    let renumbered = || usable().find(|it| last.sole && it.interface == last.interface);
+    find(last.ip, addresses).or_else(in_subnet).or_else(renumbered).map(|found| found.ip)
+}
+
+fn find(ip: IpAddr, addresses: &[HostAddress]) -> Option<&HostAddress> {
+    addresses.iter().find(|address| address.ip == ip)
+}
+
+/// Returns whether a NAT may translate `public` to `local`. An address in a connected subnet belongs
+/// to a neighbour, and a shared address belongs to a mesh VPN that is not up yet.
+fn may_translate(public: IpAddr, local: IpAddr, addresses: &[HostAddress]) -> bool {
+    let is_plausible = match (public, local) {
+        (IpAddr::V4(public), IpAddr::V4(local)) => {
+            !SHARED.contains(&public) && (local.is_private() || SHARED.contains(&local))
+        }
+        (IpAddr::V6(public), IpAddr::V6(local)) => {
+            !public.is_unique_local() && local.is_unique_local()
+        }
+        (IpAddr::V4(_), IpAddr::V6(_)) | (IpAddr::V6(_), IpAddr::V4(_)) => false,
+    };
+    is_plausible && !addresses.iter().any(|address| address.subnet.contains(&public))
+}
+
+/// The shared address space (RFC 6598).
+const SHARED: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(100, 64, 0, 0), 10);
+
+#[cfg(test)]
+mod tests {
+    use ipnet::IpNet;
+
+    use super::*;
+
+    /// Parses `INTERFACE=ADDRESS/LENGTH` words. The first address has the default route.
+    fn addresses(text: &str) -> Vec<HostAddress> {
+        let parse = |word: &str| {
+            let (interface, net) = word.split_once('=').unwrap();
+            let net: IpNet = net.parse().unwrap();
+            let kind =
+                if interface == "wg0" { InterfaceKind::Tunnel } else { InterfaceKind::Other };
+            HostAddress {
+                ip: net.addr(),
+                subnet: net.trunc(),
+                is_global: true,
+                interface: interface.into(),
+                kind,
+            }
+        };
+        text.split(' ').map(parse).collect()
+    }
+
+    /// Selects for each state of the host in turn, and returns the last result.
+    fn select(selector: &str, mut last: Option<LastAddress>, states: &[&str]) -> String {
+        let mut shown = String::new();
+        for all in states.iter().copied().map(addresses) {
+            let detect = || Ok(all[0].ip);
+            let Ok(selection) = Selection::new(selector.parse().ok(), last.as_ref(), &all, detect)
+            else {
+                return "error".into();
+            };
+            let found = find(selection.ip, &all);
+            last = found.map(|found| LastAddress::of(found, selection.origin, &all)).or(last);
+            let public = selection.public.map(|public| format!(" as {public}"));
+            shown = format!("{}{}", selection.ip, public.unwrap_or_default());
+        }
+        shown
+    }
+
+    const LAN: &str = "eth0=10.0.0.5/24";
+    const VPN: &str = "eth0=10.0.0.5/24 wg0=10.8.0.2/24";
+
+    #[test]
+    fn chosen_vpn_is_kept_while_down() {
+        for selector in ["10.8.0.2", "wg0", "10.8.0.0/16"] {
+            assert_eq!(select(selector, None, &[VPN, LAN, LAN]), "10.8.0.2");
+            let renumbered = "eth0=10.0.0.5/24 wg0=10.8.1.7/24";
+            assert_eq!(select(selector, None, &[VPN, LAN, renumbered, LAN]), "10.8.1.7");
+            assert_eq!(select(selector, None, &[VPN, renumbered, VPN]), "10.8.0.2");
+        }
+    }
+
+    #[test]
+    fn chosen_address_does_not_move_to_another_subnet_of_its_interface() {
+        let public = "eth0=198.51.100.5/24";
+        let both = "eth0=198.51.100.5/24 eth0=10.8.0.2/24";
+        assert_eq!(select("10.8.0.2", None, &[both, public]), "10.8.0.2");
+    }
+
+    #[test]
+    fn interface_prefers_ipv4_and_keeps_its_family() {
+        let (both, v6) = ("wg0=fd00::2/64 wg0=10.8.0.2/24", "wg0=fd00::2/64");
+        assert_eq!(select("wg0", None, &[both, v6]), "10.8.0.2");
+        assert_eq!(select("wg0", None, &[v6, both]), "fd00::2");
+        assert_eq!(select("wg0", None, &[LAN]), "error");
+    }
+
+    #[test]
+    fn foreign_address_is_public_only_behind_nat() {
+        assert_eq!(select("203.0.113.9", None, &[LAN, LAN]), "10.0.0.5 as 203.0.113.9");
+        assert_eq!(select("10.8.0.2", None, &["eth0=198.51.100.5/24"]), "error");
+        for selector in ["10.0.0.6", "100.64.0.1", "2001:db8::1"] {
+            assert_eq!(select(selector, None, &[LAN]), "error", "{selector}");
+        }
+        assert_eq!(select("10.8.0.2", None, &[LAN, VPN, LAN]), "10.8.0.2");
+    }
+
+    #[test]
+    fn host_moved_by_version_0_1_returns_to_its_vpn() {
+        let stored = r#"{"ip":"198.51.100.5","interface":"eth0","subnet":"198.51.100.0/24"}"#;
+        let last = || serde_json::from_str(stored).ok();
+        let (down, up) = ("eth0=198.51.100.5/24", "eth0=198.51.100.5/24 wg0=10.8.0.2/24");
+        assert_eq!(select("10.8.0.2", last(), &[down, down]), "198.51.100.5");
+        assert_eq!(select("10.8.0.2", last(), &[down, up, down]), "10.8.0.2");
+    }
+
+    #[test]
+    fn vpns_and_named_interfaces_are_pinned() {
+        let all = addresses(VPN);
+        for (selector, pinned) in
+            [("", false), ("10.0.0.5", false), ("eth0", true), ("10.8.0.2", true)]
+        {
+            let selection =
+                Selection::new(selector.parse().ok(), None, &all, || Ok(all[1].ip)).unwrap();
+            let found = selection.pinned_interface(find(selection.ip, &all).unwrap());
+            assert_eq!(found.is_some(), pinned, "{selector}");
+        }
+    }
+}

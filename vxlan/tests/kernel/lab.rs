@@ -2,7 +2,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
@@ -80,10 +80,7 @@ impl Lab {
 
     /// Creates the switch that connects the hosts.
     pub(crate) fn wire(&self) -> Namespace {
-        let wire = self.namespace("wire");
-        run(&wire, "ip link add wire0 type bridge");
-        run(&wire, "ip link set wire0 up");
-        wire
+        wire(&self.dir)
     }
 
     /// Creates host number `n` on `wire` and starts its data plane.
@@ -93,19 +90,8 @@ impl Lab {
 
     /// Like [`host`](Self::host), but also starts an encryption tunnel if `sealed` is set.
     pub(crate) fn host_with(&self, n: u8, wire: &Namespace, sealed: Option<Underlay>) -> Host {
-        let namespace = self.namespace(&format!("host{n}"));
-        run(wire, &format!("ip link add h{n} type veth peer name eth0 netns {}", at(&namespace)));
-        run(wire, &format!("ip link set h{n} master wire0 up"));
-        for command in [
-            format!("ip addr add 192.0.2.{n}/24 dev eth0"),
-            format!("ip addr add 2001:db8::{n}/64 dev eth0 nodad"),
-            "ip link set eth0 up".into(),
-        ] {
-            run(&namespace, &command);
-        }
-        let runtime_dir = self.dir.join(format!("run{n}"));
-        let desired = Some(Desired::default());
-        Host::start(StoppedHost { n, namespace, runtime_dir, desired, sealed, resync: NEVER })
+        let namespace = join(&self.dir, &format!("host{n}"), n, wire);
+        Host::start(StoppedHost { sealed, ..StoppedHost::new(n, namespace, &self.dir) })
     }
 
     pub(crate) fn two_hosts(&self) -> (Namespace, Host, Host) {
@@ -113,6 +99,24 @@ impl Lab {
         let (one, two) = (self.host(1, &wire), self.host(2, &wire));
         (wire, one, two)
     }
+}
+
+/// Creates a switch.
+pub(crate) fn wire(dir: &Path) -> Namespace {
+    let wire = isolation::namespace(dir, "wire");
+    run(&wire, "ip link add wire0 type bridge; ip link set wire0 up");
+    wire
+}
+
+/// Creates a machine on `wire`, whose addresses end in `n`.
+pub(crate) fn join(dir: &Path, name: &str, n: u8, wire: &Namespace) -> Namespace {
+    let namespace = isolation::namespace(dir, name);
+    run(wire, &format!("ip link add h{n} type veth peer name eth0 netns {}", at(&namespace)));
+    run(wire, &format!("ip link set h{n} master wire0 up"));
+    run(&namespace, &format!("ip addr add 192.0.2.{n}/24 dev eth0"));
+    run(&namespace, &format!("ip addr add 2001:db8::{n}/64 dev eth0 nodad"));
+    run(&namespace, "ip link set eth0 up");
+    namespace
 }
 
 /// A host with a running data plane.
@@ -123,6 +127,7 @@ pub(crate) struct Host {
     pub(crate) desired: watch::Sender<Option<Arc<Desired>>>,
     pub(crate) plane: DataPlane,
     pub(crate) tunnel: Option<LabTunnel>,
+    settings: Settings,
     tracker: TaskTracker,
     /// Stops the tasks and tunnel threads when dropped.
     stop: DropGuard,
@@ -139,6 +144,23 @@ pub(crate) struct StoppedHost {
     pub(crate) sealed: Option<Underlay>,
     /// The resync interval of the next agent.
     pub(crate) resync: Duration,
+    pub(crate) settings: Settings,
+}
+
+/// The settings of a data plane that last across its restarts.
+#[derive(Clone, Copy)]
+pub(crate) struct Settings {
+    pub(crate) has_fast_path: bool,
+    pub(crate) claims_last: Duration,
+}
+
+impl StoppedHost {
+    /// Returns host number `n`, on which no agent has run.
+    pub(crate) fn new(n: u8, namespace: Namespace, dir: &Path) -> Self {
+        let (runtime_dir, desired) = (dir.join(format!("run{n}")), Some(Desired::default()));
+        let settings = Settings { has_fast_path: true, claims_last: Config::default().claims_last };
+        Self { n, namespace, runtime_dir, desired, sealed: None, resync: NEVER, settings }
+    }
 }
 
 /// A resync interval longer than any test, so that repairs must be triggered by notifications.
@@ -146,7 +168,7 @@ const NEVER: Duration = Duration::from_secs(600);
 
 impl Host {
     pub(crate) fn start(stopped: StoppedHost) -> Self {
-        let StoppedHost { n, namespace, runtime_dir, desired, sealed, resync } = stopped;
+        let StoppedHost { n, namespace, runtime_dir, desired, sealed, resync, settings } = stopped;
         let (desired, followed) = watch::channel(desired.map(Arc::new));
         let (tracker, stop) = (TaskTracker::new(), CancellationToken::new());
         let tunnel =
@@ -155,31 +177,66 @@ impl Host {
             runtime_dir: runtime_dir.clone(),
             host: Some(namespace.clone()),
             resync,
+            claims_last: settings.claims_last,
             tunnel: match &tunnel {
                 Some(tunnel) => Ok(tunnel.handle.clone()),
                 None => Config::default().tunnel,
             },
             ..Config::default()
         };
-        let plane = DataPlane::start(config, followed, &tracker, &stop).unwrap();
+        let plane = DataPlane::start_with_fast_path(
+            config,
+            settings.has_fast_path,
+            followed,
+            &tracker,
+            &stop,
+        )
+        .unwrap();
         let stop = stop.drop_guard();
-        Self { n, namespace, runtime_dir, desired, plane, tunnel, tracker, stop }
+        Self { n, namespace, runtime_dir, desired, plane, tunnel, settings, tracker, stop }
     }
 
     /// Stops the agent without any cleanup, like a crash.
     pub(crate) async fn crash(self) -> StoppedHost {
-        let Self { n, namespace, runtime_dir, desired, plane, tunnel, tracker, stop } = self;
-        let sealed = tunnel.map(|tunnel| tunnel.underlay);
-        drop(plane);
-        drop(stop);
+        let stopped = self.successor();
+        let Self { n, namespace, plane, tunnel, tracker, stop, .. } = self;
+        drop((tunnel, plane, stop));
         tracker.close();
         tracker.wait().await;
-        if let Some(underlay) = sealed {
+        if let Some(underlay) = stopped.sealed {
             // An abandoned blocking pass may briefly keep the tunnel's ports open.
             tunnels::ports_are_free(&namespace, underlay.vtep(n).ip()).await;
         }
-        let desired = desired.borrow().clone().map(Arc::unwrap_or_clone);
-        StoppedHost { n, namespace, runtime_dir, desired, sealed, resync: NEVER }
+        stopped
+    }
+
+    /// Returns the state from which the next agent starts.
+    pub(crate) fn successor(&self) -> StoppedHost {
+        StoppedHost {
+            n: self.n,
+            namespace: self.namespace.clone(),
+            runtime_dir: self.runtime_dir.clone(),
+            desired: self.desired.borrow().clone().map(Arc::unwrap_or_clone),
+            sealed: self.tunnel.as_ref().map(|tunnel| tunnel.underlay),
+            resync: NEVER,
+            settings: self.settings,
+        }
+    }
+
+    /// Waits until the kernel forwards `network` as desired.
+    pub(crate) async fn forwards(&self, network: NetworkId) {
+        let wanted = self.desired.borrow().clone().unwrap();
+        eventually("the data plane settles", async || {
+            let status = self.plane.status().borrow().clone();
+            let reached =
+                status.networks.get(&network).and_then(|it| it.in_force.forwarding.as_ref());
+            if reached == wanted.networks.get(&network) {
+                Ok(())
+            } else {
+                Err(format!("{status:#?}"))
+            }
+        })
+        .await;
     }
 
     /// Restarts the agent with the same desired state.

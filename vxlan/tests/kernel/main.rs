@@ -38,4 +38,5 @@ mod scale;
 mod sealed;
 mod sealed_hygiene;
 mod sealed_traffic;
+mod services;
 mod system;

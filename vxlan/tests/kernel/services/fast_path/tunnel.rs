@@ -6,8 +6,8 @@ use nix::sys::socket::{setsockopt, sockopt};
 use weft_vxlan::{Namespace, TokenBucket, limit_port};
 
 use super::{Route, on_fast_site, packets};
-use crate::{
-    lab::{endpoint, eventually, ips, net, run},
+use crate::services::{
+    pair::{endpoint, eventually, ips, net, run},
     site::Site,
     traffic::{Failed, TIMEOUT, TcpClient, UdpClient},
 };

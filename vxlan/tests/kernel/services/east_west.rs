@@ -2,8 +2,8 @@ use std::collections::BTreeMap;
 
 use weft_model::{Protocol, Spread};
 
-use crate::{
-    lab::{Service, VIPS, in_lab, ips, run},
+use crate::services::{
+    pair::{Service, VIPS, ips, on_pair, run},
     traffic::{Answer, RequestError, UdpClient, request, request_many, serve},
 };
 
@@ -11,16 +11,16 @@ const PROTOCOLS: [Protocol; 2] = [Protocol::Tcp, Protocol::Udp];
 
 #[test]
 fn connections_spread_evenly_and_preserve_source() {
-    in_lab(&[1, 2, 3, 11], async |lab| {
+    on_pair(&[1, 2, 3, 11], async |pair| {
         for container in [2, 3, 11] {
-            serve(container, lab.sandbox(container), 8080);
+            serve(container, pair.sandbox(container), 8080);
         }
         for spread in [Spread::Hash, Spread::Random] {
             let service = Service { spread, ..Service::new(80, 8080, &[2, 3, 11]) };
-            lab.one.serve(&service.balance(1)).await;
+            pair.one.serve(&service.balance(1)).await;
             for (family, vip) in VIPS.into_iter().enumerate() {
                 for protocol in PROTOCOLS {
-                    let answers = request_many(lab.sandbox(1), protocol, (vip, 80), 300);
+                    let answers = request_many(pair.sandbox(1), protocol, (vip, 80), 300);
                     let mut shares = BTreeMap::<u8, f64>::new();
                     for answer in answers {
                         let Answer { container, client } = answer.unwrap_or_else(|error| {
@@ -38,7 +38,7 @@ fn connections_spread_evenly_and_preserve_source() {
                 }
             }
         }
-        let counters = lab.one.plane.counters(crate::lab::net()).await.unwrap();
+        let counters = pair.one.plane.counters(crate::services::pair::net()).await.unwrap();
         for (frontend, counters) in &counters {
             // A UDP client that soon reuses a source port does not create a new flow.
             let least = if frontend.protocol == Protocol::Tcp { 600 } else { 500 };
@@ -50,14 +50,14 @@ fn connections_spread_evenly_and_preserve_source() {
 
 #[test]
 fn hairpin_connections_work() {
-    in_lab(&[1, 11], async |lab| {
-        serve(1, lab.sandbox(1), 8080);
-        serve(11, lab.sandbox(11), 8080);
+    on_pair(&[1, 11], async |pair| {
+        serve(1, pair.sandbox(1), 8080);
+        serve(11, pair.sandbox(11), 8080);
         for containers in [&[1][..], &[1, 11]] {
-            lab.serve(&Service::new(80, 8080, containers).balance(1)).await;
+            pair.serve(&Service::new(80, 8080, containers).balance(1)).await;
             for vip in VIPS {
                 for protocol in PROTOCOLS {
-                    for answer in request_many(lab.sandbox(1), protocol, (vip, 80), 30) {
+                    for answer in request_many(pair.sandbox(1), protocol, (vip, 80), 30) {
                         answer.unwrap_or_else(|error| panic!("{vip} {protocol} {error:?}"));
                     }
                 }
@@ -68,17 +68,17 @@ fn hairpin_connections_work() {
 
 #[test]
 fn all_ports_service_keeps_port() {
-    in_lab(&[1, 2, 11], async |lab| {
+    on_pair(&[1, 2, 11], async |pair| {
         for port in [81, 9090] {
-            serve(2, lab.sandbox(2), port);
-            serve(11, lab.sandbox(11), port);
+            serve(2, pair.sandbox(2), port);
+            serve(11, pair.sandbox(11), port);
         }
         let service = Service { port: None, target: None, ..Service::new(0, 0, &[2, 11]) };
-        lab.serve(&service.balance(1)).await;
+        pair.serve(&service.balance(1)).await;
         for (family, vip) in VIPS.into_iter().enumerate() {
             for (protocol, port) in [(Protocol::Tcp, 81), (Protocol::Udp, 9090)] {
                 for client in [1, 2, 11] {
-                    for answer in request_many(lab.sandbox(client), protocol, (vip, port), 20) {
+                    for answer in request_many(pair.sandbox(client), protocol, (vip, port), 20) {
                         let answer = answer.unwrap_or_else(|error| {
                             panic!("{client} to {vip} {protocol} {port} {error:?}")
                         });
@@ -90,7 +90,7 @@ fn all_ports_service_keeps_port() {
                 }
             }
             assert_eq!(
-                request(lab.sandbox(1), Protocol::Tcp, (vip, 82)),
+                request(pair.sandbox(1), Protocol::Tcp, (vip, 82)),
                 Err(RequestError::Refused)
             );
         }
@@ -99,12 +99,12 @@ fn all_ports_service_keeps_port() {
 
 #[test]
 fn fragmented_packets_reach_vip() {
-    in_lab(&[1, 2, 11], async |lab| {
+    on_pair(&[1, 2, 11], async |pair| {
         for container in [2, 11] {
-            serve(container, lab.sandbox(container), 8080);
-            lab.serve(&Service::new(80, 8080, &[container]).balance(1)).await;
+            serve(container, pair.sandbox(container), 8080);
+            pair.serve(&Service::new(80, 8080, &[container]).balance(1)).await;
             for vip in VIPS {
-                let sender = UdpClient::start(lab.sandbox(1), (vip, 80));
+                let sender = UdpClient::start(pair.sandbox(1), (vip, 80));
                 for length in [8, 5_000, 20_000] {
                     let answer = sender.request(length).unwrap_or_else(|error| {
                         panic!("{length} bytes to {vip} at {container}: {error:?}")
@@ -118,12 +118,12 @@ fn fragmented_packets_reach_vip() {
 
 #[test]
 fn vip_answers_pings_but_is_never_source() {
-    in_lab(&[1, 11], async |lab| {
-        lab.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
+    on_pair(&[1, 11], async |pair| {
+        pair.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
         for vip in VIPS {
-            run(lab.sandbox(1), &format!("ping -n -c 1 -W 10 {vip}"));
+            run(pair.sandbox(1), &format!("ping -n -c 1 -W 10 {vip}"));
         }
-        let inside = lab.one.network_namespace();
+        let inside = pair.one.network_namespace();
         for (family, vip) in VIPS.into_iter().enumerate() {
             // Source address selection would prefer the VIP for adjacent addresses (longest prefix
             // match).

@@ -3,16 +3,16 @@ use std::time::Duration;
 use weft_model::Protocol;
 use weft_vxlan::Namespace;
 
-use crate::{
-    lab::{Lab, Service, VIPS, eventually, in_lab, run},
+use crate::services::{
+    pair::{Pair, Service, VIPS, eventually, on_pair, run},
     traffic::{TcpClient, request, request_many, serve},
 };
 
 /// Waits until host 1 counts another repair. The next periodic resync is ten minutes away, so the
 /// repair must come from a notification.
-async fn healed(lab: &Lab, repairs: u64) {
+async fn healed(pair: &Pair, repairs: u64) {
     eventually("the service tables are repaired", async || {
-        let status = lab.one.status();
+        let status = pair.one.status();
         if status.repairs > repairs { Ok(()) } else { Err(format!("{status:?}")) }
     })
     .await;
@@ -36,9 +36,9 @@ fn a_slot_of(inside: &Namespace, frontend: &str) -> (String, String) {
 
 #[test]
 fn external_changes_are_reverted() {
-    in_lab(&[1, 2, 3, 11], async |lab| {
+    on_pair(&[1, 2, 3, 11], async |pair| {
         for container in [2, 3, 11] {
-            serve(container, lab.sandbox(container), 8080);
+            serve(container, pair.sandbox(container), 8080);
         }
         let service = Service {
             affinity: Some(Duration::from_secs(600)),
@@ -46,8 +46,8 @@ fn external_changes_are_reverted() {
         };
         let mut balance = service.balance(1);
         balance.frontends.extend(Service::new(81, 8080, &[2, 3, 11]).balance(1).frontends);
-        lab.serve(&balance).await;
-        let inside = lab.one.network_namespace();
+        pair.serve(&balance).await;
+        let inside = pair.one.network_namespace();
         let listing = || {
             let tables = ["inet", "bridge"].map(|family| {
                 let table = run(&inside, &format!("nft -s list table {family} weft-services"));
@@ -108,12 +108,12 @@ fn external_changes_are_reverted() {
             format!("nft insert rule inet weft-services {chain} drop"),
             format!("nft flush chain inet weft-services {chain}"),
         ] {
-            let repairs = lab.one.status().repairs;
+            let repairs = pair.one.status().repairs;
             let edit: String = edit;
             run(&inside, &edit);
             // Client entries also expire by themselves, so restoring one is not counted.
             if !edit.contains("weft-services clients") {
-                healed(&lab, repairs).await;
+                healed(&pair, repairs).await;
             }
             eventually(&format!("the tables are restored after `{edit}`"), async || {
                 let now = listing();
@@ -128,7 +128,7 @@ fn external_changes_are_reverted() {
             })
             .await;
             for (vip, port) in VIPS.into_iter().flat_map(|vip| [(vip, 80), (vip, 81)]) {
-                for answer in request_many(lab.sandbox(1), Protocol::Tcp, (vip, port), 5) {
+                for answer in request_many(pair.sandbox(1), Protocol::Tcp, (vip, port), 5) {
                     answer.unwrap_or_else(|error| panic!("{error:?} after `{edit}`"));
                 }
             }
@@ -138,29 +138,29 @@ fn external_changes_are_reverted() {
 
 #[test]
 fn change_during_large_repair_is_reverted() {
-    in_lab(&[1, 2, 3], async |lab| {
+    on_pair(&[1, 2, 3], async |pair| {
         for container in [2, 3] {
-            serve(container, lab.sandbox(container), 8080);
+            serve(container, pair.sandbox(container), 8080);
         }
         let mut balance = Service::new(80, 8080, &[2, 3]).balance(1);
         for port in 1000..1500 {
             balance.frontends.extend(Service::new(port, 8080, &[2, 3]).balance(1).frontends);
         }
-        lab.one.serve(&balance).await;
-        let inside = lab.one.network_namespace();
-        let repairs = lab.one.status().repairs;
+        pair.one.serve(&balance).await;
+        let inside = pair.one.network_namespace();
+        let repairs = pair.one.status().repairs;
         let (map, slot) = a_slot_of(&inside, "10.1.0.200 . tcp . 80");
         let (key, _) = slot.split_once(" : ").unwrap();
         // Delete the slot as soon as it reappears, while the repair is still in progress.
         let delete = format!("nft delete element inet weft-services {map} '{{ {key} }}'");
         run(&inside, &format!("nft flush ruleset; until {delete} 2>&1; do :; done"));
-        healed(&lab, repairs).await;
+        healed(&pair, repairs).await;
         eventually("the slot is restored", async || {
             let listing = run(&inside, &format!("nft list map inet weft-services {map}"));
             if listing.contains(&slot) { Ok(()) } else { Err(format!("{slot} is missing")) }
         })
         .await;
-        for answer in request_many(lab.sandbox(1), Protocol::Tcp, (VIPS[0], 1499), 5) {
+        for answer in request_many(pair.sandbox(1), Protocol::Tcp, (VIPS[0], 1499), 5) {
             answer.unwrap();
         }
     });
@@ -168,36 +168,36 @@ fn change_during_large_repair_is_reverted() {
 
 #[test]
 fn connections_survive_ruleset_reload() {
-    in_lab(&[1, 11], async |lab| {
-        serve(11, lab.sandbox(11), 8080);
-        lab.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
-        let mut connection = TcpClient::start(lab.sandbox(1), (VIPS[0], 80)).unwrap();
+    on_pair(&[1, 11], async |pair| {
+        serve(11, pair.sandbox(11), 8080);
+        pair.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
+        let mut connection = TcpClient::start(pair.sandbox(1), (VIPS[0], 80)).unwrap();
         // The backend's reverse NAT element now exists only in the kernel, not in the desired
         // state.
-        lab.serve(&Service::new(80, 8080, &[]).balance(1)).await;
-        let repairs = lab.one.status().repairs;
-        run(&lab.one.network_namespace(), "nft add rule inet weft-services answers counter");
-        healed(&lab, repairs).await;
+        pair.serve(&Service::new(80, 8080, &[]).balance(1)).await;
+        let repairs = pair.one.status().repairs;
+        run(&pair.one.network_namespace(), "nft add rule inet weft-services answers counter");
+        healed(&pair, repairs).await;
         connection.check_alive().unwrap();
     });
 }
 
 #[test]
 fn user_tables_are_left_alone() {
-    in_lab(&[1, 2], async |lab| {
-        serve(2, lab.sandbox(2), 8080);
+    on_pair(&[1, 2], async |pair| {
+        serve(2, pair.sandbox(2), 8080);
         let service = Service::new(80, 8080, &[2]);
-        lab.serve(&service.balance(1)).await;
-        let inside = lab.one.network_namespace();
+        pair.serve(&service.balance(1)).await;
+        let inside = pair.one.network_namespace();
         run(&inside, "nft add rule inet weft-user forward ip daddr 10.9.9.9 drop");
         run(&inside, "nft add table inet mine; nft add chain inet mine input");
-        let (repairs, changes) = (lab.one.status().repairs, lab.one.status().changes);
+        let (repairs, changes) = (pair.one.status().repairs, pair.one.status().changes);
         run(&inside, "nft delete table bridge weft-services");
-        healed(&lab, repairs).await;
+        healed(&pair, repairs).await;
         assert!(run(&inside, "nft list table inet weft-user").contains("10.9.9.9"));
         assert!(run(&inside, "nft list table inet mine").contains("input"));
-        assert_eq!(lab.one.status().changes, changes);
-        lab.one.withdraw();
+        assert_eq!(pair.one.status().changes, changes);
+        pair.one.withdraw();
         eventually("the service tables are deleted", async || {
             let tables = run(&inside, "nft list tables");
             if tables.contains("weft-services") { Err(tables) } else { Ok(()) }
@@ -209,14 +209,14 @@ fn user_tables_are_left_alone() {
 
 #[test]
 fn restart_applies_only_differences() {
-    in_lab(&[1, 2, 3, 11], async |mut lab| {
+    on_pair(&[1, 2, 3, 11], async |mut pair| {
         for container in [2, 3, 11] {
-            serve(container, lab.sandbox(container), 8080);
+            serve(container, pair.sandbox(container), 8080);
         }
         let service = Service::new(80, 8080, &[2, 11]).balance(1);
-        lab.serve(&service).await;
-        let mut old = TcpClient::start(lab.sandbox(1), (VIPS[0], 80)).unwrap();
-        let one = lab.one;
+        pair.serve(&service).await;
+        let mut old = TcpClient::start(pair.sandbox(1), (VIPS[0], 80)).unwrap();
+        let one = pair.one;
         let inside = one.network_namespace();
         let generation = || {
             let listing = run(&inside, "nft -a list table inet weft-services");
@@ -224,26 +224,26 @@ fn restart_applies_only_differences() {
         };
         let (handles, listing) =
             (generation(), run(&inside, "nft -sa list table inet weft-services"));
-        lab.one = one.restart(&service).await;
-        lab.one.serves(&service).await;
-        assert_eq!(lab.one.status().changes, 0, "{:?}", lab.one.status());
+        pair.one = one.restart(&service).await;
+        pair.one.serves(&service).await;
+        assert_eq!(pair.one.status().changes, 0, "{:?}", pair.one.status());
         assert_eq!(generation(), handles);
         assert_eq!(run(&inside, "nft -sa list table inet weft-services"), listing);
         old.check_alive().unwrap();
 
         // An agent that restarts with other services changes only the difference.
         let other = Service::new(80, 8080, &[3]).balance(1);
-        let one = lab.one;
-        lab.one = one.restart(&other).await;
-        lab.one.serves(&other).await;
-        assert_eq!(lab.one.status().changes, 1, "{:?}", lab.one.status());
+        let one = pair.one;
+        pair.one = one.restart(&other).await;
+        pair.one.serves(&other).await;
+        assert_eq!(pair.one.status().changes, 1, "{:?}", pair.one.status());
         old.check_alive().unwrap();
-        assert_eq!(request(lab.sandbox(1), Protocol::Tcp, (VIPS[0], 80)).unwrap().container, 3);
+        assert_eq!(request(pair.sandbox(1), Protocol::Tcp, (VIPS[0], 80)).unwrap().container, 3);
 
         // Removing all services after a restart deletes the tables.
-        let one = lab.one;
-        lab.one = one.restart(&other).await;
-        lab.one.withdraw();
+        let one = pair.one;
+        pair.one = one.restart(&other).await;
+        pair.one.withdraw();
         eventually("the service tables are deleted", async || {
             let tables = run(&inside, "nft list tables");
             if tables.contains("weft-services") { Err(tables) } else { Ok(()) }

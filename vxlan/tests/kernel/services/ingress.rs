@@ -12,8 +12,8 @@ use tokio_util::task::TaskTracker;
 use weft_model::{Protocol, Source};
 use weft_vxlan::{Namespace, Table};
 
-use crate::{
-    lab::{GATEWAYS, attempt, eventually, run},
+use crate::services::{
+    pair::{GATEWAYS, attempt, eventually, run},
     site::{CLIENT, PublishedPort, addresses, on_site},
     traffic::{Answer, Failed, RequestError, TcpClient, probe, request, request_many},
 };
@@ -254,7 +254,7 @@ fn repair_during_interface_change_is_counted() {
 /// client's address.
 fn proxied(from: &Namespace, to: (IpAddr, u16)) -> Result<(Vec<u8>, SocketAddr), Failed> {
     let mut stream = from.run(|| Ok::<_, Failed>(TcpStream::connect(to)?))?;
-    stream.set_read_timeout(Some(crate::traffic::TIMEOUT))?;
+    stream.set_read_timeout(Some(crate::services::traffic::TIMEOUT))?;
     // Send more than the buffers hold, to exercise backpressure.
     let words = (0..1 << 16).map(|n: u32| n.to_le_bytes()[1]).collect::<Vec<_>>().repeat(64);
     let (mut sender, sent) = (stream.try_clone()?, words.clone());

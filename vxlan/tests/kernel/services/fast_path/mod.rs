@@ -8,8 +8,8 @@ use std::{net::IpAddr, path::Path, sync::Arc, thread, time::Instant};
 
 use weft_vxlan::Namespace;
 
-use crate::{
-    lab::{Service, VIPS, ips, run, run_isolated, runtime_builder},
+use crate::services::{
+    pair::{Service, VIPS, ips, run, run_isolated, runtime_builder},
     site::{CLIENT, Options, PublishedPort, Site, SiteHost, TARGET, addresses},
     traffic::{RequestError, TIMEOUT, TcpClient, serve},
 };

@@ -6,8 +6,8 @@ use proptest::{prelude::*, sample::select, strategy::ValueTree as _, test_runner
 use weft_vxlan::{Connection, Namespace, NetworkPolicy};
 
 use super::{Route, build, packets, reconnect, set_backends};
-use crate::{
-    lab::{ips, run, run_isolated, runtime_builder},
+use crate::services::{
+    pair::{ips, run, run_isolated, runtime_builder},
     site::{CLIENT, Site, addresses},
     traffic::{TcpClient, UdpClient},
 };
@@ -203,7 +203,7 @@ impl Run {
                 "tcp {side} {port} {mark} 0 {mark} set 1 {forge} dup to eth0 {restore} {mark} set 0"
             )
         };
-        let [own_mac, other_mac] = [1, 3].map(crate::lab::mac);
+        let [own_mac, other_mac] = [1, 3].map(crate::services::pair::mac);
         let rules = ["sport", "dport"].map(|side| {
             let by_mac = copy(
                 side,
@@ -239,7 +239,7 @@ impl Run {
                 }
                 site.hosts[&1].change(|network, _| network.policy = policy);
                 site.hosts[&1].carries_network().await;
-                let to = (ips(1)[0], crate::site::TARGET);
+                let to = (ips(1)[0], crate::services::site::TARGET);
                 assert_eq!(TcpClient::is_accepted(&site.sandboxes[&3], to, *denies), !denies);
             }
             Change::Restart => {

@@ -5,8 +5,8 @@ use std::{collections::BTreeSet, net::IpAddr};
 use weft_model::{PolicyPort, Protocol};
 use weft_vxlan::{AttachSpec, Connection, NetworkPolicy, Sandbox};
 
-use crate::{
-    lab::{eventually, ips, mac, run, spec},
+use crate::services::{
+    pair::{eventually, ips, mac, run, spec},
     site::{PublishedPort, addresses, on_site},
     traffic::{probe, request},
 };

@@ -7,8 +7,8 @@ use std::{
 
 use weft_model::{Protocol, Source};
 
-use crate::{
-    lab::{GATEWAYS, eventually, ips, mac, run},
+use crate::services::{
+    pair::{GATEWAYS, eventually, ips, mac, run},
     site::{CLIENT, PublishedPort, addresses, on_site},
     traffic::{RequestError, TcpClient, UdpClient, request, request_many},
 };

@@ -3,8 +3,8 @@
 use weft_model::Protocol;
 
 use super::{Route, build, conntrack_entry, on_fast_site, open_cached, reconnect, set_backends};
-use crate::{
-    lab::{eventually, ips, mac, net, run, run_isolated, runtime_builder},
+use crate::services::{
+    pair::{eventually, ips, mac, net, run, run_isolated, runtime_builder},
     site::{CLIENT, Options, addresses},
     traffic::{RequestError, TcpClient, request_many},
 };

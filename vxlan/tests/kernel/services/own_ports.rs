@@ -12,8 +12,8 @@ use socket2::Socket;
 use weft_desired::HostPort;
 use weft_model::{Family, Protocol};
 
-use crate::{
-    lab::{eventually, run},
+use crate::services::{
+    pair::{eventually, run},
     site::{PublishedPort, Site, addresses, on_site},
     traffic::request,
 };

@@ -12,8 +12,8 @@ use weft_desired::HostPort;
 use weft_model::{Family, Protocol};
 use weft_vxlan::Namespace;
 
-use crate::{
-    lab::{eventually, run},
+use crate::services::{
+    pair::{eventually, run},
     site::{PublishedPort, addresses, on_site},
     traffic::{Failed, RequestError, UdpClient, request},
 };

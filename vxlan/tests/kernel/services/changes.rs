@@ -10,20 +10,20 @@ use std::{
 
 use weft_model::{Protocol, Spread};
 
-use crate::{
-    lab::{Lab, Service, VIPS, eventually, in_lab, net, run},
+use crate::services::{
+    pair::{Pair, Service, VIPS, eventually, net, on_pair, run},
     traffic::{RequestError, TcpClient, UdpClient, request, request_many, serve},
 };
 
 #[test]
 fn udp_flow_follows_backend_changes() {
-    in_lab(&[1, 2, 11], async |lab| {
-        serve(2, lab.sandbox(2), 8080);
-        serve(11, lab.sandbox(11), 8080);
+    on_pair(&[1, 2, 11], async |pair| {
+        serve(2, pair.sandbox(2), 8080);
+        serve(11, pair.sandbox(11), 8080);
         for vip in VIPS {
-            lab.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
+            pair.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
             // Each datagram refreshes the conntrack entry, so only weft can move the flow.
-            let sender = UdpClient::start(lab.sandbox(1), (vip, 80));
+            let sender = UdpClient::start(pair.sandbox(1), (vip, 80));
             let finds = async |container: u8| {
                 eventually(
                     &format!("the UDP flow to {vip} reaches container {container}"),
@@ -35,24 +35,24 @@ fn udp_flow_follows_backend_changes() {
                 .await;
             };
             finds(2).await;
-            lab.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
+            pair.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
             finds(11).await;
-            lab.serve(&Service::new(80, 8080, &[]).balance(1)).await;
+            pair.serve(&Service::new(80, 8080, &[]).balance(1)).await;
             eventually("the sender is refused", async || match sender.probe(8) {
                 Err(RequestError::Refused) => Ok(()),
                 other => Err(format!("{other:?}")),
             })
             .await;
-            lab.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
+            pair.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
             finds(2).await;
             // The flow also recovers after the frontend itself was removed.
-            lab.one.withdraw();
+            pair.one.withdraw();
             eventually("the sender is refused", async || match sender.probe(8) {
                 Err(RequestError::Refused) => Ok(()),
                 other => Err(format!("{other:?}")),
             })
             .await;
-            lab.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
+            pair.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
             finds(11).await;
         }
     });
@@ -60,20 +60,20 @@ fn udp_flow_follows_backend_changes() {
 
 #[test]
 fn connection_survives_backend_removal() {
-    in_lab(&[1, 2, 11], async |lab| {
-        serve(2, lab.sandbox(2), 8080);
-        serve(11, lab.sandbox(11), 8080);
+    on_pair(&[1, 2, 11], async |pair| {
+        serve(2, pair.sandbox(2), 8080);
+        serve(11, pair.sandbox(11), 8080);
         for vip in VIPS {
-            lab.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
-            let mut old = TcpClient::start(lab.sandbox(1), (vip, 80)).unwrap();
+            pair.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
+            let mut old = TcpClient::start(pair.sandbox(1), (vip, 80)).unwrap();
             assert_eq!(old.answer.container, 11);
-            lab.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
-            let new = request(lab.sandbox(1), Protocol::Tcp, (vip, 80)).unwrap();
+            pair.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
+            let new = request(pair.sandbox(1), Protocol::Tcp, (vip, 80)).unwrap();
             assert_eq!(new.container, 2);
             old.check_alive().unwrap();
-            lab.one.withdraw();
+            pair.one.withdraw();
             eventually("new connections are refused", async || {
-                match request(lab.sandbox(1), Protocol::Tcp, (vip, 80)) {
+                match request(pair.sandbox(1), Protocol::Tcp, (vip, 80)) {
                     Err(RequestError::Refused) => Ok(()),
                     other => Err(format!("{other:?}")),
                 }
@@ -85,20 +85,20 @@ fn connection_survives_backend_removal() {
 
 #[test]
 fn backend_churn_loses_no_connections() {
-    in_lab(&[1, 2, 3, 4, 5, 6, 11], async |lab| {
+    on_pair(&[1, 2, 3, 4, 5, 6, 11], async |pair| {
         for container in [2, 3, 4, 5, 6, 11] {
-            serve(container, lab.sandbox(container), 8080);
+            serve(container, pair.sandbox(container), 8080);
         }
         let pools: [&[u8]; 6] = [&[2], &[2, 3], &[3, 11], &[2, 3, 4, 5, 6, 11], &[4, 5, 11], &[11]];
         for spread in [Spread::Hash, Spread::Random] {
             let service = |containers: &[u8]| {
                 Service { spread, ..Service::new(80, 8080, containers) }.balance(1)
             };
-            lab.serve(&service(pools[0])).await;
-            let mut old = VIPS.map(|vip| TcpClient::start(lab.sandbox(1), (vip, 80)).unwrap());
+            pair.serve(&service(pools[0])).await;
+            let mut old = VIPS.map(|vip| TcpClient::start(pair.sandbox(1), (vip, 80)).unwrap());
             let done = Arc::new(AtomicBool::new(false));
             let asking = VIPS.map(|vip| {
-                let (client, done) = (lab.sandbox(1).clone(), Arc::clone(&done));
+                let (client, done) = (pair.sandbox(1).clone(), Arc::clone(&done));
                 tokio::task::spawn_blocking(move || {
                     let mut asked = 0;
                     while asked < 100 || !done.load(Ordering::Relaxed) {
@@ -112,7 +112,7 @@ fn backend_churn_loses_no_connections() {
                 })
             });
             for round in 1..=3 * pools.len() {
-                lab.one.serve(&service(pools[round % pools.len()])).await;
+                pair.one.serve(&service(pools[round % pools.len()])).await;
             }
             done.store(true, Ordering::Relaxed);
             for asked in asking {
@@ -121,30 +121,30 @@ fn backend_churn_loses_no_connections() {
             for old in &mut old {
                 old.check_alive().unwrap();
             }
-            assert_eq!(lab.one.status().failures, 0, "{:?}", lab.one.status());
+            assert_eq!(pair.one.status().failures, 0, "{:?}", pair.one.status());
         }
     });
 }
 
 #[test]
 fn unanswered_syn_moves_to_new_backend() {
-    in_lab(&[1, 2, 11], async |lab| {
-        serve(2, lab.sandbox(2), 8080);
+    on_pair(&[1, 2, 11], async |pair| {
+        serve(2, pair.sandbox(2), 8080);
         let deaf = "add table inet deaf; add rule inet deaf in tcp dport 8080 drop";
         let chain = "add chain inet deaf in { type filter hook input priority 0; }";
         let deaf = deaf.replace("; ", &format!("; {chain}; "));
-        run(lab.sandbox(11), &format!("nft '{deaf}'"));
+        run(pair.sandbox(11), &format!("nft '{deaf}'"));
         for vip in VIPS {
-            lab.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
-            let (client, to) = (lab.sandbox(1).clone(), (vip, 80));
+            pair.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
+            let (client, to) = (pair.sandbox(1).clone(), (vip, 80));
             let asked = tokio::task::spawn_blocking(move || request(&client, Protocol::Tcp, to));
             eventually("the client has sent its SYN", async || {
-                let asked = connections(&lab, vip).await;
+                let asked = connections(&pair, vip).await;
                 (asked > 0).then_some(()).ok_or_else(|| "no connection".into())
             })
             .await;
             // The SYN retransmitted a second later reaches the new backend.
-            lab.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
+            pair.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
             assert_eq!(asked.await.unwrap().unwrap().container, 2);
         }
     });
@@ -152,43 +152,43 @@ fn unanswered_syn_moves_to_new_backend() {
 
 #[test]
 fn refused_syn_is_retried_on_new_backend() {
-    in_lab(&[1, 2, 11], async |lab| {
-        serve(2, lab.sandbox(2), 8080);
+    on_pair(&[1, 2, 11], async |pair| {
+        serve(2, pair.sandbox(2), 8080);
         for vip in VIPS {
             // Container 11 has no listener.
-            lab.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
+            pair.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
             assert_eq!(
-                request(lab.sandbox(1), Protocol::Tcp, (vip, 80)),
+                request(pair.sandbox(1), Protocol::Tcp, (vip, 80)),
                 Err(RequestError::Refused)
             );
-            let before = connections(&lab, vip).await;
-            let (client, to) = (lab.sandbox(1).clone(), (vip, 80));
+            let before = connections(&pair, vip).await;
+            let (client, to) = (pair.sandbox(1).clone(), (vip, 80));
             let asked = tokio::task::spawn_blocking(move || request(&client, Protocol::Tcp, to));
             eventually("the client has sent its SYN", async || {
-                let now = connections(&lab, vip).await;
+                let now = connections(&pair, vip).await;
                 (now > before).then_some(()).ok_or_else(|| format!("{now} connections"))
             })
             .await;
-            lab.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
+            pair.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
             assert_eq!(asked.await.unwrap().unwrap().container, 2);
         }
     });
 }
 
 /// Returns the total number of connections to `vip`.
-async fn connections(lab: &Lab, vip: IpAddr) -> u64 {
-    let counters = lab.one.plane.counters(net()).await.unwrap();
+async fn connections(pair: &Pair, vip: IpAddr) -> u64 {
+    let counters = pair.one.plane.counters(net()).await.unwrap();
     counters.iter().filter(|(frontend, _)| frontend.ip == vip).map(|(_, c)| c.connections).sum()
 }
 
 #[test]
 fn empty_frontend_refuses() {
-    in_lab(&[1], async |lab| {
-        lab.serve(&Service::new(80, 8080, &[]).balance(1)).await;
+    on_pair(&[1], async |pair| {
+        pair.serve(&Service::new(80, 8080, &[]).balance(1)).await;
         for vip in VIPS {
             for protocol in [Protocol::Tcp, Protocol::Udp] {
                 assert_eq!(
-                    request(lab.sandbox(1), protocol, (vip, 80)),
+                    request(pair.sandbox(1), protocol, (vip, 80)),
                     Err(RequestError::Refused)
                 );
             }
@@ -198,9 +198,9 @@ fn empty_frontend_refuses() {
 
 #[test]
 fn affinity_holds_while_backend_exists() {
-    in_lab(&[1, 2, 3, 11, 12], async |lab| {
+    on_pair(&[1, 2, 3, 11, 12], async |pair| {
         for container in [2, 3, 11, 12] {
-            serve(container, lab.sandbox(container), 8080);
+            serve(container, pair.sandbox(container), 8080);
         }
         let service = |containers: &[u8]| Service {
             affinity: Some(Duration::from_secs(600)),
@@ -208,25 +208,25 @@ fn affinity_holds_while_backend_exists() {
             ..Service::new(80, 8080, containers)
         };
         for vip in VIPS {
-            lab.serve(&service(&[2, 3]).balance(1)).await;
+            pair.serve(&service(&[2, 3]).balance(1)).await;
             let containers = |times| -> BTreeSet<u8> {
-                let answers = request_many(lab.sandbox(1), Protocol::Tcp, (vip, 80), times);
+                let answers = request_many(pair.sandbox(1), Protocol::Tcp, (vip, 80), times);
                 answers.into_iter().map(|answer| answer.unwrap().container).collect()
             };
             let kept = containers(10);
             assert_eq!(kept.len(), 1, "{kept:?}");
             let kept = *kept.first().unwrap();
             // Adding backends or removing other backends does not move the client.
-            lab.serve(&service(&[2, 3, 11, 12]).balance(1)).await;
+            pair.serve(&service(&[2, 3, 11, 12]).balance(1)).await;
             assert_eq!(containers(10), [kept].into());
-            lab.serve(&service(&[kept, 12]).balance(1)).await;
+            pair.serve(&service(&[kept, 12]).balance(1)).await;
             assert_eq!(containers(10), [kept].into());
             // Removing the client's backend moves the client, which stays moved when the backend
             // returns.
-            lab.serve(&service(&[11, 12]).balance(1)).await;
+            pair.serve(&service(&[11, 12]).balance(1)).await;
             let next = containers(10);
             assert!(next.len() == 1 && !next.contains(&kept), "{next:?}");
-            lab.serve(&service(&[2, 3, 11, 12]).balance(1)).await;
+            pair.serve(&service(&[2, 3, 11, 12]).balance(1)).await;
             assert_eq!(containers(10), next);
         }
     });
@@ -234,21 +234,21 @@ fn affinity_holds_while_backend_exists() {
 
 #[test]
 fn affinity_expires() {
-    in_lab(&[1, 2, 3], async |lab| {
+    on_pair(&[1, 2, 3], async |pair| {
         for container in [2, 3] {
-            serve(container, lab.sandbox(container), 8080);
+            serve(container, pair.sandbox(container), 8080);
         }
         let service = Service {
             affinity: Some(Duration::from_secs(1)),
             spread: Spread::Random,
             ..Service::new(80, 8080, &[2, 3])
         };
-        lab.serve(&service.balance(1)).await;
+        pair.serve(&service.balance(1)).await;
         let seen = tokio::sync::Mutex::new(BTreeSet::new());
         eventually("another backend is selected", async || {
             // Wait longer than the timeout, because each request refreshes the affinity.
             tokio::time::sleep(Duration::from_millis(1100)).await;
-            let answer = request(lab.sandbox(1), Protocol::Tcp, (VIPS[0], 80)).unwrap();
+            let answer = request(pair.sandbox(1), Protocol::Tcp, (VIPS[0], 80)).unwrap();
             let mut seen = seen.lock().await;
             seen.insert(answer.container);
             if seen.len() == 2 { Ok(()) } else { Err(format!("{seen:?}")) }
@@ -259,14 +259,14 @@ fn affinity_expires() {
 
 #[test]
 fn traffic_follows_backend_weights() {
-    in_lab(&[1, 2, 3, 11], async |lab| {
+    on_pair(&[1, 2, 3, 11], async |pair| {
         for container in [2, 3, 11] {
-            serve(container, lab.sandbox(container), 8080);
+            serve(container, pair.sandbox(container), 8080);
         }
         let backends = [(2, 3), (3, 1), (11, 0)].into();
         let service = Service { backends, ..Service::new(80, 8080, &[]) };
-        lab.serve(&service.balance(1)).await;
-        let answers = request_many(lab.sandbox(1), Protocol::Tcp, (VIPS[0], 80), 400);
+        pair.serve(&service.balance(1)).await;
+        let answers = request_many(pair.sandbox(1), Protocol::Tcp, (VIPS[0], 80), 400);
         let containers: Vec<u8> =
             answers.into_iter().map(|answer| answer.unwrap().container).collect();
         let share = |container| containers.iter().filter(|found| **found == container).count();
@@ -278,19 +278,19 @@ fn traffic_follows_backend_weights() {
 
 #[test]
 fn reply_elements_are_deleted_after_last_connection() {
-    in_lab(&[1, 2, 11], async |lab| {
-        serve(11, lab.sandbox(11), 8080);
-        lab.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
-        let mut old = TcpClient::start(lab.sandbox(1), (VIPS[0], 80)).unwrap();
-        lab.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
-        let inside = lab.one.network_namespace();
+    on_pair(&[1, 2, 11], async |pair| {
+        serve(11, pair.sandbox(11), 8080);
+        pair.serve(&Service::new(80, 8080, &[11]).balance(1)).await;
+        let mut old = TcpClient::start(pair.sandbox(1), (VIPS[0], 80)).unwrap();
+        pair.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
+        let inside = pair.one.network_namespace();
         let listed = || run(&inside, "nft list set bridge weft-services port-replies4");
         old.check_alive().unwrap();
         assert!(listed().contains("10.1.0.11"), "{}", listed());
         drop(old);
         // Conntrack keeps closed connections for a while, so delete them.
         run(&inside, "conntrack -D -p tcp");
-        lab.serve(&Service::new(80, 8080, &[]).balance(1)).await;
+        pair.serve(&Service::new(80, 8080, &[]).balance(1)).await;
         eventually("the removed backend's element is deleted", async || {
             let listed = listed();
             if listed.contains("10.1.0.11") { Err(listed) } else { Ok(()) }
@@ -301,19 +301,19 @@ fn reply_elements_are_deleted_after_last_connection() {
 
 #[test]
 fn connections_are_counted_by_backend() {
-    in_lab(&[1, 2, 11], async |lab| {
-        serve(2, lab.sandbox(2), 8080);
-        serve(11, lab.sandbox(11), 8080);
-        lab.serve(&Service::new(80, 8080, &[2, 11]).balance(1)).await;
+    on_pair(&[1, 2, 11], async |pair| {
+        serve(2, pair.sandbox(2), 8080);
+        serve(11, pair.sandbox(11), 8080);
+        pair.serve(&Service::new(80, 8080, &[2, 11]).balance(1)).await;
         let open: Vec<_> =
-            (0..20).map(|_| TcpClient::start(lab.sandbox(1), (VIPS[0], 80)).unwrap()).collect();
-        let counts = lab.one.plane.connections(net()).await.unwrap();
+            (0..20).map(|_| TcpClient::start(pair.sandbox(1), (VIPS[0], 80)).unwrap()).collect();
+        let counts = pair.one.plane.connections(net()).await.unwrap();
         for container in [2u8, 11] {
             let wanted = open.iter().filter(|one| one.answer.container == container).count() as u64;
             let found: u64 = counts
                 .values()
                 .flatten()
-                .filter(|(backend, _)| backend.ip() == crate::lab::ips(container)[0])
+                .filter(|(backend, _)| backend.ip() == crate::services::pair::ips(container)[0])
                 .map(|(_, count)| count)
                 .sum();
             assert_eq!(found, wanted, "{counts:?}");

@@ -7,8 +7,8 @@ use std::{
 
 use weft_model::Protocol;
 
-use crate::{
-    lab::{eventually, run, run_isolated, runtime_builder},
+use crate::services::{
+    pair::{eventually, run, run_isolated, runtime_builder},
     site::{Options, PublishedPort, Site, addresses},
     traffic::{request, serve},
 };

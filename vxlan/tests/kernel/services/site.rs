@@ -1,32 +1,31 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, SocketAddr},
+    ops::Deref,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
 
-use tokio::sync::watch;
-use tokio_util::{
-    sync::{CancellationToken, DropGuard},
-    task::TaskTracker,
-};
 use weft_desired::{
     Backend, Desired, DesiredServices, Frontend, HostPort, HostPublish, HostServicesStatus,
     NetworkBalance, Pool,
 };
 use weft_model::{Family, MacAddr, Protocol, Source, Spread, Vni};
 use weft_vxlan::{
-    AddressPair, DataPlane, HostRules, IngressRoutes, Namespace, OverlayNetwork, Port, Prefix,
-    RemoteEndpoint, Transport, Uplink,
+    AddressPair, HostRules, IngressRoutes, Namespace, OverlayNetwork, Port, Prefix, RemoteEndpoint,
+    Transport, Uplink,
 };
 
 use crate::{
-    lab::{
-        GATEWAYS, at, endpoint, eventually, ips, mac, namespace, net, node, run, run_isolated,
-        runtime_builder, spec, vtep,
+    lab::{self, Settings, StoppedHost},
+    services::{
+        pair::{
+            GATEWAYS, endpoint, eventually, ips, mac, namespace, net, node, run_isolated,
+            runtime_builder, spec, vtep,
+        },
+        traffic::serve,
     },
-    traffic::serve,
 };
 
 /// Three hosts on one network, each running the container with its number, and an external client.
@@ -75,18 +74,8 @@ pub(crate) fn on_site(test: impl AsyncFnOnce(Site) + Send + 'static) {
 
 impl Site {
     pub(crate) async fn new(dir: &Path, options: Options) -> Self {
-        let wire = namespace(dir, "wire");
-        run(&wire, "ip link add wire0 type bridge; ip link set wire0 up");
-        let join = |name: &str, n: u8| {
-            let joined = namespace(dir, name);
-            let path = at(&joined);
-            run(&wire, &format!("ip link add w{n} type veth peer name eth0 netns {path}"));
-            run(&wire, &format!("ip link set w{n} master wire0 up"));
-            run(&joined, &format!("ip addr add 192.0.2.{n}/24 dev eth0"));
-            run(&joined, &format!("ip addr add 2001:db8::{n}/64 dev eth0 nodad"));
-            run(&joined, "ip link set eth0 up");
-            joined
-        };
+        let wire = lab::wire(dir);
+        let join = |name: &str, n: u8| lab::join(dir, name, n, &wire);
         let client = join("client", CLIENT);
         let mut site = Self {
             hosts: BTreeMap::new(),
@@ -96,10 +85,15 @@ impl Site {
         };
         for n in HOSTS {
             let host = join(&format!("host{n}"), n);
-            let gate =
-                SiteHost::start(host, dir.join(format!("run{n}")), n, desired(n, options), options);
+            let gate = SiteHost::start(
+                StoppedHost {
+                    desired: Some(desired(n, options)),
+                    ..StoppedHost::new(n, host, dir)
+                },
+                options,
+            );
             let sandbox = namespace(dir, &format!("container{n}"));
-            gate.plane.attach(spec(n, &sandbox)).await.unwrap_or_else(|error| panic!("{error:?}"));
+            gate.attach(spec(n, &sandbox)).await;
             serve(n, &sandbox, TARGET);
             gate.carries_network().await;
             site.sandboxes.insert(n, sandbox);
@@ -124,63 +118,40 @@ pub(crate) fn addresses(n: u8) -> [IpAddr; 2] {
     [IpAddr::from([192, 0, 2, n]), IpAddr::from([0x2001, 0xdb8, 0, 0, 0, 0, 0, n.into()])]
 }
 
-/// A host with a running data plane.
+/// A host of the site.
 pub(crate) struct SiteHost {
-    pub(crate) n: u8,
-    pub(crate) namespace: Namespace,
-    runtime_dir: PathBuf,
+    host: lab::Host,
     pub(crate) options: Options,
-    desired: watch::Sender<Option<Arc<Desired>>>,
-    pub(crate) plane: DataPlane,
-    tracker: TaskTracker,
-    stop: DropGuard,
+}
+
+impl Deref for SiteHost {
+    type Target = lab::Host;
+
+    fn deref(&self) -> &lab::Host {
+        &self.host
+    }
 }
 
 impl SiteHost {
-    fn start(
-        namespace: Namespace,
-        runtime_dir: PathBuf,
-        n: u8,
-        desired: Desired,
-        options: Options,
-    ) -> Self {
-        let (desired, followed) = watch::channel(Some(Arc::new(desired)));
-        let (tracker, stop) = (TaskTracker::new(), CancellationToken::new());
-        // A long resync interval ensures that repairs are triggered by notifications.
-        let resync = Duration::from_secs(600);
-        let config = weft_vxlan::Config {
-            runtime_dir: runtime_dir.clone(),
-            host: Some(namespace.clone()),
-            resync,
-            claims_last: Duration::ZERO,
-            ..weft_vxlan::Config::default()
-        };
-        let plane =
-            DataPlane::start_with_fast_path(config, !options.is_slow, followed, &tracker, &stop)
-                .unwrap();
-        let stop = stop.drop_guard();
-        Self { n, namespace, runtime_dir, options, desired, plane, tracker, stop }
+    fn start(stopped: StoppedHost, options: Options) -> Self {
+        let settings = Settings { has_fast_path: !options.is_slow, claims_last: Duration::ZERO };
+        Self { host: lab::Host::start(StoppedHost { settings, ..stopped }), options }
     }
 
     /// Stops the agent without cleanup, runs `meanwhile`, and starts a new agent.
     pub(crate) async fn restart(self, meanwhile: impl AsyncFnOnce()) -> Self {
-        let Self { n, namespace, runtime_dir, options, desired, plane, tracker, stop } = self;
-        drop((plane, stop));
-        tracker.close();
-        tracker.wait().await;
+        let stopped = self.host.crash().await;
         meanwhile().await;
-        let desired = desired.borrow().clone().map(Arc::unwrap_or_clone).unwrap();
-        Self::start(namespace, runtime_dir, n, desired, options)
+        Self::start(stopped, self.options)
     }
 
     /// Starts another data plane in place of this one, which does not stop first, as in a crash.
     pub(crate) fn supersede(&self, options: Options) -> Self {
-        let desired = self.desired.borrow().clone().map(Arc::unwrap_or_clone).unwrap();
-        Self::start(self.namespace.clone(), self.runtime_dir.clone(), self.n, desired, options)
+        Self::start(self.successor(), options)
     }
 
     pub(crate) fn network_namespace(&self) -> Namespace {
-        Namespace::open(self.runtime_dir.join(weft_vxlan::namespace_name(net()))).unwrap()
+        self.host.network_namespace(net())
     }
 
     pub(crate) fn open(&self, published: &[PublishedPort]) {

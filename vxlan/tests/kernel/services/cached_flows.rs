@@ -4,19 +4,19 @@ use weft_desired::{Counters, Frontend};
 use weft_model::Protocol;
 use weft_vxlan::Namespace;
 
-use crate::{
-    lab::{Host, Service, VIPS, eventually, in_lab, mac, net, run},
+use crate::services::{
+    pair::{Host, Service, VIPS, eventually, mac, net, on_pair, run},
     site::{PublishedPort, addresses, on_site},
     traffic::{RequestError, TcpClient, UdpClient, send_fragments, serve},
 };
 
 #[test]
 fn cached_flows_have_valid_checksums_and_counters() {
-    in_lab(&[1, 2, 11], async |lab| {
+    on_pair(&[1, 2, 11], async |pair| {
         for container in [2, 11] {
-            serve(container, lab.sandbox(container), 8080);
+            serve(container, pair.sandbox(container), 8080);
         }
-        let inside = lab.one.network_namespace();
+        let inside = pair.one.network_namespace();
         // Disable offloads, so that checksums are completed after the cache and verified by the
         // receiver.
         let links = "$(ip -o link show type veth | grep -o ' v[0-9a-f]*@' | tr -d @) vx0";
@@ -25,18 +25,18 @@ fn cached_flows_have_valid_checksums_and_counters() {
             [("on", Some(80), 2), ("on", None, 11), ("off", Some(80), 11), ("off", None, 2)]
         {
             for container in [1, backend] {
-                run(lab.sandbox(container), &format!("ethtool -K eth0 rx off tx {offload}"));
+                run(pair.sandbox(container), &format!("ethtool -K eth0 rx off tx {offload}"));
             }
-            lab.one.serve(&service(port, &[backend]).balance(1)).await;
+            pair.one.serve(&service(port, &[backend]).balance(1)).await;
             for ip in VIPS {
                 let to = (ip, asked(port));
-                let mut connection = TcpClient::start(lab.sandbox(1), to).unwrap();
+                let mut connection = TcpClient::start(pair.sandbox(1), to).unwrap();
                 assert!(is_cached(&inside, || talk(&mut connection, 1)), "TCP to {to:?}");
 
-                let before = counted(&lab.one, ip).await;
-                let sender = UdpClient::start(lab.sandbox(1), to);
+                let before = counted(&pair.one, ip).await;
+                let sender = UdpClient::start(pair.sandbox(1), to);
                 assert!(is_cached(&inside, || exchange(&sender)), "UDP to {to:?}");
-                let after = counted(&lab.one, ip).await;
+                let after = counted(&pair.one, ip).await;
                 for (before, after) in
                     [(before.requests, after.requests), (before.answers, after.answers)]
                 {
@@ -51,10 +51,10 @@ fn cached_flows_have_valid_checksums_and_counters() {
 
 #[test]
 fn cached_flow_stops_when_route_is_removed() {
-    in_lab(&[1, 11], async |lab| {
-        serve(11, lab.sandbox(11), 8080);
-        lab.one.serve(&service(None, &[11]).balance(1)).await;
-        let (inside, sender) = cached_flow(&lab.one, lab.sandbox(1));
+    on_pair(&[1, 11], async |pair| {
+        serve(11, pair.sandbox(11), 8080);
+        pair.one.serve(&service(None, &[11]).balance(1)).await;
+        let (inside, sender) = cached_flow(&pair.one, pair.sandbox(1));
         run(&inside, "ip route add blackhole 10.1.0.11");
         let passed = (0..100_000).take_while(|_| sender.probe(100).is_ok()).count();
         assert!(passed < 100_000, "the cache kept forwarding a blackholed flow");
@@ -63,10 +63,10 @@ fn cached_flow_stops_when_route_is_removed() {
 
 #[test]
 fn deviating_packets_take_slow_path() {
-    in_lab(&[1, 2], async |lab| {
-        serve(2, lab.sandbox(2), 8080);
-        lab.one.serve(&service(None, &[2]).balance(1)).await;
-        let client = lab.sandbox(1);
+    on_pair(&[1, 2], async |pair| {
+        serve(2, pair.sandbox(2), 8080);
+        pair.one.serve(&service(None, &[2]).balance(1)).await;
+        let client = pair.sandbox(1);
         // Select the forged packets by length, so that they can directly follow a cache hit.
         run(
             client,
@@ -79,9 +79,9 @@ fn deviating_packets_take_slow_path() {
             ),
         );
         let narrow = "ip route add 10.1.0.2 dev br0 mtu lock 1000";
-        run(&lab.one.network_namespace(), narrow);
+        run(&pair.one.network_namespace(), narrow);
         for (what, length) in [("spoofed MAC", 50), ("expired TTL", 60), ("too large", 1200)] {
-            let (_, sender) = cached_flow(&lab.one, client);
+            let (_, sender) = cached_flow(&pair.one, client);
             (0..WARM_UP_EXCHANGES).for_each(|_| exchange(&sender));
             assert!(!sender.is_answered(length), "{what}");
         }
@@ -90,9 +90,9 @@ fn deviating_packets_take_slow_path() {
 
 #[test]
 fn malformed_packets_cannot_bypass_port_rule() {
-    in_lab(&[1, 2], async |lab| {
+    on_pair(&[1, 2], async |pair| {
         run(
-            lab.sandbox(2),
+            pair.sandbox(2),
             "nft add table netdev seen
              nft add chain netdev seen in '{ type filter hook ingress device eth0 priority 0; }'
              nft add rule netdev seen in ip length 2000 counter
@@ -100,7 +100,7 @@ fn malformed_packets_cannot_bypass_port_rule() {
         );
         // Emulate a policy rule, in a table whose name does not disable the cache.
         run(
-            &lab.one.network_namespace(),
+            &pair.one.network_namespace(),
             "nft add table bridge weft_dns_pause
              nft add chain bridge weft_dns_pause out '{ type filter hook postrouting priority 0; }'
              nft add rule bridge weft_dns_pause out udp dport 9 drop",
@@ -112,9 +112,9 @@ link = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
 frame = '{macs} 0800 4500 %04x 00000000 4011 0000 0a010001 0a010002 0009 0009 0008 0000'
 for length in [2000] * 99 + [28, 2000]: link.sendto(bytes.fromhex(frame % length), ('eth0', 0))"
         );
-        run(lab.sandbox(1), &format!("python3 -c \"{send}\""));
+        run(pair.sandbox(1), &format!("python3 -c \"{send}\""));
         eventually("only the malformed packets have arrived", async || {
-            let seen = run(lab.sandbox(2), "nft list table netdev seen");
+            let seen = run(pair.sandbox(2), "nft list table netdev seen");
             let is_so =
                 seen.contains("2000 counter packets 100 ") && seen.contains("9 counter packets 0 ");
             if is_so { Ok(()) } else { Err(seen) }
@@ -125,10 +125,10 @@ for length in [2000] * 99 + [28, 2000]: link.sendto(bytes.fromhex(frame % length
 
 #[test]
 fn custom_rules_disable_fast_path() {
-    in_lab(&[1, 11], async |lab| {
-        serve(11, lab.sandbox(11), 8080);
-        lab.one.serve(&service(None, &[11]).balance(1)).await;
-        let (inside, sender) = cached_flow(&lab.one, lab.sandbox(1));
+    on_pair(&[1, 11], async |pair| {
+        serve(11, pair.sandbox(11), 8080);
+        pair.one.serve(&service(None, &[11]).balance(1)).await;
+        let (inside, sender) = cached_flow(&pair.one, pair.sandbox(1));
         for (change, reason) in [
             (
                 "add rule inet weft-user forward counter",
@@ -138,7 +138,7 @@ fn custom_rules_disable_fast_path() {
         ] {
             run(&inside, &format!("nft {change}"));
             eventually("the status shows the cache's state", async || {
-                let off = lab.one.plane.status().borrow().networks[&net()].flow_cache_off.clone();
+                let off = pair.one.plane.status().borrow().networks[&net()].flow_cache_off.clone();
                 if off.as_deref() == reason { Ok(()) } else { Err(format!("{off:?}")) }
             })
             .await;
@@ -149,12 +149,12 @@ fn custom_rules_disable_fast_path() {
 
 #[test]
 fn cache_and_counters_survive_restart() {
-    in_lab(&[1, 11], async |lab| {
-        serve(11, lab.sandbox(11), 8080);
+    on_pair(&[1, 11], async |pair| {
+        serve(11, pair.sandbox(11), 8080);
         let balance = service(None, &[11]).balance(1);
-        lab.one.serve(&balance).await;
-        let (inside, sender) = cached_flow(&lab.one, lab.sandbox(1));
-        let host = lab.one.restart(&balance).await;
+        pair.one.serve(&balance).await;
+        let (inside, sender) = cached_flow(&pair.one, pair.sandbox(1));
+        let host = pair.one.restart(&balance).await;
         host.serves(&balance).await;
         assert!(is_cached(&inside, || exchange(&sender)));
         assert_eq!(counted(&host, VIPS[0]).await.requests.packets, 2 * EXCHANGES);
@@ -171,14 +171,14 @@ fn cache_and_counters_survive_restart() {
 
 #[test]
 fn conntrack_sees_cached_connection_close() {
-    in_lab(&[1, 11], async |lab| {
-        serve(11, lab.sandbox(11), 8080);
-        lab.one.serve(&service(None, &[11]).balance(1)).await;
-        let mut connection = TcpClient::start(lab.sandbox(1), (VIPS[0], 8080)).unwrap();
+    on_pair(&[1, 11], async |pair| {
+        serve(11, pair.sandbox(11), 8080);
+        pair.one.serve(&service(None, &[11]).balance(1)).await;
+        let mut connection = TcpClient::start(pair.sandbox(1), (VIPS[0], 8080)).unwrap();
         talk(&mut connection, 500);
         connection.close();
         eventually("conntrack has seen the final ACK", async || {
-            let tracked = run(&lab.one.network_namespace(), "conntrack -L -p tcp");
+            let tracked = run(&pair.one.network_namespace(), "conntrack -L -p tcp");
             if tracked.contains("TIME_WAIT") { Ok(()) } else { Err(tracked) }
         })
         .await;
@@ -187,13 +187,13 @@ fn conntrack_sees_cached_connection_close() {
 
 #[test]
 fn reused_ports_can_reach_new_backend() {
-    in_lab(&[1, 2, 11], async |lab| {
+    on_pair(&[1, 2, 11], async |pair| {
         for container in [2, 11] {
             for port in [8080, 9090] {
-                serve(container, lab.sandbox(container), port);
+                serve(container, pair.sandbox(container), port);
             }
         }
-        let client = lab.sandbox(1);
+        let client = pair.sandbox(1);
         // Allow reusing a port in `TIME_WAIT` after one second.
         run(client, "sysctl -qw net.ipv4.tcp_tw_reuse=1");
         for (port, backends) in [
@@ -202,7 +202,7 @@ fn reused_ports_can_reach_new_backend() {
         ] {
             for &(backend, target) in backends {
                 let service = Service { target: port.map(|_| target), ..service(port, &[backend]) };
-                lab.one.serve(&service.balance(1)).await;
+                pair.one.serve(&service.balance(1)).await;
                 let again = || TcpClient::start_from(client, 40_000, (VIPS[0], asked(port)));
                 let mut connection = connect_when_port_free(again).await;
                 assert_eq!(connection.answer.container, backend);
@@ -227,20 +227,20 @@ async fn connect_when_port_free(begin: impl Fn() -> Result<TcpClient, RequestErr
 
 #[test]
 fn cached_connection_survives_service_removal() {
-    in_lab(&[1, 2, 11], async |lab| {
+    on_pair(&[1, 2, 11], async |pair| {
         for container in [2, 11] {
-            serve(container, lab.sandbox(container), 8080);
+            serve(container, pair.sandbox(container), 8080);
         }
         for port in KINDS {
-            lab.one.serve(&service(port, &[11]).balance(1)).await;
+            pair.one.serve(&service(port, &[11]).balance(1)).await;
             let to = (VIPS[0], asked(port));
-            let mut connection = TcpClient::start(lab.sandbox(1), to).unwrap();
+            let mut connection = TcpClient::start(pair.sandbox(1), to).unwrap();
             talk(&mut connection, 100);
             for containers in [&[2][..], &[]] {
-                lab.one.serve(&service(port, containers).balance(1)).await;
+                pair.one.serve(&service(port, containers).balance(1)).await;
                 talk(&mut connection, 100);
             }
-            lab.one.serve(&Service::new(9, 9, &[2]).balance(1)).await;
+            pair.one.serve(&Service::new(9, 9, &[2]).balance(1)).await;
             talk(&mut connection, 100);
         }
     });
@@ -261,10 +261,10 @@ fn cached_ingress_connection_closes_cleanly() {
 
 #[test]
 fn all_fragments_pass_gateway() {
-    in_lab(&[1, 11], async |lab| {
-        serve(11, lab.sandbox(11), 8080);
-        lab.one.serve(&service(None, &[11]).balance(1)).await;
-        let there = lab.sandbox(11);
+    on_pair(&[1, 11], async |pair| {
+        serve(11, pair.sandbox(11), 8080);
+        pair.one.serve(&service(None, &[11]).balance(1)).await;
+        let there = pair.sandbox(11);
         // Count fragments before reassembly.
         run(
             there,
@@ -272,7 +272,7 @@ fn all_fragments_pass_gateway() {
              nft add chain ip seen prerouting '{ type filter hook prerouting priority -450; }'
              nft add rule ip seen prerouting 'ip frag-off & 0x3fff != 0' counter",
         );
-        send_fragments(lab.sandbox(1), 5555, "10.1.0.11:8080".parse().unwrap(), 50);
+        send_fragments(pair.sandbox(1), 5555, "10.1.0.11:8080".parse().unwrap(), 50);
         eventually("both fragments of 50 packets have arrived", async || {
             let seen = run(there, "nft list chain ip seen prerouting");
             if seen.contains("packets 100 ") { Ok(()) } else { Err(seen) }
@@ -283,12 +283,12 @@ fn all_fragments_pass_gateway() {
 
 #[test]
 fn conntrack_sysctls_tolerate_cached_flows() {
-    in_lab(&[1], async |lab| {
+    on_pair(&[1], async |pair| {
         let settings = "acct tcp_be_liberal tcp_ignore_invalid_rst tcp_timeout_max_retrans \
                         tcp_timeout_unacknowledged tcp_timeout_established \
                         tcp_timeout_fin_wait tcp_timeout_close_wait";
         let found = run(
-            &lab.one.network_namespace(),
+            &pair.one.network_namespace(),
             &format!("for s in {settings}; do sysctl -n net.netfilter.nf_conntrack_$s; done"),
         );
         let found: Vec<_> = found.split_whitespace().collect();

@@ -2,23 +2,23 @@
 
 use weft_model::Protocol;
 
-use crate::{
-    lab::{Service, VIPS, eventually, in_lab, ips, mac, run},
+use crate::services::{
+    pair::{Service, VIPS, eventually, ips, mac, on_pair, run},
     traffic::{Answer, TcpClient, UdpClient, request, request_many, serve},
 };
 
 #[test]
 fn direct_connections_to_backends_work() {
-    in_lab(&[1, 2, 3, 11], async |lab| {
+    on_pair(&[1, 2, 3, 11], async |pair| {
         for container in [2, 3, 11] {
-            serve(container, lab.sandbox(container), 8080);
+            serve(container, pair.sandbox(container), 8080);
         }
-        lab.serve(&Service::new(80, 8080, &[2, 3, 11]).balance(1)).await;
+        pair.serve(&Service::new(80, 8080, &[2, 3, 11]).balance(1)).await;
         // Some of the clients are backends themselves.
         for (client, container) in [(1, 2), (1, 11), (2, 3), (2, 11), (11, 2)] {
             for (family, ip) in ips(container).into_iter().enumerate() {
                 for protocol in [Protocol::Tcp, Protocol::Udp] {
-                    for answer in request_many(lab.sandbox(client), protocol, (ip, 8080), 5) {
+                    for answer in request_many(pair.sandbox(client), protocol, (ip, 8080), 5) {
                         let client = ips(client)[family];
                         assert_eq!(answer, Ok(Answer { container, client }), "{client} to {ip}");
                     }
@@ -26,23 +26,23 @@ fn direct_connections_to_backends_work() {
             }
         }
         // Only the client's host redirects the connection through its gateway.
-        let tracked = run(&lab.one.network_namespace(), "conntrack -L -s 10.1.0.11 2>&1");
+        let tracked = run(&pair.one.network_namespace(), "conntrack -L -s 10.1.0.11 2>&1");
         assert!(!tracked.contains("dst=10.1.0.2 "), "{tracked}");
-        let tracked = run(&lab.two.network_namespace(), "conntrack -L -s 10.1.0.11 2>&1");
+        let tracked = run(&pair.two.network_namespace(), "conntrack -L -s 10.1.0.11 2>&1");
         assert!(tracked.contains("dst=10.1.0.2 "), "{tracked}");
     });
 }
 
 #[test]
 fn source_port_is_shared_by_vip_and_backends() {
-    in_lab(&[1, 2, 3, 11], async |lab| {
+    on_pair(&[1, 2, 3, 11], async |pair| {
         for container in [2, 3, 11] {
-            serve(container, lab.sandbox(container), 8080);
+            serve(container, pair.sandbox(container), 8080);
         }
-        let client = lab.sandbox(1);
+        let client = pair.sandbox(1);
         for (port, target, first) in [(Some(80), Some(8080), 20_000), (None, None, 22_000)] {
             let service = Service { port, target, ..Service::new(80, 8080, &[2, 3, 11]) };
-            lab.serve(&service.balance(1)).await;
+            pair.serve(&service.balance(1)).await;
             let port = port.unwrap_or(8080);
             for (family, vip) in VIPS.into_iter().enumerate() {
                 let mut open = Vec::new();
@@ -78,22 +78,22 @@ fn source_port_is_shared_by_vip_and_backends() {
                     connection.check_alive().unwrap();
                 }
             }
-            run(&lab.one.network_namespace(), "conntrack -F 2>&1");
+            run(&pair.one.network_namespace(), "conntrack -F 2>&1");
         }
     });
 }
 
 #[test]
 fn existing_connections_survive_service_changes() {
-    in_lab(&[1, 2, 11], async |lab| {
+    on_pair(&[1, 2, 11], async |pair| {
         let to: Vec<_> = [2, 11]
             .into_iter()
             .flat_map(|container| ips(container).map(|ip| (container, ip)))
             .collect();
         for container in [2, 11] {
-            serve(container, lab.sandbox(container), 8080);
+            serve(container, pair.sandbox(container), 8080);
         }
-        let client = lab.sandbox(1);
+        let client = pair.sandbox(1);
         let mut open: Vec<_> =
             to.iter().map(|(_, ip)| TcpClient::start(client, (*ip, 8080)).unwrap()).collect();
         let senders: Vec<_> = to
@@ -113,27 +113,27 @@ fn existing_connections_survive_service_changes() {
             }
         };
         go_on("before");
-        lab.serve(&Service::new(80, 8080, &[2, 11]).balance(1)).await;
+        pair.serve(&Service::new(80, 8080, &[2, 11]).balance(1)).await;
         go_on("as backends");
-        lab.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
+        pair.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
         go_on("after removing a backend");
-        lab.one.withdraw();
+        pair.one.withdraw();
         go_on("after removing the service");
     });
 }
 
 #[test]
 fn direct_fragments_are_delivered() {
-    in_lab(&[1, 2, 11], async |lab| {
+    on_pair(&[1, 2, 11], async |pair| {
         for container in [2, 11] {
-            serve(container, lab.sandbox(container), 8080);
-            serve(container, lab.sandbox(container), 9090);
+            serve(container, pair.sandbox(container), 8080);
+            serve(container, pair.sandbox(container), 9090);
         }
-        lab.serve(&Service::new(80, 8080, &[2, 11]).balance(1)).await;
+        pair.serve(&Service::new(80, 8080, &[2, 11]).balance(1)).await;
         for ip in [2, 11].into_iter().flat_map(ips) {
             // Test the service's target port and a port that is not part of the service.
             for port in [8080, 9090] {
-                let sender = UdpClient::start(lab.sandbox(1), (ip, port));
+                let sender = UdpClient::start(pair.sandbox(1), (ip, port));
                 for length in [8, 5_000, 20_000] {
                     let answer = sender.request(length);
                     answer.unwrap_or_else(|error| panic!("{length} to {ip} {port} {error:?}"));
@@ -145,10 +145,10 @@ fn direct_fragments_are_delivered() {
 
 #[test]
 fn client_mac_timeout_is_refreshed() {
-    in_lab(&[1, 2], async |lab| {
-        serve(2, lab.sandbox(2), 8080);
-        lab.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
-        let inside = lab.one.network_namespace();
+    on_pair(&[1, 2], async |pair| {
+        serve(2, pair.sandbox(2), 8080);
+        pair.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
+        let inside = pair.one.network_namespace();
         // Returns the remaining lifetime of the client's set element in milliseconds.
         let left = || -> u64 {
             let listing = run(&inside, "nft list set bridge weft-services clients");
@@ -172,7 +172,7 @@ fn client_mac_timeout_is_refreshed() {
             assert!(rest.is_empty(), "{text}");
             sum
         };
-        let send = || request(lab.sandbox(1), Protocol::Tcp, (VIPS[0], 80)).unwrap();
+        let send = || request(pair.sandbox(1), Protocol::Tcp, (VIPS[0], 80)).unwrap();
         send();
         let first = left();
         assert!(first > 5 * 86_400_000, "{first}");

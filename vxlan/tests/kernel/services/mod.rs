@@ -1,0 +1,18 @@
+//! Services and published ports, with real traffic.
+
+mod pair;
+mod site;
+mod traffic;
+
+mod aliases;
+mod cached_flows;
+mod changes;
+mod direct;
+mod east_west;
+mod exposed;
+mod fast_path;
+mod ingress;
+mod own_ports;
+mod ports;
+mod publications;
+mod repair;

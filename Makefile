@@ -12,6 +12,8 @@ SIM = target/release/weft-sim
 SEED := $(shell shuf -i 1-1000000000 -n 1)
 PROGRAMS = $(CURDIR)/target/programs
 LAB_PROGRAMS = --workspace --bin weft --bin weft-testbed --example test_features
+# The crates that have tests named fuzz_*.
+FUZZED = agent daemon gossip replication seal zone
 # Builds the previous release and the listed ones, and names their binaries to the next command.
 WITH_RELEASES = set -a && WEFT_PREVIOUS=$$(testbed/build-release $(PREVIOUS_RELEASE)) && \
 	$(foreach version,$(1),WEFT_$(version)=$$(testbed/build-release $(RELEASE_$(version))) &&)
@@ -234,7 +236,8 @@ bench-build: rust
 	$(CARGO) build --release -p weft-dns -p weft-replication --example bench --example scale
 
 fuzz: ## Run every decoder on 10 million mutated inputs; FUZZ_INPUTS=n changes the number
-	FUZZ_INPUTS=$(or $(FUZZ_INPUTS),10000000) $(CARGO) test --release --workspace --exclude weft-testbed fuzz_
+	FUZZ_INPUTS=$(or $(FUZZ_INPUTS),10000000) $(CARGO) test --release \
+		$(FUZZED:%=-p weft-%) --lib --test fuzz --test sim fuzz_
 
 fuzz-coverage: ## Fuzz the encrypted path with cargo-fuzz (needs nightly Rust); FUZZ_SECONDS=n per target
 	$(CARGO) run --quiet -p weft-seal --example fuzz_seeds

@@ -398,6 +398,7 @@ fn row(status: &PolicyStatus) -> [String; 10] {
         Egress::Lookups(names) => names.iter().map(ToString::to_string).collect(),
         Egress::Host => vec!["(host)".to_owned()],
     });
+    let outside: Vec<String> = outside.collect();
     let listed = policy.ports.listed();
     let ports = if listed.len() > 8 { policy.ports.merged() } else { listed }.into_iter();
     let mut ports: Vec<_> = ports.map(|it| format!("{}/{}", it.span(), it.protocol())).collect();
@@ -412,7 +413,11 @@ fn row(status: &PolicyStatus) -> [String; 10] {
         status.network.to_string(),
         action.as_str().into(),
         from.to_string(),
-        policy.destination().map_or_else(|| Vec::from_iter(outside).join(","), ToString::to_string),
+        if outside.is_empty() {
+            policy.destination().unwrap_or(&status.policy.to).to_string()
+        } else {
+            outside.join(",")
+        },
         if ports.is_empty() { "-".into() } else { ports.join(",") },
         output::list((*action == PolicyAction::Deny).then_some(status.refused)),
         mode.into(),

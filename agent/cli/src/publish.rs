@@ -209,7 +209,11 @@ impl Unpublish {
                 "service {} does not publish exactly {target}; list its published ports with \
                  `{}`",
                 self.service.as_service(),
-                command!("weft service inspect {}", self.service.as_service())
+                command!(
+                    "weft service inspect {} --network {}",
+                    self.service.as_service(),
+                    before.network
+                )
             );
         }
         let mut path = format!(

@@ -154,7 +154,7 @@ pub struct Controller {
 struct Host {
     node: Node,
     data_plane: Arc<Status>,
-    verdicts: Arc<CheckResults>,
+    check_results: Arc<CheckResults>,
 }
 
 /// The outputs that must be recomputed after an event.
@@ -206,7 +206,7 @@ impl Controller {
             host: Host {
                 node: bounded(node),
                 data_plane: Arc::default(),
-                verdicts: Arc::default(),
+                check_results: Arc::default(),
             },
             requests: Requests::default(),
             kernel_ops,
@@ -265,7 +265,7 @@ impl Controller {
                 self.inherit_from_removed(&before);
             }
             Event::Node(node) => self.host.node = bounded(node),
-            Event::Verdicts(verdicts) => self.host.verdicts = verdicts,
+            Event::Verdicts(results) => self.host.check_results = results,
             Event::DataPlane(status) => {
                 let before = mem::replace(&mut self.host.data_plane, status);
                 self.resync_ports();
@@ -422,7 +422,7 @@ impl Controller {
         // release an address that a pending request needs.
         for _ in 0..MAX_ROUNDS {
             self.refresh_cluster();
-            self.record_verdicts();
+            self.record_check_results();
             self.expire_drains();
             self.expire_learning();
             self.drop_stale_listings();

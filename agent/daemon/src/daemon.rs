@@ -212,8 +212,8 @@ impl Agent {
         let Resolver { directory, names, listeners, sandbox_listeners, ended } =
             Resolver::start(env, &plane, resolver_updates)?;
 
-        let (verdicts, verdict_updates) = watch::channel(Arc::new(CheckResults::new()));
-        let inputs = Inputs { node: node_updates, verdicts: verdict_updates, ended };
+        let (results, result_updates) = watch::channel(Arc::new(CheckResults::new()));
+        let inputs = Inputs { node: node_updates, verdicts: result_updates, ended };
         let outputs = Outputs {
             gossip: gossip.clone(),
             plane: plane.clone(),
@@ -241,7 +241,7 @@ impl Agent {
         let decisions =
             cluster::start_decisions(env, &carrier, &gossip, &snapshots, decisions_kept, &local);
         let Workloads { docker, drains } =
-            Workloads::start(env, &control, &snapshots, &listeners, verdicts).await?;
+            Workloads::start(env, &control, &snapshots, &listeners, results).await?;
         resolver::wait_until_open(&listeners).await;
         env.spawn(|stop| task.run(plane.lost(), stop));
 

@@ -513,10 +513,10 @@ mod tests {
                 self.now += TICK;
                 let ticks = (self.now - self.start).as_millis() / TICK.as_millis();
                 each(self, 2 + ticks as u64);
-                let verdict = self.detector.tick(self.now);
+                let detected = self.detector.tick(self.now);
                 self.detector.expect_tick(self.now + TICK);
-                if !verdict.suspects.is_empty() {
-                    found.push((self.now - self.start, verdict.suspects));
+                if !detected.suspects.is_empty() {
+                    found.push((self.now - self.start, detected.suspects));
                 }
             }
             found

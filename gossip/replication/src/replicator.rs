@@ -480,14 +480,14 @@ impl Replicator {
     }
 
     fn check_liveness(&mut self, now: Instant) {
-        let verdict = self.detector.tick(now);
-        self.counters.frozen += u64::from(verdict.stalled);
-        self.counters.suspicions += verdict.suspects.len() as u64;
-        for node in verdict.suspects {
+        let detected = self.detector.tick(now);
+        self.counters.frozen += u64::from(detected.stalled);
+        self.counters.suspicions += detected.suspects.len() as u64;
+        for node in detected.suspects {
             tracing::info!(%node, "member timed out and is now suspect");
             self.view.dirty.insert(node);
         }
-        for node in verdict.stopped {
+        for node in detected.stopped {
             tracing::info!(%node, "member's host is up, but its agent does not respond");
             self.view.dirty.insert(node);
         }

@@ -443,7 +443,7 @@ impl DataPlane {
         self.status.paths.subscribe()
     }
 
-    /// Sets the failure detector's verdicts, which schedule the path probes. A peer that is missing
+    /// Sets the failure detector's results, which schedule the path probes. A peer that is missing
     /// counts as unreachable.
     #[doc(hidden)]
     pub fn set_liveness(&self, peers: BTreeMap<NodeId, AgentLiveness>) {

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use weft_model::{EndpointId, InterfaceName, MacAddr, MacvlanMode, NetworkId};
+use weft_model::{EndpointId, InterfaceName, MacAddr, MacvlanMode, NetworkId, command};
 
 use crate::{NamespaceError, NetlinkError, Sandbox, sys::reconcile::KernelError};
 
@@ -75,7 +75,7 @@ pub enum ParentError {
     Missing { name: InterfaceName },
     #[error("cannot create VLAN {name}: interface {lower} does not exist on this host")]
     MissingLower { name: InterfaceName, lower: InterfaceName },
-    #[error("cannot create VLAN {name}: interface {lower} is down; run `ip link set {lower} up`")]
+    #[error("cannot create VLAN {name}: interface {lower} is down; run `{}`", command!("ip link set {} up", lower))]
     LowerDown { name: InterfaceName, lower: InterfaceName },
     #[error(
         "cannot create VLAN {name}: the kernel does not support 802.1q ({reason}); run \

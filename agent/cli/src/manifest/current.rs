@@ -24,7 +24,7 @@ pub(crate) async fn fetch(agent: &Client) -> anyhow::Result<Current> {
         // is temporary.
         let policies = policies.iter().filter(|policy| {
             policy.network_id == id
-                && !policy.policy.rule().is_learning()
+                && weft_model::Policy::expiry(&policy.name).is_none()
                 && policy.name.as_str() != weft_control::projection::ISOLATION
         });
         Existing {

@@ -81,7 +81,10 @@ pub(crate) fn predecessor(cluster: &Cluster, endpoint: &Endpoint, is_partial: bo
     let aliases = (!is_partial).then_some(&endpoint.aliases);
     let description = (&endpoint.name, &endpoint.service, aliases, labels);
 
-    let selectors = cluster.rules(endpoint.network).flat_map(|(_, rule)| rule.selectors());
+    // The digest is stored, so it covers the selectors in their stored form.
+    let policies = cluster.policies(endpoint.network).map(|(_, policy)| policy);
+    let selectors =
+        policies.flat_map(|it| [&it.from].into_iter().chain((!it.is_egress()).then_some(&it.to)));
     // Selectors that do not match count too: one that is added later may have matched the predecessor.
     let matches = selectors.filter(|selector| !selector.is_any()).map(|selector| {
         let found = selector.matches(cluster.identity(endpoint));

@@ -21,7 +21,7 @@ impl Batch {
     /// Returns the batch that `changes` start with, or `None` if the first is not about a policy.
     ///
     /// Peers may receive the policies of a batch in any order, so a batch has only one action: no
-    /// deny overtakes the allows before it. Its size fits in the room that the admission limits
+    /// deny overtakes the allows before it. Its size fits in the room that the record limits
     /// leave for unpublished records.
     pub fn first_of(changes: &[Change]) -> Option<Self> {
         let mut bytes = 0;

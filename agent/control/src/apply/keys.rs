@@ -103,7 +103,7 @@ fn with_check(mut keys: Keys, check: &Check) -> Keys {
 }
 
 pub fn of_policy(policy: &Policy) -> Keys {
-    let DecodedPolicy { plain, port_ranges, domains, lookups, to_host, .. } =
+    let DecodedPolicy { plain, port_ranges, domains, lookups, to_host, learn_until: _ } =
         policy.clone().decode();
     let Policy { action, from, to, ports, to_cidr, audit } = plain;
     let selector = |selector: Selector| (!selector.is_any()).then(|| selector.to_string());

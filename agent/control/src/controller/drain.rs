@@ -75,9 +75,10 @@ impl Controller {
     }
 
     /// Stores the latest health check results, and deletes those of removed endpoints.
-    pub(super) fn record_verdicts(&mut self) {
+    pub(super) fn record_check_results(&mut self) {
         self.record_failovers();
-        let verdicts = merged_verdicts(self.state(), &self.cache.cluster, &self.host.verdicts);
+        let verdicts =
+            merged_check_results(self.state(), &self.cache.cluster, &self.host.check_results);
         if self.state().endpoints.verdicts != verdicts {
             self.store.state_mut().endpoints.verdicts = verdicts;
         }
@@ -86,14 +87,14 @@ impl Controller {
 
 /// Merges new health check results over the stored ones, which may come from the previous agent
 /// run. Drops results for services that no longer have a check.
-fn merged_verdicts(
+fn merged_check_results(
     state: &LocalState,
     cluster: &Cluster,
     found: &CheckResults,
 ) -> BTreeMap<EndpointId, BTreeMap<Label, CheckResult>> {
     let found: BTreeMap<EndpointId, &Condition> =
         found.values().flatten().map(|condition| (condition.endpoint, condition)).collect_tree();
-    let mut merged_verdicts = BTreeMap::new();
+    let mut merged_check_results = BTreeMap::new();
     for (id, local) in &state.endpoints.by_id {
         let network = local.endpoint.network;
         let is_checked = |service: &Label| {
@@ -112,8 +113,8 @@ fn merged_verdicts(
         let verdicts: BTreeMap<Label, CheckResult> =
             both.map(|(service, result)| (service.clone(), result.clone())).collect_tree();
         if !verdicts.is_empty() {
-            merged_verdicts.insert(*id, verdicts);
+            merged_check_results.insert(*id, verdicts);
         }
     }
-    merged_verdicts
+    merged_check_results
 }

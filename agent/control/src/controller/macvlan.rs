@@ -66,7 +66,7 @@ pub(super) fn check_against(network: &Network, other: &Endpoint) -> Result<(), R
              endpoint {} is already attached; run `{}` first",
             network.name,
             other.name,
-            command!("weft detach {}", other.name)
+            command!("weft detach {} --network {}", other.name, network.name)
         ),
     ))
 }

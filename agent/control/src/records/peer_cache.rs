@@ -64,7 +64,7 @@ struct StoredPeer {
     conditions: BTreeMap<NetworkId, Vec<Condition>>,
     #[serde(default)]
     policies: BTreeMap<NetworkId, Vec<PolicyRecord>>,
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, rename = "roster", skip_serializing_if = "Vec::is_empty")]
     project_list: Vec<Arc<ListingPart>>,
 }
 
@@ -249,6 +249,18 @@ mod tests {
         let app = network(1, "app");
         let cluster = Builder::default().node(1).node(2).network(1, &app);
         cluster.endpoint(2, &app, "web", "10.1.0.8").view()
+    }
+
+    /// No recorded state directory has this field.
+    #[test]
+    fn project_list_keeps_the_field_name_of_0_4_0() {
+        let mut cache = PeerCache::default();
+        cache.learn(&full_view(), node_id(1), 100);
+        let mut stored = serde_json::to_value(&cache).unwrap();
+        let part = serde_json::json!({"endpoint": project_list::ENDPOINT, "version": 1, "index": 0, "count": 1, "text": "{}"});
+        stored["nodes"][node_id(2).to_string()]["roster"] = [part].into();
+        let cache: PeerCache = serde_json::from_value(stored.clone()).unwrap();
+        assert_eq!(serde_json::to_value(cache).unwrap(), stored);
     }
 
     #[test]

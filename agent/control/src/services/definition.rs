@@ -78,7 +78,11 @@ pub(crate) fn changed(
                     "service {} has no matching published port for target {target}/{protocol}; \
                      list its published ports with `{}`",
                     name.service.as_service(),
-                    command!("weft service inspect {}", name.service.as_service())
+                    command!(
+                        "weft service inspect {} --network {}",
+                        name.service.as_service(),
+                        network.name
+                    )
                 )))
             }
         }
@@ -301,10 +305,11 @@ fn check_publication(
             "{at} is already published by service {}; choose another port, or run `{}` first",
             service.name.as_service(),
             command!(
-                "weft unpublish {} TARGET --port {} --protocol {}",
+                "weft unpublish {} TARGET --port {} --protocol {} --network {}",
                 service.name.as_service(),
                 other.port,
-                protocol
+                protocol,
+                network.name
             )
         ),
     ))

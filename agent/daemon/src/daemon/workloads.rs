@@ -28,13 +28,13 @@ pub(super) struct Workloads {
 }
 
 impl Workloads {
-    /// Starts the subsystems. Health check results are sent to `verdicts`.
+    /// Starts the subsystems. Health check results are sent to `results`.
     pub(super) async fn start(
         env: &Environment,
         control: &Control,
         snapshots: &Snapshots,
         listeners: &Listeners,
-        verdicts: watch::Sender<Arc<CheckResults>>,
+        results: watch::Sender<Arc<CheckResults>>,
     ) -> anyhow::Result<Self> {
         let Environment { config, tracker, stop, .. } = env;
         let docker = if config.docker {
@@ -82,7 +82,7 @@ impl Workloads {
             plane: listeners.plane().clone(),
             programs: config.check_programs.clone(),
         };
-        health::start(sources, verdicts, tracker, stop);
+        health::start(sources, results, tracker, stop);
         let (control, snapshots) = (control.clone(), snapshots.clone());
         Ok(Self { docker, drains: Drains { control, snapshots, containers, docker: handle } })
     }

@@ -27,7 +27,7 @@ use super::{
 pub(super) struct DesiredChecks {
     pub(super) targets: BTreeMap<Subject, Target>,
     /// The last known check results, which may come from a previous run of the agent.
-    pub(super) verdicts: BTreeMap<EndpointId, BTreeMap<Label, CheckResult>>,
+    pub(super) results: BTreeMap<EndpointId, BTreeMap<Label, CheckResult>>,
     /// The network of each endpoint that backs a service.
     pub(super) backends: BTreeMap<EndpointId, NetworkId>,
 }
@@ -39,7 +39,7 @@ pub(super) struct Checker<P> {
     running: BTreeMap<Subject, Running>,
     backends: BTreeMap<EndpointId, NetworkId>,
     containers: watch::Receiver<Arc<EngineContainers>>,
-    verdicts: watch::Sender<Arc<CheckResults>>,
+    results: watch::Sender<Arc<CheckResults>>,
     outcomes: mpsc::Sender<Outcome>,
     inbox: mpsc::Receiver<Outcome>,
     /// The number of checks started so far, used to give each run a unique ID.
@@ -77,7 +77,7 @@ impl<P: Prober> Checker<P> {
     pub(super) fn new(
         prober: P,
         containers: watch::Receiver<Arc<EngineContainers>>,
-        verdicts: watch::Sender<Arc<CheckResults>>,
+        results: watch::Sender<Arc<CheckResults>>,
         tracker: TaskTracker,
     ) -> Self {
         let (outcomes, inbox) = mpsc::channel(256);
@@ -87,7 +87,7 @@ impl<P: Prober> Checker<P> {
             running: BTreeMap::new(),
             backends: BTreeMap::new(),
             containers,
-            verdicts,
+            results,
             outcomes,
             inbox,
             runs: 0,
@@ -137,7 +137,7 @@ impl<P: Prober> Checker<P> {
 
     /// Starts, restarts and stops checks to match `wanted`.
     fn follow(&mut self, wanted: &DesiredChecks, stop: &CancellationToken) {
-        let DesiredChecks { targets, verdicts, backends } = wanted;
+        let DesiredChecks { targets, results, backends } = wanted;
         self.backends.clone_from(backends);
         self.running.retain(|subject, _| targets.contains_key(subject));
         let changed = targets.iter().filter(|(subject, target)| {
@@ -149,7 +149,7 @@ impl<P: Prober> Checker<P> {
             let (result, healthy_since) = match before {
                 Some(before) => (before.tally.result().cloned(), before.healthy_since),
                 None => {
-                    let found = verdicts.get(&subject.endpoint);
+                    let found = results.get(&subject.endpoint);
                     let found = found.and_then(|by_service| by_service.get(&subject.service));
                     (found.cloned(), None)
                 }
@@ -255,15 +255,15 @@ impl<P: Prober> Checker<P> {
             let own = by_endpoint.entry((running.target.network, *endpoint)).or_default();
             own.insert(service.clone(), result);
         }
-        let mut verdicts = CheckResults::new();
+        let mut results = CheckResults::new();
         for ((network, endpoint), own) in by_endpoint {
             let condition = Condition { endpoint, draining: false, verdicts: own };
-            verdicts.entry(network).or_default().push(condition);
+            results.entry(network).or_default().push(condition);
         }
-        self.verdicts.send_if_modified(|current| {
-            let changed = **current != verdicts;
+        self.results.send_if_modified(|current| {
+            let changed = **current != results;
             if changed {
-                *current = Arc::new(verdicts);
+                *current = Arc::new(results);
             }
             changed
         });

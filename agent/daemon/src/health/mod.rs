@@ -43,18 +43,18 @@ pub struct Sources {
     pub programs: PathBuf,
 }
 
-/// Spawns the health checker on `tracker`. It keeps `verdicts` up to date until `stop` is
+/// Spawns the health checker on `tracker`. It keeps `results` up to date until `stop` is
 /// cancelled.
 pub fn start(
     sources: Sources,
-    verdicts: watch::Sender<Arc<CheckResults>>,
+    results: watch::Sender<Arc<CheckResults>>,
     tracker: &TaskTracker,
     stop: &CancellationToken,
 ) {
     let Sources { snapshots, containers, plane, programs } = sources;
     let (wanted, followed) = watch::channel(Arc::new(wanted(&snapshots.borrow())));
     let prober = EndpointProber::new(plane, programs);
-    let checker = Checker::new(prober, containers, verdicts, tracker.clone());
+    let checker = Checker::new(prober, containers, results, tracker.clone());
     tracker.spawn(checker.run(followed, stop.child_token()));
     tracker.spawn(follow(snapshots, wanted, stop.child_token()));
 }
@@ -85,6 +85,6 @@ fn wanted(snapshot: &Snapshot) -> DesiredChecks {
     DesiredChecks {
         backends: backends.map(|it| (it.endpoint.id, it.endpoint.network)).collect_tree(),
         targets: targets(snapshot),
-        verdicts: snapshot.state.endpoints.verdicts.clone(),
+        results: snapshot.state.endpoints.verdicts.clone(),
     }
 }

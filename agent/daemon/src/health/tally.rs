@@ -123,7 +123,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn verdict_follows_rise_and_fall(
+        fn result_follows_rise_and_fall(
             (rise, fall) in (1u16..5, 1u16..5),
             start in prop_oneof![
                 Just(None),
@@ -185,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn first_failure_sets_verdict_with_reason() {
+    fn first_failure_sets_result_with_reason() {
         let mut tally = Tally::new(&check(2, 3), None);
         assert!(tally.count(outcome(false)));
         let result = tally.result().unwrap();
@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn same_cause_with_new_output_keeps_verdict() {
+    fn same_cause_with_new_output_keeps_result() {
         let mut tally = Tally::new(&check(1, 1), None);
         let exit =
             |output: &str| Failure::Exit { status: "exit status: 1".into(), output: output.into() };

@@ -1,4 +1,4 @@
-//! Sets up the agent's QUIC transport: its listen address and its admission check for joining
+//! Sets up the agent's QUIC transport: its listen address and its check of joining
 //! nodes.
 
 use std::{

@@ -82,12 +82,26 @@ impl From<&FlowFilter> for FlowQuery {
 
 /// Returns the policies that admit the judged flows of the `requested` networks, and deny all others.
 /// The report must also cover the [`related`] networks.
+///
+/// # Errors
+///
+/// Fails if one of those networks has a policy that the file would repeat with another meaning.
 pub(super) fn suggestion(
     cluster: &Cluster,
     requested: &[&Network],
     report: &Observations,
-) -> Suggestion {
-    used_names::added_to(suggest::suggest(cluster, requested, report), cluster, report)
+) -> Result<Suggestion, Refusal> {
+    for network in requested.iter().copied().chain(related(cluster, requested)) {
+        if let Some((name, _)) = cluster.policies(network.id).find(|(_, it)| !it.is_readable()) {
+            let why = format!(
+                "cannot suggest policies: this version of weft cannot read all of policy {name} in \
+                 network {}; run the command on an upgraded host",
+                network.name
+            );
+            return Err(Refusal::conflict("network", why));
+        }
+    }
+    Ok(used_names::added_to(suggest::suggest(cluster, requested, report), cluster, report))
 }
 
 pub(super) async fn judged(snapshot: Arc<Snapshot>, mut report: Observations) -> Observations {
@@ -121,4 +135,26 @@ pub(super) fn is_recorded(cluster: &Cluster, network: &Network) -> bool {
 
 pub(super) fn gap(node: &Label, reason: FlowGapReason, why: &str) -> FlowGap {
     FlowGap { node: node.clone(), reason, message: format!("flows from {node} are missing: {why}") }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn nothing_is_suggested_beside_an_unreadable_policy() {
+        let future = json!({"labels": {"weft=future": "1"}});
+        for (policy, is_readable) in [
+            (json!({"action": "deny", "to": {"name": "db"}}), true),
+            (json!({"action": "deny", "to": future}), false),
+            (json!({"action": "allow", "to": future, "to_cidr": ["192.0.2.0/24"]}), false),
+        ] {
+            let Snapshot { cluster, .. } = fixture::snapshot(&["web"], &[("policy", policy)]);
+            let networks = Vec::from_iter(cluster.networks().map(AsRef::as_ref));
+            let result = suggestion(&cluster, &networks, &Observations::default());
+            assert_eq!(result.is_ok(), is_readable, "{result:?}");
+        }
+    }
 }

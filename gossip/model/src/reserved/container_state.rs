@@ -20,7 +20,7 @@ pub fn is_engine_key(name: &Label) -> bool {
     name.as_str() == ENGINE
 }
 
-pub fn engine_verdict(condition: &Condition) -> Option<&CheckResult> {
+pub fn engine_result(condition: &Condition) -> Option<&CheckResult> {
     condition.verdicts.get(&key(ENGINE))
 }
 

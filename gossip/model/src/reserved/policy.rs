@@ -67,6 +67,11 @@ impl Policy {
         }
     }
 
+    /// Returns whether the [`rule`](Self::rule) is all that the policy says.
+    pub fn is_readable(&self) -> bool {
+        Self::from(self.rule()) == *self
+    }
+
     fn allow_rule(&self) -> PolicyRule {
         let has = |key| self.to.labels.contains_key(key);
         let DecodedPolicy { plain, port_ranges, domains, lookups, to_host, learn_until } =

@@ -11,7 +11,7 @@ use weft_model::MacAddr;
 
 use super::headers::{ARP, Headers, ICMPV6, Ip, Network, unicast_mac};
 
-/// The ARP/NDP proxy's verdict on a frame.
+/// The ARP/NDP proxy's decision on a frame.
 #[derive(Clone, Debug, Eq, PartialEq)]
 pub enum Answer {
     /// Write this reply to the TAP with an empty vnet header.
@@ -152,7 +152,7 @@ fn advertisement(
     written.ok().map(|()| frame)
 }
 
-/// Returns the verdict for an unknown address. A duplicate address `probe` expects no reply, so it
+/// Returns the decision for an unknown address. A duplicate address `probe` expects no reply, so it
 /// is not counted as a drop.
 fn unknown(probe: bool) -> Answer {
     if probe { Answer::Quiet } else { Answer::Unknown }

@@ -111,7 +111,7 @@ impl Prober {
         }
     }
 
-    /// Sets the failure detector's verdicts. A peer that is missing counts as unreachable.
+    /// Sets the failure detector's results. A peer that is missing counts as unreachable.
     pub(super) fn set_liveness(&mut self, now: Instant, all: &BTreeMap<NodeId, AgentLiveness>) {
         for peer in self.peers.values_mut() {
             let liveness = all.get(&peer.node).copied().unwrap_or(AgentLiveness::Unreachable);

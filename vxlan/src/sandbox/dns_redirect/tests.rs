@@ -64,7 +64,7 @@ fn docker_gets_queries_only_while_agent_has_no_socket() {
 #[test]
 fn withheld_names_never_reach_docker() {
     let namespace = sandbox(DOCKER_RULES);
-    let redirect = start(leased, &namespace);
+    let redirect = start(alive, &namespace);
     let names = ["db", "a-long-service-name.appnet"].map(|name| name.parse().unwrap());
     redirect.withhold(RESOLVER, names.into());
     // Loopback delivers in order, so the first query that arrives shows which were dropped.
@@ -93,7 +93,7 @@ fn withheld_names_never_reach_docker() {
 #[test]
 fn only_marked_socket_reaches_dockers_own_port() {
     let namespace = sandbox(DOCKER_RULES);
-    let redirect = start(leased, &namespace);
+    let redirect = start(alive, &namespace);
     let docker = Server::bind(&namespace, DOCKER);
     let agent = Server::bind(&namespace, AGENT);
     agent.answers(53);
@@ -138,7 +138,7 @@ fn docker_gets_queries_only_after_keepalive_expires() {
 
 #[test]
 fn next_redirect_wakes_waiting_client() {
-    for (how, rules) in [(leased as Start, DOCKER_RULES), (rewrite_dns, "")] {
+    for (how, rules) in [(alive as Start, DOCKER_RULES), (rewrite_dns, "")] {
         let namespace = sandbox(rules);
         start(how, &namespace).leave();
         let client = waiting_client(&namespace);
@@ -161,7 +161,7 @@ fn upgrade_holds_queries_only_for_redirect_without_keepalive() {
 
     let client = waiting_client(&namespace);
     let agent = Server::bind(&namespace, AGENT);
-    let _redirect = start(leased, &namespace);
+    let _redirect = start(alive, &namespace);
     assert_eq!(client.recv(&mut [0; 9]).unwrap_err().kind(), ErrorKind::ConnectionRefused);
     hold_dns_for_upgrade(&namespace, RESOLVER).unwrap();
     assert_eq!(listed(&namespace, &format!("table {HELD}")), None);
@@ -210,7 +210,7 @@ fn redirect_survives_flush_and_saved_ruleset_loads() {
         )
     };
     let firewall = format!("table ip own {{\n{}{}}}\n", chain("input"), chain("output"));
-    for (how, rules) in [(leased as Start, DOCKER_RULES), (rewrite_dns, "")] {
+    for (how, rules) in [(alive as Start, DOCKER_RULES), (rewrite_dns, "")] {
         let namespace = sandbox(rules);
         let _redirect = start(how, &namespace);
         let agent = Server::bind(&namespace, AGENT);
@@ -307,7 +307,7 @@ fn waiting_client(namespace: &Namespace) -> UdpSocket {
     })
 }
 
-fn leased(
+fn alive(
     namespace: &Namespace,
     resolver: Ipv4Addr,
     udp: u16,

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use netlink_packet_route::link::{InfoKind, LinkAttribute};
 use nix::errno::Errno;
-use weft_model::{Chain, InterfaceName, MacvlanMode};
+use weft_model::{Chain, InterfaceName, MacvlanMode, command};
 
 use crate::{
     Namespace, NetlinkError, ParentError,
@@ -91,9 +91,10 @@ impl Parents {
     pub fn fault(&self, name: InterfaceName) -> Option<String> {
         match find_link(&mut self.open().ok()?, name).ok()? {
             Some(link) if link.up => None,
-            Some(_) => {
-                Some(format!("parent interface {name} is down: run `ip link set {name} up`"))
-            }
+            Some(_) => Some(format!(
+                "parent interface {name} is down: run `{}`",
+                command!("ip link set {} up", name)
+            )),
             None if name.vlan().is_some() => None,
             None => Some(format!(
                 "parent interface {name} does not exist: restore it, or remove the network"

@@ -5,7 +5,7 @@
 
 use weft_model::{
     CheckResult,
-    reserved::container_state::{engine_verdict, is_stopping},
+    reserved::container_state::{engine_result, is_stopping},
 };
 
 use super::{
@@ -64,7 +64,7 @@ impl<'a> ServiceView<'a> {
         let member = self.cluster.member(backend.node);
         let condition = member.and_then(|member| condition(member, backend.endpoint));
         let is_host_drained = || self.cluster.node(backend.node).is_some_and(|node| node.draining);
-        match (backend.state, condition.and_then(engine_verdict)) {
+        match (backend.state, condition.and_then(engine_result)) {
             (BackendState::Unreachable, _) => Readiness::HostUnreachable,
             (BackendState::Draining, _) if condition.is_some_and(is_stopping) => {
                 Readiness::Stopping

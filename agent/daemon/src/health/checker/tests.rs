@@ -111,7 +111,7 @@ impl<P: Prober> Bench<P> {
 }
 
 #[tokio::test(start_paused = true)]
-async fn verdict_changes_within_rise_and_fall_intervals() {
+async fn result_changes_within_rise_and_fall_intervals() {
     let target = target("web-1", probe());
     let mut bench = Bench::start(wanted([target.clone()]));
     assert_eq!(bench.result(&target), None);
@@ -131,7 +131,7 @@ async fn verdict_changes_within_rise_and_fall_intervals() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn changed_check_inherits_verdict() {
+async fn changed_check_inherits_result() {
     let mut target = target("web-1", probe());
     let mut bench = Bench::start(wanted([target.clone()]));
     bench.until(&target, true).await;
@@ -163,19 +163,19 @@ async fn slow_start_ramps_to_full_weight() {
     // A backend that was healthy before the agent started gets its full weight immediately.
     let before = BTreeMap::from([(target.program.service.clone(), CheckResult::Warming(30))]);
     let verdicts = BTreeMap::from([(target.program.endpoint.id, before)]);
-    let bench = Bench::start(DesiredChecks { verdicts, ..wanted([target.clone()]) });
+    let bench = Bench::start(DesiredChecks { results: verdicts, ..wanted([target.clone()]) });
     time::sleep(Duration::from_millis(1)).await;
     assert_eq!(bench.result(&target), Some(CheckResult::Healthy));
     bench.end().await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn verdict_survives_agent_restart() {
+async fn result_survives_agent_restart() {
     let target = target("web-1", probe());
     let id = target.program.endpoint.id;
     let before = BTreeMap::from([(target.program.service.clone(), CheckResult::Healthy)]);
     let verdicts = BTreeMap::from([(id, before)]);
-    let bench = Bench::start(DesiredChecks { verdicts, ..wanted([target.clone()]) });
+    let bench = Bench::start(DesiredChecks { results: verdicts, ..wanted([target.clone()]) });
     bench.prober.fail(&target, true);
     time::sleep(Duration::from_millis(1)).await;
     assert_eq!(bench.result(&target), Some(CheckResult::Healthy));
@@ -185,7 +185,7 @@ async fn verdict_survives_agent_restart() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn readded_backend_starts_without_verdict() {
+async fn readded_backend_starts_without_result() {
     let target = target("web-1", probe());
     let mut bench = Bench::start(wanted([target.clone()]));
     bench.until(&target, true).await;
@@ -326,7 +326,7 @@ fn wanted(targets: impl IntoIterator<Item = Target>) -> DesiredChecks {
         service: target.program.service.clone(),
     };
     let targets = targets.into_iter().map(|target| (subject(&target), target)).collect();
-    DesiredChecks { targets, verdicts: BTreeMap::new(), backends: BTreeMap::new() }
+    DesiredChecks { targets, results: BTreeMap::new(), backends: BTreeMap::new() }
 }
 
 fn probe() -> Probe {

@@ -105,7 +105,7 @@ impl Diagnosis {
             let requested = Vec::from_iter(networks.iter().map(AsRef::as_ref));
             flows::suggestion(&cluster, &requested, &report)
         };
-        let mut suggestion = off_worker(suggest).await;
+        let mut suggestion = off_worker(suggest).await?;
         // A network that records nothing carries none of the observed egress, so it lacks no time.
         let longest = periods.values().copied().max().unwrap_or_default();
         let period = |network: &Label| periods.get(network).copied().unwrap_or(longest);

@@ -285,7 +285,10 @@ impl Trace<'_> {
                 },
                 format!(
                     "run `{}` to see the state of its backends",
-                    command!("weft service inspect {}", name)
+                    command!("weft service inspect {}", name).option(
+                        "network",
+                        self.snapshot.cluster.network(service.network).map(|it| &it.name)
+                    )
                 ),
             );
         }

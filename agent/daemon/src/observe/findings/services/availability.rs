@@ -97,7 +97,7 @@ fn crashed(snapshot: &Snapshot, crash: &Crash, all: &[Crash]) -> Option<Found> {
     let dismiss = if *is_gone {
         format!(
             "remove it, or run `{}` on {node} to dismiss this finding",
-            command!("weft detach {}", name)
+            command!("weft detach {} --network {}", name, network)
         )
     } else {
         "stop it".to_owned()
@@ -126,8 +126,16 @@ fn unconfirmed_vip(network: &Network, service: &ServiceView<'_>) -> Option<Found
             ),
             format!(
                 "allocate a new VIP with `{}`, then `{}`",
-                command!("weft service update {} --vip none", service.name.as_service()),
-                command!("weft service update {} --vip auto", service.name.as_service())
+                command!(
+                    "weft service update {} --network {} --vip none",
+                    service.name.as_service(),
+                    network.name
+                ),
+                command!(
+                    "weft service update {} --network {} --vip auto",
+                    service.name.as_service(),
+                    network.name
+                )
             ),
         )
     })

@@ -8,7 +8,7 @@ use super::output::Output;
 
 /// Back up the cluster CA
 ///
-/// Writes the backup to standard output. Restore it on a new host with `weft init --restore`. The
+/// Writes the backup to standard output. Restore it on a new host with `weft init --restore PATH`. The
 /// agent does not need to be running.
 ///
 /// The backup contains the CA private key, which can add nodes to the cluster, so keep it secret.

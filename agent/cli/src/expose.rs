@@ -33,7 +33,7 @@ impl Expose {
         let addresses: Vec<IpAddr> = v4.into_iter().chain(v6).collect();
         anyhow::ensure!(
             addresses.is_empty() || self.networks.len() == 1,
-            "--ip and --ip6 apply to a single network; run `weft expose` once for each network"
+            "--ip and --ip6 apply to a single network; repeat `weft expose` for each network"
         );
         for network in self.networks {
             let request = types::Expose { network, addresses: addresses.clone() };

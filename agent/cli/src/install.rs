@@ -120,8 +120,8 @@ impl Install {
             if !state_dir.join("identity").is_dir() {
                 writeln!(
                     out,
-                    "Next, run `weft up` if this is the first host. Otherwise run `weft node add` \
-                     on that host."
+                    "Next, run `weft up` if this is the first host. Otherwise run \
+                     `weft node add HOST` on the first host."
                 )?;
             }
         }

@@ -100,7 +100,7 @@ use self::output::{Format, Output};
 /// A container overlay network for hosts that do not run Kubernetes
 ///
 /// weft runs one agent per host and needs no manager node or database. Run `weft up` on the first
-/// host only, and add the others with `weft node add`. Then create a network for your containers.
+/// host only, and add the others with `weft node add HOST`. Then create a network for your containers.
 ///
 /// Every command that takes a NETWORK argument also accepts it as `--network NETWORK`.
 #[derive(Debug, Parser)]

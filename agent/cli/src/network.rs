@@ -119,7 +119,7 @@ pub(crate) struct Create {
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
     label: Vec<(String, String)>,
     /// Allow connections between containers (default: true). With --icc=false, add exceptions with
-    /// `weft policy allow`
+    /// allow policies (see `weft policy allow`)
     #[arg(long, value_name = "BOOL", default_missing_value = "true", num_args = 0..=1, require_equals = true, value_parser = BoolishValueParser::new())]
     icc: Option<bool>,
     /// Set a driver option: mtu=BYTES, multicast, encrypted, icc=BOOL or transient=BOOL. A
@@ -310,8 +310,8 @@ fn parse_driver(name: &str) -> Result<Driver, String> {
         "bridge" => Ok(Driver::Bridge),
         "macvlan" => Ok(Driver::Macvlan),
         "host" | "none" | "null" => {
-            Err("this network is predefined and cannot be created; use `weft run --network host` \
-             or `--network none`"
+            Err("this network is predefined and cannot be created; pass `--network host` or \
+             `--network none` to `weft run`"
                 .into())
         }
         "ipvlan" => Err("ipvlan is not supported: expected overlay, bridge or macvlan".into()),

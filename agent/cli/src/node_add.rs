@@ -78,7 +78,7 @@ impl Add {
         let alone = self.name.is_none() && !self.advertise.is_some_and(AdvertiseOption::is_address);
         ensure!(
             alone || self.targets.len() == 1,
-            "--name and --advertise apply to a single host; run `weft node add` once for each host"
+            "--name and --advertise apply to a single host; repeat `weft node add` for each host"
         );
         let shells = self.targets.iter().map(|target| self.ssh.to(target));
         let shells = shells.collect::<anyhow::Result<Vec<_>>>()?;

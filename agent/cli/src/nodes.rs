@@ -52,7 +52,7 @@ enum Command {
     /// Audit the member list (see `weft node ls`)
     ///
     /// Lists every node that may connect. A listed node can return after any downtime, even if its
-    /// certificate has expired. Remove the nodes that you have discarded with `weft node rm`.
+    /// certificate has expired. Remove the nodes that you have discarded with `weft node rm NODE`.
     #[command(after_help = "Examples:
   weft node members --format json")]
     Members,

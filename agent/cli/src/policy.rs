@@ -85,7 +85,7 @@ enum Command {
 ///
 /// The selected containers can connect to each other and to outside addresses. Deny policies that
 /// name a container, an address or a port still apply. Use the application, then run
-/// `weft policy suggest`. To end the learning early, remove its policy.
+/// `weft policy suggest NETWORK`. To end the learning early, remove its policy.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft policy learn appnet --project wiki

@@ -8,6 +8,7 @@ use std::{fs, path::Path};
 use clap::{
     Command, CommandFactory as _,
     error::{ContextKind, ErrorKind},
+    value_parser,
 };
 
 use crate::{Cli, network_flag::as_positional};
@@ -60,7 +61,15 @@ struct Checker {
 
 impl Checker {
     fn new() -> Self {
-        let mut parser = Cli::command();
+        // Only a real cluster has a token, and only some hosts have a given interface.
+        let any_value = |name| {
+            move |command: Command| {
+                command.mut_arg(name, |it| it.value_parser(value_parser!(String)))
+            }
+        };
+        let mut parser = Cli::command()
+            .mut_subcommand("join", any_value("token"))
+            .mut_subcommand("init", any_value("advertise"));
         parser.build();
         Self { parser, count: 0, faults: Vec::new() }
     }
@@ -104,7 +113,7 @@ impl Checker {
         let own = [command.get_about(), command.get_long_about(), command.get_after_help()];
         for text in own.into_iter().chain(arguments).flatten().map(ToString::to_string) {
             self.message(command.get_name(), &text);
-            text.lines().filter_map(example).for_each(|it| self.remedy(command.get_name(), it));
+            text.lines().flat_map(examples).for_each(|it| self.remedy(command.get_name(), &it));
         }
         command.get_subcommands().for_each(|it| self.help(it));
     }
@@ -147,6 +156,7 @@ impl Checker {
 
     /// Parses `line`, with the first sample that each placeholder accepts.
     fn parse(&mut self, line: &str) -> Result<(), String> {
+        let line = [" | ", " > ", " < ", " && "].iter().fold(line, |line, end| before(line, end));
         let words = shlex::split(line).ok_or("it has an unclosed quote")?;
         let mut samples = vec![0; words.len()];
         loop {
@@ -157,7 +167,9 @@ impl Checker {
                 Err(error) if error.kind() != ErrorKind::DisplayHelp => error,
                 Ok(_) | Err(_) => return Ok(()),
             };
-            let value = error.get(ContextKind::InvalidValue).map(ToString::to_string);
+            let value = [ContextKind::InvalidValue, ContextKind::InvalidSubcommand]
+                .into_iter()
+                .find_map(|kind| error.get(kind).map(ToString::to_string));
             let is_culprit =
                 |at: &usize| line[*at] != words[*at] && Some(&line[*at]) == value.as_ref();
             match (0..words.len()).find(is_culprit) {
@@ -168,7 +180,7 @@ impl Checker {
     }
 }
 
-const SAMPLES: usize = 6;
+const SAMPLES: usize = 9;
 
 /// Replaces `{}`, or a word in capitals such as `NODE`, with a value that only this word has.
 fn filled(word: &str, at: usize, sample: usize) -> String {
@@ -179,20 +191,34 @@ fn filled(word: &str, at: usize, sample: usize) -> String {
         format!("192.0.{at}.0/24"),
         format!("192.0.2.{at}:6790"),
         "tcp".to_owned(),
+        "bridge".to_owned(),
+        "status".to_owned(),
+        format!("{at:032x}"),
     ];
     let is_placeholder =
         word.len() > 1 && word.bytes().all(|it| it.is_ascii_uppercase() || it == b'_');
     if is_placeholder { values[sample].clone() } else { word.replace("{}", &values[sample]) }
 }
 
-/// Returns the `weft` command in a line of examples, without the shell syntax around it.
-fn example(line: &str) -> Option<&str> {
-    let (before, _) = line.strip_prefix("  ")?.split_once("weft ")?;
-    let starts =
-        before.is_empty() || ["# ", "| ", "; ", "$("].iter().any(|it| before.ends_with(it));
-    let rest = &line[2 + before.len()..];
-    let end = [" | ", " > ", " < ", " && ", ")"].iter().filter_map(|it| rest.find(it)).min();
-    starts.then(|| &rest[..end.unwrap_or(rest.len())])
+/// Returns the `weft` commands in a line of examples. A substitution counts as one value.
+fn examples(line: &str) -> Vec<String> {
+    let Some((start, _)) = line.strip_prefix("  ").and_then(|it| it.split_once("weft ")) else {
+        return Vec::new();
+    };
+    if !start.is_empty() && !["# ", "| ", "; ", "$("].iter().any(|it| start.ends_with(it)) {
+        return Vec::new();
+    }
+    let rest = &line[2 + start.len()..];
+    match rest.split_once("$(").and_then(|(outer, it)| Some((outer, it.split_once(')')?))) {
+        Some((outer, (inner, after))) => {
+            [examples(&format!("  {inner}")), vec![format!("{outer}VALUE{after}")]].concat()
+        }
+        None => vec![before(rest, ")").to_owned()],
+    }
+}
+
+fn before<'a>(text: &'a str, end: &str) -> &'a str {
+    text.split(end).next().unwrap_or(text)
 }
 
 /// Returns the string literals of Rust code, each with the code before it.

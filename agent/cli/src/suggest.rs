@@ -24,7 +24,7 @@ const MAX_MISSING_SECONDS: u64 = 600;
 ///
 /// The output is a file for `weft apply`. To observe a network without blocking anything, first run
 /// `weft policy deny NETWORK --audit`, and use every feature of the application. If the network
-/// already denies by default, run `weft policy learn` instead.
+/// already denies by default, see `weft policy learn` instead.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft policy suggest appnet > policies.toml

@@ -27,7 +27,7 @@ use super::{
 /// Create or join a cluster and start the agent
 ///
 /// Without --token-file, creates a new cluster, so run it that way on the first host only. Add the
-/// other hosts with `weft node add`, or join each with a token if there is no SSH access. If this
+/// other hosts with `weft node add HOST`, or join each with a token if there is no SSH access. If this
 /// host is already in a cluster, the command only starts the agent. If Docker is running, it then
 /// waits up to 10 s for Docker to add the cluster's networks.
 #[derive(Args, Debug)]
@@ -60,7 +60,7 @@ impl Up {
         anyhow::ensure!(
             is_running || Path::new(SYSTEMD).is_dir(),
             "cannot start the agent: this host does not run systemd; run `weft init` or \
-             `weft join`, then start `weft agent` from your service manager"
+             `weft join TOKEN`, then start `weft agent` from your service manager"
         );
         let state_dir = self.node.state_dir.clone();
         let is_member = state_dir.join("identity").is_dir();

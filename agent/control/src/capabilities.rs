@@ -223,7 +223,7 @@ fn check<'a>(
         nodes => format!("nodes {} do", nodes.join(", ")),
     };
     let message = format!(
-        "{nodes} not support {}: upgrade weft there, or run `weft node rm` for a host that is gone",
+        "{nodes} not support {}: upgrade weft there, or run `weft node rm NODE` for a host that is gone",
         capability.description()
     );
     Err(Refusal::new(RefusalKind::Conflict, message))

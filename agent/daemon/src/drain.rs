@@ -164,8 +164,8 @@ impl Drains {
                 path.display()
             )),
             (Sandbox::Host, None) => refuse(
-                "it is the host's own endpoint; run `weft hide` to disconnect the host from \
-                 the network"
+                "it is the host's own endpoint; run `weft hide NETWORK` to disconnect the host \
+                 from the network"
                     .into(),
             ),
             (Sandbox::Pid(pid), None) => match local.sandbox.open_if(&local.endpoint.sandbox) {

@@ -16,12 +16,12 @@ use weft_storage::StateFile;
 pub enum StaleState {
     #[error(
         "the host at {0} is running with this node's identity; on the host that is the \
-         clone, remove the state directory and run `weft join`"
+         clone, remove the state directory and run `weft join TOKEN`"
     )]
     Copied(SocketAddr),
     #[error(
         "the state directory is an old copy: peers have newer records from this node, so its \
-         addresses may have been reallocated; remove the directory and run `weft join`. \
+         addresses may have been reallocated; remove the directory and run `weft join TOKEN`. \
          Running containers are not affected"
     )]
     Restored,

@@ -64,7 +64,7 @@ capabilities! {
     /// split over several records.
     DurableRecords = "durable-records", "tables split over several records";
     /// Sets `weft.gateway` on the Docker networks that it creates.
-    DockerGateway = "docker-gateway", "`weft docker network create -o weft.gateway`";
+    DockerGateway = "docker-gateway", "`weft docker network create NAME -o weft.gateway=true`";
     /// Derives a network's MTU from its participants instead of from all nodes.
     ParticipantMtu = "participant-mtu", "an MTU that ignores hosts outside the network";
     /// Reassembles relayed QUIC datagrams that arrive in two halves.

@@ -79,7 +79,7 @@ pub enum Effect {
 /// The error returned when forgetting a member that is still alive.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "cannot forget node {0} because it is alive: stop its agent or remove the node with `weft node rm`"
+    "cannot forget node {0} because it is alive: stop its agent or remove the node with `weft node rm NODE`"
 )]
 pub struct Alive(pub NodeId);
 

@@ -426,11 +426,11 @@ pub enum IdentityError {
         state_dir.display(), directory_in(state_dir).display()
     )]
     Exists { state_dir: PathBuf, name: Label, node: NodeId, cluster: ClusterId },
-    #[error("{} is missing: restore the file, or remove {} and run `weft join` again", path.display(), path.parent().unwrap_or(path).display())]
+    #[error("{} is missing: restore the file, or remove {} and run `weft join TOKEN` again", path.display(), path.parent().unwrap_or(path).display())]
     Absent { path: PathBuf },
-    #[error("{} is invalid: {what}; restore the file, or remove {} and run `weft join` again", path.display(), path.parent().unwrap_or(path).display())]
+    #[error("{} is invalid: {what}; restore the file, or remove {} and run `weft join TOKEN` again", path.display(), path.parent().unwrap_or(path).display())]
     Content { path: PathBuf, what: String },
-    #[error("{} does not match {}: restore both files from the same backup, or run `weft join` again", one.display(), other.display())]
+    #[error("{} does not match {}: restore both files from the same backup, or run `weft join TOKEN` again", one.display(), other.display())]
     Mismatch { one: PathBuf, other: PathBuf },
     #[error(transparent)]
     Tokens(#[from] TokenStoreError),

@@ -136,16 +136,16 @@ impl fmt::Display for Refusal {
                 write!(f, "certificate was signed by node {issuer}, which is no longer an issuer")
             }
             Self::Revoked(node) => write!(f, "node {node} has been removed from the cluster"),
-            Self::Blocked(node) => write!(f, "node {node} was blocked with `weft node block`"),
+            Self::Blocked(node) => write!(f, "node {node} was blocked by `weft node block`"),
             Self::OwnIdentity(node) => write!(
                 f,
                 "both ends identify as node {node}, so one host runs a copy of the other's \
-                 state directory; on the copy, remove the directory and run `weft join`"
+                 state directory; on the copy, remove the directory and run `weft join TOKEN`"
             ),
             Self::Copied { node, other } => write!(
                 f,
                 "{OTHER_HOST}{other} is already connected as node {node}; on the cloned \
-                 host, remove the state directory and run `weft join`"
+                 host, remove the state directory and run `weft join TOKEN`"
             ),
             Self::Token(TokenRefusal::Unknown(token)) => write!(
                 f,

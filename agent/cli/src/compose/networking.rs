@@ -300,7 +300,8 @@ fn published_ports(project: &Project) -> impl Iterator<Item = Advice> {
         ports.dedup();
         let remedy = format!(
             "to accept connections on every host, move the port to the label weft.publish, as in \
-             `weft.publish: \"{}\"`, and allow it with `weft network update --label-ports-add`",
+             `weft.publish: \"{}\"`, and allow it with \
+             `weft network update NETWORK --label-ports-add PORT`",
             ports.first()?
         );
         let problem = format!("{name} publishes {} only on the hosts that run it", some(&ports));

@@ -64,7 +64,7 @@ impl Controller {
         let gone = || Refusal {
             field: Some("network"),
             ..Refusal::missing(format!(
-                "network {} no longer exists; create it again with `weft network create`",
+                "network {} no longer exists; create it again with `weft network create NAME`",
                 network.short()
             ))
         };
@@ -386,7 +386,7 @@ impl Controller {
             RefusalKind::Unavailable,
             format!(
                 "cannot allocate uplink addresses: uplink_pool {pool} is exhausted; remove \
-                 unused networks with `weft network rm`, or set a larger uplink_pool in the \
+                 unused networks with `weft network rm NETWORK`, or set a larger uplink_pool in the \
                  agent's configuration"
             ),
         ))

@@ -17,7 +17,7 @@ pub(super) fn check(network: &Network, request: &Attach) -> Result<(), Refusal> 
             "network",
             format!(
                 "cannot attach a Docker container to macvlan network {}: weft supports \
-                 macvlan only with `weft run`, `weft attach`, CNI and Podman; use Docker's \
+                 macvlan only for `weft run`, `weft attach`, CNI and Podman; use Docker's \
                  own driver with `docker network create -d macvlan`",
                 network.name
             ),

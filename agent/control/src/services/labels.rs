@@ -94,7 +94,7 @@ fn publications(text: &str) -> Result<Vec<Publication>, String> {
 fn probe(text: &str) -> Result<Probe, String> {
     match syntax::probe(text)? {
         Probe::Exec { .. } => Err("a label cannot run a program on the host; use `engine`, or \
-                                   declare the check with `weft service create`"
+                                   pass the check to `weft service create`"
             .into()),
         probe => Ok(probe),
     }

@@ -109,7 +109,7 @@ pub enum StateFileError {
     #[error("cannot read {}", path.display())]
     Unreadable { path: PathBuf, source: FileError },
     #[error(
-        "{} is corrupt; remove the state directory and run `weft join` to rejoin as a new node. \
+        "{} is corrupt; remove the state directory and run `weft join TOKEN` to rejoin as a new node. \
          Running containers are not affected",
         path.display()
     )]
@@ -119,7 +119,7 @@ pub enum StateFileError {
     Version { path: PathBuf, version: u32 },
     #[error(
         "{} is missing, but this node has run before; restore the latest version of the \
-         file, or remove the state directory and run `weft join`. Running containers are not \
+         file, or remove the state directory and run `weft join TOKEN`. Running containers are not \
          affected",
         path.display()
     )]

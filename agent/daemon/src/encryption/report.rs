@@ -99,7 +99,7 @@ impl Readings<'_> {
         if let Some(before) = before.filter(|before| is_mistakable(before, network)) {
             return Some(format!(
                 "the network is disabled because network {} ({}) has the same name or VNI; \
-                 remove one of them with `weft network rm`",
+                 remove one of them with `weft network rm ID`",
                 before.name,
                 before.id.short()
             ));

@@ -11,7 +11,7 @@ use weft_api::types::{
     ClusterFindings, Finding, FindingText, MemberState, MemberStatus, UnknownNode,
 };
 use weft_control::{Snapshot, refusal::Refusal};
-use weft_model::{CollectTree as _, Label, NodeId};
+use weft_model::{CollectTree as _, Label, NodeId, command};
 
 use super::{diagnosis::Diagnosis, status::Report};
 use crate::peer_reads::NOT_READABLE;
@@ -80,7 +80,10 @@ impl Diagnosis {
             }
             MemberState::Alive | MemberState::Left => "the agent is not running",
             MemberState::Suspect => "the host is unreachable",
-            MemberState::Absent => "the host is absent; if it is gone, run `weft node rm`",
+            MemberState::Absent => {
+                let remove = command!("weft node rm {}", peer.id);
+                return Err(format!("the host is absent; if it is gone, run `{remove}`"));
+            }
             MemberState::Blocked => "the node is blocked on this host",
         };
         Err(reason.to_owned())

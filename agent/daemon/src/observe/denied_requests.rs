@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, time::Duration};
 use tokio::time;
 use weft_api::types::FindingId;
 use weft_control::cluster::Cluster;
-use weft_model::{Label, NetworkId, NodeId};
+use weft_model::{Label, NetworkId, NodeId, command};
 
 use crate::{
     control::Snapshots,
@@ -66,7 +66,10 @@ fn finding(node: &str, network: &Label, count: u64) -> Found {
             "node {node} requested {count} more address blocks or addresses on network {network} \
              without using those it holds; the requests were denied"
         ),
-        "check the containers on that node, or remove the node with `weft node rm`",
+        format!(
+            "check the containers on that node, or remove the node with `{}`",
+            command!("weft node rm {}", node)
+        ),
     )
 }
 

@@ -102,7 +102,7 @@ async fn forward<T: DeserializeOwned>(
     let (cluster, name) = (&snapshot.cluster, snapshot.cluster.node_name(peer));
     if let Some(old) = cluster.node(peer).filter(|node| !node.supports(Capability::RemoteDrain)) {
         let message = format!(
-            "node {name} (version {}) does not support {}; run `weft drain` on {name}, or upgrade \
+            "node {name} (version {}) does not support {}; repeat the command on {name}, or upgrade \
              weft there",
             old.version,
             Capability::RemoteDrain.description()

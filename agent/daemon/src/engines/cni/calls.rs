@@ -391,7 +391,7 @@ fn connectivity_problem(network: &NetworkStatus, status: &Status) -> Option<Stri
     if network.state == NetworkState::Conflict {
         return Some(format!(
             "network {name} is disabled because another network has the same name or VNI; \
-             remove one of them with `weft network rm`"
+             remove one of them with `weft network rm ID`"
         ));
     }
     let encryption = &status.encryption;

@@ -109,7 +109,7 @@ fn interface(steps: &mut Steps, attached: &Attached, inside: &NetnsState) {
             None => steps.failed(
                 "interface",
                 format!("address {address} is missing from the interfaces of {name}"),
-                "restart the container, or run `weft detach` and `weft attach`",
+                "restart the container, or detach it and repeat its `weft attach` command",
             ),
         }
     }

@@ -28,9 +28,9 @@ fn orphans(snapshot: &Snapshot) -> Vec<Found> {
                 ips.join(" and "),
                 orphan.container
             ),
-            "remove this host's old node with `weft node rm`, then reattach the container \
-             with `weft attach` or restart it; under Docker, remove the container and run `docker \
-             network rm` instead; until then, it keeps running and its address stays reserved",
+            "remove this host's old node with `weft node rm NODE`, then restart the container \
+             or repeat its `weft attach` command; under Docker, remove the container and run \
+             `docker network rm` instead; until then, it keeps running and its address stays reserved",
         )
     };
     orphans.map(finding).collect()

@@ -66,7 +66,7 @@ fn removed() -> Found {
         "this host",
         "this node has been removed from the cluster",
         "to rejoin, run `systemctl stop weft`, remove the state directory, and run \
-                 `weft join` with a new token",
+                 `weft join TOKEN` with a new token",
     )
 }
 
@@ -110,7 +110,7 @@ fn copied(recent: &Failures) -> Vec<Found> {
                 last.failure
             ),
             "on the cloned host, run `systemctl stop weft`, remove the state directory, and \
-             run `weft join`",
+             run `weft join TOKEN`",
         )
     };
     copies.map(finding).collect()

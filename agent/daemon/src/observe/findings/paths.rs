@@ -141,7 +141,7 @@ impl<'a> Paths<'a> {
                          arrive from {seen})"
                     ),
                     "VXLAN does not work through a NAT, but encrypted networks do; recreate \
-                     the network with `weft network create --encrypted`"
+                     the network with `weft network create NAME --encrypted`"
                         .into(),
                 )
             }

@@ -16,7 +16,7 @@ use weft_host::{
     container::{
         bandwidth::Bandwidth,
         labels::{self, Selected, engine_of},
-        naming::join_service,
+        naming::{join_service, mark_one_off},
     },
     sandbox::Locate as _,
 };
@@ -170,12 +170,17 @@ async fn read_again(
     applied.map_err(|refusal| refusal.message)
 }
 
-async fn update(control: &Control, local: &LocalEndpoint, labels: Labels) -> Result<(), String> {
+async fn update(
+    control: &Control,
+    local: &LocalEndpoint,
+    mut labels: Labels,
+) -> Result<(), String> {
     let endpoint = &local.endpoint;
+    let (name, mut aliases) = (endpoint.name.clone(), endpoint.aliases.clone());
+    mark_one_off(&name, &mut aliases, &mut labels);
     if labels == endpoint.labels {
         return Ok(());
     }
-    let (name, mut aliases) = (endpoint.name.clone(), endpoint.aliases.clone());
     let service = endpoint.service.clone().or_else(|| join_service(&name, &mut aliases, &labels));
     let description = Description { name, aliases, service, labels };
     control.describe(endpoint.id, description).await.map_err(|refusal| refusal.message)

@@ -98,6 +98,23 @@ pub fn is_one_off(labels: &Labels) -> bool {
     labels.get(ONE_OFF).is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }
 
+/// Gives a container of `podman-compose run` the labels and aliases that Docker Compose would.
+///
+/// Only its name, `PROJECT_SERVICE_tmpNUMBER`, distinguishes it from a replica.
+pub fn mark_one_off(name: &Label, aliases: &mut Vec<DnsName>, labels: &mut Labels) {
+    let Some((project, service)) = labels.get(PROJECT).zip(labels.get(SERVICE)) else { return };
+    let Some((_, number)) = name.as_str().rsplit_once("tmp") else { return };
+    let is_named = |joint| {
+        let expected = format!("{project}{joint}{service}{joint}tmp{number}");
+        expected.eq_ignore_ascii_case(name.as_str())
+    };
+    if number.parse::<u32>().is_ok() && ['_', '-'].into_iter().any(is_named) {
+        aliases.retain(|alias| !alias.as_str().eq_ignore_ascii_case(service));
+        labels.remove(CONTAINER_NUMBER);
+        labels.insert(ONE_OFF.to_owned(), "True".to_owned());
+    }
+}
+
 /// Returns the service of a plugin's endpoint, and adds `SERVICE.PROJECT` to its `aliases`.
 ///
 /// Compose gives each replica its service's name, and labels that it never puts on an image.
@@ -223,6 +240,24 @@ mod tests {
             let found = join_service(&name.parse().unwrap(), &mut aliases, &labels);
             assert_eq!(found.as_ref().map(Label::as_str), service, "{name} {extra:?}");
             assert_eq!(Vec::from_iter(aliases.iter().map(DnsName::as_str)), expected, "{name}");
+        }
+    }
+
+    #[test]
+    fn job_of_podman_compose_is_one_off() {
+        for (name, is_job) in [
+            ("shop_web_tmp4711", true),
+            ("shop-web-tmp7", true),
+            ("shop_web_1", false),
+            ("shop_web_tmp", false),
+            ("shop_web_tmpfs", false),
+            ("shop_db_tmp1", false),
+        ] {
+            let labels = [(PROJECT, "shop"), (SERVICE, "web"), (CONTAINER_NUMBER, "1")];
+            let mut labels = Labels::from(labels.map(|(key, value)| (key.into(), value.into())));
+            let mut aliases = vec!["web".parse().unwrap()];
+            mark_one_off(&name.parse().unwrap(), &mut aliases, &mut labels);
+            assert_eq!((is_one_off(&labels), aliases.is_empty()), (is_job, is_job), "{name}");
         }
     }
 

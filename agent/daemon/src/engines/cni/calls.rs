@@ -14,7 +14,11 @@ use weft_api::{
     types::{Attach, Attached, NetworkState, NetworkStatus, PortRequest, Sandbox, Status},
 };
 use weft_dns::resolv_conf;
-use weft_host::container::{bandwidth::BANDWIDTH_LABEL, labels::DNS_LABEL, naming::join_service};
+use weft_host::container::{
+    bandwidth::BANDWIDTH_LABEL,
+    labels::DNS_LABEL,
+    naming::{join_service, mark_one_off},
+};
 use weft_model::{CollectTree as _, EndpointId, Family, Label};
 
 use super::{
@@ -229,6 +233,7 @@ impl Plugin {
         if podman.is_some() || args.is_from_podman {
             labels = at_attach(podman, &container.id, labels).await;
         }
+        mark_one_off(&names.name, &mut names.aliases, &mut labels);
         let service = join_service(&names.name, &mut names.aliases, &labels).or(names.service);
         Ok(Attach {
             network: self.conf.network.name.clone(),

@@ -17,7 +17,7 @@ use weft_api::{
     client::{Client, ClientError},
     types::{Attach, Attached, Problem, Sandbox},
 };
-use weft_host::container::naming::{Names, join_service};
+use weft_host::container::naming::{Names, join_service, mark_one_off};
 use weft_model::{Chain, command};
 use weft_vxlan::{Namespace, add_reject_route, add_route};
 
@@ -103,6 +103,7 @@ async fn set_up(setup: &NetworkSetup, netns: &Path) -> Result<Value, Failure> {
     let agent = Client::new(&options.socket);
     let mut request = request(setup, &options, netns)?;
     request.labels = labels::at_attach(Caller::find(), &setup.container_id, request.labels).await;
+    mark_one_off(&request.name, &mut request.aliases, &mut request.labels);
     request.service = join_service(&request.name, &mut request.aliases, &request.labels);
     let connected = with_retry(|| connect(&agent, setup, &request)).await;
     let connected = match connected {

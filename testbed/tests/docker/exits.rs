@@ -54,6 +54,30 @@ fn only_a_crash_is_an_outage() -> anyhow::Result<()> {
     Ok(())
 }
 
+#[test]
+fn crash_after_a_reload_is_reported() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    let (docker, host) = (Docker::start(&lab, 1)?, lab.host(1));
+    docker.create_network("app")?;
+    let script = "trap : HUP; touch /up; until [ -e /crash ]; do sleep 0.2; done; exit 1";
+    for name in ["web", "stopped"] {
+        let run = format!(
+            "run -d --name {name} --network app --restart always --label weft.service={name} \
+             --label com.docker.compose.project=shop {IMAGE} sh -c"
+        );
+        docker.run_args(&Vec::from_iter(run.split_whitespace().chain([script])))?;
+        eventually(TIMEOUT, "the server handles SIGHUP", || {
+            docker.run(&format!("exec {name} test -e /up"))
+        })?;
+        docker.run(&format!("kill -s HUP {name}"))?;
+    }
+    docker.run("stop -t 1 stopped")?;
+    docker.run("exec -d web touch /crash")?;
+    eventually(TIMEOUT, "only the crash is reported", || are_down(host, &[&outage("web")]))?;
+    lab.finish();
+    Ok(())
+}
+
 fn outage(service: &str) -> String {
     format!("service {service} of network app in project shop")
 }

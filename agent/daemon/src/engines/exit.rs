@@ -72,6 +72,8 @@ pub(super) enum Event {
     Start,
     /// A request to stop or kill the container.
     Stop,
+    /// A signal that controls a running server. Docker then ignores the restart policy.
+    Signal,
     OutOfMemory,
     Exit(i32),
 }
@@ -132,8 +134,9 @@ impl Inspection {
         let ending = match self.state.status.as_str() {
             "created" | "removing" => Ending::Clean,
             _ if self.state.stopped_by_user => Ending::Clean,
-            // Only a request or a failed start overrides the restart policy.
-            "exited" if would_restart && self.state.error.is_empty() => Ending::Clean,
+            "exited" if would_restart && self.state.error.is_empty() => {
+                self.ending_despite_policy(history)
+            }
             _ => last_ending(history).unwrap_or_else(|| self.ending_without_history(phase)),
         };
         let has_port = self.config.exposed_ports.as_ref().is_some_and(|ports| !ports.is_empty());
@@ -144,6 +147,16 @@ impl Inspection {
             ending => ending,
         };
         Account { phase, ending, is_server: has_policy || has_port }
+    }
+
+    /// Decides about a container that its restart policy has not restarted, which follows a request
+    /// or any signal. A request between two runs of a crash loop may leave no event.
+    fn ending_despite_policy(&self, history: &[Event]) -> Ending {
+        let mut last_run = history.iter().rev().take_while(|event| **event != Event::Start);
+        if self.restart_count > 0 && !last_run.any(|event| *event == Event::Signal) {
+            return Ending::Clean;
+        }
+        last_ending(history).unwrap_or(Ending::Unknown)
     }
 
     fn ending_without_history(&self, phase: Phase) -> Ending {
@@ -166,7 +179,7 @@ fn last_ending(history: &[Event]) -> Option<Ending> {
     runs.find_map(|run| {
         let status = run.iter().find_map(|event| match event {
             Event::Exit(status) => Some(*status),
-            Event::Start | Event::Stop | Event::OutOfMemory => None,
+            Event::Start | Event::Stop | Event::Signal | Event::OutOfMemory => None,
         })?;
         Some(match Failure::of_status(status) {
             _ if run.contains(&Event::Stop) => Ending::Clean,
@@ -198,7 +211,7 @@ mod tests {
             ("exited", 2, "no", &[Stop, Exit(137), Stop, Start, Exit(2)], Failed(Status(2))),
             ("running", 0, "always", &[Start, Exit(1), Start], Failed(Status(1))),
             ("restarting", 1, "always", &[], Failed(Status(1))),
-            ("exited", 1, "unless-stopped", &[Start, Exit(1)], Clean),
+            ("exited", 1, "no", &[Start, Signal, Exit(1)], Failed(Status(1))),
             ("created", 127, "no", &[], Clean),
             ("exited", 1, "no", &[], Failed(Status(1))),
             ("exited", 137, "no", &[], Unknown),
@@ -210,6 +223,30 @@ mod tests {
             });
             let account = Inspection::deserialize(inspection).unwrap().account(history);
             assert_eq!(account.ending, expected, "{status} {code} {policy} {history:?}");
+        }
+    }
+
+    #[test]
+    fn signal_disables_the_restart_policy_without_requesting_a_stop() {
+        for (restarts, history, expected) in [
+            (0, &[Start, Signal, Exit(1)][..], Failed(Status(1))),
+            (2, &[Start, Signal, Exit(1)], Failed(Status(1))),
+            // The signal has left the history.
+            (0, &[Exit(1)], Failed(Status(1))),
+            (0, &[], Unknown),
+            (0, &[Start, Signal, Stop, Exit(1)], Clean),
+            (0, &[Start, Signal, Exit(0)], Clean),
+            // A crash loop was stopped between two runs.
+            (2, &[Signal, Exit(1), Start, Exit(1)], Clean),
+            (2, &[], Clean),
+        ] {
+            let inspection = json!({
+                "State": {"Status": "exited", "ExitCode": 1},
+                "RestartCount": restarts,
+                "HostConfig": {"RestartPolicy": {"Name": "unless-stopped"}},
+            });
+            let account = Inspection::deserialize(inspection).unwrap().account(history);
+            assert_eq!(account.ending, expected, "{restarts} {history:?}");
         }
     }
 

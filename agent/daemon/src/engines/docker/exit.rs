@@ -42,7 +42,8 @@ fn event(event: &client::Event) -> Option<Event> {
     match event.action.as_str() {
         "start" => Some(Event::Start),
         "stop" => Some(Event::Stop),
-        "kill" if !is_control() => Some(Event::Stop),
+        "kill" if is_control() => Some(Event::Signal),
+        "kill" => Some(Event::Stop),
         "oom" => Some(Event::OutOfMemory),
         "die" => number("exitCode").map(Event::Exit),
         _ => None,

@@ -9,6 +9,7 @@ mod docker;
 mod identity;
 mod listings;
 mod lost_changes;
+#[doc(hidden)]
 pub mod lookup;
 pub(crate) mod reference;
 

@@ -189,6 +189,7 @@ impl Config {
     }
 
     /// Like [`load`](Self::load), and also returns the settings that `Config` has no field for.
+    #[doc(hidden)]
     pub fn load_with_extras(path: Option<&Path>) -> Result<(Self, Extras), ConfigError> {
         let file = path.unwrap_or_else(|| Path::new(DEFAULT_CONFIG));
         match text_file::read(file) {
@@ -267,6 +268,7 @@ fn optional_address<'de, D: Deserializer<'de>>(text: D) -> Result<Option<SocketA
 }
 
 /// Parses the address of an optional listener. `none` and an empty string disable it.
+#[doc(hidden)]
 pub fn listen_address(text: &str) -> Result<Option<SocketAddr>, String> {
     match parse::trim(text) {
         off if off.is_empty() || off.eq_ignore_ascii_case("none") => Ok(None),

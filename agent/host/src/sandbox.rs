@@ -1,6 +1,7 @@
 //! Sandboxes on this host: resolves references to network namespaces, and creates namespaces for
 //! `weft run`.
 
+#[doc(hidden)]
 pub mod private_files;
 mod error;
 

@@ -54,6 +54,7 @@ impl LastAddress {
     }
 
     /// Describes `address`, which is one of the host's `addresses`.
+    #[doc(hidden)]
     pub fn of(address: &HostAddress, origin: Origin, addresses: &[HostAddress]) -> Self {
         let is_sibling = |other: &HostAddress| {
             let is_comparable = other.is_global && other.ip.is_ipv4() == address.ip.is_ipv4();
@@ -79,6 +80,7 @@ impl LastAddress {
         Self::file(state_dir).write(self)
     }
 
+    #[doc(hidden)]
     pub fn file(state_dir: &Path) -> StateFile<Self> {
         StateFile::new(state_dir.join("underlay.json"))
     }
@@ -96,6 +98,7 @@ impl LastAddress {
 
 /// Returns the agent's local address and its selection: from the configuration, else from
 /// `weft init` or `weft join`, else detected.
+#[doc(hidden)]
 pub fn configured(config: &Config, host: &Namespace) -> anyhow::Result<(SocketAddr, Selection)> {
     let remedy = "cannot load the value of --advertise; delete the file and set `advertise` in the \
                   configuration";
@@ -145,6 +148,7 @@ fn select(
 }
 
 /// Returns the address on this host that `selector` matches now.
+#[doc(hidden)]
 pub fn locate(selector: Selector) -> Result<LastAddress, UnderlayError> {
     let host = Namespace::current().map_err(NetlinkError::from)?;
     let addresses = host_addresses(&host)?;
@@ -155,6 +159,7 @@ pub fn locate(selector: Selector) -> Result<LastAddress, UnderlayError> {
 
 impl AdvertiseOption {
     /// Parses the option, and rejects an interface or subnet in which this host has no address.
+    #[doc(hidden)]
     pub fn parse_local(text: &str) -> Result<Self, String> {
         let option: Self = text.parse()?;
         option.address().map_err(|error| Chain(&error).to_string())?;
@@ -162,6 +167,7 @@ impl AdvertiseOption {
     }
 
     /// Returns the address that the option currently stands for.
+    #[doc(hidden)]
     pub fn address(self) -> Result<Advertise, UnderlayError> {
         let ip = match self.selector {
             Selector::Address(ip) => ip,

@@ -25,11 +25,13 @@ struct Stored {
 
 impl AdvertiseOption {
     /// Returns whether the option names an address, which only one host can have.
+    #[doc(hidden)]
     pub fn is_address(self) -> bool {
         matches!(self.selector, Selector::Address(_))
     }
 
     /// Stores the option, which stands for `address`, for future starts of the agent.
+    #[doc(hidden)]
     pub fn save(self, address: Advertise, state_dir: &Path) -> Result<(), FileError> {
         let selector = Some(self.selector).filter(|it| *it != Selector::Address(address.ip));
         StateFile::new(state_dir.join(FILE)).write(&Stored { address, selector })

@@ -5,6 +5,7 @@ use serde::{Deserialize, de::IgnoredAny};
 use toml::Spanned;
 
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[doc(hidden)]
 pub struct Extras {
     /// Whether the operator has set `uplink_pool`.
     pub sets_pool: bool,

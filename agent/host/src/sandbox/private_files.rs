@@ -44,6 +44,7 @@ const RETRY_INTERVAL_MS: u16 = 100;
 
 /// A file that is mounted over one of the host's.
 #[derive(Debug)]
+#[doc(hidden)]
 pub struct PrivateFile {
     target: PathBuf,
     /// The mounted file, which has no other name.
@@ -91,6 +92,7 @@ impl PrivateFile {
 
 /// Starts a watcher that keeps `files` mounted while any process uses this mount namespace. It runs
 /// in the network namespace `host`, so that it does not keep the container's namespace alive.
+#[doc(hidden)]
 pub fn keep_mounted(files: &[PrivateFile], host: &Namespace) -> anyhow::Result<()> {
     let mut command = Command::new("/proc/self/exe");
     command.arg0(WATCHER).arg(std::process::id().to_string());

@@ -37,6 +37,7 @@ pub enum Origin {
 impl Selection {
     /// Selects among the host's `addresses`. `detect` returns the address to use if the operator has
     /// chosen no local one.
+    #[doc(hidden)]
     pub fn new(
         selector: Option<Selector>,
         last: Option<&LastAddress>,
@@ -70,6 +71,7 @@ impl Selection {
     }
 
     /// Returns the interface that VXLAN packets must not leave: one chosen by name or a VPN.
+    #[doc(hidden)]
     pub fn pinned_interface(&self, address: &HostAddress) -> Option<InterfaceName> {
         let is_pinned = match (self.origin, address.kind) {
             (Origin::Detected, _) | (_, InterfaceKind::Virtual) => false,

@@ -364,6 +364,10 @@ impl Controller {
             Request::DrainStopping { endpoints, seconds } => {
                 Ok(Answer::Endpoints(self.drain_stopping(endpoints, seconds)))
             }
+            Request::SetPaused(endpoint, is_paused) => {
+                self.set_paused(endpoint, is_paused);
+                Ok(Answer::Done)
+            }
             Request::Ports(endpoint, requests) => return self.change_ports(id, endpoint, requests),
             Request::Service(order) => {
                 return self.enqueue(id, PendingRequest::Service(Box::new(order)));

@@ -111,6 +111,9 @@ pub enum Request {
         endpoints: BTreeSet<EndpointId>,
         seconds: u64,
     },
+    /// Records whether the container of an endpoint is paused.
+    #[doc(hidden)]
+    SetPaused(EndpointId, bool),
     /// Publishes host ports for a container engine's endpoint and marks the endpoint as its
     /// sandbox's default route. `None` closes the ports and clears the mark.
     Ports(EndpointId, Option<Vec<PortRequest>>),

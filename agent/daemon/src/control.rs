@@ -317,6 +317,15 @@ impl Control {
         }
     }
 
+    /// Records whether the container of `endpoint` is paused.
+    pub(crate) async fn set_paused(
+        &self,
+        endpoint: EndpointId,
+        is_paused: bool,
+    ) -> Result<(), Refusal> {
+        self.send(Request::SetPaused(endpoint, is_paused)).await.map(drop)
+    }
+
     /// Connects this host to a network, with static `addresses` if any are given. Succeeds if the
     /// host is already connected with those addresses.
     pub async fn expose(

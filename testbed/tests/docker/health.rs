@@ -1,12 +1,13 @@
 //! Health checks and draining for Docker containers.
 
-use std::time::Duration;
+use std::{collections::BTreeSet, thread, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
-use weft_testbed::{Docker, Engine as _, Host, IMAGE, Lab, api_call, eventually};
+use weft_testbed::{Docker, Engine as _, Host, IMAGE, Lab, Stop, api_call, eventually, holds_for};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
+const ADDRESS: &str = "{{.NetworkSettings.Networks.app.IPAddress}}";
 
 #[test]
 fn backend_state_follows_docker_events() -> anyhow::Result<()> {
@@ -69,12 +70,69 @@ fn docker_health_is_shown_without_changing_traffic() -> anyhow::Result<()> {
     docker.start_daemon(&["--live-restore"])?;
     // A health check can fail while Docker stops, and Docker 20.10 may then keep that result.
     eventually(TIMEOUT, "the status agrees with Docker", || {
-        let health = docker.run_args(&["inspect", "-f", "{{.State.Health.Status}}", "web"])?;
-        if health == "unhealthy" {
+        let failures = docker.run("inspect -f {{.State.Health.FailingStreak}} web")?;
+        if failures != "0" {
             ensure!(host.findings("container-engine")?.is_empty(), "Docker is reported as stopped");
             return host.finding("service-down", &["Docker reports"]).map(drop);
         }
         host.weft("status")?.ok().map(drop)
+    })?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn paused_backend_is_used_only_as_the_last_one() -> anyhow::Result<()> {
+    let (lab, dockers) = Docker::on_cluster(2)?;
+    let ([one, two], host) = (<&[Docker; 2]>::try_from(&dockers[..])?, lab.host(1));
+    for (docker, name) in [(one, "web1"), (two, "web2")] {
+        docker.create_network("app")?;
+        docker.run(&format!(
+            "run -d --name {name} --hostname {name} --network app --label weft.service=web \
+             --health-cmd true --health-interval 1s {IMAGE} httpd -f -h /etc"
+        ))?;
+    }
+    one.run(&format!("run -d --name client --network app {IMAGE} sleep 1000"))?;
+    host.weft("service create web --network app --port 80 --check engine")?.ok()?;
+    let get = |name: &str| one.run(&format!("exec client timeout 30 wget -qO- {name}/hostname"));
+    let are_served_by = |expected: &[&str]| {
+        let script = "for i in $(seq 20); do timeout 2 wget -qO- $0/hostname || exit; done";
+        let found = one.run_args(&["exec", "client", "sh", "-c", script, "web"])?;
+        ensure!(BTreeSet::from_iter(found.lines()).iter().eq(expected), "{found}");
+        let tasks = host.weft("resolve tasks.web")?.ok()?;
+        for (docker, name) in [(one, "web1"), (two, "web2")] {
+            let ip = docker.run(&format!("inspect -f {ADDRESS} {name}"))?;
+            let is_listed = tasks.split_whitespace().any(|word| word == ip);
+            ensure!(is_listed == expected.contains(&name), "{name} has {ip}: {tasks}");
+        }
+        Ok(())
+    };
+    eventually(TIMEOUT, "both replicas serve", || are_served_by(&["web1", "web2"]))?;
+
+    two.run("pause web2")?;
+    wait_for_state(host, "web2", "unhealthy", "it is paused")?;
+    eventually(TIMEOUT, "only the other replica serves", || are_served_by(&["web1"]))?;
+    lab.host(2).stop_agent(Stop::Gracefully)?;
+    two.run("unpause web2")?;
+    lab.host(2).start_agent()?;
+    eventually(TIMEOUT, "the replica returns", || are_served_by(&["web1", "web2"]))?;
+
+    one.run("rm -f web1")?;
+    two.run("pause web2")?;
+    wait_for_state(host, "web2", "unhealthy", "connections wait for it")?;
+    host.finding("service-down", &["it is paused", "unpause web2"])?;
+    thread::scope(|scope| {
+        let requests = ["web", "tasks.web"].map(|name| scope.spawn(move || get(name)));
+        holds_for(Duration::from_secs(2), "the requests wait", || {
+            ensure!(!requests.iter().any(|it| it.is_finished()), "a request has ended");
+            Ok(())
+        })?;
+        two.run("unpause web2")?;
+        for request in requests {
+            let answer = request.join().expect("the request does not panic")?;
+            ensure!(answer == "web2", "{answer}");
+        }
+        Ok(())
     })?;
     lab.finish();
     Ok(())

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use weft_model::{
     CheckResult, CollectTree as _, Condition, EndpointId, Label,
-    reserved::container_state::is_engine_key,
+    reserved::container_state::{is_engine_key, is_paused_key, paused_entry},
 };
 
 use super::{Controller, event::CheckResults, lookup::unknown};
@@ -49,6 +49,14 @@ impl Controller {
         let until = self.now.unix.saturating_add(seconds);
         self.store.state_mut().endpoints.stopping.extend(endpoints.iter().map(|id| (*id, until)));
         endpoints
+    }
+
+    /// Stores a pause among the endpoint's check results, where every release tolerates it.
+    pub(super) fn set_paused(&mut self, endpoint: EndpointId, is_paused: bool) {
+        let results = self.store.state_mut().endpoints.verdicts.entry(endpoint).or_default();
+        results.retain(|key, _| !is_paused_key(key));
+        results.extend(is_paused.then(paused_entry));
+        self.record_check_results();
     }
 
     /// Deletes the drains of removed endpoints, and of containers that survived their stop signal.
@@ -109,7 +117,8 @@ fn merged_check_results(
             let former = cluster.service(network, service).and_then(|view| view.definition());
             former.is_none().then_some((heir, result))
         });
-        let both = inherited.chain(before).filter(|(service, _)| is_checked(service)).chain(now);
+        let is_kept = |service| is_checked(service) || is_paused_key(service);
+        let both = inherited.chain(before).filter(|(service, _)| is_kept(service)).chain(now);
         let verdicts: BTreeMap<Label, CheckResult> =
             both.map(|(service, result)| (service.clone(), result.clone())).collect_tree();
         if !verdicts.is_empty() {

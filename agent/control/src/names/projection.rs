@@ -345,7 +345,15 @@ impl DnsBuilder<'_> {
 
     /// Returns whether `backend` receives new connections, by the same rule as the load balancer.
     fn is_ready(&self, service: ServiceView<'_>, backend: &cluster::Backend<'_>) -> bool {
-        self.state.services.sends_to(&service, backend, self.warming_up)
+        let is_used = |one: &cluster::Backend<'_>| {
+            self.state.services.sends_to(&service, one, self.warming_up)
+        };
+        is_used(backend)
+            && !service.is_replaced(backend, |other| {
+                other.endpoint.project() == backend.endpoint.project()
+                    && is_used(other)
+                    && self.has_endpoint(other.node, other.endpoint)
+            })
     }
 
     fn has_endpoint(&self, node: NodeId, endpoint: &Endpoint) -> bool {

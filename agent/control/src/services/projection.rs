@@ -497,6 +497,12 @@ impl View<'_> {
         let ready =
             candidates.filter(|one| self.state.services.sends_to(service, one, self.warming_up));
         let mut ready: Vec<_> = ready.map(|backend| (backend, service.share(&backend))).collect();
+        let has_family =
+            |one: &cluster::Backend<'_>| one.endpoint.ips().any(|ip| Family::of(ip) == family);
+        if ready.iter().any(|(backend, _)| service.replaces_paused(backend) && has_family(backend))
+        {
+            ready.retain(|(backend, _)| !service.is_paused(backend));
+        }
         if ready.iter().any(|(backend, _)| service.is_preferred_on(me, backend)) {
             ready.retain(|(backend, _)| backend.node == me);
         }

@@ -5,6 +5,7 @@ mod declared_ports;
 mod label_definition;
 mod label_faults;
 mod label_ports;
+mod pause;
 mod readiness;
 mod standby;
 pub(crate) mod backend_state;

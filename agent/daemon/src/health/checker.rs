@@ -1,4 +1,8 @@
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use tokio::{
     sync::{mpsc, watch},
@@ -30,6 +34,8 @@ pub(super) struct DesiredChecks {
     pub(super) results: BTreeMap<EndpointId, BTreeMap<Label, CheckResult>>,
     /// The network of each endpoint that backs a service.
     pub(super) backends: BTreeMap<EndpointId, NetworkId>,
+    /// The paused backends that keep their check result.
+    pub(super) paused: BTreeSet<EndpointId>,
 }
 
 /// The task that owns this host's health check results. It spawns one probe task per check.
@@ -38,6 +44,7 @@ pub(super) struct Checker<P> {
     tracker: TaskTracker,
     running: BTreeMap<Subject, Running>,
     backends: BTreeMap<EndpointId, NetworkId>,
+    paused: BTreeSet<EndpointId>,
     containers: watch::Receiver<Arc<EngineContainers>>,
     results: watch::Sender<Arc<CheckResults>>,
     outcomes: mpsc::Sender<Outcome>,
@@ -86,6 +93,7 @@ impl<P: Prober> Checker<P> {
             tracker,
             running: BTreeMap::new(),
             backends: BTreeMap::new(),
+            paused: BTreeSet::new(),
             containers,
             results,
             outcomes,
@@ -137,7 +145,8 @@ impl<P: Prober> Checker<P> {
 
     /// Starts, restarts and stops checks to match `wanted`.
     fn follow(&mut self, wanted: &DesiredChecks, stop: &CancellationToken) {
-        let DesiredChecks { targets, results, backends } = wanted;
+        let DesiredChecks { targets, results, backends, paused } = wanted;
+        self.paused.clone_from(paused);
         self.backends.clone_from(backends);
         self.running.retain(|subject, _| targets.contains_key(subject));
         let changed = targets.iter().filter(|(subject, target)| {
@@ -217,6 +226,9 @@ impl<P: Prober> Checker<P> {
         // Ignore a result that arrives after its check was stopped or replaced.
         let running = self.running.get_mut(&subject).filter(|running| running.run == run);
         let Some(running) = running else { return false };
+        if result.is_err() && self.paused.contains(&subject.endpoint) {
+            return false;
+        }
         let changed = running.count(result);
         if changed {
             running.log_result();

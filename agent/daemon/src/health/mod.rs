@@ -21,7 +21,7 @@ use std::{path::PathBuf, sync::Arc};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_control::{CheckResults, Snapshot};
-use weft_model::CollectTree as _;
+use weft_model::{CollectTree as _, EndpointId, Prefer, reserved::container_state::is_paused_key};
 use weft_vxlan::DataPlane;
 
 pub use self::engine::{EngineContainer, EngineContainers, EngineHealth};
@@ -68,7 +68,9 @@ async fn follow(
     while let Some(Ok(())) = stop.run_until_cancelled(snapshots.changed()).await {
         let now = wanted(&snapshots.borrow_and_update());
         checked.send_if_modified(|before| {
-            let changed = before.targets != now.targets || before.backends != now.backends;
+            let changed = before.targets != now.targets
+                || before.backends != now.backends
+                || before.paused != now.paused;
             if changed {
                 *before = Arc::new(now);
             }
@@ -81,10 +83,17 @@ fn wanted(snapshot: &Snapshot) -> DesiredChecks {
     let networks = snapshot.state.endpoints.networks().into_iter();
     let backends =
         networks.flat_map(|id| snapshot.cluster.services(id)).flat_map(|it| it.backends());
-    let backends = backends.filter(|backend| backend.node == snapshot.me);
+    let backends: Vec<_> = backends.filter(|backend| backend.node == snapshot.me).collect();
+    // The check of an active/standby service decides about a failover, so it also covers a pause.
+    let paused =
+        backends.iter().filter(|it| it.prefer() != Prefer::Standby).map(|it| it.endpoint.id);
+    let results = &snapshot.state.endpoints.verdicts;
+    let is_paused =
+        |id: &EndpointId| results.get(id).is_some_and(|it| it.keys().any(is_paused_key));
     DesiredChecks {
-        backends: backends.map(|it| (it.endpoint.id, it.endpoint.network)).collect_tree(),
+        paused: paused.filter(is_paused).collect_tree(),
+        backends: backends.iter().map(|it| (it.endpoint.id, it.endpoint.network)).collect_tree(),
         targets: targets(snapshot),
-        results: snapshot.state.endpoints.verdicts.clone(),
+        results: results.clone(),
     }
 }

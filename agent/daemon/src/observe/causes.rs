@@ -65,6 +65,7 @@ pub(super) fn explain(readiness: Readiness<'_>) -> Option<&str> {
         Readiness::CheckPending => "its health check has no result yet",
         Readiness::EnginePending => "its Docker health check has not passed yet",
         Readiness::CheckFailed(reason) | Readiness::EngineFailed(reason) => reason,
+        Readiness::Paused => "it is paused",
         Readiness::Stopping => "it is stopping",
         Readiness::Drained => "it is drained",
         Readiness::HostDrained => "its host is drained",

@@ -1,7 +1,7 @@
-//! A container's own state, which peers show in their status but which never affects traffic.
+//! A container's own state, which its engine reports.
 //!
-//! It travels among an endpoint's health check results, under two reserved service names. Release
-//! 0.2.0 ignores the result for a service that the endpoint does not back.
+//! It travels among an endpoint's health check results, under reserved service names. Every release
+//! ignores the result for a service that the endpoint does not back.
 
 use crate::{CheckResult, Condition, Label};
 
@@ -9,6 +9,8 @@ use crate::{CheckResult, Condition, Label};
 const ENGINE: &str = "weft_engine_";
 /// Present while the endpoint drains because its container has received a stop signal.
 const STOPPING: &str = "weft_stopping_";
+/// Present while the container is paused.
+const PAUSED: &str = "weft_paused_";
 
 /// Returns the entry for a container whose engine reports it as starting, or as unhealthy for the
 /// reason `failure`.
@@ -30,6 +32,14 @@ pub fn stopping_entry() -> (Label, CheckResult) {
 
 pub fn is_stopping(condition: &Condition) -> bool {
     condition.verdicts.contains_key(&key(STOPPING))
+}
+
+pub fn paused_entry() -> (Label, CheckResult) {
+    (key(PAUSED), CheckResult::Healthy)
+}
+
+pub fn is_paused_key(name: &Label) -> bool {
+    name.as_str() == PAUSED
 }
 
 fn key(name: &str) -> Label {

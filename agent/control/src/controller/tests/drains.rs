@@ -1,6 +1,7 @@
 //! The three sources of a drain: the host, the container and a stop signal.
 
 use proptest::prelude::*;
+use weft_model::reserved::container_state::is_paused_key;
 
 use super::*;
 use crate::request::DrainTarget;
@@ -65,6 +66,21 @@ proptest! {
             }
         }
     }
+}
+
+#[test]
+fn pause_outlasts_a_restart_and_leaves_nothing_behind() {
+    let mut lab = Lab::new();
+    lab.create("app").unwrap();
+    lab.attach("one").unwrap().unwrap();
+    let id = *lab.disk.endpoints.by_id.keys().next().unwrap();
+    ask(&mut lab, Request::SetPaused(id, true));
+    let stored = serde_json::to_value(&lab.disk).unwrap();
+    let mut lab = Lab::start(serde_json::from_value(stored).unwrap(), [id].into());
+    lab.step(Event::Tick);
+    assert!(lab.disk.endpoints.verdicts[&id].keys().any(is_paused_key));
+    ask(&mut lab, Request::SetPaused(id, false));
+    assert_eq!(lab.disk.endpoints.verdicts, BTreeMap::new());
 }
 
 fn step() -> impl Strategy<Value = Step> {

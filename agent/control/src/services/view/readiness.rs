@@ -1,7 +1,7 @@
 //! The readiness that status, metrics and the dashboard show for a backend.
 //!
 //! It differs from the backend's [state](BackendState), which decides about traffic, if Docker's
-//! health check has not passed and the service does not use that check.
+//! health check has not passed and the service does not use that check, or if it is paused.
 
 use weft_model::{
     CheckResult,
@@ -23,6 +23,7 @@ pub enum Readiness<'a> {
     CheckFailed(&'a str),
     EnginePending,
     EngineFailed(&'a str),
+    Paused,
     Stopping,
     Drained,
     HostDrained,
@@ -36,7 +37,7 @@ impl Readiness<'_> {
             Self::Ready => "ready",
             Self::Standby => "standby",
             Self::CheckPending | Self::EnginePending => "starting",
-            Self::CheckFailed(_) | Self::EngineFailed(_) => "unhealthy",
+            Self::CheckFailed(_) | Self::EngineFailed(_) | Self::Paused => "unhealthy",
             Self::Stopping | Self::Drained | Self::HostDrained => "draining",
             Self::HostUnreachable => "unreachable",
         }
@@ -50,6 +51,7 @@ impl Readiness<'_> {
             Self::CheckFailed(_) => "check-failed",
             Self::EnginePending => "engine-pending",
             Self::EngineFailed(_) => "engine-failed",
+            Self::Paused => "paused",
             Self::Stopping => "stopping",
             Self::Drained => "drained",
             Self::HostDrained => "host-drained",
@@ -71,6 +73,7 @@ impl<'a> ServiceView<'a> {
             }
             (BackendState::Draining, _) if is_host_drained() => Readiness::HostDrained,
             (BackendState::Draining, _) => Readiness::Drained,
+            _ if self.is_paused(backend) => Readiness::Paused,
             (BackendState::Unhealthy(reason), _) => Readiness::CheckFailed(reason),
             (BackendState::Starting, _) => Readiness::CheckPending,
             (_, Some(CheckResult::Unhealthy(reason))) => Readiness::EngineFailed(reason),

@@ -198,6 +198,17 @@ pub(super) struct ContainerState {
 #[serde(rename_all = "PascalCase")]
 pub(super) struct Health {
     pub(super) status: String,
+    #[serde(default)]
+    pub(super) failing_streak: Option<u32>,
+    /// The latest checks, oldest first.
+    #[serde(default)]
+    pub(super) log: Option<Vec<HealthCheck>>,
+}
+
+#[derive(Clone, Debug, Deserialize)]
+#[serde(rename_all = "PascalCase")]
+pub(super) struct HealthCheck {
+    pub(super) exit_code: i32,
 }
 
 #[derive(Clone, Debug, Default, Deserialize)]

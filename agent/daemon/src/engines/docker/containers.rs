@@ -19,11 +19,14 @@ use weft_host::container::{
     naming::use_id,
     volumes::{is_local_directory, may_hold_data},
 };
-use weft_model::{Chain, CollectTree as _, Endpoint, EndpointId, Labels, NetworkId};
+use weft_model::{
+    Chain, CollectTree as _, Endpoint, EndpointId, Labels, NetworkId,
+    reserved::container_state::is_paused_key,
+};
 use weft_vxlan::Namespace;
 
 use super::{
-    client::{ClientError, ContainerInspect, Mount},
+    client::{ClientError, ContainerInspect, Health, Mount},
     driver::Driver,
     names,
     protocol::EngineId,
@@ -140,12 +143,16 @@ impl Driver {
             limited = limited.and(self.limit(network, &joined, &description.labels).await);
             self.update_endpoint(joined.endpoint, &local.endpoint, description, &inspected.id)
                 .await?;
+            let results = snapshot.state.endpoints.verdicts.get(&joined.endpoint);
+            if results.is_some_and(|it| it.keys().any(is_paused_key)) != inspected.state.paused {
+                self.control.set_paused(joined.endpoint, inspected.state.paused).await?;
+            }
         }
         // One network that serves the container's labels is enough for Traefik.
         if unlisted.iter().all(Option::is_some) {
             findings.extend(unlisted.pop().flatten());
         }
-        let health = inspected.state.health.as_ref().map(|h| EngineHealth::from_docker(&h.status));
+        let health = inspected.state.health.as_ref().map(checked_health);
         self.note_details(&inspected.id, (!endpoints.is_empty()).then_some(details));
         self.note_container(&inspected.id, &endpoints, health.unwrap_or_default());
         let reporter = || self.control.findings.reporter();
@@ -288,6 +295,18 @@ impl Driver {
 
     fn ignored(&self) -> MutexGuard<'_, BTreeMap<String, Reporter>> {
         self.ignored.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns the health that Docker's checks have found. Docker also calls a container unhealthy from
+/// the start of a pause until the first check after it, although none has failed.
+fn checked_health(health: &Health) -> EngineHealth {
+    match (EngineHealth::from_docker(&health.status), health.log.iter().flatten().last()) {
+        (EngineHealth::Unhealthy, last) if health.failing_streak == Some(0) => match last {
+            Some(check) if check.exit_code == 0 => EngineHealth::Healthy,
+            Some(_) | None => EngineHealth::Starting,
+        },
+        (reported, _) => reported,
     }
 }
 

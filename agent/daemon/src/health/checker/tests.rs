@@ -131,6 +131,20 @@ async fn result_changes_within_rise_and_fall_intervals() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn paused_backend_keeps_its_result() {
+    let target = target("web-1", probe());
+    let paused = [target.program.endpoint.id].into();
+    let mut bench = Bench::start(DesiredChecks { paused, ..wanted([target.clone()]) });
+    bench.until(&target, true).await;
+    bench.prober.fail(&target, true);
+    time::sleep(INTERVAL * 10).await;
+    assert_eq!(bench.result(&target), Some(CheckResult::Healthy));
+    bench.want([target.clone()]);
+    bench.until(&target, false).await;
+    bench.end().await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn changed_check_inherits_result() {
     let mut target = target("web-1", probe());
     let mut bench = Bench::start(wanted([target.clone()]));
@@ -326,7 +340,12 @@ fn wanted(targets: impl IntoIterator<Item = Target>) -> DesiredChecks {
         service: target.program.service.clone(),
     };
     let targets = targets.into_iter().map(|target| (subject(&target), target)).collect();
-    DesiredChecks { targets, results: BTreeMap::new(), backends: BTreeMap::new() }
+    DesiredChecks {
+        targets,
+        results: BTreeMap::new(),
+        backends: BTreeMap::new(),
+        paused: [].into(),
+    }
 }
 
 fn probe() -> Probe {

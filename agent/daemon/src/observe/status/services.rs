@@ -241,6 +241,11 @@ impl Reading<'_> {
     fn backend<'a>(&self, service: &ServiceView<'a>, backend: &Backend<'a>) -> BackendStatus {
         let endpoint = backend.endpoint;
         let (readiness, share) = (service.readiness(backend), service.share(backend));
+        let is_replica = |other: &Backend<'_>| {
+            service.definition().is_some() || other.endpoint.project() == endpoint.project()
+        };
+        let is_used = backend.state.is_ready()
+            && !service.is_replaced(backend, |other| other.state.is_ready() && is_replica(other));
         BackendStatus {
             id: endpoint.id,
             name: endpoint.name.clone(),
@@ -252,12 +257,15 @@ impl Reading<'_> {
                 (Readiness::Ready, _) if share < 100 => {
                     Some(format!("slow start, at {share}% of its weight"))
                 }
-                (_, Some(reason)) if backend.state.is_ready() => Some(format!(
+                (Readiness::Paused, Some(reason)) if is_used => Some(format!(
+                    "{reason}; connections wait for it, because no other backend is ready"
+                )),
+                (_, Some(reason)) if is_used => Some(format!(
                     "{reason}; the Docker API gives it no address, but the service's name and ports use it"
                 )),
                 (_, reason) => reason.map(str::to_owned),
             },
-            weight: if backend.state.is_ready() { weight(endpoint) } else { 0 },
+            weight: if is_used { weight(endpoint) } else { 0 },
             connections: None,
         }
     }

@@ -268,6 +268,7 @@ fn outage<'a>(
                 command!("weft drain {} --undo", name)
             )
         }
+        Readiness::Paused => format!("start another replica, or unpause {name} on {node}"),
         Readiness::HostUnreachable => format!(
             "restore {node} or start a replica on another host; if {node} is gone, run `{}`",
             command!("weft node rm {}", node)

@@ -103,12 +103,14 @@ pub fn is_one_off(labels: &Labels) -> bool {
 /// Only its name, `PROJECT_SERVICE_tmpNUMBER`, distinguishes it from a replica.
 pub fn mark_one_off(name: &Label, aliases: &mut Vec<DnsName>, labels: &mut Labels) {
     let Some((project, service)) = labels.get(PROJECT).zip(labels.get(SERVICE)) else { return };
-    let Some((_, number)) = name.as_str().rsplit_once("tmp") else { return };
-    let is_named = |joint| {
-        let expected = format!("{project}{joint}{service}{joint}tmp{number}");
-        expected.eq_ignore_ascii_case(name.as_str())
+    let is_job = |name: &str| {
+        let Some((start, number)) = name.rsplit_once("tmp") else { return false };
+        let is_own =
+            |joint| start.eq_ignore_ascii_case(&format!("{project}{joint}{service}{joint}"));
+        number.parse::<u32>().is_ok() && ['_', '-'].into_iter().any(is_own)
     };
-    if number.parse::<u32>().is_ok() && ['_', '-'].into_iter().any(is_named) {
+    // A name that is no DNS label has become an alias.
+    if is_job(name.as_str()) || aliases.iter().any(|alias| is_job(alias.as_str())) {
         aliases.retain(|alias| !alias.as_str().eq_ignore_ascii_case(service));
         labels.remove(CONTAINER_NUMBER);
         labels.insert(ONE_OFF.to_owned(), "True".to_owned());

@@ -86,6 +86,9 @@ pub(super) struct Inspection {
     restart_count: u64,
     config: Config,
     host_config: HostConfig,
+    /// Whether any signal through the engine disables the restart policy, as in Docker.
+    #[serde(skip)]
+    pub(super) signals_end_restarts: bool,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -149,14 +152,18 @@ impl Inspection {
         Account { phase, ending, is_server: has_policy || has_port }
     }
 
-    /// Decides about a container that its restart policy has not restarted, which follows a request
-    /// or any signal. A request between two runs of a crash loop may leave no event.
+    /// Decides about a container that its restart policy has not restarted.
     fn ending_despite_policy(&self, history: &[Event]) -> Ending {
-        let mut last_run = history.iter().rev().take_while(|event| **event != Event::Start);
-        if self.restart_count > 0 && !last_run.any(|event| *event == Event::Signal) {
+        if !self.signals_end_restarts {
             return Ending::Clean;
         }
-        last_ending(history).unwrap_or(Ending::Unknown)
+        let mut last_run = history.iter().rev().take_while(|event| **event != Event::Start);
+        if self.restart_count == 0 || last_run.any(|event| *event == Event::Signal) {
+            return last_ending(history).unwrap_or(Ending::Unknown);
+        }
+        // A request between two runs of a crash loop may leave no event.
+        let is_whole = history.contains(&Event::Start) || history.contains(&Event::Stop);
+        if is_whole { Ending::Clean } else { Ending::Unknown }
     }
 
     fn ending_without_history(&self, phase: Phase) -> Ending {
@@ -238,15 +245,17 @@ mod tests {
             (0, &[Start, Signal, Exit(0)], Clean),
             // A crash loop was stopped between two runs.
             (2, &[Signal, Exit(1), Start, Exit(1)], Clean),
-            (2, &[], Clean),
+            (2, &[Exit(1)], Unknown),
         ] {
             let inspection = json!({
                 "State": {"Status": "exited", "ExitCode": 1},
                 "RestartCount": restarts,
                 "HostConfig": {"RestartPolicy": {"Name": "unless-stopped"}},
             });
-            let account = Inspection::deserialize(inspection).unwrap().account(history);
-            assert_eq!(account.ending, expected, "{restarts} {history:?}");
+            let mut inspection = Inspection::deserialize(inspection).unwrap();
+            assert_eq!(inspection.account(history).ending, Clean, "Podman: {history:?}");
+            inspection.signals_end_restarts = true;
+            assert_eq!(inspection.account(history).ending, expected, "{restarts} {history:?}");
         }
     }
 

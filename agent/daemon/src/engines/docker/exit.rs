@@ -17,10 +17,11 @@ pub(super) async fn account(
 ) -> Result<Option<Account>, ClientError> {
     let Some(id) = container_id(client, endpoint).await? else { return Ok(None) };
     // The inspection waits until Docker has handled the exit, so the history comes second.
-    let inspection: Inspection = match client.container_as(&id).await {
+    let mut inspection: Inspection = match client.container_as(&id).await {
         Err(error) if error.is_missing() => return Ok(None),
         inspection => inspection?,
     };
+    inspection.signals_end_restarts = true;
     let history = Vec::from_iter(client.history(&id).await?.iter().filter_map(event));
     Ok(Some(inspection.account(&history)))
 }

@@ -1,8 +1,4 @@
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tokio::{
     sync::{mpsc, watch},
@@ -34,8 +30,16 @@ pub(super) struct DesiredChecks {
     pub(super) results: BTreeMap<EndpointId, BTreeMap<Label, CheckResult>>,
     /// The network of each endpoint that backs a service.
     pub(super) backends: BTreeMap<EndpointId, NetworkId>,
-    /// The paused backends that keep their check result.
-    pub(super) paused: BTreeSet<EndpointId>,
+    pub(super) paused: BTreeMap<Subject, Paused>,
+}
+
+/// The effect of a container's pause on its health check.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Paused {
+    /// The check fails, so that a standby takes over and older releases avoid the backend too.
+    Replaced,
+    /// The check keeps its result, so that connections wait for the end of the pause.
+    Last,
 }
 
 /// The task that owns this host's health check results. It spawns one probe task per check.
@@ -44,7 +48,7 @@ pub(super) struct Checker<P> {
     tracker: TaskTracker,
     running: BTreeMap<Subject, Running>,
     backends: BTreeMap<EndpointId, NetworkId>,
-    paused: BTreeSet<EndpointId>,
+    paused: BTreeMap<Subject, Paused>,
     containers: watch::Receiver<Arc<EngineContainers>>,
     results: watch::Sender<Arc<CheckResults>>,
     outcomes: mpsc::Sender<Outcome>,
@@ -93,7 +97,7 @@ impl<P: Prober> Checker<P> {
             tracker,
             running: BTreeMap::new(),
             backends: BTreeMap::new(),
-            paused: BTreeSet::new(),
+            paused: BTreeMap::new(),
             containers,
             results,
             outcomes,
@@ -208,6 +212,9 @@ impl<P: Prober> Checker<P> {
             let health = containers.get(&subject.endpoint).map(|container| container.health);
             let result = match health {
                 None | Some(EngineHealth::Starting) => continue,
+                Some(_) if self.paused.get(subject) == Some(&Paused::Replaced) => {
+                    Err(Failure::Engine)
+                }
                 Some(EngineHealth::Healthy) => Ok(()),
                 Some(EngineHealth::Unhealthy) => Err(Failure::Engine),
                 Some(EngineHealth::Unchecked) => Err(Failure::NoEngineCheck),
@@ -226,7 +233,7 @@ impl<P: Prober> Checker<P> {
         // Ignore a result that arrives after its check was stopped or replaced.
         let running = self.running.get_mut(&subject).filter(|running| running.run == run);
         let Some(running) = running else { return false };
-        if result.is_err() && self.paused.contains(&subject.endpoint) {
+        if result.is_err() && self.paused.get(&subject) == Some(&Paused::Last) {
             return false;
         }
         let changed = running.count(result);

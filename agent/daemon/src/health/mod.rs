@@ -16,20 +16,19 @@ mod targets;
 mod tls;
 mod failure;
 
-use std::{path::PathBuf, sync::Arc};
+use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft_control::{CheckResults, Snapshot};
-use weft_model::{CollectTree as _, EndpointId, Prefer, reserved::container_state::is_paused_key};
+use weft_control::{CheckResults, Snapshot, cluster::BackendState};
 use weft_vxlan::DataPlane;
 
 pub use self::engine::{EngineContainer, EngineContainers, EngineHealth};
 pub(crate) use self::exec::podman_command;
 use self::{
-    checker::{Checker, DesiredChecks},
+    checker::{Checker, DesiredChecks, Paused},
     probe::EndpointProber,
-    targets::targets,
+    targets::{Subject, targets},
 };
 use crate::control::Snapshots;
 
@@ -80,20 +79,21 @@ async fn follow(
 }
 
 fn wanted(snapshot: &Snapshot) -> DesiredChecks {
+    let (mut backends, mut paused) = (BTreeMap::new(), BTreeMap::new());
     let networks = snapshot.state.endpoints.networks().into_iter();
-    let backends =
-        networks.flat_map(|id| snapshot.cluster.services(id)).flat_map(|it| it.backends());
-    let backends: Vec<_> = backends.filter(|backend| backend.node == snapshot.me).collect();
-    // The check of an active/standby service decides about a failover, so it also covers a pause.
-    let paused =
-        backends.iter().filter(|it| it.prefer() != Prefer::Standby).map(|it| it.endpoint.id);
-    let results = &snapshot.state.endpoints.verdicts;
-    let is_paused =
-        |id: &EndpointId| results.get(id).is_some_and(|it| it.keys().any(is_paused_key));
-    DesiredChecks {
-        paused: paused.filter(is_paused).collect_tree(),
-        backends: backends.iter().map(|it| (it.endpoint.id, it.endpoint.network)).collect_tree(),
-        targets: targets(snapshot),
-        results: results.clone(),
+    for service in networks.flat_map(|id| snapshot.cluster.services(id)) {
+        for backend in service.backends().filter(|backend| backend.node == snapshot.me) {
+            backends.insert(backend.endpoint.id, backend.endpoint.network);
+            if service.is_paused(&backend) {
+                let is_replaced = service.is_replaced(&backend, |other| {
+                    matches!(other.state, BackendState::Ready | BackendState::Standby)
+                });
+                let subject =
+                    Subject { endpoint: backend.endpoint.id, service: service.name.clone() };
+                paused.insert(subject, if is_replaced { Paused::Replaced } else { Paused::Last });
+            }
+        }
     }
+    let results = snapshot.state.endpoints.verdicts.clone();
+    DesiredChecks { targets: targets(snapshot), results, backends, paused }
 }

@@ -22,7 +22,7 @@ use weft_api::{
 };
 use weft_control::{
     Snapshot,
-    cluster::{Cluster, Placed, lookup::network as find},
+    cluster::{Backend, Cluster, Placed, lookup::network as find},
     projection,
     refusal::Refusal,
     state::{EndpointState, LocalEndpoint},
@@ -459,8 +459,10 @@ fn addresses_of(cluster: &Cluster, network: &Network, name: &str) -> Vec<Resolve
     let behind = service(scope.as_ref().map_or(bare, |scope| scope.service.as_str()));
     let is_in_scope =
         |endpoint: &Endpoint| scope.as_ref().is_none_or(|it| it.has_project_of(endpoint));
-    let ready = behind.into_iter().flat_map(|service| service.backends());
-    let ready = ready.filter(|backend| backend.state.is_ready() && is_in_scope(backend.endpoint));
+    let is_ready = |it: &Backend<'_>| it.state.is_ready() && is_in_scope(it.endpoint);
+    let ready = behind.into_iter().flat_map(|service| {
+        service.backends().filter(move |it| is_ready(it) && !service.is_replaced(it, is_ready))
+    });
     let mut found: BTreeMap<(EndpointId, NodeId), &Endpoint> =
         ready.map(|backend| ((backend.endpoint.id, backend.node), backend.endpoint)).collect_tree();
     if definition.is_none() {

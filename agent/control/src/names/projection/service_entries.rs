@@ -32,6 +32,9 @@ struct Addresses {
     /// Those that the service's own name may resolve to.
     named: Vec<IpAddr>,
     all: Vec<IpAddr>,
+    has_paused: bool,
+    /// Whether a backend can take the connections of paused ones.
+    has_working: bool,
 }
 
 impl<'a> DnsBuilder<'a> {
@@ -62,14 +65,16 @@ impl<'a> DnsBuilder<'a> {
         let is_spanning = service.definition().is_some() && service.scope().is_none();
         let mut entries = Vec::new();
         if is_spanning {
-            let all: Vec<_> = projects.values().flat_map(|it| it.all.iter().copied()).collect();
+            let has_working = projects.values().any(|it| it.has_working);
+            let used = projects.values().filter(|it| !(it.has_paused && has_working));
+            let all: Vec<_> = used.flat_map(|it| it.all.iter().copied()).collect();
             let named = if has_vip { vips() } else { all.clone() };
             entries.extend([Entry::service(name.clone(), named), Entry::tasks(name, all)]);
             projects.retain(|project, _| !self.has_own_service(service, project.as_deref()));
         } else if let Some(scope) = service.scope().filter(|_| projects.is_empty()) {
             projects.extend(scope.projects().map(|project| (Some(project), Addresses::default())));
         }
-        for (project, Addresses { named, all }) in projects {
+        for (project, Addresses { named, all, .. }) in projects {
             let mut names = qualified(name, project.as_deref());
             names.extend((!is_spanning).then(|| name.clone().into()));
             let tasks = names.iter().filter_map(|name| format!("tasks.{name}").parse().ok());
@@ -87,11 +92,13 @@ impl<'a> DnsBuilder<'a> {
         let mut projects: BTreeMap<_, Addresses> = BTreeMap::new();
         let is_named = self.named_backends(service);
         for backend in service.backends() {
-            let Addresses { named, all } = projects.entry(backend.endpoint.project()).or_default();
+            let own = projects.entry(backend.endpoint.project()).or_default();
             if self.is_ready(service, &backend) && self.has_endpoint(backend.node, backend.endpoint)
             {
-                all.extend(backend.endpoint.ips());
-                named.extend(backend.endpoint.ips().filter(|_| is_named(&backend)));
+                own.all.extend(backend.endpoint.ips());
+                own.named.extend(backend.endpoint.ips().filter(|_| is_named(&backend)));
+                own.has_paused |= service.is_paused(&backend);
+                own.has_working |= service.replaces_paused(&backend);
             }
         }
         projects

@@ -9,7 +9,8 @@ use super::{Backend, ServiceView, backend_state::condition};
 use crate::services::weight::weight;
 
 impl<'a> ServiceView<'a> {
-    pub(crate) fn is_paused(&self, backend: &Backend<'_>) -> bool {
+    #[doc(hidden)]
+    pub fn is_paused(&self, backend: &Backend<'_>) -> bool {
         let member = self.cluster.member(backend.node);
         let condition = member.and_then(|member| condition(member, backend.endpoint));
         condition.is_some_and(|condition| condition.verdicts.keys().any(is_paused_key))
@@ -20,14 +21,25 @@ impl<'a> ServiceView<'a> {
         !self.is_paused(backend) && weight(backend.endpoint) > 0
     }
 
-    /// Returns whether `backend` is paused, and a backend that `is_usable` selects replaces it.
+    /// Returns whether `backend` is paused, and a replica that `is_usable` selects replaces it.
     #[doc(hidden)]
     pub fn is_replaced(
         &self,
         backend: &Backend<'_>,
         is_usable: impl Fn(&Backend<'a>) -> bool,
     ) -> bool {
+        let is_replica = |other: &Backend<'_>| {
+            self.definition().is_some() || other.endpoint.project() == backend.endpoint.project()
+        };
         self.is_paused(backend)
-            && self.backends().any(|other| self.replaces_paused(&other) && is_usable(&other))
+            && self
+                .backends()
+                .any(|it| self.replaces_paused(&it) && is_replica(&it) && is_usable(&it))
+    }
+
+    /// Returns whether `backend` is ready, and not paused beside a ready replica.
+    #[doc(hidden)]
+    pub fn is_used(&self, backend: &Backend<'_>) -> bool {
+        backend.state.is_ready() && !self.is_replaced(backend, |other| other.state.is_ready())
     }
 }

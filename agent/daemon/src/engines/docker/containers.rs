@@ -145,7 +145,7 @@ impl Driver {
                 .await?;
             let results = snapshot.state.endpoints.verdicts.get(&joined.endpoint);
             if results.is_some_and(|it| it.keys().any(is_paused_key)) != inspected.state.paused {
-                self.control.set_paused(joined.endpoint, inspected.state.paused).await?;
+                self.record_pause(joined.endpoint, &inspected).await?;
             }
         }
         // One network that serves the container's labels is enough for Traefik.
@@ -158,6 +158,23 @@ impl Driver {
         let reporter = || self.control.findings.reporter();
         self.ignored().entry(inspected.id.clone()).or_insert_with(reporter).set(findings);
         limited.and(self.repair_ports(&inspected).await)
+    }
+
+    /// Records whether a container is paused. Inspections overlap and can finish in any order, so
+    /// this repeats until Docker confirms the recorded state.
+    async fn record_pause(
+        &self,
+        endpoint: EndpointId,
+        inspected: &ContainerInspect,
+    ) -> Result<(), Refusal> {
+        let mut is_paused = inspected.state.paused;
+        loop {
+            self.control.set_paused(endpoint, is_paused).await?;
+            match self.client.container(&inspected.id).await {
+                Ok(now) if now.state.paused != is_paused => is_paused = now.state.paused,
+                Ok(_) | Err(_) => return Ok(()),
+            }
+        }
     }
 
     /// Inspects a container. If it has been removed, forgets it and returns `None`.

@@ -131,15 +131,21 @@ async fn result_changes_within_rise_and_fall_intervals() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn paused_backend_keeps_its_result() {
+async fn last_backend_keeps_its_result_while_paused() {
     let target = target("web-1", probe());
-    let paused = [target.program.endpoint.id].into();
-    let mut bench = Bench::start(DesiredChecks { paused, ..wanted([target.clone()]) });
+    let paused = |how| {
+        let checks = wanted([target.clone()]);
+        DesiredChecks {
+            paused: checks.targets.keys().map(|it| (it.clone(), how)).collect(),
+            ..checks
+        }
+    };
+    let mut bench = Bench::start(paused(Paused::Last));
     bench.until(&target, true).await;
     bench.prober.fail(&target, true);
     time::sleep(INTERVAL * 10).await;
     assert_eq!(bench.result(&target), Some(CheckResult::Healthy));
-    bench.want([target.clone()]);
+    bench.wanted.send_replace(Arc::new(paused(Paused::Replaced)));
     bench.until(&target, false).await;
     bench.end().await;
 }

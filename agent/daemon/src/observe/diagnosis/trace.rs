@@ -264,7 +264,7 @@ impl Trace<'_> {
         let pools = pools.filter(|(at, _)| at.ip == ip).map(|(_, pool)| pool);
         // With `--prefer local`, this host may use only some of the ready backends.
         let backends = || {
-            let ready = service.backends().filter(|backend| backend.state.is_ready());
+            let ready = service.backends().filter(|backend| service.is_used(backend));
             ready.filter(|backend| {
                 backend.prefer() != weft_model::Prefer::Local
                     || pools.clone().any(|pool| pool.backends.contains_key(&backend.endpoint.id))

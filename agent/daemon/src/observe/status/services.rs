@@ -241,11 +241,7 @@ impl Reading<'_> {
     fn backend<'a>(&self, service: &ServiceView<'a>, backend: &Backend<'a>) -> BackendStatus {
         let endpoint = backend.endpoint;
         let (readiness, share) = (service.readiness(backend), service.share(backend));
-        let is_replica = |other: &Backend<'_>| {
-            service.definition().is_some() || other.endpoint.project() == endpoint.project()
-        };
-        let is_used = backend.state.is_ready()
-            && !service.is_replaced(backend, |other| other.state.is_ready() && is_replica(other));
+        let is_used = service.is_used(backend);
         BackendStatus {
             id: endpoint.id,
             name: endpoint.name.clone(),

@@ -4,7 +4,11 @@
 use std::collections::BTreeMap;
 
 use weft_api::types::{NameRecord, NetworkAnswer, Why};
-use weft_control::{Snapshot, cluster::BackendState, refusal::Refusal};
+use weft_control::{
+    Snapshot,
+    cluster::{Backend, BackendState, ServiceView},
+    refusal::Refusal,
+};
 use weft_dns::{Directory, Entry, Resolution, would_answer};
 use weft_model::{
     CollectTree as _, DnsName, Endpoint, EndpointId, Liveness, Member, Network, QualifiedName,
@@ -63,9 +67,11 @@ fn records(
         .ok()
         .and_then(|name| cluster.service(network.id, &name));
     let definition = service.and_then(|service| service.definition());
-    let states: BTreeMap<EndpointId, &BackendState> = service
+    let reasons: BTreeMap<EndpointId, Option<String>> = service
         .into_iter()
-        .flat_map(|service| service.backends().map(|backend| (backend.endpoint.id, backend.state)))
+        .flat_map(|service| {
+            service.backends().map(move |it| (it.endpoint.id, not_ready(service, &it)))
+        })
         .collect_tree();
     let (mut found, qualified) = (Vec::new(), weft_control::cluster::lookup::Reference::new(bare));
     if let Some((service, definition)) = service.zip(definition) {
@@ -87,16 +93,16 @@ fn records(
         for endpoint in endpoints {
             let by_name = Entry::endpoint(endpoint).names.iter().any(|own| own.as_str() == name)
                 || qualified.is_service_of(endpoint);
-            let state = states.get(&endpoint.id).copied();
+            let reason = reasons.get(&endpoint.id);
             if !by_name
-                && state.is_none()
+                && reason.is_none()
                 && endpoint.service.as_ref().is_none_or(|s| s.as_str() != bare)
             {
                 continue;
             }
-            let own_name = by_name && state.is_none();
+            let own_name = by_name && reason.is_none();
             let hidden = excluded(snapshot, network, member, endpoint)
-                .or_else(|| not_ready(state))
+                .or_else(|| reason.cloned().flatten())
                 .or_else(|| {
                     let taken = own_name && definition.is_some() && bare == name;
                     taken.then(|| {
@@ -144,9 +150,11 @@ fn excluded(
         .then(|| format!("the owner of its address block has not delegated the address to {node}"))
 }
 
-fn not_ready(state: Option<&BackendState>) -> Option<String> {
-    match state? {
-        BackendState::Ready => None,
+fn not_ready(service: ServiceView<'_>, backend: &Backend<'_>) -> Option<String> {
+    match backend.state {
+        BackendState::Ready => {
+            (!service.is_used(backend)).then(|| "the container is paused".into())
+        }
         BackendState::Unhealthy(reason) => Some(format!("its health check is failing: {reason}")),
         BackendState::Starting => Some("its health check has not passed yet".into()),
         BackendState::Draining => Some("the container is drained".into()),

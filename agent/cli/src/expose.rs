@@ -10,7 +10,7 @@ use super::{Client, attach, client::encode, output::Output};
 /// Gives the host an interface and an address on each network, so that host processes and
 /// containers can reach each other. The host's default route and DNS settings do not change, and no
 /// traffic is forwarded. The connection persists across restarts and reboots until you run `weft
-/// hide`.
+/// hide NETWORK`.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft expose appnet

@@ -87,7 +87,7 @@ enum Command {
     ///
     /// This host disconnects from the node and ignores its containers. The node stays a member, and
     /// other hosts still accept it, so run this command on each of them. Remove the node with `weft
-    /// node rm` once an issuer is reachable.
+    /// node rm NODE` once an issuer is reachable.
     #[command(after_help = "Examples:
   weft node block h3")]
     Block {

@@ -92,7 +92,7 @@ fn foreign_records() -> Found {
         "another agent is running with this node's identity, or this node's state \
                  directory was restored from a backup",
         "on the cloned or restored host, remove the state directory and run `weft \
-                 join`; then run `systemctl restart weft` on this host",
+                 join TOKEN`; then run `systemctl restart weft` on this host",
     )
 }
 

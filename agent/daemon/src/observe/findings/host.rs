@@ -54,7 +54,7 @@ fn published_ports(Readings { plane, observed, .. }: &Readings) -> Vec<Found> {
     let taken = runs.map(|(first, ports, owner)| {
         let port = first.to_string().replace(&format!(":{}/", first.port), &format!(":{ports}/"));
         let (subject, holder) = (format!("port {port}"), PortHolder::Process(owner));
-        let problem = holder.has(format_args!("on this host, published {subject}"));
+        let problem = holder.has(format_args!("published {subject}")) + " on this host";
         found(FindingId::PortTaken, subject, problem, holder.remedy("publish a different port"))
     });
     let full = observed.full_proxies.iter().map(|port| {

@@ -70,7 +70,7 @@ fn busy_port_is_reported_then_published() {
                 "{taken:?}"
             );
             let text = taken.to_string();
-            let named = format!("0.0.0.0:{PORT}/{protocol} is in use by services-");
+            let named = format!("0.0.0.0:{PORT}/{protocol} is in use by kernel-");
             assert!(text.contains(&named), "{text}");
         }
 

@@ -57,7 +57,8 @@ fn readings(cluster: Cluster) -> Readings {
 }
 
 fn healthy() -> Builder {
-    Builder::default().node(1).node(2).network(1, &network(1, "app"))
+    let nodes = Builder::default().node(1).node(2);
+    nodes.change_node(1, |own| own.addresses.push(own.vtep.ip())).network(1, &network(1, "app"))
 }
 
 fn ids(readings: &Readings) -> Vec<FindingId> {

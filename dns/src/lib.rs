@@ -17,6 +17,7 @@ mod addresses;
 mod config;
 mod counters;
 mod collisions;
+mod expected;
 mod failures;
 mod gate;
 mod search_guard;
@@ -32,6 +33,8 @@ mod resolvers;
 
 pub use config::{Config, TcpLimits};
 pub use counters::{Counters, QueryCounts, Snapshot, UpstreamCounts};
+#[doc(hidden)]
+pub use expected::{Expected, ExpectedNames};
 #[doc(hidden)]
 pub use failures::QueryFailure;
 pub use fallback::{Fallback, Open};

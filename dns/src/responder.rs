@@ -23,6 +23,7 @@ use crate::{
     addresses::answer_of,
     config::{Config, TcpLimits},
     counters::{Counters, QueryCounters},
+    expected::Expected,
     failures::Cause,
     fallback::Fallback,
     gate::{Answer, Gate, Observed, Route},
@@ -43,6 +44,7 @@ pub(crate) struct Shared {
     pub(crate) connections: Limiter,
     pub(crate) search_guard: SearchGuard,
     pub(crate) gate: OnceLock<Arc<dyn Gate>>,
+    pub(crate) expected: Expected,
     pub(crate) counters: Counters,
 }
 
@@ -124,6 +126,7 @@ impl Responder {
                 self.counters.dropped.increment();
                 return Step::Nothing;
             }
+            _ if self.shared.expected.delays(packet, &asker, &directory) => None,
             Reply::Answer { message, outcome, truncated, withheld } => {
                 self.count(outcome, truncated);
                 if withheld {
@@ -147,6 +150,10 @@ impl Responder {
     /// Completes a pending query. Returns SERVFAIL at the deadline, before the client times out.
     pub(crate) async fn finish(&self, mut pending: Pending) -> Vec<u8> {
         let deadline = Instant::now() + self.shared.config.upstream.deadline;
+        if pending.forward.is_none() {
+            let directory = self.shared.directory.borrow().clone();
+            self.shared.expected.wait(&pending.query, &pending.asker, &directory).await;
+        }
         match time::timeout_at(deadline, pending.slot.enter()).await {
             Ok(false) => {}
             Ok(true) => self.counters.delayed.increment(),

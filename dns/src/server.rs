@@ -15,6 +15,7 @@ use weft_zone::{Directory, EngineNetwork};
 use crate::{
     config::Config,
     counters::Counters,
+    expected::Expected,
     fallback::Fallback,
     gate::Gate,
     limiter::Limiter,
@@ -60,12 +61,19 @@ impl Server {
             connections: Limiter::new(config.tcp.connections),
             search_guard: SearchGuard::new(Instant::now()),
             gate: OnceLock::new(),
+            expected: Expected::default(),
             config,
             directory,
             counters,
         };
         let (shared, udp) = (Arc::new(shared), UdpThread::start()?);
         Ok(Self { shared, udp, tracker, cancel, listeners: BTreeMap::new() })
+    }
+
+    /// Returns the names whose queries wait for a container that is starting.
+    #[doc(hidden)]
+    pub fn expected(&self) -> Expected {
+        self.shared.expected.clone()
     }
 
     /// Passes all queries for external names through `gate`. Only the first call has an effect.

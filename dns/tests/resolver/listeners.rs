@@ -44,6 +44,18 @@ async fn directory_update_applies_to_next_query() {
 }
 
 #[tokio::test]
+async fn query_waits_for_an_expected_container_until_the_timeout() {
+    let harness = Harness::start(without_timeouts(), vec![]);
+    harness.server.expected().set([(network(APP), ["web1".to_owned()].into())].into());
+    let ask = async |name| {
+        let start = tokio::time::Instant::now();
+        assert_eq!(line_of(&harness.ask_udp(&query(name, Rtype::A)).await), "10.32.0.2", "{name}");
+        assert!(start.elapsed() >= Duration::from_secs(2), "{name}");
+    };
+    tokio::join!(ask("WEB1"), ask("web1.app"), ask("web1.app.weft.internal"));
+}
+
+#[tokio::test]
 async fn truncated_answer_is_complete_over_tcp() {
     let harness = Harness::start(without_timeouts(), vec![]);
     harness.directory.send_modify(|directory| {

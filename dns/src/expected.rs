@@ -1,0 +1,73 @@
+//! Delays the queries for containers that are about to start on this host.
+//!
+//! A proxy often resolves its backends only once. If it starts just before its local backend, it
+//! would otherwise learn only the replicas on other hosts.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use tokio::{sync::watch, time};
+use weft_model::NetworkId;
+use weft_zone::{Asker, Directory};
+
+use crate::message::name_of;
+
+/// The longest delay of one query. Docker's DNS server gives up after 4 s.
+const MAX_DELAY: Duration = Duration::from_secs(2);
+
+/// The names, aliases and services of the expected containers, in lower case.
+pub type ExpectedNames = BTreeMap<NetworkId, BTreeSet<String>>;
+
+/// A handle to a server's expected names. Clones share them.
+#[derive(Clone, Debug, Default)]
+pub struct Expected {
+    names: watch::Sender<ExpectedNames>,
+    /// Saves every other query from locking `names`.
+    has_names: Arc<AtomicBool>,
+}
+
+impl Expected {
+    pub fn set(&self, names: ExpectedNames) {
+        self.has_names.store(!names.is_empty(), Ordering::Relaxed);
+        self.names.send_replace(names);
+    }
+
+    pub(crate) fn delays(&self, query: &[u8], asker: &Asker, directory: &Directory) -> bool {
+        self.has_names.load(Ordering::Relaxed)
+            && contains(&self.names.borrow(), &name_of(query), asker, directory)
+    }
+
+    /// Waits until the queried name is no longer expected.
+    pub(crate) async fn wait(&self, query: &[u8], asker: &Asker, directory: &Directory) {
+        let (name, mut names) = (name_of(query), self.names.subscribe());
+        let arrived = names.wait_for(|names| !contains(names, &name, asker, directory));
+        let _ = time::timeout(MAX_DELAY, arrived).await;
+    }
+}
+
+/// Returns whether `name` is a form of a name that is expected on one of the client's networks.
+fn contains(expected: &ExpectedNames, name: &str, asker: &Asker, directory: &Directory) -> bool {
+    let name = without_suffix(name, directory.domain().as_str());
+    let client = directory.client(asker.network, asker.address);
+    let attached = client.into_iter().flat_map(|it| &it.attachments).map(|it| it.network);
+    attached.chain([asker.network]).any(|id| {
+        let (Some(names), Some(network)) = (expected.get(&id), directory.networks.get(&id)) else {
+            return false;
+        };
+        [name, without_suffix(name, network.name().as_str())].into_iter().any(|name| {
+            let link = client.and_then(|it| it.links.get(&name.parse::<weft_model::Label>().ok()?));
+            let forms = [Some(name), name.strip_prefix("tasks."), link.map(|it| it.as_str())];
+            forms.into_iter().flatten().any(|form| names.contains(form))
+        })
+    })
+}
+
+fn without_suffix<'a>(name: &'a str, suffix: &str) -> &'a str {
+    name.strip_suffix(suffix).and_then(|rest| rest.strip_suffix('.')).unwrap_or(name)
+}

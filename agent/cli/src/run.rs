@@ -1,10 +1,7 @@
+mod background;
+
 use std::{
-    ffi::OsString,
-    io::{Read, Write},
-    os::unix::process::CommandExt,
-    path::Path,
-    process::{Command, Stdio},
-    time::Duration,
+    ffi::OsString, os::unix::process::CommandExt, path::Path, process::Command, time::Duration,
 };
 
 use anyhow::Context;
@@ -58,7 +55,7 @@ pub(crate) struct Run {
     /// Internal: run as the child of the supervisor with this process ID
     #[arg(long, hide = true)]
     supervised_by: Option<u32>,
-    /// Internal: run as the background process of `--detach`
+    /// Internal: run as a background process of `--detach`
     #[arg(long, hide = true)]
     background: bool,
     /// Command to run, with its arguments
@@ -79,7 +76,8 @@ impl Run {
         ensure_executable(&self.command)?;
         match (self.supervised_by, self.detach) {
             (Some(parent), _) => supervisor::exec_supervised(parent, &self.command),
-            (None, true) => start_in_background(out),
+            (None, true) if self.background => background::monitor(agent),
+            (None, true) => background::start(out),
             (None, false) => self.exec_command(agent),
         }
     }
@@ -145,10 +143,7 @@ impl Run {
             }
         };
         if self.background {
-            std::io::stdout()
-                .write_all(ATTACHED)
-                .context("cannot notify the parent `weft run` process")?;
-            sandbox::silence_output()?;
+            background::notify_monitor(&attached)?;
         }
         if !attached.is_empty() && !drain_timeout.is_zero() {
             let endpoints = attached.iter().map(|attached| attached.endpoint.id).collect_tree();
@@ -194,35 +189,6 @@ const DEFAULT_PATH: &str = "/bin:/usr/bin";
 
 /// The directory, next to the agent's socket, that records running commands without an endpoint.
 pub(crate) const UNATTACHED: &str = "unattached";
-
-/// The message that the background process sends to its parent once its endpoints are attached.
-const ATTACHED: &[u8] = b"attached\n";
-
-/// Re-executes weft without `--detach`, waits until the child has attached its endpoints, and
-/// prints the child's process ID. If the child exits first, exits with the child's status.
-fn start_in_background(out: &mut Output<'_>) -> anyhow::Result<()> {
-    let mut arguments: Vec<_> = std::env::args_os().skip(1).collect();
-    let end = arguments.iter().position(|a| a == "--").unwrap_or(arguments.len());
-    arguments.insert(end, "--background".into());
-    let options = arguments[..=end].iter();
-    let at = options.clone().position(|a| a == "-d" || a == "--detach");
-    let at =
-        at.context("-d cannot be combined with other short flags; pass it as a separate argument")?;
-    arguments.remove(at);
-
-    let mut child = Command::new(std::env::current_exe()?)
-        .args(arguments)
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .spawn()
-        .context("cannot start the background process")?;
-    let mut message = Vec::new();
-    child.stdout.take().expect("stdout is piped").read_to_end(&mut message)?;
-    if message != ATTACHED {
-        std::process::exit(child.wait()?.code().unwrap_or(1));
-    }
-    Ok(out.show_line(&child.id(), child.id())?)
-}
 
 async fn attach_all(
     agent: &Client,

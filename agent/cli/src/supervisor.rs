@@ -97,7 +97,7 @@ pub(crate) fn supervise(
 }
 
 /// Reports an exit that was not requested, so that the status can show an outage.
-async fn report_exit(agent: &Client, endpoints: &BTreeSet<EndpointId>, code: i32) {
+pub(crate) async fn report_exit(agent: &Client, endpoints: &BTreeSet<EndpointId>, code: i32) {
     let Ok(status @ 1..) = u8::try_from(code) else { return };
     for id in endpoints {
         // The agent may be down, or of a release that lacks the route.
@@ -225,6 +225,6 @@ fn forward(pid: Pid, signal: Signal) {
     let _ = kill(pid, signal);
 }
 
-fn code(status: ExitStatus) -> i32 {
+pub(crate) fn code(status: ExitStatus) -> i32 {
     status.code().or_else(|| Some(128 + status.signal()?)).unwrap_or(1)
 }

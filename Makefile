@@ -104,7 +104,7 @@ release-check: deps ## Run every slow test target that has not passed with the c
 
 test-engines-next: deps engine-deps current-programs lab-build ## Test with Docker 28, Podman 6, Nomad, and Debian 13's Docker and Podman (downloads 1.3 GB once)
 	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
-	$(CARGO) test --workspace --test docker -- --include-ignored --test-threads=1 compose::check differential:: daemons_default_binding releases::
+	$(CARGO) test --workspace --test docker -- --include-ignored --test-threads=1 boot:: calls:: compose::check differential:: daemons_default_binding releases::
 	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test cni nomad_clients -- --ignored --test-threads=1
 	testbed/engines-tree target/engines/trixie
@@ -133,8 +133,9 @@ test-clients: deps lab-build ## Test DNS with glibc, musl, Go, Java, Node.js, c-
 	$(CARGO) test --workspace --test dns names:: -- --ignored --nocapture
 	RUST_BACKTRACE=0 $(CARGO) test --workspace --test cni nomad:: -- --ignored
 
-sim: ## Run the property tests and 1,020 simulated clusters from a new seed, then check that planted bugs are found; SEED=n repeats a run
+sim: ## Run the property tests, 10,000 Docker daemons and 1,020 simulated clusters from a new seed, then check that planted bugs are found; SEED=n repeats a run
 	PROPTEST_RNG_SEED=$(SEED) testbed/run-tests -E 'kind(lib) | binary(machine) | binary(resolver)'
+	WEFT_DOCKER_SEEDS=$(SEED)+10000 $(CARGO) test --workspace --lib docker::model::seeds_pass
 	$(CARGO) build --release --workspace --bin weft-sim
 	$(SIM) --from $(SEED) --seeds 1000
 	$(SIM) --from $(SEED) --seeds 20 --nodes 50

@@ -8,9 +8,11 @@ use std::{
 };
 
 use anyhow::Context;
+use axum::http::StatusCode;
 use clap::Args;
 use serde_json::json;
 use tokio::time::{self, Instant};
+use weft_api::client::ClientError;
 use weft_api::types::Status;
 use weft_host::{config::Config, state_files};
 use weft_model::command;
@@ -29,7 +31,7 @@ use super::{
 /// Without --token-file, creates a new cluster, so run it that way on the first host only. Add the
 /// other hosts with `weft node add HOST`, or join each with a token if there is no SSH access. If this
 /// host is already in a cluster, the command only starts the agent. If Docker is running, it then
-/// waits up to 10 s for Docker to add the cluster's networks.
+/// waits for Docker to add the cluster's networks, and warns if that times out.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   h1# weft up --open-firewall
@@ -97,8 +99,7 @@ impl Up {
             }
         };
         if is_member || joins {
-            // The next command may start containers. An agent of release 0.3.0 lacks the route.
-            let _: Result<(), _> = agent.get("/v1/docker/wait").await;
+            wait_for_docker(agent).await;
         }
         let (cluster, node) = (status.cluster, &status.node);
         out.show(&json!({"cluster": cluster, "node": node.id, "name": node.name}), |_| Ok(()))?;
@@ -121,5 +122,17 @@ impl Up {
             _ => writeln!(out, "{NEXT_NETWORK}")?,
         }
         redundancy::suggest(agent, &state_dir, out).await
+    }
+}
+
+/// Waits for Docker's networks, because the next command may start containers.
+async fn wait_for_docker(agent: &Client) {
+    match agent.get::<()>("/v1/docker/wait?strict=true").await {
+        Ok(()) => {}
+        Err(error @ ClientError::Refused { status: StatusCode::SERVICE_UNAVAILABLE, .. }) => {
+            crate::output::warn(error)
+        }
+        // An agent of release 0.4.0 lacks the parameter, and older ones lack the route.
+        Err(_) => drop(agent.get::<()>("/v1/docker/wait").await),
     }
 }

@@ -226,9 +226,13 @@ impl Cluster {
     /// records.
     #[doc(hidden)]
     pub fn is_undefined(&self, id: NetworkId) -> bool {
-        self.network(id).is_none()
-            && !self.view.listed.is_empty()
-            && self.listed_nodes().all(|node| self.node(node).is_some())
+        self.network(id).is_none() && self.has_all_members()
+    }
+
+    /// Returns whether the member list and the node record of each member have arrived.
+    #[doc(hidden)]
+    pub fn has_all_members(&self) -> bool {
+        !self.view.listed.is_empty() && self.listed_nodes().all(|node| self.node(node).is_some())
     }
 
     pub(crate) fn removed_networks(&self) -> impl Iterator<Item = NetworkId> {

@@ -24,8 +24,7 @@ use weft_control::{
     refusal::{Refusal, RefusalKind},
     request::{
         Answer, Attach, AttachRequest, CreateNetwork, Description, DrainTarget, PortRequest,
-        PublishedPort, Request, Requester, Reservation, ServiceKey, ServiceOrder, SpaceStatus,
-        UpdateNetwork,
+        PublishedPort, Request, Reservation, ServiceKey, ServiceOrder, SpaceStatus, UpdateNetwork,
     },
 };
 use weft_host::{
@@ -150,29 +149,10 @@ impl Control {
 
     /// Reserves an address for an endpoint that will be attached later.
     pub async fn reserve(&self, network: NetworkId, ask: Ask) -> Result<Reservation, Refusal> {
-        self.reserve_for(network, ask, Vec::new()).await
-    }
-
-    /// Reserves an address for one of `requesters`: its previous one if possible.
-    pub(crate) async fn reserve_for(
-        &self,
-        network: NetworkId,
-        ask: Ask,
-        requesters: Vec<Requester>,
-    ) -> Result<Reservation, Refusal> {
-        match self.send(Request::ReserveFor { network, ask, requesters }).await? {
+        match self.send(Request::ReserveFor { network, ask, requesters: Vec::new() }).await? {
             Answer::Reservation(reservation) => Ok(reservation),
             other => unexpected(&other),
         }
-    }
-
-    /// Stops remembering `ip` for its previous container.
-    pub(crate) async fn forget_predecessor(
-        &self,
-        network: NetworkId,
-        ip: IpAddr,
-    ) -> Result<(), Refusal> {
-        self.send(Request::ForgetPredecessor { network, ip }).await.map(drop)
     }
 
     /// Releases a reserved address. Succeeds if the address was already released or is used by an
@@ -317,15 +297,6 @@ impl Control {
         }
     }
 
-    /// Records whether the container of `endpoint` is paused.
-    pub(crate) async fn set_paused(
-        &self,
-        endpoint: EndpointId,
-        is_paused: bool,
-    ) -> Result<(), Refusal> {
-        self.send(Request::SetPaused(endpoint, is_paused)).await.map(drop)
-    }
-
     /// Connects this host to a network, with static `addresses` if any are given. Succeeds if the
     /// host is already connected with those addresses.
     pub async fn expose(
@@ -363,19 +334,19 @@ impl Control {
         }
     }
 
-    async fn send(&self, request: Request) -> Result<Answer, Refusal> {
+    pub(crate) async fn send(&self, request: Request) -> Result<Answer, Refusal> {
         let (reply, answer) = oneshot::channel();
         self.requests.send((request, reply)).await.map_err(|_| stopping())?;
         answer.await.unwrap_or_else(|_| Err(stopping()))
     }
 }
 
-fn stopping() -> Refusal {
+pub(crate) fn stopping() -> Refusal {
     let message = "the agent is shutting down; try again after it has restarted";
     Refusal::new(RefusalKind::Unavailable, message)
 }
 
-fn unexpected<T>(answer: &Answer) -> Result<T, Refusal> {
+pub(crate) fn unexpected<T>(answer: &Answer) -> Result<T, Refusal> {
     let message = format!("internal error: unexpected response {answer:?} from the controller");
     Err(Refusal::new(RefusalKind::Failed, message))
 }

@@ -94,6 +94,10 @@ impl Listeners {
         &self.lookups
     }
 
+    pub(crate) async fn expected(&self) -> weft_dns::Expected {
+        self.server.lock().await.expected()
+    }
+
     pub(crate) async fn set_gate(&self, gate: Arc<dyn Gate>) {
         self.server.lock().await.set_gate(gate);
     }

@@ -78,6 +78,39 @@ fn crash_after_a_reload_is_reported() -> anyhow::Result<()> {
     Ok(())
 }
 
+#[test]
+fn crash_is_reported_without_a_remaining_container() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    let (docker, host) = (Docker::start(&lab, 1)?, lab.host(1));
+    host.weft("network create app --docker")?.ok()?;
+    let script = r#"
+        options() { echo "-d --network app --name $1 --label weft.service=$1 --label com.docker.compose.project=shop"; }
+        removed() { docker run --rm $(options $1) $3 weft-test sh -c "$2"; }
+        plain() { weft run $(options $1) $3 -- sh -c "$2"; }
+        removed job true
+        removed once false "--label com.docker.compose.oneoff=True"
+        removed stopped 'sleep 1d' && docker stop -t 1 stopped
+        plain finished true
+        kill $(plain ended 'exec sleep 1d' --drain-timeout=0)
+        removed crashed 'sleep 1; exit 3'
+        plain failed false --drain-timeout=0
+        kill -KILL $(plain killed 'exec sleep 1d')"#;
+    docker.script(script)?.ok()?;
+    let names = ["crashed", "failed", "killed"];
+    let outages = names.map(outage);
+    let are_reported = || are_down(host, &outages.each_ref().map(String::as_str));
+    eventually(TIMEOUT, "only the crashes are reported", are_reported)?;
+    holds_for(Duration::from_secs(3), "the findings are steady", are_reported)?;
+    for name in names {
+        let remedy = format!("detach {name} --network app");
+        host.finding("service-down", &[&remedy])?;
+        host.weft(&remedy)?.ok()?;
+    }
+    host.weft("status --wait 60s")?.ok()?;
+    lab.finish();
+    Ok(())
+}
+
 fn outage(service: &str) -> String {
     format!("service {service} of network app in project shop")
 }

@@ -3,6 +3,8 @@
 mod addresses;
 mod applications;
 mod basics;
+mod boot;
+mod calls;
 mod compose;
 mod compose_churn;
 mod crashes;

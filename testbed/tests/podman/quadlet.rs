@@ -62,6 +62,33 @@ fn quadlet_units_connect_across_hosts() -> anyhow::Result<()> {
     eventually(std::time::Duration::from_secs(60), "the policy applies", || {
         reached().err().context("it does not")
     })?;
+    only_a_crash_is_reported(&one)?;
     lab.finish();
     Ok(())
+}
+
+fn only_a_crash_is_reported(machine: &Machine) -> anyhow::Result<()> {
+    machine.sh(r"for name in stopped crashed looping; do
+          sed -e s/NetworkAlias=.*/Label=weft.service=$name/ \
+            -e 's/^ContainerName=.*/ContainerName='$name'\nStopTimeout=1/' \
+            web.container >/etc/containers/systemd/$name.container
+        done
+        sed -i /^Restart=/d /etc/containers/systemd/crashed.container
+        sed -i 's/^Exec=.*/Exec=timeout 2 sleep 9/' /etc/containers/systemd/looping.container
+        systemctl daemon-reload
+        systemctl start stopped crashed looping
+        systemctl stop stopped
+        kill -KILL $(podman inspect -f {{.State.Pid}} crashed)")?;
+    let reports = |expected: [bool; 3]| {
+        eventually(std::time::Duration::from_secs(90), &format!("{expected:?}"), || {
+            let status = machine.sh("weft status --format json || true")?;
+            let found = ["stopped", "crashed", "looping"]
+                .map(|it| status.contains(&format!("journalctl -u {it}.service")));
+            anyhow::ensure!(found == expected, "{status}");
+            Ok(())
+        })
+    };
+    reports([false, true, true])?;
+    machine.sh("journalctl -u crashed.service; systemctl start crashed; systemctl stop looping")?;
+    reports([false; 3])
 }

@@ -45,6 +45,24 @@ pub(crate) struct Account {
     pub(crate) ending: Ending,
     /// Whether the container exposes a port or has a restart policy.
     pub(crate) is_server: bool,
+    /// Whether the engine has removed the container, so that only its events remain.
+    pub(crate) is_removed: bool,
+}
+
+impl Account {
+    /// Returns the account of a container that was removed as it exited, if it has failed.
+    pub(super) fn of_removed(history: &[Event]) -> Option<Self> {
+        let ending = last_ending(history).filter(|it| matches!(it, Ending::Failed(_)))?;
+        // `--rm` excludes a restart policy, so a container that exited before was removed on request.
+        let runs = history.split(|event| *event == Event::Start);
+        let exits = runs.filter(|run| !run.contains(&Event::Stop) && last_ending(run).is_some());
+        (exits.count() == 1).then_some(Self {
+            phase: Phase::Stopped,
+            ending,
+            is_server: false,
+            is_removed: true,
+        })
+    }
 }
 
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
@@ -114,13 +132,14 @@ struct Config {
 #[serde(default, rename_all = "PascalCase")]
 struct HostConfig {
     restart_policy: RestartPolicy,
+    auto_remove: bool,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, rename_all = "PascalCase")]
-struct RestartPolicy {
-    name: String,
-    maximum_retry_count: u64,
+pub(super) struct RestartPolicy {
+    pub(super) name: String,
+    pub(super) maximum_retry_count: u64,
 }
 
 impl Inspection {
@@ -135,7 +154,8 @@ impl Inspection {
             _ => Phase::Stopped,
         };
         let ending = match self.state.status.as_str() {
-            "created" | "removing" => Ending::Clean,
+            "created" => Ending::Clean,
+            "removing" if !self.host_config.auto_remove => Ending::Clean,
             _ if self.state.stopped_by_user => Ending::Clean,
             "exited" if would_restart && self.state.error.is_empty() => {
                 self.ending_despite_policy(history)
@@ -149,7 +169,12 @@ impl Inspection {
             }
             ending => ending,
         };
-        Account { phase, ending, is_server: has_policy || has_port }
+        Account {
+            phase,
+            ending,
+            is_server: has_policy || has_port,
+            is_removed: self.host_config.auto_remove && phase == Phase::Stopped,
+        }
     }
 
     /// Decides about a container that its restart policy has not restarted.
@@ -181,7 +206,7 @@ impl Inspection {
 }
 
 /// Returns the ending of the last run that has an exit in `history`.
-fn last_ending(history: &[Event]) -> Option<Ending> {
+pub(super) fn last_ending(history: &[Event]) -> Option<Ending> {
     let mut runs = history.rsplit(|event| *event == Event::Start);
     runs.find_map(|run| {
         let status = run.iter().find_map(|event| match event {
@@ -256,6 +281,20 @@ mod tests {
             assert_eq!(inspection.account(history).ending, Clean, "Podman: {history:?}");
             inspection.signals_end_restarts = true;
             assert_eq!(inspection.account(history).ending, expected, "{restarts} {history:?}");
+        }
+    }
+
+    #[test]
+    fn removed_container_has_crashed_only_if_its_first_exit_failed() {
+        for (history, expected) in [
+            (&[Start, Exit(1)][..], true),
+            (&[Start, Stop, Exit(1), Start, Exit(1)], true),
+            (&[Start, Exit(0)], false),
+            (&[Start, Stop, Exit(1)], false),
+            (&[Start, Exit(1), Start, Exit(1)], false),
+            (&[], false),
+        ] {
+            assert_eq!(Account::of_removed(history).is_some(), expected, "{history:?}");
         }
     }
 

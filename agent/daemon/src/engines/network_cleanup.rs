@@ -40,8 +40,11 @@ pub async fn follow(
     let mut next_full_scan = Instant::now();
     while stop.run_until_cancelled(poll.tick()).await.is_some() {
         let snapshot = Arc::clone(&snapshots.borrow());
-        let released = docker.iter().flat_map(|docker| docker.take_released(RELEASE_GRACE));
-        let released = released.filter_map(|id| snapshot.cluster.network(id));
+        let released = match &docker {
+            Some(docker) => docker.take_released(RELEASE_GRACE).await,
+            None => Vec::new(),
+        };
+        let released = released.into_iter().filter_map(|id| snapshot.cluster.network(id));
         let mut unused: Vec<_> =
             released.map(|network| (network.id, network.name.clone())).collect();
         if next_full_scan <= Instant::now() {
@@ -51,10 +54,7 @@ pub async fn follow(
         if unused.is_empty() {
             continue;
         }
-        let of_docker = match &docker {
-            Some(docker) => docker.bound().await,
-            None => BTreeSet::new(),
-        };
+        let of_docker = docker.as_ref().map(docker::Handle::bound).unwrap_or_default();
         let of_podman = spawn_blocking(|| podman_networks(Path::new(PODMAN_NETWORK_DIR))).await;
         // If Podman's directory is unreadable, its networks may still exist, so delete nothing.
         let Ok(Ok(of_podman)) = of_podman else { continue };

@@ -10,10 +10,10 @@ use weft_control::refusal::{Refusal, RefusalKind};
 use super::network_config::DesiredNetworkError;
 
 /// The maximum time to keep retrying. It covers an agent restart, an upgrade or a host boot.
-const RETRY_WINDOW: Duration = Duration::from_secs(30);
+pub(super) const RETRY_WINDOW: Duration = Duration::from_secs(30);
 /// The total timeout of one plugin call.
 pub(super) const DEADLINE: Duration = Duration::from_secs(120);
-const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Classifies errors as transient, and so worth retrying, or permanent.
 pub(super) trait Transient {

@@ -2,10 +2,19 @@
 //!
 //! Docker's API does not report its DNS servers, and reports its pools only while it runs.
 
-use std::{fs, io};
+use std::{
+    collections::BTreeMap,
+    fs, io,
+    net::IpAddr,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use ipnet::IpNet;
+use nix::time::ClockId;
 use serde::Deserialize;
+use weft_host::container::labels::BINDING_OPTION;
 
 const PID_FILE: &str = "/var/run/docker.pid";
 const DEFAULT_CONFIG: &str = "/etc/docker/daemon.json";
@@ -17,6 +26,9 @@ pub(crate) struct DockerConfig {
     pub(crate) dns: Vec<String>,
     #[serde(rename = "default-address-pools")]
     pools: Vec<Pool>,
+    /// The default options of each network driver.
+    #[serde(rename = "default-network-opts")]
+    network_options: BTreeMap<String, BTreeMap<String, String>>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -38,6 +50,34 @@ impl DockerConfig {
         Self::of(&command.unwrap_or_default(), |path| fs::read(path))
     }
 
+    /// Reads the settings with which the daemon `pid` has started. Blocks.
+    ///
+    /// # Errors
+    ///
+    /// Also fails if the configuration file has changed since then.
+    pub(crate) fn as_started(pid: u32) -> Result<Self, String> {
+        let process = PathBuf::from(format!("/proc/{pid}"));
+        let command = fs::read_to_string(process.join("cmdline")).map_err(|it| it.to_string())?;
+        let started = start_time(&process).ok_or("cannot read the daemon's start time")?;
+        Self::of_daemon(&command, |path| {
+            let base = if path.starts_with('/') { "root" } else { "cwd" };
+            let base = process.join(base);
+            let path = base.join(path.trim_start_matches('/'));
+            // A link can lead elsewhere for the agent than for the daemon.
+            let mut parts = path.ancestors().take_while(|it| *it != base);
+            if !path.exists() && parts.any(Path::is_symlink) {
+                return Err(io::Error::other("a link in its path is unreadable"));
+            }
+            read_unchanged(&path, started)
+        })
+    }
+
+    /// Returns the default address for the published ports of bridge networks.
+    pub(crate) fn default_binding(&self) -> Result<Option<IpAddr>, String> {
+        let text = self.network_options.get("bridge").and_then(|it| it.get(BINDING_OPTION));
+        text.map(|it| it.parse().map_err(|_| format!("invalid {BINDING_OPTION}={it}"))).transpose()
+    }
+
     pub(super) fn pools(&self) -> impl Iterator<Item = IpNet> {
         self.pools.iter().map(|pool| pool.base)
     }
@@ -47,7 +87,13 @@ impl DockerConfig {
     fn of(command: &str, read: impl Fn(&str) -> io::Result<Vec<u8>>) -> Result<Self, String> {
         // After a crash, another program may have the process ID.
         let is_docker = command.split('\0').next().is_some_and(|it| it.contains("dockerd"));
-        let command = if is_docker { command } else { "" };
+        Self::of_daemon(if is_docker { command } else { "" }, read)
+    }
+
+    fn of_daemon(
+        command: &str,
+        read: impl Fn(&str) -> io::Result<Vec<u8>>,
+    ) -> Result<Self, String> {
         let path = values(command, "--config-file").last().unwrap_or(DEFAULT_CONFIG);
         let config = match read(path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Self::default()),
@@ -60,8 +106,47 @@ impl DockerConfig {
         let fields = values(command, "--default-address-pool").flat_map(|pool| pool.split(','));
         let bases = fields.filter_map(|field| field.strip_prefix("base=")?.parse().ok());
         config.pools.extend(bases.map(|base| Pool { base }));
+        for option in values(command, "--default-network-opt") {
+            if let [driver, key, value] = option.splitn(3, '=').collect::<Vec<_>>()[..] {
+                config
+                    .network_options
+                    .entry(driver.into())
+                    .or_default()
+                    .insert(key.into(), value.into());
+            }
+        }
         Ok(config)
     }
+}
+
+/// Reads a file that has been neither changed nor removed after `since`.
+fn read_unchanged(path: &Path, since: SystemTime) -> io::Result<Vec<u8>> {
+    let content = fs::read(path);
+
+    let witness = if content.is_ok() { path } else { path.parent().unwrap_or(path) };
+    for file in [fs::metadata(witness)?, fs::symlink_metadata(witness)?] {
+        let changed = Duration::from_secs(file.ctime().unsigned_abs())
+            + Duration::from_nanos(file.ctime_nsec().unsigned_abs());
+        if UNIX_EPOCH + changed > since {
+            return Err(io::Error::other("it has changed since the daemon started"));
+        }
+    }
+    content
+}
+
+/// Returns the start time of a process, rounded up to a clock tick.
+fn start_time(process: &Path) -> Option<SystemTime> {
+    let stat = fs::read(process.join("stat")).ok()?;
+    // Field 22 of proc_pid_stat(5), in units of 10 ms. The name in field 2 may contain spaces.
+    let ticks: u64 = String::from_utf8_lossy(&stat)
+        .rsplit_once(')')?
+        .1
+        .split_whitespace()
+        .nth(19)?
+        .parse()
+        .ok()?;
+    let boot = SystemTime::now() - Duration::from(ClockId::CLOCK_BOOTTIME.now().ok()?);
+    Some(boot + Duration::from_millis((ticks + 1) * 10))
 }
 
 /// Returns the values of `option`, which follow it as the next argument or after `=`.
@@ -109,6 +194,35 @@ mod tests {
             let all = config.dns.iter().cloned().chain(config.pools().map(|it| it.to_string()));
             assert_eq!(Vec::from_iter(all).join(","), expected, "{command}");
         }
+    }
+
+    #[test]
+    fn default_binding_comes_from_the_options_or_the_file() {
+        let file =
+            format!(r#"{{"default-network-opts": {{"bridge": {{"{BINDING_OPTION}": "::1"}}}}}}"#);
+        let stored = DockerConfig::of("", |_| Ok(file.clone().into())).unwrap();
+        assert_eq!(stored.default_binding(), Ok("::1".parse().ok()));
+        let given = |driver, value| {
+            config(&format!("dockerd --default-network-opt={driver}={BINDING_OPTION}={value}"))
+                .unwrap()
+                .default_binding()
+        };
+        assert_eq!(given("bridge", "127.0.0.1"), Ok("127.0.0.1".parse().ok()));
+        assert_eq!(given("overlay", "127.0.0.1"), Ok(None));
+        assert!(given("bridge", "localhost").is_err());
+    }
+
+    #[test]
+    fn file_that_changed_after_the_start_proves_nothing() {
+        let directory = tempfile::tempdir().unwrap();
+        let (path, hour) = (directory.path().join("daemon.json"), Duration::from_secs(3600));
+        let started = start_time(Path::new("/proc/self")).unwrap();
+        let read = |since| read_unchanged(&path, since).map_err(|error| error.kind());
+        assert_eq!(read(started + hour), Err(io::ErrorKind::NotFound));
+        assert_eq!(read(started - hour), Err(io::ErrorKind::Other));
+        fs::write(&path, "{}").unwrap();
+        assert_eq!(read(started + hour), Ok(b"{}".to_vec()));
+        assert_eq!(read(started - hour), Err(io::ErrorKind::Other));
     }
 
     #[test]

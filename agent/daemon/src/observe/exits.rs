@@ -111,7 +111,8 @@ impl Exits {
         let missing =
             || Refusal::missing(format!("endpoint {} not found on this host", id.short()));
         let local = state.endpoints.get(id).ok_or_else(missing)?;
-        if let Some(failure) = Failure::of_status(status) {
+        let is_stopped = state.endpoints.stopping.contains_key(&id);
+        if let Some(failure) = Failure::of_status(status).filter(|_| !is_stopped) {
             self.change(|ledger| ledger.add(&local.endpoint, None, Some(failure), now()));
         }
         Ok(())
@@ -156,7 +157,7 @@ impl Exits {
             // Each question starts two processes.
             (Some(Engine::Podman), _, Some((_, id))) => {
                 let since = (exit.at / 1000).saturating_sub(PODMAN_STOP_SECONDS);
-                (podman::exit::account(id, since).await, 10 * TICK)
+                (podman::exit::account(id, &endpoint.labels, since).await, 10 * TICK)
             }
             _ => (Ok(None), TICK),
         };

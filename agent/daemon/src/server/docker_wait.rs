@@ -1,20 +1,30 @@
 //! Waits until the Docker daemons of the cluster have added a network, so that a script can deploy on
 //! any host straight after creating it, or after adding the host.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use axum::extract::State;
 use schemars::JsonSchema;
 use serde::{Deserialize, de::IgnoredAny};
 use tokio::{task::JoinSet, time};
 use weft_api::types::NetworkStatus;
-use weft_control::refusal::Refusal;
+use weft_control::{
+    Snapshot,
+    refusal::{Refusal, RefusalKind},
+};
 use weft_model::NetworkId;
 
-use super::{Api, Json};
-use crate::server::{extract::Params, routes::routes};
+use super::{Answer, Api, Json};
+use crate::{
+    server::{extract::Params, routes::routes},
+    snapshots::Input,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(10);
+/// The time for which a strict wait lets the records of the peers arrive.
+const SYNC_TIMEOUT: Duration = Duration::from_secs(20);
+/// The further time for the records of every member, of which some may be down.
+const MEMBERS_TIMEOUT: Duration = Duration::from_secs(3);
 
 routes! { Api;
     "/v1/docker/wait": get wait_for_docker;
@@ -25,19 +35,62 @@ routes! { Api;
 struct Wait {
     /// Defaults to all `--docker` networks that the agent has at the end of its warm-up.
     network: Option<NetworkId>,
+    /// Also wait for the first sync with the peers, and fail at the timeout.
+    #[serde(default)]
+    strict: bool,
 }
 
 async fn wait_for_docker(
     State(api): State<Api>,
-    Params(Wait { network }): Params<Wait>,
-) -> Json<()> {
-    if let Some(docker) = &api.docker {
-        let _ = match network {
-            Some(network) => time::timeout(TIMEOUT, docker.wait_until_added(network)).await,
-            None => time::timeout(TIMEOUT, docker.wait_until_all_added()).await,
+    Params(Wait { network, strict }): Params<Wait>,
+) -> Answer<()> {
+    let Some(docker) = &api.docker else { return Ok(Json(())) };
+    let wait = async {
+        if network.is_none() && docker.is_running().await {
+            wait_for_records(&api).await?;
+        }
+        let missing = docker.wait_until_added(network).await;
+        let cluster = &api.report.snapshot().cluster;
+        let name = |id: &NetworkId| {
+            cluster.network(*id).map_or_else(|| id.short(), |it| it.name.to_string())
         };
+        match Vec::from_iter(missing.iter().map(name)).join(", ") {
+            names if names.is_empty() => Ok(()),
+            names => {
+                Err(format!("Docker has not added these networks within {TIMEOUT:?}: {names}"))
+            }
+        }
+    };
+    if strict {
+        wait.await.map_err(|why| {
+            Refusal::new(
+                RefusalKind::Unavailable,
+                format!("{why}; run `weft status` for the cause"),
+            )
+        })?;
+    } else {
+        let _ = time::timeout(TIMEOUT, wait).await;
     }
-    Json(())
+    Ok(Json(()))
+}
+
+/// A new node knows no peers, so its warm-up can end before it has the cluster's networks.
+async fn wait_for_records(api: &Api) -> Result<(), String> {
+    let mut snapshots = api.control.follow(Input::Everything);
+    let has_synced = |snapshot: &Arc<Snapshot>| {
+        let Snapshot { cluster, me, warming_up, .. } = &**snapshot;
+        !warming_up
+            && (cluster.has_all_members()
+                || cluster.members().any(|it| it.id != *me && it.node.is_some()))
+    };
+    if time::timeout(SYNC_TIMEOUT, snapshots.wait_for(has_synced)).await.is_err() {
+        return Err(format!(
+            "Docker may lack networks, because no peer has responded within {SYNC_TIMEOUT:?}"
+        ));
+    }
+    let _ =
+        time::timeout(MEMBERS_TIMEOUT, snapshots.wait_for(|it| it.cluster.has_all_members())).await;
+    Ok(())
 }
 
 /// Returns the status of a network. If it is synced, first waits for Docker on all hosts with a
@@ -50,7 +103,7 @@ pub(super) async fn once_in_docker(api: &Api, id: NetworkId) -> Result<NetworkSt
     }
     let mut waits = JoinSet::new();
     if let Some(docker) = api.docker.clone() {
-        waits.spawn(async move { docker.wait_until_added(id).await });
+        waits.spawn(async move { drop(docker.wait_until_added(Some(id)).await) });
     }
     let peers = snapshot.cluster.members().map(|member| member.id).filter(|it| *it != snapshot.me);
     for peer in peers.filter(|peer| snapshot.cluster.agent(*peer).is_running()) {

@@ -3,41 +3,75 @@
 use nix::sys::signal::Signal;
 use weft_model::{DnsName, Endpoint};
 
-use super::client::{self, Client, ClientError};
+use super::{
+    api::{self, ApiRequest, ClientError},
+    client::Client,
+};
 use crate::engines::exit::{Account, Event, Inspection};
 
 /// The signals with which operators control a server that keeps running.
 const CONTROL_SIGNALS: [Signal; 4] =
     [Signal::SIGHUP, Signal::SIGUSR1, Signal::SIGUSR2, Signal::SIGWINCH];
 
-/// Returns the account of the container that had `endpoint`, or `None` if it has been removed.
+/// The time after an exit within which a removal counts as automatic.
+const REMOVAL_SECONDS: u64 = 5;
+
+/// Returns the account of the container that had `endpoint`, or `None` if it was removed on request.
 pub(super) async fn account(
     client: &Client,
     endpoint: &Endpoint,
 ) -> Result<Option<Account>, ClientError> {
-    let Some(id) = container_id(client, endpoint).await? else { return Ok(None) };
+    let Some(id) = container_id(client, endpoint).await? else {
+        return removed(client, endpoint).await;
+    };
     // The inspection waits until Docker has handled the exit, so the history comes second.
-    let mut inspection: Inspection = match client.container_as(&id).await {
-        Err(error) if error.is_missing() => return Ok(None),
+    let mut inspection: Inspection = match client.get(&ApiRequest::Container(id.clone())).await {
+        Err(error) if error.is_missing() => return removed(client, endpoint).await,
         inspection => inspection?,
     };
     inspection.signals_end_restarts = true;
-    let history = Vec::from_iter(client.history(&id).await?.iter().filter_map(event));
+    let history = Vec::from_iter(client.history(Some(&id)).await?.iter().filter_map(event));
     Ok(Some(inspection.account(&history)))
 }
 
-/// Finds a container by name, because one that crashes at once has never been inspected. An
-/// endpoint that is named by an ID has the container's name as its first alias.
-async fn container_id(client: &Client, endpoint: &Endpoint) -> Result<Option<String>, ClientError> {
-    let name = DnsName::from(endpoint.name.clone());
-    let is_id = name.as_str().len() == 12 && name.as_str().bytes().all(|it| it.is_ascii_hexdigit());
-    match (client.id_of(&name).await?, endpoint.aliases.first()) {
-        (None, Some(alias)) if is_id => client.id_of(alias).await,
-        (id, _) => Ok(id),
+/// Returns the account of a container that was removed as it crashed, as `--rm` does.
+async fn removed(client: &Client, endpoint: &Endpoint) -> Result<Option<Account>, ClientError> {
+    // Compose removes its containers only on request. A command in one of its images has the
+    // service's labels until it is inspected.
+    if endpoint.labels.contains_key("com.docker.compose.version") {
+        return Ok(None);
     }
+    let (all, names) = (client.history(None).await?, names(endpoint));
+    let is_named = |event: &api::Event| {
+        let name = event.actor.attributes.get("name").and_then(|it| DnsName::askable(it).ok());
+        name.is_some_and(|name| names.contains(&name))
+    };
+    let Some(exit) = all.iter().rfind(|it| it.action == "die" && is_named(it)) else {
+        return Ok(None);
+    };
+    let own = || all.iter().filter(|it| it.actor.id == exit.actor.id);
+    let is_later = own().any(|it| it.time > exit.time + REMOVAL_SECONDS);
+    Ok(Account::of_removed(&Vec::from_iter(own().filter_map(event))).filter(|_| !is_later))
 }
 
-fn event(event: &client::Event) -> Option<Event> {
+/// Finds a container by name, because one that crashes at once has never been inspected.
+async fn container_id(client: &Client, endpoint: &Endpoint) -> Result<Option<String>, ClientError> {
+    for name in names(endpoint) {
+        if let Some(id) = client.id_of(&name).await? {
+            return Ok(Some(id));
+        }
+    }
+    Ok(None)
+}
+
+/// An endpoint that is named by an ID has the container's name as its first alias.
+fn names(endpoint: &Endpoint) -> Vec<DnsName> {
+    let name = DnsName::from(endpoint.name.clone());
+    let is_id = name.as_str().len() == 12 && name.as_str().bytes().all(|it| it.is_ascii_hexdigit());
+    [name].into_iter().chain(endpoint.aliases.first().filter(|_| is_id).cloned()).collect()
+}
+
+fn event(event: &api::Event) -> Option<Event> {
     let number = |key| event.actor.attributes.get(key)?.parse::<i32>().ok();
     let is_control = || CONTROL_SIGNALS.iter().any(|it| Some(*it as i32) == number("signal"));
     match event.action.as_str() {

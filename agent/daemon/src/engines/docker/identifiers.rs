@@ -1,5 +1,7 @@
 //! The names and labels that identify weft's drivers and networks in Docker.
 
+use weft_model::Labels;
+
 /// The name of both the network driver and the IPAM driver.
 pub(super) const PLUGIN: &str = "weft";
 /// The name of the managed plugin for Swarm.
@@ -21,4 +23,11 @@ pub(super) fn is_weft_driver(driver: &str) -> bool {
 /// no DNS names.
 pub(super) fn is_predefined(network: &str) -> bool {
     ["bridge", "host", "none"].contains(&network)
+}
+
+/// Returns whether a container's Compose labels look like those of its image. Compose also labels the
+/// images that it builds, but gives them no hash.
+pub(super) fn has_inherited_labels(labels: &Labels) -> bool {
+    labels.contains_key("com.docker.compose.version")
+        && !labels.keys().any(|key| key.ends_with(".config-hash") || key.contains(".swarm."))
 }

@@ -1,37 +1,24 @@
 //! The `weft` network driver and IPAM driver for Docker.
 //!
-//! `plugin` receives Docker's calls and dispatches them to the shared `driver`, which sends
-//! requests to the control task. `registry` persists the state that Docker sends only once.
-//! `watcher` follows Docker's events and has `containers` fetch details that plugin calls omit,
-//! such as aliases and health. `resolver` serves DNS inside each container.
+//! `driver` makes all decisions, and performs no I/O. `task` owns it, passes it the calls that
+//! `plugin` receives, and has `executor` perform its operations. `registry` is the state that Docker
+//! sends only once. `resolver` serves DNS inside each container.
 
-mod addresses;
-mod requesters;
-mod connectivity;
-mod containers;
-mod default_binding;
-mod endpoints;
+#[cfg(test)]
+mod model;
 mod exit;
-mod gateway_bridge;
-mod networks;
 mod plugin;
-mod ports;
-mod projects;
 mod resolver;
 mod colliding_names;
-mod stopping;
-mod watcher;
-mod inspections;
-mod network_sync;
-mod driver;
-mod lookup_order;
-mod name_conflicts;
-mod names;
-mod stranded;
-mod unlisted_ports;
+mod task;
+mod executor;
+mod files;
 mod client;
 mod activation;
-mod pools;
+mod driver;
+mod effect;
+mod stored;
+mod api;
 mod registry;
 mod desired;
 mod identifiers;
@@ -61,10 +48,13 @@ pub use self::registry::RegistryError;
 #[doc(hidden)]
 pub use self::resolver::hold_queries_for_upgrade;
 use self::{
-    client::{Client, ClientError},
-    driver::Driver,
+    api::ClientError,
+    client::Client,
+    effect::{Command, Scope},
+    executor::Executor,
     identifiers::PLUGIN,
-    plugin::Scope,
+    plugin::Caller,
+    task::{Requests, Task},
 };
 use crate::{
     control::{Control, Snapshots},
@@ -102,39 +92,40 @@ impl Places {
 /// A handle to the Docker driver. Cheap to clone.
 #[derive(Clone)]
 pub struct Handle {
-    driver: Arc<Driver>,
+    driver: Requests,
+    client: Client,
 }
 
 impl Handle {
     /// Removes and returns the weft networks that the local Docker daemon released at least `age`
     /// ago.
-    pub(crate) fn take_released(&self, age: Duration) -> Vec<NetworkId> {
-        self.driver.take_released(age)
+    pub(crate) async fn take_released(&self, age: Duration) -> Vec<NetworkId> {
+        self.driver.networks(Command::TakeReleased(age)).await.unwrap_or_default()
     }
 
     /// Returns the weft networks that are bound to a local Docker network.
-    pub(crate) async fn bound(&self) -> BTreeSet<NetworkId> {
-        self.driver.bound().await
+    pub(crate) fn bound(&self) -> BTreeSet<NetworkId> {
+        self.driver.outputs.registry.borrow().bound()
     }
 
     /// Subscribes to the Docker container and health status of each local endpoint.
     pub fn containers(&self) -> watch::Receiver<Arc<EngineContainers>> {
-        self.driver.containers.subscribe()
+        self.driver.outputs.containers.subscribe()
     }
 
     /// Subscribes to the details of the containers that use a local endpoint.
     pub(crate) fn inventory(&self) -> watch::Receiver<Arc<Inventory>> {
-        self.driver.inventory.subscribe()
+        self.driver.outputs.inventory.subscribe()
     }
 
     /// Subscribes to the containers of the projects that use weft. `None` until Docker responds.
     pub(crate) fn projects(&self) -> watch::Receiver<Option<Vec<weft_dns::Container>>> {
-        self.driver.projects.subscribe()
+        self.driver.outputs.projects.subscribe()
     }
 
     /// Returns how the container that had `endpoint` has exited, or `None` if it has been removed.
     pub(crate) async fn account(&self, endpoint: &Endpoint) -> Result<Option<Account>, NoAccount> {
-        exit::account(&self.driver.client, endpoint).await.map_err(|error| match error {
+        exit::account(&self.client, endpoint).await.map_err(|error| match error {
             ClientError::Unreachable { .. } => NoAccount::Stopped,
             error => NoAccount::Failed(Chain(&error).to_string()),
         })
@@ -142,7 +133,7 @@ impl Handle {
 
     /// Sets a container's restart policy to `no`. Succeeds if the container does not exist.
     pub(crate) async fn disable_restart(&self, name: &str) -> Result<(), String> {
-        match self.driver.client.disable_restart(name).await {
+        match self.client.disable_restart(name).await {
             Err(error) if !error.is_missing() => Err(Chain(&error).to_string()),
             _ => Ok(()),
         }
@@ -154,7 +145,7 @@ impl Handle {
     ///
     /// Fails if Docker is unreachable or rejects the request.
     pub async fn stop_container(&self, id: &str) -> Result<(), Refusal> {
-        self.driver.client.stop_container(id).await.map_err(|error| {
+        self.client.stop_container(id).await.map_err(|error| {
             Refusal::new(
                 RefusalKind::Failed,
                 format!("cannot stop container {id}: {}", Chain(&error)),
@@ -162,24 +153,16 @@ impl Handle {
         })
     }
 
-    /// Waits until the local Docker daemon has `network`, if it is running. The network may not have
-    /// reached this node yet. A failure to add the network is a finding.
-    pub(crate) async fn wait_until_added(&self, network: NetworkId) {
-        if self.driver.client.ping().await.is_ok() {
-            self.driver.wait_until_bound(network).await;
-        }
+    /// Waits up to 10 s until the local Docker daemon, if it is running, has `network`, or else every
+    /// synced network. Returns those that it lacks. `network` may not have reached this node yet.
+    pub(crate) async fn wait_until_added(&self, network: Option<NetworkId>) -> Vec<NetworkId> {
+        self.driver.networks(Command::WaitUntilAdded(network)).await.unwrap_or_default()
     }
 
-    /// Waits until the agent has warmed up and the local Docker daemon, if it is running, has every
-    /// synced network.
-    pub(crate) async fn wait_until_all_added(&self) {
-        if self.driver.client.ping().await.is_err() {
-            return;
-        }
-        let _ = self.driver.snapshots().wait_for(|snapshot| !snapshot.warming_up).await;
-        for network in network_sync::synced_networks(&self.driver.snapshot().cluster) {
-            self.driver.wait_until_bound(network).await;
-        }
+    /// Returns whether a Docker daemon listens, even if it does not respond.
+    pub(crate) async fn is_running(&self) -> bool {
+        let ping = self.client.send(&api::ApiRequest::Ping);
+        !matches!(tokio::time::timeout(Duration::from_secs(1), ping).await, Ok(Err(_)))
     }
 
     /// Creates a network that is added to Docker on every current and future host, or adds an
@@ -190,7 +173,7 @@ impl Handle {
     /// Fails if the local Docker daemon is unreachable or rejects the network, or if the weft
     /// network cannot be created.
     pub async fn create_everywhere(&self, request: CreateNetwork) -> Result<NetworkId, Refusal> {
-        self.driver.create_everywhere(request).await
+        Ok(self.driver.networks(Command::CreateEverywhere(request)).await?[0])
     }
 }
 
@@ -225,20 +208,22 @@ impl Docker {
         tracker: &TaskTracker,
         stop: &CancellationToken,
     ) -> Result<Self, StartError> {
-        let registry = registry::open(&places.state_dir)?;
+        let (file, registry) = registry::open(&places.state_dir)?;
         let client = Client::new(&places.socket, tracker.clone());
         let plane = listeners.plane().clone();
-        let driver = Arc::new(Driver::new(registry, control, snapshots, client, plane));
+        let executor = Executor { client: client.clone(), control: control.clone(), plane, file };
+        let (task, driver) = Task::new(registry, executor, snapshots, listeners.expected().await);
         let local = places.plugin_dir.join(format!("{PLUGIN}.sock"));
-        let handle = Handle { driver: Arc::clone(&driver) };
+        let handle = Handle { driver: driver.clone(), client };
         let (stop_calls, calls) = (stop.child_token(), TaskTracker::new());
         for (socket, scope) in [(&local, Scope::Local), (&places.swarm_socket, Scope::Swarm)] {
             let listener = socket::bind(socket, None)
                 .await
                 .map_err(|source| StartError::Socket { socket: socket.clone(), source })?;
-            let router = plugin::router(Arc::clone(&driver), scope);
-            let served = axum::serve(listener, router.into_make_service())
-                .with_graceful_shutdown(stop_calls.clone().cancelled_owned());
+            let router = plugin::router(driver.clone(), scope);
+            let served =
+                axum::serve(listener, router.into_make_service_with_connect_info::<Caller>())
+                    .with_graceful_shutdown(stop_calls.clone().cancelled_owned());
             calls.spawn(async move {
                 if let Err(error) = served.await {
                     tracing::error!(error = %Chain(&error), "Docker plugin server failed");
@@ -248,10 +233,8 @@ impl Docker {
         let sockets = [local, places.swarm_socket.clone()];
         let docker = Self { handle, sockets, stop: stop_calls, calls };
         let opening = listeners.opening();
-        tracker.spawn(resolver::serve(Arc::clone(&driver), listeners, opening, stop.child_token()));
-        let projects = projects::follow(Arc::clone(&driver));
-        tracker.spawn(stop.child_token().run_until_cancelled_owned(projects));
-        tracker.spawn(watcher::follow(driver, tracker.clone(), stop.child_token()));
+        tracker.spawn(resolver::serve(driver, control, listeners, opening, stop.child_token()));
+        tracker.spawn(stop.child_token().run_until_cancelled_owned(task.run()));
         Ok(docker)
     }
 
@@ -276,9 +259,7 @@ impl Docker {
 /// or it would remove their rules.
 pub(crate) fn stored_egress_sources(state_dir: &Path) -> EgressSources {
     // `Docker::start` reports an unreadable registry.
-    registry::open(state_dir)
-        .map(|registry| registry.current().egress_sources())
-        .unwrap_or_default()
+    registry::open(state_dir).map(|(_, registry)| registry.egress_sources()).unwrap_or_default()
 }
 
 fn remove(socket: &Path) {

@@ -10,9 +10,10 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
+use weft_api::types::PortRequest;
 use weft_control::refusal::{Refusal, refuse};
 use weft_model::{CollectTree as _, EndpointId, Family, Label, MacAddr, NetworkId};
-use weft_storage::{FileError, LoadError, Persisted, StateFile};
+use weft_storage::{FileError, LoadError, StateFile};
 
 use super::{
     desired::{DesiredNetwork, Range},
@@ -28,6 +29,21 @@ pub(super) struct RegistryState {
     /// The daemon's last known default address for published ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) default_binding: Option<IpAddr>,
+    /// Whether each container's Compose labels come from its image, by container ID. It covers only
+    /// the containers whose own files leave that open.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) inherits_labels: BTreeMap<String, bool>,
+    /// The addresses of deleted endpoints, for which Docker is about to call `ReleaseAddress`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(super) unreleased: Vec<Unreleased>,
+}
+
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(super) struct Unreleased {
+    network: EngineId,
+    address: IpAddr,
+    /// The time of the deletion, in seconds since the Unix epoch.
+    since: u64,
 }
 
 /// An IPAM pool that Docker requested.
@@ -68,6 +84,20 @@ pub(super) struct SandboxAttachment {
     /// The path at which Docker mounts the sandbox's network namespace.
     pub(super) sandbox: PathBuf,
     pub(super) endpoint: EndpointId,
+    /// The container's ID, if it was known at `Join`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) container: Option<String>,
+    /// All of the container's ports, if some wait for the daemon's default address.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) deferred_ports: Option<Ports>,
+}
+
+/// The ports to publish on a container's gateway.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(super) struct Ports {
+    pub(super) requests: Vec<PortRequest>,
+    /// Whether another interface has the default route for IPv6.
+    pub(super) is_split: bool,
 }
 
 impl DockerEndpoint {
@@ -78,6 +108,38 @@ impl DockerEndpoint {
 }
 
 impl RegistryState {
+    /// Returns the weft networks that are bound to a Docker network.
+    pub(super) fn bound(&self) -> BTreeSet<NetworkId> {
+        self.networks.values().filter_map(|docker| docker.network).collect_tree()
+    }
+
+    /// Removes an endpoint whose addresses Docker releases next.
+    pub(super) fn delete_endpoint(&mut self, id: &EngineId, now: u64) {
+        let Some(DockerEndpoint { network, addresses, .. }) = self.endpoints.remove(id) else {
+            return;
+        };
+        self.expire_unreleased(now);
+        let unreleased = |address| Unreleased { network: network.clone(), address, since: now };
+        self.unreleased.extend(addresses.into_iter().map(unreleased));
+    }
+
+    /// Returns whether a release of `address` belongs to an endpoint that is already deleted.
+    pub(super) fn take_unreleased(
+        &mut self,
+        network: &EngineId,
+        address: IpAddr,
+        now: u64,
+    ) -> bool {
+        self.expire_unreleased(now);
+        let found =
+            self.unreleased.iter().position(|it| it.network == *network && it.address == address);
+        found.map(|at| self.unreleased.remove(at)).is_some()
+    }
+
+    fn expire_unreleased(&mut self, now: u64) {
+        self.unreleased.retain(|it| it.since.abs_diff(now) < RELEASE_SECONDS);
+    }
+
     /// Returns the weft network of a Docker endpoint.
     pub(super) fn network_of(&self, endpoint: &DockerEndpoint) -> Option<NetworkId> {
         self.networks.get(&endpoint.network)?.network
@@ -126,15 +188,17 @@ impl RegistryState {
     }
 }
 
-/// The Docker driver's persistent store.
-pub(super) type Registry = Persisted<RegistryState>;
+/// The time for which Docker may retry a `ReleaseAddress`, with headroom.
+const RELEASE_SECONDS: u64 = 60;
+
+pub(super) type RegistryFile = StateFile<RegistryState>;
 
 /// Opens the registry in `state_dir`, or starts empty if the file does not exist.
 ///
 /// # Errors
 ///
 /// Fails if the file is unreadable, corrupt or in an unsupported format.
-pub(super) fn open(state_dir: &Path) -> Result<Registry, RegistryError> {
+pub(super) fn open(state_dir: &Path) -> Result<(RegistryFile, RegistryState), RegistryError> {
     let file = StateFile::new(state_dir.join("docker.json")).versioned(VERSION);
     let known = file.load().map_err(|error| match error {
         LoadError::Unreadable(error) => {
@@ -144,7 +208,7 @@ pub(super) fn open(state_dir: &Path) -> Result<Registry, RegistryError> {
         LoadError::Corrupt { path, source } => RegistryError::Invalid { path, source },
         LoadError::Version { path, version } => RegistryError::Version { path, version },
     })?;
-    Ok(Persisted::new(file, known.unwrap_or_default()))
+    Ok((file, known.unwrap_or_default()))
 }
 
 const VERSION: u32 = 1;
@@ -187,16 +251,16 @@ mod tests {
         assert!(known.check_sources(&id("a")).unwrap_err().message.contains("192.0.2.2"));
     }
 
-    #[tokio::test]
-    async fn registry_survives_restart() {
+    #[test]
+    fn registry_survives_restart() {
         let dir = tempfile::tempdir().unwrap();
         let id: EngineId = "4d4a39a0dace".to_owned().try_into().unwrap();
-        let registry = open(dir.path()).unwrap();
+        let (file, mut known) = open(dir.path()).unwrap();
         let network = DockerNetwork { wanted: DesiredNetwork::default(), network: None, since: 0 };
-        registry.change(|known| known.networks.insert(id.clone(), network.clone())).await.unwrap();
+        known.networks.insert(id, network);
+        file.write(&known).unwrap();
+        assert_eq!(open(dir.path()).unwrap().1, known);
 
-        let again = open(dir.path()).unwrap();
-        assert_eq!(again.read(|known| known.networks.get(&id).cloned()).await, Some(network));
         let path = dir.path().join("docker.json");
         let flipped = fs::read_to_string(&path).unwrap().replace("4d4a", "4d4c");
         for damaged in [&flipped, "{\"version\":1,\"netw"] {

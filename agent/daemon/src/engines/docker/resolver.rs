@@ -18,7 +18,6 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::task_tracker::TaskTrackerToken};
 use weft_dns::Fallback;
-use weft_host::container::labels::ENGINE_DNS_LABEL;
 use weft_model::{Chain, DnsName, NetworkId, Protocol};
 use weft_storage::off_worker;
 use weft_vxlan::{
@@ -27,16 +26,17 @@ use weft_vxlan::{
 
 use super::{
     colliding_names::DockerNames,
-    driver::Driver,
     registry::{self, RegistryError},
+    task::Requests,
 };
 use crate::{
+    control::{Control, Snapshots},
     dns::{
         ListenError, Listeners, report_container,
         sandboxes::{CONCURRENCY, upstream_at},
     },
     findings::Reporter,
-    host::{clock, docker_config::DockerConfig},
+    host::clock,
     snapshots::Input,
 };
 
@@ -57,20 +57,23 @@ type DnsClient = (NetworkId, IpAddr);
 /// Serves DNS in every sandbox on a weft network until `stop`, and then leaves the rules for the next
 /// agent. Drops `opening` once it has tried each sandbox.
 pub(super) async fn serve(
-    driver: Arc<Driver>,
+    driver: Requests,
+    control: Control,
     listeners: Listeners,
     opening: TaskTrackerToken,
     stop: CancellationToken,
 ) {
-    let (mut changed, mut opening) = (driver.changed.subscribe(), Some(opening));
+    let (mut changed, mut opening) = (driver.outputs.registry.subscribe(), Some(opening));
     let (served, pending) = Default::default();
-    let mut resolvers = Resolvers { driver: &driver, listeners, served, pending };
+    let snapshots = control.follow(Input::Everything);
+    let mut resolvers = Resolvers { driver: &driver, snapshots, listeners, served, pending };
     let mut resync = clock::every(RESYNC);
     let mut directory = resolvers.listeners.directory().await;
-    let mut endpoints = driver.control.follow(Input::Endpoints);
+    let mut endpoints = control.follow(Input::Endpoints);
     let mut owned = Arc::clone(&directory.borrow().owned);
     loop {
-        let (names, snapshot) = (Arc::clone(&directory.borrow()), driver.snapshot());
+        let (names, snapshot) =
+            (Arc::clone(&directory.borrow()), Arc::clone(&resolvers.snapshots.borrow()));
         {
             let known = DockerNames::of(&snapshot.state);
             let colliding = |client| known.colliding(&names, client);
@@ -102,7 +105,7 @@ pub(super) async fn serve(
 ///
 /// Fails if the registry in `state_dir` cannot be read.
 pub fn hold_queries_for_upgrade(state_dir: &Path) -> Result<(), RegistryError> {
-    let known = registry::open(state_dir)?.current();
+    let (_, known) = registry::open(state_dir)?;
     let joined = known.endpoints.values().filter_map(|endpoint| endpoint.joined.as_ref());
     for path in BTreeSet::from_iter(joined.map(|joined| &joined.sandbox)) {
         // A container that has exited needs no rules.
@@ -116,8 +119,8 @@ pub fn hold_queries_for_upgrade(state_dir: &Path) -> Result<(), RegistryError> {
 }
 
 /// Returns the DNS client identities of each joined sandbox.
-fn dns_clients(driver: &Driver) -> BTreeMap<PathBuf, Vec<DnsClient>> {
-    let known = driver.registry.current();
+fn dns_clients(driver: &Requests) -> BTreeMap<PathBuf, Vec<DnsClient>> {
+    let known = Arc::clone(&driver.outputs.registry.borrow());
     let mut dns_clients: BTreeMap<PathBuf, Vec<DnsClient>> = BTreeMap::new();
     for endpoint in known.endpoints.values() {
         let network = known.network_of(endpoint);
@@ -130,7 +133,8 @@ fn dns_clients(driver: &Driver) -> BTreeMap<PathBuf, Vec<DnsClient>> {
 }
 
 struct Resolvers<'a> {
-    driver: &'a Arc<Driver>,
+    driver: &'a Requests,
+    snapshots: Snapshots,
     listeners: Listeners,
     served: BTreeMap<PathBuf, Served>,
     /// Sandboxes in which DNS interception could not be set up yet.
@@ -157,7 +161,7 @@ type Started = (PathBuf, DnsClient, Result<Served, ServeError>);
 impl Served {
     /// Starts intercepting the DNS queries of one sandbox.
     async fn start(
-        driver: &Driver,
+        driver: &Requests,
         listeners: &Listeners,
         path: &Path,
         client: DnsClient,
@@ -175,7 +179,7 @@ impl Served {
         // The mark is random, because a container with `CAP_NET_RAW` can set marks too.
         let mark = rand::random_range(1..=u32::MAX);
         let docker = docker_resolver(&namespace, ports, mark);
-        let networks = driver.lookup_order().subscribe(path);
+        let networks = driver.lookup_order(path).await;
         listeners.listen_in_engine(client, docker, networks, sockets).await?;
         let (inside, names) = (namespace.clone(), withheld.clone());
         let redirect = move || redirect_all_dns(&inside, RESOLVER, ports, mark, names);
@@ -212,7 +216,7 @@ impl Resolvers<'_> {
             }
             self.stop_serving(&path).await;
             self.finish_starts(&mut starting, CONCURRENCY - 1).await;
-            let (driver, listeners) = (Arc::clone(self.driver), self.listeners.clone());
+            let (driver, listeners) = (self.driver.clone(), self.listeners.clone());
             let (client, withheld) = (dns_clients[0], colliding(dns_clients[0]));
             starting.spawn(async move {
                 let served = Served::start(&driver, &listeners, &path, client, withheld).await;
@@ -288,7 +292,7 @@ impl Resolvers<'_> {
         let pending = self.pending.entry(path).or_insert_with(new);
         // Failures are expected while Docker is still setting up the sandbox.
         if pending.since.elapsed() > FAST_POLL_WINDOW && pending.reported.is_none() {
-            let snapshot = self.driver.snapshot();
+            let snapshot = Arc::clone(&self.snapshots.borrow());
             let mut own = snapshot.state.endpoints.of(client.0).map(|local| &local.endpoint);
             let Some(endpoint) = own.find(|it| it.ips().any(|ip| ip == client.1)) else { return };
             pending.reported =
@@ -317,19 +321,6 @@ fn docker_resolver(sandbox: &Namespace, (udp, tcp): (u16, u16), mark: u32) -> Fa
         let port = port.ok_or_else(|| io::Error::other("Docker's DNS server is not listening"))?;
         Ok((RESOLVER, port).into())
     })
-}
-
-/// Returns the label with the servers to which Docker forwards a container's queries, unless they
-/// are the host's. The agent queries them in Docker's place under an egress policy.
-pub(super) async fn servers_label(
-    of_container: &[String],
-) -> Result<Option<(String, String)>, String> {
-    let servers = if of_container.is_empty() {
-        off_worker(DockerConfig::read).await?.dns.join(",")
-    } else {
-        of_container.join(",")
-    };
-    Ok((!servers.is_empty()).then(|| (ENGINE_DNS_LABEL.to_owned(), servers)))
 }
 
 /// A socket state in `/proc/net` (include/net/tcp_states.h).

@@ -1,26 +1,39 @@
 //! Asks Podman how a container has exited.
 
 use serde::Deserialize;
+use weft_model::Labels;
 
-use super::labels::{inspect_field, is_foreign, run};
+use super::{
+    labels::{inspect_field, is_foreign, run},
+    unit::{self, Unit},
+};
 use crate::engines::exit::{Account, Event, Inspection, KILLED};
 
-/// Returns the account of container `id`, or `None` if Podman does not have it. Reads the events
-/// from the Unix time `since`, because Podman does not record the signal of a `kill`.
-pub(crate) async fn account(id: &str, since: u64) -> Result<Option<Account>, String> {
-    let inspection: Inspection = match inspect_field(id, "(.)").await {
+/// Returns the account of container `id`, or `None` if it was removed on request or is not Podman's.
+/// Reads the events from the Unix time `since`, because Podman does not record the signal of a `kill`.
+pub(crate) async fn account(
+    id: &str,
+    labels: &Labels,
+    since: u64,
+) -> Result<Option<Account>, String> {
+    let inspection: Option<Inspection> = match inspect_field(id, "(.)").await {
+        Err(why) if why.contains("no such container") => None,
         Err(why) if is_foreign(&why) => return Ok(None),
-        inspection => inspection?,
+        inspection => Some(inspection?),
     };
     let (since, filter) = (format!("--since={since}"), format!("--filter=container={id}"));
     // This fails if Podman is configured to record no events.
     let lines = run(&["events", "--stream=false", "--format=json", &since, &filter]).await;
-    let mut history = Vec::from_iter(lines.unwrap_or_default().lines().filter_map(event));
+    let history = Vec::from_iter(lines.unwrap_or_default().lines().filter_map(event));
     // Podman 4 can omit the event of a `podman stop`, so SIGKILL does not prove a crash.
-    if history.contains(&Event::Exit(KILLED)) {
-        history.clear();
-    }
-    Ok(Some(inspection.account(&history)))
+    let certain = if history.contains(&Event::Exit(KILLED)) { &[] } else { &history[..] };
+    let kept = inspection.map(|it| it.account(certain)).filter(|it| !it.is_removed);
+    Ok(match (kept, unit::of(labels)) {
+        (Some(account), _) => Some(account),
+        (None, Some(unit)) => Some(Unit::read(unit).await?.account(&history)),
+        (None, None) if labels.contains_key("io.podman.compose.version") => None,
+        (None, None) => Account::of_removed(certain),
+    })
 }
 
 fn event(line: &str) -> Option<Event> {

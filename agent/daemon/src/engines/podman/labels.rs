@@ -157,7 +157,7 @@ fn global_options<'a>(mut words: impl Iterator<Item = &'a str>) -> Vec<String> {
 
 /// Runs Podman with its default storage, and returns its output.
 pub(super) async fn run(arguments: &[&str]) -> Result<String, String> {
-    text_output(podman_command(arguments), AGENT_TIMEOUT).await
+    text_output("podman", podman_command(arguments), AGENT_TIMEOUT).await
 }
 
 /// Runs Podman and parses its JSON output.
@@ -165,16 +165,24 @@ async fn output<T: serde::de::DeserializeOwned>(
     command: Command,
     timeout: Duration,
 ) -> Result<T, String> {
-    serde_json::from_str(&text_output(command, timeout).await?)
+    serde_json::from_str(&text_output("podman", command, timeout).await?)
         .map_err(|error| format!("cannot parse the output of podman: {error}"))
 }
 
-async fn text_output(mut command: Command, timeout: Duration) -> Result<String, String> {
+pub(super) async fn text_output(
+    program: &str,
+    mut command: Command,
+    timeout: Duration,
+) -> Result<String, String> {
     let output = time::timeout(timeout, command.stdin(Stdio::null()).kill_on_drop(true).output());
-    let output = output.await.map_err(|_| format!("podman did not respond within {timeout:?}"))?;
-    let output = output.map_err(|error| format!("cannot run podman: {error}"))?;
+    let output =
+        output.await.map_err(|_| format!("{program} did not respond within {timeout:?}"))?;
+    let output = output.map_err(|error| format!("cannot run {program}: {error}"))?;
     if !output.status.success() {
-        return Err(format!("podman failed: {}", String::from_utf8_lossy(&output.stderr).trim()));
+        return Err(format!(
+            "{program} failed: {}",
+            String::from_utf8_lossy(&output.stderr).trim()
+        ));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }

@@ -5,6 +5,7 @@
 //! stateless.
 
 pub(crate) mod exit;
+pub(crate) mod unit;
 pub(crate) mod members;
 pub(crate) mod labels;
 mod messages;

@@ -259,12 +259,15 @@ impl Exit {
     /// Returns whether the exit is still relevant.
     fn explain(&mut self, account: Option<Account>, is_back: bool) -> bool {
         let is_lost = self.failure == Some(Failure::HostRestarted);
-        let Some(Account { phase, ending, is_server }) = account else {
+        // A container that has outlasted its exit was removed on request.
+        let account = account.filter(|it| !it.is_removed || self.phase.is_none());
+        let Some(Account { phase, ending, is_server, is_removed }) = account else {
             // If the engine never had the container, the reboot removed it, not the operator.
             self.engine = None;
             return is_lost && self.phase.is_none();
         };
         (self.phase, self.is_server) = (Some(phase), is_server);
+        self.engine.take_if(|_| is_removed);
         match ending {
             // The container was disconnected from the network.
             _ if phase == Phase::Running && !is_back => false,

@@ -189,7 +189,10 @@ impl Host {
     }
 
     fn explain(&mut self, phase: Phase, ending: Ending) {
-        self.ledger.explain(&self.last, Some(Account { phase, ending, is_server: self.is_server }));
+        self.ledger.explain(
+            &self.last,
+            Some(Account { phase, ending, is_server: self.is_server, is_removed: false }),
+        );
     }
 
     /// Advances the time, and checks at each step whether the service is down.

@@ -12,6 +12,7 @@ use weft_model::{Endpoint, Liveness, Network, Prefer, command};
 use super::clients::Clients;
 use crate::{
     engines::exit::Failure,
+    engines::podman::unit,
     findings::{Found, found},
     observe::{
         causes::explain,
@@ -80,23 +81,21 @@ fn crashed(snapshot: &Snapshot, crash: &Crash, all: &[Crash]) -> Option<Found> {
         "{service}{}: no backend works, because container {name} {restarts}{failure} on {node}",
         in_project(endpoint)
     );
-    let program = engine.map(|engine| match engine {
-        Engine::Docker => "docker",
-        Engine::Podman => "podman",
+    let logs = engine.map(|engine| match (engine, unit::of(&endpoint.labels)) {
+        (Engine::Docker, _) => command!("docker logs {}", name),
+        (Engine::Podman, None) => command!("podman logs {}", name),
+        (Engine::Podman, Some(unit)) => command!("journalctl -u {}", unit),
     });
-    let repair = match program.filter(|_| *failure != Failure::HostRestarted) {
-        Some(program) => {
-            format!(
-                "find the cause with `{}` on {node}, then start",
-                command!("{} logs {}", program, name)
-            )
-        }
+    let repair = match logs.filter(|_| *failure != Failure::HostRestarted) {
+        Some(logs) => format!("find the cause with `{logs}` on {node}, then start"),
         None => "start".to_owned(),
     };
     // `weft detach` would disconnect a container that is running.
     let dismiss = if *is_gone {
+        let exists = engine.is_some() && unit::of(&endpoint.labels).is_none();
+        let remove = if exists { "remove it, or " } else { "" };
         format!(
-            "remove it, or run `{}` on {node} to dismiss this finding",
+            "{remove}run `{}` on {node} to dismiss this finding",
             command!("weft detach {} --network {}", name, network)
         )
     } else {

@@ -24,7 +24,7 @@ pub(super) fn script(seed: u64, count: usize, without: &[String]) -> Script {
         traefik: has("traefik"),
         previous: seed.is_multiple_of(4) && has("previous"),
         live_restore: seed.is_multiple_of(3),
-        reproduces: None,
+        ..Setup::default()
     };
     let mut plan = Plan { model: Model::new(&setup), steps: Vec::new() };
     let mut rng = StdRng::seed_from_u64(seed);
@@ -92,7 +92,7 @@ fn draw(model: &Model, rng: &mut StdRng, has: impl Fn(&str) -> bool) -> Option<S
 }
 
 /// Returns the events with their relative frequencies.
-fn events(service: Part, host: u8, replicas: u8) -> [(Step, u32); 18] {
+fn events(service: Part, host: u8, replicas: u8) -> [(Step, u32); 19] {
     let project = service.project;
     [
         (Step::Deploy { project: Project::Staging }, 6),
@@ -100,6 +100,7 @@ fn events(service: Part, host: u8, replicas: u8) -> [(Step, u32); 18] {
         (Step::Restart { service }, 4),
         (Step::Recreate { service }, 4),
         (Step::Stop { service }, 4),
+        (Step::Pause { service }, 3),
         (Step::Crash { service }, 3),
         (Step::Die { service }, 4),
         (Step::CrashLoop { service }, 4),

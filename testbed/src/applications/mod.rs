@@ -13,6 +13,7 @@ mod expected;
 mod judge;
 mod accepted;
 mod world;
+mod boot;
 mod lock_down;
 mod clients;
 mod site;
@@ -27,8 +28,8 @@ use crate::randomised::{self, Report, Run, Suite};
 /// Run ordinary events on Compose projects under steady requests, on weft and on a Docker bridge
 ///
 /// If WEFT_PREVIOUS names the binary of the previous release, every fourth seed starts with it.
-/// Without seeds or files, also locks a project down, and checks that each expected failure still
-/// occurs.
+/// Without seeds or files, also locks a project down, boots hosts that each have a proxy and a
+/// backend, and checks that each expected failure still occurs.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
     /// Number of events in each seed, without the first deployment and the repairs
@@ -43,7 +44,7 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let reproducers = expected::ALL.iter().map(|failure| (failure.name, failure.reproducer()));
-    let fixed = reproducers.chain([("lock-down", lock_down::script())]);
+    let fixed = reproducers.chain([("lock-down", lock_down::script()), ("boot", boot::script())]);
     randomised::run(&Applications(options), &options.runs, fixed.collect())
 }
 

@@ -13,6 +13,7 @@ pub(super) struct Model {
     /// The number of replicas of `api` in each deployed project.
     replicas: BTreeMap<Project, u8>,
     live_restore: bool,
+    pub(super) spread: bool,
     pub(super) drained: Option<u8>,
     /// During a lock-down, the projects whose traffic it was made from.
     pub(super) observed: Option<BTreeSet<Project>>,
@@ -38,6 +39,7 @@ impl Model {
                 .collect(),
             replicas: BTreeMap::new(),
             live_restore: setup.live_restore,
+            spread: setup.spread,
             drained: None,
             observed: None,
             previous: (1..=HOSTS).filter(|_| setup.previous).collect(),
@@ -62,9 +64,10 @@ impl Model {
                 next.services.retain(|part, _| part.project != project);
                 next.replicas.remove(&project).is_some()
             }
-            Step::Restart { service } | Step::Recreate { service } | Step::Crash { service } => {
-                is_running(service)
-            }
+            Step::Restart { service }
+            | Step::Recreate { service }
+            | Step::Crash { service }
+            | Step::Pause { service } => is_running(service),
             Step::Stop { service } => is_running(service) && set(service, Condition::Stopped),
             Step::Die { service } => is_running(service) && set(service, Condition::Dead),
             Step::CrashLoop { service } => {
@@ -139,8 +142,14 @@ impl Model {
     pub(super) fn placement(&self, part: Part) -> Vec<(u8, u8)> {
         match self.replicas.get(&part.project).filter(|_| part.service == Service::Api) {
             Some(replicas) => vec![(part.host(), 1), (part.second_host(), replicas - 1)],
+            None if self.is_spread(part) => (1..=HOSTS).map(|host| (host, 1)).collect(),
             None => vec![(part.host(), 1)],
         }
+    }
+
+    /// Returns whether `part` has one replica on each host.
+    pub(super) fn is_spread(&self, part: Part) -> bool {
+        self.spread && matches!(part.service, Service::Web | Service::Page)
     }
 
     /// Returns whether all replicas of `part` are on the drained host.
@@ -180,6 +189,7 @@ impl Model {
             Step::RestartDocker { host } => !self.live_restore && is_on(host),
             Step::Reboot { host } => is_on(host),
             Step::Drain { .. }
+            | Step::Pause { .. }
             | Step::RunJob { .. }
             | Step::DrainHost { .. }
             | Step::UndoDrain { .. }

@@ -47,6 +47,11 @@ impl Site<'_> {
             Step::Restart { service } => self.each(service, after, "compose restart $SERVICE"),
             Step::Recreate { service } => self.each(service, after, "up --force-recreate"),
             Step::Stop { service } => self.each(service, after, "compose stop $SERVICE"),
+            Step::Pause { service } => self.each(
+                service,
+                after,
+                "docker pause $(containers); sleep 3; docker unpause $(containers)",
+            ),
             Step::Crash { service } => self.each(service, after, "signal KILL"),
             Step::Die { service } => {
                 self.each(service, after, "docker update --restart no $(containers); signal KILL")
@@ -87,8 +92,12 @@ impl Site<'_> {
 
     /// Returns the addresses of the first replica of `part`.
     pub(super) fn address(&self, part: Part) -> anyhow::Result<String> {
+        self.address_on(part.host(), part)
+    }
+
+    pub(super) fn address_on(&self, host: u8, part: Part) -> anyhow::Result<String> {
         let template = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
-        self.script(part.host(), part, &format!("docker inspect -f '{template}' $(containers)"))
+        self.script(host, part, &format!("docker inspect -f '{template}' $(containers)"))
     }
 
     /// Returns whether Docker names the container in its address requests, as it does from 29.
@@ -123,6 +132,7 @@ impl Site<'_> {
     fn placement(&self, part: Part, model: &Model) -> Vec<(u8, u8)> {
         let placement = model.placement(part);
         match self.side {
+            Side::Bridge if model.is_spread(part) => vec![(part.host(), 1)],
             Side::Bridge => vec![(part.host(), placement.iter().map(|(_, count)| count).sum())],
             Side::Weft => placement,
         }

@@ -21,6 +21,9 @@ pub(super) struct Setup {
     /// Whether containers outlive the Docker daemon, as they must for an upgrade without an outage.
     #[serde(skip_serializing_if = "Not::not")]
     pub(super) live_restore: bool,
+    /// Whether every host runs nginx and its backend.
+    #[serde(skip_serializing_if = "Not::not")]
+    pub(super) spread: bool,
     /// The name of an expected failure that must occur.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) reproduces: Option<String>,
@@ -36,6 +39,8 @@ pub(super) enum Step {
     Restart { service: Part },
     Recreate { service: Part },
     Stop { service: Part },
+    // Pauses each replica for a moment, as for a backup.
+    Pause { service: Part },
     // Kills the program, which Docker restarts.
     Crash { service: Part },
     // Kills the program of a service without a restart policy.

@@ -14,6 +14,7 @@ use serde::Deserialize as _;
 use weft_testbed::{Docker, Engine as _, Lab, Stop, Upstream, eventually, pace};
 
 use super::{
+    boot,
     clients::{Client, Repeater},
     lock_down,
     model::Model,
@@ -145,7 +146,8 @@ impl World {
                 _ => site.perform(step, before, after)?,
             }
             Ok(())
-        })
+        })?;
+        boot::check(&self.site(Side::Weft), step, after)
     }
 
     /// Checks that a lock-down allows nothing that it has not observed.

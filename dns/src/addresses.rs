@@ -4,13 +4,14 @@ use std::net::IpAddr;
 
 use domain::{
     base::{Message, ParsedName, iana::Rcode},
-    rdata::{A, Aaaa, Cname},
+    rdata::{A, Aaaa, Cname, Mx, Txt},
 };
 
 use crate::gate::Answer;
 
 /// The maximum number of CNAME records that are followed. It also ends a loop.
 const MAX_ALIASES: usize = 16;
+const MAX_NAME_BYTES: usize = 254;
 
 /// Returns the records in the answer section that belong to the queried name or its CNAME chain.
 ///
@@ -34,7 +35,29 @@ pub(crate) fn answer_of(reply: &[u8]) -> Answer {
     let text = |name: &ParsedName<_>| {
         name.to_string().to_ascii_lowercase().trim_end_matches('.').to_owned()
     };
-    Answer { addresses, aliases: chain[1..].iter().map(text).collect() }
+    let exchangers = answer.limit_to_in::<Mx<_>>().flatten().map(|it| text(it.data().exchange()));
+    let texts = answer.limit_to_in::<Txt<_>>().flatten();
+    let senders = texts.flat_map(|it| spf_hosts(&it.data().text::<Vec<u8>>()));
+    Answer {
+        addresses,
+        aliases: chain[1..].iter().map(text).collect(),
+        mail_hosts: exchangers.chain(senders).collect(),
+    }
+}
+
+/// Returns the hosts whose addresses a check of an SPF record looks up (RFC 7208 §5.3, §5.7).
+fn spf_hosts(record: &[u8]) -> Vec<String> {
+    let record = String::from_utf8_lossy(record).to_ascii_lowercase();
+    let terms = record.strip_prefix("v=spf1 ").unwrap_or_default().split(' ');
+    let hosts = terms.filter_map(|term| {
+        match term.trim_start_matches(['+', '-', '~', '?']).split_once(':')? {
+            ("a" | "exists", host) => {
+                host.split('/').next().filter(|it| it.len() <= MAX_NAME_BYTES)
+            }
+            _ => None,
+        }
+    });
+    hosts.map(|host| host.trim_end_matches('.').to_owned()).collect()
 }
 
 #[cfg(test)]
@@ -42,6 +65,20 @@ mod tests {
     use domain::base::{MessageBuilder, Name, Rtype, iana::Class};
 
     use super::*;
+
+    #[test]
+    fn mx_and_spf_records_name_mail_hosts() {
+        let name = |text| Name::vec_from_str(text).unwrap();
+        let mut question = MessageBuilder::new_vec().question();
+        question.push((name("shop.example"), Rtype::ANY)).unwrap();
+        let mut answer = question.answer();
+        answer.push((name("shop.example"), 60, Mx::new(10, name("MX.mail.example")))).unwrap();
+        for text in ["v=spf1 +a:out.example/28 include:other.example -all", "not a:host.example"] {
+            let record = Txt::<Vec<u8>>::build_from_slice(text.as_bytes()).unwrap();
+            answer.push((name("shop.example"), 60, record)).unwrap();
+        }
+        assert_eq!(answer_of(&answer.finish()).mail_hosts, ["mx.mail.example", "out.example"]);
+    }
 
     #[test]
     fn only_records_on_the_chain_count() {
@@ -68,7 +105,7 @@ mod tests {
         let mut additional = answer.additional();
         additional.push(v4("api.example.com", 5)).unwrap();
         let reply = additional.finish();
-        let Answer { addresses, aliases } = answer_of(&reply);
+        let Answer { addresses, aliases, .. } = answer_of(&reply);
         assert_eq!(aliases[..2], ["cdn.example.net", "edge.example.net"]);
         assert_eq!(addresses, [1, 4].map(|last| IpAddr::from([192, 0, 2, last])));
         for length in 0..reply.len() {

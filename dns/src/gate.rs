@@ -33,6 +33,9 @@ pub trait Gate: fmt::Debug + Send + Sync {
         answer: &'a Answer,
     ) -> GateFuture<'a, bool>;
 
+    /// Returns whether one of the client's answers has had `name` among its [mail hosts](Answer::mail_hosts).
+    fn is_mail_host(&self, client: (NetworkId, IpAddr), name: &str) -> bool;
+
     /// Records a query that [`route`](Self::route) has refused, or whose name exists upstream.
     fn observe(&self, client: (NetworkId, IpAddr), query: Observed<'_>);
 }
@@ -54,6 +57,8 @@ pub struct Answer {
     pub addresses: Vec<IpAddr>,
     /// The targets of the name's CNAME chain.
     pub aliases: Vec<String>,
+    /// The hosts that its MX and SPF records name.
+    pub mail_hosts: Vec<String>,
 }
 
 /// How to forward a query.

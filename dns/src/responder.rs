@@ -275,8 +275,7 @@ impl Responder {
         };
         let Some(route) = route else {
             observe(true);
-            self.counters.nxdomain.increment();
-            return nxdomain(&forward.query);
+            return self.refuse(&forward.query, asker, &name);
         };
         let servers = self.servers(&route, forward.scope, &name);
         // A restricted container could forge an answer from inside its sandbox.
@@ -328,6 +327,29 @@ impl Responder {
                 servfail(&forward.query)
             }
         }
+    }
+
+    /// Returns the reply to a query that a policy refuses.
+    ///
+    /// After NXDOMAIN, a mail server bounces a message or fails its SPF and DKIM checks. After SERVFAIL
+    /// it tries again, but musl abandons its search list, so other queries get NXDOMAIN.
+    fn refuse(&self, query: &[u8], asker: &Asker, name: &str) -> Vec<u8> {
+        let is_for_mail = match type_of(query).as_str() {
+            "MX" | "TXT" => true,
+            "A" | "AAAA" => self
+                .shared
+                .gate
+                .get()
+                .is_some_and(|it| it.is_mail_host((asker.network, asker.address), name)),
+            _ => false,
+        };
+        // An intended refusal must not count as a failure of DNS.
+        if is_for_mail {
+            self.counters.refused.increment();
+            return servfail(query);
+        }
+        self.counters.nxdomain.increment();
+        nxdomain(query)
     }
 
     /// Waits until the engine has reported the sandbox's networks, if the listener has just started.

@@ -53,7 +53,7 @@ pub use self::services::ServiceDetails;
 pub use self::services::{BackendStatus, PublicationStatus, ServiceMode, ServiceStatus};
 pub use self::steps::{Outcome, Step};
 #[doc(hidden)]
-pub use self::suggestion::{Evidence, OmittedFlows, SuggestedPolicy, Suggestion};
+pub use self::suggestion::{Evidence, OmittedFlows, SuggestedCluster, SuggestedPolicy, Suggestion};
 pub use self::why::{NameRecord, NetworkAnswer, Why};
 
 /// The body of `POST /v1/networks/NETWORK/docker`.

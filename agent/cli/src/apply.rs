@@ -1,5 +1,5 @@
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io::Write as _,
     path::{Path, PathBuf},
 };
@@ -11,7 +11,9 @@ use weft_api::{
     client::ClientError,
     types::{DryRun, DryRunOutcome, Observations, RefusedChange, ServiceDetails, ServiceStatus},
 };
-use weft_control::apply::{Failure, Next, Options, Plan, Problem, RETRY_DELAY, Run, Step};
+use weft_control::apply::{
+    Audit, Change, Failure, Next, Options, Plan, Problem, RETRY_DELAY, Run, Step,
+};
 use weft_model::{CollectTree as _, Label};
 
 use super::{
@@ -64,9 +66,10 @@ impl Apply {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
         let Self { file, dry_run, prune, adopt, force } = self;
         let text = read_input(&file).with_context(|| format!("cannot read {}", file.display()))?;
-        let manifest = manifest::read(&text).map_err(|problems| {
+        let mut manifest = manifest::read(&text).map_err(|problems| {
             anyhow!("cannot apply the file; nothing was changed\n{}", list(&file, problems))
         })?;
+        manifest.ends = running_audits(agent, manifest.ends).await?;
         let run = Run::new(manifest, Options { prune, adopt });
         let mut applier = Applier {
             run,
@@ -82,12 +85,23 @@ impl Apply {
             Ok(plan) => plan,
             Err(error) => return Err(applier.explain(error)),
         };
+        let mut ended = applier.run.manifest().ends.clone();
+        ended.retain(|audit| steps.iter().any(|step| matches!(&step.change, Change::RemovePolicy { name, .. } if *name == audit.name)));
+        for Audit { network, name, .. } in ended.iter().filter(|_| !dry_run) {
+            // The file is applied, and this affects only a later `weft policy rm`.
+            let _ = agent.delete::<()>(&format!("/v1/networks/{network}/audits/{name}")).await;
+        }
         let mut result = json!({"dry_run": dry_run, "changes": steps, "undeclared": undeclared});
         if let Some(broken) = &applier.broken {
             result["broken"] = json!(broken);
         }
         out.show(&result, |out| {
             steps.iter().try_for_each(|step| writeln!(out, "{step}"))?;
+            for Audit { network, name, .. } in &ended {
+                let kind =
+                    if weft_model::Policy::expiry(name).is_some() { "learning" } else { "audit" };
+                writeln!(out, "this ends the {kind} {name} on {network}")?;
+            }
             applier.broken.iter().try_for_each(|broken| broken_flows::show(broken, out))?;
             match (steps.len(), dry_run) {
                 (0, _) => writeln!(out, "no changes"),
@@ -100,6 +114,21 @@ impl Apply {
         }
         Ok(())
     }
+}
+
+/// Returns those of `audits` that have been neither removed nor started again.
+async fn running_audits(agent: &Client, audits: Vec<Audit>) -> anyhow::Result<Vec<Audit>> {
+    let mut running = Vec::new();
+    for audit in audits {
+        let all: BTreeMap<Label, u64> =
+            match agent.get(&format!("/v1/networks/{}/audits", audit.network)).await {
+                // The file creates the network, or the agent is older than 0.5.0.
+                Err(error) if error.is_missing() => continue,
+                all => all?,
+            };
+        running.extend((all.get(&audit.name) == Some(&audit.revision)).then_some(audit));
+    }
+    Ok(running)
 }
 
 /// Returns the networks that `steps` have touched, and the published ports in them.
@@ -139,7 +168,9 @@ impl Applier<'_> {
     /// Returns the steps that were made, or with `dry_run` those that would be.
     async fn finish(&mut self, dry_run: bool) -> Result<Plan, Stop> {
         loop {
-            let current = manifest::fetch(self.agent).await.map_err(Stop::Agent)?;
+            let current = manifest::fetch(self.agent, &self.run.manifest().ends)
+                .await
+                .map_err(Stop::Agent)?;
             let error = match self.run.next(&current).map_err(Stop::Failure)? {
                 Next::Check(plan) => match self.check(&plan, dry_run).await.map_err(Stop::Agent)? {
                     None if dry_run => return Ok(plan),
@@ -284,7 +315,7 @@ fn list(file: &Path, mut problems: Vec<Problem>) -> String {
 
 impl Export {
     pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let current = manifest::fetch(agent).await?;
+        let current = manifest::fetch(agent, &[]).await?;
         let text = manifest::write(&current);
         // The API accepts a few values that the command-line syntax cannot express.
         if let Err(problems) = manifest::read(&text) {

@@ -9,7 +9,8 @@ use std::{
 use clap::Args;
 use serde::de::DeserializeOwned;
 use weft_api::types::{
-    self, DrainStatus, DrainStopping, EndpointStatus, NodeStatus, ServiceMode, ServiceStatus,
+    self, DrainDetails, DrainStatus, DrainStopping, EndpointStatus, NodeStatus, ServiceMode,
+    ServiceStatus,
 };
 use weft_control::cluster::lookup::Reference;
 use weft_model::{CollectTree as _, EndpointId, command, project_labels};
@@ -32,7 +33,9 @@ use super::{
 /// The command shows the nodes and clients that it waits for. It does not wait for weft's health
 /// checks, or for connections to a scraped port that serves only metrics.
 ///
-/// Warns of each service that the drain leaves without a ready backend.
+/// A drained node keeps serving the services that have no other ready backend, and its drain does not
+/// wait for direct connections between a service's replicas. The command names both, and each service
+/// that it leaves without a ready backend.
 ///
 /// Exits with status 4 if connections remain open or a node has not acknowledged the drain.
 #[derive(Args, Debug)]
@@ -56,7 +59,8 @@ pub(crate) struct Drain {
     /// Maximum time to wait, such as 500ms, 30s or 2m
     #[arg(long, value_name = "TIME", default_value = "30s", value_parser = duration::parse)]
     timeout: Duration,
-    /// Do not wait for the connections from this container or address, or for this node. Repeatable
+    /// Do not wait for the connections from this container or address, for this node, or for the
+    /// clients of this service if it keeps serving. Repeatable
     #[arg(long, value_name = "PEER", value_delimiter = ',')]
     ignore: Vec<String>,
     /// Stop draining and accept new connections again
@@ -85,9 +89,11 @@ impl Drain {
             warn_if_still_draining(agent, &body.target, node.as_deref(), &endpoints).await;
             return Ok(out.show_line(&endpoints, &target)?);
         }
-        let begun: Vec<DrainStatus> = send(agent, "/v1/drain", &mut body, &mut node).await?;
-        let ids: BTreeSet<EndpointId> = begun.iter().map(|endpoint| endpoint.id).collect_tree();
-        warn_of_services_without_backend(agent, &ids).await;
+        let begun: Vec<DrainDetails> = send(agent, "/v1/drain", &mut body, &mut node).await?;
+        let ids: BTreeSet<EndpointId> = begun.iter().map(|it| it.status.id).collect_tree();
+        warn_of_kept_services(&begun);
+        let withdrawn = begun.iter().filter(|it| it.serves.is_empty()).map(|it| it.status.id);
+        warn_of_services_without_backend(agent, &withdrawn.collect_tree()).await;
         let mut printed = BTreeMap::new();
         let wait = Wait { node: node.as_deref(), ignore: &ignore, survives_restart: true };
         let left =
@@ -156,6 +162,17 @@ async fn send<T: DeserializeOwned>(
     }
     agent_support::require_0_4_0(agent, "draining another host").await?;
     Ok(agent.post(&progress::path(route, node.as_deref()), &*body).await?)
+}
+
+fn warn_of_kept_services(begun: &[DrainDetails]) {
+    let kept =
+        begun.iter().flat_map(|it| it.serves.iter().map(|service| (service, &it.status.network)));
+    for (service, network) in kept.collect_tree::<BTreeSet<_>>() {
+        output::warn(format_args!(
+            "service {service} of network {network} has no other ready backend, so it keeps serving; \
+             start a replica on another host, or skip its clients with --ignore {service}"
+        ));
+    }
 }
 
 /// Names the services of `endpoints` that have no ready backend left, even if they have no clients

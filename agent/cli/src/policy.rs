@@ -123,7 +123,8 @@ pub(crate) struct Rule {
     #[arg(long, value_name = "DOMAIN", value_delimiter = ',', conflicts_with_all = ["to", "to_cidr"])]
     to_domain: Vec<Domain>,
     /// Allow only DNS queries for this name, and no connections. '*' lets the sources resolve all
-    /// names despite their domain policies. Not valid in a deny policy. Repeatable
+    /// names despite their domain policies. In a deny policy, it blocks nothing, and dismisses the
+    /// finding name-refused. Repeatable
     #[arg(long, value_name = "DOMAIN", value_delimiter = ',', conflicts_with_all = ["to", "to_cidr", "to_domain", "port"])]
     resolve: Vec<Resolvable>,
     /// Allow egress to the host of each source, as with host.docker.internal. Not valid in a deny
@@ -267,6 +268,11 @@ async fn add(
             command!("weft policy learn {} --project NAME", added.network)
         ));
     }
+    if rule.is_dismissal() {
+        output::warn(format_args!(
+            "policy {name} only dismisses name-refused, and blocks no lookup"
+        ));
+    }
     if rule.is_learning() {
         warn_of_closed_egress(agent, added, &all).await;
     }
@@ -402,10 +408,11 @@ fn row(status: &PolicyStatus) -> [String; 10] {
     let listed = policy.ports.listed();
     let ports = if listed.len() > 8 { policy.ports.merged() } else { listed }.into_iter();
     let mut ports: Vec<_> = ports.map(|it| format!("{}/{}", it.span(), it.protocol())).collect();
-    ports.extend(policy.is_lookup().then(|| "dns".to_owned()));
+    ports.extend((policy.is_lookup() || policy.is_dismissal()).then(|| "dns".to_owned()));
     let mode = match (policy.is_learning(), audit) {
         (true, _) => "learn",
         (false, true) => "audit",
+        (false, false) if policy.is_dismissal() => "dismiss",
         (false, false) => "enforce",
     };
     [

@@ -6,7 +6,8 @@ use anyhow::bail;
 use weft_api::types::{EndpointStatus, NetworkStatus, Resolved};
 use weft_host::container::labels::{readable, stable_selector};
 use weft_model::{
-    CollectTree as _, DnsName, Label, Policy, QualifiedName, Selector, project_labels, project_of,
+    CollectTree as _, DnsName, Label, NO_PROJECT, Policy, QualifiedName, Selector, project_labels,
+    project_of,
 };
 
 use super::{Client, client::encode, output};
@@ -122,7 +123,10 @@ fn is_replica(endpoint: &EndpointStatus, name: &QualifiedName) -> bool {
 pub(crate) fn selects(selector: &Selector, endpoint: &EndpointStatus) -> bool {
     let is_named = |name: &Label| endpoint.name == *name || endpoint.service.as_ref() == Some(name);
     selector.name.as_ref().is_none_or(is_named)
-        && selector.conditions().all(|(key, value)| endpoint.labels.get(key) == Some(value))
+        && selector.conditions().all(|(key, value)| match (key.as_str(), value.as_str()) {
+            NO_PROJECT => project_labels(&endpoint.labels).is_empty(),
+            _ => endpoint.labels.get(key) == Some(value),
+        })
 }
 
 fn selector(endpoint: &EndpointStatus) -> Option<String> {

@@ -1,12 +1,15 @@
 //! `weft policy suggest`.
 
+mod tables;
+
 use std::{fmt::Write as _, iter};
 
 use clap::Args;
-use weft_api::types::{Evidence, OmittedFlows, SuggestedPolicy, Suggestion};
-use weft_control::{apply::of_policy, limits::MAX_POLICIES};
+use weft_api::types::{Evidence, OmittedFlows, SuggestedCluster, SuggestedPolicy, Suggestion};
+use weft_control::limits::MAX_POLICIES;
 use weft_model::{Policy, PolicyAction, command};
 
+use self::tables::Table;
 use super::{
     Client,
     agent_support::{require_field, require_route},
@@ -25,6 +28,9 @@ const MAX_MISSING_SECONDS: u64 = 600;
 /// The output is a file for `weft apply`. To observe a network without blocking anything, first run
 /// `weft policy deny NETWORK --audit`, and use every feature of the application. If the network
 /// already denies by default, see `weft policy learn` instead.
+///
+/// The members of a cluster may reach each other on all ports, and their clients may reach each of
+/// them. Applying the file ends the audit or learning.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft policy suggest appnet > policies.toml
@@ -39,6 +45,9 @@ pub(crate) struct Suggest {
     /// Use only the flows that were seen within this time
     #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = duration::flow_period)]
     since: u64,
+    /// Treat these services as the members of one cluster, if the flows do not prove it. Repeatable
+    #[arg(long, value_name = "SERVICE,...")]
+    cluster: Vec<String>,
 }
 
 impl Suggest {
@@ -49,6 +58,10 @@ impl Suggest {
         if !self.others.is_empty() {
             require_field(agent, ("Suggestion", "other_networks"), "several networks").await?;
             let _ = write!(path, "&with={}", encode(&self.others.join(",")));
+        }
+        if !self.cluster.is_empty() {
+            require_field(agent, ("Suggestion", "clusters"), "--cluster").await?;
+            let _ = write!(path, "&cluster={}", encode(&self.cluster.join(";")));
         }
         let suggestion: Suggestion = agent.get(&path).await?;
         out.show(&suggestion, |out| out.verbatim().write_all(file(&suggestion).as_bytes()))?;
@@ -78,30 +91,51 @@ fn file(suggestion: &Suggestion) -> String {
         vec![format!("Policies for network {networks}, from {period} of observed flows.")];
     header.extend(gaps.is_empty().then(|| "No host's flows are missing.".to_owned()));
     header.extend(warnings(suggestion).iter().map(|text| format!("Warning: {text}")));
-    for Suggestion { network, audits, .. } in sections(suggestion) {
+    let mut ends = Vec::new();
+    for Suggestion { network, audits, revisions, .. } in sections(suggestion) {
+        ends.extend(
+            revisions.iter().flatten().map(|(name, at)| format!("\"{network}/{name}@{at}\"")),
+        );
         header.extend(audits.iter().map(|name| {
             let kind = if Policy::expiry(name).is_some() { "learning" } else { "audit" };
             let remove = command!("weft policy rm {} {}", network, name);
-            format!("After applying the file, remove the {kind} policy: {remove}")
+            match revisions {
+                Some(_) => format!("Applying the file ends the {kind}, in place of: {remove}"),
+                None => format!("After applying the file, remove the {kind} policy: {remove}"),
+            }
         }));
     }
     let mut text = comments(&header);
     let _ = writeln!(text, "owner = \"{owner}\"");
+    if !ends.is_empty() {
+        let _ = writeln!(text, "ends = [{}]", ends.join(", "));
+    }
     sections(suggestion).for_each(|it| section(it, &mut text));
     text
 }
 
-fn section(Suggestion { network, policies, ranges, omitted, .. }: &Suggestion, text: &mut String) {
+fn section(suggestion: &Suggestion, text: &mut String) {
+    let Suggestion { network, policies, ranges, proposed, omitted, clusters, revisions, .. } =
+        suggestion;
     let _ = writeln!(text, "\n[network.{network}]");
-    let heading = format!("[[network.{network}.policy]]");
-    for suggested in policies {
-        let heading = comments(&reasons(suggested)) + &heading;
-        manifest_writer::table(heading, &of_policy(&suggested.policy.clone().into()), text);
+    for SuggestedCluster { members, certain, evidence } in clusters {
+        let kind = if *certain { "Cluster" } else { "Possible cluster" };
+        let lines = [format!("{kind}: {}", members.join(", ")), format!("Evidence: {evidence}.")];
+        let _ = write!(text, "\n{}", comments(&lines));
     }
-    for SuggestedPolicy { policy, notes, .. } in ranges {
+    let heading = format!("[[network.{network}.policy]]");
+    let merged = if revisions.is_some() { &clusters[..] } else { &[] };
+    let certain = Vec::from_iter(merged.iter().filter(|it| it.certain).cloned());
+    for Table { keys, summary } in tables::of(policies, &certain) {
+        manifest_writer::table(comments(&reasons(&summary)) + &heading, &keys, text);
+    }
+    for Table { keys, summary } in
+        tables::of(ranges, &[]).into_iter().chain(tables::of(proposed, merged))
+    {
         let mut table = String::new();
-        manifest_writer::table(&heading, &of_policy(&policy.clone().into()), &mut table);
-        let lines = Vec::from_iter(notes.iter().cloned().chain(table.lines().map(str::to_owned)));
+        manifest_writer::table(&heading, &keys, &mut table);
+        let lines =
+            Vec::from_iter(summary.notes.into_iter().chain(table.lines().map(str::to_owned)));
         let _ = write!(text, "\n{}", comments(&lines));
     }
     for omitted in omitted {
@@ -211,6 +245,36 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn cluster_of_seven_takes_two_tables_with_the_same_policies() {
+        let members = Vec::from_iter((1..=7).map(|n| format!("db{n}")));
+        let mut policies = Vec::new();
+        for to in &members {
+            let allow =
+                |from: &str| json!({"action": "allow", "from": {"name": from}, "to": {"name": to}});
+            policies.extend(members.iter().map(|from| allow(from)).chain([allow("app")]));
+        }
+        let suggestion: Suggestion = serde_json::from_value(json!({
+                    "network": "shop", "owner": "suggested-shop", "observed_seconds": 1, "gaps": [],
+                    "policies": policies, "omitted": [], "other_gateway": [],
+                    "audits": ["deny-1"], "revisions": {"deny-1": 7},
+                    "clusters": [{"members": members, "certain": true, "evidence": "a reason"}],
+        }))
+        .unwrap();
+        let text = file(&suggestion);
+        assert_eq!(text.matches("[[network.shop.policy]]").count(), 2, "{text}");
+        let read = crate::manifest::read(&text).unwrap();
+        let rules = Vec::from_iter(read.networks[0].policies.iter().map(|(_, it)| it.rule()));
+        assert_eq!((rules.len(), read.ends[0].revision), (policies.len(), 7));
+        assert!(suggestion.policies.iter().all(|it| rules.contains(&it.policy)));
+        for bad in
+            ["to-any = []", "to-any = \"db\"", "to-any = [\"\"]", "to = \"a\"\nto-any = [\"b\"]"]
+        {
+            let text = format!("[[network.shop.policy]]\naction = \"allow\"\n{bad}");
+            assert!(crate::manifest::read(&text).is_err(), "{bad}");
+        }
+    }
 
     #[test]
     fn file_has_evidence_and_can_be_applied() {

@@ -36,6 +36,17 @@ const DEFAULT_OWNER: &str = "default";
 pub struct Manifest {
     pub owner: Option<Label>,
     pub networks: Vec<NetworkEntry>,
+    /// The audit and learning policies that the file came from, and that applying it removes.
+    pub ends: Vec<Audit>,
+}
+
+/// One use of an audit or learning policy.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub struct Audit {
+    pub network: Label,
+    pub name: Label,
+    /// Distinguishes it from a later policy with the same name.
+    pub revision: u64,
 }
 
 #[derive(Clone, Debug)]

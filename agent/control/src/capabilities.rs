@@ -8,9 +8,9 @@ mod withholding;
 use std::collections::BTreeSet;
 
 use weft_model::{
-    Capability, DnsName, DockerMode, Domain, Egress, Label, Labels, Liveness, Member, Network,
-    NetworkSettings, Node, NodeId, PolicyAction, PolicyPorts, PolicyRule, Probe, Publication,
-    QualifiedName, Service, floating_addresses, reserved::Extensions,
+    Capability, DnsName, DockerMode, Domain, Egress, Label, Labels, Liveness, Member, NO_PROJECT,
+    Network, NetworkSettings, Node, NodeId, PolicyAction, PolicyPorts, PolicyRule, Probe,
+    Publication, QualifiedName, Service, floating_addresses, reserved::Extensions,
 };
 
 use crate::{
@@ -89,6 +89,7 @@ pub(crate) fn of_policy(network: &Network, rule: &PolicyRule) -> Vec<Capability>
             vec![Capability::DomainPolicies, Capability::LookupPolicies]
         }
         Egress::Domains(_) => vec![Capability::DomainPolicies],
+        Egress::Lookups(_) if rule.is_dismissal() => Vec::new(),
         Egress::Lookups(_) => vec![Capability::LookupPolicies],
         Egress::Host => vec![Capability::HostPolicies],
     };
@@ -101,6 +102,12 @@ pub(crate) fn of_policy(network: &Network, rule: &PolicyRule) -> Vec<Capability>
         (Capability::AuditPolicies, rule.audit),
         (Capability::PolicyRanges, has_ranges),
         (Capability::Learning, rule.is_learning()),
+        (
+            Capability::ExactSelectors,
+            rule.selectors()
+                .flat_map(|it| it.conditions())
+                .any(|(key, value)| (key.as_str(), value.as_str()) == NO_PROJECT),
+        ),
     ];
     let special = rule.egress().iter().flat_map(of_egress).map(|needed| (needed, true));
     shared(network, general.into_iter().chain(special), None)

@@ -383,6 +383,7 @@ impl Controller {
             Request::RemovePolicy { network, name } => {
                 self.remove_policy(&network, &name).map(done)
             }
+            Request::NoteEnded { network, name } => self.note_ended(&network, &name).map(done),
             Request::AddPolicies { network, policies, owner } => {
                 let add = |policy| self.add_policy(&network, policy, Some(&owner)).ok();
                 Ok(Answer::Made(policies.into_iter().map_while(add).count()))

@@ -47,6 +47,12 @@ pub enum Request {
         network: String,
         update: UpdateNetwork,
     },
+    /// Records that a file has ended the audit or learning policy `name`, which is already removed.
+    #[doc(hidden)]
+    NoteEnded {
+        network: String,
+        name: Label,
+    },
     /// Adds to the lists in a network's settings.
     #[doc(hidden)]
     ExtendNetwork {

@@ -24,7 +24,7 @@ use weft_control::{
     state::LocalEndpoint,
 };
 use weft_host::{container::labels, sandbox::Locate};
-use weft_model::{Chain, CollectTree as _, EndpointId, NetworkId, NodeId};
+use weft_model::{Chain, CollectTree as _, Endpoint, EndpointId, NetworkId, NodeId, QualifiedName};
 use weft_vxlan::DataPlane;
 
 use crate::{
@@ -221,7 +221,9 @@ impl Drains {
             let Some(network) = cluster.network(local.endpoint.network) else { continue };
             // A restarted agent takes its peers for unreachable until it has contacted them.
             let waits_for = awaited(cluster, network.id, *id, snapshot.warming_up).into_iter();
+            let serves = fallback_services(cluster, &local.endpoint);
             let waits_for = waits_for
+                .filter(|_| serves.is_empty())
                 .map(|node_id| WaitedFor { node: cluster.node_name(node_id), node_id })
                 .collect();
             let mut peers =
@@ -239,7 +241,7 @@ impl Drains {
                 waits_for,
                 connections,
             };
-            all.push(DrainDetails { status, peers });
+            all.push(DrainDetails { status, peers, replicas: Vec::new(), serves });
         }
         Ok(all)
     }
@@ -297,6 +299,16 @@ fn awaited(
     carriers
         .filter(|node| (with_unreachable || cluster.is_alive(*node)) && !acknowledges(node))
         .collect_tree()
+}
+
+/// Returns the services that `endpoint` keeps serving although its host is drained.
+fn fallback_services(cluster: &Cluster, endpoint: &Endpoint) -> Vec<String> {
+    let own = cluster.fallbacks(endpoint.network).filter(|(_, it)| it.endpoint.id == endpoint.id);
+    own.map(|(service, _)| match QualifiedName::within(service.name, endpoint) {
+        Some(qualified) if service.definition().is_none() => qualified.to_string(),
+        Some(_) | None => service.name.as_service().to_string(),
+    })
+    .collect()
 }
 
 /// Resolves a drain target to this node, or to all endpoints of a container. The container is

@@ -11,7 +11,7 @@ use weft_model::Chain;
 use super::peer_drains;
 
 /// The API paths that other members may request. None of them changes state.
-const READABLE: [&str; 14] = [
+const READABLE: [&str; 15] = [
     "/v1/status",
     "/v1/findings/local",
     "/v1/nodes",
@@ -20,6 +20,7 @@ const READABLE: [&str; 14] = [
     "/v1/services",
     "/v1/events",
     "/v1/flows/local",
+    "/v1/flows/servers",
     "/v1/look",
     "/v1/underlay",
     "/v1/ping",

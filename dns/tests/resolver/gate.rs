@@ -24,7 +24,7 @@ impl Gate for Scripted {
     fn route<'a>(&'a self, _: (NetworkId, IpAddr), name: &'a str) -> GateFuture<'a, Option<Route>> {
         let endpoint = Some([1; 16].into());
         let route = Route { endpoint, servers: self.servers.clone(), admits: true };
-        Box::pin(async move { (name != "refused.example").then_some(route) })
+        Box::pin(async move { (!name.ends_with("refused.example")).then_some(route) })
     }
 
     fn admit<'a>(
@@ -37,6 +37,10 @@ impl Gate for Scripted {
         let (decision, decided) = oneshot::channel();
         self.admissions.send((answer.addresses.clone(), decision)).unwrap();
         Box::pin(async { decided.await.unwrap() })
+    }
+
+    fn is_mail_host(&self, _: (NetworkId, IpAddr), name: &str) -> bool {
+        name.starts_with("mx.")
     }
 
     fn observe(&self, _: (NetworkId, IpAddr), query: Observed<'_>) {
@@ -83,4 +87,24 @@ async fn route_selects_the_servers() {
     let served = chosen.serve_udp(|query| reply(query, Rcode::NXDOMAIN));
     assert_eq!(line_of(&tokio::join!(harness.ask_udp(&packet), served).0), "NXDOMAIN");
     assert!(gate.observed.lock().unwrap().is_empty(), "a name that does not exist was observed");
+}
+
+#[tokio::test]
+async fn refusal_is_temporary_only_for_mail() {
+    let stub = Stub::start();
+    let harness = Harness::start(without_timeouts(), vec![stub.address]);
+    let (admissions, _) = mpsc::unbounded_channel();
+    harness.server.set_gate(Arc::new(Scripted {
+        servers: None,
+        admissions,
+        observed: Mutex::default(),
+    }));
+    for (name, kind, expected) in [
+        ("refused.example", Rtype::MX, "SERVFAIL"),
+        ("key._domainkey.refused.example", Rtype::TXT, "SERVFAIL"),
+        ("mx.refused.example", Rtype::AAAA, "SERVFAIL"),
+        ("www.refused.example", Rtype::A, "NXDOMAIN"),
+    ] {
+        assert_eq!(line_of(&harness.ask_udp(&query(name, kind)).await), expected, "{name}");
+    }
 }

@@ -200,10 +200,20 @@ impl NetworkNames {
         has(key) || below(key, self.name.as_str()).is_some_and(|rest| rest.is_empty() || has(rest))
     }
 
-    /// Returns the name for the PTR record of `ip`.
+    /// Returns the name for the PTR record of `ip`: its entry's first name, or if that is shared, the
+    /// last one that is not.
     pub(crate) fn canonical(&self, ip: IpAddr) -> Option<&DnsName> {
         let at = self.pointers.binary_search_by_key(&ip, |(ip, _)| *ip).ok()?;
-        self.entries[self.pointers[at].1 as usize].names.first()
+        let own = &self.entries[self.pointers[at].1 as usize];
+        // A replica that is unreachable has no addresses, but still shares the name.
+        let is_same = |other: &Entry| {
+            !other.addresses.is_empty()
+                && other.addresses.iter().all(|ip| own.addresses.contains(ip))
+        };
+        let is_unique =
+            |name: &&DnsName| self.entries_of(Key::of(name.labels()).as_str()).all(is_same);
+        let first = own.names.first();
+        first.into_iter().chain(own.names.iter().rev()).find(is_unique).or(first)
     }
 }
 
@@ -223,7 +233,7 @@ impl Span {
 /// A set of names in one network and the addresses that they resolve to.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct Entry {
-    /// Names relative to the network. Reverse lookups return the first name.
+    /// Names relative to the network. Reverse lookups prefer the first name, and then the last.
     pub names: Vec<DnsName>,
     /// The reachable addresses. If empty, the names still exist and queries for them are not
     /// forwarded.
@@ -247,6 +257,25 @@ impl Entry {
         let project = endpoint.project();
         let named_ports = NamedPort::all(&endpoint.labels);
         Self { names, addresses: endpoint.ips().collect(), project, pending: false, named_ports }
+    }
+
+    /// Creates an entry like [`Self::endpoint`] that also has the name `<name>-on-<node>`. It is unique
+    /// in the cluster, and survives a recreation of the container on its host.
+    #[doc(hidden)]
+    pub fn replica(endpoint: &Endpoint, node: Option<&Label>) -> Self {
+        let mut entry = Self::endpoint(endpoint);
+        let name = node.map(|node| Label::standing_for(&format!("{}-on-{node}", endpoint.name)));
+        entry.names.extend(name.map(DnsName::from));
+        entry
+    }
+
+    /// Returns whether the entry of a [replica](Self::replica) is certainly current for `node`.
+    #[doc(hidden)]
+    pub fn is_named_after(&self, node: Option<&Label>) -> bool {
+        let rest = || {
+            self.names.last()?.as_str().strip_prefix(self.names[0].as_str())?.strip_prefix("-on-")
+        };
+        node.is_some_and(|node| rest() == Some(node.as_str()))
     }
 
     /// Creates an entry like [`Self::endpoint`] that also has the names `<service>` and

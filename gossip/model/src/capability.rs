@@ -103,6 +103,10 @@ capabilities! {
     PortHandover = "port-handover", "moving a label's port by draining";
     /// Drains itself and its containers at the request of another member.
     RemoteDrain = "remote-drain", "a drain from another host";
+    /// Keeps using the backends on drained hosts while their service has no other.
+    DrainFallback = "drain-fallback", "serving from a drained host";
+    /// Matches the selector `weft.project=`, and reads the files that release 0.5.0 suggests.
+    ExactSelectors = "exact-selectors", "the selector weft.project=";
 }
 
 /// The capabilities of the second 0.1.0 build, which advertises none. Never extend this list.

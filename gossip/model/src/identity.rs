@@ -94,6 +94,10 @@ pub trait DeclaredServices: fmt::Debug + Sync {
     }
 }
 
+/// The condition of a selector that matches the containers outside any project.
+#[doc(hidden)]
+pub const NO_PROJECT: (&str, &str) = ("weft.project", "");
+
 /// No declared services.
 impl DeclaredServices for () {
     fn is_declared(&self, _: NetworkId, _: &Label) -> bool {
@@ -140,6 +144,9 @@ impl<'a> Identity<'a> {
     pub fn has_label(self, key: &str, value: &str) -> Match {
         let labels = &self.endpoint.labels;
         let own = match (labels.get(key), Pending::of(labels)) {
+            (_, Some(Pending::Aliases) | None) if (key, value) == NO_PROJECT => {
+                self.endpoint.project().is_none().into()
+            }
             (Some(own), _) => (own == value).into(),
             (None, Some(Pending::All)) => Match::Unknown,
             (None, Some(Pending::Aliases) | None) => {

@@ -102,3 +102,5 @@ pub use vtep::VtepAddr;
 
 /// Free-form key-value metadata that users attach to objects, as in Docker.
 pub type Labels = std::collections::BTreeMap<String, String>;
+#[doc(hidden)]
+pub use identity::NO_PROJECT;

@@ -247,7 +247,7 @@ fn manifest(names: [&str; 2]) -> Manifest {
             .map(|it: Value| (Place::default(), from_value(it).expect(valid)))
             .collect(),
     };
-    Manifest { owner: None, networks: vec![entry] }
+    Manifest { owner: None, networks: vec![entry], ends: Vec::new() }
 }
 
 /// Returns the file's network as the API reports it.

@@ -60,6 +60,12 @@ pub struct DrainDetails {
     /// The clients of the counted connections. At most 256 are listed, containers and hosts first.
     #[serde(default)]
     pub peers: Vec<DrainPeer>,
+    /// The direct connections from other replicas of the service, which a host's drain does not count.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub replicas: Vec<DrainPeer>,
+    /// The services that the endpoint keeps serving, because they have no other ready backend.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub serves: Vec<String>,
 }
 
 /// The open connections from one address to one port of a draining endpoint.

@@ -1,5 +1,7 @@
 //! The response of `weft policy suggest`.
 
+use std::collections::BTreeMap;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use weft_control::request::PolicyFields;
@@ -31,6 +33,16 @@ pub struct Suggestion {
     /// Policies for the port ranges that clients seem to use. The operator must check their ends.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ranges: Vec<SuggestedPolicy>,
+    /// The groups of services that are, or may be, the members of one replicated system.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub clusters: Vec<SuggestedCluster>,
+    /// Policies that the application may need, and that the operator must decide on.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub proposed: Vec<SuggestedPolicy>,
+    /// The revision of each of `audits`. Absent while a node's release cannot read a file that has
+    /// the keys `ends`, `from-any` and `to-any`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub revisions: Option<BTreeMap<Label, u64>>,
     /// Further problems that need the operator's attention.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
@@ -72,6 +84,16 @@ pub struct OmittedFlows {
     /// Whether the flows pass now, so that the suggested policies would break them.
     pub breaks: bool,
     pub evidence: Evidence,
+}
+
+#[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
+pub struct SuggestedCluster {
+    /// The selectors of its services.
+    pub members: Vec<String>,
+    /// Whether the evidence is strong, or the operator has named it. Otherwise its policies are only
+    /// proposed.
+    pub certain: bool,
+    pub evidence: String,
 }
 
 /// The totals of some flows.

@@ -126,7 +126,8 @@ impl Progress<'_> {
         match out.format {
             Format::Json => out.json_line(self),
             Format::Table if self.drained => {
-                writeln!(out, "{name} on {network}: drained after {} ms", self.elapsed_ms)
+                let remarks = remarks(&self.details.serves, &self.details.replicas);
+                writeln!(out, "{name} on {network}: drained after {} ms{remarks}", self.elapsed_ms)
             }
             Format::Table => writeln!(out, "{}", describe(self.details)),
         }?;
@@ -139,9 +140,15 @@ pub(super) fn path(route: &str, node: Option<&str>) -> String {
     node.map_or_else(|| route.to_owned(), |node| format!("{route}?node={}", encode(node)))
 }
 
-/// Removes the clients and nodes that `peer` names.
-fn skip(DrainDetails { status, peers }: &mut DrainDetails, peer: &str) {
+/// Removes the clients and nodes that `peer` names, or all clients of a service that keeps serving.
+fn skip(DrainDetails { status, peers, serves, .. }: &mut DrainDetails, peer: &str) {
     let (wanted, address) = (Reference::new(peer), parse::address(peer).ok());
+    if serves
+        .iter()
+        .any(|it| it == wanted.as_str() || it.split('.').next() == Some(wanted.as_str()))
+    {
+        (status.connections, *peers) = (0, Vec::new());
+    }
     status.waits_for.retain(|it| it.node != wanted.as_str() && !wanted.is_id(it.node_id));
     let is_named = |it: &mut DrainPeer| {
         Some(it.address) == address || it.name.as_ref().is_some_and(|name| wanted.is_name(name))
@@ -152,17 +159,31 @@ fn skip(DrainDetails { status, peers }: &mut DrainDetails, peer: &str) {
 }
 
 /// Describes what an unfinished drain waits for.
-pub(super) fn describe(DrainDetails { status, peers }: &DrainDetails) -> String {
+pub(super) fn describe(DrainDetails { status, peers, serves, replicas }: &DrainDetails) -> String {
     let DrainStatus { name, network, waits_for, connections, .. } = status;
     let hosts = output::list(waits_for.iter().map(|waited| &waited.node));
-    let mut text = match (waits_for.is_empty(), connections) {
+    let text = match (waits_for.is_empty(), connections) {
         (false, 0) => format!("waiting for {hosts}"),
         (false, 1) => format!("waiting for {hosts}; 1 connection is open"),
         (false, n) => format!("waiting for {hosts}; {n} connections are open"),
+        (true, 0) if !serves.is_empty() => "no client is connected".to_owned(),
         (true, 0) => "all nodes have stopped sending new connections".to_owned(),
         (true, 1) => "1 connection is open".to_owned(),
         (true, n) => format!("{n} connections are open"),
     };
+    format!("{name} on {network}: {text}{}{}", clients(peers), remarks(serves, replicas))
+}
+
+/// Describes the traffic that continues after the drain.
+fn remarks(serves: &[String], replicas: &[DrainPeer]) -> String {
+    let kept = (!serves.is_empty()).then(|| format!("; it keeps serving {}", output::list(serves)));
+    let skipped = (!replicas.is_empty())
+        .then(|| format!("; not waiting for its replicas{}", clients(replicas)));
+    kept.into_iter().chain(skipped).collect()
+}
+
+fn clients(peers: &[DrainPeer]) -> String {
+    let mut text = String::new();
     for DrainPeer { address, name, port, .. } in peers.iter().take(MAX_SHOWN) {
         text += &match name {
             Some(name) => format!(", from {name} ({address}) to port {port}"),
@@ -172,7 +193,7 @@ pub(super) fn describe(DrainDetails { status, peers }: &DrainDetails) -> String 
     if peers.len() > MAX_SHOWN {
         text += ", and from others";
     }
-    format!("{name} on {network}: {text}")
+    text
 }
 
 /// The maximum number of clients on a line. The JSON output has more.
@@ -211,7 +232,12 @@ mod tests {
                 waits_for,
                 connections,
             };
-            let details = DrainDetails { status, peers: Vec::new() };
+            let details = DrainDetails {
+                replicas: Vec::new(),
+                serves: Vec::new(),
+                status,
+                peers: Vec::new(),
+            };
             let progress = Progress { details: &details, drained, elapsed_ms: 412 };
             progress.print(&mut printed, &mut Output::new(Format::Table, &mut out)).unwrap();
         }

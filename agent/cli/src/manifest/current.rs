@@ -4,14 +4,14 @@ use weft_api::types::{
     CreateService, NetworkState, NetworkStatus, PolicyStatus, ServiceDetails, ServiceMode, Vip,
 };
 use weft_control::{
-    apply::{Current, Existing, ServiceEntry},
+    apply::{Audit, Current, Existing, ServiceEntry},
     services::options::Options,
 };
 
 use crate::Client;
 
 /// Reads the declarations from the agent. Omits services that only labels define.
-pub(crate) async fn fetch(agent: &Client) -> anyhow::Result<Current> {
+pub(crate) async fn fetch(agent: &Client, ends: &[Audit]) -> anyhow::Result<Current> {
     let mut networks: Vec<NetworkStatus> = agent.get("/v1/networks").await?;
     let services: Vec<ServiceDetails> = agent.get("/v1/services").await?;
     let policies: Vec<PolicyStatus> = agent.get("/v1/policies").await?;
@@ -21,10 +21,11 @@ pub(crate) async fn fetch(agent: &Client) -> anyhow::Result<Current> {
         let id = status.network.id;
         let services = services.iter().filter(|service| service.network_id == id);
         // A network with `icc=false` lists a policy that is part of its definition. A learning policy
-        // is temporary.
+        // is temporary, so only a file that ends it concerns it.
         let policies = policies.iter().filter(|policy| {
             policy.network_id == id
-                && weft_model::Policy::expiry(&policy.name).is_none()
+                && (weft_model::Policy::expiry(&policy.name).is_none()
+                    || ends.iter().any(|it| it.name == policy.name))
                 && policy.name.as_str() != weft_control::projection::ISOLATION
         });
         Existing {

@@ -8,10 +8,10 @@ use toml::{
     de::{DeTable, DeValue},
 };
 use weft_control::{
-    apply::{Manifest, NetworkEntry, Place, Problem, ServiceEntry, of_policy},
+    apply::{Audit, Manifest, NetworkEntry, Place, Problem, ServiceEntry, of_policy},
     limits::MAX_POLICIES,
 };
-use weft_model::{Label, Policy, PolicyAction, QualifiedName, parse};
+use weft_model::{Label, Policy, PolicyAction, QualifiedName, Selector, parse};
 
 use crate::{network, policy, service};
 
@@ -37,7 +37,7 @@ fn action(text: &str) -> Result<PolicyAction, String> {
 pub(crate) fn read(text: &str) -> Result<Manifest, Vec<Problem>> {
     let starts = text.match_indices('\n').map(|(at, _)| at + 1).collect();
     let mut reader = Reader { starts, problems: Vec::new() };
-    let mut manifest = Manifest { owner: None, networks: Vec::new() };
+    let mut manifest = Manifest { owner: None, networks: Vec::new(), ends: Vec::new() };
     match DeTable::parse(text) {
         Ok(root) => reader.root(root.get_ref(), &mut manifest),
         Err(error) => reader.report(error.span().unwrap_or_default(), error.message()),
@@ -56,13 +56,14 @@ impl Reader {
         for (key, value) in root {
             match key.get_ref().as_ref() {
                 "owner" => manifest.owner = self.owner(value),
+                "ends" => manifest.ends = self.audits(value),
                 "network" => {
                     for (name, table) in self.named_tables("network", value) {
                         manifest.networks.extend(self.network(&name, table));
                     }
                 }
                 other => {
-                    let message = format!("unknown key `{other}`: expected owner or network");
+                    let message = format!("unknown key `{other}`: expected owner, ends or network");
                     self.report(key.span(), message);
                 }
             }
@@ -81,6 +82,34 @@ impl Reader {
             self.report(value.span(), message);
         }
         owner
+    }
+
+    fn audits(&mut self, value: &Value<'_>) -> Vec<Audit> {
+        self.list(value, "invalid ends: expected a list of NETWORK/POLICY@REVISION", |text| {
+            let (network, rest) = text.split_once('/')?;
+            let (name, revision) = rest.split_once('@')?;
+            Some(Audit {
+                network: network.parse().ok()?,
+                name: name.parse().ok()?,
+                revision: revision.parse().ok()?,
+            })
+        })
+    }
+
+    /// Parses a list of at least one string.
+    fn list<T>(
+        &mut self,
+        value: &Value<'_>,
+        error: &str,
+        parse: impl Fn(&str) -> Option<T>,
+    ) -> Vec<T> {
+        let items = value.get_ref().as_array().filter(|all| !all.is_empty());
+        let parsed =
+            items.and_then(|all| all.iter().map(|it| parse(it.get_ref().as_str()?)).collect());
+        parsed.unwrap_or_else(|| {
+            self.report(value.span(), error);
+            Vec::new()
+        })
     }
 
     fn network(&mut self, name: &Label, value: &Value<'_>) -> Option<NetworkEntry> {
@@ -120,27 +149,50 @@ impl Reader {
         let (mut seen, mut policies) = (BTreeSet::new(), Vec::new());
         for table in tables {
             let Some((place, policy)) = self.policy(network, table) else { continue };
-            let keys = format!("{:?}", of_policy(&policy));
-            if seen.contains(&keys) {
-                continue;
-            }
-            if seen.len() == MAX_POLICIES {
-                let message = format!(
-                    "network {network} exceeds the limit of {MAX_POLICIES} policies; combine \
+            let sources = self.alternatives(table, "from", &policy.from);
+            let destinations = self.alternatives(table, "to", &policy.to);
+            for (from, to) in
+                sources.iter().flat_map(|from| destinations.iter().map(move |to| (from, to)))
+            {
+                let mut policy = Policy { from: from.clone(), ..policy.clone() };
+                // The labels of `to` also hold the port ranges.
+                policy.to.name.clone_from(&to.name);
+                policy.to.labels.extend(to.labels.clone());
+                let keys = format!("{:?}", of_policy(&policy));
+                if seen.contains(&keys) {
+                    continue;
+                }
+                if seen.len() == MAX_POLICIES {
+                    let message = format!(
+                        "network {network} exceeds the limit of {MAX_POLICIES} policies; combine \
                      several ports or address ranges in one policy"
-                );
-                self.report(table.span(), message);
-                break;
+                    );
+                    self.report(table.span(), message);
+                    return policies;
+                }
+                seen.insert(keys);
+                policies.push((place.clone(), policy));
             }
-            seen.insert(keys);
-            policies.push((place, policy));
         }
         policies
     }
 
+    /// Returns the selectors in a policy's `from-any` or `to-any`, or else the `single` one in `key`.
+    fn alternatives(&mut self, table: &Value<'_>, key: &str, single: &Selector) -> Vec<Selector> {
+        let Some(value) = table.get_ref().get(format!("{key}-any").as_str()) else {
+            return vec![single.clone()];
+        };
+        if table.get_ref().get(key).is_some() {
+            self.report(value.span(), format!("{key}-any cannot be combined with {key}"));
+        }
+        self.list(value, &format!("invalid {key}-any: expected a list of selectors"), |it| {
+            it.parse().ok()
+        })
+    }
+
     fn policy(&mut self, network: &Label, value: &Value<'_>) -> Option<(Place, Policy)> {
         let (place, PolicyOptions { action, rule, audit }) =
-            self.options(value, &[network.as_str()], &[])?;
+            self.options(value, &[network.as_str()], &["from-any", "to-any"])?;
         let action = action.ok_or_else(|| anyhow::anyhow!("missing key `action`: allow or deny"));
         let policy = self.built(&place, action.and_then(|it| rule.to_policy(it, audit)))?;
         Some((place, policy))

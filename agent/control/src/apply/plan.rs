@@ -470,7 +470,9 @@ impl<'a> Planner<'a> {
         for (name, policy) in all.filter(|(_, policy)| !declared.contains(&of_policy(policy))) {
             let owner = Policy::owner(name);
             let is_owned = self.may_remove(owner, entry.is_some());
-            if is_owned && self.options.prune {
+            let is_ended =
+                self.manifest.ends.iter().any(|it| (&it.network, &it.name) == (network, name));
+            if is_ended || is_owned && self.options.prune {
                 let is_allow = policy.action == PolicyAction::Allow;
                 let phase = if is_allow { Phase::RemoveAllow } else { Phase::RemoveDeny };
                 self.steps.push((phase, Step::remove_policy(network, name, policy)));

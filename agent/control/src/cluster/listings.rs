@@ -41,12 +41,15 @@ impl Cluster {
             let worst = unready.entry((backend.node, backend.endpoint.id)).or_insert(state);
             *worst = state.max(*worst);
         }
+        let kept = self.fallback_ids(network);
         let is_known = |it: &Placed<'_>| it.alive && Pending::of(&it.endpoint.labels).is_none();
         self.endpoints(network).filter(is_known).filter_map(move |placed| {
             let (all, id) = (self.member(placed.node)?.listings.get(&network)?, placed.endpoint.id);
             let parts = all.range((id, 0)..=(id, u8::MAX)).map(|(_, part)| Arc::clone(part));
             let state = match self.condition(&placed) {
-                Some(condition) if condition.draining => RunState::Stopped,
+                Some(condition) if condition.draining && !kept.contains(&(placed.node, id)) => {
+                    RunState::Stopped
+                }
                 _ => unready.get(&(placed.node, id)).copied().unwrap_or_default(),
             };
             Some((placed, state, parts.collect()))

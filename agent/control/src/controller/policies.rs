@@ -56,6 +56,12 @@ impl Controller {
     pub(super) fn remove_policy(&mut self, network: &str, name: &Label) -> Result<(), Refusal> {
         let network = self.policy_network(network)?;
         if !self.has_policy(&network, name) {
+            let revision =
+                |name: &Label| self.policy_record(&network, name).map(|record| record.revision);
+            let mark = end_mark(name);
+            if revision(&mark).is_some_and(|marked| Some(marked) >= revision(name)) {
+                return Ok(());
+            }
             return Err(Refusal::missing(format!(
                 "policy {name} not found in network {}; list policies with `{}`",
                 network.name,
@@ -64,6 +70,25 @@ impl Controller {
         }
         tracing::info!(policy = %name, network = %network.name, "policy removed");
         self.write_policy(&network, name.clone(), Edit::new(Revision::Removed));
+        Ok(())
+    }
+
+    /// Lets a later removal of `name` succeed on every host, because scripts remove an audit after
+    /// they have applied its suggestion. The mark is a tombstone, which every release replicates.
+    pub(super) fn note_ended(&mut self, network: &str, name: &Label) -> Result<(), Refusal> {
+        let network = self.policy_network(network)?;
+        let removed = self.policy_record(&network, name).filter(|it| it.defined().is_none());
+        let Some(revision) = removed.map(|record| record.revision) else {
+            return Err(Refusal::missing(format!(
+                "network {} has no removed policy {name}",
+                network.name
+            )));
+        };
+        let (mark, me) = (end_mark(name), self.config.host.me);
+        let before = self.policy_record(&network, &mark);
+        let record =
+            Edit::new(Revision::Removed).apply(mark.clone(), before.as_deref(), me, revision);
+        self.store.state_mut().policies.entry(network.id).or_default().insert(mark, record);
         Ok(())
     }
 
@@ -130,6 +155,10 @@ impl Controller {
         let policies = &mut self.store.state_mut().policies;
         policies.entry(network.id).or_default().insert(name, record);
     }
+}
+
+fn end_mark(policy: &Label) -> Label {
+    Label::standing_for(&format!("ended-{policy}"))
 }
 
 /// Derives a policy's name: its action, eight hex digits of a hash of the network id and the policy,

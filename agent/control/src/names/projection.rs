@@ -271,9 +271,12 @@ impl DnsBuilder<'_> {
         let (mut entries, mut current) = (Vec::new(), Vec::new());
         for (placed, record) in self.cluster.endpoint_records(network) {
             let key = (record.id, placed.node);
-            let same = known.get(&key).filter(|(before, _)| before == record);
+            let node = self.cluster.node(placed.node).map(|node| &node.name);
+            let same = known
+                .get(&key)
+                .filter(|(before, entry)| before == record && entry.is_named_after(node));
             let mut entry =
-                same.map_or_else(|| Arc::new(Entry::endpoint(record)), |it| Arc::clone(&it.1));
+                same.map_or_else(|| Arc::new(Entry::replica(record, node)), |it| Arc::clone(&it.1));
             current.push((key, (Arc::clone(record), Arc::clone(&entry))));
             let is_hidden = |name: &DnsName| hidden.has(placed.node, record, name);
             if entry.names.iter().any(is_hidden) {

@@ -137,10 +137,10 @@ fn check_learning(policy: &Policy) -> Result<(), Refusal> {
 
 /// Checks the other fields of a policy with names to resolve.
 fn check_lookups(policy: &Policy, network: &Network) -> Result<(), Refusal> {
-    let why = if policy.action == PolicyAction::Deny {
-        "only an allow policy can have --resolve".to_owned()
+    let why = if policy.audit {
+        "an audit policy cannot have --resolve".to_owned()
     } else if *policy != (Policy { from: policy.from.clone(), ..Policy::new(policy.action) }) {
-        "a policy with --resolve allows no connections, so it cannot have a destination or a port; \
+        "a policy with --resolve covers no connections, so it cannot have a destination or a port; \
          add another policy for those"
             .to_owned()
     } else if network.internal {

@@ -235,6 +235,9 @@ fn condition_records(
         };
         let is_stopping = state.endpoints.stopping.contains_key(&id);
         condition.verdicts.extend(is_stopping.then(container_state::stopping_entry));
+        let is_with_host =
+            state.endpoints.drains_all && !is_stopping && !state.endpoints.draining.contains(&id);
+        condition.verdicts.extend(is_with_host.then(container_state::host_drain_entry));
         shorten_reasons(&mut condition);
         if condition.draining || !condition.verdicts.is_empty() {
             conditions.entry(Key::Conditions(network, Bucket::of(id))).or_default().push(condition);

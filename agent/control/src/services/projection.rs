@@ -260,7 +260,10 @@ pub fn drained(
             cluster.condition(placed).is_some_and(|condition| condition.draining)
                 || held && !placed.alive && before(&placed.endpoint.id)
         };
-        let draining = cluster.endpoints(*id).filter(is_draining);
+        let kept = cluster.fallback_ids(*id);
+        let draining = cluster
+            .endpoints(*id)
+            .filter(|it| is_draining(it) && !kept.contains(&(it.node, it.endpoint.id)));
         let gone: BTreeSet<EndpointId> = draining
             .map(|placed| placed.endpoint.id)
             .filter(|id| settled || before(id))

@@ -5,6 +5,7 @@ mod declared_ports;
 mod label_definition;
 mod label_faults;
 mod label_ports;
+mod fallback;
 mod pause;
 mod readiness;
 mod standby;
@@ -23,6 +24,7 @@ use weft_model::{
     AddressGrant, Capability, Check, ClusterView, CollectTree as _, Condition, DockerMode,
     Endpoint, Label, Liveness, Network, NetworkId, NetworkSettings, NodeId, Pending, Prefer,
     Publication, PublishMode, QualifiedName, Service, ServiceRecord,
+    reserved::container_state::drains_with_host,
     reserved::{Extensions, Settings},
 };
 
@@ -33,7 +35,7 @@ pub use self::{
     label_faults::{LabelFault, LabelFaultKind},
 };
 use self::{
-    backend_state::{condition, state, state_if_reachable},
+    backend_state::{condition, health, state, state_if_reachable},
     declared_ports::LostPorts,
     label_ports::Claim,
     vips::confirmed,
@@ -169,16 +171,29 @@ impl<'a> ServiceView<'a> {
         backend: &Backend<'_>,
         is_remembered: impl Fn(&Backend<'_>) -> bool,
     ) -> bool {
-        let is_usable = |one: &Backend<'_>| match one.state {
+        let is_regular = |one: &Backend<'_>| match one.state {
+            _ if one.derived.is_fallback => false,
             BackendState::Ready | BackendState::Standby => true,
             BackendState::Unreachable => is_remembered(one) && self.is_ready_if_reachable(one),
             BackendState::Starting | BackendState::Unhealthy(_) | BackendState::Draining => false,
+        };
+        let is_usable = |one: &Backend<'_>| {
+            is_regular(one)
+                || one.derived.is_fallback
+                    && (*one.state != BackendState::Unreachable || is_remembered(one))
+                    && !self
+                        .backends()
+                        .any(|other| is_regular(&other) && self.are_replicas(one, &other))
         };
         let is_outranked = || {
             self.backends()
                 .any(|other| other.derived.outranks(backend.derived) && is_usable(&other))
         };
         is_usable(backend) && !(backend.prefer() == Prefer::Standby && is_outranked())
+    }
+
+    fn are_replicas(&self, one: &Backend<'_>, other: &Backend<'_>) -> bool {
+        self.definition().is_some() || one.endpoint.project() == other.endpoint.project()
     }
 
     /// Returns the percentage of its weight that a ready backend gets, which is below 100 during
@@ -284,6 +299,8 @@ struct DerivedBackend {
     prefer: Prefer,
     /// The backend's place in an active/standby group.
     rank: Option<standby::Rank>,
+    /// Whether the backend would be ready without its host's drain.
+    is_fallback: bool,
 }
 
 /// The services and settings of one network.
@@ -441,6 +458,9 @@ pub(crate) fn derive_services(
     add_backends(view, network, places, &mut services);
     for (name, derived) in &mut services.current {
         let is_declared = definition(view, network.id, name, derived).is_some();
+        fallback::restore(&mut derived.backends, is_declared, |key| {
+            endpoint_at(view, network.id, key)
+        });
         standby::elect(&mut derived.backends, is_declared, |key| {
             endpoint_at(view, network.id, key)
         });
@@ -575,6 +595,9 @@ fn add_backends(
                 check: check.map(Box::new),
                 prefer,
                 rank: None,
+                is_fallback: condition.is_some_and(drains_with_host)
+                    && health(condition, former.unwrap_or(name), checked).is_ready()
+                    && fallback::is_supported(view),
             });
         }
     }

@@ -128,7 +128,7 @@ impl EgressGate {
         &self,
         (address, endpoint): (Address, EndpointId),
         name: &str,
-        Answer { addresses, aliases }: &Answer,
+        Answer { addresses, aliases, mail_hosts }: &Answer,
     ) -> bool {
         // The source address may have changed its owner while the query was upstream.
         let client = self.client(address);
@@ -146,6 +146,7 @@ impl EgressGate {
             // Record first, so that a policy that arrives from now on finds the answer.
             self.lookups.add_answer(own.source, name, addresses, limit);
             self.lookups.add_aliases(own.source, name, aliases);
+            self.lookups.add_mail_hosts(own.source, mail_hosts);
         }
         for own in client.attachments.iter().filter(|own| !own.admitting.is_empty()) {
             let admitted = time::timeout_at(deadline, self.admit_to(own, name, addresses)).await;
@@ -200,6 +201,13 @@ impl Gate for EgressGate {
         answer: &'a Answer,
     ) -> GateFuture<'a, bool> {
         Box::pin(self.admit_answer((client, endpoint), name, answer))
+    }
+
+    fn is_mail_host(&self, client: Address, name: &str) -> bool {
+        self.client(client)
+            .attachments
+            .iter()
+            .any(|own| self.lookups.is_mail_host(own.source.endpoint, name))
     }
 
     fn observe(&self, address: Address, Observed { name, record_type, is_refused }: Observed<'_>) {

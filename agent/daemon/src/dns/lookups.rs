@@ -94,6 +94,9 @@ pub(crate) struct History {
     refused: BTreeMap<String, Refusals>,
     #[serde(default)]
     resolved: BTreeMap<String, QueryCount>,
+    /// The hosts in MX and SPF answers, each with the number of its latest answer.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    mail_hosts: BTreeMap<String, u64>,
     /// The Unix time at which the endpoint was found to be gone.
     left: Option<u64>,
 }
@@ -189,6 +192,21 @@ impl Lookups {
         }
     }
 
+    pub(super) fn add_mail_hosts(&self, source: Source, hosts: &[String]) {
+        for host in hosts.iter().take(MAX_ALIASES) {
+            let mut state = self.state();
+            let History { mail_hosts, latest, .. } = state.history(source);
+            let is_new = mail_hosts.remove(host).is_none();
+            make_room(mail_hosts, MAX_RESOLVED, |number| *number);
+            mail_hosts.insert(host.clone(), *latest);
+            state.is_unsaved |= is_new;
+        }
+    }
+
+    pub(super) fn is_mail_host(&self, endpoint: EndpointId, name: &str) -> bool {
+        self.state().by_endpoint.get(&endpoint).is_some_and(|own| own.mail_hosts.contains_key(name))
+    }
+
     /// Returns the queried name that has led `endpoint` to the CNAME target `name`.
     pub(super) fn origin(&self, endpoint: EndpointId, name: &str) -> Option<String> {
         Some(self.state().by_endpoint.get(&endpoint)?.aliases.get(name)?.0.clone())
@@ -258,11 +276,13 @@ impl Lookups {
         let is_recent = |time: u64| time.abs_diff(now) < RETENTION;
         let mut exited = Vec::new();
         for (endpoint, own) in by_endpoint.iter_mut() {
-            let History { refused, resolved, left, size, aliases, .. } = Arc::make_mut(own);
+            let History { refused, resolved, left, size, aliases, mail_hosts, .. } =
+                Arc::make_mut(own);
             let before = refused.len();
             refused.retain(|_, refusals| is_recent(refusals.queries.last));
             *is_unsaved |= refused.len() < before;
             if !exists(*endpoint) {
+                mail_hosts.clear();
                 let records = 1 + *size + aliases.len() + refused.len() + resolved.len();
                 exited.push((*left.get_or_insert(now), *endpoint, records));
             }
@@ -308,7 +328,17 @@ impl State {
     fn history(&mut self, source: Source) -> &mut History {
         Arc::make_mut(self.by_endpoint.entry(source.endpoint).or_insert_with(|| {
             let (answers, size, latest, aliases, refused, resolved, left) = Default::default();
-            Arc::new(History { source, answers, size, latest, aliases, refused, resolved, left })
+            Arc::new(History {
+                mail_hosts: BTreeMap::new(),
+                source,
+                answers,
+                size,
+                latest,
+                aliases,
+                refused,
+                resolved,
+                left,
+            })
         }))
     }
 }

@@ -56,6 +56,10 @@ fn target_ports(cluster: &Cluster, local: &LocalEndpoint) -> BTreeSet<u16> {
     for service in services {
         let forwarded = service.definition().into_iter().flat_map(|definition| &definition.ports);
         ports.extend(forwarded.map(|port| port.target.get()));
+        // A VIP without a list of ports forwards all of them.
+        if !service.vips.is_empty() && service.definition().is_some_and(|it| it.ports.is_empty()) {
+            ports.extend(labels::scraped_ports(&endpoint.labels).unwrap_or_default());
+        }
         let published = service.published().chain(service.spare_ports());
         ports.extend(published.flat_map(|port| port.targets().numbers()));
     }

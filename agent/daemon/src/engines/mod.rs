@@ -18,6 +18,7 @@ pub mod podman;
 mod attachment;
 pub(crate) mod exit;
 pub(crate) mod inspected;
+pub(crate) mod program;
 
 mod port_mapping;
 mod retry;

@@ -60,6 +60,45 @@ pub(crate) async fn accepted(
     namespace.run_async(list).await.map_err(io::Error::other::<NamespaceError>)?
 }
 
+/// A container's sockets, as far as other containers are concerned.
+pub(crate) struct Sockets {
+    pub(crate) listening: BTreeSet<(Protocol, u16)>,
+    /// The destination of each established outbound TCP connection, before any translation.
+    pub(crate) outbound: Vec<SocketAddr>,
+}
+
+/// Reads the sockets on `ips` in `namespace`.
+///
+/// # Errors
+///
+/// Fails if the namespace cannot be entered or its tables cannot be read.
+pub(crate) async fn sockets(namespace: &Namespace, ips: BTreeSet<IpAddr>) -> io::Result<Sockets> {
+    let read = move || {
+        let is_own =
+            |it: &SocketAddr| it.ip().is_unspecified() || ips.contains(&it.ip().to_canonical());
+        let mut ports = BTreeSet::new();
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            ports.extend(
+                listening(protocol)?.into_iter().filter(is_own).map(|it| (protocol, it.port())),
+            );
+        }
+        let is_outbound = |it: &Socket| {
+            it.state == ESTABLISHED
+                && is_own(&it.local)
+                && !ports.contains(&(Protocol::Tcp, it.local.port()))
+        };
+        let tables = read_tables(TCP)?;
+        let outbound = tables
+            .lines()
+            .filter_map(Socket::parse)
+            .filter(is_outbound)
+            .map(|it| canonical(it.remote))
+            .collect();
+        Ok(Sockets { listening: ports, outbound })
+    };
+    namespace.run_async(move || Ok(read())).await.map_err(io::Error::other::<NamespaceError>)?
+}
+
 // `/proc/net` shows the namespace of the main thread.
 const TCP: &str = "/proc/thread-self/net/tcp";
 const UDP: &str = "/proc/thread-self/net/udp";

@@ -14,6 +14,7 @@ mod used_names;
 mod journal;
 mod holders;
 mod suggest;
+pub(crate) mod servers;
 mod verdicts;
 
 use std::{sync::Arc, time::Duration};
@@ -30,10 +31,11 @@ use weft_desired::Flows;
 use weft_model::{Label, Network};
 use weft_storage::off_worker;
 
-pub(super) use self::suggest::related;
+pub(super) use self::suggest::{Hints, named, related};
 use self::verdicts::judge;
 pub(crate) use self::{
     recorder::Recorder,
+    suggest::audits,
     used_names::name_refusals,
     verdicts::{broken, selector},
 };
@@ -90,6 +92,7 @@ pub(super) fn suggestion(
     cluster: &Cluster,
     requested: &[&Network],
     report: &Observations,
+    hints: &Hints,
 ) -> Result<Suggestion, Refusal> {
     for network in requested.iter().copied().chain(related(cluster, requested)) {
         if let Some((name, _)) = cluster.policies(network.id).find(|(_, it)| !it.is_readable()) {
@@ -101,7 +104,7 @@ pub(super) fn suggestion(
             return Err(Refusal::conflict("network", why));
         }
     }
-    Ok(used_names::added_to(suggest::suggest(cluster, requested, report), cluster, report))
+    Ok(used_names::added_to(suggest::suggest(cluster, requested, report, hints), cluster, report))
 }
 
 pub(super) async fn judged(snapshot: Arc<Snapshot>, mut report: Observations) -> Observations {
@@ -153,7 +156,8 @@ mod tests {
         ] {
             let Snapshot { cluster, .. } = fixture::snapshot(&["web"], &[("policy", policy)]);
             let networks = Vec::from_iter(cluster.networks().map(AsRef::as_ref));
-            let result = suggestion(&cluster, &networks, &Observations::default());
+            let result =
+                suggestion(&cluster, &networks, &Observations::default(), &Default::default());
             assert_eq!(result.is_ok(), is_readable, "{result:?}");
         }
     }

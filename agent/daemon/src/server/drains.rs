@@ -1,5 +1,7 @@
 //! The routes for draining, on this node or on the one that `?node=` names.
 
+mod replicas;
+
 use std::collections::BTreeSet;
 
 use axum::extract::State;
@@ -43,7 +45,7 @@ async fn draining(
     Params(node): Params<NodeParam>,
 ) -> Answer<Vec<DrainDetails>> {
     Ok(Json(match node.peer(&api)? {
-        None => api.drains.list_with(Some(&api.report.plane)).await?,
+        None => replicas::exclude(&api, api.drains.list_with(Some(&api.report.plane)).await?).await,
         Some(peer) => forward(&api, peer, PeerDrain::List).await?,
     }))
 }
@@ -54,7 +56,10 @@ async fn drain(
     Body(request): Body<Drain>,
 ) -> Answer<Vec<DrainDetails>> {
     Ok(Json(match (node.peer(&api)?, request) {
-        (None, request) => api.drains.begin_with(&request, Some(&api.report.plane)).await?,
+        (None, request) => {
+            replicas::exclude(&api, api.drains.begin_with(&request, Some(&api.report.plane)).await?)
+                .await
+        }
         (Some(peer), Drain { target, network, to_stop: false }) => {
             forward(&api, peer, PeerDrain::Begin { target, network }).await?
         }

@@ -1,16 +1,26 @@
 //! The API routes behind `weft flows` and `weft policy suggest`.
 
+use std::collections::BTreeMap;
+
 use axum::extract::{Path, State};
 use schemars::JsonSchema;
 use serde::Deserialize;
 use weft_api::types::{Observations, Suggestion};
+use weft_control::{cluster::lookup, request::Request};
+use weft_model::Label;
 
 use super::{Answer, Api, Json, Params, routes::routes};
-use crate::observe::flows::FlowQuery;
+use crate::observe::flows::{
+    self, FlowQuery,
+    servers::{self, ServerQuery, Servers},
+};
 
 routes! { Api;
     "/v1/flows": get flows;
     "/v1/flows/local": get local_flows;
+    "/v1/flows/servers": get local_servers;
+    "/v1/networks/{network}/audits": get audits;
+    "/v1/networks/{network}/audits/{policy}": delete note_ended;
     "/v1/networks/{network}/suggestion": get suggestion;
 }
 
@@ -21,6 +31,8 @@ struct SuggestionParams {
     since: Option<u64>,
     /// The application's other networks, separated by commas.
     with: Option<String>,
+    /// Clusters, separated by semicolons. Each is a list of services, separated by commas.
+    cluster: Option<String>,
 }
 
 async fn flows(State(api): State<Api>, Params(query): Params<FlowQuery>) -> Answer<Observations> {
@@ -38,9 +50,32 @@ async fn local_flows(
 async fn suggestion(
     State(api): State<Api>,
     Path(network): Path<String>,
-    Params(SuggestionParams { since, with }): Params<SuggestionParams>,
+    Params(SuggestionParams { since, with, cluster }): Params<SuggestionParams>,
 ) -> Answer<Suggestion> {
     let others = with.iter().flat_map(|names| names.split(','));
     let networks = Vec::from_iter([network.as_str()].into_iter().chain(others));
-    Ok(Json(api.diagnosis.suggestion(&networks, since).await?))
+    let clusters = Vec::from_iter(cluster.iter().flat_map(|all| all.split(';')));
+    Ok(Json(api.diagnosis.suggestion(&networks, since, &clusters, api.docker.as_ref()).await?))
+}
+
+async fn local_servers(
+    State(api): State<Api>,
+    Params(query): Params<ServerQuery>,
+) -> Json<Servers> {
+    Json(servers::read(&api.report.snapshot(), api.docker.as_ref(), query).await)
+}
+
+async fn audits(
+    State(api): State<Api>,
+    Path(network): Path<String>,
+) -> Answer<BTreeMap<Label, u64>> {
+    let cluster = &api.report.snapshot().cluster;
+    Ok(Json(flows::audits(cluster, lookup::network(cluster, &network)?.id)))
+}
+
+async fn note_ended(
+    State(api): State<Api>,
+    Path((network, name)): Path<(String, Label)>,
+) -> Answer<()> {
+    Ok(Json(api.control.send(Request::NoteEnded { network, name }).await.map(drop)?))
 }

@@ -54,6 +54,13 @@ impl<'a> View<'a> {
     /// attached network has the name. The engine's own networks count only if `with_engine` is set.
     pub(super) fn source(&self, key: &str, with_engine: bool) -> Option<Source<'a>> {
         let (distance, network) = self.closest(key, with_engine)?;
+        // Below the cluster domain, the last label is the network, as in a search domain.
+        if with_engine
+            && network.id.is_some()
+            && let Some(source) = self.project_source(network.names, key)
+        {
+            return Some(source);
+        }
         let mut selection = Selection {
             network: network.names,
             client: self.project,
@@ -114,6 +121,29 @@ impl<'a> View<'a> {
             None if is_left_to_engine() => Source::Engine,
             _ => Source::Entries(selection),
         })
+    }
+
+    /// Reads `<name>.<network>` as `<name>.<project>` if a project with the network's name has that name.
+    fn project_source(&self, network: &'a NetworkNames, key: &str) -> Option<Source<'a>> {
+        let project = network.name().as_str();
+        let name = short_name(below(key, project).filter(|_| network.has_projects())?)?;
+        // The VIP of such a service leads to no other project.
+        if network
+            .spanned(&name)
+            .is_some_and(|all| all.iter().all(|it| it.as_deref() == Some(project)))
+        {
+            return None;
+        }
+        let own = Selection {
+            network,
+            client: Some(project),
+            distance: Distance::SameProject,
+            is_spanning: false,
+        };
+        if own.entries(key).next().is_some() {
+            return Some(Source::Entries(own));
+        }
+        self.directory.owned.has(project, &name).then_some(Source::Hidden)
     }
 
     /// Returns whether another project is starting a container with one of the client's names. The

@@ -103,7 +103,17 @@ impl PolicyRule {
         self.egress().iter().any(|it| matches!(it, Egress::Domains(_)))
     }
 
+    /// Returns whether the rule allows lookups without egress.
     pub fn is_lookup(&self) -> bool {
+        self.action == PolicyAction::Allow && self.has_lookups()
+    }
+
+    /// Returns whether the rule marks the refusal of some names as intended. It matches no connection.
+    pub fn is_dismissal(&self) -> bool {
+        self.action == PolicyAction::Deny && self.has_lookups()
+    }
+
+    fn has_lookups(&self) -> bool {
         self.egress().iter().any(|it| matches!(it, Egress::Lookups(_)))
     }
 
@@ -119,7 +129,7 @@ impl PolicyRule {
     /// family. Any other deny policy is *explicit*.
     pub fn is_default_deny(&self) -> bool {
         self.action == PolicyAction::Deny
-            && !(self.audit || self.is_widened)
+            && !(self.audit || self.is_widened || self.is_dismissal())
             && self.ports == PolicyPorts::All
             && self.selectors().all(Selector::is_any)
             && self.ranges().iter().all(|range| range.net().prefix_len() == 0)
@@ -127,7 +137,8 @@ impl PolicyRule {
 
     /// Returns whether adding the rule can make DNS refuse the names that no policy lists.
     pub fn may_start_refusal(&self) -> bool {
-        self.has_domains() || self.action == PolicyAction::Deny && self.is_egress() && !self.audit
+        self.has_domains()
+            || self.action == PolicyAction::Deny && !self.ranges().is_empty() && !self.audit
     }
 
     /// Returns whether removing the rule can start that refusal. The end of learning only restores an
@@ -149,6 +160,14 @@ impl PolicyRule {
 
     /// Returns whether the rule allows DNS queries for `name`, with or without egress.
     pub fn resolves(&self, name: &str) -> bool {
+        self.action == PolicyAction::Allow && self.lists(name)
+    }
+
+    pub fn dismisses(&self, name: &str) -> bool {
+        self.is_dismissal() && self.lists(name)
+    }
+
+    fn lists(&self, name: &str) -> bool {
         self.egress().iter().any(|egress| match egress {
             Egress::Domains(domains) => domains.iter().any(|it| it.matches(name)),
             Egress::Lookups(names) => names.iter().any(|it| it.matches(name)),

@@ -11,6 +11,8 @@ const ENGINE: &str = "weft_engine_";
 const STOPPING: &str = "weft_stopping_";
 /// Present while the container is paused.
 const PAUSED: &str = "weft_paused_";
+/// Present while the endpoint drains only because its host does.
+const HOST_DRAIN: &str = "weft_host_drain_";
 
 /// Returns the entry for a container whose engine reports it as starting, or as unhealthy for the
 /// reason `failure`.
@@ -40,6 +42,14 @@ pub fn paused_entry() -> (Label, CheckResult) {
 
 pub fn is_paused_key(name: &Label) -> bool {
     name.as_str() == PAUSED
+}
+
+pub fn host_drain_entry() -> (Label, CheckResult) {
+    (key(HOST_DRAIN), CheckResult::Healthy)
+}
+
+pub fn drains_with_host(condition: &Condition) -> bool {
+    condition.draining && condition.verdicts.contains_key(&key(HOST_DRAIN))
 }
 
 fn key(name: &str) -> Label {

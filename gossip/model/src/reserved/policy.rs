@@ -13,6 +13,8 @@
 //!
 //! So are the source's host as a destination, and the expiry of a learning policy.
 //!
+//! A deny policy with such names dismisses their refusal. In every release, it denies no address.
+//!
 //! An allow policy with many ports has its ranges in a label, and only their first ports in `ports`.
 //! Older releases allow at most those. No label can make a deny policy match more, so a deny policy
 //! lists every port.
@@ -62,7 +64,8 @@ impl Policy {
     /// policy keeps its readable parts. A deny policy matches every value of an unreadable part.
     pub fn rule(&self) -> PolicyRule {
         match self.action {
-            PolicyAction::Allow => self.allow_rule(),
+            PolicyAction::Allow => self.readable_rule(),
+            PolicyAction::Deny if self.is_dismissal() => self.readable_rule(),
             PolicyAction::Deny => self.deny_rule(),
         }
     }
@@ -72,7 +75,7 @@ impl Policy {
         Self::from(self.rule()) == *self
     }
 
-    fn allow_rule(&self) -> PolicyRule {
+    fn readable_rule(&self) -> PolicyRule {
         let has = |key| self.to.labels.contains_key(key);
         let DecodedPolicy { plain, port_ranges, domains, lookups, to_host, learn_until } =
             self.clone().decode();
@@ -95,7 +98,11 @@ impl Policy {
         PolicyRule { action, audit, from, target, ports, is_widened: false }
     }
 
-    /// No release gives a deny policy a reserved label besides those that deserialisation removes.
+    fn is_dismissal(&self) -> bool {
+        self.to_cidr.is_empty() && self.to.labels.keys().eq([RESOLVE])
+    }
+
+    /// No release gives another deny policy a reserved label besides those that deserialisation removes.
     fn deny_rule(&self) -> PolicyRule {
         let Self { action, mut from, mut to, ports, to_cidr, audit } = self.clone();
         let is_unreadable = |it: &Selector| it.labels.keys().any(|key| is_reserved_label(key));

@@ -48,6 +48,7 @@ impl<'a> NameRules<'a> {
             let ranges = policy.ranges().iter().map(|range| range.net());
             match (policy.action, selected) {
                 (_, Match::No) => {}
+                _ if policy.is_dismissal() => {}
                 (PolicyAction::Allow, Match::Unknown) => rules.has_domains |= policy.has_domains(),
                 (PolicyAction::Allow, Match::Yes) => {
                     rules.has_domains |= policy.has_domains();

@@ -55,9 +55,15 @@ pub(super) fn state_if_reachable(
     name: &Label,
     checked: bool,
 ) -> BackendState {
-    let result = condition.and_then(|condition| condition.verdicts.get(name));
-    match result {
-        _ if condition.is_some_and(|condition| condition.draining) => BackendState::Draining,
+    if condition.is_some_and(|condition| condition.draining) {
+        return BackendState::Draining;
+    }
+    health(condition, name, checked)
+}
+
+/// Returns the state that a backend has without any drain.
+pub(super) fn health(condition: Option<&Condition>, name: &Label, checked: bool) -> BackendState {
+    match condition.and_then(|condition| condition.verdicts.get(name)) {
         _ if !checked => BackendState::Ready,
         None => BackendState::Starting,
         Some(CheckResult::Healthy | CheckResult::Warming(_)) => BackendState::Ready,

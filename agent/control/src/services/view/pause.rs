@@ -28,13 +28,10 @@ impl<'a> ServiceView<'a> {
         backend: &Backend<'_>,
         is_usable: impl Fn(&Backend<'a>) -> bool,
     ) -> bool {
-        let is_replica = |other: &Backend<'_>| {
-            self.definition().is_some() || other.endpoint.project() == backend.endpoint.project()
-        };
         self.is_paused(backend)
-            && self
-                .backends()
-                .any(|it| self.replaces_paused(&it) && is_replica(&it) && is_usable(&it))
+            && self.backends().any(|it| {
+                self.replaces_paused(&it) && self.are_replicas(backend, &it) && is_usable(&it)
+            })
     }
 
     /// Returns whether `backend` is ready, and not paused beside a ready replica.

@@ -42,7 +42,7 @@ use weft_host::{
     config::Config,
     socket::{self, SocketError},
 };
-use weft_model::{Chain, Endpoint, NetworkId};
+use weft_model::{Chain, Endpoint, EndpointId, NetworkId};
 
 pub use self::registry::RegistryError;
 #[doc(hidden)]
@@ -59,7 +59,7 @@ use self::{
 use crate::{
     control::{Control, Snapshots},
     dns::Listeners,
-    engines::{exit::Account, inspected::Inventory},
+    engines::{exit::Account, inspected::Inventory, program::Program},
     health::EngineContainers,
 };
 
@@ -129,6 +129,12 @@ impl Handle {
             ClientError::Unreachable { .. } => NoAccount::Stopped,
             error => NoAccount::Failed(Chain(&error).to_string()),
         })
+    }
+
+    /// Returns the program of the container that has `endpoint`, if Docker responds.
+    pub(crate) async fn program(&self, endpoint: EndpointId) -> Option<Program> {
+        let id = self.driver.outputs.containers.borrow().get(&endpoint)?.id.clone();
+        self.client.get(&api::ApiRequest::Container(id)).await.ok()
     }
 
     /// Sets a container's restart policy to `no`. Succeeds if the container does not exist.

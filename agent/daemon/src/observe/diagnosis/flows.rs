@@ -1,7 +1,7 @@
 //! Collects the flows of all hosts, for `weft flows`, `weft policy suggest` and the service map.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -13,15 +13,17 @@ use weft_control::{
     cluster::lookup,
     refusal::{Refusal, RefusalKind},
 };
-use weft_model::{Label, NodeId, command};
+use weft_model::{CollectTree as _, Label, NetworkId, NodeId, command};
 use weft_storage::off_worker;
 
 use super::Diagnosis;
+use crate::engines::docker;
 use crate::observe::{
     flows::{
-        self, FlowFilter, FlowQuery, gap, is_recorded, judged,
+        self, FlowFilter, FlowQuery, Hints, gap, is_recorded, judged,
         peers::{has_journal, known_gap, peers, without_journal},
         recorded,
+        servers::{self, ServerQuery, Servers},
     },
     label,
 };
@@ -74,6 +76,8 @@ impl Diagnosis {
         &self,
         names: &[&str],
         since: Option<u64>,
+        clusters: &[&str],
+        docker: Option<&docker::Handle>,
     ) -> Result<Suggestion, Refusal> {
         let (cluster, mut networks) = (Arc::clone(&self.report.snapshot().cluster), Vec::new());
         for name in names {
@@ -92,6 +96,12 @@ impl Diagnosis {
             }
         }
         let requested = Vec::from_iter(networks.iter().map(AsRef::as_ref));
+        let named = clusters.iter().map(|text| flows::named(&cluster, &requested, text));
+        let mut hints = Hints { named: named.collect::<Result<_, _>>()?, ..Hints::default() };
+        let mut unread = BTreeSet::new();
+        for network in &requested {
+            unread.extend(self.add_servers(network.id, docker, &mut hints.servers).await);
+        }
         let (mut report, mut periods) = (Observations::default(), BTreeMap::new());
         for network in requested.iter().copied().chain(flows::related(&cluster, &requested)) {
             let all = FlowQuery::all_of(network.id.to_string());
@@ -103,9 +113,15 @@ impl Diagnosis {
         report.gaps.dedup();
         let suggest = move || {
             let requested = Vec::from_iter(networks.iter().map(AsRef::as_ref));
-            flows::suggestion(&cluster, &requested, &report)
+            flows::suggestion(&cluster, &requested, &report, &hints)
         };
         let mut suggestion = off_worker(suggest).await?;
+        suggestion.warnings.extend(unread.iter().map(|node| {
+            format!(
+                "cannot recognise the members of clusters on {node}, whose agent is unreachable or \
+                 older than 0.5.0; name them with --cluster"
+            )
+        }));
         // A network that records nothing carries none of the observed egress, so it lacks no time.
         let longest = periods.values().copied().max().unwrap_or_default();
         let period = |network: &Label| periods.get(network).copied().unwrap_or(longest);
@@ -114,6 +130,52 @@ impl Diagnosis {
             other.observed_seconds = period(&other.network);
         }
         Ok(suggestion)
+    }
+
+    /// Adds the containers of `network` to `all`. Returns the nodes that have not reported theirs.
+    async fn add_servers(
+        &self,
+        network: NetworkId,
+        docker: Option<&docker::Handle>,
+        all: &mut Servers,
+    ) -> Vec<String> {
+        let (snapshot, mut unread) = (self.report.snapshot(), Vec::new());
+        let in_projects =
+            snapshot.cluster.endpoints(network).filter(|it| it.endpoint.project().is_some());
+        let nodes: BTreeSet<_> = in_projects.map(|placed| placed.node).collect_tree();
+        let reads = Vec::from_iter(
+            nodes
+                .iter()
+                .map(|node| self.servers(*node, docker, ServerQuery { network, endpoint: None })),
+        );
+        for (node, read) in nodes.iter().zip(futures::future::join_all(reads).await) {
+            let Some(mut read) = read else {
+                unread.push(snapshot.cluster.node_name(*node));
+                continue;
+            };
+            let own = snapshot.cluster.endpoints(network).filter(|placed| placed.node == *node);
+            all.extend(own.filter_map(|placed| read.remove_entry(&placed.endpoint.id)));
+        }
+        unread
+    }
+
+    /// Returns the selected containers of `node`, if it responds.
+    pub(crate) async fn servers(
+        &self,
+        node: NodeId,
+        docker: Option<&docker::Handle>,
+        query: ServerQuery,
+    ) -> Option<Servers> {
+        let snapshot = self.report.snapshot();
+        if node == snapshot.me {
+            return Some(servers::read(&snapshot, docker, query).await);
+        }
+        if !snapshot.cluster.agent(node).is_running() {
+            return None;
+        }
+        let mut path = format!("/v1/flows/servers?network={}", query.network);
+        path.extend(query.endpoint.map(|id| format!("&endpoint={id}")));
+        tokio::time::timeout(PEER_TIMEOUT, self.read(&snapshot, node, &path)).await.ok()?.ok()
     }
 
     async fn observations_of(

@@ -25,7 +25,7 @@ use super::{
     holders::{Holders, Millis},
     journal::{Journal, Key},
     suggest::looks_generated,
-    verdicts::{policy_port, ruling, selector, service},
+    verdicts::{exact, policy_port, ruling, selector, service},
 };
 use crate::findings::{Found, found};
 
@@ -176,6 +176,7 @@ impl Judge<'_> {
             .unzip();
         let (policy, network, ports) = (policies.first()?, &self.network.name, list(&ports));
 
+        let [from, to] = [source, destination].map(|it| exact(self.cluster, self.network, it));
         Some(found(
             FindingId::PolicyDenied,
             format!("{source} to {destination} in network {network}"),
@@ -188,15 +189,15 @@ impl Judge<'_> {
                 command!(
                     "weft policy allow {} --from {} --to {} --port {}",
                     network,
-                    source,
-                    destination,
+                    from,
+                    to,
                     ports
                 ),
                 command!(
                     "weft policy deny {} --from {} --to {} --port {}",
                     network,
-                    source,
-                    destination,
+                    from,
+                    to,
                     ports
                 )
             ),
@@ -223,12 +224,13 @@ impl Judge<'_> {
             .unzip();
         let (policy, network, ports) = (policies.first()?, &self.network.name, list(&ports));
 
+        let from = exact(self.cluster, self.network, source);
         let allow = format!(
             "`{}`",
             command!(
                 "weft policy allow {} --from {} --to-cidr {} --port {}",
                 network,
-                source,
+                from,
                 ip,
                 ports
             )
@@ -252,7 +254,7 @@ impl Judge<'_> {
                 command!(
                     "weft policy deny {} --from {} --to-cidr {} --port {}",
                     network,
-                    source,
+                    from,
                     ip,
                     ports
                 )

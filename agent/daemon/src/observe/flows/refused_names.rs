@@ -11,7 +11,7 @@ use weft_model::{CollectTree as _, Domain, Network, command};
 
 use super::{
     holders::{Holders, Millis},
-    verdicts::selector,
+    verdicts::{exact, selector},
 };
 use crate::{
     dns::lookups::RefusedName,
@@ -37,8 +37,12 @@ pub(super) fn findings(
         }
         // A client appends its search domains to a name, and tries those too.
         let rules = NameRules::of(cluster, network, Some(from));
+        let is_dismissed = cluster.rules(network.id).any(|(_, it)| {
+            it.dismisses(name) && it.from.matches(cluster.identity(from)).is_certain()
+        });
         let mut stems = name.match_indices('.').skip(1).map(|(at, _)| &name[..at]);
-        if !stems.any(|stem| all.contains(&(*source, stem)) || rules.allowing(stem).is_some())
+        if !is_dismissed
+            && !stems.any(|stem| all.contains(&(*source, stem)) || rules.allowing(stem).is_some())
             && refusing_name(cluster, network, from, name).is_some()
             && let Some(selector) = selector(cluster, from)
         {
@@ -46,6 +50,7 @@ pub(super) fn findings(
         }
     }
     let finding = |(source, names): (String, BTreeSet<String>)| {
+        let from = exact(cluster, network, &source);
         let (network, names) = (&network.name, Vec::from_iter(names));
 
         found(
@@ -56,14 +61,11 @@ pub(super) fn findings(
                 first_names(&names)
             ),
             format!(
-                "to allow connections, run `{}`; to allow only the lookup, run `{}`",
-                command!(
-                    "weft policy allow {} --from {} --to-domain {}",
-                    network,
-                    source,
-                    names[0]
-                ),
-                command!("weft policy allow {} --from {} --resolve {}", network, source, names[0])
+                "to allow connections, run `{}`; to allow only the lookup, run `{}`; if the \
+                 refusal is intended, dismiss this with `{}`",
+                command!("weft policy allow {} --from {} --to-domain {}", network, from, names[0]),
+                command!("weft policy allow {} --from {} --resolve {}", network, from, names[0]),
+                command!("weft policy deny {} --from {} --resolve {}", network, from, names[0])
             ),
         )
     };
@@ -95,6 +97,7 @@ mod tests {
         let policies = [
             ("allow-1", json!({"action": "allow", "to_domain": ["api.example"]})),
             ("allow-2", json!({"action": "allow", "resolve": ["ldap.example"]})),
+            ("deny-2", json!({"action": "deny", "resolve": ["*.ads.example"]})),
             ("deny-1", json!({"action": "deny", "to_cidr": ["0.0.0.0/0"]})),
         ];
         let (snapshot, app) = (snapshot(&["shop-app-1"], &policies), network(1, "app"));
@@ -107,6 +110,7 @@ mod tests {
             ("api.example.corp.test", 1000),
             ("ldap.example", 1000),
             ("old.example", 1000 - HOLD - 1),
+            ("beacon.ads.example", 1000),
             ("db", 1000),
             ("7.2.0.192.in-addr.arpa", 1000),
             ("`reboot`.example", 1000),

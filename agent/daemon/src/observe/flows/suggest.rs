@@ -1,24 +1,38 @@
 //! Derives the policies of an application's networks from their observed flows. Performs no I/O.
 //!
 //! The result admits nothing that the current policies deny, except for flows that have passed a
-//! default deny by right. A flow that no safe policy can admit is omitted, with the reason.
+//! default deny by right, and for named clusters. A flow that no safe policy can admit is omitted,
+//! with the reason.
 
 #[cfg(test)]
 mod tests;
+mod mail;
+mod roles;
+mod clusters;
 mod draft;
 mod narrowing;
 mod ports;
 mod siblings;
 mod site;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use weft_api::types::{Observations, Suggestion};
-use weft_control::cluster::Cluster;
-use weft_model::{Label, Network, Policy};
+use weft_control::{capabilities, cluster::Cluster};
+use weft_model::{Capability, CollectTree as _, Label, Network, NetworkId, Policy, Selector};
 
+pub(in crate::observe) use self::roles::named;
 pub(super) use self::site::looks_generated;
 use self::{draft::Draft, siblings::Siblings, site::Site};
+use super::servers::Servers;
+
+/// The knowledge about clusters that the flows do not provide.
+#[derive(Default)]
+pub(in crate::observe) struct Hints {
+    pub(in crate::observe) servers: Servers,
+    /// The clusters that the operator has named.
+    pub(in crate::observe) named: Vec<clusters::Members>,
+}
 
 /// Returns the policies that admit the flows in the judged `report`, and deny all others on the
 /// `requested` networks. The report must also cover the [`related`] networks.
@@ -26,6 +40,7 @@ pub(super) fn suggest(
     cluster: &Cluster,
     requested: &[&Network],
     report: &Observations,
+    hints: &Hints,
 ) -> Suggestion {
     let (owner, siblings) = (owner(requested), Siblings::of(cluster, requested));
     let flows = narrowing::flows(cluster, report);
@@ -33,9 +48,22 @@ pub(super) fn suggest(
         let is_whole = requested.iter().any(|it| it.id == network.id);
         let site = Site::new(cluster, network, &report.exited, &owner, is_whole);
         let draft = Draft::of(&site, &siblings, &flows);
-        let temporary =
-            site.existing.iter().filter(|(_, it)| is_whole && (it.audit || it.is_learning()));
-        Suggestion {
+        // One that selects other containers belongs to another lock-down.
+        let is_source = |name: &Label| {
+            cluster
+                .rules(network.id)
+                .any(|(own, it)| own == name && it.selectors().all(Selector::is_any))
+                || report.flows.iter().any(|it| {
+                    [&it.flow.policy, &it.current_policy]
+                        .into_iter()
+                        .flatten()
+                        .any(|own| own == name)
+                })
+        };
+        let mut audits = audits(cluster, network.id);
+        let is_alone = audits.len() == 1;
+        audits.retain(|name, _| is_whole && (is_alone || is_source(name)));
+        let mut section = Suggestion {
             network: network.name.clone(),
             owner: owner.clone(),
             observed_seconds: report.observed_seconds.unwrap_or_default(),
@@ -43,16 +71,38 @@ pub(super) fn suggest(
             policies: draft.policies(),
             generated_names: draft.generated_names(),
             other_gateway: if is_whole { site.with_other_gateway() } else { Vec::new() },
-            audits: temporary.map(|(name, _)| (*name).clone()).collect(),
+            audits: audits.keys().cloned().collect(),
+            revisions: capabilities::require(cluster, [Capability::ExactSelectors])
+                .ok()
+                .map(|()| audits),
+            clusters: Vec::new(),
+            proposed: draft.proposed,
             ranges: draft.ranges,
             warnings: draft.warnings,
             omitted: draft.omitted,
             other_networks: Vec::new(),
+        };
+        if is_whole {
+            roles::widen(
+                &site,
+                &mut section,
+                clusters::find(&site, &flows, &hints.servers),
+                &hints.named,
+            );
+            mail::propose(&site, &mut section, report);
         }
+        section
     };
     let others = requested[1..].iter().copied().chain(related(cluster, requested)).map(section);
     let other_networks = others.filter(|it| !it.policies.is_empty()).collect();
     Suggestion { other_networks, ..section(requested[0]) }
+}
+
+/// Returns the revision of each audit and learning policy of `network`.
+pub(crate) fn audits(cluster: &Cluster, network: NetworkId) -> BTreeMap<Label, u64> {
+    let is_temporary = |policy: &Policy| policy.audit || policy.rule().is_learning();
+    let all = cluster.policy_records(network).filter(|it| it.defined().is_some_and(is_temporary));
+    all.map(|record| (record.name.clone(), record.revision)).collect_tree()
 }
 
 /// Returns the other networks that the suggestion has policies for: those that give its containers

@@ -5,13 +5,14 @@ use std::{collections::BTreeMap, net::IpAddr, num::NonZeroU16};
 use nix::libc;
 use weft_api::types::{Flow, FlowEnd, FlowEndKind, FlowVerdict, Observations, ObservedFlow};
 use weft_control::{
+    capabilities,
     cluster::Cluster,
     projection::{NameRules, Target, decide, decide_named, own_addresses, refusing_name},
 };
 use weft_host::container::labels::{DNS_LABEL, ENGINE_DNS_LABEL, stable_selector};
 use weft_model::{
-    CollectTree as _, DeclaredServices as _, Endpoint, EndpointId, Label, Network, Node, Policy,
-    PolicyPort, Selector,
+    Capability, CollectTree as _, DeclaredServices as _, Endpoint, EndpointId, Label, NO_PROJECT,
+    Network, Node, Policy, PolicyPort, Selector, project_labels,
 };
 use weft_vxlan::{NetworkPolicy, Verdict};
 
@@ -178,6 +179,22 @@ pub(super) fn ruling(
 /// Returns the selector that also matches the container's other replicas and its replacements.
 pub(crate) fn selector(cluster: &Cluster, endpoint: &Endpoint) -> Option<Selector> {
     stable_selector(&endpoint.name, service(cluster, endpoint).as_ref(), &endpoint.labels)
+}
+
+/// Narrows the text of a [`selector`] for a command. A bare name would also match that name in every
+/// project. Returns a placeholder if it does, and an older node lacks the means to prevent that.
+pub(super) fn exact(cluster: &Cluster, network: &Network, text: &str) -> String {
+    let Some(mut bare) =
+        text.parse::<Selector>().ok().filter(|it| project_labels(&it.labels).is_empty())
+    else {
+        return text.to_owned();
+    };
+    if capabilities::require(cluster, [Capability::ExactSelectors]).is_ok() {
+        bare.labels.insert(NO_PROJECT.0.into(), NO_PROJECT.1.into());
+    }
+    let mut others = cluster.endpoints(network.id).filter(|it| it.endpoint.project().is_some());
+    let is_shared = others.any(|it| bare.matches(cluster.identity(it.endpoint)).is_certain());
+    if is_shared { "LABEL=OF_THIS_CONTAINER_ONLY".into() } else { bare.to_string() }
 }
 
 /// Describes the end of a flow at `address`, whose holder was `endpoint`.

@@ -30,6 +30,7 @@ pub(super) struct Draft<'a> {
     added: Vec<SuggestedPolicy>,
     pub(super) omitted: Vec<OmittedFlows>,
     pub(super) ranges: Vec<SuggestedPolicy>,
+    pub(super) proposed: Vec<SuggestedPolicy>,
     pub(super) warnings: Vec<String>,
 }
 
@@ -42,13 +43,18 @@ struct Allowed<'a> {
 
 impl<'a> Draft<'a> {
     pub(super) fn of(site: &'a Site<'a>, siblings: &Siblings, flows: &'a [ObservedFlow]) -> Self {
-        let (admitted, allowed, added, omitted, ranges, warnings) = Default::default();
-        let mut draft = Self { site, admitted, allowed, added, omitted, ranges, warnings };
+        let (admitted, allowed, added, omitted, ranges, proposed, warnings) = Default::default();
+        let mut draft =
+            Self { site, admitted, allowed, added, omitted, ranges, proposed, warnings };
         draft.align_egress(siblings);
         let sources = by_source(site, siblings, flows);
         let mut needs: BTreeMap<Pair, Group<'a>> = BTreeMap::new();
         for (from, flows) in &sources {
             for flow in flows {
+                if let Some(policy) = site.admitting_domain(flow) {
+                    draft.admitted.entry(policy).or_default().push(flow);
+                    continue;
+                }
                 for to in site.destinations(flow) {
                     needs.entry((from.clone(), to)).or_default().push(flow);
                 }
@@ -197,6 +203,7 @@ impl<'a> Draft<'a> {
         }
         if let Some((policy, flows)) = policy.ok().zip(outcomes.remove(&None)) {
             let (flows, excess) = self.propose_ranges(&pair, &policy, flows);
+            let flows = self.propose_host_address(&pair, &policy, flows);
             let reason = format!(
                 "more than {} ports were used, as in a range or a port scan",
                 Policy::MAX_PORTS
@@ -208,13 +215,10 @@ impl<'a> Draft<'a> {
                     .map(|name| format!("Narrows {name}, which you may now be able to remove.")),
             );
             if matches!(pair.1, Side::Address(_)) {
-                notes.insert(if flows.iter().all(|flow| self.site.is_to_own_host(flow)) {
-                    "Delete this if the container uses host.docker.internal, and not the address."
-                        .to_owned()
-                } else {
+                notes.insert(
                     "No domain stands for these addresses. Check that they do not change."
-                        .to_owned()
-                });
+                        .to_owned(),
+                );
             }
             if !flows.is_empty() {
                 self.allowed.insert(pair.clone(), Allowed { policy, flows, notes });
@@ -234,6 +238,28 @@ impl<'a> Draft<'a> {
                 evidence: evidence(&flows)?,
             })
         }));
+    }
+
+    /// Only proposes the address of the `flows` that a new `to-host` policy admits. Returns the others.
+    fn propose_host_address(
+        &mut self,
+        (from, to): &Pair,
+        policy: &PolicyRule,
+        flows: Group<'a>,
+    ) -> Group<'a> {
+        let (Side::Address(_), Some(host)) = (to, self.allowed.get(&(from.clone(), Side::Host)))
+        else {
+            return flows;
+        };
+        let (own, others): (Group<'a>, _) =
+            flows.into_iter().partition(|it| host.flows.contains(it));
+        if !own.is_empty() {
+            let policy =
+                PolicyRule { ports: PolicyPorts::new(ports_of(&own), []), ..policy.clone() };
+            let note = "Needed only if the container uses this address itself, and may move to another host.";
+            self.proposed.push(SuggestedPolicy { notes: vec![note.into()], ..policy.into() });
+        }
+        others
     }
 
     /// Proposes the ranges that the ports of `flows` seem to come from. Returns the flows that fit in

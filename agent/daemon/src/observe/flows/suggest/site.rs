@@ -10,11 +10,11 @@ use weft_api::types::{FlowEnd, FlowEndKind, FlowVerdict, ObservedFlow};
 use weft_control::{
     HOST_SANDBOX, capabilities,
     cluster::Cluster,
-    projection::{all_policies, host_addresses},
+    projection::{all_policies, host_addresses, own_addresses},
 };
 use weft_model::{
     Capability, CollectTree as _, Domain, Egress, Endpoint, Label, Network, PolicyAction,
-    PolicyPort, PolicyRule, PolicyTarget, Selector, is_admissible,
+    PolicyPort, PolicyPorts, PolicyRule, PolicyTarget, Selector, is_admissible,
 };
 
 use crate::{
@@ -92,9 +92,11 @@ impl<'a> Site<'a> {
         [own].into_iter().chain(self.is_to_own_host(flow).then_some(Side::Host)).collect_tree()
     }
 
-    /// Returns whether `flow` goes to the address that `host.docker.internal` had for its source.
+    /// Returns whether `flow` goes to its source's host, as for `host.docker.internal` or `host-gateway`.
     pub(super) fn is_to_own_host(&self, flow: &ObservedFlow) -> bool {
-        let is_own = |host: &weft_model::Node| host.address.ip() == flow.flow.destination.address;
+        let is_own = |host: &weft_model::Node| {
+            own_addresses(host).any(|own| own == flow.flow.destination.address)
+        };
         flow.domain.is_none() && recorder_of(self.cluster, &flow.flow).is_some_and(is_own)
     }
 
@@ -173,7 +175,7 @@ impl<'a> Site<'a> {
     ) -> Option<String> {
         let overlaps = |deny: &PolicyRule| match policy.to() {
             Some(to) => deny.to().is_some_and(|denied| self.shares(to, denied)),
-            None if policy.is_to_host() => self.host_ips().any(|ip| deny.covers_address(ip)),
+            None if policy.is_to_host() => self.hosts.iter().any(|ip| deny.covers_address(*ip)),
             None => flows.iter().any(|it| deny.covers_address(it.flow.destination.address)),
         };
         let may_lift = flows.iter().any(|flow| self.has_passed_by_right(flow));
@@ -203,6 +205,26 @@ impl<'a> Site<'a> {
         }
     }
 
+    /// Returns whether the `allow` policy between containers would admit a connection that is denied now.
+    pub(super) fn would_override(&self, allow: &PolicyRule, may_lift_default: bool) -> bool {
+        self.denies(&allow.from).any(|(_, deny)| {
+            let mut ports = allow.ports.merged().into_iter().flat_map(|range| range.ports());
+            !(may_lift_default && deny.is_default_deny())
+                && allow.to().zip(deny.to()).is_some_and(|(to, denied)| self.shares(to, denied))
+                && (allow.ports == PolicyPorts::All
+                    || ports.any(|port| deny.ports.covers(Some(port))))
+        })
+    }
+
+    /// Returns the domain policy that admitted `flow`, if a crash of the agent has lost the name.
+    pub(super) fn admitting_domain(&self, flow: &'a ObservedFlow) -> Option<&'a Label> {
+        let name = allowing(flow).filter(|_| flow.domain.is_none())?;
+        let mut policies = self.cluster.rules(flow.flow.network_id);
+        (flow.flow.destination.kind == FlowEndKind::External
+            && policies.any(|(own, it)| own == name && it.has_domains()))
+        .then_some(name)
+    }
+
     /// Iterates over the enforced deny policies that may select a container of `from`.
     pub(super) fn denies(
         &self,
@@ -210,7 +232,10 @@ impl<'a> Site<'a> {
     ) -> impl Iterator<Item = (&'a Label, &'a PolicyRule)> {
         let all = self.existing.iter().map(|(name, policy)| (*name, *policy));
         all.filter(move |(_, it)| {
-            it.action == PolicyAction::Deny && !it.audit && self.shares(from, &it.from)
+            it.action == PolicyAction::Deny
+                && !it.audit
+                && !it.is_dismissal()
+                && self.shares(from, &it.from)
         })
     }
 

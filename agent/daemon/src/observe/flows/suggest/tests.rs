@@ -125,7 +125,8 @@ fn names_that_change_with_each_run_are_reported() {
     let mut report = observed(&snapshot, &["3 2 80", "4 2 80", "4 2 81"]);
     report.flows[2].source_selector =
         Some("run,com.hashicorp.nomad.job_id=shop/periodic-17".into());
-    let suggestion = suggest(&snapshot.cluster, &[&network(1, "app")], &report);
+    let suggestion =
+        suggest(&snapshot.cluster, &[&network(1, "app")], &report, &Default::default());
     assert_eq!(suggestion.generated_names, ["quirky_turing".parse::<Label>().unwrap()]);
     assert!(matches!(&suggestion.omitted[..], [one] if one.reason.contains("Nomad")));
 }
@@ -233,7 +234,12 @@ fn port_range_is_only_proposed() {
 #[test]
 fn egress_stays_open_if_another_network_does_not_observe_it() {
     let world = World { hosts: vec![1], has_route_in_back: true, policies: vec![(1, audit())] };
-    let suggestion = suggest(&world.cluster(), &[&network(1, "front")], &Observations::default());
+    let suggestion = suggest(
+        &world.cluster(),
+        &[&network(1, "front")],
+        &Observations::default(),
+        &Default::default(),
+    );
     assert_eq!(lines(&suggestion)[0], "allow api 0.0.0.0/0,::/0");
     assert!(
         suggestion.warnings[0].contains("network back") && suggestion.other_networks.is_empty()
@@ -262,7 +268,7 @@ proptest! {
         let mut report = Observations { flows: flows.collect(), ..Observations::default() };
         judge(&cluster, &mut report);
         let requested = [&front, &back];
-        let suggestion = suggest(&cluster, &requested[..1 + usize::from(names_both)], &report);
+        let suggestion = suggest(&cluster, &requested[..1 + usize::from(names_both)], &report, &Default::default());
 
         let mut after = World { hosts: later_hosts, has_route_in_back: routes[1], ..before };
         for section in suggestion.other_networks.iter().chain([&suggestion]) {
@@ -414,11 +420,16 @@ fn dry_run_lists_flows_of_exited_containers() {
 
 fn suggested(policies: &[(&str, Value)], flows: &[&str]) -> Suggestion {
     let snapshot = snapshot(&CONTAINERS, policies);
-    suggest(&snapshot.cluster, &[&network(1, "app")], &observed(&snapshot, flows))
+    suggest(
+        &snapshot.cluster,
+        &[&network(1, "app")],
+        &observed(&snapshot, flows),
+        &Default::default(),
+    )
 }
 
 /// Builds a report of flows in the form `FROM TO PORT|icmp [DOMAIN|denied|learnt]`.
-fn observed(Snapshot { cluster, .. }: &Snapshot, flows: &[&str]) -> Observations {
+pub(super) fn observed(Snapshot { cluster, .. }: &Snapshot, flows: &[&str]) -> Observations {
     let app = network(1, "app");
     let side = |text| {
         let mut endpoints = cluster.endpoints(app.id).map(|placed| placed.endpoint);
@@ -452,7 +463,7 @@ fn observed(Snapshot { cluster, .. }: &Snapshot, flows: &[&str]) -> Observations
 }
 
 /// Returns the values of each policy's keys.
-fn lines(suggestion: &Suggestion) -> Vec<String> {
+pub(super) fn lines(suggestion: &Suggestion) -> Vec<String> {
     let line = |suggested: &SuggestedPolicy| {
         let values = of_policy(&suggested.policy.clone().into())
             .0

@@ -1,0 +1,106 @@
+//! Reads the facts about running containers that their flows do not show.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    time::Duration,
+};
+
+use futures::{StreamExt as _, stream};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+use tokio::time::{self, Instant};
+use weft_control::{Snapshot, state::LocalEndpoint};
+use weft_host::{container::labels::engine_of, sandbox::Locate as _};
+use weft_model::{CollectTree as _, EndpointId, NetworkId, PolicyPort};
+
+use crate::{
+    engines::{docker, podman::labels::inspect_field, program::Program},
+    health::connections,
+};
+
+const CONCURRENCY: usize = 8;
+/// The time after which the engines' responses are left out.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(4);
+/// The maximum number of ports and of destinations in the report of one container.
+const MAX_ITEMS: usize = 256;
+
+/// A running container of a project.
+#[derive(Clone, Debug, Default, Deserialize, JsonSchema, Serialize)]
+#[serde(default)]
+pub(crate) struct Server {
+    /// The name of its image, if its engine has reported one.
+    pub(crate) image: Option<String>,
+    /// A digest of its command line, too short to reveal a secret in it.
+    pub(crate) command: Option<u16>,
+    /// The ports on which other containers can reach it.
+    pub(crate) ports: BTreeSet<PolicyPort>,
+    /// The number of its TCP connections to each address in the network. A VIP appears as itself.
+    pub(crate) outbound: BTreeMap<SocketAddr, usize>,
+}
+
+pub(crate) type Servers = BTreeMap<EndpointId, Server>;
+
+#[derive(Clone, Copy, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct ServerQuery {
+    pub(crate) network: NetworkId,
+    /// Selects one container, and omits its image and command.
+    pub(crate) endpoint: Option<EndpointId>,
+}
+
+/// Reads this host's containers. Omits those that have exited.
+pub(crate) async fn read(
+    snapshot: &Snapshot,
+    docker: Option<&docker::Handle>,
+    query: ServerQuery,
+) -> Servers {
+    let deadline = Instant::now() + ENGINE_TIMEOUT;
+    let mut reads = Vec::new();
+    for local in snapshot.state.endpoints.of(query.network) {
+        if local.endpoint.project().is_none()
+            || query.endpoint.is_some_and(|id| id != local.endpoint.id)
+        {
+            continue;
+        }
+        reads.push(async move {
+            let mut server = sockets(snapshot, local).await?;
+            if query.endpoint.is_none()
+                && !server.ports.is_empty()
+                && Instant::now() < deadline
+                && let Ok(Some(program)) = time::timeout_at(deadline, program(docker, local)).await
+            {
+                let [first, second, ..] = query.network.digest(program.command().as_bytes());
+                (server.image, server.command) =
+                    (Some(program.image().into()), Some(u16::from_be_bytes([first, second])));
+            }
+            Some((local.endpoint.id, server))
+        });
+    }
+    let all: Vec<_> = stream::iter(reads).buffer_unordered(CONCURRENCY).collect().await;
+    all.into_iter().flatten().collect_tree()
+}
+
+async fn sockets(snapshot: &Snapshot, local: &LocalEndpoint) -> Option<Server> {
+    let network = snapshot.cluster.network(local.endpoint.network)?;
+    let namespace = local.sandbox.open_if(&local.endpoint.sandbox).ok()??;
+    let found = connections::sockets(&namespace, local.endpoint.ips().collect_tree()).await.ok()?;
+    let port =
+        |(protocol, port): (_, u16)| Some(PolicyPort { protocol, port: port.try_into().ok()? });
+    let mut outbound = BTreeMap::new();
+    for to in found.outbound.into_iter().filter(|to| network.pool_of(to.ip()).is_some()) {
+        *outbound.entry(to).or_default() += 1;
+    }
+    Some(Server {
+        ports: found.listening.into_iter().filter_map(port).take(MAX_ITEMS).collect_tree(),
+        outbound: outbound.into_iter().take(MAX_ITEMS).collect_tree(),
+        ..Server::default()
+    })
+}
+
+async fn program(docker: Option<&docker::Handle>, local: &LocalEndpoint) -> Option<Program> {
+    match engine_of(&local.endpoint.labels) {
+        Some((_, container)) => inspect_field(container, "(.)").await.ok(),
+        None => docker?.program(local.endpoint.id).await,
+    }
+}

@@ -1,0 +1,250 @@
+//! Widens a suggestion for clusters, in which any member can take another's role.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use weft_api::types::{SuggestedCluster, SuggestedPolicy, Suggestion};
+use weft_control::{cluster::Cluster, refusal::Refusal};
+use weft_model::{CollectTree as _, Network, PolicyAction, PolicyPorts, PolicyRule, Selector};
+
+use super::{
+    clusters::{Group, Members},
+    site::{Side, Site},
+};
+use crate::observe::flows::verdicts::selector;
+
+/// Resolves the comma-separated services of a cluster that the operator has named.
+///
+/// # Errors
+///
+/// Fails unless each name stands for one running service, and all are in one project.
+pub(in crate::observe) fn named(
+    cluster: &Cluster,
+    networks: &[&Network],
+    text: &str,
+) -> Result<Members, Refusal> {
+    let invalid =
+        |why: String| Refusal::field("cluster", format!("invalid cluster {text:?}: {why}"));
+    let (mut members, mut projects) = (Members::new(), BTreeSet::new());
+    // A label belongs to the name before it.
+    for parts in Vec::from_iter(text.split(',')).chunk_by(|_, next| next.contains('=')) {
+        let name = parts.join(",");
+        let given: Selector = name.parse().map_err(|error| invalid(format!("{error}")))?;
+        let running = networks.iter().flat_map(|it| cluster.endpoints(it.id)).map(|it| it.endpoint);
+        let found =
+            Vec::from_iter(running.filter(|it| {
+                given.name.is_some() && given.matches(cluster.identity(it)).is_certain()
+            }));
+        if found.is_empty() {
+            return Err(invalid(format!(
+                "no running service is named {name}; list them with `weft service ls`"
+            )));
+        }
+        projects.extend(found.iter().map(|it| it.project()));
+        members.extend(found.iter().filter_map(|it| Some(selector(cluster, it)?.to_string())));
+    }
+    if projects.contains(&None) {
+        return Err(invalid(
+            "a member has no project; select such containers by label in your own policy".into(),
+        ));
+    }
+    if projects.len() > 1 {
+        return Err(invalid(
+            "its services are in several projects; write each as SERVICE.PROJECT".into(),
+        ));
+    }
+    Ok(members)
+}
+
+/// Adds the policies of the `found` and `named` clusters to the site's section.
+pub(super) fn widen(
+    site: &Site<'_>,
+    section: &mut Suggestion,
+    mut found: Vec<Group>,
+    named: &[Members],
+) {
+    let running = site
+        .cluster
+        .endpoints(site.network.id)
+        .filter_map(|it| selector(site.cluster, it.endpoint));
+    let running: Members = running.map(|it| it.to_string()).collect_tree();
+    for members in named.iter().rev().map(|it| it & &running).filter(|it| !it.is_empty()) {
+        found.retain(|group| !group.members.is_subset(&members));
+        let evidence = "it was named with --cluster".to_owned();
+        found.insert(0, Group { members, is_certain: true, lifts_default: true, evidence });
+    }
+    let observed = observed(section);
+    for group in &found {
+        let before = section.proposed.len();
+        let mut writer = Writer { site, section, group };
+        writer.connect_members();
+        writer.connect_clients(&observed, &found);
+        writer.warn(before);
+    }
+    // These come last, because the other clusters' policies cover many of them.
+    for group in found.iter().filter(|it| it.is_certain) {
+        Writer { site, section, group }.propose_destinations(&observed);
+    }
+    section.clusters.extend(found.into_iter().map(
+        |Group { members, is_certain, evidence, .. }| SuggestedCluster {
+            members: members.into_iter().collect(),
+            certain: is_certain,
+            evidence,
+        },
+    ));
+}
+
+/// Returns the allow policies for the flows of single services.
+fn observed(section: &Suggestion) -> Vec<PolicyRule> {
+    let used = section.policies.iter().filter(|it| it.evidence.is_some()).map(|it| &it.policy);
+    used.filter(|it| {
+        it.action == PolicyAction::Allow && it.from.name.is_some() && it.ports != PolicyPorts::All
+    })
+    .cloned()
+    .collect()
+}
+
+struct Writer<'a> {
+    site: &'a Site<'a>,
+    section: &'a mut Suggestion,
+    group: &'a Group,
+}
+
+impl Writer<'_> {
+    fn connect_members(&mut self) {
+        for (from, to) in self.pairs(&self.group.members) {
+            let ends = (from.to_string(), to.to_string());
+            let note = "The members of a cluster use other ports when their roles change.";
+            if self.add(PolicyRule::new(PolicyAction::Allow, from, to), note) {
+                self.section
+                    .omitted
+                    .retain(|it| (&it.source, &it.destination) != (&ends.0, &ends.1));
+            }
+        }
+    }
+
+    /// Gives each client its ports on all members. The members of another cluster count as one client.
+    fn connect_clients(&mut self, observed: &[PolicyRule], all: &[Group]) {
+        let mut clients: BTreeMap<Members, Vec<_>> = BTreeMap::new();
+        for policy in observed
+            .iter()
+            .filter(|it| !self.has(&it.from) && it.to().is_some_and(|to| self.has(to)))
+        {
+            let from = policy.from.to_string();
+            let own = all.iter().find(|it| it.is_certain && it.members.contains(&from));
+            clients
+                .entry(own.map_or_else(|| [from].into(), |it| it.members.clone()))
+                .or_default()
+                .extend(policy.ports.merged());
+        }
+        for (client, ranges) in clients {
+            let ports = PolicyPorts::new(Vec::new(), ranges);
+            for (from, to) in self.pairs(&client) {
+                let policy = PolicyRule {
+                    ports: ports.clone(),
+                    ..PolicyRule::new(PolicyAction::Allow, from, to)
+                };
+                self.add(policy, "A client of one member can need any other.");
+            }
+        }
+    }
+
+    /// Proposes the destinations of each member for the others, as for a leader's backups.
+    fn propose_destinations(&mut self, observed: &[PolicyRule]) {
+        for policy in observed {
+            if self.has(&policy.from) && !policy.to().is_some_and(|to| self.has(to)) {
+                for from in self.selectors(&self.group.members) {
+                    self.propose(
+                        PolicyRule { from, ..policy.clone() },
+                        "Another member has used this, and roles can change.",
+                    );
+                }
+            }
+        }
+    }
+
+    fn warn(&mut self, proposed_before: usize) {
+        let Group { members, is_certain, .. } = self.group;
+        if self.section.proposed.len() > proposed_before {
+            let members = Vec::from_iter(members.iter().map(String::as_str)).join(",");
+            self.section.warnings.push(if *is_certain {
+                format!(
+                    "a failover of the cluster {members} can need connections that are denied now; \
+                     enable their policies in the file"
+                )
+} else {
+                format!(
+                    "{members} may be a cluster, whose failover can need the policies in the file's \
+                     comments; to enable them, add --cluster {members}"
+                )
+});
+        }
+    }
+
+    /// Adds `policy` in place of the new ones that it covers, or else proposes it. Returns whether the
+    /// file allows it.
+    fn add(&mut self, policy: PolicyRule, note: &str) -> bool {
+        if self.is_allowed(&policy) {
+            return true;
+        }
+        if !self.group.is_certain || self.site.would_override(&policy, self.group.lifts_default) {
+            self.propose(policy, note);
+            return false;
+        }
+        let covered = self
+            .section
+            .policies
+            .extract_if(.., |it| it.existing.is_none() && covers(&policy, &it.policy));
+        let evidence = covered.filter_map(|it| it.evidence).last();
+        self.section.policies.push(SuggestedPolicy {
+            evidence,
+            notes: vec![note.into()],
+            ..policy.into()
+        });
+        true
+    }
+
+    fn propose(&mut self, policy: PolicyRule, note: &str) {
+        if !self.is_allowed(&policy) && self.section.proposed.iter().all(|it| it.policy != policy) {
+            self.section
+                .proposed
+                .push(SuggestedPolicy { notes: vec![note.into()], ..policy.into() });
+        }
+    }
+
+    fn is_allowed(&self, policy: &PolicyRule) -> bool {
+        let written = self.section.policies.iter().map(|it| &it.policy);
+        written.chain(self.site.existing.values().copied()).any(|other| covers(other, policy))
+    }
+
+    /// Pairs each of `sources` with each member.
+    fn pairs(&self, sources: &Members) -> Vec<(Selector, Selector)> {
+        let members = self.selectors(&self.group.members);
+        let pairs = |from: Selector| members.iter().map(move |to| (from.clone(), to.clone()));
+        self.selectors(sources).into_iter().flat_map(pairs).collect()
+    }
+
+    fn selectors(&self, members: &Members) -> Vec<Selector> {
+        members
+            .iter()
+            .filter_map(|it| self.site.selector(&Side::Containers(it.clone())).ok())
+            .collect()
+    }
+
+    fn has(&self, selector: &Selector) -> bool {
+        self.group.members.contains(&selector.to_string())
+    }
+}
+
+/// Returns whether two policies have the same ends, and `wide` has all ports of `narrow`.
+fn covers(wide: &PolicyRule, narrow: &PolicyRule) -> bool {
+    let has_ports = || {
+        narrow
+            .ports
+            .merged()
+            .into_iter()
+            .flat_map(|it| it.ports())
+            .all(|it| wide.ports.covers(Some(it)))
+    };
+    (wide.action, &wide.from, &wide.target) == (narrow.action, &narrow.from, &narrow.target)
+        && (wide.ports == PolicyPorts::All || narrow.ports != PolicyPorts::All && has_ports())
+}

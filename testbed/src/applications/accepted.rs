@@ -8,19 +8,10 @@ pub(super) struct Difference {
     affects: fn(&Model, Series) -> bool,
 }
 
-const ALL: [Difference; 2] = [
-    Difference {
-        text: ["One that a policy denies", "A lock-down allows only the traffic that it observed."],
-        affects: |model, series| model.is_locked_out(series.project),
-    },
-    Difference {
-        text: [
-            "One to a service that runs only on a drained host",
-            "A drain stops new connections.",
-        ],
-        affects: |model, series| series.path().into_iter().any(|part| model.is_drained(part)),
-    },
-];
+const ALL: [Difference; 1] = [Difference {
+    text: ["One that a policy denies", "A lock-down allows only the traffic that it observed."],
+    affects: |model, series| model.is_locked_out(series.project),
+}];
 
 /// Returns the reason why the requests of `series` may fail on weft alone.
 pub(super) fn reason(model: &Model, series: Series) -> Option<&'static str> {

@@ -151,8 +151,8 @@ fn causes(model: &Model, part: Part) -> impl Iterator<Item = &'static str> + use
         Some(Condition::CrashLooping) => &["exited", "restarting"],
         Some(Condition::Running | Condition::Stopped) | None => &[],
     };
-    let drained = model.is_drained(part).then_some("drained");
-    own.iter().copied().chain(drained).chain(model.is_locked_out(part.project).then_some("denie"))
+
+    own.iter().copied().chain(model.is_locked_out(part.project).then_some("denie"))
 }
 
 /// Returns the services that the `chosen` series need.
@@ -204,13 +204,11 @@ impl Excuses<'_> {
     fn may_be_down(&self, part: Part) -> bool {
         let is_ever =
             |condition| self.models.iter().any(|it| it.condition(part) == Some(condition));
-        let is_drained = self.models.iter().any(|model| model.is_drained(part));
+
         if is_ever(Condition::Dead) || is_ever(Condition::CrashLooping) {
             return true;
         }
-        if is_drained && part.service != Service::Worker {
-            return true;
-        }
+
         let step = self.step.filter(|step| self.models[0].is_interrupted(part, *step));
         match step {
             // The clients can miss a short outage.

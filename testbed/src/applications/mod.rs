@@ -14,6 +14,7 @@ mod judge;
 mod accepted;
 mod world;
 mod boot;
+mod store;
 mod lock_down;
 mod clients;
 mod site;
@@ -29,7 +30,7 @@ use crate::randomised::{self, Report, Run, Suite};
 ///
 /// If WEFT_PREVIOUS names the binary of the previous release, every fourth seed starts with it.
 /// Without seeds or files, also locks a project down, boots hosts that each have a proxy and a
-/// backend, and checks that each expected failure still occurs.
+/// backend, fails a replicated store over, and checks that each expected failure still occurs.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
     /// Number of events in each seed, without the first deployment and the repairs
@@ -44,7 +45,11 @@ pub(crate) struct Options {
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let reproducers = expected::ALL.iter().map(|failure| (failure.name, failure.reproducer()));
-    let fixed = reproducers.chain([("lock-down", lock_down::script()), ("boot", boot::script())]);
+    let fixed = reproducers.chain([
+        ("lock-down", lock_down::script()),
+        ("boot", boot::script()),
+        ("store", store::script()),
+    ]);
     randomised::run(&Applications(options), &options.runs, fixed.collect())
 }
 

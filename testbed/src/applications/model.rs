@@ -87,7 +87,11 @@ impl Model {
             Step::RunJob { project } => {
                 self.has(project) && self.repair().is_none() && self.observed.is_none()
             }
-            Step::DrainHost { host } => is_host(host) && next.drained.replace(host).is_none(),
+            Step::RunStore => self.previous.is_empty() && self.drained.is_none(),
+            // The previous release withdraws a service that runs only on a drained host.
+            Step::DrainHost { host } => {
+                is_host(host) && self.previous.is_empty() && next.drained.replace(host).is_none()
+            }
             Step::UndoDrain { host } => next.drained.take() == Some(host),
             Step::LockDown => {
                 let observed = self.replicas.keys().copied().collect();
@@ -152,11 +156,6 @@ impl Model {
         self.spread && matches!(part.service, Service::Web | Service::Page)
     }
 
-    /// Returns whether all replicas of `part` are on the drained host.
-    pub(super) fn is_drained(&self, part: Part) -> bool {
-        self.placement(part).iter().all(|&(host, count)| count == 0 || self.drained == Some(host))
-    }
-
     /// Returns whether a lock-down was made without the traffic of `project`.
     pub(super) fn is_locked_out(&self, project: Project) -> bool {
         self.observed.as_ref().is_some_and(|observed| !observed.contains(&project))
@@ -191,6 +190,7 @@ impl Model {
             Step::Drain { .. }
             | Step::Pause { .. }
             | Step::RunJob { .. }
+            | Step::RunStore
             | Step::DrainHost { .. }
             | Step::UndoDrain { .. }
             | Step::LockDown

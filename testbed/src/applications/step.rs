@@ -53,6 +53,8 @@ pub(super) enum Step {
     // Drains and removes one replica of `api`.
     Drain { project: Project },
     RunJob { project: Project },
+    // Takes a replicated store through its own events.
+    RunStore,
     RestartDocker { host: u8 },
     Reboot { host: u8 },
 

@@ -22,6 +22,7 @@ use super::{
     project::{HOSTS, Part, Project, Series},
     site::{NETWORK, Site, docker},
     step::{Setup, Step},
+    store,
 };
 use crate::randomised::{
     in_parallel,
@@ -131,8 +132,9 @@ impl World {
                 (Step::UndoDrain { host }, Side::Weft) => {
                     site.node(host).cli(&format!("drain h{host} --undo"))?;
                 }
+                (Step::RunStore, _) => store::run(&site)?,
                 (Step::LockDown, Side::Weft) => self.lock_down(after)?,
-                (Step::Unlock, Side::Weft) => self.remove_policies(|_| true)?,
+                (Step::Unlock, Side::Weft) => self.remove_policies()?,
                 (Step::CrashAgent { host }, Side::Weft) => site.node(host).crash_agent()?,
                 (Step::RestartAgent { host } | Step::UpgradeAgent { host }, Side::Weft) => {
                     if !after.previous.contains(&host) {
@@ -208,14 +210,14 @@ impl World {
         })?;
         fs::write(&file, suggestion)?;
         node.cli(&format!("apply -f {}", file.display()))?;
-        self.remove_policies(|policy| policy["audit"] == true)
+        Ok(())
     }
 
-    /// Removes the `chosen` policies, the denies first.
-    fn remove_policies(&self, chosen: impl Fn(&serde_json::Value) -> bool) -> Outcome {
+    /// Removes all policies, the denies first.
+    fn remove_policies(&self) -> Outcome {
         let node = &self.nodes[0];
         let listed = node.host.weft_json(&format!("policy ls {NETWORK}"))?;
-        let mut policies = Vec::from_iter(items(&listed).iter().filter(|it| chosen(it)));
+        let mut policies = Vec::from_iter(items(&listed));
         if policies.is_empty() {
             return Err(Failure::Refused(format!("no policy to remove in {listed}")));
         }
@@ -254,7 +256,7 @@ fn write_files(lab: &Path) -> anyhow::Result<PathBuf> {
     Ok(dir)
 }
 
-const FILES: [(&str, &str); 9] = [
+const FILES: [(&str, &str); 11] = [
     ("bridge.yaml", include_str!("files/bridge.yaml")),
     ("compose.yaml", include_str!("files/compose.yaml")),
     ("image.sh", include_str!("files/image.sh")),
@@ -263,6 +265,8 @@ const FILES: [(&str, &str); 9] = [
     ("postgres.sh", include_str!("files/postgres.sh")),
     ("prometheus.yml", include_str!("files/prometheus.yml")),
     ("start.sh", include_str!("files/start.sh")),
+    ("store.yaml", include_str!("files/store.yaml")),
+    ("store.sh", include_str!("files/store.sh")),
     ("weft.yaml", include_str!("files/weft.yaml")),
 ];
 /// Traefik mounts the directory of the second socket, which outlives a restart of the daemon.

@@ -74,7 +74,7 @@ fn compose_application_is_locked_down_from_its_flows() -> anyhow::Result<()> {
     }
     shop.deploy()?;
 
-    host.weft("policy deny appnet --audit")?.ok()?;
+    let audit = host.weft("policy deny appnet --audit")?.ok()?;
     for host in lab.hosts() {
         eventually(TIMEOUT, "the audit starts", || lists(host, "policy ls", "audit"))?;
     }
@@ -98,7 +98,9 @@ fn compose_application_is_locked_down_from_its_flows() -> anyhow::Result<()> {
     lists(host, "policy deny appnet --dry-run", "app.shop db.shop 5432/tcp denied")?;
     let preview = apply("--dry-run")?;
     ensure!(preview.contains("no flow that was observed"), "{preview}\n{text}");
+    ensure!(preview.contains(&format!("ends the audit {audit}")), "{preview}");
     apply("")?;
+    only_the_first_audit_has_ended(host, &audit, || apply(""))?;
     for host in lab.hosts() {
         eventually(TIMEOUT, "the policies arrive", || lists(host, "policy ls", "0.0.0.0/0,::/0"))?;
     }
@@ -131,6 +133,22 @@ fn compose_application_is_locked_down_from_its_flows() -> anyhow::Result<()> {
         dockers[0].sh(&app, "timeout 2 wget -qO- http://other.example.com/")
     })?;
     lab.finish();
+    Ok(())
+}
+
+fn only_the_first_audit_has_ended(
+    host: &Host,
+    audit: &str,
+    apply: impl Fn() -> anyhow::Result<String>,
+) -> anyhow::Result<()> {
+    let remove = || host.weft(&format!("policy rm appnet {audit}"))?.ok();
+    ensure!(lists(host, "policy ls", audit).is_err());
+    remove()?;
+    ensure!(host.weft("policy deny appnet --audit")?.ok()? == audit);
+    apply()?;
+    lists(host, "policy ls", audit)?;
+    remove()?;
+    ensure!(remove().is_err());
     Ok(())
 }
 

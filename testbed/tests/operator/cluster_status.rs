@@ -61,16 +61,20 @@ fn undeclared_service_is_down_without_its_only_host() -> anyhow::Result<()> {
     database.attach("app", "--service db")?;
 
     let ran = two.weft("drain h2 --timeout 60s")?;
-    ensure!(ran.code == 0 && ran.stderr.contains("service db of network app is left"), "{ran}");
+    ensure!(ran.code == 0 && ran.stderr.contains("so it keeps serving"), "{ran}");
     prints(one, &["1 alive, 1 drained", "Found 1 warning."])?;
     let client = one.container("client")?;
     client.attach("app", "")?;
+    client.reaches("db", TIMEOUT)?;
+    let ran = two.weft("drain shop-db-1 --timeout 60s")?;
+    ensure!(ran.code == 0 && ran.stderr.contains("service db of network app is left"), "{ran}");
     eventually(TIMEOUT, "a failed lookup makes the drain an outage", || {
         ensure!(client.resolve("db").is_err(), "db still resolves");
         one.finding("service-down", &["its host is drained", "weft drain h2 --undo"])
     })?;
     ensure!(one.weft("nodes")?.ok()?.contains(" drained "));
     two.weft("drain h2 --undo")?.ok()?;
+    two.weft("drain shop-db-1 --undo")?.ok()?;
     one.weft("status --all --wait 60s")?.ok()?;
 
     two.power_off()?;

@@ -15,7 +15,7 @@ use weft_testbed::{Block, Docker, Engine as _, IMAGE, Lab, Note, eventually};
 /// Time for which a failing command is retried, because a change may not have reached its host yet.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Limit for the README and the user pages, without the reference and the oldest upgrade steps.
-const MAX_WORDS: usize = 22_279;
+const MAX_WORDS: usize = 22_700;
 
 #[test]
 fn code_blocks_have_a_language() -> anyhow::Result<()> {
@@ -153,11 +153,13 @@ fn run(blocks: &[Block]) -> anyhow::Result<()> {
     let dir = lab.dir().join("work");
     fs::create_dir(&dir)?;
     fs::write(dir.join("health"), "ok\n")?;
-    let with_docker = blocks.iter().any(|block| block.text.contains("docker "));
-    let _dockers: Vec<Docker> = (1..=2)
-        .filter(|_| with_docker)
-        .map(|index| docker(&lab, index))
-        .collect::<Result<_, _>>()?;
+    let has = |text| blocks.iter().any(|block| block.text.contains(text));
+    let hosts = if has("h3# docker ") { 3 } else { 2 * u8::from(has("docker ")) };
+    let dockers: Vec<Docker> =
+        (1..=hosts).map(|index| docker(&lab, index)).collect::<Result<_, _>>()?;
+    for docker in dockers.iter().filter(|_| has("image: redis")) {
+        docker.script(REDIS_IMAGE)?.ok()?;
+    }
     for block in blocks {
         run_block(&lab, &dir, block).with_context(|| format!("{}", block.line))?;
     }
@@ -226,13 +228,24 @@ fn docker(lab: &Lab, index: u8) -> anyhow::Result<Docker> {
     docker.run_args(&["commit", "--change", server, "page", "nginx"])?;
     docker.run("rm page")?;
     docker.run(&format!("tag {IMAGE} alpine"))?;
-    // If several clients are installed, use the one that matches the daemon.
-    let client = Path::new("/usr/bin/docker");
-    if client.exists() {
-        std::os::unix::fs::symlink(client, docker.host().dir().join("bin/docker"))?;
-    }
+    let client = docker.host().dir().join("bin/docker");
+    docker
+        .host()
+        .sh(&format!("cat >{0} <<'END'\n{CLIENT}\nEND\nchmod +x {0}", client.display()))?;
     Ok(docker)
 }
+
+/// Runs the client that matches the daemon. Debian 12 has Compose only as a separate program.
+const CLIENT: &str = r#"#!/bin/sh
+[ "$1" = compose ] && shift && exec docker-compose "$@"
+PATH=/usr/bin:/usr/local/bin exec docker "$@""#;
+
+/// Builds the image `redis` from this machine's programs.
+const REDIS_IMAGE: &str = r"
+programs='/usr/bin/redis-server /usr/bin/redis-cli'
+docker create --name base --workdir /data --volume /data weft-test
+tar -ch $programs $(ldd $programs | grep -oE '/lib[^ ]+' | sort -u) | docker cp - base:/
+docker commit base redis && docker rm base";
 
 /// Returns the text of a page without its code blocks.
 fn prose(page: &Path) -> anyhow::Result<String> {

@@ -127,6 +127,54 @@ fn drain_blocks_only_new_connections() -> anyhow::Result<()> {
 }
 
 #[test]
+fn drained_host_serves_until_another_replica_can() -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    lab.create_network("app")?;
+    let (host, vip) = (lab.host(1), SocketAddr::new(declare(&lab, &Value::Null)?, PORT));
+    let replica = "--service web --label com.docker.compose.project=shop";
+    let (one, two) = (host.container("one")?, lab.host(2).container("two")?);
+    let address = one.attach("app", replica)?.ips().next().context("it has no address")?;
+    let _servers = [Lines::start(&one)?, Lines::start(&two)?];
+    let client = lab.host(2).container("client")?;
+    client.attach("app", "")?;
+    let reach = |from, to, name: &str| {
+        eventually(TIMEOUT, name, || {
+            let line = Line::open(from, to)?;
+            ensure!(line.name == name, "{}", line.name);
+            Ok(line)
+        })
+    };
+
+    let held = reach(&client, vip, "one")?;
+    host.weft("drain h1 --timeout 1s")?.refused(4, &["keeps serving web"])?;
+    lab.host(2).weft("drain h1 --ignore web")?.ok()?;
+    holds_for(Duration::from_secs(1), "it accepts connections", || {
+        Line::open(&client, vip).map(drop)
+    })?;
+    ensure!(api_call(host, "GET", "/v1/ready", "")?.status == 503);
+    drop(held);
+    two.attach("app", replica)?;
+    all_see(&lab, "one", "draining")?;
+    reach(&client, vip, "two")?;
+
+    // Of a replica's connections, only the one through the VIP holds the drain.
+    host.weft("drain h1 --undo")?.ok()?;
+    let (_direct, balanced) =
+        (reach(&two, (address, PORT).into(), "one")?, reach(&two, vip, "one")?);
+    eventually(TIMEOUT, "the drain waits for one connection", || {
+        let left = host.weft("drain h1 --timeout 1s")?;
+        ensure!(left.code == 4 && left.stdout.contains("1 connection is open"), "{left}");
+        Ok(())
+    })?;
+    drop(balanced);
+    let done = lab.host(2).weft("drain h1 --timeout 60s")?.ok()?;
+    ensure!(done.contains("not waiting for its replicas, from two"), "{done}");
+    host.weft("drain one --timeout 1s")?.refused(4, &["one on app"])?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
 fn rolling_replacement_fails_no_request() -> anyhow::Result<()> {
     let lab = Lab::cluster(3)?;
     lab.create_network("app --subnet 10.53.0.0/24")?;

@@ -11,6 +11,7 @@ mod labels;
 mod profiles;
 mod ranges;
 mod recipes;
+mod replica_names;
 mod soak;
 mod traefik;
 mod tutorial;

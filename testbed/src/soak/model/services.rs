@@ -12,6 +12,8 @@ pub(in crate::soak) struct Group<'a> {
     pub(in crate::soak) ready: Vec<&'a Container>,
     /// The number of backends that fail their check and are not drained.
     pub(super) sick: usize,
+    /// The backends that would be ready without their host's drain.
+    fallbacks: Vec<&'a Container>,
 }
 
 /// A service's claim to a host port.
@@ -75,6 +77,7 @@ impl Model {
                 prefer,
                 ready: Vec::new(),
                 sick: 0,
+                fallbacks: Vec::new(),
             });
             let is_checked = declared.is_some_and(|service| service.check)
                 || follows_labels && backend.spec.labels.check;
@@ -84,6 +87,15 @@ impl Model {
                 group.ready.push(backend);
             } else if !is_draining {
                 group.sick += 1;
+            } else if !(self.drained.contains(&backend.endpoint(network))
+                || is_checked && backend.sick)
+            {
+                group.fallbacks.push(backend);
+            }
+        }
+        if self.previous.iter().all(|host| !self.facts.contains_key(&Key::Node(*host))) {
+            for group in groups.values_mut().filter(|group| group.ready.is_empty()) {
+                group.ready.append(&mut group.fallbacks);
             }
         }
         groups.into_values().collect()

@@ -1,0 +1,42 @@
+//! The names that distinguish replicas and projects.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, ensure};
+use weft_testbed::{Lab, eventually};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+#[test]
+fn qualified_and_reverse_names_are_unambiguous() -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    lab.create_network("shop")?;
+    let start = |host, project: &str| {
+        let container = lab.host(host).container(&format!("{project}-db-1"))?;
+        let options = format!(
+            "--service db --label com.docker.compose.project={project} \
+                 --label com.docker.compose.service=db"
+        );
+        let ip = container.attach("shop", &options)?.ips().next().context("it has no address")?;
+        anyhow::Ok((container, ip))
+    };
+    let [(_one, first), (_two, second), (client, own)] =
+        [start(1, "shop")?, start(2, "shop")?, start(1, "blog")?];
+    for (name, ip) in [("shop-db-1-on-h1", first), ("shop-db-1-on-h2", second), ("blog-db-1", own)]
+    {
+        eventually(TIMEOUT, name, || {
+            let (found, reverse) =
+                (client.resolve(name)?, client.sh(&format!("getent hosts {ip}"))?);
+            ensure!(
+                found == [ip] && reverse.ends_with(&format!(" {name}.shop.weft.internal")),
+                "{found:?} {reverse}"
+            );
+            Ok(())
+        })?;
+    }
+    let found = client.resolve("db.shop")?;
+    ensure!(found.len() == 2 && !found.contains(&own), "{found:?}");
+    ensure!(client.resolve("db")? == [own]);
+    lab.finish();
+    Ok(())
+}

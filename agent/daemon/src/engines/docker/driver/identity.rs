@@ -46,6 +46,15 @@ pub(super) async fn identify(cx: &Context, req: &Join, network: NetworkId) -> Id
     };
     let name = stored.name.trim_start_matches('/').to_owned();
     let container = Some((stored.id.clone(), name.clone()));
+    // Only the events or a whole listing show the containers that share its network namespace.
+    if startup::examination(cx).await.stored.is_empty() && !cx.is_watching() {
+        return Identity {
+            description: partial(Some(&name), None),
+            container,
+            listed,
+            stored: None,
+        };
+    }
     match describe_stored(cx, req, network, &mut stored).await {
         Some(description) => Identity { description, container, listed, stored: Some(stored) },
         None => {
@@ -107,10 +116,6 @@ async fn describe_stored(
     let settings = networks.find(|it| it.network_id == req.network_id.as_str())?.clone();
     if names::lacks_service_alias(stored) && *cx.registry().inherits_labels.get(&stored.id)? {
         stored.config.labels.iter_mut().for_each(names::remove_compose_labels);
-    }
-    // Only the events or a whole listing show the containers that share its network namespace.
-    if startup::examination(cx).await.stored.is_empty() && !cx.is_watching() {
-        return None;
     }
     let members = cx.read(|state| state.containers.inventory.members_of(&stored.id));
     let own = Labels::from_iter(containers::servers_label(cx, stored).await);

@@ -209,6 +209,10 @@ impl Excuses<'_> {
             return true;
         }
 
+        // The requests wait, and would hang if the pause lasted.
+        if self.step == Some(Step::Pause { service: part }) {
+            return true;
+        }
         let step = self.step.filter(|step| self.models[0].is_interrupted(part, *step));
         match step {
             // The clients can miss a short outage.

@@ -246,7 +246,7 @@ fn answer(query: &[u8], last: u8) -> Option<Vec<u8>> {
 
 /// Returns the source, destination and ports of each allow policy in a file, sorted.
 fn allowed(file: &str) -> Vec<String> {
-    let policies = file.split("action = \"allow\"\n").skip(1).map(|rest| {
+    let policies = file.split("\naction = \"allow\"\n").skip(1).map(|rest| {
         let values = rest.lines().map_while(|line| Some(line.split_once(" = ")?.1));
         Vec::from_iter(values).join(" ").replace(['"', '[', ']'], "")
     });

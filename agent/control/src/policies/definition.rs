@@ -232,7 +232,11 @@ mod tests {
             (named(labelled("role"), 1), &app, "to_domain"),
             (named(egress(&[]), 1), &internal, "to_domain"),
             (named(egress(&[]), MAX_DOMAINS + 1), &app, "to_domain"),
-            (Policy::new(PolicyAction::Deny).with_lookups("*".parse()), &app, "resolve"),
+            (
+                Policy { audit: true, ..Policy::new(PolicyAction::Deny) }.with_lookups("*".parse()),
+                &app,
+                "resolve",
+            ),
             (named(egress(&[]), 1).with_lookups("*".parse()), &app, "resolve"),
             (egress(&["::/0"]).with_lookups("*".parse()), &app, "resolve"),
             (egress(&[]).with_lookups("*".parse()), &internal, "resolve"),

@@ -1,7 +1,6 @@
 # Redis with Sentinel. Each host runs the services with its number, and the last one runs the writer.
 x-service: &service
   image: empty
-  init: true
   entrypoint: [sh, /app/store.sh]
   volumes: ["/usr:/usr:ro", "${FILES}:/app:ro"]
 

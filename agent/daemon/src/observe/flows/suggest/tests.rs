@@ -273,7 +273,9 @@ proptest! {
         let mut after = World { hosts: later_hosts, has_route_in_back: routes[1], ..before };
         for section in suggestion.other_networks.iter().chain([&suggestion]) {
             let (n, network) = if section.network == front.name { (1, &front) } else { (2, &back) };
-            for SuggestedPolicy { policy, .. } in &section.policies {
+            // A client that has one host's address in its configuration needs the proposal.
+            let has_literal = calls.iter().any(|call| call.1 == SERVICES.len() + OUTSIDE.len() - 1);
+            for SuggestedPolicy { policy, .. } in section.policies.iter().chain(section.proposed.iter().filter(|_| has_literal)) {
                 after.policies.push((n, validate::policy(policy.clone().into(), network).unwrap()));
             }
         }

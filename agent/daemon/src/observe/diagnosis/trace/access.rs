@@ -3,8 +3,8 @@
 use std::net::IpAddr;
 
 use weft_control::projection::{
-    Ruling, Target, decide, decide_named, host_addresses, host_ports, published_ranges,
-    refusing_name,
+    Ruling, Target, decide, decide_named, host_addresses, host_ports, own_addresses,
+    published_ranges, refusing_name,
 };
 use weft_host::container::labels::readable;
 use weft_model::{
@@ -121,6 +121,18 @@ impl Trace<'_> {
     /// Checks a connection that leaves the container by its default route.
     pub(super) fn follow_outside(&mut self, ip: IpAddr, port: Option<PolicyPort>) {
         let Self { snapshot, local, .. } = *self;
+        if let Some((port, network)) =
+            port.and_then(|port| Some((port.port, self.ipv4_publisher(ip, port)?)))
+        {
+            return self.steps.failed(
+                "published",
+                format!(
+                    "port {port} refuses IPv6 clients, because network {} has no IPv6 subnet",
+                    network.name
+                ),
+                "connect over IPv4, or move the container to a network with IPv6",
+            );
+        }
         let own = snapshot.state.endpoints.by_id.values();
         for own in own.filter(|its| its.endpoint.sandbox == local.endpoint.sandbox) {
             let Some(network) = snapshot.cluster.network(own.endpoint.network) else { continue };
@@ -146,6 +158,25 @@ impl Trace<'_> {
         if let Some(port) = port {
             self.allow_from(ip, port);
         }
+    }
+
+    /// Returns the IPv4-only network that publishes `port`, if `ip` is an IPv6 address of a host.
+    fn ipv4_publisher(&self, ip: IpAddr, port: PolicyPort) -> Option<Network> {
+        let (snapshot, cluster) = (self.snapshot, &self.snapshot.cluster);
+        let has_ip = |node| ip.is_ipv6() && own_addresses(node).any(|own| own == ip);
+        let host = cluster.members().find(|it| it.node.as_ref().is_some_and(has_ip))?;
+        let publishes = |network: &Network| {
+            let mut own = snapshot.state.endpoints.of(network.id).flat_map(|it| &it.ports);
+            let mut shared = cluster.services(network.id).flat_map(|it| it.published());
+            host.id == snapshot.me
+                && own.any(|it| (it.protocol, it.host_port) == (port.protocol, port.port.get()))
+                || shared.any(|it| {
+                    it.protocol == port.protocol && it.ports().numbers().contains(&port.port.get())
+                })
+        };
+        let all = Vec::from_iter(cluster.networks().filter(|it| publishes(it)));
+        let lacks_ipv6 = all.iter().all(|it| it.pool(Family::V6).is_none());
+        all.first().filter(|_| lacks_ipv6).map(|it| Network::clone(it))
     }
 
     /// Applies the policies for the backends of a port that is published on one of `ips`. Returns

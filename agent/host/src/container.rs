@@ -1,5 +1,6 @@
 //! The names, labels and volumes of containers.
 
+pub mod docker_config;
 pub mod naming;
 pub mod volumes;
 pub mod labels;

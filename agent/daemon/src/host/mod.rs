@@ -11,5 +11,4 @@ pub mod restart;
 pub mod state_dir;
 pub mod underlay;
 mod site;
-pub(crate) mod docker_config;
 pub mod clock;

@@ -1,10 +1,9 @@
 //! Collects the private ranges that this host's site uses outside the main routing table.
 
 use ipnet::{IpNet, Ipv4Net};
+use weft_host::container::docker_config::DockerConfig;
 use weft_model::reserved::SiteRange;
 use weft_vxlan::{Namespace, NetlinkError, RoutedRanges};
-
-use super::docker_config::DockerConfig;
 
 /// Returns the ranges, encoded for the routes of the node's record.
 pub(super) fn ranges(host: &Namespace) -> Result<Vec<IpNet>, NetlinkError> {

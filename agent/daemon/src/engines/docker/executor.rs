@@ -7,6 +7,7 @@ use weft_control::{
     refusal::{Refusal, RefusalKind},
     request::Answer,
 };
+use weft_host::container::docker_config::DockerConfig;
 use weft_host::container::{bandwidth::Bandwidth, volumes::is_local_directory};
 use weft_model::{Chain, Family, NetworkId};
 use weft_storage::{FileError, off_worker};
@@ -18,10 +19,7 @@ use super::{
     files,
     registry::{RegistryFile, SandboxAttachment},
 };
-use crate::{
-    control::Control,
-    host::{docker_config::DockerConfig, netns_state::NetnsState},
-};
+use crate::{control::Control, host::netns_state::NetnsState};
 
 pub(super) struct Executor {
     pub(super) client: Client,

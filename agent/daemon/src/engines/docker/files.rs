@@ -5,8 +5,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use weft_host::container::docker_config::DockerConfig;
+
 use super::stored::{DaemonProcess, Selection, StoredContainer, owner_of};
-use crate::host::docker_config::DockerConfig;
 
 /// The maximum number of times that the network database is read for one sandbox.
 const MAX_READS: usize = 5;

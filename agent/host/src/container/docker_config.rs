@@ -14,16 +14,17 @@ use std::{
 use ipnet::IpNet;
 use nix::time::ClockId;
 use serde::Deserialize;
-use weft_host::container::labels::BINDING_OPTION;
+
+use super::labels::BINDING_OPTION;
 
 const PID_FILE: &str = "/var/run/docker.pid";
 const DEFAULT_CONFIG: &str = "/etc/docker/daemon.json";
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(crate) struct DockerConfig {
+pub struct DockerConfig {
     /// The default DNS servers of containers.
-    pub(crate) dns: Vec<String>,
+    pub dns: Vec<String>,
     #[serde(rename = "default-address-pools")]
     pools: Vec<Pool>,
     /// The default options of each network driver.
@@ -43,7 +44,7 @@ impl DockerConfig {
     /// # Errors
     ///
     /// Fails if the configuration file exists but is unreadable or invalid.
-    pub(crate) fn read() -> Result<Self, String> {
+    pub fn read() -> Result<Self, String> {
         // Both files are missing while Docker is stopped. The default configuration then applies.
         let pid = fs::read_to_string(PID_FILE).ok().and_then(|it| it.trim().parse::<u32>().ok());
         let command = pid.and_then(|pid| fs::read_to_string(format!("/proc/{pid}/cmdline")).ok());
@@ -55,7 +56,7 @@ impl DockerConfig {
     /// # Errors
     ///
     /// Also fails if the configuration file has changed since then.
-    pub(crate) fn as_started(pid: u32) -> Result<Self, String> {
+    pub fn as_started(pid: u32) -> Result<Self, String> {
         let process = PathBuf::from(format!("/proc/{pid}"));
         let command = fs::read_to_string(process.join("cmdline")).map_err(|it| it.to_string())?;
         let started = start_time(&process).ok_or("cannot read the daemon's start time")?;
@@ -73,12 +74,16 @@ impl DockerConfig {
     }
 
     /// Returns the default address for the published ports of bridge networks.
-    pub(crate) fn default_binding(&self) -> Result<Option<IpAddr>, String> {
+    ///
+    /// # Errors
+    ///
+    /// Fails if the setting is not an address.
+    pub fn default_binding(&self) -> Result<Option<IpAddr>, String> {
         let text = self.network_options.get("bridge").and_then(|it| it.get(BINDING_OPTION));
         text.map(|it| it.parse().map_err(|_| format!("invalid {BINDING_OPTION}={it}"))).transpose()
     }
 
-    pub(super) fn pools(&self) -> impl Iterator<Item = IpNet> {
+    pub fn pools(&self) -> impl Iterator<Item = IpNet> {
         self.pools.iter().map(|pool| pool.base)
     }
 

@@ -104,7 +104,7 @@ release-check: deps ## Run every slow test target that has not passed with the c
 
 test-engines-next: deps engine-deps current-programs lab-build ## Test with Docker 28, Podman 6, Nomad, and Debian 13's Docker and Podman (downloads 1.3 GB once)
 	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
-	$(CARGO) test --workspace --test docker -- --include-ignored --test-threads=1 boot:: calls:: compose::check differential:: daemons_default_binding releases::
+	$(CARGO) test --workspace --test docker -- --include-ignored --test-threads=1 boot:: calls:: compose::check spread:: differential:: daemons_default_binding releases::
 	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test cni nomad_clients -- --ignored --test-threads=1
 	testbed/engines-tree target/engines/trixie

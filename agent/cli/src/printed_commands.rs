@@ -180,7 +180,7 @@ impl Checker {
     }
 }
 
-const SAMPLES: usize = 9;
+const SAMPLES: usize = 10;
 
 /// Replaces `{}`, or a word in capitals such as `NODE`, with a value that only this word has.
 fn filled(word: &str, at: usize, sample: usize) -> String {
@@ -194,6 +194,7 @@ fn filled(word: &str, at: usize, sample: usize) -> String {
         "bridge".to_owned(),
         "status".to_owned(),
         format!("{at:032x}"),
+        format!("name=192.0.2.{at}"),
     ];
     let is_placeholder =
         word.len() > 1 && word.bytes().all(|it| it.is_ascii_uppercase() || it == b'_');

@@ -146,12 +146,12 @@ fn check_accepts_a_project_after_its_remedies() -> anyhow::Result<()> {
         let ids: Vec<_> = findings.iter().filter_map(|it| it["id"].as_str()).collect();
         anyhow::Ok(format!("{status} {}", ids.join(" ")))
     };
-    assert_eq!(check("", "", "")?, "5 stateful-dependency network-not-weft");
+    assert_eq!(check("", "", "")?, "5 stateful-dependency network-not-weft stateful-service");
     let placed = || check(EXTERNAL, "required: false", "profiles: [data]");
-    assert_eq!(placed()?, "5 network-missing");
+    assert_eq!(placed()?, "5 network-missing stateful-service");
     lab.host(1).weft("network create blog --docker")?.ok()?;
     eventually(TIMEOUT, "Docker has the network", || docker.run("network inspect blog"))?;
-    assert_eq!(placed()?, "0 ");
+    assert_eq!(placed()?, "0 stateful-service");
     docker.compose("photos", &dir, "up -d web")?;
     assert_eq!(docker.run("ps -a --format {{.Names}}")?, "photos-web-1");
     lab.finish();

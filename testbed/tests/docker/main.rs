@@ -19,4 +19,5 @@ mod plugin;
 mod ports;
 mod projects;
 mod releases;
+mod spread;
 mod swarm;

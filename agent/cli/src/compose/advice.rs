@@ -42,19 +42,17 @@ impl Level {
     }
 }
 
-/// Lists the first few of `items` for a message.
+/// Lists  `items` for a message.
 pub(super) fn some(items: &[impl AsRef<str>]) -> String {
     let items: Vec<&str> = items.iter().map(AsRef::as_ref).collect();
     match items.split_last() {
-        _ if items.len() > MAX_LISTED + 1 => {
-            format!("{} and {} more", items[..MAX_LISTED].join(", "), items.len() - MAX_LISTED)
-        }
         Some((last, first)) if !first.is_empty() => format!("{} and {last}", first.join(", ")),
         _ => items.concat(),
     }
 }
 
-const MAX_LISTED: usize = 4;
+/// The remedy for every problem that the written file fixes.
+pub(super) const WRITE: &str = "run this command with --write";
 
 /// Returns each result as `SEVERITY ID SERVICES`.
 #[cfg(test)]

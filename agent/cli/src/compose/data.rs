@@ -6,19 +6,20 @@ use std::{
 };
 
 use weft_host::container::{
-    labels::{REPLICATED, is_replicated},
+    labels::is_replicated,
     volumes::{is_shared_file_system, may_hold_data},
 };
 
 use super::{
-    advice::{Advice, Level, some},
+    advice::{Advice, Level, WRITE, some},
     project::{Mount, Project, Service},
 };
 
 /// Tests whether a path is a directory on this host's own storage.
 pub(super) type IsLocal<'a> = &'a dyn Fn(&Path) -> bool;
 
-/// The images that hold state even if the Compose file gives them no volume.
+/// The images that hold state even if the Compose file gives them no volume. The list only makes
+/// a note a problem: the written file runs every service once.
 const DATA_STORES: &str = "arangodb cassandra clickhouse cockroach couchdb dragonfly elasticsearch \
     etcd influxdb kafka keydb mariadb meilisearch memcached minio mongo mongodb mssql mysql neo4j \
     opensearch percona pgautoupgrade pgvecto pgvector postgis postgres postgresql qdrant rabbitmq \
@@ -32,6 +33,9 @@ const OF_HOST: &str = "/dev /etc/localtime /etc/ssl/certs /etc/timezone /lib /pr
     /tmp/.X11-unix /usr/lib /usr/share /var/lib/docker";
 
 pub(super) fn check(project: &Project, is_local: IsLocal<'_>) -> Vec<Advice> {
+    if project.is_spread() && project.services.values().all(Service::is_placed) {
+        return Vec::from_iter(engine_socket(project));
+    }
     let mut all = Vec::new();
     for (name, service) in project.services() {
         let state = stateful(project, name, service, is_local);
@@ -42,7 +46,7 @@ pub(super) fn check(project: &Project, is_local: IsLocal<'_>) -> Vec<Advice> {
 }
 
 /// Returns the data store that an image runs, such as `redis` for `redis/redis-stack-server:7`.
-fn data_store(image: &str) -> Option<&str> {
+pub(super) fn data_store(image: &str) -> Option<&str> {
     let is_in = |list: &str, word: &str| list.split(' ').any(|it| it == word);
     let mut parts = image.rsplit('/');
     let name = parts.next()?.split([':', '@']).next()?;
@@ -80,7 +84,7 @@ fn stateful(
         return None;
     }
     let state = match Vec::from_iter(local.iter().map(|mount| &mount.target)).as_slice() {
-        [] => format!("is a data store ({})", store?),
+        all if all.is_empty() || store.is_some() => format!("is a data store ({})", store?),
         [one] => format!("has a writable volume at {one}"),
         several => format!("has writable volumes at {}", some(several)),
     };
@@ -99,11 +103,7 @@ fn stateful(
         if dependents.is_empty() { "stateful-service" } else { "stateful-dependency" },
         &[name],
         format!("{name} {state}, so a replica on another host has separate data{failover}{cause}"),
-        format!(
-            "give {name} a profile that only one host enables{optional}, or start other services \
-             with `--no-deps`. If its replicas can have separate volumes, add the label \
-             {REPLICATED}=true"
-        ),
+        format!("{WRITE}, or give {name} a profile that only one host enables{optional}"),
     ))
 }
 
@@ -233,18 +233,14 @@ fn shared(project: &Project, is_local: IsLocal<'_>) -> Vec<Advice> {
             some(&names),
             some(&sources)
         );
-        let remedy = format!(
-            "give these services the same profile, or use TCP or network storage instead. If every \
-             host runs all of them with its own files, give each the label {REPLICATED}=true"
-        );
+        let remedy = format!("{WRITE}, or give these services the same profile");
         (!is_accepted).then(|| Level::Problem.advice("shared-volume", &names, problem, remedy))
     };
     groups.into_iter().filter_map(describe).collect()
 }
 
 fn engine_socket(project: &Project) -> Option<Advice> {
-    let is_engine = |mount: &Mount| mount.source.ends_with("/run/docker.sock");
-    let users = project.services().filter(|(_, service)| service.volumes.iter().any(is_engine));
+    let users = project.services().filter(|(_, service)| service.has_engine_socket());
     let names: Vec<_> = users.map(|(name, _)| name).collect();
     let problem = format!("Docker's socket shows {} only the containers of one host", some(&names));
     let remedy = "for a proxy, mount weft's Docker API instead: see `weft network update \
@@ -257,9 +253,15 @@ fn holds_data(mount: &Mount) -> bool {
 }
 
 /// Returns whether a mount shows the host's own files, rather than those of the project.
-fn is_of_host(mount: &Mount) -> bool {
+pub(super) fn is_of_host(mount: &Mount) -> bool {
     let source = mount.source.replacen("/var/run", "/run", 1);
-    ["/", "/etc", "/run"].contains(&source.as_str())
+    let is_storage = ["/dev/shm/", "/usr/share/", "/var/lib/docker/volumes/"]
+        .iter()
+        .any(|it| source.starts_with(it));
+    if is_storage && !source.starts_with("/usr/share/zoneinfo") {
+        return false;
+    }
+    ["/", "/etc", "/run", "/run/docker.sock"].contains(&source.as_str())
         || OF_HOST.split(' ').any(|path| Path::new(&source).starts_with(path))
 }
 

@@ -1,42 +1,31 @@
 //! Checks the networks, names, addresses and ports of a Compose project. Performs no I/O.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::IpAddr,
-};
+use std::collections::BTreeSet;
 
 use weft_api::types::EndpointStatus;
 use weft_host::container::labels::BINDING_OPTION;
 use weft_model::{CollectTree as _, command, project_labels};
 
 use super::{
-    advice::{Advice, Level, some},
+    advice::{Advice, Level, WRITE, some},
+    conversion::{MTU_OPTION, obstacles},
+    ports,
     project::{Attachment, Network, Project, Service},
+    surroundings::Surroundings,
 };
-
-/// The driver of each of Docker's networks, by name.
-pub(super) type Drivers = BTreeMap<String, String>;
-
-/// The state of the host and the cluster in which the project would start.
-#[derive(Default)]
-pub(super) struct Surroundings {
-    /// `None` if Docker does not respond.
-    pub(super) drivers: Option<Drivers>,
-    pub(super) endpoints: Vec<EndpointStatus>,
-}
 
 pub(super) fn check(project: &Project, surroundings: &Surroundings) -> Vec<Advice> {
     let mut all = Vec::new();
     // The networks that can keep their driver, so weft's limits do not apply to them.
     let mut side = BTreeSet::new();
     for (key, network) in &project.networks {
-        let members = project.services().filter(|(_, service)| service.networks.contains_key(key));
-        let members: Vec<_> = members.map(|(name, _)| name).collect();
+        let members = project.members(key);
         if members.is_empty() {
             continue;
         }
         if surroundings.is_weft(network) {
             all.extend(taken_names(project, key, &members, &surroundings.endpoints));
+            all.extend(stray_addresses(project, key, surroundings));
         } else {
             let advice = foreign_network(project, key, &members, surroundings);
             if advice.as_ref().is_none_or(|it| it.severity == Level::Note) {
@@ -51,29 +40,17 @@ pub(super) fn check(project: &Project, surroundings: &Surroundings) -> Vec<Advic
         let on_weft: Vec<_> = on_weft.filter_map(|(_, attachment)| attachment.as_ref()).collect();
         let has_side = service.networks.keys().any(|key| side.contains(key));
         all.extend(fixed_address(name, service, &on_weft));
-        all.extend(network_mode(name, service));
-        all.extend(links(name, service));
-        all.extend(unsupported(name, service, &on_weft, has_side));
-        all.extend(bound_ports(name, service));
-    }
-    all.into_iter().chain(published_ports(project)).chain(container_names(project)).collect()
-}
-
-impl Surroundings {
-    /// Returns the network's driver, or `None` for an external network that Docker does not list.
-    fn driver<'a>(&'a self, network: &'a Network) -> Option<&'a str> {
-        if network.external {
-            self.drivers.as_ref()?.get(&network.name).map(String::as_str)
-        } else {
-            Some(network.driver.as_deref().unwrap_or("bridge"))
+        // The written file keeps such services on one host.
+        if !(project.is_spread() && service.is_placed()) {
+            all.extend(network_mode(name, service));
+            all.extend(links(name, service));
         }
+        all.extend(unsupported(name, service, &on_weft, has_side));
     }
-
-    /// An external network counts as weft's if Docker does not respond.
-    fn is_weft(&self, network: &Network) -> bool {
-        let is_own = |driver: &str| driver == "weft" || driver.starts_with("weft-swarm");
-        self.driver(network).map_or_else(|| self.drivers.is_none(), is_own)
-    }
+    all.into_iter()
+        .chain(ports::check(project, surroundings))
+        .chain(container_names(project))
+        .collect()
 }
 
 /// Reports a network that is not weft's, unless one of weft's also connects all of its members.
@@ -106,13 +83,6 @@ fn foreign_network(
                       host its own addresses on this one";
         return Some(Level::Note.advice("network-not-weft", members, problem, remedy));
     }
-    let subnets = network.ipam.config.iter().filter_map(|pool| pool.subnet.as_ref());
-    let subnets = Vec::from_iter(subnets);
-    let first =
-        if subnets.is_empty() { "" } else { "`docker compose down` to free the subnet, then " };
-    let create = command!("weft network create NAME --docker")
-        .option("subnet", subnets)
-        .flag("internal", network.internal);
     Some(Level::Problem.advice(
         "network-not-weft",
         members,
@@ -121,8 +91,76 @@ fn foreign_network(
              through it",
             some(members)
         ),
-        format!("run {first}`{create}`, and define {key} as `{{name: NAME, external: true}}`"),
+        replacement(project, key, surroundings),
     ))
+}
+
+/// Returns the remedy that puts the network `key` on weft with all of its settings.
+fn replacement(project: &Project, key: &str, surroundings: &Surroundings) -> String {
+    let (network, obstacles) = (&project.networks[key], obstacles(project, key));
+    if !obstacles.is_empty() {
+        return format!(
+            "keep these services on one host, or remove what weft cannot keep: {}",
+            some(&obstacles)
+        );
+    }
+    if network.external {
+        return format!(
+            "keep these services on one host, or move every project on {} to a weft network with its settings",
+            network.name
+        );
+    }
+    let pools = || network.ipam.config.iter();
+    let binding = surroundings.binding_of(network).filter(|_| !network.internal);
+    let create = command!("weft network create NAME --docker")
+        .option("subnet", Vec::from_iter(pools().filter_map(|it| it.subnet.as_ref())))
+        .option("gateway", Vec::from_iter(pools().filter_map(|it| it.gateway.as_ref())))
+        .option("ip-range", Vec::from_iter(pools().filter_map(|it| it.ip_range.as_ref())))
+        .option(
+            "aux-address",
+            Vec::from_iter(
+                pools().flat_map(|it| &it.aux_addresses).map(|(name, ip)| format!("{name}={ip}")),
+            ),
+        )
+        .flag("ipv6", network.enable_ipv6)
+        .flag("internal", network.internal)
+        .flag("encrypted", network.driver_opts.contains_key("encrypted"))
+        .option("opt", network.driver_opts.get(MTU_OPTION).map(|it| format!("mtu={it}")))
+        .option("opt", binding.map(|it| format!("{BINDING_OPTION}={it}")));
+    // The command lacks the source options, and an existing bridge holds its subnet.
+    let has_source = network.driver_opts.keys().any(|it| it.contains(".host_ip"));
+    if has_source || pools().len() > 0 && surroundings.existing_driver(network).is_some() {
+        return WRITE.into();
+    }
+    format!("{WRITE}. Or run `{create}`, and define {key} as `{{name: NAME, external: true}}`")
+}
+
+/// Reports the fixed addresses that are outside the subnets of the weft network `key`.
+fn stray_addresses(project: &Project, key: &str, surroundings: &Surroundings) -> Vec<Advice> {
+    let network = &project.networks[key];
+    let subnets = match surroundings.in_cluster(network) {
+        _ if !network.external => network.subnets(),
+        Some(found) => found.network.pools.iter().map(|pool| pool.subnet.net()).collect(),
+        None => return Vec::new(),
+    };
+    let stray = project
+        .fixed_addresses(key)
+        .into_iter()
+        .filter(|(_, ip)| !subnets.iter().any(|it| it.contains(ip)));
+    stray
+        .map(|(name, ip)| {
+            let problem = format!(
+                "{name} cannot start, because network {} has no subnet with {ip}",
+                network.name
+            );
+            Level::Problem.advice(
+                "fixed-address",
+                &[name],
+                problem,
+                "remove the address, or use a network with its subnet",
+            )
+        })
+        .collect()
 }
 
 /// Reports the settings that break a network which Compose creates with weft's driver.
@@ -165,7 +203,7 @@ fn taken_names(
     endpoints: &[EndpointStatus],
 ) -> Vec<Advice> {
     let network = &project.networks[key];
-    let in_cluster = network.driver_opts.get("weft.network").unwrap_or(&network.name);
+    let in_cluster = network.cluster_name();
     let owner =
         |endpoint: &EndpointStatus| match project_labels(&endpoint.labels).into_values().next() {
             Some(own) if own == project.name => None,
@@ -271,44 +309,6 @@ fn unsupported(
     (!all.is_empty()).then(|| Level::Problem.advice("unsupported", &[name], problem, remedy))
 }
 
-/// Reports the ports on one host address. The label `weft.publish` would open them on all hosts.
-fn bound_ports(name: &str, service: &Service) -> Option<Advice> {
-    let ports = service.ports.iter().filter_map(|port| {
-        let address = match port.address().filter(|ip| !ip.is_loopback())? {
-            IpAddr::V4(ip) => ip.to_string(),
-            IpAddr::V6(ip) => format!("[{ip}]"),
-        };
-        let published = port.published.as_deref().unwrap_or_default();
-        Some(format!("{address}:{published}:{}/{}", port.target, port.protocol))
-    });
-    let ports: Vec<_> = ports.collect();
-    let problem =
-        format!("{name} publishes {}, which works only on a host with that address", some(&ports));
-    let remedy = format!("run {name} only there, or set the address with a variable on each host");
-    (!ports.is_empty()).then(|| Level::Note.advice("published-port", &[name], problem, remedy))
-}
-
-fn published_ports(project: &Project) -> impl Iterator<Item = Advice> {
-    project.services().filter_map(|(name, service)| {
-        let open =
-            service.ports.iter().filter(|port| port.address().is_none() && port.protocol != "sctp");
-        let ports = open.filter_map(|port| {
-            let suffix = if port.protocol == "udp" { "/udp" } else { "" };
-            Some(format!("{}:{}{suffix}", port.published.as_ref()?, port.target))
-        });
-        let mut ports: Vec<_> = ports.collect();
-        ports.dedup();
-        let remedy = format!(
-            "to accept connections on every host, move the port to the label weft.publish, as in \
-             `weft.publish: \"{}\"`, and allow it with \
-             `weft network update NETWORK --label-ports-add PORT`",
-            ports.first()?
-        );
-        let problem = format!("{name} publishes {} only on the hosts that run it", some(&ports));
-        Some(Level::Note.advice("published-port", &[name], problem, remedy))
-    })
-}
-
 fn container_names(project: &Project) -> Option<Advice> {
     let named = project.services().filter(|(_, it)| {
         it.container_name.is_some() && !it.is_placed() && it.network_mode.is_none()
@@ -334,7 +334,7 @@ mod tests {
     fn networks_must_be_wefts() {
         let drivers = [("app", "weft"), ("lan", "bridge")];
         let drivers = drivers.map(|(name, driver)| (name.to_owned(), driver.to_owned()));
-        let docker = Surroundings { drivers: Some(drivers.into()), endpoints: Vec::new() };
+        let docker = Surroundings { drivers: Some(drivers.into()), ..Surroundings::default() };
         let external = |name: &str| json!({"name": name, "external": true});
         let own = json!({"driver": "weft", "ipam": {"driver": "weft"}});
         let bridged =
@@ -362,7 +362,7 @@ mod tests {
     #[test]
     fn settings_that_depend_on_the_host_are_listed() {
         let on = |attachment: Value| json!({"networks": {"default": attachment}});
-        let port = |ip: &str, protocol: &str| json!({"ports": [{"target": 80, "published": "8080", "host_ip": ip, "protocol": protocol}]});
+        let port = |ip: &str, protocol: &str| json!({"networks": {"default": null}, "ports": [{"target": 80, "published": "8080", "host_ip": ip, "protocol": protocol}]});
         let fixed = json!({"default": {"ipv4_address": "10.1.0.9"}});
         for (service, expected) in [
             (json!({"networks": fixed}), Some("problem fixed-address web")),
@@ -389,7 +389,10 @@ mod tests {
             [("192.0.2.1", "192.0.2.1:8080:80", false), ("0.0.0.0", "8080:80", true)]
         {
             let port = json!({"target": 80, "published": "8080", "host_ip": ip, "protocol": "tcp"});
-            let all = check(&on_app(json!({"web": {"ports": [port]}})), &Surroundings::default());
+            let all = check(
+                &on_app(json!({"web": {"networks": {"default": null}, "ports": [port]}})),
+                &Surroundings::default(),
+            );
             assert_eq!(summary(&all), ["note published-port web"]);
             assert!(all[0].problem.contains(text), "{all:?}");
             assert_eq!(all[0].remedy.contains("weft.publish"), has_label, "{all:?}");
@@ -415,7 +418,7 @@ mod tests {
         let all = advice("bridge", false);
         let ids = Vec::from_iter(all.iter().map(|it| it.id));
         assert_eq!(ids, ["network-not-weft", "fixed-address", "unsupported"]);
-        assert!(all[0].remedy.starts_with("run `docker compose down`"), "{all:?}");
+        assert!(all[0].remedy.contains("--subnet 10.9.0.0/24"), "{all:?}");
     }
 
     #[test]
@@ -433,9 +436,43 @@ mod tests {
         });
         let member = json!({"networks": {"default": null}});
         let project = on_app(json!({"web": member, "db": member}));
-        let all = check(&project, &Surroundings { drivers: None, endpoints: endpoints.into() });
+        let all = check(
+            &project,
+            &Surroundings { endpoints: endpoints.into(), ..Surroundings::default() },
+        );
         assert_eq!(summary(&all), ["note name-taken db"]);
         assert!(all[0].problem.contains("project blog") && all[0].remedy.contains("db.shop"));
+    }
+
+    #[test]
+    fn label_has_every_port_and_joins_ranges() {
+        let ports = [("80", 8080), ("5000", 5000), ("5001", 5001), ("7000-7005", 80)]
+            .map(|(published, target)| json!({"published": published, "target": target}));
+        let project = on_app(json!({"web": {"networks": {"default": null}, "ports": ports}}));
+        let remedy = &check(&project, &Surroundings::default())[0].remedy;
+        assert!(
+            remedy.contains(r#""80:8080 5000-5001""#)
+                && remedy.contains("app --label-ports-add 80,5000-5001"),
+            "{remedy}"
+        );
+    }
+
+    #[test]
+    fn settings_that_would_fail_are_problems() {
+        let own = json!({"driver": "weft", "ipam": {"driver": "weft", "config": [{"subnet": "10.1.0.0/24"}]}});
+        for (address, labels, id) in [
+            ("10.2.0.9", json!({}), "fixed-address"),
+            ("10.1.0.9", json!({"weft.publish": "80"}), "published-port"),
+            ("10.1.0.9", json!({"traefik.enable": "true"}), "unsupported"),
+        ] {
+            let web = json!({"profiles": ["a"], "labels": labels, "networks": {"own": {"ipv4_address": address}}});
+            let project =
+                from_value(json!({"services": {"web": web}, "networks": {"own": own}})).unwrap();
+            assert_eq!(
+                summary(&check(&project, &Surroundings::default())),
+                [format!("problem {id} web")]
+            );
+        }
     }
 
     fn on_app(services: Value) -> Project {

@@ -2,8 +2,13 @@
 
 use std::{collections::BTreeMap, net::IpAddr};
 
-use serde::Deserialize;
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
 use weft_model::Labels;
+
+/// The start of the profiles that select services in the written file.
+pub(super) const PROFILE_PREFIX: &str = "weft-";
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
@@ -29,6 +34,19 @@ pub(super) struct Service {
     pub(super) volumes: Vec<Mount>,
     pub(super) volumes_from: Vec<String>,
     pub(super) labels: Labels,
+    pub(super) build: Option<Value>,
+    pub(super) pid: Option<String>,
+    pub(super) ipc: Option<String>,
+    pub(super) external_links: Vec<String>,
+    pub(super) expose: Vec<Value>,
+    pub(super) tmpfs: Vec<String>,
+    pub(super) devices: Vec<Value>,
+    pub(super) deploy: Value,
+    pub(super) gpus: Value,
+    pub(super) extra_hosts: Value,
+    /// Whether `volumes` and `expose` include those of the image.
+    #[serde(skip)]
+    pub(super) has_image: bool,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -36,6 +54,8 @@ pub(super) struct Service {
 pub(super) struct Dependency {
     /// Compose omits it before version 2.20, where every dependency is required.
     pub(super) required: Option<bool>,
+    pub(super) condition: String,
+    pub(super) restart: bool,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -73,6 +93,7 @@ pub(super) struct Network {
     pub(super) name: String,
     pub(super) external: bool,
     pub(super) internal: bool,
+    pub(super) enable_ipv6: bool,
     pub(super) driver: Option<String>,
     pub(super) driver_opts: BTreeMap<String, String>,
     pub(super) ipam: Ipam,
@@ -85,15 +106,23 @@ pub(super) struct Ipam {
     pub(super) config: Vec<Pool>,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
 pub(super) struct Pool {
     pub(super) subnet: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) gateway: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) ip_range: Option<String>,
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) aux_addresses: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Volume {
+    pub(super) name: String,
+    pub(super) external: bool,
     pub(super) driver: Option<String>,
     pub(super) driver_opts: BTreeMap<String, String>,
 }
@@ -101,6 +130,36 @@ pub(super) struct Volume {
 impl Project {
     pub(super) fn services(&self) -> impl Iterator<Item = (&str, &Service)> {
         self.services.iter().map(|(name, service)| (name.as_str(), service))
+    }
+
+    /// Returns the services on the network `key`.
+    pub(super) fn members(&self, key: &str) -> Vec<&str> {
+        self.services()
+            .filter(|(_, it)| it.networks.contains_key(key))
+            .map(|(name, _)| name)
+            .collect()
+    }
+
+    pub(super) fn networks_of<'a>(
+        &'a self,
+        service: &'a Service,
+    ) -> impl Iterator<Item = &'a Network> {
+        service.networks.keys().filter_map(|key| self.networks.get(key))
+    }
+
+    /// Returns each fixed address on the network `key`, with its service.
+    pub(super) fn fixed_addresses(&self, key: &str) -> Vec<(&str, IpAddr)> {
+        let attached =
+            self.services().filter_map(|(name, it)| Some((name, it.networks.get(key)?.as_ref()?)));
+        let all = attached.flat_map(|(name, it)| {
+            it.ipv4_address.iter().chain(&it.ipv6_address).map(move |ip| (name, ip))
+        });
+        all.filter_map(|(name, ip)| Some((name, ip.parse().ok()?))).collect()
+    }
+
+    /// Returns whether the project includes the written file.
+    pub(super) fn is_spread(&self) -> bool {
+        self.services.values().flat_map(|it| &it.profiles).any(|it| it.starts_with(PROFILE_PREFIX))
     }
 
     /// Returns the services that make Compose start `name`, directly or through others.
@@ -121,6 +180,30 @@ impl Service {
     /// Returns whether a profile lets the operator choose the service's hosts.
     pub(super) fn is_placed(&self) -> bool {
         !self.profiles.is_empty()
+    }
+
+    pub(super) fn has_engine_socket(&self) -> bool {
+        self.volumes.iter().any(|mount| mount.source.ends_with("/run/docker.sock"))
+    }
+
+    /// Returns the modes of its namespaces, such as `host` or `service:vpn`.
+    pub(super) fn namespaces(&self) -> impl Iterator<Item = &str> {
+        [&self.network_mode, &self.pid, &self.ipc].into_iter().flatten().map(String::as_str)
+    }
+
+    /// Returns the target and the alias of each link.
+    pub(super) fn link_pairs(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.links.iter().map(|link| link.split_once(':').unwrap_or((link, link)))
+    }
+}
+
+impl Network {
+    pub(super) fn cluster_name(&self) -> &str {
+        self.driver_opts.get("weft.network").unwrap_or(&self.name)
+    }
+
+    pub(super) fn subnets(&self) -> Vec<IpNet> {
+        self.ipam.config.iter().filter_map(|pool| pool.subnet.as_ref()?.parse().ok()).collect()
     }
 }
 

@@ -40,11 +40,27 @@ fn crash_is_an_outage_and_a_stop_is_not() -> anyhow::Result<()> {
     podman.install()?;
     podman.container("web", "--network app --label weft.service=web")?;
     podman.run("stop -t 0 web")?;
+    for (name, end) in [("stopped", "stop"), ("removed", "rm -f")] {
+        let options = format!("--rm --network app --label weft.service={name} --stop-signal HUP");
+        podman.try_container(name, &options, "timeout 1d sleep 1d")?.ok()?;
+        podman.run(&format!("{end} {name}"))?;
+    }
     podman.try_container("db", "--network app --label weft.service=db", "false")?.ok()?;
     let words = ["db exited with status 1", "podman logs db"];
     eventually(TIMEOUT, "the crash is reported", || host.finding("service-down", &words))?;
     ensure!(host.findings("service-down")?.len() == 1, "{}", host.status()?);
     host.weft("detach db")?.ok()?;
+    podman
+        .try_container(
+            "cache",
+            "--rm --network app --label weft.service=cache",
+            "timeout --preserve-status -s ABRT 2 sleep 9",
+        )?
+        .ok()?;
+    eventually(TIMEOUT, "the removed container is reported", || {
+        host.finding("service-down", &["cache exited"])
+    })?;
+    host.weft("detach cache")?.ok()?;
     host.weft("status --wait 60s")?.ok()?;
     lab.finish();
     Ok(())

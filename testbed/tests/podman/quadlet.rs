@@ -90,5 +90,7 @@ fn only_a_crash_is_reported(machine: &Machine) -> anyhow::Result<()> {
     };
     reports([false, true, true])?;
     machine.sh("journalctl -u crashed.service; systemctl start crashed; systemctl stop looping")?;
+    // A stop between two runs, or after the start limit, leaves the unit failed.
+    machine.sh("systemctl reset-failed")?;
     reports([false; 3])
 }

@@ -1,5 +1,6 @@
 //! Asks Podman how a container has exited.
 
+use nix::sys::signal::Signal;
 use serde::Deserialize;
 use weft_model::Labels;
 
@@ -8,6 +9,9 @@ use super::{
     unit::{self, Unit},
 };
 use crate::engines::exit::{Account, Event, Inspection, KILLED};
+
+const FAULTS: [Signal; 5] =
+    [Signal::SIGILL, Signal::SIGABRT, Signal::SIGBUS, Signal::SIGFPE, Signal::SIGSEGV];
 
 /// Returns the account of container `id`, or `None` if it was removed on request or is not Podman's.
 /// Reads the events from the Unix time `since`, because Podman does not record the signal of a `kill`.
@@ -31,8 +35,9 @@ pub(crate) async fn account(
     Ok(match (kept, unit::of(labels)) {
         (Some(account), _) => Some(account),
         (None, Some(unit)) => Some(Unit::read(unit).await?.account(&history)),
-        (None, None) if labels.contains_key("io.podman.compose.version") => None,
-        (None, None) => Account::of_removed(certain),
+        // Without that event, any other status could be the response to a stop.
+        (None, None) => Account::of_removed(certain)
+            .filter(|_| FAULTS.iter().any(|it| certain.contains(&Event::Exit(128 + *it as i32)))),
     })
 }
 

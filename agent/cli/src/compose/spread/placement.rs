@@ -100,18 +100,21 @@ impl Placement {
 
     /// Moves a group to an emptier host, if the hosts' commands can still run one after the other.
     fn try_to_move(&mut self, layout: &Layout<'_>, group: usize) -> bool {
-        let (here, size) = (&layout.surroundings.hosts[0], layout.enabled_in(group).count());
-        let load = |host: &str| self.services_on(layout, host).len();
-        let mut others = Vec::from_iter(
-            layout
-                .surroundings
-                .hosts
-                .iter()
-                .map(|it| (load(it), it))
-                .filter(|it| it.0 + size < load(here)),
-        );
+        let (here, own) = (&layout.surroundings.hosts[0], &layout.groups[group]);
+        // Services such as `db1` and `db2` should not fail together.
+        let stem = |name: &str| name.replace(|it: char| it.is_ascii_digit(), "");
+        let cost = |host: &str| {
+            let mut others = self.services_on(layout, host);
+            others.retain(|it| !own.contains(it));
+            (
+                others.iter().filter(|it| own.iter().any(|own| stem(own) == stem(it))).count(),
+                others.len(),
+            )
+        };
+        let costs = layout.surroundings.hosts.iter().map(|it| (cost(it), it));
+        let mut others = Vec::from_iter(costs.filter(|it| it.0 < cost(here)));
         others.sort();
-        others.dedup_by(|a, b| a.0 == 0 && b.0 == 0);
+        others.dedup_by(|a, b| a.0 == (0, 0) && b.0 == (0, 0));
         for (_, host) in others {
             self.hosts[group] = [host.clone()].into();
             if self.order(layout)[1].is_empty() {

@@ -66,6 +66,12 @@ fn services_stay_together_or_start_in_order() {
 }
 
 #[test]
+fn numbered_services_get_separate_hosts() {
+    let services = json!({"a1": {}, "a2": {}, "a3": {}, "b1": {}, "b2": {}, "b3": {}});
+    assert_eq!(spread(services, &json!({}), &host(), json!({})).1, "h1:a3,b3 h2:a1,b1 h3:a2,b2");
+}
+
+#[test]
 fn data_outranks_an_earlier_proposal() {
     let services = json!({"db": {"volumes": [{"type": "volume", "source": "data"}]}, "web": {}});
     let steps = |host| spread(services.clone(), &json!({}), &host, json!({"db": ["h3"]})).1;

@@ -15,7 +15,7 @@ use super::{
     binding, gateway_bridge,
     identity::{self, Identity},
     jobs::Context,
-    requesters, reservations, store,
+    requesters, reservations, startup, store,
 };
 use crate::{
     control::unexpected,
@@ -256,7 +256,10 @@ async fn remove_stale_endpoints(
             (Some(listed), _) => {
                 local.is_some_and(|it| it.endpoint.name == *name) && !listed.has(id)
             }
-            (None, Some((container, _))) => joined.container.as_ref() == Some(container),
+            (None, Some((container, _))) => match &joined.container {
+                Some(own) => own == container || startup::is_removed(cx, own).await,
+                None => false,
+            },
             (None, None) => false,
         };
         if is_stale {

@@ -78,6 +78,16 @@ pub(super) async fn stored_named(cx: &Context, name: &str) -> Option<StoredConta
     cx.read_stored(root, Selection::Id(id)).await.pop().filter(|it| it.name() == name)
 }
 
+/// Returns whether the daemon's files prove that `container` no longer exists.
+pub(super) async fn is_removed(cx: &Context, container: &str) -> bool {
+    let found = examination(cx).await;
+    let Some(process) = found.process.as_ref().filter(|_| !found.stored.is_empty()) else {
+        return false;
+    };
+    found.stored.iter().all(|it| it.inspect.id != container)
+        && cx.read_stored(&process.root, Selection::Id(container.into())).await.is_empty()
+}
+
 /// Returns the daemon's condition. It is empty while the event stream is open.
 pub(super) async fn examination(cx: &Context) -> Arc<Examination> {
     while !cx.is_watching() {

@@ -9,6 +9,22 @@ use weft_testbed::{Echo, Host, Lab, eventually};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
+fn trace_names_a_port_without_ipv6() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    lab.create_network("app")?;
+    let (host, web) = (lab.host(1), lab.host(1).container("web")?);
+    host.sh("ip address add 2001:db8::11/64 dev eth0 nodad")?;
+    web.attach("app", "-p 8080:80")?;
+    eventually(TIMEOUT, "the trace has the cause", || {
+        let ran = host.weft("trace web [2001:db8::11]:8080")?;
+        ensure!(ran.stdout.contains("network app has no IPv6 subnet"), "{ran}");
+        Ok(())
+    })?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
 fn diagnostics_name_the_failing_step() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let (one, two) = (lab.host(1), lab.host(2));

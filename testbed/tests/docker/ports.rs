@@ -167,7 +167,7 @@ fn published_port_preserves_client_address_until_stop() -> anyhow::Result<()> {
     reached(&lab, By::Tcp, at, "next")?;
     one.refuses("start web", &["8080", "docker-proxy"])?;
     one.run("rm -f next")?;
-    one.run("start web")?;
+    start_after_failure(one, "web")?;
     let _served = echo(one, "web")?;
     reached(&lab, By::Udp, at, "web")?;
     lab.finish();
@@ -216,7 +216,7 @@ fn port_conflict_names_owner_and_rolls_back() -> anyhow::Result<()> {
     docker.run("create --init --name waits --network out -p 8080:7000 weft-test sleep 1000000")?;
     docker.refuses("start waits", &["container web", "network out"])?;
     docker.run("rm -f web")?;
-    docker.run("start waits")?;
+    start_after_failure(docker, "waits")?;
     let _served = echo(docker, "waits")?;
     reached(&lab, By::Tcp, SocketAddr::new(host.address(), 8080), "waits")?;
     lab.finish();
@@ -451,4 +451,12 @@ fn daemons_default_binding_applies() -> anyhow::Result<()> {
     })?;
     lab.finish();
     Ok(())
+}
+
+/// Docker 29 disconnects a container whose start has failed, also from a bridge.
+fn start_after_failure(docker: &Docker, name: &str) -> anyhow::Result<()> {
+    if docker.run_args(&["inspect", "-f", "{{len .NetworkSettings.Networks}}", name])? == "0" {
+        docker.run(&format!("network connect out {name}"))?;
+    }
+    docker.run(&format!("start {name}")).map(drop)
 }

@@ -29,8 +29,9 @@ fn daemon_in_its_own_mount_namespace_resolves_remote_names() -> anyhow::Result<(
     web.attach("app", "")?;
     docker.stop_daemon("TERM")?;
     let name = lab.dir().file_name().context("the lab has no name")?.to_string_lossy();
+    let path = docker.script("echo $PATH")?.ok()?;
     let snap = format!(
-        "exec unshare --mount --propagation slave dockerd --exec-root /run/snap.docker \
+        "PATH={path} exec unshare --mount --propagation slave dockerd --exec-root /run/snap.docker \
          --cgroup-parent /{name}-h2 --pidfile /run/docker.pid"
     );
     let _daemon = Daemon::start(host, "snap", &["sh", "-c", &snap])?;

@@ -6,7 +6,7 @@
 
 use std::net::IpAddr;
 
-use weft_api::types::{FindingId, PublishedPort};
+use weft_api::types::{FindingId, PortRequest, PublishedPort};
 use weft_control::{
     refusal::Refusal,
     request::{Answer, Request},
@@ -133,6 +133,7 @@ async fn open_ports(
         cx.registry().network_of(&known).and_then(|id| cx.snapshot().cluster.network(id).cloned());
     let leaves_v6 = ports.is_split || network.is_some_and(|it| it.pool(Family::V6).is_some());
     if !known.has(Family::V4) {
+        free_ipv6_ports(cx, endpoint).await?;
         ports::limit_to_family(&mut requests, Family::V6);
     } else if !known.has(Family::V6) && leaves_v6 {
         ports::limit_to_family(&mut requests, Family::V4);
@@ -146,6 +147,32 @@ async fn open_ports(
         tracing::info!(%endpoint, ?host_ip, host_port, container_port, %protocol, "published port for Docker");
     }
     defer(cx, id, default.is_err().then_some(ports)).await
+}
+
+/// Limits the ports of the other endpoints in the sandbox of `gateway` to IPv4. Docker 29 makes no call
+/// for an IPv4-only gateway when an IPv6 gateway joins it.
+async fn free_ipv6_ports(cx: &Context, gateway: EndpointId) -> Result<(), Refusal> {
+    let snapshot = cx.snapshot();
+    let sandbox = snapshot.state.endpoints.get(gateway).map(|it| &it.endpoint.sandbox);
+    for (id, other) in &snapshot.state.endpoints.by_id {
+        if Some(&other.endpoint.sandbox) == sandbox
+            && other.endpoint.ips().all(|ip| ip.is_ipv4())
+            && other.ports.iter().any(|it| it.host_ip.is_none())
+        {
+            let same =
+                |&PublishedPort { host_ip, host_port, container_port, protocol }| PortRequest {
+                    host_ip,
+                    host_port: Some(host_port),
+                    host_port_last: None,
+                    container_port,
+                    protocol,
+                };
+            let mut requests = other.ports.iter().map(same).collect();
+            ports::limit_to_family(&mut requests, Family::V4);
+            cx.answer(Operation::Control(Request::Ports(*id, Some(requests)))).await?;
+        }
+    }
+    Ok(())
 }
 
 /// Stores the ports to open later, because Docker sends them only once.

@@ -72,8 +72,9 @@ async fn describe_owner(
     details: Inspected,
     inspected: ContainerInspect,
 ) -> Result<(), Refusal> {
-    // A container that has never started has nothing to apply.
+    // A container that has never started has nothing to apply, but a failed start may have left an entry.
     if inspected.state.status == "created" {
+        note_container(cx, &inspected.id, &BTreeSet::new(), EngineHealth::Unchecked);
         return Ok(());
     }
     let (mut findings, mut unlisted) = (Vec::new(), Vec::new());

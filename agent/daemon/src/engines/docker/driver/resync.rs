@@ -127,6 +127,12 @@ async fn resync_containers(cx: &Context) {
         let known = state.containers.ours.iter().chain(state.store.latest.inherits_labels.keys());
         let mut outdated = state.containers.lookup_order.outdated(&all);
         outdated.extend(known.filter(|id| !listed.contains(id)).cloned());
+        let detached = state
+            .containers
+            .by_endpoint
+            .iter()
+            .filter(|(id, _)| state.snapshot.state.endpoints.get(**id).is_none());
+        outdated.extend(detached.map(|(_, container)| container.id.clone()));
         outdated
     });
     outdated.into_iter().for_each(|container| inspections::enqueue(cx, container));

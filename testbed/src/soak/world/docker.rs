@@ -16,7 +16,11 @@ pub(super) fn run(node: &Node, network: &str, container: &Container) -> Outcome<
     let spec = &container.spec;
     let path = format!("/containers/{}", spec.name);
     // A container that has exited may still have the name.
-    optional(node.call_docker("DELETE", &format!("{path}?force=1"), &Value::Null).map(drop))?;
+    // Docker reads an unknown name such as `c1` as the start of another container's ID.
+    let existing = node.call_docker("GET", &format!("{path}/json"), &Value::Null);
+    if existing.is_ok_and(|it| it["Name"] == format!("/{}", spec.name)) {
+        optional(node.call_docker("DELETE", &format!("{path}?force=1"), &Value::Null).map(drop))?;
+    }
     let mut labels = labels(container);
     labels.extend(spec.project.clone().map(|project| ("com.docker.compose.project", project)));
     labels.extend(spec.service.clone().map(|service| ("com.docker.compose.service", service)));

@@ -49,7 +49,7 @@ pub(crate) struct Apply {
     /// that --prune also removes them
     #[arg(long)]
     adopt: bool,
-    /// Apply the file even if that closes a port that container labels publish
+    /// Do not ask before closing a port that container labels publish
     #[arg(long)]
     force: bool,
 }
@@ -220,7 +220,7 @@ impl Applier<'_> {
         outcome.broken.iter().for_each(|broken| broken_flows::warn(broken, &request.changes));
         if dry_run {
             if let Some(effect) = consent::closing(&outcome.closed_ports) {
-                output::warn(format_args!("applying the file {effect}"));
+                output::warn(format_args!("applying the file would {effect}"));
             }
         } else {
             let remedy = "correct publish or label-ports in the file, or repeat the command with \

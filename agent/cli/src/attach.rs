@@ -76,7 +76,7 @@ pub(crate) struct EndpointOptions {
     /// Set a label on the container
     #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
     pub(super) label: Vec<(String, String)>,
-    /// Publish a port even if a service has it from a label
+    /// Do not ask before taking a port that a service has from a label
     #[arg(long)]
     pub(super) force: bool,
 }

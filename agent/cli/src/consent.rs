@@ -1,5 +1,5 @@
-//! Stops a command that would close a live port or lose a key as a side effect, unless the user
-//! passes `--force` or confirms it on a terminal.
+//! Confirms a side effect, such as closing a live port or losing a key. A user on a terminal is asked.
+//! A script gets a warning, because a command that succeeded in a script must keep succeeding.
 
 use std::io::{self, BufRead, IsTerminal, Write};
 
@@ -17,14 +17,21 @@ use super::{Client, output};
 /// The remedy for a command that takes another service's port.
 pub(crate) const OTHER_PORT: &str = "choose another port, or repeat the command with --force";
 
-/// Fails unless the user accepts `effect`. `remedy` completes the error.
+/// Fails if the user declines `effect`. `remedy` completes the error.
 pub(crate) fn require(force: bool, effect: &str, remedy: &str) -> anyhow::Result<()> {
-    let question = format!("This command {effect}. Continue?");
-    ensure!(force || is_interactive() && ask(&question)?, "this command {effect}; {remedy}");
+    if force {
+        return Ok(());
+    }
+    if is_interactive() {
+        let question = format!("This command would {effect}. Continue?");
+        ensure!(ask(&question)?, "this command would {effect}; {remedy}");
+    } else {
+        output::warn(format_args!("this command will {effect}"));
+    }
     Ok(())
 }
 
-/// Tries `change` in the agent's dry run, and fails if it would close a port that labels publish.
+/// Tries `change` in the agent's dry run, and requires consent if it would close a port that labels publish.
 pub(crate) async fn for_change(
     agent: &Client,
     force: bool,
@@ -43,8 +50,8 @@ pub(crate) async fn for_change(
     }
 }
 
-/// Fails if a port of the new endpoint would replace, on this host, one that labels publish for
-/// another service.
+/// Requires consent if a port of the new endpoint would replace, on this host, one that labels publish
+/// for another service.
 pub(crate) async fn for_attaching(agent: &Client, force: bool, new: &Attach) -> anyhow::Result<()> {
     let fixed =
         new.ports.iter().filter_map(|it| Some(host_ports(it.host_ip, it.protocol, it.host_port?)));
@@ -71,7 +78,7 @@ pub(crate) async fn for_attaching(agent: &Client, force: bool, new: &Attach) -> 
     for_closing(force, &closed, OTHER_PORT)
 }
 
-/// Fails unless `closed` is empty or the user accepts it.
+/// Requires consent unless `closed` is empty.
 pub(crate) fn for_closing(force: bool, closed: &[ClosedPort], remedy: &str) -> anyhow::Result<()> {
     closing(closed).map_or(Ok(()), |effect| require(force, &effect, remedy))
 }
@@ -83,7 +90,7 @@ pub(crate) fn closing(closed: &[ClosedPort]) -> Option<String> {
         format!("port {ports}/{protocol} of service {} in network {network}", service.as_service())
     });
     (!closed.is_empty())
-        .then(|| format!("would close {}, which container labels publish", output::list(ports)))
+        .then(|| format!("close {}, which container labels publish", output::list(ports)))
 }
 
 pub(crate) fn is_interactive() -> bool {

@@ -126,7 +126,7 @@ enum Command {
         /// Node names or IDs, as shown by `weft node ls`
         #[arg(required = true, value_name = "NODE")]
         nodes: Vec<String>,
-        /// Remove a working host even if it has the only known copy of the CA key
+        /// Do not ask before removing a working host that has the only known copy of the CA key
         #[arg(long)]
         force: bool,
     },
@@ -196,7 +196,7 @@ async fn remove(
     removed
 }
 
-/// Fails if `nodes` include every host with the CA key, and the key can still be copied from one.
+/// Requires consent if `nodes` include every host with the CA key, and the key can still be copied.
 async fn check_ca_key(
     nodes: &[String],
     issuers: &[IssuerDetails],
@@ -222,7 +222,7 @@ async fn check_ca_key(
         return Ok(());
     };
     let effect = format!(
-        "would remove {name}, the only host with the cluster CA key, which you need to add issuers \
+        "remove {name}, the only host with the cluster CA key, which you need to add issuers \
          and rotate the CA"
     );
     let remedy = format!(

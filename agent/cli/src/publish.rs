@@ -63,7 +63,7 @@ pub(crate) struct Publish {
     /// port is already published, replaces its ranges
     #[arg(long, value_name = "CIDR", value_delimiter = ',')]
     allow_from: Vec<Cidr>,
-    /// Take the port even if another service has it from a label
+    /// Do not ask before taking a port that another service has from a label
     #[arg(long)]
     force: bool,
 }

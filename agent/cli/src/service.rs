@@ -47,7 +47,7 @@ enum Command {
     Create {
         #[command(flatten)]
         create: Box<Create>,
-        /// Continue even if that closes a port that container labels publish
+        /// Do not ask before closing a port that container labels publish
         #[arg(long)]
         force: bool,
     },
@@ -174,7 +174,7 @@ struct Update {
     /// Remove a label
     #[arg(long, value_name = "KEY")]
     label_rm: Vec<String>,
-    /// Take a port even if another service has it from a label
+    /// Do not ask before taking a port that another service has from a label
     #[arg(long)]
     force: bool,
 }

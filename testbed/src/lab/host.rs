@@ -117,6 +117,13 @@ impl Host {
         self.weft_args(&args.split_whitespace().collect::<Vec<_>>())
     }
 
+    /// Runs `weft` on a terminal, and types `answer`. All output is in `stdout`.
+    #[doc(hidden)]
+    pub fn weft_on_terminal(&self, args: &str, answer: &str) -> anyhow::Result<Ran> {
+        let script = r#"echo "$1" | script -qec "weft $0" /dev/null"#;
+        self.exec(&["sh", "-c", script, args, answer])
+    }
+
     /// Runs `weft` with arguments that may be empty or contain spaces.
     ///
     /// # Errors

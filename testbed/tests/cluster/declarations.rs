@@ -46,10 +46,7 @@ fn declarations_outlive_their_host() -> anyhow::Result<()> {
 fn network_removal_lists_declarations_and_asks_on_terminal() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let host = lab.host(1);
-    let on_terminal = |answer: &str, args: &str| {
-        let script = format!("echo {answer} | script -qec 'weft network rm {args}' /dev/null");
-        host.exec(&["sh", "-c", &script])
-    };
+    let on_terminal = |answer, args| host.weft_on_terminal(&format!("network rm {args}"), answer);
     let is_listed = |text: &str| {
         text.contains("service db (published on 5432/tcp)") && text.contains("policy deny-")
     };

@@ -87,7 +87,8 @@ fn issuer_or_backup_replaces_first_host() -> anyhow::Result<()> {
     );
     lab.host(1).weft("issuer add h2")?.ok()?;
     let token = eventually(TIMEOUT, "h2 is an issuer", || lab.host(2).weft("token create")?.ok())?;
-    lab.host(2).weft("node rm h1")?.refused(1, &["CA key", "weft backup", "--force"])?;
+    let declined = lab.host(2).weft_on_terminal("node rm h1", "n")?;
+    ensure!(declined.code == 1 && declined.stdout.contains("weft backup"), "{declined}");
     lab.host(1).power_off()?;
 
     let join = |index: u8, token: &str| {

@@ -4,6 +4,7 @@
 
 mod rolling_upgrade;
 mod shapes;
+mod side_effects;
 mod snapshot;
 mod stored_state;
 mod surface;

@@ -71,7 +71,7 @@ pub(super) struct Update {
     /// and clear their change-lost findings
     #[arg(long)]
     dismiss_conflicts: bool,
-    /// Change the label ports even if that closes a published port
+    /// Do not ask before closing a published port
     #[arg(long)]
     force: bool,
 }

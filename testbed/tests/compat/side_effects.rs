@@ -1,0 +1,53 @@
+//! Commands that ask on a terminal keep the exit status that they had in scripts before they asked.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use weft_testbed::{Host, Lab, eventually};
+
+use crate::snapshot::{self, Lines};
+
+/// Command N closes the port 900N, which a label of the container `siteN` publishes.
+const CLOSING: [&str; 8] = [
+    "service create site0 --network app",
+    "publish other 9001:80 --network app",
+    "service update other --publish-add 9002:80",
+    "apply -f /run/site3.toml",
+    "run --network app --name job -p 9004:80 -- true",
+    "attach /run/netns/box --network app --name box -p 9005:80",
+    "network update app --label-ports 9007",
+    "network create app --subnet 10.40.0.0/24 --label-ports 9008",
+];
+
+#[test]
+fn exit_statuses_of_side_effects_are_kept() -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    let (one, two) = (lab.host(1), lab.host(2));
+    lab.create_network("app --subnet 10.40.0.0/24 --label-ports 9000-9007")?;
+    one.sh("ip netns add box; echo '[network.app.service.site3]' >/run/site3.toml")?;
+    let mut lines = Lines::default();
+    let mut run = |host: &Host, command: &str, warning: &str| {
+        let ran = host.weft(command)?;
+        lines.insert(format!("weft {command} exits {}", ran.code));
+        ensure!(ran.stderr.contains("warning") && ran.stderr.contains(warning), "{ran}");
+        Ok(())
+    };
+    for (index, command) in CLOSING.into_iter().enumerate() {
+        let site = one.container(&format!("site{index}"))?;
+        site.attach("app", &format!("--label weft.publish=900{index}:80"))?;
+        eventually(TIMEOUT, "the port is open", || {
+            let service = one.weft_json(&format!("service inspect site{index}"))?;
+            ensure!(service[0]["published"][0]["here"] == "open", "{service}");
+            Ok(())
+        })?;
+        run(one, command, &format!("port 900{index}/tcp"))?;
+    }
+    one.weft("issuer add h2")?.ok()?;
+    eventually(TIMEOUT, "h2 is an issuer", || two.weft("token create")?.ok())?;
+    run(two, "node rm h1", "CA key")?;
+    snapshot::check("side-effects", &lines)?;
+    lab.finish();
+    Ok(())
+}
+
+const TIMEOUT: Duration = Duration::from_secs(60);

@@ -486,7 +486,7 @@ impl Controller {
             "failed to write the agent state; rejecting changes until a write succeeds"
         );
         self.store.refused(self.now.uptime, reason);
-        self.spaces.revert();
+        self.spaces.revert(self.store.state(), self.now.unix);
         self.cache.invalidate();
         self.fail_unwritten();
         self.kernel_ops.schedule_resync();

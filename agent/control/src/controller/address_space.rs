@@ -180,12 +180,18 @@ impl AddressSpaces {
         }
     }
 
-    /// Discards all IPAM changes that are not on disk.
-    pub(crate) fn revert(&mut self) {
+    /// Discards the IPAM changes that are not on disk. A release stays if the durable `state` lacks its
+    /// endpoint, because a completed detach is not rolled back, and nothing would repeat the release.
+    pub(crate) fn revert(&mut self, state: &LocalState, now: u64) {
         self.writing.clear();
         self.advanced.clear();
         for machine in self.machines.values_mut() {
+            let in_use = holders(machine);
             machine.revert();
+            for endpoint in holders(machine).difference(&in_use).filter(|id| !is_known(state, **id))
+            {
+                machine.release(*endpoint, now);
+            }
         }
     }
 
@@ -306,14 +312,19 @@ fn machine(
     let Some(space) = state.spaces.get(&network.id) else {
         return Ok(Ipam::new(network, node, timing));
     };
-    let is_known =
-        |id: EndpointId| state.endpoints.knows(id) || state.services.vips.contains_key(&id);
     let mut machine = Ipam::restore(network, node, timing, space.clone())?;
-    let leased: BTreeSet<_> = machine.leases().map(|lease| lease.endpoint).collect_tree();
-    for endpoint in leased.into_iter().filter(|id| !is_known(*id)) {
+    for endpoint in holders(&machine).into_iter().filter(|id| !is_known(state, *id)) {
         machine.release(endpoint, now);
     }
     Ok(machine)
+}
+
+fn holders(machine: &Ipam) -> BTreeSet<EndpointId> {
+    machine.leases().map(|lease| lease.endpoint).collect_tree()
+}
+
+fn is_known(state: &LocalState, id: EndpointId) -> bool {
+    state.endpoints.knows(id) || state.services.vips.contains_key(&id)
 }
 
 /// Formats an IPAM error, replacing node and endpoint ids with node, endpoint and service names.

@@ -369,6 +369,25 @@ fn attach_waits_longer_for_reachable_block_owner() {
 }
 
 #[test]
+fn failed_write_after_a_detach_leaks_no_address() {
+    let mut lab = Lab::new();
+    lab.create("app").unwrap();
+    lab.attach("web").unwrap().unwrap();
+    let endpoint = *lab.disk.endpoints.by_id.keys().next().unwrap();
+    let detach = Request::Detach { endpoint: "web".into(), network: None };
+    for event in [
+        Event::Request(RequestId(3), detach),
+        Event::Disk(Ok(())),
+        Event::Kernel(KernelResult::Detached { endpoint, outcome: Ok(()) }),
+        Event::Disk(Err("input/output error".into())),
+    ] {
+        lab.node.step(Now { uptime: lab.uptime, unix: 1_800_000_000 }, event);
+    }
+    lab.create("db").unwrap();
+    assert!(lab.disk.spaces.values().all(|space| space.grants_of(endpoint).next().is_none()));
+}
+
+#[test]
 fn full_disk_rejects_changes_and_keeps_state() {
     let mut lab = Lab::new();
     lab.create("app").unwrap();

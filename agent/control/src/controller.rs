@@ -430,6 +430,7 @@ impl Controller {
             self.record_check_results();
             self.expire_drains();
             self.expire_learning();
+            self.record_overridden_ports();
             self.drop_stale_listings();
             self.drop_removed_networks();
             self.step_spaces();

@@ -107,6 +107,8 @@ capabilities! {
     DrainFallback = "drain-fallback", "serving from a drained host";
     /// Matches the selector `weft.project=`, and reads the files that release 0.5.0 suggests.
     ExactSelectors = "exact-selectors", "the selector weft.project=";
+    /// Hides the label ports that a declared service overrides from release 0.3.0.
+    OverriddenPorts = "overridden-ports", "keeping a label's port closed after a rollback";
 }
 
 /// The capabilities of the second 0.1.0 build, which advertises none. Never extend this list.

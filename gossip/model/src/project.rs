@@ -19,6 +19,17 @@ impl Endpoint {
         project_of(&self.labels)
     }
 
+    /// Returns whether the CNI or netavark plugin took the service from a Compose label. The plugins of
+    /// release 0.3.0 attach such a container without a service.
+    #[doc(hidden)]
+    pub fn has_compose_service_from_plugin(&self) -> bool {
+        let service_in = |key| self.labels.get(key)?.parse::<Label>().ok();
+        self.labels.contains_key("weft.engine")
+            && service_in("weft.service").is_none()
+            && self.service.is_some()
+            && self.service == service_in("com.docker.compose.service")
+    }
+
     /// Returns whether `docker compose run` started the container. Policies treat it as part of its
     /// service, but it is not a backend.
     pub fn is_one_off(&self) -> bool {

@@ -9,9 +9,10 @@
 //! | Restricted ports, port ranges, backend preference | Labels of the service | `service` |
 //! | Egress destinations, port ranges, audit and learning mode | Labels of the policy's `to` selector | `policy` |
 //! | Network settings | A service with a reserved name | `settings` |
+//! | Label ports that declared services override | An extension of the settings | `overridden_ports` |
 //! | Container states | Health check results | [`container_state`] |
 //! | A host's projects | A listing of a reserved endpoint | [`project_list`] |
-//! | Policy routes and container engines' ranges | Routes of the node | `site` |
+//! | Policy routes, container engines' ranges, lack of IPv4 egress | Routes of the node | `site` |
 //! | Any newer setting of a service or network | One label for each [`Extension`] | `known` |
 
 pub mod container_state;
@@ -20,6 +21,7 @@ mod known;
 mod policy;
 mod port_count;
 mod service;
+mod overridden_ports;
 mod settings;
 mod site;
 mod extension;
@@ -28,9 +30,10 @@ pub(crate) use self::policy::StoredPolicy;
 pub use self::{
     extension::{Extension, ExtensionKind, Extensions, OlderAgents},
     known::*,
+    overridden_ports::OverriddenPorts,
     policy::{DecodedPolicy, nowhere},
     settings::Settings,
-    site::SiteRange,
+    site::{IPV6_ONLY, SiteRange},
 };
 
 const PREFIX: &str = "weft=";

@@ -1,5 +1,6 @@
 //! Handles service requests, and allocates and releases VIPs.
 
+mod overridden_ports;
 mod settings;
 
 use std::{borrow::Cow, collections::BTreeSet, net::IpAddr, sync::Arc};

@@ -26,6 +26,7 @@ use std::{
 
 use weft_model::{
     CollectTree as _, FieldWrite, History, Label, NetworkId, NodeId, Revised, Revision,
+    reserved::OverriddenPorts,
 };
 
 use self::fields::Fields;
@@ -208,7 +209,8 @@ pub(crate) fn lost<T: Definition>(record: &Revised<T>) -> Vec<Lost> {
     for (field, values) in Registers::of(record).values {
         let actual = actual.get(&field);
         for (dot, wanted) in values {
-            let any_will_do = field == Field::Vip && dot.auto_vip && actual.is_some();
+            let any_will_do = field == Field::Vip && dot.auto_vip && actual.is_some()
+                || field == Field::named(OverriddenPorts::NAME);
             if wanted.as_ref() != actual && !any_will_do {
                 let (field, actual) = (field.clone(), actual.cloned());
                 all.push(Lost { field, writer: dot.writer, wanted, actual });

@@ -22,10 +22,10 @@ use std::{
 
 use weft_model::{
     AddressGrant, Capability, Check, ClusterView, CollectTree as _, Condition, DockerMode,
-    Endpoint, Label, Liveness, Network, NetworkId, NetworkSettings, NodeId, Pending, Prefer,
-    Publication, PublishMode, QualifiedName, Service, ServiceRecord,
+    Endpoint, Label, Liveness, Network, NetworkId, NetworkSettings, NodeId, Pending, PortRange,
+    Prefer, Publication, PublishMode, QualifiedName, Service, ServiceRecord,
     reserved::container_state::drains_with_host,
-    reserved::{Extensions, Settings},
+    reserved::{Extensions, OverriddenPorts, Settings},
 };
 
 #[doc(hidden)]
@@ -532,8 +532,9 @@ fn add_backends(
     view: &ClusterView,
     network: &Network,
     places: &[EndpointKey],
-    Services { current, settings: Settings { lists: settings, .. }, .. }: &mut Services,
+    Services { current, settings: Settings { lists: settings, extensions }, .. }: &mut Services,
 ) {
+    let OverriddenPorts(overridden) = OverriddenPorts::read(extensions);
     let declared: BTreeMap<String, Label> =
         current.keys().map(|name| (name.to_string(), name.clone())).collect_tree();
     let mut scoped: BTreeMap<String, Vec<(QualifiedName, Label)>> = BTreeMap::new();
@@ -555,8 +556,14 @@ fn add_backends(
         let own = labelled_service(endpoint);
         if !settings.label_ports.is_empty()
             && !declared.contains_key(own.as_str())
-            && let Ok(Some(labels)) = ServiceLabels::parse(&endpoint.labels)
+            && let Ok(Some(mut labels)) = ServiceLabels::parse(&endpoint.labels)
         {
+            // Release 0.3.0 restarts a Compose container under Podman without its service.
+            for closed in
+                served.keys().filter_map(|name| overridden.get(*name).filter(|_| *name != own))
+            {
+                labels.published.retain(|it| !closed.contains(&PortRange::of(it)));
+            }
             served.insert(own, Some(labels));
         }
         let names = endpoint.service.iter().map(Label::as_str).chain(endpoint.service_names());

@@ -11,13 +11,15 @@
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{
+    OverriddenPorts,
     extension::{ExtensionKind, Extensions, OlderAgents},
     is_reserved_label,
     settings::{DOCKER_API, LABEL_PORTS},
 };
 use crate::{
-    AddressGrant, AllowFrom, Check, Cidr, CollectTree as _, Label, Labels, NetworkId, Prefer,
-    Publication, PublishMode, Service, ServicePort, Source, Spread, VipLease,
+    AddressGrant, AllowFrom, Check, Cidr, CollectTree as _, Label, Labels, NetworkId,
+    NetworkSettings, Prefer, Publication, PublishMode, Service, ServicePort, Source, Spread,
+    VipLease,
 };
 
 /// The label key of a restricted port, followed by its position in [`Service::published`].
@@ -64,16 +66,23 @@ struct Closed {
 }
 
 impl Closed {
-    /// Moves those parts into one label if an extension narrows access.
+    /// Moves those parts into one label if an extension narrows access. For [`OverriddenPorts`], a
+    /// narrower copy stays visible.
     fn hide(service: &mut Service) {
         let extensions = service.extensions();
         let narrowing = extensions.kinds().filter(|it| it.older_agents == OlderAgents::MustClose);
         let needs: Vec<_> = narrowing.map(|kind| kind.name().to_owned()).collect();
-        if needs.is_empty() || service.is_closed() {
+        let overridden = OverriddenPorts::read(&extensions);
+        if needs.is_empty() && overridden.0.is_empty() || service.is_closed() {
             return;
         }
+        let mut visible = NetworkSettings::from_record(service);
         let labels = [LABEL_PORTS, DOCKER_API].map(|key| service.labels.remove_entry(key));
         let labels = labels.into_iter().flatten().collect_tree();
+        if needs.is_empty() {
+            visible.label_ports = overridden.remove_from(visible.label_ports);
+            service.labels.extend(visible.to_record(service.network).labels);
+        }
         let closed = Self { needs, published: std::mem::take(&mut service.published), labels };
         let text = serde_json::to_string(&closed).expect("labels have string keys");
         service.labels.insert(CLOSED.into(), text);

@@ -8,7 +8,9 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 
-/// An entry of [`Node::routes`](crate::Node::routes).
+use crate::Node;
+
+/// An entry of [`Node::routes`].
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum SiteRange {
     /// A destination in the main routing table, or the node's own aliases.
@@ -42,6 +44,17 @@ impl SiteRange {
         };
         let ip = Ipv6Addr::from_bits(prefix << 32 | u128::from(net.network().to_bits()));
         Ipv6Net::new_assert(ip, 96 + net.prefix_len()).into()
+    }
+}
+
+/// Among a node's routes, states that the host has an IPv6 default route and no IPv4 one.
+pub const IPV6_ONLY: IpNet =
+    IpNet::V6(Ipv6Net::new_assert(Ipv6Addr::new(0x100, 0, 0, 0, 0, 3, 0, 0), 128));
+
+impl Node {
+    #[doc(hidden)]
+    pub fn is_ipv6_only(&self) -> bool {
+        self.routes.contains(&IPV6_ONLY)
     }
 }
 

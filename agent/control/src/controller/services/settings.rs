@@ -100,12 +100,12 @@ impl Controller {
         self.write_settings(&network, &settings, vec![field])
     }
 
-    fn settings(&self, network: NetworkId) -> Settings {
+    pub(super) fn settings(&self, network: NetworkId) -> Settings {
         self.current(&key(network)).as_ref().map(Settings::from_record).unwrap_or_default()
     }
 
     /// Stores `settings`. `confirmed` are the fields that the request names, even if unchanged.
-    fn write_settings(
+    pub(super) fn write_settings(
         &mut self,
         network: &Network,
         settings: &Settings,

@@ -1,0 +1,108 @@
+//! Keeps each network's [`OverriddenPorts`] up to date, so that a rollback opens none of them.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use weft_model::{Capability, CollectTree as _, Network, PortRange, reserved::OverriddenPorts};
+
+use crate::{
+    cluster::{Backend, Cluster},
+    controller::Controller,
+    services::labels::ServiceLabels,
+};
+
+impl Controller {
+    /// Only the running agent with the lowest ID writes, so that hosts do not undo each other's work.
+    pub(in crate::controller) fn record_overridden_ports(&mut self) {
+        if self.is_warming_up() || self.store.failure().is_some() {
+            return;
+        }
+        let (cluster, me) = (Arc::clone(&self.cache.cluster), self.config.host.me);
+        let is_writer = |network: &Network| {
+            let mut lower = cluster.running().filter(|it| it.id < me).flat_map(|it| &it.node);
+            network.driver.is_local() || !lower.any(|it| it.supports(Capability::OverriddenPorts))
+        };
+        for network in cluster.networks() {
+            let Some(extensions) = cluster.network_extensions(network.id) else { continue };
+            let is_unused = cluster.settings(network.id).label_ports.is_empty()
+                && !extensions.0.contains_key(OverriddenPorts::NAME);
+            if is_unused || !is_writer(network) {
+                continue;
+            }
+            let recorded = OverriddenPorts::read(extensions);
+            let current = overridden(&cluster, network, &recorded);
+            if current != recorded {
+                let mut settings = self.settings(network.id);
+                current.write(&mut settings.extensions);
+                if let Err(error) = self.write_settings(network, &settings, Vec::new()) {
+                    tracing::debug!(network = %network.name, %error, "failed to record overridden ports");
+                }
+            }
+        }
+    }
+}
+
+/// A service without containers keeps its `recorded` ports, because they may start after a rollback.
+fn overridden(cluster: &Cluster, network: &Network, recorded: &OverriddenPorts) -> OverriddenPorts {
+    let allowed = &cluster.settings(network.id).label_ports;
+    let declared = cluster.services(network.id).filter(|it| it.definition().is_some());
+    let ports = declared.filter_map(|service| {
+        let before = recorded.0.get(service.name);
+        let is_stopped = service.backends().next().is_none();
+        let of_backend = |backend: Backend<'_>| {
+            let is_affected =
+                service.scope().is_some() || backend.endpoint.has_compose_service_from_plugin();
+            let labels = ServiceLabels::parse(&backend.endpoint.labels).ok().flatten();
+            let ports =
+                labels.unwrap_or_default().published.into_iter().map(|it| PortRange::of(&it));
+            // A container that 0.3.0 has restarted backs the service only by an alias.
+            ports.filter(move |port| is_affected || before.is_some_and(|all| all.contains(port)))
+        };
+        let ports: BTreeSet<_> = service
+            .backends()
+            .flat_map(of_backend)
+            .chain(before.filter(|_| is_stopped).into_iter().flatten().copied())
+            .filter(|range| range.is_within(allowed))
+            .collect_tree();
+        (!ports.is_empty()).then(|| (service.name.clone(), ports))
+    });
+    OverriddenPorts(ports.collect_tree())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+    use weft_model::{Service, reserved::Settings};
+
+    use super::*;
+    use crate::fixture::{Builder, network};
+
+    #[test]
+    fn port_stays_closed_while_its_container_is_stopped_or_lacks_its_service() {
+        let app = network(1, "app");
+        let recorded = OverriddenPorts(from_value(json!({"admin": ["8090"]})).unwrap());
+        let lists = from_value(json!({"label_ports": ["8090"]})).unwrap();
+        let mut settings = Settings { lists, ..Settings::default() };
+        recorded.write(&mut settings.extensions);
+        let base = || {
+            Builder::default().node(1).network(1, &app).service(
+                1,
+                1,
+                &settings.to_record(app.id).unwrap(),
+            )
+        };
+        let declared = || base().service(1, 1, &Service::bare("admin".parse().unwrap(), app.id));
+        let running = |label: &str| {
+            declared().endpoint(1, &app, "c1", "10.1.0.8").change_endpoint(1, &app, "c1", |it| {
+                it.aliases.push("admin".parse().unwrap());
+                it.labels.insert("weft.publish".into(), label.into());
+            })
+        };
+        for (cluster, is_kept) in
+            [(declared(), true), (running("8090"), true), (running(""), false), (base(), false)]
+        {
+            let cluster = cluster.build();
+            assert_eq!(overridden(&cluster, &app, &recorded) == recorded, is_kept);
+            assert_eq!(cluster.services(app.id).flat_map(|it| it.published()).count(), 0);
+        }
+    }
+}

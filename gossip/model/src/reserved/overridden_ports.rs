@@ -1,0 +1,81 @@
+//! The label ports that a declared service overrides, but that release 0.3.0 would open.
+//!
+//! That release does not connect `SERVICE.PROJECT` with the project's containers, nor any service with
+//! a Compose container under Podman. The settings record therefore lists their ports, and its encoding
+//! removes them from the label ports that 0.3.0 reads. Later releases read the whole list.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    num::NonZeroU16,
+};
+
+use super::Extensions;
+use crate::{Label, PortRange, PortSpan};
+
+/// The ports in the labels of each such service's containers.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct OverriddenPorts(pub BTreeMap<Label, BTreeSet<PortRange>>);
+
+impl OverriddenPorts {
+    /// The name of the extension. Agents derive its value, so it needs no capability or merge rule.
+    pub const NAME: &str = "overridden-ports";
+
+    pub fn read(extensions: &Extensions) -> Self {
+        let text = extensions.0.get(Self::NAME);
+        Self(text.and_then(|text| serde_json::from_str(text).ok()).unwrap_or_default())
+    }
+
+    pub fn write(&self, extensions: &mut Extensions) {
+        if self.0.is_empty() {
+            extensions.0.remove(Self::NAME);
+        } else {
+            let text = serde_json::to_string(&self.0).expect("labels are strings");
+            extensions.0.insert(Self::NAME.into(), text);
+        }
+    }
+
+    /// Returns the other ports of `allowed`.
+    pub fn remove_from(&self, allowed: Vec<PortRange>) -> Vec<PortRange> {
+        self.0.values().flatten().fold(allowed, |rest, hole| {
+            rest.into_iter().flat_map(|range| without(range, hole)).flatten().collect()
+        })
+    }
+}
+
+fn without(range: PortRange, hole: &PortRange) -> [Option<PortRange>; 2] {
+    let Some(hole) = range.intersection(hole).map(|it| it.span()) else {
+        return [Some(range), None];
+    };
+    let part = |first, last| {
+        (first <= last).then(|| PortRange::new(range.protocol(), PortSpan { first, last }))
+    };
+    [
+        NonZeroU16::new(hole.first.get() - 1).and_then(|last| part(range.span().first, last)),
+        hole.last.checked_add(1).and_then(|first| part(first, range.span().last)),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{from_value, json};
+
+    use super::*;
+    use crate::{NetworkId, reserved::Settings};
+
+    #[test]
+    fn only_release_0_3_0_reads_the_narrower_list() {
+        let lists = from_value(json!({"label_ports": ["1-65535", "80/udp"]})).unwrap();
+        let mut settings = Settings { lists, ..Settings::default() };
+        OverriddenPorts(from_value(json!({"db": ["1", "80-89", "65535"]})).unwrap())
+            .write(&mut settings.extensions);
+        let stored = json!(settings.to_record(NetworkId::from([2; 16])));
+        let golden = json!({
+            "weft=label-ports": "2-79 90-65534 80/udp",
+            "weft=overridden-ports": r#"{"db":["1","80-89","65535"]}"#,
+            "weft=closed":
+                r#"{"needs":[],"published":[],"labels":{"weft=label-ports":"1-65535 80/udp"}}"#,
+        });
+        assert_eq!(stored["labels"], golden);
+        assert_eq!(Settings::from_record(&from_value(stored).unwrap()), settings);
+    }
+}

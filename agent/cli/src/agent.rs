@@ -2,7 +2,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use weft_host::{
-    config::{self, Config},
+    config::{self, Config, ConfigError, PortClash},
     logging,
 };
 
@@ -37,7 +37,11 @@ impl Agent {
     /// Runs the agent until it receives a termination signal. Flags override the configuration
     /// file.
     pub(super) fn run(self, socket: PathBuf, daemon: &dyn Daemon) -> anyhow::Result<()> {
-        let (mut config, extras) = Config::load_with_extras(self.config.as_deref())?;
+        let (mut config, extras) = match Config::load_with_extras(self.config.as_deref()) {
+            // The next start reports the error.
+            Err(_) if self.prepare_stop => Default::default(),
+            loaded => loaded?,
+        };
         if socket.as_os_str() != config::DEFAULT_SOCKET {
             config.socket = socket;
         }
@@ -56,6 +60,15 @@ impl Agent {
         }
         daemon.run(config, extras)
     }
+}
+
+/// `EX_CONFIG` of `sysexits.h`. The unit does not restart the agent after this exit code.
+pub(crate) const EX_CONFIG: u8 = 78;
+
+/// Returns whether systemd started the agent, and would restart it in vain.
+pub(crate) fn is_restart_futile(error: &anyhow::Error) -> bool {
+    std::env::var_os("NOTIFY_SOCKET").is_some()
+        && (error.is::<PortClash>() || error.downcast_ref().is_some_and(ConfigError::is_permanent))
 }
 
 fn parse_metrics(text: &str) -> Result<Metrics, String> {

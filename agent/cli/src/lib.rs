@@ -21,12 +21,8 @@ mod events;
 mod expose;
 mod help;
 mod inspect;
-mod manifest;
 mod network_flag;
 mod ping;
-mod policy;
-mod broken_flows;
-mod flows;
 mod port;
 mod ps;
 mod publish;
@@ -36,6 +32,19 @@ mod network_mode;
 mod attach;
 mod container;
 mod resolver_files;
+mod supervisor;
+mod drain;
+mod token;
+mod top;
+mod trace;
+mod steps;
+mod status;
+mod nodes;
+mod node_upgrade;
+mod manifest;
+mod policy;
+mod broken_flows;
+mod flows;
 mod selectors;
 mod service;
 mod health_options;
@@ -44,22 +53,13 @@ mod docker_format;
 mod network_rm;
 mod service_flags;
 mod suggest;
-mod manifest_writer;
-mod supervisor;
-mod drain;
-mod agent_support;
-mod token;
-mod top;
-mod trace;
-mod parse;
-mod steps;
 #[cfg(test)]
 mod reference;
 #[cfg(test)]
 mod printed_commands;
-mod status;
-mod nodes;
-mod node_upgrade;
+mod manifest_writer;
+mod agent_support;
+mod parse;
 mod duration;
 mod findings;
 mod consent;
@@ -200,8 +200,9 @@ impl Cli {
     /// Runs the command. An error is printed to standard error on one line, with its causes.
     ///
     /// Exit codes: 0 success, 1 failure, 2 usage error, 3 agent unreachable, 4 drain incomplete, 5
-    /// findings or failed checks, 6 stale copy of a state directory.
+    /// findings or failed checks, 6 stale copy of a state directory, 78 invalid configuration under systemd.
     pub fn execute(self, daemon: &dyn Daemon) -> ExitCode {
+        let is_agent = matches!(self.command, Command::Agent(_));
         match self.dispatch(daemon) {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) if is_broken_pipe(&error) => ExitCode::SUCCESS,
@@ -214,6 +215,9 @@ impl Cli {
                     Some(ClientError::TimedOut { .. }) => ExitCode::from(3),
                     _ if error.is::<drain::DrainIncomplete>() => ExitCode::from(4),
                     _ if error.is::<StaleState>() => ExitCode::from(6),
+                    _ if is_agent && agent::is_restart_futile(&error) => {
+                        ExitCode::from(agent::EX_CONFIG)
+                    }
                     _ => ExitCode::FAILURE,
                 }
             }

@@ -35,6 +35,7 @@ does not affect `weft completion`, `weft bundle -` or the output of a command un
 | 4 | `weft drain` timed out. |
 | 5 | `weft status` reported a finding, `weft compose check` a problem, or a check of `weft check`, `ping` or `trace` failed. |
 | 6 | The state directory is a stale copy. |
+| 78 | Under systemd, the agent's configuration is invalid. The unit does not restart it. |
 ";
 
 #[test]

@@ -155,7 +155,7 @@ impl TryFrom<String> for DnsServer {
         let index_of = |name: &str| nix::net::if_::if_nametoindex(name).ok();
         let word = parse::trim(&text);
         // The `resolv.conf` parser would drop everything after the first word.
-        if word.contains(|c: char| c.is_whitespace() || matches!(c, '#' | ';')) {
+        if word.contains(is_separator) {
             return Err(InvalidDnsServer(text));
         }
         let written = format!("nameserver {word}");
@@ -165,8 +165,27 @@ impl TryFrom<String> for DnsServer {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("invalid DNS server {0:?}: expected IP, IP:PORT, or IP%INTERFACE for a link-local address")]
+#[error("invalid DNS server {:?}: {}", .0, self.reason())]
 pub struct InvalidDnsServer(String);
+
+const NO_INTERFACE: &str = "its interface does not exist";
+
+impl InvalidDnsServer {
+    fn reason(&self) -> &'static str {
+        let word = parse::trim(&self.0);
+        let is_valid = !word.contains(is_separator)
+            && !resolv_conf::parse(&format!("nameserver {word}"), |_| Some(1)).servers.is_empty();
+        if is_valid {
+            NO_INTERFACE
+        } else {
+            "expected IP, IP:PORT, or IP%INTERFACE for a link-local address"
+        }
+    }
+}
+
+fn is_separator(c: char) -> bool {
+    c.is_whitespace() || matches!(c, '#' | ';')
+}
 
 impl Config {
     /// Returns the configured upstream DNS servers.
@@ -345,9 +364,36 @@ pub enum ConfigError {
     Invalid { path: PathBuf, source: toml::de::Error },
 }
 
+impl ConfigError {
+    /// Returns whether only an edit of the file can cure the error. A file system or an interface may
+    /// still appear.
+    #[doc(hidden)]
+    pub fn is_permanent(&self) -> bool {
+        use io::ErrorKind::{FileTooLarge, InvalidData, IsADirectory};
+        match self {
+            Self::Unreadable { source, .. } => {
+                matches!(source.kind(), FileTooLarge | InvalidData | IsADirectory)
+            }
+            Self::Invalid { source, .. } => !source.message().contains(NO_INTERFACE),
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn missing_interface_is_not_a_permanent_error() {
+        let is_permanent = |text| {
+            let source = Config::parse(text).unwrap_err();
+            ConfigError::Invalid { path: PathBuf::new(), source }.is_permanent()
+        };
+        assert!(
+            ["metrics = [", "typo = 1", "dns_upstream = ['x%lo']"].into_iter().all(is_permanent)
+        );
+        assert!(!is_permanent("dns_upstream = ['fe80::1%absent0']"));
+    }
 
     #[test]
     fn empty_file_gives_defaults() {

@@ -205,3 +205,31 @@ fn node_add_handles_sudo_banners_and_other_clusters() -> anyhow::Result<()> {
     lab.finish();
     Ok(())
 }
+
+#[test]
+#[ignore = "needs a systemd image: run `make test-systemd`"]
+fn only_an_invalid_configuration_stops_the_restarts() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(1).build()?;
+    let machine = boot(&lab)?.remove(0);
+    machine.sh("./weft install; weft up")?;
+    let restart_with = |text| {
+        machine
+            .sh(&format!("echo '{text}' >/etc/weft/weft.toml; systemctl restart --no-block weft"))
+    };
+    for (text, message) in
+        [("metrics = [", "invalid configuration"), ("vxlan_port = 6790", "both use")]
+    {
+        restart_with(text)?;
+        let count = format!("journalctl -u weft | grep -c '{message}'");
+        succeeds(&machine, &format!("{count} && systemctl is-failed weft"))?;
+        ensure!(machine.sh(&count)? == "1", "{text} was reported more than once");
+    }
+    restart_with("advertise = \"late0\"\ndns_upstream = [\"fe80::1%late0\"]")?;
+    succeeds(&machine, "test $(systemctl show -P NRestarts weft) -gt 1")?;
+    machine.sh("ip link add late0 up type bridge")?;
+    succeeds(&machine, "journalctl -u weft | grep 'no address on late0'")?;
+    machine.sh("ip addr add 192.0.2.1/24 dev late0")?;
+    succeeds(&machine, "systemctl is-active weft")?;
+    lab.finish();
+    Ok(())
+}

@@ -215,6 +215,17 @@ pub struct NodeStatus {
     pub vxlan: Option<VxlanPath>,
 }
 
+#[derive(Clone, Debug, Deserialize, JsonSchema, Serialize)]
+#[schemars(rename = "NodeStatus")]
+#[doc(hidden)]
+pub struct NodeDetails {
+    #[serde(flatten)]
+    pub status: NodeStatus,
+    /// Whether the host has an IPv6 default route and no IPv4 one. Only the list of nodes has it.
+    #[serde(default)]
+    pub ipv6_only: bool,
+}
+
 /// The state of the VXLAN path to a peer, as measured by probes.
 #[derive(Clone, Debug, Deserialize, JsonSchema, PartialEq, Serialize)]
 pub struct VxlanPath {
@@ -250,6 +261,7 @@ pub struct Status {
     #[serde(default)]
     pub clock: String,
     pub cluster: weft_model::ClusterId,
+    #[schemars(with = "NodeDetails")]
     pub node: NodeStatus,
     pub nodes: BTreeMap<NodeLiveness, usize>,
     pub networks: usize,

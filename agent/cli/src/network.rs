@@ -6,8 +6,11 @@ use anyhow::Context;
 use clap::{Args, Subcommand, builder::BoolishValueParser};
 use ipnet::IpNet;
 use serde_json::json;
-use weft_api::types::{CreateNetwork, NetworkState, NetworkStatus, NodeStatus};
+use weft_api::types::{
+    CreateNetwork, NetworkState, NetworkStatus, NodeDetails, NodeLiveness, NodeStatus,
+};
 use weft_control::capabilities::DOCKER_BINDING_LABEL;
+use weft_host::checks::Cause;
 use weft_host::container::{
     labels::{BINDING_OPTION, DOCKER_LABEL, NAME_LABEL},
     naming,
@@ -192,6 +195,7 @@ impl Create {
             created = agent.patch(&format!("/v1/networks/{id}"), &update).await.context(context)?;
         }
         top_level_domain_warning(&created.network.name).into_iter().for_each(output::warn);
+        recommend_ipv6(agent, &created.network).await;
         out.show_line(&created, created.network.id)?;
         if created.network.labels.contains_key(DOCKER_LABEL) {
             Changed::default().network(&created.network.name).warn_of_findings(agent).await;
@@ -227,6 +231,18 @@ impl Create {
             mark_for_docker(&mut request)?;
         }
         Ok(request)
+    }
+}
+
+/// Warns if none of the hosts that can use `network` can route its traffic to the Internet.
+async fn recommend_ipv6(agent: &Client, network: &weft_model::Network) {
+    let is_local = network.driver.is_local();
+    let hosts = if is_local { "this host" } else { "every host" };
+    let Some(Cause { evidence, remedy }) = Cause::ipv6_only(hosts, network) else { return };
+    let mut nodes: Vec<NodeDetails> = agent.get("/v1/nodes").await.unwrap_or_default();
+    nodes.retain(|it| it.status.this || !is_local && it.status.state != NodeLiveness::Left);
+    if !nodes.is_empty() && nodes.iter().all(|it| it.ipv6_only) {
+        output::warn(format_args!("{evidence}; {remedy}"));
     }
 }
 

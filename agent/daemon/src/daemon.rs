@@ -31,7 +31,7 @@ use weft_gossip::{Gossip, identity::Identity, quic::QuicCarrier};
 use weft_host::{
     config::{Config, Extras},
     logging, socket,
-    underlay_address::{self, Selection},
+    underlay_address::{self, Fallbacks, Selection},
 };
 use weft_model::EndpointId;
 use weft_vxlan::{Namespace, probe_unless_restarted};
@@ -115,7 +115,7 @@ async fn serve(
         "this host does not meet weft's requirements: {}",
         missing.join("; ")
     );
-    let (advertise, selection) = underlay_address::configured(&config, &host)?;
+    let (advertise, selection, fallbacks) = underlay_address::configured(&config, &host)?;
     config.refuse_port_clash(advertise.port())?;
     let (tracker, stop) = (TaskTracker::new(), CancellationToken::new());
 
@@ -126,6 +126,7 @@ async fn serve(
         host,
         advertise,
         selection,
+        fallbacks,
         findings,
         tracker,
         stop,
@@ -157,6 +158,7 @@ struct Environment {
     host: Namespace,
     advertise: SocketAddr,
     selection: Selection,
+    fallbacks: Fallbacks,
     findings: Findings,
     tracker: TaskTracker,
     stop: CancellationToken,

@@ -34,7 +34,8 @@ use serde::Deserialize;
 use weft_api::types::{
     AddToDocker, Attach, Attached, AuthorityStatus, ClusterFindings, CreateNetwork, CreateToken,
     CreatedToken, EndpointStatus, Exited, Expose, Finding, IssuerDetails, IssuerRequest,
-    NetworkStatus, NodeStatus, Problem, Resolved, Sandbox, Status, TokenStatus, UpdateNetwork,
+    NetworkStatus, NodeDetails, NodeStatus, Problem, Resolved, Sandbox, Status, TokenStatus,
+    UpdateNetwork,
 };
 use weft_control::refusal::{Refusal, RefusalKind};
 use weft_model::EndpointId;
@@ -149,8 +150,13 @@ async fn local_findings(State(api): State<Api>) -> Json<Vec<Finding>> {
     Json(api.report.findings_for_peers())
 }
 
-async fn nodes(State(api): State<Api>) -> Json<Vec<NodeStatus>> {
-    Json(api.report.nodes())
+async fn nodes(State(api): State<Api>) -> Json<Vec<NodeDetails>> {
+    let snapshot = api.report.snapshot();
+    let details = |status: NodeStatus| {
+        let ipv6_only = snapshot.cluster.node(status.id).is_some_and(|it| it.is_ipv6_only());
+        NodeDetails { status, ipv6_only }
+    };
+    Json(api.report.nodes().into_iter().map(details).collect())
 }
 
 async fn remove_node(State(api): State<Api>, Path(node): Path<String>) -> Answer<()> {

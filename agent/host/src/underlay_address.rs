@@ -1,5 +1,6 @@
 //! Selects this host's underlay address, and a replacement if that address disappears.
 
+mod fallbacks;
 mod selection;
 
 use std::{
@@ -14,10 +15,12 @@ use serde::{Deserialize, Serialize};
 use weft_model::{Chain, VtepAddr};
 use weft_storage::{FileError, StateFile};
 use weft_vxlan::{
-    HostAddress, Namespace, NetlinkError, Underlay, UnderlayError, advertise_address,
-    host_addresses, successor,
+    HostAddress, Namespace, NetlinkError, Underlay, UnderlayError, UnstableAddresses,
+    advertise_address, host_addresses, successor,
 };
 
+#[doc(hidden)]
+pub use self::fallbacks::{Candidates, Fallbacks};
 pub use self::selection::{Origin, Selection};
 use crate::{
     advertise::{Advertise, AdvertiseOption, Selector},
@@ -97,13 +100,24 @@ impl LastAddress {
 }
 
 /// Returns the agent's local address and its selection: from the configuration, else from
-/// `weft init` or `weft join`, else detected.
+/// `weft init` or `weft join`, else detected. Records the selection if it is a fallback.
 #[doc(hidden)]
-pub fn configured(config: &Config, host: &Namespace) -> anyhow::Result<(SocketAddr, Selection)> {
+pub fn configured(
+    config: &Config,
+    host: &Namespace,
+) -> anyhow::Result<(SocketAddr, Selection, Fallbacks)> {
     let remedy = "cannot load the value of --advertise; delete the file and set `advertise` in the \
                   configuration";
     let stored = AdvertiseOption::load(&config.state_dir).context(remedy)?;
-    Ok(resolve(config, stored, host)?)
+    let (address, selection) = resolve(config, stored, host)?;
+    let file = Fallbacks::file(&config.state_dir);
+    let mut fallbacks = file.load_or_relearn().unwrap_or_default();
+    if let Some(last) = LastAddress::file(&config.state_dir).load_or_relearn()
+        && fallbacks.record(&last, selection, &candidates(selection.selector, host)?)
+    {
+        file.write_later(fallbacks.clone());
+    }
+    Ok((address, selection, fallbacks))
 }
 
 /// Returns the local address that the agent would use. Ignores an unreadable state directory.
@@ -144,14 +158,23 @@ fn select(
 ) -> Result<Selection, UnderlayError> {
     let last = LastAddress::file(state_dir).load_or_relearn();
     let detect = || Ok(advertise_address(host)?.ip());
-    Selection::new(selector, last.as_ref(), &host_addresses(host)?, detect)
+    let fallbacks = Fallbacks::file(state_dir).load_or_relearn().unwrap_or_default();
+    fallbacks.select(last.as_ref(), &candidates(selector, host)?, detect)
+}
+
+#[doc(hidden)]
+pub fn candidates(
+    selector: Option<Selector>,
+    host: &Namespace,
+) -> Result<Candidates, UnderlayError> {
+    Ok(Candidates::new(selector, host_addresses(host)?, UnstableAddresses::read(host)?))
 }
 
 /// Returns the address on this host that `selector` matches now.
 #[doc(hidden)]
 pub fn locate(selector: Selector) -> Result<LastAddress, UnderlayError> {
     let host = Namespace::current().map_err(NetlinkError::from)?;
-    let addresses = host_addresses(&host)?;
+    let addresses = candidates(Some(selector), &host)?.addresses;
     let found = selection::matching(selector, None, &addresses);
     let found = found.ok_or_else(|| UnderlayError::NoMatch(selector.to_string()))?;
     Ok(LastAddress::of(found, Origin::Chosen(selector), &addresses))

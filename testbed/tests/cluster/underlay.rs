@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{Capture, Lab, Pair, Stop, eventually, holds_for};
+use weft_testbed::{Capture, Host, Lab, Pair, Stop, eventually, holds_for};
 
 /// Timeout for the hosts to detect a change.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -124,6 +124,92 @@ fn agent_starts_and_finds_new_interface_during_churn() -> anyhow::Result<()> {
     // With a longer deadline, the periodic resync would hide a lost event.
     eventually(Duration::from_secs(20), "VXLAN is accepted on the new interface", || {
         host.sh("nft list set inet weft underlay | grep -w a1")
+    })?;
+    lab.finish();
+    Ok(())
+}
+
+fn uses_address(host: &Host, address: &str) -> anyhow::Result<()> {
+    eventually(TIMEOUT, &format!("the underlay address is {address}"), || {
+        let vtep = &host.status()?["node"]["vtep"];
+        ensure!(vtep == address, "it is {vtep}");
+        Ok(())
+    })
+}
+
+#[test]
+fn host_returns_from_a_floating_address() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(1).build()?;
+    let (host, own, floating) = (lab.host(1), "10.99.0.11", "10.99.0.100");
+    host.sh(&format!(
+        "sysctl -qw net.ipv4.conf.all.promote_secondaries=1
+         ip addr add {floating}/24 dev eth0; weft init --name h1"
+    ))?;
+    host.start_agent()?;
+    uses_address(host, own)?;
+    for (change, expected) in [("del", floating), ("add", own)] {
+        host.sh(&format!("ip addr {change} {own}/24 dev eth0"))?;
+        uses_address(host, expected)?;
+        host.stop_agent(Stop::Gracefully)?;
+        host.start_agent()?;
+        ensure!(host.status()?["node"]["vtep"] == expected, "a restart left {expected}");
+    }
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn host_does_not_return_to_an_address_that_floats() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(2).build()?;
+    lab.form_cluster_of(1)?;
+    let (one, two, own) = (lab.host(1), lab.host(2), "10.99.0.62");
+    let floating = format!("{}/24 dev eth0", two.address());
+    two.weft(&format!("join {} --name h2", one.weft("token create")?.ok()?))?.ok()?;
+    two.start_agent()?;
+    let stored = |test| eventually(TIMEOUT, test, || two.sh(&format!("cd /var/lib/weft; {test}")));
+    stored("test -e underlay.json")?;
+    two.sh(&format!("ip addr del {floating}; ip addr add {own}/24 dev eth0"))?;
+    stored("grep from underlay-fallbacks.json")?;
+    one.sh(&format!("ip addr add {floating}"))?;
+    stored("! grep from underlay-fallbacks.json")?;
+    one.sh(&format!("ip addr del {floating}"))?;
+    two.sh(&format!("ip addr add {floating}"))?;
+    two.stop_agent(Stop::Gracefully)?;
+    two.start_agent()?;
+    uses_address(two, own)?;
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn ipv6_only_host_takes_a_stable_address_and_recommends_ipv6() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(1).build()?;
+    let host = lab.host(1);
+    host.sh("ip addr flush dev eth0 scope global
+        sysctl -qw net.ipv6.conf.eth0.disable_ipv6=0 net.ipv6.conf.eth0.accept_dad=0
+        sysctl -qw net.ipv6.conf.eth0.use_tempaddr=2
+        ip addr add 2001:db8::11/64 dev eth0 mngtmpaddr
+        ip addr add 2001:db8::12/64 dev eth0 preferred_lft 0
+        ip -6 route replace default via 2001:db8::1
+        ip addr show dev eth0 | grep temporary; weft init --name h1")?;
+    host.start_agent()?;
+    uses_address(host, "2001:db8::11")?;
+
+    for (network, is_advised) in [("app", true), ("dual --ipv6", false), ("db --internal", false)] {
+        let ran = host.weft(&format!("network create {network}"))?;
+        ensure!(ran.code == 0 && ran.stderr.contains("--ipv6") == is_advised, "{ran}");
+    }
+    let client = host.container("client")?;
+    client.attach("app", "")?;
+    for command in ["check", "trace client 203.0.113.7:80"] {
+        let ran = host.weft(command)?;
+        ensure!(ran.stdout.contains("--ipv6"), "{ran}");
+    }
+    host.sh("ip addr add 10.99.0.11/24 dev eth0; ip route add default via 10.99.0.1 table 7")?;
+    eventually(TIMEOUT, "the advice ends", || {
+        let ran = host.weft("check")?;
+        ensure!(!ran.stdout.contains("--ipv6"), "{ran}");
+        Ok(())
     })?;
     lab.finish();
     Ok(())

@@ -13,7 +13,7 @@ use netlink_packet_route::{AddressFamily, link::InfoKind};
 use netlink_sys::{Socket, protocols::NETLINK_ROUTE};
 use weft_model::{CollectTree as _, VtepAddr};
 
-pub use self::addresses::{HostAddress, InterfaceKind, host_addresses};
+pub use self::addresses::{HostAddress, InterfaceKind, UnstableAddresses, host_addresses};
 pub(crate) use self::link_changes::LinkChanges;
 use crate::{
     EXPOSED_PREFIX, NetlinkError, Prefix,
@@ -146,7 +146,7 @@ const CHANGES: [u32; 6] = [
 /// Returns the address to advertise to peers when none is configured.
 ///
 /// This is the source address of the default route, preferring IPv4, or else the first global
-/// address.
+/// address. A stable address replaces a temporary or deprecated one of the same interface.
 ///
 /// # Errors
 ///
@@ -154,7 +154,7 @@ const CHANGES: [u32; 6] = [
 pub fn advertise_address(host: &Namespace) -> Result<VtepAddr, UnderlayError> {
     let mut netlink = Netlink::open(host)?;
     let links = netlink.links()?;
-    let addresses = netlink.all_addresses()?;
+    let addresses = addresses::candidates(&mut netlink)?;
     if let Some(ip) = by_default_route(&netlink.routes()?, &addresses, |_| true) {
         return Ok(ip.into());
     }
@@ -182,7 +182,7 @@ pub fn successor(
 ) -> Result<Option<VtepAddr>, UnderlayError> {
     let mut netlink = Netlink::open(host)?;
     let links = netlink.links()?;
-    let addresses = netlink.all_addresses()?;
+    let addresses = addresses::candidates(&mut netlink)?;
     let v4 = subnet.addr().is_ipv4();
     let fits = |ip: IpAddr| ip.is_ipv4() == v4 && is_global(ip);
     let in_subnet = addresses.iter().find(|(_, prefix)| self::subnet(*prefix) == subnet);
@@ -204,7 +204,8 @@ fn by_default_route(
         let global = |prefix: &Prefix| {
             family(prefix.ip) == route.header.address_family && is_global(prefix.ip)
         };
-        let ip = route.source.or_else(|| Some(on(route.link?, addresses).find(global)?.ip))?;
+        let source = route.source.filter(|ip| addresses.iter().any(|(_, it)| it.ip == *ip));
+        let ip = source.or_else(|| Some(on(route.link?, addresses).find(global)?.ip))?;
         fits(ip).then_some(ip)
     })
 }
@@ -317,6 +318,8 @@ pub struct RoutedRanges {
     pub policy: Vec<IpNet>,
     /// Those on bridges for containers or virtual machines.
     pub bridges: Vec<IpNet>,
+    /// Whether the host has default routes, in any table, and all of them are for IPv6.
+    pub is_ipv6_only: bool,
 }
 
 impl RoutedRanges {
@@ -337,7 +340,13 @@ impl RoutedRanges {
             link.kind == Some(InfoKind::Bridge) && leads_to_workloads(link, &links, &[])
         };
         let bridges = foreign_routes(&main, &links).filter(|(_, by)| by.is_some_and(is_bridge));
+        let is_external = |route: &&Route| {
+            links.values().any(|it| Some(it.index) == route.link && !is_ours(it) && it.name != "lo")
+        };
+        let defaults = main.iter().chain(&other).filter(|it| it.is_default()).filter(is_external);
+        let has_default = |family| defaults.clone().any(|it| it.header.address_family == family);
         Ok(Self {
+            is_ipv6_only: has_default(AddressFamily::Inet6) && !has_default(AddressFamily::Inet),
             policy: destinations(&other, &links).into_iter().chain(ruled).collect(),
             bridges: bridges.map(|(net, _)| net).collect(),
         })

@@ -12,6 +12,28 @@ use weft_desired::Prefix;
 
 use crate::sys::netlink::{Netlink, NetlinkError, ignore_existing, ignore_missing};
 
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct FlaggedAddress {
+    pub(crate) link: u32,
+    pub(crate) prefix: Prefix,
+    flags: AddressHeaderFlags,
+}
+
+impl FlaggedAddress {
+    /// Returns whether the address is neither temporary (RFC 8981), deprecated nor a duplicate.
+    pub(crate) fn is_stable(&self) -> bool {
+        // `IFA_F_TEMPORARY` is the same bit as IPv4's `IFA_F_SECONDARY`.
+        !(self.prefix.ip.is_ipv6() && self.flags.contains(AddressHeaderFlags::Secondary)
+            || self
+                .flags
+                .intersects(AddressHeaderFlags::Deprecated | AddressHeaderFlags::Dadfailed))
+    }
+
+    pub(crate) fn is_tentative(&self) -> bool {
+        self.flags.contains(AddressHeaderFlags::Tentative)
+    }
+}
+
 impl Netlink {
     /// Returns the addresses of the link with `index`.
     pub(crate) fn addresses(&mut self, index: u32) -> Result<Vec<Prefix>, NetlinkError> {
@@ -23,14 +45,25 @@ impl Netlink {
         self.addresses_of(EVERY_LINK)
     }
 
+    /// Returns the addresses of all links, each with its interface index and flags.
+    pub(crate) fn flagged_addresses(&mut self) -> Result<Vec<FlaggedAddress>, NetlinkError> {
+        self.dump_addresses(EVERY_LINK)
+    }
+
     fn addresses_of(&mut self, index: u32) -> Result<Vec<(u32, Prefix)>, NetlinkError> {
+        Ok(self.dump_addresses(index)?.into_iter().map(|it| (it.link, it.prefix)).collect())
+    }
+
+    fn dump_addresses(&mut self, index: u32) -> Result<Vec<FlaggedAddress>, NetlinkError> {
         let mut wanted = AddressMessage::default();
         wanted.header.index = index;
         let found = self.dump_matching(&RouteNetlinkMessage::GetAddress(wanted))?;
         let addresses = found.into_iter().filter_map(|message| match message {
-            RouteNetlinkMessage::NewAddress(message) => {
-                Some((message.header.index, prefix(&message)?))
-            }
+            RouteNetlinkMessage::NewAddress(message) => Some(FlaggedAddress {
+                link: message.header.index,
+                prefix: prefix(&message)?,
+                flags: message.header.flags,
+            }),
             _ => None,
         });
         Ok(addresses.collect())

@@ -39,6 +39,7 @@ impl LocalHost {
             SharedSettings { vxlan_port: config.vxlan_port, domain: config.domain.clone() };
         let last = LastAddress::file(&config.state_dir).load_or_relearn();
         let watcher = watcher.selected(*selection, last).sharing(settings);
+        let watcher = watcher.after(env.fallbacks.clone());
         let mtu = watcher.look(&peers)?.node.underlay_mtu;
         let encryption = Encryption::start(config, identity.node(), advertise.ip(), mtu, tracker);
         let watcher = watcher.offering(encryption.offer()).measured(config.metrics);

@@ -2,17 +2,17 @@
 
 use ipnet::{IpNet, Ipv4Net};
 use weft_host::container::docker_config::DockerConfig;
-use weft_model::reserved::SiteRange;
+use weft_model::reserved::{IPV6_ONLY, SiteRange};
 use weft_vxlan::{Namespace, NetlinkError, RoutedRanges};
 
 /// Returns the ranges, encoded for the routes of the node's record.
 pub(super) fn ranges(host: &Namespace) -> Result<Vec<IpNet>, NetlinkError> {
-    let RoutedRanges { policy, bridges } = RoutedRanges::read(host)?;
+    let RoutedRanges { policy, bridges, is_ipv6_only } = RoutedRanges::read(host)?;
     // The pools only guide automatic choices. The Docker driver reports an unreadable file.
     let docker = DockerConfig::read().unwrap_or_default();
     let engines = private(bridges.into_iter().chain(docker.pools())).map(SiteRange::Engine);
     let all = private(policy.into_iter()).map(SiteRange::PolicyRoute).chain(engines);
-    Ok(all.map(SiteRange::encode).collect())
+    Ok(all.map(SiteRange::encode).chain(is_ipv6_only.then_some(IPV6_ONLY)).collect())
 }
 
 fn private(ranges: impl Iterator<Item = IpNet>) -> impl Iterator<Item = Ipv4Net> {

@@ -16,7 +16,7 @@ use weft_dns::Resolvers;
 use weft_gossip::ClusterView;
 use weft_host::{
     advertise::Selector,
-    underlay_address::{LastAddress, Origin, Selection},
+    underlay_address::{Fallbacks, LastAddress, Origin, Selection, candidates},
 };
 use weft_model::{Chain, Label, Node, NodeState, Sealing, SharedSettings, VtepAddr};
 use weft_seal::TunnelStatus;
@@ -48,6 +48,7 @@ pub struct Watcher {
     /// The metrics address that this node advertises.
     metrics: Option<SocketAddr>,
     selection: Selection,
+    fallbacks: Fallbacks,
     /// The underlay address when the host last had it.
     last: Option<LastAddress>,
     settings: Option<SharedSettings>,
@@ -97,6 +98,7 @@ impl Watcher {
             sealing: None,
             metrics: None,
             selection,
+            fallbacks: Fallbacks::default(),
             last: None,
             settings: None,
             tunnel: None,
@@ -107,6 +109,11 @@ impl Watcher {
     /// Sets the selection that gave the watcher's address, and the last known state of that address.
     pub(crate) fn selected(self, selection: Selection, last: Option<LastAddress>) -> Self {
         Self { selection, last, ..self }
+    }
+
+    /// Sets the earlier replacements of the address, which the watcher undoes when it can.
+    pub(crate) fn after(self, fallbacks: Fallbacks) -> Self {
+        Self { fallbacks, ..self }
     }
 
     /// Advertises the settings that peers compare with their own.
@@ -245,6 +252,9 @@ impl Watcher {
                 let now = peers(&sources.view.borrow_and_update());
                 std::mem::replace(&mut vteps, now) != vteps
             };
+            if self.fallbacks.forget(|ip| is_on_peer(&sources.view.borrow(), &self.name, ip)) {
+                Fallbacks::file(&state_dir).write_later(self.fallbacks.clone());
+            }
             let changed = changes.as_ref().map_or(true, UnderlayChanges::have_come)
                 | has_other_peers
                 | (narrowest(&sources.paths.borrow()) != path_mtu)
@@ -254,9 +264,8 @@ impl Watcher {
                 continue;
             }
             settled = None;
-            let read = host_addresses(&self.host).and_then(|addresses| {
-                Ok((self.successor(&addresses), self.read(&vteps, &addresses)?))
-            });
+            let read = host_addresses(&self.host)
+                .and_then(|addresses| Ok((self.successor(), self.read(&vteps, &addresses)?)));
             findings.set(read.as_ref().err().map(|error| {
                 found(
                     FindingId::KernelTable,
@@ -296,16 +305,17 @@ impl Watcher {
         file.flush().await;
     }
 
-    /// Returns the selection for the host's current `addresses`, if it differs from the one in use.
-    fn successor(&self, addresses: &[HostAddress]) -> Option<Selection> {
+    /// Returns the selection for the host's current addresses, if it differs from the one in use.
+    fn successor(&self) -> Option<Selection> {
         let Selection { selector, ip, .. } = self.selection;
+        let candidates = candidates(selector, &self.host).ok()?;
         let detect = || match &self.last {
-            Some(last) if addresses.iter().all(|address| address.ip != ip) => {
+            Some(last) if !candidates.contains(ip) => {
                 last.successor(&self.host)?.ok_or(UnderlayError::NoAddress)
             }
             Some(_) | None => Ok(ip),
         };
-        let selection = Selection::new(selector, self.last.as_ref(), addresses, detect).ok()?;
+        let selection = self.fallbacks.select(self.last.as_ref(), &candidates, detect).ok()?;
         (selection != self.selection).then_some(selection)
     }
 
@@ -325,6 +335,12 @@ impl Watcher {
 /// Returns whether the host that `node` describes currently has its underlay address.
 pub(crate) fn has_underlay_address(node: &Node) -> bool {
     node.addresses.contains(&node.vtep.ip())
+}
+
+/// Returns whether another host has `ip` in addition to its own underlay address.
+fn is_on_peer(view: &ClusterView, own: &Label, ip: IpAddr) -> bool {
+    let mut nodes = view.running().filter_map(|member| member.node.as_ref());
+    nodes.any(|node| node.name != *own && node.vtep.ip() != ip && node.addresses.contains(&ip))
 }
 
 /// Returns the VTEP addresses of all cluster members.

@@ -2,7 +2,7 @@
 //! these texts.
 
 use weft_desired::{Detour, FirewallRule, HostRoute};
-use weft_model::command;
+use weft_model::{Driver, Family, Network, command};
 
 /// The evidence for a cause, and the action that removes it.
 #[derive(Debug)]
@@ -12,6 +12,22 @@ pub struct Cause {
 }
 
 impl Cause {
+    /// Describes the effect of `hosts` without IPv4 egress on `network`, unless it is not affected.
+    pub fn ipv6_only(hosts: &str, network: &Network) -> Option<Self> {
+        let is_routed = !network.internal && network.driver != Driver::Macvlan;
+        let has_ipv6 = network.pools.iter().any(|pool| pool.subnet.family() == Family::V6);
+        (is_routed && !has_ipv6).then(|| Self {
+            evidence: format!(
+                "{hosts} has a default route only for IPv6, and network {} has only IPv4, so its \
+                 containers cannot reach the Internet, and IPv6 clients cannot reach their ports",
+                network.name
+            ),
+            remedy: "create the network with --ipv6, which also opens its published ports to IPv6 \
+                     clients; an egress deny must then include ::/0"
+                .into(),
+        })
+    }
+
     /// Describes a path that carries pings but no TCP. `interface` leads to the `hosts`.
     pub fn lost_tcp(hosts: &str, interface: Option<&str>) -> Self {
         let interface = interface.unwrap_or("INTERFACE");

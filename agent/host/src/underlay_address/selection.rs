@@ -125,7 +125,7 @@ fn replacement(last: &LastAddress, addresses: &[HostAddress]) -> Option<IpAddr> 
     find(last.ip, addresses).or_else(in_subnet).or_else(renumbered).map(|found| found.ip)
 }
 
-fn find(ip: IpAddr, addresses: &[HostAddress]) -> Option<&HostAddress> {
+pub(super) fn find(ip: IpAddr, addresses: &[HostAddress]) -> Option<&HostAddress> {
     addresses.iter().find(|address| address.ip == ip)
 }
 

@@ -6,7 +6,10 @@ use ipnet::IpNet;
 use netlink_packet_route::link::InfoKind;
 
 use super::{UnderlayError, is_global, is_ours, subnet};
-use crate::sys::{link::Link, namespace::Namespace, netlink::Netlink};
+use crate::{
+    Prefix,
+    sys::{address::FlaggedAddress, link::Link, namespace::Namespace, netlink::Netlink},
+};
 
 /// An address on one of the host's interfaces.
 #[derive(Clone, Debug, Eq, PartialEq)]
@@ -48,6 +51,39 @@ pub fn host_addresses(host: &Namespace) -> Result<Vec<HostAddress>, UnderlayErro
         })
     });
     Ok(addresses.collect())
+}
+
+/// The host's addresses that make poor underlay addresses.
+#[derive(Clone, Debug, Default)]
+#[doc(hidden)]
+pub struct UnstableAddresses {
+    /// Temporary, deprecated and duplicate addresses on an interface that also has a stable one.
+    pub superseded: Vec<IpAddr>,
+    /// Addresses that cannot be bound until duplicate address detection ends.
+    pub tentative: Vec<IpAddr>,
+}
+
+impl UnstableAddresses {
+    pub fn read(host: &Namespace) -> Result<Self, UnderlayError> {
+        let all = Netlink::open(host)?.flagged_addresses()?;
+        let superseded = all.iter().filter(|it| is_superseded(it, &all));
+        Ok(Self {
+            superseded: superseded.map(|it| it.prefix.ip).collect(),
+            tentative: all.iter().filter(|it| it.is_tentative()).map(|it| it.prefix.ip).collect(),
+        })
+    }
+}
+
+/// Returns the addresses that are not [superseded](UnstableAddresses::superseded), with their links.
+pub(super) fn candidates(netlink: &mut Netlink) -> Result<Vec<(u32, Prefix)>, UnderlayError> {
+    let all = netlink.flagged_addresses()?;
+    Ok(all.iter().filter(|it| !is_superseded(it, &all)).map(|it| (it.link, it.prefix)).collect())
+}
+
+fn is_superseded(address: &FlaggedAddress, all: &[FlaggedAddress]) -> bool {
+    let place = |it: &FlaggedAddress| (it.link, it.prefix.ip.is_ipv4());
+    let mut siblings = all.iter().filter(|it| place(it) == place(address));
+    !address.is_stable() && siblings.any(|it| it.is_stable() && is_global(it.prefix.ip))
 }
 
 fn kind(link: &Link) -> InterfaceKind {

@@ -2,9 +2,9 @@
 //! findings.
 
 use tokio::task::{JoinSet, spawn_blocking};
-use weft_api::types::Step;
+use weft_api::types::{Outcome, Step};
 use weft_control::{Snapshot, state::EndpointState};
-use weft_host::checks::{Steps, host};
+use weft_host::checks::{Cause, Steps, host};
 use weft_model::{Liveness, NodeId};
 
 use super::Diagnosis;
@@ -26,6 +26,7 @@ impl Diagnosis {
         });
         steps.extend(examined.await.unwrap_or_default());
         self.check_routing(&mut steps).await;
+        check_families(&mut steps, &snapshot);
         self.check_peers(&mut steps, &snapshot).await;
         self.check_containers(&mut steps, &snapshot).await;
         self.report.limits.refresh().await;
@@ -77,6 +78,16 @@ impl Diagnosis {
                     here.len() - MAX_CHECKED
                 ),
             );
+        }
+    }
+}
+
+/// Names the networks that lack egress on a host without IPv4. That may be intended, so no step fails.
+fn check_families(steps: &mut Steps, snapshot: &Snapshot) {
+    let cluster = &snapshot.cluster;
+    if cluster.node(snapshot.me).is_some_and(|node| node.is_ipv6_only()) {
+        for cause in cluster.networks().filter_map(|it| Cause::ipv6_only("this host", it)) {
+            steps.note("egress", Outcome::Unknown, cause.evidence, Some(cause.remedy));
         }
     }
 }

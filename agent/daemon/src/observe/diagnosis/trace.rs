@@ -19,7 +19,7 @@ use weft_control::{
     state::LocalEndpoint,
 };
 use weft_dns::ask_server;
-use weft_host::checks::Steps;
+use weft_host::checks::{Cause, Steps};
 use weft_model::{Chain, Domain, Liveness, Network, Node, NodeId, PolicyPort, Protocol, command};
 use weft_vxlan::{Namespace, NamespaceError};
 
@@ -473,7 +473,15 @@ impl Trace<'_> {
             let host = cluster.members().find(|it| it.node.as_ref().is_some_and(has_address));
             let host = host.map(|member| member.id);
             if let Some((_, network)) = default.filter(|_| host != Some(snapshot.me)) {
-                diagnosis.explain_egress(&mut self.steps, network.id, ip).await;
+                let lacks_route = |node: &&Node| {
+                    node.is_ipv6_only()
+                        && (ip.is_ipv6() || !node.routes.iter().any(|it| it.contains(&ip)))
+                };
+                let node = cluster.node(snapshot.me).filter(lacks_route);
+                match node.and_then(|node| Cause::ipv6_only(node.name.as_str(), network)) {
+                    Some(cause) => self.steps.caused("egress", cause),
+                    None => diagnosis.explain_egress(&mut self.steps, network.id, ip).await,
+                }
             }
             if let Some(host) = host.filter(|host| *host != snapshot.me && port.is_some()) {
                 let path = format!("/v1/underlay?node={}{}", snapshot.me, in_query(port));

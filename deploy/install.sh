@@ -110,19 +110,36 @@ case $file in
     # apt reads the package as the user _apt.
     chmod 755 "$dir"
     chmod 644 "$file"
-    # A new host may lack both the dependencies and the package lists.
-    { command -v nft && command -v ip; } >/dev/null || apt-get -q update || true
+    # Without repositories, apt succeeds if the dependencies are installed.
+    set -- -o Dir::Etc::sourcelist=/dev/null -o Dir::Etc::sourceparts=- \
+      -o Dir::Cache::pkgcache= -o Dir::Cache::srcpkgcache=
+    if ! apt-get "$@" --simulate --no-remove --allow-downgrades install "$file" >/dev/null 2>&1; then
+      set --
+      # A new host may also lack the package lists.
+      apt-get -q update || true
+    fi
     # unattended-upgrades often holds dpkg's lock, above all on a new host. --reinstall covers
-    # another build with the same version number.
-    DEBIAN_FRONTEND=noninteractive apt-get -q -y -o DPkg::Lock::Timeout=600 \
+    # another build with the same version number. needrestart would restart unrelated services.
+    DEBIAN_FRONTEND=noninteractive NEEDRESTART_SUSPEND=1 NEEDRESTART_MODE=l \
+      apt-get "$@" -q -y -o DPkg::Lock::Timeout=600 \
       -o DPkg::Options::=--force-confold --allow-downgrades --reinstall install "$file"
     ;;
   *.rpm)
+    if rpm --eval '%{?_pkgverify_level}' | grep -qxE 'all|signature' ||
+      grep -qsiE '^\s*localpkg_gpgcheck\s*=\s*(1|true|yes|on)' /etc/dnf/dnf.conf /etc/dnf/libdnf5.conf.d/*.conf; then
+      rpm -K --define '_pkgverify_level signature' "$file" >/dev/null || {
+        echo "install.sh: this host requires signed packages, and $from has no signature that it trusts;" \
+          "sign the file with 'rpmsign --addsign', and import the key with 'rpm --import'" >&2
+        exit 1
+      }
+    fi
     # dnf installs dependencies, but ignores another build with the same version number.
-    if command -v dnf >/dev/null && ! rpm -q --quiet "$(rpm -qp "$file")"; then
-      dnf -y install "$file"
-    else
+    if ! command -v dnf >/dev/null || rpm -q --quiet "$(rpm -qp "$file")"; then
       rpm -U --oldpackage --replacepkgs --replacefiles "$file"
+    elif rpm -U --oldpackage --test "$file" 2>/dev/null; then
+      dnf -y --disablerepo='*' install "$file"
+    else
+      dnf -y install "$file"
     fi
     ;;
   *) chmod 755 "$file"; "$file" install --prefix "$prefix" ;;

@@ -161,6 +161,12 @@ def owners(files: list[str]) -> list[str]:
     return sorted(packages)
 
 
+def distribution() -> tuple[str, str]:
+    """Returns the name and release by which scanners select the advisories for Debian packages."""
+    system = platform.freedesktop_os_release()
+    return system["ID"], system.get("VERSION_ID") or system["VERSION_CODENAME"]
+
+
 def debian_package(package: str) -> Component:
     fields = [
         "Package",
@@ -181,9 +187,10 @@ def debian_package(package: str) -> Component:
     notice = read(Path("/usr/share/doc") / name / "copyright")
     cited = sorted(set(re.findall(r"common-licenses/([\w.-]*\w)", notice)))
     texts = [notice, *(read(COMMON_LICENCES / it) for it in cited)]
-    vendor = platform.freedesktop_os_release()["ID"]
+    vendor, release = distribution()
     upstream = quote(f"{source}@{source_version}")
-    purl = f"pkg:deb/{vendor}/{name}@{quote(version)}?arch={architecture}&upstream={upstream}"
+    qualifiers = f"arch={architecture}&distro={vendor}-{release}&upstream={upstream}"
+    purl = f"pkg:deb/{vendor}/{name}@{quote(version)}?{qualifiers}"
     return Component(name, version, purl, texts, properties=properties)
 
 
@@ -211,13 +218,17 @@ def licences(weft: Component, components: list[Component]) -> str:
 def sbom(weft: Component, components: list[Component], graph: dict[str, set[str]]) -> str:
     crate_purls = set().union(*graph.values())
     direct = graph[WEFT] | {it.purl for it in components if it.purl not in crate_purls}
-    edges = {weft.purl: direct} | {purl: graph[purl] for purl in sorted(crate_purls)}
+    vendor, release = distribution()
+    system = {"type": "operating-system", "bom-ref": vendor, "name": vendor, "version": release}
+    packages = {purl for purl in direct if purl.startswith("pkg:deb/")}
+    edges = {weft.purl: direct | {vendor}, vendor: packages}
+    edges |= {purl: graph[purl] for purl in sorted(crate_purls)}
     document = {
         "bomFormat": "CycloneDX",
         "specVersion": "1.5",
         "version": 1,
         "metadata": {"component": weft.cyclonedx() | {"type": "application"}},
-        "components": [component.cyclonedx() for component in components],
+        "components": [system, *(component.cyclonedx() for component in components)],
         "dependencies": [{"ref": ref, "dependsOn": sorted(used)} for ref, used in edges.items()],
     }
     return json.dumps(document, indent=2) + "\n"

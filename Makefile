@@ -82,7 +82,7 @@ test-profiles: recipe-deps lab-build ## Run the tutorial on hosts that resemble 
 	WEFT_PROGRAMS=$(PROGRAMS) WEFT_PLATFORM_CACHE=$(CURDIR)/target/platforms RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test services -- --ignored --test-threads=1 profiles::
 
-test-upgrade: deps lab-build ## Upgrade three hosts from the previous release and roll them back, under traffic
+test-upgrade: deps engine-deps lab-build ## Upgrade three hosts from the previous release and roll them back, under traffic
 	$(call WITH_RELEASES,0_1_0 0_2_0 0_3_0) \
 	$(CARGO) test --workspace --test compat rolling_upgrade -- --ignored
 

@@ -14,7 +14,7 @@ mod tests;
 mod warnings;
 
 pub(crate) use self::{
-    current::fetch,
+    current::{definition, fetch},
     read::read,
     send::{next_request, send},
     warnings::warnings,

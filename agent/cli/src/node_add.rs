@@ -12,7 +12,7 @@ use super::{
     Client,
     client::{ClientError, encode},
     output::{self, Output},
-    remote::{self, Script, Shell, Ssh},
+    remote::{self, Destinations, Script, Shell, Ssh},
 };
 
 /// Add hosts to the cluster over SSH
@@ -83,11 +83,13 @@ impl Add {
         let shells = self.targets.iter().map(|target| self.ssh.to(target));
         let shells = shells.collect::<anyhow::Result<Vec<_>>>()?;
         let (mut added, mut failed) = (Vec::new(), Vec::new());
-        for (target, shell) in self.targets.iter().zip(&shells) {
-            match self.add(target, shell, agent, out).await {
+        for (target, shell) in self.targets.iter().zip(shells) {
+            match self.add(target, &shell, agent, out).await {
                 Ok(node) => added.push(node),
                 // A failure of the local agent would repeat for every host.
-                Err(error) if shells.len() == 1 || error.is::<ClientError>() => return Err(error),
+                Err(error) if self.targets.len() == 1 || error.is::<ClientError>() => {
+                    return Err(error);
+                }
                 Err(error) => {
                     output::report(Chain(error.as_ref()));
                     failed.push(target);
@@ -126,6 +128,8 @@ impl Add {
         let node = remote::own_node(&stdout).with_context(|| {
             format!("cannot find the output of `weft nodes` in the response from {target}")
         })?;
+
+        Destinations::remember(node.id, target);
 
         let deadline = Instant::now() + JOIN_TIMEOUT;
         loop {

@@ -1,12 +1,14 @@
-//! `weft node upgrade`. The decisions are in [`plan`] and [`health`], which do no I/O.
+//! `weft node upgrade`. The decisions are in [`plan`], [`health`] and [`rollback`], which do no I/O.
 //!
 //! The command first inspects every host and has it check its file. Only then does it change the
 //! hosts. Its progress is stored on the hosts, so any member can continue an interrupted run.
 
+mod comparison;
 mod host;
 mod release_file;
 mod plan;
 mod health;
+mod rollback;
 
 use std::{
     collections::BTreeSet,
@@ -27,15 +29,17 @@ use weft_api::{
 use weft_model::{Chain, CollectTree as _, Label};
 
 use self::{
+    comparison::compare,
     health::{Baseline, Ignored},
     host::{Host, Lock, Outcome},
     plan::{Destination, Kind, Pending, Step},
     release_file::ReleaseFile,
+    rollback::Release,
 };
 use super::{
-    Client, duration,
+    Client, consent, duration,
     output::{self, Output},
-    remote::{Disconnected, Shell, Ssh},
+    remote::{Destinations, Disconnected, Shell, Ssh},
 };
 
 /// Upgrade or roll back the cluster over SSH
@@ -43,6 +47,8 @@ use super::{
 /// Checks every host and its file first. Then upgrades one host at a time, and this host last. If
 /// an agent does not start or a new error remains, rolls that host back and stops. Repeat the
 /// command to continue.
+///
+/// Before a rollback, lists the objects that would allow more or stop working in that release.
 ///
 /// The hosts need systemd. The SSH user must be root, or able to run sudo without a password.
 #[derive(Args, Debug)]
@@ -62,10 +68,11 @@ pub(crate) struct Upgrade {
     /// Package of the running version, for rolling back a host that has not kept it
     #[arg(long, value_name = "FILE")]
     previous: Vec<PathBuf>,
-    /// Also upgrade a host that lacks its previous package, and so cannot be rolled back
+    /// Also upgrade a host that cannot be rolled back, and do not ask before a rollback widens access
     #[arg(long)]
     force: bool,
-    /// SSH destination of a node (default: its underlay address). Omit NODE= if HOST is its name
+    /// SSH destination of a node (default: the name or address whose host key SSH knows).
+    /// Omit NODE= if HOST is its name
     #[arg(long, value_name = "[NODE=][USER@]HOST")]
     host: Vec<Destination>,
     /// Leave out a node, such as one that is down
@@ -97,19 +104,63 @@ impl Upgrade {
         plan::ensure_supported(&nodes.iter().find(|it| it.this).context("no local node")?.version)?;
         let members: Vec<MemberStatus> = agent.get("/v1/members").await?;
         let addresses: Vec<_> = nodes.iter().map(plan::Address::from).collect();
-        let (included, skipped) = plan::select(&members, &addresses, &self.host, &self.skip)?;
+        let known = Destinations::load();
+        let default = |it: &MemberStatus, address| known.find(&self.ssh, it.id, &it.name, address);
+        let (included, skipped) =
+            plan::select(&members, &addresses, &self.host, &self.skip, default)?;
 
         let _lock = Lock::acquire().context("cannot start the upgrade on this host")?;
-        let mut hosts = self.inspect(included)?;
-        let version = self.stage(&mut hosts, &files, &previous, out)?;
+        // Each host's connection stays open, and takes two file descriptors.
+        weft_vxlan::limits::raise();
+        let staged = self.inspect(included).and_then(|mut hosts| {
+            let version = self.stage(&mut hosts, &files, &previous, out)?;
+            Ok((hosts, version))
+        });
+        // A rollback by hand needs the comparison too.
+        if let Some(wanted) = self.rollback.as_ref().filter(|_| self.dry_run && staged.is_err()) {
+            compare(wanted, &nodes, &[], agent, out).await?;
+        }
+        let (hosts, version) = staged?;
+        let impacts = compare(&version, &nodes, &hosts, agent, out).await?;
         let findings: ClusterFindings = agent.get("/v1/findings").await?;
         let baseline = Baseline::of(&findings);
         let steps = all_or_none(hosts.iter().map(|host| {
             let step = plan::step(&host.state, &version, self.force, &baseline);
+            let step = step.and_then(|step| {
+                if let Some(Step { file, fallback, .. }) = &step {
+                    host.check_signature(file, "in place of the unsigned one, or of --rollback")?;
+                    match fallback
+                        .iter()
+                        .try_for_each(|it| host.check_signature(it, "with --previous"))
+                    {
+                        Err(why) if self.force => output::warn(format_args!(
+                            "{} cannot be rolled back: {why}",
+                            host.state.member.name
+                        )),
+                        checked => checked?,
+                    }
+                }
+                Ok(step)
+            });
             step.with_context(|| host.cannot_upgrade())
         }))?;
         let down = skipped.iter().filter(|node| baseline.is_silent(node)).cloned().collect_tree();
-        let ignored = Ignored { ids: self.ignore.iter().cloned().collect_tree(), nodes: down };
+        let mut ignored = Ignored {
+            ids: self.ignore.iter().cloned().collect_tree(),
+            nodes: down,
+            services: impacts.iter().flat_map(|it| it.service_names.clone()).collect_tree(),
+        };
+        if nodes.iter().any(|it| Release::of(&version) < Release::of(&it.version)) {
+            // The remaining hosts report the capabilities that the comparison has covered.
+            ignored.ids.insert("node-outdated".into());
+        }
+        let opening: BTreeSet<_> =
+            impacts.iter().filter(|it| it.opens).map(|it| &it.object).collect_tree();
+        if !self.dry_run && !opening.is_empty() && steps.iter().any(Option::is_some) {
+            let effect = format!("widen access through {}", output::list(opening));
+            let remedy = "run the commands above first, or repeat it with --force";
+            consent::require(self.force, &effect, remedy)?;
+        }
 
         let mut results = Vec::new();
         for (host, step) in hosts.iter().zip(steps) {
@@ -131,7 +182,7 @@ impl Upgrade {
         if !skipped.is_empty() {
             writeln!(out, "Skipped {}.", output::list(&skipped))?;
         }
-        let result = json!({"dry_run": self.dry_run, "nodes": results, "skipped": skipped});
+        let result = json!({"dry_run": self.dry_run, "nodes": results, "skipped": skipped, "impacts": impacts});
         Ok(out.show(&result, |_| Ok(()))?)
     }
 
@@ -190,7 +241,10 @@ impl Upgrade {
             Some(wanted) => plan::kept_version(hosts.iter().map(|host| &host.state), wanted)?,
             None => plan::common_version(versions, hosts.iter().map(|host| &host.state))?,
         };
-        for host in hosts.iter_mut().filter(|host| host.state.lacks_fallback(&version)) {
+        for host in hosts
+            .iter_mut()
+            .filter(|it| it.state.lacks_fallback(&version) || it.has_unsigned_files())
+        {
             if host.state.kind == Kind::Binary && host.state.running.is_some() {
                 host.keep_running_binary(keep).with_context(|| host.cannot_upgrade())?;
             } else {
@@ -212,8 +266,8 @@ impl Upgrade {
         let (name, version, previous) = (&host.state.member.name, &file.version, &pending.previous);
         let interrupted = || {
             format!(
-                "stopped at {name}, which completes or reverts a started installation by itself; \
-                 repeat the command to continue"
+                "stopped at {name}, which completes a started installation, and reverts it if the \
+                 agent does not start or keeps crashing; repeat the command to continue"
             )
         };
         let install = |file, fallback| {

@@ -1,6 +1,10 @@
 //! Runs shell scripts as root on other hosts over SSH, or on this host.
 
+mod destinations;
+mod session;
+
 use std::{
+    cell::RefCell,
     io::{self, Write as _},
     path::Path,
     process::{Child, Command, Stdio},
@@ -10,6 +14,9 @@ use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use weft_api::types::NodeStatus;
 use weft_model::shell::quote;
+
+pub(crate) use self::destinations::Destinations;
+use self::session::Session;
 
 #[derive(Args, Debug)]
 pub(crate) struct Ssh {
@@ -33,7 +40,7 @@ impl Ssh {
             arguments.extend(SSH_TIMEOUTS.map(str::to_owned));
         }
         arguments.push(destination.to_owned());
-        Ok(Shell { program, arguments })
+        Ok(Shell { program, arguments, session: RefCell::default() })
     }
 }
 
@@ -42,11 +49,12 @@ impl Ssh {
 pub(crate) struct Shell {
     program: String,
     arguments: Vec<String>,
+    session: RefCell<Option<Session>>,
 }
 
 impl Shell {
     pub(super) fn local() -> Self {
-        Self { program: "sh".into(), arguments: vec!["-c".into()] }
+        Self { program: "sh".into(), arguments: vec!["-c".into()], session: RefCell::default() }
     }
 
     /// Runs `script` and returns its standard output. Its standard error goes to the user.
@@ -56,19 +64,22 @@ impl Shell {
         arguments: &[&str],
         input: &[u8],
     ) -> anyhow::Result<Vec<u8>> {
-        let mut child = self.spawn(script, arguments)?;
-        // Ignore write errors: if ssh exits early, it has already printed the reason.
-        let _ = child.stdin.take().expect("stdin is piped").write_all(input);
-        script.finish(child)
+        let open = self.session.take().and_then(Session::if_open);
+        let session = open.map_or_else(|| self.start(&session::command()).map(Session::new), Ok)?;
+        let mut slot = self.session.borrow_mut();
+        let (code, output) = slot.insert(session).run(&script.command(arguments), input)?;
+        script.result(code, output)
     }
 
-    /// Starts `script` with pipes as its standard input and output.
+    /// Starts `script` in a process of its own, with pipes as its standard input and output.
     pub(super) fn spawn(&self, script: &Script, arguments: &[&str]) -> anyhow::Result<Child> {
-        let words = ["-c", AS_ROOT, "weft", script.text];
-        let words: Vec<_> = words.iter().chain(arguments).map(|word| quote(word)).collect();
+        self.start(&script.command(arguments))
+    }
+
+    fn start(&self, command: &str) -> anyhow::Result<Child> {
         Command::new(&self.program)
             .args(&self.arguments)
-            .arg(format!("sh {}", words.join(" ")))
+            .arg(command)
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
@@ -86,8 +97,17 @@ impl Script {
     /// Waits until `child`, which runs this script, has exited. Returns its standard output.
     pub(super) fn finish(&self, child: Child) -> anyhow::Result<Vec<u8>> {
         let ended = child.wait_with_output().context("cannot wait for the shell to exit")?;
-        let code = match ended.status.code() {
-            Some(0) => return Ok(ended.stdout),
+        self.result(ended.status.code(), ended.stdout)
+    }
+
+    fn command(&self, arguments: &[&str]) -> String {
+        let words = ["sh", "-c", AS_ROOT, "weft", self.text];
+        Vec::from_iter(words.iter().chain(arguments).map(|word| quote(word))).join(" ")
+    }
+
+    fn result(&self, code: Option<i32>, output: Vec<u8>) -> anyhow::Result<Vec<u8>> {
+        let code = match code {
+            Some(0) => return Ok(output),
             None | Some(255) => bail!(Disconnected),
             Some(code) => code,
         };
@@ -95,7 +115,7 @@ impl Script {
             bail!("{reason}");
         }
         // Cloud images print on standard output which user to log in as.
-        io::stderr().write_all(&ended.stdout)?;
+        io::stderr().write_all(&output)?;
         bail!("see the output above")
     }
 }

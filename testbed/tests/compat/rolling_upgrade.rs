@@ -6,6 +6,7 @@ mod idle_cluster;
 mod kernel_state;
 mod narrowing;
 mod policies;
+mod random_rollback;
 
 use std::{
     fs,

@@ -39,7 +39,7 @@ pub(crate) async fn fetch(agent: &Client, ends: &[Audit]) -> anyhow::Result<Curr
     Ok(Current(existing.collect()))
 }
 
-fn definition(status: &ServiceDetails) -> Option<ServiceEntry> {
+pub(crate) fn definition(status: &ServiceDetails) -> Option<ServiceEntry> {
     let request = CreateService {
         vip: match status.mode {
             ServiceMode::Implied => return None,

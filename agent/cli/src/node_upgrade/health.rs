@@ -22,6 +22,17 @@ pub(super) struct Ignored {
     pub(super) ids: BTreeSet<String>,
     /// Skipped nodes that are down. A restarted agent may report them under another finding ID.
     pub(super) nodes: BTreeSet<Label>,
+    /// The services that a rollback is expected to stop.
+    pub(super) services: BTreeSet<String>,
+}
+
+impl Ignored {
+    fn includes(&self, FindingText { id, subject, .. }: &FindingText) -> bool {
+        let name = subject.split(' ').nth(1).unwrap_or_default();
+        self.ids.contains(id)
+            || id == "service-down" && self.services.contains(name)
+            || self.nodes.iter().any(|down| *subject == format!("node {down}"))
+    }
 }
 
 impl Baseline {
@@ -45,8 +56,7 @@ impl Baseline {
         let is_watched = |node: &Label| !self.is_silent(node) && !ignored.nodes.contains(node);
         let is_new = |&(text, node): &(&FindingText, &Label)| {
             is_watched(node)
-                && !ignored.ids.contains(&text.id)
-                && !ignored.nodes.iter().any(|down| text.subject == format!("node {down}"))
+                && !ignored.includes(text)
                 && !self.errors.contains(&key(text, node))
                 && current.count(node, &text.id) > self.count(node, &text.id)
         };

@@ -7,10 +7,12 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
+use weft_api::types::NetworkStatus;
 
 use super::{
     plan::{HostState, Kept, Kind, Member, Pending},
     release_file::ReleaseFile,
+    rollback::NetworkUse,
 };
 use crate::remote::{self, Script, Shell};
 
@@ -18,6 +20,8 @@ use crate::remote::{self, Script, Shell};
 pub(super) struct Host {
     pub(super) state: HostState,
     shell: Shell,
+    /// The names of the packages that lack a signature which the host demands.
+    unsigned: Vec<String>,
 }
 
 /// The result of an installation.
@@ -58,7 +62,7 @@ impl Host {
             pending: pending.filter(|it| !it.is_obsolete(id, running.as_deref())),
             running,
         };
-        Ok(Self { state, shell })
+        Ok(Self { state, shell, unsigned: report.all("unsigned").map(Into::into).collect() })
     }
 
     /// Has the host check `file`, and store it if `keep` is set. Returns the file's version.
@@ -75,6 +79,38 @@ impl Host {
     /// Has the host check the binary of its agent, and store it if `keep` is set.
     pub(super) fn keep_running_binary(&mut self, keep: bool) -> anyhow::Result<()> {
         self.check(&["copy", mode(keep)], &[]).map(drop)
+    }
+
+    /// Fails if the host's package manager would reject `file`. `argument` would replace it.
+    pub(super) fn check_signature(&self, file: &Kept, argument: &str) -> anyhow::Result<()> {
+        ensure!(
+            !self.unsigned.contains(&file.name),
+            "it requires signed packages, and that of {} has no signature that it trusts; sign the \
+             file with `rpmsign --addsign`, import the key there with `rpm --import`, and pass the \
+             signed file {argument}",
+            file.version
+        );
+        Ok(())
+    }
+
+    pub(super) fn has_unsigned_files(&self) -> bool {
+        !self.unsigned.is_empty()
+    }
+
+    /// Reads the networks that exist only on this host.
+    pub(super) fn local_networks(&self) -> anyhow::Result<Vec<NetworkUse>> {
+        let report = Report::new(&self.shell.run(&SCRIPT, &["declarations"], &[])?);
+        ensure!(report.get("silent").is_none(), "its agent does not respond");
+        let Some(networks) = report.get("network") else { return Ok(Vec::new()) };
+        let networks: Vec<serde_json::Value> = serde_json::from_str(networks)?;
+        // The list also has Docker's predefined networks, in another form.
+        let networks = networks.into_iter().flat_map(serde_json::from_value::<NetworkStatus>);
+        Ok(NetworkUse::group(
+            networks.filter(|it| it.network.driver.is_local()).collect(),
+            &serde_json::from_str::<Vec<_>>(report.get("service").context(INCOMPLETE)?)?,
+            &serde_json::from_str::<Vec<_>>(report.get("policy").context(INCOMPLETE)?)?,
+            &self.state.member.name,
+        ))
     }
 
     /// Installs `file`, or `fallback` if the agent does not start within `timeout`.
@@ -113,7 +149,9 @@ impl Host {
 
     fn check(&mut self, arguments: &[&str], input: &[u8]) -> anyhow::Result<String> {
         let output = self.shell.run(&SCRIPT, arguments, input)?;
-        let kept = Report::new(&output).kept().next().context(INCOMPLETE)?;
+        let report = Report::new(&output);
+        self.unsigned.extend(report.all("unsigned").map(Into::into));
+        let kept = report.kept().next().context(INCOMPLETE)?;
         Ok(self.add(kept))
     }
 
@@ -202,5 +240,6 @@ const SCRIPT: Script = Script {
         ),
         (83, "the file is corrupt, or is not weft's package for the host's architecture"),
         (84, "the binary is not weft, or does not run there; use the static binary of a release"),
+        (85, "its agent could not restart with the configuration above; correct that file"),
     ],
 };

@@ -3,6 +3,7 @@
 #
 # Usage: host.sh lock                      hold the lock until standard input closes
 #        host.sh inspect local|remote
+#        host.sh declarations              print them, if the host has a network of its own
 #        host.sh receive keep|discard SUM  check the file on standard input
 #        host.sh copy keep|discard         check the binary of the running agent
 #        host.sh install JOB INSTALLER SECONDS FILE FALLBACK  <PENDING
@@ -14,6 +15,7 @@ set -eu
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 umask 077
 dir=/var/lib/weft/upgrade lock=/run/weft-upgrade.lock job=weft-upgrade.service
+watcher=weft-upgrade-watch.service
 action=$1
 shift
 
@@ -62,6 +64,24 @@ unpack() {
   esac
 }
 
+# Reports a package that install.sh would refuse, by the same test.
+check_signature() { # FILE NAME
+  [ $kind = rpm ] || return 0
+  rpm --eval '%{?_pkgverify_level}' | grep -qxE 'all|signature' ||
+    grep -qsiE '^\s*localpkg_gpgcheck\s*=\s*(1|true|yes|on)' /etc/dnf/dnf.conf /etc/dnf/libdnf5.conf.d/*.conf ||
+    return 0
+  rpm -K --define '_pkgverify_level signature' "$1" >/dev/null 2>&1 || report unsigned "$2"
+}
+
+# Every release reads its configuration before it fails to open this state directory.
+check_configuration() {
+  config=$(property weft.service ExecStart | sed -n 's/.* --config[ =]\([^ ]*\) .*/\1/p')
+  error=$("$weft" agent ${config:+--config "$config"} --state-dir /dev/null/none 2>&1 </dev/null) || true
+  case $error in
+    *'invalid configuration file'*) echo "$error" >&2 && exit 85 ;;
+  esac
+}
+
 check() { # keep|discard [SUM]
   # Not in /tmp or /var, which may be mounted noexec.
   scratch=$(mktemp -d /usr/local/.weft-XXXXXX) || exit 82
@@ -79,6 +99,7 @@ check() { # keep|discard [SUM]
     echo "$version" >"$dir/files/$sum.$kind.version"
     mv $dir/partial.$$ "$dir/files/$sum.$kind"
   fi
+  check_signature file "$sum.$kind"
   report kept "$sum.$kind" "$version"
 }
 
@@ -93,23 +114,34 @@ case $action in
   inspect)
     [ "$1" = local ] || [ ! -e $lock ] || flock -sn $lock true || exit 80
     await_job
+    [ -e $dir/pending ] || check_configuration
     report kind $kind
     report architecture "$(uname -m)"
     report installed "$(version_of "$weft")"
     [ ! -e $dir/pending ] || report pending "$(cat $dir/pending)"
     for file in "$dir"/files/*."$kind"; do
       if [ -s "$file.version" ] && [ "${file##*/}" = "$(checksum "$file").$kind" ]; then
+        check_signature "$file" "${file##*/}"
         report kept "${file##*/}" "$(cat "$file.version")"
       fi
     done
     "$weft" nodes --format json 2>/dev/null || true
+    ;;
+  declarations)
+    networks=$("$weft" network ls) || report silent yes
+    echo "$networks" | awk '$1 != "-" && $4 == "local"' | grep -q . || exit 0
+    for noun in network service policy; do
+      report $noun "$("$weft" $noun ls --format json 2>/dev/null | tr -d '\n')"
+    done
     ;;
   receive) check "$@" ;;
   copy) check "$1" <"/proc/$(property weft.service MainPID)/exe" ;;
   install)
     cd $dir
     exec 9>>lock
-    { flock -n 9 && ! is_installing; } || exit 80
+    flock -n 9 || exit 80
+    systemctl stop $watcher 2>/dev/null || true
+    await_job
     cat >pending.new
     printf '%s' "$1" >job.sh
     printf '%s' "$2" >install.sh
@@ -121,7 +153,7 @@ case $action in
     # The job runs as a unit of its own, so it survives the loss of this connection.
     systemctl reset-failed $job 2>/dev/null || true
     systemd-run --quiet --collect --unit $job --service-type oneshot -p WorkingDirectory=$dir \
-      --setenv PATH="$PATH" /bin/sh job.sh "${weft%/bin/weft}" "$@" 9>&- || true
+      --setenv PATH="$PATH" /bin/sh job.sh install "${weft%/bin/weft}" "$@" 9>&- || true
     [ "$(cat outcome)" = installed ] || cat log >&2 || true
     report outcome "$(cat outcome)"
     ;;

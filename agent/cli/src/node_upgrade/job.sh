@@ -1,11 +1,11 @@
 #!/bin/sh
-# Installs a kept file, and the fallback if the agent then does not start. host.sh runs this in
-# /var/lib/weft/upgrade, as a transient systemd unit.
+# Installs a kept file, and the fallback if the agent then does not start or keeps crashing. host.sh
+# runs this in /var/lib/weft/upgrade, as a transient systemd unit.
 #
-# Usage: job.sh PREFIX SECONDS FILE FALLBACK|none
+# Usage: job.sh install|watch|revert PREFIX SECONDS FILE FALLBACK|none
 set -u
-prefix=$1 seconds=$2 file=$3 fallback=$4
-exec >log 2>&1
+action=$1 prefix=$2 seconds=$3 file=$4 fallback=$5
+exec >>log 2>&1
 
 main_pid() { systemctl show --value -p MainPID weft.service; }
 
@@ -39,16 +39,58 @@ switch_to() { # FILE
   return 0
 }
 
-started=$(date +%s)
-# This is done even if the version runs, because an interrupted installation may have missed the unit.
-if switch_to "$file"; then
-  main_pid >pid
-  echo installed >outcome
-  exit 0
-fi
-journalctl --quiet --no-pager --unit weft.service --since "@$started" --lines 15
-[ "$fallback" != none ] || exit 0
-if runs "$(cat "files/$fallback.version")" || switch_to "$fallback"; then
-  rm pending
-  echo restored >outcome
-fi
+start_unit() { # ACTION OPTIONS...
+  next=$1
+  shift
+  systemd-run --quiet --collect -p WorkingDirectory="$PWD" --setenv PATH="$PATH" "$@" \
+    /bin/sh job.sh "$next" "$prefix" "$seconds" "$file" "$fallback"
+}
+
+revert() {
+  echo failed >outcome
+  [ "$fallback" != none ] || return 0
+  if runs "$(cat "files/$fallback.version")" || switch_to "$fallback"; then
+    rm -f pending
+    echo restored >outcome
+  fi
+}
+
+restarts() { systemctl show --value -p NRestarts weft.service; }
+
+# Succeeds if the agent crashes three times within an hour, before the command confirms it.
+keeps_crashing() {
+  installed=$(cat pending) && seen=$(restarts) || return
+  crashes=0
+  for _ in $(seq 1800); do
+    sleep 2
+    [ "$(cat pending 2>/dev/null)" = "$installed" ] || return
+    # A restart by hand resets the counter.
+    now=$(restarts) || continue
+    crashes=$((crashes + (now > seen ? now - seen : 0))) seen=$now
+    [ $crashes -lt 3 ] || break
+  done
+  # The operator may have installed another version since.
+  [ $crashes -ge 3 ] && [ "$("$prefix/bin/weft" --version | head -n 1)" = "weft $(cat "files/$file.version")" ]
+}
+
+case $action in
+  install)
+    : >log
+    started=$(date +%s)
+    # This is done even if the version runs, because an interrupted installation may have missed the unit.
+    if switch_to "$file"; then
+      main_pid >pid
+      [ "$fallback" = none ] || start_unit watch --unit weft-upgrade-watch.service
+      echo installed >outcome
+    else
+      journalctl --quiet --no-pager --unit weft.service --since "@$started" --lines 15
+      revert
+    fi
+    ;;
+  # host.sh stops the watcher, but waits for the unit that installs.
+  watch) ! keeps_crashing || start_unit revert --unit weft-upgrade.service --service-type oneshot ;;
+  revert)
+    echo "the new agent keeps crashing; reinstalling the previous version"
+    revert
+    ;;
+esac

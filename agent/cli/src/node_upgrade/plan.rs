@@ -45,12 +45,14 @@ pub(super) struct Member {
     pub(super) destination: Option<String>,
 }
 
-/// Returns the members that take part, and the names of the skipped ones.
+/// Returns the members that take part, and the names of the skipped ones. `default` returns the SSH
+/// destination of a member that has none in `destinations`.
 pub(super) fn select(
     members: &[MemberStatus],
     addresses: &[Address],
     destinations: &[Destination],
     skip: &[String],
+    default: impl Fn(&MemberStatus, IpAddr) -> String,
 ) -> anyhow::Result<(Vec<Member>, Vec<Label>)> {
     let is_named = |member: &MemberStatus, text: &str| {
         let names = [member.name.to_string(), member.id.short(), member.id.to_string()];
@@ -70,7 +72,7 @@ pub(super) fn select(
         {
             (Some(None), _) => None,
             (_, Some(given)) => Some(given.ssh.clone()),
-            (Some(Some(address)), None) => Some(address.to_string()),
+            (Some(Some(address)), None) => Some(default(member, address)),
             (None, None) => bail!(
                 "cannot upgrade {name}: the node is {}; leave it out with --skip {name}",
                 member.state.as_str()

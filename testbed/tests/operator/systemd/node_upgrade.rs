@@ -1,5 +1,6 @@
 //! Runs `weft node upgrade` on three hosts that start with an earlier release. h1 has a binary,
-//! h2 a Debian package and an SSH user with sudo, and h3 an RPM package.
+//! h2 a Debian package and an SSH user with sudo, and h3 an RPM package. SSH knows the hosts
+//! only by name.
 
 use std::{fs, path::Path, process::Command, time::Duration};
 
@@ -25,14 +26,19 @@ fn upgrades_and_rolls_back_under_requests() -> anyhow::Result<()> {
     cluster.rolls_back_a_new_error()?;
     cluster.rolls_back_a_crash()?;
 
+    cluster.reverts_a_crash_loop_alone()?;
+
     cluster.start_requests("web")?;
     cluster.survives_a_lost_connection()?;
     cluster.stops_at_an_agent_that_does_not_start()?;
+    cluster.limit_ssh()?;
+    let logins = cluster.logins()?;
     // The hosts have kept their old packages.
     let output = one.sh(&format!("{UPGRADE} {FILES}"))?;
     ensure!(output.contains("h2: already runs"), "{output}");
     cluster.runs(["new"; 3])?;
     cluster.rolls_back()?;
+    ensure!(cluster.logins()? == logins + 3, "three commands did not log in once each");
     cluster.lost_no_request()?;
     lab.finish();
     Ok(())
@@ -47,6 +53,7 @@ fn rollback_to_0_3_0_removes_the_routing_of_aliases() -> anyhow::Result<()> {
     cluster.start_requests("${vip%% *}")?;
     cluster.machines[0].sh(&format!("{UPGRADE} {FILES} {PREVIOUS}"))?;
     cluster.runs(["new"; 3])?;
+    cluster.asks_before_widening_access()?;
     cluster.rolls_back()?;
     for machine in &cluster.machines {
         let leftovers = machine.sh("ip -4 rule; ip -6 rule; nft list tables")?;
@@ -78,6 +85,7 @@ impl Cluster {
         )?;
         three.sh("rpm -i base-*.rpm old/*.rpm")?;
         one.sh("weft node add admin@h2 root@h3
+            echo StrictHostKeyChecking yes >.ssh/config
             weft network create app
             weft service create web --network app --port 80 --vip auto")?;
         for (machine, name) in machines.iter().zip(["idle", "a", "b"]) {
@@ -109,6 +117,11 @@ impl Cluster {
         self.refuses("old/weft new/*.deb", &["different versions"])?;
         self.refuses(FILES, &["--previous"])?;
         self.refuses("--host h3=admin@h2", &["runs another node"])?;
+        three.sh("mkdir -p /etc/rpm; echo '%_pkgverify_level all' >/etc/rpm/macros.verify")?;
+        self.refuses(&format!("{FILES} {PREVIOUS}"), &["h3: it requires signed", "no host was"])?;
+        three.sh("rm /etc/rpm/macros.verify; echo typo >>/etc/weft/weft.toml")?;
+        self.refuses(FILES, &["invalid configuration", "no host was changed"])?;
+        three.sh("sed -i /^typo/d /etc/weft/weft.toml")?;
         three.sh("systemctl stop ssh")?;
         self.refuses(FILES, &["--skip h3", "no host was changed"])?;
         one.sh(&format!("{UPGRADE} {FILES} --force --skip h3 --dry-run"))?;
@@ -140,6 +153,50 @@ impl Cluster {
         one.sh("weft status --all --wait 60s").map(drop)
     }
 
+    /// Ends the command after the installation on h3, whose new agent then crashes repeatedly.
+    fn reverts_a_crash_loop_alone(&self) -> anyhow::Result<()> {
+        let [one, _, three] = &self.machines;
+        let command = format!("{UPGRADE} {FILES} {PREVIOUS} --skip h1 --skip h2");
+        one.sh(&format!("systemd-run -d --unit operator {command}"))?;
+        let outcome = |word| three.sh(&format!("grep {word} /var/lib/weft/upgrade/outcome"));
+        eventually(INSTALL_TIMEOUT, "h3 installs the package", || outcome("installed"))?;
+        one.sh("systemctl stop operator")?;
+        for _ in 0..3 {
+            succeeds(three, "weft nodes && systemctl kill --kill-who=main -s KILL weft")?;
+        }
+        eventually(INSTALL_TIMEOUT, "h3 reverts", || outcome("restored"))?;
+        self.runs(["old"; 3])?;
+        one.sh("weft status --all --wait 60s").map(drop)
+    }
+
+    /// Leaves a service that 0.3.0 reports as down, and a deny on h3's own network that it ignores.
+    fn asks_before_widening_access(&self) -> anyhow::Result<()> {
+        let [one, _, three] = &self.machines;
+        serve(three, "--network app --name db --label com.docker.compose.project=shop")?;
+        three.sh("weft service create db.shop --network app --port 80
+            weft network create lan -d bridge; weft policy deny lan --to db,weft.project=")?;
+        let command = format!("{UPGRADE} --rollback 0.3.0");
+        let declined =
+            one.sh(&format!("echo n | script -qec '{command}' /dev/null || echo exit $?"))?;
+        for words in ["service db.shop", "network lan on h3", "would widen access", "exit 1"] {
+            ensure!(declined.contains(words), "{declined}");
+        }
+        self.runs(["new"; 3])
+    }
+
+    fn limit_ssh(&self) -> anyhow::Result<()> {
+        let script = "tar -xf ufw.tar --keep-directory-symlink -C /
+            sed -i 's|^IPT_SYSCTL=.*|IPT_SYSCTL=|' /etc/default/ufw
+            ufw default allow incoming; ufw limit 22/tcp; ufw --force enable";
+        self.machines[1..].iter().try_for_each(|it| it.sh(script).map(drop))
+    }
+
+    fn logins(&self) -> anyhow::Result<u32> {
+        Ok(self.machines[2]
+            .sh("journalctl --sync; journalctl -u ssh | grep -c Accepted")?
+            .parse()?)
+    }
+
     /// Sends requests from h1 to the shell word `target`. `$vip` is the first lookup's result.
     fn start_requests(&self, target: &str) -> anyhow::Result<()> {
         let [one, ..] = &self.machines;
@@ -165,6 +222,8 @@ impl Cluster {
         self.runs(["old"; 3])?;
         let output = one.sh(&format!("new/weft {rollback}"))?;
         ensure!(output.matches("already runs").count() == 3, "{output}");
+        // A project's service has no backends in 0.3.0.
+        one.sh("weft service ls | grep -o 'db-shop-[0-9a-f]*' | xargs -r weft service rm")?;
         self.machines.iter().try_for_each(|it| it.sh("weft status --wait 60s").map(drop))
     }
 
@@ -176,8 +235,8 @@ impl Cluster {
             fcntl.lockf(file, fcntl.LOCK_EX); open(\"/run/held\", \"w\"); signal.pause()'")?;
         succeeds(two, "test -e /run/held")?;
         one.sh(&format!(
-            "echo 'echo $$ >ssh.pid; exec ssh \"$@\"' >wrapper
-             ({UPGRADE} {FILES} {PREVIOUS} --ssh 'sh wrapper' || echo exit $?) >first 2>&1 &"
+            "echo 'echo $$ >$1.pid; exec ssh \"$@\"' >wrapper
+             ({UPGRADE} {FILES} {PREVIOUS} --host h3 --ssh 'sh wrapper' || echo exit $?) >first 2>&1 &"
         ))?;
         eventually(INSTALL_TIMEOUT, "apt waits for the lock", || {
             let log = two.sh("cat /var/lib/weft/upgrade/log 2>&1 || true")?;
@@ -189,7 +248,7 @@ impl Cluster {
         let second = two.exec(&["new/weft", "node", "upgrade", "--skip", "h2", "--skip", "h3"])?;
         second.refused(1, &["h1: another `weft node upgrade`"])?;
 
-        one.sh("kill $(cat ssh.pid)")?;
+        one.sh("kill $(cat admin@h2.pid)")?;
         succeeds(one, "grep 'exit 1' first && grep 'stopped at h2' first")?;
         two.sh("systemctl stop other-apt")?;
         let is_installed = || two.sh("grep installed /var/lib/weft/upgrade/outcome");
@@ -279,4 +338,5 @@ printf '%s\n' 'Name: base' 'Version: 1' 'Release: 1' 'Summary: base' 'License: n
   'Provides: iproute, nftables = 1.0, /bin/sh' %description %files >base.spec
 rpmbuild -bb --quiet --define "_topdir $PWD/rpm" base.spec
 cp rpm/RPMS/*/*.rpm given
+tar -cf given/ufw.tar -C "$WEFT_FIREWALLS/ufw" usr etc
 "#;

@@ -12,6 +12,9 @@ fn members_get_their_destinations() {
     let addresses = [Address(id(1), None), remote(2), remote(3), remote(4)];
     let hosts = ["root@h1", "admin@h3", "h4=root@gateway"].map(|it| it.parse().unwrap());
 
+    let select = |members, addresses, hosts, skip: &[String]| {
+        select(members, addresses, hosts, skip, |_, address| address.to_string())
+    };
     let (included, skipped) = select(&members, &addresses, &hosts, &["H5".into()]).unwrap();
     let destinations: Vec<_> = included.iter().map(|it| it.destination.as_deref()).collect();
     assert_eq!(destinations, [None, Some("192.0.2.2"), Some("admin@h3"), Some("root@gateway")]);

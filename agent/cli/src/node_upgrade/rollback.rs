@@ -1,0 +1,193 @@
+//! Compares what the cluster uses with what an earlier release understands.
+//!
+//! The input comes from API routes that every release since 0.3.0 has, because the local agent may be
+//! older than this command.
+
+mod effects;
+mod selectors;
+mod policies;
+mod services;
+
+use std::fmt;
+
+use serde::Serialize;
+use serde_json::Value;
+use weft_api::types::{EndpointStatus, NetworkStatus, NodeStatus, PolicyStatus, ServiceDetails};
+use weft_control::apply::Keys;
+use weft_model::{
+    DeclaredServices, Endpoint, Label, NetworkId, PortRange, QualifiedName, shell::ShellCommand,
+};
+
+/// The major and minor number of a version.
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub(super) struct Release(u32, u32);
+
+const V0_4: Release = Release(0, 4);
+const V0_5: Release = Release(0, 5);
+
+impl Release {
+    pub(super) fn of(version: &str) -> Option<Self> {
+        let mut numbers = version.split('.').map(str::parse);
+        Some(Self(numbers.next()?.ok()?, numbers.next()?.ok()?))
+    }
+}
+
+/// A network's declarations and containers.
+#[derive(Debug)]
+pub(super) struct NetworkUse {
+    name: Label,
+    /// The only host that has the network, unless all do.
+    host: Option<Label>,
+    label_ports: Vec<PortRange>,
+    endpoints: Vec<Endpoint>,
+    services: Vec<ServiceDetails>,
+    policies: Vec<PolicyStatus>,
+}
+
+impl NetworkUse {
+    /// Groups the lists that the agent on `host` has returned by network.
+    pub(super) fn group(
+        networks: Vec<NetworkStatus>,
+        services: &[ServiceDetails],
+        policies: &[PolicyStatus],
+        host: &Label,
+    ) -> Vec<Self> {
+        let of = |NetworkStatus { network, settings, endpoints, .. }| Self {
+            host: network.driver.is_local().then(|| host.clone()),
+            label_ports: settings.label_ports,
+            endpoints: endpoints.into_iter().map(identity).collect(),
+            services: services.iter().filter(|it| it.network_id == network.id).cloned().collect(),
+            policies: policies.iter().filter(|it| it.network_id == network.id).cloned().collect(),
+            name: network.name,
+        };
+        networks.into_iter().map(of).collect()
+    }
+
+    fn declared(&self) -> impl Iterator<Item = &ServiceDetails> {
+        self.services.iter().filter(|it| it.mode != weft_api::types::ServiceMode::Implied)
+    }
+}
+
+impl DeclaredServices for NetworkUse {
+    fn is_declared(&self, _: NetworkId, name: &Label) -> bool {
+        self.declared().any(|it| it.name == *name)
+    }
+}
+
+/// The rollback of one network.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Rollback<'a> {
+    pub(super) from: Release,
+    pub(super) to: Release,
+    pub(super) nodes: &'a [NodeStatus],
+    pub(super) network: &'a NetworkUse,
+    /// All networks, which share the host ports.
+    pub(super) networks: &'a [NetworkUse],
+}
+
+impl Rollback<'_> {
+    pub(super) fn impacts(&self) -> Vec<Impact> {
+        let mut impacts = effects::of(self);
+        let host = self.network.host.as_ref().map(|it| format!(" on {it}")).unwrap_or_default();
+        for impact in &mut impacts {
+            impact.object = format!("{} of network {}{host}", impact.object, self.network.name);
+        }
+        impacts
+    }
+
+    /// Returns whether the rollback loses the features that `release` added.
+    fn undoes(&self, release: Release) -> bool {
+        self.to < release && release <= self.from
+    }
+
+    /// Returns the record that the earlier release writes when the container restarts.
+    fn restarted(&self, endpoint: &Endpoint) -> Endpoint {
+        let keeps_service = !(self.undoes(V0_4) && endpoint.has_compose_service_from_plugin());
+        Endpoint { service: endpoint.service.clone().filter(|_| keeps_service), ..endpoint.clone() }
+    }
+}
+
+/// The declared services as the earlier release sees them.
+impl DeclaredServices for Rollback<'_> {
+    fn is_declared(&self, network: NetworkId, name: &Label) -> bool {
+        !(self.undoes(V0_4) && QualifiedName::of_record(name).is_some())
+            && self.network.is_declared(network, name)
+    }
+}
+
+/// An object that the earlier release treats differently.
+#[derive(Debug, Serialize)]
+pub(super) struct Impact {
+    pub(super) object: String,
+    /// Whether access widens. Otherwise something stops working.
+    pub(super) opens: bool,
+    problem: String,
+    remedy: String,
+    /// The commands of the remedy, to run before the rollback.
+    commands: Vec<String>,
+    /// The names under which agents would report the object as a service that is down.
+    #[serde(skip)]
+    pub(super) service_names: Vec<String>,
+}
+
+impl Impact {
+    fn stops(object: String, problem: impl Into<String>, remedy: impl Into<String>) -> Self {
+        let (problem, remedy) = (problem.into(), remedy.into());
+        Self {
+            object,
+            opens: false,
+            problem,
+            remedy,
+            commands: Vec::new(),
+            service_names: Vec::new(),
+        }
+    }
+
+    fn opens(object: String, problem: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self { opens: true, ..Self::stops(object, problem, remedy) }
+    }
+
+    fn with(mut self, commands: impl IntoIterator<Item = ShellCommand>) -> Self {
+        self.commands.extend(commands.into_iter().map(|it| it.to_string()));
+        self
+    }
+}
+
+impl fmt::Display for Impact {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let colon = if self.commands.is_empty() { "" } else { ":" };
+        writeln!(f, "! {}: {}\n  → {}{colon}", self.object, self.problem, self.remedy)?;
+        self.commands.iter().try_for_each(|command| writeln!(f, "    {command}"))
+    }
+}
+
+/// Appends the keys of a declaration, which have the names of the command's flags.
+fn with_keys(command: ShellCommand, Keys(keys): Keys) -> ShellCommand {
+    let word = |value: &Value| value.as_str().map_or_else(|| value.to_string(), String::from);
+    keys.into_iter().fold(command, |command, (key, value)| match value {
+        Value::Bool(is_set) => command.flag(key, is_set),
+        Value::Array(items) => command.option(key, Vec::from_iter(items.iter().map(word))),
+        value => command.option(key, word(&value)),
+    })
+}
+
+/// Returns a record with the fields that selectors and services read.
+fn identity(status: EndpointStatus) -> Endpoint {
+    let EndpointStatus { id, network_id: network, name, aliases, mac, service, labels, .. } =
+        status;
+    let (addresses, sandbox, seq, default_route, floating) = Default::default();
+    Endpoint {
+        id,
+        network,
+        name,
+        aliases,
+        mac,
+        addresses,
+        sandbox,
+        seq,
+        service,
+        labels,
+        default_route,
+        floating,
+    }
+}

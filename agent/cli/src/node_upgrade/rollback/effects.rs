@@ -1,0 +1,65 @@
+//! States the effect of losing each capability. Every new capability needs an entry.
+
+use weft_model::Capability;
+
+use super::{Impact, Release, Rollback, V0_4, V0_5, policies, selectors, services};
+
+type Check = fn(&Rollback<'_>) -> Vec<Impact>;
+
+/// The capabilities since 0.3.0, each with its release and the check that finds the affected objects.
+const CAPABILITIES: &[(Capability, Release, Check)] = &[
+    (Capability::Projects, V0_4, services::of_projects),
+    (Capability::PolicyRanges, V0_4, policies::with_ranges),
+    (Capability::HostPolicies, V0_4, policies::to_host),
+    (Capability::LookupPolicies, V0_4, policies::with_lookups),
+    (Capability::Learning, V0_4, policies::learning),
+    (Capability::PortHandover, V0_4, services::handed_over),
+    // These change only the course of later commands.
+    (Capability::RemoteDrain, V0_4, |_| Vec::new()),
+    (Capability::SpreadSubnets, V0_4, |_| Vec::new()),
+    (Capability::DrainFallback, V0_5, services::on_drained_hosts),
+    // Every rollback compares the selectors.
+    (Capability::ExactSelectors, V0_5, |_| Vec::new()),
+    // Only a further rollback to 0.3.0 needs it, and `services::label_ports` then checks for it.
+    (Capability::OverriddenPorts, V0_5, |_| Vec::new()),
+];
+
+/// The changes that have no capability, because hosts need not agree on them.
+const OTHERS: &[(Release, Check)] = &[
+    (V0_4, policies::over_limit),
+    (V0_4, services::label_ports),
+    (V0_4, services::stopped),
+    (V0_4, services::under_podman),
+    (V0_5, services::replica_names),
+];
+
+pub(super) fn of(rollback: &Rollback<'_>) -> Vec<Impact> {
+    let all =
+        CAPABILITIES.iter().map(|&(_, since, check)| (since, check)).chain(OTHERS.iter().copied());
+    let lost = all.filter(|(since, _)| rollback.undoes(*since));
+    selectors::changed(rollback)
+        .into_iter()
+        .chain(lost.flat_map(|(_, check)| check(rollback)))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The capabilities of the oldest release that the command installs. Never extend this list.
+    const IN_0_3_0: &str = "policies egress-policies audit-policies allow-from membership \
+        service-options backend-preference label-services docker-api forwarding partial-identity \
+        durable-records docker-gateway participant-mtu split-datagrams relaxed-names \
+        transient-networks docker-binding port-ranges shared-identity large-subnets docker-setting \
+        peer-metrics domain-policies";
+
+    #[test]
+    fn every_capability_has_a_stated_effect() {
+        for capability in Capability::ALL {
+            let is_old = IN_0_3_0.split(' ').any(|name| name == capability.as_str());
+            let entries = CAPABILITIES.iter().filter(|it| it.0 == *capability).count();
+            assert_eq!(entries, usize::from(!is_old), "state the effect of losing {capability}");
+        }
+    }
+}

@@ -1,0 +1,101 @@
+//! Finds the name under which OpenSSH knows a node's host key, without connecting.
+
+use std::{
+    collections::BTreeMap,
+    env, fs, iter,
+    net::IpAddr,
+    path::Path,
+    process::{Command, Stdio},
+};
+
+use serde::{Deserialize, Serialize};
+use weft_host::config::Config;
+use weft_model::{Label, NodeId};
+use weft_storage::StateFile;
+
+use super::Ssh;
+
+/// The SSH destinations with which this host has added nodes.
+#[derive(Debug, Default, Deserialize, Serialize)]
+pub(crate) struct Destinations {
+    nodes: BTreeMap<NodeId, String>,
+}
+
+impl Destinations {
+    /// Returns none for a user who cannot read the state directory.
+    pub(crate) fn load() -> Self {
+        Self::file().load().ok().flatten().unwrap_or_default()
+    }
+
+    pub(crate) fn remember(node: NodeId, destination: &str) {
+        let mut all = Self::load();
+        all.nodes.insert(node, destination.into());
+        // Without the file, `find` still has its other candidates.
+        let _ = Self::file().write(&all);
+    }
+
+    /// Returns the first destination whose host key is known: the one that added the node, its
+    /// address, its name, a name of its address, or its name in a domain.
+    pub(crate) fn find(&self, ssh: &Ssh, node: NodeId, name: &Label, address: IpAddr) -> String {
+        let (added, address) = (self.nodes.get(&node), address.to_string());
+        let Some(settings) = Settings::of(ssh, name.as_str()) else { return address };
+        let reverse = iter::once_with(|| output("getent", ["hosts", &address])).flatten();
+        let reverse =
+            reverse.flat_map(|it| Vec::from_iter(it.split_whitespace().map(String::from)));
+        let direct = added.cloned().into_iter().chain([address.clone(), name.to_string()]);
+        let mut all = direct.chain(reverse).chain(settings.qualified(name));
+        let known = all.find(|it| Settings::of(ssh, it).is_some_and(|it| it.has_host_key()));
+        known.unwrap_or_else(|| added.unwrap_or(&address).clone())
+    }
+
+    fn file() -> StateFile<Self> {
+        StateFile::new(Config::load(None).unwrap_or_default().state_dir.join("ssh-hosts.json"))
+    }
+}
+
+/// The output of `ssh -G`, which is the configuration for one destination.
+struct Settings(String);
+
+impl Settings {
+    /// Returns `None` for another client than OpenSSH.
+    fn of(ssh: &Ssh, destination: &str) -> Option<Self> {
+        let shell =
+            ssh.to(destination).ok().filter(|it| Path::new(&it.program).ends_with("ssh"))?;
+        let arguments = shell.arguments.iter().map(String::as_str);
+        output(&shell.program, iter::once("-G").chain(arguments)).map(Self)
+    }
+
+    fn has_host_key(&self) -> bool {
+        let key = match (self.get("hostkeyalias"), self.get("hostname"), self.get("port")) {
+            ("", host, "22") => host.to_owned(),
+            ("", host, port) => format!("[{host}]:{port}"),
+            (alias, ..) => alias.to_owned(),
+        };
+        self.key_files().any(|file| output("ssh-keygen", ["-F", &key, "-f", &file]).is_some())
+    }
+
+    /// Returns the only known host of the form `NAME.DOMAIN`.
+    fn qualified(&self, name: &Label) -> Option<String> {
+        let text: String = self.key_files().flat_map(fs::read_to_string).collect();
+        let prefix = format!("{name}.");
+        let mut hosts = text.split(['\n', ' ', ',', '[', ']']).filter(|it| it.starts_with(&prefix));
+        hosts.next().filter(|first| hosts.all(|it| it == *first)).map(String::from)
+    }
+
+    fn key_files(&self) -> impl Iterator<Item = String> {
+        let lists = ["userknownhostsfile", "globalknownhostsfile"].map(|key| self.get(key));
+        lists.into_iter().flat_map(str::split_whitespace).map(|file| match file.strip_prefix('~') {
+            Some(rest) => env::var("HOME").unwrap_or_default() + rest,
+            None => file.to_owned(),
+        })
+    }
+
+    fn get(&self, key: &str) -> &str {
+        self.0.lines().find_map(|line| line.strip_prefix(key)?.strip_prefix(' ')).unwrap_or("")
+    }
+}
+
+fn output<'a>(program: &str, arguments: impl IntoIterator<Item = &'a str>) -> Option<String> {
+    let ended = Command::new(program).args(arguments).stdin(Stdio::null()).output().ok()?;
+    ended.status.success().then(|| String::from_utf8_lossy(&ended.stdout).into_owned())
+}

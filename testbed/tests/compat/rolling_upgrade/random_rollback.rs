@@ -1,0 +1,246 @@
+//! Makes random changes, rolls back, and restarts the containers. A connection that was denied must
+//! stay denied, unless the dry run named a policy for it.
+//!
+//! Even seeds first run the commands that the dry run prints. `WEFT_ROLLBACK_SEEDS="7 8"` selects seeds.
+
+#![expect(clippy::print_stdout, reason = "a failure needs the commands that led to it")]
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env, fs,
+    net::{SocketAddr, TcpStream},
+    path::{Path, PathBuf},
+    sync::Arc,
+    thread,
+    time::Duration,
+};
+
+use anyhow::{Context as _, ensure};
+use rand::{SeedableRng as _, rngs::StdRng, seq::IndexedRandom as _};
+use serde_json::Value;
+use weft_testbed::{
+    Container, Engine as _, Host, Lab, Podman, Stop, eventually, in_network_namespace, pace,
+    release_binary,
+};
+
+use super::{TIMEOUT, WARM_UP, install};
+
+/// The name of each container, and the selectors that may match it. The label of container N publishes
+/// port 809N. Podman runs them on alternating hosts.
+const CONTAINERS: [(&str, &[&str]); 6] = [
+    ("shop-web-1", &["web.shop", "web"]),
+    ("shop-db-1", &["db.shop", "db"]),
+    ("blog-db-1", &["db.blog", "db"]),
+    ("blog-web-1", &["web.blog", "web"]),
+    ("db", &["db,weft.project=", "db"]),
+    ("job", &["job,weft.project=", "job"]),
+];
+const CONFLIST: &str = include_str!("../../../../deploy/cni/weft.conflist");
+const OUTSIDE: &str = "outside";
+
+/// A source, a destination, and the port through which it is reached.
+type Connection = (&'static str, &'static str, u16);
+
+#[test]
+#[ignore = "needs the previous release: run `make test-upgrade`"]
+fn rollback_opens_only_what_the_dry_run_names() -> anyhow::Result<()> {
+    run_seeds("WEFT_PREVIOUS")
+}
+
+#[test]
+#[ignore = "needs release 0.3.0: run `make test-upgrade`"]
+fn rollback_to_0_3_0_opens_only_what_the_dry_run_names() -> anyhow::Result<()> {
+    run_seeds("WEFT_0_3_0")
+}
+
+fn run_seeds(release: &str) -> anyhow::Result<()> {
+    let seeds = env::var("WEFT_ROLLBACK_SEEDS").unwrap_or_else(|_| "1 2".into());
+    seeds.split_whitespace().try_for_each(|seed| {
+        run(release_binary(release)?, seed.parse()?).with_context(|| format!("seed {seed}"))
+    })
+}
+
+fn run(target: PathBuf, seed: u64) -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(2).build()?;
+    let (host, mut random) = (lab.host(1), StdRng::seed_from_u64(seed));
+    let (current, previous) =
+        (fs::read_link(host.dir().join("bin/weft"))?, release_binary("WEFT_PREVIOUS")?);
+    lab.hosts().iter().try_for_each(|it| install(it, &previous))?;
+    let site = Site::start(&lab)?;
+    let sh = |command: &str| {
+        println!("{command}");
+        host.sh(command).map(drop)
+    };
+    // The previous release writes the first records.
+    let services: Vec<_> = CONTAINERS[..4].iter().enumerate().collect();
+    for (turn, (at, (_, names))) in services.choose_multiple(&mut random, 3).enumerate() {
+        if turn == 1 {
+            site.switch_to(lab.hosts(), &current)?;
+        }
+        let port = format!("{} 809{at}:80", names[0]);
+        let changes = [
+            format!("weft publish {port}; weft unpublish {port}"),
+            format!("weft publish {port} --allow-from 192.0.2.0/24"),
+            format!("weft service create {} --network app --force", names[0]),
+            format!(
+                "weft service create {0} --network app --force || weft service inspect {0}",
+                names[1]
+            ),
+        ];
+        sh(changes.choose(&mut random).context("no changes")?)?;
+    }
+    let selectors: Vec<_> = CONTAINERS.iter().flat_map(|it| it.1).chain([&"*"]).collect();
+    for action in ["deny"; 7].into_iter().chain(["allow"; 3]) {
+        let [from, to] = [(); 2].map(|()| selectors.choose(&mut random).expect("not empty"));
+        let port = ["", "--port 80", "--port 10-99"].choose(&mut random).expect("not empty");
+        sh(&format!("weft policy {action} app --from '{from}' --to '{to}' {port}"))?;
+    }
+    // These have remedies that the random changes do not need.
+    sh("weft network create other
+        weft policy allow other --from a --to-host --port 25
+        weft policy allow other --from a --resolve example.org
+        weft service create api.shop --network other --port 80 --check http:80/ -p 7000:80")?;
+    let before = site.denied()?;
+    ensure!(before.iter().any(|it| it.2 == 80) && before.iter().any(|it| it.2 != 80), "{before:?}");
+
+    let version = host.sh(&format!("{} --version | cut -d ' ' -f 2", target.display()))?;
+    let dry_run = || {
+        // The lab has neither SSH nor systemd, so the command fails after the comparison.
+        let ran = host.weft(&format!("node upgrade --dry-run --rollback {version} --skip h2"))?;
+        ensure!(ran.stdout.contains(&version), "{ran}");
+        println!("{}", ran.stdout);
+        Ok(ran.stdout)
+    };
+    let opening =
+        |text: String| text.split("would stop working").next().unwrap_or_default().to_owned();
+    if seed.is_multiple_of(2) {
+        // A policy may need one remedy for its selectors, and another for its ports.
+        for _ in 0..2 {
+            dry_run()?.lines().filter_map(|it| it.strip_prefix("    ")).try_for_each(sh)?;
+        }
+        let rest = dry_run()?;
+        ensure!(
+            !rest.contains("\n    ") && !opening(rest).contains("! "),
+            "the remedies are incomplete"
+        );
+    }
+    let (named, policies) = (opening(dry_run()?), host.weft_json("policy ls")?);
+    let policies = policies.as_array().context("not a list")?.iter();
+    let named: Vec<_> =
+        policies.filter(|it| it["name"].as_str().is_some_and(|it| named.contains(it))).collect();
+
+    for index in [1, 0] {
+        site.switch_to(&lab.hosts()[index..=index], &target)?;
+        for (name, _) in CONTAINERS.iter().skip(index).step_by(2) {
+            site.engines[index].run(&format!("restart -t 0 {name}"))?;
+        }
+        let after = site.denied()?;
+        println!("denied: {} before, {} of them after", before.len(), (&before & &after).len());
+        for (from, to, port) in &before - &after {
+            let covers = |it: &&Value| may_match(&it["from"], from) && may_match(&it["to"], to);
+            ensure!(from != OUTSIDE && named.iter().any(covers), "{from} now reaches {to}:{port}");
+        }
+    }
+    drop(site);
+    lab.finish();
+    Ok(())
+}
+
+fn may_match(selector: &Value, container: &str) -> bool {
+    let conditions = [&selector["name"], &selector["labels"]["com.docker.compose.project"]];
+    conditions.into_iter().filter_map(Value::as_str).all(|it| container.contains(it))
+}
+
+struct Site<'a> {
+    lab: &'a Lab,
+    engines: [Podman; 2],
+}
+
+impl<'a> Site<'a> {
+    fn start(lab: &'a Lab) -> anyhow::Result<Self> {
+        lab.form_cluster()?;
+        lab.create_network("app --subnet 10.40.0.0/24 --label-ports 8090-8099")?;
+        let start = |index| Podman::start(lab, index, &[("app.conflist", CONFLIST)]);
+        let site = Self { lab, engines: [start(1)?, start(2)?] };
+        for (at, (name, selectors)) in CONTAINERS.iter().enumerate() {
+            let mut options = format!("--network app --label weft.publish=809{at}:80");
+            if let Some((service, project)) = selectors[0].split_once('.').filter(|_| at < 4) {
+                let label = "--label com.docker.compose";
+                options += &format!(
+                    " --network-alias {service} {label}.project={project} {label}.service={service} \
+                     {label}.container-number=1"
+                );
+                // Every release then knows the service, as under Docker.
+                if project == "blog" {
+                    options += &format!(" --label weft.service={service}");
+                }
+            }
+            site.engines[at % 2].try_container(name, &options, "httpd -f -p 80 -h /etc")?.ok()?;
+        }
+        eventually(TIMEOUT, "every connection works", || {
+            let denied = site.probe()?;
+            ensure!(denied.is_empty(), "{denied:?}");
+            Ok(())
+        })?;
+        Ok(site)
+    }
+
+    fn switch_to(&self, hosts: &[Arc<Host>], binary: &Path) -> anyhow::Result<()> {
+        for host in hosts {
+            install(host, binary)?;
+            host.stop_agent(Stop::Gracefully)?;
+            host.start_agent()?;
+            self.lab.wait_all_alive(TIMEOUT)?;
+        }
+        pace(WARM_UP);
+        Ok(())
+    }
+
+    /// Returns the connections that fail, once two rounds of probes agree.
+    fn denied(&self) -> anyhow::Result<BTreeSet<Connection>> {
+        eventually(TIMEOUT, "the hosts converge", || {
+            let denied = self.probe()?;
+            // No change closes this port.
+            ensure!(
+                !denied.contains(&(OUTSIDE, "job", 8095)) && denied == self.probe()?,
+                "{denied:?}"
+            );
+            Ok(denied)
+        })
+    }
+
+    fn probe(&self) -> anyhow::Result<BTreeSet<Connection>> {
+        let (mut sources, mut probes) = (BTreeMap::new(), Vec::new());
+        sources.insert(OUTSIDE, self.lab.underlay_namespace());
+        for ((at, (name, _)), port) in CONTAINERS.into_iter().enumerate().zip(8090..) {
+            let format = "{{.State.Pid}},{{.NetworkSettings.Networks.app.IPAddress}}";
+            let found = self.engines[at % 2].run(&format!("inspect -f {format} {name}"))?;
+            let (pid, ip) = found.split_once(',').context("no address")?;
+            sources.insert(
+                name,
+                Container::running(&self.lab.hosts()[at % 2], name, pid.parse()?).namespace()?,
+            );
+            let own = SocketAddr::new(ip.parse()?, 80);
+            probes.extend(
+                CONTAINERS.iter().filter(|it| it.0 != name).map(|it| ((it.0, name, 80), own)),
+            );
+            let hosts = self.lab.hosts().iter();
+            probes.extend(hosts.map(|it| ((OUTSIDE, name, port), (it.address(), port).into())));
+        }
+        let mut denied: BTreeSet<_> = probes.iter().map(|it| it.0).collect();
+        thread::scope(|scope| {
+            let start = |&(connection, to): &(Connection, SocketAddr)| {
+                let connect =
+                    move || Ok(TcpStream::connect_timeout(&to, Duration::from_secs(2)).is_ok());
+                let from = &sources[connection.0];
+                (connection, scope.spawn(move || in_network_namespace(from, connect)))
+            };
+            for (connection, probe) in Vec::from_iter(probes.iter().map(start)) {
+                if probe.join().expect("a probe does not panic")? {
+                    denied.remove(&connection);
+                }
+            }
+            Ok(denied)
+        })
+    }
+}

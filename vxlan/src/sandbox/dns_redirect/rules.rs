@@ -61,6 +61,8 @@ impl Target {
         rules.extend([
             nft::new_base_chain(REDIRECT, "input", "filter", NF_INET_LOCAL_IN, AFTER_CONTAINER),
             nft::new_base_chain(REDIRECT, "output", "filter", NF_INET_LOCAL_OUT, BEFORE_CONTAINER),
+            self.skip_others("input", &[DADDR_OFFSET]),
+            self.skip_others("output", &[DADDR_OFFSET, SADDR_OFFSET]),
         ]);
         let (client, server) = (Register::ONE, Register::TWO);
         for (protocol, port) in self.ports() {
@@ -128,6 +130,16 @@ impl Target {
             [own, other]
         });
         rules.map(|rule| nft::new_rule(REDIRECT, "output", &rule.0)).collect()
+    }
+
+    /// Builds the first rule of `chain`. It accepts a packet unless an address at one of `offsets` starts
+    /// like the resolver's. The kernel compares a single byte without a function call.
+    fn skip_others(self, chain: &str, offsets: &[u32]) -> Request {
+        let mut rule = Expressions::default();
+        for offset in offsets {
+            rule.field_is_not(NFT_PAYLOAD_NETWORK_HEADER, *offset, &self.resolver.octets()[..1]);
+        }
+        nft::new_rule(REDIRECT, chain, &rule.verdict(NF_ACCEPT).0)
     }
 
     fn new_table(self) -> Vec<Request> {

@@ -57,6 +57,15 @@ impl Expressions {
         self.payload(base, offset, value.len() as u32, Register::ONE).equals(Register::ONE, value)
     }
 
+    /// Matches the packets that [`field`](Self::field) does not.
+    pub(crate) fn field_is_not(&mut self, base: u32, offset: u32, value: &[u8]) -> &mut Self {
+        self.payload(base, offset, value.len() as u32, Register::ONE).compare(
+            NFT_CMP_NEQ,
+            Register::ONE,
+            value,
+        )
+    }
+
     /// Matches `text` at `offset` in the transport header, ignoring the case of ASCII letters.
     pub(crate) fn text(&mut self, offset: u32, text: &[u8]) -> &mut Self {
         for (at, part) in (offset..).step_by(REGISTER_BYTES).zip(text.chunks(REGISTER_BYTES)) {

@@ -25,7 +25,7 @@ type Wanted<'a> = (Frontend, &'a Arc<Pool>, Role);
 /// The objects of each frontend, with reference counts for shared objects.
 ///
 /// A frontend's objects and slot table are recomputed on demand, because with 10,000 services they
-/// would dominate memory use.
+/// would dominate memory use. Only large slot tables are kept, which are slow to compute.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Installed {
     frontends: BTreeMap<Frontend, Tracked>,
@@ -42,14 +42,18 @@ struct Tracked {
     role: Role,
     /// Whether the network has a gateway in the frontend's address family.
     gateway: bool,
+    /// The slot table, if it has at least [`MIN_KEPT_SLOTS`].
+    large_table: Option<Arc<Slots>>,
 }
 
+const MIN_KEPT_SLOTS: usize = 8_191;
+
 impl Tracked {
-    fn slots(&self, frontend: Frontend, seed: u32) -> Slots {
-        match self.role {
-            Role::Whole | Role::Range => slots(frontend, &self.pool, seed),
-            Role::Port => Slots::new(),
-        }
+    fn slots(&self, frontend: Frontend, seed: u32) -> Arc<Slots> {
+        self.large_table.clone().unwrap_or_else(|| match self.role {
+            Role::Whole | Role::Range => Arc::new(slots(frontend, &self.pool, seed)),
+            Role::Port => Arc::default(),
+        })
     }
 
     /// Returns whether `pool` in `role` needs the same objects.
@@ -84,14 +88,14 @@ impl Installed {
         let (gone, changed) = self.differing(desired, rebuild_all);
         let changed = changed.into_iter().map(|(frontend, pool, role)| {
             let gateway = desired.gateways.iter().any(|ip| ip.is_ipv4() == frontend.ip.is_ipv4());
-            (frontend, Some(Tracked { pool: Arc::clone(pool), role, gateway }))
+            (frontend, Some(Tracked { pool: Arc::clone(pool), role, gateway, large_table: None }))
         });
         let (mut deltas, mut slot_diffs) = (BTreeMap::new(), Vec::new());
         for (frontend, after) in gone.iter().map(|frontend| (*frontend, None)).chain(changed) {
             let before = self.frontends.remove(&frontend);
             let [old, new] = [(&before, -1), (&after, 1)].map(|(tracked, delta)| {
-                let Some(tracked @ Tracked { pool, role, gateway }) = tracked else {
-                    return Slots::new();
+                let Some(tracked @ Tracked { pool, role, gateway, .. }) = tracked else {
+                    return Arc::default();
                 };
                 for object in objects(frontend, pool, *role, self.seed, *gateway) {
                     *deltas.entry(object).or_default() += delta;
@@ -100,7 +104,8 @@ impl Installed {
             });
             slot_diffs
                 .extend(Some(SlotDiff::new(frontend, &old, &new)).filter(|it| !it.is_empty()));
-            self.frontends.extend(after.map(|after| (frontend, after)));
+            let large_table = Some(new).filter(|it| it.len() >= MIN_KEPT_SLOTS);
+            self.frontends.extend(after.map(|after| (frontend, Tracked { large_table, ..after })));
         }
         Change { objects: self.apply_counts(deltas), slot_diffs, gone_frontends: gone }
     }

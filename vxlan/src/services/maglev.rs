@@ -30,23 +30,32 @@ pub(super) fn table<T: Copy>(
 ) -> Vec<T> {
     let backends = Vec::from_iter(backends.filter(|(_, weight, _)| *weight > 0));
     let size = table_size(backends.iter().map(|(_, weight, _)| *weight));
-    let permutation = |(id, weight, _): &(_, _, T)| Permutation::new(*id, *weight, seed, size);
+    let permutation = |(id, ..): &(_, _, T)| Permutation::new(*id, seed, size);
     let mut permutations = Vec::from_iter(backends.iter().map(permutation));
-    // Sainte-Laguë apportionment: the next slot goes to the backend with the lowest share relative
-    // to its weight.
-    let turn = |permutation: &Permutation, index: usize| {
-        Reverse((((2 * permutation.taken + 1) << 20) / u64::from(permutation.weight), index))
-    };
-    let mut turns: BinaryHeap<_> =
-        permutations.iter().zip(0..).map(|(it, at)| turn(it, at)).collect();
     let (mut owners, mut is_taken) = (vec![0; size], vec![false; size]);
-    for _ in 0..size {
-        let mut next = turns.peek_mut().expect("a non-empty table has backends");
-        let Reverse((_, index)) = *next;
+    for index in turns(&Vec::from_iter(backends.iter().map(|it| it.1)), size) {
         owners[permutations[index].take(&mut is_taken)] = index;
-        *next = turn(&permutations[index], index);
     }
     owners.into_iter().map(|index| backends[index].2).collect()
+}
+
+/// Returns the order in which the backends take `size` slots. The next slot goes to the backend with
+/// the lowest share relative to its weight (Sainte-Laguë apportionment).
+fn turns(weights: &[u16], size: usize) -> Vec<usize> {
+    if weights.iter().all(|weight| *weight == weights[0]) {
+        return (0..weights.len()).cycle().take(size).collect();
+    }
+    let turn = |index: usize, taken: u64| {
+        Reverse((((2 * taken + 1) << 20) / u64::from(weights[index]), index, taken))
+    };
+    let mut queue: BinaryHeap<_> = (0..weights.len()).map(|index| turn(index, 0)).collect();
+    let next = |_| {
+        let mut first = queue.peek_mut().expect("a non-empty table has backends");
+        let Reverse((_, index, taken)) = *first;
+        *first = turn(index, taken + 1);
+        index
+    };
+    (0..size).map(next).collect()
 }
 
 /// Returns the table size for backends with the given non-zero weights.
@@ -76,15 +85,12 @@ pub(crate) const SIZES: [u32; 6] = [1, 61, 251, 1_021, 8_191, 65_521];
 
 /// A backend's position in its Maglev permutation of the slots.
 struct Permutation {
-    weight: u16,
-    /// The number of slots assigned to the backend so far.
-    taken: u64,
     slot: usize,
     skip: usize,
 }
 
 impl Permutation {
-    fn new(id: EndpointId, weight: u16, seed: u32, size: usize) -> Self {
+    fn new(id: EndpointId, seed: u32, size: usize) -> Self {
         let (high, low) = id.as_bytes().split_at(8);
         let half = |bytes: &[u8]| {
             u64::from_be_bytes(bytes.try_into().expect("half an endpoint id is eight bytes"))
@@ -92,7 +98,7 @@ impl Permutation {
         let (offset, size) = (mix(half(high) ^ mix(half(low) ^ u64::from(seed))), size as u64);
         // A one-slot table never skips.
         let skip = mix(offset).checked_rem(size - 1).unwrap_or(0) + 1;
-        Self { weight, taken: 0, slot: (offset % size) as usize, skip: skip as usize }
+        Self { slot: (offset % size) as usize, skip: skip as usize }
     }
 
     /// Takes the next free slot in the backend's permutation. The table must not be full.
@@ -102,7 +108,7 @@ impl Permutation {
             self.slot = next.checked_sub(is_taken.len()).unwrap_or(next);
         }
         is_taken[self.slot] = true;
-        self.taken += 1;
+
         self.slot
     }
 }

@@ -97,14 +97,17 @@ fn main() -> Result<(), Error> {
         println!(
             "{server:<10} {capacity:>10.0} {rate:>10.0} {cost:>16.1} {median:>7.0} {p99:>5.0} {busy_median:>7.0} {busy_p99:>5.0}"
         );
-        figures.push((server, capacity));
+        figures.push((server, capacity, rate));
     }
-    let (_, ours) = figures.remove(0);
+    let (_, own_capacity, own_rate) = figures.remove(0);
     // The other differences are within the noise between runs.
-    for (server, theirs) in figures {
-        let ratio = ours / theirs;
-        let verdict = if ratio >= 1.0 { "met" } else { "missed" };
-        println!("RESULT dns_capacity_of_{server} {ratio:.3} x target >= 1 {verdict}");
+    for (server, capacity, rate) in figures {
+        for (name, ratio, target) in
+            [("capacity", own_capacity / capacity, 1.0), ("shared_core", own_rate / rate, 1.1)]
+        {
+            let verdict = if ratio >= target { "met" } else { "missed" };
+            println!("RESULT dns_{name}_of_{server} {ratio:.3} x target >= {target} {verdict}");
+        }
     }
     Ok(())
 }

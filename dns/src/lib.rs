@@ -12,6 +12,7 @@ mod server;
 mod tcp;
 mod udp;
 mod batch;
+mod scheduling;
 mod responder;
 mod addresses;
 mod config;

@@ -12,7 +12,7 @@ use std::{
         atomic::{AtomicU64, Ordering::Relaxed},
     },
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use nix::{
@@ -28,6 +28,7 @@ use weft_zone::Transport;
 use crate::{
     batch::Batch,
     responder::{Pending, Responder, Step},
+    scheduling::Scheduling,
 };
 
 /// A handle to the UDP thread, which exits when the handle is dropped.
@@ -108,7 +109,7 @@ pub(crate) async fn serve(socket: UdpSocket, responder: Responder, sockets: Arc<
 
 impl Sockets {
     fn answer_all(&self) {
-        raise_thread_priority();
+        let mut scheduling = Scheduling::start();
         let mut batch = Batch::new();
         let mut events = [EpollEvent::empty(); 64];
         loop {
@@ -128,9 +129,12 @@ impl Sockets {
                 // Hold the lock while answering, so that this thread never uses a socket after its
                 // removal.
                 let answered = self.served().get(&event.data()).map(|s| answer(s, &mut batch));
-                if let Some(Err(error)) = answered {
-                    tracing::warn!(%error, "failed to receive DNS queries");
-                    thread::park_timeout(PAUSE_AFTER_ERROR);
+                match answered.unwrap_or(Ok(0)) {
+                    Ok(queries) => scheduling.count(queries, Instant::now()),
+                    Err(error) => {
+                        tracing::warn!(%error, "failed to receive DNS queries");
+                        thread::park_timeout(PAUSE_AFTER_ERROR);
+                    }
                 }
             }
         }
@@ -141,20 +145,12 @@ impl Sockets {
     }
 }
 
-/// Raises the calling thread's scheduling priority to keep DNS latency low on a busy host. Each
-/// query takes only microseconds of CPU time.
-fn raise_thread_priority() {
-    // On Linux, `None` selects the calling thread, not the whole process (`setpriority(2)`, NOTES).
-    if let Err(error) = rustix::process::setpriority_process(None, PRIORITY) {
-        tracing::debug!(%error, "failed to raise the priority of the DNS UDP thread");
-    }
-}
-
-/// Answers at most one batch of queries from a socket, so that other sockets are not starved.
-fn answer(served: &Arc<Served>, batch: &mut Batch) -> io::Result<()> {
+/// Answers at most one batch of queries from a socket, so that other sockets are not starved. Returns
+/// the number of queries.
+fn answer(served: &Arc<Served>, batch: &mut Batch) -> io::Result<usize> {
     let Served { socket, responder, .. } = &**served;
     let received = match batch.receive(socket) {
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(0),
         received => received?,
     };
     for slot in 0..received {
@@ -170,7 +166,7 @@ fn answer(served: &Arc<Served>, batch: &mut Batch) -> io::Result<()> {
         tracing::trace!(lost, "failed to send DNS answers");
         responder.counters().dropped.add(lost as u64);
     }
-    Ok(())
+    Ok(received)
 }
 
 fn answer_later(served: &Arc<Served>, pending: Pending, to: SocketAddr) {
@@ -188,11 +184,6 @@ fn answer_later(served: &Arc<Served>, pending: Pending, to: SocketAddr) {
     tasks.spawn_on(finish, &runtime);
 }
 
-/// Nice value of the UDP thread.
-///
-/// At a load average of 7, this value cuts p99 latency by 10 to 30% at the same throughput. Also
-/// shortening the time slice would cost 20% of the throughput.
-const PRIORITY: i32 = -10;
 /// The epoll token of the shutdown event.
 const SHUTDOWN_TOKEN: u64 = 0;
 const PAUSE_AFTER_ERROR: Duration = Duration::from_millis(100);

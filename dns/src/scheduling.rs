@@ -1,0 +1,83 @@
+//! The scheduling of the UDP thread.
+//!
+//! A raised priority keeps single queries from waiting behind busy processes. At a high rate, it would
+//! also preempt a client on the same core for every query, so that no batch forms. The thread then
+//! uses `SCHED_BATCH`, which keeps its share of the core but does not preempt.
+
+#![expect(unsafe_code, reason = "no dependency wraps the system calls for scheduling policies")]
+
+use std::time::{Duration, Instant};
+
+/// Nice value of the UDP thread.
+///
+/// At a load average of 7, this value cuts p99 latency by 10 to 30% at the same throughput. Also
+/// shortening the time slice would cost 20% of the throughput.
+const PRIORITY: i32 = -10;
+const INTERVAL: Duration = Duration::from_millis(10);
+/// The number of queries in an interval from which the thread stops preempting: 20,000 per second.
+const BUSY_QUERIES: usize = 200;
+
+/// The calling thread's recent rate of queries.
+#[derive(Debug)]
+pub(crate) struct Scheduling {
+    since: Instant,
+    queries: usize,
+    policy: libc::c_int,
+}
+
+impl Scheduling {
+    /// Raises the calling thread's priority.
+    pub(crate) fn start() -> Self {
+        // On Linux, `None` selects the calling thread, not the whole process (`setpriority(2)`, NOTES).
+        if let Err(error) = rustix::process::setpriority_process(None, PRIORITY) {
+            tracing::debug!(%error, "failed to raise the priority of the DNS UDP thread");
+        }
+        Self { since: Instant::now(), queries: 0, policy: libc::SCHED_OTHER }
+    }
+
+    /// Counts queries, and adapts the policy after each interval.
+    pub(crate) fn count(&mut self, queries: usize, now: Instant) {
+        self.queries += queries;
+        let elapsed = now - self.since;
+        if elapsed < INTERVAL {
+            return;
+        }
+        let is_busy = self.queries >= BUSY_QUERIES && elapsed < 2 * INTERVAL;
+        let wanted = if is_busy { libc::SCHED_BATCH } else { libc::SCHED_OTHER };
+        (self.since, self.queries) = (now, 0);
+        // Any other policy is the operator's choice.
+        if wanted != self.policy && policy() == self.policy && set_policy(wanted) {
+            self.policy = wanted;
+        }
+    }
+}
+
+fn policy() -> libc::c_int {
+    // SAFETY: the call takes no pointer.
+    unsafe { libc::sched_getscheduler(0) }
+}
+
+fn set_policy(policy: libc::c_int) -> bool {
+    // SAFETY: `sched_param` is valid when zeroed, and outlives the call.
+    unsafe { libc::sched_setscheduler(0, policy, &std::mem::zeroed()) == 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn thread_batches_only_while_busy_and_under_the_default_policy() {
+        assert!(set_policy(libc::SCHED_OTHER));
+        let mut scheduling = Scheduling::start();
+        let mut after = |queries, intervals| {
+            scheduling.count(queries, scheduling.since + INTERVAL * intervals);
+            policy()
+        };
+        assert_eq!(after(BUSY_QUERIES - 1, 1), libc::SCHED_OTHER);
+        assert_eq!(after(BUSY_QUERIES, 1), libc::SCHED_BATCH);
+        assert_eq!(after(BUSY_QUERIES, 100), libc::SCHED_OTHER);
+        assert!(set_policy(libc::SCHED_BATCH));
+        assert_eq!([after(BUSY_QUERIES, 1), after(1, 1)], [libc::SCHED_BATCH; 2]);
+    }
+}

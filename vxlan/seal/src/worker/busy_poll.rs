@@ -15,6 +15,8 @@ use std::{
 pub(super) struct BusyPoll {
     /// The time at which polling may resume.
     resume: Instant,
+    /// Whether the last wait was so long that the next packet is unlikely to arrive during a poll.
+    is_sparse: bool,
 }
 
 /// Whether a readiness check should block.
@@ -26,7 +28,7 @@ pub(super) enum Block {
 
 impl BusyPoll {
     pub(super) fn new() -> Self {
-        Self { resume: Instant::now() }
+        Self { resume: Instant::now(), is_sparse: false }
     }
 
     /// Polls `ready` without blocking for up to [`MAX_POLL_TIME`]. If it never returns `true`,
@@ -40,7 +42,7 @@ impl BusyPoll {
         mut ready: impl FnMut(Block) -> Result<bool, E>,
     ) -> Result<(), E> {
         let start = Instant::now();
-        if start >= self.resume {
+        if start >= self.resume && !self.is_sparse {
             loop {
                 if ready(Block::No)? {
                     return Ok(());
@@ -55,12 +57,17 @@ impl BusyPoll {
                 if spent < CONTENTION_THRESHOLD { spent * PAUSE_FACTOR } else { BUSY_PAUSE };
             self.resume = start + spent + pause;
         }
-        ready(Block::Yes).map(drop)
+        ready(Block::Yes)?;
+        self.is_sparse = start.elapsed() > SPARSE_GAP;
+        Ok(())
     }
 }
 
 /// The maximum time that a worker polls before it sleeps.
 const MAX_POLL_TIME: Duration = Duration::from_micros(50);
+
+/// The gap between packets above which a worker does not poll.
+const SPARSE_GAP: Duration = Duration::from_micros(300);
 
 const PAUSE_FACTOR: u32 = 16;
 
@@ -95,6 +102,18 @@ mod tests {
         let mut poll = BusyPoll::new();
         assert_eq!(wait(&mut poll, 1), (1, 0));
         assert_eq!(wait(&mut poll, 1), (1, 0), "a successful poll must not start a pause");
+    }
+
+    #[test]
+    fn lone_packet_is_not_followed_by_polling() {
+        let mut poll = BusyPoll::new();
+        let Ok(()) = poll.wait(|block| {
+            let start = Instant::now();
+            while start.elapsed() <= SPARSE_GAP {}
+            Ok::<_, Infallible>(block == Block::Yes)
+        });
+        poll.resume = Instant::now();
+        assert_eq!(wait(&mut poll, 1), (0, 1));
     }
 
     #[test]

@@ -40,7 +40,10 @@ pub(crate) struct Options {
 #[expect(clippy::print_stdout, reason = "benchmarks print their results")]
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let small = populated(&Options { hosts: 3, networks: 3, containers: 9, restart: false })?;
-    println!("idle CPU in the small cluster: {:.2}% of a core", idle(&small, 2 * RESYNC)?.percent);
+    let Idle { percent, megabytes, file_megabytes } = idle(&small, 2 * RESYNC)?;
+    println!(
+        "idle in the small cluster: {percent:.2}% of a core, {megabytes:.0} MB, {file_megabytes:.0} MB file-backed"
+    );
     small.finish();
 
     let started = Instant::now();

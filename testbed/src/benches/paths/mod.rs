@@ -1,5 +1,6 @@
 //! Benchmark of the kernel's cost per packet and per connection on weft's unencrypted paths.
 
+mod docker;
 mod tutorial;
 mod handmade;
 
@@ -70,6 +71,8 @@ const TIMEOUT: Duration = Duration::from_secs(30);
 
 #[expect(clippy::print_stdout, reason = "benchmarks print their results")]
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
+    let mut real = Report::new(tutorial::COLUMNS, options.rounds.into());
+    docker::compare(&mut real)?;
     let mut pools = Report::new(tutorial::COLUMNS, options.rounds.into());
     tutorial::compare(&mut pools)?;
     let mut report = Report::new(COLUMNS, options.rounds.into());
@@ -77,8 +80,9 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     on_segmenting_underlay(&mut report)?;
     against_swarm(&mut report)?;
     println!("Speed relative to the baseline: medians of {} rounds, 95% intervals", options.rounds);
+    println!("Docker containers:\n{}", real.table);
     println!("With a default deny:\n{}\nOne busy client:\n{}", pools.table, report.table);
-    println!("{}", [pools.lines, report.lines].concat().join("\n"));
+    println!("{}", [real.lines, pools.lines, report.lines].concat().join("\n"));
     Ok(())
 }
 

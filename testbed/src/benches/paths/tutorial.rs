@@ -16,8 +16,8 @@ pub(super) const COLUMNS: [Column; 2] = [
     (Operation::Pooled, "pool", "Pooled requests"),
     (Operation::Connect, "connect", "New connections"),
 ];
-const NETWORK: &str = "app";
-const DOMAIN: &str = "outside.example";
+pub(super) const NETWORK: &str = "app";
+pub(super) const DOMAIN: &str = "outside.example";
 const DOCKER_PORT: u16 = 8090;
 const DOCKER: &str = "Docker's bridge beside weft";
 
@@ -114,7 +114,7 @@ fn address(container: &Container) -> anyhow::Result<IpAddr> {
 }
 
 /// Waits until `path` carries connections, and returns its row.
-fn ready(path: Path, floors: (&'static str, [f64; 2])) -> anyhow::Result<Row<2>> {
+pub(super) fn ready(path: Path, floors: (&'static str, [f64; 2])) -> anyhow::Result<Row<2>> {
     eventually(TIMEOUT, path.name, || measure(std::slice::from_ref(&path), Operation::Connect, 1))?;
     Ok(Row { path, floors: Some(floors) })
 }

@@ -556,14 +556,8 @@ fn add_backends(
         let own = labelled_service(endpoint);
         if !settings.label_ports.is_empty()
             && !declared.contains_key(own.as_str())
-            && let Ok(Some(mut labels)) = ServiceLabels::parse(&endpoint.labels)
+            && let Ok(Some(labels)) = ServiceLabels::parse(&endpoint.labels)
         {
-            // Release 0.3.0 restarts a Compose container under Podman without its service.
-            for closed in
-                served.keys().filter_map(|name| overridden.get(*name).filter(|_| *name != own))
-            {
-                labels.published.retain(|it| !closed.contains(&PortRange::of(it)));
-            }
             served.insert(own, Some(labels));
         }
         let names = endpoint.service.iter().map(Label::as_str).chain(endpoint.service_names());
@@ -572,13 +566,19 @@ fn add_backends(
             served.retain(|own, _| **own != scope.service || declared.contains_key(own.as_str()));
             served.insert(name, None);
         }
+        // Release 0.3.0 restarts a Compose container under Podman without its service, so that it backs
+        // the service only by an alias.
+        let by_alias = served.keys().filter(|name| endpoint.service.is_none() && **name != own);
+        let closed: Vec<_> = by_alias.filter_map(|name| overridden.get(*name)).flatten().collect();
         let condition = condition(&view.members[&key.node], endpoint);
         for (name, labels) in served {
             let derived = current.entry(name.clone()).or_default();
             derived.from_labels |= labels.is_some();
             let ServiceLabels { published, check, prefer } = labels.unwrap_or_default();
             for publication in published {
-                if label_ports::refusal(&publication, network, settings).is_none() {
+                if label_ports::refusal(&publication, network, settings).is_none()
+                    && !closed.contains(&&PortRange::of(&publication))
+                {
                     derived.claim(publication, endpoint, condition.is_some_and(|it| it.draining));
                 }
             }

@@ -10,7 +10,7 @@ use std::{
 };
 
 use super::Extensions;
-use crate::{Label, PortRange, PortSpan};
+use crate::{Endpoint, Label, PortRange, PortSpan, QualifiedName};
 
 /// The ports in the labels of each such service's containers.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
@@ -19,6 +19,13 @@ pub struct OverriddenPorts(pub BTreeMap<Label, BTreeSet<PortRange>>);
 impl OverriddenPorts {
     /// The name of the extension. Agents derive its value, so it needs no capability or merge rule.
     pub const NAME: &str = "overridden-ports";
+
+    /// Returns whether the declared `service` overrides the labels of its `backend`, except in 0.3.0.
+    pub fn applies(service: &Label, backend: &Endpoint) -> bool {
+        let own = backend.service.as_ref().unwrap_or(&backend.name);
+        backend.has_compose_service_from_plugin()
+            || QualifiedName::of_record(service).is_some_and(|it| it.service == *own)
+    }
 
     pub fn read(extensions: &Extensions) -> Self {
         let text = extensions.0.get(Self::NAME);

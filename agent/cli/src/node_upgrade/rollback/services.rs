@@ -52,8 +52,7 @@ pub(super) fn label_ports(
     let mut overridden = OverriddenPorts::default();
     for service in network.declared() {
         let backends = network.endpoints.iter().filter(|it| backs(it, service));
-        let is_scoped = QualifiedName::of_record(&service.name).is_some();
-        let affected = backends.filter(|it| is_scoped || it.has_compose_service_from_plugin());
+        let affected = backends.filter(|it| OverriddenPorts::applies(&service.name, it));
         for port in affected.flat_map(labelled_ports) {
             if port.is_within(&network.label_ports) {
                 overridden.0.entry(service.name.clone()).or_default().insert(port);

@@ -49,8 +49,7 @@ fn overridden(cluster: &Cluster, network: &Network, recorded: &OverriddenPorts) 
         let before = recorded.0.get(service.name);
         let is_stopped = service.backends().next().is_none();
         let of_backend = |backend: Backend<'_>| {
-            let is_affected =
-                service.scope().is_some() || backend.endpoint.has_compose_service_from_plugin();
+            let is_affected = OverriddenPorts::applies(service.name, backend.endpoint);
             let labels = ServiceLabels::parse(&backend.endpoint.labels).ok().flatten();
             let ports =
                 labels.unwrap_or_default().published.into_iter().map(|it| PortRange::of(&it));
@@ -103,6 +102,32 @@ mod tests {
             let cluster = cluster.build();
             assert_eq!(overridden(&cluster, &app, &recorded) == recorded, is_kept);
             assert_eq!(cluster.services(app.id).flat_map(|it| it.published()).count(), 0);
+        }
+    }
+
+    #[test]
+    fn alias_of_a_project_service_closes_only_a_recorded_port() {
+        let app = network(1, "app");
+        let name = weft_model::QualifiedName::parse_record_name("admin.shop").unwrap();
+        for (recorded, open) in [(json!({}), 1), (json!({name.as_str(): ["8090"]}), 0)] {
+            let recorded = OverriddenPorts(from_value(recorded).unwrap());
+            let lists = from_value(json!({"label_ports": ["8090"]})).unwrap();
+            let mut settings = Settings { lists, ..Settings::default() };
+            recorded.write(&mut settings.extensions);
+            let cluster = Builder::default()
+                .node(1)
+                .network(1, &app)
+                .service(1, 1, &settings.to_record(app.id).unwrap())
+                .service(1, 1, &Service::bare(name.clone(), app.id))
+                .endpoint(1, &app, "c1", "10.1.0.8")
+                .change_endpoint(1, &app, "c1", |it| {
+                    it.aliases.push("admin".parse().unwrap());
+                    it.labels.insert("weft.publish".into(), "8090".into());
+                    it.labels.insert("com.docker.compose.project".into(), "shop".into());
+                })
+                .build();
+            assert_eq!(overridden(&cluster, &app, &recorded), recorded);
+            assert_eq!(cluster.services(app.id).flat_map(|it| it.published()).count(), open);
         }
     }
 }

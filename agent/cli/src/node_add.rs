@@ -121,7 +121,7 @@ impl Add {
         let input = [token.token.as_bytes(), b"\n", &program].concat();
         let arguments = self.arguments(status.cluster);
         let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
-        let stdout = shell.run(&SCRIPT, &arguments, &input);
+        let stdout = shell.run_once(&SCRIPT, &arguments, &input);
         // The token is still valid if the host did not need it. Otherwise it no longer exists.
         let _: Result<(), _> = agent.delete(&format!("/v1/tokens/{}", encode(&token.id))).await;
         let stdout = stdout.with_context(|| format!("cannot add {target} to the cluster"))?;

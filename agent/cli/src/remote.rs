@@ -71,6 +71,19 @@ impl Shell {
         script.result(code, output)
     }
 
+    /// Like [`run`](Self::run), for a command that needs the connection for nothing else.
+    pub(super) fn run_once(
+        &self,
+        script: &Script,
+        arguments: &[&str],
+        input: &[u8],
+    ) -> anyhow::Result<Vec<u8>> {
+        let mut child = self.spawn(script, arguments)?;
+        // Ignore write errors: if ssh exits early, it has already printed the reason.
+        let _ = child.stdin.take().expect("stdin is piped").write_all(input);
+        script.finish(child)
+    }
+
     /// Starts `script` in a process of its own, with pipes as its standard input and output.
     pub(super) fn spawn(&self, script: &Script, arguments: &[&str]) -> anyhow::Result<Child> {
         self.start(&script.command(arguments))

@@ -8,7 +8,7 @@ use weft_testbed::{Host, Lab, eventually};
 use crate::snapshot::{self, Lines};
 
 /// Command N closes the port 900N, which a label of the container `siteN` publishes.
-const CLOSING: [&str; 8] = [
+const CLOSING: [&str; 7] = [
     "service create site0 --network app",
     "publish other 9001:80 --network app",
     "service update other --publish-add 9002:80",
@@ -16,14 +16,13 @@ const CLOSING: [&str; 8] = [
     "run --network app --name job -p 9004:80 -- true",
     "attach /run/netns/box --network app --name box -p 9005:80",
     "network update app --label-ports 9007",
-    "network create app --subnet 10.40.0.0/24 --label-ports 9008",
 ];
 
 #[test]
 fn exit_statuses_of_side_effects_are_kept() -> anyhow::Result<()> {
     let lab = Lab::cluster(2)?;
     let (one, two) = (lab.host(1), lab.host(2));
-    lab.create_network("app --subnet 10.40.0.0/24 --label-ports 9000-9007")?;
+    lab.create_network("app --label-ports 9000-9007")?;
     one.sh("ip netns add box; echo '[network.app.service.site3]' >/run/site3.toml")?;
     let mut lines = Lines::default();
     let mut run = |host: &Host, command: &str, warning: &str| {

@@ -91,10 +91,15 @@ mod tests {
         };
         let declared = || base().service(1, 1, &Service::bare("admin".parse().unwrap(), app.id));
         let running = |label: &str| {
-            declared().endpoint(1, &app, "c1", "10.1.0.8").change_endpoint(1, &app, "c1", |it| {
-                it.aliases.push("admin".parse().unwrap());
-                it.labels.insert("weft.publish".into(), label.into());
-            })
+            declared().endpoint(1, &app, "c1", "10.1.0.8").change_endpoint(
+                1,
+                &app,
+                "10.1.0.8",
+                |it| {
+                    it.aliases.push("admin".parse().unwrap());
+                    it.labels.insert("weft.publish".into(), label.into());
+                },
+            )
         };
         for (cluster, is_kept) in
             [(declared(), true), (running("8090"), true), (running(""), false), (base(), false)]
@@ -120,7 +125,7 @@ mod tests {
                 .service(1, 1, &settings.to_record(app.id).unwrap())
                 .service(1, 1, &Service::bare(name.clone(), app.id))
                 .endpoint(1, &app, "c1", "10.1.0.8")
-                .change_endpoint(1, &app, "c1", |it| {
+                .change_endpoint(1, &app, "10.1.0.8", |it| {
                     it.aliases.push("admin".parse().unwrap());
                     it.labels.insert("weft.publish".into(), "8090".into());
                     it.labels.insert("com.docker.compose.project".into(), "shop".into());

@@ -15,7 +15,7 @@ set -eu
 export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 umask 077
 dir=/var/lib/weft/upgrade lock=/run/weft-upgrade.lock job=weft-upgrade.service
-watcher=weft-upgrade-watch.service
+watcher='weft-upgrade-watch.service'
 action=$1
 shift
 

@@ -12,6 +12,11 @@ use std::{
 use super::Extensions;
 use crate::{Endpoint, Label, PortRange, PortSpan, QualifiedName};
 
+/// The number of entries that are listed by service, which bounds the size of the record.
+const MAX_LISTED: usize = 128;
+/// The key of the ranges that cover all further entries.
+const OVERFLOW: &str = "weft-other-services";
+
 /// The ports in the labels of each such service's containers.
 #[derive(Clone, Debug, Default, Eq, PartialEq)]
 pub struct OverriddenPorts(pub BTreeMap<Label, BTreeSet<PortRange>>);
@@ -41,6 +46,36 @@ impl OverriddenPorts {
         }
     }
 
+    /// Replaces the entries that do not fit in the record with one range for each protocol.
+    #[must_use]
+    pub fn bounded(mut self) -> Self {
+        let key: Label = OVERFLOW.parse().expect("the key is a label");
+        let mut rest = self.0.remove(&key).unwrap_or_default();
+        let mut count = 0;
+        self.0.retain(|_, ports| {
+            count += ports.len();
+            if count > MAX_LISTED {
+                rest.append(ports);
+            }
+            !ports.is_empty()
+        });
+        let mut spans = BTreeMap::new();
+        for range in rest {
+            let span = spans.entry(range.protocol()).or_insert(range.span());
+            span.last = span.last.max(range.span().last);
+        }
+        for (protocol, span) in spans {
+            self.0.entry(key.clone()).or_default().insert(PortRange::new(protocol, span));
+        }
+        self
+    }
+
+    /// Returns the entry that [`bounded`](Self::bounded) added.
+    pub fn overflow(&self) -> Option<(Label, BTreeSet<PortRange>)> {
+        let (key, ranges) = self.0.iter().find(|(key, _)| key.as_str() == OVERFLOW)?;
+        Some((key.clone(), ranges.clone()))
+    }
+
     /// Returns the other ports of `allowed`.
     pub fn remove_from(&self, allowed: Vec<PortRange>) -> Vec<PortRange> {
         self.0.values().flatten().fold(allowed, |rest, hole| {
@@ -68,6 +103,21 @@ mod tests {
 
     use super::*;
     use crate::{NetworkId, reserved::Settings};
+
+    #[test]
+    fn record_stays_small_and_closes_every_port() {
+        let entry = |n| {
+            let ports = json!([format!("{}", 60_000 - 2 * n), format!("{n}/udp")]);
+            (format!("s{n:062}").parse().unwrap(), from_value(ports).unwrap())
+        };
+        let all = OverriddenPorts((1..5000).map(entry).collect());
+        let bounded = all.clone().bounded();
+        assert_eq!(bounded.clone().bounded(), bounded);
+        assert!(json!(bounded.0).to_string().len() < 8 << 10);
+        let open = bounded.remove_from(from_value(json!(["1-65535", "1-65535/udp"])).unwrap());
+        assert!(all.0.values().flatten().all(|port| !port.is_within(&open)));
+        assert!(from_value::<PortRange>(json!("1-50000")).unwrap().is_within(&open));
+    }
 
     #[test]
     fn only_release_0_3_0_reads_the_narrower_list() {

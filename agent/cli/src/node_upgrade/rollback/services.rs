@@ -78,6 +78,7 @@ pub(super) fn label_ports(
         };
         return overridden.0.iter().map(impact).collect();
     }
+    let rest = overridden.clone().bounded().remove_from(rest);
     let impact = |service: &ServiceDetails| {
         let ports = service.published.iter().map(|it| PortRange::of(&it.publication));
         let lost: Vec<_> = ports.filter(|it| !it.is_within(&rest)).collect();

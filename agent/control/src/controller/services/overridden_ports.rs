@@ -31,11 +31,7 @@ impl Controller {
             let recorded = OverriddenPorts::read(extensions);
             let current = overridden(&cluster, network, &recorded);
             if current != recorded {
-                let mut settings = self.settings(network.id);
-                current.write(&mut settings.extensions);
-                if let Err(error) = self.write_settings(network, &settings, Vec::new()) {
-                    tracing::debug!(network = %network.name, %error, "failed to record overridden ports");
-                }
+                self.write_overridden_ports(network.id, &current);
             }
         }
     }
@@ -44,8 +40,11 @@ impl Controller {
 /// A service without containers keeps its `recorded` ports, because they may start after a rollback.
 fn overridden(cluster: &Cluster, network: &Network, recorded: &OverriddenPorts) -> OverriddenPorts {
     let allowed = &cluster.settings(network.id).label_ports;
-    let declared = cluster.services(network.id).filter(|it| it.definition().is_some());
-    let ports = declared.filter_map(|service| {
+    let declared = || cluster.services(network.id).filter(|it| it.definition().is_some());
+    let overflow = recorded.overflow().filter(|_| {
+        !allowed.is_empty() && declared().any(|service| service.backends().next().is_none())
+    });
+    let ports = declared().filter_map(|service| {
         let before = recorded.0.get(service.name);
         let is_stopped = service.backends().next().is_none();
         let of_backend = |backend: Backend<'_>| {
@@ -64,7 +63,7 @@ fn overridden(cluster: &Cluster, network: &Network, recorded: &OverriddenPorts) 
             .collect_tree();
         (!ports.is_empty()).then(|| (service.name.clone(), ports))
     });
-    OverriddenPorts(ports.collect_tree())
+    OverriddenPorts(ports.chain(overflow).collect_tree()).bounded()
 }
 
 #[cfg(test)]
@@ -108,6 +107,20 @@ mod tests {
             assert_eq!(overridden(&cluster, &app, &recorded) == recorded, is_kept);
             assert_eq!(cluster.services(app.id).flat_map(|it| it.published()).count(), 0);
         }
+    }
+
+    #[test]
+    fn unlisted_ports_stay_closed_while_a_service_is_stopped() {
+        let app = network(1, "app");
+        let ports: Vec<_> = (8000..8200).map(|port| port.to_string()).collect();
+        let recorded = OverriddenPorts(from_value(json!({"admin": ports})).unwrap()).bounded();
+        assert!(recorded.overflow().is_some());
+        let lists = from_value(json!({"label_ports": ["8000-9000"]})).unwrap();
+        let settings = Settings { lists, ..Settings::default() }.to_record(app.id).unwrap();
+        let base = || Builder::default().node(1).network(1, &app).service(1, 1, &settings);
+        let stopped = base().service(1, 1, &Service::bare("admin".parse().unwrap(), app.id));
+        assert_eq!(overridden(&stopped.build(), &app, &recorded), recorded);
+        assert_eq!(overridden(&base().build(), &app, &recorded), OverriddenPorts::default());
     }
 
     #[test]

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use weft_model::{
     DockerMode, Network, NetworkId, NetworkSettings, ServiceState,
-    reserved::{ExtensionKind, Settings},
+    reserved::{ExtensionKind, OverriddenPorts, Settings},
 };
 
 use crate::{
@@ -105,7 +105,7 @@ impl Controller {
     }
 
     /// Stores `settings`. `confirmed` are the fields that the request names, even if unchanged.
-    pub(super) fn write_settings(
+    fn write_settings(
         &mut self,
         network: &Network,
         settings: &Settings,
@@ -132,6 +132,19 @@ impl Controller {
         tracing::info!(network = %network.name, ?settings, "network settings updated");
         self.write_service(&key, Edit { confirmed, ..Edit::new(state) });
         Ok(network.id)
+    }
+
+    /// Ignores the quota, which leaves room for this bounded list: a refusal would leave the ports open.
+    pub(super) fn write_overridden_ports(&mut self, network: NetworkId, ports: &OverriddenPorts) {
+        let (key, before) = (key(network), self.settings(network));
+        let mut settings = before.clone();
+        ports.write(&mut settings.extensions);
+        // A record that a newer release has closed shows 0.3.0 no label ports.
+        if settings != before && !self.current(&key).is_some_and(|it| it.is_closed()) {
+            let record = settings.to_record(network).map(Box::new);
+            let state = record.map_or(ServiceState::Removed, ServiceState::Defined);
+            self.write_service(&key, Edit::new(state));
+        }
     }
 }
 

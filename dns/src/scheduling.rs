@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 /// shortening the time slice would cost 20% of the throughput.
 const PRIORITY: i32 = -10;
 const INTERVAL: Duration = Duration::from_millis(10);
-/// The number of queries in an interval from which the thread stops preempting: 20,000 per second.
-const BUSY_QUERIES: usize = 200;
+/// The mean time between queries at which the thread stops preempting: 20,000 per second.
+const BUSY_GAP: Duration = Duration::from_micros(50);
 
 /// The calling thread's recent rate of queries.
 #[derive(Debug)]
@@ -42,7 +42,7 @@ impl Scheduling {
         if elapsed < INTERVAL {
             return;
         }
-        let is_busy = self.queries >= BUSY_QUERIES && elapsed < 2 * INTERVAL;
+        let is_busy = elapsed.as_micros() <= self.queries as u128 * BUSY_GAP.as_micros();
         let wanted = if is_busy { libc::SCHED_BATCH } else { libc::SCHED_OTHER };
         (self.since, self.queries) = (now, 0);
         // Any other policy is the operator's choice.
@@ -66,6 +66,8 @@ fn set_policy(policy: libc::c_int) -> bool {
 mod tests {
     use super::*;
 
+    const BUSY_QUERIES: usize = 200;
+
     #[test]
     fn thread_batches_only_while_busy_and_under_the_default_policy() {
         assert!(set_policy(libc::SCHED_OTHER));
@@ -76,6 +78,7 @@ mod tests {
         };
         assert_eq!(after(BUSY_QUERIES - 1, 1), libc::SCHED_OTHER);
         assert_eq!(after(BUSY_QUERIES, 1), libc::SCHED_BATCH);
+        assert_eq!(after(3 * BUSY_QUERIES, 3), libc::SCHED_BATCH);
         assert_eq!(after(BUSY_QUERIES, 100), libc::SCHED_OTHER);
         assert!(set_policy(libc::SCHED_BATCH));
         assert_eq!([after(BUSY_QUERIES, 1), after(1, 1)], [libc::SCHED_BATCH; 2]);

@@ -534,7 +534,7 @@ fn add_backends(
     places: &[EndpointKey],
     Services { current, settings: Settings { lists: settings, extensions }, .. }: &mut Services,
 ) {
-    let OverriddenPorts(overridden) = OverriddenPorts::read(extensions);
+    let overridden = OverriddenPorts::read(extensions);
     let declared: BTreeMap<String, Label> =
         current.keys().map(|name| (name.to_string(), name.clone())).collect_tree();
     let mut scoped: BTreeMap<String, Vec<(QualifiedName, Label)>> = BTreeMap::new();
@@ -569,7 +569,9 @@ fn add_backends(
         // Release 0.3.0 restarts a Compose container under Podman without its service, so that it backs
         // the service only by an alias.
         let by_alias = served.keys().filter(|name| endpoint.service.is_none() && **name != own);
-        let closed: Vec<_> = by_alias.filter_map(|name| overridden.get(*name)).flatten().collect();
+        let by_alias: Vec<_> = by_alias.copied().collect();
+        let is_closed =
+            |port| by_alias.iter().any(|name| overridden.contains(name, endpoint, port));
         let condition = condition(&view.members[&key.node], endpoint);
         for (name, labels) in served {
             let derived = current.entry(name.clone()).or_default();
@@ -577,7 +579,7 @@ fn add_backends(
             let ServiceLabels { published, check, prefer } = labels.unwrap_or_default();
             for publication in published {
                 if label_ports::refusal(&publication, network, settings).is_none()
-                    && !closed.contains(&&PortRange::of(&publication))
+                    && !is_closed(PortRange::of(&publication))
                 {
                     derived.claim(publication, endpoint, condition.is_some_and(|it| it.draining));
                 }

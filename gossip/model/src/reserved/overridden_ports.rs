@@ -76,6 +76,17 @@ impl OverriddenPorts {
         Some((key.clone(), ranges.clone()))
     }
 
+    /// Returns whether `port`, from the labels of `backend`, is recorded for `service`.
+    pub fn contains(&self, service: &Label, backend: &Endpoint, port: PortRange) -> bool {
+        let has_lost_service = || backend.service.is_none() && backend.project().is_some();
+        match self.0.get(service) {
+            Some(listed) => listed.contains(&port),
+            None => self.overflow().is_some_and(|(_, ranges)| {
+                has_lost_service() && port.is_within(&Vec::from_iter(ranges))
+            }),
+        }
+    }
+
     /// Returns the other ports of `allowed`.
     pub fn remove_from(&self, allowed: Vec<PortRange>) -> Vec<PortRange> {
         self.0.values().flatten().fold(allowed, |rest, hole| {

@@ -53,7 +53,8 @@ fn overridden(cluster: &Cluster, network: &Network, recorded: &OverriddenPorts) 
             let ports =
                 labels.unwrap_or_default().published.into_iter().map(|it| PortRange::of(&it));
             // A container that 0.3.0 has restarted backs the service only by an alias.
-            ports.filter(move |port| is_affected || before.is_some_and(|all| all.contains(port)))
+            let is_recorded = |port| recorded.contains(service.name, backend.endpoint, port);
+            Vec::from_iter(ports.filter(|port| is_affected || is_recorded(*port)))
         };
         let ports: BTreeSet<_> = service
             .backends()
@@ -127,7 +128,12 @@ mod tests {
     fn alias_of_a_project_service_closes_only_a_recorded_port() {
         let app = network(1, "app");
         let name = weft_model::QualifiedName::parse_record_name("admin.shop").unwrap();
-        for (recorded, open) in [(json!({}), 1), (json!({name.as_str(): ["8090"]}), 0)] {
+        let listed = json!({name.as_str(): ["8090"]});
+        for (recorded, current, open) in [
+            (json!({}), json!({}), 1),
+            (listed.clone(), listed.clone(), 0),
+            (json!({"weft-other-services": ["8000-8199"]}), listed, 0),
+        ] {
             let recorded = OverriddenPorts(from_value(recorded).unwrap());
             let lists = from_value(json!({"label_ports": ["8090"]})).unwrap();
             let mut settings = Settings { lists, ..Settings::default() };
@@ -144,7 +150,7 @@ mod tests {
                     it.labels.insert("com.docker.compose.project".into(), "shop".into());
                 })
                 .build();
-            assert_eq!(overridden(&cluster, &app, &recorded), recorded);
+            assert_eq!(json!(overridden(&cluster, &app, &recorded).0), current);
             assert_eq!(cluster.services(app.id).flat_map(|it| it.published()).count(), open);
         }
     }

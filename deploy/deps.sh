@@ -17,6 +17,8 @@
 #   web           what serves, spreads, scrapes and loads in tests and benchmarks
 # No server that it installs is started or enabled.
 set -eu
+# Debian gives these directories only to root.
+[ "$(id -u)" = 0 ] || PATH=$PATH:/usr/sbin:/sbin
 
 missing=
 # need COMMAND PACKAGE: PACKAGE is missing where COMMAND is.

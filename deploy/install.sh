@@ -79,7 +79,7 @@ if [ -n "$uninstall" ]; then
 fi
 
 if [ -z "$from" ]; then
-  (cd "$checkout" && cargo build --release --locked -p weft-agent)
+  (cd "$checkout" && deploy/sudo/cargo build --release --locked -p weft-agent)
   from=$checkout/target/release/weft
 fi
 

@@ -11,6 +11,8 @@ trap 'rm -rf "$copy"' EXIT
 chmod 755 "$copy"
 git archive HEAD | tar -x -C "$copy"
 
+# Cargo would reuse a binary that was marked as dirty for a change to a page.
+touch agent/src/main.rs
 first=$(deploy/build-static.sh "$(uname -m)")
 second=$("$copy/deploy/build-static.sh" "$(uname -m)")
 sha256sum "$first" "$second"

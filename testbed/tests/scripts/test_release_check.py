@@ -63,7 +63,7 @@ class Runs(unittest.TestCase):
         self.write("agent/src/main.rs", "changed")
         status, table = self.check()
         self.assertEqual(status, 1)
-        self.assertEqual(re.findall(r"(\S+) +not run\n(?!$)", table), ["test-install", "test-reproducible"])
+        self.assertEqual(re.findall(r"(\S+) +not run\n(?!$)", table), ["dist", "test-install", "test-reproducible"])
 
     def test_selection_fails_until_the_rest_has_run(self):
         self.assertEqual((self.check("sim")[0], self.ran()), (1, ["sim"]))

@@ -1,6 +1,6 @@
 //! Compares weft with its two references: the Docker bridge, and the requests.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, time::Instant};
 
 use super::{
     accepted,
@@ -118,6 +118,12 @@ pub(super) fn is_comparable(seen: &Observation, series: Series) -> bool {
         && seen.first_failure(Side::Bridge, series).is_none()
 }
 
+/// Returns whether every host has enough reports since `time` to judge its status by them alone.
+pub(super) fn has_reports_since(seen: &Observation, time: Instant) -> bool {
+    let mut reports = (1..=HOSTS).map(|host| seen.last_reports(host, STEADY_REPORTS));
+    reports.all(|last| last.is_some_and(|all| all[0].start >= time))
+}
+
 impl Fault {
     fn of(kind: Kind, series: Series, what: String) -> Self {
         Self { kind, series: Some(series), detail: format!("{series}: {what}") }
@@ -232,8 +238,6 @@ const STEADY_REPORTS: usize = 7;
 
 #[cfg(test)]
 mod tests {
-    use std::time::Instant;
-
     use super::*;
     use crate::applications::{
         observation::{Request, StatusReport},

@@ -122,9 +122,9 @@ impl Runner<'_> {
                 break;
             }
             self.reload_stale_proxies(seen, &faults)?;
-            let is_late = |fault: &Fault| match fault.kind {
-                Kind::StatusMissesOutage => waited > MAX_UNEXPLAINED,
-                _ => waited > self.run.timeout,
+            let is_overdue = judge::has_reports_since(seen, seen.finished + MAX_UNEXPLAINED);
+            let is_late = |fault: &Fault| {
+                waited > self.run.timeout || fault.kind == Kind::StatusMissesOutage && is_overdue
             };
             violated(faults.into_iter().filter(is_late))?;
         }
@@ -216,5 +216,5 @@ fn violated(faults: impl Iterator<Item = Fault>) -> Outcome {
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time within which weft reports a service as down, and so within which a false error appears.
 const DETECTION_TIME: Duration = Duration::from_secs(15);
-/// The time for which requests may fail without a finding, and for the reports that confirm it.
-const MAX_UNEXPLAINED: Duration = Duration::from_secs(30 + 12);
+/// The time for which requests may fail without a finding.
+const MAX_UNEXPLAINED: Duration = Duration::from_secs(30);

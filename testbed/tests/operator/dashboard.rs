@@ -59,6 +59,7 @@ fn dashboard_renders_only_with_key() -> anyhow::Result<()> {
 
     // A drained service is down only if it has a port, a VIP or clients.
     host.weft("service create storefront --network shop")?.ok()?;
+    lab.host(2).weft("drain web-on-h2")?.ok()?;
     lab.host(2).weft("drain h2")?.ok()?;
     browser.activate("nav a", "Overview")?;
     browser.lists(".host small.warn", &["drained"])?;

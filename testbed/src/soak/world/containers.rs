@@ -223,8 +223,7 @@ impl World {
                 true => node.signal(pid, Signal::TERM)?,
                 false => {
                     node.signal(pid, Signal::KILL)?;
-                    // Docker records a crash. A killed `weft run` cannot report one.
-                    let service = container.spec.service.clone().filter(|_| container.is_docker());
+                    let service = container.spec.service.clone();
                     self.model().lost.extend(service.map(|name| (container.host, name)));
                 }
             }

@@ -165,40 +165,37 @@ pub(crate) fn is_stale(connection: &Connection, balance: &NetworkBalance) -> boo
     })
 }
 
-/// Returns whether a UDP entry is still translated for a frontend in `gone` that no current
-/// frontend replaces.
+/// Returns whether a UDP entry is still translated for a frontend that no longer exists.
+///
+/// A network's namespace has no other DNAT, so this also finds what a previous agent left.
 pub(crate) fn is_orphaned(
     connection: &Connection,
     frontends: &BTreeMap<Frontend, Arc<Pool>>,
-    gone: &BTreeSet<Frontend>,
 ) -> bool {
     let Connection { protocol, to, .. } = *connection;
-    let keys = || keys(protocol, to).into_iter();
     protocol == Protocol::Udp
         && connection.is_translated()
-        && keys().any(|frontend| gone.contains(&frontend))
-        && !keys().any(|frontend| frontends.contains_key(&frontend))
+        && !keys(protocol, to).iter().any(|frontend| frontends.contains_key(frontend))
 }
 
 /// Returns whether a UDP conntrack entry for a host port disagrees with the published `ports`.
 ///
 /// This happens if the flow started before the port was published or retargeted, or if it still
-/// goes to the target of a port in `gone`.
+/// goes to an address for which `is_target` holds.
 pub(crate) fn is_misdirected(
     connection: &Connection,
     ports: &BTreeMap<HostPort, SocketAddr>,
-    gone: &BTreeMap<HostPort, SocketAddr>,
+    is_target: impl Fn(SocketAddr) -> bool,
     is_local: impl Fn(IpAddr) -> bool,
 ) -> bool {
     let Connection { protocol, to, from, .. } = *connection;
     let (family, port) = (Family::of(to.ip()), to.port());
     let keys = [Some(to.ip()), None].map(|ip| HostPort { ip, family, protocol, port });
-    let target_in = |ports: &BTreeMap<_, _>| keys.iter().find_map(|key| ports.get(key).copied());
     protocol == Protocol::Udp
         && is_local(to.ip())
-        && match target_in(ports) {
+        && match keys.iter().find_map(|key| ports.get(key).copied()) {
             Some(wanted) => wanted != from,
-            None => target_in(gone) == Some(from),
+            None => connection.is_translated() && is_target(from),
         }
 }
 
@@ -381,11 +378,11 @@ mod tests {
             (port(None, 53), to("169.254.192.1:100")),
             (port(Some("203.0.113.5"), 514), to("169.254.192.1:200")),
         ]);
-        let gone = BTreeMap::from([(port(None, 161), to("169.254.192.3:300"))]);
+        let is_target = |address| address == to("169.254.192.3:300");
         let own = ["192.0.2.1", "203.0.113.5"].map(|ip| ip.parse::<IpAddr>().unwrap());
         let is_local = |ip: IpAddr| own.contains(&ip);
         let misdirected =
-            |to: &str, from: &str| is_misdirected(&udp(to, from), &ports, &gone, is_local);
+            |to: &str, from: &str| is_misdirected(&udp(to, from), &ports, is_target, is_local);
 
         assert!(
             misdirected("192.0.2.1:53", "192.0.2.1:53"),
@@ -416,8 +413,9 @@ mod tests {
             !misdirected("192.0.2.1:161", "192.0.2.1:161"),
             "the flow goes to a socket on the host"
         );
+        assert!(!misdirected("192.0.2.1:161", "172.17.0.2:161"), "another program translates it");
         let tcp = Connection { protocol: Protocol::Tcp, ..udp("192.0.2.1:53", "192.0.2.1:53") };
-        assert!(!is_misdirected(&tcp, &ports, &gone, is_local));
+        assert!(!is_misdirected(&tcp, &ports, is_target, is_local));
     }
 
     #[test]
@@ -445,17 +443,15 @@ mod tests {
             affinity: None,
             source: weft_model::Source::Preserve,
         });
-        let gone = BTreeSet::from([frontend(Some(53))]);
         let orphaned = |to: &str, from: &str, now: Option<Option<u16>>| {
             let now = now.into_iter().map(|port| (frontend(port), Arc::clone(&pool))).collect();
-            is_orphaned(&udp(to, from), &now, &gone)
+            is_orphaned(&udp(to, from), &now)
         };
         let (vip, backend) = ("10.1.0.200:53", "10.1.0.7:53");
         assert!(orphaned(vip, backend, None));
         assert!(orphaned(vip, backend, Some(Some(54))));
         assert!(!orphaned(vip, backend, Some(None)));
         assert!(!orphaned(vip, vip, None));
-        assert!(!orphaned("10.1.0.200:54", backend, None));
     }
 
     #[test]

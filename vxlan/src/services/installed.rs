@@ -107,7 +107,7 @@ impl Installed {
             let large_table = Some(new).filter(|it| it.len() >= MIN_KEPT_SLOTS);
             self.frontends.extend(after.map(|after| (frontend, Tracked { large_table, ..after })));
         }
-        Change { objects: self.apply_counts(deltas), slot_diffs, gone_frontends: gone }
+        Change { objects: self.apply_counts(deltas), slot_diffs }
     }
 
     /// Returns the removed frontends and the new or changed frontends. With `rebuild_all`, every frontend
@@ -182,7 +182,7 @@ impl Installed {
             SlotDiff::new(*frontend, found, &tracked.slots(*frontend, self.seed))
         });
         let slot_diffs = gone.chain(repaired).filter(|slot_diff| !slot_diff.is_empty()).collect();
-        Some(Change { objects, slot_diffs, gone_frontends: Vec::new() })
+        Some(Change { objects, slot_diffs })
     }
 
     /// Returns a change that deletes the lingering elements that are not in `used`.

@@ -31,8 +31,6 @@ pub(crate) struct Actual {
 pub(crate) struct Change {
     pub(crate) objects: nft::Change,
     pub(crate) slot_diffs: Vec<SlotDiff>,
-    /// The frontends that this change removes.
-    pub(crate) gone_frontends: Vec<Frontend>,
 }
 
 impl Actual {

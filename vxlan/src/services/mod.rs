@@ -60,8 +60,6 @@ pub(crate) struct Services {
     known: Option<Arc<NetworkBalance>>,
     /// The count of other programs' nftables transactions when the tables were last read.
     foreign: Option<u32>,
-    /// Removed frontends whose conntrack entries have not been swept yet.
-    gone: BTreeSet<Frontend>,
     /// Stale, unreplied TCP entries and when each was first seen. Deletion is delayed because a
     /// reply may be in flight, and the client would then be sent to another backend.
     unreplied: BTreeMap<Identity, Instant>,
@@ -117,8 +115,6 @@ impl Services {
         let base = |balance: &NetworkBalance| (balance.gateway_mac, balance.gateways.clone());
         let known = self.known.take();
         let changes = self.installed.update(desired);
-        self.gone.extend(&changes.gone_frontends);
-        self.gone.retain(|frontend| !desired.frontends.contains_key(frontend));
         if known.as_ref().is_some_and(|known| base(known) == base(desired)) && !full_resync {
             let applied = u64::from(!changes.is_empty());
             let mut kernel = Kernel { nft, seed: self.seed };
@@ -193,7 +189,7 @@ impl Services {
             .iter()
             .filter(|connection| {
                 conntrack::is_stale(connection, &balance)
-                    || conntrack::is_orphaned(connection, &balance.frontends, &self.gone)
+                    || conntrack::is_orphaned(connection, &balance.frontends)
             })
             .collect();
         let (known, now) = (std::mem::take(&mut self.unreplied), Instant::now());
@@ -221,7 +217,6 @@ impl Services {
             (true, true) => Some(RECHECK_INTERVAL),
             (true, false) => None,
         };
-        self.gone.clear();
         if !self.installed.lingering.is_empty() {
             let gone = self.installed.release_lingering(&conntrack::used(&connections));
             let mut kernel = Kernel { nft, seed: self.seed };
@@ -262,25 +257,12 @@ impl Services {
 
     /// Deletes the service tables and the UDP conntrack entries of their frontends.
     pub(crate) fn clear(&mut self, nft: &mut Nft) -> Result<(), KernelError> {
-        if let Some(known) = self.known.take() {
-            self.gone.extend(known.frontends.keys());
-        }
+        self.known = None;
         self.installed = Installed::new(self.seed);
         Kernel { nft, seed: self.seed }.clear()?;
-        self.flush_removed_frontends(nft)
-    }
-
-    /// Deletes the UDP conntrack entries of removed frontends. Assumes that no frontends remain.
-    fn flush_removed_frontends(&mut self, nft: &mut Nft) -> Result<(), KernelError> {
-        if self.gone.iter().any(|frontend| frontend.protocol == Protocol::Udp) {
-            let connections = conntrack::read(&mut nft.socket)?;
-            let of_gone = |connection: &&Connection| {
-                conntrack::is_orphaned(connection, &BTreeMap::new(), &self.gone)
-            };
-            let orphaned: Vec<&Connection> = connections.iter().filter(of_gone).collect();
-            conntrack::delete(&mut nft.socket, &orphaned)?;
-        }
-        self.gone.clear();
+        let connections = conntrack::read(&mut nft.socket)?;
+        let orphaned = connections.iter().filter(|it| conntrack::is_orphaned(it, &BTreeMap::new()));
+        conntrack::delete(&mut nft.socket, &Vec::from_iter(orphaned))?;
         Ok(())
     }
 }

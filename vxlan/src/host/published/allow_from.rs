@@ -36,6 +36,8 @@ pub(super) type Restrictions = BTreeMap<HostPort, Vec<Cidr>>;
 pub(crate) struct Containers {
     /// The alias ranges. An alias never admits a container, because no other host sees it.
     pub(super) aliases: Vec<IpNet>,
+    /// The ranges of the uplinks and aliases, which contain the target of every published port.
+    pub(super) pools: Vec<IpNet>,
     /// The ranges of all source addresses.
     sources: Vec<IpNet>,
     /// The host's addresses on the underlay.
@@ -47,6 +49,7 @@ impl Containers {
     pub(crate) fn new(host: &HostRules) -> Self {
         Self {
             aliases: UplinkPools(&host.uplink_pools).aliases(),
+            pools: host.uplink_pools.clone(),
             sources: host.uplink_pools.clone(),
             host: host.local.iter().map(|vtep| vtep.ip()).collect_tree(),
         }

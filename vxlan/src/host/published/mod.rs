@@ -53,6 +53,8 @@ pub(crate) struct PublishedPorts {
     gone: Ports,
     /// Whether a conntrack flush is pending.
     flush_pending: bool,
+    /// Whether this agent has flushed once. It does not know the ports that the previous one closed.
+    has_flushed: bool,
 }
 
 /// The result of reconciling the published ports.
@@ -80,6 +82,7 @@ impl PublishedPorts {
             applied: None,
             gone: Ports::new(),
             flush_pending: false,
+            has_flushed: false,
         }
     }
 
@@ -117,7 +120,10 @@ impl PublishedPorts {
         self.flush_pending |= applied > 0 || !is_unchanged;
         if self.flush_pending && errors.is_empty() {
             match self.flush_misdirected(nft, &open) {
-                Ok(()) => (self.flush_pending, self.gone) = (false, Ports::new()),
+                Ok(()) => {
+                    (self.flush_pending, self.has_flushed) = (false, true);
+                    self.gone.clear();
+                }
                 Err(error) => {
                     tracing::warn!(error = %Chain(&error), "failed to flush stale conntrack entries of published ports");
                 }
@@ -166,16 +172,20 @@ impl PublishedPorts {
     /// keeps its original NAT mapping for as long as the client keeps sending.
     fn flush_misdirected(&self, nft: &mut Nft, ports: &Ports) -> Result<(), KernelError> {
         let udp = |port: &HostPort| port.protocol == Protocol::Udp;
-        if !ports.keys().chain(self.gone.keys()).any(udp) {
+        if self.has_flushed && !ports.keys().chain(self.gone.keys()).any(udp) {
             return Ok(());
         }
         let own = Netlink::open(&self.namespace)?.all_addresses()?;
         let own: BTreeSet<_> = own.iter().map(|(_, prefix)| prefix.ip).collect_tree();
         let is_local = |ip: IpAddr| ip.is_loopback() || own.contains(&ip);
         let is_alias = |ip: IpAddr| self.containers.aliases.iter().any(|range| range.contains(&ip));
+        let gone: BTreeSet<_> = self.gone.values().collect_tree();
+        let is_target = |to: SocketAddr| {
+            gone.contains(&to) || self.containers.pools.iter().any(|pool| pool.contains(&to.ip()))
+        };
         let connections = conntrack::read(&mut nft.socket)?;
         let misdirected = |connection: &&Connection| {
-            conntrack::is_misdirected(connection, ports, &self.gone, is_local)
+            conntrack::is_misdirected(connection, ports, is_target, is_local)
                 || is_alias(connection.client.ip()) && conntrack::captures_port(connection, ports)
                 || is_local(connection.to.ip())
                     && self.containers.is_revoked(connection, &self.restrictions)

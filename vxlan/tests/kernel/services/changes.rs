@@ -59,6 +59,26 @@ fn udp_flow_follows_backend_changes() {
 }
 
 #[test]
+fn udp_flow_ends_if_its_frontend_was_removed_while_the_agent_was_down() {
+    on_pair(&[1, 2], async |mut pair| {
+        serve(2, pair.sandbox(2), 8080);
+        pair.serve(&Service::new(80, 8080, &[2]).balance(1)).await;
+        let senders = VIPS.map(|vip| UdpClient::start(pair.sandbox(1), (vip, 80)));
+        assert!(senders.iter().all(|sender| sender.request(8).is_ok()));
+
+        pair.one = pair.one.restart(&Service::new(81, 8080, &[2]).balance(1)).await;
+
+        eventually("the senders are refused", async || {
+            match senders.each_ref().map(|sender| sender.probe(8)) {
+                [Err(RequestError::Refused), Err(RequestError::Refused)] => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        })
+        .await;
+    });
+}
+
+#[test]
 fn connection_survives_backend_removal() {
     on_pair(&[1, 2, 11], async |pair| {
         serve(2, pair.sandbox(2), 8080);

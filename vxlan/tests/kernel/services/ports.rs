@@ -201,6 +201,25 @@ fn restart_flushes_misdirected_udp_flow() {
 }
 
 #[test]
+fn restart_ends_udp_flows_of_a_closed_port() {
+    on_site(async |mut site| {
+        site.open(&[PublishedPort::new(PORT, &[1])]).await;
+        let senders = addresses(1).map(|ip| UdpClient::start(&site.client, (ip, PORT)));
+        assert!(senders.iter().all(|sender| sender.request(8).is_ok()));
+
+        let gate = site.hosts.remove(&1).unwrap().restart_without_ports().await;
+
+        eventually("no flow is translated", async || {
+            let has_reply = senders.each_ref().map(|it| it.probe(8).is_ok()).contains(&true);
+            let list = "conntrack -L -p udp --dst-nat 2>/dev/null";
+            let left = run(&gate.namespace, list) + &run(&gate.network_namespace(), list);
+            if has_reply || !left.is_empty() { Err(left) } else { Ok(()) }
+        })
+        .await;
+    });
+}
+
+#[test]
 fn remote_address_is_not_hijacked() {
     on_site(async |site| {
         let at = |host: u8| {

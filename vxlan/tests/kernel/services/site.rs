@@ -145,6 +145,15 @@ impl SiteHost {
         Self::start(stopped, self.options)
     }
 
+    /// Restarts as if the agent had crashed just after it removed its last port from the host's table.
+    pub(crate) async fn restart_without_ports(self) -> Self {
+        let (n, namespace) = (self.n, self.namespace.clone());
+        let mut stopped = self.host.crash().await;
+        lab::run(&namespace, "nft delete table inet weft-publish");
+        stopped.desired.as_mut().unwrap().services = services(n, &[]);
+        Self::start(stopped, self.options)
+    }
+
     /// Starts another data plane in place of this one, which does not stop first, as in a crash.
     pub(crate) fn supersede(&self, options: Options) -> Self {
         Self::start(self.successor(), options)

@@ -30,6 +30,8 @@ pub(super) struct Model {
     pub(super) vips: Vips,
     /// The networks that have been removed since the last check, with their names.
     pub(super) removed: BTreeMap<NetworkId, String>,
+    /// Whether a network was ever removed. Docker's exited containers still refer to it.
+    has_removed_network: bool,
     /// The host and the service of each container that crashed or was lost in a power failure.
     pub(super) lost: Vec<(u8, String)>,
     /// Each project, with the names and services of the containers that it has had.
@@ -250,6 +252,7 @@ impl Model {
             for container in self.containers.values_mut().filter(|it| it.is_docker()) {
                 container.stranded |= self.facts.contains_key(&container.endpoint(id));
             }
+            self.has_removed_network = true;
             self.removed.insert(id.clone(), network.name);
             self.facts.retain(|child, _| child.network() != Some(id));
             self.doubts.retain(|child, _| child.network() != Some(id));

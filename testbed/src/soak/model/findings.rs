@@ -36,6 +36,9 @@ impl Model {
             findings.permit("name-ambiguous");
             findings.permit("name-withheld");
         }
+        if self.has_removed_network {
+            findings.permit("container-stranded");
+        }
         if !self.conflicts.is_empty() {
             findings.permit("change-lost");
         }

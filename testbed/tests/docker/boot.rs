@@ -113,7 +113,8 @@ fn up_waits_for_a_slow_first_sync() -> anyhow::Result<()> {
     let up = lab.host(2).weft("up")?;
     ensure!(up.code == 0 && up.stderr.contains("no peer has responded"), "{up}");
     lab.host(1).freeze_agent(false)?;
-    docker.script("weft up && docker network inspect app")?.ok()?;
+    lab.host(2).weft("up")?.ok()?;
+    docker.run("network inspect app")?;
     lab.finish();
     Ok(())
 }

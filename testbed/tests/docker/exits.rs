@@ -83,19 +83,22 @@ fn crash_is_reported_without_a_remaining_container() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;
     let (docker, host) = (Docker::start(&lab, 1)?, lab.host(1));
     host.weft("network create app --docker")?.ok()?;
-    let script = r#"
-        options() { echo "-d --network app --name $1 --label weft.service=$1 --label com.docker.compose.project=shop"; }
+    let options = r#"
+        options() { echo "-d --network app --name $1 --label weft.service=$1 --label com.docker.compose.project=shop"; }"#;
+    let removed = r#"
         removed() { docker run --rm $(options $1) $3 weft-test sh -c "$2"; }
-        plain() { weft run $(options $1) $3 -- sh -c "$2"; }
         removed job true
         removed once false "--label com.docker.compose.oneoff=True"
         removed stopped 'sleep 1d' && docker stop -t 1 stopped
+        removed crashed 'sleep 1; exit 3'"#;
+    docker.script(&format!("{options}{removed}"))?.ok()?;
+    let plain = r#"
+        plain() { weft run $(options $1) $3 -- sh -c "$2"; }
         plain finished true
         kill $(plain ended 'exec sleep 1d' --drain-timeout=0)
-        removed crashed 'sleep 1; exit 3'
         plain failed false --drain-timeout=0
         kill -KILL $(plain killed 'exec sleep 1d')"#;
-    docker.script(script)?.ok()?;
+    host.sh(&format!("set -e{options}{plain}"))?;
     let names = ["crashed", "failed", "killed"];
     let outages = names.map(outage);
     let are_reported = || are_down(host, &outages.each_ref().map(String::as_str));

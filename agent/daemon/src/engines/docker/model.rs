@@ -9,7 +9,7 @@ mod agent;
 mod views;
 mod daemon;
 
-use std::{env, ops::Range};
+use std::{env, ops::Range, thread};
 
 use self::{
     daemon::Release,
@@ -23,15 +23,29 @@ fn seeds_pass() {
         let first = first.parse().unwrap();
         first..first + count.parse::<u64>().unwrap()
     });
-    let failures = seeds.clone().filter_map(|seed| {
+    let failure = |seed| {
         let mut world = World::new(seed, None);
         world.is_verbose = seeds.end - seeds.start == 1;
         let why = scenario::random(&mut world).err()?;
         let log = if world.is_verbose { world.log.join("\n") } else { String::new() };
         Some(format!("{log}\nWEFT_DOCKER_SEEDS={seed}: {why}"))
+    };
+    let cores = thread::available_parallelism().map_or(1, usize::from);
+    let failures: String = thread::scope(|scope| {
+        let threads = Vec::from_iter((0..cores).map(|core| {
+            let share = seeds.clone().skip(core).step_by(cores);
+            scope.spawn(move || String::from_iter(share.filter_map(failure).take(5)))
+        }));
+        threads.into_iter().map(|it| it.join().unwrap()).collect()
     });
-    let failures: String = failures.take(10).collect();
     assert!(failures.is_empty(), "{failures}");
+}
+
+#[test]
+fn container_starts_while_a_lost_endpoint_has_its_name() {
+    for seed in [281_084_997, 281_087_587, 281_089_923] {
+        assert_eq!(scenario::random(&mut World::new(seed, None)), Ok(()), "seed {seed}");
+    }
 }
 
 #[test]

@@ -15,6 +15,8 @@ use crate::health::EngineHealth;
 /// The longest call of a daemon that is starting, and of any other.
 const START_LIMIT: Duration = Duration::from_millis(1500);
 const CALL_LIMIT: Duration = Duration::from_secs(35);
+/// The controller's wait for the kernel to destroy a sandbox whose endpoint has the requested name.
+const SANDBOX_WAIT: Duration = Duration::from_secs(2);
 
 macro_rules! check {
     ($condition:expr, $($message:tt)+) => {
@@ -32,6 +34,8 @@ impl World {
                 call.container.is_some_and(|at| self.daemon.containers[at].fixed.is_none());
             let limit =
                 if call.phase == Phase::Starting && is_dynamic { START_LIMIT } else { CALL_LIMIT };
+            let waits = self.has_crashed && call.container.is_some_and(|at| self.is_name_held(at));
+            let limit = if waits { limit + SANDBOX_WAIT } else { limit };
             check!(
                 self.now <= call.since + limit,
                 "a call for {:?} took over {limit:?}",
@@ -39,6 +43,16 @@ impl World {
             );
         }
         Ok(())
+    }
+
+    /// Returns whether an endpoint that a crashed daemon has lost still has the container's name.
+    fn is_name_held(&self, at: usize) -> bool {
+        let container = &self.daemon.containers[at];
+        self.host.state.endpoints.by_id.values().any(|LocalEndpoint { endpoint, .. }| {
+            endpoint.name.as_str() == container.name
+                && *endpoint.sandbox != *container.sandbox
+                && !self.daemon.has_sandbox(&endpoint.sandbox)
+        })
     }
 
     pub(super) fn check_refusal(&mut self, at: usize, refusal: &Refusal) -> Checked {

@@ -94,16 +94,16 @@ impl Simulation {
             }
         }
         self.clear_faults();
-        self.settle()?;
-        for client in clients {
-            let checked = match client.outcome {
-                Some(Outcome::Applied(network)) => self.check_applied(manifest, network),
-                _ if has_faults => Ok(()),
-                _ => Err("it failed without any fault".to_owned()),
-            };
-            checked.map_err(|what| self.fault(format!("apply on n{}: {what}", client.host)))?;
-        }
-        Ok(())
+        self.settle_until(|cluster| {
+            clients.iter().try_for_each(|client| {
+                let checked = match client.outcome {
+                    Some(Outcome::Applied(network)) => cluster.check_applied(manifest, network),
+                    _ if has_faults => Ok(()),
+                    _ => Err("it failed without any fault".to_owned()),
+                };
+                checked.map_err(|what| format!("apply on n{}: {what}", client.host))
+            })
+        })
     }
 
     /// Lets `client` take its next action, if that is due.

@@ -145,10 +145,19 @@ impl Simulation {
 
     /// Advances time until the cluster converges, and fails after [`CONVERGENCE_TIMEOUT`].
     pub(crate) fn settle(&mut self) -> Result<(), Fault> {
+        self.settle_until(|_| Ok(()))
+    }
+
+    /// Also waits for `condition`, because a controller receives its view after the replicator.
+    pub(crate) fn settle_until(
+        &mut self,
+        condition: impl Fn(&Self) -> Result<(), String>,
+    ) -> Result<(), Fault> {
         let cleared_at = self.world.now;
         loop {
             self.pass(Duration::from_millis(500))?;
-            match convergence::check(&self.hosts, &mut self.world, &self.users) {
+            let converged = convergence::check(&self.hosts, &mut self.world, &self.users);
+            match converged.and_then(|()| condition(self)) {
                 Ok(()) => {
                     self.users.declarations.settle();
                     return Ok(());

@@ -77,5 +77,5 @@ fn assert_passes(hosts: usize, seed: u64) {
 const SEEDS: u64 = 20;
 
 /// Node count and seed of each run that has exposed a bug.
-const REGRESSION_SEEDS: [(usize, u64); 7] =
-    [(5, 4), (5, 12), (5, 24), (5, 476), (5, 478), (5, 513), (5, 612_439)];
+const REGRESSION_SEEDS: [(usize, u64); 8] =
+    [(5, 4), (5, 12), (5, 24), (5, 476), (5, 478), (5, 513), (5, 612_439), (5, 281_084_915)];

@@ -61,7 +61,7 @@ impl OverriddenPorts {
         });
         let mut spans = BTreeMap::new();
         for range in rest {
-            let span = spans.entry(range.protocol()).or_insert(range.span());
+            let span = spans.entry(range.protocol()).or_insert_with(|| range.span());
             span.last = span.last.max(range.span().last);
         }
         for (protocol, span) in spans {

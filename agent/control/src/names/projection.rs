@@ -202,6 +202,7 @@ impl NamesProjection {
     }
 
     /// Returns whether both projections have the same names and clients.
+    #[cfg(any(test, feature = "fixture"))]
     pub(crate) fn agrees_with(&self, other: &Self) -> bool {
         let [own, others] =
             [self, other].map(|it| it.built.iter().map(|(id, it)| (id, &it.contents)));

@@ -59,7 +59,8 @@ impl Suite for Applications<'_> {
     type Step = Step;
     const NAME: &'static str = "applications";
     const SEEDS: u32 = 20;
-    const LABS_PER_CPU: usize = 2;
+    // With more, a restart can take so long that Docker's resolver takes over.
+    const LABS_PER_CPU: usize = 1;
 
     fn generate(&self, seed: u64, run: &Run) -> anyhow::Result<Report<Step>> {
         let mut without = self.0.without.clone();

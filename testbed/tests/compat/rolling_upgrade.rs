@@ -14,7 +14,10 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream},
     os::unix::fs::symlink,
     path::{Path, PathBuf},
-    sync::mpsc::{self, RecvTimeoutError},
+    sync::{
+        Mutex,
+        mpsc::{self, RecvTimeoutError},
+    },
     thread::{self, JoinHandle},
     time::Duration,
 };
@@ -52,6 +55,9 @@ fn upgrade_from_0_3_0_and_rollback_keep_traffic() -> anyhow::Result<()> {
 
 /// Forms a cluster with the binary `previous`, upgrades each host, and rolls each back.
 fn keeps_traffic(lab: Lab, previous: &Path) -> anyhow::Result<()> {
+    // The traffic of two such labs starves their agents.
+    static TURN: Mutex<()> = Mutex::new(());
+    let _turn = TURN.lock();
     let current = fs::read_link(lab.host(1).dir().join("bin/weft"))?;
     lab.hosts().iter().try_for_each(|host| install(host, previous))?;
     lab.form_cluster()?;

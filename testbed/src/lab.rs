@@ -422,7 +422,9 @@ pub fn sweep(dir: &Path) -> anyhow::Result<Vec<PathBuf>> {
             }
         }
         eventually(Duration::from_secs(20), "the lab directory is removed", || {
+            // A lab that is shutting down removes it too.
             fs::remove_dir_all(&path)
+                .or_else(|error| if path.exists() { Err(error) } else { Ok(()) })
         })?;
         swept.push(path);
     }

@@ -53,6 +53,8 @@ class Runs(unittest.TestCase):
             ("docs/concepts.md", []),
             ("docs/guides/ingress.md", ["test-recipes"]),
             ("testbed/sim/main.rs", ["sim", "test-oldest-rust"]),
+            ("testbed/src/soak/model.rs", ["soak", "test-oldest-rust"]),
+            ("testbed/src/benches/paths.rs", ["test-oldest-rust"]),
             ("new/file", list(TARGETS)),
         ]:
             self.write(name, "changed")

@@ -167,8 +167,8 @@ pub(crate) fn is_stale(connection: &Connection, balance: &NetworkBalance) -> boo
 
 /// Returns whether a UDP entry is still translated for a frontend that no longer exists.
 ///
-/// This also finds what a previous agent left. It matches the flows of a custom DNAT rule too, whose
-/// next datagram creates a new entry.
+/// This also finds what a previous agent left. It matches the flows of a custom DNAT rule too, so
+/// apply it only when a frontend may have been removed.
 pub(crate) fn is_orphaned(
     connection: &Connection,
     frontends: &BTreeMap<Frontend, Arc<Pool>>,

@@ -65,6 +65,8 @@ pub(crate) struct Services {
     unreplied: BTreeMap<Identity, Instant>,
     /// Established TCP connections whose backend may be dead.
     suspects: Suspects,
+    /// Whether a sweep has run since the start, and since a UDP frontend was last removed.
+    orphans_deleted: bool,
 }
 
 /// The result of a reconcile or conntrack sweep.
@@ -114,6 +116,10 @@ impl Services {
     ) -> Result<Outcome, KernelError> {
         let base = |balance: &NetworkBalance| (balance.gateway_mac, balance.gateways.clone());
         let known = self.known.take();
+        self.orphans_deleted &= known.as_ref().is_some_and(|known| {
+            let mut udp = known.frontends.keys().filter(|it| it.protocol == Protocol::Udp);
+            udp.all(|frontend| desired.frontends.contains_key(frontend))
+        });
         let changes = self.installed.update(desired);
         if known.as_ref().is_some_and(|known| base(known) == base(desired)) && !full_resync {
             let applied = u64::from(!changes.is_empty());
@@ -189,7 +195,8 @@ impl Services {
             .iter()
             .filter(|connection| {
                 conntrack::is_stale(connection, &balance)
-                    || conntrack::is_orphaned(connection, &balance.frontends)
+                    || (!self.orphans_deleted
+                        && conntrack::is_orphaned(connection, &balance.frontends))
             })
             .collect();
         let (known, now) = (std::mem::take(&mut self.unreplied), Instant::now());
@@ -208,6 +215,7 @@ impl Services {
         if !certain.is_empty() {
             outcome.deleted = conntrack::delete(&mut nft.socket, &certain)?;
         }
+        self.orphans_deleted = true;
         let lost = self.suspects.pick(&connections, members, &balance.silent, now);
         if !lost.reset.is_empty() {
             outcome.reset = conntrack::reset(&mut nft.socket, &lost.reset)?;

@@ -79,6 +79,35 @@ fn udp_flow_ends_if_its_frontend_was_removed_while_the_agent_was_down() {
 }
 
 #[test]
+fn backend_change_spares_udp_flows_of_a_custom_dnat_rule() {
+    on_pair(&[1, 2, 11], async |pair| {
+        serve(2, pair.sandbox(2), 8080);
+        serve(11, pair.sandbox(11), 8080);
+        let sender = UdpClient::start(pair.sandbox(1), (VIPS[0], 80));
+        let reaches = async |port, container, expected: Option<u8>| {
+            pair.serve(&Service::new(port, 8080, &[container]).balance(1)).await;
+            eventually("the flow follows the change", async || match sender.probe(8) {
+                Ok(answer) if Some(answer.container) == expected => Ok(()),
+                Err(RequestError::Refused) if expected.is_none() => Ok(()),
+                other => Err(format!("{other:?}")),
+            })
+            .await;
+        };
+        reaches(80, 2, Some(2)).await;
+        // Only a sweep moves the flow.
+        reaches(80, 11, Some(11)).await;
+        let namespace = pair.one.network_namespace();
+        let flow = "-p udp -s 192.0.2.1 -d 192.0.2.2 --sport 4000 --dport 53";
+        run(&namespace, &format!("conntrack -I {flow} --dst-nat 192.0.2.3 -t 600"));
+
+        reaches(80, 2, Some(2)).await;
+
+        assert!(run(&namespace, &format!("conntrack -L {flow}")).contains("src=192.0.2.3"));
+        reaches(81, 2, None).await;
+    });
+}
+
+#[test]
 fn connection_survives_backend_removal() {
     on_pair(&[1, 2, 11], async |pair| {
         serve(2, pair.sandbox(2), 8080);

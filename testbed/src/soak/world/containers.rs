@@ -28,6 +28,11 @@ impl World {
         let network = self.network(network_name)?;
         let mut container = self.new_container(node, &network, spec)?;
         let (uid, port) = (container.uid.clone(), container.spec.port);
+        // A container that fails to start still gives its project these names.
+        let names = [Some(spec.name.clone()), spec.service.clone()];
+        self.model()
+            .deployed
+            .extend(names.into_iter().filter_map(|it| spec.project.clone().zip(it)));
         let pid = match spec.runtime {
             Runtime::Netns => {
                 node.host.sh(&format!("ip netns add {uid}; ip -n {uid} link set lo up"))?;
@@ -46,10 +51,6 @@ impl World {
         locked(&self.sandboxes).insert(uid.clone(), sandbox);
         // Except under Docker, the port belongs to the endpoint.
         container.spec.port = port.filter(|_| container.is_docker());
-        let names = [Some(spec.name.clone()), spec.service.clone()];
-        self.model()
-            .deployed
-            .extend(names.into_iter().filter_map(|it| spec.project.clone().zip(it)));
         self.model().containers.insert(uid, container.clone());
         match spec.runtime {
             Runtime::Netns => self.attach(&container, &network, port),

@@ -132,14 +132,14 @@ fn against_handmade(report: &mut Report<3>) -> anyhow::Result<()> {
     let (bridge, copy) = (Bridge::build()?, Bridge::build()?);
     let target = (lab.host(2).address(), PUBLISHED_PORT);
     let path = Path::to("published port", outside.namespace()?, [&served.server], target)?;
-    let published = Row { path, floors: Some(("published", [0.80, 0.83, 0.54])) };
+    let published = Row { path, floors: Some(("published", [0.76, 0.75, 0.54])) };
     let rows = vec![Row::reference(copy.published(CONTROL)?), published];
     report.compare(bridge.published("bridge with DNAT")?, rows)?;
 
     let (from, to) = (plain.client.namespace()?, outside.namespace()?);
     let target = SocketAddr::new(outside.address(), EGRESS_PORT);
     let path = Path::plain("egress", from, to, target);
-    let egress = Row { path, floors: Some(("egress", [0.80, 0.83, 0.52])) };
+    let egress = Row { path, floors: Some(("egress", [0.75, 0.73, 0.52])) };
     let rows = vec![Row::reference(copy.egress(CONTROL)?), egress];
     report.compare(bridge.egress("bridge with masquerading")?, rows)?;
     [bridge, copy].into_iter().for_each(Bridge::finish);

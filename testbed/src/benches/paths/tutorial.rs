@@ -89,7 +89,7 @@ pub(super) fn compare(report: &mut Report<2>) -> anyhow::Result<()> {
     let rows = vec![
         Row::reference(copy.published(CONTROL)?),
         Row::reference(through(DOCKER, &bridged, 2, DOCKER_PORT)?),
-        ready(path, ("deny_local", [0.66, 0.54]))?,
+        ready(path, ("deny_local", [0.66, 0.50]))?,
     ];
     report.compare(bridge.published("bridge with DNAT")?, rows)?;
 

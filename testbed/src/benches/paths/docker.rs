@@ -48,7 +48,7 @@ fn between_hosts(Daemons { one, two }: &Daemons, report: &mut Report<2>) -> anyh
     let path = |name, (client, server, to): &(_, _, _)| Path::between(name, client, server, *to);
     let rows = vec![
         Row::reference(path(CONTROL, &pair("control", "swarm")?)?),
-        ready(path("between hosts", &pair("weft", NETWORK)?)?, ("real_direct", [1.00, 1.00]))?,
+        ready(path("between hosts", &pair("weft", NETWORK)?)?, ("real_direct", [1.35, 1.25]))?,
     ];
     report.compare(path("Swarm's overlay", &pair("swarm", "swarm")?)?, rows)
 }

@@ -3,13 +3,16 @@
 use std::{
     fs::{self, File},
     net::{SocketAddr, TcpListener},
+    panic::resume_unwind,
     path::{Path, PathBuf},
     process::Command,
     sync::Arc,
+    thread,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, ensure};
+use rustix::process::setpriority_process;
 use serde::Deserialize as _;
 use weft_testbed::{Docker, Engine as _, Lab, Stop, Upstream, eventually, pace};
 
@@ -135,7 +138,9 @@ impl World {
                 (Step::RunStore, _) => store::run(&site)?,
                 (Step::LockDown, Side::Weft) => self.lock_down(after)?,
                 (Step::Unlock, Side::Weft) => self.remove_policies()?,
-                (Step::CrashAgent { host }, Side::Weft) => site.node(host).crash_agent()?,
+                (Step::CrashAgent { host }, Side::Weft) => {
+                    with_priority(|| site.node(host).crash_agent())?;
+                }
                 (Step::RestartAgent { host } | Step::UpgradeAgent { host }, Side::Weft) => {
                     if !after.previous.contains(&host) {
                         site.node(host).upgrade()?;
@@ -143,7 +148,7 @@ impl World {
                         site.node(host).host.sh("weft agent --prepare-stop")?;
                     }
                     site.node(host).stop_agent(Stop::Gracefully)?;
-                    site.node(host).start_agent()?;
+                    with_priority(|| Ok(site.node(host).start_agent()?))?;
                 }
                 _ => site.perform(step, before, after)?,
             }
@@ -227,6 +232,19 @@ impl World {
         }
         Ok(())
     }
+}
+
+/// Runs `start` on a thread with a high priority, which the agent that it starts inherits.
+///
+/// systemd gives an agent its own share of the CPU. Here it has one share with every lab's Docker
+/// daemons and clients, so a restart could outlast the 5 s after which glibc last sends a query.
+fn with_priority(start: impl FnOnce() -> Outcome + Send) -> Outcome {
+    let prioritised = || {
+        // On Linux, this affects only the calling thread.
+        setpriority_process(None, -20).context("cannot raise the agent's priority")?;
+        start()
+    };
+    thread::scope(|scope| scope.spawn(prioritised).join()).unwrap_or_else(|it| resume_unwind(it))
 }
 
 fn serve_outside(lab: &Lab, underlay: &Netns) -> anyhow::Result<(Upstream, Repeater)> {

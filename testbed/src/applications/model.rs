@@ -161,20 +161,27 @@ impl Model {
         self.observed.as_ref().is_some_and(|observed| !observed.contains(&project))
     }
 
-    /// Returns whether `step` may start `part` at the same time as another service on its host.
+    /// Returns whether `part` may start during `step` together with Docker, or with another service
+    /// on its host.
     pub(super) fn starts_with_others(&self, part: Part, step: Step) -> bool {
-        let is_looping = |other: Part| {
-            other != part
-                && self.condition(other) == Some(Condition::CrashLooping)
-                && self.placement(other).iter().any(|(host, _)| *host == part.host())
+        let may_start_on = |service: Part, host: u8| {
+            self.is_on(service, host)
+                && match self.condition(service) {
+                    Some(Condition::CrashLooping) => true,
+                    Some(Condition::Running) => self.is_interrupted(service, step),
+                    Some(Condition::Stopped | Condition::Dead) => step == Step::Start { service },
+                    None => false,
+                }
         };
-        let is_boot = matches!(step, Step::Reboot { .. } | Step::RestartDocker { .. });
-        (is_boot && self.is_interrupted(part, step)) || self.parts().any(is_looping)
+        if let Step::Reboot { host } | Step::RestartDocker { host } = step {
+            return may_start_on(part, host);
+        }
+        may_start_on(part, part.host())
+            && self.parts().any(|other| other != part && may_start_on(other, part.host()))
     }
 
     /// Returns whether `step` starts or ends a replica of `part` on weft without draining it.
     pub(super) fn is_interrupted(&self, part: Part, step: Step) -> bool {
-        let is_on = |host| self.placement(part).iter().any(|&(it, count)| it == host && count > 0);
         match step {
             Step::Deploy { project } | Step::Down { project } => part.project == project,
             Step::Restart { service }
@@ -185,8 +192,8 @@ impl Model {
             | Step::CrashLoop { service }
             | Step::Start { service } => part == service,
             Step::Scale { project, .. } => part == Service::Api.of(project),
-            Step::RestartDocker { host } => !self.live_restore && is_on(host),
-            Step::Reboot { host } => is_on(host),
+            Step::RestartDocker { host } => !self.live_restore && self.is_on(part, host),
+            Step::Reboot { host } => self.is_on(part, host),
             Step::Drain { .. }
             | Step::Pause { .. }
             | Step::RunJob { .. }
@@ -200,6 +207,10 @@ impl Model {
             | Step::UpgradeAgent { .. } => false,
         }
     }
+
+    fn is_on(&self, part: Part, host: u8) -> bool {
+        self.placement(part).iter().any(|&(it, count)| it == host && count > 0)
+    }
 }
 
 fn is_host(host: u8) -> bool {
@@ -207,3 +218,36 @@ fn is_host(host: u8) -> bool {
 }
 
 pub(super) const MAX_REPLICAS: u8 = 3;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn service_starts_with_others_only_if_it_starts_on_their_host() {
+        let [page, cache, db] =
+            [Service::Page, Service::Cache, Service::Db].map(|it| it.of(Project::Shop));
+        let looping = |service| Some(Step::CrashLoop { service });
+        let restart = |service| Step::Restart { service };
+        let docker = Step::RestartDocker { host: page.host() };
+        for (live_restore, fault, step, expected) in [
+            (false, None, docker, true),
+            (true, None, docker, false),
+            (true, looping(page), docker, true),
+            (false, Some(Step::Stop { service: page }), docker, false),
+            (false, Some(Step::Die { service: page }), docker, false),
+            (false, looping(page), Step::Reboot { host: db.host() }, false),
+            (false, None, restart(page), false),
+            (false, looping(page), Step::Start { service: page }, false),
+            (false, looping(page), restart(cache), true),
+            (false, looping(page), restart(db), false),
+            (false, looping(cache), restart(page), true),
+            (false, looping(cache), restart(db), false),
+        ] {
+            let empty = Model::new(&Setup { live_restore, ..Setup::default() });
+            let steps = [Step::Deploy { project: Project::Shop }].into_iter().chain(fault);
+            let model = steps.fold(empty, |model, step| model.after(step).unwrap());
+            assert_eq!(model.starts_with_others(page, step), expected, "{step:?} in {model:?}");
+        }
+    }
+}

@@ -34,6 +34,7 @@ pub(super) fn run(run: &Run, script: &Script) -> anyhow::Result<Report<Step>> {
         world: &world,
         clients: BTreeMap::new(),
         backends: BTreeMap::new(),
+        started_with_others: BTreeSet::new(),
         reloads: BTreeMap::new(),
         occurred: BTreeSet::new(),
         history: String::new(),
@@ -51,8 +52,11 @@ struct Runner<'a> {
     run: &'a Run,
     world: &'a World,
     clients: BTreeMap<(Side, Series), Client>,
-    /// The address of `page` when each nginx last worked.
+    /// The address of `page` when each nginx was deployed or last worked.
     backends: BTreeMap<(Side, Project), String>,
+    /// Each `page` that may have started with others since then, on weft. A crash loop or a
+    /// lock-down hides its new address until a later event.
+    started_with_others: BTreeSet<Part>,
     /// The time at which each nginx was last reloaded.
     reloads: BTreeMap<(Side, Project), Instant>,
     /// The expected failures that have occurred.
@@ -68,6 +72,8 @@ impl Runner<'_> {
             self.run.journal.note(&step.line());
             self.run.journal.count("events", 1);
             taken.push(step);
+            let pages = model.parts().filter(|part| part.service == Service::Page);
+            self.started_with_others.extend(pages.filter(|it| model.starts_with_others(*it, step)));
             let mut seen = Observation {
                 step,
                 before: model,
@@ -162,7 +168,7 @@ impl Runner<'_> {
             let page = Service::Page.of(project);
             let address = self.world.site(side).address(page)?;
             let has_moved = self.backends.get(&(side, project)).is_some_and(|old| *old != address);
-            if has_moved && self.may_move(seen, side, page)? || self.is_expected(seen, fault) {
+            if has_moved && self.may_move(side, page)? || self.is_expected(seen, fault) {
                 self.world.site(side).reload_nginx(project)?;
                 self.reloads.insert((side, project), Instant::now());
             }
@@ -170,12 +176,12 @@ impl Runner<'_> {
         Ok(())
     }
 
-    /// Returns whether the event may have changed the address of `part`.
-    fn may_move(&self, seen: &Observation, side: Side, part: Part) -> anyhow::Result<bool> {
+    /// Returns whether `part` may have another address than the one in `backends`.
+    fn may_move(&self, side: Side, part: Part) -> anyhow::Result<bool> {
         if side == Side::Bridge {
             return Ok(true);
         }
-        Ok(seen.before.starts_with_others(part, seen.step)
+        Ok(self.started_with_others.contains(&part)
             && !self.world.site(side).names_containers(part)?)
     }
 
@@ -185,12 +191,15 @@ impl Runner<'_> {
         journal.count("requests", count);
         journal
             .count("compared one by one", count * usize::from(judge::is_comparable(seen, series)));
+        let page = Service::Page.of(series.project);
+        let is_new = !seen.before.has(series.project);
         for side in [Side::Bridge, Side::Weft] {
-            if series.route == Route::Nginx
-                && seen.steady_answer(side, series) == Some(&Answer::Own)
-            {
-                let address = self.world.site(side).address(Service::Page.of(series.project))?;
-                self.backends.insert((side, series.project), address);
+            let works = seen.steady_answer(side, series) == Some(&Answer::Own);
+            if series.route == Route::Nginx && (is_new || works) {
+                self.backends.insert((side, series.project), self.world.site(side).address(page)?);
+                if side == Side::Weft {
+                    self.started_with_others.remove(&page);
+                }
             }
         }
         Ok(())

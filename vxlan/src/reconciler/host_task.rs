@@ -123,6 +123,9 @@ impl HostTask {
                 {
                     schedule.retry_soon();
                 }
+                if let Some(deadline) = kernel.published.next_deadline() {
+                    schedule.resync_by(deadline.into());
+                }
                 published.open.extend(proxies.open());
                 write_published(&status, &publish, published);
             }

@@ -140,8 +140,13 @@ impl Schedule {
     /// running.
     pub(crate) fn retry_soon(&mut self) {
         if self.failures == 0 {
-            self.resync = self.resync.min(Instant::now() + RETRY);
+            self.resync_by(Instant::now() + RETRY);
         }
+    }
+
+    /// Schedules a resync for `deadline` at the latest, even during a backoff.
+    pub(crate) fn resync_by(&mut self, deadline: Instant) {
+        self.resync = self.resync.min(deadline);
     }
 }
 

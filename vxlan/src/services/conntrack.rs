@@ -179,10 +179,11 @@ pub(crate) fn is_orphaned(
         && !keys(protocol, to).iter().any(|frontend| frontends.contains_key(frontend))
 }
 
-/// Returns whether a UDP conntrack entry for a host port disagrees with the published `ports`.
+/// Returns whether a conntrack entry for a host port disagrees with the published `ports`.
 ///
-/// This happens if the flow started before the port was published or retargeted, or if it still
-/// goes to an address for which `is_target` holds.
+/// A UDP flow is misdirected if it started before the port was published or retargeted, or if it
+/// still goes to an address for which `is_target` holds. A TCP entry is misdirected only if it is
+/// unreplied and translated to a previous target. It would capture its source port for two minutes.
 pub(crate) fn is_misdirected(
     connection: &Connection,
     ports: &BTreeMap<HostPort, SocketAddr>,
@@ -192,11 +193,13 @@ pub(crate) fn is_misdirected(
     let Connection { protocol, to, from, .. } = *connection;
     let (family, port) = (Family::of(to.ip()), to.port());
     let keys = [Some(to.ip()), None].map(|ip| HostPort { ip, family, protocol, port });
-    protocol == Protocol::Udp
-        && is_local(to.ip())
-        && match keys.iter().find_map(|key| ports.get(key).copied()) {
-            Some(wanted) => wanted != from,
-            None => connection.is_translated() && is_target(from),
+    let wanted = keys.iter().find_map(|key| ports.get(key).copied());
+    let is_ours = || connection.is_translated() && is_target(from);
+    is_local(to.ip())
+        && wanted != Some(from)
+        && match protocol {
+            Protocol::Udp => wanted.is_some() || is_ours(),
+            Protocol::Tcp => !connection.replied && is_ours(),
         }
 }
 
@@ -417,6 +420,23 @@ mod tests {
         assert!(!misdirected("192.0.2.1:161", "172.17.0.2:161"), "another program translates it");
         let tcp = Connection { protocol: Protocol::Tcp, ..udp("192.0.2.1:53", "192.0.2.1:53") };
         assert!(!is_misdirected(&tcp, &ports, is_target, is_local));
+    }
+
+    #[test]
+    fn tcp_entry_is_misdirected_only_if_a_previous_target_has_not_replied() {
+        let at = HostPort { ip: None, family: Family::V4, protocol: Protocol::Tcp, port: 80 };
+        let ports = BTreeMap::from([(at, "10.119.0.3:8080".parse().unwrap())]);
+        for (to, from, replied, expected) in [
+            ("192.0.2.1:80", "10.119.0.2:8080", false, true),
+            ("192.0.2.1:81", "10.119.0.2:8080", false, true),
+            ("192.0.2.1:80", "10.119.0.2:8080", true, false),
+            ("192.0.2.1:80", "10.119.0.3:8080", false, false),
+            ("192.0.2.1:80", "172.17.0.2:80", false, false),
+        ] {
+            let tcp = Connection { protocol: Protocol::Tcp, replied, ..udp(to, from) };
+            let is_target = |target: SocketAddr| target.port() == 8080;
+            assert_eq!(is_misdirected(&tcp, &ports, is_target, |_| true), expected, "{tcp:?}");
+        }
     }
 
     #[test]

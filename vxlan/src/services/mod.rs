@@ -288,6 +288,6 @@ pub(crate) fn tcp_backends(balance: &NetworkBalance) -> impl Iterator<Item = (Ip
 const ATTEMPTS: u32 = 3;
 /// Time to wait for a reply before deleting a stale TCP entry. Shorter than the client's
 /// initial SYN retransmission timeout of one second (RFC 6298 §2.1).
-const REPLY_TIMEOUT: Duration = Duration::from_millis(400);
+pub(crate) const REPLY_TIMEOUT: Duration = Duration::from_millis(400);
 /// Interval between checks of connections to unreachable hosts.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(1);

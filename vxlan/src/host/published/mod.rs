@@ -14,6 +14,7 @@ use std::{
     mem,
     net::{IpAddr, SocketAddr},
     sync::Arc,
+    time::Instant,
 };
 
 use weft_desired::{HostPort, HostPublish};
@@ -27,7 +28,10 @@ pub(crate) use self::{
 use self::{allow_from::Restrictions, reservation::Reserver};
 use crate::{
     Namespace,
-    services::conntrack::{self, Connection},
+    services::{
+        REPLY_TIMEOUT,
+        conntrack::{self, Connection},
+    },
     sys::{
         netlink::Netlink,
         nft::{self, ActualRules, Elements, KernelRules, Nft, RulesCache, Ruleset, Table},
@@ -51,6 +55,9 @@ pub(crate) struct PublishedPorts {
     applied: Option<Ports>,
     /// Previous port mappings whose conntrack entries have not been flushed yet.
     gone: Ports,
+    /// Misdirected TCP entries, in the order of their deadlines. A reply may be in flight, so each is
+    /// deleted only if it is still unreplied at its deadline.
+    unreplied: Vec<(Instant, Connection)>,
     /// Whether a conntrack flush is pending.
     flush_pending: bool,
     /// Whether this agent has flushed once. It does not know the ports that the previous one closed.
@@ -81,6 +88,7 @@ impl PublishedPorts {
             known: RulesCache::default(),
             applied: None,
             gone: Ports::new(),
+            unreplied: Vec::new(),
             flush_pending: false,
             has_flushed: false,
         }
@@ -95,6 +103,7 @@ impl PublishedPorts {
         containers: Containers,
     ) -> Outcome {
         self.containers = Arc::new(containers);
+        self.delete_unreplied(nft);
         let held = match self.holder.follow(&self.namespace, desired) {
             Ok(held) => held,
             Err(error) => {
@@ -134,6 +143,11 @@ impl PublishedPorts {
         Outcome { held, open: open.into_keys().collect_tree(), repaired, error, pending }
     }
 
+    /// Returns the time at which a pass must delete the next unreplied TCP entry.
+    pub(crate) fn next_deadline(&self) -> Option<Instant> {
+        self.unreplied.first().map(|(deadline, _)| *deadline)
+    }
+
     /// Returns the addresses of local containers, as of the last pass.
     pub(crate) fn containers(&self) -> Arc<Containers> {
         Arc::clone(&self.containers)
@@ -163,16 +177,17 @@ impl PublishedPorts {
             }
         });
         if pass.applied > 0 {
-            self.gone.extend(mem::take(&mut before));
+            self.gone.extend(before.into_iter().filter(|(port, to)| open.get(port) != Some(to)));
         }
         pass
     }
 
     /// Deletes UDP conntrack entries that disagree with `ports` or their restrictions. An entry
-    /// keeps its original NAT mapping for as long as the client keeps sending.
-    fn flush_misdirected(&self, nft: &mut Nft, ports: &Ports) -> Result<(), KernelError> {
+    /// keeps its original NAT mapping for as long as the client keeps sending. Misdirected TCP
+    /// entries are added to `unreplied`.
+    fn flush_misdirected(&mut self, nft: &mut Nft, ports: &Ports) -> Result<(), KernelError> {
         let udp = |port: &HostPort| port.protocol == Protocol::Udp;
-        if self.has_flushed && !ports.keys().chain(self.gone.keys()).any(udp) {
+        if self.has_flushed && self.gone.is_empty() && !ports.keys().any(udp) {
             return Ok(());
         }
         let own = Netlink::open(&self.namespace)?.all_addresses()?;
@@ -190,8 +205,22 @@ impl PublishedPorts {
                 || is_local(connection.to.ip())
                     && self.containers.is_revoked(connection, &self.restrictions)
         };
-        let misdirected: Vec<&Connection> = connections.iter().filter(misdirected).collect();
-        Ok(conntrack::delete(&mut nft.socket, &misdirected).map(drop)?)
+        let (tcp, flows): (Vec<&Connection>, _) =
+            connections.iter().filter(misdirected).partition(|it| it.protocol == Protocol::Tcp);
+        let deadline = Instant::now() + REPLY_TIMEOUT;
+        self.unreplied.extend(tcp.into_iter().map(|it| (deadline, it.clone())));
+        Ok(conntrack::delete(&mut nft.socket, &flows).map(drop)?)
+    }
+
+    /// Deletes the entries in `unreplied` that are due. After an error, a flush finds them again.
+    fn delete_unreplied(&mut self, nft: &mut Nft) {
+        let now = Instant::now();
+        let count = self.unreplied.partition_point(|(deadline, _)| *deadline <= now);
+        let due = Vec::from_iter(self.unreplied.drain(..count).map(|(_, it)| it));
+        if let Err(error) = conntrack::delete(&mut nft.socket, &Vec::from_iter(&due)) {
+            tracing::warn!(error = %Chain(&error), "failed to delete unreplied conntrack entries of published ports");
+            (self.flush_pending, self.has_flushed) = (true, false);
+        }
     }
 }
 

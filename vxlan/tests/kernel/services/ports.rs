@@ -4,6 +4,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     mem::MaybeUninit,
     net::{IpAddr, TcpListener, UdpSocket},
+    thread::{self, JoinHandle},
 };
 
 use nix::mount::{MsFlags, mount};
@@ -14,8 +15,8 @@ use weft_vxlan::Namespace;
 
 use crate::services::{
     pair::{eventually, run},
-    site::{PublishedPort, addresses, on_site},
-    traffic::{Failed, RequestError, UdpClient, request},
+    site::{PublishedPort, Site, addresses, on_site},
+    traffic::{Failed, RequestError, TcpClient, UdpClient, request},
 };
 
 const PORT: u16 = 8080;
@@ -217,6 +218,73 @@ fn restart_ends_udp_flows_of_a_closed_port() {
         })
         .await;
     });
+}
+
+#[test]
+fn unanswered_syn_follows_a_moved_port() {
+    on_site(async |site| {
+        site.open(&[tcp_port(PORT, &[1])]).await;
+        let open = addresses(1).map(|ip| TcpClient::start(&site.client, (ip, PORT)).unwrap());
+        let clients = connect_unanswered(&site).await;
+
+        site.open(&[tcp_port(PORT + 1, &[1]), tcp_port(PORT, &[2])]).await;
+
+        assert_eq!(results(clients).await, [Ok(2); 2]);
+        assert_eq!(open.map(|mut it| it.check_alive()), [Ok(()); 2]);
+    });
+}
+
+#[test]
+fn unanswered_syn_is_refused_by_a_closed_port() {
+    on_site(async |site| {
+        site.open(&[tcp_port(PORT, &[1])]).await;
+        let clients = connect_unanswered(&site).await;
+
+        site.open(&[]).await;
+
+        assert_eq!(results(clients).await, [Err(RequestError::Refused); 2]);
+    });
+}
+
+#[test]
+fn restart_refuses_unanswered_syn_of_a_closed_port() {
+    on_site(async |mut site| {
+        site.open(&[tcp_port(PORT, &[1])]).await;
+        let clients = connect_unanswered(&site).await;
+
+        let _gate = site.hosts.remove(&1).unwrap().restart_without_ports().await;
+
+        assert_eq!(results(clients).await, [Err(RequestError::Refused); 2]);
+    });
+}
+
+/// Returns a port without UDP, which would cause a flush by itself.
+fn tcp_port(port: u16, containers: &[u8]) -> PublishedPort {
+    PublishedPort { protocols: &[Protocol::Tcp], ..PublishedPort::new(port, containers) }
+}
+
+/// A client that is connecting. It returns the number of the container that answers.
+type Connecting = JoinHandle<Result<u8, RequestError>>;
+
+/// Makes container 1 drop SYNs, and starts a connection to each address of its host.
+async fn connect_unanswered(site: &Site) -> [Connecting; 2] {
+    let chain = "chain in { type filter hook input priority 0; tcp flags == syn drop; }";
+    run(&site.sandboxes[&1], &format!("nft 'table inet test {{ {chain}; }}'"));
+    let clients = addresses(1).map(|ip| {
+        let client = site.client.clone();
+        thread::spawn(move || TcpClient::start(&client, (ip, PORT)).map(|it| it.answer.container))
+    });
+    eventually("the host has translated both SYNs", async || {
+        let list = "for f in ipv4 ipv6; do conntrack -L -f $f -p tcp 2>/dev/null; done";
+        let entries = run(&site.hosts[&1].namespace, list);
+        if entries.matches("SYN_SENT").count() == 2 { Ok(()) } else { Err(entries) }
+    })
+    .await;
+    clients
+}
+
+async fn results(clients: [Connecting; 2]) -> [Result<u8, RequestError>; 2] {
+    tokio::task::spawn_blocking(|| clients.map(|it| it.join().unwrap())).await.unwrap()
 }
 
 #[test]

@@ -52,6 +52,7 @@ pub(crate) struct PublishedPort {
     pub(crate) containers: Vec<u8>,
     pub(crate) source: Source,
     pub(crate) proxied: bool,
+    pub(crate) protocols: &'static [Protocol],
 }
 
 impl PublishedPort {
@@ -62,6 +63,7 @@ impl PublishedPort {
             containers: containers.into(),
             source: Source::Preserve,
             proxied: false,
+            protocols: &[Protocol::Tcp, Protocol::Udp],
         }
     }
 }
@@ -245,7 +247,7 @@ fn services(host: u8, published: &[PublishedPort]) -> DesiredServices {
             if published_port.ip.is_some_and(|ip| Family::of(ip) != family) {
                 continue;
             }
-            for protocol in [Protocol::Tcp, Protocol::Udp] {
+            for &protocol in published_port.protocols {
                 let port =
                     HostPort { ip: published_port.ip, family, protocol, port: published_port.port };
                 let backends = published_port.containers.iter().map(|&container| {

@@ -51,6 +51,8 @@ class Runs(unittest.TestCase):
         self.ran()
         for name, readers in [
             ("docs/concepts.md", []),
+            ("docs/reference/limits.md", []),
+            ("docs/reference/findings.md", ["sim"]),
             ("docs/guides/ingress.md", ["test-recipes"]),
             ("testbed/sim/main.rs", ["sim", "test-oldest-rust"]),
             ("testbed/src/soak/model.rs", ["soak", "test-oldest-rust"]),

@@ -1,4 +1,4 @@
-//! Checks that a proxy which starts with Docker uses the backend on its own host.
+//! Scripts that restart Docker, and a check that a proxy then uses the backend on its own host.
 
 use std::time::Duration;
 
@@ -27,6 +27,23 @@ pub(super) fn script() -> Script {
         Step::Reboot { host: 2 },
     ];
     Script { setup: Setup { spread: true, ..Setup::default() }, steps }
+}
+
+/// Returns a run that restarts Docker under a backend in a crash loop, and under one that a
+/// lock-down blocks. Their proxies run on other hosts.
+pub(super) fn during_outage() -> Script {
+    let [looping, blocked] = [Project::Shop, Project::Staging].map(|it| Service::Page.of(it));
+    let steps = vec![
+        Step::Deploy { project: Project::Shop },
+        Step::CrashLoop { service: looping },
+        Step::RestartDocker { host: looping.host() },
+        Step::Start { service: looping },
+        Step::LockDown,
+        Step::Deploy { project: Project::Staging },
+        Step::RestartDocker { host: blocked.host() },
+        Step::Unlock,
+    ];
+    Script { setup: Setup::default(), steps }
 }
 
 /// Must run before any nginx is reloaded.

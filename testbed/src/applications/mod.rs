@@ -30,7 +30,8 @@ use crate::randomised::{self, Report, Run, Suite};
 ///
 /// If WEFT_PREVIOUS names the binary of the previous release, every fourth seed starts with it.
 /// Without seeds or files, also locks a project down, boots hosts that each have a proxy and a
-/// backend, fails a replicated store over, and checks that each expected failure still occurs.
+/// backend, restarts Docker during outages, fails a replicated store over, and checks that each
+/// expected failure still occurs.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
     /// Number of events in each seed, without the first deployment and the repairs
@@ -48,6 +49,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let fixed = reproducers.chain([
         ("lock-down", lock_down::script()),
         ("boot", boot::script()),
+        ("boot-during-outage", boot::during_outage()),
         ("store", store::script()),
     ]);
     randomised::run(&Applications(options), &options.runs, fixed.collect())

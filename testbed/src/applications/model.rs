@@ -164,20 +164,11 @@ impl Model {
     /// Returns whether `part` may start during `step` together with Docker, or with another service
     /// on its host.
     pub(super) fn starts_with_others(&self, part: Part, step: Step) -> bool {
-        let may_start_on = |service: Part, host: u8| {
-            self.is_on(service, host)
-                && match self.condition(service) {
-                    Some(Condition::CrashLooping) => true,
-                    Some(Condition::Running) => self.is_interrupted(service, step),
-                    Some(Condition::Stopped | Condition::Dead) => step == Step::Start { service },
-                    None => false,
-                }
-        };
         if let Step::Reboot { host } | Step::RestartDocker { host } = step {
-            return may_start_on(part, host);
+            return self.may_start(part, host, step);
         }
-        may_start_on(part, part.host())
-            && self.parts().any(|other| other != part && may_start_on(other, part.host()))
+        let may_start = |it| self.may_start(it, part.host(), step);
+        may_start(part) && self.parts().any(|other| other != part && may_start(other))
     }
 
     /// Returns whether `step` starts or ends a replica of `part` on weft without draining it.
@@ -205,6 +196,23 @@ impl Model {
             | Step::RestartAgent { .. }
             | Step::CrashAgent { .. }
             | Step::UpgradeAgent { .. } => false,
+        }
+    }
+
+    /// Returns whether a replica of `part` may start on `host` during `step`.
+    fn may_start(&self, part: Part, host: u8, step: Step) -> bool {
+        match (self.condition(part), step) {
+            (Some(Condition::CrashLooping), _) => self.is_on(part, host),
+            (_, Step::Down { .. } | Step::Stop { .. } | Step::Die { .. }) => false,
+            (Some(Condition::Running), Step::Scale { project, replicas }) => {
+                self.is_interrupted(part, step)
+                    && host == part.second_host()
+                    && replicas > self.replicas[&project]
+            }
+            (Some(Condition::Running), _) | (_, Step::Start { .. }) => {
+                self.is_interrupted(part, step) && self.is_on(part, host)
+            }
+            (Some(Condition::Stopped | Condition::Dead) | None, _) => false,
         }
     }
 
@@ -241,6 +249,8 @@ mod tests {
             (false, looping(page), Step::Start { service: page }, false),
             (false, looping(page), restart(cache), true),
             (false, looping(page), restart(db), false),
+            (false, looping(page), Step::Stop { service: cache }, false),
+            (false, looping(page), Step::Scale { project: Project::Shop, replicas: 3 }, false),
             (false, looping(cache), restart(page), true),
             (false, looping(cache), restart(db), false),
         ] {

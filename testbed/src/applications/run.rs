@@ -54,8 +54,8 @@ struct Runner<'a> {
     clients: BTreeMap<(Side, Series), Client>,
     /// The address of `page` when each nginx was deployed or last worked.
     backends: BTreeMap<(Side, Project), String>,
-    /// Each `page` that may have started with others since then, on weft. A crash loop or a
-    /// lock-down hides its new address until a later event.
+    /// Each `page` on weft that may have started with others since its entry in `backends` was
+    /// recorded. After a crash loop or a lock-down, nginx's stale address shows only in a later event.
     started_with_others: BTreeSet<Part>,
     /// The time at which each nginx was last reloaded.
     reloads: BTreeMap<(Side, Project), Instant>,

@@ -98,25 +98,46 @@ fn rolling_label_change_and_its_rollback_fail_no_request() -> anyhow::Result<()>
 #[test]
 #[ignore = "needs Traefik and pebble; run `make test-recipes`"]
 fn standby_traefik_obtains_a_certificate_after_failover() -> anyhow::Result<()> {
-    fails_over("standby")
+    let site = Site::prepare("standby")?;
+    site.run(1, "printf 'TRAEFIK_LOG_%s\\n' LEVEL=DEBUG NOCOLOR=true >>acme.env")?;
+    serves_from_host_1(&site)?;
+    eventually(TIMEOUT, "the next Traefik is idle", || has_no_pending_request(&site, 2))?;
+    fails_over(site)
+}
+
+/// Checks that a standby Traefik knows all three replicas, and that its certificate requests have
+/// ended. While one is pending, a failover does not start another.
+fn has_no_pending_request(site: &Site, index: u8) -> anyhow::Result<()> {
+    let log = site.run(index, "docker compose logs traefik")?;
+    let (_, since) = log.rsplit_once("serverIndex=2").context("a replica is unknown")?;
+    let (started, skipped) = ("Domains need ACME certificates", "No ACME certificate generation");
+    ensure!(since.contains(started) || since.contains(skipped), "the change is not applied");
+    let ended = log.matches("Unable to obtain ACME certificate").count();
+    ensure!(ended > 0 && log.matches(started).count() == ended, "a request is pending");
+    Ok(())
 }
 
 #[test]
 #[ignore = "needs Caddy and pebble; run `make test-recipes`"]
 fn standby_caddy_obtains_a_certificate_after_failover() -> anyhow::Result<()> {
-    fails_over("caddy")
+    let site = Site::prepare("caddy")?;
+    serves_from_host_1(&site)?;
+    fails_over(site)
 }
 
 /// The CA connects to host 3, while the active proxy is the oldest one, on host 1.
-fn fails_over(example: &str) -> anyhow::Result<()> {
-    let site = Site::prepare(example)?;
+fn serves_from_host_1(site: &Site) -> anyhow::Result<()> {
     site.point_name_at(site.lab.host(3))?;
-    deploy(&site)?;
+    deploy(site)?;
     let client = site.outside().address().to_string();
     for host in site.hosts() {
         let pages = site.wait_for_backends(host, 3)?;
         ensure!(pages.iter().all(|page| page.forwarded_for == client), "{pages:?}");
     }
+    Ok(())
+}
+
+fn fails_over(site: Site) -> anyhow::Result<()> {
     site.lab.host(1).power_off()?;
     for host in &site.hosts()[1..] {
         site.wait_for_backends(host, 2)?;

@@ -24,7 +24,7 @@ mod workloads;
 use std::{net::SocketAddr, pin::Pin, sync::Arc};
 
 use sd_notify::NotifyState;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_control::CheckResults;
 use weft_gossip::{Gossip, identity::Identity, quic::QuicCarrier};
@@ -209,7 +209,8 @@ impl Agent {
         let state_dir = env.config.state_dir.clone();
         let updates =
             underlay::Updates { node, resolvers, moved: address_changed.clone(), state_dir };
-        env.spawn(|stop| watcher.run_reporting(sources, updates, env.findings.reporter(), stop));
+        let ((refresh, refreshes), findings) = (mpsc::channel(1), env.findings.reporter());
+        env.spawn(|stop| watcher.run_reporting(sources, refreshes, updates, findings, stop));
 
         let Resolver { directory, names, listeners, sandbox_listeners, ended } =
             Resolver::start(env, &plane, resolver_updates)?;
@@ -230,6 +231,7 @@ impl Agent {
         };
         let (mut task, control, snapshots) =
             control::Task::reporting_to(core, inputs, outputs, &env.tracker, env.findings.clone());
+        task.set_underlay(refresh);
         resolver::apply_policies(env, &listeners, control.follow(Input::Workloads)).await;
         let (opening, endpoints) = (listeners.opening(), control.follow(Input::Endpoints));
         task.resolve_first().await;

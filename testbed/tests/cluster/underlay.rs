@@ -214,3 +214,23 @@ fn ipv6_only_host_takes_a_stable_address_and_recommends_ipv6() -> anyhow::Result
     lab.finish();
     Ok(())
 }
+
+/// `docker compose down` removes a project's bridge just before `up` asks weft for its subnet.
+#[test]
+fn new_subnet_is_checked_against_the_current_routes() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    let host = lab.host(1);
+    let create = "network create app --subnet 10.71.0.0/24";
+    host.sh(&format!(
+        "ip route add 10.0.0.0/8 via 10.99.0.1
+        weft {create}; weft export >/run/app.toml; weft network rm app"
+    ))?;
+    for command in [create, "apply -f /run/app.toml"] {
+        host.sh("ip link add old up type bridge; ip addr add 10.71.0.1/24 dev old")?;
+        let ran = host.weft(command)?;
+        ensure!(ran.code != 0 && ran.stderr.contains("overlaps route"), "{ran}");
+        host.sh(&format!("ip link del old && weft {command} && weft network rm app"))?;
+    }
+    lab.finish();
+    Ok(())
+}

@@ -22,7 +22,7 @@ use super::{Control, REQUEST_CAPACITY, Reply, Snapshots, StateFile, kernel::Kern
 use crate::{
     dns::{Listeners, sandboxes::SandboxListeners},
     findings::Findings,
-    host::clock,
+    host::{clock, underlay::Refresh},
     snapshots::{Feeds, Input},
 };
 
@@ -70,6 +70,7 @@ pub struct Task {
     data_plane: watch::Receiver<Arc<Status>>,
     requests: mpsc::Receiver<(Request, Reply)>,
     forks: mpsc::Receiver<oneshot::Sender<Fork>>,
+    underlay: Option<mpsc::Sender<Refresh>>,
     results: mpsc::Receiver<KernelResult>,
     written: (mpsc::Sender<WriteResult>, mpsc::Receiver<WriteResult>),
     replies: BTreeMap<RequestId, Reply>,
@@ -147,6 +148,7 @@ impl Task {
             kernel,
             requests,
             forks,
+            underlay: None,
             results,
             written: mpsc::channel(1),
             replies: BTreeMap::new(),
@@ -157,6 +159,11 @@ impl Task {
         };
         let snapshots = control.follow(Input::Everything);
         (task, control, snapshots)
+    }
+
+    /// Sets the channel on which the underlay watcher takes requests.
+    pub(crate) fn set_underlay(&mut self, underlay: mpsc::Sender<Refresh>) {
+        self.underlay = Some(underlay);
     }
 
     /// Passes the stored names to the DNS server, and listens on the gateways that already exist.
@@ -232,11 +239,17 @@ impl Task {
                 Wake::Stop => return,
                 Wake::Event(event) => self.step(event).await,
                 Wake::Request(request, reply) => {
+                    if matches!(request, Request::CreateNetwork(_)) {
+                        self.refresh_node().await;
+                    }
                     let id = self.next_request_id();
                     self.replies.insert(id, reply);
                     self.step(Event::Request(id, request)).await;
                 }
-                Wake::Fork(reply) => drop(reply.send(self.core.fork())),
+                Wake::Fork(reply) => {
+                    self.refresh_node().await;
+                    drop(reply.send(self.core.fork()));
+                }
                 Wake::Lost(Some(lost)) => self.step(Event::PortGone(lost.endpoint)).await,
                 Wake::Ended(sandbox) => {
                     let state = Arc::clone(&self.snapshots.latest().state);
@@ -253,6 +266,19 @@ impl Task {
                     self.step(Event::Tick).await;
                 }
             }
+        }
+    }
+
+    /// Gives the core the host's current routes, against which it checks a new subnet. The watcher's
+    /// last poll may still have the route of a bridge that the network replaces.
+    async fn refresh_node(&mut self) {
+        let (reply, observed) = oneshot::channel();
+        if let Some(underlay) = &self.underlay
+            && underlay.send(reply).await.is_ok()
+            && let Ok(Node { routes, addresses, .. }) = observed.await
+        {
+            let node = Node { routes, addresses, ..self.inputs.node.borrow_and_update().clone() };
+            self.step(Event::Node(node)).await;
         }
     }
 

@@ -9,7 +9,10 @@ use std::{
 };
 
 use ipnet::IpNet;
-use tokio::{sync::watch, time};
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    time,
+};
 use tokio_util::sync::CancellationToken;
 use weft_api::types::FindingId;
 use weft_dns::Resolvers;
@@ -35,6 +38,9 @@ const INTERVAL: Duration = Duration::from_secs(2);
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
 /// The maximum number of host addresses in the node's record.
 const MAX_ADDRESSES: usize = 128;
+
+/// A request for this node's record, with the current routes and addresses.
+pub(crate) type Refresh = oneshot::Sender<Node>;
 
 /// The task that keeps this node's record and its upstream DNS servers up to date.
 pub struct Watcher {
@@ -225,12 +231,14 @@ impl Watcher {
 
     /// Publishes changes to the host's network configuration until `stop` is cancelled.
     pub async fn run(self, sources: Sources, updates: Updates, stop: CancellationToken) {
-        self.run_reporting(sources, updates, Findings::of_process().reporter(), stop).await;
+        let (refreshes, findings) = (mpsc::channel(1).1, Findings::of_process().reporter());
+        self.run_reporting(sources, refreshes, updates, findings, stop).await;
     }
 
     pub(crate) async fn run_reporting(
         mut self,
         mut sources: Sources,
+        mut refreshes: mpsc::Receiver<Refresh>,
         updates: Updates,
         findings: Reporter,
         stop: CancellationToken,
@@ -246,7 +254,28 @@ impl Watcher {
         let (mut settled, mut path_mtu) = (None::<time::Instant>, u16::MAX);
         let mut vteps = peers(&sources.view.borrow_and_update());
         let mut interval = clock::every(INTERVAL);
-        while stop.run_until_cancelled(interval.tick()).await.is_some() {
+        loop {
+            let refresh = tokio::select! {
+                biased;
+                () = stop.cancelled() => break,
+                _ = interval.tick() => None,
+                Some(reply) = refreshes.recv() => Some(reply),
+            };
+            if changes.as_ref().map_or(true, UnderlayChanges::have_come) {
+                settled = None;
+            }
+            if let Some(reply) = refresh {
+                // The next poll handles a failed read or a missing underlay address.
+                if settled.is_none()
+                    && let Ok(Host { node: seen, .. }) = self.look(&vteps)
+                    && has_underlay_address(&seen)
+                {
+                    let last = node.borrow().clone();
+                    replace(&node, Node { routes: seen.routes, addresses: seen.addresses, ..last });
+                }
+                let _ = reply.send(node.borrow().clone());
+                continue;
+            }
             // If gossip has stopped, treat the cluster view as unchanged.
             let has_other_peers = sources.view.has_changed().unwrap_or(false) && {
                 let now = peers(&sources.view.borrow_and_update());
@@ -255,8 +284,7 @@ impl Watcher {
             if self.fallbacks.forget(|ip| is_on_peer(&sources.view.borrow(), &self.name, ip)) {
                 Fallbacks::file(&state_dir).write_later(self.fallbacks.clone());
             }
-            let changed = changes.as_ref().map_or(true, UnderlayChanges::have_come)
-                | has_other_peers
+            let changed = has_other_peers
                 | (narrowest(&sources.paths.borrow()) != path_mtu)
                 | (self.public_addresses() != node.borrow().public_addresses)
                 | (self.resolvers() != *resolvers.borrow());

@@ -27,7 +27,8 @@ pub async fn follow(
             issuer: Some(can_issue(&identity, OffsetDateTime::now_utc())),
             ..observed.borrow_and_update().clone()
         };
-        complete.send_if_modified(|current| std::mem::replace(current, node.clone()) != node);
+        // An equal record is sent too, because the control task may have fetched another meanwhile.
+        complete.send_replace(node);
         if published != *identity.certificate() {
             if gossip.renew_certificate().await.is_err() {
                 return;

@@ -22,10 +22,13 @@ impl Controller {
         let Some(local) = self.store.state().endpoints.get(id) else { return };
         let endpoint = &local.endpoint;
         let Some(machine) = self.spaces.of_mut(endpoint.network) else { return };
-        // A container can exit before its engine has described it, as happens at boot.
-        if Pending::of(&endpoint.labels) != Some(Pending::All) || !machine.is_remembered(id) {
-            let is_partial = local.is_routed_by_engine();
-            machine.remember(id, reuse::predecessor(&self.cache.cluster, endpoint, is_partial));
+        let new = reuse::predecessor(&self.cache.cluster, endpoint, local.is_routed_by_engine());
+        // An endpoint can end before its engine has described it, as happens at boot or after a
+        // crash. It then replaces no predecessor with the same address or name.
+        let has_name = |ip| !machine.state().previous(Family::of(ip), &new.name, None).is_empty();
+        let is_known = || machine.is_remembered(id) || endpoint.ips().any(has_name);
+        if Pending::of(&endpoint.labels) != Some(Pending::All) || !is_known() {
+            machine.remember(id, new);
         }
     }
 

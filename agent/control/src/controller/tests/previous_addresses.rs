@@ -188,6 +188,27 @@ fn docker_reservation_needs_a_certain_treatment() {
 }
 
 #[test]
+fn undescribed_endpoint_leaves_a_name_its_address() {
+    let mut lab = lab();
+    deny_from(&mut lab, json!({"labels": {"role": "guest"}}));
+    let web = json!({"name": "web", "labels": {"role": "staff"}});
+    let own = ips(&start(&mut lab, web.clone()));
+    stop(&mut lab, "web");
+    let lost = json!({
+        "name": "web", "sandbox": {"engine": "/run/web"}, "labels": {"weft.pending": "all"},
+    });
+    let mut used = own.clone();
+    // Each may be another container, so none inherits an address.
+    for _ in 0..2 {
+        let new = ips(&start(&mut lab, lost.clone()));
+        assert!(new.iter().all(|ip| !used.contains(ip)), "{new:?}");
+        used.extend(new);
+        stop(&mut lab, "web");
+    }
+    assert_eq!(ips(&start(&mut lab, web)), own);
+}
+
+#[test]
 fn copied_mac_address_blocks_no_later_container() {
     let mut lab = lab();
     let old = start(&mut lab, json!({"name": "web"}));

@@ -49,6 +49,11 @@ fn container_starts_while_a_lost_endpoint_has_its_name() {
 }
 
 #[test]
+fn lost_endpoint_passes_its_address_to_no_other_container() {
+    assert_eq!(scenario::random(&mut World::new(307_540_820, None)), Ok(()));
+}
+
+#[test]
 fn planted_faults_are_found() {
     for (fault, symptom) in [
         (Planted::KeepsReservations, "leaked"),

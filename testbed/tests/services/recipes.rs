@@ -113,7 +113,7 @@ fn has_no_pending_request(site: &Site, index: u8) -> anyhow::Result<()> {
     let (started, skipped) = ("Domains need ACME certificates", "No ACME certificate generation");
     ensure!(since.contains(started) || since.contains(skipped), "the change is not applied");
     let ended = log.matches("Unable to obtain ACME certificate").count();
-    ensure!(ended > 0 && log.matches(started).count() == ended, "a request is pending");
+    ensure!(ended > 0 && log.matches(started).count() == ended, "a request is pending: {since}");
     Ok(())
 }
 

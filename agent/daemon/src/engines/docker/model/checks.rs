@@ -66,7 +66,7 @@ impl World {
     }
 
     /// Checks that no endpoint has a part of another container's identity, or too wide a port.
-    pub(super) fn check_endpoints(&self) -> Checked {
+    pub(super) fn check_endpoints(&mut self) -> Checked {
         for LocalEndpoint { endpoint, ports, .. } in self.host.state.endpoints.by_id.values() {
             let at = self.daemon.sandboxes[&endpoint.sandbox];
             let container = &self.daemon.containers[at];
@@ -77,6 +77,9 @@ impl World {
                 None => Pending::of(&endpoint.labels) == Some(Pending::All),
             };
             check!(is_own, "{at} has another identity: {endpoint:?}");
+            if endpoint.labels.contains_key("role") {
+                self.described.extend(endpoint.ips().map(|ip| (ip, at)));
+            }
             let allowed = [container.binding, self.daemon.default_binding];
             let is_current = container.sandbox == endpoint.sandbox && !container.is_restored;
             check!(
@@ -98,7 +101,9 @@ impl World {
                 !previous.is_running || previous.address != container.address,
                 "{at} and {other} both have {address}"
             );
-            let is_impostor = previous.name == container.name && previous.role != container.role;
+            let is_impostor = previous.name == container.name
+                && previous.role != container.role
+                && self.described.contains(&(address, other));
             check!(
                 !is_impostor || container.fixed.is_some(),
                 "{at} has the previous address of {other}"

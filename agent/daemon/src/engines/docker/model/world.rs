@@ -56,6 +56,8 @@ pub(super) struct World {
     pub(super) has_crashed: bool,
     /// The last container that ran with each address.
     pub(super) holders: BTreeMap<IpAddr, usize>,
+    /// Each address with the containers whose role other hosts can have seen there.
+    pub(super) described: BTreeSet<(IpAddr, usize)>,
     pub(super) log: Vec<String>,
     /// Whether the log includes the driver's operations.
     pub(super) is_verbose: bool,
@@ -101,6 +103,7 @@ impl World {
             loss,
             has_crashed,
             holders,
+            described: BTreeSet::new(),
             log,
             is_verbose: false,
             made,

@@ -183,11 +183,11 @@ fn name_in_request_selects_the_previous_address() -> anyhow::Result<()> {
     let host = lab.host(1);
     let made = make(host)?;
     call(host, "NetworkDriver.Join", &join())?;
-    call(
-        host,
-        "IpamDriver.ReleaseAddress",
-        &json!({"PoolID": made.pool, "Address": made.address}),
-    )?;
+    let release = json!({"PoolID": made.pool, "Address": made.address});
+    call(host, "IpamDriver.ReleaseAddress", &release)?;
+    ensure!(endpoints(host)? == 1, "a stray release removed a running daemon's endpoint");
+    call(host, "Plugin.Activate", &json!({}))?;
+    call(host, "IpamDriver.ReleaseAddress", &release)?;
     // Without Docker's API, the endpoint was named after its ID.
     for (name, is_previous) in [("other", false), (&ENDPOINT[..12], true)] {
         let options = json!({"com.docker.network.endpoint.name": name});
@@ -389,6 +389,7 @@ fn address_request_survives_the_removal_of_its_network() -> anyhow::Result<()> {
     let host = lab.host(1);
     let Created { pool, address } = make(host)?;
     call(host, "NetworkDriver.Join", &join())?;
+    call(host, "Plugin.Activate", &json!({}))?;
     call(host, "IpamDriver.ReleaseAddress", &json!({"PoolID": pool, "Address": address}))?;
     // An address is remembered now, so a request first asks Docker which container is starting.
     let silent = silent_daemon(host)?;

@@ -54,6 +54,11 @@ fn lost_endpoint_passes_its_address_to_no_other_container() {
 }
 
 #[test]
+fn release_meant_for_the_previous_agent_spares_the_next_holder() {
+    assert_eq!(scenario::random(&mut World::new(88_004_510, None)), Ok(()));
+}
+
+#[test]
 fn planted_faults_are_found() {
     for (fault, symptom) in [
         (Planted::KeepsReservations, "leaked"),

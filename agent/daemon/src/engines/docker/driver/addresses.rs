@@ -91,9 +91,13 @@ async fn reserve(
     within(network, reservation.ip)
 }
 
-/// Handles `ReleaseAddress`. An endpoint that still holds the address is removed, because
-/// Docker never reported its deletion.
-pub(super) async fn release_address(cx: &Context, req: ReleaseAddress) -> Result<(), Refusal> {
+/// Handles `ReleaseAddress`. An endpoint that still holds the address is removed if its
+/// deletion can have been lost in a restart of the daemon or the agent.
+pub(super) async fn release_address(
+    cx: &Context,
+    req: ReleaseAddress,
+    caller: Option<u32>,
+) -> Result<(), Refusal> {
     let known = cx.registry();
     let Some(docker) = known.pools.get(&req.pool_id).and_then(|it| it.network.as_ref()) else {
         return Ok(());
@@ -106,6 +110,10 @@ pub(super) async fn release_address(cx: &Context, req: ReleaseAddress) -> Result
     }
     let holder = known.endpoints_of(docker).find(|(_, it)| it.addresses.contains(&req.address));
     if let Some((endpoint, _)) = holder {
+        // A daemon deletes its own endpoint first, so this undoes a request to the previous agent.
+        if caller.is_some() && caller == cx.read(|state| state.creators.get(endpoint).copied()) {
+            return Ok(());
+        }
         tracing::info!(%endpoint, address = %req.address, "removing endpoint because Docker released its address");
         return endpoints::forget_endpoint(cx, endpoint).await;
     }

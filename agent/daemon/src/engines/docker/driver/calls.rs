@@ -38,7 +38,11 @@ async fn dispatch(cx: &Context, call: &Call) -> Result<Option<Value>, Refusal> {
         "Plugin.Activate" if scope == Scope::Swarm => {
             json_response(json!({"Implements": ["NetworkDriver"]}))
         }
-        "Plugin.Activate" => json_response(json!({"Implements": ["NetworkDriver", "IpamDriver"]})),
+        "Plugin.Activate" => {
+            // This is a new daemon, even if it has the PID of the previous one.
+            cx.edit(|state| state.creators.clear());
+            json_response(json!({"Implements": ["NetworkDriver", "IpamDriver"]}))
+        }
 
         "NetworkDriver.GetCapabilities" => {
             let reach = if scope == Scope::Local { "local" } else { "global" };
@@ -67,7 +71,7 @@ async fn dispatch(cx: &Context, call: &Call) -> Result<Option<Value>, Refusal> {
              networks span all hosts anyway",
         )),
         "NetworkDriver.CreateEndpoint" => {
-            json_response(endpoints::create_endpoint(cx, read(method, body)?).await?)
+            json_response(endpoints::create_endpoint(cx, read(method, body)?, call.caller).await?)
         }
         "NetworkDriver.DeleteEndpoint" => done(
             endpoints::delete_endpoint(cx, &read::<EndpointRef>(method, body)?.endpoint_id).await,
@@ -107,7 +111,7 @@ async fn dispatch(cx: &Context, call: &Call) -> Result<Option<Value>, Refusal> {
             json_response(addresses::request_address(cx, read(method, body)?).await?)
         }
         "IpamDriver.ReleaseAddress" => {
-            done(addresses::release_address(cx, read(method, body)?).await)
+            done(addresses::release_address(cx, read(method, body)?, call.caller).await)
         }
         _ => Ok(None),
     }

@@ -33,6 +33,7 @@ use crate::{
 pub(super) async fn create_endpoint(
     cx: &Context,
     req: CreateEndpoint,
+    caller: Option<u32>,
 ) -> Result<EndpointCreated, Refusal> {
     let network = binding::bind(cx, &req.network_id).await?;
     let addresses: Vec<IpAddr> = [req.interface.address, req.interface.address_v6]
@@ -49,6 +50,10 @@ pub(super) async fn create_endpoint(
     for ip in &addresses {
         reservations::assign(cx, (network.id, *ip), &req.endpoint_id);
     }
+    cx.edit(|state| {
+        state.creators.retain(|id, _| state.store.latest.endpoints.contains_key(id));
+        state.creators.extend(caller.map(|pid| (req.endpoint_id.clone(), pid)));
+    });
     let endpoint = DockerEndpoint {
         network: req.network_id,
         addresses,
@@ -112,6 +117,8 @@ pub(super) async fn join(cx: &Context, req: Join) -> Result<Joined, Refusal> {
 
 /// Handles `DeleteEndpoint`. Idempotent.
 pub(super) async fn delete_endpoint(cx: &Context, id: &EngineId) -> Result<(), Refusal> {
+    // If this call fails, the release of the address removes the endpoint.
+    cx.edit(|state| state.creators.remove(id));
     leave(cx, id).await?;
     let now = cx.now().unix;
     store::change(cx, |known| known.delete_endpoint(id, now)).await?;

@@ -38,14 +38,16 @@ pub(super) struct State {
     pub(super) containers: Containers,
     /// Addresses allocated to Docker that no weft endpoint uses yet.
     pub(super) reserved: BTreeMap<(NetworkId, IpAddr), Reserved>,
+    /// The PID of the daemon that created each endpoint since the agent started.
+    pub(super) creators: BTreeMap<EngineId, u32>,
 }
 
 impl State {
     pub(super) fn new(registry: Arc<RegistryState>, snapshot: Arc<Snapshot>, seed: u64) -> Self {
-        let (daemon, watch, networks, containers, reserved) = Default::default();
+        let (daemon, watch, networks, containers, reserved, creators) = Default::default();
         let store = Store { latest: registry, ..Store::default() };
         let random = StdRng::seed_from_u64(seed);
-        Self { snapshot, random, store, daemon, watch, networks, containers, reserved }
+        Self { snapshot, random, store, daemon, watch, networks, containers, reserved, creators }
     }
 }
 

@@ -256,7 +256,6 @@ impl Watcher {
         let mut interval = clock::every(INTERVAL);
         loop {
             let refresh = tokio::select! {
-                biased;
                 () = stop.cancelled() => break,
                 _ = interval.tick() => None,
                 Some(reply) = refreshes.recv() => Some(reply),

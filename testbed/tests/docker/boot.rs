@@ -65,6 +65,40 @@ fn containers_have_their_identity_without_the_api() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Docker 28 can also start a container on a bridge before its first call for another container.
+#[test]
+fn running_containers_keep_their_bridge_names_without_the_api() -> anyhow::Result<()> {
+    let lab = Lab::cluster(1)?;
+    let (host, docker) = (lab.host(1), Docker::start_with(&lab, 1, &["--live-restore"])?);
+    host.weft("network create app --docker")?.ok()?;
+    docker.container("db", "--network app")?;
+    docker.run("network create abridge")?;
+    docker.container("local", "--network abridge --network-alias db")?;
+    let clients = ["restarted", "restored"];
+    for name in clients {
+        docker.container(name, "--network app --restart always")?;
+        docker.run(&format!("network connect abridge {name}"))?;
+    }
+    docker.run("stop restarted")?;
+    docker.stop_daemon("TERM")?;
+    host.stop_agent(Stop::Gracefully)?;
+    let silent = lab.dir().join("silent.sock");
+    let _listener = UnixListener::bind(&silent)?;
+    host.configure(&format!("docker_socket = {silent:?}"))?;
+    host.start_agent()?;
+    docker.start_daemon(&["--live-restore"])?;
+
+    let local = docker.address("local", "abridge")?;
+    for name in clients {
+        // Docker's DNS server does not know this name, so weft is answering.
+        docker.finds(name, "db.app.weft.internal", &[docker.address("db", "app")?])?;
+        let found = docker.resolve(name, "db")?;
+        ensure!(found == [local], "{name} resolves db to {found:?}");
+    }
+    lab.finish();
+    Ok(())
+}
+
 #[test]
 fn ports_wait_for_the_api_if_the_configuration_is_unknown() -> anyhow::Result<()> {
     let lab = Lab::cluster(1)?;

@@ -36,10 +36,11 @@ pub(super) enum Selection {
 
 #[derive(Clone, Debug)]
 pub(super) struct StoredContainer {
-    /// The container as an inspection would show it just after a start. Its sandbox, endpoint IDs
-    /// and addresses are those of its previous run.
+    /// The container as an inspection would show it just after a start. Unless it is running, its
+    /// sandbox, endpoint IDs and addresses are those of its previous run.
     pub(super) inspect: ContainerInspect,
     pub(super) has_run: bool,
+    pub(super) is_running: bool,
     /// Whether the container is stopped, and its restart policy starts it with the daemon.
     pub(super) will_start: bool,
 }
@@ -101,7 +102,8 @@ impl StoredContainer {
             }
             _ => false,
         };
-        let will_start = has_run && is_due && (!stored.state.running || stored.state.restarting);
+        let is_running = stored.state.running && !stored.state.restarting;
+        let will_start = has_run && is_due && !is_running;
         let test = stored.config.healthcheck.and_then(|it| it.test.into_iter().next());
         let starting = Health { status: "starting".into(), failing_streak: None, log: None };
         let health = test.is_some_and(|it| it != "NONE").then_some(starting);
@@ -116,7 +118,7 @@ impl StoredContainer {
             state: ContainerState { running: true, health, ..ContainerState::default() },
             mounts: Vec::new(),
         };
-        Ok(Self { inspect, has_run, will_start })
+        Ok(Self { inspect, has_run, is_running, will_start })
     }
 
     pub(super) fn name(&self) -> &str {

@@ -95,6 +95,12 @@ impl LookupOrder {
         is_changed
     }
 
+    /// Returns whether this run of the container is recorded.
+    pub(super) fn has(&self, container: &ContainerInspect) -> bool {
+        let sandbox = &container.network_settings.sandbox_key;
+        self.containers.get(&container.id).is_some_and(|known| known.sandbox == *sandbox)
+    }
+
     /// Returns whether the container was known.
     pub(super) fn remove(&mut self, container: &str) -> bool {
         self.containers.remove(container).is_some()

@@ -15,7 +15,7 @@ use super::{
     state::{Daemon, Examination, Progress},
 };
 use crate::engines::docker::{
-    api::{ApiRequest, ContainerInspect},
+    api::{ApiRequest, ContainerInspect, EndpointSettings},
     effect::Output,
     protocol::EngineId,
     stored::{DaemonProcess, Selection, StoredContainer},
@@ -25,6 +25,8 @@ use crate::engines::docker::{
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time after which lookups stop waiting for containers, even if the API never responds.
 const MAX_STARTUP: Duration = Duration::from_secs(120);
+/// Stands for an endpoint ID or a gateway until the container is inspected.
+const UNKNOWN: &str = "unknown";
 
 /// Records the process that has made a plugin call.
 pub(super) fn note_caller(cx: &Context, caller: Option<u32>) {
@@ -136,10 +138,16 @@ async fn examine(cx: Context) {
 }
 
 /// Records the facts about a container that affect others, until an inspection replaces them.
-fn note_stored(cx: &Context, StoredContainer { inspect, will_start, .. }: &StoredContainer) {
+fn note_stored(cx: &Context, stored: &StoredContainer) {
+    let inspect = &stored.inspect;
     if inspect.host_config.owner().is_some() {
         inventory::note_details(cx, &inspect.id, Some(inventory::details(inspect)));
-    } else if *will_start {
+    } else if stored.is_running && !cx.read(|state| state.containers.lookup_order.has(inspect)) {
+        // Without its endpoint IDs, the container is inspected at the first resync.
+        let mut own = inspect.clone();
+        other_endpoints(cx, &mut own).for_each(|it| it.endpoint_id = UNKNOWN.into());
+        inventory::note_lookup_order(cx, &own);
+    } else if stored.will_start {
         let (mut own, known) = (inspect.clone(), cx.registry());
         assume_other_endpoints(cx, &mut own);
         own.network_settings
@@ -154,12 +162,18 @@ fn note_stored(cx: &Context, StoredContainer { inspect, will_start, .. }: &Store
 /// Gives a stored container its endpoints on other drivers' networks, which Docker records only later.
 /// The lookup order needs just their names, and counts their gateways.
 pub(super) fn assume_other_endpoints(cx: &Context, container: &mut ContainerInspect) {
-    let known = cx.registry();
-    for settings in container.network_settings.networks.values_mut() {
-        if known.networks.keys().all(|id| id.as_str() != settings.network_id) {
-            (settings.endpoint_id, settings.gateway) = ("unknown".into(), "unknown".into());
-        }
+    for settings in other_endpoints(cx, container) {
+        (settings.endpoint_id, settings.gateway) = (UNKNOWN.into(), UNKNOWN.into());
     }
+}
+
+fn other_endpoints<'a>(
+    cx: &Context,
+    container: &'a mut ContainerInspect,
+) -> impl Iterator<Item = &'a mut EndpointSettings> {
+    let known = cx.registry();
+    let all = container.network_settings.networks.values_mut();
+    all.filter(move |it| known.networks.keys().all(|id| id.as_str() != it.network_id))
 }
 
 fn expect(cx: &Context, StoredContainer { inspect, .. }: &StoredContainer) {

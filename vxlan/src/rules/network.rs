@@ -17,7 +17,7 @@ use super::{
 use crate::{
     OverlayNetwork, Port, Prefix,
     sys::nft::{Chain, Declaration, Elements, Field, Ruleset, SetId, Table},
-    tables::{bridge::BRIDGE, uplink::UPLINK, vtep::device},
+    tables::{bridge::BRIDGE, ingress::ROUTER_BIT, uplink::UPLINK, vtep::device},
 };
 
 /// The rules of a network's namespace: uplink filtering, anti-spoofing for each port, policies and
@@ -97,6 +97,9 @@ fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet], limit: NonZeroU32) 
         format!("oifname \"{UPLINK}\" ct direction reply ct status dnat accept"),
         // Invalid packets are not masqueraded, and would leak the container's address.
         format!("oifname \"{UPLINK}\" ct state invalid counter drop"),
+        // A remote backend's reply has outlived its conntrack entry. A new entry in its router's zone
+        // would take all later replies from the client's next entry.
+        format!("ct mark & {ROUTER_BIT:#x} != 0 drop"),
     ];
     from_ports.extend(kept_from_ports.clone());
     if has_egress(network) {

@@ -158,7 +158,7 @@ struct Site {
     sandboxes: Vec<Namespace>,
     client: Host,
     net: Net,
-    _mirrors: Vec<AddressServer>,
+    mirrors: Vec<AddressServer>,
     _wire: Namespace,
 }
 
@@ -188,7 +188,7 @@ async fn site(lab: &Lab, underlay: Underlay, encrypted: bool) -> Site {
         }
     }
     let client = lab.host(4, &wire);
-    Site { hosts: hosts.into(), sandboxes, client, net, _mirrors: mirrors, _wire: wire }
+    Site { hosts: hosts.into(), sandboxes, client, net, mirrors, _wire: wire }
 }
 
 /// Published ports on host 1, for its own container and for host 2's.
@@ -323,6 +323,38 @@ fn connection_survives_ingress_host_change() {
         run(&hosts[0].namespace, "ip link set eth0 down");
         echo_check(&mut stream, b"by the second").unwrap();
         assert_eq!(seen(&client.namespace, Protocol::Tcp, to).unwrap(), "192.0.2.4");
+    });
+}
+
+/// A change of backends deletes a flow's entry, possibly while a reply is on its way.
+#[test]
+fn late_reply_does_not_capture_a_udp_flow() {
+    in_lab(async |lab| {
+        let mut site = site(lab, Underlay::V4, false).await;
+        site.mirrors.clear();
+        let Site { hosts, sandboxes, client, net, .. } = &site;
+        let bind = |namespace: &Namespace, address: &'static str| {
+            let socket =
+                namespace.run(|| Ok::<_, NetlinkError>(UdpSocket::bind(address)?)).unwrap();
+            socket.set_read_timeout(Some(Duration::from_secs(5))).unwrap();
+            socket
+        };
+        for (port, container) in [(HERE, 1), (THERE, 2)] {
+            publish(&hosts[0], net, port, container);
+            let server = bind(&sandboxes[usize::from(container) - 1], "0.0.0.0:80");
+            let client = bind(&client.namespace, "0.0.0.0:0");
+            client.connect(("192.0.2.1", port)).unwrap();
+            let request = || {
+                client.send(b"request").unwrap();
+                server.recv_from(&mut [0; 8]).unwrap().1
+            };
+            let peer = request();
+            run(&hosts[0].network_namespace(net.id()), "conntrack -F");
+            server.send_to(b"late", peer).unwrap();
+            server.send_to(b"reply", request()).unwrap();
+            let received = client.recv(&mut [0; 8]);
+            assert!(received.is_ok(), "no reply from container {container}: {received:?}");
+        }
     });
 }
 

@@ -99,7 +99,7 @@ fn gateway_chains(network: &OverlayNetwork, pools: &[IpNet], limit: NonZeroU32) 
         format!("oifname \"{UPLINK}\" ct state invalid counter drop"),
         // A remote backend's reply has outlived its conntrack entry. A new entry in its router's zone
         // would take all later replies from the client's next entry.
-        format!("ct mark & {ROUTER_BIT:#x} != 0 drop"),
+        format!("ct mark & {ROUTER_BIT:#x} != 0 counter drop"),
     ];
     from_ports.extend(kept_from_ports.clone());
     if has_egress(network) {

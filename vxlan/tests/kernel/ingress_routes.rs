@@ -349,11 +349,19 @@ fn late_reply_does_not_capture_a_udp_flow() {
                 server.recv_from(&mut [0; 8]).unwrap().1
             };
             let peer = request();
-            run(&hosts[0].network_namespace(net.id()), "conntrack -F");
+            let gateway = hosts[0].network_namespace(net.id());
+            run(&gateway, "conntrack -F");
             server.send_to(b"late", peer).unwrap();
+            let is_handled = "conntrack -L -p udp --sport 80 | grep udp || \
+                              nft list chain inet weft from-ports | grep 'ct mark.* packets 1 '";
+            eventually("the late reply is tracked or dropped", async || {
+                attempt(&gateway, is_handled).map(drop)
+            })
+            .await;
             server.send_to(b"reply", request()).unwrap();
-            let received = client.recv(&mut [0; 8]);
-            assert!(received.is_ok(), "no reply from container {container}: {received:?}");
+            let mut received = [0; 5];
+            let outcome = client.recv(&mut received);
+            assert_eq!(&received, b"reply", "container {container}: {outcome:?}");
         }
     });
 }

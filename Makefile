@@ -82,9 +82,10 @@ test-profiles: recipe-deps lab-build ## Run the tutorial on hosts that resemble 
 	WEFT_PROGRAMS=$(PROGRAMS) WEFT_PLATFORM_CACHE=$(CURDIR)/target/platforms RUST_BACKTRACE=0 \
 	$(CARGO) test --workspace --test services -- --ignored --test-threads=1 profiles::
 
-test-upgrade: deps engine-deps lab-build ## Upgrade three hosts from the previous release and roll them back, under traffic
+test-upgrade: deps engine-deps current-programs lab-build ## Upgrade three hosts from the previous release and roll them back, under traffic
 	$(call WITH_RELEASES,0_1_0 0_2_0 0_3_0) \
 	$(CARGO) test --workspace --test compat rolling_upgrade -- --ignored
+	WEFT_PROGRAMS=$(PROGRAMS) $(CARGO) test --workspace --test compat compose:: -- --ignored
 
 test-firewalls: deps engine-deps current-programs lab-build ## Test beside ufw, firewalld 1.x and 2.x, nftables and iptables-legacy
 	testbed/firewalls-tree target/firewalls
@@ -93,10 +94,10 @@ test-firewalls: deps engine-deps current-programs lab-build ## Test beside ufw, 
 	$(CARGO) test --workspace --test operator firewalls:: -- --include-ignored --test-threads=1
 
 record-release: export WEFT_RECORD_RELEASE = $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
-record-release: deps lab-build ## Add this version's surface and state to the compatibility snapshots
+record-release: deps engine-deps current-programs lab-build ## Add this version's surface and state to the compatibility snapshots
 	@[ ! -e agent/tests/state-$$WEFT_RECORD_RELEASE ] || \
 		{ echo "$$WEFT_RECORD_RELEASE is already recorded: raise the version in Cargo.toml" >&2; exit 1; }
-	$(CARGO) test --workspace --test compat _kept
+	WEFT_PROGRAMS=$(PROGRAMS) $(CARGO) test --workspace --test compat _kept -- --include-ignored
 	testbed/rust-api
 
 release-check: deps ## Run every slow test target that has not passed with the current files; TARGETS=... selects

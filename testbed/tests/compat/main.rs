@@ -2,6 +2,7 @@
 //!
 //! See `docs/internals/compatibility.md`.
 
+mod compose;
 mod rolling_upgrade;
 mod shapes;
 mod side_effects;

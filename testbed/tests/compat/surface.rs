@@ -37,6 +37,8 @@ const SETUP: &[&str] = &[
     "policy allow locked --from api.shop --to db.shop --port 5432-5439",
     "policy allow locked --from api.shop --to-host --port 25",
     "policy allow locked --from api.shop --resolve example.org",
+    "policy deny locked --from api.shop --resolve example.net",
+    "policy allow locked --from job,weft.project= --to db.shop --port 5432",
     "expose app",
     "token create --uses 2",
     "issuer add h2",
@@ -81,6 +83,9 @@ const CHANGES: &[&str] = &[
     "attach /run/netns/idle --network tmp --name idle",
     "drain idle --timeout 30s",
     "drain idle --undo",
+    "drain h2 --timeout 30s",
+    "drain h2 --undo",
+    "drain h9",
     "detach idle",
     "detach box",
     "network rm tmp",
@@ -195,6 +200,8 @@ fn released_surface_is_kept() -> anyhow::Result<()> {
     let address = local.on("app")?.ip4.context("no IPv4 address")?;
     let flow = Flow::start(remote, local, address.into(), Duration::from_millis(100))?;
     seen.run(host, "drain web1 --timeout 1s", " (open connection)")?;
+    seen.run(host, "drain h1 --timeout 1s", " (open connection)")?;
+    seen.run(host, "drain h1 --undo", "")?;
     flow.stop()?;
     lab.host(2).stop_agent(Stop::Killed)?;
     eventually(TIMEOUT, "a finding appears", || {

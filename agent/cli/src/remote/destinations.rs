@@ -99,3 +99,15 @@ fn output<'a>(program: &str, arguments: impl IntoIterator<Item = &'a str>) -> Op
     let ended = Command::new(program).args(arguments).stdin(Stdio::null()).output().ok()?;
     ended.status.success().then(|| String::from_utf8_lossy(&ended.stdout).into_owned())
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn file_of_0_5_0_opens_whole() {
+        let text = format!(r#"{{"nodes":{{"{}":"admin@h2"}}}}"#, "a".repeat(32));
+        let loaded: Destinations = serde_json::from_str(&text).unwrap();
+        assert_eq!(serde_json::to_string(&loaded).unwrap(), text);
+    }
+}

@@ -149,6 +149,15 @@ mod tests {
     }
 
     #[test]
+    fn file_of_0_5_0_opens_whole() {
+        let text = r#"{"fallbacks":[{"from":"10.0.0.1","to":"10.0.0.5","origin":"detected"}]}"#;
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join("underlay-fallbacks.json"), text).unwrap();
+        let loaded = Fallbacks::file(directory.path()).load().unwrap();
+        assert_eq!(serde_json::to_string(&loaded).unwrap(), text);
+    }
+
+    #[test]
     fn host_returns_to_its_own_address_and_stays() {
         for selector in ["", "eth0", "10.0.0.0/24", "10.0.0.1", "203.0.113.9"] {
             let follow = |states| follow(selector, states);

@@ -5,7 +5,8 @@ RELEASE_0_1_0 = 0ab3e75
 RELEASE_0_2_0 = 0fa0e6cc
 RELEASE_0_3_0 = f68ab5d1
 RELEASE_0_4_0 = d50454f7
-PREVIOUS_RELEASE ?= $(RELEASE_0_4_0)
+RELEASE_0_5_0 = 2f98e5c7
+PREVIOUS_RELEASE ?= $(RELEASE_0_5_0)
 TESTBED = target/debug/weft-testbed
 BENCH = target/release/weft-testbed
 SIM = target/release/weft-sim
@@ -83,7 +84,7 @@ test-profiles: recipe-deps lab-build ## Run the tutorial on hosts that resemble 
 	$(CARGO) test --workspace --test services -- --ignored --test-threads=1 profiles::
 
 test-upgrade: deps engine-deps current-programs lab-build ## Upgrade three hosts from the previous release and roll them back, under traffic
-	$(call WITH_RELEASES,0_1_0 0_2_0 0_3_0) \
+	$(call WITH_RELEASES,0_1_0 0_2_0 0_3_0 0_4_0) \
 	$(CARGO) test --workspace --test compat rolling_upgrade -- --ignored
 	WEFT_PROGRAMS=$(PROGRAMS) $(CARGO) test --workspace --test compat compose:: -- --ignored
 

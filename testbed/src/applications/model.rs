@@ -87,11 +87,8 @@ impl Model {
             Step::RunJob { project } => {
                 self.has(project) && self.repair().is_none() && self.observed.is_none()
             }
-            Step::RunStore => self.previous.is_empty() && self.drained.is_none(),
-            // The previous release withdraws a service that runs only on a drained host.
-            Step::DrainHost { host } => {
-                is_host(host) && self.previous.is_empty() && next.drained.replace(host).is_none()
-            }
+            Step::RunStore => self.drained.is_none(),
+            Step::DrainHost { host } => is_host(host) && next.drained.replace(host).is_none(),
             Step::UndoDrain { host } => next.drained.take() == Some(host),
             Step::LockDown => {
                 let observed = self.replicas.keys().copied().collect();

@@ -40,8 +40,6 @@ pub(super) struct Model {
     pub(super) writes: BTreeMap<Key, Vec<Write>>,
     /// The endpoints that were drained themselves, not through their host.
     drained: BTreeSet<Key>,
-    /// The hosts that run the previous release.
-    pub(super) previous: BTreeSet<u8>,
     ages: BTreeMap<Key, Age>,
     checks: u32,
 }

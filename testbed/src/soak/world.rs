@@ -94,7 +94,6 @@ impl World {
         for node in &world.nodes {
             node.update(|state| state.power = Power::Up);
             world.record_node(node, false);
-            world.model().previous.extend(node.is_previous().then_some(node.number));
         }
         Ok(world)
     }

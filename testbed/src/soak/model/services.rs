@@ -93,10 +93,8 @@ impl Model {
                 group.fallbacks.push(backend);
             }
         }
-        if self.previous.iter().all(|host| !self.facts.contains_key(&Key::Node(*host))) {
-            for group in groups.values_mut().filter(|group| group.ready.is_empty()) {
-                group.ready.append(&mut group.fallbacks);
-            }
+        for group in groups.values_mut().filter(|group| group.ready.is_empty()) {
+            group.ready.append(&mut group.fallbacks);
         }
         groups.into_values().collect()
     }

@@ -131,7 +131,7 @@ def standard_library() -> Component:
 
 
 def dashboard() -> list[Component]:
-    script = ROOT / "agent/cli/src/dashboard/preact.js"
+    script = ROOT / "agent/cli/src/monitoring/dashboard/preact.js"
     header = re.match(r"/\*! htm (\S+) \(Apache-2.0\) with Preact (\S+) \(MIT\)", read(script))
     if not header:
         sys.exit(f"notices.py: the first line of {script} lacks the libraries' versions")

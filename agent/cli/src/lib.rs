@@ -1,4 +1,4 @@
-//! The `weft` command line, with one module per command.
+//! The `weft` command line, with one module per command, in the groups of `weft --help`.
 //!
 //! Most commands send a request to the agent's API socket and print the response as a table or as
 //! JSON. `weft agent` runs the [`Daemon`]. Setup commands such as `init`, `join` and `install`
@@ -6,78 +6,20 @@
 
 #![doc(hidden)]
 
-mod agent;
-mod apply;
-mod authority;
-mod backup;
-mod bundle;
-mod check;
-mod compose;
-mod dashboard;
-mod detach;
-mod docker;
-mod docker_setup;
-mod events;
-mod expose;
-mod help;
-mod inspect;
-mod network_flag;
-mod ping;
-mod port;
-mod ps;
-mod publish;
-mod resolve;
-mod run;
-mod network_mode;
-mod attach;
-mod container;
-mod resolver_files;
-mod supervisor;
-mod drain;
-mod token;
-mod top;
-mod trace;
-mod steps;
-mod status;
-mod nodes;
-mod node_upgrade;
-mod manifest;
-mod policy;
-mod broken_flows;
-mod flows;
-mod selectors;
-mod service;
-mod health_options;
-mod network;
-mod docker_format;
-mod network_rm;
-mod service_flags;
-mod suggest;
-#[cfg(test)]
-mod reference;
 #[cfg(test)]
 mod printed_commands;
-mod manifest_writer;
-mod agent_support;
-mod parse;
-mod duration;
-mod findings;
-mod consent;
-mod issuer;
-mod node_add;
-mod remote;
-mod unattached;
-mod up;
-mod init;
-mod install;
-mod completion;
-mod join;
-mod redundancy;
-mod version;
-mod why;
-mod name_refusals;
-mod output;
-mod escape;
+#[cfg(test)]
+mod reference;
+mod help;
+mod network_flag;
+mod troubleshooting;
+mod monitoring;
+mod cluster;
+mod networks;
+mod containers;
+mod services;
+mod setup;
+mod common;
 
 use std::{
     io,
@@ -95,7 +37,19 @@ use weft_host::{
 };
 use weft_model::Chain;
 
-use self::output::{Format, Output};
+use self::{
+    cluster::{authority, backup, issuer, nodes, token},
+    common::{
+        findings,
+        output::{self, Format, Output},
+    },
+    containers::{attach, compose, detach, drain, inspect, port, ps, run},
+    monitoring::{dashboard, events, flows, status, top},
+    networks::{apply, docker, expose, network, policy},
+    services::{publish, service},
+    setup::{agent, completion, init, install, join, up, version},
+    troubleshooting::{bundle, check, ping, resolve, trace, why},
+};
 
 /// A container overlay network for hosts that do not run Kubernetes
 ///
@@ -207,7 +161,7 @@ impl Cli {
             Ok(()) => ExitCode::SUCCESS,
             Err(error) if is_broken_pipe(&error) => ExitCode::SUCCESS,
             // The command has already printed the findings.
-            Err(error) if error.is::<status::Unhealthy>() => ExitCode::from(5),
+            Err(error) if error.is::<findings::Unhealthy>() => ExitCode::from(5),
             Err(error) => {
                 output::report(Chain(error.as_ref()));
                 match error.downcast_ref() {

@@ -1,0 +1,46 @@
+use clap::{Args, Subcommand};
+use weft_api::types::AuthorityStatus;
+
+use crate::{
+    Client,
+    common::output::{self, Output},
+};
+
+/// Manage the cluster CA
+#[derive(Args, Debug)]
+pub(crate) struct Authority {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Rotate the cluster CA without downtime
+    ///
+    /// Run this command on the host that has the CA key. Nodes trust both CAs and renew their
+    /// certificates within seconds. The old CA is retired once every node has renewed. Existing
+    /// join tokens stop working. Create a new backup afterwards.
+    #[command(after_help = "Examples:
+  weft authority replace
+  (umask 077; weft backup > cluster.backup)")]
+    Replace,
+    /// List trusted CAs and the nodes that still depend on an old CA
+    #[command(after_help = "Examples:
+  weft authority ls")]
+    Ls,
+}
+
+impl Authority {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        if matches!(self.command, Command::Replace) {
+            let () = agent.post("/v1/authorities", &()).await?;
+        }
+        let authorities: Vec<AuthorityStatus> = agent.get("/v1/authorities").await?;
+        let row = |status: &AuthorityStatus| {
+            let state = if status.present { "current" } else { "retiring" };
+            let needed_by = output::list(&status.needed_by);
+            [status.fingerprint.short(), status.since.clone(), state.to_owned(), needed_by]
+        };
+        Ok(out.show_all(&authorities, ["FINGERPRINT", "SINCE", "STATE", "NEEDED BY"], row)?)
+    }
+}

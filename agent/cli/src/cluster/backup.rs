@@ -1,0 +1,38 @@
+use std::{io::Write as _, path::PathBuf};
+
+use clap::Args;
+use weft_gossip::identity::{self, Identity};
+use weft_host::{config, state_files};
+
+use crate::common::output::Output;
+
+/// Back up the cluster CA
+///
+/// Writes the backup to standard output. Restore it on a new host with `weft init --restore PATH`. The
+/// agent does not need to be running.
+///
+/// The backup contains the CA private key, which can add nodes to the cluster, so keep it secret.
+/// It does not contain networks, containers or addresses, because the other nodes hold that state.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  (umask 077; weft backup > /media/usb/cluster.backup)")]
+pub(crate) struct Backup {
+    /// Directory that holds the node's identity
+    #[arg(long, value_name = "DIR", default_value = config::DEFAULT_STATE_DIR)]
+    state_dir: PathBuf,
+}
+
+impl Backup {
+    pub(crate) fn run(self, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let identity = Identity::load(&self.state_dir)?;
+        let mut seeds = state_files::load_peer_addresses(&self.state_dir);
+        seeds.extend(identity.seeds());
+        let statements = state_files::load_decisions(&self.state_dir)?;
+        let backup = identity::Backup::of(&identity, seeds, statements)?;
+        writeln!(out.verbatim(), "{}", serde_json::to_string(&backup)?)?;
+        out.flush()?;
+        // The marker only silences a suggestion, and the directory may be read-only.
+        let _ = crate::setup::redundancy::record_backup(&identity, &self.state_dir);
+        Ok(())
+    }
+}

@@ -1,0 +1,96 @@
+use std::{fmt, path::PathBuf};
+
+use anyhow::Context as _;
+use clap::{Args, Subcommand};
+use serde_json::{Value, json};
+use weft_api::types::{IssuerDetails, IssuerRequest};
+
+use crate::{
+    Client,
+    common::output::{self, Output},
+    read_input,
+};
+
+/// Manage issuers, the nodes that can add and remove nodes
+#[derive(Args, Debug)]
+pub(crate) struct Issuer {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Allow a node to create join tokens, renew certificates and remove nodes
+    ///
+    /// Requires the CA key, which is stored in identity/ca.key in the state directory of the host
+    /// that created the cluster. Once the cluster has one or two issuers, you can move that file
+    /// offline.
+    #[command(after_help = "Examples:
+  weft issuer add h2
+  weft issuer add h2 --authority-key /media/usb/ca.key")]
+    Add(IssuerArgs),
+    /// List issuers
+    #[command(after_help = "Examples:
+  weft issuer ls")]
+    Ls,
+    /// Permanently revoke a node's issuer role, keeping it in the cluster
+    ///
+    /// A removal that the issuer signed is undone if this host has not received it. `weft status`
+    /// then reports removal-undone.
+    #[command(after_help = "Examples:
+  weft issuer rm h2")]
+    Rm(IssuerArgs),
+}
+
+#[derive(Args, Debug)]
+struct IssuerArgs {
+    /// Node name or ID, as shown by `weft node ls`
+    #[arg(value_name = "NODE")]
+    node: String,
+    /// Path of the CA key or of a `weft backup` file, if the key is not in the state directory, or - for standard input
+    #[arg(long, value_name = "PATH")]
+    authority_key: Option<PathBuf>,
+}
+
+impl Issuer {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let dismisses = matches!(self.command, Command::Rm(_));
+        let (path, verb, args) = match self.command {
+            Command::Ls => {
+                let issuers: Vec<IssuerDetails> = agent.get("/v1/issuers").await?;
+                let row = |issuer: &IssuerDetails| {
+                    let key = if issuer.has_ca_key() { "authority" } else { "issuer" };
+                    [issuer.status.id.short(), issuer.status.name.to_string(), key.to_owned()]
+                };
+                return Ok(out.show_all(&issuers, ["NODE", "NAME", "CERTIFICATE"], row)?);
+            }
+            Command::Add(args) => ("/v1/issuers", "added", args),
+            Command::Rm(args) => ("/v1/issuers/dismiss", "removed", args),
+        };
+        let authority_key = args.authority_key.map(|path| {
+            read_input(&path)
+                .map(key_in)
+                .with_context(|| format!("cannot read the CA key from {}", path.display()))
+        });
+        let request = IssuerRequest { node: args.node, authority_key: authority_key.transpose()? };
+        let () = agent.post(path, &request).await?;
+        if dismisses {
+            warn_of_undone_removals(&request.node);
+        }
+        Ok(out.show_line(&json!({verb: [&request.node]}), &request.node)?)
+    }
+}
+
+/// Returns the CA key in a backup. Any other text is taken as the key itself.
+fn key_in(text: String) -> String {
+    let backup: Value = serde_json::from_str(&text).unwrap_or_default();
+    backup["key"].as_str().map_or(text, str::to_owned)
+}
+
+/// Warns that the dismissal of `issuer` may have undone removals, which this host cannot know.
+pub(crate) fn warn_of_undone_removals(issuer: impl fmt::Display) {
+    output::warn(format_args!(
+        "{issuer} was an issuer, so its recent removals of nodes may be undone; check `weft node \
+         members`"
+    ));
+}

@@ -1,0 +1,173 @@
+use std::{env, fs, io::Write, time::Duration};
+
+use anyhow::{Context as _, ensure};
+use clap::Args;
+use serde::de::IgnoredAny;
+use tokio::time::{self, Instant};
+use weft_api::types::{CreateToken, CreatedToken, MemberStatus, NodeLiveness, NodeStatus, Status};
+use weft_host::{advertise::AdvertiseOption, config::Config};
+use weft_model::{Chain, ClusterId, Label};
+
+use super::remote::{self, Destinations, Script, Shell, Ssh};
+use crate::{
+    Client,
+    client::{ClientError, encode},
+    common::output::{self, Output},
+};
+
+/// Add hosts to the cluster over SSH
+///
+/// Installs this binary on each host, joins the host to the cluster, starts its agent and waits
+/// until it is reachable. A host that has the weft package keeps that version. A host that belongs
+/// to another cluster is not changed. If a host fails, the command continues with the others.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft node add root@192.0.2.12 admin@192.0.2.13
+  weft node add --open-firewall root@h2")]
+pub(crate) struct Add {
+    /// SSH destinations. The user must be root, or able to run sudo without a password
+    #[arg(required = true, value_name = "[USER@]HOST")]
+    targets: Vec<String>,
+    /// Node name, when adding a single host (default: its hostname up to the first dot)
+    #[arg(long, value_name = "NODE")]
+    name: Option<Label>,
+    /// Underlay address, interface or subnet (default: the address of the default route). An address
+    /// applies to a single host
+    #[arg(long, value_name = "ADDR|INTERFACE[:PORT]")]
+    advertise: Option<AdvertiseOption>,
+    /// Open weft's UDP ports in each new host's firewall, as `weft up --open-firewall` does
+    #[arg(long)]
+    open_firewall: bool,
+    #[command(flatten)]
+    ssh: Ssh,
+}
+
+/// The maximum time to wait for a new node to become alive.
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+const SCRIPT: Script = Script {
+    text: include_str!("node_add.sh"),
+    failures: &[
+        (
+            remote::NOT_ROOT,
+            "the user is not root and cannot run sudo without a password; log in as root, or run \
+             `sudo weft up --token-file -` on that host",
+        ),
+        (
+            78,
+            "it belongs to another cluster, and was not changed; to delete its networks and \
+             identity, run `weft uninstall --purge` on that host, then add it again",
+        ),
+        (
+            79,
+            "it has another CPU architecture than this host; install the weft package on it, then \
+             add it again",
+        ),
+        (80, "it has no `nft` command; install the nftables package on it, then add it again"),
+        (
+            81,
+            "it has no `ip` command; install the iproute2 package on it (iproute on RHEL), then \
+             add it again",
+        ),
+    ],
+};
+
+impl Add {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let alone = self.name.is_none() && !self.advertise.is_some_and(AdvertiseOption::is_address);
+        ensure!(
+            alone || self.targets.len() == 1,
+            "--name and --advertise apply to a single host; repeat `weft node add` for each host"
+        );
+        let shells = self.targets.iter().map(|target| self.ssh.to(target));
+        let shells = shells.collect::<anyhow::Result<Vec<_>>>()?;
+        let (mut added, mut failed) = (Vec::new(), Vec::new());
+        for (target, shell) in self.targets.iter().zip(shells) {
+            match self.add(target, &shell, agent, out).await {
+                Ok(node) => added.push(node),
+                // A failure of the local agent would repeat for every host.
+                Err(error) if self.targets.len() == 1 || error.is::<ClientError>() => {
+                    return Err(error);
+                }
+                Err(error) => {
+                    output::report(Chain(error.as_ref()));
+                    failed.push(target);
+                }
+            }
+        }
+        out.show(&added, |_| Ok(()))?;
+        ensure!(failed.is_empty(), "cannot add {}; see the errors above", output::list(&failed));
+        if agent.get::<Vec<IgnoredAny>>("/v1/networks").await.is_ok_and(|all| all.is_empty()) {
+            writeln!(out, "{}", crate::setup::up::NEXT_NETWORK)?;
+        }
+        let config = Config::load(None).unwrap_or_default();
+        crate::setup::redundancy::suggest(agent, &config.state_dir, out).await
+    }
+
+    async fn add(
+        &self,
+        target: &str,
+        shell: &Shell,
+        agent: &Client,
+        out: &mut impl Write,
+    ) -> anyhow::Result<NodeStatus> {
+        let status: Status = agent.get("/v1/status").await?;
+        let own = env::current_exe().context("cannot locate the weft binary")?;
+        let program = fs::read(&own).with_context(|| format!("cannot read {}", own.display()))?;
+        let body = CreateToken { ttl_seconds: 600, uses: 1 };
+        let token: CreatedToken = agent.post("/v1/tokens", &body).await?;
+        writeln!(out, "{target}: copying weft, {} MB", program.len() / 1_000_000)?;
+        let input = [token.token.as_bytes(), b"\n", &program].concat();
+        let arguments = self.arguments(status.cluster);
+        let arguments: Vec<_> = arguments.iter().map(String::as_str).collect();
+        let stdout = shell.run_once(&SCRIPT, &arguments, &input);
+        // The token is still valid if the host did not need it. Otherwise it no longer exists.
+        let _: Result<(), _> = agent.delete(&format!("/v1/tokens/{}", encode(&token.id))).await;
+        let stdout = stdout.with_context(|| format!("cannot add {target} to the cluster"))?;
+        let node = remote::own_node(&stdout).with_context(|| {
+            format!("cannot find the output of `weft nodes` in the response from {target}")
+        })?;
+
+        Destinations::remember(node.id, target);
+
+        let deadline = Instant::now() + JOIN_TIMEOUT;
+        loop {
+            let known: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+            let peer = known.iter().find(|known| known.id == node.id);
+            if let Some(peer) = peer.filter(|peer| peer.state == NodeLiveness::Alive) {
+                let rtt = peer.rtt_ms.map(|ms| format!(", RTT {ms:.1} ms"));
+                let rtt = rtt.unwrap_or_default();
+                writeln!(out, "{}: joined the cluster at {}{rtt}", peer.name, peer.address)?;
+                return Ok(peer.clone());
+            }
+            if deadline <= Instant::now() {
+                let members: Vec<MemberStatus> = agent.get("/v1/members").await?;
+                let (name, port) = (&node.name, node.address.port());
+                ensure!(
+                    members.iter().any(|member| member.id == node.id),
+                    "{target} runs node {name}, which is not a member of this cluster and may have \
+                     been removed; run `weft status` on that host"
+                );
+                anyhow::bail!(
+                    "node {name} joined but is unreachable from this host; allow UDP port {port} \
+                     between the hosts, or run `weft up --open-firewall` on both"
+                );
+            }
+            time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns the arguments of the setup script.
+    fn arguments(&self, cluster: ClusterId) -> Vec<String> {
+        let mut arguments = vec![cluster.to_string(), env::consts::ARCH.to_owned()];
+        if let Some(name) = &self.name {
+            arguments.extend(["--name".to_owned(), name.to_string()]);
+        }
+        if let Some(advertise) = self.advertise {
+            arguments.extend(["--advertise".to_owned(), advertise.to_string()]);
+        }
+        arguments.extend(self.open_firewall.then(|| "--open-firewall".to_owned()));
+        arguments
+    }
+}

@@ -1,0 +1,360 @@
+//! `weft node upgrade`. The decisions are in [`plan`], [`health`] and [`rollback`], which do no I/O.
+//!
+//! The command first inspects every host and has it check its file. Only then does it change the
+//! hosts. Its progress is stored on the hosts, so any member can continue an interrupted run.
+
+mod comparison;
+mod host;
+mod release_file;
+mod plan;
+mod health;
+mod rollback;
+
+use std::{
+    collections::BTreeSet,
+    env,
+    io::Write as _,
+    path::{Path, PathBuf},
+    time::Duration,
+};
+
+use anyhow::{Context as _, anyhow, bail, ensure};
+use clap::Args;
+use serde_json::json;
+use tokio::time::{self, Instant};
+use weft_api::{
+    progress,
+    types::{ClusterFindings, MemberStatus, NodeStatus},
+};
+use weft_model::{Chain, CollectTree as _, Label};
+
+use self::{
+    comparison::compare,
+    health::{Baseline, Ignored},
+    host::{Host, Lock, Outcome},
+    plan::{Destination, Kind, Pending, Step},
+    release_file::ReleaseFile,
+    rollback::Release,
+};
+use super::remote::{Destinations, Disconnected, Shell, Ssh};
+use crate::{
+    Client,
+    common::{
+        consent, duration,
+        output::{self, Output},
+    },
+};
+
+/// Upgrade or roll back the cluster over SSH
+///
+/// Checks every host and its file first. Then upgrades one host at a time, and this host last. If
+/// an agent does not start or a new error remains, rolls that host back and stops. Repeat the
+/// command to continue.
+///
+/// Before a rollback, lists the objects that would allow more or stop working in that release.
+///
+/// The hosts need systemd. The SSH user must be root, or able to run sudo without a password.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  ./weft node upgrade
+  weft node upgrade --dry-run weft-linux-x86_64 weft-linux-aarch64
+  weft node upgrade --ssh 'ssh -l admin' weft_0.6.0_amd64.deb --previous weft_0.5.0_amd64.deb
+  weft node upgrade --rollback 0.5.0")]
+pub(crate) struct Upgrade {
+    /// A binary, .deb or .rpm for each architecture and installation method (default: this binary).
+    /// A file must match its entry in a SHA256SUMS file in the same directory
+    #[arg(value_name = "FILE")]
+    files: Vec<PathBuf>,
+    /// Return to this version, using the files that the hosts kept from their last upgrade
+    #[arg(long, value_name = "VERSION", conflicts_with = "files")]
+    rollback: Option<String>,
+    /// Package of the running version, for rolling back a host that has not kept it
+    #[arg(long, value_name = "FILE")]
+    previous: Vec<PathBuf>,
+    /// Also upgrade a host that cannot be rolled back, and do not ask before a rollback widens access
+    #[arg(long)]
+    force: bool,
+    /// SSH destination of a node (default: the name or address whose host key SSH knows).
+    /// Omit NODE= if HOST is its name
+    #[arg(long, value_name = "[NODE=][USER@]HOST")]
+    host: Vec<Destination>,
+    /// Leave out a node, such as one that is down
+    #[arg(long, value_name = "NODE")]
+    skip: Vec<String>,
+    /// Accept new errors with this finding ID, such as service-down
+    #[arg(long, value_name = "ID")]
+    ignore: Vec<String>,
+    /// Time for each agent to start, and then for new errors to clear
+    #[arg(long, value_name = "TIME", value_parser = duration::parse, default_value = "90s")]
+    timeout: Duration,
+    /// Check the hosts and the files, and show the plan without changing anything
+    #[arg(long)]
+    dry_run: bool,
+    #[command(flatten)]
+    ssh: Ssh,
+}
+
+/// The time that the cluster must be free of new errors. An agent needs up to 10 s to detect a
+/// broken path or DNS server.
+const SETTLE_TIME: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Upgrade {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let files = self.files()?;
+        let previous = read_all(&self.previous)?;
+        let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+        plan::ensure_supported(&nodes.iter().find(|it| it.this).context("no local node")?.version)?;
+        let members: Vec<MemberStatus> = agent.get("/v1/members").await?;
+        let addresses: Vec<_> = nodes.iter().map(plan::Address::from).collect();
+        let known = Destinations::load();
+        let default = |it: &MemberStatus, address| known.find(&self.ssh, it.id, &it.name, address);
+        let (included, skipped) =
+            plan::select(&members, &addresses, &self.host, &self.skip, default)?;
+
+        let _lock = Lock::acquire().context("cannot start the upgrade on this host")?;
+        // Each host's connection stays open, and takes two file descriptors.
+        weft_vxlan::limits::raise();
+        let staged = self.inspect(included).and_then(|mut hosts| {
+            let version = self.stage(&mut hosts, &files, &previous, out)?;
+            Ok((hosts, version))
+        });
+        // A rollback by hand needs the comparison too.
+        if let Some(wanted) = self.rollback.as_ref().filter(|_| self.dry_run && staged.is_err()) {
+            compare(wanted, &nodes, &[], agent, out).await?;
+        }
+        let (hosts, version) = staged?;
+        let impacts = compare(&version, &nodes, &hosts, agent, out).await?;
+        let findings: ClusterFindings = agent.get("/v1/findings").await?;
+        let baseline = Baseline::of(&findings);
+        let steps = all_or_none(hosts.iter().map(|host| {
+            let step = plan::step(&host.state, &version, self.force, &baseline);
+            let step = step.and_then(|step| {
+                if let Some(Step { file, fallback, .. }) = &step {
+                    host.check_signature(file, "in place of the unsigned one, or of --rollback")?;
+                    match fallback
+                        .iter()
+                        .try_for_each(|it| host.check_signature(it, "with --previous"))
+                    {
+                        Err(why) if self.force => output::warn(format_args!(
+                            "{} cannot be rolled back: {why}",
+                            host.state.member.name
+                        )),
+                        checked => checked?,
+                    }
+                }
+                Ok(step)
+            });
+            step.with_context(|| host.cannot_upgrade())
+        }))?;
+        let down = skipped.iter().filter(|node| baseline.is_silent(node)).cloned().collect_tree();
+        let mut ignored = Ignored {
+            ids: self.ignore.iter().cloned().collect_tree(),
+            nodes: down,
+            services: impacts.iter().flat_map(|it| it.service_names.clone()).collect_tree(),
+        };
+        if nodes.iter().any(|it| Release::of(&version) < Release::of(&it.version)) {
+            // The remaining hosts report the capabilities that the comparison has covered.
+            ignored.ids.insert("node-outdated".into());
+        }
+        let opening: BTreeSet<_> =
+            impacts.iter().filter(|it| it.opens).map(|it| &it.object).collect_tree();
+        if !self.dry_run && !opening.is_empty() && steps.iter().any(Option::is_some) {
+            let effect = format!("widen access through {}", output::list(opening));
+            let remedy = "run the commands above first, or repeat it with --force";
+            consent::require(self.force, &effect, remedy)?;
+        }
+
+        let mut results = Vec::new();
+        for (host, step) in hosts.iter().zip(steps) {
+            let name = &host.state.member.name;
+            let from = step.as_ref().map_or(&version, |step| &step.pending.previous);
+            results.push(json!({"name": name, "from": from, "to": version}));
+            match &step {
+                None => writeln!(out, "{name}: already runs {version}")?,
+                Some(_) if self.dry_run => {
+                    writeln!(out, "{name}: would replace {from} with {version}")?
+                }
+                Some(step) => {
+                    writeln!(out, "{name}: replacing {from} with {version}")?;
+                    self.upgrade(host, step, &ignored, agent).await?;
+                    writeln!(out, "{name}: runs {version} without new errors")?;
+                }
+            }
+        }
+        if !skipped.is_empty() {
+            writeln!(out, "Skipped {}.", output::list(&skipped))?;
+        }
+        let result = json!({"dry_run": self.dry_run, "nodes": results, "skipped": skipped, "impacts": impacts});
+        Ok(out.show(&result, |_| Ok(()))?)
+    }
+
+    fn files(&self) -> anyhow::Result<Vec<ReleaseFile>> {
+        if self.files.is_empty() && self.rollback.is_none() {
+            return read_all(&[env::current_exe().context("cannot locate the weft binary")?]);
+        }
+        read_all(&self.files)
+    }
+
+    /// Connects to each member, and returns the hosts in the order of the upgrade.
+    fn inspect(&self, members: Vec<plan::Member>) -> anyhow::Result<Vec<Host>> {
+        let mut hosts = all_or_none(members.into_iter().map(|member| {
+            let (name, shell) = match &member.destination {
+                Some(destination) => (member.name.clone(), self.ssh.to(destination)?),
+                None => (member.name.clone(), Shell::local()),
+            };
+            let host = Host::inspect(member, shell).map_err(|error| match error.downcast_ref() {
+                Some(Disconnected) => anyhow!(
+                    "{error}; pass its SSH destination with --host {name}=USER@HOST, or leave it \
+                     out with --skip {name}"
+                ),
+                None => error,
+            });
+            host.with_context(|| format!("cannot upgrade {name}"))
+        }))?;
+        hosts.sort_by_cached_key(|host| plan::rank(&host.state));
+        Ok(hosts)
+    }
+
+    /// Gives each host its new file and the one for a rollback. Returns the version to install.
+    fn stage(
+        &self,
+        hosts: &mut [Host],
+        files: &[ReleaseFile],
+        previous: &[ReleaseFile],
+        out: &mut Output<'_>,
+    ) -> anyhow::Result<String> {
+        let (keep, mut versions) = (!self.dry_run, BTreeSet::new());
+        let mut send = |host: &mut Host, files: &[ReleaseFile]| {
+            let chosen = plan::choose(files, |file| file.platform, &host.state);
+            let Some(file) = chosen.with_context(|| host.cannot_upgrade())? else {
+                return anyhow::Ok(None);
+            };
+            let path = file.path.display();
+            writeln!(out, "{}: checking {path}", host.state.member.name)?;
+            let version = host.receive(file, keep);
+            version
+                .map(Some)
+                .with_context(|| format!("cannot use {path} on {}", host.state.member.name))
+        };
+        for host in hosts.iter_mut() {
+            versions.extend(send(host, files)?);
+        }
+        let version = match &self.rollback {
+            Some(wanted) => plan::kept_version(hosts.iter().map(|host| &host.state), wanted)?,
+            None => plan::common_version(versions, hosts.iter().map(|host| &host.state))?,
+        };
+        for host in hosts
+            .iter_mut()
+            .filter(|it| it.state.lacks_fallback(&version) || it.has_unsigned_files())
+        {
+            if host.state.kind == Kind::Binary && host.state.running.is_some() {
+                host.keep_running_binary(keep).with_context(|| host.cannot_upgrade())?;
+            } else {
+                send(host, previous)?;
+            }
+        }
+        Ok(version)
+    }
+
+    /// Upgrades one host, and rolls it back if that fails.
+    async fn upgrade(
+        &self,
+        host: &Host,
+        step: &Step,
+        ignored: &Ignored,
+        agent: &Client,
+    ) -> anyhow::Result<()> {
+        let Step { file, fallback, pending } = step;
+        let (name, version, previous) = (&host.state.member.name, &file.version, &pending.previous);
+        let interrupted = || {
+            format!(
+                "stopped at {name}, which completes a started installation, and reverts it if the \
+                 agent does not start or keeps crashing; repeat the command to continue"
+            )
+        };
+        let install = |file, fallback| {
+            host.install(file, fallback, pending, self.timeout).with_context(interrupted)
+        };
+        let (cause, is_restored) = match install(file, fallback.as_ref())? {
+            Outcome::Installed => {
+                let problems = self.await_health(name, pending, ignored, agent);
+                let mut problems =
+                    progress::show("checking the cluster for new errors", problems).await;
+                if host.has_restarted().with_context(interrupted)? {
+                    problems.push(format!("the new agent on {name} exited after it had started"));
+                }
+                if problems.is_empty() {
+                    return host.confirm(file, fallback.as_ref()).with_context(interrupted);
+                }
+                problems.iter().for_each(output::report);
+                let outcome = fallback.as_ref().map(|it| install(it, None)).transpose()?;
+                let is_restored = outcome == Some(Outcome::Installed);
+                if let Some(fallback) = fallback.as_ref().filter(|_| is_restored) {
+                    host.confirm(fallback, Some(file)).with_context(interrupted)?;
+                }
+                ("it has the problems above (--ignore ID accepts a new error)", is_restored)
+            }
+            outcome => {
+                ("it failed to install or to start, as shown above", outcome == Outcome::Restored)
+            }
+        };
+        let stopped = format!("cannot upgrade {name} to {version}: {cause}");
+        ensure!(
+            is_restored,
+            "{stopped}; {name} could not be rolled back, so check `journalctl -u weft` there, and \
+             reinstall {previous}"
+        );
+        bail!("{stopped}; {name} runs {previous} again; fix the cause, and repeat the command")
+    }
+
+    /// Waits until the cluster has had no new problem for [`SETTLE_TIME`]. Returns the problems
+    /// that remain after the timeout.
+    async fn await_health(
+        &self,
+        node: &Label,
+        pending: &Pending,
+        ignored: &Ignored,
+        agent: &Client,
+    ) -> Vec<String> {
+        let (agent, version) = (agent.without_progress(), &pending.version);
+        let problems = async || {
+            let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+            // The findings of the status would not parse if the agent is newer than this command.
+            let findings: ClusterFindings = agent.get("/v1/findings").await?;
+            let mut problems = pending.baseline.new_problems(&findings, ignored);
+            if !nodes.iter().any(|it| it.id == pending.node && it.version == *version) {
+                problems.push(format!("{node} has not announced version {version} to this host"));
+            }
+            anyhow::Ok(problems)
+        };
+        let (deadline, mut healthy_since) = (Instant::now() + self.timeout, None);
+        loop {
+            let problems = problems().await.unwrap_or_else(|error| vec![format!("{error:#}")]);
+            let is_final = if problems.is_empty() {
+                healthy_since.get_or_insert_with(Instant::now).elapsed() >= SETTLE_TIME
+            } else {
+                healthy_since = None;
+                deadline <= Instant::now()
+            };
+            if is_final {
+                return problems;
+            }
+            time::sleep(POLL_INTERVAL).await;
+        }
+    }
+}
+
+fn read_all(paths: &[PathBuf]) -> anyhow::Result<Vec<ReleaseFile>> {
+    let read = |path: &Path| {
+        ReleaseFile::read(path).with_context(|| format!("cannot use {}", path.display()))
+    };
+    paths.iter().map(|path| read(path)).collect()
+}
+
+/// Collects the results for all hosts. Prints every error, so that one run reveals them all.
+fn all_or_none<T>(results: impl Iterator<Item = anyhow::Result<T>>) -> anyhow::Result<Vec<T>> {
+    let report = |error: anyhow::Error| output::report(Chain(error.as_ref()));
+    let all: Vec<_> = results.map(|result| result.map_err(report).ok()).collect();
+    all.into_iter().collect::<Option<_>>().context("no host was changed")
+}

@@ -1,0 +1,245 @@
+//! Runs the actions of `host.sh` on a host, and parses their output.
+
+use std::{
+    io::{BufRead as _, BufReader},
+    process::Child,
+    time::Duration,
+};
+
+use anyhow::{Context as _, bail, ensure};
+use weft_api::types::NetworkStatus;
+
+use super::{
+    plan::{HostState, Kept, Kind, Member, Pending},
+    release_file::ReleaseFile,
+    rollback::NetworkUse,
+};
+use crate::cluster::remote::{self, Script, Shell};
+
+/// A member's host.
+pub(super) struct Host {
+    pub(super) state: HostState,
+    shell: Shell,
+    /// The names of the packages that lack a signature which the host demands.
+    unsigned: Vec<String>,
+}
+
+/// The result of an installation.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Outcome {
+    /// The agent runs the new version.
+    Installed,
+    /// The new version failed, and the agent runs the fallback.
+    Restored,
+    Failed,
+}
+
+impl Host {
+    /// Reads the host's installation. Fails unless the host is that of `member`.
+    pub(super) fn inspect(member: Member, shell: Shell) -> anyhow::Result<Self> {
+        let place = if member.destination.is_some() { "remote" } else { "local" };
+        let output = shell.run(&SCRIPT, &["inspect", place], &[])?;
+        let (node, report) = (remote::own_node(&output), Report::new(&output));
+        let pending = report.get("pending").and_then(|it| serde_json::from_str::<Pending>(it).ok());
+        let name = &member.name;
+        let id = node.as_ref().map(|it| it.id).or_else(|| pending.as_ref().map(|it| it.node));
+        let id = id.with_context(|| {
+            format!("its agent does not respond; start it, or leave it out with --skip {name}")
+        })?;
+        ensure!(
+            id == member.id,
+            "{} runs another node; pass the SSH destination with --host {name}=USER@HOST",
+            member.destination.as_deref().unwrap_or("this host")
+        );
+        let kind = Kind::ALL.into_iter().find(|it| report.get("kind") == Some(it.as_str()));
+        let running = node.map(|it| it.version);
+        let state = HostState {
+            member,
+            kind: kind.context(INCOMPLETE)?,
+            architecture: report.get("architecture").context(INCOMPLETE)?.into(),
+            installed: report.get("installed").map(Into::into),
+            kept: report.kept().collect(),
+            pending: pending.filter(|it| !it.is_obsolete(id, running.as_deref())),
+            running,
+        };
+        Ok(Self { state, shell, unsigned: report.all("unsigned").map(Into::into).collect() })
+    }
+
+    /// Has the host check `file`, and store it if `keep` is set. Returns the file's version.
+    pub(super) fn receive(&mut self, file: &ReleaseFile, keep: bool) -> anyhow::Result<String> {
+        match self.state.kept.iter().position(|it| it.name.starts_with(&file.sha256)) {
+            Some(index) => {
+                let kept = self.state.kept.remove(index);
+                Ok(self.add(kept))
+            }
+            None => self.check(&["receive", mode(keep), &file.sha256], &file.content),
+        }
+    }
+
+    /// Has the host check the binary of its agent, and store it if `keep` is set.
+    pub(super) fn keep_running_binary(&mut self, keep: bool) -> anyhow::Result<()> {
+        self.check(&["copy", mode(keep)], &[]).map(drop)
+    }
+
+    /// Fails if the host's package manager would reject `file`. `argument` would replace it.
+    pub(super) fn check_signature(&self, file: &Kept, argument: &str) -> anyhow::Result<()> {
+        ensure!(
+            !self.unsigned.contains(&file.name),
+            "it requires signed packages, and that of {} has no signature that it trusts; sign the \
+             file with `rpmsign --addsign`, import the key there with `rpm --import`, and pass the \
+             signed file {argument}",
+            file.version
+        );
+        Ok(())
+    }
+
+    pub(super) fn has_unsigned_files(&self) -> bool {
+        !self.unsigned.is_empty()
+    }
+
+    /// Reads the networks that exist only on this host.
+    pub(super) fn local_networks(&self) -> anyhow::Result<Vec<NetworkUse>> {
+        let report = Report::new(&self.shell.run(&SCRIPT, &["declarations"], &[])?);
+        ensure!(report.get("silent").is_none(), "its agent does not respond");
+        let Some(networks) = report.get("network") else { return Ok(Vec::new()) };
+        let networks: Vec<serde_json::Value> = serde_json::from_str(networks)?;
+        // The list also has Docker's predefined networks, in another form.
+        let networks = networks.into_iter().flat_map(serde_json::from_value::<NetworkStatus>);
+        Ok(NetworkUse::group(
+            networks.filter(|it| it.network.driver.is_local()).collect(),
+            &serde_json::from_str::<Vec<_>>(report.get("service").context(INCOMPLETE)?)?,
+            &serde_json::from_str::<Vec<_>>(report.get("policy").context(INCOMPLETE)?)?,
+            &self.state.member.name,
+        ))
+    }
+
+    /// Installs `file`, or `fallback` if the agent does not start within `timeout`.
+    pub(super) fn install(
+        &self,
+        file: &Kept,
+        fallback: Option<&Kept>,
+        pending: &Pending,
+        timeout: Duration,
+    ) -> anyhow::Result<Outcome> {
+        let seconds = timeout.as_secs().max(1).to_string();
+        let arguments = ["install", JOB, INSTALLER, &seconds, &file.name, name(fallback)];
+        let output = self.shell.run(&SCRIPT, &arguments, &serde_json::to_vec(pending)?)?;
+        Ok(match Report::new(&output).get("outcome").context(INCOMPLETE)? {
+            "installed" => Outcome::Installed,
+            "restored" => Outcome::Restored,
+            _ => Outcome::Failed,
+        })
+    }
+
+    /// Returns whether the agent that the last installation started has exited. systemd restarts it
+    /// so quickly that the cluster's findings may not show a crash.
+    pub(super) fn has_restarted(&self) -> anyhow::Result<bool> {
+        let output = self.shell.run(&SCRIPT, &["restarted"], &[])?;
+        Ok(Report::new(&output).get("restarted").context(INCOMPLETE)? == "yes")
+    }
+
+    /// Ends the pending installation, and deletes all files but these two.
+    pub(super) fn confirm(&self, file: &Kept, other: Option<&Kept>) -> anyhow::Result<()> {
+        self.shell.run(&SCRIPT, &["confirm", &file.name, name(other)], &[]).map(drop)
+    }
+
+    pub(super) fn cannot_upgrade(&self) -> String {
+        format!("cannot upgrade {}", self.state.member.name)
+    }
+
+    fn check(&mut self, arguments: &[&str], input: &[u8]) -> anyhow::Result<String> {
+        let output = self.shell.run(&SCRIPT, arguments, input)?;
+        let report = Report::new(&output);
+        self.unsigned.extend(report.all("unsigned").map(Into::into));
+        let kept = report.kept().next().context(INCOMPLETE)?;
+        Ok(self.add(kept))
+    }
+
+    fn add(&mut self, kept: Kept) -> String {
+        let version = kept.version.clone();
+        self.state.kept.push(kept);
+        version
+    }
+}
+
+/// Marks this host as the one that runs an upgrade. Another run sees that when it inspects this
+/// host. The holder is a child process, which exits when its standard input closes, so the lock
+/// cannot outlive this process.
+pub(super) struct Lock(Child);
+
+impl Lock {
+    pub(super) fn acquire() -> anyhow::Result<Self> {
+        let mut child = Shell::local().spawn(&SCRIPT, &["lock"])?;
+        let mut line = String::new();
+        BufReader::new(child.stdout.as_mut().expect("stdout is piped")).read_line(&mut line)?;
+        if line.is_empty() {
+            SCRIPT.finish(child)?;
+            bail!(INCOMPLETE);
+        }
+        Ok(Self(child))
+    }
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        // This closes the child's standard input first.
+        let _ = self.0.wait();
+    }
+}
+
+/// The output of `host.sh`, mixed with that of the login shell.
+struct Report(String);
+
+impl Report {
+    fn new(output: &[u8]) -> Self {
+        Self(String::from_utf8_lossy(output).into_owned())
+    }
+
+    fn get(&self, key: &'static str) -> Option<&str> {
+        self.all(key).next()
+    }
+
+    fn kept(&self) -> impl Iterator<Item = Kept> {
+        let files = self.all("kept").filter_map(|value| value.split_once(' '));
+        files.map(|(name, version)| Kept { name: name.into(), version: version.into() })
+    }
+
+    fn all(&self, key: &'static str) -> impl Iterator<Item = &str> {
+        let lines = self.0.lines().filter_map(|line| line.strip_prefix("weft-upgrade "));
+        lines.filter_map(move |line| line.strip_prefix(key)?.strip_prefix(' '))
+    }
+}
+
+fn mode(keep: bool) -> &'static str {
+    if keep { "keep" } else { "discard" }
+}
+
+fn name(file: Option<&Kept>) -> &str {
+    file.map_or("none", |it| it.name.as_str())
+}
+
+const INCOMPLETE: &str = "its response is incomplete";
+
+const JOB: &str = include_str!("job.sh");
+const INSTALLER: &str = include_str!("../../../../../deploy/install.sh");
+const SCRIPT: Script = Script {
+    text: include_str!("host.sh"),
+    failures: &[
+        (
+            remote::NOT_ROOT,
+            "the user is not root and cannot run sudo without a password; log in as root",
+        ),
+        (80, "another `weft node upgrade` is running there; wait until it has ended"),
+        (
+            81,
+            "it has no systemd unit weft.service; upgrade it by hand, and leave it out with --skip",
+        ),
+        (
+            82,
+            "the host cannot store the whole file; check its free space in /usr/local and /var/lib",
+        ),
+        (83, "the file is corrupt, or is not weft's package for the host's architecture"),
+        (84, "the binary is not weft, or does not run there; use the static binary of a release"),
+        (85, "its agent could not restart with the configuration above; correct that file"),
+    ],
+};

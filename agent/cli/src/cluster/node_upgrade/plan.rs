@@ -1,0 +1,300 @@
+//! Decides which hosts to upgrade, in which order and with which files.
+
+use std::{collections::BTreeSet, convert::Infallible, net::IpAddr, str::FromStr};
+
+use anyhow::{Context as _, bail, ensure};
+use serde::{Deserialize, Serialize};
+use weft_api::types::{MemberStatus, NodeStatus};
+use weft_model::{CollectTree as _, Label, NodeId};
+
+use super::health::Baseline;
+use crate::common::output;
+
+/// The value of `--host`.
+#[derive(Clone, Debug)]
+pub(super) struct Destination {
+    node: String,
+    ssh: String,
+}
+
+impl FromStr for Destination {
+    type Err = Infallible;
+
+    fn from_str(text: &str) -> Result<Self, Infallible> {
+        let host = text.rsplit_once('@').map_or(text, |(_, host)| host);
+        let (node, ssh) = text.split_once('=').unwrap_or((host, text));
+        Ok(Self { node: node.into(), ssh: ssh.into() })
+    }
+}
+
+/// The underlay address of a node, or `None` for the local node.
+pub(super) struct Address(NodeId, Option<IpAddr>);
+
+impl From<&NodeStatus> for Address {
+    fn from(node: &NodeStatus) -> Self {
+        Self(node.id, (!node.this).then_some(node.address.ip()))
+    }
+}
+
+/// A member that takes part in the upgrade.
+#[derive(Debug)]
+pub(super) struct Member {
+    pub(super) id: NodeId,
+    pub(super) name: Label,
+    /// The SSH destination, or `None` for this host.
+    pub(super) destination: Option<String>,
+}
+
+/// Returns the members that take part, and the names of the skipped ones. `default` returns the SSH
+/// destination of a member that has none in `destinations`.
+pub(super) fn select(
+    members: &[MemberStatus],
+    addresses: &[Address],
+    destinations: &[Destination],
+    skip: &[String],
+    default: impl Fn(&MemberStatus, IpAddr) -> String,
+) -> anyhow::Result<(Vec<Member>, Vec<Label>)> {
+    let is_named = |member: &MemberStatus, text: &str| {
+        let names = [member.name.to_string(), member.id.short(), member.id.to_string()];
+        names.iter().any(|name| name.eq_ignore_ascii_case(text))
+    };
+    for text in skip.iter().chain(destinations.iter().map(|it| &it.node)) {
+        let is_known = members.iter().any(|member| is_named(member, text));
+        ensure!(is_known, "no node is named {text:?}; run `weft node ls` to list the nodes");
+    }
+    let (skipped, included): (Vec<_>, Vec<_>) =
+        members.iter().partition(|member| skip.iter().any(|text| is_named(member, text)));
+    ensure!(!included.is_empty(), "--skip leaves out every node");
+    let included = included.into_iter().map(|member| {
+        let (id, name) = (member.id, member.name.clone());
+        let address = addresses.iter().find(|it| it.0 == id).map(|it| it.1);
+        let destination = match (address, destinations.iter().find(|it| is_named(member, &it.node)))
+        {
+            (Some(None), _) => None,
+            (_, Some(given)) => Some(given.ssh.clone()),
+            (Some(Some(address)), None) => Some(default(member, address)),
+            (None, None) => bail!(
+                "cannot upgrade {name}: the node is {}; leave it out with --skip {name}",
+                member.state.as_str()
+            ),
+        };
+        Ok(Member { id, name, destination })
+    });
+    let skipped = skipped.into_iter().map(|member| member.name.clone()).collect();
+    Ok((included.collect::<anyhow::Result<_>>()?, skipped))
+}
+
+/// An installation method.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Kind {
+    Binary,
+    Deb,
+    Rpm,
+}
+
+impl Kind {
+    pub(super) const ALL: [Self; 3] = [Self::Binary, Self::Deb, Self::Rpm];
+
+    /// Returns the name that the scripts use, which is also the extension of a kept file.
+    pub(super) fn as_str(self) -> &'static str {
+        match self {
+            Self::Binary => "binary",
+            Self::Deb => "deb",
+            Self::Rpm => "rpm",
+        }
+    }
+}
+
+/// The hosts that a file is for.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) struct Platform {
+    pub(super) kind: Kind,
+    /// The output of `uname -m`, or `None` if only a host can determine it.
+    pub(super) architecture: Option<&'static str>,
+}
+
+/// The installation on one host.
+#[derive(Debug)]
+pub(super) struct HostState {
+    pub(super) member: Member,
+    pub(super) kind: Kind,
+    pub(super) architecture: String,
+    /// The version of the installed binary, unless it does not run.
+    pub(super) installed: Option<String>,
+    /// The version of the agent, unless it does not respond.
+    pub(super) running: Option<String>,
+    /// The files that the host can install, newest last.
+    pub(super) kept: Vec<Kept>,
+    pub(super) pending: Option<Pending>,
+}
+
+/// A binary or package that a host has checked and stored.
+#[derive(Clone, Debug, Eq, PartialEq)]
+pub(super) struct Kept {
+    pub(super) name: String,
+    pub(super) version: String,
+}
+
+/// An installation whose effect on the cluster has not been checked yet. The host stores it, so a
+/// repeated command does not mistake the new errors for old ones.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(super) struct Pending {
+    /// Identifies the host while its agent is down.
+    pub(super) node: NodeId,
+    pub(super) version: String,
+    /// The version to roll back to.
+    pub(super) previous: String,
+    pub(super) baseline: Baseline,
+}
+
+impl Pending {
+    /// Returns whether the host has since rejoined, or was given a third version by other means.
+    pub(super) fn is_obsolete(&self, node: NodeId, running: Option<&str>) -> bool {
+        node != self.node || running.is_some_and(|it| it != self.version && it != self.previous)
+    }
+}
+
+impl HostState {
+    /// Returns whether the host needs a change to run `version`, and has no file to undo it.
+    pub(super) fn lacks_fallback(&self, version: &str) -> bool {
+        !self.is_done(version) && self.previous(version).and_then(|it| self.file(it)).is_none()
+    }
+
+    fn is_done(&self, version: &str) -> bool {
+        let versions = [&self.installed, &self.running];
+        self.pending.is_none() && versions.iter().all(|it| it.as_deref() == Some(version))
+    }
+
+    /// Returns the version to return to if `version` fails.
+    fn previous(&self, version: &str) -> Option<&str> {
+        let pending = self.pending.as_ref().map(|it| it.previous.as_str());
+        pending.filter(|it| *it != version).or(self.running.as_deref()).or(pending)
+    }
+
+    fn file(&self, version: &str) -> Option<&Kept> {
+        self.kept.iter().rfind(|it| it.version == version)
+    }
+
+    /// Describes the file that the host needs.
+    fn needs(&self) -> String {
+        let suffix = if self.kind == Kind::Binary { "" } else { " package" };
+        format!("{} {}{suffix}", self.architecture, self.kind.as_str())
+    }
+}
+
+/// Returns the sort key of a host. An unchecked installation comes first, because it may be broken.
+/// This host is last, because its agent checks the others, and an older binary lacks this command.
+pub(super) fn rank(host: &HostState) -> (bool, bool, Label) {
+    (host.member.destination.is_none(), host.pending.is_none(), host.member.name.clone())
+}
+
+/// Returns the file for the host's installation method and architecture, if there is one.
+pub(super) fn choose<'a, T>(
+    files: &'a [T],
+    platform: impl Fn(&T) -> Platform,
+    host: &HostState,
+) -> anyhow::Result<Option<&'a T>> {
+    let mut fitting = files.iter().filter(|&file| {
+        let Platform { kind, architecture } = platform(file);
+        kind == host.kind && architecture.is_none_or(|it| it == host.architecture)
+    });
+    let first = fitting.next();
+    ensure!(fitting.next().is_none(), "several files fit it; pass only one {}", host.needs());
+    Ok(first)
+}
+
+/// Returns the one version in `versions`, which `hosts` have read from their new files.
+pub(super) fn common_version<'a>(
+    mut versions: BTreeSet<String>,
+    hosts: impl Iterator<Item = &'a HostState>,
+) -> anyhow::Result<String> {
+    ensure!(versions.len() <= 1, "the files have different versions: {}", output::list(&versions));
+    let version = versions.pop_first().with_context(|| {
+        let needs: BTreeSet<_> = hosts.map(HostState::needs).collect_tree();
+        format!("no file fits any host; pass these files: {}", output::list(needs))
+    })?;
+    ensure_supported(&version)?;
+    Ok(version)
+}
+
+/// Returns the full version, with its commit, that `--rollback` means by `wanted`.
+pub(super) fn kept_version<'a>(
+    hosts: impl Iterator<Item = &'a HostState>,
+    wanted: &str,
+) -> anyhow::Result<String> {
+    let known: BTreeSet<&String> = hosts
+        .flat_map(|host| host.kept.iter().map(|it| &it.version).chain(&host.running))
+        .collect_tree();
+    let mut matching = known.iter().filter(|it| it.as_str() == wanted || number(it) == wanted);
+    match (matching.next(), matching.next()) {
+        (Some(version), None) => ensure_supported(version).map(|()| (*version).clone()),
+        _ => bail!(
+            "cannot roll back to {wanted}; pass the files of that version, or one of the versions \
+             that the hosts have: {}",
+            output::list(known.iter().map(|it| format!("'{it}'")))
+        ),
+    }
+}
+
+/// The change to one host.
+#[derive(Debug, Eq, PartialEq)]
+pub(super) struct Step {
+    pub(super) file: Kept,
+    /// The file to install if `file` fails.
+    pub(super) fallback: Option<Kept>,
+    pub(super) pending: Pending,
+}
+
+/// Returns the step that takes `host` to `version`, or `None` if it is there. With `force`, a step
+/// may lack its fallback.
+pub(super) fn step(
+    host: &HostState,
+    version: &str,
+    force: bool,
+    baseline: &Baseline,
+) -> anyhow::Result<Option<Step>> {
+    let name = &host.member.name;
+    ensure!(
+        host.pending.is_some() || !baseline.is_silent(name),
+        "its agent does not report to this host; run `weft status`, or leave it out with --skip \
+         {name}"
+    );
+    if host.is_done(version) {
+        return Ok(None);
+    }
+    let previous = host.previous(version).context("its agent is not running")?;
+    ensure_supported(previous)?;
+    let needs = host.needs();
+    let file = host.file(version).with_context(|| {
+        format!("it needs the {needs} of {version}; pass that file, or --skip {name}")
+    })?;
+    let fallback = host.file(previous).cloned();
+    ensure!(
+        force || fallback.is_some(),
+        "a rollback would need the {needs} of {previous}; pass it with --previous FILE, or upgrade \
+         without it with --force"
+    );
+    let baseline = host.pending.as_ref().map_or(baseline, |it| &it.baseline).clone();
+    let (version, previous) = (version.into(), previous.into());
+    let pending = Pending { node: host.member.id, version, previous, baseline };
+    Ok(Some(Step { file: file.clone(), fallback, pending }))
+}
+
+/// Refuses the releases before 0.3.0. Their agents cannot report the findings of other hosts, and
+/// a return to them needs manual steps.
+pub(super) fn ensure_supported(version: &str) -> anyhow::Result<()> {
+    ensure!(
+        !version.starts_with("0.1.") && !version.starts_with("0.2."),
+        "this command does not support weft {version}; follow the manual steps in \
+         docs/guides/upgrades-before-0.3.0.md"
+    );
+    Ok(())
+}
+
+/// Returns a version without its commit.
+fn number(version: &str) -> &str {
+    version.split_once(' ').map_or(version, |(number, _)| number)
+}
+
+#[cfg(test)]
+mod tests;

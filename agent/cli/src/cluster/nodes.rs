@@ -1,0 +1,283 @@
+use clap::{Args, Subcommand};
+use serde_json::json;
+use weft_api::types::{
+    AdmitNode, BlockNode, ConnectPeer, Finding, FindingId, IssuerDetails, MemberStatus,
+    NodeLiveness, NodeStatus, RenameNode,
+};
+use weft_control::cluster::lookup::Reference;
+use weft_host::advertise::Advertise;
+use weft_model::{Label, NodeId};
+
+use super::{issuer, node_add, node_upgrade};
+use crate::{
+    Client,
+    client::encode,
+    common::{
+        consent,
+        output::{self, Output},
+    },
+};
+
+/// Same as `weft node ls`
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft nodes --format json")]
+pub(crate) struct Nodes {}
+
+impl Nodes {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+        // An agent that has not been restarted since an upgrade lacks these routes.
+        let findings: Vec<Finding> = agent.get("/v1/findings/local").await.unwrap_or_default();
+        let mut others: Vec<MemberStatus> = agent.get("/v1/members").await.unwrap_or_default();
+        others.retain(|member| nodes.iter().all(|node| node.id != member.id));
+        let rows = nodes
+            .iter()
+            .map(|node| row(node, &findings))
+            .chain(others.iter().map(row_without_records));
+        Ok(out.show(&nodes, |out| out.table(HEADINGS, rows))?)
+    }
+}
+
+/// Manage nodes
+#[derive(Args, Debug)]
+pub(crate) struct Node {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// List nodes, including absent and blocked ones
+    #[command(after_help = "Examples:
+  weft node ls")]
+    Ls,
+    /// Audit the member list (see `weft node ls`)
+    ///
+    /// Lists every node that may connect. A listed node can return after any downtime, even if its
+    /// certificate has expired. Remove the nodes that you have discarded with `weft node rm NODE`.
+    #[command(after_help = "Examples:
+  weft node members --format json")]
+    Members,
+    Add(node_add::Add),
+    Upgrade(node_upgrade::Upgrade),
+    /// Change a node's name
+    ///
+    /// The node keeps its ID, its addresses and its containers. Run this command on the node itself
+    /// or on an issuer. Both must be reachable.
+    #[command(after_help = "Examples:
+  weft node rename debian db1")]
+    Rename {
+        /// Node name or ID, as shown by `weft node ls`
+        #[arg(value_name = "NODE")]
+        node: String,
+        /// New name
+        #[arg(value_name = "NAME")]
+        name: Label,
+    },
+    /// Contact a member at an address that this host does not know
+    ///
+    /// Use this command if a restored host cannot find the cluster, or after all hosts have changed
+    /// their addresses. The two hosts then exchange the addresses of the other members.
+    #[command(after_help = "Examples:
+  weft node connect 192.0.2.12")]
+    Connect {
+        /// Underlay address of a host in this cluster
+        #[arg(value_name = "ADDR[:PORT]")]
+        address: Advertise,
+    },
+    /// Refuse a node on this host, without an issuer
+    ///
+    /// This host disconnects from the node and ignores its containers. The node stays a member, and
+    /// other hosts still accept it, so run this command on each of them. Remove the node with `weft
+    /// node rm NODE` once an issuer is reachable.
+    #[command(after_help = "Examples:
+  weft node block h3")]
+    Block {
+        /// Node name or ID, as shown by `weft node ls`
+        #[arg(value_name = "NODE")]
+        node: String,
+    },
+    /// Accept a node that was blocked on this host
+    #[command(after_help = "Examples:
+  weft node unblock h3")]
+    Unblock {
+        /// Node name or ID, as shown by `weft node ls`
+        #[arg(value_name = "NODE")]
+        node: String,
+    },
+    /// Let a node whose certificate expired before it was on the member list return
+    ///
+    /// Run this command on an issuer. Anyone who has the node's key can then connect, so admit only
+    /// a node whose disk you still control. The command also clears a removal-undone finding.
+    #[command(after_help = "Examples:
+  weft node admit ac63213f8e605f1d9c0b7a4e2d6f8a13")]
+    Admit {
+        /// Full node ID, as shown in the certificate-expired finding
+        #[arg(value_name = "ID")]
+        id: NodeId,
+    },
+    /// Permanently remove one or more nodes
+    ///
+    /// The other nodes disconnect from a removed node, delete its DNS names and reclaim its
+    /// addresses. A removed host can only rejoin as a new node. Run this command on an issuer (see
+    /// `weft issuer ls`) or on the host that has the CA key, which by default is the host that
+    /// created the cluster.
+    #[command(after_help = "Examples:
+  weft node rm h3")]
+    Rm {
+        /// Node names or IDs, as shown by `weft node ls`
+        #[arg(required = true, value_name = "NODE")]
+        nodes: Vec<String>,
+        /// Do not ask before removing a working host that has the only known copy of the CA key
+        #[arg(long)]
+        force: bool,
+    },
+}
+
+impl Node {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        match self.command {
+            Command::Ls => Nodes {}.run(agent, out).await?,
+            Command::Add(command) => command.run(agent, out).await?,
+            Command::Upgrade(command) => command.run(agent, out).await?,
+            Command::Rm { nodes, force } => remove(&nodes, force, agent, out).await?,
+            Command::Members => {
+                let members: Vec<MemberStatus> = agent.get("/v1/members").await?;
+                out.show_all(&members, ["NODE", "NAME", "STATE", "LISTED"], member_row)?;
+            }
+            Command::Rename { node, name } => {
+                let (path, request) =
+                    (format!("/v1/members/{}/name", encode(&node)), RenameNode { name });
+                let () = agent.post(&path, &request).await?;
+                out.show_line(&request, &request.name)?;
+            }
+            Command::Connect { address } => {
+                let address = address.socket_address();
+                let () = agent.post("/v1/peers", &ConnectPeer { address }).await?;
+                out.show_line(&json!({"connected": [address]}), address)?;
+            }
+            Command::Block { node } => {
+                let () = agent.post("/v1/blocks", &BlockNode { node: node.clone() }).await?;
+                out.show_line(&json!({"blocked": [&node]}), &node)?;
+            }
+            Command::Unblock { node } => {
+                let () = agent.delete(&format!("/v1/blocks/{}", encode(&node))).await?;
+                out.show_line(&json!({"unblocked": [&node]}), &node)?;
+            }
+            Command::Admit { id } => {
+                let () = agent.post("/v1/members", &AdmitNode { id }).await?;
+                out.show_line(&json!({"admitted": [id]}), id)?;
+            }
+        }
+        Ok(())
+    }
+}
+
+async fn remove(
+    nodes: &[String],
+    force: bool,
+    agent: &Client,
+    out: &mut Output<'_>,
+) -> anyhow::Result<()> {
+    let before = issuers(agent).await.unwrap_or_default();
+    check_ca_key(nodes, &before, force, agent).await?;
+    let remove = async |node: &String| agent.delete(&format!("/v1/nodes/{}", encode(node))).await;
+    let removed = out.remove_each(nodes, remove).await;
+    let Some(after) = issuers(agent).await else { return removed };
+    for gone in before.iter().filter(|one| after.iter().all(|it| it.status.id != one.status.id)) {
+        if !gone.has_ca_key() {
+            issuer::warn_of_undone_removals(&gone.status.name);
+        } else if after.iter().all(|it| !it.has_ca_key()) {
+            output::warn(format_args!(
+                "{} had the cluster CA key, which you need to add issuers and rotate the CA; keep \
+                 its identity/ca.key or a backup, and run `weft status` for the next step",
+                gone.status.name
+            ));
+        }
+    }
+    removed
+}
+
+/// Requires consent if `nodes` include every host with the CA key, and the key can still be copied.
+async fn check_ca_key(
+    nodes: &[String],
+    issuers: &[IssuerDetails],
+    force: bool,
+    agent: &Client,
+) -> anyhow::Result<()> {
+    let holders: Vec<_> = issuers.iter().filter(|it| it.has_ca_key()).collect();
+    let is_named = |it: &&IssuerDetails| {
+        nodes.iter().any(|text| Reference::new(text).matches(&it.status.name, it.status.id))
+    };
+    if holders.is_empty() || !holders.iter().all(is_named) {
+        return Ok(());
+    }
+    let all: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+    // The agent refuses to remove itself, or to remove anything unless it is an issuer.
+    let may_remove = all.iter().any(|node| {
+        node.this && issuers.iter().any(|it| it.status.id == node.id && !it.has_ca_key())
+    });
+    let mut working = all.iter().filter(|node| may_remove && node.state == NodeLiveness::Alive);
+    let Some(NodeStatus { name, .. }) =
+        working.find(|node| holders.iter().any(|it| it.status.id == node.id))
+    else {
+        return Ok(());
+    };
+    let effect = format!(
+        "remove {name}, the only host with the cluster CA key, which you need to add issuers \
+         and rotate the CA"
+    );
+    let remedy = format!(
+        "copy /var/lib/weft/identity/ca.key from {name} to this host and restart this agent, or run \
+         `weft backup > FILE` on {name} and repeat this command with --force"
+    );
+    consent::require(force, &effect, &remedy)
+}
+
+async fn issuers(agent: &Client) -> Option<Vec<IssuerDetails>> {
+    agent.get("/v1/issuers").await.ok()
+}
+
+const HEADINGS: [&str; 9] =
+    ["NODE", "NAME", "STATE", "ADDRESS", "VTEP", "RTT", "ENCRYPTION", "ENDPOINTS", "VERSION"];
+
+fn row(node: &NodeStatus, findings: &[Finding]) -> [String; 9] {
+    [
+        node.id.short(),
+        format!("{}{}", node.name, if node.this { " *" } else { "" }),
+        state(node, findings).into(),
+        node.address.to_string(),
+        node.vtep.to_string(),
+        node.rtt_ms.map_or_else(
+            || "-".into(),
+            |ms| format!("{ms:.2} ms{}", if node.relayed { " via relay" } else { "" }),
+        ),
+        if node.sealing.is_some() { "yes" } else { "no" }.into(),
+        node.endpoints.to_string(),
+        node.version.clone(),
+    ]
+}
+
+fn row_without_records(member: &MemberStatus) -> [String; 9] {
+    let mut cells =
+        [member.id.short(), member.name.to_string(), member.state.as_str().into()].into_iter();
+    std::array::from_fn(|_| cells.next().unwrap_or_else(|| "-".into()))
+}
+
+fn member_row(member: &MemberStatus) -> [String; 4] {
+    let listed = if member.listed { "yes" } else { "no" };
+    [member.id.short(), member.name.to_string(), member.state.as_str().into(), listed.into()]
+}
+
+/// Returns the state that all commands show for a node, given this host's `findings`. The dashboard
+/// has the same rules.
+pub(crate) fn state(node: &NodeStatus, findings: &[Finding]) -> &'static str {
+    match node.state {
+        _ if node.this && findings.iter().any(|it| it.id == FindingId::NodeRemoved) => "removed",
+        NodeLiveness::Alive if node.draining => "drained",
+        NodeLiveness::Alive => "alive",
+        NodeLiveness::Suspect => "suspect",
+        NodeLiveness::Left => "left",
+    }
+}

@@ -1,0 +1,174 @@
+//! Runs shell scripts as root on other hosts over SSH, or on this host.
+
+mod destinations;
+mod session;
+
+use std::{
+    cell::RefCell,
+    io::{self, Write as _},
+    path::Path,
+    process::{Child, Command, Stdio},
+};
+
+use anyhow::{Context as _, bail, ensure};
+use clap::Args;
+use weft_api::types::NodeStatus;
+use weft_model::shell::quote;
+
+pub(crate) use self::destinations::Destinations;
+use self::session::Session;
+
+#[derive(Args, Debug)]
+pub(crate) struct Ssh {
+    /// SSH command, with options separated by spaces
+    #[arg(long, value_name = "COMMAND", default_value = "ssh", env = "WEFT_SSH")]
+    ssh: String,
+}
+
+impl Ssh {
+    /// Returns a shell on `destination`, which has the form `[USER@]HOST`.
+    pub(crate) fn to(&self, destination: &str) -> anyhow::Result<Shell> {
+        ensure!(
+            !destination.is_empty() && !destination.starts_with('-'),
+            "invalid SSH destination {destination:?}; pass SSH options with --ssh"
+        );
+        let mut words = self.ssh.split_whitespace().map(str::to_owned);
+        let program = words.next().context("--ssh is empty")?;
+        let mut arguments: Vec<_> = words.collect();
+        if Path::new(&program).ends_with("ssh") {
+            // ssh uses the first value of an option, so those in --ssh win.
+            arguments.extend(SSH_TIMEOUTS.map(str::to_owned));
+        }
+        arguments.push(destination.to_owned());
+        Ok(Shell { program, arguments, session: RefCell::default() })
+    }
+}
+
+/// A program that takes a shell command line as its last argument.
+#[derive(Debug)]
+pub(crate) struct Shell {
+    program: String,
+    arguments: Vec<String>,
+    session: RefCell<Option<Session>>,
+}
+
+impl Shell {
+    pub(crate) fn local() -> Self {
+        Self { program: "sh".into(), arguments: vec!["-c".into()], session: RefCell::default() }
+    }
+
+    /// Runs `script` and returns its standard output. Its standard error goes to the user.
+    pub(crate) fn run(
+        &self,
+        script: &Script,
+        arguments: &[&str],
+        input: &[u8],
+    ) -> anyhow::Result<Vec<u8>> {
+        let open = self.session.take().and_then(Session::if_open);
+        let session = open.map_or_else(|| self.start(&session::command()).map(Session::new), Ok)?;
+        let mut slot = self.session.borrow_mut();
+        let (code, output) = slot.insert(session).run(&script.command(arguments), input)?;
+        script.result(code, output)
+    }
+
+    /// Like [`run`](Self::run), for a command that needs the connection for nothing else.
+    pub(crate) fn run_once(
+        &self,
+        script: &Script,
+        arguments: &[&str],
+        input: &[u8],
+    ) -> anyhow::Result<Vec<u8>> {
+        let mut child = self.spawn(script, arguments)?;
+        // Ignore write errors: if ssh exits early, it has already printed the reason.
+        let _ = child.stdin.take().expect("stdin is piped").write_all(input);
+        script.finish(child)
+    }
+
+    /// Starts `script` in a process of its own, with pipes as its standard input and output.
+    pub(crate) fn spawn(&self, script: &Script, arguments: &[&str]) -> anyhow::Result<Child> {
+        self.start(&script.command(arguments))
+    }
+
+    fn start(&self, command: &str) -> anyhow::Result<Child> {
+        Command::new(&self.program)
+            .args(&self.arguments)
+            .arg(command)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .with_context(|| format!("cannot run {}", self.program))
+    }
+}
+
+/// A shell script and the meaning of its exit codes.
+pub(crate) struct Script {
+    pub(crate) text: &'static str,
+    pub(crate) failures: &'static [(i32, &'static str)],
+}
+
+impl Script {
+    /// Waits until `child`, which runs this script, has exited. Returns its standard output.
+    pub(crate) fn finish(&self, child: Child) -> anyhow::Result<Vec<u8>> {
+        let ended = child.wait_with_output().context("cannot wait for the shell to exit")?;
+        self.result(ended.status.code(), ended.stdout)
+    }
+
+    fn command(&self, arguments: &[&str]) -> String {
+        let words = ["sh", "-c", AS_ROOT, "weft", self.text];
+        Vec::from_iter(words.iter().chain(arguments).map(|word| quote(word))).join(" ")
+    }
+
+    fn result(&self, code: Option<i32>, output: Vec<u8>) -> anyhow::Result<Vec<u8>> {
+        let code = match code {
+            Some(0) => return Ok(output),
+            None | Some(255) => bail!(Disconnected),
+            Some(code) => code,
+        };
+        if let Some((_, reason)) = self.failures.iter().find(|(known, _)| *known == code) {
+            bail!("{reason}");
+        }
+        // Cloud images print on standard output which user to log in as.
+        io::stderr().write_all(&output)?;
+        bail!("see the output above")
+    }
+}
+
+/// The error for a script whose result is unknown.
+#[derive(Debug, thiserror::Error)]
+#[error("the connection failed or was lost")]
+pub(crate) struct Disconnected;
+
+/// Returns the host's own entry in the output of `weft nodes --format json`. The login shell may
+/// print any text before and after the list.
+pub(crate) fn own_node(output: &[u8]) -> Option<NodeStatus> {
+    memchr::memchr_iter(b'[', output).find_map(|start| {
+        let mut values = serde_json::Deserializer::from_slice(&output[start..]).into_iter();
+        let nodes: Vec<NodeStatus> = values.next()?.ok()?;
+        nodes.into_iter().find(|node| node.this)
+    })
+}
+
+/// The exit code of every script if the user cannot become root.
+pub(crate) const NOT_ROOT: i32 = 77;
+
+/// Runs the script in its first argument as root. `sudo` cannot prompt for a password, because
+/// standard input carries the binary.
+const AS_ROOT: &str = r#"script=$1; shift; sudo=
+[ "$(id -u)" = 0 ] || { sudo -n true </dev/null || exit 77; sudo="sudo -n"; }
+exec $sudo sh -c "$script" weft "$@""#;
+
+/// Without these, ssh waits for minutes to reach a dead host, and for hours if a host dies later.
+const SSH_TIMEOUTS: [&str; 2] = ["-oConnectTimeout=30", "-oServerAliveInterval=15"];
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_ssh_itself_gets_timeouts() {
+        let arguments = |ssh: &str| Ssh { ssh: ssh.into() }.to("h2").unwrap().arguments.join(" ");
+        assert_eq!(arguments("/bin/ssh -p 2"), format!("-p 2 {} h2", SSH_TIMEOUTS.join(" ")));
+        assert_eq!(arguments("tsh ssh"), "ssh h2");
+        assert!(Ssh { ssh: "ssh".into() }.to("-v").is_err());
+    }
+}

@@ -1,0 +1,124 @@
+//! Confirms a side effect, such as closing a live port or losing a key. A user on a terminal is asked.
+//! A script gets a warning, because a command that succeeded in a script must keep succeeding.
+
+use std::io::{self, BufRead, IsTerminal, Write};
+
+use anyhow::ensure;
+use weft_api::types::{Attach, ClosedPort, DryRun, DryRunOutcome, ServiceStatus};
+use weft_control::{
+    apply::Change,
+    projection::{host_ports, overlap, places},
+    request::SERVICE_LABEL,
+};
+use weft_model::{Label, Publication};
+
+use super::output;
+use crate::Client;
+
+/// The remedy for a command that takes another service's port.
+pub(crate) const OTHER_PORT: &str = "choose another port, or repeat the command with --force";
+
+/// Fails if the user declines `effect`. `remedy` completes the error.
+pub(crate) fn require(force: bool, effect: &str, remedy: &str) -> anyhow::Result<()> {
+    if force {
+        return Ok(());
+    }
+    if is_interactive() {
+        let question = format!("This command would {effect}. Continue?");
+        ensure!(ask(&question)?, "this command would {effect}; {remedy}");
+    } else {
+        output::warn(format_args!("this command will {effect}"));
+    }
+    Ok(())
+}
+
+/// Tries `change` in the agent's dry run, and requires consent if it would close a port that labels publish.
+pub(crate) async fn for_change(
+    agent: &Client,
+    force: bool,
+    change: Change,
+    remedy: &str,
+) -> anyhow::Result<()> {
+    if force {
+        return Ok(());
+    }
+    let request = DryRun { changes: vec![change], flows: false };
+    match agent.post::<DryRunOutcome>("/v1/dry-run", &request).await {
+        Ok(outcome) => for_closing(force, &outcome.closed_ports, remedy),
+        // An older agent cannot try the change, and the real request explains an invalid one.
+        Err(error) if error.refusal().is_some_and(|(status, _)| status.is_client_error()) => Ok(()),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Requires consent if a port of the new endpoint would replace, on this host, one that labels publish
+/// for another service.
+pub(crate) async fn for_attaching(agent: &Client, force: bool, new: &Attach) -> anyhow::Result<()> {
+    let fixed =
+        new.ports.iter().filter_map(|it| Some(host_ports(it.host_ip, it.protocol, it.host_port?)));
+    let fixed: Vec<_> = fixed.flatten().collect();
+    if force || fixed.is_empty() {
+        return Ok(());
+    }
+    let is_taken =
+        |port: &Publication| places(port).any(|at| fixed.iter().any(|it| overlap(it, &at)));
+    let own = new.service.as_ref().map(Label::as_str);
+    let own = own.or_else(|| new.labels.get(SERVICE_LABEL).map(String::as_str));
+    let services: Vec<ServiceStatus> = agent.get("/v1/services").await?;
+    let mut closed = Vec::new();
+    for service in services.iter().filter(|it| it.from_labels && Some(it.name.as_str()) != own) {
+        let open = service.published.iter().filter(|it| it.here == "open");
+        closed.extend(open.map(|it| it.publication).filter(is_taken).map(|publication| {
+            ClosedPort {
+                network: service.network.clone(),
+                service: service.name.clone(),
+                publication,
+            }
+        }));
+    }
+    for_closing(force, &closed, OTHER_PORT)
+}
+
+/// Requires consent unless `closed` is empty.
+pub(crate) fn for_closing(force: bool, closed: &[ClosedPort], remedy: &str) -> anyhow::Result<()> {
+    closing(closed).map_or(Ok(()), |effect| require(force, &effect, remedy))
+}
+
+/// Describes the effect of a command that closes `closed`, unless that is empty.
+pub(crate) fn closing(closed: &[ClosedPort]) -> Option<String> {
+    let ports = closed.iter().map(|ClosedPort { network, service, publication }| {
+        let (ports, protocol) = (publication.ports(), publication.protocol);
+        format!("port {ports}/{protocol} of service {} in network {network}", service.as_service())
+    });
+    (!closed.is_empty())
+        .then(|| format!("close {}, which container labels publish", output::list(ports)))
+}
+
+pub(crate) fn is_interactive() -> bool {
+    io::stdin().is_terminal() && io::stderr().is_terminal()
+}
+
+/// Asks a question on the terminal. The default answer is no.
+pub(crate) fn ask(question: &str) -> io::Result<bool> {
+    confirm(question, io::stdin().lock(), io::stderr())
+}
+
+fn confirm(question: &str, mut input: impl BufRead, mut prompt: impl Write) -> io::Result<bool> {
+    write!(prompt, "{question} [y/N] ")?;
+    prompt.flush()?;
+    let mut answer = String::new();
+    input.read_line(&mut answer)?;
+    Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_yes_confirms() {
+        let confirms = |answer: &str| confirm("Continue?", answer.as_bytes(), io::sink()).unwrap();
+        assert!(["y\n", " Yes \n"].into_iter().all(confirms));
+        assert!(!["", "\n", "n\n", "yeah\n"].into_iter().any(confirms));
+    }
+}

@@ -1,0 +1,183 @@
+//! Reads and prints the findings of all hosts.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use weft_api::types::{
+    ClusterFindings, Finding, FindingId, FindingText, NodeStatus, ServiceStatus, Severity,
+    SharedFinding, Status, UnknownNode,
+};
+use weft_model::Label;
+
+use super::{escape, output};
+use crate::{Client, client::ClientError};
+
+/// The time that the hosts get to apply a change before a command reads their findings.
+const SETTLE_TIME: Duration = Duration::from_millis(750);
+/// The number of nodes that a message names.
+const MAX_NAMES: usize = 5;
+
+/// The error for findings or failed checks that the command has already printed. Maps to exit code
+/// 5.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Unhealthy(pub(crate) String);
+
+/// Returns the findings of all hosts. Those of this host are taken from `status`.
+pub(crate) async fn of_cluster(
+    agent: &Client,
+    status: &Status,
+) -> Result<ClusterFindings, ClientError> {
+    let me = &status.node.name;
+    let all = match agent.get::<ClusterFindings>("/v1/findings").await {
+        Err(error) if error.is_missing() => of_older_agent(agent).await?,
+        all => all?,
+    };
+    let others = all.by_node().filter(|(_, node)| *node != me);
+    let others = others.map(|(text, node)| (text.clone(), node.clone()));
+    let own = status.findings.iter().cloned().map(Finding::split);
+    Ok(ClusterFindings::merge(own.chain(others), all.unknown_nodes.clone()))
+}
+
+/// Lists all other nodes as unknown, for an agent that has not been restarted since an upgrade.
+async fn of_older_agent(agent: &Client) -> Result<ClusterFindings, ClientError> {
+    let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+    let reason = "the agent on this host cannot read them; restart it to finish the upgrade";
+    let others = nodes.into_iter().filter(|node| !node.this);
+    let unknown = others.map(|node| UnknownNode { node: node.name, reason: reason.to_owned() });
+    Ok(ClusterFindings::merge([], unknown.collect()))
+}
+
+/// Returns the first line of `weft status`, such as "Found 1 error, 2 warnings."
+pub(crate) fn headline(all: &ClusterFindings) -> String {
+    let count = |severity: Severity| {
+        let count = all.findings.iter().filter(|one| one.text.severity == severity).count();
+        (count > 0).then(|| plural(count, severity.as_str()))
+    };
+    let counts: Vec<_> =
+        [Severity::Error, Severity::Warning].into_iter().filter_map(count).collect();
+    match (counts.is_empty(), all.unknown_nodes.len()) {
+        (true, 0) => "No problems found.".to_owned(),
+        (true, hosts) => format!("No findings, but {} did not report.", plural(hosts, "host")),
+        (false, _) => format!("Found {}.", counts.join(", ")),
+    }
+}
+
+/// Formats a finding and its remedy on two lines.
+pub(crate) fn describe(SharedFinding { text, nodes }: &SharedFinding) -> String {
+    let (problem, remedy) = (escape::line(&text.problem), escape::line(&text.remedy));
+    format!("{} on {}: {problem}\n  → {remedy}", text.severity.as_str(), names(nodes))
+}
+
+/// Lists the first few of `nodes`.
+pub(crate) fn names(nodes: &BTreeSet<Label>) -> String {
+    let first = output::list(nodes.iter().take(MAX_NAMES));
+    match nodes.len().saturating_sub(MAX_NAMES) {
+        0 => first,
+        more => format!("{first} and {}", plural(more, "other host")),
+    }
+}
+
+fn plural(count: usize, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
+}
+
+/// The objects that a command has changed.
+#[derive(Debug, Default)]
+pub(crate) struct Changed {
+    networks: BTreeSet<Label>,
+    ports: BTreeSet<u16>,
+}
+
+impl Changed {
+    /// Adds a network whose settings or egress policies have changed.
+    pub(crate) fn network(mut self, name: &Label) -> Self {
+        self.networks.insert(name.clone());
+        self
+    }
+
+    /// Adds the published ports of a service.
+    pub(crate) fn ports(mut self, service: &ServiceStatus) -> Self {
+        self.ports.extend(service.published.iter().flat_map(|it| it.publication.ports().numbers()));
+        self
+    }
+
+    /// Prints the findings that any host has about these objects once it has applied the change.
+    pub(crate) async fn warn_of_findings(self, agent: &Client) {
+        if self.networks.is_empty() && self.ports.is_empty() {
+            return;
+        }
+        tokio::time::sleep(SETTLE_TIME).await;
+        // The change has been made, so a failed query must not fail the command.
+        let all: ClusterFindings = agent.get("/v1/findings").await.unwrap_or_default();
+        for finding in all.findings.iter().filter(|one| self.is_subject_of(&one.text)) {
+            output::report(describe(finding));
+        }
+    }
+
+    fn is_subject_of(&self, FindingText { id, subject, problem, .. }: &FindingText) -> bool {
+        let port = subject.strip_prefix("port ").and_then(|port| port.split('/').next());
+        let port = port.and_then(|port| port.rsplit([':', '-']).next()?.parse().ok());
+        let network = subject.rsplit_once("network ").map(|(_, name)| name);
+        // An allow policy opens a bypass for the policies of the container's other network.
+        let is_other_path = |name: &Label| problem.contains(&format!("(network {name})"));
+        port.is_some_and(|port| self.ports.contains(&port))
+            || id == FindingId::EgressBypass.as_str() && self.networks.iter().any(is_other_path)
+            || id != FindingId::ServiceDown.as_str()
+                && self.networks.iter().any(|name| Some(name.as_str()) == network)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn finding_of_500_hosts_is_printed_once() {
+        let everywhere = (1..=500).map(|n| (text("node h0"), format!("h{n:03}").parse().unwrap()));
+        let one = (text("port 0.0.0.0:80/tcp"), "h002".parse().unwrap());
+        let all = ClusterFindings::merge(everywhere.chain([one]), Vec::new());
+        assert_eq!(headline(&all), "Found 2 errors.");
+        insta::assert_snapshot!(Vec::from_iter(all.findings.iter().map(describe)).join("\n"), @r"
+        error on h001, h002, h003, h004, h005 and 495 other hosts: node h0 is broken
+          → repair it
+        error on h002: port 0.0.0.0:80/tcp is broken
+          → repair it
+        ");
+    }
+
+    #[test]
+    fn unknown_host_is_not_reported_as_healthy() {
+        let unknown = UnknownNode { node: "h2".parse().unwrap(), reason: String::new() };
+        let all = ClusterFindings::merge([], vec![unknown]);
+        assert_eq!(headline(&all), "No findings, but 1 host did not report.");
+    }
+
+    #[test]
+    fn command_selects_findings_about_its_objects() {
+        let changed = Changed { networks: ["app".parse().unwrap()].into(), ports: [80].into() };
+        for (subject, expected) in [
+            ("port 0.0.0.0:80/tcp", true),
+            ("port [::]:80/udp", true),
+            ("port 80/tcp", true),
+            ("port 0.0.0.0:8080/tcp", false),
+            ("container web in network app", true),
+            ("network app", true),
+            ("network app2", false),
+            ("node app", false),
+        ] {
+            assert_eq!(changed.is_subject_of(&text(subject)), expected, "{subject}");
+        }
+        let (id, problem) = ("egress-bypass".into(), "through interface eth1 (network app)".into());
+        assert!(changed.is_subject_of(&FindingText { id, problem, ..text("network other") }));
+    }
+
+    fn text(subject: &str) -> FindingText {
+        FindingText {
+            severity: Severity::Error,
+            id: "from-a-later-release".into(),
+            subject: subject.into(),
+            problem: format!("{subject} is broken"),
+            remedy: "repair it".into(),
+        }
+    }
+}

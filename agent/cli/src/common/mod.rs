@@ -1,0 +1,11 @@
+//! The parsers, prompts and output that several groups of commands use.
+
+pub(crate) mod agent_support;
+pub(crate) mod consent;
+pub(crate) mod docker_format;
+pub(crate) mod findings;
+pub(crate) mod flow_table;
+pub(crate) mod parse;
+pub(crate) mod duration;
+pub(crate) mod output;
+pub(crate) mod escape;

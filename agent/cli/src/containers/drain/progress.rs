@@ -1,0 +1,276 @@
+//! Waits for a drain to finish, and reports the nodes and clients that hold it up.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{self, Write},
+    time::Duration,
+};
+
+use hyper::StatusCode;
+use serde::Serialize;
+use tokio::time::{self, Instant};
+use weft_api::types::{DrainDetails, DrainPeer, DrainStatus};
+use weft_control::cluster::lookup::Reference;
+use weft_model::{EndpointId, parse};
+
+use super::DrainIncomplete;
+use crate::{
+    Client, Format,
+    client::{ClientError, encode},
+    common::output::{self, Output},
+};
+
+/// The options for waiting until a drain has finished.
+#[derive(Default)]
+pub(crate) struct Wait<'a> {
+    /// The node of the endpoints, if it is not this one.
+    pub(super) node: Option<&'a str>,
+    /// The names and addresses of the clients and nodes that do not hold up the drain.
+    pub(super) ignore: &'a [String],
+    /// Whether to keep waiting while an agent is unreachable.
+    pub(super) survives_restart: bool,
+}
+
+/// A progress report for one draining endpoint.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct Progress<'a> {
+    #[serde(flatten)]
+    details: &'a DrainDetails,
+    /// Whether the endpoint has finished draining.
+    drained: bool,
+    elapsed_ms: u128,
+}
+
+impl Wait<'_> {
+    /// Waits until `endpoints` are drained or `limit` expires, and returns the unfinished endpoints.
+    /// A deleted endpoint counts as drained.
+    pub(crate) async fn run(
+        &self,
+        agent: &Client,
+        endpoints: &BTreeSet<EndpointId>,
+        limit: Duration,
+        mut report: impl FnMut(Progress<'_>) -> io::Result<()>,
+    ) -> anyhow::Result<Vec<DrainDetails>> {
+        let started = Instant::now();
+        let mut quiet_since: BTreeMap<EndpointId, Instant> = BTreeMap::new();
+        loop {
+            let all = self.poll(agent, limit.saturating_sub(started.elapsed())).await?;
+            let now = Instant::now();
+            let mut left = Vec::new();
+            for mut details in all.into_iter().filter(|it| endpoints.contains(&it.status.id)) {
+                self.ignore.iter().for_each(|peer| skip(&mut details, peer));
+                let status = &details.status;
+                let quiet = status.waits_for.is_empty() && status.connections == 0;
+                if !quiet {
+                    quiet_since.remove(&status.id);
+                }
+                // A SYN may still be in flight when the last node acknowledges the drain.
+                let since = *quiet_since.entry(status.id).or_insert(now);
+                let drained = quiet && now.duration_since(since) >= QUIET_PERIOD;
+                let elapsed_ms = started.elapsed().as_millis();
+                report(Progress { details: &details, drained, elapsed_ms })?;
+                if !drained {
+                    left.push(details);
+                }
+            }
+            if left.is_empty() || started.elapsed() >= limit {
+                return Ok(left);
+            }
+            time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Reads the progress. The drain outlasts a restart of either agent, so that delays the result
+    /// for up to `limit`.
+    async fn poll(&self, agent: &Client, limit: Duration) -> anyhow::Result<Vec<DrainDetails>> {
+        let (started, mut has_warned) = (Instant::now(), false);
+        loop {
+            let error = match agent.get(&path("/v1/drain", self.node)).await {
+                Ok(all) => return Ok(all),
+                Err(error) => error,
+            };
+            // A restarted agent may not know the other node yet.
+            let is_remote = self.node.is_some()
+                && error.refusal().is_some_and(|(status, _)| {
+                    [StatusCode::SERVICE_UNAVAILABLE, StatusCode::NOT_FOUND].contains(&status)
+                });
+            let is_local = error.is_unreachable() || matches!(error, ClientError::Broken(_));
+            let may_retry = self.survives_restart && started.elapsed() < limit;
+            if is_remote && !may_retry {
+                let message = format!("the drain has begun, but its progress is unknown: {error}");
+                return Err(DrainIncomplete(message).into());
+            }
+            if !(may_retry && (is_remote || is_local)) {
+                return Err(error.into());
+            }
+            if !std::mem::replace(&mut has_warned, true) {
+                output::warn(format_args!("cannot read the drain's progress, retrying: {error}"));
+            }
+            time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+}
+
+impl Progress<'_> {
+    /// Prints the report, unless it repeats the endpoint's previous one.
+    pub(super) fn print(
+        &self,
+        printed: &mut BTreeMap<EndpointId, (DrainDetails, bool)>,
+        out: &mut Output<'_>,
+    ) -> io::Result<()> {
+        let DrainStatus { id, name, network, .. } = &self.details.status;
+        let now = (self.details.clone(), self.drained);
+        if printed.insert(*id, now.clone()) == Some(now) {
+            return Ok(());
+        }
+        match out.format {
+            Format::Json => out.json_line(self),
+            Format::Table if self.drained => {
+                let remarks = remarks(&self.details.serves, &self.details.replicas);
+                writeln!(out, "{name} on {network}: drained after {} ms{remarks}", self.elapsed_ms)
+            }
+            Format::Table => writeln!(out, "{}", describe(self.details)),
+        }?;
+        out.flush()
+    }
+}
+
+/// Returns the path of `route` for `node`, or for this node.
+pub(super) fn path(route: &str, node: Option<&str>) -> String {
+    node.map_or_else(|| route.to_owned(), |node| format!("{route}?node={}", encode(node)))
+}
+
+/// Removes the clients and nodes that `peer` names, or all clients of a service that keeps serving.
+fn skip(DrainDetails { status, peers, serves, .. }: &mut DrainDetails, peer: &str) {
+    let (wanted, address) = (Reference::new(peer), parse::address(peer).ok());
+    if serves
+        .iter()
+        .any(|it| it == wanted.as_str() || it.split('.').next() == Some(wanted.as_str()))
+    {
+        (status.connections, *peers) = (0, Vec::new());
+    }
+    status.waits_for.retain(|it| it.node != wanted.as_str() && !wanted.is_id(it.node_id));
+    let is_named = |it: &mut DrainPeer| {
+        Some(it.address) == address || it.name.as_ref().is_some_and(|name| wanted.is_name(name))
+    };
+    for skipped in peers.extract_if(.., is_named) {
+        status.connections = status.connections.saturating_sub(skipped.connections);
+    }
+}
+
+/// Describes what an unfinished drain waits for.
+pub(super) fn describe(DrainDetails { status, peers, serves, replicas }: &DrainDetails) -> String {
+    let DrainStatus { name, network, waits_for, connections, .. } = status;
+    let hosts = output::list(waits_for.iter().map(|waited| &waited.node));
+    let text = match (waits_for.is_empty(), connections) {
+        (false, 0) => format!("waiting for {hosts}"),
+        (false, 1) => format!("waiting for {hosts}; 1 connection is open"),
+        (false, n) => format!("waiting for {hosts}; {n} connections are open"),
+        (true, 0) if !serves.is_empty() => "no client is connected".to_owned(),
+        (true, 0) => "all nodes have stopped sending new connections".to_owned(),
+        (true, 1) => "1 connection is open".to_owned(),
+        (true, n) => format!("{n} connections are open"),
+    };
+    format!("{name} on {network}: {text}{}{}", clients(peers), remarks(serves, replicas))
+}
+
+/// Describes the traffic that continues after the drain.
+fn remarks(serves: &[String], replicas: &[DrainPeer]) -> String {
+    let kept = (!serves.is_empty()).then(|| format!("; it keeps serving {}", output::list(serves)));
+    let skipped = (!replicas.is_empty())
+        .then(|| format!("; not waiting for its replicas{}", clients(replicas)));
+    kept.into_iter().chain(skipped).collect()
+}
+
+fn clients(peers: &[DrainPeer]) -> String {
+    let mut text = String::new();
+    for DrainPeer { address, name, port, .. } in peers.iter().take(MAX_SHOWN) {
+        text += &match name {
+            Some(name) => format!(", from {name} ({address}) to port {port}"),
+            None => format!(", from {address} to port {port}"),
+        };
+    }
+    if peers.len() > MAX_SHOWN {
+        text += ", and from others";
+    }
+    text
+}
+
+/// The maximum number of clients on a line. The JSON output has more.
+const MAX_SHOWN: usize = 4;
+const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// The interval between polls of the drain status.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The time for which an endpoint must stay idle to count as drained. A connection opened before
+/// the drain is already assigned to the endpoint, and a lost SYN is retransmitted after one second
+/// (RFC 6298 §2).
+const QUIET_PERIOD: Duration = Duration::from_millis(1500);
+
+#[cfg(test)]
+mod tests {
+    use weft_api::types::WaitedFor;
+    use weft_control::fixture::node_id;
+
+    use super::*;
+
+    #[test]
+    fn repeated_progress_is_printed_once() {
+        let mut out = Vec::new();
+        let mut printed = BTreeMap::new();
+        let waited = WaitedFor { node: "h2".into(), node_id: node_id(2) };
+        for (waits_for, connections, drained) in [
+            (vec![waited.clone()], 7, false),
+            (vec![waited], 7, false),
+            (vec![], 1, false),
+            (vec![], 0, false),
+            (vec![], 0, true),
+        ] {
+            let status = DrainStatus {
+                id: EndpointId::from([1; 16]),
+                name: "web-1".parse().unwrap(),
+                network: "app".parse().unwrap(),
+                waits_for,
+                connections,
+            };
+            let details = DrainDetails {
+                replicas: Vec::new(),
+                serves: Vec::new(),
+                status,
+                peers: Vec::new(),
+            };
+            let progress = Progress { details: &details, drained, elapsed_ms: 412 };
+            progress.print(&mut printed, &mut Output::new(Format::Table, &mut out)).unwrap();
+        }
+        insta::assert_snapshot!(String::from_utf8(out).unwrap(), @r"
+        web-1 on app: waiting for h2; 7 connections are open
+        web-1 on app: 1 connection is open
+        web-1 on app: all nodes have stopped sending new connections
+        web-1 on app: drained after 412 ms
+        ");
+    }
+
+    #[test]
+    fn ignored_peers_are_not_awaited() {
+        let left = |ignore: &[&str]| {
+            let details = serde_json::json!({
+                "id": EndpointId::from([1; 16]), "name": "web", "network": "app", "connections": 3,
+                "waits_for": [{"node": "h2", "node_id": node_id(2)}],
+                "peers": [
+                    {"address": "10.1.0.9", "name": "prometheus", "port": 80, "connections": 2},
+                    {"address": "2001:db8::1", "port": 443, "connections": 1},
+                ],
+            });
+            let mut details = serde_json::from_value(details).unwrap();
+            ignore.iter().for_each(|peer| skip(&mut details, peer));
+            describe(&details)
+        };
+        assert_eq!(
+            left(&["other"]),
+            "web on app: waiting for h2; 3 connections are open, from prometheus (10.1.0.9) to port \
+             80, from 2001:db8::1 to port 443"
+        );
+        let external = "web on app: 1 connection is open, from 2001:db8::1 to port 443";
+        assert_eq!(left(&["H2", "Prometheus"]), external);
+        assert_eq!(left(&["10.1.0.9", "2001:DB8:0::1"]), "web on app: waiting for h2");
+    }
+}

@@ -1,0 +1,124 @@
+use clap::{Args, ValueEnum};
+use serde_json::{Value, json};
+use weft_api::types::{EndpointStatus, NetworkStatus, NodeStatus, ServiceDetails};
+use weft_control::cluster::lookup::Reference;
+
+use crate::{
+    Client,
+    client::encode,
+    common::{docker_format, output::Output},
+    services::service,
+};
+
+/// Show details of containers, networks, services or nodes
+///
+/// Prints a JSON array. If a name refers to objects of several types, the first type in this order
+/// wins. A container has one entry for each of its networks, and a name can match containers on
+/// several hosts.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft inspect web
+  weft inspect --type service web
+  weft inspect $(weft ps -q --node h2)")]
+pub(crate) struct Inspect {
+    /// Names or IDs
+    #[arg(required = true, value_name = "NAME")]
+    names: Vec<String>,
+    /// Match only objects of this type
+    #[arg(long = "type", value_name = "TYPE")]
+    kind: Option<Kind>,
+    /// Match only the containers and services of this network
+    #[arg(long, value_name = "NETWORK")]
+    network: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, Eq, PartialEq, ValueEnum)]
+enum Kind {
+    Container,
+    Network,
+    Service,
+    Node,
+}
+
+struct Objects {
+    endpoints: Vec<EndpointStatus>,
+    networks: Vec<NetworkStatus>,
+    services: Vec<ServiceDetails>,
+    nodes: Vec<NodeStatus>,
+}
+
+impl Inspect {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let objects = Objects::fetch(agent, self.network.as_deref()).await?;
+        let kinds = self.kind.as_ref().map_or_else(Kind::value_variants, std::slice::from_ref);
+        let mut all = Vec::new();
+        for name in &self.names {
+            let mut matches = kinds.iter().map(|kind| objects.named(*kind, name));
+            let mut found = matches.find(|found| !found.is_empty());
+            // The list has no entry for one project's part of a service.
+            if found.is_none() && name.contains('.') && kinds.contains(&Kind::Service) {
+                let path = service::path(&encode(name), self.network.as_deref());
+                found = match agent.get(&path).await {
+                    Err(error) if error.is_conflict() => return Err(error.into()),
+                    service => service.ok().map(|service| vec![service]),
+                };
+            }
+            let Some(found) = found else {
+                anyhow::bail!(
+                    "{name} not found; run `weft ps`, `weft network ls`, `weft service ls` or \
+                     `weft node ls` to list the names"
+                );
+            };
+            all.extend(found);
+        }
+        // As in Docker, `inspect` prints JSON regardless of `--format`.
+        Ok(out.json(&all)?)
+    }
+}
+
+impl Objects {
+    async fn fetch(agent: &Client, network: Option<&str>) -> anyhow::Result<Self> {
+        let mut all = Self {
+            endpoints: agent.get("/v1/endpoints").await?,
+            networks: agent.get("/v1/networks").await?,
+            services: agent.get("/v1/services").await?,
+            nodes: agent.get("/v1/nodes").await?,
+        };
+        if let Some(network) = network {
+            let only: NetworkStatus =
+                agent.get(&format!("/v1/networks/{}", encode(network))).await?;
+            all.endpoints.retain(|endpoint| endpoint.network_id == only.network.id);
+            all.services.retain(|service| service.network_id == only.network.id);
+        }
+        Ok(all)
+    }
+
+    fn named(&self, kind: Kind, name: &str) -> Vec<Value> {
+        let wanted = Reference::new(name);
+        match kind {
+            Kind::Container => {
+                let found = self.endpoints.iter().filter(|it| wanted.matches(&it.name, it.id));
+                found.map(|endpoint| json!(endpoint)).collect()
+            }
+            Kind::Network => {
+                let all = self.networks.iter();
+                let found = all.filter(|it| wanted.matches(&it.network.name, it.network.id));
+                let found = found.map(|it| docker_format::describe(it, &self.nodes, false));
+                let found: Vec<_> = found.collect();
+                if found.is_empty() {
+                    Vec::from_iter(docker_format::predefined(name))
+                } else {
+                    found
+                }
+            }
+            Kind::Service => {
+                let found = self.services.iter().filter(|it| wanted.is_name(&it.name));
+                found.map(|service| json!(service)).collect()
+            }
+            Kind::Node => {
+                let found = self.nodes.iter().filter(|it| wanted.matches(&it.name, it.id));
+                found.map(|node| json!(node)).collect()
+            }
+        }
+    }
+}

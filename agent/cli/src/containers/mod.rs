@@ -1,0 +1,15 @@
+//! The commands for containers and Compose projects.
+
+pub(crate) mod compose;
+pub(crate) mod detach;
+pub(crate) mod inspect;
+pub(crate) mod port;
+pub(crate) mod ps;
+pub(crate) mod run;
+mod network_mode;
+pub(crate) mod attach;
+mod container;
+mod resolver_files;
+mod supervisor;
+pub(crate) mod drain;
+mod unattached;

@@ -1,0 +1,139 @@
+use std::io::Write as _;
+
+use clap::Args;
+use serde_json::{Value, json};
+use weft_api::types::{EndpointStatus, NetworkStatus, NodeStatus};
+use weft_control::cluster::lookup::{self, Reference};
+use weft_model::NetworkId;
+
+use super::{container, run::UNATTACHED, unattached::Unattached};
+use crate::{
+    Client,
+    client::encode,
+    common::{
+        docker_format,
+        output::{self, Output},
+    },
+};
+
+/// List containers on all hosts
+///
+/// Shows one row per endpoint. Also lists local commands started by `weft run` with --network host,
+/// none or container:NAME.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft ps --network appnet
+  weft inspect $(weft ps -q)")]
+pub(crate) struct Ps {
+    /// Filter by network name or ID
+    #[arg(long, value_name = "NETWORK")]
+    network: Option<String>,
+    /// Filter by node name or ID
+    #[arg(long, value_name = "NODE")]
+    node: Option<String>,
+    /// Print only endpoint IDs
+    #[arg(long, short)]
+    quiet: bool,
+}
+
+impl Ps {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let network = match &self.network {
+            Some(text) => Some(NetworkFilter::find(agent, text).await?),
+            None => None,
+        };
+        let mut nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+        let mut endpoints: Vec<EndpointStatus> = agent.get("/v1/endpoints").await?;
+        let mut others = Unattached::all(&agent.directory().join(UNATTACHED));
+        if let Some(text) = &self.node {
+            let wanted = Reference::new(text);
+            nodes.retain(|node| wanted.matches(&node.name, node.id));
+            anyhow::ensure!(!nodes.is_empty(), lookup::unknown_node(text));
+            endpoints.retain(|endpoint| nodes.iter().any(|node| node.id == endpoint.node_id));
+        }
+        if let Some(network) = network {
+            endpoints.retain(|endpoint| network == NetworkFilter::Id(endpoint.network_id));
+            others.retain(|other| network == NetworkFilter::Mode(other.network.clone()));
+        }
+        if self.quiet {
+            let ids: Vec<_> = endpoints.iter().map(|endpoint| endpoint.id.short()).collect();
+            return Ok(out.show(&ids, |out| ids.iter().try_for_each(|id| writeln!(out, "{id}")))?);
+        }
+        let this = nodes.iter().find(|node| node.this);
+        let others: Vec<(Unattached, NodeStatus)> =
+            others.into_iter().filter_map(|other| Some((other, this?.clone()))).collect();
+        let all = endpoints.iter().map(|endpoint| json!(endpoint));
+        let all: Vec<_> = all.chain(others.iter().map(described)).collect();
+        Ok(out.show(&all, |out| {
+            out.table(
+                ["ENDPOINT", "NAME", "NETWORK", "ADDRESS", "MAC", "NODE", "STATE"],
+                endpoints.iter().map(row).chain(others.iter().map(row_of_other)),
+            )
+        })?)
+    }
+}
+
+/// The resolved value of `--network`.
+#[derive(Eq, PartialEq)]
+enum NetworkFilter {
+    Id(NetworkId),
+    /// A predefined network, or `container:NAME`.
+    Mode(String),
+}
+
+impl NetworkFilter {
+    async fn find(agent: &Client, text: &str) -> anyhow::Result<Self> {
+        let wanted = Reference::new(text);
+        if let Some(name) = container::parse(wanted.as_str()) {
+            let name = name.map_err(anyhow::Error::msg)?;
+            let here: Vec<EndpointStatus> = agent.get("/v1/endpoints?here=true").await?;
+            let is_known = here.iter().any(|endpoint| endpoint.name == name);
+            anyhow::ensure!(is_known, container::not_found(&name));
+            return Ok(Self::Mode(wanted.as_str().into()));
+        }
+        match agent.get::<NetworkStatus>(&format!("/v1/networks/{}", encode(text))).await {
+            Ok(status) => Ok(Self::Id(status.network.id)),
+            Err(error) if error.is_missing() && docker_format::predefined(text).is_some() => {
+                Ok(Self::Mode(wanted.as_str().into()))
+            }
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+fn row(endpoint: &EndpointStatus) -> [String; 7] {
+    [
+        endpoint.id.short(),
+        endpoint.name.to_string(),
+        endpoint.network.to_string(),
+        output::list(&endpoint.addresses),
+        endpoint.mac.to_string(),
+        endpoint.node.to_string(),
+        match (endpoint.reachable, endpoint.draining) {
+            (false, _) => "hidden",
+            (true, true) => "draining",
+            (true, false) => "up",
+        }
+        .into(),
+    ]
+}
+
+fn row_of_other((other, node): &(Unattached, NodeStatus)) -> [String; 7] {
+    let (name, network) = (other.name.to_string(), other.network.clone());
+    ["-".into(), name, network, "-".into(), "-".into(), node.name.to_string(), "up".into()]
+}
+
+/// Formats an unattached command with the endpoint fields that apply to it.
+fn described((other, node): &(Unattached, NodeStatus)) -> Value {
+    json!({
+        "name": other.name,
+        "network": other.network,
+        "node": node.name,
+        "node_id": node.id,
+        "pid": other.pid,
+        "addresses": [],
+        "aliases": [],
+        "labels": {},
+        "reachable": true,
+    })
+}

@@ -1,0 +1,102 @@
+//! Implements `weft run --detach`.
+//!
+//! Only a parent can read a process's exit status. A monitor therefore stays as the parent of the
+//! process whose ID is printed, and reports its crash to the agent.
+
+use std::{
+    collections::BTreeSet,
+    ffi::OsString,
+    fs::File,
+    io::{self, Read as _, Write as _},
+    net::Shutdown,
+    os::{
+        fd::{AsFd as _, OwnedFd},
+        unix::net::UnixStream,
+    },
+    process::{self, Child, Command, Stdio},
+    time::Duration,
+};
+
+use anyhow::Context as _;
+use nix::sys::signal::Signal;
+use weft_api::types::Attached;
+use weft_host::sandbox;
+use weft_model::EndpointId;
+
+use crate::{Client, common::output::Output, containers::supervisor};
+
+/// The longest time for which a report delays the removal of the endpoints.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Starts the monitor, and prints the command's process ID once its endpoints are attached.
+pub(super) fn start(out: &mut Output<'_>) -> anyhow::Result<()> {
+    let (mut arguments, end) = own_arguments();
+    arguments.insert(end, "--background".into());
+    let mut monitor = spawn(&arguments, Stdio::piped())?;
+    let message = io::read_to_string(monitor.stdout.take().expect("stdout is piped"))?;
+    let Ok(pid) = message.trim().parse::<u32>() else { return exit_like(monitor) };
+    Ok(out.show_line(&pid, pid)?)
+}
+
+/// Runs weft again without `--detach`, and waits for that process if it has endpoints.
+pub(super) fn monitor(agent: &Client) -> anyhow::Result<()> {
+    let (mut arguments, end) = own_arguments();
+    let at = arguments[..end].iter().position(|it| it == "-d" || it == "--detach");
+    arguments.remove(
+        at.context("-d cannot be combined with other short flags; pass it as a separate argument")?,
+    );
+    nix::unistd::setsid().context("cannot detach from the terminal session")?;
+    let (channel, theirs) = UnixStream::pair()?;
+    let mut child = spawn(&arguments, OwnedFd::from(theirs).into())?;
+    let Ok(endpoints) =
+        serde_json::from_str::<BTreeSet<EndpointId>>(&io::read_to_string(&channel)?)
+    else {
+        return exit_like(child);
+    };
+    // The endpoints end with the namespace, and must outlast the report.
+    let _namespace = File::open(format!("/proc/{}/ns/net", child.id()));
+    drop(channel);
+    writeln!(io::stdout(), "{}", child.id())?;
+    sandbox::silence_output()?;
+    if endpoints.is_empty() {
+        return Ok(());
+    }
+    let code = supervisor::code(child.wait()?);
+    if [Signal::SIGHUP, Signal::SIGQUIT].iter().any(|requested| 128 + *requested as i32 == code) {
+        return Ok(());
+    }
+    let report = supervisor::report_exit(agent, &endpoints, code);
+    crate::wait(async { Ok(tokio::time::timeout(REPORT_TIMEOUT, report).await?) })
+}
+
+/// Sends the endpoints to the monitor, and waits until it has opened the namespace.
+pub(super) fn notify_monitor(attached: &[Attached]) -> anyhow::Result<()> {
+    let endpoints = serde_json::to_vec(&Vec::from_iter(attached.iter().map(|it| it.endpoint.id)))?;
+    let mut channel = UnixStream::from(io::stdout().as_fd().try_clone_to_owned()?);
+    channel.write_all(&endpoints).context("cannot notify the parent `weft run` process")?;
+    channel.shutdown(Shutdown::Write)?;
+    channel.read_to_end(&mut Vec::new())?;
+    Ok(sandbox::silence_output()?)
+}
+
+/// Returns this process's arguments, and the position at which its options end.
+fn own_arguments() -> (Vec<OsString>, usize) {
+    let arguments: Vec<_> = std::env::args_os().skip(1).collect();
+    let end = arguments.iter().position(|it| it == "--").unwrap_or(arguments.len());
+    (arguments, end)
+}
+
+fn spawn(arguments: &[OsString], stdout: Stdio) -> anyhow::Result<Child> {
+    let mut command = Command::new(std::env::current_exe()?);
+    command
+        .args(arguments)
+        .stdin(Stdio::null())
+        .stdout(stdout)
+        .spawn()
+        .context("cannot start the background process")
+}
+
+/// Exits with the status of a child that has failed, and has printed the reason.
+fn exit_like(mut child: Child) -> anyhow::Result<()> {
+    process::exit(child.wait()?.code().unwrap_or(1))
+}

@@ -1,0 +1,231 @@
+//! Supervises a command started by `weft run`, and drains its endpoints before forwarding a
+//! termination signal.
+
+use std::{
+    cell::Cell,
+    collections::BTreeSet,
+    ffi::OsString,
+    os::unix::process::{CommandExt as _, ExitStatusExt as _, parent_id},
+    process::{Command, ExitStatus},
+    time::Duration,
+};
+
+use anyhow::Context as _;
+use nix::{
+    sys::{
+        prctl,
+        signal::{Signal, kill},
+    },
+    unistd::Pid,
+};
+use tokio::signal::unix::{SignalKind, signal};
+use weft_api::types::{Drain, DrainStatus, Exited};
+use weft_model::{EndpointId, Label};
+
+use super::drain;
+use crate::Client;
+
+/// Runs a command to completion. Returns its exit code, or 128 plus the number of the signal that
+/// killed it.
+///
+/// SIGTERM and SIGINT are forwarded once the endpoints are drained or `limit` expires. A second
+/// SIGTERM or SIGINT is forwarded immediately. Other signals are forwarded without draining. If
+/// this process is killed, the command is killed too.
+///
+/// # Errors
+///
+/// Fails if the command cannot be started.
+pub(crate) fn supervise(
+    agent: &Client,
+    endpoints: &BTreeSet<EndpointId>,
+    limit: Duration,
+    command: &Supervised<'_>,
+) -> anyhow::Result<i32> {
+    crate::wait(async {
+        // Install the signal handlers before spawning the command, so that no signal is missed.
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut others = ForwardedSignals::new()?;
+        let mut child = tokio::process::Command::from(command.start()?)
+            .spawn()
+            .context("cannot start the command")?;
+        let pid = child.id().context("the command exited immediately after starting")?;
+        let pid = Pid::from_raw(pid.cast_signed());
+        let mut forwarded = BTreeSet::new();
+        loop {
+            let ending = tokio::select! {
+                // A terminal and systemd signal the command too, and its exit is then no crash.
+                biased;
+                _ = terminate.recv() => Signal::SIGTERM,
+                _ = interrupt.recv() => Signal::SIGINT,
+                other = others.next() => {
+                    forwarded.insert(other as i32);
+                    forward(pid, other);
+                    continue;
+                }
+                status = child.wait() => {
+                    let status = status?;
+                    if !status.signal().is_some_and(|signal| forwarded.contains(&signal)) {
+                        report_exit(agent, endpoints, code(status)).await;
+                    }
+                    return Ok(code(status));
+                }
+            };
+            let (exit_timeout, begun) = (limit.max(EXIT_TIMEOUT), Cell::default());
+            tokio::select! {
+                status = child.wait() => return Ok(code(status?)),
+                () = drained(agent, endpoints, limit, exit_timeout, &begun) => forward(pid, ending),
+                _ = terminate.recv() => forward(pid, Signal::SIGTERM),
+                _ = interrupt.recv() => forward(pid, Signal::SIGINT),
+            }
+            // Forward further signals immediately, because the command may have its own shutdown
+            // sequence. The exit timeout counts from now, and the agent then ends the drain.
+            let restarted = end_drain_after(agent, endpoints, exit_timeout, begun.take());
+            tokio::pin!(restarted);
+            let mut is_restarted = false;
+            loop {
+                tokio::select! {
+                    status = child.wait() => return Ok(code(status?)),
+                    // If this fails, the drain still ends after its original period.
+                    _ = &mut restarted, if !is_restarted => is_restarted = true,
+                    other = others.next() => forward(pid, other),
+                    _ = terminate.recv() => forward(pid, Signal::SIGTERM),
+                    _ = interrupt.recv() => forward(pid, Signal::SIGINT),
+                }
+            }
+        }
+    })
+}
+
+/// Reports an exit that was not requested, so that the status can show an outage.
+pub(crate) async fn report_exit(agent: &Client, endpoints: &BTreeSet<EndpointId>, code: i32) {
+    let Ok(status @ 1..) = u8::try_from(code) else { return };
+    for id in endpoints {
+        // The agent may be down, or of a release that lacks the route.
+        let _ = agent.post::<()>(&format!("/v1/endpoints/{id}/exit"), &Exited { status }).await;
+    }
+}
+
+/// The command to supervise.
+pub(crate) struct Supervised<'a> {
+    pub(crate) name: &'a Label,
+    pub(crate) command: &'a [OsString],
+}
+
+impl Supervised<'_> {
+    /// Builds a weft invocation that executes the command. The extra step is needed because only
+    /// the child itself can set `PR_SET_PDEATHSIG`.
+    fn start(&self) -> anyhow::Result<Command> {
+        let mut command = Command::new(std::env::current_exe()?);
+        command.args(["run", "--network", "none", "--name", self.name.as_str()]);
+        command.args(["--supervised-by", &std::process::id().to_string(), "--"]);
+        command.args(self.command);
+        Ok(command)
+    }
+}
+
+/// Executes the command in place of this process, arranging for it to be killed when `parent`
+/// exits. Returns only on failure.
+pub(crate) fn exec_supervised(parent: u32, command: &[OsString]) -> anyhow::Result<()> {
+    prctl::set_pdeathsig(Signal::SIGKILL).context("cannot set the parent-death signal")?;
+    // The parent may have exited before the parent-death signal was set.
+    anyhow::ensure!(parent_id() == parent, "the supervising `weft run` process has exited");
+    let (program, arguments) = command.split_first().expect("clap requires a command");
+    let error = Command::new(program).args(arguments).exec();
+    Err(error).with_context(|| format!("cannot run {}", program.display()))
+}
+
+/// Drains the endpoints and waits for at most `limit`. Does not wait if they were already draining,
+/// because the client that started that drain does the waiting. Sets `begun` to the endpoints that
+/// were not draining before.
+async fn drained(
+    agent: &Client,
+    endpoints: &BTreeSet<EndpointId>,
+    limit: Duration,
+    exit_timeout: Duration,
+    begun: &Cell<Vec<EndpointId>>,
+) {
+    let waited = async {
+        let before: Vec<DrainStatus> = agent.get("/v1/drain").await?;
+        let is_new = |id: &EndpointId| before.iter().all(|status| status.id != *id);
+        begun.set(endpoints.iter().copied().filter(is_new).collect());
+        drain::stopping(agent, endpoints, limit.saturating_add(exit_timeout)).await?;
+        if endpoints.iter().any(is_new) {
+            drain::Wait::default().run(agent, endpoints, limit, |_| Ok(())).await?;
+        }
+        Ok(())
+    };
+    let outcome: anyhow::Result<()> = match tokio::time::timeout(limit, waited).await {
+        Ok(outcome) => outcome,
+        Err(_) => return,
+    };
+    if let Err(error) = outcome {
+        #[expect(clippy::print_stderr, reason = "command errors go to standard error")]
+        {
+            eprintln!("weft: cannot drain connections, stopping the command anyway: {error:#}");
+        }
+    }
+}
+
+/// Makes the drain end after `period`. An agent of release 0.2.0 cannot do that, so this function
+/// then waits and undoes the drain of the endpoints in `begun`.
+async fn end_drain_after(
+    agent: &Client,
+    endpoints: &BTreeSet<EndpointId>,
+    period: Duration,
+    begun: Vec<EndpointId>,
+) -> anyhow::Result<()> {
+    if !drain::stopping(agent, endpoints, period).await? {
+        tokio::time::sleep(period).await;
+        for id in begun {
+            let body = Drain { target: id.to_string(), network: None, to_stop: false };
+            let _: BTreeSet<EndpointId> = agent.post("/v1/drain/undo", &body).await?;
+        }
+    }
+    Ok(())
+}
+
+/// The time that a command gets to exit after a signal before its drain ends. Matches the
+/// default timeout of `docker stop`.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Listeners for the signals that are forwarded to the command without draining.
+struct ForwardedSignals {
+    hangup: tokio::signal::unix::Signal,
+    quit: tokio::signal::unix::Signal,
+    first: tokio::signal::unix::Signal,
+    second: tokio::signal::unix::Signal,
+    window: tokio::signal::unix::Signal,
+}
+
+impl ForwardedSignals {
+    fn new() -> std::io::Result<Self> {
+        Ok(Self {
+            hangup: signal(SignalKind::hangup())?,
+            quit: signal(SignalKind::quit())?,
+            first: signal(SignalKind::user_defined1())?,
+            second: signal(SignalKind::user_defined2())?,
+            window: signal(SignalKind::window_change())?,
+        })
+    }
+
+    /// Waits for the next signal. Cancel-safe.
+    async fn next(&mut self) -> Signal {
+        tokio::select! {
+            _ = self.hangup.recv() => Signal::SIGHUP,
+            _ = self.quit.recv() => Signal::SIGQUIT,
+            _ = self.first.recv() => Signal::SIGUSR1,
+            _ = self.second.recv() => Signal::SIGUSR2,
+            _ = self.window.recv() => Signal::SIGWINCH,
+        }
+    }
+}
+
+fn forward(pid: Pid, signal: Signal) {
+    // Ignore failure: the command may have just exited, and the caller reaps it next.
+    let _ = kill(pid, signal);
+}
+
+pub(crate) fn code(status: ExitStatus) -> i32 {
+    status.code().or_else(|| Some(128 + status.signal()?)).unwrap_or(1)
+}

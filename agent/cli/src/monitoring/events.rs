@@ -1,0 +1,66 @@
+use std::io::Write as _;
+
+use clap::Args;
+use weft_api::types::LoggedEvent;
+
+use crate::{
+    Client,
+    common::{
+        escape,
+        output::{Format, Output},
+    },
+};
+
+/// Show cluster events
+///
+/// Lists changes to nodes, networks, containers, services, policies and findings, as seen by this
+/// host. A change to a network, service or policy names the host that made it. The agent keeps the
+/// last 1,000 events since it started. In its first seconds, it lists only changes to services and
+/// policies.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft events
+  weft events --watch --format json | jq .subject")]
+pub(crate) struct Events {
+    /// Keep running and print new events as they occur
+    #[arg(long, short)]
+    watch: bool,
+}
+
+/// The long-poll timeout of each request, in seconds.
+const WAIT: u64 = 30;
+
+impl Events {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let mut events: Vec<LoggedEvent> = agent.get("/v1/events").await?;
+        if !self.watch {
+            return Ok(out.show_all(&events, ["TIME", "KIND", "SUBJECT", "STATE"], row)?);
+        }
+        let (agent, mut last) = (agent.without_progress(), 0);
+        loop {
+            for event in &events {
+                match out.format {
+                    Format::Json => out.json_line(event)?,
+                    Format::Table => writeln!(out, "{}", escape::line(&row(event).join("  ")))?,
+                }
+                last = event.event.number;
+            }
+            out.flush()?;
+            events = agent.get(&format!("/v1/events?after={last}&wait={WAIT}")).await?;
+        }
+    }
+}
+
+fn row(LoggedEvent { event, by, detail }: &LoggedEvent) -> [String; 4] {
+    // The JSON values are released and cannot change, so only the table uses the usual terms.
+    let state = match event.state.as_str() {
+        "not heard" => "unreachable",
+        "there" => "available",
+        "over" => "resolved",
+        state => state,
+    };
+    let mut state = state.to_owned();
+    state.extend(by.iter().map(|node| format!(" (by {node})")));
+    state.extend(detail.iter().map(|detail| format!(": {detail}")));
+    [event.time.clone(), event.kind.clone(), event.subject.clone(), state]
+}

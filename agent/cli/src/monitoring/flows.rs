@@ -1,0 +1,219 @@
+use std::{collections::BTreeMap, io::Write as _, time::Duration};
+
+use clap::Args;
+use weft_api::types::{Flow, FlowGapReason, FlowVerdict, Observations, ObservedFlow};
+use weft_model::{CollectTree as _, command};
+
+use crate::{
+    Client,
+    client::encode,
+    common::{
+        agent_support::require_field,
+        duration,
+        flow_table::{HEADINGS, Row, Subject, rows},
+        output::{self, Format, Output},
+    },
+};
+
+/// Show the connections between services on all hosts
+///
+/// Sources and destinations are selectors and domains for `weft policy`, and the verdict is that of
+/// the current policies. Every network that has a policy records its flows. To record without
+/// blocking anything, run `weft policy deny NETWORK --audit`.
+///
+/// A Nomad group's short name works only in commands, and only while its job runs. JSON output has
+/// the full selector.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft flows
+  weft flows appnet --since 1d --containers
+  weft flows appnet --denied --watch")]
+pub(crate) struct Flows {
+    /// Network name or ID (default: all networks)
+    network: Option<String>,
+    /// Show only flows that a policy denies, or that an audit policy would deny. JSON output selects
+    /// by the verdict at the time
+    #[arg(long)]
+    denied: bool,
+    /// Keep running and print each flow again when its count changes
+    #[arg(long, short)]
+    watch: bool,
+    /// Show the flows that were seen within this time, up to 7d (default: 1h)
+    #[arg(long, value_name = "DURATION", value_parser = duration::flow_period)]
+    since: Option<u64>,
+    /// Show containers and addresses instead of services and domains
+    #[arg(long)]
+    containers: bool,
+}
+
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Flows {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let mut path = format!("/v1/flows?denied={}", self.denied && out.format == Format::Json);
+        if let Some(network) = &self.network {
+            path.push_str(&format!("&network={}", encode(network)));
+        }
+        if let Some(since) = self.since {
+            require_field(agent, ("FlowReport", "observed_seconds"), "--since").await?;
+            path.push_str(&format!("&since={since}"));
+        }
+        let mut report: Observations = agent.get(&path).await?;
+        if !self.watch {
+            out.show(&report, |out| out.table(HEADINGS, self.rows(&report).into_values()))?;
+            self.warnings(&report).into_values().for_each(output::warn);
+            return Ok(());
+        }
+        let agent = agent.without_progress();
+        let (mut counts, mut warned) = (Counts::default(), BTreeMap::new());
+        let (mut widths, mut printed) = (None, BTreeMap::new());
+        loop {
+            match out.format {
+                Format::Json => {
+                    counts.update(&report).iter().try_for_each(|it| out.json_line(it))?
+                }
+                Format::Table => {
+                    let changed = changed_rows(&mut printed, self.rows(&report));
+                    write!(out, "{}", append_rows(&mut widths, changed))?;
+                }
+            }
+            out.flush()?;
+            let warnings = self.warnings(&report);
+            let new = warnings.iter().filter(|(cause, _)| !warned.contains_key(*cause));
+            new.for_each(|(_, text)| output::warn(text));
+            warned = warnings;
+            tokio::time::sleep(WATCH_INTERVAL).await;
+            report = agent.get(&path).await?;
+        }
+    }
+
+    fn rows(&self, report: &Observations) -> BTreeMap<Subject, Row> {
+        let mut rows = rows(report, self.containers);
+        rows.retain(|[.., verdict, _], _| !self.denied || verdict != FlowVerdict::Allowed.as_str());
+        rows
+    }
+
+    /// Returns the warnings about `report`. The keys leave out numbers, which change between polls.
+    fn warnings(&self, report: &Observations) -> BTreeMap<(String, String), String> {
+        let unrecorded = report.recorded.is_empty().then(|| {
+            let (subject, network) = match &self.network {
+                Some(network) => (format!("network {network} has no policy"), network.as_str()),
+                None => ("no network has a policy".to_owned(), "NETWORK"),
+            };
+            let text = format!(
+                "{subject}, so no flows are recorded; to record them without blocking any, run \
+                 `{}`",
+                command!("weft policy deny {} --audit", network)
+            );
+            (String::new(), text)
+        });
+        let gaps = report.gaps.iter().map(|gap| (gap.node.to_string(), gap.message.clone()));
+        let keyed = |(node, text): (String, String)| {
+            ((node, text.replace(|c: char| c.is_ascii_digit(), "")), text)
+        };
+        gaps.chain(unrecorded).map(keyed).collect_tree()
+    }
+}
+
+/// The latest count of each flow and domain. The keys have their count and idle time set to zero.
+#[derive(Default)]
+struct Counts(BTreeMap<(Flow, Option<String>), u64>);
+
+impl Counts {
+    /// Stores the counts of `report`, and returns the flows that are new or have changed.
+    fn update<'a>(&mut self, report: &'a Observations) -> Vec<&'a ObservedFlow> {
+        let key = |it: &ObservedFlow| {
+            (Flow { count: 0, idle_seconds: 0, ..it.flow.clone() }, it.domain.clone())
+        };
+        let changed = report.flows.iter().filter(|it| self.0.get(&key(it)) != Some(&it.flow.count));
+        let changed = changed.collect();
+        // Keep the counts of a node that did not respond, so that its flows are not repeated.
+        let missing = report.gaps.iter().filter(|gap| gap.reason != FlowGapReason::Full);
+        self.0.retain(|(flow, _), _| missing.clone().any(|gap| gap.node == flow.node));
+        self.0.extend(report.flows.iter().map(|it| (key(it), it.flow.count)));
+        changed
+    }
+}
+
+/// Returns the rows whose count differs from the one that was `printed` last, and updates that.
+fn changed_rows(printed: &mut BTreeMap<Subject, String>, rows: BTreeMap<Subject, Row>) -> Vec<Row> {
+    let changed = rows.into_iter().filter_map(|(subject, row)| {
+        let [.., count, _, _] = &row;
+        let is_same = printed.insert(subject, count.clone()).as_ref() == Some(count);
+        (!is_same).then_some(row)
+    });
+    changed.collect()
+}
+
+/// Formats further rows of a table whose columns only grow. The first rows get the headings.
+fn append_rows(widths: &mut Option<[usize; 9]>, mut rows: Vec<Row>) -> String {
+    let widths = widths.get_or_insert_with(|| {
+        rows.insert(0, HEADINGS.map(str::to_owned));
+        [0; 9]
+    });
+    for row in &rows {
+        *widths = std::array::from_fn(|column| widths[column].max(row[column].len()));
+    }
+    let line = |row: &Row| {
+        let cells = row.iter().zip(*widths).map(|(cell, width)| format!("{cell:width$}   "));
+        format!("{}\n", cells.collect::<String>().trim_end())
+    };
+    rows.iter().map(line).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use weft_model::NetworkId;
+
+    use super::*;
+
+    /// Builds a report of flows from `web` to `db`, given as source address and count.
+    fn report(flows: &[(&str, u64)], gaps: &[&str]) -> Observations {
+        let flow = |(address, count): &(&str, u64)| {
+            json!({
+                "network": "app", "network_id": NetworkId::from([1; 16]), "node": "h2",
+                "source": {"kind": "container", "name": "web", "address": address},
+                "destination": {"kind": "container", "name": "db", "address": "10.0.0.9"},
+                "protocol": "tcp", "port": 80, "verdict": "allowed",
+                "count": count, "idle_seconds": gaps.len(),
+            })
+        };
+        let gap = |reason| json!({"node": "h2", "reason": reason, "message": ""});
+        let flows: Vec<_> = flows.iter().map(flow).collect();
+        let gaps: Vec<_> = gaps.iter().map(gap).collect();
+        serde_json::from_value(json!({"flows": flows, "gaps": gaps, "recorded": ["app"]})).unwrap()
+    }
+
+    #[test]
+    fn table_groups_by_service_and_current_verdict() {
+        let mut report = report(&[("10.0.0.2", 2), ("fd00::2", 3)], &[]);
+        let lines = |report: &Observations, by_container| -> Vec<String> {
+            rows(report, by_container).into_values().map(|row| row.join(" ")).collect()
+        };
+        assert_eq!(lines(&report, false), ["app web db 80/tcp allowed - 5 0 0s ago"]);
+        for (observed, name) in report.flows.iter_mut().zip(["shop-web-1", "shop-web-2"]) {
+            observed.flow.source.name = name.parse().ok();
+            (observed.flow.verdict, observed.flow.idle_seconds) = (FlowVerdict::Denied, 300);
+            observed.source_selector = Some("web.shop".to_owned());
+            observed.current_verdict = Some(FlowVerdict::Allowed);
+            observed.current_policy = "allow-1".parse().ok();
+        }
+        let expected = "app web.shop db 80/tcp allowed allow-1 5 0 5m ago (was denied)";
+        assert_eq!(lines(&report, false), [expected]);
+        assert_eq!(lines(&report, true).len(), 2);
+    }
+
+    #[test]
+    fn watch_repeats_only_changed_flows() {
+        let mut counts = Counts::default();
+        let mut changed = |flows: &[(&str, u64)], gaps: &[&str]| -> Vec<u64> {
+            counts.update(&report(flows, gaps)).iter().map(|it| it.flow.count).collect()
+        };
+        assert_eq!(changed(&[("10.0.0.2", 1), ("fd00::2", 5)], &[]), [1, 5]);
+        assert_eq!(changed(&[("10.0.0.2", 2), ("fd00::2", 5)], &["full"]), [2]);
+        assert!(changed(&[], &["unreachable"]).is_empty());
+        assert!(changed(&[("fd00::2", 5)], &[]).is_empty());
+        assert_eq!(changed(&[("10.0.0.2", 2)], &[]), [2], "an expired flow is new again");
+    }
+}

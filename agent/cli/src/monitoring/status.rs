@@ -1,0 +1,246 @@
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{self, Write},
+    time::Duration,
+};
+
+use clap::Args;
+use serde_json::{Value, json};
+use tokio::time::{self, Instant};
+use weft_api::{
+    progress,
+    types::{self, ClusterFindings, EncryptionStatus, NodeStatus, SealedNetwork, SealedPeer},
+};
+use weft_model::Label;
+
+use crate::{
+    Client,
+    cluster::nodes,
+    common::{
+        duration, escape, findings,
+        output::{self, Output},
+    },
+};
+
+/// Show cluster health and how to fix any problems
+///
+/// Lists the findings of all hosts. Exits with status 5 if this host has any error or warning, and
+/// otherwise with status 0.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft status
+  weft status --all --wait 30s && deploy.sh
+  weft status --details")]
+pub(crate) struct Status {
+    /// Also show the state of kernel tables, encryption and paths to peers
+    #[arg(long, short)]
+    details: bool,
+    /// Wait up to this long for this host's findings to clear, such as 30s or 2m
+    #[arg(long, value_name = "TIME", value_parser = duration::parse)]
+    wait: Option<Duration>,
+    /// Count all hosts in the exit status, in --wait and in the JSON field `findings`. A host that
+    /// does not report counts as a problem
+    #[arg(long, short)]
+    all: bool,
+}
+
+/// The interval between status polls with `--wait`.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// The interval if each poll queries all hosts.
+const CLUSTER_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+struct Reading {
+    status: types::Status,
+    cluster: ClusterFindings,
+    nodes: Vec<NodeStatus>,
+}
+
+impl Status {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let reading =
+            progress::show("waiting for the cluster to become healthy", self.read(agent)).await?;
+        out.show(&self.json(&reading), |out| show(&reading, self.details, out))?;
+        if self.is_healthy(&reading) {
+            Ok(())
+        } else {
+            Err(findings::Unhealthy(findings::headline(&reading.cluster)).into())
+        }
+    }
+
+    /// Fetches the status. With `--wait`, polls until there are no findings or the timeout expires.
+    async fn read(&self, agent: &Client) -> anyhow::Result<Reading> {
+        let deadline = self.wait.map(|limit| Instant::now() + limit);
+        loop {
+            let is_last = || deadline.is_none_or(|deadline| deadline <= Instant::now());
+            let status = agent.get::<types::Status>("/v1/status").await;
+            if !is_last() && !status.as_ref().is_ok_and(|status| status.findings.is_empty()) {
+                time::sleep(POLL_INTERVAL).await;
+                continue;
+            }
+            let complete = async {
+                let status = status?;
+                let cluster = findings::of_cluster(agent, &status).await?;
+                anyhow::Ok(Reading { status, cluster, nodes: agent.get("/v1/nodes").await? })
+            };
+            let reading = complete.await;
+            if is_last() || reading.as_ref().is_ok_and(|reading| self.is_healthy(reading)) {
+                return reading;
+            }
+            time::sleep(CLUSTER_POLL_INTERVAL).await;
+        }
+    }
+
+    fn is_healthy(&self, Reading { status, cluster, .. }: &Reading) -> bool {
+        status.findings.is_empty()
+            && (!self.all || cluster.findings.is_empty() && cluster.unknown_nodes.is_empty())
+    }
+
+    fn json(&self, Reading { status, cluster, .. }: &Reading) -> Value {
+        let with_nodes = |is_wanted: &dyn Fn(&Label) -> bool| -> Value {
+            let wanted = cluster.by_node().filter(|(_, node)| is_wanted(node));
+            let each = wanted.map(|(text, node)| {
+                let mut finding = json!(text);
+                finding["node"] = json!(node);
+                finding
+            });
+            each.collect()
+        };
+        let mut all = json!(status);
+        all["other_findings"] = with_nodes(&|node| *node != status.node.name);
+        all["unknown_nodes"] = json!(cluster.unknown_nodes);
+        if self.all {
+            all["findings"] = with_nodes(&|_| true);
+        }
+        all
+    }
+}
+
+fn show(reading: &Reading, details: bool, out: &mut Output<'_>) -> io::Result<()> {
+    let Reading { status, cluster, nodes } = reading;
+    writeln!(out, "{}", findings::headline(cluster))?;
+    for finding in &cluster.findings {
+        writeln!(out, "\n! {}", findings::describe(finding))?;
+    }
+    let mut unknown: BTreeMap<&str, BTreeSet<Label>> = BTreeMap::new();
+    for one in &cluster.unknown_nodes {
+        unknown.entry(&one.reason).or_default().insert(one.node.clone());
+    }
+    for (reason, nodes) in unknown {
+        let (nodes, reason) = (findings::names(&nodes), escape::line(reason));
+        writeln!(out, "\n? the findings of {nodes} are unknown: {reason}")?;
+    }
+    writeln!(out)?;
+    let (node, mut counts) = (&status.node, BTreeMap::new());
+    for state in nodes.iter().map(|node| nodes::state(node, &status.findings)) {
+        *counts.entry(state).or_insert(0) += 1;
+    }
+    let counts = counts.iter().map(|(state, n)| format!("{n} {state}"));
+    writeln!(out, "node         {} ({})", node.name, node.id)?;
+    writeln!(out, "cluster      {}", status.cluster)?;
+    writeln!(out, "nodes        {}", output::list(counts))?;
+    writeln!(out, "networks     {}", status.networks)?;
+    writeln!(out, "endpoints    {} ({} local)", status.endpoints, status.local_endpoints)?;
+    if !details {
+        return Ok(());
+    }
+    writeln!(out, "version      {}", status.version)?;
+    writeln!(out, "underlay     {} mtu {}", node.address, node.underlay_mtu)?;
+    writeln!(out, "certificate  expires {}", status.certificate_expires)?;
+    writeln!(out, "encryption   {}", offer(&status.encryption))?;
+    for (network, reason) in &status.flow_cache_off {
+        writeln!(out, "fast path    disabled on {network}: {reason}")?;
+    }
+    writeln!(out)?;
+    out.table(
+        ["TABLE", "NETWORK", "OPERATIONS", "DRIFT REPAIRED", "LAG", "ERROR"],
+        status.tables.iter().map(|table| {
+            [
+                table.table.clone(),
+                output::list(&table.network),
+                table.operations.to_string(),
+                table.drift_repaired.to_string(),
+                format!("{:.1} ms", table.lag_ms),
+                output::list(&table.error),
+            ]
+        }),
+    )?;
+    encryption(&status.encryption, out)
+}
+
+fn encryption(encryption: &EncryptionStatus, out: &mut Output<'_>) -> io::Result<()> {
+    if !encryption.offloads.is_empty() {
+        writeln!(out)?;
+        out.table(
+            ["OFFLOAD", "STATE", "USED", "REFUSED"],
+            encryption.offloads.iter().map(|offload| {
+                [
+                    offload.offload.clone(),
+                    offload.state.clone(),
+                    offload.used.to_string(),
+                    offload.refused.to_string(),
+                ]
+            }),
+        )?;
+    }
+    if !encryption.peers.is_empty() {
+        writeln!(out)?;
+        out.table(
+            ["PEER", "SESSION", "PATH", "RTT", "PATH MTU", "REKEYS", "ERROR"],
+            encryption.peers.iter().map(peer),
+        )?;
+    }
+    if !encryption.networks.is_empty() {
+        writeln!(out)?;
+        out.table(
+            ["ENCRYPTED NETWORK", "STATE", "ENCRYPTED", "DECRYPTED", "DROPPED", "ERROR"],
+            encryption.networks.iter().map(network),
+        )?;
+    }
+    Ok(())
+}
+
+/// Formats this node's encryption capabilities on one line.
+fn offer(encryption: &EncryptionStatus) -> String {
+    let Some(offer) = &encryption.offer else {
+        let reason = encryption.reason.as_deref().unwrap_or("the agent reported no reason");
+        return format!("not available: {reason}");
+    };
+    let relay = if offer.relay { "relay enabled" } else { "relay disabled" };
+    let suites = offer.suites.iter().map(|suite| suite.as_str());
+    format!("{} at {}, {relay}", output::list(suites), output::list(&encryption.sockets))
+}
+
+fn peer(peer: &SealedPeer) -> [String; 7] {
+    let path = match (&peer.address, &peer.via) {
+        (Some(address), _) => format!("{} {address}", peer.path),
+        (None, Some(via)) => format!("{} via {via}", peer.path),
+        (None, None) => peer.path.clone(),
+    };
+    [
+        peer.node.to_string(),
+        match (peer.confirmed, peer.suite) {
+            (true, Some(suite)) => suite.as_str().into(),
+            (true, None) => "-".into(),
+            (false, _) => "no".into(),
+        },
+        path,
+        peer.rtt_ms.map_or_else(|| "-".into(), |ms| format!("{ms:.2} ms")),
+        peer.path_mtu.map_or_else(|| "-".into(), |mtu| mtu.to_string()),
+        peer.rekeys.to_string(),
+        output::list(&peer.fault),
+    ]
+}
+
+fn network(network: &SealedNetwork) -> [String; 6] {
+    [
+        network.network.to_string(),
+        if network.carried { "active" } else { "failed closed" }.into(),
+        network.sealed_packets.to_string(),
+        network.opened_packets.to_string(),
+        output::list(network.drops.iter().map(|(why, n)| format!("{n} {why}"))),
+        match &network.fault {
+            Some(fault) => fault.clone(),
+            None => output::list(network.unreachable.values()),
+        },
+    ]
+}

@@ -1,0 +1,163 @@
+//! `weft top`: a live view of nodes and container traffic.
+
+mod screen;
+mod rates;
+
+use std::{
+    collections::BTreeMap,
+    io::{self, IsTerminal as _},
+    time::{Duration, Instant},
+};
+
+use clap::Args;
+use ratatui::crossterm::event::{self, Event, KeyCode, KeyEvent, KeyModifiers};
+use tokio::task::{JoinSet, spawn_blocking};
+use weft_api::types::{ClusterFindings, ContainerTraffic, NodeLiveness, NodeStatus, Status};
+use weft_model::{CollectTree as _, Label};
+
+use self::{
+    rates::{Order, Rate},
+    screen::{Screen, rate},
+};
+use crate::{
+    Client,
+    client::encode,
+    common::{
+        duration,
+        output::{self, Format, Output},
+    },
+};
+
+/// Show live node status and container traffic
+///
+/// Press q to quit, and t, n or h to sort by traffic, name or host. Scroll with the arrow and page
+/// keys. If the output is not a terminal, the table is printed once. Containers on macvlan networks
+/// are not listed, because their traffic bypasses weft.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft top
+  weft top --once --format json")]
+pub(crate) struct Top {
+    /// Refresh interval, such as 500ms or 5s
+    #[arg(long, value_name = "TIME", value_parser = duration::parse, default_value = "2s")]
+    interval: Duration,
+    /// Measure for one interval, print the table and exit
+    #[arg(long)]
+    once: bool,
+}
+
+/// A snapshot of cluster status and traffic counters.
+struct Reading {
+    at: Instant,
+    status: Status,
+    findings: ClusterFindings,
+    nodes: Vec<NodeStatus>,
+    /// The traffic counters of each container, by node name.
+    traffic: BTreeMap<Label, Vec<ContainerTraffic>>,
+}
+
+impl Top {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let interval = self.interval.max(MIN_INTERVAL);
+        if interval != self.interval {
+            output::warn(format_args!("--interval is raised to its minimum of {interval:?}"));
+        }
+        let before = read(agent).await?;
+        if self.once || out.format == Format::Json || !io::stdout().is_terminal() {
+            tokio::time::sleep(interval).await;
+            let rates = rates::between(&before, &read(agent).await?, Order::Traffic);
+            return Ok(out.show_all(&rates, HEADINGS, row)?);
+        }
+        let mut terminal = ratatui::try_init()?;
+        // Use a client without progress messages, which would overwrite the screen.
+        let shown = live(&agent.without_progress(), interval, before, &mut terminal).await;
+        ratatui::restore();
+        shown
+    }
+}
+
+async fn live(
+    agent: &Client,
+    interval: Duration,
+    mut before: Reading,
+    terminal: &mut ratatui::DefaultTerminal,
+) -> anyhow::Result<()> {
+    let mut screen = Screen::default();
+    let mut now = None;
+    loop {
+        let latest = now.as_ref().unwrap_or(&before);
+        let rates = rates::between(&before, latest, screen.order);
+        terminal.draw(|frame| {
+            screen.draw(frame, (&latest.status, &latest.findings), &latest.nodes, &rates)
+        })?;
+        let due = latest.at + interval;
+        let pressed = spawn_blocking(move || key_until(due)).await??;
+        match pressed {
+            Some(key) if is_quit(&key) => return Ok(()),
+            Some(key) => screen.press(key.code),
+            None => {
+                let reading = read(agent).await?;
+                if let Some(last) = now.replace(reading) {
+                    before = last;
+                }
+            }
+        }
+    }
+}
+
+/// Waits for a key press. Returns `None` when `due` passes or the terminal is resized.
+fn key_until(due: Instant) -> io::Result<Option<KeyEvent>> {
+    loop {
+        if !event::poll(due.saturating_duration_since(Instant::now()))? {
+            return Ok(None);
+        }
+        match event::read()? {
+            Event::Key(key) if key.is_press() => return Ok(Some(key)),
+            // Redraw at the new terminal size.
+            Event::Resize(..) => return Ok(None),
+            _ => {}
+        }
+    }
+}
+
+fn is_quit(key: &KeyEvent) -> bool {
+    let interrupts =
+        key.modifiers.contains(KeyModifiers::CONTROL) && key.code == KeyCode::Char('c');
+    interrupts || matches!(key.code, KeyCode::Char('q') | KeyCode::Esc)
+}
+
+/// Fetches the local status and the traffic counters of every live node. Skips nodes that do not
+/// respond.
+async fn read(agent: &Client) -> anyhow::Result<Reading> {
+    let status: Status = agent.get("/v1/status").await?;
+    let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+    let mut requests = JoinSet::new();
+    for node in nodes.iter().filter(|node| node.state == NodeLiveness::Alive) {
+        let (agent, name) = (agent.without_progress(), node.name.clone());
+        let path = if node.this {
+            "/v1/traffic".to_owned()
+        } else {
+            format!("/v1/nodes/{}/traffic", encode(&node.id.to_string()))
+        };
+        requests.spawn(async move { Some((name, agent.get(&path).await.ok()?)) });
+    }
+    let at = Instant::now();
+    let findings = crate::common::findings::of_cluster(agent, &status).await?;
+    let traffic = requests.join_all().await.into_iter().flatten().collect_tree();
+    Ok(Reading { at, status, findings, nodes, traffic })
+}
+
+const HEADINGS: [&str; 6] = ["CONTAINER", "NETWORK", "HOST", "RX", "TX", "PACKETS/S"];
+
+fn row(of: &Rate) -> [String; 6] {
+    [
+        of.name.to_string(),
+        of.network.to_string(),
+        of.host.to_string(),
+        rate(of.received),
+        rate(of.sent),
+        format!("{:.0}", of.packets),
+    ]
+}
+
+const MIN_INTERVAL: Duration = Duration::from_millis(200);

@@ -1,0 +1,331 @@
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::Write as _,
+    path::{Path, PathBuf},
+};
+
+use anyhow::{Context as _, anyhow};
+use clap::Args;
+use serde_json::json;
+use weft_api::{
+    client::ClientError,
+    types::{DryRun, DryRunOutcome, Observations, RefusedChange, ServiceDetails, ServiceStatus},
+};
+use weft_control::apply::{
+    Audit, Change, Failure, Next, Options, Plan, Problem, RETRY_DELAY, Run, Step,
+};
+use weft_model::{CollectTree as _, Label};
+
+use super::{broken_flows, manifest, name_refusals, selectors};
+use crate::{
+    Client,
+    common::{
+        consent,
+        findings::Changed,
+        output::{self, Output},
+    },
+    read_input,
+};
+
+/// Create and update networks, services and policies from a file
+///
+/// The file is TOML, as `weft export` prints it. Its keys are the options of `weft network create`,
+/// `weft service create` and `weft policy deny`. The agent checks all changes before the command
+/// makes the first. Several hosts can apply the same file at once.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft apply -f shop.toml --dry-run
+  weft apply -f shop.toml --prune
+  weft apply -f cluster.toml --adopt")]
+pub(crate) struct Apply {
+    /// File to apply, or - for standard input
+    #[arg(long, short, value_name = "FILE")]
+    file: PathBuf,
+    /// Print the changes and the observed flows that they would break, without making them
+    #[arg(long)]
+    dry_run: bool,
+    /// Remove the objects that `weft apply` created for the same owner and that the file no longer
+    /// declares
+    #[arg(long)]
+    prune: bool,
+    /// Take over the services and policies that other commands created on the file's networks, so
+    /// that --prune also removes them
+    #[arg(long)]
+    adopt: bool,
+    /// Do not ask before closing a port that container labels publish
+    #[arg(long)]
+    force: bool,
+}
+
+/// Print the networks, services and policies as a file for `weft apply`
+///
+/// The file includes this host's local networks, and omits services that come from labels.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft export > cluster.toml")]
+pub(crate) struct Export;
+
+impl Apply {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let Self { file, dry_run, prune, adopt, force } = self;
+        let text = read_input(&file).with_context(|| format!("cannot read {}", file.display()))?;
+        let mut manifest = manifest::read(&text).map_err(|problems| {
+            anyhow!("cannot apply the file; nothing was changed\n{}", list(&file, problems))
+        })?;
+        manifest.ends = running_audits(agent, manifest.ends).await?;
+        let run = Run::new(manifest, Options { prune, adopt });
+        let mut applier = Applier {
+            run,
+            agent,
+            file: &file,
+            keeps_names: !(prune && adopt),
+            force,
+            error: None,
+            unanswered: Vec::new(),
+            broken: None,
+        };
+        let Plan { steps, undeclared } = match applier.finish(dry_run).await {
+            Ok(plan) => plan,
+            Err(error) => return Err(applier.explain(error)),
+        };
+        let mut ended = applier.run.manifest().ends.clone();
+        ended.retain(|audit| steps.iter().any(|step| matches!(&step.change, Change::RemovePolicy { name, .. } if *name == audit.name)));
+        for Audit { network, name, .. } in ended.iter().filter(|_| !dry_run) {
+            // The file is applied, and this affects only a later `weft policy rm`.
+            let _ = agent.delete::<()>(&format!("/v1/networks/{network}/audits/{name}")).await;
+        }
+        let mut result = json!({"dry_run": dry_run, "changes": steps, "undeclared": undeclared});
+        if let Some(broken) = &applier.broken {
+            result["broken"] = json!(broken);
+        }
+        out.show(&result, |out| {
+            steps.iter().try_for_each(|step| writeln!(out, "{step}"))?;
+            for Audit { network, name, .. } in &ended {
+                let kind =
+                    if weft_model::Policy::expiry(name).is_some() { "learning" } else { "audit" };
+                writeln!(out, "this ends the {kind} {name} on {network}")?;
+            }
+            applier.broken.iter().try_for_each(|broken| broken_flows::show(broken, out))?;
+            match (steps.len(), dry_run) {
+                (0, _) => writeln!(out, "no changes"),
+                (_, true) => writeln!(out, "dry run: nothing was changed"),
+                (_, false) => Ok(()),
+            }
+        })?;
+        if !dry_run && !steps.is_empty() {
+            changed(agent, &steps).await.warn_of_findings(agent).await;
+        }
+        Ok(())
+    }
+}
+
+/// Returns those of `audits` that have been neither removed nor started again.
+async fn running_audits(agent: &Client, audits: Vec<Audit>) -> anyhow::Result<Vec<Audit>> {
+    let mut running = Vec::new();
+    for audit in audits {
+        let all: BTreeMap<Label, u64> =
+            match agent.get(&format!("/v1/networks/{}/audits", audit.network)).await {
+                // The file creates the network, or the agent is older than 0.5.0.
+                Err(error) if error.is_missing() => continue,
+                all => all?,
+            };
+        running.extend((all.get(&audit.name) == Some(&audit.revision)).then_some(audit));
+    }
+    Ok(running)
+}
+
+/// Returns the networks that `steps` have touched, and the published ports in them.
+async fn changed(agent: &Client, steps: &[Step]) -> Changed {
+    let networks: BTreeSet<&Label> = steps.iter().map(|step| &step.network).collect_tree();
+    let services: Vec<ServiceStatus> = agent.get("/v1/services").await.unwrap_or_default();
+    let services = services.iter().filter(|service| networks.contains(&service.network));
+    networks
+        .iter()
+        .copied()
+        .fold(services.fold(Changed::default(), Changed::ports), Changed::network)
+}
+
+/// Executes the decisions of a [`Run`].
+struct Applier<'a> {
+    run: Run,
+    agent: &'a Client,
+    file: &'a Path,
+    /// Whether policies that keep used names resolving may be added. The run must not prune them.
+    keeps_names: bool,
+    force: bool,
+    /// The error of the step that failed last.
+    error: Option<anyhow::Error>,
+    /// The steps that the agent may have accepted, because its response was lost.
+    unanswered: Vec<Step>,
+    /// The observed flows that the changes of a dry run would break.
+    broken: Option<Observations>,
+}
+
+/// The reason why a run ended early.
+enum Stop {
+    Failure(Failure),
+    Agent(anyhow::Error),
+}
+
+impl Applier<'_> {
+    /// Returns the steps that were made, or with `dry_run` those that would be.
+    async fn finish(&mut self, dry_run: bool) -> Result<Plan, Stop> {
+        loop {
+            let current = manifest::fetch(self.agent, &self.run.manifest().ends)
+                .await
+                .map_err(Stop::Agent)?;
+            let error = match self.run.next(&current).map_err(Stop::Failure)? {
+                Next::Check(plan) => match self.check(&plan, dry_run).await.map_err(Stop::Agent)? {
+                    None if dry_run => return Ok(plan),
+                    error => error,
+                },
+                Next::Send(steps) => self.send(steps).await,
+                Next::Done(plan) => return Ok(plan),
+            };
+            self.error = error;
+            if self.error.is_some() {
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+
+    /// Tries `plan` in the agent's dry run. Returns the refusal, or else prints the warnings and
+    /// keeps the names resolving that the plan would break.
+    async fn check(&mut self, plan: &Plan, dry_run: bool) -> anyhow::Result<Option<anyhow::Error>> {
+        let changes = plan.steps.iter().map(|step| step.change.clone()).collect();
+        let request = DryRun { changes, flows: dry_run };
+        let mut outcome = match self.agent.post("/v1/dry-run", &request).await {
+            Err(error) if error.is_missing() => {
+                output::warn(
+                    "the agent on this host cannot check the changes in advance; restart it with \
+                     `systemctl restart weft` to finish the upgrade",
+                );
+                DryRunOutcome::default()
+            }
+            outcome => outcome?,
+        };
+        if let Some(RefusedChange { index, error }) = outcome.refused {
+            let step = plan.steps.get(index).context("the agent refused an unknown change")?;
+            self.run.failed(step.clone(), true);
+            return Ok(Some(anyhow!(error)));
+        }
+        for refusal in &mut outcome.name_refusals {
+            // The operator may have deleted names from the file's list.
+            if !self.keeps_names || name_refusals::is_declared(refusal, self.run.manifest()) {
+                refusal.policies.clear();
+            }
+        }
+        name_refusals::check_with_kept(self.agent, &request, &mut outcome).await?;
+        let services: Vec<ServiceDetails> = self.agent.get("/v1/services").await?;
+        let mut warnings = manifest::warnings(self.run.manifest(), plan, &outcome, &services);
+        warnings.extend(self.selector_warnings().await);
+        list(self.file, warnings).lines().for_each(output::warn);
+        outcome.broken.iter().for_each(|broken| broken_flows::warn(broken, &request.changes));
+        if dry_run {
+            if let Some(effect) = consent::closing(&outcome.closed_ports) {
+                output::warn(format_args!("applying the file would {effect}"));
+            }
+        } else {
+            let remedy = "correct publish or label-ports in the file, or repeat the command with \
+                          --force";
+            consent::for_closing(self.force, &outcome.closed_ports, remedy)?;
+            name_refusals::keep_names(self.agent, &outcome.name_refusals).await?;
+        }
+        name_refusals::warn(&outcome.name_refusals);
+        self.broken = outcome.broken;
+        self.run.checked();
+        Ok(None)
+    }
+
+    async fn selector_warnings(&self) -> Vec<Problem> {
+        let (networks, mut found) = (&self.run.manifest().networks, Vec::new());
+        if networks.iter().all(|entry| entry.policies.is_empty()) {
+            return found;
+        }
+        let endpoints = selectors::endpoints(self.agent).await;
+        for entry in networks {
+            for (place, policy) in &entry.policies {
+                let warnings = selectors::warnings(policy, &entry.request.name, &endpoints);
+                found.extend(warnings.into_iter().map(|(key, text)| place.problem(key, text)));
+            }
+        }
+        found
+    }
+
+    /// Sends `steps` in order, and returns the error of the first that fails.
+    async fn send(&mut self, steps: Vec<Step>) -> Option<anyhow::Error> {
+        let changes = Vec::from_iter(steps.iter().map(|step| step.change.clone()));
+        let mut steps = steps.into_iter();
+        while steps.len() > 0 {
+            let request = manifest::next_request(&changes[changes.len() - steps.len()..]);
+            let error = match manifest::send(request, self.agent).await {
+                Ok(count) => {
+                    steps.by_ref().take(count).for_each(|step| self.run.sent(step));
+                    continue;
+                }
+                Err(error) => error,
+            };
+            let cause = error.downcast_ref::<ClientError>();
+            if cause.is_some_and(|it| !it.is_unreachable() && it.refusal().is_none()) {
+                self.unanswered = steps.as_slice()[..request.len()].to_vec();
+            }
+            let may_pass = cause.is_some_and(|it| it.is_conflict() || it.is_missing());
+            self.run.failed(steps.next()?, may_pass);
+            return Some(error);
+        }
+        None
+    }
+
+    /// Returns the error of a run that ended early, and reports the changes that it has made.
+    fn explain(self, stop: Stop) -> anyhow::Error {
+        for step in self.run.done() {
+            output::report(format_args!("applied: {step}"));
+        }
+        for step in &self.unanswered {
+            output::report(format_args!("possibly applied: {step}"));
+        }
+        let outcome = if self.run.done().is_empty() && self.unanswered.is_empty() {
+            "cannot apply the file; nothing was changed"
+        } else {
+            "cannot apply the file; it was partly applied, so fix the error and apply it again"
+        };
+        let with = |problems| format!("{outcome}\n{}", list(self.file, problems));
+        let cannot = |step: &Step| {
+            with(vec![Problem { line: step.line, message: format!("cannot {step}") }])
+        };
+        match stop {
+            Stop::Agent(error) => error.context(outcome),
+            Stop::Failure(Failure::Problems(problems)) => anyhow!(with(problems)),
+            Stop::Failure(Failure::Refused(step)) => {
+                self.error.expect("a failed step has an error").context(cannot(&step))
+            }
+            Stop::Failure(Failure::Contested(step)) => {
+                anyhow!("another client keeps changing it").context(cannot(&step))
+            }
+        }
+    }
+}
+
+/// Formats problems as compilers do, one `FILE:LINE: MESSAGE` on each line.
+fn list(file: &Path, mut problems: Vec<Problem>) -> String {
+    problems.sort();
+    let lines = problems.into_iter().map(|Problem { line, message }| match line {
+        Some(line) => format!("{}:{line}: {message}", file.display()),
+        None => format!("{}: {message}", file.display()),
+    });
+    lines.collect::<Vec<_>>().join("\n")
+}
+
+impl Export {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let current = manifest::fetch(agent, &[]).await?;
+        let text = manifest::write(&current);
+        // The API accepts a few values that the command-line syntax cannot express.
+        if let Err(problems) = manifest::read(&text) {
+            let problems = list(Path::new("output"), problems);
+            output::warn(format_args!("edit these lines before you apply the file:\n{problems}"));
+        }
+        let table: toml::Table = text.parse()?;
+        Ok(out.show(&table, |out| out.verbatim().write_all(text.as_bytes()))?)
+    }
+}

@@ -1,0 +1,90 @@
+//! Shows the observed flows that a dry run's policies would break.
+
+use std::io::{self, Write as _};
+
+use serde_json::json;
+use weft_api::types::{DryRun, DryRunOutcome, NetworkStatus, Observations, ObservedFlow};
+use weft_control::apply::Change;
+use weft_model::{Label, Policy, PolicyAction, command};
+
+use super::name_refusals;
+use crate::{
+    Client,
+    client::encode,
+    common::{
+        agent_support::require_field,
+        duration::rounded,
+        flow_table::{HEADINGS, rows},
+        output::{self, Output},
+    },
+};
+
+/// Runs `weft policy deny --dry-run`.
+pub(crate) async fn of_policy(
+    agent: &Client,
+    network: &str,
+    policy: Policy,
+    out: &mut Output<'_>,
+) -> anyhow::Result<()> {
+    require_field(agent, ("DryRun", "flows"), "--dry-run").await?;
+    let status: NetworkStatus = agent.get(&format!("/v1/networks/{}", encode(network))).await?;
+    let (network, owner) = (status.network.name, Label::standing_for("dry-run"));
+    let changes = vec![Change::AddPolicy { network, owner, policy }];
+    let request = DryRun { changes: changes.clone(), flows: true };
+    let mut outcome: DryRunOutcome = agent.post("/v1/dry-run", &request).await?;
+    if let Some(refused) = outcome.refused {
+        anyhow::bail!(refused.error);
+    }
+    name_refusals::check_with_kept(agent, &request, &mut outcome).await?;
+    let broken = outcome.broken.unwrap_or_default();
+    out.show(&json!({"dry_run": true, "broken": broken}), |out| {
+        show(&broken, out)?;
+        writeln!(out, "dry run: nothing was changed")
+    })?;
+    warn(&broken, &changes);
+    name_refusals::warn(&outcome.name_refusals);
+    Ok(())
+}
+
+/// Prints the flows that would break. Prints nothing if no changed network records flows.
+pub(crate) fn show(broken: &Observations, out: &mut Output<'_>) -> io::Result<()> {
+    let Some(period) = broken.observed_seconds.map(rounded) else { return Ok(()) };
+    let mut certain = broken.clone();
+    certain.flows.retain(|flow| flow.current_verdict.is_some());
+    if certain.flows.is_empty() && certain.lookups.is_empty() {
+        return writeln!(out, "no flow that was observed in the last {period} would be denied");
+    }
+    writeln!(out, "these flows were observed in the last {period} and would be denied:")?;
+    out.table(HEADINGS, rows(&certain, false).into_values())
+}
+
+/// Warns of the flows that the dry run of `changes` could not check.
+pub(crate) fn warn(broken: &Observations, changes: &[Change]) {
+    broken.gaps.iter().for_each(|gap| output::warn(&gap.message));
+    let is_unknown = |flow: &&ObservedFlow| flow.current_verdict.is_none();
+    if let Some(ObservedFlow { flow, .. }) = broken.flows.iter().find(is_unknown) {
+        output::warn(format_args!(
+            "cannot check the flows of unknown containers, such as {} to {} on network {}",
+            flow.source.address, flow.destination.address, flow.network
+        ));
+    }
+    let mut unrecorded = Vec::from_iter(changes.iter().filter_map(|change| match change {
+        Change::AddPolicy { network, policy, .. } if !broken.recorded.contains(network) => {
+            (policy.action == PolicyAction::Deny && !policy.audit).then_some(network)
+        }
+        _ => None,
+    }));
+    unrecorded.dedup();
+    let is_new = |name: &Label| {
+        changes
+            .iter()
+            .any(|change| matches!(change, Change::CreateNetwork(new) if new.name == *name))
+    };
+    for network in unrecorded.into_iter().filter(|network| !is_new(network)) {
+        output::warn(format_args!(
+            "cannot list the flows that would break, because network {network} records none; run \
+             `{}` first",
+            command!("weft policy deny {} --audit", network)
+        ));
+    }
+}

@@ -1,0 +1,354 @@
+//! Parses a file into requests, and collects every error with its line number.
+
+use std::{collections::BTreeSet, error::Error as _, ops::Range};
+
+use clap::{Args, Command, FromArgMatches};
+use toml::{
+    Spanned,
+    de::{DeTable, DeValue},
+};
+use weft_control::{
+    apply::{Audit, Manifest, NetworkEntry, Place, Problem, ServiceEntry, of_policy},
+    limits::MAX_POLICIES,
+};
+use weft_model::{Label, Policy, PolicyAction, QualifiedName, Selector, parse};
+
+use crate::{
+    networks::{network, policy},
+    services::service,
+};
+
+type Value<'a> = Spanned<DeValue<'a>>;
+
+/// The keys of a policy: its action, and the options of `weft policy deny`.
+#[derive(Args, Debug)]
+struct PolicyOptions {
+    #[arg(long, value_parser = action)]
+    action: Option<PolicyAction>,
+    #[command(flatten)]
+    rule: policy::Rule,
+    #[arg(long)]
+    audit: bool,
+}
+
+fn action(text: &str) -> Result<PolicyAction, String> {
+    let all = [("allow", PolicyAction::Allow), ("deny", PolicyAction::Deny)];
+    Ok(parse::keyword("action", text, &all)?)
+}
+
+/// Parses the text of a file.
+pub(crate) fn read(text: &str) -> Result<Manifest, Vec<Problem>> {
+    let starts = text.match_indices('\n').map(|(at, _)| at + 1).collect();
+    let mut reader = Reader { starts, problems: Vec::new() };
+    let mut manifest = Manifest { owner: None, networks: Vec::new(), ends: Vec::new() };
+    match DeTable::parse(text) {
+        Ok(root) => reader.root(root.get_ref(), &mut manifest),
+        Err(error) => reader.report(error.span().unwrap_or_default(), error.message()),
+    }
+    if reader.problems.is_empty() { Ok(manifest) } else { Err(reader.problems) }
+}
+
+struct Reader {
+    /// The byte offset of each line after the first.
+    starts: Vec<usize>,
+    problems: Vec<Problem>,
+}
+
+impl Reader {
+    fn root(&mut self, root: &DeTable<'_>, manifest: &mut Manifest) {
+        for (key, value) in root {
+            match key.get_ref().as_ref() {
+                "owner" => manifest.owner = self.owner(value),
+                "ends" => manifest.ends = self.audits(value),
+                "network" => {
+                    for (name, table) in self.named_tables("network", value) {
+                        manifest.networks.extend(self.network(&name, table));
+                    }
+                }
+                other => {
+                    let message = format!("unknown key `{other}`: expected owner, ends or network");
+                    self.report(key.span(), message);
+                }
+            }
+        }
+    }
+
+    fn owner(&mut self, value: &Value<'_>) -> Option<Label> {
+        let owner = value.get_ref().as_str().and_then(|text| parse::name(text).ok());
+        let owner = owner.filter(|name| name.as_str().len() <= Policy::MAX_OWNER_LEN);
+        if owner.is_none() {
+            let message = format!(
+                "invalid owner: expected a string of up to {} letters, digits, hyphens and \
+                 underscores",
+                Policy::MAX_OWNER_LEN
+            );
+            self.report(value.span(), message);
+        }
+        owner
+    }
+
+    fn audits(&mut self, value: &Value<'_>) -> Vec<Audit> {
+        self.list(value, "invalid ends: expected a list of NETWORK/POLICY@REVISION", |text| {
+            let (network, rest) = text.split_once('/')?;
+            let (name, revision) = rest.split_once('@')?;
+            Some(Audit {
+                network: network.parse().ok()?,
+                name: name.parse().ok()?,
+                revision: revision.parse().ok()?,
+            })
+        })
+    }
+
+    /// Parses a list of at least one string.
+    fn list<T>(
+        &mut self,
+        value: &Value<'_>,
+        error: &str,
+        parse: impl Fn(&str) -> Option<T>,
+    ) -> Vec<T> {
+        let items = value.get_ref().as_array().filter(|all| !all.is_empty());
+        let parsed =
+            items.and_then(|all| all.iter().map(|it| parse(it.get_ref().as_str()?)).collect());
+        parsed.unwrap_or_else(|| {
+            self.report(value.span(), error);
+            Vec::new()
+        })
+    }
+
+    fn network(&mut self, name: &Label, value: &Value<'_>) -> Option<NetworkEntry> {
+        let options = self.options::<network::Create>(value, &[name.as_str()], &NESTED);
+        let (mut services, mut policies) = (Vec::new(), Vec::new());
+        if let Some(all) = value.get_ref().get("service") {
+            for (service, table) in self.named_tables("service", all) {
+                services.extend(self.service(name, &service, table));
+            }
+        }
+        if let Some(all) = value.get_ref().get("policy") {
+            match all.get_ref().as_array() {
+                Some(all) => policies = self.policies(name, all),
+                None => self.report(all.span(), format!("expected [[network.{name}.policy]]")),
+            }
+        }
+        let (place, create) = options?;
+        let (request, settings) = self.built(&place, create.into_declaration())?;
+        Some(NetworkEntry { place, request, settings, services, policies })
+    }
+
+    fn service(
+        &mut self,
+        network: &Label,
+        name: &Label,
+        value: &Value<'_>,
+    ) -> Option<(Place, ServiceEntry)> {
+        let fixed = [name.as_str(), "--network", network.as_str()];
+        let (place, create) = self.options::<service::Create>(value, &fixed, &[])?;
+        let request = self.built(&place, create.into_request())?;
+        Some((place, request))
+    }
+
+    /// Returns the distinct policies of a network. Stops at the limit, because a generated file may
+    /// have many thousands.
+    fn policies(&mut self, network: &Label, tables: &[Value<'_>]) -> Vec<(Place, Policy)> {
+        let (mut seen, mut policies) = (BTreeSet::new(), Vec::new());
+        for table in tables {
+            let Some((place, policy)) = self.policy(network, table) else { continue };
+            let sources = self.alternatives(table, "from", &policy.from);
+            let destinations = self.alternatives(table, "to", &policy.to);
+            for (from, to) in
+                sources.iter().flat_map(|from| destinations.iter().map(move |to| (from, to)))
+            {
+                let mut policy = Policy { from: from.clone(), ..policy.clone() };
+                // The labels of `to` also hold the port ranges.
+                policy.to.name.clone_from(&to.name);
+                policy.to.labels.extend(to.labels.clone());
+                let keys = format!("{:?}", of_policy(&policy));
+                if seen.contains(&keys) {
+                    continue;
+                }
+                if seen.len() == MAX_POLICIES {
+                    let message = format!(
+                        "network {network} exceeds the limit of {MAX_POLICIES} policies; combine \
+                     several ports or address ranges in one policy"
+                    );
+                    self.report(table.span(), message);
+                    return policies;
+                }
+                seen.insert(keys);
+                policies.push((place.clone(), policy));
+            }
+        }
+        policies
+    }
+
+    /// Returns the selectors in a policy's `from-any` or `to-any`, or else the `single` one in `key`.
+    fn alternatives(&mut self, table: &Value<'_>, key: &str, single: &Selector) -> Vec<Selector> {
+        let Some(value) = table.get_ref().get(format!("{key}-any").as_str()) else {
+            return vec![single.clone()];
+        };
+        if table.get_ref().get(key).is_some() {
+            self.report(value.span(), format!("{key}-any cannot be combined with {key}"));
+        }
+        self.list(value, &format!("invalid {key}-any: expected a list of selectors"), |it| {
+            it.parse().ok()
+        })
+    }
+
+    fn policy(&mut self, network: &Label, value: &Value<'_>) -> Option<(Place, Policy)> {
+        let (place, PolicyOptions { action, rule, audit }) =
+            self.options(value, &[network.as_str()], &["from-any", "to-any"])?;
+        let action = action.ok_or_else(|| anyhow::anyhow!("missing key `action`: allow or deny"));
+        let policy = self.built(&place, action.and_then(|it| rule.to_policy(it, audit)))?;
+        Some((place, policy))
+    }
+
+    /// Reports an error of a command that starts with the name of an option on that option's line.
+    fn built<T>(&mut self, place: &Place, request: anyhow::Result<T>) -> Option<T> {
+        let report = |error: anyhow::Error| {
+            let message = error.to_string();
+            let key = message.trim_start_matches('-').split([' ', ':', ',']).next();
+            self.problems.push(place.problem(key.unwrap_or_default(), &message));
+        };
+        request.map_err(report).ok()
+    }
+
+    /// Returns the entries of a table that maps names to objects, in the order of the file.
+    fn named_tables<'a, 'b>(
+        &mut self,
+        kind: &str,
+        value: &'a Value<'b>,
+    ) -> Vec<(Label, &'a Value<'b>)> {
+        let Some(table) = value.get_ref().as_table() else {
+            self.report(value.span(), format!("expected a table for each {kind}: [{kind}.NAME]"));
+            return Vec::new();
+        };
+        let mut entries: Vec<_> = table.iter().collect();
+        entries.sort_by_key(|(key, _)| key.span().start);
+        let (mut seen, mut named) = (BTreeSet::new(), Vec::new());
+        for (key, value) in entries {
+            let name = match kind {
+                "service" => QualifiedName::parse_record_name(key.get_ref()),
+                _ => parse::name(key.get_ref()).map_err(|error| error.to_string()),
+            };
+            match name {
+                Ok(name) if seen.insert(name.clone()) => named.push((name, value)),
+                Ok(name) => self
+                    .report(key.span(), format!("{kind} {} is declared twice", name.as_service())),
+                Err(error) => self.report(key.span(), error),
+            }
+        }
+        named
+    }
+
+    /// Parses the keys of a table as the options of a command that also has the arguments `fixed`.
+    /// Skips the keys in `nested`.
+    fn options<T: Args + FromArgMatches>(
+        &mut self,
+        value: &Value<'_>,
+        fixed: &[&str],
+        nested: &[&str],
+    ) -> Option<(Place, T)> {
+        let Some(table) = value.get_ref().as_table() else {
+            self.report(value.span(), "expected a table");
+            return None;
+        };
+        let command = T::augment_args(Command::new("weft").no_binary_name(true));
+        let mut place = Place { line: self.line(&value.span()), keys: [].into() };
+        let (mut given, errors) = (Vec::new(), self.problems.len());
+        for (key, value) in table {
+            let name = key.get_ref().as_ref();
+            place.keys.insert(name.to_owned(), self.line(&key.span()));
+            if !nested.contains(&name) {
+                match arguments(&command, name, value.get_ref(), nested) {
+                    Ok(arguments) => given.push((name, arguments)),
+                    Err(message) => self.report(key.span(), message),
+                }
+            }
+        }
+        let parse = |given: &[(&str, Vec<String>)]| {
+            let options = given.iter().flat_map(|(_, all)| all.iter().map(String::as_str));
+            let line = fixed.iter().copied().chain(options);
+            T::from_arg_matches(&command.clone().try_get_matches_from(line)?)
+        };
+        let error = match parse(&given) {
+            Ok(options) => return (self.problems.len() == errors).then_some((place, options)),
+            Err(error) => error,
+        };
+        // The parser stops at its first error, so try each key alone to find them all.
+        let mut found: Vec<_> = given
+            .chunks(1)
+            .filter_map(|one| Some((one[0].0, parse(one).err()?)))
+            .map(|(key, error)| place.problem(key, format!("invalid {key}: {}", reason(&error))))
+            .collect();
+        if found.is_empty() {
+            found.push(place.problem("", reason(&error)));
+        }
+        self.problems.extend(found);
+        None
+    }
+
+    fn line(&self, span: &Range<usize>) -> usize {
+        self.starts.partition_point(|start| *start <= span.start) + 1
+    }
+
+    fn report(&mut self, span: Range<usize>, message: impl ToString) {
+        self.problems.push(Problem { line: Some(self.line(&span)), message: message.to_string() });
+    }
+}
+
+/// The keys of a network that hold other objects.
+const NESTED: [&str; 2] = ["service", "policy"];
+
+/// The keys for which an empty array means none. For others, such as `from` and `port`, it would
+/// select the default of everything.
+const MAY_BE_EMPTY: [&str; 9] = [
+    "aux-address",
+    "check-header",
+    "docker-api",
+    "gateway",
+    "label",
+    "label-ports",
+    "opt",
+    "publish",
+    "subnet",
+];
+
+/// Converts a key and its value into command-line arguments.
+fn arguments(
+    command: &Command,
+    key: &str,
+    value: &DeValue<'_>,
+    nested: &[&str],
+) -> Result<Vec<String>, String> {
+    // The table's position in the file selects the network.
+    let options = || {
+        let named = command.get_arguments().filter_map(|it| Some((it.get_long()?, it)));
+        named.filter(|(name, _)| *name != "network")
+    };
+    let Some((_, option)) = options().find(|(name, _)| *name == key) else {
+        let known: Vec<_> = options().map(|(name, _)| name).chain(nested.iter().copied()).collect();
+        return Err(format!("unknown key `{key}`: expected one of {}", known.join(", ")));
+    };
+    if !option.get_action().takes_values() {
+        let is_set = value.as_bool().ok_or_else(|| format!("{key} must be true or false"))?;
+        return Ok(is_set.then(|| format!("--{key}")).into_iter().collect());
+    }
+    let argument = |value: &DeValue<'_>| match value {
+        DeValue::String(text) => Ok(format!("--{key}={text}")),
+        DeValue::Integer(number) => Ok(format!("--{key}={number}")),
+        DeValue::Boolean(value) => Ok(format!("--{key}={value}")),
+        _ => Err(format!("{key} must be a string or an array of strings, as for --{key}")),
+    };
+    match value.as_array() {
+        Some(items) if items.is_empty() && !MAY_BE_EMPTY.contains(&key) => Err(format!(
+            "{key} is empty; add a value, or delete the key to get the default of --{key}"
+        )),
+        Some(items) => items.iter().map(|item| argument(item.get_ref())).collect(),
+        None => Ok(vec![argument(value)?]),
+    }
+}
+
+/// Returns the message of a command-line error without its usage text.
+fn reason(error: &clap::Error) -> String {
+    let text = error.source().map_or_else(|| error.to_string(), ToString::to_string);
+    text.lines().next().unwrap_or_default().trim_start_matches("error: ").to_owned()
+}

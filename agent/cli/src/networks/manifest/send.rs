@@ -1,0 +1,70 @@
+//! Sends changes to the agent.
+
+use weft_api::types::CreatePolicy;
+use weft_control::apply::{Batch, Change};
+
+use crate::{
+    Client,
+    common::agent_support,
+    networks::network::set_docker_mode,
+    services::service::{path, publications_path},
+};
+
+/// Returns the changes at the start of `changes` that one request can make.
+pub(crate) fn next_request(changes: &[Change]) -> &[Change] {
+    &changes[..Batch::first_of(changes).map_or(1, |batch| batch.len.max(1))]
+}
+
+/// Makes at least the first of `changes`, which come from [`next_request`], and returns how many.
+pub(crate) async fn send(changes: &[Change], agent: &Client) -> anyhow::Result<usize> {
+    if changes.len() > 1 {
+        match agent.post::<usize>("/v1/policies/batch", &changes).await {
+            // A single request returns the reason for a refusal, and 0.3.0 has no batches.
+            Ok(0) => {}
+            Err(error) if error.is_missing() => {}
+            count => return Ok(count?.min(changes.len())),
+        }
+    }
+    send_one(&changes[0], agent).await.map(|()| 1)
+}
+
+async fn send_one(change: &Change, agent: &Client) -> anyhow::Result<()> {
+    let response: Result<serde::de::IgnoredAny, _> = match change {
+        Change::CreateNetwork(request) => {
+            agent_support::require_for_network(agent, request).await?;
+            agent.post("/v1/networks", request).await
+        }
+        Change::UpdateNetwork { network, update } => {
+            agent.patch(&format!("/v1/networks/{network}"), update).await
+        }
+        Change::SetDockerMode { network, mode } => {
+            return set_docker_mode(agent, network.as_str(), *mode).await;
+        }
+        Change::RemoveNetwork { network } => agent.delete(&format!("/v1/networks/{network}")).await,
+        Change::CreateService(request) => {
+            agent_support::require_for_service(agent, &request.name).await?;
+            agent_support::require_for_ports(agent, &request.published).await?;
+            agent.post("/v1/services", request).await
+        }
+        Change::UpdateService { network, service, update } => {
+            let ports = update.published.as_deref().unwrap_or_default();
+            agent_support::require_for_ports(agent, ports).await?;
+            agent.patch(&path(service, Some(network.as_str())), update).await
+        }
+        Change::RemoveService { network, service } => {
+            agent.delete(&path(service, Some(network.as_str()))).await
+        }
+        Change::PublishPort { network, service, publication } => {
+            agent.post(&publications_path(service, network.as_deref()), publication).await
+        }
+        Change::AddPolicy { network, owner, policy } => {
+            agent_support::require_for_policy(agent, policy).await?;
+            let path = format!("/v1/networks/{network}/policies?owner={owner}");
+            agent.post(&path, &CreatePolicy(policy.clone())).await
+        }
+        Change::RemovePolicy { network, name } => {
+            agent.delete(&format!("/v1/networks/{network}/policies/{name}")).await
+        }
+    };
+    Ok(response.map(drop)?)
+}

@@ -1,0 +1,52 @@
+//! Formats declarations as a file.
+
+use std::fmt::{Display, Write as _};
+
+use serde_json::Value;
+use weft_control::apply::{
+    Current, Existing, Keys, of_network, of_policy, of_service, of_settings,
+};
+
+use crate::common::escape;
+
+/// Returns a file that declares everything in `current`.
+pub(crate) fn write(current: &Current) -> String {
+    let mut text = String::new();
+    for Existing { network, settings, services, policies, .. } in &current.0 {
+        let name = &network.name;
+        // Each host creates its own predefined network, with its own subnet.
+        let is_predefined = name.as_str() == "bridge";
+        let mut keys = if is_predefined { Keys::default() } else { of_network(network) };
+        keys.0.extend(of_settings(settings).0);
+        if is_predefined && keys.0.is_empty() && services.is_empty() && policies.is_empty() {
+            continue;
+        }
+        table(format_args!("[network.{name}]"), &keys, &mut text);
+        for service in services {
+            let own = service.name.as_service();
+            let quote = if own.contains('.') { "\"" } else { "" };
+            let heading = format!("[network.{name}.service.{quote}{own}{quote}]");
+            table(heading, &of_service(service), &mut text);
+        }
+        for (_, policy) in policies {
+            table(format_args!("[[network.{name}.policy]]"), &of_policy(policy), &mut text);
+        }
+    }
+    text
+}
+
+/// Appends a table to `text`.
+pub(crate) fn table(heading: impl Display, keys: &Keys, text: &mut String) {
+    let separator = if text.is_empty() { "" } else { "\n" };
+    let _ = writeln!(text, "{separator}{heading}");
+    for (key, value) in &keys.0 {
+        // JSON strings, numbers and booleans are valid TOML.
+        let value = match value.as_array() {
+            Some(items) => {
+                format!("[{}]", items.iter().map(Value::to_string).collect::<Vec<_>>().join(", "))
+            }
+            None => value.to_string(),
+        };
+        let _ = writeln!(text, "{key} = {}", escape::json(&value));
+    }
+}

@@ -1,0 +1,15 @@
+//! The commands for networks and their policies.
+
+pub(crate) mod apply;
+pub(crate) mod docker;
+mod docker_setup;
+pub(crate) mod expose;
+pub(crate) mod manifest;
+pub(crate) mod policy;
+mod broken_flows;
+mod selectors;
+pub(crate) mod network;
+mod network_rm;
+mod suggest;
+mod manifest_writer;
+mod name_refusals;

@@ -1,0 +1,120 @@
+//! Warns of policies that make DNS refuse the external names that no policy lists.
+
+use std::{collections::BTreeSet, slice};
+
+use weft_api::{
+    text::first_names,
+    types::{DryRun, DryRunOutcome, NameRefusal, NetworkStatus, PolicyStatus},
+};
+use weft_control::apply::{Change, Manifest};
+use weft_model::{Label, Policy, command};
+
+use crate::{Client, client::encode, common::output};
+
+/// Returns the refusals that `policy` would start. The request that adds it reports any error.
+pub(crate) async fn of_policy(agent: &Client, network: &str, policy: &Policy) -> Vec<NameRefusal> {
+    let refusals = async {
+        let path = format!("/v1/networks/{}", encode(network));
+        let status: NetworkStatus = agent.get(&path).await.ok()?;
+        let (network, owner) = (status.network.name, Label::standing_for("dry-run"));
+        let changes = vec![Change::AddPolicy { network, owner, policy: policy.clone() }];
+        let request = DryRun { changes, flows: false };
+        let outcome: DryRunOutcome = agent.post("/v1/dry-run", &request).await.ok()?;
+        Some(outcome.name_refusals)
+    };
+    if policy.rule().may_start_refusal() { refusals.await.unwrap_or_default() } else { Vec::new() }
+}
+
+/// Keeps the names resolving that DNS would refuse without the `removed` policies, and returns the
+/// refusals. No failure prevents the removal.
+pub(crate) async fn before_removal(agent: &Client, removed: &[&PolicyStatus]) -> Vec<NameRefusal> {
+    if !removed.iter().any(|it| it.policy.rule().may_prevent_refusal()) {
+        return Vec::new();
+    }
+    let changes = removed
+        .iter()
+        .map(|it| Change::RemovePolicy { network: it.network.clone(), name: it.name.clone() });
+    let request = DryRun { changes: changes.collect(), flows: false };
+    let outcome: DryRunOutcome = agent.post("/v1/dry-run", &request).await.unwrap_or_default();
+    let mut refusals = outcome.name_refusals;
+    for refusal in &mut refusals {
+        if keep_names(agent, slice::from_ref(&*refusal)).await.is_err() {
+            refusal.policies.clear();
+        }
+    }
+    refusals
+}
+
+/// Returns whether `manifest` has its own list of names for the source of `refusal`.
+pub(crate) fn is_declared(refusal: &NameRefusal, manifest: &Manifest) -> bool {
+    manifest.networks.iter().any(|entry| {
+        entry.policies.iter().filter(|(_, policy)| policy.rule().is_lookup()).any(|(_, policy)| {
+            policy.from.to_string() == refusal.source
+                || policy.from.is_any() && entry.request.name == refusal.network
+        })
+    })
+}
+
+/// Repeats the dry run of `request` after the policies that keep the used names resolving, and
+/// updates the broken flows in its `outcome`. Fails if they exceed a limit together.
+pub(crate) async fn check_with_kept(
+    agent: &Client,
+    request: &DryRun,
+    outcome: &mut DryRunOutcome,
+) -> anyhow::Result<()> {
+    let kept = Vec::from_iter(outcome.name_refusals.iter().flat_map(NameRefusal::changes));
+    if kept.is_empty() {
+        return Ok(());
+    }
+    let all = DryRun { changes: [kept, request.changes.clone()].concat(), flows: request.flows };
+    let combined: DryRunOutcome = agent.post("/v1/dry-run", &all).await?;
+    if let Some(refused) = combined.refused {
+        anyhow::bail!("cannot keep the used names resolving: {}", refused.error);
+    }
+    outcome.broken = combined.broken;
+    Ok(())
+}
+
+/// Adds the policies that keep the used names resolving. They have no owner, so no file prunes them.
+pub(crate) async fn keep_names(agent: &Client, refusals: &[NameRefusal]) -> anyhow::Result<()> {
+    for NameRefusal { network, policies, .. } in refusals {
+        for policy in policies {
+            let _: Label = agent.post(&format!("/v1/networks/{network}/policies"), policy).await?;
+        }
+    }
+    Ok(())
+}
+
+pub(crate) fn warn(refusals: &[NameRefusal]) {
+    let mut others = Vec::new();
+    for NameRefusal { network, source, used, policies, .. } in refusals {
+        let names = first_names(used);
+        match (used.is_empty(), policies.is_empty()) {
+            (true, _) => {}
+            (false, true) => output::warn(format_args!(
+                "{source} has resolved {names}, which DNS will refuse; allow the names that it needs"
+            )),
+            (false, false) => output::warn(format_args!(
+                "{source} has resolved {names}, so weft adds a --resolve policy for those names; \
+                 review it with `{}`",
+                command!("weft policy ls {}", network)
+            )),
+        }
+        others.push(source.clone());
+    }
+    for gap in BTreeSet::from_iter(refusals.iter().flat_map(|it| &it.gaps)) {
+        output::warn(format_args!(
+            "DNS may refuse names that are in use, because {gap}; find them with `weft flows --denied`"
+        ));
+    }
+    others.sort();
+    others.dedup();
+    if let Some(NameRefusal { network, source, .. }) = refusals.first() {
+        output::warn(format_args!(
+            "DNS will refuse new external names to {}, to block DNS tunnels; to opt out, run \
+             `{}`",
+            first_names(&others),
+            command!("weft policy allow {} --from {} --resolve '*'", network, source)
+        ));
+    }
+}

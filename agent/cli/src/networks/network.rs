@@ -1,0 +1,346 @@
+mod settings;
+
+use std::net::IpAddr;
+
+use anyhow::Context;
+use clap::{Args, Subcommand, builder::BoolishValueParser};
+use ipnet::IpNet;
+use serde_json::json;
+use weft_api::types::{
+    CreateNetwork, NetworkState, NetworkStatus, NodeDetails, NodeLiveness, NodeStatus,
+};
+use weft_control::capabilities::DOCKER_BINDING_LABEL;
+use weft_host::checks::Cause;
+use weft_host::container::{
+    labels::{BINDING_OPTION, DOCKER_LABEL, NAME_LABEL},
+    naming,
+};
+use weft_model::{DockerMode, Driver, InvalidName, Label, NetworkSettings, Subnet, parse};
+
+pub(crate) use self::settings::set_docker_mode;
+use self::settings::{Settings, Update};
+use super::network_rm;
+use crate::{
+    Client,
+    client::encode,
+    common::{
+        docker_format,
+        findings::Changed,
+        output::{self, Output},
+        parse::{parse_pair, unique},
+    },
+};
+
+/// Manage networks
+#[derive(Args, Debug)]
+pub(crate) struct Network {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    Create(Box<Create>),
+    /// List cluster-wide, host-local and predefined networks
+    #[command(after_help = "Examples:
+  weft network ls")]
+    Ls,
+    /// Show details of one or more networks
+    ///
+    /// Prints JSON in the format of `docker network inspect`. As in Docker, `Containers` lists only
+    /// the containers on this host. The `Weft` key holds weft's own status, including the endpoints
+    /// on all hosts.
+    #[command(after_help = "Examples:
+  weft network inspect appnet
+  weft network inspect --verbose appnet")]
+    Inspect {
+        /// Add Docker's `Peers` and `Services` fields, which cover all hosts
+        #[arg(long, short)]
+        verbose: bool,
+        /// Network names or IDs
+        #[arg(required = true, value_name = "NETWORK")]
+        networks: Vec<String>,
+    },
+    Update(Update),
+    /// Remove one or more networks
+    ///
+    /// Also deletes each network's services, published ports and policies. The command lists them,
+    /// and asks for confirmation first if it runs on a terminal.
+    #[command(after_help = "Examples:
+  weft network rm --force appnet")]
+    Rm {
+        /// Network names or IDs
+        #[arg(required = true, value_name = "NETWORK")]
+        networks: Vec<String>,
+        /// Detach all endpoints on all hosts first, and do not ask for confirmation
+        #[arg(long, short)]
+        force: bool,
+    },
+}
+
+/// Create a network and print its ID
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft network create appnet --docker
+  weft network create dbnet --subnet 10.40.0.0/24 --gateway 10.40.0.254 --internal
+  weft network create dual --subnet 10.41.0.0/24 --subnet fd00:41::/64
+  weft network create secret --encrypted
+  weft network create -d bridge local --icc=false
+  weft network create -d macvlan -o parent=eth0 --subnet 192.168.1.0/24 --gateway 192.168.1.1 lan")]
+pub(crate) struct Create {
+    /// Network name: letters, digits, hyphens, underscores and dots, starting with a letter or digit
+    #[arg(value_parser = parse_name)]
+    name: String,
+    /// Network driver: overlay (spans all hosts), bridge (this host only) or macvlan (uses a parent
+    /// interface of this host)
+    #[arg(long, short, value_name = "DRIVER", value_parser = parse_driver, default_value = "overlay")]
+    driver: Driver,
+    /// Subnet in CIDR notation, at most one per address family (default: a free IPv4 /20, or a
+    /// /24 for a host-local network or once half of the pool is used)
+    #[arg(long, value_name = "CIDR")]
+    subnet: Vec<Subnet>,
+    /// Gateway address of a subnet (default: its first address)
+    #[arg(long, value_name = "IP")]
+    gateway: Vec<IpAddr>,
+    /// Allocate dynamic addresses only from this part of a subnet
+    #[arg(long, value_name = "CIDR")]
+    ip_range: Vec<IpNet>,
+    /// Reserve an address for a device outside weft
+    #[arg(long, value_name = "NAME=IP", value_parser = parse_aux)]
+    aux_address: Vec<(String, IpAddr)>,
+    /// Add the network to Docker on every current and future host, with weft as the gateway for
+    /// egress and published ports
+    #[arg(long)]
+    docker: bool,
+    /// Block egress and external DNS resolution
+    #[arg(long)]
+    internal: bool,
+    /// Encrypt traffic between hosts. Hosts without encryption support cannot attach containers
+    #[arg(long)]
+    encrypted: bool,
+    /// Allocate an IPv6 subnet, unless --subnet specifies one
+    #[arg(long)]
+    ipv6: bool,
+    /// Set a label on the network
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
+    label: Vec<(String, String)>,
+    /// Allow connections between containers (default: true). With --icc=false, add exceptions with
+    /// allow policies (see `weft policy allow`)
+    #[arg(long, value_name = "BOOL", default_missing_value = "true", num_args = 0..=1, require_equals = true, value_parser = BoolishValueParser::new())]
+    icc: Option<bool>,
+    /// Set a driver option: mtu=BYTES, multicast, encrypted, icc=BOOL or transient=BOOL. A
+    /// transient network is deleted once it is unused and every container engine has removed it.
+    /// macvlan also accepts parent=INTERFACE and macvlan_mode=bridge|private|vepa|passthru. --docker
+    /// also accepts com.docker.network.bridge.host_binding_ipv4=IP
+    #[arg(long, short, value_name = "KEY[=VALUE]", value_parser = parse_option)]
+    opt: Vec<(String, String)>,
+    #[command(flatten)]
+    settings: Settings,
+}
+
+impl Network {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        match self.command {
+            Command::Create(create) => {
+                create.run("/v1/networks", agent, out).await?;
+            }
+            Command::Ls => {
+                let networks: Vec<NetworkStatus> = agent.get("/v1/networks").await?;
+                let predefined = || predefined(&networks);
+                let existing = networks.iter().map(|status| json!(status));
+                let all: Vec<_> =
+                    existing.chain(predefined().map(docker_format::predefined_status)).collect();
+                let rows = networks.iter().map(row).chain(predefined().map(row_of_predefined));
+                out.show(&all, |out| out.table(HEADINGS, rows))?;
+            }
+            // As in Docker, `inspect` prints JSON regardless of `--format`.
+            Command::Inspect { networks, verbose } => {
+                let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+                let mut found = Vec::new();
+                for network in &networks {
+                    let path = format!("/v1/networks/{}", encode(network));
+                    found.push(match agent.get::<NetworkStatus>(&path).await {
+                        Ok(status) => docker_format::describe(&status, &nodes, verbose),
+                        Err(error) => match docker_format::predefined(network) {
+                            Some(shown) if error.is_missing() => shown,
+                            _ => return Err(error.into()),
+                        },
+                    });
+                }
+                out.json(&found)?;
+            }
+            Command::Update(update) => update.run(agent, out).await?,
+            Command::Rm { networks, force } => {
+                let remove = async |name: &String| network_rm::remove(agent, name, force).await;
+                out.remove_each(&networks, remove).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Create {
+    /// Creates the network by posting to the API route `path`.
+    pub(crate) async fn run(
+        self,
+        path: &str,
+        agent: &Client,
+        out: &mut Output<'_>,
+    ) -> anyhow::Result<()> {
+        let update = self.settings.request(agent).await?;
+        self.settings.check_open_ports(agent, &self.name, false).await?;
+        let request = self.into_request()?;
+        crate::common::agent_support::require_for_network(agent, &request).await?;
+        let mut created: NetworkStatus = agent.post(path, &request).await?;
+        if let Some(update) = update {
+            let (id, name) = (created.network.id, &created.network.name);
+            let context = format!("network {name} was created, but its settings were not applied");
+            created = agent.patch(&format!("/v1/networks/{id}"), &update).await.context(context)?;
+        }
+        top_level_domain_warning(&created.network.name).into_iter().for_each(output::warn);
+        recommend_ipv6(agent, &created.network).await;
+        out.show_line(&created, created.network.id)?;
+        if created.network.labels.contains_key(DOCKER_LABEL) {
+            Changed::default().network(&created.network.name).warn_of_findings(agent).await;
+        }
+        Ok(())
+    }
+
+    /// Returns the request that creates the network, and the settings that follow it.
+    pub(crate) fn into_declaration(self) -> anyhow::Result<(CreateNetwork, NetworkSettings)> {
+        let settings = self.settings.checked()?;
+        Ok((self.into_request()?, settings))
+    }
+
+    fn into_request(self) -> anyhow::Result<CreateNetwork> {
+        let icc = self.icc.map(|icc| ("icc".to_owned(), icc.to_string()));
+        let mut request = CreateNetwork {
+            name: Label::standing_for(&self.name),
+            driver: self.driver,
+            subnets: self.subnet,
+            gateways: self.gateway,
+            ip_ranges: self.ip_range,
+            aux_addresses: unique("--aux-address", self.aux_address)?,
+            internal: self.internal,
+            encrypted: self.encrypted,
+            ipv6: self.ipv6,
+            labels: unique("--label", self.label)?,
+            options: unique("--opt", self.opt.into_iter().chain(icc).collect())?,
+        };
+        if self.name.contains('.') {
+            request.labels.insert(NAME_LABEL.into(), self.name);
+        }
+        if self.docker {
+            mark_for_docker(&mut request)?;
+        }
+        Ok(request)
+    }
+}
+
+/// Warns if none of the hosts that can use `network` can route its traffic to the Internet.
+async fn recommend_ipv6(agent: &Client, network: &weft_model::Network) {
+    let is_local = network.driver.is_local();
+    let hosts = if is_local { "this host" } else { "every host" };
+    let Some(Cause { evidence, remedy }) = Cause::ipv6_only(hosts, network) else { return };
+    let mut nodes: Vec<NodeDetails> = agent.get("/v1/nodes").await.unwrap_or_default();
+    nodes.retain(|it| it.status.this || !is_local && it.status.state != NodeLiveness::Left);
+    if !nodes.is_empty() && nodes.iter().all(|it| it.ipv6_only) {
+        output::warn(format_args!("{evidence}; {remedy}"));
+    }
+}
+
+/// Adds the labels that make every agent create the network in Docker.
+fn mark_for_docker(request: &mut CreateNetwork) -> anyhow::Result<()> {
+    let driver = request.driver;
+    anyhow::ensure!(
+        !driver.is_local(),
+        "--docker needs the overlay driver, because a {driver} network is local to one host; run \
+         `docker network create -d {driver}` instead"
+    );
+    DockerMode::full(request.internal).mark(&mut request.labels);
+    if let Some(text) = request.options.remove(BINDING_OPTION) {
+        anyhow::ensure!(!request.internal, "--opt {BINDING_OPTION} cannot be used with --internal");
+        let address = parse::address(&text);
+        let address = address.map_err(|why| anyhow::anyhow!("--opt {BINDING_OPTION}: {why}"))?;
+        request.labels.insert(DOCKER_BINDING_LABEL.into(), address.to_string());
+    }
+    Ok(())
+}
+
+const HEADINGS: [&str; 9] =
+    ["NETWORK", "NAME", "DRIVER", "SCOPE", "VNI", "SUBNET", "ENCRYPTED", "ENDPOINTS", "STATE"];
+
+/// Returns the predefined networks missing from `networks`. The agent creates `bridge` on first
+/// use.
+fn predefined(networks: &[NetworkStatus]) -> impl Iterator<Item = &'static str> {
+    let exists = |name: &str| networks.iter().any(|status| status.network.name.as_str() == name);
+    ["bridge", "host", "none"].into_iter().filter(move |name| !exists(name))
+}
+
+fn row_of_predefined(name: &str) -> [String; 9] {
+    ["-", name, name, "local", "-", "-", "no", "-", "ready"].map(String::from)
+}
+
+fn row(status: &NetworkStatus) -> [String; 9] {
+    let network = &status.network;
+    [
+        network.id.short(),
+        network.name.to_string(),
+        network.driver.to_string(),
+        network.driver.scope().into(),
+        match network.driver {
+            Driver::Overlay => network.vni.to_string(),
+            Driver::Bridge | Driver::Macvlan => "-".into(),
+        },
+        output::list(network.pools.iter().map(|pool| pool.subnet)),
+        if network.encrypted { "yes" } else { "no" }.into(),
+        status.endpoints.len().to_string(),
+        match status.state {
+            NetworkState::Ready => "ready",
+            NetworkState::Conflict => "conflict",
+        }
+        .into(),
+    ]
+}
+
+fn parse_driver(name: &str) -> Result<Driver, String> {
+    match parse::trim(name).to_ascii_lowercase().as_str() {
+        "overlay" => Ok(Driver::Overlay),
+        "bridge" => Ok(Driver::Bridge),
+        "macvlan" => Ok(Driver::Macvlan),
+        "host" | "none" | "null" => {
+            Err("this network is predefined and cannot be created; pass `--network host` or \
+             `--network none` to `weft run`"
+                .into())
+        }
+        "ipvlan" => Err("ipvlan is not supported: expected overlay, bridge or macvlan".into()),
+        _ => Err("expected overlay, bridge or macvlan".into()),
+    }
+}
+
+fn parse_name(text: &str) -> Result<String, InvalidName> {
+    naming::network_name(text).map(|_| parse::trim(text).to_owned())
+}
+
+/// Parses a driver option. As in Docker, a boolean option without a value is enabled (`-o
+/// encrypted`).
+fn parse_option(text: &str) -> Result<(String, String), String> {
+    match text {
+        "encrypted" | "multicast" | "icc" | "transient" => Ok((text.into(), String::new())),
+        _ => parse_pair(text),
+    }
+}
+
+fn parse_aux(text: &str) -> Result<(String, IpAddr), String> {
+    let (name, ip) = parse_pair(text).map_err(|_| "expected NAME=IP, such as router=10.0.0.5")?;
+    Ok((name, parse::address(&ip)?))
+}
+
+/// Returns a warning if the network name is a top-level domain, because container names can then
+/// shadow public domains.
+pub(crate) fn top_level_domain_warning(name: &Label) -> Option<String> {
+    weft_dns::is_top_level_domain(name.as_str()).then(|| format!(
+        "network name {name} is also a top-level domain: on this network, a container named web \
+         shadows the public domain web.{name}; other .{name} domains resolve normally"
+    ))
+}

@@ -1,0 +1,224 @@
+//! `weft network update`, and the flags that it shares with `weft network create`.
+
+use anyhow::Context;
+use clap::Args;
+use weft_api::types::{AddToDocker, NetworkStatus, UpdateNetwork};
+use weft_control::{apply::Change, networks::settings as settings_definition};
+use weft_model::{CollectTree as _, DockerMode, Label, NetworkSettings, PortRange, command, parse};
+
+use crate::{
+    Client,
+    client::encode,
+    common::{
+        agent_support, consent,
+        findings::Changed,
+        output::{self, Output},
+    },
+};
+
+/// Flags that enable features on a network.
+#[derive(Args, Debug)]
+pub(super) struct Settings {
+    /// Let the labels weft.publish, weft.check and weft.prefer define services, and publish these
+    /// host ports
+    #[arg(long, value_name = "PORT[-PORT][/udp]", value_delimiter = ',')]
+    label_ports: Vec<PortRange>,
+    /// Serve a read-only Docker API that lists the network's containers on all hosts, with the
+    /// labels that start with this prefix
+    #[arg(long, value_name = "PREFIX", value_delimiter = ',')]
+    docker_api: Vec<String>,
+}
+
+/// Update the settings of a network
+///
+/// --label-ports and --docker-api replace the previous list, and print the entries that they remove.
+/// Settings that you do not specify keep their values.
+///
+/// --docker recreates nothing. A running container keeps docker_gwbridge until it restarts, so you
+/// can switch one host at a time. A transient network, such as one that Compose created, gets only
+/// the gateway.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft network update appnet --docker
+  weft network update appnet --label-ports 80,443,8000-8099
+  weft network update appnet --docker-api traefik.
+  weft network update appnet --docker-api-add prometheus.io/
+  weft network update appnet --no-label-ports")]
+pub(super) struct Update {
+    /// Network name or ID
+    network: String,
+    #[command(flatten)]
+    settings: Settings,
+    /// Add the network to Docker on every host, with weft as the gateway
+    #[arg(long)]
+    docker: bool,
+    /// Undo --docker for containers that start from now on. Existing Docker networks stay
+    #[arg(long, conflicts_with = "docker")]
+    no_docker: bool,
+    /// Add to the host ports that labels may publish
+    #[arg(long, value_name = "PORT[-PORT][/udp]", value_delimiter = ',')]
+    #[arg(conflicts_with_all = ["label_ports", "no_label_ports"])]
+    label_ports_add: Vec<PortRange>,
+    /// Add to the label prefixes of the Docker API, and enable it if necessary
+    #[arg(long, value_name = "PREFIX", value_delimiter = ',')]
+    #[arg(conflicts_with_all = ["docker_api", "no_docker_api"])]
+    docker_api_add: Vec<String>,
+    /// Ignore service labels, and close the ports that they publish
+    #[arg(long, conflicts_with = "label_ports")]
+    no_label_ports: bool,
+    /// Stop serving the read-only Docker API
+    #[arg(long, conflicts_with = "docker_api")]
+    no_docker_api: bool,
+    /// Keep the outcome of conflicting changes to the network's services, policies and settings,
+    /// and clear their change-lost findings
+    #[arg(long)]
+    dismiss_conflicts: bool,
+    /// Do not ask before closing a published port
+    #[arg(long)]
+    force: bool,
+}
+
+impl Settings {
+    /// Returns the validated request for these flags, or `None` if there are none.
+    pub(super) async fn request(&self, agent: &Client) -> anyhow::Result<Option<UpdateNetwork>> {
+        if self.label_ports.is_empty() && self.docker_api.is_empty() {
+            return Ok(None);
+        }
+        self.checked()?;
+        let field = ("UpdateNetwork", "label_ports");
+        agent_support::require_field(agent, field, "network settings").await?;
+        Ok(Some(self.update()))
+    }
+
+    /// Fails if `--label-ports` would close a port, in case `network` exists.
+    pub(super) async fn check_open_ports(
+        &self,
+        agent: &Client,
+        network: &str,
+        force: bool,
+    ) -> anyhow::Result<()> {
+        let remedy = format!(
+            "run `{}` to extend the list, or use --label-ports and --force to replace it",
+            command!("weft network update {} --label-ports-add PORTS", network)
+        );
+        check_label_ports(agent, network, self.label_ports.clone(), force, &remedy).await
+    }
+
+    /// Returns the settings of a new network with these flags.
+    pub(super) fn checked(&self) -> anyhow::Result<NetworkSettings> {
+        Ok(settings_definition::updated(&NetworkSettings::NONE, self.update())?)
+    }
+
+    fn update(&self) -> UpdateNetwork {
+        let prefixes = self.docker_api.iter().map(|prefix| parse::trim(prefix).to_owned());
+        UpdateNetwork {
+            label_ports: Some(self.label_ports.clone()).filter(|ports| !ports.is_empty()),
+            docker_api: (!self.docker_api.is_empty()).then(|| Some(prefixes.collect_tree())),
+        }
+    }
+}
+
+impl Update {
+    pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let switches = self.docker || self.no_docker;
+        let has_flag =
+            switches || self.no_label_ports || self.no_docker_api || self.dismiss_conflicts;
+        let more = Settings { label_ports: self.label_ports_add, docker_api: self.docker_api_add };
+        let more = Some(more.checked()?).filter(|more| *more != NetworkSettings::NONE);
+        let update = self.settings.request(agent).await?;
+        let mut update =
+            update.or_else(|| (has_flag || more.is_some()).then(UpdateNetwork::default)).context(
+                "nothing to update: specify --docker, --label-ports, --label-ports-add, \
+                 --docker-api, --docker-api-add, --no-docker, --no-label-ports, \
+                 --no-docker-api or --dismiss-conflicts",
+            )?;
+        self.settings.check_open_ports(agent, &self.network, self.force).await?;
+        let path = format!("/v1/networks/{}", encode(&self.network));
+        // A label that takes effect wins its port from younger containers on other networks.
+        if let Some(more) = more.as_ref().filter(|more| !more.label_ports.is_empty()) {
+            let before: NetworkStatus = agent.get(&path).await?;
+            let all = [before.settings.label_ports, more.label_ports.clone()].concat();
+            check_label_ports(agent, &self.network, all, self.force, consent::OTHER_PORT).await?;
+        }
+        if self.no_label_ports {
+            update.label_ports = Some(Vec::new());
+        }
+        if self.no_docker_api {
+            update.docker_api = Some(None);
+        }
+        if switches {
+            set_docker_mode(agent, &self.network, self.docker.then_some(DockerMode::Gateway))
+                .await?;
+        }
+        if let Some(more) = &more {
+            agent_support::require_route(
+                agent,
+                "/v1/networks/{network}/settings",
+                "adding to a list",
+            )
+            .await?;
+            let _: NetworkStatus = agent.post(&format!("{path}/settings"), more).await?;
+        }
+        let before: NetworkStatus = agent.get(&path).await?;
+        let status: NetworkStatus = agent.patch(&path, &update).await?;
+        warn_of_removed(&before.settings, &status, &update);
+        if self.dismiss_conflicts {
+            agent.delete::<()>(&format!("{path}/conflicts")).await?;
+        }
+        out.show_line(&status, &status.network.name)?;
+        Changed::default().network(&status.network.name).warn_of_findings(agent).await;
+        Ok(())
+    }
+}
+
+/// Fails if replacing the label ports of `network` with `ports` would close a port.
+async fn check_label_ports(
+    agent: &Client,
+    network: &str,
+    ports: Vec<PortRange>,
+    force: bool,
+    remedy: &str,
+) -> anyhow::Result<()> {
+    if ports.is_empty() {
+        return Ok(());
+    }
+    let update = UpdateNetwork { label_ports: Some(ports), docker_api: None };
+    let change = Change::UpdateNetwork { network: Label::standing_for(network), update };
+    consent::for_change(agent, force, change, remedy).await
+}
+
+/// Adds an existing network to Docker, or with `None` undoes that.
+pub(crate) async fn set_docker_mode(
+    agent: &Client,
+    network: &str,
+    mode: Option<DockerMode>,
+) -> anyhow::Result<()> {
+    let route = "/v1/networks/{network}/docker";
+    agent_support::require_route(agent, route, "adding an existing network to Docker").await?;
+    let path = route.replace("{network}", &encode(network));
+    let _: NetworkStatus = match mode {
+        Some(mode) => agent.post(&path, &AddToDocker { mode }).await?,
+        None => agent.delete(&path).await?,
+    };
+    Ok(())
+}
+
+/// Names the entries that `update` has removed by replacing a list.
+fn warn_of_removed(before: &NetworkSettings, after: &NetworkStatus, update: &UpdateNetwork) {
+    let name = &after.network.name;
+    if let Some(ports) = &update.label_ports {
+        output::warn_of_removed(
+            format_args!("network {name} no longer lets labels publish"),
+            before.label_ports.iter().filter(|range| !range.is_within(ports)),
+            "; --label-ports-add adds to the list instead",
+        );
+    }
+    if let Some(prefixes) = &update.docker_api {
+        let is_kept = |old: &String| prefixes.iter().flatten().any(|new| old.starts_with(new));
+        output::warn_of_removed(
+            format_args!("the Docker API of network {name} no longer serves the label prefixes"),
+            before.docker_api.iter().flatten().filter(|old| !is_kept(old)),
+            "; --docker-api-add adds to the list instead",
+        );
+    }
+}

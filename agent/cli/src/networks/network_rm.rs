@@ -1,0 +1,63 @@
+//! Removes a network after listing the services and policies that are deleted with it.
+
+use anyhow::ensure;
+use weft_api::types::{NetworkStatus, PolicyStatus, ServiceMode, ServiceStatus};
+
+use crate::{
+    Client,
+    client::encode,
+    common::{consent, output},
+};
+
+/// Removes `network`. Asks first if that deletes anything else, unless `force` is set or the command
+/// has no terminal.
+pub(crate) async fn remove(agent: &Client, network: &str, force: bool) -> anyhow::Result<()> {
+    let path = |network: &str| format!("/v1/networks/{}?force={force}", encode(network));
+    let status: NetworkStatus = match agent.get(&format!("/v1/networks/{}", encode(network))).await
+    {
+        Ok(status) => status,
+        // The removal has its own errors for unknown and predefined networks.
+        Err(error) if error.is_missing() => return Ok(agent.delete(&path(network)).await?),
+        Err(error) => return Err(error.into()),
+    };
+    let (id, name) = (status.network.id.to_string(), &status.network.name);
+    let declarations = declarations(agent, &id).await?;
+    // The agent refuses to remove a network with endpoints, so there is nothing to confirm.
+    let asks = !force
+        && !declarations.is_empty()
+        && status.endpoints.is_empty()
+        && consent::is_interactive();
+    if asks {
+        let question = format!("Removing network {name} also deletes:\n{declarations}\nContinue?");
+        ensure!(consent::ask(&question)?, "network {name} was not removed");
+    }
+    let () = agent.delete(&path(&id)).await?;
+    if !asks && !declarations.is_empty() {
+        output::report(format_args!("deleted with network {name}:\n{declarations}"));
+    }
+    Ok(())
+}
+
+/// Lists the declared services and the policies of a network, one on each indented line.
+async fn declarations(agent: &Client, network: &str) -> anyhow::Result<String> {
+    let services: Vec<ServiceStatus> =
+        agent.get(&format!("/v1/services?network={network}")).await?;
+    let policies: Vec<PolicyStatus> = agent.get(&format!("/v1/policies?network={network}")).await?;
+    let services = services.iter().filter(|service| service.mode != ServiceMode::Implied);
+    let services = services.map(|service| {
+        let ports = service.published.iter().map(|published| {
+            format!("{}/{}", published.publication.ports(), published.publication.protocol)
+        });
+        if service.published.is_empty() {
+            format!("  service {}", service.name.as_service())
+        } else {
+            format!(
+                "  service {} (published on {})",
+                service.name.as_service(),
+                output::list(ports)
+            )
+        }
+    });
+    let policies = policies.iter().map(|policy| format!("  policy {}", policy.name));
+    Ok(services.chain(policies).collect::<Vec<_>>().join("\n"))
+}

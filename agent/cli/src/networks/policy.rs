@@ -1,0 +1,472 @@
+use std::time::SystemTime;
+
+use clap::{Args, Subcommand};
+use weft_api::types::{CreatePolicy, NetworkStatus, PolicyStatus};
+use weft_control::syntax::with_protocol;
+use weft_model::{
+    Cidr, Domain, Egress, Family, Label, PolicyAction, PolicyRule, PolicyTarget, PortRange,
+    Resolvable, Selector, command,
+};
+
+use super::{broken_flows, name_refusals, selectors, suggest::Suggest};
+use crate::{
+    Client,
+    client::encode,
+    common::{
+        agent_support::require_for_policy,
+        duration,
+        findings::Changed,
+        output::{self, Output},
+    },
+};
+
+/// Manage network policies
+///
+/// Policies allow or deny connections between the containers of a network. With --to-cidr,
+/// --to-domain or --to-host, they apply to connections from containers to outside addresses instead.
+/// An allow policy overrides a deny policy. Connections that match no policy are allowed, as are
+/// clients outside the network. Established connections are not affected.
+#[derive(Args, Debug)]
+pub(crate) struct Policy {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Allow connections that would otherwise be denied
+    #[command(after_help = "Examples:
+  weft policy deny appnet --to role=db
+  weft policy allow appnet --from role=api --to role=db --port 5432
+  weft policy allow appnet --from role=api --to-cidr 192.0.2.0/24 --port 443
+  weft policy allow appnet --from role=api --to-domain api.example.com --port 443")]
+    Allow(Rule),
+    /// Deny connections, unless an allow policy matches them
+    #[command(after_help = "Examples:
+  weft policy deny appnet --from web.shop --to db.shop --dry-run
+  weft policy deny appnet --to env=prod,role=db --audit
+  weft policy deny appnet --from role=api --to-cidr 0.0.0.0/0 --to-cidr ::/0
+  weft policy deny appnet    # deny all connections, like --icc=false")]
+    Deny {
+        #[command(flatten)]
+        rule: Rule,
+        /// Record the connections that the policy would deny, without blocking them. List them with
+        /// `weft flows --denied`
+        #[arg(long)]
+        audit: bool,
+        /// List the observed flows that the policy would break, without adding it
+        #[arg(long, conflicts_with = "audit")]
+        dry_run: bool,
+    },
+    Learn(Learn),
+    Suggest(Suggest),
+    /// List policies, the containers that they match and the packets denied on this host
+    #[command(after_help = "Examples:
+  weft policy ls
+  weft policy ls appnet")]
+    Ls {
+        /// Network name or ID (default: all networks)
+        network: Option<String>,
+    },
+    /// Remove one or more policies
+    #[command(after_help = "Examples:
+  weft policy rm appnet deny-1b9d2c07")]
+    Rm {
+        /// Network name or ID
+        network: String,
+        /// Policy names, as shown by `weft policy ls`
+        #[arg(required = true, value_name = "POLICY")]
+        policies: Vec<Label>,
+    },
+}
+
+/// Lift the default deny for one service or project for a while, to observe its flows
+///
+/// The selected containers can connect to each other and to outside addresses. Deny policies that
+/// name a container, an address or a port still apply. Use the application, then run
+/// `weft policy suggest NETWORK`. To end the learning early, remove its policy.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft policy learn appnet --project wiki
+  weft policy learn appnet --from api.shop --for 1d")]
+struct Learn {
+    /// Network name or ID
+    network: String,
+    /// Select the containers of this Compose project
+    #[arg(long, value_name = "NAME", required_unless_present = "from")]
+    project: Option<Label>,
+    /// Select containers by name, service, SERVICE.PROJECT or label, as in `weft policy allow`
+    #[arg(long, value_name = "KEY=VALUE|NAME")]
+    from: Vec<String>,
+    /// Time after which the default deny applies again, at most 7d
+    #[arg(long = "for", value_name = "DURATION", default_value = "1h", value_parser = duration::flow_period)]
+    seconds: u64,
+}
+
+#[derive(Args, Debug)]
+pub(crate) struct Rule {
+    /// Network name or ID
+    network: String,
+    /// Select source containers by name, service, SERVICE.PROJECT or label. Repeat the option or
+    /// separate conditions with commas; all must match (default: all containers)
+    #[arg(long, value_name = "KEY=VALUE|NAME")]
+    from: Vec<String>,
+    /// Select destination containers, in the same way as --from
+    #[arg(long, value_name = "KEY=VALUE|NAME")]
+    to: Vec<String>,
+    /// Match egress to this IPv4 or IPv6 range instead of connections to containers. Repeatable
+    #[arg(long, value_name = "CIDR", value_delimiter = ',', conflicts_with = "to")]
+    to_cidr: Vec<Cidr>,
+    /// Allow egress to the addresses that DNS returns for this name. `*.example.com` matches all
+    /// names below example.com. Not valid in a deny policy. Repeatable
+    #[arg(long, value_name = "DOMAIN", value_delimiter = ',', conflicts_with_all = ["to", "to_cidr"])]
+    to_domain: Vec<Domain>,
+    /// Allow only DNS queries for this name, and no connections. '*' lets the sources resolve all
+    /// names despite their domain policies. In a deny policy, it blocks nothing, and dismisses the
+    /// finding name-refused. Repeatable
+    #[arg(long, value_name = "DOMAIN", value_delimiter = ',', conflicts_with_all = ["to", "to_cidr", "to_domain", "port"])]
+    resolve: Vec<Resolvable>,
+    /// Allow egress to the host of each source, as with host.docker.internal. Not valid in a deny
+    /// policy
+    #[arg(long, conflicts_with_all = ["to", "to_cidr", "to_domain", "resolve"])]
+    to_host: bool,
+    /// Destination port or range (default: all ports and protocols). Repeatable
+    #[arg(long, value_name = "PORT[-PORT][/udp]", value_delimiter = ',', value_parser = port)]
+    port: Vec<PortRange>,
+}
+
+impl Policy {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        match self.command {
+            Command::Allow(rule) => rule.add(PolicyAction::Allow, false, agent, out).await,
+            Command::Deny { mut rule, dry_run: true, .. } => {
+                let policy = rule.resolve(PolicyAction::Deny, false, agent).await?;
+                broken_flows::of_policy(agent, &rule.network, policy, out).await
+            }
+            Command::Deny { rule, audit, .. } => {
+                rule.add(PolicyAction::Deny, audit, agent, out).await
+            }
+            Command::Learn(learn) => learn.run(agent, out).await,
+            Command::Suggest(suggest) => suggest.run(agent, out).await,
+            Command::Ls { network } => {
+                let policies = list(agent, network.as_deref()).await?;
+                out.show_all(&policies, HEADINGS, row)?;
+                warn_of_selectors(agent, &policies).await;
+                Ok(())
+            }
+            Command::Rm { network, policies } => {
+                let path = path(&network);
+                let remove = async |name: &Label| agent.delete(&format!("{path}/{name}")).await;
+                let before = list(agent, Some(&network)).await.unwrap_or_default();
+                let removed =
+                    Vec::from_iter(before.iter().filter(|it| policies.contains(&it.name)));
+                let refusals = name_refusals::before_removal(agent, &removed).await;
+                let outcome = out.remove_each(&policies, remove).await;
+                name_refusals::warn(&refusals);
+                outcome?;
+                if let Some(egress) = removed.iter().find(|status| status.policy.is_egress()) {
+                    Changed::default().network(&egress.network).warn_of_findings(agent).await;
+                }
+                Ok(())
+            }
+        }
+    }
+}
+
+impl Learn {
+    async fn run(mut self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        for text in &mut self.from {
+            selectors::resolve(agent, &self.network, text).await?;
+        }
+        self.from.extend(self.project.map(|name| format!("com.docker.compose.project={name}")));
+        let from = selector("--from", &self.from)?;
+        let until = SystemTime::UNIX_EPOCH.elapsed()?.as_secs() + self.seconds;
+        let policy =
+            PolicyRule::new(PolicyAction::Allow, from, PolicyTarget::Learning { until }).into();
+        require_for_policy(agent, &policy).await?;
+        add(&self.network, policy, agent, out).await
+    }
+}
+
+impl Rule {
+    pub(crate) fn to_policy(
+        &self,
+        action: PolicyAction,
+        audit: bool,
+    ) -> anyhow::Result<weft_model::Policy> {
+        let (from, to) = (selector("--from", &self.from)?, selector("--to", &self.to)?);
+        // The order of single ports is part of the policy's name.
+        let ports = self.port.iter().map(|range| range.ends().0).collect();
+        let ranges = self.port.iter().copied().filter(|range| range.span().count() > 1);
+        let to_cidr = self.to_cidr.clone();
+        let policy = weft_model::Policy { action, from, to, ports, to_cidr, audit };
+        let policy = policy.with_ranges(ranges).with_host(self.to_host);
+        Ok(policy.with_domains(self.to_domain.clone()).with_lookups(self.resolve.clone()))
+    }
+
+    /// Like [`to_policy`](Self::to_policy), but also accepts the names that only DNS knows.
+    async fn resolve(
+        &mut self,
+        action: PolicyAction,
+        audit: bool,
+        agent: &Client,
+    ) -> anyhow::Result<weft_model::Policy> {
+        for text in self.from.iter_mut().chain(&mut self.to) {
+            selectors::resolve(agent, &self.network, text).await?;
+        }
+        let policy = self.to_policy(action, audit)?;
+        require_for_policy(agent, &policy).await?;
+        Ok(policy)
+    }
+
+    async fn add(
+        mut self,
+        action: PolicyAction,
+        audit: bool,
+        agent: &Client,
+        out: &mut Output<'_>,
+    ) -> anyhow::Result<()> {
+        let policy = self.resolve(action, audit, agent).await?;
+        add(&self.network, policy, agent, out).await
+    }
+}
+
+/// Adds `policy`, and warns if it may not have the intended effect.
+async fn add(
+    network: &str,
+    policy: weft_model::Policy,
+    agent: &Client,
+    out: &mut Output<'_>,
+) -> anyhow::Result<()> {
+    let refusals = name_refusals::of_policy(agent, network, &policy).await;
+    let name: Label = agent.post(&path(network), &CreatePolicy(policy)).await?;
+    out.show_line(&name, &name)?;
+    name_refusals::warn(&refusals);
+    // The policy exists now, so a failure to look for warnings must not fail the command.
+    let all = list(agent, Some(network)).await.unwrap_or_default();
+    let Some(added) = all.iter().find(|status| status.name == name) else { return Ok(()) };
+    warn_of_selectors(agent, std::slice::from_ref(added)).await;
+    if let Some((family, range)) = open_family(&added.policy, &all)
+        && let Ok(status) =
+            agent.get::<NetworkStatus>(&format!("/v1/networks/{}", added.network_id)).await
+        && status.network.pool(family).is_some()
+    {
+        output::warn(format_args!(
+            "policy {name} does not cover {family} egress from network {}; add a policy with \
+                 --to-cidr {range}",
+            added.network
+        ));
+    }
+    let rule = added.policy.rule();
+    let mut defaults = all.iter().map(|it| it.policy.rule()).filter(PolicyRule::is_default_deny);
+    if rule.audit && defaults.any(|it| it.is_egress() == rule.is_egress()) {
+        output::warn(format_args!(
+            "network {} denies by default, and an audit lifts no deny; to observe an \
+             application, run `{}`",
+            added.network,
+            command!("weft policy learn {} --project NAME", added.network)
+        ));
+    }
+    if rule.is_dismissal() {
+        output::warn(format_args!(
+            "policy {name} only dismisses name-refused, and blocks no lookup"
+        ));
+    }
+    if rule.is_learning() {
+        warn_of_closed_egress(agent, added, &all).await;
+    }
+    if rule.is_egress() {
+        Changed::default().network(&added.network).warn_of_findings(agent).await;
+    }
+    Ok(())
+}
+
+/// Warns of the policies that keep all egress of a learning container denied. `weft policy suggest`
+/// writes such a policy for a service with several networks.
+async fn warn_of_closed_egress(agent: &Client, learning: &PolicyStatus, all: &[PolicyStatus]) {
+    let mut learners = selectors::endpoints(agent).await;
+    learners.retain(|it| {
+        it.network == learning.network && selectors::selects(&learning.policy.from, it)
+    });
+    for PolicyStatus { name, network, policy, .. } in all {
+        if outlasts_learning(&policy.rule())
+            && (policy.from == learning.policy.from
+                || learners.iter().any(|it| selectors::selects(&policy.from, it)))
+        {
+            output::warn(format_args!(
+                "policy {name} still denies the egress of {}, because learning lifts only \
+                 default denies; to observe that egress, run `{}`",
+                policy.from,
+                command!("weft policy rm {} {}", network, name)
+            ));
+        }
+    }
+}
+
+/// Returns whether `policy` denies all egress of an address family, and learning does not lift it.
+fn outlasts_learning(policy: &PolicyRule) -> bool {
+    let for_all = PolicyRule { from: Selector::default(), ..policy.clone() };
+    policy.is_egress() && !policy.is_default_deny() && for_all.is_default_deny()
+}
+
+async fn list(agent: &Client, network: Option<&str>) -> anyhow::Result<Vec<PolicyStatus>> {
+    let query = network.map(|network| format!("?network={}", encode(network)));
+    Ok(agent.get(&format!("/v1/policies{}", query.unwrap_or_default())).await?)
+}
+
+fn path(network: &str) -> String {
+    format!("/v1/networks/{}/policies", encode(network))
+}
+
+fn selector(option: &str, texts: &[String]) -> anyhow::Result<Selector> {
+    if texts.is_empty() {
+        return Ok(Selector::default());
+    }
+    let text = texts.join(",");
+    text.parse().map_err(|error| {
+        let is_range = option == "--to" && text.split(',').any(|one| one.parse::<Cidr>().is_ok());
+        let hint = if is_range { "; use --to-cidr for addresses outside the network" } else { "" };
+        anyhow::anyhow!("{option}: {error}{hint}")
+    })
+}
+
+fn port(text: &str) -> Result<PortRange, String> {
+    let (ports, protocol) = with_protocol(text)?;
+    if ports.contains(':') {
+        return Err("expected a single port or a range, such as 80, 53/udp or 8000-8099".into());
+    }
+    Ok(PortRange::new(protocol, ports.parse()?))
+}
+
+async fn warn_of_selectors(agent: &Client, policies: &[PolicyStatus]) {
+    let endpoints = selectors::endpoints(agent).await;
+    for status @ PolicyStatus { name, network, policy, .. } in policies {
+        warn_of_unmatched(status);
+        for (key, text) in selectors::warnings(policy, network, &endpoints) {
+            output::warn(format_args!("policy {name}: --{key} {text}"));
+        }
+    }
+}
+
+fn warn_of_unmatched(status: &PolicyStatus) {
+    let PolicyStatus { name, network, policy, sources, destinations, .. } = status;
+    for (option, selector, count) in
+        [("--from", &policy.from, sources), ("--to", &policy.to, destinations)]
+    {
+        if *count == Some(0) && !selector.is_any() {
+            output::warn(format_args!(
+                "policy {name}: {option} {selector} matches no container on network {network}"
+            ));
+        }
+    }
+}
+
+/// If `policy` denies all egress of one IP family, and no policy in `all` does the same for the
+/// other family, returns that family and its whole range.
+pub(crate) fn open_family(
+    policy: &weft_model::Policy,
+    all: &[PolicyStatus],
+) -> Option<(Family, &'static str)> {
+    let closes = |policy: &weft_model::Policy, family| {
+        let is_whole = |range: &Cidr| range.family() == family && range.net().prefix_len() == 0;
+        policy.action == PolicyAction::Deny && policy.to_cidr.iter().any(is_whole)
+    };
+    let alike = || {
+        let all = all.iter().map(|status| &status.policy);
+        all.filter(|other| other.from == policy.from || other.from.is_any())
+    };
+    [(Family::V4, Family::V6, "::/0"), (Family::V6, Family::V4, "0.0.0.0/0")]
+        .into_iter()
+        .find(|(own, other, _)| closes(policy, *own) && !alike().any(|it| closes(it, *other)))
+        .map(|(_, other, range)| (other, range))
+}
+
+const HEADINGS: [&str; 10] = [
+    "POLICY",
+    "NETWORK",
+    "ACTION",
+    "FROM",
+    "TO",
+    "PORTS",
+    "DENIED",
+    "MODE",
+    "SOURCES",
+    "DESTINATIONS",
+];
+
+/// Formats selectors, ranges, domains and ports as the options accept them.
+fn row(status: &PolicyStatus) -> [String; 10] {
+    let policy @ PolicyRule { action, from, audit, .. } = &status.policy.rule();
+    let outside = policy.egress().iter().flat_map(|egress| match egress {
+        Egress::Ranges(ranges) => ranges.iter().map(ToString::to_string).collect(),
+        Egress::Domains(domains) => domains.iter().map(ToString::to_string).collect(),
+        Egress::Lookups(names) => names.iter().map(ToString::to_string).collect(),
+        Egress::Host => vec!["(host)".to_owned()],
+    });
+    let outside: Vec<String> = outside.collect();
+    let listed = policy.ports.listed();
+    let ports = if listed.len() > 8 { policy.ports.merged() } else { listed }.into_iter();
+    let mut ports: Vec<_> = ports.map(|it| format!("{}/{}", it.span(), it.protocol())).collect();
+    ports.extend((policy.is_lookup() || policy.is_dismissal()).then(|| "dns".to_owned()));
+    let mode = match (policy.is_learning(), audit) {
+        (true, _) => "learn",
+        (false, true) => "audit",
+        (false, false) if policy.is_dismissal() => "dismiss",
+        (false, false) => "enforce",
+    };
+    [
+        status.name.to_string(),
+        status.network.to_string(),
+        action.as_str().into(),
+        from.to_string(),
+        if outside.is_empty() {
+            policy.destination().unwrap_or(&status.policy.to).to_string()
+        } else {
+            outside.join(",")
+        },
+        if ports.is_empty() { "-".into() } else { ports.join(",") },
+        output::list((*action == PolicyAction::Deny).then_some(status.refused)),
+        mode.into(),
+        output::list(status.sources),
+        output::list(status.destinations),
+    ]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn egress_deny_for_one_service_outlasts_learning() {
+        let deny = |from: Selector, range: Option<&str>| weft_model::Policy {
+            from,
+            to_cidr: Vec::from_iter(range.map(|it| it.parse().unwrap())),
+            ..weft_model::Policy::new(PolicyAction::Deny)
+        };
+        let api = || "api".parse().unwrap();
+        assert!(outlasts_learning(&deny(api(), Some("0.0.0.0/0")).rule()));
+        for other in [
+            deny(Selector::default(), Some("0.0.0.0/0")),
+            deny(api(), Some("203.0.113.0/24")),
+            deny(api(), None),
+            weft_model::Policy { audit: true, ..deny(api(), Some("::/0")) },
+        ] {
+            assert!(!outlasts_learning(&other.rule()), "{other:?}");
+        }
+    }
+
+    #[test]
+    fn repeated_options_and_commas_mean_the_same() {
+        let read = |texts: &[&str]| {
+            selector("--to", &texts.iter().map(|text| (*text).to_owned()).collect::<Vec<_>>())
+        };
+        assert_eq!(read(&["role=db", "env=prod"]).unwrap(), read(&["env=prod,role=db"]).unwrap());
+        assert!(read(&[]).unwrap().is_any());
+        for bad in [&["a", "b"][..], &[""], &["a=1", "a=2"]] {
+            assert!(read(bad).is_err(), "{bad:?}");
+        }
+        assert!(read(&["10.0.0.0/8"]).unwrap_err().to_string().contains("--to-cidr"));
+        assert!(["53/udp", "80-90", "80-90/udp"].iter().all(|text| port(text).is_ok()));
+        assert!(["80:81", "80/icmp", "90-80", "0-5"].iter().all(|text| port(text).is_err()));
+    }
+}

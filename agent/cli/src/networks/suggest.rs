@@ -1,0 +1,359 @@
+//! `weft policy suggest`.
+
+mod tables;
+
+use std::{fmt::Write as _, iter};
+
+use clap::Args;
+use weft_api::types::{Evidence, OmittedFlows, SuggestedCluster, SuggestedPolicy, Suggestion};
+use weft_control::limits::MAX_POLICIES;
+use weft_model::{Policy, PolicyAction, command};
+
+use self::tables::Table;
+use super::manifest_writer;
+use crate::{
+    Client,
+    client::encode,
+    common::{
+        agent_support::{require_field, require_route},
+        duration::{self, rounded},
+        escape,
+        output::{self, Output},
+    },
+};
+
+const MIN_OBSERVED_SECONDS: u64 = 3600;
+/// The difference between the networks' observed times that never causes a warning.
+const MAX_MISSING_SECONDS: u64 = 600;
+
+/// Print policies that allow the observed flows and deny all others
+///
+/// The output is a file for `weft apply`. To observe a network without blocking anything, first run
+/// `weft policy deny NETWORK --audit`, and use every feature of the application. If the network
+/// already denies by default, see `weft policy learn` instead.
+///
+/// The members of a cluster may reach each other on all ports, and their clients may reach each of
+/// them. Applying the file ends the audit or learning.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft policy suggest appnet > policies.toml
+  weft policy suggest front back > policies.toml
+  weft policy suggest appnet --since 1d | weft apply -f - --dry-run")]
+pub(crate) struct Suggest {
+    /// Network name or ID
+    network: String,
+    /// The application's other networks
+    #[arg(value_name = "OTHER")]
+    others: Vec<String>,
+    /// Use only the flows that were seen within this time
+    #[arg(long, value_name = "DURATION", default_value = "7d", value_parser = duration::flow_period)]
+    since: u64,
+    /// Treat these services as the members of one cluster, if the flows do not prove it. Repeatable
+    #[arg(long, value_name = "SERVICE,...")]
+    cluster: Vec<String>,
+}
+
+impl Suggest {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        require_route(agent, "/v1/networks/{network}/suggestion", "suggestions").await?;
+        let mut path =
+            format!("/v1/networks/{}/suggestion?since={}", encode(&self.network), self.since);
+        if !self.others.is_empty() {
+            require_field(agent, ("Suggestion", "other_networks"), "several networks").await?;
+            let _ = write!(path, "&with={}", encode(&self.others.join(",")));
+        }
+        if !self.cluster.is_empty() {
+            require_field(agent, ("Suggestion", "clusters"), "--cluster").await?;
+            let _ = write!(path, "&cluster={}", encode(&self.cluster.join(";")));
+        }
+        let suggestion: Suggestion = agent.get(&path).await?;
+        out.show(&suggestion, |out| out.verbatim().write_all(file(&suggestion).as_bytes()))?;
+        // The file may go straight into a pipe.
+        let broken = sections(&suggestion).flat_map(|it| &it.omitted).filter(|it| it.breaks);
+        let broken = broken.map(|omitted| format!("the file denies {}", describe(omitted)));
+        warnings(&suggestion).into_iter().chain(broken).for_each(output::warn);
+        Ok(())
+    }
+}
+
+/// Iterates over the parts of the file, one for each network.
+fn sections(suggestion: &Suggestion) -> impl Iterator<Item = &Suggestion> {
+    iter::once(suggestion).chain(&suggestion.other_networks)
+}
+
+/// Returns the time in seconds for which all networks of the file were observed.
+fn observed_seconds(suggestion: &Suggestion) -> u64 {
+    sections(suggestion).map(|it| it.observed_seconds).min().unwrap_or_default()
+}
+
+fn file(suggestion: &Suggestion) -> String {
+    let Suggestion { owner, gaps, .. } = suggestion;
+    let networks = Vec::from_iter(sections(suggestion).map(|it| it.network.as_str())).join(" and ");
+    let period = rounded(observed_seconds(suggestion));
+    let mut header =
+        vec![format!("Policies for network {networks}, from {period} of observed flows.")];
+    header.extend(gaps.is_empty().then(|| "No host's flows are missing.".to_owned()));
+    header.extend(warnings(suggestion).iter().map(|text| format!("Warning: {text}")));
+    let mut ends = Vec::new();
+    for Suggestion { network, audits, revisions, .. } in sections(suggestion) {
+        ends.extend(
+            revisions.iter().flatten().map(|(name, at)| format!("\"{network}/{name}@{at}\"")),
+        );
+        header.extend(audits.iter().map(|name| {
+            let kind = if Policy::expiry(name).is_some() { "learning" } else { "audit" };
+            let remove = command!("weft policy rm {} {}", network, name);
+            match revisions {
+                Some(_) => format!("Applying the file ends the {kind}, in place of: {remove}"),
+                None => format!("After applying the file, remove the {kind} policy: {remove}"),
+            }
+        }));
+    }
+    let mut text = comments(&header);
+    let _ = writeln!(text, "owner = \"{owner}\"");
+    if !ends.is_empty() {
+        let _ = writeln!(text, "ends = [{}]", ends.join(", "));
+    }
+    sections(suggestion).for_each(|it| section(it, &mut text));
+    text
+}
+
+fn section(suggestion: &Suggestion, text: &mut String) {
+    let Suggestion { network, policies, ranges, proposed, omitted, clusters, revisions, .. } =
+        suggestion;
+    let _ = writeln!(text, "\n[network.{network}]");
+    for SuggestedCluster { members, certain, evidence } in clusters {
+        let kind = if *certain { "Cluster" } else { "Possible cluster" };
+        let lines = [format!("{kind}: {}", members.join(", ")), format!("Evidence: {evidence}.")];
+        let _ = write!(text, "\n{}", comments(&lines));
+    }
+    let heading = format!("[[network.{network}.policy]]");
+    let merged = if revisions.is_some() { &clusters[..] } else { &[] };
+    let certain = Vec::from_iter(merged.iter().filter(|it| it.certain).cloned());
+    for Table { keys, summary } in tables::of(policies, &certain) {
+        manifest_writer::table(comments(&reasons(&summary)) + &heading, &keys, text);
+    }
+    for Table { keys, summary } in
+        tables::of(ranges, &[]).into_iter().chain(tables::of(proposed, merged))
+    {
+        let mut table = String::new();
+        manifest_writer::table(&heading, &keys, &mut table);
+        let lines =
+            Vec::from_iter(summary.notes.into_iter().chain(table.lines().map(str::to_owned)));
+        let _ = write!(text, "\n{}", comments(&lines));
+    }
+    for omitted in omitted {
+        let lines = [format!("Not allowed: {}", describe(omitted)), evidence(omitted.evidence)];
+        let _ = write!(text, "\n{}", comments(&lines));
+    }
+}
+
+fn warnings(suggestion: &Suggestion) -> Vec<String> {
+    let mut all: Vec<_> = suggestion.gaps.iter().map(|gap| gap.message.clone()).collect();
+    let mut policies = sections(suggestion).flat_map(|it| &it.policies);
+    if policies.all(|it| it.policy.action == PolicyAction::Deny) {
+        let network = &suggestion.network;
+        all.push(format!(
+            "the file allows nothing; run `{}` to see the flows, and `weft policy learn` if the \
+             network denies them by default",
+            command!("weft flows {}", network)
+        ));
+    }
+    if observed_seconds(suggestion) < MIN_OBSERVED_SECONDS {
+        all.push("the flows cover less than an hour, so they may lack periodic jobs".to_owned());
+    }
+    all.extend(uneven_periods(suggestion));
+    for warning in sections(suggestion).flat_map(warnings_of_section) {
+        if !all.contains(&warning) {
+            all.push(warning);
+        }
+    }
+    all
+}
+
+/// Returns a warning if one network was observed for less than half as long as another.
+fn uneven_periods(suggestion: &Suggestion) -> Option<String> {
+    let longest = sections(suggestion).map(|it| it.observed_seconds).max()?;
+    let missing = longest - observed_seconds(suggestion);
+    (missing > MAX_MISSING_SECONDS.max(longest / 2)).then(|| {
+        let period =
+            |it: &Suggestion| format!("{} for {}", it.network, rounded(it.observed_seconds));
+        format!(
+            "the networks were observed for different times ({}), so the file may deny flows that \
+             were not recorded yet",
+            Vec::from_iter(sections(suggestion).map(period)).join(", ")
+        )
+    })
+}
+
+fn warnings_of_section(section: &Suggestion) -> Vec<String> {
+    let Suggestion { network, policies, other_gateway, generated_names, .. } = section;
+    let mut all = section.warnings.clone();
+    if policies.len() > MAX_POLICIES {
+        all.push(format!(
+            "a network can have only {MAX_POLICIES} policies; select containers by label"
+        ));
+    }
+    all.extend(generated_names.iter().map(|name| {
+        format!("the name {name} looks generated; give the container a service with the label weft.service")
+    }));
+    if !other_gateway.is_empty() {
+        all.push(format!(
+            "the egress of {} is neither observed nor filtered, because the default route does not \
+             use network {network}",
+            other_gateway.join(" and ")
+        ));
+    }
+    all
+}
+
+/// Returns the comment lines of a policy.
+fn reasons(
+    SuggestedPolicy { policy, existing, evidence: seen, notes }: &SuggestedPolicy,
+) -> Vec<String> {
+    let mut lines = Vec::from_iter(existing.iter().map(|name| format!("Exists as {name}.")));
+    let is_unused = existing.is_some() && policy.action == PolicyAction::Allow;
+    let describe = |seen: Evidence| match rounded(seen.idle_seconds) {
+        idle if policy.is_lookup() => format!("Only DNS queries, the last {idle} ago."),
+        _ => evidence(seen),
+    };
+    lines.extend(seen.map(describe).or_else(|| is_unused.then(|| "No flow was seen.".to_owned())));
+    lines.extend(notes.iter().cloned());
+    lines
+}
+
+fn evidence(Evidence { count, open, idle_seconds }: Evidence) -> String {
+    let plural = if count == 1 { "" } else { "s" };
+    match open {
+        0 => format!("{count} connection{plural}, the last {} ago.", rounded(idle_seconds)),
+        _ => format!("{count} new connection{plural}, {open} open now."),
+    }
+}
+
+fn describe(OmittedFlows { source, destination, ports, reason, .. }: &OmittedFlows) -> String {
+    const SHOWN: usize = 8;
+    let mut list = ports[..ports.len().min(SHOWN)].join(", ");
+    if ports.len() > SHOWN {
+        let _ = write!(list, " and {} more", ports.len() - SHOWN);
+    }
+    format!("{source} to {destination} on {list}: {reason}")
+}
+
+/// Formats comment lines. Their text comes partly from peers, and must not end the comment.
+fn comments(lines: &[String]) -> String {
+    lines.iter().flat_map(|line| ["# ".to_owned(), escape::line(line), "\n".to_owned()]).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn cluster_of_seven_takes_two_tables_with_the_same_policies() {
+        let members = Vec::from_iter((1..=7).map(|n| format!("db{n}")));
+        let mut policies = Vec::new();
+        for to in &members {
+            let allow =
+                |from: &str| json!({"action": "allow", "from": {"name": from}, "to": {"name": to}});
+            policies.extend(members.iter().map(|from| allow(from)).chain([allow("app")]));
+        }
+        let suggestion: Suggestion = serde_json::from_value(json!({
+                    "network": "shop", "owner": "suggested-shop", "observed_seconds": 1, "gaps": [],
+                    "policies": policies, "omitted": [], "other_gateway": [],
+                    "audits": ["deny-1"], "revisions": {"deny-1": 7},
+                    "clusters": [{"members": members, "certain": true, "evidence": "a reason"}],
+        }))
+        .unwrap();
+        let text = file(&suggestion);
+        assert_eq!(text.matches("[[network.shop.policy]]").count(), 2, "{text}");
+        let read = crate::networks::manifest::read(&text).unwrap();
+        let rules = Vec::from_iter(read.networks[0].policies.iter().map(|(_, it)| it.rule()));
+        assert_eq!((rules.len(), read.ends[0].revision), (policies.len(), 7));
+        assert!(suggestion.policies.iter().all(|it| rules.contains(&it.policy)));
+        for bad in
+            ["to-any = []", "to-any = \"db\"", "to-any = [\"\"]", "to = \"a\"\nto-any = [\"b\"]"]
+        {
+            let text = format!("[[network.shop.policy]]\naction = \"allow\"\n{bad}");
+            assert!(crate::networks::manifest::read(&text).is_err(), "{bad}");
+        }
+    }
+
+    #[test]
+    fn file_has_evidence_and_can_be_applied() {
+        let seen = |open| json!({"count": 3, "open": open, "idle_seconds": 240});
+        let (from, port) = (json!({"name": "app"}), json!([{"protocol": "tcp", "port": 443}]));
+        let suggestion = serde_json::from_value(json!({
+            "network": "shop", "owner": "suggested-shop", "observed_seconds": 93_600,
+            "gaps": [{"node": "h3", "reason": "failed", "message": "flows from h3 are missing\nx = 1"}],
+            "policies": [
+                {"action": "allow", "from": from, "to": {"name": "db"}, "ports": port, "evidence": seen(10)},
+                {"action": "allow", "from": from, "to_cidr": ["192.0.2.7/32"], "ports": port, "evidence": seen(0), "notes": ["Check it."]},
+                {"action": "deny", "existing": "deny-1b9d2c07"},
+            ],
+            "omitted": [{
+                "source": "app", "destination": "db", "ports": ["icmp"], "reason": "no port",
+                "breaks": true, "evidence": seen(0),
+            }],
+            "other_gateway": [], "audits": ["deny-24a9016d"],
+            "ranges": [{"action": "allow", "from": from, "port_ranges": ["3000-3099"], "notes": ["A range."]}],
+        }));
+        let text = file(&suggestion.unwrap());
+        insta::assert_snapshot!(text, @r#"
+        # Policies for network shop, from 26h of observed flows.
+        # Warning: flows from h3 are missing\nx = 1
+        # After applying the file, remove the audit policy: weft policy rm shop deny-24a9016d
+        owner = "suggested-shop"
+
+        [network.shop]
+
+        # 3 new connections, 10 open now.
+        [[network.shop.policy]]
+        action = "allow"
+        from = "app"
+        to = "db"
+        port = ["443"]
+
+        # 3 connections, the last 4m ago.
+        # Check it.
+        [[network.shop.policy]]
+        action = "allow"
+        from = "app"
+        to-cidr = ["192.0.2.7/32"]
+        port = ["443"]
+
+        # Exists as deny-1b9d2c07.
+        [[network.shop.policy]]
+        action = "deny"
+
+        # A range.
+        # [[network.shop.policy]]
+        # action = "allow"
+        # from = "app"
+        # port = ["3000-3099"]
+
+        # Not allowed: app to db on icmp: no port
+        # 3 connections, the last 4m ago.
+        "#);
+        assert_eq!(crate::networks::manifest::read(&text).unwrap().networks[0].policies.len(), 3);
+    }
+
+    #[test]
+    fn much_shorter_observation_of_a_network_is_reported() {
+        let section = |network: &str, seconds: u64| -> Suggestion {
+            serde_json::from_value(json!({
+                "network": network, "owner": "suggested-front", "observed_seconds": seconds,
+                "gaps": [], "policies": [], "omitted": [], "other_gateway": [], "audits": [],
+            }))
+            .unwrap()
+        };
+        let both = |front, back| Suggestion {
+            other_networks: vec![section("back", back)],
+            ..section("front", front)
+        };
+        let found = warnings(&both(259_200, 60));
+        assert!(found.iter().any(|it| it.contains("(front for 3d, back for 60s)")), "{found:?}");
+        assert_eq!(uneven_periods(&both(259_200, 200_000)), None);
+        assert_eq!(uneven_periods(&both(300, 10)), None);
+    }
+}

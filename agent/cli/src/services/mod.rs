@@ -1,0 +1,6 @@
+//! The commands for services and published ports.
+
+pub(crate) mod publish;
+pub(crate) mod service;
+mod health_options;
+mod service_flags;

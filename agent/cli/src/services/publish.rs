@@ -1,0 +1,263 @@
+use std::{net::IpAddr, str::FromStr};
+
+use clap::Args;
+use weft_api::types::{ServiceDetails, ServiceStatus};
+use weft_control::{apply::Change, syntax::with_protocol};
+use weft_model::{
+    AllowFrom, Cidr, Label, PortSpan, Protocol, Publication, PublishMode, QualifiedName, Source,
+    command,
+};
+
+use super::service::{path, print_summary, publications_path, spanning_warning};
+use crate::{
+    Client,
+    client::encode,
+    common::{
+        agent_support, consent,
+        findings::Changed,
+        output::{self, Output},
+        parse,
+    },
+};
+
+/// Publish a service's port on the hosts
+///
+/// If container labels define the service, the command declares it with their ports and health check.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft publish web 8080:80
+  weft publish dns 53/udp --mode host
+  weft publish turn 49152-65535/udp --mode host
+  weft publish web 443 --source snat --host-ip 192.0.2.10
+  weft publish db 5432 --allow-from 192.0.2.0/24 --allow-from 2001:db8::/32")]
+pub(crate) struct Publish {
+    /// Service or container name, optionally followed by .PROJECT. If the service does not exist, it is created without a VIP
+    #[arg(value_name = "SERVICE", value_parser = QualifiedName::parse_record_name)]
+    service: Label,
+    /// Container port, with an optional host port and protocol. Each port can be a range FIRST-LAST
+    #[arg(value_name = "[PORT:]TARGET[/udp]")]
+    mapping: Mapping,
+    /// Host port or range (default: the same as in the container)
+    #[arg(long, value_name = "PORT")]
+    port: Option<PortSpan>,
+    /// Network name or ID. Required if the service exists on several networks
+    #[arg(long, value_name = "NETWORK")]
+    network: Option<String>,
+    /// Transport protocol, if the container port has none
+    #[arg(long, value_name = "tcp|udp", default_value = "tcp", value_parser = parse::protocol)]
+    protocol: Protocol,
+    /// Publish mode. `ingress` listens on every host and routes to all backends. `host` listens
+    /// only on hosts with a backend and routes to local backends
+    #[arg(long, value_name = "ingress|host", default_value = "ingress", value_parser = parse::mode)]
+    mode: PublishMode,
+    /// Host address to listen on. 0.0.0.0 and :: select all addresses of one family
+    #[arg(long, value_name = "IP", value_parser = parse::address)]
+    host_ip: Option<IpAddr>,
+    /// Source address that backends see. `preserve` keeps the client's address. `snat` uses the
+    /// gateway's address. `local` keeps the client's address and accepts connections only on hosts
+    /// with a backend
+    #[arg(long, value_name = "preserve|snat|local", default_value = "preserve", value_parser = parse::source)]
+    source: Source,
+    /// Send the client's address to backends in a PROXY protocol header
+    #[arg(long, value_name = "v2", value_parser = parse::proxy_protocol)]
+    proxy_protocol: Option<bool>,
+    /// Accept only clients in this IPv4 or IPv6 range (default: all clients). Repeatable. If the
+    /// port is already published, replaces its ranges
+    #[arg(long, value_name = "CIDR", value_delimiter = ',')]
+    allow_from: Vec<Cidr>,
+    /// Do not ask before taking a port that another service has from a label
+    #[arg(long)]
+    force: bool,
+}
+
+/// Stop publishing a service's port
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft unpublish web 80
+  weft unpublish web 8080:80")]
+pub(crate) struct Unpublish {
+    /// Service name, optionally followed by .PROJECT
+    #[arg(value_name = "SERVICE", value_parser = QualifiedName::parse_record_name)]
+    service: Label,
+    /// Container port, with an optional host port and protocol. Each port can be a range FIRST-LAST
+    #[arg(value_name = "[PORT:]TARGET[/udp]")]
+    mapping: Mapping,
+    /// Unpublish only this host port
+    #[arg(long, value_name = "PORT")]
+    port: Option<PortSpan>,
+    /// Network name or ID. Required if the service exists on several networks
+    #[arg(long, value_name = "NETWORK")]
+    network: Option<String>,
+    /// Transport protocol, if the container port has none
+    #[arg(long, value_name = "tcp|udp", default_value = "tcp", value_parser = parse::protocol)]
+    protocol: Protocol,
+}
+
+/// The ports of `weft.publish` and `docker run -p`: `[PORT:]TARGET[/PROTOCOL]`.
+#[derive(Clone, Copy, Debug)]
+struct Mapping {
+    port: Option<PortSpan>,
+    target: PortSpan,
+    protocol: Option<Protocol>,
+}
+
+impl FromStr for Mapping {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (ports, protocol) = with_protocol(text)?;
+        let (port, target) = match ports.rsplit_once(':') {
+            Some((port, _)) if port.contains([':', '.']) => {
+                return Err("expected [PORT:]TARGET[/udp]; set an address with --host-ip".into());
+            }
+            Some((port, target)) => (Some(port.parse()?), target),
+            None => (None, ports),
+        };
+        Ok(Self { port, target: target.parse()?, protocol: text.contains('/').then_some(protocol) })
+    }
+}
+
+impl Mapping {
+    /// Returns the host port, container port and protocol, given `--port` and `--protocol`.
+    fn with_options(
+        self,
+        port: Option<PortSpan>,
+        protocol: Protocol,
+    ) -> anyhow::Result<(Option<PortSpan>, PortSpan, Protocol)> {
+        if let Some((own, other)) = self.port.zip(port).filter(|(own, other)| own != other) {
+            anyhow::bail!("host port {own} contradicts --port {other}; omit --port");
+        }
+        anyhow::ensure!(
+            (self.protocol, protocol) != (Some(Protocol::Tcp), Protocol::Udp),
+            "/tcp contradicts --protocol udp; omit one of them"
+        );
+        Ok((self.port.or(port), self.target, self.protocol.unwrap_or(protocol)))
+    }
+}
+
+impl Publish {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let (port, target, protocol) = self.mapping.with_options(self.port, self.protocol)?;
+        let ports = port.unwrap_or(target);
+        let first = Publication {
+            protocol,
+            port: ports.first,
+            target: target.first,
+            mode: self.mode,
+            host_ip: self.host_ip,
+            source: self.source,
+            proxy_protocol: self.proxy_protocol.unwrap_or(false),
+            allow_from: AllowFrom::new(self.allow_from)?,
+        };
+        let publication = first.with_ports(ports, target).map_err(anyhow::Error::msg)?;
+        agent_support::require_for_service(agent, &self.service).await?;
+        agent_support::require_for_ports(agent, &[publication]).await?;
+        let before =
+            agent.get::<ServiceStatus>(&path(&self.service, self.network.as_deref())).await;
+        let is_labelled = before.as_ref().is_ok_and(|before| before.from_labels);
+        // An older agent would close the ports of the labels.
+        if is_labelled && !self.force && before.as_ref().is_ok_and(|it| !it.published.is_empty()) {
+            agent_support::require_0_4_0(agent, "adding a port to a service from labels").await?;
+        }
+        let path = publications_path(&self.service, self.network.as_deref());
+        let change = Change::PublishPort {
+            network: self.network,
+            service: self.service,
+            publication: Box::new(publication),
+        };
+        consent::for_change(agent, self.force, change, consent::OTHER_PORT).await?;
+        let status: ServiceDetails = agent.post(&path, &publication).await?;
+        let replaced = before.iter().flat_map(|it| &it.published).map(|it| &it.publication);
+        let replaced = replaced.filter(|it| it.listens_like(&publication));
+        let removed = replaced.flat_map(|it| it.allow_from.ranges());
+        let removed = removed.filter(|range| {
+            !publication.allow_from.ranges().iter().any(|it| it.net().contains(&range.net()))
+        });
+        let subject = format!("port {ports}/{protocol} no longer lists the clients");
+        output::warn_of_removed(subject, removed, "");
+        if is_labelled {
+            output::warn(format_args!(
+                "service {} is now declared and keeps the ports of its containers' labels, but \
+                 no longer follows those labels; to undo that, run `{}`",
+                status.name.as_service(),
+                command!(
+                    "weft service rm {} --network {}",
+                    status.name.as_service(),
+                    status.network
+                )
+            ));
+        }
+        spanning_warning(&status).into_iter().for_each(output::warn);
+        print_summary(&status, out)?;
+        Changed::default().ports(&status).warn_of_findings(agent).await;
+        Ok(())
+    }
+}
+
+impl Unpublish {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let (port, target, protocol) = self.mapping.with_options(self.port, self.protocol)?;
+        // The agent identifies a range by its first port, and would remove all of it.
+        let before: ServiceStatus =
+            agent.get(&path(&self.service, self.network.as_deref())).await?;
+        let published = before.published.iter().map(|it| it.publication);
+        let mut removed = published.filter(|it| {
+            (it.target, it.protocol) == (target.first, protocol)
+                && port.is_none_or(|port| port.first == it.port)
+        });
+        if target.count() > 1 || removed.clone().any(|it| it.is_range()) {
+            anyhow::ensure!(
+                removed.clone().next().is_some() && removed.all(|it| it.targets() == target),
+                "service {} does not publish exactly {target}; list its published ports with \
+                 `{}`",
+                self.service.as_service(),
+                command!(
+                    "weft service inspect {} --network {}",
+                    self.service.as_service(),
+                    before.network
+                )
+            );
+        }
+        let mut path = format!(
+            "{}/publications?target={}&protocol={protocol}",
+            path(&self.service, None),
+            target.first
+        );
+        if let Some(port) = port {
+            path.push_str(&format!("&port={}", port.first));
+        }
+        if let Some(network) = &self.network {
+            path.push_str(&format!("&network={}", encode(network)));
+        }
+        let status: ServiceDetails = agent.delete(&path).await?;
+        print_summary(&status, out)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn mapping_combines_with_the_options() {
+        let read = |text: &str, port: Option<&str>, protocol| {
+            let port = port.map(|port| port.parse().unwrap());
+            let (port, target, protocol) =
+                text.parse::<Mapping>().ok()?.with_options(port, protocol).ok()?;
+            Some(format!("{}:{target}/{protocol}", output::list(port)))
+        };
+        for (text, port, protocol, expected) in [
+            ("80", None, Protocol::Tcp, Some("-:80/tcp")),
+            ("80", Some("8080"), Protocol::Udp, Some("8080:80/udp")),
+            ("8080:80", None, Protocol::Tcp, Some("8080:80/tcp")),
+            ("8080:80", Some("8080"), Protocol::Udp, Some("8080:80/udp")),
+            ("60-61:50-51/udp", None, Protocol::Tcp, Some("60-61:50-51/udp")),
+            ("8080:80", Some("81"), Protocol::Tcp, None),
+            ("80/tcp", None, Protocol::Udp, None),
+            ("127.0.0.1:8080:80", None, Protocol::Tcp, None),
+            (":80", None, Protocol::Tcp, None),
+        ] {
+            assert_eq!(read(text, port, protocol).as_deref(), expected, "{text}");
+        }
+    }
+}

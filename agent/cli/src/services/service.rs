@@ -1,0 +1,545 @@
+use std::{
+    fmt::Display,
+    io::{self, Write},
+    time::Duration,
+};
+
+use clap::{Args, Subcommand};
+use weft_api::types::{
+    BackendStatus, CreateService, PublicationStatus, ServiceDetails, ServiceMode, ServiceStatus,
+    UpdateService, Vip,
+};
+use weft_control::{
+    apply::Change,
+    services::options::{Extended, OPTIONS, Options},
+};
+use weft_model::{Label, Publication, PublishMode, QualifiedName, ServicePort, command};
+
+use super::{
+    health_options::{self, CheckOptions},
+    service_flags::OptionFlags,
+};
+use crate::{
+    Client, Format,
+    client::encode,
+    common::{
+        agent_support, consent, escape,
+        findings::Changed,
+        output::{self, Output},
+        parse::{self, parse_pair, unique},
+    },
+};
+
+/// The limit and the interval for repeating an update while other clients change the service.
+const MAX_RETRIES: usize = 100;
+const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Manage services
+///
+/// A service gives a group of containers one DNS name and, optionally, a load-balanced virtual IP
+/// address (VIP).
+#[derive(Args, Debug)]
+pub(crate) struct Service {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    // The options of `Create` are also the keys of a file, and --force is not one.
+    Create {
+        #[command(flatten)]
+        create: Box<Create>,
+        /// Do not ask before closing a port that container labels publish
+        #[arg(long)]
+        force: bool,
+    },
+    /// List services, including those implied by container labels
+    #[command(after_help = "Examples:
+  weft service ls --network appnet")]
+    Ls {
+        /// Filter by network name or ID
+        #[arg(long, value_name = "NETWORK")]
+        network: Option<String>,
+    },
+    /// Show details of one or more services
+    ///
+    /// For each published port, shows which source address backends see and why. For each backend,
+    /// shows its node, health, weight and connection count.
+    #[command(after_help = "Examples:
+  weft service inspect web
+  weft service inspect web --network appnet --format json")]
+    Inspect {
+        /// Service names, each optionally followed by .PROJECT
+        #[arg(required = true, value_name = "SERVICE", value_parser = QualifiedName::parse_record_name)]
+        services: Vec<Label>,
+        /// Network name or ID. Required if the service exists on several networks
+        #[arg(long, value_name = "NETWORK")]
+        network: Option<String>,
+    },
+    Update(Box<Update>),
+    /// Remove one or more services
+    ///
+    /// The containers keep running, and the service name resolves directly to their addresses
+    /// again.
+    #[command(after_help = "Examples:
+  weft service rm web")]
+    Rm {
+        /// Service names, each optionally followed by .PROJECT
+        #[arg(required = true, value_name = "SERVICE", value_parser = QualifiedName::parse_record_name)]
+        services: Vec<Label>,
+        /// Network name or ID. Required if the service exists on several networks
+        #[arg(long, value_name = "NETWORK")]
+        network: Option<String>,
+    },
+}
+
+/// Create a service
+///
+/// Containers become backends through `weft run --service`, the weft.service label or their Compose
+/// service name. A container with none of these is a backend if it has the same name as the
+/// service.
+///
+/// If the service already exists, the command updates only the settings that you specify.
+#[derive(Args, Debug)]
+#[group(skip)]
+#[command(after_help = "Examples:
+  weft service create web --network appnet
+  weft service create web --network appnet --port 80:8080 --check http:8080/health
+  weft service create db.shop --network appnet --vip none
+  weft service create dns --network appnet --port 53/udp --port 53 --affinity 10m")]
+pub(crate) struct Create {
+    /// Service name: letters, digits, hyphens and underscores, starting with a letter or digit. Use NAME.PROJECT for the containers of one project
+    #[arg(value_parser = QualifiedName::parse_record_name)]
+    name: Label,
+    /// Network name or ID
+    #[arg(long, value_name = "NETWORK")]
+    network: String,
+    /// Virtual IP address: auto, none, or one address per family (default: auto). With none, the
+    /// name resolves directly to the backends
+    #[arg(long, value_name = "auto|none|IP[,IP]", value_parser = parse::vip)]
+    vip: Option<Vip>,
+    /// Forward a VIP port to a backend port (default: all TCP and UDP ports, unchanged)
+    #[arg(long, value_name = "PORT[:TARGET][/udp]", value_parser = parse::service_port)]
+    port: Vec<ServicePort>,
+    #[command(flatten)]
+    options: OptionFlags,
+    #[command(flatten)]
+    check: CheckOptions,
+    /// Publish a port or a range FIRST-LAST on the hosts: [PORT:]TARGET[/udp] or published=…,target=…,mode=host,…
+    #[arg(long, short, value_name = "PORT", value_parser = parse::publication)]
+    publish: Vec<Publication>,
+    /// Set a label on the service
+    #[arg(long, short, value_name = "KEY=VALUE", value_parser = parse_pair)]
+    label: Vec<(String, String)>,
+}
+
+/// Update a service
+///
+/// Settings that you do not specify keep their current values.
+#[derive(Args, Clone, Debug)]
+#[command(after_help = "Examples:
+  weft service update web --check tcp:8080 --check-interval 2s
+  weft service update web --vip none
+  weft service update web --publish-add 8443:443 --label-rm canary")]
+struct Update {
+    /// Service name, optionally followed by .PROJECT
+    #[arg(value_parser = QualifiedName::parse_record_name)]
+    name: Label,
+    /// Network name or ID. Required if the service exists on several networks
+    #[arg(long, value_name = "NETWORK")]
+    network: Option<String>,
+    /// Virtual IP address: auto, none, or one address per family
+    #[arg(long, value_name = "auto|none|IP[,IP]", value_parser = parse::vip)]
+    vip: Option<Vip>,
+    /// Replace the list of forwarded VIP ports
+    #[arg(long, value_name = "PORT[:TARGET][/udp]", value_parser = parse::service_port, conflicts_with = "every_port")]
+    port: Vec<ServicePort>,
+    /// Forward all TCP and UDP ports, unchanged
+    #[arg(long)]
+    every_port: bool,
+    #[command(flatten)]
+    options: OptionFlags,
+    #[command(flatten)]
+    check: CheckOptions,
+    /// Remove the health check and treat every backend as healthy
+    #[arg(long, conflicts_with = "check")]
+    no_check: bool,
+    /// Publish a port or a range FIRST-LAST on the hosts: [PORT:]TARGET[/udp] or published=…,target=…,mode=host,…
+    #[arg(long, value_name = "PORT", value_parser = parse::publication)]
+    publish_add: Vec<Publication>,
+    /// Stop publishing this container port or range
+    #[arg(long, value_name = "TARGET[/udp]", value_parser = parse::publication)]
+    publish_rm: Vec<Publication>,
+    /// Add or update a label
+    #[arg(long, value_name = "KEY=VALUE", value_parser = parse_pair)]
+    label_add: Vec<(String, String)>,
+    /// Remove a label
+    #[arg(long, value_name = "KEY")]
+    label_rm: Vec<String>,
+    /// Do not ask before taking a port that another service has from a label
+    #[arg(long)]
+    force: bool,
+}
+
+impl Service {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        match self.command {
+            Command::Create { create, force } => create.run(force, agent, out).await?,
+            Command::Ls { network } => {
+                let path = match network {
+                    Some(network) => format!("/v1/services?network={}", encode(&network)),
+                    None => "/v1/services".into(),
+                };
+                let mut services: Vec<ServiceDetails> = agent.get(&path).await?;
+                // Scripts expect one JSON entry for each name.
+                let is_shared = |it: &ServiceDetails| !it.projects.is_empty();
+                if out.format == Format::Table && services.iter().any(is_shared) {
+                    let separator = if path.contains('?') { '&' } else { '?' };
+                    services = agent.get(&format!("{path}{separator}by_project=true")).await?;
+                }
+                let headings =
+                    ["NAME", "NETWORK", "MODE", "ADDRESS", "PORTS", "BACKENDS", "PUBLISHED"];
+                out.show_all(&services, headings, |service| row(service))?;
+            }
+            Command::Inspect { services, network } => {
+                let mut found: Vec<ServiceDetails> = Vec::new();
+                for service in &services {
+                    found.push(agent.get(&path(service, network.as_deref())).await?);
+                }
+                out.show(&found, |out| found.iter().try_for_each(|one| describe(one, out)))?;
+            }
+            Command::Update(update) => update.run(agent, out).await?,
+            Command::Rm { services, network } => {
+                let names: Vec<_> = services.iter().map(Label::as_service).collect();
+                let path = |name: &String| path(name, network.as_deref());
+                out.remove_each(&names, async |name| agent.delete(&path(name)).await).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+impl Create {
+    /// Creates the service, or updates it if it exists.
+    async fn run(self, force: bool, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let before = agent.get::<ServiceStatus>(&path(&self.name, Some(&self.network))).await;
+        // An implied service has no stored definition to update.
+        if let Ok(before) = &before
+            && before.mode != ServiceMode::Implied
+        {
+            return Update { force, ..self.into() }.change(before, agent, out).await;
+        }
+        agent_support::require_for_service(agent, &self.name).await?;
+        agent_support::require_for_options(agent, &self.options.0).await?;
+        agent_support::require_for_ports(agent, &self.publish).await?;
+        let request = self.into_request()?;
+        if !request.published.is_empty() || before.as_ref().is_ok_and(|it| it.from_labels) {
+            let remedy = "correct the ports in --publish, or repeat the command with --force";
+            consent::for_change(agent, force, Change::CreateService(request.clone()), remedy)
+                .await?;
+        }
+        let created: ServiceDetails = agent.post("/v1/services", &request).await?;
+        warn_if_labels_replaced(before.ok());
+        spanning_warning(&created).into_iter().for_each(output::warn);
+        print_summary(&created, out)?;
+        Changed::default().ports(&created).warn_of_findings(agent).await;
+        Ok(())
+    }
+
+    pub(crate) fn into_request(self) -> anyhow::Result<Extended<CreateService>> {
+        let request = CreateService {
+            vip: self.vip.unwrap_or_default(),
+            ports: self.port,
+            check: self.check.apply(None)?,
+            published: self.publish,
+            labels: unique("--label", self.label)?,
+            ..CreateService::new(self.name, self.network)
+        };
+        Ok(Extended::new(request, self.options.0))
+    }
+}
+
+impl From<Create> for Update {
+    fn from(create: Create) -> Self {
+        Self {
+            name: create.name,
+            network: Some(create.network),
+            vip: create.vip,
+            port: create.port,
+            every_port: false,
+            options: create.options,
+            check: create.check,
+            no_check: false,
+            publish_add: create.publish,
+            publish_rm: Vec::new(),
+            label_add: create.label,
+            label_rm: Vec::new(),
+            force: false,
+        }
+    }
+}
+
+impl Update {
+    async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let before = agent.get(&path(&self.name, self.network.as_deref())).await?;
+        self.change(&before, agent, out).await
+    }
+
+    async fn change(
+        self,
+        before: &ServiceStatus,
+        agent: &Client,
+        out: &mut Output<'_>,
+    ) -> anyhow::Result<()> {
+        let path = path(&self.name, self.network.as_deref());
+        agent_support::require_for_ports(agent, &self.publish_add).await?;
+        agent_support::require_for_options(agent, &self.options.0).await?;
+        if !self.publish_add.is_empty() {
+            let change = Change::UpdateService {
+                network: before.network.clone(),
+                service: self.name.clone(),
+                update: self.clone().into_request(before)?,
+            };
+            consent::for_change(agent, self.force, change, consent::OTHER_PORT).await?;
+        }
+        // The request repeats the other labels and ports, so it must not undo a change to them.
+        let (mut before, mut retries) = (before.clone(), 0..MAX_RETRIES);
+        let updated: ServiceDetails = loop {
+            let update = self.clone().into_request(&before)?;
+            let separator = if self.network.is_some() { '&' } else { '?' };
+            let conditional = format!("{path}{separator}revision={}", before.revision);
+            let error = match agent.patch(&conditional, &update).await {
+                Ok(updated) => break updated,
+                Err(error) => error,
+            };
+            let field = error.refusal().and_then(|(_, problem)| problem.field.as_deref());
+            if field != Some("revision") || retries.next().is_none() {
+                return Err(error.into());
+            }
+            // An agent before 0.3.0 rejects the parameter.
+            if !error.is_conflict() {
+                break agent.patch(&path, &update).await?;
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+            before = agent.get(&path).await?;
+        };
+        print_summary(&updated, out)?;
+        if !updated.ports.is_empty() {
+            let removed = before.ports.iter().filter(|it| !updated.ports.contains(it));
+            let all = before.ports.is_empty().then(|| "all other ports".to_owned());
+            let name = self.name.as_service();
+            let subject = format!("the VIP of service {name} no longer forwards");
+            output::warn_of_removed(subject, removed.map(port).chain(all), "");
+        }
+        if !self.publish_add.is_empty() {
+            Changed::default().ports(&updated).warn_of_findings(agent).await;
+        }
+        Ok(())
+    }
+
+    fn into_request(self, before: &ServiceStatus) -> anyhow::Result<Extended<UpdateService>> {
+        let published = before.published.iter().map(|item| item.publication);
+        let mut kept: Vec<Publication> = published.collect();
+        for gone in &self.publish_rm {
+            let count = kept.len();
+            // `PORT:TARGET` removes only that host port.
+            kept.retain(|item| {
+                (item.target, item.protocol) != (gone.target, gone.protocol)
+                    || (gone.port != gone.target && item.port != gone.port)
+                    || item.count() != gone.count()
+            });
+            anyhow::ensure!(
+                kept.len() < count,
+                "port {}/{} of service {} is not published",
+                gone.ports(),
+                gone.protocol,
+                self.name.as_service()
+            );
+        }
+        let published_changes = !(self.publish_rm.is_empty() && self.publish_add.is_empty());
+        // Adding a port that is already published with identical settings is a no-op.
+        let known = kept.clone();
+        kept.extend(self.publish_add.iter().filter(|item| !known.contains(item)));
+        let mut labels = before.labels.clone();
+        for key in &self.label_rm {
+            anyhow::ensure!(
+                labels.remove(key).is_some(),
+                "service {} has no label {key}",
+                self.name.as_service()
+            );
+        }
+        let labels_change = !(self.label_rm.is_empty() && self.label_add.is_empty());
+        labels.extend(unique("--label-add", self.label_add)?);
+        let check = if self.no_check {
+            let conflict = "--no-check cannot be combined with other health check options";
+            anyhow::ensure!(!self.check.has_flags(), conflict);
+            Some(None)
+        } else {
+            self.check.apply(before.check.clone())?.map(Some)
+        };
+        let update = UpdateService {
+            vip: self.vip,
+            ports: (self.every_port || !self.port.is_empty()).then_some(self.port),
+            check,
+            published: published_changes.then_some(kept),
+            labels: labels_change.then_some(labels),
+            ..UpdateService::default()
+        };
+        Ok(Extended::new(update, self.options.0))
+    }
+}
+
+/// Returns the API path of a service.
+pub(crate) fn path(service: &impl Display, network: Option<&str>) -> String {
+    let network = network.map(|network| format!("?network={}", encode(network)));
+    format!("/v1/services/{service}{}", network.unwrap_or_default())
+}
+
+/// Returns the API path of a service's published ports.
+pub(crate) fn publications_path(service: &Label, network: Option<&str>) -> String {
+    let query = network.map(|network| format!("?network={}", encode(network)));
+    format!("{}/publications{}", path(service, None), query.unwrap_or_default())
+}
+
+/// Warns if a new declaration has replaced the service that labels defined `before`.
+fn warn_if_labels_replaced(before: Option<ServiceStatus>) {
+    if let Some(ServiceStatus { name, network, .. }) = before.filter(|before| before.from_labels) {
+        let name = name.as_service();
+        output::warn(format_args!(
+            "service {name} is now declared, so the ports and checks in its containers' labels \
+             no longer apply; to restore them, run `{}`",
+            command!("weft service rm {} --network {}", name, network)
+        ));
+    }
+}
+
+/// Returns the warning for declaring `service` if its backends belong to several projects.
+pub(crate) fn spanning_warning(service: &ServiceDetails) -> Option<String> {
+    let (name, projects) = (&service.name, &service.projects);
+    let names = output::list(projects.iter().map(|project| format!("{name}.{project}")));
+    (projects.len() > 1).then(|| {
+        format!(
+            "service {name} sends connections to several projects; to keep them apart, replace it \
+             with a service for each: {names}"
+        )
+    })
+}
+
+/// Prints a service's name, network and VIPs after a change.
+pub(crate) fn print_summary(status: &ServiceDetails, out: &mut Output<'_>) -> anyhow::Result<()> {
+    let addresses = status.vips.iter().map(|ip| format!(" {ip}")).collect::<String>();
+    Ok(out.show_line(
+        status,
+        format_args!("{} on {}{addresses}", status.name.as_service(), status.network),
+    )?)
+}
+
+fn row(status: &ServiceStatus) -> [String; 7] {
+    let is_healthy = |backend: &&BackendStatus| matches!(&*backend.state, "ready" | "standby");
+    let ready = status.backends.iter().filter(is_healthy).count();
+    [
+        status.name.as_service(),
+        status.network.to_string(),
+        mode(status).into(),
+        output::list(&status.vips),
+        output::list(status.ports.iter().map(port)),
+        format!("{ready}/{}", status.backends.len()),
+        output::list(status.published.iter().map(|item| published(&item.publication))),
+    ]
+}
+
+fn mode(status: &ServiceStatus) -> &'static str {
+    match status.mode {
+        ServiceMode::Vip => "vip",
+        ServiceMode::Dnsrr => "dnsrr",
+        ServiceMode::Implied if status.from_labels => "labels",
+        ServiceMode::Implied => "implied",
+    }
+}
+
+fn port(port: &ServicePort) -> String {
+    if port.port == port.target {
+        format!("{}/{}", port.port, port.protocol)
+    } else {
+        format!("{}->{}/{}", port.port, port.target, port.protocol)
+    }
+}
+
+/// Formats a published port as Docker does: `*:8080->80/tcp`.
+fn published(item: &Publication) -> String {
+    let ip = item.host_ip.map_or_else(|| "*".into(), |ip| ip.to_string());
+    let mode = match item.mode {
+        PublishMode::Ingress => "",
+        PublishMode::Host => " (host)",
+    };
+    let ranges: Vec<_> = item.allow_from.ranges().iter().map(ToString::to_string).collect();
+    let from = if ranges.is_empty() { "" } else { " from " };
+    format!(
+        "{ip}:{}->{}/{}{mode}{from}{}",
+        item.ports(),
+        item.targets(),
+        item.protocol,
+        ranges.join(",")
+    )
+}
+
+fn describe(status: &ServiceDetails, out: &mut Output<'_>) -> io::Result<()> {
+    let mut line = |name: &str, value: &str| writeln!(out, "{name:<11} {}", escape::line(value));
+    line("Name", &status.name.as_service())?;
+    line("Network", status.network.as_str())?;
+    line("Mode", mode(status))?;
+    line("Addresses", &output::list(&status.vips))?;
+    let ports = output::list(status.ports.iter().map(port));
+    line("Ports", if status.ports.is_empty() { "all" } else { &ports })?;
+    let options = Options::of(&status.status);
+    for option in OPTIONS {
+        // A reset applies to backends that fail, so the check comes first.
+        if option.name == "reset-after" {
+            line("Check", &output::list(status.check.as_ref().map(health_options::describe)))?;
+        }
+        let value = options.get(option).cloned().unwrap_or_else(option.default);
+        let (initial, rest) = option.name.split_at(1);
+        line(&(initial.to_uppercase() + &rest.replace('-', " ")), &(option.describe)(&value))?;
+    }
+    line(
+        "Labels",
+        &output::list(status.labels.iter().map(|(key, value)| format!("{key}={value}"))),
+    )?;
+    let revision = status.writer.as_ref().map(|writer| format!("{} by {writer}", status.revision));
+    line("Revision", &output::list(revision))?;
+    if !status.published.is_empty() {
+        writeln!(out)?;
+        out.table(
+            ["PUBLISHED", "SOURCE", "REASON", "LOCAL STATE"],
+            status.published.iter().map(publication_row),
+        )?;
+    }
+    writeln!(out)?;
+    out.table(
+        ["BACKEND", "NODE", "ADDRESS", "STATE", "WEIGHT", "CONNECTIONS", "REASON"],
+        status.backends.iter().map(backend_row),
+    )?;
+    Ok(())
+}
+
+fn publication_row(item: &PublicationStatus) -> [String; 4] {
+    [
+        published(&item.publication),
+        format!("{:?}", item.in_force).to_lowercase(),
+        item.reason.clone(),
+        item.here.clone(),
+    ]
+}
+
+fn backend_row(backend: &BackendStatus) -> [String; 7] {
+    [
+        backend.name.to_string(),
+        backend.node.to_string(),
+        output::list(&backend.addresses),
+        backend.state.clone(),
+        backend.weight.to_string(),
+        backend.connections.map_or_else(|| "-".into(), |count| count.to_string()),
+        backend.reason.clone().unwrap_or_default(),
+    ]
+}

@@ -1,0 +1,76 @@
+use std::path::PathBuf;
+
+use clap::Args;
+use weft_host::{
+    config::{self, Config, ConfigError, PortClash},
+    logging,
+};
+
+use crate::Daemon;
+
+/// Run the agent in the foreground
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft agent --config /etc/weft/weft.toml")]
+pub(crate) struct Agent {
+    /// Configuration file (default: /etc/weft/weft.toml, if it exists)
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    /// Directory for the node's identity, join tokens and persistent state
+    #[arg(long, value_name = "DIR")]
+    state_dir: Option<PathBuf>,
+    /// Directory in which each network's namespace is mounted
+    #[arg(long, value_name = "DIR")]
+    runtime_dir: Option<PathBuf>,
+    /// Listen address for Prometheus metrics, or `none` to disable them
+    #[arg(long, value_name = "ADDR:PORT", value_parser = parse_metrics)]
+    metrics: Option<Metrics>,
+    /// Prepare the containers for the stop of the running agent, and exit. The systemd unit runs this.
+    #[arg(long, hide = true)]
+    prepare_stop: bool,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Metrics(Option<std::net::SocketAddr>);
+
+impl Agent {
+    /// Runs the agent until it receives a termination signal. Flags override the configuration
+    /// file.
+    pub(crate) fn run(self, socket: PathBuf, daemon: &dyn Daemon) -> anyhow::Result<()> {
+        let (mut config, extras) = match Config::load_with_extras(self.config.as_deref()) {
+            // The next start reports the error.
+            Err(_) if self.prepare_stop => Default::default(),
+            loaded => loaded?,
+        };
+        if socket.as_os_str() != config::DEFAULT_SOCKET {
+            config.socket = socket;
+        }
+        if let Some(state_dir) = self.state_dir {
+            config.state_dir = state_dir;
+        }
+        if let Some(runtime_dir) = self.runtime_dir {
+            config.runtime_dir = runtime_dir;
+        }
+        if let Some(Metrics(metrics)) = self.metrics {
+            config.metrics = metrics;
+        }
+        if self.prepare_stop {
+            logging::start();
+            return daemon.prepare_stop(&config.state_dir);
+        }
+        daemon.run(config, extras)
+    }
+}
+
+/// `EX_CONFIG` of `sysexits.h`. The unit does not restart the agent after this exit code.
+pub(crate) const EX_CONFIG: u8 = 78;
+
+/// Returns whether systemd started the agent, and would restart it in vain.
+pub(crate) fn is_restart_futile(error: &anyhow::Error) -> bool {
+    std::env::var_os("NOTIFY_SOCKET").is_some()
+        && (error.is::<PortClash>() || error.downcast_ref().is_some_and(ConfigError::is_permanent))
+}
+
+fn parse_metrics(text: &str) -> Result<Metrics, String> {
+    config::listen_address(text).map(Metrics)
+}

@@ -1,0 +1,178 @@
+use std::{
+    io::Write,
+    path::{Path, PathBuf},
+    str::FromStr,
+};
+
+use anyhow::Context;
+use clap::Args;
+use serde_json::json;
+use weft_api::progress;
+use weft_gossip::identity::{Identity, InvalidToken, Token};
+use weft_host::{
+    advertise::{Advertise, AdvertiseOption},
+    config, join, underlay_address,
+};
+use weft_model::Label;
+use weft_vxlan::UnderlayError;
+
+use crate::{
+    common::output::{self, Output},
+    read_input,
+};
+
+/// Join a cluster without starting the agent (see `weft up`)
+///
+/// Requests a certificate from an issuer named in the token, and writes this node's identity to the
+/// state directory. The agent does not need to be running. Start it afterwards, or use `weft up` to
+/// do both.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  ssh h1 weft token create | weft join - --advertise 192.0.2.12
+  weft join --token-file /run/secrets/weft-token
+  systemctl start weft")]
+pub(crate) struct Join {
+    /// Join token from `weft token create`, or - for standard input. Other users of this host can
+    /// see a token passed as an argument
+    #[arg(required_unless_present = "token_file")]
+    token: Option<TokenArgument>,
+    /// Read the join token from a file, or - for standard input
+    #[arg(long, value_name = "PATH", conflicts_with = "token")]
+    token_file: Option<PathBuf>,
+    #[command(flatten)]
+    node: NodeOptions,
+}
+
+/// The token argument of `weft join`.
+#[derive(Clone, Debug)]
+enum TokenArgument {
+    Given(Token),
+    Stdin,
+}
+
+/// Node options shared by `weft init`, `weft join` and `weft up`.
+#[derive(Args, Debug)]
+pub(crate) struct NodeOptions {
+    /// Node name (default: the hostname up to the first dot)
+    #[arg(long, value_name = "NODE")]
+    pub(crate) name: Option<Label>,
+    /// Underlay address, interface or subnet through which other nodes reach this host, or its public
+    /// address behind 1:1 NAT (default: the address of the default route)
+    #[arg(long, value_name = "ADDR|INTERFACE[:PORT]", value_parser = AdvertiseOption::parse_local)]
+    pub(crate) advertise: Option<AdvertiseOption>,
+    /// Directory that holds the node's identity
+    #[arg(long, value_name = "DIR", default_value = config::DEFAULT_STATE_DIR)]
+    pub(crate) state_dir: PathBuf,
+}
+
+impl Join {
+    pub(crate) fn with_token_file(file: PathBuf, node: NodeOptions) -> Self {
+        Self { token: None, token_file: Some(file), node }
+    }
+
+    pub(crate) async fn run(self, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let state_dir = self.node.state_dir.clone();
+        self.join(out).await?;
+        show_identity(&state_dir, out)?;
+        writeln!(out, "Next, start the agent.")?;
+        Ok(())
+    }
+
+    /// Joins the cluster, and prints the cluster and node IDs.
+    pub(crate) async fn join(self, out: &mut impl Write) -> anyhow::Result<()> {
+        let token = self.token()?;
+        let NodeOptions { name, advertise, state_dir } = self.node;
+        let name: Label = name.map_or_else(host_label, Ok)?;
+        let address = advertise.map(AdvertiseOption::address).transpose()?;
+        let joining = join::join(&token, &state_dir, name, address);
+        let identity = progress::show("joining the cluster", joining).await?;
+        save_underlay(advertise.zip(address), &state_dir)?;
+        writeln!(out, "cluster {}", identity.cluster())?;
+        writeln!(out, "node {} ({})", identity.name(), identity.node())?;
+        Ok(())
+    }
+
+    fn token(&self) -> anyhow::Result<Token> {
+        let text = match (&self.token, &self.token_file) {
+            (Some(TokenArgument::Given(token)), _) => return Ok(token.clone()),
+            (None, Some(path)) => read_input(path)
+                .with_context(|| format!("cannot read the join token from {}", path.display()))?,
+            (Some(TokenArgument::Stdin), _) | (None, None) => read_input(Path::new("-"))
+                .context("cannot read the join token from standard input")?,
+        };
+        text.trim()
+            .parse()
+            .context("invalid join token (expected the output of `weft token create`)")
+    }
+}
+
+impl FromStr for TokenArgument {
+    type Err = InvalidToken;
+
+    fn from_str(text: &str) -> Result<Self, InvalidToken> {
+        match text {
+            "-" => Ok(Self::Stdin),
+            text => text.parse().map(Self::Given),
+        }
+    }
+}
+
+/// Stores the `--advertise` option and the address that it stands for.
+pub(crate) fn save_underlay(
+    advertise: Option<(AdvertiseOption, Advertise)>,
+    state_dir: &Path,
+) -> anyhow::Result<()> {
+    let Some((option, address)) = advertise else { return Ok(()) };
+    option.save(address, state_dir)?;
+    match underlay_address::locate(option.selector) {
+        // The agent waits for a known address, even if it is missing at the first start.
+        Ok(found) => found.save(state_dir)?,
+        Err(UnderlayError::NoMatch(ip)) => output::warn(format_args!(
+            "{ip} is not on this host, so it must be the host's public address behind 1:1 NAT; if \
+             it belongs to a VPN, start the VPN before the agent"
+        )),
+        // The agent reports the failure when it starts.
+        Err(_) => {}
+    }
+    Ok(())
+}
+
+/// Prints the identity in `state_dir` if the output format is JSON.
+pub(crate) fn show_identity(state_dir: &Path, out: &mut Output<'_>) -> anyhow::Result<()> {
+    let own = Identity::load(state_dir)?;
+    let shown = json!({"cluster": own.cluster(), "node": own.node(), "name": own.name()});
+    Ok(out.show(&shown, |_| Ok(()))?)
+}
+
+/// Returns the hostname up to the first dot.
+pub(crate) fn host_label() -> anyhow::Result<Label> {
+    let name = nix::unistd::gethostname().context("cannot read the hostname")?;
+    let name = name.to_string_lossy();
+    let first = name.split('.').next().unwrap_or_default();
+    first.parse().context("the hostname is not a valid node name (set one with --name)")
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser as _;
+
+    use super::*;
+
+    #[derive(clap::Parser)]
+    struct Command {
+        #[command(flatten)]
+        join: Join,
+    }
+
+    #[test]
+    fn token_is_read_from_file() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(file.path(), "no token\n").unwrap();
+        let path = file.path().to_str().unwrap();
+        let command = Command::try_parse_from(["join", "--token-file", path]).unwrap();
+        let error = command.join.token().unwrap_err();
+        assert!(error.to_string().contains("weft token create"), "{error:#}");
+        assert!(Command::try_parse_from(["join"]).is_err());
+        assert!(Command::try_parse_from(["join", "weft1-x", "--token-file", path]).is_err());
+    }
+}

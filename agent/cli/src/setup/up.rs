@@ -1,0 +1,137 @@
+mod open_firewall;
+
+use std::{
+    io::Write,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
+
+use anyhow::Context;
+use axum::http::StatusCode;
+use clap::Args;
+use serde_json::json;
+use tokio::time::{self, Instant};
+use weft_api::client::ClientError;
+use weft_api::types::Status;
+use weft_host::{config::Config, state_files};
+use weft_model::command;
+
+use super::{
+    init::Init,
+    install::SYSTEMD,
+    join::{Join, NodeOptions},
+    redundancy,
+};
+use crate::{Client, common::output::Output};
+
+/// Create or join a cluster and start the agent
+///
+/// Without --token-file, creates a new cluster, so run it that way on the first host only. Add the
+/// other hosts with `weft node add HOST`, or join each with a token if there is no SSH access. If this
+/// host is already in a cluster, the command only starts the agent. If Docker is running, it then
+/// waits for Docker to add the cluster's networks, and warns if that times out.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  h1# weft up --open-firewall
+  h1# weft node add --open-firewall root@h2
+  h3# weft up --open-firewall --token-file token.txt")]
+pub(crate) struct Up {
+    /// Join using the token from `weft token create` in this file, or - for standard input
+    #[arg(long, value_name = "PATH")]
+    token_file: Option<PathBuf>,
+    /// Open weft's UDP ports in this host's firewall, with the commands that `weft check` prints
+    #[arg(long)]
+    open_firewall: bool,
+    #[command(flatten)]
+    node: NodeOptions,
+}
+
+/// The hint for a cluster that has its hosts.
+pub(crate) const NEXT_NETWORK: &str =
+    "Next, create a network with `weft network create appnet --docker`.";
+
+/// The maximum time to wait for the agent to start.
+const START_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+impl Up {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let is_running = agent.get::<Status>("/v1/status").await.is_ok();
+        anyhow::ensure!(
+            is_running || Path::new(SYSTEMD).is_dir(),
+            "cannot start the agent: this host does not run systemd; run `weft init` or \
+             `weft join TOKEN`, then start `weft agent` from your service manager"
+        );
+        let state_dir = self.node.state_dir.clone();
+        let is_member = state_dir.join("identity").is_dir();
+        let joins = !is_member && self.token_file.is_some();
+        let config = self.open_firewall.then(|| Config::load(None)).transpose()?;
+        let config = config.map(|config| Config { state_dir: state_dir.clone(), ..config });
+        if let Some(config) = config.as_ref().filter(|_| joins) {
+            // Inbound rules wait until the join has stored the underlay address and port.
+            open_firewall::open(config, |filter| filter.outbound, out)?;
+        }
+        match (is_member, self.token_file) {
+            // The released Ansible role matches "in a cluster already".
+            (true, _) => writeln!(out, "This host is in a cluster already.")?,
+            (false, Some(file)) => Join::with_token_file(file, self.node).join(out).await?,
+            (false, None) => Init::new(self.node).create(out)?,
+        }
+        if let Some(config) = &config {
+            open_firewall::open(config, |_| true, out)?;
+        }
+        if !is_running {
+            let enabled = Command::new("systemctl").args(["enable", "--now", "weft"]).status();
+            let enabled = enabled.context("cannot run systemctl")?;
+            anyhow::ensure!(
+                enabled.success(),
+                "cannot start the agent; run `journalctl -u weft` for details"
+            );
+        }
+        let deadline = Instant::now() + START_TIMEOUT;
+        let status = loop {
+            match agent.get::<Status>("/v1/status").await {
+                Ok(status) => break status,
+                Err(error) if deadline <= Instant::now() => return Err(error.into()),
+                Err(_) => time::sleep(POLL_INTERVAL).await,
+            }
+        };
+        if is_member || joins {
+            wait_for_docker(agent).await;
+        }
+        let (cluster, node) = (status.cluster, &status.node);
+        out.show(&json!({"cluster": cluster, "node": node.id, "name": node.name}), |_| Ok(()))?;
+        if joins || !is_running && state_files::restored_marker(&state_dir).exists() {
+            // The agent may not have contacted its peers yet, so a node count would mislead.
+            writeln!(out, "The agent is running. Run `weft node ls` to list the cluster's nodes.")?;
+            return Ok(());
+        }
+        let nodes: usize = status.nodes.values().sum();
+        writeln!(out, "The agent is running. Nodes in the cluster: {nodes}.")?;
+        match nodes {
+            1 => {
+                let flag = self.open_firewall.then_some("--open-firewall");
+                writeln!(
+                    out,
+                    "Next, add the other hosts with `{}`.",
+                    command!("weft node add {} root@HOST...", flag)
+                )?;
+            }
+            _ => writeln!(out, "{NEXT_NETWORK}")?,
+        }
+        redundancy::suggest(agent, &state_dir, out).await
+    }
+}
+
+/// Waits for Docker's networks, because the next command may start containers.
+async fn wait_for_docker(agent: &Client) {
+    match agent.get::<()>("/v1/docker/wait?strict=true").await {
+        Ok(()) => {}
+        Err(error @ ClientError::Refused { status: StatusCode::SERVICE_UNAVAILABLE, .. }) => {
+            crate::common::output::warn(error)
+        }
+        // An agent of release 0.4.0 lacks the parameter, and older ones lack the route.
+        Err(_) => drop(agent.get::<()>("/v1/docker/wait").await),
+    }
+}

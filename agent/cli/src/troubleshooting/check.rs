@@ -1,0 +1,47 @@
+use std::path::PathBuf;
+
+use clap::Args;
+use weft_api::types::{Outcome, Step};
+use weft_host::{
+    checks::{Steps, host},
+    config::Config,
+};
+
+use super::steps;
+use crate::{Client, client::ClientError, common::output::Output, setup::join::host_label};
+
+/// Check this host for configuration and connectivity problems
+///
+/// Checks the kernel, ports, firewall, DNS servers, underlay, peers and containers. You can run it
+/// before the host joins a cluster. Exits with status 5 if a check fails.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft check
+  weft check --format json")]
+pub(crate) struct Check {
+    /// Configuration file to check when the agent is not running
+    #[arg(long, value_name = "PATH")]
+    config: Option<PathBuf>,
+}
+
+impl Check {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let found = match agent.get::<Vec<Step>>("/v1/check").await {
+            Ok(found) => found,
+            Err(error) if error.is_unreachable() => self.without_agent(&error)?,
+            Err(error) => return Err(error.into()),
+        };
+        steps::show(&found, out)
+    }
+
+    /// Runs the host checks that do not need a running agent.
+    fn without_agent(&self, error: &ClientError) -> anyhow::Result<Vec<Step>> {
+        let (node, config) = (host_label()?, Config::load(self.config.as_deref())?);
+        let mut steps = Steps::new(node.clone());
+        host::examine(&mut steps, &config, false);
+        let mut found = steps.into_inner();
+        let (part, evidence) = ("agent".to_owned(), error.to_string());
+        found.push(Step { part, node, outcome: Outcome::Unknown, evidence, remedy: None });
+        Ok(found)
+    }
+}

@@ -1,0 +1,32 @@
+use clap::Args;
+use weft_api::types::Step;
+
+use super::steps;
+use crate::{Client, client::encode, common::output::Output};
+
+/// Test connectivity to a node or container
+///
+/// Checks the node's agent, the underlay in both directions with full-size packets, the networks
+/// that both nodes share, and the container itself. Exits with status 5 if a check fails.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft ping h2
+  weft ping web --from db")]
+pub(crate) struct Ping {
+    /// Node name, or a container's name, NAME.NETWORK or IP address
+    #[arg(value_name = "HOST|CONTAINER")]
+    target: String,
+    /// Source container, on any host (default: a container on this host)
+    #[arg(long, value_name = "CONTAINER")]
+    from: Option<String>,
+}
+
+impl Ping {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let mut path = format!("/v1/ping?target={}", encode(&self.target));
+        if let Some(from) = &self.from {
+            path.push_str(&format!("&from={}", encode(from)));
+        }
+        steps::show(&agent.get::<Vec<Step>>(&path).await?, out)
+    }
+}

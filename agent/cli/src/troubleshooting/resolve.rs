@@ -1,0 +1,43 @@
+use clap::Args;
+use weft_api::types::{Resolved, ResolvedAddress};
+
+use crate::{
+    Client,
+    client::encode,
+    common::output::{self, Output},
+};
+
+/// Print only the addresses of a name (see `weft why`)
+///
+/// Exits with status 1 if the name has no address.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft resolve web --network appnet")]
+pub(crate) struct Resolve {
+    /// Container name, alias, service name or short ID
+    name: String,
+    /// Resolve on this network (default: all networks)
+    #[arg(long, value_name = "NETWORK")]
+    network: Option<String>,
+}
+
+impl Resolve {
+    pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let mut path = format!("/v1/resolve?name={}", encode(&self.name));
+        if let Some(network) = &self.network {
+            path.push_str(&format!("&network={}", encode(network)));
+        }
+        let resolved: Resolved = agent.get(&path).await?;
+        let rows = resolved.answers.iter().map(row);
+        Ok(out.show(&resolved, |out| out.table(["ADDRESS", "NETWORK", "ENDPOINT", "NODE"], rows))?)
+    }
+}
+
+fn row(answer: &ResolvedAddress) -> [String; 4] {
+    [
+        answer.address.to_string(),
+        answer.network.to_string(),
+        answer.endpoint.as_service(),
+        output::list(&answer.node),
+    ]
+}

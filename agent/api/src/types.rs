@@ -7,6 +7,7 @@ mod events;
 mod findings;
 mod members;
 mod policies;
+mod project;
 mod services;
 mod steps;
 mod suggestion;
@@ -48,6 +49,8 @@ pub use self::flows::{
 };
 pub use self::members::{AdmitNode, BlockNode, ConnectPeer, MemberState, MemberStatus, RenameNode};
 pub use self::policies::{CreatePolicy, PolicyStatus};
+#[doc(hidden)]
+pub use self::project::{ProjectContainer, ProjectOnHost};
 #[doc(hidden)]
 pub use self::services::ServiceDetails;
 pub use self::services::{BackendStatus, PublicationStatus, ServiceMode, ServiceStatus};

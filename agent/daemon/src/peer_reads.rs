@@ -11,7 +11,7 @@ use weft_model::Chain;
 use super::peer_drains;
 
 /// The API paths that other members may request. None of them changes state.
-const READABLE: [&str; 15] = [
+const READABLE: [&str; 16] = [
     "/v1/status",
     "/v1/findings/local",
     "/v1/nodes",
@@ -27,6 +27,7 @@ const READABLE: [&str; 15] = [
     "/v1/trace",
     "/v1/traffic",
     "/v1/docker/wait",
+    "/v1/docker/project",
 ];
 
 /// The one readable path whose response is not JSON.

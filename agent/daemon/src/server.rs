@@ -12,6 +12,7 @@ mod flows;
 mod members;
 pub(crate) mod node_metrics;
 mod policies;
+mod project;
 mod name_refusals;
 #[cfg(test)]
 pub(crate) mod openapi;
@@ -80,6 +81,7 @@ pub fn router(api: Api) -> Router {
         .merge(diagnosis::routes())
         .merge(policies::routes())
         .merge(docker_wait::routes())
+        .merge(project::routes())
         .merge(dry_run::routes())
         .merge(flows::routes())
         .route("/v1/openapi.json", get(description))
@@ -123,6 +125,7 @@ pub(super) fn describe_all(description: &mut openapi::Description) {
         diagnosis::describe,
         policies::describe,
         docker_wait::describe,
+        project::describe,
         dry_run::describe,
         flows::describe,
         members::describe,

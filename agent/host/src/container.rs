@@ -3,5 +3,6 @@
 pub mod docker_config;
 pub mod naming;
 pub mod volumes;
+pub mod host_file;
 pub mod labels;
 pub mod bandwidth;

@@ -109,6 +109,8 @@ capabilities! {
     ExactSelectors = "exact-selectors", "the selector weft.project=";
     /// Hides the label ports that a declared service overrides from release 0.3.0.
     OverriddenPorts = "overridden-ports", "keeping a label's port closed after a rollback";
+    /// Keeps the file from which Compose learns its node ID, and lists its part of a project.
+    ComposePlacement = "compose-placement", "`weft compose check --place`";
 }
 
 /// The capabilities of the second 0.1.0 build, which advertises none. Never extend this list.

@@ -1,10 +1,12 @@
 //! Starts the subsystems that watch containers: the Docker plugin, label updates, the cluster-wide
 //! Docker API, health checks and draining.
 
-use std::sync::Arc;
+use std::{path::Path, sync::Arc};
 
 use tokio::sync::watch;
 use weft_control::CheckResults;
+use weft_host::container::host_file;
+use weft_model::Chain;
 
 use super::Environment;
 use crate::{
@@ -38,6 +40,7 @@ impl Workloads {
     ) -> anyhow::Result<Self> {
         let Environment { config, tracker, stop, .. } = env;
         let docker = if config.docker {
+            write_host_file(env);
             let (control, snapshots) = (control.clone(), snapshots.clone());
             let (places, listeners) = (Places::of(config), listeners.clone());
             Some(Docker::start(&places, control, snapshots, listeners, tracker, stop).await?)
@@ -85,5 +88,14 @@ impl Workloads {
         health::start(sources, results, tracker, stop);
         let (control, snapshots) = (control.clone(), snapshots.clone());
         Ok(Self { docker, drains: Drains { control, snapshots, containers, docker: handle } })
+    }
+}
+
+/// A failure affects only `weft compose check --place`, which refuses such a host.
+fn write_host_file(Environment { identity, .. }: &Environment) {
+    let directory = host_file::DIRECTORY;
+    if let Err(error) = host_file::write(Path::new(directory), identity.cluster(), identity.node())
+    {
+        tracing::warn!(directory, error = %Chain(error.as_ref()), "failed to write the file for Compose");
     }
 }

@@ -59,6 +59,10 @@ impl Client {
         request.decode(&self.send(request).await?)
     }
 
+    pub(super) async fn read(&self, path: &str) -> Result<Bytes, ClientError> {
+        self.body(Method::GET, path, None).await
+    }
+
     /// Returns the ID of the container whose name becomes `name` in DNS.
     pub(super) async fn id_of(&self, name: &DnsName) -> Result<Option<String>, ClientError> {
         let listed: Vec<ContainerSummary> =

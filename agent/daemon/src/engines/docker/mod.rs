@@ -8,6 +8,7 @@
 mod model;
 mod exit;
 mod plugin;
+mod project;
 mod resolver;
 mod colliding_names;
 mod task;
@@ -34,7 +35,7 @@ use std::{
 
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft_api::types::CreateNetwork;
+use weft_api::types::{CreateNetwork, ProjectOnHost};
 use weft_control::refusal::{Refusal, RefusalKind};
 use weft_desired::EgressSources;
 pub use weft_host::container::labels::DOCKER_LABEL;
@@ -135,6 +136,26 @@ impl Handle {
     pub(crate) async fn program(&self, endpoint: EndpointId) -> Option<Program> {
         let id = self.driver.outputs.containers.borrow().get(&endpoint)?.id.clone();
         self.client.get(&api::ApiRequest::Container(id)).await.ok()
+    }
+
+    /// Returns Docker's part of the Compose project `name`.
+    pub(crate) async fn project(&self, name: &str) -> Result<ProjectOnHost, Refusal> {
+        let failed = |error: &(dyn std::error::Error + 'static)| {
+            let message = format!("cannot read project {name} from Docker: {}", Chain(error));
+            Refusal::new(RefusalKind::Unavailable, message)
+        };
+        let mut lists = <[serde_json::Value; 3]>::default();
+        for (list, path) in lists.iter_mut().zip(project::LISTS) {
+            *list = match self.client.read(path).await {
+                Ok(body) => serde_json::from_slice(&body).map_err(|error| failed(&error))?,
+                Err(ClientError::Unreachable { .. } | ClientError::Podman { .. }) => {
+                    return Ok(ProjectOnHost::default());
+                }
+                Err(error) => return Err(failed(&error)),
+            };
+        }
+        let name = name.to_owned();
+        Ok(weft_storage::off_worker(move || project::read(&name, &lists)).await)
     }
 
     /// Sets a container's restart policy to `no`. Succeeds if the container does not exist.

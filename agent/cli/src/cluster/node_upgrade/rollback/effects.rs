@@ -2,7 +2,7 @@
 
 use weft_model::Capability;
 
-use super::{Impact, Release, Rollback, V0_4, V0_5, policies, selectors, services};
+use super::{Impact, Release, Rollback, V0_4, V0_5, V0_6, policies, selectors, services};
 
 type Check = fn(&Rollback<'_>) -> Vec<Impact>;
 
@@ -22,6 +22,8 @@ const CAPABILITIES: &[(Capability, Release, Check)] = &[
     (Capability::ExactSelectors, V0_5, |_| Vec::new()),
     // Only a further rollback to 0.3.0 needs it, and `services::label_ports` then checks for it.
     (Capability::OverriddenPorts, V0_5, |_| Vec::new()),
+    // The host's file stays, so Compose keeps following the placement.
+    (Capability::ComposePlacement, V0_6, |_| Vec::new()),
 ];
 
 /// The changes that have no capability, because hosts need not agree on them.

@@ -1,0 +1,46 @@
+//! The route from which `weft compose check` learns each host's part of a project. Gossip lacks the
+//! containers that are stopped or on a bridge.
+
+use std::path::Path;
+
+use axum::extract::State;
+use schemars::JsonSchema;
+use serde::Deserialize;
+use weft_api::types::ProjectOnHost;
+use weft_host::container::{host_file, naming::PROJECT};
+use weft_storage::off_worker;
+
+use super::{Answer, Api, Json, Params, routes::routes};
+
+routes! { Api;
+    "/v1/docker/project": get project_on_host;
+}
+
+#[derive(Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+struct ProjectParam {
+    /// The name of the Compose project.
+    name: String,
+}
+
+async fn project_on_host(
+    State(api): State<Api>,
+    Params(ProjectParam { name }): Params<ProjectParam>,
+) -> Answer<ProjectOnHost> {
+    let mut found = match &api.docker {
+        Some(docker) => docker.project(&name).await?,
+        None => ProjectOnHost::default(),
+    };
+    // Docker lists no ports where weft is the gateway.
+    let endpoints = api.report.endpoints_here();
+    let others = endpoints.iter().filter(|it| it.labels.get(PROJECT) != Some(&name));
+    let ports = others.flat_map(|it| &it.ports);
+    let ports = ports.filter(|it| it.host_ip.is_none_or(|ip| ip.is_unspecified()));
+    found.taken_ports.extend(ports.map(|it| format!("{}/{}", it.host_port, it.protocol)));
+    let aliases = api.report.plane.observed().aliases.range;
+    found.source_range = Some(aliases.unwrap_or_else(|| api.diagnosis.config.uplink_pool.into()));
+    let me = api.report.snapshot().me;
+    found.host_file =
+        off_worker(move || host_file::names(Path::new(host_file::DIRECTORY), me)).await;
+    Ok(Json(found))
+}

@@ -4,7 +4,7 @@ use std::{path::Path, process::ExitCode};
 
 use clap::{ArgMatches, Args, Command, CommandFactory, FromArgMatches, Parser};
 use weft_daemon::{daemon, engines::docker};
-use weft_host::config::{Config, Extras};
+use weft_host::config::AgentConfig;
 
 /// A parsed command line.
 #[derive(Debug)]
@@ -32,8 +32,8 @@ impl Cli {
 struct Agent;
 
 impl weft_cli::Daemon for Agent {
-    fn run(&self, config: Config, extras: Extras) -> anyhow::Result<()> {
-        daemon::run_with_extras(config, extras)
+    fn run(&self, config: AgentConfig) -> anyhow::Result<()> {
+        daemon::run_configured(config)
     }
 
     fn prepare_stop(&self, state_dir: &Path) -> anyhow::Result<()> {

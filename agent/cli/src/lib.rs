@@ -31,7 +31,7 @@ use std::{
 use clap::{Args, Parser, Subcommand};
 use weft_api::client::{self, Client, ClientError};
 use weft_host::{
-    config::{self, Config, Extras},
+    config::{self, AgentConfig},
     state_files::StaleState,
     text_file,
 };
@@ -75,7 +75,7 @@ pub struct Cli {
 /// The entry points of the daemon, on which this crate does not depend.
 pub trait Daemon {
     /// Runs the agent until it receives a termination signal.
-    fn run(&self, config: Config, extras: Extras) -> anyhow::Result<()>;
+    fn run(&self, config: AgentConfig) -> anyhow::Result<()>;
 
     /// Prepares the containers for the stop of the agent that uses `state_dir`.
     fn prepare_stop(&self, state_dir: &Path) -> anyhow::Result<()>;

@@ -29,7 +29,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_control::CheckResults;
 use weft_gossip::{Gossip, identity::Identity, quic::QuicCarrier};
 use weft_host::{
-    config::{Config, Extras},
+    config::{AgentConfig, Config},
     logging, socket,
     underlay_address::{self, Fallbacks, Selection},
 };
@@ -63,17 +63,16 @@ use crate::{
 ///
 /// Fails if a subsystem cannot start, or if the state directory turns out to be a stale copy.
 pub fn run(config: Config) -> anyhow::Result<()> {
-    let sets_pool = config.uplink_pool != Config::default().uplink_pool;
-    run_with(config, Extras { sets_pool, ..Extras::default() }, Findings::of_process())
+    run_with(AgentConfig::from(&config), Findings::of_process())
 }
 
-/// Like [`run`], with the settings that `config` has no field for.
+/// Like [`run`], with the complete configuration.
 #[doc(hidden)]
-pub fn run_with_extras(config: Config, extras: Extras) -> anyhow::Result<()> {
-    run_with(config, extras, Findings::default())
+pub fn run_configured(config: AgentConfig) -> anyhow::Result<()> {
+    run_with(config, Findings::default())
 }
 
-fn run_with(config: Config, extras: Extras, findings: Findings) -> anyhow::Result<()> {
+fn run_with(config: AgentConfig, findings: Findings) -> anyhow::Result<()> {
     logging::start();
     panics::exit_on_panic();
     weft_vxlan::limits::raise();
@@ -83,7 +82,7 @@ fn run_with(config: Config, extras: Extras, findings: Findings) -> anyhow::Resul
     // wake both, which raises the idle CPU use by a fifth.
     let runtime =
         tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build()?;
-    let error = match runtime.block_on(serve(config, extras, findings, &mut lock)) {
+    let error = match runtime.block_on(serve(config, findings, &mut lock)) {
         Ok(Exit::Stopped) => return Ok(()),
         Ok(Exit::AddressChanged) => {
             panics::block_on_panic();
@@ -98,8 +97,7 @@ fn run_with(config: Config, extras: Extras, findings: Findings) -> anyhow::Resul
 }
 
 async fn serve(
-    config: Config,
-    extras: Extras,
+    config: AgentConfig,
     findings: Findings,
     lock: &mut Option<StateLock>,
 ) -> anyhow::Result<Exit> {
@@ -121,7 +119,6 @@ async fn serve(
 
     let env = Environment {
         config,
-        extras,
         identity,
         host,
         advertise,
@@ -151,8 +148,7 @@ async fn serve(
 
 /// The inputs that all subsystems share at startup.
 struct Environment {
-    config: Config,
-    extras: Extras,
+    config: AgentConfig,
     identity: Identity,
     /// The host's network namespace.
     host: Namespace,
@@ -291,7 +287,7 @@ fn start_observers(env: &Environment, report: &Report) -> (events::Events, Diagn
         report: report.clone(),
         carrier: Arc::clone(&report.carrier),
         host: env.host.clone(),
-        config: Arc::new(env.config.clone()),
+        config: Arc::new(env.config.clone().into()),
     };
     (events, diagnosis)
 }

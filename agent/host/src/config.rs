@@ -1,15 +1,14 @@
 //! The agent's configuration: one TOML file in which every key has a default.
 //!
-//! The flags of `weft agent` override the file. The [`daemon`](weft_daemon::daemon) reads the result
-//! once, at startup.
+//! The flags of `weft agent` override the file. The daemon reads the result once, at startup.
 
-mod extras;
+mod compat;
 pub(crate) mod selector;
 
 use std::{
     collections::BTreeMap,
     io,
-    net::{IpAddr, Ipv4Addr, SocketAddr},
+    net::{Ipv4Addr, SocketAddr},
     num::{NonZeroU32, NonZeroU64},
     path::{Path, PathBuf},
     time::Duration,
@@ -22,7 +21,7 @@ use weft_dns::{Resolvers, resolv_conf};
 use weft_model::{CollectTree as _, DnsName, Suite, parse};
 use weft_seal::{Offload, OffloadSwitches};
 
-pub use self::extras::Extras;
+pub use self::compat::Config;
 use self::selector::Selector;
 use crate::text_file;
 
@@ -31,11 +30,13 @@ pub const AGENT_PORT: u16 = 6790;
 /// The default UDP port of the first queue for encrypted traffic.
 pub const SEALED_PORT: u16 = 6791;
 pub const DEFAULT_CONFIG: &str = "/etc/weft/weft.toml";
+const DEFAULT_UPLINK_POOL: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 192, 0), 18);
 
 /// The agent's settings. Every key has a default, and an unknown key is an error.
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Config {
+#[doc(hidden)]
+pub struct AgentConfig {
     /// The directory for the node's identity, join tokens and records.
     pub state_dir: PathBuf,
     /// The path of the API's Unix socket, created with mode 0660.
@@ -46,12 +47,8 @@ pub struct Config {
     pub runtime_dir: PathBuf,
     /// The address and UDP port to bind for connections from other agents.
     pub listen: Option<SocketAddr>,
-    /// The `advertise` setting, if it is an address. It takes precedence over `selector`.
-    #[serde(skip)]
-    pub advertise: Option<IpAddr>,
     /// The address, interface or subnet through which other hosts reach this host.
-    #[serde(rename = "advertise")]
-    pub selector: Option<Selector>,
+    pub advertise: Option<Selector>,
     /// The VXLAN UDP port, which must be the same on all hosts. RFC 7348 assigns 4789.
     pub vxlan_port: u16,
     /// The listen address for Prometheus `/metrics`. An empty string disables the listener.
@@ -68,13 +65,15 @@ pub struct Config {
     pub dns_domains: BTreeMap<DnsName, Vec<DnsServer>>,
     /// The range for the uplinks between the host and its networks. Each network uses a /31. If the
     /// file sets it, its upper half holds the aliases of containers and services.
-    pub uplink_pool: Ipv4Net,
+    pub uplink_pool: Option<Ipv4Net>,
     /// Seconds for which a released address is quarantined before it is allocated automatically
     /// again.
     pub address_rest: u32,
     /// The maximum number of egress connections of each container address. The default depends on
     /// the size of the host's conntrack table.
     pub connection_limit: Option<NonZeroU32>,
+    /// Whether tc programs may forward packets past the nftables rules.
+    pub fast_path: bool,
     /// Whether this host supports encrypted networks.
     pub encryption: bool,
     /// The UDP port of queue 0 for encrypted traffic. Queue N uses this port plus N.
@@ -107,7 +106,7 @@ pub struct Config {
     pub docker_socket: PathBuf,
 }
 
-impl Default for Config {
+impl Default for AgentConfig {
     fn default() -> Self {
         Self {
             state_dir: DEFAULT_STATE_DIR.into(),
@@ -116,16 +115,16 @@ impl Default for Config {
             runtime_dir: "/run/netns".into(),
             listen: None,
             advertise: None,
-            selector: None,
             vxlan_port: 4789,
             metrics: Some(SocketAddr::from((Ipv4Addr::LOCALHOST, 9480))),
             domain: "weft.internal".parse().expect("the default domain is valid"),
             dns_ttl: 5,
             dns_upstream: Vec::new(),
             dns_domains: BTreeMap::new(),
-            uplink_pool: Ipv4Net::new_assert(Ipv4Addr::new(169, 254, 192, 0), 18),
+            uplink_pool: None,
             address_rest: 60,
             connection_limit: None,
+            fast_path: true,
             encryption: true,
             sealed_port: SEALED_PORT,
             sealed_queues: None,
@@ -187,7 +186,7 @@ fn is_separator(c: char) -> bool {
     c.is_whitespace() || matches!(c, '#' | ';')
 }
 
-impl Config {
+impl AgentConfig {
     /// Returns the configured upstream DNS servers.
     pub fn resolvers(&self) -> Resolvers {
         let addresses = |servers: &[DnsServer]| servers.iter().map(|server| server.0).collect();
@@ -204,35 +203,24 @@ impl Config {
     ///
     /// Fails if the file is unreadable or invalid. A missing default file is not an error.
     pub fn load(path: Option<&Path>) -> Result<Self, ConfigError> {
-        Self::load_with_extras(path).map(|(config, _)| config)
-    }
-
-    /// Like [`load`](Self::load), and also returns the settings that `Config` has no field for.
-    #[doc(hidden)]
-    pub fn load_with_extras(path: Option<&Path>) -> Result<(Self, Extras), ConfigError> {
         let file = path.unwrap_or_else(|| Path::new(DEFAULT_CONFIG));
         match text_file::read(file) {
-            Ok(text) => Self::parse_with_extras(&text)
+            Ok(text) => Self::parse(&text)
                 .map_err(|source| ConfigError::Invalid { path: file.into(), source }),
             Err(error) if error.kind() == io::ErrorKind::NotFound && path.is_none() => {
-                Ok((Self::default(), Extras::default()))
+                Ok(Self::default())
             }
             Err(source) => Err(ConfigError::Unreadable { path: file.into(), source }),
         }
     }
 
-    #[cfg(test)]
     fn parse(text: &str) -> Result<Self, toml::de::Error> {
-        Self::parse_with_extras(text).map(|(config, _)| config)
+        toml::from_str(text)
     }
 
-    fn parse_with_extras(text: &str) -> Result<(Self, Extras), toml::de::Error> {
-        let (extras, rest) = Extras::take_from(text)?;
-        let mut config: Self = toml::from_str(&rest)?;
-        if let Some(Selector::Address(ip)) = config.selector {
-            (config.advertise, config.selector) = (Some(ip), None);
-        }
-        Ok((config, extras))
+    /// Returns the configured or default range for the uplinks.
+    pub fn uplink_pool(&self) -> Ipv4Net {
+        self.uplink_pool.unwrap_or(DEFAULT_UPLINK_POOL)
     }
 
     /// Checks that the VXLAN port, the encryption ports and the agent's port `agent` are all
@@ -386,7 +374,7 @@ mod tests {
     #[test]
     fn missing_interface_is_not_a_permanent_error() {
         let is_permanent = |text| {
-            let source = Config::parse(text).unwrap_err();
+            let source = AgentConfig::parse(text).unwrap_err();
             ConfigError::Invalid { path: PathBuf::new(), source }.is_permanent()
         };
         assert!(
@@ -397,7 +385,7 @@ mod tests {
 
     #[test]
     fn empty_file_gives_defaults() {
-        assert_eq!(Config::parse("").unwrap().vxlan_port, 4789);
+        assert_eq!(AgentConfig::parse("").unwrap().vxlan_port, 4789);
     }
 
     #[test]
@@ -417,14 +405,33 @@ mod tests {
             ("sealed_rekey_seconds = 0", "zero"),
             ("sealed_offloads_off = [\"lro\"]", "tap-tso, tap-uso, udp-segment, udp-gro"),
         ] {
-            let error = Config::parse(text).unwrap_err().to_string();
+            let error = AgentConfig::parse(text).unwrap_err().to_string();
             assert!(error.contains(word), "{error}");
         }
     }
 
     #[test]
+    fn fast_path_is_read_and_checked() {
+        let of = |text| AgentConfig::parse(text).map(|config| config.fast_path);
+        assert_eq!(of("relay = false"), Ok(true));
+        assert_eq!(of("relay = false\n  'fast_path' = false # off\ndns_ttl = 1"), Ok(false));
+        for (text, place) in
+            [("fast_path = 0", "line 1"), ("fast_path = true\nrelay = 1", "line 2")]
+        {
+            assert!(of(text).unwrap_err().to_string().contains(place), "{text}");
+        }
+    }
+
+    #[test]
+    fn default_pool_in_the_file_counts_as_set() {
+        let of = |text| AgentConfig::parse(text).unwrap().uplink_pool;
+        assert_eq!(of(""), None);
+        assert_eq!(of("uplink_pool = '169.254.192.0/18'"), Some(DEFAULT_UPLINK_POOL));
+    }
+
+    #[test]
     fn only_listed_offloads_are_disabled() {
-        let config = Config::parse("sealed_offloads_off = [\"tap-uso\"]").unwrap();
+        let config = AgentConfig::parse("sealed_offloads_off = [\"tap-uso\"]").unwrap();
         let expected = OffloadSwitches { tap_uso: false, ..OffloadSwitches::ALL_ON };
         assert_eq!(config.sealed_offloads, expected);
     }
@@ -432,7 +439,7 @@ mod tests {
     #[test]
     fn port_clash_names_both_keys() {
         let clash = |text: &str, agent: u16| {
-            let refused = Config::parse(text).unwrap().refuse_port_clash(agent);
+            let refused = AgentConfig::parse(text).unwrap().refuse_port_clash(agent);
             refused.err().map(|clash| clash.to_string())
         };
         assert_eq!(clash("sealed_queues = 4", AGENT_PORT), None);
@@ -460,8 +467,8 @@ mod tests {
             .filter(|line| !line.starts_with('#'))
             .collect::<Vec<_>>()
             .join("\n");
-        let config = Config::parse(&uncommented).unwrap();
-        let default = Config::default();
+        let config = AgentConfig::parse(&uncommented).unwrap();
+        let default = AgentConfig::default();
         assert_eq!(config.sealed_rekey_bytes, default.sealed_rekey_bytes);
         assert_eq!(config.sealed_port, default.sealed_port);
     }

@@ -24,7 +24,7 @@ pub use self::fallbacks::{Candidates, Fallbacks};
 pub use self::selection::{Origin, Selection};
 use crate::{
     advertise::{Advertise, AdvertiseOption, Selector},
-    config::{AGENT_PORT, Config},
+    config::{AGENT_PORT, AgentConfig},
 };
 
 /// The last known underlay address. Its interface and subnet are searched for a replacement.
@@ -103,7 +103,7 @@ impl LastAddress {
 /// `weft init` or `weft join`, else detected. Records the selection if it is a fallback.
 #[doc(hidden)]
 pub fn configured(
-    config: &Config,
+    config: &AgentConfig,
     host: &Namespace,
 ) -> anyhow::Result<(SocketAddr, Selection, Fallbacks)> {
     let remedy = "cannot load the value of --advertise; delete the file and set `advertise` in the \
@@ -121,19 +121,19 @@ pub fn configured(
 }
 
 /// Returns the local address that the agent would use. Ignores an unreadable state directory.
-pub(crate) fn current(config: &Config, host: &Namespace) -> Result<IpAddr, UnderlayError> {
+pub(crate) fn current(config: &AgentConfig, host: &Namespace) -> Result<IpAddr, UnderlayError> {
     let stored = AdvertiseOption::load(&config.state_dir).ok().flatten();
     Ok(resolve(config, stored, host)?.1.ip)
 }
 
 fn resolve(
-    config: &Config,
+    config: &AgentConfig,
     stored: Option<AdvertiseOption>,
     host: &Namespace,
 ) -> Result<(SocketAddr, Selection), UnderlayError> {
     let port = config.listen.map(|listen| listen.port()).or_else(|| stored?.port);
-    let selector = config.advertise.map(Selector::Address).or(config.selector);
-    let selection = select(selector.or_else(|| Some(stored?.selector)), &config.state_dir, host)?;
+    let selector = config.advertise.or_else(|| Some(stored?.selector));
+    let selection = select(selector, &config.state_dir, host)?;
     Ok((SocketAddr::new(selection.ip, port.unwrap_or(AGENT_PORT)), selection))
 }
 

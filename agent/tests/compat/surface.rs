@@ -20,11 +20,7 @@ fn config_keys_are_kept() -> anyhow::Result<()> {
     // serde's error for an unknown key lists every accepted key, aliases included.
     let error = toml::from_str::<Config>("unknown = 1").unwrap_err();
     let keys = error.message().split('`').skip(3).step_by(2);
-    // `Config` has no field for this key.
-    let file = tempfile::NamedTempFile::new()?;
-    fs::write(&file, "fast_path = false")?;
-    Config::load(Some(file.path()))?;
-    snapshot::check("config-keys", &keys.chain(["fast_path"]).map(str::to_owned).collect())
+    snapshot::check("config-keys", &keys.map(str::to_owned).collect())
 }
 
 #[test]

@@ -5,7 +5,7 @@ use clap::Args;
 use serde::de::IgnoredAny;
 use tokio::time::{self, Instant};
 use weft_api::types::{CreateToken, CreatedToken, MemberStatus, NodeLiveness, NodeStatus, Status};
-use weft_host::{advertise::AdvertiseOption, config::Config};
+use weft_host::{advertise::AdvertiseOption, config::AgentConfig};
 use weft_model::{Chain, ClusterId, Label};
 
 use super::remote::{self, Destinations, Script, Shell, Ssh};
@@ -101,7 +101,7 @@ impl Add {
         if agent.get::<Vec<IgnoredAny>>("/v1/networks").await.is_ok_and(|all| all.is_empty()) {
             writeln!(out, "{}", crate::setup::up::NEXT_NETWORK)?;
         }
-        let config = Config::load(None).unwrap_or_default();
+        let config = AgentConfig::load(None).unwrap_or_default();
         crate::setup::redundancy::suggest(agent, &config.state_dir, out).await
     }
 

@@ -2,7 +2,7 @@ use std::path::PathBuf;
 
 use clap::Args;
 use weft_host::{
-    config::{self, Config, ConfigError, PortClash},
+    config::{self, AgentConfig, ConfigError, PortClash},
     logging,
 };
 
@@ -37,9 +37,9 @@ impl Agent {
     /// Runs the agent until it receives a termination signal. Flags override the configuration
     /// file.
     pub(crate) fn run(self, socket: PathBuf, daemon: &dyn Daemon) -> anyhow::Result<()> {
-        let (mut config, extras) = match Config::load_with_extras(self.config.as_deref()) {
+        let mut config = match AgentConfig::load(self.config.as_deref()) {
             // The next start reports the error.
-            Err(_) if self.prepare_stop => Default::default(),
+            Err(_) if self.prepare_stop => AgentConfig::default(),
             loaded => loaded?,
         };
         if socket.as_os_str() != config::DEFAULT_SOCKET {
@@ -58,7 +58,7 @@ impl Agent {
             logging::start();
             return daemon.prepare_stop(&config.state_dir);
         }
-        daemon.run(config, extras)
+        daemon.run(config)
     }
 }
 

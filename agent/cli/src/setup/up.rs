@@ -14,7 +14,7 @@ use serde_json::json;
 use tokio::time::{self, Instant};
 use weft_api::client::ClientError;
 use weft_api::types::Status;
-use weft_host::{config::Config, state_files};
+use weft_host::{config::AgentConfig, state_files};
 use weft_model::command;
 
 use super::{
@@ -66,8 +66,8 @@ impl Up {
         let state_dir = self.node.state_dir.clone();
         let is_member = state_dir.join("identity").is_dir();
         let joins = !is_member && self.token_file.is_some();
-        let config = self.open_firewall.then(|| Config::load(None)).transpose()?;
-        let config = config.map(|config| Config { state_dir: state_dir.clone(), ..config });
+        let config = self.open_firewall.then(|| AgentConfig::load(None)).transpose()?;
+        let config = config.map(|config| AgentConfig { state_dir: state_dir.clone(), ..config });
         if let Some(config) = config.as_ref().filter(|_| joins) {
             // Inbound rules wait until the join has stored the underlay address and port.
             open_firewall::open(config, |filter| filter.outbound, out)?;

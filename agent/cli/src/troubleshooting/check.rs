@@ -4,7 +4,7 @@ use clap::Args;
 use weft_api::types::{Outcome, Step};
 use weft_host::{
     checks::{Steps, host},
-    config::Config,
+    config::AgentConfig,
 };
 
 use super::steps;
@@ -36,9 +36,9 @@ impl Check {
 
     /// Runs the host checks that do not need a running agent.
     fn without_agent(&self, error: &ClientError) -> anyhow::Result<Vec<Step>> {
-        let (node, config) = (host_label()?, Config::load(self.config.as_deref())?);
+        let (node, config) = (host_label()?, AgentConfig::load(self.config.as_deref())?);
         let mut steps = Steps::new(node.clone());
-        host::examine(&mut steps, &config, false);
+        host::check(&mut steps, &config, false);
         let mut found = steps.into_inner();
         let (part, evidence) = ("agent".to_owned(), error.to_string());
         found.push(Step { part, node, outcome: Outcome::Unknown, evidence, remedy: None });

@@ -90,8 +90,8 @@ impl Cluster {
             dismissed: dismissed.clone(),
             relay: encryption.relay_path(),
         };
-        let local = Arc::new(LocalRules::new(config, identity, stored.blocked));
-        let mut quic = transport::quic_config(config, identity, options, &view);
+        let local = Arc::new(LocalRules::configured(config, identity, stored.blocked));
+        let mut quic = transport::configured(config, identity, options, &view);
         let started = Arc::default();
         transport::check_all_names(&mut quic, Arc::clone(&started), Arc::clone(&local));
         let carrier = Arc::new(transport::start(quic, local.roster.clone())?);

@@ -46,10 +46,10 @@ pub(super) async fn restore(
     stored: &StoredCluster,
 ) -> anyhow::Result<Restored> {
     let (file, state) = StateFile::open(&env.config.state_dir)?;
-    let pool = env.config.uplink_pool.trunc();
+    let pool = env.config.uplink_pool().trunc();
     // The default route may lead to the peers.
     let seeds = stored.seeds.iter().map(|seed| IpNet::from(seed.ip()));
-    let setting = env.extras.sets_pool.then_some(pool);
+    let setting = env.config.uplink_pool.is_some().then_some(pool);
     let choice = Choice::load(&env.config.state_dir, setting, &state, node, seeds)?;
     let links = Some(choice.link_pool(pool)).filter(|links| *links != pool);
     let reserved = Vec::from_iter(choice.range.into_iter().chain(links).map(IpNet::V4));

@@ -41,7 +41,8 @@ impl LocalHost {
         let watcher = watcher.selected(*selection, last).sharing(settings);
         let watcher = watcher.after(env.fallbacks.clone());
         let mtu = watcher.look(&peers)?.node.underlay_mtu;
-        let encryption = Encryption::start(config, identity.node(), advertise.ip(), mtu, tracker);
+        let encryption =
+            Encryption::start_configured(config, identity.node(), advertise.ip(), mtu, tracker);
         let watcher = watcher.offering(encryption.offer()).measured(config.metrics);
         let watcher = watcher.observing(encryption.tunnel().ok().map(Tunnel::status));
         let observed = watcher.look(&peers)?;
@@ -57,7 +58,7 @@ impl LocalHost {
         };
         let plane = DataPlane::start_with_fast_path(
             plane_config,
-            env.extras.fast_path,
+            config.fast_path,
             desired_updates,
             tracker,
             stop,

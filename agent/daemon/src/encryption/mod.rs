@@ -19,7 +19,7 @@ use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_control::projection::SealedPorts;
 use weft_gossip::quic::{self, QuicCarrier};
-use weft_host::config::Config;
+use weft_host::config::{AgentConfig, Config};
 use weft_model::{Chain, NodeId, Sealing, VtepAddr};
 use weft_seal::{
     Counters, Members, OffloadSwitches, Tap, Tunnel, TunnelConfig, TunnelStatus,
@@ -50,6 +50,17 @@ impl Encryption {
     /// If the tunnel cannot start, the agent runs without it. Unencrypted networks are unaffected.
     pub fn start(
         config: &Config,
+        me: NodeId,
+        address: IpAddr,
+        underlay_mtu: u16,
+        tracker: &TaskTracker,
+    ) -> Self {
+        Self::start_configured(&config.into(), me, address, underlay_mtu, tracker)
+    }
+
+    /// Like [`start`](Self::start), with the complete configuration.
+    pub(crate) fn start_configured(
+        config: &AgentConfig,
         me: NodeId,
         address: IpAddr,
         underlay_mtu: u16,
@@ -221,14 +232,14 @@ mod tests {
 
     use super::*;
 
-    fn start(config: &Config) -> Encryption {
+    fn start(config: &AgentConfig) -> Encryption {
         let address = IpAddr::from([127, 0, 0, 1]);
-        Encryption::start(config, node_id(1), address, 65_535, &TaskTracker::new())
+        Encryption::start_configured(config, node_id(1), address, 65_535, &TaskTracker::new())
     }
 
     #[tokio::test]
     async fn disabled_encryption_is_reported_and_not_offered() {
-        let config = Config { encryption: false, ..Config::default() };
+        let config = AgentConfig { encryption: false, ..AgentConfig::default() };
         let encryption = start(&config);
         assert_eq!(encryption.offer(), None);
         let missing = encryption.tunnel().unwrap_err().to_string();
@@ -239,7 +250,8 @@ mod tests {
     async fn port_in_use_disables_encryption() {
         let taken = std::net::UdpSocket::bind(("127.0.0.1", 0)).unwrap();
         let port = taken.local_addr().unwrap().port();
-        let config = Config { sealed_port: port, sealed_queues: Some(1), ..Config::default() };
+        let config =
+            AgentConfig { sealed_port: port, sealed_queues: Some(1), ..AgentConfig::default() };
         let encryption = start(&config);
         assert_eq!(encryption.offer(), None);
         let missing = encryption.tunnel().unwrap_err().to_string();

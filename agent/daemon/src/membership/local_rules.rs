@@ -11,7 +11,7 @@ use anyhow::Context as _;
 use tokio::sync::Mutex;
 use tokio_util::task::TaskTracker;
 use weft_gossip::{Roster, identity::Identity, membership::Rules};
-use weft_host::config::Config;
+use weft_host::config::{AgentConfig, Config};
 use weft_model::{CollectTree as _, Label, NodeId};
 use weft_storage::{Persisted, StateFile};
 
@@ -40,6 +40,15 @@ pub struct LocalRules {
 impl LocalRules {
     /// Creates the rules with the nodes that [`load_blocked`] returned.
     pub fn new(config: &Config, identity: &Identity, blocked: BTreeMap<NodeId, Label>) -> Self {
+        Self::configured(&config.into(), identity, blocked)
+    }
+
+    /// Like [`new`](Self::new), with the complete configuration.
+    pub(crate) fn configured(
+        config: &AgentConfig,
+        identity: &Identity,
+        blocked: BTreeMap<NodeId, Label>,
+    ) -> Self {
         let rules = Rules {
             strict_expiry: config.strict_expiry,
             blocked: blocked.keys().copied().collect_tree(),

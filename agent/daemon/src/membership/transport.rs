@@ -17,7 +17,7 @@ use weft_gossip::{
     identity::{Identity, NODE_VALIDITY},
     quic::{self, Admission, QuicCarrier, QuicConfig},
 };
-use weft_host::config::Config;
+use weft_host::config::{AgentConfig, Config};
 use weft_model::{CollectTree as _, NodeId};
 
 use super::{local_rules::LocalRules, names::Names};
@@ -93,6 +93,16 @@ pub(crate) async fn follow_public_addresses(
 /// Returns the configuration of the agent's QUIC transport.
 pub fn quic_config(
     config: &Config,
+    identity: &Identity,
+    options: CarrierOptions,
+    view: &ViewCell,
+) -> QuicConfig {
+    configured(&config.into(), identity, options, view)
+}
+
+/// Like [`quic_config`], with the complete configuration.
+pub(crate) fn configured(
+    config: &AgentConfig,
     identity: &Identity,
     options: CarrierOptions,
     view: &ViewCell,

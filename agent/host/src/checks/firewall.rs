@@ -1,6 +1,6 @@
 //! Checks that the host's firewalls admit the cluster's UDP ports.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::collections::BTreeSet;
 
 use tokio::task::spawn_blocking;
 use weft_api::types::Outcome;
@@ -10,7 +10,7 @@ use weft_vxlan::{Namespace, PortFilter, Underlay};
 use super::{Cause, Steps};
 use crate::{
     advertise::AdvertiseOption,
-    config::{AGENT_PORT, Config},
+    config::{AGENT_PORT, AgentConfig},
     underlay_address,
 };
 
@@ -26,7 +26,7 @@ pub struct ClusterPorts {
 const MAX_DEFAULT_QUEUES: u8 = 4;
 
 impl ClusterPorts {
-    pub fn of(config: &Config) -> Self {
+    pub fn of(config: &AgentConfig) -> Self {
         let listen = config.listen.map(|listen| listen.port());
         let advertised = || AdvertiseOption::load(&config.state_dir).ok()??.port;
         let agent = listen.or_else(advertised).unwrap_or(AGENT_PORT);
@@ -39,7 +39,7 @@ impl ClusterPorts {
     }
 
     /// Evaluates the host's firewalls for these ports on the underlay interface.
-    pub fn filters(&self, config: &Config) -> anyhow::Result<Vec<PortFilter>> {
+    pub fn filters(&self, config: &AgentConfig) -> anyhow::Result<Vec<PortFilter>> {
         let host = Namespace::current()?;
         let vtep = underlay_address::current(config, &host)?.into();
         let ifname = Underlay::of(vtep, &[], &host)?.ifname;
@@ -54,7 +54,7 @@ impl ClusterPorts {
 
 /// Names each firewall that filters the host's traffic. If it blocks a cluster port, the remedy is
 /// the shell command that opens it.
-pub(super) fn check(steps: &mut Steps, config: &Config, ports: &ClusterPorts) {
+pub(super) fn check(steps: &mut Steps, config: &AgentConfig, ports: &ClusterPorts) {
     let filters = match ports.filters(config) {
         Ok(filters) => filters,
         Err(error) => {
@@ -88,7 +88,7 @@ pub(super) fn check(steps: &mut Steps, config: &Config, ports: &ClusterPorts) {
 }
 
 /// Returns the firewall on this host that certainly blocks the cluster's UDP `port`.
-pub async fn blocking(config: Arc<Config>, port: u16) -> Option<Cause> {
+pub async fn blocking(config: AgentConfig, port: u16) -> Option<Cause> {
     let filters = spawn_blocking(move || ClusterPorts::of(&config).filters(&config));
     let mut filters = filters.await.ok()?.ok()?.into_iter();
     let PortFilter { firewall, outbound, .. } =

@@ -13,11 +13,17 @@ use super::{
     Steps,
     firewall::{self, ClusterPorts, list},
 };
-use crate::config::Config;
+use crate::config::{AgentConfig, Config};
 
 /// Runs all host checks, blocking for up to a few seconds. If the agent is `running`, it holds the
 /// UDP ports, so the port check is skipped.
 pub fn examine(steps: &mut Steps, config: &Config, running: bool) {
+    check(steps, &config.into(), running);
+}
+
+/// Like [`examine`], with the complete configuration.
+#[doc(hidden)]
+pub fn check(steps: &mut Steps, config: &AgentConfig, running: bool) {
     let Preflight { required: missing, optional } = Preflight::run();
     for what in &missing {
         steps.failed(
@@ -59,7 +65,7 @@ fn check_ports_free(steps: &mut Steps, ports: &BTreeSet<u16>) {
 }
 
 /// Checks that this host has an underlay address to advertise.
-fn underlay(steps: &mut Steps, config: &Config) {
+fn underlay(steps: &mut Steps, config: &AgentConfig) {
     let found = Namespace::current().map_err(|error| Chain(&error).to_string()).and_then(|host| {
         let found = crate::underlay_address::current(config, &host);
         let found = found.and_then(|ip| Ok((ip, Underlay::of(ip.into(), &[], &host)?)));

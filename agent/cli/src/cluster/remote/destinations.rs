@@ -9,7 +9,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use weft_host::config::Config;
+use weft_host::config::AgentConfig;
 use weft_model::{Label, NodeId};
 use weft_storage::StateFile;
 
@@ -49,7 +49,7 @@ impl Destinations {
     }
 
     fn file() -> StateFile<Self> {
-        StateFile::new(Config::load(None).unwrap_or_default().state_dir.join("ssh-hosts.json"))
+        StateFile::new(AgentConfig::load(None).unwrap_or_default().state_dir.join("ssh-hosts.json"))
     }
 }
 

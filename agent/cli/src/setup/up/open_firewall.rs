@@ -5,7 +5,7 @@ use std::{fs, io::Write, path::Path, process::Command};
 use anyhow::{Context as _, ensure};
 use weft_host::{
     checks::firewall::{ClusterPorts, list},
-    config::Config,
+    config::AgentConfig,
 };
 use weft_vxlan::PortFilter;
 
@@ -15,7 +15,7 @@ const UNDO: &str = "/etc/weft/firewall-undo";
 /// Runs the commands that `weft check` prints, for the filters that `select` accepts. `node_add.sh`
 /// selects the messages by their first words.
 pub(super) fn open(
-    config: &Config,
+    config: &AgentConfig,
     select: impl Fn(&PortFilter) -> bool,
     out: &mut impl Write,
 ) -> anyhow::Result<()> {

@@ -122,7 +122,7 @@ impl Diagnosis {
         });
         match detour {
             Some(cause) => Some(cause),
-            None => firewall::blocking(self.config.clone(), to.port()).await,
+            None => firewall::blocking(self.config.as_ref().into(), to.port()).await,
         }
     }
 

@@ -273,7 +273,9 @@ mod tests {
         let mut own = records();
         own.write(vec![(Key::Want(id(1)), Some(Record::Want(WantRecord::default().into())))]);
         assert!(own.is_foreign(7 << 32));
+        let count = vers(&own).len();
         own.restart_after(7 << 32 | 3);
+        assert!(count > 0 && vers(&own).len() == count);
         assert!(vers(&own).into_iter().all(|ver| ver > 8 << 32 && !own.is_foreign(ver)));
     }
 

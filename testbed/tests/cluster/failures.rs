@@ -370,6 +370,7 @@ fn packet_loss_keeps_nodes_alive() -> anyhow::Result<()> {
     holds_for(Duration::from_secs(5), "all nodes are alive at 10 % packet loss", || {
         for index in 1..=3 {
             let states = lab.node_states(index)?;
+            ensure!(states.len() == 3, "h{index} sees {states:?}");
             ensure!(states.values().all(|state| state == "alive"), "h{index} sees {states:?}");
         }
         Ok(())

@@ -211,6 +211,7 @@ mod tests {
         let (fdb, forwarding) = sealed(&encrypted, &ports, true);
 
         assert_eq!(forwarding.neighbours, neighbours);
+        assert!(!forwarding.remotes.is_empty());
         assert!(forwarding.remotes.keys().eq(plain.unicast.keys()));
         assert!(forwarding.remotes.values().all(|endpoint| endpoint.node == NodeId::from(HOST)));
         assert_eq!(forwarding.flood, [NodeId::from(HOST)].into());

@@ -384,6 +384,7 @@ fn failed_write_after_a_detach_leaks_no_address() {
         lab.node.step(Now { uptime: lab.uptime, unix: 1_800_000_000 }, event);
     }
     lab.create("db").unwrap();
+    assert!(!lab.disk.spaces.is_empty());
     assert!(lab.disk.spaces.values().all(|space| space.grants_of(endpoint).next().is_none()));
 }
 

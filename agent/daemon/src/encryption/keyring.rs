@@ -204,6 +204,7 @@ mod tests {
         let before = ring.roots(node_id(2));
         ring.prune(now + OVERLAP, &open([1, 2]), &BTreeSet::new());
         let after = ring.roots(node_id(2));
+        assert_eq!((before.len(), after.len()), (2, 2));
         assert!(before.iter().zip(&after).all(|(a, b)| Arc::ptr_eq(a, b)));
     }
 

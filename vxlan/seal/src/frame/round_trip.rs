@@ -21,7 +21,9 @@ proptest! {
     fn completed_segment_checksum_is_valid(flow in flow(), (payload, size) in cut()) {
         let (vnet, frame) = flow.super_frame(&payload, size);
         let complete = flow.segments(&payload, size, false);
-        for ((mut bytes, part), expected) in split(vnet, &frame).into_iter().zip(complete) {
+        let segments = split(vnet, &frame);
+        prop_assert_eq!(segments.len(), complete.len());
+        for ((mut bytes, part), expected) in segments.into_iter().zip(complete) {
             prop_assert!(part.partial);
             let l4 = Headers::parse(&bytes).unwrap().l4().unwrap();
             let checksum = match !ones(&bytes[l4.offset..]) { 0 => 0xffff, sum => sum };

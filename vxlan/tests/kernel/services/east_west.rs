@@ -39,6 +39,7 @@ fn connections_spread_evenly_and_preserve_source() {
             }
         }
         let counters = pair.one.plane.counters(crate::services::pair::net()).await.unwrap();
+        assert_eq!(counters.len(), VIPS.len() * PROTOCOLS.len(), "{counters:?}");
         for (frontend, counters) in &counters {
             // A UDP client that soon reuses a source port does not create a new flow.
             let least = if frontend.protocol == Protocol::Tcp { 600 } else { 500 };

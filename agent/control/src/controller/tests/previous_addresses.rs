@@ -16,6 +16,7 @@ fn name_keeps_both_addresses_across_agent_restart_and_reboot() {
     assert_eq!(web.len(), 2);
     stop(&mut lab, "web");
     let other = ips(&start(&mut lab, json!({"name": "other"})));
+    assert_eq!(other.len(), 2);
     assert!(other.iter().all(|ip| !web.contains(ip)));
 
     let mut lab = Lab::start(lab.disk.clone(), lab.disk.endpoints.by_id.keys().copied().collect());

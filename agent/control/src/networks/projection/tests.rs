@@ -108,6 +108,7 @@ fn floating_address_routes_to_latest_claim() {
         let network = desired(taken);
         assert_eq!(network.floating, [(vip, Some(holder))].into());
         assert_eq!(network.remotes[&macs[1]].ips.contains(&vip), holder == macs[1]);
+        assert_eq!(network.ports.len(), 1);
         assert!(network.ports.values().all(|port| port.ips.contains(&vip)));
     }
 }

@@ -453,6 +453,7 @@ fn port_is_protected_from_attach_until_deletion() {
     endpoints.orphans.insert([9; 16].into(), orphan);
     let compiled = scene.compile();
     assert_eq!(compiled.guarded(), ["10.1.0.10", "10.1.0.11", "10.1.0.12"].map(ip).into());
+    assert!(!compiled.denied.is_empty());
     assert!(compiled.denied.values().all(|name| name.as_str() == ISOLATION));
 }
 

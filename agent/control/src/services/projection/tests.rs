@@ -414,5 +414,6 @@ fn range_without_alias_keeps_its_ports_and_one_pool() {
         })
         .collect();
     assert!(pools.iter().all(|pool| *pool == pools[0]));
+    assert!(!pools[0].backends.is_empty());
     assert!(pools[0].backends.values().all(|backend| backend.port.is_none()));
 }

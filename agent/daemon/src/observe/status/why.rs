@@ -232,7 +232,9 @@ mod tests {
                 .flat_map(|its| Arc::make_mut(its).loans.values_mut())
                 .for_each(|loan| loan.to = node_id(3));
         });
-        for (_, why) in hidden(lent, "web") {
+        let found = hidden(lent, "web");
+        assert_eq!(found.len(), 2);
+        for (_, why) in found {
             assert!(why.as_ref().is_some_and(|why| why.contains("not delegated")), "{why:?}");
         }
     }

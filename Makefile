@@ -13,8 +13,15 @@ SIM = target/release/weft-sim
 SEED := $(shell shuf -i 1-1000000000 -n 1)
 PROGRAMS = $(CURDIR)/target/programs
 LAB_PROGRAMS = --workspace --bin weft --bin weft-testbed --example test_features
-# The crates that have tests named fuzz_*.
-FUZZED = agent daemon gossip replication seal zone
+TEST = testbed/some-tests $(CARGO) test
+# The crates that have tests named fuzz_* in their library, and in a test binary named fuzz.
+FUZZED_LIBS = daemon
+FUZZED = api gossip seal zone
+FUZZ_INPUTS ?= 10000000
+# Cargo runs one test binary at a time, so two processes each take half of the inputs. No decoder
+# spends its time in the crates that stay unoptimised.
+FUZZ = seq 2 | xargs -P 2 -I HALF env FUZZ_SEED=$(SEED)HALF FUZZ_INPUTS=$$((($(FUZZ_INPUTS) + 1) / 2)) \
+	$(TEST) --profile speed $(patsubst %,--config profile.speed.package.weft-%.opt-level=0,dns host vxlan)
 # Builds the previous release and the listed ones, and names their binaries to the next command.
 WITH_RELEASES = set -a && WEFT_PREVIOUS=$$(testbed/build-release $(PREVIOUS_RELEASE)) && \
 	$(foreach version,$(1),WEFT_$(version)=$$(testbed/build-release $(RELEASE_$(version))) &&)
@@ -65,11 +72,11 @@ test: deps application-deps check-monitoring ## Run the unit, simulation, kernel
 
 test-newest-nft: deps ## Load every kind of rule with nft 1.1
 	nft=$$(testbed/platforms/nft-of trixie) && PATH=$$nft:$$PATH \
-	$(CARGO) test --workspace --test kernel preflight_passes_with_newest_nft -- --ignored
+	$(TEST) --workspace --test kernel preflight_passes_with_newest_nft -- --ignored
 
 test-oldest-nft: deps ## Load every kind of rule with nft 0.9.8
 	nft=$$(testbed/platforms/nft-of bullseye) && PATH=$$nft:$$PATH \
-	$(CARGO) test --workspace --test kernel preflight_passes_with_oldest_nft -- --ignored
+	$(TEST) --workspace --test kernel preflight_passes_with_oldest_nft -- --ignored
 
 test-platforms: test-oldest-nft test-firewalls test-profiles ## Test under Debian's kernels, AppArmor and SELinux in QEMU, and beside firewalls; PLATFORMS=... selects
 	@deploy/deps.sh cross profiles
@@ -81,24 +88,24 @@ test-profiles: recipe-deps lab-build ## Run the tutorial on hosts that resemble 
 	testbed/platforms/profile-tree target/platforms ubuntu-like
 	testbed/platforms/profile-tree target/platforms rhel-like
 	WEFT_PROGRAMS=$(PROGRAMS) WEFT_PLATFORM_CACHE=$(CURDIR)/target/platforms RUST_BACKTRACE=0 \
-	$(CARGO) test --workspace --test services -- --ignored --test-threads=1 profiles::
+	$(TEST) --workspace --test services -- --ignored --test-threads=1 profiles::
 
 test-upgrade: deps engine-deps current-programs lab-build ## Upgrade three hosts from the previous release and roll them back, under traffic
 	$(call WITH_RELEASES,0_1_0 0_2_0 0_3_0 0_4_0) \
-	$(CARGO) test --workspace --test compat rolling_upgrade -- --ignored
-	WEFT_PROGRAMS=$(PROGRAMS) $(CARGO) test --workspace --test compat compose:: -- --ignored
+	$(TEST) --workspace --test compat rolling_upgrade -- --ignored
+	WEFT_PROGRAMS=$(PROGRAMS) $(TEST) --workspace --test compat compose:: -- --ignored
 
 test-firewalls: deps engine-deps current-programs lab-build ## Test beside ufw, firewalld 1.x and 2.x, nftables and iptables-legacy
 	testbed/firewalls-tree target/firewalls
 	$(call WITH_RELEASES,0_2_0 0_3_0) \
 	WEFT_FIREWALLS=$(CURDIR)/target/firewalls WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
-	$(CARGO) test --workspace --test operator firewalls:: -- --include-ignored --test-threads=1
+	$(TEST) --workspace --test operator firewalls:: -- --include-ignored --test-threads=1
 
 record-release: export WEFT_RECORD_RELEASE = $(shell sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml)
 record-release: deps engine-deps current-programs lab-build ## Add this version's surface and state to the compatibility snapshots
 	@[ ! -e agent/tests/state-$$WEFT_RECORD_RELEASE ] || \
 		{ echo "$$WEFT_RECORD_RELEASE is already recorded: raise the version in Cargo.toml" >&2; exit 1; }
-	WEFT_PROGRAMS=$(PROGRAMS) $(CARGO) test --workspace --test compat _kept -- --include-ignored
+	WEFT_PROGRAMS=$(PROGRAMS) $(TEST) --workspace --test compat _kept -- --include-ignored
 	testbed/rust-api
 
 release-check: deps ## Run every slow test target that has not passed with the current files; TARGETS=... selects
@@ -106,38 +113,38 @@ release-check: deps ## Run every slow test target that has not passed with the c
 
 test-engines-next: deps engine-deps current-programs lab-build ## Test with Docker 28, Podman 6, Nomad, and Debian 13's Docker and Podman (downloads 1.3 GB once)
 	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
-	$(CARGO) test --workspace --test docker -- --include-ignored --test-threads=1 boot:: calls:: compose::check spread:: differential:: daemons_default_binding releases::
+	$(TEST) --workspace --test docker -- --include-ignored --test-threads=1 boot:: calls:: compose::check spread:: differential:: daemons_default_binding releases::
 	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
-	$(CARGO) test --workspace --test cni nomad_clients -- --ignored --test-threads=1
+	$(TEST) --workspace --test cni nomad_clients -- --ignored --test-threads=1
 	testbed/engines-tree target/engines/trixie
 	WEFT_ENGINES_TREE=$(CURDIR)/target/engines/trixie/tree RUST_BACKTRACE=0 WEFT_PROJECTS=200 \
-	$(CARGO) test --workspace --test docker -- --test-threads=1 --skip applications:: --skip plugin:: --skip networks:: --skip differential:: --skip releases::
+	$(TEST) --workspace --test docker -- --test-threads=1 --skip applications:: --skip plugin:: --skip networks:: --skip differential:: --skip releases::
 	WEFT_ENGINES_TREE=$(CURDIR)/target/engines/trixie/tree RUST_BACKTRACE=0 \
-	$(CARGO) test --workspace --test podman -- --test-threads=1 --ignored
+	$(TEST) --workspace --test podman -- --test-threads=1 --ignored
 	testbed/podman-tree target/engines/podman
 	WEFT_ENGINES_TREE=$(CURDIR)/target/engines/podman/tree RUST_BACKTRACE=0 \
-	$(CARGO) test --workspace --test podman -- --test-threads=1 --ignored quadlet::
+	$(TEST) --workspace --test podman -- --test-threads=1 --ignored quadlet::
 
 test-tutorial: recipe-deps lab-build ## Run the tutorial and the recovery guide as printed, on hosts with systemd, SSH and Docker
 	@deploy/deps.sh packages
 	testbed/systemd-tree target/systemd
 	WEFT_PROGRAMS=$(PROGRAMS) WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd RUST_BACKTRACE=0 \
-	$(CARGO) test --workspace --test services -- --ignored tutorial::
+	$(TEST) --workspace --test services -- --ignored tutorial::
 
 test-recipes: recipe-deps lab-build ## Test the ingress recipes with Traefik, Caddy, keepalived, WireGuard and Prometheus
 	WEFT_PROGRAMS=$(PROGRAMS) RUST_BACKTRACE=0 \
-	$(CARGO) test --workspace --test services -- --ignored --test-threads=1 recipes:: docker_api:: traefik::
+	$(TEST) --workspace --test services -- --ignored --test-threads=1 recipes:: docker_api:: traefik::
 
 test-clients: deps lab-build ## Test DNS with glibc, musl, Go, Java, Node.js, c-ares and systemd-resolved
 	@deploy/deps.sh clients
 	testbed/resolved-tree target/resolved
 	WEFT_RESOLVED_TREE=$(CURDIR)/target/resolved RUST_BACKTRACE=0 \
-	$(CARGO) test --workspace --test dns names:: -- --ignored --nocapture
-	RUST_BACKTRACE=0 $(CARGO) test --workspace --test cni nomad:: -- --ignored
+	$(TEST) --workspace --test dns names:: -- --ignored --nocapture
+	RUST_BACKTRACE=0 $(TEST) --workspace --test cni nomad:: -- --ignored
 
 sim: ## Run the property tests, 10,000 Docker daemons and 1,020 simulated clusters from a new seed, then check that planted bugs are found; SEED=n repeats a run
 	PROPTEST_RNG_SEED=$(SEED) testbed/run-tests -E 'kind(lib) | binary(machine) | binary(resolver)'
-	WEFT_DOCKER_SEEDS=$(SEED)+10000 $(CARGO) test --workspace --lib docker::model::seeds_pass
+	WEFT_DOCKER_SEEDS=$(SEED)+10000 $(TEST) --workspace --lib docker::model::seeds_pass
 	$(CARGO) build --release --workspace --bin weft-sim
 	$(SIM) --from $(SEED) --seeds 1000
 	$(SIM) --from $(SEED) --seeds 20 --nodes 50
@@ -152,10 +159,10 @@ test-applications: deps application-deps current-programs lab-build ## Compare r
 	RUST_BACKTRACE=0 $(TESTBED) applications $(SOAK_OPTIONS) $(SEEDS)
 
 openapi: ## Regenerate docs/openapi.json after an API change
-	WEFT_WRITE_OPENAPI=1 $(CARGO) test --workspace --lib openapi
+	WEFT_WRITE_OPENAPI=1 $(TEST) --workspace --lib openapi
 
 docs: ## Regenerate docs/reference/cli.md after a change to commands or help
-	WEFT_WRITE_DOCS=1 $(CARGO) test --workspace --lib cli_reference
+	WEFT_WRITE_DOCS=1 $(TEST) --workspace --lib cli_reference
 
 bpf: ## Recompile the fast path's programs after a change, and load them under Debian's kernels
 	.ci/bpf --write
@@ -238,9 +245,11 @@ bench-build: rust
 	$(CARGO) build --release --workspace --bins
 	$(CARGO) build --release -p weft-dns -p weft-replication --example bench --example scale
 
-fuzz: ## Run every decoder on 10 million mutated inputs; FUZZ_INPUTS=n changes the number
-	FUZZ_INPUTS=$(or $(FUZZ_INPUTS),10000000) $(CARGO) test --release \
-		$(FUZZED:%=-p weft-%) --lib --test fuzz --test sim fuzz_
+# Both commands select FUZZED_LIBS, so that they enable the same features in the dependencies.
+fuzz: rust ## Run every decoder on 10 million inputs from a new seed; SEED=n repeats a run, and FUZZ_INPUTS=n changes the number
+	@echo "To repeat this run: make fuzz SEED=$(SEED) FUZZ_INPUTS=$(FUZZ_INPUTS)"
+	$(FUZZ) $(FUZZED_LIBS:%=-p weft-%) --lib fuzz_
+	$(FUZZ) $(FUZZED_LIBS:%=-p weft-%) $(FUZZED:%=-p weft-%) --test fuzz fuzz_
 
 fuzz-coverage: ## Fuzz the encrypted path with cargo-fuzz (needs nightly Rust); FUZZ_SECONDS=n per target
 	$(CARGO) run --quiet -p weft-seal --example fuzz_seeds
@@ -256,10 +265,10 @@ install: release ## Install the binary, systemd unit and configuration on this h
 
 test-dashboard: deps lab-build ## Test the dashboard in Chromium
 	@deploy/deps.sh browser
-	RUST_BACKTRACE=0 $(CARGO) test --workspace --test operator dashboard:: -- --ignored
+	RUST_BACKTRACE=0 $(TEST) --workspace --test operator dashboard:: -- --ignored
 
 test-alerts: deps web-deps lab-build ## Raise every shipped alert in Prometheus, with real agents
-	RUST_BACKTRACE=0 $(CARGO) test --workspace --test operator alerts:: -- --ignored
+	RUST_BACKTRACE=0 $(TEST) --workspace --test operator alerts:: -- --ignored
 
 test-systemd: deps engine-deps current-programs lab-build ## Test the main features and restarts under the systemd unit, weft node add and weft node upgrade
 	@deploy/deps.sh packages
@@ -267,7 +276,7 @@ test-systemd: deps engine-deps current-programs lab-build ## Test the main featu
 	testbed/firewalls-tree target/firewalls
 	$(call WITH_RELEASES,0_3_0) WEFT_PROGRAMS=$(PROGRAMS) \
 	WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd WEFT_FIREWALLS=$(CURDIR)/target/firewalls RUST_BACKTRACE=0 \
-	$(CARGO) test --workspace --test operator systemd:: -- --ignored --test-threads=1
+	$(TEST) --workspace --test operator systemd:: -- --ignored --test-threads=1
 
 test-install: deps engine-deps lab-build ## Test the release packages and cargo install of the last commit on fresh systemd hosts
 	@deploy/deps.sh packages cross
@@ -279,7 +288,7 @@ test-install: deps engine-deps lab-build ## Test the release packages and cargo 
 	testbed/systemd-tree target/systemd
 	WEFT_PACKAGES=$(CURDIR)/target/test-packages WEFT_INSTALLED=$(CURDIR)/target/installed \
 	WEFT_SYSTEMD_TREE=$(CURDIR)/target/systemd RUST_BACKTRACE=0 \
-	$(CARGO) test --workspace --test operator install:: -- --ignored --test-threads=1
+	$(TEST) --workspace --test operator install:: -- --ignored --test-threads=1
 
 test-oldest-rust: deps ## Build weft and the testbed with the oldest supported Rust
 	.ci/oldest-rust build --locked --workspace

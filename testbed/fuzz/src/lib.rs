@@ -1,8 +1,7 @@
-//! A deterministic mutation fuzzer for decoder tests. It generates the same inputs in every run and
-//! works on any toolchain.
+//! A deterministic mutation fuzzer for decoder tests. It works on any toolchain.
 //!
-//! `make fuzz` runs every test with `fuzz_` in its name and raises the number of inputs through
-//! `FUZZ_INPUTS`.
+//! `FUZZ_SEED` selects the mutations, and `FUZZ_INPUTS` their number. `make fuzz` sets both, and
+//! runs every test with `fuzz_` in its name.
 
 /// Default number of mutated inputs per target.
 const INPUTS: u64 = 20_000;
@@ -12,17 +11,21 @@ const INPUTS: u64 = 20_000;
 ///
 /// # Panics
 ///
-/// Panics if `seeds` is empty or `FUZZ_INPUTS` is not a number.
+/// Panics if `seeds` is empty, or if `FUZZ_INPUTS` or `FUZZ_SEED` is not a number.
 pub fn fuzz(seeds: &[Vec<u8>], mut target: impl FnMut(&[u8])) {
-    let inputs = std::env::var("FUZZ_INPUTS")
-        .map_or(INPUTS, |inputs| inputs.parse().expect("FUZZ_INPUTS should be a number"));
-    let mut random = Random(0x9e37_79b9_7f4a_7c15);
+    let inputs = variable("FUZZ_INPUTS").unwrap_or(INPUTS);
+    let mut random = Random::new(variable("FUZZ_SEED").unwrap_or(0));
     let mutations = (0..inputs).map(|_| mutate(seeds, &mut random));
     for input in seeds.iter().cloned().chain(mutations) {
         let guard = PrintOnPanic(&input);
         target(&input);
         std::mem::forget(guard);
     }
+}
+
+fn variable(name: &str) -> Option<u64> {
+    let text = std::env::var(name).ok()?;
+    Some(text.parse().unwrap_or_else(|_| panic!("{name} should be a number")))
 }
 
 /// A guard that prints the input if the target panics.
@@ -61,10 +64,15 @@ fn mutate(seeds: &[Vec<u8>], random: &mut Random) -> Vec<u8> {
     bytes
 }
 
-/// Marsaglia's xorshift generator, which yields the same sequence in every run.
+/// Marsaglia's xorshift generator.
 struct Random(u64);
 
 impl Random {
+    fn new(seed: u64) -> Self {
+        // The product of two odd numbers is never zero, which xorshift could not leave.
+        Self((seed << 1 | 1).wrapping_mul(0x9e37_79b9_7f4a_7c15))
+    }
+
     fn next(&mut self) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -74,5 +82,22 @@ impl Random {
 
     fn below(&mut self, bound: usize) -> usize {
         (self.next() % bound.max(1) as u64) as usize
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn seed_selects_the_mutations() {
+        let inputs = |seed| {
+            let mut random = Random::new(seed);
+            [(); 20].map(|()| mutate(&[vec![7; 50]], &mut random))
+        };
+        assert_eq!(inputs(1), inputs(1));
+        for other in [0, 2, u64::MAX] {
+            assert_ne!(inputs(1), inputs(other));
+        }
     }
 }

@@ -21,7 +21,8 @@ done
 # Hides this machine's systemd and Rust.
 mount -t tmpfs tmpfs /run
 rm -f /usr/bin/cargo
-mkdir weft
+mkdir -p weft/testbed
+cp "$ROOT"/testbed/some-tests weft/testbed
 cp -a "$ROOT"/{Makefile,Cargo.toml,deploy} weft
 """
 
@@ -31,10 +32,11 @@ echo "dev:x:4711:4711::$SCRATCH/home:/bin/sh" >>/etc/passwd
 mkdir -p home/.cargo/bin
 cat >home/.cargo/bin/cargo <<'END'
 #!/bin/sh
-case $1 in
+case $* in
   --version) echo cargo 1.100.0 ;;
-  build) mkdir -p ~/.cargo/registry target/debug; id -u >>target/debug/built ;;
-  test) $(env | sed -n 's/^CARGO_TARGET_.*_RUNNER=//p') unshare --net id -u ;;
+  *--list) echo "one: test" ;;
+  build*) mkdir -p ~/.cargo/registry target/debug; id -u >>target/debug/built ;;
+  test*) $(env | sed -n 's/^CARGO_TARGET_.*_RUNNER=//p') unshare --net id -u ;;
 esac
 END
 chmod +x home/.cargo/bin/cargo

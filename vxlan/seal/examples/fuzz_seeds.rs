@@ -1,4 +1,4 @@
-//! Writes the seed inputs of each fuzz target to `fuzz/corpus/`. Run by `make fuzz`.
+//! Writes the seed inputs of each fuzz target to `fuzz/corpus/`. Run by `make fuzz-coverage`.
 
 use std::{fs, io, path::Path};
 

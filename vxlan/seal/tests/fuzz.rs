@@ -1,5 +1,5 @@
-//! Runs the fuzz targets on stable Rust with a fixed number of seeded mutations. Use `make fuzz`
-//! for coverage-guided fuzzing with libFuzzer.
+//! Runs the fuzz targets on stable Rust with a fixed number of seeded mutations. Use
+//! `make fuzz-coverage` for coverage-guided fuzzing with libFuzzer.
 
 #[expect(
     unreachable_pub,

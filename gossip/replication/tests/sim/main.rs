@@ -9,7 +9,6 @@ mod convergence;
 mod edge_cases;
 mod failure_detection;
 mod faulty_member;
-mod fuzz;
 mod lifecycle;
 mod partial_partition;
 mod removal;

@@ -1,10 +1,5 @@
 //! Fuzzes the parsers for certificates, keys and join tokens.
 
-#![expect(
-    clippy::unwrap_used,
-    reason = "`allow-unwrap-in-tests` does not cover helpers in integration tests"
-)]
-
 use time::OffsetDateTime;
 use weft_gossip::identity::{Certificate, Identity, NODE_VALIDITY, PrivateKey, Token};
 

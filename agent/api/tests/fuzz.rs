@@ -1,7 +1,7 @@
 //! Fuzzes the parsing and validation of API request bodies.
 
 use serde_json::json;
-use weft_agent::api::types::{Attach, CreateNetwork, CreateService, Drain, Expose};
+use weft_api::types::{Attach, CreateNetwork, CreateService, Drain, Expose};
 
 fn read<T: serde::de::DeserializeOwned>(input: &[u8]) -> Option<T> {
     serde_json::from_slice(input).ok()

@@ -36,9 +36,10 @@ fn fuzz_replicator_messages() {
     }
 
     let replicator = &mut cluster.running.get_mut(&1).unwrap().replicator;
+    let mut compressor = zstd::bulk::Compressor::new(1).unwrap();
     weft_fuzz::fuzz(&seeds, |input| {
         let (kind, body) = input.split_at(input.len().min(1));
-        let message = [kind, &zstd::bulk::compress(body, 1).unwrap()[..]].concat();
+        let message = [kind, &compressor.compress(body).unwrap()[..]].concat();
         replicator.receive(cluster.now, node(3), address(3), &Bytes::from(message));
         while replicator.poll().is_some() {}
     });

@@ -9,7 +9,9 @@ RELEASE_0_5_0 = 2f98e5c7
 PREVIOUS_RELEASE ?= $(RELEASE_0_5_0)
 TESTBED = target/debug/weft-testbed
 BENCH = target/release/weft-testbed
-SIM = target/release/weft-sim
+SIM = target/speed/weft-sim
+# With the same selection, the simulator and the tests with 500 hosts share one build.
+SIM_TESTS = --profile speed -p weft-sim -p weft-ipam --test clusters --test machine
 SEED := $(shell shuf -i 1-1000000000 -n 1)
 PROGRAMS = $(CURDIR)/target/programs
 LAB_PROGRAMS = --workspace --bin weft --bin weft-testbed --example test_features
@@ -64,6 +66,7 @@ demo-ingress: recipe-deps build ## Serve https://shop.test from three lab hosts 
 	WEFT_PROGRAMS=$(PROGRAMS) $(TESTBED) demo-ingress
 
 test: deps application-deps check-monitoring ## Run the unit, simulation, kernel and end-to-end tests
+	testbed/tiers
 	testbed/run-tests
 	$(CARGO) test --workspace --doc
 	testbed/rust-api
@@ -142,10 +145,14 @@ test-clients: deps lab-build ## Test DNS with glibc, musl, Go, Java, Node.js, c-
 	$(TEST) --workspace --test dns names:: -- --ignored --nocapture
 	RUST_BACKTRACE=0 $(TEST) --workspace --test cni nomad:: -- --ignored
 
-sim: ## Run the property tests, 10,000 Docker daemons and 1,020 simulated clusters from a new seed, then check that planted bugs are found; SEED=n repeats a run
-	PROPTEST_RNG_SEED=$(SEED) testbed/run-tests -E 'kind(lib) | binary(machine) | binary(resolver)'
-	WEFT_DOCKER_SEEDS=$(SEED)+10000 $(TEST) --workspace --lib docker::model::seeds_pass
-	$(CARGO) build --release --workspace --bin weft-sim
+test-properties: deps ## Run the property tests from a new seed; SEED=n repeats a run
+	PROPTEST_RNG_SEED=$(SEED) testbed/run-tests -E 'kind(lib) | binary(machine) | binary(resolver) | binary(projects)'
+
+sim: rust ## Simulate 500 hosts, then 10,000 Docker daemons and 1,020 clusters from a new seed, and check that planted bugs are found; SEED=n repeats a run
+	$(CARGO) build $(SIM_TESTS) --bin weft-sim
+	$(TEST) $(SIM_TESTS) default_subnet_takes_a_container_on_500_nodes -- --ignored
+	$(TEST) $(SIM_TESTS) default_network_takes_500_hosts -- --ignored
+	WEFT_DOCKER_SEEDS=$(SEED)+10000 $(TEST) --workspace --lib model::seeds_pass
 	$(SIM) --from $(SEED) --seeds 1000
 	$(SIM) --from $(SEED) --seeds 20 --nodes 50
 	$(SIM) --seeds 1000 --mutants
@@ -338,4 +345,4 @@ clean: ## Remove leftover labs and all build output
 sweep: ## Remove leftover labs
 	@if [ -x $(TESTBED) ]; then $(TESTBED) sweep; else echo "nothing to remove: the testbed is not built"; fi
 
-.PHONY: lab-build rust demo-deps release-check test-applications application-deps soak demo-ingress test-tutorial test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-newest-nft test-platforms test-profiles test-upgrade record-release docker-plugin help help-all build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-oldest-rust test-reproducible test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-changes bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep
+.PHONY: sim test-properties lab-build rust demo-deps release-check test-applications application-deps soak demo-ingress test-tutorial test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-newest-nft test-platforms test-profiles test-upgrade record-release docker-plugin help help-all build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-oldest-rust test-reproducible test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-changes bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep

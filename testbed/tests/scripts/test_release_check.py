@@ -52,9 +52,9 @@ class Runs(unittest.TestCase):
         for name, readers in [
             ("docs/concepts.md", []),
             ("docs/reference/limits.md", []),
-            ("docs/reference/findings.md", ["sim"]),
+            ("docs/reference/findings.md", ["test-properties"]),
             ("docs/guides/ingress.md", ["test-recipes"]),
-            ("testbed/sim/main.rs", ["sim", "test-oldest-rust"]),
+            ("testbed/sim/main.rs", ["test-properties", "sim", "test-oldest-rust"]),
             ("testbed/src/soak/model.rs", ["soak", "test-oldest-rust"]),
             ("testbed/src/benches/paths.rs", ["test-oldest-rust"]),
             ("new/file", list(TARGETS)),

@@ -384,6 +384,7 @@ mod tests {
     };
 
     #[test]
+    #[ignore = "needs root: run `make test`"]
     fn successor_of_a_panicked_pass_frees_its_tables() {
         let shared = SharedPrograms::new(true);
         let loaded = shared.load().unwrap();
@@ -413,6 +414,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: run `make test`"]
     fn verifier_log_is_logged_once() {
         // The first instruction follows the ELF header. Replace it with `r0 = r9`.
         let mut object = object::OBJECT.to_vec();

@@ -166,6 +166,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: run `make test`"]
     fn only_diverted_packets_have_a_detour() {
         let vpn = Some(52);
         for (rules, expected) in [

@@ -206,6 +206,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "needs root: run `make test`"]
     async fn only_changes_beyond_ports_need_full_reread() {
         let namespace = Namespace::temporary().unwrap();
         let ip = |commands: &str| {
@@ -229,6 +230,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root: run `make test`"]
     async fn foreign_rule_changes_are_classified_by_table() {
         let create = || {
             unshare(CloneFlags::CLONE_NEWNET).unwrap();

@@ -476,6 +476,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: run `make test`"]
     fn delete_spares_replied_tcp_entries() {
         let test = || {
             unshare(CloneFlags::CLONE_NEWNET).expect("run the tests as root");
@@ -510,6 +511,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: run `make test`"]
     fn failed_batch_does_not_affect_next_request() {
         let test = || {
             unshare(CloneFlags::CLONE_NEWNET).expect("run the tests as root");

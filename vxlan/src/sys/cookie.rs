@@ -66,6 +66,7 @@ mod tests {
     use crate::sys::namespace::{Namespace, NamespaceError};
 
     #[test]
+    #[ignore = "needs root: run `make test`"]
     fn loopback_inode_is_stable_and_not_reused() {
         let mut seen = BTreeSet::new();
         for _ in 0..20 {

@@ -344,6 +344,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: run `make test`"]
     fn vtep_is_used_only_after_traffic() {
         let namespace = crate::Namespace::temporary().unwrap();
         // The echo request is sent even though it gets no reply.

@@ -125,6 +125,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: run `make test`"]
     fn closed_dns_port_drops_and_other_ports_reject() {
         let errors = thread::spawn(|| {
             unshare(CloneFlags::CLONE_NEWNET).expect("run the tests as root");

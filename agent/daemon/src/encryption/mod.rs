@@ -247,6 +247,7 @@ mod tests {
     }
 
     #[tokio::test]
+    #[ignore = "needs root: run `make test`"]
     async fn port_in_use_disables_encryption() {
         let taken = std::net::UdpSocket::bind(("127.0.0.1", 0)).unwrap();
         let port = taken.local_addr().unwrap().port();

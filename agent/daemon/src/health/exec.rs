@@ -239,7 +239,7 @@ const OUTPUT_TIMEOUT: Duration = Duration::from_millis(50);
 
 #[cfg(test)]
 mod tests {
-    use std::{fs, os::unix::fs::PermissionsExt as _, path::Path, sync::Arc};
+    use std::{path::Path, sync::Arc};
 
     use weft_api::types::Sandbox;
     use weft_control::fixture::{endpoint, network};
@@ -316,9 +316,11 @@ mod tests {
         Programs::new(directory.into()).command(&line, &Arc::new(context))
     }
 
+    /// Writes the script in a child process. If this process had the file open while another test
+    /// forks, running it would fail with `ETXTBSY`.
     fn script(directory: &Path, name: &str, text: &str) {
-        let path = directory.join(name);
-        fs::write(&path, format!("#!/bin/sh\n{text}\n")).unwrap();
-        fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
+        let mut write = std::process::Command::new("sh");
+        write.args(["-c", r#"printf '#!/bin/sh\n%s\n' "$1" >"$0" && chmod +x "$0""#, name, text]);
+        assert!(write.current_dir(directory).status().unwrap().success());
     }
 }

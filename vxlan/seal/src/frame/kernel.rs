@@ -38,6 +38,7 @@ use super::{
 use crate::{OffloadSwitches, Tap};
 
 #[test]
+#[ignore = "needs root: run `make test`"]
 fn segmentation_matches_kernel() {
     in_namespaces(async || {
         new_namespace();
@@ -85,6 +86,7 @@ fn segmentation_matches_kernel() {
 }
 
 #[test]
+#[ignore = "needs root: run `make test`"]
 fn tcp_and_udp_arrive_intact() {
     in_namespaces(async || {
         let left = Side::new(1);

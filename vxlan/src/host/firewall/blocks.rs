@@ -380,6 +380,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: run `make test`"]
     fn nftables_blocks_are_found() {
         for (hook, rules, expected) in [
             ("forward priority 0", "policy drop", ""),
@@ -420,6 +421,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: run `make test`"]
     fn iptables_blocks_are_found() {
         for (rules, expected) in [
             ("-j RETURN", ""),

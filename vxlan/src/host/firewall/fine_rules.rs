@@ -156,6 +156,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: run `make test`"]
     fn nftables_rules_finer_than_a_peer_are_found() {
         for (hook, rules, is_fine) in [
             ("filter hook input", "udp dport 4789 limit rate over 10/second drop", true),
@@ -196,6 +197,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: run `make test`"]
     fn iptables_rules_finer_than_a_peer_are_found() {
         for program in ["iptables-nft", "iptables-legacy"] {
             for (rules, is_fine) in [

@@ -390,6 +390,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: run `make test`"]
     fn nftables_rules_are_evaluated() {
         for (rules, access, tracked) in [
             (
@@ -441,6 +442,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: run `make test`"]
     fn iptables_rules_are_evaluated() {
         for (rule, access, tracked) in [
             ("-i lo", Access::Closed, false),

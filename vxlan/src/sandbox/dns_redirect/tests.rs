@@ -36,6 +36,7 @@ const SIDECAR_RULE: &str = "add table ip nat
 ";
 
 #[test]
+#[ignore = "needs root: run `make test`"]
 fn redirect_is_exclusive_and_replaces_stale_table() {
     let namespace = sandbox("table ip weft_dns {\nchain stale {\n}\n}\n");
     let redirect = start(redirect_dns, &namespace);
@@ -49,6 +50,7 @@ fn redirect_is_exclusive_and_replaces_stale_table() {
 }
 
 #[test]
+#[ignore = "needs root: run `make test`"]
 fn docker_gets_queries_only_while_agent_has_no_socket() {
     let namespace = sandbox(DOCKER_RULES);
     let _redirect = start(redirect_dns, &namespace);
@@ -62,6 +64,7 @@ fn docker_gets_queries_only_while_agent_has_no_socket() {
 }
 
 #[test]
+#[ignore = "needs root: run `make test`"]
 fn withheld_names_never_reach_docker() {
     let namespace = sandbox(DOCKER_RULES);
     let redirect = start(alive, &namespace);
@@ -91,6 +94,7 @@ fn withheld_names_never_reach_docker() {
 }
 
 #[test]
+#[ignore = "needs root: run `make test`"]
 fn only_marked_socket_reaches_dockers_own_port() {
     let namespace = sandbox(DOCKER_RULES);
     let redirect = start(alive, &namespace);
@@ -108,6 +112,7 @@ fn only_marked_socket_reaches_dockers_own_port() {
 }
 
 #[test]
+#[ignore = "needs root: run `make test`"]
 fn docker_gets_queries_only_after_keepalive_expires() {
     let target = Target { has_keepalive: true, ..TARGET };
     for rules in keepalive_rules(target, MARK) {
@@ -137,6 +142,7 @@ fn docker_gets_queries_only_after_keepalive_expires() {
 }
 
 #[test]
+#[ignore = "needs root: run `make test`"]
 fn next_redirect_wakes_waiting_client() {
     for (how, rules) in [(alive as Start, DOCKER_RULES), (rewrite_dns, "")] {
         let namespace = sandbox(rules);
@@ -151,6 +157,7 @@ fn next_redirect_wakes_waiting_client() {
 }
 
 #[test]
+#[ignore = "needs root: run `make test`"]
 fn upgrade_holds_queries_only_for_redirect_without_keepalive() {
     let namespace = sandbox(DOCKER_RULES);
     let _docker = Server::bind(&namespace, DOCKER);
@@ -169,6 +176,7 @@ fn upgrade_holds_queries_only_for_redirect_without_keepalive() {
 }
 
 #[test]
+#[ignore = "needs root: run `make test`"]
 fn redirects_share_one_thread_outside_their_sandboxes() {
     let sandboxes = [(); 3].map(|()| sandbox(""));
     let start_inside = |it| inside(it, || Ok(start(rewrite_dns, it)));
@@ -191,6 +199,7 @@ fn redirects_share_one_thread_outside_their_sandboxes() {
 }
 
 #[test]
+#[ignore = "needs root: run `make test`"]
 fn containers_own_redirect_wins() {
     for (how, rules) in [(redirect_dns as Start, DOCKER_RULES), (rewrite_dns, "")] {
         let namespace = sandbox(rules);
@@ -202,6 +211,7 @@ fn containers_own_redirect_wins() {
 }
 
 #[test]
+#[ignore = "needs root: run `make test`"]
 fn redirect_survives_flush_and_saved_ruleset_loads() {
     let chain = |hook| {
         format!(
@@ -230,6 +240,7 @@ fn redirect_survives_flush_and_saved_ruleset_loads() {
 }
 
 #[test]
+#[ignore = "needs root: run `make test`"]
 fn nat_replaces_refused_rules_and_redirects_retries() {
     let namespace = sandbox("");
     leave(&namespace, &Target { udp: 1, ..TARGET }.nat(BEFORE_DOCKER));
@@ -247,6 +258,7 @@ fn nat_replaces_refused_rules_and_redirects_retries() {
 }
 
 #[test]
+#[ignore = "needs root: run `make test`"]
 fn held_query_is_redirected_on_retry() {
     let namespace = sandbox("");
     hold_dns(&namespace, RESOLVER).unwrap();
@@ -259,6 +271,7 @@ fn held_query_is_redirected_on_retry() {
 }
 
 #[test]
+#[ignore = "needs root: run `make test`"]
 fn rewrite_needs_no_conntrack_and_leaves_port_53_free() {
     let namespace = sandbox("");
     let own = inside(&namespace, || UdpSocket::bind("0.0.0.0:53"));
@@ -273,6 +286,7 @@ fn rewrite_needs_no_conntrack_and_leaves_port_53_free() {
 }
 
 #[test]
+#[ignore = "needs root: run `make test`"]
 fn queries_are_held_until_refused() {
     let namespace = sandbox("");
     // A killed agent leaves its rules, but no socket.

@@ -207,6 +207,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    #[ignore = "needs root: run `make test`"]
     async fn loopback_replies_to_largest_size() {
         let here = Namespace::current().unwrap();
         for target in ["127.0.0.1", "::1"] {

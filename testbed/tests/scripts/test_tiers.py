@@ -1,0 +1,64 @@
+"""Tests the tiers with the real Cargo and cargo-nextest, on a crate with one test of each kind."""
+
+import re
+
+from scratch import ROOT, Scratch
+
+MANIFEST = """
+package = { name = "weft-testbed", edition = "2024" }
+test = [{ name = "kernel", test = false, bench = true }]
+"""
+MAKEFILE = """
+test:
+fuzz:
+slow:
+\ttestbed/some-tests cargo test --workspace --lib slow -- --ignored
+"""
+LIBRARY = """
+pub fn is_privileged() -> [bool; 2] {
+    let runs = |line| std::process::Command::new("sh").args(["-c", line]).status().unwrap().success();
+    ["/usr/bin/unshare --net /bin/true", "command -v git"].map(runs)
+}
+#[test] fn plain() { assert_eq!(is_privileged(), [false; 2]) }
+#[test] #[ignore = "needs root: run `make test`"] fn root() { assert_eq!(is_privileged(), [true; 2]) }
+#[test] #[ignore = "run `make slow`"] fn slow() {}
+"""
+
+
+class Tiers(Scratch):
+    def setUp(self) -> None:
+        super().setUp()
+        self.copy("rust-toolchain.toml", *(f"testbed/{name}" for name in ("tiers", "some-tests", "run-tests", "unprivileged")))
+        self.write(".config/nextest.toml", (ROOT / ".config/nextest.toml").read_text().replace("(clusters)", "(kernel)"))
+        self.write(".ci/tools", "#!/bin/sh")
+        self.environment["PATH"] = f"{ROOT}/target/tools/bin:{self.environment['PATH']}"
+        self.write("testbed/release-check", "import types\nTARGETS = [types.SimpleNamespace(name='slow')]")
+        self.write("Cargo.toml", MANIFEST)
+        self.write("Makefile", MAKEFILE)
+        self.write("src/lib.rs", LIBRARY)
+        self.write("tests/kernel.rs", "#[test] fn lab() { assert_eq!(weft_testbed::is_privileged(), [true; 2]) }")
+
+    def test_each_tier_runs_its_tests_with_its_privileges(self) -> None:
+        self.assertIn("runs 1 tests, make test 3, and make release-check the other 1", self.sh("testbed/tiers"))
+        output = self.sh("testbed/run-tests --status-level pass --color never")
+        self.assertCountEqual(re.findall(r"PASS .* (\w+)\n", output), ["plain", "root", "lab"])
+        self.assertIn("1 passed", self.sh("make slow"))
+        self.assertIn("no test matches", self.sh("testbed/some-tests cargo test --lib renamed", succeeds=False))
+
+    def test_faults_are_named(self) -> None:
+        tests = ["#[ignore] fn forgotten", "#[ignore] fn manual", '#[ignore = "make fuzz"] fn slower', "fn fuzz_parser"]
+        self.write("src/lib.rs", LIBRARY + "".join(f"#[test] {test}() {{}}\n" for test in tests))
+        self.write("src/undeclared.rs", "#[test] fn lost() {}")
+        self.write("tests/suite.rs", "#[test] fn new() {}")
+        self.write("Makefile", MAKEFILE + "unlisted:\n\tcargo test --lib -- --ignored manual plain\n")
+        output = self.sh("testbed/tiers", succeeds=False)
+        for fault in [
+            "forgotten belongs to no tier",
+            "manual belongs to no tier",
+            "slower names `make fuzz`",
+            "does not run fuzz_parser",
+            "lost is in no test binary",
+            "suite runs as root",
+            "`plain` of `make unlisted` matches no test",
+        ]:
+            self.assertIn(fault, output)

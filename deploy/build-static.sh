@@ -12,6 +12,15 @@ mkdir -p "$dir"
 exec 9>"$dir/static.lock"
 flock 9
 
+# The binary records whether the checkout is dirty, but Cargo does not notice a change to a page.
+changes=$(git --git-dir=.git status --porcelain --untracked-files=no 2>/dev/null || true)
+state=clean
+[ -z "$changes" ] || state=dirty
+if ! grep -qsx "$state" "$dir/static.state"; then
+  touch agent/src/main.rs
+  echo "$state" >"$dir/static.state"
+fi
+
 if [ "$machine" != "$(uname -m)" ]; then
   [ "$machine" = aarch64 ] || { echo "build-static.sh: cannot cross-compile for $machine" >&2; exit 2; }
   export CARGO_TARGET_AARCH64_UNKNOWN_LINUX_GNU_LINKER=aarch64-linux-gnu-gcc

@@ -1,6 +1,6 @@
 #!/bin/sh
 # Builds the static binary here and from a copy of the commit in another directory, and fails if the
-# two differ.
+# two differ. After `make dist`, only the copy is compiled.
 set -eu
 cd "$(dirname "$0")/../.."
 changes=$(git status --porcelain --untracked-files=no)
@@ -11,8 +11,6 @@ trap 'rm -rf "$copy"' EXIT
 chmod 755 "$copy"
 git archive HEAD | tar -x -C "$copy"
 
-# Cargo would reuse a binary that was marked as dirty for a change to a page.
-touch agent/src/main.rs
 first=$(deploy/build-static.sh "$(uname -m)")
 second=$("$copy/deploy/build-static.sh" "$(uname -m)")
 sha256sum "$first" "$second"

@@ -171,6 +171,11 @@ openapi: ## Regenerate docs/openapi.json after an API change
 docs: ## Regenerate docs/reference/cli.md after a change to commands or help
 	WEFT_WRITE_DOCS=1 $(TEST) --workspace --lib cli_reference
 
+rustdoc: rust ## Document all code, including private and hidden items, in target/rustdoc
+	rm -rf target/rustdoc
+	testbed/rustdoc --html target/rustdoc $(CARGO) build --profile test $(LAB_PROGRAMS) --lib
+	@echo "Open file://$(CURDIR)/target/rustdoc/index.html"
+
 bpf: ## Recompile the fast path's programs after a change, and load them under Debian's kernels
 	.ci/bpf --write
 	@deploy/deps.sh cross
@@ -182,12 +187,12 @@ check-monitoring: web-deps ## Check and test the Prometheus alerting rules
 	promtool check rules deploy/monitoring/rules.yml
 	promtool test rules deploy/monitoring/rules_test.yml
 
-check: rust ## Check formatting, lints, dependencies and eBPF object
+check: rust ## Check formatting, lints, links, dependencies and eBPF
 	@deploy/deps.sh lint
 	@.ci/tools
 	$(CARGO) fmt --all --check
 	.ci/lint-scripts
-	$(CARGO) clippy --workspace --all-targets -- --deny warnings
+	testbed/rustdoc --check $(CARGO) clippy --workspace --all-targets -- --deny warnings
 	.ci/walls
 	.ci/unused-dependencies
 	@[ $$($(MAKE) -s help | wc -l) -le 24 ] || { echo "make help must fit in 24 lines" >&2; exit 1; }
@@ -345,4 +350,4 @@ clean: ## Remove leftover labs and all build output
 sweep: ## Remove leftover labs
 	@if [ -x $(TESTBED) ]; then $(TESTBED) sweep; else echo "nothing to remove: the testbed is not built"; fi
 
-.PHONY: sim test-properties lab-build rust demo-deps release-check test-applications application-deps soak demo-ingress test-tutorial test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-newest-nft test-platforms test-profiles test-upgrade record-release docker-plugin help help-all build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-oldest-rust test-reproducible test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-changes bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep
+.PHONY: rustdoc sim test-properties lab-build rust demo-deps release-check test-applications application-deps soak demo-ingress test-tutorial test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-newest-nft test-platforms test-profiles test-upgrade record-release docker-plugin help help-all build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-oldest-rust test-reproducible test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-changes bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep

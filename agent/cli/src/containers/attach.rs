@@ -74,6 +74,7 @@ pub(crate) struct EndpointOptions {
     pub(crate) service: Option<Label>,
     /// Publish a container port on this host:
     /// [IP:][HOSTPORT[-HOSTPORT]:]CONTAINERPORT[-CONTAINERPORT][/udp]
+    #[allow(rustdoc::broken_intra_doc_links, reason = "brackets in help mark optional parts")]
     #[arg(long, short, value_name = "PORT", value_parser = parse::port_requests)]
     pub(crate) publish: Vec<Vec<PortRequest>>,
     /// Set a label on the container

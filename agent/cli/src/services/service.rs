@@ -127,6 +127,7 @@ pub(crate) struct Create {
     #[command(flatten)]
     check: CheckOptions,
     /// Publish a port or a range FIRST-LAST on the hosts: [PORT:]TARGET[/udp] or published=…,target=…,mode=host,…
+    #[allow(rustdoc::broken_intra_doc_links, reason = "brackets in help mark optional parts")]
     #[arg(long, short, value_name = "PORT", value_parser = parse::publication)]
     publish: Vec<Publication>,
     /// Set a label on the service
@@ -166,6 +167,7 @@ struct Update {
     #[arg(long, conflicts_with = "check")]
     no_check: bool,
     /// Publish a port or a range FIRST-LAST on the hosts: [PORT:]TARGET[/udp] or published=…,target=…,mode=host,…
+    #[allow(rustdoc::broken_intra_doc_links, reason = "brackets in help mark optional parts")]
     #[arg(long, value_name = "PORT", value_parser = parse::publication)]
     publish_add: Vec<Publication>,
     /// Stop publishing this container port or range

@@ -10,7 +10,7 @@
 //! 2. [`answer`] replies to ARP and NDP locally.
 //! 3. The caller looks up the peer by [`Headers::destination`].
 //! 4. [`Splitter::new`] yields the segments, each with a [`Part`] for its metadata.
-//! 5. If [`Splitter::packet_len`] exceeds the path MTU, [`too_big`] selects a remedy.
+//! 5. If [`Splitter::packet_len`] exceeds the path MTU, [`too_big()`] selects a remedy.
 //!
 //! From a peer to the TAP, call [`Headers::parse`], [`check_source`] and [`Coalescer::push`] for
 //! each packet, then [`Coalescer::flush`] at the end of the batch.

@@ -21,6 +21,8 @@ pub enum Via {
     Udp(UdpPath),
     /// Sealed for the peer, then wrapped in a [`Relayed`] message to the given node. The route to a
     /// relay is always direct.
+    ///
+    /// [`Relayed`]: super::message::Relayed
     Relay(NodeId),
 }
 
@@ -38,6 +40,8 @@ pub struct Route {
     pub up: bool,
     /// The size in bytes of the largest sealed packet that fits the route, as the payload of a UDP
     /// datagram or of a [`Relayed`] message.
+    ///
+    /// [`Relayed`]: super::message::Relayed
     pub packet: u16,
     /// The smoothed round-trip time (RFC 6298), or `None` before the first reply.
     pub rtt: Option<Duration>,

@@ -122,7 +122,7 @@ fn siblings<'a>(
         .filter_map(|other| Some((&**cluster.network(other.network)?, &**other)))
 }
 
-/// Like [`decide`](super::decide), for egress to an address that `from` has received as the answer
+/// Like [`decide`], for egress to an address that `from` has received as the answer
 /// for `names`.
 #[doc(hidden)]
 pub fn decide_named(

@@ -15,6 +15,8 @@ SIM_TESTS = --profile speed -p weft-sim -p weft-ipam --test clusters --test mach
 SEED := $(shell shuf -i 1-1000000000 -n 1)
 PROGRAMS = $(CURDIR)/target/programs
 LAB_PROGRAMS = --workspace --bin weft --bin weft-testbed --example test_features
+AT_ONCE = $(MAKE) --jobs --output-sync --no-print-directory
+CLIPPY = $(CARGO) clippy --workspace --all-targets -- --deny warnings
 TEST = testbed/some-tests $(CARGO) test
 # The crates that have tests named fuzz_* in their library, and in a test binary named fuzz.
 FUZZED_LIBS = daemon
@@ -68,10 +70,17 @@ demo-ingress: recipe-deps build ## Serve https://shop.test from three lab hosts 
 test: deps application-deps check-monitoring ## Run the unit, simulation, kernel and end-to-end tests
 	testbed/tiers
 	testbed/run-tests
-	$(CARGO) test --workspace --doc
-	testbed/rust-api
-	python3 -B -m unittest discover testbed/tests/scripts
+	$(AT_ONCE) doctests rust-api script-tests
 	$(MAKE) test-oldest-nft test-newest-nft
+
+doctests:
+	$(CARGO) test --workspace --doc
+
+rust-api:
+	testbed/rust-api
+
+script-tests:
+	python3 -B -m unittest discover testbed/tests/scripts
 
 test-newest-nft: deps ## Load every kind of rule with nft 1.1
 	nft=$$(testbed/platforms/nft-of trixie) && PATH=$$nft:$$PATH \
@@ -191,8 +200,16 @@ check: rust ## Check formatting, lints, links, dependencies and eBPF
 	@deploy/deps.sh lint
 	@.ci/tools
 	$(CARGO) fmt --all --check
+	$(CLIPPY)
+	$(AT_ONCE) check-links check-scripts check-rules
+
+check-links:
+	testbed/rustdoc --check $(CLIPPY)
+
+check-scripts:
 	.ci/lint-scripts
-	testbed/rustdoc --check $(CARGO) clippy --workspace --all-targets -- --deny warnings
+
+check-rules:
 	.ci/walls
 	.ci/unused-dependencies
 	@[ $$($(MAKE) -s help | wc -l) -le 24 ] || { echo "make help must fit in 24 lines" >&2; exit 1; }
@@ -350,4 +367,4 @@ clean: ## Remove leftover labs and all build output
 sweep: ## Remove leftover labs
 	@if [ -x $(TESTBED) ]; then $(TESTBED) sweep; else echo "nothing to remove: the testbed is not built"; fi
 
-.PHONY: rustdoc sim test-properties lab-build rust demo-deps release-check test-applications application-deps soak demo-ingress test-tutorial test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-newest-nft test-platforms test-profiles test-upgrade record-release docker-plugin help help-all build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-oldest-rust test-reproducible test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-changes bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep
+.PHONY: doctests rust-api script-tests check-links check-scripts check-rules rustdoc sim test-properties lab-build rust demo-deps release-check test-applications application-deps soak demo-ingress test-tutorial test-recipes bench-docker-api recipe-deps test-firewalls test-oldest-nft test-newest-nft test-platforms test-profiles test-upgrade record-release docker-plugin help help-all build release demo test test-clients test-engines-next test-alerts test-systemd test-install test-oldest-rust test-reproducible test-dashboard check check-monitoring openapi docs bpf bench bench-agent bench-changes bench-check bench-converge bench-dns bench-docker bench-ingress bench-latency bench-paths bench-plain bench-policy bench-sealed bench-deps bench-build fuzz fuzz-coverage dist install deps engine-deps current-programs web-deps name-deps clean sweep

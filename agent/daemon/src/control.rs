@@ -27,6 +27,7 @@ use weft_control::{
         PublishedPort, Request, Reservation, ServiceKey, ServiceOrder, SpaceStatus, UpdateNetwork,
     },
 };
+use weft_docker::answers::unexpected;
 use weft_host::{
     container::{bandwidth::Bandwidth, labels},
     sandbox::Locate,
@@ -344,9 +345,4 @@ impl Control {
 pub(crate) fn stopping() -> Refusal {
     let message = "the agent is shutting down; try again after it has restarted";
     Refusal::new(RefusalKind::Unavailable, message)
-}
-
-pub(crate) fn unexpected<T>(answer: &Answer) -> Result<T, Refusal> {
-    let message = format!("internal error: unexpected response {answer:?} from the controller");
-    Err(Refusal::new(RefusalKind::Failed, message))
 }

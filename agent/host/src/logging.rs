@@ -10,8 +10,7 @@ use self::journal::Journal;
 
 /// Installs the global logger. `WEFT_LOG` sets the filter.
 pub fn start() {
-    // Filters that were written for 0.4.0 name the crate that the daemon was part of.
-    let text = std::env::var("WEFT_LOG").map(|text| text.replace("weft_agent", "weft_daemon"));
+    let text = std::env::var("WEFT_LOG").map(|text| with_current_paths(&text));
     let filter = text.ok().and_then(|text| EnvFilter::try_new(text).ok());
     let filter = filter.unwrap_or_else(|| EnvFilter::new("info"));
     let journal = Journal::behind_stderr();
@@ -20,4 +19,59 @@ pub fn start() {
         tracing_subscriber::fmt::layer().with_writer(stderr).with_ansi(stderr().is_terminal())
     });
     tracing_subscriber::registry().with(filter).with(journal).with(text).init();
+}
+
+/// Translates a filter that names the modules of an earlier release. The daemon was part of
+/// `weft_agent` until 0.4.0, and the Docker driver was part of the daemon until 0.5.0.
+fn with_current_paths(filter: &str) -> String {
+    let filter = filter.replace("weft_agent", "weft_daemon");
+    let mut directives = Vec::from_iter(
+        filter
+            .split(',')
+            .map(str::trim)
+            .map(|it| it.split_at(it.find(['[', '=']).unwrap_or(it.len()))),
+    );
+    // The longest matching target applies, and the last of several equal ones.
+    directives.sort_by_key(|(target, _)| target.len());
+    let added = directives.into_iter().filter_map(|(target, rest)| {
+        let is_ancestor = RELEASED_DRIVER.starts_with(target) && !DRIVER.starts_with(target);
+        let module = if is_ancestor { "" } else { target.strip_prefix(RELEASED_DRIVER)? };
+        Some(format!("{DRIVER}{module}{rest},"))
+    });
+    String::from_iter(added) + &filter
+}
+
+const DRIVER: &str = "weft_docker";
+const RELEASED_DRIVER: &str = "weft_daemon::engines::docker";
+
+#[cfg(test)]
+mod tests {
+    use tracing::Level;
+
+    use super::*;
+
+    #[test]
+    fn released_paths_select_the_docker_driver() {
+        for (filter, of_driver, of_plugin) in [
+            ("debug", true, true),
+            ("info,weft_gossip=debug", false, false),
+            ("weft_agent=debug", true, true),
+            ("weft_daemon", true, true),
+            ("weft=debug,weft_daemon=warn", false, false),
+            ("weft_daemon::engines=debug,weft_daemon=warn", true, true),
+            ("weft_daemon::engines::docker::driver::resync=debug", true, false),
+            ("weft_daemon::engines::docker::plugin=debug", false, true),
+            ("debug,weft_daemon::engines::docker::driver=off", false, true),
+            ("weft_docker=warn,weft_daemon=debug", false, true),
+        ] {
+            let parsed = EnvFilter::try_new(with_current_paths(filter)).unwrap();
+            let _guard =
+                tracing::subscriber::set_default(tracing_subscriber::registry().with(parsed));
+            let found = [
+                tracing::enabled!(target: "weft_docker::driver::resync", Level::DEBUG),
+                tracing::enabled!(target: "weft_daemon::engines::docker::plugin", Level::DEBUG),
+            ];
+            assert_eq!(found, [of_driver, of_plugin], "{filter}");
+        }
+    }
 }

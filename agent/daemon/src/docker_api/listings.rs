@@ -12,6 +12,7 @@ use tokio::{
     time::{self, Instant},
 };
 use weft_api::types::FindingId;
+use weft_container::inspected::Inspected;
 use weft_control::{
     Snapshot,
     cluster::{ContainerListing, Listing, RunState},
@@ -26,7 +27,6 @@ use crate::{
     control::{Control, Snapshots},
     engines::{
         docker,
-        inspected::Inspected,
         podman::{self, members::Members},
     },
     findings::{Found, found},

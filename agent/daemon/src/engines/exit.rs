@@ -7,6 +7,7 @@
 use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize, de::IgnoredAny};
+use weft_docker::api::RestartPolicy;
 
 /// The exit status after SIGKILL.
 pub(super) const KILLED: i32 = 137;
@@ -133,13 +134,6 @@ struct Config {
 struct HostConfig {
     restart_policy: RestartPolicy,
     auto_remove: bool,
-}
-
-#[derive(Clone, Debug, Default, Deserialize)]
-#[serde(default, rename_all = "PascalCase")]
-pub(super) struct RestartPolicy {
-    pub(super) name: String,
-    pub(super) maximum_retry_count: u64,
 }
 
 impl Inspection {

@@ -17,7 +17,6 @@ pub(crate) mod relabel;
 pub mod podman;
 mod attachment;
 pub(crate) mod exit;
-pub(crate) mod inspected;
 pub(crate) mod program;
 
 mod port_mapping;

@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 use weft_api::types::FindingId;
+use weft_container::inspected::{Inventory, shared_identity};
 use weft_control::{
     request::{Description, Sandbox},
     state::{EndpointState, LocalEndpoint},
@@ -25,10 +26,7 @@ use weft_model::{
 };
 use weft_vxlan::{DataPlane, Namespace};
 
-use super::{
-    inspected::{Inventory, shared_identity},
-    podman::{self, members::Members},
-};
+use super::podman::{self, members::Members};
 use crate::{
     control::{Control, Snapshots},
     findings::{Findings, Reporter, found},

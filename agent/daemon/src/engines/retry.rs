@@ -5,15 +5,12 @@ use std::time::Duration;
 
 use tokio::time::{self, Instant};
 use weft_api::client::ClientError;
-use weft_control::refusal::{Refusal, RefusalKind};
+use weft_docker::answers::{RETRY_INTERVAL, RETRY_WINDOW};
 
 use super::network_config::DesiredNetworkError;
 
-/// The maximum time to keep retrying. It covers an agent restart, an upgrade or a host boot.
-pub(super) const RETRY_WINDOW: Duration = Duration::from_secs(30);
 /// The total timeout of one plugin call.
 pub(super) const DEADLINE: Duration = Duration::from_secs(120);
-pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Classifies errors as transient, and so worth retrying, or permanent.
 pub(super) trait Transient {
@@ -31,13 +28,6 @@ impl Transient for ClientError {
                 false
             }
         }
-    }
-}
-
-impl Transient for Refusal {
-    /// Returns `false` if the error blames a request field, because a retry would fail again.
-    fn is_transient(&self) -> bool {
-        self.kind == RefusalKind::Unavailable && self.field.is_none()
     }
 }
 

@@ -9,13 +9,13 @@ use tokio_util::{
     task::TaskTracker,
 };
 use weft_control::CheckResults;
+use weft_docker::health::{EngineContainers, EngineHealth};
 use weft_model::{
     Check, CheckResult, CollectTree as _, Condition, EndpointId, Label, NetworkId, Probe,
     reserved::container_state::engine_entry,
 };
 
 use super::{
-    engine::{EngineContainers, EngineHealth},
     failure::Failure,
     probe::Prober,
     tally::Tally,

@@ -6,7 +6,6 @@
 
 mod checker;
 pub(crate) mod connections;
-mod engine;
 mod probe;
 mod http;
 mod probe_transport;
@@ -21,9 +20,9 @@ use std::{collections::BTreeMap, path::PathBuf, sync::Arc};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_control::{CheckResults, Snapshot, cluster::BackendState};
+pub use weft_docker::health::{EngineContainer, EngineContainers, EngineHealth};
 use weft_vxlan::DataPlane;
 
-pub use self::engine::{EngineContainer, EngineContainers, EngineHealth};
 pub(crate) use self::exec::podman_command;
 use self::{
     checker::{Checker, DesiredChecks, Paused},

@@ -1,38 +1,23 @@
-//! Per-endpoint bandwidth limits, set with the `weft.bandwidth` label.
+//! Applies the bandwidth limits that the `weft.bandwidth` label sets.
 
 use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
+use weft_container::bandwidth as label;
+pub use weft_container::bandwidth::{BANDWIDTH_LABEL, InvalidBandwidth, Rate};
 use weft_control::refusal::Refusal;
 use weft_model::{Chain, EndpointId, Labels, NetworkId};
 use weft_storage::off_worker;
 use weft_vxlan::{DataPlane, Namespace, TokenBucket, limit_port};
 
-/// The label that limits an endpoint's bandwidth, such as `10mbit` or `in=10mbit,out=2mbit/64kbit`.
-pub const BANDWIDTH_LABEL: &str = "weft.bandwidth";
-
 /// Bandwidth limits from the endpoint's point of view. At least one direction is set.
+// The released method `apply` needs the kernel, so this cannot be the pure crate's type.
 #[derive(Clone, Copy, Debug, Deserialize, Eq, PartialEq, Serialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Bandwidth {
     pub received: Option<Rate>,
     pub sent: Option<Rate>,
 }
-
-/// A token bucket rate and burst size.
-#[derive(Clone, Copy, Debug, Eq, PartialEq)]
-pub struct Rate {
-    pub bits_per_second: u64,
-    /// The burst size in bits. Defaults to 10 ms of traffic at the full rate.
-    pub burst: Option<u64>,
-}
-
-#[derive(Clone, Copy, Debug, Eq, PartialEq, thiserror::Error)]
-#[error(
-    "expected a rate (10mbit), a rate per direction (in=10mbit,out=500kbit), or a rate with \
-     a burst size (10mbit/1mbit)"
-)]
-pub struct InvalidBandwidth;
 
 impl Bandwidth {
     /// Returns the bandwidth limit set in `labels`, if any.
@@ -41,9 +26,7 @@ impl Bandwidth {
     ///
     /// Fails if the label's value is invalid.
     pub fn of(labels: &Labels) -> Result<Option<Self>, Refusal> {
-        let Some(text) = labels.get(BANDWIDTH_LABEL) else { return Ok(None) };
-        let wrong = |error| Refusal::field("labels", format!("{BANDWIDTH_LABEL}={text}: {error}"));
-        text.parse().map(Some).map_err(wrong)
+        Ok(label::Bandwidth::of(labels)?.map(Self::from))
     }
 
     /// Applies the limit to a local endpoint.
@@ -69,19 +52,16 @@ impl Bandwidth {
             )
         };
         let inside = plane.namespace(network).map_err(|error| failed(&error))?;
-        let (received, sent) = (self.received.map(Rate::bucket), self.sent.map(Rate::bucket));
+        let (received, sent) = (self.received.map(bucket), self.sent.map(bucket));
         let limited = off_worker(move || limit_port(&inside, endpoint, &sandbox, received, sent));
         limited.await.map_err(|error| failed(&error))
     }
 }
 
-impl Rate {
-    fn bucket(self) -> TokenBucket {
-        let burst = self.burst.unwrap_or(self.bits_per_second / 100) / 8;
-        TokenBucket {
-            bytes_per_second: self.bits_per_second.div_ceil(8),
-            burst: u32::try_from(burst).unwrap_or(u32::MAX),
-        }
+#[doc(hidden)]
+impl From<label::Bandwidth> for Bandwidth {
+    fn from(label::Bandwidth { received, sent }: label::Bandwidth) -> Self {
+        Self { received, sent }
     }
 }
 
@@ -89,36 +69,13 @@ impl FromStr for Bandwidth {
     type Err = InvalidBandwidth;
 
     fn from_str(text: &str) -> Result<Self, InvalidBandwidth> {
-        if !text.contains('=') {
-            let rate = Some(text.parse()?);
-            return Ok(Self { received: rate, sent: rate });
-        }
-        let (mut received, mut sent) = (None, None);
-        for part in text.split(',') {
-            let (side, rate) = part.split_once('=').ok_or(InvalidBandwidth)?;
-            let side = match side.trim().to_ascii_lowercase().as_str() {
-                "in" => &mut received,
-                "out" => &mut sent,
-                _ => return Err(InvalidBandwidth),
-            };
-            if side.replace(rate.parse()?).is_some() {
-                return Err(InvalidBandwidth);
-            }
-        }
-        Ok(Self { received, sent })
+        label::Bandwidth::from_str(text).map(Self::from)
     }
 }
 
 impl fmt::Display for Bandwidth {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (self.received, self.sent) {
-            (Some(received), Some(sent)) if received == sent => received.fmt(f),
-            (received, sent) => {
-                let sides = [("in", received), ("out", sent)].into_iter();
-                let given = sides.filter_map(|(side, rate)| Some(format!("{side}={}", rate?)));
-                f.write_str(&given.collect::<Vec<_>>().join(","))
-            }
-        }
+        label::Bandwidth { received: self.received, sent: self.sent }.fmt(f)
     }
 }
 
@@ -136,44 +93,12 @@ impl From<Bandwidth> for String {
     }
 }
 
-impl FromStr for Rate {
-    type Err = InvalidBandwidth;
-
-    fn from_str(text: &str) -> Result<Self, InvalidBandwidth> {
-        let (rate, burst) = match text.split_once('/') {
-            Some((rate, burst)) => (rate, Some(bits(burst)?)),
-            None => (text, None),
-        };
-        Ok(Self { bits_per_second: bits(rate)?, burst })
+fn bucket(rate: Rate) -> TokenBucket {
+    let burst = rate.burst.unwrap_or(rate.bits_per_second / 100) / 8;
+    TokenBucket {
+        bytes_per_second: rate.bits_per_second.div_ceil(8),
+        burst: u32::try_from(burst).unwrap_or(u32::MAX),
     }
-}
-
-impl fmt::Display for Rate {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write_bits(f, self.bits_per_second)?;
-        self.burst.map_or(Ok(()), |burst| {
-            f.write_str("/")?;
-            write_bits(f, burst)
-        })
-    }
-}
-
-/// The rate units of `tc(8)`, largest first.
-const UNITS: [(&str, u64); 4] =
-    [("gbit", 1_000_000_000), ("mbit", 1_000_000), ("kbit", 1_000), ("bit", 1)];
-
-fn bits(text: &str) -> Result<u64, InvalidBandwidth> {
-    let text = text.trim().to_ascii_lowercase();
-    let found = UNITS.iter().find_map(|(unit, size)| Some((text.strip_suffix(unit)?, size)));
-    let (number, size) = found.ok_or(InvalidBandwidth)?;
-    let number: u64 = number.trim_end().parse().map_err(|_| InvalidBandwidth)?;
-    number.checked_mul(*size).filter(|bits| *bits > 0).ok_or(InvalidBandwidth)
-}
-
-fn write_bits(f: &mut fmt::Formatter<'_>, bits: u64) -> fmt::Result {
-    let fits = UNITS.iter().find(|(_, size)| bits.is_multiple_of(*size));
-    let (unit, size) = fits.expect("every value is a multiple of one bit");
-    write!(f, "{}{unit}", bits / size)
 }
 
 #[cfg(test)]
@@ -181,33 +106,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bandwidth_round_trips() {
-        for text in ["10mbit", "in=1500kbit", "in=1gbit,out=2mbit/64kbit", "7bit/8bit"] {
-            let limit: Bandwidth = text.parse().unwrap();
-            assert_eq!(limit.to_string(), text);
-        }
+    fn each_direction_has_its_bucket() {
         let both: Bandwidth = "out=8Mbit, in=8000kbit/1mbit".parse().unwrap();
-        let received = both.received.unwrap().bucket();
+        let received = bucket(both.received.unwrap());
         assert_eq!((received.bytes_per_second, received.burst), (1_000_000, 125_000));
-        assert_eq!(both.sent.unwrap().bucket().burst, 10_000);
-    }
-
-    #[test]
-    fn invalid_bandwidth_is_rejected() {
-        for text in [
-            "",
-            "10",
-            "much",
-            "0mbit",
-            "in=1mbit,in=2mbit",
-            "up=1mbit",
-            "in=",
-            "1mbit/",
-            "99999999999gbit",
-        ] {
-            assert!(text.parse::<Bandwidth>().is_err(), "{text}");
-        }
-        let labels = Labels::from([(BANDWIDTH_LABEL.to_owned(), "much".to_owned())]);
-        assert!(Bandwidth::of(&labels).unwrap_err().message.contains("weft.bandwidth=much"));
+        assert_eq!(bucket(both.sent.unwrap()).burst, 10_000);
+        assert_eq!(both.to_string(), "in=8mbit/1mbit,out=8mbit");
     }
 }

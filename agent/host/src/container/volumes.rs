@@ -2,25 +2,15 @@
 
 use std::path::Path;
 
+pub use weft_container::mounts::may_hold_data;
+
 use crate::text_file;
 
-/// Directories that hold no application's data.
-const SYSTEM: [&str; 6] = ["/dev", "/lib/modules", "/proc", "/run", "/sys", "/var/run"];
-/// The names of directories whose content an application can lose.
-const DISPOSABLE: [&str; 5] = [".cache", "cache", "log", "logs", "tmp"];
 /// The file systems that several hosts can mount, besides those of FUSE.
 const SHARED: [&str; 12] = [
     "9p", "beegfs", "ceph", "cifs", "gfs2", "gpfs", "lustre", "nfs", "nfs4", "ocfs2", "smb3",
     "virtiofs",
 ];
-
-/// Returns whether a writable mount at `target` in a container may hold the application's data. A
-/// bind mount in `/etc` is configuration, even if it lacks `:ro`.
-pub fn may_hold_data(target: &Path, is_bind: bool) -> bool {
-    let is_system = SYSTEM.iter().any(|system| target.starts_with(system));
-    let is_disposable = target.iter().any(|part| DISPOSABLE.iter().any(|name| part == *name));
-    !(is_system || is_disposable || is_bind && target.starts_with("/etc"))
-}
 
 /// Returns whether several hosts can mount a file system of this type.
 pub fn is_shared_file_system(kind: &str) -> bool {
@@ -53,21 +43,6 @@ mod tests {
     use std::fs;
 
     use super::*;
-
-    #[test]
-    fn only_application_directories_hold_data() {
-        for (target, of_volume, of_bind) in [
-            ("/var/lib/postgresql/data", true, true),
-            ("/runner", true, true),
-            ("/etc/letsencrypt", true, false),
-            ("/var/run/mysqld", false, false),
-            ("/root/.cache/models", false, false),
-            ("/var/log/nginx", false, false),
-        ] {
-            let found = [false, true].map(|is_bind| may_hold_data(Path::new(target), is_bind));
-            assert_eq!(found, [of_volume, of_bind], "{target}");
-        }
-    }
 
     #[test]
     fn files_and_network_storage_are_not_local_directories() {

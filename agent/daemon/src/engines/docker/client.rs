@@ -19,12 +19,10 @@ use serde::{Deserialize, de::DeserializeOwned};
 use tokio::{net::UnixStream, time};
 use tokio_util::task::TaskTracker;
 use weft_api::client::encode;
+use weft_docker::api::{ApiRequest, ClientError, ContainerSummary, DEADLINE, Event};
 use weft_model::DnsName;
 
-use super::{
-    activation::Activation,
-    api::{ApiRequest, ClientError, ContainerSummary, DEADLINE, Event},
-};
+use super::activation::Activation;
 
 /// A Docker Engine API client. Each request opens a new connection.
 #[derive(Clone, Debug)]
@@ -146,7 +144,7 @@ impl Client {
         }
         let stream = UnixStream::connect(&self.socket).await.map_err(unreachable)?;
         let (sender, connection) =
-            http1::handshake(TokioIo::new(stream)).await.map_err(ClientError::Broken)?;
+            http1::handshake(TokioIo::new(stream)).await.map_err(ClientError::broken)?;
         self.tracker.spawn(async move {
             if let Err(error) = connection.await {
                 tracing::debug!(%error, "connection to Docker closed");
@@ -195,8 +193,8 @@ impl Connection {
             .header("content-type", "application/json")
             .body(Full::new(body.unwrap_or_default()))
             .expect("the path contains only valid identifiers");
-        self.sender.ready().await.map_err(ClientError::Broken)?;
-        self.sender.send_request(request).await.map_err(ClientError::Broken)
+        self.sender.ready().await.map_err(ClientError::broken)?;
+        self.sender.send_request(request).await.map_err(ClientError::broken)
     }
 }
 
@@ -223,7 +221,7 @@ impl Events {
                 }
             }
             let frame = self.body.frame().await.ok_or(ClientError::Ended)?;
-            if let Ok(data) = frame.map_err(ClientError::Broken)?.into_data() {
+            if let Ok(data) = frame.map_err(ClientError::broken)?.into_data() {
                 self.pending.extend_from_slice(&data);
             }
         }
@@ -232,7 +230,7 @@ impl Events {
 
 async fn success_body(response: Response<Incoming>) -> Result<Bytes, ClientError> {
     let response = check_status(response).await?;
-    Ok(response.into_body().collect().await.map_err(ClientError::Broken)?.to_bytes())
+    Ok(response.into_body().collect().await.map_err(ClientError::broken)?.to_bytes())
 }
 
 async fn check_status(response: Response<Incoming>) -> Result<Response<Incoming>, ClientError> {
@@ -240,7 +238,7 @@ async fn check_status(response: Response<Incoming>) -> Result<Response<Incoming>
     if status.is_success() {
         return Ok(response);
     }
-    let body = response.into_body().collect().await.map_err(ClientError::Broken)?.to_bytes();
+    let body = response.into_body().collect().await.map_err(ClientError::broken)?.to_bytes();
     let message = serde_json::from_slice::<Problem>(&body).map_or_else(
         |_| String::from_utf8_lossy(&body).trim().to_owned(),
         |problem| problem.message,

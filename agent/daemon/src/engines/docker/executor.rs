@@ -7,17 +7,21 @@ use weft_control::{
     refusal::{Refusal, RefusalKind},
     request::Answer,
 };
-use weft_host::container::docker_config::DockerConfig;
-use weft_host::container::{bandwidth::Bandwidth, volumes::is_local_directory};
+use weft_docker::{
+    effect::{DefaultRoutes, Operation, Outcome},
+    registry::SandboxAttachment,
+};
+use weft_host::container::{
+    bandwidth::Bandwidth, docker_config::DockerConfig, volumes::is_local_directory,
+};
 use weft_model::{Chain, Family, NetworkId};
 use weft_storage::{FileError, off_worker};
 use weft_vxlan::{DataPlane, Namespace};
 
 use super::{
     client::{Client, Events},
-    effect::{DefaultRoutes, Operation, Outcome},
     files,
-    registry::{RegistryFile, SandboxAttachment},
+    registry::RegistryFile,
 };
 use crate::{control::Control, host::netns_state::NetnsState};
 
@@ -42,7 +46,7 @@ impl Executor {
                 self.control.attach_reserved(attach, reserved).await.map(Answer::Endpoint),
             ),
             Operation::Limit(network, joined, bandwidth) => {
-                done(self.limit(network, &joined, bandwidth).await)
+                done(self.limit(network, &joined, bandwidth.into()).await)
             }
             Operation::Persist(registry) => {
                 let file = self.file.clone();

@@ -1,12 +1,10 @@
 //! Asks Docker how a container has exited.
 
 use nix::sys::signal::Signal;
+use weft_docker::api::{self, ApiRequest, ClientError};
 use weft_model::{DnsName, Endpoint};
 
-use super::{
-    api::{self, ApiRequest, ClientError},
-    client::Client,
-};
+use super::client::Client;
 use crate::engines::exit::{Account, Event, Inspection};
 
 /// The signals with which operators control a server that keeps running.

@@ -5,9 +5,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use weft_docker::stored::{DaemonProcess, Selection, StoredContainer, owner_of};
 use weft_host::container::docker_config::DockerConfig;
-
-use super::stored::{DaemonProcess, Selection, StoredContainer, owner_of};
 
 /// The maximum number of times that the network database is read for one sandbox.
 const MAX_READS: usize = 5;

@@ -1,11 +1,9 @@
 //! The `weft` network driver and IPAM driver for Docker.
 //!
-//! `driver` makes all decisions, and performs no I/O. `task` owns it, passes it the calls that
-//! `plugin` receives, and has `executor` perform its operations. `registry` is the state that Docker
-//! sends only once. `resolver` serves DNS inside each container.
+//! The driver in [`weft_docker`] makes all decisions. `task` owns it, passes it the calls that
+//! `plugin` receives, and has `executor` perform its operations. `registry` persists the state that
+//! Docker sends only once. `resolver` serves DNS inside each container.
 
-#[cfg(test)]
-mod model;
 mod exit;
 mod plugin;
 mod project;
@@ -16,14 +14,7 @@ mod executor;
 mod files;
 mod client;
 mod activation;
-mod driver;
-mod effect;
-mod stored;
-mod api;
 mod registry;
-mod desired;
-mod identifiers;
-mod protocol;
 
 use std::{
     collections::BTreeSet,
@@ -36,8 +27,14 @@ use std::{
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use weft_api::types::{CreateNetwork, ProjectOnHost};
+use weft_container::inspected::Inventory;
 use weft_control::refusal::{Refusal, RefusalKind};
 use weft_desired::EgressSources;
+use weft_docker::{
+    api::{ApiRequest, ClientError},
+    effect::{Command, Scope},
+    identifiers::PLUGIN,
+};
 pub use weft_host::container::labels::DOCKER_LABEL;
 use weft_host::{
     config::Config,
@@ -49,18 +46,15 @@ pub use self::registry::RegistryError;
 #[doc(hidden)]
 pub use self::resolver::hold_queries_for_upgrade;
 use self::{
-    api::ClientError,
     client::Client,
-    effect::{Command, Scope},
     executor::Executor,
-    identifiers::PLUGIN,
     plugin::Caller,
     task::{Requests, Task},
 };
 use crate::{
     control::{Control, Snapshots},
     dns::Listeners,
-    engines::{exit::Account, inspected::Inventory, program::Program},
+    engines::{exit::Account, program::Program},
     health::EngineContainers,
 };
 
@@ -135,7 +129,7 @@ impl Handle {
     /// Returns the program of the container that has `endpoint`, if Docker responds.
     pub(crate) async fn program(&self, endpoint: EndpointId) -> Option<Program> {
         let id = self.driver.outputs.containers.borrow().get(&endpoint)?.id.clone();
-        self.client.get(&api::ApiRequest::Container(id)).await.ok()
+        self.client.get(&ApiRequest::Container(id)).await.ok()
     }
 
     /// Returns Docker's part of the Compose project `name`.
@@ -188,7 +182,7 @@ impl Handle {
 
     /// Returns whether a Docker daemon listens, even if it does not respond.
     pub(crate) async fn is_running(&self) -> bool {
-        let ping = self.client.send(&api::ApiRequest::Ping);
+        let ping = self.client.send(&ApiRequest::Ping);
         !matches!(tokio::time::timeout(Duration::from_secs(1), ping).await, Ok(Err(_)))
     }
 

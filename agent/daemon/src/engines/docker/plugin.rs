@@ -11,11 +11,9 @@ use axum::{
 };
 use serde_json::json;
 use tokio::net::UnixListener;
+use weft_docker::effect::{Call, Scope};
 
-use super::{
-    effect::{Call, Scope},
-    task::Requests,
-};
+use super::task::Requests;
 
 /// The process ID of a connection's client.
 #[derive(Clone, Copy)]

@@ -16,22 +16,21 @@ use tokio::{
     sync::{mpsc, oneshot, watch},
     time::{self, Instant},
 };
+use weft_container::inspected::Inventory;
 use weft_control::{Now, refusal::Refusal};
 use weft_dns::{EngineNetwork, Expected};
-use weft_model::NetworkId;
-
-use super::{
-    client::Events,
+use weft_docker::{
     driver::Driver,
     effect::{
         Call, Command, CommandId, Effect, Input, OperationId, Outcome, Output, Response, Topic,
     },
-    executor::Executor,
     registry::RegistryState,
 };
+use weft_model::NetworkId;
+
+use super::{client::Events, executor::Executor};
 use crate::{
     control::{Snapshots, stopping},
-    engines::inspected::Inventory,
     findings::Reporter,
     health::EngineContainers,
     host::clock,

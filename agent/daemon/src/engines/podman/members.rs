@@ -19,6 +19,7 @@ use tokio::{
     time::{self, Instant},
 };
 use weft_api::types::FindingId;
+use weft_container::inspected::{Inspected, Inventory, ignored_labels};
 use weft_control::Snapshot;
 use weft_host::container::labels::engine_of;
 use weft_model::{CollectTree as _, Labels, command};
@@ -26,7 +27,6 @@ use weft_model::{CollectTree as _, Labels, command};
 use super::labels::{inspect_field, is_foreign};
 use crate::{
     control::Snapshots,
-    engines::inspected::{Inspected, Inventory, ignored_labels},
     findings::{Found, Reporter, found},
 };
 

@@ -14,7 +14,7 @@ use weft_model::{EndpointId, Network, NetworkId};
 
 use super::*;
 use crate::health::{
-    engine::EngineContainer, exec::Running, probe::EndpointProber, probe_transport::ProbeTransport,
+    EngineContainer, exec::Running, probe::EndpointProber, probe_transport::ProbeTransport,
 };
 
 /// A fake prober that fails for the listed endpoints and records the time of each probe.

@@ -1,0 +1,173 @@
+//! The containers that an engine has reported, including those without an endpoint of their own
+//! because they share another container's network namespace. Performs no I/O.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use weft_control::cluster::RunState;
+use weft_findings::{FindingId, Found, found};
+use weft_model::{Label, Labels, SharedIdentity};
+
+use crate::{
+    labels,
+    naming::{Names, subject},
+};
+
+/// A container as its engine reports it.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct Inspected {
+    pub id: String,
+    pub name: String,
+    /// The ID of the container whose network namespace this one uses.
+    pub owner: Option<String>,
+    pub labels: Labels,
+    /// The exposed ports, in the form `80/tcp`.
+    pub ports: Vec<String>,
+    /// The time of creation, in seconds since the Unix epoch.
+    pub created: Option<u64>,
+    pub state: RunState,
+}
+
+impl Inspected {
+    /// Returns the container that a network mode such as `container:ID` refers to.
+    pub fn owner_in(network_mode: &str) -> Option<String> {
+        network_mode.strip_prefix("container:").map(str::to_owned)
+    }
+
+    /// Returns the name that the container's endpoint would have.
+    pub fn label(&self) -> Label {
+        let names = Names::of(Some(self.name.trim_start_matches('/')), &self.id);
+        names.map_or_else(|_| Label::standing_for(&self.id), |names| names.name)
+    }
+}
+
+/// One engine's containers.
+#[derive(Clone, Debug, Default, Eq, PartialEq)]
+pub struct Inventory {
+    by_id: BTreeMap<String, Arc<Inspected>>,
+    /// The containers that have an owner, which are few.
+    members: BTreeMap<String, Arc<Inspected>>,
+}
+
+impl Inventory {
+    pub fn get(&self, id: &str) -> Option<&Arc<Inspected>> {
+        self.by_id.get(id).or_else(|| self.members.get(id))
+    }
+
+    pub fn insert(&mut self, container: Inspected) {
+        let all = if container.owner.is_some() { &mut self.members } else { &mut self.by_id };
+        all.insert(container.id.clone(), Arc::new(container));
+    }
+
+    pub fn remove(&mut self, id: &str) {
+        self.by_id.remove(id);
+        self.members.remove(id);
+    }
+
+    /// Returns the IDs of the containers that share another one's network namespace.
+    pub fn member_ids(&self) -> impl Iterator<Item = &String> {
+        self.members.keys()
+    }
+
+    /// Returns the container that created the network namespace of `id`. An owner can itself have
+    /// joined another container.
+    pub fn root<'a>(&'a self, id: &'a str) -> &'a str {
+        let owner = |id: &&'a str| self.members.get(*id)?.owner.as_deref();
+        std::iter::successors(Some(id), owner).take(self.members.len() + 1).last().unwrap_or(id)
+    }
+
+    /// Returns the other containers in the network namespace of `owner`.
+    pub fn members_of(&self, owner: &str) -> Vec<Arc<Inspected>> {
+        self.members.values().filter(|it| self.root(&it.id) == owner).cloned().collect()
+    }
+}
+
+/// Returns the names and labels that `members` add to an owner with the labels `own`.
+pub fn shared_identity(members: &[Arc<Inspected>], own: &Labels) -> SharedIdentity {
+    let mut shared = SharedIdentity::default();
+    for member in members {
+        let mut labels = member.labels.clone();
+        labels::normalise(&mut labels);
+        let of_compose = labels.get("com.docker.compose.service").and_then(|it| it.parse().ok());
+        shared.names.extend(labels::service(&labels).into_iter().chain(of_compose));
+        shared.names.insert(member.label());
+        shared.labels.extend(labels.into_iter().filter(|(key, value)| own.get(key) != Some(value)));
+    }
+    shared
+}
+
+/// Reports the `weft.*` labels of `members` that their owner does not have. They configure an
+/// endpoint, so only the owner's apply. The Docker API reads `weft.port` from any container.
+pub fn ignored_labels(
+    members: &[Arc<Inspected>],
+    (owner, own): (&Label, &Labels),
+    network: &Label,
+) -> Vec<Found> {
+    let of_member = |member: &Arc<Inspected>| {
+        let labels = shared_identity(std::slice::from_ref(member), own).labels.into_iter();
+        let keys = labels.filter(|(_, value)| !value.is_empty()).map(|(key, _)| key);
+        let keys: Vec<_> = keys.filter(|it| it.starts_with("weft.") && it != "weft.port").collect();
+        (!keys.is_empty()).then(|| {
+            let name = member.label();
+            found(
+                FindingId::OptionIgnored,
+                subject(&name, network),
+                format!(
+                    "weft ignores the labels {} of container {name}, because it shares the network \
+                     namespace of {owner}",
+                    keys.join(", ")
+                ),
+                format!("move the labels to {owner}, then create both containers again"),
+            )
+        })
+    };
+    members.iter().filter_map(of_member).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_control::fixture::{endpoint, network};
+    use weft_model::{Identity, Match, Selector};
+
+    use super::*;
+    use crate::labels::Selected;
+
+    fn container(id: &str, owner: &str, labels: &[(&str, &str)]) -> Inspected {
+        Inspected {
+            id: id.into(),
+            name: format!("/{id}"),
+            owner: Inspected::owner_in(owner),
+            labels: labels.iter().map(|&(key, value)| (key.into(), value.into())).collect(),
+            ..Inspected::default()
+        }
+    }
+
+    #[test]
+    fn members_match_selectors_possibly_but_never_certainly() {
+        for filler in [0, 100] {
+            let mut inventory = Inventory::default();
+            let mut app = container("app", "container:vpn", &[("role", "guest"), ("team", "a")]);
+            app.labels.extend((0..filler).map(|n| (format!("k{n}"), String::new())));
+            inventory.insert(app);
+            inventory.insert(container("job", "container:app", &[("weft.service", "Batch")]));
+            inventory.insert(container("far", "container:other", &[("role", "db")]));
+            let mut vpn = endpoint(&network(1, "net"), "vpn", "10.1.0.8");
+            vpn.labels = container("vpn", "net", &[("role", "vpn"), ("team", "a")]).labels;
+            let selected = ["guest", "db"].map(|role| ("role".to_owned(), role.to_owned()));
+            let shared = shared_identity(&inventory.members_of("vpn"), &vpn.labels);
+            shared.mark(&Selected::from(selected), &mut vpn.labels);
+            for (selector, expected) in [
+                ("role=vpn", Match::Yes),
+                ("team=a", Match::Yes),
+                ("role=guest", Match::Unknown),
+                ("app", Match::Unknown),
+                ("batch", Match::Unknown),
+                ("role=db", Match::No),
+                ("far", Match::No),
+                ("not=selected", if filler == 0 { Match::No } else { Match::Unknown }),
+            ] {
+                let found = selector.parse::<Selector>().unwrap().matches(Identity::new(&vpn, &()));
+                assert_eq!(found, expected, "{selector} with {filler} more labels");
+            }
+        }
+    }
+}

@@ -1,0 +1,23 @@
+//! Classifies the controller's answers. The plugins for other engines retry by the same rules.
+
+use std::time::Duration;
+
+use weft_control::{
+    refusal::{Refusal, RefusalKind},
+    request::Answer,
+};
+
+/// The maximum time to keep retrying. It covers an agent restart, an upgrade or a host boot.
+pub const RETRY_WINDOW: Duration = Duration::from_secs(30);
+pub const RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Returns `false` if the refusal blames a request field, because a retry would fail again.
+pub fn is_transient(refusal: &Refusal) -> bool {
+    refusal.kind == RefusalKind::Unavailable && refusal.field.is_none()
+}
+
+/// Returns the error for an answer that does not match its request.
+pub fn unexpected<T>(answer: &Answer) -> Result<T, Refusal> {
+    let message = format!("internal error: unexpected response {answer:?} from the controller");
+    Err(Refusal::new(RefusalKind::Failed, message))
+}

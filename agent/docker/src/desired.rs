@@ -1,0 +1,453 @@
+//! Parses the settings of `docker network create`, and converts them to a weft network definition
+//! or compares them with an existing weft network. Performs no I/O.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use weft_container::{
+    bandwidth::{BANDWIDTH_LABEL, Bandwidth},
+    labels::BINDING_OPTION,
+    naming,
+};
+use weft_control::{
+    refusal::{Refusal, RefusalKind, refuse},
+    request,
+};
+use weft_model::{CollectTree as _, Driver, Family, Label, Network, Subnet, parse};
+
+use crate::identifiers::GATEWAY_OPTION;
+
+/// The key under which Docker passes a network's `-o` options.
+pub(crate) const GENERIC: &str = "com.docker.network.generic";
+/// The options that select the source address of egress traffic.
+const SOURCE_V4_OPTION: &str = "com.docker.network.host_ipv4";
+const SOURCE_V6_OPTION: &str = "com.docker.network.host_ipv6";
+
+/// The network settings requested by `docker network create`.
+#[derive(Clone, Debug, Default, Deserialize, Eq, PartialEq, Serialize)]
+#[serde(default)]
+pub struct DesiredNetwork {
+    /// The weft network name from `-o weft.network`. Defaults to the Docker network's name.
+    pub name: Option<Label>,
+    /// Whether containers' default route uses weft instead of `docker_gwbridge`.
+    pub(crate) gateway: bool,
+    /// The host address of ports that are published without one. Overrides the daemon's default.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) binding: Option<IpAddr>,
+    /// The source addresses of egress traffic, at most one for each address family.
+    #[serde(skip_serializing_if = "BTreeSet::is_empty")]
+    pub(crate) sources: BTreeSet<IpAddr>,
+    pub(crate) internal: bool,
+    pub(crate) encrypted: bool,
+    pub(crate) multicast: bool,
+    /// Whether the agent created this Docker network to mirror a network that every host's Docker
+    /// must have.
+    #[serde(alias = "wished")]
+    pub(crate) synced: bool,
+    /// Whether the weft network is kept after every container engine has removed it.
+    pub(crate) keep: bool,
+    /// The bandwidth limit for each container, if any.
+    pub(crate) bandwidth: Option<Bandwidth>,
+    /// The MTU in bytes.
+    pub(crate) mtu: Option<u16>,
+    pub(crate) ranges: Vec<Range>,
+}
+
+/// One subnet of a Docker network, with its IPAM settings.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) struct Range {
+    pub(crate) subnet: Subnet,
+    /// Whether weft chose the subnet because the user did not specify one.
+    pub(crate) picked: bool,
+    /// Whether the user specified the size of such a subnet.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) sized: bool,
+    /// The range for dynamically allocated addresses (`--ip-range`).
+    pub(crate) part: Option<IpNet>,
+    pub(crate) gateway: Option<IpAddr>,
+    pub(crate) aux: BTreeMap<String, IpAddr>,
+}
+
+impl DesiredNetwork {
+    /// Parses the options of a `CreateNetwork` request, including the driver options set with `-o`.
+    ///
+    /// # Errors
+    ///
+    /// Fails if an option is unknown or has an invalid value.
+    pub(crate) fn read(
+        options: &BTreeMap<String, Value>,
+        ranges: Vec<Range>,
+    ) -> Result<Self, Refusal> {
+        let mut wanted = Self { ranges, ..Self::default() };
+        let internal = options.get("com.docker.network.internal").and_then(Value::as_bool);
+        wanted.internal = internal.unwrap_or(false);
+        let given = options.get(GENERIC).and_then(Value::as_object);
+        for (key, value) in given.into_iter().flatten() {
+            let Some(value) = value.as_str() else {
+                return refuse(
+                    "options",
+                    format!("invalid option {key}={value}: expected a string"),
+                );
+            };
+            match key.as_str() {
+                "weft.network" => wanted.name = Some(network_name(value)?),
+                GATEWAY_OPTION => wanted.gateway = switch(key, value)?,
+                BINDING_OPTION => wanted.binding = Some(address(key, value)?),
+                SOURCE_V4_OPTION => wanted.sources.extend([source(key, value, Family::V4)?]),
+                SOURCE_V6_OPTION => wanted.sources.extend([source(key, value, Family::V6)?]),
+                "weft.multicast" => wanted.multicast = switch(key, value)?,
+                "weft.synced" | "weft.wished" => wanted.synced = switch(key, value)?,
+                "weft.keep" => wanted.keep = switch(key, value)?,
+                BANDWIDTH_LABEL => {
+                    let bandwidth = value.parse().map_err(|error| {
+                        Refusal::field("options", format!("invalid option {key}={value}: {error}"))
+                    })?;
+                    wanted.bandwidth = Some(bandwidth);
+                }
+                "encrypted" => wanted.encrypted = switch(key, value)?,
+                // Docker applies these itself, whatever the driver.
+                "com.docker.network.enable_ipv4"
+                | "com.docker.network.enable_ipv6"
+                | "com.docker.network.advertise_addr_nmsgs"
+                | "com.docker.network.advertise_addr_ms" => {}
+                "com.docker.network.driver.mtu" => {
+                    let mtu = parse::trim(value).parse().map_err(|_| {
+                        Refusal::field(
+                            "options",
+                            format!("invalid option {key}={value}: expected a number of bytes, such as 1400"),
+                        )
+                    })?;
+                    wanted.mtu = Some(mtu);
+                }
+                _ => {
+                    return refuse(
+                        "options",
+                        format!(
+                            "unknown option {key}={value}: weft supports weft.network, \
+                             weft.gateway, weft.multicast, weft.keep, weft.bandwidth, \
+                             encrypted, com.docker.network.driver.mtu, {SOURCE_V4_OPTION}, \
+                             {SOURCE_V6_OPTION} and {BINDING_OPTION}"
+                        ),
+                    );
+                }
+            }
+        }
+        if !wanted.gateway {
+            let options = [BINDING_OPTION, SOURCE_V4_OPTION, SOURCE_V6_OPTION];
+            let is_given = |key: &&str| given.is_some_and(|given| given.contains_key(*key));
+            if let Some(key) = options.into_iter().find(is_given) {
+                return Err(needs_gateway(key));
+            }
+        }
+        if wanted.gateway && wanted.internal {
+            refuse("options", "-o weft.gateway cannot be combined with --internal")
+        } else {
+            Ok(wanted)
+        }
+    }
+
+    /// Builds the request that creates the weft network `name` with these settings.
+    pub(crate) fn definition(&self, name: Label) -> request::CreateNetwork {
+        let mut options = BTreeMap::new();
+        if let Some(mtu) = self.mtu {
+            options.insert("mtu".into(), mtu.to_string());
+        }
+        if self.multicast {
+            options.insert("multicast".into(), "true".into());
+        }
+        if !self.keep {
+            options.insert("transient".into(), "true".into());
+        }
+        request::CreateNetwork {
+            name,
+            driver: Driver::Overlay,
+            subnets: self.ranges.iter().map(|range| range.subnet).collect(),
+            gateways: self.ranges.iter().filter_map(|range| range.gateway).collect(),
+            ip_ranges: self.ranges.iter().filter_map(|range| range.part).collect(),
+            aux_addresses: self.ranges.iter().flat_map(|range| range.aux.clone()).collect_tree(),
+            internal: self.internal,
+            encrypted: self.encrypted,
+            ipv6: false,
+            labels: BTreeMap::new(),
+            options,
+        }
+    }
+
+    /// Checks that the existing `network` matches these settings.
+    ///
+    /// Unspecified settings are accepted, except those that Docker must know, such as address
+    /// families and `--internal`.
+    pub(crate) fn check_same(&self, network: &Network) -> Result<(), Refusal> {
+        let mut differences = self.differences(network);
+        if differences.is_empty() {
+            return Ok(());
+        }
+        let first = differences.remove(0);
+        let rest: String = differences.iter().map(|other| format!("; {other}")).collect();
+        Err(Refusal::new(
+            RefusalKind::Conflict,
+            format!(
+                "weft network {} already exists with different settings: {first}{rest}",
+                network.name
+            ),
+        ))
+    }
+
+    fn differences(&self, network: &Network) -> Vec<String> {
+        let mut found = Vec::new();
+        if network.driver != Driver::Overlay {
+            let driver = network.driver;
+            found.push(format!(
+                "its driver is {driver}, not overlay (choose another name, or use Docker's \
+                 own driver with `docker network create -d {driver}`)"
+            ));
+        }
+        for family in [Family::V4, Family::V6] {
+            let range = self.ranges.iter().find(|range| range.subnet.family() == family);
+            match (range, network.pool(family)) {
+                (None, None) => {}
+                (None, Some(pool)) => {
+                    let option = if family == Family::V6 { "--ipv6 --subnet" } else { "--subnet" };
+                    found.push(format!("it also has subnet {0} (add {option} {0})", pool.subnet));
+                }
+                (Some(range), None) => {
+                    let remedy = match family {
+                        Family::V4 => "add --ipv4=false, which needs Docker 28",
+                        Family::V6 => "remove --ipv6",
+                    };
+                    found.push(format!(
+                        "it has no {family} subnet, but {} was requested ({remedy})",
+                        range.subnet
+                    ));
+                }
+                (Some(range), Some(pool)) => found.extend(range.differences(pool)),
+            }
+        }
+        let on_off = |on| if on { "with" } else { "without" };
+        if self.internal != network.internal {
+            let with = on_off(network.internal);
+            found.push(format!(
+                "the internal setting differs (create the Docker network {with} --internal)"
+            ));
+        }
+        if self.encrypted && !network.encrypted {
+            found.push("it is not encrypted (remove -o encrypted)".into());
+        }
+        if self.multicast && !network.options.multicast {
+            found.push("multicast is disabled (remove -o weft.multicast)".into());
+        }
+        if let Some(mtu) = self.mtu.filter(|mtu| network.options.mtu != Some(*mtu)) {
+            let has = network
+                .options
+                .mtu
+                .map_or_else(|| "derived from the underlay".into(), |mtu| mtu.to_string());
+            found.push(format!(
+                "its MTU is {has}, not {mtu} (remove -o com.docker.network.driver.mtu)"
+            ));
+        }
+        found
+    }
+}
+
+impl Range {
+    fn differences(&self, pool: &weft_model::Pool) -> Vec<String> {
+        let len = self.subnet.prefix_len();
+        if self.sized && len != pool.subnet.prefix_len() {
+            return vec![format!("its subnet {0} is not a /{len} (use --subnet {0})", pool.subnet)];
+        }
+        // A subnet that weft chose is only a placeholder for Docker to display, so it may differ.
+        if self.picked {
+            return Vec::new();
+        }
+        if self.subnet != pool.subnet {
+            return vec![format!(
+                "its subnet is {0}, not {1} (use --subnet {0})",
+                pool.subnet, self.subnet
+            )];
+        }
+        let mut found = Vec::new();
+        if let Some(gateway) = self.gateway.filter(|gateway| *gateway != pool.gateway) {
+            found.push(format!(
+                "its gateway is {0}, not {gateway} (use --gateway {0})",
+                pool.gateway
+            ));
+        }
+        if let Some(part) = self.part.filter(|part| Some(*part) != pool.range) {
+            let remedy = match pool.range {
+                Some(range) => format!("use --ip-range {range}"),
+                None => "remove --ip-range".into(),
+            };
+            found.push(format!("its IP range is not {part} ({remedy})"));
+        }
+        let reserved: BTreeSet<_> = pool.aux.values().collect_tree();
+        for (name, ip) in self.aux.iter().filter(|(_, ip)| !reserved.contains(ip)) {
+            found.push(format!("it does not reserve {ip} (remove --aux-address {name}={ip})"));
+        }
+        found
+    }
+}
+
+/// Parses the name of a weft network.
+pub(crate) fn network_name(text: &str) -> Result<Label, Refusal> {
+    naming::network_name(text).map_err(|error| {
+        Refusal::field(
+            "options",
+            format!("{error}; set a valid network name with -o weft.network=NAME"),
+        )
+    })
+}
+
+/// Parses a boolean option. An empty value means true.
+pub(crate) fn switch(key: &str, value: &str) -> Result<bool, Refusal> {
+    parse::switch(value).map_err(|error| {
+        let expected = error.expected();
+        Refusal::field("options", format!("invalid option {key}={value}: expected {expected}"))
+    })
+}
+
+/// Parses an option whose value is an IP address.
+pub fn address(key: &str, value: &str) -> Result<IpAddr, Refusal> {
+    parse::address(value).map_err(|error| {
+        let expected = error.expected();
+        Refusal::field("options", format!("invalid option {key}={value}: expected {expected}"))
+    })
+}
+
+/// Returns the error for an option that has no effect on traffic through `docker_gwbridge`.
+pub(crate) fn needs_gateway(key: &str) -> Refusal {
+    let reason = "Docker otherwise carries egress and published ports over docker_gwbridge";
+    Refusal::field("options", format!("option {key} needs -o {GATEWAY_OPTION}=true: {reason}"))
+}
+
+fn source(key: &str, value: &str, family: Family) -> Result<IpAddr, Refusal> {
+    let ip = address(key, value)?;
+    if Family::of(ip) != family || ip.is_unspecified() || ip.is_loopback() || ip.is_multicast() {
+        let expected = format!("one of the host's external {family} addresses");
+        return refuse("options", format!("invalid option {key}={value}: expected {expected}"));
+    }
+    Ok(ip)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use weft_control::fixture;
+
+    use super::*;
+
+    fn range(subnet: &str) -> Range {
+        Range {
+            subnet: subnet.parse().unwrap(),
+            picked: false,
+            sized: false,
+            part: None,
+            gateway: None,
+            aux: BTreeMap::new(),
+        }
+    }
+
+    fn read(generic: Value) -> Result<DesiredNetwork, Refusal> {
+        let options = BTreeMap::from([("com.docker.network.generic".to_owned(), generic)]);
+        DesiredNetwork::read(&options, vec![range("10.1.0.0/24")])
+    }
+
+    #[test]
+    fn wished_is_alias_of_synced() {
+        assert!(read(json!({"weft.wished": "true"})).unwrap().synced);
+        assert!(serde_json::from_value::<DesiredNetwork>(json!({"wished": true})).unwrap().synced);
+    }
+
+    #[test]
+    fn options_parse_and_invalid_ones_fail() {
+        let wanted = read(json!({
+            "weft.network": "app", "encrypted": "", "weft.multicast": "true",
+            "com.docker.network.driver.mtu": "1400", "com.docker.network.advertise_addr_ms": "500",
+        }))
+        .unwrap();
+        let request = wanted.definition("app".parse().unwrap());
+        assert_eq!((wanted.name, wanted.mtu), (Some("app".parse().unwrap()), Some(1400)));
+        assert!(request.encrypted);
+        assert_eq!(
+            (request.options["multicast"].as_str(), &*request.options["transient"]),
+            ("true", "true")
+        );
+        let kept = read(json!({"weft.keep": ""})).unwrap().definition("app".parse().unwrap());
+        assert!(!kept.options.contains_key("transient"));
+        for (generic, word) in [
+            (json!({"weft.netwrok": "app"}), "weft.netwrok"),
+            (json!({"weft.network": "a..b"}), "a..b"),
+            (json!({"weft.gateway": "perhaps"}), "perhaps"),
+            (json!({"weft.bandwidth": "much"}), "much"),
+            (json!({"com.docker.network.driver.mtu": "big"}), "big"),
+            (json!({"weft.gateway": "", BINDING_OPTION: "localhost"}), "localhost"),
+            (json!({"weft.gateway": "", SOURCE_V4_OPTION: "fd00::1"}), "fd00::1"),
+            (json!({"weft.gateway": "", SOURCE_V6_OPTION: "::"}), "external"),
+            (json!({BINDING_OPTION: "127.0.0.1"}), "weft.gateway=true"),
+            (json!({SOURCE_V4_OPTION: "192.0.2.1"}), "weft.gateway=true"),
+        ] {
+            let refusal = read(generic).unwrap_err();
+            assert!(refusal.message.contains(word), "{refusal}");
+        }
+    }
+
+    #[test]
+    fn mismatch_error_suggests_flags() {
+        let mut app = fixture::network(1, "app");
+        let same =
+            DesiredNetwork { ranges: vec![range("10.1.0.0/24")], ..DesiredNetwork::default() };
+        assert!(same.check_same(&app).is_ok());
+        app.internal = true;
+        app.pools[0].gateway = "10.1.0.254".parse().unwrap();
+        let mut wanted = same.clone();
+        wanted.ranges[0].gateway = Some("10.1.0.1".parse().unwrap());
+        wanted.mtu = Some(1300);
+        let refusal = wanted.check_same(&app).unwrap_err();
+        for word in ["app", "--gateway 10.1.0.254", "--internal", "mtu"] {
+            assert!(refusal.message.contains(word), "{refusal}");
+        }
+        let other = DesiredNetwork {
+            ranges: vec![range("10.9.0.0/24")],
+            internal: true,
+            ..DesiredNetwork::default()
+        };
+        assert!(other.check_same(&app).unwrap_err().message.contains("--subnet 10.1.0.0/24"));
+        let sized = Range { picked: true, sized: true, ..range("10.9.0.0/22") };
+        assert!(sized.differences(&app.pools[0])[0].contains("/22"));
+        let picked = Range { picked: true, ..range("10.9.0.0/24") };
+        assert!(
+            DesiredNetwork { ranges: vec![picked], internal: true, ..DesiredNetwork::default() }
+                .check_same(&app)
+                .is_ok()
+        );
+    }
+
+    #[test]
+    fn bridge_network_is_rejected() {
+        let mut app = fixture::network(1, "app");
+        app.driver = Driver::Bridge;
+        let wanted =
+            DesiredNetwork { ranges: vec![range("10.1.0.0/24")], ..DesiredNetwork::default() };
+        assert!(wanted.check_same(&app).unwrap_err().message.contains("bridge"));
+    }
+
+    #[test]
+    fn address_families_must_match() {
+        let mut dual = fixture::network(1, "dual");
+        let subnet: Subnet = "fd00:1::/64".parse().unwrap();
+        let pool =
+            weft_model::Pool { subnet, gateway: subnet.first_host(), ..dual.pools[0].clone() };
+        dual.pools.push(pool);
+        let wanted =
+            DesiredNetwork { ranges: vec![range("10.1.0.0/24")], ..DesiredNetwork::default() };
+        assert!(wanted.check_same(&dual).unwrap_err().message.contains("--ipv6"));
+        let both = vec![range("10.1.0.0/24"), range("fd00:1::/64")];
+        let wanted = DesiredNetwork { ranges: both, ..DesiredNetwork::default() };
+        assert!(wanted.check_same(&dual).is_ok());
+        assert!(wanted.check_same(&fixture::network(1, "app")).is_err());
+    }
+}

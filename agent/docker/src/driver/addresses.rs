@@ -1,0 +1,196 @@
+//! Handlers for Docker's IPAM driver calls.
+
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+use weft_control::{
+    refusal::{Refusal, RefusalKind},
+    request::{Answer, Request},
+};
+use weft_ipam::Ask;
+use weft_model::{Family, Network};
+
+use super::{binding, endpoints, jobs::Context, pools, requesters, reservations, store};
+use crate::{
+    answers::unexpected,
+    effect::Operation,
+    protocol::{
+        AddressResponse, EngineId, PoolResponse, ReleaseAddress, ReleasePool, RequestAddress,
+        RequestPool,
+    },
+    registry::Pool,
+};
+
+/// Handles `RequestPool`, which allocates a subnet for a network that Docker is about to
+/// create.
+pub(super) async fn request_pool(cx: &Context, req: RequestPool) -> Result<PoolResponse, Refusal> {
+    let snapshot = cx.snapshot();
+    let (random, now) = (cx.random(), cx.now().unix);
+    let granted =
+        store::change(cx, |known| pools::grant(known, &snapshot.cluster, &req, random, now))
+            .await?;
+    let (pool_id, subnet) = granted?;
+    Ok(PoolResponse { pool_id, pool: subnet.net(), data: Default::default() })
+}
+
+/// Handles `ReleasePool`. Succeeds if the pool does not exist.
+pub(super) async fn release_pool(cx: &Context, req: ReleasePool) -> Result<(), Refusal> {
+    store::change(cx, |known| known.pools.remove(&req.pool_id)).await.map(drop)
+}
+
+/// Handles `RequestAddress` for a gateway, an auxiliary address or a container.
+pub(super) async fn request_address(
+    cx: &Context,
+    req: RequestAddress,
+) -> Result<AddressResponse, Refusal> {
+    let pool = pool(cx, &req.pool_id)?;
+    let answer =
+        |net: IpNet| AddressResponse { address: net.to_string(), data: Default::default() };
+    if req.is_gateway() {
+        return request_gateway(cx, &req, &pool).await.map(answer);
+    }
+    let Some(docker) = &pool.network else {
+        return request_auxiliary(&req, &pool).map(answer);
+    };
+    let (network, family) = (binding::bind(cx, docker).await?, pool.range.subnet.family());
+    match reserve(cx, &req, (docker, &network), family).await {
+        // Another host deleted the weft network as unused in the meantime, so recreate it.
+        Err(_) if cx.snapshot().cluster.network(network.id).is_none() => {
+            let network = binding::bind(cx, docker).await?;
+            reserve(cx, &req, (docker, &network), family).await
+        }
+        outcome => outcome,
+    }
+    .map(answer)
+}
+
+/// Reserves a container's address.
+async fn reserve(
+    cx: &Context,
+    req: &RequestAddress,
+    (docker, network): (&EngineId, &Network),
+    family: Family,
+) -> Result<IpNet, Refusal> {
+    let (ask, (requesters, guess)) = match req.address {
+        Some(ip) => (Ask::Fixed(ip), Default::default()),
+        None => {
+            let found =
+                requesters::requesters(cx, (docker, network.id), family, req.container()).await;
+            (Ask::Any(family), found)
+        }
+    };
+    let request =
+        || Request::ReserveFor { network: network.id, ask, requesters: requesters.clone() };
+    let reservation = match cx.retry(|| Operation::Control(request())).await? {
+        Answer::Reservation(reservation) => reservation,
+        other => return unexpected(&other),
+    };
+    reservations::add(cx, network.id, reservation, guess);
+    within(network, reservation.ip)
+}
+
+/// Handles `ReleaseAddress`. An endpoint that still holds the address is removed if its
+/// deletion can have been lost in a restart of the daemon or the agent.
+pub(super) async fn release_address(
+    cx: &Context,
+    req: ReleaseAddress,
+    caller: Option<u32>,
+) -> Result<(), Refusal> {
+    let known = cx.registry();
+    let Some(docker) = known.pools.get(&req.pool_id).and_then(|it| it.network.as_ref()) else {
+        return Ok(());
+    };
+    let Some(network) = known.networks.get(docker).and_then(|it| it.network) else { return Ok(()) };
+    // The address has been free since `Leave`, so it may belong to another container by now.
+    let now = cx.now().unix;
+    if store::change_later(cx, |known| known.take_unreleased(docker, req.address, now)) {
+        return Ok(());
+    }
+    let holder = known.endpoints_of(docker).find(|(_, it)| it.addresses.contains(&req.address));
+    if let Some((endpoint, _)) = holder {
+        // A daemon deletes its own endpoint first, so this undoes a request to the previous agent.
+        if caller.is_some() && caller == cx.read(|state| state.creators.get(endpoint).copied()) {
+            return Ok(());
+        }
+        tracing::info!(%endpoint, address = %req.address, "removing endpoint because Docker released its address");
+        return endpoints::forget_endpoint(cx, endpoint).await;
+    }
+    let reserved = cx.read(|state| Some(state.reserved.get(&(network, req.address))?.id));
+    reservations::release(cx, reserved.as_slice()).await
+}
+
+async fn request_gateway(
+    cx: &Context,
+    req: &RequestAddress,
+    pool: &Pool,
+) -> Result<IpNet, Refusal> {
+    let range = &pool.range;
+    let Some(ip) = req.address else {
+        let snapshot = cx.snapshot();
+        let named = pool.name.as_ref().and_then(|name| pools::by_name(&snapshot.cluster, name));
+        let offered = snapshot.cluster.networks().find(|network| {
+            range.picked && network.pools.iter().any(|own| own.subnet == range.subnet)
+        });
+        let network = named.or(offered);
+        let own = network.and_then(|n| n.pools.iter().find(|own| own.subnet == range.subnet));
+        let ip = own.map_or_else(|| range.subnet.first_host(), |own| own.gateway);
+        return inside(pool, ip);
+    };
+    let net = inside(pool, ip)?;
+    store::change(cx, |known| {
+        if let Some(pool) = known.pools.get_mut(&req.pool_id) {
+            pool.range.gateway = Some(ip);
+        }
+    })
+    .await?;
+    Ok(net)
+}
+
+/// Grants an auxiliary address, which Docker requests while creating a network. The address's
+/// name arrives later, in `CreateNetwork`.
+fn request_auxiliary(req: &RequestAddress, pool: &Pool) -> Result<IpNet, Refusal> {
+    let ip = req.address.ok_or_else(|| {
+        Refusal::new(
+            RefusalKind::Unavailable,
+            format!(
+                "pool {} does not belong to a network; recreate the Docker network",
+                req.pool_id
+            ),
+        )
+    })?;
+    inside(pool, ip)
+}
+
+fn pool(cx: &Context, id: &str) -> Result<Pool, Refusal> {
+    let pool = cx.registry().pools.get(id).cloned();
+    pool.ok_or_else(|| {
+        Refusal::missing(format!(
+            "unknown pool {id}; remove the network with `docker network rm` and create it again"
+        ))
+    })
+}
+
+fn inside(pool: &Pool, ip: IpAddr) -> Result<IpNet, Refusal> {
+    let subnet = pool.range.subnet;
+    if subnet.is_host(ip) {
+        Ok(IpNet::new(ip, subnet.prefix_len())
+            .expect("the prefix length matches the address family"))
+    } else {
+        Err(Refusal::field(
+            "addresses",
+            format!("{ip} is not a usable host address in subnet {subnet}"),
+        ))
+    }
+}
+
+/// Returns `ip` with the prefix length of its subnet in `network`.
+fn within(network: &Network, ip: IpAddr) -> Result<IpNet, Refusal> {
+    let pool = network.pool_of(ip).ok_or_else(|| {
+        Refusal::field(
+            "addresses",
+            format!("{ip} is outside the subnets of network {}", network.name),
+        )
+    })?;
+    Ok(IpNet::new(ip, pool.subnet.prefix_len())
+        .expect("the prefix length matches the address family"))
+}

@@ -1,0 +1,307 @@
+//! Applies the result of a container inspection to the container's endpoints.
+
+use std::{collections::BTreeSet, path::Path, sync::Arc};
+
+use weft_container::{
+    bandwidth::{BANDWIDTH_LABEL, Bandwidth},
+    inspected::{Inspected, ignored_labels, shared_identity},
+    labels,
+    mounts::may_hold_data,
+    naming::use_id,
+};
+use weft_control::{
+    refusal::{Refusal, RefusalKind},
+    request::{Description, Request},
+};
+use weft_findings::{FindingId, found};
+use weft_model::{
+    Chain, CollectTree as _, Endpoint, EndpointId, Labels, NetworkId,
+    reserved::container_state::is_paused_key,
+};
+
+use super::{
+    connectivity,
+    inventory::{details, note_details, note_lookup_order, show_lookup_order},
+    jobs::Context,
+    names, store, unlisted_ports,
+};
+use crate::{
+    api::{ApiRequest, ClientError, ContainerInspect, EndpointSettings, Health, Image, Mount},
+    effect::{Operation, Output, Topic},
+    health::{EngineContainer, EngineHealth},
+    protocol::EngineId,
+    registry::SandboxAttachment,
+};
+
+/// Updates the names, labels, bandwidth limit, health and ports of a container's endpoints from a
+/// Docker inspection. For a container that shares a network namespace, it returns the owner, which
+/// needs an inspection too.
+pub(super) async fn describe(cx: &Context, container: &str) -> Result<Option<String>, Refusal> {
+    let root = || cx.read(|state| state.containers.inventory.root(container).to_owned());
+    let mut owner = root();
+    match inspect(cx, container).await? {
+        Some((details, inspected)) if details.owner.is_none() => {
+            return describe_owner(cx, details, inspected).await.map(|()| None);
+        }
+        Some((details, _)) => {
+            note_details(cx, container, Some(details));
+            owner = root();
+        }
+        None => {}
+    }
+    Ok((owner != container && cx.read(|state| state.containers.ours.contains(&owner)))
+        .then_some(owner))
+}
+
+/// Records a container that shares a network namespace, without updating its owner.
+pub(super) async fn note_member(cx: &Context, container: &str) {
+    if let Ok(Some((details, _))) = inspect(cx, container).await {
+        note_details(cx, container, Some(details));
+    }
+}
+
+async fn describe_owner(
+    cx: &Context,
+    details: Inspected,
+    inspected: ContainerInspect,
+) -> Result<(), Refusal> {
+    // A container that has never started has nothing to apply, but a failed start may have left an entry.
+    if inspected.state.status == "created" {
+        note_container(cx, &inspected.id, &BTreeSet::new(), EngineHealth::Unchecked);
+        return Ok(());
+    }
+    let (mut findings, mut unlisted) = (Vec::new(), Vec::new());
+    // The container's DNS queries wait for its description, so the order must be known first.
+    note_lookup_order(cx, &inspected);
+    let servers = servers_label(cx, &inspected).await;
+    let volume = own_volume(cx, &inspected).await.map(|path| (labels::VOLUME.to_owned(), path));
+    let (mut endpoints, mut limited) = (BTreeSet::new(), Ok(()));
+    for settings in inspected.network_settings.networks.values() {
+        let Ok(id) = EngineId::try_from(settings.endpoint_id.clone()) else { continue };
+        let joined = cx.registry().endpoints.get(&id).and_then(|e| e.joined.clone());
+        let Some(joined) = joined else { continue };
+        endpoints.insert(joined.endpoint);
+        let snapshot = cx.snapshot();
+        let Some(local) = snapshot.state.endpoints.by_id.get(&joined.endpoint) else {
+            continue;
+        };
+        let network = local.endpoint.network;
+        let members = cx.read(|state| state.containers.inventory.members_of(&inspected.id));
+        let own = servers.iter().chain(&volume).cloned().collect_tree();
+        let description = description(cx, (&inspected, settings), network, &members, own);
+        let prefixes = snapshot.cluster.settings(network).docker_api.as_ref();
+        if let Some(network) = snapshot.cluster.network(network).map(|it| &it.name) {
+            let found = unlisted_ports::finding(&inspected, (&description.name, network), prefixes);
+            // Any network's Docker API may serve the container to Traefik.
+            if found.is_none() || local.gateway_priority.is_some() {
+                unlisted.push(found);
+            }
+            let owner = (&description.name, &description.labels);
+            findings.extend(ignored_labels(&members, owner, network));
+            findings.extend(names::ignored_options(&inspected, settings, &description, network));
+        }
+        limited = limited.and(limit(cx, network, &joined, &description.labels).await);
+        update_endpoint(cx, joined.endpoint, &local.endpoint, description, &inspected.id).await?;
+        let results = snapshot.state.endpoints.verdicts.get(&joined.endpoint);
+        if results.is_some_and(|it| it.keys().any(is_paused_key)) != inspected.state.paused {
+            cx.control(Request::SetPaused(joined.endpoint, inspected.state.paused)).await?;
+        }
+    }
+    // One network that serves the container's labels is enough for Traefik.
+    if unlisted.iter().all(Option::is_some) {
+        findings.extend(unlisted.pop().flatten());
+    }
+    let health = inspected.state.health.as_ref().map(checked_health);
+    note_details(cx, &inspected.id, (!endpoints.is_empty()).then_some(details));
+    note_container(cx, &inspected.id, &endpoints, health.unwrap_or_default());
+    cx.report(Topic::Options(inspected.id.clone()), findings);
+    limited.and(connectivity::repair_ports(cx, &inspected).await)
+}
+
+/// Describes one endpoint of a container. `own` has the labels that the agent adds.
+pub(super) fn description(
+    cx: &Context,
+    (inspected, settings): (&ContainerInspect, &EndpointSettings),
+    network: NetworkId,
+    members: &[Arc<Inspected>],
+    mut own: Labels,
+) -> Description {
+    let selected = labels::selected(&cx.snapshot().cluster, network);
+    let docker = EngineId::try_from(settings.network_id.clone()).ok();
+    let bandwidth = docker.and_then(|id| cx.registry().networks.get(&id)?.wanted.bandwidth);
+    own.extend(bandwidth.map(|limit| (BANDWIDTH_LABEL.to_owned(), limit.to_string())));
+    // Unlike the inventory, this lacks the labels that the owner only inherits from its image.
+    let kept = inspected.config.labels.clone().unwrap_or_default();
+    shared_identity(members, &kept).mark(&selected, &mut own);
+    names::description(inspected, settings, own, &selected)
+}
+
+/// Returns the label with the servers to which Docker forwards a container's queries, unless they
+/// are the host's. The agent queries them in Docker's place under an egress policy.
+pub(super) async fn servers_label(
+    cx: &Context,
+    inspected: &ContainerInspect,
+) -> Option<(String, String)> {
+    let mut servers = inspected.host_config.dns.clone();
+    if servers.is_empty() {
+        let read = cx.read_servers().await;
+        let unread = |why| {
+            found(
+                FindingId::ContainerEngine,
+                "Docker's configuration",
+                format!("weft does not know Docker's DNS servers and address pools: {why}"),
+                "correct the file; until then, containers under an egress policy use the host's \
+                 DNS servers",
+            )
+        };
+        cx.report(Topic::Configuration, read.as_ref().err().map(unread));
+        servers = read.unwrap_or_default();
+    }
+    (!servers.is_empty()).then(|| (labels::ENGINE_DNS_LABEL.to_owned(), servers.join(",")))
+}
+
+/// Inspects a container. If it has been removed, forgets it and returns `None`.
+async fn inspect(cx: &Context, id: &str) -> Result<Option<(Inspected, ContainerInspect)>, Refusal> {
+    let outcome = async {
+        let inspected = cx.container(id).await?;
+        Ok::<_, ClientError>((details(&inspected), without_inherited(cx, inspected).await?))
+    };
+    match outcome.await {
+        Ok(found) => Ok(Some(found)),
+        Err(error) if error.is_missing() => {
+            forget_container(cx, id);
+            Ok(None)
+        }
+        Err(error) => Err(Refusal::new(RefusalKind::Unavailable, Chain(&error).to_string())),
+    }
+}
+
+/// Removes the Compose labels that a container inherited from its image.
+async fn without_inherited(
+    cx: &Context,
+    mut inspected: ContainerInspect,
+) -> Result<ContainerInspect, ClientError> {
+    if names::lacks_service_alias(&inspected)
+        && let Some(labels) = &mut inspected.config.labels
+    {
+        let image = match cx.get::<Image>(ApiRequest::Image(inspected.image.clone())).await {
+            Err(error) if error.is_missing() => None,
+            image => image?.config.and_then(|config| config.labels),
+        };
+        let (id, inherits) =
+            (&inspected.id, names::are_inherited(labels, &image.unwrap_or_default()));
+        if inherits {
+            names::remove_compose_labels(labels);
+        }
+        if cx.read(|state| state.containers.ours.contains(id))
+            && !cx.registry().inherits_labels.contains_key(id)
+        {
+            store::change_later(cx, |known| known.inherits_labels.insert(id.clone(), inherits));
+        }
+    }
+    Ok(inspected)
+}
+
+/// Applies `description` to an endpoint of container `id` if it differs. Falls back to the
+/// container ID if another local container has the name.
+async fn update_endpoint(
+    cx: &Context,
+    endpoint: EndpointId,
+    now: &Endpoint,
+    mut description: Description,
+    id: &str,
+) -> Result<(), Refusal> {
+    if description.is_of(now) {
+        return Ok(());
+    }
+    match cx.control(Request::Describe(endpoint, description.clone())).await {
+        Err(Refusal { kind: RefusalKind::Conflict, field: Some("name"), .. }) => {
+            use_id(&mut description.name, &mut description.aliases, id);
+            if description.is_of(now) {
+                Ok(())
+            } else {
+                cx.control(Request::Describe(endpoint, description)).await
+            }
+        }
+        outcome => outcome,
+    }
+}
+
+/// Applies the bandwidth limit from a container's labels. This must wait until Docker has moved
+/// the interface into the sandbox.
+async fn limit(
+    cx: &Context,
+    network: NetworkId,
+    joined: &SandboxAttachment,
+    labels: &Labels,
+) -> Result<(), Refusal> {
+    // An invalid label has its own finding.
+    let Ok(Some(bandwidth)) = Bandwidth::of(labels) else { return Ok(()) };
+    cx.answer(Operation::Limit(network, joined.clone(), bandwidth)).await.map(drop)
+}
+
+/// Records a container's endpoints and health status.
+fn note_container(cx: &Context, id: &str, endpoints: &BTreeSet<EndpointId>, health: EngineHealth) {
+    let known = cx.read(|state| Arc::clone(&state.containers.by_endpoint));
+    let mut now = known.as_ref().clone();
+    now.retain(|endpoint, container| container.id != id || endpoints.contains(endpoint));
+    for endpoint in endpoints {
+        now.insert(*endpoint, EngineContainer { id: id.to_owned(), health });
+    }
+    if now != *known {
+        let now = Arc::new(now);
+        cx.edit(|state| state.containers.by_endpoint = Arc::clone(&now));
+        cx.show(Output::Containers(now));
+    }
+}
+
+/// Adds an endpoint to a container that is starting.
+pub(super) fn note_starting(cx: &Context, container: &ContainerInspect, endpoint: EndpointId) {
+    let known = cx.read(|state| Arc::clone(&state.containers.by_endpoint));
+    let others = known.iter().filter(|(_, it)| it.id == container.id).map(|(id, _)| *id);
+    let health = container.state.health.as_ref().map(checked_health).unwrap_or_default();
+    note_container(cx, &container.id, &others.chain([endpoint]).collect_tree(), health);
+    cx.edit(|state| state.containers.ours.insert(container.id.clone()));
+}
+
+pub(super) fn forget_container(cx: &Context, id: &str) {
+    cx.edit(|state| state.containers.ours.remove(id));
+    if cx.edit(|state| state.containers.lookup_order.remove(id)) {
+        show_lookup_order(cx);
+    }
+    if cx.registry().inherits_labels.contains_key(id) {
+        store::change_later(cx, |known| known.inherits_labels.remove(id));
+    }
+    cx.report(Topic::Options(id.into()), None);
+    note_container(cx, id, &BTreeSet::new(), EngineHealth::Unchecked);
+    note_details(cx, id, None);
+}
+
+/// Returns the health that Docker's checks have found. Docker also calls a container unhealthy from
+/// the start of a pause until the first check after it, although none has failed.
+fn checked_health(health: &Health) -> EngineHealth {
+    match (EngineHealth::from_docker(&health.status), health.log.iter().flatten().last()) {
+        (EngineHealth::Unhealthy, last) if health.failing_streak == Some(0) => match last {
+            Some(check) if check.exit_code == 0 => EngineHealth::Healthy,
+            Some(_) | None => EngineHealth::Starting,
+        },
+        (reported, _) => reported,
+    }
+}
+
+/// Returns the mount point of the first writable volume whose data only this host has.
+async fn own_volume(cx: &Context, inspected: &ContainerInspect) -> Option<String> {
+    let is_candidate = |Mount { kind, driver, destination, writable }: &&Mount| {
+        let is_on_host = kind == "bind" || kind == "volume" && driver == "local";
+        *writable && is_on_host && may_hold_data(Path::new(destination), kind == "bind")
+    };
+    let mounts = inspected.mounts.iter().filter(is_candidate);
+    let paths: BTreeSet<_> = mounts.map(|mount| mount.destination.clone()).collect_tree();
+    if paths.is_empty() {
+        return None;
+    }
+    Some(cx.find_volume(inspected.state.pid, paths).await?.chars().take(MAX_PATH_CHARS).collect())
+}
+
+/// Leaves room in an endpoint's record for the container's labels.
+const MAX_PATH_CHARS: usize = 100;

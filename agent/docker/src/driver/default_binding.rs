@@ -1,0 +1,114 @@
+//! Finds the host address on which the Docker daemon publishes ports by default.
+//!
+//! No API route reports `--default-network-opt`, but Docker copies those options into each new
+//! bridge network. The agent therefore creates one with `ConfigOnly`, which changes nothing in the
+//! kernel, reads its options and removes it. Without the API, it reads the daemon's configuration.
+
+use std::{io::ErrorKind, net::IpAddr};
+
+use serde_json::json;
+use weft_container::labels::BINDING_OPTION;
+use weft_findings::{FindingId, Found, found};
+use weft_model::Chain;
+
+use super::{
+    jobs::Context,
+    operations::API_TIMEOUT,
+    startup,
+    state::{ProbeFailure, Progress},
+    store,
+};
+use crate::{
+    api::{ApiRequest, ClientError},
+    effect::Topic,
+};
+
+const PROBE: &str = "weft_default_options";
+
+/// The default address cannot be known until Docker's API responds.
+#[derive(Clone, Copy)]
+pub(super) struct Unknown;
+
+/// Returns the daemon's default address for bridge networks, if it has one.
+pub(super) async fn read(cx: &Context) -> Result<Option<IpAddr>, Unknown> {
+    let is_blocked = startup::is_api_blocked(cx).await;
+    let failure = match if is_blocked { Err(ProbeFailure::Temporary) } else { probed(cx).await } {
+        Ok(address) => return Ok(address),
+        Err(failure) => failure,
+    };
+    match (startup::process(cx).await.map(|it| it.default_binding), failure) {
+        (Some(Ok(address)), _) => Ok(address),
+        (_, ProbeFailure::Temporary) => Err(Unknown),
+
+        (_, ProbeFailure::Refused) => Ok(cx.registry().default_binding),
+    }
+}
+
+/// Returns the result of a probe, which concurrent callers share. A failed one is repeated.
+async fn probed(cx: &Context) -> Result<Option<IpAddr>, ProbeFailure> {
+    let progress = || cx.read(|state| state.daemon.default_binding.clone());
+    if let Progress::NotStarted | Progress::Done(Err(_)) = progress() {
+        cx.edit(|state| state.daemon.default_binding = Progress::Running);
+        cx.spawn(refresh);
+    }
+    cx.until(|state| !state.daemon.default_binding.is_running()).await;
+    match progress() {
+        Progress::Done(result) => result,
+        Progress::NotStarted | Progress::Running => Err(ProbeFailure::Temporary),
+    }
+}
+
+async fn refresh(cx: Context) {
+    let run = cx.read(|state| state.daemon.run);
+    let result = match cx.timeout(API_TIMEOUT, probe(&cx)).await {
+        Some(Ok(address)) => Ok(address),
+        Some(Err(error)) => Err((failure_of(&error), Chain(&error).to_string())),
+        None => Err((ProbeFailure::Temporary, "request timed out".into())),
+    };
+    if run != cx.read(|state| state.daemon.run) {
+        return;
+    }
+    cx.report(Topic::DefaultBinding, result.as_ref().err().map(|(_, why)| unread(why)));
+    if let Ok(address) = result {
+        store::change_later(&cx, |known| known.default_binding = address);
+    }
+    cx.edit(|state| state.daemon.default_binding = Progress::Done(result.map_err(|it| it.0)));
+}
+
+async fn probe(cx: &Context) -> Result<Option<IpAddr>, ClientError> {
+    // An interrupted probe leaves its network behind.
+    match cx.send(ApiRequest::RemoveNetwork(PROBE.into())).await {
+        Err(error) if !error.is_missing() => return Err(error),
+        Ok(_) | Err(_) => {}
+    }
+    let definition = json!({"Name": PROBE, "Driver": "bridge", "ConfigOnly": true});
+    cx.send(ApiRequest::CreateNetwork(definition)).await?;
+    let network = cx.network(PROBE).await;
+    cx.send(ApiRequest::RemoveNetwork(PROBE.into())).await?;
+    Ok(network?.options.get(BINDING_OPTION).and_then(|address| address.parse().ok()))
+}
+
+fn failure_of(error: &ClientError) -> ProbeFailure {
+    match error {
+        ClientError::TimedOut { .. } | ClientError::Broken(_) => ProbeFailure::Temporary,
+        ClientError::Unreachable { source, .. }
+            if source.kind() == ErrorKind::ConnectionRefused =>
+        {
+            ProbeFailure::Temporary
+        }
+        _ => ProbeFailure::Refused,
+    }
+}
+
+fn unread(why: &str) -> Found {
+    found(
+        FindingId::ContainerEngine,
+        "Docker's default binding address",
+        format!(
+            "cannot read Docker's default address for published ports through its API, so weft \
+             relies on Docker's configuration or the last known address: {why}"
+        ),
+        "check that `docker network create --config-only test` succeeds; the agent retries every \
+         30 s",
+    )
+}

@@ -1,0 +1,314 @@
+//! Handlers for the endpoint calls of Docker's network driver protocol.
+
+use std::{net::IpAddr, path::Path};
+
+use weft_container::naming::use_id;
+use weft_control::{
+    addresses::reuse::default_mac,
+    refusal::{Refusal, RefusalKind, refuse},
+    request::{Answer, Attach, Request, Sandbox},
+};
+use weft_model::{EndpointId, Family, Network};
+
+use super::{
+    binding, gateway_bridge,
+    identity::{self, Identity},
+    jobs::Context,
+    requesters, reservations, startup, store,
+};
+use crate::{
+    answers::unexpected,
+    effect::{Operation, Topic},
+    protocol::{
+        CreateEndpoint, EndpointCreated, EngineId, InterfaceName, InterfaceResponse, Join, Joined,
+    },
+    registry::{DockerEndpoint, RegistryState, SandboxAttachment},
+};
+
+/// Handles `CreateEndpoint`. Docker has already reserved the endpoint's addresses through IPAM.
+pub(super) async fn create_endpoint(
+    cx: &Context,
+    req: CreateEndpoint,
+    caller: Option<u32>,
+) -> Result<EndpointCreated, Refusal> {
+    let network = binding::bind(cx, &req.network_id).await?;
+    let addresses: Vec<IpAddr> = [req.interface.address, req.interface.address_v6]
+        .into_iter()
+        .flatten()
+        .map(|net| net.addr())
+        .collect();
+    check_addresses(&network, &addresses)?;
+    let given = req.interface.mac_address;
+    let mac = given.unwrap_or_else(|| {
+        let snapshot = cx.snapshot();
+        default_mac(&snapshot.cluster, &snapshot.state, network.id, addresses[0])
+    });
+    for ip in &addresses {
+        reservations::assign(cx, (network.id, *ip), &req.endpoint_id);
+    }
+    cx.edit(|state| {
+        state.creators.retain(|id, _| state.store.latest.endpoints.contains_key(id));
+        state.creators.extend(caller.map(|pid| (req.endpoint_id.clone(), pid)));
+    });
+    let endpoint = DockerEndpoint {
+        network: req.network_id,
+        addresses,
+        mac,
+        joined: None,
+        since: cx.now().unix,
+    };
+    store::change(cx, |known| known.endpoints.entry(req.endpoint_id).or_insert(endpoint).mac)
+        .await?;
+    let mac_address = given.is_none().then_some(mac);
+    Ok(EndpointCreated { interface: InterfaceResponse { mac_address } })
+}
+
+/// Handles `Join` by creating the interface, which Docker moves into the sandbox, and
+/// publishing the container's name and labels.
+pub(super) async fn join(cx: &Context, req: Join) -> Result<Joined, Refusal> {
+    let id = &req.endpoint_id;
+    let mut network = binding::bind(cx, &req.network_id).await?;
+    let endpoint = cx.registry().endpoints.get(id).cloned();
+    let endpoint = endpoint.ok_or_else(|| {
+        Refusal::missing(format!("endpoint {id} is unknown to weft; restart the container"))
+    })?;
+    let sandbox = Path::new(&req.sandbox_key);
+    if !sandbox.is_absolute() {
+        return refuse(
+            "sandbox",
+            format!("invalid sandbox path {:?}: expected an absolute path", req.sandbox_key),
+        );
+    }
+    let before = endpoint.joined.as_ref();
+    let attached = match before.filter(|before| before.sandbox == sandbox) {
+        Some(before) if ifname(cx, before.endpoint).is_some() => before.endpoint,
+        _ => {
+            leave(cx, id).await?;
+            match Box::pin(attach(cx, &req, &network, &endpoint)).await {
+                // The weft network was deleted as unused during the attach, so recreate it.
+                Err(_) if cx.snapshot().cluster.network(network.id).is_none() => {
+                    network = binding::bind(cx, &req.network_id).await?;
+                    Box::pin(attach(cx, &req, &network, &endpoint)).await?
+                }
+                outcome => outcome?,
+            }
+        }
+    };
+    let src_name = ifname(cx, attached).ok_or_else(|| {
+        Refusal::missing(format!(
+            "endpoint {id} was removed while joining the network; restart the container"
+        ))
+    })?;
+    let is_gateway = binding::is_gateway_of(cx, id);
+    let gateway = |family| {
+        let pool = network.pool(family).filter(|_| is_gateway && endpoint.has(family));
+        pool.map(|pool| pool.gateway.to_string())
+    };
+    Ok(Joined {
+        interface_name: InterfaceName { src_name, dst_prefix: "eth".into() },
+        gateway: gateway(Family::V4),
+        gateway_v6: gateway(Family::V6),
+    })
+}
+
+/// Handles `DeleteEndpoint`. Idempotent.
+pub(super) async fn delete_endpoint(cx: &Context, id: &EngineId) -> Result<(), Refusal> {
+    // If this call fails, the release of the address removes the endpoint.
+    cx.edit(|state| state.creators.remove(id));
+    leave(cx, id).await?;
+    let now = cx.now().unix;
+    store::change(cx, |known| known.delete_endpoint(id, now)).await?;
+    reservations::release(cx, &reservations::of(cx, id)).await
+}
+
+/// Removes an endpoint that Docker has lost.
+pub(super) async fn forget_endpoint(cx: &Context, id: &EngineId) -> Result<(), Refusal> {
+    leave(cx, id).await?;
+    store::change(cx, |known| known.endpoints.remove(id)).await?;
+    reservations::release(cx, &reservations::of(cx, id)).await
+}
+
+/// Handles `Leave` by withdrawing the endpoint's names and removing its interface. Waits for
+/// completion, because Docker may request the same address next. Idempotent.
+pub(super) async fn leave(cx: &Context, id: &EngineId) -> Result<(), Refusal> {
+    let joined = cx.registry().endpoints.get(id).and_then(|endpoint| endpoint.joined.clone());
+    let Some(joined) = joined else { return Ok(()) };
+    detach(cx, joined.endpoint).await?;
+    cx.report(Topic::DeferredPorts(id.clone()), None);
+    store::change(cx, |known| {
+        if let Some(endpoint) = known.endpoints.get_mut(id) {
+            endpoint.joined = None;
+        }
+    })
+    .await
+}
+
+pub(super) async fn detach(cx: &Context, endpoint: EndpointId) -> Result<(), Refusal> {
+    match cx.control(Request::Detach { endpoint: endpoint.to_string(), network: None }).await {
+        Err(refusal) if refusal.kind == RefusalKind::Missing => Ok(()),
+        other => other,
+    }
+}
+
+async fn attach(
+    cx: &Context,
+    req: &Join,
+    network: &Network,
+    endpoint: &DockerEndpoint,
+) -> Result<EndpointId, Refusal> {
+    let id = &req.endpoint_id;
+    let is_gateway = binding::offers_gateway(cx, &binding::docker_network(cx, &req.network_id)?);
+    let uses_gateway_bridge = !is_gateway && !network.internal;
+    if uses_gateway_bridge {
+        gateway_bridge::prepare(cx);
+    }
+    let earlier = cx.registry();
+    let identity = identity::identify(cx, req, network.id).await;
+    cx.until(|state| !(uses_gateway_bridge && state.networks.is_preparing_bridge)).await;
+    if let Some((_, name)) = &identity.container {
+        requesters::check_guess(cx, network.id, &endpoint.addresses, name).await?;
+    }
+    remove_stale_endpoints(cx, &req.network_id, &earlier, &identity).await?;
+    let description = identity.description.clone();
+    let mut request = Attach {
+        network: network.id.to_string(),
+        name: description.name,
+        sandbox: Sandbox::Engine(req.sandbox_key.clone().into()),
+        aliases: description.aliases,
+        addresses: endpoint.addresses.clone(),
+        mac: Some(endpoint.mac),
+        ifname: None,
+        default_route: is_gateway,
+        gateway_priority: 0,
+        service: description.service,
+        labels: description.labels,
+        ports: Vec::new(),
+    };
+    let reserved = reservations::of(cx, id);
+    let attached = match attach_with_retry(cx, &request, &reserved).await {
+        Err(Refusal { kind: RefusalKind::Conflict, field: Some("name"), .. }) => {
+            use_id(&mut request.name, &mut request.aliases, id.short());
+            attach_with_retry(cx, &request, &reserved).await?
+        }
+        outcome => outcome?,
+    };
+    reservations::forget(cx, &reserved);
+    identity::note_health(cx, &identity, attached);
+    let joined = SandboxAttachment {
+        sandbox: req.sandbox_key.clone().into(),
+        endpoint: attached,
+        container: identity.container.as_ref().map(|(id, _)| id.clone()),
+        deferred_ports: None,
+    };
+    record_join(cx, id, joined).await?;
+    identity::note_joined(cx, req, identity);
+    Ok(attached)
+}
+
+async fn record_join(
+    cx: &Context,
+    id: &EngineId,
+    joined: SandboxAttachment,
+) -> Result<(), Refusal> {
+    let attached = joined.endpoint;
+    let since = cx.now().unix;
+    let recorded = store::change(cx, |known| {
+        let endpoint = known.endpoints.get_mut(id)?;
+        (endpoint.joined, endpoint.since) = (Some(joined), since);
+        Some(())
+    })
+    .await;
+    match recorded {
+        Ok(Some(())) => Ok(()),
+        // Roll back: an endpoint that is missing from the registry would never be detached.
+        Ok(None) => {
+            detach(cx, attached).await?;
+            Err(Refusal::missing(format!("endpoint {id} was deleted while joining the network")))
+        }
+        Err(refusal) => {
+            detach(cx, attached).await?;
+            Err(refusal)
+        }
+    }
+}
+
+async fn attach_with_retry(
+    cx: &Context,
+    request: &Attach,
+    reserved: &[EndpointId],
+) -> Result<EndpointId, Refusal> {
+    match cx.retry(|| Operation::Attach(request.clone(), reserved.to_vec())).await? {
+        Answer::Endpoint(id) => Ok(id),
+        other => unexpected(&other),
+    }
+}
+
+/// Removes the `earlier` endpoints that a joining container replaces. Docker loses them if its daemon
+/// is killed.
+async fn remove_stale_endpoints(
+    cx: &Context,
+    network: &EngineId,
+    earlier: &RegistryState,
+    identity: &Identity,
+) -> Result<(), Refusal> {
+    let (snapshot, name) = (cx.snapshot(), &identity.description.name);
+    for (id, endpoint) in earlier.endpoints_of(network) {
+        let Some(joined) = &endpoint.joined else { continue };
+        let local = snapshot.state.endpoints.get(joined.endpoint);
+        let is_stale = match (&identity.listed, &identity.container) {
+            (Some(listed), _) => {
+                local.is_some_and(|it| it.endpoint.name == *name) && !listed.has(id)
+            }
+            (None, Some((container, _))) => match &joined.container {
+                Some(own) => own == container || startup::is_removed(cx, own).await,
+                None => false,
+            },
+            (None, None) => false,
+        };
+        if is_stale {
+            tracing::info!(endpoint = %id, %name, "removing stale endpoint that Docker has lost");
+            forget_endpoint(cx, id).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the name of an attached endpoint's interface in the host namespace.
+fn ifname(cx: &Context, endpoint: EndpointId) -> Option<String> {
+    cx.snapshot().state.endpoints.by_id.get(&endpoint)?.ifname.clone()
+}
+
+/// Checks that an endpoint has exactly one address in each of the network's subnets. From Docker 28,
+/// a container that has IPv6 disabled gets only its IPv4 address.
+fn check_addresses(network: &Network, addresses: &[IpAddr]) -> Result<(), Refusal> {
+    for pool in &network.pools {
+        let family = pool.subnet.family();
+        match addresses.iter().find(|ip| Family::of(**ip) == family) {
+            Some(ip) if pool.subnet.contains(*ip) => {}
+            Some(ip) => {
+                return refuse(
+                    "addresses",
+                    format!("{ip} is outside subnet {} of network {}", pool.subnet, network.name),
+                );
+            }
+            None if family == Family::V6 && !addresses.is_empty() => {}
+            None => {
+                return refuse(
+                    "addresses",
+                    format!(
+                        "the endpoint has no {family} address, which network {} requires",
+                        network.name
+                    ),
+                );
+            }
+        }
+    }
+    if addresses.iter().any(|ip| network.pool_of(*ip).is_none()) {
+        refuse(
+            "addresses",
+            format!("the endpoint has more addresses than network {} has subnets", network.name),
+        )
+    } else {
+        Ok(())
+    }
+}

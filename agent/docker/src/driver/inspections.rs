@@ -1,0 +1,81 @@
+//! Queues the inspections of Docker containers, and reports those that keep failing.
+
+use std::time::Duration;
+
+use weft_control::refusal::Refusal;
+use weft_findings::{FindingId, Found, found};
+use weft_model::command;
+
+use super::{containers, jobs::Context, state::Containers};
+use crate::{api::ApiRequest, effect::Topic};
+
+/// The maximum number of concurrent container inspections.
+const MAX_INSPECTIONS: usize = 64;
+
+/// The delay before an inspection that failed is repeated.
+const INSPECTION_RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// Queues an inspection. Those of one container never overlap, so the latest result applies last.
+pub(super) fn enqueue(cx: &Context, container: String) {
+    cx.edit(|state| state.containers.queued.insert(container));
+    start_queued(cx);
+}
+
+fn start_queued(cx: &Context) {
+    while let Some(container) = cx.edit(|state| take_next(&mut state.containers)) {
+        cx.spawn(|cx| inspect(cx, container));
+    }
+}
+
+fn take_next(Containers { queued, inspecting, .. }: &mut Containers) -> Option<String> {
+    if inspecting.len() >= MAX_INSPECTIONS {
+        return None;
+    }
+    let next = queued.difference(inspecting).next()?.clone();
+    queued.remove(&next);
+    inspecting.insert(next.clone());
+    Some(next)
+}
+
+/// Runs an inspection, and repeats it for as long as it fails and Docker responds.
+async fn inspect(cx: Context, container: String) {
+    let outcome = containers::describe(&cx, &container).await;
+    cx.edit(|state| {
+        state.containers.inspecting.remove(&container);
+        state.containers.queued.extend(outcome.iter().flatten().cloned());
+    });
+    start_queued(&cx);
+    let topic = Topic::Inspection(container.clone());
+    // An unreachable daemon has its own finding, and its return causes a resync.
+    let why = match outcome {
+        Err(why) if cx.send(ApiRequest::Ping).await.is_ok() => why,
+        Ok(_) | Err(_) => {
+            cx.edit(|state| state.containers.failed.remove(&container));
+            return cx.report(topic, None);
+        }
+    };
+    // The first failure is usually that of a container that is exiting.
+    if cx.edit(|state| state.containers.failed.insert(container.clone())) {
+        tracing::warn!(%container, %why, "failed to update container names and labels");
+    } else {
+        cx.report(topic, [stale_container(&container, &why)]);
+    }
+    if cx.edit(|state| state.containers.retrying.insert(container.clone())) {
+        cx.sleep(INSPECTION_RETRY_DELAY).await;
+        cx.edit(|state| state.containers.retrying.remove(&container));
+        enqueue(&cx, container);
+    }
+}
+
+fn stale_container(id: &str, why: &Refusal) -> Found {
+    let id = id.get(..12).unwrap_or(id);
+    found(
+        FindingId::ContainerEngine,
+        format!("container {id}"),
+        format!("cannot apply the names, labels and health of Docker container {id}: {why}"),
+        format!(
+            "check that `{}` responds, or create the container again",
+            command!("docker inspect {}", id)
+        ),
+    )
+}

@@ -1,0 +1,62 @@
+//! Records the facts about each container that other containers and the rest of the agent depend on.
+
+use std::{collections::BTreeMap, sync::Arc, time::UNIX_EPOCH};
+
+use weft_container::inspected::Inspected;
+use weft_control::cluster::RunState;
+use weft_model::CollectTree as _;
+
+use super::jobs::Context;
+use crate::{api::ContainerInspect, effect::Output, health::EngineHealth, protocol::EngineId};
+
+pub(super) fn note_details(cx: &Context, id: &str, details: Option<Inspected>) {
+    let mut known = cx.read(|state| Arc::clone(&state.containers.inventory));
+    match details {
+        _ if known.get(id).map(Arc::as_ref) == details.as_ref() => return,
+        Some(details) => Arc::make_mut(&mut known).insert(details),
+        None => Arc::make_mut(&mut known).remove(id),
+    }
+    cx.edit(|state| state.containers.inventory = Arc::clone(&known));
+    cx.show(Output::Inventory(known));
+}
+
+pub(super) fn note_lookup_order(cx: &Context, inspected: &ContainerInspect) {
+    let (snapshot, known) = (cx.snapshot(), cx.registry());
+    let networks = inspected.network_settings.networks.values().filter_map(|settings| {
+        let id = EngineId::try_from(settings.endpoint_id.clone()).ok()?;
+        let network = known.network_of(known.endpoints.get(&id)?)?;
+        Some((settings.endpoint_id.as_str(), &**snapshot.cluster.network(network)?))
+    });
+    let networks = networks.collect_tree();
+    if cx.edit(|state| state.containers.lookup_order.update(inspected, &networks)) {
+        show_lookup_order(cx);
+    }
+}
+
+pub(super) fn show_lookup_order(cx: &Context) {
+    cx.show(Output::LookupOrder(cx.read(|state| state.containers.lookup_order.by_sandbox())));
+}
+
+pub(super) fn details(inspected: &ContainerInspect) -> Inspected {
+    let ContainerInspect { config, state, .. } = inspected;
+    let owner = inspected.host_config.owner();
+    // Docker reports no ports for a container without its own network namespace.
+    let exposed = config.exposed_ports.iter().filter(|_| owner.is_none());
+    let created = humantime::parse_rfc3339(&inspected.created).ok();
+    let health = state.health.as_ref().map(|health| EngineHealth::from_docker(&health.status));
+    Inspected {
+        id: inspected.id.clone(),
+        name: inspected.name.clone(),
+        labels: config.labels.clone().unwrap_or_default(),
+        ports: exposed.flat_map(BTreeMap::keys).cloned().collect(),
+        created: created.and_then(|at| Some(at.duration_since(UNIX_EPOCH).ok()?.as_secs())),
+        state: match health.unwrap_or_default() {
+            _ if state.paused || !state.running => RunState::Stopped,
+            EngineHealth::Unchecked => RunState::Running,
+            EngineHealth::Healthy => RunState::Healthy,
+            EngineHealth::Starting => RunState::Starting,
+            EngineHealth::Unhealthy => RunState::Unhealthy,
+        },
+        owner,
+    }
+}

@@ -1,0 +1,214 @@
+//! Tracks the order in which Docker's DNS server searches each container's networks, and the names
+//! on Docker's own networks.
+//!
+//! weft receives a container's queries first, so it must know when one of Docker's own networks has
+//! the better answer. Asking Docker would not work: it forwards unknown names upstream.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    path::PathBuf,
+    sync::Arc,
+};
+
+use weft_model::{CollectTree as _, DnsName, Label, Network, NetworkId, project_of};
+use weft_zone::{EngineNetwork, Entry, NetworkNames};
+
+use crate::{
+    api::{ContainerInspect, ContainerSummary, EndpointSettings, NetworkSettings},
+    identifiers::is_predefined,
+};
+
+/// A sandbox's networks in lookup order.
+type Networks = Arc<[EngineNetwork]>;
+
+/// The networks of all running containers.
+#[derive(Default)]
+pub(super) struct LookupOrder {
+    containers: BTreeMap<String, Container>,
+}
+
+#[derive(Eq, PartialEq)]
+struct Container {
+    sandbox: PathBuf,
+    project: Option<String>,
+    /// The container's endpoints in lookup order.
+    endpoints: Vec<Attachment>,
+}
+
+#[derive(Eq, PartialEq)]
+struct Attachment {
+    /// Docker's endpoint ID.
+    id: String,
+    /// Docker's name for the network.
+    network: String,
+    /// The weft network, or `None` for one of Docker's own networks.
+    cluster: Option<NetworkId>,
+    names: Vec<DnsName>,
+    addresses: Vec<IpAddr>,
+}
+
+impl LookupOrder {
+    /// Records a container's networks. `cluster` maps Docker's endpoint IDs to weft networks. Returns
+    /// whether they have changed.
+    pub(super) fn update(
+        &mut self,
+        inspected: &ContainerInspect,
+        cluster: &BTreeMap<&str, &Network>,
+    ) -> bool {
+        let network_of = |own: &EndpointSettings| cluster.get(own.endpoint_id.as_str()).copied();
+        let mut active: Vec<_> = active(&inspected.network_settings).collect();
+        if active.is_empty() {
+            return self.remove(&inspected.id);
+        }
+        // Docker prefers a higher priority, then a gateway for more IP families, then the name.
+        active.sort_by_key(|&(name, own)| {
+            let gateways = match network_of(own) {
+                Some(network) if network.internal => 0,
+                Some(network) => network.pools.len(),
+                None => [&own.gateway, &own.gateway_v6].iter().filter(|ip| !ip.is_empty()).count(),
+            };
+            (Reverse(own.gw_priority), Reverse(gateways), name)
+        });
+        let attachment = |(network, own): (&String, &EndpointSettings)| {
+            let aliases = [&own.aliases, &own.dns_names].into_iter().flatten().flatten();
+            let names = aliases.map(String::as_str).chain([inspected.name.trim_start_matches('/')]);
+            Attachment {
+                id: own.endpoint_id.clone(),
+                network: network.clone(),
+                cluster: network_of(own).map(|network| network.id),
+                names: names.filter_map(|name| DnsName::askable(name).ok()).collect(),
+                addresses: [&own.address, &own.address_v6]
+                    .iter()
+                    .flat_map(|ip| ip.parse())
+                    .collect(),
+            }
+        };
+        let container = Container {
+            sandbox: inspected.network_settings.sandbox_key.clone(),
+            project: inspected.config.labels.as_ref().and_then(project_of),
+            endpoints: active.into_iter().map(attachment).collect(),
+        };
+        let is_changed = self.containers.get(&inspected.id) != Some(&container);
+        self.containers.insert(inspected.id.clone(), container);
+        is_changed
+    }
+
+    /// Returns whether this run of the container is recorded.
+    pub(super) fn has(&self, container: &ContainerInspect) -> bool {
+        let sandbox = &container.network_settings.sandbox_key;
+        self.containers.get(&container.id).is_some_and(|known| known.sandbox == *sandbox)
+    }
+
+    /// Returns whether the container was known.
+    pub(super) fn remove(&mut self, container: &str) -> bool {
+        self.containers.remove(container).is_some()
+    }
+
+    /// Returns the containers that need an inspection, because their recorded endpoints differ from
+    /// those in Docker's list of `running` containers.
+    pub(super) fn outdated(&self, running: &[ContainerSummary]) -> BTreeSet<String> {
+        let listed = running.iter().flat_map(|container| {
+            let endpoints = container.network_settings.iter().flat_map(active);
+            endpoints.map(move |(_, own)| (&container.id, &own.endpoint_id))
+        });
+        let recorded = self
+            .containers
+            .iter()
+            .flat_map(|(id, container)| container.endpoints.iter().map(move |own| (id, &own.id)));
+        let (listed, recorded): (BTreeSet<_>, BTreeSet<_>) =
+            (listed.collect_tree(), recorded.collect_tree());
+        listed.symmetric_difference(&recorded).map(|&(id, _)| id.clone()).collect_tree()
+    }
+
+    /// Returns the networks of each sandbox that is on a weft network.
+    pub(super) fn by_sandbox(&self) -> BTreeMap<PathBuf, Networks> {
+        let (mut all, mut indexed) = (BTreeMap::new(), BTreeMap::new());
+        let is_ours = |it: &&Container| it.endpoints.iter().any(|own| own.cluster.is_some());
+        for container in self.containers.values().filter(is_ours) {
+            let networks = container.endpoints.iter().map(|own| match own.cluster {
+                Some(id) => EngineNetwork::Cluster(id),
+                None => {
+                    let names = indexed.entry(&own.network);
+                    EngineNetwork::Own(Arc::clone(
+                        names.or_insert_with(|| self.index(&own.network)),
+                    ))
+                }
+            });
+            all.insert(container.sandbox.clone(), networks.collect());
+        }
+        all
+    }
+
+    /// Indexes the names on one of Docker's own networks.
+    fn index(&self, network: &str) -> Arc<NetworkNames> {
+        let entries = self.containers.values().filter_map(|container| {
+            let own = container.endpoints.iter().find(|own| own.network == network)?;
+            let project = container.project.clone();
+            Some(Entry { project, ..Entry::new(own.names.clone(), own.addresses.clone()) })
+        });
+        Arc::new(NetworkNames::new(Label::standing_for(network), false, Vec::new(), entries))
+    }
+}
+
+/// Returns the endpoints of a running container on networks that have DNS names.
+fn active(settings: &NetworkSettings) -> impl Iterator<Item = (&String, &EndpointSettings)> {
+    settings
+        .networks
+        .iter()
+        .filter(|(name, own)| !own.endpoint_id.is_empty() && !is_predefined(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+    use weft_control::fixture::network;
+
+    use super::*;
+
+    fn container(id: &str, networks: &Value) -> Value {
+        json!({
+            "Id": id, "Name": format!("/{id}"), "Config": {},
+            "NetworkSettings": {"SandboxKey": format!("/netns/{id}"), "Networks": networks},
+        })
+    }
+
+    #[test]
+    fn networks_are_ordered_as_in_docker() {
+        let shared = network(1, "shared");
+        let mut order = LookupOrder::default();
+
+        for (priority, expected) in
+            [(0, ["private", "shared", "internal"]), (1, ["shared", "private", "internal"])]
+        {
+            let web = json!({
+                "bridge": {"EndpointID": "a", "Gateway": "172.17.0.1"},
+                "internal": {"EndpointID": "b"},
+                "private": {"EndpointID": "c", "Gateway": "172.18.0.1"},
+                "shared": {"EndpointID": "d", "GwPriority": priority},
+            });
+            let web = serde_json::from_value(container("web", &web)).unwrap();
+            order.update(&web, &BTreeMap::from([("d", &shared)]));
+            let name = |network: &EngineNetwork| match network {
+                EngineNetwork::Cluster(_) => shared.name.to_string(),
+                EngineNetwork::Own(names) => names.name().to_string(),
+            };
+            let networks = &order.by_sandbox()[&PathBuf::from("/netns/web")];
+            assert_eq!(networks.iter().map(name).collect::<Vec<_>>(), expected);
+        }
+    }
+
+    #[test]
+    fn missed_events_make_containers_outdated() {
+        let on =
+            |id: &str, endpoint: &str| container(id, &json!({"app": {"EndpointID": endpoint}}));
+        let mut order = LookupOrder::default();
+        for known in [on("same", "a"), on("restarted", "b"), on("stopped", "c")] {
+            order.update(&serde_json::from_value(known).unwrap(), &BTreeMap::new());
+        }
+        let running = json!([on("same", "a"), on("restarted", "d"), on("new", "e")]);
+        let running: Vec<ContainerSummary> = serde_json::from_value(running).unwrap();
+        assert_eq!(Vec::from_iter(order.outdated(&running)), ["new", "restarted", "stopped"]);
+    }
+}

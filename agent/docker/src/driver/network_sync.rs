@@ -1,0 +1,360 @@
+//! Syncs networks to Docker on every host. A label or setting marks a network as synced, and is
+//! replicated with the network, so it also reaches hosts that join later.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use serde_json::{Value, json};
+use weft_container::labels::{BINDING_OPTION, DOCKER_LABEL, NAME_LABEL};
+use weft_control::{
+    Snapshot, apply,
+    capabilities::{DOCKER_BINDING_LABEL, DOCKER_GATEWAY_LABEL},
+    cluster::Cluster,
+    refusal::{Refusal, RefusalKind, refuse},
+    request::{CreateNetwork, Request},
+};
+use weft_findings::{FindingId, Found, found};
+use weft_model::{Chain, CollectTree as _, DockerMode, Family, Label, Network, NetworkId, command};
+
+use super::{jobs::Context, networks, pools, store};
+use crate::{
+    api::{ApiRequest, ClientError, NetworkInspect},
+    desired::{address, needs_gateway, switch},
+    effect::Topic,
+    identifiers::{GATEWAY_OPTION, PLUGIN},
+    protocol::EngineId,
+    registry::DockerNetwork,
+};
+
+/// The maximum time to wait for the local Docker daemon to create a synced network.
+const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
+const CREATE_POLL: Duration = Duration::from_millis(20);
+
+/// Returns the conflict-free networks that must exist in Docker on every host.
+pub(super) fn synced_networks(cluster: &Cluster) -> BTreeSet<NetworkId> {
+    let wanted = cluster.networks().filter(|network| cluster.is_synced_to_docker(network));
+    wanted.filter(|n| cluster.conflict(n.id).is_none()).map(|network| network.id).collect_tree()
+}
+
+/// Network operations that Docker rejected, which are not retried immediately.
+#[derive(Default)]
+pub(super) struct Refused {
+    creations: BTreeMap<NetworkId, Found>,
+    removals: BTreeMap<EngineId, Found>,
+    /// Whether the cached list of Docker networks is current.
+    is_listed: bool,
+}
+
+/// Creates a synced network, or syncs an existing one, and waits until the local Docker daemon
+/// has it.
+pub(super) async fn create_everywhere(
+    cx: &Context,
+    mut request: CreateNetwork,
+) -> Result<NetworkId, Refusal> {
+    let unavailable = |why: String| Refusal::new(RefusalKind::Unavailable, why);
+    cx.send(ApiRequest::Ping).await.map_err(|error| unavailable(Chain(&error).to_string()))?;
+    request.labels.insert(DOCKER_LABEL.into(), "true".into());
+    if let Some(value) = request.options.remove(GATEWAY_OPTION)
+        && switch(GATEWAY_OPTION, &value)?
+    {
+        if request.internal {
+            return refuse("options", "-o weft.gateway cannot be combined with --internal");
+        }
+        request.labels.insert(DOCKER_GATEWAY_LABEL.into(), "true".into());
+    }
+    if let Some(value) = request.options.remove(BINDING_OPTION) {
+        if !request.labels.contains_key(DOCKER_GATEWAY_LABEL) {
+            return Err(needs_gateway(BINDING_OPTION));
+        }
+        let binding = address(BINDING_OPTION, &value)?;
+        request.labels.insert(DOCKER_BINDING_LABEL.into(), binding.to_string());
+    }
+    let id = match unsynced_match(cx, &request) {
+        Some(id) => {
+            let mode = DockerMode::of(&request.labels);
+            cx.control_network(Request::SetDockerMode { network: id.to_string(), mode }).await?
+        }
+        None => cx.control_network(Request::CreateNetwork(request)).await?,
+    };
+    if !wait_until_bound(cx, id).await {
+        return Err(unavailable(format!(
+            "the weft network exists, but the local Docker daemon did not add it within \
+             {CREATE_TIMEOUT:?}; run `weft status` for details"
+        )));
+    }
+    Ok(id)
+}
+
+/// Returns the existing network that `request` describes, if it can be synced and is not yet.
+fn unsynced_match(cx: &Context, request: &CreateNetwork) -> Option<NetworkId> {
+    let snapshot = cx.snapshot();
+    let network = pools::by_name(&snapshot.cluster, &request.name)?;
+    let is_open = !network.options.transient && !snapshot.cluster.is_synced_to_docker(network);
+    (is_open && apply::describes(request, network)).then_some(network.id)
+}
+
+/// Waits until a running daemon has `network`, or else every synced network. Returns those that it
+/// lacks at the timeout.
+pub(super) async fn wait_until_added(cx: &Context, network: Option<NetworkId>) -> Vec<NetworkId> {
+    let mut added = BTreeSet::new();
+    let wanted =
+        || network.map_or_else(|| synced_networks(&cx.snapshot().cluster), |id| [id].into());
+    let wait = async {
+        if cx
+            .send(ApiRequest::Ping)
+            .await
+            .is_err_and(|it| !matches!(it, ClientError::TimedOut { .. }))
+        {
+            return added.extend(wanted());
+        }
+        // One network that Docker refuses must not hide the others.
+        while !wanted().is_subset(&added) {
+            for id in &wanted() - &added {
+                if is_in_docker(cx, id).await {
+                    added.insert(id);
+                }
+            }
+            cx.sleep(CREATE_POLL).await;
+        }
+    };
+    cx.timeout(CREATE_TIMEOUT, wait).await;
+    wanted().difference(&added).copied().collect()
+}
+
+/// Returns whether the local Docker daemon has network `id`, under its name, before the timeout.
+async fn wait_until_bound(cx: &Context, id: NetworkId) -> bool {
+    // The resync job creates the Docker network, here as on every other host.
+    let created = async {
+        while !is_in_docker(cx, id).await {
+            cx.sleep(CREATE_POLL).await;
+        }
+    };
+    cx.timeout(CREATE_TIMEOUT, created).await.is_some()
+}
+
+/// Docker stores a network after the last plugin call, so only its API shows that it is usable.
+async fn is_in_docker(cx: &Context, id: NetworkId) -> bool {
+    for (docker, known) in &cx.registry().networks {
+        if known.network == Some(id)
+            && cx.network(docker.as_str()).await.is_ok_and(|it| has_weft_name(&it))
+        {
+            return true;
+        }
+    }
+    false
+}
+
+/// Handles `DeleteNetwork`. A driver cannot refuse it, but Docker has already freed the name. For
+/// a synced network, the call therefore returns only once its replacement exists, so that the
+/// command after `docker system prune` finds it.
+pub(super) async fn delete_network(cx: &Context, id: &EngineId) -> Result<(), Refusal> {
+    let bound = cx.registry().networks.get(id).and_then(|docker| docker.network);
+    let synced = bound.filter(|id| synced_networks(&cx.snapshot().cluster).contains(id));
+    let Some(network) = synced.filter(|_| cx.is_watching()) else {
+        return networks::forget_network(cx, id).await;
+    };
+    // The resync job needs the current list if Docker also has the network under another name.
+    list_networks(cx).await;
+    networks::forget_network(cx, id).await?;
+    wait_until_bound(cx, network).await;
+    Ok(())
+}
+
+/// Creates missing synced networks in the local Docker daemon, and removes those whose weft
+/// network was deleted. Skips the operations in `refused` and adds new failures to it.
+pub(super) async fn sync_networks(cx: &Context, refused: &mut Refused) {
+    let snapshot = cx.snapshot();
+    let cluster = &snapshot.cluster;
+    if !refused.is_listed {
+        refused.is_listed = list_networks(cx).await;
+    }
+    adopt_switched(cx, cluster).await;
+    // A removal may free the name of a new network.
+    remove_ended(cx, &snapshot, refused).await;
+
+    let bound = cx.registry().bound();
+    let mut due = synced_networks(cluster);
+    due.retain(|id| {
+        let is_renamed = |network: &Arc<Network>| {
+            cx.read(|it| it.networks.listed.renamed.contains(&network.name))
+        };
+        !bound.contains(id) || cluster.network(*id).is_some_and(is_renamed)
+    });
+    refused.creations.retain(|id, _| due.contains(id));
+    for network in due.iter().filter_map(|id| cluster.network(*id)) {
+        if refused.creations.contains_key(&network.id) {
+            continue;
+        }
+        match cx.send(ApiRequest::CreateNetwork(creation(network))).await {
+            Ok(_) => {
+                cx.edit(|state| state.networks.listed.renamed.remove(&network.name));
+                tracing::info!(network = %network.name, "created Docker network");
+            }
+            Err(error) => {
+                refused.creations.insert(network.id, creation_finding(network, &error));
+                tracing::warn!(network = %network.name, error = %Chain(&error), "failed to create Docker network");
+            }
+        }
+    }
+    cx.edit(|state| state.networks.listed.bound = bound);
+    let findings = refused.creations.values().chain(refused.removals.values());
+    cx.report(Topic::Unsynced, findings.cloned());
+    report_name_conflicts(cx);
+}
+
+/// Removes the synced Docker networks whose weft network was removed.
+async fn remove_ended(cx: &Context, snapshot: &Snapshot, refused: &mut Refused) {
+    let Snapshot { cluster, warming_up, .. } = snapshot;
+    // The tombstone may have expired while Docker or the agent was stopped.
+    let has_ended = |id| cluster.is_removed(id) || !warming_up && cluster.is_undefined(id);
+    let known = cx.registry();
+    let synced = known.networks.iter().filter(|(_, docker)| docker.wanted.synced);
+    let ended = synced.filter(|(_, docker)| docker.network.is_some_and(has_ended));
+    let ended: Vec<EngineId> = ended.map(|(id, _)| id.clone()).collect();
+    refused.removals.retain(|id, _| ended.contains(id));
+    for id in ended {
+        if refused.removals.contains_key(&id) {
+            continue;
+        }
+        match cx.send(ApiRequest::RemoveNetwork(id.as_str().into())).await {
+            Ok(_) => tracing::info!(network = %id, "removed Docker network"),
+            Err(error) => {
+                tracing::warn!(network = %id, error = %Chain(&error), "failed to remove Docker network");
+                refused.removals.insert(id.clone(), removal_finding(&id, &error));
+            }
+        }
+    }
+}
+
+/// Marks the Docker networks that users created for a network that has since been added to
+/// Docker. Otherwise they would outlive it, and recreate it without its policies.
+async fn adopt_switched(cx: &Context, cluster: &Cluster) {
+    let is_due = |docker: &DockerNetwork| {
+        let network = docker.network.and_then(|id| cluster.network(id));
+        !docker.wanted.synced
+            && network.is_some_and(|network| {
+                cluster.docker_setting(network.id).is_some() && !network.options.transient
+            })
+    };
+    if !cx.registry().networks.values().any(is_due) {
+        return;
+    }
+    let marked = store::change(cx, |known| {
+        let due = known.networks.values_mut().filter(|docker| is_due(docker));
+        due.for_each(|docker| docker.wanted.synced = true);
+    });
+    if let Err(error) = marked.await {
+        tracing::warn!(%error, "failed to mark a Docker network as synced");
+    }
+}
+
+pub(super) fn report_name_conflicts(cx: &Context) {
+    let conflicts = cx.read(|state| state.networks.listed.conflicts(&state.snapshot.cluster));
+    cx.report(Topic::NameConflicts, conflicts);
+}
+
+/// Refreshes the list of Docker networks. Returns whether Docker responded.
+async fn list_networks(cx: &Context) -> bool {
+    match cx.get(ApiRequest::Networks).await {
+        Ok(networks) => {
+            cx.edit(|state| state.networks.listed.update(networks));
+            true
+        }
+        Err(error) => {
+            tracing::debug!(error = %Chain(&error), "failed to list Docker networks");
+            false
+        }
+    }
+}
+
+/// Returns `false` for a Docker network that joins a weft network of another name.
+fn has_weft_name(docker: &NetworkInspect) -> bool {
+    let joined = docker.options.get("weft.network");
+    joined.is_none_or(|name| Label::standing_for(name) == Label::standing_for(&docker.name))
+}
+
+/// Builds the finding for a synced network that Docker refused to create, usually because of a name
+/// conflict.
+fn creation_finding(network: &Network, error: &ClientError) -> Found {
+    let name = docker_name(network);
+    let needs_28 = match network.pool(Family::V4) {
+        Some(_) => "",
+        None => "upgrade Docker to version 28 or later, which an IPv6-only network needs; ",
+    };
+    found(
+        FindingId::DockerNetwork,
+        format!("network {name}"),
+        format!(
+            "cannot create weft network {name} in Docker, so containers started on this host \
+             with --network {name} are not on it: {}",
+            Chain(error)
+        ),
+        format!(
+            "{needs_28}if another Docker network has this name, run `{}`; the weft network is \
+             then added within 30 s",
+            command!("docker network rm {}", name)
+        ),
+    )
+}
+
+/// Builds the finding for a deleted network that Docker refused to remove.
+fn removal_finding(id: &EngineId, error: &ClientError) -> Found {
+    found(
+        FindingId::DockerNetwork,
+        format!("Docker's network {id}"),
+        format!(
+            "network {id} was removed from the cluster but still exists in Docker on this host: {}",
+            Chain(error)
+        ),
+        format!(
+            "remove the network's containers, then run `{}`",
+            command!("docker network rm {}", id)
+        ),
+    )
+}
+
+/// Returns the name that the user gave a network, which may have dots.
+fn docker_name(network: &Network) -> &str {
+    let given = network.labels.get(NAME_LABEL);
+    let given = given.filter(|text| Label::standing_for(text) == network.name);
+    given.map_or(network.name.as_str(), String::as_str)
+}
+
+/// Returns the `POST /networks/create` body for a synced network.
+fn creation(network: &Network) -> Value {
+    let ranges: Vec<Value> = network
+        .pools
+        .iter()
+        .map(|pool| {
+            let mut range = BTreeMap::from([
+                ("Subnet", json!(pool.subnet)),
+                ("Gateway", json!(pool.gateway)),
+                ("AuxiliaryAddresses", json!(pool.aux)),
+            ]);
+            if let Some(part) = pool.range {
+                range.insert("IPRange", json!(part));
+            }
+            json!(range)
+        })
+        .collect();
+    let mut options = json!({"weft.network": network.name, "weft.synced": "true"});
+    if network.labels.contains_key(DOCKER_GATEWAY_LABEL) {
+        options[GATEWAY_OPTION] = json!("true");
+    }
+    if let Some(binding) = network.labels.get(DOCKER_BINDING_LABEL) {
+        options[BINDING_OPTION] = json!(binding);
+    }
+    json!({
+        "Name": docker_name(network),
+        "CheckDuplicate": true,
+        "Driver": PLUGIN,
+        "Internal": network.internal,
+        "EnableIPv4": network.pool(Family::V4).is_some(),
+        "EnableIPv6": network.pool(Family::V6).is_some(),
+        "IPAM": {"Driver": PLUGIN, "Config": ranges},
+        "Options": options,
+    })
+}

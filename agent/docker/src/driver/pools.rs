@@ -1,0 +1,273 @@
+//! Chooses the subnet of a Docker IPAM pool.
+//!
+//! Docker requests a pool before it identifies the network, and records the response as the
+//! network's subnet. If the user specifies no subnet and exactly one weft network is not yet in the
+//! local Docker daemon, weft offers that network's subnet. Otherwise it offers a free subnet.
+//! Containers always get addresses from the weft network's real subnet, whatever Docker recorded.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ipnet::IpNet;
+use weft_control::{
+    cluster::Cluster,
+    networks::definition::{Carriers, free_subnet, free_subnet_of_size, unique_local},
+    refusal::{Refusal, RefusalKind, refuse},
+};
+use weft_model::{CollectTree as _, Driver, Family, Label, Network, NetworkId, Subnet};
+
+use crate::{
+    desired::{Range, network_name},
+    protocol::RequestPool,
+    registry::{Pool, RegistryState},
+};
+
+/// The maximum number of pools without a network. Docker keeps requesting pools while the result
+/// overlaps a host route, so each request gets a different subnet and this limit ends the loop.
+const MAX_UNUSED_POOLS: usize = 64;
+/// The number of pools without a network after which weft gives up a range of automatic subnets.
+/// Docker sees a new host route before the node's record does.
+const MAX_UNUSED_IN_RANGE: usize = 24;
+/// The time after which a pool without a network expires, in seconds.
+const UNUSED_POOL_TTL_SECS: u64 = 600;
+
+/// Allocates a pool and returns its ID and subnet. `random` must be fresh for each call.
+///
+/// # Errors
+///
+/// Fails if the requested subnet is invalid or too many pools are unused.
+pub(super) fn grant(
+    known: &mut RegistryState,
+    cluster: &Cluster,
+    req: &RequestPool,
+    random: [u8; 16],
+    now: u64,
+) -> Result<(String, Subnet), Refusal> {
+    known.pools.retain(|_, pool| pool.network.is_some() || now < pool.since + UNUSED_POOL_TTL_SECS);
+    let unused = known.pools.values().filter(|pool| pool.network.is_none()).count();
+    if unused >= MAX_UNUSED_POOLS {
+        return Err(Refusal::new(
+            RefusalKind::Unavailable,
+            format!(
+                "Docker requested {unused} pools without using any, probably because each \
+                 overlaps a route on this host; specify --subnet"
+            ),
+        ));
+    }
+    let name = named_network(&req.options)?;
+    // From Docker 29, a subnet such as `0.0.0.0/22` requests any subnet of that size.
+    let (sized, given) = match req.pool {
+        Some(net) if net.addr().is_unspecified() => (Some(net.prefix_len()), None),
+        given => (None, given),
+    };
+    let range = match given {
+        Some(net) => {
+            let subnet = Subnet::try_from(net)
+                .map_err(|error| Refusal::field("subnets", error.to_string()))?;
+            range(subnet, false, req)
+        }
+        None if req.sub_pool.is_some() => {
+            return refuse("ip_ranges", "--ip-range requires --subnet");
+        }
+        None => {
+            let family = if req.v6 { Family::V6 } else { Family::V4 };
+            let subnet = pick(known, cluster, name.as_ref(), (family, sized), random)?;
+            Range { sized: sized.is_some(), ..range(subnet, true, req) }
+        }
+    };
+    let id = format!("weft/{}", NetworkId::from(random).short());
+    let subnet = range.subnet;
+    known.pools.insert(id.clone(), Pool { range, name, network: None, since: now });
+    Ok((id, subnet))
+}
+
+/// Returns the weft network with exactly this name, ignoring ID matches.
+pub(super) fn by_name<'a>(
+    cluster: &'a Cluster,
+    name: &Label,
+) -> Option<&'a std::sync::Arc<Network>> {
+    cluster.find_network(name.as_str()).filter(|network| network.name == *name)
+}
+
+/// Returns a subnet that no weft network or Docker pool uses, with the prefix length `len` if that
+/// is given.
+pub(super) fn fresh(
+    known: &RegistryState,
+    cluster: &Cluster,
+    (family, len): (Family, Option<u8>),
+    random: [u8; 16],
+) -> Result<Subnet, Refusal> {
+    let pooled = known.pools.values().map(|pool| pool.range.subnet);
+    let pooled: Vec<Subnet> = pooled.chain(declined_ranges(known)).collect();
+    let random = unique_local(NetworkId::from(random));
+    match (family, len) {
+        (Family::V4, None) => free_subnet(Carriers::All, cluster, &pooled),
+        (Family::V4, Some(len)) => free_subnet_of_size(Carriers::All, cluster, &pooled, len),
+        (Family::V6, None) => Ok(random),
+        (Family::V6, Some(len)) => {
+            let net =
+                IpNet::new(random.net().addr(), len).map_or_else(|_| random.net(), |it| it.trunc());
+            Subnet::try_from(net).map_err(|error| Refusal::field("subnets", error.to_string()))
+        }
+    }
+}
+
+/// Returns the ranges of automatic subnets in which Docker declines every offer.
+fn declined_ranges(known: &RegistryState) -> impl Iterator<Item = Subnet> {
+    let ranges = Carriers::All.pools().into_iter().filter(|range| {
+        let unused = known.pools.values().filter(|pool| pool.network.is_none());
+        unused.filter(|pool| pool.range.subnet.overlaps((*range).into())).count()
+            >= MAX_UNUSED_IN_RANGE
+    });
+    ranges.filter_map(|range| Subnet::try_from(IpNet::V4(range)).ok())
+}
+
+fn range(subnet: Subnet, picked: bool, req: &RequestPool) -> Range {
+    Range { subnet, picked, sized: false, part: req.sub_pool, gateway: None, aux: BTreeMap::new() }
+}
+
+fn named_network(options: &BTreeMap<String, String>) -> Result<Option<Label>, Refusal> {
+    let mut name = None;
+    for (key, value) in options {
+        match key.as_str() {
+            "weft.network" => name = Some(network_name(value)?),
+            _ => {
+                return refuse(
+                    "options",
+                    format!("unknown --ipam-opt {key}={value}: weft supports only weft.network"),
+                );
+            }
+        }
+    }
+    Ok(name)
+}
+
+fn pick(
+    known: &RegistryState,
+    cluster: &Cluster,
+    name: Option<&Label>,
+    (family, len): (Family, Option<u8>),
+    random: [u8; 16],
+) -> Result<Subnet, Refusal> {
+    let subnet = |network: &Network| {
+        let subnet = network.pool(family).map(|pool| pool.subnet);
+        subnet.filter(|subnet| len.is_none_or(|len| len == subnet.prefix_len()))
+    };
+    if let Some(network) = name.and_then(|name| by_name(cluster, name)) {
+        return subnet(network).ok_or_else(|| {
+            let name = &network.name;
+            let size = len.map(|len| format!(" of size /{len}")).unwrap_or_default();
+            Refusal::field(
+                "subnets",
+                format!("network {name} has no {family} subnet{size}; do not request one for the Docker network"),
+            )
+        });
+    }
+    let bound: BTreeSet<NetworkId> =
+        known.networks.values().filter_map(|n| n.network).collect_tree();
+    // A pool with a user-specified subnet counts as taken only once its network exists.
+    let pools = known.pools.values().filter(|pool| pool.range.picked || pool.network.is_some());
+    let pooled: BTreeSet<Subnet> = pools.map(|pool| pool.range.subnet).collect_tree();
+    let mut open = cluster
+        .networks()
+        .filter(|network| network.driver == Driver::Overlay && !bound.contains(&network.id))
+        .filter(|network| cluster.conflict(network.id).is_none())
+        .filter_map(|network| subnet(network))
+        .filter(|subnet| !pooled.contains(subnet));
+    match (open.next(), open.next()) {
+        (Some(only), None) if name.is_none() => Ok(only),
+        _ => fresh(known, cluster, (family, len), random),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use weft_control::fixture::{Builder, network};
+
+    use super::*;
+
+    fn ask(json: serde_json::Value) -> RequestPool {
+        serde_json::from_value(json).unwrap()
+    }
+
+    fn any() -> RequestPool {
+        ask(
+            serde_json::json!({"AddressSpace": "weft", "Pool": "", "SubPool": "", "Options": null, "V6": false}),
+        )
+    }
+
+    #[test]
+    fn repeated_requests_hit_pool_limit() {
+        let cluster = Builder::default().node(1).build();
+        let mut known = RegistryState::default();
+        let mut subnets = BTreeSet::new();
+        for n in 0..64 {
+            let (_, subnet) = grant(&mut known, &cluster, &any(), [n; 16], 100).unwrap();
+            assert!(subnets.insert(subnet), "{subnet} twice");
+        }
+        let refusal = grant(&mut known, &cluster, &any(), [99; 16], 100).unwrap_err();
+        assert!(refusal.message.contains("--subnet"), "{refusal}");
+        assert!(grant(&mut known, &cluster, &any(), [99; 16], 701).is_ok());
+        assert_eq!(known.pools.len(), 1);
+    }
+
+    #[test]
+    fn every_range_is_offered_before_the_pool_limit() {
+        let cluster = Builder::default().node(1).build();
+        let mut known = RegistryState::default();
+        let offer = |n| grant(&mut known, &cluster, &any(), [n; 16], 100).unwrap().1;
+        let offers: Vec<_> = (0..64).map(offer).collect();
+        for range in Carriers::All.pools() {
+            assert!(offers.iter().any(|offer| offer.overlaps(range.into())), "{range}: {offers:?}");
+        }
+    }
+
+    #[test]
+    fn sole_unbound_network_subnet_is_offered() {
+        let (app, db) = (network(1, "app"), network(2, "db"));
+        let one = Builder::default().node(1).network(1, &app).build();
+        let two = Builder::default().node(1).network(1, &app).network(1, &db).build();
+        let mut known = RegistryState::default();
+        let first = grant(&mut known, &one, &any(), [1; 16], 0).unwrap().1;
+        assert_eq!(first, app.pools[0].subnet);
+        // The subnet is offered only once, because concurrent requests are for different networks.
+        let second = grant(&mut known, &one, &any(), [2; 16], 0).unwrap().1;
+        assert_ne!(second, first);
+        let unsure = grant(&mut RegistryState::default(), &two, &any(), [3; 16], 0).unwrap().1;
+        assert!(unsure != app.pools[0].subnet && unsure != db.pools[0].subnet);
+        let named = ask(serde_json::json!({"Pool": "", "Options": {"weft.network": "db"}}));
+        let offered = grant(&mut RegistryState::default(), &two, &named, [4; 16], 0).unwrap().1;
+        assert_eq!(offered, db.pools[0].subnet);
+    }
+
+    #[test]
+    fn subnet_has_the_requested_size() {
+        let app = network(1, "app");
+        let cluster = Builder::default().node(1).network(1, &app).build();
+        for (pool, v6, len) in
+            [("0.0.0.0/22", false, 22), ("0.0.0.0/28", false, 28), ("::/96", true, 96)]
+        {
+            let request = ask(serde_json::json!({"Pool": pool, "V6": v6}));
+            let mut known = RegistryState::default();
+            let [one, other] = [1, 2].map(|n| grant(&mut known, &cluster, &request, [n; 16], 0));
+            let (one, other) = (one.unwrap().1, other.unwrap().1);
+            assert_eq!((one.prefix_len(), one.overlaps(other.net())), (len, false), "{pool}");
+        }
+    }
+
+    #[test]
+    fn invalid_pool_requests_are_rejected() {
+        let cluster = Builder::default().node(1).build();
+        for (json, word) in [
+            (serde_json::json!({"Pool": "10.1.0.0/30"}), "10.1.0.0/30"),
+            (serde_json::json!({"Pool": "0.0.0.0/8"}), "/8"),
+            (serde_json::json!({"Pool": "0.0.0.0/30"}), "/30"),
+            (serde_json::json!({"Pool": "::/128", "V6": true}), "prefix length"),
+            (serde_json::json!({"Pool": "", "SubPool": "10.1.0.0/25"}), "--subnet"),
+            (serde_json::json!({"Pool": "", "Options": {"io": "1"}}), "io=1"),
+        ] {
+            let refusal =
+                grant(&mut RegistryState::default(), &cluster, &ask(json), [1; 16], 0).unwrap_err();
+            assert!(refusal.message.contains(word), "{refusal}");
+        }
+    }
+}

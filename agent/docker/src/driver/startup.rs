@@ -1,0 +1,217 @@
+//! Serves a daemon that is starting. Docker restarts its containers before it serves its API, so a
+//! plugin call that waited for the API would only delay it.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use weft_container::labels::Selected;
+use weft_model::{CollectTree as _, Labels};
+
+use super::{
+    inventory,
+    jobs::Context,
+    names,
+    operations::API_TIMEOUT,
+    state::{Daemon, Examination, Progress},
+};
+use crate::{
+    api::{ApiRequest, ContainerInspect, EndpointSettings},
+    effect::{ExpectedNames, Output},
+    protocol::EngineId,
+    stored::{DaemonProcess, Selection, StoredContainer},
+};
+
+/// The timeout of a request to a daemon that may be starting.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// The time after which lookups stop waiting for containers, even if the API never responds.
+const MAX_STARTUP: Duration = Duration::from_secs(120);
+/// Stands for an endpoint ID or a gateway until the container is inspected.
+const UNKNOWN: &str = "unknown";
+
+/// Records the process that has made a plugin call.
+pub(super) fn note_caller(cx: &Context, caller: Option<u32>) {
+    let known = cx.read(|state| state.daemon.pid);
+    if caller.is_some() && caller != known && (known.is_some() || !cx.is_watching()) {
+        forget_daemon(cx);
+    }
+    cx.edit(|state| {
+        state.daemon.pid = caller.or(state.daemon.pid);
+        state.watch.calls += 1;
+        // A daemon that refused the connection may be starting by now.
+        if matches!(&state.daemon.examination, Progress::Done(found) if !found.is_blocked) {
+            state.daemon.examination = Progress::NotStarted;
+        }
+    });
+}
+
+/// Forgets the daemon, because it may restart with other options and containers.
+pub(super) fn forget_daemon(cx: &Context) {
+    stop_expecting(cx);
+    cx.edit(|state| {
+        let Daemon { run, pid, .. } = state.daemon;
+        state.daemon = Daemon { run: run + 1, pid, ..Daemon::default() };
+    });
+}
+
+/// Records that the API has responded.
+pub(super) fn finish(cx: &Context) {
+    stop_expecting(cx);
+    cx.edit(|state| state.daemon.examination = Progress::NotStarted);
+}
+
+/// Returns whether a request to the API would block. Only a daemon's first calls wait for this.
+pub(super) async fn is_api_blocked(cx: &Context) -> bool {
+    examination(cx).await.is_blocked
+}
+
+pub(super) async fn process(cx: &Context) -> Option<DaemonProcess> {
+    match &examination(cx).await.process {
+        Some(process) => Some(process.clone()),
+        None => cx.read_daemon(cx.read(|state| state.daemon.pid)?).await,
+    }
+}
+
+/// Returns the container that has `name` now, according to the daemon's files.
+pub(super) async fn stored_named(cx: &Context, name: &str) -> Option<StoredContainer> {
+    let found = examination(cx).await;
+    let mut named = found.stored.iter().filter(|it| it.name() == name);
+    let (Some(only), None) = (named.next(), named.next()) else { return None };
+    let (root, id) = (&found.process.as_ref()?.root, only.inspect.id.clone());
+    cx.read_stored(root, Selection::Id(id)).await.pop().filter(|it| it.name() == name)
+}
+
+/// Returns whether the daemon's files prove that `container` no longer exists.
+pub(super) async fn is_removed(cx: &Context, container: &str) -> bool {
+    let found = examination(cx).await;
+    let Some(process) = found.process.as_ref().filter(|_| !found.stored.is_empty()) else {
+        return false;
+    };
+    found.stored.iter().all(|it| it.inspect.id != container)
+        && cx.read_stored(&process.root, Selection::Id(container.into())).await.is_empty()
+}
+
+/// Returns the daemon's condition. It is empty while the event stream is open.
+pub(super) async fn examination(cx: &Context) -> Arc<Examination> {
+    while !cx.is_watching() {
+        match cx.read(|state| state.daemon.examination.clone()) {
+            Progress::Done(found) => return found,
+            Progress::Running => cx.until(|state| !state.daemon.examination.is_running()).await,
+            Progress::NotStarted => {
+                cx.edit(|state| state.daemon.examination = Progress::Running);
+                cx.spawn(examine);
+            }
+        }
+    }
+    Arc::default()
+}
+
+async fn examine(cx: Context) {
+    let (run, pid) = cx.read(|state| (state.daemon.run, state.daemon.pid));
+    let is_current = || cx.read(|state| state.daemon.run == run && !state.watch.is_open);
+    let process = match pid {
+        Some(pid) => cx.read_daemon(pid).await,
+        None => None,
+    };
+    let is_starting = process.as_ref().is_some_and(|it| it.is_starting);
+    let limit = if process.is_some() { API_TIMEOUT } else { STARTUP_TIMEOUT };
+    let is_blocked = is_starting || cx.timeout(limit, cx.send(ApiRequest::Ping)).await.is_none();
+    let stored = match process.as_ref().filter(|_| is_blocked) {
+        Some(process) => cx.read_stored(&process.root, Selection::All).await,
+        None => Vec::new(),
+    };
+    if !is_current() {
+        return;
+    }
+    for container in &stored {
+        note_stored(&cx, container);
+    }
+    if is_starting {
+        stored.iter().filter(|it| it.will_start).for_each(|it| expect(&cx, it));
+        show_expected(&cx);
+    }
+    let found = Arc::new(Examination { process, is_blocked, stored });
+    cx.edit(|state| state.daemon.examination = Progress::Done(found));
+    let arrived = cx.timeout(MAX_STARTUP, cx.until(|state| state.daemon.expected.is_empty())).await;
+    if arrived.is_none() && is_current() {
+        stop_expecting(&cx);
+    }
+}
+
+/// Records the facts about a container that affect others, until an inspection replaces them.
+fn note_stored(cx: &Context, stored: &StoredContainer) {
+    let inspect = &stored.inspect;
+    if inspect.host_config.owner().is_some() {
+        inventory::note_details(cx, &inspect.id, Some(inventory::details(inspect)));
+    } else if stored.is_running && !cx.read(|state| state.containers.lookup_order.has(inspect)) {
+        // Without its endpoint IDs, the container is inspected at the first resync.
+        let mut own = inspect.clone();
+        other_endpoints(cx, &mut own).for_each(|it| it.endpoint_id = UNKNOWN.into());
+        inventory::note_lookup_order(cx, &own);
+    } else if stored.will_start {
+        let (mut own, known) = (inspect.clone(), cx.registry());
+        assume_other_endpoints(cx, &mut own);
+        own.network_settings
+            .networks
+            .retain(|_, it| known.networks.keys().all(|id| id.as_str() != it.network_id));
+        if !own.network_settings.networks.is_empty() {
+            inventory::note_lookup_order(cx, &own);
+        }
+    }
+}
+
+/// Gives a stored container its endpoints on other drivers' networks, which Docker records only later.
+/// The lookup order needs just their names, and counts their gateways.
+pub(super) fn assume_other_endpoints(cx: &Context, container: &mut ContainerInspect) {
+    for settings in other_endpoints(cx, container) {
+        (settings.endpoint_id, settings.gateway) = (UNKNOWN.into(), UNKNOWN.into());
+    }
+}
+
+fn other_endpoints<'a>(
+    cx: &Context,
+    container: &'a mut ContainerInspect,
+) -> impl Iterator<Item = &'a mut EndpointSettings> {
+    let known = cx.registry();
+    let all = container.network_settings.networks.values_mut();
+    all.filter(move |it| known.networks.keys().all(|id| id.as_str() != it.network_id))
+}
+
+fn expect(cx: &Context, StoredContainer { inspect, .. }: &StoredContainer) {
+    let known = cx.registry();
+    for settings in inspect.network_settings.networks.values() {
+        let Ok(network) = EngineId::try_from(settings.network_id.clone()) else { continue };
+        if !known.networks.contains_key(&network) {
+            continue;
+        }
+        let found = names::description(inspect, settings, Labels::new(), &Selected::new());
+        let own = found.service.iter().chain([&found.name]).map(ToString::to_string);
+        let all: BTreeSet<_> =
+            own.chain(found.aliases.iter().map(ToString::to_string)).collect_tree();
+        cx.edit(|state| state.daemon.expected.insert((inspect.id.clone(), network), all));
+    }
+}
+
+/// Ends the lookups' wait for a container that has joined `network`.
+pub(super) fn note_joined(cx: &Context, container: &str, network: &EngineId) {
+    let key = (container.to_owned(), network.clone());
+    if cx.edit(|state| state.daemon.expected.remove(&key)).is_some() {
+        show_expected(cx);
+    }
+}
+
+fn stop_expecting(cx: &Context) {
+    if !cx.edit(|state| std::mem::take(&mut state.daemon.expected)).is_empty() {
+        show_expected(cx);
+    }
+}
+
+fn show_expected(cx: &Context) {
+    let (known, mut all) = (cx.registry(), ExpectedNames::new());
+    cx.read(|state| {
+        for ((_, docker), names) in &state.daemon.expected {
+            if let Some(network) = known.networks.get(docker).and_then(|it| it.network) {
+                all.entry(network).or_default().extend(names.iter().cloned());
+            }
+        }
+    });
+    cx.show(Output::Expected(all));
+}

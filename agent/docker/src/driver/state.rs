@@ -1,0 +1,176 @@
+//! The state that the driver's jobs share.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use rand::{SeedableRng as _, rngs::StdRng};
+use weft_container::{inspected::Inventory, labels::Selected};
+use weft_control::{Snapshot, refusal::Refusal};
+use weft_model::{EndpointId, NetworkId};
+
+use super::{lookup_order::LookupOrder, name_conflicts::DockerNetworks};
+use crate::{
+    api::ClientError,
+    health::EngineContainers,
+    protocol::EngineId,
+    registry::RegistryState,
+    stored::{DaemonProcess, StoredContainer},
+};
+
+/// All times are uptimes.
+pub(super) struct State {
+    pub(super) snapshot: Arc<Snapshot>,
+    pub(super) random: StdRng,
+    pub(super) store: Store,
+    pub(super) daemon: Daemon,
+    pub(super) watch: Watch,
+    pub(super) networks: Networks,
+    pub(super) containers: Containers,
+    /// Addresses allocated to Docker that no weft endpoint uses yet.
+    pub(super) reserved: BTreeMap<(NetworkId, IpAddr), Reserved>,
+    /// The PID of the daemon that created each endpoint since the agent started.
+    pub(super) creators: BTreeMap<EngineId, u32>,
+}
+
+impl State {
+    pub(super) fn new(registry: Arc<RegistryState>, snapshot: Arc<Snapshot>, seed: u64) -> Self {
+        let (daemon, watch, networks, containers, reserved, creators) = Default::default();
+        let store = Store { latest: registry, ..Store::default() };
+        let random = StdRng::seed_from_u64(seed);
+        Self { snapshot, random, store, daemon, watch, networks, containers, reserved, creators }
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Store {
+    /// The registry, including the changes that are still being written.
+    pub(super) latest: Arc<RegistryState>,
+    pub(super) changes: u64,
+    /// The number of changes that have been written or undone.
+    pub(super) settled: u64,
+    /// The error of the last write.
+    pub(super) failure: Option<Refusal>,
+}
+
+/// The knowledge about one run of the daemon.
+#[derive(Default)]
+pub(super) struct Daemon {
+    /// Distinguishes this run from earlier ones.
+    pub(super) run: u64,
+    pub(super) pid: Option<u32>,
+    pub(super) examination: Progress<Arc<Examination>>,
+    /// The names of each container that the daemon has yet to connect to a Docker network.
+    pub(super) expected: BTreeMap<(String, EngineId), BTreeSet<String>>,
+    /// The default address for published ports, as read through the API.
+    pub(super) default_binding: Progress<Result<Option<IpAddr>, ProbeFailure>>,
+}
+
+/// The state of a job whose result several calls share.
+#[derive(Clone, Default)]
+pub(super) enum Progress<T> {
+    #[default]
+    NotStarted,
+    Running,
+    Done(T),
+}
+
+impl<T> Progress<T> {
+    pub(super) fn is_running(&self) -> bool {
+        matches!(self, Self::Running)
+    }
+}
+
+/// A daemon's condition at its first call, if the driver was not watching it then.
+#[derive(Default)]
+pub(super) struct Examination {
+    pub(super) process: Option<DaemonProcess>,
+    /// Whether requests to the API would block.
+    pub(super) is_blocked: bool,
+    /// The daemon's containers, if the API blocks and all of them are readable.
+    pub(super) stored: Vec<StoredContainer>,
+}
+
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(super) enum ProbeFailure {
+    /// The API may respond later.
+    Temporary,
+    /// The API may never permit the probe.
+    Refused,
+}
+
+/// The event stream, and the work that its events have made due.
+#[derive(Default)]
+pub(super) struct Watch {
+    pub(super) is_open: bool,
+    /// The error that has just ended the stream.
+    pub(super) error: Option<ClientError>,
+    /// The number of plugin calls so far.
+    pub(super) calls: u64,
+    pub(super) needs_resync: bool,
+    pub(super) needs_network_sync: bool,
+    pub(super) needs_network_list: bool,
+    pub(super) needs_project_list: bool,
+}
+
+#[derive(Default)]
+pub(super) struct Networks {
+    /// The weft networks that Docker has removed, with the time of removal. Each is deleted later
+    /// unless it is used again.
+    pub(super) released: BTreeMap<NetworkId, Duration>,
+    /// Docker's networks, cached to detect name conflicts with weft networks.
+    pub(super) listed: DockerNetworks,
+    /// The synced networks in the last snapshot.
+    pub(super) synced: BTreeSet<NetworkId>,
+    pub(super) is_preparing_bridge: bool,
+}
+
+/// The knowledge about Docker's containers, by container ID.
+#[derive(Default)]
+pub(super) struct Containers {
+    /// The containers on weft networks.
+    pub(super) ours: BTreeSet<String>,
+    pub(super) by_endpoint: Arc<EngineContainers>,
+    pub(super) inventory: Arc<Inventory>,
+    pub(super) lookup_order: LookupOrder,
+    /// The selectors for which the labels of each oversized endpoint were last fitted.
+    pub(super) oversized: BTreeMap<EndpointId, Selected>,
+    /// The containers that wait for an inspection.
+    pub(super) queued: BTreeSet<String>,
+    pub(super) inspecting: BTreeSet<String>,
+    /// The containers whose last inspection failed.
+    pub(super) failed: BTreeSet<String>,
+    /// The containers whose inspection is repeated after a delay.
+    pub(super) retrying: BTreeSet<String>,
+}
+
+pub(super) struct Reserved {
+    pub(super) id: EndpointId,
+    pub(super) since: Duration,
+    pub(super) guess: Guess,
+    /// The endpoint that Docker has created with the address.
+    pub(super) endpoint: Option<EngineId>,
+}
+
+/// The names of the containers that seemed to be starting. It is empty if Docker named the container.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Guess(pub(super) Vec<String>);
+
+impl Guess {
+    pub(super) fn excludes(&self, container: &str) -> bool {
+        !self.0.is_empty() && self.0.iter().all(|name| name != container)
+    }
+}
+
+/// Something that jobs change in turn, because a change takes several requests to the controller.
+#[derive(Clone, Eq, Ord, PartialEq, PartialOrd)]
+pub(super) enum Resource {
+    /// The set of weft networks, in which each new one needs a free subnet.
+    Networks,
+    /// The published ports of a sandbox.
+    Ports(PathBuf),
+}

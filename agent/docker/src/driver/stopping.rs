@@ -1,0 +1,106 @@
+//! Drains Docker containers that receive a stop signal, until their stop timeout has passed.
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use weft_control::request::Request;
+use weft_model::{CollectTree as _, EndpointId};
+
+use super::jobs::Context;
+use crate::api::{ContainerConfig, ContainerInspect};
+
+/// Docker's default stop timeout, in seconds.
+const STOP_TIMEOUT: u64 = 10;
+/// The seconds after the stop timeout for Docker to send SIGKILL and for the container to exit.
+const MARGIN: u64 = 3;
+/// The standard signals from number 1, as `signal(7)` lists them for x86, ARM and most others.
+const SIGNALS: [&str; 31] = [
+    "HUP", "INT", "QUIT", "ILL", "TRAP", "ABRT", "BUS", "FPE", "KILL", "USR1", "SEGV", "USR2",
+    "PIPE", "ALRM", "TERM", "STKFLT", "CHLD", "CONT", "STOP", "TSTP", "TTIN", "TTOU", "URG",
+    "XCPU", "XFSZ", "VTALRM", "PROF", "WINCH", "IO", "PWR", "SYS",
+];
+/// The first real-time signal that libc leaves to applications (`SIGRTMIN`).
+const RTMIN: i32 = 34;
+
+/// Drains a container if `signal` is SIGTERM, SIGKILL or its stop signal. The drain ends if the
+/// container is still running after its stop timeout.
+pub(super) async fn drain_stopping(cx: &Context, container: &str, signal: &str) {
+    // Skip the inspection for these signals, because a server may exit within milliseconds.
+    let usual = ["TERM", "KILL"].map(number_of);
+    let is_final = usual.contains(&number_of(signal))
+        || inspected(cx, container).await.is_some_and(|c| c.config.is_ended_by(signal));
+    if !is_final {
+        return;
+    }
+    let containers = cx.read(|state| Arc::clone(&state.containers.by_endpoint));
+    let own = containers.iter().filter(|(_, known)| known.id == container).map(|(id, _)| *id);
+    let endpoints: BTreeSet<_> = own.collect_tree();
+    if endpoints.is_empty() {
+        return;
+    }
+    drain_for(cx, endpoints.clone(), STOP_TIMEOUT).await;
+    let found = inspected(cx, container).await;
+    if let Some(timeout) = found.and_then(|found| found.config.stop_timeout?.try_into().ok()) {
+        drain_for(cx, endpoints, timeout).await;
+    }
+}
+
+async fn drain_for(cx: &Context, endpoints: BTreeSet<EndpointId>, stop_timeout: u64) {
+    let seconds = stop_timeout.saturating_add(MARGIN);
+    if let Err(refusal) = cx.control(Request::DrainStopping { endpoints, seconds }).await {
+        tracing::warn!(%refusal, "failed to drain a stopping container");
+    }
+}
+
+async fn inspected(cx: &Context, container: &str) -> Option<ContainerInspect> {
+    cx.container(container).await.ok()
+}
+
+impl ContainerConfig {
+    /// Returns whether `signal` is the container's configured stop signal.
+    fn is_ended_by(&self, signal: &str) -> bool {
+        let own = self.stop_signal.as_deref().and_then(number_of);
+        own.is_some() && own == number_of(signal)
+    }
+}
+
+/// Parses a signal in any form that Docker accepts: `SIGQUIT`, `quit`, `3` or `SIGRTMIN+3`.
+fn number_of(signal: &str) -> Option<i32> {
+    if let Ok(number) = signal.parse() {
+        return Some(number);
+    }
+    let name = signal.to_ascii_uppercase();
+    let name = name.strip_prefix("SIG").unwrap_or(&name);
+    match name.strip_prefix("RTMIN") {
+        Some("") => Some(RTMIN),
+        Some(more) => Some(RTMIN + more.strip_prefix('+')?.parse::<i32>().ok()?),
+        None => (1..).zip(SIGNALS).find_map(|(number, it)| (it == name).then_some(number)),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stop_signal_matches_any_spelling() {
+        for (own, sent, ends) in [
+            // SIGQUIT does not stop a JVM, which prints a thread dump.
+            (None, "3", false),
+            (Some(""), "3", false),
+            (Some("SIGTERM"), "3", false),
+            (Some("SIGQUIT"), "3", true),
+            (Some("QUIT"), "3", true),
+            (Some("quit"), "3", true),
+            (Some("3"), "3", true),
+            (Some("SIGTERM"), "15", true),
+            (Some("SIGWINCH"), "28", true),
+            // systemd's stop signal.
+            (Some("SIGRTMIN+3"), "37", true),
+            (Some("nonsense"), "nonsense", false),
+        ] {
+            let stop_signal = own.map(str::to_owned);
+            let config = ContainerConfig { stop_signal, ..ContainerConfig::default() };
+            assert_eq!(config.is_ended_by(sent), ends, "{own:?} {sent}");
+        }
+    }
+}

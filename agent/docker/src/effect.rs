@@ -1,0 +1,174 @@
+//! The driver's interface: the [`Input`]s that it consumes and the [`Effect`]s that it returns.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::PathBuf,
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use serde_json::Value;
+use weft_container::{bandwidth::Bandwidth, inspected::Inventory};
+use weft_control::{
+    Snapshot,
+    refusal::Refusal,
+    request::{Answer, Attach, CreateNetwork, Request},
+};
+use weft_findings::Found;
+use weft_model::{EndpointId, NetworkId};
+use weft_zone::EngineNetwork;
+
+use crate::{
+    api::{ApiRequest, ClientError, Event},
+    health::EngineContainers,
+    protocol::EngineId,
+    registry::{RegistryState, SandboxAttachment},
+    stored::{DaemonProcess, Selection, StoredContainer},
+};
+
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub struct CommandId(pub u64);
+
+#[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub struct OperationId(pub u64);
+
+pub enum Input {
+    Command(CommandId, Box<Command>),
+    Done(OperationId, Outcome),
+    /// An event from the stream that [`Operation::Watch`] has opened, or the end of that stream.
+    Event(Result<Event, ClientError>),
+    /// The controller's latest snapshot. It must precede the answers that followed it.
+    Snapshot(Arc<Snapshot>),
+    Tick,
+}
+
+/// A request to the driver.
+pub enum Command {
+    Plugin(Call),
+    /// Creates a synced network, and returns it.
+    CreateEverywhere(CreateNetwork),
+    /// Waits until Docker has one synced network, or all. Returns those that it still lacks.
+    WaitUntilAdded(Option<NetworkId>),
+    /// Removes and returns the networks that Docker released at least this long ago.
+    TakeReleased(Duration),
+}
+
+/// A plugin call.
+pub struct Call {
+    pub scope: Scope,
+    /// The process ID of the daemon, if it has called directly.
+    pub caller: Option<u32>,
+    pub method: String,
+    pub body: Bytes,
+}
+
+/// The scope that the network driver reports to Docker.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub enum Scope {
+    /// The Docker network belongs to one daemon, although its weft network spans hosts.
+    Local,
+    /// The Docker network has one ID across a swarm, and Swarm allocates its addresses.
+    Swarm,
+}
+
+pub enum Response {
+    /// The body of the response to a plugin call, or `None` for an unknown method.
+    Plugin(Option<Value>),
+    Networks(Vec<NetworkId>),
+}
+
+pub enum Effect {
+    Respond(CommandId, Result<Response, Refusal>),
+    /// Start an operation, and report its outcome with [`Input::Done`].
+    Start(OperationId, Box<Operation>),
+    /// The outcome of an operation is no longer needed.
+    Cancel(OperationId),
+    /// Replace the findings about a topic.
+    Report(Topic, Vec<Found>),
+    Show(Output),
+}
+
+/// A value that the agent's other tasks follow.
+pub enum Output {
+    /// The registry that is on disk.
+    Registry(Arc<RegistryState>),
+    /// The Docker container and health status of each local endpoint.
+    Containers(Arc<EngineContainers>),
+    /// The containers that have an endpoint or share another container's network namespace.
+    Inventory(Arc<Inventory>),
+    /// The containers of the projects that use weft.
+    Projects(Vec<weft_zone::Container>),
+    /// Each sandbox's networks, in the order in which DNS searches them.
+    LookupOrder(BTreeMap<PathBuf, Arc<[EngineNetwork]>>),
+    /// The names of the containers that a starting daemon has yet to connect.
+    Expected(ExpectedNames),
+}
+
+/// The names, aliases and services of containers in each network, in lower case.
+pub type ExpectedNames = BTreeMap<NetworkId, BTreeSet<String>>;
+
+/// The cause of a group of findings.
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
+pub enum Topic {
+    Unreachable,
+    Configuration,
+    DefaultBinding,
+    Projects,
+    Stranded,
+    Unsynced,
+    NameConflicts,
+    Network(EngineId),
+    DeferredPorts(EngineId),
+    /// The options of the container with this ID.
+    Options(String),
+    /// The failing inspections of the container with this ID.
+    Inspection(String),
+}
+
+/// Work that needs I/O. Each comment names the variant of its [`Outcome`].
+#[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "an effect holds its operation in a box")]
+pub enum Operation {
+    /// `Api`.
+    Api(ApiRequest),
+    /// Opens Docker's event stream. `Api`.
+    Watch,
+    /// `Answer`.
+    Control(Request),
+    /// Attaches a sandbox with reserved addresses. `Answer`.
+    Attach(Attach, Vec<EndpointId>),
+    /// Writes the registry. At most one write is in flight. `Answer`.
+    Persist(Arc<RegistryState>),
+    /// Limits the bandwidth of an endpoint. `Answer`.
+    Limit(NetworkId, SandboxAttachment, Bandwidth),
+    /// Examines the daemon with this process ID. `Daemon`.
+    ReadDaemon(u32),
+    /// Reads containers from this data directory. `Stored`.
+    ReadStored(PathBuf, Selection),
+    /// Reads the daemon's default DNS servers. `Servers`.
+    ReadServers,
+    /// Reads a sandbox's default routes. `Routes`.
+    ReadRoutes(PathBuf),
+    /// Checks whether any of these sandboxes exists. `Exists`.
+    FindSandbox(Vec<PathBuf>),
+    /// Finds the first of a process's mount points that is on a local disk. `Volume`.
+    FindVolume(u32, BTreeSet<String>),
+}
+
+pub enum Outcome {
+    Api(Result<Bytes, ClientError>),
+    Answer(Result<Answer, Refusal>),
+    Daemon(Option<DaemonProcess>),
+    Stored(Vec<StoredContainer>),
+    Servers(Result<Vec<String>, String>),
+    Routes(Option<DefaultRoutes>),
+    Exists(bool),
+    Volume(Option<String>),
+}
+
+/// The MAC addresses of the interfaces that have a sandbox's default routes.
+pub struct DefaultRoutes {
+    pub v4: Option<[u8; 6]>,
+    pub v6: Option<[u8; 6]>,
+}

@@ -1,0 +1,144 @@
+//! The daemon's API responses and files.
+
+use std::{io, path::PathBuf, time::Duration};
+
+use bytes::Bytes;
+use http::StatusCode;
+use serde_json::{Map, Value, json};
+use weft_container::{
+    labels::BINDING_OPTION,
+    naming::{PROJECT, SERVICE},
+};
+
+use super::daemon::{Container, Daemon, NETWORK, Phase, id};
+use crate::{
+    api::{ApiRequest, ClientError},
+    stored::{DaemonProcess, Selection, StoredContainer},
+};
+
+impl Daemon {
+    /// Returns `None` while the request blocks.
+    pub(super) fn respond(
+        &self,
+        request: &ApiRequest,
+        now: Duration,
+    ) -> Option<Result<Bytes, ClientError>> {
+        match self.phase {
+            Phase::Stopping | Phase::Down => {
+                let source = io::ErrorKind::ConnectionRefused.into();
+                return Some(Err(ClientError::Unreachable { socket: PathBuf::new(), source }));
+            }
+            Phase::Up if self.hung_until <= now => {}
+            Phase::Up | Phase::Cleaning | Phase::Starting => return None,
+        }
+        let list = |test: &dyn Fn(&Container) -> bool| {
+            self.existing().filter(|(_, it)| test(it)).map(|(at, it)| it.summary(at)).collect()
+        };
+        let body = match request {
+            ApiRequest::Networks => json!([self.network()]),
+            ApiRequest::Network(name) if name == NETWORK => self.network(),
+            ApiRequest::Network(name) => {
+                let options = self.default_binding.map(|address| json!({BINDING_OPTION: address}));
+                json!({"Name": name, "Options": options})
+            }
+            ApiRequest::Containers => list(&|_| true),
+            ApiRequest::Stopped => list(&|it| !it.is_running),
+            ApiRequest::Named(name) | ApiRequest::NamedLike(name) => list(&|it| it.name == *name),
+            ApiRequest::Container(wanted) => match self.existing().find(|it| id(it.0) == *wanted) {
+                Some((at, container)) => {
+                    container.steps.is_empty().then(|| container.inspect(at))?
+                }
+                None => {
+                    let (status, message) = (StatusCode::NOT_FOUND, String::new());
+                    return Some(Err(ClientError::Refused { status, message }));
+                }
+            },
+            ApiRequest::Ping
+            | ApiRequest::CreateNetwork(_)
+            | ApiRequest::RemoveNetwork(_)
+            | ApiRequest::Image(_) => json!({}),
+        };
+        Some(Ok(body.to_string().into()))
+    }
+
+    pub(super) fn process(&self, pid: u32) -> Option<DaemonProcess> {
+        (self.is_readable && pid == self.pid && self.phase != Phase::Down).then(|| DaemonProcess {
+            root: PathBuf::new(),
+            is_starting: matches!(self.phase, Phase::Cleaning | Phase::Starting),
+            default_binding: Ok(self.default_binding),
+        })
+    }
+
+    pub(super) fn select(&self, selection: &Selection) -> Vec<usize> {
+        let all = self.existing().map(|(at, _)| at).filter(|at| match selection {
+            Selection::All => true,
+            Selection::Id(wanted) => id(*at) == *wanted,
+            Selection::Sandbox(path) => self.sandboxes[path.to_str().unwrap()] == *at,
+        });
+        all.collect()
+    }
+
+    pub(super) fn stored(&self, at: usize) -> StoredContainer {
+        let container = &self.containers[at];
+        let mut config = container.inspect(at);
+        config["ID"] = config["Id"].take();
+        config["HasBeenStartedBefore"] = json!(container.has_run);
+        config["HasBeenManuallyStopped"] = json!(false);
+        let [config, host] = [&config, &config["HostConfig"]].map(Value::to_string);
+        StoredContainer::parse(config.as_bytes(), host.as_bytes()).unwrap()
+    }
+
+    fn network(&self) -> Value {
+        let members = self.existing().filter(|(_, it)| it.is_listed).map(|(at, it)| {
+            let key = if it.is_running { id(at) } else { format!("ep-{}", it.endpoint) };
+            (key, json!({"Name": it.name, "EndpointID": it.endpoint}))
+        });
+        json!({"Id": NETWORK, "Name": "app", "Driver": "weft", "Containers": Map::from_iter(members)})
+    }
+}
+
+impl Container {
+    fn summary(&self, at: usize) -> Value {
+        json!({
+            "Id": id(at), "Names": [format!("/{}", self.name)], "Labels": self.labels(),
+            "State": self.status(), "NetworkSettings": self.networks(at),
+        })
+    }
+
+    fn inspect(&self, at: usize) -> Value {
+        let check = self.has_check.then(|| json!({"Test": ["CMD", "true"]}));
+        json!({
+            "Id": id(at), "Name": format!("/{}", self.name), "Image": "", "Created": "",
+            "Config": {"Labels": self.labels(), "Healthcheck": check},
+            "HostConfig": {"RestartPolicy": {"Name": if self.restarts { "always" } else { "no" }}},
+            "NetworkSettings": self.networks(at),
+            "State": {
+                "Status": self.status(), "Running": self.is_running, "Paused": self.is_paused,
+                "Restarting": false, "ExitCode": 0,
+                "Health": self.has_check.then(|| json!({"Status": "healthy"})),
+            },
+        })
+    }
+
+    fn labels(&self) -> Value {
+        let number = "com.docker.compose.container-number";
+        json!({PROJECT: "shop", SERVICE: self.service, number: self.name, "role": self.role})
+    }
+
+    fn networks(&self, at: usize) -> Value {
+        let endpoint = if self.is_running { &self.endpoint } else { "" };
+        let aliases = json!([self.service, format!("alias-{at}")]);
+        json!({
+            "SandboxKey": self.sandbox,
+            "Networks": {"app": {"NetworkID": NETWORK, "EndpointID": endpoint, "Aliases": aliases}},
+        })
+    }
+
+    fn status(&self) -> &str {
+        match (self.is_running, self.has_run) {
+            (true, _) => "running",
+            (false, true) => "exited",
+            (false, false) => "created",
+        }
+    }
+}

@@ -1,0 +1,356 @@
+//! Carries the messages between the daemon and the agent, in virtual time and with random delays.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    net::IpAddr,
+    time::Duration,
+};
+
+use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
+use serde_json::Value;
+use weft_control::{
+    Event,
+    request::{Answer, AttachRequest, Request, RequestId, Sandbox},
+};
+
+use super::{
+    agent::{Agent, Host},
+    daemon::{Daemon, Phase},
+};
+use crate::{
+    api::{ApiRequest, ClientError},
+    effect::{
+        Call, Command, CommandId, Effect, Input, Operation, OperationId, Outcome, Output, Response,
+        Scope,
+    },
+};
+
+/// The time for which Docker retries a call while the plugin's socket refuses connections.
+const RETRY_WINDOW: Duration = Duration::from_secs(15);
+
+/// A fault that changes the driver's operations, as a bug in it would.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+pub(super) enum Planted {
+    KeepsReservations,
+    /// Takes the identity of the first container that had the name.
+    RemembersByName,
+    /// Takes the name in `RequestAddress` as proof of a restart.
+    TrustsName,
+    WaitsForApi,
+    AssumesAllAddresses,
+}
+
+pub(super) type Checked<T = ()> = Result<T, String>;
+
+pub(super) struct World {
+    pub(super) random: StdRng,
+    pub(super) now: Duration,
+    pub(super) daemon: Daemon,
+    pub(super) host: Host,
+    pub(super) agent: Option<Agent>,
+    /// The probability that an event is lost.
+    pub(super) loss: f64,
+    /// Whether either side has crashed, after which a call may be refused.
+    pub(super) has_crashed: bool,
+    /// The last container that ran with each address.
+    pub(super) holders: BTreeMap<IpAddr, usize>,
+    /// Each address with the containers whose role other hosts can have seen there.
+    pub(super) described: BTreeSet<(IpAddr, usize)>,
+    pub(super) log: Vec<String>,
+    /// Whether the log includes the driver's operations.
+    pub(super) is_verbose: bool,
+    /// The calls that the daemon has made.
+    pub(super) made: Vec<(String, Value)>,
+    pub(super) calls: BTreeMap<CommandId, OpenCall>,
+    last_response: Option<Value>,
+    planted: Option<Planted>,
+    queue: BTreeMap<(Duration, u64), Due>,
+    sequence: u64,
+    /// The containers whose next step is queued or in progress.
+    busy: BTreeSet<usize>,
+    /// The API requests that block. `None` opens the event stream.
+    blocked: BTreeMap<OperationId, Option<ApiRequest>>,
+}
+
+pub(super) struct OpenCall {
+    /// `None` if no container waits for the response.
+    pub(super) container: Option<usize>,
+    pub(super) since: Duration,
+    pub(super) phase: Phase,
+}
+
+enum Due {
+    /// A container's next step, with the time of its first attempt.
+    Step(usize, Duration),
+    Input(Input),
+    Operation(OperationId, Box<Operation>),
+    ControllerTick,
+}
+
+impl World {
+    pub(super) fn new(seed: u64, planted: Option<Planted>) -> Self {
+        let (now, daemon, host, agent, loss, has_crashed, holders, log) = Default::default();
+        let (made, calls, last_response, queue, sequence, busy, blocked) = Default::default();
+        let random = StdRng::seed_from_u64(seed);
+        Self {
+            random,
+            now,
+            daemon,
+            host,
+            agent,
+            loss,
+            has_crashed,
+            holders,
+            described: BTreeSet::new(),
+            log,
+            is_verbose: false,
+            made,
+            calls,
+            last_response,
+            planted,
+            queue,
+            sequence,
+            busy,
+            blocked,
+        }
+    }
+
+    pub(super) fn note(&mut self, text: &str) {
+        self.log.push(format!("{:8.3} {text}", self.now.as_secs_f64()));
+    }
+
+    pub(super) fn start_agent(&mut self) {
+        let view =
+            self.agent.insert(Agent::start(&self.host, self.now, self.random.random())).view();
+        self.control(view);
+        self.after(0, Due::ControllerTick);
+        self.after(0, Due::Input(Input::Tick));
+    }
+
+    /// Docker repeats an interrupted call without its body, so the call fails.
+    pub(super) fn crash_agent(&mut self) {
+        (self.agent, self.has_crashed) = (None, true);
+        self.queue.retain(|_, due| matches!(due, Due::Step(..)));
+        self.blocked.clear();
+        for at in mem::take(&mut self.calls).into_values().filter_map(|call| call.container) {
+            self.finish_step(at, None);
+        }
+    }
+
+    pub(super) fn crash_daemon(&mut self) {
+        self.has_crashed = true;
+        self.daemon.crash();
+        self.queue.retain(|_, due| !matches!(due, Due::Step(..)));
+        self.busy.clear();
+        self.calls.values_mut().for_each(|call| call.container = None);
+    }
+
+    /// Makes a call that belongs to no container.
+    pub(super) fn call(&mut self, method: &str, body: Value) -> Checked<Value> {
+        self.send(None, method.into(), body);
+        while !self.calls.is_empty() {
+            self.run_for(100)?;
+        }
+        self.last_response.take().ok_or_else(|| format!("{method} failed"))
+    }
+
+    pub(super) fn run_for(&mut self, millis: u64) -> Checked {
+        let end = self.now + Duration::from_millis(millis);
+        loop {
+            self.follow_daemon();
+            let timer = self.agent.as_ref().and_then(|it| Some(it.started + it.driver.deadline()?));
+            let queued = self.queue.keys().next().map(|(at, _)| *at);
+            self.now = [timer, queued].into_iter().flatten().fold(end, Duration::min);
+            self.check_calls()?;
+            if queued == Some(self.now) {
+                let (_, due) = self.queue.pop_first().unwrap();
+                self.execute(due)?;
+            } else if timer == Some(self.now) {
+                self.drive(Input::Tick)?;
+            } else {
+                return Ok(());
+            }
+        }
+    }
+
+    pub(super) fn control(&mut self, event: Event) {
+        let agent = self.agent.as_mut().unwrap();
+        for (id, answer) in agent.control(self.now, event, &mut self.host, &self.daemon) {
+            self.soon(Due::Input(Input::Done(OperationId(id.0), Outcome::Answer(answer))));
+        }
+    }
+
+    /// Queues the daemon's next steps, events and responses.
+    fn follow_daemon(&mut self) {
+        self.daemon.advance();
+        for at in 0..self.daemon.containers.len() {
+            if !self.daemon.containers[at].steps.is_empty() && self.busy.insert(at) {
+                let longest = if self.random.random_bool(0.1) { 500 } else { 20 };
+                let delay = self.random.random_range(1..longest);
+                self.after(delay, Due::Step(at, self.now));
+            }
+        }
+        let events = mem::take(&mut self.daemon.events);
+        if let Some(agent) = self.agent.as_mut().filter(|it| it.is_watching) {
+            agent.is_watching = self.daemon.phase == Phase::Up;
+            let end = (!agent.is_watching).then_some(Err(ClientError::Ended));
+            let events = events.into_iter().map(|it| Ok(serde_json::from_value(it).unwrap()));
+            for event in events.chain(end) {
+                if event.is_err() || !self.random.random_bool(self.loss) {
+                    self.after(0, Due::Input(Input::Event(event)));
+                }
+            }
+        }
+        for (id, request) in mem::take(&mut self.blocked) {
+            match self.daemon.respond(request.as_ref().unwrap_or(&ApiRequest::Ping), self.now) {
+                None => drop(self.blocked.insert(id, request)),
+                Some(response) if request.is_none() => {
+                    self.agent.as_mut().unwrap().is_watching = response.is_ok();
+                    self.after(0, Due::Input(Input::Done(id, Outcome::Api(response))));
+                }
+                Some(response) => self.soon(Due::Input(Input::Done(id, Outcome::Api(response)))),
+            }
+        }
+    }
+
+    fn execute(&mut self, due: Due) -> Checked {
+        match due {
+            Due::Step(at, since) => match self.daemon.call(at) {
+                None => {
+                    self.finish_step(at, Some(&Value::Null));
+                    self.check_start(at)?;
+                }
+                Some((method, body)) if self.agent.is_some() => self.send(Some(at), method, body),
+                Some(_) if self.now < since + RETRY_WINDOW => {
+                    self.after(1000, Due::Step(at, since))
+                }
+                Some(_) => self.finish_step(at, None),
+            },
+            Due::Input(input) => self.drive(input)?,
+            Due::Operation(id, operation) => {
+                if let Some(outcome) = self.perform(id, *operation) {
+                    self.soon(Due::Input(Input::Done(id, outcome)));
+                }
+            }
+            Due::ControllerTick => {
+                self.control(Event::Tick);
+                self.after(500, Due::ControllerTick);
+            }
+        }
+        if let Some(snapshot) = self.agent.as_mut().and_then(|it| it.snapshot.take()) {
+            self.check_endpoints()?;
+            self.drive(Input::Snapshot(snapshot))?;
+        }
+        Ok(())
+    }
+
+    fn send(&mut self, container: Option<usize>, method: String, body: Value) {
+        let (id, text) = (CommandId(self.sequence), body.to_string());
+        self.note(&format!("{container:?} {method} {text}"));
+        self.made.push((method.clone(), body));
+        self.calls.insert(id, OpenCall { container, since: self.now, phase: self.daemon.phase });
+        let call =
+            Call { scope: Scope::Local, caller: Some(self.daemon.pid), method, body: text.into() };
+        self.after(0, Due::Input(Input::Command(id, Command::Plugin(call).into())));
+    }
+
+    fn finish_step(&mut self, at: usize, response: Option<&Value>) {
+        self.busy.remove(&at);
+        self.daemon.finish_step(at, response);
+    }
+
+    fn drive(&mut self, input: Input) -> Checked {
+        let agent = self.agent.as_mut().unwrap();
+        for effect in agent.driver.step(agent.clock(self.now), input) {
+            if let Effect::Start(_, operation) = &effect
+                && self.is_verbose
+            {
+                self.note(&format!("  {:.100}", format!("{operation:?}")));
+            }
+            let agent = self.agent.as_mut().unwrap();
+            match effect {
+                Effect::Respond(id, response) => {
+                    let container = self.calls.remove(&id).unwrap().container;
+                    if let (Err(refusal), Some(at)) = (&response, container) {
+                        self.check_refusal(at, refusal)?;
+                    }
+                    let body = if let Ok(Response::Plugin(body)) = response { body } else { None };
+                    container.inspect(|at| self.finish_step(*at, body.as_ref()));
+                    self.last_response = body;
+                }
+                Effect::Start(id, operation) => match *operation {
+                    Operation::Api(request) => drop(self.blocked.insert(id, Some(request))),
+                    Operation::Watch => drop(self.blocked.insert(id, None)),
+                    Operation::Control(_) => self.after(1, Due::Operation(id, operation)),
+                    _ => self.soon(Due::Operation(id, operation)),
+                },
+                Effect::Cancel(id) => drop(self.blocked.remove(&id)),
+                Effect::Report(topic, findings) => drop(agent.findings.insert(topic, findings)),
+                Effect::Show(Output::Containers(all)) => agent.containers = all,
+                Effect::Show(Output::Expected(names)) => agent.expected = names,
+                Effect::Show(_) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns `None` if the controller provides the outcome.
+    fn perform(&mut self, id: OperationId, operation: Operation) -> Option<Outcome> {
+        let (planted, daemon) = (self.planted, &self.daemon);
+        let has = |fault| planted == Some(fault);
+        Some(match operation {
+            Operation::Control(Request::Release(_)) if has(Planted::KeepsReservations) => {
+                Outcome::Answer(Ok(Answer::Done))
+            }
+            Operation::Control(mut request) => {
+                if let Request::ReserveFor { requesters, .. } = &mut request {
+                    requesters.iter_mut().for_each(|it| it.is_restart |= has(Planted::TrustsName));
+                }
+                self.control(Event::Request(RequestId(id.0), request));
+                return None;
+            }
+            Operation::Attach(attach, reserved) => {
+                let Sandbox::Engine(path) = &attach.sandbox else { panic!("{attach:?}") };
+                let sandbox = path.display().to_string();
+                let request = Request::Attach(AttachRequest { attach, sandbox, reserved });
+                return self.perform(id, Operation::Control(request));
+            }
+            Operation::Persist(registry) => {
+                self.host.registry = registry;
+                Outcome::Answer(Ok(Answer::Done))
+            }
+            Operation::ReadDaemon(pid) => {
+                Outcome::Daemon(daemon.process(pid).map(|mut process| {
+                    process.is_starting &= !has(Planted::WaitsForApi);
+                    if has(Planted::AssumesAllAddresses) {
+                        process.default_binding = Ok(None);
+                    }
+                    process
+                }))
+            }
+            Operation::ReadStored(_, selection) => {
+                let read = |at: usize| {
+                    let first = daemon
+                        .containers
+                        .iter()
+                        .position(|it| it.name == daemon.containers[at].name);
+                    daemon.stored(first.filter(|_| has(Planted::RemembersByName)).unwrap_or(at))
+                };
+                Outcome::Stored(daemon.select(&selection).into_iter().map(read).collect())
+            }
+            Operation::ReadServers => Outcome::Servers(Ok(Vec::new())),
+            other => panic!("the model's containers do not need {other:?}"),
+        })
+    }
+
+    fn soon(&mut self, due: Due) {
+        let delay = self.random.random_range(0..10);
+        self.after(delay, due);
+    }
+
+    fn after(&mut self, millis: u64, due: Due) {
+        self.sequence += 1;
+        self.queue.insert((self.now + Duration::from_millis(millis), self.sequence), due);
+    }
+}

@@ -1,0 +1,169 @@
+//! The facts that a daemon's process and files provide before its API responds. Performs no I/O.
+//!
+//! Docker does not document these formats. Whatever is missing or unreadable proves nothing, and the
+//! driver then waits for the API.
+
+use std::{
+    net::IpAddr,
+    path::{Path, PathBuf},
+};
+
+use memchr::memmem;
+use serde::Deserialize;
+
+use crate::{
+    api::{ContainerConfig, ContainerInspect, ContainerState, Health, HostConfig, NetworkSettings},
+    protocol::nullable,
+};
+
+#[derive(Clone, Debug)]
+pub struct DaemonProcess {
+    /// The data directory, as the agent can open it.
+    pub root: PathBuf,
+    /// Whether the daemon is still restarting its containers.
+    pub is_starting: bool,
+    /// The default address for published ports, from the daemon's arguments and configuration.
+    pub default_binding: Result<Option<IpAddr>, String>,
+}
+
+#[derive(Clone, Debug)]
+pub enum Selection {
+    All,
+    Id(String),
+    /// The container for which Docker has created this sandbox.
+    Sandbox(PathBuf),
+}
+
+#[derive(Clone, Debug)]
+pub struct StoredContainer {
+    /// The container as an inspection would show it just after a start. Unless it is running, its
+    /// sandbox, endpoint IDs and addresses are those of its previous run.
+    pub(crate) inspect: ContainerInspect,
+    pub(crate) has_run: bool,
+    pub is_running: bool,
+    /// Whether the container is stopped, and its restart policy starts it with the daemon.
+    pub(crate) will_start: bool,
+}
+
+/// The content of `config.v2.json`.
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Config {
+    #[serde(rename = "ID")]
+    id: String,
+    name: String,
+    image: String,
+    created: String,
+    config: Settings,
+    network_settings: NetworkSettings,
+    state: State,
+    #[serde(default)]
+    restart_count: u64,
+    has_been_started_before: bool,
+    has_been_manually_stopped: bool,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Settings {
+    #[serde(flatten)]
+    common: ContainerConfig,
+    healthcheck: Option<Healthcheck>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct Healthcheck {
+    #[serde(default, deserialize_with = "nullable")]
+    test: Vec<String>,
+}
+
+#[derive(Deserialize)]
+#[serde(rename_all = "PascalCase")]
+struct State {
+    running: bool,
+    restarting: bool,
+    exit_code: i32,
+}
+
+impl StoredContainer {
+    /// Parses a container's `config.v2.json` and `hostconfig.json`.
+    pub fn parse(config: &[u8], host_config: &[u8]) -> serde_json::Result<Self> {
+        let stored: Config = serde_json::from_slice(config)?;
+        let host_config: HostConfig = serde_json::from_slice(host_config)?;
+        let has_run = stored.has_been_started_before;
+        let is_due = match host_config.restart_policy.name.as_str() {
+            "always" => true,
+            "unless-stopped" => !stored.has_been_manually_stopped,
+            "on-failure" => {
+                stored.state.exit_code != 0
+                    && !(1..=stored.restart_count)
+                        .contains(&host_config.restart_policy.maximum_retry_count)
+            }
+            _ => false,
+        };
+        let is_running = stored.state.running && !stored.state.restarting;
+        let will_start = has_run && is_due && !is_running;
+        let test = stored.config.healthcheck.and_then(|it| it.test.into_iter().next());
+        let starting = Health { status: "starting".into(), failing_streak: None, log: None };
+        let health = test.is_some_and(|it| it != "NONE").then_some(starting);
+        let inspect = ContainerInspect {
+            id: stored.id,
+            name: stored.name,
+            image: stored.image,
+            created: stored.created,
+            config: stored.config.common,
+            host_config,
+            network_settings: stored.network_settings,
+            state: ContainerState { running: true, health, ..ContainerState::default() },
+            mounts: Vec::new(),
+        };
+        Ok(Self { inspect, has_run, is_running, will_start })
+    }
+
+    pub fn name(&self) -> &str {
+        self.inspect.name.trim_start_matches('/')
+    }
+}
+
+/// Returns the ID of a sandbox's container, from the bytes of libnetwork's `local-kv.db`.
+///
+/// Docker stores `{"ID":"<sandbox>","Cid":"<container>",…` before it calls `Join`, and names the
+/// sandbox's file after the first 12 digits of that random ID. The pair never changes, so a copy on a
+/// freed page of the database is as good as the current one.
+pub fn owner_of<'a>(database: &'a [u8], sandbox: &Path) -> Option<&'a str> {
+    let short = sandbox.file_name()?.to_str().filter(|name| name.len() == 12)?;
+    let start = format!(r#"{{"ID":"{short}"#);
+    let mut owners = memmem::find_iter(database, &start).filter_map(|at| {
+        let rest = database.get(at + start.len() + ID_DIGITS - short.len()..)?;
+        let id = rest.strip_prefix(br#"","Cid":""#)?.get(..ID_DIGITS)?;
+        str::from_utf8(id).ok().filter(|_| id.iter().all(u8::is_ascii_hexdigit))
+    });
+    let first = owners.next()?;
+    owners.all(|other| other == first).then_some(first)
+}
+
+const ID_DIGITS: usize = 64;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_unambiguous_record_names_the_owner() {
+        let record = |sandbox: &str, container: &str| {
+            format!("\0{{\"ID\":\"{}\",\"Cid\":\"{}\"}}", sandbox.repeat(64), container.repeat(64))
+        };
+        let sandbox = Path::new("/run/docker/netns/aaaaaaaaaaaa");
+        for (database, expected) in [
+            (record("b", "1") + &record("a", "2") + &record("a", "2"), Some("2".repeat(64))),
+            (record("b", "1"), None),
+            (record("a", "1") + &record("a", "2"), None),
+            (record("a", "/"), None),
+            (record("a", "1")[..100].to_owned(), None),
+        ] {
+            assert_eq!(owner_of(database.as_bytes(), sandbox), expected.as_deref(), "{database}");
+        }
+        assert_eq!(owner_of(record("a", "1").as_bytes(), Path::new("/run/a")), None);
+    }
+}

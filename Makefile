@@ -19,7 +19,7 @@ AT_ONCE = $(MAKE) --jobs --output-sync --no-print-directory
 CLIPPY = $(CARGO) clippy --workspace --all-targets -- --deny warnings
 TEST = testbed/some-tests $(CARGO) test
 # The crates that have tests named fuzz_* in their library, and in a test binary named fuzz.
-FUZZED_LIBS = daemon
+FUZZED_LIBS = daemon docker
 FUZZED = api gossip seal zone
 FUZZ_INPUTS ?= 10000000
 # Cargo runs one test binary at a time, so two processes each take half of the inputs. No decoder
@@ -161,7 +161,7 @@ sim: rust ## Simulate 500 hosts, then 10,000 Docker daemons and 1,020 clusters f
 	$(CARGO) build $(SIM_TESTS) --bin weft-sim
 	$(TEST) $(SIM_TESTS) default_subnet_takes_a_container_on_500_nodes -- --ignored
 	$(TEST) $(SIM_TESTS) default_network_takes_500_hosts -- --ignored
-	WEFT_DOCKER_SEEDS=$(SEED)+10000 $(TEST) --workspace --lib model::seeds_pass
+	WEFT_DOCKER_SEEDS=$(SEED)+10000 $(TEST) --profile speed -p weft-docker --lib model::seeds_pass
 	$(SIM) --from $(SEED) --seeds 1000
 	$(SIM) --from $(SEED) --seeds 20 --nodes 50
 	$(SIM) --seeds 1000 --mutants

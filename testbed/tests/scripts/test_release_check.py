@@ -2,15 +2,15 @@
 
 import re
 import runpy
-import shutil
 import signal
 import subprocess
-import tempfile
 import time
+import tomllib
 import unittest
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[3]
+from scratch import ROOT, Scratch
+
 TARGETS = {target.name: target for target in runpy.run_path(str(ROOT / "testbed/release-check"))["TARGETS"]}
 
 # A target fails while `fail-NAME` exists, and does not end while `hold-NAME` exists.
@@ -25,16 +25,24 @@ release-check:
 """
 
 
-class Runs(unittest.TestCase):
+def all_but(*names: str) -> list[str]:
+    return [name for name in TARGETS if name not in names]
+
+
+class Runs(Scratch):
     def setUp(self):
-        self.root = Path(self.enterContext(tempfile.TemporaryDirectory()))
+        super().setUp()
+        members = tomllib.loads((ROOT / "Cargo.toml").read_text())["workspace"]["members"]
+        self.copy("testbed/release-check", "Cargo.toml", *(f"{member}/Cargo.toml" for member in members))
+        self.write("gossip/model/src/lib.rs", '#[path = "../../../shared/module.rs"] mod shared;')
+        self.write("shared/module.rs", 'include_str!(\n"../docs/included.md")')
+        self.write("target/bin/rustc", "#!/bin/sh\necho 1")
+        self.environment["PATH"] = f"{self.root}/target/bin:{self.environment['PATH']}"
         for name in ["agent/src/main.rs", "docs/guides/ingress.md", "docs/concepts.md", "testbed/sim/main.rs"]:
             self.write(name)
         self.write("Makefile", MAKEFILE)
         self.write(".gitignore", "/target")
         self.write("target/ran")
-        shutil.copy(ROOT / "testbed/release-check", self.root / "testbed")
-        self.git("init")
         self.commit()
 
     def test_second_run_repeats_only_failures(self):
@@ -57,11 +65,19 @@ class Runs(unittest.TestCase):
             ("testbed/sim/main.rs", ["test-properties", "sim", "test-oldest-rust"]),
             ("testbed/src/soak/model.rs", ["soak", "test-oldest-rust"]),
             ("testbed/src/benches/paths.rs", ["test-oldest-rust"]),
-            ("new/file", list(TARGETS)),
+            ("new/file", all_but("sim", "fuzz")),
+            ("agent/cli/src/lib.rs", all_but("sim", "fuzz")),
+            ("docs/included.md", ["sim", "fuzz"]),
         ]:
             self.write(name, "changed")
             self.commit()
             self.assertEqual((self.check()[0], self.ran()), (0, readers), name)
+
+    def test_new_compiler_repeats_a_target(self) -> None:
+        self.check("sim")
+        self.write("target/bin/rustc", "#!/bin/sh\necho 2")
+        self.check("sim")
+        self.assertEqual(self.ran(), ["sim", "sim"])
 
     def test_uncommitted_change_cannot_pass_targets_that_build_the_commit(self):
         self.write("agent/src/main.rs", "changed")
@@ -74,7 +90,7 @@ class Runs(unittest.TestCase):
         self.assertEqual((self.check("sim", "simulate")[0], self.ran()), (2, []))
 
     def test_variables_cannot_shorten_a_target(self):
-        subprocess.run(["make", "release-check", "SEEDS=1"], cwd=self.root, check=True, capture_output=True)
+        self.sh("make release-check SEEDS=1")
         self.assertEqual(self.ran(), list(TARGETS))
 
     def test_interrupted_run_continues_with_its_target(self):
@@ -104,7 +120,7 @@ class Runs(unittest.TestCase):
 
     def start(self, *arguments):
         command = [self.root / "testbed/release-check", *arguments]
-        run = self.enterContext(subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True))
+        run = self.enterContext(subprocess.Popen(command, env=self.environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True))
         self.addCleanup(run.terminate)
         return run
 
@@ -127,23 +143,29 @@ class Runs(unittest.TestCase):
         self.write("target/ran")
         return names
 
-    def write(self, name, text=""):
-        (self.root / name).parent.mkdir(parents=True, exist_ok=True)
-        (self.root / name).write_text(text)
-
-    def git(self, *arguments):
-        settings = ["-c", "user.name=test", "-c", "user.email=test@example.org", "-c", "commit.gpgsign=false"]
-        subprocess.run(["git", *settings, *arguments], cwd=self.root, check=True, capture_output=True)
-
-    def commit(self):
-        self.git("add", ".")
-        self.git("commit", "-m", "Change")
-
 
 class Inputs(unittest.TestCase):
     def test_every_slow_target_is_listed(self):
         defined = set(re.findall(r"(?m)^(test-[a-z-]+):", (ROOT / "Makefile").read_text()))
         self.assertEqual(defined - set(TARGETS), {"test-oldest-nft", "test-newest-nft"}, "`make test` runs these two")
+
+    def test_crates_are_those_of_the_makefile(self) -> None:
+        for name in ("sim", "fuzz"):
+            recipe = subprocess.check_output(["make", "--dry-run", name], cwd=ROOT, text=True)
+            self.assertEqual(set(re.findall(r"-p (weft-\w+)", recipe)), set(TARGETS[name].crates), name)
+
+    def test_sim_and_fuzz_read_only_their_crates(self) -> None:
+        files = subprocess.check_output(["git", "ls-files"], cwd=ROOT, text=True).splitlines()
+        inputs = {name: TARGETS[name].inputs(files) for name in ("sim", "fuzz")}
+        for readers, paths in [
+            ([], "agent/cli/ agent/src/ docs/reference/cli.md deploy/install.sh testbed/src/ vxlan/tests/"),
+            (["sim"], "testbed/sim/src/ gossip/ipam/tests/"),
+            (["fuzz"], "agent/daemon/src/ docs/openapi.json gossip/replication/tests/sim/cluster.rs vxlan/seal/fuzz/src/"),
+            (["sim", "fuzz"], "agent/control/src/ agent/docker/src/ Cargo.lock Cargo.toml rust-toolchain.toml .cargo/"),
+        ]:
+            for path in paths.split():
+                found = [name for name, read in inputs.items() if any(file.startswith(path) for file in read)]
+                self.assertEqual(found, readers, path)
 
     def test_targets_list_their_tests_and_the_pages_that_those_name(self):
         pages = [str(page.relative_to(ROOT)) for page in [*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md")]]

@@ -42,7 +42,7 @@ impl Workloads {
         let docker = if config.docker {
             write_host_file(env);
             let (control, snapshots) = (control.clone(), snapshots.clone());
-            let (places, listeners) = (Places::of(&config.clone().into()), listeners.clone());
+            let (places, listeners) = (Places::configured(config), listeners.clone());
             Some(Docker::start(&places, control, snapshots, listeners, tracker, stop).await?)
         } else {
             None

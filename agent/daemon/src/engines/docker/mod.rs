@@ -37,7 +37,7 @@ use weft_docker::{
 };
 pub use weft_host::container::labels::DOCKER_LABEL;
 use weft_host::{
-    config::Config,
+    config::{AgentConfig, Config},
     socket::{self, SocketError},
 };
 use weft_model::{Chain, Endpoint, EndpointId, NetworkId};
@@ -75,6 +75,10 @@ pub struct Places {
 
 impl Places {
     pub fn of(config: &Config) -> Self {
+        Self::configured(&config.into())
+    }
+
+    pub(crate) fn configured(config: &AgentConfig) -> Self {
         Self {
             state_dir: config.state_dir.clone(),
             plugin_dir: config.docker_plugin_dir.clone(),

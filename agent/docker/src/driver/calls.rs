@@ -85,7 +85,7 @@ async fn dispatch(cx: &Context, call: &Call) -> Result<Option<Value>, Refusal> {
             done(endpoints::leave(cx, &read::<EndpointRef>(method, body)?.endpoint_id).await)
         }
         "NetworkDriver.ProgramExternalConnectivity" => {
-            done(connectivity::program_ports(cx, read(method, body)?).await)
+            done(endpoints::program_connectivity(cx, read(method, body)?).await)
         }
         "NetworkDriver.RevokeExternalConnectivity" => {
             done(connectivity::revoke_ports(cx, read(method, body)?).await)

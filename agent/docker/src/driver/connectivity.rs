@@ -37,11 +37,10 @@ struct Gateway {
     is_split: bool,
 }
 
-/// Handles `ProgramExternalConnectivity` by publishing the ports of a container whose default
-/// route uses this endpoint.
+/// Publishes the ports of a container whose default route uses this endpoint.
 pub(super) async fn program_ports(
     cx: &Context,
-    req: ProgramExternalConnectivity,
+    req: &ProgramExternalConnectivity,
 ) -> Result<(), Refusal> {
     let docker = binding::docker_network(cx, &req.network_id)?;
     if !docker.wanted.gateway && !binding::is_gateway_of(cx, &req.endpoint_id) {

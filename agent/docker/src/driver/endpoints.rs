@@ -11,9 +11,10 @@ use weft_control::{
 use weft_model::{EndpointId, Family, Network};
 
 use super::{
-    binding, gateway_bridge,
+    binding, connectivity, gateway_bridge,
     identity::{self, Identity},
     jobs::Context,
+    operations::API_TIMEOUT,
     requesters, reservations, startup, store,
 };
 use crate::{
@@ -21,6 +22,7 @@ use crate::{
     effect::{Operation, Topic},
     protocol::{
         CreateEndpoint, EndpointCreated, EngineId, InterfaceName, InterfaceResponse, Join, Joined,
+        ProgramExternalConnectivity,
     },
     registry::{DockerEndpoint, RegistryState, SandboxAttachment},
 };
@@ -109,6 +111,20 @@ pub(super) async fn join(cx: &Context, req: Join) -> Result<Joined, Refusal> {
         gateway: gateway(Family::V4),
         gateway_v6: gateway(Family::V6),
     })
+}
+
+/// Handles `ProgramExternalConnectivity`.
+pub(super) async fn program_connectivity(
+    cx: &Context,
+    req: ProgramExternalConnectivity,
+) -> Result<(), Refusal> {
+    match connectivity::program_ports(cx, &req).await {
+        Err(Refusal { kind: RefusalKind::Conflict, field: Some("ports"), .. }) => {
+            free_lost_ports(cx).await?;
+            connectivity::program_ports(cx, &req).await
+        }
+        outcome => outcome,
+    }
 }
 
 /// Handles `DeleteEndpoint`. Idempotent.
@@ -267,6 +283,37 @@ async fn remove_stale_endpoints(
         };
         if is_stale {
             tracing::info!(endpoint = %id, %name, "removing stale endpoint that Docker has lost");
+            forget_endpoint(cx, id).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Removes the endpoints that publish ports although Docker has lost them, if its API responds.
+async fn free_lost_ports(cx: &Context) -> Result<(), Refusal> {
+    if startup::is_api_blocked(cx).await {
+        return Ok(());
+    }
+    let has_ports = |id: &&EngineId| {
+        let (known, snapshot) = (cx.registry(), cx.snapshot());
+        let joined = known.endpoints.get(*id).and_then(|it| it.joined.as_ref());
+        let local = joined.and_then(|it| snapshot.state.endpoints.get(it.endpoint));
+        local.is_some_and(|it| !it.ports.is_empty())
+    };
+    let known = cx.registry();
+    for network in known.networks.keys() {
+        // Docker must list an endpoint that has ports both before and after the request.
+        let mut holders = Vec::from_iter(known.endpoints_of(network).map(|(id, _)| id));
+        holders.retain(has_ports);
+        if holders.is_empty() {
+            continue;
+        }
+        let Some(listed) = cx.timeout(API_TIMEOUT, cx.network(network.as_str())).await else {
+            break;
+        };
+        holders.retain(|id| listed.as_ref().is_ok_and(|it| !it.has(id)) && has_ports(id));
+        for id in holders {
+            tracing::info!(endpoint = %id, "removing endpoint that Docker no longer lists");
             forget_endpoint(cx, id).await?;
         }
     }

@@ -76,7 +76,11 @@ pub(super) fn grant(
     };
     let id = format!("weft/{}", NetworkId::from(random).short());
     let subnet = range.subnet;
-    known.pools.insert(id.clone(), Pool { range, name, network: None, since: now });
+    // `CreateNetwork` names only the subnet and takes the newest pool, so the times must differ.
+    let rivals =
+        known.pools.values().filter(|it| it.network.is_none() && it.range.subnet == subnet);
+    let since = rivals.map(|pool| pool.since + 1).fold(now, u64::max);
+    known.pools.insert(id.clone(), Pool { range, name, network: None, since });
     Ok((id, subnet))
 }
 

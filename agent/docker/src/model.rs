@@ -2,12 +2,14 @@
 //!
 //! `WEFT_DOCKER_SEEDS=FIRST+COUNT` selects the seeds. A single seed that fails prints its log.
 
+mod situations;
 mod scenario;
 mod checks;
 mod world;
 mod agent;
 mod views;
 mod daemon;
+mod network;
 
 use std::{env, ops::Range, thread};
 
@@ -39,23 +41,6 @@ fn seeds_pass() {
         threads.into_iter().map(|it| it.join().unwrap()).collect()
     });
     assert!(failures.is_empty(), "{failures}");
-}
-
-#[test]
-fn container_starts_while_a_lost_endpoint_has_its_name() {
-    for seed in [281_084_997, 281_087_587, 281_089_923] {
-        assert_eq!(scenario::random(&mut World::new(seed, None)), Ok(()), "seed {seed}");
-    }
-}
-
-#[test]
-fn lost_endpoint_passes_its_address_to_no_other_container() {
-    assert_eq!(scenario::random(&mut World::new(307_540_820, None)), Ok(()));
-}
-
-#[test]
-fn release_meant_for_the_previous_agent_spares_the_next_holder() {
-    assert_eq!(scenario::random(&mut World::new(88_004_510, None)), Ok(()));
 }
 
 #[test]

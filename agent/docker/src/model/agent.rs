@@ -15,7 +15,7 @@ use weft_control::{
 };
 use weft_desired::{Attached, Status};
 use weft_findings::Found;
-use weft_model::{ClusterView, EndpointId, Member};
+use weft_model::{ClusterView, EndpointId, Member, NetworkId};
 
 use super::daemon::Daemon;
 use crate::{
@@ -67,14 +67,19 @@ impl Agent {
         };
         let now = Now { uptime: Duration::ZERO, unix: EPOCH + started.as_secs() };
         let controller = Controller::restore(config, start, now).unwrap();
-        let driver =
-            Driver::new(Arc::clone(&host.registry), controller.snapshot().into(), seed[0].into());
+        let seed = u64::from_le_bytes(*seed.first_chunk().unwrap());
+        let driver = Driver::new(Arc::clone(&host.registry), controller.snapshot().into(), seed);
         let (snapshot, is_watching, containers, expected, findings) = Default::default();
         Self { started, driver, controller, snapshot, is_watching, containers, expected, findings }
     }
 
     pub(super) fn clock(&self, now: Duration) -> Now {
         Now { uptime: now - self.started, unix: EPOCH + now.as_secs() }
+    }
+
+    /// Returns the ID of the weft network `name`.
+    pub(super) fn network(&self, name: &str) -> Option<NetworkId> {
+        self.controller.snapshot().cluster.find_network(name).map(|it| it.id)
     }
 
     /// Returns the event with which gossip shows the node its own records.

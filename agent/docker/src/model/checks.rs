@@ -4,10 +4,11 @@ use std::{collections::BTreeSet, time::Duration};
 
 use serde_json::json;
 use weft_control::{refusal::Refusal, state::LocalEndpoint};
-use weft_model::{Pending, reserved::container_state::is_paused_key};
+use weft_findings::FindingId;
+use weft_model::{NetworkId, Pending, reserved::container_state::is_paused_key};
 
 use super::{
-    daemon::Phase,
+    daemon::{Endpoint, Phase, Release, Step, Subject},
     world::{Checked, World},
 };
 use crate::health::EngineHealth;
@@ -17,6 +18,8 @@ const START_LIMIT: Duration = Duration::from_millis(1500);
 const CALL_LIMIT: Duration = Duration::from_secs(35);
 /// The controller's wait for the kernel to destroy a sandbox whose endpoint has the requested name.
 const SANDBOX_WAIT: Duration = Duration::from_secs(2);
+/// The time without an outage in which the driver must remove everything that Docker has lost.
+pub(super) const SETTLE_MILLIS: u64 = 125_000;
 
 macro_rules! check {
     ($condition:expr, $($message:tt)+) => {
@@ -30,16 +33,16 @@ impl World {
     pub(super) fn check_calls(&self) -> Checked {
         for call in self.calls.values() {
             // A request for a fixed address waits for its holder.
-            let is_dynamic =
-                call.container.is_some_and(|at| self.daemon.containers[at].fixed.is_none());
+            let is_dynamic = call.subject.is_some_and(|it| self.fixed_step(it).is_none());
             let limit =
                 if call.phase == Phase::Starting && is_dynamic { START_LIMIT } else { CALL_LIMIT };
-            let waits = self.has_crashed && call.container.is_some_and(|at| self.is_name_held(at));
+            let waits =
+                matches!(call.subject, Some(Subject::Container(at)) if self.is_name_held(at));
             let limit = if waits { limit + SANDBOX_WAIT } else { limit };
             check!(
                 self.now <= call.since + limit,
                 "a call for {:?} took over {limit:?}",
-                call.container
+                call.subject
             );
         }
         Ok(())
@@ -55,14 +58,51 @@ impl World {
         })
     }
 
-    pub(super) fn check_refusal(&mut self, at: usize, refusal: &Refusal) -> Checked {
-        self.note(&format!("{at} is refused: {refusal}"));
-        let is_wrong_guess = refusal.message.contains("reserved for another");
-        check!(
-            self.has_crashed || is_wrong_guess || self.daemon.containers[at].fixed.is_some(),
-            "{at} is refused: {refusal}"
-        );
+    /// Checks that the refusal of a call that began at `since` has a valid cause.
+    pub(super) fn check_refusal(
+        &mut self,
+        subject: Subject,
+        since: Duration,
+        refusal: &Refusal,
+    ) -> Checked {
+        self.note(&format!("{subject:?} is refused: {refusal}"));
+        let is_wrong_guess =
+            self.daemon.release != Release::V29 && refusal.message.contains("reserved for another");
+        let is_taken = match self.fixed_step(subject) {
+            Some((Step::RequestAddress | Step::Join, own)) => {
+                refusal.field == Some("addresses") && self.is_contested(&own, since)
+            }
+            _ => false,
+        };
+        // Only the API, or the files of a daemon that is starting, prove that an endpoint is lost.
+        let has_proof = self.last_outage < since
+            || self.daemon.phase == Phase::Starting && self.daemon.is_readable;
+        let is_port_held =
+            refusal.field == Some("ports") && !has_proof && self.has_lost_endpoint(subject);
+        check!(is_wrong_guess || is_taken || is_port_held, "{subject:?} is refused: {refusal:?}");
         Ok(())
+    }
+
+    fn has_lost_endpoint(&self, subject: Subject) -> bool {
+        self.host.state.endpoints.by_id.values().any(|LocalEndpoint { endpoint, .. }| {
+            let at = self.daemon.sandboxes[&endpoint.sandbox];
+            subject == Subject::Container(at)
+                && endpoint.sandbox != self.daemon.containers[at].sandbox
+        })
+    }
+
+    /// Returns whether an endpoint other than `own` can have held the fixed address after `since`.
+    fn is_contested(&self, own: &str, since: Duration) -> bool {
+        let is_settled = since > self.last_outage + Duration::from_millis(SETTLE_MILLIS);
+        let is_in_use = |id: &str| {
+            let active =
+                self.daemon.containers.iter().filter(|it| it.is_running || !it.steps.is_empty());
+            active.flat_map(|it| &it.endpoints).any(|it| it.id == id)
+        };
+        self.claims.iter().filter(|(id, _)| *id != own).any(|(id, released)| match released {
+            Some(released) => *released >= since,
+            None => is_in_use(id) || !is_settled,
+        })
     }
 
     /// Checks that no endpoint has a part of another container's identity, or too wide a port.
@@ -93,33 +133,45 @@ impl World {
     /// Checks a container as it sends its first packet.
     pub(super) fn check_start(&mut self, at: usize) -> Checked {
         self.note(&format!("{at} runs"));
+        for endpoint in self.daemon.containers[at].endpoints.clone() {
+            self.check_address(at, &endpoint)?;
+            let local = self.endpoint(at, &endpoint)?;
+            if self.daemon.phase != Phase::Starting || !self.daemon.is_readable {
+                continue;
+            }
+            self.check_description(at, &endpoint)?;
+            // The agent keeps the health and the expected names only in memory.
+            if let Some(agent) = &self.agent
+                && self.interrupted_pid != Some(self.daemon.pid)
+            {
+                let health = agent.containers.get(&local.endpoint.id).map(|it| it.health);
+                let has_check = self.daemon.containers[at].has_check;
+                check!((health == Some(EngineHealth::Starting)) == has_check, "{at} is {health:?}");
+                self.check_expected()?;
+            }
+        }
+        Ok(())
+    }
+
+    fn check_address(&mut self, at: usize, endpoint: &Endpoint) -> Checked {
         let container = &self.daemon.containers[at];
-        let address = container.address.unwrap().addr();
+        let address = endpoint.address.unwrap().addr();
         if let Some(other) = self.holders.insert(address, at).filter(|other| *other != at) {
             let previous = &self.daemon.containers[other];
             check!(
-                !previous.is_running || previous.address != container.address,
+                !previous.is_running
+                    || previous.endpoints.iter().all(|it| it.address != endpoint.address),
                 "{at} and {other} both have {address}"
             );
-            let is_impostor = previous.name == container.name
+            let has_policy = !self.daemon.networks[endpoint.network].is_internal();
+            let is_impostor = has_policy
+                && previous.name == container.name
                 && previous.role != container.role
                 && self.described.contains(&(address, other));
             check!(
-                !is_impostor || container.fixed.is_some(),
+                !is_impostor || endpoint.fixed.is_some(),
                 "{at} has the previous address of {other}"
             );
-        }
-        let local = self.endpoint(at)?;
-        if self.daemon.phase == Phase::Starting && self.daemon.is_readable {
-            self.check_description(at, local)?;
-            if let Some(agent) = self.agent.as_ref().filter(|_| !self.has_crashed) {
-                let health = agent.containers.get(&local.endpoint.id).map(|it| it.health);
-                check!(
-                    (health == Some(EngineHealth::Starting)) == container.has_check,
-                    "{at} is {health:?}"
-                );
-                self.check_expected()?;
-            }
         }
         Ok(())
     }
@@ -128,13 +180,15 @@ impl World {
     fn check_expected(&self) -> Checked {
         let expected = &self.agent.as_ref().unwrap().expected;
         for (at, container) in self.daemon.existing() {
-            let waits = expected.values().any(|names| names.contains(&format!("alias-{at}")));
-            let is_due =
-                !container.steps.is_empty() && !container.is_listed && container.fixed.is_none();
-            check!(
-                if waits { !container.is_running } else { !is_due },
-                "lookups of {at} wait: {waits}"
-            );
+            for endpoint in &container.endpoints {
+                let names = self.binding(endpoint.network).and_then(|id| expected.get(&id));
+                let waits = names.is_some_and(|names| names.contains(&format!("alias-{at}")));
+                let is_due = container.is_starting() && !endpoint.is_listed;
+                check!(
+                    if waits { !container.is_running } else { !is_due },
+                    "lookups of {at} wait: {waits}"
+                );
+            }
         }
         Ok(())
     }
@@ -144,17 +198,18 @@ impl World {
         let (agent, state) = (self.agent.as_ref().unwrap(), &self.host.state);
         let mut addresses = BTreeSet::new();
         for (at, container) in self.daemon.existing().filter(|(_, it)| it.is_running) {
-            let local = self.endpoint(at)?;
-            self.check_description(at, local)?;
-            let results = state.endpoints.verdicts.get(&local.endpoint.id);
-            let is_paused = results.is_some_and(|it| it.keys().any(is_paused_key));
-            check!(is_paused == container.is_paused, "{at} counts as paused: {is_paused}");
-            addresses.insert(container.address.unwrap().addr().to_string());
+            for endpoint in &container.endpoints {
+                let local = self.endpoint(at, endpoint)?;
+                self.check_description(at, endpoint)?;
+                let results = state.endpoints.verdicts.get(&local.endpoint.id);
+                let is_paused = results.is_some_and(|it| it.keys().any(is_paused_key));
+                check!(is_paused == container.is_paused, "{at} counts as paused: {is_paused}");
+                addresses.insert(endpoint.address.unwrap().addr().to_string());
+            }
         }
-        let space = json!(state.spaces.values().next());
-        let leased = BTreeSet::from_iter(
-            space["leases"].as_object().into_iter().flat_map(|it| it.keys().cloned()),
-        );
+        let spaces = Vec::from_iter(state.spaces.values().map(|it| json!(it)));
+        let leases = spaces.iter().filter_map(|it| it["leases"].as_object());
+        let leased = BTreeSet::from_iter(leases.flat_map(|it| it.keys().cloned()));
         check!(leased == addresses, "leaked addresses: {leased:?} instead of {addresses:?}");
         let counts = [
             state.endpoints.by_id.len(),
@@ -163,12 +218,49 @@ impl World {
         ];
         check!(counts == [addresses.len(); 3], "leaked endpoints: {counts:?} for {addresses:?}");
         check!(agent.expected.is_empty(), "lookups still wait for {:?}", agent.expected);
-        let findings = Vec::from_iter(agent.findings.values().flatten());
-        check!(findings.is_empty(), "{findings:?}");
+        self.check_networks()?;
+        self.check_findings()
+    }
+
+    /// Checks that the registry has exactly Docker's networks, each with its own pool.
+    fn check_networks(&self) -> Checked {
+        let registry = &self.host.registry;
+        let listed = Vec::from_iter(self.daemon.networks.iter().filter(|it| it.is_listed()));
+        let known = Vec::from_iter(registry.networks.keys().map(|id| id.as_str()));
+        check!(listed.iter().map(|it| &it.id).eq(&known), "leaked or lost networks: {known:?}");
+        // A pool without a network expires only at a later request.
+        let used = registry
+            .pools
+            .iter()
+            .filter_map(|(id, it)| Some((it.network.as_ref()?.as_str(), id.as_str())));
+        let own = listed.iter().map(|it| (it.id.as_str(), it.pool.as_str().unwrap()));
+        let (used, own) = (BTreeSet::from_iter(used), BTreeSet::from_iter(own));
+        check!(used == own, "the networks have the pools {used:?} instead of {own:?}");
         Ok(())
     }
 
-    fn check_description(&self, at: usize, local: &LocalEndpoint) -> Checked {
+    /// Checks that the only findings are about the containers whose network was replaced.
+    fn check_findings(&self) -> Checked {
+        let (networks, mut expected) = (&self.daemon.networks, BTreeSet::new());
+        for (_, container) in self.daemon.existing() {
+            for old in container.endpoints.iter().map(|it| &networks[it.network]) {
+                if networks
+                    .iter()
+                    .any(|it| it.is_listed() && it.name == old.name && it.id != old.id)
+                {
+                    let subject = format!("container {} on network {}", container.name, old.name);
+                    expected.insert((FindingId::ContainerStranded, subject));
+                }
+            }
+        }
+        let all = Vec::from_iter(self.agent.as_ref().unwrap().findings.values().flatten());
+        let found = BTreeSet::from_iter(all.iter().map(|it| (it.id, it.subject.clone())));
+        check!(found == expected, "the findings are {all:?} instead of {expected:?}");
+        Ok(())
+    }
+
+    fn check_description(&self, at: usize, own: &Endpoint) -> Checked {
+        let local = self.endpoint(at, own)?;
         let (container, endpoint) = (&self.daemon.containers[at], &local.endpoint);
         let has = |name: &str| {
             endpoint.name.as_str() == name || endpoint.aliases.iter().any(|it| it.as_str() == name)
@@ -178,13 +270,24 @@ impl World {
             && endpoint.service.as_ref().is_some_and(|it| it.as_str() == container.service)
             && Pending::of(&endpoint.labels).is_none();
         check!(is_whole, "{at} lacks a part of its identity: {endpoint:?}");
-        check!(local.ports.len() == 1, "{at} has no port");
+        let ports = usize::from(!self.daemon.networks[own.network].is_internal());
+        check!(local.ports.len() == ports, "{at} has the ports {:?}", local.ports);
         Ok(())
     }
 
-    fn endpoint(&self, at: usize) -> Checked<&LocalEndpoint> {
+    fn endpoint(&self, at: usize, own: &Endpoint) -> Checked<&LocalEndpoint> {
         let mut all = self.host.state.endpoints.by_id.values();
-        let own = all.find(|it| it.endpoint.sandbox == self.daemon.containers[at].sandbox);
-        own.ok_or_else(|| format!("{at} runs, but has no endpoint"))
+        let found = all.find(|LocalEndpoint { endpoint, .. }| {
+            endpoint.sandbox == self.daemon.containers[at].sandbox
+                && Some(endpoint.network) == self.binding(own.network)
+                && endpoint.ips().eq(own.address.map(|it| it.addr()))
+        });
+        found.ok_or_else(|| format!("{at} runs, but has no endpoint for {own:?}"))
+    }
+
+    /// Returns the weft network of a Docker network.
+    fn binding(&self, network: usize) -> Option<NetworkId> {
+        let mut all = self.host.registry.networks.iter();
+        all.find(|(id, _)| id.as_str() == self.daemon.networks[network].id)?.1.network
     }
 }

@@ -1,6 +1,9 @@
 //! The operations and faults of a run.
 
-use std::{net::Ipv4Addr, time::Duration};
+use std::{
+    net::{IpAddr, Ipv4Addr},
+    time::Duration,
+};
 
 use rand::{
     Rng as _,
@@ -13,12 +16,16 @@ use weft_control::{
 };
 
 use super::{
-    daemon::{Container, NETWORK, Phase, Release},
+    checks::SETTLE_MILLIS,
+    daemon::{Container, Daemon, Endpoint, Phase, Release},
+    network::{APP, BACK, Network},
     world::{Checked, World},
 };
-use crate::desired::GENERIC;
 
-const ACTIONS: usize = 40;
+pub(super) const FIXED: IpAddr = IpAddr::V4(Ipv4Addr::new(10, 40, 200, 1));
+const ACTIONS: usize = 48;
+/// The choices for the networks of a container, in the order in which it joins them.
+const NETWORKS: [&[&str]; 5] = [&[APP], &[APP], &[BACK], &[APP, BACK], &[BACK, APP]];
 const NAMES: [(&str, &str); 4] =
     [("web-1", "web"), ("web-2", "web"), ("db-1", "db"), ("job-1", "job")];
 
@@ -30,8 +37,14 @@ enum Action {
     Stop,
     Pause,
     Rename,
-    /// Connects a new container to the network, after it has run elsewhere.
+    /// Connects a new container to its networks, after it has run elsewhere.
     Connect,
+    /// Stops a network's containers, and removes it.
+    RemoveNetwork,
+    /// Creates a network again after its removal.
+    CreateNetwork,
+    /// Deletes the weft networks that Docker has released, as the agent's cleanup does.
+    CleanUp,
     Hang,
     StopDaemon,
     CrashDaemon,
@@ -39,13 +52,16 @@ enum Action {
     PowerCut,
 }
 
-const WEIGHTS: [(Action, u32); 11] = [
+const WEIGHTS: [(Action, u32); 14] = [
     (Action::Run, 12),
     (Action::Start, 6),
     (Action::Stop, 10),
     (Action::Pause, 3),
     (Action::Rename, 1),
     (Action::Connect, 4),
+    (Action::RemoveNetwork, 2),
+    (Action::CreateNetwork, 8),
+    (Action::CleanUp, 3),
     (Action::Hang, 1),
     (Action::StopDaemon, 3),
     (Action::CrashDaemon, 2),
@@ -58,7 +74,7 @@ pub(super) fn random(world: &mut World) -> Checked {
     daemon.release = *[Release::V20, Release::V28, Release::V29].choose(random).unwrap();
     (daemon.live_restore, daemon.is_readable) = (random.random_bool(0.3), random.random_bool(0.7));
     *loss = if random.random() { 0.3 } else { 0.0 };
-    // Some checks hold only without crashes, which are the last three actions.
+    // Some runs have no crashes, which are the last three actions.
     let actions = &WEIGHTS[..WEIGHTS.len() - 3 * usize::from(random.random_bool(0.3))];
     let setup = format!(
         "{:?}, live restore {}, readable {}",
@@ -74,11 +90,16 @@ pub(super) fn random(world: &mut World) -> Checked {
         let pause = world.random.random_range(0..longest);
         world.run_for(pause)?;
     }
-    while world.agent.is_none() || !is_usable(world) || !world.daemon.is_idle() {
+    settle(world)
+}
+
+/// Ends all faults, waits for the driver's cleanup, and checks the result.
+pub(super) fn settle(world: &mut World) -> Checked {
+    while world.agent.is_none() || !world.is_api_up() || !world.daemon.is_idle() {
         recover(world, 1.0);
         world.run_for(1000)?;
     }
-    world.run_for(125_000)?;
+    world.run_for(SETTLE_MILLIS)?;
     world.check_settled()
 }
 
@@ -91,6 +112,7 @@ pub(super) fn recorded(release: Release) -> Checked<String> {
         name: "web".into(),
         service: "web",
         restarts: true,
+        endpoints: vec![Endpoint::default()],
         ..Container::default()
     });
     let mut text = String::new();
@@ -127,22 +149,14 @@ pub(super) fn recorded(release: Release) -> Checked<String> {
     Ok(text)
 }
 
-/// Creates a network on which a policy distinguishes the containers' roles.
-fn set_up(world: &mut World) -> Checked {
+/// Creates both networks. On the first, a policy distinguishes the containers' roles.
+pub(super) fn set_up(world: &mut World) -> Checked {
     world.start_agent();
-    let pool = world.call("IpamDriver.RequestPool", json!({"Pool": "10.40.0.0/16"}))?;
-    world.daemon.pool = pool["PoolID"].as_str().unwrap().into();
-    let network = json!({
-        "NetworkID": NETWORK,
-        "Options": {GENERIC: {"weft.network": "app", "weft.gateway": "true"}},
-        "IPv4Data": [{"AddressSpace": "weft", "Pool": pool["Pool"]}],
-    });
-    world.call("NetworkDriver.CreateNetwork", network)?;
+    world.daemon.networks = vec![Network::new(0, APP), Network::new(1, BACK)];
+    world.run_until(Daemon::is_idle)?;
     let policy = json!({"action": "deny", "from": {"labels": {"role": "guest"}}});
-    let request = Request::AddPolicy {
-        network: "app".into(),
-        policy: serde_json::from_value(policy).unwrap(),
-    };
+    let request =
+        Request::AddPolicy { network: APP.into(), policy: serde_json::from_value(policy).unwrap() };
     world.control(Event::Request(RequestId(0), request));
     world.run_for(100)
 }
@@ -161,10 +175,6 @@ fn recover(world: &mut World, chance: f64) {
     }
 }
 
-fn is_usable(world: &World) -> bool {
-    world.daemon.phase == Phase::Up && world.daemon.hung_until <= world.now
-}
-
 /// Performs `action` if it applies.
 fn act(world: &mut World, action: Action) {
     match action {
@@ -176,7 +186,19 @@ fn act(world: &mut World, action: Action) {
             world.host.ports.clear();
             world.daemon.containers.iter_mut().for_each(|it| it.is_running = false);
         }
-        _ if !is_usable(world) => return,
+        Action::CleanUp => clean_up(world),
+        _ if !world.is_api_up() => return,
+        Action::RemoveNetwork => {
+            let usable = world.daemon.networks.iter_mut().filter(|it| it.is_usable());
+            let Some(network) = usable.choose(&mut world.random) else { return };
+            network.close();
+        }
+        Action::CreateNetwork => {
+            let all = &mut world.daemon.networks;
+            let is_free = |name: &&str| !all.iter().any(|it| it.name == *name && it.has_name());
+            let Some(name) = [APP, BACK].into_iter().find(is_free) else { return };
+            all.push(Network::new(all.len(), name));
+        }
         Action::StopDaemon => world.daemon.shut_down(),
         Action::Hang => {
             world.daemon.hung_until =
@@ -192,37 +214,56 @@ fn act(world: &mut World, action: Action) {
     world.note(&format!("{action:?}"));
 }
 
-fn change_container(World { random, daemon, .. }: &mut World, action: Action) -> Option<usize> {
-    if let Action::Run | Action::Connect = action {
-        let (name, service) = *NAMES.choose(random)?;
-        let holder = daemon.existing().find(|(_, it)| it.name == name).map(|(at, _)| at);
-        if let Some(at) = holder {
-            let old = &mut daemon.containers[at];
-            old.is_removed = !old.is_running && old.steps.is_empty();
-            old.is_removed.then(|| daemon.event(at, "destroy"))?;
+fn clean_up(world: &mut World) {
+    for name in [APP, BACK] {
+        let network = world.agent.as_ref().and_then(|it| it.network(name));
+        if let Some(id) = network.filter(|id| !world.host.registry.bound().contains(id)) {
+            world.control(Event::Request(RequestId(0), Request::EndNetwork(id)));
         }
-        let (at, has_run) = (daemon.containers.len(), matches!(action, Action::Connect));
-        daemon.containers.push(Container {
-            name: name.into(),
-            service,
-            role: if random.random_bool(0.7) { "staff" } else { "guest" },
-            fixed: random.random_bool(0.2).then_some([10, 40, 200, 1].into()),
-            restarts: random.random_bool(0.8),
-            has_check: random.random(),
-            has_run,
-            ..Container::default()
-        });
-        daemon.event(at, "create");
-        if !has_run {
-            daemon.start(at);
-        }
-        return Some(at);
     }
-    let must_run = !matches!(action, Action::Start);
-    let (at, _) = daemon
-        .existing()
-        .filter(|(_, it)| it.steps.is_empty() && it.is_running == must_run)
-        .choose(random)?;
+}
+
+fn add_container(World { random, daemon, .. }: &mut World, has_run: bool) -> Option<usize> {
+    let (name, service) = *NAMES.choose(random)?;
+    let endpoints = Vec::from_iter(NETWORKS.choose(random)?.iter().filter_map(|name| {
+        let network = daemon.networks.iter().position(|it| it.name == *name && it.is_usable())?;
+        let fixed = (*name == APP && random.random_bool(0.2)).then_some(FIXED);
+        Some(Endpoint { network, fixed, ..Endpoint::default() })
+    }));
+    let holder = daemon.existing().find(|(_, it)| it.name == name);
+    if endpoints.is_empty() || holder.is_some_and(|(_, it)| it.is_running || !it.steps.is_empty()) {
+        return None;
+    }
+    if let Some((at, _)) = holder {
+        daemon.remove(at);
+    }
+    let at = daemon.create(Container {
+        name: name.into(),
+        service,
+        role: if random.random_bool(0.7) { "staff" } else { "guest" },
+        restarts: random.random_bool(0.8),
+        has_check: random.random(),
+        has_run,
+        endpoints,
+        ..Container::default()
+    });
+    if !has_run {
+        daemon.start(at);
+    }
+    Some(at)
+}
+
+fn change_container(world: &mut World, action: Action) -> Option<usize> {
+    if let Action::Run | Action::Connect = action {
+        return add_container(world, matches!(action, Action::Connect));
+    }
+    let World { random, daemon, .. } = world;
+    let applies = |it| match action {
+        Action::Start => daemon.can_start(it),
+        _ => it.is_running,
+    };
+    let (at, _) =
+        daemon.existing().filter(|(_, it)| it.steps.is_empty() && applies(it)).choose(random)?;
     let container = &mut daemon.containers[at];
     match action {
         Action::Start => daemon.start(at),

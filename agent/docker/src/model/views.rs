@@ -10,7 +10,10 @@ use weft_container::{
     naming::{PROJECT, SERVICE},
 };
 
-use super::daemon::{Container, Daemon, NETWORK, Phase, id};
+use super::{
+    daemon::{Container, Daemon, Phase, id},
+    network::Network,
+};
 use crate::{
     api::{ApiRequest, ClientError},
     stored::{DaemonProcess, Selection, StoredContainer},
@@ -32,26 +35,32 @@ impl Daemon {
             Phase::Up | Phase::Cleaning | Phase::Starting => return None,
         }
         let list = |test: &dyn Fn(&Container) -> bool| {
-            self.existing().filter(|(_, it)| test(it)).map(|(at, it)| it.summary(at)).collect()
+            self.existing()
+                .filter(|(_, it)| test(it))
+                .map(|(at, it)| it.summary(at, &self.networks))
+                .collect()
         };
         let body = match request {
-            ApiRequest::Networks => json!([self.network()]),
-            ApiRequest::Network(name) if name == NETWORK => self.network(),
-            ApiRequest::Network(name) => {
-                let options = self.default_binding.map(|address| json!({BINDING_OPTION: address}));
-                json!({"Name": name, "Options": options})
+            ApiRequest::Networks => {
+                (0..self.networks.len()).filter_map(|at| self.network(at)).collect()
             }
+            ApiRequest::Network(name) => match self.networks.iter().position(|it| it.id == *name) {
+                Some(at) if self.networks[at].is_listed() => self.network(at)?,
+                Some(_) => return Some(Err(missing())),
+                None => {
+                    let options =
+                        self.default_binding.map(|address| json!({BINDING_OPTION: address}));
+                    json!({"Name": name, "Options": options})
+                }
+            },
             ApiRequest::Containers => list(&|_| true),
             ApiRequest::Stopped => list(&|it| !it.is_running),
             ApiRequest::Named(name) | ApiRequest::NamedLike(name) => list(&|it| it.name == *name),
             ApiRequest::Container(wanted) => match self.existing().find(|it| id(it.0) == *wanted) {
                 Some((at, container)) => {
-                    container.steps.is_empty().then(|| container.inspect(at))?
+                    container.steps.is_empty().then(|| container.inspect(at, &self.networks))?
                 }
-                None => {
-                    let (status, message) = (StatusCode::NOT_FOUND, String::new());
-                    return Some(Err(ClientError::Refused { status, message }));
-                }
+                None => return Some(Err(missing())),
             },
             ApiRequest::Ping
             | ApiRequest::CreateNetwork(_)
@@ -80,7 +89,7 @@ impl Daemon {
 
     pub(super) fn stored(&self, at: usize) -> StoredContainer {
         let container = &self.containers[at];
-        let mut config = container.inspect(at);
+        let mut config = container.inspect(at, &self.networks);
         config["ID"] = config["Id"].take();
         config["HasBeenStartedBefore"] = json!(container.has_run);
         config["HasBeenManuallyStopped"] = json!(false);
@@ -88,30 +97,33 @@ impl Daemon {
         StoredContainer::parse(config.as_bytes(), host.as_bytes()).unwrap()
     }
 
-    fn network(&self) -> Value {
-        let members = self.existing().filter(|(_, it)| it.is_listed).map(|(at, it)| {
-            let key = if it.is_running { id(at) } else { format!("ep-{}", it.endpoint) };
-            (key, json!({"Name": it.name, "EndpointID": it.endpoint}))
-        });
-        json!({"Id": NETWORK, "Name": "app", "Driver": "weft", "Containers": Map::from_iter(members)})
+    fn network(&self, network: usize) -> Option<Value> {
+        let own = self.networks.get(network).filter(|it| it.is_listed())?;
+        let members = Map::from_iter(self.existing().filter_map(|(at, container)| {
+            let endpoint =
+                container.endpoints.iter().find(|it| it.is_listed && it.network == network)?;
+            let key = if container.is_running { id(at) } else { format!("ep-{}", endpoint.id) };
+            Some((key, json!({"Name": container.name, "EndpointID": endpoint.id})))
+        }));
+        Some(json!({"Id": own.id, "Name": own.name, "Driver": "weft", "Containers": members}))
     }
 }
 
 impl Container {
-    fn summary(&self, at: usize) -> Value {
+    fn summary(&self, at: usize, networks: &[Network]) -> Value {
         json!({
             "Id": id(at), "Names": [format!("/{}", self.name)], "Labels": self.labels(),
-            "State": self.status(), "NetworkSettings": self.networks(at),
+            "State": self.status(), "NetworkSettings": self.networks(at, networks),
         })
     }
 
-    fn inspect(&self, at: usize) -> Value {
+    fn inspect(&self, at: usize, networks: &[Network]) -> Value {
         let check = self.has_check.then(|| json!({"Test": ["CMD", "true"]}));
         json!({
             "Id": id(at), "Name": format!("/{}", self.name), "Image": "", "Created": "",
             "Config": {"Labels": self.labels(), "Healthcheck": check},
             "HostConfig": {"RestartPolicy": {"Name": if self.restarts { "always" } else { "no" }}},
-            "NetworkSettings": self.networks(at),
+            "NetworkSettings": self.networks(at, networks),
             "State": {
                 "Status": self.status(), "Running": self.is_running, "Paused": self.is_paused,
                 "Restarting": false, "ExitCode": 0,
@@ -125,13 +137,14 @@ impl Container {
         json!({PROJECT: "shop", SERVICE: self.service, number: self.name, "role": self.role})
     }
 
-    fn networks(&self, at: usize) -> Value {
-        let endpoint = if self.is_running { &self.endpoint } else { "" };
+    fn networks(&self, at: usize, networks: &[Network]) -> Value {
         let aliases = json!([self.service, format!("alias-{at}")]);
-        json!({
-            "SandboxKey": self.sandbox,
-            "Networks": {"app": {"NetworkID": NETWORK, "EndpointID": endpoint, "Aliases": aliases}},
-        })
+        let all = self.endpoints.iter().map(|endpoint| {
+            let Network { id, name, .. } = &networks[endpoint.network];
+            let endpoint = if self.is_running { &endpoint.id } else { "" };
+            (name.to_string(), json!({"NetworkID": id, "EndpointID": endpoint, "Aliases": aliases}))
+        });
+        json!({"SandboxKey": self.sandbox, "Networks": Map::from_iter(all)})
     }
 
     fn status(&self) -> &str {
@@ -141,4 +154,8 @@ impl Container {
             (false, false) => "created",
         }
     }
+}
+
+fn missing() -> ClientError {
+    ClientError::Refused { status: StatusCode::NOT_FOUND, message: String::new() }
 }

@@ -11,12 +11,13 @@ use rand::{Rng as _, SeedableRng as _, rngs::StdRng};
 use serde_json::Value;
 use weft_control::{
     Event,
+    refusal::Refusal,
     request::{Answer, AttachRequest, Request, RequestId, Sandbox},
 };
 
 use super::{
     agent::{Agent, Host},
-    daemon::{Daemon, Phase},
+    daemon::{Daemon, Phase, Step, Subject},
 };
 use crate::{
     api::{ApiRequest, ClientError},
@@ -51,8 +52,14 @@ pub(super) struct World {
     pub(super) agent: Option<Agent>,
     /// The probability that an event is lost.
     pub(super) loss: f64,
-    /// Whether either side has crashed, after which a call may be refused.
-    pub(super) has_crashed: bool,
+    /// The last time at which the agent or Docker's API was unavailable.
+    pub(super) last_outage: Duration,
+    /// The daemon during whose run the agent last crashed.
+    pub(super) interrupted_pid: Option<u32>,
+    /// The endpoints that have requested the fixed address, each with the time of its release.
+    pub(super) claims: BTreeMap<String, Option<Duration>>,
+    /// An object whose next step waits until a script clears this.
+    pub(super) delayed: Option<Subject>,
     /// The last container that ran with each address.
     pub(super) holders: BTreeMap<IpAddr, usize>,
     /// Each address with the containers whose role other hosts can have seen there.
@@ -63,26 +70,25 @@ pub(super) struct World {
     /// The calls that the daemon has made.
     pub(super) made: Vec<(String, Value)>,
     pub(super) calls: BTreeMap<CommandId, OpenCall>,
-    last_response: Option<Value>,
     planted: Option<Planted>,
     queue: BTreeMap<(Duration, u64), Due>,
     sequence: u64,
-    /// The containers whose next step is queued or in progress.
-    busy: BTreeSet<usize>,
+    /// The objects whose next step is queued or in progress.
+    busy: BTreeSet<Subject>,
     /// The API requests that block. `None` opens the event stream.
     blocked: BTreeMap<OperationId, Option<ApiRequest>>,
 }
 
 pub(super) struct OpenCall {
-    /// `None` if no container waits for the response.
-    pub(super) container: Option<usize>,
+    /// `None` if the daemon has crashed since the call.
+    pub(super) subject: Option<Subject>,
     pub(super) since: Duration,
     pub(super) phase: Phase,
 }
 
 enum Due {
-    /// A container's next step, with the time of its first attempt.
-    Step(usize, Duration),
+    /// An object's next step, with the time of its first attempt.
+    Step(Subject, Duration),
     Input(Input),
     Operation(OperationId, Box<Operation>),
     ControllerTick,
@@ -90,8 +96,8 @@ enum Due {
 
 impl World {
     pub(super) fn new(seed: u64, planted: Option<Planted>) -> Self {
-        let (now, daemon, host, agent, loss, has_crashed, holders, log) = Default::default();
-        let (made, calls, last_response, queue, sequence, busy, blocked) = Default::default();
+        let (now, daemon, host, agent, loss, holders, log) = Default::default();
+        let (made, calls, queue, sequence, busy, blocked) = Default::default();
         let random = StdRng::seed_from_u64(seed);
         Self {
             random,
@@ -100,14 +106,17 @@ impl World {
             host,
             agent,
             loss,
-            has_crashed,
+            last_outage: Duration::ZERO,
+            interrupted_pid: None,
+            claims: BTreeMap::new(),
+            delayed: None,
             holders,
             described: BTreeSet::new(),
             log,
             is_verbose: false,
             made,
             calls,
-            last_response,
+
             planted,
             queue,
             sequence,
@@ -130,29 +139,34 @@ impl World {
 
     /// Docker repeats an interrupted call without its body, so the call fails.
     pub(super) fn crash_agent(&mut self) {
-        (self.agent, self.has_crashed) = (None, true);
+        (self.agent, self.interrupted_pid) = (None, Some(self.daemon.pid));
         self.queue.retain(|_, due| matches!(due, Due::Step(..)));
         self.blocked.clear();
-        for at in mem::take(&mut self.calls).into_values().filter_map(|call| call.container) {
-            self.finish_step(at, None);
+        for subject in mem::take(&mut self.calls).into_values().filter_map(|call| call.subject) {
+            self.finish_step(subject, None);
         }
     }
 
     pub(super) fn crash_daemon(&mut self) {
-        self.has_crashed = true;
         self.daemon.crash();
         self.queue.retain(|_, due| !matches!(due, Due::Step(..)));
         self.busy.clear();
-        self.calls.values_mut().for_each(|call| call.container = None);
+        self.calls.values_mut().for_each(|call| call.subject = None);
     }
 
-    /// Makes a call that belongs to no container.
-    pub(super) fn call(&mut self, method: &str, body: Value) -> Checked<Value> {
-        self.send(None, method.into(), body);
-        while !self.calls.is_empty() {
-            self.run_for(100)?;
+    pub(super) fn is_api_up(&self) -> bool {
+        self.daemon.phase == Phase::Up && self.daemon.hung_until <= self.now
+    }
+
+    /// Runs until `condition` holds, for at most a minute.
+    pub(super) fn run_until(&mut self, condition: impl Fn(&Daemon) -> bool) -> Checked {
+        for _ in 0..60_000 {
+            if condition(&self.daemon) {
+                return Ok(());
+            }
+            self.run_for(1)?;
         }
-        self.last_response.take().ok_or_else(|| format!("{method} failed"))
+        Err("timed out waiting for the daemon".into())
     }
 
     pub(super) fn run_for(&mut self, millis: u64) -> Checked {
@@ -162,6 +176,9 @@ impl World {
             let timer = self.agent.as_ref().and_then(|it| Some(it.started + it.driver.deadline()?));
             let queued = self.queue.keys().next().map(|(at, _)| *at);
             self.now = [timer, queued].into_iter().flatten().fold(end, Duration::min);
+            if self.agent.is_none() || !self.is_api_up() {
+                self.last_outage = self.now;
+            }
             self.check_calls()?;
             if queued == Some(self.now) {
                 let (_, due) = self.queue.pop_first().unwrap();
@@ -184,11 +201,11 @@ impl World {
     /// Queues the daemon's next steps, events and responses.
     fn follow_daemon(&mut self) {
         self.daemon.advance();
-        for at in 0..self.daemon.containers.len() {
-            if !self.daemon.containers[at].steps.is_empty() && self.busy.insert(at) {
+        for subject in Vec::from_iter(self.daemon.active()) {
+            if self.busy.insert(subject) {
                 let longest = if self.random.random_bool(0.1) { 500 } else { 20 };
                 let delay = self.random.random_range(1..longest);
-                self.after(delay, Due::Step(at, self.now));
+                self.after(delay, Due::Step(subject, self.now));
             }
         }
         let events = mem::take(&mut self.daemon.events);
@@ -216,16 +233,21 @@ impl World {
 
     fn execute(&mut self, due: Due) -> Checked {
         match due {
-            Due::Step(at, since) => match self.daemon.call(at) {
+            Due::Step(subject, since) if self.delayed == Some(subject) => {
+                self.after(100, Due::Step(subject, since))
+            }
+            Due::Step(subject, since) => match self.daemon.call(subject) {
                 None => {
-                    self.finish_step(at, Some(&Value::Null));
-                    self.check_start(at)?;
+                    self.finish_step(subject, Some(&Value::Null));
+                    if let Subject::Container(at) = subject {
+                        self.check_start(at)?;
+                    }
                 }
-                Some((method, body)) if self.agent.is_some() => self.send(Some(at), method, body),
+                Some((method, body)) if self.agent.is_some() => self.send(subject, method, body),
                 Some(_) if self.now < since + RETRY_WINDOW => {
-                    self.after(1000, Due::Step(at, since))
+                    self.after(1000, Due::Step(subject, since))
                 }
-                Some(_) => self.finish_step(at, None),
+                Some(_) => self.finish_step(subject, None),
             },
             Due::Input(input) => self.drive(input)?,
             Due::Operation(id, operation) => {
@@ -245,19 +267,50 @@ impl World {
         Ok(())
     }
 
-    fn send(&mut self, container: Option<usize>, method: String, body: Value) {
+    fn send(&mut self, subject: Subject, method: String, body: Value) {
         let (id, text) = (CommandId(self.sequence), body.to_string());
-        self.note(&format!("{container:?} {method} {text}"));
+        self.note(&format!("{subject:?} {method} {text}"));
+        if let Some((Step::RequestAddress, endpoint)) = self.fixed_step(subject) {
+            self.claims.insert(endpoint, None);
+        }
         self.made.push((method.clone(), body));
-        self.calls.insert(id, OpenCall { container, since: self.now, phase: self.daemon.phase });
+        self.calls.insert(
+            id,
+            OpenCall { subject: Some(subject), since: self.now, phase: self.daemon.phase },
+        );
         let call =
             Call { scope: Scope::Local, caller: Some(self.daemon.pid), method, body: text.into() };
         self.after(0, Due::Input(Input::Command(id, Command::Plugin(call).into())));
     }
 
-    fn finish_step(&mut self, at: usize, response: Option<&Value>) {
-        self.busy.remove(&at);
-        self.daemon.finish_step(at, response);
+    fn respond(&mut self, id: CommandId, response: Result<Response, Refusal>) -> Checked {
+        let Some(OpenCall { subject: Some(subject), since, .. }) = self.calls.remove(&id) else {
+            return Ok(());
+        };
+        if let Err(refusal) = &response {
+            self.check_refusal(subject, since, refusal)?;
+        }
+        if let (Some((Step::ReleaseAddress, endpoint)), Ok(_))
+        | (Some((Step::RequestAddress, endpoint)), Err(_)) =
+            (self.fixed_step(subject), &response)
+        {
+            self.claims.insert(endpoint, Some(self.now));
+        }
+        let body = if let Ok(Response::Plugin(body)) = response { body } else { None };
+        self.finish_step(subject, body.as_ref());
+        Ok(())
+    }
+
+    /// Returns the next step and its endpoint's ID, if that endpoint has a fixed address.
+    pub(super) fn fixed_step(&self, subject: Subject) -> Option<(Step, String)> {
+        let Subject::Container(at) = subject else { return None };
+        let (step, endpoint) = self.daemon.containers[at].next_step()?;
+        endpoint.fixed.map(|_| (step, endpoint.id.clone()))
+    }
+
+    fn finish_step(&mut self, subject: Subject, response: Option<&Value>) {
+        self.busy.remove(&subject);
+        self.daemon.finish_step(subject, response);
     }
 
     fn drive(&mut self, input: Input) -> Checked {
@@ -270,15 +323,7 @@ impl World {
             }
             let agent = self.agent.as_mut().unwrap();
             match effect {
-                Effect::Respond(id, response) => {
-                    let container = self.calls.remove(&id).unwrap().container;
-                    if let (Err(refusal), Some(at)) = (&response, container) {
-                        self.check_refusal(at, refusal)?;
-                    }
-                    let body = if let Ok(Response::Plugin(body)) = response { body } else { None };
-                    container.inspect(|at| self.finish_step(*at, body.as_ref()));
-                    self.last_response = body;
-                }
+                Effect::Respond(id, response) => self.respond(id, response)?,
                 Effect::Start(id, operation) => match *operation {
                     Operation::Api(request) => drop(self.blocked.insert(id, Some(request))),
                     Operation::Watch => drop(self.blocked.insert(id, None)),
@@ -340,6 +385,9 @@ impl World {
                 Outcome::Stored(daemon.select(&selection).into_iter().map(read).collect())
             }
             Operation::ReadServers => Outcome::Servers(Ok(Vec::new())),
+            Operation::FindSandbox(all) => {
+                Outcome::Exists(all.iter().any(|path| daemon.has_sandbox(path.to_str().unwrap())))
+            }
             other => panic!("the model's containers do not need {other:?}"),
         })
     }

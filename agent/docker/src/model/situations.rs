@@ -1,0 +1,158 @@
+//! Scripts for the situations that random runs reach too rarely.
+
+use std::net::IpAddr;
+
+use super::{
+    daemon::{Container, Daemon, Endpoint, Phase, Release, Step, Subject},
+    network::{BACK, Network},
+    scenario::{self, FIXED},
+    world::{Checked, World},
+};
+
+#[test]
+fn container_starts_while_a_lost_endpoint_has_its_name() {
+    play(|world| {
+        let old = run(world, container("web"))?;
+        scenario::settle(world)?;
+        // The daemon crashes before it reports the new name.
+        world.daemon.containers[old].name = "old".into();
+        let web = world.daemon.create(restarting("web"));
+        restart_daemon(world)?;
+        assert!(world.daemon.containers[web].is_running);
+        Ok(())
+    });
+}
+
+#[test]
+fn lost_endpoint_passes_its_address_to_no_other_container() {
+    play(|world| {
+        let first = run(world, container("web"))?;
+        scenario::settle(world)?;
+        world.daemon.stop(first);
+        world.run_until(Daemon::is_idle)?;
+        world.daemon.remove(first);
+
+        // During a shutdown, the driver finds a joining container's name, but not its labels.
+        let lost = start_until(world, Container { role: "guest", ..container("web") }, Step::Join)?;
+        world.daemon.shut_down();
+        run_to(world, lost, Step::Run)?;
+        restart_daemon(world)?;
+        world.daemon.remove(lost);
+        scenario::settle(world)?;
+
+        // The next container's labels are unknown too.
+        let next = world.daemon.create(restarting("web"));
+        world.daemon.is_readable = false;
+        restart_daemon(world)?;
+        assert_ne!(address(world, next), address(world, lost));
+        Ok(())
+    });
+}
+
+#[test]
+fn release_meant_for_the_previous_agent_spares_the_next_holder() {
+    play(|world| {
+        let first = start_until(world, fixed("web"), Step::CreateEndpoint)?;
+        world.crash_agent();
+        run_to(world, first, Step::ReleaseAddress)?;
+        world.delayed = Some(Subject::Container(first));
+        world.start_agent();
+        run(world, fixed("db"))?;
+        world.delayed = None;
+        Ok(())
+    });
+}
+
+#[test]
+fn lost_endpoint_gives_up_its_port() {
+    play(|world| {
+        let neighbour = run(world, container("db"))?;
+        let web = run(world, container("web"))?;
+        // The lost endpoint has another name, and is too new for the first resync to remove it.
+        world.daemon.containers[web].name = "new".into();
+        (world.daemon.containers[web].is_running, world.daemon.live_restore) = (false, true);
+        restart_daemon(world)?;
+        world.daemon.start(web);
+        world.run_until(Daemon::is_idle)?;
+        assert!([web, neighbour].iter().all(|at| world.daemon.containers[*at].is_running));
+        Ok(())
+    });
+}
+
+#[test]
+fn network_takes_its_own_pool_after_an_interrupted_creation() {
+    play(|world| {
+        world.daemon.networks[1].remove();
+        world.run_until(Daemon::is_idle)?;
+        for at in [2, 3] {
+            world.crash_daemon();
+            world.daemon.boot(false);
+            world.daemon.networks.push(Network::new(at, BACK));
+            world.run_until(|daemon| daemon.networks[at].pool.is_string())?;
+        }
+        Ok(())
+    });
+}
+
+/// Runs `script` with each release and several timings, and checks the settled result.
+fn play(script: fn(&mut World) -> Checked) {
+    for release in [Release::V20, Release::V28, Release::V29] {
+        for seed in 0..4 {
+            let world = &mut World::new(seed, None);
+            (world.daemon.release, world.daemon.is_readable) = (release, true);
+            let stages = [scenario::set_up, script, scenario::settle];
+            if let Err(why) = stages.iter().try_for_each(|stage| stage(world)) {
+                panic!("{}\n{release:?}: {why}", world.log.join("\n"));
+            }
+        }
+    }
+}
+
+/// Returns a container on the first network.
+fn container(name: &'static str) -> Container {
+    Container {
+        name: name.into(),
+        service: name,
+        role: "staff",
+        endpoints: vec![Endpoint::default()],
+        ..Container::default()
+    }
+}
+
+/// Returns a container that the next daemon starts.
+fn restarting(name: &'static str) -> Container {
+    Container { restarts: true, has_run: true, ..container(name) }
+}
+
+fn fixed(name: &'static str) -> Container {
+    let endpoints = vec![Endpoint { fixed: Some(FIXED), ..Endpoint::default() }];
+    Container { endpoints, ..container(name) }
+}
+
+fn address(world: &World, at: usize) -> IpAddr {
+    world.daemon.containers[at].endpoints[0].address.unwrap().addr()
+}
+
+fn run(world: &mut World, container: Container) -> Checked<usize> {
+    let at = start_until(world, container, Step::Run)?;
+    world.run_until(|daemon| daemon.containers[at].is_running).map(|()| at)
+}
+
+fn start_until(world: &mut World, container: Container, step: Step) -> Checked<usize> {
+    let at = world.daemon.create(container);
+    world.daemon.start(at);
+    run_to(world, at, step).map(|()| at)
+}
+
+/// Runs until `step` is the container's next.
+fn run_to(world: &mut World, at: usize, step: Step) -> Checked {
+    world.run_until(|daemon| daemon.containers[at].next_step().is_some_and(|it| it.0 == step))
+}
+
+/// Crashes the daemon, and starts one that has lost its endpoints.
+fn restart_daemon(world: &mut World) -> Checked {
+    world.crash_daemon();
+    world.run_for(1000)?;
+    world.daemon.boot(true);
+    world.run_until(|daemon| daemon.phase == Phase::Up)
+}

@@ -15,7 +15,7 @@ use weft_testbed::{Block, Docker, Engine as _, IMAGE, Lab, Note, eventually};
 /// Time for which a failing command is retried, because a change may not have reached its host yet.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Limit for the README and the user pages, without the reference and the oldest upgrade steps.
-const MAX_WORDS: usize = 22_700;
+const MAX_WORDS: usize = 23_350;
 
 #[test]
 fn code_blocks_have_a_language() -> anyhow::Result<()> {

@@ -7,24 +7,20 @@ mod networking;
 mod ports;
 mod conversion;
 mod surroundings;
+mod hosts;
 mod program;
 mod advice;
 mod project;
 
-use std::{
-    io::Write as _,
-    path::{Path, PathBuf},
-};
+use std::{io::Write as _, path::PathBuf};
 
 use clap::{Args, Subcommand};
 use serde_json::json;
-use weft_host::container::volumes::is_local_directory;
 
 use self::{
     advice::{Advice, Level},
     program::{Program, Sources},
-    project::Project,
-    spread::Plan,
+    spread::{Files, Outcome, Plan, Request},
     surroundings::Surroundings,
 };
 use crate::{
@@ -49,69 +45,92 @@ enum Command {
 /// Reads the output of `docker compose config` for all profiles. Each problem and note comes with the
 /// change to make. Exits with status 5 if there is a problem.
 ///
-/// With --write, it puts those changes in an override file, lists what remains, and prints the command
-/// to run on each host. It starts no container and copies no file.
+/// With --write --place, it puts those changes in an override file. After you copy the directory, a
+/// plain `docker compose up -d` on each host starts that host's services. Without --place, --write
+/// updates that override, or else writes a file that needs other options on each host. The command
+/// starts no container and copies no file.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
-  weft compose check --write
+  weft compose check --write --place worker=h2,h3 --place db=h3
   weft compose check -f compose.yaml -f compose.prod.yaml --format json")]
 struct Check {
     #[command(flatten)]
     sources: Sources,
-    /// Write an override file that spreads the project over the hosts (default: compose.weft.yaml, beside
-    /// the first file)
+    /// Write or update the override file (default: compose.override.yaml with --place, otherwise
+    /// compose.weft.yaml)
     #[arg(long, value_name = "FILE")]
     write: Option<Option<PathBuf>>,
+    /// Run a service on these hosts, separated by commas. Repeatable. Other services stay where they are,
+    /// and new ones run on this host
+    #[arg(long, value_name = "SERVICE=HOSTS", num_args = 0..=1, requires = "write")]
+    place: Option<Vec<Request>>,
 }
 
 impl Compose {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let Command::Check(Check { sources, write }) = self.command;
-        let mut program = Program::find(sources)?;
-        let target = write.map(|path| spread::prepare(&mut program, path)).transpose()?;
+        let Command::Check(Check { sources, write, place }) = self.command;
+        let (mut program, writes) = (Program::find(sources)?, write.is_some());
+        let files = match write {
+            Some(path) => Some(spread::prepare(&program, path, place.is_some())?),
+            None => Files::find(&program)?.filter(Files::is_placed),
+        };
+        if let Some(files) = &files {
+            program.sources.file.clone_from(&files.originals);
+        }
         let mut project = program.project()?;
-        let surroundings = Surroundings::read(agent, &project, program.is_docker_stopped).await;
+        let mut surroundings = Surroundings::read(agent, &project, program.is_docker_stopped).await;
         surroundings.complete(&mut project);
-        let plan = target
-            .map(|path| spread::write(&mut program, &path, &mut project, &surroundings))
-            .transpose()?;
+        let mut outcome = match &files {
+            None => Outcome { project, ..Outcome::default() },
+            Some(files) => {
+                let hosts = surroundings.read_hosts(agent, &project).await;
+                // Anything else works without the agent, and has printed a warning.
+                if writes && files.has_override() {
+                    hosts?;
+                }
+                if writes {
+                    spread::write(&program, files, &project, &surroundings, place.as_deref())?
+                } else {
+                    spread::check(&program, files, &project, &surroundings)?
+                }
+            }
+        };
 
-        let is_local = |path: &Path| is_local_directory(Path::new("/proc/self"), path);
-        let mut all = data::check(&project, &is_local);
-        all.extend(replicas::check(&project, &all));
-        all.extend(networking::check(&project, &surroundings));
-        show(&project, all, plan, out)
+        let project = &mut outcome.project;
+        surroundings.complete(project);
+        let mut all = data::check(project, &|path| surroundings.is_local(path));
+        all.extend(replicas::check(project, &all));
+        all.extend(networking::check(project, &surroundings));
+        outcome.advice.splice(..0, all);
+        outcome.advice.sort_by_key(|advice| advice.severity);
+        show(&outcome, out)
     }
 }
 
-/// Prints the advice, problems first. Fails with [`Unhealthy`] if there is a problem.
-fn show(
-    project: &Project,
-    mut all: Vec<Advice>,
-    mut plan: Option<Plan>,
-    out: &mut Output<'_>,
-) -> anyhow::Result<()> {
-    all.extend(plan.iter_mut().flat_map(|plan| plan.advice.drain(..)));
-    let verdicts = replicas::verdicts(project);
-    all.sort_by_key(|advice| advice.severity);
-    let problems = all.iter().filter(|advice| advice.severity == Level::Problem).count();
+/// Prints the hosts, the advice and the next steps. Fails with [`Unhealthy`] if there is a problem.
+fn show(outcome: &Outcome, out: &mut Output<'_>) -> anyhow::Result<()> {
+    let Outcome { project, hosts, advice, plan } = outcome;
+    let problems = advice.iter().filter(|it| it.severity == Level::Problem).count();
     let headline = match problems {
         0 => format!("No problems found in project {}.", project.name),
         1 => format!("1 problem found in project {}.", project.name),
         _ => format!("{problems} problems found in project {}.", project.name),
     };
-    out.show(
-        &json!({"project": project.name, "findings": all, "services": verdicts, "plan": plan}),
-        |out| {
-            writeln!(out, "{headline}")?;
-            all.iter().try_for_each(|Advice { severity, problem, remedy, .. }| {
-                let (problem, remedy) = (escape::line(problem), escape::line(remedy));
-                writeln!(out, "\n{}: {problem}\n  → {remedy}", severity.as_str())
-            })?;
-            let lines =
-                replicas::lines(&verdicts).into_iter().chain(plan.iter().flat_map(Plan::lines));
-            lines.into_iter().try_for_each(|line| writeln!(out, "{}", escape::line(&line)))
-        },
-    )?;
+    let report = json!({
+        "project": project.name, "findings": advice, "services": replicas::verdicts(project),
+        "hosts": hosts, "plan": plan,
+    });
+    out.show(&report, |out| {
+        writeln!(out, "{headline}")?;
+        if !hosts.is_empty() {
+            writeln!(out)?;
+            out.table(["HOST", "SERVICES"], outcome.rows())?;
+        }
+        for Advice { severity, problem, remedy, .. } in advice {
+            let (problem, remedy) = (escape::line(problem), escape::line(remedy));
+            writeln!(out, "\n{}: {problem}\n  → {remedy}", severity.as_str())?;
+        }
+        plan.iter().flat_map(Plan::lines).try_for_each(|it| writeln!(out, "{}", escape::line(&it)))
+    })?;
     if problems == 0 { Ok(()) } else { Err(Unhealthy(headline).into()) }
 }

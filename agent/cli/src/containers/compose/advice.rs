@@ -42,7 +42,7 @@ impl Level {
     }
 }
 
-/// Lists  `items` for a message.
+/// Lists `items` for a message.
 pub(super) fn some(items: &[impl AsRef<str>]) -> String {
     let items: Vec<&str> = items.iter().map(AsRef::as_ref).collect();
     match items.split_last() {
@@ -52,7 +52,7 @@ pub(super) fn some(items: &[impl AsRef<str>]) -> String {
 }
 
 /// The remedy for every problem that the written file fixes.
-pub(super) const WRITE: &str = "run this command with --write";
+pub(super) const WRITE: &str = "run this command with --write --place";
 
 /// Returns each result as `SEVERITY ID SERVICES`.
 #[cfg(test)]

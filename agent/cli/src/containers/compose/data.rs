@@ -248,7 +248,7 @@ fn engine_socket(project: &Project) -> Option<Advice> {
     (!names.is_empty()).then(|| Level::Note.advice("docker-socket", &names, problem, remedy))
 }
 
-fn holds_data(mount: &Mount) -> bool {
+pub(super) fn holds_data(mount: &Mount) -> bool {
     may_hold_data(Path::new(&mount.target), mount.kind == "bind")
 }
 
@@ -266,7 +266,7 @@ pub(super) fn is_of_host(mount: &Mount) -> bool {
 }
 
 /// Returns whether a mount is a directory of which each host has its own.
-fn is_on_one_host(project: &Project, mount: &Mount, is_local: IsLocal<'_>) -> bool {
+pub(super) fn is_on_one_host(project: &Project, mount: &Mount, is_local: IsLocal<'_>) -> bool {
     match mount.kind.as_str() {
         "bind" => !mount.source.ends_with(".sock") && is_local(Path::new(&mount.source)),
         "volume" => project.volumes.get(&mount.source).is_none_or(|volume| {

@@ -1,7 +1,6 @@
 //! Runs Compose, which resolves a project's files, variables and defaults.
 
 use std::{
-    collections::BTreeMap,
     env,
     io::{self, Write as _},
     path::{Path, PathBuf},
@@ -11,7 +10,7 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use clap::Args;
-use weft_model::{CollectTree as _, command, shell::ShellCommand};
+use weft_model::{command, shell::ShellCommand};
 
 use super::project::Project;
 use crate::common::output;
@@ -26,7 +25,7 @@ const OVERRIDES: [&str; 4] = [
     "docker-compose.override.yaml",
 ];
 
-#[derive(Args, Debug)]
+#[derive(Args, Clone, Debug)]
 pub(super) struct Sources {
     /// Compose file, or - for standard input. Repeat it for overrides (default: as for Compose)
     #[arg(long, short, value_name = "FILE")]
@@ -37,6 +36,22 @@ pub(super) struct Sources {
     /// File with the variables for interpolation (default: .env)
     #[arg(long, value_name = "FILE")]
     env_file: Vec<PathBuf>,
+}
+
+impl Sources {
+    fn is_piped(&self) -> bool {
+        self.file.iter().any(|it| it == Path::new("-"))
+    }
+}
+
+/// The files of a Compose command without `--file`.
+#[derive(Default)]
+pub(super) struct Defaults {
+    pub(super) files: Vec<PathBuf>,
+    /// The override that Compose would also load if it existed.
+    pub(super) free_override: Option<PathBuf>,
+    /// The separator in `COMPOSE_FILE`.
+    pub(super) separator: String,
 }
 
 pub(super) struct Program {
@@ -66,8 +81,8 @@ impl Program {
             "cannot read the project with podman-compose; install the standalone docker-compose 2 or \
              later, which needs no Docker"
 } else { "cannot find Docker Compose 2 or later; install its plugin" })?;
-        let is_piped = sources.file.iter().any(|it| it == Path::new("-"));
-        let input = if is_piped { io::read_to_string(io::stdin())? } else { String::new() };
+        let input =
+            if sources.is_piped() { io::read_to_string(io::stdin())? } else { String::new() };
         let is_docker_stopped = env::var_os("DOCKER_HOST").is_none() && docker_awaits_activation();
         Ok(Self { words, version, sources, input, has_warned: false.into(), is_docker_stopped })
     }
@@ -88,25 +103,32 @@ impl Program {
         })
     }
 
-    /// Returns the variables of the environment and its files. Compose prints them from version 2.27.
-    pub(super) fn variables(&self) -> BTreeMap<String, String> {
-        let Ok(text) = self.run(&["config", "--no-consistency", "--environment"]) else {
-            return env::vars_os()
-                .filter_map(|(key, value)| key.into_string().ok().zip(value.into_string().ok()))
-                .collect_tree();
-        };
-        text.lines()
-            .filter_map(|it| it.split_once('='))
-            .map(|(key, value)| (key.into(), value.into()))
-            .collect_tree()
+    pub(super) fn is_piped(&self) -> bool {
+        self.sources.is_piped()
+    }
+
+    /// Returns a program that also reads `text`, as its last file.
+    pub(super) fn merging(&self, text: &str) -> Self {
+        let mut sources = self.sources.clone();
+        sources.file.extend((!text.is_empty()).then(|| "-".into()));
+        let version = self.version.clone();
+        Self { version, sources, input: text.into(), has_warned: true.into(), ..*self }
     }
 
     /// Returns the files that Compose reads without `--file`.
-    pub(super) fn default_files(&self) -> anyhow::Result<Vec<PathBuf>> {
-        let variables = self.variables();
-        if let Some(list) = variables.get("COMPOSE_FILE").filter(|it| !it.is_empty()) {
-            let separator = variables.get("COMPOSE_PATH_SEPARATOR").map_or(":", String::as_str);
-            return Ok(list.split(separator).map(PathBuf::from).collect());
+    pub(super) fn defaults(&self) -> anyhow::Result<Defaults> {
+        // A project of its own shows the variables of `.env`, even if the real one does not load.
+        let mut probe = self.merging(
+            r#"{name: a, services: {a: {image: a, labels: {
+                list: "${COMPOSE_FILE:-}", separator: "${COMPOSE_PATH_SEPARATOR:-:}"}}}}"#,
+        );
+        probe.sources.file = vec!["-".into()];
+        let mut labels = probe.parse(&["config"])?.services.remove("a").unwrap_or_default().labels;
+        let [list, separator] =
+            ["list", "separator"].map(|it| labels.remove(it).unwrap_or_default());
+        if !list.is_empty() {
+            let files = list.split(&separator).map(PathBuf::from).collect();
+            return Ok(Defaults { files, free_override: None, separator });
         }
         let found = (0..env::current_dir()?.components().count()).find_map(|up| {
             let first = |names: [&str; 4]| {
@@ -114,17 +136,32 @@ impl Program {
             };
             Some([first(FILES)?].into_iter().chain(first(OVERRIDES)).collect())
         });
-        found.context(
-            "cannot find a Compose file; run the command in the project's directory, or add --file",
-        )
+        let files: Vec<PathBuf> = found.unwrap_or_default();
+        let free_override = match &files[..] {
+            [only] => {
+                only.extension().map(|it| only.with_extension(format!("override.{}", it.display())))
+            }
+            _ => None,
+        };
+        Ok(Defaults { files, free_override, separator })
     }
 
-    /// Returns the start of a command line for the project `name`.
-    pub(super) fn command_line(&self, name: &str) -> ShellCommand {
+    /// Returns the start of a command line without `-f`.
+    pub(super) fn plain_command(&self) -> ShellCommand {
+        let Sources { project_name, env_file, .. } = &self.sources;
+        command!("{}", self.words)
+            .option("project-name", project_name)
+            .option("env-file", Vec::from_iter(env_file.iter().map(|it| it.display())))
+    }
+
+    /// Returns the start of a command line for the project `name`, with the further file `last`.
+    pub(super) fn command_line(&self, name: &str, last: Option<&PathBuf>) -> ShellCommand {
         let mut words =
             Vec::from_iter(self.words.iter().chain(&["-p", name]).map(ToString::to_string));
         words.extend(
-            self.files().flat_map(|(option, file)| [option.into(), file.display().to_string()]),
+            self.files()
+                .chain(last.map(|it| ("-f", it)))
+                .flat_map(|(option, file)| [option.into(), file.display().to_string()]),
         );
         command!("{}", words)
     }

@@ -17,6 +17,8 @@ pub(super) struct Project {
     pub(super) services: BTreeMap<String, Service>,
     pub(super) networks: BTreeMap<String, Network>,
     pub(super) volumes: BTreeMap<String, Volume>,
+    pub(super) secrets: Value,
+    pub(super) configs: Value,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -44,6 +46,13 @@ pub(super) struct Service {
     pub(super) deploy: Value,
     pub(super) gpus: Value,
     pub(super) extra_hosts: Value,
+    pub(super) logging: Value,
+    pub(super) scale: Option<u32>,
+    pub(super) secrets: Vec<Value>,
+    pub(super) configs: Vec<Value>,
+    /// Whether an override from `--place` selects its hosts.
+    #[serde(skip)]
+    pub(super) has_hosts: bool,
     /// Whether `volumes` and `expose` include those of the image.
     #[serde(skip)]
     pub(super) has_image: bool,
@@ -157,9 +166,11 @@ impl Project {
         all.filter_map(|(name, ip)| Some((name, ip.parse().ok()?))).collect()
     }
 
-    /// Returns whether the project includes the written file.
+    /// Returns whether the project includes a written file.
     pub(super) fn is_spread(&self) -> bool {
-        self.services.values().flat_map(|it| &it.profiles).any(|it| it.starts_with(PROFILE_PREFIX))
+        self.services
+            .values()
+            .any(|it| it.has_hosts || it.profiles.iter().any(|it| it.starts_with(PROFILE_PREFIX)))
     }
 
     /// Returns the services that make Compose start `name`, directly or through others.
@@ -177,9 +188,9 @@ impl Project {
 }
 
 impl Service {
-    /// Returns whether a profile lets the operator choose the service's hosts.
+    /// Returns whether the operator chooses the service's hosts.
     pub(super) fn is_placed(&self) -> bool {
-        !self.profiles.is_empty()
+        self.has_hosts || !self.profiles.is_empty()
     }
 
     pub(super) fn has_engine_socket(&self) -> bool {
@@ -204,6 +215,12 @@ impl Network {
 
     pub(super) fn subnets(&self) -> Vec<IpNet> {
         self.ipam.config.iter().filter_map(|pool| pool.subnet.as_ref()?.parse().ok()).collect()
+    }
+}
+
+impl Mount {
+    pub(super) fn is_bind(&self) -> bool {
+        self.kind == "bind"
     }
 }
 

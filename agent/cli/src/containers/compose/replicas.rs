@@ -25,18 +25,6 @@ pub(super) fn verdicts(project: &Project) -> BTreeMap<&str, Verdict> {
         .collect_tree()
 }
 
-pub(super) fn lines(verdicts: &BTreeMap<&str, Verdict>) -> Vec<String> {
-    let mut by_reason = BTreeMap::<_, Vec<_>>::new();
-    for (name, verdict) in verdicts {
-        by_reason.entry(&verdict.reason).or_default().push(*name);
-    }
-    let lines = by_reason.iter().map(|(reason, names)| match reason {
-        None => format!("  {}: looks safe", names.join(", ")),
-        Some(reason) => format!("  {}: no, {reason}", names.join(", ")),
-    });
-    [String::new(), "On several hosts at once:".into()].into_iter().chain(lines).collect()
-}
-
 /// Reports the doubtful services that would start on every host, except those `reported` already.
 pub(super) fn check(project: &Project, reported: &[Advice]) -> Option<Advice> {
     let is_new = |name: &&str| reported.iter().flat_map(|it| &it.services).all(|it| it != name);
@@ -57,6 +45,7 @@ fn objection(project: &Project, name: &str) -> Option<String> {
     let is_fixed =
         service.networks.keys().flat_map(|key| project.fixed_addresses(key)).any(|it| it.0 == name);
     let is_grouped = project.is_spread()
+        && !service.has_hosts
         && project.services().any(|(other, it)| other != name && it.profiles == service.profiles);
     let is_served = service.ports.iter().any(|it| it.address().is_none())
         || ["weft.publish", "traefik.enable"].iter().any(|it| service.labels.contains_key(*it));

@@ -8,15 +8,17 @@ use std::{
 };
 
 use serde_json::Value;
-use weft_api::types::{EndpointStatus, NetworkStatus, NodeLiveness, NodeStatus};
+use weft_api::types::{EndpointStatus, MemberStatus, NetworkStatus, NodeStatus, Status};
 use weft_host::container::{
     docker_config::DockerConfig,
     labels::BINDING_OPTION,
     naming::{PROJECT, SERVICE},
+    volumes::is_local_directory,
 };
-use weft_model::CollectTree as _;
+use weft_model::{ClusterId, CollectTree as _};
 
 use super::{
+    hosts::{self, Host},
     program::stdout,
     project::{Mount, Network, Project},
 };
@@ -41,15 +43,18 @@ pub(super) struct Surroundings {
     /// Docker's volumes, and the mounted paths that exist and are not empty directories.
     pub(super) stored: BTreeSet<String>,
     pub(super) has_public_ipv6: bool,
-    /// This host, followed by the others that can take containers.
-    pub(super) hosts: Vec<String>,
+    /// The mounted paths that are directories on this host's own storage, or missing.
+    pub(super) directories: BTreeSet<String>,
+    pub(super) cluster: Option<ClusterId>,
+    /// This host, followed by the other members. Empty until [`Self::read_hosts`] has succeeded.
+    pub(super) hosts: Vec<Host>,
     pub(super) endpoints: Vec<EndpointStatus>,
     pub(super) networks: Vec<NetworkStatus>,
 }
 
 impl Surroundings {
     pub(super) async fn read(agent: &Client, project: &Project, is_docker_stopped: bool) -> Self {
-        let mut found = Self { hosts: vec![THIS_HOST.into()], ..Self::default() };
+        let mut found = Self::default();
         if let Err(error) = found.read_cluster(agent).await {
             output::warn(format_args!("the other hosts and projects are not checked: {error}"));
         }
@@ -66,10 +71,41 @@ impl Surroundings {
         found
             .stored
             .extend(binds.map(|it| it.source.clone()).filter(|it| may_have_content(Path::new(it))));
+        let mounts = project.services.values().flat_map(|it| &it.volumes).filter(|it| it.is_bind());
+        let devices = project.volumes.values().filter_map(|it| it.driver_opts.get("device"));
+        let paths = mounts.map(|it| &it.source).chain(devices);
+        found.directories = paths
+            .filter(|it| is_local_directory(Path::new("/proc/self"), Path::new(it)))
+            .cloned()
+            .collect_tree();
         // Each line starts with an address in hexadecimal, and public ones are in 2000::/3.
         let addresses = fs::read_to_string("/proc/net/if_inet6").unwrap_or_default();
         found.has_public_ipv6 = addresses.lines().any(|line| line.starts_with(['2', '3']));
         found
+    }
+
+    pub(super) async fn read_hosts(
+        &mut self,
+        agent: &Client,
+        project: &Project,
+    ) -> anyhow::Result<()> {
+        let mut nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+        nodes.sort_by_key(|it| (!it.this, it.name.clone()));
+        self.cluster = Some(agent.get::<Status>("/v1/status").await?.cluster);
+        self.hosts = hosts::read(agent, &project.name, &nodes, &self.endpoints).await;
+        let mut members: Vec<MemberStatus> = agent.get("/v1/members").await?;
+        members.retain(|member| nodes.iter().all(|it| it.id != member.id));
+        self.hosts.extend(members.iter().map(Host::absent));
+        Ok(())
+    }
+
+    /// Returns the name of this host.
+    pub(super) fn here(&self) -> &str {
+        self.hosts.first().map_or(THIS_HOST, |it| &it.name)
+    }
+
+    pub(super) fn is_local(&self, path: &Path) -> bool {
+        path.to_str().is_some_and(|it| self.directories.contains(it))
     }
 
     /// Adds the volumes and ports that only the images declare.
@@ -134,10 +170,6 @@ impl Surroundings {
     async fn read_cluster(&mut self, agent: &Client) -> anyhow::Result<()> {
         self.endpoints = agent.get("/v1/endpoints").await?;
         self.networks = agent.get("/v1/networks").await?;
-        let mut nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
-        nodes.retain(|it| it.this || it.state == NodeLiveness::Alive && !it.draining);
-        nodes.sort_by_key(|it| (!it.this, it.name.clone()));
-        self.hosts = nodes.iter().map(|it| it.name.to_string()).collect();
         Ok(())
     }
 

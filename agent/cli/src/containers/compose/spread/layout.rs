@@ -4,34 +4,31 @@ use std::{collections::BTreeSet, path::Path};
 
 use weft_model::{CollectTree as _, Label};
 
+use super::file::entry;
 use crate::containers::compose::{
     conversion::obstacles,
     data::is_of_host,
-    project::{Mount, Network, PROFILE_PREFIX, Project, Service},
+    hosts::Host,
+    project::{Mount, Network, Project, Service},
     surroundings::{Surroundings, keys},
 };
 
 pub(super) struct Layout<'a> {
     pub(super) project: &'a Project,
     pub(super) surroundings: &'a Surroundings,
-    /// The services that start without `--profile`.
-    pub(super) enabled: BTreeSet<&'a str>,
+    /// The text of the written file with which the project may be running.
+    pub(super) earlier: &'a str,
     /// The keys of the networks whose driver changes.
     pub(super) converted: BTreeSet<&'a str>,
-    /// The services that are selected together. Every service is in one group.
-    pub(super) groups: Vec<BTreeSet<&'a str>>,
 }
 
 impl<'a> Layout<'a> {
     pub(super) fn new(
         project: &'a Project,
         surroundings: &'a Surroundings,
-        enabled: &[&str],
+        earlier: &'a str,
     ) -> Self {
-        let enabled =
-            project.services().map(|it| it.0).filter(|it| enabled.contains(it)).collect_tree();
-        let mut layout =
-            Self { project, surroundings, enabled, converted: BTreeSet::new(), groups: Vec::new() };
+        let layout = Self { project, surroundings, earlier, converted: BTreeSet::new() };
         let all = project.networks.iter().filter(|(key, network)| {
             let is_foreign = match network.driver.as_deref() {
                 None | Some("bridge" | "overlay") => true,
@@ -41,35 +38,78 @@ impl<'a> Layout<'a> {
                 && !network.external
                 && !project.members(key).is_empty()
                 && obstacles(project, key).is_empty()
-                && layout.strangers(network).is_empty()
+                && (entry(earlier, "networks", key).is_some()
+                    || layout.strangers(network).is_empty())
         });
-        layout.converted = all.map(|(key, _)| key.as_str()).collect_tree();
+        Self { converted: all.map(|(key, _)| key.as_str()).collect_tree(), ..layout }
+    }
+
+    /// Returns the groups of services that must share a host, or that `also` joins. Every service is in
+    /// one group.
+    pub(super) fn groups(&self, also: &dyn Fn(&str, &str) -> bool) -> Vec<BTreeSet<&'a str>> {
         let mut groups: Vec<BTreeSet<&str>> = Vec::new();
-        for (name, _) in project.services() {
-            let is_tied = |other: &&str| layout.needs(name, other) || layout.needs(other, name);
-            let joined = groups
-                .extract_if(.., |it| it.iter().any(is_tied))
-                .flatten()
-                .chain([name])
-                .collect_tree();
+        for (name, _) in self.project.services() {
+            let is_tied = |other: &&str| {
+                self.tie(name, other).is_some() || also(name, other) || also(other, name)
+            };
+            let joined = groups.extract_if(.., |it| it.iter().any(is_tied)).flatten();
+            let joined = joined.chain([name]).collect_tree();
             groups.push(joined);
         }
         groups.sort();
-        Self { groups, ..layout }
+        groups
     }
 
-    pub(super) fn group_of(&self, service: &str) -> Option<usize> {
-        self.groups.iter().position(|it| it.contains(service))
+    /// Returns the reasons that hold a group together, one for each member but the first.
+    pub(super) fn reasons(&self, group: &BTreeSet<&str>) -> String {
+        let (mut joined, mut all) = (Vec::from_iter(group.first()), Vec::new());
+        while let Some((next, reason)) = group
+            .iter()
+            .filter(|it| !joined.contains(it))
+            .find_map(|next| joined.iter().find_map(|other| Some((next, self.tie(next, other)?))))
+        {
+            joined.push(next);
+            all.push(reason);
+        }
+        all.join(", and ")
     }
 
-    pub(super) fn enabled_in(&self, group: usize) -> impl Iterator<Item = &'a str> {
-        self.groups[group].intersection(&self.enabled).copied()
+    /// Returns the converted networks that still have another driver on `host`.
+    pub(super) fn bridges(&self, host: &Host) -> Vec<&'a String> {
+        let names = self.converted.iter().map(|key| &self.project.networks[*key].name);
+        let local =
+            if host.name == self.surroundings.here() { self.local_bridges() } else { Vec::new() };
+        names
+            .filter(|name| {
+                local.contains(name) || host.part.networks.get(*name).is_some_and(|it| it != "weft")
+            })
+            .collect()
     }
 
-    /// Returns the profiles of a service. Each one selects its whole group.
-    pub(super) fn profiles(&self, service: &str) -> Vec<String> {
-        let members = self.group_of(service).into_iter().flat_map(|it| self.enabled_in(it));
-        members.map(|name| format!("{PROFILE_PREFIX}{name}")).collect()
+    /// Returns the converted networks that this host has without weft's IPAM driver.
+    pub(super) fn local_bridges(&self) -> Vec<&'a String> {
+        let names = self.converted.iter().map(|key| &self.project.networks[*key].name);
+        let existing = &self.surroundings.docker_networks;
+        names
+            .filter(|name| existing.get(*name).is_some_and(|it| it["IPAM"]["Driver"] != "weft"))
+            .collect()
+    }
+
+    /// Returns whether this host has a volume of the service, or content in a path that it can write.
+    pub(super) fn has_data_here(&self, name: &str) -> bool {
+        let Self { project, surroundings, .. } = self;
+        let exists = |mount: &Mount| match project.volumes.get(&mount.source) {
+            Some(volume) => surroundings.stored.contains(&volume.name),
+            None => {
+                !mount.read_only
+                    && !is_of_host(mount)
+                    && surroundings.stored.contains(&mount.source)
+            }
+        };
+        let mut mounted =
+            surroundings.containers_of(name).filter_map(|it| it["Mounts"].as_array()).flatten();
+        project.services[name].volumes.iter().any(exists)
+            || mounted.any(|it| it["Type"] == "volume")
     }
 
     pub(super) fn spans_hosts(&self, key: &str) -> bool {
@@ -116,20 +156,14 @@ impl<'a> Layout<'a> {
         local.chain(remote.iter().map(|it| it.name.as_str())).map(Into::into).collect()
     }
 
-    /// Some releases of Compose ignore the tags in some places.
-    pub(super) fn is_applied_in(&self, merged: &Project) -> bool {
-        self.enabled.iter().all(|name| {
-            merged.services.get(*name).is_some_and(|it| {
-                it.profiles == self.profiles(name)
-                    && (it.links.is_empty() || !self.replaces_links(it))
-            })
-        })
+    fn tie(&self, a: &str, b: &str) -> Option<String> {
+        self.needs(a, b).or_else(|| self.needs(b, a))
     }
 
-    /// Returns whether the service `name` works only on the host of `other`.
-    fn needs(&self, name: &str, other: &str) -> bool {
+    /// Returns the reason why the service `name` works only on the host of `other`.
+    fn needs(&self, name: &str, other: &str) -> Option<String> {
         let [own, theirs] = [name, other].map(|it| &self.project.services[it]);
-        let contexts = own
+        let mut contexts = own
             .build
             .iter()
             .filter_map(|it| it["additional_contexts"].as_object())
@@ -147,19 +181,33 @@ impl<'a> Layout<'a> {
             Some(("container", name)) => name.split(':').next() == theirs.container_name.as_deref(),
             _ => false,
         };
-        own.namespaces().chain(contexts).any(is_other)
-            || own.volumes_from.iter().any(|it| it.split(':').next() == Some(other) || is_other(it))
-            || own
-                .volumes
-                .iter()
-                .any(|inner| theirs.volumes.iter().any(|outer| self.exchanges(inner, outer)))
-            // Compose ignores the failure of an optional job.
-|| own.depends_on.get(other).is_some_and(|it| it.condition == "service_completed_successfully")
-|| own.link_pairs().any(|it| it.0 == other) && !self.replaces_links(own)
-            || !common.is_empty() && !common.iter().any(|it| self.spans_hosts(it))
-            || own.build.is_none()
-                && theirs.build.is_some()
-                && own.image.trim_end_matches(":latest") == built.trim_end_matches(":latest")
+        let shared = own
+            .volumes
+            .iter()
+            .find(|inner| theirs.volumes.iter().any(|outer| self.exchanges(inner, outer)));
+        let is_built = own.build.is_none()
+            && theirs.build.is_some()
+            && own.image.trim_end_matches(":latest") == built.trim_end_matches(":latest");
+        let relation = if let Some(mount) = shared {
+            &format!("shares {} with", mount.source)
+        } else if own.namespaces().any(is_other) {
+            "uses a namespace of"
+        } else if own
+            .volumes_from
+            .iter()
+            .any(|it| it.split(':').next() == Some(other) || is_other(it))
+        {
+            "mounts the volumes of"
+        } else if is_built || contexts.any(is_other) {
+            "needs the image that is built for"
+        } else if own.link_pairs().any(|it| it.0 == other) && !self.replaces_links(own) {
+            "has a link that cannot cross hosts to"
+        } else if !common.is_empty() && !common.iter().any(|it| self.spans_hosts(it)) {
+            &format!("shares only the local network {} with", common[0])
+        } else {
+            return None;
+        };
+        Some(format!("{name} {relation} {other}"))
     }
 
     /// A socket works through a read-only mount too.

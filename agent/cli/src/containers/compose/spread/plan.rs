@@ -1,32 +1,87 @@
-//! The commands for each host, and the differences that the file cannot remove. Performs no I/O.
+//! The result of reading or writing an override, and the order of the hosts. Performs no I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    fmt,
     path::Path,
 };
 
 use serde::Serialize;
-use weft_model::{CollectTree as _, command, shell::ShellCommand};
+use weft_model::CollectTree as _;
 
-use super::{layout::Layout, placement::Placement};
+use super::{layout::Layout, record::Hosts};
 use crate::containers::compose::{
-    advice::{Advice, Level, some},
-    conversion::NAME_OPTION,
+    advice::{Advice, some},
     data::is_of_host,
-    program::release,
+    project::{Dependency, Project},
 };
 
-#[derive(Serialize)]
+#[derive(Default)]
+pub(in crate::containers::compose) struct Outcome {
+    /// The services of all hosts, with weft's settings.
+    pub(in crate::containers::compose) project: Project,
+    pub(in crate::containers::compose) hosts: Hosts,
+    pub(in crate::containers::compose) advice: Vec<Advice>,
+    pub(in crate::containers::compose) plan: Option<Plan>,
+}
+
+impl Outcome {
+    /// Returns each host with its services.
+    pub(in crate::containers::compose) fn rows(&self) -> impl Iterator<Item = [String; 2]> {
+        let hosts: BTreeSet<&String> = self.hosts.values().flatten().collect_tree();
+        hosts.into_iter().map(|it| [it.clone(), services_on(&self.hosts, it).join(", ")])
+    }
+}
+
+#[derive(Default, Serialize)]
 pub(in crate::containers::compose) struct Plan {
     file: String,
     /// The reason for each service that stays on this host.
     pinned: BTreeMap<String, &'static str>,
     /// The paths outside the project's directory that services on other hosts read.
-    paths: BTreeSet<String>,
+    pub(super) paths: BTreeSet<String>,
+    /// The line that `.env` needs before the commands run.
+    pub(super) env: Option<String>,
     /// The commands, in the order in which they must run.
     pub(super) commands: Vec<Step>,
+    /// The lines before the commands.
     #[serde(skip)]
-    pub(in crate::containers::compose) advice: Vec<Advice>,
+    pub(super) introduction: Vec<String>,
+}
+
+impl Plan {
+    pub(super) fn new(layout: &Layout<'_>, hosts: &Hosts, file: &Path, directory: &Path) -> Self {
+        let staying = services_on(hosts, layout.surroundings.here());
+        let leaving = hosts.keys().filter(|it| !staying.contains(&it.as_str()));
+        let outside = leaving.flat_map(|it| &layout.project.services[it].volumes).filter(|it| {
+            it.is_bind()
+                && it.read_only
+                && !is_of_host(it)
+                && !Path::new(&it.source).starts_with(directory)
+        });
+        let pinned = staying.iter().filter(|it| layout.has_data_here(it));
+        Self {
+            file: file.display().to_string(),
+            pinned: pinned.map(|it| (it.to_string(), "has data here")).collect_tree(),
+            paths: outside.map(|it| it.source.clone()).collect_tree(),
+            ..Self::default()
+        }
+    }
+
+    pub(in crate::containers::compose) fn lines(&self) -> Vec<String> {
+        let mut lines = [&[String::new()], &self.introduction[..]].concat();
+        for steps in self.commands.chunk_by(|a, b| a.purpose == b.purpose && a.command == b.command)
+        {
+            let hosts = some(&Vec::from_iter(steps.iter().map(|it| &it.host)));
+            let Step { purpose, command, .. } = &steps[0];
+            lines.extend([
+                String::new(),
+                format!("On {hosts}, to {purpose}:"),
+                format!("  {command}"),
+            ]);
+        }
+        lines
+    }
 }
 
 #[derive(Serialize)]
@@ -35,265 +90,54 @@ pub(super) struct Step {
     /// The services that the command starts.
     pub(super) services: Vec<String>,
     pub(super) command: String,
+    #[serde(skip)]
+    purpose: String,
 }
 
-impl Plan {
-    /// `original` and `merged` run Compose without and with the file.
-    pub(super) fn new(
-        layout: &Layout<'_>,
-        placement: &Placement,
-        (file, directory): (&Path, &Path),
-        [original, merged]: [ShellCommand; 2],
-    ) -> Self {
-        let (here, hosts) = (&layout.surroundings.hosts[0], placement.order(layout).concat());
-        let staying = placement.services_on(layout, here);
-        let leaving =
-            Vec::from_iter(layout.enabled.iter().copied().filter(|it| !staying.contains(it)));
-        let release = release_networks(layout, &leaving, &original);
-        let needs = hosts.iter().flat_map(|host| placement.remote_needs(layout, host));
-        let awaited =
-            Vec::from_iter(needs.filter(|it| it.1.condition == "service_healthy").map(|it| it.0));
-        let start = |host: &String| {
-            let services = placement.services_on(layout, host);
-            let profiles: BTreeSet<_> =
-                services.iter().map(|it| layout.profiles(it).remove(0)).collect_tree();
-            // A stopped container still refers to the removed network.
-            let up = command!("up -d")
-                .flag("force-recreate", host == here && !old_networks(layout).is_empty());
-            let compose = merged.clone().option("profile", Vec::from_iter(profiles));
-            // Waiting for all services would fail for a job that exits.
-            let command =
-                match Vec::from_iter(services.iter().copied().filter(|it| awaited.contains(it))) {
-                    own if own.is_empty() => format!("{compose} {up}"),
-                    own => format!(
-                        "{compose} {up} && {compose} {}",
-                        command!("up -d --no-deps --wait {}", own)
-                    ),
-                };
-            Step {
-                host: host.clone(),
-                services: services.into_iter().map(Into::into).collect(),
-                command,
-            }
-        };
-        let first =
-            release.map(|command| Step { host: here.clone(), services: Vec::new(), command });
-        let mounts = leaving.iter().flat_map(|it| &layout.project.services[*it].volumes);
-        let outside = mounts.filter(|it| {
-            it.kind == "bind"
-                && it.read_only
-                && !is_of_host(it)
-                && !Path::new(&it.source).starts_with(directory)
-        });
+impl Step {
+    pub(super) fn new(host: &str, purpose: impl Into<String>, command: impl fmt::Display) -> Self {
         Self {
-            file: file.display().to_string(),
-            pinned: placement.pinned.clone(),
-            paths: outside.map(|it| it.source.clone()).collect_tree(),
-            commands: first
-                .into_iter()
-                .chain(hosts.into_iter().map(start).filter(|it| !it.services.is_empty()))
-                .collect(),
-            advice: [
-                networks(layout),
-                waits(layout),
-                own_profiles(layout, !old_networks(layout).is_empty()),
-                docker_faults(layout),
-            ]
-            .into_iter()
-            .flatten()
-            .collect(),
+            host: host.into(),
+            services: Vec::new(),
+            command: command.to_string(),
+            purpose: purpose.into(),
         }
     }
 
-    pub(in crate::containers::compose) fn lines(&self) -> Vec<String> {
-        let mut lines = vec![String::new(), format!("Wrote {}.", self.file)];
-        lines.extend(
-            self.pinned
-                .iter()
-                .map(|(name, reason)| format!("  {name} stays on this host, because it {reason}.")),
-        );
-        let paths = self.paths.iter().map(String::as_str);
-        let needed = some(&Vec::from_iter(
-            ["the project's files", "images", "secrets", "variables"].into_iter().chain(paths),
-        ));
-        lines.extend([
-            String::new(),
-            format!("Give the other hosts {needed}. Then run, in this order:"),
-        ]);
-        for Step { host, services, command } in &self.commands {
-            let purpose = if services.is_empty() {
-                "retire the present containers, which lose their files outside volumes".into()
-            } else {
-                format!("start {}", some(services))
-            };
-            lines.extend([
-                String::new(),
-                format!("On {host}, to {purpose}:"),
-                format!("  {command}"),
-            ]);
-        }
-        lines.extend([
-            String::new(),
-            "Before a service has started or has data, you can move its --profile to another host."
-                .into(),
-            "Always pass these options, because a plain `up` starts every service.".into(),
-        ]);
-        lines
+    pub(super) fn starting(self, services: &[&str]) -> Self {
+        Self { services: services.iter().map(ToString::to_string).collect(), ..self }
     }
 }
 
-/// Returns the command that frees the names and subnets of the project's bridges. `down` would detach
-/// anonymous volumes, so it removes only the `leaving` containers that have none.
-fn release_networks(
-    layout: &Layout<'_>,
-    leaving: &[&str],
-    compose: &ShellCommand,
-) -> Option<String> {
-    let Layout { project, surroundings, .. } = layout;
-    let old = old_networks(layout);
-    let existing = Vec::from_iter(
-        project
-            .services()
-            .map(|it| it.0)
-            .filter(|it| surroundings.containers_of(it).next().is_some()),
-    );
-    let has_volume = |name| {
-        surroundings
-            .containers_of(name)
-            .filter_map(|it| it["Mounts"].as_array())
-            .flatten()
-            .any(|it| it["Type"] == "volume")
-    };
-    let removed = Vec::from_iter(
-        existing.iter().copied().filter(|it| leaving.contains(it) && !has_volume(it)),
-    );
-    let parts = [
-        (!old.is_empty() && !existing.is_empty())
-            .then(|| format!("{compose} {}", command!("stop {}", existing))),
-        (!removed.is_empty()).then(|| format!("{compose} {}", command!("rm -sf {}", removed))),
-        (!old.is_empty()).then(|| command!("docker network rm {}", old).to_string()),
-    ];
-    parts.into_iter().flatten().reduce(|all, next| format!("{all} && {next}"))
+pub(super) fn services_on<'a>(hosts: &'a Hosts, host: &str) -> Vec<&'a str> {
+    hosts.iter().filter(|it| it.1.iter().any(|it| it == host)).map(|it| it.0.as_str()).collect()
 }
 
-fn old_networks<'a>(layout: &Layout<'a>) -> Vec<&'a String> {
-    let Layout { project, surroundings, .. } = *layout;
-    let is_old = |name: &&String| {
-        surroundings.docker_networks.get(*name).is_some_and(|it| it["IPAM"]["Driver"] != "weft")
-    };
-    Vec::from_iter(layout.converted.iter().map(|key| &project.networks[*key].name).filter(is_old))
-}
-
-fn networks(layout: &Layout<'_>) -> Vec<Advice> {
-    let mut all = Vec::new();
-    for (key, network) in layout.project.networks.iter().filter(|(_, it)| !it.external) {
-        let (members, strangers) = (layout.project.members(key), layout.strangers(network));
-        if !strangers.is_empty() && !layout.spans_hosts(key) {
-            let problem = format!(
-                "network {key} keeps its driver, because a network named {} also has {}",
-                network.name,
-                some(&strangers)
-            );
-            all.push(Level::Problem.advice(
-                "network-not-weft",
-                &members,
-                problem,
-                "disconnect them or rename the network, and repeat this command",
-            ));
-        }
-        if let Some(name) = network.driver_opts.get(NAME_OPTION).filter(|_| layout.spans_hosts(key))
-        {
-            let problem = format!(
-                "network {key} loses the interface {name}, so firewall rules with that name stop applying"
-            );
-            all.push(Level::Problem.advice(
-                "unsupported",
-                &members,
-                problem,
-                "replace such rules with weft's policies before you start the project",
-            ));
-        }
-    }
-    all
-}
-
-fn waits(layout: &Layout<'_>) -> Vec<Advice> {
-    let pairs = layout
-        .enabled
+/// Returns the dependencies of a host's services that run elsewhere.
+pub(super) fn remote_needs<'a>(
+    project: &'a Project,
+    hosts: &Hosts,
+    host: &str,
+) -> Vec<(&'a str, &'a Dependency)> {
+    let own = services_on(hosts, host);
+    let all = own
         .iter()
-        .flat_map(|name| layout.project.services[*name].depends_on.iter().map(|it| (*name, it)));
-    let split = pairs.filter(|(name, (other, it))| {
-        it.condition == "service_healthy" && layout.group_of(name) != layout.group_of(other)
-    });
-    let (names, others): (BTreeSet<_>, BTreeSet<_>) =
-        split.map(|(name, (other, _))| (name, other.as_str())).unzip();
-    let [names, others] = [names, others].map(Vec::from_iter);
-    let problem = format!(
-        "Compose waits for the health of {} only on the same host, and starts {} even if that fails",
-        some(&others),
-        some(&names)
-    );
-    let remedy = "run the hosts' commands in order, and stop if one fails or warns";
-    Vec::from_iter(
-        (!names.is_empty())
-            .then(|| Level::Note.advice("required-dependency", &names, problem, remedy)),
-    )
+        .flat_map(|it| &project.services[*it].depends_on)
+        .map(|(name, it)| (name.as_str(), it));
+    all.filter(|(name, _)| hosts.contains_key(*name) && !own.contains(name)).collect()
 }
 
-/// Reports the services behind the user's own profiles that need attention.
-fn own_profiles(layout: &Layout<'_>, is_stopped: bool) -> Vec<Advice> {
-    let mut all = Vec::new();
-    for (name, service) in layout.project.services().filter(|it| !layout.enabled.contains(it.0)) {
-        let option = command!("--profile {}", service.profiles.first());
-        if is_stopped && layout.surroundings.containers_of(name).next().is_some() {
-            let problem = format!(
-                "the commands stop {name}, and do not start it, because it has its own profile"
-            );
-            all.push(Level::Note.advice(
-                "shared-profile",
-                &[name],
-                problem,
-                format!("add `{option}` before `up` on this host"),
-            ));
-        } else if let Some(other) =
-            layout.group_of(name).and_then(|it| layout.enabled_in(it).next())
-        {
-            let problem = format!("{name} works only on the host of {other}");
-            all.push(Level::Note.advice(
-                "shared-volume",
-                &[name],
-                problem,
-                format!("add `{option}` only to that host's options, also for `run`"),
-            ));
-        }
+/// Returns the hosts, each after those that it depends on unless they form a cycle.
+pub(super) fn order<'a>(project: &Project, hosts: &'a Hosts) -> Vec<&'a str> {
+    let mut left = Vec::from_iter(hosts.values().flatten().collect_tree::<BTreeSet<_>>());
+    let (mut ordered, mut started) = (Vec::new(), Vec::new());
+    while !left.is_empty() {
+        let is_ready = |host: &&String| {
+            remote_needs(project, hosts, host).iter().all(|it| started.contains(&it.0))
+        };
+        let next = left.remove(left.iter().position(is_ready).unwrap_or(0));
+        started.extend(services_on(hosts, next));
+        ordered.push(next.as_str());
     }
-    all
-}
-
-fn docker_faults(layout: &Layout<'_>) -> Vec<Advice> {
-    let version = &layout.surroundings.docker_version;
-    let [major, minor, _] = release(version);
-    let faults = [
-        (
-            (1..29).contains(&major) && layout.groups.len() > 1,
-            "changes addresses when it restarts, which a proxy on another host may have cached",
-            "give the proxy's backends a VIP",
-        ),
-        (
-            (major, minor) == (28, 5),
-            "makes `hostname -i` print ::ffff:ADDRESS, which misleads start scripts",
-            "use `hostname -I`",
-        ),
-    ];
-    let present = faults.into_iter().filter(|it| it.0);
-    present
-        .map(|(_, fault, remedy)| {
-            Level::Note.advice(
-                "unsupported",
-                &[],
-                format!("Docker {version} {fault}"),
-                format!("upgrade to Docker 29, or {remedy}"),
-            )
-        })
-        .collect()
+    ordered
 }

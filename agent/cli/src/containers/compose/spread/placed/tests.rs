@@ -1,0 +1,210 @@
+use std::path::Path;
+
+use serde_json::{Value, json};
+use weft_model::command;
+
+use super::*;
+use crate::containers::compose::{
+    hosts::Readiness,
+    spread::fixture::{cluster, project, store},
+};
+
+#[test]
+fn only_named_services_move() {
+    let mut site = Site::shop(["bridge db web", "", ""]);
+    site.expect(
+        "",
+        &["db=h1 web=h1;", "recreates p-db-1 and p-web-1 on h1", "network rm p_default"],
+    );
+    site.expect("web=h2,H3", &["db=h1 web=h2,h3;"]);
+    site.hosts.hosts.swap(0, 1);
+    site.expect("", &["db=h1 web=h2,h3;"]);
+}
+
+#[test]
+fn bad_requests_are_refused() {
+    let mut site = Site::shop([""; 3]);
+    site.expect("web=h4", &["no host h4"]);
+    site.expect("wen=h2", &["no service wen; it has db and web"]);
+    site.expect("web=h2 web=h3", &["twice"]);
+    for (readiness, error) in [
+        (Readiness::Outdated, "0.6.0"),
+        (Readiness::WithoutDocker, "start Docker"),
+        (Readiness::WithoutFile, "lacks its file"),
+    ] {
+        site.hosts.hosts[1].readiness = readiness;
+        site.expect("web=h2", &[error]);
+    }
+    for text in ["", "web", "web=", "=h1", "web=h1,", "web=h1,db=h2"] {
+        assert!(text.parse::<Request>().is_err(), "{text}");
+    }
+}
+
+#[test]
+fn group_moves_as_one() {
+    let mut site = Site::new(json!({"db": store(), "backup": store(), "web": {}}), [""; 3]);
+    site.expect("db=h2 backup=h3", &["but db shares data with backup"]);
+    site.expect("db=h2", &["backup=h2 db=h2 web=h1;", "because db shares data with backup"]);
+    site.services["web"] = json!({"pid": "service:db"});
+    site.expect("", &["web uses a namespace of db; move them together"]);
+}
+
+#[test]
+fn data_moves_only_after_a_stop() {
+    for (name, copy) in [("db", "-i -v p_data:/data"), ("cache", "--volumes-from p-cache-1")] {
+        let mut site = Site::new(json!({"db": store(), "cache": {}}), ["weft db cache", "", ""]);
+        site.expect(&format!("{name}=h2"), &[&format!("run `compose stop {name}` there")]);
+        site.hosts = cluster(["weft -db -cache", "", ""]);
+        // Until the steps have run, the data is on the first host.
+        for host in ["h2", "h2", "h3"] {
+            site.expect(
+                &format!("{name}={host}"),
+                &["h1: docker run", &format!("| ssh {host} "), copy],
+            );
+        }
+        assert!(!site.expect(&format!("{name}=h1"), &["cache=h1 db=h1;"]).contains("tar "));
+    }
+}
+
+#[test]
+fn data_stays_on_a_host_that_does_not_respond() {
+    let mut site = Site::shop([""; 3]);
+    site.expect("db=h2", &["db=h2"]);
+    (site.hosts.hosts[1].readiness, site.hosts.hosts[1].part.docker) =
+        (Readiness::Unreachable, false);
+    site.expect("db=h3", &["cannot check that db has stopped on h2"]);
+    site.expect("web=h3", &["db=h2 web=h3;", "on h2 are not checked"]);
+}
+
+#[test]
+fn second_copy_of_data_is_named() {
+    let text = Site::shop(["weft db web", "", ""])
+        .expect("db=h1,h2", &["separate data on each of h1 and h2"]);
+    assert!(!text.contains("tar "), "{text}");
+}
+
+#[test]
+fn other_installation_is_not_taken_over() {
+    for here in ["", "bridge db web"] {
+        Site::shop([here, "weft db web", ""])
+            .expect("", &["another installation of project p is on h2; if"]);
+    }
+    let mut site = Site::shop(["bridge db web", "bridge db web", ""]);
+    site.expect("web=h2", &["is on h2; if"]);
+    assert!(!site.expect("web=h3", &["db=h1 web=h3;", "do not copy"]).contains("h2: "));
+}
+
+#[test]
+fn adoption_needs_the_host_of_uncertain_data() {
+    let adopt = |hosts, requests, expected| {
+        let mut site = Site::shop(hosts);
+        site.earlier.proposed.insert("db".into(), vec!["h2".into()]);
+        assert!(!site.expect(requests, &[expected]).contains("tar "));
+    };
+    adopt(["weft web", "", "weft -db"], "", "db=h3 web=h1;");
+    adopt(["weft web", "weft", ""], "", "cannot find its container");
+    adopt(["weft web", "weft", ""], "db=h2", "db=h2 web=h1;");
+    adopt(["bridge db web", "weft db", ""], "", "containers on h1 and h2");
+    adopt(["bridge -db web", "weft db", ""], "db=h2", "db=h2 web=h1;");
+}
+
+#[test]
+fn renamed_service_stays_with_its_volume() {
+    let mut site = Site::shop(["weft web", "weft db", ""]);
+    site.expect("", &["db=h2"]);
+    site.services = json!({"postgres": store(), "web": {}});
+    site.expect("", &["postgres=h2 web=h1;"]);
+}
+
+#[test]
+fn service_that_started_everywhere_is_a_problem_until_it_is_named() {
+    let mut site = Site::shop(["weft web", "weft db", ""]);
+    site.expect("", &["db=h2"]);
+    (site.services["cron"], site.hosts) =
+        (json!({}), cluster(["weft web cron", "weft db cron", ""]));
+    for _ in 0..2 {
+        site.expect("", &["cron started on h1 and h2"]);
+    }
+    assert!(!site.expect("cron=h2", &["cron=h2 "]).contains("started"));
+}
+
+#[test]
+fn replaced_host_gets_data_only_by_name() {
+    let mut site = Site::shop([""; 3]);
+    site.expect("db=h2 web=h2", &["db=h2"]);
+    site.hosts.hosts[1].id = [7; 16].into();
+    assert!(site.write(None).unwrap().contains("removed or replaced"));
+    assert!(!json!(site.earlier.record).to_string().contains("0707"));
+    site.expect("", &["its host h2 has left"]);
+    assert!(!site.expect("db=h2", &["db=h2 web=h2;"]).contains("replaced"));
+}
+
+#[test]
+fn move_names_what_stays_behind() {
+    let bind = |source| json!([{"type": "bind", "source": source, "read_only": true}]);
+    let web = json!({
+        "volumes": bind("/opt/certs"), "devices": ["/dev/a:/dev/a", {"source": "/dev/b"}],
+        "logging": {"driver": "syslog", "options": {"syslog-address": "tcp://127.0.0.1:514"}},
+        "ports": [{"published": "80", "target": 8080, "protocol": "tcp"}],
+    });
+    let services = json!({"web": web, "proxy": {"volumes": bind("/var/run/docker.sock")}, "stats": {"network_mode": "host"}});
+    let mut site = Site::new(services, [""; 3]);
+    site.hosts.hosts[1].part.taken_ports.insert("80/tcp".into());
+    site.expect(
+        "web=h2",
+        &[
+            "/opt/certs, /dev/a, /dev/b and the log address tcp://127.0.0.1:514",
+            "80:8080/tcp only on h2",
+            "another container publishes 80/tcp",
+            "socket, so it loses sight of web",
+            "network, so it loses sight of web",
+        ],
+    );
+}
+
+struct Site {
+    services: Value,
+    hosts: Surroundings,
+    earlier: Earlier,
+}
+
+impl Site {
+    fn new(services: Value, hosts: [&str; 3]) -> Self {
+        Self { services, hosts: cluster(hosts), earlier: Earlier::default() }
+    }
+
+    fn shop(hosts: [&str; 3]) -> Self {
+        Self::new(json!({"db": store(), "web": {}}), hosts)
+    }
+
+    #[track_caller]
+    fn expect(&mut self, requests: &str, parts: &[&str]) -> String {
+        let requests = Vec::from_iter(requests.split_whitespace().map(|it| it.parse().unwrap()));
+        let text = self.write(Some(&requests)).unwrap_or_else(|error| error.to_string());
+        assert!(parts.iter().all(|it| text.contains(it)), "expected {parts:?} in:\n{text}");
+        text
+    }
+
+    /// Returns the placement, the advice and the steps.
+    fn write(&mut self, requests: Option<&[Request]>) -> anyhow::Result<String> {
+        let (project, compose) = (project(self.services.clone()), command!("compose"));
+        let layout = Layout::new(&project, &self.hosts, "");
+        let placement = Placement::new(&layout, &self.earlier, requests)?;
+        guards::check(&placement, &compose)?;
+        let hosts =
+            placement.record.by_name().into_iter().map(|it| format!("{}={}", it.0, it.1.join(",")));
+        let mut text = Vec::from_iter(hosts).join(" ") + ";";
+        let advice = notes::all(&placement, Path::new("/p"))
+            .into_iter()
+            .chain(notes::recreated(&placement, &[]));
+        let advice = advice.chain(drift::of_record(&layout, &placement.record));
+        text.extend(advice.map(|it| format!("\n{} → {}", it.problem, it.remedy)));
+        text.extend(
+            steps::all(&placement, &compose)
+                .iter()
+                .map(|it| format!("\n{}: {}", it.host, it.command)),
+        );
+        self.earlier.record = Some(placement.record);
+        Ok(text)
+    }
+}

@@ -73,9 +73,12 @@ pub use lab::{
 pub use markdown::{Block, Note};
 #[doc(hidden)]
 pub use release::release_binary;
-#[doc(hidden)]
-pub use site::tutorial::{Tutorial, docker_layer};
 pub use site::{Page, Site, Visitor};
+#[doc(hidden)]
+pub use site::{
+    images::import_miniflux,
+    tutorial::{Tutorial, docker_layer},
+};
 pub use traffic::{
     bulk::{Bulk, bulk},
     dns::{DnsReply, Question, query},

@@ -4,7 +4,7 @@
 //! server pebble, and pebble's DNS server.
 
 pub(crate) mod tutorial;
-mod images;
+pub(crate) mod images;
 mod acme;
 
 use std::{

@@ -1,9 +1,9 @@
 //! Builds stand-ins for the examples' images from the real programs, because a lab has no registry.
 
-use std::{path::Path, process::Command};
+use std::{ffi::OsStr, path::Path, process::Command};
 
 use super::acme::Acme;
-use crate::{Lab, Ran, current_program, make_image};
+use crate::{Docker, Engine as _, Lab, Ran, current_program, make_image};
 
 /// An image with one program on top of the test image.
 pub(super) struct Image {
@@ -57,23 +57,48 @@ pub(super) const PROMETHEUS: Image = Image {
     instructions: &[r#"ENTRYPOINT ["prometheus"]"#],
 };
 
+/// Gives each daemon the images of Miniflux and PostgreSQL.
+///
+/// # Errors
+///
+/// Fails if one of the programs is not installed.
+#[doc(hidden)]
+pub fn import_miniflux(lab: &Lab, dockers: &[Docker]) -> anyhow::Result<()> {
+    for image in [MINIFLUX, POSTGRES] {
+        let archive = format!("{}/{}.tar", lab.dir().display(), image.program);
+        image.build_with(lab, ["/dev/null", ""].map(OsStr::new), Path::new(&archive))?;
+        for docker in dockers {
+            docker.run_args(&Vec::from_iter(image.import(&archive)))?;
+        }
+    }
+    Ok(())
+}
+
 impl Image {
     /// Writes the image's file system to `archive`.
     pub(super) fn build(&self, lab: &Lab, acme: &Acme, archive: &Path) -> anyhow::Result<()> {
+        self.build_with(lab, [acme.certificate().as_os_str(), acme.dns_api().as_ref()], archive)
+    }
+
+    /// `acme` has the path of the CA's certificate, and the URL of its DNS API.
+    fn build_with(&self, lab: &Lab, acme: [&OsStr; 2], archive: &Path) -> anyhow::Result<()> {
         let mut build = Command::new("bash");
         build
             .args(["-ec", SCRIPT, "image", self.program])
             .arg(archive)
             .arg(current_program("bin")?);
-        build.arg(make_image(lab.dir())?).arg(acme.certificate()).arg(acme.dns_api());
+        build.arg(make_image(lab.dir())?).args(acme);
         Ran::run(build, format!("build the image {}", self.tag))?.ok().map(drop)
     }
 
     /// Returns the arguments with which Docker imports the image from `archive`.
     pub(super) fn import_arguments(&self, acme: &Acme, archive: &str) -> Vec<String> {
+        self.import(archive).map(|it| it.replace("ACME_DIRECTORY", &acme.directory())).collect()
+    }
+
+    fn import<'a>(&self, archive: &'a str) -> impl Iterator<Item = &'a str> {
         let changes = self.instructions.iter().flat_map(|instruction| ["-c", instruction]);
-        let arguments = ["import"].into_iter().chain(changes).chain([archive, self.tag]);
-        arguments.map(|argument| argument.replace("ACME_DIRECTORY", &acme.directory())).collect()
+        ["import"].into_iter().chain(changes).chain([archive, self.tag])
     }
 }
 

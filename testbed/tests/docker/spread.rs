@@ -1,15 +1,25 @@
 //! Follows the commands of `weft compose check --write` on three hosts, and compares the result with the
-//! unedited project on a bridge. `WEFT_SPREAD_SEEDS="3 4"` selects the projects.
+//! unedited project on a bridge. The project then goes through random [`habits`].
+//! `WEFT_SPREAD_SEEDS="3 4"` selects the projects.
 
+mod guide;
+mod habits;
+mod hosts;
 mod project;
+mod site;
 
-use std::{collections::BTreeSet, env, fs, path::Path, time::Duration};
+use std::{env, fs, time::Duration};
 
 use anyhow::{Context as _, ensure};
+use rand::{SeedableRng as _, rngs::StdRng};
 use serde_json::Value;
-use weft_testbed::{Docker, Engine as _, Lab, eventually};
+use weft_testbed::{Engine as _, eventually};
 
-use self::project::{SECRET, SERVICES, TARGETS};
+use self::{
+    habits::Habits,
+    project::{SECRET, SERVICES, TARGETS},
+    site::Site,
+};
 
 const TIMEOUT: Duration = Duration::from_secs(90);
 
@@ -34,64 +44,72 @@ done; wait"#;
 #[test]
 #[ignore = "needs current Compose: run `make test-engines-next`"]
 fn printed_commands_match_the_bridge() -> anyhow::Result<()> {
-    let (lab, dockers) = Docker::on_cluster(3)?;
-    lab.host(1).weft("network create other --docker")?.ok()?;
-    for docker in &dockers {
-        docker.container("stranger", "--network other")?;
-        docker.run_args(&["commit", "-c", "VOLUME /data", "stranger", "with-volume"])?;
-    }
     for seed in env::var("WEFT_SPREAD_SEEDS").unwrap_or_else(|_| "1 2 3 4".into()).split(' ') {
-        let (dir, project) = (lab.dir().join(seed).join("shop"), project::generate(seed.parse()?));
-        fs::create_dir_all(&dir)?;
-        fs::write(dir.join("compose.yaml"), project.to_string())?;
-        fs::write(
-            dir.join("compose.override.yaml"),
-            "services: {sb: {environment: [EXTRA=overridden]}}",
-        )?;
-        fs::write(dir.join(".env"), format!("PASSWORD={SECRET}"))?;
-        let site = Site { lab: &lab, dockers: &dockers, dir: &dir };
-        site.compare(seed.parse::<u64>()? % 2 == 1)
-            .with_context(|| format!("seed {seed}: {project}"))?;
-        site.remove()?;
+        let (site, seed) = (Site::start(3, "shop")?, seed.parse()?);
+        site.sh(0, "weft network create other --docker")?;
+        for docker in &site.dockers {
+            docker.container("stranger", "--network other")?;
+            docker.run_args(&["commit", "-c", "VOLUME /data", "stranger", "with-volume"])?;
+        }
+        let project = project::generate(seed);
+        let context = format!("seed {seed}: {project}");
+        fs::write(site.file(0, "compose.yaml"), project.to_string())?;
+        site.sh(0, &format!("echo PASSWORD={SECRET} >.env; echo FROM weft-test >Dockerfile"))?;
+        if seed % 3 == 1 {
+            site.sh(
+                0,
+                "echo 'services: {sb: {environment: [EXTRA=overridden]}}' >compose.override.yaml",
+            )?;
+        }
+        let random = StdRng::seed_from_u64(seed);
+        site.spread(seed % 2 == 1, seed % 4 >= 2)
+            .and_then(|hosts| Habits { site: &site, random, project, hosts }.run())
+            .context(context)?;
+        site.lab.finish();
     }
-    lab.finish();
     Ok(())
 }
 
-struct Site<'a> {
-    lab: &'a Lab,
-    dockers: &'a [Docker],
-    dir: &'a Path,
-}
-
-impl Site<'_> {
-    /// Moves the project while it `is_running`, or else deploys it again.
-    fn compare(&self, is_running: bool) -> anyhow::Result<()> {
-        self.sh(0, "docker-compose up -d --wait")?;
+impl Site {
+    /// Moves the project while it `is_running`, or else deploys it again. With `adopts`, it first runs
+    /// with profiles. Returns the hosts of each service.
+    fn spread(&self, is_running: bool, adopts: bool) -> anyhow::Result<Value> {
+        self.sh(0, "docker compose up -d --wait")?;
         if is_running {
-            self.sh(0, "docker-compose exec -T sa touch /data/earlier")?;
+            self.sh(0, "docker compose exec -T sa touch /data/earlier")?;
         }
         let expected = self.observe()?;
         ensure!(expected.contains(&"sa reaches sa: sa".into()), "{expected:?}");
         if !is_running {
-            self.remove()?;
+            self.sh(0, "docker compose down -v; rm -rf /var/lib/files")?;
         }
-
-        let write = || self.sh(0, "weft compose check --write --format json");
-        let report: Value = serde_json::from_str(&write()?)?;
-        let written = self.sh(0, "cat compose.weft.yaml")?;
+        if adopts {
+            let printed = self.write(0, "")?;
+            self.behaves_as(&expected)?;
+            let networks = self.sh(0, "docker network ls -q -f driver=weft")?;
+            self.write(0, "--place")?;
+            ensure!(
+                self.sh(0, "docker network ls -q -f driver=weft")? == networks,
+                "a network is new"
+            );
+            let last = printed["plan"]["commands"]
+                .as_array()
+                .and_then(|it| it.last()?["command"].as_str());
+            self.sh(0, last.context("no command")?)?;
+        }
+        self.sh(0, "docker compose stop")?;
+        let hosts =
+            self.write(0, "--place sd=h2 --place store=h3 --place built=h2")?["hosts"].take();
+        self.behaves_as(&expected)?;
+        let written = self.sh(0, "cat compose.*")?;
         ensure!(!written.contains(SECRET), "{written}");
-        let mut hosts = BTreeSet::new();
-        for step in report["plan"]["commands"].as_array().context("no commands")? {
-            let host = self
-                .dockers
-                .iter()
-                .position(|it| step["host"] == it.host().name())
-                .context("no host")?;
-            self.sh(host, step["command"].as_str().context("no command")?)?;
-            hosts.insert(host);
+        for text in self.everywhere("weft compose check --write --place >&2; cat compose.*")? {
+            ensure!(text == written, "{written}\nbecame\n{text}");
         }
-        ensure!(is_running || hosts.len() > 1, "nothing is spread: {report}");
+        Ok(hosts)
+    }
+
+    fn behaves_as(&self, expected: &[String]) -> anyhow::Result<()> {
         eventually(TIMEOUT, "the project behaves as on the bridge", || {
             let found = self.observe()?;
             let only = |own: &[String], other: &[String]| {
@@ -99,19 +117,12 @@ impl Site<'_> {
             };
             ensure!(
                 found == expected,
-                "{:?} instead of {:?}\n{written}",
-                only(&found, &expected),
-                only(&expected, &found)
+                "{:?} instead of {:?}",
+                only(&found, expected),
+                only(expected, &found)
             );
             Ok(())
-        })?;
-        self.sh(
-            0,
-            "weft compose check -f compose.yaml -f compose.override.yaml -f compose.weft.yaml",
-        )?;
-        write()?;
-        ensure!(self.sh(0, "cat compose.weft.yaml")? == written, "the file has changed");
-        Ok(())
+        })
     }
 
     fn observe(&self) -> anyhow::Result<Vec<String>> {
@@ -132,18 +143,5 @@ impl Site<'_> {
         }
         facts.sort();
         Ok(facts)
-    }
-
-    fn remove(&self) -> anyhow::Result<()> {
-        for host in 0..self.dockers.len() {
-            self.sh(host, "docker-compose down -v; rm -rf /var/lib/shop")?;
-        }
-        eventually(TIMEOUT, "the cluster's networks are removed", || {
-            self.sh(0, "for name in shop_default shop_back; do ! weft network inspect $name || weft network rm $name; done").map(drop)
-        })
-    }
-
-    fn sh(&self, host: usize, script: &str) -> anyhow::Result<String> {
-        self.dockers[host].script(&format!("cd {}\n{script}", self.dir.display()))?.ok()
     }
 }

@@ -11,8 +11,7 @@ pub(super) const TARGETS: &str = "alias named linked 10.71.0.17";
 /// Each service serves its name on port 80, and leaves a file with its name in `/data`.
 pub(super) fn generate(seed: u64) -> Value {
     let mut random = StdRng::seed_from_u64(seed);
-    let mut services =
-        json!({"debug": {"image": "weft-test", "profiles": ["debug"], "depends_on": ["sa"]}});
+    let mut services = json!({"debug": {"image": "weft-test", "command": "sleep 1d", "init": true, "profiles": ["debug"], "depends_on": ["sa"]}});
     for (at, name) in SERVICES.into_iter().enumerate() {
         services[name] = service(&mut random, at);
     }
@@ -24,6 +23,14 @@ pub(super) fn generate(seed: u64) -> Value {
         "image": "weft-test", "command": "sleep 1d", "stop_signal": "KILL",
         "network_mode": format!("service:{}", any()),
     });
+    services["store"] = json!({
+        "image": "weft-test", "pull_policy": "never", "command": "httpd -f", "stop_signal": "KILL",
+        "volumes": ["orders:/data"],
+    });
+    services["client"] = json!({
+        "image": "weft-test", "command": "sleep 1d", "stop_signal": "KILL", "depends_on": ["store"],
+    });
+    services["built"] = json!({"build": ".", "command": "sleep 1d", "stop_signal": "KILL"});
     services["job"] = json!({"image": "weft-test", "command": "true"});
     services["sa"]["depends_on"] = json!({"job": {"condition": "service_completed_successfully"}});
     services["se"]["links"] = json!(["sd:linked"]);
@@ -35,7 +42,7 @@ pub(super) fn generate(seed: u64) -> Value {
     }
     json!({
         "services": services,
-        "volumes": {"shared": {}},
+        "volumes": {"shared": {}, "orders": {}},
         "networks": {
             "default": {"driver_opts": options, "enable_ipv6": random.random_bool(0.4)},
             "back": {"internal": true, "ipam": {"config": [{"subnet": "10.71.0.0/24"}]}},
@@ -64,7 +71,7 @@ fn service(random: &mut StdRng, at: usize) -> Value {
     let Some(earlier) = SERVICES[..at].choose(random) else { return service };
     match random.random_range(0..9) {
         0 | 1 => service["volumes"] = json!(["shared:/data"]),
-        2 => service["volumes"] = json!(["/var/lib/shop:/data"]),
+        2 => service["volumes"] = json!(["/var/lib/files:/data"]),
         3 => service["volumes_from"] = json!([earlier]),
         _ => {}
     }

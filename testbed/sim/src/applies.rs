@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// One `weft apply` process.
-struct Client {
+pub(crate) struct Client {
     host: usize,
     run: Run,
     /// The time of the next action.
@@ -67,6 +67,16 @@ impl Simulation {
             clients.push(Client::new(host, manifest, due));
         }
         let has_faults = self.world.chance(0.7);
+        self.run_clients(manifest, clients, has_faults)
+    }
+
+    /// Runs `clients` to their end, and checks that the cluster matches each one that succeeded.
+    pub(crate) fn run_clients(
+        &mut self,
+        manifest: &Manifest,
+        mut clients: Vec<Client>,
+        has_faults: bool,
+    ) -> Result<(), Fault> {
         let mut faults = if has_faults { 3 } else { 0 };
         // A run that sees the work of the others completes despite a refusal, so cut one off.
         if has_faults && self.world.chance(0.6) {
@@ -159,7 +169,7 @@ impl Simulation {
 }
 
 impl Client {
-    fn new(host: usize, manifest: &Manifest, due: Duration) -> Self {
+    pub(crate) fn new(host: usize, manifest: &Manifest, due: Duration) -> Self {
         let run = Run::new(manifest.clone(), Options { prune: true, adopt: false });
         Self { host, run, due, queue: VecDeque::new(), sent: None, undo: Vec::new(), outcome: None }
     }
@@ -233,7 +243,7 @@ impl Client {
 }
 
 /// Returns a file with a deny policy, and a service and an allow policy for each of `names`.
-fn manifest(names: [&str; 2]) -> Manifest {
+pub(crate) fn manifest(names: [&str; 2]) -> Manifest {
     let service = |name| json!({"name": name, "network": NETWORK});
     let allow = |name| json!({"action": "allow", "to": {"name": name}});
     let policies = names.map(allow).into_iter().chain([json!({"action": "deny"})]);

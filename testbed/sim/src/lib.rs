@@ -8,6 +8,8 @@
 //! the same run, and [`explain`] returns its event log. A [`Mutant`] is a deliberate bug that the
 //! checks must detect.
 
+#[cfg(test)]
+mod regressions;
 mod applies;
 mod conflicts;
 mod crowd;

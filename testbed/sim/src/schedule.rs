@@ -28,4 +28,15 @@ impl<T> Schedule<T> {
         let first = self.due.first_entry()?;
         (first.key().0 <= now).then(|| first.remove())
     }
+
+    /// Postpones the first matching event by `span`, and returns whether there is one.
+    #[cfg(test)]
+    pub(crate) fn postpone(&mut self, span: Duration, is_wanted: impl Fn(&T) -> bool) -> bool {
+        let key = self.due.iter().find(|(_, what)| is_wanted(what)).map(|(key, _)| *key);
+        let Some(((time, _), what)) = key.and_then(|key| self.due.remove_entry(&key)) else {
+            return false;
+        };
+        self.at(time + span, what);
+        true
+    }
 }

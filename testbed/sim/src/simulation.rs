@@ -175,16 +175,22 @@ impl Simulation {
     /// Advances virtual time by `span` and processes all events that become due.
     pub(crate) fn pass(&mut self, span: Duration) -> Result<(), Fault> {
         let end = self.world.now + span;
-        while let Some(next) = self.next().filter(|next| *next <= end) {
-            self.world.now = next.max(self.world.now);
-            self.process_next_event();
-            if let Some(what) = self.world.audit.fault() {
-                return Err(self.fault(what.to_owned()));
-            }
-        }
+        while self.step(end)? {}
         self.world.now = end;
         self.users.cancel_timed_out(&mut self.hosts, &mut self.world);
         Ok(())
+    }
+
+    /// Advances virtual time to the next event and processes it. Returns `false` if none is due by
+    /// `end`.
+    pub(crate) fn step(&mut self, end: Duration) -> Result<bool, Fault> {
+        let Some(next) = self.next().filter(|next| *next <= end) else { return Ok(false) };
+        self.world.now = next.max(self.world.now);
+        self.process_next_event();
+        match self.world.audit.fault() {
+            Some(what) => Err(self.fault(what.to_owned())),
+            None => Ok(true),
+        }
     }
 
     /// Abandons the pending requests to agents that have crashed.

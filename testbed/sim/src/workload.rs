@@ -172,11 +172,23 @@ impl Workload {
         if host.agent.is_none() {
             return;
         }
+        let fixed = (network == "small" && world.chance(0.5))
+            .then(|| IpAddr::from([10, 77, 0, 2 + u8::try_from(world.below(12)).unwrap_or(0)]));
+        self.attach(host, world, network, name, fixed);
+    }
+
+    /// Starts a container with the `fixed` address, or with a dynamic one.
+    pub(crate) fn attach(
+        &mut self,
+        host: &mut Host,
+        world: &mut World,
+        network: &str,
+        name: Option<String>,
+        fixed: Option<IpAddr>,
+    ) {
         self.containers += 1;
         let sandbox = format!("/run/netns/c{}", self.containers);
         let name = name.unwrap_or_else(|| format!("c{}", self.containers));
-        let fixed = (network == "small" && world.chance(0.5))
-            .then(|| IpAddr::from([10, 77, 0, 2 + u8::try_from(world.below(12)).unwrap_or(0)]));
         let attach: Attach = serde_json::from_value(serde_json::json!({
             "network": network, "name": name, "sandbox": Sandbox::Path(sandbox.clone().into()),
             "addresses": fixed.into_iter().collect::<Vec<_>>(),
@@ -205,16 +217,20 @@ impl Workload {
                 hosts[host].end_sandbox(world, &sandbox);
             }
             _ if hosts[host].agent.is_none() => {}
-            _ => {
-                world.audit.running.remove(&endpoint);
-                let request = Request::Detach { endpoint: endpoint.to_string(), network: None };
-                let id = hosts[host].ask(world, request);
-                self.wait(host, id, RequestKind::Detach { endpoint, sandbox }, world);
-            }
+            _ => self.detach(hosts, world, endpoint),
         }
         if !world.audit.running.contains_key(&endpoint) && world.chance(0.25) {
             self.restart(&mut hosts[host], world, network, &name);
         }
+    }
+
+    /// Requests the detach of a running container.
+    pub(crate) fn detach(&mut self, hosts: &mut [Host], world: &mut World, endpoint: EndpointId) {
+        let Running { host, sandbox, .. } =
+            world.audit.running.remove(&endpoint).expect("the container is running");
+        let request = Request::Detach { endpoint: endpoint.to_string(), network: None };
+        let id = hosts[host].ask(world, request);
+        self.wait(host, id, RequestKind::Detach { endpoint, sandbox }, world);
     }
 
     /// Resolves one random container's name from another container and checks the answer.

@@ -1,4 +1,4 @@
-//! Runs the first seeds of `make sim`, every seed that has exposed a bug, and some planted bugs.
+//! Runs the first seeds of `make sim`, some planted bugs, and the crowded networks.
 
 use std::thread;
 
@@ -11,11 +11,6 @@ fn clusters_survive_injected_faults() {
             scope.spawn(move || (first..SEEDS).step_by(2).for_each(|seed| assert_passes(5, seed)));
         }
     });
-}
-
-#[test]
-fn regression_seeds_pass() {
-    REGRESSION_SEEDS.into_iter().for_each(|(hosts, seed)| assert_passes(hosts, seed));
 }
 
 #[test]
@@ -75,7 +70,3 @@ fn assert_passes(hosts: usize, seed: u64) {
 }
 
 const SEEDS: u64 = 20;
-
-/// Node count and seed of each run that has exposed a bug.
-const REGRESSION_SEEDS: [(usize, u64); 8] =
-    [(5, 4), (5, 12), (5, 24), (5, 476), (5, 478), (5, 513), (5, 612_439), (5, 281_084_915)];

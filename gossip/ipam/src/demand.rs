@@ -224,14 +224,16 @@ fn choose(
         .filter(|&&lender| local.is_reachable(lender))
         .map(|&lender| {
             let free = local.free_blocks(lender, family);
-            let spare = free.saturating_sub(local.unmet(lender, family, Need::Any));
+            let unmet = if free == 0 { 0 } else { local.unmet(lender, family, Need::Any) };
+            let spare = free.saturating_sub(unmet);
             OwnerSupply { lender, free, spare }
         })
         .collect();
     // Nodes that one owner cannot serve will try the other owners, so the reserve must leave enough
     // blocks for them.
     let spare: usize = supply.iter().map(|supply| supply.spare).sum();
-    let desired = desired.min(needed.max(spare.saturating_sub(local.urgent_shortage(family))));
+    let shortage = if desired.min(spare) > needed { local.urgent_shortage(family) } else { 0 };
+    let desired = desired.min(needed.max(spare.saturating_sub(shortage)));
     let fallback = supply.first().map(|supply| supply.lender).or_else(|| order.first().copied());
 
     let mut chosen = Vec::new();

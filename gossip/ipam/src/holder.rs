@@ -1,7 +1,7 @@
 //! The holder's rules. They compare the view with this node's state and yield the transitions that
 //! accept, transfer and return delegated units.
 
-use std::{collections::BTreeSet, net::IpAddr};
+use std::{cell::LazyCell, collections::BTreeSet, net::IpAddr};
 
 use weft_model::{BlockIndex, CollectTree as _, Family, Unit};
 
@@ -48,6 +48,9 @@ pub(crate) fn transfers(
     own: &State,
     requests: &Requests,
 ) -> Vec<Transition> {
+    if own.holds.held.is_empty() {
+        return Vec::new();
+    }
     let mut transfers = Vec::new();
     for ip in wanted_elsewhere(local, own) {
         let Some(block) = local.layout.block_of(ip) else { continue };
@@ -83,7 +86,7 @@ fn single_returns(
     requests: &Requests,
     clock: &Clock<'_>,
 ) -> Vec<Transition> {
-    let wanted = wanted_elsewhere(local, own);
+    let wanted = LazyCell::new(|| wanted_elsewhere(local, own));
     let over = |ip: &IpAddr| {
         let quarantined = own.is_quarantined(*ip, clock);
         !own.leases.contains_key(ip)
@@ -106,7 +109,7 @@ fn block_returns(
     family: Family,
 ) -> Vec<Transition> {
     let mut demand = Demand::of(local, own, requests, clock, family);
-    let mut shortage = local.urgent_shortage(family);
+    let shortage = LazyCell::new(|| local.urgent_shortage(family));
     let mut returns = Vec::new();
 
     // A block returned to an unreachable owner would be unusable until that owner is back.
@@ -141,11 +144,10 @@ fn block_returns(
         let in_reserve = free > 0 && demand.free - free < demand.pending + demand.reserve;
         let unused = is_quiet && clock.idle_for(unit) >= clock.idle;
         // Cut the quarantine short if an endpoint on any node would otherwise get no address.
-        let needed_there = shortage > 0 && !needed_here;
+        let needed_there = !needed_here && returns.len() < *shortage;
         let mut is_scarce =
             || returns.len() < *scarcity.get_or_insert_with(|| local.scarcity(family));
         if needed_there || (unused && !in_reserve && (!has_predecessor(index) || is_scarce())) {
-            shortage = shortage.saturating_sub(1);
             demand.free -= free;
             returns.push(Transition::End { unit });
         }

@@ -2,6 +2,7 @@
 //! holder and observer rules.
 
 use std::{
+    cell::LazyCell,
     collections::{BTreeMap, BTreeSet},
     net::IpAddr,
 };
@@ -117,11 +118,7 @@ impl<'a> LocalView<'a> {
 
     /// Counts the blocks that `lender` has delegated to each node.
     pub(crate) fn borrowed(&self, lender: NodeId, family: Family) -> BTreeMap<NodeId, usize> {
-        let mut borrowed = BTreeMap::new();
-        for (_, to) in self.lent_blocks(lender, family) {
-            *borrowed.entry(to).or_default() += 1;
-        }
-        borrowed
+        count_by_node(self.lent_blocks(lender, family))
     }
 
     fn lent_blocks(
@@ -141,42 +138,58 @@ impl<'a> LocalView<'a> {
 
     /// Returns the unmet block requests to `lender` from all live nodes, including this one.
     pub(crate) fn claims(&self, lender: NodeId, family: Family) -> impl Iterator<Item = Claim> {
-        let borrowed = self.borrowed(lender, family);
+        let (borrowed, allowance) = (self.borrowed(lender, family), self.allowance(family));
         self.wants().filter_map(move |(node, want)| {
+            let wanted = *want.blocks.get(&(lender, family))? as usize;
             let has = borrowed.get(&node).copied().unwrap_or(0);
-            let wanted = want.blocks.get(&(lender, family)).copied().unwrap_or(0) as usize;
             let claimed = wanted.saturating_sub(has);
-            let missing = if claimed == 0 { 0 } else { claimed.min(self.allowance(node, family)) };
+            let missing = if claimed == 0 { 0 } else { claimed.min(allowance(node)) };
             let urgent = want.urgent.contains(&family);
             (missing > 0).then_some(Claim { node, has, missing, urgent })
         })
     }
 
-    /// Returns how many more blocks may be delegated to `node`.
+    /// Returns a function that gives the number of further blocks that a node may receive.
     ///
     /// A node may hold at most a quarter of the network's blocks without an endpoint in them, so
     /// one member cannot exhaust the address space. A node that starts many endpoints gets more
     /// blocks as soon as the first endpoints are published.
-    fn allowance(&self, node: NodeId, family: Family) -> usize {
-        if Some(node) == self.me() {
-            return usize::MAX;
+    fn allowance(&self, family: Family) -> impl Fn(NodeId) -> usize {
+        self.remainder(move || {
+            let is_unused = |&(index, to): &(BlockIndex, NodeId)| {
+                !self.layout.usable_in(family, index).any(|ip| self.is_endpoint_of(to, ip))
+            };
+            let lenders = BTreeSet::from_iter(self.layout.lenders());
+            let blocks = lenders.into_iter().flat_map(|lender| self.lent_blocks(lender, family));
+            let unused = count_by_node(blocks.filter(is_unused));
+            ((self.layout.usable_blocks(family) / 4).max(1), unused)
+        })
+    }
+
+    /// Returns a function that subtracts a peer's unused units from their limit. `count` returns
+    /// both. It reads every delegation, so it runs at most once for all peers.
+    fn remainder(
+        &self,
+        count: impl FnOnce() -> (usize, BTreeMap<NodeId, usize>),
+    ) -> impl Fn(NodeId) -> usize {
+        let (me, counted) = (self.me(), LazyCell::new(count));
+        move |node| {
+            if Some(node) == me {
+                return usize::MAX;
+            }
+            let (limit, unused) = &*counted;
+            limit.saturating_sub(unused.get(&node).copied().unwrap_or(0))
         }
-        let uses = |index| {
-            let mut addresses = self.layout.usable_in(family, index);
-            addresses.any(|ip| self.is_endpoint_of(node, ip))
-        };
-        let lenders = BTreeSet::from_iter(self.layout.lenders());
-        let blocks = lenders.into_iter().flat_map(|lender| self.lent_blocks(lender, family));
-        let unused = blocks.filter(|&(index, to)| to == node && !uses(index)).count();
-        (self.layout.usable_blocks(family) / 4).max(1).saturating_sub(unused)
     }
 
     /// Returns the unmet fixed-address requests of live nodes, limited to each node's allowance.
     pub(crate) fn wanted_addresses(&self) -> impl Iterator<Item = (NodeId, IpAddr)> {
+        let allowances = [Family::V4, Family::V6].map(|it| (it, self.address_allowance(it)));
         self.wants().filter(|(_, want)| !want.addresses.is_empty()).flat_map(move |(node, want)| {
-            [Family::V4, Family::V6].into_iter().flat_map(move |family| {
-                let missing = self.missing_addresses(node, want, family);
-                missing.take(self.address_allowance(node, family)).map(move |ip| (node, ip))
+            let limits =
+                allowances.each_ref().map(|(family, allowance)| (*family, allowance(node)));
+            limits.into_iter().flat_map(move |(family, limit)| {
+                self.missing_addresses(node, want, family).take(limit).map(move |ip| (node, ip))
             })
         })
     }
@@ -191,44 +204,50 @@ impl<'a> LocalView<'a> {
         wanted.filter(move |ip| self.lent_to(*ip) != Some(node))
     }
 
-    /// Returns how many more single addresses may be delegated to `node`. Its unused single
-    /// addresses are limited to an eighth of the subnet or 4, whichever is greater.
-    fn address_allowance(&self, node: NodeId, family: Family) -> usize {
-        if Some(node) == self.me() {
-            return usize::MAX;
+    /// Returns a function that gives the number of further single addresses that a node may
+    /// receive. Its unused ones are limited to an eighth of the subnet or 4, whichever is greater.
+    fn address_allowance(&self, family: Family) -> impl Fn(NodeId) -> usize {
+        self.remainder(move || {
+            let lent = self.lent_addresses(family).into_iter();
+            let unused = count_by_node(lent.filter(|&(ip, to)| !self.is_endpoint_of(to, ip)));
+            ((self.layout.size(family) / 8).max(4), unused)
+        })
+    }
+
+    /// Returns a function that counts the blocks and single addresses denied to a node because it
+    /// has reached its limit of unused units. A well-behaved agent uses its units before requesting
+    /// more.
+    pub(crate) fn refused(&self, family: Family) -> impl Fn(NodeId, &'a WantRecord) -> u64 {
+        let (allowance, address_allowance) =
+            (self.allowance(family), self.address_allowance(family));
+        move |node, want| {
+            let blocks = want.blocks.iter().filter(|((_, of), _)| *of == family);
+            let blocks = blocks.map(|(&(lender, _), &wanted)| {
+                let has = self.borrowed(lender, family).get(&node).copied().unwrap_or(0);
+                u64::from(wanted).saturating_sub(has as u64)
+            });
+            // Compute the allowance only for unmet requests, which are rare.
+            let blocks = match blocks.sum::<u64>() {
+                missing if missing > 0 && allowance(node) == 0 => missing,
+                _ => 0,
+            };
+            let single = match self.missing_addresses(node, want, family).count() as u64 {
+                missing if missing > 0 && address_allowance(node) == 0 => missing,
+                _ => 0,
+            };
+            blocks + single
         }
-        let unused = |ip: &IpAddr| Family::of(*ip) == family && !self.is_endpoint_of(node, *ip);
-        let unused = self.lent_addresses(node).into_iter().filter(unused).count();
-        (self.layout.size(family) / 8).max(4).saturating_sub(unused)
     }
 
-    /// Counts the blocks and single addresses denied to `node` because it has reached its limit of
-    /// unused units. A well-behaved agent uses its units before requesting more.
-    pub(crate) fn refused(&self, node: NodeId, want: &WantRecord, family: Family) -> u64 {
-        let blocks = want.blocks.iter().filter(|((_, of), _)| *of == family);
-        let blocks = blocks.map(|(&(lender, _), &wanted)| {
-            let has = self.borrowed(lender, family).get(&node).copied().unwrap_or(0);
-            u64::from(wanted).saturating_sub(has as u64)
-        });
-        // Compute the allowance only for unmet requests, which are rare.
-        let blocks = match blocks.sum::<u64>() {
-            missing if missing > 0 && self.allowance(node, family) == 0 => missing,
-            _ => 0,
-        };
-        let single = match self.missing_addresses(node, want, family).count() as u64 {
-            missing if missing > 0 && self.address_allowance(node, family) == 0 => missing,
-            _ => 0,
-        };
-        blocks + single
-    }
-
-    /// Returns the addresses that are individually delegated to `node`.
-    fn lent_addresses(&self, node: NodeId) -> BTreeSet<IpAddr> {
+    /// Returns the addresses that are individually delegated, each with its holder.
+    fn lent_addresses(&self, family: Family) -> BTreeSet<(IpAddr, NodeId)> {
         let lenders = BTreeSet::from_iter(self.layout.lenders());
         let loans = lenders.into_iter().filter_map(|lender| self.loans(lender));
         let loans = loans.flat_map(|record| &record.loans);
         let addresses = loans.filter_map(|(&unit, loan)| match unit {
-            Unit::Address(ip) if loan.to == node && self.is_active(unit, loan) => Some(ip),
+            Unit::Address(ip) if Family::of(ip) == family && self.is_active(unit, loan) => {
+                Some((ip, loan.to))
+            }
             _ => None,
         });
         addresses.collect_tree()
@@ -307,9 +326,9 @@ impl<'a> LocalView<'a> {
         let released = self.holds(loan.to).and_then(|holds| holds.released.get(&unit));
         // The owner knows its latest `seq` and accepts only a release of exactly that delegation. A
         // bogus higher `seq` would otherwise make it delegate the unit in an endless loop.
-        let lends = self.me().is_some() && self.layout.lender(unit) == self.me();
+        let lends = || self.me().is_some() && self.layout.lender(unit) == self.me();
         let released =
-            released.is_some_and(|&seq| if lends { seq == loan.seq } else { seq >= loan.seq });
+            released.is_some_and(|&seq| if lends() { seq == loan.seq } else { seq >= loan.seq });
         !released && !self.view.revoked.contains(&loan.to)
     }
 
@@ -317,6 +336,14 @@ impl<'a> LocalView<'a> {
         let rest_is_empty = || self.exceptions(family, index).is_none();
         self.layout.usable_in(family, index).next().is_some() && rest_is_empty()
     }
+}
+
+fn count_by_node<T>(units: impl Iterator<Item = (T, NodeId)>) -> BTreeMap<NodeId, usize> {
+    let mut counts = BTreeMap::new();
+    for (_, node) in units {
+        *counts.entry(node).or_default() += 1;
+    }
+    counts
 }
 
 /// A node's unmet request for blocks from one owner.

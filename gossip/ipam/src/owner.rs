@@ -14,6 +14,9 @@ use crate::{
 /// Returns the next delegation of a free unit to a requesting node. Fixed addresses take priority
 /// over blocks.
 pub(crate) fn next_delegation(local: &LocalView<'_>, own: &State) -> Option<Transition> {
+    if !local.layout.lenders().contains(&own.node) {
+        return None;
+    }
     let single = || address_delegation(local, own);
     let block = |family| block_delegation(local, own, family);
     single().or_else(|| block(Family::V4)).or_else(|| block(Family::V6))

@@ -316,7 +316,9 @@ impl Statements {
 
     /// Returns the decisions and entries that a peer with these `ids` lacks, in dependency order.
     pub fn missing(&self, ids: &BTreeSet<u64>) -> Vec<Statement> {
-        self.iter().chain(self.entries()).filter(|one| !ids.contains(&one.id())).cloned().collect()
+        let decisions = self.iter().filter(|one| !ids.contains(&one.id()));
+        let entries = self.list.iter().filter(|signed| !ids.contains(&signed.id));
+        decisions.chain(entries.map(|signed| &signed.statement)).cloned().collect()
     }
 
     /// Returns the appointed issuers. Nodes that hold the CA key need no appointment and are not

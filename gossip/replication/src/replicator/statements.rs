@@ -124,6 +124,9 @@ impl Replicator {
 
     /// Stores and applies statements. Returns whether any of them is new.
     fn apply_statements(&mut self, statements: &[Statement]) -> bool {
+        if statements.is_empty() {
+            return false;
+        }
         let mut known = Statements::clone(&self.statements);
         let Learnt { new, forged } = known.learn(statements, &*self.config.signer);
         if forged > 0 {

@@ -13,7 +13,6 @@ pub mod membership;
 pub mod network;
 mod replicator;
 mod config;
-mod counters;
 #[cfg(test)]
 mod golden;
 mod detector;
@@ -23,6 +22,7 @@ mod outbox;
 mod own_records;
 mod push;
 mod view;
+mod counters;
 mod replica;
 mod budget;
 mod sync;

@@ -18,7 +18,7 @@ use rand::{Rng, rngs::StdRng, seq::IndexedRandom};
 use weft_model::{CollectTree as _, NodeId};
 
 use crate::{
-    ClusterView, Config, Counters, EncodeError, Key, Liveness, OverBudget, Record, Signer, Timing,
+    ClusterView, Config, Counters, EncodeError, Key, OverBudget, Record, Signer, Timing,
     detector::{Detector, DetectorTiming},
     frame::Kind,
     leave::{LEAVE_ACK, LeaveAnnouncement},
@@ -29,7 +29,7 @@ use crate::{
     replica::Replica,
     statement::Statements,
     sync::Value,
-    view::refreshed,
+    view::{assemble, replace_member},
 };
 
 /// The replication state machine of one cluster member. Holds the local records and a replica of
@@ -376,7 +376,8 @@ impl Replicator {
         self.effects.pop_front()
     }
 
-    /// Returns the merged records of all members. Every change produces a new `Arc`.
+    /// Returns the merged records of all members. After a change, the `Arc` differs from every
+    /// earlier clone of it.
     pub fn view(&self) -> &Arc<ClusterView> {
         &self.view.current
     }
@@ -417,20 +418,7 @@ impl Replicator {
         Counters { generation: self.own.generation(), ..self.counters }
     }
 
-    /// Updates the counters that describe the current view.
-    fn count_members(&mut self) {
-        let members = || self.view.current.members.values();
-        let count = |liveness| members().filter(|it| it.liveness == liveness).count() as u64;
-        self.counters = Counters {
-            alive: count(Liveness::Alive),
-            suspect: count(Liveness::Suspect),
-            left: count(Liveness::Left),
-            unknown_keys: members().map(|it| it.unknown_keys as u64).sum(),
-            undecodable: members().map(|it| it.undecodable as u64).sum(),
-            ..self.counters
-        };
-    }
-
+    /// Updates the dirty members in the view, which is copied only if the caller shares it.
     fn refresh_view(&mut self, now: Instant) {
         let View { current, removed, successors, listed, blocked, .. } = &self.view;
         let same = *removed == current.removed
@@ -440,24 +428,40 @@ impl Replicator {
         if self.view.dirty.is_empty() && same {
             return;
         }
-        let dirty = std::mem::take(&mut self.view.dirty);
-        let own = self.config.node;
-        let is_alive = |node| node == own || self.detector.is_alive(node);
-        let members = refreshed(&self.view.current, own, dirty, &self.replica, is_alive);
-        let removed = Arc::clone(&self.view.removed);
-        // A peer is dirty whenever it enters or leaves this set.
-        let stopped: BTreeSet<_> = self.detector.stopped().collect_tree();
-        if members.is_some() || !same || stopped != *self.view.current.stopped {
-            let stopped = Arc::new(stopped);
-            let mut members = members.unwrap_or_else(|| self.view.current.members.clone());
-            let (listed, blocked) = (Arc::clone(&self.view.listed), Arc::clone(&self.view.blocked));
-            members.retain(|node, _| !blocked.contains(node));
-            let successors = Arc::clone(&self.view.successors);
-            self.view.current =
-                Arc::new(ClusterView { members, removed, successors, listed, blocked, stopped });
-            self.count_members();
+        let mut changed = !same;
+        for node in std::mem::take(&mut self.view.dirty) {
+            changed |= self.refresh_member(node);
+        }
+        if changed {
+            let view = Arc::make_mut(&mut self.view.current);
+            view.removed = Arc::clone(&self.view.removed);
+            view.successors = Arc::clone(&self.view.successors);
+            view.listed = Arc::clone(&self.view.listed);
+            view.blocked = Arc::clone(&self.view.blocked);
             self.note_change(now);
         }
+    }
+
+    /// Rebuilds `node` in the view, and returns whether it has changed. Peers without a node record
+    /// are left out.
+    fn refresh_member(&mut self, node: NodeId) -> bool {
+        let View { current, blocked, .. } = &mut self.view;
+        let (is_own, is_alive) = (node == self.config.node, self.detector.is_alive(node));
+        let member = (is_own || self.replica.is_member(node))
+            .then(|| assemble(node, is_own || is_alive, &self.replica));
+        let is_blocked = blocked.contains(&node);
+        let differs = current.members.get(&node).map(Arc::as_ref) != member.as_ref();
+        if differs || is_blocked && member.is_some() {
+            let shown = member.filter(|_| !is_blocked);
+            replace_member(Arc::make_mut(current), &mut self.counters, node, shown);
+        }
+        // A peer is dirty whenever it enters or leaves this set.
+        let is_stopped = is_alive && !self.detector.is_running(node);
+        if is_stopped == current.stopped.contains(&node) {
+            return differs;
+        }
+        let stopped = Arc::make_mut(&mut Arc::make_mut(current).stopped);
+        if is_stopped { stopped.insert(node) } else { stopped.remove(&node) }
     }
 }
 

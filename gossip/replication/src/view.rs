@@ -1,41 +1,47 @@
 //! Builds the immutable cluster view from the replica and the failure detector. Unchanged members
 //! are shared with the previous view.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-};
+use std::sync::Arc;
 
-use weft_model::{ClusterView, Member, NodeId};
+use weft_model::{ClusterView, Liveness, Member, NodeId};
 
-use crate::replica::Replica;
+use crate::{Counters, replica::Replica};
 
-/// Rebuilds the `dirty` members of `view` and returns the new member map, or `None` if nothing
-/// changed. Nodes without a node record are left out, except for the local node `own`.
-pub(crate) fn refreshed(
-    view: &ClusterView,
-    own: NodeId,
-    dirty: BTreeSet<NodeId>,
-    replica: &Replica,
-    is_alive: impl Fn(NodeId) -> bool,
-) -> Option<BTreeMap<NodeId, Arc<Member>>> {
-    let mut members = view.members.clone();
-    let mut changed = false;
-    for node in dirty {
-        if node != own && !replica.is_member(node) {
-            changed |= members.remove(&node).is_some();
-            continue;
+/// Sets or removes the member `node`, and updates the `counters` that describe the view.
+pub(crate) fn replace_member(
+    view: &mut ClusterView,
+    counters: &mut Counters,
+    node: NodeId,
+    member: Option<Member>,
+) {
+    let old = match member {
+        Some(member) => {
+            shares(counters, &member).into_iter().for_each(|(total, share)| *total += share);
+            view.members.insert(node, Arc::new(member))
         }
-        let member = assemble(node, is_alive(node), replica);
-        if members.get(&node).is_none_or(|old| **old != member) {
-            members.insert(node, Arc::new(member));
-            changed = true;
-        }
+        None => view.members.remove(&node),
+    };
+    if let Some(old) = old {
+        shares(counters, &old).into_iter().for_each(|(total, share)| *total -= share);
     }
-    changed.then_some(members)
 }
 
-fn assemble(id: NodeId, is_alive: bool, replica: &Replica) -> Member {
+/// Returns the counters that include `member`, each with the member's share.
+fn shares<'a>(counters: &'a mut Counters, member: &Member) -> [(&'a mut u64, u64); 3] {
+    let Counters { alive, suspect, left, unknown_keys, undecodable, .. } = counters;
+    let members = match member.liveness {
+        Liveness::Alive => alive,
+        Liveness::Suspect => suspect,
+        Liveness::Left => left,
+    };
+    [
+        (members, 1),
+        (unknown_keys, member.unknown_keys as u64),
+        (undecodable, member.undecodable as u64),
+    ]
+}
+
+pub(crate) fn assemble(id: NodeId, is_alive: bool, replica: &Replica) -> Member {
     let (unknown_keys, undecodable) = replica.unreadable(id);
     Member { unknown_keys, undecodable, ..Member::with_records(id, is_alive, replica.records(id)) }
 }

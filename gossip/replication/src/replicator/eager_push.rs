@@ -67,7 +67,7 @@ impl Replicator {
     pub(super) fn push_all(&mut self, node: NodeId) {
         // In a large cluster, only nodes that share a network push, so that the receiver is not
         // flooded.
-        let few = self.detector.alive().count() <= self.outbox.slice();
+        let few = self.detector.alive().nth(self.outbox.slice()).is_none();
         let near = few || self.outbox.slice() > 0 && self.shares_network(node);
         if near && self.stale_check.is_none() && self.addresses.contains_key(&node) {
             self.counters.full_pushes += 1;

@@ -155,6 +155,11 @@ impl Cluster {
         self.part(network).zip(other.part(network)).is_some_and(|(a, b)| Arc::ptr_eq(a, b))
     }
 
+    /// Returns whether two snapshots have the same members, with equal liveness and node records.
+    pub(crate) fn shares_nodes(&self, other: &Self) -> bool {
+        !Changes::between(&self.view, &other.view).affects_all
+    }
+
     /// Returns whether any node reports a draining endpoint in `network`.
     pub(crate) fn has_draining(&self, network: NetworkId) -> bool {
         self.part(network).is_some_and(|part| part.has_draining)

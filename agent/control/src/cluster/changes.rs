@@ -10,7 +10,7 @@ pub(super) struct Changes<'a> {
     members: Vec<[Option<&'a Member>; 2]>,
     /// Whether the membership, a member's liveness or node record, the stopped or removed nodes, or
     /// their successors have changed.
-    affects_all: bool,
+    pub(super) affects_all: bool,
 }
 
 impl<'a> Changes<'a> {

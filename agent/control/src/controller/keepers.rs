@@ -4,9 +4,7 @@
 //! Every node derives the keepers from the running agents, so a lost keeper is replaced at once.
 //! The number of copies does not grow with the cluster.
 
-use std::collections::BTreeMap;
-
-use weft_model::{Capability, CollectTree as _, Liveness, Member, NetworkId, NodeId};
+use weft_model::{Capability, Liveness, Member, NetworkId, NodeId};
 
 use crate::cluster::Cluster;
 
@@ -15,7 +13,7 @@ const KEEPERS: usize = 3;
 /// The members that can act as keepers.
 pub(super) struct Candidates<'a> {
     me: NodeId,
-    members: BTreeMap<NodeId, &'a Member>,
+    cluster: &'a Cluster,
     warming_up: bool,
 }
 
@@ -27,30 +25,29 @@ pub(super) struct Keepers<'a> {
 }
 
 impl<'a> Candidates<'a> {
+    pub(super) fn new(cluster: &'a Cluster, me: NodeId, warming_up: bool) -> Self {
+        Self { me, cluster, warming_up }
+    }
+
     /// During warm-up, suspect members count as running. Otherwise a restarted node would copy every
     /// network before it has reached its peers.
-    pub(super) fn new(cluster: &'a Cluster, me: NodeId, warming_up: bool) -> Self {
-        let is_candidate = |member: &&Member| {
-            let is_live = cluster.agent(member.id).is_running()
-                || warming_up && member.liveness == Liveness::Suspect;
-            is_live
-                && member
-                    .node
-                    .as_ref()
-                    .is_some_and(|node| node.supports(Capability::DurableRecords))
-        };
-        let members = cluster.members().filter(is_candidate);
-        Self { me, members: members.map(|member| (member.id, member)).collect_tree(), warming_up }
+    fn includes(&self, member: &Member) -> bool {
+        let is_live = self.cluster.agent(member.id).is_running()
+            || self.warming_up && member.liveness == Liveness::Suspect;
+        is_live
+            && member.node.as_ref().is_some_and(|node| node.supports(Capability::DurableRecords))
     }
 
     /// Returns the first three candidates among `block_owners`, which store the definition anyway,
     /// and the nodes that follow the network's id in id order. Part of the wire format.
     pub(super) fn keepers(&self, network: NetworkId, block_owners: &[NodeId]) -> Keepers<'a> {
         let start = NodeId::from(*network.as_bytes());
-        let ring = self.members.range(start..).chain(self.members.range(..start));
-        let owners = block_owners.iter().filter_map(|id| self.members.get(id));
+        let all = &self.cluster.view.members;
+        let ring = all.range(start..).chain(all.range(..start));
+        let owners = block_owners.iter().filter_map(|id| all.get(id));
         let others = ring.filter(|(id, _)| !block_owners.contains(id)).map(|(_, member)| member);
-        let members: Vec<&Member> = owners.chain(others).take(KEEPERS).copied().collect();
+        let candidates = owners.chain(others).filter(|member| self.includes(member));
+        let members: Vec<&Member> = candidates.take(KEEPERS).map(AsRef::as_ref).collect();
         let includes_me = members.iter().any(|member| member.id == self.me);
         Keepers { members, includes_me, warming_up: self.warming_up }
     }

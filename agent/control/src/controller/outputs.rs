@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-use weft_desired::{Desired, DesiredServices, NetworkBalance, OverlayNetwork};
+use weft_desired::{Desired, DesiredServices, NetworkBalance, OverlayNetwork, PROBE_NETWORK};
 use weft_model::{Bucket, Capability, CollectTree as _, EndpointId, Key, NetworkId, Record};
 
 use super::{Config, Controller, event::Effect};
@@ -68,6 +68,17 @@ struct Sources {
 
 /// The forwarding and service state that the data plane has applied to each network.
 type Applied = Vec<(NetworkId, Option<Arc<OverlayNetwork>>, Option<Arc<NetworkBalance>>)>;
+
+impl Sources {
+    /// Returns whether both give the same probe network. A forged definition may have its id.
+    fn shares_probes(&self, other: &Self) -> bool {
+        let is_forged = |it: &Self| {
+            it.cluster.network(PROBE_NETWORK).is_some()
+                || it.state.networks.by_id.contains_key(&PROBE_NETWORK)
+        };
+        !is_forged(self) && !is_forged(other) && self.cluster.shares_nodes(&other.cluster)
+    }
+}
 
 impl PartialEq for Sources {
     /// Compares by identity, which is cheap and suffices to detect a repetition.
@@ -170,7 +181,9 @@ impl Controller {
         outputs.services.set_applied(self.host.data_plane.services.host.applied.clone());
         let services = outputs.services.update(cluster, state, *provisional, is_unchanged).clone();
         let last = outputs.desired.clone().unwrap_or_default();
-        let kept = |id| last.networks.get(&id).filter(|_| is_unchanged(id)).cloned();
+        let has_same_probes = || before.as_ref().is_some_and(|it| it.shares_probes(&sources));
+        let is_kept = |id| if id == PROBE_NETWORK { has_same_probes() } else { is_unchanged(id) };
+        let kept = |id| last.networks.get(&id).filter(|_| is_kept(id)).cloned();
         let networks = desired_state_reusing(host, cluster, state, *provisional, kept);
         let mut desired = Desired { services, ..networks };
         desired.host.uplink_pools = self.aliases.pools(host);

@@ -19,12 +19,18 @@ use crate::cluster::Cluster;
 /// unencrypted overlay network, or if no peer supports probes.
 ///
 /// The network includes every peer that supports probes, because two hosts do not learn at the same
-/// time that they share a network.
+/// time that they share a network. `kept` is the last result, if no node has changed since.
 pub(super) fn probe_network(
     context: HostContext,
     cluster: &Cluster,
     networks: &BTreeMap<NetworkId, Arc<OverlayNetwork>>,
-) -> Option<OverlayNetwork> {
+    kept: Option<Arc<OverlayNetwork>>,
+) -> Option<Arc<OverlayNetwork>> {
+    plain(networks).next()?;
+    kept.or_else(|| network_of_peers(context, cluster).map(Arc::new))
+}
+
+fn network_of_peers(context: HostContext, cluster: &Cluster) -> Option<OverlayNetwork> {
     let others = cluster.members().filter(|member| member.id != context.me);
     let others = others.filter_map(|member| Some((member.id, member.node.as_ref()?)));
     let remotes: BTreeMap<_, _> = others
@@ -34,7 +40,7 @@ pub(super) fn probe_network(
             (probe_mac(id), RemoteEndpoint { node: id, vtep: node.vtep, ips })
         })
         .collect_tree();
-    if plain(networks).next().is_none() || remotes.is_empty() {
+    if remotes.is_empty() {
         return None;
     }
     Some(OverlayNetwork {

@@ -9,7 +9,8 @@ use std::{
 
 use ipnet::Ipv4Net;
 use weft_desired::{
-    Desired, HostRules, IngressRoutes, OverlayNetwork, Port, Prefix, RemoteEndpoint, Transport,
+    Desired, HostRules, IngressRoutes, OverlayNetwork, PROBE_NETWORK, Port, Prefix, RemoteEndpoint,
+    Transport,
 };
 use weft_model::{
     Capability, CollectTree as _, Driver, Endpoint, Family, MacAddr, Macvlan, Network, NetworkId,
@@ -66,8 +67,8 @@ pub(crate) fn desired_state_reusing(
     });
     let mut networks: BTreeMap<_, _> = networks.collect_tree();
     let probed = probed_hosts(context, cluster, &networks);
-    let probes = probe_network(context, cluster, &networks);
-    networks.extend(probes.map(|probes| (probes.id, Arc::new(probes))));
+    let probes = probe_network(context, cluster, &networks, kept(PROBE_NETWORK));
+    networks.extend(probes.map(|probes| (probes.id, probes)));
     let peers = cluster.members().filter(|member| member.id != context.me);
     Desired {
         networks,

@@ -88,8 +88,11 @@ impl Host {
         ours.links.insert(peer.index, Link { start: peer.starts, certificate });
         let known = ours.replicator.statements();
         if Rules::default().may_read_statements(known, &credential) {
-            let missing = known.missing(&theirs.replicator.statements().ids());
-            theirs.replicator.learn(world.instant(), &missing);
+            let others = theirs.replicator.statements();
+            if known.fingerprint() != others.fingerprint() {
+                let missing = known.missing(&others.ids());
+                theirs.replicator.learn(world.instant(), &missing);
+            }
             peer.after_replication(world);
         }
     }

@@ -17,6 +17,10 @@ use crate::{
 pub fn crowd(options: Options, subnets: &[&str]) -> Result<(), Fault> {
     let mut simulation = Simulation::new(options, false);
     let Simulation { hosts, world, .. } = &mut simulation;
+    // Every update makes every controller read all members, so a large cluster gets larger batches.
+    if options.hosts > LARGE_CLUSTER {
+        world.view_delay_millis = LARGE_VIEW_DELAY_MILLIS;
+    }
     for host in &mut hosts[..options.hosts] {
         host.start(world);
     }
@@ -41,4 +45,6 @@ pub fn crowd(options: Options, subnets: &[&str]) -> Result<(), Fault> {
 }
 
 const NETWORK: &str = "crowded";
+const LARGE_CLUSTER: usize = 100;
+const LARGE_VIEW_DELAY_MILLIS: u64 = 250;
 const DEADLINE_SECS: u32 = 10;

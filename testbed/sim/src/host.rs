@@ -547,7 +547,7 @@ impl Host {
             self.wake(world, next - world.now, WakeReason::Replicate);
         }
         if needs_update {
-            let delay = world.millis(0, 5);
+            let delay = world.millis(0, world.view_delay_millis);
             self.wake(world, delay, WakeReason::View);
         }
     }

@@ -32,6 +32,8 @@ pub(crate) struct World {
     pub(crate) random: StdRng,
     /// Probability that a message is duplicated, from 0 to 1.
     pub(crate) duplicates: f64,
+    /// The longest time in which a controller collects view changes into one update.
+    pub(crate) view_delay_millis: u64,
     pub(crate) mutant: Option<Mutant>,
     pub(crate) log: Log,
     pub(crate) audit: Audit,
@@ -78,6 +80,7 @@ impl World {
             schedule: Schedule::new(),
             random: StdRng::seed_from_u64(seed),
             duplicates: 0.0,
+            view_delay_millis: 5,
             mutant,
             log: Log::new(log),
             audit: Audit::default(),

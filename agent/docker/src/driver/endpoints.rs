@@ -178,7 +178,7 @@ async fn attach(
     if uses_gateway_bridge {
         gateway_bridge::prepare(cx);
     }
-    let earlier = cx.registry();
+    let (earlier, caller) = (cx.registry(), cx.read(|state| state.daemon.pid));
     let identity = identity::identify(cx, req, network.id).await;
     cx.until(|state| !(uses_gateway_bridge && state.networks.is_preparing_bridge)).await;
     if let Some((_, name)) = &identity.container {
@@ -217,7 +217,10 @@ async fn attach(
         deferred_ports: None,
     };
     record_join(cx, id, joined).await?;
-    identity::note_joined(cx, req, identity);
+    // If the caller has crashed meanwhile, lookups must wait for the next daemon's `Join`.
+    if caller.is_none() || caller == cx.read(|state| state.daemon.pid) {
+        identity::note_joined(cx, req, identity);
+    }
     Ok(attached)
 }
 

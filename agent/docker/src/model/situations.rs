@@ -1,6 +1,6 @@
 //! Scripts for the situations that random runs reach too rarely.
 
-use std::net::IpAddr;
+use std::{net::IpAddr, time::Duration};
 
 use super::{
     daemon::{Container, Daemon, Endpoint, Phase, Release, Step, Subject},
@@ -90,6 +90,24 @@ fn network_takes_its_own_pool_after_an_interrupted_creation() {
             world.daemon.networks.push(Network::new(at, BACK));
             world.run_until(|daemon| daemon.networks[at].pool.is_string())?;
         }
+        Ok(())
+    });
+}
+
+#[test]
+fn join_of_a_crashed_daemon_leaves_lookups_waiting() {
+    play(|world| {
+        let web = start_until(world, restarting("web"), Step::Join)?;
+        world.daemon.hung_until = Duration::MAX;
+        world.run_for(1000)?;
+        world.crash_daemon();
+        world.daemon.boot(true);
+        run_to(world, web, Step::CreateEndpoint)?;
+        // The first `Join` gives up on the API, and finds the container in the new daemon's files.
+        world.delayed = Some(Subject::Container(web));
+        world.run_for(6000)?;
+        assert!(!world.agent.as_ref().unwrap().expected.is_empty());
+        world.delayed = None;
         Ok(())
     });
 }

@@ -91,6 +91,8 @@ pub(crate) struct NetworkInspect {
     pub(crate) driver: String,
     #[serde(default, deserialize_with = "nullable")]
     pub(crate) options: BTreeMap<String, String>,
+    #[serde(default, deserialize_with = "nullable")]
+    pub(crate) labels: BTreeMap<String, String>,
     #[serde(rename = "IPAM", default)]
     ipam: Ipam,
 }
@@ -151,6 +153,18 @@ impl ContainerSummary {
     pub fn name(&self) -> Option<&str> {
         let mut names = self.names.iter().flatten().map(|name| name.trim_start_matches('/'));
         names.find(|name| !name.contains('/'))
+    }
+
+    pub(crate) fn label(&self, key: &str) -> Option<&str> {
+        self.labels.as_ref()?.get(key).map(String::as_str)
+    }
+
+    pub(crate) fn is_running(&self) -> bool {
+        ["running", "paused", "restarting"].contains(&self.state.as_str())
+    }
+
+    pub(crate) fn networks(&self) -> impl Iterator<Item = (&String, &EndpointSettings)> {
+        self.network_settings.iter().flat_map(|it| &it.networks)
     }
 
     /// Returns whether the container is configured for a network. Until its first start, the key
@@ -334,6 +348,18 @@ pub(crate) struct EndpointSettings {
     pub(crate) address: String,
     #[serde(rename = "GlobalIPv6Address", default)]
     pub(crate) address_v6: String,
+    #[serde(rename = "IPAMConfig", default, deserialize_with = "nullable")]
+    pub(crate) fixed: FixedAddresses,
+}
+
+/// The values of `--ip` and `--ip6`.
+#[derive(Clone, Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct FixedAddresses {
+    #[serde(rename = "IPv4Address")]
+    pub(crate) v4: String,
+    #[serde(rename = "IPv6Address")]
+    pub(crate) v6: String,
 }
 
 /// One event from the `GET /events` stream.

@@ -36,6 +36,29 @@ pub struct RegistryState {
     /// The addresses of deleted endpoints, for which Docker is about to call `ReleaseAddress`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(crate) unreleased: Vec<Unreleased>,
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) lost: Losses,
+}
+
+/// The connections that need a repair, by Docker's name for the network and then by container ID.
+pub(crate) type Losses = BTreeMap<String, BTreeMap<String, Connection>>;
+
+/// The facts that restore a container's connection to a weft network.
+#[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]
+pub(crate) struct Connection {
+    pub(crate) network: NetworkId,
+    pub(crate) is_transient: bool,
+    pub(crate) docker: EngineId,
+    /// The command that creates the Docker network.
+    pub(crate) creation: String,
+    /// The Compose project that created the Docker network.
+    pub(crate) project: Option<String>,
+    /// The options of `docker network connect`.
+    pub(crate) options: Vec<String>,
+    /// Whether the container was stopped in order to disconnect it.
+    pub(crate) needs_start: bool,
+    /// Whether another Docker network took the name just after the disconnection.
+    pub(crate) is_replaced: bool,
 }
 
 #[derive(Clone, Debug, Deserialize, Eq, PartialEq, Serialize)]

@@ -13,6 +13,7 @@ mod exits;
 mod health;
 mod identity;
 mod lock_down;
+mod lost_networks;
 mod networks;
 mod options;
 mod plugin;

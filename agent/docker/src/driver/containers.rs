@@ -65,6 +65,11 @@ async fn describe_owner(
     details: Inspected,
     inspected: ContainerInspect,
 ) -> Result<(), Refusal> {
+    cx.edit(|state| {
+        let is_new = state.containers.connections.note_options(&inspected, &state.store.latest);
+        // The remedy for a name conflict quotes the options.
+        state.watch.needs_project_list |= is_new && !state.networks.listed.taken.is_empty();
+    });
     // A container that has never started has nothing to apply, but a failed start may have left an entry.
     if inspected.state.status == "created" {
         note_container(cx, &inspected.id, &BTreeSet::new(), EngineHealth::Unchecked);
@@ -266,6 +271,7 @@ pub(super) fn note_starting(cx: &Context, container: &ContainerInspect, endpoint
 
 pub(super) fn forget_container(cx: &Context, id: &str) {
     cx.edit(|state| state.containers.ours.remove(id));
+    cx.edit(|state| state.containers.connections.remove(id));
     if cx.edit(|state| state.containers.lookup_order.remove(id)) {
         show_lookup_order(cx);
     }

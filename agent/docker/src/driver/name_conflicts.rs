@@ -3,9 +3,9 @@
 
 use std::collections::BTreeSet;
 
+use weft_container::labels::NAME_LABEL;
 use weft_control::cluster::Cluster;
-use weft_findings::{FindingId, Found, found};
-use weft_model::{CollectTree as _, Driver, Label, NetworkId, command};
+use weft_model::{CollectTree as _, Driver, Label, Network, NetworkId};
 
 use crate::{
     api::NetworkInspect,
@@ -21,6 +21,8 @@ pub(super) struct DockerNetworks {
     pub(super) bound: BTreeSet<NetworkId>,
     /// The weft networks that Docker has only under other names.
     pub(super) renamed: BTreeSet<Label>,
+    /// The last result of [`Self::conflicts`].
+    pub(super) taken: BTreeSet<String>,
 }
 
 impl DockerNetworks {
@@ -36,37 +38,27 @@ impl DockerNetworks {
         self.foreign = foreign;
     }
 
-    /// Returns a finding for each Docker network that has the name of an unbound weft network.
-    pub(super) fn conflicts(&self, cluster: &Cluster) -> Vec<Found> {
+    /// Returns the Docker networks that have the name of a synced or unbound weft network.
+    pub(super) fn conflicts(&self, cluster: &Cluster) -> BTreeSet<String> {
         let conflicting = self.foreign.iter().filter(|foreign| {
             let name = Label::standing_for(&foreign.name);
             cluster.find_network(name.as_str()).is_some_and(|network| {
-                // A synced network gets its own finding when Docker refuses to create it.
-                let is_missing =
-                    !self.bound.contains(&network.id) && !cluster.is_synced_to_docker(network);
+                if cluster.is_synced_to_docker(network) {
+                    return docker_name(network) == foreign.name;
+                }
+                let is_missing = !self.bound.contains(&network.id);
                 is_missing && network.name == name && network.driver == Driver::Overlay
             })
         });
-        conflicting.map(conflict_finding).collect()
+        conflicting.map(|it| it.name.clone()).collect_tree()
     }
 }
 
-fn conflict_finding(foreign: &NetworkInspect) -> Found {
-    let NetworkInspect { name, driver, .. } = foreign;
-    found(
-        FindingId::DockerNetwork,
-        format!("network {name}"),
-        format!(
-            "a local Docker network {name} (driver {driver}) has the same name as a weft \
-             network, so containers started on this host with --network {name} are not on the \
-             weft network"
-        ),
-        format!(
-            "run `{}`, then `{}`; or use a different name for one of the networks",
-            command!("docker network rm {}", name),
-            command!("docker network create -d weft --ipam-driver weft {}", name)
-        ),
-    )
+/// Returns the name that the user gave a network, which may have dots.
+pub(super) fn docker_name(network: &Network) -> &str {
+    let given = network.labels.get(NAME_LABEL);
+    let given = given.filter(|text| Label::standing_for(text) == network.name);
+    given.map_or(network.name.as_str(), String::as_str)
 }
 
 #[cfg(test)]
@@ -83,11 +75,9 @@ mod tests {
         let foreign = ["app", "blog"]
             .map(|name| serde_json::from_value(json!({"Name": name, "Driver": "bridge"})).unwrap());
         let mut listed = DockerNetworks { foreign: foreign.into(), ..DockerNetworks::default() };
-        let found = listed.conflicts(&cluster);
-        assert_eq!(found.len(), 1, "{found:?}");
-        assert!(found[0].remedy.contains("docker network rm app"), "{found:?}");
+        assert_eq!(listed.conflicts(&cluster), ["app".to_owned()].into());
         // Bind the weft network under another Docker name, as `-o weft.network=app` does.
         listed.bound.insert(app.id);
-        assert_eq!(listed.conflicts(&cluster), []);
+        assert!(listed.conflicts(&cluster).is_empty());
     }
 }

@@ -8,7 +8,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use weft_container::labels::{BINDING_OPTION, DOCKER_LABEL, NAME_LABEL};
+use weft_container::labels::{BINDING_OPTION, DOCKER_LABEL};
 use weft_control::{
     Snapshot, apply,
     capabilities::{DOCKER_BINDING_LABEL, DOCKER_GATEWAY_LABEL},
@@ -19,7 +19,7 @@ use weft_control::{
 use weft_findings::{FindingId, Found, found};
 use weft_model::{Chain, CollectTree as _, DockerMode, Family, Label, Network, NetworkId, command};
 
-use super::{jobs::Context, networks, pools, store};
+use super::{jobs::Context, name_conflicts::docker_name, networks, pools, store};
 use crate::{
     api::{ApiRequest, ClientError, NetworkInspect},
     desired::{address, needs_gateway, switch},
@@ -200,9 +200,12 @@ pub(super) async fn sync_networks(cx: &Context, refused: &mut Refused) {
         }
     }
     cx.edit(|state| state.networks.listed.bound = bound);
-    let findings = refused.creations.values().chain(refused.removals.values());
-    cx.report(Topic::Unsynced, findings.cloned());
-    report_name_conflicts(cx);
+    note_name_conflicts(cx);
+    // A name conflict has its own finding.
+    let taken = cx.read(|state| state.networks.listed.taken.clone());
+    let is_taken = |id| cluster.network(id).is_some_and(|it| taken.contains(docker_name(it)));
+    let creations = refused.creations.iter().filter(|(id, _)| !is_taken(**id)).map(|it| it.1);
+    cx.report(Topic::Unsynced, creations.chain(refused.removals.values()).cloned());
 }
 
 /// Removes the synced Docker networks whose weft network was removed.
@@ -251,9 +254,12 @@ async fn adopt_switched(cx: &Context, cluster: &Cluster) {
     }
 }
 
-pub(super) fn report_name_conflicts(cx: &Context) {
-    let conflicts = cx.read(|state| state.networks.listed.conflicts(&state.snapshot.cluster));
-    cx.report(Topic::NameConflicts, conflicts);
+pub(super) fn note_name_conflicts(cx: &Context) {
+    cx.edit(|state| {
+        let taken = state.networks.listed.conflicts(&state.snapshot.cluster);
+        state.watch.needs_project_list |= taken != state.networks.listed.taken;
+        state.networks.listed.taken = taken;
+    });
 }
 
 /// Refreshes the list of Docker networks. Returns whether Docker responded.
@@ -276,8 +282,7 @@ fn has_weft_name(docker: &NetworkInspect) -> bool {
     joined.is_none_or(|name| Label::standing_for(name) == Label::standing_for(&docker.name))
 }
 
-/// Builds the finding for a synced network that Docker refused to create, usually because of a name
-/// conflict.
+/// Builds the finding for a synced network that Docker refused to create.
 fn creation_finding(network: &Network, error: &ClientError) -> Found {
     let name = docker_name(network);
     let needs_28 = match network.pool(Family::V4) {
@@ -314,13 +319,6 @@ fn removal_finding(id: &EngineId, error: &ClientError) -> Found {
             command!("docker network rm {}", id)
         ),
     )
-}
-
-/// Returns the name that the user gave a network, which may have dots.
-fn docker_name(network: &Network) -> &str {
-    let given = network.labels.get(NAME_LABEL);
-    let given = given.filter(|text| Label::standing_for(text) == network.name);
-    given.map_or(network.name.as_str(), String::as_str)
 }
 
 /// Returns the `POST /networks/create` body for a synced network.

@@ -9,7 +9,7 @@ use weft_findings::{FindingId, Found, found};
 use weft_model::{Chain, CollectTree as _, Label, dependencies, project_of};
 use weft_zone::{Container, lasting_names};
 
-use super::{jobs::Context, names, stranded};
+use super::{jobs::Context, lost_networks, names, stranded};
 use crate::{
     api::{ApiRequest, ClientError, ContainerSummary, NetworkInspect},
     effect::{Output, Topic},
@@ -87,15 +87,17 @@ async fn aliases_of(cx: &Context, container: &Container) -> Option<BTreeSet<Labe
     Some(lasting_names(&container.project, container.names.first(), all))
 }
 
-/// Lists the projects' containers. The same two responses show the stranded containers.
+/// Lists the projects' containers. The same two responses show stranded and disconnected ones.
 async fn list(cx: &Context) -> Result<Vec<Container>, ClientError> {
-    if cx.registry().networks.is_empty() {
+    if cx.registry().networks.is_empty() && !lost_networks::needs_lists(cx) {
+        lost_networks::update(cx, &[], &[]);
         cx.report(Topic::Stranded, None);
         return Ok(Vec::new());
     }
     let networks: Vec<NetworkInspect> = cx.get(ApiRequest::Networks).await?;
     let containers: Vec<ContainerSummary> = cx.get(ApiRequest::Containers).await?;
-    cx.report(Topic::Stranded, stranded::findings(&containers, &networks));
+    cx.report(Topic::Stranded, stranded::findings(&containers, &networks, &cx.snapshot()));
+    lost_networks::update(cx, &containers, &networks);
     let ours = networks.into_iter().filter(|it| is_weft_driver(&it.driver));
     Ok(of_projects(&containers, &ours.map(|it| it.name).collect_tree()))
 }

@@ -13,7 +13,7 @@ use weft_container::{inspected::Inventory, labels::Selected};
 use weft_control::{Snapshot, refusal::Refusal};
 use weft_model::{EndpointId, NetworkId};
 
-use super::{lookup_order::LookupOrder, name_conflicts::DockerNetworks};
+use super::{connections::Connections, lookup_order::LookupOrder, name_conflicts::DockerNetworks};
 use crate::{
     api::ClientError,
     health::EngineContainers,
@@ -115,6 +115,8 @@ pub(super) struct Watch {
     pub(super) needs_network_sync: bool,
     pub(super) needs_network_list: bool,
     pub(super) needs_project_list: bool,
+    /// Whether a timer is about to set `needs_project_list`.
+    pub(super) has_list_timer: bool,
 }
 
 #[derive(Default)]
@@ -137,6 +139,7 @@ pub(super) struct Containers {
     pub(super) by_endpoint: Arc<EngineContainers>,
     pub(super) inventory: Arc<Inventory>,
     pub(super) lookup_order: LookupOrder,
+    pub(super) connections: Connections,
     /// The selectors for which the labels of each oversized endpoint were last fitted.
     pub(super) oversized: BTreeMap<EndpointId, Selected>,
     /// The containers that wait for an inspection.

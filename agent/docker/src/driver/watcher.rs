@@ -11,7 +11,8 @@ use weft_findings::{FindingId, Found, found};
 use weft_model::Chain;
 
 use super::{
-    connectivity, containers, inspections, jobs::Context, network_sync, startup, stopping,
+    connectivity, containers, inspections, jobs::Context, lost_networks, network_sync, startup,
+    stopping,
 };
 use crate::{
     api::{ClientError, Event},
@@ -107,6 +108,7 @@ pub(super) fn on_event(cx: &Context, event: &Event) {
     {
         cx.edit(|state| state.watch.needs_project_list = true);
     }
+    lost_networks::on_event(cx, event);
     match (event.kind.as_str(), event.action.as_str()) {
         ("network", "create" | "destroy") => {
             cx.edit(|state| state.watch.needs_network_list = true);
@@ -172,7 +174,7 @@ pub(super) fn on_snapshot(cx: &Context) {
     }
     let snapshot = cx.snapshot();
     refit_labels(cx, &snapshot);
-    network_sync::report_name_conflicts(cx);
+    network_sync::note_name_conflicts(cx);
     let synced = network_sync::synced_networks(&snapshot.cluster);
     cx.edit(|state| {
         state.watch.needs_network_sync |= state.networks.synced != synced;

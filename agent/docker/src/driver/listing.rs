@@ -1,0 +1,88 @@
+//! Looks up containers and networks in Docker's lists.
+
+use weft_container::naming::PROJECT;
+use weft_control::cluster::Cluster;
+use weft_model::{Family, NetworkId, command};
+
+use crate::{
+    api::{ContainerSummary, NetworkInspect},
+    desired::DesiredNetwork,
+    identifiers::{PLUGIN, is_weft_driver},
+    protocol::EngineId,
+    registry::{Connection, RegistryState},
+};
+
+pub(super) struct Listing<'a> {
+    pub(super) containers: &'a [ContainerSummary],
+    pub(super) networks: &'a [NetworkInspect],
+    pub(super) cluster: &'a Cluster,
+    pub(super) registry: &'a RegistryState,
+    pub(super) is_warming_up: bool,
+}
+
+impl<'a> Listing<'a> {
+    /// Returns Docker's network `name` if it has weft's driver. Swarm repairs its own networks.
+    pub(super) fn own(&self, name: &str) -> Option<&'a NetworkInspect> {
+        self.networks.iter().find(|it| it.name == name && it.driver == PLUGIN)
+    }
+
+    /// Returns Docker's network `name` if it has another driver. Before version 25, Docker can have
+    /// both kinds under one name.
+    pub(super) fn foreign(&self, name: &str) -> Option<&'a NetworkInspect> {
+        self.networks.iter().find(|it| it.name == name && !is_weft_driver(&it.driver))
+    }
+
+    /// Returns the containers that use the foreign network `name`.
+    pub(super) fn members(&self, name: &str) -> Vec<&'a ContainerSummary> {
+        // Swarm's tasks cannot be moved.
+        let foreign = self.foreign(name).filter(|it| it.driver != "overlay");
+        let Some(foreign) = foreign else { return Vec::new() };
+        let is_unique = self.own(name).is_none();
+        let is_member = |container: &&ContainerSummary| {
+            let mut all = container.networks();
+            all.any(|(key, it)| key == name && (is_unique || it.network_id == foreign.id))
+        };
+        self.containers.iter().filter(is_member).collect()
+    }
+
+    pub(super) fn has_ended(&self, id: NetworkId) -> bool {
+        self.cluster.is_removed(id) || !self.is_warming_up && self.cluster.is_undefined(id)
+    }
+
+    /// Describes a connection to Docker's network `name`, if that is bound to a weft network.
+    pub(super) fn connection(&self, name: &str) -> Option<Connection> {
+        let listed = self.own(name)?;
+        let docker = EngineId::try_from(listed.id.clone()).ok()?;
+        let known = self.registry.networks.get(&docker)?;
+        let network = self.cluster.network(known.network?)?;
+        Some(Connection {
+            network: network.id,
+            docker,
+            creation: creation(listed, &known.wanted),
+            is_transient: network.options.transient,
+            project: listed.labels.get(PROJECT).cloned(),
+            options: Vec::new(),
+            needs_start: false,
+            is_replaced: false,
+        })
+    }
+}
+
+/// Returns the command that creates a Docker network again.
+fn creation(listed: &NetworkInspect, wanted: &DesiredNetwork) -> String {
+    let has = |family| wanted.ranges.iter().any(|it| it.subnet.family() == family);
+    let mut create = command!("docker network create -d weft --ipam-driver weft {}", listed.name)
+        .option("opt", Vec::from_iter(listed.options.iter().map(|(k, v)| format!("{k}={v}"))))
+        .flag("internal", wanted.internal)
+        .flag("ipv6", has(Family::V6))
+        .flag("ipv4=false", has(Family::V6) && !has(Family::V4));
+    for range in wanted.ranges.iter().filter(|it| !it.picked) {
+        let reserved = range.aux.iter().map(|(name, ip)| format!("{name}={ip}"));
+        create = create
+            .option("subnet", range.subnet)
+            .option("ip-range", range.part.map(|it| it.to_string()))
+            .option("gateway", range.gateway)
+            .option("aux-address", Vec::from_iter(reserved));
+    }
+    create.to_string()
+}

@@ -1,0 +1,79 @@
+//! Reports containers that have lost a weft network, and networks that have taken its name.
+//!
+//! Compose and Ansible replace a network that differs from their definition: they disconnect its
+//! containers, remove it and create a bridge. Any step may fail. Docker discards a connection's
+//! aliases and addresses, so the driver caches them, and persists those of each lost connection.
+
+mod repair;
+#[cfg(test)]
+mod tests;
+
+use std::{collections::BTreeSet, mem};
+
+use weft_model::CollectTree as _;
+
+use self::repair::Repair;
+use super::{connections::GRACE, inspections, jobs::Context, listing::Listing, store};
+use crate::{
+    api::{ContainerSummary, Event, NetworkInspect},
+    effect::Topic,
+    identifiers::is_weft_driver,
+};
+
+/// Returns whether Docker's lists matter although it has no weft network.
+pub(super) fn needs_lists(cx: &Context) -> bool {
+    cx.read(|state| {
+        !(state.containers.connections.is_empty()
+            && state.store.latest.lost.is_empty()
+            && state.networks.listed.taken.is_empty())
+    })
+}
+
+/// Updates the findings from Docker's lists.
+pub(super) fn update(cx: &Context, containers: &[ContainerSummary], networks: &[NetworkInspect]) {
+    let (snapshot, registry, now) = (cx.snapshot(), cx.registry(), cx.now().uptime);
+    let (cluster, is_warming_up) = (&snapshot.cluster, snapshot.warming_up);
+    let listing = Listing { containers, networks, cluster, registry: &registry, is_warming_up };
+    let lost = cx.edit(|state| state.containers.connections.update(&listing, now));
+    let taken = cx.read(|state| state.networks.listed.taken.clone());
+    let names: BTreeSet<_> = lost.keys().chain(&taken).collect_tree();
+    let host = cluster.node_name(snapshot.me).to_string();
+    let findings = cx.read(|state| {
+        let repair = |name| Repair::new(name, &listing, &lost, &state.containers.connections);
+        Vec::from_iter(names.into_iter().filter_map(|name| repair(name).finding(&host)))
+    });
+    cx.report(Topic::NameConflicts, findings);
+    if lost != registry.lost {
+        store::change_later(cx, |known| known.lost = lost);
+    }
+    // A remedy needs the aliases of every container that it moves.
+    for container in taken.iter().flat_map(|name| listing.members(name)) {
+        if !cx.read(|state| state.containers.connections.is_inspected(&container.id)) {
+            inspections::enqueue(cx, container.id.clone());
+        }
+    }
+    if cx.read(|state| state.containers.connections.is_settling(now)) {
+        list_later(cx);
+    }
+}
+
+pub(super) fn on_event(cx: &Context, event: &Event) {
+    let is_weft = event.actor.attributes.get("type").is_some_and(|it| is_weft_driver(it));
+    let now = cx.now().uptime;
+    match event.action.as_str() {
+        "stop" => cx.edit(|state| state.containers.connections.note_stop(&event.actor.id, now)),
+        "disconnect" if is_weft => list_later(cx),
+        "connect" | "start" | "die" if !cx.registry().lost.is_empty() => list_later(cx),
+        _ => {}
+    }
+}
+
+/// Docker sends an event before it updates its list, and none for a stopped container.
+fn list_later(cx: &Context) {
+    if !cx.edit(|state| mem::replace(&mut state.watch.has_list_timer, true)) {
+        cx.spawn(async |cx| {
+            cx.sleep(GRACE).await;
+            cx.edit(|it| (it.watch.has_list_timer, it.watch.needs_project_list) = (false, true));
+        });
+    }
+}

@@ -56,7 +56,7 @@ fn network_takes_more_hosts_than_it_has_blocks() {
 }
 
 #[test]
-#[ignore = "slow: needs a release build"]
+#[ignore = "slow: run `make sim`"]
 fn default_network_takes_500_hosts() {
     crowd(Options { seed: 1, hosts: 500, mutant: None }, &[]).unwrap();
 }

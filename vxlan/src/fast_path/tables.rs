@@ -279,6 +279,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: run `make test`"]
     fn network_cannot_fill_a_shared_map() {
         let loaded = Arc::new(Loaded::load(OBJECT).unwrap());
         let [mut large, mut small] = [(); 2].map(|()| Tables::new(loaded.clone(), None).unwrap());

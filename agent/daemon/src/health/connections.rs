@@ -261,6 +261,7 @@ mod tests {
     }
 
     #[test]
+    #[ignore = "needs root: run `make test`"]
     fn real_proc_table_is_parsed() {
         // Use an address unique to this process. On 127.0.0.1, connections of other programs would
         // be counted.

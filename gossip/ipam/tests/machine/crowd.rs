@@ -9,7 +9,7 @@ use weft_model::{AddressGrant, EndpointId, Family, Network, NodeId};
 use crate::cluster::{TIMING, endpoint_id, network, node_id};
 
 #[test]
-#[ignore = "slow"]
+#[ignore = "slow: run `make sim`"]
 fn default_subnet_takes_a_container_on_500_nodes() {
     let mut crowd = Crowd::new("10.32.0.0/20", 500);
     for batch in 0..50 {

@@ -44,6 +44,12 @@ fn rollback_widens_no_access() -> anyhow::Result<()> {
 }
 
 #[test]
+#[ignore = "needs release 0.4.0: run `make test-upgrade`"]
+fn rollback_to_0_4_0_widens_no_access() -> anyhow::Result<()> {
+    widens_no_access(release_binary("WEFT_0_4_0")?)
+}
+
+#[test]
 #[ignore = "needs release 0.3.0: run `make test-upgrade`"]
 fn rollback_to_0_3_0_widens_no_access() -> anyhow::Result<()> {
     widens_no_access(release_binary("WEFT_0_3_0")?)

@@ -15,7 +15,7 @@ use crate::benches::chart::{self, Bar};
 /// One measurement of one workload.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Sample {
-    /// The measured rate, in the [`unit`] of the workload.
+    /// The measured rate, in the [`unit()`] of the workload.
     pub(super) rate: f64,
     /// The fraction of packets lost, from 0 to 1.
     pub(super) loss: f64,

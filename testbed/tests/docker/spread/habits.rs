@@ -79,7 +79,9 @@ impl Habits<'_> {
         if ran.code == 1 {
             ensure!(self.site.sh(host, "cat compose.*")? == files, "a refusal has written a file");
             self.site.sh(old, ran.stderr.split('`').nth(1).with_context(|| ran.to_string())?)?;
+            self.site.sh(host, &format!("weft compose check --write {options}"))?;
         }
+        // A second run must print the steps that are still missing.
         let after = self.site.write(host, &options)?["hosts"].take();
         ensure!(after[name] == json!(new), "{after}");
         let is_kept = |other: &&str| *other == name || after[other] == self.hosts[other];

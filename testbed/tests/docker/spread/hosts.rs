@@ -15,7 +15,7 @@ services:
   db:
     <<: *idle
     image: only-on-h2
-    volumes: ["data:/data"]
+    volumes: ["data:/data", "./rows:/rows", "./key:/key", "/var/lib/media:/media"]
     healthcheck: {test: "${HEALTH:-true}", interval: 1s, retries: 1}
 volumes: {data: {}}
 "#;
@@ -24,7 +24,7 @@ volumes: {data: {}}
 #[ignore = "needs current Compose: run `make test-engines-next`"]
 fn placement_needs_only_the_hosts_own_files() -> anyhow::Result<()> {
     let site = Site::start(2, "shop")?;
-    let fails = |host, command: &str, code, text: &str| {
+    let expect = |host, command: &str, code, text: &str| {
         let ran = site.try_sh(host, command)?;
         ensure!(
             (ran.code == code || code == 1 && ran.code > 5)
@@ -34,7 +34,7 @@ fn placement_needs_only_the_hosts_own_files() -> anyhow::Result<()> {
         Ok(())
     };
     fs::write(site.file(0, "compose.yaml"), PROJECT)?;
-    site.sh(1, "docker tag alpine only-on-h2; echo FROM only-on-h2 >Dockerfile")?;
+    site.sh(1, "docker tag alpine only-on-h2; echo a >key; echo FROM only-on-h2 >Dockerfile")?;
     let report = site.write(0, "--place web=h1,h2 --place db=h2 --place worker=h2")?;
     ensure!(
         report["plan"]["file"] == "compose.override.yaml"
@@ -45,8 +45,12 @@ fn placement_needs_only_the_hosts_own_files() -> anyhow::Result<()> {
         || Ok(ensure!(site.running()? == ["web", "db web worker"], "{:?}", site.running()));
     placed()?;
     site.sh(0, "docker compose pull; docker compose build; docker compose up -d --wait; mkdir sub; cd sub; weft compose check")?;
-    fails(0, "weft compose check -f compose.yaml", 5, "does not load")?;
-    fails(1, "HEALTH=false docker compose up -d", 1, "unhealthy")?;
+    expect(0, "weft compose check -f compose.yaml", 5, "does not load")?;
+    expect(0, "weft compose check -p staging --write --place db=h1", 1, "is for project shop")?;
+    let other = "touch other.env; echo 'services: {web: {init: true}}' >more.yaml
+        weft compose check --env-file other.env -f compose.yaml -f more.yaml --write --place";
+    expect(0, other, 0, "Put this line in other.env")?;
+    expect(1, "HEALTH=false docker compose up -d", 1, "unhealthy")?;
     site.sh(1, "docker compose up -d")?;
 
     let two = site.lab.host(2);
@@ -54,7 +58,7 @@ fn placement_needs_only_the_hosts_own_files() -> anyhow::Result<()> {
     site.sh(1, r#"cp "$(command -v docker-compose)" /run/compose
         DOCKER_CONFIG=/run/none setpriv --reuid 65534 --regid docker --clear-groups /run/compose up -d
         weft compose check"#)?;
-    fails(0, "weft compose check --write --place db=h1", 1, "cannot check that db")?;
+    expect(0, "weft compose check --write --place db=h1", 1, "cannot check that db")?;
     placed()?;
 
     let containers = site.sh(1, "docker ps -aq")?;
@@ -62,11 +66,22 @@ fn placement_needs_only_the_hosts_own_files() -> anyhow::Result<()> {
     site.sh(1, "find /var/lib/weft -mindepth 1 ! -name docker.json -delete")?;
     site.lab.join(2)?;
     site.lab.wait_all_alive(TIMEOUT)?;
-    fails(1, "docker compose up -d", 1, "not-in-the-placement")?;
+    expect(1, "docker compose up -d", 1, "not-in-the-placement")?;
     ensure!(site.sh(1, "docker ps -aq")? == containers, "Compose has changed a container");
-    fails(0, "weft compose check", 5, "removed or replaced")?;
+    expect(0, "weft compose check", 5, "removed or replaced")?;
     site.write(0, "--place")?;
     placed()?;
+
+    site.sh(1, "docker compose exec -T db sh -c 'echo a | tee /data/a /rows/a /media/a'; docker compose stop db")?;
+    site.sh(0, "docker tag alpine only-on-h2; mkdir rows /var/lib/media; echo b >rows/b; echo c >/var/lib/media/c")?;
+    site.sh(0, "weft compose check --write --place db=h1")?;
+    expect(0, "weft compose check", 5, "the data of db is still on h2")?;
+    let report =
+        site.sh(0, "weft compose check --write --format json; cp compose.* $LAB/h2/lib/shop")?;
+    site.follow(&serde_json::from_str(&report)?)?;
+    let data =
+        site.sh(0, "docker compose exec -T db sh -c 'cat /data/* /rows/* /key /media/* | xargs'")?;
+    ensure!(data == "a a a a c", "{data}");
     site.lab.finish();
     Ok(())
 }

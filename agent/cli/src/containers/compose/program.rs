@@ -146,6 +146,15 @@ impl Program {
         Ok(Defaults { files, free_override, separator })
     }
 
+    /// Returns the place from which Compose takes `COMPOSE_FILE`.
+    pub(super) fn variables_source(&self) -> String {
+        match self.sources.env_file.last() {
+            _ if env::var_os("COMPOSE_FILE").is_some() => "the environment of every host".into(),
+            Some(file) => file.display().to_string(),
+            None => ".env".into(),
+        }
+    }
+
     /// Returns the start of a command line without `-f`.
     pub(super) fn plain_command(&self) -> ShellCommand {
         let Sources { project_name, env_file, .. } = &self.sources;

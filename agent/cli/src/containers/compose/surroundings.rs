@@ -45,6 +45,8 @@ pub(super) struct Surroundings {
     pub(super) has_public_ipv6: bool,
     /// The mounted paths that are directories on this host's own storage, or missing.
     pub(super) directories: BTreeSet<String>,
+    /// The mounted paths that are regular files.
+    pub(super) files: BTreeSet<String>,
     pub(super) cluster: Option<ClusterId>,
     /// This host, followed by the other members. Empty until [`Self::read_hosts`] has succeeded.
     pub(super) hosts: Vec<Host>,
@@ -74,6 +76,12 @@ impl Surroundings {
         let mounts = project.services.values().flat_map(|it| &it.volumes).filter(|it| it.is_bind());
         let devices = project.volumes.values().filter_map(|it| it.driver_opts.get("device"));
         let paths = mounts.map(|it| &it.source).chain(devices);
+        found.files = found
+            .stored
+            .iter()
+            .filter(|it| it.starts_with('/') && Path::new(it).is_file())
+            .cloned()
+            .collect_tree();
         found.directories = paths
             .filter(|it| is_local_directory(Path::new("/proc/self"), Path::new(it)))
             .cloned()

@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::ensure;
+use anyhow::{bail, ensure};
 
 use super::{
     file::{Kind, OwnFile},
@@ -61,6 +61,17 @@ impl Files {
                 "{} already places this project; pass no name to --write",
                 own.display()
             );
+            let defaults = &self.defaults.files;
+            let known =
+                self.originals.iter().chain([own]).chain(self.profiles.iter().map(|it| &it.path));
+            let omitted = defaults.iter().find(|it| !known.clone().any(|known| is_same(it, known)));
+            if let Some(omitted) = omitted.filter(|_| defaults.iter().any(|it| is_same(it, own))) {
+                bail!(
+                    "{} also places the services of {}; omit --file",
+                    own.display(),
+                    omitted.display()
+                );
+            }
         } else if places {
             let file = OwnFile::open(Kind::Override, path.unwrap_or_else(|| self.override_name()))?;
             ensure!(
@@ -126,14 +137,15 @@ impl Files {
         self.given.iter().any(|it| is_same(it, &file.path))
     }
 
-    /// Returns the line that `.env` needs, unless plain commands load the override, and no profiles.
+    /// Returns the line that `.env` needs, unless plain commands load exactly the project's files, and then
+    /// the override.
     pub(super) fn missing_line(&self, placed: &OwnFile) -> Option<String> {
-        let is_loaded =
-            |file: &OwnFile| self.defaults.files.iter().any(|it| is_same(it, &file.path));
-        let is_fine = is_loaded(placed) && !self.profiles.as_ref().is_some_and(is_loaded)
-            || self.defaults.free_override.as_ref() == Some(&placed.path)
-                && self.originals == self.defaults.files;
-        let all = self.originals.iter().chain([&placed.path]).map(|it| it.display().to_string());
+        let Defaults { files, free_override, .. } = &self.defaults;
+        let loaded = files.iter().chain(free_override.iter().filter(|it| **it == placed.path));
+        let all = self.originals.iter().chain([&placed.path]);
+        let is_fine = loaded.clone().count() == self.originals.len() + 1
+            && loaded.zip(all.clone()).all(|(a, b)| is_same(a, b));
+        let all = all.map(|it| it.display().to_string());
         (!is_fine)
             .then(|| format!("COMPOSE_FILE={}", Vec::from_iter(all).join(&self.defaults.separator)))
     }

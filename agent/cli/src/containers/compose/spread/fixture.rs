@@ -45,6 +45,7 @@ pub(super) fn cluster(hosts: [&str; 3]) -> Surroundings {
             part.networks.insert("p_default".into(), driver.into());
             part.volumes.insert("p_data".into());
         }
+        part.empty_volumes.extend((!text.contains("db")).then(|| "p_data".into()));
         part.containers = words.map(container).collect();
         Host {
             id: [index; 16].into(),

@@ -1,6 +1,9 @@
 //! Tells this installation of a project from others with the same name. Performs no I/O.
 
-use super::{layout::Layout, record::Nodes};
+use super::{
+    layout::Layout,
+    record::{Nodes, Record},
+};
 use crate::containers::compose::{advice::some, hosts::Host};
 
 pub(super) const REMEDY: &str = "if it is separate, set another COMPOSE_PROJECT_NAME in the .env of the \
@@ -17,6 +20,17 @@ pub(super) fn foreign<'a>(
     let is_spread = is_joined(here) || others.iter().any(|it| is_recorded(it) && is_joined(it));
     let is_own = |host: &Host| is_recorded(host) || is_spread && is_joined(host);
     others.iter().filter(|it| !it.part.containers.is_empty() && !is_own(it)).collect()
+}
+
+/// Returns whether `record` has the host, or one that it replaces. A former host counts only on weft.
+pub(super) fn is_recorded(layout: &Layout<'_>, record: &Record, host: &Host) -> bool {
+    record.hosts.iter().any(|(id, name)| {
+        let is_replaced =
+            *name == host.name && layout.surroundings.hosts.iter().all(|it| it.id != *id);
+        (*id == host.id || is_replaced)
+            && (record.services.values().any(|it| it.contains(id))
+                || layout.bridges(host).is_empty())
+    })
 }
 
 pub(super) fn problem(layout: &Layout<'_>, hosts: &[&Host]) -> String {

@@ -4,6 +4,7 @@ mod steps;
 mod notes;
 mod drift;
 mod guards;
+mod copies;
 mod placement;
 mod volumes;
 mod text;
@@ -11,7 +12,7 @@ mod request;
 #[cfg(test)]
 mod tests;
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 
 use self::placement::{Earlier, Placement};
 pub(in crate::containers::compose) use self::request::Request;
@@ -44,6 +45,11 @@ pub(super) fn write(
         (Layout::new(project, surroundings, files.earlier()), files.directory()?);
     let earlier =
         Earlier { file: files.first_name(), record: files.record(), proposed: files.proposed() };
+    if let Some(Advice { problem, remedy, .. }) =
+        earlier.record.as_ref().and_then(|it| drift::of_name(&layout, it))
+    {
+        bail!("{problem}; {remedy}");
+    }
     let (placement, compose) =
         (Placement::new(&layout, &earlier, requests)?, program.plain_command());
     guards::check(&placement, &compose)?;
@@ -67,11 +73,12 @@ pub(super) fn write(
     let mut plan = Plan::new(&layout, &outcome.hosts, &file.path, &directory);
     plan.env = files.missing_line(file);
     if requests.is_none() && !files.is_given(file) {
-        outcome.advice.extend(plan.env.as_ref().map(|line| not_loaded(file, Some(line))));
+        outcome.advice.extend(plan.env.as_ref().map(|line| not_loaded(program, file, Some(line))));
     }
-    plan.commands = steps::all(&placement, &compose);
+    plan.commands = steps::all(&placement, &compose, &directory);
     let written = format!("{} and {}", file.path.display(), selection.path.display());
-    plan.introduction = steps::introduction(&placement, &plan, &written, &directory);
+    plan.introduction =
+        steps::introduction(&placement, &plan, [&written, &program.variables_source()], &directory);
     Ok(Outcome { plan: Some(plan), ..outcome })
 }
 
@@ -89,11 +96,12 @@ pub(in crate::containers::compose) fn check(
     let mut outcome = whole_project(program, &layout, &record)?;
     let is_current = file.body == Some(text::body(&layout, &record, &name(&selection.path)))
         && selection.body == Some(text::selection(&layout, &record));
+    outcome.advice.extend(drift::of_name(&layout, &record));
     outcome.advice.extend(drift::of_files(&layout, &record, is_current));
     outcome.advice.extend(drift::of_containers(&layout, &record, &program.plain_command()));
     let line = files.missing_line(file);
     if files.is_bypassed() || line.is_some() && !files.is_given(file) {
-        outcome.advice.push(not_loaded(file, line.as_ref()));
+        outcome.advice.push(not_loaded(program, file, line.as_ref()));
     }
     Ok(outcome)
 }
@@ -144,11 +152,13 @@ fn changed_services<'a>(program: &Program, layout: &Layout<'a>) -> Vec<&'a str> 
     layout.project.services().map(|it| it.0).filter(|it| !same.contains(it)).collect()
 }
 
-fn not_loaded(file: &OwnFile, line: Option<&String>) -> Advice {
+fn not_loaded(program: &Program, file: &OwnFile, line: Option<&String>) -> Advice {
     let problem = format!(
-        "Compose does not load {} as its override, so it ignores the placement",
+        "Compose does not load {} after the project's files, so it can ignore the placement",
         file.path.display()
     );
-    let line = line.map(|it| format!("put `{it}` in .env, and ")).unwrap_or_default();
+    let line = line
+        .map(|it| format!("put `{it}` in {}, and ", program.variables_source()))
+        .unwrap_or_default();
     Level::Problem.advice("network-not-weft", &[], problem, line + "run Compose without -f")
 }

@@ -16,6 +16,7 @@ pub(super) type Nodes = BTreeSet<NodeId>;
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
 pub(super) struct Record {
+    pub(super) project: String,
     /// The name of the project's first Compose file. Several projects can share a directory.
     pub(super) file: String,
     pub(super) cluster: ClusterId,

@@ -2,6 +2,7 @@
 
 use weft_model::{command, shell::ShellCommand};
 
+use super::volumes;
 use crate::containers::compose::{
     advice::{Advice, Level, some},
     hosts::Host,
@@ -9,6 +10,14 @@ use crate::containers::compose::{
 };
 
 const REWRITE: &str = "run this command with --write, and copy the directory to the other hosts";
+
+/// Compose applies an override under any name, but only one installation's data was checked.
+pub(super) fn of_name(layout: &Layout<'_>, record: &Record) -> Option<Advice> {
+    let (own, recorded) = (&layout.project.name, &record.project);
+    let problem = format!("the override is for project {recorded}, not for {own}");
+    let remedy = "use that name on every host. A second installation needs its own directory, without the two files that weft wrote";
+    (own != recorded).then(|| Level::Problem.advice("name-taken", &[], problem, remedy))
+}
 
 /// Reports the parts of a placement that only `--place` can correct.
 pub(super) fn of_record(layout: &Layout<'_>, record: &Record) -> Vec<Advice> {
@@ -78,13 +87,30 @@ pub(super) fn of_containers(
     record: &Record,
     compose: &ShellCommand,
 ) -> Vec<Advice> {
-    let foreign =
-        installation::ids(installation::foreign(layout, |it| record.hosts.contains_key(&it.id)));
+    let foreign = installation::ids(installation::foreign(layout, |it| {
+        installation::is_recorded(layout, record, it)
+    }));
     let mut all = Vec::new();
     for host in layout.surroundings.hosts.iter().filter(|it| !foreign.contains(&it.id)) {
         let names = record.services.keys().map(String::as_str);
         let strays =
             Vec::from_iter(names.filter(|it| host.runs(it) && !record.places(it, host.id)));
+        for (name, nodes) in
+            record.services.iter().filter(|it| layout.project.services.contains_key(it.0))
+        {
+            let mut placed = layout.surroundings.hosts.iter().filter(|it| nodes.contains(&it.id));
+            if host.has_run(name)
+                && volumes::has_data(layout, name)
+                && placed.all(|it| it.part.docker && !it.has_run(name))
+            {
+                let problem = format!("the data of {name} is still on {}", host.name);
+                let remedy = format!(
+                    "run this command with --write --place {name}={} for the steps that copy it",
+                    record.names(nodes).join(",")
+                );
+                all.push(Level::Problem.advice("stateful-service", &[name], problem, remedy));
+            }
+        }
         if let Some(release) = leave_bridges(layout, host, compose) {
             let problem =
                 format!("{} is not a weft network on {}", some(&layout.bridges(host)), host.name);

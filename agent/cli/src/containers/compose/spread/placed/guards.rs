@@ -4,7 +4,11 @@ use anyhow::{bail, ensure};
 use weft_host::container::host_file::DIRECTORY;
 use weft_model::{command, shell::ShellCommand};
 
-use super::{placement::Placement, volumes};
+use super::{
+    copies::{self, Transfer},
+    placement::Placement,
+    volumes,
+};
 use crate::containers::compose::{
     advice::some,
     hosts::{Host, Readiness},
@@ -26,7 +30,38 @@ pub(super) fn check(placement: &Placement<'_>, compose: &ShellCommand) -> anyhow
             "{name} has the fixed address {address}, so it can run on only one host; name one, or remove the address"
         );
     }
-    placement.hosts.iter().try_for_each(|host| departures(placement, host, compose))
+    placement.hosts.iter().try_for_each(|host| departures(placement, host, compose))?;
+    copies::transfers(placement).iter().try_for_each(|it| transfer(placement, it))
+}
+
+fn transfer(
+    placement: &Placement<'_>,
+    Transfer { from, to, items, .. }: &Transfer<'_>,
+) -> anyhow::Result<()> {
+    let Placement { layout, earlier, .. } = placement;
+    let had_part = !to.part.containers.is_empty()
+        || earlier.record.as_ref().is_some_and(|it| it.hosts.contains_key(&to.id));
+    for source in items.iter().map(|it| it.1.source) {
+        // Compose no longer stops the container of a renamed service.
+        let mut orphans = from
+            .part
+            .containers
+            .iter()
+            .filter(|it| it.is_running() && !layout.project.services.contains_key(&it.service));
+        if let Some(user) = orphans.find(|it| it.mounts.values().any(|it| it == source)) {
+            bail!(
+                "{source} is in use on {}; run `{}` there, and repeat this command",
+                from.name,
+                command!("docker stop {}", user.name)
+            );
+        }
+        ensure!(
+            had_part || !volumes::has_content(to, source),
+            "{} already has the volume {source}, which may belong to another installation; remove it if you do not need it, or name another host",
+            to.name
+        );
+    }
+    Ok(())
 }
 
 /// A host that keeps its services may be down, but it must be able to read the files.
@@ -71,7 +106,14 @@ fn departures(
         some(&leaving),
         command!("weft node rm {}", name)
     );
-    let running = Vec::from_iter(leaving.into_iter().filter(|it| host.runs(it)));
+    // A fallback to a bridge starts a second copy of other hosts' services, whose data does not move.
+    let is_copy = |service: &str| {
+        !placement.is_named(service)
+            && !placement.was_on(service, host)
+            && !layout.bridges(host).is_empty()
+            && placement.hosts.iter().any(|it| placement.was_on(service, it) && it.runs(service))
+    };
+    let running = Vec::from_iter(leaving.into_iter().filter(|it| host.runs(it) && !is_copy(it)));
     let Some(first) = running.first() else { return Ok(()) };
     let alternative = if placement.is_named(first) {
         String::new()

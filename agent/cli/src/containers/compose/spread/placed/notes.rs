@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, path::Path};
 use weft_host::container::labels::is_replicated;
 use weft_model::CollectTree as _;
 
-use super::{placement::Placement, volumes};
+use super::{copies, placement::Placement, volumes};
 use crate::containers::compose::{
     advice::{Advice, Level, some},
     hosts::{Host, Readiness},
@@ -27,9 +27,11 @@ pub(super) fn all(placement: &Placement<'_>, directory: &Path) -> Vec<Advice> {
         all.extend(duplicate(placement, name));
         all.extend(resources(placement, name, directory));
         all.extend(ports(placement, name));
+        all.extend(own_profile(placement, name));
     }
     all.extend(layout.project.services().filter_map(|it| observer(placement, it.0, &moved)));
     all.extend(gates(placement, &moved));
+    all.extend(left_behind(placement));
     all.extend(taken_ports(placement));
     all.extend(other_hosts(placement));
     all
@@ -93,6 +95,43 @@ fn duplicate(placement: &Placement<'_>, name: &str) -> Option<Advice> {
     let remedy =
         "name one host, or label the service `weft.replicated: \"true\"` if that is intended";
     is_split.then(|| Level::Note.advice("stateful-service", &[name], problem, remedy))
+}
+
+/// Reports the data that no step copies from a host that its service leaves.
+fn left_behind(placement: &Placement<'_>) -> Vec<Advice> {
+    let (transfers, mut all) = (copies::transfers(placement), Vec::new());
+    for (name, nodes) in &placement.record.services {
+        let mut lost = placement.lost(name);
+        lost.retain(|host| {
+            (host.has_run(name) || volumes::is_filled(placement.layout, name, host))
+                && !volumes::stored(placement.layout, name, host).is_empty()
+                && !transfers
+                    .iter()
+                    .any(|it| it.from.id == host.id && it.group.contains(name.as_str()))
+        });
+        let hosts = placement.record.names(nodes).join(",");
+        let problem = format!(
+            "no step copies the data of {name} from {}, because it has its own on {hosts}",
+            names(&lost)
+        );
+        let remedy = format!(
+            "to replace that, first remove its container there, and run this command with --write --place {name}={hosts}"
+        );
+        all.extend(
+            (!lost.is_empty())
+                .then(|| Level::Note.advice("stateful-service", &[name], problem, remedy)),
+        );
+    }
+    all
+}
+
+/// A stopped service with a profile may be a job that must not run again.
+fn own_profile(placement: &Placement<'_>, name: &str) -> Option<Advice> {
+    let profile = placement.layout.project.services[name].profiles.first()?;
+    let is_stopped = placement.lost(name).iter().any(|it| it.has_run(name) && !it.runs(name));
+    let problem = format!("{name} starts only if its profile is enabled");
+    let remedy = format!("to start it, add `--profile {profile}` before `up` on its new host");
+    is_stopped.then(|| Level::Note.advice("shared-profile", &[name], problem, remedy))
 }
 
 fn resources(placement: &Placement<'_>, name: &str, directory: &Path) -> Option<Advice> {

@@ -63,12 +63,11 @@ impl<'a> Placement<'a> {
         let all = &layout.surroundings.hosts;
         let cluster = layout.surroundings.cluster.context("the agent has not responded")?;
         let foreign = installation::foreign(layout, |host| match &earlier.record {
-            Some(record) => record.hosts.iter().any(|(id, name)| {
-                *id == host.id || *name == host.name && all.iter().all(|it| it.id != *id)
-            }),
+            Some(record) => installation::is_recorded(layout, record, host),
             None => earlier.proposed.values().flatten().any(|it| *it == host.name),
         });
         let mut record = Record {
+            project: layout.project.name.clone(),
             file: earlier.file.clone(),
             cluster,
             services: BTreeMap::new(),
@@ -243,12 +242,10 @@ impl<'a> Placement<'a> {
     /// Locates a service that has no container.
     fn absent(&self, name: &str, has_data: bool) -> Present {
         let (here, others) = (self.hosts[0], &self.hosts[1..]);
-        let sources = volumes::sources(self.layout, name);
         let is_adopted = self.earlier.record.is_none()
             && (self.earlier.proposed.values().flatten().any(|it| *it != here.name)
                 || others.iter().any(|it| !it.part.containers.is_empty()));
-        let is_elsewhere =
-            others.iter().any(|host| sources.iter().any(|it| host.part.volumes.contains(*it)));
+        let is_elsewhere = others.iter().any(|host| volumes::is_filled(self.layout, name, host));
         if has_data && (is_adopted || is_elsewhere) {
             return Present::Unknown("weft cannot find its container".into());
         }

@@ -4,34 +4,26 @@ use std::{collections::BTreeSet, path::Path};
 
 use weft_model::{CollectTree as _, command, shell::ShellCommand};
 
-use super::{
-    drift::leave_bridges,
-    notes::relative,
-    placement::Placement,
-    volumes::{self, Destination, Stored},
-};
+use super::{copies, drift::leave_bridges, notes::relative, placement::Placement, volumes};
 use crate::containers::compose::{
     advice::some,
     hosts::Host,
     spread::plan::{Plan, Step, order, services_on},
 };
 
-/// A small image with `tar`. A container can read a volume without `sudo`.
-const TOOLS: &str = "alpine";
-const SET_ASIDE: &str =
-    r#"to=$(mktemp -dp /old) && find /data -mindepth 1 -maxdepth 1 -exec mv {} "$to" \;"#;
-
 pub(super) fn introduction(
     placement: &Placement<'_>,
     plan: &Plan,
-    written: &str,
+    [written, variables]: [&str; 2],
     directory: &Path,
 ) -> Vec<String> {
     let mut lines = match &plan.env {
         None => vec![format!("Wrote {written}. The next Compose command applies them.")],
         Some(line) => vec![
             format!("Wrote {written}."),
-            "Put this line in .env. The next Compose command without -f then applies them:".into(),
+            format!(
+                "Put this line in {variables}. The next Compose command without -f then applies them:"
+            ),
             format!("  {line}"),
         ],
     };
@@ -52,7 +44,11 @@ pub(super) fn introduction(
     lines
 }
 
-pub(super) fn all(placement: &Placement<'_>, compose: &ShellCommand) -> Vec<Step> {
+pub(super) fn all(
+    placement: &Placement<'_>,
+    compose: &ShellCommand,
+    directory: &Path,
+) -> Vec<Step> {
     let (layout, by_name) = (placement.layout, placement.record.by_name());
     let ordered = order(layout.project, &by_name);
     let position = |host: &Host| ordered.iter().position(|it| *it == host.name);
@@ -70,7 +66,7 @@ pub(super) fn all(placement: &Placement<'_>, compose: &ShellCommand) -> Vec<Step
                 .map(|it| Step::new(&host.name, "leave the bridge", it)),
         );
     }
-    all.extend(copies(placement, compose));
+    all.extend(copies::steps(placement, compose, directory));
     all.extend(hosts.iter().filter_map(|host| removal(placement, host, compose)));
     for host in hosts {
         let (services, is_stopped) =
@@ -81,11 +77,24 @@ pub(super) fn all(placement: &Placement<'_>, compose: &ShellCommand) -> Vec<Step
         let profiles: BTreeSet<_> = interrupted
             .filter_map(|it| layout.project.services[*it].profiles.first())
             .collect_tree();
+        let (services, mut skipped): (Vec<_>, Vec<_>) = services.iter().copied().partition(|it| {
+            let own = &layout.project.services[*it].profiles;
+            own.is_empty() || own.iter().any(|it| profiles.contains(it))
+        });
         // A stopped container still refers to the removed network.
         let up = command!("up -d").flag("force-recreate", is_stopped);
         let command =
             format!("{} {up}", compose.clone().option("profile", Vec::from_iter(profiles)));
         all.push(Step::new(&host.name, "apply the placement", command).starting(&services));
+        skipped.retain(|it| is_stopped && host.containers_of(it).next().is_some());
+        let command = format!(
+            "{compose} {}",
+            command!("up --no-start --no-deps --force-recreate {}", skipped)
+        );
+        all.extend(
+            (!skipped.is_empty())
+                .then(|| Step::new(&host.name, "reconnect the stopped containers", command)),
+        );
     }
     all
 }
@@ -129,103 +138,4 @@ fn removal(placement: &Placement<'_>, host: &Host, compose: &ShellCommand) -> Op
     );
     let command = format!("{compose} {}", command!("rm -sf {}", names));
     (!names.is_empty()).then(|| Step::new(&host.name, format!("remove {}", some(&names)), command))
-}
-
-fn copies(placement: &Placement<'_>, compose: &ShellCommand) -> Vec<Step> {
-    let (mut all, mut done) = (Vec::new(), BTreeSet::new());
-    for group in placement.groups.iter().filter(|it| it.iter().any(|it| placement.is_named(it))) {
-        for (from, to) in routes(placement, group) {
-            let stored = group.iter().flat_map(|name| {
-                volumes::stored(placement.layout, name, from).into_iter().map(move |it| (*name, it))
-            });
-            let mut stored = Vec::from_iter(stored.filter(|it| done.insert((it.1.source, to.id))));
-            // A directory's copy includes its subdirectories.
-            let sources = Vec::from_iter(stored.iter().map(|it| it.1.source));
-            stored.retain(|(_, own)| {
-                !sources.iter().any(|it| *it != own.source && Path::new(own.source).starts_with(it))
-            });
-            let is_needed = |name: &&str| {
-                placement.layout.project.services[*name].profiles.is_empty()
-                    || stored.iter().any(|it| it.0 == *name)
-            };
-            let names = Vec::from_iter(group.iter().copied().filter(is_needed));
-            let create = format!("{compose} {}", command!("up --no-start --no-deps {}", names));
-            all.extend((!stored.is_empty()).then(|| {
-                Step::new(&to.name, format!("create the volumes of {}", some(&names)), create)
-            }));
-            all.extend(stored.iter().flat_map(|(name, it)| copy(placement, name, it, [from, to])));
-        }
-    }
-    all
-}
-
-/// Pairs each new host of a group with an old one. The last placement may not have been applied, so
-/// containers outrank it.
-fn routes<'a>(placement: &Placement<'a>, group: &BTreeSet<&str>) -> Vec<(&'a Host, &'a Host)> {
-    let has_run = |host: &Host| group.iter().any(|it| host.has_run(it));
-    let was_on = |host: &Host| group.iter().any(|it| placement.was_on(it, host));
-    let is_placed = |host: &Host| group.iter().any(|it| placement.record.places(it, host.id));
-    let rank = |host: &Host| (has_run(host), was_on(host));
-    let best = placement.hosts.iter().map(|it| rank(it)).max().unwrap_or_default();
-    let old = placement.hosts_where(|it| !is_placed(it) && rank(it) == best);
-    let new = placement.hosts_where(|it| is_placed(it) && rank(it) < best);
-    old.into_iter().cycle().zip(new).collect()
-}
-
-fn copy(
-    placement: &Placement<'_>,
-    name: &str,
-    stored: &Stored<'_>,
-    [from, to]: [&Host; 2],
-) -> Vec<Step> {
-    let (project, here, mut all) = (placement.layout.project, placement.hosts[0], Vec::new());
-    let (mount, path, label) = match stored.destination {
-        Destination::Volume(own) | Destination::Directory(own) => {
-            // Files of an earlier stay would corrupt a database.
-            if to.part.volumes.contains(own)
-                || matches!(stored.destination, Destination::Directory(_))
-            {
-                let old = format!("{}_replaced", project.name);
-                let command = command!(
-                    "docker run --rm -v {}:/data -v {}:/old {} sh -c {}",
-                    own,
-                    old,
-                    TOOLS,
-                    SET_ASIDE
-                );
-                all.push(Step::new(
-                    &to.name,
-                    format!("move any older content of {own} to the volume {old}"),
-                    command,
-                ));
-            }
-            (command!("-v {}:/data", own), "/data", own)
-        }
-        Destination::Anonymous(replica, path) => {
-            let container = project.services[name].container_name.clone();
-            let container =
-                container.unwrap_or_else(|| format!("{}-{name}-{replica}", project.name));
-            (command!("--volumes-from {}", container), path, path)
-        }
-    };
-    let on = |host: &Host, line: String| {
-        if host.id == here.id { line } else { command!("ssh {} {}", host.name, line).to_string() }
-    };
-    // A log driver would store the whole archive.
-    let read = command!(
-        "docker run --rm --log-driver none -v {}:/data:ro {} tar -cC /data .",
-        stored.source,
-        TOOLS
-    );
-    let write = format!(
-        "docker run --rm -i {mount} {}",
-        command!("{} tar -xC {} --numeric-owner", TOOLS, path)
-    );
-    let purpose = format!("copy {label} of {name} from {} to {}", from.name, to.name);
-    all.push(Step::new(
-        &here.name,
-        purpose,
-        format!("{} | {}", on(from, read.to_string()), on(to, write)),
-    ));
-    all
 }

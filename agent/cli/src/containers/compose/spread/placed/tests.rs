@@ -67,6 +67,45 @@ fn data_moves_only_after_a_stop() {
 }
 
 #[test]
+fn pending_copy_is_printed_until_the_new_host_has_run() {
+    let mut site = Site::shop(["weft -db web", "", ""]);
+    for requests in ["db=h2", "web=h2", ""] {
+        site.expect(requests, &["| ssh h2 "]);
+    }
+    site.hosts.hosts[0].part.containers.clear();
+    site.expect("db=h2", &["| ssh h2 "]);
+    site.hosts = cluster(["weft -db", "weft -db", ""]);
+    for requests in ["db=h2", "db=h1"] {
+        assert!(!site.expect(requests, &["no step copies"]).contains("tar "));
+    }
+}
+
+#[test]
+fn volume_of_a_container_that_never_started_is_copied() {
+    let mut site = Site::new(json!({"cache": {}}), ["weft cache", "", ""]);
+    site.expect("", &["cache=h1;"]);
+    site.hosts.hosts[0].part.containers[0].state = "created".into();
+    site.expect("cache=h2", &["-v 0abc:/data:ro"]);
+}
+
+#[test]
+fn installation_that_is_down_or_on_a_former_host_is_left_alone() {
+    let mut site = Site::shop(["weft -db web", "weft db", "weft web"]);
+    site.hosts.hosts[1].part.containers.clear();
+    site.expect("db=h2", &["h2 already has the volume p_data"]);
+    site.expect("web=h1", &["h3: "]);
+    site.hosts = cluster(["weft db web", "", "bridge db web"]);
+    assert!(!site.expect("", &["do not copy"]).contains("h3: "));
+}
+
+#[test]
+fn containers_with_a_profile_leave_the_bridge_too() {
+    let services = json!({"a": {"profiles": ["x"]}, "b": {"profiles": ["y"]}});
+    Site::new(services, ["bridge a -b", "", ""])
+        .expect("", &["--profile '*' stop", "--profile x up", "--no-deps --force-recreate b"]);
+}
+
+#[test]
 fn data_stays_on_a_host_that_does_not_respond() {
     let mut site = Site::shop([""; 3]);
     site.expect("db=h2", &["db=h2"]);
@@ -113,6 +152,7 @@ fn renamed_service_stays_with_its_volume() {
     let mut site = Site::shop(["weft web", "weft db", ""]);
     site.expect("", &["db=h2"]);
     site.services = json!({"postgres": store(), "web": {}});
+    site.expect("postgres=h3", &["docker stop p-db-1"]);
     site.expect("", &["postgres=h2 web=h1;"]);
 }
 
@@ -200,7 +240,7 @@ impl Site {
         let advice = advice.chain(drift::of_record(&layout, &placement.record));
         text.extend(advice.map(|it| format!("\n{} → {}", it.problem, it.remedy)));
         text.extend(
-            steps::all(&placement, &compose)
+            steps::all(&placement, &compose, Path::new("/p"))
                 .iter()
                 .map(|it| format!("\n{}: {}", it.host, it.command)),
         );

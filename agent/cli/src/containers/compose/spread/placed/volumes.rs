@@ -9,9 +9,9 @@ use crate::containers::compose::{
     spread::layout::Layout,
 };
 
-/// A volume or directory on a host.
+/// A volume, directory or file on a host.
 pub(super) struct Stored<'a> {
-    /// The name of the volume, or the directory's path.
+    /// The name of the volume, or the path.
     pub(super) source: &'a str,
     pub(super) destination: Destination<'a>,
 }
@@ -20,12 +20,14 @@ pub(super) struct Stored<'a> {
 pub(super) enum Destination<'a> {
     Volume(&'a str),
     Directory(&'a str),
+    File(&'a str),
     /// The volume that Docker creates at a path of a replica, which is counted from 1.
     Anonymous(usize, &'a str),
 }
 
 pub(super) fn is_data(layout: &Layout<'_>, mount: &Mount) -> bool {
-    is_on_one_host(layout.project, mount, &|path| layout.surroundings.is_local(path))
+    (layout.surroundings.files.contains(&mount.source)
+        || is_on_one_host(layout.project, mount, &|path| layout.surroundings.is_local(path)))
         && (!mount.is_bind() || !mount.read_only && !is_of_host(mount) && holds_data(mount))
 }
 
@@ -49,21 +51,26 @@ pub(super) fn sources<'a>(layout: &Layout<'a>, name: &str) -> Vec<&'a String> {
 /// Returns the data of a service that `host` may have.
 pub(super) fn stored<'a>(layout: &Layout<'a>, name: &str, host: &'a Host) -> Vec<Stored<'a>> {
     let (service, mut all) = (&layout.project.services[name], Vec::new());
-    let mut containers = Vec::from_iter(host.containers_of(name).filter(|it| it.has_run()));
+    let mut containers = Vec::from_iter(host.containers_of(name));
     containers.sort_by_key(|it| (it.name.len(), &it.name));
     let declared = service.volumes.iter().filter(|it| !it.source.is_empty());
     for mount in declared.clone().filter(|it| is_data(layout, it)) {
+        let mounted = containers.iter().find_map(|it| it.mounts.get(&mount.target));
         let (own, destination, exists) = match layout.project.volumes.get(&mount.source) {
-            Some(it) => {
-                (&it.name, Destination::Volume(&it.name), host.part.volumes.contains(&it.name))
-            }
+            Some(it) => (&it.name, Destination::Volume(&it.name), has_content(host, &it.name)),
             None => {
-                let exists = host.name != layout.surroundings.here()
-                    || layout.surroundings.stored.contains(&mount.source);
-                (&mount.source, Destination::Directory(&mount.source), exists)
+                let (path, local) = (&mount.source, layout.surroundings);
+                let is_file = mounted
+                    .map_or_else(|| local.files.contains(path), |it| host.part.files.contains(it));
+                let exists = containers.is_empty()
+                    && (host.name != local.here() || local.stored.contains(path));
+                (
+                    path,
+                    if is_file { Destination::File(path) } else { Destination::Directory(path) },
+                    exists,
+                )
             }
         };
-        let mounted = containers.iter().find_map(|it| it.mounts.get(&mount.target));
         all.extend(
             mounted.or_else(|| exists.then_some(own)).map(|source| Stored { source, destination }),
         );
@@ -80,4 +87,14 @@ pub(super) fn stored<'a>(layout: &Layout<'a>, name: &str, host: &'a Host) -> Vec
         }));
     }
     all
+}
+
+/// Returns whether one of a service's named volumes may have content on `host`.
+pub(super) fn is_filled(layout: &Layout<'_>, name: &str, host: &Host) -> bool {
+    sources(layout, name).iter().any(|it| has_content(host, it))
+}
+
+/// Compose creates every volume on every host.
+pub(super) fn has_content(host: &Host, volume: &str) -> bool {
+    host.part.volumes.contains(volume) && !host.part.empty_volumes.contains(volume)
 }

@@ -65,6 +65,14 @@ fn present_hosts(
         .map(|it| (*it, running_on(layout, it).into_iter().collect_tree::<BTreeSet<_>>()))
         .filter(|it| !it.1.is_empty())
         .collect_tree();
+    // A replica that has fallen back to a bridge has no endpoint.
+    for (name, hosts) in &mut known {
+        let running = layout.surroundings.hosts.iter().filter(|it| it.runs(name));
+        let running: BTreeSet<_> = running.map(|it| it.name.clone()).collect_tree();
+        if hosts.is_subset(&recorded(name)) {
+            hosts.extend(&running & &recorded(name));
+        }
+    }
     for name in group.iter().filter(|it| layout.has_data_here(it)) {
         // A stopped member of a group that runs elsewhere has only a copy here.
         if known.values().all(|hosts| *hosts != recorded(name)) {

@@ -106,8 +106,14 @@ async fn full_mesh_traffic_agrees_on_sessions() {
     }
     for agent in &agents {
         let mut senders = BTreeSet::new();
+        let start = Instant::now();
         while senders.len() < agents.len() - 1 {
-            senders.insert(agent.recv().await.from);
+            assert!(start.elapsed() < TIMEOUT, "{}", agent.state());
+            match tokio::time::timeout(Duration::from_secs(1), agent.recv()).await {
+                Ok(received) => senders.extend([received.from]),
+                // A carrier does not guarantee delivery, so its users repeat their messages.
+                Err(_) => agents.iter().for_each(|sender| sender.send(agent, "hello")),
+            }
         }
     }
 

@@ -41,8 +41,11 @@ fn placement_needs_only_the_hosts_own_files() -> anyhow::Result<()> {
             && report.to_string().contains("10.119.0.0/16"),
         "{report}"
     );
-    let placed =
-        || Ok(ensure!(site.running()? == ["web", "db web worker"], "{:?}", site.running()));
+    let placed = || {
+        let running = site.running()?;
+        ensure!(running == ["web", "db web worker"], "{running:?}");
+        Ok(())
+    };
     placed()?;
     site.sh(0, "docker compose pull; docker compose build; docker compose up -d --wait; mkdir sub; cd sub; weft compose check")?;
     expect(0, "weft compose check -f compose.yaml", 5, "does not load")?;

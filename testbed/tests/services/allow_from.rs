@@ -53,6 +53,14 @@ fn every_entry_host_admits_only_listed_clients() -> anyhow::Result<()> {
             })?;
         }
         for (ip, port) in closed.iter().flat_map(|ip| [(*ip, PORT), (*ip, PROXIED)]) {
+            // A relay listens before its rule exists, and resets such a client in the meantime.
+            if port == PROXIED && connect(&lab, ip, port).is_ok() {
+                let answer = By::Tcp.ask(&lab.underlay_namespace(), SocketAddr::new(ip, port));
+                ensure!(answer.is_err(), "the relay on {ip} serves the client");
+                eventually(TIMEOUT, "the kernel drops the client", || {
+                    connect(&lab, ip, port).err().ok_or("the handshake completes")
+                })?;
+            }
             ensure!(connect(&lab, ip, port).is_err(), "{ip} admits the client to {port}");
         }
         Ok(())

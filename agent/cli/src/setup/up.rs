@@ -118,7 +118,8 @@ impl Up {
                     command!("weft node add {} root@HOST...", flag)
                 )?;
             }
-            _ => writeln!(out, "{NEXT_NETWORK}")?,
+            _ if status.networks == 0 => writeln!(out, "{NEXT_NETWORK}")?,
+            _ => {}
         }
         redundancy::suggest(agent, &state_dir, out).await
     }

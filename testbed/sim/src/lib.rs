@@ -21,6 +21,7 @@ mod mutant;
 mod probes;
 mod publication;
 mod stopped_agent;
+mod turnover;
 mod episodes;
 mod resolver;
 mod simulation;

@@ -87,7 +87,11 @@ impl Simulation {
         }
         self.run_episode()?;
         self.run_conflicts()?;
-        self.apply_files()
+        self.apply_files()?;
+        if self.world.chance(0.25) {
+            self.run_turnover()?;
+        }
+        Ok(())
     }
 
     /// Runs the workload with fault injection for `span`.

@@ -77,6 +77,8 @@ impl Workload {
             "small" => vec!["10.77.0.0/28".to_owned()],
             REUSED_NETWORK if hosts.len() <= 16 => vec!["10.79.0.0/24".to_owned()],
             REUSED_NETWORK => vec!["10.79.0.0/20".to_owned()],
+            TURNOVER_NETWORK if hosts.len() <= 16 => vec!["10.80.0.0/24".to_owned()],
+            TURNOVER_NETWORK => vec!["10.80.0.0/20".to_owned()],
             _ if hosts.len() <= 16 => Vec::new(),
             _ => {
                 let index = NETWORKS.iter().position(|own| *own == name).unwrap_or_default();
@@ -443,6 +445,8 @@ fn attached(
 pub(crate) const NETWORKS: [&str; 4] = ["app", "db", "lan", "small"];
 /// The name of a network that episodes remove and create again.
 pub(crate) const REUSED_NETWORK: &str = "jobs";
+/// The name of the network for a burst of short-lived containers.
+pub(crate) const TURNOVER_NETWORK: &str = "batch";
 /// The minimum quarantine that the checks require. It is shorter than the agent's, because it is
 /// measured from the removal of the port.
 const QUARANTINE: Duration = Duration::from_secs(20);

@@ -17,6 +17,7 @@ fn clusters_survive_injected_faults() {
 fn planted_lifecycle_bugs_are_found() {
     // Each search starts at a seed that has found the bug, which keeps the test short.
     for (mutant, first) in [
+        (Mutant::SkipsQuarantine, 6),
         (Mutant::SkipsRenewal, 0),
         (Mutant::RefusesExpired, 0),
         (Mutant::SkipsSuccession, 3),

@@ -68,9 +68,11 @@ fn running_network_is_encrypted_for_good() -> anyhow::Result<()> {
         let forced = host.weft(&format!("{SWITCH} --force"))?;
         ensure!(forced.stderr.matches("has not switched").count() == 1, "{forced}");
         ensure!(forced.stderr.contains("h4 has not switched"), "{forced}");
-        ensure!(readable_packets(&lab, &routes)? == 0);
-        forced.ok().map(drop)
+        forced.ok()?;
+        routes.iter().try_for_each(request)
     })?;
+    // A capture starts and ends on a quiet link, so the clients must have stopped.
+    ensure!(readable_packets(&lab, &routes)? == 0);
     dockers[0].container("stranger", "--network shop_default")?;
     let denied = (namespace(&dockers[0], "stranger")?, routes[1].1);
     ensure!(request(&denied).is_err(), "the default deny has ended");
@@ -110,11 +112,14 @@ fn deploy(lab: &Lab, [one, two]: &[Docker; 2], podman: &Podman) -> anyhow::Resul
     lab.host(1).sh("weft service create web --network shop_default --port 80 --publish 8080:80
          weft policy allow shop_default --from client --to web --port 80
          weft policy deny shop_default")?;
-    let vip = SocketAddr::new(one.resolve("shop-client-1", "web")?[0], 80);
-    ensure!(vip.ip() != two.address("shop-web-1", "shop_default")?, "web has no VIP");
+    // The versions of Compose name their containers differently.
+    let client = one.compose("shop", &project(lab), "ps -q client")?;
+    let web = two.compose("shop", &project(lab), "ps -q web")?;
+    let vip = SocketAddr::new(one.resolve(client.trim(), "web")?[0], 80);
+    ensure!(vip.ip() != two.address(web.trim(), "shop_default")?, "web has no VIP");
     let routes = [
         (lab.underlay_namespace(), (lab.host(1).address(), 8080).into()),
-        (namespace(one, "shop-client-1")?, vip),
+        (namespace(one, client.trim())?, vip),
         (namespace(podman, "client")?, vip),
     ];
     eventually(TIMEOUT, "all clients are served", || routes.iter().try_for_each(request))?;

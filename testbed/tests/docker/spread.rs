@@ -6,6 +6,7 @@ mod encryption;
 mod guide;
 mod habits;
 mod hosts;
+mod network_change;
 mod project;
 mod site;
 mod store_guide;

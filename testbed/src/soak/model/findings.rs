@@ -65,6 +65,15 @@ impl Model {
             if container.host == host && self.may_bypass_egress_policy(container) {
                 findings.permit("egress-bypass");
             }
+            let is_offline = container.is_docker() && self.networks_of(container).is_empty();
+            if container.host == host && is_offline {
+                // The finding ends with the lost network, unless another one takes its name.
+                if self.has_removed_network {
+                    findings.permit("docker-network");
+                } else {
+                    findings.require("docker-network");
+                }
+            }
         }
         findings
     }

@@ -35,9 +35,10 @@ pub(super) fn compare(world: &World, model: &Model) -> Differences {
     let mut differences = Vec::new();
     for container in model.containers.values() {
         let links = links(&world.netns(container))?;
-        if links.iter().filter(|it| it.starts_with("eth")).count()
-            != model.networks_of(container).len()
-        {
+        // Docker does not tell weft its name for an interface, so a recreated one has weft's.
+        let is_endpoint =
+            |it: &&String| it.starts_with("eth") || container.is_docker() && it.starts_with("wfp");
+        if links.iter().filter(is_endpoint).count() != model.networks_of(container).len() {
             differences.push(Violation::new(
                 "container-links",
                 format!("{} has {links:?}", container.uid),

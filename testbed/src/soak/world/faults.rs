@@ -186,9 +186,9 @@ impl World {
         Ok(())
     }
 
-    /// Deletes one interface inside a container. weft does not recreate Docker's interfaces.
+    /// Deletes one interface inside a container.
     pub(super) fn unplug(&self, container: &Container) -> Outcome {
-        need(!container.is_docker() && !self.model().networks_of(container).is_empty())?;
+        need(!self.model().networks_of(container).is_empty())?;
         self.fault(Outage::Links, self.host_of(container));
         let script =
             r#"ip link del "$(ip -o link show type veth | sed 's/^[0-9]*: //; s/@.*//; q')""#;

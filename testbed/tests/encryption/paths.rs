@@ -1,6 +1,6 @@
 //! Encrypted networks over difficult paths: NAT, relays and MTU black holes.
 
-use std::time::Duration;
+use std::{fs, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use weft_testbed::{
@@ -8,7 +8,6 @@ use weft_testbed::{
 };
 
 const SEALED_PORT: u16 = 6791;
-const MILLISECOND: Duration = Duration::from_millis(1);
 
 /// `idle_nat_mapping_is_kept_alive` in weft-seal covers idle periods, in virtual time.
 #[test]
@@ -32,7 +31,7 @@ fn relay_forwards_without_seeing_plaintext() -> anyhow::Result<()> {
     let pair = Pair::attach(&lab, "secret", "walrus")?;
     path_is(lab.host(1), "h2", "direct")?;
 
-    let there = Flow::start(&pair.one, &pair.two, pair.far, MILLISECOND * 2)?;
+    let there = flow_without_frto(&pair)?;
     let file = lab.dir().join("relay.pcap");
     let capture = Capture::start(&lab.underlay_namespace(), "p3", "", file)?;
     lab.partition(&[1], &[2])?;
@@ -95,7 +94,7 @@ fn path_mtu_drop_is_reported_to_senders() -> anyhow::Result<()> {
         large(&far, "1390")?.ok()
     })?;
 
-    let flow = Flow::start(&pair.one, &pair.two, pair.far, MILLISECOND * 2)?;
+    let flow = flow_without_frto(&pair)?;
     lab.narrow(2, Some(1400))?;
     eventually(Duration::from_secs(60), "h1 has detected the smaller path MTU", || {
         let mtu = SealingView::read(lab.host(1))?.peer("h2")?.path_mtu;
@@ -121,6 +120,15 @@ fn path_mtu_drop_is_reported_to_senders() -> anyhow::Result<()> {
     report("TCP stream pause after the path MTU drops", flow.longest_gap);
     lab.finish();
     Ok(())
+}
+
+/// Starts a flow that will meet an outage and then a smaller MTU.
+///
+/// With F-RTO (RFC 5682), Linux can take the retransmissions for the new MTU as spurious. It then
+/// counts them as in flight, and repairs only one lost segment per timeout, behind any router.
+fn flow_without_frto(pair: &Pair) -> anyhow::Result<Flow> {
+    pair.one.inside(|| Ok(fs::write("/proc/sys/net/ipv4/tcp_frto", "0")?))?;
+    Flow::start(&pair.one, &pair.two, pair.far, Duration::from_millis(2))
 }
 
 fn path_is(host: &Host, peer: &str, kind: &str) -> anyhow::Result<()> {

@@ -65,6 +65,7 @@ class Runs(Scratch):
             ("testbed/sim/main.rs", ["test-properties", "sim", "test-oldest-rust"]),
             ("testbed/src/soak/model.rs", ["soak", "test-oldest-rust"]),
             ("testbed/src/benches/paths.rs", ["test-oldest-rust"]),
+            ("deploy/build-static.sh", ["dist", "test-install", "test-reproducible", "test-platforms"]),
             ("new/file", all_but("sim", "fuzz")),
             ("agent/cli/src/lib.rs", all_but("sim", "fuzz")),
             ("docs/included.md", ["sim", "fuzz"]),

@@ -41,10 +41,13 @@ home=$(cargo metadata --locked --format-version 1 --filter-platform "$target" |
   sed -n 's|.*"manifest_path":"\([^"]*\)/registry/src/.*|\1|p')
 # Panic messages contain source paths, which must not depend on where the binary is built.
 # The binary contains no date, but a change of SOURCE_DATE_EPOCH would recompile the C libraries.
+# In link-time optimisation, LLVM 22 moves stores out of loops and then removes dead ones, with a
+# result that depends on its own heap addresses. Each crate's compilation still moves them.
 CARGO_ENCODED_RUSTFLAGS=$(printf '%s\037%s\037%s' -Ctarget-feature=+crt-static \
   "--remap-path-prefix=${home:-${CARGO_HOME:-$HOME/.cargo}}=/cargo" "--remap-path-prefix=$dir=/target") \
   env -u SOURCE_DATE_EPOCH \
-  cargo build --locked --profile dist --target "$target" --target-dir "$dir" -p weft-agent
+  cargo rustc --locked --profile dist --target "$target" --target-dir "$dir" -p weft-agent --bin weft \
+  -- -Cllvm-args=-disable-licm-promotion
 
 out=$dir/$target/static
 deploy/package/notices.py "$machine" "$out.new"

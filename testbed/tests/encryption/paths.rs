@@ -44,7 +44,7 @@ fn relay_forwards_without_seeing_plaintext() -> anyhow::Result<()> {
     transfer(&pair.one, &pair.two, pair.far, 1_000_000)?;
     let there = there.stop()?;
     ensure!(there.sent_blocks == there.received_blocks, "{there:?}");
-    report("TCP stream pause on failover to a relay", there.longest_gap);
+    report("TCP pause without F-RTO on failover to a relay", there.longest_gap);
 
     let recording = capture.record()?;
     let relayed = recording.datagrams(SEALED_PORT).len();
@@ -117,12 +117,12 @@ fn path_mtu_drop_is_reported_to_senders() -> anyhow::Result<()> {
     transfer(&pair.one, &pair.two, far6.parse()?, 1_000_000)?;
     let flow = flow.stop()?;
     ensure!(flow.sent_blocks == flow.received_blocks, "{flow:?}");
-    report("TCP stream pause after the path MTU drops", flow.longest_gap);
+    report("TCP pause without F-RTO after the path MTU drops", flow.longest_gap);
     lab.finish();
     Ok(())
 }
 
-/// Starts a flow that will meet an outage and then a smaller MTU.
+/// Turns off F-RTO in the sender, and starts a flow that will meet an outage and a smaller MTU.
 ///
 /// With F-RTO (RFC 5682), Linux can take the retransmissions for the new MTU as spurious. It then
 /// counts them as in flight, and repairs only one lost segment per timeout, behind any router.

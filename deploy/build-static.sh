@@ -41,8 +41,8 @@ home=$(cargo metadata --locked --format-version 1 --filter-platform "$target" |
   sed -n 's|.*"manifest_path":"\([^"]*\)/registry/src/.*|\1|p')
 # Panic messages contain source paths, which must not depend on where the binary is built.
 # The binary contains no date, but a change of SOURCE_DATE_EPOCH would recompile the C libraries.
-# In link-time optimisation, LLVM 22 moves stores out of loops and then removes dead ones, with a
-# result that depends on its own heap addresses. Each crate's compilation still moves them.
+# If LLVM 22 promotes stores out of loops at link time, its output varies with its heap addresses.
+# `cargo rustc` disables that promotion only for main.rs and the link.
 CARGO_ENCODED_RUSTFLAGS=$(printf '%s\037%s\037%s' -Ctarget-feature=+crt-static \
   "--remap-path-prefix=${home:-${CARGO_HOME:-$HOME/.cargo}}=/cargo" "--remap-path-prefix=$dir=/target") \
   env -u SOURCE_DATE_EPOCH \

@@ -35,7 +35,7 @@ pub(super) fn compare(world: &World, model: &Model) -> Differences {
     let mut differences = Vec::new();
     for container in model.containers.values() {
         let links = links(&world.netns(container))?;
-        // Docker does not tell weft its name for an interface, so a recreated one has weft's.
+        // Docker does not report its interface names, so a recreated interface starts with `wfp`.
         let is_endpoint =
             |it: &&String| it.starts_with("eth") || container.is_docker() && it.starts_with("wfp");
         if links.iter().filter(is_endpoint).count() != model.networks_of(container).len() {

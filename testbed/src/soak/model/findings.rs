@@ -67,7 +67,8 @@ impl Model {
             }
             let is_offline = container.is_docker() && self.networks_of(container).is_empty();
             if container.host == host && is_offline {
-                // The finding ends with the lost network, unless another one takes its name.
+                // Removing the lost network clears the finding. The model does not record which
+                // network that was, so any removal makes the finding optional.
                 if self.has_removed_network {
                     findings.permit("docker-network");
                 } else {

@@ -297,9 +297,14 @@ const FILES: &[(&str, &str)] = &[
     ("store.sh", include_str!("files/store.sh")),
     ("weft.yaml", include_str!("files/weft.yaml")),
 ];
-/// Traefik mounts the directory of the second socket, which outlives a restart of the daemon.
-const DOCKER_OPTIONS: [&str; 2] =
-    ["-Hunix:///run/docker.sock", "-Hunix:///run/docker-api/docker.sock"];
+const DOCKER_OPTIONS: [&str; 3] = [
+    "-Hunix:///run/docker.sock",
+    // Traefik mounts the directory of this socket, which outlives a restart of the daemon.
+    "-Hunix:///run/docker-api/docker.sock",
+    // A busy daemon needs more than the default 15 s to stop every project. If it gives up, it can
+    // miss a container's exit, and the next daemon can neither stop nor restart that container.
+    "--shutdown-timeout=50",
+];
 /// The time for which a lock-down observes the traffic. Every pool renews its connections in it.
 const AUDIT_TIME: Duration = Duration::from_secs(15);
 const TIMEOUT: Duration = Duration::from_secs(60);

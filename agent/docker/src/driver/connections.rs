@@ -16,12 +16,17 @@ pub(super) const GRACE: Duration = Duration::from_secs(3);
 const REPLACEMENT_WINDOW: Duration = Duration::from_secs(30);
 /// The same time after a stop. It includes a resync, because that disconnection has no event.
 const STOP_WINDOW: Duration = Duration::from_secs(60);
+/// The time for which a listed network is remembered. It includes a resync, and the delay of an
+/// event or a list that arrives after the network's removal.
+const NETWORK_MEMORY: Duration = Duration::from_secs(60);
 
 /// The recent connections of Docker's containers, by container ID. All times are uptimes.
 #[derive(Default)]
 pub(super) struct Connections {
     /// The connections to weft networks, by Docker's name for the network.
     watched: BTreeMap<String, BTreeMap<String, Watched>>,
+    /// The recently listed weft networks, by Docker's ID.
+    networks: BTreeMap<String, Listed>,
     /// The options of `docker network connect` for each network, as last inspected.
     options: BTreeMap<String, BTreeMap<String, Vec<String>>>,
     stops: BTreeMap<String, Duration>,
@@ -30,6 +35,13 @@ pub(super) struct Connections {
 struct Watched {
     connection: Connection,
     missing_since: Option<Duration>,
+}
+
+#[derive(Clone)]
+struct Listed {
+    name: String,
+    connection: Connection,
+    at: Duration,
 }
 
 impl Connections {
@@ -60,6 +72,14 @@ impl Connections {
         self.stops.insert(container.into(), now);
     }
 
+    /// Watches a connection that has just ended, because it may have appeared in no list.
+    pub(super) fn note_disconnection(&mut self, container: &str, network_id: &str) {
+        if let Some(Listed { name, connection, .. }) = self.networks.get(network_id).cloned() {
+            let own = self.watched.entry(container.into()).or_default();
+            own.insert(name, Watched { connection, missing_since: None });
+        }
+    }
+
     /// Returns whether the container's options have changed.
     pub(super) fn note_options(&mut self, found: &ContainerInspect, known: &RegistryState) -> bool {
         let (all, mut has_changed) = (self.options.entry(found.id.clone()).or_default(), false);
@@ -77,6 +97,7 @@ impl Connections {
     pub(super) fn update(&mut self, listing: &Listing<'_>, now: Duration) -> Losses {
         let (mut before, mut lost) = (mem::take(&mut self.watched), Losses::new());
         self.stops.retain(|_, at| now < *at + STOP_WINDOW);
+        self.note_networks(listing, now);
         for container in listing.containers {
             let mut own = before.remove(&container.id).unwrap_or_default();
             for (name, connection) in stored(listing, container) {
@@ -103,8 +124,12 @@ impl Connections {
                 }
                 is_lost || is_recent
             });
-            own.extend(container.networks().filter_map(|(name, _)| {
-                let connection = listing.connection(name)?;
+            own.extend(container.networks().filter_map(|(name, it)| {
+                // Only an outdated list shows a running container on a removed network.
+                let recent = self.networks.get(&it.network_id);
+                let recent = recent.filter(|it| it.name == *name && container.is_running());
+                let connection =
+                    listing.connection(name).or_else(|| Some(recent?.connection.clone()))?;
                 Some((name.clone(), Watched { connection, missing_since: None }))
             }));
             if !own.is_empty() {
@@ -116,6 +141,17 @@ impl Connections {
 
     pub(super) fn remove(&mut self, container: &str) {
         self.options.remove(container);
+        self.watched.remove(container);
+    }
+
+    fn note_networks(&mut self, listing: &Listing<'_>, now: Duration) {
+        self.networks.retain(|_, it| {
+            now < it.at + NETWORK_MEMORY && !listing.has_ended(it.connection.network)
+        });
+        self.networks.extend(listing.networks.iter().filter_map(|network| {
+            let (name, connection) = (network.name.clone(), listing.connection(&network.name)?);
+            Some((connection.docker.as_str().into(), Listed { name, connection, at: now }))
+        }));
     }
 
     /// Returns the time since which a connection is missing.

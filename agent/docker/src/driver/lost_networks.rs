@@ -62,7 +62,14 @@ pub(super) fn on_event(cx: &Context, event: &Event) {
     let now = cx.now().uptime;
     match event.action.as_str() {
         "stop" => cx.edit(|state| state.containers.connections.note_stop(&event.actor.id, now)),
-        "disconnect" if is_weft => list_later(cx),
+        "disconnect" if is_weft => {
+            if let Some(container) = event.actor.attributes.get("container") {
+                let network = &event.actor.id;
+                cx.edit(|it| it.containers.connections.note_disconnection(container, network));
+            }
+            list_later(cx);
+        }
+        "connect" if is_weft => list_later(cx),
         "connect" | "start" | "die" if !cx.registry().lost.is_empty() => list_later(cx),
         _ => {}
     }
@@ -70,10 +77,14 @@ pub(super) fn on_event(cx: &Context, event: &Event) {
 
 /// Docker sends an event before it updates its list, and none for a stopped container.
 fn list_later(cx: &Context) {
+    cx.edit(|state| state.watch.needs_later_list = true);
     if !cx.edit(|state| mem::replace(&mut state.watch.has_list_timer, true)) {
         cx.spawn(async |cx| {
-            cx.sleep(GRACE).await;
-            cx.edit(|it| (it.watch.has_list_timer, it.watch.needs_project_list) = (false, true));
+            while cx.edit(|state| mem::take(&mut state.watch.needs_later_list)) {
+                cx.sleep(GRACE).await;
+                cx.edit(|state| state.watch.needs_project_list = true);
+            }
+            cx.edit(|state| state.watch.has_list_timer = false);
         });
     }
 }

@@ -115,6 +115,8 @@ pub(super) struct Watch {
     pub(super) needs_network_sync: bool,
     pub(super) needs_network_list: bool,
     pub(super) needs_project_list: bool,
+    /// Whether the list timer must run for another whole period.
+    pub(super) needs_later_list: bool,
     /// Whether a timer is about to set `needs_project_list`.
     pub(super) has_list_timer: bool,
 }

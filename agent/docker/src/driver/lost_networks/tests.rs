@@ -43,6 +43,40 @@ fn one_of_several_networks_is_lost_only_by_a_replacement() {
 }
 
 #[test]
+fn connection_that_no_list_showed_is_lost_only_by_a_replacement() {
+    for (id, command) in [(OLD, None), (NEW, Some(CONNECT))] {
+        let mut host = Host::new();
+        host.connect(&["other"]);
+        assert_eq!([host.remedy_after(0), host.remedy_after(40)], [None, None]);
+        host.networks[0]["Id"] = json!(id);
+        // A list can overtake the event.
+        assert_eq!(host.remedy_after(30), None);
+        host.connections.note_disconnection("c", OLD);
+        assert_eq!(host.remedy_after(0), None);
+        assert_eq!(host.remedy_after(3).as_ref().and_then(|it| it.split('`').nth(1)), command);
+    }
+}
+
+#[test]
+fn outdated_list_keeps_the_connection_to_a_removed_network() {
+    let mut host = Host::new();
+    host.registry.networks.clear();
+    assert_eq!(host.remedy_after(0), None);
+    host.connect(&["other"]);
+    host.networks[0]["Id"] = json!(NEW);
+    assert_eq!(host.command(), CONNECT);
+}
+
+#[test]
+fn disconnection_event_of_a_stop_is_no_loss() {
+    let mut host = Host::composed("compose.yaml");
+    host.connections.note_disconnection("c", OLD);
+    host.connections.note_stop("c", host.now);
+    host.container["State"] = json!("exited");
+    assert_eq!([host.remedy_after(0), host.remedy_after(3)], [None, None]);
+}
+
+#[test]
 fn removed_network_keeps_its_options() {
     let mut host = Host::new();
     host.connect(&[]);

@@ -2,15 +2,15 @@
 
 mod cluster;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, fs, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{Engine as _, eventually};
+use weft_testbed::{Block, Engine as _, eventually};
 
 use self::cluster::{Cluster, DEPLOY, Task};
 
 const TIMEOUT: Duration = Duration::from_secs(120);
-const GUIDE: &str = include_str!("../../../docs/reference/cni.md");
+const REFERENCE: &str = include_str!("../../../docs/reference/cni.md");
 
 #[test]
 #[ignore = "needs Nomad: run `make test-engines-next`"]
@@ -20,7 +20,7 @@ fn shipped_job_runs_and_survives_a_reboot() -> anyhow::Result<()> {
         let policy = host.sh("iptables -S FORWARD")?;
         ensure!(policy.contains("-P FORWARD DROP"), "Docker has not set its policy: {policy}");
     }
-    cluster.nomad(&format!("job run -detach {DEPLOY}/nomad/shop.nomad.hcl"))?;
+    follow_guide(&cluster).context("the Nomad guide")?;
     cluster.nomad("namespace apply staging")?;
     cluster.run_job("staging", "shop", "cni/app", "")?;
     cluster.run_job("staging", "blog", "cni/app", "")?;
@@ -44,6 +44,28 @@ fn shipped_job_runs_and_survives_a_reboot() -> anyhow::Result<()> {
     })?;
     blog.docker.loses(&blog.container, "web.shop.staging")?;
     cluster.finish();
+    Ok(())
+}
+
+/// Starts the shipped job with the guide's commands, and checks the output that it shows.
+fn follow_guide(cluster: &Cluster) -> anyhow::Result<()> {
+    let job = format!("{DEPLOY}/nomad/shop.nomad.hcl");
+    let blocks = Block::read("../docs/guides/nomad.md".as_ref())?;
+    let excerpt = blocks.iter().find(|block| block.text.starts_with("network {"));
+    let shipped = fs::read_to_string(&job)?;
+    for line in excerpt.context("the guide selects no network")?.text.lines() {
+        ensure!(shipped.lines().any(|it| it.trim() == line.trim()), "the job lacks `{line}`");
+    }
+    for block in blocks.iter().filter(|block| block.language == "sh") {
+        for (index, command) in block.commands() {
+            if let Some(arguments) = command.strip_prefix("nomad ") {
+                cluster.nomad(&arguments.replace("shop.nomad.hcl", &job))?;
+            } else {
+                let host = cluster.lab.host(index);
+                eventually(TIMEOUT, &command, || block.check_output(&host.sh(&command)?))?;
+            }
+        }
+    }
     Ok(())
 }
 
@@ -97,8 +119,8 @@ fn portmap_chain_works(cluster: &Cluster) -> anyhow::Result<()> {
     ensure!(links == ["eth0", "lo", "weft0"].into(), "{links:?}");
     task.docker.ping(&task.container, &cluster.lab.router().to_string())?;
     eventually(TIMEOUT, "web.shop responds", || task.get("web.shop"))?;
-    let rule = GUIDE.lines().find_map(|line| line.strip_prefix("# iptables "));
-    task.docker.host().sh(&format!("iptables {}", rule.context("the guide has no rule")?))?;
+    let rule = REFERENCE.lines().find_map(|line| line.strip_prefix("# iptables "));
+    task.docker.host().sh(&format!("iptables {}", rule.context("the page has no rule")?))?;
     serves(cluster, &task, 8081, "default mapped")
 }
 

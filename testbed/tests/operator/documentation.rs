@@ -31,6 +31,19 @@ fn code_blocks_have_a_language() -> anyhow::Result<()> {
 }
 
 #[test]
+fn guides_show_output() -> anyhow::Result<()> {
+    let mut guides = markdown_files(&root()?.join("docs/guides"))?;
+    guides.retain(|page| !page.ends_with("upgrades-before-0.3.0.md"));
+    ensure!(!guides.is_empty(), "found no guides");
+    for page in guides {
+        let mut notes = Block::read(&page)?.into_iter().flat_map(|block| block.notes);
+        let has_output = notes.any(|note| matches!(note, Note::Output(_)));
+        ensure!(has_output, "{} has no `text output` block", page.display());
+    }
+    Ok(())
+}
+
+#[test]
 fn relative_links_resolve() -> anyhow::Result<()> {
     let mut pages = pages()?;
     pages.extend(markdown_files(&root()?.join("deploy"))?);

@@ -3,6 +3,7 @@
 mod logins;
 mod node_upgrade;
 mod restarts;
+mod upgrade_guide;
 
 use std::{env, fs, path::PathBuf, time::Duration};
 

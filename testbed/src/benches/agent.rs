@@ -15,7 +15,10 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
-use weft_testbed::{Host, Lab, Stop, eventually, pace, report::percentile};
+use weft_testbed::{
+    Host, Lab, Stop, eventually, pace,
+    report::{Figure, Target, percentile},
+};
 
 use super::call;
 
@@ -45,6 +48,11 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         "idle in the small cluster: {percent:.2}% of a core, {megabytes:.0} MB, {file_megabytes:.0} MB file-backed"
     );
     small.finish();
+    // Only the small cluster has bounds, because the options set the size of the large one.
+    let figures = [
+        Figure { name: "idle_cpu", value: percent, unit: "%", target: Target::AtMost(1.0) },
+        Figure { name: "idle_memory", value: megabytes, unit: "MB", target: Target::AtMost(45.0) },
+    ];
 
     let started = Instant::now();
     let large = populated(options)?;
@@ -60,14 +68,15 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
         println!("all agents were healthy {} s after the restart", restart_all(&large)?.as_secs());
     }
     large.finish();
-    Ok(())
+    super::check(&figures)
 }
 
 /// Builds a cluster and waits until every host has the records of all containers.
 fn populated(&Options { hosts, networks, containers, .. }: &Options) -> anyhow::Result<Lab> {
     let lab = Lab::cluster(hosts)?;
     for n in 0..networks {
-        let subnet = format!("10.{}.0.0/20", 100 + n);
+        // These subnets avoid the underlay and the default `uplink_pool`.
+        let subnet = format!("10.{}.0.0/20", 128 + n);
         lab.host(1 + n % hosts).weft(&format!("network create net{n} --subnet {subnet}"))?.ok()?;
     }
     wait_for_count(&lab, "networks", networks.into())?;

@@ -3,7 +3,11 @@
 use std::{net::IpAddr, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use weft_testbed::{CONGESTION_CONTROL, Lab, Load, Place, baseline::Baseline, report::percentile};
+use weft_testbed::{
+    CONGESTION_CONTROL, Lab, Load, Place,
+    baseline::Baseline,
+    report::{Figure, Target, percentile},
+};
 
 /// Compares TCP and small-packet UDP throughput between containers on two hosts, alternating
 /// between a weft network and a hand-configured VXLAN overlay.
@@ -26,7 +30,8 @@ pub(crate) fn run() -> anyhow::Result<()> {
         "{ROUNDS} rounds of {SECONDS} s, MTU {}, congestion control {CONGESTION_CONTROL}",
         network.mtu_bytes
     );
-    for (unit, load) in LOADS {
+    let mut figures = Vec::new();
+    for (name, unit, load) in LOADS {
         println!("round   weft      by hand   {unit}");
         let mut rates = [Vec::new(), Vec::new()];
         for round in 0..ROUNDS {
@@ -50,15 +55,18 @@ pub(crate) fn run() -> anyhow::Result<()> {
         println!(
             "median  {weft:<9.2} {made:<9.2} ratio {value:.2}, middle half {low:.2} to {high:.2}"
         );
+        figures.push(Figure { name, value, unit: "x", target: Target::AtLeast(MIN_RATIO) });
     }
     lab.finish();
     bare.finish();
-    Ok(())
+    super::check(&figures)
 }
 
-const LOADS: [(&str, Load); 2] = [
-    ("Gbit/s, one TCP flow", Load::Tcp { flows: 1 }),
-    ("kpackets/s, UDP with 64 bytes of payload", Load::Udp { payload_bytes: 64 }),
+const LOADS: [(&str, &str, Load); 2] = [
+    ("plain_tcp", "Gbit/s, one TCP flow", Load::Tcp { flows: 1 }),
+    ("plain_udp", "kpackets/s, UDP with 64 bytes of payload", Load::Udp { payload_bytes: 64 }),
 ];
+/// The lowest accepted rate, relative to the hand-configured overlay.
+const MIN_RATIO: f64 = 1.0;
 const ROUNDS: usize = 11;
 const SECONDS: u32 = 1;

@@ -84,8 +84,8 @@ pub(crate) struct NetworkInspect {
     pub(crate) id: String,
     pub(crate) name: String,
     /// The attached containers, keyed by container ID, or by `ep-<endpoint ID>` while a container
-    /// is starting.
-    #[serde(default)]
+    /// is starting. A manager lists Swarm networks with `null` here.
+    #[serde(default, deserialize_with = "nullable")]
     pub(crate) containers: BTreeMap<String, Member>,
     #[serde(default)]
     pub(crate) driver: String,
@@ -390,7 +390,7 @@ pub struct Event {
 pub struct Actor {
     #[serde(rename = "ID")]
     pub id: String,
-    #[serde(default)]
+    #[serde(default, deserialize_with = "nullable")]
     pub attributes: BTreeMap<String, String>,
 }
 
@@ -423,5 +423,19 @@ impl ClientError {
     /// Returns whether Docker responded with 404 Not Found.
     pub fn is_missing(&self) -> bool {
         matches!(self, Self::Refused { status: StatusCode::NOT_FOUND, .. })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn null_maps_decode_as_empty() {
+        let body = br#"[{"Name": "ingress", "Containers": null, "Options": null, "Labels": null}]"#;
+        let networks: Vec<NetworkInspect> = ApiRequest::Networks.decode(body).unwrap();
+        assert!(networks[0].containers.is_empty());
+        let actor: Actor = serde_json::from_str(r#"{"ID": "a", "Attributes": null}"#).unwrap();
+        assert!(actor.attributes.is_empty());
     }
 }

@@ -106,6 +106,10 @@ fn services_resolve_to_all_tasks(lab: &Lab, dockers: &[Docker]) -> anyhow::Resul
         eventually(SWARM_TIMEOUT, "the published port responds", || two.sh("far-client", &page))?;
     }
 
+    // A manager's lists include Swarm objects, whose fields differ from those of local ones.
+    let unreadable = one.host().findings("container-engine")?;
+    ensure!(unreadable.is_empty(), "{unreadable:?}");
+
     // Agents would take the Swarm network's name if they added the network to Docker.
     let host = one.host();
     let listed = host.sh("weft network ls | grep -o 'swarm-[a-z0-9]*'")?;

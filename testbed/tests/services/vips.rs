@@ -271,26 +271,36 @@ fn acknowledged_drain_survives_stale_peer_cache() -> anyhow::Result<()> {
     host.weft("service create web --network app --port 80:7000")?.ok()?;
     let target = SocketAddr::new(site.vips("web")?[0], 80);
     site.settle(target, 3)?;
+    // The peer cache lags behind gossip, but a shutdown completes it.
+    host.stop_agent(Stop::Gracefully)?;
     host.sh(&format!("mkdir {PEER_CACHE}.before; cp {PEER_CACHE}/* {PEER_CACHE}.before"))?;
+    host.start_agent()?;
+    site.lab.wait_all_alive(TIMEOUT)?;
+    site.settle(target, 3)?;
     drained.weft("drain web1")?.ok()?;
 
-    // Imitate a crash of both agents before h3 has saved the drain to its peer cache.
-    host.stop_agent(Stop::Killed)?;
-    drained.stop_agent(Stop::Killed)?;
-    host.sh(&format!("cp {PEER_CACHE}.before/* {PEER_CACHE}"))?;
-    host.start_agent()?;
+    // Imitate a crash before h3 has saved the drain to its peer cache. After the first crash h2
+    // relays the drain, and after the second no agent is left to do so.
+    let relay = site.lab.host(2);
     let inside = site.backends[2].0.namespace()?;
-    let mut answers = BTreeMap::new();
-    // The span exceeds the agent's shortest warm-up.
-    holds_for(Duration::from_secs(5), "the drained backend gets no connection", || {
-        for _ in 0..20 {
-            let Answer { name, .. } = By::Tcp.request(&inside, target)?;
-            ensure!(name != "web1", "web1 replied after {answers:?}");
-            *answers.entry(name).or_insert(0) += 1;
-        }
-        Ok(())
-    })?;
-    ensure!(answers.len() == 2, "{answers:?}");
+    for peer in [drained, relay] {
+        host.stop_agent(Stop::Killed)?;
+        peer.stop_agent(Stop::Killed)?;
+        host.sh(&format!("cp {PEER_CACHE}.before/* {PEER_CACHE}"))?;
+        host.start_agent()?;
+        let mut answers = BTreeMap::new();
+        // The span exceeds the agent's shortest warm-up.
+        holds_for(Duration::from_secs(5), "the drained backend gets no connection", || {
+            for _ in 0..20 {
+                let Answer { name, .. } = By::Tcp.request(&inside, target)?;
+                ensure!(name != "web1", "web1 replied after {answers:?}");
+                *answers.entry(name).or_insert(0) += 1;
+            }
+            Ok(())
+        })?;
+        ensure!(answers.len() == 2, "{answers:?}");
+    }
+    relay.start_agent()?;
     drained.start_agent()?;
     site.lab.wait_all_alive(TIMEOUT)?;
     drained.weft("drain web1 --undo")?.ok()?;

@@ -53,7 +53,8 @@ pub(crate) struct ClusterCache {
 }
 
 impl ClusterCache {
-    pub(crate) fn new(me: NodeId, peers: PeerCache, state: &LocalState, now: u64) -> Self {
+    pub(crate) fn new(me: NodeId, mut peers: PeerCache, state: &LocalState, now: u64) -> Self {
+        peers.restore_drains(&state.services.drained);
         let (view, own) = (Arc::default(), OwnRecords::default());
         let cluster =
             derive_cluster(&Cluster::default(), &view, &peers, own.member(me).into(), state, now);
@@ -249,5 +250,37 @@ impl Controller {
         age < MIN_WARM_UP
             || (age < PROBING && !awaited.is_empty())
             || (age < MAX_WARM_UP && !peers.are_all_in(view))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixture::{Builder, endpoint, network, node_id};
+
+    #[test]
+    fn acknowledged_drain_holds_until_gossip_reports_its_host() {
+        let (me, app) = (node_id(1), network(1, "app"));
+        let both = Builder::default().node(1).node(2).network(2, &app);
+        let both = both.endpoint(2, &app, "web", "10.1.0.8").endpoint(2, &app, "db", "10.1.0.9");
+        let undrained = both.view();
+        let mut peers = PeerCache::default();
+        peers.learn(&undrained, me, 100);
+        let web = endpoint(&app, "web", "10.1.0.8").id;
+        let mut state = LocalState::default();
+        state.services.drained.insert(app.id, [web].into());
+
+        let mut cache = ClusterCache::new(me, peers, &state, 100);
+        let mut draining = |view: Arc<ClusterView>| -> Vec<_> {
+            cache.set_view(me, view);
+            let whole = cache.peers.complete(&cache.view);
+            let conditions = whole.members[&node_id(2)].conditions.values().flatten();
+            conditions.filter(|(_, it)| it.draining).map(|(id, _)| *id).collect()
+        };
+        let mut alone = Builder::default().node(1).view();
+        assert_eq!(draining(Arc::clone(&alone)), [web]);
+        Arc::make_mut(&mut alone).stopped = Arc::new([node_id(2)].into());
+        assert_eq!(draining(alone), [web]);
+        assert_eq!(draining(undrained), []);
     }
 }

@@ -10,9 +10,9 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use weft_model::{
-    ClusterView, CollectTree as _, Condition, Endpoint, HoldRecord, ListingPart, Liveness,
-    LoanRecord, Member, NetworkId, NetworkRecord, Node, NodeId, PolicyRecord, ServiceRecord,
-    WantRecord, reserved::project_list,
+    ClusterView, CollectTree as _, Condition, Endpoint, EndpointId, HoldRecord, ListingPart,
+    Liveness, LoanRecord, Member, NetworkId, NetworkRecord, Node, NodeId, PolicyRecord,
+    ServiceRecord, WantRecord, reserved::project_list,
 };
 
 /// The time in seconds for which an unreachable peer stays cached. Generous, because the peer's
@@ -87,6 +87,22 @@ impl PeerCache {
             whole.members.insert(*id, peer.with_liveness(liveness));
         }
         Arc::new(whole)
+    }
+
+    /// Marks the cached endpoints whose drain this host has acknowledged as draining. An ack is
+    /// stored at once and the cache later, so a crash can leave the cache without the drain.
+    pub(crate) fn restore_drains(&mut self, acks: &BTreeMap<NetworkId, BTreeSet<EndpointId>>) {
+        for CachedPeer { member, .. } in self.nodes.values_mut() {
+            for (network, acks) in acks {
+                let cached = member.endpoints.get(network).into_iter().flat_map(BTreeMap::keys);
+                let drained: Vec<_> = cached.filter(|id| acks.contains(id)).copied().collect();
+                for endpoint in drained {
+                    let conditions = Arc::make_mut(member).conditions.entry(*network).or_default();
+                    let blank = Condition { endpoint, draining: false, verdicts: BTreeMap::new() };
+                    conditions.entry(endpoint).or_insert(blank).draining = true;
+                }
+            }
+        }
     }
 
     /// Drops peers that appear in `view` or were removed from the cluster. From then on gossip is

@@ -22,7 +22,7 @@ fn recorded_state_opens_whole() -> anyhow::Result<()> {
             count += 1;
         }
     }
-    ensure!(count >= 6, "only {count} state directories are recorded");
+    ensure!(count >= 7, "only {count} state directories are recorded");
     Ok(())
 }
 

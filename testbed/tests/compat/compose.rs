@@ -1,8 +1,8 @@
-//! The exit statuses and JSON of `weft compose check`, and the file that it writes.
+//! The exit statuses and JSON of `weft compose check`, and the files that it writes.
 
-use std::fs;
+use std::{fs, path::Path};
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use serde_json::Value;
 use weft_testbed::Docker;
 
@@ -55,3 +55,63 @@ fn compose_check_is_kept() -> anyhow::Result<()> {
     lab.finish();
     Ok(())
 }
+
+#[test]
+#[ignore = "needs current Compose: run `make test-upgrade`"]
+fn placement_is_kept() -> anyhow::Result<()> {
+    let (lab, dockers) = Docker::on_cluster(2)?;
+    let released = snapshot::workspace().join("testbed/released/compose");
+    let project = lab.dir().join("shop");
+    fs::create_dir(&project)?;
+    fs::copy(released.join("compose.yaml"), project.join("compose.yaml"))?;
+    let sh = |script: &str| dockers[0].script(&format!("cd {}; {script}", project.display()));
+
+    let command = "weft compose check --write --place web2=h2";
+    let placed = sh(&format!("{command} --format json"))?;
+    let mut lines = Lines::default();
+    lines.insert(format!("{command} exits {}", placed.code));
+    shapes::json(&format!("{command} "), &serde_json::from_str(&placed.stdout)?, &mut lines);
+    snapshot::check("compose-placement", &lines)?;
+
+    if let Some(release) = snapshot::recording() {
+        let recording = released.join("placed").join(release);
+        fs::create_dir_all(&recording)?;
+        copy_placement(&project, &recording)?;
+        for (number, host) in (1..).zip(lab.hosts()) {
+            let variables = host.sh(&format!("cat {HOST_FILE}"))?;
+            fs::write(recording.join(format!("h{number}.env")), variables + "\n")?;
+        }
+    }
+
+    let current_variables = lab.host(1).sh(&format!("cat {HOST_FILE}"))?;
+    for recording in fs::read_dir(released.join("placed"))? {
+        let recording = recording?.path();
+        let recorded_variables = fs::read_to_string(recording.join("h1.env"))?;
+        let current_lines = without_ids(&current_variables);
+        for line in without_ids(&recorded_variables) {
+            ensure!(current_lines.contains(&line), "{HOST_FILE} has lost {line}");
+        }
+
+        // The recorded nodes are not in this cluster, so place every service again.
+        copy_placement(&recording, &project)?;
+        sh("weft compose check --write --place db=h1 --place web1=h1 --place web2=h2")?.ok()?;
+    }
+    lab.finish();
+    Ok(())
+}
+
+fn copy_placement(from: &Path, to: &Path) -> anyhow::Result<()> {
+    for file in ["compose.override.yaml", "compose.override.hosts.yaml"] {
+        fs::copy(from.join(file), to.join(file)).with_context(|| format!("cannot copy {file}"))?;
+    }
+    Ok(())
+}
+
+/// Returns the lines of a `host.env` without the hexadecimal ID that ends each variable's name.
+fn without_ids(variables: &str) -> Vec<String> {
+    let assignments = variables.lines().filter_map(|line| line.split_once('='));
+    let is_hex = |letter: char| letter.is_ascii_hexdigit();
+    assignments.map(|(name, value)| format!("{}={value}", name.trim_end_matches(is_hex))).collect()
+}
+
+const HOST_FILE: &str = "/var/lib/weft-compose/host.env";

@@ -93,8 +93,6 @@ fn duplicate_addresses(listing: &Listing) -> Vec<Violation> {
 /// Adopts the withdrawals, and checks that they include each drained backend beside a ready one.
 pub(super) fn withdrawals(world: &World) -> Differences {
     let (mut withdrawn, mut differences) = (BTreeSet::new(), Vec::new());
-    // Release 0.5.0 makes all hosts ignore withdrawals.
-    let is_supported = world.nodes.iter().all(|node| !node.is_previous());
     for node in world.running().take(1) {
         for service in items(&node.get("services")?) {
             let all = items(&service["backends"]).iter();
@@ -107,7 +105,7 @@ pub(super) fn withdrawals(world: &World) -> Differences {
     for (network, name) in model.networks().flat_map(|(id, _)| SERVICES.map(|name| (id, name))) {
         let unused = model.groups(network, name).into_iter().flat_map(|group| group.fallbacks);
         let violation = |it: &Container| Violation::new("not-withdrawn", it.spec.name.clone());
-        differences.extend(unused.filter(|_| is_supported).map(violation));
+        differences.extend(unused.map(violation));
     }
     differences.extend(backends(world, &model, &mut Active::new())?);
     Ok(differences)

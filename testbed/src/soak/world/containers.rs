@@ -195,9 +195,6 @@ impl World {
     pub(super) fn detach(&self, container: &Container, network: &str) -> Outcome {
         let (node, key) = (self.node(container.host, &[Power::Up])?, container.endpoint(network));
         need(matches!(self.model().options(&key)[..], [Some(_)]) && !container.stranded)?;
-        // Release 0.5.0 does not report a Docker container that has lost its last network.
-        let is_last = self.model().networks_of(container).len() == 1;
-        need(!(is_last && container.is_docker() && node.is_previous()))?;
         let name = self.model().network(network).ok_or(Failure::Skipped)?.name.clone();
         self.traffic.excuse_container(&container.uid);
         let send = || match container.spec.runtime {

@@ -48,6 +48,12 @@ fn rollback_opens_only_what_the_dry_run_names() -> anyhow::Result<()> {
 }
 
 #[test]
+#[ignore = "needs release 0.5.0: run `make test-upgrade`"]
+fn rollback_to_0_5_0_opens_only_what_the_dry_run_names() -> anyhow::Result<()> {
+    run_seeds("WEFT_0_5_0")
+}
+
+#[test]
 #[ignore = "needs release 0.4.0: run `make test-upgrade`"]
 fn rollback_to_0_4_0_opens_only_what_the_dry_run_names() -> anyhow::Result<()> {
     run_seeds("WEFT_0_4_0")

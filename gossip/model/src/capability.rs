@@ -113,6 +113,10 @@ capabilities! {
     ComposePlacement = "compose-placement", "`weft compose check --place`";
     /// Keeps a replaced backend of a drained host withdrawn, and uses a stopping one as the last.
     LastingDrain = "lasting-drain", "lasting drains, and serving from a stopping container";
+    /// Reassembles an encrypted frame that arrives in several tunnel packets.
+    FramePieces = "frame-pieces", "large datagrams on a narrow encrypted path";
+    /// Treats a stopped agent as an outage of its backends on encrypted networks.
+    EncryptedFailover = "encrypted-failover", "failover from a stopped agent on an encrypted network";
 }
 
 /// The capabilities of the second 0.1.0 build, which advertises none. Never extend this list.

@@ -25,6 +25,7 @@ pub(super) struct Release(u32, u32);
 const V0_4: Release = Release(0, 4);
 const V0_5: Release = Release(0, 5);
 const V0_6: Release = Release(0, 6);
+const V0_7: Release = Release(0, 7);
 
 impl Release {
     pub(super) fn of(version: &str) -> Option<Self> {

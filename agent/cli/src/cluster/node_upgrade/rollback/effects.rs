@@ -2,7 +2,7 @@
 
 use weft_model::Capability;
 
-use super::{Impact, Release, Rollback, V0_4, V0_5, V0_6, policies, selectors, services};
+use super::{Impact, Release, Rollback, V0_4, V0_5, V0_6, V0_7, policies, selectors, services};
 
 type Check = fn(&Rollback<'_>) -> Vec<Impact>;
 
@@ -25,6 +25,9 @@ const CAPABILITIES: &[(Capability, Release, Check)] = &[
     // The host's file stays, so Compose keeps following the placement.
     (Capability::ComposePlacement, V0_6, |_| Vec::new()),
     (Capability::LastingDrain, V0_6, services::withdrawn),
+    // These affect no stored object, only the traffic on a narrow path or during a failure.
+    (Capability::FramePieces, V0_7, |_| Vec::new()),
+    (Capability::EncryptedFailover, V0_7, |_| Vec::new()),
 ];
 
 /// The changes that have no capability, because hosts need not agree on them.

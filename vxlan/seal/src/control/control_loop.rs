@@ -153,6 +153,7 @@ impl ControlLoop {
                 self.execute(now, action);
             }
         }
+        self.routes_changed |= self.path_table.take_resized();
         if std::mem::take(&mut self.routes_changed) {
             self.publish(now);
         }

@@ -42,7 +42,8 @@ fn route(
             Some(_) => NextHop::Relay,
             None => NextHop::Direct(hops(found)),
         },
-        inner_mtu: usize::from(found.packet).saturating_sub(ENCAP_OVERHEAD),
+        inner_mtu: usize::from(path_table.safe_packet(id).unwrap_or(found.packet))
+            .saturating_sub(ENCAP_OVERHEAD),
     })
 }
 

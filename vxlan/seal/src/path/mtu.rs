@@ -1,3 +1,13 @@
+//! Path MTU discovery that tells a size limit from packet loss.
+//!
+//! A lost probe proves little: a policer counts bytes, so it drops large packets and passes small
+//! ones, as a narrow link does. Probes therefore go out in rounds, back to back:
+//!
+//! 1. A probe of the current size. One reply to it cancels a decrease.
+//! 2. During a search, a probe of the size in question.
+//! 3. After a loss, control probes of the minimum size. If they deliver as many bytes as the lost
+//!    probe had, the path had room for it, and the loss counts against its size.
+
 use std::time::{Duration, Instant};
 
 /// The minimum timeout of an MTU probe. The small probe sent with it should have a reply by then.
@@ -8,7 +18,10 @@ const TRIES: u32 = 3;
 
 /// The number of consecutive lost probes at the current MTU that indicates a black hole. The limit
 /// is higher than during a search, because congestion also drops probes.
-const BLACK_HOLE_LOSSES: u32 = 5;
+const BLACK_HOLE_LOSSES: u32 = 8;
+
+/// The number of consecutive rounds without a reply at the current size that put it in doubt.
+const DOUBT_AFTER: u32 = 3;
 
 /// The precision in bytes at which an MTU search ends.
 const PRECISION: u16 = 8;
@@ -34,10 +47,14 @@ pub struct Mtu {
     initial_ceiling: u16,
     overhead: u16,
     packet: u16,
+    /// The number of rounds that have timed out since a probe of `packet` bytes got a reply, or
+    /// `None` if none has.
+    rounds_since_proof: Option<u32>,
     search: Option<Search>,
     /// Whether the current search started because packets of the current size are being lost.
     black_hole: bool,
     probe: Option<PendingProbe>,
+    /// The losses that count against the probed size.
     lost: u32,
     next: Instant,
     next_raise: Instant,
@@ -61,6 +78,12 @@ struct PendingProbe {
     size: u16,
     sent: Instant,
     until: Instant,
+    /// The id of the round's probe of the current size, if `size` is another.
+    current_size_id: Option<u32>,
+    /// The ids of the unanswered control probes.
+    controls: Vec<u32>,
+    /// The number of control probes that may stay unanswered in a conclusive round.
+    spare_controls: usize,
 }
 
 impl Mtu {
@@ -74,6 +97,7 @@ impl Mtu {
             initial_ceiling: ceiling,
             overhead,
             packet: ceiling,
+            rounds_since_proof: None,
             search: Some(Search { low: floor, high: ceiling, top: true }),
             black_hole: false,
             probe: None,
@@ -87,6 +111,24 @@ impl Mtu {
     /// Returns the current maximum packet size.
     pub fn packet(&self) -> u16 {
         self.packet
+    }
+
+    /// Returns the current size if a recent probe has proved it, and otherwise the minimum.
+    pub(super) fn safe_packet(&self) -> u16 {
+        let is_proved = self.rounds_since_proof.is_some_and(|rounds| rounds < DOUBT_AFTER);
+        if is_proved { self.packet } else { self.floor }
+    }
+
+    /// Puts the current size in doubt until the next reply proves it.
+    pub(super) fn doubt(&mut self) {
+        self.rounds_since_proof = None;
+    }
+
+    /// Puts the current size in doubt and probes at once, because packets now take another path.
+    pub(super) fn path_changed(&mut self, now: Instant) {
+        self.doubt();
+        self.probe = None;
+        self.next = now;
     }
 
     /// Returns whether the path MTU is below the initial upper bound, or a black hole is suspected.
@@ -105,10 +147,20 @@ impl Mtu {
     /// size only if a reply arrived after the probe was sent. Otherwise the whole path may be down.
     pub fn expire(&mut self, now: Instant, answered: Option<Instant>) {
         let Some(probe) = self.probe.take_if(|probe| now >= probe.until) else { return };
+        self.rounds_since_proof = self.rounds_since_proof.map(|rounds| rounds.saturating_add(1));
+
         if answered.is_none_or(|at| at < probe.sent) {
             self.next = now + TIMEOUT;
             return;
         }
+        if probe.controls.len() > probe.spare_controls {
+            // The path also drops packets that fit, which weakens the earlier evidence. Keep the
+            // first loss, so that the next round has control probes too.
+            self.lost = self.lost.saturating_sub(1).max(1);
+            self.next = now + TIMEOUT;
+            return;
+        }
+
         self.lost += 1;
         self.next = now;
         match &self.search {
@@ -116,6 +168,7 @@ impl Mtu {
             None if self.lost >= BLACK_HOLE_LOSSES => {
                 self.begin(now, self.floor, self.ceiling.min(self.packet));
                 self.black_hole = true;
+                self.refuse(now, probe.size);
             }
             Some(_) | None => {}
         }
@@ -147,18 +200,56 @@ impl Mtu {
     /// Records that the probe requested by [`due`](Self::due) was sent. `rtt` scales its timeout.
     pub fn sent(&mut self, now: Instant, id: u32, size: u16, rtt: Option<Duration>) {
         let timeout = rtt.map_or(TIMEOUT, |rtt| TIMEOUT.max(rtt * 2));
-        self.probe = Some(PendingProbe { id, size, sent: now, until: now + timeout });
+        self.probe = Some(PendingProbe {
+            id,
+            size,
+            sent: now,
+            until: now + timeout,
+            current_size_id: None,
+            controls: Vec::new(),
+            spare_controls: 0,
+        });
     }
 
-    /// Applies a probe reply. Returns `false` if `id` is not the pending MTU probe.
+    /// Sends the probe requested by [`due`](Self::due) with the rest of its round, instead of
+    /// [`sent`](Self::sent). `send` takes the size of a probe and returns its id.
+    #[doc(hidden)]
+    pub fn send_round(
+        &mut self,
+        now: Instant,
+        size: u16,
+        rtt: Option<Duration>,
+        mut send: impl FnMut(u16) -> u32,
+    ) {
+        let current_size_id = (size != self.packet).then(|| send(self.packet));
+        self.sent(now, send(size), size, rtt);
+
+        let may_decrease = self.lost > 0 && self.floor < size && size <= self.packet;
+        let needed = if may_decrease { usize::from(size.div_ceil(self.floor.max(1))) } else { 0 };
+        let probe = self.probe.as_mut().expect("the probe was just recorded");
+        probe.current_size_id = current_size_id;
+        // Spare probes let a search finish on a path that is both narrow and lossy.
+        probe.spare_controls = needed.div_ceil(2);
+        for _ in 0..needed + probe.spare_controls {
+            probe.controls.push(send(self.floor));
+        }
+    }
+
+    /// Applies a probe reply. Returns `false` if `id` is not a pending MTU probe.
     pub fn reply(&mut self, now: Instant, id: u32) -> bool {
-        let Some(probe) = self.probe.take_if(|probe| probe.id == id) else { return false };
-        self.lost = 0;
-        if let Some(search) = &mut self.search {
-            search.low = search.low.max(probe.size);
-            search.top = false;
-            self.next = now;
-            self.settle(now);
+        let Some(probe) = &mut self.probe else { return false };
+        if probe.id == id {
+            let size = probe.size;
+            self.accept(now, size);
+        } else if probe.current_size_id == Some(id) {
+            self.rounds_since_proof = Some(0);
+            if probe.size < self.packet {
+                self.accept(now, self.packet);
+            }
+        } else if probe.controls.contains(&id) {
+            probe.controls.retain(|control| *control != id);
+        } else {
+            return false;
         }
         true
     }
@@ -177,6 +268,7 @@ impl Mtu {
         }
         if self.packet >= size {
             self.packet = self.next_size().min(self.ceiling);
+            self.doubt();
         }
         self.next = now;
     }
@@ -184,6 +276,23 @@ impl Mtu {
     fn begin(&mut self, now: Instant, low: u16, high: u16) {
         self.search = Some(Search { low, high, top: true });
         (self.probe, self.lost, self.next) = (None, 0, now);
+    }
+
+    /// Ends the round with the result that `size` fits, even if the search had ruled it out.
+    fn accept(&mut self, now: Instant, size: u16) {
+        self.probe = None;
+        self.lost = 0;
+        if size >= self.packet {
+            self.rounds_since_proof = Some(0);
+        }
+
+        if let Some(search) = &mut self.search {
+            search.low = search.low.max(size);
+            search.high = search.high.max(size);
+            search.top = false;
+            self.next = now;
+            self.settle(now);
+        }
     }
 
     fn refuse(&mut self, now: Instant, size: u16) {
@@ -205,6 +314,10 @@ impl Mtu {
             } else {
                 MAX_RAISE_INTERVAL.min(self.pause * 2)
             };
+            if low != self.packet {
+                // The reply at this size may be as old as the search, so wait for another.
+                self.doubt();
+            }
             self.packet = low;
             (self.search, self.black_hole) = (None, false);
             self.next_raise = now + self.pause;

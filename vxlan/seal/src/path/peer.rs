@@ -102,6 +102,8 @@ pub(super) struct Peer {
     no_direct_since: Option<Instant>,
     relays: RelaySelector,
     mtu: Option<(MtuScope, Mtu)>,
+    /// The packet size that was known to fit at the last step.
+    safe_packet: Option<u16>,
     confirming: BTreeMap<RootId, Backoff>,
     route: Option<Route>,
     /// The last working route, and the last time it was known to work.
@@ -138,6 +140,7 @@ impl Peer {
             no_direct_since: Some(now),
             relays: RelaySelector::default(),
             mtu: None,
+            safe_packet: None,
             confirming: BTreeMap::new(),
             route: None,
             last_working: None,
@@ -151,6 +154,11 @@ impl Peer {
 
     pub(super) fn route(&self) -> Option<&Route> {
         self.route.as_ref()
+    }
+
+    /// Returns the packet size that is known to fit the route.
+    pub(super) fn safe_packet(&self) -> Option<u16> {
+        self.route.as_ref().and(self.safe_packet)
     }
 
     pub(super) fn relays(&self) -> &RelaySelector {
@@ -189,6 +197,10 @@ impl Peer {
         }
         if record.busy && !before.busy {
             self.limit_intervals(now, ACTIVE_PROBE_INTERVAL);
+            // Frames are cut at the minimum until a probe proves the size again.
+            if let Some((_, mtu)) = &mut self.mtu {
+                mtu.limit_interval(now, Duration::ZERO);
+            }
         }
     }
 
@@ -523,20 +535,31 @@ impl Peer {
             other => other.insert(fresh),
         };
 
+        if !route.up || self.route.as_ref().and_then(Route::via) != route.via() {
+            mtu.path_changed(now);
+        }
+        let cadence = if self.record.busy { ACTIVE_PROBE_INTERVAL } else { IDLE_MTU_INTERVAL };
+        let cadence = cadence.max(self.slowdown.full_size);
+        if cadence > ACTIVE_PROBE_INTERVAL {
+            // An idle path may shrink long before its next probe, and its first frames must arrive.
+            mtu.doubt();
+        }
+
         let candidate =
             route.via().and_then(|via| self.candidates.iter_mut().find(|t| t.via == via));
         if let Some(candidate) = candidate.filter(|_| route.up) {
             mtu.expire(now, candidate.answered());
-            let cadence = if self.record.busy { ACTIVE_PROBE_INTERVAL } else { IDLE_MTU_INTERVAL };
-            if let Some(size) = mtu.due(now, cadence.max(self.slowdown.full_size)) {
+            if let Some(size) = mtu.due(now, cadence) {
                 // Pair the large probe with a small probe, to distinguish an MTU limit from a dead
                 // path.
                 let small = out.probe(candidate.via, SMALL, None);
                 candidate.track_probe(now, small);
-                let large = out.probe(candidate.via, size, None);
-                mtu.sent(now, large, size, candidate.rtt());
+                mtu.send_round(now, size, candidate.rtt(), |size| {
+                    out.probe(candidate.via, size, None)
+                });
             }
         }
+        self.safe_packet = Some(mtu.safe_packet());
         Some(Route { packet: mtu.packet(), ..route })
     }
 

@@ -22,6 +22,8 @@ pub struct PathTable {
     due: BTreeSet<(Instant, NodeId)>,
     ids: u32,
     actions: Vec<Action>,
+    /// Whether the safe packet size of any route has changed.
+    resized: bool,
 }
 
 impl PathTable {
@@ -33,6 +35,7 @@ impl PathTable {
             due: BTreeSet::new(),
             ids: 0,
             actions: Vec::new(),
+            resized: false,
         }
     }
 
@@ -146,6 +149,17 @@ impl PathTable {
         self.peers.get(&peer)?.route()
     }
 
+    /// Returns the packet size at which to cut frames for the peer. It is the minimum while
+    /// [`Route::packet`] lacks a recent proof: on a new or idle path, and after lost probes.
+    pub(crate) fn safe_packet(&self, peer: NodeId) -> Option<u16> {
+        self.peers.get(&peer)?.safe_packet()
+    }
+
+    /// Returns whether any [`safe_packet`](Self::safe_packet) has changed since the last call.
+    pub(crate) fn take_resized(&mut self) -> bool {
+        std::mem::take(&mut self.resized)
+    }
+
     /// Returns the relays that may reach `peer`, best first, for datagrams to a peer without a
     /// session. A relay reported through [`cannot_relay`](Self::cannot_relay) temporarily ranks
     /// last.
@@ -200,7 +214,9 @@ impl PathTable {
         let Some(peer) = self.peers.get_mut(&id) else { return };
         let context = Context { now, config: &self.config, offers: &self.offers, rotation };
         let mut out = ProbeRequests { peer: id, ids: &mut self.ids, actions: &mut self.actions };
+        let safe_packet = peer.safe_packet();
         let changed = peer.step(&context, &mut out);
+        self.resized |= peer.safe_packet() != safe_packet;
         self.due.insert((peer.wake(), id));
         if changed {
             let route = peer.route().cloned();

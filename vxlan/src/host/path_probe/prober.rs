@@ -314,16 +314,18 @@ impl Peer {
         }
         self.check_failure(now, pace.inbound);
 
-        let mut full = None;
+        let mut full = Vec::new();
         if self.state == VxlanPathState::Works {
             self.mtu.expire(now, self.answered);
             if self.mtu.packet() != self.size.0 {
                 self.size = (self.mtu.packet(), now + MTU_SETTLING_TIME);
             }
             if let Some(size) = self.mtu.due(now, pace.full_size.delay) {
-                self.sequence = self.sequence.wrapping_add(1);
-                self.mtu.sent(now, self.sequence.into(), size, self.rtt);
-                full = Some((self.sequence, size));
+                self.mtu.send_round(now, size, self.rtt, |size| {
+                    self.sequence = self.sequence.wrapping_add(1);
+                    full.push((self.sequence, size));
+                    self.sequence.into()
+                });
                 // Send a small probe too, to distinguish an MTU problem from a dead path.
                 self.next = now;
             }

@@ -35,6 +35,8 @@ pub(super) struct World {
     pub(super) unrouted: BTreeSet<IpAddr>,
     /// The packet loss in percent.
     pub(super) loss: u64,
+    /// The bytes that a saturated policer admits from each burst of probes.
+    pub(super) policer: Option<u16>,
     rng: u64,
     /// Every probe sent, with its sender.
     pub(super) sent: Vec<(NodeId, Action)>,
@@ -93,6 +95,7 @@ impl World {
             delay: DELAY,
             unrouted: BTreeSet::new(),
             loss: 0,
+            policer: None,
             rng: 1,
             sent: Vec::new(),
             routes: Vec::new(),
@@ -236,11 +239,17 @@ impl World {
         if let Some(deadline) = host.table.deadline() {
             assert!(deadline > now, "the path table left a due timer unprocessed");
         }
+        let mut tokens = self.policer;
         for action in host.table.actions() {
             match action.clone() {
                 Action::Route { peer, route } => self.routes.push((now, id, peer, route)),
                 Action::Probe { peer, via, id: probe, size, .. } => {
                     self.sent.push((id, action));
+                    match &mut tokens {
+                        Some(tokens) if *tokens < size => continue,
+                        Some(tokens) => *tokens -= size,
+                        None => {}
+                    }
                     self.send(id, peer, via, Body::Probe { id: probe, size }, size);
                 }
             }

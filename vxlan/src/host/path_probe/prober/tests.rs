@@ -232,6 +232,26 @@ fn path_mtu_tracks_narrow_hop() {
 }
 
 #[test]
+fn policer_does_not_lower_path_mtu() {
+    for spare_bytes in [200, 700, 1300, 1499] {
+        let mut world = World::new();
+        world.pass(60);
+
+        for _ in 0..500 {
+            world.now += Duration::from_millis(250);
+            let mut tokens: u16 = spare_bytes;
+            for probe in world.prober.due(world.now) {
+                if let Some(left) = tokens.checked_sub(probe.size + 50) {
+                    tokens = left;
+                    world.prober.replied(world.now, probe.to, probe.sequence);
+                }
+            }
+            assert!(!world.path().narrow, "{spare_bytes} spare bytes: {:?}", world.path());
+        }
+    }
+}
+
+#[test]
 fn idle_probes_stay_within_budget() {
     for (peers, mtu, budget) in [
         (4, 1500, 3200),

@@ -56,6 +56,7 @@ pub(super) struct PathCandidate {
     next: Instant,
     reprobed: Option<Instant>,
     rtt: Option<Rtt>,
+    fastest_rtt: Option<Duration>,
 }
 
 /// The origin of a candidate path.
@@ -100,6 +101,7 @@ impl PathCandidate {
             next: now,
             reprobed: None,
             rtt: None,
+            fastest_rtt: None,
         }
     }
 
@@ -135,6 +137,11 @@ impl PathCandidate {
 
     pub(super) fn rtt(&self) -> Option<Duration> {
         self.rtt.as_ref().map(|rtt| rtt.smooth)
+    }
+
+    /// Returns the fastest round trip since the last call.
+    pub(super) fn take_fastest_rtt(&mut self) -> Option<Duration> {
+        self.fastest_rtt.take()
     }
 
     /// Returns the time at which the next probe is due.
@@ -194,6 +201,7 @@ impl PathCandidate {
         let Some(at) = self.probes.iter().position(|sent| sent.id == id) else { return false };
         let sent = self.probes.remove(at).expect("the index was just found in the probe list").at;
         let sample = now.saturating_duration_since(sent);
+        self.fastest_rtt = Some(self.fastest_rtt.map_or(sample, |fastest| fastest.min(sample)));
         match &mut self.rtt {
             Some(rtt) => rtt.add(sample),
             None => self.rtt = Some(Rtt { smooth: sample, deviation: sample / 2 }),

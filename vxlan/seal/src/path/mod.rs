@@ -9,6 +9,7 @@
 
 mod table;
 mod peer;
+mod relay_trial;
 mod rotation;
 mod action;
 mod candidate;

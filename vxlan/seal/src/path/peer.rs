@@ -12,6 +12,7 @@ use super::candidate::{
 use super::message::{RELAY_OVERHEAD, SMALL};
 use super::mtu::Mtu;
 use super::relay::{Offer, RelaySelector};
+use super::relay_trial::RelayTrials;
 use super::rotation::Rotation;
 use super::route::{Kind, Route, UdpPath, Via, datagram_overhead};
 use crate::key::RootId;
@@ -101,6 +102,7 @@ pub(super) struct Peer {
     /// The time since which no direct path has been live.
     no_direct_since: Option<Instant>,
     relays: RelaySelector,
+    trials: RelayTrials,
     mtu: Option<(MtuScope, Mtu)>,
     /// The packet size that was known to fit at the last step.
     safe_packet: Option<u16>,
@@ -139,6 +141,7 @@ impl Peer {
             chosen: BTreeMap::new(),
             no_direct_since: Some(now),
             relays: RelaySelector::default(),
+            trials: RelayTrials::default(),
             mtu: None,
             safe_packet: None,
             confirming: BTreeMap::new(),
@@ -269,7 +272,7 @@ impl Peer {
             }
         }
         let sized = self.mtu.as_mut().is_some_and(|(_, mtu)| mtu.reply(now, id));
-        known || sized
+        known || sized || self.trials.reply(now, id)
     }
 
     pub(super) fn unreachable(&mut self, now: Instant, via: Via) {
@@ -306,6 +309,7 @@ impl Peer {
         self.prune_observed(context.now);
         self.probe(context.now, out);
         self.try_relay(context, out);
+        self.try_faster_relay(context, out);
         let route = self.choose(context);
         let route = self.size(context, route, out);
         self.confirm(context.now, route.as_ref(), out);
@@ -430,6 +434,17 @@ impl Peer {
             let id = out.probe(candidate.via, SMALL, None);
             candidate.sent(now, id, self.cadence());
             self.candidates.push(candidate);
+        }
+    }
+
+    /// Compares a working relay with the others. An idle peer is not worth the probes.
+    fn try_faster_relay(&mut self, context: &Context<'_>, out: &mut ProbeRequests<'_>) {
+        if !self.record.busy || self.slowdown != Rotation::NONE {
+            return;
+        }
+        let relay = self.candidates.iter_mut().find(|candidate| !Self::is_direct(candidate));
+        if let Some(relay) = relay.filter(|relay| relay.is_live()) {
+            self.trials.step(context.now, relay, context.offers, |via| out.probe(via, SMALL, None));
         }
     }
 

@@ -99,6 +99,73 @@ fn lost_relay_is_replaced() {
 }
 
 #[test]
+fn near_relay_is_used_again_after_an_outage() {
+    let mut world = world(2);
+    world.cut(1, 2);
+    world.set_delay(4, 1, SECOND / 8);
+    world.set_delay(4, 2, SECOND / 8);
+    world.exchange_records(true);
+    world.run(10 * SECOND);
+
+    world.cut(3, 1);
+    world.cut(3, 2);
+    world.run(15 * SECOND);
+    assert_eq!(relay_of(&world, 1, 2), Some(4));
+    world.reconnect(3, 1);
+    world.reconnect(3, 2);
+    world.routes.clear();
+
+    world.wait(70 * SECOND, |world| {
+        relay_of(world, 1, 2) == Some(3) && relay_of(world, 2, 1) == Some(3)
+    });
+    for (.., route) in
+        world.routes.iter().filter(|(_, from, to, _)| [*from, *to] == [node(1), node(2)])
+    {
+        assert!(route.as_ref().is_some_and(|route| route.up), "{route:?}");
+    }
+}
+
+#[test]
+fn relays_take_turns_and_are_judged_end_to_end() {
+    let mut world = world(3);
+    world.cut(1, 2);
+    world.set_delay(3, 2, SECOND / 8);
+    world.set_delay(4, 2, SECOND / 4);
+    world.set_delay(5, 1, SECOND / 50);
+    // Keep the best relay away until both nodes have chosen another.
+    world.cut(5, 2);
+    world.exchange_records(true);
+    world.run(10 * SECOND);
+    world.reconnect(5, 2);
+
+    world.run(100 * SECOND);
+    assert_eq!(relay_of(&world, 1, 2), Some(3), "the first turn is that of the slower relay 4");
+    world.wait(20 * SECOND, |world| relay_of(world, 1, 2) == Some(5));
+}
+
+#[test]
+fn slightly_faster_relay_is_probed_each_minute_but_not_used() {
+    let mut world = world(2);
+    world.cut(1, 2);
+    world.set_delay(3, 2, Duration::from_millis(50));
+    world.set_delay(4, 2, Duration::from_millis(60));
+    world.exchange_records(true);
+    world.run(30 * SECOND);
+    world.routes.clear();
+    world.sent.clear();
+
+    world.set_delay(4, 2, Duration::from_millis(40));
+    world.run(600 * SECOND);
+
+    assert_eq!(world.routes, []);
+    let trial_probes = world.sent.iter().filter(|(from, action)| {
+        *from == node(1)
+            && matches!(action, Action::Probe { via, .. } if *via == Via::Relay(node(4)))
+    });
+    assert_eq!(trial_probes.count(), 10 * 3);
+}
+
+#[test]
 fn relaying_requires_offer() {
     let mut world = World::new();
     for number in 1..=3 {

@@ -31,6 +31,8 @@ pub(super) struct World {
     pub(super) mtu: u16,
     /// The one-way delay of every link.
     pub(super) delay: Duration,
+    /// The one-way delays that differ from `delay`.
+    delays: BTreeMap<(NodeId, NodeId), Duration>,
     /// The destination addresses that are not routed.
     pub(super) unrouted: BTreeSet<IpAddr>,
     /// The packet loss in percent.
@@ -93,6 +95,7 @@ impl World {
             cut: BTreeSet::new(),
             mtu: 1500,
             delay: DELAY,
+            delays: BTreeMap::new(),
             unrouted: BTreeSet::new(),
             loss: 0,
             policer: None,
@@ -163,6 +166,11 @@ impl World {
 
     pub(super) fn cut(&mut self, one: u8, other: u8) {
         self.cut.extend([(node(one), node(other)), (node(other), node(one))]);
+    }
+
+    pub(super) fn set_delay(&mut self, one: u8, other: u8, delay: Duration) {
+        self.delays.insert((node(one), node(other)), delay);
+        self.delays.insert((node(other), node(one)), delay);
     }
 
     pub(super) fn reconnect(&mut self, one: u8, other: u8) {
@@ -262,7 +270,8 @@ impl World {
                 if let Some((at, arrival)) = self.carry(from, path, size)
                     && at == to
                 {
-                    self.queue(self.delay, Packet { to, from, arrival: Via::Udp(arrival), body });
+                    let delay = self.delay_between(from, to);
+                    self.queue(delay, Packet { to, from, arrival: Via::Udp(arrival), body });
                 }
             }
             Via::Relay(relay) => self.relay(from, relay, to, body, size),
@@ -283,7 +292,8 @@ impl World {
                     return;
                 };
                 assert_eq!(at, to);
-                self.queue(2 * self.delay, Packet { to, from, arrival: Via::Relay(relay), body });
+                let delay = self.delay_between(from, relay) + self.delay_between(relay, to);
+                self.queue(delay, Packet { to, from, arrival: Via::Relay(relay), body });
             }
             Err(refused) if refused.is_answered() => {
                 let body = Body::CannotRelay { to };
@@ -324,6 +334,10 @@ impl World {
             return None;
         }
         Some((to, UdpPath { socket, remote: source }))
+    }
+
+    fn delay_between(&self, from: NodeId, to: NodeId) -> Duration {
+        self.delays.get(&(from, to)).copied().unwrap_or(self.delay)
     }
 
     fn queue(&mut self, delay: Duration, packet: Packet) {

@@ -1,0 +1,119 @@
+//! The search for a faster relay while the current one works.
+//!
+//! The distance to a relay says nothing about its distance to the peer, so one alternative at a time
+//! gets a few probes end to end. Both relays are judged by their fastest round trip, because the
+//! traffic itself fills the queues of the relay in use.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use weft_model::NodeId;
+
+use super::candidate::{ACTIVE_PROBE_INTERVAL, PathCandidate, Source};
+use super::relay::Offer;
+use super::route::Via;
+
+/// The trials of alternative relays to one peer.
+#[derive(Debug, Default)]
+pub(super) struct RelayTrials {
+    /// The relay in use at the last step.
+    current: Option<Via>,
+    /// The relay that the current one replaced after a failure. It is tried first.
+    failed: Option<Via>,
+    /// The relays that have had their turn in this pass.
+    tried: BTreeSet<NodeId>,
+    next: Option<Instant>,
+    trial: Option<Trial>,
+}
+
+/// A series of probes, each sent after the reply to the last. A lost probe ends it.
+#[derive(Debug)]
+struct Trial {
+    candidate: PathCandidate,
+    /// The fastest round trip through the current relay since the last trial.
+    rtt_to_beat: Duration,
+    sent: u32,
+    answered: u32,
+}
+
+impl RelayTrials {
+    /// Advances the trials, and replaces `current` with a relay that has proved clearly faster.
+    /// `send` sends a small probe and returns its id.
+    pub(super) fn step(
+        &mut self,
+        now: Instant,
+        current: &mut PathCandidate,
+        offers: &BTreeMap<NodeId, Offer>,
+        send: impl FnOnce(Via) -> u32,
+    ) {
+        if self.current != Some(current.via) {
+            self.failed = self.current.replace(current.via);
+            self.trial = None;
+        }
+        if now >= *self.next.get_or_insert(now + INTERVAL) {
+            self.next = Some(now + INTERVAL);
+            self.trial = self.start(now, current, offers);
+        }
+
+        if let Some(mut trial) = self.trial.take_if(|trial| trial.answered == PROBES) {
+            let rtt = trial.candidate.take_fastest_rtt();
+            if rtt.is_some_and(|rtt| is_clearly_faster(rtt, trial.rtt_to_beat)) {
+                self.current = Some(trial.candidate.via);
+                *current = trial.candidate;
+            }
+        } else if let Some(trial) = &mut self.trial
+            && trial.answered == trial.sent
+        {
+            trial.sent += 1;
+            trial.candidate.track_probe(now, send(trial.candidate.via));
+        }
+    }
+
+    /// Applies a probe reply. Returns whether `id` belongs to the trial.
+    pub(super) fn reply(&mut self, now: Instant, id: u32) -> bool {
+        let Some(trial) = &mut self.trial else { return false };
+        let is_known = trial.candidate.reply(now, id, ACTIVE_PROBE_INTERVAL);
+        trial.answered += u32::from(is_known);
+        is_known
+    }
+
+    /// Chooses the next alternative. Relays take turns, nearest first, unless the first leg alone
+    /// is too slow.
+    fn start(
+        &mut self,
+        now: Instant,
+        current: &mut PathCandidate,
+        offers: &BTreeMap<NodeId, Offer>,
+    ) -> Option<Trial> {
+        let rtt_to_beat = current.take_fastest_rtt()?;
+        let promising: Vec<NodeId> = offers
+            .iter()
+            .filter(|(_, offer)| offer.rtt.is_some_and(|rtt| is_clearly_faster(rtt, rtt_to_beat)))
+            .map(|(&relay, _)| relay)
+            .filter(|&relay| Via::Relay(relay) != current.via)
+            .collect();
+        if promising.iter().all(|relay| self.tried.contains(relay)) {
+            self.tried.clear();
+        }
+
+        let returned = promising.iter().find(|&&relay| self.failed == Some(Via::Relay(relay)));
+        let untried = promising.iter().filter(|relay| !self.tried.contains(relay));
+        let relay = *returned.or_else(|| untried.min_by_key(|relay| offers[relay].rtt))?;
+        if returned.is_some() {
+            self.failed = None;
+        }
+        self.tried.insert(relay);
+
+        let candidate = PathCandidate::new(now, Via::Relay(relay), Source::Relay);
+        Some(Trial { candidate, rtt_to_beat, sent: 0, answered: 0 })
+    }
+}
+
+/// Returns whether `rtt` saves enough that jitter cannot move the route back and forth.
+fn is_clearly_faster(rtt: Duration, current: Duration) -> bool {
+    rtt + MIN_GAIN.max(current / 4) <= current
+}
+
+const INTERVAL: Duration = Duration::from_secs(60);
+const PROBES: u32 = 3;
+const MIN_GAIN: Duration = Duration::from_millis(10);

@@ -20,6 +20,7 @@ use crate::{
     offload::Offloads,
     routes::{Hop, Routes, Sessions},
     socket::QueueSocket,
+    status::PathLoss,
     stop::Stop,
 };
 
@@ -37,6 +38,7 @@ pub(crate) struct Shared {
     pub(crate) stop: Stop,
     pub(crate) broken: watch::Sender<BTreeSet<NetworkId>>,
     pub(crate) status: watch::Sender<Arc<TunnelStatus>>,
+    pub(crate) loss: ArcSwap<BTreeMap<NodeId, PathLoss>>,
     /// The counters for traffic outside any network.
     pub(crate) traffic: TrafficCounters,
     pub(crate) syscalls: WorkerCounters,
@@ -89,6 +91,7 @@ impl Shared {
             stop: Stop::new(queues).map_err(|source| StartError::Descriptors { source })?,
             broken: watch::Sender::default(),
             status: watch::Sender::default(),
+            loss: ArcSwap::default(),
             traffic: TrafficCounters::new(queues),
             syscalls: WorkerCounters::new(queues),
             rekeys: WorkerCounters::new(queues),

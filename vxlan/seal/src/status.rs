@@ -48,6 +48,16 @@ pub struct PeerStatus {
     pub fault: Option<String>,
 }
 
+/// The loss on a path. A probe is lost if either it or its reply is dropped.
+#[derive(Clone, Copy, Debug, Eq, PartialEq)]
+#[doc(hidden)]
+pub struct PathLoss {
+    /// The percentage of the last 20 probes that got no reply.
+    pub percent: u8,
+    /// Whether the path keeps losing probes, as opposed to having had an outage.
+    pub is_lasting: bool,
+}
+
 /// The path that packets to a peer take.
 #[derive(Clone, Copy, Debug, Eq, PartialEq)]
 pub enum PathStatus {

@@ -3,16 +3,20 @@
 //! A [`Tunnel`] starts the worker and control threads, accepts networks and forwarding tables from
 //! the data plane, and exposes status and counters to the agent.
 
-use std::{collections::BTreeSet, net::SocketAddr, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+};
 
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
-use weft_model::{NetworkId, Sealing};
+use weft_model::{NetworkId, NodeId, Sealing};
 
 pub use crate::config::{MAX_QUEUES, StartError, TunnelConfig};
 use crate::{
     Counters, Forwarding, Members, RelayPath, Tap, TapError, TapQueues, TunnelStatus, control,
-    inbox::Event, shared::Shared, worker,
+    inbox::Event, shared::Shared, status::PathLoss, worker,
 };
 
 /// A handle on the running data path of one node.
@@ -136,6 +140,12 @@ impl Tunnel {
 
     pub fn counters(&self) -> Counters {
         self.shared.counters()
+    }
+
+    /// Returns the loss on the path to each peer that responds.
+    #[doc(hidden)]
+    pub fn loss(&self) -> Arc<BTreeMap<NodeId, PathLoss>> {
+        self.shared.loss.load_full()
     }
 
     /// Takes the channel for relayed datagrams. Returns `None` after the first call.

@@ -444,6 +444,7 @@ impl ControlLoop {
         let is_direct = |route: &Route| route.up && route.relay.is_none();
         self.observed.retain(|peer| self.path_table.route(peer).is_some_and(is_direct));
         let shared = &self.shared;
+        shared.loss.store(Arc::new(self.path_table.loss()));
         let status = TunnelStatus {
             sockets: shared.sockets.iter().map(|socket| socket.local()).collect(),
             observed: self.observed.address(),

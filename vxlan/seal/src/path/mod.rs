@@ -13,6 +13,7 @@ mod relay_trial;
 mod rotation;
 mod action;
 mod candidate;
+mod loss;
 mod mtu;
 mod relay;
 mod route;
@@ -21,6 +22,8 @@ mod message;
 mod tests;
 
 pub use action::{Action, Config};
+#[doc(hidden)]
+pub use loss::LossMeter;
 pub use message::{
     InvalidMessage, Payload, Probe, Relayed, Reply, SMALL, relay_overhead, unrelayable,
 };

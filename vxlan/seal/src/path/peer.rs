@@ -9,12 +9,14 @@ use super::candidate::{
     ACTIVE_PROBE_INTERVAL, FIRST_PROBE_TIMEOUT, IDLE_PROBE_INTERVAL, MAX_PROBE_BACKOFF,
     PathCandidate, Source,
 };
+use super::loss::LossMeter;
 use super::message::{RELAY_OVERHEAD, SMALL};
 use super::mtu::Mtu;
 use super::relay::{Offer, RelaySelector};
 use super::relay_trial::RelayTrials;
 use super::rotation::Rotation;
 use super::route::{Kind, Route, UdpPath, Via, datagram_overhead};
+use crate::PathLoss;
 use crate::key::RootId;
 
 /// The time without a working direct path after which a relay is tried.
@@ -106,6 +108,8 @@ pub(super) struct Peer {
     mtu: Option<(MtuScope, Mtu)>,
     /// The packet size that was known to fit at the last step.
     safe_packet: Option<u16>,
+    /// The small probes on the path in use. Their loss is reported, but selects no route.
+    loss: LossMeter,
     confirming: BTreeMap<RootId, Backoff>,
     route: Option<Route>,
     /// The last working route, and the last time it was known to work.
@@ -144,6 +148,7 @@ impl Peer {
             trials: RelayTrials::default(),
             mtu: None,
             safe_packet: None,
+            loss: LossMeter::default(),
             confirming: BTreeMap::new(),
             route: None,
             last_working: None,
@@ -162,6 +167,11 @@ impl Peer {
     /// Returns the packet size that is known to fit the route.
     pub(super) fn safe_packet(&self) -> Option<u16> {
         self.route.as_ref().and(self.safe_packet)
+    }
+
+    /// Returns the loss on the route, if it is up.
+    pub(super) fn loss(&self) -> Option<PathLoss> {
+        self.route.as_ref().filter(|route| route.up).and_then(|_| self.loss.loss())
     }
 
     pub(super) fn relays(&self) -> &RelaySelector {
@@ -271,6 +281,7 @@ impl Peer {
                 }
             }
         }
+        self.loss.replied(id);
         let sized = self.mtu.as_mut().is_some_and(|(_, mtu)| mtu.reply(now, id));
         known || sized || self.trials.reply(now, id)
     }
@@ -317,6 +328,8 @@ impl Peer {
         let before = std::mem::replace(&mut self.route, route);
         if let Some(route) = self.route.as_ref().filter(|route| route.up) {
             self.last_working = Some((route.clone(), context.now));
+        } else {
+            self.loss.path_failed();
         }
         self.wake = self.next_wake(context.now);
         let without_rtt = |route: Option<Route>| route.map(|route| Route { rtt: None, ..route });
@@ -388,10 +401,14 @@ impl Peer {
         } else {
             self.cadence().max(MAX_PROBE_BACKOFF)
         };
+        let in_use = self.route.as_ref().and_then(Route::via);
         for candidate in &mut self.candidates {
             if candidate.is_due(now) {
                 let id = out.probe(candidate.via, SMALL, None);
                 candidate.sent(now, id, max_interval);
+                if candidate.is_live() && in_use == Some(candidate.via) {
+                    self.loss.sent(id);
+                }
             }
         }
     }
@@ -569,6 +586,7 @@ impl Peer {
                 // path.
                 let small = out.probe(candidate.via, SMALL, None);
                 candidate.track_probe(now, small);
+                self.loss.sent(small);
                 mtu.send_round(now, size, candidate.rtt(), |size| {
                     out.probe(candidate.via, size, None)
                 });

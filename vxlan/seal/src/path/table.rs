@@ -1,13 +1,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-use weft_model::NodeId;
+use weft_model::{CollectTree as _, NodeId};
 
 use super::action::{Action, Config};
 use super::peer::{Context, Peer, PeerRecord, ProbeRequests};
 use super::relay::{Offer, Unrelayed};
 use super::rotation::Rotation;
 use super::route::{Route, Via};
+use crate::PathLoss;
 use crate::key::RootId;
 
 /// The paths and routes to all peers. See the [module documentation](super).
@@ -158,6 +159,11 @@ impl PathTable {
     /// Returns whether any [`safe_packet`](Self::safe_packet) has changed since the last call.
     pub(crate) fn take_resized(&mut self) -> bool {
         std::mem::take(&mut self.resized)
+    }
+
+    /// Returns the loss on each route that is up.
+    pub(crate) fn loss(&self) -> BTreeMap<NodeId, PathLoss> {
+        self.peers.iter().filter_map(|(&id, peer)| Some((id, peer.loss()?))).collect_tree()
     }
 
     /// Returns the relays that may reach `peer`, best first, for datagrams to a peer without a

@@ -119,6 +119,35 @@ fn route_survives_50_percent_loss() {
 }
 
 #[test]
+fn loss_is_measured_but_an_outage_is_not() {
+    let mut world = pair((2, 2));
+    let loss = |world: &World| world.table(1).loss().get(&node(2)).copied();
+    world.run(60 * SECOND);
+
+    world.cut(1, 2);
+    world.run(20 * SECOND);
+    assert_eq!(loss(&world), None);
+    world.reconnect(1, 2);
+    world.run(10 * SECOND);
+    assert_eq!(loss(&world).unwrap().percent, 0);
+
+    world.loss = 20;
+    world.wait(60 * SECOND, |world| loss(world).is_some_and(|loss| loss.is_lasting));
+    let mut samples = Vec::new();
+    for _ in 0..100 {
+        world.run(30 * SECOND);
+        samples.extend(loss(&world).map(|loss| usize::from(loss.percent)));
+    }
+    // A probe and its reply both arrive with a probability of 0.8 × 0.8.
+    let mean = samples.iter().sum::<usize>() / samples.len();
+    assert!((30..=42).contains(&mean), "{mean}");
+
+    world.loss = 0;
+    world.run(60 * SECOND);
+    assert!(!loss(&world).unwrap().is_lasting);
+}
+
+#[test]
 fn new_address_is_unused_until_validated() {
     let mut world = pair((1, 1));
     world.run(10 * SECOND);

@@ -215,6 +215,11 @@ impl PathCandidate {
         true
     }
 
+    /// Records a reply to an MTU probe, which ends a series of losses as any other reply does.
+    pub(super) fn clear_losses(&mut self) {
+        self.lost = 0;
+    }
+
     /// Records that an authentic packet arrived over the path.
     pub(super) fn mark_seen(&mut self, now: Instant) {
         self.last_seen = Some(now);

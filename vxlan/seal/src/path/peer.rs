@@ -282,7 +282,15 @@ impl Peer {
             }
         }
         self.loss.replied(id);
+
         let sized = self.mtu.as_mut().is_some_and(|(_, mtu)| mtu.reply(now, id));
+        let in_use = self.route.as_ref().and_then(Route::via);
+        if sized
+            && let Some(candidate) =
+                self.candidates.iter_mut().find(|candidate| Some(candidate.via) == in_use)
+        {
+            candidate.clear_losses();
+        }
         known || sized || self.trials.reply(now, id)
     }
 

@@ -18,6 +18,8 @@ pub(crate) struct StatusWriter {
     pub(crate) paths: watch::Sender<Arc<VxlanPaths>>,
     /// The path probes' evidence for the failure detector.
     pub(crate) forwarding: watch::Sender<BTreeSet<NodeId>>,
+    /// The peers whose path works, but keeps losing probes.
+    pub(crate) lossy: watch::Sender<BTreeSet<NodeId>>,
 }
 
 impl StatusWriter {

@@ -233,6 +233,10 @@ pub struct NodeDetails {
     /// Whether the host has an IPv6 default route and no IPv4 one. Only the list of nodes has it.
     #[serde(default)]
     pub ipv6_only: bool,
+    /// Packet loss over the last 20 probes of the encrypted tunnel, in percent. Only the list of
+    /// nodes has it, and only while the tunnel is up.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub encrypted_loss_percent: Option<u8>,
 }
 
 /// The state of the VXLAN path to a peer, as measured by probes.

@@ -168,9 +168,11 @@ async fn local_notes(State(api): State<Api>) -> Json<Vec<Note>> {
 
 async fn nodes(State(api): State<Api>) -> Json<Vec<NodeDetails>> {
     let snapshot = api.report.snapshot();
+    let loss = api.report.encryption.loss();
     let details = |status: NodeStatus| {
         let ipv6_only = snapshot.cluster.node(status.id).is_some_and(|it| it.is_ipv6_only());
-        NodeDetails { status, ipv6_only }
+        let encrypted_loss_percent = loss.get(&status.id).map(|loss| loss.percent);
+        NodeDetails { status, ipv6_only, encrypted_loss_percent }
     };
     Json(api.report.nodes().into_iter().map(details).collect())
 }

@@ -2,6 +2,7 @@
 
 mod alerts;
 mod apply;
+mod bad_links;
 mod cluster_status;
 mod commands;
 mod dashboard;

@@ -448,6 +448,12 @@ impl DataPlane {
         self.status.paths.subscribe()
     }
 
+    /// Returns the peers whose VXLAN path works, but keeps losing probes.
+    #[doc(hidden)]
+    pub fn lossy_peers(&self) -> BTreeSet<NodeId> {
+        self.status.lossy.borrow().clone()
+    }
+
     /// Sets the failure detector's results, which schedule the path probes. A peer that is missing
     /// counts as unreachable.
     #[doc(hidden)]

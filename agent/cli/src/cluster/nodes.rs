@@ -2,7 +2,7 @@ use clap::{Args, Subcommand};
 use serde_json::json;
 use weft_api::types::{
     AdmitNode, BlockNode, ConnectPeer, Finding, FindingId, IssuerDetails, MemberStatus,
-    NodeLiveness, NodeStatus, RenameNode,
+    NodeDetails, NodeLiveness, NodeStatus, RenameNode,
 };
 use weft_control::cluster::lookup::Reference;
 use weft_host::advertise::Advertise;
@@ -26,19 +26,22 @@ pub(crate) struct Nodes {}
 
 impl Nodes {
     pub(crate) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
-        let nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
+        let nodes: Vec<NodeDetails> = agent.get("/v1/nodes").await?;
         // An agent that has not been restarted since an upgrade lacks these routes.
         let findings: Vec<Finding> = agent.get("/v1/findings/local").await.unwrap_or_default();
         let mut others: Vec<MemberStatus> = agent.get("/v1/members").await.unwrap_or_default();
-        others.retain(|member| nodes.iter().all(|node| node.id != member.id));
+        others.retain(|member| nodes.iter().all(|node| node.status.id != member.id));
+
+        let is_terminal = std::io::IsTerminal::is_terminal(&std::io::stdout());
         let rows = nodes
             .iter()
-            .map(|node| row(node, &findings))
+            .map(|node| row(&node.status, loss_percent(node).filter(|_| is_terminal), &findings))
             .chain(others.iter().map(row_without_records));
-        // Scripts read the released heading, which suggests that traffic is encrypted.
-        let is_terminal = std::io::IsTerminal::is_terminal(&std::io::stdout());
-        let headings =
-            HEADINGS.map(|it| if it == "ENCRYPTION" && is_terminal { "CAN ENCRYPT" } else { it });
+        // Scripts read the released columns, although one suggests that traffic is encrypted.
+        let headings = HEADINGS.map(|heading| match heading {
+            "ENCRYPTION" if is_terminal => "CAN ENCRYPT",
+            released => released,
+        });
         Ok(out.show(&nodes, |out| out.table(headings, rows))?)
     }
 }
@@ -246,17 +249,26 @@ async fn issuers(agent: &Client) -> Option<Vec<IssuerDetails>> {
 const HEADINGS: [&str; 9] =
     ["NODE", "NAME", "STATE", "ADDRESS", "VTEP", "RTT", "ENCRYPTION", "ENDPOINTS", "VERSION"];
 
-fn row(node: &NodeStatus, findings: &[Finding]) -> [String; 9] {
+/// Returns the higher loss of the VXLAN and the encrypted path.
+fn loss_percent(node: &NodeDetails) -> Option<u8> {
+    let vxlan = node.status.vxlan.as_ref().map(|path| path.loss_percent);
+    vxlan.max(node.encrypted_loss_percent)
+}
+
+fn row(node: &NodeStatus, loss_percent: Option<u8>, findings: &[Finding]) -> [String; 9] {
+    let relay = if node.relayed { " via relay" } else { "" };
+    let loss = match loss_percent {
+        None | Some(0) => String::new(),
+        Some(percent) => format!(", {percent}% loss"),
+    };
+
     [
         node.id.short(),
         format!("{}{}", node.name, if node.this { " *" } else { "" }),
         state(node, findings).into(),
         node.address.to_string(),
         node.vtep.to_string(),
-        node.rtt_ms.map_or_else(
-            || "-".into(),
-            |ms| format!("{ms:.2} ms{}", if node.relayed { " via relay" } else { "" }),
-        ),
+        node.rtt_ms.map_or_else(|| "-".into(), |ms| format!("{ms:.2} ms{relay}{loss}")),
         if node.sealing.is_some() { "yes" } else { "no" }.into(),
         node.endpoints.to_string(),
         node.version.clone(),

@@ -1,8 +1,8 @@
-use std::fmt;
+use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use weft_api::types::{EncryptionStatus, OffloadReport, SealedPeer};
-use weft_model::NetworkId;
-use weft_seal::{Counters, Traffic};
+use weft_model::{NetworkId, NodeId};
+use weft_seal::{Counters, PathLoss, Traffic};
 
 use crate::metrics_writer::{NO_LABELS, Writer};
 
@@ -11,6 +11,7 @@ use crate::metrics_writer::{NO_LABELS, Writer};
 pub(crate) struct Reading {
     pub(crate) status: EncryptionStatus,
     pub(crate) counters: Counters,
+    pub(crate) loss: Arc<BTreeMap<NodeId, PathLoss>>,
 }
 
 impl Reading {
@@ -102,6 +103,14 @@ impl Reading {
             "sealed_peer_rtt_seconds",
             "Round-trip time to the peer through the encrypted tunnel",
             rtt,
+        )?;
+        let loss = peers.iter().filter_map(|peer| {
+            Some(([name(peer)], f64::from(self.loss.get(&peer.node_id)?.percent) / 100.0))
+        });
+        out.float_gauges(
+            "sealed_peer_loss_ratio",
+            "Share of the last 20 probes through the encrypted tunnel that got no reply",
+            loss,
         )?;
         let mtu = peers.iter().filter_map(|peer| Some(([name(peer)], i64::from(peer.path_mtu?))));
         out.gauges(

@@ -12,7 +12,12 @@ mod faults;
 mod keyring;
 mod split;
 
-use std::{collections::BTreeSet, net::IpAddr, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+    sync::Arc,
+    time::Duration,
+};
 
 use nix::sched::{CloneFlags, unshare};
 use tokio::sync::watch;
@@ -22,7 +27,7 @@ use weft_gossip::quic::{self, QuicCarrier};
 use weft_host::config::{AgentConfig, Config};
 use weft_model::{Chain, NodeId, Sealing, VtepAddr};
 use weft_seal::{
-    Counters, Members, OffloadSwitches, Tap, Tunnel, TunnelConfig, TunnelStatus,
+    Counters, Members, OffloadSwitches, PathLoss, Tap, Tunnel, TunnelConfig, TunnelStatus,
     key::{Limits, offer},
 };
 use weft_vxlan::Missing;
@@ -169,6 +174,11 @@ impl Encryption {
             Ok(tunnel) => Arc::clone(&tunnel.status().borrow()),
             Err(_) => Arc::default(),
         }
+    }
+
+    /// Returns the loss on the path to each peer that responds.
+    pub(crate) fn loss(&self) -> Arc<BTreeMap<NodeId, PathLoss>> {
+        self.tunnel.as_ref().map(Tunnel::loss).unwrap_or_default()
     }
 
     /// Returns the tunnel's traffic counters since the agent started.

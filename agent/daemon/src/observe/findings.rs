@@ -16,7 +16,7 @@ mod services;
 pub(super) mod subnets;
 mod underlay;
 mod uplinks;
-mod paths;
+pub(super) mod paths;
 mod readings;
 #[cfg(test)]
 mod tests;

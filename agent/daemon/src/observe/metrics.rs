@@ -123,6 +123,7 @@ impl Sources {
             sealed: encryption::Reading {
                 status: encryption,
                 counters: self.encryption.counters(),
+                loss: self.encryption.loss(),
             },
         }
     }

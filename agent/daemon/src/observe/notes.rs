@@ -1,6 +1,7 @@
 //! Derives this host's notes, and collects those of all hosts on request.
 
 mod clear_text;
+mod packet_loss;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,7 +25,15 @@ const MAX_PER_HOST: usize = 50;
 impl Report {
     /// Returns the notes that only this host can derive. Their `nodes` are empty.
     pub(crate) fn local_notes(&self) -> Vec<Note> {
-        self.recorder.notes()
+        let mut lossy = self.plane.lossy_peers();
+        for (&peer, loss) in self.encryption.loss().iter() {
+            if loss.is_lasting {
+                lossy.insert(peer);
+            }
+        }
+
+        let loss = packet_loss::note(&self.snapshot().cluster, &lossy);
+        loss.into_iter().chain(self.recorder.notes()).collect()
     }
 }
 

@@ -145,6 +145,7 @@ impl ProbeTask {
                 self.status
                     .forwarding
                     .send_if_modified(|known| mem::replace(known, forwarding) != *known);
+                self.status.lossy.send_replace(prober.lossy());
                 let checksummed = prober.checksummed();
                 if let Err(error) = self.programs.require_checksums(&checksummed) {
                     tracing::warn!(%error, "failed to turn the tunnel shortcut off for a peer");

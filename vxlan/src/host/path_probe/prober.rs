@@ -10,7 +10,7 @@ use std::{
 
 use weft_desired::{PROBE_MTU, VxlanPath, VxlanPathState, VxlanPaths, probe_address};
 use weft_model::{AgentLiveness, CollectTree as _, NodeId, VtepAddr};
-use weft_seal::path::Mtu;
+use weft_seal::path::{LossMeter, Mtu};
 
 use super::{
     schedule::{self, Class, INTERVAL, Pace, Schedule},
@@ -73,6 +73,8 @@ struct Peer {
     /// A bitmap of recent small probes, newest in the lowest bit. A set bit is a lost probe.
     history: u32,
     counted: u32,
+    /// A longer history, which leaves out late replies and outages.
+    loss: LossMeter,
     state: VxlanPathState,
     since: Instant,
     mtu: Mtu,
@@ -220,6 +222,16 @@ impl Prober {
         working.filter(|peer| peer.suspected.is_none()).map(|peer| peer.node).collect_tree()
     }
 
+    /// Returns the peers whose path works, but keeps losing probes.
+    pub(super) fn lossy(&self) -> BTreeSet<NodeId> {
+        self.peers
+            .values()
+            .filter(|peer| peer.state == VxlanPathState::Works)
+            .filter(|peer| peer.loss.loss().is_some_and(|loss| loss.is_lasting))
+            .map(|peer| peer.node)
+            .collect_tree()
+    }
+
     /// Returns the peers whose path carries no connections. A path that still carries pings has the
     /// time since which it loses TCP.
     pub(super) fn faults(&self) -> BTreeMap<NodeId, Option<Instant>> {
@@ -254,6 +266,7 @@ impl Peer {
             rtt: None,
             history: 0,
             counted: 0,
+            loss: LossMeter::default(),
             state: VxlanPathState::Unknown,
             since: now,
             mtu: Mtu::new(now, floor - overhead, ceiling, overhead),
@@ -283,6 +296,7 @@ impl Peer {
 
     fn replied(&mut self, now: Instant, sequence: u16) {
         self.answered = Some(now);
+        self.loss.replied(sequence.into());
         if !self.mtu.reply(now, sequence.into()) {
             let take = |probes: &mut Vec<(u16, Instant)>| {
                 let at = probes.iter().position(|(sent, _)| *sent == sequence)?;
@@ -333,6 +347,9 @@ impl Peer {
         let small = (now >= self.next).then(|| {
             self.sequence = self.sequence.wrapping_add(1);
             self.pending.push((self.sequence, now));
+            if self.state == VxlanPathState::Works {
+                self.loss.sent(self.sequence.into());
+            }
             self.unanswered_since.get_or_insert(now);
             let retrying = (1..MAX_LOSSES).contains(&self.lost);
             self.next = now + if retrying { RETRY } else { pace.small.delay };
@@ -372,6 +389,7 @@ impl Peer {
             self.next = self.next.min(now + RETRY);
             return;
         }
+        self.loss.path_failed();
         // A recent request shows that the inbound path works.
         let request_seen =
             self.request_seen.is_some_and(|at| at > unanswered_since && now < at + 2 * inbound);

@@ -81,6 +81,11 @@ function route() {
 }
 
 const ms = (value) => (value === undefined || value === null ? "" : `${value.toFixed(1)} ms`);
+/** Returns a clause with the highest of the loss percentages, which is empty without loss. */
+const loss = (...percentages) => {
+  const highest = Math.max(...percentages.map((percent) => percent ?? 0));
+  return highest ? `, ${highest}% loss` : "";
+};
 
 function size(bytes) {
   if (bytes === undefined) return "";
@@ -143,7 +148,7 @@ function Hosts({ state, matches, network, project }) {
     <div class="hosts">
       ${hosts.filter(({ node, own }) => own.length || matches(node)).map(({ node, own }) => html`<article class=${`host ${node.state}`}>
         <h3><a href=${link("host", node.id)}>${node.name}</a><small class=${nodeClass(node.shown)}>${node.shown}</small></h3>
-        <p class="soft">${node.address.replace(/:\d+$/, "")}${node.this ? ", this host" : node.rtt_ms ? `, RTT ${ms(node.rtt_ms)}` : ""}</p>
+        <p class="soft">${node.address.replace(/:\d+$/, "")}${node.this ? ", this host" : node.rtt_ms ? `, RTT ${ms(node.rtt_ms)}${loss(node.vxlan?.loss_percent, node.encrypted_loss_percent)}` : ""}</p>
         ${node.vxlan?.state.startsWith("not") && html`<p class="bad">VXLAN ${node.vxlan.state}</p>`}
         <ul class="chips">${own.slice(0, 60).map((endpoint) => html`<${Chip} state=${state} endpoint=${endpoint} />`)}
           ${own.length > 60 && html`<li class="soft">and ${own.length - 60} more</li>`}</ul>
@@ -185,9 +190,9 @@ function Networks({ state, matches }) {
 function path(state, node) {
   if (node.this) return "local";
   const sealed = state.status.encryption.peers.find((peer) => peer.node_id === node.id);
-  const plain = node.vxlan && `VXLAN ${node.vxlan.state}, ${ms(node.vxlan.rtt_ms)}, path MTU ${node.vxlan.path_mtu}`;
+  const plain = node.vxlan && `VXLAN ${node.vxlan.state}, ${ms(node.vxlan.rtt_ms)}${loss(node.vxlan.loss_percent)}, path MTU ${node.vxlan.path_mtu}`;
   const isUsed = state.status.encryption.networks.length > 0;
-  const encrypted = sealed && isUsed && `encrypted networks: ${sealed.fault ?? sealed.path}, ${ms(sealed.rtt_ms)}`;
+  const encrypted = sealed && isUsed && `encrypted networks: ${sealed.fault ?? sealed.path}, ${ms(sealed.rtt_ms)}${loss(node.encrypted_loss_percent)}`;
   return [`agent ${node.state}, ${ms(node.rtt_ms)}`, plain, encrypted].filter(Boolean).map((line) => html`<div>${line}</div>`);
 }
 

@@ -15,6 +15,7 @@ use weft_vxlan::{NamespaceError, RouteQuery, VxlanPathState};
 use super::{
     Diagnosis,
     echo::{SMALL, echo},
+    milliseconds,
 };
 use crate::observe::{causes::Cause, status::path_status};
 
@@ -47,12 +48,13 @@ impl Diagnosis {
             None => self.probe(node).await,
         };
         let to = SocketAddr::new(path.vtep.ip(), path.port);
+        let time = round_trip(path.rtt);
         match loss {
             None => steps.passed(
                 "vxlan",
                 format!(
-                    "VXLAN to {name} has worked in both directions since {}, with path MTU {} and \
-                     {}% loss",
+                    "VXLAN to {name} has worked in both directions since {}, with path MTU \
+                     {}{time} and {}% loss",
                     status.since, status.path_mtu, status.loss_percent
                 ),
             ),
@@ -72,6 +74,25 @@ impl Diagnosis {
                 steps.caused("vxlan", self.explain_loss(snapshot, evidence, &name, to).await);
             }
         }
+    }
+
+    /// Reports the quality of the encrypted tunnel to a peer, if it is up.
+    pub(super) fn tunnel_quality(&self, steps: &mut Steps, node: NodeId) {
+        let tunnel = self.report.encryption.status();
+        let Some(peer) = tunnel.peers.get(&node).filter(|peer| peer.fault.is_none()) else {
+            return;
+        };
+        let Some(mtu) = peer.path_mtu else { return };
+        let Some(loss) = self.report.encryption.loss().get(&node).copied() else { return };
+
+        let evidence = format!(
+            "the encrypted tunnel to {} is up ({}), with path MTU {mtu}{} and {}% loss",
+            peer.name,
+            peer.path.as_str(),
+            round_trip(peer.rtt),
+            loss.percent
+        );
+        steps.passed("encryption", evidence);
     }
 
     /// Probes the VXLAN path now. Returns `None` if it works, or if no probe can be sent.
@@ -132,4 +153,9 @@ impl Diagnosis {
         let query = RouteQuery::Udp { from, to: to.ip(), port: to.port() };
         Some((from, self.route(query).await?))
     }
+}
+
+/// Returns a clause with the round-trip time, which is empty if that is unknown.
+fn round_trip(rtt: Option<Duration>) -> String {
+    rtt.map(|rtt| format!(", a round trip of {}", milliseconds(rtt))).unwrap_or_default()
 }

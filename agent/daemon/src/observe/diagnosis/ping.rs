@@ -120,6 +120,9 @@ impl Diagnosis {
             }
         }
         self.vxlan(steps, snapshot, node).await;
+        if shared_networks(snapshot, node).any(|network| network.encrypted) {
+            self.tunnel_quality(steps, node);
+        }
     }
 
     /// Pings a peer's underlay address with packets up to the smaller of the two hosts' MTUs. An
@@ -324,6 +327,14 @@ impl Diagnosis {
             steps.lost("network", evidence, remedy);
         }
     }
+}
+
+/// Returns the overlay networks that both this host and `node` carry.
+fn shared_networks(snapshot: &Snapshot, node: NodeId) -> impl Iterator<Item = &Network> {
+    snapshot.cluster.networks().map(|network| &**network).filter(move |network| {
+        let carriers = snapshot.cluster.carriers(network.id);
+        !network.driver.is_local() && carriers.contains(&snapshot.me) && carriers.contains(&node)
+    })
 }
 
 fn clock(steps: &mut Steps, name: &str, theirs: &str, now: OffsetDateTime) {

@@ -395,6 +395,7 @@ impl Trace<'_> {
         if !network.encrypted {
             return diagnosis.vxlan(&mut self.steps, snapshot, node).await;
         }
+        diagnosis.tunnel_quality(&mut self.steps, node);
         let peers = diagnosis.report.encryption().peers.into_iter();
         let fault = peers.filter(|peer| peer.node_id == node).find_map(|peer| peer.fault);
         let Some((fault, peer)) = fault.zip(snapshot.cluster.node(node)) else { return };

@@ -218,7 +218,7 @@ impl<'a> Paths<'a> {
 }
 
 /// Formats the first few `items` as an English list, followed by the number of omitted items.
-pub(super) fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
+pub(in crate::observe) fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
     let mut items: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
     let more = items.len().saturating_sub(MAX_LISTED);
     if more > 0 {

@@ -33,6 +33,15 @@ impl Reading {
             "Round-trip time of VXLAN probes to the peer",
             rtt,
         )?;
+        let loss = self
+            .0
+            .iter()
+            .map(|(peer, path, _)| (label(peer), f64::from(path.loss_percent) / 100.0));
+        out.float_gauges(
+            "vxlan_peer_loss_ratio",
+            "Share of the last 20 VXLAN probes to the peer that got no reply",
+            loss,
+        )?;
         let mtu = self.0.iter().map(|(peer, path, _)| (label(peer), i64::from(path.path_mtu)));
         out.gauges(
             "vxlan_path_mtu_bytes",

@@ -252,6 +252,27 @@ fn policer_does_not_lower_path_mtu() {
 }
 
 #[test]
+fn only_repeated_loss_makes_a_path_lossy() {
+    let mut world = World::new();
+    world.pass(60);
+
+    world.out = false;
+    world.pass(30);
+    world.out = true;
+    world.pass(5);
+    assert_eq!(world.prober.lossy(), [].into());
+
+    for step in 0..60 {
+        world.out = step % 5 != 0;
+        world.step();
+    }
+    assert_eq!(world.prober.lossy(), [PEER].into());
+
+    world.pass(65);
+    assert_eq!(world.prober.lossy(), [].into());
+}
+
+#[test]
 fn idle_probes_stay_within_budget() {
     for (peers, mtu, budget) in [
         (4, 1500, 3200),

@@ -1,0 +1,26 @@
+//! The note on paths that work, but keep losing packets.
+
+use std::collections::BTreeSet;
+
+use weft_api::types::Note;
+use weft_control::cluster::Cluster;
+use weft_model::{NodeId, command};
+
+use crate::observe::findings::paths::list;
+
+/// Names the `lossy` peers. The text has no figure, so that the notes of all hosts about one bad link
+/// merge.
+pub(super) fn note(cluster: &Cluster, lossy: &BTreeSet<NodeId>) -> Option<Note> {
+    let mut names: Vec<_> = lossy.iter().map(|peer| cluster.node_name(*peer)).collect();
+    names.sort_unstable();
+    let ping = command!("weft ping {}", names.first()?);
+
+    Some(Note {
+        text: format!("lasting packet loss slows or stalls connections to {}", list(&names)),
+        remedy: format!(
+            "run `{ping}` on a host with this note to see the loss, and check the links between \
+             the hosts for congestion, rate limits and errors"
+        ),
+        nodes: BTreeSet::new(),
+    })
+}

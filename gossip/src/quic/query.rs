@@ -57,11 +57,17 @@ async fn serve_read(context: &Context, what: String) -> Response {
             "remote reads are disabled on this agent".to_owned(),
         ));
     };
-    match tokio::time::timeout(READ_TIMEOUT, read(what)).await {
+    match tokio::time::timeout(read_timeout(&what), read(what)).await {
         Ok(Ok(text)) => Response::Told(text),
         Ok(Err(why)) => Response::refused(&Refusal::Request(why)),
         Err(_) => Response::refused(&Refusal::Busy),
     }
+}
+
+/// Returns the time that the handler of a remote read may take.
+fn read_timeout(what: &str) -> Duration {
+    let is_diagnosis = DIAGNOSES.iter().any(|prefix| what.starts_with(prefix));
+    if is_diagnosis { DIAGNOSIS_TIMEOUT } else { READ_TIMEOUT }
 }
 
 impl QuicCarrier {
@@ -88,12 +94,14 @@ impl QuicCarrier {
     ) -> Result<String, Failure> {
         let connecting = tokio::time::timeout(CONNECT_TIMEOUT, self.connected(node, address));
         let session = connecting.await.map_err(|_| self.connect_failure(node, address))?;
-        let response = tokio::time::timeout(
-            RESPONSE_TIMEOUT,
-            session.send_request(request, MAX_RESPONSE_BYTES),
-        )
-        .await;
-        match response.unwrap_or_else(|_| Err(Failure::timeout(RESPONSE_TIMEOUT)))? {
+        let timeout = match request {
+            MemberRequest::Read { read } => read_timeout(read),
+            MemberRequest::Renewal(_) | MemberRequest::Rename { .. } => READ_TIMEOUT,
+        };
+        let timeout = timeout + RESPONSE_MARGIN;
+        let response =
+            tokio::time::timeout(timeout, session.send_request(request, MAX_RESPONSE_BYTES)).await;
+        match response.unwrap_or_else(|_| Err(Failure::timeout(timeout)))? {
             Response::Told(text) => Ok(text),
             Response::Refused(text) => Err(Failure::by_peer(&text)),
             Response::Admitted(_) => {
@@ -126,9 +134,12 @@ impl QuicCarrier {
 
 const MAX_REQUEST_BYTES: usize = 4096;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Timeout for the local handler of a remote read. Shorter than the requester's timeout, so that
-/// the requester receives the error.
+/// Timeout for the local handler of a remote read.
 const READ_TIMEOUT: Duration = Duration::from_secs(12);
-const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
+/// The reads that test a path step by step, which takes many round trips.
+const DIAGNOSES: [&str; 2] = ["/v1/ping?", "/v1/trace?"];
+const DIAGNOSIS_TIMEOUT: Duration = Duration::from_secs(90);
+/// The time that a requester waits beyond the handler's timeout, so that it receives the error.
+const RESPONSE_MARGIN: Duration = Duration::from_secs(3);
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -1,9 +1,9 @@
 //! Status and diagnostics on links that are imperfect, but work.
 
-use std::time::Duration;
+use std::{net::TcpListener, time::Duration};
 
 use anyhow::ensure;
-use weft_testbed::{Lab, Pair, eventually};
+use weft_testbed::{Lab, Pair, Upstream, eventually};
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -39,5 +39,44 @@ fn lasting_loss_is_shown() -> anyhow::Result<()> {
         ensure!(!host.weft("node ls")?.ok()?.contains("loss"), "a script gets other columns");
         lab.finish();
     }
+    Ok(())
+}
+
+#[test]
+fn trace_passes_a_narrow_encrypted_path() -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    lab.create_network("app --encrypted")?;
+    let pair = Pair::attach(&lab, "app", "web")?;
+
+    lab.narrow(2, Some(1400))?;
+
+    let command = format!("trace {} {}", pair.near, pair.far);
+    let trace = eventually(TIMEOUT, "the trace passes", || lab.host(1).weft(&command)?.ok())?;
+    ensure!(trace.contains("up to 1400 bytes"), "{trace}");
+    lab.finish();
+    Ok(())
+}
+
+#[test]
+fn trace_needs_one_family_of_an_outside_name() -> anyhow::Result<()> {
+    let lab = Lab::builder().hosts(2).build()?;
+    let host = lab.host(1);
+    let outside = lab.host(2);
+    let addresses = vec![outside.address(), "2001:db8::9".parse()?];
+    let _upstream = Upstream::start(&lab, move |_| addresses.clone())?;
+    let _server = outside.inside(|| Ok(TcpListener::bind("0.0.0.0:443")?))?;
+    lab.form_cluster_of(1)?;
+    host.weft("network create app")?.ok()?;
+    let client = host.container("client")?;
+    client.attach("app", "")?;
+
+    let open = eventually(TIMEOUT, "the trace passes", || {
+        host.weft("trace client both.example:443")?.ok()
+    })?;
+    ensure!(open.contains("fall back to IPv4"), "{open}");
+
+    let closed = host.weft("trace client both.example:444")?;
+    ensure!(closed.code == 5, "{closed}");
+    lab.finish();
     Ok(())
 }

@@ -3,6 +3,7 @@
 
 use std::{
     io::{self, ErrorKind},
+    iter,
     net::{IpAddr, SocketAddr, UdpSocket},
     time::{Duration, Instant},
 };
@@ -24,7 +25,7 @@ pub(super) struct Echo {
 }
 
 /// Pings `target` from inside `namespace` with packets of up to `largest` bytes. Returns as soon as
-/// the largest packet gets a reply, or after about 1.5 s.
+/// the largest packet gets a reply, or after about 2.5 s.
 ///
 /// # Errors
 ///
@@ -40,7 +41,7 @@ pub(super) async fn echo(
 /// Sends one small ping from the calling thread's namespace, and waits for its reply.
 pub(super) fn ping_once(target: IpAddr, identifier: u16, timeout: Duration) -> io::Result<()> {
     let (pinger, started) = (Pinger { identifier, ..Pinger::open(target)? }, Instant::now());
-    pinger.send(SMALL)?;
+    pinger.send(SMALL, 0)?;
     while started.elapsed() < timeout && pinger.receive(timeout)?.is_none() {}
     Ok(())
 }
@@ -67,8 +68,8 @@ struct Pinger {
 
 #[derive(Debug, Eq, PartialEq)]
 enum Reply {
-    /// An echo reply to the request of this size in bytes.
-    Echo(u16),
+    /// An echo reply to the request of `size` bytes that was sent in `round`.
+    Echo { size: u16, round: u8 },
     /// An ICMP "fragmentation needed" or "packet too big" error that reports this MTU.
     TooLarge(u16),
 }
@@ -94,23 +95,30 @@ impl Pinger {
 
     fn ping(&self, largest: u16) -> io::Result<Echo> {
         let mut echo = Echo::default();
-        for _ in 0..ROUNDS {
+        let mut round_starts = Vec::new();
+        for round in 0..ROUNDS {
             let started = Instant::now();
-            let sizes = SIZES.iter().copied().filter(|size| *size < largest).chain([largest]);
+            round_starts.push(started);
+
+            let copies = iter::repeat_n(largest, if round == 0 { 1 } else { RETRY_COPIES });
+            let sizes = SIZES.iter().copied().filter(|size| *size < largest).chain(copies);
             // Resend every size above the largest reply so far, because its packet may have been
             // lost at random.
             for size in sizes.filter(|size| echo.largest.is_none_or(|passed| *size > passed)) {
-                match self.send(size) {
+                match self.send(size, round) {
                     // The packet exceeds the MTU of a local interface.
                     Err(error) if error.raw_os_error() == Some(Errno::EMSGSIZE as i32) => {}
                     sent => sent?,
                 }
             }
+
             while let Some(left) = TIMEOUT.checked_sub(started.elapsed()) {
                 match self.receive(left.max(Duration::from_millis(1)))? {
-                    Some((_, Reply::Echo(size))) => {
+                    Some((_, Reply::Echo { size, round })) => {
                         echo.largest = echo.largest.max(Some(size));
-                        echo.round_trip.get_or_insert_with(|| started.elapsed());
+                        // On a slow path, the reply belongs to an earlier round.
+                        let sent = round_starts.get(usize::from(round)).unwrap_or(&started);
+                        echo.round_trip.get_or_insert_with(|| sent.elapsed());
                     }
                     Some((by, Reply::TooLarge(mtu))) => echo.narrow = Some((by, mtu)),
                     None => {}
@@ -123,10 +131,11 @@ impl Pinger {
         Ok(echo)
     }
 
-    /// Sends an echo request of `size` bytes. The size also serves as the sequence number.
-    fn send(&self, size: u16) -> io::Result<()> {
+    /// Sends an echo request of `size` bytes. The size also serves as the sequence number, and
+    /// `round` as the payload.
+    fn send(&self, size: u16, round: u8) -> io::Result<()> {
         let mut packet = Vec::with_capacity(size.into());
-        let payload = |headers| vec![0; usize::from(size).saturating_sub(headers)];
+        let payload = |headers| vec![round; usize::from(size).saturating_sub(headers)];
         let written = match (self.source, self.target) {
             (IpAddr::V4(source), IpAddr::V4(target)) => {
                 PacketBuilder::ipv4(source.octets(), target.octets(), HOPS)
@@ -175,7 +184,7 @@ fn answer(packet: &[u8], target: IpAddr, identifier: u16) -> Option<Reply> {
     let is_ours = |echo: &[u8]| number(echo, 4) == Some(identifier);
     match (is_v4, message.get(..2)?) {
         (true, [0, _]) | (false, [129, _]) if is_ours(message) => {
-            Some(Reply::Echo(number(message, 6)?))
+            Some(Reply::Echo { size: number(message, 6)?, round: *message.get(8)? })
         }
         // Both ICMP errors quote the original packet after their 8-byte header.
         (true, [3, 4]) => {
@@ -194,7 +203,10 @@ fn answer(packet: &[u8], target: IpAddr, identifier: u16) -> Option<Reply> {
 /// links.
 const SIZES: [u16; 14] =
     [100, 576, 1000, 1200, 1280, 1350, 1400, 1420, 1450, 1480, 1492, 1500, 4000, 8900];
-const ROUNDS: usize = 3;
+/// The rounds together outlast the longest supported round trip, which is 2 s.
+const ROUNDS: u8 = 5;
+/// The number of largest packets in each retry, so that random loss does not look like a small MTU.
+const RETRY_COPIES: usize = 3;
 const TIMEOUT: Duration = Duration::from_millis(500);
 const HOPS: u8 = 64;
 /// The discard port (RFC 863), used only for a route lookup. No packet is sent to it.

@@ -21,6 +21,9 @@ use super::{Diagnosis, Port, echo::echo, last_seen::unexplained, milliseconds, s
 /// The maximum number of shared networks, or of containers with the same name, to test.
 const MAX_TARGETS: usize = 4;
 
+/// The narrowest path that the encrypted tunnel adapts to, in bytes.
+const MIN_ENCRYPTED_PATH_MTU: u16 = 1280;
+
 /// The largest clock difference between hosts that passes the check. Certificates tolerate up to an
 /// hour, because they are backdated by that much.
 const MAX_CLOCK_SKEW: time::Duration = time::Duration::minutes(5);
@@ -164,6 +167,20 @@ impl Diagnosis {
     }
 
     pub(super) async fn ping_underlay(&self, steps: &mut Steps, snapshot: &Snapshot, node: NodeId) {
+        let networks: Vec<_> = shared_networks(snapshot, node).collect();
+        self.ping_underlay_for(steps, snapshot, node, &networks).await;
+    }
+
+    /// Tests the underlay path that `networks` take to a peer. A narrow path passes if all of them are
+    /// encrypted, because the tunnel cuts their packets to fit.
+    pub(super) async fn ping_underlay_for(
+        &self,
+        steps: &mut Steps,
+        snapshot: &Snapshot,
+        node: NodeId,
+        networks: &[&Network],
+    ) {
+        let is_encrypted = !networks.is_empty() && networks.iter().all(|network| network.encrypted);
         let Snapshot { cluster, me, .. } = snapshot;
         let Some((own, peer)) = cluster.node(*me).zip(cluster.node(node)) else {
             return steps.unknown(
@@ -182,6 +199,13 @@ impl Diagnosis {
                 );
             }
             Ok(echo) => match echo.largest {
+                Some(largest) if is_encrypted && largest >= MIN_ENCRYPTED_PATH_MTU => steps.passed(
+                    "underlay",
+                    format!(
+                        "{to} ({name}) replies to pings of up to {largest} bytes; the encrypted \
+                         tunnel splits larger packets"
+                    ),
+                ),
                 Some(largest) => {
                     let by = echo.narrow.map_or_else(String::new, |(by, mtu)| {
                         format!("; router {by} reports MTU {mtu}")

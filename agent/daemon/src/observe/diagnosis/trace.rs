@@ -2,6 +2,7 @@
 //! and socket, and then attempts the connection.
 
 mod access;
+mod dual_stack;
 mod host_names;
 mod host_access;
 mod gateway;
@@ -84,10 +85,10 @@ impl Diagnosis {
             Ok(ip) => vec![ip],
             Err(_) => trace.resolve_name_or_host(to, port).await,
         };
-        for ip in addresses.into_iter().take(MAX_FOLLOWED) {
-            trace.follow(ip, port).await;
-            self.follow_published(&mut trace.steps, &snapshot, ip, port).await;
-            trace.connect(ip, port).await;
+        if dual_stack::is_outside_name(&snapshot.cluster, &addresses) {
+            trace.try_both_families(addresses, port).await;
+        } else {
+            trace.try_addresses(addresses, port).await;
         }
         Ok(trace.steps.into_inner())
     }
@@ -108,6 +109,15 @@ struct Trace<'a> {
 }
 
 impl Trace<'_> {
+    /// Follows the first few `addresses`, and attempts a connection to each.
+    async fn try_addresses(&mut self, addresses: Vec<IpAddr>, port: Option<Port>) {
+        for ip in addresses.into_iter().take(MAX_FOLLOWED) {
+            self.follow(ip, port).await;
+            self.diagnosis.follow_published(&mut self.steps, self.snapshot, ip, port).await;
+            self.connect(ip, port).await;
+        }
+    }
+
     /// Resolves `name` from inside the container, using its weft DNS server.
     async fn resolve(&mut self, name: &str, port: Option<Port>) -> Vec<IpAddr> {
         let (report, from) = (&self.diagnosis.report, &self.local.endpoint.name);
@@ -329,7 +339,7 @@ impl Trace<'_> {
             if !self.forwarding(network, target) {
                 return;
             }
-            diagnosis.ping_underlay(&mut self.steps, snapshot, target.node).await;
+            diagnosis.ping_underlay_for(&mut self.steps, snapshot, target.node, &[network]).await;
             self.tunnel(network, target.node).await;
         }
         match diagnosis.check_endpoint(snapshot, target.node, id, port).await {

@@ -12,7 +12,7 @@ use std::{
 use futures::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use rand::{SeedableRng, rngs::StdRng};
 use tokio::{
-    sync::{mpsc, oneshot, watch},
+    sync::{broadcast, mpsc, oneshot, watch},
     time::{self, Instant},
 };
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -32,6 +32,7 @@ pub struct Gossip {
     counters: watch::Receiver<Counters>,
     over_budget: watch::Receiver<Vec<OverBudget>>,
     statements: watch::Receiver<Arc<Statements>>,
+    probed_hosts: broadcast::Sender<NodeId>,
 }
 
 impl Gossip {
@@ -50,6 +51,7 @@ impl Gossip {
         let (counters, counted) = watch::channel(replicator.counters());
         let (over, over_budget) = watch::channel(Vec::new());
         let (decided, statements) = watch::channel(Arc::clone(replicator.statements()));
+        let probed_hosts = broadcast::Sender::new(PROBED_HOSTS);
         let task = Task {
             replicator,
             carrier,
@@ -57,13 +59,14 @@ impl Gossip {
             leavers: Vec::new(),
             packets: Packets { counts: BTreeMap::new(), read: now },
             probes: Probes::default(),
+            probed_hosts: probed_hosts.clone(),
             view,
             counters,
             over_budget: over,
             statements: decided,
         };
         tracker.spawn(task.run(cancel));
-        Self { commands, view: watcher, counters: counted, over_budget, statements }
+        Self { commands, view: watcher, counters: counted, over_budget, statements, probed_hosts }
     }
 
     /// Sets local records, or deletes those given as `None`. On return, the local view contains the
@@ -136,6 +139,24 @@ impl Gossip {
     #[doc(hidden)]
     pub async fn set_forwarding(&self, peers: BTreeMap<NodeId, SocketAddr>) -> Result<(), Stopped> {
         self.call(|replicator, _| replicator.set_forwarding(peers)).await
+    }
+
+    /// Subscribes to the nodes whose host is probed because their agent is silent. A node repeats
+    /// every gossip interval until there is a sign of life.
+    #[doc(hidden)]
+    pub fn probed_hosts(&self) -> broadcast::Receiver<NodeId> {
+        self.probed_hosts.subscribe()
+    }
+
+    /// Records that the kernel of `node` has answered a probe that the caller sent in response to
+    /// [`probed_hosts`](Self::probed_hosts).
+    ///
+    /// # Errors
+    ///
+    /// Fails if the gossip task has stopped.
+    #[doc(hidden)]
+    pub async fn host_answered(&self, node: NodeId) -> Result<(), Stopped> {
+        self.call(move |replicator, now| replicator.host_answered(now, node)).await
     }
 
     pub(crate) async fn block(&self, nodes: BTreeSet<NodeId>) -> Result<(), Stopped> {
@@ -278,6 +299,7 @@ struct Task<C> {
     leavers: Vec<oneshot::Sender<usize>>,
     packets: Packets,
     probes: Probes,
+    probed_hosts: broadcast::Sender<NodeId>,
     view: watch::Sender<Arc<ClusterView>>,
     counters: watch::Sender<Counters>,
     over_budget: watch::Sender<Vec<OverBudget>>,
@@ -417,7 +439,11 @@ impl<C: Carrier> Task<C> {
                 Effect::Introduce { node, address } => self.carrier.introduce(node, address),
                 // A peer may have this node's address, and the local kernel would answer for it.
                 Effect::ProbeHost { address, .. } if address == self.carrier.address() => {}
-                Effect::ProbeHost { node, address } => self.probes.start(node, address),
+                Effect::ProbeHost { node, address } => {
+                    self.probes.start(node, address);
+                    // This fails only if there is no subscriber.
+                    let _ = self.probed_hosts.send(node);
+                }
             }
         }
         publish_if_changed(&self.view, self.replicator.view());
@@ -448,5 +474,7 @@ fn publish_if_changed<T>(current: &watch::Sender<Arc<T>>, newest: &Arc<T>) {
 
 /// Capacity of the command channel. Callers wait when the channel is full.
 const COMMANDS: usize = 256;
+/// Capacity of the channel of probed hosts, which holds one round of the largest cluster.
+const PROBED_HOSTS: usize = 1024;
 const PACKET_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const MAX_PROBES: usize = 64;

@@ -4,6 +4,9 @@
 //! and a reset for TCP. The UDP probe also works through a firewall that allows only the gossip
 //! port. Neither probe needs privileges or a running agent. The result feeds the failure detector,
 //! so that an agent restart does not mark its node as suspect.
+//!
+//! Behind such a firewall, the UDP probe fails if the kernel limits its ICMP errors or a stalled agent
+//! keeps the port open. The agent therefore sends a VXLAN path probe too.
 
 use std::{
     io::{self, ErrorKind},

@@ -235,6 +235,7 @@ impl Agent {
         env.spawn(|stop| sandbox_listeners.open_and_keep(opening, endpoints, stop));
         let cluster = control.follow(Input::Cluster);
         encryption.follow(Arc::clone(&carrier), cluster, revoked, env.stop.child_token());
+        env.spawn(|stop| forwarding::check_hosts(plane.clone(), gossip.clone(), stop));
         env.spawn(|stop| {
             forwarding::report(plane.clone(), snapshots.clone(), gossip.clone(), stop)
         });

@@ -80,3 +80,24 @@ fn trace_needs_one_family_of_an_outside_name() -> anyhow::Result<()> {
     lab.finish();
     Ok(())
 }
+
+#[test]
+fn host_with_a_stalled_agent_stays_alive_behind_a_firewall() -> anyhow::Result<()> {
+    let lab = Lab::cluster(2)?;
+    lab.create_network("app")?;
+    let _pair = Pair::attach(&lab, "app", "web")?;
+    lab.host(2)
+        .sh("nft 'table inet firewall { chain input { type filter hook input priority 0; \
+         tcp dport 6790 drop; }; }'")?;
+
+    lab.host(2).freeze_agent(true)?;
+
+    eventually(TIMEOUT, "only the agent counts as down", || {
+        lab.host(1).finding("agent-unreachable", &["h2"])
+    })?;
+    let states = lab.node_states(1)?;
+    ensure!(states["h2"] == "alive", "{states:?}");
+    lab.host(2).freeze_agent(false)?;
+    lab.finish();
+    Ok(())
+}

@@ -27,7 +27,7 @@ use crate::{
     fast_path::SharedPrograms,
     host::{
         limits,
-        path_probe::ProbeTask,
+        path_probe::{MAX_HOST_CHECKS, ProbeTask},
         published::{Claims, HostPorts},
     },
     reconciler::{
@@ -100,6 +100,8 @@ pub struct DataPlane {
     admissions: Registry,
     egress_sources: watch::Sender<EgressSources>,
     liveness: watch::Sender<BTreeMap<NodeId, AgentLiveness>>,
+    host_checks: mpsc::Sender<NodeId>,
+    checked_hosts: broadcast::Sender<NodeId>,
     dead_hosts: watch::Sender<(DeadHosts, u64)>,
 }
 
@@ -168,7 +170,11 @@ impl DataPlane {
         };
         tracker.spawn(host_task.run(events, stop.child_token()));
         let liveness = watch::Sender::default();
+        let (host_checks, requested_checks) = mpsc::channel(MAX_HOST_CHECKS);
+        let checked_hosts = broadcast::Sender::new(MAX_HOST_CHECKS);
         let probes = ProbeTask {
+            host_checks: requested_checks,
+            checked_hosts: checked_hosts.clone(),
             liveness: liveness.subscribe(),
             directory: directory.clone(),
             host: host.clone(),
@@ -218,6 +224,8 @@ impl DataPlane {
             admissions,
             egress_sources,
             liveness,
+            host_checks,
+            checked_hosts,
             dead_hosts,
         })
     }
@@ -459,6 +467,20 @@ impl DataPlane {
     #[doc(hidden)]
     pub fn set_liveness(&self, peers: BTreeMap<NodeId, AgentLiveness>) {
         super::send_if_changed(&self.liveness, peers);
+    }
+
+    /// Sends a path probe to `node` now, if the hosts share a plain network. Repeat the call until
+    /// the node appears in [`checked_hosts`](Self::checked_hosts).
+    #[doc(hidden)]
+    pub fn check_host(&self, node: NodeId) {
+        // The next call makes up for a full queue.
+        let _ = self.host_checks.try_send(node);
+    }
+
+    /// Subscribes to the peers that answer a probe sent since [`check_host`](Self::check_host).
+    #[doc(hidden)]
+    pub fn checked_hosts(&self) -> broadcast::Receiver<NodeId> {
+        self.checked_hosts.subscribe()
     }
 
     /// Answers TCP SYNs to the containers of `hosts` with "host unreachable", until the next call.

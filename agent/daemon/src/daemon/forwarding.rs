@@ -46,3 +46,28 @@ pub(super) async fn report(
         }
     }
 }
+
+/// Sends a path probe with each of the failure detector's host probes, and passes on the replies,
+/// until `stop` is cancelled.
+pub(super) async fn check_hosts(plane: DataPlane, gossip: Gossip, stop: CancellationToken) {
+    let mut probed = gossip.probed_hosts();
+    let mut checked = plane.checked_hosts();
+    loop {
+        // The handles keep both channels open, and an overflow is harmless because probes repeat.
+        let answered = tokio::select! {
+            () = stop.cancelled() => return,
+            answered = checked.recv() => answered,
+            silent = probed.recv() => {
+                if let Ok(node) = silent {
+                    plane.check_host(node);
+                }
+                continue;
+            }
+        };
+
+        if let Ok(node) = answered {
+            // This fails only when the agent is shutting down.
+            let _ = gossip.host_answered(node).await;
+        }
+    }
+}

@@ -9,6 +9,7 @@
 mod connections;
 mod socket;
 mod prober;
+mod host_check;
 mod schedule;
 mod tcp;
 
@@ -20,7 +21,7 @@ use std::{
 };
 
 use tokio::{
-    sync::watch,
+    sync::{broadcast, mpsc, watch},
     task::spawn_blocking,
     time::{self, Instant},
 };
@@ -51,6 +52,10 @@ pub(crate) struct ProbeTask {
     pub(crate) host: Namespace,
     pub(crate) desired: watch::Receiver<DesiredPlane>,
     pub(crate) liveness: watch::Receiver<BTreeMap<NodeId, AgentLiveness>>,
+    /// The peers to probe for the failure detector.
+    pub(crate) host_checks: mpsc::Receiver<NodeId>,
+    /// Those of them that have answered.
+    pub(crate) checked_hosts: broadcast::Sender<NodeId>,
     pub(crate) status: StatusWriter,
     pub(crate) programs: SharedPrograms,
 }
@@ -106,6 +111,7 @@ impl ProbeTask {
         let underlay = UnderlayChanges::follow(&self.host).ok();
         let (mut targets, mut stale) = (BTreeMap::new(), Instant::now());
         let mut routes = BTreeMap::new();
+        let mut silent = Vec::new();
         loop {
             let desired = self.desired.borrow_and_update().core.clone();
             let changed = desired.filter(|desired| desired.probed != hosts);
@@ -134,9 +140,17 @@ impl ProbeTask {
                 }
             }
             prober.set_liveness(Instant::now().into_std(), &self.liveness.borrow_and_update());
+            for node in silent.drain(..) {
+                prober.check_host(Instant::now().into_std(), node);
+            }
             if let Some(opened) = &mut opened {
                 opened.exchange(&mut prober).await;
             }
+            for node in prober.take_checked_hosts() {
+                // This fails only if there is no subscriber.
+                let _ = self.checked_hosts.send(node);
+            }
+
             if published_at + PUBLISH_INTERVAL <= Instant::now() || !prober.is_waiting() {
                 published_at = Instant::now();
                 let (faults, paths) =
@@ -172,6 +186,7 @@ impl ProbeTask {
                 () = stop.cancelled() => return,
                 changed = self.desired.changed() => if changed.is_err() { return },
                 Ok(()) = self.liveness.changed() => {}
+                1.. = self.host_checks.recv_many(&mut silent, MAX_HOST_CHECKS) => {}
                 () = readable => {}
                 () = time::sleep_until(due) => {}
             }
@@ -276,6 +291,8 @@ enum OpenError {
     Socket(#[from] io::Error),
 }
 
+/// The capacity of the channels for host checks, which holds one round of the largest cluster.
+pub(crate) const MAX_HOST_CHECKS: usize = 1024;
 /// Interval between checks for traffic and for underlay changes. Without a change, interface MTUs
 /// are reread at the longer interval below.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);

@@ -13,6 +13,7 @@ use weft_model::{AgentLiveness, CollectTree as _, NodeId, VtepAddr};
 use weft_seal::path::{LossMeter, Mtu};
 
 use super::{
+    host_check::HostCheck,
     schedule::{self, Class, INTERVAL, Pace, Schedule},
     tcp::TcpProbes,
 };
@@ -55,6 +56,9 @@ struct Peer {
     liveness: AgentLiveness,
     /// The time at which the peer became unreachable, until it answers a later probe.
     suspected: Option<Instant>,
+    host_check: Option<HostCheck>,
+    /// Whether a host check has succeeded, and the failure detector has yet to learn it.
+    has_passed_check: bool,
     sequence: u16,
     /// The time at which the next small probe is due.
     next: Instant,
@@ -123,6 +127,25 @@ impl Prober {
                 peer.next = peer.next.min(now + stagger(peer.node));
             }
         }
+    }
+
+    /// Probes a peer at once, because its agent is silent.
+    pub(super) fn check_host(&mut self, now: Instant, node: NodeId) {
+        if let Some(peer) = self.peers.get_mut(&probe_address(node)) {
+            peer.host_check = Some(HostCheck::request(peer.host_check, now));
+            peer.next = now;
+        }
+    }
+
+    /// Returns the peers that have answered a [check](Self::check_host) since the last call.
+    pub(super) fn take_checked_hosts(&mut self) -> Vec<NodeId> {
+        let mut nodes = Vec::new();
+        for peer in self.peers.values_mut() {
+            if mem::take(&mut peer.has_passed_check) {
+                nodes.push(peer.node);
+            }
+        }
+        nodes
     }
 
     /// Records an echo reply.
@@ -255,6 +278,8 @@ impl Peer {
             is_active: false,
             liveness: AgentLiveness::Unreachable,
             suspected: None,
+            host_check: None,
+            has_passed_check: false,
             sequence: 0,
             next: now + stagger(node),
             pending: Vec::new(),
@@ -307,6 +332,9 @@ impl Peer {
             };
             self.rtt = Some(now - sent);
             self.suspected.take_if(|since| sent >= *since);
+            if self.host_check.take_if(|check| check.is_answered_by(sent)).is_some() {
+                self.has_passed_check = true;
+            }
             self.count(false);
         }
         if self.lost > 0 {
@@ -353,6 +381,9 @@ impl Peer {
             self.unanswered_since.get_or_insert(now);
             let retrying = (1..MAX_LOSSES).contains(&self.lost);
             self.next = now + if retrying { RETRY } else { pace.small.delay };
+            if let Some(retry) = self.host_check.and_then(|check| check.retry(now)) {
+                self.next = self.next.min(retry);
+            }
             (self.sequence, SMALL)
         });
         full.into_iter().chain(small)

@@ -382,6 +382,40 @@ fn only_a_probe_sent_after_a_suspicion_refutes_it() {
 }
 
 #[test]
+fn host_check_counts_only_probes_of_the_current_silence() {
+    let mut world = World::settled(1, 0);
+    let mut check_after = |milliseconds| {
+        world.now += Duration::from_millis(milliseconds);
+        world.prober.check_host(world.now, PEER);
+        world.prober.due(world.now).pop().expect("a check sends a probe at once")
+    };
+    let of_earlier_silence = check_after(1);
+    let first = check_after(1500);
+    let second = check_after(500);
+
+    for (probe, expected) in [(of_earlier_silence, vec![]), (first, vec![PEER]), (second, vec![])] {
+        world.prober.replied(world.now, probe.to, probe.sequence);
+        assert_eq!(world.prober.take_checked_hosts(), expected);
+    }
+}
+
+#[test]
+fn host_check_of_an_idle_path_survives_a_lost_probe() {
+    let mut world = World::settled(99, 0);
+    let start = world.now;
+    world.prober.check_host(start, PEER);
+
+    world.out = false;
+    world.step();
+    assert_eq!(world.prober.take_checked_hosts(), []);
+    world.out = true;
+    world.step();
+
+    assert_eq!(world.prober.take_checked_hosts(), [PEER]);
+    assert_eq!(world.now - start, Duration::from_millis(250));
+}
+
+#[test]
 fn probes_are_sent_in_bounded_batches() {
     for (peers, active, most_batches) in [(40, 40, 26), (500, 0, 26), (500, 500, 401)] {
         let mut world = World::settled(peers, active);

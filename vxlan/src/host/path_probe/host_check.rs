@@ -1,0 +1,33 @@
+//! The failure detector's request to probe a silent peer. Does no I/O and reads no clock.
+
+use std::time::{Duration, Instant};
+
+/// An open request, which the failure detector repeats for as long as the silence lasts.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct HostCheck {
+    first_requested: Instant,
+    last_requested: Instant,
+}
+
+impl HostCheck {
+    /// Continues the `open` request, unless it dates from an earlier silence.
+    pub(super) fn request(open: Option<Self>, now: Instant) -> Self {
+        let open = open.filter(|open| now < open.last_requested + MAX_PAUSE);
+        Self { first_requested: open.map_or(now, |open| open.first_requested), last_requested: now }
+    }
+
+    /// Returns whether the reply to a probe shows that the host is up. One that was `sent` before the
+    /// silence may have been answered just before a power loss.
+    pub(super) fn is_answered_by(self, sent: Instant) -> bool {
+        sent >= self.first_requested
+    }
+
+    /// Returns the time of the one retry that each request gets, if that is still ahead.
+    pub(super) fn retry(self, now: Instant) -> Option<Instant> {
+        Some(self.last_requested + RETRY).filter(|retry| now < *retry)
+    }
+}
+
+/// The longest time between two requests during one silence: two gossip intervals.
+const MAX_PAUSE: Duration = Duration::from_secs(1);
+const RETRY: Duration = Duration::from_millis(250);

@@ -15,6 +15,8 @@ pub(crate) mod place;
 pub(crate) mod container;
 pub(crate) mod host;
 pub(crate) mod underlay;
+pub(crate) mod link;
+pub(crate) mod family;
 pub(crate) mod command;
 pub(crate) mod holder;
 
@@ -34,8 +36,8 @@ use anyhow::Context as _;
 use serde_json::Value;
 
 use crate::{
-    Family, Host, Wire, eventually,
-    lab::{holder::pid_of, nat::Nat, underlay::Underlay},
+    Family, Host, Link, LinkCounters, Wire, eventually,
+    lab::{holder::pid_of, link::Direction, nat::Nat, underlay::Underlay},
 };
 
 /// A set of hosts on one underlay. Dropping the lab removes it, and prints the agents' logs unless
@@ -58,6 +60,7 @@ pub struct Builder {
     family: Family,
     wire: Wire,
     direct: bool,
+    link_seed: u64,
     mtus: BTreeMap<u8, u16>,
     nats: BTreeMap<u8, Duration>,
     below: Option<PathBuf>,
@@ -107,6 +110,12 @@ impl Builder {
         Self { binary: Some(path), ..self }
     }
 
+    /// Seeds the loss and jitter of the lab's [links](Lab::set_link).
+    #[doc(hidden)]
+    pub fn link_seed(self, link_seed: u64) -> Self {
+        Self { link_seed, ..self }
+    }
+
     /// Creates the underlay and boots the hosts.
     ///
     /// # Errors
@@ -119,7 +128,7 @@ impl Builder {
         );
         let weft = self.binary.map_or_else(weft_binary, Ok)?;
         let dir = fresh_dir(&self.below.unwrap_or_else(std::env::temp_dir))?;
-        let underlay = Mutex::new(Underlay::build(&dir, self.family, self.wire)?);
+        let underlay = Mutex::new(Underlay::build(&dir, self.family, self.wire, self.link_seed)?);
         let build = |(&index, &udp_timeout)| Ok((index, Nat::build(&dir, index, udp_timeout)?));
         let nats = self.nats.iter().map(build).collect::<anyhow::Result<_>>()?;
         let mut lab =
@@ -273,7 +282,7 @@ impl Lab {
     ///
     /// Fails if the host is powered off.
     pub fn cut(&self, index: u8) -> anyhow::Result<()> {
-        self.underlay().set_link(index, false)
+        self.underlay().set_carrier(index, false)
     }
 
     /// Restores the underlay link of host `index`.
@@ -282,7 +291,7 @@ impl Lab {
     ///
     /// Fails if the host is powered off.
     pub fn mend(&self, index: u8) -> anyhow::Result<()> {
-        self.underlay().set_link(index, true)
+        self.underlay().set_carrier(index, true)
     }
 
     /// Drops all traffic between the hosts in `one` and the hosts in `other`. Links stay up.
@@ -310,6 +319,42 @@ impl Lab {
     /// Fails if nft rejects the rules.
     pub fn heal(&self) -> anyhow::Result<()> {
         self.underlay().heal()
+    }
+
+    /// Emulates `link` in each direction between two hosts, in place of any earlier one. The link
+    /// outlasts reboots and [`heal`](Self::heal), but not this process.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a host does not exist, or the emulator cannot start.
+    #[doc(hidden)]
+    pub fn set_link(&self, one: u8, other: u8, link: Link) -> anyhow::Result<()> {
+        self.set_one_way_link(one, other, link)?;
+        self.set_one_way_link(other, one, link)
+    }
+
+    /// Like [`set_link`](Self::set_link), between host `index` and every other host.
+    #[doc(hidden)]
+    pub fn set_links_of(&self, index: u8, link: Link) -> anyhow::Result<()> {
+        let mut others = (1..=u8::try_from(self.hosts.len())?).filter(|other| *other != index);
+        others.try_for_each(|other| self.set_link(index, other, link))
+    }
+
+    /// Like [`set_link`](Self::set_link), for one direction.
+    #[doc(hidden)]
+    pub fn set_one_way_link(&self, from: u8, to: u8, link: Link) -> anyhow::Result<()> {
+        let hosts = 1..=u8::try_from(self.hosts.len())?;
+        anyhow::ensure!(
+            from != to && hosts.contains(&from) && hosts.contains(&to),
+            "the lab has no link from host {from} to host {to}"
+        );
+        self.underlay().set_link(Direction { from, to }, link)
+    }
+
+    /// Returns the traffic from one host to another since their link was first set.
+    #[doc(hidden)]
+    pub fn link_counters(&self, from: u8, to: u8) -> LinkCounters {
+        self.underlay().link_counters(Direction { from, to }).unwrap_or_default()
     }
 
     /// Boots host `index`, keeping the contents of its disk.

@@ -56,12 +56,15 @@ pub use inspect::{
 };
 #[doc(hidden)]
 pub use lab::clock::{Clock, set_clock};
+#[doc(hidden)]
+pub use lab::link::{Link, LinkCounters, Oversize};
 pub use lab::{
     Builder, Lab,
     agent::Stop,
     command::Ran,
     container::{Attachment, Container},
     daemon::Daemon,
+    family::Family,
     holder::in_network_namespace,
     host::Host,
     lan::Lan,
@@ -69,7 +72,7 @@ pub use lab::{
     pair::Pair,
     place::Place,
     sweep,
-    underlay::{Family, Wire},
+    underlay::Wire,
 };
 pub use markdown::{Block, Note};
 #[doc(hidden)]
@@ -92,7 +95,7 @@ pub use traffic::{
     web::{Pressure, Requests, Served, WebServer},
 };
 #[doc(hidden)]
-pub use traffic::{dns::response as dns_response, upstream::Upstream};
+pub use traffic::{cubic::use_cubic, dns::response as dns_response, upstream::Upstream};
 #[doc(hidden)]
 pub use wait::poll_every;
 pub use wait::{eventually, holds_for, pace};

@@ -2,7 +2,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Write as _,
     io::Write as _,
-    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    net::IpAddr,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -11,47 +11,10 @@ use anyhow::Context as _;
 
 use crate::lab::{
     command::Ran,
+    family::Family,
     holder::{HOLD, Holder, network_namespace_of},
+    link::{Direction, Link, LinkCounters, emulator::Emulator},
 };
-
-/// The underlay's address family. A lab has only one, so that traffic cannot fall back to the
-/// other.
-#[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
-pub enum Family {
-    #[default]
-    V4,
-    V6,
-}
-
-impl Family {
-    /// Returns the underlay address of host `index`, counted from 1. Index 0 is the router.
-    pub(crate) fn address(self, index: u8) -> IpAddr {
-        match (self, index) {
-            (Self::V4, 0) => Ipv4Addr::new(10, 99, 0, 1).into(),
-            (Self::V4, _) => Ipv4Addr::new(10, 99, 0, 10 + index).into(),
-            (Self::V6, 0) => Ipv6Addr::new(0xfd99, 0, 0, 0, 0, 0, 1, 0).into(),
-            (Self::V6, _) => {
-                Ipv6Addr::new(0xfd99, 0, 0, 0, 0, 0, 0, 0x10 + u16::from(index)).into()
-            }
-        }
-    }
-
-    pub(crate) fn prefix_len(self) -> u8 {
-        match self {
-            Self::V4 => 24,
-            Self::V6 => 64,
-        }
-    }
-
-    /// Returns the `ip address add` option that skips duplicate address detection, if one is
-    /// needed.
-    fn nodad(self) -> &'static str {
-        match self {
-            Self::V4 => "",
-            Self::V6 => " nodad",
-        }
-    }
-}
 
 /// The handling of GSO packets on underlay links.
 #[derive(Clone, Copy, Debug, Default, Eq, PartialEq)]
@@ -71,6 +34,8 @@ pub(crate) struct Underlay {
     family: Family,
     wire: Wire,
     ports: BTreeMap<u8, Port>,
+    link_seed: u64,
+    emulator: Option<Emulator>,
 }
 
 /// The faults injected into the packets that one host sends.
@@ -85,14 +50,19 @@ struct Port {
 
 impl Underlay {
     /// Creates the bridge. Its holder process deletes `dir` when the lab's process exits.
-    pub(crate) fn build(dir: &Path, family: Family, wire: Wire) -> anyhow::Result<Self> {
+    pub(crate) fn build(
+        dir: &Path,
+        family: Family,
+        wire: Wire,
+        link_seed: u64,
+    ) -> anyhow::Result<Self> {
         let mut command = Command::new("unshare");
         let address = family.address(0);
         let length = family.prefix_len();
         command.args(["--net", "bash", "-c", &format!("{SCRIPT}{HOLD}{CLEANUP}"), "underlay"]);
         command.arg(format!("{address}/{length}")).arg(dir).arg(family.nodad());
         let holder = Holder::start(command, &dir.join("underlay.log"))?;
-        Ok(Self { holder, family, wire, ports: BTreeMap::new() })
+        Ok(Self { holder, family, wire, ports: BTreeMap::new(), link_seed, emulator: None })
     }
 
     pub(crate) fn pid(&self) -> u32 {
@@ -177,9 +147,29 @@ END'",
     }
 
     /// Sets the link state of a host's bridge port. The host loses carrier but keeps its addresses.
-    pub(crate) fn set_link(&self, index: u8, up: bool) -> anyhow::Result<()> {
+    pub(crate) fn set_carrier(&self, index: u8, up: bool) -> anyhow::Result<()> {
         let state = if up { "up" } else { "down" };
         self.sh(&format!("ip link set p{index} {state}")).map(drop)
+    }
+
+    /// Sets the properties of one direction, and diverts it through the emulator from now on.
+    pub(crate) fn set_link(&mut self, direction: Direction, link: Link) -> anyhow::Result<()> {
+        anyhow::ensure!(!self.ports.is_empty(), "cannot emulate a link: no host is on the bridge");
+        let emulator = match &self.emulator {
+            Some(emulator) => emulator,
+            None => {
+                self.sh(Emulator::SETUP)?;
+                self.emulator.insert(Emulator::start(&self.namespace(), self.link_seed)?)
+            }
+        };
+
+        let is_diverted = emulator.directions().contains(&direction);
+        emulator.set(direction, link);
+        if is_diverted { Ok(()) } else { self.apply() }
+    }
+
+    pub(crate) fn link_counters(&self, direction: Direction) -> Option<LinkCounters> {
+        self.emulator.as_ref()?.counters(direction)
     }
 
     /// Drops `percent` of the packets that a host sends.
@@ -219,6 +209,10 @@ END'",
     }
 
     pub(crate) fn keep(&mut self) -> anyhow::Result<()> {
+        // The emulator ends with this process, so return its traffic to the bridge.
+        if self.emulator.take().is_some() {
+            self.apply()?;
+        }
         self.holder.keep()
     }
 
@@ -231,7 +225,10 @@ END'",
             .stdin(Stdio::piped())
             .spawn()
             .context("cannot start nft")?;
-        let script = script(&self.ports);
+        let mut script = script(&self.ports);
+        if let Some(emulator) = &self.emulator {
+            script.push_str(&diversions(&self.ports, &emulator.directions()));
+        }
         process.stdin.take().context("nft's stdin is not piped")?.write_all(script.as_bytes())?;
         let status = process.wait()?;
         anyhow::ensure!(status.success(), "nft rejected the underlay rules:\n{script}");
@@ -282,6 +279,29 @@ fn script(ports: &BTreeMap<u8, Port>) -> String {
         script.push_str(" }\n");
     }
     script.push_str("}\n");
+    script
+}
+
+/// Renders the rules that send `directions` to the link emulator, and its output to the hosts.
+/// They follow the fault rules. ARP and neighbour discovery stay on the bridge.
+fn diversions(ports: &BTreeMap<u8, Port>, directions: &[Direction]) -> String {
+    const ADD_RULE: &str = "add rule netdev underlay";
+    const DISCOVERY: &str = "icmpv6 type { nd-neighbor-solicit, nd-neighbor-advert }";
+
+    let mut script = String::from(
+        "add chain netdev underlay links { type filter hook ingress device links priority 0; }\n",
+    );
+    for &index in ports.keys() {
+        let host = mac(index);
+        let _ = writeln!(script, "{ADD_RULE} links ether daddr {host} fwd to p{index}");
+        let _ = writeln!(script, "{ADD_RULE} p{index} meta protocol arp accept");
+        let _ = writeln!(script, "{ADD_RULE} p{index} {DISCOVERY} accept");
+
+        for direction in directions.iter().filter(|direction| direction.from == index) {
+            let pair = format!("ether saddr {host} ether daddr {}", mac(direction.to));
+            let _ = writeln!(script, "{ADD_RULE} p{index} {pair} fwd to links");
+        }
+    }
     script
 }
 

@@ -3,6 +3,7 @@
 //! Tests and benchmarks use them to check what a network delivers, drops or delays.
 
 pub(crate) mod bulk;
+pub(crate) mod cubic;
 pub(crate) mod echo;
 pub(crate) mod flow;
 pub(crate) mod forger;

@@ -27,20 +27,25 @@ async fn project_on_host(
     State(api): State<Api>,
     Params(ProjectParam { name }): Params<ProjectParam>,
 ) -> Answer<ProjectOnHost> {
-    let mut found = match &api.docker {
+    let mut part = match &api.docker {
         Some(docker) => docker.project(&name).await?,
         None => ProjectOnHost::default(),
     };
-    // Docker lists no ports where weft is the gateway.
+
+    // Add the ports that weft publishes, because Docker lists none where weft is the gateway.
     let endpoints = api.report.endpoints_here();
-    let others = endpoints.iter().filter(|it| it.labels.get(PROJECT) != Some(&name));
-    let ports = others.flat_map(|it| &it.ports);
-    let ports = ports.filter(|it| it.host_ip.is_none_or(|ip| ip.is_unspecified()));
-    found.taken_ports.extend(ports.map(|it| format!("{}/{}", it.host_port, it.protocol)));
+    let others = endpoints.iter().filter(|endpoint| endpoint.labels.get(PROJECT) != Some(&name));
+    for port in others.flat_map(|endpoint| &endpoint.ports) {
+        if port.host_ip.is_none_or(|ip| ip.is_unspecified()) {
+            part.taken_ports.insert(format!("{}/{}", port.host_port, port.protocol));
+        }
+    }
+
     let aliases = api.report.plane.observed().aliases.range;
-    found.source_range = Some(aliases.unwrap_or_else(|| api.diagnosis.config.uplink_pool.into()));
+    part.source_range = Some(aliases.unwrap_or_else(|| api.diagnosis.config.uplink_pool.into()));
+
     let me = api.report.snapshot().me;
-    found.host_file =
+    part.host_file =
         off_worker(move || host_file::names(Path::new(host_file::DIRECTORY), me)).await;
-    Ok(Json(found))
+    Ok(Json(part))
 }

@@ -4,18 +4,39 @@ use serde::Serialize;
 
 /// A difference in a project's behaviour, with the change to make.
 #[derive(Debug, Serialize)]
-pub(super) struct Advice {
-    pub(super) severity: Level,
+pub(crate) struct Advice {
+    pub(crate) severity: Level,
     /// The kind of difference. Scripts can match on it.
-    pub(super) id: &'static str,
-    pub(super) services: Vec<String>,
-    pub(super) problem: String,
-    pub(super) remedy: String,
+    pub(crate) id: &'static str,
+    pub(crate) services: Vec<String>,
+    pub(crate) problem: String,
+    pub(crate) remedy: String,
+}
+
+impl Advice {
+    pub(crate) fn problem(
+        id: &'static str,
+        services: &[&str],
+        problem: String,
+        remedy: impl Into<String>,
+    ) -> Self {
+        let services = services.iter().map(ToString::to_string).collect();
+        Self { severity: Level::Problem, id, services, problem, remedy: remedy.into() }
+    }
+
+    pub(crate) fn note(
+        id: &'static str,
+        services: &[&str],
+        problem: String,
+        remedy: impl Into<String>,
+    ) -> Self {
+        Self { severity: Level::Note, ..Self::problem(id, services, problem, remedy) }
+    }
 }
 
 #[derive(Clone, Copy, Debug, Eq, Ord, PartialEq, PartialOrd, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Level {
+pub(crate) enum Level {
     /// The application can fail or lose data.
     Problem,
     /// The application works, but the difference affects where or how you run it.
@@ -23,41 +44,36 @@ pub(super) enum Level {
 }
 
 impl Level {
-    pub(super) fn as_str(self) -> &'static str {
+    pub(crate) fn as_str(self) -> &'static str {
         match self {
             Self::Problem => "problem",
             Self::Note => "note",
         }
     }
-
-    pub(super) fn advice(
-        self,
-        id: &'static str,
-        services: &[&str],
-        problem: String,
-        remedy: impl Into<String>,
-    ) -> Advice {
-        let services = services.iter().map(ToString::to_string).collect();
-        Advice { severity: self, id, services, problem, remedy: remedy.into() }
-    }
 }
 
-/// Lists `items` for a message.
-pub(super) fn some(items: &[impl AsRef<str>]) -> String {
-    let items: Vec<&str> = items.iter().map(AsRef::as_ref).collect();
-    match items.split_last() {
-        Some((last, first)) if !first.is_empty() => format!("{} and {last}", first.join(", ")),
-        _ => items.concat(),
+/// Lists `items` for a message, as in "a, b and c".
+pub(crate) fn join_with_and(items: impl IntoIterator<Item: AsRef<str>>) -> String {
+    let mut words = Vec::new();
+    for item in items {
+        words.push(item.as_ref().to_owned());
+    }
+
+    match words.split_last() {
+        Some((last, others)) if !others.is_empty() => format!("{} and {last}", others.join(", ")),
+        _ => words.concat(),
     }
 }
 
 /// The remedy for every problem that the written file fixes.
-pub(super) const WRITE: &str = "run this command with --write --place";
+pub(crate) const WRITE: &str = "run this command with --write --place";
 
 /// Returns each result as `SEVERITY ID SERVICES`.
 #[cfg(test)]
-pub(super) fn summary(all: &[Advice]) -> Vec<String> {
-    let line =
-        |it: &Advice| format!("{} {} {}", it.severity.as_str(), it.id, it.services.join(","));
-    all.iter().map(line).collect()
+pub(crate) fn summary(advice: &[Advice]) -> Vec<String> {
+    let mut lines = Vec::new();
+    for Advice { severity, id, services, .. } in advice {
+        lines.push(format!("{} {id} {}", severity.as_str(), services.join(",")));
+    }
+    lines
 }

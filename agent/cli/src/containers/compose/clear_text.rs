@@ -3,49 +3,56 @@
 use weft_model::{command, parse};
 
 use super::{
-    advice::{Advice, Level},
+    advice::Advice,
+    host_state::HostState,
     project::{Network, Project},
-    surroundings::Surroundings,
 };
 
 pub(super) const OPTION: &str = "encrypted";
 
-pub(super) fn check(project: &Project, surroundings: &Surroundings) -> Vec<Advice> {
-    let mut all = Vec::new();
-    for (key, network) in project.networks.iter().filter(|_| surroundings.has_public_paths) {
+pub(super) fn check(project: &Project, state: &HostState) -> Vec<Advice> {
+    if !state.has_public_paths {
+        return Vec::new();
+    }
+
+    let mut advice = Vec::new();
+    for (key, network) in &project.networks {
         let members = project.members(key);
-        if members.is_empty()
-            || !surroundings.is_weft(network)
-            || is_encrypted(network, surroundings)
-        {
+        if members.is_empty() || !state.is_weft(network) || is_encrypted(network, state) {
             continue;
         }
+
         let problem = format!(
             "network {key} is not encrypted, so its traffic is readable between the hosts' public \
              addresses"
         );
-        let update = command!("weft network update {} --encrypted", network.cluster_name());
-        let remedy = if network.external || surroundings.in_cluster(network).is_some() {
-            format!("run `{update}`")
-        } else {
-            format!(
-                "give it `driver_opts: {{encrypted: \"true\"}}` before the first start, or run \
-                 `{update}` afterwards"
-            )
-        };
-        all.push(Level::Note.advice("unsupported", &members, problem, remedy));
+        advice.push(Advice::note("unsupported", &members, problem, remedy(network, state)));
     }
-    all
+    advice
 }
 
 /// Returns whether the network is encrypted, or will be once Compose has created it.
-pub(super) fn is_encrypted(network: &Network, surroundings: &Surroundings) -> bool {
-    match surroundings.in_cluster(network) {
+pub(super) fn is_encrypted(network: &Network, state: &HostState) -> bool {
+    match state.in_cluster(network) {
         Some(status) => status.network.encrypted,
-        None => {
-            network.driver_opts.get(OPTION).is_some_and(|it| parse::switch(it).unwrap_or(false))
-        }
+        None => declared_encryption(network).unwrap_or(false),
     }
+}
+
+/// Returns the value of the network's option `encrypted`, if it has a valid one.
+pub(super) fn declared_encryption(network: &Network) -> Option<bool> {
+    parse::switch(network.driver_opts.get(OPTION)?).ok()
+}
+
+fn remedy(network: &Network, state: &HostState) -> String {
+    let update = command!("weft network update {} --encrypted", network.cluster_name());
+    if network.external || state.in_cluster(network).is_some() {
+        return format!("run `{update}`");
+    }
+    format!(
+        "give it `driver_opts: {{encrypted: \"true\"}}` before the first start, or run \
+         `{update}` afterwards"
+    )
 }
 
 #[cfg(test)]
@@ -67,9 +74,9 @@ mod tests {
                 "name": "p", "services": {"db": {"networks": {"default": null}}},
                 "networks": {"default": {"name": "p_default", "driver": driver, "driver_opts": options}},
             });
-            let surroundings = Surroundings { has_public_paths, ..Surroundings::default() };
-            let all = check(&from_value(project).unwrap(), &surroundings);
-            assert_eq!(all.len(), expected, "{has_public_paths} {driver} {options}");
+            let state = HostState { has_public_paths, ..HostState::default() };
+            let advice = check(&from_value(project).unwrap(), &state);
+            assert_eq!(advice.len(), expected, "{has_public_paths} {driver} {options}");
         }
     }
 }

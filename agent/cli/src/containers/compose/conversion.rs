@@ -7,58 +7,74 @@ use super::project::{Network, Project};
 pub(super) const MTU_OPTION: &str = "com.docker.network.driver.mtu";
 pub(super) const NAME_OPTION: &str = "com.docker.network.bridge.name";
 
+/// The effect of a change to weft's driver on one of a network's `driver_opts`.
 #[derive(Eq, PartialEq)]
-pub(super) enum Fate {
+pub(super) enum OptionSupport {
     Kept,
     /// The option repeats a default, or does not affect who reaches the containers.
     Dropped,
     Unsupported,
 }
 
-pub(super) fn fate(network: &Network, key: &str, value: &str) -> Fate {
-    let short = key.strip_prefix("com.docker.network.").unwrap_or_default();
-    let needs_gateway = key == BINDING_OPTION || ["host_ipv4", "host_ipv6"].contains(&short);
-    match (short, value) {
-        _ if key == NAME_OPTION || needs_gateway && network.internal => Fate::Dropped,
-        _ if needs_gateway
-            || [MTU_OPTION, "encrypted"].contains(&key)
-            || key.starts_with("weft.") =>
-        {
-            Fate::Kept
-        }
+pub(super) fn option_support(network: &Network, key: &str, value: &str) -> OptionSupport {
+    if key == NAME_OPTION {
+        return OptionSupport::Dropped;
+    }
+    if key == MTU_OPTION || key == "encrypted" || key.starts_with("weft.") {
+        return OptionSupport::Kept;
+    }
+
+    let docker_option = key.strip_prefix("com.docker.network.").unwrap_or_default();
+    let needs_gateway = key == BINDING_OPTION || matches!(docker_option, "host_ipv4" | "host_ipv6");
+    if needs_gateway {
+        return if network.internal { OptionSupport::Dropped } else { OptionSupport::Kept };
+    }
+
+    match (docker_option, value) {
         ("enable_ipv4" | "enable_ipv6" | "advertise_addr_nmsgs" | "advertise_addr_ms", _) => {
-            Fate::Kept
+            OptionSupport::Kept
         }
         ("bridge.enable_icc" | "bridge.enable_ip_masquerade", "true" | "1")
         | ("bridge.gateway_mode_ipv4" | "bridge.gateway_mode_ipv6", "nat")
-        | ("bridge.default_bridge", "false") => Fate::Dropped,
-        _ => Fate::Unsupported,
+        | ("bridge.default_bridge", "false") => OptionSupport::Dropped,
+        _ => OptionSupport::Unsupported,
     }
 }
 
 /// Returns the settings for which the network `key` must keep its driver.
 pub(super) fn obstacles(project: &Project, key: &str) -> Vec<String> {
     let network = &project.networks[key];
-    let options = network
-        .driver_opts
-        .iter()
-        .filter(|(key, value)| fate(network, key, value) == Fate::Unsupported);
-    let mut all = Vec::from_iter(options.map(|(key, _)| format!("the option {key}")));
-    let ipam = network.ipam.driver.as_deref().filter(|it| !["default", "weft"].contains(it));
-    all.extend(ipam.map(|it| format!("the IPAM driver {it}")));
-    let (v4, v6): (Vec<_>, Vec<_>) =
-        network.subnets().into_iter().partition(|it| it.addr().is_ipv4());
-    all.extend((v4.len().max(v6.len()) > 1).then(|| "several subnets of one family".into()));
-    for name in project.members(key).into_iter().filter(|_| !network.internal) {
-        let ports = &project.services[name].ports;
-        let needs_proxy = !network.enable_ipv6 && ports.iter().any(|it| it.host_ip.contains(':'));
-        all.extend(needs_proxy.then(|| format!("the IPv6 port of {name} without `enable_ipv6`")));
-        all.extend(
-            ports
-                .iter()
-                .any(|it| it.protocol == "sctp")
-                .then(|| format!("the SCTP port of {name}")),
-        );
+    let mut obstacles = Vec::new();
+
+    for (option, value) in &network.driver_opts {
+        if option_support(network, option, value) == OptionSupport::Unsupported {
+            obstacles.push(format!("the option {option}"));
+        }
     }
-    all
+    if let Some(driver) = network.ipam.driver.as_deref()
+        && !matches!(driver, "default" | "weft")
+    {
+        obstacles.push(format!("the IPAM driver {driver}"));
+    }
+
+    let subnets = network.subnets();
+    let ipv4_count = subnets.iter().filter(|subnet| subnet.addr().is_ipv4()).count();
+    if ipv4_count > 1 || subnets.len() - ipv4_count > 1 {
+        obstacles.push("several subnets of one family".into());
+    }
+
+    // An internal network publishes nothing, so its members' ports do not matter.
+    if network.internal {
+        return obstacles;
+    }
+    for name in project.members(key) {
+        let ports = &project.services[name].ports;
+        if !network.enable_ipv6 && ports.iter().any(|port| port.host_ip.contains(':')) {
+            obstacles.push(format!("the IPv6 port of {name} without `enable_ipv6`"));
+        }
+        if ports.iter().any(|port| port.protocol == "sctp") {
+            obstacles.push(format!("the SCTP port of {name}"));
+        }
+    }
+    obstacles
 }

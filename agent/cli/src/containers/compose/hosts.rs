@@ -1,116 +1,175 @@
 //! Reads each host's part of a project from its agent.
 
+use std::collections::BTreeMap;
+
 use tokio::task::JoinSet;
 use weft_api::types::{
     EndpointStatus, MemberStatus, NodeLiveness, NodeStatus, ProjectContainer, ProjectOnHost,
 };
 use weft_host::container::naming::{PROJECT, SERVICE};
-use weft_model::{Capability, NodeId};
+use weft_model::{Capability, CollectTree as _, NodeId};
 
+use super::{advice::join_with_and, project::ONE_OFF};
 use crate::{Client, client::encode};
 
-pub(super) struct Host {
-    pub(super) id: NodeId,
-    pub(super) name: String,
+pub(crate) struct Host {
+    pub(crate) id: NodeId,
+    pub(crate) name: String,
     /// Whether it is alive and not drained.
-    pub(super) is_available: bool,
-    pub(super) readiness: Readiness,
+    pub(crate) is_available: bool,
+    pub(crate) readiness: Readiness,
     /// Unless Docker has responded, it has only the containers that run on weft.
-    pub(super) part: ProjectOnHost,
+    pub(crate) part: ProjectOnHost,
 }
 
+/// A host's ability to follow a placement.
 #[derive(Clone, Copy, Eq, PartialEq)]
-pub(super) enum Readiness {
+pub(crate) enum Readiness {
     Ready,
+    /// Its agent is too old for placements.
     Outdated,
     Unreachable,
     WithoutDocker,
+    /// It lacks the file from which Compose reads its node ID.
     WithoutFile,
 }
 
 impl Host {
     /// Returns a member whose records this host lacks.
-    pub(super) fn absent(member: &MemberStatus) -> Self {
-        let (name, part) = (member.name.to_string(), ProjectOnHost::default());
-        Self { id: member.id, name, is_available: false, readiness: Readiness::Unreachable, part }
+    pub(crate) fn absent(member: &MemberStatus) -> Self {
+        Self {
+            id: member.id,
+            name: member.name.to_string(),
+            is_available: false,
+            readiness: Readiness::Unreachable,
+            part: ProjectOnHost::default(),
+        }
     }
 
-    pub(super) fn containers_of<'a>(
+    pub(crate) fn has_containers(&self) -> bool {
+        !self.part.containers.is_empty()
+    }
+
+    pub(crate) fn containers_of<'a>(
         &'a self,
         service: &str,
     ) -> impl Iterator<Item = &'a ProjectContainer> {
-        self.part.containers.iter().filter(move |it| it.service == service)
+        self.part.containers.iter().filter(move |container| container.service == service)
     }
 
-    pub(super) fn runs(&self, service: &str) -> bool {
+    /// Returns the project's containers that mount a volume or a path.
+    pub(crate) fn users_of<'a>(
+        &'a self,
+        source: &str,
+    ) -> impl Iterator<Item = &'a ProjectContainer> {
+        let containers = self.part.containers.iter();
+        containers
+            .filter(move |container| container.mounts.values().any(|mounted| mounted == source))
+    }
+
+    pub(crate) fn runs(&self, service: &str) -> bool {
         self.containers_of(service).any(ProjectContainer::is_running)
     }
 
-    pub(super) fn has_run(&self, service: &str) -> bool {
+    pub(crate) fn has_run(&self, service: &str) -> bool {
         self.containers_of(service).any(ProjectContainer::has_run)
     }
 
-    pub(super) fn is_on_weft(&self) -> bool {
-        let mut networks = self.part.containers.iter().flat_map(|it| &it.networks);
-        networks.any(|name| self.part.networks.get(name).is_some_and(|it| it == "weft"))
+    /// Returns whether any of the project's containers is on a weft network.
+    pub(crate) fn is_on_weft(&self) -> bool {
+        let mut networks = self.part.containers.iter().flat_map(|container| &container.networks);
+        networks.any(|network| self.driver_of(network) == Some("weft"))
+    }
+
+    pub(crate) fn driver_of(&self, network: &str) -> Option<&str> {
+        self.part.networks.get(network).map(String::as_str)
     }
 }
 
+/// Lists hosts for a message.
+pub(crate) fn join_names(hosts: &[&Host]) -> String {
+    join_with_and(hosts.iter().map(|host| &host.name))
+}
+
 /// Returns the members in the order of `nodes`.
-pub(super) async fn read(
+pub(crate) async fn read(
     agent: &Client,
     project: &str,
     nodes: &[NodeStatus],
     endpoints: &[EndpointStatus],
 ) -> Vec<Host> {
-    let mut requests = JoinSet::new();
-    for node in nodes.iter().filter(|it| is_capable(it) && it.state == NodeLiveness::Alive) {
-        let (agent, id) = (agent.without_progress(), node.id);
-        let via = if node.this { String::new() } else { format!("/nodes/{id}") };
-        let path = format!("/v1{via}/docker/project?name={}", encode(project));
-        requests.spawn(async move { (id, agent.get::<ProjectOnHost>(&path).await.ok()) });
-    }
-    let mut parts = requests.join_all().await;
-    let host = |node: &NodeStatus| {
-        let part = parts.iter_mut().find(|it| it.0 == node.id).and_then(|it| it.1.take());
-        let readiness = match &part {
-            None if is_capable(node) => Readiness::Unreachable,
-            None => Readiness::Outdated,
-            Some(part) if !part.docker => Readiness::WithoutDocker,
-            Some(part) if !part.host_file => Readiness::WithoutFile,
-            Some(_) => Readiness::Ready,
-        };
-        Host {
+    let mut responses = request_parts(agent, project, nodes).await;
+
+    let mut hosts = Vec::new();
+    for node in nodes {
+        let response = responses.remove(&node.id);
+        hosts.push(Host {
             id: node.id,
             name: node.name.to_string(),
             is_available: node.state == NodeLiveness::Alive && !node.draining,
-            readiness,
-            part: part
-                .filter(|it| it.docker)
-                .unwrap_or_else(|| gossiped(project, node.id, endpoints)),
-        }
-    };
-    nodes.iter().map(host).collect()
+            readiness: readiness(node, response.as_ref()),
+            part: match response {
+                Some(part) if part.docker => part,
+                _ => part_from_gossip(project, node.id, endpoints),
+            },
+        });
+    }
+    hosts
+}
+
+/// Queries all agents at once, and returns the parts of those that respond.
+async fn request_parts(
+    agent: &Client,
+    project: &str,
+    nodes: &[NodeStatus],
+) -> BTreeMap<NodeId, ProjectOnHost> {
+    let mut requests = JoinSet::new();
+    for node in nodes.iter().filter(|node| is_capable(node) && node.state == NodeLiveness::Alive) {
+        let agent = agent.without_progress();
+        let id = node.id;
+        let via = if node.this { String::new() } else { format!("/nodes/{id}") };
+        let route = format!("/v1{via}/docker/project?name={}", encode(project));
+        requests.spawn(async move {
+            let part: ProjectOnHost = agent.get(&route).await.ok()?;
+            Some((id, part))
+        });
+    }
+    requests.join_all().await.into_iter().flatten().collect_tree()
+}
+
+fn readiness(node: &NodeStatus, response: Option<&ProjectOnHost>) -> Readiness {
+    match response {
+        None if is_capable(node) => Readiness::Unreachable,
+        None => Readiness::Outdated,
+        Some(part) if !part.docker => Readiness::WithoutDocker,
+        Some(part) if !part.host_file => Readiness::WithoutFile,
+        Some(_) => Readiness::Ready,
+    }
 }
 
 fn is_capable(node: &NodeStatus) -> bool {
-    node.capabilities.iter().any(|it| it == Capability::ComposePlacement.as_str())
+    node.capabilities.iter().any(|name| name == Capability::ComposePlacement.as_str())
 }
 
-fn gossiped(project: &str, node: NodeId, endpoints: &[EndpointStatus]) -> ProjectOnHost {
+/// Returns the service of an endpoint, if it is a regular container of `project`.
+pub(crate) fn service_of<'a>(endpoint: &'a EndpointStatus, project: &str) -> Option<&'a str> {
+    let label = |key: &str| endpoint.labels.get(key).map_or("", String::as_str);
+    (label(PROJECT) == project && label(ONE_OFF) != "True").then(|| label(SERVICE))
+}
+
+fn part_from_gossip(project: &str, node: NodeId, endpoints: &[EndpointStatus]) -> ProjectOnHost {
     let mut part = ProjectOnHost::default();
-    for endpoint in endpoints.iter().filter(|it| it.node_id == node) {
-        let label = |key: &str| endpoint.labels.get(key).map_or("", String::as_str);
-        if label(PROJECT) == project && label("com.docker.compose.oneoff") != "True" {
-            part.networks.insert(endpoint.network.to_string(), "weft".into());
-            part.containers.push(ProjectContainer {
-                name: endpoint.name.to_string(),
-                service: label(SERVICE).into(),
-                state: "running".into(),
-                networks: [endpoint.network.to_string()].into(),
-                ..ProjectContainer::default()
-            });
-        }
+    for endpoint in endpoints.iter().filter(|endpoint| endpoint.node_id == node) {
+        let Some(service) = service_of(endpoint, project) else { continue };
+
+        part.networks.insert(endpoint.network.to_string(), "weft".into());
+        part.containers.push(ProjectContainer {
+            name: endpoint.name.to_string(),
+            service: service.into(),
+            state: "running".into(),
+            networks: [endpoint.network.to_string()].into(),
+            ..ProjectContainer::default()
+        });
     }
     part
 }

@@ -6,103 +6,61 @@ use weft_control::services::labels::ServiceLabels;
 use weft_model::{CollectTree as _, Family, PortRange, command};
 
 use super::{
-    advice::{Advice, Level, WRITE, some},
-    project::{Network, Project, Service},
-    surroundings::Surroundings,
+    advice::{Advice, join_with_and},
+    host_state::HostState,
+    project::{Network, Port, Project, Service},
+    traefik,
 };
 
-pub(super) fn check(project: &Project, surroundings: &Surroundings) -> Vec<Advice> {
-    let (mut all, mut without_ipv6) = (Vec::new(), Vec::new());
+pub(super) fn check(project: &Project, state: &HostState) -> Vec<Advice> {
+    let mut advice = Vec::new();
+    let mut losing_ipv6 = Vec::new();
+
     for (name, service) in project.services() {
-        let networks = Vec::from_iter(project.networks_of(service).filter(|it| !it.internal));
+        let networks =
+            Vec::from_iter(project.networks_of(service).filter(|network| !network.internal));
         let is_public =
-            networks.iter().all(|it| surroundings.binding_of(it).is_none_or(|it| it == "0.0.0.0"));
+            !networks.is_empty() && networks.iter().all(|network| binds_everywhere(network, state));
+
         if !project.is_spread() {
-            all.extend(bound_ports(name, service));
-            all.extend(
-                networks
-                    .first()
-                    .filter(|it| is_public && surroundings.is_weft(it))
-                    .and_then(|it| label_for(name, service, it)),
-            );
+            advice.extend(bound_ports(name, service));
+            if is_public && state.is_weft(networks[0]) {
+                advice.extend(suggest_label(name, service, networks[0]));
+            }
         }
-        all.extend(forbidden_label(name, service, &networks, surroundings));
-        all.extend(unlisted_port(project, name, surroundings));
-        let has_ipv6 = |it: &&Network| {
-            it.enable_ipv6
-                || surroundings
-                    .in_cluster(it)
-                    .is_some_and(|it| it.network.pool(Family::V6).is_some())
-        };
-        let is_dual = service.ports.iter().any(|it| is_public && it.host_ip.is_empty());
-        without_ipv6.extend(
-            (is_dual && !networks.is_empty() && !networks.iter().any(has_ipv6)).then_some(name),
-        );
+        advice.extend(forbidden_label(name, service, &networks, state));
+        advice.extend(traefik::check(project, name, state));
+
+        let is_dual_stack = is_public && service.ports.iter().any(|port| port.host_ip.is_empty());
+        if is_dual_stack && !networks.iter().any(|network| has_ipv6(network, state)) {
+            losing_ipv6.push(name);
+        }
     }
-    if surroundings.has_public_ipv6 && !without_ipv6.is_empty() {
-        let problem = format!(
-            "this host has a public IPv6 address, but on a weft network without IPv6, the ports of {} \
-             refuse the IPv6 visitors that Docker's proxy serves",
-            some(&without_ipv6)
-        );
-        let remedy = "set `enable_ipv6: true` on the network, or create an external one with --ipv6, and let the server listen on IPv6";
-        all.push(Level::Note.advice("published-port", &without_ipv6, problem, remedy));
+
+    if state.has_public_ipv6 && !losing_ipv6.is_empty() {
+        advice.push(refused_ipv6(&losing_ipv6));
     }
-    all
+    advice
 }
 
-/// Returns the label that Traefik needs, because Docker lists no ports where weft is the gateway. Its
-/// value is the lowest exposed port, if that is known.
-pub(super) fn traefik_label(
-    project: &Project,
-    name: &str,
-    surroundings: &Surroundings,
-) -> Option<(String, Option<u16>)> {
-    let service = &project.services[name];
-    let settings =
-        Vec::from_iter(service.labels.keys().filter_map(|key| key.strip_prefix("traefik.")));
-    let is_off = service
-        .labels
-        .get("traefik.enable")
-        .is_some_and(|it| !["1", "t", "true"].contains(&&*it.to_lowercase()));
-    let has_port = settings.iter().any(|it| {
-        [".server.port", ".server.url"].iter().any(|end| it.to_lowercase().ends_with(end))
-    });
-    let is_served = project
-        .networks_of(service)
-        .filter_map(|it| surroundings.in_cluster(it))
-        .any(|it| it.settings.docker_api.is_some());
-    if settings.is_empty() || service.networks.is_empty() || is_off || has_port || is_served {
-        return None;
-    }
-    let has = |kind: &&str| settings.iter().any(|it| it.starts_with(kind));
-    let kind = ["http", "tcp", "udp"].into_iter().find(has).unwrap_or("http");
-    let named = settings
-        .iter()
-        .find_map(|it| it.strip_prefix(kind)?.strip_prefix(".services.")?.split('.').next());
-    let default = format!("{name}-{}", project.name).replace(['_', '.'], "-");
-    let exposed = service
-        .expose
-        .iter()
-        .filter_map(|it| it.to_string().trim_matches('"').split(['/', '-']).next()?.parse().ok());
-    let port =
-        exposed.chain(service.ports.iter().map(|it| it.target)).min().filter(|_| service.has_image);
-    Some((
-        format!("traefik.{kind}.services.{}.loadbalancer.server.port", named.unwrap_or(&default)),
-        port,
-    ))
+fn binds_everywhere(network: &Network, state: &HostState) -> bool {
+    matches!(state.binding_of(network), None | Some("0.0.0.0"))
 }
 
-fn unlisted_port(project: &Project, name: &str, surroundings: &Surroundings) -> Option<Advice> {
-    let (label, port) = traefik_label(project, name, surroundings)?;
+fn has_ipv6(network: &Network, state: &HostState) -> bool {
+    network.enable_ipv6
+        || state.in_cluster(network).is_some_and(|status| status.network.pool(Family::V6).is_some())
+}
+
+fn refused_ipv6(services: &[&str]) -> Advice {
     let problem = format!(
-        "Traefik cannot find the port of {name}, because Docker lists no ports where weft is the gateway"
+        "this host has a public IPv6 address, but on a weft network without IPv6, the ports of {} \
+         refuse the IPv6 visitors that Docker's proxy serves",
+        join_with_and(services)
     );
-    let remedy = port.map_or_else(
-        || format!("add the label {label}=PORT, or pull the image and {WRITE}"),
-        |port| format!("{WRITE}, or add the label {label}={port}"),
-    );
-    Some(Level::Problem.advice("unsupported", &[name], problem, remedy))
+    let remedy = "set `enable_ipv6: true` on the network, or create an external one with --ipv6, \
+                  and let the server listen on IPv6";
+    Advice::note("published-port", services, problem, remedy)
 }
 
 /// Reports a `weft.publish` label that is invalid, or that none of the service's networks allows.
@@ -110,109 +68,148 @@ fn forbidden_label(
     name: &str,
     service: &Service,
     networks: &[&Network],
-    surroundings: &Surroundings,
+    state: &HostState,
 ) -> Option<Advice> {
     let published = match ServiceLabels::parse(&service.labels) {
         Ok(labels) => labels?.published,
         Err((key, why)) => {
             let problem = format!("the label {key} of {name} is invalid: {why}");
-            return Some(Level::Problem.advice(
-                "unsupported",
-                &[name],
-                problem,
-                "correct or remove it",
-            ));
+            return Some(Advice::problem("unsupported", &[name], problem, "correct or remove it"));
         }
     };
-    let allows = |network: &Network, range: &PortRange| {
-        surroundings
-            .in_cluster(network)
-            .map_or(network.external, |it| range.is_within(&it.settings.label_ports))
-    };
-    let closed = Vec::from_iter(
-        published
-            .iter()
-            .map(PortRange::of)
-            .filter(|range| !networks.iter().any(|it| allows(it, range))),
-    );
-    let network = networks.first().filter(|_| !closed.is_empty())?;
-    let closed = Vec::from_iter(closed.iter().map(ToString::to_string));
+
+    let forbidden: Vec<_> = published
+        .iter()
+        .map(PortRange::of)
+        .filter(|range| !networks.iter().any(|network| allows_label(network, range, state)))
+        .map(|range| range.to_string())
+        .collect();
+    if forbidden.is_empty() {
+        return None;
+    }
+
+    let network = networks.first()?;
     let problem = format!(
         "network {} does not let the label weft.publish of {name} open {}",
         network.name,
-        some(&closed)
+        join_with_and(&forbidden)
     );
-    Some(Level::Problem.advice("published-port", &[name], problem, permission(network, &closed)))
+    Some(Advice::problem("published-port", &[name], problem, permission(network, &forbidden)))
+}
+
+fn allows_label(network: &Network, range: &PortRange, state: &HostState) -> bool {
+    match state.in_cluster(network) {
+        Some(status) => range.is_within(&status.settings.label_ports),
+        // A network that Compose creates allows no ports. An unknown external one may allow any.
+        None => network.external,
+    }
 }
 
 /// Reports the ports on one host address. The label `weft.publish` would open them on all hosts.
 fn bound_ports(name: &str, service: &Service) -> Option<Advice> {
-    let ports = service.ports.iter().filter_map(|port| {
-        let address = match port.address().filter(|ip| !ip.is_loopback())? {
-            IpAddr::V4(ip) => ip.to_string(),
-            IpAddr::V6(ip) => format!("[{ip}]"),
-        };
-        let published = port.published.as_deref().unwrap_or_default();
-        Some(format!("{address}:{published}:{}/{}", port.target, port.protocol))
-    });
-    let ports: Vec<_> = ports.collect();
-    let problem =
-        format!("{name} publishes {}, which works only on a host with that address", some(&ports));
-    let remedy = format!("run {name} only there, or set the address with a variable on each host");
-    (!ports.is_empty()).then(|| Level::Note.advice("published-port", &[name], problem, remedy))
-}
-
-/// Suggests the label for a service's public ports. It has no form for one free port out of a range.
-fn label_for(name: &str, service: &Service, network: &Network) -> Option<Advice> {
-    let open =
-        service.ports.iter().filter(|port| port.address().is_none() && port.protocol != "sctp");
-    let open = open.filter_map(|it| {
-        Some((
-            it.protocol == "udp",
-            it.published.as_ref()?.parse::<u32>().ok()?,
-            u32::from(it.target),
-        ))
-    });
-    let mut runs: Vec<((bool, u32, u32), u32)> = Vec::new();
-    for port in open.filter(|it| it.1 > 0).collect_tree::<BTreeSet<_>>() {
-        match runs.last_mut() {
-            Some(((is_udp, from, to), length))
-                if from == to && port == (*is_udp, *from + *length, *to + *length) =>
-            {
-                *length += 1
-            }
-            _ => runs.push((port, 1)),
+    let mut ports = Vec::new();
+    for port in &service.ports {
+        match port.address().filter(|ip| !ip.is_loopback()) {
+            Some(IpAddr::V4(ip)) => ports.push(format!("{ip}:{}", port.mapping())),
+            Some(IpAddr::V6(ip)) => ports.push(format!("[{ip}]:{}", port.mapping())),
+            None => {}
         }
     }
-    let texts = runs.into_iter().map(|((is_udp, from, to), length)| {
-        let suffix = if is_udp { "/udp" } else { "" };
-        let range = format!("{from}-{}{suffix}", from + length - 1);
-        if length == 1 {
-            (format!("{from}:{to}{suffix}"), format!("{from}{suffix}"))
-        } else {
-            (range.clone(), range)
-        }
-    });
-    let (ports, allowed): (Vec<_>, Vec<_>) = texts.unzip();
-    let label = ports.join(" ");
-    ServiceLabels::parse(&[("weft.publish".into(), label.clone())].into()).ok()??;
-    let problem = format!("{name} publishes {} only on the hosts that run it", some(&ports));
+    if ports.is_empty() {
+        return None;
+    }
+
+    let ports = join_with_and(ports);
+    let problem = format!("{name} publishes {ports}, which works only on a host with that address");
+    let remedy = format!("run {name} only there, or set the address with a variable on each host");
+    Some(Advice::note("published-port", &[name], problem, remedy))
+}
+
+/// Suggests the label `weft.publish` for a service's public ports, if it would be valid.
+fn suggest_label(name: &str, service: &Service, network: &Network) -> Option<Advice> {
+    let runs = PortRun::merge(&service.ports);
+    let entries = Vec::from_iter(runs.iter().map(PortRun::label_entry));
+    let label = entries.join(" ");
+    let labels = [("weft.publish".into(), label.clone())].into();
+    if !matches!(ServiceLabels::parse(&labels), Ok(Some(_))) {
+        return None;
+    }
+
+    let host_ports = Vec::from_iter(runs.iter().map(PortRun::host_ports));
+    let problem =
+        format!("{name} publishes {} only on the hosts that run it", join_with_and(entries));
     let remedy = format!(
         "to accept connections on every host, replace those ports with the label \
          `weft.publish: \"{label}\"`, and {}",
-        permission(network, &allowed)
+        permission(network, &host_ports)
     );
-    Some(Level::Note.advice("published-port", &[name], problem, remedy))
+    Some(Advice::note("published-port", &[name], problem, remedy))
 }
 
+/// Returns the remedy that lets labels open `ports`.
 fn permission(network: &Network, ports: &[String]) -> String {
+    let update = command!(
+        "weft network update {} --label-ports-add {}",
+        network.cluster_name(),
+        ports.join(",")
+    );
     let when = if network.external { "" } else { " once the network exists" };
-    format!(
-        "run `{}`{when}",
-        command!(
-            "weft network update {} --label-ports-add {}",
-            network.cluster_name(),
-            ports.join(",")
-        )
-    )
+    format!("run `{update}`{when}")
+}
+
+/// Consecutive ports, which make one entry of `weft.publish`.
+#[derive(Eq, Ord, PartialEq, PartialOrd)]
+struct PortRun {
+    /// `/udp`, or nothing for TCP.
+    suffix: &'static str,
+    published: u32,
+    target: u32,
+    length: u32,
+}
+
+impl PortRun {
+    /// Restores the ranges that Compose has expanded to single ports.
+    fn merge(ports: &[Port]) -> Vec<Self> {
+        let sorted: BTreeSet<_> = ports.iter().filter_map(Self::single).collect_tree();
+        let mut runs: Vec<Self> = Vec::new();
+        for port in sorted {
+            match runs.last_mut() {
+                Some(run) if run.is_continued_by(&port) => run.length += 1,
+                _ => runs.push(port),
+            }
+        }
+        runs
+    }
+
+    /// Returns `None` if the label has no form for the port, such as any free one out of a range.
+    fn single(port: &Port) -> Option<Self> {
+        let published = port.published.as_ref()?.parse().ok()?;
+        if published == 0 || port.address().is_some() || port.protocol == "sctp" {
+            return None;
+        }
+        let suffix = if port.protocol == "udp" { "/udp" } else { "" };
+        Some(Self { suffix, published, target: port.target.into(), length: 1 })
+    }
+
+    /// A range in the label cannot translate ports, so only untranslated ones form a run.
+    fn is_continued_by(&self, next: &Self) -> bool {
+        self.suffix == next.suffix
+            && self.published == self.target
+            && next.published == next.target
+            && next.published == self.published + self.length
+    }
+
+    fn label_entry(&self) -> String {
+        match self.length {
+            1 => format!("{}:{}{}", self.published, self.target, self.suffix),
+            _ => self.host_ports(),
+        }
+    }
+
+    fn host_ports(&self) -> String {
+        match self.length {
+            1 => format!("{}{}", self.published, self.suffix),
+            length => format!("{}-{}{}", self.published, self.published + length - 1, self.suffix),
+        }
+    }
 }

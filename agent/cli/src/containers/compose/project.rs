@@ -7,226 +7,323 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use weft_model::Labels;
 
+/// The label that is `True` on the containers of `docker compose run`.
+pub(crate) const ONE_OFF: &str = "com.docker.compose.oneoff";
 /// The start of the profiles that select services in the written file.
-pub(super) const PROFILE_PREFIX: &str = "weft-";
+pub(crate) const PROFILE_PREFIX: &str = "weft-";
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Project {
-    pub(super) name: String,
-    pub(super) services: BTreeMap<String, Service>,
-    pub(super) networks: BTreeMap<String, Network>,
-    pub(super) volumes: BTreeMap<String, Volume>,
-    pub(super) secrets: Value,
-    pub(super) configs: Value,
+pub(crate) struct Project {
+    pub(crate) name: String,
+    pub(crate) services: BTreeMap<String, Service>,
+    pub(crate) networks: BTreeMap<String, Network>,
+    pub(crate) volumes: BTreeMap<String, Volume>,
+    pub(crate) secrets: Value,
+    pub(crate) configs: Value,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Service {
-    pub(super) image: String,
-    pub(super) container_name: Option<String>,
-    pub(super) profiles: Vec<String>,
+pub(crate) struct Service {
+    pub(crate) image: String,
+    pub(crate) container_name: Option<String>,
+    pub(crate) profiles: Vec<String>,
     /// Compose adds the services in `links`, `network_mode` and `volumes_from`.
-    pub(super) depends_on: BTreeMap<String, Dependency>,
-    pub(super) links: Vec<String>,
-    pub(super) network_mode: Option<String>,
-    pub(super) networks: BTreeMap<String, Option<Attachment>>,
-    pub(super) ports: Vec<Port>,
-    pub(super) volumes: Vec<Mount>,
-    pub(super) volumes_from: Vec<String>,
-    pub(super) labels: Labels,
-    pub(super) build: Option<Value>,
-    pub(super) pid: Option<String>,
-    pub(super) ipc: Option<String>,
-    pub(super) external_links: Vec<String>,
-    pub(super) expose: Vec<Value>,
-    pub(super) tmpfs: Vec<String>,
-    pub(super) devices: Vec<Value>,
-    pub(super) deploy: Value,
-    pub(super) gpus: Value,
-    pub(super) extra_hosts: Value,
-    pub(super) logging: Value,
-    pub(super) scale: Option<u32>,
-    pub(super) secrets: Vec<Value>,
-    pub(super) configs: Vec<Value>,
+    pub(crate) depends_on: BTreeMap<String, Dependency>,
+    pub(crate) links: Vec<String>,
+    pub(crate) network_mode: Option<String>,
+    pub(crate) networks: BTreeMap<String, Option<Attachment>>,
+    pub(crate) ports: Vec<Port>,
+    pub(crate) volumes: Vec<Mount>,
+    pub(crate) volumes_from: Vec<String>,
+    pub(crate) labels: Labels,
+    pub(crate) build: Option<Value>,
+    pub(crate) pid: Option<String>,
+    pub(crate) ipc: Option<String>,
+    pub(crate) external_links: Vec<String>,
+    pub(crate) expose: Vec<Value>,
+    pub(crate) tmpfs: Vec<String>,
+    pub(crate) devices: Vec<Value>,
+    pub(crate) deploy: Value,
+    pub(crate) gpus: Value,
+    pub(crate) extra_hosts: Value,
+    pub(crate) logging: Value,
+    pub(crate) scale: Option<u32>,
+    pub(crate) secrets: Vec<Value>,
+    pub(crate) configs: Vec<Value>,
     /// Whether an override from `--place` selects its hosts.
     #[serde(skip)]
-    pub(super) has_hosts: bool,
+    pub(crate) has_hosts: bool,
     /// Whether `volumes` and `expose` include those of the image.
     #[serde(skip)]
-    pub(super) has_image: bool,
+    pub(crate) has_image: bool,
 }
 
-#[derive(Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Dependency {
+pub(crate) struct Dependency {
     /// Compose omits it before version 2.20, where every dependency is required.
-    pub(super) required: Option<bool>,
-    pub(super) condition: String,
-    pub(super) restart: bool,
+    pub(crate) required: Option<bool>,
+    pub(crate) condition: String,
+    pub(crate) restart: bool,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Attachment {
-    pub(super) aliases: Vec<String>,
-    pub(super) ipv4_address: Option<String>,
-    pub(super) ipv6_address: Option<String>,
-    pub(super) interface_name: Option<String>,
+pub(crate) struct Attachment {
+    pub(crate) aliases: Vec<String>,
+    pub(crate) ipv4_address: Option<String>,
+    pub(crate) ipv6_address: Option<String>,
+    pub(crate) interface_name: Option<String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Port {
-    pub(super) target: u16,
-    pub(super) published: Option<String>,
-    pub(super) protocol: String,
-    pub(super) host_ip: String,
+pub(crate) struct Port {
+    pub(crate) target: u16,
+    pub(crate) published: Option<String>,
+    pub(crate) protocol: String,
+    pub(crate) host_ip: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Mount {
+pub(crate) struct Mount {
     #[serde(rename = "type")]
-    pub(super) kind: String,
+    pub(crate) kind: String,
     /// The key of a volume or the path on the host. It is empty for an anonymous volume.
-    pub(super) source: String,
-    pub(super) target: String,
-    pub(super) read_only: bool,
+    pub(crate) source: String,
+    pub(crate) target: String,
+    pub(crate) read_only: bool,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Network {
-    pub(super) name: String,
-    pub(super) external: bool,
-    pub(super) internal: bool,
-    pub(super) enable_ipv6: bool,
-    pub(super) driver: Option<String>,
-    pub(super) driver_opts: BTreeMap<String, String>,
-    pub(super) ipam: Ipam,
+pub(crate) struct Network {
+    pub(crate) name: String,
+    pub(crate) external: bool,
+    pub(crate) internal: bool,
+    pub(crate) enable_ipv6: bool,
+    pub(crate) driver: Option<String>,
+    pub(crate) driver_opts: BTreeMap<String, String>,
+    pub(crate) ipam: Ipam,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Ipam {
-    pub(super) driver: Option<String>,
-    pub(super) config: Vec<Pool>,
+pub(crate) struct Ipam {
+    pub(crate) driver: Option<String>,
+    pub(crate) config: Vec<Pool>,
 }
 
 #[derive(Debug, Default, Deserialize, Serialize)]
 #[serde(default)]
-pub(super) struct Pool {
-    pub(super) subnet: Option<String>,
+pub(crate) struct Pool {
+    pub(crate) subnet: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) gateway: Option<String>,
+    pub(crate) gateway: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub(super) ip_range: Option<String>,
+    pub(crate) ip_range: Option<String>,
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub(super) aux_addresses: BTreeMap<String, String>,
+    pub(crate) aux_addresses: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Volume {
-    pub(super) name: String,
-    pub(super) external: bool,
-    pub(super) driver: Option<String>,
-    pub(super) driver_opts: BTreeMap<String, String>,
+pub(crate) struct Volume {
+    pub(crate) name: String,
+    pub(crate) external: bool,
+    pub(crate) driver: Option<String>,
+    pub(crate) driver_opts: BTreeMap<String, String>,
+}
+
+pub(crate) struct FixedAddress<'a> {
+    pub(crate) service: &'a str,
+    pub(crate) ip: IpAddr,
+}
+
+/// An entry of `links`. The alias defaults to the target's name.
+#[derive(Clone, Copy)]
+pub(crate) struct Link<'a> {
+    pub(crate) target: &'a str,
+    pub(crate) alias: &'a str,
 }
 
 impl Project {
-    pub(super) fn services(&self) -> impl Iterator<Item = (&str, &Service)> {
+    pub(crate) fn services(&self) -> impl Iterator<Item = (&str, &Service)> {
         self.services.iter().map(|(name, service)| (name.as_str(), service))
     }
 
-    /// Returns the services on the network `key`.
-    pub(super) fn members(&self, key: &str) -> Vec<&str> {
-        self.services()
-            .filter(|(_, it)| it.networks.contains_key(key))
-            .map(|(name, _)| name)
-            .collect()
+    pub(crate) fn service_names(&self) -> impl Iterator<Item = &str> {
+        self.services.keys().map(String::as_str)
     }
 
-    pub(super) fn networks_of<'a>(
+    /// Returns the names of the services that pass `test`.
+    pub(crate) fn services_where(&self, test: impl Fn(&str, &Service) -> bool) -> Vec<&str> {
+        self.service_names().filter(|name| test(name, &self.services[*name])).collect()
+    }
+
+    /// Returns the services on the network `key`.
+    pub(crate) fn members(&self, key: &str) -> Vec<&str> {
+        self.services_where(|_, service| service.networks.contains_key(key))
+    }
+
+    pub(crate) fn networks_of<'a>(
         &'a self,
         service: &'a Service,
     ) -> impl Iterator<Item = &'a Network> {
         service.networks.keys().filter_map(|key| self.networks.get(key))
     }
 
-    /// Returns each fixed address on the network `key`, with its service.
-    pub(super) fn fixed_addresses(&self, key: &str) -> Vec<(&str, IpAddr)> {
-        let attached =
-            self.services().filter_map(|(name, it)| Some((name, it.networks.get(key)?.as_ref()?)));
-        let all = attached.flat_map(|(name, it)| {
-            it.ipv4_address.iter().chain(&it.ipv6_address).map(move |ip| (name, ip))
-        });
-        all.filter_map(|(name, ip)| Some((name, ip.parse().ok()?))).collect()
+    /// Returns the definition of a mount's volume, unless it mounts a path or an anonymous volume.
+    pub(crate) fn volume_of(&self, mount: &Mount) -> Option<&Volume> {
+        self.volumes.get(&mount.source)
+    }
+
+    /// Returns the image that a service names, or else the name under which Compose builds it.
+    pub(crate) fn image_of(&self, name: &str) -> String {
+        match self.services[name].image.as_str() {
+            "" => format!("{}-{name}", self.name),
+            image => image.to_owned(),
+        }
+    }
+
+    /// Returns the fixed addresses on the network `key`.
+    pub(crate) fn fixed_addresses(&self, key: &str) -> Vec<FixedAddress<'_>> {
+        let mut addresses = Vec::new();
+        for (name, service) in self.services() {
+            let Some(Some(attachment)) = service.networks.get(key) else { continue };
+            for ip in attachment.addresses().filter_map(|text| text.parse().ok()) {
+                addresses.push(FixedAddress { service: name, ip });
+            }
+        }
+        addresses
     }
 
     /// Returns whether the project includes a written file.
-    pub(super) fn is_spread(&self) -> bool {
-        self.services
-            .values()
-            .any(|it| it.has_hosts || it.profiles.iter().any(|it| it.starts_with(PROFILE_PREFIX)))
+    pub(crate) fn is_spread(&self) -> bool {
+        self.services.values().any(|service| {
+            service.has_hosts
+                || service.profiles.iter().any(|profile| profile.starts_with(PROFILE_PREFIX))
+        })
     }
 
     /// Returns the services that make Compose start `name`, directly or through others.
-    pub(super) fn dependents(&self, name: &str) -> Vec<&str> {
-        let mut found: Vec<&str> = Vec::new();
-        while let Some((next, _)) = self.services().find(|(own, service)| {
-            let is_needed = |other: &String| other == name || found.contains(&other.as_str());
-            !found.contains(own) && service.depends_on.keys().any(is_needed)
-        }) {
-            found.push(next);
+    pub(crate) fn dependents(&self, name: &str) -> Vec<&str> {
+        let mut dependents = Vec::new();
+        let mut unvisited = vec![name];
+        while let Some(needed) = unvisited.pop() {
+            for (candidate, service) in self.services() {
+                if service.depends_on.contains_key(needed) && !dependents.contains(&candidate) {
+                    dependents.push(candidate);
+                    unvisited.push(candidate);
+                }
+            }
         }
-        found.sort_unstable();
-        found
+
+        dependents.sort_unstable();
+        dependents
     }
 }
 
 impl Service {
     /// Returns whether the operator chooses the service's hosts.
-    pub(super) fn is_placed(&self) -> bool {
+    pub(crate) fn is_placed(&self) -> bool {
         self.has_hosts || !self.profiles.is_empty()
     }
 
-    pub(super) fn has_engine_socket(&self) -> bool {
+    pub(crate) fn has_engine_socket(&self) -> bool {
         self.volumes.iter().any(|mount| mount.source.ends_with("/run/docker.sock"))
     }
 
     /// Returns the modes of its namespaces, such as `host` or `service:vpn`.
-    pub(super) fn namespaces(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn namespaces(&self) -> impl Iterator<Item = &str> {
         [&self.network_mode, &self.pid, &self.ipc].into_iter().flatten().map(String::as_str)
     }
 
-    /// Returns the target and the alias of each link.
-    pub(super) fn link_pairs(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.links.iter().map(|link| link.split_once(':').unwrap_or((link, link)))
+    pub(crate) fn uses_host_network(&self) -> bool {
+        self.network_mode.as_deref() == Some("host")
+    }
+
+    pub(crate) fn has_fixed_address(&self) -> bool {
+        self.networks.values().flatten().flat_map(Attachment::addresses).next().is_some()
+    }
+
+    pub(crate) fn writable_mounts(&self) -> impl Iterator<Item = &Mount> {
+        self.volumes.iter().filter(|mount| !mount.read_only)
+    }
+
+    pub(crate) fn links(&self) -> impl Iterator<Item = Link<'_>> {
+        self.links.iter().map(|link| match link.split_once(':') {
+            Some((target, alias)) => Link { target, alias },
+            None => Link { target: link, alias: link },
+        })
+    }
+}
+
+impl Dependency {
+    pub(crate) fn is_required(&self) -> bool {
+        self.required != Some(false)
+    }
+}
+
+impl Attachment {
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = &String> {
+        self.ipv4_address.iter().chain(&self.ipv6_address)
     }
 }
 
 impl Network {
-    pub(super) fn cluster_name(&self) -> &str {
+    pub(crate) fn cluster_name(&self) -> &str {
         self.driver_opts.get("weft.network").unwrap_or(&self.name)
     }
 
-    pub(super) fn subnets(&self) -> Vec<IpNet> {
+    pub(crate) fn subnets(&self) -> Vec<IpNet> {
         self.ipam.config.iter().filter_map(|pool| pool.subnet.as_ref()?.parse().ok()).collect()
     }
 }
 
+impl Volume {
+    /// Returns the value of a driver option, which is empty if it is not set.
+    pub(crate) fn option(&self, key: &str) -> &str {
+        self.driver_opts.get(key).map_or("", String::as_str)
+    }
+
+    pub(crate) fn device(&self) -> Option<&String> {
+        self.driver_opts.get("device")
+    }
+
+    /// Returns the host's path if the volume is a bind mount of one.
+    pub(crate) fn bound_path(&self) -> Option<&str> {
+        let is_bind = self.option("o").split(',').any(|flag| flag == "bind");
+        is_bind.then(|| self.option("device"))
+    }
+}
+
 impl Mount {
-    pub(super) fn is_bind(&self) -> bool {
+    pub(crate) fn is_bind(&self) -> bool {
         self.kind == "bind"
+    }
+
+    pub(crate) fn is_volume(&self) -> bool {
+        self.kind == "volume"
+    }
+
+    pub(crate) fn is_socket(&self) -> bool {
+        self.source.ends_with(".sock")
     }
 }
 
 impl Port {
+    /// Returns `PUBLISHED:TARGET/PROTOCOL`.
+    pub(crate) fn mapping(&self) -> String {
+        let published = self.published.as_deref().unwrap_or_default();
+        format!("{published}:{}/{}", self.target, self.protocol)
+    }
+
     /// Returns the host address that the port is bound to, or `None` for all addresses.
-    pub(super) fn address(&self) -> Option<IpAddr> {
+    pub(crate) fn address(&self) -> Option<IpAddr> {
         let text = self.host_ip.trim_matches(['[', ']']);
         text.parse().ok().filter(|ip: &IpAddr| !ip.is_unspecified())
     }

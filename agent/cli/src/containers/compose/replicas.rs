@@ -4,12 +4,12 @@ use std::collections::BTreeMap;
 
 use serde::Serialize;
 use weft_host::container::labels::is_replicated;
-use weft_model::CollectTree as _;
 
 use super::{
-    advice::{Advice, Level, WRITE, some},
-    data::{data_store, is_of_host},
-    project::Project,
+    advice::{Advice, WRITE, join_with_and},
+    data::data_store,
+    mounts::is_of_host,
+    project::{Project, Service},
 };
 
 #[derive(Serialize)]
@@ -20,53 +20,82 @@ pub(super) struct Verdict {
 }
 
 pub(super) fn verdicts(project: &Project) -> BTreeMap<&str, Verdict> {
-    let all = project.services().map(|(name, _)| (name, objection(project, name)));
-    all.map(|(name, reason)| (name, Verdict { replicable: reason.is_none(), reason }))
-        .collect_tree()
+    let mut verdicts = BTreeMap::new();
+    for name in project.service_names() {
+        let reason = objection(project, name);
+        verdicts.insert(name, Verdict { replicable: reason.is_none(), reason });
+    }
+    verdicts
 }
 
 /// Reports the doubtful services that would start on every host, except those `reported` already.
 pub(super) fn check(project: &Project, reported: &[Advice]) -> Option<Advice> {
-    let is_new = |name: &&str| reported.iter().flat_map(|it| &it.services).all(|it| it != name);
-    let unplaced = project.services().filter(|(_, it)| !it.is_placed()).map(|(name, _)| name);
-    let names =
-        Vec::from_iter(unplaced.filter(is_new).filter(|name| objection(project, name).is_some()));
+    let covered =
+        Vec::from_iter(reported.iter().flat_map(|advice| &advice.services).map(String::as_str));
+    let names = project.services_where(|name, service| {
+        !service.is_placed() && !covered.contains(&name) && objection(project, name).is_some()
+    });
+    if names.is_empty() {
+        return None;
+    }
+
     let problem = format!(
         "every host would run its own {}, which can split data or repeat work",
-        some(&names)
+        join_with_and(&names)
     );
-    (!names.is_empty()).then(|| Level::Note.advice("stateful-service", &names, problem, WRITE))
+    Some(Advice::note("stateful-service", &names, problem, WRITE))
 }
 
+/// Returns the strongest reason against a second replica of a service.
 fn objection(project: &Project, name: &str) -> Option<String> {
     let service = &project.services[name];
-    let own = || service.volumes.iter().filter(|it| it.kind != "tmpfs" && !is_of_host(it));
-    let written = Vec::from_iter(own().filter(|it| !it.read_only).map(|it| &it.target));
-    let is_fixed =
-        service.networks.keys().flat_map(|key| project.fixed_addresses(key)).any(|it| it.0 == name);
-    let is_grouped = project.is_spread()
-        && !service.has_hosts
-        && project.services().any(|(other, it)| other != name && it.profiles == service.profiles);
-    let is_served = service.ports.iter().any(|it| it.address().is_none())
-        || ["weft.publish", "traefik.enable"].iter().any(|it| service.labels.contains_key(*it));
-    let shares = is_grouped
-        || own().any(|it| it.kind == "volume")
-        || !service.volumes_from.is_empty()
-        || service.namespaces().next().is_some();
-    let reason = match () {
-        () if is_fixed => "has a fixed address",
-        () if is_replicated(&service.labels) => return None,
-        () if !written.is_empty() => return Some(format!("can write to {}", some(&written))),
-        () if shares || service.has_engine_socket() => "shares files or a namespace on its host",
-        () if data_store(&service.image).is_some() || !project.dependents(name).is_empty() => {
-            "may hold its clients' state in memory"
-        }
-        () if !is_served => "has no public port, so it may be a scheduler or a cache",
-        () if !service.has_image => "its image is not on this host, and may declare volumes",
-        () if service.depends_on.is_empty() => {
-            "depends on no service, so it may hold its own state"
-        }
-        () => return None,
+    if service.has_fixed_address() {
+        return Some("has a fixed address".into());
+    }
+    if is_replicated(&service.labels) {
+        return None;
+    }
+
+    let written: Vec<_> = service
+        .writable_mounts()
+        .filter(|mount| mount.kind != "tmpfs" && !is_of_host(mount))
+        .map(|mount| &mount.target)
+        .collect();
+    if !written.is_empty() {
+        return Some(format!("can write to {}", join_with_and(written)));
+    }
+
+    let reason = if shares_with_neighbours(project, name) {
+        "shares files or a namespace on its host"
+    } else if data_store(&service.image).is_some() || !project.dependents(name).is_empty() {
+        "may hold its clients' state in memory"
+    } else if !has_public_port(service) {
+        "has no public port, so it may be a scheduler or a cache"
+    } else if !service.has_image {
+        "its image is not on this host, and may declare volumes"
+    } else if service.depends_on.is_empty() {
+        "depends on no service, so it may hold its own state"
+    } else {
+        return None;
     };
     Some(reason.into())
+}
+
+fn shares_with_neighbours(project: &Project, name: &str) -> bool {
+    let service = &project.services[name];
+    // The file with profiles gives the same ones to services that must share a host.
+    let same_profiles = project.services_where(|_, other| other.profiles == service.profiles);
+    let is_grouped = project.is_spread() && !service.has_hosts && same_profiles.len() > 1;
+
+    is_grouped
+        || service.volumes.iter().any(|mount| mount.is_volume())
+        || !service.volumes_from.is_empty()
+        || service.namespaces().next().is_some()
+        || service.has_engine_socket()
+}
+
+fn has_public_port(service: &Service) -> bool {
+    service.ports.iter().any(|port| port.address().is_none())
+        || service.labels.contains_key("weft.publish")
+        || service.labels.contains_key("traefik.enable")
 }

@@ -5,19 +5,21 @@
 //! [`placed`], the operator names the hosts, and Compose follows that by itself. With [`profiles`], each
 //! host passes its own options to Compose.
 
-mod placed;
-mod profiles;
-mod plan;
+pub(crate) mod placed;
+pub(crate) mod profiles;
+pub(crate) mod plan;
 mod limits;
 mod installation;
 mod overrides;
-mod networks;
-mod layout;
-mod files;
-mod record;
-mod file;
+pub(crate) mod networks;
+mod ties;
+pub(crate) mod layout;
+pub(crate) mod files;
+pub(crate) mod record;
+mod yaml;
+pub(crate) mod file;
 #[cfg(test)]
-mod fixture;
+pub(crate) mod fixture;
 
 use std::path::PathBuf;
 
@@ -25,28 +27,31 @@ use anyhow::{Context as _, ensure};
 
 pub(super) use self::{
     files::Files,
-    placed::{Request, check},
+    placed::Request,
     plan::{Outcome, Plan},
 };
-use super::{
-    program::{Program, has_only_podman, release},
-    project::Project,
-    surroundings::Surroundings,
-};
-use crate::Client;
+use super::program::{Program, has_only_podman, release};
 
 /// The first Compose with `!override`.
 const MIN_COMPOSE: &str = "2.24.4";
 
-/// Returns the files to write.
+/// The way to select each host's services. An existing placement always stays in use.
+#[derive(Clone, Copy, Eq, PartialEq)]
+pub(crate) enum Method {
+    Placement,
+    Profiles,
+}
+
+/// Returns the files to write. `path` is the value of `--write`.
 pub(super) fn prepare(
     program: &Program,
     path: Option<PathBuf>,
-    places: bool,
+    method: Method,
 ) -> anyhow::Result<Files> {
-    // Some builds have the version `dev`. The merged project shows whether they have the tags.
+    // Accept a version such as `dev`. The merged project later shows whether it has the tags.
+    let too_old = [1, 0, 0]..release(MIN_COMPOSE);
     ensure!(
-        !([1, 0, 0]..release(MIN_COMPOSE)).contains(&release(&program.version)),
+        !too_old.contains(&release(&program.version)),
         "Compose {} lacks !override and !reset; install {MIN_COMPOSE} or later on every host",
         program.version
     );
@@ -58,25 +63,11 @@ pub(super) fn prepare(
         !program.is_piped(),
         "--write cannot use standard input, because each host needs the file"
     );
-    let mut files = Files::find(program)?.context(
-        "cannot find the project's own Compose files; run the command in its directory, or add --file",
-    )?;
-    files.choose(path, places)?;
-    Ok(files)
-}
 
-/// Writes the files if Compose accepts them. `requests` are the values of `--place`.
-pub(super) async fn write(
-    (agent, program): (&Client, &Program),
-    files: &Files,
-    project: &Project,
-    surroundings: &Surroundings,
-    requests: Option<&[Request]>,
-) -> anyhow::Result<Outcome> {
-    match &files.placed {
-        Some(file) => {
-            placed::write((agent, program), (files, file), project, surroundings, requests).await
-        }
-        None => profiles::write(program, files, project, surroundings),
-    }
+    let mut files = Files::find(program)?.context(
+        "cannot find the project's own Compose files; run the command in its directory, or add \
+         --file",
+    )?;
+    files.choose(path, method)?;
+    Ok(files)
 }

@@ -7,8 +7,10 @@ use std::{
 
 use serde_json::Value;
 use weft_api::types::{ProjectContainer, ProjectOnHost};
-use weft_host::container::naming::{PROJECT, SERVICE};
-use weft_host::container::volumes::is_local_directory;
+use weft_host::container::{
+    naming::{PROJECT, SERVICE},
+    volumes::is_local_directory,
+};
 use weft_model::CollectTree as _;
 
 /// The paths of the lists in Docker's API.
@@ -17,71 +19,90 @@ pub(super) const LISTS: [&str; 3] = ["/containers/json?all=1", "/networks", "/vo
 /// The host's first process, because the agent may run in a container.
 const INIT: &str = "/proc/1";
 
-/// Also looks at the mounted paths and the project's volumes. Blocks.
-pub(super) fn read(name: &str, lists: &[Value; 3]) -> ProjectOnHost {
-    let mut found = summary(name, lists);
-    let on_host = |path: &str| PathBuf::from(format!("{INIT}/root{path}"));
-    let is_local = |path: &Path| is_local_directory(Path::new(INIT), path);
-    for container in &mut found.containers {
-        container.mounts.retain(|_, source| {
-            let path = Path::new(source);
-            if path.is_relative() || is_local(path) {
-                return true;
-            }
-            // Nothing exists below a file, so this tests only its file system.
-            let is_file = is_local(&path.join("-")) && on_host(source).is_file();
-            found.files.extend(is_file.then(|| source.clone()));
-            is_file
-        });
+/// Summarises the responses to [`LISTS`], and inspects the mounted paths and volumes. Blocks.
+pub(super) fn read(name: &str, [containers, networks, volumes]: &[Value; 3]) -> ProjectOnHost {
+    let mut part = ProjectOnHost { docker: true, ..ProjectOnHost::default() };
+
+    for container in items(containers) {
+        if container["Labels"][PROJECT] != name {
+            part.taken_ports.extend(public_ports(container));
+        } else if is_service_container(container) {
+            add_container(&mut part, container);
+        }
     }
-    // A volume with options is mounted only while it is in use.
-    let empty = items(&lists[2]["Volumes"]).filter(|it| {
-        it["Labels"][PROJECT] == name
-            && it["Driver"] == "local"
-            && it["Options"].as_object().is_none_or(|it| it.is_empty())
-            && fs::read_dir(on_host(&text(&it["Mountpoint"])))
-                .is_ok_and(|mut it| it.next().is_none())
-    });
-    ProjectOnHost { empty_volumes: empty.map(|it| text(&it["Name"])).collect_tree(), ..found }
+
+    for network in items(networks) {
+        part.networks.insert(text(&network["Name"]), text(&network["Driver"]));
+    }
+
+    for volume in items(&volumes["Volumes"]) {
+        let volume_name = text(&volume["Name"]);
+        if volume["Labels"][PROJECT] == name && is_empty(volume) {
+            part.empty_volumes.insert(volume_name.clone());
+        }
+        if !is_anonymous(&volume_name) {
+            part.volumes.insert(volume_name);
+        }
+    }
+    part
 }
 
-fn summary(name: &str, [containers, networks, volumes]: &[Value; 3]) -> ProjectOnHost {
-    let (own, others): (Vec<_>, Vec<_>) =
-        items(containers).partition(|it| it["Labels"][PROJECT] == name);
-    // An image that Compose has built passes the project's label on to any container.
-    let own = own.into_iter().filter(|it| it["Labels"]["com.docker.compose.oneoff"] == "False");
-    let ports =
-        others.into_iter().flat_map(|it| items(&it["Ports"])).filter(|it| it["IP"] == "0.0.0.0");
-    let is_named = |it: &String| it.len() != 64 || !it.bytes().all(|it| it.is_ascii_hexdigit());
-    ProjectOnHost {
-        docker: true,
-        containers: own.map(container).collect(),
-        networks: items(networks).map(|it| (text(&it["Name"]), text(&it["Driver"]))).collect_tree(),
-        volumes: items(&volumes["Volumes"])
-            .map(|it| text(&it["Name"]))
-            .filter(is_named)
-            .collect_tree(),
-        taken_ports: ports
-            .map(|it| format!("{}/{}", it["PublicPort"], text(&it["Type"])))
-            .collect_tree(),
-        ..ProjectOnHost::default()
-    }
+/// The project's label is not enough, because a built image passes it on to any container.
+fn is_service_container(container: &Value) -> bool {
+    container["Labels"]["com.docker.compose.oneoff"] == "False"
 }
 
-fn container(listed: &Value) -> ProjectContainer {
+fn public_ports(container: &Value) -> impl Iterator<Item = String> {
+    items(&container["Ports"])
+        .filter(|port| port["IP"] == "0.0.0.0")
+        .map(|port| format!("{}/{}", port["PublicPort"], text(&port["Type"])))
+}
+
+fn add_container(part: &mut ProjectOnHost, listed: &Value) {
     let networks = listed["NetworkSettings"]["Networks"].as_object().into_iter().flatten();
-    let mounts = items(&listed["Mounts"]).filter_map(|it| match it["Type"].as_str()? {
-        "volume" => Some((text(&it["Destination"]), text(&it["Name"]))),
-        "bind" => Some((text(&it["Destination"]), text(&it["Source"]))),
-        _ => None,
-    });
-    ProjectContainer {
+    let mut container = ProjectContainer {
         name: text(&listed["Names"][0]).trim_start_matches('/').into(),
         service: text(&listed["Labels"][SERVICE]),
         state: text(&listed["State"]),
-        networks: networks.map(|it| it.0.clone()).collect_tree(),
-        mounts: mounts.collect_tree(),
+        networks: networks.map(|(name, _)| name.clone()).collect_tree(),
+        ..ProjectContainer::default()
+    };
+
+    for mount in items(&listed["Mounts"]) {
+        let path = text(&mount["Source"]);
+        let source = match mount["Type"].as_str() {
+            Some("volume") => text(&mount["Name"]),
+            Some("bind") if is_local_directory(Path::new(INIT), Path::new(&path)) => path,
+            Some("bind") if is_local_file(&path) => {
+                part.files.insert(path.clone());
+                path
+            }
+            _ => continue,
+        };
+        container.mounts.insert(text(&mount["Destination"]), source);
     }
+    part.containers.push(container);
+}
+
+fn is_local_file(path: &str) -> bool {
+    // Nothing exists below a file, so this tests only its file system.
+    is_local_directory(Path::new(INIT), &Path::new(path).join("-")) && on_host(path).is_file()
+}
+
+fn is_empty(volume: &Value) -> bool {
+    // Do not judge a volume with options by its mount point, which is empty unless it is in use.
+    let is_plain = volume["Driver"] == "local"
+        && volume["Options"].as_object().is_none_or(|options| options.is_empty());
+    let directory = on_host(&text(&volume["Mountpoint"]));
+    is_plain && fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none())
+}
+
+fn is_anonymous(volume: &str) -> bool {
+    volume.len() == 64 && volume.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
+fn on_host(path: &str) -> PathBuf {
+    PathBuf::from(format!("{INIT}/root{path}"))
 }
 
 /// Docker writes `null` for an empty list.

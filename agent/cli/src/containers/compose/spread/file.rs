@@ -8,13 +8,11 @@ use std::{
     process,
 };
 
-use anyhow::{Context as _, ensure};
-use serde::de::DeserializeOwned;
-use serde_json::{Value, json};
+use anyhow::{Context as _, bail};
 use sha2::{Digest as _, Sha256};
 
 #[derive(Clone, Copy, Eq, PartialEq)]
-pub(super) enum Kind {
+pub(crate) enum Kind {
     Profiles,
     Override,
     /// The file that the override includes.
@@ -22,7 +20,7 @@ pub(super) enum Kind {
 }
 
 impl Kind {
-    /// Release 0.5.0 replaces only a file with the first of these.
+    /// Each kind has its own title, so that release 0.5.0 replaces only the file with profiles.
     fn title(self) -> &'static str {
         match self {
             Self::Profiles => "# Written by weft compose check --write.",
@@ -32,121 +30,124 @@ impl Kind {
     }
 
     fn header(self, body: &str) -> String {
-        format!(
-            "{} Do not edit. Checksum: {}",
-            self.title(),
-            hex::encode(&Sha256::digest(body)[..6])
-        )
+        let checksum = hex::encode(&Sha256::digest(body)[..6]);
+        format!("{} Do not edit. Checksum: {checksum}", self.title())
+    }
+
+    /// Returns the body that weft wrote, unless `text` has been edited since.
+    fn body_of(self, text: &str) -> Option<String> {
+        let (header, body) = text.split_once('\n')?;
+        (header == self.header(body)).then(|| body.to_owned())
     }
 
     /// Returns whether weft has written the file as this kind, even if it was edited later.
-    pub(super) fn matches(self, path: &Path) -> bool {
-        path.is_file() && fs::read_to_string(path).is_ok_and(|it| it.starts_with(self.title()))
+    pub(crate) fn matches(self, path: &Path) -> bool {
+        path.is_file() && fs::read_to_string(path).is_ok_and(|text| text.starts_with(self.title()))
     }
 }
 
 /// A path that weft may write.
-pub(super) struct OwnFile {
+pub(crate) struct OwnFile {
     kind: Kind,
-    pub(super) path: PathBuf,
+    pub(crate) path: PathBuf,
     /// The text below the header, if the file exists.
-    pub(super) body: Option<String>,
+    pub(crate) body: Option<String>,
 }
 
 impl OwnFile {
     /// Fails unless the file is missing, or as weft wrote it.
-    pub(super) fn open(kind: Kind, path: PathBuf) -> anyhow::Result<Self> {
-        let found = match path.symlink_metadata() {
+    pub(crate) fn open(kind: Kind, path: PathBuf) -> anyhow::Result<Self> {
+        let text = match read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 return Ok(Self { kind, path, body: None });
             }
-            found => found,
+            result => result.with_context(|| format!("cannot read {}", path.display()))?,
         };
-        let bytes =
-            found.and_then(|it| if it.is_file() { fs::read(&path) } else { Ok(Vec::new()) });
-        let bytes = bytes.with_context(|| format!("cannot read {}", path.display()))?;
-        // Git can change the line endings.
-        let text = String::from_utf8_lossy(&bytes).replace("\r\n", "\n");
-        let body = text.split_once('\n').filter(|(first, body)| *first == kind.header(body));
+        if let Some(body) = kind.body_of(&text) {
+            return Ok(Self { kind, path, body: Some(body) });
+        }
+
         let remedy = if kind != Kind::Profiles && kind.matches(&path) {
             "move your changes to the project's own files, and restore or delete it"
         } else {
             "move it, or pass another name to --write"
         };
-        ensure!(
-            body.is_some(),
-            "{} is not weft's file, or has been edited; {remedy}",
-            path.display()
-        );
-        Ok(Self { kind, path, body: body.map(|it| it.1.into()) })
+        bail!("{} is not weft's file, or has been edited; {remedy}", path.display())
     }
 
-    /// Returns the JSON in the comment that starts with `prefix`.
-    pub(super) fn comment<T: DeserializeOwned>(&self, prefix: &str) -> Option<T> {
-        self.body
-            .as_ref()?
-            .lines()
-            .find_map(|it| serde_json::from_str(it.strip_prefix(prefix)?).ok())
+    pub(crate) fn with_body(&self, body: &str) -> NewFile {
+        NewFile { path: self.path.clone(), text: format!("{}\n{body}", self.kind.header(body)) }
+    }
+}
+
+/// The next content of an [`OwnFile`], with its header.
+pub(crate) struct NewFile {
+    pub(crate) path: PathBuf,
+    pub(crate) text: String,
+}
+
+impl NewFile {
+    /// Replaces the files that differ. It drafts them all first, so that a full disk changes none.
+    pub(crate) fn write_all(files: &[Self]) -> anyhow::Result<()> {
+        let drafts = files.iter().map(Self::draft).collect::<anyhow::Result<Vec<_>>>()?;
+        for (file, draft) in files.iter().zip(drafts) {
+            if !read(&file.path).is_ok_and(|text| text == file.text) {
+                fs::rename(&draft.path, &file.path).with_context(|| file.write_error())?;
+            }
+        }
+        Ok(())
     }
 
-    /// Writes the new content beside the file.
-    pub(super) fn draft(&self, body: &str) -> anyhow::Result<Draft<'_>> {
-        let path =
-            self.path.with_file_name(format!(".weft-{}-{}.yaml", process::id(), self.kind as u8));
-        let failed = || format!("cannot write {}", self.path.display());
-        let mut file = File::create_new(&path).with_context(failed)?;
-        let draft = Draft { of: self, path, is_changed: self.body.as_deref() != Some(body) };
-        // Every user of the project must be able to read it, and it has no secrets.
-        file.set_permissions(Permissions::from_mode(0o644)).with_context(failed)?;
-        write!(file, "{}\n{body}", self.kind.header(body)).with_context(failed)?;
+    /// Writes the text to a temporary file in the same directory.
+    pub(crate) fn draft(&self) -> anyhow::Result<Draft> {
+        let name = format!("{DRAFT_PREFIX}{}-{}", process::id(), file_name(&self.path));
+        Draft::create(self.path.with_file_name(name), &self.text)
+            .with_context(|| self.write_error())
+    }
+
+    fn write_error(&self) -> String {
+        format!("cannot write {}", self.path.display())
+    }
+}
+
+/// The start of the name of a [`Draft`].
+pub(crate) const DRAFT_PREFIX: &str = ".weft-";
+
+/// A temporary file, which is removed unless it has been renamed.
+pub(crate) struct Draft {
+    pub(crate) path: PathBuf,
+}
+
+impl Draft {
+    fn create(path: PathBuf, text: &str) -> io::Result<Self> {
+        let mut file = File::create_new(&path)?;
+        let draft = Self { path };
+
+        // Ignore the umask. Every user of the project must read the file, and it has no secrets.
+        file.set_permissions(Permissions::from_mode(0o644))?;
+        file.write_all(text.as_bytes())?;
         Ok(draft)
     }
 }
 
-/// A temporary file, which is removed unless it is committed.
-pub(super) struct Draft<'a> {
-    of: &'a OwnFile,
-    pub(super) path: PathBuf,
-    is_changed: bool,
-}
-
-impl Draft<'_> {
-    pub(super) fn commit(self) -> anyhow::Result<()> {
-        let renamed = if self.is_changed { fs::rename(&self.path, &self.of.path) } else { Ok(()) };
-        renamed.with_context(|| format!("cannot write {}", self.of.path.display()))
-    }
-}
-
-impl Drop for Draft<'_> {
+impl Drop for Draft {
     fn drop(&mut self) {
-        // It is gone if it was renamed.
+        // Ignore the error, because a renamed draft is already gone.
         let _ = fs::remove_file(&self.path);
     }
 }
 
-/// Formats a top-level mapping, without its empty entries. Values are in JSON's syntax.
-pub(super) fn section<'a>(
-    title: &str,
-    entries: impl Iterator<Item = (&'a str, Vec<String>)>,
-) -> String {
-    let entries = entries.filter(|(_, lines)| !lines.is_empty());
-    let text = String::from_iter(
-        entries.map(|(name, lines)| format!("  {}:\n    {}\n", json!(name), lines.join("\n    "))),
-    );
-    if text.is_empty() { text } else { format!("{title}:\n{text}") }
+pub(crate) fn file_name(path: &Path) -> String {
+    path.file_name().unwrap_or_default().to_string_lossy().into()
 }
 
-/// Returns the JSON values in an entry of a [`section`], by their keys at any depth.
-pub(super) fn entry(body: &str, title: &str, name: &str) -> Option<Value> {
-    let (title, name) = (format!("{title}:"), format!("  {}:", json!(name)));
-    let mut lines =
-        body.lines().skip_while(|it| *it != title).skip(1).take_while(|it| it.starts_with(' '));
-    lines.find(|it| *it == name)?;
-    let pairs = lines.map_while(|it| it.strip_prefix("    ")).filter_map(|line| {
-        let (key, value) = line.trim_start().split_once(": ")?;
-        Some((key, serde_json::from_str::<Value>(value.trim_start_matches("!override ")).ok()?))
-    });
-    Some(Value::from_iter(pairs))
+/// Reads a regular file. Anything else, such as a symbolic link, has no text and so is not weft's.
+fn read(path: &Path) -> io::Result<String> {
+    if !path.symlink_metadata()?.is_file() {
+        return Ok(String::new());
+    }
+    // Restore the line endings, which Git can change.
+    Ok(String::from_utf8_lossy(&fs::read(path)?).replace("\r\n", "\n"))
 }
 
 #[cfg(test)]
@@ -158,7 +159,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("a.yaml");
         let open = |kind| OwnFile::open(kind, path.clone());
-        open(Kind::Override).unwrap().draft("services: {}\n").unwrap().commit().unwrap();
+        NewFile::write_all(&[open(Kind::Override).unwrap().with_body("services: {}\n")]).unwrap();
         assert!(open(Kind::Profiles).is_err());
         let own = fs::read_to_string(&path).unwrap();
         for (text, is_own) in

@@ -5,11 +5,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use anyhow::{bail, ensure};
+use anyhow::{Context as _, ensure};
 
 use super::{
-    file::{Kind, OwnFile},
-    record::{HOSTS, Hosts, RECORD, Record},
+    Method,
+    file::{DRAFT_PREFIX, Kind, OwnFile, file_name},
+    record::{HOSTS, Hosts, Record, parse_comment},
 };
 use crate::containers::compose::program::{Defaults, Program};
 
@@ -17,11 +18,11 @@ const PROFILES: &str = "compose.weft.yaml";
 /// The override's name if Compose cannot load it by itself.
 const LISTED_OVERRIDE: &str = "compose.placement.yaml";
 
-pub(in crate::containers::compose) struct Files {
+pub(crate) struct Files {
     /// The project's own files, of which there is at least one.
-    pub(in crate::containers::compose) originals: Vec<PathBuf>,
-    pub(super) profiles: Option<OwnFile>,
-    pub(super) placed: Option<OwnFile>,
+    pub(crate) originals: Vec<PathBuf>,
+    pub(crate) profiles: Option<OwnFile>,
+    pub(crate) placed: Option<OwnFile>,
     /// The values of `--file`.
     given: Vec<PathBuf>,
     defaults: Defaults,
@@ -29,153 +30,205 @@ pub(in crate::containers::compose) struct Files {
 
 impl Files {
     /// Returns `None` if the project has no files of its own.
-    pub(in crate::containers::compose) fn find(program: &Program) -> anyhow::Result<Option<Self>> {
+    pub(crate) fn find(program: &Program) -> anyhow::Result<Option<Self>> {
         if program.is_piped() {
             return Ok(None);
         }
-        let (given, defaults) = (program.sources.file.clone(), program.defaults()?);
-        let mut originals = if given.is_empty() { &defaults.files } else { &given }.clone();
-        let profiles = originals.extract_if(.., |it| existing(Kind::Profiles, it).is_some()).last();
-        let is_override = |it: &mut PathBuf| {
-            Kind::Override.matches(it) || it.ends_with(LISTED_OVERRIDE) && !it.exists()
-        };
-        let placed = originals.extract_if(.., is_override).last();
+        let given = program.sources.file.clone();
+        let defaults = program.defaults()?;
+
+        let mut originals = Vec::new();
+        let mut profiles = None;
+        let mut override_path = None;
+        for path in if given.is_empty() { &defaults.files } else { &given } {
+            if let Some(file) = existing(Kind::Profiles, path) {
+                profiles = Some(file);
+            } else if is_override(path) {
+                override_path = Some(path.clone());
+            } else {
+                originals.push(path.clone());
+            }
+        }
+
+        // If Compose does not load weft's files, they may still be in the directory.
         let Some(first) = originals.first() else { return Ok(None) };
         let profiles =
-            existing(Kind::Profiles, &profiles.unwrap_or_else(|| first.with_file_name(PROFILES)));
-        let placed = placed.map(|it| OwnFile::open(Kind::Override, it)).transpose()?;
-        let placed = placed.or_else(|| override_beside(first));
+            profiles.or_else(|| existing(Kind::Profiles, &first.with_file_name(PROFILES)));
+        let placed = match override_path {
+            Some(path) => Some(OwnFile::open(Kind::Override, path)?),
+            None => override_beside(first),
+        };
         Ok(Some(Self { originals, profiles, placed, given, defaults }))
     }
 
     /// Adds the file that `--write` creates. `path` is its value.
-    pub(super) fn choose(&mut self, path: Option<PathBuf>, places: bool) -> anyhow::Result<()> {
-        let mut path =
-            path.filter(|it| !self.placed.as_ref().is_some_and(|own| is_same(&own.path, it)));
-        if let Some(path) = path.take_if(|it| !places || Kind::Profiles.matches(it)) {
-            self.profiles = Some(OwnFile::open(Kind::Profiles, path)?);
-        }
-        if let Some(OwnFile { path: own, .. }) = &self.placed {
-            ensure!(
-                path.is_none(),
-                "{} already places this project; pass no name to --write",
-                own.display()
-            );
-            let defaults = &self.defaults.files;
-            let known =
-                self.originals.iter().chain([own]).chain(self.profiles.iter().map(|it| &it.path));
-            let omitted = defaults.iter().find(|it| !known.clone().any(|known| is_same(it, known)));
-            if let Some(omitted) = omitted.filter(|_| defaults.iter().any(|it| is_same(it, own))) {
-                bail!(
-                    "{} also places the services of {}; omit --file",
-                    own.display(),
-                    omitted.display()
-                );
+    pub(super) fn choose(&mut self, path: Option<PathBuf>, method: Method) -> anyhow::Result<()> {
+        let mut new_override = None;
+        match path {
+            Some(path) if self.placed.as_ref().is_some_and(|file| is_same(&file.path, &path)) => {}
+            Some(path) if method == Method::Profiles || Kind::Profiles.matches(&path) => {
+                self.profiles = Some(OwnFile::open(Kind::Profiles, path)?);
             }
-        } else if places {
-            let file = OwnFile::open(Kind::Override, path.unwrap_or_else(|| self.override_name()))?;
+            path => new_override = path,
+        }
+
+        if let Some(placed) = &self.placed {
             ensure!(
-                file.comment(RECORD).is_none_or(|it: Record| it.file == self.first_name()),
-                "{} belongs to another Compose file; pass another name to --write",
-                file.path.display()
+                new_override.is_none(),
+                "{} already places this project; pass no name to --write",
+                placed.path.display()
             );
-            self.placed = Some(file);
+            self.refuse_omitted_files(placed)?;
+        } else if method == Method::Placement {
+            self.placed = Some(self.open_override(new_override)?);
         } else if self.profiles.is_none() {
-            self.profiles =
-                Some(OwnFile::open(Kind::Profiles, self.originals[0].with_file_name(PROFILES))?);
+            let path = self.originals[0].with_file_name(PROFILES);
+            self.profiles = Some(OwnFile::open(Kind::Profiles, path)?);
         }
         Ok(())
     }
 
-    pub(in crate::containers::compose) fn is_placed(&self) -> bool {
+    pub(crate) fn is_placed(&self) -> bool {
         self.record().is_some()
     }
 
     /// Returns whether the override exists, or is about to.
-    pub(in crate::containers::compose) fn has_override(&self) -> bool {
+    pub(crate) fn has_override(&self) -> bool {
         self.placed.is_some()
     }
 
-    pub(super) fn record(&self) -> Option<Record> {
-        self.placed.as_ref()?.comment(RECORD)
+    pub(crate) fn override_file(&self) -> anyhow::Result<&OwnFile> {
+        self.placed.as_ref().context("the project has no placement")
+    }
+
+    pub(crate) fn record(&self) -> Option<Record> {
+        record_in(self.placed.as_ref()?)
     }
 
     /// Returns the hosts in the file with profiles.
-    pub(super) fn proposed(&self) -> Hosts {
-        self.profiles.as_ref().and_then(|it| it.comment(HOSTS)).unwrap_or_default()
+    pub(crate) fn proposed(&self) -> Hosts {
+        let body = self.profiles.as_ref().and_then(|file| file.body.as_ref());
+        body.and_then(|body| parse_comment(body, HOSTS)).unwrap_or_default()
     }
 
     /// Returns the text of the file with which the project may be running.
-    pub(super) fn earlier(&self) -> &str {
-        self.placed
-            .iter()
-            .chain(&self.profiles)
-            .find_map(|it| it.body.as_deref())
-            .unwrap_or_default()
+    pub(crate) fn earlier(&self) -> &str {
+        self.written().find_map(|file| file.body.as_deref()).unwrap_or_default()
     }
 
-    pub(super) fn first_name(&self) -> String {
-        name(&self.originals[0])
+    pub(crate) fn first_name(&self) -> String {
+        file_name(&self.originals[0])
     }
 
-    pub(super) fn directory(&self) -> anyhow::Result<PathBuf> {
+    pub(crate) fn directory(&self) -> anyhow::Result<PathBuf> {
         Ok(self.originals[0].with_file_name(".").canonicalize()?)
     }
 
     /// Opens the file that the override includes. Compose looks for it beside the first file.
-    pub(super) fn selection(&self, placed: &OwnFile) -> anyhow::Result<OwnFile> {
-        let name = name(&placed.path.with_extension("hosts.yaml"));
+    pub(crate) fn selection(&self) -> anyhow::Result<OwnFile> {
+        let name = file_name(&self.override_file()?.path.with_extension("hosts.yaml"));
         OwnFile::open(Kind::Selection, self.originals[0].with_file_name(name))
     }
 
     /// Returns whether `--file` lists the project's files without one of weft's.
-    pub(super) fn is_bypassed(&self) -> bool {
+    pub(crate) fn is_bypassed(&self) -> bool {
         self.given.len() == self.originals.len()
     }
 
-    pub(super) fn is_given(&self, file: &OwnFile) -> bool {
-        self.given.iter().any(|it| is_same(it, &file.path))
+    /// Returns whether `--file` lists the override.
+    pub(crate) fn is_override_given(&self) -> bool {
+        self.placed.as_ref().is_some_and(|placed| includes(&self.given, &placed.path))
     }
 
-    /// Returns the line that `.env` needs, unless plain commands load exactly the project's files, and then
-    /// the override.
-    pub(super) fn missing_line(&self, placed: &OwnFile) -> Option<String> {
-        let Defaults { files, free_override, .. } = &self.defaults;
-        let loaded = files.iter().chain(free_override.iter().filter(|it| **it == placed.path));
-        let all = self.originals.iter().chain([&placed.path]);
-        let is_fine = loaded.clone().count() == self.originals.len() + 1
-            && loaded.zip(all.clone()).all(|(a, b)| is_same(a, b));
-        let all = all.map(|it| it.display().to_string());
-        (!is_fine)
-            .then(|| format!("COMPOSE_FILE={}", Vec::from_iter(all).join(&self.defaults.separator)))
+    /// Returns the line that `.env` needs, unless plain commands load exactly the project's files,
+    /// and then the override.
+    pub(crate) fn missing_line(&self) -> Option<String> {
+        let placed = &self.placed.as_ref()?.path;
+        let needed = Vec::from_iter(self.originals.iter().chain([placed]));
+
+        let mut loaded = Vec::from_iter(&self.defaults.files);
+        if self.defaults.free_override.as_ref() == Some(placed) {
+            loaded.push(placed);
+        }
+        if loaded.len() == needed.len() && loaded.iter().zip(&needed).all(|(a, b)| is_same(a, b)) {
+            return None;
+        }
+
+        let names = Vec::from_iter(needed.iter().map(|path| path.to_string_lossy()));
+        Some(format!("COMPOSE_FILE={}", names.join(&self.defaults.separator)))
+    }
+
+    fn written(&self) -> impl Iterator<Item = &OwnFile> {
+        self.placed.iter().chain(&self.profiles)
+    }
+
+    /// Fails if `--file` omits a file that plain commands load with the override. Its services
+    /// would lose their placement.
+    fn refuse_omitted_files(&self, placed: &OwnFile) -> anyhow::Result<()> {
+        if !includes(&self.defaults.files, &placed.path) {
+            return Ok(());
+        }
+
+        for path in &self.defaults.files {
+            let is_written = self.written().any(|file| is_same(&file.path, path));
+            ensure!(
+                is_written || includes(&self.originals, path),
+                "{} also places the services of {}; omit --file",
+                placed.path.display(),
+                path.display()
+            );
+        }
+        Ok(())
+    }
+
+    fn open_override(&self, path: Option<PathBuf>) -> anyhow::Result<OwnFile> {
+        let file = OwnFile::open(Kind::Override, path.unwrap_or_else(|| self.override_name()))?;
+        ensure!(
+            record_in(&file).is_none_or(|record| record.file == self.first_name()),
+            "{} belongs to another Compose file; pass another name to --write",
+            file.path.display()
+        );
+        Ok(file)
     }
 
     fn override_name(&self) -> PathBuf {
-        let free = self.defaults.free_override.clone().filter(|_| self.given.is_empty());
-        free.unwrap_or_else(|| self.originals[0].with_file_name(LISTED_OVERRIDE))
+        match &self.defaults.free_override {
+            Some(path) if self.given.is_empty() => path.clone(),
+            _ => self.originals[0].with_file_name(LISTED_OVERRIDE),
+        }
     }
 }
 
-pub(super) fn name(path: &Path) -> String {
-    path.file_name().unwrap_or_default().to_string_lossy().into()
-}
-
 fn existing(kind: Kind, path: &Path) -> Option<OwnFile> {
-    OwnFile::open(kind, path.into()).ok().filter(|it| it.body.is_some())
+    OwnFile::open(kind, path.into()).ok().filter(|file| file.body.is_some())
 }
 
-/// Finds an override that Compose does not load.
+fn record_in(file: &OwnFile) -> Option<Record> {
+    Record::parse(file.body.as_ref()?)
+}
+
+/// Also accepts a missing override, because `COMPOSE_FILE` can list it before it is written.
+fn is_override(path: &Path) -> bool {
+    Kind::Override.matches(path) || path.ends_with(LISTED_OVERRIDE) && !path.exists()
+}
+
+/// Finds an override for the Compose file `first` that Compose does not load.
 fn override_beside(first: &Path) -> Option<OwnFile> {
     let entries = fs::read_dir(first.with_file_name(".")).ok()?.flatten();
-    let paths = entries.map(|it| first.with_file_name(it.file_name()));
-    paths
-        .filter(|it| {
-            it.extension().is_some_and(|it| it == "yaml" || it == "yml")
-                && !name(it).starts_with(".weft-")
-        })
-        .filter_map(|it| existing(Kind::Override, &it))
-        .filter(|it| it.comment(RECORD).is_some_and(|it: Record| it.file == name(first)))
+    entries
+        .map(|entry| first.with_file_name(entry.file_name()))
+        .filter(|path| is_yaml(path) && !file_name(path).starts_with(DRAFT_PREFIX))
+        .filter_map(|path| existing(Kind::Override, &path))
+        .filter(|file| record_in(file).is_some_and(|record| record.file == file_name(first)))
         .min_by(|a, b| a.path.cmp(&b.path))
+}
+
+fn is_yaml(path: &Path) -> bool {
+    path.extension().is_some_and(|extension| extension == "yaml" || extension == "yml")
+}
+
+fn includes(files: &[PathBuf], path: &Path) -> bool {
+    files.iter().any(|file| is_same(file, path))
 }
 
 fn is_same(a: &Path, b: &Path) -> bool {

@@ -4,12 +4,12 @@ use serde_json::{Value, from_value, json};
 use weft_api::types::{ProjectContainer, ProjectOnHost};
 
 use crate::containers::compose::{
+    host_state::HostState,
     hosts::{Host, Readiness},
     project::Project,
-    surroundings::Surroundings,
 };
 
-pub(super) fn project(mut services: Value) -> Project {
+pub(crate) fn project(mut services: Value) -> Project {
     for service in services.as_object_mut().unwrap().values_mut() {
         service["networks"] = json!({"default": null});
     }
@@ -20,47 +20,58 @@ pub(super) fn project(mut services: Value) -> Project {
     .unwrap()
 }
 
-pub(super) fn store() -> Value {
+pub(crate) fn store() -> Value {
     json!({"volumes": [{"type": "volume", "source": "data", "target": "/data"}]})
 }
 
-/// Each host is its network's driver, followed by its services. A `-` marks a stopped one. The container
-/// of `db` has the named volume, and that of `cache` an anonymous one.
-pub(super) fn cluster(hosts: [&str; 3]) -> Surroundings {
-    let container = |word: &str| {
-        let service = word.trim_start_matches('-');
-        let volume = [("db", "p_data"), ("cache", "0abc")].into_iter().filter(|it| it.0 == service);
-        ProjectContainer {
-            name: format!("p-{service}-1"),
-            service: service.into(),
-            state: if word == service { "running" } else { "exited" }.into(),
-            networks: ["p_default".into()].into(),
-            mounts: volume.map(|it| ("/data".into(), it.1.into())).collect(),
-        }
-    };
-    let host = |(index, text): (u8, &str)| {
-        let mut words = text.split_whitespace();
-        let mut part = ProjectOnHost { docker: true, ..ProjectOnHost::default() };
-        if let Some(driver) = words.next() {
-            part.networks.insert("p_default".into(), driver.into());
-            part.volumes.insert("p_data".into());
-        }
-        part.empty_volumes.extend((!text.contains("db")).then(|| "p_data".into()));
-        part.containers = words.map(container).collect();
-        Host {
-            id: [index; 16].into(),
-            name: format!("h{index}"),
-            is_available: true,
-            readiness: Readiness::Ready,
-            part,
-        }
-    };
-    let hosts = Vec::from_iter((1..).zip(hosts).map(host));
-    Surroundings {
+/// Describes each host by its network's driver and its services, as in `"weft -db web"`. A `-`
+/// marks a stopped service.
+pub(crate) fn cluster(descriptions: [&str; 3]) -> HostState {
+    let hosts = Vec::from_iter((1..).zip(descriptions).map(|(number, text)| host(number, text)));
+    HostState {
         drivers: Some(hosts[0].part.networks.clone()),
         stored: hosts[0].part.volumes.clone(),
         cluster: Some([9; 16].into()),
         hosts,
-        ..Surroundings::default()
+        ..HostState::default()
+    }
+}
+
+fn host(number: u8, description: &str) -> Host {
+    let mut words = description.split_whitespace();
+    let mut part = ProjectOnHost { docker: true, ..ProjectOnHost::default() };
+    if let Some(driver) = words.next() {
+        part.networks.insert("p_default".into(), driver.into());
+        part.volumes.insert("p_data".into());
+    }
+    if !description.contains("db") {
+        part.empty_volumes.insert("p_data".into());
+    }
+    part.containers = words.map(container).collect();
+
+    Host {
+        id: [number; 16].into(),
+        name: format!("h{number}"),
+        is_available: true,
+        readiness: Readiness::Ready,
+        part,
+    }
+}
+
+/// The container of `db` has the named volume, and that of `cache` an anonymous one.
+fn container(word: &str) -> ProjectContainer {
+    let service = word.trim_start_matches('-');
+    let mounts = match service {
+        "db" => [("/data".into(), "p_data".into())].into(),
+        "cache" => [("/data".into(), "0abc".into())].into(),
+        _ => [].into(),
+    };
+
+    ProjectContainer {
+        name: format!("p-{service}-1"),
+        service: service.into(),
+        state: if word == service { "running" } else { "exited" }.into(),
+        networks: ["p_default".into()].into(),
+        mounts,
     }
 }

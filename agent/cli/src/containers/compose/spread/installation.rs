@@ -1,10 +1,12 @@
 //! Tells this installation of a project from others with the same name. Performs no I/O.
 
+use weft_model::CollectTree as _;
+
 use super::{
     layout::Layout,
     record::{Nodes, Record},
 };
-use crate::containers::compose::{advice::some, hosts::Host};
+use crate::containers::compose::hosts::{Host, join_names};
 
 pub(super) const REMEDY: &str = "if it is separate, set another COMPOSE_PROJECT_NAME in the .env of the \
     one whose data you do not need. If it is the same, copy its directory here, or run the command there";
@@ -15,32 +17,38 @@ pub(super) fn foreign<'a>(
     layout: &Layout<'a>,
     is_recorded: impl Fn(&Host) -> bool,
 ) -> Vec<&'a Host> {
-    let Some((here, others)) = layout.surroundings.hosts.split_first() else { return Vec::new() };
-    let is_joined = |host: &Host| host.is_on_weft() && layout.bridges(host).is_empty();
-    let is_spread = is_joined(here) || others.iter().any(|it| is_recorded(it) && is_joined(it));
-    let is_own = |host: &Host| is_recorded(host) || is_spread && is_joined(host);
-    others.iter().filter(|it| !it.part.containers.is_empty() && !is_own(it)).collect()
+    let Some((here, others)) = layout.state.hosts.split_first() else { return Vec::new() };
+
+    // Once this installation is on weft, every host that has joined its networks is a part of it.
+    let is_spread = has_joined(layout, here)
+        || others.iter().any(|host| is_recorded(host) && has_joined(layout, host));
+
+    others
+        .iter()
+        .filter(|host| host.has_containers() && !is_recorded(host))
+        .filter(|host| !(is_spread && has_joined(layout, host)))
+        .collect()
 }
 
-/// Returns whether `record` has the host, or one that it replaces. A former host counts only on weft.
+/// Returns whether `record` has the host, or one that it replaces.
 pub(super) fn is_recorded(layout: &Layout<'_>, record: &Record, host: &Host) -> bool {
+    let members = ids(&layout.state.hosts);
     record.hosts.iter().any(|(id, name)| {
-        let is_replaced =
-            *name == host.name && layout.surroundings.hosts.iter().all(|it| it.id != *id);
-        (*id == host.id || is_replaced)
-            && (record.services.values().any(|it| it.contains(id))
-                || layout.bridges(host).is_empty())
+        let is_same_host = *id == host.id || *name == host.name && !members.contains(id);
+        // A former host that is on a bridge again has started an installation of its own.
+        let has_services = record.services.values().any(|nodes| nodes.contains(id));
+        is_same_host && (has_services || !layout.is_on_bridge(host))
     })
 }
 
 pub(super) fn problem(layout: &Layout<'_>, hosts: &[&Host]) -> String {
-    format!(
-        "another installation of project {} is on {}",
-        layout.project.name,
-        some(&Vec::from_iter(hosts.iter().map(|it| &it.name)))
-    )
+    format!("another installation of project {} is on {}", layout.project.name, join_names(hosts))
 }
 
 pub(super) fn ids<'a>(hosts: impl IntoIterator<Item = &'a Host>) -> Nodes {
-    weft_model::CollectTree::collect_tree(hosts.into_iter().map(|it| it.id))
+    hosts.into_iter().map(|host| host.id).collect_tree()
+}
+
+fn has_joined(layout: &Layout<'_>, host: &Host) -> bool {
+    host.is_on_weft() && !layout.is_on_bridge(host)
 }

@@ -1,253 +1,161 @@
-//! Finds the networks that move to weft, and the services that must share a host. Performs no I/O.
+//! Finds the networks that move to weft, and the hosts that still lack them. Performs no I/O.
 
-use std::{collections::BTreeSet, path::Path};
+use std::collections::BTreeSet;
 
-use weft_model::{CollectTree as _, Label};
+use weft_model::{Label, project_labels};
 
-use super::file::entry;
+use super::yaml::read_entry;
 use crate::containers::compose::{
     conversion::obstacles,
-    data::is_of_host,
+    host_state::{HostState, keys},
     hosts::Host,
-    project::{Mount, Network, Project, Service},
-    surroundings::{Surroundings, keys},
+    mounts::is_of_host,
+    project::{Link, Mount, Network, ONE_OFF, Project, Service},
 };
 
+/// A project in its cluster, with the networks that a written file changes.
 #[derive(Clone)]
-pub(super) struct Layout<'a> {
-    pub(super) project: &'a Project,
-    pub(super) surroundings: &'a Surroundings,
+pub(crate) struct Layout<'a> {
+    pub(crate) project: &'a Project,
+    pub(crate) state: &'a HostState,
     /// The text of the written file with which the project may be running.
-    pub(super) earlier: &'a str,
+    pub(crate) earlier: &'a str,
     /// The keys of the networks whose driver changes.
-    pub(super) converted: BTreeSet<&'a str>,
+    pub(crate) converted: BTreeSet<&'a str>,
     /// Whether new networks are encrypted, unless the project says otherwise.
-    pub(super) encrypts_new: bool,
+    pub(crate) encrypts_new: bool,
 }
 
 impl<'a> Layout<'a> {
-    pub(super) fn new(
-        project: &'a Project,
-        surroundings: &'a Surroundings,
-        earlier: &'a str,
-    ) -> Self {
-        let layout = Self {
-            project,
-            surroundings,
-            earlier,
-            converted: BTreeSet::new(),
-            encrypts_new: false,
-        };
-        let all = project.networks.iter().filter(|(key, network)| {
-            let is_foreign = match network.driver.as_deref() {
-                None | Some("bridge" | "overlay") => true,
-                Some(other) => other == "weft" && network.ipam.driver.as_deref() != Some("weft"),
-            };
-            is_foreign
-                && !network.external
-                && !project.members(key).is_empty()
-                && obstacles(project, key).is_empty()
-                && (entry(earlier, "networks", key).is_some()
-                    || layout.strangers(network).is_empty())
-        });
-        Self { converted: all.map(|(key, _)| key.as_str()).collect_tree(), ..layout }
-    }
-
-    /// Returns the groups of services that must share a host, or that `also` joins. Every service is in
-    /// one group.
-    pub(super) fn groups(&self, also: &dyn Fn(&str, &str) -> bool) -> Vec<BTreeSet<&'a str>> {
-        let mut groups: Vec<BTreeSet<&str>> = Vec::new();
-        for (name, _) in self.project.services() {
-            let is_tied = |other: &&str| {
-                self.tie(name, other).is_some() || also(name, other) || also(other, name)
-            };
-            let joined = groups.extract_if(.., |it| it.iter().any(is_tied)).flatten();
-            let joined = joined.chain([name]).collect_tree();
-            groups.push(joined);
+    pub(crate) fn new(project: &'a Project, state: &'a HostState, earlier: &'a str) -> Self {
+        let mut layout =
+            Self { project, state, earlier, converted: BTreeSet::new(), encrypts_new: false };
+        for key in project.networks.keys() {
+            if layout.should_convert(key) {
+                layout.converted.insert(key);
+            }
         }
-        groups.sort();
-        groups
-    }
-
-    /// Returns the reasons that hold a group together, one for each member but the first.
-    pub(super) fn reasons(&self, group: &BTreeSet<&str>) -> String {
-        let (mut joined, mut all) = (Vec::from_iter(group.first()), Vec::new());
-        while let Some((next, reason)) = group
-            .iter()
-            .filter(|it| !joined.contains(it))
-            .find_map(|next| joined.iter().find_map(|other| Some((next, self.tie(next, other)?))))
-        {
-            joined.push(next);
-            all.push(reason);
-        }
-        all.join(", and ")
+        layout
     }
 
     /// Returns the converted networks that still have another driver on `host`.
-    pub(super) fn bridges(&self, host: &Host) -> Vec<&'a String> {
-        let names = self.converted.iter().map(|key| &self.project.networks[*key].name);
-        let local =
-            if host.name == self.surroundings.here() { self.local_bridges() } else { Vec::new() };
-        names
+    pub(crate) fn bridges(&self, host: &Host) -> Vec<&'a String> {
+        let is_here = host.name == self.state.here();
+        self.converted_names()
             .filter(|name| {
-                local.contains(name) || host.part.networks.get(*name).is_some_and(|it| it != "weft")
+                let has_other_driver = host.driver_of(name).is_some_and(|driver| driver != "weft");
+                has_other_driver || is_here && self.is_local_bridge(name)
             })
             .collect()
+    }
+
+    pub(crate) fn is_on_bridge(&self, host: &Host) -> bool {
+        !self.bridges(host).is_empty()
+    }
+
+    /// Returns the converted networks that this host has without weft's IPAM driver.
+    pub(crate) fn local_bridges(&self) -> Vec<&'a String> {
+        self.converted_names().filter(|name| self.is_local_bridge(name)).collect()
     }
 
     /// Returns whether the service `name` has a container on `host` that runs after `up`, but lacks
     /// one of its weft networks.
-    pub(super) fn lacks_network(&self, name: &str, host: &Host) -> bool {
+    pub(crate) fn lacks_network(&self, name: &str, host: &Host) -> bool {
         let Some(service) = self.project.services.get(name) else { return false };
         let keys = service.networks.keys().filter(|key| self.spans_hosts(key));
-        keys.map(|key| &self.project.networks[key].name).any(|network| {
-            host.containers_of(name).any(|it| {
-                (it.is_running() || service.profiles.is_empty()) && !it.networks.contains(network)
-            })
-        })
+        let needed = Vec::from_iter(keys.map(|key| &self.project.networks[key].name));
+
+        host.containers_of(name)
+            .filter(|container| container.is_running() || service.profiles.is_empty())
+            .any(|container| needed.iter().any(|network| !container.networks.contains(*network)))
     }
 
-    /// Returns the converted networks that this host has without weft's IPAM driver.
-    pub(super) fn local_bridges(&self) -> Vec<&'a String> {
-        let names = self.converted.iter().map(|key| &self.project.networks[*key].name);
-        let existing = &self.surroundings.docker_networks;
-        names
-            .filter(|name| existing.get(*name).is_some_and(|it| it["IPAM"]["Driver"] != "weft"))
-            .collect()
+    /// Returns whether this host has a volume of the service, or content in a writable path.
+    pub(crate) fn has_data_here(&self, name: &str) -> bool {
+        let mounts = &self.project.services[name].volumes;
+        mounts.iter().any(|mount| self.is_stored_here(mount)) || self.state.mounts_volume(name)
     }
 
-    /// Returns whether this host has a volume of the service, or content in a path that it can write.
-    pub(super) fn has_data_here(&self, name: &str) -> bool {
-        let Self { project, surroundings, .. } = self;
-        let exists = |mount: &Mount| match project.volumes.get(&mount.source) {
-            Some(volume) => surroundings.stored.contains(&volume.name),
-            None => {
-                !mount.read_only
-                    && !is_of_host(mount)
-                    && surroundings.stored.contains(&mount.source)
-            }
-        };
-        let mut mounted =
-            surroundings.containers_of(name).filter_map(|it| it["Mounts"].as_array()).flatten();
-        project.services[name].volumes.iter().any(exists)
-            || mounted.any(|it| it["Type"] == "volume")
-    }
-
-    pub(super) fn spans_hosts(&self, key: &str) -> bool {
+    /// Returns whether the network `key` is weft's, or will be.
+    pub(crate) fn spans_hosts(&self, key: &str) -> bool {
         self.converted.contains(key)
-            || self.project.networks.get(key).is_some_and(|it| self.surroundings.is_weft(it))
+            || self.project.networks.get(key).is_some_and(|network| self.state.is_weft(network))
     }
 
     /// Returns whether the label `weft.links` can replace the service's links.
-    pub(super) fn replaces_links(&self, service: &Service) -> bool {
-        let is_plain = |(target, alias): (&str, &str)| {
-            target == alias
-                || service.external_links.is_empty()
-                    && [target, alias].iter().all(|it| it.parse::<Label>().is_ok())
+    pub(crate) fn replaces_links(&self, service: &Service) -> bool {
+        let is_replaceable = |Link { target, alias }: Link<'_>| {
+            let fits_label = target.parse::<Label>().is_ok() && alias.parse::<Label>().is_ok();
+            target == alias || fits_label && service.external_links.is_empty()
         };
+
         !service.networks.is_empty()
-            && service.networks.keys().all(|it| self.spans_hosts(it))
-            && service.link_pairs().all(is_plain)
+            && service.networks.keys().all(|key| self.spans_hosts(key))
+            && service.links().all(is_replaceable)
     }
 
-    /// Returns the other projects' containers that a change of the network's driver would cut off from
-    /// this project, or join to it.
-    pub(super) fn strangers(&self, network: &Network) -> Vec<String> {
-        let Surroundings { docker_networks, endpoints, .. } = self.surroundings;
-        let is_own = |labels| {
-            weft_model::project_labels(labels).into_values().any(|it| it == self.project.name)
-        };
-        let remote =
-            Vec::from_iter(endpoints.iter().filter(|it| it.network.as_str() == network.name));
-        if self.surroundings.existing_driver(network) == Some("weft")
-            || remote.iter().any(|it| is_own(&it.labels))
-        {
+    /// Returns the other containers that a change of the network's driver would cut off from this
+    /// project, or join to it.
+    pub(crate) fn outside_containers(&self, network: &Network) -> Vec<&'a str> {
+        let mut endpoints = Vec::from_iter(&self.state.endpoints);
+        endpoints.retain(|endpoint| endpoint.network.as_str() == network.name);
+
+        let has_joined = endpoints
+            .iter()
+            .flat_map(|endpoint| project_labels(&endpoint.labels).into_values())
+            .any(|project| project == self.project.name);
+        if has_joined || self.state.existing_driver(network) == Some("weft") {
             return Vec::new();
         }
-        // Compose stops neither orphans nor one-off containers.
-        let own = self.project.services().flat_map(|it| self.surroundings.containers_of(it.0));
-        let own = own.filter(|it| it["Config"]["Labels"]["com.docker.compose.oneoff"] != "True");
-        let own = Vec::from_iter(own.filter_map(|it| it["Id"].as_str()));
-        let attached = docker_networks.get(&network.name).map(|it| &it["Containers"]);
-        let local = attached.into_iter().flat_map(|all| {
-            keys(all)
-                .filter(|id| !own.contains(&id.as_str()))
-                .filter_map(|id| all[id]["Name"].as_str())
-        });
-        local.chain(remote.iter().map(|it| it.name.as_str())).map(Into::into).collect()
+
+        let mut names = Vec::new();
+        if let Some(inspection) = self.state.docker_networks.get(&network.name) {
+            let attached = &inspection["Containers"];
+            for id in keys(attached).filter(|id| !self.is_stopped_by_compose(id)) {
+                names.extend(attached[id]["Name"].as_str());
+            }
+        }
+        names.extend(endpoints.into_iter().map(|endpoint| endpoint.name.as_str()));
+        names
     }
 
-    fn tie(&self, a: &str, b: &str) -> Option<String> {
-        self.needs(a, b).or_else(|| self.needs(b, a))
+    fn should_convert(&self, key: &str) -> bool {
+        let network = &self.project.networks[key];
+        let has_replaceable_driver = match network.driver.as_deref() {
+            None | Some("bridge" | "overlay") => true,
+            Some("weft") => network.ipam.driver.as_deref() != Some("weft"),
+            Some(_) => false,
+        };
+        let was_converted = read_entry(self.earlier, "networks", key).is_some();
+
+        has_replaceable_driver
+            && !network.external
+            && !self.project.members(key).is_empty()
+            && obstacles(self.project, key).is_empty()
+            && (was_converted || self.outside_containers(network).is_empty())
     }
 
-    /// Returns the reason why the service `name` works only on the host of `other`.
-    fn needs(&self, name: &str, other: &str) -> Option<String> {
-        let [own, theirs] = [name, other].map(|it| &self.project.services[it]);
-        let mut contexts = own
-            .build
-            .iter()
-            .filter_map(|it| it["additional_contexts"].as_object())
-            .flatten()
-            .filter_map(|it| it.1.as_str());
-        let common =
-            Vec::from_iter(own.networks.keys().filter(|it| theirs.networks.contains_key(*it)));
-        let built = if theirs.image.is_empty() {
-            &format!("{}-{other}", self.project.name)
-        } else {
-            &theirs.image
-        };
-        let is_other = |reference: &str| match reference.split_once(':') {
-            Some(("service", name)) => name == other,
-            Some(("container", name)) => name.split(':').next() == theirs.container_name.as_deref(),
-            _ => false,
-        };
-        let shared = own
-            .volumes
-            .iter()
-            .find(|inner| theirs.volumes.iter().any(|outer| self.exchanges(inner, outer)));
-        let is_built = own.build.is_none()
-            && theirs.build.is_some()
-            && own.image.trim_end_matches(":latest") == built.trim_end_matches(":latest");
-        let relation = if let Some(mount) = shared {
-            &format!("shares {} with", mount.source)
-        } else if own.namespaces().any(is_other) {
-            "uses a namespace of"
-        } else if own
-            .volumes_from
-            .iter()
-            .any(|it| it.split(':').next() == Some(other) || is_other(it))
-        {
-            "mounts the volumes of"
-        } else if is_built || contexts.any(is_other) {
-            "needs the image that is built for"
-        } else if own.link_pairs().any(|it| it.0 == other) && !self.replaces_links(own) {
-            "has a link that cannot cross hosts to"
-        } else if !common.is_empty() && !common.iter().any(|it| self.spans_hosts(it)) {
-            &format!("shares only the local network {} with", common[0])
-        } else {
-            return None;
-        };
-        Some(format!("{name} {relation} {other}"))
+    fn converted_names(&self) -> impl Iterator<Item = &'a String> {
+        self.converted.iter().map(|key| &self.project.networks[*key].name)
     }
 
-    /// A socket works through a read-only mount too.
-    fn exchanges(&self, inner: &Mount, outer: &Mount) -> bool {
-        let is_own = |it: &Mount| {
-            !it.source.is_empty() && !is_of_host(it) && !it.source.ends_with("/docker.sock")
-        };
-        let is_written = !(inner.read_only && outer.read_only) || inner.source.ends_with(".sock");
-        is_own(inner)
-            && is_own(outer)
-            && is_written
-            && self.location(inner).starts_with(self.location(outer))
+    fn is_local_bridge(&self, name: &str) -> bool {
+        let inspection = self.state.docker_networks.get(name);
+        inspection.is_some_and(|network| network["IPAM"]["Driver"] != "weft")
     }
 
-    /// Returns the path or the volume's name. Several keys can stand for one volume.
-    fn location<'b>(&'b self, mount: &'b Mount) -> &'b Path {
-        let volume = self.project.volumes.get(&mount.source);
-        Path::new(volume.map_or(&mount.source, |it| {
-            it.driver_opts.get("device").filter(|it| it.contains('/')).unwrap_or(&it.name)
-        }))
+    fn is_stored_here(&self, mount: &Mount) -> bool {
+        let stored = &self.state.stored;
+        match self.project.volume_of(mount) {
+            Some(volume) => stored.contains(&volume.name),
+            None => !mount.read_only && !is_of_host(mount) && stored.contains(&mount.source),
+        }
+    }
+
+    /// Returns whether `docker compose stop` covers a container. It skips orphans and one-offs.
+    fn is_stopped_by_compose(&self, id: &str) -> bool {
+        self.project.service_names().flat_map(|name| self.state.containers_of(name)).any(
+            |container| container["Id"] == id && container["Config"]["Labels"][ONE_OFF] != "True",
+        )
     }
 }

@@ -3,23 +3,28 @@
 //! Compose replaces a network whose definition has changed. The settings that weft adds therefore stay
 //! as they are in the earlier file, or else in Docker.
 
-use std::net::IpAddr;
-
 use ipnet::IpNet;
 use serde_json::{Map, Value, json};
 use weft_host::container::labels::BINDING_OPTION;
 
 use super::{
-    file::{entry, section},
     layout::Layout,
+    yaml::{Entry, read_entry, section},
 };
 use crate::containers::compose::{
     clear_text,
-    conversion::{Fate, fate},
+    conversion::{OptionSupport, option_support},
+    project::FixedAddress,
 };
 
+/// A range with fewer host bits has no room for the blocks of several hosts.
+const MIN_HOST_BITS: u8 = 5;
+/// The number of times that a subnet may be halved to avoid its fixed addresses.
+const MAX_HALVINGS: u8 = 3;
+
 pub(super) fn text(layout: &Layout<'_>) -> String {
-    section("networks", layout.converted.iter().map(|key| (*key, network(layout, key))))
+    let entries = layout.converted.iter().map(|key| Entry { name: key, lines: lines(layout, key) });
+    section("networks", entries)
 }
 
 /// Returns whether neither a written file nor the cluster has the network.
@@ -30,120 +35,185 @@ pub(super) fn is_new(layout: &Layout<'_>, key: &str) -> bool {
 /// Returns whether no host has the network on weft, and no file has decided on its encryption.
 pub(super) fn is_undecided(layout: &Layout<'_>, key: &str) -> bool {
     let network = &layout.project.networks[key];
-    let mut drivers =
-        layout.surroundings.hosts.iter().filter_map(|it| it.part.networks.get(&network.name));
-    !(exists(layout, key)
-        || drivers.any(|it| it == "weft")
-        || network.driver_opts.contains_key(clear_text::OPTION)
-        || was_encrypted(layout, key))
+    let is_on_weft = exists(layout, key)
+        || layout.state.hosts.iter().any(|host| host.driver_of(&network.name) == Some("weft"));
+    let is_declared = network.driver_opts.contains_key(clear_text::OPTION);
+    !is_on_weft && !is_declared && !was_encrypted(layout, key)
+}
+
+/// Returns whether the network is encrypted, or will be with the written file.
+pub(crate) fn will_encrypt(layout: &Layout<'_>, key: &str) -> bool {
+    clear_text::is_encrypted(&layout.project.networks[key], layout.state)
+        || adds_encryption(layout, key)
+}
+
+fn adds_encryption(layout: &Layout<'_>, key: &str) -> bool {
+    was_encrypted(layout, key)
+        || layout.encrypts_new && layout.converted.contains(key) && is_undecided(layout, key)
 }
 
 /// Returns whether an earlier run chose encryption, and the project does not override that.
-pub(super) fn was_encrypted(layout: &Layout<'_>, key: &str) -> bool {
+fn was_encrypted(layout: &Layout<'_>, key: &str) -> bool {
     !layout.project.networks[key].driver_opts.contains_key(clear_text::OPTION)
-        && earlier(layout, key).is_some_and(|it| it["driver_opts"][clear_text::OPTION] == "true")
+        && earlier(layout, key)
+            .is_some_and(|settings| settings["driver_opts"][clear_text::OPTION] == "true")
 }
 
-fn exists(Layout { project, surroundings, .. }: &Layout<'_>, key: &str) -> bool {
-    let network = &project.networks[key];
-    surroundings.in_cluster(network).is_some()
-        || surroundings.existing_driver(network) == Some("weft")
+/// Returns whether the cluster or this host's Docker has the network on weft.
+fn exists(layout: &Layout<'_>, key: &str) -> bool {
+    let network = &layout.project.networks[key];
+    layout.state.in_cluster(network).is_some()
+        || layout.state.existing_driver(network) == Some("weft")
 }
 
-/// Returns the `driver_opts`, and the IPAM `options` and `config`, that the network has had on weft.
+/// Returns the `driver_opts`, and the IPAM `options` and `config`, that the network had on weft.
 fn earlier(layout: &Layout<'_>, key: &str) -> Option<Value> {
-    entry(layout.earlier, "networks", key).or_else(|| {
-        let found = layout.surroundings.docker_networks.get(&layout.project.networks[key].name)?;
-        let ipam = Some(&found["IPAM"]).filter(|it| it["Driver"] == "weft")?;
-        let pools = ipam["Config"].as_array().into_iter().flatten();
-        let pools = Vec::from_iter(
-            pools.map(|it| json!({"subnet": it["Subnet"], "ip_range": it["IPRange"]})),
-        );
-        Some(json!({"driver_opts": found["Options"], "options": ipam["Options"], "config": pools}))
-    })
+    if let Some(settings) = read_entry(layout.earlier, "networks", key) {
+        return Some(settings);
+    }
+
+    let inspection = layout.state.docker_networks.get(&layout.project.networks[key].name)?;
+    let ipam = &inspection["IPAM"];
+    if ipam["Driver"] != "weft" {
+        return None;
+    }
+
+    let mut pools = Vec::new();
+    for pool in ipam["Config"].as_array().into_iter().flatten() {
+        pools.push(json!({"subnet": pool["Subnet"], "ip_range": pool["IPRange"]}));
+    }
+    Some(json!({"driver_opts": inspection["Options"], "options": ipam["Options"], "config": pools}))
 }
 
-fn network(layout: &Layout<'_>, key: &str) -> Vec<String> {
-    let (network, earlier) = (&layout.project.networks[key], earlier(layout, key));
-    let kept =
-        network.driver_opts.iter().filter(|(key, value)| fate(network, key, value) == Fate::Kept);
-    let (tag, mut options) =
-        match Map::from_iter(kept.map(|(key, value)| (key.clone(), json!(value)))) {
-            kept if kept.len() == network.driver_opts.len() => ("", Map::new()),
-            kept => ("!override ", kept),
-        };
-    if was_encrypted(layout, key) || layout.encrypts_new && is_undecided(layout, key) {
+fn lines(layout: &Layout<'_>, key: &str) -> Vec<String> {
+    let mut lines = vec![
+        "driver: weft".into(),
+        format!("driver_opts: {}", driver_options(layout, key)),
+        "ipam:".into(),
+        "  driver: weft".into(),
+    ];
+    if let Some(name) = name_for_ipam(layout, key) {
+        lines.push(format!("  options: {}", json!({"weft.network": name})));
+    }
+    if let Some(pools) = changed_pools(layout, key) {
+        lines.push(format!("  config: !override {pools}"));
+    }
+    lines
+}
+
+fn driver_options(layout: &Layout<'_>, key: &str) -> String {
+    let network = &layout.project.networks[key];
+    let mut options = Map::new();
+    for (option, value) in &network.driver_opts {
+        if option_support(network, option, value) == OptionSupport::Kept {
+            options.insert(option.clone(), json!(value));
+        }
+    }
+
+    // Compose merges the options, so repeat the project's only if one of them has to go.
+    let drops_any = options.len() < network.driver_opts.len();
+    if !drops_any {
+        options.clear();
+    }
+
+    if adds_encryption(layout, key) {
         options.insert(clear_text::OPTION.into(), "true".into());
     }
     if !network.internal {
         options.insert("weft.gateway".into(), "true".into());
-        // The daemons of other hosts may have another default.
-        let recorded = earlier.as_ref().and_then(|it| it["driver_opts"][BINDING_OPTION].as_str());
-        let current = layout
-            .surroundings
-            .binding_of(network)
-            .filter(|_| earlier.is_none() || !exists(layout, key));
-        let inherited =
-            recorded.or(current).filter(|_| !network.driver_opts.contains_key(BINDING_OPTION));
-        options.extend(inherited.map(|address| (BINDING_OPTION.into(), address.into())));
+        if let Some(address) = inherited_binding(layout, key) {
+            options.insert(BINDING_OPTION.into(), address.into());
+        }
     }
-    let mut lines = vec![
-        "driver: weft".into(),
-        format!("driver_opts: {tag}{}", json!(options)),
-        "ipam:".into(),
-        "  driver: weft".into(),
-    ];
-    // Docker requests a subnet before it names the network, so other hosts would show another one.
-    let is_named = earlier.as_ref().is_some_and(|it| it["options"]["weft.network"].is_string());
-    if is_named || is_new(layout, key) {
-        let name = match network.cluster_name() {
-            name if name == format!("{}_{key}", layout.project.name) => {
-                &format!("${{COMPOSE_PROJECT_NAME}}_{key}")
-            }
-            name => name,
-        };
-        lines.push(format!("  options: {}", json!({"weft.network": name})));
-    }
-    lines.extend(
-        pools(layout, key, earlier.as_ref()).map(|all| format!("  config: !override {all}")),
-    );
-    lines
+
+    let tag = if drops_any { "!override " } else { "" };
+    format!("{tag}{}", json!(options))
 }
 
-/// Returns the network's pools if they need a change. A bridge allocates its lowest addresses, but hosts
-/// take blocks from anywhere, so they could take the fixed address of a service that starts later.
-fn pools(layout: &Layout<'_>, key: &str, earlier: Option<&Value>) -> Option<Value> {
+/// Returns the default address for ports. The file states it, because other hosts' daemons may have
+/// another default.
+fn inherited_binding(layout: &Layout<'_>, key: &str) -> Option<String> {
     let network = &layout.project.networks[key];
-    let fixed = Vec::from_iter(layout.project.fixed_addresses(key).into_iter().map(|it| it.1));
-    let in_use = layout.surroundings.in_cluster(network).map_or(&[][..], |it| &it.network.pools);
-    let mut all = Vec::new();
-    for pool in &network.ipam.config {
-        let (subnet, mut value): (IpNet, _) = (pool.subnet.as_ref()?.parse().ok()?, json!(pool));
-        let range = match earlier.filter(|_| in_use.iter().any(|it| it.subnet.net() == subnet)) {
-            Some(earlier) => {
-                let mut pools = earlier["config"].as_array().into_iter().flatten();
-                pools
-                    .find(|it| it["subnet"] == value["subnet"])
-                    .and_then(|it| it["ip_range"].as_str()?.parse().ok())
-            }
-            None => free_range(subnet, &fixed).filter(|it| *it != subnet),
-        };
-        if let Some(range) = range.filter(|_| pool.ip_range.is_none()) {
-            value["ip_range"] = json!(range);
-        }
-        // Docker ignores an IPv6 subnet without `enable_ipv6`.
-        all.extend((subnet.addr().is_ipv4() || network.enable_ipv6).then_some(value));
+    if network.driver_opts.contains_key(BINDING_OPTION) {
+        return None;
     }
-    Some(json!(all)).filter(|all| *all != json!(network.ipam.config))
+
+    if let Some(settings) = earlier(layout, key) {
+        let recorded = settings["driver_opts"][BINDING_OPTION].as_str();
+        if recorded.is_some() || exists(layout, key) {
+            return recorded.map(Into::into);
+        }
+    }
+    layout.state.binding_of(network).map(Into::into)
+}
+
+/// Returns the network's name for the IPAM driver. Docker requests a subnet before it names the
+/// network, so without this, other hosts would show another subnet.
+fn name_for_ipam(layout: &Layout<'_>, key: &str) -> Option<String> {
+    let was_named = earlier(layout, key)
+        .is_some_and(|settings| settings["options"]["weft.network"].is_string());
+    if !was_named && !is_new(layout, key) {
+        return None;
+    }
+
+    let name = layout.project.networks[key].cluster_name();
+    if name == format!("{}_{key}", layout.project.name) {
+        return Some(format!("${{COMPOSE_PROJECT_NAME}}_{key}"));
+    }
+    Some(name.into())
+}
+
+/// Returns the network's pools if they need a change.
+fn changed_pools(layout: &Layout<'_>, key: &str) -> Option<Value> {
+    let network = &layout.project.networks[key];
+    let mut pools = Vec::new();
+    for declared in &network.ipam.config {
+        let subnet: IpNet = declared.subnet.as_ref()?.parse().ok()?;
+        // Drop an IPv6 subnet without `enable_ipv6`, because Docker ignores it on a bridge.
+        if subnet.addr().is_ipv6() && !network.enable_ipv6 {
+            continue;
+        }
+
+        let mut pool = json!(declared);
+        if declared.ip_range.is_none()
+            && let Some(range) = dynamic_range(layout, key, subnet)
+        {
+            pool["ip_range"] = json!(range);
+        }
+        pools.push(pool);
+    }
+
+    let pools = json!(pools);
+    (pools != json!(network.ipam.config)).then_some(pools)
+}
+
+/// Returns the part of `subnet` to allocate from. A bridge allocates its lowest addresses, but
+/// hosts take blocks from anywhere, and could take the fixed address of a service that starts later.
+fn dynamic_range(layout: &Layout<'_>, key: &str, subnet: IpNet) -> Option<IpNet> {
+    let status = layout.state.in_cluster(&layout.project.networks[key]);
+    let mut pools_in_use = status.iter().flat_map(|status| &status.network.pools);
+
+    if pools_in_use.any(|pool| pool.subnet.net() == subnet)
+        && let Some(settings) = earlier(layout, key)
+    {
+        let pools = settings["config"].as_array()?;
+        let pool = pools.iter().find(|pool| parse_range(&pool["subnet"]) == Some(subnet))?;
+        return parse_range(&pool["ip_range"]);
+    }
+    free_range(subnet, &layout.project.fixed_addresses(key)).filter(|range| *range != subnet)
+}
+
+fn parse_range(value: &Value) -> Option<IpNet> {
+    value.as_str()?.parse().ok()
 }
 
 /// Returns the largest part of `subnet` without a fixed address, if it has room for several hosts.
-fn free_range(subnet: IpNet, fixed: &[IpAddr]) -> Option<IpNet> {
-    let lengths = (subnet.prefix_len()..=subnet.max_prefix_len() - 5).take(4);
-    lengths
+fn free_range(subnet: IpNet, fixed: &[FixedAddress<'_>]) -> Option<IpNet> {
+    let longest = (subnet.prefix_len() + MAX_HALVINGS).min(subnet.max_prefix_len() - MIN_HOST_BITS);
+    (subnet.prefix_len()..=longest)
         .flat_map(|length| subnet.subnets(length))
         .flatten()
-        .find(|part| !fixed.iter().any(|ip| part.contains(ip)))
+        .find(|part| !fixed.iter().any(|address| part.contains(&address.ip)))
 }
 
 #[cfg(test)]
@@ -155,20 +225,38 @@ mod tests {
 
     #[test]
     fn encryption_is_chosen_once_for_a_new_network() {
-        let write = |option: Option<&str>, here, earlier: &str, encrypts_new| {
-            let (mut project, surroundings) =
-                (project(json!({"web": {}})), cluster([here, "", ""]));
-            let options = &mut project.networks.get_mut("default").unwrap().driver_opts;
-            options.extend(option.map(|value| ("encrypted".into(), value.into())));
-            let layout = Layout { encrypts_new, ..Layout::new(&project, &surroundings, earlier) };
-            format!("\n{}", text(&layout))
-        };
-        let [plain, encrypted] = [false, true].map(|it| write(None, "bridge web", "", it));
+        let plain = Run { here: "bridge web", ..Run::default() }.text();
+        let encrypted = Run { here: "bridge web", encrypts_new: true, ..Run::default() }.text();
         assert!(encrypted.contains(r#""encrypted":"true""#) && !plain.contains("encrypted"));
-        assert_eq!(write(None, "", &encrypted, false), encrypted);
-        assert_eq!(write(None, "", &plain, true), encrypted);
-        assert_eq!(write(None, "weft web", &plain, true), plain);
-        assert_eq!(write(Some("false"), "", "", true), plain);
-        assert_eq!(write(Some("false"), "", &encrypted, true), plain);
+        assert_eq!(Run { earlier: &encrypted, ..Run::default() }.text(), encrypted);
+
+        let public = Run { encrypts_new: true, ..Run::default() };
+        assert_eq!(Run { earlier: &plain, ..public }.text(), encrypted);
+        assert_eq!(Run { earlier: &plain, here: "weft web", ..public }.text(), plain);
+        assert_eq!(Run { declined: true, ..public }.text(), plain);
+        assert_eq!(Run { declined: true, earlier: &encrypted, ..public }.text(), plain);
+    }
+
+    #[derive(Default)]
+    struct Run<'a> {
+        /// Whether the project sets `encrypted: "false"`.
+        declined: bool,
+        here: &'a str,
+        earlier: &'a str,
+        encrypts_new: bool,
+    }
+
+    impl Run<'_> {
+        fn text(&self) -> String {
+            let mut project = project(json!({"web": {}}));
+            if self.declined {
+                let network = project.networks.get_mut("default").unwrap();
+                network.driver_opts.insert("encrypted".into(), "false".into());
+            }
+
+            let state = cluster([self.here, "", ""]);
+            let layout = Layout::new(&project, &state, self.earlier);
+            text(&Layout { encrypts_new: self.encrypts_new, ..layout })
+        }
     }
 }

@@ -1,33 +1,40 @@
 //! Writes the settings that both kinds of override have. Performs no I/O.
 
-use serde_json::{Map, json};
+use serde_json::{Map, Value, json};
 use weft_dns::LINKS_LABEL;
 
 use super::{
-    file::{entry, section},
     layout::Layout,
     networks,
+    yaml::{Entry, read_entry, section},
 };
 use crate::containers::compose::{
-    ports::traefik_label,
     project::{Dependency, Service},
+    traefik::{self, PortLabel},
 };
 
-/// Returns the services and networks. `first_lines` adds settings to a service. They must include the
-/// dependencies that its dropped links imply.
-pub(super) fn text(
-    layout: &Layout<'_>,
-    first_lines: &dyn Fn(&str, &Service) -> Vec<String>,
-) -> String {
-    let services = layout.project.services();
-    let services = services
-        .map(|(name, it)| (name, [first_lines(name, it), service(layout, name, it)].concat()));
-    section("services", services) + &networks::text(layout)
+/// Returns the services and networks. `first_lines` adds settings to a service. They must include
+/// the dependencies that its dropped links imply.
+pub(super) fn text(layout: &Layout<'_>, first_lines: &dyn Fn(&str) -> Vec<String>) -> String {
+    let mut entries = Vec::new();
+    for (name, service) in layout.project.services() {
+        let mut lines = first_lines(name);
+        if drops_links(layout, service) {
+            lines.push("links: !reset []".into());
+        }
+
+        let labels = labels(layout, name);
+        if !labels.is_empty() {
+            lines.push(format!("labels: {}", json!(labels)));
+        }
+        entries.push(Entry { name, lines });
+    }
+    section("services", entries) + &networks::text(layout)
 }
 
 /// Returns a line of `depends_on`.
-pub(super) fn dependency(name: &str, dependency: &Dependency, is_optional: bool) -> String {
-    let required = dependency.required != Some(false) && !is_optional;
+pub(super) fn dependency_line(name: &str, dependency: &Dependency) -> String {
+    let required = dependency.is_required();
     let restart = if dependency.restart { ", restart: true" } else { "" };
     format!(
         "  {}: {{condition: {}, required: {required}{restart}}}",
@@ -40,21 +47,28 @@ pub(super) fn drops_links(layout: &Layout<'_>, service: &Service) -> bool {
     !service.links.is_empty() && layout.replaces_links(service)
 }
 
-fn service(layout: &Layout<'_>, name: &str, service: &Service) -> Vec<String> {
-    let (mut lines, mut labels) = (Vec::new(), Map::new());
-    if drops_links(layout, service) {
-        lines.push("links: !reset []".into());
-        let aliases = service.link_pairs().filter(|(target, alias)| target != alias);
-        let aliases =
-            Vec::from_iter(aliases.map(|(target, alias)| format!("{alias}={target}"))).join(",");
-        labels.extend((!aliases.is_empty()).then(|| (LINKS_LABEL.into(), aliases.into())));
+fn labels(layout: &Layout<'_>, name: &str) -> Map<String, Value> {
+    let service = &layout.project.services[name];
+    let mut labels = Map::new();
+
+    let renamed = service.links().filter(|link| link.alias != link.target);
+    let aliases = Vec::from_iter(renamed.map(|link| format!("{}={}", link.alias, link.target)));
+    if !aliases.is_empty() && drops_links(layout, service) {
+        labels.insert(LINKS_LABEL.into(), aliases.join(",").into());
     }
-    if let Some((key, port)) = traefik_label(layout.project, name, layout.surroundings) {
-        // Only the hosts that have the image know its ports.
-        let earlier = || entry(layout.earlier, "services", name)?["labels"].get(&key).cloned();
-        let port = port.map(|it| it.to_string().into()).or_else(earlier);
-        labels.extend(port.map(|it| (key, it)));
+
+    if let Some(label) = traefik::missing_label(layout.project, name, layout.state)
+        && let Some(port) = traefik_port(layout, name, &label)
+    {
+        labels.insert(label.key, port);
     }
-    lines.extend((!labels.is_empty()).then(|| format!("labels: {}", json!(labels))));
-    lines
+    labels
+}
+
+/// Falls back on the earlier file, because only the hosts that have the image know its ports.
+fn traefik_port(layout: &Layout<'_>, name: &str, label: &PortLabel) -> Option<Value> {
+    match label.port {
+        Some(port) => Some(port.to_string().into()),
+        None => read_entry(layout.earlier, "services", name)?["labels"].get(&label.key).cloned(),
+    }
 }

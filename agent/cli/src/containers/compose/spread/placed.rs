@@ -1,25 +1,29 @@
 //! Writes and checks the override with which plain Compose commands follow a placement.
+//!
+//! [`placement`] decides on each service's hosts, [`guards`] refuses a decision that cannot work,
+//! and [`render`] turns the rest into files. [`steps`] lists the commands that apply those files.
 
-mod steps;
-mod notes;
-mod drift;
+pub(crate) mod steps;
+pub(crate) mod notes;
+mod host_resources;
 mod encryption;
-mod guards;
+pub(crate) mod guards;
 mod copies;
-mod placement;
-mod volumes;
-mod text;
+pub(crate) mod placement;
+pub(crate) mod drift;
+pub(crate) mod volumes;
+pub(crate) mod text;
 mod request;
 #[cfg(test)]
 mod tests;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, ensure};
 
 use self::placement::{Earlier, Placement};
-pub(in crate::containers::compose) use self::request::Request;
+pub(crate) use self::request::Request;
 use super::{
-    file::OwnFile,
-    files::{Files, name},
+    file::{NewFile, file_name},
+    files::Files,
     layout::Layout,
     limits,
     overrides::drops_links,
@@ -30,87 +34,157 @@ use super::{
 use crate::{
     Client,
     containers::compose::{
-        advice::{Advice, Level},
-        program::Program,
-        project::Project,
-        surroundings::Surroundings,
+        advice::Advice, host_state::HostState, program::Program, project::Project,
     },
 };
 
-/// Writes nothing unless the placement is safe, and Compose accepts it.
-pub(super) async fn write(
-    (agent, program): (&Client, &Program),
-    (files, file): (&Files, &OwnFile),
-    project: &Project,
-    surroundings: &Surroundings,
-    requests: Option<&[Request]>,
-) -> anyhow::Result<Outcome> {
-    let (layout, directory) =
-        (Layout::new(project, surroundings, files.earlier()), files.directory()?);
-    let earlier =
-        Earlier { file: files.first_name(), record: files.record(), proposed: files.proposed() };
-    if let Some(Advice { problem, remedy, .. }) =
-        earlier.record.as_ref().and_then(|it| drift::of_name(&layout, it))
-    {
-        bail!("{problem}; {remedy}");
-    }
-    let (placement, compose) =
-        (Placement::new(&layout, &earlier, requests)?, program.plain_command());
-    guards::check(&placement, &compose)?;
-    let encrypts = encryption::decide(agent, &layout, &placement.record).await;
-    let layout = Layout { encrypts_new: matches!(encrypts, Ok(true)), ..layout.clone() };
-
-    let (record, selection) = (&placement.record, files.selection(file)?);
-    let mut drafts = vec![selection.draft(&text::selection(&layout, record))?];
-    let trial = program.merging(&text::body(&layout, record, &name(&drafts[0].path)));
-    verify(&trial, &layout, record)
-        .with_context(|| format!("cannot write {}", file.path.display()))?;
-    drafts.push(file.draft(&text::body(&layout, record, &name(&selection.path)))?);
-    if let Some(file) = &files.profiles {
-        drafts.push(file.draft(&profiles::body(program, &layout, &record.by_name())?)?);
-    }
-    let mut outcome = whole_project(program, &layout, record)?;
-    drafts.into_iter().try_for_each(|it| it.commit())?;
-
-    outcome.advice.extend(encrypts.err());
-    outcome.advice.extend(notes::all(&placement, &directory));
-    if earlier.record.is_none() {
-        outcome.advice.extend(notes::recreated(&placement, &changed_services(program, &layout)));
-    }
-    let mut plan = Plan::new(&layout, &outcome.hosts, &file.path, &directory);
-    plan.env = files.missing_line(file);
-    if requests.is_none() && !files.is_given(file) {
-        outcome.advice.extend(plan.env.as_ref().map(|line| not_loaded(program, file, Some(line))));
-    }
-    plan.commands = steps::all(&placement, &compose, &directory);
-    let written = format!("{} and {}", file.path.display(), selection.path.display());
-    plan.introduction =
-        steps::introduction(&placement, &plan, [&written, &program.variables_source()], &directory);
-    Ok(Outcome { plan: Some(plan), ..outcome })
+/// The files for a placement, which Compose has accepted. They are not written yet.
+pub(crate) struct Rendered<'a> {
+    /// The placement's layout, with the decision on encryption.
+    pub(crate) layout: Layout<'a>,
+    pub(crate) files: Vec<NewFile>,
+    pub(crate) outcome: Outcome,
 }
 
-/// Compares the override with the project's own files, and with the containers of all hosts.
-pub(in crate::containers::compose) fn check(
+/// Writes nothing unless the placement is safe, and Compose accepts it. `requests` are the values
+/// of `--place`.
+pub(crate) async fn write(
+    agent: &Client,
     program: &Program,
     files: &Files,
     project: &Project,
-    surroundings: &Surroundings,
+    state: &HostState,
+    requests: Option<&[Request]>,
 ) -> anyhow::Result<Outcome> {
-    let (file, record) =
-        files.placed.as_ref().zip(files.record()).context("the project has no placement")?;
-    let (layout, selection) =
-        (Layout::new(project, surroundings, files.earlier()), files.selection(file)?);
-    let mut outcome = whole_project(program, &layout, &record)?;
-    let is_current = file.body == Some(text::body(&layout, &record, &name(&selection.path)))
+    let layout = Layout::new(project, state, files.earlier());
+    let earlier = Earlier::read(files);
+    let placement = Placement::new(&layout, &earlier, requests)?;
+
+    let compose = program.plain_command();
+    let directory = files.directory()?;
+    guards::check_hosts(&placement)?;
+    guards::check_copies(&placement, &compose)?;
+
+    let rendered = render(agent, program, files, &placement).await?;
+    NewFile::write_all(&rendered.files)?;
+
+    let mut outcome = rendered.outcome;
+    outcome.advice.extend(notes::left_behind(&placement));
+    if requests.is_none() && lacks_override(files) {
+        outcome.advice.push(not_loaded(program, files));
+    }
+
+    let override_path = &files.override_file()?.path;
+    let mut plan = Plan::new(&rendered.layout, &outcome.hosts, override_path, &directory);
+    plan.env = files.missing_line();
+    plan.commands = steps::all(&placement, &compose, &directory);
+    plan.introduction = describe_files(program, files)?;
+    plan.introduction.extend(steps::directory_copy(&placement, &plan.commands, &directory));
+    Ok(Outcome { plan: Some(plan), ..outcome })
+}
+
+/// Returns the files for a placement, and the advice on its effects.
+pub(crate) async fn render<'a>(
+    agent: &Client,
+    program: &Program,
+    files: &Files,
+    placement: &Placement<'a>,
+) -> anyhow::Result<Rendered<'a>> {
+    let record = &placement.record;
+    let encryption = encryption::decide(agent, placement.layout, record).await;
+    let layout =
+        Layout { encrypts_new: matches!(encryption, Ok(true)), ..placement.layout.clone() };
+    verify(program, files, &layout, record)?;
+
+    let mut outcome = whole_project(program, &layout, record)?;
+    outcome.advice.extend(encryption.err());
+    outcome.advice.extend(notes::all(placement, &files.directory()?));
+    if placement.earlier.record.is_none() {
+        outcome.advice.extend(notes::recreated(placement, &changed_services(program, &layout)));
+    }
+
+    Ok(Rendered { files: texts(program, files, &layout, record)?, layout, outcome })
+}
+
+/// Returns the included file, the override, and the file with profiles if the project has one.
+pub(crate) fn texts(
+    program: &Program,
+    files: &Files,
+    layout: &Layout<'_>,
+    record: &Record,
+) -> anyhow::Result<Vec<NewFile>> {
+    let selection = files.selection()?;
+    let mut texts = vec![
+        selection.with_body(&text::selection(layout, record)),
+        files.override_file()?.with_body(&text::body(layout, record, &file_name(&selection.path))),
+    ];
+    if let Some(file) = &files.profiles {
+        texts.push(file.with_body(&profiles::body(program, layout, &record.by_name())?));
+    }
+    Ok(texts)
+}
+
+/// Compares the override with the project's own files, and with the containers of all hosts.
+pub(crate) fn check(
+    program: &Program,
+    files: &Files,
+    project: &Project,
+    state: &HostState,
+) -> anyhow::Result<Outcome> {
+    let record = files.record().context("the project has no placement")?;
+    let layout = Layout::new(project, state, files.earlier());
+
+    let selection = files.selection()?;
+    let expected_override = text::body(&layout, &record, &file_name(&selection.path));
+    let is_current = files.override_file()?.body == Some(expected_override)
         && selection.body == Some(text::selection(&layout, &record));
+
+    let mut outcome = whole_project(program, &layout, &record)?;
     outcome.advice.extend(drift::of_name(&layout, &record));
     outcome.advice.extend(drift::of_files(&layout, &record, is_current));
     outcome.advice.extend(drift::of_containers(&layout, &record, &program.plain_command()));
-    let line = files.missing_line(file);
-    if files.is_bypassed() || line.is_some() && !files.is_given(file) {
-        outcome.advice.push(not_loaded(program, file, line.as_ref()));
+    if files.is_bypassed() || lacks_override(files) {
+        outcome.advice.push(not_loaded(program, files));
     }
     Ok(outcome)
+}
+
+/// Returns the problem of an override that Compose does not load.
+pub(crate) fn not_loaded(program: &Program, files: &Files) -> Advice {
+    let name = files.placed.as_ref().map(|file| file.path.to_string_lossy()).unwrap_or_default();
+    let problem = format!(
+        "Compose does not load {name} after the project's files, so it can ignore the placement"
+    );
+
+    let remedy = match files.missing_line() {
+        Some(line) => {
+            format!("put `{line}` in {}, and run Compose without -f", program.variables_source())
+        }
+        None => "run Compose without -f".into(),
+    };
+    Advice::problem("network-not-weft", &[], problem, remedy)
+}
+
+/// Returns whether neither plain commands nor the values of `--file` load the override.
+fn lacks_override(files: &Files) -> bool {
+    files.missing_line().is_some() && !files.is_override_given()
+}
+
+fn describe_files(program: &Program, files: &Files) -> anyhow::Result<Vec<String>> {
+    let written = format!(
+        "Wrote {} and {}.",
+        files.override_file()?.path.display(),
+        files.selection()?.path.display()
+    );
+    let Some(line) = files.missing_line() else {
+        return Ok(vec![format!("{written} The next Compose command applies them.")]);
+    };
+
+    let instruction = format!(
+        "Put this line in {}. The next Compose command without -f then applies them:",
+        program.variables_source()
+    );
+    Ok(vec![written, instruction, format!("  {line}")])
 }
 
 /// Returns the project as if every service ran on this host.
@@ -120,52 +194,61 @@ fn whole_project(
     record: &Record,
 ) -> anyhow::Result<Outcome> {
     let mut project = program.merging(&text::settings(layout)).project()?;
-    project.services.values_mut().for_each(|it| it.has_hosts = true);
+    for service in project.services.values_mut() {
+        service.has_hosts = true;
+    }
+
     let hosts = record.by_name();
     let mut advice = limits::all(layout, &hosts);
     advice.extend(drift::of_record(layout, record));
     Ok(Outcome { project, hosts, advice, plan: None })
 }
 
-/// Some releases of Compose ignore tags or further documents.
-fn verify(trial: &Program, layout: &Layout<'_>, record: &Record) -> anyhow::Result<()> {
-    let (merged, here) = (trial.project()?, layout.surroundings.hosts[0].id);
-    let is_applied = merged.services.keys().eq(layout.project.services.keys())
-        && merged.services().all(|(name, it)| {
-            (record.places(name, here) || it.scale == Some(0)) && !drops_links(layout, it)
-        })
-        && layout
-            .converted
-            .iter()
-            .filter_map(|key| merged.networks.get(*key))
-            .all(|it| it.driver.as_deref() == Some("weft"));
+/// Loads the new files in Compose, because some releases ignore tags or further documents.
+fn verify(
+    program: &Program,
+    files: &Files,
+    layout: &Layout<'_>,
+    record: &Record,
+) -> anyhow::Result<()> {
+    let failure = format!("cannot write {}", files.override_file()?.path.display());
+    let selection = files.selection()?.with_body(&text::selection(layout, record)).draft()?;
+    let trial = program.merging(&text::body(layout, record, &file_name(&selection.path)));
+
+    let merged = trial.project().with_context(|| failure.clone())?;
     ensure!(
-        is_applied,
-        "Compose {} ignores a part of it; install 2.26 or later on every host",
-        trial.version
+        is_applied(&merged, layout, record),
+        "{failure}: Compose {} ignores a part of it; install 2.26 or later on every host",
+        program.version
     );
     Ok(())
 }
 
-/// Returns the services whose containers Compose may recreate for the override's settings.
-fn changed_services<'a>(program: &Program, layout: &Layout<'a>) -> Vec<&'a str> {
-    let [before, after] = [layout.earlier, &text::settings(layout)]
-        .map(|text| program.merging(text).run(&["--profile", "*", "config", "--hash", "*"]).ok());
-    let same = before
-        .iter()
-        .flat_map(|it| it.lines())
-        .filter(|line| after.iter().any(|it| it.contains(line)));
-    let same = Vec::from_iter(same.filter_map(|it| it.split(' ').next()));
-    layout.project.services().map(|it| it.0).filter(|it| !same.contains(it)).collect()
+fn is_applied(merged: &Project, layout: &Layout<'_>, record: &Record) -> bool {
+    let here = layout.state.hosts[0].id;
+    let has_no_templates = merged.services.keys().eq(layout.project.services.keys());
+    let follows_placement = merged
+        .services()
+        .all(|(name, service)| record.places(name, here) || service.scale == Some(0));
+    let has_dropped_links = !merged.services.values().any(|service| drops_links(layout, service));
+
+    let mut networks = layout.converted.iter().filter_map(|key| merged.networks.get(*key));
+    let is_on_weft = networks.all(|network| network.driver.as_deref() == Some("weft"));
+
+    has_no_templates && follows_placement && has_dropped_links && is_on_weft
 }
 
-fn not_loaded(program: &Program, file: &OwnFile, line: Option<&String>) -> Advice {
-    let problem = format!(
-        "Compose does not load {} after the project's files, so it can ignore the placement",
-        file.path.display()
-    );
-    let line = line
-        .map(|it| format!("put `{it}` in {}, and ", program.variables_source()))
-        .unwrap_or_default();
-    Level::Problem.advice("network-not-weft", &[], problem, line + "run Compose without -f")
+/// Returns the services whose containers Compose may recreate for the override's settings.
+fn changed_services<'a>(program: &Program, layout: &Layout<'a>) -> Vec<&'a str> {
+    let before = configuration_hashes(program, layout.earlier);
+    let after = configuration_hashes(program, &text::settings(layout));
+
+    let same_lines = before.lines().filter(|line| after.contains(line));
+    let unchanged = Vec::from_iter(same_lines.filter_map(|line| line.split(' ').next()));
+    layout.project.services_where(|name, _| !unchanged.contains(&name))
+}
+
+/// Returns a line `SERVICE HASH` for each service, or none if Compose fails.
+fn configuration_hashes(program: &Program, settings: &str) -> String {
+    program.merging(settings).run(&["--profile", "*", "config", "--hash", "*"]).unwrap_or_default()
 }

@@ -7,95 +7,106 @@ use std::{
 };
 
 use serde::Serialize;
-use weft_model::CollectTree as _;
 
-use super::{layout::Layout, record::Hosts};
+pub(crate) use super::record::services_on;
+use super::{
+    layout::Layout,
+    record::{Hosts, used_hosts},
+};
 use crate::containers::compose::{
-    advice::{Advice, some},
-    data::is_of_host,
-    project::{Dependency, Project},
+    advice::{Advice, Level, join_with_and},
+    mounts::is_of_host,
+    project::{Dependency, Mount, Project},
 };
 
 #[derive(Default)]
-pub(in crate::containers::compose) struct Outcome {
+pub(crate) struct Outcome {
     /// The services of all hosts, with weft's settings.
-    pub(in crate::containers::compose) project: Project,
-    pub(in crate::containers::compose) hosts: Hosts,
-    pub(in crate::containers::compose) advice: Vec<Advice>,
-    pub(in crate::containers::compose) plan: Option<Plan>,
+    pub(crate) project: Project,
+    pub(crate) hosts: Hosts,
+    pub(crate) advice: Vec<Advice>,
+    pub(crate) plan: Option<Plan>,
 }
 
 impl Outcome {
     /// Returns each host with its services.
-    pub(in crate::containers::compose) fn rows(&self) -> impl Iterator<Item = [String; 2]> {
-        let hosts: BTreeSet<&String> = self.hosts.values().flatten().collect_tree();
-        hosts.into_iter().map(|it| [it.clone(), services_on(&self.hosts, it).join(", ")])
+    pub(crate) fn rows(&self) -> impl Iterator<Item = [String; 2]> {
+        let hosts = used_hosts(&self.hosts).into_iter();
+        hosts.map(|host| [host.clone(), services_on(&self.hosts, host).join(", ")])
+    }
+
+    pub(crate) fn problem_count(&self) -> usize {
+        self.advice.iter().filter(|advice| advice.severity == Level::Problem).count()
     }
 }
 
 #[derive(Default, Serialize)]
-pub(in crate::containers::compose) struct Plan {
+pub(crate) struct Plan {
     file: String,
     /// The reason for each service that stays on this host.
     pinned: BTreeMap<String, &'static str>,
     /// The paths outside the project's directory that services on other hosts read.
-    pub(super) paths: BTreeSet<String>,
+    pub(crate) paths: BTreeSet<String>,
     /// The line that `.env` needs before the commands run.
-    pub(super) env: Option<String>,
+    pub(crate) env: Option<String>,
     /// The commands, in the order in which they must run.
-    pub(super) commands: Vec<Step>,
+    pub(crate) commands: Vec<Step>,
     /// The lines before the commands.
     #[serde(skip)]
-    pub(super) introduction: Vec<String>,
+    pub(crate) introduction: Vec<String>,
 }
 
 impl Plan {
-    pub(super) fn new(layout: &Layout<'_>, hosts: &Hosts, file: &Path, directory: &Path) -> Self {
-        let staying = services_on(hosts, layout.surroundings.here());
-        let leaving = hosts.keys().filter(|it| !staying.contains(&it.as_str()));
-        let outside = leaving.flat_map(|it| &layout.project.services[it].volumes).filter(|it| {
-            it.is_bind()
-                && it.read_only
-                && !is_of_host(it)
-                && !Path::new(&it.source).starts_with(directory)
-        });
-        let pinned = staying.iter().filter(|it| layout.has_data_here(it));
-        Self {
-            file: file.display().to_string(),
-            pinned: pinned.map(|it| (it.to_string(), "has data here")).collect_tree(),
-            paths: outside.map(|it| it.source.clone()).collect_tree(),
-            ..Self::default()
+    pub(crate) fn new(layout: &Layout<'_>, hosts: &Hosts, file: &Path, directory: &Path) -> Self {
+        let staying = services_on(hosts, layout.state.here());
+        let mut plan = Self { file: file.display().to_string(), ..Self::default() };
+
+        for name in hosts.keys() {
+            if !staying.contains(&name.as_str()) {
+                let mounts = layout.project.services[name].volumes.iter();
+                let inputs = mounts.filter(|mount| is_outside_input(mount, directory));
+                plan.paths.extend(inputs.map(|mount| mount.source.clone()));
+            } else if layout.has_data_here(name) {
+                plan.pinned.insert(name.clone(), "has data here");
+            }
         }
+        plan
     }
 
-    pub(in crate::containers::compose) fn lines(&self) -> Vec<String> {
-        let mut lines = [&[String::new()], &self.introduction[..]].concat();
-        for steps in self.commands.chunk_by(|a, b| a.purpose == b.purpose && a.command == b.command)
-        {
-            let hosts = some(&Vec::from_iter(steps.iter().map(|it| &it.host)));
-            let Step { purpose, command, .. } = &steps[0];
-            lines.extend([
-                String::new(),
-                format!("On {hosts}, to {purpose}:"),
-                format!("  {command}"),
-            ]);
+    /// Returns the text for people, in which consecutive hosts share a command that is the same.
+    pub(crate) fn lines(&self) -> Vec<String> {
+        let mut lines = vec![String::new()];
+        lines.extend_from_slice(&self.introduction);
+
+        for steps in self.commands.chunk_by(Step::has_same_action) {
+            let hosts = join_with_and(steps.iter().map(|step| &step.host));
+            lines.push(String::new());
+            lines.push(format!("On {hosts}, to {}:", steps[0].purpose));
+            lines.push(format!("  {}", steps[0].command));
         }
         lines
     }
 }
 
+fn is_outside_input(mount: &Mount, directory: &Path) -> bool {
+    mount.is_bind()
+        && mount.read_only
+        && !is_of_host(mount)
+        && !Path::new(&mount.source).starts_with(directory)
+}
+
 #[derive(Serialize)]
-pub(super) struct Step {
-    pub(super) host: String,
+pub(crate) struct Step {
+    pub(crate) host: String,
     /// The services that the command starts.
-    pub(super) services: Vec<String>,
-    pub(super) command: String,
+    pub(crate) services: Vec<String>,
+    pub(crate) command: String,
     #[serde(skip)]
-    purpose: String,
+    pub(crate) purpose: String,
 }
 
 impl Step {
-    pub(super) fn new(host: &str, purpose: impl Into<String>, command: impl fmt::Display) -> Self {
+    pub(crate) fn new(host: &str, purpose: impl Into<String>, command: impl fmt::Display) -> Self {
         Self {
             host: host.into(),
             services: Vec::new(),
@@ -104,38 +115,42 @@ impl Step {
         }
     }
 
-    pub(super) fn starting(self, services: &[&str]) -> Self {
+    pub(crate) fn starting(self, services: &[&str]) -> Self {
         Self { services: services.iter().map(ToString::to_string).collect(), ..self }
+    }
+
+    fn has_same_action(&self, other: &Self) -> bool {
+        self.purpose == other.purpose && self.command == other.command
     }
 }
 
-pub(super) fn services_on<'a>(hosts: &'a Hosts, host: &str) -> Vec<&'a str> {
-    hosts.iter().filter(|it| it.1.iter().any(|it| it == host)).map(|it| it.0.as_str()).collect()
-}
-
 /// Returns the dependencies of a host's services that run elsewhere.
-pub(super) fn remote_needs<'a>(
+pub(crate) fn remote_needs<'a>(
     project: &'a Project,
     hosts: &Hosts,
     host: &str,
 ) -> Vec<(&'a str, &'a Dependency)> {
-    let own = services_on(hosts, host);
-    let all = own
+    let local = services_on(hosts, host);
+    local
         .iter()
-        .flat_map(|it| &project.services[*it].depends_on)
-        .map(|(name, it)| (name.as_str(), it));
-    all.filter(|(name, _)| hosts.contains_key(*name) && !own.contains(name)).collect()
+        .flat_map(|name| &project.services[*name].depends_on)
+        .map(|(needed, dependency)| (needed.as_str(), dependency))
+        .filter(|(needed, _)| hosts.contains_key(*needed) && !local.contains(needed))
+        .collect()
 }
 
 /// Returns the hosts, each after those that it depends on unless they form a cycle.
-pub(super) fn order<'a>(project: &Project, hosts: &'a Hosts) -> Vec<&'a str> {
-    let mut left = Vec::from_iter(hosts.values().flatten().collect_tree::<BTreeSet<_>>());
-    let (mut ordered, mut started) = (Vec::new(), Vec::new());
-    while !left.is_empty() {
-        let is_ready = |host: &&String| {
-            remote_needs(project, hosts, host).iter().all(|it| started.contains(&it.0))
-        };
-        let next = left.remove(left.iter().position(is_ready).unwrap_or(0));
+pub(crate) fn order<'a>(project: &Project, hosts: &'a Hosts) -> Vec<&'a str> {
+    let mut waiting = Vec::from_iter(used_hosts(hosts));
+    let mut ordered = Vec::new();
+    let mut started = Vec::new();
+
+    while !waiting.is_empty() {
+        let ready = waiting.iter().position(|host| {
+            remote_needs(project, hosts, host).iter().all(|(needed, _)| started.contains(needed))
+        });
+        // In a cycle no host is ready, so take the first.
+        let next = waiting.remove(ready.unwrap_or(0));
         started.extend(services_on(hosts, next));
         ordered.push(next.as_str());
     }

@@ -7,92 +7,74 @@ mod groups;
 mod tests;
 
 use anyhow::{Context as _, ensure};
-use weft_model::CollectTree as _;
 
 use self::groups::Profiles;
 use super::{
     MIN_COMPOSE,
+    file::{NewFile, OwnFile},
     files::Files,
     installation,
     layout::Layout,
     limits,
     plan::{Outcome, Plan},
-    record::Hosts,
+    record::{Hosts, used_hosts},
 };
 use crate::containers::compose::{
-    advice::{Level, some},
+    advice::{Advice, join_with_and},
+    host_state::HostState,
+    hosts::Host,
     program::Program,
     project::Project,
-    surroundings::Surroundings,
 };
 
-pub(super) fn write(
+pub(crate) fn write(
     program: &Program,
     files: &Files,
     project: &Project,
-    surroundings: &Surroundings,
+    state: &HostState,
 ) -> anyhow::Result<Outcome> {
     let file = files.profiles.as_ref().context("there is no file to write")?;
-    let (layout, earlier) = (Layout::new(project, surroundings, files.earlier()), files.proposed());
+    let layout = Layout::new(project, state, files.earlier());
     let profiles = Profiles::new(&layout, &program.run(&["config", "--services"])?, &Hosts::new());
     ensure!(
         !profiles.enabled.is_empty(),
         "every service has a profile; set COMPOSE_PROFILES to those that you use"
     );
-    let mut foreign = installation::foreign(&layout, |host| {
-        earlier.values().flatten().any(|it| *it == host.name)
-    });
-    foreign.retain(|it| it.is_on_weft());
-    // Without a trace of the project on this host, the directory may be a new checkout of the other one.
-    let is_separate = !foreign.is_empty()
-        && (!surroundings.containers.is_empty()
-            || project.volumes.values().any(|it| surroundings.stored.contains(&it.name)));
+
+    // Another installation is certainly separate only if this host has its own containers or
+    // volumes. Otherwise the directory may be a new checkout of that one.
+    let earlier = files.proposed();
+    let foreign = foreign_hosts(&layout, &earlier);
+    let is_separate = !foreign.is_empty() && state.has_part_of(project);
     let hosts = if is_separate {
-        profiles
-            .enabled
-            .iter()
-            .map(|it| (it.to_string(), vec![surroundings.here().into()]))
-            .collect_tree()
+        proposal::all_here(&profiles)
     } else {
         proposal::choose(&profiles, &earlier)?
     };
-    let is_informed = surroundings.hosts.len() > 1 && surroundings.drivers.is_some();
-    let body = profiles.body(if is_informed && (is_separate || foreign.is_empty()) {
-        &hosts
-    } else {
-        &earlier
-    });
-    let merged = program
-        .merging(&body)
-        .project()
-        .with_context(|| format!("cannot write {}", file.path.display()))?;
-    ensure!(
-        profiles.is_applied_in(&merged),
-        "Compose ignores !override or !reset; install {MIN_COMPOSE} or later"
-    );
-    file.draft(&body)?.commit()?;
 
+    // Later runs follow the recorded hosts, so record a proposal only if it had all the facts.
+    let is_informed =
+        state.hosts.len() > 1 && state.drivers.is_some() && (is_separate || foreign.is_empty());
+    let recorded = if is_informed { &hosts } else { &earlier };
+    let merged = write_verified(program, file, &profiles, recorded)?;
+
+    let stops_containers = !is_separate && !layout.local_bridges().is_empty();
     let mut advice = limits::all(&layout, &hosts);
     advice.extend(steps::waits(&profiles));
-    advice
-        .extend(steps::own_profiles(&profiles, !is_separate && !layout.local_bridges().is_empty()));
+    advice.extend(steps::own_profiles(&profiles, stops_containers));
     if !foreign.is_empty() {
         let problem =
             installation::problem(&layout, &foreign) + ", and this file would join the two";
-        advice.push(Level::Note.advice("name-taken", &[], problem, installation::REMEDY));
+        advice.push(Advice::note("name-taken", &[], problem, installation::REMEDY));
     }
+
     let mut plan = Plan::new(&layout, &hosts, &file.path, &files.directory()?);
     plan.introduction.push(format!("Wrote {}.", file.path.display()));
     if !is_separate {
-        let needed = ["the project's files", "images", "secrets", "variables"];
-        let needed =
-            some(&Vec::from_iter(needed.into_iter().chain(plan.paths.iter().map(String::as_str))));
-        plan.introduction.extend([
-            "Every Compose command needs the options below. To use plain commands and choose the hosts, add --place.".into(),
-            format!("Give the other hosts {needed}. Then run, in this order:"),
-        ]);
-        let commands = [None, Some(&file.path)].map(|it| program.command_line(&project.name, it));
-        plan.commands = steps::all(&profiles, &hosts, commands);
+        let original = program.command_line(&project.name, None);
+        let with_file = program.command_line(&project.name, Some(&file.path));
+        plan.commands = steps::all(&profiles, &hosts, &original, &with_file);
+        introduce_commands(&mut plan);
     }
     Ok(Outcome { project: merged, hosts, advice, plan: Some(plan) })
 }
@@ -104,4 +86,44 @@ pub(super) fn body(
     hosts: &Hosts,
 ) -> anyhow::Result<String> {
     Ok(Profiles::new(layout, &program.run(&["config", "--services"])?, hosts).body(hosts))
+}
+
+/// Returns the hosts on which another installation of the project already uses weft.
+fn foreign_hosts<'a>(layout: &Layout<'a>, earlier: &Hosts) -> Vec<&'a Host> {
+    let recorded = used_hosts(earlier);
+    let mut foreign = installation::foreign(layout, |host| recorded.contains(&host.name));
+    foreign.retain(|host| host.is_on_weft());
+    foreign
+}
+
+/// Writes the file if Compose applies all of it, and returns the resulting project.
+fn write_verified(
+    program: &Program,
+    file: &OwnFile,
+    profiles: &Profiles<'_>,
+    hosts: &Hosts,
+) -> anyhow::Result<Project> {
+    let body = profiles.body(hosts);
+    let merged = program
+        .merging(&body)
+        .project()
+        .with_context(|| format!("cannot write {}", file.path.display()))?;
+    ensure!(
+        profiles.is_applied_in(&merged),
+        "Compose ignores !override or !reset; install {MIN_COMPOSE} or later"
+    );
+
+    NewFile::write_all(&[file.with_body(&body)])?;
+    Ok(merged)
+}
+
+fn introduce_commands(plan: &mut Plan) {
+    let options = "Every Compose command needs the options below. To use plain commands and choose \
+                   the hosts, add --place.";
+    plan.introduction.push(options.into());
+
+    let mut needed = vec!["the project's files", "images", "secrets", "variables"];
+    needed.extend(plan.paths.iter().map(String::as_str));
+    let needed = join_with_and(needed);
+    plan.introduction.push(format!("Give the other hosts {needed}. Then run, in this order:"));
 }

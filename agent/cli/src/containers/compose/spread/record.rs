@@ -2,48 +2,78 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use weft_model::{ClusterId, CollectTree as _, NodeId};
 
 /// The start of the comment with the [`Hosts`] of the file with profiles.
-pub(super) const HOSTS: &str = "# Hosts: ";
+pub(crate) const HOSTS: &str = "# Hosts: ";
 /// The start of the comment with the [`Record`] of the override.
-pub(super) const RECORD: &str = "# Placement: ";
+pub(crate) const RECORD: &str = "# Placement: ";
 
 /// The names of each service's hosts.
-pub(super) type Hosts = BTreeMap<String, Vec<String>>;
-pub(super) type Nodes = BTreeSet<NodeId>;
+pub(crate) type Hosts = BTreeMap<String, Vec<String>>;
+pub(crate) type Nodes = BTreeSet<NodeId>;
 
 #[derive(Clone, Debug, Deserialize, Serialize)]
-pub(super) struct Record {
-    pub(super) project: String,
+pub(crate) struct Record {
+    pub(crate) project: String,
     /// The name of the project's first Compose file. Several projects can share a directory.
-    pub(super) file: String,
-    pub(super) cluster: ClusterId,
-    pub(super) services: BTreeMap<String, Nodes>,
+    pub(crate) file: String,
+    pub(crate) cluster: ClusterId,
+    pub(crate) services: BTreeMap<String, Nodes>,
     /// The names of the hosts that have or had a part of this installation.
-    pub(super) hosts: BTreeMap<NodeId, String>,
+    pub(crate) hosts: BTreeMap<NodeId, String>,
     /// The other members at the last `--place`, on which Compose starts nothing.
-    pub(super) idle: Nodes,
+    pub(crate) idle: Nodes,
     /// The members with a separate installation, on which Compose must reject the files.
-    pub(super) foreign: Nodes,
+    pub(crate) foreign: Nodes,
     /// The services that started on several hosts because the override lacked them.
-    pub(super) undecided: BTreeSet<String>,
+    pub(crate) undecided: BTreeSet<String>,
 }
 
 impl Record {
-    pub(super) fn names<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> Vec<String> {
+    /// Finds the record in the text of an override.
+    pub(crate) fn parse(text: &str) -> Option<Self> {
+        parse_comment(text, RECORD)
+    }
+
+    /// Returns the sorted names of `nodes`. An unknown one is shown by its ID.
+    pub(crate) fn names<'a>(&self, nodes: impl IntoIterator<Item = &'a NodeId>) -> Vec<String> {
         let name = |id| self.hosts.get(id).cloned().unwrap_or_else(|| NodeId::to_string(id));
         let mut names = Vec::from_iter(nodes.into_iter().map(name));
         names.sort();
         names
     }
 
-    pub(super) fn by_name(&self) -> Hosts {
+    pub(crate) fn by_name(&self) -> Hosts {
         self.services.iter().map(|(name, nodes)| (name.clone(), self.names(nodes))).collect_tree()
     }
 
-    pub(super) fn places(&self, service: &str, node: NodeId) -> bool {
-        self.services.get(service).is_some_and(|it| it.contains(&node))
+    pub(crate) fn places(&self, service: &str, node: NodeId) -> bool {
+        self.services.get(service).is_some_and(|nodes| nodes.contains(&node))
     }
+
+    /// Returns the names of a service's hosts.
+    pub(crate) fn hosts_of(&self, service: &str) -> Vec<String> {
+        self.names(self.services.get(service).into_iter().flatten())
+    }
+}
+
+/// Returns the services that `hosts` places on `host`.
+pub(crate) fn services_on<'a>(hosts: &'a Hosts, host: &str) -> Vec<&'a str> {
+    hosts
+        .iter()
+        .filter(|(_, names)| names.iter().any(|name| name == host))
+        .map(|(service, _)| service.as_str())
+        .collect()
+}
+
+/// Returns the hosts that have at least one service.
+pub(crate) fn used_hosts(hosts: &Hosts) -> BTreeSet<&String> {
+    hosts.values().flatten().collect_tree()
+}
+
+/// Returns the JSON in the comment that starts with `prefix`.
+pub(super) fn parse_comment<T: DeserializeOwned>(text: &str, prefix: &str) -> Option<T> {
+    text.lines().find_map(|line| serde_json::from_str(line.strip_prefix(prefix)?).ok())
 }

@@ -22,39 +22,54 @@ struct Copies<'a> {
     is_standby: bool,
 }
 
+impl<'a> Copies<'a> {
+    fn add(&mut self, backend: &Backend<'a>) {
+        let volume = backend.endpoint.labels.get(VOLUME);
+        self.is_standby |= backend.prefer() == Prefer::Standby;
+        if let Some(volume) = volume {
+            self.hosts.insert(backend.node);
+            self.volumes.insert(volume);
+        } else {
+            self.outdated.insert(backend.node);
+        }
+    }
+
+    fn is_split(&self) -> bool {
+        !self.hosts.is_empty() && self.hosts.union(&self.outdated).count() > 1
+    }
+}
+
 /// Reports each service whose clients reach separate copies of its data on several hosts.
 pub(super) fn split_data(cluster: &Cluster) -> Vec<Found> {
-    let mut all = Vec::new();
+    let mut findings = Vec::new();
+    let mut subjects = BTreeSet::new();
+
     for service in cluster.networks().flat_map(|network| cluster.services(network.id)) {
         let mut by_project: BTreeMap<_, Copies<'_>> = BTreeMap::new();
-        for backend in service.backends().filter(|it| !is_replicated(&it.endpoint.labels)) {
-            let volume = backend.endpoint.labels.get(VOLUME);
-            let is_outdated =
-                cluster.node(backend.node).is_some_and(|it| !it.supports(Capability::Projects));
-            if volume.is_none() && !is_outdated || !serves_data(cluster, &backend) {
-                continue;
-            }
-            let copies = by_project.entry(backend.endpoint.project()).or_default();
-            copies.is_standby |= backend.prefer() == Prefer::Standby;
-            if let Some(volume) = volume {
-                copies.hosts.insert(backend.node);
-                copies.volumes.insert(volume);
-            } else {
-                copies.outdated.insert(backend.node);
+        for backend in service.backends() {
+            if may_have_own_data(cluster, &backend) && serves_data(cluster, &backend) {
+                by_project.entry(backend.endpoint.project()).or_default().add(&backend);
             }
         }
-        let split = by_project.into_iter().filter(|(_, copies)| {
-            !copies.hosts.is_empty() && copies.hosts.union(&copies.outdated).count() > 1
-        });
-        all.extend(
-            split
-                .map(|(project, copies)| describe(cluster, service.short_name(), project, &copies)),
-        );
+
+        for (project, copies) in by_project.into_iter().filter(|(_, copies)| copies.is_split()) {
+            let finding = describe(cluster, service.short_name(), project, &copies);
+            // Report a service once, even if it is on several networks.
+            if subjects.insert(finding.subject.clone()) {
+                findings.push(finding);
+            }
+        }
     }
-    // A service that is on several networks has one finding.
-    let mut seen = BTreeSet::new();
-    all.retain(|finding| seen.insert(finding.subject.clone()));
-    all
+    findings
+}
+
+fn may_have_own_data(cluster: &Cluster, backend: &Backend<'_>) -> bool {
+    let labels = &backend.endpoint.labels;
+    !is_replicated(labels) && (labels.contains_key(VOLUME) || is_outdated(cluster, backend.node))
+}
+
+fn is_outdated(cluster: &Cluster, node: NodeId) -> bool {
+    cluster.node(node).is_some_and(|node| !node.supports(Capability::Projects))
 }
 
 /// Returns whether clients can get the backend's data, now or after a failover. An active/standby
@@ -68,7 +83,7 @@ fn serves_data(cluster: &Cluster, backend: &Backend<'_>) -> bool {
 /// Returns whether a container of the same Compose project depends on the endpoint's service.
 fn is_dependency(cluster: &Cluster, endpoint: &Endpoint) -> bool {
     let in_file = endpoint.labels.get("com.docker.compose.service");
-    let name = in_file.and_then(|it| it.parse::<Label>().ok()).or_else(|| endpoint.service.clone());
+    let name = in_file.and_then(|name| name.parse().ok()).or_else(|| endpoint.service.clone());
     cluster.endpoints(endpoint.network).any(|other| {
         dependencies(&other.endpoint.labels).any(|needed| Some(&needed) == name.as_ref())
             && other.endpoint.project() == endpoint.project()
@@ -81,46 +96,48 @@ fn describe(
     project: Option<String>,
     copies: &Copies<'_>,
 ) -> Found {
-    let (subject, prevention) = match project {
-        Some(project) => (
-            format!("service {name} of project {project}"),
-            format!(
-                "; then give {name} a Compose profile and mark the dependencies on it `required: \
-                 false`, or start the other services with `docker compose up --no-deps`"
-            ),
-        ),
-        None => (format!("service {name}"), String::new()),
-    };
-    let names = |hosts: &BTreeSet<NodeId>| {
-        let names: BTreeSet<_> = hosts.iter().map(|host| cluster.node_name(*host)).collect_tree();
-        Vec::from_iter(names).join(", ")
-    };
-    let hosts = names(&(&copies.hosts | &copies.outdated));
+    let mut subject = format!("service {name}");
+    let mut remedy = String::from("keep the replica that has the data and remove the others");
+    if let Some(project) = project {
+        subject += &format!(" of project {project}");
+        remedy += &format!(
+            "; then give {name} a Compose profile and mark the dependencies on it `required: \
+             false`, or start the other services with `docker compose up --no-deps`"
+        );
+    }
+
+    remedy += &format!(
+        ". If the replicas copy their data to each other or need none in common, add the label \
+         {REPLICATED}=true"
+    );
+    if !copies.outdated.is_empty() {
+        remedy += " on the upgraded hosts";
+    }
+    found(FindingId::DataSplit, &subject, problem(cluster, &subject, copies), remedy)
+}
+
+fn problem(cluster: &Cluster, subject: &str, copies: &Copies<'_>) -> String {
+    let hosts = host_names(cluster, &(&copies.hosts | &copies.outdated));
     let volumes = Vec::from_iter(copies.volumes.iter().copied()).join(" or ");
     let traffic =
         if copies.is_standby { "fail over to each other" } else { "share its connections" };
-    let (owners, doubt) = if copies.outdated.is_empty() {
-        ("each".to_owned(), String::new())
-    } else {
-        (
-            format!("each on {}", names(&copies.hosts)),
-            format!(". weft on {} is too old to report volumes", names(&copies.outdated)),
-        )
-    };
-    let scope = if copies.outdated.is_empty() { "" } else { " on the upgraded hosts" };
-    found(
-        FindingId::DataSplit,
-        &subject,
-        format!(
-            "the replicas of {subject} on {hosts} {traffic}, but {owners} has its own writable \
-             volume at {volumes}, so clients can get different data{doubt}"
-        ),
-        format!(
-            "keep the replica that has the data and remove the others{prevention}. If the replicas \
-             copy their data to each other or need none in common, add the label \
-             {REPLICATED}=true{scope}"
-        ),
+
+    let replicas = format!("the replicas of {subject} on {hosts} {traffic}");
+    let effect =
+        format!("has its own writable volume at {volumes}, so clients can get different data");
+    if copies.outdated.is_empty() {
+        return format!("{replicas}, but each {effect}");
+    }
+    format!(
+        "{replicas}, but each on {} {effect}. weft on {} is too old to report volumes",
+        host_names(cluster, &copies.hosts),
+        host_names(cluster, &copies.outdated)
     )
+}
+
+fn host_names(cluster: &Cluster, hosts: &BTreeSet<NodeId>) -> String {
+    let names: BTreeSet<_> = hosts.iter().map(|host| cluster.node_name(*host)).collect_tree();
+    Vec::from_iter(names).join(", ")
 }
 
 #[cfg(test)]

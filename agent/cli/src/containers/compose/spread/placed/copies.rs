@@ -11,7 +11,7 @@ use super::{
     placement::Placement,
     volumes::{self, Destination, Stored},
 };
-use crate::containers::compose::{advice::some, hosts::Host, spread::plan::Step};
+use crate::containers::compose::{advice::join_with_and, hosts::Host, spread::plan::Step};
 
 /// A small image with `tar`. A container can read a volume without `sudo`.
 const TOOLS: &str = "alpine";
@@ -74,7 +74,7 @@ pub(super) fn steps(
             let create = format!("{compose} {}", command!("up --no-start --no-deps {}", names));
             all.push(Step::new(
                 &transfer.to.name,
-                format!("create the volumes of {}", some(&names)),
+                format!("create the volumes of {}", join_with_and(&names)),
                 create,
             ));
         }

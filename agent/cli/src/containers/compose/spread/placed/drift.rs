@@ -1,84 +1,68 @@
 //! Reports the differences between a placement, its project and the cluster. Performs no I/O.
 
+use std::collections::BTreeSet;
+
 use weft_model::{command, shell::ShellCommand};
 
 use super::volumes;
 use crate::containers::compose::{
-    advice::{Advice, Level, some},
+    advice::{Advice, join_with_and},
     hosts::Host,
     spread::{installation, layout::Layout, record::Record},
 };
 
 const REWRITE: &str = "run this command with --write, and copy the directory to the other hosts";
 
-/// Compose applies an override under any name, but only one installation's data was checked.
+/// Reports a changed project name. Compose would apply the override to that other installation,
+/// whose data nothing has checked.
 pub(super) fn of_name(layout: &Layout<'_>, record: &Record) -> Option<Advice> {
-    let (own, recorded) = (&layout.project.name, &record.project);
-    let problem = format!("the override is for project {recorded}, not for {own}");
-    let remedy = "use that name on every host. A second installation needs its own directory, without the two files that weft wrote";
-    (own != recorded).then(|| Level::Problem.advice("name-taken", &[], problem, remedy))
+    let name = &layout.project.name;
+    if *name == record.project {
+        return None;
+    }
+
+    let problem = format!("the override is for project {}, not for {name}", record.project);
+    let remedy = "use that name on every host. A second installation needs its own directory, \
+                  without the two files that weft wrote";
+    Some(Advice::problem("name-taken", &[], problem, remedy))
 }
 
 /// Reports the parts of a placement that only `--place` can correct.
 pub(super) fn of_record(layout: &Layout<'_>, record: &Record) -> Vec<Advice> {
-    let (members, mut all) = (installation::ids(&layout.surroundings.hosts), Vec::new());
+    let members = installation::ids(&layout.state.hosts);
+    let mut advice = Vec::new();
+
     for (name, nodes) in &record.services {
         let gone = record.names(nodes.difference(&members));
         let problem = if !gone.is_empty() && !members.is_empty() {
-            format!("{name} is placed on {}, which has been removed or replaced", some(&gone))
+            format!(
+                "{name} is placed on {}, which has been removed or replaced",
+                join_with_and(&gone)
+            )
         } else if record.undecided.contains(name) {
-            format!("{name} started on {} before it was placed", some(&record.names(nodes)))
+            format!("{name} started on {} before it was placed", join_with_and(record.names(nodes)))
         } else {
             continue;
         };
-        let remedy = format!("run this command with --write --place {name}=HOST");
-        all.push(Level::Problem.advice("stateful-service", &[name], problem, remedy));
+        advice.push(Advice::problem("stateful-service", &[name], problem, place_again(name)));
     }
-    all
+    advice
 }
 
 /// Reports the edits of the project that the written files lack.
 pub(super) fn of_files(layout: &Layout<'_>, record: &Record, is_current: bool) -> Vec<Advice> {
-    let (project, mut all) = (layout.project, Vec::new());
-    let added = Vec::from_iter(
-        project.services().map(|it| it.0).filter(|it| !record.services.contains_key(*it)),
-    );
-    if let Some(first) = added.first() {
-        let problem = format!(
-            "the override lacks {}, which Compose therefore starts on every host",
-            some(&added)
-        );
-        let remedy = format!("run this command with --write --place {first}=HOST");
-        all.push(Level::Problem.advice("stateful-service", &added, problem, remedy));
+    let mut advice = Vec::new();
+    advice.extend(added_services(layout, record));
+    advice.extend(removed_services(layout, record));
+    for group in layout.groups() {
+        advice.extend(split_group(layout, record, &group));
     }
-    let removed = Vec::from_iter(
-        record.services.keys().map(String::as_str).filter(|it| !project.services.contains_key(*it)),
-    );
-    if !removed.is_empty() {
-        let problem = format!(
-            "Compose rejects the project, because only the override still has {}",
-            some(&removed)
-        );
-        all.push(Level::Problem.advice("unsupported", &removed, problem, REWRITE));
+
+    if advice.is_empty() && !is_current {
+        let problem = "the written files do not match the project".into();
+        advice.push(Advice::problem("unsupported", &[], problem, REWRITE));
     }
-    for group in layout.groups(&|_, _| false) {
-        let placed = Vec::from_iter(group.iter().filter_map(|it| record.services.get(*it)));
-        if placed.iter().any(|it| *it != placed[0]) {
-            let problem = format!("{}, but they are on different hosts", layout.reasons(&group));
-            let names = Vec::from_iter(group);
-            let remedy = format!("run this command with --write --place {}=HOST", names[0]);
-            all.push(Level::Problem.advice("shared-volume", &names, problem, remedy));
-        }
-    }
-    if all.is_empty() && !is_current {
-        all.push(Level::Problem.advice(
-            "unsupported",
-            &[],
-            "the written files do not match the project".into(),
-            REWRITE,
-        ));
-    }
-    all
+    advice
 }
 
 /// Reports the hosts that have not applied the placement.
@@ -87,47 +71,21 @@ pub(super) fn of_containers(
     record: &Record,
     compose: &ShellCommand,
 ) -> Vec<Advice> {
-    let foreign = installation::ids(installation::foreign(layout, |it| {
-        installation::is_recorded(layout, record, it)
-    }));
-    let mut all = Vec::new();
-    for host in layout.surroundings.hosts.iter().filter(|it| !foreign.contains(&it.id)) {
-        let names = record.services.keys().map(String::as_str);
-        let strays =
-            Vec::from_iter(names.filter(|it| host.runs(it) && !record.places(it, host.id)));
-        for (name, nodes) in
-            record.services.iter().filter(|it| layout.project.services.contains_key(it.0))
-        {
-            let mut placed = layout.surroundings.hosts.iter().filter(|it| nodes.contains(&it.id));
-            if host.has_run(name)
-                && volumes::has_data(layout, name)
-                && placed.all(|it| it.part.docker && !it.has_run(name))
-            {
-                let problem = format!("the data of {name} is still on {}", host.name);
-                let remedy = format!(
-                    "run this command with --write --place {name}={} for the steps that copy it",
-                    record.names(nodes).join(",")
-                );
-                all.push(Level::Problem.advice("stateful-service", &[name], problem, remedy));
-            }
+    let foreign =
+        installation::foreign(layout, |host| installation::is_recorded(layout, record, host));
+    let foreign = installation::ids(foreign);
+
+    let mut advice = Vec::new();
+    for host in layout.state.hosts.iter().filter(|host| !foreign.contains(&host.id)) {
+        for name in layout.project.service_names() {
+            advice.extend(unmoved_data(layout, record, name, host));
         }
-        if let Some(release) = leave_bridges(layout, host, compose) {
-            let problem =
-                format!("{} is not a weft network on {}", some(&layout.bridges(host)), host.name);
-            let remedy = format!("there, run `{release} && {compose} up -d --force-recreate`");
-            all.push(Level::Problem.advice("network-not-weft", &[], problem, remedy));
-        } else if !strays.is_empty() {
-            let problem = format!(
-                "{} runs {}, which the override places elsewhere",
-                host.name,
-                some(&strays)
-            );
-            let remedy =
-                format!("give all hosts the latest files, and run `{compose} up -d` on each");
-            all.push(Level::Problem.advice("stateful-service", &strays, problem, remedy));
+        match remaining_bridges(layout, host, compose) {
+            Some(problem) => advice.push(problem),
+            None => advice.extend(misplaced_services(record, host, compose)),
         }
     }
-    all
+    advice
 }
 
 /// Returns the command that frees the names and subnets of a host's bridges. `down` would detach
@@ -138,9 +96,97 @@ pub(super) fn leave_bridges(
     compose: &ShellCommand,
 ) -> Option<String> {
     let bridges = layout.bridges(host);
-    let has_profile =
-        layout.project.services().any(|(name, it)| !it.profiles.is_empty() && host.runs(name));
-    let compose = compose.clone().option("profile", has_profile.then_some("*"));
-    (!bridges.is_empty())
-        .then(|| format!("{compose} stop && {}", command!("docker network rm {}", bridges)))
+    if bridges.is_empty() {
+        return None;
+    }
+
+    let mut compose = compose.clone();
+    let mut services = layout.project.services();
+    if services.any(|(name, service)| !service.profiles.is_empty() && host.runs(name)) {
+        compose = compose.option("profile", "*");
+    }
+    Some(format!("{compose} stop && {}", command!("docker network rm {}", bridges)))
+}
+
+fn added_services(layout: &Layout<'_>, record: &Record) -> Option<Advice> {
+    let added = layout.project.services_where(|name, _| !record.services.contains_key(name));
+    let first = added.first()?;
+
+    let problem = format!(
+        "the override lacks {}, which Compose therefore starts on every host",
+        join_with_and(&added)
+    );
+    Some(Advice::problem("stateful-service", &added, problem, place_again(first)))
+}
+
+fn removed_services(layout: &Layout<'_>, record: &Record) -> Option<Advice> {
+    let mut removed = Vec::from_iter(record.services.keys().map(String::as_str));
+    removed.retain(|name| !layout.project.services.contains_key(*name));
+    if removed.is_empty() {
+        return None;
+    }
+
+    let problem = format!(
+        "Compose rejects the project, because only the override still has {}",
+        join_with_and(&removed)
+    );
+    Some(Advice::problem("unsupported", &removed, problem, REWRITE))
+}
+
+fn split_group(layout: &Layout<'_>, record: &Record, group: &BTreeSet<&str>) -> Option<Advice> {
+    let mut placements = group.iter().filter_map(|name| record.services.get(*name));
+    let first = placements.next()?;
+    if placements.all(|nodes| nodes == first) {
+        return None;
+    }
+
+    let names = Vec::from_iter(group.iter().copied());
+    let problem = format!("{}, but they are on different hosts", layout.reasons(group));
+    Some(Advice::problem("shared-volume", &names, problem, place_again(names[0])))
+}
+
+/// Reports a service with data that has run on `host`, and on none of the hosts it is placed on.
+fn unmoved_data(layout: &Layout<'_>, record: &Record, name: &str, host: &Host) -> Option<Advice> {
+    let nodes = record.services.get(name)?;
+    let mut targets = layout.state.hosts.iter().filter(|target| nodes.contains(&target.id));
+    let may_have_moved = targets.any(|target| !target.part.docker || target.has_run(name));
+    if may_have_moved || !host.has_run(name) || !volumes::has_data(layout, name) {
+        return None;
+    }
+
+    let problem = format!("the data of {name} is still on {}", host.name);
+    let remedy = format!(
+        "run this command with --write --place {name}={} for the steps that copy it",
+        record.names(nodes).join(",")
+    );
+    Some(Advice::problem("stateful-service", &[name], problem, remedy))
+}
+
+fn remaining_bridges(layout: &Layout<'_>, host: &Host, compose: &ShellCommand) -> Option<Advice> {
+    let leave = leave_bridges(layout, host, compose)?;
+    let bridges = join_with_and(layout.bridges(host));
+
+    let problem = format!("{bridges} is not a weft network on {}", host.name);
+    let remedy = format!("there, run `{leave} && {compose} up -d --force-recreate`");
+    Some(Advice::problem("network-not-weft", &[], problem, remedy))
+}
+
+fn misplaced_services(record: &Record, host: &Host, compose: &ShellCommand) -> Option<Advice> {
+    let mut misplaced = Vec::from_iter(record.services.keys().map(String::as_str));
+    misplaced.retain(|name| host.runs(name) && !record.places(name, host.id));
+    if misplaced.is_empty() {
+        return None;
+    }
+
+    let problem = format!(
+        "{} runs {}, which the override places elsewhere",
+        host.name,
+        join_with_and(&misplaced)
+    );
+    let remedy = format!("give all hosts the latest files, and run `{compose} up -d` on each");
+    Some(Advice::problem("stateful-service", &misplaced, problem, remedy))
+}
+
+fn place_again(service: &str) -> String {
+    format!("run this command with --write --place {service}=HOST")
 }

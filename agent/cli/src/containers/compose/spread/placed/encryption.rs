@@ -1,19 +1,16 @@
 //! Tests whether the hosts of a placement can use encrypted networks.
 
-use std::collections::BTreeSet;
-
 use weft_model::{Chain, CollectTree as _};
 
 use crate::{
     Client,
     common::underlay::test_tunnels,
     containers::compose::{
-        advice::{Advice, Level},
-        clear_text::is_encrypted,
+        advice::Advice,
         spread::{
             layout::Layout,
-            networks::{is_undecided, was_encrypted},
-            record::Record,
+            networks::{is_undecided, will_encrypt},
+            record::{Nodes, Record},
         },
     },
 };
@@ -24,34 +21,53 @@ pub(super) async fn decide(
     layout: &Layout<'_>,
     record: &Record,
 ) -> Result<bool, Advice> {
-    let Layout { project, surroundings, converted, .. } = layout;
-    let wants = |key: &str| {
-        surroundings.has_public_paths && converted.contains(key) && is_undecided(layout, key)
-    };
-    let needs = |key: &str| {
-        is_encrypted(&project.networks[key], surroundings) || was_encrypted(layout, key)
-    };
-    let keys = || project.networks.keys().map(String::as_str);
-    let (is_wanted, is_needed) = (keys().any(wants), keys().any(needs));
-    let services =
-        keys().filter(|key| wants(key) || needs(key)).flat_map(|key| project.members(key));
-    let hosts: BTreeSet<_> =
-        services.filter_map(|it| record.services.get(it)).flatten().collect_tree();
-    if hosts.is_empty() {
+    let mut candidates = Vec::new();
+    let mut encrypted = Vec::new();
+    for key in layout.project.networks.keys().map(String::as_str) {
+        if will_encrypt(layout, key) {
+            encrypted.push(key);
+        } else if is_candidate(layout, key) {
+            candidates.push(key);
+        }
+    }
+
+    let services = candidates.iter().chain(&encrypted).flat_map(|key| layout.project.members(key));
+    let nodes: Nodes =
+        services.filter_map(|name| record.services.get(name)).flatten().copied().collect_tree();
+    if nodes.is_empty() {
         return Ok(false);
     }
-    let hosts = Vec::from_iter(hosts.iter().map(ToString::to_string)).join(",");
-    let (why, is_broken) = match test_tunnels(agent, &format!("nodes={hosts}")).await {
-        // Other advice names an unreachable host.
-        Ok(test) => (test.obstacles(!is_wanted), is_needed && !test.faults.is_empty()),
-        Err(error) => (is_wanted.then(|| Chain(error.as_ref()).to_string()), false),
+
+    let nodes = Vec::from_iter(nodes.iter().map(ToString::to_string)).join(",");
+    let test = match test_tunnels(agent, &format!("nodes={nodes}")).await {
+        Ok(test) => test,
+        Err(_) if candidates.is_empty() => return Ok(false),
+        Err(error) => return Err(stays_plain(&Chain(error.as_ref()).to_string())),
     };
-    let Some(why) = why else { return Ok(is_wanted) };
-    let (level, step) = if is_broken {
-        (Level::Problem, " before you start the project")
-    } else {
-        (Level::Note, ", and repeat this command before the first start")
-    };
-    let problem = format!("the project's hosts cannot exchange encrypted traffic: {why}");
-    Err(level.advice("unsupported", &[], problem, format!("fix that{step}")))
+
+    // An unreachable host matters only to a new decision. Otherwise another note names it.
+    let ignores_unreachable = candidates.is_empty();
+    match test.obstacles(ignores_unreachable) {
+        None => Ok(!candidates.is_empty()),
+        Some(reason) if !encrypted.is_empty() && !test.faults.is_empty() => Err(is_broken(&reason)),
+        Some(reason) => Err(stays_plain(&reason)),
+    }
+}
+
+/// Returns whether the network should be encrypted if the hosts can do that.
+fn is_candidate(layout: &Layout<'_>, key: &str) -> bool {
+    layout.state.has_public_paths && layout.converted.contains(key) && is_undecided(layout, key)
+}
+
+fn is_broken(reason: &str) -> Advice {
+    Advice::problem("unsupported", &[], failure(reason), "fix that before you start the project")
+}
+
+fn stays_plain(reason: &str) -> Advice {
+    let remedy = "fix that, and repeat this command before the first start";
+    Advice::note("unsupported", &[], failure(reason), remedy)
+}
+
+fn failure(reason: &str) -> String {
+    format!("the project's hosts cannot exchange encrypted traffic: {reason}")
 }

@@ -1,4 +1,8 @@
 //! Applies the operator's requests to the present placement. Nothing else moves. Performs no I/O.
+//!
+//! Each group of tied services gets one set of hosts. A request for any member decides. Otherwise
+//! the group stays where the override, its containers or its data show it to be. If the members
+//! disagree, or their data could be anywhere, the operator has to name a host.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -6,42 +10,59 @@ use anyhow::{Context as _, bail, ensure};
 use weft_model::{CollectTree as _, NodeId};
 
 use super::{
+    drift,
     request::{self, Request},
     volumes,
 };
 use crate::containers::compose::{
-    advice::some,
+    advice::join_with_and,
     hosts::Host,
     spread::{
+        files::Files,
         installation::{self, ids},
         layout::Layout,
-        record::{Hosts, Nodes, Record},
+        record::{Hosts, Nodes, Record, used_hosts},
     },
 };
 
 /// The placements in the written files.
 #[derive(Default)]
-pub(super) struct Earlier {
+pub(crate) struct Earlier {
     /// The name of the project's first file.
-    pub(super) file: String,
-    pub(super) record: Option<Record>,
-    pub(super) proposed: Hosts,
+    pub(crate) file: String,
+    pub(crate) record: Option<Record>,
+    pub(crate) proposed: Hosts,
 }
 
-pub(super) struct Placement<'a> {
-    pub(super) layout: &'a Layout<'a>,
-    pub(super) earlier: &'a Earlier,
+impl Earlier {
+    pub(crate) fn read(files: &Files) -> Self {
+        Self { file: files.first_name(), record: files.record(), proposed: files.proposed() }
+    }
+
+    /// Returns whether the override lists a host as having, or having had, a part.
+    pub(crate) fn has_host(&self, id: NodeId) -> bool {
+        self.record.as_ref().is_some_and(|record| record.hosts.contains_key(&id))
+    }
+
+    fn hosts_of(&self, service: &str) -> Option<&Nodes> {
+        self.record.as_ref()?.services.get(service)
+    }
+}
+
+pub(crate) struct Placement<'a> {
+    pub(crate) layout: &'a Layout<'a>,
+    pub(crate) earlier: &'a Earlier,
     /// Whether the command has `--place`.
-    pub(super) is_requested: bool,
-    pub(super) requests: BTreeMap<String, Nodes>,
-    pub(super) groups: Vec<BTreeSet<&'a str>>,
+    pub(crate) is_requested: bool,
+    pub(crate) requests: BTreeMap<String, Nodes>,
+    pub(crate) groups: Vec<BTreeSet<&'a str>>,
     /// The hosts with a separate installation.
-    pub(super) foreign: Vec<&'a Host>,
+    pub(crate) foreign: Vec<&'a Host>,
     /// The other hosts, starting with this one.
-    pub(super) hosts: Vec<&'a Host>,
+    pub(crate) hosts: Vec<&'a Host>,
     /// The hosts of each service without the requests, if they are known.
-    pub(super) before: BTreeMap<&'a str, Nodes>,
-    pub(super) record: Record,
+    pub(crate) before: BTreeMap<&'a str, Nodes>,
+    pub(crate) record: Record,
 }
 
 /// The evidence for a service's present hosts.
@@ -54,80 +75,101 @@ enum Present {
     Unknown(String),
 }
 
+/// The hosts on which members of one group have to be.
+type Constraints<'a> = BTreeMap<&'a str, Nodes>;
+
 impl<'a> Placement<'a> {
-    pub(super) fn new(
+    pub(crate) fn new(
         layout: &'a Layout<'a>,
         earlier: &'a Earlier,
         requests: Option<&[Request]>,
     ) -> anyhow::Result<Self> {
-        let all = &layout.surroundings.hosts;
-        let cluster = layout.surroundings.cluster.context("the agent has not responded")?;
+        if let Some(record) = &earlier.record
+            && let Some(advice) = drift::of_name(layout, record)
+        {
+            bail!("{}; {}", advice.problem, advice.remedy);
+        }
+
         let foreign = installation::foreign(layout, |host| match &earlier.record {
             Some(record) => installation::is_recorded(layout, record, host),
-            None => earlier.proposed.values().flatten().any(|it| *it == host.name),
+            None => used_hosts(&earlier.proposed).contains(&host.name),
         });
-        let mut record = Record {
-            project: layout.project.name.clone(),
-            file: earlier.file.clone(),
-            cluster,
-            services: BTreeMap::new(),
-            hosts: earlier.record.as_ref().map(|it| it.hosts.clone()).unwrap_or_default(),
-            idle: Nodes::new(),
-            foreign: ids(foreign.iter().copied()),
-            undecided: BTreeSet::new(),
-        };
-        record.hosts.extend(all.iter().map(|it| (it.id, it.name.clone())));
+        let record = empty_record(layout, earlier, &foreign)?;
+        let hosts = layout.state.hosts.iter().filter(|host| !record.foreign.contains(&host.id));
         let mut placement = Self {
             layout,
             earlier,
             is_requested: requests.is_some(),
             requests: request::resolve(layout, requests.unwrap_or_default())?,
-            groups: layout.groups(&|_, _| false),
+            groups: layout.groups(),
             foreign,
-            hosts: all.iter().filter(|it| !record.foreign.contains(&it.id)).collect(),
+            hosts: hosts.collect(),
             before: BTreeMap::new(),
             record,
         };
+
         placement.refuse_takeover()?;
-        placement.groups.clone().iter().try_for_each(|it| placement.place(it))?;
+        for group in placement.groups.clone() {
+            placement.place(&group)?;
+        }
         placement.list_hosts();
         Ok(placement)
     }
 
-    /// Returns whether the operator has named the service or a member of its group.
-    pub(super) fn is_named(&self, service: &str) -> bool {
-        self.groups
-            .iter()
-            .filter(|it| it.contains(service))
-            .flatten()
-            .any(|it| self.requests.contains_key(*it))
+    pub(crate) fn here(&self) -> &'a Host {
+        self.hosts[0]
     }
 
-    pub(super) fn hosts_where(&self, test: impl Fn(&Host) -> bool) -> Vec<&'a Host> {
-        self.hosts.iter().copied().filter(|it| test(it)).collect()
+    /// Returns whether the operator has named the service or a member of its group.
+    pub(crate) fn is_named(&self, service: &str) -> bool {
+        let mut members = self.groups.iter().filter(|group| group.contains(service)).flatten();
+        members.any(|member| self.requests.contains_key(*member))
+    }
+
+    /// Returns whether the service's hosts change. A new service counts as coming from this host.
+    pub(crate) fn is_moved(&self, service: &str) -> bool {
+        match self.before.get(service) {
+            Some(before) => *before != self.record.services[service],
+            None => self.gained(service).iter().any(|host| host.id != self.here().id),
+        }
+    }
+
+    pub(crate) fn hosts_where(&self, test: impl Fn(&Host) -> bool) -> Vec<&'a Host> {
+        self.hosts.iter().copied().filter(|host| test(host)).collect()
     }
 
     /// Returns the hosts that the service is new on.
-    pub(super) fn gained(&self, service: &str) -> Vec<&'a Host> {
-        self.hosts_where(|it| self.record.places(service, it.id) && !self.was_on(service, it))
+    pub(crate) fn gained(&self, service: &str) -> Vec<&'a Host> {
+        self.hosts_where(|host| self.gains(service, host))
     }
 
     /// Returns the hosts that the service leaves.
-    pub(super) fn lost(&self, service: &str) -> Vec<&'a Host> {
-        self.hosts_where(|it| {
-            !self.record.places(service, it.id) && (self.was_on(service, it) || it.has_run(service))
-        })
+    pub(crate) fn lost(&self, service: &str) -> Vec<&'a Host> {
+        self.hosts_where(|host| self.leaves(service, host))
     }
 
-    pub(super) fn was_on(&self, service: &str, host: &Host) -> bool {
-        self.before.get(service).map_or_else(|| host.has_run(service), |it| it.contains(&host.id))
+    pub(crate) fn gains(&self, service: &str, host: &Host) -> bool {
+        self.record.places(service, host.id) && !self.was_on(service, host)
     }
 
+    pub(crate) fn leaves(&self, service: &str, host: &Host) -> bool {
+        !self.record.places(service, host.id)
+            && (self.was_on(service, host) || host.has_run(service))
+    }
+
+    pub(crate) fn was_on(&self, service: &str, host: &Host) -> bool {
+        match self.before.get(service) {
+            Some(nodes) => nodes.contains(&host.id),
+            None => host.has_run(service),
+        }
+    }
+
+    /// Fails if this installation would join the network of another, or replace its containers.
     fn refuse_takeover(&self) -> anyhow::Result<()> {
-        let is_target = |host: &Host| self.requests.values().any(|it| it.contains(&host.id));
-        let affected = Vec::from_iter(
-            self.foreign.iter().copied().filter(|it| it.is_on_weft() || is_target(it)),
-        );
+        let requested: Nodes = self.requests.values().flatten().copied().collect_tree();
+        let mut affected = self.foreign.clone();
+        affected.retain(|host| host.is_on_weft() || requested.contains(&host.id));
+
         ensure!(
             affected.is_empty(),
             "{}; {}",
@@ -138,142 +180,201 @@ impl<'a> Placement<'a> {
     }
 
     fn place(&mut self, group: &BTreeSet<&'a str>) -> anyhow::Result<()> {
-        let (mut fixed, mut default, mut unknown) = (Vec::new(), None, None);
+        let mut requested = Constraints::new();
+        let mut located = Constraints::new();
+        let mut default = None;
+        let mut unknown = None;
         for &name in group {
+            if let Some(nodes) = self.requests.get(name) {
+                requested.insert(name, nodes.clone());
+            }
             match self.present(name) {
                 Present::At(nodes) => {
                     self.before.insert(name, nodes.clone());
-                    fixed.push((name, nodes));
+                    located.insert(name, nodes);
                 }
                 Present::Default(nodes) => default = default.or(Some(nodes)),
                 Present::Unknown(reason) => unknown = Some((name, reason)),
             }
         }
-        let is_undecided =
-            |name: &str| {
-                self.earlier.record.as_ref().is_some_and(|it| {
-                    it.undecided.contains(name) || !it.services.contains_key(name)
-                }) && self.before.get(name).is_some_and(|it| it.len() > 1)
-            };
-        let named = Vec::from_iter(
-            group.iter().filter_map(|it| Some((*it, self.requests.get(*it)?.clone()))),
-        );
-        if !named.is_empty() {
-            fixed = named;
-        } else if let Some((name, reason)) =
-            unknown.filter(|it| fixed.is_empty() || self.is_recorded(it.0))
+
+        // A new member can follow the located ones. One that was placed has its own data somewhere.
+        if requested.is_empty()
+            && let Some((name, reason)) = unknown
+            && (located.is_empty() || self.earlier.hosts_of(name).is_some())
         {
             bail!(
-                "{name} has volumes, and {reason}; name the host that has its data with --place {name}=HOST"
-            );
-        } else if fixed.iter().all(|it| is_undecided(it.0)) {
-            self.record.undecided.extend(fixed.iter().map(|it| it.0.to_owned()));
-        } else {
-            fixed.retain(|it| !is_undecided(it.0));
-        }
-        let nodes = fixed.first().map(|it| it.1.clone()).or(default).unwrap_or_default();
-        if let Some((other, theirs)) = fixed.iter().find(|it| it.1 != nodes) {
-            let [own, theirs] = [&nodes, theirs].map(|it| some(&self.record.names(it)));
-            bail!(
-                "{0} would be on {own} and {other} on {theirs}, but {1}; move them together with only --place {0}=HOST",
-                fixed[0].0,
-                self.layout.reasons(group)
+                "{name} has volumes, and {reason}; name the host that has its data with --place \
+                 {name}=HOST"
             );
         }
-        self.record.services.extend(group.iter().map(|it| (it.to_string(), nodes.clone())));
+
+        let constraints =
+            if requested.is_empty() { self.prefer_decided(located) } else { requested };
+        let nodes = self.common_hosts(group, &constraints)?.or(default).unwrap_or_default();
+        for name in group {
+            self.record.services.insert(name.to_string(), nodes.clone());
+        }
         Ok(())
     }
 
-    fn is_recorded(&self, name: &str) -> bool {
-        self.earlier.record.as_ref().is_some_and(|it| it.services.contains_key(name))
+    /// Lets the undecided members follow the others. If there are no others, they stay undecided.
+    fn prefer_decided(&mut self, mut located: Constraints<'a>) -> Constraints<'a> {
+        if located.keys().all(|name| self.is_undecided(name)) {
+            self.record.undecided.extend(located.keys().map(ToString::to_string));
+        } else {
+            located.retain(|name, _| !self.is_undecided(name));
+        }
+        located
+    }
+
+    /// Returns whether a service is on several hosts only because the override lacked it.
+    fn is_undecided(&self, name: &str) -> bool {
+        let Some(record) = &self.earlier.record else { return false };
+        let was_never_placed =
+            record.undecided.contains(name) || !record.services.contains_key(name);
+        was_never_placed && self.before.get(name).is_some_and(|nodes| nodes.len() > 1)
+    }
+
+    /// Returns the hosts on which all constraints agree, or `None` if there are no constraints.
+    fn common_hosts(
+        &self,
+        group: &BTreeSet<&str>,
+        constraints: &Constraints<'_>,
+    ) -> anyhow::Result<Option<Nodes>> {
+        let Some((first, nodes)) = constraints.first_key_value() else { return Ok(None) };
+        for (other, other_nodes) in constraints {
+            ensure!(
+                other_nodes == nodes,
+                "{first} would be on {} and {other} on {}, but {}; move them together with only \
+                 --place {first}=HOST",
+                join_with_and(self.record.names(nodes)),
+                join_with_and(self.record.names(other_nodes)),
+                self.layout.reasons(group)
+            );
+        }
+        Ok(Some(nodes.clone()))
     }
 
     fn present(&self, name: &str) -> Present {
-        let has_data = volumes::has_data(self.layout, name);
-        match self.earlier.record.as_ref().and_then(|it| it.services.get(name)) {
-            Some(nodes) if self.is_requested => self.recorded(name, nodes, has_data),
+        match self.earlier.hosts_of(name) {
+            Some(nodes) if self.is_requested => self.locate_by_record(name, nodes),
             Some(nodes) => Present::At(nodes.clone()),
-            None => self.found(name, has_data).unwrap_or_else(|| self.absent(name, has_data)),
+            None => self.locate_by_containers(name).unwrap_or_else(|| self.locate_by_data(name)),
         }
     }
 
-    /// Replaces the recorded hosts that have left the cluster.
-    fn recorded(&self, name: &str, nodes: &Nodes, has_data: bool) -> Present {
-        let mut kept = ids(self.hosts_where(|it| nodes.contains(&it.id)));
-        let gone = self.record.names(nodes.difference(&kept));
-        kept.extend(ids(
-            self.hosts_where(|it| gone.contains(&it.name) && (!has_data || it.has_run(name)))
-        ));
-        match (kept.is_empty(), has_data) {
-            (false, _) => Present::At(kept),
-            (true, false) => self
-                .found(name, false)
-                .unwrap_or_else(|| Present::Default([self.hosts[0].id].into())),
-            (true, true) => {
-                Present::Unknown(format!("its host {} has left the cluster", some(&gone)))
+    /// Takes the recorded hosts, and replaces those that have left the cluster.
+    fn locate_by_record(&self, name: &str, recorded: &Nodes) -> Present {
+        let has_data = volumes::has_data(self.layout, name);
+        let mut nodes = ids(self.hosts_where(|host| recorded.contains(&host.id)));
+        let gone = self.record.names(recorded.difference(&nodes));
+
+        // A new host with the same name takes over, unless it would start without the data.
+        for host in &self.hosts {
+            if gone.contains(&host.name) && (!has_data || host.has_run(name)) {
+                nodes.insert(host.id);
             }
         }
+
+        if !nodes.is_empty() {
+            Present::At(nodes)
+        } else if has_data {
+            Present::Unknown(format!("its host {} has left the cluster", join_with_and(gone)))
+        } else {
+            self.locate_by_containers(name)
+                .unwrap_or_else(|| Present::Default([self.here().id].into()))
+        }
     }
 
-    /// Looks for the containers of a service.
-    fn found(&self, name: &str, has_data: bool) -> Option<Present> {
-        let on_weft = self.hosts_where(|it| it.runs(name) && self.layout.bridges(it).is_empty());
-        let (running, all) =
-            (self.hosts_where(|it| it.runs(name)), self.hosts_where(|it| it.has_run(name)));
-        // One of them may be an empty copy from a plain `up`.
-        if has_data && all.len() > 1 && on_weft.len() < all.len() {
-            return Some(Present::Unknown(format!(
-                "containers on {}",
-                some(&self.record.names(&ids(all)))
-            )));
+    fn locate_by_containers(&self, name: &str) -> Option<Present> {
+        let on_weft = self.hosts_where(|host| host.runs(name) && !self.layout.is_on_bridge(host));
+        let running = self.hosts_where(|host| host.runs(name));
+        let started = self.hosts_where(|host| host.has_run(name));
+
+        // Do not choose among several containers, because one may be an empty copy from a plain `up`.
+        let is_ambiguous = started.len() > 1 && on_weft.len() < started.len();
+        if is_ambiguous && volumes::has_data(self.layout, name) {
+            let hosts = join_with_and(self.record.names(&ids(started)));
+            return Some(Present::Unknown(format!("containers on {hosts}")));
         }
-        // A renamed service keeps its volumes.
+
+        // Find a renamed service by its volumes, which its former container still mounts.
         let sources = volumes::sources(self.layout, name);
         let mounting = self.hosts_where(|host| {
-            let containers = host.part.containers.iter().filter(|it| it.has_run());
-            containers.flat_map(|it| it.mounts.values()).any(|it| sources.contains(&it))
+            let mut users = sources.iter().flat_map(|source| host.users_of(source));
+            users.any(|container| container.has_run())
         });
-        [on_weft, running, all, mounting]
-            .into_iter()
-            .find(|it| !it.is_empty())
-            .map(|it| Present::At(ids(it)))
+
+        let strongest_first = [on_weft, running, started, mounting];
+        let hosts = strongest_first.into_iter().find(|hosts| !hosts.is_empty())?;
+        Some(Present::At(ids(hosts)))
     }
 
     /// Locates a service that has no container.
-    fn absent(&self, name: &str, has_data: bool) -> Present {
-        let (here, others) = (self.hosts[0], &self.hosts[1..]);
-        let is_adopted = self.earlier.record.is_none()
-            && (self.earlier.proposed.values().flatten().any(|it| *it != here.name)
-                || others.iter().any(|it| !it.part.containers.is_empty()));
-        let is_elsewhere = others.iter().any(|host| volumes::is_filled(self.layout, name, host));
-        if has_data && (is_adopted || is_elsewhere) {
-            return Present::Unknown("weft cannot find its container".into());
+    fn locate_by_data(&self, name: &str) -> Present {
+        let here = Nodes::from([self.here().id]);
+        if volumes::has_data(self.layout, name) {
+            let is_elsewhere =
+                self.hosts[1..].iter().any(|host| volumes::is_filled(self.layout, name, host));
+            if is_elsewhere || self.was_spread_without_override() {
+                return Present::Unknown("weft cannot find its container".into());
+            }
+            if self.layout.has_data_here(name) {
+                return Present::At(here);
+            }
         }
-        if has_data && self.layout.has_data_here(name) {
-            return Present::At([here.id].into());
-        }
-        let proposed = self.earlier.proposed.get(name);
-        match ids(self.hosts_where(|host| proposed.is_some_and(|it| it.contains(&host.name)))) {
-            nodes if nodes.is_empty() => Present::Default([here.id].into()),
-            nodes => Present::Default(nodes),
-        }
+
+        let names = self.earlier.proposed.get(name).cloned().unwrap_or_default();
+        let proposed = ids(self.hosts_where(|host| names.contains(&host.name)));
+        Present::Default(if proposed.is_empty() { here } else { proposed })
     }
 
-    /// Lists the hosts that may use the files. Only `--place` admits a host that has a new ID, because
-    /// Compose would remove the containers of its former one.
+    fn was_spread_without_override(&self) -> bool {
+        let mut proposed = self.earlier.proposed.values().flatten();
+        self.earlier.record.is_none()
+            && (proposed.any(|name| *name != self.here().name)
+                || self.hosts[1..].iter().any(|host| host.has_containers()))
+    }
+
+    /// Sorts the hosts that may use the files into those with a part and the idle ones.
     fn list_hosts(&mut self) {
-        let earlier = self.earlier.record.as_ref();
-        let had_part = |id: &NodeId| earlier.is_some_and(|it| it.hosts.contains_key(id));
-        let is_admitted = |id: &NodeId| {
-            self.is_requested || had_part(id) || earlier.is_none_or(|it| it.idle.contains(id))
-        };
-        let admitted = self.hosts_where(|it| is_admitted(&it.id));
         let mut used: Nodes = self.record.services.values().flatten().copied().collect_tree();
-        used.extend(ids(admitted
-            .iter()
-            .copied()
-            .filter(|it| had_part(&it.id) || !it.part.containers.is_empty())));
-        self.record.idle = &ids(admitted) - &used;
+        for host in self.hosts_where(|host| self.is_admitted(host.id)) {
+            if self.earlier.has_host(host.id) || host.has_containers() {
+                used.insert(host.id);
+            } else if !used.contains(&host.id) {
+                self.record.idle.insert(host.id);
+            }
+        }
         self.record.hosts.retain(|id, _| used.contains(id));
     }
+
+    /// Only `--place` admits a host that has a new ID, because Compose would remove the containers
+    /// of its former one.
+    fn is_admitted(&self, id: NodeId) -> bool {
+        let Some(record) = &self.earlier.record else { return true };
+        self.is_requested || record.hosts.contains_key(&id) || record.idle.contains(&id)
+    }
+}
+
+/// Returns a record without services, which has the names of all present and former hosts.
+fn empty_record(
+    layout: &Layout<'_>,
+    earlier: &Earlier,
+    foreign: &[&Host],
+) -> anyhow::Result<Record> {
+    let mut hosts = earlier.record.as_ref().map(|record| record.hosts.clone()).unwrap_or_default();
+    hosts.extend(layout.state.hosts.iter().map(|host| (host.id, host.name.clone())));
+
+    Ok(Record {
+        project: layout.project.name.clone(),
+        file: earlier.file.clone(),
+        cluster: layout.state.cluster.context("the agent has not responded")?,
+        services: BTreeMap::new(),
+        hosts,
+        idle: Nodes::new(),
+        foreign: ids(foreign.iter().copied()),
+        undecided: BTreeSet::new(),
+    })
 }

@@ -6,7 +6,7 @@ use anyhow::{bail, ensure};
 use weft_model::NodeId;
 
 use crate::containers::compose::{
-    advice::some,
+    advice::join_with_and,
     hosts::Host,
     spread::{layout::Layout, record::Nodes},
 };
@@ -15,8 +15,8 @@ use crate::containers::compose::{
 const MIN_ID_PREFIX: usize = 12;
 
 #[derive(Clone, Debug)]
-pub(in crate::containers::compose) struct Request {
-    service: String,
+pub(crate) struct Request {
+    pub(crate) service: String,
     hosts: Vec<String>,
 }
 
@@ -25,8 +25,10 @@ impl FromStr for Request {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let (service, hosts) = text.split_once('=').unwrap_or_default();
-        let hosts = Vec::from_iter(hosts.split(',').map(|it| it.trim().to_owned()));
-        if service.trim().is_empty() || hosts.iter().any(|it| it.is_empty() || it.contains('=')) {
+        let hosts = Vec::from_iter(hosts.split(',').map(|host| host.trim().to_owned()));
+
+        let has_invalid_host = hosts.iter().any(|host| host.is_empty() || host.contains('='));
+        if service.trim().is_empty() || has_invalid_host {
             return Err("expected SERVICE=HOST or SERVICE=HOST,HOST");
         }
         Ok(Self { service: service.trim().into(), hosts })
@@ -38,32 +40,38 @@ pub(super) fn resolve(
     layout: &Layout<'_>,
     requests: &[Request],
 ) -> anyhow::Result<BTreeMap<String, Nodes>> {
-    let (project, mut all) = (layout.project, BTreeMap::new());
+    let project = layout.project;
+    let mut resolved = BTreeMap::new();
+
     for Request { service, hosts } in requests {
         ensure!(
             project.services.contains_key(service),
             "project {} has no service {service}; it has {}",
             project.name,
-            some(&Vec::from_iter(project.services.keys()))
+            join_with_and(project.service_names())
         );
+
         let mut nodes = Nodes::new();
         for text in hosts {
-            nodes.insert(host(&layout.surroundings.hosts, text)?);
+            nodes.insert(find_host(&layout.state.hosts, text)?);
         }
+
         ensure!(
-            all.insert(service.clone(), nodes.clone()).is_none_or(|it| it == nodes),
+            resolved.get(service).is_none_or(|previous| *previous == nodes),
             "--place names {service} twice; list its hosts once, separated by commas"
         );
+        resolved.insert(service.clone(), nodes);
     }
-    Ok(all)
+    Ok(resolved)
 }
 
-fn host(all: &[Host], text: &str) -> anyhow::Result<NodeId> {
-    let is_meant = |it: &&Host| {
-        it.name.eq_ignore_ascii_case(text)
-            || text.len() >= MIN_ID_PREFIX && it.id.to_string().starts_with(text)
-    };
-    match Vec::from_iter(all.iter().filter(is_meant))[..] {
+fn find_host(hosts: &[Host], text: &str) -> anyhow::Result<NodeId> {
+    let matching = hosts.iter().filter(|host| {
+        let is_id = text.len() >= MIN_ID_PREFIX && host.id.to_string().starts_with(text);
+        is_id || host.name.eq_ignore_ascii_case(text)
+    });
+
+    match Vec::from_iter(matching)[..] {
         [only] => Ok(only.id),
         [] => bail!("the cluster has no host {text}; choose one from `weft node ls`"),
         _ => bail!("several hosts have the name {text}; use an ID from `weft node ls`"),

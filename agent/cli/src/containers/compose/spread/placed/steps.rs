@@ -4,42 +4,35 @@ use std::{collections::BTreeSet, path::Path};
 
 use weft_model::{CollectTree as _, command, shell::ShellCommand};
 
-use super::{copies, drift::leave_bridges, notes::relative, placement::Placement, volumes};
+use super::{
+    copies, drift::leave_bridges, host_resources::relative, placement::Placement, volumes,
+};
 use crate::containers::compose::{
-    advice::some,
+    advice::join_with_and,
     hosts::Host,
-    spread::plan::{Plan, Step, order, services_on},
+    spread::plan::{Step, order},
 };
 
-pub(super) fn introduction(
+/// Returns the instructions to copy the directory to the hosts that have `steps`.
+pub(super) fn directory_copy(
     placement: &Placement<'_>,
-    plan: &Plan,
-    [written, variables]: [&str; 2],
+    steps: &[Step],
     directory: &Path,
 ) -> Vec<String> {
-    let mut lines = match &plan.env {
-        None => vec![format!("Wrote {written}. The next Compose command applies them.")],
-        Some(line) => vec![
-            format!("Wrote {written}."),
-            format!(
-                "Put this line in {variables}. The next Compose command without -f then applies them:"
-            ),
-            format!("  {line}"),
-        ],
-    };
-    let others =
-        plan.commands.iter().map(|it| &it.host).filter(|it| **it != placement.hosts[0].name);
-    let others = Vec::from_iter(others.collect_tree::<BTreeSet<_>>());
-    if !others.is_empty() {
-        lines.push(format!("Copy this directory to the same path on {}.", some(&others)));
-        let sources =
-            placement.record.services.keys().flat_map(|it| volumes::sources(placement.layout, it));
-        let data = Vec::from_iter(
-            sources.filter_map(|it| relative(it, directory)).collect_tree::<BTreeSet<_>>(),
-        );
-        lines.extend(
-            (!data.is_empty()).then(|| format!("Do not overwrite their data in {}.", some(&data))),
-        );
+    let mut hosts: BTreeSet<_> = steps.iter().map(|step| &step.host).collect_tree();
+    hosts.remove(&placement.here().name);
+    if hosts.is_empty() {
+        return Vec::new();
+    }
+
+    let services = placement.record.services.keys();
+    let sources = services.flat_map(|name| volumes::sources(placement.layout, name));
+    let data: BTreeSet<_> = sources.filter_map(|path| relative(path, directory)).collect_tree();
+
+    let mut lines =
+        vec![format!("Copy this directory to the same path on {}.", join_with_and(hosts))];
+    if !data.is_empty() {
+        lines.push(format!("Do not overwrite their data in {}.", join_with_and(data)));
     }
     lines
 }
@@ -49,99 +42,161 @@ pub(super) fn all(
     compose: &ShellCommand,
     directory: &Path,
 ) -> Vec<Step> {
-    let (layout, by_name) = (placement.layout, placement.record.by_name());
-    let ordered = order(layout.project, &by_name);
-    let position = |host: &Host| ordered.iter().position(|it| *it == host.name);
-    let mut hosts = placement.hosts_where(|it| {
-        position(it).is_some()
-            || !it.part.containers.is_empty()
-            || by_name.keys().any(|name| placement.was_on(name, it))
-    });
-    hosts.sort_by_key(|it| position(it).unwrap_or(usize::MAX));
-    let mut all = Vec::new();
-    for host in &hosts {
-        all.extend(externals(placement, host));
-        all.extend(
-            leave_bridges(layout, host, compose)
-                .map(|it| Step::new(&host.name, "leave the bridge", it)),
-        );
-    }
-    all.extend(copies::steps(placement, compose, directory));
-    all.extend(hosts.iter().filter_map(|host| removal(placement, host, compose)));
-    for host in hosts {
-        let (services, is_stopped) =
-            (services_on(&by_name, &host.name), !layout.bridges(host).is_empty());
-        let outside = services.iter().filter(|it| !is_stopped && layout.lacks_network(it, host));
-        let outside = Vec::from_iter(outside.copied());
-        if !outside.is_empty() {
-            let up = command!("up -d --no-deps --force-recreate {}", outside);
-            all.push(Step::new(&host.name, "join the network", format!("{compose} {up}")));
-        }
-        let interrupted = services.iter().filter(|name| {
-            is_stopped && host.runs(name) || placement.lost(name).iter().any(|it| it.runs(name))
-        });
-        let profiles: BTreeSet<_> = interrupted
-            .filter_map(|it| layout.project.services[*it].profiles.first())
-            .collect_tree();
-        let (services, mut skipped): (Vec<_>, Vec<_>) = services.iter().copied().partition(|it| {
-            let own = &layout.project.services[*it].profiles;
-            own.is_empty() || own.iter().any(|it| profiles.contains(it))
-        });
-        // A stopped container still refers to the removed network.
-        let up = command!("up -d").flag("force-recreate", is_stopped);
-        let command =
-            format!("{} {up}", compose.clone().option("profile", Vec::from_iter(profiles)));
-        all.push(Step::new(&host.name, "apply the placement", command).starting(&services));
-        skipped.retain(|it| is_stopped && host.containers_of(it).next().is_some());
-        let command = format!(
-            "{compose} {}",
-            command!("up --no-start --no-deps --force-recreate {}", skipped)
-        );
-        all.extend(
-            (!skipped.is_empty())
-                .then(|| Step::new(&host.name, "reconnect the stopped containers", command)),
-        );
-    }
-    all
+    let hosts = hosts_in_order(placement);
+
+    let mut steps = Vec::new();
+    steps.extend(hosts.iter().flat_map(|host| preparation(placement, host, compose)));
+    steps.extend(copies::steps(placement, compose, directory));
+    steps.extend(hosts.iter().filter_map(|host| removal(placement, host, compose)));
+    steps.extend(hosts.iter().flat_map(|host| start(placement, host, compose)));
+    steps
 }
 
-/// Compose requires every external network and volume on each host.
-fn externals(placement: &Placement<'_>, host: &Host) -> Option<Step> {
-    let (project, hosts) = (placement.layout.project, &placement.hosts);
-    let networks = project
-        .networks
-        .values()
-        .filter(|it| it.external && !host.part.networks.contains_key(&it.name));
-    let networks = networks.filter_map(|network| {
-        Some(match hosts.iter().find_map(|it| it.part.networks.get(&network.name))?.as_str() {
-            "weft" => command!("docker network create -d weft --ipam-driver weft {}", network.name),
-            _ => command!("docker network create {}", network.name),
-        })
+/// Returns the hosts that get a part, in the order of their dependencies, and then those that only
+/// lose theirs.
+pub(crate) fn hosts_in_order<'a>(placement: &Placement<'a>) -> Vec<&'a Host> {
+    let by_name = placement.record.by_name();
+    let ordered = order(placement.layout.project, &by_name);
+
+    let mut hosts = placement.hosts_where(|host| {
+        ordered.contains(&host.name.as_str())
+            || host.has_containers()
+            || by_name.keys().any(|service| placement.was_on(service, host))
     });
-    let volumes =
-        project.volumes.values().filter(|it| it.external && !host.part.volumes.contains(&it.name));
-    let volumes =
-        volumes.filter(|volume| hosts.iter().any(|it| it.part.volumes.contains(&volume.name)));
-    let all = networks.chain(volumes.map(|it| command!("docker volume create {}", it.name)));
-    let command = Vec::from_iter(all.map(|it| it.to_string())).join(" && ");
-    let purpose =
-        "create the external networks and volumes (add their options if its services use them)";
-    (host.part.docker && !command.is_empty()).then(|| Step::new(&host.name, purpose, command))
+    hosts.sort_by_key(|host| {
+        ordered.iter().position(|name| *name == host.name).unwrap_or(usize::MAX)
+    });
+    hosts
+}
+
+/// Returns the steps after which Compose can create the project's networks on `host`.
+pub(crate) fn preparation(
+    placement: &Placement<'_>,
+    host: &Host,
+    compose: &ShellCommand,
+) -> Vec<Step> {
+    let mut steps = Vec::new();
+
+    let creations: Vec<_> = externals(placement, host)
+        .iter()
+        .map(|arguments| command!("docker {}", arguments).to_string())
+        .collect();
+    if !creations.is_empty() {
+        let purpose =
+            "create the external networks and volumes (add their options if its services use them)";
+        steps.push(Step::new(&host.name, purpose, creations.join(" && ")));
+    }
+
+    if let Some(leave) = leave_bridges(placement.layout, host, compose) {
+        steps.push(Step::new(&host.name, "leave the bridge", leave));
+    }
+    steps
+}
+
+/// Returns the arguments of `docker` that create each external network and volume that only other
+/// hosts have. Compose requires them all, even on a host whose services do not use them.
+pub(crate) fn externals<'a>(placement: &Placement<'a>, host: &Host) -> Vec<Vec<&'a str>> {
+    if !host.part.docker {
+        return Vec::new();
+    }
+    let project = placement.layout.project;
+    let mut commands = Vec::new();
+
+    for network in project.networks.values() {
+        let name = network.name.as_str();
+        if !network.external || host.driver_of(name).is_some() {
+            continue;
+        }
+        match placement.hosts.iter().find_map(|other| other.driver_of(name)) {
+            Some("weft") => {
+                commands.push(vec![
+                    "network",
+                    "create",
+                    "-d",
+                    "weft",
+                    "--ipam-driver",
+                    "weft",
+                    name,
+                ]);
+            }
+            Some(_) => commands.push(vec!["network", "create", name]),
+            None => {}
+        }
+    }
+
+    for volume in project.volumes.values().filter(|volume| volume.external) {
+        let exists = placement.hosts.iter().any(|other| other.part.volumes.contains(&volume.name));
+        if exists && !host.part.volumes.contains(&volume.name) {
+            commands.push(vec!["volume", "create", &volume.name]);
+        }
+    }
+    commands
 }
 
 /// Removes the leaving containers that a plain `up` would skip, or whose address the new ones need.
-fn removal(placement: &Placement<'_>, host: &Host, compose: &ShellCommand) -> Option<Step> {
-    let project = placement.layout.project;
-    let fixed = Vec::from_iter(
-        project.networks.keys().flat_map(|it| project.fixed_addresses(it)).map(|it| it.0),
-    );
-    let names = project
-        .services()
-        .filter(|(name, it)| !it.profiles.is_empty() || fixed.contains(name))
-        .map(|it| it.0);
-    let names = Vec::from_iter(
-        names.filter(|it| host.has_run(it) && !placement.record.places(it, host.id)),
-    );
-    let command = format!("{compose} {}", command!("rm -sf {}", names));
-    (!names.is_empty()).then(|| Step::new(&host.name, format!("remove {}", some(&names)), command))
+pub(crate) fn removal(
+    placement: &Placement<'_>,
+    host: &Host,
+    compose: &ShellCommand,
+) -> Option<Step> {
+    let names = placement.layout.project.services_where(|name, service| {
+        let is_leaving = host.has_run(name) && !placement.record.places(name, host.id);
+        is_leaving && (!service.profiles.is_empty() || service.has_fixed_address())
+    });
+    if names.is_empty() {
+        return None;
+    }
+
+    let remove = format!("{compose} {}", command!("rm -sf {}", names));
+    Some(Step::new(&host.name, format!("remove {}", join_with_and(names)), remove))
+}
+
+/// Returns the steps that start the host's services on their weft networks.
+pub(crate) fn start(placement: &Placement<'_>, host: &Host, compose: &ShellCommand) -> Vec<Step> {
+    let layout = placement.layout;
+    let services = layout.project.services_where(|name, _| placement.record.places(name, host.id));
+    let left_bridge = layout.is_on_bridge(host);
+    let mut steps = Vec::new();
+
+    let detached = Vec::from_iter(services.iter().filter(|name| layout.lacks_network(name, host)));
+    if !left_bridge && !detached.is_empty() {
+        let recreate = command!("up -d --no-deps --force-recreate {}", detached);
+        steps.push(Step::new(&host.name, "join the network", format!("{compose} {recreate}")));
+    }
+
+    let profiles = interrupted_profiles(placement, host, &services);
+    let (enabled, mut disabled): (Vec<_>, Vec<_>) = services.into_iter().partition(|name| {
+        let required = &layout.project.services[*name].profiles;
+        required.is_empty() || required.iter().any(|profile| profiles.contains(profile))
+    });
+
+    // Recreate the containers that left a bridge, because they still refer to the removed network.
+    let up = command!("up -d").flag("force-recreate", left_bridge);
+    let apply = format!("{} {up}", compose.clone().option("profile", Vec::from_iter(profiles)));
+    steps.push(Step::new(&host.name, "apply the placement", apply).starting(&enabled));
+
+    disabled.retain(|name| host.containers_of(name).next().is_some());
+    if left_bridge && !disabled.is_empty() {
+        let recreate = command!("up --no-start --no-deps --force-recreate {}", disabled);
+        let purpose = "reconnect the stopped containers";
+        steps.push(Step::new(&host.name, purpose, format!("{compose} {recreate}")));
+    }
+    steps
+}
+
+/// Returns the profiles of those `services` that an earlier step stops, on `host` or their old one.
+fn interrupted_profiles<'a>(
+    placement: &Placement<'a>,
+    host: &Host,
+    services: &[&str],
+) -> BTreeSet<&'a String> {
+    let mut profiles = BTreeSet::new();
+    for &name in services {
+        let stops_here = placement.layout.is_on_bridge(host) && host.runs(name);
+        let stops_elsewhere = placement.lost(name).iter().any(|former| former.runs(name));
+        if stops_here || stops_elsewhere {
+            profiles.extend(placement.layout.project.services[name].profiles.first());
+        }
+    }
+    profiles
 }

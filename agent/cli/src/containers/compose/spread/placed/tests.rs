@@ -17,7 +17,7 @@ fn only_named_services_move() {
         &["db=h1 web=h1;", "recreates p-db-1 and p-web-1 on h1", "network rm p_default"],
     );
     site.expect("web=h2,H3", &["db=h1 web=h2,h3;"]);
-    site.hosts.hosts.swap(0, 1);
+    site.state.hosts.swap(0, 1);
     site.expect("", &["db=h1 web=h2,h3;"]);
 }
 
@@ -25,7 +25,7 @@ fn only_named_services_move() {
 fn containers_on_a_former_network_are_recreated() {
     let mut site = Site::shop(["weft db web", "", ""]);
     assert!(!site.expect("", &["recreates no container"]).contains("--force-recreate"));
-    site.hosts.hosts[0].part.containers[0].networks = ["former".into()].into();
+    site.state.hosts[0].part.containers[0].networks = ["former".into()].into();
     site.expect("", &["recreates p-db-1 on h1", "up -d --no-deps --force-recreate db\n"]);
 }
 
@@ -51,7 +51,7 @@ fn bad_requests_are_refused() {
         (Readiness::WithoutDocker, "start Docker"),
         (Readiness::WithoutFile, "lacks its file"),
     ] {
-        site.hosts.hosts[1].readiness = readiness;
+        site.state.hosts[1].readiness = readiness;
         site.expect("web=h2", &[error]);
     }
     for text in ["", "web", "web=", "=h1", "web=h1,", "web=h1,db=h2"] {
@@ -73,7 +73,7 @@ fn data_moves_only_after_a_stop() {
     for (name, copy) in [("db", "-i -v p_data:/data"), ("cache", "--volumes-from p-cache-1")] {
         let mut site = Site::new(json!({"db": store(), "cache": {}}), ["weft db cache", "", ""]);
         site.expect(&format!("{name}=h2"), &[&format!("run `compose stop {name}` there")]);
-        site.hosts = cluster(["weft -db -cache", "", ""]);
+        site.state = cluster(["weft -db -cache", "", ""]);
         // Until the steps have run, the data is on the first host.
         for host in ["h2", "h2", "h3"] {
             site.expect(
@@ -91,9 +91,9 @@ fn pending_copy_is_printed_until_the_new_host_has_run() {
     for requests in ["db=h2", "web=h2", ""] {
         site.expect(requests, &["| ssh h2 "]);
     }
-    site.hosts.hosts[0].part.containers.clear();
+    site.state.hosts[0].part.containers.clear();
     site.expect("db=h2", &["| ssh h2 "]);
-    site.hosts = cluster(["weft -db", "weft -db", ""]);
+    site.state = cluster(["weft -db", "weft -db", ""]);
     for requests in ["db=h2", "db=h1"] {
         assert!(!site.expect(requests, &["no step copies"]).contains("tar "));
     }
@@ -103,17 +103,17 @@ fn pending_copy_is_printed_until_the_new_host_has_run() {
 fn volume_of_a_container_that_never_started_is_copied() {
     let mut site = Site::new(json!({"cache": {}}), ["weft cache", "", ""]);
     site.expect("", &["cache=h1;"]);
-    site.hosts.hosts[0].part.containers[0].state = "created".into();
+    site.state.hosts[0].part.containers[0].state = "created".into();
     site.expect("cache=h2", &["-v 0abc:/data:ro"]);
 }
 
 #[test]
 fn installation_that_is_down_or_on_a_former_host_is_left_alone() {
     let mut site = Site::shop(["weft -db web", "weft db", "weft web"]);
-    site.hosts.hosts[1].part.containers.clear();
+    site.state.hosts[1].part.containers.clear();
     site.expect("db=h2", &["h2 already has the volume p_data"]);
     site.expect("web=h1", &["h3: "]);
-    site.hosts = cluster(["weft db web", "", "bridge db web"]);
+    site.state = cluster(["weft db web", "", "bridge db web"]);
     assert!(!site.expect("", &["do not copy"]).contains("h3: "));
 }
 
@@ -128,8 +128,9 @@ fn containers_with_a_profile_leave_the_bridge_too() {
 fn data_stays_on_a_host_that_does_not_respond() {
     let mut site = Site::shop([""; 3]);
     site.expect("db=h2", &["db=h2"]);
-    (site.hosts.hosts[1].readiness, site.hosts.hosts[1].part.docker) =
-        (Readiness::Unreachable, false);
+
+    site.state.hosts[1].readiness = Readiness::Unreachable;
+    site.state.hosts[1].part.docker = false;
     site.expect("db=h3", &["cannot check that db has stopped on h2"]);
     site.expect("web=h3", &["db=h2 web=h3;", "on h2 are not checked"]);
 }
@@ -179,8 +180,9 @@ fn renamed_service_stays_with_its_volume() {
 fn service_that_started_everywhere_is_a_problem_until_it_is_named() {
     let mut site = Site::shop(["weft web", "weft db", ""]);
     site.expect("", &["db=h2"]);
-    (site.services["cron"], site.hosts) =
-        (json!({}), cluster(["weft web cron", "weft db cron", ""]));
+
+    site.services["cron"] = json!({});
+    site.state = cluster(["weft web cron", "weft db cron", ""]);
     for _ in 0..2 {
         site.expect("", &["cron started on h1 and h2"]);
     }
@@ -191,7 +193,7 @@ fn service_that_started_everywhere_is_a_problem_until_it_is_named() {
 fn replaced_host_gets_data_only_by_name() {
     let mut site = Site::shop([""; 3]);
     site.expect("db=h2 web=h2", &["db=h2"]);
-    site.hosts.hosts[1].id = [7; 16].into();
+    site.state.hosts[1].id = [7; 16].into();
     assert!(site.write(None).unwrap().contains("removed or replaced"));
     assert!(!json!(site.earlier.record).to_string().contains("0707"));
     site.expect("", &["its host h2 has left"]);
@@ -206,9 +208,14 @@ fn move_names_what_stays_behind() {
         "logging": {"driver": "syslog", "options": {"syslog-address": "tcp://127.0.0.1:514"}},
         "ports": [{"published": "80", "target": 8080, "protocol": "tcp"}],
     });
-    let services = json!({"web": web, "proxy": {"volumes": bind("/var/run/docker.sock")}, "stats": {"network_mode": "host"}});
+    let services = json!({
+        "web": web,
+        "proxy": {"volumes": bind("/var/run/docker.sock")},
+        "stats": {"network_mode": "host"},
+    });
+
     let mut site = Site::new(services, [""; 3]);
-    site.hosts.hosts[1].part.taken_ports.insert("80/tcp".into());
+    site.state.hosts[1].part.taken_ports.insert("80/tcp".into());
     site.expect(
         "web=h2",
         &[
@@ -223,13 +230,13 @@ fn move_names_what_stays_behind() {
 
 struct Site {
     services: Value,
-    hosts: Surroundings,
+    state: HostState,
     earlier: Earlier,
 }
 
 impl Site {
     fn new(services: Value, hosts: [&str; 3]) -> Self {
-        Self { services, hosts: cluster(hosts), earlier: Earlier::default() }
+        Self { services, state: cluster(hosts), earlier: Earlier::default() }
     }
 
     fn shop(hosts: [&str; 3]) -> Self {
@@ -238,31 +245,39 @@ impl Site {
 
     #[track_caller]
     fn expect(&mut self, requests: &str, parts: &[&str]) -> String {
-        let requests = Vec::from_iter(requests.split_whitespace().map(|it| it.parse().unwrap()));
+        let requests =
+            Vec::from_iter(requests.split_whitespace().map(|text| text.parse().unwrap()));
         let text = self.write(Some(&requests)).unwrap_or_else(|error| error.to_string());
-        assert!(parts.iter().all(|it| text.contains(it)), "expected {parts:?} in:\n{text}");
+        assert!(parts.iter().all(|part| text.contains(part)), "expected {parts:?} in:\n{text}");
         text
     }
 
     /// Returns the placement, the advice and the steps.
     fn write(&mut self, requests: Option<&[Request]>) -> anyhow::Result<String> {
-        let (project, compose) = (project(self.services.clone()), command!("compose"));
-        let layout = Layout::new(&project, &self.hosts, "");
+        let project = project(self.services.clone());
+        let layout = Layout::new(&project, &self.state, "");
         let placement = Placement::new(&layout, &self.earlier, requests)?;
-        guards::check(&placement, &compose)?;
-        let hosts =
-            placement.record.by_name().into_iter().map(|it| format!("{}={}", it.0, it.1.join(",")));
-        let mut text = Vec::from_iter(hosts).join(" ") + ";";
-        let advice = notes::all(&placement, Path::new("/p"))
-            .into_iter()
-            .chain(notes::recreated(&placement, &[]));
-        let advice = advice.chain(drift::of_record(&layout, &placement.record));
-        text.extend(advice.map(|it| format!("\n{} → {}", it.problem, it.remedy)));
-        text.extend(
-            steps::all(&placement, &compose, Path::new("/p"))
-                .iter()
-                .map(|it| format!("\n{}: {}", it.host, it.command)),
-        );
+
+        let compose = command!("compose");
+        let directory = Path::new("/p");
+        guards::check_hosts(&placement)?;
+        guards::check_copies(&placement, &compose)?;
+
+        let mut advice = notes::all(&placement, directory);
+        advice.extend(notes::left_behind(&placement));
+        advice.extend(notes::recreated(&placement, &[]));
+        advice.extend(drift::of_record(&layout, &placement.record));
+
+        let by_name = placement.record.by_name();
+        let places = by_name.iter().map(|(name, hosts)| format!("{name}={}", hosts.join(",")));
+        let mut text = Vec::from_iter(places).join(" ") + ";";
+        for Advice { problem, remedy, .. } in advice {
+            text += &format!("\n{problem} → {remedy}");
+        }
+        for step in steps::all(&placement, &compose, directory) {
+            text += &format!("\n{}: {}", step.host, step.command);
+        }
+
         self.earlier.record = Some(placement.record);
         Ok(text)
     }

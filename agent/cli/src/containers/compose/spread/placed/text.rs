@@ -9,11 +9,11 @@ use serde_json::{Value, json};
 use weft_host::container::host_file::{self, VALUE, first_id_variable, node_variable};
 
 use crate::containers::compose::{
-    data::{holds_data, is_of_host},
+    mounts::{holds_data, is_of_host},
     project::{Mount, Service},
     spread::{
         layout::Layout,
-        overrides::{self, dependency, drops_links},
+        overrides::{self, dependency_line, drops_links},
         record::{RECORD, Record},
     },
 };
@@ -23,9 +23,11 @@ const GUARD: &str = "this-host-is-not-in-the-placement.run-weft-compose-check";
 const STUB_IMAGE: &str = "weft.invalid/elsewhere";
 
 /// Returns the override, which includes the file `selection`.
-pub(super) fn body(layout: &Layout<'_>, record: &Record, selection: &str) -> String {
-    let include = json!([{"path": selection, "env_file": format!("{}/{}", host_file::DIRECTORY, host_file::FILE)}]);
-    // Compose 2.32 applies the tags of one document to the next, so they come last.
+pub(crate) fn body(layout: &Layout<'_>, record: &Record, selection: &str) -> String {
+    let variables = format!("{}/{}", host_file::DIRECTORY, host_file::FILE);
+    let include = json!([{"path": selection, "env_file": variables}]);
+
+    // Put the settings last, because Compose 2.32 applies the tags of one document to the next.
     let settings = settings(layout);
     let separator = if settings.is_empty() { "" } else { "---\n" };
     format!("{RECORD}{}\ninclude: {include}\n{separator}{settings}", json!(record))
@@ -33,87 +35,139 @@ pub(super) fn body(layout: &Layout<'_>, record: &Record, selection: &str) -> Str
 
 /// Returns the settings that are the same on all hosts.
 pub(super) fn settings(layout: &Layout<'_>) -> String {
-    overrides::text(layout, &|_, service| {
-        let (mut lines, mut implied) = (Vec::new(), Vec::new());
-        // Compose 2 requires the container of a service in `volumes_from`, even for no replicas.
-        let sources = Vec::from_iter(service.volumes_from.iter().map(|source| {
-            let (name, mode) = source.split_at(source.find(':').unwrap_or(source.len()));
-            let Some(owner) = layout.project.services.get(name) else { return source.clone() };
-            implied.push(name);
-            let container = owner
-                .container_name
-                .clone()
-                .unwrap_or_else(|| format!("${{COMPOSE_PROJECT_NAME}}-{name}-1"));
-            format!("container:{container}{mode}")
-        }));
-        lines.extend(
-            (!implied.is_empty()).then(|| format!("volumes_from: !override {}", json!(sources))),
-        );
-        implied
-            .extend(service.link_pairs().map(|it| it.0).filter(|_| drops_links(layout, service)));
-        lines.extend((!implied.is_empty()).then(|| "depends_on:".into()));
-        let implied = service.depends_on.iter().filter(|it| implied.contains(&it.0.as_str()));
-        lines.extend(implied.map(|(other, it)| dependency(other, it, false)));
-        lines
-    })
+    overrides::text(layout, &|name| reference_lines(layout, &layout.project.services[name]))
 }
 
-pub(super) fn selection(layout: &Layout<'_>, record: &Record) -> String {
-    let known = record.hosts.keys().chain(&record.idle).copied().map(node_variable);
-    let known = first_set([first_id_variable(record.cluster)].into_iter().chain(known), "unknown");
-    let foreign =
-        String::from_iter(record.foreign.iter().map(|it| format!("${{{}:-}}", node_variable(*it))));
-    let mut templates = vec![
-        (GUARD.to_owned(), json!({"extends": format!("weft.{foreign}{known}")})),
-        (format!("weft.{VALUE}"), json!({})),
-    ];
+/// Returns the included file.
+pub(crate) fn selection(layout: &Layout<'_>, record: &Record) -> String {
     let mut text = String::from("services:\n");
+    let mut templates =
+        vec![guard(record), Template { name: format!("weft.{VALUE}"), settings: json!({}) }];
+
     for (name, service) in layout.project.services() {
         let Some(nodes) = record.services.get(name) else { continue };
-        let template =
-            first_set(nodes.iter().copied().map(node_variable), &format!("elsewhere.{name}"));
         let hosts = record.names(nodes).join(", ");
-        text += &format!("  {}: {{extends: \"weft.{template}\"}} # {hosts}\n", json!(name));
-        templates.push((format!("weft.elsewhere.{name}"), elsewhere(name, service, &hosts)));
+        let variables = nodes.iter().copied().map(node_variable);
+        let choice = first_set(variables, &format!("elsewhere.{name}"));
+
+        text += &format!("  {}: {{extends: \"weft.{choice}\"}} # {hosts}\n", json!(name));
+        templates.push(elsewhere(name, service, &hosts));
     }
-    text.extend(templates.iter().map(|(name, it)| format!("  {name}: {it}\n")));
+    for Template { name, settings } in &templates {
+        text += &format!("  {name}: {settings}\n");
+    }
+
     text += "---\nservices:\n";
-    text.extend(templates.iter().map(|(name, _)| format!("  {name}: !reset null\n")));
+    for Template { name, .. } in &templates {
+        text += &format!("  {name}: !reset null\n");
+    }
     text
+}
+
+/// Returns the lines that let a service refer to others that are scaled to zero.
+fn reference_lines(layout: &Layout<'_>, service: &Service) -> Vec<String> {
+    let mut lines = Vec::new();
+    let mut referenced = Vec::new();
+
+    // Name containers instead of services in `volumes_from`. Compose 2 requires the container of
+    // such a service even on a host that starts neither.
+    let mut sources = Vec::new();
+    for source in &service.volumes_from {
+        let (name, mode) = source.split_at(source.find(':').unwrap_or(source.len()));
+        let Some(owner) = layout.project.services.get(name) else {
+            sources.push(source.clone());
+            continue;
+        };
+
+        let first_replica = format!("${{COMPOSE_PROJECT_NAME}}-{name}-1");
+        let container = owner.container_name.as_ref().unwrap_or(&first_replica);
+        sources.push(format!("container:{container}{mode}"));
+        referenced.push(name);
+    }
+    if !referenced.is_empty() {
+        lines.push(format!("volumes_from: !override {}", json!(sources)));
+    }
+
+    // State the dependencies that the replaced settings implied.
+    if drops_links(layout, service) {
+        referenced.extend(service.links().map(|link| link.target));
+    }
+    if !referenced.is_empty() {
+        lines.push("depends_on:".into());
+    }
+    for (other, dependency) in &service.depends_on {
+        if referenced.contains(&other.as_str()) {
+            lines.push(dependency_line(other, dependency));
+        }
+    }
+    lines
+}
+
+/// A service that exists only while Compose reads the included file.
+struct Template {
+    name: String,
+    settings: Value,
+}
+
+/// Returns a template that extends a missing one on an unknown or foreign host, so Compose fails.
+fn guard(record: &Record) -> Template {
+    let mut variables = vec![first_id_variable(record.cluster)];
+    variables.extend(record.hosts.keys().chain(&record.idle).copied().map(node_variable));
+    let known = first_set(variables.into_iter(), "unknown");
+
+    let foreign: String =
+        record.foreign.iter().map(|node| format!("${{{}:-}}", node_variable(*node))).collect();
+    Template { name: GUARD.into(), settings: json!({"extends": format!("weft.{foreign}{known}")}) }
 }
 
 /// Returns an expression for the value of the first variable that is set, or else `default`.
 fn first_set(variables: impl DoubleEndedIterator<Item = String>, default: &str) -> String {
-    variables.rfold(default.into(), |rest, it| format!("${{{it}:-{rest}}}"))
+    variables.rfold(default.into(), |fallback, variable| format!("${{{variable}:-{fallback}}}"))
 }
 
-/// Returns the settings of a service on the hosts that do not run it.
-fn elsewhere(name: &str, service: &Service, hosts: &str) -> Value {
-    let mut all = json!({"scale": 0, "deploy": {"replicas": 0}, "pull_policy": "never"});
-    let has_data = |it: &Mount| {
-        !it.source.is_empty()
-            && (it.kind == "volume"
-                || it.is_bind() && !it.read_only && !is_of_host(it) && holds_data(it))
-    };
-    let mut needs_host = service.volumes.iter().any(has_data);
-    for (key, mode, own) in [
+/// Returns the template for a service on the hosts that do not run it.
+fn elsewhere(name: &str, service: &Service, hosts: &str) -> Template {
+    let mut settings = json!({"scale": 0, "deploy": {"replicas": 0}, "pull_policy": "never"});
+    let mut needs_its_host = service.volumes.iter().any(has_lasting_data);
+
+    for (key, mode, replacement) in [
         ("network_mode", &service.network_mode, "none"),
         ("pid", &service.pid, ""),
         ("ipc", &service.ipc, ""),
     ] {
-        if mode.as_ref().is_some_and(|it| it.starts_with("service:")) {
-            (all[key], needs_host) = (own.into(), true);
+        if mode.as_ref().is_some_and(|mode| mode.starts_with("service:")) {
+            settings[key] = replacement.into();
+            needs_its_host = true;
         }
     }
-    // A build cannot be removed here, so an empty one replaces it. That must not take the real one's names.
-    if service.build.as_ref().is_some_and(|it| it["tags"].is_null() && it["cache_to"].is_null()) {
-        all["image"] = format!("{STUB_IMAGE}:_{name}").into();
-        all["build"] = json!({"context": host_file::DIRECTORY, "dockerfile": "Dockerfile", "dockerfile_inline": "", "target": ""});
-        needs_host = true;
+
+    // A template cannot remove a build, so replace it with an empty one. Keep the real build if the
+    // empty image would take its tags or overwrite its cache.
+    if let Some(build) = &service.build
+        && build["tags"].is_null()
+        && build["cache_to"].is_null()
+    {
+        settings["image"] = format!("{STUB_IMAGE}:_{name}").into();
+        settings["build"] = json!({
+            "context": host_file::DIRECTORY,
+            "dockerfile": "Dockerfile",
+            "dockerfile_inline": "",
+            "target": "",
+        });
+        needs_its_host = true;
     }
-    if needs_host {
-        // `run` ignores the scale, and would see empty volumes. Docker's error quotes this text.
-        all["entrypoint"] = json!([format!("{name} runs only on {hosts}")]);
+
+    // Make `run` fail, because it ignores the scale and would see empty volumes. Docker's error
+    // quotes the entrypoint.
+    if needs_its_host {
+        settings["entrypoint"] = json!([format!("{name} runs only on {hosts}")]);
     }
-    all
+    Template { name: format!("weft.elsewhere.{name}"), settings }
+}
+
+fn has_lasting_data(mount: &Mount) -> bool {
+    if mount.is_bind() {
+        return !mount.read_only && !is_of_host(mount) && holds_data(mount);
+    }
+    mount.is_volume() && !mount.source.is_empty()
 }

@@ -3,21 +3,21 @@
 use weft_api::types::ProjectContainer;
 
 use crate::containers::compose::{
-    data::{holds_data, is_of_host, is_on_one_host},
     hosts::Host,
+    mounts::{holds_data, is_of_host, is_on_one_host},
     project::Mount,
     spread::layout::Layout,
 };
 
 /// A volume, directory or file on a host.
-pub(super) struct Stored<'a> {
+pub(crate) struct Stored<'a> {
     /// The name of the volume, or the path.
-    pub(super) source: &'a str,
-    pub(super) destination: Destination<'a>,
+    pub(crate) source: &'a str,
+    pub(crate) destination: Destination<'a>,
 }
 
 /// The place of data on a new host.
-pub(super) enum Destination<'a> {
+pub(crate) enum Destination<'a> {
     Volume(&'a str),
     Directory(&'a str),
     File(&'a str),
@@ -25,20 +25,20 @@ pub(super) enum Destination<'a> {
     Anonymous(usize, &'a str),
 }
 
-pub(super) fn is_data(layout: &Layout<'_>, mount: &Mount) -> bool {
-    (layout.surroundings.files.contains(&mount.source)
-        || is_on_one_host(layout.project, mount, &|path| layout.surroundings.is_local(path)))
+pub(crate) fn is_data(layout: &Layout<'_>, mount: &Mount) -> bool {
+    (layout.state.files.contains(&mount.source)
+        || is_on_one_host(layout.project, mount, &|path| layout.state.is_local(path)))
         && (!mount.is_bind() || !mount.read_only && !is_of_host(mount) && holds_data(mount))
 }
 
 /// The containers show the volumes of an image that this host lacks.
-pub(super) fn has_data(layout: &Layout<'_>, name: &str) -> bool {
+pub(crate) fn has_data(layout: &Layout<'_>, name: &str) -> bool {
     layout.project.services[name].volumes.iter().any(|it| is_data(layout, it))
-        || layout.surroundings.hosts.iter().any(|host| !stored(layout, name, host).is_empty())
+        || layout.state.hosts.iter().any(|host| !stored(layout, name, host).is_empty())
 }
 
 /// Returns the names of a service's named volumes, and the paths of its directories.
-pub(super) fn sources<'a>(layout: &Layout<'a>, name: &str) -> Vec<&'a String> {
+pub(crate) fn sources<'a>(layout: &Layout<'a>, name: &str) -> Vec<&'a String> {
     let mounts = layout.project.services[name]
         .volumes
         .iter()
@@ -49,7 +49,7 @@ pub(super) fn sources<'a>(layout: &Layout<'a>, name: &str) -> Vec<&'a String> {
 }
 
 /// Returns the data of a service that `host` may have.
-pub(super) fn stored<'a>(layout: &Layout<'a>, name: &str, host: &'a Host) -> Vec<Stored<'a>> {
+pub(crate) fn stored<'a>(layout: &Layout<'a>, name: &str, host: &'a Host) -> Vec<Stored<'a>> {
     let (service, mut all) = (&layout.project.services[name], Vec::new());
     let mut containers = Vec::from_iter(host.containers_of(name));
     containers.sort_by_key(|it| (it.name.len(), &it.name));
@@ -59,7 +59,7 @@ pub(super) fn stored<'a>(layout: &Layout<'a>, name: &str, host: &'a Host) -> Vec
         let (own, destination, exists) = match layout.project.volumes.get(&mount.source) {
             Some(it) => (&it.name, Destination::Volume(&it.name), has_content(host, &it.name)),
             None => {
-                let (path, local) = (&mount.source, layout.surroundings);
+                let (path, local) = (&mount.source, layout.state);
                 let is_file = mounted
                     .map_or_else(|| local.files.contains(path), |it| host.part.files.contains(it));
                 let exists = containers.is_empty()
@@ -90,11 +90,11 @@ pub(super) fn stored<'a>(layout: &Layout<'a>, name: &str, host: &'a Host) -> Vec
 }
 
 /// Returns whether one of a service's named volumes may have content on `host`.
-pub(super) fn is_filled(layout: &Layout<'_>, name: &str, host: &Host) -> bool {
+pub(crate) fn is_filled(layout: &Layout<'_>, name: &str, host: &Host) -> bool {
     sources(layout, name).iter().any(|it| has_content(host, it))
 }
 
 /// Compose creates every volume on every host.
-pub(super) fn has_content(host: &Host, volume: &str) -> bool {
+pub(crate) fn has_content(host: &Host, volume: &str) -> bool {
     host.part.volumes.contains(volume) && !host.part.empty_volumes.contains(volume)
 }

@@ -6,10 +6,10 @@ use serde_json::json;
 use weft_model::CollectTree as _;
 
 use crate::containers::compose::{
-    project::{PROFILE_PREFIX, Project, Service},
+    project::{PROFILE_PREFIX, Project},
     spread::{
         layout::Layout,
-        overrides::{self, dependency, drops_links},
+        overrides::{self, dependency_line, drops_links},
         record::{HOSTS, Hosts},
     },
 };
@@ -25,67 +25,73 @@ pub(super) struct Profiles<'a> {
 impl<'a> Profiles<'a> {
     /// `enabled` has one service on each line, and `placed` has the hosts from `--place`.
     pub(super) fn new(layout: &'a Layout<'a>, enabled: &str, placed: &Hosts) -> Self {
-        // Compose ignores the failure of an optional job.
-        let awaits = |name: &str, job: &str| {
-            let dependency = layout.project.services[name].depends_on.get(job);
-            dependency.is_some_and(|it| it.condition == "service_completed_successfully")
+        // Keep a job with the services that wait for it. Apart, the dependency would become
+        // optional, and Compose would ignore the job's failure.
+        let groups = layout.groups_with(&|name, job| {
+            let Some(dependency) = layout.project.services[name].depends_on.get(job) else {
+                return false;
+            };
+            dependency.condition == "service_completed_successfully"
                 && placed.get(name) == placed.get(job)
-        };
-        let names = layout.project.services().map(|it| it.0);
-        let enabled = names.filter(|name| enabled.lines().any(|it| it == *name)).collect_tree();
-        Self { layout, enabled, groups: layout.groups(&awaits) }
+        });
+
+        let names = layout.project.service_names();
+        let enabled = names.filter(|name| enabled.lines().any(|line| line == *name)).collect_tree();
+        Self { layout, enabled, groups }
     }
 
-    pub(super) fn group_of(&self, service: &str) -> Option<usize> {
-        self.groups.iter().position(|it| it.contains(service))
+    pub(super) fn group_of(&self, service: &str) -> Option<&BTreeSet<&'a str>> {
+        self.groups.iter().find(|group| group.contains(service))
     }
 
-    pub(super) fn enabled_in(&self, group: usize) -> impl Iterator<Item = &'a str> {
-        self.groups[group].intersection(&self.enabled).copied()
+    pub(super) fn enabled_in(&self, group: &BTreeSet<&'a str>) -> Vec<&'a str> {
+        group.intersection(&self.enabled).copied().collect()
     }
 
     /// Returns the profiles of a service. Each one selects its whole group.
     pub(super) fn of(&self, service: &str) -> Vec<String> {
-        let members = self.group_of(service).into_iter().flat_map(|it| self.enabled_in(it));
+        let members = self.group_of(service).into_iter().flat_map(|group| self.enabled_in(group));
         members.map(|name| format!("{PROFILE_PREFIX}{name}")).collect()
     }
 
     pub(super) fn body(&self, hosts: &Hosts) -> String {
-        format!(
-            "{HOSTS}{}\n{}",
-            json!(hosts),
-            overrides::text(self.layout, &|name, it| self.lines(name, it))
-        )
+        let settings = overrides::text(self.layout, &|name| self.lines(name));
+        format!("{HOSTS}{}\n{settings}", json!(hosts))
     }
 
-    /// Some releases of Compose ignore the tags in some places.
+    /// Returns whether Compose has applied the file's tags. Some releases ignore them in places.
     pub(super) fn is_applied_in(&self, merged: &Project) -> bool {
         self.enabled.iter().all(|name| {
-            merged
-                .services
-                .get(*name)
-                .is_some_and(|it| it.profiles == self.of(name) && !drops_links(self.layout, it))
+            let Some(service) = merged.services.get(*name) else { return false };
+            service.profiles == self.of(name) && !drops_links(self.layout, service)
         })
     }
 
-    fn lines(&self, name: &str, service: &Service) -> Vec<String> {
+    fn lines(&self, name: &str) -> Vec<String> {
+        let service = &self.layout.project.services[name];
         let mut lines = Vec::new();
         if self.enabled.contains(name) {
             lines.push(format!("profiles: !override {}", json!(self.of(name))));
         }
-        // An optional dependency keeps its order on one host, and starts nothing that is not selected.
-        let is_separate = |other: &String| {
-            self.enabled.contains(other.as_str()) && self.group_of(other) != self.group_of(name)
-        };
-        if drops_links(self.layout, service) || service.depends_on.keys().any(is_separate) {
-            lines.push("depends_on: !override".into());
-            lines.extend(
-                service
-                    .depends_on
-                    .iter()
-                    .map(|(other, it)| dependency(other, it, is_separate(other))),
-            );
+
+        let has_separate = service.depends_on.keys().any(|other| self.is_separate(name, other));
+        if !has_separate && !drops_links(self.layout, service) {
+            return lines;
+        }
+
+        lines.push("depends_on: !override".into());
+        for (other, mut dependency) in service.depends_on.clone() {
+            // Make it optional. That keeps the order on one host, and starts nothing unselected.
+            if self.is_separate(name, &other) {
+                dependency.required = Some(false);
+            }
+            lines.push(dependency_line(&other, &dependency));
         }
         lines
+    }
+
+    /// Returns whether weft's profiles can select `name` without `other`.
+    fn is_separate(&self, name: &str, other: &str) -> bool {
+        self.enabled.contains(other) && self.group_of(other) != self.group_of(name)
     }
 }

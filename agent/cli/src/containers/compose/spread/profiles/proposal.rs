@@ -1,109 +1,156 @@
 //! Proposes the hosts for a project that has no `--place`. Performs no I/O.
+//!
+//! A group of services stays where it runs, where its data is, where an earlier file had it, or
+//! else on this host. Only in a new project do services such as `db1` and `db2` get different hosts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_host::container::naming::{PROJECT, SERVICE};
+use anyhow::bail;
 use weft_model::CollectTree as _;
 
 use super::groups::Profiles;
 use crate::containers::compose::{
-    advice::some,
-    hosts::Readiness,
-    spread::{layout::Layout, record::Hosts},
+    advice::join_with_and,
+    hosts::{Host, Readiness, service_of},
+    spread::{
+        layout::Layout,
+        record::{Hosts, services_on},
+    },
 };
 
-/// A group stays where it runs, where its data is, where an `earlier` file had it, or else here. In a new
-/// project, services such as `db1` and `db2` get different hosts.
+type HostNames = BTreeSet<String>;
+
 pub(super) fn choose(profiles: &Profiles<'_>, earlier: &Hosts) -> anyhow::Result<Hosts> {
-    let (layout, mut chosen, mut free) = (profiles.layout, Hosts::new(), Vec::new());
-    for (at, group) in profiles.groups.iter().enumerate() {
-        match Vec::from_iter(present_hosts(layout, group, earlier)?) {
-            hosts if hosts.is_empty() => free.push(at),
-            hosts => chosen.extend(profiles.enabled_in(at).map(|it| (it.into(), hosts.clone()))),
+    let layout = profiles.layout;
+    let mut chosen = Hosts::new();
+    let mut unplaced = Vec::new();
+
+    for group in &profiles.groups {
+        let hosts = Vec::from_iter(present_hosts(layout, group, earlier)?);
+        if hosts.is_empty() {
+            unplaced.push(group);
+            continue;
+        }
+        for name in profiles.enabled_in(group) {
+            chosen.insert(name.into(), hosts.clone());
         }
     }
-    let (here, is_new) = (layout.surroundings.here(), earlier.is_empty() && is_new(layout));
-    let others = layout
-        .surroundings
-        .hosts
-        .iter()
-        .filter(|it| is_new && it.is_available && it.readiness != Readiness::WithoutDocker);
-    let candidates = [here].into_iter().chain(others.map(|it| it.name.as_str()));
-    let stem = |name: &str| name.replace(|it: char| it.is_ascii_digit(), "");
-    for at in free {
-        let siblings = chosen
-            .iter()
-            .filter(|(name, _)| profiles.enabled_in(at).any(|own| stem(own) == stem(name)));
-        let taken = Vec::from_iter(siblings.flat_map(|it| it.1));
-        let host =
-            candidates.clone().min_by_key(|host| taken.iter().filter(|it| *it == host).count());
-        chosen.extend(
-            profiles.enabled_in(at).map(|it| (it.into(), vec![host.unwrap_or(here).into()])),
-        );
+
+    let candidates = candidates(layout, earlier);
+    for group in unplaced {
+        let members = profiles.enabled_in(group);
+        let host = candidates.iter().min_by_key(|host| sibling_count(&chosen, host, &members));
+        for name in members {
+            chosen.insert(name.into(), Vec::from_iter(host.cloned()));
+        }
     }
     Ok(chosen)
 }
 
-fn is_new(Layout { project, surroundings, .. }: &Layout<'_>) -> bool {
-    surroundings.drivers.is_some()
-        && surroundings.containers.is_empty()
-        && surroundings.hosts.iter().all(|it| it.part.containers.is_empty())
-        && project.volumes.values().all(|it| !surroundings.stored.contains(&it.name))
+pub(super) fn all_here(profiles: &Profiles<'_>) -> Hosts {
+    let here = profiles.layout.state.here();
+    profiles.enabled.iter().map(|name| (name.to_string(), vec![here.into()])).collect_tree()
 }
 
-/// Fails if the group's services are on different hosts, because one would start again without its data.
+/// Returns the hosts that can take a group, starting with this one.
+fn candidates(layout: &Layout<'_>, earlier: &Hosts) -> Vec<String> {
+    let state = layout.state;
+    let is_new_project = earlier.is_empty()
+        && state.drivers.is_some()
+        && !state.has_part_of(layout.project)
+        && !state.hosts.iter().any(Host::has_containers);
+
+    let mut candidates = vec![state.here().to_owned()];
+    for host in &state.hosts {
+        if is_new_project && host.is_available && host.readiness != Readiness::WithoutDocker {
+            candidates.push(host.name.clone());
+        }
+    }
+    candidates
+}
+
+/// Counts the services on `host` whose names differ from one of `members` only in their digits.
+fn sibling_count(chosen: &Hosts, host: &str, members: &[&str]) -> usize {
+    let stems = Vec::from_iter(members.iter().map(|name| without_digits(name)));
+    services_on(chosen, host).iter().filter(|name| stems.contains(&without_digits(name))).count()
+}
+
+fn without_digits(name: &str) -> String {
+    name.replace(|character: char| character.is_ascii_digit(), "")
+}
+
+/// Fails if the group's services are on different hosts, because one would lose its data.
 fn present_hosts(
     layout: &Layout<'_>,
     group: &BTreeSet<&str>,
     earlier: &Hosts,
-) -> anyhow::Result<BTreeSet<String>> {
-    let recorded = |name: &str| -> BTreeSet<String> {
-        earlier.get(name).into_iter().flatten().cloned().collect_tree()
-    };
-    let mut known: BTreeMap<&str, BTreeSet<String>> = group
-        .iter()
-        .map(|it| (*it, running_on(layout, it).into_iter().collect_tree::<BTreeSet<_>>()))
-        .filter(|it| !it.1.is_empty())
-        .collect_tree();
-    // A replica that has fallen back to a bridge has no endpoint.
-    for (name, hosts) in &mut known {
-        let running = layout.surroundings.hosts.iter().filter(|it| it.runs(name));
-        let running: BTreeSet<_> = running.map(|it| it.name.clone()).collect_tree();
-        if hosts.is_subset(&recorded(name)) {
-            hosts.extend(&running & &recorded(name));
-        }
+) -> anyhow::Result<HostNames> {
+    let located = locate_members(layout, group, earlier);
+    let first = located.values().next().cloned().unwrap_or_default();
+    if located.values().all(|hosts| *hosts == first) {
+        return Ok(first);
     }
-    for name in group.iter().filter(|it| layout.has_data_here(it)) {
-        // A stopped member of a group that runs elsewhere has only a copy here.
-        if known.values().all(|hosts| *hosts != recorded(name)) {
-            known.entry(name).or_insert_with(|| [layout.surroundings.here().to_owned()].into());
-        }
-    }
-    // A record is outdated if it is also that of a member whose hosts are known.
-    let outdated = Vec::from_iter(known.keys().map(|name| recorded(name)));
-    known.extend(
-        group
-            .iter()
-            .map(|it| (*it, recorded(it)))
-            .filter(|it| !it.1.is_empty() && !outdated.contains(&it.1)),
-    );
-    let first = known.values().next().cloned().unwrap_or_default();
+
     let places =
-        known.iter().map(|(name, hosts)| format!("{name} is on {}", some(&Vec::from_iter(hosts))));
-    anyhow::ensure!(
-        known.values().all(|it| *it == first),
-        "{}, but they must share a host; move them and their data to one, and remove the written file",
-        some(&Vec::from_iter(places))
-    );
-    Ok(first)
+        located.iter().map(|(name, hosts)| format!("{name} is on {}", join_with_and(hosts)));
+    bail!(
+        "{}, but they must share a host; move them and their data to one, and remove the written \
+         file",
+        join_with_and(places)
+    )
 }
 
-fn running_on(layout: &Layout<'_>, service: &str) -> Vec<String> {
-    let own = layout.surroundings.endpoints.iter().filter(|it| {
-        let has = |key: &str, value: &str| it.labels.get(key).is_some_and(|it| it == value);
-        has(PROJECT, &layout.project.name)
-            && has(SERVICE, service)
-            && !has("com.docker.compose.oneoff", "True")
-    });
-    own.map(|it| it.node.to_string()).collect()
+/// Locates each member by its containers, or else by its data, or else by the earlier file.
+fn locate_members<'a>(
+    layout: &Layout<'_>,
+    group: &BTreeSet<&'a str>,
+    earlier: &Hosts,
+) -> BTreeMap<&'a str, HostNames> {
+    let mut located = BTreeMap::new();
+    for &name in group {
+        let hosts = running_on(layout, name, &recorded(earlier, name));
+        if !hosts.is_empty() {
+            located.insert(name, hosts);
+        }
+    }
+
+    for &name in group {
+        // If the group runs where this member was recorded, the data on this host is only a copy.
+        let is_copy = located.values().any(|hosts| *hosts == recorded(earlier, name));
+        if layout.has_data_here(name) && !is_copy {
+            located.entry(name).or_insert_with(|| [layout.state.here().to_owned()].into());
+        }
+    }
+
+    // A member that was recorded together with a located one follows that one instead.
+    let superseded = Vec::from_iter(located.keys().map(|name| recorded(earlier, name)));
+    for &name in group {
+        let hosts = recorded(earlier, name);
+        if !hosts.is_empty() && !superseded.contains(&hosts) {
+            located.insert(name, hosts);
+        }
+    }
+    located
+}
+
+fn recorded(earlier: &Hosts, service: &str) -> HostNames {
+    earlier.get(service).into_iter().flatten().cloned().collect_tree()
+}
+
+fn running_on(layout: &Layout<'_>, service: &str, recorded: &HostNames) -> HostNames {
+    let endpoints = layout.state.endpoints.iter();
+    let mut hosts: HostNames = endpoints
+        .filter(|endpoint| service_of(endpoint, &layout.project.name) == Some(service))
+        .map(|endpoint| endpoint.node.to_string())
+        .collect_tree();
+
+    // Add the recorded replicas that have fallen back to a bridge, and so have no endpoint.
+    if !hosts.is_empty() && hosts.is_subset(recorded) {
+        for host in &layout.state.hosts {
+            if host.runs(service) && recorded.contains(&host.name) {
+                hosts.insert(host.name.clone());
+            }
+        }
+    }
+    hosts
 }

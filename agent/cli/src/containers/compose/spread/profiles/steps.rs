@@ -6,137 +6,139 @@ use weft_model::{CollectTree as _, command, shell::ShellCommand};
 
 use super::groups::Profiles;
 use crate::containers::compose::{
-    advice::{Advice, Level, some},
+    advice::{Advice, join_with_and},
     spread::{
         layout::Layout,
         plan::{Step, order, remote_needs, services_on},
-        record::Hosts,
+        record::{Hosts, used_hosts},
     },
 };
 
-/// `original` and `merged` run Compose without and with the file.
+/// `original` and `with_file` run Compose without and with the written file.
 pub(super) fn all(
     profiles: &Profiles<'_>,
     hosts: &Hosts,
-    [original, merged]: [ShellCommand; 2],
+    original: &ShellCommand,
+    with_file: &ShellCommand,
 ) -> Vec<Step> {
-    let layout = profiles.layout;
-    let (here, ordered) = (layout.surroundings.here(), order(layout.project, hosts));
-    let staying = services_on(hosts, here);
-    let leaving =
-        Vec::from_iter(profiles.enabled.iter().copied().filter(|it| !staying.contains(it)));
-    let needs = ordered.iter().flat_map(|host| remote_needs(layout.project, hosts, host));
-    let awaited =
-        Vec::from_iter(needs.filter(|it| it.1.condition == "service_healthy").map(|it| it.0));
-    let start = |host: &str| {
-        let services = services_on(hosts, host);
-        let selected: BTreeSet<_> =
-            services.iter().map(|it| profiles.of(it).remove(0)).collect_tree();
-        // A stopped container still refers to the removed network.
-        let up = command!("up -d")
-            .flag("force-recreate", host == here && !layout.local_bridges().is_empty());
-        let compose = merged.clone().option("profile", Vec::from_iter(selected));
-        // Waiting for all services would fail for a job that exits.
-        let command =
-            match Vec::from_iter(services.iter().copied().filter(|it| awaited.contains(it))) {
-                own if own.is_empty() => format!("{compose} {up}"),
-                own => format!(
-                    "{compose} {up} && {compose} {}",
-                    command!("up -d --no-deps --wait {}", own)
-                ),
-            };
-        Step::new(host, format!("start {}", some(&services)), command).starting(&services)
-    };
-    let purpose = "retire the present containers, which lose their files outside volumes";
-    let first =
-        release_networks(layout, &leaving, &original).map(|it| Step::new(here, purpose, it));
-    first.into_iter().chain(ordered.into_iter().map(start)).collect()
+    let mut steps = Vec::from_iter(release_networks(profiles, hosts, original));
+    for host in order(profiles.layout.project, hosts) {
+        steps.push(start(profiles, hosts, host, with_file));
+    }
+    steps
 }
 
-/// Returns the command that frees the names and subnets of the project's bridges. `down` would detach
-/// anonymous volumes, so it removes only the `leaving` containers that have none.
+/// Frees the names and subnets of this host's bridges. `down` would detach anonymous volumes, so
+/// the step removes only the leaving containers that have no volume.
 fn release_networks(
-    layout: &Layout<'_>,
-    leaving: &[&str],
+    profiles: &Profiles<'_>,
+    hosts: &Hosts,
     compose: &ShellCommand,
-) -> Option<String> {
-    let Layout { project, surroundings, .. } = layout;
-    let old = layout.local_bridges();
-    let existing = Vec::from_iter(
-        project
-            .services()
-            .map(|it| it.0)
-            .filter(|it| surroundings.containers_of(it).next().is_some()),
-    );
-    let has_volume = |name| {
-        surroundings
-            .containers_of(name)
-            .filter_map(|it| it["Mounts"].as_array())
-            .flatten()
-            .any(|it| it["Type"] == "volume")
-    };
-    let removed = Vec::from_iter(
-        existing.iter().copied().filter(|it| leaving.contains(it) && !has_volume(it)),
-    );
-    let parts = [
-        (!old.is_empty() && !existing.is_empty())
-            .then(|| format!("{compose} {}", command!("stop {}", existing))),
-        (!removed.is_empty()).then(|| format!("{compose} {}", command!("rm -sf {}", removed))),
-        (!old.is_empty()).then(|| command!("docker network rm {}", old).to_string()),
-    ];
-    parts.into_iter().flatten().reduce(|all, next| format!("{all} && {next}"))
+) -> Option<Step> {
+    let Layout { project, state, .. } = profiles.layout;
+    let bridges = profiles.layout.local_bridges();
+    let existing = project.services_where(|name, _| state.has_container(name));
+
+    let staying = services_on(hosts, state.here());
+    let mut removed = existing.clone();
+    removed.retain(|name| {
+        profiles.enabled.contains(name) && !staying.contains(name) && !state.mounts_volume(name)
+    });
+
+    let mut commands = Vec::new();
+    if !bridges.is_empty() && !existing.is_empty() {
+        commands.push(format!("{compose} {}", command!("stop {}", existing)));
+    }
+    if !removed.is_empty() {
+        commands.push(format!("{compose} {}", command!("rm -sf {}", removed)));
+    }
+    if !bridges.is_empty() {
+        commands.push(command!("docker network rm {}", bridges).to_string());
+    }
+    if commands.is_empty() {
+        return None;
+    }
+
+    let purpose = "retire the present containers, which lose their files outside volumes";
+    Some(Step::new(state.here(), purpose, commands.join(" && ")))
 }
 
-pub(super) fn waits(profiles: &Profiles<'_>) -> Vec<Advice> {
-    let pairs = profiles.enabled.iter().flat_map(|name| {
-        profiles.layout.project.services[*name].depends_on.iter().map(|it| (*name, it))
-    });
-    let split = pairs.filter(|(name, (other, it))| {
-        it.condition == "service_healthy" && profiles.group_of(name) != profiles.group_of(other)
-    });
-    let (names, others): (BTreeSet<_>, BTreeSet<_>) =
-        split.map(|(name, (other, _))| (name, other.as_str())).unzip();
-    let [names, others] = [names, others].map(Vec::from_iter);
+fn start(profiles: &Profiles<'_>, hosts: &Hosts, host: &str, compose: &ShellCommand) -> Step {
+    let layout = profiles.layout;
+    let services = services_on(hosts, host);
+    let selected: BTreeSet<_> =
+        services.iter().map(|name| profiles.of(name).remove(0)).collect_tree();
+    let compose = compose.clone().option("profile", Vec::from_iter(selected));
+
+    // Recreate the stopped containers, because they still refer to the removed network.
+    let left_bridge = host == layout.state.here() && !layout.local_bridges().is_empty();
+    let mut line = format!("{compose} {}", command!("up -d").flag("force-recreate", left_bridge));
+
+    // Wait only for the services that other hosts need, because `--wait` fails if a job exits.
+    let awaited = Vec::from_iter(services.iter().filter(|name| is_awaited(layout, hosts, name)));
+    if !awaited.is_empty() {
+        line += &format!(" && {compose} {}", command!("up -d --no-deps --wait {}", awaited));
+    }
+    Step::new(host, format!("start {}", join_with_and(&services)), line).starting(&services)
+}
+
+/// Returns whether another host needs `service` to be healthy.
+fn is_awaited(layout: &Layout<'_>, hosts: &Hosts, service: &str) -> bool {
+    used_hosts(hosts)
+        .into_iter()
+        .flat_map(|host| remote_needs(layout.project, hosts, host))
+        .any(|(needed, dependency)| needed == service && dependency.condition == "service_healthy")
+}
+
+/// Reports the health conditions that the file makes optional.
+pub(super) fn waits(profiles: &Profiles<'_>) -> Option<Advice> {
+    let mut waiting = BTreeSet::new();
+    let mut awaited = BTreeSet::new();
+    for &name in &profiles.enabled {
+        for (other, dependency) in &profiles.layout.project.services[name].depends_on {
+            let is_separate = profiles.group_of(name) != profiles.group_of(other);
+            if is_separate && dependency.condition == "service_healthy" {
+                waiting.insert(name);
+                awaited.insert(other);
+            }
+        }
+    }
+    if waiting.is_empty() {
+        return None;
+    }
+
     let problem = format!(
-        "Compose waits for the health of {} only on the same host, and starts {} even if that fails",
-        some(&others),
-        some(&names)
+        "Compose waits for the health of {} only on the same host, and starts {} even if that \
+         fails",
+        join_with_and(awaited),
+        join_with_and(&waiting)
     );
     let remedy = "run the hosts' commands in order, and stop if one fails or warns";
-    Vec::from_iter(
-        (!names.is_empty())
-            .then(|| Level::Note.advice("required-dependency", &names, problem, remedy)),
-    )
+    Some(Advice::note("required-dependency", &Vec::from_iter(waiting), problem, remedy))
 }
 
 /// Reports the services behind the user's own profiles that need attention.
-pub(super) fn own_profiles(profiles: &Profiles<'_>, is_stopped: bool) -> Vec<Advice> {
-    let mut all = Vec::new();
-    for (name, service) in
-        profiles.layout.project.services().filter(|it| !profiles.enabled.contains(it.0))
-    {
+pub(super) fn own_profiles(profiles: &Profiles<'_>, stops_containers: bool) -> Vec<Advice> {
+    let mut advice = Vec::new();
+    for (name, service) in profiles.layout.project.services() {
+        if profiles.enabled.contains(name) {
+            continue;
+        }
+
         let option = command!("--profile {}", service.profiles.first());
-        if is_stopped && profiles.layout.surroundings.containers_of(name).next().is_some() {
+        if stops_containers && profiles.layout.state.has_container(name) {
             let problem = format!(
                 "the commands stop {name}, and do not start it, because it has its own profile"
             );
-            all.push(Level::Note.advice(
-                "shared-profile",
-                &[name],
-                problem,
-                format!("add `{option}` before `up` on this host"),
-            ));
-        } else if let Some(other) =
-            profiles.group_of(name).and_then(|it| profiles.enabled_in(it).next())
+            let remedy = format!("add `{option}` before `up` on this host");
+            advice.push(Advice::note("shared-profile", &[name], problem, remedy));
+        } else if let Some(group) = profiles.group_of(name)
+            && let Some(other) = profiles.enabled_in(group).first()
         {
             let problem = format!("{name} works only on the host of {other}");
-            all.push(Level::Note.advice(
-                "shared-volume",
-                &[name],
-                problem,
-                format!("add `{option}` only to that host's options, also for `run`"),
-            ));
+            let remedy = format!("add `{option}` only to that host's options, also for `run`");
+            advice.push(Advice::note("shared-volume", &[name], problem, remedy));
         }
     }
-    all
+    advice
 }

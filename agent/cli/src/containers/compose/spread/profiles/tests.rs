@@ -12,13 +12,15 @@ use crate::containers::compose::{
 
 #[test]
 fn numbered_services_stay_together_or_start_in_order() {
-    let mount = |read_only| json!({"volumes": [{"type": "bind", "source": "/srv/a", "read_only": read_only}]});
+    let reader = json!({"volumes": [{"type": "bind", "source": "/srv/a", "read_only": true}]});
+    let writer = json!({"volumes": [{"type": "bind", "source": "/srv/a"}]});
     let after = |condition| json!({"depends_on": {"a2": {"condition": condition}}});
+
     for (a1, a2, expected) in [
         (after("service_healthy"), json!({}), "h2:a2 h1:a1"),
         (after("service_completed_successfully"), json!({}), "h1:a1,a2"),
-        (mount(true), mount(true), "h1:a1 h2:a2"),
-        (mount(true), mount(false), "h1:a1,a2"),
+        (reader.clone(), reader.clone(), "h1:a1 h2:a2"),
+        (reader.clone(), writer, "h1:a1,a2"),
         (json!({}), json!({"pid": "service:a1"}), "h1:a1,a2"),
         (json!({}), json!({"links": ["a1:db.example"]}), "h1:a1,a2"),
         (json!({"build": {}, "image": "own"}), json!({"image": "own"}), "h1:a1,a2"),
@@ -59,38 +61,44 @@ fn new_tie_does_not_duplicate_data() {
 #[test]
 fn no_network_opens_more_widely() {
     let mut project = project(json!({"a": {}, "b": {}}));
-    let host = Surroundings { binding: Some("127.0.0.1".into()), ..cluster([""; 3]) };
+    let host = HostState { binding: Some("127.0.0.1".into()), ..cluster([""; 3]) };
     let text = networks::text(&Layout::new(&project, &host, ""));
     assert!(text.contains(r#"host_binding_ipv4":"127.0.0.1""#), "{text}");
+
     let options = &mut project.networks.get_mut("default").unwrap().driver_opts;
     options.insert("com.docker.network.bridge.enable_icc".into(), "false".into());
     let layout = Layout::new(&project, &host, "");
-    assert_eq!((&*networks::text(&layout), layout.groups(&|_, _| false).len()), ("", 1));
+    assert_eq!(networks::text(&layout), "");
+    assert_eq!(layout.groups().len(), 1);
 }
 
 #[test]
 fn existing_network_keeps_its_definition_on_any_host() {
     let project = project(json!({"a": {}}));
     let text = |driver, binding: Option<&str>, earlier: &str| {
-        let host = Surroundings { binding: binding.map(Into::into), ..cluster([driver, "", ""]) };
+        let host = HostState { binding: binding.map(Into::into), ..cluster([driver, "", ""]) };
         networks::text(&Layout::new(&project, &host, earlier))
     };
-    let (new, older) = (text("", Some("127.0.0.1"), ""), text("weft", None, ""));
+
+    let new = text("", Some("127.0.0.1"), "");
+    let older = text("weft", None, "");
+
     assert!(new.contains("weft.network") && !older.contains("weft.network"), "{new}{older}");
     assert_eq!(text("weft", None, &new), new);
     assert_eq!(text("weft", Some("127.0.0.1"), &older), older);
 }
 
 /// Returns each command as `HOST:SERVICES`.
-fn spread(services: &Value, host: &Surroundings, earlier: Value) -> String {
+fn spread(services: &Value, host: &HostState, earlier: Value) -> String {
     let project = project(services.clone());
-    let enabled = Vec::from_iter(project.services().filter(|it| !it.1.is_placed()).map(|it| it.0));
+    let enabled = project.services_where(|_, service| !service.is_placed());
     let layout = Layout::new(&project, host, "");
     let profiles = Profiles::new(&layout, &enabled.join("\n"), &Hosts::new());
     let Ok(hosts) = proposal::choose(&profiles, &from_value(earlier).unwrap()) else {
         return "refused".into();
     };
-    let steps = steps::all(&profiles, &hosts, [command!("old"), command!("new")]);
-    Vec::from_iter(steps.iter().map(|it| format!("{}:{}", it.host, it.services.join(","))))
-        .join(" ")
+
+    let steps = steps::all(&profiles, &hosts, &command!("old"), &command!("new"));
+    let starts = steps.iter().map(|step| format!("{}:{}", step.host, step.services.join(",")));
+    Vec::from_iter(starts).join(" ")
 }

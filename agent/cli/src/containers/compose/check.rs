@@ -1,0 +1,89 @@
+//! `weft compose check`, which reviews a project and writes the files that spread it.
+
+use std::path::PathBuf;
+
+use clap::Args;
+
+use super::{
+    host_state::HostState,
+    program::{Program, Sources},
+    review,
+    spread::{self, Files, Method, Outcome, Request, placed, profiles},
+};
+use crate::{
+    Client,
+    common::{findings::Unhealthy, output::Output},
+};
+
+/// List what will behave differently on weft or on several hosts
+///
+/// Reads the output of `docker compose config` for all profiles. Each problem and note comes with the
+/// change to make. Exits with status 5 if there is a problem.
+///
+/// With --write --place, it puts those changes in an override file. After you copy the directory, a
+/// plain `docker compose up -d` on each host starts that host's services. Without --place, --write
+/// updates that override, or else writes a file that needs other options on each host. The command
+/// starts no container and copies no file.
+#[derive(Args, Debug)]
+#[command(after_help = "Examples:
+  weft compose check --write --place worker=h2,h3 --place db=h3
+  weft compose check -f compose.yaml -f compose.prod.yaml --format json")]
+pub(super) struct Check {
+    #[command(flatten)]
+    sources: Sources,
+    /// Write or update the override file (default: compose.override.yaml with --place, otherwise
+    /// compose.weft.yaml)
+    #[arg(long, value_name = "FILE")]
+    write: Option<Option<PathBuf>>,
+    /// Run a service on these hosts, separated by commas. Repeatable. Other services stay where they are,
+    /// and new ones run on this host
+    #[arg(long, value_name = "SERVICE=HOSTS", num_args = 0..=1, requires = "write")]
+    place: Option<Vec<Request>>,
+}
+
+impl Check {
+    pub(super) async fn run(self, agent: &Client, out: &mut Output<'_>) -> anyhow::Result<()> {
+        let mut program = Program::find(self.sources.clone())?;
+        let files = self.files(&program)?;
+        if let Some(files) = &files {
+            program.sources.file.clone_from(&files.originals);
+        }
+
+        let mut project = program.project()?;
+        let mut state = HostState::read(agent, &program, &project).await;
+        state.complete(&mut project);
+
+        let mut outcome = match &files {
+            None => Outcome { project, ..Outcome::default() },
+            Some(files) => {
+                let hosts_read = state.read_hosts(agent, &project).await;
+                if self.write.is_none() {
+                    placed::check(&program, files, &project, &state)?
+                } else if files.has_override() {
+                    // Only a new placement needs the agent. Elsewhere, the earlier warning is enough.
+                    hosts_read?;
+                    let requests = self.place.as_deref();
+                    placed::write(agent, &program, files, &project, &state, requests).await?
+                } else {
+                    profiles::write(&program, files, &project, &state)?
+                }
+            }
+        };
+
+        review::add_advice(&mut outcome, &state);
+        review::print(&outcome, out)?;
+        match outcome.problem_count() {
+            0 => Ok(()),
+            _ => Err(Unhealthy(review::headline(&outcome)).into()),
+        }
+    }
+
+    /// Returns the files to write, or else those of an existing placement.
+    fn files(&self, program: &Program) -> anyhow::Result<Option<Files>> {
+        let Some(path) = &self.write else {
+            return Ok(Files::find(program)?.filter(Files::is_placed));
+        };
+        let method = if self.place.is_some() { Method::Placement } else { Method::Profiles };
+        spread::prepare(program, path.clone(), method).map(Some)
+    }
+}

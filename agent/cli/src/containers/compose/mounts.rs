@@ -1,0 +1,51 @@
+//! Classifies a service's mounts by their content and their storage. Performs no I/O.
+
+use std::path::Path;
+
+use weft_host::container::volumes::{is_shared_file_system, may_hold_data};
+
+use super::project::{Mount, Project, Volume};
+
+/// Tests whether a path is a directory on this host's own storage.
+pub(super) type IsLocal<'a> = &'a dyn Fn(&Path) -> bool;
+
+/// The paths that the host provides, with everything below them.
+const HOST_TREES: &str = "/dev /etc/localtime /etc/ssl/certs /etc/timezone /lib /proc \
+    /run/containerd /run/dbus /run/docker /run/log /run/podman /run/systemd /run/udev /run/user \
+    /run/weft /sys /tmp/.X11-unix /usr/lib /usr/share /var/lib/docker";
+/// The paths that the host provides, although a project can have its own below them.
+const HOST_PATHS: [&str; 4] = ["/", "/etc", "/run", "/run/docker.sock"];
+/// The parts of [`HOST_TREES`] in which projects store their own files.
+const PROJECT_STORAGE: [&str; 3] = ["/dev/shm/", "/usr/share/", "/var/lib/docker/volumes/"];
+
+/// Returns whether the mount point suggests data, rather than settings, logs or a cache.
+pub(super) fn holds_data(mount: &Mount) -> bool {
+    may_hold_data(Path::new(&mount.target), mount.is_bind())
+}
+
+/// Returns whether a mount shows the host's own files, through which services exchange nothing.
+pub(super) fn is_of_host(mount: &Mount) -> bool {
+    let source = mount.source.replacen("/var/run", "/run", 1);
+    let is_storage = PROJECT_STORAGE.iter().any(|prefix| source.starts_with(prefix));
+    if is_storage && !source.starts_with("/usr/share/zoneinfo") {
+        return false;
+    }
+
+    HOST_PATHS.contains(&source.as_str())
+        || HOST_TREES.split(' ').any(|tree| Path::new(&source).starts_with(tree))
+}
+
+/// Returns whether a mount is a directory of which each host has its own.
+pub(super) fn is_on_one_host(project: &Project, mount: &Mount, is_local: IsLocal<'_>) -> bool {
+    if mount.is_bind() {
+        return !mount.is_socket() && is_local(Path::new(&mount.source));
+    }
+    mount.is_volume()
+        && project.volume_of(mount).is_none_or(|volume| is_local_volume(volume, is_local))
+}
+
+fn is_local_volume(volume: &Volume, is_local: IsLocal<'_>) -> bool {
+    volume.driver.as_deref().is_none_or(|driver| driver == "local")
+        && !is_shared_file_system(volume.option("type"))
+        && volume.bound_path().is_none_or(|path| is_local(Path::new(path)))
+}

@@ -1,0 +1,153 @@
+//! Finds the services that must share a host. Performs no I/O.
+//!
+//! Two services are tied if one needs something of the other that weft cannot carry between hosts,
+//! such as a volume or a namespace. Ties are transitive. If `web` shares a volume with `worker`,
+//! and `worker` uses the network namespace of `vpn`, all three form one group.
+
+use std::{collections::BTreeSet, path::Path};
+
+use super::layout::Layout;
+use crate::containers::compose::{mounts::is_of_host, project::Mount};
+
+impl<'a> Layout<'a> {
+    /// Returns the groups of services that must share a host. Every service is in one group.
+    pub(crate) fn groups(&self) -> Vec<BTreeSet<&'a str>> {
+        self.groups_with(&|_, _| false)
+    }
+
+    /// Returns the groups if a service also needs each one for which `needs` is true.
+    pub(super) fn groups_with(&self, needs: &dyn Fn(&str, &str) -> bool) -> Vec<BTreeSet<&'a str>> {
+        let mut groups: Vec<BTreeSet<&str>> = Vec::new();
+        for name in self.project.service_names() {
+            let is_tied = |other: &&str| {
+                self.tie(name, other).is_some() || needs(name, other) || needs(other, name)
+            };
+
+            let mut merged = BTreeSet::from([name]);
+            for group in groups.extract_if(.., |group| group.iter().any(is_tied)) {
+                merged.extend(group);
+            }
+            groups.push(merged);
+        }
+
+        groups.sort();
+        groups
+    }
+
+    /// Returns the reasons that hold a group together, one for each member but the first.
+    pub(crate) fn reasons(&self, group: &BTreeSet<&str>) -> String {
+        let mut explained = Vec::from_iter(group.first().copied());
+        let mut reasons = Vec::new();
+
+        for _ in 1..group.len() {
+            for &name in group {
+                if !explained.contains(&name)
+                    && let Some(reason) = explained.iter().find_map(|other| self.tie(name, other))
+                {
+                    explained.push(name);
+                    reasons.push(reason);
+                    break;
+                }
+            }
+        }
+        reasons.join(", and ")
+    }
+
+    fn tie(&self, name: &str, other: &str) -> Option<String> {
+        self.need(name, other).or_else(|| self.need(other, name))
+    }
+
+    /// Returns the reason why the service `name` works only on the host of `other`.
+    fn need(&self, name: &str, other: &str) -> Option<String> {
+        let service = &self.project.services[name];
+
+        if let Some(mount) = self.shared_mount(name, other) {
+            return Some(format!("{name} shares {} with {other}", mount.source));
+        }
+        if service.namespaces().any(|mode| self.refers_to(mode, other)) {
+            return Some(format!("{name} uses a namespace of {other}"));
+        }
+        if self.mounts_volumes_of(name, other) {
+            return Some(format!("{name} mounts the volumes of {other}"));
+        }
+        if self.needs_build_of(name, other) {
+            return Some(format!("{name} needs the image that is built for {other}"));
+        }
+        if service.links().any(|link| link.target == other) && !self.replaces_links(service) {
+            return Some(format!("{name} has a link that cannot cross hosts to {other}"));
+        }
+
+        let network = self.only_local_network(name, other)?;
+        Some(format!("{name} shares only the local network {network} with {other}"))
+    }
+
+    /// Returns whether `service:NAME` or `container:NAME[:MODE]` means `service`.
+    fn refers_to(&self, reference: &str, service: &str) -> bool {
+        let container = self.project.services[service].container_name.as_deref();
+        match reference.split_once(':') {
+            Some(("service", name)) => name == service,
+            Some(("container", name)) => name.split(':').next() == container,
+            _ => false,
+        }
+    }
+
+    fn mounts_volumes_of(&self, name: &str, other: &str) -> bool {
+        let mut sources = self.project.services[name].volumes_from.iter();
+        sources
+            .any(|source| source.split(':').next() == Some(other) || self.refers_to(source, other))
+    }
+
+    /// Returns whether `name` runs the image that is built for `other`, or builds on it.
+    fn needs_build_of(&self, name: &str, other: &str) -> bool {
+        let service = &self.project.services[name];
+        if let Some(build) = &service.build {
+            let contexts = build["additional_contexts"].as_object().into_iter().flatten();
+            return contexts
+                .filter_map(|(_, context)| context.as_str())
+                .any(|context| self.refers_to(context, other));
+        }
+
+        let built = self.project.image_of(other);
+        self.project.services[other].build.is_some()
+            && service.image.trim_end_matches(":latest") == built.trim_end_matches(":latest")
+    }
+
+    /// Returns a network that connects two services, if none of those that do spans hosts.
+    fn only_local_network(&self, name: &str, other: &str) -> Option<&'a String> {
+        let mut common = Vec::from_iter(self.project.services[name].networks.keys());
+        common.retain(|key| self.project.services[other].networks.contains_key(*key));
+
+        if common.iter().any(|key| self.spans_hosts(key)) {
+            return None;
+        }
+        common.first().copied()
+    }
+
+    /// Returns a mount of `name` through which it can exchange data with `other`.
+    fn shared_mount(&self, name: &str, other: &str) -> Option<&'a Mount> {
+        let mounts = &self.project.services[name].volumes;
+        let their_mounts = &self.project.services[other].volumes;
+        mounts.iter().find(|inner| their_mounts.iter().any(|outer| self.exchanges(inner, outer)))
+    }
+
+    /// Returns whether `inner` is a part of `outer` that one of the two can change.
+    fn exchanges(&self, inner: &Mount, outer: &Mount) -> bool {
+        // A socket counts even if both mounts are read-only, because it still accepts connections.
+        let is_written = !inner.read_only || !outer.read_only || inner.is_socket();
+        is_written
+            && can_tie(inner)
+            && can_tie(outer)
+            && self.location(inner).starts_with(self.location(outer))
+    }
+
+    /// Returns the path or the volume's name, because several keys can stand for one volume.
+    fn location<'b>(&'b self, mount: &'b Mount) -> &'b Path {
+        let Some(volume) = self.project.volume_of(mount) else { return Path::new(&mount.source) };
+        let device = volume.device().filter(|device| device.contains('/'));
+        Path::new(device.unwrap_or(&volume.name))
+    }
+}
+
+fn can_tie(mount: &Mount) -> bool {
+    !mount.source.is_empty() && !is_of_host(mount) && !mount.source.ends_with("/docker.sock")
+}

@@ -1,0 +1,85 @@
+//! Finds the label that gives Traefik a service's port. Performs no I/O.
+//!
+//! Without it, Traefik takes the port from Docker, which lists none where weft is the gateway.
+
+use super::{
+    advice::{Advice, WRITE},
+    host_state::HostState,
+    project::{Project, Service},
+};
+
+pub(super) struct PortLabel {
+    pub(super) key: String,
+    /// The lowest exposed port, which is known only if this host has the image.
+    pub(super) port: Option<u16>,
+}
+
+pub(super) fn check(project: &Project, name: &str, state: &HostState) -> Option<Advice> {
+    let PortLabel { key, port } = missing_label(project, name, state)?;
+    let problem = format!(
+        "Traefik cannot find the port of {name}, because Docker lists no ports where weft is the \
+         gateway"
+    );
+    let remedy = match port {
+        Some(port) => format!("{WRITE}, or add the label {key}={port}"),
+        None => format!("add the label {key}=PORT, or pull the image and {WRITE}"),
+    };
+    Some(Advice::problem("unsupported", &[name], problem, remedy))
+}
+
+pub(super) fn missing_label(project: &Project, name: &str, state: &HostState) -> Option<PortLabel> {
+    let service = &project.services[name];
+    if !needs_listed_port(service) || has_docker_api(project, service, state) {
+        return None;
+    }
+
+    let protocol = ["http", "tcp", "udp"]
+        .into_iter()
+        .find(|protocol| settings(service).any(|setting| setting.starts_with(protocol)))
+        .unwrap_or("http");
+    let prefix = format!("{protocol}.services.");
+
+    let declared_name =
+        settings(service).find_map(|setting| setting.strip_prefix(&prefix)?.split('.').next());
+    let default_name = format!("{name}-{}", project.name).replace(['_', '.'], "-");
+    let traefik_name = declared_name.unwrap_or(&default_name);
+
+    Some(PortLabel {
+        key: format!("traefik.{prefix}{traefik_name}.loadbalancer.server.port"),
+        port: if service.has_image { lowest_port(service) } else { None },
+    })
+}
+
+/// Returns the keys of a service's Traefik labels, without their prefix.
+fn settings(service: &Service) -> impl Iterator<Item = &str> {
+    service.labels.keys().filter_map(|key| key.strip_prefix("traefik."))
+}
+
+fn needs_listed_port(service: &Service) -> bool {
+    let is_enabled = match service.labels.get("traefik.enable") {
+        Some(value) => matches!(value.to_lowercase().as_str(), "1" | "t" | "true"),
+        None => settings(service).next().is_some(),
+    };
+    let names_port = settings(service)
+        .map(str::to_lowercase)
+        .any(|setting| setting.ends_with(".server.port") || setting.ends_with(".server.url"));
+
+    is_enabled && !names_port && !service.networks.is_empty()
+}
+
+/// Returns whether weft's Docker API, which does list ports, serves one of the service's networks.
+fn has_docker_api(project: &Project, service: &Service, state: &HostState) -> bool {
+    project
+        .networks_of(service)
+        .filter_map(|network| state.in_cluster(network))
+        .any(|status| status.settings.docker_api.is_some())
+}
+
+fn lowest_port(service: &Service) -> Option<u16> {
+    // An entry is a number, or a string such as "80/tcp" or "8000-8010".
+    let exposed = service.expose.iter().filter_map(|entry| {
+        entry.to_string().trim_matches('"').split(['/', '-']).next()?.parse().ok()
+    });
+    let published = service.ports.iter().map(|port| port.target);
+    exposed.chain(published).min()
+}

@@ -15,9 +15,11 @@ pub(crate) mod networks;
 mod ties;
 pub(crate) mod layout;
 pub(crate) mod files;
-pub(crate) mod record;
 mod yaml;
 pub(crate) mod file;
+mod restore;
+mod syntax;
+pub(crate) mod record;
 #[cfg(test)]
 pub(crate) mod fixture;
 

@@ -11,6 +11,8 @@ use std::{
 use anyhow::{Context as _, bail};
 use sha2::{Digest as _, Sha256};
 
+use super::{record::Record, restore};
+
 #[derive(Clone, Copy, Eq, PartialEq)]
 pub(crate) enum Kind {
     Profiles,
@@ -34,15 +36,28 @@ impl Kind {
         format!("{} Do not edit. Checksum: {checksum}", self.title())
     }
 
-    /// Returns the body that weft wrote, unless `text` has been edited since.
-    fn body_of(self, text: &str) -> Option<String> {
-        let (header, body) = text.split_once('\n')?;
-        (header == self.header(body)).then(|| body.to_owned())
+    /// Looks for the header among the comments that start `text`.
+    fn header_in(self, text: &str) -> Option<&str> {
+        text.lines()
+            .map(str::trim)
+            .take_while(|line| line.is_empty() || line.starts_with('#') || *line == "---")
+            .find(|line| line.starts_with(self.title()))
+    }
+
+    /// Returns the body that weft wrote, unless more than its format and comments have changed.
+    fn body_of(self, text: &str, record: Option<&Record>) -> Option<String> {
+        let header = self.header_in(text)?;
+        let (_, below_first_line) = text.split_once('\n')?;
+        if header == self.header(below_first_line) {
+            return Some(below_first_line.into());
+        }
+        restore::body(text, record).filter(|body| header == self.header(body))
     }
 
     /// Returns whether weft has written the file as this kind, even if it was edited later.
     pub(crate) fn matches(self, path: &Path) -> bool {
-        path.is_file() && fs::read_to_string(path).is_ok_and(|text| text.starts_with(self.title()))
+        let text = path.canonicalize().and_then(|target| read(&target));
+        text.is_ok_and(|text| self.header_in(&text).is_some())
     }
 }
 
@@ -50,21 +65,32 @@ impl Kind {
 pub(crate) struct OwnFile {
     kind: Kind,
     pub(crate) path: PathBuf,
-    /// The text below the header, if the file exists.
+    /// The text that weft wrote below the header, if the file exists.
     pub(crate) body: Option<String>,
+    /// The whole text, which may have been reformatted.
+    text: String,
 }
 
 impl OwnFile {
     /// Fails unless the file is missing, or as weft wrote it.
     pub(crate) fn open(kind: Kind, path: PathBuf) -> anyhow::Result<Self> {
+        Self::open_with_record(kind, path, None)
+    }
+
+    /// Opens a file that can be restored only with the `record` of its override.
+    pub(super) fn open_with_record(
+        kind: Kind,
+        path: PathBuf,
+        record: Option<&Record>,
+    ) -> anyhow::Result<Self> {
         let text = match read(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                return Ok(Self { kind, path, body: None });
+                return Ok(Self { kind, path, body: None, text: String::new() });
             }
             result => result.with_context(|| format!("cannot read {}", path.display()))?,
         };
-        if let Some(body) = kind.body_of(&text) {
-            return Ok(Self { kind, path, body: Some(body) });
+        if let Some(body) = kind.body_of(&text, record) {
+            return Ok(Self { kind, path, body: Some(body), text });
         }
 
         let remedy = if kind != Kind::Profiles && kind.matches(&path) {
@@ -75,8 +101,14 @@ impl OwnFile {
         bail!("{} is not weft's file, or has been edited; {remedy}", path.display())
     }
 
+    /// Returns the file with `body`. If that is no change, it keeps the user's format and comments.
     pub(crate) fn with_body(&self, body: &str) -> NewFile {
-        NewFile { path: self.path.clone(), text: format!("{}\n{body}", self.kind.header(body)) }
+        let text = if self.body.as_deref() == Some(body) {
+            self.text.clone()
+        } else {
+            format!("{}\n{body}", self.kind.header(body))
+        };
+        NewFile { path: self.path.clone(), text }
     }
 }
 
@@ -146,8 +178,10 @@ fn read(path: &Path) -> io::Result<String> {
     if !path.symlink_metadata()?.is_file() {
         return Ok(String::new());
     }
-    // Restore the line endings, which Git can change.
-    Ok(String::from_utf8_lossy(&fs::read(path)?).replace("\r\n", "\n"))
+
+    // Remove the byte order mark and the line endings that an editor or Git can add.
+    let bytes = fs::read(path)?;
+    Ok(String::from_utf8_lossy(&bytes).trim_start_matches('\u{feff}').replace("\r\n", "\n"))
 }
 
 #[cfg(test)]
@@ -159,14 +193,29 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("a.yaml");
         let open = |kind| OwnFile::open(kind, path.clone());
-        NewFile::write_all(&[open(Kind::Override).unwrap().with_body("services: {}\n")]).unwrap();
+        let body = "include: [\"a\"]\n";
+        NewFile::write_all(&[open(Kind::Override).unwrap().with_body(body)]).unwrap();
         assert!(open(Kind::Profiles).is_err());
-        let own = fs::read_to_string(&path).unwrap();
-        for (text, is_own) in
-            [(own.replace('\n', "\r\n"), true), (own + "# mine\n", false), (String::new(), false)]
+        let written = fs::read_to_string(&path).unwrap();
+
+        for reformatted in [
+            written.replace('\n', "\r\n"),
+            written.replace('"', "'"),
+            format!("\u{feff}{written}"),
+            format!("# licence\n\n---\n{written}# mine\n"),
+        ] {
+            fs::write(&path, &reformatted).unwrap();
+            assert!(Kind::Override.matches(&path), "{reformatted}");
+
+            NewFile::write_all(&[open(Kind::Override).unwrap().with_body(body)]).unwrap();
+            assert_eq!(fs::read_to_string(&path).unwrap(), reformatted);
+        }
+
+        for edited in
+            [format!("{written}name: mine\n"), format!("name: mine\n{written}"), String::new()]
         {
-            fs::write(&path, &text).unwrap();
-            assert_eq!(open(Kind::Override).is_ok(), is_own, "{text}");
+            fs::write(&path, &edited).unwrap();
+            assert!(open(Kind::Override).is_err(), "{edited}");
         }
     }
 }

@@ -127,7 +127,8 @@ impl Files {
     /// Opens the file that the override includes. Compose looks for it beside the first file.
     pub(crate) fn selection(&self) -> anyhow::Result<OwnFile> {
         let name = file_name(&self.override_file()?.path.with_extension("hosts.yaml"));
-        OwnFile::open(Kind::Selection, self.originals[0].with_file_name(name))
+        let path = self.originals[0].with_file_name(name);
+        OwnFile::open_with_record(Kind::Selection, path, self.record().as_ref())
     }
 
     /// Returns whether `--file` lists the project's files without one of weft's.

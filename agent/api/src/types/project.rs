@@ -21,10 +21,14 @@ pub struct ProjectOnHost {
     pub networks: BTreeMap<String, String>,
     /// Docker's named volumes.
     pub volumes: BTreeSet<String>,
-    /// Those of the project's volumes that are known to be empty.
+    /// The named volumes that are known to be empty.
     pub empty_volumes: BTreeSet<String>,
     /// The mounted paths that are regular files.
     pub files: BTreeSet<String>,
+    /// Whether each requested path has content on this host's own storage. Unreadable ones are left out.
+    pub filled_paths: BTreeMap<String, bool>,
+    /// Whether `weft compose deploy` keeps records of the project on this host.
+    pub deployed: bool,
     /// The ports that containers outside the project publish on all addresses, as `PORT/PROTOCOL`.
     pub taken_ports: BTreeSet<String>,
     /// The range in which this host sees the containers whose gateway is weft.

@@ -21,14 +21,17 @@ routes! { Api;
 struct ProjectParam {
     /// The name of the Compose project.
     name: String,
+    /// Absolute paths to test for content, one on each line. Only the first 256 count.
+    #[serde(default)]
+    paths: String,
 }
 
 async fn project_on_host(
     State(api): State<Api>,
-    Params(ProjectParam { name }): Params<ProjectParam>,
+    Params(ProjectParam { name, paths }): Params<ProjectParam>,
 ) -> Answer<ProjectOnHost> {
     let mut part = match &api.docker {
-        Some(docker) => docker.project(&name).await?,
+        Some(docker) => docker.project(&name, paths).await?,
         None => ProjectOnHost::default(),
     };
 

@@ -1,10 +1,14 @@
 //! Decides whether a container's mount holds data that exists on only one host.
 
-use std::path::Path;
+use std::{fs, io, path::Path};
 
 pub use weft_container::mounts::may_hold_data;
 
 use crate::text_file;
+
+/// The unmountable path that `weft compose deploy` puts in the place of data that has moved away.
+#[doc(hidden)]
+pub const PLACEHOLDER: &str = "/dev/null/moved-by-weft";
 
 /// The file systems that several hosts can mount, besides those of FUSE.
 const SHARED: [&str; 12] = [
@@ -20,11 +24,29 @@ pub fn is_shared_file_system(kind: &str) -> bool {
 /// Returns whether `path`, as the process with the directory `process` in `/proc` sees it, is a
 /// directory on this host's own storage. A missing path counts, because Docker creates one. Blocks.
 pub fn is_local_directory(process: &Path, path: &Path) -> bool {
-    let table = text_file::read_lossy(process.join("mountinfo")).unwrap_or_default();
     let inside = process.join("root").join(path.strip_prefix("/").unwrap_or(path));
-    // The table comes first, because a request to an unreachable file server would hang.
-    !file_system(&table, path).is_some_and(is_shared_file_system)
+    // Test the file system first, because a request to an unreachable file server would hang.
+    !is_on_shared_storage(process, path)
         && inside.metadata().ok().is_none_or(|found| found.is_dir())
+}
+
+/// Returns whether `process` sees `path` on a file system that several hosts can mount.
+#[doc(hidden)]
+pub fn is_on_shared_storage(process: &Path, path: &Path) -> bool {
+    let table = text_file::read_lossy(process.join("mountinfo")).unwrap_or_default();
+    file_system(&table, path).is_some_and(is_shared_file_system)
+}
+
+/// Returns whether `path` exists and is no empty directory, or `None` if it is unreadable. Blocks.
+#[doc(hidden)]
+pub fn has_content(path: &Path) -> Option<bool> {
+    match fs::read_dir(path) {
+        Ok(mut entries) => Some(entries.next().is_some()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Some(false),
+        // It is either a file, or a link to the placeholder, which does not exist.
+        Err(error) if error.kind() == io::ErrorKind::NotADirectory => Some(path.exists()),
+        Err(_) => None,
+    }
 }
 
 /// Returns the type of the file system at `path`, from a table in the format of
@@ -40,9 +62,22 @@ fn file_system<'a>(table: &'a str, path: &Path) -> Option<&'a str> {
 
 #[cfg(test)]
 mod tests {
-    use std::fs;
+    use std::os::unix::fs::symlink;
 
     use super::*;
+
+    #[test]
+    fn placeholder_has_no_content() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = |name| directory.path().join(name);
+        fs::create_dir(path("empty")).unwrap();
+        fs::write(path("file"), "").unwrap();
+        symlink(PLACEHOLDER, path("moved")).unwrap();
+
+        let filled =
+            [".", "file", "empty", "missing", "moved"].map(|name| has_content(&path(name)));
+        assert_eq!(filled, [true, true, false, false, false].map(Some));
+    }
 
     #[test]
     fn files_and_network_storage_are_not_local_directories() {

@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
-    path::Path,
+    path::{Path, PathBuf},
     process::Command,
 };
 
@@ -13,7 +13,7 @@ use weft_host::container::{
     docker_config::DockerConfig,
     labels::BINDING_OPTION,
     naming::{PROJECT, SERVICE},
-    volumes::is_local_directory,
+    volumes::{has_content, is_local_directory, is_on_shared_storage},
 };
 use weft_model::{ClusterId, CollectTree as _};
 
@@ -50,6 +50,10 @@ pub(crate) struct HostState {
     pub(crate) directories: BTreeSet<String>,
     /// The mounted paths that are regular files.
     pub(crate) files: BTreeSet<String>,
+    /// The mounted paths that are on network storage.
+    pub(crate) shared_paths: BTreeSet<String>,
+    /// The other names of each writable path, which result from following its symbolic links.
+    pub(crate) resolved_paths: BTreeMap<String, BTreeSet<PathBuf>>,
     /// Whether hosts reach each other at public addresses.
     pub(crate) has_public_paths: bool,
     pub(crate) cluster: Option<ClusterId>,
@@ -85,7 +89,7 @@ impl HostState {
         let mut nodes: Vec<NodeStatus> = agent.get("/v1/nodes").await?;
         nodes.sort_by(|a, b| b.this.cmp(&a.this).then_with(|| a.name.cmp(&b.name)));
         self.cluster = Some(agent.get::<Status>("/v1/status").await?.cluster);
-        self.hosts = hosts::read(agent, &project.name, &nodes, &self.endpoints).await;
+        self.hosts = hosts::read(agent, project, &nodes, &self.endpoints).await;
 
         let mut absent: Vec<MemberStatus> = agent.get("/v1/members").await?;
         absent.retain(|member| nodes.iter().all(|node| node.id != member.id));
@@ -101,6 +105,12 @@ impl HostState {
     /// Returns whether a mounted path is a directory on this host's own storage.
     pub(crate) fn is_local(&self, path: &Path) -> bool {
         path.to_str().is_some_and(|path| self.directories.contains(path))
+    }
+
+    /// Returns a writable path, followed by its other names.
+    pub(crate) fn names_of<'a>(&'a self, path: &'a str) -> impl Iterator<Item = &'a Path> {
+        let resolved = self.resolved_paths.get(path).into_iter().flatten();
+        [Path::new(path)].into_iter().chain(resolved.map(PathBuf::as_path))
     }
 
     /// Adds the volumes and ports that only the images declare.
@@ -220,22 +230,28 @@ impl HostState {
 
     fn read_paths(&mut self, project: &Project) {
         let mounts = project.services.values().flat_map(|service| &service.volumes);
-        let binds = Vec::from_iter(mounts.filter(|mount| mount.is_bind()));
+        let binds = mounts.filter(|mount| mount.is_bind()).map(|mount| &mount.source);
+        let devices = project.volumes.values().filter_map(Volume::device);
 
-        for Mount { source, read_only, .. } in &binds {
-            if !read_only && may_have_content(Path::new(source)) {
-                self.stored.insert(source.clone());
-                if Path::new(source).is_file() {
-                    self.files.insert(source.clone());
-                }
+        let process = Path::new("/proc/self");
+        for path in binds.chain(devices) {
+            if is_on_shared_storage(process, Path::new(path)) {
+                self.shared_paths.insert(path.clone());
+            } else if is_local_directory(process, Path::new(path)) {
+                self.directories.insert(path.clone());
             }
         }
 
-        let devices = project.volumes.values().filter_map(Volume::device);
-        for path in binds.iter().map(|mount| &mount.source).chain(devices) {
-            if is_local_directory(Path::new("/proc/self"), Path::new(path)) {
-                self.directories.insert(path.clone());
+        for source in project.writable_paths() {
+            let path = Path::new(source);
+            // Count an unreadable path as filled. Only its owner can read a database's directory.
+            if has_content(path).unwrap_or(true) {
+                self.stored.insert(source.into());
             }
+            if path.is_file() && !self.shared_paths.contains(source) {
+                self.files.insert(source.into());
+            }
+            self.resolved_paths.insert(source.into(), resolutions(path));
         }
     }
 }
@@ -256,10 +272,16 @@ fn has_public_ipv6() -> bool {
     addresses.lines().any(|line| line.starts_with(['2', '3']))
 }
 
-/// Counts an unreadable path as filled, because only its owner can read a database's directory.
-fn may_have_content(path: &Path) -> bool {
-    let is_empty = fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_none());
-    path.try_exists().unwrap_or(true) && !is_empty
+/// Returns `path` with the symbolic links resolved up to each of its components.
+fn resolutions(path: &Path) -> BTreeSet<PathBuf> {
+    let mut names = BTreeSet::new();
+    for ancestor in path.ancestors() {
+        if let Ok(mut name) = ancestor.canonicalize() {
+            name.extend(path.components().skip(ancestor.components().count()));
+            names.insert(name);
+        }
+    }
+    names
 }
 
 fn inspect(kind: &str, name: &str) -> Option<Value> {

@@ -9,7 +9,10 @@ use weft_api::types::{
 use weft_host::container::naming::{PROJECT, SERVICE};
 use weft_model::{Capability, CollectTree as _, NodeId};
 
-use super::{advice::join_with_and, project::ONE_OFF};
+use super::{
+    advice::join_with_and,
+    project::{ONE_OFF, Project},
+};
 use crate::{Client, client::encode};
 
 pub(crate) struct Host {
@@ -94,7 +97,7 @@ pub(crate) fn join_names(hosts: &[&Host]) -> String {
 /// Returns the members in the order of `nodes`.
 pub(crate) async fn read(
     agent: &Client,
-    project: &str,
+    project: &Project,
     nodes: &[NodeStatus],
     endpoints: &[EndpointStatus],
 ) -> Vec<Host> {
@@ -110,7 +113,7 @@ pub(crate) async fn read(
             readiness: readiness(node, response.as_ref()),
             part: match response {
                 Some(part) if part.docker => part,
-                _ => part_from_gossip(project, node.id, endpoints),
+                _ => part_from_gossip(&project.name, node.id, endpoints),
             },
         });
     }
@@ -120,17 +123,25 @@ pub(crate) async fn read(
 /// Queries all agents at once, and returns the parts of those that respond.
 async fn request_parts(
     agent: &Client,
-    project: &str,
+    project: &Project,
     nodes: &[NodeStatus],
 ) -> BTreeMap<NodeId, ProjectOnHost> {
+    let paths = Vec::from_iter(project.writable_paths()).join("\n");
+
     let mut requests = JoinSet::new();
     for node in nodes.iter().filter(|node| is_capable(node) && node.state == NodeLiveness::Alive) {
         let agent = agent.without_progress();
         let id = node.id;
         let via = if node.this { String::new() } else { format!("/nodes/{id}") };
-        let route = format!("/v1{via}/docker/project?name={}", encode(project));
+        let route = format!("/v1{via}/docker/project?name={}", encode(&project.name));
+        let with_paths = format!("{route}&paths={}", encode(&paths));
+
         requests.spawn(async move {
-            let part: ProjectOnHost = agent.get(&route).await.ok()?;
+            let part: ProjectOnHost = match agent.get(&with_paths).await {
+                Ok(part) => part,
+                // Try again without the paths, which release 0.6.0 rejects.
+                Err(_) => agent.get(&route).await.ok()?,
+            };
             Some((id, part))
         });
     }

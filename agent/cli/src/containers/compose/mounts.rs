@@ -18,6 +18,13 @@ const HOST_PATHS: [&str; 4] = ["/", "/etc", "/run", "/run/docker.sock"];
 /// The parts of [`HOST_TREES`] in which projects store their own files.
 const PROJECT_STORAGE: [&str; 3] = ["/dev/shm/", "/usr/share/", "/var/lib/docker/volumes/"];
 
+/// Further paths of the host. Services can exchange files there, but must not take them along.
+const SYSTEM_PATHS: &str = "/boot /etc/group /etc/hostname /etc/hosts /etc/machine-id \
+    /etc/os-release /etc/passwd /etc/pki /etc/resolv.conf /etc/shadow /etc/ssl /tmp /usr /var \
+    /var/cache /var/lib /var/log /var/tmp";
+/// The same, with everything below them.
+const SYSTEM_TREES: &str = "/bin /run/lock /sbin /usr/bin /usr/sbin /var/log/journal";
+
 /// Returns whether the mount point suggests data, rather than settings, logs or a cache.
 pub(super) fn holds_data(mount: &Mount) -> bool {
     may_hold_data(Path::new(&mount.target), mount.is_bind())
@@ -33,6 +40,18 @@ pub(super) fn is_of_host(mount: &Mount) -> bool {
 
     HOST_PATHS.contains(&source.as_str())
         || HOST_TREES.split(' ').any(|tree| Path::new(&source).starts_with(tree))
+}
+
+/// Returns whether a bind mount's files must never be copied to another host.
+pub(super) fn stays_on_host(mount: &Mount) -> bool {
+    let source = Path::new(&mount.source);
+    let is_runtime_state =
+        (source.starts_with("/run") || source.starts_with("/var/run")) && !holds_data(mount);
+
+    is_of_host(mount)
+        || is_runtime_state
+        || SYSTEM_PATHS.split(' ').any(|path| source == Path::new(path))
+        || SYSTEM_TREES.split(' ').any(|tree| source.starts_with(tree))
 }
 
 /// Returns whether a mount is a directory of which each host has its own.

@@ -231,7 +231,10 @@ impl Program {
 
     fn parse(&self, arguments: &[&str]) -> anyhow::Result<Project> {
         let text = self.run(&[arguments, &["--format", "json"]].concat())?;
-        serde_json::from_str(&text).context("cannot parse the output of `docker compose config`")
+        let mut project: Project = serde_json::from_str(&text)
+            .context("cannot parse the output of `docker compose config`")?;
+        project.unescape_paths();
+        Ok(project)
     }
 
     fn add_each_profile(&self, mut project: Project) -> anyhow::Result<Project> {

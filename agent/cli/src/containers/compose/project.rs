@@ -1,6 +1,9 @@
 //! The parts of `docker compose config --format json` that the checks read.
 
-use std::{collections::BTreeMap, net::IpAddr};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -179,6 +182,31 @@ impl Project {
     /// Returns the definition of a mount's volume, unless it mounts a path or an anonymous volume.
     pub(crate) fn volume_of(&self, mount: &Mount) -> Option<&Volume> {
         self.volumes.get(&mount.source)
+    }
+
+    /// Returns the host's paths that a service can write, directly or through a volume.
+    pub(crate) fn writable_paths(&self) -> BTreeSet<&str> {
+        let mut paths = BTreeSet::new();
+        for mount in self.services.values().flat_map(Service::writable_mounts) {
+            if mount.is_bind() {
+                paths.insert(mount.source.as_str());
+            } else {
+                paths.extend(self.volume_of(mount).and_then(Volume::bound_path));
+            }
+        }
+        paths
+    }
+
+    /// Restores each `$` in a path. Compose prints it as `$$`, so that it can read its own output.
+    pub(crate) fn unescape_paths(&mut self) {
+        let mounts = self.services.values_mut().flat_map(|service| &mut service.volumes);
+        let mounted = mounts.flat_map(|mount| [&mut mount.source, &mut mount.target]);
+        let devices =
+            self.volumes.values_mut().filter_map(|volume| volume.driver_opts.get_mut("device"));
+
+        for path in mounted.chain(devices) {
+            *path = path.replace("$$", "$");
+        }
     }
 
     /// Returns the image that a service names, or else the name under which Compose builds it.

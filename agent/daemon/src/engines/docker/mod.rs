@@ -149,8 +149,12 @@ impl Handle {
         Some(all)
     }
 
-    /// Returns Docker's part of the Compose project `name`.
-    pub(crate) async fn project(&self, name: &str) -> Result<ProjectOnHost, Refusal> {
+    /// Returns Docker's part of the Compose project `name`, and the state of each line of `paths`.
+    pub(crate) async fn project(
+        &self,
+        name: &str,
+        paths: String,
+    ) -> Result<ProjectOnHost, Refusal> {
         let failed = |error: &(dyn std::error::Error + 'static)| {
             let message = format!("cannot read project {name} from Docker: {}", Chain(error));
             Refusal::new(RefusalKind::Unavailable, message)
@@ -166,7 +170,7 @@ impl Handle {
             };
         }
         let name = name.to_owned();
-        Ok(weft_storage::off_worker(move || project::read(&name, &lists)).await)
+        Ok(weft_storage::off_worker(move || project::read(&name, &lists, &paths)).await)
     }
 
     /// Sets a container's restart policy to `no`. Succeeds if the container does not exist.

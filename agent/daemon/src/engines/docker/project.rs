@@ -1,15 +1,12 @@
 //! Summarises Docker's lists of containers, networks and volumes for one Compose project.
 
-use std::{
-    fs,
-    path::{Path, PathBuf},
-};
+use std::path::{Path, PathBuf};
 
 use serde_json::Value;
 use weft_api::types::{ProjectContainer, ProjectOnHost};
 use weft_host::container::{
     naming::{PROJECT, SERVICE},
-    volumes::is_local_directory,
+    volumes::{PLACEHOLDER, has_content, is_local_directory, is_on_shared_storage},
 };
 use weft_model::CollectTree as _;
 
@@ -18,10 +15,18 @@ pub(super) const LISTS: [&str; 3] = ["/containers/json?all=1", "/networks", "/vo
 
 /// The host's first process, because the agent may run in a container.
 const INIT: &str = "/proc/1";
+/// The directory in which `weft compose deploy` keeps the records of each project.
+const DEPLOYMENTS: &str = "/var/lib/weft-deploy";
+const MAX_PATHS: usize = 256;
 
 /// Summarises the responses to [`LISTS`], and inspects the mounted paths and volumes. Blocks.
-pub(super) fn read(name: &str, [containers, networks, volumes]: &[Value; 3]) -> ProjectOnHost {
+pub(super) fn read(
+    name: &str,
+    [containers, networks, volumes]: &[Value; 3],
+    paths: &str,
+) -> ProjectOnHost {
     let mut part = ProjectOnHost { docker: true, ..ProjectOnHost::default() };
+    part.deployed = on_host(&format!("{DEPLOYMENTS}/{name}")).exists();
 
     for container in items(containers) {
         if container["Labels"][PROJECT] != name {
@@ -37,12 +42,17 @@ pub(super) fn read(name: &str, [containers, networks, volumes]: &[Value; 3]) -> 
 
     for volume in items(&volumes["Volumes"]) {
         let volume_name = text(&volume["Name"]);
-        if volume["Labels"][PROJECT] == name && is_empty(volume) {
+        if is_anonymous(&volume_name) {
+            continue;
+        }
+        if is_empty(volume) {
             part.empty_volumes.insert(volume_name.clone());
         }
-        if !is_anonymous(&volume_name) {
-            part.volumes.insert(volume_name);
-        }
+        part.volumes.insert(volume_name);
+    }
+
+    for path in paths.lines().take(MAX_PATHS).filter(|path| path.starts_with('/')) {
+        add_path(&mut part, path);
     }
     part
 }
@@ -84,17 +94,36 @@ fn add_container(part: &mut ProjectOnHost, listed: &Value) {
     part.containers.push(container);
 }
 
+fn add_path(part: &mut ProjectOnHost, path: &str) {
+    if is_shared(path) {
+        part.filled_paths.insert(path.into(), false);
+    } else if let Some(is_filled) = has_content(&on_host(path)) {
+        part.filled_paths.insert(path.into(), is_filled);
+    }
+
+    if is_local_file(path) {
+        part.files.insert(path.into());
+    }
+}
+
+fn is_shared(path: &str) -> bool {
+    is_on_shared_storage(Path::new(INIT), Path::new(path))
+}
+
 fn is_local_file(path: &str) -> bool {
-    // Nothing exists below a file, so this tests only its file system.
-    is_local_directory(Path::new(INIT), &Path::new(path).join("-")) && on_host(path).is_file()
+    !is_shared(path) && on_host(path).is_file()
 }
 
 fn is_empty(volume: &Value) -> bool {
+    if volume["Options"]["device"] == PLACEHOLDER {
+        return true;
+    }
+
     // Do not judge a volume with options by its mount point, which is empty unless it is in use.
     let is_plain = volume["Driver"] == "local"
         && volume["Options"].as_object().is_none_or(|options| options.is_empty());
     let directory = on_host(&text(&volume["Mountpoint"]));
-    is_plain && fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none())
+    is_plain && directory.exists() && has_content(&directory) == Some(false)
 }
 
 fn is_anonymous(volume: &str) -> bool {

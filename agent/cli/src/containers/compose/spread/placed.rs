@@ -3,12 +3,15 @@
 //! [`placement`] decides on each service's hosts, [`guards`] refuses a decision that cannot work,
 //! and [`render`] turns the rest into files. [`steps`] lists the commands that apply those files.
 
+mod directory_copy;
 pub(crate) mod steps;
+mod leftovers;
 pub(crate) mod notes;
 mod host_resources;
 mod encryption;
 pub(crate) mod guards;
 mod copies;
+mod holders;
 pub(crate) mod placement;
 pub(crate) mod drift;
 pub(crate) mod volumes;
@@ -63,13 +66,13 @@ pub(crate) async fn write(
     let compose = program.plain_command();
     let directory = files.directory()?;
     guards::check_hosts(&placement)?;
-    guards::check_copies(&placement, &compose)?;
+    guards::check_copies(&placement, &compose, &directory)?;
 
     let rendered = render(agent, program, files, &placement).await?;
     NewFile::write_all(&rendered.files)?;
 
     let mut outcome = rendered.outcome;
-    outcome.advice.extend(notes::left_behind(&placement));
+    outcome.advice.extend(leftovers::all(&placement, &directory));
     if requests.is_none() && lacks_override(files) {
         outcome.advice.push(not_loaded(program, files));
     }
@@ -79,7 +82,7 @@ pub(crate) async fn write(
     plan.env = files.missing_line();
     plan.commands = steps::all(&placement, &compose, &directory);
     plan.introduction = describe_files(program, files)?;
-    plan.introduction.extend(steps::directory_copy(&placement, &plan.commands, &directory));
+    plan.introduction.extend(directory_copy::instructions(&placement, &directory));
     Ok(Outcome { plan: Some(plan), ..outcome })
 }
 

@@ -1,4 +1,6 @@
-//! The commands that copy the data of a moved service. Performs no I/O.
+//! The printed commands that copy the data of a moved service. Performs no I/O.
+//!
+//! Each copy pipes `tar` between two containers, which can read any volume without `sudo`.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -8,44 +10,48 @@ use weft_model::{
 };
 
 use super::{
+    holders::{Group, Item, Route},
     placement::Placement,
     volumes::{self, Destination, Stored},
 };
-use crate::containers::compose::{advice::join_with_and, hosts::Host, spread::plan::Step};
+use crate::containers::compose::{
+    advice::join_with_and, hosts::Host, project::Project, spread::plan::Step,
+};
 
-/// A small image with `tar`. A container can read a volume without `sudo`.
+/// A small image with `tar`.
 const TOOLS: &str = "alpine";
+/// An empty file that shows whether two hosts mount the same directory.
+const MARKER: &str = "/data/.weft-marker";
 
 /// The data of a group of services on its way to one host.
 pub(super) struct Transfer<'a> {
-    pub(super) group: &'a BTreeSet<&'a str>,
+    pub(super) group: Group<'a>,
     pub(super) from: &'a Host,
     pub(super) to: &'a Host,
-    /// Each item has a service that mounts it.
-    pub(super) items: Vec<(&'a str, Stored<'a>)>,
+    pub(super) items: Vec<Item<'a>>,
+    /// The settings and logs outside the project of which the new host may have its own.
+    pub(super) skipped: Vec<Item<'a>>,
 }
 
-pub(super) fn transfers<'a>(placement: &'a Placement<'a>) -> Vec<Transfer<'a>> {
-    let (mut all, mut done) = (Vec::new(), BTreeSet::new());
-    for group in &placement.groups {
-        for (from, to) in routes(placement, group) {
-            let items = group.iter().flat_map(|name| {
-                volumes::stored(placement.layout, name, from).into_iter().map(move |it| (*name, it))
-            });
-            let mut items = Vec::from_iter(items.filter(|it| done.insert((it.1.source, to.id))));
-            // A directory's copy includes everything below it.
-            let sources = Vec::from_iter(items.iter().map(|it| it.1.source));
-            items.retain(|(_, own)| {
-                !sources.iter().any(|it| *it != own.source && Path::new(own.source).starts_with(it))
-            });
-            // A service that only reads a volume may have brought it along already.
-            let running = to.part.containers.iter().filter(|it| it.is_running());
-            let in_use = Vec::from_iter(running.flat_map(|it| it.mounts.values()));
-            items.retain(|(_, own)| in_use.iter().all(|it| *it != own.source));
-            all.extend((!items.is_empty()).then_some(Transfer { group, from, to, items }));
+pub(super) fn transfers<'a>(placement: &'a Placement<'a>, directory: &Path) -> Vec<Transfer<'a>> {
+    let mut transfers = Vec::new();
+    let mut planned = BTreeSet::new();
+
+    for group in Group::all(placement) {
+        for Route { from, to } in group.routes() {
+            let mut transfer = Transfer { group, from, to, items: Vec::new(), skipped: Vec::new() };
+            for item in group.items_on(from) {
+                // Another group that only reads a volume may bring it along, or use it already.
+                let is_in_use = to.users_of(item.stored.source).any(|user| user.is_running());
+                let is_new = planned.insert((item.stored.source, to.id));
+                if is_new && !is_in_use {
+                    transfer.add(item, directory);
+                }
+            }
+            transfers.push(transfer);
         }
     }
-    all
+    transfers
 }
 
 pub(super) fn steps(
@@ -53,137 +59,223 @@ pub(super) fn steps(
     compose: &ShellCommand,
     directory: &Path,
 ) -> Vec<Step> {
-    let (project, mut all) = (placement.layout.project, Vec::new());
-    for transfer in transfers(placement) {
-        let (own, others): (Vec<_>, Vec<_>) =
-            transfer.items.iter().partition(|(_, it)| match it.destination {
-                Destination::Volume(name) => {
-                    project.volumes.values().any(|it| it.name == name && !it.external)
-                }
-                Destination::Directory(path) | Destination::File(path) => {
-                    Path::new(path).parent().is_some_and(|it| it.starts_with(directory))
-                }
-                Destination::Anonymous(..) => true,
-            });
-        all.extend(others.iter().flat_map(|it| copy(placement, &transfer, it, false)));
-        let is_needed = |name: &&str| {
-            project.services[*name].profiles.is_empty() || own.iter().any(|it| it.0 == *name)
-        };
-        let names = Vec::from_iter(transfer.group.iter().copied().filter(is_needed));
-        if own.iter().any(|it| !it.1.source.starts_with('/')) {
-            let create = format!("{compose} {}", command!("up --no-start --no-deps {}", names));
-            all.push(Step::new(
-                &transfer.to.name,
-                format!("create the volumes of {}", join_with_and(&names)),
-                create,
-            ));
+    let project = placement.layout.project;
+    let mut steps = Vec::new();
+
+    for transfer in transfers(placement, directory) {
+        steps.extend(transfer.stop_users());
+
+        // Copy paths and external volumes first. Creating the containers could fill them from the
+        // image, or put a directory in the place of a file.
+        let (later, first): (Vec<_>, Vec<_>) =
+            transfer.items.iter().partition(|item| is_created_by_compose(project, &item.stored));
+        steps.extend(first.iter().map(|item| transfer.copy(item, directory)));
+        if !later.is_empty() {
+            steps.push(transfer.create_volumes(compose));
+            steps.extend(later.iter().map(|item| transfer.copy(item, directory)));
         }
-        all.extend(own.iter().flat_map(|it| copy(placement, &transfer, it, true)));
     }
-    all
+    steps
 }
 
-/// Pairs each new host of a group with an old one. The last placement may not have been applied, so
-/// containers outrank it. A host that has run the group keeps its own data.
-fn routes<'a>(placement: &Placement<'a>, group: &BTreeSet<&str>) -> Vec<(&'a Host, &'a Host)> {
-    let (layout, is_named) = (placement.layout, group.iter().any(|it| placement.is_named(it)));
-    let has_run = |host: &Host| group.iter().any(|it| host.has_run(it));
-    let was_on = |host: &Host| {
-        group
-            .iter()
-            .any(|it| placement.was_on(it, host) && !volumes::stored(layout, it, host).is_empty())
-    };
-    let is_filled = |host: &Host| group.iter().any(|it| volumes::is_filled(layout, it, host));
-    let is_placed = |host: &Host| group.iter().any(|it| placement.record.places(it, host.id));
-    // Earlier moves leave outdated volumes behind.
-    let is_sole = is_named && placement.hosts_where(is_filled).len() == 1;
-    let rank = |host: &Host| (has_run(host), was_on(host), is_sole && is_filled(host));
-    let best = placement.hosts.iter().map(|it| rank(it)).max().unwrap_or_default();
-    let old = placement.hosts_where(|it| !is_placed(it) && rank(it) == best);
-    let new = placement.hosts_where(|it| {
-        is_placed(it)
-            && rank(it) < best
-            && !has_run(it)
-            && (is_named || it.part.docker && !is_filled(it))
-    });
-    old.into_iter().cycle().zip(new).collect()
+/// Returns the command after which `host` no longer holds the group's data. It deletes no file.
+pub(super) fn give_up(group: Group<'_>, host: &Host) -> String {
+    let mut commands = Vec::new();
+
+    let containers = group.services.iter().flat_map(|name| host.containers_of(name));
+    let names = Vec::from_iter(containers.map(|container| &container.name));
+    if !names.is_empty() {
+        commands.push(command!("docker rm {}", names).to_string());
+    }
+
+    for item in group.items_on(host).iter().filter(|item| item.stored.is_essential) {
+        let place = Place::source_of(&item.stored);
+        let options = format!("{} {}", place.mount(), aside_mount(group.placement.layout.project));
+        commands.push(run_script(&options, &place.set_aside()));
+    }
+    commands.join(" && ")
 }
 
-/// If the destination `is_own`, it belongs only to the project.
-fn copy(
-    placement: &Placement<'_>,
-    transfer: &Transfer<'_>,
-    (name, stored): &(&str, Stored<'_>),
-    is_own: bool,
-) -> Vec<Step> {
-    let (project, here, mut all) = (placement.layout.project, placement.hosts[0], Vec::new());
-    let Transfer { from, to, .. } = transfer;
-    // A mounted file cannot be replaced, so the commands mount its directory.
-    let is_file = matches!(stored.destination, Destination::File(_));
-    let split = |path: &str| match path.rsplit_once('/').filter(|_| is_file) {
-        Some((parent, file)) => (format!("{parent}/"), file.to_owned()),
-        None => (path.to_owned(), ".".into()),
-    };
-    let (source, member) = split(stored.source);
-    // A volume with a device is a path of the host.
-    let is_own = is_own
-        && !project
-            .volumes
-            .values()
-            .any(|it| it.name == source && it.driver_opts.contains_key("device"));
-    let (mount, path, label) = match stored.destination {
-        Destination::Volume(own) | Destination::Directory(own) | Destination::File(own) => {
-            // Files of an earlier stay would corrupt a database.
-            if is_own && (own.starts_with('/') || volumes::has_content(to, own)) {
-                let old = format!("{}_replaced", project.name);
-                let only =
-                    if is_file { format!(" -name {}", quote(&member)) } else { String::new() };
-                let script = format!(
-                    r#"to=$(mktemp -dp /old) && find /data -mindepth 1 -maxdepth 1{only} -exec mv {{}} "$to" \;"#
-                );
-                let command = command!(
-                    "docker run --rm -v {}:/data -v {}:/old {} sh -c {}",
-                    split(own).0,
-                    old,
-                    TOOLS,
-                    script
-                );
-                all.push(Step::new(
-                    &to.name,
-                    format!("move any older content of {own} to the volume {old}"),
-                    command,
-                ));
+/// Returns the name of the volume that receives replaced content.
+pub(super) fn aside_volume(project: &Project) -> String {
+    format!("{}_replaced", project.name)
+}
+
+impl<'a> Transfer<'a> {
+    fn add(&mut self, item: Item<'a>, directory: &Path) {
+        let layout = self.group.placement.layout;
+        let is_free = volumes::is_path_filled(layout, self.to, item.stored.source) == Some(false);
+        if item.stored.is_essential || item.stored.is_own(layout.project, directory) || is_free {
+            self.items.push(item);
+        } else {
+            self.skipped.push(item);
+        }
+    }
+
+    fn project(&self) -> &'a Project {
+        self.group.placement.layout.project
+    }
+
+    /// Stops the services that write only settings or logs. The others have had to stop already.
+    fn stop_users(&self) -> Option<Step> {
+        let mut names = BTreeSet::new();
+        for user in self.items.iter().flat_map(|item| self.from.users_of(item.stored.source)) {
+            if user.is_running() && self.group.services.contains(user.service.as_str()) {
+                names.insert(&user.name);
             }
-            (command!("-v {}:/data", split(own).0), "/data", own)
         }
-        Destination::Anonymous(replica, path) => {
-            let container = project.services[*name].container_name.clone();
-            let container =
-                container.unwrap_or_else(|| format!("{}-{name}-{replica}", project.name));
-            (command!("--volumes-from {}", container), path, path)
+        if names.is_empty() {
+            return None;
         }
-    };
-    let on = |host: &Host, line: String| {
-        if host.id == here.id { line } else { command!("ssh {} {}", host.name, line).to_string() }
-    };
-    // A log driver would store the whole archive.
-    let read = command!(
-        "docker run --rm --log-driver none -v {}:/data:ro {} tar -cC /data {}",
-        source,
-        TOOLS,
-        member
-    );
-    let (options, limit) =
-        if is_own { ("-xC", "") } else { ("-xkC", " (move any older copy away first)") };
-    let write = format!(
-        "docker run --rm -i {mount} {}",
-        command!("{} tar {} {} --numeric-owner", TOOLS, options, path)
-    );
-    let purpose = format!("copy {label} of {name} from {} to {}{limit}", from.name, to.name);
-    all.push(Step::new(
-        &here.name,
-        purpose,
-        format!("{} | {}", on(from, read.to_string()), on(to, write)),
-    ));
-    all
+
+        let stop = command!("docker stop {}", Vec::from_iter(names));
+        Some(Step::new(&self.from.name, "keep the files from changing", stop))
+    }
+
+    fn create_volumes(&self, compose: &ShellCommand) -> Step {
+        let names = self.project().services_where(|name, service| {
+            let has_item = self.items.iter().any(|item| item.service == name);
+            self.group.services.contains(name) && (service.profiles.is_empty() || has_item)
+        });
+
+        let create = format!("{compose} {}", command!("up --no-start --no-deps {}", names));
+        Step::new(&self.to.name, format!("create the volumes of {}", join_with_and(names)), create)
+    }
+
+    fn copy(&self, item: &Item<'_>, directory: &Path) -> Step {
+        let project = self.project();
+        let source = Place::source_of(&item.stored);
+        let destination = Place::destination_of(project, item);
+
+        let mut purpose = format!(
+            "copy {} of {} from {} to {}",
+            destination.label, item.service, self.from.name, self.to.name
+        );
+        let mut options = format!("-i {}", destination.mount());
+        let mut unpack = if item.stored.is_own(project, directory) {
+            // Move existing files aside first. Unpacking over an older copy, or over the files of
+            // the image, would mix two databases.
+            purpose += &format!(" (older content goes to the volume {})", aside_volume(project));
+            options += &format!(" {}", aside_mount(project));
+            format!("{} && tar -xC /data --numeric-owner", destination.set_aside())
+        } else {
+            purpose += " (move any older copy away first)";
+            "tar -xkC /data --numeric-owner".into()
+        };
+
+        // Create a marker on the new host, and remove it on the old one. If it is then gone, both
+        // mount the same storage, and unpacking would destroy the source.
+        let mut commands = Vec::new();
+        if item.stored.path(project).is_some() {
+            commands.push(self.on(self.to, destination.run(&format!("touch {MARKER}"))));
+            commands.push(self.on(self.from, source.run(&format!("rm -f {MARKER}"))));
+            unpack = format!(
+                "if unlink {MARKER} 2>/dev/null; then {unpack}; \
+                 else echo shared storage needs no copy; cat >/dev/null; fi"
+            );
+        }
+
+        let send = self.on(self.from, source.archive());
+        let receive = self.on(self.to, run_script(&options, &unpack));
+        commands.push(format!("{send} | {receive}"));
+        Step::new(&self.group.placement.here().name, purpose, commands.join(" && "))
+    }
+
+    /// Returns the command that runs `line` on `host` from this one.
+    fn on(&self, host: &Host, line: String) -> String {
+        if host.id == self.group.placement.here().id {
+            return line;
+        }
+        command!("ssh {} {}", host.name, line).to_string()
+    }
+}
+
+/// A volume or path, which a helper container mounts at `/data`.
+struct Place<'a> {
+    label: &'a str,
+    /// The volume or directory to mount, as a word for the shell.
+    mounted: String,
+    /// The name of a single file. A mounted file cannot be replaced, so its directory is mounted.
+    file: Option<&'a str>,
+}
+
+impl<'a> Place<'a> {
+    fn source_of(stored: &Stored<'a>) -> Self {
+        if matches!(stored.destination, Destination::File(_)) {
+            Self::file(stored.source)
+        } else {
+            Self::whole(stored.source)
+        }
+    }
+
+    fn destination_of(project: &Project, item: &Item<'a>) -> Self {
+        match item.stored.destination {
+            Destination::Volume(name) | Destination::Directory(name) => Self::whole(name),
+            Destination::File(path) => Self::file(path),
+            Destination::Anonymous { replica, target } => {
+                let numbered = format!("{}-{}-{replica}", project.name, item.service);
+                let named = project.services[item.service].container_name.as_ref();
+                Self::anonymous(named.unwrap_or(&numbered), target)
+            }
+        }
+    }
+
+    fn whole(name: &'a str) -> Self {
+        Self { label: name, mounted: quote(name), file: None }
+    }
+
+    fn file(path: &'a str) -> Self {
+        let (parent, name) = path.rsplit_once('/').unwrap_or_default();
+        Self { label: path, mounted: quote(&format!("{parent}/")), file: Some(name) }
+    }
+
+    /// Looks up the volume's name. `--volumes-from` would also expose the mounts below `target`.
+    fn anonymous(container: &str, target: &'a str) -> Self {
+        let template = "{{range .Mounts}}{{if eq .Destination TARGET}}{{.Name}}{{end}}{{end}}"
+            .replace("TARGET", &serde_json::json!(target).to_string());
+        let inspect = command!("docker inspect -f {} {}", template, container);
+        Self { label: target, mounted: format!("\"$({inspect})\""), file: None }
+    }
+
+    fn mount(&self) -> String {
+        format!("-v {}:/data", self.mounted)
+    }
+
+    fn run(&self, command: &str) -> String {
+        format!("docker run --rm {} {TOOLS} {command}", self.mount())
+    }
+
+    fn archive(&self) -> String {
+        // Turn logging off, or Docker would also write the whole archive to the container's log.
+        let member = quote(&format!("./{}", self.file.unwrap_or_default()));
+        format!(
+            "docker run --rm --log-driver none {}:ro {TOOLS} tar -cC /data {member}",
+            self.mount()
+        )
+    }
+
+    /// Returns a script that moves any content to a new directory in `/old`.
+    fn set_aside(&self) -> String {
+        let move_away = r#"mv -t "$(mktemp -dp /old)""#;
+        match self.file {
+            Some(name) => {
+                let path = quote(&format!("/data/{name}"));
+                format!("test ! -e {path} || {move_away} {path}")
+            }
+            None => format!("find /data -mindepth 1 -maxdepth 1 -print0 | xargs -0r {move_away}"),
+        }
+    }
+}
+
+fn is_created_by_compose(project: &Project, stored: &Stored<'_>) -> bool {
+    matches!(stored.destination, Destination::Anonymous { .. })
+        || stored.volume(project).is_some_and(|volume| !volume.external)
+}
+
+fn aside_mount(project: &Project) -> ShellCommand {
+    command!("-v {}:/old", aside_volume(project))
+}
+
+fn run_script(options: &str, script: &str) -> String {
+    format!("docker run --rm {options} {TOOLS} sh -c {}", quote(script))
 }

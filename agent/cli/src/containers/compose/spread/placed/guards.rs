@@ -1,17 +1,20 @@
 //! Refuses a placement that cannot start, or that would lose data. Performs no I/O.
 
+use std::path::Path;
+
 use anyhow::{bail, ensure};
 use weft_host::container::host_file::DIRECTORY;
 use weft_model::{command, shell::ShellCommand};
 
 use super::{
     copies::{self, Transfer},
+    holders::Group,
     placement::Placement,
     volumes,
 };
 use crate::containers::compose::{
     advice::join_with_and,
-    hosts::{Host, Readiness},
+    hosts::{Host, Readiness, join_names},
     project::FixedAddress,
 };
 
@@ -38,16 +41,50 @@ pub(crate) fn check_hosts(placement: &Placement<'_>) -> anyhow::Result<()> {
 pub(super) fn check_copies(
     placement: &Placement<'_>,
     compose: &ShellCommand,
+    directory: &Path,
 ) -> anyhow::Result<()> {
+    Group::all(placement).try_for_each(check_not_deployed)?;
     for host in &placement.hosts {
         check_stopped(placement, host, compose)?;
     }
-    for transfer in copies::transfers(placement) {
-        for (_, stored) in &transfer.items {
-            check_transfer(placement, &transfer, stored.source)?;
+
+    for transfer in copies::transfers(placement, directory) {
+        for item in &transfer.items {
+            check_transfer(placement, &transfer, item.stored.source)?;
         }
     }
+    Group::all(placement).try_for_each(check_one_source)
+}
+
+/// A copy by hand would make the records of `deploy` wrong, so leave such a move to it.
+fn check_not_deployed(group: Group<'_>) -> anyhow::Result<()> {
+    let is_deployed = group.placement.hosts.iter().any(|host| host.part.deployed);
+    let moves_data = group.has_data() && (!group.routes().is_empty() || group.is_ambiguous());
+    ensure!(
+        !(is_deployed && moves_data),
+        "`weft compose deploy` keeps track of the data of {}; move it with that command and --place",
+        join_with_and(group.services)
+    );
     Ok(())
+}
+
+fn check_one_source(group: Group<'_>) -> anyhow::Result<()> {
+    if !group.is_ambiguous() {
+        return Ok(());
+    }
+
+    let holders = group.holders();
+    let mut message = format!(
+        "the current data of {} may be on any of {}; use `weft compose deploy`, or move each \
+         outdated copy to the volume {} and repeat this command",
+        join_with_and(group.services),
+        join_names(&holders),
+        copies::aside_volume(group.placement.layout.project)
+    );
+    for host in holders {
+        message += &format!(". On {}, that is `{}`", host.name, copies::give_up(group, host));
+    }
+    bail!(message)
 }
 
 /// A host that keeps its services may be down, but it must be able to read the files.

@@ -46,7 +46,7 @@ pub(super) fn calls_host(service: &Service) -> bool {
 }
 
 /// Returns a path inside the project's directory as the Compose file has it.
-pub(super) fn relative(path: &str, directory: &Path) -> Option<String> {
+fn relative(path: &str, directory: &Path) -> Option<String> {
     let inside = Path::new(path).strip_prefix(directory).ok()?;
     Some(format!("./{}", inside.display()))
 }

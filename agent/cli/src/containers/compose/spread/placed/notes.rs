@@ -5,7 +5,6 @@ use std::{collections::BTreeSet, path::Path};
 use weft_host::container::labels::is_replicated;
 
 use super::{
-    copies,
     host_resources::{self, calls_host},
     placement::Placement,
     volumes,
@@ -75,40 +74,6 @@ pub(super) fn recreated(placement: &Placement<'_>, changed: &[&str]) -> Option<A
     let problem = format!("Compose recreates {}", places.join(", and "));
     let remedy = "they keep their volumes, so save only the files outside those";
     Some(Advice::note("stateful-service", &Vec::from_iter(services), problem, remedy))
-}
-
-/// Reports the data that no printed step copies from a host that its service leaves.
-pub(super) fn left_behind(placement: &Placement<'_>) -> Vec<Advice> {
-    let layout = placement.layout;
-    let transfers = copies::transfers(placement);
-    let mut advice = Vec::new();
-
-    for name in layout.project.service_names() {
-        let mut former_hosts = placement.lost(name);
-        former_hosts.retain(|host| {
-            let has_data = (host.has_run(name) || volumes::is_filled(layout, name, host))
-                && !volumes::stored(layout, name, host).is_empty();
-            let is_copied = transfers
-                .iter()
-                .any(|transfer| transfer.from.id == host.id && transfer.group.contains(name));
-            has_data && !is_copied
-        });
-        if former_hosts.is_empty() {
-            continue;
-        }
-
-        let hosts = placement.record.hosts_of(name).join(",");
-        let problem = format!(
-            "no step copies the data of {name} from {}, because it has its own on {hosts}",
-            join_names(&former_hosts)
-        );
-        let remedy = format!(
-            "to replace that, first remove its container there, and run this command with --write \
-             --place {name}={hosts}"
-        );
-        advice.push(Advice::note("stateful-service", &[name], problem, remedy));
-    }
-    advice
 }
 
 /// Reports a group in which a service moves although the operator did not name it.

@@ -164,6 +164,13 @@ impl<'a> Placement<'a> {
         }
     }
 
+    /// Returns whether the host has a container of the project, or a written file has listed it.
+    pub(crate) fn had_part(&self, host: &Host) -> bool {
+        host.has_containers()
+            || self.earlier.has_host(host.id)
+            || used_hosts(&self.earlier.proposed).contains(&host.name)
+    }
+
     /// Fails if this installation would join the network of another, or replace its containers.
     fn refuse_takeover(&self) -> anyhow::Result<()> {
         let requested: Nodes = self.requests.values().flatten().copied().collect_tree();

@@ -2,40 +2,14 @@
 
 use std::{collections::BTreeSet, path::Path};
 
-use weft_model::{CollectTree as _, command, shell::ShellCommand};
+use weft_model::{command, shell::ShellCommand};
 
-use super::{
-    copies, drift::leave_bridges, host_resources::relative, placement::Placement, volumes,
-};
+use super::{copies, drift::leave_bridges, placement::Placement};
 use crate::containers::compose::{
     advice::join_with_and,
     hosts::Host,
     spread::plan::{Step, order},
 };
-
-/// Returns the instructions to copy the directory to the hosts that have `steps`.
-pub(super) fn directory_copy(
-    placement: &Placement<'_>,
-    steps: &[Step],
-    directory: &Path,
-) -> Vec<String> {
-    let mut hosts: BTreeSet<_> = steps.iter().map(|step| &step.host).collect_tree();
-    hosts.remove(&placement.here().name);
-    if hosts.is_empty() {
-        return Vec::new();
-    }
-
-    let services = placement.record.services.keys();
-    let sources = services.flat_map(|name| volumes::sources(placement.layout, name));
-    let data: BTreeSet<_> = sources.filter_map(|path| relative(path, directory)).collect_tree();
-
-    let mut lines =
-        vec![format!("Copy this directory to the same path on {}.", join_with_and(hosts))];
-    if !data.is_empty() {
-        lines.push(format!("Do not overwrite their data in {}.", join_with_and(data)));
-    }
-    lines
-}
 
 pub(super) fn all(
     placement: &Placement<'_>,

@@ -70,7 +70,7 @@ fn group_moves_as_one() {
 
 #[test]
 fn data_moves_only_after_a_stop() {
-    for (name, copy) in [("db", "-i -v p_data:/data"), ("cache", "--volumes-from p-cache-1")] {
+    for (name, copy) in [("db", "-i -v p_data:/data"), ("cache", " p-cache-1)\":/data")] {
         let mut site = Site::new(json!({"db": store(), "cache": {}}), ["weft db cache", "", ""]);
         site.expect(&format!("{name}=h2"), &[&format!("run `compose stop {name}` there")]);
         site.state = cluster(["weft -db -cache", "", ""]);
@@ -228,6 +228,90 @@ fn move_names_what_stays_behind() {
     );
 }
 
+#[test]
+fn data_without_containers_is_copied_from_the_host_that_has_it() {
+    let mut site = Site::with_path("/p/data", "/data", [true, false, false]);
+    for host in ["h2", "h2", "h3"] {
+        let text = site.expect(&format!("db={host}"), &[&format!("./ | ssh {host} ")]);
+        assert!(!text.contains("rsync -asR"), "{text}");
+    }
+
+    site.expect("", &["./ | ssh h3 "]);
+    assert!(!site.expect("db=h1", &["db=h1;"]).contains("tar "));
+}
+
+#[test]
+fn two_copies_without_containers_are_not_ranked() {
+    let mut site = Site::with_path("/p/data", "/data", [true, true, false]);
+    site.expect("db=h2", &["| ssh h2 "]);
+
+    for request in ["db=h1", "db=h3"] {
+        site.expect(request, &["may be on any of h1 and h2", "On h1, that is `docker run"]);
+    }
+    assert!(!site.expect("", &["db=h2;"]).contains("tar "));
+
+    // An older agent does not report its paths.
+    site.state.hosts[1].part.filled_paths.clear();
+    site.expect("db=h1", &["may be on any of h1 and h2"]);
+}
+
+#[test]
+fn deployed_data_moves_only_with_deploy() {
+    let mut site = Site::shop(["weft db web", "", ""]);
+    site.state.hosts[0].part.deployed = true;
+    site.expect("db=h2", &["`weft compose deploy` keeps track"]);
+    site.expect("web=h2", &["db=h1 web=h2;"]);
+}
+
+#[test]
+fn return_from_a_lost_host_names_the_older_copy() {
+    let mut site = Site::with_path("/p/data", "/data", [true, false, false]);
+    site.expect("db=h2", &["db=h2;"]);
+    site.state.hosts.remove(1);
+    site.expect("db=h1", &["on h1 may be older than that on h2"]);
+}
+
+#[test]
+fn settings_and_logs_move_unless_they_are_the_hosts() {
+    for (source, is_taken, is_copied) in [
+        ("/p/log", true, true),
+        ("/opt/log", false, true),
+        ("/opt/log", true, false),
+        ("/var/log", false, false),
+        ("/run/app", false, false),
+    ] {
+        let mut site = Site::with_path(source, "/log", [true, is_taken, false]);
+        let mut containers = cluster(["weft db", "", ""]).hosts.remove(0).part.containers;
+        containers[0].mounts = [("/log".into(), source.into())].into();
+        site.state.hosts[0].part.containers = containers;
+
+        let text = site.expect("db=h2", &["db=h2;"]);
+        assert_eq!(text.contains("tar "), is_copied, "{text}");
+        assert_eq!(text.contains("docker stop p-db-1"), is_copied, "{text}");
+        assert_eq!(text.contains("h2 may have its own"), is_taken && !is_copied, "{text}");
+    }
+}
+
+#[test]
+fn directory_copy_omits_every_writable_path() {
+    let filled = [true, false, false];
+    Site::with_path("/p/a[1]", "/etc/a", filled).expect(
+        "db=h1,h2",
+        &[r"--exclude '/a\[1]' /p/ h2:/p/", "&& rsync -asR '/p/./a[1]' h2:/p/"],
+    );
+
+    let mut linked = Site::with_path("/link/data", "/data", filled);
+    linked.state.resolved_paths.insert("/link/data".into(), ["/p/data".into()].into());
+    linked.expect("db=h2", &["--exclude /data "]);
+
+    let text = Site::with_path("/p", "/app", filled).expect("db=h1,h2", &["only your own files"]);
+    assert!(!text.contains("rsync"), "{text}");
+}
+
+fn binding(source: &str, target: &str) -> Value {
+    json!({"volumes": [{"type": "bind", "source": source, "target": target}]})
+}
+
 struct Site {
     services: Value,
     state: HostState,
@@ -241,6 +325,19 @@ impl Site {
 
     fn shop(hosts: [&str; 3]) -> Self {
         Self::new(json!({"db": store(), "web": {}}), hosts)
+    }
+
+    /// Has `db` with a bind mount, whose source has content on the hosts that are `filled`.
+    fn with_path(source: &str, target: &str, filled: [bool; 3]) -> Self {
+        let mut site = Self::new(json!({"db": binding(source, target)}), [""; 3]);
+        site.state.directories.insert(source.into());
+        if filled[0] {
+            site.state.stored.insert(source.into());
+        }
+        for (host, is_filled) in site.state.hosts.iter_mut().zip(filled) {
+            host.part.filled_paths.insert(source.into(), is_filled);
+        }
+        site
     }
 
     #[track_caller]
@@ -261,10 +358,10 @@ impl Site {
         let compose = command!("compose");
         let directory = Path::new("/p");
         guards::check_hosts(&placement)?;
-        guards::check_copies(&placement, &compose)?;
+        guards::check_copies(&placement, &compose, directory)?;
 
         let mut advice = notes::all(&placement, directory);
-        advice.extend(notes::left_behind(&placement));
+        advice.extend(leftovers::all(&placement, directory));
         advice.extend(notes::recreated(&placement, &[]));
         advice.extend(drift::of_record(&layout, &placement.record));
 
@@ -273,6 +370,9 @@ impl Site {
         let mut text = Vec::from_iter(places).join(" ") + ";";
         for Advice { problem, remedy, .. } in advice {
             text += &format!("\n{problem} → {remedy}");
+        }
+        for line in directory_copy::instructions(&placement, directory) {
+            text += &format!("\n{line}");
         }
         for step in steps::all(&placement, &compose, directory) {
             text += &format!("\n{}: {}", step.host, step.command);

@@ -1,100 +1,205 @@
 //! Finds the data that a service keeps on its host. Performs no I/O.
 
-use weft_api::types::ProjectContainer;
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+};
+
+use weft_model::CollectTree as _;
 
 use crate::containers::compose::{
     hosts::Host,
-    mounts::{holds_data, is_of_host, is_on_one_host},
-    project::Mount,
+    mounts::{holds_data, is_on_one_host, stays_on_host},
+    project::{Mount, Project, Volume},
     spread::layout::Layout,
 };
 
 /// A volume, directory or file on a host.
+#[derive(Clone, Copy)]
 pub(crate) struct Stored<'a> {
     /// The name of the volume, or the path.
     pub(crate) source: &'a str,
     pub(crate) destination: Destination<'a>,
+    /// False for a path that is mounted like settings, logs or a cache. It moves with its service
+    /// all the same, but separate copies are no reason for a refusal.
+    pub(crate) is_essential: bool,
 }
 
 /// The place of data on a new host.
+#[derive(Clone, Copy)]
 pub(crate) enum Destination<'a> {
     Volume(&'a str),
     Directory(&'a str),
     File(&'a str),
-    /// The volume that Docker creates at a path of a replica, which is counted from 1.
-    Anonymous(usize, &'a str),
+    /// The volume that Docker creates at `target` in a replica, which is counted from 1.
+    Anonymous {
+        replica: usize,
+        target: &'a str,
+    },
 }
 
-pub(crate) fn is_data(layout: &Layout<'_>, mount: &Mount) -> bool {
-    (layout.state.files.contains(&mount.source)
-        || is_on_one_host(layout.project, mount, &|path| layout.state.is_local(path)))
-        && (!mount.is_bind() || !mount.read_only && !is_of_host(mount) && holds_data(mount))
+impl<'a> Stored<'a> {
+    /// Returns whether it is one of the project's plain volumes, or below its `directory`.
+    pub(crate) fn is_own(&self, project: &Project, directory: &Path) -> bool {
+        match self.destination {
+            Destination::Volume(_) => self
+                .volume(project)
+                .is_some_and(|volume| !volume.external && volume.device().is_none()),
+            Destination::Directory(path) | Destination::File(path) => {
+                Path::new(path).parent().is_some_and(|parent| parent.starts_with(directory))
+            }
+            Destination::Anonymous { .. } => true,
+        }
+    }
+
+    /// Returns the definition of a named volume.
+    pub(super) fn volume<'p>(&self, project: &'p Project) -> Option<&'p Volume> {
+        let Destination::Volume(name) = self.destination else { return None };
+        project.volumes.values().find(|volume| volume.name == name)
+    }
+
+    /// Returns the path of a bind mount, or of a volume that stands for one.
+    pub(super) fn path(&self, project: &'a Project) -> Option<&'a str> {
+        match self.destination {
+            Destination::Directory(path) | Destination::File(path) => Some(path),
+            Destination::Volume(_) | Destination::Anonymous { .. } => {
+                self.volume(project)?.bound_path()
+            }
+        }
+    }
 }
 
-/// The containers show the volumes of an image that this host lacks.
+/// Returns whether a service has essential data.
 pub(crate) fn has_data(layout: &Layout<'_>, name: &str) -> bool {
-    layout.project.services[name].volumes.iter().any(|it| is_data(layout, it))
-        || layout.state.hosts.iter().any(|host| !stored(layout, name, host).is_empty())
+    let mut mounts = layout.project.services[name].volumes.iter();
+    // Also look at the containers, which show the volumes of an image that this host lacks.
+    mounts.any(|mount| is_data(layout, mount) && is_essential(mount))
+        || layout.state.hosts.iter().any(|host| !anonymous(layout, name, host).is_empty())
 }
 
-/// Returns the names of a service's named volumes, and the paths of its directories.
-pub(crate) fn sources<'a>(layout: &Layout<'a>, name: &str) -> Vec<&'a String> {
-    let mounts = layout.project.services[name]
-        .volumes
-        .iter()
-        .filter(|it| is_data(layout, it) && !it.source.is_empty());
-    mounts
-        .map(|it| layout.project.volumes.get(&it.source).map_or(&it.source, |it| &it.name))
-        .collect()
+/// Returns a service's named volumes and writable paths, whether or not they exist.
+pub(crate) fn declared<'a>(layout: &Layout<'a>, name: &str) -> Vec<Stored<'a>> {
+    let mounts = layout.project.services[name].volumes.iter();
+    mounts.filter_map(|mount| declared_by(layout, mount)).collect()
+}
+
+/// Returns the volume names and paths of a service's essential data.
+pub(crate) fn sources<'a>(layout: &Layout<'a>, name: &str) -> Vec<&'a str> {
+    let essential = declared(layout, name).into_iter().filter(|item| item.is_essential);
+    essential.map(|item| item.source).collect()
 }
 
 /// Returns the data of a service that `host` may have.
 pub(crate) fn stored<'a>(layout: &Layout<'a>, name: &str, host: &'a Host) -> Vec<Stored<'a>> {
-    let (service, mut all) = (&layout.project.services[name], Vec::new());
-    let mut containers = Vec::from_iter(host.containers_of(name));
-    containers.sort_by_key(|it| (it.name.len(), &it.name));
-    let declared = service.volumes.iter().filter(|it| !it.source.is_empty());
-    for mount in declared.clone().filter(|it| is_data(layout, it)) {
-        let mounted = containers.iter().find_map(|it| it.mounts.get(&mount.target));
-        let (own, destination, exists) = match layout.project.volumes.get(&mount.source) {
-            Some(it) => (&it.name, Destination::Volume(&it.name), has_content(host, &it.name)),
-            None => {
-                let (path, local) = (&mount.source, layout.state);
-                let is_file = mounted
-                    .map_or_else(|| local.files.contains(path), |it| host.part.files.contains(it));
-                let exists = containers.is_empty()
-                    && (host.name != local.here() || local.stored.contains(path));
-                (
-                    path,
-                    if is_file { Destination::File(path) } else { Destination::Directory(path) },
-                    exists,
-                )
+    let containers = Vec::from_iter(host.containers_of(name));
+    let mut items = Vec::new();
+
+    for mount in &layout.project.services[name].volumes {
+        let Some(mut item) = declared_by(layout, mount) else { continue };
+
+        // Prefer the container's mount, because the directory can have another path on its host.
+        let mounted = containers.iter().find_map(|container| container.mounts.get(&mount.target));
+        let exists = match mounted {
+            Some(source) => {
+                item.source = source;
+                true
             }
+            None if mount.is_bind() => {
+                containers.is_empty() && is_path_filled(layout, host, item.source) != Some(false)
+            }
+            None => has_content(host, item.source),
         };
-        all.extend(
-            mounted.or_else(|| exists.then_some(own)).map(|source| Stored { source, destination }),
-        );
+
+        if mount.is_bind() && host.part.files.contains(item.source) {
+            item.destination = Destination::File(&mount.source);
+        } else if mount.is_bind() && mounted.is_some() {
+            item.destination = Destination::Directory(&mount.source);
+        }
+        if exists {
+            items.push(item);
+        }
     }
-    for (replica, ProjectContainer { mounts, .. }) in (1..).zip(containers) {
-        let anonymous = mounts.iter().filter(|(target, source)| {
-            !source.starts_with('/')
-                && !host.part.volumes.contains(*source)
-                && declared.clone().all(|it| it.target != **target)
-        });
-        all.extend(anonymous.map(|(target, source)| Stored {
-            source,
-            destination: Destination::Anonymous(replica, target),
-        }));
-    }
-    all
+
+    items.extend(anonymous(layout, name, host));
+    items
+}
+
+/// Returns the paths below `directory` that services can write, relative to it. A copy of the
+/// directory must omit them, or it would overwrite another host's data.
+pub(crate) fn exclusions(layout: &Layout<'_>, directory: &Path) -> BTreeSet<PathBuf> {
+    let writable = layout.project.writable_paths().into_iter();
+    writable.flat_map(|path| names_below(layout, path, directory)).collect_tree()
+}
+
+/// Returns the relative names that lead to a mounted path from `directory`, with or without links.
+pub(super) fn names_below(layout: &Layout<'_>, path: &str, directory: &Path) -> Vec<PathBuf> {
+    let names = layout.state.names_of(path).filter(|name| *name != directory);
+    names.filter_map(|name| name.strip_prefix(directory).ok()).map(Path::to_owned).collect()
 }
 
 /// Returns whether one of a service's named volumes may have content on `host`.
 pub(crate) fn is_filled(layout: &Layout<'_>, name: &str, host: &Host) -> bool {
-    sources(layout, name).iter().any(|it| has_content(host, it))
+    sources(layout, name).iter().any(|source| has_content(host, source))
 }
 
-/// Compose creates every volume on every host.
+/// A volume's existence alone proves nothing, because Compose creates every volume on every host.
 pub(crate) fn has_content(host: &Host, volume: &str) -> bool {
     host.part.volumes.contains(volume) && !host.part.empty_volumes.contains(volume)
+}
+
+/// Returns whether a writable path has content on the host's own storage, if that is known.
+pub(super) fn is_path_filled(layout: &Layout<'_>, host: &Host, path: &str) -> Option<bool> {
+    match host.part.filled_paths.get(path) {
+        None if host.name == layout.state.here() => Some(layout.state.stored.contains(path)),
+        reported => reported.copied(),
+    }
+}
+
+fn declared_by<'a>(layout: &Layout<'a>, mount: &'a Mount) -> Option<Stored<'a>> {
+    if mount.source.is_empty() || !is_data(layout, mount) {
+        return None;
+    }
+
+    let volume = layout.project.volume_of(mount);
+    let source = volume.map_or(&mount.source, |volume| &volume.name);
+    let destination = match volume {
+        Some(_) => Destination::Volume(source),
+        None if layout.state.files.contains(source) => Destination::File(source),
+        None => Destination::Directory(source),
+    };
+    Some(Stored { source, destination, is_essential: is_essential(mount) })
+}
+
+fn anonymous<'a>(layout: &Layout<'_>, name: &str, host: &'a Host) -> Vec<Stored<'a>> {
+    let mounts = &layout.project.services[name].volumes;
+    // Sort by length first, so that replica 10 follows replica 9.
+    let mut containers = Vec::from_iter(host.containers_of(name));
+    containers.sort_by(|a, b| a.name.len().cmp(&b.name.len()).then_with(|| a.name.cmp(&b.name)));
+
+    let mut items = Vec::new();
+    for (replica, container) in (1..).zip(containers) {
+        for (target, source) in &container.mounts {
+            let is_anonymous = !source.starts_with('/') && !host.part.volumes.contains(source);
+            let is_replaced =
+                mounts.iter().any(|mount| mount.target == *target && !mount.source.is_empty());
+            if is_anonymous && !is_replaced {
+                let destination = Destination::Anonymous { replica, target };
+                items.push(Stored { source, destination, is_essential: true });
+            }
+        }
+    }
+    items
+}
+
+/// Returns whether a mount's content has to follow its service to another host.
+fn is_data(layout: &Layout<'_>, mount: &Mount) -> bool {
+    if mount.is_bind() && (mount.read_only || stays_on_host(mount)) {
+        return false;
+    }
+    layout.state.files.contains(&mount.source)
+        || is_on_one_host(layout.project, mount, &|path| layout.state.is_local(path))
+}
+
+fn is_essential(mount: &Mount) -> bool {
+    !mount.is_bind() || holds_data(mount)
 }

@@ -1,0 +1,91 @@
+//! Reports the data that the printed steps do not copy, or that may be outdated. Performs no I/O.
+
+use std::path::Path;
+
+use super::{
+    copies::{self, Transfer},
+    holders::Group,
+    placement::Placement,
+};
+use crate::containers::compose::{
+    advice::{Advice, join_with_and},
+    hosts::join_names,
+};
+
+pub(super) fn all(placement: &Placement<'_>, directory: &Path) -> Vec<Advice> {
+    let mut advice = Vec::new();
+    for group in Group::all(placement).filter(|group| group.has_data()) {
+        advice.extend(left_behind(group));
+        advice.extend(older_than_lost_host(group));
+    }
+    advice.extend(copies::transfers(placement, directory).iter().filter_map(skipped));
+    advice
+}
+
+/// Reports the copies that stay behind because the group's new host has one too.
+fn left_behind(group: Group<'_>) -> Option<Advice> {
+    let placement = group.placement;
+    let routes = group.routes();
+    let holders = group.holders();
+    let former_hosts = placement.hosts_where(|host| {
+        let is_holder = holders.iter().any(|holder| holder.id == host.id);
+        // Mention a mere leftover only if the operator has named the group.
+        let is_relevant =
+            group.was_on(host) || group.has_run(host) || is_holder && group.is_named();
+        let is_copied = routes.iter().any(|route| route.from.id == host.id);
+        is_relevant && !is_copied && !group.is_placed_on(host) && !group.items_on(host).is_empty()
+    });
+    if former_hosts.is_empty() {
+        return None;
+    }
+
+    let names = Vec::from_iter(group.services.iter().copied());
+    let hosts = placement.record.hosts_of(names[0]).join(",");
+    let problem = format!(
+        "no step copies the data of {} from {}, because it has its own on {hosts}",
+        join_with_and(&names),
+        join_names(&former_hosts)
+    );
+    let remedy = match holders.iter().find(|host| host.part.docker && group.is_placed_on(host)) {
+        Some(host) => format!(
+            "to replace that, run `{}` on {}, and this command with --write --place {}={hosts}",
+            copies::give_up(group, host),
+            host.name,
+            names[0]
+        ),
+        None => "save that copy if you need it".into(),
+    };
+    Some(Advice::note("stateful-service", &names, problem, remedy))
+}
+
+/// Reports a group that has lost all its hosts, and falls back on a copy from before their time.
+fn older_than_lost_host(group: Group<'_>) -> Option<Advice> {
+    let names = Vec::from_iter(group.services.iter().copied());
+    let earlier = group.placement.earlier.record.as_ref()?;
+    let recorded = earlier.services.get(names[0])?;
+
+    let has_survivor = group.placement.hosts.iter().any(|host| recorded.contains(&host.id));
+    let mut holders = group.holders();
+    holders.retain(|host| !group.has_run(host));
+    if has_survivor || holders.is_empty() || !group.is_named() {
+        return None;
+    }
+
+    let problem = format!(
+        "the data of {} on {} may be older than that on {}, which has left the cluster",
+        join_with_and(&names),
+        join_names(&holders),
+        join_with_and(earlier.names(recorded))
+    );
+    Some(Advice::note("stateful-service", &names, problem, "restore a backup before you start it"))
+}
+
+fn skipped(transfer: &Transfer<'_>) -> Option<Advice> {
+    let service = transfer.skipped.first()?.service;
+    let paths = join_with_and(transfer.skipped.iter().map(|item| item.stored.source));
+
+    let problem = format!("no step copies {paths}, because {} may have its own", transfer.to.name);
+    let remedy =
+        format!("if {service} needs the files of {}, copy them yourself", transfer.from.name);
+    Some(Advice::note("writable-config", &[service], problem, remedy))
+}

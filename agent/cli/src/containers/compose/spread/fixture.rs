@@ -15,7 +15,11 @@ pub(crate) fn project(mut services: Value) -> Project {
     }
     from_value(json!({
         "name": "p", "services": services,
-        "networks": {"default": {"name": "p_default"}}, "volumes": {"data": {"name": "p_data"}},
+        "networks": {"default": {"name": "p_default"}},
+        "volumes": {
+            "data": {"name": "p_data"},
+            "nfs": {"name": "p_nfs", "driver_opts": {"type": "nfs", "device": ":/media"}},
+        },
     }))
     .unwrap()
 }

@@ -6,6 +6,8 @@
 
 use std::{collections::BTreeSet, path::Path};
 
+use weft_host::container::volumes::is_shared_file_system;
+
 use super::layout::Layout;
 use crate::containers::compose::{mounts::is_of_host, project::Mount};
 
@@ -53,6 +55,18 @@ impl<'a> Layout<'a> {
         reasons.join(", and ")
     }
 
+    /// Returns the edit of the project that would let a group's services run on different hosts.
+    pub(crate) fn separation(&self, group: &BTreeSet<&str>) -> &'static str {
+        for name in group {
+            for other in group.iter().filter(|other| *other != name) {
+                if self.local_shared_mount(name, other).is_some_and(|mount| !mount.is_socket()) {
+                    return "add :ro to those mounts or use network storage";
+                }
+            }
+        }
+        "remove that from the project"
+    }
+
     fn tie(&self, name: &str, other: &str) -> Option<String> {
         self.need(name, other).or_else(|| self.need(other, name))
     }
@@ -61,7 +75,7 @@ impl<'a> Layout<'a> {
     fn need(&self, name: &str, other: &str) -> Option<String> {
         let service = &self.project.services[name];
 
-        if let Some(mount) = self.shared_mount(name, other) {
+        if let Some(mount) = self.local_shared_mount(name, other) {
             return Some(format!("{name} shares {} with {other}", mount.source));
         }
         if service.namespaces().any(|mode| self.refers_to(mode, other)) {
@@ -123,11 +137,29 @@ impl<'a> Layout<'a> {
         common.first().copied()
     }
 
-    /// Returns a mount of `name` through which it can exchange data with `other`.
-    fn shared_mount(&self, name: &str, other: &str) -> Option<&'a Mount> {
-        let mounts = &self.project.services[name].volumes;
+    /// Returns the mounts of `name` through which it can exchange data with `other`.
+    pub(super) fn shared_mounts(&self, name: &str, other: &str) -> Vec<&'a Mount> {
         let their_mounts = &self.project.services[other].volumes;
-        mounts.iter().find(|inner| their_mounts.iter().any(|outer| self.exchanges(inner, outer)))
+        let mut mounts = Vec::from_iter(&self.project.services[name].volumes);
+        mounts.retain(|inner| their_mounts.iter().any(|outer| self.exchanges(inner, outer)));
+        mounts
+    }
+
+    /// Returns a shared mount that works only within one host. A socket does so on any storage.
+    fn local_shared_mount(&self, name: &str, other: &str) -> Option<&'a Mount> {
+        let mut mounts = self.shared_mounts(name, other).into_iter();
+        mounts.find(|mount| mount.is_socket() || !self.is_network_storage(mount))
+    }
+
+    fn is_network_storage(&self, mount: &Mount) -> bool {
+        let shared_paths = &self.state.shared_paths;
+        match self.project.volume_of(mount) {
+            Some(volume) => {
+                is_shared_file_system(volume.option("type"))
+                    || volume.bound_path().is_some_and(|path| shared_paths.contains(path))
+            }
+            None => shared_paths.contains(&mount.source),
+        }
     }
 
     /// Returns whether `inner` is a part of `outer` that one of the two can change.

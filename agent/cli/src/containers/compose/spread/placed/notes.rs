@@ -17,7 +17,7 @@ use crate::containers::compose::{
 
 pub(crate) fn all(placement: &Placement<'_>, directory: &Path) -> Vec<Advice> {
     let project = placement.layout.project;
-    let mut advice = Vec::new();
+    let mut advice = unnamed_duplicates(placement);
 
     for group in &placement.groups {
         advice.extend(followers(placement, group));
@@ -76,6 +76,35 @@ pub(super) fn recreated(placement: &Placement<'_>, changed: &[&str]) -> Option<A
     Some(Advice::note("stateful-service", &Vec::from_iter(services), problem, remedy))
 }
 
+/// Reports the services whose data is duplicated only because they follow a named service.
+pub(crate) fn unnamed_duplicates(placement: &Placement<'_>) -> Vec<Advice> {
+    let mut advice = Vec::new();
+    for group in &placement.groups {
+        for &name in group.iter().filter(|name| is_unnamed_duplicate(placement, name)) {
+            let hosts = placement.record.hosts_of(name);
+            let problem = format!(
+                "you did not name {name}, but it gets separate data on each of {}, because {}",
+                join_with_and(&hosts),
+                placement.layout.reasons(group)
+            );
+            let remedy = format!(
+                "name one host, or {}. If separate data is intended, add --place {name}={}",
+                placement.layout.separation(group),
+                hosts.join(",")
+            );
+            advice.push(Advice::note("stateful-service", &[name], problem, remedy));
+        }
+    }
+    advice
+}
+
+fn is_unnamed_duplicate(placement: &Placement<'_>, name: &str) -> bool {
+    let copies_before = placement.before.get(name).map_or(0, BTreeSet::len);
+    placement.record.services[name].len() > copies_before
+        && splits_data(placement, name)
+        && !placement.requests.contains_key(name)
+}
+
 /// Reports a group in which a service moves although the operator did not name it.
 fn followers(placement: &Placement<'_>, group: &BTreeSet<&str>) -> Option<Advice> {
     let has_follower = group
@@ -87,12 +116,12 @@ fn followers(placement: &Placement<'_>, group: &BTreeSet<&str>) -> Option<Advice
 
     let reasons = placement.layout.reasons(group);
     let problem = format!("{} move together, because {reasons}", join_with_and(group));
-    let remedy = "to separate them, remove that from the project";
+    let remedy = format!("to separate them, {}", placement.layout.separation(group));
     Some(Advice::note("shared-volume", &Vec::from_iter(group.iter().copied()), problem, remedy))
 }
 
 fn duplicate(placement: &Placement<'_>, name: &str) -> Option<Advice> {
-    if !splits_data(placement, name) {
+    if !splits_data(placement, name) || is_unnamed_duplicate(placement, name) {
         return None;
     }
 

@@ -254,10 +254,11 @@ impl<'a> Placement<'a> {
             ensure!(
                 other_nodes == nodes,
                 "{first} would be on {} and {other} on {}, but {}; move them together with only \
-                 --place {first}=HOST",
+                 --place {first}=HOST, or {}",
                 join_with_and(self.record.names(nodes)),
                 join_with_and(self.record.names(other_nodes)),
-                self.layout.reasons(group)
+                self.layout.reasons(group),
+                self.layout.separation(group)
             );
         }
         Ok(Some(nodes.clone()))

@@ -308,6 +308,29 @@ fn directory_copy_omits_every_writable_path() {
     assert!(!text.contains("rsync"), "{text}");
 }
 
+#[test]
+fn only_local_storage_and_sockets_tie_services() {
+    for (service, expected) in [
+        (json!({"volumes": [{"type": "volume", "source": "nfs"}]}), "a=h1 b=h2;"),
+        (binding("/nas/media", "/media"), "a=h1 b=h2;"),
+        (binding("/nas/app.sock", "/app.sock"), "or remove that from the project"),
+        (binding("/p/app.conf", "/etc/app.conf"), "add :ro to those mounts or use network storage"),
+    ] {
+        let mut site = Site::new(json!({"a": service, "b": service}), [""; 3]);
+        site.state.shared_paths = ["/nas/media".into(), "/nas/app.sock".into()].into();
+        site.expect("a=h1 b=h2", &[expected]);
+    }
+}
+
+#[test]
+fn duplicate_of_an_unnamed_service_is_reported() {
+    let site = || Site::new(json!({"db": store(), "worker": store()}), ["weft db worker", "", ""]);
+    site().expect("worker=h1,h2", &["you did not name db", "add --place db=h1,h2"]);
+
+    let text = site().expect("worker=h1,h2 db=h1,h2", &["db has separate data"]);
+    assert!(!text.contains("did not name"), "{text}");
+}
+
 fn binding(source: &str, target: &str) -> Value {
     json!({"volumes": [{"type": "bind", "source": source, "target": target}]})
 }

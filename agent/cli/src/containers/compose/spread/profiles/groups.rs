@@ -25,14 +25,16 @@ pub(super) struct Profiles<'a> {
 impl<'a> Profiles<'a> {
     /// `enabled` has one service on each line, and `placed` has the hosts from `--place`.
     pub(super) fn new(layout: &'a Layout<'a>, enabled: &str, placed: &Hosts) -> Self {
-        // Keep a job with the services that wait for it. Apart, the dependency would become
-        // optional, and Compose would ignore the job's failure.
-        let groups = layout.groups_with(&|name, job| {
-            let Some(dependency) = layout.project.services[name].depends_on.get(job) else {
-                return false;
-            };
-            dependency.condition == "service_completed_successfully"
-                && placed.get(name) == placed.get(job)
+        let groups = layout.groups_with(&|name, other| {
+            // Keep a job with the services that wait for it. Apart, the dependency would become
+            // optional, and Compose would ignore the job's failure.
+            let dependency = layout.project.services[name].depends_on.get(other);
+            let awaits_job = dependency
+                .is_some_and(|dependency| dependency.condition == "service_completed_successfully");
+            // Network storage counts here, because scripts select all its users with one profile.
+            let shares_storage = !layout.shared_mounts(name, other).is_empty();
+
+            (awaits_job || shares_storage) && placed.get(name) == placed.get(other)
         });
 
         let names = layout.project.service_names();

@@ -14,13 +14,15 @@ use crate::containers::compose::{
 fn numbered_services_stay_together_or_start_in_order() {
     let reader = json!({"volumes": [{"type": "bind", "source": "/srv/a", "read_only": true}]});
     let writer = json!({"volumes": [{"type": "bind", "source": "/srv/a"}]});
+    let on_nfs = json!({"volumes": [{"type": "volume", "source": "nfs"}]});
     let after = |condition| json!({"depends_on": {"a2": {"condition": condition}}});
 
     for (a1, a2, expected) in [
         (after("service_healthy"), json!({}), "h2:a2 h1:a1"),
         (after("service_completed_successfully"), json!({}), "h1:a1,a2"),
         (reader.clone(), reader.clone(), "h1:a1 h2:a2"),
-        (reader.clone(), writer, "h1:a1,a2"),
+        (reader, writer, "h1:a1,a2"),
+        (on_nfs.clone(), on_nfs, "h1:a1,a2"),
         (json!({}), json!({"pid": "service:a1"}), "h1:a1,a2"),
         (json!({}), json!({"links": ["a1:db.example"]}), "h1:a1,a2"),
         (json!({"build": {}, "image": "own"}), json!({"image": "own"}), "h1:a1,a2"),

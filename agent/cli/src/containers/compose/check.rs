@@ -23,7 +23,7 @@ use crate::{
 /// With --write --place, it puts those changes in an override file. After you copy the directory, a
 /// plain `docker compose up -d` on each host starts that host's services. Without --place, --write
 /// updates that override, or else writes a file that needs other options on each host. The command
-/// starts no container and copies no file.
+/// starts no container and copies no file. Prefer `weft compose deploy`, which does both.
 #[derive(Args, Debug)]
 #[command(after_help = "Examples:
   weft compose check --write --place worker=h2,h3 --place db=h3

@@ -64,6 +64,8 @@ pub(crate) struct Defaults {
     pub(crate) files: Vec<PathBuf>,
     /// The override that Compose would also load if it existed.
     pub(crate) free_override: Option<PathBuf>,
+    /// The overrides that Compose ignores, because it loads only the first that it finds.
+    pub(crate) hidden_overrides: Vec<PathBuf>,
     /// The separator in `COMPOSE_FILE`.
     pub(crate) separator: String,
 }
@@ -74,17 +76,19 @@ impl Defaults {
         let mut defaults = Self { separator, ..Self::default() };
         for depth in 0..env::current_dir()?.components().count() {
             let directory = PathBuf::from("../".repeat(depth));
-            let Some(main) = first_existing(&directory, &FILES) else { continue };
+            let Some(main) = existing(&directory, &FILES).next() else { continue };
 
             defaults.files.push(main.clone());
-            match first_existing(&directory, &OVERRIDES) {
-                Some(existing) => defaults.files.push(existing),
+            let mut overrides = existing(&directory, &OVERRIDES);
+            match overrides.next() {
+                Some(first) => defaults.files.push(first),
                 None => {
                     let extension =
                         format!("override.{}", main.extension().unwrap_or_default().display());
                     defaults.free_override = Some(main.with_extension(extension));
                 }
             }
+            defaults.hidden_overrides.extend(overrides);
             break;
         }
         Ok(defaults)
@@ -165,7 +169,7 @@ impl Program {
             return Ok(Defaults::search(separator)?);
         }
         let files = list.split(&separator).map(PathBuf::from).collect();
-        Ok(Defaults { files, free_override: None, separator })
+        Ok(Defaults { files, separator, ..Defaults::default() })
     }
 
     /// Returns the place from which Compose takes `COMPOSE_FILE`.
@@ -280,8 +284,8 @@ fn supported_version(words: &[&str]) -> Option<String> {
     prints_json.then(|| version.trim().to_owned())
 }
 
-fn first_existing(directory: &Path, names: &[&str]) -> Option<PathBuf> {
-    names.iter().map(|name| directory.join(name)).find(|path| path.exists())
+fn existing(directory: &Path, names: &[&str]) -> impl Iterator<Item = PathBuf> {
+    names.iter().map(|name| directory.join(name)).filter(|path| path.exists())
 }
 
 /// Returns whether a `docker` command would start a stopped daemon. Uses `systemctl`, because

@@ -159,6 +159,14 @@ impl Files {
         Some(format!("COMPOSE_FILE={}", names.join(&self.defaults.separator)))
     }
 
+    /// Returns the user's override if Compose loads it instead of weft's.
+    pub(crate) fn hiding_file(&self) -> Option<&Path> {
+        if !includes(&self.defaults.hidden_overrides, &self.placed.as_ref()?.path) {
+            return None;
+        }
+        self.defaults.files.last().map(PathBuf::as_path)
+    }
+
     fn written(&self) -> impl Iterator<Item = &OwnFile> {
         self.placed.iter().chain(&self.profiles)
     }

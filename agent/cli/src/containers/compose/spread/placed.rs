@@ -37,9 +37,15 @@ use super::{
 use crate::{
     Client,
     containers::compose::{
-        advice::Advice, host_state::HostState, program::Program, project::Project,
+        advice::{Advice, Level},
+        host_state::HostState,
+        program::Program,
+        project::Project,
     },
 };
+
+const RECOMMENDATION: &str = "`weft compose deploy` with the same --place options runs the steps \
+    below for you, and verifies each copy. By hand, stop at the first step that fails.";
 
 /// The files for a placement, which Compose has accepted. They are not written yet.
 pub(crate) struct Rendered<'a> {
@@ -75,6 +81,9 @@ pub(crate) async fn write(
     outcome.advice.extend(leftovers::all(&placement, &directory));
     if requests.is_none() && lacks_override(files) {
         outcome.advice.push(not_loaded(program, files));
+    } else if files.hiding_file().is_some() {
+        // A note is enough here, because the steps start with the remedy.
+        outcome.advice.push(Advice { severity: Level::Note, ..not_loaded(program, files) });
     }
 
     let override_path = &files.override_file()?.path;
@@ -82,6 +91,7 @@ pub(crate) async fn write(
     plan.env = files.missing_line();
     plan.commands = steps::all(&placement, &compose, &directory);
     plan.introduction = describe_files(program, files)?;
+    plan.introduction.push(RECOMMENDATION.into());
     plan.introduction.extend(directory_copy::instructions(&placement, &directory));
     Ok(Outcome { plan: Some(plan), ..outcome })
 }
@@ -155,9 +165,11 @@ pub(crate) fn check(
 /// Returns the problem of an override that Compose does not load.
 pub(crate) fn not_loaded(program: &Program, files: &Files) -> Advice {
     let name = files.placed.as_ref().map(|file| file.path.to_string_lossy()).unwrap_or_default();
-    let problem = format!(
-        "Compose does not load {name} after the project's files, so it can ignore the placement"
-    );
+    let cause = match files.hiding_file() {
+        Some(hiding) => format!("Compose loads {} instead of {name}", hiding.display()),
+        None => format!("Compose does not load {name} after the project's files"),
+    };
+    let problem = format!("{cause}, so it can ignore the placement");
 
     let remedy = match files.missing_line() {
         Some(line) => {

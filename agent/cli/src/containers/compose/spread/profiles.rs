@@ -119,7 +119,7 @@ fn write_verified(
 
 fn introduce_commands(plan: &mut Plan) {
     let options = "Every Compose command needs the options below. To use plain commands and choose \
-                   the hosts, add --place.";
+                   the hosts, use `weft compose deploy`.";
     plan.introduction.push(options.into());
 
     let mut needed = vec!["the project's files", "images", "secrets", "variables"];

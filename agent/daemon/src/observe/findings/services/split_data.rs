@@ -7,8 +7,13 @@ use weft_control::{
     cluster::{Backend, BackendState, Cluster},
     projection::weight,
 };
-use weft_host::container::labels::{REPLICATED, VOLUME, is_replicated};
-use weft_model::{Capability, CollectTree as _, Endpoint, Label, NodeId, Prefer, dependencies};
+use weft_host::container::{
+    labels::{REPLICATED, VOLUME, is_replicated},
+    naming::SERVICE,
+};
+use weft_model::{
+    Capability, CollectTree as _, Endpoint, Label, NodeId, Prefer, command, dependencies,
+};
 
 use crate::findings::{Found, found};
 
@@ -20,11 +25,14 @@ struct Copies<'a> {
     /// The hosts of other replicas, whose agents are too old to record volumes.
     outdated: BTreeSet<NodeId>,
     is_standby: bool,
+    /// The service's name in its Compose file, which can differ from that in weft.
+    compose_service: Option<&'a str>,
 }
 
 impl<'a> Copies<'a> {
     fn add(&mut self, backend: &Backend<'a>) {
         let volume = backend.endpoint.labels.get(VOLUME);
+        self.compose_service = backend.endpoint.labels.get(SERVICE).map(String::as_str);
         self.is_standby |= backend.prefer() == Prefer::Standby;
         if let Some(volume) = volume {
             self.hosts.insert(backend.node);
@@ -82,7 +90,7 @@ fn serves_data(cluster: &Cluster, backend: &Backend<'_>) -> bool {
 
 /// Returns whether a container of the same Compose project depends on the endpoint's service.
 fn is_dependency(cluster: &Cluster, endpoint: &Endpoint) -> bool {
-    let in_file = endpoint.labels.get("com.docker.compose.service");
+    let in_file = endpoint.labels.get(SERVICE);
     let name = in_file.and_then(|name| name.parse().ok()).or_else(|| endpoint.service.clone());
     cluster.endpoints(endpoint.network).any(|other| {
         dependencies(&other.endpoint.labels).any(|needed| Some(&needed) == name.as_ref())
@@ -100,10 +108,11 @@ fn describe(
     let mut remedy = String::from("keep the replica that has the data and remove the others");
     if let Some(project) = project {
         subject += &format!(" of project {project}");
-        remedy += &format!(
-            "; then give {name} a Compose profile and mark the dependencies on it `required: \
-             false`, or start the other services with `docker compose up --no-deps`"
+        let place = command!(
+            "weft compose deploy --place {}=HOST",
+            copies.compose_service.unwrap_or(name.as_str())
         );
+        remedy += &format!("; then keep it on that host with `{place}`");
     }
 
     remedy += &format!(
@@ -172,8 +181,8 @@ mod tests {
         let [found] = &findings(2, REPLICATED, "false")[..] else { panic!("expected one finding") };
         assert_eq!(found.subject, "service db of project shop");
         assert!(found.problem.contains("h1, h2") && found.problem.contains("/data"), "{found:?}");
-        assert!(found.remedy.contains("--no-deps") && !found.remedy.contains("standby"));
-        assert!(found.remedy.contains("`required: false`"), "{found:?}");
+        assert!(!found.remedy.contains("profile") && !found.remedy.contains("standby"));
+        assert!(found.remedy.contains("--place db=HOST"), "{found:?}");
         for (node, key, value) in [
             (1, VOLUME, "/data"),
             (2, VOLUME, ""),

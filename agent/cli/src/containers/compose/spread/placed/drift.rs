@@ -11,7 +11,7 @@ use crate::containers::compose::{
     spread::{installation, layout::Layout, record::Record},
 };
 
-const REWRITE: &str = "run this command with --write, and copy the directory to the other hosts";
+const REWRITE: &str = "run `weft compose deploy`, or this command with --write and then its steps";
 
 /// Reports a changed project name. Compose would apply the override to that other installation,
 /// whose data nothing has checked.
@@ -188,5 +188,5 @@ fn misplaced_services(record: &Record, host: &Host, compose: &ShellCommand) -> O
 }
 
 fn place_again(service: &str) -> String {
-    format!("run this command with --write --place {service}=HOST")
+    format!("pass --place {service}=HOST to `weft compose deploy`, or to this command with --write")
 }

@@ -145,7 +145,7 @@ fn check_stopped(
     if !placement.is_named(first) {
         message += &format!(". To keep it there, add --place {first}={}", host.name);
     }
-    bail!(message)
+    bail!("{message}. `weft compose deploy` stops and moves it for you")
 }
 
 /// Returns whether `host` runs another host's service because it fell back to a bridge. The data of

@@ -67,12 +67,12 @@ fn relative_links_resolve() -> anyhow::Result<()> {
 }
 
 #[test]
-fn tutorial_spreads_a_project_within_twelve_commands() -> anyhow::Result<()> {
+fn tutorial_spreads_a_project_within_eight_commands() -> anyhow::Result<()> {
     let blocks = Block::read(&root()?.join("docs/getting-started.md"))?;
     let scripts = blocks.iter().filter(|it| it.language == "sh");
-    let commands: Vec<_> = scripts.flat_map(Block::commands).take(12).collect();
+    let commands: Vec<_> = scripts.flat_map(Block::commands).take(8).collect();
     let mut rest = commands.iter();
-    for step in ["weft up", "--encrypted", "--place", "docker compose up", "weft status"] {
+    for step in ["weft up", "--encrypted", "compose deploy --place", "weft status"] {
         ensure!(rest.any(|(_, it)| it.contains(step)), "`{step}` is missing in {commands:#?}");
     }
     Ok(())

@@ -1,6 +1,6 @@
 //! Encrypted networks over difficult paths: NAT, relays and MTU black holes.
 
-use std::{fs, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use weft_testbed::{
@@ -31,7 +31,7 @@ fn relay_forwards_without_seeing_plaintext() -> anyhow::Result<()> {
     let pair = Pair::attach(&lab, "secret", "walrus")?;
     path_is(lab.host(1), "h2", "direct")?;
 
-    let there = flow_without_frto(&pair)?;
+    let there = Flow::start(&pair.one, &pair.two, pair.far, Duration::from_millis(2))?;
     let file = lab.dir().join("relay.pcap");
     let capture = Capture::start(&lab.underlay_namespace(), "p3", "", file)?;
     lab.partition(&[1], &[2])?;
@@ -44,7 +44,7 @@ fn relay_forwards_without_seeing_plaintext() -> anyhow::Result<()> {
     transfer(&pair.one, &pair.two, pair.far, 1_000_000)?;
     let there = there.stop()?;
     ensure!(there.sent_blocks == there.received_blocks, "{there:?}");
-    report("TCP pause without F-RTO on failover to a relay", there.longest_gap);
+    report("TCP pause on failover to a relay", there.longest_gap);
 
     let recording = capture.record()?;
     let relayed = recording.datagrams(SEALED_PORT).len();
@@ -78,7 +78,7 @@ fn keys_are_exchanged_without_direct_path() -> anyhow::Result<()> {
 }
 
 #[test]
-fn path_mtu_drop_is_reported_to_senders() -> anyhow::Result<()> {
+fn full_size_packets_survive_a_path_mtu_drop() -> anyhow::Result<()> {
     // Use a segmenting link, because a size limit cannot be applied to unsplit GSO packets.
     let lab = Lab::builder().hosts(2).wire(Wire::Segmenting).build()?;
     lab.form_cluster()?;
@@ -94,22 +94,17 @@ fn path_mtu_drop_is_reported_to_senders() -> anyhow::Result<()> {
         large(&far, "1390")?.ok()
     })?;
 
-    let flow = flow_without_frto(&pair)?;
+    let flow = Flow::start(&pair.one, &pair.two, pair.far, Duration::from_millis(2))?;
     lab.narrow(2, Some(1400))?;
     eventually(Duration::from_secs(60), "h1 has detected the smaller path MTU", || {
         let mtu = SealingView::read(lab.host(1))?.peer("h2")?.path_mtu;
         ensure!(mtu.is_some_and(|mtu| (1280..=1400).contains(&mtu)), "the path MTU is {mtu:?}");
         Ok(())
     })?;
-    // An oversized packet triggers an ICMP error that carries the usable MTU.
+
     for (target, payload) in [(&far, "1390"), (&far6, "1370")] {
-        let what = format!("{} gets an MTU error for a {payload}-byte payload", pair.one.name());
-        eventually(Duration::from_secs(60), &what, || {
-            let ran = large(target, payload)?;
-            let mtu_errors = ["Frag needed", "Packet too big", "essage too long"];
-            let output = format!("{}{}", ran.stdout, ran.stderr);
-            ensure!(mtu_errors.iter().any(|word| output.contains(word)), "{ran}");
-            Ok(())
+        eventually(Duration::from_secs(60), "a full-size ping is answered again", || {
+            large(target, payload)?.ok()
         })?;
     }
     transfer(&pair.one, &pair.two, pair.far, 3_000_000)?;
@@ -117,21 +112,12 @@ fn path_mtu_drop_is_reported_to_senders() -> anyhow::Result<()> {
     transfer(&pair.one, &pair.two, far6.parse()?, 1_000_000)?;
     let flow = flow.stop()?;
     ensure!(flow.sent_blocks == flow.received_blocks, "{flow:?}");
-    report("TCP pause without F-RTO after the path MTU drops", flow.longest_gap);
+    report("TCP pause after the path MTU drops", flow.longest_gap);
     lab.finish();
     Ok(())
 }
 
-/// Turns off F-RTO in the sender, and starts a flow that will meet an outage and a smaller MTU.
-///
-/// With F-RTO (RFC 5682), Linux can take the retransmissions for the new MTU as spurious. It then
-/// counts them as in flight, and repairs only one lost segment per timeout, behind any router.
-fn flow_without_frto(pair: &Pair) -> anyhow::Result<Flow> {
-    pair.one.inside(|| Ok(fs::write("/proc/sys/net/ipv4/tcp_frto", "0")?))?;
-    Flow::start(&pair.one, &pair.two, pair.far, Duration::from_millis(2))
-}
-
-fn path_is(host: &Host, peer: &str, kind: &str) -> anyhow::Result<()> {
+pub(crate) fn path_is(host: &Host, peer: &str, kind: &str) -> anyhow::Result<()> {
     let what = format!("{} has a confirmed {kind} path to {peer}", host.name());
     eventually(Duration::from_secs(60), &what, || {
         let view = SealingView::read(host)?.peer(peer)?;

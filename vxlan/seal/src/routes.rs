@@ -32,6 +32,15 @@ pub(crate) struct Route {
     pub(crate) next_hop: NextHop,
     /// The length in bytes of the longest inner IP packet that fits without fragmentation.
     pub(crate) inner_mtu: usize,
+    /// The likely value of `inner_mtu`. While a path is being measured, that is only a safe minimum.
+    pub(crate) estimated_mtu: usize,
+}
+
+impl Route {
+    /// Returns the length in bytes of the longest Ethernet frame that fits one packet.
+    pub(crate) fn max_frame_len(&self) -> usize {
+        self.inner_mtu + ENCAP_OVERHEAD - OVERHEAD
+    }
 }
 
 /// The next hop for sealed packets.

@@ -19,6 +19,16 @@ fn fuzz_segmentation() {
 }
 
 #[test]
+fn fuzz_resegmentation() {
+    fuzz("resegment", targets::resegment);
+}
+
+#[test]
+fn fuzz_reassembly() {
+    fuzz("pieces", targets::pieces);
+}
+
+#[test]
 fn fuzz_coalescing() {
     fuzz("coalesce", targets::coalesce);
 }

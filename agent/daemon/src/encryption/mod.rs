@@ -153,12 +153,11 @@ impl Encryption {
         revoked: watch::Receiver<BTreeSet<NodeId>>,
         stop: CancellationToken,
     ) {
-        if self.tunnel.is_err() {
-            return;
-        }
+        let Ok(tunnel) = &self.tunnel else { return };
         let sessions = sessions::Sessions {
             me: self.me,
             local: self.local,
+            tunnel: tunnel.clone(),
             carrier,
             snapshots,
             revoked,

@@ -13,7 +13,7 @@ use weft_control::cluster::Cluster;
 use weft_gossip::quic::{ExportError, QuicCarrier, Session};
 use weft_model::{Capability, Chain, CollectTree as _, Family, NodeId, VtepAddr};
 use weft_seal::{
-    Members, Peer,
+    Members, Peer, Tunnel,
     key::{Role, Root},
 };
 use zeroize::Zeroizing;
@@ -29,6 +29,7 @@ use crate::control::Snapshots;
 pub(super) struct Sessions {
     pub(super) me: NodeId,
     pub(super) local: VtepAddr,
+    pub(super) tunnel: Tunnel,
     pub(super) carrier: Arc<QuicCarrier>,
     pub(super) snapshots: Snapshots,
     /// The nodes that were removed from the cluster. Their keys are discarded.
@@ -48,13 +49,8 @@ impl Sessions {
             let cluster = Arc::clone(&self.snapshots.borrow_and_update().cluster);
             if !last_cluster.as_ref().is_some_and(|before| Arc::ptr_eq(before, &cluster)) {
                 self.carrier.keep(tunnel_peers(self.me, &cluster));
-                let capable = cluster.members().filter(|member| {
-                    member
-                        .node
-                        .as_ref()
-                        .is_some_and(|node| node.supports(Capability::SplitDatagrams))
-                });
-                self.reassembling.send_replace(capable.map(|member| member.id).collect_tree());
+                self.reassembling.send_replace(nodes_with(Capability::SplitDatagrams, &cluster));
+                self.tunnel.set_piece_receivers(nodes_with(Capability::FramePieces, &cluster));
             }
             self.update(&mut keyring, &cluster);
             last_cluster = Some(cluster);
@@ -129,6 +125,15 @@ impl Sessions {
         });
         Members { peers: peers.collect_tree() }
     }
+}
+
+/// Returns the nodes that advertise `capability`.
+fn nodes_with(capability: Capability, cluster: &Cluster) -> BTreeSet<NodeId> {
+    cluster
+        .members()
+        .filter(|member| member.node.as_ref().is_some_and(|node| node.supports(capability)))
+        .map(|member| member.id)
+        .collect_tree()
 }
 
 /// Returns the nodes that share an encrypted network with this node. QUIC connections to them stay

@@ -4,6 +4,7 @@
 
 mod packets;
 mod seeds;
+mod narrow;
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
@@ -17,6 +18,7 @@ use weft_seal::frame::{
     unicast_mac,
 };
 
+pub use narrow::{pieces, resegment};
 pub use packets::packets;
 use seeds::ones;
 pub use seeds::seeds;

@@ -42,7 +42,23 @@ pub fn seeds() -> Vec<(&'static str, Vec<Vec<u8>>)> {
     let frames: Vec<Vec<u8>> =
         frames.into_iter().map(|frame| [&[97][..], &frame].concat()).collect();
     let packets = frames.iter().map(|frame| [&[0, 0, 0, 0][..], frame].concat()).collect();
-    vec![("frames", frames), ("split", supers), ("coalesce", runs), ("packets", packets)]
+    vec![
+        ("frames", frames),
+        ("split", supers.clone()),
+        ("resegment", supers),
+        ("pieces", piece_seeds()),
+        ("coalesce", runs),
+        ("packets", packets),
+    ]
+}
+
+/// Returns the pieces of frames in and out of order, and a flood of incomplete ones.
+fn piece_seeds() -> Vec<Vec<u8>> {
+    vec![
+        [[0, 7, 0, 2], [0, 7, 1, 2], [1, 7, 2, 1]].concat(),
+        [[1, 7, 1, 2], [2, 7, 0, 2], [0, 8, 0, 2], [0, 7, 0, 2], [3, 7, 1, 0]].concat(),
+        (0..10).flat_map(|counter| [0, counter, 0, 250]).collect(),
+    ]
 }
 
 fn packet(v6: bool, tcp: bool, index: u8, payload: u16) -> Vec<u8> {

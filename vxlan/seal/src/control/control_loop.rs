@@ -230,7 +230,7 @@ impl ControlLoop {
                 }
                 None => false,
             },
-            Content::Frame | Content::Segment => false,
+            Content::Frame | Content::Segment | Content::Piece => false,
         };
         if !valid {
             self.opened_counters().dropped(DropReason::Malformed, 1);

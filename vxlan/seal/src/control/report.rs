@@ -35,6 +35,8 @@ fn route(
     let suite = keys.suite(id).ok_or(DropReason::NoOffer)?;
     let root = keys.sending_root(now, id)?;
     let found = path_table.route(id).ok_or(DropReason::NoPath)?;
+    let safe_packet = path_table.safe_packet(id).unwrap_or(found.packet);
+
     Ok(Route {
         root: Arc::clone(root),
         suite,
@@ -42,8 +44,8 @@ fn route(
             Some(_) => NextHop::Relay,
             None => NextHop::Direct(hops(found)),
         },
-        inner_mtu: usize::from(path_table.safe_packet(id).unwrap_or(found.packet))
-            .saturating_sub(ENCAP_OVERHEAD),
+        inner_mtu: usize::from(safe_packet).saturating_sub(ENCAP_OVERHEAD),
+        estimated_mtu: usize::from(found.packet).saturating_sub(ENCAP_OVERHEAD),
     })
 }
 

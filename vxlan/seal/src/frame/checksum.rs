@@ -1,5 +1,20 @@
 //! The internet checksum (RFC 1071), computed from partial sums.
 
+use super::headers::{ETHERNET_LEN, L4};
+
+/// Returns whether the checksum of the IP header is correct. IPv6 has none.
+#[inline]
+pub(super) fn has_valid_header_checksum(frame: &[u8], l4: &L4) -> bool {
+    l4.v6 || sum(&frame[ETHERNET_LEN..l4.offset]) == 0xffff
+}
+
+/// Returns whether the TCP or UDP checksum is complete and correct.
+pub(super) fn has_valid_transport_checksum(frame: &[u8], l4: &L4) -> bool {
+    let segment = &frame[l4.offset..];
+    let pseudo = pseudo_header(&frame[l4.addresses()], l4.protocol(), segment.len());
+    fold(u64::from(pseudo) + u64::from(sum(segment))) == 0xffff
+}
+
 /// Returns the folded one's complement sum of `bytes` as 16-bit big-endian words.
 ///
 /// An odd trailing byte is the high half of a word. When sums are combined, only the last part may

@@ -204,4 +204,4 @@ fn emit_alone<K: Copy>(
 /// The number of flows that can be coalesced concurrently.
 const SLOTS: usize = 4;
 /// The maximum frame length: Ethernet with two VLAN tags and the largest IPv6 packet.
-const MAX_FRAME: usize = 14 + 8 + 40 + 65_535;
+pub(super) const MAX_FRAME: usize = 14 + 8 + 40 + 65_535;

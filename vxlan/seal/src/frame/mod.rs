@@ -2,7 +2,7 @@
 //! and ICMP errors.
 //!
 //! The tunnel's workers call this module for every frame. The code is pure: it does no IO, reads no
-//! clock, does not allocate for forwarded frames and does not panic on malformed input.
+//! clock, does not allocate for frames that fit their path, and does not panic on malformed input.
 //!
 //! From the TAP to a peer:
 //!
@@ -10,14 +10,18 @@
 //! 2. [`answer`] replies to ARP and NDP locally.
 //! 3. The caller looks up the peer by [`Headers::destination`].
 //! 4. [`Splitter::new`] yields the segments, each with a [`Part`] for its metadata.
-//! 5. If [`Splitter::packet_len`] exceeds the path MTU, [`too_big()`] selects a remedy.
+//! 5. If [`Splitter::packet_len`] exceeds the path MTU, [`resegment()`] cuts TCP smaller. Other
+//!    frames travel in [`pieces`]. For a peer that cannot join those, [`too_big()`] selects a remedy.
 //!
 //! From a peer to the TAP, call [`Headers::parse`], [`check_source`] and [`Coalescer::push`] for
 //! each packet, then [`Coalescer::flush`] at the end of the batch.
 
+#[doc(hidden)]
+pub mod pieces;
 mod coalesce;
 mod fragment;
 mod neighbour_proxy;
+mod resegment;
 mod slot;
 mod source;
 mod too_big;
@@ -41,6 +45,8 @@ pub use coalesce::{Accepts, Arrival, Coalescer};
 pub use fragment::Fragments;
 pub use headers::{Fragment, Headers, Ip, L4, Malformed, Network, Tcp, Transport, unicast_mac};
 pub use neighbour_proxy::{Answer, announcement, answer};
+#[doc(hidden)]
+pub use resegment::resegment;
 pub use slot::{Built, MAX_PIECES};
 pub use source::{RemoteEndpoints, Spoofed, check_source, link_local};
 pub use split::{Part, Splitter};

@@ -1,7 +1,7 @@
 use std::{io::IoSlice, num::NonZeroU16, ops::Range};
 
 use super::{
-    checksum::{fold, pseudo_header, sum},
+    checksum::{has_valid_header_checksum, has_valid_transport_checksum, pseudo_header, sum},
     headers::{ETHERNET_LEN, IPV6_LEN, L4},
     split::{ACK, CWR, ECE, FIN, PSH, Part, put, word},
     vnet::{Checksum, Gso, GsoKind, VNET_LEN, VnetHeader},
@@ -105,17 +105,13 @@ impl<K> Candidate<'_, K> {
     /// Returns whether the packet's checksums are present and valid, ignoring a partial transport
     /// checksum. Coalescing recomputes checksums, which must not make a corrupt packet look valid.
     pub(super) fn checksums_valid(&self) -> bool {
-        let header = &self.frame[ETHERNET_LEN..self.l4.offset];
-        (self.l4.v6 || sum(header) == 0xffff)
+        has_valid_header_checksum(self.frame, &self.l4)
             && (self.part.partial || self.transport_checksum_valid())
     }
 
     fn transport_checksum_valid(&self) -> bool {
-        let segment = &self.frame[self.l4.offset..];
-        let pseudo =
-            pseudo_header(&self.frame[self.l4.addresses()], self.l4.protocol(), segment.len());
-        word(segment, self.l4.checksum_offset()) != 0
-            && fold(u64::from(pseudo) + u64::from(sum(segment))) == 0xffff
+        word(self.frame, self.l4.offset + self.l4.checksum_offset()) != 0
+            && has_valid_transport_checksum(self.frame, &self.l4)
     }
 }
 

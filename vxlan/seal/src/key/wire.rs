@@ -122,7 +122,7 @@ impl Header {
 pub struct Meta {
     pub content: Content,
     pub flags: Flags,
-    /// A segment's zero-based index in its GSO frame, or the type of a relayed payload.
+    /// The zero-based index of a segment or piece in its frame, or the type of a relayed payload.
     pub index: u8,
     /// The frame's network number from [`Meta::network_of`], or 0 for control packets.
     pub network: u32,
@@ -180,6 +180,9 @@ pub enum Content {
     Frame = 0,
     /// A complete Ethernet frame that is one segment of a GSO frame.
     Segment = 1,
+    /// A [piece](crate::frame::pieces) of an Ethernet frame that exceeds the path MTU.
+    #[doc(hidden)]
+    Piece = 2,
     /// A request for a reply, used to measure a path's reachability, round-trip time and MTU.
     Probe = 16,
     ProbeReply = 17,
@@ -199,6 +202,7 @@ impl TryFrom<u8> for Content {
         match code {
             0 => Ok(Self::Frame),
             1 => Ok(Self::Segment),
+            2 => Ok(Self::Piece),
             16 => Ok(Self::Probe),
             17 => Ok(Self::ProbeReply),
             18 => Ok(Self::RelayThis),
@@ -219,7 +223,7 @@ impl Flags {
     /// The frame's L4 checksum field holds only the pseudo-header sum.
     pub const PARTIAL_CHECKSUM: Self = Self(1);
 
-    /// The frame is the last segment of its GSO frame.
+    /// The body is the last segment or piece of its frame.
     pub const LAST: Self = Self(2);
 
     const KNOWN: u8 = Self::PARTIAL_CHECKSUM.0 | Self::LAST.0;
@@ -319,6 +323,12 @@ mod tests {
     }
 
     #[test]
+    fn piece_layout_matches_spec() {
+        let last_piece = Meta { content: Content::Piece, flags: Flags::LAST, index: 5, network: 9 };
+        assert_eq!(Meta::decode(&[2, 2, 5, 0, 9, 0, 0, 0, 77]), Ok((last_piece, &[77][..])));
+    }
+
+    #[test]
     fn unknown_field_values_are_rejected() {
         let mut packet = [0; OVERHEAD];
         packet[0] = 0x11;
@@ -335,7 +345,7 @@ mod tests {
             assert_eq!(Header::decode(&packet), Err(reason));
         }
         for (at, value, reason) in [
-            (0, 2, Malformed::Content(2)),
+            (0, 3, Malformed::Content(3)),
             (1, 4, Malformed::Reserved { flags: 4, reserved: 0 }),
             (3, 1, Malformed::Reserved { flags: 0, reserved: 1 }),
         ] {

@@ -1,3 +1,5 @@
+mod oversized;
+
 use std::{
     collections::BTreeSet,
     io::{IoSlice, Write},
@@ -12,10 +14,7 @@ use super::{outbox::Outbox, sealers::Sealers};
 use crate::{
     DropReason, Forwarding, RemoteEndpoint,
     counters::WorkerTraffic,
-    frame::{
-        Answer, Excess, Fragments, Gateway, Headers, Network, Part, Remedy, Splitter, TokenBucket,
-        VNET_LEN, VnetHeader, answer, too_big,
-    },
+    frame::{Answer, Headers, Network, Part, Splitter, TokenBucket, VNET_LEN, VnetHeader, answer},
     inbox::Event,
     key::{Content, Flags, HEADER, META, Meta, Sealer, TAG, Unsealed},
     networks::NetworkState,
@@ -189,43 +188,14 @@ impl Encap {
     #[inline]
     fn seal(&mut self, target: Target<'_>, frame: &mut Frame<'_>) -> Result<(), DropReason> {
         let splitter = frame.splitter()?;
-        let longest = splitter.packet_len();
-        if longest > target.route.inner_mtu {
-            return self.seal_excess(target, frame, &splitter);
+        if splitter.packet_len() > target.route.inner_mtu {
+            return self.seal_oversized(target, frame, &splitter);
         }
-        let mut packets = self.packets(target)?;
-        for index in 0..splitter.segments() {
-            packets.seal(splitter.part(index), frame.cut(&splitter, index))?;
-        }
-        Ok(())
+        self.seal_segments(target, frame, &splitter)
     }
 
-    /// Applies the remedy for a frame that exceeds the path MTU: an ICMP error, fragmentation or a
-    /// drop.
-    #[cold]
-    fn seal_excess(
-        &mut self,
-        target: Target<'_>,
-        frame: &mut Frame<'_>,
-        splitter: &Splitter,
-    ) -> Result<(), DropReason> {
-        let gateway = gateway(&target.network.forwarding);
-        let excess = Excess { longest: splitter.packet_len(), mtu: target.route.inner_mtu };
-        match too_big(&frame.buffer[META..], &frame.headers, excess, &gateway) {
-            Remedy::Drop => Err(DropReason::TooBig),
-            Remedy::Report(report) => {
-                if self.reports.take(self.now) {
-                    self.write_back(target.network, &report);
-                }
-                Err(DropReason::TooBig)
-            }
-            Remedy::Carry => self.seal_fragmentable(target, frame, splitter),
-            Remedy::Fragment => self.seal_fragments(target, frame, splitter),
-        }
-    }
-
-    /// Fragments each IPv4 segment and seals the fragments.
-    fn seal_fragments(
+    #[inline]
+    fn seal_segments(
         &mut self,
         target: Target<'_>,
         frame: &mut Frame<'_>,
@@ -233,38 +203,8 @@ impl Encap {
     ) -> Result<(), DropReason> {
         let mut packets = self.packets(target)?;
         for index in 0..splitter.segments() {
-            let segment = &mut frame.cut(splitter, index)[META..];
-            let headers = Headers::parse(segment).map_err(|_| DropReason::Malformed)?;
-            let partial = splitter.part(index).partial;
-            let fragments = Fragments::new(segment, &headers, partial, target.route.inner_mtu)
-                .map_err(|_| DropReason::TooBig)?;
-            let mut text = vec![0; META + fragments.len(0)];
-            for index in 0..fragments.count() {
-                let len = fragments.write(index, &mut text[META..]);
-                packets.seal(Part::default(), &mut text[..META + len])?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Seals and sends IPv6 packets within the minimum MTU, letting the underlay fragment them.
-    fn seal_fragmentable(
-        &mut self,
-        target: Target<'_>,
-        frame: &mut Frame<'_>,
-        splitter: &Splitter,
-    ) -> Result<(), DropReason> {
-        let NextHop::Direct(hops) = &target.route.next_hop else { return Err(DropReason::TooBig) };
-        let hop = &hops[self.queue % hops.len()];
-        for index in 0..splitter.segments() {
-            let text = frame.cut(splitter, index);
-            write_meta(target.network, splitter.part(index), text);
-            let mut packet = vec![0; HEADER + text.len() + TAG];
-            let sealer = self.sealers.of(target.route)?;
-            sealer.seal_from(self.now, text, &mut packet).map_err(unsealed)?;
-            let sent = self.shared.sockets[hop.socket].send_fragmentable(&packet, &hop.to);
-            sent.map_err(|_| DropReason::TooBig)?;
-            target.network.traffic.sealing[self.queue].carried(1, (text.len() - META) as u64);
+            let meta = meta_of(target.network, splitter.part(index));
+            packets.seal(meta, frame.cut(splitter, index))?;
         }
         Ok(())
     }
@@ -322,9 +262,9 @@ struct Packets<'a> {
 impl Packets<'_> {
     /// Seals one packet into the outbox. `text` has [`META`] reserved bytes before the frame.
     #[inline]
-    fn seal(&mut self, part: Part, text: &mut [u8]) -> Result<(), DropReason> {
+    fn seal(&mut self, meta: Meta, text: &mut [u8]) -> Result<(), DropReason> {
         let Target { network, node, route } = self.target;
-        write_meta(network, part, text);
+        write_meta(meta, text);
         let before = self.sealer.rekeys();
         let len = HEADER + text.len() + TAG;
         let packet = self.outbox.reserve(len, &self.shared.syscalls.sealing[self.queue]);
@@ -347,7 +287,13 @@ impl Packets<'_> {
 
 /// Writes a packet's metadata to the reserved bytes before its frame.
 #[inline]
-fn write_meta(network: &NetworkState, part: Part, text: &mut [u8]) {
+fn write_meta(meta: Meta, text: &mut [u8]) {
+    meta.encode(text.first_chunk_mut().expect("the buffer has space for the metadata"));
+}
+
+/// Returns the metadata of a whole frame or a segment.
+#[inline]
+fn meta_of(network: &NetworkState, part: Part) -> Meta {
     let mut flags = Flags::NONE;
     if part.partial {
         flags = flags.with(Flags::PARTIAL_CHECKSUM);
@@ -356,8 +302,7 @@ fn write_meta(network: &NetworkState, part: Part, text: &mut [u8]) {
         flags = flags.with(Flags::LAST);
     }
     let content = if part.segment { Content::Segment } else { Content::Frame };
-    let meta = Meta { content, flags, index: part.index, network: network.number };
-    meta.encode(text.first_chunk_mut().expect("the buffer has space for the metadata"));
+    Meta { content, flags, index: part.index, network: network.number }
 }
 
 fn unsealed(error: Unsealed) -> DropReason {
@@ -382,17 +327,6 @@ fn may_receive(headers: &Headers, endpoint: &RemoteEndpoint, forwarding: &Forwar
     };
     let forwarded = || endpoint.router && !forwarding.is_elsewhere(ip.destination, endpoint.node);
     group || endpoint.ips.contains(&ip.destination) || forwarded()
-}
-
-fn gateway(forwarding: &Forwarding) -> Gateway {
-    let mut gateway = Gateway { mac: forwarding.gateway_mac, v4: None, v6: None };
-    for ip in &forwarding.gateways {
-        match ip {
-            IpAddr::V4(ip) => gateway.v4 = gateway.v4.or(Some(*ip)),
-            IpAddr::V6(ip) => gateway.v6 = gateway.v6.or(Some(*ip)),
-        }
-    }
-    gateway
 }
 
 /// The TAP read buffer size: a vnet header, Ethernet with two VLAN tags and the largest IPv6

@@ -21,7 +21,10 @@ use super::{
 use crate::{
     DropReason, Offload,
     counters::WorkerTraffic,
-    frame::{Arrival, Coalescer, Headers, Part, check_source},
+    frame::{
+        Arrival, Coalescer, Headers, Part, check_source,
+        pieces::{FrameId, Piece, Reassembler},
+    },
     inbox::{Event, SteeredPackets},
     key::{Content, Flags, HEADER, Header, META, Meta, Opener, QueueId, Refused, RootId, TAG},
     mmsg::{BufferLayout, ReceiveBatch, Received},
@@ -43,6 +46,7 @@ pub(super) struct OpenWorker {
     openers: Openers,
     writer: Writer,
     coalescer: Coalescer<Key>,
+    reassembler: Reassembler,
     busy: BusyPoll,
     priority: Priority,
 }
@@ -68,6 +72,7 @@ impl OpenWorker {
             openers,
             writer,
             coalescer,
+            reassembler: Reassembler::default(),
             busy: BusyPoll::new(),
             priority: Priority::new(),
         }
@@ -131,6 +136,8 @@ impl OpenWorker {
     fn open_batch(&mut self, count: usize) {
         let now = Instant::now();
         self.refresh();
+        self.reassembler.expire(now);
+
         let mut packets = 0;
         for slot in 0..count {
             let received = self.receives.received(slot);
@@ -149,6 +156,7 @@ impl OpenWorker {
                 }
             }
         }
+
         // Flush the coalescer, because the next receive overwrites the arena that it refers to.
         let Self { writer, coalescer, receives, .. } = self;
         coalescer.flush(receives.arena(), |built| writer.write(&built));
@@ -185,24 +193,48 @@ impl OpenWorker {
         if report_seen && let Some(from) = self.receives.from(slot) {
             self.shared.notify_control(Event::PeerSeen { peer, socket: self.queue, from });
         }
-        let Self { writer, coalescer, receives, queue, .. } = self;
-        let network = writer.networks.by_number.get(&meta.network);
-        let network = network.ok_or(DropReason::UnknownNetwork)?;
-        let counters = &network.traffic.opening[*queue];
-        let frame = packet.start + HEADER + META..packet.end - TAG;
-        counters.carried(1, frame.len() as u64);
 
+        let body = packet.start + HEADER + META..packet.end - TAG;
         let key = (meta.network, session);
-        let arrival = Arrival { key, counter: header.counter, part: part(meta)?, frame };
-        let arena = receives.arena();
-        let senders = PeerEndpoints { peer, forwarding: &network.forwarding };
-        let accepted = accept(&arena[arrival.frame.clone()], &senders).and_then(|headers| {
-            let pushed = coalescer.push(arena, arrival, &headers, |built| writer.write(&built));
-            pushed.map_err(|_| DropReason::Malformed)
-        });
-        if let Err(reason) = accepted {
-            counters.dropped(reason, 1);
+        let arrival = Arrival { key, counter: header.counter, part: part(meta)?, frame: body };
+        if meta.content == Content::Piece {
+            return self.reassemble(now, peer, header.queue, arrival);
         }
+
+        let Self { writer, coalescer, receives, queue, .. } = self;
+        let delivery = Delivery::new(writer, *queue, peer, meta.network)?;
+        delivery.counters.carried(1, arrival.frame.len() as u64);
+        delivery.push(coalescer, receives.arena(), arrival);
+        Ok(())
+    }
+
+    /// Adds a piece to its frame, and delivers the frame if it is complete.
+    #[cold]
+    fn reassemble(
+        &mut self,
+        now: Instant,
+        peer: NodeId,
+        peer_queue: QueueId,
+        arrival: Arrival<Key>,
+    ) -> Result<(), DropReason> {
+        let Self { writer, coalescer, receives, reassembler, queue, .. } = self;
+        let Arrival { key, counter, part, frame: body } = arrival;
+        let (network, session) = key;
+        let delivery = Delivery::new(writer, *queue, peer, network)?;
+        delivery.counters.carried(1, body.len() as u64);
+
+        let first_counter = counter.wrapping_sub(part.index.into());
+        let id = FrameId { session, queue: peer_queue.number(), network, first_counter };
+        let piece = Piece { index: part.index, is_last: part.last, bytes: &receives.arena()[body] };
+        let joined = reassembler.push(now, peer, id, piece).map_err(|_| DropReason::Malformed)?;
+        let Some(frame) = joined else { return Ok(()) };
+
+        // The coalescer refers to one buffer at a time, so empty it before and after this frame.
+        coalescer.flush(receives.arena(), |built| writer.write(&built));
+        let part = Part { partial: part.partial, ..Part::default() };
+        let whole = Arrival { key, counter, part, frame: 0..frame.len() };
+        delivery.push(coalescer, &frame, whole);
+        coalescer.flush(&frame, |built| writer.write(&built));
         Ok(())
     }
 
@@ -235,6 +267,40 @@ impl OpenWorker {
     }
 }
 
+/// The context for delivering a peer's frames to one network.
+struct Delivery<'a> {
+    writer: &'a Writer,
+    senders: PeerEndpoints<'a>,
+    counters: &'a WorkerTraffic,
+}
+
+impl<'a> Delivery<'a> {
+    #[inline]
+    fn new(
+        writer: &'a Writer,
+        queue: usize,
+        peer: NodeId,
+        network: u32,
+    ) -> Result<Self, DropReason> {
+        let network = writer.networks.by_number.get(&network).ok_or(DropReason::UnknownNetwork)?;
+        let senders = PeerEndpoints { peer, forwarding: &network.forwarding };
+        Ok(Self { writer, senders, counters: &network.traffic.opening[queue] })
+    }
+
+    /// Validates a frame in `arena` and passes it to the coalescer, or counts it as dropped.
+    #[inline]
+    fn push(&self, coalescer: &mut Coalescer<Key>, arena: &[u8], arrival: Arrival<Key>) {
+        let accepted = accept(&arena[arrival.frame.clone()], &self.senders).and_then(|headers| {
+            let pushed =
+                coalescer.push(arena, arrival, &headers, |built| self.writer.write(&built));
+            pushed.map_err(|_| DropReason::Malformed)
+        });
+        if let Err(reason) = accepted {
+            self.counters.dropped(reason, 1);
+        }
+    }
+}
+
 /// Parses a decrypted frame and validates its source addresses.
 #[inline]
 fn accept(frame: &[u8], senders: &PeerEndpoints<'_>) -> Result<Headers, DropReason> {
@@ -246,7 +312,7 @@ fn accept(frame: &[u8], senders: &PeerEndpoints<'_>) -> Result<Headers, DropReas
 /// Extracts the segmentation and checksum flags from a packet's metadata.
 fn part(meta: Meta) -> Result<Part, DropReason> {
     let segment = match meta.content {
-        Content::Frame => false,
+        Content::Frame | Content::Piece => false,
         Content::Segment => true,
         _ => return Err(DropReason::Malformed),
     };

@@ -1,7 +1,11 @@
 use std::time::Duration;
 
+use weft_model::MacAddr;
+use weft_seal::DropReason;
+
 use crate::{
-    lab::{Lab, Options, Underlay, eventually, inner_v4, inner_v6},
+    capture::Capture,
+    lab::{Lab, Options, Underlay, eventually, inner_v4, inner_v6, mac, network, node},
     stream,
 };
 
@@ -11,7 +15,7 @@ fn data(mtu: usize) -> usize {
 }
 
 #[test]
-fn lower_path_mtu_is_reported_to_containers() {
+fn lower_path_mtu_to_an_older_peer_is_reported() {
     let lab = Lab::new(Options::default());
     let [one, two] = [lab.host(1), lab.host(2)];
     one.container.assert_pings(&inner_v4(2), data(1398));
@@ -50,4 +54,83 @@ fn tcp_stream_survives_mtu_decrease() {
             stream.join().unwrap();
         });
     }
+}
+
+#[test]
+fn full_size_packets_cross_a_narrow_path_unfragmented() {
+    let lab = narrow_lab(Underlay::V6);
+    let [one, two] = [lab.host(1), lab.host(2)];
+    one.tunnel.set_piece_receivers([node(2)].into());
+    two.tunnel.set_piece_receivers([node(1)].into());
+
+    one.container.assert_pings(&inner_v4(2), data(1398));
+    one.container.assert_pings(&inner_v6(2), 1398 - 48);
+    stream::udp(&one.container, &two.container, &inner_v4(2), &[1370, 3000]);
+    stream::udp(&one.container, &two.container, &inner_v6(2), &[1350, 3000]);
+
+    // Even a packet without DF arrives whole.
+    two.container.nft(
+        "table ip whole {\n chain in {\n type filter hook prerouting priority -450\n ip frag-off & 0x3fff != 0 drop\n }\n }",
+    );
+    one.container.succeed("ping", &format!("-c 1 -W 30 -M dont -s 1370 {}", inner_v4(2)));
+}
+
+#[test]
+fn reassembled_frame_needs_a_valid_source() {
+    let lab = narrow_lab(Underlay::V4);
+    let [one, two] = [lab.host(1), lab.host(2)];
+    one.tunnel.set_piece_receivers([node(2)].into());
+    let before = two.counters().total.dropped(DropReason::Spoofed);
+
+    one.container.ip("addr add 10.77.0.3/32 dev eth0");
+    one.container.command("ping", "-c 3 -i 0.2 -W 1 -M do -s 1370 -I 10.77.0.3 10.77.0.2");
+
+    two.until_counted(|counters| counters.total.dropped(DropReason::Spoofed) >= before + 3);
+}
+
+#[test]
+fn tcp_to_an_older_peer_needs_no_error() {
+    let lab = narrow_lab(Underlay::V4);
+    let [one, two] = [lab.host(1), lab.host(2)];
+
+    stream::tcp(&one.container, &two.container, &inner_v4(2), 1 << 20);
+    stream::tcp(&one.container, &two.container, &inner_v6(2), 1 << 20);
+
+    assert_eq!(one.counters().networks[&network()].dropped(DropReason::TooBig), 0);
+}
+
+#[test]
+fn packet_of_a_published_port_is_not_quoted() {
+    let lab = narrow_lab(Underlay::V4);
+    let one = lab.host(1);
+    let router = MacAddr::for_router(network(), node(1));
+    let capture = Capture::of(&one.network);
+
+    for (sent, source) in (1..).zip([router, router.masking(), mac(1)]) {
+        one.container.ip(&format!("link set eth0 address {source}"));
+        one.container.ping(&inner_v4(2), data(1398));
+        one.until_counted(|counters| {
+            counters.networks[&network()].dropped(DropReason::TooBig) >= sent
+        });
+    }
+
+    // Only the tunnel's errors come from the gateway's MAC address.
+    let mut errors = capture.end();
+    errors.retain(|frame| frame[6..12] == mac(254).octets());
+    assert!(!errors.is_empty(), "the container got no error");
+    assert!(errors.iter().all(|error| error[..6] == mac(1).octets()), "{errors:02x?}");
+}
+
+/// Returns two hosts that know that their path carries only 1280 bytes.
+fn narrow_lab(underlay: Underlay) -> Lab {
+    let mut lab = Lab::without_sessions(Options { underlay, ..Options::default() });
+    for host in lab.hosts.values() {
+        host.namespace.ip("link set eth0 mtu 1280");
+    }
+    lab.add_sessions();
+    lab.until_confirmed();
+
+    lab.host(1).until(2, |status| status.path_mtu == Some(1280));
+    lab.host(2).until(1, |status| status.path_mtu == Some(1280));
+    lab
 }

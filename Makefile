@@ -110,6 +110,10 @@ test-upgrade: deps engine-deps current-programs lab-build ## Upgrade three hosts
 	$(call WITH_RELEASES,0_5_0) \
 	WEFT_PROGRAMS=$(PROGRAMS) $(TEST) --workspace --test docker probes:: -- --ignored
 
+.PHONY: test-paths
+test-paths: deps lab-build ## Send large packets over wide, narrow, shrinking and relayed paths
+	RUST_BACKTRACE=0 $(TEST) --workspace --test encryption large_packets:: -- --ignored
+
 test-firewalls: deps engine-deps current-programs lab-build ## Test beside ufw, firewalld 1.x and 2.x, nftables and iptables-legacy
 	testbed/firewalls-tree target/firewalls
 	$(call WITH_RELEASES,0_2_0 0_3_0) \
@@ -289,7 +293,7 @@ fuzz: rust ## Run every decoder on 10 million inputs from a new seed; SEED=n rep
 
 fuzz-coverage: ## Fuzz the encrypted path with cargo-fuzz (needs nightly Rust); FUZZ_SECONDS=n per target
 	$(CARGO) run --quiet -p weft-seal --example fuzz_seeds
-	cd vxlan/seal/fuzz && for target in frames split coalesce packets; do \
+	cd vxlan/seal/fuzz && for target in frames split resegment pieces coalesce packets; do \
 		$(CARGO) fuzz run --fuzz-dir . $$target -- -max_total_time=$(or $(FUZZ_SECONDS),60) -max_len=70000 || exit 1; \
 	done
 

@@ -1,5 +1,5 @@
-//! Records the flows that this host observes, and judges those of all hosts, for `weft flows`, `weft policy suggest` and the
-//! service map.
+//! Records the flows that this host observes, and judges those of all hosts, for `weft flows`,
+//! `weft policy suggest` and the service map.
 //!
 //! Each flow is observed on one host, so the cluster's report is the union of the hosts' reports.
 
@@ -96,7 +96,8 @@ pub(super) fn suggestion(
     hints: &Hints,
 ) -> Result<Suggestion, Refusal> {
     for network in requested.iter().copied().chain(related(cluster, requested)) {
-        if let Some((name, _)) = cluster.policies(network.id).find(|(_, it)| !it.is_readable()) {
+        let unreadable = cluster.policies(network.id).find(|(_, policy)| !policy.is_readable());
+        if let Some((name, _)) = unreadable {
             let why = format!(
                 "cannot suggest policies: this version of weft cannot read all of policy {name} in \
                  network {}; run the command on an upgraded host",
@@ -105,7 +106,9 @@ pub(super) fn suggestion(
             return Err(Refusal::conflict("network", why));
         }
     }
-    Ok(used_names::added_to(suggest::suggest(cluster, requested, report, hints), cluster, report))
+
+    let suggestion = suggest::suggest(cluster, requested, report, hints);
+    Ok(used_names::added_to(suggestion, cluster, report))
 }
 
 pub(super) async fn judged(snapshot: Arc<Snapshot>, mut report: Observations) -> Observations {

@@ -29,7 +29,7 @@ use super::{
     holders::{Holders, Millis},
     journal::{Journal, Key},
     suggest::looks_generated,
-    verdicts::{exact, policy_port, ruling, selector, service},
+    verdicts::{exact, policy_port, ruling, selector, selector_text, service},
 };
 use crate::findings::{Found, found};
 
@@ -50,9 +50,16 @@ const MAX_PORTS: usize = 8;
 /// The recently denied flows of one network.
 #[derive(Debug, Default)]
 pub(super) struct Denials {
-    /// The TCP and UDP flows that can raise a finding, by the source's selector and the destination.
-    pairs: BTreeMap<(String, Destination), BTreeMap<PolicyPort, Series>>,
+    /// The TCP and UDP flows that can raise a finding.
+    pairs: BTreeMap<Pair, BTreeMap<PolicyPort, Series>>,
     egress: DeniedEgress,
+}
+
+#[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
+struct Pair {
+    /// The text of a selector.
+    source: String,
+    destination: Destination,
 }
 
 #[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
@@ -80,31 +87,25 @@ impl Denials {
             ports.retain(|_, series| series.is_recent(now, MAX_PAUSE));
         }
         self.pairs.retain(|_, ports| !ports.is_empty());
+
         let mut recent = Vec::from_iter(journal.entries.iter().filter(|(key, tally)| {
             key.verdict == FlowVerdict::Denied && tally.last.abs_diff(now) < MIN_DURATION
         }));
         recent.sort_by_key(|(_, tally)| tally.last);
-        let hosts = host_addresses(cluster);
         self.egress.observe(&recent, &journal.holders, cluster, now);
-        let record = |id| journal.holders.record(id);
-        for (Key { route, domain, .. }, tally) in recent {
+
+        let hosts = host_addresses(cluster);
+        for (key, tally) in recent {
+            let route = &key.route;
             let Some(port) = policy_port(&route.protocol, route.port) else { continue };
-            let Some(from) = route.from.endpoint.and_then(record) else { continue };
-            let (to, ip) = (route.to.endpoint, route.to.address);
-            let pair = match (to.and_then(record), domain) {
-                (Some(to), _) => lasting_name(cluster, from)
-                    .zip(lasting_name(cluster, to).map(Destination::Service)),
-                (None, Some(name)) if !is_admissible(ip) || hosts.contains(&ip) => {
-                    let to = Destination::Domain(name.clone(), ip);
-                    selector(cluster, from).map(|from| (from.to_string(), to))
-                }
-                (None, _) => None,
-            };
-            if let Some(pair) = pair {
-                let new = || Series { from: from.id, to, times: VecDeque::new() };
-                let series = self.pairs.entry(pair).or_default().entry(port).or_insert_with(new);
-                series.add(from.id, to, tally.last);
-            }
+            let Some(from) = route.from.endpoint else { continue };
+            let Some(pair) = Pair::of(key, &journal.holders, cluster, &hosts) else { continue };
+
+            let to = route.to.endpoint;
+            let ports = self.pairs.entry(pair).or_default();
+            let series =
+                ports.entry(port).or_insert_with(|| Series { from, to, times: VecDeque::new() });
+            series.add(from, to, tally.last);
         }
     }
 
@@ -117,12 +118,13 @@ impl Denials {
         now: Millis,
     ) -> Vec<Found> {
         let judge = Judge { cluster, network, holders, now };
-        let finding =
-            |((source, destination), ports): (&(String, Destination), _)| match destination {
+        self.pairs
+            .iter()
+            .filter_map(|(Pair { source, destination }, ports)| match destination {
                 Destination::Service(destination) => judge.between(source, destination, ports),
-                Destination::Domain(name, ip) => judge.unadmitted(source, (name, *ip), ports),
-            };
-        self.pairs.iter().filter_map(finding).collect()
+                Destination::Domain(name, ip) => judge.unadmitted(source, name, *ip, ports),
+            })
+            .collect()
     }
 
     /// Returns the notes about egress that the current policies still deny.
@@ -137,10 +139,36 @@ impl Denials {
     }
 }
 
+impl Pair {
+    /// Returns the ends of a denied flow, if such a flow can raise a finding.
+    fn of(
+        key: &Key,
+        holders: &Holders,
+        cluster: &Cluster,
+        hosts: &BTreeSet<IpAddr>,
+    ) -> Option<Self> {
+        let from = key.route.from.record(holders)?;
+        let ip = key.route.to.address;
+
+        match (key.route.to.record(holders), &key.domain) {
+            (Some(to), _) => Some(Self {
+                source: lasting_name(cluster, from)?,
+                destination: Destination::Service(lasting_name(cluster, to)?),
+            }),
+            (None, Some(name)) if !is_admissible(ip) || hosts.contains(&ip) => Some(Self {
+                source: selector_text(cluster, from)?,
+                destination: Destination::Domain(name.clone(), ip),
+            }),
+            (None, _) => None,
+        }
+    }
+}
+
 impl Series {
     fn add(&mut self, from: EndpointId, to: Option<EndpointId>, time: Millis) {
         if self.times.back().is_none_or(|last| time >= last + RESOLUTION) {
-            (self.from, self.to) = (from, to);
+            self.from = from;
+            self.to = to;
             self.times.push_back(time);
             self.times.drain(..self.times.len().saturating_sub(MAX_TIMES));
         }
@@ -156,14 +184,21 @@ impl Series {
     /// Both depend on the longest pause. Two probes with a pause between them are not sustained. A
     /// client that backs off exponentially doubles its pause, so it has stopped only after more.
     fn is_sustained(&self, now: Millis) -> bool {
-        let times = || self.times.iter().rev();
-        let (mut duration, mut pause) = (0, 0);
-        times().zip(times().skip(1)).any(|(later, earlier)| {
+        let newest_first = self.times.iter().rev();
+        let mut duration = 0;
+        let mut longest_pause = 0;
+
+        for (later, earlier) in newest_first.clone().zip(newest_first.skip(1)) {
             duration += later - earlier;
-            pause = pause.max(later - earlier);
-            duration >= MIN_DURATION.max(pause * 3 / 2)
-                && self.is_recent(now, (pause * 5 / 2).clamp(MIN_HOLD, MAX_PAUSE))
-        })
+            longest_pause = longest_pause.max(later - earlier);
+
+            let is_long = duration >= MIN_DURATION.max(longest_pause * 3 / 2);
+            let hold = (longest_pause * 5 / 2).clamp(MIN_HOLD, MAX_PAUSE);
+            if is_long && self.is_recent(now, hold) {
+                return true;
+            }
+        }
+        false
     }
 }
 
@@ -176,27 +211,32 @@ struct Judge<'a> {
 }
 
 impl Judge<'_> {
+    /// Returns the finding for a service that keeps trying to reach another.
     fn between(
         &self,
         source: &str,
         destination: &str,
         ports: &BTreeMap<PolicyPort, Series>,
     ) -> Option<Found> {
-        let sustained = || ports.iter().filter(|(_, series)| series.is_sustained(self.now));
-        if sustained().count() > MAX_PORTS {
+        let sustained = ports.iter().filter(|(_, series)| series.is_sustained(self.now));
+        if sustained.clone().count() > MAX_PORTS {
             return None;
         }
-        let (ports, policies): (Vec<_>, BTreeSet<_>) = sustained()
-            .filter_map(|(port, series)| {
-                let (from, to) = (self.holders.record(series.from)?, series.to?);
-                let to = self.holders.record(to)?;
-                let policy = self.denying(from, (Target::Endpoint(to), None), *port)?;
-                (!self.is_intended(from, to, *port)).then_some((*port, policy))
-            })
-            .unzip();
-        let (policy, network, ports) = (policies.first()?, &self.network.name, list(&ports));
 
-        let [from, to] = [source, destination].map(|it| exact(self.cluster, self.network, it));
+        let (ports, policies): (Vec<_>, BTreeSet<_>) = sustained
+            .filter_map(|(&port, series)| Some((port, self.unintended_deny(series, port)?)))
+            .unzip();
+        let policy = policies.first()?;
+        let ports = list(&ports);
+
+        let network = &self.network.name;
+        let from = exact(self.cluster, self.network, source);
+        let to = exact(self.cluster, self.network, destination);
+        let allow =
+            command!("weft policy allow {} --from {} --to {} --port {}", network, from, to, ports);
+        let deny =
+            command!("weft policy deny {} --from {} --to {} --port {}", network, from, to, ports);
+
         Some(found(
             FindingId::PolicyDenied,
             format!("{source} to {destination} in network {network}"),
@@ -204,64 +244,63 @@ impl Judge<'_> {
                 "{source} keeps trying to reach {destination} on {ports} in network {network}, but \
                  policy {policy} denies it"
             ),
-            format!(
-                "run `{}`; if the denial is intended, dismiss this with `{}`",
-                command!(
-                    "weft policy allow {} --from {} --to {} --port {}",
-                    network,
-                    from,
-                    to,
-                    ports
-                ),
-                command!(
-                    "weft policy deny {} --from {} --to {} --port {}",
-                    network,
-                    from,
-                    to,
-                    ports
-                )
-            ),
+            format!("run `{allow}`; if the denial is intended, dismiss this with `{deny}`"),
         ))
     }
 
+    /// Returns the policy that still denies a series between containers, unless that is intended.
+    fn unintended_deny(&self, series: &Series, port: PolicyPort) -> Option<Label> {
+        let from = self.holders.record(series.from)?;
+        let to = self.holders.record(series.to?)?;
+        let policy = self.denying(from, Target::Endpoint(to), None, port)?;
+        (!self.is_intended(from, to, port)).then_some(policy)
+    }
+
+    /// Returns the finding for an allowed domain that resolves to an address which no name admits.
     fn unadmitted(
         &self,
         source: &str,
-        (name, ip): (&str, IpAddr),
+        name: &str,
+        ip: IpAddr,
         ports: &BTreeMap<PolicyPort, Series>,
     ) -> Option<Found> {
         let (ports, policies): (Vec<_>, BTreeSet<_>) = ports
             .iter()
             .filter(|(_, series)| series.is_recent(self.now, MAX_PAUSE))
-            .filter_map(|(port, series)| {
-                let from = self.holders.record(series.from)?;
-                let mut own = NameRules::of(self.cluster, self.network, Some(from)).admitting;
-                own.retain(|(_, it)| it.covers_name(name) && it.ports.covers(Some(*port)));
-                let (policy, _) = own.first()?;
-                self.denying(from, (Target::Outside(ip), Some(name)), *port)?;
-                (!self.denies_address(from, ip, *port)).then_some((*port, *policy))
+            .filter_map(|(&port, series)| {
+                Some((port, self.ineffective_allow(series, name, ip, port)?))
             })
             .unzip();
-        let (policy, network, ports) = (policies.first()?, &self.network.name, list(&ports));
+        let policy = policies.first()?;
+        let ports = list(&ports);
 
+        let network = &self.network.name;
         let from = exact(self.cluster, self.network, source);
-        let allow = format!(
-            "`{}`",
-            command!(
-                "weft policy allow {} --from {} --to-cidr {} --port {}",
-                network,
-                from,
-                ip,
-                ports
-            )
+        let allow = command!(
+            "weft policy allow {} --from {} --to-cidr {} --port {}",
+            network,
+            from,
+            ip,
+            ports
         );
+        let deny = command!(
+            "weft policy deny {} --from {} --to-cidr {} --port {}",
+            network,
+            from,
+            ip,
+            ports
+        );
+
         let (kind, remedy) = if is_admissible(ip) {
-            ("a host's address", format!("run {allow}"))
+            ("a host's address", format!("run `{allow}`"))
         } else {
-            // The owner of a domain could otherwise talk an operator into exposing cloud metadata.
-            let remedy = format!("correct the DNS record; run {allow} only if {source} needs {ip}");
+            // Advise against the policy, or a domain's owner could trick an operator into exposing
+            // cloud metadata.
+            let remedy =
+                format!("correct the DNS record; run `{allow}` only if {source} needs {ip}");
             ("a link-local, metadata or reserved address", remedy)
         };
+
         Some(found(
             FindingId::DomainUnadmitted,
             format!("{source} to {name} at {ip} in network {network}"),
@@ -269,26 +308,38 @@ impl Judge<'_> {
                 "policy {policy} allows {source} to reach {name}, but its connections to {ip} are \
                  denied, because a name never admits {kind}"
             ),
-            format!(
-                "{remedy}; if the denial is intended, dismiss this with `{}`",
-                command!(
-                    "weft policy deny {} --from {} --to-cidr {} --port {}",
-                    network,
-                    from,
-                    ip,
-                    ports
-                )
-            ),
+            format!("{remedy}; if the denial is intended, dismiss this with `{deny}`"),
         ))
     }
 
+    /// Returns the policy that allows `name`, if its address `ip` is still denied and no deny policy
+    /// names that address.
+    fn ineffective_allow(
+        &self,
+        series: &Series,
+        name: &str,
+        ip: IpAddr,
+        port: PolicyPort,
+    ) -> Option<&Label> {
+        let from = self.holders.record(series.from)?;
+        let (allow, _) = NameRules::of(self.cluster, self.network, Some(from))
+            .admitting
+            .into_iter()
+            .find(|(_, policy)| policy.covers_name(name) && policy.ports.covers(Some(port)))?;
+
+        let is_denied = self.denying(from, Target::Outside(ip), Some(name), port).is_some();
+        (is_denied && !self.denies_address(from, ip, port)).then_some(allow)
+    }
+
+    /// Returns the policy that would deny a new connection.
     fn denying(
         &self,
         from: &Endpoint,
-        to: (Target<'_>, Option<&str>),
+        to: Target<'_>,
+        domain: Option<&str>,
         port: PolicyPort,
     ) -> Option<Label> {
-        let (verdict, policy) = ruling(self.cluster, self.network, from, to, Some(port));
+        let (verdict, policy) = ruling(self.cluster, self.network, from, to, domain, Some(port));
         policy.filter(|_| verdict == FlowVerdict::Denied)
     }
 
@@ -301,15 +352,19 @@ impl Judge<'_> {
     }
 
     fn enforced_denies(&self, port: Option<PolicyPort>) -> impl Iterator<Item = &PolicyRule> {
-        let all = self.cluster.rules(self.network.id).map(|(_, policy)| policy);
-        all.filter(move |it| it.action == PolicyAction::Deny && !it.audit && it.ports.covers(port))
+        self.cluster
+            .rules(self.network.id)
+            .map(|(_, policy)| policy)
+            .filter(|policy| policy.action == PolicyAction::Deny && !policy.audit)
+            .filter(move |policy| policy.ports.covers(port))
     }
 
     /// Returns whether a deny policy names both ends. A wider one also covers dependencies that its
     /// author did not know of.
     fn is_intended(&self, from: &Endpoint, to: &Endpoint, port: PolicyPort) -> bool {
         self.enforced_denies(Some(port)).any(|policy| {
-            self.names(&policy.from, from) && policy.to().is_some_and(|own| self.names(own, to))
+            self.names(&policy.from, from)
+                && policy.to().is_some_and(|denied| self.names(denied, to))
         })
     }
 
@@ -328,5 +383,6 @@ fn lasting_name(cluster: &Cluster, endpoint: &Endpoint) -> Option<String> {
 }
 
 fn list(ports: &[PolicyPort]) -> String {
-    Vec::from_iter(ports.iter().map(|it| format!("{}/{}", it.port, it.protocol))).join(",")
+    let texts = ports.iter().map(|PolicyPort { port, protocol }| format!("{port}/{protocol}"));
+    Vec::from_iter(texts).join(",")
 }

@@ -3,15 +3,17 @@
 use std::{collections::BTreeMap, time::SystemTime};
 
 use weft_api::types::{
-    FLOW_HISTORY, Flow, FlowGapReason, FlowVerdict, Observations, ObservedFlow, Queries,
+    FLOW_HISTORY, Flow, FlowEnd, FlowGapReason, FlowVerdict, Observations, ObservedFlow, Queries,
 };
 use weft_control::{cluster::Cluster, projection::all_policies, refusal::Refusal};
-use weft_model::{Chain, Label, Network};
+use weft_model::{Chain, Endpoint, EndpointId, Label, Network};
 
 use super::{
     FlowQuery, Recorder, gap,
-    journal::{End, Journal, Key, duration, millis},
+    holders::{Holders, Millis},
+    journal::{End, Journal, Key, Tally, duration, millis},
     recorded,
+    recorder::ListOpen,
     verdicts::{end, is_learning},
 };
 use crate::{dns::lookups::QueryCount, observe::label};
@@ -26,11 +28,12 @@ impl Recorder {
         let mut report = Observations::default();
         for network in recorded(&snapshot.cluster, query)? {
             report.recorded.push(network.name.clone());
-            if let Err(error) = self.read(network.id, true).await {
+            if let Err(error) = self.read(network.id, ListOpen::IfStale).await {
                 let why = format!("network {}: {}", network.name, Chain(&error));
                 let node = label(&snapshot.cluster, snapshot.me);
                 report.gaps.push(gap(&node, FlowGapReason::Failed, &why));
             }
+
             let read = |journal: &Journal| self.excerpt(journal, network, query);
             report.merge(self.with(network.id, read).unwrap_or_default());
         }
@@ -39,87 +42,118 @@ impl Recorder {
 
     /// Returns the part of a journal and of the DNS history that `query` selects.
     fn excerpt(&self, journal: &Journal, network: &Network, query: &FlowQuery) -> Observations {
-        let (snapshot, now) = (self.snapshot(), millis(SystemTime::now()));
-        let (cluster, start) = (&snapshot.cluster, now.saturating_sub(duration(query.period())));
-        let node = label(cluster, snapshot.me);
+        let snapshot = self.snapshot();
+        let cluster = &snapshot.cluster;
+        let node = &label(cluster, snapshot.me);
+        let now = millis(SystemTime::now());
+        let start = now.saturating_sub(duration(query.period()));
+
         let observed_seconds = Some(journal.observed(start, now) / 1000);
         let mut report = Observations { observed_seconds, ..Observations::default() };
-        let mut records = BTreeMap::new();
-        let mut describe = |End { address, endpoint }: End| {
-            let record = endpoint.and_then(|id| journal.holders.record(id));
-            records.extend(record.map(|record| (record.id, record)));
-            end(cluster, network, address, record)
-        };
-        for (Key { route, domain, verdict, policy }, tally) in &journal.entries {
-            if tally.last < start && tally.open == 0
-                || query.denied && *verdict == FlowVerdict::Allowed
-            {
-                continue;
+        let holders = &journal.holders;
+        let mut describer =
+            Describer { cluster, network, holders, node, now, mentioned: BTreeMap::new() };
+
+        for (key, tally) in &journal.entries {
+            let is_in_period = tally.last >= start || tally.open > 0;
+            let has_wanted_verdict = !query.denied || key.verdict != FlowVerdict::Allowed;
+            if is_in_period && has_wanted_verdict {
+                report.flows.push(describer.flow(key, tally));
             }
-            let flow = Flow {
-                network: network.name.clone(),
-                network_id: network.id,
-                source: describe(route.from),
-                destination: describe(route.to),
-                protocol: route.protocol.clone(),
-                port: route.port,
-                verdict: *verdict,
-                policy: policy.clone().filter(|name| has_policy(cluster, network, name)),
-                node: node.clone(),
-                count: tally.count,
-                idle_seconds: if tally.open > 0 {
-                    0
-                } else {
-                    now.saturating_sub(tally.last) / 1000
-                },
-            };
-            report.flows.push(ObservedFlow {
-                domain: domain.clone(),
-                open: tally.open,
-                ..flow.into()
-            });
         }
-        let mut queries = |source, domain, QueryCount { types, count, last }| Queries {
-            network: network.name.clone(),
-            network_id: network.id,
-            source: describe(source),
-            source_selector: None,
-            domain,
-            types,
-            node: node.clone(),
-            count,
-            idle_seconds: (now / 1000).saturating_sub(last),
-            current_verdict: None,
-            current_policy: None,
-        };
-        let is_recent = |it: &QueryCount| it.last >= start / 1000;
+
+        let is_recent = |queries: &QueryCount| queries.last >= start / 1000;
         for refused in self.listeners().lookups().refused(network.id) {
             if is_recent(&refused.queries) {
                 let source = End { address: refused.address, endpoint: Some(refused.source) };
-                let queries = queries(source, refused.name, refused.queries);
-                report
-                    .refused_names
-                    .push(Queries { current_policy: Some(refused.policy), ..queries });
+                let mut queries = describer.queries(source, refused.name, refused.queries);
+                queries.current_policy = Some(refused.policy);
+                report.refused_names.push(queries);
             }
         }
-        for ((source, name), count) in journal.lookups.iter().filter(|_| !query.denied) {
-            // The whole history includes the older lookups of running containers.
-            if is_recent(count) || query.period() == FLOW_HISTORY {
-                report.lookups.push(queries(*source, name.clone(), count.clone()));
+
+        if !query.denied {
+            for ((source, name), count) in &journal.lookups {
+                // The whole history includes the older lookups of running containers.
+                if is_recent(count) || query.period() == FLOW_HISTORY {
+                    report.lookups.push(describer.queries(*source, name.clone(), count.clone()));
+                }
             }
         }
-        for running in cluster.endpoints(network.id) {
-            records.remove(&running.endpoint.id);
-        }
-        report.exited = records.into_values().cloned().collect();
+
+        report.exited = describer.into_exited();
         if journal.overflowed.is_some_and(|at| at >= start) {
             let why = format!("a table of network {} was full, as after a port scan", network.name);
-            report.gaps.push(gap(&node, FlowGapReason::Full, &why));
+            report.gaps.push(gap(node, FlowGapReason::Full, &why));
         }
         report
     }
 }
 
+/// Converts a journal's entries to those of a report, and collects the containers that they mention.
+struct Describer<'a> {
+    cluster: &'a Cluster,
+    network: &'a Network,
+    holders: &'a Holders,
+    node: &'a Label,
+    now: Millis,
+    mentioned: BTreeMap<EndpointId, &'a Endpoint>,
+}
+
+impl Describer<'_> {
+    fn flow(&mut self, key: &Key, tally: &Tally) -> ObservedFlow {
+        let Key { route, domain, verdict, policy } = key;
+        let idle = if tally.open > 0 { 0 } else { self.now.saturating_sub(tally.last) };
+
+        let flow = Flow {
+            network: self.network.name.clone(),
+            network_id: self.network.id,
+            source: self.end(route.from),
+            destination: self.end(route.to),
+            protocol: route.protocol.clone(),
+            port: route.port,
+            verdict: *verdict,
+            policy: policy.clone().filter(|name| has_policy(self.cluster, self.network, name)),
+            node: self.node.clone(),
+            count: tally.count,
+            idle_seconds: idle / 1000,
+        };
+        ObservedFlow { domain: domain.clone(), open: tally.open, ..flow.into() }
+    }
+
+    fn queries(&mut self, source: End, domain: String, queries: QueryCount) -> Queries {
+        Queries {
+            network: self.network.name.clone(),
+            network_id: self.network.id,
+            source: self.end(source),
+            source_selector: None,
+            domain,
+            types: queries.types,
+            node: self.node.clone(),
+            count: queries.count,
+            idle_seconds: (self.now / 1000).saturating_sub(queries.last),
+            current_verdict: None,
+            current_policy: None,
+        }
+    }
+
+    fn end(&mut self, side: End) -> FlowEnd {
+        let record = side.record(self.holders);
+        if let Some(record) = record {
+            self.mentioned.insert(record.id, record);
+        }
+        end(self.cluster, self.network, side.address, record)
+    }
+
+    /// Returns the mentioned containers that no longer run. Other hosts lack their records.
+    fn into_exited(mut self) -> Vec<Endpoint> {
+        for running in self.cluster.endpoints(self.network.id) {
+            self.mentioned.remove(&running.endpoint.id);
+        }
+        self.mentioned.into_values().cloned().collect()
+    }
+}
+
 fn has_policy(cluster: &Cluster, network: &Network, name: &Label) -> bool {
-    is_learning(name) || all_policies(cluster, network).any(|(own, _)| own == name)
+    is_learning(name) || all_policies(cluster, network).any(|(existing, _)| existing == name)
 }

@@ -45,9 +45,12 @@ impl Holders {
             if current.get(ip).is_some_and(|holder| holder.id == last.endpoint) {
                 last.until = None;
             } else if last.until.is_none() {
-                (last.until, has_ended) = (Some(now), true);
+                last.until = Some(now);
+                has_ended = true;
             }
         }
+
+        // Start a tenure for each new holder, backdated so that it covers the first packets.
         for (ip, holder) in current {
             let tenures = self.tenures.entry(ip).or_default();
             let vacant_from = tenures.last().map_or(Some(0), |last| last.until);
@@ -74,8 +77,8 @@ impl Holders {
     }
 
     pub(super) fn at(&self, ip: IpAddr, time: Millis) -> Option<Tenure> {
-        let covers = |it: &&Tenure| it.from <= time && it.until.is_none_or(|until| time < until);
-        self.tenures.get(&ip)?.iter().find(covers).copied()
+        let mut tenures = self.tenures.get(&ip)?.iter().copied();
+        tenures.find(|tenure| tenure.from <= time && tenure.until.is_none_or(|until| time < until))
     }
 
     pub(super) fn record(&self, endpoint: EndpointId) -> Option<&Endpoint> {
@@ -98,11 +101,12 @@ impl Holders {
 /// then records no flows.
 pub(super) fn current(snapshot: &Snapshot, network: &Network) -> BTreeMap<IpAddr, Arc<Endpoint>> {
     let mut holders: BTreeMap<IpAddr, Arc<Endpoint>> = BTreeMap::new();
-    let local = snapshot.state.endpoints.by_id.values();
-    let local: Vec<_> = local.filter(|it| it.endpoint.network == network.id).collect();
-    if local.is_empty() {
+    let locals = snapshot.state.endpoints.by_id.values();
+    let locals: Vec<_> = locals.filter(|local| local.endpoint.network == network.id).collect();
+    if locals.is_empty() {
         return holders;
     }
+
     for (_, endpoint) in snapshot.cluster.endpoint_records(network.id) {
         for ip in endpoint.usable_ips(network) {
             // The latest claim owns a floating address.
@@ -112,12 +116,14 @@ pub(super) fn current(snapshot: &Snapshot, network: &Network) -> BTreeMap<IpAddr
             }
         }
     }
-    // A local endpoint can send before its record is published, and after it is withdrawn.
-    for own in local {
-        let is_leaving = own.state == EndpointState::Detaching;
-        for ip in own.endpoint.ips() {
-            if holders.get(&ip).is_none_or(|it| it.id != own.endpoint.id && !is_leaving) {
-                holders.insert(ip, Arc::new(own.endpoint.clone()));
+
+    // Add the local endpoints, which can send before their records are published and after those
+    // are withdrawn. One that is leaving does not displace its successor.
+    for local in locals {
+        let is_leaving = local.state == EndpointState::Detaching;
+        for ip in local.endpoint.ips() {
+            if holders.get(&ip).is_none_or(|holder| holder.id != local.endpoint.id && !is_leaving) {
+                holders.insert(ip, Arc::new(local.endpoint.clone()));
             }
         }
     }

@@ -24,7 +24,7 @@ pub(in crate::observe) fn peers(
     let endpoints = networks.iter().flat_map(|network| cluster.endpoints(network.id));
     let mut peers: BTreeSet<NodeId> = endpoints.map(|placed| placed.node).collect_tree();
     if networks.iter().any(|network| !network.driver.is_local()) {
-        // An older agent has lost the flows of its exited containers, which is a gap in a history.
+        // For a history, include the agents without a journal, so that they are reported as gaps.
         let is_asked = |id: &NodeId| has_journal(cluster, *id) || query.since.is_some();
         peers.extend(cluster.members().map(|member| member.id).filter(is_asked));
     }
@@ -60,8 +60,10 @@ pub(in crate::observe) fn without_journal(
     query: &FlowQuery,
     now: SystemTime,
 ) -> Observations {
+    report.flows.retain(|observed| observed.flow.idle_seconds <= query.period().as_secs());
+
+    // A container that attached after the flow's last attempt was not part of it.
     let containers = Containers::of(cluster, &[]);
-    report.flows.retain(|it| it.flow.idle_seconds <= query.period().as_secs());
     for ObservedFlow { flow, .. } in &mut report.flows {
         let Some(network) = cluster.network(flow.network_id) else { continue };
         let last = millis(now).saturating_sub(flow.idle_seconds.saturating_mul(1000));
@@ -71,6 +73,7 @@ pub(in crate::observe) fn without_journal(
             }
         }
     }
+
     if query.since.is_some() {
         let why = "its release keeps flows for one hour, and lists no open connections or domains; \
                    upgrade weft there";

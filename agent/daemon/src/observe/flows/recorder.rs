@@ -20,7 +20,7 @@ use tokio_util::sync::CancellationToken;
 use weft_api::types::{FLOW_HISTORY, Note};
 use weft_control::{Snapshot, projection::all_policies};
 use weft_host::sandbox::Locate as _;
-use weft_model::{Chain, CollectTree as _, Label, NetworkId, PolicyAction, Protocol};
+use weft_model::{Chain, CollectTree as _, Label, Network, NetworkId, PolicyAction, Protocol};
 use weft_storage::StateFile;
 use weft_vxlan::{DataPlane, FlowReading, OpenFlow, QueryError};
 
@@ -71,6 +71,15 @@ struct State {
     due: BTreeSet<NetworkId>,
 }
 
+/// Selects when a reading also lists the open connections.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum ListOpen {
+    /// Only in the network's first reading.
+    Once,
+    /// Unless they were listed within [`LIST_INTERVAL`].
+    IfStale,
+}
+
 /// The contents of `flows.json`.
 #[derive(Clone, Default, Deserialize, PartialEq, Serialize)]
 struct Stored {
@@ -90,15 +99,17 @@ impl Recorder {
         let Stored { saved, mut journals } = file.load_or_relearn().unwrap_or_default();
         let now = millis(SystemTime::now());
         journals.values_mut().for_each(|journal| journal.resume(saved, now));
+
         let due = journals.keys().copied().collect_tree();
         let state = Mutex::new(State { journals, denials: BTreeMap::new(), followed: None, due });
-        let (listed, wake) = Default::default();
+        let listed = tokio::sync::Mutex::default();
+        let wake = Notify::new();
         Self(Arc::new(Shared { snapshots, plane, listeners, file, state, listed, wake }))
     }
 
     /// Records until `stop` is cancelled.
     pub(crate) async fn run(self, stop: CancellationToken) {
-        // A short job must be seen even while a reading waits for the kernel.
+        // Follow the snapshots concurrently, or a short job could come and go during a reading.
         let follow = async {
             let mut snapshots = self.0.snapshots.clone();
             loop {
@@ -110,6 +121,7 @@ impl Recorder {
         };
         let work = async { tokio::join!(follow, self.read_when_due(), self.watch_counters()) };
         stop.run_until_cancelled(work).await;
+
         self.add(None);
         self.save();
         self.0.file.clone().flush().await;
@@ -117,69 +129,89 @@ impl Recorder {
 
     /// Returns the findings about denied connections.
     pub(crate) fn findings(&self) -> Vec<Found> {
-        let (snapshot, now) = (self.snapshot(), millis(SystemTime::now()));
-        let (cluster, state) = (&snapshot.cluster, self.followed());
-        let each = state.denials.iter().filter_map(|(id, denials)| {
-            let holders = &state.journals.get(id)?.holders;
-            Some(denials.findings(cluster, cluster.network(*id)?, holders, now))
-        });
-        let refused = state.journals.iter().filter_map(|(id, journal)| {
-            let (network, names) = (cluster.network(*id)?, self.0.listeners.lookups().refused(*id));
-            Some(refused_names::findings(cluster, network, (&journal.holders, &names), now))
-        });
-        each.chain(refused).flatten().collect()
+        let snapshot = self.snapshot();
+        let cluster = &snapshot.cluster;
+        let now = millis(SystemTime::now());
+        let state = self.followed();
+
+        let mut findings = Vec::new();
+        for (id, denials) in &state.denials {
+            let Some(journal) = state.journals.get(id) else { continue };
+            let Some(network) = cluster.network(*id) else { continue };
+            findings.extend(denials.findings(cluster, network, &journal.holders, now));
+        }
+
+        for (id, Journal { holders, .. }) in &state.journals {
+            let Some(network) = cluster.network(*id) else { continue };
+            let refused = self.0.listeners.lookups().refused(*id);
+            findings.extend(refused_names::findings(cluster, network, holders, &refused, now));
+        }
+        findings
     }
 
     /// Returns the notes about denied egress.
     pub(crate) fn notes(&self) -> Vec<Note> {
-        let (snapshot, now, state) = (self.snapshot(), millis(SystemTime::now()), self.followed());
-        let each = state.denials.iter().filter_map(|(id, denials)| {
+        let snapshot = self.snapshot();
+        let now = millis(SystemTime::now());
+        let state = self.followed();
+
+        let by_network = state.denials.iter().filter_map(|(id, denials)| {
             let holders = &state.journals.get(id)?.holders;
             Some(denials.notes(&snapshot, snapshot.cluster.network(*id)?, holders, now))
         });
-        let mut all = each.flatten();
-        let mut notes = Vec::from_iter(all.by_ref().take(MAX_NOTES));
-        notes.extend(all.next().map(|_| Note {
-            text: "further egress is denied".to_owned(),
-            remedy: "list it with `weft flows --denied`".to_owned(),
-            nodes: [].into(),
-        }));
+        let mut remaining = by_network.flatten();
+
+        let mut notes = Vec::from_iter(remaining.by_ref().take(MAX_NOTES));
+        if remaining.next().is_some() {
+            notes.push(Note {
+                text: "further egress is denied".to_owned(),
+                remedy: "list it with `weft flows --denied`".to_owned(),
+                nodes: [].into(),
+            });
+        }
         notes
     }
 
     /// Returns the number of packets that each enforced deny policy has dropped on this host. Omits
     /// the networks without local endpoints, and those whose kernel state is failing.
     pub(crate) async fn denied_packets(&self) -> BTreeMap<NetworkId, BTreeMap<Label, u64>> {
-        let (snapshot, mut all) = (self.snapshot(), BTreeMap::new());
+        let snapshot = self.snapshot();
+        let mut by_network = BTreeMap::new();
+
         for id in snapshot.state.endpoints.networks() {
             let Some(network) = snapshot.cluster.network(id) else { continue };
-            let policies = all_policies(&snapshot.cluster, network);
-            let policies = policies.filter(|(_, it)| it.action == PolicyAction::Deny && !it.audit);
-            let policies = Vec::from_iter(policies.map(|(name, _)| name.clone()));
+            let policies: Vec<_> = all_policies(&snapshot.cluster, network)
+                .filter(|(_, policy)| policy.action == PolicyAction::Deny && !policy.audit)
+                .map(|(name, _)| name.clone())
+                .collect();
+
             // Each query runs a pass, which a failing network must not repeat before its backoff.
             if !policies.is_empty()
                 && !self.is_failing(id)
                 && let Ok(mut counts) = self.0.plane.denied(id).await
             {
                 let count = |name| counts.remove_entry(&name).unwrap_or((name, 0));
-                all.insert(id, policies.into_iter().map(count).collect_tree());
+                by_network.insert(id, policies.into_iter().map(count).collect_tree());
             }
         }
-        all
+        by_network
     }
 
     fn is_failing(&self, network: NetworkId) -> bool {
         let status = Arc::clone(&self.0.plane.status().borrow());
-        let mut tables =
-            status.networks.get(&network).into_iter().flat_map(|it| it.tables.values());
-        tables.any(|table| table.error.is_some())
-            || status.services.networks.get(&network).is_some_and(|it| it.error.is_some())
+        let tables = status.networks.get(&network).map(|network| &network.tables);
+        let services = status.services.networks.get(&network);
+
+        tables.is_some_and(|tables| tables.values().any(|table| table.error.is_some()))
+            || services.is_some_and(|services| services.error.is_some())
     }
 
     /// Schedules a reading of each network that has denied packets since the last tick. The counters
     /// are much cheaper to read than the flows.
     async fn watch_counters(&self) {
-        let (mut ticks, mut before) = (clock::every(COUNT_INTERVAL), BTreeMap::new());
+        let mut ticks = clock::every(COUNT_INTERVAL);
+        let mut before = BTreeMap::new();
+
         loop {
             ticks.tick().await;
             let counts = self.denied_packets().await;
@@ -192,9 +224,11 @@ impl Recorder {
     }
 
     async fn read_when_due(&self) {
-        let (mut saves, mut last_flows) = (clock::every(SAVE_INTERVAL), self.0.plane.last_flows());
-        // The first tick is immediate, and nothing has been read yet.
+        let mut saves = clock::every(SAVE_INTERVAL);
+        let mut last_flows = self.0.plane.last_flows();
+        // Skip the first tick, which is immediate, because there is nothing to save yet.
         saves.tick().await;
+
         loop {
             let saves_now = tokio::select! {
                 _ = saves.tick() => true,
@@ -202,17 +236,20 @@ impl Recorder {
                 _ = last_flows.changed() => false,
             };
             self.add(None);
+
             let due = {
                 let mut state = self.followed();
                 let due = mem::take(&mut state.due);
                 if saves_now { state.journals.keys().copied().collect_tree() } else { due }
             };
+            let list_open = if saves_now { ListOpen::IfStale } else { ListOpen::Once };
             for network in due {
-                // The next request for the flows reports a lasting failure.
-                if let Err(error) = self.read(network, saves_now).await {
+                // Only log a failure. If it lasts, the next request for the flows reports it.
+                if let Err(error) = self.read(network, list_open).await {
                     tracing::debug!(%network, error = %Chain(&error), "failed to read flows");
                 }
             }
+
             if saves_now {
                 self.prune();
                 self.save();
@@ -221,26 +258,30 @@ impl Recorder {
         }
     }
 
-    /// Brings the journal of `network` up to date. Lists the open connections the first time, and
-    /// then only with `lists_open`.
+    /// Brings the journal of `network` up to date.
     pub(super) async fn read(
         &self,
         network: NetworkId,
-        lists_open: bool,
+        list_open: ListOpen,
     ) -> Result<(), QueryError> {
         let mut listed = self.0.listed.lock().await;
         if self.with(network, |journal| journal.paused.is_some()) == Some(true) {
             listed.remove(&network);
             return Ok(());
         }
+
         self.update(network, |journal, _| {
             let resolved = self.0.listeners.lookups().take_resolved(network).into_iter();
             journal.add_lookups(resolved.map(|(source, name, queries)| {
                 (End { address: source.address, endpoint: Some(source.endpoint) }, name, queries)
             }));
         });
-        let is_stale = |at: &Instant| lists_open && at.elapsed() >= LIST_INTERVAL;
-        let lists_open = listed.get(&network).is_none_or(is_stale);
+
+        let lists_open = match listed.get(&network) {
+            Some(at) => list_open == ListOpen::IfStale && at.elapsed() >= LIST_INTERVAL,
+            None => true,
+        };
+
         // The sockets come first, so that the reading includes the attempts that opened them.
         let mut open = if lists_open { self.inbound(network).await } else { Vec::new() };
         let reading = match self.0.plane.read_flows(network, lists_open).await {
@@ -250,6 +291,7 @@ impl Recorder {
         };
         open.extend(reading.iter().flat_map(|reading| &reading.open));
         self.add(reading);
+
         if lists_open {
             let now = millis(SystemTime::now());
             self.update(network, |journal, context| journal.set_open(&open, now, context));
@@ -272,10 +314,11 @@ impl Recorder {
     /// Lists the TCP connections that the local containers of `network` have accepted.
     async fn inbound(&self, network: NetworkId) -> Vec<OpenFlow> {
         let snapshot = self.snapshot();
-        let mut found = Vec::new();
-        let Some(network) = snapshot.cluster.network(network) else { return found };
-        let local = snapshot.state.endpoints.by_id.values();
-        for local in local.filter(|it| it.endpoint.network == network.id) {
+        let Some(network) = snapshot.cluster.network(network) else { return Vec::new() };
+        let locals = snapshot.state.endpoints.by_id.values();
+
+        let mut flows = Vec::new();
+        for local in locals.filter(|local| local.endpoint.network == network.id) {
             // A container that has exited has no connections.
             let Ok(Some(namespace)) = local.sandbox.open_if(&local.endpoint.sandbox) else {
                 continue;
@@ -283,9 +326,9 @@ impl Recorder {
             let ips = local.endpoint.usable_ips(network).collect_tree();
             let accepted = connections::accepted(&namespace, ips).await.unwrap_or_default();
             let flow = |(from, to)| OpenFlow { from, to, protocol: Protocol::Tcp };
-            found.extend(accepted.into_iter().map(flow));
+            flows.extend(accepted.into_iter().map(flow));
         }
-        found
+        flows
     }
 
     /// Adds the last readings of deleted namespaces, and then `reading`.
@@ -294,6 +337,7 @@ impl Recorder {
             self.update(reading.network, |journal, context| {
                 journal.add_attempts(&reading, context)
             });
+
             let snapshot = self.snapshot();
             let State { journals, denials, .. } = &mut *self.followed();
             denials.retain(|id, _| journals.contains_key(id));
@@ -305,24 +349,23 @@ impl Recorder {
     }
 
     fn update(&self, network: NetworkId, change: impl FnOnce(&mut Journal, &Context<'_>)) {
-        let (mut state, snapshot) = (self.followed(), self.snapshot());
+        let mut state = self.followed();
+        let snapshot = self.snapshot();
+        let Some(journal) = state.journals.get_mut(&network) else { return };
+        let Some(network) = snapshot.cluster.network(network) else { return };
+
         let names = |source, address| self.0.listeners.lookups().names(source, address);
-        if let Some((journal, network)) =
-            state.journals.get_mut(&network).zip(snapshot.cluster.network(network))
-        {
-            change(journal, &Context::new(&snapshot, network, &names));
-        }
+        change(journal, &Context::new(&snapshot, network, &names));
     }
 
     fn prune(&self) {
-        let (snapshot, now) = (self.snapshot(), millis(SystemTime::now()));
+        let snapshot = self.snapshot();
+        let now = millis(SystemTime::now());
+
         for (network, journal) in &mut self.followed().journals {
             let refused = self.0.listeners.lookups().refused(*network);
-            journal.prune(
-                now,
-                &snapshot.cluster,
-                refused.iter().map(|it| it.source).collect_tree(),
-            );
+            let needed = refused.iter().map(|name| name.source).collect_tree();
+            journal.prune(now, &snapshot.cluster, needed);
         }
     }
 
@@ -338,6 +381,7 @@ impl Recorder {
         let mut state = self.0.state.lock().unwrap_or_else(PoisonError::into_inner);
         let had_journals = !state.journals.is_empty();
         state.follow(self.snapshot(), millis(SystemTime::now()));
+
         if had_journals && state.journals.is_empty() {
             self.0.file.write_later(Stored::default());
         }
@@ -362,40 +406,63 @@ impl State {
         if self.followed.as_ref().is_some_and(|before| Arc::ptr_eq(before, &snapshot)) {
             return;
         }
-        let (before, cluster) = (self.followed.replace(Arc::clone(&snapshot)), &snapshot.cluster);
-        // During warm-up, a network's policies may not have arrived yet.
-        self.journals.retain(|id, journal| {
-            let age = journal.paused.map_or(0, |paused| now.saturating_sub(paused));
-            snapshot.warming_up || cluster.network(*id).is_some() && age < duration(FLOW_HISTORY)
-        });
-        for network in cluster.networks() {
-            let is_recorded = is_recorded(cluster, network);
-            let was_recorded = self.journals.get(&network.id).is_some_and(|it| it.paused.is_none());
-            match self.journals.get_mut(&network.id) {
-                Some(journal) if is_recorded || !snapshot.warming_up => {
-                    self.due
-                        .extend((is_recorded && journal.paused.is_some()).then_some(network.id));
-                    journal.set_recording(is_recorded, now);
-                }
-                None if is_recorded => {}
-                Some(_) | None => continue,
-            }
-            let is_unchanged = before.as_ref().is_some_and(|before| {
-                before.cluster.shares(cluster, network.id)
-                    && Arc::ptr_eq(&before.state, &snapshot.state)
+        let before = self.followed.replace(Arc::clone(&snapshot));
+        let cluster = &snapshot.cluster;
+
+        // Delete no journal during warm-up, when a network's records may not have arrived yet.
+        if !snapshot.warming_up {
+            self.journals.retain(|id, journal| {
+                let paused_for = journal.paused.map_or(0, |paused| now.saturating_sub(paused));
+                cluster.network(*id).is_some() && paused_for < duration(FLOW_HISTORY)
             });
-            let is_new = !self.journals.contains_key(&network.id);
-            if is_new || !is_unchanged {
-                let journal = self.journals.entry(network.id).or_insert_with(|| Journal::new(now));
-                if was_recorded {
-                    let local = snapshot.state.endpoints.of(network.id).map(|it| it.endpoint.id);
-                    let new = local.filter(|id| journal.holders.record(*id).is_none());
-                    journal.starts.extend(new.map(|id| (id, now)));
-                }
-                if journal.holders.follow(holders::current(&snapshot, network), now) || is_new {
-                    self.due.insert(network.id);
+        }
+
+        for network in cluster.networks() {
+            self.follow_network(network, before.as_deref(), &snapshot, now);
+        }
+    }
+
+    /// Updates the journal of `network`. Schedules a reading if recording starts or a container leaves.
+    fn follow_network(
+        &mut self,
+        network: &Network,
+        before: Option<&Snapshot>,
+        snapshot: &Snapshot,
+        now: Millis,
+    ) {
+        let is_recorded = is_recorded(&snapshot.cluster, network);
+        let is_new = !self.journals.contains_key(&network.id);
+        // Pause no journal during warm-up, when the network's policies may not have arrived yet.
+        if !is_recorded && (is_new || snapshot.warming_up) {
+            return;
+        }
+
+        let journal = self.journals.entry(network.id).or_insert_with(|| Journal::new(now));
+        let was_recorded = !is_new && journal.paused.is_none();
+        journal.set_recording(is_recorded, now);
+        if is_recorded && !was_recorded {
+            self.due.insert(network.id);
+        }
+
+        let is_unchanged = before.is_some_and(|before| {
+            before.cluster.shares(&snapshot.cluster, network.id)
+                && Arc::ptr_eq(&before.state, &snapshot.state)
+        });
+        if is_unchanged && !is_new {
+            return;
+        }
+
+        if was_recorded {
+            for local in snapshot.state.endpoints.of(network.id) {
+                if journal.holders.record(local.endpoint.id).is_none() {
+                    journal.starts.insert(local.endpoint.id, now);
                 }
             }
+        }
+
+        let has_departures = journal.holders.follow(holders::current(snapshot, network), now);
+        if has_departures {
+            self.due.insert(network.id);
         }
     }
 }

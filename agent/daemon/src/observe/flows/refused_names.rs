@@ -25,51 +25,63 @@ const HOLD: u64 = 600;
 pub(super) fn findings(
     cluster: &Cluster,
     network: &Network,
-    (holders, refused): (&Holders, &[RefusedName]),
+    holders: &Holders,
+    refused: &[RefusedName],
     now: Millis,
 ) -> Vec<Found> {
-    let all: BTreeSet<_> = refused.iter().map(|it| (it.source, it.name.as_str())).collect_tree();
+    let queried: BTreeSet<_> =
+        refused.iter().map(|entry| (entry.source, entry.name.as_str())).collect_tree();
+
     let mut by_source: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for RefusedName { source, name, queries, .. } in refused {
         let Some(from) = holders.record(*source) else { continue };
         if queries.last.abs_diff(now / 1000) > HOLD || !is_host_or_service(name) {
             continue;
         }
-        // A client appends its search domains to a name, and tries those too.
-        let rules = NameRules::of(cluster, network, Some(from));
-        let is_dismissed = cluster.rules(network.id).any(|(_, it)| {
-            it.dismisses(name) && it.from.matches(cluster.identity(from)).is_certain()
+
+        let is_dismissed = cluster.rules(network.id).any(|(_, policy)| {
+            policy.dismisses(name) && policy.from.matches(cluster.identity(from)).is_certain()
         });
+
+        // A client also tries a name with its search domains appended. Skip such a variant of a
+        // name that is reported or allowed itself.
+        let rules = NameRules::of(cluster, network, Some(from));
         let mut stems = name.match_indices('.').skip(1).map(|(at, _)| &name[..at]);
+        let is_variant =
+            stems.any(|stem| queried.contains(&(*source, stem)) || rules.allowing(stem).is_some());
+
         if !is_dismissed
-            && !stems.any(|stem| all.contains(&(*source, stem)) || rules.allowing(stem).is_some())
+            && !is_variant
             && refusing_name(cluster, network, from, name).is_some()
             && let Some(selector) = selector(cluster, from)
         {
             by_source.entry(selector.to_string()).or_default().insert(name.clone());
         }
     }
-    let finding = |(source, names): (String, BTreeSet<String>)| {
-        let from = exact(cluster, network, &source);
-        let (network, names) = (&network.name, Vec::from_iter(names));
 
-        found(
-            FindingId::NameRefused,
-            format!("names of {source} in network {network}"),
-            format!(
-                "DNS has refused {} to {source} in network {network}, because no policy allows that",
-                first_names(&names)
-            ),
-            format!(
-                "to allow connections, run `{}`; to allow only the lookup, run `{}`; if the \
-                 refusal is intended, dismiss this with `{}`",
-                command!("weft policy allow {} --from {} --to-domain {}", network, from, names[0]),
-                command!("weft policy allow {} --from {} --resolve {}", network, from, names[0]),
-                command!("weft policy deny {} --from {} --resolve {}", network, from, names[0])
-            ),
-        )
-    };
-    by_source.into_iter().map(finding).collect()
+    by_source.into_iter().map(|(source, names)| finding(cluster, network, &source, names)).collect()
+}
+
+fn finding(cluster: &Cluster, network: &Network, source: &str, names: BTreeSet<String>) -> Found {
+    let from = exact(cluster, network, source);
+    let network = &network.name;
+    let names = Vec::from_iter(names);
+
+    found(
+        FindingId::NameRefused,
+        format!("names of {source} in network {network}"),
+        format!(
+            "DNS has refused {} to {source} in network {network}, because no policy allows that",
+            first_names(&names)
+        ),
+        format!(
+            "to allow connections, run `{}`; to allow only the lookup, run `{}`; if the \
+             refusal is intended, dismiss this with `{}`",
+            command!("weft policy allow {} --from {} --to-domain {}", network, from, names[0]),
+            command!("weft policy allow {} --from {} --resolve {}", network, from, names[0]),
+            command!("weft policy deny {} --from {} --resolve {}", network, from, names[0])
+        ),
+    )
 }
 
 /// Returns whether a refusal of `name` is likely to break something. A single label is usually a
@@ -122,7 +134,7 @@ mod tests {
             policy: "deny-1".parse().unwrap(),
             queries: QueryCount { last, ..QueryCount::default() },
         });
-        let all = findings(&snapshot.cluster, &app, (&holders, &refused), 1_000_000);
+        let all = findings(&snapshot.cluster, &app, &holders, &refused, 1_000_000);
         let text = format!("{all:?}");
         assert!(all.len() == 1 && text.contains("refused new.example to app.shop"), "{text}");
     }

@@ -44,7 +44,7 @@ pub(crate) struct Server {
 impl Server {
     /// Returns the ports that the kernel has not picked, or all if there are no others.
     pub(super) fn fixed_ports(&self) -> BTreeSet<PolicyPort> {
-        let fixed = self.ports.iter().copied().filter(|it| it.port.get() < FIRST_EPHEMERAL);
+        let fixed = self.ports.iter().copied().filter(|open| open.port.get() < FIRST_EPHEMERAL);
         let fixed: BTreeSet<_> = fixed.collect_tree();
         if fixed.is_empty() { self.ports.clone() } else { fixed }
     }
@@ -74,6 +74,7 @@ pub(crate) async fn read(
         {
             continue;
         }
+
         reads.push(async move {
             let mut server = sockets(snapshot, local).await?;
             if query.endpoint.is_none()
@@ -82,28 +83,34 @@ pub(crate) async fn read(
                 && let Ok(Some(program)) = time::timeout_at(deadline, program(docker, local)).await
             {
                 let [first, second, ..] = query.network.digest(program.command().as_bytes());
-                (server.image, server.command) =
-                    (Some(program.image().into()), Some(u16::from_be_bytes([first, second])));
+                server.image = Some(program.image().into());
+                server.command = Some(u16::from_be_bytes([first, second]));
             }
             Some((local.endpoint.id, server))
         });
     }
-    let all: Vec<_> = stream::iter(reads).buffer_unordered(CONCURRENCY).collect().await;
-    all.into_iter().flatten().collect_tree()
+
+    let servers: Vec<_> = stream::iter(reads).buffer_unordered(CONCURRENCY).collect().await;
+    servers.into_iter().flatten().collect_tree()
 }
 
 async fn sockets(snapshot: &Snapshot, local: &LocalEndpoint) -> Option<Server> {
     let network = snapshot.cluster.network(local.endpoint.network)?;
     let namespace = local.sandbox.open_if(&local.endpoint.sandbox).ok()??;
-    let found = connections::sockets(&namespace, local.endpoint.ips().collect_tree()).await.ok()?;
-    let port =
-        |(protocol, port): (_, u16)| Some(PolicyPort { protocol, port: port.try_into().ok()? });
+    let sockets =
+        connections::sockets(&namespace, local.endpoint.ips().collect_tree()).await.ok()?;
+
+    let ports = sockets
+        .listening
+        .into_iter()
+        .filter_map(|(protocol, port)| Some(PolicyPort { protocol, port: port.try_into().ok()? }));
     let mut outbound = BTreeMap::new();
-    for to in found.outbound.into_iter().filter(|to| network.pool_of(to.ip()).is_some()) {
+    for to in sockets.outbound.into_iter().filter(|to| network.pool_of(to.ip()).is_some()) {
         *outbound.entry(to).or_default() += 1;
     }
+
     Some(Server {
-        ports: found.listening.into_iter().filter_map(port).take(MAX_ITEMS).collect_tree(),
+        ports: ports.take(MAX_ITEMS).collect_tree(),
         outbound: outbound.into_iter().take(MAX_ITEMS).collect_tree(),
         ..Server::default()
     })

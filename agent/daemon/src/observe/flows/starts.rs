@@ -10,7 +10,7 @@ use weft_host::container::{
     labels::{engine_of, stable_selector},
     naming::{Service, is_one_off},
 };
-use weft_model::{CollectTree as _, Endpoint, Network, NetworkId};
+use weft_model::{CollectTree as _, Endpoint, Label, Network, NetworkId};
 
 use super::{
     holders::Millis,
@@ -18,7 +18,7 @@ use super::{
     recorder::Recorder,
     servers::ENGINE_TIMEOUT,
     suggest::looks_generated,
-    verdicts::selector,
+    verdicts::selector_text,
 };
 use crate::engines::{docker, podman, stopped::Stopped};
 
@@ -51,39 +51,54 @@ impl Starts {
         network: NetworkId,
         exited: &[Endpoint],
     ) -> BTreeSet<String> {
-        let may_return =
-            |it: &&Endpoint| it.service.is_some() || !looks_generated(it.name.as_str());
-        let all = cluster
-            .endpoints(network)
-            .map(|it| it.endpoint)
-            .chain(exited.iter().filter(may_return));
-        let all = all
-            .filter(|it| it.network == network && !it.is_one_off() && it.sandbox != HOST_SANDBOX);
-        let services = all.filter_map(|it| Some(selector(cluster, it)?.to_string()));
-        services.chain(self.stopped).filter(|it| !self.seen.contains(it)).collect_tree()
+        let running = cluster.endpoints(network).map(|placed| placed.endpoint);
+        let returning =
+            exited.iter().filter(|endpoint| may_return(&endpoint.name, endpoint.service.as_ref()));
+
+        running
+            .chain(returning)
+            .filter(|endpoint| endpoint.network == network)
+            .filter(|endpoint| !endpoint.is_one_off() && endpoint.sandbox != HOST_SANDBOX)
+            .filter_map(|endpoint| selector_text(cluster, endpoint))
+            .chain(self.stopped)
+            .filter(|service| !self.seen.contains(service))
+            .collect_tree()
     }
 
     fn of(cluster: &Cluster, journal: &Journal, from: Millis, stopped: &[Stopped]) -> Self {
-        let started = Vec::from_iter(journal.starts.iter().filter_map(|(id, at)| {
-            // `docker compose run` usually replaces the service's command.
-            let record = journal.holders.record(*id).filter(|it| !it.is_one_off())?;
-            (*at >= from.max(learning_since(cluster, record))).then_some(record)
-        }));
-        let unseen = |container: &Stopped| {
-            let name = container.name().filter(|name| started.iter().all(|it| it.name != *name))?;
-            let labels = container.labels.clone().unwrap_or_default();
-            let service = Service::of(&labels).name;
-            let may_return =
-                !is_one_off(&labels) && (service.is_some() || !looks_generated(name.as_str()));
-            stable_selector(&name, service.as_ref(), &labels).filter(|_| may_return)
-        };
-        let seen = started.iter().filter_map(|it| selector(cluster, it));
-        Self {
-            seen: seen.map(|it| it.to_string()).collect_tree(),
-            stopped: stopped.iter().filter_map(unseen).map(|it| it.to_string()).collect_tree(),
-            incomplete: false,
+        let mut started = Vec::new();
+        for (&id, &at) in &journal.starts {
+            let Some(record) = journal.holders.record(id) else { continue };
+            // Do not count `docker compose run`, which usually replaces the service's command.
+            if !record.is_one_off() && at >= from.max(learning_since(cluster, record)) {
+                started.push(record);
+            }
         }
+
+        let seen = started.iter().filter_map(|record| selector_text(cluster, record));
+        let unseen = stopped.iter().filter_map(|container| unseen_service(container, &started));
+        Self { seen: seen.collect_tree(), stopped: unseen.collect_tree(), incomplete: false }
     }
+}
+
+/// Returns the selector of a stopped container that may run again, unless it is among the `started`.
+fn unseen_service(container: &Stopped, started: &[&Endpoint]) -> Option<String> {
+    let name = container.name()?;
+    if started.iter().any(|record| record.name == name) {
+        return None;
+    }
+
+    let labels = container.labels.clone().unwrap_or_default();
+    let service = Service::of(&labels).name;
+    if is_one_off(&labels) || !may_return(&name, service.as_ref()) {
+        return None;
+    }
+    Some(stable_selector(&name, service.as_ref(), &labels)?.to_string())
+}
+
+/// Returns whether a later container can have the same selector. None reuses a generated name.
+fn may_return(name: &Label, service: Option<&Label>) -> bool {
+    service.is_some() || !looks_generated(name.as_str())
 }
 
 impl Recorder {
@@ -97,9 +112,11 @@ impl Recorder {
         let Some(network) = snapshot.cluster.network(query.network) else {
             return Starts::default();
         };
+
         let from = millis(SystemTime::now()).saturating_sub(query.since.saturating_mul(1000));
         let listed =
             time::timeout(ENGINE_TIMEOUT, stopped(&snapshot, network, docker)).await.ok().flatten();
+
         let read = |journal: &Journal| {
             Starts::of(&snapshot.cluster, journal, from, listed.as_deref().unwrap_or_default())
         };
@@ -112,32 +129,34 @@ async fn stopped(
     network: &Network,
     docker: Option<&docker::Handle>,
 ) -> Option<Vec<Stopped>> {
-    let mut all = Vec::new();
-    if let Some(docker) = docker {
-        all = docker.stopped(network).await?;
-    }
-    if snapshot.state.endpoints.by_id.values().any(|it| engine_of(&it.endpoint.labels).is_some()) {
+    let mut containers = match docker {
+        Some(docker) => docker.stopped(network).await?,
+        None => Vec::new(),
+    };
+
+    let mut locals = snapshot.state.endpoints.by_id.values();
+    if locals.any(|local| engine_of(&local.endpoint.labels).is_some()) {
         match podman::labels::stopped(&network.name).await {
-            Ok(listed) => all.extend(listed),
-            // The plugins also serve other engines.
+            Ok(listed) => containers.extend(listed),
+            // This is no failure, because the plugins also serve other engines than Podman.
             Err(error) if podman::labels::is_foreign(&error) => {}
             Err(_) => return None,
         }
     }
-    Some(all)
+    Some(containers)
 }
 
 /// Returns the time since which `endpoint` has been learning, or 0. The default deny has blocked the
 /// connections of an earlier start.
 fn learning_since(cluster: &Cluster, endpoint: &Endpoint) -> Millis {
-    let own = cluster.policy_records(endpoint.network).filter(|record| {
+    let learnings = cluster.policy_records(endpoint.network).filter(|record| {
         record.defined().is_some_and(|policy| {
             let rule = policy.rule();
             rule.is_learning() && rule.from.matches(cluster.identity(endpoint)).is_certain()
         })
     });
     // A revision is the Unix time of its write.
-    own.map(|record| record.revision.saturating_mul(1000)).min().unwrap_or(0)
+    learnings.map(|record| record.revision.saturating_mul(1000)).min().unwrap_or(0)
 }
 
 #[cfg(test)]

@@ -18,13 +18,17 @@ mod site;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use weft_api::types::{Observations, Suggestion};
+use weft_api::types::{Observations, ObservedFlow, Suggestion};
 use weft_control::{capabilities, cluster::Cluster};
 use weft_model::{Capability, CollectTree as _, Label, Network, NetworkId, Policy, Selector};
 
 pub(in crate::observe) use self::roles::named;
 pub(super) use self::site::looks_generated;
-use self::{draft::Draft, siblings::Siblings, site::Site};
+use self::{
+    draft::Draft,
+    siblings::Siblings,
+    site::{Scope, Site},
+};
 use super::servers::Servers;
 
 /// The knowledge about clusters that the flows do not provide.
@@ -43,39 +47,59 @@ pub(super) fn suggest(
     report: &Observations,
     hints: &Hints,
 ) -> Suggestion {
-    let (owner, siblings) = (owner(requested), Siblings::of(cluster, requested));
-    let flows = narrowing::flows(cluster, report);
-    let section = |network: &Network| {
-        let is_whole = requested.iter().any(|it| it.id == network.id);
-        let site = Site::new(cluster, network, &report.exited, &owner, is_whole);
-        let draft = Draft::of(&site, &siblings, &flows);
-        // One that selects other containers belongs to another lock-down.
-        let is_source = |name: &Label| {
-            cluster
-                .rules(network.id)
-                .any(|(own, it)| own == name && it.selectors().all(Selector::is_any))
-                || report.flows.iter().any(|it| {
-                    [&it.flow.policy, &it.current_policy]
-                        .into_iter()
-                        .flatten()
-                        .any(|own| own == name)
-                })
-        };
-        let mut audits = audits(cluster, network.id);
-        let is_alone = audits.len() == 1;
-        audits.retain(|name, _| is_whole && (is_alone || is_source(name)));
+    let inputs = Inputs {
+        cluster,
+        requested,
+        report,
+        hints,
+        owner: owner(requested),
+        siblings: Siblings::of(cluster, requested),
+        flows: narrowing::flows(cluster, report),
+    };
+
+    // The first network's section contains those of the others.
+    let others = requested[1..].iter().copied().chain(related(cluster, requested));
+    let other_networks = others
+        .map(|network| inputs.section(network))
+        .filter(|section| !section.policies.is_empty())
+        .collect();
+    Suggestion { other_networks, ..inputs.section(requested[0]) }
+}
+
+/// The inputs that all sections of a suggestion share.
+struct Inputs<'a> {
+    cluster: &'a Cluster,
+    requested: &'a [&'a Network],
+    report: &'a Observations,
+    hints: &'a Hints,
+    owner: Label,
+    siblings: Siblings,
+    /// The report's flows, without the domains that are unsafe to allow.
+    flows: Vec<ObservedFlow>,
+}
+
+impl Inputs<'_> {
+    /// Returns the part of the suggestion that is for `network`.
+    fn section(&self, network: &Network) -> Suggestion {
+        let Self { cluster, requested, report, hints, .. } = *self;
+        let is_requested = requested.iter().any(|other| other.id == network.id);
+        let scope = if is_requested { Scope::WholeNetwork } else { Scope::SharedEgress };
+        let site = Site::new(cluster, network, &report.exited, &self.owner, scope);
+        let draft = Draft::of(&site, &self.siblings, &self.flows);
+
+        let audits = if is_requested { self.audits_to_end(network) } else { BTreeMap::new() };
+        let has_revisions = capabilities::require(cluster, [Capability::ExactSelectors]).is_ok();
+
         let mut section = Suggestion {
             network: network.name.clone(),
-            owner: owner.clone(),
+            owner: self.owner.clone(),
             observed_seconds: report.observed_seconds.unwrap_or_default(),
             gaps: report.gaps.clone(),
             policies: draft.policies(),
             generated_names: draft.generated_names(),
-            other_gateway: if is_whole { site.with_other_gateway() } else { Vec::new() },
+            other_gateway: if is_requested { site.with_other_gateway() } else { Vec::new() },
             audits: audits.keys().cloned().collect(),
-            revisions: capabilities::require(cluster, [Capability::ExactSelectors])
-                .ok()
-                .map(|()| audits),
+            revisions: has_revisions.then_some(audits),
             clusters: Vec::new(),
             proposed: draft.proposed,
             ranges: draft.ranges,
@@ -83,31 +107,50 @@ pub(super) fn suggest(
             omitted: draft.omitted,
             other_networks: Vec::new(),
         };
-        if is_whole {
-            roles::widen(
-                &site,
-                &mut section,
-                clusters::find(&site, &flows, &hints.servers),
-                &hints.named,
-                &hints.servers,
-            );
+
+        if is_requested {
+            let recognised = clusters::find(&site, &self.flows, &hints.servers);
+            roles::widen(&site, &mut section, recognised, &hints.named, &hints.servers);
             mail::propose(&site, &mut section, report);
             if learnings::are_several(cluster, requested) {
                 learnings::keep(cluster, network, &mut section);
             }
         }
         section
-    };
-    let others = requested[1..].iter().copied().chain(related(cluster, requested)).map(section);
-    let other_networks = others.filter(|it| !it.policies.is_empty()).collect();
-    Suggestion { other_networks, ..section(requested[0]) }
+    }
+
+    /// Returns the audit and learning policies that the file ends, with their revisions.
+    ///
+    /// Of several, it ends those that select all containers or have matched a reported flow. The
+    /// others belong to another application's lock-down.
+    fn audits_to_end(&self, network: &Network) -> BTreeMap<Label, u64> {
+        let mut audits = audits(self.cluster, network.id);
+        if audits.len() > 1 {
+            audits.retain(|name, _| self.selects_all(network, name) || self.has_matched(name));
+        }
+        audits
+    }
+
+    fn selects_all(&self, network: &Network, policy: &Label) -> bool {
+        let mut rules = self.cluster.rules(network.id);
+        rules.any(|(name, rule)| name == policy && rule.selectors().all(Selector::is_any))
+    }
+
+    fn has_matched(&self, policy: &Label) -> bool {
+        self.report.flows.iter().any(|ObservedFlow { flow, current_policy, .. }| {
+            flow.policy.as_ref() == Some(policy) || current_policy.as_ref() == Some(policy)
+        })
+    }
 }
 
 /// Returns the revision of each audit and learning policy of `network`.
 pub(crate) fn audits(cluster: &Cluster, network: NetworkId) -> BTreeMap<Label, u64> {
     let is_temporary = |policy: &Policy| policy.audit || policy.rule().is_learning();
-    let all = cluster.policy_records(network).filter(|it| it.defined().is_some_and(is_temporary));
-    all.map(|record| (record.name.clone(), record.revision)).collect_tree()
+    cluster
+        .policy_records(network)
+        .filter(|record| record.defined().is_some_and(is_temporary))
+        .map(|record| (record.name.clone(), record.revision))
+        .collect_tree()
 }
 
 /// Returns the other networks that the suggestion has policies for: those that give its containers
@@ -116,21 +159,32 @@ pub(in crate::observe) fn related<'a>(
     cluster: &'a Cluster,
     requested: &[&Network],
 ) -> Vec<&'a Network> {
-    let (owner, siblings) = (owner(requested), Siblings::of(cluster, requested));
-    let is_related = |network: &&Network| {
-        let mut names = cluster.policies(network.id).map(|(name, _)| Policy::owner(name));
-        requested.iter().all(|it| it.id != network.id)
-            && (siblings.on(network).next().is_some() || names.any(|it| it == Some(owner.as_str())))
-    };
-    let mut all = Vec::from_iter(cluster.networks().map(AsRef::as_ref).filter(is_related));
-    all.sort_by_key(|network| &network.name);
-    all
+    let owner = owner(requested);
+    let siblings = Siblings::of(cluster, requested);
+
+    let mut related: Vec<&Network> = Vec::new();
+    for network in cluster.networks() {
+        if requested.iter().any(|other| other.id == network.id) {
+            continue;
+        }
+
+        let shares_a_service = siblings.on(network).next().is_some();
+        let mut policy_owners = cluster.policies(network.id).map(|(name, _)| Policy::owner(name));
+        if shares_a_service || policy_owners.any(|other| other == Some(owner.as_str())) {
+            related.push(network);
+        }
+    }
+
+    related.sort_by_key(|network| &network.name);
+    related
 }
 
 /// Returns an owner for each set of networks, so that `--prune` leaves other suggestions alone.
 fn owner(networks: &[&Network]) -> Label {
     let names = BTreeSet::from_iter(networks.iter().map(|network| network.name.as_str()));
     let names = Vec::from_iter(names).join("-and-");
+
+    // If the names are too long, use the network's ID or a hash of the names.
     let short = match networks {
         _ if Site::OWNER_PREFIX.len() + names.len() <= Policy::MAX_OWNER_LEN => names,
         [network] => network.id.short(),

@@ -12,8 +12,8 @@ use std::{
 };
 
 use weft_api::types::{
-    CreatePolicy, Evidence, FlowVerdict, NameRefusal, Observations, OmittedFlows, SuggestedPolicy,
-    Suggestion,
+    CreatePolicy, Evidence, FlowEnd, FlowVerdict, NameRefusal, Observations, OmittedFlows,
+    SuggestedPolicy, Suggestion,
 };
 use weft_control::{
     capabilities,
@@ -28,7 +28,7 @@ use weft_model::{
 
 use super::{
     suggest::looks_generated,
-    verdicts::{Containers, selector, service},
+    verdicts::{Containers, selector_text, service},
 };
 
 /// A name that only `--resolve '*'` allows.
@@ -51,41 +51,62 @@ pub(crate) fn name_refusals(
     network: &Network,
     report: &Observations,
 ) -> Vec<NameRefusal> {
-    let refuses = |cluster, from, name| refusing_name(cluster, network, from, name).is_some();
-    let starts = |from| refuses(after, from, UNLISTED) && !refuses(before, from, UNLISTED);
-    let running = Vec::from_iter(before.endpoints(network.id).map(|placed| placed.endpoint));
-    let sources = running.iter().filter(|it| starts(it)).filter_map(|it| selector(before, it));
-    let mut used: BTreeMap<_, BTreeSet<_>> =
-        sources.map(|it| (it.to_string(), [].into())).collect_tree();
-    for Lookup { from, source, name, works, .. } in lookups(before, network, report) {
-        // No later container has the generated name of one that has exited.
-        let may_return = service(before, from).is_some() || !looks_generated(from.name.as_str());
-        if works
-            && (may_return || used.contains_key(&source))
-            && refuses(after, from, name)
-            && starts(from)
-        {
-            used.entry(source).or_default().insert(name);
-        }
-    }
     let is_supported = is_supported(before, network);
     let mut gaps = Vec::from_iter(report.gaps.iter().map(|gap| gap.message.clone()));
     if !report.recorded.contains(&network.name) {
         gaps.push(format!("network {} records no lookups before its first policy", network.name));
     }
-    let refusal = |(source, names): (String, BTreeSet<&str>)| {
-        // A longer list may be a DNS tunnel, so it needs the operator's review.
-        let is_kept = is_supported && names.len() <= MAX_DOMAINS;
-        let policies = policies(&source, names.iter().copied().filter(|_| is_kept));
-        NameRefusal {
+
+    let mut refusals = Vec::new();
+    for (source, names) in newly_refused(before, after, network, report) {
+        // Offer no policies for a long list. It may be a DNS tunnel, so the operator must review it.
+        let policies = if is_supported && names.len() <= MAX_DOMAINS {
+            policies(&source, names.iter().copied())
+        } else {
+            Vec::new()
+        };
+        refusals.push(NameRefusal {
             network: network.name.clone(),
             used: names.into_iter().map(str::to_owned).collect(),
-            policies: policies.into_iter().map(|it| CreatePolicy(it.into())).collect(),
+            policies: policies.into_iter().map(|policy| CreatePolicy(policy.into())).collect(),
             source,
             gaps: gaps.clone(),
-        }
+        });
+    }
+    refusals
+}
+
+/// Returns the services that a change restricts to listed names, each with the used names that it loses.
+fn newly_refused<'a>(
+    before: &'a Cluster,
+    after: &Cluster,
+    network: &Network,
+    report: &'a Observations,
+) -> BTreeMap<String, BTreeSet<&'a str>> {
+    let becomes_restricted = |from: &Endpoint| {
+        refusing_name(after, network, from, UNLISTED).is_some()
+            && refusing_name(before, network, from, UNLISTED).is_none()
     };
-    used.into_iter().map(refusal).collect()
+
+    let mut by_source: BTreeMap<_, _> = before
+        .endpoints(network.id)
+        .filter(|placed| becomes_restricted(placed.endpoint))
+        .filter_map(|placed| selector_text(before, placed.endpoint))
+        .map(|source| (source, BTreeSet::new()))
+        .collect_tree();
+
+    for Lookup { from, source, name, works, .. } in lookups(before, network, report) {
+        // Skip an exited container with a generated name, which no later container will have.
+        let may_return = service(before, from).is_some() || !looks_generated(from.name.as_str());
+        if !may_return && !by_source.contains_key(&source) {
+            continue;
+        }
+        if works && refusing_name(after, network, from, name).is_some() && becomes_restricted(from)
+        {
+            by_source.entry(source).or_default().insert(name);
+        }
+    }
+    by_source
 }
 
 /// Allows the lookups in the judged `report` that the policies of `suggestion` would refuse, and
@@ -96,7 +117,8 @@ pub(super) fn added_to(
     report: &Observations,
 ) -> Suggestion {
     let others = mem::take(&mut suggestion.other_networks).into_iter();
-    suggestion.other_networks = others.map(|it| added_to(it, cluster, report)).collect();
+    suggestion.other_networks = others.map(|section| added_to(section, cluster, report)).collect();
+
     if let Some(network) = cluster.find_network(suggestion.network.as_str()) {
         add_to_section(&mut suggestion, cluster, network, report);
     }
@@ -109,52 +131,74 @@ fn add_to_section(
     network: &Network,
     report: &Observations,
 ) {
-    let all = lookups(cluster, network, report);
-    let existing = cluster.rules(network.id).map(|(_, policy)| policy);
-    let result = suggestion.policies.iter().map(|it| &it.policy).chain(existing);
-    let result = Vec::from_iter(result.filter(|it| it.has_domains() || it.is_lookup()));
+    let lookups = lookups(cluster, network, report);
     let is_supported = is_supported(cluster, network);
-    let (mut allowed, mut omitted) =
-        (BTreeMap::<_, BTreeSet<_>>::new(), BTreeMap::<_, Vec<_>>::new());
-    for lookup in &all {
-        let own = || result.iter().filter(|it| selects(cluster, it, lookup));
-        if !own().any(|it| it.has_domains()) || own().any(|it| it.resolves(lookup.name)) {
-            continue;
-        }
+
+    let suggested = suggestion.policies.iter().map(|entry| &entry.policy);
+    let existing = cluster.rules(network.id).map(|(_, policy)| policy);
+    let name_policies: Vec<_> = suggested
+        .chain(existing)
+        .filter(|policy| policy.has_domains() || policy.is_lookup())
+        .collect();
+
+    let mut allowed = BTreeMap::<_, BTreeSet<_>>::new();
+    let mut omitted = BTreeMap::<_, Vec<_>>::new();
+    for lookup in lookups.iter().filter(|lookup| is_refused(cluster, &name_policies, lookup)) {
         if lookup.works && is_supported && Domain::exactly(lookup.name).is_some() {
             allowed.entry(&lookup.source).or_default().insert(lookup.name);
         } else {
             omitted.entry((&lookup.source, lookup.name)).or_default().push(lookup);
         }
     }
-    omitted.retain(|(source, name), _| !allowed.get(source).is_some_and(|it| it.contains(name)));
+    // One working lookup allows the name for the whole service.
+    omitted
+        .retain(|(source, name), _| !allowed.get(source).is_some_and(|names| names.contains(name)));
 
     let new = allowed.into_iter().flat_map(|(source, names)| policies(source, names));
     suggestion.policies.extend(new.map(SuggestedPolicy::from));
-    suggestion.policies.sort_by_cached_key(|it| (it.policy.action, it.policy.from.to_string()));
+    suggestion
+        .policies
+        .sort_by_cached_key(|entry| (entry.policy.action, entry.policy.from.to_string()));
+
     for SuggestedPolicy { policy, evidence, .. } in &mut suggestion.policies {
         if policy.is_lookup() {
-            let own =
-                all.iter().filter(|it| policy.resolves(it.name) && selects(cluster, policy, it));
-            *evidence = total(own);
+            let covered = lookups
+                .iter()
+                .filter(|lookup| policy.resolves(lookup.name) && selects(cluster, policy, lookup));
+            *evidence = total(covered);
         }
     }
-    suggestion.omitted.extend(omitted.into_iter().filter_map(|((source, name), lookups)| {
-        let breaks = lookups.iter().any(|it| it.works);
-        let reason = match (breaks, is_supported) {
-            (false, _) => "DNS refuses the name",
-            (true, false) => "--resolve needs weft 0.4.0 on every host",
-            (true, true) => "a policy cannot list this name",
-        };
-        Some(OmittedFlows {
-            source: source.clone(),
-            destination: name.to_owned(),
-            ports: vec!["dns".to_owned()],
-            reason: reason.to_owned(),
-            breaks,
-            evidence: total(lookups.into_iter())?,
-        })
-    }));
+
+    suggestion.omitted.extend(omitted.values().filter_map(|alike| omission(alike, is_supported)));
+}
+
+/// Returns whether `policies` restrict the source of `lookup` to listed names, and do not list its name.
+fn is_refused(cluster: &Cluster, policies: &[&PolicyRule], lookup: &Lookup<'_>) -> bool {
+    let mut applying = policies.iter().filter(|policy| selects(cluster, policy, lookup));
+    let is_restricted = applying.clone().any(|policy| policy.has_domains());
+    is_restricted && !applying.any(|policy| policy.resolves(lookup.name))
+}
+
+/// Explains why the file does not allow `lookups`, which have the same source and name.
+fn omission(lookups: &[&Lookup<'_>], is_supported: bool) -> Option<OmittedFlows> {
+    let first = lookups.first()?;
+    let breaks = lookups.iter().any(|lookup| lookup.works);
+    let reason = if !breaks {
+        "DNS refuses the name"
+    } else if !is_supported {
+        "--resolve needs weft 0.4.0 on every host"
+    } else {
+        "a policy cannot list this name"
+    };
+
+    Some(OmittedFlows {
+        source: first.source.clone(),
+        destination: first.name.to_owned(),
+        ports: vec!["dns".to_owned()],
+        reason: reason.to_owned(),
+        breaks,
+        evidence: total(lookups.iter().copied())?,
+    })
 }
 
 /// Returns the lookups of the known containers on `network`.
@@ -163,42 +207,45 @@ fn lookups<'a>(
     network: &Network,
     report: &'a Observations,
 ) -> Vec<Lookup<'a>> {
-    let answered = report.lookups.iter().map(|it| (it, true));
-    let queries = answered.chain(report.refused_names.iter().map(|it| (it, false)));
-    let queries = queries.map(|(it, has_resolved)| {
-        let works = has_resolved && it.current_verdict == Some(FlowVerdict::Allowed);
-        (&it.source, &it.domain, works, (it.count, it.idle_seconds))
-    });
-    // Release 0.3.0 records only the names that have led to a connection.
-    let connected = report.flows.iter().filter_map(|it| {
-        let passes = it.verdict_now() != FlowVerdict::Denied;
-        Some((
-            &it.flow.source,
-            it.domain.as_ref().filter(|_| passes)?,
-            true,
-            (0, it.flow.idle_seconds),
-        ))
-    });
     let containers = Containers::of(cluster, &report.exited);
-    let all = queries.chain(connected).filter_map(|(end, name, works, (count, idle_seconds))| {
-        let from = containers.at(end).filter(|from| from.network == network.id)?;
-        let source = selector(cluster, from)?.to_string();
-        Some(Lookup {
-            from,
-            source,
-            name,
-            works,
-            evidence: Evidence { count, open: 0, idle_seconds },
-        })
-    });
-    all.collect()
+    let mut lookups = Vec::new();
+    let mut add = |end: &FlowEnd, name: &'a str, works, count, idle_seconds| {
+        if let Some(from) = containers.at(end)
+            && from.network == network.id
+            && let Some(source) = selector_text(cluster, from)
+        {
+            let evidence = Evidence { count, open: 0, idle_seconds };
+            lookups.push(Lookup { from, source, name, works, evidence });
+        }
+    };
+
+    for answered in &report.lookups {
+        let works = answered.current_verdict == Some(FlowVerdict::Allowed);
+        add(&answered.source, &answered.domain, works, answered.count, answered.idle_seconds);
+    }
+    for refused in &report.refused_names {
+        let works = false;
+        add(&refused.source, &refused.domain, works, refused.count, refused.idle_seconds);
+    }
+
+    // Add the domains of the flows too, because release 0.3.0 records no other lookups.
+    for observed in &report.flows {
+        let works = observed.verdict_now() != FlowVerdict::Denied;
+        if works && let Some(domain) = &observed.domain {
+            add(&observed.flow.source, domain, works, 0, observed.flow.idle_seconds);
+        }
+    }
+    lookups
 }
 
 /// Returns as few lookup policies as the limits allow. They never have a wildcard.
 fn policies<'a>(source: &str, names: impl IntoIterator<Item = &'a str>) -> Vec<PolicyRule> {
     let Ok(from) = source.parse::<Selector>() else { return Vec::new() };
-    let (mut lists, mut bytes) = (Vec::<Vec<_>>::new(), 0);
-    for (name, domain) in names.into_iter().filter_map(|it| Some((it, Domain::exactly(it)?))) {
+
+    let mut lists = Vec::<Vec<_>>::new();
+    let mut bytes = 0;
+    for name in names {
+        let Some(domain) = Domain::exactly(name) else { continue };
         bytes += name.len();
         match lists.last_mut() {
             Some(list) if list.len() < MAX_DOMAINS && bytes <= MAX_FIELD_BYTES => {
@@ -210,6 +257,7 @@ fn policies<'a>(source: &str, names: impl IntoIterator<Item = &'a str>) -> Vec<P
             }
         }
     }
+
     let allow = |list| PolicyRule::new(PolicyAction::Allow, from.clone(), Egress::Lookups(list));
     lists.into_iter().map(allow).collect()
 }
@@ -224,7 +272,7 @@ fn is_supported(cluster: &Cluster, network: &Network) -> bool {
 }
 
 fn total<'a>(lookups: impl Iterator<Item = &'a Lookup<'a>>) -> Option<Evidence> {
-    lookups.map(|it| it.evidence).reduce(|a, b| Evidence {
+    lookups.map(|lookup| lookup.evidence).reduce(|a, b| Evidence {
         count: a.count.saturating_add(b.count),
         open: 0,
         idle_seconds: a.idle_seconds.min(b.idle_seconds),

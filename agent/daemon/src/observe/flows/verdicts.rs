@@ -3,7 +3,9 @@
 use std::{collections::BTreeMap, net::IpAddr, num::NonZeroU16};
 
 use nix::libc;
-use weft_api::types::{Flow, FlowEnd, FlowEndKind, FlowVerdict, Observations, ObservedFlow};
+use weft_api::types::{
+    Flow, FlowEnd, FlowEndKind, FlowVerdict, Observations, ObservedFlow, Queries,
+};
 use weft_control::{
     capabilities,
     cluster::Cluster,
@@ -12,7 +14,7 @@ use weft_control::{
 use weft_host::container::labels::{DNS_LABEL, ENGINE_DNS_LABEL, stable_selector};
 use weft_model::{
     Capability, CollectTree as _, DeclaredServices as _, Endpoint, EndpointId, Label, NO_PROJECT,
-    Network, Node, Policy, PolicyPort, Selector, project_labels,
+    Network, Policy, PolicyPort, Selector, project_labels,
 };
 use weft_vxlan::{NetworkPolicy, Verdict};
 
@@ -24,8 +26,8 @@ pub(super) struct Containers<'a>(pub(super) BTreeMap<EndpointId, &'a Endpoint>);
 impl<'a> Containers<'a> {
     pub(super) fn of(cluster: &'a Cluster, exited: &'a [Endpoint]) -> Self {
         let running = cluster.networks().flat_map(|network| cluster.endpoints(network.id));
-        let all = exited.iter().chain(running.map(|placed| placed.endpoint));
-        Self(all.map(|endpoint| (endpoint.id, endpoint)).collect_tree())
+        let endpoints = exited.iter().chain(running.map(|placed| placed.endpoint));
+        Self(endpoints.map(|endpoint| (endpoint.id, endpoint)).collect_tree())
     }
 
     pub(super) fn at(&self, end: &FlowEnd) -> Option<&'a Endpoint> {
@@ -37,63 +39,71 @@ impl<'a> Containers<'a> {
 /// keeps those that its host has reported. Removes the flows that are weft's own DNS queries.
 pub(super) fn judge(cluster: &Cluster, report: &mut Observations) {
     let containers = Containers::of(cluster, &report.exited);
-    report.flows.retain(|it| {
-        !containers.at(&it.flow.source).is_some_and(|from| is_forwarded(cluster, from, &it.flow))
+    report.flows.retain(|ObservedFlow { flow, .. }| {
+        !containers.at(&flow.source).is_some_and(|from| is_forwarded(cluster, from, flow))
     });
-    let name = |endpoint| selector(cluster, endpoint).map(|it| it.to_string());
-    for ObservedFlow {
-        flow,
-        source_selector,
-        destination_selector,
-        domain,
-        current_verdict,
-        current_policy,
-        ..
-    } in &mut report.flows
-    {
-        let Some(network) = cluster.network(flow.network_id) else { continue };
-        let (from, to) = (containers.at(&flow.source), containers.at(&flow.destination));
-        *source_selector = from.map_or_else(|| source_selector.take(), name);
-        *destination_selector = to.map_or_else(|| destination_selector.take(), name);
-        let is_external = flow.destination.kind == FlowEndKind::External;
-        let outside = is_external.then(|| outside(cluster, flow));
-        let Some((from, to)) = from.zip(to.map(Target::Endpoint).or(outside)) else { continue };
-        let port = policy_port(&flow.protocol, flow.port);
-        let (verdict, policy) = match ruling(cluster, network, from, (to, domain.as_deref()), port)
-        {
-            (FlowVerdict::Denied | FlowVerdict::Audited, _)
-                if domain.is_none() && is_admitted(cluster, network, from, flow) =>
-            {
-                (FlowVerdict::Allowed, flow.policy.clone())
-            }
-            ruling => ruling,
-        };
-        (*current_verdict, *current_policy) = (Some(verdict), policy);
+
+    for flow in &mut report.flows {
+        judge_flow(cluster, &containers, flow);
     }
     for queries in report.refused_names.iter_mut().chain(&mut report.lookups) {
-        let known = cluster.network(queries.network_id).zip(containers.at(&queries.source));
-        let Some((network, from)) = known else { continue };
-        let allowing = || NameRules::of(cluster, network, Some(from)).allowing(&queries.domain);
-        let (verdict, policy) = match refusing_name(cluster, network, from, &queries.domain) {
-            Some(policy) => (FlowVerdict::Denied, Some(policy)),
-            None => (FlowVerdict::Allowed, allowing().cloned()),
-        };
-        queries.source_selector = name(from);
-        (queries.current_verdict, queries.current_policy) = (Some(verdict), policy);
+        judge_queries(cluster, &containers, queries);
     }
 }
 
-/// Returns the destination of an egress flow, which the source's host has recorded.
-fn outside(cluster: &Cluster, flow: &Flow) -> Target<'static> {
-    let ip = flow.destination.address;
-    let is_own =
-        recorder_of(cluster, flow).is_some_and(|it| own_addresses(it).any(|own| own == ip));
-    if is_own { Target::Host(ip) } else { Target::Outside(ip) }
+fn judge_flow(cluster: &Cluster, containers: &Containers<'_>, observed: &mut ObservedFlow) {
+    let flow = &observed.flow;
+    let Some(network) = cluster.network(flow.network_id) else { return };
+
+    let destination = containers.at(&flow.destination);
+    if let Some(to) = destination {
+        observed.destination_selector = selector_text(cluster, to);
+    }
+    let Some(from) = containers.at(&flow.source) else { return };
+    observed.source_selector = selector_text(cluster, from);
+
+    let to = match destination {
+        Some(endpoint) => Target::Endpoint(endpoint),
+        None if flow.destination.kind != FlowEndKind::External => return,
+        None if is_to_recording_host(cluster, flow) => Target::Host(flow.destination.address),
+        None => Target::Outside(flow.destination.address),
+    };
+    let domain = observed.domain.as_deref();
+    let port = policy_port(&flow.protocol, flow.port);
+    let (verdict, policy) = ruling(cluster, network, from, to, domain, port);
+
+    let matches_deny = matches!(verdict, FlowVerdict::Denied | FlowVerdict::Audited);
+    if matches_deny && domain.is_none() && is_admitted(cluster, network, from, flow) {
+        observed.current_verdict = Some(FlowVerdict::Allowed);
+        observed.current_policy = flow.policy.clone();
+    } else {
+        observed.current_verdict = Some(verdict);
+        observed.current_policy = policy;
+    }
 }
 
-/// Returns the node that has recorded `flow`.
-pub(super) fn recorder_of<'a>(cluster: &'a Cluster, flow: &Flow) -> Option<&'a Node> {
-    cluster.members().filter_map(|member| member.node.as_ref()).find(|node| node.name == flow.node)
+fn judge_queries(cluster: &Cluster, containers: &Containers<'_>, queries: &mut Queries) {
+    let Some(network) = cluster.network(queries.network_id) else { return };
+    let Some(from) = containers.at(&queries.source) else { return };
+    queries.source_selector = selector_text(cluster, from);
+
+    if let Some(policy) = refusing_name(cluster, network, from, &queries.domain) {
+        queries.current_verdict = Some(FlowVerdict::Denied);
+        queries.current_policy = Some(policy);
+    } else {
+        let rules = NameRules::of(cluster, network, Some(from));
+        queries.current_verdict = Some(FlowVerdict::Allowed);
+        queries.current_policy = rules.allowing(&queries.domain).cloned();
+    }
+}
+
+/// Returns whether `flow` goes to the host that has recorded it. For egress, that is the source's host.
+pub(super) fn is_to_recording_host(cluster: &Cluster, flow: &Flow) -> bool {
+    cluster
+        .members()
+        .filter_map(|member| member.node.as_ref())
+        .find(|node| node.name == flow.node)
+        .is_some_and(|host| own_addresses(host).any(|ip| ip == flow.destination.address))
 }
 
 /// Returns whether a flow with this policy has passed because of a learning policy.
@@ -123,14 +133,19 @@ fn is_admitted(cluster: &Cluster, network: &Network, from: &Endpoint, flow: &Flo
 /// Returns whether `flow` carried the queries that weft's DNS server forwards for `from`. They need no
 /// policy, because the agent sends them from the host once an egress policy exists.
 fn is_forwarded(cluster: &Cluster, from: &Endpoint, flow: &Flow) -> bool {
-    let own = [DNS_LABEL, ENGINE_DNS_LABEL].into_iter().flat_map(|key| resolvers(from, key));
+    if flow.destination.kind != FlowEndKind::External || flow.verdict != FlowVerdict::Allowed {
+        return false;
+    }
+    let is_to = |ip, port| ip == flow.destination.address && Some(port) == flow.port;
+
+    let mut of_container =
+        [DNS_LABEL, ENGINE_DNS_LABEL].into_iter().flat_map(|key| resolvers(from, key));
     // Older Docker releases also query the host's servers from inside the container.
     let nodes = cluster.members().filter_map(|member| member.node.as_ref());
-    let of_host = nodes.filter(|node| node.name == flow.node).flat_map(|node| &node.resolvers);
-    let mut servers = own.map(|it| (it.ip(), it.port())).chain(of_host.map(|ip| (*ip, DNS_PORT)));
-    flow.destination.kind == FlowEndKind::External
-        && flow.verdict == FlowVerdict::Allowed
-        && servers.any(|(ip, port)| ip == flow.destination.address && Some(port) == flow.port)
+    let mut of_host = nodes.filter(|node| node.name == flow.node).flat_map(|node| &node.resolvers);
+
+    of_container.any(|server| is_to(server.ip(), server.port()))
+        || of_host.any(|ip| is_to(*ip, DNS_PORT))
 }
 
 /// Reduces a judged `report` to the flows and lookups that pass now or were learnt, and that the
@@ -138,16 +153,18 @@ fn is_forwarded(cluster: &Cluster, from: &Endpoint, flow: &Flow) -> bool {
 pub(crate) fn broken(mut report: Observations, after: &Cluster) -> Observations {
     report.refused_names.clear();
     report.flows.retain(is_relied_on);
-    report.lookups.retain(|it| it.current_verdict == Some(FlowVerdict::Allowed));
+    report.lookups.retain(|lookup| lookup.current_verdict == Some(FlowVerdict::Allowed));
+
     judge(after, &mut report);
     for flow in &mut report.flows {
         if flow.current_policy.as_ref().is_some_and(is_learning) {
             flow.current_verdict = Some(FlowVerdict::Denied);
         }
     }
-    report.lookups.retain(|it| it.current_verdict == Some(FlowVerdict::Denied));
+
+    report.lookups.retain(|lookup| lookup.current_verdict == Some(FlowVerdict::Denied));
     // A flow with an unknown end stays, because it may break.
-    report.flows.retain(|it| it.current_verdict.is_none_or(|now| now == FlowVerdict::Denied));
+    report.flows.retain(|flow| matches!(flow.current_verdict, None | Some(FlowVerdict::Denied)));
     report.exited.clear();
     report
 }
@@ -158,7 +175,8 @@ pub(super) fn ruling(
     cluster: &Cluster,
     network: &Network,
     from: &Endpoint,
-    (to, domain): (Target<'_>, Option<&str>),
+    to: Target<'_>,
+    domain: Option<&str>,
     port: Option<PolicyPort>,
 ) -> (FlowVerdict, Option<Label>) {
     let ruling = match (to, domain) {
@@ -173,7 +191,11 @@ pub(super) fn ruling(
         }
         _ => decide(cluster, network, from, to, port),
     };
-    ruling.map_or((FlowVerdict::Allowed, None), |it| (flow_verdict(it.verdict), Some(it.policy)))
+
+    match ruling {
+        Some(ruling) => (flow_verdict(ruling.verdict), Some(ruling.policy)),
+        None => (FlowVerdict::Allowed, None),
+    }
 }
 
 /// Returns the selector that also matches the container's other replicas and its replacements.
@@ -181,19 +203,27 @@ pub(crate) fn selector(cluster: &Cluster, endpoint: &Endpoint) -> Option<Selecto
     stable_selector(&endpoint.name, service(cluster, endpoint).as_ref(), &endpoint.labels)
 }
 
+/// Returns the text of the container's [`selector`], which identifies its service in reports.
+pub(super) fn selector_text(cluster: &Cluster, endpoint: &Endpoint) -> Option<String> {
+    selector(cluster, endpoint).map(|selector| selector.to_string())
+}
+
 /// Narrows the text of a [`selector`] for a command. A bare name would also match that name in every
 /// project. Returns a placeholder if it does, and an older node lacks the means to prevent that.
 pub(super) fn exact(cluster: &Cluster, network: &Network, text: &str) -> String {
-    let Some(mut bare) =
-        text.parse::<Selector>().ok().filter(|it| project_labels(&it.labels).is_empty())
-    else {
-        return text.to_owned();
+    let mut bare = match text.parse::<Selector>() {
+        Ok(selector) if project_labels(&selector.labels).is_empty() => selector,
+        _ => return text.to_owned(),
     };
     if capabilities::require(cluster, [Capability::ExactSelectors]).is_ok() {
-        bare.labels.insert(NO_PROJECT.0.into(), NO_PROJECT.1.into());
+        let (key, value) = NO_PROJECT;
+        bare.labels.insert(key.into(), value.into());
     }
-    let mut others = cluster.endpoints(network.id).filter(|it| it.endpoint.project().is_some());
-    let is_shared = others.any(|it| bare.matches(cluster.identity(it.endpoint)).is_certain());
+
+    let is_shared = cluster
+        .endpoints(network.id)
+        .filter(|placed| placed.endpoint.project().is_some())
+        .any(|placed| bare.matches(cluster.identity(placed.endpoint)).is_certain());
     if is_shared { "LABEL=OF_THIS_CONTAINER_ONLY".into() } else { bare.to_string() }
 }
 

@@ -12,7 +12,8 @@ use weft_control::{
     projection::{Target, host_addresses, own_addresses},
 };
 use weft_model::{
-    Capability, Domain, EndpointId, Label, NodeId, Policy, PolicyPort, command, is_admissible,
+    Capability, Domain, EndpointId, Label, NodeId, Policy, PolicyPort, PolicyRule, command,
+    is_admissible,
 };
 
 use super::{Judge, MIN_DURATION, list};
@@ -32,11 +33,11 @@ const MAX_NOTES: usize = 5;
 
 /// The series of each source's selector.
 #[derive(Debug, Default)]
-pub(super) struct DeniedEgress(
-    BTreeMap<String, BTreeMap<(Destination, Option<PolicyPort>), Series>>,
-);
+pub(super) struct DeniedEgress(BTreeMap<String, SeriesByTarget>);
 
-#[derive(Debug, Eq, Ord, PartialEq, PartialOrd)]
+type SeriesByTarget = BTreeMap<(Destination, Option<PolicyPort>), Series>;
+
+#[derive(Clone, Debug, Eq, Ord, PartialEq, PartialOrd)]
 enum Destination {
     Domain(Domain),
     /// An address that no name admits, with the name that led to it.
@@ -61,64 +62,75 @@ impl DeniedEgress {
         cluster: &Cluster,
         now: Millis,
     ) {
-        self.0.retain(|_, own| {
-            own.retain(|_, series| series.last.abs_diff(now) <= HOLD);
-            !own.is_empty()
+        self.0.retain(|_, by_target| {
+            by_target.retain(|_, series| series.last.abs_diff(now) <= HOLD);
+            !by_target.is_empty()
         });
+
         let hosts = host_addresses(cluster);
         for &(Key { route, domain, .. }, &Tally { last, .. }) in denied {
             let to = route.to.address;
-            let Some(from) = route.from.endpoint.and_then(|id| holders.record(id)) else {
-                continue;
-            };
-            if cluster.network(from.network).is_none_or(|it| it.pool_of(to).is_some()) {
+            let Some(from) = route.from.record(holders) else { continue };
+            let Some(network) = cluster.network(from.network) else { continue };
+            if network.pool_of(to).is_some() {
                 continue;
             }
             let Some(source) = selector(cluster, from) else { continue };
+
             let destination = match domain.as_deref().and_then(Domain::exactly) {
                 Some(name) if is_admissible(to) && !hosts.contains(&to) => {
                     Destination::Domain(name)
                 }
                 name => Destination::Address(to, name),
             };
-            let key = (destination, policy_port(&route.protocol, route.port));
-            let own = self.0.entry(source.to_string()).or_default();
-            let first = own.remove(&key).map_or(last, |it| it.first.min(last));
-            if own.len() >= MAX_SERIES {
-                // A scan must not displace a lasting series.
-                let rank = |it: &Series| (it.is_lasting(), it.last);
-                let mut lowest = own.values().map(rank).min();
-                own.retain(|_, it| lowest.take_if(|own| *own == rank(it)).is_none());
+            let target = (destination, policy_port(&route.protocol, route.port));
+
+            let by_target = self.0.entry(source.to_string()).or_default();
+            let first = by_target.remove(&target).map_or(last, |series| series.first.min(last));
+            if by_target.len() >= MAX_SERIES {
+                evict_one(by_target);
             }
-            own.insert(key, Series { from: from.id, to, first, last });
+            by_target.insert(target, Series { from: from.id, to, first, last });
         }
     }
 
     pub(super) fn notes(&self, judge: &Judge<'_>, me: NodeId) -> Vec<Note> {
+        let network = &judge.network.name;
         let mut notes = Vec::new();
-        for (source, own) in &self.0 {
+
+        for (source, by_target) in &self.0 {
             // Traffic without ports needs a wider policy, and so gets its own note.
-            let mut denied = BTreeMap::<_, (Label, Vec<PolicyPort>)>::new();
-            for ((to, port), series) in own {
+            let mut denials = BTreeMap::new();
+            for ((to, port), series) in by_target {
                 if let Some(policy) = series.unintended(judge, me, to, *port) {
-                    let (_, ports) =
-                        denied.entry((to, port.is_none())).or_insert_with(|| (policy, Vec::new()));
-                    ports.extend(*port);
+                    let new = Denial { to, policy, ports: Vec::new() };
+                    denials.entry((to, port.is_none())).or_insert(new).ports.extend(*port);
                 }
             }
-            let shown = denied.iter().take(MAX_NOTES);
-            notes
-                .extend(shown.map(|((to, _), (policy, ports))| {
-                    note(judge, me, (source, to), policy, ports)
-                }));
-            let network = &judge.network.name;
-            notes.extend((denied.len() > MAX_NOTES).then(|| Note {
-                text: format!("{source} is denied further destinations outside network {network}"),
-                remedy: format!("list them with `{}`", command!("weft flows {} --denied", network)),
-                nodes: [].into(),
-            }));
+
+            for denial in denials.values().take(MAX_NOTES) {
+                notes.push(note(judge, me, source, denial));
+            }
+            if denials.len() > MAX_NOTES {
+                let list = command!("weft flows {} --denied", network);
+                notes.push(Note {
+                    text: format!(
+                        "{source} is denied further destinations outside network {network}"
+                    ),
+                    remedy: format!("list them with `{list}`"),
+                    nodes: [].into(),
+                });
+            }
         }
         notes
+    }
+}
+
+/// Deletes the oldest series. A short one goes before any lasting one, which a scan must not displace.
+fn evict_one(by_target: &mut SeriesByTarget) {
+    let evicted = by_target.iter().min_by_key(|(_, series)| (series.is_lasting(), series.last));
+    if let Some(target) = evicted.map(|(target, _)| target.clone()) {
+        by_target.remove(&target);
     }
 }
 
@@ -136,40 +148,52 @@ impl Series {
         port: Option<PolicyPort>,
     ) -> Option<Label> {
         let Judge { cluster, network, holders, now } = *judge;
-        let from = holders
-            .record(self.from)
-            .filter(|_| self.is_lasting() && self.last.abs_diff(now) <= HOLD)?;
+        if !self.is_lasting() || self.last.abs_diff(now) > HOLD {
+            return None;
+        }
+
+        let from = holders.record(self.from)?;
         let name = match to {
             Destination::Domain(name) => Some(name.to_string()),
             Destination::Address(..) => None,
         };
-        let is_intended = judge.enforced_denies(port).any(|policy| {
-            let has_address =
-                policy.ranges().iter().any(|it| it.net().prefix_len() > 0 && it.contains(self.to));
-            // Only `*` matches the empty name.
-            let has_name =
-                name.as_ref().is_some_and(|it| policy.dismisses(it) && !policy.dismisses(""));
-            (has_address || has_name) && judge.names(&policy.from, from)
+        let is_intended = judge.enforced_denies(port).any(|deny| {
+            names_destination(deny, self.to, name.as_deref()) && judge.names(&deny.from, from)
         });
+
         let target = if is_own(cluster, me, self.to) {
             Target::Host(self.to)
         } else {
             Target::Outside(self.to)
         };
-        let (verdict, policy) = ruling(cluster, network, from, (target, name.as_deref()), port);
+        let (verdict, policy) = ruling(cluster, network, from, target, name.as_deref(), port);
         policy.filter(|_| verdict == FlowVerdict::Denied && !is_intended)
     }
 }
 
-fn note(
-    judge: &Judge<'_>,
-    me: NodeId,
-    (source, to): (&str, &Destination),
-    policy: &Label,
-    ports: &[PolicyPort],
-) -> Note {
-    let (cluster, network) = (judge.cluster, &judge.network.name);
+/// Returns whether `deny` lists the address or the name, and does not just cover everything.
+fn names_destination(deny: &PolicyRule, ip: IpAddr, name: Option<&str>) -> bool {
+    let has_address =
+        deny.ranges().iter().any(|range| range.net().prefix_len() > 0 && range.contains(ip));
+    // Only `*` matches the empty name.
+    let has_name = name.is_some_and(|name| deny.dismisses(name) && !deny.dismisses(""));
+    has_address || has_name
+}
+
+/// The subject of one note.
+struct Denial<'a> {
+    to: &'a Destination,
+    policy: Label,
+    /// Empty for traffic other than TCP and UDP.
+    ports: Vec<PolicyPort>,
+}
+
+fn note(judge: &Judge<'_>, me: NodeId, source: &str, denial: &Denial<'_>) -> Note {
+    let Denial { to, policy, ports } = denial;
+    let cluster = judge.cluster;
+    let network = &judge.network.name;
     let from = exact(cluster, judge.network, source);
+
     let has_to_host = capabilities::require(cluster, [Capability::HostPolicies]).is_ok();
     let (destination, allow) = match to {
         Destination::Domain(name) => (
@@ -185,12 +209,14 @@ fn note(
             command!("weft policy allow {} --from {} --to-cidr {}", network, from, ip),
         ),
     };
-    let (traffic, allow) = match ports {
+
+    let (traffic, allow) = match ports.as_slice() {
         [] => ("without TCP or UDP".to_owned(), format!("`{allow}`, which opens all ports")),
         _ => (format!("on {}", list(ports)), format!("`{}`", allow.option("port", list(ports)))),
     };
+
     let condition = match to {
-        _ if ports.iter().any(|it| it.port.get() == DNS_PORT) => {
+        _ if ports.iter().any(|denied| denied.port.get() == DNS_PORT) => {
             "weft's DNS needs no policy; only if it needs this server, which opens a DNS tunnel"
         }
         Destination::Address(ip, _) if !is_admissible(*ip) => {
@@ -198,6 +224,7 @@ fn note(
         }
         Destination::Address(..) | Destination::Domain(_) => "if it needs that",
     };
+
     Note {
         text: format!(
             "{source} has kept trying to reach {destination} {traffic} within the last hour, but \
@@ -209,5 +236,5 @@ fn note(
 }
 
 fn is_own(cluster: &Cluster, me: NodeId, ip: IpAddr) -> bool {
-    cluster.node(me).is_some_and(|node| own_addresses(node).any(|own| own == ip))
+    cluster.node(me).is_some_and(|node| own_addresses(node).any(|address| address == ip))
 }

@@ -1,3 +1,4 @@
+use weft_api::types::FLOW_HISTORY;
 use weft_control::fixture::network;
 use weft_vxlan::{Flow, Verdict};
 

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use weft_api::types::{Observations, SuggestedPolicy, Suggestion};
 use weft_model::{CollectTree as _, Egress, PolicyAction, PolicyPorts, PolicyRule};
 
-use super::site::{Side, Site};
+use super::site::Site;
 use crate::observe::flows::verdicts::policy_port;
 
 const SMTP_PORT: u16 = 25;
@@ -13,17 +13,22 @@ const SMTP_PORT: u16 = 25;
 /// Proposes SMTP to all addresses for each service that has looked up an MX record.
 pub(super) fn propose(site: &Site<'_>, section: &mut Suggestion, report: &Observations) {
     let lookups = report.lookups.iter().chain(&report.refused_names);
-    let of_mail = lookups.filter(|it| it.network_id == site.network.id && it.types.contains("MX"));
-    let sources: BTreeSet<_> = of_mail.filter_map(|it| it.source_selector.clone()).collect_tree();
-    for from in sources.into_iter().filter_map(|it| site.selector(&Side::Containers(it)).ok()) {
+    let mail_servers: BTreeSet<_> = lookups
+        .filter(|queries| queries.network_id == site.network.id && queries.types.contains("MX"))
+        .filter_map(|queries| queries.source_selector.as_ref())
+        .collect_tree();
+
+    for server in mail_servers {
+        let Ok(from) = site.service_selector(server) else { continue };
         let ports = PolicyPorts::new(Vec::from_iter(policy_port("tcp", Some(SMTP_PORT))), []);
         let policy = PolicyRule {
             ports,
             ..PolicyRule::new(PolicyAction::Allow, from, Egress::everywhere())
         };
-        if site.network.internal || site.existing.values().any(|it| **it == policy) {
+        if site.network.internal || site.existing.values().any(|other| **other == policy) {
             continue;
         }
+
         section.warnings.push(format!(
             "{} looks up MX records, and its mail to other domains would wait in its queue; enable \
              the policy for port {SMTP_PORT} in the file",

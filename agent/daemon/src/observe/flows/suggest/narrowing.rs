@@ -11,16 +11,20 @@ use crate::observe::flows::verdicts::{Containers, policy_port};
 
 /// Returns the flows of `report`. Those that pass only because of their address lose their domain.
 pub(super) fn flows(cluster: &Cluster, report: &Observations) -> Vec<ObservedFlow> {
-    let (containers, hosts) = (Containers::of(cluster, &report.exited), host_addresses(cluster));
+    let containers = Containers::of(cluster, &report.exited);
+    let hosts = host_addresses(cluster);
+
     let mut flows = report.flows.clone();
-    for it in &mut flows {
-        let ip = it.flow.destination.address;
-        // No domain stands for the other addresses anyway.
-        if is_admissible(ip)
-            && !hosts.contains(&ip)
-            && containers.at(&it.flow.source).is_some_and(|from| needs_range(cluster, from, it))
-        {
-            it.domain = None;
+    for observed in &mut flows {
+        // Skip the addresses that no domain admits, because those are always allowed by address.
+        let ip = observed.flow.destination.address;
+        if !is_admissible(ip) || hosts.contains(&ip) {
+            continue;
+        }
+
+        let source = containers.at(&observed.flow.source);
+        if source.is_some_and(|from| needs_range(cluster, from, observed)) {
+            observed.domain = None;
         }
     }
     flows
@@ -32,23 +36,24 @@ fn needs_range(
     from: &Endpoint,
     ObservedFlow { flow, domain, .. }: &ObservedFlow,
 ) -> bool {
-    let Some((name, network)) = domain.as_ref().zip(cluster.network(flow.network_id)) else {
-        return false;
-    };
+    let Some(name) = domain else { return false };
+    let Some(network) = cluster.network(flow.network_id) else { return false };
+
     let port = policy_port(&flow.protocol, flow.port);
-    let source = |policy: &PolicyRule| policy.from.matches(cluster.identity(from));
     let (allows, denies): (Vec<&PolicyRule>, Vec<_>) = cluster
         .rules(network.id)
         .map(|(_, policy)| policy)
-        .filter(|it| it.is_egress() && !it.audit && it.ports.covers(port))
-        .filter(|it| source(it).is_possible())
-        .partition(|it| it.action == PolicyAction::Allow);
-    let is_open = |family| {
-        let mut ranges = allows.iter().flat_map(|it| it.ranges()).map(|range| range.net());
-        ranges.any(|net| net.prefix_len() == 0 && Family::of(net.addr()) == family)
-    };
+        .filter(|policy| policy.is_egress() && !policy.audit && policy.ports.covers(port))
+        .filter(|policy| policy.from.matches(cluster.identity(from)).is_possible())
+        .partition(|policy| policy.action == PolicyAction::Allow);
+
     !denies.is_empty()
-        && allows.iter().any(|it| it.covers_address(flow.destination.address))
-        && !allows.iter().any(|it| it.covers_name(name))
-        && !network.pools.iter().all(|pool| is_open(pool.subnet.family()))
+        && allows.iter().any(|allow| allow.covers_address(flow.destination.address))
+        && !allows.iter().any(|allow| allow.covers_name(name))
+        && !network.pools.iter().all(|pool| open_all_addresses(&allows, pool.subnet.family()))
+}
+
+fn open_all_addresses(allows: &[&PolicyRule], family: Family) -> bool {
+    let mut ranges = allows.iter().flat_map(|allow| allow.ranges()).map(|range| range.net());
+    ranges.any(|net| net.prefix_len() == 0 && Family::of(net.addr()) == family)
 }

@@ -8,18 +8,32 @@ pub(super) const MIN_PORTS: usize = 8;
 const MAX_GAP: u16 = 4096;
 const FIRST_UNPRIVILEGED: u16 = 1024;
 
-/// Returns the likely ranges among the sorted `ports`, each with the number of ports seen in it.
-pub(super) fn ranges(ports: &[PolicyPort]) -> Vec<(PortRange, usize)> {
+pub(super) struct LikelyRange {
+    pub(super) range: PortRange,
+    /// The number of its ports that were used.
+    pub(super) count: usize,
+}
+
+/// Returns the likely ranges among the sorted `ports`.
+pub(super) fn ranges(ports: &[PolicyPort]) -> Vec<LikelyRange> {
     let is_near = |low: &PolicyPort, high: &PolicyPort| {
         low.protocol == high.protocol
             && low.port.get() >= FIRST_UNPRIVILEGED
             && high.port.get() - low.port.get() <= MAX_GAP
     };
-    let runs = ports.chunk_by(is_near).filter(|run| run.len() >= MIN_PORTS);
-    runs.map(|run| (PortRange::between(run[0], run[run.len() - 1]), run.len())).collect()
+
+    ports
+        .chunk_by(is_near)
+        .filter(|run| run.len() >= MIN_PORTS)
+        .map(|run| LikelyRange {
+            range: PortRange::between(run[0], run[run.len() - 1]),
+            count: run.len(),
+        })
+        .collect()
 }
 
 /// Formats ports for a message.
 pub(super) fn list<'a>(ports: impl IntoIterator<Item = &'a PolicyPort>) -> String {
-    Vec::from_iter(ports.into_iter().map(|it| format!("{}/{}", it.port, it.protocol))).join(", ")
+    let texts = ports.into_iter().map(|PolicyPort { port, protocol }| format!("{port}/{protocol}"));
+    Vec::from_iter(texts).join(", ")
 }

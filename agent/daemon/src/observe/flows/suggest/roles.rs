@@ -1,4 +1,8 @@
 //! Widens a suggestion for clusters, in which any member can take another's role.
+//!
+//! The observed flows show only the current roles. So that a failover works, the members get all
+//! ports of each other, and a client of one member gets its ports on all members. Such a policy is
+//! only proposed, in a comment, if the cluster is uncertain or the policy would override a deny.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,11 +15,11 @@ use weft_model::{
 use super::{
     clusters::{Group, Members},
     ports,
-    site::{Side, Site},
+    site::Site,
 };
 use crate::observe::flows::{
     servers::{Server, Servers},
-    verdicts::{exact, selector},
+    verdicts::{exact, selector_text},
 };
 
 /// Resolves the comma-separated services of a cluster that the operator has named.
@@ -28,106 +32,132 @@ pub(in crate::observe) fn named(
     networks: &[&Network],
     text: &str,
 ) -> Result<Members, Refusal> {
-    let invalid =
-        |why: String| Refusal::field("cluster", format!("invalid cluster {text:?}: {why}"));
     let mut members = Members::new();
-    // A label belongs to the name before it.
+    // A label belongs to the name before it, so `db,zone=a,cache` has two services.
     for parts in Vec::from_iter(text.split(',')).chunk_by(|_, next| next.contains('=')) {
-        let name = parts.join(",");
-        let given: Selector = name.parse().map_err(|error| invalid(format!("{error}")))?;
-        let running = networks.iter().flat_map(|it| cluster.endpoints(it.id)).map(|it| it.endpoint);
-        let found =
-            Vec::from_iter(running.filter(|it| {
-                given.name.is_some() && given.matches(cluster.identity(it)).is_certain()
-            }));
-        if found.is_empty() {
-            return Err(invalid(format!(
-                "no running service is named {name}; list them with `weft service ls`"
-            )));
-        }
-        let services: Members =
-            found.iter().filter_map(|it| Some(selector(cluster, it)?.to_string())).collect_tree();
-        if found.iter().any(|it| it.project() != found[0].project()) {
-            let choices = services.iter().map(|it| exact(cluster, networks[0], it));
-            let choices = Vec::from_iter(choices).join(" or ");
-            return Err(invalid(format!("{name} is ambiguous; write {choices}")));
-        }
+        let services = services_named(cluster, networks, &parts.join(","))
+            .map_err(|why| Refusal::field("cluster", format!("invalid cluster {text:?}: {why}")))?;
         members.extend(services);
     }
     Ok(members)
 }
 
-/// Adds the policies of the `found` and `named` clusters to the site's section.
+/// Returns the running services that the selector `name` matches, or the reason that it is invalid.
+fn services_named(cluster: &Cluster, networks: &[&Network], name: &str) -> Result<Members, String> {
+    let given = name.parse::<Selector>().map_err(|error| error.to_string())?;
+    let containers: Vec<_> = networks
+        .iter()
+        .flat_map(|network| cluster.endpoints(network.id))
+        .map(|placed| placed.endpoint)
+        .filter(|endpoint| given.matches(cluster.identity(endpoint)).is_certain())
+        .collect();
+    if given.name.is_none() || containers.is_empty() {
+        return Err(format!(
+            "no running service is named {name}; list them with `weft service ls`"
+        ));
+    }
+
+    let services: Members =
+        containers.iter().filter_map(|endpoint| selector_text(cluster, endpoint)).collect_tree();
+    if containers.iter().any(|endpoint| endpoint.project() != containers[0].project()) {
+        let choices = services.iter().map(|service| exact(cluster, networks[0], service));
+        let choices = Vec::from_iter(choices).join(" or ");
+        return Err(format!("{name} is ambiguous; write {choices}"));
+    }
+    Ok(services)
+}
+
+/// Adds the policies of the `recognised` and `named` clusters to the site's section.
 pub(super) fn widen(
     site: &Site<'_>,
     section: &mut Suggestion,
-    mut found: Vec<Group>,
+    recognised: Vec<Group>,
     named: &[Members],
     servers: &Servers,
 ) {
-    let running = site
-        .cluster
-        .endpoints(site.network.id)
-        .filter_map(|it| selector(site.cluster, it.endpoint));
-    let running: Members = running.map(|it| it.to_string()).collect_tree();
-    for members in named.iter().rev().map(|it| it & &running).filter(|it| !it.is_empty()) {
-        found.retain(|group| !group.members.is_subset(&members));
-        let evidence = "it was named with --cluster".to_owned();
-        found.insert(
-            0,
-            Group {
-                members,
-                is_certain: true,
-                lifts_default: true,
-                doubted: Members::new(),
-                evidence,
-            },
-        );
-    }
-    // The operator may have divided a possible cluster into several.
-    let placed: Members =
-        found.iter().filter(|it| it.is_certain).flat_map(|it| it.members.clone()).collect_tree();
-    found.retain(|Group { members, is_certain, .. }| {
-        *is_certain || !members.is_subset(&placed) || named.iter().all(|it| it.is_disjoint(members))
-    });
+    let groups = with_named(site, recognised, named);
     let observed = observed(section);
-    for group in &found {
-        let before = section.proposed.len();
+
+    for group in &groups {
+        let proposed_before = section.proposed.len();
         let mut writer = Writer { site, section, group };
+
         writer.connect_members();
-        let clients = writer.client_policies(&observed, &found);
+        let clients = writer.client_policies(&observed, &groups);
         for policy in &clients {
             writer.add(policy.clone(), "A client of one member can need any other.");
         }
-        writer.warn(before);
-        if named.iter().any(|it| group.members.is_subset(it)) {
+        if writer.section.proposed.len() > proposed_before {
+            writer.warn_of_proposals();
+        }
+
+        if named.iter().any(|members| group.members.is_subset(members)) {
             writer.warn_of_unselectable();
-            clients.iter().for_each(|policy| writer.propose_own_ports(policy, servers));
+            for policy in &clients {
+                writer.propose_own_ports(policy, servers);
+            }
         }
     }
+
     // These come last, because the other clusters' policies cover many of them.
-    for group in found.iter().filter(|it| it.is_certain) {
+    for group in groups.iter().filter(|group| group.is_certain) {
         Writer { site, section, group }.propose_destinations(&observed);
     }
-    section.clusters.extend(found.into_iter().map(
-        |Group { members, is_certain, evidence, .. }| SuggestedCluster {
-            members: members.into_iter().collect(),
-            certain: is_certain,
-            evidence,
-        },
-    ));
+
+    section.clusters.extend(groups.into_iter().map(|group| SuggestedCluster {
+        members: group.members.into_iter().collect(),
+        certain: group.is_certain,
+        evidence: group.evidence,
+    }));
+}
+
+/// Puts the `named` clusters before the recognised `groups`, and drops the groups that they replace.
+fn with_named(site: &Site<'_>, mut groups: Vec<Group>, named: &[Members]) -> Vec<Group> {
+    let running: Members =
+        site.running().filter_map(|endpoint| selector_text(site.cluster, endpoint)).collect_tree();
+
+    for members in named.iter().rev() {
+        let members = members & &running;
+        if members.is_empty() {
+            continue;
+        }
+
+        groups.retain(|group| !group.members.is_subset(&members));
+        let group = Group {
+            members,
+            is_certain: true,
+            lifts_default: true,
+            doubted: Members::new(),
+            evidence: "it was named with --cluster".to_owned(),
+        };
+        groups.insert(0, group);
+    }
+
+    // Also drop a possible cluster that the operator has divided into several.
+    let certain = groups.iter().filter(|group| group.is_certain);
+    let certain_members: Members = certain.flat_map(|group| group.members.clone()).collect_tree();
+    groups.retain(|group| {
+        let is_divided = group.members.is_subset(&certain_members)
+            && named.iter().any(|members| !members.is_disjoint(&group.members));
+        group.is_certain || !is_divided
+    });
+    groups
 }
 
 /// Returns the allow policies for the flows of single services.
 fn observed(section: &Suggestion) -> Vec<PolicyRule> {
-    let used = section.policies.iter().filter(|it| it.evidence.is_some()).map(|it| &it.policy);
-    used.filter(|it| {
-        it.action == PolicyAction::Allow && it.from.name.is_some() && it.ports != PolicyPorts::All
-    })
-    .cloned()
-    .collect()
+    section
+        .policies
+        .iter()
+        .filter(|entry| entry.evidence.is_some())
+        .map(|entry| &entry.policy)
+        .filter(|policy| policy.action == PolicyAction::Allow)
+        .filter(|policy| policy.from.name.is_some() && policy.ports != PolicyPorts::All)
+        .cloned()
+        .collect()
 }
 
+/// Writes the policies and warnings of one cluster into a section.
 struct Writer<'a> {
     site: &'a Site<'a>,
     section: &'a mut Suggestion,
@@ -135,57 +165,65 @@ struct Writer<'a> {
 }
 
 impl Writer<'_> {
+    /// Allows all ports between the members, so their flows are no longer omitted.
     fn connect_members(&mut self) {
+        let note = "The members of a cluster use other ports when their roles change.";
         for (from, to) in self.pairs(&self.group.members) {
-            let ends = (service(&from), service(&to));
-            let note = "The members of a cluster use other ports when their roles change.";
+            let source = service(&from);
+            let destination = service(&to);
             if self.add(PolicyRule::new(PolicyAction::Allow, from, to), note) {
-                self.section
-                    .omitted
-                    .retain(|it| (&it.source, &it.destination) != (&ends.0, &ends.1));
+                let omitted = &mut self.section.omitted;
+                omitted.retain(|flows| flows.source != source || flows.destination != destination);
             }
         }
     }
 
     /// Returns the policies that give each client its ports on all members. The members of another
     /// cluster count as one client.
-    fn client_policies(&self, observed: &[PolicyRule], all: &[Group]) -> Vec<PolicyRule> {
-        let mut clients: BTreeMap<Members, Vec<_>> = BTreeMap::new();
-        for policy in observed
-            .iter()
-            .filter(|it| !self.has(&it.from) && it.to().is_some_and(|to| self.has(to)))
-        {
+    fn client_policies(&self, observed: &[PolicyRule], groups: &[Group]) -> Vec<PolicyRule> {
+        let mut ports_by_client: BTreeMap<Members, Vec<_>> = BTreeMap::new();
+        for policy in observed {
+            if self.is_member(&policy.from) || !self.is_to_member(policy) {
+                continue;
+            }
+
             let from = policy.from.to_string();
-            let own = all.iter().find(|it| it.is_certain && it.members.contains(&from));
-            clients
-                .entry(own.map_or_else(|| [from].into(), |it| it.members.clone()))
-                .or_default()
-                .extend(policy.ports.merged());
+            let cluster =
+                groups.iter().find(|group| group.is_certain && group.members.contains(&from));
+            let client = cluster.map_or_else(|| [from].into(), |group| group.members.clone());
+            ports_by_client.entry(client).or_default().extend(policy.ports.merged());
         }
+
         let mut policies = Vec::new();
-        for (client, ranges) in clients {
+        for (client, ranges) in ports_by_client {
             let ports = PolicyPorts::new(Vec::new(), ranges);
-            policies.extend(self.pairs(&client).into_iter().map(|(from, to)| PolicyRule {
-                ports: ports.clone(),
-                ..PolicyRule::new(PolicyAction::Allow, from, to)
-            }));
+            for (from, to) in self.pairs(&client) {
+                let allow = PolicyRule::new(PolicyAction::Allow, from, to);
+                policies.push(PolicyRule { ports: ports.clone(), ..allow });
+            }
         }
         policies
     }
 
     /// Proposes a member's own ports, if it does not listen on those in the policy of a `client`.
     fn propose_own_ports(&mut self, client: &PolicyRule, servers: &Servers) {
-        let (Site { cluster, network, .. }, Some(to)) = (self.site, client.to()) else { return };
-        let running = cluster.endpoints(network.id).map(|it| it.endpoint);
-        let own = running.filter(|it| to.matches(cluster.identity(it)).is_certain());
-        let own = Vec::from_iter(own.filter_map(|it| servers.get(&it.id)));
+        let site = self.site;
+        let Some(to) = client.to() else { return };
+        let replicas: Vec<_> = site
+            .running()
+            .filter(|endpoint| to.matches(site.cluster.identity(endpoint)).is_certain())
+            .filter_map(|endpoint| servers.get(&endpoint.id))
+            .collect();
+
         let used = client.ports.merged().into_iter().flat_map(|range| range.ports());
-        let closed = used.filter(|port| !own.iter().any(|it| it.ports.contains(port)));
+        let closed = used.filter(|port| !replicas.iter().any(|server| server.ports.contains(port)));
         let closed = Vec::from_iter(closed.take(ports::MIN_PORTS));
-        if own.is_empty() || closed.is_empty() {
+        if replicas.is_empty() || closed.is_empty() {
             return;
         }
-        let listening: BTreeSet<_> = own.into_iter().flat_map(Server::fixed_ports).collect_tree();
+
+        let listening: BTreeSet<_> =
+            replicas.into_iter().flat_map(Server::fixed_ports).collect_tree();
         let remedy = if listening.is_empty() {
             "it listens on no port now, so check its configuration".to_owned()
         } else {
@@ -197,6 +235,7 @@ impl Writer<'_> {
             self.propose(policy, "This member has its own ports. Keep those that serve clients.");
             format!("enable the policy for its own ports ({}) in the file", ports::list(&listening))
         };
+
         self.section.warnings.push(format!(
             "{to} does not listen on {}, which {} uses in its cluster; {remedy}",
             ports::list(&closed),
@@ -215,7 +254,7 @@ impl Writer<'_> {
     /// Proposes the destinations of each member for the others, as for a leader's backups.
     fn propose_destinations(&mut self, observed: &[PolicyRule]) {
         for policy in observed {
-            if self.has(&policy.from) && !policy.to().is_some_and(|to| self.has(to)) {
+            if self.is_member(&policy.from) && !self.is_to_member(policy) {
                 for from in self.selectors(&self.group.members) {
                     self.propose(
                         PolicyRule { from, ..policy.clone() },
@@ -226,27 +265,25 @@ impl Writer<'_> {
         }
     }
 
-    fn warn(&mut self, proposed_before: usize) {
-        let Group { members, is_certain, .. } = self.group;
-        if self.section.proposed.len() > proposed_before {
-            let name = |it: &String| {
-                let plain = self.site.selector(&Side::Containers(it.clone()));
-                plain.or_else(|_| self.selector(it)).ok().map(|it| it.to_string())
-            };
-            let members = Vec::from_iter(members.iter().filter_map(name)).join(",");
-            let warning = if *is_certain {
-                format!(
-                    "a failover of the cluster {members} can need connections that are denied \
-                     now; enable their policies in the file"
-                )
-            } else {
-                format!(
-                    "{members} may be a cluster, whose failover can need the policies in the \
-                     file's comments; only if it is one, add --cluster {members}"
-                )
-            };
-            self.section.warnings.push(warning);
-        }
+    /// Warns that a failover can need policies that are only proposed.
+    fn warn_of_proposals(&mut self) {
+        let selectors = self.group.members.iter().filter_map(|member| {
+            self.site.service_selector(member).or_else(|_| self.selector(member)).ok()
+        });
+        let members = Vec::from_iter(selectors.map(|selector| selector.to_string())).join(",");
+
+        let warning = if self.group.is_certain {
+            format!(
+                "a failover of the cluster {members} can need connections that are denied \
+                 now; enable their policies in the file"
+            )
+        } else {
+            format!(
+                "{members} may be a cluster, whose failover can need the policies in the \
+                 file's comments; only if it is one, add --cluster {members}"
+            )
+        };
+        self.section.warnings.push(warning);
     }
 
     /// Adds `policy` in place of the new ones that it covers, or else proposes it. Returns whether the
@@ -255,29 +292,28 @@ impl Writer<'_> {
         if self.is_allowed(&policy) {
             return true;
         }
+
+        // For a doubted service, a deny on any port is an obstacle.
         let mut tested = policy.clone();
-        if policy.selectors().any(|it| self.group.doubted.contains(&it.to_string())) {
+        if policy.selectors().any(|end| self.group.doubted.contains(&end.to_string())) {
             tested.ports = PolicyPorts::All;
         }
         if !self.group.is_certain || self.site.would_override(&tested, self.group.lifts_default) {
             self.propose(policy, note);
             return false;
         }
-        let covered = self
-            .section
-            .policies
-            .extract_if(.., |it| it.existing.is_none() && covers(&policy, &it.policy));
-        let evidence = covered.filter_map(|it| it.evidence).last();
-        self.section.policies.push(SuggestedPolicy {
-            evidence,
-            notes: vec![note.into()],
-            ..policy.into()
-        });
+
+        let policies = &mut self.section.policies;
+        let replaced = policies
+            .extract_if(.., |other| other.existing.is_none() && covers(&policy, &other.policy));
+        let evidence = replaced.filter_map(|other| other.evidence).last();
+        policies.push(SuggestedPolicy { evidence, notes: vec![note.into()], ..policy.into() });
         true
     }
 
     fn propose(&mut self, policy: PolicyRule, note: &str) {
-        if !self.is_allowed(&policy) && self.section.proposed.iter().all(|it| it.policy != policy) {
+        let is_proposed = self.section.proposed.iter().any(|other| other.policy == policy);
+        if !is_proposed && !self.is_allowed(&policy) {
             self.section
                 .proposed
                 .push(SuggestedPolicy { notes: vec![note.into()], ..policy.into() });
@@ -285,7 +321,7 @@ impl Writer<'_> {
     }
 
     fn is_allowed(&self, policy: &PolicyRule) -> bool {
-        let written = self.section.policies.iter().map(|it| &it.policy);
+        let written = self.section.policies.iter().map(|entry| &entry.policy);
         written.chain(self.site.existing.values().copied()).any(|other| covers(other, policy))
     }
 
@@ -297,23 +333,27 @@ impl Writer<'_> {
     }
 
     fn selectors(&self, members: &Members) -> Vec<Selector> {
-        members.iter().filter_map(|it| self.selector(it).ok()).collect()
+        members.iter().filter_map(|member| self.selector(member).ok()).collect()
     }
 
     /// Returns the selector of `service`. That of a member without a project excludes all projects,
     /// because one could get a service with its name.
     fn selector(&self, service: &str) -> Result<Selector, String> {
         let Site { cluster, network, .. } = self.site;
-        let of = |text| self.site.selector(&Side::Containers(text));
         if self.group.members.contains(service)
-            && let Ok(own @ Selector { name: Some(_), .. }) = of(exact(cluster, network, service))
+            && let Ok(narrowed) = self.site.service_selector(&exact(cluster, network, service))
+            && narrowed.name.is_some()
         {
-            return Ok(own);
+            return Ok(narrowed);
         }
-        of(service.to_owned())
+        self.site.service_selector(service)
     }
 
-    fn has(&self, selector: &Selector) -> bool {
+    fn is_to_member(&self, policy: &PolicyRule) -> bool {
+        policy.to().is_some_and(|to| self.is_member(to))
+    }
+
+    fn is_member(&self, selector: &Selector) -> bool {
         self.group.members.contains(&service(selector))
     }
 }
@@ -327,18 +367,27 @@ fn service(selector: &Selector) -> String {
 
 /// Returns whether two policies have the same ends, and `wide` has all ports of `narrow`.
 fn covers(wide: &PolicyRule, narrow: &PolicyRule) -> bool {
-    let has_ports = || {
-        narrow
-            .ports
-            .merged()
-            .into_iter()
-            .flat_map(|it| it.ports())
-            .all(|it| wide.ports.covers(Some(it)))
-    };
-    let is_same = |a: &Selector, b: &Selector| a.name == b.name && service(a) == service(b);
     wide.action == narrow.action
-        && is_same(&wide.from, &narrow.from)
-        && (wide.target == narrow.target
-            || wide.to().zip(narrow.to()).is_some_and(|(a, b)| is_same(a, b)))
-        && (wide.ports == PolicyPorts::All || narrow.ports != PolicyPorts::All && has_ports())
+        && is_same_service(&wide.from, &narrow.from)
+        && has_same_destination(wide, narrow)
+        && covers_ports(&wide.ports, &narrow.ports)
+}
+
+fn is_same_service(a: &Selector, b: &Selector) -> bool {
+    a.name == b.name && service(a) == service(b)
+}
+
+fn has_same_destination(a: &PolicyRule, b: &PolicyRule) -> bool {
+    a.target == b.target || a.to().zip(b.to()).is_some_and(|(a, b)| is_same_service(a, b))
+}
+
+fn covers_ports(wide: &PolicyPorts, narrow: &PolicyPorts) -> bool {
+    match (wide, narrow) {
+        (PolicyPorts::All, _) => true,
+        (_, PolicyPorts::All) => false,
+        _ => {
+            let mut ports = narrow.merged().into_iter().flat_map(|range| range.ports());
+            ports.all(|port| wide.covers(Some(port)))
+        }
+    }
 }

@@ -6,12 +6,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use weft_control::{HOST_SANDBOX, cluster::Cluster, projection::all_policies};
-use weft_model::{Endpoint, Label, Network, NetworkId};
+use weft_model::{Endpoint, EndpointId, Label, Network, NetworkId};
 
-use crate::observe::flows::verdicts::selector;
+use crate::observe::flows::verdicts::{selector, selector_text};
 
-/// A network and the text of a selector.
-type Service = (NetworkId, String);
+/// A service on one of its networks.
+#[derive(Clone, Eq, Ord, PartialEq, PartialOrd)]
+pub(super) struct Service {
+    pub(super) network: NetworkId,
+    pub(super) selector: String,
+}
 
 /// The services with several networks, of which at least one is requested.
 #[derive(Default)]
@@ -24,47 +28,28 @@ pub(super) struct Siblings {
 
 impl Siblings {
     pub(super) fn of(cluster: &Cluster, requested: &[&Network]) -> Self {
-        let is_requested = |network: &Network| requested.iter().any(|it| it.id == network.id);
-        let mut sandboxes: BTreeMap<_, Vec<(&Network, &Endpoint)>> = BTreeMap::new();
-        for network in cluster.networks().filter(|network| !network.internal) {
-            for placed in cluster.endpoints(network.id) {
-                let key = (placed.node, &placed.endpoint.sandbox);
-                sandboxes.entry(key).or_default().push((network, placed.endpoint));
-            }
-        }
-        sandboxes.retain(|(_, sandbox), own| {
-            own.len() > 1
-                && *sandbox != HOST_SANDBOX
-                && own.iter().any(|(network, _)| is_requested(network))
-                && own.iter().any(|(_, endpoint)| endpoint.default_route)
-        });
-        let shared = BTreeSet::from_iter(sandboxes.values().flatten().map(|(_, it)| it.id));
-        // A policy on another network must affect no other container, and no unobserved egress.
-        let can_restrict = |network: &Network, endpoint: &Endpoint| {
-            let Some(own) = selector(cluster, endpoint) else { return false };
-            let selected = cluster.endpoints(network.id).map(|placed| placed.endpoint);
-            let mut selected = selected.filter(|it| own.matches(cluster.identity(it)).is_certain());
-            network.driver.has_gateway()
-                && selected.all(|it| shared.contains(&it.id))
-                && !(endpoint.default_route && all_policies(cluster, network).next().is_none())
-        };
-        let mut all = Self::default();
-        for own in sandboxes.values() {
-            let services = Vec::from_iter(own.iter().filter_map(|(network, endpoint)| {
-                Some((network.id, selector(cluster, endpoint)?.to_string()))
-            }));
-            let obstacle = own
-                .iter()
-                .find(|(network, it)| !is_requested(network) && !can_restrict(network, it));
+        let containers = containers_with_several_networks(cluster, requested);
+        let shared = containers.iter().flatten().map(|attachment| attachment.endpoint.id).collect();
+
+        let mut siblings = Self::default();
+        for attachments in &containers {
+            let services: Vec<_> =
+                attachments.iter().filter_map(|attachment| attachment.service(cluster)).collect();
+            let obstacle = attachments.iter().find(|attachment| {
+                !attachment.is_requested && !attachment.can_be_restricted(cluster, &shared)
+            });
+
             for service in &services {
-                all.open
-                    .extend(obstacle.map(|(network, _)| (service.clone(), network.name.clone())));
-                let others = services.iter().filter(|other| other.0 != service.0).cloned();
-                all.linked.entry(service.clone()).or_default().extend(others);
+                if let Some(obstacle) = obstacle {
+                    siblings.open.insert(service.clone(), obstacle.network.name.clone());
+                }
+                let others = services.iter().filter(|other| other.network != service.network);
+                siblings.linked.entry(service.clone()).or_default().extend(others.cloned());
             }
         }
-        all.linked.retain(|service, _| !all.open.contains_key(service));
-        all
+
+        siblings.linked.retain(|service, _| !siblings.open.contains_key(service));
+        siblings
     }
 
     /// Iterates over the services of `network` that get the same egress policies everywhere, each with
@@ -73,14 +58,71 @@ impl Siblings {
         &self,
         network: &Network,
     ) -> impl Iterator<Item = (&String, &BTreeSet<Service>)> {
-        let own = self.linked.iter().filter(move |((id, _), _)| *id == network.id);
-        own.map(|((_, selector), others)| (selector, others))
+        self.linked
+            .iter()
+            .filter(move |(service, _)| service.network == network.id)
+            .map(|(service, others)| (&service.selector, others))
     }
 
     /// Iterates over the services of `network` whose egress must stay open, each with the network that
     /// is the reason.
     pub(super) fn open_on(&self, network: &Network) -> impl Iterator<Item = (&String, &Label)> {
-        let own = self.open.iter().filter(move |((id, _), _)| *id == network.id);
-        own.map(|((_, selector), other)| (selector, other))
+        self.open
+            .iter()
+            .filter(move |(service, _)| service.network == network.id)
+            .map(|(service, other)| (&service.selector, other))
     }
+}
+
+/// A container's endpoint on a network with egress.
+struct Attachment<'a> {
+    network: &'a Network,
+    endpoint: &'a Endpoint,
+    is_requested: bool,
+}
+
+impl Attachment<'_> {
+    fn service(&self, cluster: &Cluster) -> Option<Service> {
+        Some(Service { network: self.network.id, selector: selector_text(cluster, self.endpoint)? })
+    }
+
+    /// Returns whether an egress policy for this service is safe on a network that was not requested.
+    /// It must affect only the `shared` endpoints, and no egress that has gone unrecorded.
+    fn can_be_restricted(&self, cluster: &Cluster, shared: &BTreeSet<EndpointId>) -> bool {
+        let Self { network, endpoint, .. } = *self;
+        let Some(selector) = selector(cluster, endpoint) else { return false };
+
+        let selects_only_shared = cluster
+            .endpoints(network.id)
+            .filter(|placed| selector.matches(cluster.identity(placed.endpoint)).is_certain())
+            .all(|placed| shared.contains(&placed.endpoint.id));
+        let has_unrecorded_egress =
+            endpoint.default_route && all_policies(cluster, network).next().is_none();
+
+        network.driver.has_gateway() && selects_only_shared && !has_unrecorded_egress
+    }
+}
+
+/// Returns the attachments of each container that has several. One of them must be on a `requested`
+/// network, and one must have the default route.
+fn containers_with_several_networks<'a>(
+    cluster: &'a Cluster,
+    requested: &[&Network],
+) -> Vec<Vec<Attachment<'a>>> {
+    let mut sandboxes: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for network in cluster.networks().filter(|network| !network.internal) {
+        let is_requested = requested.iter().any(|other| other.id == network.id);
+        for placed in cluster.endpoints(network.id) {
+            let attachment = Attachment { network, endpoint: placed.endpoint, is_requested };
+            sandboxes.entry((placed.node, &placed.endpoint.sandbox)).or_default().push(attachment);
+        }
+    }
+
+    sandboxes.retain(|(_, sandbox), attachments| {
+        attachments.len() > 1
+            && *sandbox != HOST_SANDBOX
+            && attachments.iter().any(|attachment| attachment.is_requested)
+            && attachments.iter().any(|attachment| attachment.endpoint.default_route)
+    });
+    sandboxes.into_values().collect()
 }

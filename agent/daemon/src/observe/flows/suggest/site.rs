@@ -10,7 +10,7 @@ use weft_api::types::{FlowEnd, FlowEndKind, FlowVerdict, ObservedFlow};
 use weft_control::{
     HOST_SANDBOX, capabilities,
     cluster::Cluster,
-    projection::{all_policies, host_addresses, own_addresses},
+    projection::{all_policies, host_addresses},
 };
 use weft_model::{
     Capability, CollectTree as _, Domain, Egress, Endpoint, Label, Network, PolicyAction,
@@ -19,7 +19,9 @@ use weft_model::{
 
 use crate::{
     dns::DNS_PORT,
-    observe::flows::verdicts::{Containers, is_learnt, recorder_of, selector, service},
+    observe::flows::verdicts::{
+        Containers, is_learnt, is_to_recording_host, selector_text, service,
+    },
 };
 
 /// One side of a suggested policy.
@@ -35,7 +37,20 @@ pub(super) enum Side {
     Unknown(IpAddr),
 }
 
-pub(super) type Pair = (Side, Side);
+/// The source and the destination of a suggested policy.
+#[derive(Clone, Eq, Ord, PartialEq, PartialOrd)]
+pub(super) struct Pair {
+    pub(super) from: Side,
+    pub(super) to: Side,
+}
+
+/// The part of a network's traffic that a suggestion covers.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Scope {
+    WholeNetwork,
+    /// Only the egress of the services that are also on a requested network.
+    SharedEgress,
+}
 
 pub(super) struct Site<'a> {
     pub(super) cluster: &'a Cluster,
@@ -43,8 +58,7 @@ pub(super) struct Site<'a> {
     pub(super) existing: BTreeMap<&'a Label, &'a PolicyRule>,
     /// The owner of the suggested file.
     pub(super) owner: &'a Label,
-    /// Whether the suggestion is for the whole network, or only for the egress of some services.
-    pub(super) is_whole: bool,
+    scope: Scope,
     containers: Containers<'a>,
     hosts: BTreeSet<IpAddr>,
 }
@@ -57,26 +71,34 @@ impl<'a> Site<'a> {
         network: &'a Network,
         exited: &'a [Endpoint],
         owner: &'a Label,
-        is_whole: bool,
+        scope: Scope,
     ) -> Self {
         let mut containers = Containers::of(cluster, exited);
         containers.0.retain(|_, endpoint| endpoint.network == network.id);
-        let (existing, hosts) =
-            (all_policies(cluster, network).collect_tree(), host_addresses(cluster));
-        Self { cluster, network, existing, owner, is_whole, containers, hosts }
+
+        let existing = all_policies(cluster, network).collect_tree();
+        let hosts = host_addresses(cluster);
+        Self { cluster, network, existing, owner, scope, containers, hosts }
     }
 
-    /// Returns the containers at `end`. A floating address is allowed only if all that may claim it
-    /// are.
-    pub(super) fn sides(&self, end: &FlowEnd, own: Option<String>) -> BTreeSet<Side> {
-        let mut all = BTreeSet::from([own.map_or(Side::Unknown(end.address), Side::Containers)]);
+    pub(super) fn is_whole(&self) -> bool {
+        self.scope == Scope::WholeNetwork
+    }
+
+    /// Returns the containers at `end`, given the selector of its `holder`. For a floating address,
+    /// they include all that may claim it, because it is allowed only if all of those are.
+    pub(super) fn sides(&self, end: &FlowEnd, holder: Option<String>) -> BTreeSet<Side> {
+        let mut sides =
+            BTreeSet::from([holder.map_or(Side::Unknown(end.address), Side::Containers)]);
+
         if self.network.pool_of(end.address).is_some_and(|pool| pool.is_auxiliary(end.address)) {
-            let claimants =
-                self.running().filter(|it| it.may_take(self.network).any(|ip| ip == end.address));
-            let selectors = claimants.filter_map(|endpoint| selector(self.cluster, endpoint));
-            all.extend(selectors.map(|selector| Side::Containers(selector.to_string())));
+            let claimants = self
+                .running()
+                .filter(|endpoint| endpoint.may_take(self.network).any(|ip| ip == end.address))
+                .filter_map(|endpoint| selector_text(self.cluster, endpoint));
+            sides.extend(claimants.map(Side::Containers));
         }
-        all
+        sides
     }
 
     /// Returns the destinations that `flow` needs a policy for.
@@ -85,23 +107,28 @@ impl<'a> Site<'a> {
         if to.kind != FlowEndKind::External {
             return self.sides(to, flow.destination_selector.clone());
         }
+
         let may_be_named = is_admissible(to.address) && !self.hosts.contains(&to.address);
-        let own =
-            domain(flow).filter(|_| may_be_named).map_or(Side::Address(to.address), Side::Domain);
-        // The client may have used `host.docker.internal`, or the address itself.
-        [own].into_iter().chain(self.is_to_own_host(flow).then_some(Side::Host)).collect_tree()
+        let destination = match domain(flow) {
+            Some(domain) if may_be_named => Side::Domain(domain),
+            _ => Side::Address(to.address),
+        };
+
+        if self.is_to_own_host(flow) {
+            // The flow does not show whether the client used `host.docker.internal` or the address.
+            BTreeSet::from([destination, Side::Host])
+        } else {
+            BTreeSet::from([destination])
+        }
     }
 
     /// Returns whether `flow` goes to its source's host, as for `host.docker.internal` or `host-gateway`.
     pub(super) fn is_to_own_host(&self, flow: &ObservedFlow) -> bool {
-        let is_own = |host: &weft_model::Node| {
-            own_addresses(host).any(|own| own == flow.flow.destination.address)
-        };
-        flow.domain.is_none() && recorder_of(self.cluster, &flow.flow).is_some_and(is_own)
+        flow.domain.is_none() && is_to_recording_host(self.cluster, &flow.flow)
     }
 
     /// Returns the allow policy for `pair` without its ports, or the reason that there is none.
-    pub(super) fn policy(&self, (from, to): &Pair) -> Result<PolicyRule, String> {
+    pub(super) fn policy(&self, Pair { from, to }: &Pair) -> Result<PolicyRule, String> {
         let from = self.selector(from)?;
         let target: PolicyTarget = match to {
             Side::Domain(domain) => Egress::Domains(vec![domain.clone()]).into(),
@@ -117,9 +144,15 @@ impl<'a> Site<'a> {
         Ok(PolicyRule::new(PolicyAction::Allow, from, target))
     }
 
-    pub(super) fn selector(&self, side: &Side) -> Result<Selector, String> {
+    /// Parses the selector of a service, or returns the reason that no policy may use it.
+    pub(super) fn service_selector(&self, text: &str) -> Result<Selector, String> {
+        self.selector(&Side::Containers(text.to_owned()))
+    }
+
+    fn selector(&self, side: &Side) -> Result<Selector, String> {
         let selector = side.selector();
         let selector = selector.ok_or_else(|| format!("the container at {side} is not known"))?;
+
         let job = selector.labels.get("com.hashicorp.nomad.job_id");
         if job.is_some_and(|job| job.contains("/periodic-") || job.contains("/dispatch-")) {
             return Err(
@@ -127,39 +160,51 @@ impl<'a> Site<'a> {
                     .to_owned(),
             );
         }
-        // A selector without labels has no project, and cannot exclude one.
-        let mut selected = self.selected(&selector).filter(|_| selector.labels.is_empty());
-        match selected.find_map(Endpoint::project) {
-            Some(project) => Err(format!(
+
+        // A bare name matches in every project, so refuse it if a project uses that name too.
+        if selector.labels.is_empty()
+            && let Some(project) = self.selected(&selector).find_map(Endpoint::project)
+        {
+            return Err(format!(
                 "{selector} also matches a container of project {project}; add a policy that \
                  selects by label"
-            )),
-            None => Ok(selector.clone()),
+            ));
         }
+        Ok(selector)
     }
 
     /// Returns a test for the selectors that match all containers of `side`, and their replacements.
     pub(super) fn includes(&self, side: &Side) -> impl Fn(&Selector) -> bool {
-        let own = side.selector();
-        let all = Vec::from_iter(own.iter().flat_map(|own| self.selected(own)));
-        move |other| {
-            let is_lasting = |it: &&Endpoint| {
-                other.matches(self.cluster.identity(it)).is_certain()
-                    && (other.name.is_none()
-                        || service(self.cluster, it).is_none_or(|own| other.name == Some(own)))
-            };
-            other.is_any() || !all.is_empty() && all.iter().all(is_lasting)
+        let containers = match side.selector() {
+            Some(selector) => self.selected(&selector).collect(),
+            None => Vec::new(),
+        };
+
+        move |selector| {
+            selector.is_any()
+                || (!containers.is_empty()
+                    && containers.iter().all(|endpoint| self.keeps_matching(selector, endpoint)))
         }
+    }
+
+    /// Returns whether `selector` matches `endpoint`, and not just by the name of this one replica.
+    fn keeps_matching(&self, selector: &Selector, endpoint: &Endpoint) -> bool {
+        if !selector.matches(self.cluster.identity(endpoint)).is_certain() {
+            return false;
+        }
+        let Some(name) = &selector.name else { return true };
+        service(self.cluster, endpoint).is_none_or(|service| service == *name)
     }
 
     /// Returns whether the egress policy `allow` admits `flows` to the destination `to`.
     pub(super) fn reaches(&self, allow: &PolicyRule, to: &Side, flows: &[&ObservedFlow]) -> bool {
-        let by_address = flows.iter().all(|it| allow.covers_address(it.flow.destination.address));
+        let by_address = destination_ips(flows).all(|ip| allow.covers_address(ip));
         match to {
             Side::Domain(domain) => by_address || allow.covers_name(&domain.to_string()),
             Side::Host => allow.is_to_host() || self.host_ips().all(|ip| allow.covers_address(ip)),
             Side::Address(_) => {
-                by_address || allow.is_to_host() && flows.iter().all(|it| self.is_to_own_host(it))
+                by_address
+                    || (allow.is_to_host() && flows.iter().all(|flow| self.is_to_own_host(flow)))
             }
             Side::Containers(_) | Side::Unknown(_) => false,
         }
@@ -169,60 +214,77 @@ impl<'a> Site<'a> {
     /// a broader policy admits them already.
     pub(super) fn obstacle(
         &self,
-        (policy, is_covered): (&PolicyRule, bool),
+        policy: &PolicyRule,
+        is_covered: bool,
         port: Option<PolicyPort>,
         flows: &[&ObservedFlow],
     ) -> Option<String> {
-        let overlaps = |deny: &PolicyRule| match policy.to() {
-            Some(to) => deny.to().is_some_and(|denied| self.shares(to, denied)),
-            None if policy.is_to_host() => self.hosts.iter().any(|ip| deny.covers_address(*ip)),
-            None => flows.iter().any(|it| deny.covers_address(it.flow.destination.address)),
-        };
-        let may_lift = flows.iter().any(|flow| self.has_passed_by_right(flow));
-        let overridden = self.denies(&policy.from).find(|(_, deny)| {
-            !(is_covered || may_lift && deny.is_default_deny())
-                && deny.ports.covers(port)
-                && overlaps(deny)
-        });
-        let by_replica =
-            flows.iter().find_map(|flow| allowing(flow)).filter(|_| !policy.is_to_host());
-        match (overridden, by_replica) {
-            (Some(_), Some(own)) => {
-                Some(format!("policy {own} names one replica; replace it with one for the service"))
-            }
-            (Some((name, _)), None) => Some(format!("allowing it would override policy {name}")),
-            _ if !flows.iter().any(|flow| has_passed(flow)) => {
-                Some("every attempt was denied".to_owned())
-            }
-            _ if policy.is_egress() && port.is_some_and(|it| it.port.get() == DNS_PORT) => Some(
-                "an outside DNS server would bypass domain policies, and weft's needs no policy"
-                    .to_owned(),
-            ),
-            _ if port.is_none() => {
-                Some("only a policy for all ports and protocols can allow it".to_owned())
-            }
-            _ => None,
+        if !is_covered && let Some(deny) = self.overridden_deny(policy, port, flows) {
+            let replica_policy = flows.iter().find_map(|flow| allowing(flow));
+            return Some(match replica_policy {
+                Some(name) if !policy.is_to_host() => {
+                    format!("policy {name} names one replica; replace it with one for the service")
+                }
+                _ => format!("allowing it would override policy {deny}"),
+            });
         }
+
+        let reason = if !flows.iter().any(|flow| has_passed(flow)) {
+            "every attempt was denied"
+        } else if policy.is_egress() && port.is_some_and(|used| used.port.get() == DNS_PORT) {
+            "an outside DNS server would bypass domain policies, and weft's needs no policy"
+        } else if port.is_none() {
+            "only a policy for all ports and protocols can allow it"
+        } else {
+            return None;
+        };
+        Some(reason.to_owned())
+    }
+
+    /// Returns a deny policy that `allow` would override if it admitted the `flows` to `port`.
+    fn overridden_deny(
+        &self,
+        allow: &PolicyRule,
+        port: Option<PolicyPort>,
+        flows: &[&ObservedFlow],
+    ) -> Option<&'a Label> {
+        let may_lift_default = flows.iter().any(|flow| self.has_passed_by_right(flow));
+        let shares_destination = |deny: &PolicyRule| match allow.to() {
+            Some(to) => deny.to().is_some_and(|denied| self.shares(to, denied)),
+            None if allow.is_to_host() => self.hosts.iter().any(|ip| deny.covers_address(*ip)),
+            None => destination_ips(flows).any(|ip| deny.covers_address(ip)),
+        };
+
+        self.denies(&allow.from)
+            .filter(|(_, deny)| !(may_lift_default && deny.is_default_deny()))
+            .find(|(_, deny)| deny.ports.covers(port) && shares_destination(deny))
+            .map(|(name, _)| name)
     }
 
     /// Returns whether the `allow` policy between containers would admit a connection that is denied now.
     pub(super) fn would_override(&self, allow: &PolicyRule, may_lift_default: bool) -> bool {
-        self.denies(&allow.from).any(|(_, deny)| {
+        let Some(to) = allow.to() else { return false };
+        let shares_a_port = |deny: &PolicyRule| {
             let mut ports = allow.ports.merged().into_iter().flat_map(|range| range.ports());
-            !(may_lift_default && deny.is_default_deny())
-                && allow.to().zip(deny.to()).is_some_and(|(to, denied)| self.shares(to, denied))
-                && (allow.ports == PolicyPorts::All
-                    || ports.any(|port| deny.ports.covers(Some(port))))
-        })
+            allow.ports == PolicyPorts::All || ports.any(|port| deny.ports.covers(Some(port)))
+        };
+
+        self.denies(&allow.from)
+            .map(|(_, deny)| deny)
+            .filter(|deny| !(may_lift_default && deny.is_default_deny()))
+            .filter(|deny| deny.to().is_some_and(|denied| self.shares(to, denied)))
+            .any(shares_a_port)
     }
 
     /// Returns the domain policy that admitted `flow`, if a crash of the agent has lost the name.
     pub(super) fn admitting_domain(&self, flow: &'a ObservedFlow) -> Option<&'a Label> {
-        let name = allowing(flow).filter(|_| flow.domain.is_none())?;
+        if flow.domain.is_some() || flow.flow.destination.kind != FlowEndKind::External {
+            return None;
+        }
+
+        let allowing = allowing(flow)?;
         let mut policies = self.cluster.rules(flow.flow.network_id);
-        (flow.flow.destination.kind == FlowEndKind::External
-            && policies.any(|(own, it)| own == name && it.has_domains()))
-        .then_some(name)
+        policies.any(|(name, policy)| name == allowing && policy.has_domains()).then_some(allowing)
     }
 
     /// Iterates over the enforced deny policies that may select a container of `from`.
@@ -230,59 +292,69 @@ impl<'a> Site<'a> {
         &self,
         from: &Selector,
     ) -> impl Iterator<Item = (&'a Label, &'a PolicyRule)> {
-        let all = self.existing.iter().map(|(name, policy)| (*name, *policy));
-        all.filter(move |(_, it)| {
-            it.action == PolicyAction::Deny
-                && !it.audit
-                && !it.is_dismissal()
-                && self.shares(from, &it.from)
+        let policies = self.existing.iter().map(|(name, policy)| (*name, *policy));
+        policies.filter(move |(_, policy)| {
+            policy.action == PolicyAction::Deny
+                && !policy.audit
+                && !policy.is_dismissal()
+                && self.shares(from, &policy.from)
         })
     }
 
     /// Returns whether `flow` has passed although a default deny matches it: during learning, as a
     /// call of a container to itself, or on another network of its source.
-    fn has_passed_by_right(&self, flow: &ObservedFlow) -> bool {
-        let (from, to) = (&flow.flow.source, &flow.flow.destination);
-        has_passed(flow)
-            && (is_learnt(flow)
-                || from.endpoint.is_some() && from.endpoint == to.endpoint
-                || flow.flow.network_id != self.network.id)
+    fn has_passed_by_right(&self, observed: &ObservedFlow) -> bool {
+        let flow = &observed.flow;
+        let is_to_itself =
+            flow.source.endpoint.is_some() && flow.source.endpoint == flow.destination.endpoint;
+        let is_on_other_network = flow.network_id != self.network.id;
+
+        has_passed(observed) && (is_learnt(observed) || is_to_itself || is_on_other_network)
     }
 
-    /// Returns whether `other` may match one of the containers that `own` selects.
-    fn shares(&self, own: &Selector, other: &Selector) -> bool {
-        other.is_any()
-            || self.selected(own).any(|it| other.matches(self.cluster.identity(it)).is_possible())
+    /// Returns whether `other` may match one of the containers that `selector` matches.
+    fn shares(&self, selector: &Selector, other: &Selector) -> bool {
+        let mut identities =
+            self.selected(selector).map(|endpoint| self.cluster.identity(endpoint));
+        other.is_any() || identities.any(|identity| other.matches(identity).is_possible())
     }
 
     /// Returns whether a replacement of the containers that `selector` names may have another name.
     pub(super) fn is_generated(&self, selector: &Selector) -> bool {
         selector.name.as_ref().is_some_and(|name| looks_generated(name.as_str()))
-            && self.selected(selector).all(|own| service(self.cluster, own).is_none())
+            && self.selected(selector).all(|endpoint| service(self.cluster, endpoint).is_none())
     }
 
     /// Returns the selectors of the containers whose egress no weft network observes.
     pub(super) fn with_other_gateway(&self) -> Vec<String> {
-        let all = self.cluster.networks().flat_map(|network| self.cluster.endpoints(network.id));
-        let routed = all.filter(|it| it.endpoint.default_route);
-        let routed = BTreeSet::from_iter(routed.map(|it| (it.node, &it.endpoint.sandbox)));
-        let others = self.cluster.endpoints(self.network.id).filter(|it| {
-            let sandbox = &it.endpoint.sandbox;
-            !(self.network.internal
-                || sandbox == HOST_SANDBOX
-                || routed.contains(&(it.node, sandbox)))
-        });
-        let selectors = others.filter_map(|placed| selector(self.cluster, placed.endpoint));
-        selectors.map(|it| it.to_string()).collect_tree::<BTreeSet<_>>().into_iter().collect()
+        if self.network.internal {
+            return Vec::new();
+        }
+
+        let cluster = self.cluster;
+        let routed_by_weft: BTreeSet<_> = cluster
+            .networks()
+            .flat_map(|network| cluster.endpoints(network.id))
+            .filter(|placed| placed.endpoint.default_route)
+            .map(|placed| (placed.node, &placed.endpoint.sandbox))
+            .collect();
+
+        let selectors: BTreeSet<_> = cluster
+            .endpoints(self.network.id)
+            .filter(|placed| placed.endpoint.sandbox != HOST_SANDBOX)
+            .filter(|placed| !routed_by_weft.contains(&(placed.node, &placed.endpoint.sandbox)))
+            .filter_map(|placed| selector_text(cluster, placed.endpoint))
+            .collect_tree();
+        selectors.into_iter().collect()
     }
 
     /// Returns the running and exited containers that `selector` certainly matches.
     fn selected(&self, selector: &Selector) -> impl Iterator<Item = &'a Endpoint> {
-        let all = self.containers.0.values().copied();
-        all.filter(|endpoint| selector.matches(self.cluster.identity(endpoint)).is_certain())
+        let endpoints = self.containers.0.values().copied();
+        endpoints.filter(|endpoint| selector.matches(self.cluster.identity(endpoint)).is_certain())
     }
 
-    fn running(&self) -> impl Iterator<Item = &Endpoint> {
+    pub(super) fn running(&self) -> impl Iterator<Item = &'a Endpoint> {
         self.cluster.endpoints(self.network.id).map(|placed| placed.endpoint)
     }
 
@@ -293,9 +365,15 @@ impl<'a> Site<'a> {
 }
 
 impl Side {
+    pub(super) fn is_in_network(&self) -> bool {
+        matches!(self, Self::Containers(_) | Self::Unknown(_))
+    }
+
     fn selector(&self) -> Option<Selector> {
         match self {
-            Self::Containers(text) => text.parse::<Selector>().ok().filter(|it| !it.is_any()),
+            Self::Containers(text) => {
+                text.parse::<Selector>().ok().filter(|parsed| !parsed.is_any())
+            }
             Self::Domain(_) | Self::Host | Self::Address(_) | Self::Unknown(_) => None,
         }
     }
@@ -320,6 +398,10 @@ impl fmt::Display for Side {
     }
 }
 
+fn destination_ips(flows: &[&ObservedFlow]) -> impl Iterator<Item = IpAddr> {
+    flows.iter().map(|observed| observed.flow.destination.address)
+}
+
 /// Returns the flow's domain. A query can contain `*`, which must not become a wildcard.
 pub(super) fn domain(flow: &ObservedFlow) -> Option<Domain> {
     Domain::exactly(flow.domain.as_ref()?)
@@ -337,6 +419,7 @@ pub(super) fn has_passed(flow: &ObservedFlow) -> bool {
 /// Returns whether `name` has the form of a short ID, or of a name that Docker or Podman invents.
 pub(in crate::observe::flows) fn looks_generated(name: &str) -> bool {
     let is_word = |text: &str| text.len() > 2 && text.bytes().all(|byte| byte.is_ascii_lowercase());
-    name.len() == 12 && name.bytes().all(|byte| byte.is_ascii_hexdigit())
+    let is_short_id = name.len() == 12 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+    is_short_id
         || name.split_once('_').is_some_and(|(first, second)| is_word(first) && is_word(second))
 }

@@ -315,9 +315,9 @@ proptest! {
         // Neither network of `api` is a way around the other.
         for (ip, name, port) in OUTSIDE.into_iter().flat_map(|(ip, name)| (79..83).map(move |port| (ip, name, port))) {
             let is_denied = [&front, &back].map(|network| {
-                let to = (Target::Outside(ip.parse().unwrap()), name);
+                let to = Target::Outside(ip.parse().unwrap());
                 let from = replicas(&cluster, network, "api")[0].1;
-                ruling(&cluster, network, from, to, policy_port("tcp", Some(port))).0 == FlowVerdict::Denied
+                ruling(&cluster, network, from, to, name, policy_port("tcp", Some(port))).0 == FlowVerdict::Denied
             });
             prop_assert_eq!(is_denied[0], is_denied[1], "{} {}", ip, port);
             prop_assert!(is_denied[0] || port > 79 || has_wide_allow);

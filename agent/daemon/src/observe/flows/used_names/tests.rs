@@ -32,7 +32,7 @@ proptest! {
         prop_assert_eq!(broken(report, &after).lookups, []);
         for from in before.endpoints(app.id).map(|placed| placed.endpoint) {
             let refuses = |cluster, name| refusing_name(cluster, &app, from, name).is_some();
-            let source = selector(&before, from).unwrap().to_string();
+            let source = selector_text(&before, from).unwrap();
             let is_warned = refusals.iter().any(|it| it.source == source);
             prop_assert_eq!(is_warned, !refuses(&before, UNLISTED) && refuses(&after, UNLISTED));
             for name in NAMES.into_iter().filter(|_| !is_warned) {

@@ -5,10 +5,12 @@ use weft_control::fixture::network;
 use super::*;
 use crate::observe::flows::{
     fixture::{ip, snapshot},
+    servers::Server,
     suggest::{
         Hints, named, suggest,
         tests::{lines, observed},
     },
+    verdicts::policy_port,
 };
 
 /// Each container is `NAME IMAGE COMMAND PORT…`, from address 2 on. A flow can end in `open`.

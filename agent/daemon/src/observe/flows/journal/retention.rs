@@ -1,0 +1,187 @@
+//! Bounds the size of a journal.
+//!
+//! For an hour, each container has its own entries. Then those of a service's replicas are merged,
+//! and after a week they are deleted. A full table loses entries earlier, which leaves a reported gap.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+    mem,
+    time::Duration,
+};
+
+use weft_api::types::{FLOW_HISTORY, FlowVerdict};
+use weft_control::{cluster::Cluster, projection::host_addresses};
+use weft_model::{EndpointId, is_admissible};
+use weft_vxlan::Flows;
+
+use super::{End, Journal, Key, MAX_ENTRIES, Route, Tally, duration};
+use crate::observe::flows::{holders::Millis, verdicts::selector_text};
+
+/// The number of starts that are kept. Each container with a generated name has its own.
+const MAX_STARTS: usize = 1024;
+/// The time for which a tenure is kept after its end. Its flows are read within a second.
+const TENURE_RETENTION: Millis = 60_000;
+
+impl Journal {
+    /// Merges and deletes old data. Keeps the records of the `needed` containers, and of those that
+    /// the journal still refers to.
+    pub(in crate::observe::flows) fn prune(
+        &mut self,
+        now: Millis,
+        cluster: &Cluster,
+        mut needed: BTreeSet<EndpointId>,
+    ) {
+        self.prune_entries(now, cluster);
+        self.prune_lookups(now, cluster);
+        self.prune_starts(now, cluster);
+
+        needed.extend(self.starts.keys());
+        needed.extend(self.lookups.keys().filter_map(|(source, _)| source.endpoint));
+        let ends = self.entries.keys().flat_map(|key| [key.route.from, key.route.to]);
+        needed.extend(ends.filter_map(|end| end.endpoint));
+        self.holders.prune(now.saturating_sub(TENURE_RETENTION), needed);
+    }
+
+    /// Deletes expired entries. Merges those that are older than an hour and differ only in the
+    /// replica or in the address of a domain, under the key of the latest.
+    fn prune_entries(&mut self, now: Millis, cluster: &Cluster) {
+        let mut old: Vec<_> = self
+            .entries
+            .iter()
+            .filter(|(_, tally)| is_older(tally.last, Flows::RETENTION, now))
+            .map(|(key, tally)| (key.clone(), *tally))
+            .collect();
+        old.sort_by_key(|(_, tally)| tally.last);
+
+        let hosts = host_addresses(cluster);
+        let mut merged: BTreeMap<_, (Key, Tally)> = BTreeMap::new();
+        for (key, mut tally) in old {
+            self.entries.remove(&key);
+            if is_older(tally.last, FLOW_HISTORY, now) {
+                continue;
+            }
+
+            // Keep a host or a link-local address apart, because no domain policy can admit it.
+            let Key { route: Route { from, to, protocol, port }, domain, verdict, policy } =
+                key.clone();
+            let domain_suffices =
+                domain.is_some() && is_admissible(to.address) && !hosts.contains(&to.address);
+            let source = self.service_or_address(from, cluster);
+            let destination = (!domain_suffices).then(|| self.service_or_address(to, cluster));
+            let common = (source, domain, destination, protocol, port, verdict, policy);
+
+            if let Some((_, earlier)) = merged.get(&common) {
+                tally.add(*earlier);
+            }
+            merged.insert(common, (key, tally));
+        }
+        self.entries.extend(merged.into_values());
+    }
+
+    /// Merges and deletes the old lookups of exited containers. A running container keeps all,
+    /// because it may resolve a name only when it starts, and will need it at the next start.
+    fn prune_lookups(&mut self, now: Millis, cluster: &Cluster) {
+        let mut newest_first = Vec::from_iter(mem::take(&mut self.lookups));
+        newest_first.sort_by_key(|(_, queries)| Reverse(queries.last));
+
+        let mut latest_replicas = BTreeMap::new();
+        for ((mut source, domain), queries) in newest_first {
+            let holder = self.holders.at(source.address, now).map(|tenure| tenure.endpoint);
+            let has_exited = holder != source.endpoint;
+            let last = queries.last.saturating_mul(1000);
+            if has_exited && is_older(last, FLOW_HISTORY, now) {
+                continue;
+            }
+
+            let service = self.service_or_address(source, cluster);
+            let latest = *latest_replicas.entry((service, domain.clone())).or_insert(source);
+            if has_exited && is_older(last, Flows::RETENTION, now) {
+                source = latest;
+            }
+            self.lookups.entry((source, domain)).or_default().add(queries);
+        }
+    }
+
+    /// Keeps the latest start of each service, for as long as its flows.
+    fn prune_starts(&mut self, now: Millis, cluster: &Cluster) {
+        let mut newest_first = Vec::from_iter(mem::take(&mut self.starts));
+        newest_first.sort_by_key(|(_, at)| Reverse(*at));
+
+        let mut services = BTreeSet::new();
+        for (id, at) in newest_first {
+            let Some(record) = self.holders.record(id) else { continue };
+            if record.is_one_off() || is_older(at, FLOW_HISTORY, now) {
+                continue;
+            }
+
+            // A container whose identity is still pending counts as a service of its own.
+            let service = selector_text(cluster, record).unwrap_or_else(|| id.to_string());
+            if services.len() < MAX_STARTS && services.insert(service) {
+                self.starts.insert(id, at);
+            }
+        }
+    }
+
+    /// Deletes the oldest entries beyond [`MAX_ENTRIES`]. The denied ones have their own limit.
+    pub(super) fn limit_entries(&mut self) {
+        for is_denied in [true, false] {
+            let mut by_time: Vec<_> = self
+                .entries
+                .iter()
+                .filter(|(key, _)| (key.verdict == FlowVerdict::Denied) == is_denied)
+                .map(|(key, tally)| (tally.last, key))
+                .collect();
+            let Some(excess) = by_time.len().checked_sub(MAX_ENTRIES) else { continue };
+            by_time.sort();
+
+            let oldest: Vec<_> =
+                by_time[..excess].iter().map(|&(last, key)| (last, key.clone())).collect();
+            for (last, key) in oldest {
+                self.entries.remove(&key);
+                self.overflowed = self.overflowed.max(Some(last));
+            }
+        }
+    }
+
+    /// Deletes the lookups beyond [`MAX_ENTRIES`]. The containers with the most names lose their
+    /// oldest first, so a crawler displaces only its own.
+    pub(super) fn limit_lookups(&mut self) {
+        let Some(excess) = self.lookups.len().checked_sub(MAX_ENTRIES) else { return };
+        let mut by_time = Vec::from_iter(self.lookups.iter());
+        by_time.sort_by_key(|(_, queries)| queries.last);
+
+        let mut counts = BTreeMap::<End, usize>::new();
+        let mut ranked = Vec::new();
+        for (key @ (source, _), queries) in by_time.into_iter().rev() {
+            let newer = counts.entry(*source).or_default();
+            ranked.push(RankedLookup { newer: *newer, last: queries.last, key: key.clone() });
+            *newer += 1;
+        }
+        ranked.sort();
+
+        for lookup in ranked.into_iter().rev().take(excess) {
+            self.lookups.remove(&lookup.key);
+            self.overflowed = self.overflowed.max(Some(lookup.last.saturating_mul(1000)));
+        }
+    }
+
+    fn service_or_address(&self, end: End, cluster: &Cluster) -> String {
+        let service = end.record(&self.holders).and_then(|record| selector_text(cluster, record));
+        service.unwrap_or_else(|| end.address.to_string())
+    }
+}
+
+/// A lookup's place in the order of deletion. The greatest goes first.
+#[derive(Eq, Ord, PartialEq, PartialOrd)]
+struct RankedLookup {
+    /// The number of names that the same container has looked up more recently.
+    newer: usize,
+    /// The Unix time of the last query, in seconds.
+    last: u64,
+    key: (End, String),
+}
+
+fn is_older(time: Millis, age: Duration, now: Millis) -> bool {
+    now.saturating_sub(time) > duration(age)
+}

@@ -164,13 +164,13 @@ impl ContainerSummary {
     }
 
     pub(crate) fn networks(&self) -> impl Iterator<Item = (&String, &EndpointSettings)> {
-        self.network_settings.iter().flat_map(|it| &it.networks)
+        self.network_settings.iter().flat_map(|settings| &settings.networks)
     }
 
     /// Returns whether the container is configured for a network. Until its first start, the key
     /// is the name or ID that the user gave.
     pub(crate) fn uses(&self, id: &EngineId, name: &str) -> bool {
-        let mut keys = self.network_settings.iter().flat_map(|it| it.networks.keys());
+        let mut keys = self.networks().map(|(name, _)| name);
         keys.any(|key| key == name || id.as_str().starts_with(key))
     }
 }

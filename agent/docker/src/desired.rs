@@ -97,6 +97,7 @@ impl DesiredNetwork {
         let mut wanted = Self { ranges, ..Self::default() };
         let internal = options.get("com.docker.network.internal").and_then(Value::as_bool);
         wanted.internal = internal.unwrap_or(false);
+
         let given = options.get(GENERIC).and_then(Value::as_object);
         for (key, value) in given.into_iter().flatten() {
             let Some(value) = value.as_str() else {
@@ -105,66 +106,71 @@ impl DesiredNetwork {
                     format!("invalid option {key}={value}: expected a string"),
                 );
             };
-            match key.as_str() {
-                "weft.network" => wanted.name = Some(network_name(value)?),
-                GATEWAY_OPTION => wanted.gateway = switch(key, value)?,
-                BINDING_OPTION => wanted.binding = Some(address(key, value)?),
-                SOURCE_V4_OPTION => wanted.sources.extend([source(key, value, Family::V4)?]),
-                SOURCE_V6_OPTION => wanted.sources.extend([source(key, value, Family::V6)?]),
-                "weft.multicast" => wanted.multicast = switch(key, value)?,
-                "weft.synced" | "weft.wished" => wanted.synced = switch(key, value)?,
-                "weft.keep" => wanted.keep = switch(key, value)?,
-                BANDWIDTH_LABEL => {
-                    let bandwidth = value.parse().map_err(|error| {
-                        Refusal::field("options", format!("invalid option {key}={value}: {error}"))
-                    })?;
-                    wanted.bandwidth = Some(bandwidth);
-                }
-                "encrypted" => wanted.encrypted = switch(key, value)?,
-                ICC_OPTION => wanted.icc = Some(switch(key, value)?),
-                _ if changes_nothing(key, value) => {}
-                // Docker applies these itself, whatever the driver.
-                "com.docker.network.enable_ipv4"
-                | "com.docker.network.enable_ipv6"
-                | "com.docker.network.advertise_addr_nmsgs"
-                | "com.docker.network.advertise_addr_ms" => {}
-                "com.docker.network.driver.mtu" => {
-                    let mtu = parse::trim(value).parse().map_err(|_| {
-                        Refusal::field(
-                            "options",
-                            format!("invalid option {key}={value}: expected a number of bytes, such as 1400"),
-                        )
-                    })?;
-                    wanted.mtu = Some(mtu);
-                }
-                _ => {
-                    return refuse(
-                        "options",
-                        format!(
-                            "unknown option {key}={value}: weft supports weft.network, \
-                             weft.gateway, weft.multicast, weft.keep, weft.bandwidth, \
-                             encrypted, com.docker.network.driver.mtu, {SOURCE_V4_OPTION}, \
-                             {SOURCE_V6_OPTION}, {BINDING_OPTION}, {ICC_OPTION}, and the default \
-                             values of other bridge options"
-                        ),
-                    );
-                }
-            }
+            wanted.set_option(key, value)?;
         }
         wanted.host_access = wanted.gateway;
+
         if !wanted.gateway {
-            let options = [BINDING_OPTION, SOURCE_V4_OPTION, SOURCE_V6_OPTION];
-            let value = |key: &str| given?.get(key)?.as_str();
-            let is_given = |key: &&str| value(key).is_some_and(|it| !changes_nothing(key, it));
-            if let Some(key) = options.into_iter().find(is_given) {
-                return Err(needs_gateway(key));
+            for key in [BINDING_OPTION, SOURCE_V4_OPTION, SOURCE_V6_OPTION] {
+                let value = given.and_then(|options| options.get(key)?.as_str());
+                if value.is_some_and(|value| !changes_nothing(key, value)) {
+                    return Err(needs_gateway(key));
+                }
             }
         }
         if wanted.gateway && wanted.internal {
-            refuse("options", "-o weft.gateway cannot be combined with --internal")
-        } else {
-            Ok(wanted)
+            return refuse("options", "-o weft.gateway cannot be combined with --internal");
         }
+        Ok(wanted)
+    }
+
+    /// Applies one `-o` option.
+    fn set_option(&mut self, key: &str, value: &str) -> Result<(), Refusal> {
+        let invalid =
+            |why: &str| Refusal::field("options", format!("invalid option {key}={value}: {why}"));
+
+        match key {
+            "weft.network" => self.name = Some(network_name(value)?),
+            GATEWAY_OPTION => self.gateway = switch(key, value)?,
+            BINDING_OPTION => self.binding = Some(address(key, value)?),
+            SOURCE_V4_OPTION => self.sources.extend([source(key, value, Family::V4)?]),
+            SOURCE_V6_OPTION => self.sources.extend([source(key, value, Family::V6)?]),
+            "weft.multicast" => self.multicast = switch(key, value)?,
+            "weft.synced" | "weft.wished" => self.synced = switch(key, value)?,
+            "weft.keep" => self.keep = switch(key, value)?,
+            BANDWIDTH_LABEL => {
+                let bandwidth = value.parse::<Bandwidth>();
+                self.bandwidth = Some(bandwidth.map_err(|error| invalid(&error.to_string()))?);
+            }
+            "encrypted" => self.encrypted = switch(key, value)?,
+            ICC_OPTION => self.icc = Some(switch(key, value)?),
+
+            _ if changes_nothing(key, value) => {}
+            // Docker applies these itself, whatever the driver.
+            "com.docker.network.enable_ipv4"
+            | "com.docker.network.enable_ipv6"
+            | "com.docker.network.advertise_addr_nmsgs"
+            | "com.docker.network.advertise_addr_ms" => {}
+
+            "com.docker.network.driver.mtu" => {
+                let mtu = parse::trim(value).parse::<u16>();
+                self.mtu =
+                    Some(mtu.map_err(|_| invalid("expected a number of bytes, such as 1400"))?);
+            }
+            _ => {
+                return refuse(
+                    "options",
+                    format!(
+                        "unknown option {key}={value}: weft supports weft.network, \
+                         weft.gateway, weft.multicast, weft.keep, weft.bandwidth, \
+                         encrypted, com.docker.network.driver.mtu, {SOURCE_V4_OPTION}, \
+                         {SOURCE_V6_OPTION}, {BINDING_OPTION}, {ICC_OPTION}, and the default \
+                         values of other bridge options"
+                    ),
+                );
+            }
+        }
+        Ok(())
     }
 
     /// Builds the request that creates the weft network `name` with these settings.
@@ -182,10 +188,12 @@ impl DesiredNetwork {
         if self.icc == Some(false) {
             options.insert("icc".into(), "false".into());
         }
+
         let mut labels = BTreeMap::new();
         if self.host_access {
             host_access::mark(&mut labels);
         }
+
         request::CreateNetwork {
             name,
             driver: Driver::Overlay,
@@ -206,80 +214,83 @@ impl DesiredNetwork {
     /// Unspecified settings are accepted, except those that Docker must know, such as address
     /// families and `--internal`.
     pub(crate) fn check_same(&self, network: &Network) -> Result<(), Refusal> {
-        let mut differences = self.differences(network);
+        let differences = self.differences(network);
         if differences.is_empty() {
             return Ok(());
         }
-        let first = differences.remove(0);
-        let rest: String = differences.iter().map(|other| format!("; {other}")).collect();
-        Err(Refusal::new(
-            RefusalKind::Conflict,
-            format!(
-                "weft network {} already exists with different settings: {first}{rest}",
-                network.name
-            ),
-        ))
+
+        let message = format!(
+            "weft network {} already exists with different settings: {}",
+            network.name,
+            differences.join("; ")
+        );
+        Err(Refusal::new(RefusalKind::Conflict, message))
     }
 
+    /// Describes each setting in which `network` differs, with a remedy.
     fn differences(&self, network: &Network) -> Vec<String> {
-        let mut found = Vec::new();
+        let mut differences = Vec::new();
         if network.driver != Driver::Overlay {
             let driver = network.driver;
-            found.push(format!(
+            differences.push(format!(
                 "its driver is {driver}, not overlay (choose another name, or use Docker's \
                  own driver with `docker network create -d {driver}`)"
             ));
         }
-        for family in [Family::V4, Family::V6] {
-            let range = self.ranges.iter().find(|range| range.subnet.family() == family);
-            match (range, network.pool(family)) {
-                (None, None) => {}
-                (None, Some(pool)) => {
-                    let option = if family == Family::V6 { "--ipv6 --subnet" } else { "--subnet" };
-                    found.push(format!("it also has subnet {0} (add {option} {0})", pool.subnet));
-                }
-                (Some(range), None) => {
-                    let remedy = match family {
-                        Family::V4 => "add --ipv4=false, which needs Docker 28",
-                        Family::V6 => "remove --ipv6",
-                    };
-                    found.push(format!(
-                        "it has no {family} subnet, but {} was requested ({remedy})",
-                        range.subnet
-                    ));
-                }
-                (Some(range), Some(pool)) => found.extend(range.differences(pool)),
-            }
-        }
-        let on_off = |on| if on { "with" } else { "without" };
+
+        differences.extend(self.subnet_differences(network, Family::V4));
+        differences.extend(self.subnet_differences(network, Family::V6));
+
         if self.internal != network.internal {
-            let with = on_off(network.internal);
-            found.push(format!(
+            let with = if network.internal { "with" } else { "without" };
+            differences.push(format!(
                 "the internal setting differs (create the Docker network {with} --internal)"
             ));
         }
         if self.encrypted && !network.encrypted {
             let update = weft_model::command!("weft network update {} --encrypted", network.name);
-            found.push(format!("it is not encrypted (run `{update}`, or remove -o encrypted)"));
+            differences
+                .push(format!("it is not encrypted (run `{update}`, or remove -o encrypted)"));
         }
-        if self.icc == Some(network.options.isolated) {
-            let icc = !network.options.isolated;
-            found
+
+        let icc = !network.options.isolated;
+        if self.icc.is_some_and(|wanted| wanted != icc) {
+            differences
                 .push(format!("it has icc={icc} (choose another name, or remove -o {ICC_OPTION})"));
         }
         if self.multicast && !network.options.multicast {
-            found.push("multicast is disabled (remove -o weft.multicast)".into());
+            differences.push("multicast is disabled (remove -o weft.multicast)".into());
         }
+
         if let Some(mtu) = self.mtu.filter(|mtu| network.options.mtu != Some(*mtu)) {
-            let has = network
-                .options
-                .mtu
-                .map_or_else(|| "derived from the underlay".into(), |mtu| mtu.to_string());
-            found.push(format!(
-                "its MTU is {has}, not {mtu} (remove -o com.docker.network.driver.mtu)"
+            let actual = match network.options.mtu {
+                Some(actual) => actual.to_string(),
+                None => "derived from the underlay".into(),
+            };
+            differences.push(format!(
+                "its MTU is {actual}, not {mtu} (remove -o com.docker.network.driver.mtu)"
             ));
         }
-        found
+        differences
+    }
+
+    fn subnet_differences(&self, network: &Network, family: Family) -> Vec<String> {
+        let range = self.ranges.iter().find(|range| range.subnet.family() == family);
+        match (range, network.pool(family)) {
+            (None, None) => Vec::new(),
+            (None, Some(pool)) => {
+                let option = if family == Family::V6 { "--ipv6 --subnet" } else { "--subnet" };
+                vec![format!("it also has subnet {0} (add {option} {0})", pool.subnet)]
+            }
+            (Some(Range { subnet, .. }), None) => {
+                let remedy = match family {
+                    Family::V4 => "add --ipv4=false, which needs Docker 28",
+                    Family::V6 => "remove --ipv6",
+                };
+                vec![format!("it has no {family} subnet, but {subnet} was requested ({remedy})")]
+            }
+            (Some(range), Some(pool)) => range.differences(pool),
+        }
     }
 }
 
@@ -299,9 +310,10 @@ impl Range {
                 pool.subnet, self.subnet
             )];
         }
-        let mut found = Vec::new();
+
+        let mut differences = Vec::new();
         if let Some(gateway) = self.gateway.filter(|gateway| *gateway != pool.gateway) {
-            found.push(format!(
+            differences.push(format!(
                 "its gateway is {0}, not {gateway} (use --gateway {0})",
                 pool.gateway
             ));
@@ -311,13 +323,15 @@ impl Range {
                 Some(range) => format!("use --ip-range {range}"),
                 None => "remove --ip-range".into(),
             };
-            found.push(format!("its IP range is not {part} ({remedy})"));
+            differences.push(format!("its IP range is not {part} ({remedy})"));
         }
+
         let reserved: BTreeSet<_> = pool.aux.values().collect_tree();
         for (name, ip) in self.aux.iter().filter(|(_, ip)| !reserved.contains(ip)) {
-            found.push(format!("it does not reserve {ip} (remove --aux-address {name}={ip})"));
+            differences
+                .push(format!("it does not reserve {ip} (remove --aux-address {name}={ip})"));
         }
-        found
+        differences
     }
 }
 

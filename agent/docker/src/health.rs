@@ -8,6 +8,8 @@ use crate::api::ContainerInspect;
 
 /// Docker's default for the number of consecutive failures that make a container unhealthy.
 const DEFAULT_RETRIES: i64 = 3;
+/// The number of recent checks that Docker keeps in its log.
+const LOGGED_CHECKS: usize = 5;
 
 /// The Docker container behind each local endpoint.
 pub type EngineContainers = BTreeMap<EndpointId, EngineContainer>;
@@ -48,27 +50,33 @@ impl ContainerInspect {
     /// the start of a pause until a check passes, although too few have failed.
     pub(crate) fn health(&self) -> EngineHealth {
         let Some(health) = &self.state.health else { return EngineHealth::Unchecked };
-        let retries = self.config.healthcheck.as_ref().map(|it| it.retries).filter(|it| *it > 0);
-        let streak =
-            health.failing_streak.filter(|it| i64::from(*it) < retries.unwrap_or(DEFAULT_RETRIES));
-        match (EngineHealth::from_docker(&health.status), streak) {
-            (EngineHealth::Unhealthy, Some(streak)) => {
-                match health.log.iter().flatten().rev().nth(streak as usize) {
-                    Some(check) if check.exit_code == 0 => EngineHealth::Healthy,
-                    // The log has only the last five checks.
-                    None if streak >= 5 => EngineHealth::Healthy,
-                    Some(_) | None => EngineHealth::Starting,
-                }
-            }
-            (reported, _) => reported,
+        let reported = EngineHealth::from_docker(&health.status);
+        let Some(failures) = health.failing_streak else { return reported };
+
+        let retries = match &self.config.healthcheck {
+            Some(check) if check.retries > 0 => check.retries,
+            _ => DEFAULT_RETRIES,
+        };
+        if reported != EngineHealth::Unhealthy || i64::from(failures) >= retries {
+            return reported;
+        }
+
+        // Only a pause has made it unhealthy, so go by the check before the current failures.
+        let failures = failures as usize;
+        match health.log.iter().flatten().rev().nth(failures) {
+            Some(check) if check.exit_code == 0 => EngineHealth::Healthy,
+            // That check is no longer in the log, so assume that it passed.
+            None if failures >= LOGGED_CHECKS => EngineHealth::Healthy,
+            Some(_) | None => EngineHealth::Starting,
         }
     }
 
     /// Returns whether failing checks would cause no event, because Docker already reports the
     /// container as unhealthy.
     pub(crate) fn awaits_probe(&self) -> bool {
-        let reported = self.state.health.as_ref().map(|it| EngineHealth::from_docker(&it.status));
-        self.state.running && !self.state.paused && reported.is_some_and(|it| it != self.health())
+        let Some(health) = &self.state.health else { return false };
+        let reported = EngineHealth::from_docker(&health.status);
+        self.state.running && !self.state.paused && reported != self.health()
     }
 }
 

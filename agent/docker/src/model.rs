@@ -38,7 +38,7 @@ fn seeds_pass() {
             let share = seeds.clone().skip(core).step_by(cores);
             scope.spawn(move || String::from_iter(share.filter_map(failure).take(5)))
         }));
-        threads.into_iter().map(|it| it.join().unwrap()).collect()
+        threads.into_iter().map(|thread| thread.join().unwrap()).collect()
     });
     assert!(failures.is_empty(), "{failures}");
 }
@@ -54,7 +54,7 @@ fn planted_faults_are_found() {
     ] {
         let run = |seed| scenario::random(&mut World::new(seed, Some(fault))).err();
         let found = (0..10 * SEEDS.end).find_map(run);
-        assert!(found.as_ref().is_some_and(|it| it.contains(symptom)), "{fault:?}: {found:?}");
+        assert!(found.as_ref().is_some_and(|why| why.contains(symptom)), "{fault:?}: {found:?}");
     }
 }
 

@@ -136,6 +136,21 @@ impl RegistryState {
         self.networks.values().filter_map(|docker| docker.network).collect_tree()
     }
 
+    /// Returns the weft network that a Docker network is bound to.
+    pub(crate) fn bound_to(&self, docker: &EngineId) -> Option<NetworkId> {
+        self.networks.get(docker)?.network
+    }
+
+    /// Returns whether the Docker network `id` uses weft's driver.
+    pub(crate) fn has_network(&self, id: &str) -> bool {
+        self.networks.keys().any(|known| known.as_str() == id)
+    }
+
+    /// Returns the sandbox attachment of a Docker endpoint, while it is joined.
+    pub(crate) fn attachment(&self, endpoint: &EngineId) -> Option<&SandboxAttachment> {
+        self.endpoints.get(endpoint)?.joined.as_ref()
+    }
+
     /// Removes an endpoint whose addresses Docker releases next.
     pub(crate) fn delete_endpoint(&mut self, id: &EngineId, now: u64) {
         let Some(DockerEndpoint { network, addresses, .. }) = self.endpoints.remove(id) else {
@@ -154,18 +169,20 @@ impl RegistryState {
         now: u64,
     ) -> bool {
         self.expire_unreleased(now);
-        let found =
-            self.unreleased.iter().position(|it| it.network == *network && it.address == address);
-        found.map(|at| self.unreleased.remove(at)).is_some()
+
+        let is_match = |entry: &Unreleased| entry.network == *network && entry.address == address;
+        let Some(position) = self.unreleased.iter().position(is_match) else { return false };
+        self.unreleased.remove(position);
+        true
     }
 
     fn expire_unreleased(&mut self, now: u64) {
-        self.unreleased.retain(|it| it.since.abs_diff(now) < RELEASE_SECONDS);
+        self.unreleased.retain(|entry| entry.since.abs_diff(now) < RELEASE_SECONDS);
     }
 
     /// Returns the weft network of a Docker endpoint.
     pub fn network_of(&self, endpoint: &DockerEndpoint) -> Option<NetworkId> {
-        self.networks.get(&endpoint.network)?.network
+        self.bound_to(&endpoint.network)
     }
 
     /// Returns the endpoints of a Docker network.

@@ -70,27 +70,37 @@ struct State {
     exit_code: i32,
 }
 
+impl Config {
+    /// Returns whether the restart policy starts the container if it is stopped.
+    fn restarts(&self, host_config: &HostConfig) -> bool {
+        let policy = &host_config.restart_policy;
+        match policy.name.as_str() {
+            "always" => true,
+            "unless-stopped" => !self.has_been_manually_stopped,
+            "on-failure" => {
+                let limit = policy.maximum_retry_count;
+                let has_retries_left = limit == 0 || self.restart_count < limit;
+                self.state.exit_code != 0 && has_retries_left
+            }
+            _ => false,
+        }
+    }
+}
+
 impl StoredContainer {
     /// Parses a container's `config.v2.json` and `hostconfig.json`.
     pub fn parse(config: &[u8], host_config: &[u8]) -> serde_json::Result<Self> {
         let stored: Config = serde_json::from_slice(config)?;
         let host_config: HostConfig = serde_json::from_slice(host_config)?;
+
         let has_run = stored.has_been_started_before;
-        let is_due = match host_config.restart_policy.name.as_str() {
-            "always" => true,
-            "unless-stopped" => !stored.has_been_manually_stopped,
-            "on-failure" => {
-                stored.state.exit_code != 0
-                    && !(1..=stored.restart_count)
-                        .contains(&host_config.restart_policy.maximum_retry_count)
-            }
-            _ => false,
-        };
         let is_running = stored.state.running && !stored.state.restarting;
-        let will_start = has_run && is_due && !is_running;
-        let test = stored.config.healthcheck.as_ref().and_then(|it| it.test.first());
+        let will_start = has_run && !is_running && stored.restarts(&host_config);
+
+        let test = stored.config.healthcheck.as_ref().and_then(|check| check.test.first());
         let starting = Health { status: "starting".into(), failing_streak: None, log: None };
-        let health = test.is_some_and(|it| it != "NONE").then_some(starting);
+        let health = test.is_some_and(|kind| kind != "NONE").then_some(starting);
+
         let inspect = ContainerInspect {
             id: stored.id,
             name: stored.name,

@@ -10,7 +10,13 @@ use weft_control::{
 use weft_ipam::Ask;
 use weft_model::{Family, Network};
 
-use super::{binding, endpoints, jobs::Context, pools, requesters, reservations, store};
+use super::{
+    binding, endpoints,
+    jobs::Context,
+    pools,
+    requesters::{self, Requesters},
+    reservations, store,
+};
 use crate::{
     answers::unexpected,
     effect::Operation,
@@ -25,7 +31,9 @@ use crate::{
 /// create.
 pub(super) async fn request_pool(cx: &Context, req: RequestPool) -> Result<PoolResponse, Refusal> {
     let snapshot = cx.snapshot();
-    let (random, now) = (cx.random(), cx.now().unix);
+    let random = cx.random();
+    let now = cx.now().unix;
+
     let granted =
         store::change(cx, |known| pools::grant(known, &snapshot.cluster, &req, random, now))
             .await?;
@@ -44,47 +52,53 @@ pub(super) async fn request_address(
     req: RequestAddress,
 ) -> Result<AddressResponse, Refusal> {
     let pool = pool(cx, &req.pool_id)?;
-    let answer =
-        |net: IpNet| AddressResponse { address: net.to_string(), data: Default::default() };
-    if req.is_gateway() {
-        return request_gateway(cx, &req, &pool).await.map(answer);
-    }
-    let Some(docker) = &pool.network else {
-        return request_auxiliary(&req, &pool).map(answer);
+    let address = if req.is_gateway() {
+        request_gateway(cx, &req, &pool).await?
+    } else if let Some(docker) = &pool.network {
+        request_for_container(cx, &req, docker, pool.range.subnet.family()).await?
+    } else {
+        request_auxiliary(&req, &pool)?
     };
-    let (network, family) = (binding::bind(cx, docker).await?, pool.range.subnet.family());
-    match reserve(cx, &req, (docker, &network), family).await {
+    Ok(AddressResponse { address: address.to_string(), data: Default::default() })
+}
+
+async fn request_for_container(
+    cx: &Context,
+    req: &RequestAddress,
+    docker: &EngineId,
+    family: Family,
+) -> Result<IpNet, Refusal> {
+    let network = binding::bind(cx, docker).await?;
+    match reserve(cx, req, docker, &network, family).await {
         // Another host deleted the weft network as unused in the meantime, so recreate it.
         Err(_) if cx.snapshot().cluster.network(network.id).is_none() => {
             let network = binding::bind(cx, docker).await?;
-            reserve(cx, &req, (docker, &network), family).await
+            reserve(cx, req, docker, &network, family).await
         }
         outcome => outcome,
     }
-    .map(answer)
 }
 
 /// Reserves a container's address.
 async fn reserve(
     cx: &Context,
     req: &RequestAddress,
-    (docker, network): (&EngineId, &Network),
+    docker: &EngineId,
+    network: &Network,
     family: Family,
 ) -> Result<IpNet, Refusal> {
-    let (ask, (requesters, guess)) = match req.address {
-        Some(ip) => (Ask::Fixed(ip), Default::default()),
-        None => {
-            let found =
-                requesters::requesters(cx, (docker, network.id), family, req.container()).await;
-            (Ask::Any(family), found)
-        }
+    let ask = req.address.map_or(Ask::Any(family), Ask::Fixed);
+    let Requesters { possible, guess } = match req.address {
+        Some(_) => Requesters::default(),
+        None => requesters::identify(cx, docker, network.id, family, req.container()).await,
     };
-    let request =
-        || Request::ReserveFor { network: network.id, ask, requesters: requesters.clone() };
+
+    let request = || Request::ReserveFor { network: network.id, ask, requesters: possible.clone() };
     let reservation = match cx.retry(|| Operation::Control(request())).await? {
         Answer::Reservation(reservation) => reservation,
         other => return unexpected(&other),
     };
+
     reservations::add(cx, network.id, reservation, guess);
     within(network, reservation.ip)
 }
@@ -97,24 +111,30 @@ pub(super) async fn release_address(
     caller: Option<u32>,
 ) -> Result<(), Refusal> {
     let known = cx.registry();
-    let Some(docker) = known.pools.get(&req.pool_id).and_then(|it| it.network.as_ref()) else {
+    let Some(docker) = known.pools.get(&req.pool_id).and_then(|pool| pool.network.as_ref()) else {
         return Ok(());
     };
-    let Some(network) = known.networks.get(docker).and_then(|it| it.network) else { return Ok(()) };
-    // The address has been free since `Leave`, so it may belong to another container by now.
+    let Some(network) = known.bound_to(docker) else { return Ok(()) };
+
+    // Ignore the release that follows a `DeleteEndpoint`. That address has been free since `Leave`,
+    // so it may belong to another container by now.
     let now = cx.now().unix;
     if store::change_later(cx, |known| known.take_unreleased(docker, req.address, now)) {
         return Ok(());
     }
-    let holder = known.endpoints_of(docker).find(|(_, it)| it.addresses.contains(&req.address));
+
+    let holder =
+        known.endpoints_of(docker).find(|(_, endpoint)| endpoint.addresses.contains(&req.address));
     if let Some((endpoint, _)) = holder {
-        // A daemon deletes its own endpoint first, so this undoes a request to the previous agent.
+        // Keep an endpoint that this same daemon has created, because it would have deleted that
+        // first. The release undoes an older request, which went to the previous agent.
         if caller.is_some() && caller == cx.read(|state| state.creators.get(endpoint).copied()) {
             return Ok(());
         }
         tracing::info!(%endpoint, address = %req.address, "removing endpoint because Docker released its address");
         return endpoints::forget_endpoint(cx, endpoint).await;
     }
+
     let reserved = cx.read(|state| Some(state.reserved.get(&(network, req.address))?.id));
     reservations::release(cx, reserved.as_slice()).await
 }
@@ -124,18 +144,8 @@ async fn request_gateway(
     req: &RequestAddress,
     pool: &Pool,
 ) -> Result<IpNet, Refusal> {
-    let range = &pool.range;
-    let Some(ip) = req.address else {
-        let snapshot = cx.snapshot();
-        let named = pool.name.as_ref().and_then(|name| pools::by_name(&snapshot.cluster, name));
-        let offered = snapshot.cluster.networks().find(|network| {
-            range.picked && network.pools.iter().any(|own| own.subnet == range.subnet)
-        });
-        let network = named.or(offered);
-        let own = network.and_then(|n| n.pools.iter().find(|own| own.subnet == range.subnet));
-        let ip = own.map_or_else(|| range.subnet.first_host(), |own| own.gateway);
-        return inside(pool, ip);
-    };
+    let Some(ip) = req.address else { return inside(pool, default_gateway(cx, pool)) };
+
     let net = inside(pool, ip)?;
     store::change(cx, |known| {
         if let Some(pool) = known.pools.get_mut(&req.pool_id) {
@@ -144,6 +154,22 @@ async fn request_gateway(
     })
     .await?;
     Ok(net)
+}
+
+/// Returns the gateway of the weft network whose subnet `pool` has, or else its first host address.
+fn default_gateway(cx: &Context, pool: &Pool) -> IpAddr {
+    let snapshot = cx.snapshot();
+    let subnet = pool.range.subnet;
+
+    let named = pool.name.as_ref().and_then(|name| pools::by_name(&snapshot.cluster, name));
+    let offered = snapshot.cluster.networks().find(|network| {
+        pool.range.picked && network.pools.iter().any(|existing| existing.subnet == subnet)
+    });
+
+    named
+        .or(offered)
+        .and_then(|network| network.pools.iter().find(|existing| existing.subnet == subnet))
+        .map_or_else(|| subnet.first_host(), |existing| existing.gateway)
 }
 
 /// Grants an auxiliary address, which Docker requests while creating a network. The address's

@@ -30,8 +30,10 @@ async fn latest_snapshot(cx: &Context) -> Result<Arc<Snapshot>, Refusal> {
 pub(super) async fn bind(cx: &Context, id: &EngineId) -> Result<Arc<Network>, Refusal> {
     // Return early for an unknown Docker network, so that it produces no finding.
     docker_network(cx, id)?;
+
     let bound = Box::pin(look_up(cx, id)).await;
-    let bound = bound.and_then(|it| cx.registry().check_sources(id).map(|()| it));
+    let bound = bound.and_then(|network| cx.registry().check_sources(id).map(|()| network));
+
     match &bound {
         Ok(_) => cx.report(Topic::Network(id.clone()), None),
         Err(refusal) => {
@@ -54,7 +56,7 @@ pub(super) async fn bind(cx: &Context, id: &EngineId) -> Result<Arc<Network>, Re
 /// Returns whether weft is the gateway of the containers that join `docker` from now on.
 pub(super) fn offers_gateway(cx: &Context, docker: &DockerNetwork) -> bool {
     let setting = docker.network.and_then(|id| cx.snapshot().cluster.docker_setting(id));
-    docker.wanted.gateway || setting == Some(DockerMode::Gateway) && !docker.wanted.internal
+    docker.wanted.gateway || (setting == Some(DockerMode::Gateway) && !docker.wanted.internal)
 }
 
 /// Returns whether weft is the gateway of a joined endpoint. Docker asks only at `Join`, so a
@@ -63,7 +65,9 @@ pub(super) fn is_gateway_of(cx: &Context, id: &EngineId) -> bool {
     let known = cx.registry();
     let Some(endpoint) = known.endpoints.get(id) else { return false };
     let snapshot = cx.snapshot();
-    let local = endpoint.joined.as_ref().and_then(|it| snapshot.state.endpoints.get(it.endpoint));
+    let local =
+        known.attachment(id).and_then(|joined| snapshot.state.endpoints.get(joined.endpoint));
+
     local.is_some_and(|local| local.gateway_priority.is_some())
         || known.networks.get(&endpoint.network).is_some_and(|docker| docker.wanted.gateway)
 }
@@ -72,29 +76,8 @@ async fn look_up(cx: &Context, id: &EngineId) -> Result<Arc<Network>, Refusal> {
     let docker = docker_network(cx, id)?;
     let snapshot = cx.snapshot();
     let bound = docker.network.and_then(|bound| snapshot.cluster.network(bound));
-    let Some(network) = bound else {
-        // A synced network disappears only when a user removes it, so do not recreate it.
-        if let Some(bound) = docker.network.filter(|_| docker.wanted.synced) {
-            return Err(Refusal::missing(format!(
-                "weft network {} behind Docker network {id} was removed; remove the Docker \
-                 network with `{}` and create it again",
-                bound.short(),
-                command!("docker network rm {}", id)
-            )));
-        }
-        // The weft network does not exist yet, or was deleted because no host used it.
-        let name = match &docker.wanted.name {
-            Some(name) => name.clone(),
-            None => docker_name(cx, id).await?,
-        };
-        let network = find_or_create(cx, &docker.wanted, name).await?;
-        if !record_binding(cx, id, network.id).await? {
-            // Docker removed its network during the lookup, before there was a weft network to
-            // release.
-            release_network(cx, network.id);
-        }
-        return Ok(network);
-    };
+    let Some(network) = bound else { return bind_afresh(cx, id, &docker).await };
+
     let bound = network.id;
     match snapshot.cluster.conflict(bound) {
         // Two hosts created the network concurrently, and the other host's network won the
@@ -110,6 +93,37 @@ async fn look_up(cx: &Context, id: &EngineId) -> Result<Arc<Network>, Refusal> {
     }
 }
 
+/// Binds a Docker network whose weft network does not exist yet, or was deleted as unused.
+async fn bind_afresh(
+    cx: &Context,
+    id: &EngineId,
+    docker: &DockerNetwork,
+) -> Result<Arc<Network>, Refusal> {
+    // A synced network disappears only when a user removes it, so do not recreate it.
+    if docker.wanted.synced
+        && let Some(removed) = docker.network
+    {
+        return Err(Refusal::missing(format!(
+            "weft network {} behind Docker network {id} was removed; remove the Docker \
+             network with `{}` and create it again",
+            removed.short(),
+            command!("docker network rm {}", id)
+        )));
+    }
+
+    let name = match &docker.wanted.name {
+        Some(name) => name.clone(),
+        None => docker_name(cx, id).await?,
+    };
+    let network = find_or_create(cx, &docker.wanted, name).await?;
+
+    if !record_binding(cx, id, network.id).await? {
+        // Docker removed its network during the lookup, before there was a weft network to release.
+        release_network(cx, network.id);
+    }
+    Ok(network)
+}
+
 /// Returns the weft network `name`, creating it from `wanted` if it does not exist.
 pub(super) async fn find_or_create(
     cx: &Context,
@@ -117,26 +131,27 @@ pub(super) async fn find_or_create(
     name: Label,
 ) -> Result<Arc<Network>, Refusal> {
     let _turn = cx.turn(Resource::Networks).await;
+
     for _ in 0..3 {
         let snapshot = latest_snapshot(cx).await?;
         if let Some(network) = pools::by_name(&snapshot.cluster, &name) {
-            match wanted.check_same(network) {
-                Ok(()) => return Ok(Arc::clone(network)),
-                // Docker has just removed the mismatched network, so delete it now instead of
-                // after the grace period.
-                Err(_) if cx.edit(|it| it.networks.released.remove(&network.id)).is_some() => {
-                    cx.control(Request::EndNetwork(network.id)).await?;
-                    continue;
-                }
-                Err(refusal) => return Err(refusal),
+            let Err(mismatch) = wanted.check_same(network) else { return Ok(Arc::clone(network)) };
+            if cx.edit(|state| state.networks.released.remove(&network.id)).is_none() {
+                return Err(mismatch);
             }
+            // Docker has just removed the mismatched network, so delete it now instead of after
+            // the grace period.
+            cx.control(Request::EndNetwork(network.id)).await?;
+            continue;
         }
+
         if snapshot.warming_up {
             // The network may exist on peers that this agent has not synced with since it
             // started.
             cx.until(|state| !state.snapshot.warming_up).await;
             continue;
         }
+
         let wanted = with_free_subnets(cx, wanted, &snapshot.cluster)?;
         match cx.control_network(Request::CreateNetwork(wanted.definition(name.clone()))).await {
             Ok(id) => {
@@ -150,6 +165,7 @@ pub(super) async fn find_or_create(
             Err(refusal) => return Err(refusal),
         }
     }
+
     Err(Refusal::new(
         RefusalKind::Unavailable,
         format!(
@@ -169,9 +185,10 @@ fn with_free_subnets(
     for range in wanted.ranges.iter_mut().filter(|range| range.picked) {
         let mut others = cluster.networks().flat_map(|network| &network.pools);
         if others.any(|pool| pool.subnet.overlaps(range.subnet.net())) {
-            let kind = (range.subnet.family(), range.sized.then(|| range.subnet.prefix_len()));
+            let family = range.subnet.family();
+            let prefix_len = range.sized.then(|| range.subnet.prefix_len());
             let random = cx.random();
-            range.subnet = pools::fresh(&cx.registry(), cluster, kind, random)?;
+            range.subnet = pools::fresh(&cx.registry(), cluster, family, prefix_len, random)?;
             range.gateway = None;
         }
     }

@@ -1,4 +1,8 @@
 //! Distinguishes a lost connection from a deliberate `docker network disconnect`.
+//!
+//! Docker reports both alike, so the driver watches every connection to a weft network. One that goes
+//! missing is lost if the container is left without a network, if Compose has stopped the container
+//! for it, or if another network takes the name soon after. Otherwise it is forgotten.
 
 use std::{collections::BTreeMap, mem, time::Duration};
 
@@ -55,17 +59,22 @@ impl Connections {
 
     /// Returns whether a missing connection is still in its grace period.
     pub(super) fn is_settling(&self, now: Duration) -> bool {
-        let all = self.watched.values().flat_map(BTreeMap::values);
-        all.filter_map(|it| it.missing_since).any(|since| now < since + GRACE)
+        let connections = self.watched.values().flat_map(BTreeMap::values);
+        connections.filter_map(|watched| watched.missing_since).any(|since| now < since + GRACE)
     }
 
     /// Returns the options that connect a container as before, or else as its Compose service.
     pub(super) fn options(&self, container: &ContainerSummary, network: &str) -> Vec<String> {
-        let known = self.options.get(&container.id).and_then(|it| it.get(network));
-        known.cloned().unwrap_or_else(|| {
-            let service = container.label(SERVICE).filter(|_| is_service(container));
-            service.into_iter().flat_map(|it| ["--alias".into(), it.into()]).collect()
-        })
+        if let Some(by_network) = self.options.get(&container.id)
+            && let Some(options) = by_network.get(network)
+        {
+            return options.clone();
+        }
+
+        match container.label(SERVICE) {
+            Some(service) if is_service(container) => vec!["--alias".into(), service.into()],
+            _ => Vec::new(),
+        }
     }
 
     pub(super) fn note_stop(&mut self, container: &str, now: Duration) {
@@ -75,19 +84,27 @@ impl Connections {
     /// Watches a connection that has just ended, because it may have appeared in no list.
     pub(super) fn note_disconnection(&mut self, container: &str, network_id: &str) {
         if let Some(Listed { name, connection, .. }) = self.networks.get(network_id).cloned() {
-            let own = self.watched.entry(container.into()).or_default();
-            own.insert(name, Watched { connection, missing_since: None });
+            let by_network = self.watched.entry(container.into()).or_default();
+            by_network.insert(name, Watched { connection, missing_since: None });
         }
     }
 
     /// Returns whether the container's options have changed.
-    pub(super) fn note_options(&mut self, found: &ContainerInspect, known: &RegistryState) -> bool {
-        let (all, mut has_changed) = (self.options.entry(found.id.clone()).or_default(), false);
-        for (name, settings) in &found.network_settings.networks {
-            let is_weft = known.networks.keys().any(|it| it.as_str() == settings.network_id);
-            if is_weft || !all.contains_key(name) {
-                let options = connect_options(found, settings, is_weft);
-                has_changed |= all.insert(name.clone(), options.clone()) != Some(options);
+    pub(super) fn note_options(
+        &mut self,
+        container: &ContainerInspect,
+        known: &RegistryState,
+    ) -> bool {
+        let by_network = self.options.entry(container.id.clone()).or_default();
+        let mut has_changed = false;
+
+        for (name, settings) in &container.network_settings.networks {
+            // Keep the options for a weft network if another driver's network takes its name.
+            let is_weft = known.has_network(&settings.network_id);
+            if is_weft || !by_network.contains_key(name) {
+                let options = connect_options(container, settings, is_weft);
+                has_changed |= by_network.get(name) != Some(&options);
+                by_network.insert(name.clone(), options);
             }
         }
         has_changed
@@ -95,48 +112,85 @@ impl Connections {
 
     /// Compares the connections with Docker's lists, and returns the lost ones.
     pub(super) fn update(&mut self, listing: &Listing<'_>, now: Duration) -> Losses {
-        let (mut before, mut lost) = (mem::take(&mut self.watched), Losses::new());
         self.stops.retain(|_, at| now < *at + STOP_WINDOW);
         self.note_networks(listing, now);
+
+        let mut watched_before = mem::take(&mut self.watched);
+        let mut losses = Losses::new();
         for container in listing.containers {
-            let mut own = before.remove(&container.id).unwrap_or_default();
-            for (name, connection) in stored(listing, container) {
-                let (connection, missing_since) = (connection.clone(), Some(now));
-                own.entry(name.clone()).or_insert(Watched { connection, missing_since });
-            }
-            own.retain(|name, _| container.networks().all(|(key, _)| key != name));
-            if own.is_empty() {
-                own.extend(self.unwitnessed(listing, container, now));
-            }
-            own.retain(|name, watched| {
-                let since = self.note_missing(container, name, watched, now);
-                let is_stored = stored(listing, container).any(|(key, _)| key == name);
+            let before = watched_before.remove(&container.id).unwrap_or_default();
+            let mut to_watch = self.present(listing, container);
+
+            for (name, mut watched) in self.missing(before, listing, container, now) {
+                let since = self.note_missing(container, &name, &mut watched, now);
                 let is_recent = now < since + REPLACEMENT_WINDOW;
+
                 let connection = &mut watched.connection;
-                let mut named = listing.networks.iter().filter(|it| it.name == *name);
-                connection.is_replaced |=
-                    is_recent && named.any(|it| it.id != connection.docker.as_str());
-                connection.needs_start &= !container.is_running();
-                let is_lost = is_lost(listing, container, connection);
-                if is_lost && (is_stored || since + GRACE <= now) {
-                    let all = lost.entry(name.clone()).or_default();
-                    all.insert(container.id.clone(), connection.clone());
+                if is_recent && has_successor(listing, &name, connection) {
+                    connection.is_replaced = true;
                 }
-                is_lost || is_recent
-            });
-            own.extend(container.networks().filter_map(|(name, it)| {
-                // Only an outdated list shows a running container on a removed network.
-                let recent = self.networks.get(&it.network_id);
-                let recent = recent.filter(|it| it.name == *name && container.is_running());
-                let connection =
-                    listing.connection(name).or_else(|| Some(recent?.connection.clone()))?;
-                Some((name.clone(), Watched { connection, missing_since: None }))
-            }));
-            if !own.is_empty() {
-                self.watched.insert(container.id.clone(), own);
+                if container.is_running() {
+                    connection.needs_start = false;
+                }
+
+                // A stored loss has had its grace period already.
+                let is_lost = is_lost(listing, container, connection);
+                let is_stored = stored(listing, container).any(|(network, _)| *network == name);
+                if is_lost && (is_stored || since + GRACE <= now) {
+                    let by_container = losses.entry(name.clone()).or_default();
+                    by_container.insert(container.id.clone(), connection.clone());
+                }
+                if is_lost || is_recent {
+                    to_watch.insert(name, watched);
+                }
+            }
+
+            if !to_watch.is_empty() {
+                self.watched.insert(container.id.clone(), to_watch);
             }
         }
-        lost
+        losses
+    }
+
+    /// Returns the container's listed connections to weft networks.
+    fn present(
+        &self,
+        listing: &Listing<'_>,
+        container: &ContainerSummary,
+    ) -> BTreeMap<String, Watched> {
+        let mut present = BTreeMap::new();
+        for (name, settings) in container.networks() {
+            // An outdated list can show a running container on a removed network. Watch that
+            // connection too, because the next list will show its loss.
+            let connection = listing.connection(name).or_else(|| {
+                let recent = self.networks.get(&settings.network_id)?;
+                (recent.name == *name && container.is_running()).then(|| recent.connection.clone())
+            });
+            if let Some(connection) = connection {
+                present.insert(name.clone(), Watched { connection, missing_since: None });
+            }
+        }
+        present
+    }
+
+    /// Returns the container's `watched` and stored connections that Docker does not list.
+    fn missing(
+        &self,
+        mut watched: BTreeMap<String, Watched>,
+        listing: &Listing<'_>,
+        container: &ContainerSummary,
+        now: Duration,
+    ) -> BTreeMap<String, Watched> {
+        for (name, connection) in stored(listing, container) {
+            let stored = Watched { connection: connection.clone(), missing_since: Some(now) };
+            watched.entry(name.clone()).or_insert(stored);
+        }
+
+        watched.retain(|name, _| container.networks().all(|(listed, _)| listed != name));
+        if watched.is_empty() {
+            watched.extend(self.unwitnessed(listing, container, now));
+        }
+        watched
     }
 
     pub(super) fn remove(&mut self, container: &str) {
@@ -145,16 +199,18 @@ impl Connections {
     }
 
     fn note_networks(&mut self, listing: &Listing<'_>, now: Duration) {
-        self.networks.retain(|_, it| {
-            now < it.at + NETWORK_MEMORY && !listing.has_ended(it.connection.network)
+        self.networks.retain(|_, listed| {
+            now < listed.at + NETWORK_MEMORY && !listing.has_ended(listed.connection.network)
         });
-        self.networks.extend(listing.networks.iter().filter_map(|network| {
-            let (name, connection) = (network.name.clone(), listing.connection(&network.name)?);
-            Some((connection.docker.as_str().into(), Listed { name, connection, at: now }))
-        }));
+
+        for network in listing.networks {
+            let Some(connection) = listing.connection(&network.name) else { continue };
+            let id = connection.docker.as_str().to_owned();
+            self.networks.insert(id, Listed { name: network.name.clone(), connection, at: now });
+        }
     }
 
-    /// Returns the time since which a connection is missing.
+    /// Returns the time since which a connection is missing. The first call records how to restore it.
     fn note_missing(
         &self,
         container: &ContainerSummary,
@@ -177,10 +233,15 @@ impl Connections {
         container: &ContainerSummary,
         now: Duration,
     ) -> Option<(String, Watched)> {
-        let name = Some(&container.host_config.network_mode).filter(|_| is_isolated(container))?;
+        if !is_isolated(container) {
+            return None;
+        }
+
+        let name = &container.host_config.network_mode;
         let mut connection = listing.connection(name)?;
         connection.options = self.options(container, name);
         connection.needs_start = is_composed(container, &connection);
+
         is_lost(listing, container, &connection)
             .then(|| (name.clone(), Watched { connection, missing_since: Some(now) }))
     }
@@ -190,20 +251,30 @@ impl Connections {
 fn is_lost(listing: &Listing<'_>, container: &ContainerSummary, connection: &Connection) -> bool {
     let is_cut_off = is_isolated(container) && container.is_running();
     if listing.has_ended(connection.network) {
-        // The loss itself ends a transient network that no other host uses.
+        // Usually the network was removed on purpose. But the loss itself ends a transient network
+        // that no other host uses, so report that case.
         return is_cut_off && connection.is_transient && connection.project.is_none();
     }
-    // Compose would start a stopped container without its network.
+
+    // A stopped container counts too if Compose would start it without its network.
     let is_broken = is_isolated(container) && is_composed(container, connection);
     container.networks().all(|(name, _)| name != "none")
         && (is_cut_off || is_broken || connection.is_replaced || connection.needs_start)
 }
 
+/// Returns whether another Docker network than that of `connection` now has the `name`.
+fn has_successor(listing: &Listing<'_>, name: &str, connection: &Connection) -> bool {
+    let mut networks = listing.networks.iter();
+    networks.any(|network| network.name == name && network.id != connection.docker.as_str())
+}
+
+/// Iterates over the container's persisted losses, by network name.
 fn stored<'a>(
     listing: &Listing<'a>,
     container: &'a ContainerSummary,
 ) -> impl Iterator<Item = (&'a String, &'a Connection)> + use<'a> {
-    listing.registry.lost.iter().filter_map(|(name, all)| Some((name, all.get(&container.id)?)))
+    let losses = listing.registry.lost.iter();
+    losses.filter_map(|(name, by_container)| Some((name, by_container.get(&container.id)?)))
 }
 
 fn is_isolated(container: &ContainerSummary) -> bool {
@@ -219,25 +290,41 @@ pub(super) fn is_service(container: &ContainerSummary) -> bool {
     container.label(ONE_OFF) == Some("False")
 }
 
-/// The addresses and driver options of another driver's network do not apply to weft's.
+/// Returns the options of `docker network connect` that repeat `settings` on a weft network.
 fn connect_options(
     container: &ContainerInspect,
     settings: &EndpointSettings,
     is_weft: bool,
 ) -> Vec<String> {
+    let mut arguments = Vec::new();
+    let mut add = |option: &str, value: &str| {
+        if !value.is_empty() {
+            arguments.extend([option.to_owned(), value.to_owned()]);
+        }
+    };
+
     let implied = [container.id.get(..12), container.name.strip_prefix('/')];
-    let aliases = settings.aliases.iter().flatten().filter(|it| !implied.contains(&Some(it)));
-    let mut all = Vec::from_iter(aliases.map(|it| ("--alias", it.clone())));
-    all.extend(settings.links.iter().flatten().map(|it| ("--link", it.clone())));
+    for alias in settings.aliases.iter().flatten() {
+        if !implied.contains(&Some(alias)) {
+            add("--alias", alias);
+        }
+    }
+    for link in settings.links.iter().flatten() {
+        add("--link", link);
+    }
     if settings.gw_priority != 0 {
-        all.push(("--gw-priority", settings.gw_priority.to_string()));
+        add("--gw-priority", &settings.gw_priority.to_string());
     }
+
+    // The addresses and driver options of another driver's network do not apply to weft's.
     if is_weft {
-        all.extend([("--ip", settings.fixed.v4.clone()), ("--ip6", settings.fixed.v6.clone())]);
-        // The CLI reads this value as CSV.
-        let options = settings.driver_opts.iter().map(|(key, value)| format!("{key}={value}"));
-        all.extend(options.map(|it| ("--driver-opt", format!("\"{}\"", it.replace('"', "\"\"")))));
+        add("--ip", &settings.fixed.v4);
+        add("--ip6", &settings.fixed.v6);
+        for (key, value) in &settings.driver_opts {
+            // Quote the option, because Docker's CLI reads it as CSV.
+            let escaped = format!("{key}={value}").replace('"', "\"\"");
+            add("--driver-opt", &format!("\"{escaped}\""));
+        }
     }
-    all.retain(|(_, value)| !value.is_empty());
-    all.into_iter().flat_map(|(option, value)| [option.into(), value]).collect()
+    arguments
 }

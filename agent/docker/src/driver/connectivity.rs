@@ -37,6 +37,14 @@ struct Gateway {
     is_split: bool,
 }
 
+/// A Docker endpoint that has joined a sandbox.
+struct JoinedEndpoint {
+    id: EngineId,
+    /// The weft endpoint.
+    endpoint: EndpointId,
+    docker: DockerEndpoint,
+}
+
 /// Publishes the ports of a container whose default route uses this endpoint.
 pub(super) async fn program_ports(
     cx: &Context,
@@ -47,6 +55,7 @@ pub(super) async fn program_ports(
         // Docker publishes the ports itself, through `docker_gwbridge`.
         return Ok(());
     }
+
     let ports =
         Ports { requests: ports::requests(&req.options)?, is_split: ports::is_split(&req.options) };
     let default = default_address(cx, &req.endpoint_id, &ports).await?;
@@ -58,7 +67,7 @@ pub(super) async fn program_ports(
 /// default route moves to another network. Idempotent.
 pub(super) async fn revoke_ports(cx: &Context, req: EndpointRef) -> Result<(), Refusal> {
     let _turn = cx.turn(ports_of(cx, &req.endpoint_id)).await;
-    let Some((endpoint, _)) = joined(cx, &req.endpoint_id) else { return Ok(()) };
+    let Some(JoinedEndpoint { endpoint, .. }) = joined(cx, &req.endpoint_id) else { return Ok(()) };
     defer(cx, &req.endpoint_id, None).await?;
     cx.control(Request::Ports(endpoint, None)).await
 }
@@ -71,11 +80,14 @@ pub(super) async fn repair_ports(
     let Some(gateway) = unannounced_gateway(cx, container).await else { return Ok(()) };
     let ports = Ports { requests: ports::configured(container)?, is_split: gateway.is_split };
     let default = default_address(cx, &gateway.id, &ports).await?;
-    // Docker moves a route before its calls, so this second reading cannot be outdated by one.
+
+    // Check again during the turn. Docker moves a route before it makes its calls, so this reading
+    // is at least as new as any call that had its turn earlier.
     let _turn = cx.turn(ports_of(cx, &gateway.id)).await;
     if unannounced_gateway(cx, container).await.as_ref() != Some(&gateway) {
         return Ok(());
     }
+
     open_ports(cx, &gateway.id, ports, default).await.map_err(|refusal| {
         let message = format!("cannot publish its ports: {}", refusal.message);
         Refusal { message, ..refusal }
@@ -84,8 +96,8 @@ pub(super) async fn repair_ports(
 
 /// Opens the ports that have waited for the daemon's default address.
 pub(super) async fn open_deferred(cx: &Context) {
-    let deferred =
-        |id: &EngineId| cx.registry().endpoints.get(id)?.joined.as_ref()?.deferred_ports.clone();
+    let deferred = |id: &EngineId| cx.registry().attachment(id)?.deferred_ports.clone();
+
     let known = cx.registry();
     for id in known.endpoints.keys().filter(|id| deferred(id).is_some()) {
         let Ok(default) = default_binding::read(cx).await else { return };
@@ -105,35 +117,40 @@ async fn default_address(
     id: &EngineId,
     ports: &Ports,
 ) -> Result<DefaultAddress, Refusal> {
-    let (_, known) = attached(cx, id)?;
-    Ok(match binding::docker_network(cx, &known.network)?.wanted.binding {
-        None if ports.requests.iter().any(|it| it.host_ip.is_none()) => {
-            default_binding::read(cx).await
-        }
-        own => Ok(own),
-    })
+    let network = attached(cx, id)?.docker.network;
+    let of_network = binding::docker_network(cx, &network)?.wanted.binding;
+
+    if of_network.is_none() && ports.requests.iter().any(|request| request.host_ip.is_none()) {
+        return Ok(default_binding::read(cx).await);
+    }
+    Ok(Ok(of_network))
 }
 
+/// Publishes `ports`. If the `default` address is unknown, defers those that need it.
 async fn open_ports(
     cx: &Context,
     id: &EngineId,
     ports: Ports,
     default: DefaultAddress,
 ) -> Result<(), Refusal> {
-    let ((endpoint, known), mut requests) = (attached(cx, id)?, ports.requests.clone());
+    let JoinedEndpoint { endpoint, docker, .. } = attached(cx, id)?;
+    let mut requests = ports.requests.clone();
     match default {
         Ok(default) => ports::bind_by_default(&mut requests, default),
         Err(Unknown) => requests.retain(|request| request.host_ip.is_some()),
     }
+
+    // An endpoint with one IP family leaves the other family's ports to another gateway.
     let network =
-        cx.registry().network_of(&known).and_then(|id| cx.snapshot().cluster.network(id).cloned());
-    let leaves_v6 = ports.is_split || network.is_some_and(|it| it.pool(Family::V6).is_some());
-    if !known.has(Family::V4) {
+        cx.registry().network_of(&docker).and_then(|id| cx.snapshot().cluster.network(id).cloned());
+    let network_has_v6 = network.is_some_and(|network| network.pool(Family::V6).is_some());
+    if !docker.has(Family::V4) {
         free_ipv6_ports(cx, endpoint).await?;
         ports::limit_to_family(&mut requests, Family::V6);
-    } else if !known.has(Family::V6) && leaves_v6 {
+    } else if !docker.has(Family::V6) && (ports.is_split || network_has_v6) {
         ports::limit_to_family(&mut requests, Family::V4);
     }
+
     let opened =
         match cx.answer(Operation::Control(Request::Ports(endpoint, Some(requests)))).await? {
             Answer::Ports(opened) => opened,
@@ -142,6 +159,7 @@ async fn open_ports(
     for PublishedPort { host_ip, host_port, container_port, protocol } in opened {
         tracing::info!(%endpoint, ?host_ip, host_port, container_port, %protocol, "published port for Docker");
     }
+
     defer(cx, id, default.is_err().then_some(ports)).await
 }
 
@@ -149,21 +167,14 @@ async fn open_ports(
 /// for an IPv4-only gateway when an IPv6 gateway joins it.
 async fn free_ipv6_ports(cx: &Context, gateway: EndpointId) -> Result<(), Refusal> {
     let snapshot = cx.snapshot();
-    let sandbox = snapshot.state.endpoints.get(gateway).map(|it| &it.endpoint.sandbox);
+    let sandbox = snapshot.state.endpoints.get(gateway).map(|local| &local.endpoint.sandbox);
+
     for (id, other) in &snapshot.state.endpoints.by_id {
         if Some(&other.endpoint.sandbox) == sandbox
             && other.endpoint.ips().all(|ip| ip.is_ipv4())
-            && other.ports.iter().any(|it| it.host_ip.is_none())
+            && other.ports.iter().any(|port| port.host_ip.is_none())
         {
-            let same =
-                |&PublishedPort { host_ip, host_port, container_port, protocol }| PortRequest {
-                    host_ip,
-                    host_port: Some(host_port),
-                    host_port_last: None,
-                    container_port,
-                    protocol,
-                };
-            let mut requests = other.ports.iter().map(same).collect();
+            let mut requests = other.ports.iter().map(request_for_same).collect();
             ports::limit_to_family(&mut requests, Family::V4);
             cx.answer(Operation::Control(Request::Ports(*id, Some(requests)))).await?;
         }
@@ -171,19 +182,29 @@ async fn free_ipv6_ports(cx: &Context, gateway: EndpointId) -> Result<(), Refusa
     Ok(())
 }
 
+fn request_for_same(port: &PublishedPort) -> PortRequest {
+    let PublishedPort { host_ip, host_port, container_port, protocol } = *port;
+    PortRequest {
+        host_ip,
+        host_port: Some(host_port),
+        host_port_last: None,
+        container_port,
+        protocol,
+    }
+}
+
 /// Stores the ports to open later, because Docker sends them only once.
 async fn defer(cx: &Context, id: &EngineId, ports: Option<Ports>) -> Result<(), Refusal> {
-    let joined = cx.registry().endpoints.get(id).and_then(|it| it.joined.clone());
-    if joined.is_none_or(|it| it.deferred_ports == ports) {
+    if cx.registry().attachment(id).is_none_or(|joined| joined.deferred_ports == ports) {
         return Ok(());
     }
+
     let why = "Docker's default address for them is unknown until its API responds";
-    cx.report(
-        Topic::DeferredPorts(id.clone()),
-        ports.as_ref().and_then(|_| closed_ports(cx, id, why)),
-    );
+    let finding = if ports.is_some() { closed_ports(cx, id, why) } else { None };
+    cx.report(Topic::DeferredPorts(id.clone()), finding);
+
     store::change(cx, |known| {
-        if let Some(joined) = known.endpoints.get_mut(id).and_then(|it| it.joined.as_mut()) {
+        if let Some(DockerEndpoint { joined: Some(joined), .. }) = known.endpoints.get_mut(id) {
             joined.deferred_ports = ports;
         }
     })
@@ -191,7 +212,7 @@ async fn defer(cx: &Context, id: &EngineId, ports: Option<Ports>) -> Result<(), 
 }
 
 fn closed_ports(cx: &Context, id: &EngineId, why: &str) -> Option<Found> {
-    let name = cx.snapshot().state.endpoints.get(joined(cx, id)?.0)?.endpoint.name.clone();
+    let name = cx.snapshot().state.endpoints.get(joined(cx, id)?.endpoint)?.endpoint.name.clone();
     Some(found(
         FindingId::ContainerEngine,
         format!("the ports of container {name}"),
@@ -201,11 +222,11 @@ fn closed_ports(cx: &Context, id: &EngineId, why: &str) -> Option<Found> {
 }
 
 fn ports_of(cx: &Context, id: &EngineId) -> Resource {
-    let joined = cx.registry().endpoints.get(id).and_then(|it| it.joined.clone());
-    Resource::Ports(joined.map(|it| it.sandbox).unwrap_or_default())
+    let sandbox = cx.registry().attachment(id).map(|joined| joined.sandbox.clone());
+    Resource::Ports(sandbox.unwrap_or_default())
 }
 
-fn attached(cx: &Context, id: &EngineId) -> Result<(EndpointId, DockerEndpoint), Refusal> {
+fn attached(cx: &Context, id: &EngineId) -> Result<JoinedEndpoint, Refusal> {
     joined(cx, id).ok_or_else(|| {
         Refusal::missing(format!(
             "endpoint {id} is not attached to a sandbox; restart the container"
@@ -213,40 +234,52 @@ fn attached(cx: &Context, id: &EngineId) -> Result<(EndpointId, DockerEndpoint),
     })
 }
 
+/// Returns the endpoint that has a default route of `container`, if the agent's state does not show that.
 async fn unannounced_gateway(cx: &Context, container: &ContainerInspect) -> Option<Gateway> {
-    let networks = &container.network_settings.networks;
-    let ids = networks.values().filter_map(|it| it.endpoint_id.clone().try_into().ok());
-    let mut own: Vec<_> = ids.filter_map(|id| Some((joined(cx, &id)?, id))).collect();
-    let has_other_driver = own.len() < networks.len();
-    own.retain(|(_, id)| binding::is_gateway_of(cx, id));
-    let has_ports = ports::configured(container).is_ok_and(|all| !all.is_empty());
-    if own.len() < 2 - usize::from(has_ports)
-        || !container.state.running
-        || has_other_driver && container.network_settings.has_host_ports()
-    {
+    let settings = &container.network_settings;
+    let ids = settings.networks.values().filter_map(|on| on.endpoint_id.clone().try_into().ok());
+    let mut candidates: Vec<_> = ids.filter_map(|id| joined(cx, &id)).collect();
+
+    let has_other_driver = candidates.len() < settings.networks.len();
+    let is_published_by_docker = has_other_driver && settings.has_host_ports();
+    if !container.state.running || is_published_by_docker {
         return None;
     }
-    let DefaultRoutes { v4, v6 } = cx.read_routes(&container.network_settings.sandbox_key).await?;
+
+    // Without ports, the route matters only if it can move between two weft networks.
+    candidates.retain(|candidate| binding::is_gateway_of(cx, &candidate.id));
+    let has_ports = ports::configured(container).is_ok_and(|requests| !requests.is_empty());
+    if candidates.is_empty() || (candidates.len() == 1 && !has_ports) {
+        return None;
+    }
+
+    let DefaultRoutes { v4, v6 } = cx.read_routes(&settings.sandbox_key).await?;
     let snapshot = cx.snapshot();
-    let local = |id: &EndpointId| snapshot.state.endpoints.get(*id);
+    let locals = &snapshot.state.endpoints;
     let is_published = |family| {
-        let mut all = own.iter().filter(|((_, known), _)| known.has(family));
-        all.any(|((id, _), _)| local(id).is_some_and(|it| !it.ports.is_empty()))
+        candidates
+            .iter()
+            .filter(|candidate| candidate.docker.has(family))
+            .filter_map(|candidate| locals.get(candidate.endpoint))
+            .any(|local| !local.ports.is_empty())
     };
-    own.iter().find_map(|((endpoint, known), id)| {
-        let mac = Some(known.mac.octets());
-        let is_missing = if has_ports {
-            let mut families = [Family::V4, Family::V6].into_iter().filter(|it| known.has(*it));
+
+    for JoinedEndpoint { id, endpoint, docker } in &candidates {
+        let mac = Some(docker.mac.octets());
+        let is_unannounced = if has_ports {
+            let mut families = docker.addresses.iter().map(|ip| Family::of(*ip));
             [v4, v6].contains(&mac) && !families.any(is_published)
         } else {
-            v4.or(v6) == mac && !local(endpoint)?.default_route
+            v4.or(v6) == mac && locals.get(*endpoint).is_some_and(|local| !local.default_route)
         };
-        is_missing.then(|| Gateway { id: id.clone(), is_split: v6.is_some() && v6 != mac })
-    })
+        if is_unannounced {
+            return Some(Gateway { id: id.clone(), is_split: v6.is_some() && v6 != mac });
+        }
+    }
+    None
 }
 
-/// Returns a Docker endpoint that has joined a sandbox, with its weft endpoint ID.
-fn joined(cx: &Context, id: &EngineId) -> Option<(EndpointId, DockerEndpoint)> {
-    let known = cx.registry().endpoints.get(id)?.clone();
-    Some((known.joined.as_ref()?.endpoint, known))
+fn joined(cx: &Context, id: &EngineId) -> Option<JoinedEndpoint> {
+    let docker = cx.registry().endpoints.get(id)?.clone();
+    Some(JoinedEndpoint { id: id.clone(), endpoint: docker.joined.as_ref()?.endpoint, docker })
 }

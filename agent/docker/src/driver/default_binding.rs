@@ -32,15 +32,22 @@ pub(super) struct Unknown;
 /// Returns the daemon's default address for bridge networks, if it has one.
 pub(super) async fn read(cx: &Context) -> Result<Option<IpAddr>, Unknown> {
     let is_blocked = startup::is_api_blocked(cx).await;
-    let failure = match if is_blocked { Err(ProbeFailure::Temporary) } else { probed(cx).await } {
+    let probed = if is_blocked { Err(ProbeFailure::Temporary) } else { probed(cx).await };
+    let failure = match probed {
         Ok(address) => return Ok(address),
         Err(failure) => failure,
     };
-    match (startup::process(cx).await.map(|it| it.default_binding), failure) {
-        (Some(Ok(address)), _) => Ok(address),
-        (_, ProbeFailure::Temporary) => Err(Unknown),
 
-        (_, ProbeFailure::Refused) => Ok(cx.registry().default_binding),
+    if let Some(process) = startup::process(cx).await
+        && let Ok(configured) = process.default_binding
+    {
+        return Ok(configured);
+    }
+
+    match failure {
+        ProbeFailure::Temporary => Err(Unknown),
+        // Waiting would not help, so use the last known address.
+        ProbeFailure::Refused => Ok(cx.registry().default_binding),
     }
 }
 
@@ -51,6 +58,7 @@ async fn probed(cx: &Context) -> Result<Option<IpAddr>, ProbeFailure> {
         cx.edit(|state| state.daemon.default_binding = Progress::Running);
         cx.spawn(refresh);
     }
+
     cx.until(|state| !state.daemon.default_binding.is_running()).await;
     match progress() {
         Progress::Done(result) => result,
@@ -65,22 +73,27 @@ async fn refresh(cx: Context) {
         Some(Err(error)) => Err((failure_of(&error), Chain(&error).to_string())),
         None => Err((ProbeFailure::Temporary, "request timed out".into())),
     };
+
+    // Discard the result if the daemon has restarted meanwhile.
     if run != cx.read(|state| state.daemon.run) {
         return;
     }
+
     cx.report(Topic::DefaultBinding, result.as_ref().err().map(|(_, why)| unread(why)));
     if let Ok(address) = result {
         store::change_later(&cx, |known| known.default_binding = address);
     }
-    cx.edit(|state| state.daemon.default_binding = Progress::Done(result.map_err(|it| it.0)));
+    let result = result.map_err(|(failure, _)| failure);
+    cx.edit(|state| state.daemon.default_binding = Progress::Done(result));
 }
 
 async fn probe(cx: &Context) -> Result<Option<IpAddr>, ClientError> {
-    // An interrupted probe leaves its network behind.
+    // First remove the network that an interrupted probe may have left behind.
     match cx.send(ApiRequest::RemoveNetwork(PROBE.into())).await {
         Err(error) if !error.is_missing() => return Err(error),
         Ok(_) | Err(_) => {}
     }
+
     let definition = json!({"Name": PROBE, "Driver": "bridge", "ConfigOnly": true});
     cx.send(ApiRequest::CreateNetwork(definition)).await?;
     let network = cx.network(PROBE).await;

@@ -40,18 +40,23 @@ pub(super) async fn create_endpoint(
         .map(|net| net.addr())
         .collect();
     check_addresses(&network, &addresses)?;
+
     let given = req.interface.mac_address;
     let mac = given.unwrap_or_else(|| {
         let snapshot = cx.snapshot();
         default_mac(&snapshot.cluster, &snapshot.state, network.id, addresses[0])
     });
+
     for ip in &addresses {
         reservations::assign(cx, (network.id, *ip), &req.endpoint_id);
     }
     cx.edit(|state| {
         state.creators.retain(|id, _| state.store.latest.endpoints.contains_key(id));
-        state.creators.extend(caller.map(|pid| (req.endpoint_id.clone(), pid)));
+        if let Some(pid) = caller {
+            state.creators.insert(req.endpoint_id.clone(), pid);
+        }
     });
+
     let endpoint = DockerEndpoint {
         network: req.network_id,
         addresses,
@@ -61,6 +66,7 @@ pub(super) async fn create_endpoint(
     };
     store::change(cx, |known| known.endpoints.entry(req.endpoint_id).or_insert(endpoint).mac)
         .await?;
+
     let mac_address = given.is_none().then_some(mac);
     Ok(EndpointCreated { interface: InterfaceResponse { mac_address } })
 }
@@ -81,6 +87,8 @@ pub(super) async fn join(cx: &Context, req: Join) -> Result<Joined, Refusal> {
             format!("invalid sandbox path {:?}: expected an absolute path", req.sandbox_key),
         );
     }
+
+    // A repeated call returns the interface that the first one has created.
     let before = endpoint.joined.as_ref();
     let attached = match before.filter(|before| before.sandbox == sandbox) {
         Some(before) if ifname(cx, before.endpoint).is_some() => before.endpoint,
@@ -96,6 +104,7 @@ pub(super) async fn join(cx: &Context, req: Join) -> Result<Joined, Refusal> {
             }
         }
     };
+
     let src_name = ifname(cx, attached).ok_or_else(|| {
         Refusal::missing(format!(
             "endpoint {id} was removed while joining the network; restart the container"
@@ -106,6 +115,7 @@ pub(super) async fn join(cx: &Context, req: Join) -> Result<Joined, Refusal> {
         let pool = network.pool(family).filter(|_| is_gateway && endpoint.has(family));
         pool.map(|pool| pool.gateway.to_string())
     };
+
     Ok(Joined {
         interface_name: InterfaceName { src_name, dst_prefix: "eth".into() },
         gateway: gateway(Family::V4),
@@ -147,8 +157,8 @@ pub(super) async fn forget_endpoint(cx: &Context, id: &EngineId) -> Result<(), R
 /// Handles `Leave` by withdrawing the endpoint's names and removing its interface. Waits for
 /// completion, because Docker may request the same address next. Idempotent.
 pub(super) async fn leave(cx: &Context, id: &EngineId) -> Result<(), Refusal> {
-    let joined = cx.registry().endpoints.get(id).and_then(|endpoint| endpoint.joined.clone());
-    let Some(joined) = joined else { return Ok(()) };
+    let Some(joined) = cx.registry().attachment(id).cloned() else { return Ok(()) };
+
     detach(cx, joined.endpoint).await?;
     cx.report(Topic::DeferredPorts(id.clone()), None);
     store::change(cx, |known| {
@@ -166,6 +176,7 @@ pub(super) async fn detach(cx: &Context, endpoint: EndpointId) -> Result<(), Ref
     }
 }
 
+/// Identifies the joining container, creates its weft endpoint, and records that in the registry.
 async fn attach(
     cx: &Context,
     req: &Join,
@@ -178,13 +189,17 @@ async fn attach(
     if uses_gateway_bridge {
         gateway_bridge::prepare(cx);
     }
-    let (earlier, caller) = (cx.registry(), cx.read(|state| state.daemon.pid));
+
+    let earlier = cx.registry();
+    let caller = cx.read(|state| state.daemon.pid);
     let identity = identity::identify(cx, req, network.id).await;
     cx.until(|state| !(uses_gateway_bridge && state.networks.is_preparing_bridge)).await;
-    if let Some((_, name)) = &identity.container {
-        requesters::check_guess(cx, network.id, &endpoint.addresses, name).await?;
+
+    if let Some(container) = &identity.container {
+        requesters::check_guess(cx, network.id, &endpoint.addresses, &container.name).await?;
     }
     remove_stale_endpoints(cx, &req.network_id, &earlier, &identity).await?;
+
     let description = identity.description.clone();
     let mut request = Attach {
         network: network.id.to_string(),
@@ -200,8 +215,10 @@ async fn attach(
         labels: description.labels,
         ports: Vec::new(),
     };
+
     let reserved = reservations::of(cx, id);
     let attached = match attach_with_retry(cx, &request, &reserved).await {
+        // Another local container has the name, so fall back to the endpoint's ID.
         Err(Refusal { kind: RefusalKind::Conflict, field: Some("name"), .. }) => {
             use_id(&mut request.name, &mut request.aliases, id.short());
             attach_with_retry(cx, &request, &reserved).await?
@@ -210,13 +227,15 @@ async fn attach(
     };
     reservations::forget(cx, &reserved);
     identity::note_health(cx, &identity, attached);
+
     let joined = SandboxAttachment {
         sandbox: req.sandbox_key.clone().into(),
         endpoint: attached,
-        container: identity.container.as_ref().map(|(id, _)| id.clone()),
+        container: identity.container.as_ref().map(|container| container.id.clone()),
         deferred_ports: None,
     };
     record_join(cx, id, joined).await?;
+
     // If the caller has crashed meanwhile, lookups must wait for the next daemon's `Join`.
     if caller.is_none() || caller == cx.read(|state| state.daemon.pid) {
         identity::note_joined(cx, req, identity);
@@ -233,10 +252,12 @@ async fn record_join(
     let since = cx.now().unix;
     let recorded = store::change(cx, |known| {
         let endpoint = known.endpoints.get_mut(id)?;
-        (endpoint.joined, endpoint.since) = (Some(joined), since);
+        endpoint.joined = Some(joined);
+        endpoint.since = since;
         Some(())
     })
     .await;
+
     match recorded {
         Ok(Some(())) => Ok(()),
         // Roll back: an endpoint that is missing from the registry would never be detached.
@@ -270,20 +291,23 @@ async fn remove_stale_endpoints(
     earlier: &RegistryState,
     identity: &Identity,
 ) -> Result<(), Refusal> {
-    let (snapshot, name) = (cx.snapshot(), &identity.description.name);
+    let snapshot = cx.snapshot();
+    let name = &identity.description.name;
+
     for (id, endpoint) in earlier.endpoints_of(network) {
         let Some(joined) = &endpoint.joined else { continue };
         let local = snapshot.state.endpoints.get(joined.endpoint);
-        let is_stale = match (&identity.listed, &identity.container) {
-            (Some(listed), _) => {
-                local.is_some_and(|it| it.endpoint.name == *name) && !listed.has(id)
-            }
-            (None, Some((container, _))) => match &joined.container {
-                Some(own) => own == container || startup::is_removed(cx, own).await,
-                None => false,
-            },
-            (None, None) => false,
+        let is_stale = if let Some(listed) = &identity.listed {
+            local.is_some_and(|local| local.endpoint.name == *name) && !listed.has(id)
+        } else if let Some(joining) = &identity.container
+            && let Some(owner) = &joined.container
+        {
+            // Without the API, rely on Docker's files.
+            *owner == joining.id || startup::is_removed(cx, owner).await
+        } else {
+            false
         };
+
         if is_stale {
             tracing::info!(endpoint = %id, %name, "removing stale endpoint that Docker has lost");
             forget_endpoint(cx, id).await?;
@@ -297,30 +321,35 @@ async fn free_lost_ports(cx: &Context) -> Result<(), Refusal> {
     if startup::is_api_blocked(cx).await {
         return Ok(());
     }
-    let has_ports = |id: &&EngineId| {
-        let (known, snapshot) = (cx.registry(), cx.snapshot());
-        let joined = known.endpoints.get(*id).and_then(|it| it.joined.as_ref());
-        let local = joined.and_then(|it| snapshot.state.endpoints.get(it.endpoint));
-        local.is_some_and(|it| !it.ports.is_empty())
-    };
+
     let known = cx.registry();
     for network in known.networks.keys() {
-        // Docker must list an endpoint that has ports both before and after the request.
         let mut holders = Vec::from_iter(known.endpoints_of(network).map(|(id, _)| id));
-        holders.retain(has_ports);
+        holders.retain(|id| has_ports(cx, id));
         if holders.is_empty() {
             continue;
         }
-        let Some(listed) = cx.timeout(API_TIMEOUT, cx.network(network.as_str())).await else {
-            break;
+
+        let listed = match cx.timeout(API_TIMEOUT, cx.network(network.as_str())).await {
+            Some(Ok(listed)) => listed,
+            Some(Err(_)) => continue,
+            None => break,
         };
-        holders.retain(|id| listed.as_ref().is_ok_and(|it| !it.has(id)) && has_ports(id));
+
+        // Check the ports again, because an endpoint may have left normally during the request.
+        holders.retain(|id| !listed.has(id) && has_ports(cx, id));
         for id in holders {
             tracing::info!(endpoint = %id, "removing endpoint that Docker no longer lists");
             forget_endpoint(cx, id).await?;
         }
     }
     Ok(())
+}
+
+fn has_ports(cx: &Context, id: &EngineId) -> bool {
+    let known = cx.registry();
+    let Some(joined) = known.attachment(id) else { return false };
+    cx.snapshot().state.endpoints.get(joined.endpoint).is_some_and(|local| !local.ports.is_empty())
 }
 
 /// Returns the name of an attached endpoint's interface in the host namespace.
@@ -353,6 +382,7 @@ fn check_addresses(network: &Network, addresses: &[IpAddr]) -> Result<(), Refusa
             }
         }
     }
+
     if addresses.iter().any(|ip| network.pool_of(*ip).is_none()) {
         refuse(
             "addresses",

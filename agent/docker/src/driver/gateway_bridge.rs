@@ -47,12 +47,14 @@ async fn create_if_missing(cx: &Context) {
 async fn make_gateway_bridge(cx: &Context) -> Result<(), Refusal> {
     cx.send(ApiRequest::CreateNetwork(definition(None))).await.map_err(|error| refused(&error))?;
     let made = cx.network(NAME).await.map_err(|error| refused(&error))?;
+
     let snapshot = cx.snapshot();
     let pools = snapshot.cluster.networks().flat_map(|network| &network.pools);
     let taken: BTreeSet<IpNet> = pools.map(|pool| pool.subnet.net()).collect_tree();
     let Some(chosen) = made.subnet_v4().filter(|net| overlaps(*net, &taken)) else {
         return Ok(());
     };
+
     cx.send(ApiRequest::RemoveNetwork(NAME.into())).await.map_err(|error| refused(&error))?;
     let mut last = None;
     for subnet in free_after(chosen, &taken).take(ATTEMPTS) {
@@ -66,6 +68,7 @@ async fn make_gateway_bridge(cx: &Context) -> Result<(), Refusal> {
             Err(error) => last = Some(refused(&error)),
         }
     }
+
     Err(last.unwrap_or_else(|| {
         let why = format!("no free subnet after {chosen} for {NAME}");
         Refusal::new(RefusalKind::Unavailable, why)

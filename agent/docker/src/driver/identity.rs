@@ -17,48 +17,59 @@ use crate::{
 
 pub(super) struct Identity {
     pub(super) description: Description,
-    /// The container's ID and name.
-    pub(super) container: Option<(String, String)>,
+    pub(super) container: Option<Container>,
     /// The network with its endpoints, if the API has responded.
     pub(super) listed: Option<NetworkInspect>,
     /// The container, if its whole description comes from Docker's files.
     stored: Option<ContainerInspect>,
 }
 
+pub(super) struct Container {
+    pub(super) id: String,
+    pub(super) name: String,
+}
+
 pub(super) async fn identify(cx: &Context, req: &Join, network: NetworkId) -> Identity {
-    let partial = |name: Option<&str>, labels| {
+    let partial_description = |name: Option<&str>, labels| {
         let selected = labels::selected(&cx.snapshot().cluster, network);
         names::at_join(name, labels, &req.endpoint_id, &selected)
     };
+
+    // Prefer the API.
     let listed = list(cx, req).await;
-    let mut members = listed.iter().flat_map(|it| it.containers.values());
-    let name = members.find(|it| it.endpoint_id == req.endpoint_id).map(|it| it.name.clone());
+    let name = listed
+        .iter()
+        .flat_map(|network| network.containers.values())
+        .find(|member| member.endpoint_id == req.endpoint_id)
+        .map(|member| member.name.clone());
     if let Some(name) = &name
-        && let Some(Ok(Some(found))) = cx.timeout(API_TIMEOUT, cx.summary_of(name)).await
+        && let Some(Ok(Some(summary))) = cx.timeout(API_TIMEOUT, cx.summary_of(name)).await
     {
-        let description = partial(Some(name), Some(found.labels.unwrap_or_default()));
-        let container = Some((found.id, name.clone()));
+        let description = partial_description(Some(name), Some(summary.labels.unwrap_or_default()));
+        let container = Some(Container { id: summary.id, name: name.clone() });
         return Identity { description, container, listed, stored: None };
     }
+
+    // Fall back to Docker's files.
     let Some(mut stored) = read_stored(cx, req).await else {
-        let description = partial(name.as_deref(), None);
+        let description = partial_description(name.as_deref(), None);
         return Identity { description, container: None, listed, stored: None };
     };
     let name = stored.name.trim_start_matches('/').to_owned();
-    let container = Some((stored.id.clone(), name.clone()));
-    // Only the events or a whole listing show the containers that share its network namespace.
+    let container = Some(Container { id: stored.id.clone(), name: name.clone() });
+
+    // The labels also depend on the containers that share this network namespace. Leave them
+    // pending unless the events or a whole listing show those containers.
     if startup::examination(cx).await.stored.is_empty() && !cx.is_watching() {
-        return Identity {
-            description: partial(Some(&name), None),
-            container,
-            listed,
-            stored: None,
-        };
+        let description = partial_description(Some(&name), None);
+        return Identity { description, container, listed, stored: None };
     }
+
     match describe_stored(cx, req, network, &mut stored).await {
         Some(description) => Identity { description, container, listed, stored: Some(stored) },
         None => {
-            let description = partial(Some(&name), Some(stored.config.labels.unwrap_or_default()));
+            let labels = stored.config.labels.unwrap_or_default();
+            let description = partial_description(Some(&name), Some(labels));
             Identity { description, container, listed, stored: None }
         }
     }
@@ -75,15 +86,19 @@ pub(super) fn note_health(cx: &Context, identity: &Identity, endpoint: EndpointI
 pub(super) fn note_joined(cx: &Context, req: &Join, identity: Identity) {
     let Some(mut stored) = identity.stored else { return };
     let known = cx.registry();
+
+    // The files describe the previous run, so fill in the current sandbox and endpoints.
     stored.network_settings.sandbox_key = req.sandbox_key.clone().into();
     for settings in stored.network_settings.networks.values_mut() {
-        let own = known.endpoints.iter().find(|(_, it)| {
-            let sandbox = it.joined.as_ref().map(|joined| joined.sandbox.as_os_str());
-            it.network.as_str() == settings.network_id && sandbox == Some(req.sandbox_key.as_ref())
+        let current = known.endpoints.iter().find(|(_, endpoint)| {
+            let sandbox = endpoint.joined.as_ref().map(|joined| joined.sandbox.as_os_str());
+            endpoint.network.as_str() == settings.network_id
+                && sandbox == Some(req.sandbox_key.as_ref())
         });
-        settings.endpoint_id = own.map(|(id, _)| id.as_str().to_owned()).unwrap_or_default();
+        settings.endpoint_id = current.map(|(id, _)| id.as_str().to_owned()).unwrap_or_default();
     }
     startup::assume_other_endpoints(cx, &mut stored);
+
     inventory::note_lookup_order(cx, &stored);
     startup::note_joined(cx, &stored.id, &req.network_id);
 }
@@ -100,7 +115,8 @@ async fn list(cx: &Context, req: &Join) -> Option<NetworkInspect> {
 }
 
 async fn read_stored(cx: &Context, req: &Join) -> Option<ContainerInspect> {
-    let (process, sandbox) = (startup::process(cx).await?, req.sandbox_key.clone().into());
+    let process = startup::process(cx).await?;
+    let sandbox = req.sandbox_key.clone().into();
     Some(cx.read_stored(&process.root, Selection::Sandbox(sandbox)).await.pop()?.inspect)
 }
 
@@ -111,13 +127,15 @@ async fn describe_stored(
     network: NetworkId,
     stored: &mut ContainerInspect,
 ) -> Option<Description> {
-    // Docker stores a new connection only after its `Join`.
+    // A new connection has no settings yet, because Docker stores them only after its `Join`.
     let mut networks = stored.network_settings.networks.values();
-    let settings = networks.find(|it| it.network_id == req.network_id.as_str())?.clone();
+    let settings =
+        networks.find(|settings| settings.network_id == req.network_id.as_str())?.clone();
     if names::lacks_service_alias(stored) && *cx.registry().inherits_labels.get(&stored.id)? {
         stored.config.labels.iter_mut().for_each(names::remove_compose_labels);
     }
+
     let members = cx.read(|state| state.containers.inventory.members_of(&stored.id));
-    let own = Labels::from_iter(containers::servers_label(cx, stored).await);
-    Some(containers::description(cx, (stored, &settings), network, &members, own))
+    let added = Labels::from_iter(containers::servers_label(cx, stored).await);
+    Some(containers::description(cx, (stored, &settings), network, &members, added))
 }

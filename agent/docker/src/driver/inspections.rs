@@ -42,11 +42,15 @@ async fn inspect(cx: Context, container: String) {
     let outcome = containers::describe(&cx, &container).await;
     cx.edit(|state| {
         state.containers.inspecting.remove(&container);
-        state.containers.queued.extend(outcome.iter().flatten().cloned());
+        // The owner of a shared network namespace needs an inspection too.
+        if let Ok(Some(owner)) = &outcome {
+            state.containers.queued.insert(owner.clone());
+        }
     });
     start_queued(&cx);
+
     let topic = Topic::Inspection(container.clone());
-    // An unreachable daemon has its own finding, and its return causes a resync.
+    // Ignore a failure if the daemon is unreachable. That has its own finding, and a resync follows.
     let why = match outcome {
         Err(why) if cx.send(ApiRequest::Ping).await.is_ok() => why,
         Ok(_) | Err(_) => {
@@ -58,7 +62,8 @@ async fn inspect(cx: Context, container: String) {
             return;
         }
     };
-    // The first failure is usually that of a container that is exiting.
+
+    // Report only a repeated failure, because the first is usually that of an exiting container.
     if cx.edit(|state| state.containers.failed.insert(container.clone())) {
         tracing::warn!(%container, %why, "failed to update container names and labels");
     } else {

@@ -21,13 +21,15 @@ pub(super) fn note_details(cx: &Context, id: &str, details: Option<Inspected>) {
 }
 
 pub(super) fn note_lookup_order(cx: &Context, inspected: &ContainerInspect) {
-    let (snapshot, known) = (cx.snapshot(), cx.registry());
+    let snapshot = cx.snapshot();
+    let known = cx.registry();
     let networks = inspected.network_settings.networks.values().filter_map(|settings| {
         let id = EngineId::try_from(settings.endpoint_id.clone()).ok()?;
         let network = known.network_of(known.endpoints.get(&id)?)?;
         Some((settings.endpoint_id.as_str(), &**snapshot.cluster.network(network)?))
     });
     let networks = networks.collect_tree();
+
     if cx.edit(|state| state.containers.lookup_order.update(inspected, &networks)) {
         show_lookup_order(cx);
     }
@@ -50,6 +52,7 @@ pub(super) fn details(inspected: &ContainerInspect) -> Inspected {
         EngineHealth::Starting => RunState::Starting,
         EngineHealth::Unhealthy => RunState::Unhealthy,
     };
+
     Inspected {
         id: inspected.id.clone(),
         name: inspected.name.clone(),

@@ -29,7 +29,12 @@ pub(super) struct Jobs {
 
 /// A job's only access to the state, the time and the outside world.
 #[derive(Clone)]
-pub(super) struct Context(Arc<Mutex<(State, Schedule)>>);
+pub(super) struct Context(Arc<Mutex<Shared>>);
+
+struct Shared {
+    state: State,
+    schedule: Schedule,
+}
 
 #[derive(Default)]
 struct Schedule {
@@ -40,15 +45,22 @@ struct Schedule {
     /// The jobs that wait for a change of the state.
     watching: BTreeSet<JobId>,
     deadlines: BTreeMap<JobId, Duration>,
-    operations: BTreeMap<OperationId, (JobId, Option<Outcome>)>,
+    operations: BTreeMap<OperationId, AwaitedOperation>,
     last_operation: u64,
     turns: BTreeMap<Resource, JobId>,
     effects: Vec<Effect>,
 }
 
+struct AwaitedOperation {
+    job: JobId,
+    /// The outcome, from its arrival until the job takes it.
+    outcome: Option<Outcome>,
+}
+
 impl Jobs {
     pub(super) fn new(state: State) -> Self {
-        let context = Context(Arc::new(Mutex::new((state, Schedule::default()))));
+        let context =
+            Context(Arc::new(Mutex::new(Shared { state, schedule: Schedule::default() })));
         Self { context, running: BTreeMap::new(), last: 0 }
     }
 
@@ -67,9 +79,9 @@ impl Jobs {
     /// Records the outcome of an operation, unless it was cancelled.
     pub(super) fn complete(&self, id: OperationId, outcome: Outcome) {
         self.context.schedule(|schedule| {
-            if let Some((job, slot)) = schedule.operations.get_mut(&id) {
-                *slot = Some(outcome);
-                schedule.ready.insert(*job);
+            if let Some(operation) = schedule.operations.get_mut(&id) {
+                operation.outcome = Some(outcome);
+                schedule.ready.insert(operation.job);
             }
         });
     }
@@ -98,6 +110,7 @@ impl Jobs {
                 self.running.insert(self.last, job);
                 schedule.ready.insert(self.last);
             }
+
             schedule.current = schedule.ready.pop_first()?;
             schedule.end_waits(schedule.current);
             Some(schedule.current)
@@ -119,12 +132,12 @@ impl Schedule {
 impl Context {
     /// Reads the state. `read` must not use the context.
     pub(super) fn read<T>(&self, read: impl FnOnce(&State) -> T) -> T {
-        read(&self.borrow().0)
+        read(&self.borrow().state)
     }
 
     /// Changes the state. `edit` must not use the context.
     pub(super) fn edit<T>(&self, edit: impl FnOnce(&mut State) -> T) -> T {
-        let (state, schedule) = &mut *self.borrow();
+        let Shared { state, schedule } = &mut *self.borrow();
         schedule.wake_watchers();
         edit(state)
     }
@@ -154,9 +167,12 @@ impl Context {
                     || schedule.turns.values().all(|job| *job != schedule.current),
                 "a job must not call Docker during its turn: {operation:?}"
             );
+
             schedule.last_operation += 1;
             let id = OperationId(schedule.last_operation);
-            schedule.operations.insert(id, (schedule.current, None));
+            schedule
+                .operations
+                .insert(id, AwaitedOperation { job: schedule.current, outcome: None });
             schedule.effects.push(Effect::Start(id, operation.into()));
             id
         });
@@ -174,7 +190,8 @@ impl Context {
 
     /// Returns `None`, and cancels `work`, if it takes longer than `limit`.
     pub(super) async fn timeout<F: Future>(&self, limit: Duration, work: F) -> Option<F::Output> {
-        let (deadline, mut work) = (self.now().uptime + limit, pin!(work));
+        let deadline = self.now().uptime + limit;
+        let mut work = pin!(work);
         poll_fn(|unused| match work.as_mut().poll(unused) {
             Poll::Ready(output) => Poll::Ready(Some(output)),
             Poll::Pending => self.poll_deadline(deadline).map(|()| None),
@@ -185,7 +202,9 @@ impl Context {
     /// Waits until no other job changes `resource`. Docker's API may be waiting for one of those
     /// jobs, so the caller must not use it before dropping the result.
     pub(super) async fn turn(&self, resource: Resource) -> Turn<'_> {
-        poll_fn(|_| self.poll_until(self.schedule(|it| !it.turns.contains_key(&resource)))).await;
+        let is_free = || self.schedule(|schedule| !schedule.turns.contains_key(&resource));
+        poll_fn(|_| self.poll_until(is_free())).await;
+
         self.schedule(|schedule| schedule.turns.insert(resource.clone(), schedule.current));
         Turn { context: self, resource }
     }
@@ -210,11 +229,11 @@ impl Context {
     }
 
     fn schedule<T>(&self, edit: impl FnOnce(&mut Schedule) -> T) -> T {
-        edit(&mut self.borrow().1)
+        edit(&mut self.borrow().schedule)
     }
 
     /// The mutex is never contended. It serves as a `RefCell` that can move between threads.
-    fn borrow(&self) -> MutexGuard<'_, (State, Schedule)> {
+    fn borrow(&self) -> MutexGuard<'_, Shared> {
         match self.0.try_lock() {
             Ok(guard) => guard,
             Err(std::sync::TryLockError::Poisoned(error)) => error.into_inner(),
@@ -225,18 +244,23 @@ impl Context {
 
 /// Runs two futures of one job concurrently.
 pub(super) async fn join<A: Future, B: Future>(first: A, second: B) -> (A::Output, B::Output) {
-    let (mut first, mut second, mut early) = (pin!(first), pin!(second), Poll::Pending);
-    let first = poll_fn(|unused| {
-        let polled = first.as_mut().poll(unused);
-        if early.is_pending() {
-            early = second.as_mut().poll(unused);
+    let mut first = pin!(first);
+    let mut second = pin!(second);
+
+    // Poll both until the first is ready.
+    let mut second_poll = Poll::Pending;
+    let first_output = poll_fn(|unused| {
+        let first_poll = first.as_mut().poll(unused);
+        if second_poll.is_pending() {
+            second_poll = second.as_mut().poll(unused);
         }
-        polled
+        first_poll
     })
     .await;
-    match early {
-        Poll::Ready(second) => (first, second),
-        Poll::Pending => (first, second.await),
+
+    match second_poll {
+        Poll::Ready(second_output) => (first_output, second_output),
+        Poll::Pending => (first_output, second.await),
     }
 }
 
@@ -249,7 +273,9 @@ pub(super) struct Started<'a> {
 impl Started<'_> {
     /// Returns whether the outcome has arrived. Its arrival resumes the job that started it.
     pub(super) fn is_done(&self) -> bool {
-        self.context.schedule(|it| it.operations.get(&self.id).is_none_or(|it| it.1.is_some()))
+        self.context.schedule(|schedule| {
+            schedule.operations.get(&self.id).is_none_or(|operation| operation.outcome.is_some())
+        })
     }
 }
 
@@ -258,8 +284,9 @@ impl Future for Started<'_> {
 
     fn poll(self: Pin<&mut Self>, _: &mut task::Context<'_>) -> Poll<Outcome> {
         let outcome = self.context.schedule(|schedule| {
-            schedule.operations.get(&self.id)?.1.as_ref()?;
-            schedule.operations.remove(&self.id)?.1
+            let outcome = schedule.operations.get_mut(&self.id)?.outcome.take()?;
+            schedule.operations.remove(&self.id);
+            Some(outcome)
         });
         outcome.map_or(Poll::Pending, Poll::Ready)
     }
@@ -268,7 +295,8 @@ impl Future for Started<'_> {
 impl Drop for Started<'_> {
     fn drop(&mut self) {
         self.context.schedule(|schedule| {
-            if let Some((_, None)) = schedule.operations.remove(&self.id) {
+            let operation = schedule.operations.remove(&self.id);
+            if operation.is_some_and(|operation| operation.outcome.is_none()) {
                 schedule.effects.push(Effect::Cancel(self.id));
             }
         });

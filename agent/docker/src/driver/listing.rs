@@ -21,32 +21,37 @@ pub(super) struct Listing<'a> {
 }
 
 impl<'a> Listing<'a> {
-    /// Returns Docker's network `name` if it has weft's driver. Swarm repairs its own networks.
+    /// Returns Docker's network `name` if it has weft's driver. That excludes Swarm networks, which
+    /// Swarm repairs itself.
     pub(super) fn own(&self, name: &str) -> Option<&'a NetworkInspect> {
-        self.networks.iter().find(|it| it.name == name && it.driver == PLUGIN)
+        self.networks.iter().find(|network| network.name == name && network.driver == PLUGIN)
     }
 
     /// Returns Docker's network `name` if it has another driver. Before version 25, Docker can have
     /// both kinds under one name.
     pub(super) fn foreign(&self, name: &str) -> Option<&'a NetworkInspect> {
-        self.networks.iter().find(|it| it.name == name && !is_weft_driver(&it.driver))
+        self.networks
+            .iter()
+            .find(|network| network.name == name && !is_weft_driver(&network.driver))
     }
 
     /// Returns the containers that use the foreign network `name`.
     pub(super) fn members(&self, name: &str) -> Vec<&'a ContainerSummary> {
-        // Swarm's tasks cannot be moved.
-        let foreign = self.foreign(name).filter(|it| it.driver != "overlay");
+        // Skip a Swarm overlay, because its tasks cannot be moved.
+        let foreign = self.foreign(name).filter(|network| network.driver != "overlay");
         let Some(foreign) = foreign else { return Vec::new() };
-        let is_unique = self.own(name).is_none();
+
+        let name_is_unique = self.own(name).is_none();
         let is_member = |container: &&ContainerSummary| {
-            let mut all = container.networks();
-            all.any(|(key, it)| key == name && (is_unique || it.network_id == foreign.id))
+            container.networks().any(|(network, settings)| {
+                network == name && (name_is_unique || settings.network_id == foreign.id)
+            })
         };
         self.containers.iter().filter(is_member).collect()
     }
 
     pub(super) fn has_ended(&self, id: NetworkId) -> bool {
-        self.cluster.is_removed(id) || !self.is_warming_up && self.cluster.is_undefined(id)
+        self.cluster.is_removed(id) || (!self.is_warming_up && self.cluster.is_undefined(id))
     }
 
     /// Describes a connection to Docker's network `name`, if that is bound to a weft network.
@@ -55,6 +60,7 @@ impl<'a> Listing<'a> {
         let docker = EngineId::try_from(listed.id.clone()).ok()?;
         let known = self.registry.networks.get(&docker)?;
         let network = self.cluster.network(known.network?)?;
+
         Some(Connection {
             network: network.id,
             docker,
@@ -70,17 +76,18 @@ impl<'a> Listing<'a> {
 
 /// Returns the command that creates a Docker network again.
 fn creation(listed: &NetworkInspect, wanted: &DesiredNetwork) -> String {
-    let has = |family| wanted.ranges.iter().any(|it| it.subnet.family() == family);
+    let has = |family| wanted.ranges.iter().any(|range| range.subnet.family() == family);
     let mut create = command!("docker network create -d weft --ipam-driver weft {}", listed.name)
         .option("opt", Vec::from_iter(listed.options.iter().map(|(k, v)| format!("{k}={v}"))))
         .flag("internal", wanted.internal)
         .flag("ipv6", has(Family::V6))
         .flag("ipv4=false", has(Family::V6) && !has(Family::V4));
-    for range in wanted.ranges.iter().filter(|it| !it.picked) {
+
+    for range in wanted.ranges.iter().filter(|range| !range.picked) {
         let reserved = range.aux.iter().map(|(name, ip)| format!("{name}={ip}"));
         create = create
             .option("subnet", range.subnet)
-            .option("ip-range", range.part.map(|it| it.to_string()))
+            .option("ip-range", range.part.map(|part| part.to_string()))
             .option("gateway", range.gateway)
             .option("aux-address", Vec::from_iter(reserved));
     }

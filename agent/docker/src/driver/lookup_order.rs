@@ -49,6 +49,27 @@ struct Attachment {
     addresses: Vec<IpAddr>,
 }
 
+impl Attachment {
+    fn new(
+        container: &ContainerInspect,
+        network: &str,
+        settings: &EndpointSettings,
+        cluster: Option<&Network>,
+    ) -> Self {
+        let aliases = [&settings.aliases, &settings.dns_names].into_iter().flatten().flatten();
+        let names = aliases.map(String::as_str).chain([container.name.trim_start_matches('/')]);
+        let addresses = [&settings.address, &settings.address_v6];
+
+        Self {
+            id: settings.endpoint_id.clone(),
+            network: network.to_owned(),
+            cluster: cluster.map(|network| network.id),
+            names: names.filter_map(|name| DnsName::askable(name).ok()).collect(),
+            addresses: addresses.iter().flat_map(|ip| ip.parse()).collect(),
+        }
+    }
+}
+
 impl LookupOrder {
     /// Records a container's networks. `cluster` maps Docker's endpoint IDs to weft networks. Returns
     /// whether they have changed.
@@ -57,38 +78,29 @@ impl LookupOrder {
         inspected: &ContainerInspect,
         cluster: &BTreeMap<&str, &Network>,
     ) -> bool {
-        let network_of = |own: &EndpointSettings| cluster.get(own.endpoint_id.as_str()).copied();
+        let network_of =
+            |settings: &EndpointSettings| cluster.get(settings.endpoint_id.as_str()).copied();
         let mut active: Vec<_> = active(&inspected.network_settings).collect();
         if active.is_empty() {
             return self.remove(&inspected.id);
         }
+
         // Docker prefers a higher priority, then a gateway for more IP families, then the name.
-        active.sort_by_key(|&(name, own)| {
-            let gateways = match network_of(own) {
-                Some(network) if network.internal => 0,
-                Some(network) => network.pools.len(),
-                None => [&own.gateway, &own.gateway_v6].iter().filter(|ip| !ip.is_empty()).count(),
-            };
-            (Reverse(own.gw_priority), Reverse(gateways), name)
+        active.sort_by_key(|&(name, settings)| {
+            let gateways = gateway_count(settings, network_of(settings));
+            (Reverse(settings.gw_priority), Reverse(gateways), name)
         });
-        let attachment = |(network, own): (&String, &EndpointSettings)| {
-            let aliases = [&own.aliases, &own.dns_names].into_iter().flatten().flatten();
-            let names = aliases.map(String::as_str).chain([inspected.name.trim_start_matches('/')]);
-            Attachment {
-                id: own.endpoint_id.clone(),
-                network: network.clone(),
-                cluster: network_of(own).map(|network| network.id),
-                names: names.filter_map(|name| DnsName::askable(name).ok()).collect(),
-                addresses: [&own.address, &own.address_v6]
-                    .iter()
-                    .flat_map(|ip| ip.parse())
-                    .collect(),
-            }
-        };
+        let endpoints = active
+            .into_iter()
+            .map(|(name, settings)| {
+                Attachment::new(inspected, name, settings, network_of(settings))
+            })
+            .collect();
+
         let container = Container {
             sandbox: inspected.network_settings.sandbox_key.clone(),
             project: inspected.config.labels.as_ref().and_then(project_of),
-            endpoints: active.into_iter().map(attachment).collect(),
+            endpoints,
         };
         let is_changed = self.containers.get(&inspected.id) != Some(&container);
         self.containers.insert(inspected.id.clone(), container);
@@ -109,46 +121,66 @@ impl LookupOrder {
     /// Returns the containers that need an inspection, because their recorded endpoints differ from
     /// those in Docker's list of `running` containers.
     pub(super) fn outdated(&self, running: &[ContainerSummary]) -> BTreeSet<String> {
-        let listed = running.iter().flat_map(|container| {
+        let mut listed = BTreeSet::new();
+        for container in running {
             let endpoints = container.network_settings.iter().flat_map(active);
-            endpoints.map(move |(_, own)| (&container.id, &own.endpoint_id))
-        });
-        let recorded = self
-            .containers
-            .iter()
-            .flat_map(|(id, container)| container.endpoints.iter().map(move |own| (id, &own.id)));
-        let (listed, recorded): (BTreeSet<_>, BTreeSet<_>) =
-            (listed.collect_tree(), recorded.collect_tree());
+            listed.extend(endpoints.map(|(_, settings)| (&container.id, &settings.endpoint_id)));
+        }
+
+        let mut recorded = BTreeSet::new();
+        for (id, container) in &self.containers {
+            recorded.extend(container.endpoints.iter().map(|endpoint| (id, &endpoint.id)));
+        }
+
         listed.symmetric_difference(&recorded).map(|&(id, _)| id.clone()).collect_tree()
     }
 
     /// Returns the networks of each sandbox that is on a weft network.
     pub(super) fn by_sandbox(&self) -> BTreeMap<PathBuf, Networks> {
-        let (mut all, mut indexed) = (BTreeMap::new(), BTreeMap::new());
-        let is_ours = |it: &&Container| it.endpoints.iter().any(|own| own.cluster.is_some());
-        for container in self.containers.values().filter(is_ours) {
-            let networks = container.endpoints.iter().map(|own| match own.cluster {
-                Some(id) => EngineNetwork::Cluster(id),
-                None => {
-                    let names = indexed.entry(&own.network);
-                    EngineNetwork::Own(Arc::clone(
-                        names.or_insert_with(|| self.index(&own.network)),
-                    ))
-                }
-            });
-            all.insert(container.sandbox.clone(), networks.collect());
+        let mut by_sandbox = BTreeMap::new();
+        // The containers on one of Docker's own networks share its index.
+        let mut indexes = BTreeMap::new();
+
+        for container in self.containers.values() {
+            if container.endpoints.iter().all(|endpoint| endpoint.cluster.is_none()) {
+                continue;
+            }
+
+            let mut networks = Vec::new();
+            for Attachment { network, cluster, .. } in &container.endpoints {
+                networks.push(match cluster {
+                    Some(id) => EngineNetwork::Cluster(*id),
+                    None => {
+                        let index = indexes.entry(network).or_insert_with(|| self.index(network));
+                        EngineNetwork::Own(Arc::clone(index))
+                    }
+                });
+            }
+            by_sandbox.insert(container.sandbox.clone(), networks.into());
         }
-        all
+        by_sandbox
     }
 
     /// Indexes the names on one of Docker's own networks.
     fn index(&self, network: &str) -> Arc<NetworkNames> {
         let entries = self.containers.values().filter_map(|container| {
-            let own = container.endpoints.iter().find(|own| own.network == network)?;
-            let project = container.project.clone();
-            Some(Entry { project, ..Entry::new(own.names.clone(), own.addresses.clone()) })
+            let endpoint =
+                container.endpoints.iter().find(|endpoint| endpoint.network == network)?;
+            let entry = Entry::new(endpoint.names.clone(), endpoint.addresses.clone());
+            Some(Entry { project: container.project.clone(), ..entry })
         });
         Arc::new(NetworkNames::new(Label::standing_for(network), false, Vec::new(), entries))
+    }
+}
+
+/// Returns the number of IP families in which an endpoint has a gateway.
+fn gateway_count(settings: &EndpointSettings, cluster: Option<&Network>) -> usize {
+    match cluster {
+        Some(network) if network.internal => 0,
+        Some(network) => network.pools.len(),
+        None => {
+            [&settings.gateway, &settings.gateway_v6].iter().filter(|ip| !ip.is_empty()).count()
+        }
     }
 }
 
@@ -157,7 +189,7 @@ fn active(settings: &NetworkSettings) -> impl Iterator<Item = (&String, &Endpoin
     settings
         .networks
         .iter()
-        .filter(|(name, own)| !own.endpoint_id.is_empty() && !is_predefined(name))
+        .filter(|(name, endpoint)| !endpoint.endpoint_id.is_empty() && !is_predefined(name))
 }
 
 #[cfg(test)]

@@ -31,11 +31,16 @@ pub(super) fn needs_lists(cx: &Context) -> bool {
 
 /// Updates the findings from Docker's lists.
 pub(super) fn update(cx: &Context, containers: &[ContainerSummary], networks: &[NetworkInspect]) {
-    let (snapshot, registry, now) = (cx.snapshot(), cx.registry(), cx.now().uptime);
-    let (cluster, is_warming_up) = (&snapshot.cluster, snapshot.warming_up);
+    let snapshot = cx.snapshot();
+    let registry = cx.registry();
+    let now = cx.now().uptime;
+    let cluster = &snapshot.cluster;
+    let is_warming_up = snapshot.warming_up;
     let listing = Listing { containers, networks, cluster, registry: &registry, is_warming_up };
+
     let lost = cx.edit(|state| state.containers.connections.update(&listing, now));
     let taken = cx.read(|state| state.networks.listed.taken.clone());
+
     let names: BTreeSet<_> = lost.keys().chain(&taken).collect_tree();
     let host = cluster.node_name(snapshot.me).to_string();
     let findings = cx.read(|state| {
@@ -43,29 +48,35 @@ pub(super) fn update(cx: &Context, containers: &[ContainerSummary], networks: &[
         Vec::from_iter(names.into_iter().filter_map(|name| repair(name).finding(&host)))
     });
     cx.report(Topic::NameConflicts, findings);
+
     if lost != registry.lost {
         store::change_later(cx, |known| known.lost = lost);
     }
-    // A remedy needs the aliases of every container that it moves.
+
+    // Inspect the containers that a remedy moves, because it must repeat their aliases.
     for container in taken.iter().flat_map(|name| listing.members(name)) {
         if !cx.read(|state| state.containers.connections.is_inspected(&container.id)) {
             inspections::enqueue(cx, container.id.clone());
         }
     }
+
     if cx.read(|state| state.containers.connections.is_settling(now)) {
         list_later(cx);
     }
 }
 
 pub(super) fn on_event(cx: &Context, event: &Event) {
-    let is_weft = event.actor.attributes.get("type").is_some_and(|it| is_weft_driver(it));
+    let is_weft = event.actor.attributes.get("type").is_some_and(|driver| is_weft_driver(driver));
     let now = cx.now().uptime;
+
     match event.action.as_str() {
         "stop" => cx.edit(|state| state.containers.connections.note_stop(&event.actor.id, now)),
         "disconnect" if is_weft => {
             if let Some(container) = event.actor.attributes.get("container") {
                 let network = &event.actor.id;
-                cx.edit(|it| it.containers.connections.note_disconnection(container, network));
+                cx.edit(|state| {
+                    state.containers.connections.note_disconnection(container, network)
+                });
             }
             list_later(cx);
         }
@@ -75,7 +86,8 @@ pub(super) fn on_event(cx: &Context, event: &Event) {
     }
 }
 
-/// Docker sends an event before it updates its list, and none for a stopped container.
+/// Schedules a listing after the grace period. Docker sends an event before it updates its list,
+/// and sends none when it disconnects a stopped container.
 fn list_later(cx: &Context) {
     cx.edit(|state| state.watch.needs_later_list = true);
     if !cx.edit(|state| mem::replace(&mut state.watch.has_list_timer, true)) {

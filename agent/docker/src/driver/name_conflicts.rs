@@ -29,10 +29,12 @@ impl DockerNetworks {
     /// Replaces the cached Docker networks, ignoring built-in networks.
     pub(super) fn update(&mut self, networks: Vec<NetworkInspect>) {
         let networks = networks.into_iter().filter(|network| !is_predefined(&network.name));
-        let (own, foreign): (Vec<_>, _) = networks.partition(|it| is_weft_driver(&it.driver));
-        let joined = own.iter().filter_map(|network| network.options.get("weft.network"));
+        let (of_weft, foreign): (Vec<_>, _) =
+            networks.partition(|network| is_weft_driver(&network.driver));
+
+        let joined = of_weft.iter().filter_map(|network| network.options.get("weft.network"));
         self.renamed = joined.map(|name| Label::standing_for(name)).collect_tree();
-        for network in &own {
+        for network in &of_weft {
             self.renamed.remove(&Label::standing_for(&network.name));
         }
         self.foreign = foreign;
@@ -50,7 +52,7 @@ impl DockerNetworks {
                 is_missing && network.name == name && network.driver == Driver::Overlay
             })
         });
-        conflicting.map(|it| it.name.clone()).collect_tree()
+        conflicting.map(|foreign| foreign.name.clone()).collect_tree()
     }
 }
 

@@ -25,11 +25,13 @@ pub(super) fn at_join(
     selected: &Selected,
 ) -> Description {
     let Names { name, aliases, .. } = container_name(name, endpoint.short());
-    let mut own = Labels::new();
-    (if container_labels.is_some() { Pending::Aliases } else { Pending::All }).mark(&mut own);
+    let pending = if container_labels.is_some() { Pending::Aliases } else { Pending::All };
+    let mut added = Labels::new();
+    pending.mark(&mut added);
+
     let labels = container_labels.unwrap_or_default();
     let service = Service::of(&labels).name;
-    Description { name, aliases, service, labels: labels::for_record(labels, own, selected) }
+    Description { name, aliases, service, labels: labels::for_record(labels, added, selected) }
 }
 
 /// Describes an endpoint from a container inspection, including its aliases, Compose or Swarm
@@ -43,12 +45,14 @@ pub(super) fn description(
     let id = container.id.get(..12).unwrap_or(&container.id);
     let name = container.name.trim_start_matches('/');
     let Names { name, mut aliases, .. } = container_name(Some(name), id);
+
     let mut labels = container.config.labels.clone().unwrap_or_default();
     let links = settings.links.iter().flatten().filter_map(|link| link.split_once(':'));
     let links: Vec<String> = links.map(|(name, alias)| format!("{alias}={name}")).collect();
     if !links.is_empty() {
         labels.insert(LINKS_LABEL.to_owned(), links.join(","));
     }
+
     let Service { name: service, others } = Service::of(&labels);
     let given = [&settings.aliases, &settings.dns_names].into_iter().flatten().flatten();
     let mut length: usize = aliases.iter().map(|alias: &DnsName| alias.as_str().len()).sum();
@@ -61,6 +65,7 @@ pub(super) fn description(
             aliases.push(alias);
         }
     }
+
     Description { name, aliases, service, labels: labels::for_record(labels, defaults, selected) }
 }
 
@@ -79,15 +84,18 @@ pub(super) fn ignored_options(
         Err(_) if text.contains('*') => Some(format!("alias {text:?} (wildcards are unsupported)")),
         Err(_) => Some(format!("alias {text:?} (not a valid DNS name)")),
     });
-    // Docker applies the options with this prefix itself, whatever the driver.
+
+    // Skip the options that Docker applies itself, whatever the driver.
     let options = settings.driver_opts.keys().filter(|key| !key.starts_with(ENDPOINT_OPTIONS));
-    let all: Vec<_> =
+    let ignored: Vec<_> =
         of_aliases.chain(options.map(|key| format!("driver option {key:?}"))).collect();
-    let more = if all.len() > 1 { format!(", and {} more", all.len() - 1) } else { String::new() };
+
+    let (first, rest) = ignored.split_first()?;
+    let more = if rest.is_empty() { String::new() } else { format!(", and {} more", rest.len()) };
     Some(found(
         FindingId::OptionIgnored,
         subject(name, network),
-        format!("weft ignores an option of container {name}: {}{more}", all.first()?),
+        format!("weft ignores an option of container {name}: {first}{more}"),
         "remove the option, or list each name as an alias; then connect the container again",
     ))
 }
@@ -98,7 +106,8 @@ pub(super) fn lacks_service_alias(container: &ContainerInspect) -> bool {
     let Some(labels) = &container.config.labels else { return false };
     let networks = container.network_settings.networks.values();
     let mut aliases = networks.flat_map(|settings| settings.aliases.iter().flatten());
-    !is_one_off(labels) && labels.get(SERVICE).is_some_and(|name| aliases.all(|own| own != name))
+    !is_one_off(labels)
+        && labels.get(SERVICE).is_some_and(|name| aliases.all(|alias| alias != name))
 }
 
 /// Returns whether a container without its service's alias has inherited its Compose labels.

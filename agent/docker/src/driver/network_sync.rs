@@ -3,7 +3,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::Arc,
     time::Duration,
 };
 
@@ -35,8 +34,12 @@ const CREATE_POLL: Duration = Duration::from_millis(20);
 
 /// Returns the conflict-free networks that must exist in Docker on every host.
 pub(super) fn synced_networks(cluster: &Cluster) -> BTreeSet<NetworkId> {
-    let wanted = cluster.networks().filter(|network| cluster.is_synced_to_docker(network));
-    wanted.filter(|n| cluster.conflict(n.id).is_none()).map(|network| network.id).collect_tree()
+    cluster
+        .networks()
+        .filter(|network| cluster.is_synced_to_docker(network))
+        .map(|network| network.id)
+        .filter(|id| cluster.conflict(*id).is_none())
+        .collect_tree()
 }
 
 /// Network operations that Docker rejected, which are not retried immediately.
@@ -56,7 +59,28 @@ pub(super) async fn create_everywhere(
 ) -> Result<NetworkId, Refusal> {
     let unavailable = |why: String| Refusal::new(RefusalKind::Unavailable, why);
     cx.send(ApiRequest::Ping).await.map_err(|error| unavailable(Chain(&error).to_string()))?;
+
     request.labels.insert(DOCKER_LABEL.into(), "true".into());
+    move_options_to_labels(&mut request)?;
+    let id = match unsynced_match(cx, &request) {
+        Some(id) => {
+            let mode = DockerMode::of(&request.labels);
+            cx.control_network(Request::SetDockerMode { network: id.to_string(), mode }).await?
+        }
+        None => cx.control_network(Request::CreateNetwork(request)).await?,
+    };
+
+    if !wait_until_bound(cx, id).await {
+        return Err(unavailable(format!(
+            "the weft network exists, but the local Docker daemon did not add it within \
+             {CREATE_TIMEOUT:?}; run `weft status` for details"
+        )));
+    }
+    Ok(id)
+}
+
+/// Turns the options that only Docker uses into labels, which reach every host with the network.
+fn move_options_to_labels(request: &mut CreateNetwork) -> Result<(), Refusal> {
     if let Some(value) = request.options.remove(GATEWAY_OPTION)
         && switch(GATEWAY_OPTION, &value)?
     {
@@ -65,6 +89,7 @@ pub(super) async fn create_everywhere(
         }
         request.labels.insert(DOCKER_GATEWAY_LABEL.into(), "true".into());
     }
+
     if let Some(value) = request.options.remove(BINDING_OPTION) {
         if !request.labels.contains_key(DOCKER_GATEWAY_LABEL) {
             return Err(needs_gateway(BINDING_OPTION));
@@ -72,20 +97,7 @@ pub(super) async fn create_everywhere(
         let binding = address(BINDING_OPTION, &value)?;
         request.labels.insert(DOCKER_BINDING_LABEL.into(), binding.to_string());
     }
-    let id = match unsynced_match(cx, &request) {
-        Some(id) => {
-            let mode = DockerMode::of(&request.labels);
-            cx.control_network(Request::SetDockerMode { network: id.to_string(), mode }).await?
-        }
-        None => cx.control_network(Request::CreateNetwork(request)).await?,
-    };
-    if !wait_until_bound(cx, id).await {
-        return Err(unavailable(format!(
-            "the weft network exists, but the local Docker daemon did not add it within \
-             {CREATE_TIMEOUT:?}; run `weft status` for details"
-        )));
-    }
-    Ok(id)
+    Ok(())
 }
 
 /// Returns the existing network that `request` describes, if it can be synced and is not yet.
@@ -100,17 +112,19 @@ fn unsynced_match(cx: &Context, request: &CreateNetwork) -> Option<NetworkId> {
 /// lacks at the timeout.
 pub(super) async fn wait_until_added(cx: &Context, network: Option<NetworkId>) -> Vec<NetworkId> {
     let mut added = BTreeSet::new();
-    let wanted =
-        || network.map_or_else(|| synced_networks(&cx.snapshot().cluster), |id| [id].into());
+    let wanted = || match network {
+        Some(id) => BTreeSet::from([id]),
+        None => synced_networks(&cx.snapshot().cluster),
+    };
+
     let wait = async {
-        if cx
-            .send(ApiRequest::Ping)
-            .await
-            .is_err_and(|it| !matches!(it, ClientError::TimedOut { .. }))
-        {
-            return added.extend(wanted());
+        match cx.send(ApiRequest::Ping).await {
+            Ok(_) | Err(ClientError::TimedOut { .. }) => {}
+            // No daemon is running, so there is nothing to wait for.
+            Err(_) => return added.extend(wanted()),
         }
-        // One network that Docker refuses must not hide the others.
+
+        // Poll all networks in each round, so that one that Docker refuses does not hide the others.
         while !wanted().is_subset(&added) {
             for id in &wanted() - &added {
                 if is_in_docker(cx, id).await {
@@ -121,6 +135,7 @@ pub(super) async fn wait_until_added(cx: &Context, network: Option<NetworkId>) -
         }
     };
     cx.timeout(CREATE_TIMEOUT, wait).await;
+
     wanted().difference(&added).copied().collect()
 }
 
@@ -139,7 +154,7 @@ async fn wait_until_bound(cx: &Context, id: NetworkId) -> bool {
 async fn is_in_docker(cx: &Context, id: NetworkId) -> bool {
     for (docker, known) in &cx.registry().networks {
         if known.network == Some(id)
-            && cx.network(docker.as_str()).await.is_ok_and(|it| has_weft_name(&it))
+            && cx.network(docker.as_str()).await.is_ok_and(|network| has_weft_name(&network))
         {
             return true;
         }
@@ -151,11 +166,12 @@ async fn is_in_docker(cx: &Context, id: NetworkId) -> bool {
 /// a synced network, the call therefore returns only once its replacement exists, so that the
 /// command after `docker system prune` finds it.
 pub(super) async fn delete_network(cx: &Context, id: &EngineId) -> Result<(), Refusal> {
-    let bound = cx.registry().networks.get(id).and_then(|docker| docker.network);
+    let bound = cx.registry().bound_to(id);
     let synced = bound.filter(|id| synced_networks(&cx.snapshot().cluster).contains(id));
     let Some(network) = synced.filter(|_| cx.is_watching()) else {
         return networks::forget_network(cx, id).await;
     };
+
     // The resync job needs the current list if Docker also has the network under another name.
     list_networks(cx).await;
     networks::forget_network(cx, id).await?;
@@ -172,18 +188,32 @@ pub(super) async fn sync_networks(cx: &Context, refused: &mut Refused) {
         refused.is_listed = list_networks(cx).await;
     }
     adopt_switched(cx, cluster).await;
-    // A removal may free the name of a new network.
-    remove_ended(cx, &snapshot, refused).await;
 
+    // Remove first, because that may free the name of a new network.
+    remove_ended(cx, &snapshot, refused).await;
     let bound = cx.registry().bound();
+    create_missing(cx, cluster, &bound, refused).await;
+
+    cx.edit(|state| state.networks.listed.bound = bound);
+    note_name_conflicts(cx);
+    report_refused(cx, cluster, refused);
+}
+
+/// Creates the synced networks that Docker lacks, or has only under other names.
+async fn create_missing(
+    cx: &Context,
+    cluster: &Cluster,
+    bound: &BTreeSet<NetworkId>,
+    refused: &mut Refused,
+) {
+    let is_renamed = |id| {
+        let Some(network) = cluster.network(id) else { return false };
+        cx.read(|state| state.networks.listed.renamed.contains(&network.name))
+    };
     let mut due = synced_networks(cluster);
-    due.retain(|id| {
-        let is_renamed = |network: &Arc<Network>| {
-            cx.read(|it| it.networks.listed.renamed.contains(&network.name))
-        };
-        !bound.contains(id) || cluster.network(*id).is_some_and(is_renamed)
-    });
+    due.retain(|id| !bound.contains(id) || is_renamed(*id));
     refused.creations.retain(|id, _| due.contains(id));
+
     for network in due.iter().filter_map(|id| cluster.network(*id)) {
         if refused.creations.contains_key(&network.id) {
             continue;
@@ -199,25 +229,32 @@ pub(super) async fn sync_networks(cx: &Context, refused: &mut Refused) {
             }
         }
     }
-    cx.edit(|state| state.networks.listed.bound = bound);
-    note_name_conflicts(cx);
-    // A name conflict has its own finding.
+}
+
+/// Reports the refused operations, except those due to a name conflict, which has its own finding.
+fn report_refused(cx: &Context, cluster: &Cluster, refused: &Refused) {
     let taken = cx.read(|state| state.networks.listed.taken.clone());
-    let is_taken = |id| cluster.network(id).is_some_and(|it| taken.contains(docker_name(it)));
-    let creations = refused.creations.iter().filter(|(id, _)| !is_taken(**id)).map(|it| it.1);
+    let is_taken =
+        |id| cluster.network(id).is_some_and(|network| taken.contains(docker_name(network)));
+
+    let creations =
+        refused.creations.iter().filter(|(id, _)| !is_taken(**id)).map(|(_, finding)| finding);
     cx.report(Topic::Unsynced, creations.chain(refused.removals.values()).cloned());
 }
 
 /// Removes the synced Docker networks whose weft network was removed.
 async fn remove_ended(cx: &Context, snapshot: &Snapshot, refused: &mut Refused) {
     let Snapshot { cluster, warming_up, .. } = snapshot;
-    // The tombstone may have expired while Docker or the agent was stopped.
-    let has_ended = |id| cluster.is_removed(id) || !warming_up && cluster.is_undefined(id);
+    // An unknown network has ended too: its tombstone may have expired while Docker or the agent
+    // was stopped.
+    let has_ended = |id| cluster.is_removed(id) || (!warming_up && cluster.is_undefined(id));
+
     let known = cx.registry();
     let synced = known.networks.iter().filter(|(_, docker)| docker.wanted.synced);
     let ended = synced.filter(|(_, docker)| docker.network.is_some_and(has_ended));
     let ended: Vec<EngineId> = ended.map(|(id, _)| id.clone()).collect();
     refused.removals.retain(|id, _| ended.contains(id));
+
     for id in ended {
         if refused.removals.contains_key(&id) {
             continue;
@@ -245,6 +282,7 @@ async fn adopt_switched(cx: &Context, cluster: &Cluster) {
     if !cx.registry().networks.values().any(is_due) {
         return;
     }
+
     let marked = store::change(cx, |known| {
         let due = known.networks.values_mut().filter(|docker| is_due(docker));
         due.for_each(|docker| docker.wanted.synced = true);
@@ -338,6 +376,7 @@ fn creation(network: &Network) -> Value {
             json!(range)
         })
         .collect();
+
     let mut options = json!({"weft.network": network.name, "weft.synced": "true"});
     if network.labels.contains_key(DOCKER_GATEWAY_LABEL) {
         options[GATEWAY_OPTION] = json!("true");
@@ -345,6 +384,7 @@ fn creation(network: &Network) -> Value {
     if let Some(binding) = network.labels.get(DOCKER_BINDING_LABEL) {
         options[BINDING_OPTION] = json!(binding);
     }
+
     json!({
         "Name": docker_name(network),
         "CheckDuplicate": true,

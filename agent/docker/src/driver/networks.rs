@@ -42,7 +42,8 @@ pub(super) async fn create_swarm_network(cx: &Context, req: CreateNetwork) -> Re
     }
     let ranges = swarm_ranges(req.ipv4.iter().chain(&req.ipv6))?;
     let mut wanted = DesiredNetwork::read(&req.options, ranges)?;
-    (wanted.name, wanted.keep) = (Some(swarm_name(wanted.name, id)), true);
+    wanted.name = Some(swarm_name(wanted.name, id));
+    wanted.keep = true;
     register_network(cx, id, wanted, Vec::new()).await
 }
 
@@ -58,6 +59,7 @@ pub(super) async fn allocate_network(
     let wanted = DesiredNetwork { keep: true, ..DesiredNetwork::read(&generic, ranges)? };
     let name = swarm_name(wanted.name.clone(), &req.network_id);
     binding::find_or_create(cx, &wanted, name.clone()).await?;
+
     // Pass the weft network name to the nodes, because it may differ from the Swarm network
     // name.
     let mut options = req.options;
@@ -69,7 +71,7 @@ pub(super) async fn allocate_network(
 /// weft.network` or it has services or policies.
 pub(super) async fn free_network(cx: &Context, req: DeleteNetwork) -> Result<(), Refusal> {
     let name = swarm_name(None, &req.network_id);
-    let network = cx.snapshot().cluster.find_network(name.as_str()).map(|found| found.id);
+    let network = cx.snapshot().cluster.find_network(name.as_str()).map(|network| network.id);
     let Some(network) = network else { return Ok(()) };
     match binding::remove_undeclared(cx, network).await {
         Err(refusal) if refusal.kind == RefusalKind::Missing => Ok(()),
@@ -87,6 +89,7 @@ async fn register_network(
         Some(name) => Some(binding::find_or_create(cx, &wanted, name.clone()).await?.id),
         None => None,
     };
+
     let since = cx.now().unix;
     store::change(cx, |known| {
         for pool in &pools {
@@ -108,6 +111,7 @@ pub(super) async fn forget_network(cx: &Context, id: &EngineId) -> Result<(), Re
         endpoints::forget_endpoint(cx, endpoint).await?;
     }
     cx.report(Topic::Network(id.clone()), None);
+
     let bound = store::change(cx, |known| {
         known.pools.retain(|_, pool| pool.network.as_ref() != Some(id));
         known.networks.remove(id)?.network
@@ -148,6 +152,7 @@ fn swarm_ranges<'a>(data: impl Iterator<Item = &'a IpamData>) -> Result<Vec<Rang
 fn pools_of(known: &RegistryState, data: &[&IpamData]) -> Result<BTreeMap<String, Range>, Refusal> {
     let mut pools = BTreeMap::new();
     let mut families = BTreeSet::new();
+
     for data in data {
         let net = data.pool;
         if data.address_space != ADDRESS_SPACE {
@@ -160,6 +165,7 @@ fn pools_of(known: &RegistryState, data: &[&IpamData]) -> Result<BTreeMap<String
                 ),
             );
         }
+
         // If several pools match, take the newest. The older pools were never used.
         let (id, pool) = known
             .pools
@@ -172,6 +178,7 @@ fn pools_of(known: &RegistryState, data: &[&IpamData]) -> Result<BTreeMap<String
                     format!("pool {net} was not allocated by weft or has expired; try again"),
                 )
             })?;
+
         let family = Family::of(net.addr());
         if !families.insert(family) {
             return refuse(
@@ -182,6 +189,7 @@ fn pools_of(known: &RegistryState, data: &[&IpamData]) -> Result<BTreeMap<String
                 ),
             );
         }
+
         let aux = data.aux_addresses.iter().map(|(name, net)| (name.clone(), net.addr()));
         pools.insert(id.clone(), Range { aux: aux.collect_tree(), ..pool.range.clone() });
     }

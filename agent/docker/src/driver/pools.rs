@@ -53,33 +53,32 @@ pub(super) fn grant(
             ),
         ));
     }
+
     let name = named_network(&req.options)?;
-    // From Docker 29, a subnet such as `0.0.0.0/22` requests any subnet of that size.
-    let (sized, given) = match req.pool {
-        Some(net) if net.addr().is_unspecified() => (Some(net.prefix_len()), None),
-        given => (None, given),
-    };
-    let range = match given {
-        Some(net) => {
+    let range = match req.pool {
+        Some(net) if !net.addr().is_unspecified() => {
             let subnet = Subnet::try_from(net)
                 .map_err(|error| Refusal::field("subnets", error.to_string()))?;
-            range(subnet, false, req)
+            range(subnet, req)
         }
-        None if req.sub_pool.is_some() => {
-            return refuse("ip_ranges", "--ip-range requires --subnet");
-        }
-        None => {
+        _ if req.sub_pool.is_some() => return refuse("ip_ranges", "--ip-range requires --subnet"),
+        unspecified => {
+            // From Docker 29, a subnet such as `0.0.0.0/22` requests any subnet of that size.
+            let len = unspecified.map(|net| net.prefix_len());
             let family = if req.v6 { Family::V6 } else { Family::V4 };
-            let subnet = pick(known, cluster, name.as_ref(), (family, sized), random)?;
-            Range { sized: sized.is_some(), ..range(subnet, true, req) }
+            let subnet = pick(known, cluster, name.as_ref(), family, len, random)?;
+            Range { picked: true, sized: len.is_some(), ..range(subnet, req) }
         }
     };
-    let id = format!("weft/{}", NetworkId::from(random).short());
+
+    // Date this pool after all others with its subnet, because `CreateNetwork` names only the
+    // subnet and takes the newest pool.
     let subnet = range.subnet;
-    // `CreateNetwork` names only the subnet and takes the newest pool, so the times must differ.
     let rivals =
-        known.pools.values().filter(|it| it.network.is_none() && it.range.subnet == subnet);
+        known.pools.values().filter(|pool| pool.network.is_none() && pool.range.subnet == subnet);
     let since = rivals.map(|pool| pool.since + 1).fold(now, u64::max);
+
+    let id = format!("weft/{}", NetworkId::from(random).short());
     known.pools.insert(id.clone(), Pool { range, name, network: None, since });
     Ok((id, subnet))
 }
@@ -97,19 +96,21 @@ pub(super) fn by_name<'a>(
 pub(super) fn fresh(
     known: &RegistryState,
     cluster: &Cluster,
-    (family, len): (Family, Option<u8>),
+    family: Family,
+    len: Option<u8>,
     random: [u8; 16],
 ) -> Result<Subnet, Refusal> {
     let pooled = known.pools.values().map(|pool| pool.range.subnet);
     let pooled: Vec<Subnet> = pooled.chain(declined_ranges(known)).collect();
     let random = unique_local(NetworkId::from(random));
+
     match (family, len) {
         (Family::V4, None) => free_subnet(Carriers::All, cluster, &pooled),
         (Family::V4, Some(len)) => free_subnet_of_size(Carriers::All, cluster, &pooled, len),
         (Family::V6, None) => Ok(random),
         (Family::V6, Some(len)) => {
-            let net =
-                IpNet::new(random.net().addr(), len).map_or_else(|_| random.net(), |it| it.trunc());
+            let net = IpNet::new(random.net().addr(), len)
+                .map_or_else(|_| random.net(), |net| net.trunc());
             Subnet::try_from(net).map_err(|error| Refusal::field("subnets", error.to_string()))
         }
     }
@@ -125,8 +126,15 @@ fn declined_ranges(known: &RegistryState) -> impl Iterator<Item = Subnet> {
     ranges.filter_map(|range| Subnet::try_from(IpNet::V4(range)).ok())
 }
 
-fn range(subnet: Subnet, picked: bool, req: &RequestPool) -> Range {
-    Range { subnet, picked, sized: false, part: req.sub_pool, gateway: None, aux: BTreeMap::new() }
+fn range(subnet: Subnet, req: &RequestPool) -> Range {
+    Range {
+        subnet,
+        picked: false,
+        sized: false,
+        part: req.sub_pool,
+        gateway: None,
+        aux: BTreeMap::new(),
+    }
 }
 
 fn named_network(options: &BTreeMap<String, String>) -> Result<Option<Label>, Refusal> {
@@ -145,17 +153,20 @@ fn named_network(options: &BTreeMap<String, String>) -> Result<Option<Label>, Re
     Ok(name)
 }
 
+/// Returns the subnet of the network `name`, or of the only one that Docker lacks, or else a free one.
 fn pick(
     known: &RegistryState,
     cluster: &Cluster,
     name: Option<&Label>,
-    (family, len): (Family, Option<u8>),
+    family: Family,
+    len: Option<u8>,
     random: [u8; 16],
 ) -> Result<Subnet, Refusal> {
     let subnet = |network: &Network| {
         let subnet = network.pool(family).map(|pool| pool.subnet);
         subnet.filter(|subnet| len.is_none_or(|len| len == subnet.prefix_len()))
     };
+
     if let Some(network) = name.and_then(|name| by_name(cluster, name)) {
         return subnet(network).ok_or_else(|| {
             let name = &network.name;
@@ -166,8 +177,8 @@ fn pick(
             )
         });
     }
-    let bound: BTreeSet<NetworkId> =
-        known.networks.values().filter_map(|n| n.network).collect_tree();
+
+    let bound = known.bound();
     // A pool with a user-specified subnet counts as taken only once its network exists.
     let pools = known.pools.values().filter(|pool| pool.range.picked || pool.network.is_some());
     let pooled: BTreeSet<Subnet> = pools.map(|pool| pool.range.subnet).collect_tree();
@@ -177,9 +188,10 @@ fn pick(
         .filter(|network| cluster.conflict(network.id).is_none())
         .filter_map(|network| subnet(network))
         .filter(|subnet| !pooled.contains(subnet));
+
     match (open.next(), open.next()) {
         (Some(only), None) if name.is_none() => Ok(only),
-        _ => fresh(known, cluster, (family, len), random),
+        _ => fresh(known, cluster, family, len, random),
     }
 }
 

@@ -47,31 +47,41 @@ pub(super) fn requests(options: &BTreeMap<String, Value>) -> Result<Vec<PortRequ
 ///
 /// Fails if a mapping is malformed or uses an unsupported protocol.
 pub(super) fn configured(container: &ContainerInspect) -> Result<Vec<PortRequest>, Refusal> {
-    let (host, any) = (&container.host_config, [HostBinding::default()]);
+    let host = &container.host_config;
+    let bound = host.port_bindings.iter().map(|(port, bindings)| (port, bindings.as_deref()));
+    // `--publish-all` adds the other exposed ports.
     let exposed = container.config.exposed_ports.iter().flat_map(BTreeMap::keys);
     let exposed =
-        exposed.filter(|it| host.publish_all_ports && !host.port_bindings.contains_key(*it));
-    let bound = host.port_bindings.iter().map(|(port, all)| (port, all.as_deref()));
+        exposed.filter(|port| host.publish_all_ports && !host.port_bindings.contains_key(*port));
+
+    let any_host_port = [HostBinding::default()];
     let mut requests = Vec::new();
     for (port, bindings) in bound.chain(exposed.map(|port| (port, None))) {
-        for binding in bindings.filter(|all| !all.is_empty()).unwrap_or(&any) {
+        for binding in bindings.filter(|bindings| !bindings.is_empty()).unwrap_or(&any_host_port) {
             let invalid = |why| Refusal::field("ports", format!("cannot publish {port}: {why}"));
             requests.push(configured_request(port, binding).map_err(invalid)?);
         }
     }
+
     requests.sort_by_key(flexibility);
     Ok(requests)
 }
 
 fn configured_request(port: &str, binding: &HostBinding) -> Result<PortRequest, String> {
     let (port, protocol) = port.split_once('/').unwrap_or((port, "tcp"));
-    let host_ip = Some(binding.host_ip.as_str()).filter(|ip| !ip.is_empty());
-    let host_ports = Some(binding.host_port.as_str()).filter(|it| !["", "0"].contains(it));
-    let host_ports = host_ports.map(str::parse::<PortSpan>).transpose()?;
+    let host_ports = match binding.host_port.as_str() {
+        "" | "0" => None,
+        text => Some(text.parse::<PortSpan>()?),
+    };
+    let host_ip = match binding.host_ip.as_str() {
+        "" => None,
+        text => Some(parse::address(text)?),
+    };
+
     Ok(PortRequest {
-        host_ip: host_ip.map(parse::address).transpose()?,
-        host_port: host_ports.map(|it| it.first.get()),
-        host_port_last: host_ports.map(|it| it.last.get()),
+        host_ip,
+        host_port: host_ports.map(|span| span.first.get()),
+        host_port_last: host_ports.map(|span| span.last.get()),
         container_port: parse::port(port)?.get(),
         protocol: parse::protocol(protocol)?,
     })
@@ -98,8 +108,11 @@ pub(super) fn limit_to_family(requests: &mut Vec<PortRequest>, family: Family) {
         Family::V4 => Ipv4Addr::UNSPECIFIED.into(),
         Family::V6 => Ipv6Addr::UNSPECIFIED.into(),
     };
-    requests
-        .retain_mut(|request| Family::of(*request.host_ip.get_or_insert(any)) == Family::of(any));
+
+    for request in requests.iter_mut() {
+        request.host_ip.get_or_insert(any);
+    }
+    requests.retain(|request| request.host_ip.map(Family::of) == Some(family));
 }
 
 /// Returns the number of alternative host ports that `request` accepts.
@@ -124,11 +137,12 @@ fn request(binding: &PortBinding) -> Result<PortRequest, Refusal> {
             );
         }
     };
-    let some = |port: u16| (port != 0).then_some(port);
+
+    // Docker sends 0 for a port that is not set.
     Ok(PortRequest {
         host_ip,
-        host_port: some(host_port),
-        host_port_last: some(host_port).and_then(|_| some(host_port_end)),
+        host_port: (host_port != 0).then_some(host_port),
+        host_port_last: (host_port != 0 && host_port_end != 0).then_some(host_port_end),
         container_port: port,
         protocol,
     })

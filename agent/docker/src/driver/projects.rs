@@ -21,31 +21,32 @@ const PAUSE: Duration = Duration::from_millis(250);
 
 const INSPECTION_TIMEOUT: Duration = Duration::from_millis(500);
 
+/// The names of each inspected container, by its ID.
+type Aliases = BTreeMap<String, BTreeSet<Label>>;
+
 /// Updates the driver's list whenever the watcher reports that it may be outdated.
 pub(super) async fn follow(cx: Context) {
-    let mut aliases: BTreeMap<String, BTreeSet<Label>> = BTreeMap::new();
+    let mut aliases = Aliases::new();
     let mut has_failed = false;
+
     loop {
         cx.until(|state| state.watch.needs_project_list).await;
         cx.edit(|state| state.watch.needs_project_list = false);
         let listed = list(&cx).await;
-        // One failure is normal while Docker restarts, and the watcher reports a stopped daemon.
+
+        // Report only a repeated failure, because one is normal while Docker restarts. Leave a
+        // stopped daemon to the watcher's finding.
         let error =
-            listed.as_ref().err().filter(|it| !matches!(it, ClientError::Unreachable { .. }));
+            listed.as_ref().err().filter(|error| !matches!(error, ClientError::Unreachable { .. }));
         cx.report(Topic::Projects, error.filter(|_| has_failed).map(failure));
         has_failed = error.is_some();
+
         match listed {
-            Ok(all) => {
-                aliases.retain(|id, _| all.iter().any(|container| container.id == *id));
-                // An inspection waits for a starting container, so the services come first.
-                publish(&cx, &all, &aliases);
-                for container in &all {
-                    if !aliases.contains_key(&container.id) {
-                        let found = aliases_of(&cx, container).await;
-                        aliases.extend(found.map(|names| (container.id.clone(), names)));
-                    }
-                }
-                publish(&cx, &all, &aliases);
+            Ok(containers) => {
+                // Publish the services at once, because an inspection waits for a starting container.
+                publish(&cx, &containers, &aliases);
+                update_aliases(&cx, &containers, &mut aliases).await;
+                publish(&cx, &containers, &aliases);
             }
             // The watcher's next resync repeats the request.
             Err(error) => {
@@ -69,22 +70,37 @@ fn failure(error: &ClientError) -> Found {
     )
 }
 
-fn publish(cx: &Context, all: &[Container], aliases: &BTreeMap<String, BTreeSet<Label>>) {
-    let mut all = all.to_vec();
-    for container in &mut all {
+/// Drops the aliases of removed containers, and inspects the new ones.
+async fn update_aliases(cx: &Context, containers: &[Container], aliases: &mut Aliases) {
+    aliases.retain(|id, _| containers.iter().any(|container| container.id == *id));
+
+    for container in containers {
+        if !aliases.contains_key(&container.id)
+            && let Some(names) = aliases_of(cx, container).await
+        {
+            aliases.insert(container.id.clone(), names);
+        }
+    }
+}
+
+fn publish(cx: &Context, containers: &[Container], aliases: &Aliases) {
+    let mut containers = containers.to_vec();
+    for container in &mut containers {
         container.names.extend(aliases.get(&container.id).into_iter().flatten().cloned());
     }
-    cx.show(Output::Projects(all));
+    cx.show(Output::Projects(containers));
 }
 
 /// Returns a container's names on all of its networks, which Docker's list omits.
 async fn aliases_of(cx: &Context, container: &Container) -> Option<BTreeSet<Label>> {
     let inspection = cx.timeout(INSPECTION_TIMEOUT, cx.container(&container.id));
     let inspected = inspection.await?.ok()?;
+
     let networks = inspected.network_settings.networks.values();
-    let all = networks.flat_map(|it| [&it.aliases, &it.dns_names]).flatten().flatten();
-    let all = all.map(String::as_str).chain([inspected.name.trim_start_matches('/')]);
-    Some(lasting_names(&container.project, container.names.first(), all))
+    let aliases =
+        networks.flat_map(|settings| [&settings.aliases, &settings.dns_names]).flatten().flatten();
+    let names = aliases.map(String::as_str).chain([inspected.name.trim_start_matches('/')]);
+    Some(lasting_names(&container.project, container.names.first(), names))
 }
 
 /// Lists the projects' containers. The same two responses show stranded and disconnected ones.
@@ -94,27 +110,31 @@ async fn list(cx: &Context) -> Result<Vec<Container>, ClientError> {
         cx.report(Topic::Stranded, None);
         return Ok(Vec::new());
     }
+
     let networks: Vec<NetworkInspect> = cx.get(ApiRequest::Networks).await?;
     let containers: Vec<ContainerSummary> = cx.get(ApiRequest::Containers).await?;
     cx.report(Topic::Stranded, stranded::findings(&containers, &networks, &cx.snapshot()));
     lost_networks::update(cx, &containers, &networks);
-    let ours = networks.into_iter().filter(|it| is_weft_driver(&it.driver));
-    Ok(of_projects(&containers, &ours.map(|it| it.name).collect_tree()))
+
+    let of_weft = networks.into_iter().filter(|network| is_weft_driver(&network.driver));
+    Ok(of_projects(&containers, &of_weft.map(|network| network.name).collect_tree()))
 }
 
 /// Selects the containers of the projects that have one on any of `networks`.
-fn of_projects(all: &[ContainerSummary], networks: &BTreeSet<String>) -> Vec<Container> {
-    let (mut found, mut connected) = (Vec::new(), BTreeSet::new());
-    for summary in all {
+fn of_projects(listed: &[ContainerSummary], networks: &BTreeSet<String>) -> Vec<Container> {
+    let mut containers = Vec::new();
+    let mut connected_projects = BTreeSet::new();
+
+    for summary in listed {
         let Some(labels) = &summary.labels else { continue };
         let Some(project) = project_of(labels).filter(|_| !has_inherited_labels(labels)) else {
             continue;
         };
-        let mut own = summary.network_settings.iter().flat_map(|it| it.networks.keys());
-        if own.any(|name| networks.contains(name)) {
-            connected.insert(project.clone());
+
+        if summary.networks().any(|(name, _)| networks.contains(name)) {
+            connected_projects.insert(project.clone());
         }
-        found.push(Container {
+        containers.push(Container {
             id: summary.id.clone(),
             project,
             names: names::service(labels).into_iter().collect_tree(),
@@ -122,9 +142,10 @@ fn of_projects(all: &[ContainerSummary], networks: &BTreeSet<String>) -> Vec<Con
             lingers: false,
         });
     }
-    found.retain(|container| connected.contains(&container.project));
-    found.sort_by(|a, b| a.id.cmp(&b.id));
-    found
+
+    containers.retain(|container| connected_projects.contains(&container.project));
+    containers.sort_by(|a, b| a.id.cmp(&b.id));
+    containers
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use weft_ipam::State;
 use weft_model::{Family, Labels, NetworkId};
 
 use super::{
-    jobs::{Context, join},
+    jobs::{Context, Started, join},
     names,
     operations::API_TIMEOUT,
     startup,
@@ -38,43 +38,54 @@ const COMPOSE_SERVICE: &str = "com.docker.compose.service";
 const REPLICA_LABELS: [&str; 2] =
     ["com.docker.compose.container-number", "com.docker.compose.replace"];
 
-/// Returns the containers of which one is requesting an address in the Docker network `docker`.
-/// The list is empty if the container is unknown or has no previous address.
-pub(super) async fn requesters(
+/// The containers of which one is requesting an address.
+#[derive(Default)]
+pub(super) struct Requesters {
+    /// Empty if the container is unknown or has no previous address.
+    pub(super) possible: Vec<Requester>,
+    pub(super) guess: Guess,
+}
+
+/// Finds the container that is requesting an address in the Docker network `docker`. `name` is its
+/// name, if Docker has sent that.
+pub(super) async fn identify(
     cx: &Context,
-    (docker, network): (&EngineId, NetworkId),
+    docker: &EngineId,
+    network: NetworkId,
     family: Family,
     name: Option<&str>,
-) -> (Vec<Requester>, Guess) {
+) -> Requesters {
     let snapshot = cx.snapshot();
-    let Some(space) = snapshot.state.spaces.get(&network).filter(|it| it.has_predecessors()) else {
-        return Default::default();
-    };
+    let space = snapshot.state.spaces.get(&network).filter(|space| space.has_predecessors());
+    let Some(space) = space else { return Requesters::default() };
     let selected = labels::selected(&snapshot.cluster, network);
-    let is_up = !startup::is_api_blocked(cx).await;
+    let is_api_blocked = startup::is_api_blocked(cx).await;
+
     let Some(name) = name else {
-        if !is_up {
-            return Default::default();
+        if is_api_blocked {
+            return Requesters::default();
         }
-        let found = starting(cx, docker, (space, family), &selected);
-        return cx.timeout(API_TIMEOUT, found).await.flatten().unwrap_or_default();
+        let search = starting(cx, docker, space, family, &selected);
+        return cx.timeout(API_TIMEOUT, search).await.flatten().unwrap_or_default();
     };
+
     // Another container may have taken the name, so the name alone does not prove a restart.
-    let unlisted = || {
+    let by_name_only = || {
         let description = names::at_join(Some(name), None, docker, &selected);
         Some(Requester { description, is_restart: false })
     };
-    let requester = if is_up {
-        match cx.timeout(API_TIMEOUT, cx.summary_of(name)).await {
-            Some(Ok(listed)) => listed.and_then(|container| requester(&container, &selected)),
-            Some(Err(_)) | None => unlisted(),
+    let requester = if is_api_blocked {
+        match startup::stored_named(cx, name).await {
+            Some(stored) => stored_requester(&stored, &selected),
+            None => by_name_only(),
         }
     } else {
-        startup::stored_named(cx, name)
-            .await
-            .map_or_else(unlisted, |it| stored_requester(&it, &selected))
+        match cx.timeout(API_TIMEOUT, cx.summary_of(name)).await {
+            Some(Ok(listed)) => listed.and_then(|container| requester(&container, &selected)),
+            Some(Err(_)) | None => by_name_only(),
+        }
     };
-    (Vec::from_iter(requester), Guess::default())
+    Requesters { possible: Vec::from_iter(requester), guess: Guess::default() }
 }
 
 /// Refuses a joining container that has another container's previous address because of a wrong
@@ -87,10 +98,11 @@ pub(super) async fn check_guess(
 ) -> Result<(), Refusal> {
     let snapshot = cx.snapshot();
     let Some(space) = snapshot.state.spaces.get(&network) else { return Ok(()) };
+
     let mut outcome = Ok(());
     for &ip in addresses {
         let guess = cx.read(|state| Some(state.reserved.get(&(network, ip))?.guess.clone()));
-        if space.has_predecessor(ip) && guess.is_some_and(|it| it.excludes(container)) {
+        if space.has_predecessor(ip) && guess.is_some_and(|guess| guess.excludes(container)) {
             cx.control(Request::ForgetPredecessor { network, ip }).await?;
             let message = format!(
                 "cannot connect container {container}: address {ip} was reserved for another \
@@ -110,51 +122,87 @@ pub(super) async fn check_guess(
 async fn starting(
     cx: &Context,
     docker: &EngineId,
-    (space, family): (&State, Family),
+    space: &State,
+    family: Family,
     selected: &Selected,
-) -> Option<(Vec<Requester>, Guess)> {
+) -> Option<Requesters> {
     let began = cx.now().uptime;
     let stopped = cx.get::<Vec<ContainerSummary>>(ApiRequest::Stopped);
-    let (all, network) = join(stopped, cx.network(docker.as_str())).await;
-    let (all, name) = (all.ok()?, network.ok()?.name);
-    let limit = MIN_BLOCKED.max(2 * (cx.now().uptime - began));
-    let listed = all.iter().filter(|container| container.uses(docker, &name));
+    let (stopped, network) = join(stopped, cx.network(docker.as_str())).await;
+    let round_trip = cx.now().uptime - began;
+    let stopped = stopped.ok()?;
+    let network_name = network.ok()?.name;
+
     let mut candidates = BTreeMap::new();
-    for container in listed {
+    for container in stopped.iter().filter(|container| container.uses(docker, &network_name)) {
         let requester = requester(container, selected)?;
         let is_remembered = requester.is_remembered(space, family);
-        candidates.insert(container.id.clone(), (container, requester, is_remembered));
+        candidates.insert(container.id.clone(), Candidate { container, requester, is_remembered });
     }
-    let is_worthwhile = |all: &BTreeMap<_, (_, _, bool)>| all.values().any(|it| it.2);
-    if candidates.len() > MAX_CANDIDATES || !is_worthwhile(&candidates) {
+    if candidates.len() > MAX_CANDIDATES || !any_is_remembered(&candidates) {
         return None;
     }
 
-    let inspect = |id: &String| cx.start(Operation::Api(ApiRequest::Container(id.clone())));
-    let mut blocked = Vec::from_iter(candidates.keys().map(|id| (id.clone(), inspect(id))));
-    let mut next_done = || match blocked.iter().position(|(_, it)| it.is_done()) {
-        Some(at) => Poll::Ready(blocked.swap_remove(at).0),
-        None => Poll::Pending,
-    };
-    while let Some(id) = cx.timeout(limit, poll_fn(|_| next_done())).await {
+    // Rule out each container whose inspection returns, until no more do.
+    let mut inspections = Inspections::start(cx, candidates.keys());
+    let limit = MIN_BLOCKED.max(2 * round_trip);
+    while let Some(id) = cx.timeout(limit, poll_fn(|_| inspections.take_done())).await {
         candidates.remove(&id);
-        is_worthwhile(&candidates).then_some(())?;
+        if !any_is_remembered(&candidates) {
+            return None;
+        }
     }
-    // A slow daemon may respond to an inspection only now.
+
+    // Also rule out those that a slow daemon has inspected during this request, and those that
+    // have an endpoint already.
     let members = cx.network(docker.as_str()).await.ok()?.containers;
-    while let Poll::Ready(id) = next_done() {
+    while let Poll::Ready(id) = inspections.take_done() {
         candidates.remove(&id);
     }
-    let has_endpoint = |container: &ContainerSummary| {
-        members.values().any(|member| Some(member.name.as_str()) == container.name())
-    };
-    let (containers, requesters): (Vec<_>, Vec<_>) = candidates
-        .into_values()
-        .filter(|(container, ..)| !has_endpoint(container))
-        .map(|(container, requester, _)| (container, requester))
-        .unzip();
-    let guess = Guess(containers.iter().filter_map(|it| it.name()).map(Into::into).collect());
-    are_interchangeable(&containers).then_some((requesters, guess))
+    candidates.retain(|_, candidate| {
+        members.values().all(|member| Some(member.name.as_str()) != candidate.container.name())
+    });
+
+    let containers = Vec::from_iter(candidates.values().map(|candidate| candidate.container));
+    if !are_interchangeable(&containers) {
+        return None;
+    }
+    let names = containers.iter().filter_map(|container| container.name());
+    Some(Requesters {
+        possible: candidates.into_values().map(|candidate| candidate.requester).collect(),
+        guess: Guess(names.map(Into::into).collect()),
+    })
+}
+
+/// A stopped container that may be starting.
+struct Candidate<'a> {
+    container: &'a ContainerSummary,
+    requester: Requester,
+    /// Whether it has a previous address. If none has, the search is pointless.
+    is_remembered: bool,
+}
+
+fn any_is_remembered(candidates: &BTreeMap<String, Candidate<'_>>) -> bool {
+    candidates.values().any(|candidate| candidate.is_remembered)
+}
+
+/// Concurrent inspections, each with its container's ID. Dropping them cancels the blocked ones.
+struct Inspections<'a>(Vec<(String, Started<'a>)>);
+
+impl<'a> Inspections<'a> {
+    fn start<'id>(cx: &'a Context, containers: impl Iterator<Item = &'id String>) -> Self {
+        let inspect = |id: &String| cx.start(Operation::Api(ApiRequest::Container(id.clone())));
+        Self(containers.map(|id| (id.clone(), inspect(id))).collect())
+    }
+
+    /// Removes a finished inspection, and returns its container's ID.
+    fn take_done(&mut self) -> Poll<String> {
+        let Some(done) = self.0.iter().position(|(_, inspection)| inspection.is_done()) else {
+            return Poll::Pending;
+        };
+        let (id, _) = self.0.swap_remove(done);
+        Poll::Ready(id)
+    }
 }
 
 fn requester(container: &ContainerSummary, selected: &Selected) -> Option<Requester> {
@@ -175,14 +223,22 @@ fn stored_requester(container: &StoredContainer, selected: &Selected) -> Option<
 
 /// Returns whether there is one container, or all are replicas of one service with the same labels.
 fn are_interchangeable(containers: &[&ContainerSummary]) -> bool {
-    let shared = |container: &ContainerSummary| {
-        let mut labels: Labels = container.labels.clone().unwrap_or_default();
-        let is_replica =
-            labels.contains_key(COMPOSE_SERVICE) && labels.contains_key(REPLICA_LABELS[0]);
-        labels.retain(|key, _| !REPLICA_LABELS.contains(&key.as_str()));
-        is_replica.then_some(labels)
-    };
-    containers.windows(2).all(|pair| shared(pair[0]).is_some_and(|it| Some(it) == shared(pair[1])))
+    containers.windows(2).all(|pair| {
+        let labels = service_labels(pair[0]);
+        labels.is_some() && labels == service_labels(pair[1])
+    })
+}
+
+/// Returns the labels that a replica shares with the others, or `None` if the container is no replica.
+fn service_labels(container: &ContainerSummary) -> Option<Labels> {
+    let mut labels = container.labels.clone()?;
+    let [number_label, _] = REPLICA_LABELS;
+    if !labels.contains_key(COMPOSE_SERVICE) || !labels.contains_key(number_label) {
+        return None;
+    }
+
+    labels.retain(|key, _| !REPLICA_LABELS.contains(&key.as_str()));
+    Some(labels)
 }
 
 #[cfg(test)]

@@ -35,14 +35,18 @@ pub(super) fn assign(cx: &Context, address: (NetworkId, IpAddr), endpoint: &Engi
 
 pub(super) fn of(cx: &Context, endpoint: &EngineId) -> Vec<EndpointId> {
     cx.read(|state| {
-        let own = state.reserved.values().filter(|it| it.endpoint.as_ref() == Some(endpoint));
-        own.map(|reserved| reserved.id).collect()
+        state
+            .reserved
+            .values()
+            .filter(|reserved| reserved.endpoint.as_ref() == Some(endpoint))
+            .map(|reserved| reserved.id)
+            .collect()
     })
 }
 
 /// Forgets the reservations that an attach has taken over.
 pub(super) fn forget(cx: &Context, ids: &[EndpointId]) {
-    cx.edit(|state| state.reserved.retain(|_, it| !ids.contains(&it.id)));
+    cx.edit(|state| state.reserved.retain(|_, reserved| !ids.contains(&reserved.id)));
 }
 
 pub(super) async fn release(cx: &Context, ids: &[EndpointId]) -> Result<(), Refusal> {

@@ -11,7 +11,7 @@ use super::{
     jobs::Context,
     network_sync::{self, Refused},
     networks, reservations,
-    state::{State, Watch},
+    state::State,
 };
 use crate::{
     api::{ApiRequest, ContainerSummary},
@@ -39,28 +39,31 @@ struct Failed {
 /// Runs each resync that becomes due while the event stream is open.
 pub(super) async fn follow(cx: Context) {
     undo_interrupted_joins(&cx).await;
-    let (mut failed, mut orphans, mut next) = (Failed::default(), BTreeSet::new(), Duration::ZERO);
+
+    let mut failed = Failed::default();
+    let mut orphans = BTreeSet::new();
+    let mut next_full = Duration::ZERO;
     loop {
-        let is_due = |State { watch, .. }: &State| {
-            watch.needs_resync || watch.needs_network_sync || watch.needs_network_list
-        };
-        cx.timeout(next.saturating_sub(cx.now().uptime), cx.until(is_due)).await;
+        cx.timeout(next_full.saturating_sub(cx.now().uptime), cx.until(is_due)).await;
         cx.until(|state| state.watch.is_open).await;
-        let [needs_resync, needs_list, _] = cx.edit(|state| {
-            let Watch { needs_resync, needs_network_list, needs_network_sync, .. } =
-                &mut state.watch;
-            [needs_resync, needs_network_list, needs_network_sync].map(mem::take)
-        });
-        let is_full = needs_resync || next <= cx.now().uptime;
+
+        let needs_resync = cx.edit(|state| mem::take(&mut state.watch.needs_resync));
+        let needs_list = cx.edit(|state| mem::take(&mut state.watch.needs_network_list));
+        cx.edit(|state| state.watch.needs_network_sync = false);
+
+        let is_full = needs_resync || next_full <= cx.now().uptime;
         if is_full {
-            (failed, next) = (Failed::default(), cx.now().uptime + RESYNC);
+            failed = Failed::default();
+            next_full = cx.now().uptime + RESYNC;
             cx.edit(|state| state.watch.needs_project_list = true);
         } else if needs_list {
-            // The change may have taken or freed the name of a weft network.
+            // List and retry, because the change may have taken or freed a weft network's name.
             failed.refused = Refused::default();
         }
+
         bind_unnamed(&cx, &mut failed.unusable).await;
         network_sync::sync_networks(&cx, &mut failed.refused).await;
+
         if is_full {
             resync_ports(&cx).await;
             resync_containers(&cx).await;
@@ -71,6 +74,10 @@ pub(super) async fn follow(cx: Context) {
             orphans = detach_orphans(&cx, &orphans).await;
         }
     }
+}
+
+fn is_due(State { watch, .. }: &State) -> bool {
+    watch.needs_resync || watch.needs_network_sync || watch.needs_network_list
 }
 
 /// Binds the Docker networks that were created without `-o weft.network`.
@@ -98,7 +105,7 @@ async fn bind_unnamed(cx: &Context, unusable: &mut BTreeSet<EngineId>) {
 /// Reads the daemon's default address before a container needs it.
 async fn resync_ports(cx: &Context) {
     if cx.registry().networks.values().any(|docker| binding::offers_gateway(cx, docker)) {
-        // A failure is a finding.
+        // The probe reports its own failure as a finding.
         let _ = default_binding::read(cx).await;
     } else {
         cx.report(Topic::DefaultBinding, None);
@@ -107,40 +114,51 @@ async fn resync_ports(cx: &Context) {
 }
 
 async fn resync_containers(cx: &Context) {
-    let all: Vec<ContainerSummary> = match cx.get(ApiRequest::Containers).await {
-        Ok(all) => all,
+    let listed: Vec<ContainerSummary> = match cx.get(ApiRequest::Containers).await {
+        Ok(listed) => listed,
         Err(error) => {
             return tracing::debug!(error = %Chain(&error), "failed to list Docker containers");
         }
     };
-    // An owner's description includes its members, so they come first.
+
+    // Update the members of shared network namespaces first, because an owner's description
+    // includes them.
     let mut members: BTreeSet<String> =
         cx.read(|state| state.containers.inventory.member_ids().cloned().collect_tree());
-    members
-        .extend(all.iter().filter(|it| it.host_config.owner().is_some()).map(|it| it.id.clone()));
+    let sharing = listed.iter().filter(|container| container.host_config.owner().is_some());
+    members.extend(sharing.map(|container| container.id.clone()));
     for member in members {
         containers::note_member(cx, &member).await;
     }
-    let listed: BTreeSet<_> = all.iter().map(|container| &container.id).collect_tree();
-    let outdated = cx.read(|state| {
-        let known = state.containers.ours.iter().chain(state.store.latest.inherits_labels.keys());
-        let mut outdated = state.containers.lookup_order.outdated(&all);
-        outdated.extend(known.filter(|id| !listed.contains(id)).cloned());
-        let detached = state
-            .containers
-            .by_endpoint
-            .iter()
-            .filter(|(id, _)| state.snapshot.state.endpoints.get(**id).is_none());
-        outdated.extend(detached.map(|(_, container)| container.id.clone()));
-        outdated
-    });
-    outdated.into_iter().for_each(|container| inspections::enqueue(cx, container));
+
+    for container in cx.read(|state| outdated_containers(state, &listed)) {
+        inspections::enqueue(cx, container);
+    }
 }
 
+/// Returns the containers that have changed their networks, were removed, or have lost an endpoint.
+fn outdated_containers(state: &State, listed: &[ContainerSummary]) -> BTreeSet<String> {
+    let mut outdated = state.containers.lookup_order.outdated(listed);
+
+    let listed: BTreeSet<_> = listed.iter().map(|container| &container.id).collect_tree();
+    let known = state.containers.ours.iter().chain(state.store.latest.inherits_labels.keys());
+    outdated.extend(known.filter(|id| !listed.contains(id)).cloned());
+
+    for (endpoint, container) in state.containers.by_endpoint.iter() {
+        if state.snapshot.state.endpoints.get(*endpoint).is_none() {
+            outdated.insert(container.id.clone());
+        }
+    }
+    outdated
+}
+
+/// Removes the network, or those of its endpoints, that Docker has lost. Inspects its containers.
 async fn resync_network(cx: &Context, id: &EngineId) {
-    // The response proves nothing about the endpoints that are newer than the request.
-    let (known, now) = (cx.registry(), cx.now().unix);
+    // Read the registry before the request, whose response proves nothing about newer endpoints.
+    let known = cx.registry();
+    let now = cx.now().unix;
     let age = |since: u64| Duration::from_secs(now.saturating_sub(since));
+
     match cx.network(id.as_str()).await {
         Ok(listed) => {
             for (id, endpoint) in known.endpoints_of(id) {
@@ -150,15 +168,21 @@ async fn resync_network(cx: &Context, id: &EngineId) {
                     report(endpoints::forget_endpoint(cx, id).await);
                 }
             }
+
+            // A key with `ep-` stands for an endpoint without a container.
             for container in listed.containers.into_keys().filter(|key| !key.starts_with("ep-")) {
                 cx.edit(|state| state.containers.ours.insert(container.clone()));
                 inspections::enqueue(cx, container);
             }
         }
         Err(error) if error.is_missing() => {
-            let is_old = known.networks.get(id).is_some_and(|it| age(it.since) > ABANDONED_AFTER);
-            // A sandbox that still exists may belong to another Docker daemon.
-            let joined = known.endpoints_of(id).filter_map(|(_, it)| it.joined.as_ref());
+            let is_old =
+                known.networks.get(id).is_some_and(|network| age(network.since) > ABANDONED_AFTER);
+
+            // Keep the network while one of its sandboxes exists, because it may belong to another
+            // Docker daemon.
+            let joined =
+                known.endpoints_of(id).filter_map(|(_, endpoint)| endpoint.joined.as_ref());
             let sandboxes = joined.map(|joined| joined.sandbox.clone()).collect();
             if is_old && !cx.find_sandbox(sandboxes).await {
                 tracing::info!(network = %id, "removing network that Docker no longer lists");
@@ -177,8 +201,8 @@ async fn release_abandoned(cx: &Context) {
         state
             .reserved
             .values()
-            .filter(|it| it.since + ABANDONED_AFTER < now)
-            .map(|it| it.id)
+            .filter(|reserved| reserved.since + ABANDONED_AFTER < now)
+            .map(|reserved| reserved.id)
             .collect()
     });
     report(reservations::release(cx, &old).await);
@@ -197,25 +221,32 @@ async fn detach_orphans(cx: &Context, before: &BTreeSet<EndpointId>) -> BTreeSet
 /// Detaches the endpoints whose `Join` the previous agent did not finish. They would hold their
 /// containers' names and addresses.
 async fn undo_interrupted_joins(cx: &Context) {
-    let (known, snapshot) = (cx.registry(), cx.snapshot());
-    let is_unjoined =
-        |ip| known.endpoints.values().any(|it| it.joined.is_none() && it.addresses.contains(&ip));
+    let known = cx.registry();
+    let snapshot = cx.snapshot();
+    let is_unjoined = |ip| {
+        let mut endpoints = known.endpoints.values();
+        endpoints.any(|endpoint| endpoint.joined.is_none() && endpoint.addresses.contains(&ip))
+    };
+
     for id in orphans(cx) {
-        if snapshot.state.endpoints.get(id).is_some_and(|it| it.endpoint.ips().any(is_unjoined)) {
+        let Some(local) = snapshot.state.endpoints.get(id) else { continue };
+        if local.endpoint.ips().any(is_unjoined) {
             report(endpoints::detach(cx, id).await);
         }
     }
 }
 
 fn orphans(cx: &Context) -> BTreeSet<EndpointId> {
-    let (known, snapshot) = (cx.registry(), cx.snapshot());
-    let claimed: BTreeSet<_> =
-        known.endpoints.values().filter_map(|it| Some(it.joined.as_ref()?.endpoint)).collect_tree();
-    let engines =
-        snapshot.state.endpoints.by_id.iter().filter(|(id, local)| {
-            matches!(local.sandbox, Sandbox::Engine(_)) && !claimed.contains(id)
-        });
-    engines.map(|(id, _)| *id).collect_tree()
+    let known = cx.registry();
+    let attachments = known.endpoints.values().filter_map(|endpoint| endpoint.joined.as_ref());
+    let claimed: BTreeSet<_> = attachments.map(|joined| joined.endpoint).collect_tree();
+
+    let snapshot = cx.snapshot();
+    let locals = snapshot.state.endpoints.by_id.iter();
+    locals
+        .filter(|(id, local)| matches!(local.sandbox, Sandbox::Engine(_)) && !claimed.contains(id))
+        .map(|(id, _)| *id)
+        .collect_tree()
 }
 
 fn report(outcome: Result<(), Refusal>) {

@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use weft_container::labels::Selected;
-use weft_model::{CollectTree as _, Labels};
+use weft_model::Labels;
 
 use super::{
     inventory,
@@ -30,14 +30,17 @@ const UNKNOWN: &str = "unknown";
 /// Records the process that has made a plugin call.
 pub(super) fn note_caller(cx: &Context, caller: Option<u32>) {
     let known = cx.read(|state| state.daemon.pid);
-    if caller.is_some() && caller != known && (known.is_some() || !cx.is_watching()) {
+    // The first caller is no new daemon if the driver is already watching one.
+    let is_watched_daemon = known.is_none() && cx.is_watching();
+    if caller.is_some() && caller != known && !is_watched_daemon {
         forget_daemon(cx);
     }
+
     cx.edit(|state| {
         state.daemon.pid = caller.or(state.daemon.pid);
         state.watch.calls += 1;
-        // A daemon that refused the connection may be starting by now.
-        if matches!(&state.daemon.examination, Progress::Done(found) if !found.is_blocked) {
+        // Repeat the examination, because a daemon that refused the connection may be starting now.
+        if matches!(&state.daemon.examination, Progress::Done(result) if !result.is_blocked) {
             state.daemon.examination = Progress::NotStarted;
         }
     });
@@ -72,20 +75,27 @@ pub(super) async fn process(cx: &Context) -> Option<DaemonProcess> {
 
 /// Returns the container that has `name` now, according to the daemon's files.
 pub(super) async fn stored_named(cx: &Context, name: &str) -> Option<StoredContainer> {
-    let found = examination(cx).await;
-    let mut named = found.stored.iter().filter(|it| it.name() == name);
-    let (Some(only), None) = (named.next(), named.next()) else { return None };
-    let (root, id) = (&found.process.as_ref()?.root, only.inspect.id.clone());
-    cx.read_stored(root, Selection::Id(id)).await.pop().filter(|it| it.name() == name)
+    let examination = examination(cx).await;
+    let mut named = examination.stored.iter().filter(|container| container.name() == name);
+    let only = named.next()?;
+    if named.next().is_some() {
+        return None;
+    }
+
+    // Read its files again, because it may have been renamed or removed since the examination.
+    let root = &examination.process.as_ref()?.root;
+    let current = cx.read_stored(root, Selection::Id(only.inspect.id.clone())).await.pop()?;
+    (current.name() == name).then_some(current)
 }
 
 /// Returns whether the daemon's files prove that `container` no longer exists.
 pub(super) async fn is_removed(cx: &Context, container: &str) -> bool {
-    let found = examination(cx).await;
-    let Some(process) = found.process.as_ref().filter(|_| !found.stored.is_empty()) else {
-        return false;
-    };
-    found.stored.iter().all(|it| it.inspect.id != container)
+    let examination = examination(cx).await;
+    let Some(process) = &examination.process else { return false };
+
+    // An empty list proves nothing, because the files may be unreadable.
+    !examination.stored.is_empty()
+        && examination.stored.iter().all(|stored| stored.inspect.id != container)
         && cx.read_stored(&process.root, Selection::Id(container.into())).await.is_empty()
 }
 
@@ -93,7 +103,7 @@ pub(super) async fn is_removed(cx: &Context, container: &str) -> bool {
 pub(super) async fn examination(cx: &Context) -> Arc<Examination> {
     while !cx.is_watching() {
         match cx.read(|state| state.daemon.examination.clone()) {
-            Progress::Done(found) => return found,
+            Progress::Done(examination) => return examination,
             Progress::Running => cx.until(|state| !state.daemon.examination.is_running()).await,
             Progress::NotStarted => {
                 cx.edit(|state| state.daemon.examination = Progress::Running);
@@ -104,32 +114,39 @@ pub(super) async fn examination(cx: &Context) -> Arc<Examination> {
     Arc::default()
 }
 
+/// Examines the daemon. If it is starting, makes lookups wait for the containers that it will start.
 async fn examine(cx: Context) {
-    let (run, pid) = cx.read(|state| (state.daemon.run, state.daemon.pid));
+    let run = cx.read(|state| state.daemon.run);
     let is_current = || cx.read(|state| state.daemon.run == run && !state.watch.is_open);
-    let process = match pid {
+
+    let process = match cx.read(|state| state.daemon.pid) {
         Some(pid) => cx.read_daemon(pid).await,
         None => None,
     };
-    let is_starting = process.as_ref().is_some_and(|it| it.is_starting);
+    let is_starting = process.as_ref().is_some_and(|process| process.is_starting);
     let limit = if process.is_some() { API_TIMEOUT } else { STARTUP_TIMEOUT };
     let is_blocked = is_starting || cx.timeout(limit, cx.send(ApiRequest::Ping)).await.is_none();
-    let stored = match process.as_ref().filter(|_| is_blocked) {
-        Some(process) => cx.read_stored(&process.root, Selection::All).await,
-        None => Vec::new(),
+
+    let stored = match &process {
+        Some(process) if is_blocked => cx.read_stored(&process.root, Selection::All).await,
+        _ => Vec::new(),
     };
     if !is_current() {
         return;
     }
+
     for container in &stored {
         note_stored(&cx, container);
     }
     if is_starting {
-        stored.iter().filter(|it| it.will_start).for_each(|it| expect(&cx, it));
+        for container in stored.iter().filter(|container| container.will_start) {
+            expect(&cx, container);
+        }
         show_expected(&cx);
     }
-    let found = Arc::new(Examination { process, is_blocked, stored });
-    cx.edit(|state| state.daemon.examination = Progress::Done(found));
+    let examination = Arc::new(Examination { process, is_blocked, stored });
+    cx.edit(|state| state.daemon.examination = Progress::Done(examination));
+
     let arrived = cx.timeout(MAX_STARTUP, cx.until(|state| state.daemon.expected.is_empty())).await;
     if arrived.is_none() && is_current() {
         stop_expecting(&cx);
@@ -142,18 +159,22 @@ fn note_stored(cx: &Context, stored: &StoredContainer) {
     if inspect.host_config.owner().is_some() {
         inventory::note_details(cx, &inspect.id, Some(inventory::details(inspect)));
     } else if stored.is_running && !cx.read(|state| state.containers.lookup_order.has(inspect)) {
-        // Without its endpoint IDs, the container is inspected at the first resync.
-        let mut own = inspect.clone();
-        other_endpoints(cx, &mut own).for_each(|it| it.endpoint_id = UNKNOWN.into());
-        inventory::note_lookup_order(cx, &own);
+        // Record placeholders for the endpoint IDs, so that the first resync inspects the container.
+        let mut container = inspect.clone();
+        for settings in other_endpoints(cx, &mut container) {
+            settings.endpoint_id = UNKNOWN.into();
+        }
+        inventory::note_lookup_order(cx, &container);
     } else if stored.will_start {
-        let (mut own, known) = (inspect.clone(), cx.registry());
-        assume_other_endpoints(cx, &mut own);
-        own.network_settings
-            .networks
-            .retain(|_, it| known.networks.keys().all(|id| id.as_str() != it.network_id));
-        if !own.network_settings.networks.is_empty() {
-            inventory::note_lookup_order(cx, &own);
+        // Record only the other drivers' networks. Each `Join` adds a weft network.
+        let known = cx.registry();
+        let mut container = inspect.clone();
+        assume_other_endpoints(cx, &mut container);
+
+        let networks = &mut container.network_settings.networks;
+        networks.retain(|_, settings| !known.has_network(&settings.network_id));
+        if !networks.is_empty() {
+            inventory::note_lookup_order(cx, &container);
         }
     }
 }
@@ -162,7 +183,8 @@ fn note_stored(cx: &Context, stored: &StoredContainer) {
 /// The lookup order needs just their names, and counts their gateways.
 pub(super) fn assume_other_endpoints(cx: &Context, container: &mut ContainerInspect) {
     for settings in other_endpoints(cx, container) {
-        (settings.endpoint_id, settings.gateway) = (UNKNOWN.into(), UNKNOWN.into());
+        settings.endpoint_id = UNKNOWN.into();
+        settings.gateway = UNKNOWN.into();
     }
 }
 
@@ -171,10 +193,11 @@ fn other_endpoints<'a>(
     container: &'a mut ContainerInspect,
 ) -> impl Iterator<Item = &'a mut EndpointSettings> {
     let known = cx.registry();
-    let all = container.network_settings.networks.values_mut();
-    all.filter(move |it| known.networks.keys().all(|id| id.as_str() != it.network_id))
+    let endpoints = container.network_settings.networks.values_mut();
+    endpoints.filter(move |settings| !known.has_network(&settings.network_id))
 }
 
+/// Records the names that a container will have on each weft network, for lookups to wait for.
 fn expect(cx: &Context, StoredContainer { inspect, .. }: &StoredContainer) {
     let known = cx.registry();
     for settings in inspect.network_settings.networks.values() {
@@ -182,11 +205,12 @@ fn expect(cx: &Context, StoredContainer { inspect, .. }: &StoredContainer) {
         if !known.networks.contains_key(&network) {
             continue;
         }
-        let found = names::description(inspect, settings, Labels::new(), &Selected::new());
-        let own = found.service.iter().chain([&found.name]).map(ToString::to_string);
-        let all: BTreeSet<_> =
-            own.chain(found.aliases.iter().map(ToString::to_string)).collect_tree();
-        cx.edit(|state| state.daemon.expected.insert((inspect.id.clone(), network), all));
+
+        let description = names::description(inspect, settings, Labels::new(), &Selected::new());
+        let mut names = BTreeSet::from([description.name.to_string()]);
+        names.extend(description.service.iter().map(ToString::to_string));
+        names.extend(description.aliases.iter().map(ToString::to_string));
+        cx.edit(|state| state.daemon.expected.insert((inspect.id.clone(), network), names));
     }
 }
 
@@ -205,13 +229,14 @@ fn stop_expecting(cx: &Context) {
 }
 
 fn show_expected(cx: &Context) {
-    let (known, mut all) = (cx.registry(), ExpectedNames::new());
+    let known = cx.registry();
+    let mut by_network = ExpectedNames::new();
     cx.read(|state| {
         for ((_, docker), names) in &state.daemon.expected {
-            if let Some(network) = known.networks.get(docker).and_then(|it| it.network) {
-                all.entry(network).or_default().extend(names.iter().cloned());
+            if let Some(network) = known.bound_to(docker) {
+                by_network.entry(network).or_default().extend(names.iter().cloned());
             }
         }
     });
-    cx.show(Output::Expected(all));
+    cx.show(Output::Expected(by_network));
 }

@@ -31,15 +31,21 @@ pub(super) async fn drain_stopping(cx: &Context, container: &str, signal: &str) 
     if !is_final {
         return;
     }
+
     let containers = cx.read(|state| Arc::clone(&state.containers.by_endpoint));
-    let own = containers.iter().filter(|(_, known)| known.id == container).map(|(id, _)| *id);
-    let endpoints: BTreeSet<_> = own.collect_tree();
+    let endpoints: BTreeSet<_> = containers
+        .iter()
+        .filter(|(_, known)| known.id == container)
+        .map(|(id, _)| *id)
+        .collect_tree();
     if endpoints.is_empty() {
         return;
     }
+
+    // Start with the default timeout, and correct it once the inspection has returned.
     drain_for(cx, endpoints.clone(), STOP_TIMEOUT).await;
-    let found = inspected(cx, container).await;
-    if let Some(timeout) = found.and_then(|found| found.config.stop_timeout?.try_into().ok()) {
+    let configured = inspected(cx, container).await.and_then(|details| details.config.stop_timeout);
+    if let Some(timeout) = configured.and_then(|seconds| seconds.try_into().ok()) {
         drain_for(cx, endpoints, timeout).await;
     }
 }
@@ -58,8 +64,8 @@ async fn inspected(cx: &Context, container: &str) -> Option<ContainerInspect> {
 impl ContainerConfig {
     /// Returns whether `signal` is the container's configured stop signal.
     fn is_ended_by(&self, signal: &str) -> bool {
-        let own = self.stop_signal.as_deref().and_then(number_of);
-        own.is_some() && own == number_of(signal)
+        let configured = self.stop_signal.as_deref().and_then(number_of);
+        configured.is_some() && configured == number_of(signal)
     }
 }
 
@@ -73,7 +79,7 @@ fn number_of(signal: &str) -> Option<i32> {
     match name.strip_prefix("RTMIN") {
         Some("") => Some(RTMIN),
         Some(more) => Some(RTMIN + more.strip_prefix('+')?.parse::<i32>().ok()?),
-        None => (1..).zip(SIGNALS).find_map(|(number, it)| (it == name).then_some(number)),
+        None => (1..).zip(SIGNALS).find_map(|(number, known)| (known == name).then_some(number)),
     }
 }
 

@@ -53,11 +53,14 @@ pub(super) async fn write_changes(cx: Context) {
     let mut on_disk = cx.registry();
     loop {
         cx.until(|state| state.store.changes > state.store.settled).await;
-        let (next, changes) = (cx.registry(), cx.read(|state| state.store.changes));
+        let next = cx.registry();
+        let changes = cx.read(|state| state.store.changes);
+
         match cx.answer(Operation::Persist(Arc::clone(&next))).await {
             Ok(_) => {
                 cx.edit(|state| {
-                    (state.store.settled, state.store.failure) = (changes, None);
+                    state.store.settled = changes;
+                    state.store.failure = None;
                     state.watch.needs_network_sync = true;
                 });
                 cx.show(Output::Registry(Arc::clone(&next)));
@@ -65,7 +68,8 @@ pub(super) async fn write_changes(cx: Context) {
             }
             Err(refusal) => cx.edit(|state| {
                 state.store.latest = Arc::clone(&on_disk);
-                (state.store.settled, state.store.failure) = (state.store.changes, Some(refusal));
+                state.store.settled = state.store.changes;
+                state.store.failure = Some(refusal);
             }),
         }
     }

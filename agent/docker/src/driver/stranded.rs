@@ -18,35 +18,48 @@ pub(super) fn findings(
     networks: &[NetworkInspect],
     snapshot: &Snapshot,
 ) -> Vec<Found> {
-    let mut all = Vec::new();
-    for network in networks.iter().filter(|it| is_weft_driver(&it.driver)) {
-        let is_stranded = |container: &&ContainerSummary| {
-            let own =
-                container.network_settings.as_ref().and_then(|it| it.networks.get(&network.name));
-            // A container that has never started may have no ID, or a short one.
-            ["created", "exited"].contains(&container.state.as_str())
-                && own.is_some_and(|own| {
-                    !network.id.starts_with(&own.network_id) && own.network_id != network.name
-                })
+    let mut findings = Vec::new();
+    for network in networks.iter().filter(|network| is_weft_driver(&network.driver)) {
+        for container in containers {
+            if is_stranded(container, network)
                 && !has_moved(container, network, snapshot)
-        };
-        let names = containers.iter().filter(is_stranded).filter_map(ContainerSummary::name);
-        all.extend(names.map(|name| finding(name, &network.name)));
+                && let Some(name) = container.name()
+            {
+                findings.push(finding(name, &network.name));
+            }
+        }
     }
-    all
+    findings
+}
+
+/// Returns whether a stopped container refers to an earlier network with the name of `network`.
+fn is_stranded(container: &ContainerSummary, network: &NetworkInspect) -> bool {
+    let Some(settings) = &container.network_settings else { return false };
+    let Some(endpoint) = settings.networks.get(&network.name) else { return false };
+
+    // A container that has never started may have stored no ID, a short one, or the name.
+    let is_current =
+        network.id.starts_with(&endpoint.network_id) || endpoint.network_id == network.name;
+    ["created", "exited"].contains(&container.state.as_str()) && !is_current
 }
 
 /// Returns whether a container is left over from its project's bridge, and its service runs on
 /// another host. Starting it would split the service's data.
 fn has_moved(container: &ContainerSummary, network: &NetworkInspect, snapshot: &Snapshot) -> bool {
+    let Some(project) = network.labels.get(PROJECT) else { return false };
+    if container.label(PROJECT) != Some(project) {
+        return false;
+    }
+
     let Snapshot { cluster, me, .. } = snapshot;
-    let found = cluster.find_network(Label::standing_for(&network.name).as_str());
-    let all = found.into_iter().flat_map(|it| cluster.endpoints(it.id));
-    network.labels.get(PROJECT).is_some_and(|it| container.label(PROJECT) == Some(it))
-        && all.filter(|it| it.node != *me).any(|it| {
-            let label = |key: &str| it.endpoint.labels.get(key).map(String::as_str);
-            [PROJECT, SERVICE].into_iter().all(|key| label(key) == container.label(key))
-        })
+    let name = Label::standing_for(&network.name);
+    let Some(weft_network) = cluster.find_network(name.as_str()) else { return false };
+
+    let mut remote = cluster.endpoints(weft_network.id).filter(|placed| placed.node != *me);
+    remote.any(|placed| {
+        let label = |key: &str| placed.endpoint.labels.get(key).map(String::as_str);
+        label(PROJECT) == Some(project) && label(SERVICE) == container.label(SERVICE)
+    })
 }
 
 fn finding(container: &str, network: &str) -> Found {

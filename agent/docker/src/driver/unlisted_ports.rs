@@ -18,40 +18,44 @@ pub(super) fn finding(
     (name, network): (&Label, &Label),
     prefixes: Option<&BTreeSet<String>>,
 ) -> Option<Found> {
-    let exposed = container.config.exposed_ports.iter().flat_map(|all| all.keys());
-    let port = exposed.filter_map(|it| it.strip_suffix("/tcp")?.parse::<u16>().ok()).min()?;
+    let exposed = container.config.exposed_ports.iter().flat_map(|ports| ports.keys());
+    let port = exposed.filter_map(|port| port.strip_suffix("/tcp")?.parse::<u16>().ok()).min()?;
+    if container.network_settings.has_ports() || !needs_listed_port(container, prefixes) {
+        return None;
+    }
+
+    let update =
+        command!("weft network update {} --docker-api-add traefik.,com.docker.compose.", network);
+    Some(found(
+        FindingId::PortsUnlisted,
+        subject(name, network),
+        format!(
+            "Traefik cannot find the port of container {name} through Docker's socket, because \
+             Docker lists no ports where weft is the gateway"
+        ),
+        format!(
+            "add the label traefik.http.services.NAME.loadbalancer.server.port={port}, or \
+             run `{update}` and give Traefik the socket in /run/weft/docker-api/{network}"
+        ),
+    ))
+}
+
+/// Returns whether the container has Traefik labels that leave its port to Docker's own API.
+fn needs_listed_port(container: &ContainerInspect, prefixes: Option<&BTreeSet<String>>) -> bool {
     let mut has_labels = false;
     for (key, value) in container.config.labels.iter().flatten() {
         let lower = key.to_ascii_lowercase();
         let Some(setting) = lower.strip_prefix("traefik.") else { continue };
+
         let is_off = setting == "enable" && !["1", "t", "true"].contains(&&*value.to_lowercase());
         let is_served = prefixes.into_iter().flatten().any(|prefix| key.starts_with(prefix));
-        if is_off
-            || is_served
-            || [".server.port", ".server.url"].iter().any(|it| setting.ends_with(it))
-        {
-            return None;
+        let names_port = setting.ends_with(".server.port") || setting.ends_with(".server.url");
+        if is_off || is_served || names_port {
+            return false;
         }
         has_labels = true;
     }
-    (has_labels && !container.network_settings.has_ports()).then(|| {
-        found(
-            FindingId::PortsUnlisted,
-            subject(name, network),
-            format!(
-                "Traefik cannot find the port of container {name} through Docker's socket, because \
-                 Docker lists no ports where weft is the gateway"
-            ),
-            format!(
-                "add the label traefik.http.services.NAME.loadbalancer.server.port={port}, or \
-                 run `{}` and give Traefik the socket in /run/weft/docker-api/{network}",
-                command!(
-                    "weft network update {} --docker-api-add traefik.,com.docker.compose.",
-                    network
-                )
-            ),
-        )
-    })
+    has_labels
 }
 
 #[cfg(test)]

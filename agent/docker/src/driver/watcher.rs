@@ -30,32 +30,39 @@ const SLOW_START: Duration = Duration::from_secs(30);
 
 /// Keeps the event stream open, and reconnects when the daemon restarts.
 pub(super) async fn stay_connected(cx: Context) {
-    let (mut since, mut pause) = (cx.now().uptime, MIN_RETRY_DELAY);
+    let mut closed_since = cx.now().uptime;
+    let mut pause = MIN_RETRY_DELAY;
+
     loop {
         let calls = cx.read(|state| state.watch.calls);
         let error = match cx.watch().await {
             Ok(()) => {
                 let error = follow(&cx).await;
-                (since, pause) = (cx.now().uptime, MIN_RETRY_DELAY);
+                closed_since = cx.now().uptime;
+                pause = MIN_RETRY_DELAY;
                 error
             }
             Err(error) => error,
         };
+
         // Log once and at debug level, because many hosts do not run Docker.
         if pause == MIN_RETRY_DELAY {
             tracing::debug!(error = %Chain(&error), "failed to watch Docker events, will retry");
         }
         let is_listening = matches!(error, ClientError::TimedOut { .. });
-        if cx.now().uptime - since >= if is_listening { SLOW_START } else { OUTAGE } {
+        let tolerated = if is_listening { SLOW_START } else { OUTAGE };
+        if cx.now().uptime - closed_since >= tolerated {
             cx.report(Topic::Unreachable, unreachable_daemon(&cx.snapshot(), &error));
         }
-        // An authorisation plugin can refuse the stream, and permit other requests.
+
+        // Use the API without the stream, because an authorisation plugin may refuse only that.
         if matches!(error, ClientError::Refused { .. }) {
             startup::finish(&cx);
             connectivity::open_deferred(&cx).await;
         }
+
         if !is_listening {
-            // A plugin call shows that the daemon is back.
+            // End the pause at the next plugin call, which shows that the daemon is back.
             cx.timeout(pause, cx.until(|state| state.watch.calls != calls)).await;
         }
         pause = MAX_RETRY_DELAY.min(pause * 2);
@@ -67,10 +74,13 @@ async fn follow(cx: &Context) -> ClientError {
     tracing::info!("watching Docker events");
     cx.report(Topic::Unreachable, None);
     cx.edit(|state| {
-        (state.watch.is_open, state.watch.needs_resync, state.watch.error) = (true, true, None)
+        state.watch.is_open = true;
+        state.watch.needs_resync = true;
+        state.watch.error = None;
     });
     startup::finish(cx);
     on_snapshot(cx);
+
     cx.until(|state| state.watch.error.is_some()).await;
     startup::forget_daemon(cx);
     cx.edit(|state| {
@@ -81,91 +91,109 @@ async fn follow(cx: &Context) -> ClientError {
 
 /// Returns a finding if containers are running while Docker cannot be watched.
 fn unreachable_daemon(snapshot: &Snapshot, error: &ClientError) -> Option<Found> {
-    let mut all = snapshot.state.endpoints.by_id.values();
-    all.any(|it| matches!(it.sandbox, Sandbox::Engine(_)) && it.state == EndpointState::Attached)
-        .then(|| {
-            found(
-                FindingId::ContainerEngine,
-                "Docker",
-                format!(
-                    "the aliases, labels and health of Docker containers are not updated: {}",
-                    Chain(error)
-                ),
-                "start Docker, and check that docker_socket in weft.toml is correct",
-            )
-        })
+    let has_containers = snapshot.state.endpoints.by_id.values().any(|local| {
+        matches!(local.sandbox, Sandbox::Engine(_)) && local.state == EndpointState::Attached
+    });
+    if !has_containers {
+        return None;
+    }
+
+    Some(found(
+        FindingId::ContainerEngine,
+        "Docker",
+        format!(
+            "the aliases, labels and health of Docker containers are not updated: {}",
+            Chain(error)
+        ),
+        "start Docker, and check that docker_socket in weft.toml is correct",
+    ))
 }
 
 /// Handles one Docker event.
 pub(super) fn on_event(cx: &Context, event: &Event) {
-    let attribute = |key: &str| event.actor.attributes.get(key).cloned();
-    let id = &event.actor.id;
-    let is_member = cx.read(|state| state.containers.inventory.root(id) != id);
-    let is_ours = |id: &str| cx.read(|state| state.containers.ours.contains(id));
-    let is_connection = event.action == "connect";
-    if is_connection && attribute("type").is_some_and(|driver| is_weft_driver(&driver))
-        || matches!(event.action.as_str(), "create" | "destroy")
-    {
+    let changes_projects = match event.action.as_str() {
+        "connect" => attribute(event, "type").is_some_and(is_weft_driver),
+        "create" | "destroy" => true,
+        _ => false,
+    };
+    if changes_projects {
         cx.edit(|state| state.watch.needs_project_list = true);
     }
+
     lost_networks::on_event(cx, event);
-    match (event.kind.as_str(), event.action.as_str()) {
-        ("network", "create" | "destroy") => {
-            cx.edit(|state| state.watch.needs_network_list = true);
-        }
-        ("network", "connect")
-            if attribute("type").is_some_and(|driver| is_weft_driver(&driver)) =>
-        {
-            if let Some(container) = attribute("container") {
-                cx.edit(|state| state.containers.ours.insert(container.clone()));
-                inspections::enqueue(cx, container);
-            }
-        }
-        // The container's default route may have moved.
-        ("network", "disconnect")
-            if attribute("type").is_some_and(|driver| is_weft_driver(&driver))
-                || attribute("name").is_some_and(|name| is_predefined(&name)) =>
-        {
-            if let Some(container) = attribute("container").filter(|id| is_ours(id)) {
-                inspections::enqueue(cx, container);
-            }
-        }
-        // Names on Docker's own networks can take precedence over names on weft networks.
-        ("network", "connect" | "disconnect")
-            if attribute("type").is_some_and(|driver| !is_weft_driver(&driver))
-                && attribute("name").is_some_and(|name| !is_predefined(&name)) =>
-        {
-            if let Some(container) = attribute("container") {
-                inspections::enqueue(cx, container);
-            }
-        }
-        ("container", "rename") => inspections::enqueue(cx, id.clone()),
-        // Any new container may share the network namespace of one that has an endpoint.
-        ("container", "create" | "start") if !cx.registry().networks.is_empty() => {
-            inspections::enqueue(cx, id.clone());
-        }
-        ("container", "pause" | "unpause") if is_ours(id) || is_member => {
-            inspections::enqueue(cx, id.clone());
-        }
-        ("container", "die" | "destroy") if is_member => inspections::enqueue(cx, id.clone()),
-        ("container", "kill") if is_ours(id) => {
-            let (id, signal) = (id.clone(), attribute("signal").unwrap_or_default());
-            cx.spawn(async move |cx| stopping::drain_stopping(&cx, &id, &signal).await);
-        }
-        ("container", action)
-            if action.starts_with("health_status") && (is_ours(id) || is_member) =>
-        {
-            inspections::enqueue(cx, id.clone());
-        }
-        ("container", "destroy") => {
-            containers::forget_container(cx, id);
-            // An inspection in progress may record the container again.
-            if cx.read(|state| state.containers.inspecting.contains(id)) {
-                inspections::enqueue(cx, id.clone());
-            }
-        }
+    match event.kind.as_str() {
+        "network" => on_network_event(cx, event),
+        "container" => on_container_event(cx, event),
         _ => {}
     }
+}
+
+fn on_network_event(cx: &Context, event: &Event) {
+    if matches!(event.action.as_str(), "create" | "destroy") {
+        cx.edit(|state| state.watch.needs_network_list = true);
+        return;
+    }
+
+    let Some(container) = attribute(event, "container") else { return };
+    let driver = attribute(event, "type");
+    let name = attribute(event, "name");
+    let is_weft = driver.is_some_and(is_weft_driver);
+
+    let needs_inspection = match event.action.as_str() {
+        "connect" if is_weft => {
+            cx.edit(|state| state.containers.ours.insert(container.to_owned()));
+            true
+        }
+        // The container's default route may have moved.
+        "disconnect" if is_weft || name.is_some_and(is_predefined) => is_ours(cx, container),
+        // Names on Docker's own networks can take precedence over names on weft networks.
+        "connect" | "disconnect" => {
+            driver.is_some() && name.is_some_and(|name| !is_predefined(name))
+        }
+        _ => false,
+    };
+    if needs_inspection {
+        inspections::enqueue(cx, container.to_owned());
+    }
+}
+
+fn on_container_event(cx: &Context, event: &Event) {
+    let id = &event.actor.id;
+    let is_ours = is_ours(cx, id);
+    let shares_namespace = cx.read(|state| state.containers.inventory.root(id) != id);
+
+    if event.action == "kill" && is_ours {
+        let id = id.clone();
+        let signal = attribute(event, "signal").unwrap_or_default().to_owned();
+        cx.spawn(async move |cx| stopping::drain_stopping(&cx, &id, &signal).await);
+    }
+
+    let needs_inspection = match event.action.as_str() {
+        "rename" => true,
+        // Any new container may share the network namespace of one that has an endpoint.
+        "create" | "start" => !cx.registry().networks.is_empty(),
+        "pause" | "unpause" => is_ours || shares_namespace,
+        action if action.starts_with("health_status") => is_ours || shares_namespace,
+        "die" | "destroy" if shares_namespace => true,
+        "destroy" => {
+            containers::forget_container(cx, id);
+            // An inspection in progress may record the container again, so follow it with another.
+            cx.read(|state| state.containers.inspecting.contains(id))
+        }
+        _ => false,
+    };
+    if needs_inspection {
+        inspections::enqueue(cx, id.clone());
+    }
+}
+
+fn attribute<'a>(event: &'a Event, key: &str) -> Option<&'a str> {
+    event.actor.attributes.get(key).map(String::as_str)
+}
+
+/// Returns whether `container` is on a weft network.
+fn is_ours(cx: &Context, container: &str) -> bool {
+    cx.read(|state| state.containers.ours.contains(container))
 }
 
 pub(super) fn on_snapshot(cx: &Context) {
@@ -175,6 +203,7 @@ pub(super) fn on_snapshot(cx: &Context) {
     let snapshot = cx.snapshot();
     refit_labels(cx, &snapshot);
     network_sync::note_name_conflicts(cx);
+
     let synced = network_sync::synced_networks(&snapshot.cluster);
     cx.edit(|state| {
         state.watch.needs_network_sync |= state.networks.synced != synced;
@@ -186,8 +215,12 @@ pub(super) fn on_snapshot(cx: &Context) {
 fn refit_labels(cx: &Context, snapshot: &Snapshot) {
     let before = cx.edit(|state| mem::take(&mut state.containers.oversized));
     for (id, container) in cx.read(|state| Arc::clone(&state.containers.by_endpoint)).iter() {
-        let endpoint = snapshot.state.endpoints.get(*id).map(|local| &local.endpoint);
-        let Some(endpoint) = endpoint.filter(|own| labels::is_oversized(own)) else { continue };
+        let Some(local) = snapshot.state.endpoints.get(*id) else { continue };
+        let endpoint = &local.endpoint;
+        if !labels::is_oversized(endpoint) {
+            continue;
+        }
+
         let selected = labels::selected(&snapshot.cluster, endpoint.network);
         if before.get(id) != Some(&selected) {
             inspections::enqueue(cx, container.id.clone());

@@ -65,12 +65,22 @@ impl Agent {
             orphans: BTreeMap::new(),
             boot: "boot".into(),
         };
+
         let now = Now { uptime: Duration::ZERO, unix: EPOCH + started.as_secs() };
         let controller = Controller::restore(config, start, now).unwrap();
         let seed = u64::from_le_bytes(*seed.first_chunk().unwrap());
         let driver = Driver::new(Arc::clone(&host.registry), controller.snapshot().into(), seed);
-        let (snapshot, is_watching, containers, expected, findings) = Default::default();
-        Self { started, driver, controller, snapshot, is_watching, containers, expected, findings }
+
+        Self {
+            started,
+            driver,
+            controller,
+            snapshot: None,
+            is_watching: false,
+            containers: Arc::default(),
+            expected: ExpectedNames::new(),
+            findings: BTreeMap::new(),
+        }
     }
 
     pub(super) fn clock(&self, now: Duration) -> Now {
@@ -79,7 +89,7 @@ impl Agent {
 
     /// Returns the ID of the weft network `name`.
     pub(super) fn network(&self, name: &str) -> Option<NetworkId> {
-        self.controller.snapshot().cluster.find_network(name).map(|it| it.id)
+        self.controller.snapshot().cluster.find_network(name).map(|network| network.id)
     }
 
     /// Returns the event with which gossip shows the node its own records.
@@ -100,7 +110,9 @@ impl Agent {
         host: &mut Host,
         daemon: &Daemon,
     ) -> Vec<(RequestId, Result<Answer, Refusal>)> {
-        let (mut events, mut answers) = (VecDeque::from([event]), Vec::new());
+        let mut events = VecDeque::from([event]);
+        let mut answers = Vec::new();
+
         while let Some(event) = events.pop_front() {
             for effect in self.controller.step(self.clock(now), event) {
                 match effect {
@@ -115,6 +127,7 @@ impl Agent {
                     }
                     Effect::Answer(id, answer) => answers.push((id, answer)),
                     Effect::Program(desired) => {
+                        // Report that the data plane has applied everything.
                         let mut status = Status::default();
                         status.services.host.applied = Some(Arc::clone(&desired.services.host));
                         status.services.host.open =

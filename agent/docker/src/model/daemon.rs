@@ -122,24 +122,38 @@ impl Container {
         self.steps.contains(&(Step::Run, 0))
     }
 
+    /// Returns whether a start or stop is in progress.
+    pub(super) fn is_locked(&self) -> bool {
+        !self.steps.is_empty()
+    }
+
+    pub(super) fn is_in_use(&self) -> bool {
+        self.is_running || self.is_locked()
+    }
+
     pub(super) fn next_step(&self) -> Option<(Step, &Endpoint)> {
-        self.steps.front().map(|&(step, own)| (step, &self.endpoints[own]))
+        self.steps.front().map(|&(step, index)| (step, &self.endpoints[index]))
     }
 
     fn uses(&self, network: usize) -> bool {
-        self.endpoints.iter().any(|it| it.network == network)
+        self.endpoints.iter().any(|endpoint| endpoint.network == network)
     }
 }
 
 impl Daemon {
     pub(super) fn existing(&self) -> impl Iterator<Item = (usize, &Container)> {
-        self.containers.iter().enumerate().filter(|(_, it)| !it.is_removed)
+        self.containers.iter().enumerate().filter(|(_, container)| !container.is_removed)
+    }
+
+    /// Returns the indexes of the existing containers that pass `test`.
+    pub(super) fn containers_where(&self, test: impl Fn(&Container) -> bool) -> Vec<usize> {
+        self.existing().filter(|(_, container)| test(container)).map(|(at, _)| at).collect()
     }
 
     /// Returns the objects that have steps left.
     pub(super) fn active(&self) -> impl Iterator<Item = Subject> {
-        let containers = self.existing().filter(|(_, it)| !it.steps.is_empty());
-        let networks = self.networks.iter().enumerate().filter(|(_, it)| it.is_active());
+        let containers = self.existing().filter(|(_, container)| container.is_locked());
+        let networks = self.networks.iter().enumerate().filter(|(_, network)| network.is_active());
         containers
             .map(|(at, _)| Subject::Container(at))
             .chain(networks.map(|(at, _)| Subject::Network(at)))
@@ -151,7 +165,10 @@ impl Daemon {
 
     pub(super) fn can_start(&self, container: &Container) -> bool {
         !container.is_running
-            && container.endpoints.iter().all(|it| self.networks[it.network].is_usable())
+            && container
+                .endpoints
+                .iter()
+                .all(|endpoint| self.networks[endpoint.network].is_usable())
     }
 
     pub(super) fn has_sandbox(&self, path: &str) -> bool {
@@ -178,37 +195,43 @@ impl Daemon {
     }
 
     pub(super) fn start(&mut self, at: usize) {
-        let (number, container) = (self.sandboxes.len(), &mut self.containers[at]);
+        let number = self.sandboxes.len();
+        let container = &mut self.containers[at];
         container.sandbox = format!("/netns/{number}");
-        (container.binding, container.is_restored) = (self.default_binding, false);
+        container.binding = self.default_binding;
+        container.is_restored = false;
         self.sandboxes.insert(container.sandbox.clone(), at);
-        for own in 0..container.endpoints.len() {
-            self.containers[at].endpoints[own].id = format!("e{number:010}{own}");
-            self.plan(at, own, &START);
+
+        for index in 0..container.endpoints.len() {
+            self.containers[at].endpoints[index].id = format!("e{number:010}{index}");
+            self.plan(at, index, &START);
         }
         self.containers[at].steps.push_back((Step::Run, 0));
     }
 
     pub(super) fn stop(&mut self, at: usize) {
         let container = &mut self.containers[at];
+        container.is_running = false;
+        container.is_paused = false;
+
         // Docker 29 revokes only the connectivity that the same process has programmed.
-        let skipped = usize::from(self.release == Release::V29 && container.is_restored);
-        (container.is_running, container.is_paused) = (false, false);
-        for own in 0..container.endpoints.len() {
-            if self.containers[at].endpoints[own].is_listed {
-                self.plan(at, own, &STOP[skipped..]);
+        let skips_revoke = self.release == Release::V29 && container.is_restored;
+        let steps = if skips_revoke { &STOP[1..] } else { &STOP[..] };
+        for index in 0..container.endpoints.len() {
+            if self.containers[at].endpoints[index].is_listed {
+                self.plan(at, index, steps);
             }
         }
         self.event(at, "die");
     }
 
-    /// Appends the `steps` that apply to the endpoint `own` of a container.
-    fn plan(&mut self, at: usize, own: usize, steps: &[Step]) {
+    /// Appends the `steps` that apply to one endpoint of a container.
+    fn plan(&mut self, at: usize, endpoint: usize, steps: &[Step]) {
         let container = &mut self.containers[at];
-        let is_internal = self.networks[container.endpoints[own].network].is_internal();
+        let is_internal = self.networks[container.endpoints[endpoint].network].is_internal();
         let external = [Step::ProgramExternalConnectivity, Step::RevokeExternalConnectivity];
-        let steps = steps.iter().filter(|it| !(is_internal && external.contains(it)));
-        container.steps.extend(steps.map(|step| (*step, own)));
+        let steps = steps.iter().filter(|step| !(is_internal && external.contains(step)));
+        container.steps.extend(steps.map(|step| (*step, endpoint)));
     }
 
     pub(super) fn shut_down(&mut self) {
@@ -217,25 +240,30 @@ impl Daemon {
 
     pub(super) fn crash(&mut self) {
         self.phase = Phase::Down;
-        self.containers.iter_mut().for_each(|it| it.steps.clear());
+        self.containers.iter_mut().for_each(|container| container.steps.clear());
         self.networks.iter_mut().for_each(Network::interrupt);
     }
 
     /// Starts the daemon. With `loses_endpoints`, it makes no calls for those of its previous run.
     pub(super) fn boot(&mut self, loses_endpoints: bool) {
-        (self.phase, self.pid, self.hung_until) = (Phase::Cleaning, self.pid + 1, Duration::ZERO);
+        self.phase = Phase::Cleaning;
+        self.pid += 1;
+        self.hung_until = Duration::ZERO;
+
         for at in 0..self.containers.len() {
             let container = &mut self.containers[at];
             container.is_restored = true;
-            if container.is_running && self.live_restore
-                || container.endpoints.iter().all(|it| !it.is_listed)
-            {
+            let survives = container.is_running && self.live_restore;
+            if survives || container.endpoints.iter().all(|endpoint| !endpoint.is_listed) {
                 continue;
             }
+
             self.stop(at);
             if loses_endpoints {
                 self.containers[at].steps.clear();
-                self.containers[at].endpoints.iter_mut().for_each(|it| it.is_listed = false);
+                for endpoint in &mut self.containers[at].endpoints {
+                    endpoint.is_listed = false;
+                }
             }
         }
     }
@@ -247,18 +275,22 @@ impl Daemon {
                 self.vacate(network);
             }
         }
+
         while self.is_idle() {
-            let select = |test: &dyn Fn(&Container) -> bool| {
-                Vec::from_iter(self.existing().filter(|(_, it)| test(it)).map(|(at, _)| at))
-            };
             match self.phase {
                 Phase::Up | Phase::Down => return,
-                Phase::Stopping => match &select(&|it| it.is_running && !self.live_restore)[..] {
-                    [] => self.phase = Phase::Down,
-                    running => running.iter().for_each(|at| self.stop(*at)),
-                },
+                Phase::Stopping => {
+                    let running = self.containers_where(|container| container.is_running);
+                    if self.live_restore || running.is_empty() {
+                        self.phase = Phase::Down;
+                    } else {
+                        running.into_iter().for_each(|at| self.stop(at));
+                    }
+                }
                 Phase::Cleaning => {
-                    let due = select(&|it| it.restarts && it.has_run && self.can_start(it));
+                    let due = self.containers_where(|container| {
+                        container.restarts && container.has_run && self.can_start(container)
+                    });
                     due.into_iter().for_each(|at| self.start(at));
                     self.phase = Phase::Starting;
                 }
@@ -269,15 +301,13 @@ impl Daemon {
 
     /// Stops the containers on a network, and then removes it. The containers keep its ID.
     fn vacate(&mut self, network: usize) {
-        let users = self
-            .existing()
-            .filter(|(_, it)| it.uses(network) && (it.is_running || !it.steps.is_empty()));
-        let users = Vec::from_iter(users.map(|(at, _)| at));
+        let users =
+            self.containers_where(|container| container.uses(network) && container.is_in_use());
         if users.is_empty() {
             self.networks[network].remove();
         }
         for at in users {
-            if self.containers[at].steps.is_empty() {
+            if !self.containers[at].is_locked() {
                 self.stop(at);
             }
         }
@@ -293,6 +323,7 @@ impl Daemon {
         let (step, Endpoint { network, fixed, id, address, .. }) =
             self.containers[at].next_step()?;
         let network = &self.networks[*network];
+
         let mut body = json!({"NetworkID": network.id, "EndpointID": id});
         match step {
             Step::Run => return None,
@@ -303,7 +334,7 @@ impl Daemon {
                 }
             }
             Step::ReleaseAddress => {
-                body = json!({"PoolID": network.pool, "Address": address.map(|it| it.addr())})
+                body = json!({"PoolID": network.pool, "Address": address.map(|net| net.addr())})
             }
             Step::CreateEndpoint => body["Interface"] = json!({"Address": address}),
             Step::Join => body["SandboxKey"] = json!(sandbox),
@@ -313,6 +344,7 @@ impl Daemon {
             }
             Step::RevokeExternalConnectivity | Step::Leave | Step::DeleteEndpoint => {}
         }
+
         let driver = if body["PoolID"].is_null() { "Network" } else { "Ipam" };
         Some((format!("{driver}Driver.{step:?}"), body))
     }
@@ -326,28 +358,37 @@ impl Daemon {
             }
         };
         let container = &mut self.containers[at];
-        let (step, own) = container.steps.pop_front().unwrap();
-        let endpoint = &mut container.endpoints[own];
+        let (step, index) = container.steps.pop_front().unwrap();
+
+        // Undo the calls that have succeeded: those for this endpoint, and all for the earlier ones.
+        if response.is_none()
+            && let Some(done) = START.iter().position(|call| *call == step)
+        {
+            container.steps.clear();
+            self.plan(at, index, &STOP[STOP.len() - done..]);
+            for earlier in 0..index {
+                self.plan(at, earlier, &STOP);
+            }
+            return;
+        }
+
+        let endpoint = &mut container.endpoints[index];
         let network = &self.networks[endpoint.network];
         let event = |action| network.event(action, &id(at));
-        match (step, response, START.iter().position(|it| *it == step)) {
-            (_, None, Some(done)) => {
-                container.steps.clear();
-                self.plan(at, own, &STOP[STOP.len() - done..]);
-                (0..own).for_each(|earlier| self.plan(at, earlier, &STOP));
+        match step {
+            Step::RequestAddress => {
+                endpoint.address = response.unwrap()["Address"].as_str().unwrap().parse().ok()
             }
-            (Step::RequestAddress, Some(body), _) => {
-                endpoint.address = body["Address"].as_str().unwrap().parse().ok()
-            }
-            (Step::CreateEndpoint, ..) => endpoint.is_listed = true,
-            (Step::Join, ..) if network.is_internal() => self.events.push(event("connect")),
-            (Step::ProgramExternalConnectivity, ..) => self.events.push(event("connect")),
-            (Step::Run, ..) => {
-                (container.is_running, container.has_run) = (true, true);
+            Step::CreateEndpoint => endpoint.is_listed = true,
+            Step::Join if network.is_internal() => self.events.push(event("connect")),
+            Step::ProgramExternalConnectivity => self.events.push(event("connect")),
+            Step::Run => {
+                container.is_running = true;
+                container.has_run = true;
                 self.event(at, "start");
             }
-            (Step::DeleteEndpoint, ..) => endpoint.is_listed = false,
-            (Step::ReleaseAddress, ..) => self.events.push(event("disconnect")),
+            Step::DeleteEndpoint => endpoint.is_listed = false,
+            Step::ReleaseAddress => self.events.push(event("disconnect")),
             _ => {}
         }
     }

@@ -72,20 +72,26 @@ const WEIGHTS: [(Action, u32); 14] = [
 pub(super) fn random(world: &mut World) -> Checked {
     let World { random, daemon, loss, .. } = world;
     daemon.release = *[Release::V20, Release::V28, Release::V29].choose(random).unwrap();
-    (daemon.live_restore, daemon.is_readable) = (random.random_bool(0.3), random.random_bool(0.7));
+    daemon.live_restore = random.random_bool(0.3);
+    daemon.is_readable = random.random_bool(0.7);
     *loss = if random.random() { 0.3 } else { 0.0 };
     // Some runs have no crashes, which are the last three actions.
-    let actions = &WEIGHTS[..WEIGHTS.len() - 3 * usize::from(random.random_bool(0.3))];
+    let actions =
+        if random.random_bool(0.3) { &WEIGHTS[..WEIGHTS.len() - 3] } else { &WEIGHTS[..] };
+
     let setup = format!(
         "{:?}, live restore {}, readable {}",
         daemon.release, daemon.live_restore, daemon.is_readable
     );
     world.note(&setup);
     set_up(world)?;
+
     for _ in 0..ACTIONS {
         recover(world, 0.5);
-        let action = actions.choose_weighted(&mut world.random, |it| it.1).unwrap().0;
-        act(world, action);
+        let (action, _) =
+            actions.choose_weighted(&mut world.random, |(_, weight)| *weight).unwrap();
+        act(world, *action);
+
         let longest = *[1, 30, 30, 200, 200, 1000, 3000, 20_000].choose(&mut world.random).unwrap();
         let pause = world.random.random_range(0..longest);
         world.run_for(pause)?;
@@ -106,7 +112,8 @@ pub(super) fn settle(world: &mut World) -> Checked {
 /// Returns the calls for the events that the testbed records with real daemons.
 pub(super) fn recorded(release: Release) -> Checked<String> {
     let mut world = World::new(0, None);
-    (world.daemon.release, world.daemon.is_readable) = (release, true);
+    world.daemon.release = release;
+    world.daemon.is_readable = true;
     set_up(&mut world)?;
     world.daemon.containers.push(Container {
         name: "web".into(),
@@ -115,6 +122,7 @@ pub(super) fn recorded(release: Release) -> Checked<String> {
         endpoints: vec![Endpoint::default()],
         ..Container::default()
     });
+
     let mut text = String::new();
     for event in [
         "start",
@@ -140,11 +148,12 @@ pub(super) fn recorded(release: Release) -> Checked<String> {
             }
         }
         world.run_for(5000)?;
-        let calls = world.made.iter().map(|(method, body)| {
+
+        text += &format!("{event}\n");
+        for (method, body) in &world.made {
             let is_named = body["Options"]["com.docker.network.endpoint.name"].is_string();
-            format!("  {method}{}\n", if is_named { " with the name" } else { "" })
-        });
-        text += &format!("{event}\n{}", String::from_iter(calls));
+            text += &format!("  {method}{}\n", if is_named { " with the name" } else { "" });
+        }
     }
     Ok(text)
 }
@@ -184,20 +193,23 @@ fn act(world: &mut World, action: Action) {
             world.crash_daemon();
             world.crash_agent();
             world.host.ports.clear();
-            world.daemon.containers.iter_mut().for_each(|it| it.is_running = false);
+            world.daemon.containers.iter_mut().for_each(|container| container.is_running = false);
         }
         Action::CleanUp => clean_up(world),
+
+        // The other actions need Docker's API.
         _ if !world.is_api_up() => return,
         Action::RemoveNetwork => {
-            let usable = world.daemon.networks.iter_mut().filter(|it| it.is_usable());
+            let usable = world.daemon.networks.iter_mut().filter(|network| network.is_usable());
             let Some(network) = usable.choose(&mut world.random) else { return };
             network.close();
         }
         Action::CreateNetwork => {
-            let all = &mut world.daemon.networks;
-            let is_free = |name: &&str| !all.iter().any(|it| it.name == *name && it.has_name());
+            let networks = &mut world.daemon.networks;
+            let is_free =
+                |name: &&str| !networks.iter().any(|other| other.name == *name && other.has_name());
             let Some(name) = [APP, BACK].into_iter().find(is_free) else { return };
-            all.push(Network::new(all.len(), name));
+            networks.push(Network::new(networks.len(), name));
         }
         Action::StopDaemon => world.daemon.shut_down(),
         Action::Hang => {
@@ -216,7 +228,7 @@ fn act(world: &mut World, action: Action) {
 
 fn clean_up(world: &mut World) {
     for name in [APP, BACK] {
-        let network = world.agent.as_ref().and_then(|it| it.network(name));
+        let network = world.agent.as_ref().and_then(|agent| agent.network(name));
         if let Some(id) = network.filter(|id| !world.host.registry.bound().contains(id)) {
             world.control(Event::Request(RequestId(0), Request::EndNetwork(id)));
         }
@@ -225,18 +237,23 @@ fn clean_up(world: &mut World) {
 
 fn add_container(World { random, daemon, .. }: &mut World, has_run: bool) -> Option<usize> {
     let (name, service) = *NAMES.choose(random)?;
-    let endpoints = Vec::from_iter(NETWORKS.choose(random)?.iter().filter_map(|name| {
-        let network = daemon.networks.iter().position(|it| it.name == *name && it.is_usable())?;
-        let fixed = (*name == APP && random.random_bool(0.2)).then_some(FIXED);
-        Some(Endpoint { network, fixed, ..Endpoint::default() })
-    }));
-    let holder = daemon.existing().find(|(_, it)| it.name == name);
-    if endpoints.is_empty() || holder.is_some_and(|(_, it)| it.is_running || !it.steps.is_empty()) {
+
+    let mut endpoints = Vec::new();
+    for &wanted in *NETWORKS.choose(random)? {
+        let is_wanted = |network: &Network| network.name == wanted && network.is_usable();
+        let Some(network) = daemon.networks.iter().position(is_wanted) else { continue };
+        let fixed = (wanted == APP && random.random_bool(0.2)).then_some(FIXED);
+        endpoints.push(Endpoint { network, fixed, ..Endpoint::default() });
+    }
+
+    let holder = daemon.existing().find(|(_, container)| container.name == name);
+    if endpoints.is_empty() || holder.is_some_and(|(_, container)| container.is_in_use()) {
         return None;
     }
     if let Some((at, _)) = holder {
         daemon.remove(at);
     }
+
     let at = daemon.create(Container {
         name: name.into(),
         service,
@@ -257,13 +274,15 @@ fn change_container(world: &mut World, action: Action) -> Option<usize> {
     if let Action::Run | Action::Connect = action {
         return add_container(world, matches!(action, Action::Connect));
     }
+
     let World { random, daemon, .. } = world;
-    let applies = |it| match action {
-        Action::Start => daemon.can_start(it),
-        _ => it.is_running,
+    let applies = |container: &Container| match action {
+        _ if container.is_locked() => false,
+        Action::Start => daemon.can_start(container),
+        _ => container.is_running,
     };
-    let (at, _) =
-        daemon.existing().filter(|(_, it)| it.steps.is_empty() && applies(it)).choose(random)?;
+    let (at, _) = daemon.existing().filter(|(_, container)| applies(container)).choose(random)?;
+
     let container = &mut daemon.containers[at];
     match action {
         Action::Start => daemon.start(at),

@@ -70,7 +70,8 @@ fn lost_endpoint_gives_up_its_port() {
         let web = run(world, container("web"))?;
         // The lost endpoint has another name, and is too new for the first resync to remove it.
         world.daemon.containers[web].name = "new".into();
-        (world.daemon.containers[web].is_running, world.daemon.live_restore) = (false, true);
+        world.daemon.containers[web].is_running = false;
+        world.daemon.live_restore = true;
         restart_daemon(world)?;
         world.daemon.start(web);
         world.run_until(Daemon::is_idle)?;
@@ -117,7 +118,9 @@ fn play(script: fn(&mut World) -> Checked) {
     for release in [Release::V20, Release::V28, Release::V29] {
         for seed in 0..4 {
             let world = &mut World::new(seed, None);
-            (world.daemon.release, world.daemon.is_readable) = (release, true);
+            world.daemon.release = release;
+            world.daemon.is_readable = true;
+
             let stages = [scenario::set_up, script, scenario::settle];
             if let Err(why) = stages.iter().try_for_each(|stage| stage(world)) {
                 panic!("{}\n{release:?}: {why}", world.log.join("\n"));
@@ -164,7 +167,8 @@ fn start_until(world: &mut World, container: Container, step: Step) -> Checked<u
 
 /// Runs until `step` is the container's next.
 fn run_to(world: &mut World, at: usize, step: Step) -> Checked {
-    world.run_until(|daemon| daemon.containers[at].next_step().is_some_and(|it| it.0 == step))
+    world
+        .run_until(|daemon| daemon.containers[at].next_step().is_some_and(|(next, _)| next == step))
 }
 
 /// Crashes the daemon, and starts one that has lost its endpoints.

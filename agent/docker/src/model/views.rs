@@ -34,40 +34,46 @@ impl Daemon {
             Phase::Up if self.hung_until <= now => {}
             Phase::Up | Phase::Cleaning | Phase::Starting => return None,
         }
-        let list = |test: &dyn Fn(&Container) -> bool| {
-            self.existing()
-                .filter(|(_, it)| test(it))
-                .map(|(at, it)| it.summary(at, &self.networks))
-                .collect()
-        };
+
         let body = match request {
             ApiRequest::Networks => {
                 (0..self.networks.len()).filter_map(|at| self.network(at)).collect()
             }
-            ApiRequest::Network(name) => match self.networks.iter().position(|it| it.id == *name) {
-                Some(at) if self.networks[at].is_listed() => self.network(at)?,
-                Some(_) => return Some(Err(missing())),
-                None => {
-                    let options =
-                        self.default_binding.map(|address| json!({BINDING_OPTION: address}));
-                    json!({"Name": name, "Options": options})
+            ApiRequest::Network(name) => {
+                match self.networks.iter().position(|network| network.id == *name) {
+                    Some(at) if self.networks[at].is_listed() => self.network(at)?,
+                    Some(_) => return Some(Err(missing())),
+                    // Any other name is the driver's probe for the default options.
+                    None => {
+                        let options =
+                            self.default_binding.map(|address| json!({BINDING_OPTION: address}));
+                        json!({"Name": name, "Options": options})
+                    }
                 }
-            },
-            ApiRequest::Containers => list(&|_| true),
-            ApiRequest::Stopped => list(&|it| !it.is_running),
-            ApiRequest::Named(name) | ApiRequest::NamedLike(name) => list(&|it| it.name == *name),
-            ApiRequest::Container(wanted) => match self.existing().find(|it| id(it.0) == *wanted) {
-                Some((at, container)) => {
-                    container.steps.is_empty().then(|| container.inspect(at, &self.networks))?
+            }
+            ApiRequest::Containers => self.summaries(|_| true),
+            ApiRequest::Stopped => self.summaries(|container| !container.is_running),
+            ApiRequest::Named(name) | ApiRequest::NamedLike(name) => {
+                self.summaries(|container| container.name == *name)
+            }
+            ApiRequest::Container(wanted) => {
+                match self.existing().find(|(at, _)| id(*at) == *wanted) {
+                    Some((_, container)) if container.is_locked() => return None,
+                    Some((at, container)) => container.inspect(at, &self.networks),
+                    None => return Some(Err(missing())),
                 }
-                None => return Some(Err(missing())),
-            },
+            }
             ApiRequest::Ping
             | ApiRequest::CreateNetwork(_)
             | ApiRequest::RemoveNetwork(_)
             | ApiRequest::Image(_) => json!({}),
         };
         Some(Ok(body.to_string().into()))
+    }
+
+    fn summaries(&self, test: impl Fn(&Container) -> bool) -> Value {
+        let selected = self.containers_where(test).into_iter();
+        selected.map(|at| self.containers[at].summary(at, &self.networks)).collect()
     }
 
     pub(super) fn process(&self, pid: u32) -> Option<DaemonProcess> {
@@ -79,12 +85,12 @@ impl Daemon {
     }
 
     pub(super) fn select(&self, selection: &Selection) -> Vec<usize> {
-        let all = self.existing().map(|(at, _)| at).filter(|at| match selection {
+        let selected = self.existing().map(|(at, _)| at).filter(|at| match selection {
             Selection::All => true,
             Selection::Id(wanted) => id(*at) == *wanted,
             Selection::Sandbox(path) => self.sandboxes[path.to_str().unwrap()] == *at,
         });
-        all.collect()
+        selected.collect()
     }
 
     pub(super) fn stored(&self, at: usize) -> StoredContainer {
@@ -98,14 +104,15 @@ impl Daemon {
     }
 
     fn network(&self, network: usize) -> Option<Value> {
-        let own = self.networks.get(network).filter(|it| it.is_listed())?;
+        let listed = self.networks.get(network).filter(|network| network.is_listed())?;
         let members = Map::from_iter(self.existing().filter_map(|(at, container)| {
+            let mut endpoints = container.endpoints.iter();
             let endpoint =
-                container.endpoints.iter().find(|it| it.is_listed && it.network == network)?;
+                endpoints.find(|endpoint| endpoint.is_listed && endpoint.network == network)?;
             let key = if container.is_running { id(at) } else { format!("ep-{}", endpoint.id) };
             Some((key, json!({"Name": container.name, "EndpointID": endpoint.id})))
         }));
-        Some(json!({"Id": own.id, "Name": own.name, "Driver": "weft", "Containers": members}))
+        Some(json!({"Id": listed.id, "Name": listed.name, "Driver": "weft", "Containers": members}))
     }
 }
 
@@ -139,12 +146,12 @@ impl Container {
 
     fn networks(&self, at: usize, networks: &[Network]) -> Value {
         let aliases = json!([self.service, format!("alias-{at}")]);
-        let all = self.endpoints.iter().map(|endpoint| {
+        let by_name = self.endpoints.iter().map(|endpoint| {
             let Network { id, name, .. } = &networks[endpoint.network];
             let endpoint = if self.is_running { &endpoint.id } else { "" };
             (name.to_string(), json!({"NetworkID": id, "EndpointID": endpoint, "Aliases": aliases}))
         });
-        json!({"SandboxKey": self.sandbox, "Networks": Map::from_iter(all)})
+        json!({"SandboxKey": self.sandbox, "Networks": Map::from_iter(by_name)})
     }
 
     fn status(&self) -> &str {

@@ -25,6 +25,7 @@ use crate::{
         Call, Command, CommandId, Effect, Input, Operation, OperationId, Outcome, Output, Response,
         Scope,
     },
+    stored::{DaemonProcess, StoredContainer},
 };
 
 /// The time for which Docker retries a call while the plugin's socket refuses connections.
@@ -96,32 +97,28 @@ enum Due {
 
 impl World {
     pub(super) fn new(seed: u64, planted: Option<Planted>) -> Self {
-        let (now, daemon, host, agent, loss, holders, log) = Default::default();
-        let (made, calls, queue, sequence, busy, blocked) = Default::default();
-        let random = StdRng::seed_from_u64(seed);
         Self {
-            random,
-            now,
-            daemon,
-            host,
-            agent,
-            loss,
+            random: StdRng::seed_from_u64(seed),
+            now: Duration::ZERO,
+            daemon: Daemon::default(),
+            host: Host::default(),
+            agent: None,
+            loss: 0.0,
             last_outage: Duration::ZERO,
             interrupted_pid: None,
             claims: BTreeMap::new(),
             delayed: None,
-            holders,
+            holders: BTreeMap::new(),
             described: BTreeSet::new(),
-            log,
+            log: Vec::new(),
             is_verbose: false,
-            made,
-            calls,
-
+            made: Vec::new(),
+            calls: BTreeMap::new(),
             planted,
-            queue,
-            sequence,
-            busy,
-            blocked,
+            queue: BTreeMap::new(),
+            sequence: 0,
+            busy: BTreeSet::new(),
+            blocked: BTreeMap::new(),
         }
     }
 
@@ -137,11 +134,13 @@ impl World {
         self.after(0, Due::Input(Input::Tick));
     }
 
-    /// Docker repeats an interrupted call without its body, so the call fails.
     pub(super) fn crash_agent(&mut self) {
-        (self.agent, self.interrupted_pid) = (None, Some(self.daemon.pid));
+        self.agent = None;
+        self.interrupted_pid = Some(self.daemon.pid);
         self.queue.retain(|_, due| matches!(due, Due::Step(..)));
         self.blocked.clear();
+
+        // Fail the open calls, because Docker repeats an interrupted call without its body.
         for subject in mem::take(&mut self.calls).into_values().filter_map(|call| call.subject) {
             self.finish_step(subject, None);
         }
@@ -173,13 +172,19 @@ impl World {
         let end = self.now + Duration::from_millis(millis);
         loop {
             self.follow_daemon();
-            let timer = self.agent.as_ref().and_then(|it| Some(it.started + it.driver.deadline()?));
+
+            // Jump to the next time at which something is due.
+            let timer = self
+                .agent
+                .as_ref()
+                .and_then(|agent| Some(agent.started + agent.driver.deadline()?));
             let queued = self.queue.keys().next().map(|(at, _)| *at);
             self.now = [timer, queued].into_iter().flatten().fold(end, Duration::min);
             if self.agent.is_none() || !self.is_api_up() {
                 self.last_outage = self.now;
             }
             self.check_calls()?;
+
             if queued == Some(self.now) {
                 let (_, due) = self.queue.pop_first().unwrap();
                 self.execute(due)?;
@@ -208,17 +213,31 @@ impl World {
                 self.after(delay, Due::Step(subject, self.now));
             }
         }
+
+        self.queue_events();
+        self.queue_responses();
+    }
+
+    /// Delivers the daemon's events to a watching agent, and loses some.
+    fn queue_events(&mut self) {
         let events = mem::take(&mut self.daemon.events);
-        if let Some(agent) = self.agent.as_mut().filter(|it| it.is_watching) {
-            agent.is_watching = self.daemon.phase == Phase::Up;
-            let end = (!agent.is_watching).then_some(Err(ClientError::Ended));
-            let events = events.into_iter().map(|it| Ok(serde_json::from_value(it).unwrap()));
-            for event in events.chain(end) {
-                if event.is_err() || !self.random.random_bool(self.loss) {
-                    self.after(0, Due::Input(Input::Event(event)));
-                }
+        let Some(agent) = self.agent.as_mut().filter(|agent| agent.is_watching) else { return };
+        let stays_open = self.daemon.phase == Phase::Up;
+        agent.is_watching = stays_open;
+
+        for event in events {
+            let event = serde_json::from_value(event).unwrap();
+            if !self.random.random_bool(self.loss) {
+                self.after(0, Due::Input(Input::Event(Ok(event))));
             }
         }
+        if !stays_open {
+            self.after(0, Due::Input(Input::Event(Err(ClientError::Ended))));
+        }
+    }
+
+    /// Responds to the API requests that no longer block.
+    fn queue_responses(&mut self) {
         for (id, request) in mem::take(&mut self.blocked) {
             match self.daemon.respond(request.as_ref().unwrap_or(&ApiRequest::Ping), self.now) {
                 None => drop(self.blocked.insert(id, request)),
@@ -233,22 +252,7 @@ impl World {
 
     fn execute(&mut self, due: Due) -> Checked {
         match due {
-            Due::Step(subject, since) if self.delayed == Some(subject) => {
-                self.after(100, Due::Step(subject, since))
-            }
-            Due::Step(subject, since) => match self.daemon.call(subject) {
-                None => {
-                    self.finish_step(subject, Some(&Value::Null));
-                    if let Subject::Container(at) = subject {
-                        self.check_start(at)?;
-                    }
-                }
-                Some((method, body)) if self.agent.is_some() => self.send(subject, method, body),
-                Some(_) if self.now < since + RETRY_WINDOW => {
-                    self.after(1000, Due::Step(subject, since))
-                }
-                Some(_) => self.finish_step(subject, None),
-            },
+            Due::Step(subject, since) => self.take_step(subject, since)?,
             Due::Input(input) => self.drive(input)?,
             Due::Operation(id, operation) => {
                 if let Some(outcome) = self.perform(id, *operation) {
@@ -260,19 +264,46 @@ impl World {
                 self.after(500, Due::ControllerTick);
             }
         }
-        if let Some(snapshot) = self.agent.as_mut().and_then(|it| it.snapshot.take()) {
+
+        if let Some(snapshot) = self.agent.as_mut().and_then(|agent| agent.snapshot.take()) {
             self.check_endpoints()?;
             self.drive(Input::Snapshot(snapshot))?;
         }
         Ok(())
     }
 
+    /// Attempts the next step of `subject`, which has been due `since` that time.
+    fn take_step(&mut self, subject: Subject, since: Duration) -> Checked {
+        if self.delayed == Some(subject) {
+            self.after(100, Due::Step(subject, since));
+            return Ok(());
+        }
+
+        match self.daemon.call(subject) {
+            // The container's process starts.
+            None => {
+                self.finish_step(subject, Some(&Value::Null));
+                if let Subject::Container(at) = subject {
+                    self.check_start(at)?;
+                }
+            }
+            Some((method, body)) if self.agent.is_some() => self.send(subject, method, body),
+            Some(_) if self.now < since + RETRY_WINDOW => {
+                self.after(1000, Due::Step(subject, since))
+            }
+            Some(_) => self.finish_step(subject, None),
+        }
+        Ok(())
+    }
+
     fn send(&mut self, subject: Subject, method: String, body: Value) {
-        let (id, text) = (CommandId(self.sequence), body.to_string());
+        let id = CommandId(self.sequence);
+        let text = body.to_string();
         self.note(&format!("{subject:?} {method} {text}"));
         if let Some((Step::RequestAddress, endpoint)) = self.fixed_step(subject) {
             self.claims.insert(endpoint, None);
         }
+
         self.made.push((method.clone(), body));
         self.calls.insert(
             id,
@@ -290,12 +321,15 @@ impl World {
         if let Err(refusal) = &response {
             self.check_refusal(subject, since, refusal)?;
         }
+
+        // A release, or a refused request, ends the claim on the fixed address.
         if let (Some((Step::ReleaseAddress, endpoint)), Ok(_))
         | (Some((Step::RequestAddress, endpoint)), Err(_)) =
             (self.fixed_step(subject), &response)
         {
             self.claims.insert(endpoint, Some(self.now));
         }
+
         let body = if let Ok(Response::Plugin(body)) = response { body } else { None };
         self.finish_step(subject, body.as_ref());
         Ok(())
@@ -321,6 +355,7 @@ impl World {
             {
                 self.note(&format!("  {:.100}", format!("{operation:?}")));
             }
+
             let agent = self.agent.as_mut().unwrap();
             match effect {
                 Effect::Respond(id, response) => self.respond(id, response)?,
@@ -342,15 +377,15 @@ impl World {
 
     /// Returns `None` if the controller provides the outcome.
     fn perform(&mut self, id: OperationId, operation: Operation) -> Option<Outcome> {
-        let (planted, daemon) = (self.planted, &self.daemon);
-        let has = |fault| planted == Some(fault);
         Some(match operation {
-            Operation::Control(Request::Release(_)) if has(Planted::KeepsReservations) => {
+            Operation::Control(Request::Release(_)) if self.has(Planted::KeepsReservations) => {
                 Outcome::Answer(Ok(Answer::Done))
             }
             Operation::Control(mut request) => {
-                if let Request::ReserveFor { requesters, .. } = &mut request {
-                    requesters.iter_mut().for_each(|it| it.is_restart |= has(Planted::TrustsName));
+                if self.has(Planted::TrustsName)
+                    && let Request::ReserveFor { requesters, .. } = &mut request
+                {
+                    requesters.iter_mut().for_each(|requester| requester.is_restart = true);
                 }
                 self.control(Event::Request(RequestId(id.0), request));
                 return None;
@@ -361,35 +396,45 @@ impl World {
                 let request = Request::Attach(AttachRequest { attach, sandbox, reserved });
                 return self.perform(id, Operation::Control(request));
             }
+
             Operation::Persist(registry) => {
                 self.host.registry = registry;
                 Outcome::Answer(Ok(Answer::Done))
             }
-            Operation::ReadDaemon(pid) => {
-                Outcome::Daemon(daemon.process(pid).map(|mut process| {
-                    process.is_starting &= !has(Planted::WaitsForApi);
-                    if has(Planted::AssumesAllAddresses) {
-                        process.default_binding = Ok(None);
-                    }
-                    process
-                }))
-            }
+            Operation::ReadDaemon(pid) => Outcome::Daemon(self.read_daemon(pid)),
             Operation::ReadStored(_, selection) => {
-                let read = |at: usize| {
-                    let first = daemon
-                        .containers
-                        .iter()
-                        .position(|it| it.name == daemon.containers[at].name);
-                    daemon.stored(first.filter(|_| has(Planted::RemembersByName)).unwrap_or(at))
-                };
-                Outcome::Stored(daemon.select(&selection).into_iter().map(read).collect())
+                let selected = self.daemon.select(&selection).into_iter();
+                Outcome::Stored(selected.map(|at| self.read_stored(at)).collect())
             }
             Operation::ReadServers => Outcome::Servers(Ok(Vec::new())),
-            Operation::FindSandbox(all) => {
-                Outcome::Exists(all.iter().any(|path| daemon.has_sandbox(path.to_str().unwrap())))
-            }
+            Operation::FindSandbox(paths) => Outcome::Exists(
+                paths.iter().any(|path| self.daemon.has_sandbox(path.to_str().unwrap())),
+            ),
             other => panic!("the model's containers do not need {other:?}"),
         })
+    }
+
+    fn read_daemon(&self, pid: u32) -> Option<DaemonProcess> {
+        let mut process = self.daemon.process(pid)?;
+        if self.has(Planted::WaitsForApi) {
+            process.is_starting = false;
+        }
+        if self.has(Planted::AssumesAllAddresses) {
+            process.default_binding = Ok(None);
+        }
+        Some(process)
+    }
+
+    fn read_stored(&self, mut at: usize) -> StoredContainer {
+        if self.has(Planted::RemembersByName) {
+            let containers = &self.daemon.containers;
+            at = containers.iter().position(|first| first.name == containers[at].name).unwrap();
+        }
+        self.daemon.stored(at)
+    }
+
+    fn has(&self, fault: Planted) -> bool {
+        self.planted == Some(fault)
     }
 
     fn soon(&mut self, due: Due) {

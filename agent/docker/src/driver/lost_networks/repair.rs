@@ -19,8 +19,21 @@ pub(super) struct Repair<'a> {
     name: &'a str,
     listing: &'a Listing<'a>,
     connections: &'a Connections,
+    /// The network of another driver that has taken the name.
     foreign: Option<&'a NetworkInspect>,
-    lost: Vec<(&'a ContainerSummary, &'a Connection)>,
+    lost: Vec<Loss<'a>>,
+}
+
+struct Loss<'a> {
+    container: &'a ContainerSummary,
+    connection: &'a Connection,
+}
+
+/// The commands with which containers leave the foreign network, and join weft's.
+#[derive(Default)]
+struct Moves {
+    disconnects: Vec<String>,
+    connects: Vec<String>,
 }
 
 impl<'a> Repair<'a> {
@@ -30,120 +43,170 @@ impl<'a> Repair<'a> {
         losses: &'a Losses,
         connections: &'a Connections,
     ) -> Self {
-        // Docker lists the newest container first, and Compose creates dependencies first.
-        let all = listing.containers.iter().rev();
-        let lost = all.filter_map(|it| Some((it, losses.get(name)?.get(&it.id)?))).collect();
-        Self { name, listing, connections, foreign: listing.foreign(name), lost }
+        // Reverse Docker's list to get the order of creation, in which Compose puts dependencies first.
+        let oldest_first = listing.containers.iter().rev();
+        let lost = oldest_first.filter_map(|container| {
+            let connection = losses.get(name)?.get(&container.id)?;
+            Some(Loss { container, connection })
+        });
+        Self { name, listing, connections, foreign: listing.foreign(name), lost: lost.collect() }
     }
 
     pub(super) fn finding(&self, host: &str) -> Option<Found> {
-        let (name, lost) = (self.name, Vec::from_iter(self.lost.iter().map(|it| it.0)));
-        let loss = (!lost.is_empty())
-            .then(|| format!("Docker has disconnected {} from network {name}", some(&lost)));
-        let conflict = self.foreign.map(|NetworkInspect { driver, .. }| {
-            format!(
+        let name = self.name;
+
+        let mut problems = Vec::new();
+        if !self.lost.is_empty() {
+            let containers = Vec::from_iter(self.lost.iter().map(|loss| loss.container));
+            let containers = list_names(&containers);
+            problems.push(format!("Docker has disconnected {containers} from network {name}"));
+        }
+        if let Some(NetworkInspect { driver, .. }) = self.foreign {
+            problems.push(format!(
                 "a local Docker network {name} (driver {driver}) has the same name as a weft \
                  network, so containers started on this host with --network {name} are not on the \
                  weft network, and its policies do not apply to them"
-            )
-        });
-        let problem = loss.into_iter().chain(conflict).reduce(|a, b| format!("{a}, and {b}"))?;
-        let mut remedy = self.with_compose().unwrap_or_else(|| self.with_docker());
+            ));
+        }
+        if problems.is_empty() {
+            return None;
+        }
+        let problem = problems.join(", and ");
+
+        let mut remedy = self.compose_remedy().unwrap_or_else(|| self.docker_remedy());
         if remedy.len() > MAX_REMOTE_TEXT {
             remedy = format!("only `weft status` on {host} shows all of this text: {remedy}");
         }
         Some(found(FindingId::DockerNetwork, format!("network {name}"), problem, remedy))
     }
 
-    /// Only the project's files have the network's definition and each service's host.
-    fn with_compose(&self) -> Option<String> {
+    /// Returns the remedy for a Compose project's network. It refers to `weft compose check`,
+    /// because only the project's files have the network's definition and each service's host.
+    fn compose_remedy(&self) -> Option<String> {
         let project = self.project()?;
-        let is_own = |it: &&ContainerSummary| it.label(PROJECT) == Some(project) && is_service(it);
-        let check = self.listing.containers.iter().filter(is_own).find_map(compose_check)?;
+        let is_in_project = |container: &&ContainerSummary| {
+            container.label(PROJECT) == Some(project) && is_service(container)
+        };
+
+        let check = self.listing.containers.iter().filter(is_in_project).find_map(compose_check)?;
         let mut remedy = format!(
             "run `{check}`, then the commands that it prints, which stop and recreate this host's \
              containers of project {project}; first save any data that other hosts' services have \
              written here"
         );
+
         let mut others = self.listing.members(self.name);
-        others.retain(|it| !is_own(it));
+        others.retain(|container| !is_in_project(container));
         if !others.is_empty() {
-            let [before, after] = self.moves(&others).map(|it| it.join(" && "));
+            let moves = self.moves(&others);
+            let before = moves.disconnects.join(" && ");
+            let after = moves.connects.join(" && ");
             remedy += &format!("; run `{before}` before those commands, and `{after}` after them");
         }
+
         Some(remedy + "; if this is a separate installation, give its network another name instead")
     }
 
-    fn with_docker(&self) -> String {
+    fn docker_remedy(&self) -> String {
         let members = self.listing.members(self.name);
-        let [mut steps, connects] = self.moves(&members);
-        steps.extend(self.reference().map(|it| command!("docker network rm {}", it).to_string()));
-        // Compose rejects a network that it has not created.
-        if self.project().is_none() || !members.is_empty() || !self.lost.is_empty() {
-            steps.extend(self.creation());
-        }
-        steps.extend(connects);
-        steps.extend(self.lost.iter().map(|(container, it)| self.connect(container, &it.options)));
-        let stopped = self.lost.iter().filter(|it| it.1.needs_start);
-        let stopped = Vec::from_iter(stopped.map(|it| name_of(it.0)));
-        if !stopped.is_empty() {
-            steps.push(command!("docker start {}", stopped).to_string());
-        }
-        let mut remedy = format!("run `{}`", steps.join(" && "));
+        let mut remedy = format!("run `{}`", self.docker_commands(&members).join(" && "));
         if !members.is_empty() {
-            remedy += &format!(", which moves {} to the weft network", some(&members));
+            remedy += &format!(", which moves {} to the weft network", list_names(&members));
         }
+
+        let mut connections = self.lost.iter().map(|loss| loss.connection);
         if self.lost.is_empty() {
             remedy += "; or use a different name for one of the networks";
-        } else if self.lost.iter().any(|it| it.1.is_replaced || it.1.needs_start) {
+        } else if connections.any(|connection| connection.is_replaced || connection.needs_start) {
             remedy += "; Compose and Ansible repeat this unless their definition of the network \
                        has weft's driver";
         }
         remedy
     }
 
+    /// Returns the commands that replace the foreign network, which has `members`, with weft's, and
+    /// restore the lost connections.
+    fn docker_commands(&self, members: &[&ContainerSummary]) -> Vec<String> {
+        let Moves { disconnects, connects } = self.moves(members);
+        let mut commands = disconnects;
+        if let Some(foreign) = self.foreign_reference() {
+            commands.push(command!("docker network rm {}", foreign).to_string());
+        }
+
+        // Leave a project's unused network to Compose, which rejects one that it has not created.
+        let is_needed_now = !members.is_empty() || !self.lost.is_empty();
+        if is_needed_now || self.project().is_none() {
+            commands.extend(self.creation());
+        }
+
+        commands.extend(connects);
+        let mut stopped = Vec::new();
+        for Loss { container, connection } in &self.lost {
+            commands.push(self.connect(container, &connection.options));
+            if connection.needs_start {
+                stopped.push(name_of(container));
+            }
+        }
+
+        if !stopped.is_empty() {
+            commands.push(command!("docker start {}", stopped).to_string());
+        }
+        commands
+    }
+
     /// Returns the Compose project that must create the network.
     fn project(&self) -> Option<&str> {
-        let labelled = self.foreign.and_then(|it| it.labels.get(PROJECT));
-        let project = labelled.or_else(|| self.lost.first()?.1.project.as_ref())?;
+        let labelled = self.foreign.and_then(|network| network.labels.get(PROJECT));
+        let project = labelled.or_else(|| self.lost.first()?.connection.project.as_ref())?;
         (self.listing.own(self.name).is_none() && !self.is_synced()).then_some(project)
     }
 
     fn is_synced(&self) -> bool {
-        let (cluster, name) = (self.listing.cluster, Label::standing_for(self.name));
+        let cluster = self.listing.cluster;
+        let name = Label::standing_for(self.name);
         let network = cluster.find_network(name.as_str());
-        network.is_some_and(|it| it.name == name && cluster.is_synced_to_docker(it))
+        network.is_some_and(|network| network.name == name && cluster.is_synced_to_docker(network))
     }
 
     /// Returns the command after which Docker has the weft network, unless it has it now.
     fn creation(&self) -> Option<String> {
         let name = self.name;
-        self.listing.own(name).is_none().then(|| match self.lost.first() {
-            _ if self.is_synced() => {
-                let inspect = command!("docker network inspect {}", name);
-                format!("until {inspect} >/dev/null; do sleep 1; done")
-            }
-            Some((_, connection)) => connection.creation.clone(),
-            None => {
-                command!("docker network create -d weft --ipam-driver weft {}", name).to_string()
-            }
+        if self.listing.own(name).is_some() {
+            return None;
+        }
+
+        Some(if self.is_synced() {
+            // The agent creates the network, so only wait for it.
+            let inspect = command!("docker network inspect {}", name);
+            format!("until {inspect} >/dev/null; do sleep 1; done")
+        } else if let Some(loss) = self.lost.first() {
+            loss.connection.creation.clone()
+        } else {
+            command!("docker network create -d weft --ipam-driver weft {}", name).to_string()
         })
     }
 
     /// Returns the foreign network's name, or its ID if the name is ambiguous.
-    fn reference(&self) -> Option<&str> {
-        let id = &self.foreign?.id;
-        Some(self.listing.own(self.name).and_then(|_| id.get(..12)).unwrap_or(self.name))
+    fn foreign_reference(&self) -> Option<&str> {
+        let is_ambiguous = self.listing.own(self.name).is_some();
+        match self.foreign?.id.get(..12) {
+            Some(short_id) if is_ambiguous => Some(short_id),
+            _ => Some(self.name),
+        }
     }
 
-    /// Returns the commands with which containers leave the foreign network, and join weft's.
-    fn moves(&self, containers: &[&ContainerSummary]) -> [Vec<String>; 2] {
-        let pairs = containers.iter().map(|it| {
-            let leave = command!("docker network disconnect {} {}", self.reference(), name_of(it));
-            (leave.to_string(), self.connect(it, &self.connections.options(it, self.name)))
-        });
-        let (before, after) = pairs.unzip();
-        [before, after]
+    fn moves(&self, containers: &[&ContainerSummary]) -> Moves {
+        let foreign = self.foreign_reference();
+        let mut moves = Moves::default();
+
+        for container in containers {
+            let disconnect =
+                command!("docker network disconnect {} {}", foreign, name_of(container));
+            let options = self.connections.options(container, self.name);
+            moves.disconnects.push(disconnect.to_string());
+            moves.connects.push(self.connect(container, &options));
+        }
+        moves
     }
 
     fn connect(&self, container: &ContainerSummary, options: &[String]) -> String {
@@ -156,25 +219,32 @@ impl<'a> Repair<'a> {
 fn compose_check(container: &ContainerSummary) -> Option<String> {
     let label = |key: &str| container.label(&format!("{PROJECT}.{key}"));
     let directory = label("working_dir")?;
-    let paths = |key| {
-        let all = label(key).into_iter().flat_map(|it| it.split(',')).filter(|it| !it.is_empty());
-        Vec::from_iter(all.map(|path| {
-            Path::new(path).strip_prefix(directory).ok().and_then(Path::to_str).unwrap_or(path)
-        }))
-    };
-    // Repeating `-f compose.yaml` would skip the overrides again.
-    let files = Some(paths("config_files")).filter(|all| !all.iter().all(|it| is_found(it)));
+    let files = relative_paths(label("config_files").unwrap_or_default(), directory);
+    let env_files = relative_paths(label("environment_file").unwrap_or_default(), directory);
+
+    // Name the files only if necessary, because `-f compose.yaml` would skip the overrides again.
+    let needs_files = !files.iter().all(|file| is_found(file));
     let check = command!("weft compose check --write")
         .option("project-name", container.label(PROJECT))
-        .option("file", files)
-        .option("env-file", paths("environment_file"));
+        .option("file", needs_files.then_some(files))
+        .option("env-file", env_files);
     Some(format!("{} && {check}", command!("cd {}", directory)))
+}
+
+/// Splits a comma-separated list of paths, and shortens those in `directory`.
+fn relative_paths<'a>(list: &'a str, directory: &str) -> Vec<&'a str> {
+    list.split(',')
+        .filter(|path| !path.is_empty())
+        .map(|path| {
+            Path::new(path).strip_prefix(directory).ok().and_then(Path::to_str).unwrap_or(path)
+        })
+        .collect()
 }
 
 /// Returns whether `weft compose check` finds a file by itself.
 fn is_found(file: &str) -> bool {
     let stem = file.strip_suffix(".yaml").or_else(|| file.strip_suffix(".yml"));
-    let stem = stem.map(|it| it.trim_start_matches("docker-"));
+    let stem = stem.map(|stem| stem.trim_start_matches("docker-"));
     matches!(stem, Some("compose" | "compose.override" | "compose.weft"))
 }
 
@@ -182,8 +252,8 @@ fn name_of(container: &ContainerSummary) -> &str {
     container.name().unwrap_or(&container.id)
 }
 
-fn some(containers: &[&ContainerSummary]) -> String {
-    let names = Vec::from_iter(containers.iter().take(MAX_NAMES).map(|it| name_of(it))).join(", ");
+fn list_names(containers: &[&ContainerSummary]) -> String {
+    let names = Vec::from_iter(containers.iter().copied().take(MAX_NAMES).map(name_of)).join(", ");
     match containers.len().saturating_sub(MAX_NAMES) {
         0 => names,
         rest => format!("{names} and {rest} more"),
